@@ -2,7 +2,7 @@
 
 use crate::redis::net::{self, Network};
 use lockgate_upstream::link::{ReplyLoss, Sink};
-use lockgate_upstream::router::{RouterContext, new_links};
+use lockgate_upstream::router::{Router, RouterContext};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,11 +18,11 @@ struct DemotingSink {
 }
 
 impl Sink for DemotingSink {
-    fn deliver(&self, _: &[u8], ended: u32) {
+    fn deliver(&self, _: &[u8], completed: u32) {
         if self.reply_count.get() == 0 {
             self.links.mark_former_master();
         }
-        self.reply_count.set(self.reply_count.get() + ended);
+        self.reply_count.set(self.reply_count.get() + completed);
     }
     fn flush(&self) {}
     fn on_lost(&self, replies: u32, _: bool, why: &ReplyLoss) {
@@ -40,8 +40,7 @@ fn link_delivers_all_replies_when_a_reply_demotes_its_server() {
         let connector = Connector::new(|_| net::connect(0));
         let settings = LinkSettings { connector, ..LinkSettings::for_one_off_requests(Duration::from_secs(1)) };
         let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
-        let links =
-            new_links(&RouterContext::for_single_server(endpoint.clone(), settings), endpoint, LinkTarget::Server);
+        let links = Router::for_single_server(RouterContext::for_single_server(endpoint, settings)).master();
         let pool = links.service_pool(0);
         let link = links.pick(&pool).unwrap_or_else(|_| panic!("the upstream must be available"));
         let reply_count = Rc::new(Cell::new(0));
@@ -60,8 +59,7 @@ fn connect_aborted_by_a_failover_does_not_mark_the_server_down() {
         let connector = Connector::new(|_| std::future::pending());
         let settings = LinkSettings { connector, ..LinkSettings::for_one_off_requests(Duration::from_secs(1)) };
         let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
-        let links =
-            new_links(&RouterContext::for_single_server(endpoint.clone(), settings), endpoint, LinkTarget::Server);
+        let links = Router::for_single_server(RouterContext::for_single_server(endpoint, settings)).master();
         let (connected, ()) = tokio::join!(biased; links.connect_watch_link(), async { links.mark_former_master() });
         assert!(matches!(connected, Err(ConnectError::Unreachable(why)) if &*why == FORMER_MASTER_REASON));
         links.mark_current_master();

@@ -1,39 +1,29 @@
 //! The servers behind Lockgate: master discovery, shared and dedicated links, failure detection, and the embedded server.
+//!
+//! From the bottom up: `transport` has sockets, `connect` opens a connection, `link` runs one, and `links` manages all of a worker's links to
+//! one server. `cluster` presents many servers as one, `topology` finds the master, `router` follows it, and `call` sends single commands.
 
-pub mod auth_check;
-pub mod breaker;
-pub mod budget;
 pub mod call;
-pub mod caller;
 pub mod cluster;
 pub mod connect;
-pub mod dedicated;
-pub mod deferred;
-mod deployment;
 pub mod embedded;
-pub mod hold;
-mod idle;
-pub mod incompatibility;
-mod info_permissions;
 pub mod link;
 pub mod links;
-pub mod liveness;
-pub mod lost;
-pub mod peers;
-pub mod pipe;
-pub mod pools;
-mod replaced;
-mod replicas;
 pub mod router;
-mod rtt;
-pub mod scripts;
-pub mod sentinel;
 pub mod servers;
-mod service_login;
-pub mod socket;
-pub mod stuck;
 pub mod topology;
-pub mod upstream_info;
-mod warm_up;
-pub mod watch;
-mod write_buffer;
+mod transport;
+mod wire;
+
+pub use call::caller;
+pub use connect::incompatibility;
+pub use link::{dedicated, deferred, scripts, watch};
+pub use links::{auth_check, pools, upstream_info};
+pub use servers::breaker;
+pub use topology::sentinel;
+pub use transport::{budget, peers, pipe, socket};
+
+/// The outcomes of asking for a shared link while the upstream may be unavailable.
+pub mod hold {
+    pub use crate::links::{LinkPick, NoLinkError};
+}

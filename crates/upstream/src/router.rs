@@ -9,20 +9,21 @@ use std::sync::atomic::AtomicUsize;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 
-use super::auth_check::AnonymousAccess;
-use super::call::CallError;
-use super::caller::LinkCaller;
-use super::cluster::Cluster;
-use super::cluster::state::ClusterState;
-use super::connect::{Credentials, Identity, LinkKey};
-use super::dedicated::DedicatedLink;
-use super::links::{DedicatedLinkError, LinkSettings, LinkTarget, Links};
-use super::pools::Lane;
-use super::servers::Servers;
-use super::topology::Master;
-use super::upstream_info::RawUpstreamInfo;
-use lockgate_config::url::Endpoint;
-use lockgate_core::domain::{Db, Resp};
+use crate::cluster::Cluster;
+use crate::cluster::state::ClusterState;
+use crate::connect::LinkKey;
+use crate::link::dedicated::DedicatedLink;
+use crate::link::reply_slot::CallError;
+use crate::links::auth_check::AnonymousAccess;
+use crate::links::connector::ServerConnector;
+use crate::links::dedicated::DedicatedUse;
+use crate::links::settings::Callbacks;
+pub use crate::links::settings::{Callback, RevokedCallback, UpstreamInfoCallback};
+use crate::links::{DedicatedLinkError, LinkSettings, LinkTarget, Links};
+use crate::servers::Servers;
+use crate::topology::Master;
+use lockgate_config::url::{Address, Endpoint};
+use lockgate_core::domain::Db;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
 /// Size of the worker's read buffer.
@@ -37,15 +38,14 @@ pub struct RouterContext {
     /// The other masters of a quorum.
     pub other_masters: Vec<Endpoint>,
     pub settings: LinkSettings,
-    /// The worker's read buffer.
     pub read_buffer: Rc<RefCell<Box<[u8]>>>,
     /// The number of dedicated links in use in the whole process.
     pub dedicated_in_use: Arc<AtomicUsize>,
     /// The per-server state that all threads share.
     pub servers: Servers,
-    /// Called with the server's time when a shared link has connected; see [`Links::on_connected`].
+    /// Called with the server's time when a shared link has connected, before it sends anything. The server may have lost writes.
     pub on_connected: Callback<Option<u64>>,
-    /// Called with credentials that the server has rejected; see [`Links::on_revoked`].
+    /// Called with credentials that the server has rejected. The user's other passwords may still be valid.
     pub on_revoked: RevokedCallback,
     /// Called with a server's raw `COMMAND` and `INFO server` replies.
     pub on_upstream_info: Option<UpstreamInfoCallback>,
@@ -54,11 +54,6 @@ pub struct RouterContext {
     /// The process-wide cluster state, if the upstream is a cluster.
     pub cluster: Option<Arc<ClusterState>>,
 }
-
-pub type Callback<T> = Rc<dyn Fn(T)>;
-pub type UpstreamInfoCallback = Rc<dyn Fn(&RawUpstreamInfo<'_>)>;
-/// Receives rejected credentials and the time at which they were tried.
-pub type RevokedCallback = Rc<dyn Fn(&Credentials, std::time::Instant)>;
 
 /// [`Router::master`] or [`Router::available_master`].
 pub type PickServer = fn(&Router) -> Rc<Links>;
@@ -80,6 +75,25 @@ impl RouterContext {
             cluster: None,
         }
     }
+
+    fn callbacks(&self) -> Callbacks {
+        Callbacks {
+            on_connected: Some(self.on_connected.clone()),
+            on_revoked: Some(self.on_revoked.clone()),
+            on_upstream_info: self.on_upstream_info.clone(),
+            on_master_suspect: Some(self.on_master_suspect.clone()),
+        }
+    }
+
+    fn new_links(&self, endpoint: Endpoint, target: LinkTarget, callbacks: Callbacks) -> Rc<Links> {
+        let (server, cluster) = match &target {
+            // A cluster gets a separate breaker, so that one failing node does not mark the whole cluster as down.
+            LinkTarget::Cluster(cluster) => (self.servers.untracked(&endpoint.address), Some(cluster.clone() as _)),
+            LinkTarget::Server | LinkTarget::ClusterNode => (self.servers.get_or_insert(&endpoint.address), None),
+        };
+        let connector = ServerConnector::new(endpoint, self.settings.clone(), callbacks, server, cluster);
+        Links::new(connector, self.read_buffer.clone(), self.dedicated_in_use.clone(), target)
+    }
 }
 
 /// One worker's entry point to the upstream.
@@ -87,7 +101,6 @@ pub struct Router {
     context: Rc<RouterContext>,
     master: RefCell<Rc<Links>>,
     former: RefCell<Vec<Rc<Links>>>,
-    /// The links to the other masters of a quorum.
     other_masters: Vec<Rc<Links>>,
 }
 
@@ -95,11 +108,11 @@ impl Router {
     /// Creates a router that follows `topology`. Must run within a `LocalSet`.
     pub fn new(context: RouterContext, mut topology: watch::Receiver<Master>) -> Rc<Router> {
         let context = Rc::new(context);
-        let first = server(&context, &topology.borrow_and_update());
+        let first = master_links(&context, &topology.borrow_and_update());
         let other_masters = context
             .other_masters
             .iter()
-            .map(|endpoint| new_links(&context, endpoint.clone(), LinkTarget::Server))
+            .map(|endpoint| context.new_links(endpoint.clone(), LinkTarget::Server, Callbacks::default()))
             .collect();
         let router =
             Rc::new(Router { context, master: RefCell::new(first), former: RefCell::default(), other_masters });
@@ -128,16 +141,6 @@ impl Router {
             Some(other) => other.clone(),
             None => first,
         }
-    }
-
-    /// A caller for `key` and `lane` that resolves the current master on every call.
-    pub fn caller(self: &Rc<Self>, key: LinkKey, lane: Lane) -> LinkCaller {
-        LinkCaller::for_current_master(self.clone(), key, lane)
-    }
-
-    /// A caller for Lockgate's own commands in `db`.
-    pub fn service_caller(self: &Rc<Self>, db: Db) -> LinkCaller {
-        self.caller(LinkKey { identity: Identity::Service, db, resp: Resp::V2 }, Lane::Locks)
     }
 
     /// The links to the other masters of a quorum; empty for other topologies.
@@ -175,12 +178,11 @@ impl Router {
         &self.context.settings
     }
 
-    /// The worker's read buffer.
     pub fn read_buffer(&self) -> &Rc<RefCell<Box<[u8]>>> {
         &self.context.read_buffer
     }
 
-    /// Like [`Links::take_dedicated`], but retries on the new master after a failover.
+    /// Takes a dedicated link to the master. Waits for up to `links.hold` if it is unavailable, and follows a failover.
     pub async fn take_dedicated(self: Rc<Self>, key: &LinkKey) -> Result<DedicatedLink, DedicatedLinkError> {
         self.take_dedicated_to(Router::master, key).await.map(|(_, link)| link)
     }
@@ -191,22 +193,25 @@ impl Router {
         server: PickServer,
         key: &LinkKey,
     ) -> Result<(Rc<Links>, DedicatedLink), DedicatedLinkError> {
-        loop {
-            let links = server(&self);
-            match links.take_dedicated(key).await {
-                Err(_) if links.is_former() => {}
-                taken => return taken.map(|link| (links, link)),
-            }
-        }
+        self.take_link(server, key, DedicatedUse::Session).await
     }
 
-    /// Like [`Links::open_relay_link`], but retries on the new master after a failover.
+    /// Like [`Router::take_dedicated`], for a link that lasts as long as its session.
     pub async fn open_relay_link(self: Rc<Self>, key: &LinkKey) -> Result<DedicatedLink, DedicatedLinkError> {
+        self.take_link(Router::master, key, DedicatedUse::Relay).await.map(|(_, link)| link)
+    }
+
+    async fn take_link(
+        &self,
+        server: PickServer,
+        key: &LinkKey,
+        usage: DedicatedUse,
+    ) -> Result<(Rc<Links>, DedicatedLink), DedicatedLinkError> {
         loop {
-            let master = self.master();
-            match master.open_relay_link(key).await {
-                Err(_) if master.is_former() => {}
-                taken => return taken,
+            let links = server(self);
+            match links.dedicated.take(key, usage).await {
+                Err(_) if links.is_former() => {}
+                taken => return taken.map(|link| (links, link)),
             }
         }
     }
@@ -232,7 +237,7 @@ impl Router {
         let known = former.iter().position(|links| links.endpoint().address == endpoint.address);
         let next = match known.map(|at| former.remove(at)) {
             Some(links) => links,
-            None => server(&self.context, master),
+            None => master_links(&self.context, master),
         };
         former.push(before.clone());
         if former.len() > FORMER_MASTERS_MAX {
@@ -245,42 +250,16 @@ impl Router {
     }
 }
 
-fn server(context: &Rc<RouterContext>, master: &Master) -> Rc<Links> {
-    let leads = match &context.cluster {
-        Some(state) => LinkTarget::Cluster(Cluster::new(context.clone(), state.clone())),
-        None => LinkTarget::Server,
-    };
-    new_links_with_callbacks(context, master.endpoint(&context.endpoint), leads)
-}
-
-/// Creates the links to `endpoint` and registers the context's callbacks on them.
-pub(super) fn new_links_with_callbacks(context: &RouterContext, endpoint: Endpoint, leads: LinkTarget) -> Rc<Links> {
-    let links = new_links(context, endpoint, leads);
-    let (connected, revoked, suspect) =
-        (context.on_connected.clone(), context.on_revoked.clone(), context.on_master_suspect.clone());
-    links.on_connected(move |time_us| connected(time_us));
-    links.on_revoked(move |credentials, requested_at| revoked(credentials, requested_at));
-    links.on_master_suspect(move || suspect(()));
-    if let Some(on_info) = context.on_upstream_info.clone() {
-        links.on_upstream_info(move |facts| on_info(facts));
-    }
-    links
-}
-
-pub fn new_links(context: &RouterContext, endpoint: Endpoint, leads: LinkTarget) -> Rc<Links> {
-    let server = match &leads {
-        // A cluster gets a separate breaker, so that one failing node does not mark the whole cluster as down.
-        LinkTarget::Cluster(_) => context.servers.untracked(&endpoint.address),
-        LinkTarget::Server | LinkTarget::ClusterNode => context.servers.get_or_insert(&endpoint.address),
-    };
-    Links::new(
-        endpoint,
-        context.settings.clone(),
-        context.read_buffer.clone(),
-        context.dedicated_in_use.clone(),
-        server,
-        leads,
-    )
+fn master_links(context: &Rc<RouterContext>, master: &Master) -> Rc<Links> {
+    let target = context.cluster.clone().map_or(LinkTarget::Server, |state| {
+        let (node_context, settings) = (context.clone(), context.settings.clone());
+        let connect_node = move |address: &Address| {
+            let endpoint = Endpoint { address: address.clone(), ..node_context.endpoint.clone() };
+            node_context.new_links(endpoint, LinkTarget::ClusterNode, node_context.callbacks())
+        };
+        LinkTarget::Cluster(Cluster::new(state, settings, Box::new(connect_node)))
+    });
+    context.new_links(master.endpoint(&context.endpoint), target, context.callbacks())
 }
 
 async fn follow_topology(router: Weak<Router>, topology: &mut watch::Receiver<Master>) {

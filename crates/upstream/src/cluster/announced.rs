@@ -35,9 +35,9 @@ pub fn is_emulated_for_single_server(subcommand: &[u8]) -> bool {
 /// The reply to a subcommand for which [`is_emulated_for_single_server`] is true.
 pub fn single_server_reply(subcommand: &[u8], nodes: &mut [AnnouncedNode], resp: Resp) -> Vec<u8> {
     nodes.sort();
-    match subcommand.len() {
-        5 => ClusterQuery::Slots.reply(nodes, resp),
-        6 => ClusterQuery::Shards.reply(nodes, resp),
+    match &*subcommand.to_ascii_lowercase() {
+        b"slots" => ClusterQuery::Slots.reply(nodes, resp),
+        b"shards" => ClusterQuery::Shards.reply(nodes, resp),
         _ => {
             let (slots, count) = (SLOT_COUNT, nodes.len());
             let text = format!(

@@ -1,6 +1,6 @@
 //! Refreshes the slot map with `CLUSTER NODES`: periodically, and immediately when it may be stale.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -10,11 +10,10 @@ use super::ClusterSeeds;
 use super::identity::ClusterIdentity;
 use super::map::{ClusterView, SlotMap};
 use super::state::ClusterState;
-use crate::connect::{ConnectOptions, ConnectedLink, HandshakeMode, Identity, LinkKey, open_connection};
+use crate::connect::{ConnectOptions, ConnectedLink, HandshakeMode, LinkKey, open_connection};
 use crate::links::LinkSettings;
+use crate::wire::encoded;
 use lockgate_config::url::{Address, Endpoint};
-use lockgate_core::domain::Resp;
-use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::decode;
 
 /// How often one node is queried while the map is stable.
@@ -76,13 +75,8 @@ impl SlotMapPoller<'_> {
     async fn poll_nodes(&mut self, known: &SlotMap, query_all: bool) -> Vec<ClusterView> {
         let mut addresses: Vec<Address> = known.masters.iter().map(|master| master.address.clone()).collect();
         addresses.extend(known.other_nodes.iter().chain(&self.seeds.addresses).cloned());
-        let mut seen = Vec::new();
-        addresses.retain(|address| {
-            !seen.contains(address) && {
-                seen.push(address.clone());
-                true
-            }
-        });
+        let mut seen = HashSet::new();
+        addresses.retain(|address| seen.insert(address.clone()));
         self.rotation = self.rotation.wrapping_add(1);
         let begin = self.rotation % addresses.len().max(1);
         addresses.rotate_left(begin);
@@ -132,24 +126,20 @@ async fn query_node(
     template: &Endpoint,
     settings: &LinkSettings,
 ) -> Option<(ConnectedLink, ClusterView)> {
-    let mut request = Vec::new();
-    encode_command(&["CLUSTER", "NODES"], &mut request);
-    let mut link = match link {
-        Some(mut link) => match link.request(&request, 1).await {
-            Ok(response) => return Some((link, parse_view(&response.concat(), address, template)?)),
-            Err(_) => connect(address, template, settings).await?,
-        },
-        None => connect(address, template, settings).await?,
-    };
-    let response = link.request(&request, 1).await.ok()?.concat();
-    Some((link, parse_view(&response, address, template)?))
+    let request = encoded(&[b"CLUSTER", b"NODES"]);
+    if let Some(mut link) = link
+        && let Ok(reply) = link.request_one(&request).await
+    {
+        return Some((link, parse_view(&reply, address, template)?));
+    }
+    let mut link = connect(address, template, settings).await?;
+    let reply = link.request_one(&request).await.ok()?;
+    Some((link, parse_view(&reply, address, template)?))
 }
 
 async fn connect(address: &Address, template: &Endpoint, settings: &LinkSettings) -> Option<ConnectedLink> {
     let endpoint = Endpoint { address: address.clone(), ..template.clone() };
-    let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V2 };
-    let limit = settings.connect_timeout;
-    let options = ConnectOptions { connect_timeout: limit, total_timeout: limit, masters_only: false };
+    let (key, options) = (LinkKey::service(0), ConnectOptions::within(settings.connect_timeout));
     open_connection(&endpoint, &key, HandshakeMode::Minimal, &settings.connector, options, settings.keepalive)
         .await
         .inspect_err(|why| tracing::debug!(node = %address, %why, "a node of the cluster does not answer"))

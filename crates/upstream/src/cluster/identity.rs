@@ -1,7 +1,7 @@
 //! Remembers which cluster is in use, and filters out the views of nodes that belong to another.
 
 use super::map::ClusterView;
-use crate::deployment::{Reports, TopologyReport};
+use crate::topology::deployment::{Reports, TopologyReport};
 use lockgate_config::url::Address;
 
 /// The cluster in use.

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{Cluster, Node};
+use super::nodes::{Cluster, Node};
 use crate::connect::{ConnectError, HandshakeMode};
 
 /// A request that has waited this long starts a probe, and checks its outcome at this interval.
@@ -21,13 +21,13 @@ impl Cluster {
         }
         let (cluster, node) = (self.clone(), node.clone());
         tokio::task::spawn_local(async move {
-            let key = node.links.service_pool(0).key().clone();
+            let key = node.links.connector.service_key();
             while !node.links.is_former() {
                 // A node that is already marked down is left to its own reconnect loop.
                 let is_silent = !node.links.is_available() || {
                     let handshake = tokio::time::timeout(
                         SILENT_AFTER,
-                        node.links.connect_unrecorded(HandshakeMode::AuthCheck, &key, SILENT_AFTER),
+                        node.links.connector.connect(HandshakeMode::AuthCheck, &key, SILENT_AFTER),
                     );
                     matches!(handshake.await, Err(_) | Ok(Err(ConnectError::Unreachable(_))))
                 };
@@ -46,7 +46,7 @@ impl Cluster {
 
     /// Whether `node` is silent while another master is not.
     pub(super) fn should_avoid(&self, node: &Node) -> bool {
-        node.is_silent.get() && self.nodes.borrow().masters.iter().any(|master| master.is_responsive())
+        node.is_silent.get() && self.known_masters().iter().any(|master| master.is_responsive())
     }
 
     /// Returns the result of `work`, or `None` once `node` is silent and another master should be used.

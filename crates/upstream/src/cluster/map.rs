@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::slot::{SLOT_COUNT, Slot};
-use crate::deployment::TopologyReport;
+use crate::topology::deployment::TopologyReport;
 use lockgate_config::url::Address;
 
 /// A master that serves slots.

@@ -3,9 +3,10 @@
 use super::announced::ClusterQuery;
 use super::scan::ScanPosition;
 use super::state::ClusterState;
+use crate::wire::{info_field, parse_number};
 use lockgate_config::url::Address;
 use lockgate_core::domain::Resp;
-use lockgate_resp::protocol::frame::{self, Value, decode};
+use lockgate_resp::protocol::frame::{self, decode};
 use lockgate_resp::protocol::reply::ReplyScanner;
 
 /// How the replies to the parts of a command are combined.
@@ -153,11 +154,10 @@ fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
     let rows: Vec<Vec<i64>> = replies
         .iter()
         .map(|reply| {
-            let number = |element: &&[u8]| match decode(element) {
-                Ok(Value::Integer(number)) => number,
-                _ => 0,
-            };
-            elements(reply).iter().map(number).collect()
+            elements(reply)
+                .iter()
+                .map(|element| decode(element).ok().and_then(|value| value.as_integer()).unwrap_or(0))
+                .collect()
         })
         .collect();
     let width = rows.iter().map(Vec::len).max().unwrap_or(0);
@@ -207,10 +207,7 @@ fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) 
 }
 
 fn info_text(first: &str, others: &[String]) -> String {
-    let field = |text: &str, name: &str| {
-        text.lines()
-            .find_map(|line| line.split_once(':').filter(|(field, _)| *field == name)?.1.trim_end().parse::<u64>().ok())
-    };
+    let field = |text: &str, name: &str| parse_number::<u64>(info_field(text.as_bytes(), name)?);
     let mut keyspaces: Vec<(String, [u64; 2])> = Vec::new();
     for text in std::iter::once(first).chain(others.iter().map(String::as_str)) {
         for (db, counts) in text.lines().filter_map(keyspace) {

@@ -39,9 +39,7 @@ impl Redirect {
             _ => None,
         }
     }
-}
 
-impl Redirect {
     /// Like `parse`, for a script, which can return any error text. Accepts only the server's exact messages and redirects to another node.
     /// Otherwise a script could be rerun indefinitely.
     pub(super) fn parse_from_script(line: &[u8], sender: &Address, slot: Option<Slot>) -> Option<Redirect> {

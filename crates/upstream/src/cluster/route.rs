@@ -5,10 +5,11 @@ use std::collections::HashMap;
 use super::announced::ClusterQuery;
 use super::merge::MergeStrategy;
 use super::slot::Slot;
+use crate::wire::{encoded, parse_number};
 use lockgate_acl::{Catalog, CommandLookup};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::{CommandFlags, CommandTable};
-use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
 /// The sub-commands of a split command, each with its slot.
@@ -139,9 +140,7 @@ fn split(argv: &[&[u8]], step: usize, merge: impl FnOnce(Vec<Vec<usize>>) -> Mer
             let parts = groups.iter().map(|(slot, positions)| {
                 let keys = positions.iter().flat_map(|position| &rest[position * step..(position + 1) * step]);
                 let argv: Vec<&[u8]> = std::iter::once(name).chain(keys).copied().collect();
-                let mut part = Vec::new();
-                encode_command(&argv, &mut part);
-                (*slot, part)
+                (*slot, encoded(&argv))
             });
             Route::Split(parts.collect(), merge(groups.iter().map(|(_, positions)| positions.clone()).collect()))
         }
@@ -162,9 +161,7 @@ pub(super) fn split_per_key(command: &[u8]) -> Option<(SlotParts, MergeStrategy)
     };
     let parts = rest.chunks(step).map(|part| {
         let argv: Vec<&[u8]> = std::iter::once(name).chain(part).copied().collect();
-        let mut out = Vec::new();
-        encode_command(&argv, &mut out);
-        (Slot::for_key(part[0]), out)
+        (Slot::for_key(part[0]), encoded(&argv))
     });
     let parts: SlotParts = parts.collect();
     (parts.len() > 1).then_some((parts, merge))
@@ -183,7 +180,7 @@ fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
         ("slowlog", "len") => Route::AllMasters(MergeStrategy::SlowlogLen),
         ("slowlog", "get") => {
             // Ten by default, all for -1. The masters reject other counts that are not numbers.
-            let count = argv.get(2).map_or(Some(10), |subcommand| std::str::from_utf8(subcommand).ok()?.parse().ok());
+            let count = argv.get(2).map_or(Some(10), |arg| parse_number(arg));
             Route::AllMasters(MergeStrategy::SlowlogEntries(count.unwrap_or(usize::MAX)))
         }
         ("script", "exists") => Route::AllMasters(MergeStrategy::LogicalAnd),
@@ -196,11 +193,9 @@ fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
         | ("slowlog" | "latency" | "commandlog", "reset")
         | ("memory", "purge")
         | ("client", "pause" | "unpause") => Route::AllMasters(MergeStrategy::FirstUnlessError),
-        ("client", "kill" | "unblock") => {
-            Route::ClientControl(argv[1..].iter().map(|subcommand| subcommand.to_vec()).collect())
-        }
+        ("client", "kill" | "unblock") => Route::ClientControl(argv[1..].iter().map(|arg| arg.to_vec()).collect()),
         ("cluster", "countkeysinslot" | "getkeysinslot") => {
-            let number = argv.get(2).and_then(|subcommand| std::str::from_utf8(subcommand).ok()?.parse().ok());
+            let number = argv.get(2).and_then(|arg| parse_number(arg));
             number.and_then(Slot::from_number).map_or(Route::DefaultNode, Route::Slot)
         }
         ("cluster", _) => ClusterQuery::parse(&subcommand)
@@ -214,6 +209,7 @@ fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use lockgate_resp::protocol::args::encode_command;
 
     fn routed(line: &str) -> Route {
         let (table, catalog) = (CommandTable::builtin(), Catalog::builtin());

@@ -1,10 +1,9 @@
 //! `SCAN` across all masters. The client's cursor encodes the master being scanned and that master's own cursor.
 
 use super::map::SlotMap;
-use super::merge::MergeStrategy;
 use super::slot::Slot;
+use crate::wire::{encoded, parse_number};
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame;
 
 /// Cursor bits for the 1-based number of the master.
@@ -27,8 +26,8 @@ pub(super) struct ScanPosition {
 }
 
 /// Translates `SCAN cursor …` into the request for one master, with a slot of that master. `None` if the cursor is invalid.
-pub(super) fn next_request(argv: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u8>, MergeStrategy)> {
-    let cursor: u64 = std::str::from_utf8(argv.get(1)?).ok()?.parse().ok()?;
+pub(super) fn next_request(argv: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u8>, ScanPosition)> {
+    let cursor: u64 = parse_number(argv.get(1)?)?;
     let masters = map.masters.len() as u64;
     let (master_number, fingerprint) = match cursor {
         0 => (1, map.fingerprint()),
@@ -39,13 +38,10 @@ pub(super) fn next_request(argv: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u
     let position =
         ScanPosition { master_number: master_number.min(masters), fingerprint, is_second_pass, master_count: masters };
     let master = map.masters.get(usize::try_from(position.master_number).ok()?.checked_sub(1)?)?;
-    let node_cursor = cursor >> NODE_CURSOR_SHIFT;
-    let node_cursor = node_cursor.to_string();
+    let node_cursor = (cursor >> NODE_CURSOR_SHIFT).to_string();
     let mut argv = argv.to_vec();
     argv[1] = node_cursor.as_bytes();
-    let mut request = Vec::new();
-    encode_command(&argv, &mut request);
-    Some((master.first_slot, request, MergeStrategy::Scan(position)))
+    Some((master.first_slot, encoded(&argv), position))
 }
 
 /// The start of a master's final reply, which has cursor 0.
@@ -76,9 +72,7 @@ impl ScanPosition {
         let (Some(_length), Some(cursor), Some(keys)) = (lines.next(), lines.next(), lines.next()) else {
             return reply;
         };
-        let Some(node_cursor) =
-            std::str::from_utf8(cursor.trim_ascii_end()).ok().and_then(|node_cursor| node_cursor.parse::<u64>().ok())
-        else {
+        let Some(node_cursor) = parse_number::<u64>(cursor.trim_ascii_end()) else {
             return reply;
         };
         let master_number = if node_cursor == 0 { self.master_number + 1 } else { self.master_number };
@@ -119,9 +113,7 @@ mod tests {
     /// Returns the target slot, the cursor sent to its master, and the client's next cursor if the master replies with `node_cursor`.
     fn scan_once(map: &SlotMap, cursor: &str, node_cursor: &str) -> (u16, String, String) {
         let argv: [&[u8]; 4] = [b"SCAN", cursor.as_bytes(), b"COUNT", b"5"];
-        let (slot, request, MergeStrategy::Scan(position)) = next_request(&argv, map).expect("a good cursor") else {
-            panic!("a scan")
-        };
+        let (slot, request, position) = next_request(&argv, map).expect("a valid cursor");
         let sent = String::from_utf8(args(&request).nth(1).unwrap().to_vec()).unwrap();
         let answer = position.rewrite_cursor(reply(node_cursor, "k\r\n"));
         let answer = decode(&answer).expect("a frame");
@@ -149,7 +141,7 @@ mod tests {
         let before = map("a h:1@1 master - 0 0 1 up 0-9\nb h:2@1 master - 0 0 2 up 10-16383\n");
         let after = map("a h:1@1 master - 0 0 1 up 0-10\nb h:2@1 master - 0 0 2 up 11-16383\n");
         let position = |cursor: &str| match next_request(&[b"SCAN", cursor.as_bytes()], &after) {
-            Some((_, _, MergeStrategy::Scan(position))) => position,
+            Some((_, _, position)) => position,
             other => panic!("{other:?}"),
         };
         let (last, end) = (position(&scan_once(&before, "0", "0").2), reply("0", "k"));

@@ -2,17 +2,19 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::announced::AnnouncedNode;
+use super::control::ConnectionRegistry;
 use super::map::SlotMap;
+use crate::wire::info_field;
 use lockgate_config::url::Address;
 
 /// The slot map, replication history and connection registry. One worker keeps the map up to date ([`super::follow`]).
+#[derive(Default)]
 pub struct ClusterState {
     map: watch::Sender<Arc<SlotMap>>,
     map_suspect: Notify,
@@ -21,13 +23,8 @@ pub struct ClusterState {
     pub(super) refresh_requested: Notify,
     histories: Mutex<ReplicationHistories>,
     announced: Mutex<Vec<AnnouncedNode>>,
-    /// The last ID assigned to a cluster connection.
-    last_connection_id: AtomicU64,
-    pub(super) connections: Mutex<HashMap<u64, Arc<super::control::ControlInbox>>>,
+    pub(super) connections: ConnectionRegistry,
 }
-
-/// Cluster connections get IDs above this value, which no server's client IDs reach.
-pub(super) const FIRST_CONNECTION_ID: u64 = 1 << 52;
 
 /// The longest wait for an up-to-date map.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,21 +35,6 @@ struct ReplicationHistories {
     by_master: HashMap<Address, Vec<u8>>,
     /// Incremented whenever a master may have lost writes.
     possible_losses: u64,
-}
-
-impl Default for ClusterState {
-    fn default() -> Self {
-        ClusterState {
-            map: watch::channel(Arc::default()).0,
-            map_suspect: Notify::new(),
-            refreshes: Mutex::default(),
-            refresh_requested: Notify::new(),
-            histories: Mutex::default(),
-            announced: Mutex::default(),
-            last_connection_id: AtomicU64::new(FIRST_CONNECTION_ID),
-            connections: Mutex::default(),
-        }
-    }
 }
 
 impl ClusterState {
@@ -108,11 +90,8 @@ impl ClusterState {
     /// have lost writes, so that new fences stay above all earlier ones.
     pub(super) fn record_replication_info(&self, master: &Address, info: &[u8]) -> Vec<u8> {
         const ID: &[u8] = b"master_replid:";
-        let field = |name: &[u8]| {
-            let line = info.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(name))?;
-            Some(line.trim_ascii().to_vec())
-        };
-        let (Some(id), before) = (field(ID), field(b"master_replid2:")) else { return info.to_vec() };
+        let field = |name| info_field(info, name).map(<[u8]>::to_vec);
+        let (Some(id), before) = (field("master_replid"), field("master_replid2")) else { return info.to_vec() };
         let mut histories = self.histories.lock();
         let ReplicationHistories { by_master, possible_losses } = &mut *histories;
         match by_master.get(master) {
@@ -144,16 +123,6 @@ impl ClusterState {
     /// The Lockgate nodes that clients are shown.
     pub(super) fn announced(&self) -> Vec<AnnouncedNode> {
         self.announced.lock().clone()
-    }
-
-    /// Allocates an ID for a cluster connection.
-    pub(super) fn next_connection_id(&self) -> u64 {
-        self.last_connection_id.fetch_add(1, Ordering::Relaxed) + 1
-    }
-
-    /// The control inbox of the cluster connection with this ID.
-    pub(super) fn control_inbox(&self, number: u64) -> Option<Arc<super::control::ControlInbox>> {
-        self.connections.lock().get(&number).cloned()
     }
 }
 

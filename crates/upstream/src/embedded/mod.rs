@@ -4,6 +4,7 @@
 //! if it dies. It is stopped cleanly when Lockgate exits, and signalled by the kernel if Lockgate is killed. A server that survives anyway
 //! is found by its working directory and adopted.
 
+mod error;
 mod folder;
 mod logs;
 mod orphan;
@@ -13,13 +14,12 @@ mod supervisor;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use thiserror::Error;
-
-use folder::DataFolder;
-pub use folder::running_socket;
+pub use self::error::EmbeddedError;
+use self::folder::DataFolder;
+pub use self::folder::running_socket;
+use self::program::Program;
+use self::supervisor::Supervisor;
 use lockgate_config::url::{Address, Endpoint};
-use program::Program;
-use supervisor::Supervisor;
 
 /// How long startup waits for the server's first reply before it continues.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,52 +37,6 @@ pub struct EmbeddedOptions {
 pub struct Embedded {
     supervisor: Supervisor,
     folder: DataFolder,
-}
-
-/// Why the embedded server could not be started.
-#[derive(Debug, Error)]
-pub enum EmbeddedError {
-    /// Neither redis-server nor valkey-server is on the `PATH`.
-    #[error(
-        "the embedded upstream needs redis-server (or valkey-server) on the PATH; install it with `apt-get install \
-         redis-server`, or set upstream to a running Redis"
-    )]
-    NoProgram,
-    /// Running the program with `--version` failed.
-    #[error("{program} --version failed: {error}; reinstall it, or set upstream to a running Redis")]
-    BrokenProgram { program: PathBuf, error: String },
-    /// The program is older than the minimum supported version.
-    #[error("{program} is version {version}; Lockgate needs Redis 6.2 or Valkey 7.2 or later")]
-    OldProgram { program: PathBuf, version: String },
-    /// There is neither a home directory nor `XDG_STATE_HOME`.
-    #[error("there is no home directory for the embedded upstream's data; set data_dir")]
-    NoHome,
-    /// Another Lockgate has locked the data folder.
-    #[error(
-        "the data folder {folder} is in use by another Lockgate (process {owner}); stop that one, or set another data_dir"
-    )]
-    InUse {
-        folder: PathBuf,
-        /// The other Lockgate's process ID, or "unknown".
-        owner: String,
-    },
-    /// The data folder cannot be created or written.
-    #[error("cannot {action} {path}: {error}; check its permissions, or set another data_dir")]
-    Folder {
-        /// The failed operation, such as "create" or "open".
-        action: &'static str,
-        path: PathBuf,
-        error: std::io::Error,
-    },
-    /// The socket's folder exists, but is not private to this user.
-    #[error(
-        "cannot put the embedded upstream's socket in {path}: other users own it or can access it; remove it, or set \
-         a data_dir with a shorter path"
-    )]
-    SocketFolder { path: PathBuf },
-    /// The supervisor thread could not be started.
-    #[error("cannot start the supervisor thread for the embedded upstream: {0}")]
-    Thread(std::io::Error),
 }
 
 /// Locks the folder, starts or adopts the server, and waits for its first reply. If that takes too long, as with gigabytes to load, it

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
 
-use super::EmbeddedError;
+use super::error::EmbeddedError;
 use super::folder::DataFolder;
 
 /// In order of preference.

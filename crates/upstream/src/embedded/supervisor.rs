@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 use super::logs::{self, RecentLines};
 use super::orphan;
@@ -72,7 +72,7 @@ impl Supervisor {
         loop {
             // Check `running` first: replies from an orphan that has not been adopted do not count.
             let (is_running, has_failed) = {
-                let state = self.shared.lock();
+                let state = self.shared.state.lock();
                 (state.running.is_some(), state.failed)
             };
             if is_running && orphan::responds_to_ping(&self.shared.server.socket) {
@@ -93,7 +93,7 @@ impl Supervisor {
     fn shut_down(&mut self, limit: Duration) {
         let Some(thread) = self.thread.take() else { return };
         let deadline = Instant::now() + limit;
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.stopping = true;
         self.shared.changed.notify_all();
         signal(state.running, Signal::SIGTERM);
@@ -118,31 +118,27 @@ impl Drop for Supervisor {
 }
 
 impl Supervised {
-    fn lock(&self) -> MutexGuard<'_, SupervisorState> {
-        self.state.lock()
-    }
-
     fn supervise(&self) {
         let mut pause = RESTART_BACKOFF_MIN;
-        while !self.lock().stopping {
+        while !self.state.lock().stopping {
             let began = Instant::now();
             let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| match self.find_orphan() {
                 Some(orphan) => self.supervise_adopted(orphan),
                 None => self.supervise_child(),
             }));
             let why = outcome.unwrap_or_else(|_| "is unsupervised after an internal error".to_owned());
-            if self.lock().stopping {
+            if self.state.lock().stopping {
                 break;
             }
             if began.elapsed() > BACKOFF_RESET_UPTIME {
                 pause = RESTART_BACKOFF_MIN;
             }
-            self.lock().failed = true;
+            self.state.lock().failed = true;
             tracing::error!(retry_ms = pause.as_millis() as u64, "the embedded upstream {why}; restarting it");
             self.sleep_unless_stopping(pause);
             pause = (pause * 2).min(RESTART_BACKOFF_MAX);
         }
-        self.lock().ended = true;
+        self.state.lock().ended = true;
         self.changed.notify_all();
     }
 
@@ -158,7 +154,7 @@ impl Supervised {
                 [one] if !sent_sigterm && orphan::responds_to_ping(&self.server.socket) => return Some(*one),
                 _ => {}
             }
-            if self.lock().stopping {
+            if self.state.lock().stopping {
                 return None;
             }
             if Instant::now() >= deadline + ORPHAN_EXIT_TIMEOUT {
@@ -178,10 +174,10 @@ impl Supervised {
             signal(Some(orphan), Signal::SIGTERM);
         }
         while orphan::is_server_in(orphan, &self.server.folder) {
-            let pause = if self.lock().stopping { POLL_INTERVAL } else { ADOPTED_POLL_INTERVAL };
+            let pause = if self.state.lock().stopping { POLL_INTERVAL } else { ADOPTED_POLL_INTERVAL };
             self.sleep_unless_stopping(pause);
         }
-        self.lock().running = None;
+        self.state.lock().running = None;
         "that was adopted has exited".to_owned()
     }
 
@@ -220,7 +216,7 @@ impl Supervised {
     /// Waits without reaping, then reaps under the lock, so that no signal can go to a reused process ID.
     fn wait_for(&self, mut child: Child, pid: Pid) -> io::Result<ExitStatus> {
         while let Err(nix::errno::Errno::EINTR) = waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) {}
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let status = child.wait();
         state.running = None;
         status
@@ -228,14 +224,14 @@ impl Supervised {
 
     /// Records the running server. Returns `false` if a stop was requested during startup, so it must be terminated.
     fn register_running(&self, pid: Pid) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.running = Some(pid);
         !state.stopping
     }
 
     /// Sleeps for `pause`, or until a stop is requested.
     fn sleep_unless_stopping(&self, pause: Duration) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.stopping {
             drop(state);
             // A stop is already requested; sleep only to keep the caller's loop from spinning.

@@ -2,40 +2,42 @@
 //! that acts as a server at the other end of an in-memory pipe.
 //!
 //! Stateless commands use shared links. Commands that can block or leave state on a link use links dedicated to this connection.
-//! Transactions and subscriptions each use one node ([`transaction`], [`subscriptions`]).
+//! Transactions and subscriptions each use one node (`transaction`, `subscriptions`).
 
-mod client_control;
 mod output;
+mod replicas;
+mod subscription_link;
 mod subscriptions;
 mod transaction;
 
-use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
+use tokio::sync::mpsc;
 
-pub(super) use self::client_control::ClientControlCommand;
-use self::output::{ConnectionOutput, NodePushListener};
-use self::subscriptions::Subscriptions;
-use self::transaction::Transaction;
-use super::control::{ControlInbox, ControlRequest};
-use super::route::{KnownCommands, Route, route, scan_frame};
-use super::state::ClusterState;
-use super::stream::{ClusterStream, RetryPolicy};
-use super::{Cluster, Node};
+use self::output::{ConnectionClosed, ConnectionOutput, DiscardSink, NodePushListener};
+use self::replicas::minimum_reply;
+use self::replicas::wait_on;
+use self::subscriptions::{Subscriptions, is_allowed_while_subscribed};
+use self::transaction::{Transaction, TransactionRunner};
+use super::control::ControlRequest;
+use super::nodes::{Cluster, Node};
+use super::stream::ClusterStream;
 use crate::connect::{ConnectedLink, Credentials, Identity, LinkKey};
-use crate::dedicated::DedicatedLink;
-use crate::link::Sink;
-use crate::pipe::{PipeChannel, pipe};
-use crate::socket::Socket;
+use crate::link::dedicated::DedicatedLink;
+use crate::link::{RetryPolicy, Sink};
+use crate::links::DedicatedLinkError;
+use crate::links::dedicated::DedicatedUse;
+use crate::links::pools::Lane;
+use crate::transport::pipe::{PipeChannel, pipe};
+use crate::transport::socket::Socket;
+use crate::wire::{encoded, parse_number};
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, Handling, resolve};
 use lockgate_resp::protocol::args::{args, encode_command};
-use lockgate_resp::protocol::frame;
-use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
+use lockgate_resp::protocol::{frame, inline};
 use lockgate_telemetry::panic_guard::catch_panic;
 
 /// Pending replies above which the connection stops reading commands.
@@ -45,17 +47,12 @@ const BULK_MAX_BYTES: usize = 512 << 20;
 /// Maximum databases, other than the current one, in which keys stay tracked.
 const PARKED_STREAMS_MAX: usize = 16;
 
-/// The error that ends a cluster connection's task.
-struct ConnectionClosed;
-
 /// Opens a cluster connection with the identity, database and protocol of `key`.
 pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolicy) -> ConnectedLink {
     let (ours, theirs) = pipe();
-    let number = cluster.state().next_connection_id();
-    let control_inbox = Arc::new(ControlInbox::default());
-    let registered = RegisteredConnection::new(cluster.state().clone(), number, control_inbox.clone());
+    let (id, control_inbox) = cluster.state.connections.register();
     let out = ConnectionOutput::new(theirs.outgoing.clone());
-    let shared = ClusterStream::with_shared_links(cluster.clone(), key.clone(), crate::pools::Lane::Data, retry_policy);
+    let shared = ClusterStream::with_shared_links(cluster.clone(), key.clone(), Lane::Data, retry_policy);
     let connection = Connection {
         subscriptions: Subscriptions::new(cluster.clone(), out.clone(), retry_policy),
         cluster: cluster.clone(),
@@ -72,34 +69,13 @@ pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolic
         preamble: None,
         transaction: None,
         control_inbox,
-        id: number,
+        id,
     };
     tokio::task::spawn_local(async move {
-        let _registered = registered;
         let _ = catch_panic(connection.serve()).await;
         theirs.close();
     });
-    let (reader, writer) = Socket::Pipe(ours).split();
-    ConnectedLink { upstream_id: number, ..ConnectedLink::without_server_info(reader, writer) }
-}
-
-/// Keeps the connection registered for `CLIENT KILL` and `CLIENT UNBLOCK` until it is dropped.
-struct RegisteredConnection {
-    state: Arc<ClusterState>,
-    id: u64,
-}
-
-impl RegisteredConnection {
-    fn new(state: Arc<ClusterState>, number: u64, control_inbox: Arc<ControlInbox>) -> RegisteredConnection {
-        state.connections.lock().insert(number, control_inbox);
-        RegisteredConnection { state, id: number }
-    }
-}
-
-impl Drop for RegisteredConnection {
-    fn drop(&mut self) {
-        self.state.connections.lock().remove(&self.id);
-    }
+    ConnectedLink { upstream_id: id, ..ConnectedLink::new(Socket::Pipe(ours)) }
 }
 
 struct Connection {
@@ -120,13 +96,14 @@ struct Connection {
     /// The `CLIENT TRACKING` command that starts each dedicated link. While it is set, all commands use dedicated links.
     preamble: Option<Vec<u8>>,
     transaction: Option<Transaction>,
-    subscriptions: Subscriptions,
-    control_inbox: Arc<ControlInbox>,
+    subscriptions: Rc<Subscriptions>,
+    control_inbox: mpsc::UnboundedReceiver<ControlRequest>,
     id: u64,
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
+        self.cluster.state.connections.unregister(self.id);
         self.subscriptions.close();
         if let Some(dedicated) = self.dedicated.take() {
             dedicated.close();
@@ -169,7 +146,7 @@ impl Connection {
                     let mut line = Vec::new();
                     error.encode(&mut line);
                     self.wait_for_pending_replies().await?;
-                    self.send_reply(&line);
+                    self.out.send_reply(&line);
                     return Err(ConnectionClosed);
                 }
             };
@@ -191,7 +168,7 @@ impl Connection {
     async fn read_input(&mut self) -> Result<(), ConnectionClosed> {
         tokio::select! {
             biased;
-            request = self.control_inbox.recv() => self.handle_control_request(request).await,
+            Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await,
             () = self.out.broken() => Err(ConnectionClosed),
             received = self.incoming.read_available() => {
                 self.input.extend_from_slice(&received.ok_or(ConnectionClosed)?);
@@ -203,14 +180,12 @@ impl Connection {
     /// Waits until all pending replies have arrived, and handles control requests meanwhile.
     async fn wait_for_pending_replies(&mut self) -> Result<(), ConnectionClosed> {
         while self.pending_replies() > 0 {
-            let incoming = self.incoming.clone();
-            let closed = pin!(incoming.closed());
             tokio::select! {
-                biased;
-                () = self.out.reply_arrived() => {}
-                () = self.out.broken() => return Err(ConnectionClosed),
-                request = self.control_inbox.recv() => self.handle_control_request(request).await?,
-                () = closed => return Err(ConnectionClosed),
+                            biased;
+                            () = self.out.reply_arrived() => {}
+                            () = self.out.broken() => return Err(ConnectionClosed),
+                            Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await?,
+                            () = self.incoming.closed() => return Err(ConnectionClosed),
             }
         }
         Ok(())
@@ -230,26 +205,15 @@ impl Connection {
                 let _ = ended.send(());
                 Err(ConnectionClosed)
             }
-            ControlRequest::Unblock { with_error, reply_tx: answer } => {
+            ControlRequest::Unblock { with_error, reply_tx } => {
                 let was_blocked = match &self.dedicated {
                     Some(dedicated) => dedicated.unblock(with_error).await,
                     None => false,
                 };
-                let _ = answer.send(was_blocked);
+                let _ = reply_tx.send(was_blocked);
                 Ok(())
             }
         }
-    }
-
-    fn send_reply(&self, reply: &[u8]) {
-        self.out.deliver(reply, 1);
-        self.out.flush();
-    }
-
-    fn send_error(&self, text: impl AsRef<str>) {
-        let mut line = Vec::new();
-        frame::error(text.as_ref(), &mut line);
-        self.send_reply(&line);
     }
 
     async fn dispatch(&mut self, command: Vec<u8>) -> Result<(), ConnectionClosed> {
@@ -262,13 +226,11 @@ impl Connection {
             return self.run_alone(&command).await;
         };
         if let Some(refusal) = self.rejection_for(&entry.name) {
-            self.wait_for_pending_replies().await?;
-            self.send_error(refusal);
-            return Ok(());
+            return self.reject(&refusal).await;
         }
-        let (treatment, effect) = match entry.handling {
-            Handling::ByArgs(look) => resolve(look, &argv),
-            treatment => (treatment, entry.effect),
+        let (handling, effect) = match entry.handling {
+            Handling::ByArgs(rule) => resolve(rule, &argv),
+            handling => (handling, entry.effect),
         };
         let has_valid_arity = entry.accepts_arg_count(argv.len());
         match (&*entry.name, effect) {
@@ -276,7 +238,7 @@ impl Connection {
                 self.wait_for_pending_replies().await?;
                 let mut pong = b"*2\r\n$4\r\npong\r\n".to_vec();
                 frame::bulk(argv.get(1).copied().unwrap_or_default(), &mut pong);
-                self.send_reply(&pong);
+                self.out.send_reply(&pong);
                 Ok(())
             }
             ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if has_valid_arity => {
@@ -284,53 +246,35 @@ impl Connection {
             }
             ("quit", _) => {
                 self.wait_for_pending_replies().await?;
-                self.send_reply(b"+OK\r\n");
+                self.out.send_reply(b"+OK\r\n");
                 Err(ConnectionClosed)
             }
             ("reset", _) if has_valid_arity => self.reset().await,
             ("auth" | "hello" | "select", _) => self.change_connection_settings(&command).await,
             ("client", _) => self.handle_client_command(&command).await,
             ("wait" | "waitaof", _) if has_valid_arity => self.wait_for_replicas(&command).await,
-            (_, ConnectionEffect::Subscribe(kind)) if has_valid_arity => {
-                self.wait_for_pending_replies().await?;
-                let names = argv[1..].iter().map(|name| name.to_vec()).collect();
-                self.run_until_closed(Subscriptions::subscribe, (kind, names)).await
+            (_, ConnectionEffect::Subscribe(_) | ConnectionEffect::Monitor) if has_valid_arity => {
+                self.change_subscriptions(effect, &argv[1..]).await
             }
-            (_, ConnectionEffect::Unsubscribe(kind)) => {
-                self.wait_for_pending_replies().await?;
-                let names = argv[1..].iter().map(|name| name.to_vec()).collect();
-                self.run_until_closed(Subscriptions::unsubscribe, (kind, names)).await
-            }
-            (_, ConnectionEffect::Monitor) if has_valid_arity => {
-                self.wait_for_pending_replies().await?;
-                self.run_until_closed(Subscriptions::monitor, ()).await
-            }
+            (_, ConnectionEffect::Unsubscribe(_)) => self.change_subscriptions(effect, &argv[1..]).await,
             (_, ConnectionEffect::Replication) => {
-                self.wait_for_pending_replies().await?;
-                self.send_error(
-                    "ERR the script debugger is not available through Lockgate on a cluster; connect to a node",
-                );
-                Ok(())
+                self.reject("ERR the script debugger is not available through Lockgate on a cluster; connect to a node")
+                    .await
             }
-            ("cluster", _) if matches!(treatment, Handling::Dedicated(_)) => {
-                self.wait_for_pending_replies().await?;
-                self.send_error("ERR manage cluster nodes with redis-cli --cluster, or connect to them directly");
-                Ok(())
+            ("cluster", _) if matches!(handling, Handling::Dedicated(_)) => {
+                self.reject("ERR manage cluster nodes with redis-cli --cluster, or connect to them directly").await
             }
-            ("readonly" | "asking", _) if treatment == Handling::Dedicated(DedicatedReason::ClientFlags) => {
+            ("readonly" | "asking", _) if handling == Handling::Dedicated(DedicatedReason::ClientFlags) => {
                 self.send_stateless(&command).await
             }
-            _ if matches!(treatment, Handling::Dedicated(_)) => self.run_alone(&command).await,
+            _ if matches!(handling, Handling::Dedicated(_)) => self.run_alone(&command).await,
             _ => self.send_stateless(&command).await,
         }
     }
 
     /// The error text if the command `name` is unsupported, or not allowed while subscribed.
     fn rejection_for(&self, name: &str) -> Option<String> {
-        if self.key.resp == Resp::V2
-            && self.subscriptions.is_subscribed()
-            && !subscriptions::is_allowed_while_subscribed(name)
-        {
+        if self.key.resp == Resp::V2 && self.subscriptions.is_subscribed() && !is_allowed_while_subscribed(name) {
             return Some(format!(
                 "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             ));
@@ -339,25 +283,60 @@ impl Connection {
         Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {advice}"))
     }
 
-    /// Runs a subscription operation that may take long, and cancels it if the client disconnects.
-    async fn run_until_closed<A>(
+    /// Replies with the error `text`, after all earlier replies.
+    async fn reject(&mut self, text: &str) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        self.out.send_error(text);
+        Ok(())
+    }
+
+    /// Runs `work`, which may take long, and cancels it if the client disconnects.
+    async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Result<T, ConnectionClosed> {
+        tokio::select! {
+        biased;
+        outcome = work => Ok(outcome),
+        () = self.incoming.closed() => Err(ConnectionClosed),
+        }
+    }
+
+    async fn change_subscriptions(
         &mut self,
-        action: impl AsyncFnOnce(&mut Subscriptions, &LinkKey, A) -> Result<(), Vec<u8>>,
-        argument: A,
+        effect: ConnectionEffect,
+        names: &[&[u8]],
     ) -> Result<(), ConnectionClosed> {
-        let incoming = self.incoming.clone();
-        let closed = pin!(incoming.closed());
-        let result = tokio::select! {
-            biased;
-            result = action(&mut self.subscriptions, &self.key, argument) => result,
-            () = closed => return Err(ConnectionClosed),
+        self.wait_for_pending_replies().await?;
+        let names: Vec<Vec<u8>> = names.iter().map(|name| name.to_vec()).collect();
+        let change = async {
+            match effect {
+                ConnectionEffect::Subscribe(kind) => self.subscriptions.subscribe(&self.key, kind, &names).await,
+                ConnectionEffect::Unsubscribe(kind) => {
+                    self.subscriptions.unsubscribe(self.key.resp, kind, names).await;
+                    Ok(())
+                }
+                _ => self.subscriptions.monitor(&self.key).await,
+            }
         };
-        match result {
+        match self.unless_closed(change).await? {
             Ok(()) => {}
             Err(line) if line.is_empty() => return Err(ConnectionClosed),
-            Err(line) => self.send_reply(&line),
+            Err(line) => self.out.send_reply(&line),
         }
-        self.out.flush();
+        Ok(())
+    }
+
+    /// Runs `command`, together with any buffered commands of the same transaction.
+    async fn run_transaction_commands(&mut self, command: Vec<u8>) -> Result<(), ConnectionClosed> {
+        self.wait_for_pending_replies().await?;
+        let mut transaction = self.transaction.take().unwrap_or_default();
+        let mut steps = vec![transaction.prepare_step(&self.cluster, command)];
+        while transaction.is_open_after(&steps)
+            && let Some(command) = self.next_command().await?
+        {
+            steps.push(transaction.prepare_step(&self.cluster, command));
+        }
+        let runner = TransactionRunner { cluster: &self.cluster, key: &self.key, out: &self.out };
+        self.unless_closed(runner.run(&mut transaction, &mut steps)).await??;
+        self.transaction = transaction.finish_if_inactive();
         Ok(())
     }
 
@@ -412,17 +391,13 @@ impl Connection {
         self.subscriptions.close();
         (self.dedicated, self.preamble, self.parked) = (None, None, Vec::new());
         self.switch_link_key(LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 });
-        self.send_reply(b"+RESET\r\n");
+        self.out.send_reply(b"+RESET\r\n");
         Ok(())
     }
 
     fn switch_link_key(&mut self, key: LinkKey) {
-        self.shared = ClusterStream::with_shared_links(
-            self.cluster.clone(),
-            key.clone(),
-            crate::pools::Lane::Data,
-            self.retry_policy,
-        );
+        self.shared =
+            ClusterStream::with_shared_links(self.cluster.clone(), key.clone(), Lane::Data, self.retry_policy);
         if let Some(dedicated) = self.dedicated.take().filter(|_| self.preamble.is_some()) {
             self.parked.push((self.key.clone(), dedicated));
         }
@@ -447,7 +422,7 @@ impl Connection {
             node.links.reset_and_return(link);
             self.switch_link_key(key);
         }
-        self.send_reply(&reply);
+        self.out.send_reply(&reply);
         Ok(())
     }
 
@@ -457,13 +432,13 @@ impl Connection {
         command: &[u8],
     ) -> Result<Option<(Rc<Node>, DedicatedLink, Vec<u8>)>, ConnectionClosed> {
         loop {
-            let home = self.cluster.default_node().ok_or(ConnectionClosed)?;
+            let node = self.cluster.default_node().ok_or(ConnectionClosed)?;
             let attempt = async {
-                let Some(mut link) = self.take_node_link(&home).await? else { return Ok(None) };
-                let reply = link.request(command).await.map_err(|_| ConnectionClosed)?;
-                Ok(Some((home.clone(), link, reply)))
+                let Some(mut link) = self.take_node_link(&node).await? else { return Ok(None) };
+                let reply = link.request(command).await?;
+                Ok(Some((node.clone(), link, reply)))
             };
-            if let Some(outcome) = self.cluster.unless_silent(&home, attempt).await {
+            if let Some(outcome) = self.cluster.unless_silent(&node, attempt).await {
                 return outcome;
             }
         }
@@ -471,10 +446,10 @@ impl Connection {
 
     /// Takes a dedicated link to `node`. `None` if it was rejected; the client has received that error.
     async fn take_node_link(&self, node: &Node) -> Result<Option<DedicatedLink>, ConnectionClosed> {
-        match node.links.take_node_link(&self.key).await {
+        match node.links.dedicated.take(&self.key, DedicatedUse::ClusterNode).await {
             Ok(link) => Ok(Some(link)),
-            Err(crate::links::DedicatedLinkError::Refused(line)) => {
-                self.send_error(String::from_utf8_lossy(&line));
+            Err(DedicatedLinkError::Refused(line)) => {
+                self.out.send_error(String::from_utf8_lossy(&line));
                 Ok(None)
             }
             Err(_) => Err(ConnectionClosed),
@@ -488,22 +463,20 @@ impl Connection {
         match arg.as_slice() {
             b"tracking" => self.handle_client_tracking(command, &argv).await,
             b"caching" => {
-                self.wait_for_pending_replies().await?;
-                self.send_error("ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT");
-                Ok(())
+                self.reject("ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT").await
             }
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
                 // Validated but not applied, because this connection keeps no link to a node for long.
                 self.wait_for_pending_replies().await?;
                 let Some((_, _, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
-                self.send_reply(&reply);
+                self.out.send_reply(&reply);
                 Ok(())
             }
             b"id" if argv.len() == 2 => {
                 self.wait_for_pending_replies().await?;
                 let mut reply = Vec::new();
                 frame::integer(i64::try_from(self.id).unwrap_or(i64::MAX), &mut reply);
-                self.send_reply(&reply);
+                self.out.send_reply(&reply);
                 Ok(())
             }
             _ => self.send_stateless(command).await,
@@ -515,7 +488,7 @@ impl Connection {
         self.wait_for_pending_replies().await?;
         let has = |option: &str| argv.iter().any(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
         if has("redirect") || has("optin") || has("optout") {
-            self.send_error(
+            self.out.send_error(
                 "ERR REDIRECT, OPTIN and OPTOUT are not available through Lockgate on a cluster; use RESP3 and CLIENT TRACKING ON",
             );
             return Ok(());
@@ -526,76 +499,31 @@ impl Connection {
             (self.dedicated, self.parked) = (None, Vec::new());
             if has("bcast") {
                 // BCAST covers keys that were never read, so open a link to every master with a command that goes to all of them.
-                let mut ping = Vec::new();
-                encode_command(&[&b"DBSIZE"[..]], &mut ping);
-                let ignored: Rc<dyn Sink> = Rc::new(output::DiscardSink(self.out.clone()));
+                let ignored: Rc<dyn Sink> = Rc::new(DiscardSink(self.out.clone()));
                 let sink = std::mem::replace(&mut self.sink, ignored);
-                let sent = self.send_dedicated(&ping).await;
+                let sent = self.send_dedicated(&encoded(&[b"DBSIZE"])).await;
                 self.sink = sink;
                 sent?;
                 self.wait_for_pending_replies().await?;
             }
         }
-        self.send_reply(&reply);
+        self.out.send_reply(&reply);
         Ok(())
     }
 
     /// Runs `WAIT` or `WAITAOF` on every master, each after a dummy write, and replies with the minimum.
     async fn wait_for_replicas(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
         self.wait_for_pending_replies().await?;
-        let mut minimum: Option<Vec<i64>> = None;
         let mut waits = Vec::new();
         for slot in self.cluster.one_slot_per_master() {
             let node = self.cluster.master_of(slot).ok_or(ConnectionClosed)?;
             let Some(link) = self.take_node_link(&node).await? else { return Ok(()) };
             waits.push(wait_on(node, link, slot, command));
         }
-        let all = join_all(waits);
-        let incoming = self.incoming.clone();
-        let closed = pin!(incoming.closed());
-        let replies = tokio::select! {
-            replies = all => replies,
-            () = closed => return Err(ConnectionClosed),
-        };
-        for reply in replies {
-            let reply = reply.ok_or(ConnectionClosed)?;
-            let value = frame::decode(&reply).map_err(|_| ConnectionClosed)?;
-            let numbers: Vec<i64> = match (&value, value.as_array()) {
-                (frame::Value::Integer(number), _) => vec![*number],
-                (_, Some(numbers)) => numbers.iter().filter_map(frame::Value::as_integer).collect(),
-                _ => {
-                    self.send_reply(&reply);
-                    return Ok(());
-                }
-            };
-            minimum = Some(match minimum {
-                None => numbers,
-                Some(minimum) => minimum.into_iter().zip(numbers).map(|(a, b)| a.min(b)).collect(),
-            });
-        }
-        let (minimum, mut reply) = (minimum.unwrap_or_default(), Vec::new());
-        if minimum.len() > 1 {
-            frame::array(minimum.len(), &mut reply);
-        }
-        minimum.iter().for_each(|number| frame::integer(*number, &mut reply));
-        self.send_reply(&reply);
+        let replies: Option<Vec<_>> = self.unless_closed(join_all(waits)).await?.into_iter().collect();
+        self.out.send_reply(&replies.and_then(minimum_reply).ok_or(ConnectionClosed)?);
         Ok(())
     }
-}
-
-/// Writes a key that expires at once, then sends `command` and returns its reply.
-async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: super::slot::Slot, command: &[u8]) -> Option<Vec<u8>> {
-    let key = format!("lockgate:wait:{{{}}}", slot.tag());
-    let mut write = Vec::new();
-    encode_command(&["SET", &key, "", "PX", "1"], &mut write);
-    let written = link.request(&write).await.ok()?;
-    let reply = link.request(command).await.ok()?;
-    node.links.return_dedicated(link);
-    // If the write failed, WAIT reports success regardless of other connections' writes, so report zero replicas.
-    if written.starts_with(b"-") && reply.starts_with(b":") {
-        return Some(b":0\r\n".to_vec());
-    }
-    Some(reply)
 }
 
 /// The link key after a successful `AUTH`, `SELECT` or `HELLO` with these arguments.
@@ -608,7 +536,7 @@ fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
         [name, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(None, password),
         [name, user, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(Some(user), password),
         [name, db] if name.eq_ignore_ascii_case(b"select") => {
-            key.db = std::str::from_utf8(db).ok().and_then(|db| db.parse().ok()).unwrap_or(key.db);
+            key.db = parse_number(db).unwrap_or(key.db);
         }
         [_, version, rest @ ..] => {
             key.resp = if *version == b"3" { Resp::V3 } else { Resp::V2 };
@@ -621,19 +549,4 @@ fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
         _ => {}
     }
     key
-}
-
-/// The route of a complete command.
-fn route_of(cluster: &Cluster, command: &[u8]) -> Option<Route> {
-    let (upstream_info, frame) = (cluster.upstream_info(), scan_frame(command)?);
-    Some(route(&KnownCommands { table: &upstream_info.table, catalog: &upstream_info.catalog }, command, &frame))
-}
-
-/// The slot of a command's keys.
-fn slot_of(cluster: &Cluster, command: &[u8]) -> Option<super::slot::Slot> {
-    match route_of(cluster, command)? {
-        Route::Slot(slot) => Some(slot),
-        Route::Split(parts, _) => parts.first().map(|(slot, _)| *slot),
-        _ => None,
-    }
 }

@@ -7,10 +7,14 @@ use std::task::Waker;
 use tokio::sync::Notify;
 
 use crate::link::{PushListener, ReplyLoss, Sink};
-use crate::pipe::PipeChannel;
+use crate::transport::pipe::PipeChannel;
+use lockgate_resp::protocol::frame;
 
 /// Overflow size above which links stop reading from the nodes.
 const BUFFER_MAX_BYTES: usize = 1 << 20;
+
+/// The error that ends a cluster connection's task.
+pub(super) struct ConnectionClosed;
 
 pub(super) struct ConnectionOutput {
     weak_self: Weak<ConnectionOutput>,
@@ -112,6 +116,16 @@ impl ConnectionOutput {
         });
     }
 
+    pub(super) fn send_reply(&self, reply: &[u8]) {
+        self.deliver(reply, 1);
+    }
+
+    pub(super) fn send_error(&self, text: impl AsRef<str>) {
+        let mut line = Vec::new();
+        frame::error(text.as_ref(), &mut line);
+        self.send_reply(&line);
+    }
+
     /// Tells a tracking client that any key may have changed.
     pub(super) fn push_invalidate_all(&self) {
         self.send_push(b">2\r\n$10\r\ninvalidate\r\n_\r\n".to_vec());
@@ -150,7 +164,7 @@ impl Sink for ConnectionOutput {
         }
     }
 
-    fn on_lost(&self, replies: u32, _cut: bool, why: &ReplyLoss) {
+    fn on_lost(&self, replies: u32, _is_partial: bool, why: &ReplyLoss) {
         match why {
             ReplyLoss::Refused(line) => {
                 for _ in 0..replies {
@@ -191,5 +205,11 @@ impl Sink for DiscardSink {
     fn flush(&self) {
         self.0.reply_arrived.notify_one();
     }
-    fn on_lost(&self, _replies: u32, _cut: bool, _why: &ReplyLoss) {}
+    fn on_lost(&self, _replies: u32, _is_partial: bool, _why: &ReplyLoss) {}
+}
+
+impl From<std::io::Error> for ConnectionClosed {
+    fn from(_: std::io::Error) -> ConnectionClosed {
+        ConnectionClosed
+    }
 }

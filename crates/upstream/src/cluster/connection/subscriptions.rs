@@ -4,22 +4,24 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
+use std::time::Duration;
 
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::Mutex;
 
 use super::output::ConnectionOutput;
+use super::subscription_link::{LinkPurpose, SubscriptionLink};
+use crate::cluster::nodes::{Cluster, Node};
 use crate::cluster::redirect::Redirect;
 use crate::cluster::slot::Slot;
-use crate::cluster::stream::RetryPolicy;
-use crate::cluster::{Cluster, Node};
 use crate::connect::LinkKey;
-use crate::dedicated::DedicatedLink;
-use crate::link::Sink;
+use crate::link::dedicated::DedicatedLink;
+use crate::link::{RetryPolicy, Sink};
+use crate::links::DedicatedLinkError;
+use crate::links::dedicated::DedicatedUse;
 use lockgate_core::domain::Resp;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::SubscriptionKind;
-use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{self, Value, decode};
 
 /// Whether a RESP2 client may send the command `name` while it has subscriptions.
@@ -29,43 +31,14 @@ pub(super) fn is_allowed_while_subscribed(name: &str) -> bool {
 
 /// Maximum attempts to subscribe, for example while a sharded channel's slot is moving.
 const ATTEMPTS_MAX: u32 = 100;
-const RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How often the subscriptions are compared with the list of masters.
-const MAINTAIN_EVERY: std::time::Duration = std::time::Duration::from_millis(500);
+const MAINTAIN_EVERY: Duration = Duration::from_millis(500);
 /// The prefix of keyspace notification channels.
 const KEYSPACE_PREFIX: &[u8] = b"__key";
 
-/// What a subscription link is used for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum LinkPurpose {
-    /// Channels and patterns.
-    Plain,
-    /// Sharded channels.
-    Shard,
-    /// Keyspace notifications from a master other than the one that `Plain` uses.
-    Keyspace,
-    Monitor,
-}
-
-/// A link on which one node sends messages or `MONITOR` output.
-struct SubscriptionLink {
-    purpose: LinkPurpose,
-    node: Rc<Node>,
-    out: RefCell<Vec<u8>>,
-    waker: RefCell<Option<Waker>>,
-    pending_acks: Cell<usize>,
-    /// The pending acknowledgements are not forwarded to the client.
-    suppress_acks: Cell<bool>,
-    refusal: RefCell<Option<Vec<u8>>>,
-    changed: Notify,
-    is_closed: Cell<bool>,
-}
-
 /// The subscriptions of one cluster connection.
-#[derive(Clone)]
-pub(super) struct Subscriptions(Rc<SubscriptionState>);
-
-struct SubscriptionState {
+pub(super) struct Subscriptions {
     cluster: Rc<Cluster>,
     out: Rc<ConnectionOutput>,
     key: RefCell<Option<LinkKey>>,
@@ -80,93 +53,77 @@ struct SubscriptionState {
 }
 
 impl Subscriptions {
-    pub(super) fn new(cluster: Rc<Cluster>, out: Rc<ConnectionOutput>, retry_policy: RetryPolicy) -> Subscriptions {
-        let (key, links, names) = (RefCell::default(), RefCell::default(), RefCell::default());
-        let (is_monitor, update_lock) = (Cell::default(), Mutex::default());
-        Subscriptions(Rc::new(SubscriptionState {
-            cluster,
-            out,
-            key,
-            links,
-            names,
-            is_monitor,
-            update_lock,
-            retry_policy,
-        }))
+    pub(super) fn new(cluster: Rc<Cluster>, out: Rc<ConnectionOutput>, retry_policy: RetryPolicy) -> Rc<Subscriptions> {
+        let (key, links, names, is_monitor, update_lock) = Default::default();
+        Rc::new(Subscriptions { cluster, out, key, links, names, is_monitor, update_lock, retry_policy })
     }
 
     /// Whether any channel or pattern is subscribed.
     pub(super) fn is_subscribed(&self) -> bool {
-        self.0.names.borrow().iter().any(|names| !names.is_empty())
+        self.names.borrow().iter().any(|names| !names.is_empty())
     }
 
     /// Closes all subscription links and clears the subscriptions.
-    pub(super) fn close(&mut self) {
-        for subscription in self.0.links.take() {
+    pub(super) fn close(&self) {
+        for subscription in self.links.take() {
             subscription.close();
         }
-        self.0.names.take();
+        self.names.take();
+        self.is_monitor.set(false);
     }
 
     /// The error is the reply for the client, or empty if the connection must close.
     pub(super) async fn subscribe(
-        &mut self,
+        self: &Rc<Self>,
         key: &LinkKey,
-        (kind, names): (SubscriptionKind, Vec<Vec<u8>>),
+        kind: SubscriptionKind,
+        names: &[Vec<u8>],
     ) -> Result<(), Vec<u8>> {
-        self.0.key.replace(Some(key.clone()));
-        let _guard = self.0.update_lock.lock().await;
-        self.0.subscribe_routed(kind, &names, false).await
+        self.key.replace(Some(key.clone()));
+        let _guard = self.update_lock.lock().await;
+        self.subscribe_routed(kind, names, false).await
     }
 
-    pub(super) async fn unsubscribe(
-        &mut self,
-        key: &LinkKey,
-        (kind, names): (SubscriptionKind, Vec<Vec<u8>>),
-    ) -> Result<(), Vec<u8>> {
-        let state = self.0.clone();
-        let _guard = state.update_lock.lock().await;
-        let known = self.0.names.borrow()[kind as usize].clone();
+    pub(super) async fn unsubscribe(&self, resp: Resp, kind: SubscriptionKind, names: Vec<Vec<u8>>) {
+        let _guard = self.update_lock.lock().await;
+        let known = self.names.borrow()[kind as usize].clone();
         let is_all = names.is_empty();
         let targets: Vec<Vec<u8>> = if is_all { known.iter().cloned().collect() } else { names };
         if targets.is_empty() {
-            self.0.acknowledge(kind, false, None, key.resp);
+            self.acknowledge(kind, false, None, resp);
         }
         for name in targets {
-            let was_known = self.0.names.borrow_mut()[kind as usize].remove(&name);
+            let was_known = self.names.borrow_mut()[kind as usize].remove(&name);
             if was_known {
-                self.0.clone().send_unsubscribe(kind, &name).await?;
+                self.send_unsubscribe(kind, &name);
             }
-            self.0.acknowledge(kind, false, Some(&name), key.resp);
+            self.acknowledge(kind, false, Some(&name), resp);
         }
         if !self.is_subscribed() {
             self.close();
         }
-        Ok(())
     }
 
-    pub(super) async fn monitor(&mut self, key: &LinkKey, (): ()) -> Result<(), Vec<u8>> {
-        let slots = self.0.cluster.one_slot_per_master();
-        self.0.key.replace(Some(key.clone()));
+    pub(super) async fn monitor(self: &Rc<Self>, key: &LinkKey) -> Result<(), Vec<u8>> {
+        let slots = self.cluster.one_slot_per_master();
+        self.key.replace(Some(key.clone()));
         for slot in slots {
-            let node = self.0.cluster.master_of(slot).ok_or_else(Vec::new)?;
-            let subscription = self.0.clone().get_or_open_link(LinkPurpose::Monitor, node).await?;
+            let node = self.cluster.master_of(slot).ok_or_else(Vec::new)?;
+            let subscription = self.clone().get_or_open_link(LinkPurpose::Monitor, node).await?;
             subscription.pending_acks.set(1);
             subscription.send(&[&b"MONITOR"[..]]);
             while subscription.pending_acks.get() > 0 && !subscription.is_closed.get() {
                 if let Some(line) = subscription.refusal.take() {
                     subscription.close();
                     // If the client already got +OK, a later node's rejection can only close the connection.
-                    return Err(if self.0.is_monitor.get() { Vec::new() } else { line });
+                    return Err(if self.is_monitor.get() { Vec::new() } else { line });
                 }
                 subscription.changed.notified().await;
             }
         }
         Ok(())
     }
-}
 
-impl SubscriptionState {
     /// Returns the link to `node` for `purpose`, and opens it if necessary.
     async fn get_or_open_link(
         self: Rc<Self>,
@@ -180,24 +137,15 @@ impl SubscriptionState {
             return Ok(subscription.clone());
         }
         let key = self.key.borrow().clone().ok_or_else(Vec::new)?;
-        let link = match node.links.take_node_link(&LinkKey { resp: Resp::V3, ..key }).await {
+        let link = match node.links.dedicated.take(&LinkKey { resp: Resp::V3, ..key }, DedicatedUse::ClusterNode).await
+        {
             Ok(link) => link,
-            Err(crate::links::DedicatedLinkError::Refused(line)) => {
+            Err(DedicatedLinkError::Refused(line)) => {
                 return Err([b"-", &*line, b"\r\n"].concat());
             }
             Err(_) => return Err(Vec::new()),
         };
-        let subscription = Rc::new(SubscriptionLink {
-            purpose,
-            node,
-            out: RefCell::default(),
-            waker: RefCell::default(),
-            pending_acks: Cell::new(0),
-            suppress_acks: Cell::new(false),
-            refusal: RefCell::default(),
-            changed: Notify::new(),
-            is_closed: Cell::new(false),
-        });
+        let subscription = SubscriptionLink::new(purpose, node);
         self.links.borrow_mut().push(subscription.clone());
         let (state, listening) = (self.clone(), subscription.clone());
         tokio::task::spawn_local(async move { state.listen(&listening, link).await });
@@ -260,11 +208,8 @@ impl SubscriptionState {
         names: &[Vec<u8>],
         suppress_acks: bool,
     ) -> Result<(), Vec<u8>> {
-        let command: &[u8] = match kind {
-            SubscriptionKind::Plain => b"SUBSCRIBE",
-            SubscriptionKind::Pattern => b"PSUBSCRIBE",
-            SubscriptionKind::Shard => b"SSUBSCRIBE",
-        };
+        let command = command_name(kind, true).to_ascii_uppercase();
+        let command = command.as_bytes();
         let subscription = self.clone().get_or_open_link(purpose, node.clone()).await?;
         subscription.refusal.take();
         subscription.pending_acks.set(names.len());
@@ -296,7 +241,7 @@ impl SubscriptionState {
             (kind, names.range(KEYSPACE_PREFIX.to_vec()..).take_while(is_keyspace).cloned().collect::<Vec<_>>())
         });
         let new = (new_kind, new.iter().filter(is_keyspace).cloned().collect::<Vec<_>>());
-        let masters = self.cluster.nodes.borrow().masters.clone();
+        let masters = self.cluster.known_masters();
         for node in masters.iter().filter(|node| !Rc::ptr_eq(node, plain)) {
             let is_node_link = |subscription: &SubscriptionLink| {
                 subscription.purpose == LinkPurpose::Keyspace && Rc::ptr_eq(&subscription.node, node)
@@ -330,12 +275,9 @@ impl SubscriptionState {
     }
 
     /// Unsubscribes from `name` on all relevant links, without waiting for acknowledgements.
-    async fn send_unsubscribe(self: Rc<Self>, kind: SubscriptionKind, name: &[u8]) -> Result<(), Vec<u8>> {
-        let command: &[u8] = match kind {
-            SubscriptionKind::Plain => b"UNSUBSCRIBE",
-            SubscriptionKind::Pattern => b"PUNSUBSCRIBE",
-            SubscriptionKind::Shard => b"SUNSUBSCRIBE",
-        };
+    fn send_unsubscribe(&self, kind: SubscriptionKind, name: &[u8]) {
+        let command = command_name(kind, false).to_ascii_uppercase();
+        let command = command.as_bytes();
         let links: Vec<Rc<SubscriptionLink>> = self.links.borrow().clone();
         let is_shard = kind == SubscriptionKind::Shard;
         for subscription in links.iter().filter(|subscription| {
@@ -343,7 +285,6 @@ impl SubscriptionState {
         }) {
             subscription.send(&[command, name]);
         }
-        Ok(())
     }
 
     /// Sends the client an acknowledgement (`subscribe`, `punsubscribe` and so on) with its subscription count.
@@ -353,17 +294,9 @@ impl SubscriptionState {
             SubscriptionKind::Shard => names[SubscriptionKind::Shard as usize].len(),
             _ => names[SubscriptionKind::Plain as usize].len() + names[SubscriptionKind::Pattern as usize].len(),
         };
-        let frame_type = match (kind, is_new) {
-            (SubscriptionKind::Plain, true) => "subscribe",
-            (SubscriptionKind::Plain, false) => "unsubscribe",
-            (SubscriptionKind::Pattern, true) => "psubscribe",
-            (SubscriptionKind::Pattern, false) => "punsubscribe",
-            (SubscriptionKind::Shard, true) => "ssubscribe",
-            (SubscriptionKind::Shard, false) => "sunsubscribe",
-        };
         let mut out = Vec::new();
         frame::push(resp, 3, &mut out);
-        frame::bulk(frame_type, &mut out);
+        frame::bulk(command_name(kind, is_new), &mut out);
         match name {
             Some(name) => frame::bulk(name, &mut out),
             None => frame::null(resp, &mut out),
@@ -499,7 +432,7 @@ impl SubscriptionState {
     /// Subscribes to a sharded channel again, on the current master of its slot.
     async fn resubscribe_shard_channel(self: Rc<Self>, channel: Vec<u8>) {
         for _ in 0..ATTEMPTS_MAX {
-            self.cluster.state().mark_map_suspect();
+            self.cluster.state.mark_map_suspect();
             let guard = self.update_lock.lock().await;
             let is_wanted = self.names.borrow()[SubscriptionKind::Shard as usize].contains(&channel);
             if !is_wanted
@@ -519,20 +452,14 @@ impl SubscriptionState {
     }
 }
 
-impl SubscriptionLink {
-    fn send<W: AsRef<[u8]>>(&self, argv: &[W]) {
-        encode_command(argv, &mut self.out.borrow_mut());
-        self.wake();
-    }
-
-    fn close(&self) {
-        self.is_closed.set(true);
-        self.wake();
-    }
-
-    fn wake(&self) {
-        if let Some(waker) = self.waker.borrow().as_ref() {
-            waker.wake_by_ref();
-        }
+/// The command that subscribes or unsubscribes, which is also the type of its acknowledgement.
+fn command_name(kind: SubscriptionKind, is_new: bool) -> &'static str {
+    match (kind, is_new) {
+        (SubscriptionKind::Plain, true) => "subscribe",
+        (SubscriptionKind::Plain, false) => "unsubscribe",
+        (SubscriptionKind::Pattern, true) => "psubscribe",
+        (SubscriptionKind::Pattern, false) => "punsubscribe",
+        (SubscriptionKind::Shard, true) => "ssubscribe",
+        (SubscriptionKind::Shard, false) => "sunsubscribe",
     }
 }

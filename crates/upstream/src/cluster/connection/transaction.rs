@@ -1,25 +1,26 @@
 //! `MULTI` and `WATCH` on a cluster. A transaction runs on one node. If its slot moves before `EXEC`, the commands are queued again on the
 //! new node without the client noticing. If keys were watched, the transaction aborts as if one had changed.
 
-use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Connection, ConnectionClosed, route_of, slot_of};
-use crate::caller::call_on_link;
-use crate::cluster::Node;
+use super::output::{ConnectionClosed, ConnectionOutput};
 use crate::cluster::merge::MergeStrategy;
+use crate::cluster::nodes::{Cluster, Node};
 use crate::cluster::redirect::Redirect;
-use crate::cluster::route::{Route, keys_of};
+use crate::cluster::route::{KnownCommands, Route, keys_of, route, scan_frame};
 use crate::cluster::slot::Slot;
-use crate::dedicated::DedicatedLink;
+use crate::connect::LinkKey;
 use crate::link::Sink;
+use crate::link::dedicated::DedicatedLink;
+use crate::links::dedicated::DedicatedUse;
+use crate::wire::{ASKING, encoded};
 use lockgate_core::domain::Resp;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::{ConnectionEffect, Handling, resolve};
-use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_resp::protocol::args::args;
 
 /// Pause before a retry after `TRYAGAIN` or `CLUSTERDOWN`.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -29,7 +30,6 @@ const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot"
 const SLOT_MOVING_ERROR: &str = "TRYAGAIN the keys of this transaction are moving to another node; try again";
 /// A `GET` without a key. The server rejects it, which makes `EXEC` abort the transaction.
 const INVALID_COMMAND: &[u8] = b"*1\r\n$3\r\nGET\r\n";
-const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 const DISCARD: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
 /// Enough of a reply to tell its kind.
@@ -56,13 +56,6 @@ pub(super) struct Transaction {
     needs_reset: bool,
 }
 
-impl Transaction {
-    /// Whether `MULTI` has been accepted, and `EXEC` or `DISCARD` has not.
-    pub(super) fn is_open(&self) -> bool {
-        self.is_open
-    }
-}
-
 /// Why a command cannot be part of a transaction: it spans several nodes or several slots.
 enum Spans {
     Nodes,
@@ -70,103 +63,27 @@ enum Spans {
 }
 
 /// One command of a transaction.
-struct TransactionStep {
+pub(super) struct TransactionStep {
     name: Vec<u8>,
     command: Vec<u8>,
     /// If set, the client gets this error and the transaction aborts.
     refusal: Option<String>,
 }
 
-impl Connection {
-    /// Runs `command`, together with any buffered commands of the same transaction.
-    pub(super) async fn run_transaction_commands(&mut self, command: Vec<u8>) -> Result<(), ConnectionClosed> {
-        self.wait_for_pending_replies().await?;
-        let mut transaction = self.transaction.take().unwrap_or_default();
-        let mut steps = vec![self.prepare_step(&mut transaction, command)];
-        while is_open_after(&steps, transaction.is_open)
-            && let Some(command) = self.next_command().await?
-        {
-            steps.push(self.prepare_step(&mut transaction, command));
-        }
-        let incoming = self.incoming.clone();
-        let closed = pin!(incoming.closed());
-        let is_active = tokio::select! {
-            biased;
-            ran = self.run(&mut transaction, &mut steps) => ran?,
-            () = closed => return Err(ConnectionClosed),
-        };
-        match is_active {
-            true => self.transaction = Some(transaction),
-            false => {
-                if let Some((node, node_link)) = transaction.node_link.take() {
-                    match transaction.needs_reset {
-                        true => node.links.reset_and_return(node_link),
-                        false => node.links.return_dedicated(node_link),
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
+/// Runs the steps of a transaction for a connection with the settings `key`, and writes their replies to `out`.
+pub(super) struct TransactionRunner<'a> {
+    pub cluster: &'a Rc<Cluster>,
+    pub key: &'a LinkKey,
+    pub out: &'a ConnectionOutput,
+}
 
-    fn prepare_step(&self, transaction: &mut Transaction, command: Vec<u8>) -> TransactionStep {
-        let name = args(&command).next().unwrap_or_default().to_ascii_lowercase();
-        let slot = slot_of(&self.cluster, &command);
-        let is_cross_slot = matches!((slot, transaction.slot), (Some(slot), Some(first)) if slot != first);
-        let refusal = match self.command_span(&command) {
-            _ if is_cross_slot => Some(CROSS_SLOT.to_owned()),
-            Some(Spans::Slots) => Some(CROSS_SLOT.to_owned()),
-            Some(Spans::Nodes) => Some(format!(
-                "ERR '{}' involves several nodes, but a transaction runs on one; send it outside of MULTI",
-                name.escape_ascii()
-            )),
-            None => None,
-        };
-        if transaction.slot.is_none() && refusal.is_none() {
-            transaction.slot = slot;
-        }
-        transaction.needs_reset |= self.changes_link_state(&name, &command);
-        TransactionStep { name, command, refusal }
-    }
-
-    /// Whether `command` needs several nodes or slots; `None` if one node can run it.
-    fn command_span(&self, command: &[u8]) -> Option<Spans> {
-        let name = args(command).next().unwrap_or_default().to_ascii_lowercase();
-        if matches!(&*name, b"auth" | b"hello" | b"select" | b"cluster" | b"monitor") || name.ends_with(b"subscribe") {
-            return Some(Spans::Nodes);
-        }
-        match route_of(&self.cluster, command)? {
-            // Any one master's reply is acceptable.
-            Route::AllMasters(MergeStrategy::Info | MergeStrategy::AnyNonNil) => None,
-            Route::AllMasters(_) | Route::Scan => Some(Spans::Nodes),
-            Route::Split(..) => Some(Spans::Slots),
-            _ => None,
-        }
-    }
-
-    fn changes_link_state(&self, name: &[u8], command: &[u8]) -> bool {
-        let facts = self.cluster.upstream_info();
-        let Some(entry) = facts.table.find(name) else { return true };
-        let effect = match entry.handling {
-            Handling::ByArgs(look) => resolve(look, &args(command).collect::<Vec<_>>()).1,
-            _ => entry.effect,
-        };
-        let transaction_effects = [
-            ConnectionEffect::Multi,
-            ConnectionEffect::Exec,
-            ConnectionEffect::Discard,
-            ConnectionEffect::Watch,
-            ConnectionEffect::Unwatch,
-        ];
-        name == b"client" || !(effect == ConnectionEffect::None || transaction_effects.contains(&effect))
-    }
-
-    /// Runs and answers `steps`, following redirects. Returns `false` if no transaction or watch remains.
-    async fn run(
+impl TransactionRunner<'_> {
+    /// Runs and answers `steps`, following redirects.
+    pub(super) async fn run(
         &self,
         transaction: &mut Transaction,
         mut steps: &mut [TransactionStep],
-    ) -> Result<bool, ConnectionClosed> {
+    ) -> Result<(), ConnectionClosed> {
         let until = Instant::now() + self.cluster.hold_timeout();
         while !steps.is_empty() {
             let node = self.node_for(transaction).ok_or(ConnectionClosed)?;
@@ -185,12 +102,12 @@ impl Connection {
                 Redirect::Ask(address) => transaction.importing_node = Some(self.cluster.mark_importing(&address)),
                 Redirect::TryAgain => tokio::time::sleep(RETRY_PAUSE).await,
                 Redirect::ClusterDown | Redirect::NotMaster => {
-                    self.cluster.state().mark_map_suspect();
+                    self.cluster.state.mark_map_suspect();
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
         }
-        Ok(transaction.is_open || transaction.is_watching)
+        Ok(())
     }
 
     fn node_for(&self, transaction: &Transaction) -> Option<Rc<Node>> {
@@ -205,7 +122,7 @@ impl Connection {
         steps: &'a mut [TransactionStep],
     ) -> &'a mut [TransactionStep] {
         let Some((first, rest)) = steps.split_first_mut() else { return &mut [] };
-        self.send_error(SLOT_MOVING_ERROR);
+        self.out.send_error(SLOT_MOVING_ERROR);
         transaction.queued.clear();
         match &*first.name {
             b"exec" | b"discard" => transaction.reset(),
@@ -236,7 +153,7 @@ impl Connection {
             Err(redirect) => return Ok(Some(redirect)),
         };
         if transaction.importing_node.is_some() && !transaction.is_open {
-            node_link.request(ASKING).await.map_err(|_| ConnectionClosed)?;
+            node_link.request(ASKING).await?;
         }
         let is_watch_lost = transaction.is_watch_lost && (transaction.is_open || steps.len() > 1);
         let is_cancelled_exec = |step: &TransactionStep| is_watch_lost && step.name == b"exec";
@@ -255,7 +172,7 @@ impl Connection {
                     self.out.deliver(piece, u32::from(is_complete));
                 }
             });
-            let error = relayed.await.map_err(|_| ConnectionClosed)?;
+            let error = relayed.await?;
             if let Some(redirect) = error
                 .as_ref()
                 .and_then(|line| Redirect::parse(line, &node.address))
@@ -264,9 +181,9 @@ impl Connection {
                 return Ok(Some(redirect));
             }
             match (&error, &step.refusal) {
-                (Some(_), Some(refusal)) => self.send_error(refusal),
-                (Some(line), None) => self.send_reply(line),
-                (None, _) if is_cancelled_exec(step) => self.send_reply(self.aborted_exec_reply()),
+                (Some(_), Some(refusal)) => self.out.send_error(refusal),
+                (Some(line), None) => self.out.send_reply(line),
+                (None, _) if is_cancelled_exec(step) => self.out.send_reply(self.aborted_exec_reply()),
                 (None, _) => {}
             }
             *done += 1;
@@ -289,7 +206,7 @@ impl Connection {
         let mut argv: Vec<&[u8]> = vec![b"EXISTS"];
         for step in steps.iter().filter(|step| step.refusal.is_none()) {
             let keys = keys_of(&self.cluster.upstream_info().catalog, &args(&step.command).collect::<Vec<_>>());
-            if keys.is_empty() && slot_of(&self.cluster, &step.command).is_some() {
+            if keys.is_empty() && slot_of(self.cluster, &step.command).is_some() {
                 return false;
             }
             argv.extend(keys);
@@ -297,10 +214,7 @@ impl Connection {
         if argv.len() == 1 || Rc::ptr_eq(&source, importing_node) {
             return true;
         }
-        let mut request = Vec::new();
-        encode_command(&argv, &mut request);
-        let link = source.links.pick(&source.links.service_pool(self.key.db));
-        let reply = call_on_link(source.links.clone(), link, &request).await.unwrap_or_default();
+        let reply = source.links.call_as_service(self.key.db, &encoded(&argv)).await.unwrap_or_default();
         matches!(Redirect::parse(&reply, &source.address), Some(Redirect::Ask(_) | Redirect::Moved(..)))
     }
 
@@ -322,7 +236,7 @@ impl Connection {
         }
         // The watches ended with the old link.
         transaction.is_watch_lost |= transaction.is_watching;
-        let mut node_link = match node.links.take_node_link(&self.key).await {
+        let mut node_link = match node.links.dedicated.take(self.key, DedicatedUse::ClusterNode).await {
             Ok(node_link) => node_link,
             Err(_) if node.links.is_former() => return Ok(Err(Redirect::NotMaster)),
             // Close the connection: pipelined commands must not run outside their transaction.
@@ -333,35 +247,70 @@ impl Connection {
         }
         // `ASKING` before `MULTI` holds for the whole transaction.
         if transaction.importing_node.is_some() {
-            node_link.request(ASKING).await.map_err(|_| ConnectionClosed)?;
+            node_link.request(ASKING).await?;
         }
-        if node_link.request(MULTI).await.map_err(|_| ConnectionClosed)?.starts_with(b"-") {
+        if node_link.request(MULTI).await?.starts_with(b"-") {
             return Err(ConnectionClosed);
         }
         transaction.queued.iter().for_each(|command| node_link.push(command));
         for _ in 0..transaction.queued.len() {
-            let error = node_link.relay_reply(|_, _| ()).await.map_err(|_| ConnectionClosed)?;
+            let error = node_link.relay_reply(|_, _| ()).await?;
             if let Some(redirect) = error.and_then(|line| Redirect::parse(&line, &node.address)) {
                 return Ok(Err(redirect));
             }
         }
         if transaction.is_aborted {
-            node_link.request(INVALID_COMMAND).await.map_err(|_| ConnectionClosed)?;
+            node_link.request(INVALID_COMMAND).await?;
         }
         Ok(Ok(node_link))
     }
 }
 
-/// Whether the transaction is still open after `steps`.
-fn is_open_after(steps: &[TransactionStep], is_open: bool) -> bool {
-    steps.iter().fold(is_open, |is_open, step| match &*step.name {
-        b"multi" => true,
-        b"exec" | b"discard" => false,
-        _ => is_open,
-    })
-}
-
 impl Transaction {
+    /// Whether `MULTI` has been accepted, and `EXEC` or `DISCARD` has not.
+    pub(super) fn is_open(&self) -> bool {
+        self.is_open
+    }
+
+    pub(super) fn is_open_after(&self, steps: &[TransactionStep]) -> bool {
+        steps.iter().fold(self.is_open, |is_open, step| match &*step.name {
+            b"multi" => true,
+            b"exec" | b"discard" => false,
+            _ => is_open,
+        })
+    }
+
+    pub(super) fn prepare_step(&mut self, cluster: &Cluster, command: Vec<u8>) -> TransactionStep {
+        let name = args(&command).next().unwrap_or_default().to_ascii_lowercase();
+        let slot = slot_of(cluster, &command);
+        let is_cross_slot = matches!((slot, self.slot), (Some(slot), Some(first)) if slot != first);
+        let refusal = match command_span(cluster, &command) {
+            _ if is_cross_slot => Some(CROSS_SLOT.to_owned()),
+            Some(Spans::Slots) => Some(CROSS_SLOT.to_owned()),
+            Some(Spans::Nodes) => Some(format!(
+                "ERR '{}' involves several nodes, but a transaction runs on one; send it outside of MULTI",
+                name.escape_ascii()
+            )),
+            None => None,
+        };
+        if self.slot.is_none() && refusal.is_none() {
+            self.slot = slot;
+        }
+        self.needs_reset |= changes_link_state(cluster, &name, &command);
+        TransactionStep { name, command, refusal }
+    }
+
+    /// Gives the link back and returns `None` if neither a transaction nor a watch remains.
+    pub(super) fn finish_if_inactive(self) -> Option<Transaction> {
+        match self.node_link {
+            _ if self.is_open || self.is_watching => return Some(self),
+            Some((node, link)) if self.needs_reset => node.links.reset_and_return(link),
+            Some((node, link)) => node.links.return_dedicated(link),
+            None => {}
+        }
+        None
+    }
+
     fn reset(&mut self) {
         *self =
             Transaction { node_link: self.node_link.take(), needs_reset: self.needs_reset, ..Transaction::default() };
@@ -384,4 +333,51 @@ impl Transaction {
             _ => self.is_aborted |= self.is_open && is_refused,
         }
     }
+}
+
+/// The route of a complete command.
+fn route_of(cluster: &Cluster, command: &[u8]) -> Option<Route> {
+    let (upstream_info, frame) = (cluster.upstream_info(), scan_frame(command)?);
+    Some(route(&KnownCommands { table: &upstream_info.table, catalog: &upstream_info.catalog }, command, &frame))
+}
+
+/// The slot of a command's keys.
+fn slot_of(cluster: &Cluster, command: &[u8]) -> Option<Slot> {
+    match route_of(cluster, command)? {
+        Route::Slot(slot) => Some(slot),
+        Route::Split(parts, _) => parts.first().map(|(slot, _)| *slot),
+        _ => None,
+    }
+}
+
+/// Whether `command` needs several nodes or slots; `None` if one node can run it.
+fn command_span(cluster: &Cluster, command: &[u8]) -> Option<Spans> {
+    let name = args(command).next().unwrap_or_default().to_ascii_lowercase();
+    if matches!(&*name, b"auth" | b"hello" | b"select" | b"cluster" | b"monitor") || name.ends_with(b"subscribe") {
+        return Some(Spans::Nodes);
+    }
+    match route_of(cluster, command)? {
+        // Any one master's reply is acceptable.
+        Route::AllMasters(MergeStrategy::Info | MergeStrategy::AnyNonNil) => None,
+        Route::AllMasters(_) | Route::Scan => Some(Spans::Nodes),
+        Route::Split(..) => Some(Spans::Slots),
+        _ => None,
+    }
+}
+
+fn changes_link_state(cluster: &Cluster, name: &[u8], command: &[u8]) -> bool {
+    let upstream_info = cluster.upstream_info();
+    let Some(entry) = upstream_info.table.find(name) else { return true };
+    let effect = match entry.handling {
+        Handling::ByArgs(rule) => resolve(rule, &args(command).collect::<Vec<_>>()).1,
+        _ => entry.effect,
+    };
+    let transaction_effects = [
+        ConnectionEffect::Multi,
+        ConnectionEffect::Exec,
+        ConnectionEffect::Discard,
+        ConnectionEffect::Watch,
+        ConnectionEffect::Unwatch,
+    ];
+    name == b"client" || !(effect == ConnectionEffect::None || transaction_effects.contains(&effect))
 }

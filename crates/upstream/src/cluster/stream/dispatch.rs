@@ -1,34 +1,24 @@
 //! Distributes a batch of commands over the node pipelines. A command with one key needs no allocation.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::RouteCache;
 use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PartId, ReplyState, StreamEntry};
-use super::{ClusterStream, RetryPolicy, StreamState};
-use crate::cluster::connection::ClientControlCommand;
-use crate::cluster::map::SlotMap;
+use super::{ClusterStream, StreamState};
+use crate::cluster::control::ClientControlCommand;
+use crate::cluster::merge::MergeStrategy;
+use crate::cluster::nodes::{NO_SLOT_MAP_REASON, Node};
 use crate::cluster::route::{KnownCommands, Route, has_one_leading_key, route, scan_frame};
+use crate::cluster::scan::next_request;
 use crate::cluster::slot::Slot;
-use crate::cluster::{NO_SLOT_MAP_REASON, Node, scan};
-use crate::link::{ReplyLoss, Sink};
+use crate::link::{ReplyLoss, RetryPolicy, Sink};
+use crate::wire::ASKING;
 use lockgate_config::url::Address;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::{args, peek_command};
-
-const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
-
-/// Maps slots to node pipelines. Valid for one version of the cluster's routes.
-#[derive(Default)]
-pub(super) struct RouteCache {
-    version: u64,
-    /// `None` while redirects overrule the map.
-    map: Option<Arc<SlotMap>>,
-    /// For each master in the map, the index of its pipeline once it has been used.
-    pipelines: Vec<Option<usize>>,
-}
 
 impl ClusterStream {
     /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
@@ -106,11 +96,12 @@ impl ClusterStream {
             Route::AuthorizeAndReply(merge) => {
                 Some(ReplyState::split([(Destination::DefaultNode, request.to_vec())], merge))
             }
-            Route::Scan => scan::next_request(&args(request).collect::<Vec<_>>(), &self.cluster.slot_map())
-                .map(|(slot, request, merge)| ReplyState::by_slot(vec![(slot, request)], merge)),
+            Route::Scan => next_request(&args(request).collect::<Vec<_>>(), &self.cluster.slot_map()).map(
+                |(slot, request, position)| ReplyState::by_slot(vec![(slot, request)], MergeStrategy::Scan(position)),
+            ),
             Route::ClientControl(argv) => ClientControlCommand::parse(&argv).map(|control| {
-                let shared = self.cluster.state().clone();
-                self.spawn_reply_task(command, async move { control.execute(&shared).await });
+                let shared = self.cluster.state.clone();
+                self.spawn_reply_task(command, async move { control.execute(&shared.connections).await });
                 ReplyState::Computing
             }),
         };
@@ -212,7 +203,7 @@ impl ClusterStream {
 
     fn pipeline_for_node(self: &Rc<Self>, state: &mut StreamState, node: Rc<Node>) -> usize {
         state.pipelines.iter().position(|pipeline| Rc::ptr_eq(&pipeline.node, &node)).unwrap_or_else(|| {
-            state.pipelines.push(NodePipeline::new(self, node));
+            state.pipelines.push(self.new_pipeline(node));
             state.pipelines.len() - 1
         })
     }

@@ -5,50 +5,39 @@
 //! until it has a reply. New commands are then held until all replies in flight are in, so that they cannot overtake it.
 
 mod dispatch;
-mod flush;
+mod link;
 mod node_pipeline;
 mod pushes;
 mod queue;
+mod retries;
 mod retry;
 mod silence;
-mod spare;
+mod sinks;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::task::Waker;
-use std::time::Duration;
+use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use self::dispatch::RouteCache;
-pub(super) use self::flush::DeferredFlushes;
-use self::node_pipeline::NodePipeline;
-use self::pushes::{OrderedPushes, RepeatedPushes};
+pub(super) use self::link::SharedStream;
+use self::node_pipeline::{DedicatedSettings, NodePipeline};
+use self::pushes::RepeatedPushes;
 use self::queue::{PartId, ReplyQueue, ReplyState};
-use self::retry::Retries;
-pub use self::spare::{PooledStream, SpareStreams};
+use self::retries::Retries;
+use super::flush::DeferredFlush;
+use super::map::SlotMap;
 use super::merge::MergeStrategy;
-use super::slot::Slot;
-use super::{Cluster, Node};
+use super::nodes::Cluster;
 use crate::connect::LinkKey;
-use crate::link::{Link, PushListener, ReplyLoss};
-use crate::links::{Links, call_command};
-use crate::pools::Lane;
+use crate::link::{ReplyLoss, RetryPolicy};
+use crate::links::Links;
+use crate::links::pools::Lane;
+use crate::wire::encoded;
 use lockgate_config::url::Address;
 
-/// How long a stream waits for an unavailable node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetryPolicy {
-    /// A command that has not run is retried for `links.hold`.
-    Hold,
-    /// A command that cannot be sent fails immediately.
-    FailFast,
-    /// Like `FailFast`, and a command without a reply after this time gets an error.
-    Deadline(Duration),
-}
-
 /// Routes one connection's commands to the cluster nodes, and returns the replies in order.
-pub struct ClusterStream {
+pub(super) struct ClusterStream {
     cluster: Rc<Cluster>,
     key: LinkKey,
     lane: Lane,
@@ -60,11 +49,14 @@ pub struct ClusterStream {
     retry_wakeup: Notify,
 }
 
-/// The settings of a stream that uses dedicated links.
-struct DedicatedSettings {
-    /// The commands that start every link to a node, and their number.
-    preamble: (Vec<u8>, u32),
-    push_listener: Rc<OrderedPushes>,
+/// Maps slots to node pipelines. Valid for one version of the cluster's routes.
+#[derive(Default)]
+struct RouteCache {
+    version: u64,
+    /// `None` while redirects overrule the map.
+    map: Option<Arc<SlotMap>>,
+    /// For each master in the map, the index of its pipeline once it has been used.
+    pipelines: Vec<Option<usize>>,
 }
 
 #[derive(Default)]
@@ -78,7 +70,7 @@ struct StreamState {
     keep_alive: Option<Rc<ClusterStream>>,
     /// A task checks for silent nodes.
     is_watched: bool,
-    /// The stream is listed in [`DeferredFlushes`].
+    /// The stream waits for the flush timer.
     is_deferred: bool,
 }
 
@@ -90,20 +82,6 @@ impl ClusterStream {
         retry_policy: RetryPolicy,
     ) -> Rc<ClusterStream> {
         Rc::new(Self::new(cluster, key, lane, retry_policy, None))
-    }
-
-    /// Creates a stream with dedicated links. Each starts with the commands of `preamble`; `push_listener` gets their pushes.
-    pub(super) fn with_dedicated_links(
-        cluster: Rc<Cluster>,
-        key: LinkKey,
-        retry_policy: RetryPolicy,
-        preamble: (Vec<u8>, u32),
-        push_listener: Rc<dyn PushListener>,
-    ) -> Rc<ClusterStream> {
-        Rc::new_cyclic(|stream| {
-            let push_listener = Rc::new(OrderedPushes { stream: stream.clone(), listener: push_listener });
-            Self::new(cluster, key, Lane::Data, retry_policy, Some(DedicatedSettings { preamble, push_listener }))
-        })
     }
 
     fn new(
@@ -130,36 +108,6 @@ impl ClusterStream {
         self.state.borrow().queue.len()
     }
 
-    /// Unwritten bytes on the fullest link in use.
-    pub fn backlog(&self) -> usize {
-        self.state
-            .borrow()
-            .pipelines
-            .iter()
-            .filter_map(NodePipeline::busy_link)
-            .map(|link| link.backlog())
-            .max()
-            .unwrap_or(0)
-    }
-
-    /// Wakes `waker` once the fullest link has room.
-    pub fn wake_when_room(&self, waker: &Waker) {
-        match self.state.borrow().pipelines.iter().filter_map(NodePipeline::busy_link).max_by_key(|link| link.backlog())
-        {
-            Some(link) => link.wake_when_room(waker),
-            None => waker.wake_by_ref(),
-        }
-    }
-
-    /// The node and the link that the next command on `key` will use.
-    pub fn route_key(self: &Rc<Self>, key: &[u8]) -> Option<(Rc<Node>, Rc<Link>)> {
-        let state = &mut *self.state.borrow_mut();
-        self.update_routes(state);
-        let at = self.pipeline_for_slot(state, Slot::for_key(key))?;
-        let pipeline = &mut state.pipelines[at];
-        Some((pipeline.node.clone(), pipeline.open(self.dedicated.as_ref()).ok()?.clone()))
-    }
-
     /// Runs `change`, writes the commands that it staged, and passes on the replies that are due. Not for use within `Sink::deliver`.
     fn update<T>(self: &Rc<Self>, change: impl FnOnce(&mut StreamState) -> T) -> T {
         let mut state = self.state.borrow_mut();
@@ -175,7 +123,7 @@ impl ClusterStream {
     fn finish_update(self: &Rc<Self>, state: &mut StreamState) {
         state.queue.deliver_due();
         if let Some(dedicated) = &self.dedicated {
-            state.pushes.deliver_due(state.queue.first(), &*dedicated.push_listener.listener);
+            state.pushes.deliver_due(state.queue.first(), &*dedicated.listener);
         }
         if state.queue.len() == 0 {
             state.keep_alive = None;
@@ -183,6 +131,19 @@ impl ClusterStream {
             state.keep_alive = Some(self.clone());
         }
         self.schedule_retries(state);
+    }
+
+    /// Flushes the sinks that got replies, now or soon.
+    fn flush(self: &Rc<Self>) {
+        if !self.state.borrow().queue.may_defer_flush() {
+            self.flush_now();
+        } else if !std::mem::replace(&mut self.state.borrow_mut().is_deferred, true) {
+            self.cluster.flush_timer.add(Rc::<Self>::downgrade(self));
+        }
+    }
+
+    fn flush_now(&self) {
+        std::iter::from_fn(|| self.state.borrow_mut().queue.pop_sink_to_flush()).for_each(|sink| sink.flush());
     }
 
     /// Handles a reply, or a chunk of one.
@@ -212,7 +173,7 @@ impl ClusterStream {
 
     fn merge_parts(self: &Rc<Self>, queue: &mut ReplyQueue, command: u64) {
         let Some(ReplyState::Parts(split)) = queue.set(command, ReplyState::Computing) else { return };
-        let (resp, shared) = (self.key.resp, self.cluster.state());
+        let (resp, shared) = (self.key.resp, &self.cluster.state);
         let (merge, mut replies) = split.into_replies(|merge, replies| merge.merge_replies(replies, resp, shared));
         if let (MergeStrategy::Scan(position), [(_, reply)]) = (&merge, &mut replies[..])
             && position.ends_first_pass(reply)
@@ -246,8 +207,7 @@ impl ClusterStream {
     /// Kills the links with pending replies on their nodes, so that nothing runs for a client that has disconnected.
     pub(super) async fn kill_busy_links(&self) {
         for (links, id) in self.busy_client_ids() {
-            let _ =
-                call_command(&links.caller(&links.service_pool(0)), &[b"CLIENT", b"KILL", b"ID", id.as_bytes()]).await;
+            let _ = links.call_as_service(0, &encoded(&[b"CLIENT", b"KILL", b"ID", id.as_bytes()])).await;
         }
     }
 
@@ -268,12 +228,17 @@ impl ClusterStream {
         let mode: &[u8] = if with_error { b"ERROR" } else { b"TIMEOUT" };
         let mut was_blocked = false;
         for (links, id) in self.busy_client_ids() {
-            let reply =
-                call_command(&links.caller(&links.service_pool(0)), &[b"CLIENT", b"UNBLOCK", id.as_bytes(), mode])
-                    .await;
+            let reply = links.call_as_service(0, &encoded(&[b"CLIENT", b"UNBLOCK", id.as_bytes(), mode])).await;
             was_blocked |= reply.is_ok_and(|reply| reply == b":1\r\n");
         }
         was_blocked
+    }
+}
+
+impl DeferredFlush for ClusterStream {
+    fn on_flush_due(&self) {
+        self.state.borrow_mut().is_deferred = false;
+        self.flush_now();
     }
 }
 

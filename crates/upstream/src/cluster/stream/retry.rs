@@ -1,101 +1,24 @@
 //! Requests that are sent again, and the new commands that are held behind them.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PartId, ReplyQueue};
-use super::{ClusterStream, RetryPolicy, StreamState};
+use super::retries::{Retries, RetryMode};
+use super::{ClusterStream, StreamState};
 use crate::cluster::redirect::Redirect;
 use crate::cluster::route::{can_run_on_any_node, split_per_key};
-use crate::link::ReplyLoss;
+use crate::link::{ReplyLoss, RetryPolicy};
 use lockgate_config::url::Address;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::lock_writes::is_script;
 use lockgate_resp::protocol::args::args;
 
-/// A failure this long after the last one starts a new series: the request was blocked on its node in between.
-const FAILURE_SERIES_GAP: Duration = Duration::from_secs(1);
 /// How long a request follows redirects.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a command whose keys are on two nodes waits for the migration before it is split into single keys.
-const SPLIT_AFTER: Duration = Duration::from_millis(50);
-/// The first pause before a retry; it doubles.
-const BACKOFF_MIN: Duration = Duration::from_millis(1);
-/// The longest pause before a retry.
-const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// The reply if the redirects do not end.
 const REDIRECT_LOOP_ERROR: &[u8] =
     b"-CLUSTERDOWN the cluster nodes disagree on which one serves this key; try again\r\n";
-
-/// The scheduled retries of a stream, and the point from which new commands are held.
-#[derive(Default)]
-pub(super) struct Retries {
-    due: BTreeMap<PartId, RetryMode>,
-    /// When each request failed first and last.
-    failures: BTreeMap<PartId, (Instant, Instant)>,
-    /// Commands from this number on are not sent yet.
-    held_from: Option<u64>,
-    has_task: bool,
-    backoff_count: u32,
-}
-
-/// How a request is sent again.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum RetryMode {
-    /// Immediately, using the current routes.
-    Reroute,
-    /// Immediately to this node, after `ASKING`.
-    Asking(Address),
-    /// After a pause.
-    Later,
-    /// After a pause, and key by key if the migration takes long.
-    Migrating,
-}
-
-impl Retries {
-    pub(super) fn is_holding(&self) -> bool {
-        self.held_from.is_some()
-    }
-
-    pub(super) fn hold_from(&mut self, command: u64) {
-        self.held_from.get_or_insert(command);
-    }
-
-    /// Schedules a retry on the node that is now responsible.
-    pub(super) fn reroute(&mut self, queue: &ReplyQueue, part_id: PartId) {
-        self.add(queue, part_id, RetryMode::Reroute, Duration::MAX);
-    }
-
-    /// Schedules a retry. Returns `false` if the request has already been failing for `limit`.
-    fn add(&mut self, queue: &ReplyQueue, part_id: PartId, mode: RetryMode, limit: Duration) -> bool {
-        if limit.is_zero() {
-            return false;
-        }
-        let now = Instant::now();
-        let (first, last) = self.failures.entry(part_id).or_insert((now, now));
-        if now - std::mem::replace(last, now) > FAILURE_SERIES_GAP {
-            *first = now;
-        }
-        if now - *first > limit {
-            return false;
-        }
-        self.due.insert(part_id, mode);
-        self.hold_from(queue.end());
-        true
-    }
-
-    fn next_backoff(&mut self) -> Duration {
-        if self.due.values().all(|mode| matches!(mode, RetryMode::Reroute | RetryMode::Asking(_))) {
-            return Duration::ZERO;
-        }
-        self.backoff_count = self.backoff_count.saturating_add(1);
-        (BACKOFF_MIN * (1 << self.backoff_count.min(10))).min(BACKOFF_MAX)
-    }
-}
 
 impl StreamState {
     /// Whether no request is in flight whose reply is still needed.
@@ -133,7 +56,7 @@ impl ClusterStream {
             Some(Redirect::Ask(address)) => (RetryMode::Asking(address), REDIRECT_TIMEOUT, REDIRECT_LOOP_ERROR),
             Some(Redirect::TryAgain) => (RetryMode::Migrating, self.cluster.hold_timeout(), line),
             Some(Redirect::ClusterDown | Redirect::NotMaster) => {
-                self.cluster.state().mark_map_suspect();
+                self.cluster.state.mark_map_suspect();
                 (RetryMode::Later, self.hold_timeout(queue, part_id), line)
             }
         };
@@ -160,7 +83,7 @@ impl ClusterStream {
             }
             ReplyLoss::Refused(_) => false,
         };
-        let has_other_node = is_keyless && self.cluster.default_node().is_some_and(|home| home.links.is_available());
+        let has_other_node = is_keyless && self.cluster.default_node().is_some_and(|node| node.links.is_available());
         let limit = if has_other_node { self.cluster.hold_timeout() } else { self.hold_timeout(queue, part_id) };
         if !(may_repeat && queue.rewind(part_id) && retries.add(queue, part_id, RetryMode::Later, limit)) {
             self.fail_part(queue, part_id, loss);
@@ -223,12 +146,8 @@ impl ClusterStream {
     fn resend(self: &Rc<Self>, state: &mut StreamState) {
         self.update_routes(state);
         for (part_id, mode) in std::mem::take(&mut state.retries.due) {
-            let has_waited =
-                state.retries.failures.get(&part_id).is_some_and(|(first, last)| {
-                    *last - *first > SPLIT_AFTER || injected_bug("split-on-first-tryagain")
-                });
             if mode == RetryMode::Migrating
-                && has_waited
+                && state.retries.has_waited_too_long(part_id)
                 && let Some((pieces, merge)) =
                     state.queue.request(part_id).and_then(|(_, request)| split_per_key(request))
             {

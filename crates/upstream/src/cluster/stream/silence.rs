@@ -41,11 +41,11 @@ impl ClusterStream {
     /// enough.
     fn abandon_silent_nodes(
         self: &Rc<Self>,
-        StreamState { queue, pipelines: strands, retries, .. }: &mut StreamState,
+        StreamState { queue, pipelines, retries, .. }: &mut StreamState,
         overdue_below: u64,
     ) {
         let now = Instant::now();
-        for pipeline in strands {
+        for pipeline in pipelines {
             let is_avoided = self.cluster.should_avoid(&pipeline.node);
             for awaited in &mut pipeline.in_flight {
                 let Some(part_id) = awaited.filter(|part_id| part_id.command < overdue_below) else { continue };
@@ -82,7 +82,7 @@ impl ClusterStream {
             };
             tokio::select! {
                 biased;
-                why = links.wait_until_dead(&link, link.read_count()) => return why,
+                why = links.liveness.wait_until_dead(&link, link.read_count()) => return why,
                 () = link_changed => {}
             }
         }

@@ -1,0 +1,316 @@
+//! The `Caller` implementation that sends single commands over shared links.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use super::{BindError, Caller, ServerRun};
+use crate::cluster::NO_SLOT_MAP_REASON;
+use crate::connect::{Identity, LinkKey};
+use crate::link::Link;
+use crate::link::reply_slot::CallError;
+use crate::link::scripts::PipelinePosition;
+use crate::links::pools::{Lane, Pool};
+use crate::links::replicas::ReplicationStatus;
+use crate::links::{Links, Unavailable};
+use crate::router::Router;
+use crate::wire::is_busy;
+use lockgate_core::domain::{Db, ReplicaRequirement};
+
+type PickedLink = Result<Rc<Link>, Unavailable>;
+
+/// Sends single commands over the shared links of one pool.
+#[derive(Clone)]
+pub struct LinkCaller {
+    target: Target,
+    /// The link for the first command, which keeps its position among the other commands pipelined there.
+    pipelined: Option<PipelinedLink>,
+    /// If set, every command uses this link; see [`Caller::pin_to_link`].
+    pinned_link: Option<Rc<Link>>,
+    /// One caller for each master of a quorum.
+    masters: Option<Rc<[LinkCaller]>>,
+    /// The target is the first master of a quorum. A majority can answer a lock call without that master, and the client's next command
+    /// runs there, so every script counts as followed.
+    is_first_master: bool,
+}
+
+/// The server that a caller sends to.
+#[derive(Clone)]
+enum Target {
+    Fixed(Rc<Links>, Rc<Pool>),
+    /// The master, resolved again for each command.
+    CurrentMaster(Rc<MasterTracker>),
+}
+
+struct MasterTracker {
+    router: Rc<Router>,
+    key: LinkKey,
+    lane: Lane,
+    /// The links and pool that the previous command used.
+    last: RefCell<(Rc<Links>, Rc<Pool>)>,
+}
+
+impl Target {
+    fn resolve(&self) -> (Rc<Links>, Rc<Pool>) {
+        match self {
+            Target::Fixed(links, pool) => (links.clone(), pool.clone()),
+            Target::CurrentMaster(tracker) => {
+                let master = tracker.router.master();
+                let mut last = tracker.last.borrow_mut();
+                if !Rc::ptr_eq(&last.0, &master) {
+                    let pool = master.pool(tracker.key.clone()).lane(tracker.lane);
+                    *last = (master, pool);
+                }
+                last.clone()
+            }
+        }
+    }
+}
+
+#[derive(Clone)]
+struct PipelinedLink {
+    link: Rc<Link>,
+    position: Rc<PipelinePosition>,
+}
+
+impl Links {
+    /// Sends single commands over the shared links of `pool`.
+    pub fn caller(self: &Rc<Self>, pool: &Rc<Pool>) -> LinkCaller {
+        LinkCaller::new(Target::Fixed(self.clone(), pool.clone()))
+    }
+}
+
+impl Router {
+    /// A caller for `key` and `lane` that resolves the current master on every call.
+    pub fn caller(self: &Rc<Self>, key: LinkKey, lane: Lane) -> LinkCaller {
+        let pool_on = |links: &Links| links.pool(key.clone()).lane(lane);
+        let last = RefCell::new((self.master(), pool_on(&self.master())));
+        let first = LinkCaller::new(Target::CurrentMaster(Rc::new(MasterTracker {
+            router: self.clone(),
+            key: key.clone(),
+            lane,
+            last,
+        })));
+        let others = self.other_masters().iter().map(|links| links.caller(&pool_on(links)));
+        let masters = self
+            .is_quorum()
+            .then(|| std::iter::once(LinkCaller { is_first_master: true, ..first.clone() }).chain(others).collect());
+        LinkCaller { masters, ..first }
+    }
+
+    /// A caller for Lockgate's own commands in `db`.
+    pub fn service_caller(self: &Rc<Self>, db: Db) -> LinkCaller {
+        self.caller(LinkKey::service(db), Lane::Locks)
+    }
+}
+
+impl LinkCaller {
+    fn new(target: Target) -> LinkCaller {
+        LinkCaller { target, pipelined: None, pinned_link: None, masters: None, is_first_master: false }
+    }
+
+    /// Returns a caller that stays with the current master, even after a failover.
+    pub fn pin_to_current_master(&self) -> LinkCaller {
+        let (links, pool) = self.target.resolve();
+        LinkCaller::new(Target::Fixed(links, pool))
+    }
+
+    /// Returns a caller whose first command is pipelined on `link`, and that command's position.
+    pub fn pipelined_on(self, link: &Rc<Link>) -> (LinkCaller, Rc<PipelinePosition>) {
+        let position = Rc::<PipelinePosition>::default();
+        let pipelined = Some(PipelinedLink { link: link.clone(), position: position.clone() });
+        (LinkCaller { pipelined, ..self }, position)
+    }
+
+    /// The pipelined link, if the first command is still unsent and the link is open.
+    fn next_pipelined_link(&self) -> Option<&PipelinedLink> {
+        self.pipelined.as_ref().filter(|pipelined| !pipelined.position.is_sent() && pipelined.link.is_open())
+    }
+
+    /// The link for the next command; it may still be connecting.
+    fn next_link(&self, links: &Rc<Links>, pool: &Rc<Pool>) -> PickedLink {
+        match (self.next_pipelined_link(), &self.pinned_link) {
+            (Some(pipelined), _) => Ok(pipelined.link.clone()),
+            (None, Some(link)) if link.is_usable() => Ok(link.clone()),
+            (None, Some(_)) => Err(Unavailable("the link was closed".into())),
+            (None, None) => links.pick(pool),
+        }
+    }
+
+    /// The master that the next command on `key` would reach, and the link to it, unless that master is already identified.
+    fn unidentified_master(&self, links: &Rc<Links>, pool: &Rc<Pool>, key: &[u8]) -> Option<(Rc<Links>, PickedLink)> {
+        let Some(cluster) = links.cluster() else {
+            let link = self.next_link(links, pool);
+            return (!link.as_ref().is_ok_and(|link| link.is_master_identified())).then(|| (links.clone(), link));
+        };
+        let node = cluster.master_for(Some(key))?;
+        let is_identified = node.shared.is_master_identified();
+        let link = match self.next_pipelined_link().and_then(|pipelined| pipelined.link.stream()) {
+            Some(stream) => Ok(stream.link_for_key(key)?),
+            None => node.pick(&Some(node.shared.pool_like(pool)).filter(|pool| !(is_identified && pool.is_open()))?),
+        };
+        // A link that is still connecting may find that the node has restarted.
+        (!is_identified || link.as_ref().is_ok_and(|link| !link.is_open())).then_some((node, link))
+    }
+}
+
+/// The server that has `key`, and its counterpart of `pool`. Only in a cluster do they differ from the arguments.
+fn route_key((links, pool): (Rc<Links>, Rc<Pool>), key: &[u8]) -> Option<(Rc<Links>, Rc<Pool>)> {
+    let Some(cluster) = links.cluster() else { return Some((links, pool)) };
+    let node = cluster.master_for(Some(key))?;
+    let pool = node.shared.pool_like(&pool);
+    Some((node, pool))
+}
+
+impl Caller for LinkCaller {
+    fn masters(&self) -> Option<&[Self]> {
+        self.masters.as_deref()
+    }
+
+    fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
+        let (links, pool) = self.target.resolve();
+        let is_first_master = self.is_first_master;
+        async move {
+            // A link that was opened while the server was busy has no run ID, and is replaced once.
+            for _ in 0..2 {
+                let link =
+                    links.pick(&pool).map_err(|unavailable| BindError::Unavailable(unavailable.0.to_string()))?;
+                link.wait_for_connect().await;
+                if let Some(line) = link.refusal() {
+                    return Err(BindError::Refused([&line, &b"\r\n"[..]].concat()));
+                }
+                if !link.is_open() {
+                    break;
+                }
+                link.retire_if_provisional();
+                if link.is_open() {
+                    let id = link.run_id();
+                    let observed_for = id.as_deref().map(|id| links.server().observed_for(id)).unwrap_or_default();
+                    let bound = LinkCaller {
+                        pinned_link: Some(link),
+                        is_first_master,
+                        ..LinkCaller::new(Target::Fixed(links, pool))
+                    };
+                    return Ok((bound, ServerRun { id, observed_for }));
+                }
+            }
+            Err(BindError::Unavailable("no link could be opened".into()))
+        }
+    }
+
+    fn position(&self) -> Option<Rc<PipelinePosition>> {
+        if self.is_first_master {
+            let position = Rc::<PipelinePosition>::default();
+            position.mark_followed();
+            return Some(position);
+        }
+        self.next_pipelined_link().map(|pipelined| pipelined.position.clone())
+    }
+
+    fn link_for(&self, key: &[u8]) -> Option<Rc<Link>> {
+        if let Some(pipelined) = self.next_pipelined_link() {
+            return pipelined.link.link_for_key(key);
+        }
+        let (links, pool) = self.target.resolve();
+        match links.cluster() {
+            Some(_) => route_key((links, pool), key).and_then(|(node, pool)| node.pick(&pool).ok()),
+            None => self.next_link(&links, &pool).ok(),
+        }
+    }
+
+    fn pin_to_link_for(&self, key: &[u8]) -> Option<Self> {
+        let (links, pool) = self.target.resolve();
+        if links.cluster().is_none() {
+            let pinned_link = Some(self.next_link(&links, &pool).ok()?);
+            return Some(LinkCaller { target: Target::Fixed(links, pool), pinned_link, ..self.clone() });
+        }
+        if self.next_pipelined_link().is_some_and(|pipelined| pipelined.link.pending_replies() > 0) {
+            return None;
+        }
+        let (node, pool) = route_key((links, pool), key)?;
+        let pinned_link = Some(node.pick(&pool).ok()?);
+        Some(LinkCaller { pinned_link, ..LinkCaller::new(Target::Fixed(node, pool)) })
+    }
+
+    fn pin_to_link(&self) -> Self {
+        let (links, pool) = self.target.resolve();
+        if links.cluster().is_some() {
+            return self.clone();
+        }
+        let pinned_link =
+            self.next_pipelined_link().map(|pipelined| pipelined.link.clone()).or_else(|| links.pick(&pool).ok());
+        LinkCaller { target: Target::Fixed(links, pool), pinned_link, ..self.clone() }
+    }
+
+    fn has_lost_link(&self) -> bool {
+        self.pinned_link.as_ref().is_some_and(|link| !link.is_usable())
+    }
+
+    fn identify_master(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
+        let (links, pool) = self.target.resolve();
+        let pending = self
+            .unidentified_master(&links, &pool, key)
+            .map(|(master, link)| Box::pin(identify(links, master, link, pool.key())));
+        async move {
+            let Some(pending) = pending else { return Ok(None) };
+            pending
+                .await
+                .map(Some)
+                .map_err(|(CallError::Unavailable(why) | CallError::Lost(why))| CallError::Unavailable(why))
+        }
+    }
+
+    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+        let (links, pool) = self.target.resolve();
+        let link = self.next_link(&links, &pool);
+        if let Some(pipelined) = self.next_pipelined_link() {
+            pipelined.position.mark_sent();
+        }
+        links.liveness.clone().call(link, &request)
+    }
+
+    fn wait_for_replicas(
+        &self,
+        key: &[u8],
+        replicas: ReplicaRequirement,
+    ) -> impl Future<Output = Result<Option<ReplicationStatus>, CallError>> + 'static {
+        let master = route_key(self.target.resolve(), key);
+        let pending = master.map(|(links, pool)| links.replica_waits.wait(pool.key().db, key, replicas));
+        async move {
+            match pending {
+                Some(pending) => pending.await.map(Some),
+                None => Err(CallError::Unavailable(NO_SLOT_MAP_REASON.to_owned())),
+            }
+        }
+    }
+}
+
+/// The reply contains the master's replication ID.
+const INFO_REPLICATION: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
+
+/// Sends `INFO replication` on `link`, which has the identity of `key`, and marks `master` as identified: once per link, or once per node if
+/// `links` lead to a cluster. Falls back to Lockgate's own user on `NOPERM`.
+fn identify(
+    links: Rc<Links>,
+    master: Rc<Links>,
+    link: PickedLink,
+    key: &LinkKey,
+) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<> {
+    let (is_service, db) = (key.identity == Identity::Service, key.db);
+    let pending = master.liveness.clone().call(link.clone(), INFO_REPLICATION);
+    async move {
+        let mut info = pending.await?;
+        if !is_service && info.starts_with(b"-NOPERM") {
+            info = master.call_as_service(db, INFO_REPLICATION).await.unwrap_or(info);
+        }
+        match links.cluster() {
+            // The server is busy with a script; the next call retries the identification.
+            _ if is_busy(&info) => {}
+            None => link.iter().for_each(|link| link.mark_master_identified()),
+            Some(cluster) => {
+                master.shared.mark_master_identified();
+                info = cluster.record_replication_info(&master.endpoint().address, &info);
+            }
+        }
+        Ok(info)
+    }
+}

@@ -1,0 +1,93 @@
+//! The interface through which the lock engine uses the upstream: one command in, one complete raw reply out.
+
+pub mod caller;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::link::Link;
+pub use crate::link::reply_slot::CallError;
+use crate::link::scripts::PipelinePosition;
+pub use crate::links::replicas::ReplicationStatus;
+use lockgate_core::domain::ReplicaRequirement;
+
+/// One run of a server process, from start to exit.
+#[derive(Debug, Clone, Default)]
+pub struct ServerRun {
+    /// The server's `run_id`; `None` if `INFO` is denied.
+    pub id: Option<Rc<[u8]>>,
+    /// How long ago this process first found the run at the server's address.
+    pub observed_for: Duration,
+}
+
+/// Why [`Caller::bind_to_run`] has no connection.
+#[derive(Debug, Clone)]
+pub enum BindError {
+    /// The server cannot be reached, or is busy with a script.
+    Unavailable(String),
+    /// The server rejected the connection with this raw reply.
+    Refused(Vec<u8>),
+}
+
+/// Sends commands to the upstream under one identity and in one database. Cheap to clone, and bound to its worker thread.
+///
+/// Commands run in the order of the calls to [`call`](Caller::call): a command is sent when `call` is called, not when its future is first
+/// polled. Dropping the future does not cancel the command.
+pub trait Caller: Clone + 'static {
+    /// One caller per master if the upstream is a quorum, where a majority decides about locks. Commands sent through `self` go to the
+    /// first master.
+    fn masters(&self) -> Option<&[Self]> {
+        None
+    }
+
+    /// Waits for an open connection. Resolves to a caller that uses only this connection, and to the run of the server that it reaches.
+    fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
+        std::future::ready(Ok((self.clone(), ServerRun::default())))
+    }
+
+    /// Sends `request`, one complete RESP command, and resolves to its complete reply.
+    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static;
+
+    /// The position of the next command, if commands of clients may be sent behind it before its reply.
+    fn position(&self) -> Option<Rc<PipelinePosition>> {
+        None
+    }
+
+    /// The connection that the next command on `key` would use. In a cluster it leads to the key's node.
+    fn link_for(&self, _key: &[u8]) -> Option<Rc<Link>> {
+        None
+    }
+
+    /// A caller that sends every command over that connection and follows no redirects, as a transaction needs. `None` if there is no
+    /// connection, or if its commands could overtake earlier ones.
+    fn pin_to_link_for(&self, _key: &[u8]) -> Option<Self> {
+        None
+    }
+
+    /// Returns a caller bound to the link that the next command would use. Once that link is lost or retired, calls fail with
+    /// [`CallError::Unavailable`], because another link may lead to another master. Cluster commands still follow redirects.
+    fn pin_to_link(&self) -> Self {
+        self.clone()
+    }
+
+    /// Whether the caller is bound to a link that accepts no more commands.
+    fn has_lost_link(&self) -> bool {
+        false
+    }
+
+    /// Resolves to the raw `INFO replication` of the master that the next command on `key` would reach, or to `None` if that master is
+    /// already identified. An open link is not enough: another command may have opened it, to a different master.
+    fn identify_master(&self, _key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
+        std::future::ready(Ok(None))
+    }
+
+    /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so the value comes from the same
+    /// server run. Concurrent callers share one `WAIT`. `None` if this caller does not support it.
+    fn wait_for_replicas(
+        &self,
+        _key: &[u8],
+        _replicas: ReplicaRequirement,
+    ) -> impl Future<Output = Result<Option<ReplicationStatus>, CallError>> + 'static {
+        std::future::ready(Ok(None))
+    }
+}

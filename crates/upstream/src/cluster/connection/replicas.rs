@@ -1,0 +1,39 @@
+//! `WAIT` and `WAITAOF` across all masters.
+
+use std::rc::Rc;
+
+use crate::cluster::nodes::Node;
+use crate::cluster::slot::Slot;
+use crate::link::dedicated::DedicatedLink;
+use crate::wire::encoded;
+use lockgate_resp::protocol::frame::{self, Value, decode};
+
+/// Writes a key in `slot` that expires at once, then sends `command` and returns its reply.
+pub(super) async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: Slot, command: &[u8]) -> Option<Vec<u8>> {
+    let key = format!("lockgate:wait:{{{}}}", slot.tag());
+    let written = link.request(&encoded(&[b"SET", key.as_bytes(), b"", b"PX", b"1"])).await.ok()?;
+    let reply = link.request(command).await.ok()?;
+    node.links.return_dedicated(link);
+    // If the write failed, WAIT reports success regardless of other connections' writes, so report zero replicas.
+    Some(if written.starts_with(b"-") && reply.starts_with(b":") { b":0\r\n".to_vec() } else { reply })
+}
+
+/// The smallest counts in the masters' replies, or the first error. `None` if a reply is malformed.
+pub(super) fn minimum_reply(replies: Vec<Vec<u8>>) -> Option<Vec<u8>> {
+    let mut counts: Vec<Vec<i64>> = Vec::new();
+    for reply in &replies {
+        let value = decode(reply).ok()?;
+        counts.push(match (value.as_integer(), value.as_array()) {
+            (Some(number), _) => vec![number],
+            (_, Some(numbers)) => numbers.iter().filter_map(Value::as_integer).collect(),
+            _ => return Some(reply.clone()),
+        });
+    }
+    let minimum = counts.into_iter().reduce(|a, b| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect());
+    let (minimum, mut reply) = (minimum.unwrap_or_default(), Vec::new());
+    if minimum.len() > 1 {
+        frame::array(minimum.len(), &mut reply);
+    }
+    minimum.iter().for_each(|number| frame::integer(*number, &mut reply));
+    Some(reply)
+}

@@ -1,0 +1,68 @@
+//! A link on which one node sends messages or `MONITOR` output.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::task::Waker;
+
+use tokio::sync::Notify;
+
+use crate::cluster::nodes::Node;
+use lockgate_resp::protocol::args::encode_command;
+
+/// What a subscription link is used for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum LinkPurpose {
+    /// Channels and patterns.
+    Plain,
+    /// Sharded channels.
+    Shard,
+    /// Keyspace notifications from a master other than the one that `Plain` uses.
+    Keyspace,
+    Monitor,
+}
+
+pub(super) struct SubscriptionLink {
+    pub purpose: LinkPurpose,
+    pub node: Rc<Node>,
+    pub out: RefCell<Vec<u8>>,
+    pub waker: RefCell<Option<Waker>>,
+    pub pending_acks: Cell<usize>,
+    /// The pending acknowledgements are not forwarded to the client.
+    pub suppress_acks: Cell<bool>,
+    pub refusal: RefCell<Option<Vec<u8>>>,
+    pub changed: Notify,
+    pub is_closed: Cell<bool>,
+}
+
+impl SubscriptionLink {
+    pub fn new(purpose: LinkPurpose, node: Rc<Node>) -> Rc<SubscriptionLink> {
+        let (out, waker, pending_acks, suppress_acks, refusal, changed, is_closed) = Default::default();
+        Rc::new(SubscriptionLink {
+            purpose,
+            node,
+            out,
+            waker,
+            pending_acks,
+            suppress_acks,
+            refusal,
+            changed,
+            is_closed,
+        })
+    }
+
+    pub fn send<W: AsRef<[u8]>>(&self, argv: &[W]) {
+        encode_command(argv, &mut self.out.borrow_mut());
+        self.wake();
+    }
+
+    pub fn close(&self) {
+        self.is_closed.set(true);
+        self.wake();
+    }
+
+    pub fn wake(&self) {
+        if let Some(waker) = self.waker.borrow().as_ref() {
+            waker.wake_by_ref();
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! One worker's view of the cluster: which node serves each slot, and the links to the nodes.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::flush::FlushTimer;
+use super::map::SlotMap;
+use super::slot::Slot;
+use super::state::ClusterState;
+use crate::links::upstream_info::UpstreamInfo;
+use crate::links::{LinkSettings, Links};
+use lockgate_config::url::Address;
+use lockgate_core::testing::injected_bug;
+
+/// Former masters whose links are kept, because they may still have lost links to kill.
+const FORMER_MASTERS_MAX: usize = 8;
+
+/// For this long after an `ASK` has named it, a master without slots gets the commands that go to all masters.
+const IMPORTING_DURATION: Duration = Duration::from_secs(10);
+
+type NewLinks = Box<dyn Fn(&Address) -> Rc<Links>>;
+
+/// The links of one worker to a node.
+pub(super) struct Node {
+    pub links: Rc<Links>,
+    pub address: Address,
+    /// When an `ASK` last named it.
+    ask_redirected_at: Cell<Option<Instant>>,
+    /// The node did not answer the last probe.
+    pub is_silent: Cell<bool>,
+    pub is_probed: Cell<bool>,
+}
+
+/// One worker's view of a cluster, with its links to the nodes.
+pub(crate) struct Cluster {
+    pub(super) settings: LinkSettings,
+    new_links: NewLinks,
+    pub(super) state: Arc<ClusterState>,
+    map: RefCell<watch::Receiver<Arc<SlotMap>>>,
+    nodes: RefCell<NodeTable>,
+    pub(super) upstream_info: RefCell<Rc<UpstreamInfo>>,
+    /// Grows whenever a slot is routed to another node.
+    routes_version: Cell<u64>,
+    pub(super) flush_timer: Rc<FlushTimer>,
+}
+
+#[derive(Default)]
+struct NodeTable {
+    map: Arc<SlotMap>,
+    /// In the same order as the map's masters.
+    masters: Vec<Rc<Node>>,
+    /// Slots that `MOVED` has redirected since the last map update.
+    moved: HashMap<Slot, Rc<Node>>,
+    former: Vec<Rc<Node>>,
+}
+
+impl Cluster {
+    /// `new_links` creates the links to one node.
+    pub(crate) fn new(state: Arc<ClusterState>, settings: LinkSettings, new_links: NewLinks) -> Rc<Cluster> {
+        let mut map = state.map();
+        map.mark_changed();
+        let (map, upstream_info) = (RefCell::new(map), RefCell::new(Rc::new(UpstreamInfo::builtin())));
+        let (nodes, routes_version, flush_timer) = Default::default();
+        Rc::new(Cluster { state, settings, new_links, map, nodes, upstream_info, routes_version, flush_timer })
+    }
+
+    /// The masters of the map that was last applied.
+    pub(super) fn known_masters(&self) -> Vec<Rc<Node>> {
+        self.nodes.borrow().masters.clone()
+    }
+
+    pub(super) fn upstream_info(&self) -> Rc<UpstreamInfo> {
+        self.upstream_info.borrow().clone()
+    }
+
+    /// Applies a newer slot map, if there is one.
+    pub(super) fn apply_latest_map(&self) {
+        if !self.map.borrow().has_changed().unwrap_or(false) {
+            return;
+        }
+        let map = self.map.borrow_mut().borrow_and_update().clone();
+        let mut nodes = self.nodes.borrow_mut();
+        let before = std::mem::take(&mut *nodes);
+        let mut known: Vec<Rc<Node>> =
+            before.masters.into_iter().chain(before.moved.into_values()).chain(before.former).collect();
+        for master in &map.masters {
+            let index = known.iter().position(|node| node.address == master.address);
+            let node = match index.map(|index| known.swap_remove(index)) {
+                Some(node) => node,
+                None => self.new_node(&master.address),
+            };
+            if node.links.is_former() {
+                node.links.mark_current_master();
+            }
+            nodes.masters.push(node);
+        }
+        for node in known {
+            let is_same_node = |other: &Rc<Node>| Rc::ptr_eq(other, &node);
+            if nodes.masters.iter().any(is_same_node) || nodes.former.iter().any(is_same_node) {
+                continue;
+            }
+            if !node.links.is_former() {
+                node.links.mark_former_master();
+            }
+            if nodes.former.len() < FORMER_MASTERS_MAX {
+                nodes.former.push(node);
+            }
+        }
+        nodes.map = map;
+        self.routes_version.update(|version| version + 1);
+    }
+
+    fn new_node(&self, address: &Address) -> Rc<Node> {
+        let (ask_redirected_at, is_silent, is_probed) = Default::default();
+        Rc::new(Node {
+            links: (self.new_links)(address),
+            address: address.clone(),
+            ask_redirected_at,
+            is_silent,
+            is_probed,
+        })
+    }
+
+    /// The master of `slot`, after applying any newer map.
+    pub(super) fn master_of(&self, slot: Slot) -> Option<Rc<Node>> {
+        self.apply_latest_map();
+        self.known_master_of(slot)
+    }
+
+    /// Like `master_of`, without checking for a newer map.
+    pub(super) fn known_master_of(&self, slot: Slot) -> Option<Rc<Node>> {
+        let nodes = self.nodes.borrow();
+        if !nodes.moved.is_empty()
+            && let Some(node) = nodes.moved.get(&slot)
+        {
+            return Some(node.clone());
+        }
+        nodes.masters.get(nodes.map.master_index(slot)?).cloned()
+    }
+
+    /// The master for commands without keys: the first responsive one, if there is any.
+    pub(super) fn default_node(&self) -> Option<Rc<Node>> {
+        self.apply_latest_map();
+        let nodes = self.nodes.borrow();
+        let find = |predicate: fn(&Node) -> bool| nodes.masters.iter().find(|node| predicate(node));
+        find(Node::is_responsive).or_else(|| find(|node| node.links.is_available())).or(nodes.masters.first()).cloned()
+    }
+
+    pub(super) fn routes_version(&self) -> u64 {
+        self.apply_latest_map();
+        self.routes_version.get()
+    }
+
+    /// The map, unless a redirect contradicts it.
+    pub(super) fn undisputed_map(&self) -> Option<Arc<SlotMap>> {
+        let nodes = self.nodes.borrow();
+        nodes.moved.is_empty().then(|| nodes.map.clone())
+    }
+
+    /// Returns the node that an `ASK` has named, and records that it is importing a slot.
+    pub(super) fn mark_importing(&self, address: &Address) -> Rc<Node> {
+        let node = self.node_at(address);
+        if !injected_bug("broadcast-skips-importing-node") {
+            node.ask_redirected_at.set(Some(Instant::now()));
+        }
+        node
+    }
+
+    /// Masters that have keys but no slot yet.
+    pub(super) fn importing_nodes(&self) -> Vec<Address> {
+        let nodes = self.nodes.borrow();
+        let imports = |node: &&Rc<Node>| {
+            node.ask_redirected_at.get().is_some_and(|at| at.elapsed() < IMPORTING_DURATION)
+                && node.links.is_available()
+                && !nodes.moved.values().any(|owner| Rc::ptr_eq(owner, node))
+        };
+        nodes.former.iter().filter(imports).map(|node| node.address.clone()).collect()
+    }
+
+    /// One slot of each master, in ID order. Masters known only from redirects come last.
+    pub(super) fn one_slot_per_master(&self) -> Vec<Slot> {
+        self.apply_latest_map();
+        let nodes = self.nodes.borrow();
+        if nodes.moved.is_empty() {
+            return nodes.map.masters.iter().map(|master| master.first_slot).collect();
+        }
+        let mut moved: Vec<(&Slot, &Rc<Node>)> = nodes.moved.iter().collect();
+        moved.sort_by_key(|(slot, _)| slot.number());
+        let given_to = |node: &Rc<Node>| moved.iter().find(|(_, to)| Rc::ptr_eq(to, node)).map(|(slot, _)| **slot);
+        let of_map = nodes.masters.iter().enumerate().filter_map(|(index, node)| {
+            nodes.map.slots_of_master(index).find(|slot| !nodes.moved.contains_key(slot)).or_else(|| given_to(node))
+        });
+        let mut one_slot_per_master: Vec<Slot> = of_map.collect();
+        let mut newcomers: Vec<&Rc<Node>> = Vec::new();
+        for (slot, node) in &moved {
+            let is_known = |other: &&Rc<Node>| Rc::ptr_eq(other, node);
+            if !nodes.masters.iter().any(|other| is_known(&other)) && !newcomers.iter().any(is_known) {
+                newcomers.push(node);
+                one_slot_per_master.push(**slot);
+            }
+        }
+        one_slot_per_master
+    }
+
+    /// The masters and their slots.
+    pub(super) fn slot_map(&self) -> Arc<SlotMap> {
+        self.apply_latest_map();
+        self.nodes.borrow().map.clone()
+    }
+
+    /// The node at an address from a redirect. Created if it is unknown.
+    pub(super) fn node_at(&self, address: &Address) -> Rc<Node> {
+        self.apply_latest_map();
+        let mut nodes = self.nodes.borrow_mut();
+        let NodeTable { masters, moved, former, .. } = &mut *nodes;
+        let all = masters.iter().chain(moved.values()).chain(former.iter());
+        let known = all.into_iter().find(|node| node.address == *address).cloned();
+        let node = known.unwrap_or_else(|| {
+            let node = self.new_node(address);
+            former.truncate(FORMER_MASTERS_MAX - 1);
+            former.insert(0, node.clone());
+            node
+        });
+        if node.links.is_former() {
+            node.links.mark_current_master();
+            self.routes_version.update(|version| version + 1);
+        }
+        node
+    }
+
+    /// Records a `MOVED` redirect, and requests a map refresh.
+    pub(super) fn record_moved(&self, slot: Slot, address: &Address) {
+        let node = self.node_at(address);
+        if self.known_master_of(slot).is_none_or(|known| !Rc::ptr_eq(&known, &node)) {
+            self.nodes.borrow_mut().moved.insert(slot, node);
+            self.routes_version.update(|version| version + 1);
+        }
+        self.state.mark_map_suspect();
+    }
+
+    /// Resolves when there is a newer map than the one last applied.
+    pub(super) async fn wait_for_map_change(&self) {
+        let mut map = self.map.borrow().clone();
+        if map.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// How long a command that has not run is retried.
+    pub(super) fn hold_timeout(&self) -> Duration {
+        self.settings.hold_timeout
+    }
+}
+
+/// The error reason when no master is known for a request.
+pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";

@@ -1,0 +1,159 @@
+//! Receives the replies and pushes of a stream's links.
+
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+use std::task::Waker;
+
+use super::ClusterStream;
+use super::StreamState;
+use super::node_pipeline::{DedicatedSettings, NodePipeline};
+use super::pushes::forward;
+use super::queue::RETAINED_ENTRIES;
+use crate::cluster::nodes::{Cluster, Node};
+use crate::connect::LinkKey;
+use crate::link::{PushListener, ReplyLoss, RetryPolicy, Sink};
+use crate::links::pools::Lane;
+use lockgate_core::testing::injected_bug;
+
+impl ClusterStream {
+    /// Creates a stream with dedicated links. Each starts with the commands of `preamble`; `listener` gets their pushes.
+    pub(in crate::cluster) fn with_dedicated_links(
+        cluster: Rc<Cluster>,
+        key: LinkKey,
+        retry_policy: RetryPolicy,
+        preamble: (Vec<u8>, u32),
+        listener: Rc<dyn PushListener>,
+    ) -> Rc<ClusterStream> {
+        Rc::new_cyclic(|stream| {
+            let push_listener = Rc::new(OrderedPushes { stream: stream.clone(), listener: listener.clone() });
+            Self::new(
+                cluster,
+                key,
+                Lane::Data,
+                retry_policy,
+                Some(DedicatedSettings { preamble, push_listener, listener }),
+            )
+        })
+    }
+
+    pub(super) fn new_pipeline(self: &Rc<Self>, node: Rc<Node>) -> NodePipeline {
+        let pool = node.links.pool(self.key.clone()).lane(self.lane);
+        NodePipeline::new(Rc::new(NodeSink { stream: Rc::downgrade(self), node: node.clone() }), pool, node)
+    }
+}
+
+/// Receives one node's replies for a stream.
+struct NodeSink {
+    stream: Weak<ClusterStream>,
+    node: Rc<Node>,
+}
+
+impl NodeSink {
+    /// Calls `act` with the stream, its state and the index of this pipeline, unless the stream has ended.
+    fn with_state<T>(&self, act: impl FnOnce(&Rc<ClusterStream>, &mut StreamState, usize) -> T) -> Option<T> {
+        let stream = self.stream.upgrade()?;
+        let mut state = stream.state.borrow_mut();
+        let at = state.pipelines.iter().position(|pipeline| Rc::ptr_eq(&pipeline.node, &self.node))?;
+        Some(act(&stream, &mut state, at))
+    }
+}
+
+impl Sink for NodeSink {
+    fn deliver(&self, mut bytes: &[u8], _completed: u32) {
+        self.with_state(|stream, StreamState { queue, pipelines, retries, .. }, at| {
+            let (pipeline, sender) = (&mut pipelines[at], &self.node.address);
+            while let (Some(kind), Some(&part_id)) = (bytes.first(), pipeline.in_flight.front()) {
+                let is_error =
+                    if pipeline.scanner.is_at_boundary() { *kind == b'-' } else { !pipeline.error.is_empty() };
+                // The link has scanned the same bytes without an error.
+                let Ok((length, is_complete)) = pipeline.scanner.scan_one(bytes) else { break };
+                let piece;
+                (piece, bytes) = bytes.split_at(length);
+                if is_complete {
+                    pipeline.in_flight.pop_front();
+                }
+                if is_error {
+                    pipeline.error.extend_from_slice(piece);
+                    if let (Some(line), Some(part_id)) =
+                        (is_complete.then(|| std::mem::take(&mut pipeline.error)), part_id)
+                    {
+                        stream.on_error_reply(queue, retries, part_id, &line, sender);
+                    }
+                } else if let Some(part_id) = part_id {
+                    stream.on_reply(queue, part_id, piece, is_complete, sender);
+                }
+            }
+            if pipeline.in_flight.is_empty() && pipeline.in_flight.capacity() > RETAINED_ENTRIES {
+                pipeline.in_flight = VecDeque::new();
+            }
+        });
+    }
+
+    fn flush(&self) {
+        if let Some(stream) = self.stream.upgrade() {
+            stream.finish_update(&mut stream.state.borrow_mut());
+            stream.flush();
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.with_state(|_, state, at| state.queue.has_room(state.pipelines[at].has_in_flight(state.queue.first())))
+            .unwrap_or(true)
+    }
+
+    fn wake_when_room(&self, waker: &Waker) {
+        self.with_state(|_, state, at| {
+            state.queue.wake_when_room(state.pipelines[at].has_in_flight(state.queue.first()), waker)
+        });
+    }
+
+    fn on_reply_delayed(&self) {
+        let Some(stream) = self.stream.upgrade() else { return };
+        stream.cluster.probe(&self.node);
+        if let Ok(state) = stream.state.try_borrow() {
+            state.queue.sinks().for_each(|sink| sink.on_reply_delayed());
+        }
+    }
+
+    fn on_lost(&self, replies: u32, _is_partial: bool, why: &ReplyLoss) {
+        self.with_state(|stream, StreamState { queue, pipelines, retries, .. }, at| {
+            let pipeline = &mut pipelines[at];
+            pipeline.forget_link();
+            let count = pipeline.in_flight.len().min(replies as usize);
+            for part_id in pipeline.in_flight.drain(..count).flatten() {
+                stream.on_part_lost(queue, retries, part_id, why.clone());
+            }
+        });
+    }
+}
+
+/// Receives the pushes of a stream's links, and repeats those that overtake a reply.
+struct OrderedPushes {
+    stream: Weak<ClusterStream>,
+    listener: Rc<dyn PushListener>,
+}
+
+impl OrderedPushes {
+    fn handle_push(&self, push: Option<Vec<u8>>) {
+        if let Some(stream) = self.stream.upgrade() {
+            let state = &mut *stream.state.borrow_mut();
+            stream.finish_update(state);
+            if let Some(after_command) =
+                state.queue.last_arrived().filter(|_| !injected_bug("invalidation-overtakes-reply"))
+            {
+                state.pushes.add(after_command, push.clone());
+            }
+        }
+        forward(push, &*self.listener);
+    }
+}
+
+impl PushListener for OrderedPushes {
+    fn on_push(&self, push: Vec<u8>) {
+        self.handle_push(Some(push));
+    }
+
+    fn on_closed(&self) {
+        self.handle_push(None);
+    }
+}

@@ -1,0 +1,138 @@
+//! A new upstream connection, and the requests that it sends before it is in service.
+
+use std::io;
+use std::rc::Rc;
+
+use super::kill::KillHandle;
+use crate::transport::socket::{Reader, Socket, Writer};
+use crate::wire::is_connection_rejection;
+use lockgate_resp::protocol::reply::ReplyScanner;
+
+/// Size limit of a handshake reply; `HELLO` lists every loaded module.
+const HANDSHAKE_MAX_BYTES: usize = 1 << 20;
+
+/// A connected link after its handshake.
+pub struct ConnectedLink {
+    pub reader: Reader,
+    pub writer: Writer,
+    /// The connection's `CLIENT ID` on the upstream; 0 if unknown.
+    pub upstream_id: u64,
+    /// The server's `run_id`; `None` if it was not reported.
+    pub run_id: Option<Rc<[u8]>>,
+    /// The upstream's Unix time in µs; `None` if it was not reported.
+    pub time_us: Option<u64>,
+    /// The upstream requires authentication, and this link is not authenticated.
+    pub needs_auth: bool,
+    /// The upstream replied `-BUSY` because a script is running, so the client ID and run ID are unknown.
+    pub is_busy: bool,
+    /// The server is a cluster node; `false` if the handshake did not check.
+    pub is_cluster: bool,
+    /// Sentinels name the master, so a `READONLY` error means a failover and is not passed to clients.
+    pub is_master_only: bool,
+    /// Allows killing the connection upstream if it is lost with pending replies.
+    pub kill_handle: Option<Rc<KillHandle>>,
+}
+
+impl ConnectedLink {
+    /// Wraps a connection for which no server information was queried.
+    pub(crate) fn new(socket: Socket) -> ConnectedLink {
+        let (reader, writer) = socket.split();
+        ConnectedLink {
+            reader,
+            writer,
+            upstream_id: 0,
+            run_id: None,
+            time_us: None,
+            needs_auth: false,
+            is_busy: false,
+            is_cluster: false,
+            is_master_only: false,
+            kill_handle: None,
+        }
+    }
+
+    /// Sends complete commands and returns their raw replies. Only for use before the link is in service.
+    pub(crate) async fn request(&mut self, requests: &[u8], replies: usize) -> Result<Vec<Vec<u8>>, ConnectError> {
+        let ConnectedLink { reader, writer, .. } = self;
+        let broken = |error: io::Error| ConnectError::Unreachable(format!("the handshake failed: {error}").into());
+        let (mut written, mut write_result) = (0, Ok(()));
+        while written < requests.len() && write_result.is_ok() {
+            match writer.try_write(&requests[written..]) {
+                Ok(n) => written += n,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    std::future::poll_fn(|cx| writer.poll_writable(cx)).await.map_err(broken)?;
+                }
+                // Keep reading: the server may have sent an error before it closed the connection.
+                Err(error) => write_result = Err(broken(error)),
+            }
+        }
+        let (mut scanner, mut frames, mut frame) = (ReplyScanner::new(), Vec::with_capacity(replies), Vec::new());
+        let mut chunk = vec![0u8; 4096];
+        while frames.len() < replies {
+            let n = std::future::poll_fn(|cx| reader.poll_read(cx, &mut chunk)).await.map_err(broken)?;
+            if n == 0 {
+                write_result?;
+                return Err(ConnectError::Unreachable("the upstream closed the link during the handshake".into()));
+            }
+            let mut rest = &chunk[..n];
+            while !rest.is_empty() && frames.len() < replies {
+                let scan = scanner
+                    .scan(rest, 1)
+                    .map_err(|error| ConnectError::Unreachable(format!("invalid handshake reply: {error}").into()))?;
+                frame.extend_from_slice(&rest[..scan.consumed]);
+                rest = &rest[scan.consumed..];
+                if scan.frames == 1 {
+                    if frames.is_empty() && is_connection_rejection(&frame) {
+                        require_success(&frame)?;
+                    }
+                    frames.push(std::mem::take(&mut frame));
+                }
+            }
+            if frame.len() > HANDSHAKE_MAX_BYTES {
+                return Err(ConnectError::Unreachable("the handshake reply is too long".into()));
+            }
+        }
+        Ok(frames)
+    }
+
+    /// Sends one command and returns its raw reply.
+    pub(crate) async fn request_one(&mut self, request: &[u8]) -> Result<Vec<u8>, ConnectError> {
+        Ok(self.request(request, 1).await?.concat())
+    }
+
+    /// Sends one command, and fails if the reply is an error.
+    pub(super) async fn expect_ok(&mut self, request: &[u8]) -> Result<(), ConnectError> {
+        require_success(&self.request_one(request).await?)
+    }
+
+    /// Sends one command, and returns whether it succeeded.
+    pub(super) async fn try_command(&mut self, request: &[u8]) -> Result<bool, ConnectError> {
+        Ok(!self.request_one(request).await?.starts_with(b"-"))
+    }
+}
+
+/// Why a connection attempt failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The connection failed or timed out.
+    #[error("{0}")]
+    Unreachable(Rc<str>),
+    /// The upstream rejected the handshake with this error line, including its `-`.
+    #[error("the upstream refused: {}", .0.escape_ascii())]
+    Refused(Rc<[u8]>),
+}
+
+impl ConnectError {
+    /// Whether the upstream rejected the user or password. Other rejections (client limit, invalid database) say nothing about the user.
+    pub fn is_auth_failure(&self) -> bool {
+        matches!(self, ConnectError::Refused(line) if line.starts_with(b"-WRONGPASS ") || line.starts_with(b"-NOAUTH "))
+    }
+}
+
+fn require_success(reply: &[u8]) -> Result<(), ConnectError> {
+    if reply.first() == Some(&b'-') {
+        let line = reply.strip_suffix(b"\r\n").unwrap_or(reply);
+        return Err(ConnectError::Refused(line.into()));
+    }
+    Ok(())
+}

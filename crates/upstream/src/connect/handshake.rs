@@ -1,0 +1,180 @@
+//! The commands that set the user, protocol and database of a new connection, and that identify it and its server.
+
+use std::rc::Rc;
+
+use super::connection::{ConnectError, ConnectedLink};
+use super::key::{Credentials, Identity, LinkKey, service_credentials};
+use crate::wire::{encoded, info_field, is_busy, is_cluster, is_noauth, parse_number};
+use lockgate_config::url::Endpoint;
+use lockgate_core::domain::{Db, Resp};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::frame::decode;
+
+/// Which commands the handshake sends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HandshakeMode<'a> {
+    /// Like `Full`, and also sets this name for the upstream's `CLIENT LIST`.
+    Named(&'a str),
+    /// Applies the link key, and queries the client ID and server information.
+    Full,
+    /// Only applies the link key. Sends nothing for a RESP2 client without credentials in database 0.
+    Minimal,
+    /// Only checks whether a new connection has to authenticate.
+    AuthCheck,
+}
+
+/// The command that tests whether a connection has to authenticate. `HELLO` changes nothing, needs no permission, and works while a script
+/// is running.
+pub fn auth_check_command() -> Vec<u8> {
+    encoded(&[b"HELLO"])
+}
+
+/// Runs the handshake on a new connection.
+pub(super) async fn run_handshake(
+    link: &mut ConnectedLink,
+    endpoint: &Endpoint,
+    key: &LinkKey,
+    mode: HandshakeMode<'_>,
+) -> Result<(), ConnectError> {
+    let name = if let HandshakeMode::Named(name) = mode { Some(name) } else { None };
+    let mut handshake = Handshake { link, endpoint, key, name };
+    match mode {
+        HandshakeMode::Full | HandshakeMode::Named(_) => handshake.full().await,
+        HandshakeMode::Minimal => handshake.minimal().await,
+        HandshakeMode::AuthCheck => handshake.auth_check().await,
+    }
+}
+
+/// Fails if `HELLO`, which needs no permission, reports a role other than master. A server that reports no role is accepted.
+pub(super) async fn require_master_role(connected: &mut ConnectedLink) -> Result<(), ConnectError> {
+    let reply = connected.request_one(&encoded(&[b"HELLO"])).await?;
+    let role = decode(&reply).ok().and_then(|hello| hello.get("role")?.as_bytes().map(<[u8]>::to_vec));
+    match role.as_deref() {
+        None | Some(b"master") => Ok(()),
+        Some(role) => {
+            let role = role.escape_ascii();
+            Err(ConnectError::Unreachable(format!("the server is a {role}, not a master").into()))
+        }
+    }
+}
+
+struct Handshake<'a> {
+    link: &'a mut ConnectedLink,
+    endpoint: &'a Endpoint,
+    key: &'a LinkKey,
+    /// The argument of `CLIENT SETNAME`. If the upstream rejects it, the connection stays unnamed.
+    name: Option<&'a str>,
+}
+
+impl Handshake<'_> {
+    async fn minimal(&mut self) -> Result<(), ConnectError> {
+        if matches!(self.key.identity, Identity::Mirrored(_))
+            && let Some(service) = service_credentials(self.endpoint)
+        {
+            self.link.expect_ok(&service.auth_command()).await?;
+        }
+        self.authenticate().await?;
+        if self.key.resp == Resp::V3 {
+            self.link.expect_ok(&hello_3()).await?;
+        }
+        if self.key.db != 0 {
+            self.link.expect_ok(&select(self.key.db)).await?;
+        }
+        Ok(())
+    }
+
+    async fn auth_check(&mut self) -> Result<(), ConnectError> {
+        let reply = self.link.request_one(&auth_check_command()).await?;
+        // A server without HELLO reports the unknown command before it checks authentication, so fall back to PING.
+        self.link.needs_auth = is_noauth(&reply) || (reply.starts_with(b"-") && self.check_auth_required().await?);
+        Ok(())
+    }
+
+    async fn full(&mut self) -> Result<(), ConnectError> {
+        let key = self.key;
+        let (mut has_protocol, mut has_db, mut has_info) = (key.resp == Resp::V2, key.db == 0, false);
+        if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) && !injected_bug("select-after-auth") {
+            // The client's user may lack the permissions for these queries.
+            has_info = self.query_info(service_credentials(self.endpoint)).await?.is_complete;
+            // Select before authenticating: a client that switched to a user without SELECT permission keeps its database.
+            has_protocol = has_protocol || self.link.try_command(&hello_3()).await?;
+            has_db = has_db || self.link.try_command(&select(key.db)).await?;
+        }
+        if !self.authenticate().await? && self.check_auth_required().await? {
+            has_info = self.query_info_and_reset().await?;
+            self.link.needs_auth = !has_info || self.check_auth_required().await?;
+        }
+        if !has_protocol {
+            self.link.expect_ok(&hello_3()).await?;
+        }
+        if !has_db && !self.link.needs_auth {
+            self.link.expect_ok(&select(key.db)).await?;
+        }
+        if !has_info && self.query_info(None).await?.is_id_denied {
+            // HELLO also reports the client ID, needs no permission and changes nothing.
+            self.link.upstream_id = id_in_hello(&self.link.request_one(&auth_check_command()).await?).unwrap_or(0);
+        }
+        Ok(())
+    }
+
+    /// Creates the user if it is mirrored, and sends `AUTH`. Returns `false` if the key has no credentials.
+    async fn authenticate(&mut self) -> Result<bool, ConnectError> {
+        if let Identity::Mirrored(mirrored) = &self.key.identity {
+            self.link.expect_ok(&mirrored.create_command).await?;
+        }
+        let Some(credentials) = self.key.credentials(self.endpoint) else { return Ok(false) };
+        self.link.expect_ok(&credentials.auth_command()).await.map(|()| true)
+    }
+
+    async fn check_auth_required(&mut self) -> Result<bool, ConnectError> {
+        Ok(is_noauth(&self.link.request_one(&encoded(&[b"PING"])).await?))
+    }
+
+    /// Authenticates briefly as Lockgate's own user for the queries, then logs out with `RESET`. Returns whether the result is complete.
+    async fn query_info_and_reset(&mut self) -> Result<bool, ConnectError> {
+        let (service, reset) = (service_credentials(self.endpoint), encoded(&[b"RESET"]));
+        if service.is_none() || !self.link.try_command(&reset).await? {
+            return Ok(false);
+        }
+        let outcome = self.query_info(service).await?;
+        self.link.expect_ok(&reset).await.map(|()| outcome.is_complete)
+    }
+
+    /// Stores the client ID and server information in the link, and names it. If `credentials` are rejected, this runs as the default user.
+    async fn query_info(&mut self, credentials: Option<Credentials>) -> Result<QueryOutcome, ConnectError> {
+        let mut requests: Vec<_> = credentials.iter().map(Credentials::auth_command).collect();
+        let first = requests.len();
+        requests.extend([encoded(&[b"CLIENT", b"ID"]), encoded(&[b"INFO", b"server"])]);
+        requests.extend(self.name.map(|name| encoded(&[b"CLIENT", b"SETNAME", name.as_bytes()])));
+        let replies = self.link.request(&requests.concat(), requests.len()).await?;
+        let (link, id, info) = (&mut *self.link, &replies[first], &replies[first + 1]);
+        link.upstream_id = decode(id).ok().and_then(|id| u64::try_from(id.as_integer()?).ok()).unwrap_or(0);
+        link.is_busy = is_busy(id);
+        link.run_id = info_field(info, "run_id").map(Rc::from);
+        link.time_us = info_field(info, "server_time_usec").and_then(parse_number);
+        link.is_cluster = is_cluster(info);
+        let is_complete = link.is_busy || (link.upstream_id > 0 && link.run_id.is_some());
+        Ok(QueryOutcome { is_complete, is_id_denied: id.starts_with(b"-NOPERM") })
+    }
+}
+
+struct QueryOutcome {
+    /// Repeating the queries as another user could not add anything.
+    is_complete: bool,
+    is_id_denied: bool,
+}
+
+/// Extracts the client ID from a `HELLO` reply.
+fn id_in_hello(reply: &[u8]) -> Option<u64> {
+    const FIELD: &[u8] = b"$2\r\nid\r\n:";
+    let number = &reply[memchr::memmem::find(reply, FIELD)? + FIELD.len()..];
+    parse_number(number.split(|byte| *byte == b'\r').next()?)
+}
+
+fn hello_3() -> Vec<u8> {
+    encoded(&[b"HELLO", b"3"])
+}
+
+fn select(db: Db) -> Vec<u8> {
+    encoded(&[b"SELECT", db.to_string().as_bytes()])
+}

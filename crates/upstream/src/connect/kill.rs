@@ -1,0 +1,116 @@
+//! The connections that have to be killed upstream, because they were abandoned with pending replies.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+
+use tokio::sync::Notify;
+
+use lockgate_core::testing::injected_bug;
+
+/// Maximum lost connections remembered per worker. The oldest are dropped first.
+const LOST_LINKS_MAX: usize = 1024;
+
+/// A link that is still open, but may be lost.
+pub(crate) trait Suspect {
+    /// Whether the link is connected and has read nothing since `read_count`.
+    fn is_silent_since(&self, read_count: u64) -> bool;
+    /// Records that the upstream has paused the link's requests (`CLIENT PAUSE`), so it is not lost.
+    fn on_paused(&self);
+    fn on_killed(&self);
+}
+
+/// Identifies a connection for `CLIENT KILL`. A client ID is valid only within one run of one server.
+pub struct KillHandle {
+    pub(crate) upstream_id: u64,
+    pub(crate) run_id: Rc<[u8]>,
+    /// The connection has been killed upstream, or cannot be killed.
+    is_resolved: Cell<bool>,
+    queue: Weak<KillQueue>,
+}
+
+impl KillHandle {
+    /// Schedules a kill, because the connection was abandoned with pending replies.
+    pub(crate) fn mark_lost(self: &Rc<Self>) {
+        let Some(queue) = self.queue.upgrade().filter(|_| !self.is_resolved.get()) else { return };
+        let mut lost = queue.lost.borrow_mut();
+        if lost.len() == LOST_LINKS_MAX {
+            lost.pop_front();
+        }
+        lost.push_back(self.clone());
+        queue.added.notify_one();
+    }
+
+    /// Records that `link` has been silent for too long since `read_count`. It is killed once another link shows that the upstream responds.
+    pub(crate) fn mark_suspect(self: &Rc<Self>, link: Weak<dyn Suspect>, read_count: u64) {
+        let Some(queue) = self.queue.upgrade() else { return };
+        let mut suspects = queue.suspects.borrow_mut();
+        if !suspects.iter().any(|suspect| Rc::ptr_eq(&suspect.handle, self)) {
+            suspects.push(SilentLink { handle: self.clone(), link, read_count });
+            queue.added.notify_one();
+        }
+    }
+}
+
+struct SilentLink {
+    handle: Rc<KillHandle>,
+    link: Weak<dyn Suspect>,
+    read_count: u64,
+}
+
+impl SilentLink {
+    fn if_still_silent(&self) -> Option<Rc<dyn Suspect>> {
+        self.link.upgrade().filter(|link| link.is_silent_since(self.read_count))
+    }
+}
+
+/// A connection to kill, with its link if that is still open.
+pub(crate) type KillTarget = (Rc<KillHandle>, Option<Rc<dyn Suspect>>);
+
+/// One worker's lost and suspect connections to one server.
+#[derive(Default)]
+pub(crate) struct KillQueue {
+    lost: RefCell<VecDeque<Rc<KillHandle>>>,
+    suspects: RefCell<Vec<SilentLink>>,
+    added: Notify,
+}
+
+impl KillQueue {
+    /// Creates the handle of a new connection; `None` if its client ID or run ID is unknown.
+    pub(crate) fn new_handle(self: &Rc<Self>, upstream_id: u64, run_id: Option<Rc<[u8]>>) -> Option<Rc<KillHandle>> {
+        let handle =
+            KillHandle { upstream_id, run_id: run_id?, is_resolved: Cell::new(false), queue: Rc::downgrade(self) };
+        (upstream_id > 0).then(|| Rc::new(handle))
+    }
+
+    /// Drops suspects that have received data again, and returns whether any connection remains to be killed.
+    pub(crate) fn prune_and_check_pending(&self) -> bool {
+        let mut suspects = self.suspects.borrow_mut();
+        suspects.retain(|suspect| suspect.if_still_silent().is_some());
+        (!self.lost.borrow().is_empty() || !suspects.is_empty()) && !injected_bug("lost-link-not-killed")
+    }
+
+    pub(crate) async fn wait_for_new(&self) {
+        self.added.notified().await;
+    }
+
+    pub(crate) fn targets(&self) -> Vec<KillTarget> {
+        let (lost, suspects) = (self.lost.borrow(), self.suspects.borrow());
+        let silent =
+            suspects.iter().filter_map(|suspect| Some((suspect.handle.clone(), Some(suspect.if_still_silent()?))));
+        lost.iter().map(|handle| (handle.clone(), None)).chain(silent).collect()
+    }
+
+    /// Removes `targets` after an attempt to kill them. Those with a `paused` ID were spared, and can be lost or suspected again.
+    pub(crate) fn resolve(&self, targets: &[KillTarget], paused: &[u64]) {
+        let is_paused = |handle: &KillHandle| paused.contains(&handle.upstream_id);
+        targets.iter().filter(|(handle, _)| !is_paused(handle)).for_each(|(handle, _)| handle.is_resolved.set(true));
+        self.lost.borrow_mut().retain(|handle| !handle.is_resolved.get());
+        self.suspects.borrow_mut().retain(|suspect| !suspect.handle.is_resolved.get() && !is_paused(&suspect.handle));
+    }
+
+    pub(crate) fn clear(&self) {
+        self.lost.take();
+        self.suspects.take();
+    }
+}

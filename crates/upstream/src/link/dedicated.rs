@@ -1,0 +1,249 @@
+//! A dedicated upstream link, which one session uses exclusively while its connection has state.
+
+use std::io;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Waker};
+
+use crate::connect::kill::KillHandle;
+use crate::connect::{ConnectedLink, LinkKey};
+use crate::transport::socket::{Reader, Writer};
+use crate::transport::write_buffer::WriteBuffer;
+use crate::wire::may_contain_readonly_error;
+use lockgate_resp::protocol::reply::ReplyScanner;
+use lockgate_resp::protocol::script_error::is_read_only_error;
+
+/// Size limit of a reply that `read_frame` buffers.
+const FRAME_MAX_BYTES: usize = 16 << 20;
+/// Size of one socket read in `read_into`.
+const READ_MAX_BYTES: usize = 4096;
+
+/// The links of the server that a dedicated link connects to.
+pub(crate) trait LinkOwner {
+    /// Remembers a `READONLY` error until the next call of `handle_readonly_errors`.
+    fn record_readonly_error(&self);
+    /// Requests a topology refresh if any link has received `READONLY`. With Sentinel, also retires all links.
+    fn handle_readonly_errors(&self);
+}
+
+/// A connection that one session uses exclusively. The session keeps track of pending replies.
+pub struct DedicatedLink {
+    owner: Weak<dyn LinkOwner>,
+    /// See [`ConnectedLink::is_master_only`].
+    is_master_only: bool,
+    key: LinkKey,
+    reader: Reader,
+    writer: Writer,
+    out: WriteBuffer,
+    /// Finds reply boundaries.
+    pub scanner: ReplyScanner,
+    upstream_id: u64,
+    kill_handle: Option<Rc<KillHandle>>,
+    /// A request has been sent since the link was taken from the pool.
+    is_used: bool,
+    is_broken: bool,
+    /// Bytes that were read beyond the last returned frame.
+    read_ahead: Vec<u8>,
+    /// `None` while the link is idle, and for links that do not count towards `links.own_max`.
+    pub(crate) permit: Option<DedicatedPermit>,
+}
+
+impl DedicatedLink {
+    pub(crate) fn new(
+        key: LinkKey,
+        connected: ConnectedLink,
+        permit: Option<DedicatedPermit>,
+        owner: Weak<dyn LinkOwner>,
+    ) -> DedicatedLink {
+        DedicatedLink {
+            owner,
+            is_master_only: connected.is_master_only,
+            key,
+            reader: connected.reader,
+            writer: connected.writer,
+            out: WriteBuffer::default(),
+            scanner: ReplyScanner::new(),
+            upstream_id: connected.upstream_id,
+            kill_handle: connected.kill_handle,
+            is_used: false,
+            is_broken: false,
+            read_ahead: Vec::new(),
+            permit,
+        }
+    }
+
+    pub(crate) fn is_owned_by(&self, owner: &Weak<dyn LinkOwner>) -> bool {
+        self.owner.ptr_eq(owner)
+    }
+
+    /// Whether `replies` may show that Sentinel's master has become a replica.
+    pub fn may_be_demoted(&self, replies: &[u8]) -> bool {
+        self.is_master_only && may_contain_readonly_error(replies)
+    }
+
+    /// Returns whether `reply` is a `READONLY` error. If so, all links to that server are retired.
+    pub fn handle_demotion(&self, reply: &[u8]) -> bool {
+        let Some(owner) = self.owner.upgrade().filter(|_| is_read_only_error(reply)) else { return false };
+        owner.record_readonly_error();
+        owner.handle_readonly_errors();
+        true
+    }
+
+    /// The link's current identity, database and protocol.
+    pub fn key(&self) -> &LinkKey {
+        &self.key
+    }
+
+    /// Records the link's new state after `AUTH`, `SELECT` or `HELLO`.
+    pub fn set_key(&mut self, key: LinkKey) {
+        self.key = key;
+    }
+
+    /// Releases the permit of a link that has no session and no pending replies.
+    pub fn mark_idle(&mut self) {
+        self.is_used = false;
+        self.permit = None;
+    }
+
+    /// The link's `CLIENT ID` on the upstream.
+    pub fn upstream_id(&self) -> u64 {
+        self.upstream_id
+    }
+
+    /// Whether the link is still connected and has no unread data. May consume a byte, so discard the link on `false`.
+    pub fn check_reusable(&mut self) -> bool {
+        if !self.read_ahead.is_empty() {
+            return false;
+        }
+        let mut byte = [0u8; 1];
+        self.reader.poll_read(&mut Context::from_waker(Waker::noop()), &mut byte).is_pending()
+    }
+
+    /// Appends `bytes` to the write buffer.
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.is_used = true;
+        self.out.bytes_mut().extend_from_slice(bytes);
+    }
+
+    /// Requests that wait to be written, in bytes.
+    pub fn backlog(&self) -> usize {
+        self.out.len()
+    }
+
+    /// Writes as much as the socket accepts, and wakes the task when it becomes writable again. A write error is not returned: the reader
+    /// reports the close, after any data that the upstream sent first.
+    pub fn poll_flush(&mut self, cx: &mut Context<'_>) {
+        if self.out.poll_flush(&self.writer, cx).is_err() {
+            self.is_broken = true;
+            self.out = WriteBuffer::default();
+        }
+    }
+
+    /// Reads into `buffer` and returns the byte count; 0 once the upstream has closed the link.
+    pub fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        let outcome = self.reader.poll_read(cx, buffer);
+        self.is_broken |= matches!(&outcome, Poll::Ready(Ok(0) | Err(_)));
+        if matches!(&outcome, Poll::Ready(Ok(n)) if is_read_only_error(&buffer[..*n]))
+            && let Some(owner) = self.owner.upgrade()
+        {
+            owner.record_readonly_error();
+        }
+        outcome
+    }
+
+    /// Sends one command and returns its raw reply. No other replies may be pending.
+    pub async fn request(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
+        self.push(request);
+        self.read_frame().await
+    }
+
+    /// Streams the next reply to `on_chunk`, whose flag marks the last chunk. An error reply is returned whole instead.
+    pub(crate) async fn relay_reply(&mut self, mut on_chunk: impl FnMut(&[u8], bool)) -> io::Result<Option<Vec<u8>>> {
+        let mut error: Option<Vec<u8>> = None;
+        let mut is_push = false;
+        let mut chunk = std::mem::take(&mut self.read_ahead);
+        loop {
+            while !chunk.is_empty() {
+                if self.scanner.is_at_boundary() {
+                    (error, is_push) = ((chunk[0] == b'-').then(Vec::new), chunk[0] == b'>');
+                }
+                let scan = self.scanner.scan(&chunk, 1).map_err(io::Error::other)?;
+                let rest = chunk.split_off(scan.consumed);
+                let (piece, is_complete) = (std::mem::replace(&mut chunk, rest), scan.frames == 1);
+                match &mut error {
+                    Some(line) => line.extend_from_slice(&piece),
+                    // Pushes are caused by other connections, and have no receiver here.
+                    None if is_push => {}
+                    None => on_chunk(&piece, is_complete),
+                }
+                if is_complete && !is_push {
+                    self.read_ahead = chunk;
+                    return Ok(error);
+                }
+            }
+            self.read_into(&mut chunk).await?;
+        }
+    }
+
+    /// Flushes pending requests, and waits for one read.
+    async fn read_into(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
+        chunk.resize(READ_MAX_BYTES, 0);
+        let n = std::future::poll_fn(|cx| {
+            self.poll_flush(cx);
+            self.poll_read(cx, chunk)
+        })
+        .await?;
+        if n == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        chunk.truncate(n);
+        Ok(())
+    }
+
+    /// Reads the next complete frame.
+    pub(crate) async fn read_frame(&mut self) -> io::Result<Vec<u8>> {
+        let mut frame = Vec::new();
+        let mut chunk = std::mem::take(&mut self.read_ahead);
+        loop {
+            let scan = self.scanner.scan(&chunk, 1).map_err(io::Error::other)?;
+            frame.extend_from_slice(&chunk[..scan.consumed]);
+            if scan.frames == 1 {
+                self.read_ahead = chunk.split_off(scan.consumed);
+                return Ok(frame);
+            }
+            if frame.len() > FRAME_MAX_BYTES {
+                return Err(io::Error::other("a reply is unexpectedly long"));
+            }
+            self.read_into(&mut chunk).await?;
+        }
+    }
+}
+
+impl Drop for DedicatedLink {
+    /// Schedules a kill only if the link broke. Requests of a client that merely disconnected may still run, as on a direct connection.
+    fn drop(&mut self) {
+        if let Some(kill_handle) = self.kill_handle.take().filter(|_| self.is_broken && self.is_used) {
+            kill_handle.mark_lost();
+        }
+    }
+}
+
+/// One of the process's `links.own_max` permits for a dedicated link. Released on drop.
+#[derive(Debug)]
+pub(crate) struct DedicatedPermit(Arc<AtomicUsize>);
+
+impl DedicatedPermit {
+    pub(crate) fn take(in_use: &Arc<AtomicUsize>, max: usize) -> Option<DedicatedPermit> {
+        in_use
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
+            .ok()
+            .map(|_| DedicatedPermit(in_use.clone()))
+    }
+}
+
+impl Drop for DedicatedPermit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,268 @@
+//! The task of a shared link: writes its requests, and splits the incoming bytes among their senders.
+
+use std::cell::RefCell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use tokio::time::Instant;
+
+use super::LinkStage;
+use super::sink::{ReplyLoss, Sink};
+use super::{BACKLOG_MAX_BYTES, Link};
+use crate::connect::{ConnectError, ConnectedLink};
+use crate::transport::budget::yield_to_others;
+use crate::transport::socket::{Reader, Writer};
+use crate::wire::may_contain_readonly_error;
+use lockgate_resp::protocol::reply::ReplyScanner;
+use lockgate_resp::protocol::script_error::is_read_only_error;
+use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
+
+/// A link that carries a reply larger than this accepts no new requests.
+const LARGE_REPLY_BYTES: u64 = 1 << 20;
+/// The reason reported for pending replies after a panic in the link's task.
+const PANIC_REASON: &str = "an internal error closed the link to the upstream";
+/// Maximum reads before the link yields, so that one busy link cannot starve the others.
+const READS_PER_POLL: usize = 4;
+/// The reason reported for a write that a demoted master rejected.
+const DEMOTED_REASON: &str = "the master has become a replica";
+
+/// How an established link ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LinkExit {
+    /// No replies were pending, or Lockgate closed the link itself.
+    Clean,
+    /// The link broke with replies pending.
+    WithPendingReplies,
+}
+
+impl Link {
+    /// Runs the link from the connection attempt until it closes. Returns how it ended, or why connecting failed. `scratch` is the worker's
+    /// read buffer.
+    pub(crate) async fn drive(
+        self: Rc<Self>,
+        connected: impl Future<Output = Result<ConnectedLink, ConnectError>>,
+        scratch: Rc<RefCell<Box<[u8]>>>,
+    ) -> Result<LinkExit, ConnectError> {
+        let connected = match catch_panic(connected)
+            .await
+            .unwrap_or_else(|Panicked| Err(ConnectError::Unreachable(PANIC_REASON.into())))
+        {
+            Ok(connected) => connected,
+            Err(error) => {
+                let loss = match &error {
+                    ConnectError::Unreachable(why) => ReplyLoss::NotSent(why.clone()),
+                    ConnectError::Refused(line) => {
+                        self.refusal.replace(Some(line.clone()));
+                        ReplyLoss::Refused(line.clone())
+                    }
+                };
+                self.close(&loss, false);
+                self.connect_finished.notify_waiters();
+                return Err(error);
+            }
+        };
+        self.stage.set(LinkStage::Open);
+        self.connect_finished.notify_waiters();
+        self.needs_auth.set(connected.needs_auth);
+        self.is_provisional.set(connected.is_busy);
+        self.upstream_id.set(connected.upstream_id);
+        self.run_id.replace(connected.run_id);
+        self.kill_handle.replace(connected.kill_handle);
+        let ConnectedLink { reader, writer, is_master_only, .. } = connected;
+        let (scanner, sinks_to_flush, push) = (ReplyScanner::new(), Vec::new(), Vec::new());
+        let mut io = LinkIo { reader, writer, scanner, sinks_to_flush, is_in_push: false, push, is_master_only };
+        let ended = catch_panic(std::future::poll_fn(|cx| self.poll(cx, &mut io, &scratch))).await;
+        if let Some(kill_handle) = self.kill_handle.borrow().as_ref().filter(|_| self.pending_replies.get() > 0) {
+            kill_handle.mark_lost();
+        }
+        let had_pending = self.pending_replies.get() > 0 && !self.retired.get() && self.abort_reason.get().is_none();
+        match ended {
+            Ok(why) => self.close(&ReplyLoss::Unknown(why), !io.scanner.is_at_boundary()),
+            Err(Panicked) => {
+                tracing::error!(
+                    "internal error closed a shared upstream link; other links are unaffected; please report this \
+                     with the panic above"
+                );
+                // After a panic, it is unknown how much of the first reply was delivered.
+                self.close(&ReplyLoss::Unknown(PANIC_REASON.into()), true);
+                return Ok(LinkExit::Clean);
+            }
+        }
+        Ok(if had_pending { LinkExit::WithPendingReplies } else { LinkExit::Clean })
+    }
+
+    fn poll(&self, cx: &mut Context<'_>, io: &mut LinkIo, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
+        // Remove the waker while sending the deferred request: it is written below and needs no further poll.
+        let waker = self.waker.take().filter(|waker| waker.will_wake(cx.waker()));
+        self.send_deferred();
+        self.waker.replace(waker.or_else(|| Some(cx.waker().clone())));
+        if let Some(why) = self.abort_reason.get() {
+            return Poll::Ready(why.into());
+        }
+        if let Err(error) = self.write(cx, io) {
+            return Poll::Ready(format!("could not write to the upstream: {error}").into());
+        }
+        if self.retired.get() && self.pending.borrow().is_empty() {
+            return Poll::Ready("retired".into());
+        }
+        for _ in 0..READS_PER_POLL {
+            if self.apply_backpressure(cx, io) {
+                self.stalled_since.set(None);
+                return Poll::Pending;
+            }
+            let mut buffer = scratch.borrow_mut();
+            let n = match io.reader.poll_read(cx, &mut buffer) {
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(Ok(0)) => return Poll::Ready("the upstream closed the link".into()),
+                Poll::Ready(Ok(n)) => n,
+                Poll::Ready(Err(error)) => {
+                    return Poll::Ready(format!("the link to the upstream broke: {error}").into());
+                }
+            };
+            self.read_count.set(self.read_count.get() + 1);
+            self.is_stuck.set(false);
+            let outcome = self.distribute_replies(io, &buffer[..n]);
+            drop(buffer);
+            self.stalled_since.set((!io.scanner.is_at_boundary()).then(Instant::now));
+            for sink in io.sinks_to_flush.drain(..) {
+                sink.flush();
+            }
+            if let Err(why) = outcome {
+                return Poll::Ready(why);
+            }
+            if self.retired.get() && self.pending.borrow().is_empty() {
+                return Poll::Ready("retired".into());
+            }
+        }
+        yield_to_others(cx);
+        Poll::Pending
+    }
+
+    /// Writes as much of the backlog as the socket accepts.
+    fn write(&self, cx: &mut Context<'_>, io: &LinkIo) -> std::io::Result<()> {
+        let mut out = self.out.borrow_mut();
+        let had_backlog = out.len() > 0;
+        out.poll_flush(&io.writer, cx)?;
+        if had_backlog && out.len() == 0 {
+            self.last_used.set(Instant::now());
+        }
+        let has_room = out.len() < BACKLOG_MAX_BYTES / 2;
+        drop(out);
+        if has_room && !self.waiting_for_room.borrow().is_empty() {
+            self.waiting_for_room.take().into_iter().for_each(Waker::wake);
+        }
+        Ok(())
+    }
+
+    /// Retires a link that carries a large reply. Returns `true` if reading should pause, because the reply's sink is full and no other
+    /// sink waits behind it.
+    fn apply_backpressure(&self, cx: &mut Context<'_>, io: &LinkIo) -> bool {
+        if io.scanner.is_at_boundary() {
+            return false;
+        }
+        let pending = self.pending.borrow();
+        let Some(front) = pending.front() else { return false };
+        let is_big = io.scanner.frame_bytes_scanned() > LARGE_REPLY_BYTES || io.scanner.bulk_left() > LARGE_REPLY_BYTES;
+        if !is_big {
+            return false;
+        }
+        if !self.retired.replace(true) {
+            self.notify_reply_delayed();
+        }
+        if front.sink.has_room() || pending.iter().any(|other| !Rc::ptr_eq(&other.sink, &front.sink)) {
+            return false;
+        }
+        front.sink.wake_when_room(cx.waker());
+        true
+    }
+
+    fn distribute_replies(&self, io: &mut LinkIo, mut bytes: &[u8]) -> Result<(), Rc<str>> {
+        let mut pending = self.pending.borrow_mut();
+        let may_be_demoted = io.is_master_only && may_contain_readonly_error(bytes);
+        while !bytes.is_empty() {
+            if io.scanner.is_at_boundary() && bytes[0] == b'>' {
+                io.is_in_push = true;
+            }
+            if io.is_in_push {
+                let (n, head) = io.scanner.next(bytes).map_err(|error| Rc::from(error.to_string()))?;
+                io.is_in_push = head.is_none();
+                // Clients neither subscribe nor track keys on a shared link, so a push without a listener is dropped.
+                if let Some(push_listener) = &self.push_listener {
+                    io.push.extend_from_slice(&bytes[..n]);
+                    if head.is_some() {
+                        push_listener.on_push(std::mem::take(&mut io.push));
+                    }
+                }
+                bytes = &bytes[n..];
+                continue;
+            }
+            let Some(front) = pending.front_mut() else {
+                return Err("the upstream sent an unexpected reply".into());
+            };
+            // With a listener, scan one reply at a time, because a push may arrive between two replies.
+            let is_refused = may_be_demoted && io.scanner.is_at_boundary() && is_read_only_error(bytes);
+            let max_replies = if self.push_listener.is_some() || may_be_demoted { 1 } else { front.replies };
+            let scan = io
+                .scanner
+                .scan(bytes, max_replies)
+                .map_err(|error| Rc::from(format!("invalid reply from the upstream: {error}")))?;
+            let (reply, rest) = bytes.split_at(scan.consumed);
+            #[cfg(feature = "testing")]
+            lockgate_telemetry::panic_guard::failpoint::hit("a shared link");
+            if is_read_only_error(reply) {
+                self.was_read_only.set(true);
+            }
+            if is_refused && scan.frames == 1 {
+                // The next link asks the server for its role, and requests are held until there is a master.
+                front.sink.on_lost(1, false, &ReplyLoss::NotSent(DEMOTED_REASON.into()));
+                self.retired.set(true);
+            } else {
+                front.sink.deliver(reply, scan.frames);
+                if !io.scanner.is_at_boundary() {
+                    front.sink.note_partial_reply();
+                }
+            }
+            front.replies -= scan.frames;
+            self.pending_replies.set(self.pending_replies.get() - u64::from(scan.frames));
+            bytes = rest;
+            if front.replies == 0 {
+                io.sinks_to_flush.extend(pending.pop_front().map(|done| done.sink));
+            } else {
+                io.sinks_to_flush.push(front.sink.clone());
+            }
+        }
+        if may_be_demoted {
+            pending.iter().for_each(|pending| pending.sink.on_reply_delayed());
+        }
+        Ok(())
+    }
+
+    /// Reports all pending replies as lost. `is_partial` means that the first was partly delivered.
+    fn close(&self, why: &ReplyLoss, mut is_partial: bool) {
+        self.stage.set(LinkStage::Closed);
+        self.out.take();
+        self.pending_replies.set(0);
+        for pending in self.pending.take() {
+            // Notify every sink, even if an earlier one panics.
+            let _ = catch_unwind(AssertUnwindSafe(|| {
+                pending.sink.on_lost(pending.replies, is_partial, why);
+                pending.sink.flush();
+            }));
+            is_partial = false;
+        }
+        self.waiting_for_room.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+struct LinkIo {
+    reader: Reader,
+    writer: Writer,
+    scanner: ReplyScanner,
+    sinks_to_flush: Vec<Rc<dyn Sink>>,
+    /// A push frame is being read. It is dropped unless the link has a listener.
+    is_in_push: bool,
+    push: Vec<u8>,
+    /// See [`ConnectedLink::is_master_only`].
+    is_master_only: bool,
+}

@@ -1,0 +1,86 @@
+//! Collects the reply to a single command.
+
+use std::cell::{Cell, RefCell};
+use std::task::{Context, Poll, Waker};
+
+use super::sink::{ReplyLoss, Sink};
+
+/// Why a command got no reply.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum CallError {
+    /// The command never reached the upstream, so a retry is safe.
+    #[error("the upstream cannot be reached: {0}")]
+    Unavailable(String),
+    /// The link was lost after the command was sent. The command may or may not have run.
+    #[error("the link to the upstream was lost before the reply: {0}")]
+    Lost(String),
+}
+
+/// Size limit of a buffered reply. The largest reply that Lockgate requests is that of `COMMAND DOCS`.
+const REPLY_MAX_BYTES: usize = 64 << 20;
+
+/// A sink that buffers a single reply.
+#[derive(Default)]
+pub(crate) struct ReplySlot {
+    bytes: RefCell<Vec<u8>>,
+    is_too_long: Cell<bool>,
+    outcome: Cell<Option<Result<Vec<u8>, CallError>>>,
+    /// The link has reported a delay.
+    pub is_delayed: Cell<bool>,
+    waker: RefCell<Option<Waker>>,
+}
+
+impl ReplySlot {
+    #[inline]
+    pub fn poll(&self, cx: &mut Context<'_>) -> Poll<Result<Vec<u8>, CallError>> {
+        if let Some(outcome) = self.outcome.take() {
+            return Poll::Ready(outcome);
+        }
+        self.waker.replace(Some(cx.waker().clone()));
+        Poll::Pending
+    }
+
+    pub fn complete(&self, outcome: Result<Vec<u8>, CallError>) {
+        self.outcome.set(Some(outcome));
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Sink for ReplySlot {
+    fn deliver(&self, bytes: &[u8], completed: u32) {
+        let mut collected = self.bytes.borrow_mut();
+        if collected.len() + bytes.len() > REPLY_MAX_BYTES {
+            self.is_too_long.set(true);
+        } else {
+            collected.extend_from_slice(bytes);
+        }
+        if completed > 0 {
+            let reply = std::mem::take(&mut *collected);
+            drop(collected);
+            self.complete(match self.is_too_long.get() {
+                false => Ok(reply),
+                true => Err(CallError::Lost(format!("the reply is longer than {REPLY_MAX_BYTES} bytes"))),
+            });
+        }
+    }
+
+    fn flush(&self) {}
+
+    fn on_reply_delayed(&self) {
+        if !self.is_delayed.replace(true)
+            && let Some(waker) = self.waker.take()
+        {
+            waker.wake();
+        }
+    }
+
+    fn on_lost(&self, _replies: u32, _is_partial: bool, why: &ReplyLoss) {
+        self.complete(match why {
+            ReplyLoss::NotSent(why) => Err(CallError::Unavailable(why.to_string())),
+            ReplyLoss::Unknown(why) => Err(CallError::Lost(why.to_string())),
+            ReplyLoss::Refused(line) => Ok([line, &b"\r\n"[..]].concat()),
+        });
+    }
+}

@@ -1,0 +1,43 @@
+//! The receivers of what arrives on a link.
+
+use std::rc::Rc;
+use std::task::Waker;
+
+/// Receives the replies to requests sent on a link.
+pub trait Sink {
+    /// Delivers the next reply bytes, in which `completed` replies end. Must not send on a link.
+    fn deliver(&self, bytes: &[u8], completed: u32);
+    /// The bytes that were just delivered end within a reply.
+    fn note_partial_reply(&self) {}
+    /// Called after a series of deliveries, so that the sink can write them out.
+    fn flush(&self);
+    /// Whether the sink can accept more of a large reply.
+    fn has_room(&self) -> bool {
+        true
+    }
+    /// Registers `waker` to be woken when the sink has room.
+    fn wake_when_room(&self, _waker: &Waker) {}
+    /// Called when the link has been silent for a while or is retired. A sink that needs failure detection starts it here.
+    fn on_reply_delayed(&self) {}
+    /// Called when `replies` pending replies will never arrive. `is_partial` means that the first was partly delivered.
+    fn on_lost(&self, replies: u32, is_partial: bool, why: &ReplyLoss);
+}
+
+/// Why pending replies will not arrive.
+#[derive(Clone, Debug)]
+pub enum ReplyLoss {
+    /// The requests were never sent, so a retry is safe.
+    NotSent(Rc<str>),
+    /// The requests were sent, and may or may not have run.
+    Unknown(Rc<str>),
+    /// The upstream rejected the link with this error line (`-…` without CRLF).
+    Refused(Rc<[u8]>),
+}
+
+/// Receives the RESP3 pushes of a link that serves a single connection.
+pub trait PushListener {
+    /// Receives one complete push frame.
+    fn on_push(&self, push: Vec<u8>);
+    /// Called when the link has closed.
+    fn on_closed(&self);
+}

@@ -1,0 +1,73 @@
+//! Detects stuck links, which have pending replies but deliver none, for example behind a runaway script or `CLIENT PAUSE`. New requests
+//! use another link if possible. The check runs only while replies are pending.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+/// How often links with pending replies are checked. A link is stuck after two silent intervals.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Wakes the detection task when a link starts to wait for a reply.
+#[derive(Default)]
+pub struct StuckMonitor {
+    is_watching: Cell<bool>,
+    wakeup: Notify,
+}
+
+impl StuckMonitor {
+    /// Calls `check` periodically for as long as it reports pending replies. Ends when it returns `None`.
+    pub(crate) async fn run(&self, check: impl Fn() -> Option<bool>) {
+        loop {
+            self.is_watching.set(true);
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            #[cfg(feature = "testing")]
+            lockgate_telemetry::panic_guard::failpoint::hit("detecting stuck links");
+            let Some(has_pending) = check() else { return };
+            if !has_pending {
+                self.is_watching.set(false);
+                self.wakeup.notified().await;
+            }
+        }
+    }
+
+    /// Called when a link goes from zero pending replies to some.
+    pub fn on_reply_pending(&self) {
+        if !self.is_watching.get() {
+            self.wakeup.notify_one();
+        }
+    }
+}
+
+/// Counts the consecutive checks in which one link was silent.
+#[derive(Default)]
+pub struct StuckDetector {
+    /// The link's read count at the previous check.
+    read_count: Cell<u64>,
+    silent_checks: Cell<u32>,
+}
+
+impl StuckDetector {
+    /// Records one check, and returns whether the link counts as stuck.
+    pub fn record_check(&self, has_pending: bool, read_count: u64) -> bool {
+        let is_still_silent = has_pending && self.read_count.replace(read_count) == read_count;
+        self.silent_checks.set(if is_still_silent { self.silent_checks.get().saturating_add(1) } else { 0 });
+        self.silent_checks.get() >= 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_with_pending_replies_is_stuck_after_two_silent_checks() {
+        let detector = StuckDetector::default();
+        assert!(!detector.record_check(true, 5), "data has arrived since the last check");
+        assert!(!detector.record_check(true, 5) && detector.record_check(true, 5));
+        assert!(!detector.record_check(true, 6), "it was only slow");
+        assert!(!detector.record_check(true, 6) && detector.record_check(true, 6));
+        assert!(!detector.record_check(false, 6), "a link without pending replies may be silent");
+    }
+}

@@ -1,0 +1,250 @@
+//! The watch link, on which the process receives key invalidations (`CLIENT TRACKING`) and pub/sub messages. It is pipelined and uses
+//! RESP3, so pushes arrive between replies. It knows nothing about locks.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use tokio::time::Instant;
+
+use crate::connect::ConnectedLink;
+use crate::connect::kill::KillHandle;
+use crate::transport::socket::{Reader, Writer};
+use crate::transport::write_buffer::WriteBuffer;
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_resp::protocol::reply::{FrameHead, ReplyScanner};
+
+/// Size limit of a buffered frame. A longer reply is reported without its content.
+const FRAME_MAX_BYTES: usize = 64 << 20;
+const READ_BUFFER_BYTES: usize = 16 << 10;
+
+/// A reply or push received on a watch link.
+#[derive(Debug, PartialEq, Eq)]
+pub enum WatchEvent<T> {
+    /// The raw reply to the command with this tag; `None` if it was too long to buffer.
+    Reply(T, Option<Vec<u8>>),
+    /// Keys with these names have changed, in any database. The upstream sends one invalidation per read of a key.
+    KeysChanged(Vec<Vec<u8>>),
+    /// Any key may have changed.
+    AllKeysChanged,
+    Message {
+        channel: Vec<u8>,
+        payload: Vec<u8>,
+    },
+}
+
+struct ExpectedReply<T> {
+    tag: T,
+    /// Outstanding acknowledgements of a SUBSCRIBE. RESP3 sends one push per channel and no reply.
+    acks: usize,
+    sent: Instant,
+}
+
+/// A connected watch link. `T` is the tag that matches replies to commands.
+pub struct WatchLink<T> {
+    reader: Reader,
+    writer: Writer,
+    out: WriteBuffer,
+    input: Box<[u8]>,
+    /// The range of `input` that has been read but not scanned.
+    unread: Range<usize>,
+    scanner: ReplyScanner,
+    /// The bytes of the current frame so far, unless it is too long.
+    frame: Vec<u8>,
+    is_too_long: bool,
+    expected: VecDeque<ExpectedReply<T>>,
+    kill_handle: Option<Rc<KillHandle>>,
+}
+
+impl<T> Drop for WatchLink<T> {
+    fn drop(&mut self) {
+        if let Some(kill_handle) = self.kill_handle.take().filter(|_| !self.expected.is_empty()) {
+            kill_handle.mark_lost();
+        }
+    }
+}
+
+impl<T> WatchLink<T> {
+    /// Wraps a new RESP3 connection.
+    pub fn new(connected: ConnectedLink) -> Self {
+        WatchLink {
+            reader: connected.reader,
+            writer: connected.writer,
+            out: WriteBuffer::default(),
+            input: vec![0; READ_BUFFER_BYTES].into_boxed_slice(),
+            unread: 0..0,
+            scanner: ReplyScanner::new(),
+            frame: Vec::new(),
+            is_too_long: false,
+            expected: VecDeque::new(),
+            kill_handle: connected.kill_handle,
+        }
+    }
+
+    /// Queues a command that has one reply. The next [`WatchLink::recv`] writes it.
+    pub fn send(&mut self, command: &[&[u8]], tag: T) {
+        self.push(command, tag, 0);
+    }
+
+    /// Subscribes to `channels`, at least one. The reply is the last acknowledgement, or an error.
+    pub fn subscribe(&mut self, channels: &[&[u8]], tag: T) {
+        let command: Vec<&[u8]> = std::iter::once(&b"SUBSCRIBE"[..]).chain(channels.iter().copied()).collect();
+        self.push(&command, tag, channels.len());
+    }
+
+    fn push(&mut self, command: &[&[u8]], tag: T, acks: usize) {
+        encode_command(command, self.out.bytes_mut());
+        self.expected.push_back(ExpectedReply { tag, acks, sent: Instant::now() });
+    }
+
+    /// When the oldest unanswered command was queued; `None` if all are answered.
+    pub fn oldest_pending_since(&self) -> Option<Instant> {
+        self.expected.front().map(|expected| expected.sent)
+    }
+
+    /// Waits for the next event. Cancel-safe. The error says why the link was lost.
+    pub async fn recv(&mut self) -> Result<WatchEvent<T>, String> {
+        std::future::poll_fn(|cx| self.poll_recv(cx)).await
+    }
+
+    fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchEvent<T>, String>> {
+        if let Err(error) = self.out.poll_flush(&self.writer, cx) {
+            return Poll::Ready(Err(format!("could not write to the upstream: {error}")));
+        }
+        loop {
+            if let Some(event) = self.next_buffered()? {
+                return Poll::Ready(Ok(event));
+            }
+            match ready!(self.reader.poll_read(cx, &mut self.input)) {
+                Ok(0) => return Poll::Ready(Err("the upstream closed the link".into())),
+                Ok(n) => self.unread = 0..n,
+                Err(error) => return Poll::Ready(Err(format!("the link to the upstream broke: {error}"))),
+            }
+        }
+    }
+
+    /// Returns the next event that is already buffered, without reading from the socket.
+    pub fn next_buffered(&mut self) -> Result<Option<WatchEvent<T>>, String> {
+        while !self.unread.is_empty() {
+            let bytes = &self.input[self.unread.clone()];
+            let (used, head) =
+                self.scanner.next(bytes).map_err(|error| format!("invalid data from the upstream: {error}"))?;
+            self.is_too_long |= self.frame.len() + used > FRAME_MAX_BYTES;
+            if self.is_too_long {
+                self.frame = Vec::new();
+            } else {
+                self.frame.extend_from_slice(&bytes[..used]);
+            }
+            self.unread.start += used;
+            if let Some(head) = head
+                && let Some(event) = self.parse_frame(head)?
+            {
+                return Ok(Some(event));
+            }
+        }
+        Ok(None)
+    }
+
+    fn parse_frame(&mut self, head: FrameHead) -> Result<Option<WatchEvent<T>>, String> {
+        let is_too_long = std::mem::take(&mut self.is_too_long);
+        let frame = std::mem::take(&mut self.frame);
+        if head.kind == b'>' {
+            if is_too_long {
+                return Err(format!("the upstream sent a frame longer than {FRAME_MAX_BYTES} bytes"));
+            }
+            return self.parse_push(frame);
+        }
+        match self.expected.pop_front() {
+            Some(expected) => Ok(Some(WatchEvent::Reply(expected.tag, (!is_too_long).then_some(frame)))),
+            None => Err("the upstream sent an unexpected reply".into()),
+        }
+    }
+
+    fn parse_push(&mut self, frame: Vec<u8>) -> Result<Option<WatchEvent<T>>, String> {
+        let push = decode(&frame).map_err(|error| format!("invalid frame from the upstream: {error}"))?;
+        let parts = push.as_array().unwrap_or_default();
+        let kind = parts.first().and_then(Value::as_bytes).unwrap_or_default();
+        Ok(match (kind, &parts[1.min(parts.len())..]) {
+            (b"invalidate", [Value::Null]) => Some(WatchEvent::AllKeysChanged),
+            (b"invalidate", [names]) => {
+                let names = names.as_array().unwrap_or_default();
+                Some(WatchEvent::KeysChanged(names.iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect()))
+            }
+            (b"message", [channel, payload]) => match (channel.as_bytes(), payload.as_bytes()) {
+                (Some(channel), Some(payload)) => {
+                    Some(WatchEvent::Message { channel: channel.to_vec(), payload: payload.to_vec() })
+                }
+                _ => None,
+            },
+            (b"subscribe", _) => {
+                let Some(expected) = self.expected.front_mut().filter(|expected| expected.acks > 0) else {
+                    return Err("the upstream acknowledged an unexpected subscription".into());
+                };
+                expected.acks -= 1;
+                match expected.acks {
+                    0 => self.expected.pop_front().map(|expected| WatchEvent::Reply(expected.tag, Some(frame))),
+                    _ => None,
+                }
+            }
+            // Ignore push types that newer servers may add.
+            _ => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::UnixStream;
+
+    use super::*;
+    use crate::socket::Socket;
+
+    fn link() -> (WatchLink<&'static str>, UnixStream) {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        (WatchLink::new(ConnectedLink::new(Socket::Unix(ours))), theirs)
+    }
+
+    #[tokio::test]
+    async fn replies_match_their_requests_with_pushes_in_between() {
+        let (mut link, mut upstream) = link();
+        link.send(&[b"GET", b"k"], "get");
+        link.subscribe(&[b"a", b"b"], "subscribe");
+        link.send(&[b"PING"], "ping");
+        let frames = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n$1\r\nv\r\n>3\r\n+subscribe\r\n+a\r\n:1\r\n\
+                     >3\r\n$7\r\nmessage\r\n$1\r\na\r\n$2\r\nhi\r\n>3\r\n+subscribe\r\n+b\r\n:2\r\n+PONG\r\n\
+                     >2\r\n$10\r\ninvalidate\r\n_\r\n>1\r\n+later\r\n+what\r\n";
+        for byte in frames {
+            upstream.write_all(&[*byte]).await.unwrap();
+        }
+        assert_eq!(link.recv().await, Ok(WatchEvent::KeysChanged(vec![b"k".to_vec()])));
+        assert_eq!(link.recv().await, Ok(WatchEvent::Reply("get", Some(b"$1\r\nv\r\n".to_vec()))));
+        assert_eq!(link.recv().await, Ok(WatchEvent::Message { channel: b"a".to_vec(), payload: b"hi".to_vec() }));
+        assert!(matches!(link.recv().await, Ok(WatchEvent::Reply("subscribe", Some(_)))));
+        assert_eq!(link.recv().await, Ok(WatchEvent::Reply("ping", Some(b"+PONG\r\n".to_vec()))));
+        assert_eq!(link.oldest_pending_since(), None);
+        assert_eq!(link.recv().await, Ok(WatchEvent::AllKeysChanged));
+        assert!(link.recv().await.is_err(), "an unexpected reply closes the link");
+        let mut sent = vec![0; 1024];
+        let n = upstream.read(&mut sent).await.unwrap();
+        assert!(sent[..n].starts_with(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*3\r\n$9\r\nSUBSCRIBE\r\n"));
+    }
+
+    #[tokio::test]
+    async fn a_refused_subscription_is_one_error() {
+        let (mut link, mut upstream) = link();
+        link.subscribe(&[b"a", b"b"], "subscribe");
+        link.send(&[b"PING"], "ping");
+        upstream.write_all(b"-NOPERM no\r\n+PONG\r\n").await.unwrap();
+        assert_eq!(link.recv().await, Ok(WatchEvent::Reply("subscribe", Some(b"-NOPERM no\r\n".to_vec()))));
+        assert_eq!(link.recv().await, Ok(WatchEvent::Reply("ping", Some(b"+PONG\r\n".to_vec()))));
+        let silence = tokio::time::timeout(Duration::from_millis(5), link.recv()).await;
+        assert!(silence.is_err(), "receiving can be cancelled and resumed");
+        drop(upstream);
+        assert!(link.recv().await.is_err());
+    }
+}

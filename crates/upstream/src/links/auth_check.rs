@@ -1,0 +1,85 @@
+//! Checks whether the upstream accepts clients without credentials. Each check uses a new connection, because a link opened before a
+//! password was set keeps its permissions.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use tokio::sync::Notify;
+
+use super::connector::ServerConnector;
+use super::reachability::Reachability;
+use crate::connect::{ConnectError, Identity, LinkKey};
+use lockgate_core::testing::injected_bug;
+use lockgate_telemetry::panic_guard::catch_panic;
+
+/// Whether a client without credentials may run commands.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum AnonymousAccess {
+    /// The result of a fresh check; `true` if the client needs no authentication.
+    Confirmed(bool),
+    /// The upstream did not reply; this is the previous result.
+    Assumed(bool),
+    /// The upstream rejects all new connections with this error line (`-…` without CRLF).
+    Rejected(Rc<[u8]>),
+}
+
+/// Tests on new connections whether the upstream accepts anonymous clients, and whether it still accepts a user.
+pub(super) struct AuthCheck {
+    connector: Rc<ServerConnector>,
+    reachability: Rc<Reachability>,
+    checks_started: Cell<u64>,
+    checks_finished: Cell<u64>,
+    /// The error of the last check, if it failed.
+    last_error: RefCell<Option<ConnectError>>,
+    check_finished: Notify,
+}
+
+impl AuthCheck {
+    pub(super) fn new(connector: Rc<ServerConnector>, reachability: Rc<Reachability>) -> Rc<AuthCheck> {
+        let (checks_started, checks_finished, last_error, check_finished) = Default::default();
+        Rc::new(AuthCheck { connector, reachability, checks_started, checks_finished, last_error, check_finished })
+    }
+
+    /// Checks whether a client that connects now may run commands without authenticating. Clients that arrive during a check share the next one.
+    pub(super) async fn anonymous_access(self: Rc<Self>) -> AnonymousAccess {
+        let started_before = if injected_bug("auth-check-cached-forever") { 0 } else { self.checks_started.get() };
+        while self.checks_finished.get() <= started_before {
+            if self.reachability.unavailable_reason().is_some() {
+                return AnonymousAccess::Assumed(!self.reachability.auth_required());
+            }
+            let finished = self.check_finished.notified();
+            if self.checks_started.get() == self.checks_finished.get() {
+                self.checks_started.update(|count| count + 1);
+                // A separate task, so that a client that disconnects does not cancel the check for the others.
+                tokio::task::spawn_local(self.clone().run());
+            }
+            finished.await;
+        }
+        let is_allowed = !self.reachability.auth_required();
+        match &*self.last_error.borrow() {
+            None => AnonymousAccess::Confirmed(is_allowed),
+            Some(ConnectError::Refused(line)) => AnonymousAccess::Rejected(line.clone()),
+            Some(ConnectError::Unreachable(_)) => AnonymousAccess::Assumed(is_allowed),
+        }
+    }
+
+    /// Finishes the check even after a panic.
+    async fn run(self: Rc<Self>) {
+        if let Ok(outcome) = catch_panic(self.reachability.check_auth_required()).await {
+            self.last_error.replace(outcome.err());
+        }
+        self.checks_finished.set(self.checks_started.get());
+        self.check_finished.notify_waiters();
+    }
+
+    /// Tests the credentials of `key` after one of its links closed, and reports a rejection. The upstream closes the links of a deleted user,
+    /// and that user's sessions must be closed too.
+    pub(super) async fn check_revoked(self: Rc<Self>, key: LinkKey) {
+        let (Identity::Named(credentials), false) = (&key.identity, self.connector.is_former()) else { return };
+        let requested_at = std::time::Instant::now();
+        let is_revoked = self.reachability.connect(&key).await.is_err_and(|error| error.is_auth_failure());
+        if is_revoked && let Some(callback) = &self.connector.callbacks.on_revoked {
+            callback(credentials, requested_at);
+        }
+    }
+}

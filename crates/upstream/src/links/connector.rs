@@ -1,0 +1,168 @@
+//! Opens connections to one server, or to a cluster as a whole, and knows whether that server is still the master.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::pools::Lane;
+use super::settings::{Callbacks, LinkSettings};
+use crate::connect::{ConnectError, ConnectOptions, ConnectedLink, HandshakeMode, Identity, LinkKey, open_connection};
+use crate::link::{RetryPolicy, Stream};
+use crate::servers::Server;
+use crate::transport::peers::PeerMonitor;
+use lockgate_config::url::{Address, Endpoint};
+use lockgate_core::testing::injected_bug;
+
+/// The reason reported for requests to a former master.
+pub const FORMER_MASTER_REASON: &str = "another server has become the master";
+/// Approximate round trips of a connect, including the handshake.
+const ROUND_TRIPS_PER_CONNECT: u32 = 3;
+
+/// A cluster, as it appears to links that treat it as one server.
+pub trait ClusterTransport {
+    /// Opens a stateful connection to the whole cluster.
+    fn connect<'a>(
+        self: Rc<Self>,
+        mode: HandshakeMode<'a>,
+        key: &'a LinkKey,
+        retry_policy: RetryPolicy,
+    ) -> LocalBoxFuture<'a, Result<ConnectedLink, ConnectError>>;
+    /// Creates a stream that sends one connection's commands over the shared links of the nodes.
+    fn new_stream(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn Stream>;
+}
+
+/// Connects to one server. It records what a connection shows about the server, but not whether the attempt succeeded.
+pub(crate) struct ServerConnector {
+    pub endpoint: Endpoint,
+    pub settings: LinkSettings,
+    pub callbacks: Callbacks,
+    /// The server's state that all threads share.
+    pub server: Arc<Server>,
+    /// Set if the "server" is a whole cluster.
+    pub cluster: Option<Rc<dyn ClusterTransport>>,
+    pub peer_monitor: Rc<PeerMonitor>,
+    /// Another server has become the master, so no more requests are sent to this one.
+    is_former: Cell<bool>,
+    demoted: Notify,
+}
+
+impl ServerConnector {
+    pub fn new(
+        endpoint: Endpoint,
+        settings: LinkSettings,
+        callbacks: Callbacks,
+        server: Arc<Server>,
+        cluster: Option<Rc<dyn ClusterTransport>>,
+    ) -> ServerConnector {
+        let (peer_monitor, is_former, demoted) =
+            (PeerMonitor::new(settings.keepalive), Cell::new(false), Notify::new());
+        ServerConnector { endpoint, settings, callbacks, server, cluster, peer_monitor, is_former, demoted }
+    }
+
+    pub(crate) async fn connect(
+        &self,
+        handshake_mode: HandshakeMode<'_>,
+        key: &LinkKey,
+        limit: Duration,
+    ) -> Result<ConnectedLink, ConnectError> {
+        if let Some(cluster) = &self.cluster {
+            return cluster.clone().connect(handshake_mode, key, RetryPolicy::Hold).await;
+        }
+        let LinkSettings { connector, connect_timeout, keepalive, follows_master, .. } = &self.settings;
+        // Skip the role check for a former master: its lost links must be killed even if it is a replica.
+        let was_former = self.is_former.get();
+        let options = ConnectOptions {
+            connect_timeout: *connect_timeout,
+            total_timeout: limit,
+            masters_only: *follows_master && !was_former,
+        };
+        let started_at = Instant::now();
+        let connected = tokio::select! {
+            biased;
+            () = self.demoted(), if !was_former && !injected_bug("failover-does-not-abort-connect") => return Err(ConnectError::Unreachable(FORMER_MASTER_REASON.into())),
+            // Boxed, because this large future would otherwise be embedded several times in every future that can connect.
+            connected = Box::pin(open_connection(&self.endpoint, key, handshake_mode, connector, options, *keepalive)) => connected?,
+        };
+        self.server.record_rtt(started_at.elapsed() / ROUND_TRIPS_PER_CONNECT);
+        self.peer_monitor.add(&connected.writer);
+        if matches!(handshake_mode, HandshakeMode::Full | HandshakeMode::Named(_)) {
+            if !connected.is_busy {
+                self.server.info_permissions.record(&key.identity, connected.run_id.is_some());
+            }
+            if let Some(run_id) = &connected.run_id {
+                self.server.observe_run(run_id);
+                if self.server.take_restart() {
+                    self.report_master_suspect();
+                }
+            }
+        }
+        Ok(connected)
+    }
+
+    /// Whether discovery has not found a master. The placeholder address holds the reason.
+    pub fn is_address_unknown(&self) -> bool {
+        matches!(self.endpoint.address, Address::Unresolved(_))
+    }
+
+    /// How long a reply may take before the upstream is probed: `links.reply_timeout`, or longer for a slow server.
+    pub fn adaptive_reply_timeout(&self) -> Duration {
+        self.server.adaptive_timeout(self.settings.reply_timeout)
+    }
+
+    /// The upstream counts as down after this long without a response on existing or new links. Must exceed `busy-reply-threshold` (5 s),
+    /// for which a script can keep a server silent.
+    pub fn silence_timeout(&self) -> Duration {
+        self.adaptive_reply_timeout() + self.settings.connect_timeout
+    }
+
+    /// Whether another server has become the master.
+    #[inline]
+    pub fn is_former(&self) -> bool {
+        self.is_former.get()
+    }
+
+    /// Resolves when another server becomes the master.
+    pub async fn demoted(&self) {
+        let demoted = self.demoted.notified();
+        if !self.is_former.get() {
+            demoted.await;
+        }
+    }
+
+    pub fn set_former(&self, is_former: bool) {
+        self.is_former.set(is_former);
+        self.server.set_former(is_former);
+        if is_former {
+            self.demoted.notify_waiters();
+        }
+    }
+
+    pub fn report_master_suspect(&self) {
+        if let Some(callback) = &self.callbacks.on_master_suspect {
+            callback(());
+        }
+    }
+
+    /// Whether the URL has credentials. Without them, Lockgate runs as the default user.
+    pub fn has_credentials(&self) -> bool {
+        self.endpoint.password.is_some()
+    }
+
+    /// Replaces `Service` by `Anonymous` if both mean the same user, so that they share links.
+    pub fn normalize(&self, mut key: LinkKey) -> LinkKey {
+        if key.identity == Identity::Service && !self.has_credentials() {
+            key.identity = Identity::Anonymous;
+        }
+        key
+    }
+
+    /// The key of Lockgate's own links in the default database.
+    pub fn service_key(&self) -> LinkKey {
+        self.normalize(LinkKey::service(self.endpoint.db))
+    }
+}

@@ -1,0 +1,135 @@
+//! Hands out dedicated links to one server, and takes them back for reuse.
+
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+
+use super::connector::ServerConnector;
+use super::error::DedicatedLinkError;
+use super::idle::{IdleLinks, reset_link};
+use super::reachability::Reachability;
+use crate::connect::{ConnectError, ConnectedLink, HandshakeMode, Identity, LinkKey};
+use crate::link::dedicated::{DedicatedLink, DedicatedPermit, LinkOwner};
+use crate::servers::breaker::BreakerState;
+
+/// Maximum concurrent connects for dedicated links, per worker, while the breaker is half-open.
+const HALF_OPEN_CONNECTS_MAX: usize = 8;
+
+/// What a dedicated link is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DedicatedUse {
+    /// A session, while its connection has state. Counts towards `links.own_max`.
+    Session,
+    /// A session's whole lifetime, with a minimal handshake. Only the client limit bounds these links.
+    Relay,
+    /// One node's share of a cluster connection, which already counts towards `links.own_max`.
+    ClusterNode,
+}
+
+/// One worker's dedicated links to one server.
+pub(crate) struct DedicatedLinks {
+    connector: Rc<ServerConnector>,
+    reachability: Rc<Reachability>,
+    owner: Weak<dyn LinkOwner>,
+    idle: RefCell<IdleLinks>,
+    /// The number of links in use in the whole process.
+    in_use: Arc<AtomicUsize>,
+    half_open_permits: Semaphore,
+}
+
+impl DedicatedLinks {
+    pub(super) fn new(
+        connector: Rc<ServerConnector>,
+        reachability: Rc<Reachability>,
+        owner: Weak<dyn LinkOwner>,
+        in_use: Arc<AtomicUsize>,
+    ) -> Rc<DedicatedLinks> {
+        let (idle, half_open_permits) = (RefCell::default(), Semaphore::new(HALF_OPEN_CONNECTS_MAX));
+        Rc::new(DedicatedLinks { connector, reachability, owner, idle, in_use, half_open_permits })
+    }
+
+    /// Like `try_take`, but waits for up to `links.hold` if the upstream is unavailable.
+    pub async fn take(&self, key: &LinkKey, usage: DedicatedUse) -> Result<DedicatedLink, DedicatedLinkError> {
+        let is_unavailable = |error: &_| matches!(error, DedicatedLinkError::Unavailable(_));
+        self.reachability.retry_while_unavailable(is_unavailable, || self.try_take(key, usage)).await
+    }
+
+    /// Takes an idle link or opens a new one. Fails immediately if the upstream is unavailable.
+    pub async fn try_take(&self, key: &LinkKey, usage: DedicatedUse) -> Result<DedicatedLink, DedicatedLinkError> {
+        let max = self.connector.settings.dedicated_max;
+        let take_permit = || DedicatedPermit::take(&self.in_use, max).ok_or(DedicatedLinkError::Exhausted(max));
+        let permit = (usage == DedicatedUse::Session).then(take_permit).transpose()?;
+        if usage != DedicatedUse::Relay
+            && let Some(mut link) = self.idle.borrow_mut().take(key)
+        {
+            link.permit = permit;
+            return Ok(link);
+        }
+        self.reachability.require_available()?;
+        let mut _connect_permit = None;
+        // All sessions reconnect at once after an outage.
+        if usage == DedicatedUse::Session && self.connector.server.state() == BreakerState::HalfOpen {
+            _connect_permit = self.half_open_permits.acquire().await.ok();
+            self.reachability.require_available()?;
+        }
+        let connected = match usage {
+            DedicatedUse::Relay => self.connect_relay(key).await?,
+            DedicatedUse::Session | DedicatedUse::ClusterNode => self.reachability.connect(key).await?,
+        };
+        Ok(DedicatedLink::new(key.clone(), connected, permit, self.owner.clone()))
+    }
+
+    /// Records only failures: an open socket does not prove that the upstream responds.
+    async fn connect_relay(&self, key: &LinkKey) -> Result<ConnectedLink, ConnectError> {
+        let outcome = self.connector.connect(HandshakeMode::Minimal, key, self.connector.silence_timeout()).await;
+        if let Err(error @ ConnectError::Unreachable(_)) = &outcome {
+            self.reachability.record_outcome(Some(error));
+        }
+        outcome
+    }
+
+    /// An unauthenticated link is never reused, because `RESET` could give it the default user's permissions.
+    fn is_reusable(&self, link: &DedicatedLink) -> bool {
+        link.key().identity != Identity::Unauthenticated
+            && !self.connector.is_former()
+            && link.is_owned_by(&self.owner)
+            && self.connector.cluster.is_none()
+    }
+
+    pub(super) fn put_back(&self, mut link: DedicatedLink) {
+        if self.is_reusable(&link) {
+            link.mark_idle();
+            self.idle.borrow_mut().put(link);
+        }
+    }
+
+    pub(super) fn reset_and_put_back(self: &Rc<Self>, mut link: DedicatedLink) {
+        if !self.is_reusable(&link) {
+            return;
+        }
+        link.permit = None;
+        let (this, credentials) = (self.clone(), link.key().credentials(&self.connector.endpoint));
+        tokio::task::spawn_local(async move {
+            let limit = this.connector.settings.connect_timeout;
+            if let Ok(Some(link)) = tokio::time::timeout(limit, reset_link(link, credentials)).await {
+                this.put_back(link);
+            }
+        });
+    }
+
+    /// Closes the idle links whose key matches.
+    pub(super) fn close_where(&self, matches: impl Fn(&LinkKey) -> bool) {
+        self.idle.borrow_mut().close_where(matches);
+    }
+
+    /// Closes the links that have been idle for `idle_limit`. Returns the keys of those that the upstream had closed.
+    pub(super) fn sweep(&self, idle_limit: Duration) -> Vec<LinkKey> {
+        let closed = self.idle.borrow_mut().drop_closed();
+        self.idle.borrow_mut().close_older_than(idle_limit);
+        closed
+    }
+}

@@ -1,0 +1,51 @@
+//! Why no link is available.
+
+use std::rc::Rc;
+
+use crate::connect::ConnectError;
+use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+
+/// The upstream is unavailable. Holds the reason.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{}", unavailable::error_with_outcome(.0, CommandOutcome::Reconnecting))]
+pub struct Unavailable(pub Rc<str>);
+
+fn exhausted_message(max: &usize) -> String {
+    unavailable::error_line(format_args!(
+        "all {max} dedicated upstream links are in use by subscribed, blocked or otherwise stateful connections; \
+         raise links.own_max"
+    ))
+}
+
+/// Why a session cannot get a dedicated link.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum DedicatedLinkError {
+    /// All `links.own_max` links are in use.
+    #[error("{}", exhausted_message(.0))]
+    Exhausted(usize),
+    #[error(transparent)]
+    Unavailable(#[from] Unavailable),
+    /// The upstream refused the handshake; its error line without the leading `-`.
+    #[error("{}", String::from_utf8_lossy(.0))]
+    Refused(Rc<[u8]>),
+}
+
+impl From<ConnectError> for DedicatedLinkError {
+    fn from(error: ConnectError) -> DedicatedLinkError {
+        match error {
+            ConnectError::Unreachable(why) => Unavailable(why).into(),
+            ConnectError::Refused(line) => DedicatedLinkError::Refused(line.strip_prefix(b"-").unwrap_or(&line).into()),
+        }
+    }
+}
+
+/// Why a session cannot get a shared link.
+#[derive(Clone, Debug)]
+pub enum NoLinkError {
+    /// The upstream stayed unavailable for the whole hold timeout.
+    Unavailable(Unavailable),
+    /// The upstream rejected the link with this error line (`-…` without CRLF).
+    Refused(Rc<[u8]>),
+    /// Another server has become the master.
+    FormerMaster,
+}

@@ -1,0 +1,137 @@
+//! Leaves a server that is no longer the master. Discovery may say so, or a `READONLY` error. Behind a DNS name, Kubernetes Service or proxy
+//! there is no discovery: when a link reports the replica role, a new connection checks whether the address leads to another server.
+
+use std::cell::Cell;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::connector::{FORMER_MASTER_REASON, ServerConnector};
+use super::dedicated::DedicatedLinks;
+use super::reachability::Reachability;
+use super::shared::SharedLinks;
+use crate::connect::LinkKey;
+use crate::link::dedicated::LinkOwner;
+use lockgate_core::domain::Resp;
+
+/// How long pending replies from the old server may still take.
+const GRACE: Duration = Duration::from_millis(500);
+/// Minimum interval between two checks for a replacement server.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Closes one worker's links to a server that was demoted or replaced.
+pub(crate) struct Failover {
+    connector: Rc<ServerConnector>,
+    reachability: Rc<Reachability>,
+    shared: Rc<SharedLinks>,
+    /// Created here, because its links report their `READONLY` errors to this component.
+    pub dedicated: Rc<DedicatedLinks>,
+    /// The server's replacement count when this worker last checked it.
+    replacements_seen: Cell<u64>,
+    replacement_checked_at: Cell<Option<Instant>>,
+    /// A dedicated link has received a `READONLY` error.
+    was_read_only: Cell<bool>,
+}
+
+impl Failover {
+    pub(super) fn new(
+        connector: Rc<ServerConnector>,
+        reachability: Rc<Reachability>,
+        shared: Rc<SharedLinks>,
+        dedicated_in_use: Arc<AtomicUsize>,
+    ) -> Rc<Failover> {
+        let (replacements_seen, replacement_checked_at, was_read_only) = Default::default();
+        Rc::new_cyclic(|owner: &Weak<Failover>| {
+            let dedicated =
+                DedicatedLinks::new(connector.clone(), reachability.clone(), owner.clone(), dedicated_in_use);
+            Failover {
+                connector,
+                reachability,
+                shared,
+                dedicated,
+                replacements_seen,
+                replacement_checked_at,
+                was_read_only,
+            }
+        })
+    }
+
+    /// Pending replies get a grace period. Then all connections are closed, because the server may never notice its demotion.
+    pub(super) fn mark_former_master(&self) {
+        self.connector.set_former(true);
+        self.dedicated.close_where(|_| true);
+        let (connector, shared) = (self.connector.clone(), self.shared.clone());
+        tokio::task::spawn_local(async move {
+            // Deferred to a task: the trigger may be a reply that one of these links is still delivering.
+            shared.all_links().iter().for_each(|link| link.retire());
+            tokio::time::sleep(GRACE).await;
+            if connector.is_former() {
+                shared.all_links().iter().for_each(|link| link.abort(FORMER_MASTER_REASON));
+                connector.peer_monitor.close_all();
+            }
+        });
+    }
+
+    pub(super) fn mark_current_master(&self) {
+        self.connector.set_former(false);
+        self.shared.forget_pools();
+        // A former master is not probed, and nothing else connects to a server that is marked down.
+        self.reachability.reconnect_if_down();
+    }
+
+    /// Tells all workers to close their links if a new connection reaches another server than the one with `run_id`.
+    pub(super) fn check_replaced(&self, run_id: Rc<[u8]>) {
+        if self.replacement_checked_at.get().is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
+            return;
+        }
+        self.replacement_checked_at.set(Some(Instant::now()));
+        let (connector, reachability) = (self.connector.clone(), self.reachability.clone());
+        tokio::task::spawn_local(async move {
+            let key = LinkKey { resp: Resp::V3, ..connector.service_key() };
+            if reachability.connect(&key).await.is_ok_and(|new| new.run_id.is_some_and(|new| new != run_id)) {
+                tracing::warn!(upstream = %connector.endpoint.address, "this address now points to another server; closing the old links");
+                connector.server.mark_replaced();
+            }
+        });
+    }
+
+    /// Closes the old links if the server has been replaced since the last call.
+    pub(super) fn close_links_if_replaced(&self) {
+        let times = self.connector.server.replacement_count();
+        if self.replacements_seen.replace(times) == times {
+            return;
+        }
+        let old = self.connector.peer_monitor.take_all();
+        self.retire_all();
+        tokio::task::spawn_local(async move {
+            tokio::time::sleep(GRACE).await;
+            old.iter().filter_map(Weak::upgrade).for_each(|writer| writer.shut_down());
+        });
+    }
+
+    /// Retires all shared links and closes the idle dedicated ones.
+    fn retire_all(&self) {
+        self.dedicated.close_where(|_| true);
+        self.shared.all_links().iter().for_each(|link| link.retire());
+    }
+}
+
+impl LinkOwner for Failover {
+    fn record_readonly_error(&self) {
+        self.was_read_only.set(true);
+    }
+
+    fn handle_readonly_errors(&self) {
+        let mut saw_readonly = self.was_read_only.take();
+        self.shared.all_links().iter().for_each(|link| saw_readonly |= link.take_read_only());
+        if saw_readonly {
+            self.connector.report_master_suspect();
+            if self.connector.settings.follows_master {
+                self.retire_all();
+            }
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The pool of idle dedicated links, and the reset that a link needs before another session may use it. The reset runs in a background task
+//! and checks every reply. A link that cannot be reset is closed.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::connect::{Credentials, Identity, LinkKey};
+use crate::link::dedicated::DedicatedLink;
+use crate::wire::encoded;
+use lockgate_core::domain::Resp;
+
+/// Maximum idle dedicated links per link key and worker.
+const IDLE_PER_KEY_MAX: usize = 4;
+/// Maximum idle dedicated links per worker.
+const IDLE_MAX: usize = 16;
+
+/// Idle dedicated links, oldest first. They do not count towards `links.own_max`.
+#[derive(Default)]
+pub(crate) struct IdleLinks {
+    links: VecDeque<(DedicatedLink, Instant)>,
+}
+
+impl IdleLinks {
+    /// Stores a link that matches its key and has no pending replies. Evicts the oldest link if the pool is full.
+    pub(crate) fn put(&mut self, link: DedicatedLink) {
+        let same_key_count = self.links.iter().filter(|(other, _)| other.key() == link.key()).count();
+        if same_key_count >= IDLE_PER_KEY_MAX {
+            return;
+        }
+        if self.links.len() >= IDLE_MAX {
+            self.links.pop_front();
+        }
+        self.links.push_back((link, Instant::now()));
+    }
+
+    /// Takes the most recently used link for `key` that the upstream has not closed.
+    pub(crate) fn take(&mut self, key: &LinkKey) -> Option<DedicatedLink> {
+        loop {
+            let at = self.links.iter().rposition(|(link, _)| link.key() == key)?;
+            let (mut link, _) = self.links.remove(at)?;
+            if link.check_reusable() {
+                return Some(link);
+            }
+        }
+    }
+
+    /// Drops the links that the upstream has closed, and returns their keys.
+    pub(crate) fn drop_closed(&mut self) -> Vec<LinkKey> {
+        let mut closed = Vec::new();
+        self.links.retain_mut(|(link, _)| {
+            let is_open = link.check_reusable();
+            if !is_open {
+                closed.push(link.key().clone());
+            }
+            is_open
+        });
+        closed
+    }
+
+    /// Closes the links whose key matches.
+    pub(crate) fn close_where(&mut self, matches: impl Fn(&LinkKey) -> bool) {
+        self.links.retain(|(link, _)| !matches(link.key()));
+    }
+
+    /// Closes the links that have been idle for `limit`.
+    pub(crate) fn close_older_than(&mut self, limit: Duration) {
+        self.links.retain(|(_, since)| since.elapsed() < limit);
+    }
+}
+
+/// Resets a link without pending replies to the state of its key; `None` if any command fails. `credentials` belong to the key's identity.
+pub(crate) async fn reset_link(mut link: DedicatedLink, credentials: Option<Credentials>) -> Option<DedicatedLink> {
+    link.push(&encoded(&[b"RESET"]));
+    // Discard messages and invalidations that were in flight before RESET.
+    while link.read_frame().await.ok()? != b"+RESET\r\n" {}
+    let mut steps: Vec<Vec<u8>> = credentials.iter().map(Credentials::auth_command).collect();
+    if link.key().resp == Resp::V3 {
+        steps.push(encoded(&[b"HELLO", b"3"]));
+    }
+    // SELECT also shows whether a connection without credentials still has permissions after RESET.
+    if link.key().db != 0 || link.key().identity == Identity::Anonymous {
+        steps.push(encoded(&[b"SELECT", link.key().db.to_string().as_bytes()]));
+    }
+    // Not pipelined: Redis 8.2 sends no reply to a wrong password that follows another command in the same write.
+    for step in steps {
+        if matches!(link.request(&step).await.ok()?.first(), None | Some(b'-' | b'!')) {
+            return None;
+        }
+    }
+    link.mark_idle();
+    Some(link)
+}
+
+#[cfg(test)]
+#[path = "idle_tests.rs"]
+mod tests;

@@ -1,0 +1,145 @@
+//! Decides whether a silent link is dead. A sent command waits for its reply while its link is open, so the test is whether the server
+//! responds on a new connection. A script can block the server for five seconds, after which it replies `-BUSY`; neither counts as a
+//! failure.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::connector::ServerConnector;
+use super::error::Unavailable;
+use super::reachability::Reachability;
+use crate::connect::kill::Suspect;
+use crate::connect::{ConnectError, HandshakeMode};
+use crate::link::reply_slot::{CallError, ReplySlot};
+use crate::link::{Link, Sink};
+use crate::wire::{is_busy, is_max_clients_error};
+
+/// The result of probing the server with a new connection.
+#[derive(Clone, Debug)]
+enum ProbeResult {
+    /// The server is alive, but is running a script or is at its client limit. Requests already sent will be answered.
+    Busy,
+    /// The server responds normally, so a silent link is either lost or paused by the server.
+    Responsive,
+    /// The server did not respond in time.
+    Unreachable(Rc<str>),
+}
+
+/// Detects the loss of requests that were sent to one server.
+pub(crate) struct Liveness {
+    connector: Rc<ServerConnector>,
+    reachability: Rc<Reachability>,
+    /// The time and result of the last probe. Concurrent callers share one probe.
+    last_probe: Mutex<Option<(Instant, ProbeResult)>>,
+}
+
+impl Liveness {
+    pub(super) fn new(connector: Rc<ServerConnector>, reachability: Rc<Reachability>) -> Rc<Liveness> {
+        Rc::new(Liveness { connector, reachability, last_probe: Mutex::default() })
+    }
+
+    /// Sends one command on `link` before returning. The future resolves to the complete reply.
+    pub(crate) fn call(
+        self: Rc<Self>,
+        link: Result<Rc<Link>, Unavailable>,
+        request: &[u8],
+    ) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<> {
+        let slot = Rc::new(ReplySlot::default());
+        let mut sent = None;
+        match link {
+            Ok(link) => {
+                link.send_fail_fast(request, &(slot.clone() as Rc<dyn Sink>));
+                let read_count = link.read_count();
+                sent = Some((link, read_count));
+            }
+            Err(unavailable) => slot.complete(Err(CallError::Unavailable(unavailable.0.to_string()))),
+        }
+        async move {
+            // Most replies arrive quickly, so start no timer until the link reports a delay.
+            let fast_path = std::future::poll_fn(|cx| match slot.poll(cx) {
+                Poll::Pending if !slot.is_delayed.get() => Poll::Pending,
+                reply => Poll::Ready(reply),
+            });
+            if let Poll::Ready(outcome) = fast_path.await {
+                return outcome;
+            }
+            let mut reply = pin!(std::future::poll_fn(|cx| slot.poll(cx)));
+            let Some((link, read_count)) = sent else { return reply.await };
+            tokio::select! {
+                biased;
+                outcome = &mut reply => outcome,
+                why = self.wait_until_dead(&link, read_count) => Err(CallError::Lost(why)),
+            }
+        }
+    }
+
+    /// Resolves with the reason once a request sent on `link` at `read_count` is not expected to get a reply. Either the server has been
+    /// silent for [`ServerConnector::silence_timeout`], or it responds on other links and has not paused this one.
+    pub(crate) async fn wait_until_dead(&self, link: &Rc<Link>, mut read_count: u64) -> String {
+        if let Some(stream) = link.stream() {
+            return stream.wait_until_dead().await;
+        }
+        let timeout = self.connector.adaptive_reply_timeout();
+        if timeout.is_zero() {
+            return std::future::pending().await;
+        }
+        let mut suspected_since: Option<Instant> = None;
+        loop {
+            tokio::time::sleep(timeout).await;
+            if !link.is_silent_since(read_count) {
+                // The link is still connecting, or is delivering earlier replies.
+                read_count = link.read_count();
+                suspected_since = None;
+                continue;
+            }
+            suspected_since = suspected_since.filter(|since| !link.was_paused_since(*since));
+            if let Some(since) = suspected_since {
+                // Allow time for the link to be killed upstream, or to be found paused.
+                if since.elapsed() < self.connector.silence_timeout() {
+                    continue;
+                }
+                return format!("the upstream did not answer on this link within {:?}", since.elapsed());
+            }
+            // Boxed, because the future is large and rarely needed.
+            match Box::pin(self.probe_liveness()).await {
+                ProbeResult::Busy => {}
+                // A suspect link is killed upstream so that its requests cannot run late, unless the server has paused it.
+                ProbeResult::Responsive => {
+                    link.mark_suspect(read_count);
+                    suspected_since = Some(Instant::now());
+                }
+                ProbeResult::Unreachable(why) => {
+                    link.mark_suspect(read_count);
+                    return why.to_string();
+                }
+            }
+        }
+    }
+
+    async fn probe_liveness(&self) -> ProbeResult {
+        let requested_at = Instant::now();
+        let mut last = self.last_probe.lock().await;
+        if let Some((ended, result)) = &*last
+            && *ended >= requested_at
+        {
+            return result.clone();
+        }
+        let key = self.connector.service_key();
+        let result = match self
+            .reachability
+            .connect_within(HandshakeMode::Full, &key, self.connector.settings.connect_timeout)
+            .await
+        {
+            Ok(connected) if connected.is_busy => ProbeResult::Busy,
+            Err(ConnectError::Refused(line)) if is_busy(&line) || is_max_clients_error(&line) => ProbeResult::Busy,
+            Ok(_) | Err(ConnectError::Refused(_)) => ProbeResult::Responsive,
+            Err(ConnectError::Unreachable(why)) => ProbeResult::Unreachable(why),
+        };
+        *last = Some((Instant::now(), result.clone()));
+        result
+    }
+}

@@ -1,0 +1,119 @@
+//! Kills connections that were abandoned with pending replies. Their requests may still be buffered in the kernel, a proxy or a stalled
+//! server, and could run long after the caller got an error. The next new link therefore sends `CLIENT KILL` before anything else. After
+//! that, each lost request has either run or never will.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use tokio::sync::Mutex;
+
+use super::connector::ServerConnector;
+use crate::connect::kill::{KillHandle, KillQueue};
+use crate::connect::{ConnectError, ConnectedLink, HandshakeMode, LinkKey};
+use crate::wire::{encoded, is_busy};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::frame::{Value, decode};
+
+/// Kills one worker's lost and suspect links to one server.
+#[derive(Default)]
+pub(super) struct LostLinks {
+    pub queue: Rc<KillQueue>,
+    /// Lets one link at a time send the kills. Other new links wait for it.
+    kill_lock: Mutex<()>,
+    has_warned: Cell<bool>,
+}
+
+impl LostLinks {
+    /// Kills all lost links. `connected` is new and unused, and sends the kills unless `service` opens a link with more permissions.
+    pub(super) async fn kill_all(
+        &self,
+        connected: &mut ConnectedLink,
+        service: Option<&ServerConnector>,
+    ) -> Result<(), ConnectError> {
+        let _guard = self.kill_lock.lock().await;
+        if !self.queue.prune_and_check_pending() {
+            return Ok(());
+        }
+        let Some(service) = service else { return self.kill_through(connected).await };
+        let key = LinkKey::service(service.endpoint.db);
+        match service.connect(HandshakeMode::Full, &key, service.silence_timeout()).await {
+            Ok(mut link) => self.kill_through(if link.needs_auth { connected } else { &mut link }).await,
+            Err(ConnectError::Refused(line)) if is_busy(&line) => Ok(()),
+            Err(ConnectError::Refused(line)) => {
+                self.warn_once(&String::from_utf8_lossy(&line));
+                self.queue.clear();
+                Ok(())
+            }
+            Err(why) => Err(why),
+        }
+    }
+
+    /// Any reply, even an error, removes the links from the queue, because nothing more can be done. After `-BUSY` they stay for a later link.
+    async fn kill_through(&self, connected: &mut ConnectedLink) -> Result<(), ConnectError> {
+        if connected.is_busy {
+            return Ok(());
+        }
+        // Collect the suspects as late as possible, so that links that were only slow have received their replies.
+        let (targets, run_id) = (self.queue.targets(), connected.run_id.clone());
+        // Client IDs are per server, and start over with each server run.
+        let is_same_run = |handle: &KillHandle| run_id.as_ref() == Some(&handle.run_id);
+        let silent = targets.iter().filter(|(handle, link)| link.is_some() && is_same_run(handle));
+        let paused =
+            find_blocked_ids(connected, silent.map(|(handle, _)| handle.upstream_id.to_string()).collect()).await?;
+        let kills: Vec<Vec<u8>> = targets
+            .iter()
+            .filter(|(handle, _)| is_same_run(handle) || injected_bug("kill-client-id-of-other-run"))
+            .filter(|(handle, _)| !paused.contains(&handle.upstream_id))
+            .map(|(handle, _)| encoded(&[b"CLIENT", b"KILL", b"ID", handle.upstream_id.to_string().as_bytes()]))
+            .collect();
+        let mut are_killed = run_id.is_some();
+        for reply in connected.request(&kills.concat(), kills.len()).await? {
+            match decode(&reply) {
+                Ok(Value::Error(line)) if is_busy(line) => return Ok(()),
+                Ok(Value::Error(line)) => {
+                    are_killed = false;
+                    self.warn_once(&String::from_utf8_lossy(line));
+                }
+                reply => tracing::debug!(?reply, "killed a lost link that had unanswered requests"),
+            }
+        }
+        if run_id.is_none() {
+            self.warn_once("INFO server has no run_id");
+        }
+        for (handle, link) in &targets {
+            match link {
+                Some(link) if paused.contains(&handle.upstream_id) => link.on_paused(),
+                Some(link) if are_killed => link.on_killed(),
+                _ => {}
+            }
+        }
+        self.queue.resolve(&targets, &paused);
+        Ok(())
+    }
+
+    fn warn_once(&self, why: &str) {
+        if !self.has_warned.replace(true) {
+            tracing::warn!(
+                upstream = why,
+                "could not kill a lost link upstream (CLIENT KILL, INFO): its requests may still run; see 'Upstream \
+                 permissions' in docs/operations.md"
+            );
+        }
+    }
+}
+
+/// Returns those of `ids` that `CLIENT LIST` shows as blocked (`CLIENT PAUSE`). Their requests have arrived and will be answered.
+async fn find_blocked_ids(connected: &mut ConnectedLink, ids: Vec<String>) -> Result<Vec<u64>, ConnectError> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let argv: Vec<&[u8]> =
+        ["CLIENT", "LIST", "ID"].into_iter().chain(ids.iter().map(String::as_str)).map(str::as_bytes).collect();
+    let reply = connected.request_one(&encoded(&argv)).await?;
+    let list = decode(&reply).ok().and_then(|list| list.as_bytes()).unwrap_or_default();
+    let is_blocked = |line: &&str| {
+        line.split(' ').any(|field| field.strip_prefix("flags=").is_some_and(|flags| flags.contains('b')))
+    };
+    let id = |line: &str| line.split(' ').find_map(|field| field.strip_prefix("id=")?.parse().ok());
+    Ok(String::from_utf8_lossy(list).lines().filter(is_blocked).filter_map(id).collect())
+}

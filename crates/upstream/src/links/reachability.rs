@@ -1,0 +1,293 @@
+//! Tracks whether a server is reachable, reconnects with backoff while it is not, and lets requests wait for its recovery.
+
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::connector::{FORMER_MASTER_REASON, ServerConnector};
+use super::error::Unavailable;
+use super::lost::LostLinks;
+use super::service_login::record_login_result;
+use crate::connect::kill::KillQueue;
+use crate::connect::{ConnectError, ConnectedLink, HandshakeMode, Identity, LinkKey};
+use crate::servers::breaker::BreakerState;
+use lockgate_core::testing::injected_bug;
+use lockgate_telemetry::panic_guard::restart_on_panic;
+
+/// Longest interval between reconnect attempts.
+pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Longest interval between attempts to connect to a former master in order to kill lost links.
+const FORMER_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// The error for a client that has not authenticated.
+const NOAUTH: &[u8] = b"-NOAUTH Authentication required.";
+/// Reconnect attempts within one `links.hold` period, so that held requests are sent soon after a recovery.
+const RECONNECTS_PER_HOLD: u32 = 10;
+/// Between retries of a held command when these links cannot tell when it could succeed, as after a failover.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// One worker's view of whether a server responds, based on the outcomes of its connection attempts.
+pub(crate) struct Reachability {
+    connector: Rc<ServerConnector>,
+    lost: LostLinks,
+    down_reason: RefCell<Option<Rc<str>>>,
+    connects_when_marked_down: Cell<u64>,
+    is_reconnecting: Cell<bool>,
+    /// The last connection without credentials had to authenticate.
+    auth_required: Cell<bool>,
+    recovered: Notify,
+    on_recovered: Box<dyn Fn()>,
+}
+
+impl Reachability {
+    pub(super) fn new(connector: Rc<ServerConnector>, on_recovered: Box<dyn Fn()>) -> Rc<Reachability> {
+        let (lost, down_reason, connects_when_marked_down, is_reconnecting, auth_required, recovered) =
+            Default::default();
+        let this = Rc::new(Reachability {
+            connector,
+            lost,
+            down_reason,
+            connects_when_marked_down,
+            is_reconnecting,
+            auth_required,
+            recovered,
+            on_recovered,
+        });
+        let (weak, queue) = (Rc::downgrade(&this), this.lost.queue.clone());
+        tokio::task::spawn_local(restart_on_panic("killing lost links", async move || {
+            connect_to_kill_lost_links(&weak, &queue).await
+        }));
+        this
+    }
+
+    /// Connects with the full handshake, and records the outcome.
+    pub async fn connect(self: &Rc<Self>, key: &LinkKey) -> Result<ConnectedLink, ConnectError> {
+        self.connect_within(HandshakeMode::Full, key, self.connector.silence_timeout()).await
+    }
+
+    /// Connects, kills lost links, and records the outcome.
+    pub async fn connect_within(
+        self: &Rc<Self>,
+        mode: HandshakeMode<'_>,
+        key: &LinkKey,
+        limit: Duration,
+    ) -> Result<ConnectedLink, ConnectError> {
+        let mut outcome = self.connector.connect(mode, key, limit).await;
+        record_login_result(&self.connector, key, outcome.as_ref().err());
+        if let Ok(connected) = &mut outcome {
+            if matches!(key.identity, Identity::Anonymous | Identity::Unauthenticated) {
+                self.auth_required.set(connected.needs_auth);
+            }
+            connected.kill_handle = self.lost.queue.new_handle(connected.upstream_id, connected.run_id.clone());
+            if key.identity == Identity::Unauthenticated
+                && !connected.needs_auth
+                && !injected_bug("unauthenticated-link-keeps-permissions")
+            {
+                // Discard the link: it would keep its permissions if a password were set again.
+                outcome = Err(ConnectError::Refused(NOAUTH.into()));
+            } else if let Err(why) = self.kill_lost_links(key, connected).await {
+                outcome = Err(why);
+            }
+        }
+        self.record_outcome(outcome.as_ref().err());
+        outcome
+    }
+
+    /// Runs before a new connection sends anything else, and before the upstream is marked as available.
+    async fn kill_lost_links(&self, key: &LinkKey, connected: &mut ConnectedLink) -> Result<(), ConnectError> {
+        if connected.needs_auth || !self.lost.queue.prune_and_check_pending() {
+            return Ok(());
+        }
+        let is_service = key.identity == Identity::Service || key.identity == self.connector.service_key().identity;
+        let has_service = self.connector.has_credentials() || !self.auth_required.get();
+        let (service, limit) =
+            ((has_service && !is_service).then_some(&*self.connector), self.connector.silence_timeout());
+        let outcome = tokio::time::timeout(limit, Box::pin(self.lost.kill_all(connected, service))).await;
+        outcome.unwrap_or_else(|_| {
+            Err(ConnectError::Unreachable(format!("no answer to CLIENT KILL within {limit:?}").into()))
+        })
+    }
+
+    /// Tests on a new connection whether the server requires authentication.
+    pub(super) async fn check_auth_required(self: &Rc<Self>) -> Result<(), ConnectError> {
+        let key = LinkKey { identity: Identity::Unauthenticated, ..self.connector.service_key() };
+        let outcome = self.connector.connect(HandshakeMode::AuthCheck, &key, self.connector.silence_timeout()).await;
+        self.record_outcome(outcome.as_ref().err());
+        outcome.map(|connected| self.auth_required.set(connected.needs_auth))
+    }
+
+    #[inline]
+    pub(super) fn auth_required(&self) -> bool {
+        self.auth_required.get()
+    }
+
+    /// Records how a connection attempt ended. A rejection also proves that the upstream is reachable.
+    pub(super) fn record_outcome(self: &Rc<Self>, error: Option<&ConnectError>) {
+        match error {
+            None | Some(ConnectError::Refused(_)) => {
+                self.connector.server.record_connect();
+                self.mark_up();
+            }
+            // A failover aborts the connects to the old master, which says nothing about its health.
+            Some(_) if self.connector.is_former() => {}
+            Some(ConnectError::Unreachable(why)) => {
+                if !self.connector.is_address_unknown() {
+                    self.connector.server.record_failure(why);
+                }
+                self.mark_down(why);
+            }
+        }
+    }
+
+    /// Why the upstream is unavailable, or `None` if it is available. Adopts state changes that other workers have detected.
+    pub(crate) fn unavailable_reason(self: &Rc<Self>) -> Option<Rc<str>> {
+        if self.connector.is_former() {
+            return Some(FORMER_MASTER_REASON.into());
+        }
+        let down = self.down_reason.borrow().clone();
+        match down {
+            Some(_) if self.connector.server.connect_count() != self.connects_when_marked_down.get() => {
+                self.mark_up();
+                None
+            }
+            None if self.connector.server.state() == BreakerState::Open && !self.connector.is_address_unknown() => {
+                // Other workers have opened the breaker.
+                let why = self.connector.server.last_failure().as_ref().into();
+                self.mark_down(&why);
+                Some(why)
+            }
+            down => down,
+        }
+    }
+
+    fn mark_up(&self) {
+        if self.down_reason.take().is_some() {
+            if self.connector.server.mark_up_for_log() {
+                tracing::info!(upstream = %self.connector.endpoint.address, "the upstream is back");
+            }
+            self.recovered.notify_waiters();
+            (self.on_recovered)();
+        }
+    }
+
+    fn mark_down(self: &Rc<Self>, why: &Rc<str>) {
+        self.connector.report_master_suspect();
+        self.connects_when_marked_down.set(self.connector.server.connect_count());
+        let was_up = self.down_reason.replace(Some(why.clone())).is_none();
+        if was_up
+            && !self.connector.is_address_unknown()
+            && let Some(times) = self.connector.server.mark_down_for_log()
+        {
+            tracing::warn!(upstream = %self.connector.endpoint.address, why = %why, times, "the upstream is down");
+        }
+        self.reconnect_if_down();
+    }
+
+    /// Reconnects with backoff until this worker or another one reaches the upstream.
+    async fn reconnect_loop(self: &Rc<Self>) {
+        let down_since = Instant::now();
+        let mut pause = self
+            .connector
+            .server
+            .initial_backoff(self.connector.settings.retry_base, self.max_reconnect_backoff(Duration::ZERO));
+        loop {
+            let reached = self.connector.server.next_connect();
+            if self.connector.is_former() || self.unavailable_reason().is_none() {
+                break;
+            }
+            // Jitter the backoff between 50 and 100 %, so that Lockgate nodes do not reconnect in step.
+            tokio::select! {
+                biased;
+                () = reached => continue,
+                () = tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)) => {}
+            }
+            #[cfg(feature = "testing")]
+            lockgate_telemetry::panic_guard::failpoint::hit("reconnecting to the upstream");
+            if self.connector.server.try_claim_probe(pause) {
+                let _ = self.connect(&self.connector.service_key()).await;
+            }
+            pause = (pause * 2).min(self.max_reconnect_backoff(down_since.elapsed()));
+        }
+        self.is_reconnecting.set(false);
+    }
+
+    /// The longest reconnect backoff for an upstream that has been unavailable for `down_for`.
+    fn max_reconnect_backoff(&self, down_for: Duration) -> Duration {
+        let hold = self.connector.settings.hold_timeout;
+        let longest = self.connector.settings.retry_max.min(RETRY_INTERVAL_MAX);
+        if down_for <= hold {
+            longest.min((hold / RECONNECTS_PER_HOLD).max(self.connector.settings.retry_base))
+        } else {
+            longest
+        }
+    }
+
+    /// Fails if the upstream is believed to be unavailable.
+    pub(super) fn require_available(self: &Rc<Self>) -> Result<(), Unavailable> {
+        self.unavailable_reason().map_or(Ok(()), |why| Err(Unavailable(why)))
+    }
+
+    pub(super) fn reconnect_if_down(self: &Rc<Self>) {
+        if self.down_reason.borrow().is_some() && !self.is_reconnecting.replace(true) {
+            let this = self.clone();
+            tokio::task::spawn_local(restart_on_panic("reconnecting to the upstream", async move || {
+                this.reconnect_loop().await
+            }));
+        }
+    }
+
+    /// See [`super::Links::wait_for_recovery`].
+    pub(super) async fn wait_for_recovery(self: &Rc<Self>, hold: impl Future<Output = ()>) -> bool {
+        let recovered = self.recovered.notified();
+        let must_poll = self.connector.is_former() || self.unavailable_reason().is_none();
+        tokio::select! {
+        biased;
+        () = hold => false,
+        () = tokio::time::sleep(RETRY_PAUSE), if must_poll => true,
+        () = recovered, if !must_poll => true,
+        () = self.connector.demoted(), if !must_poll => true,
+        }
+    }
+
+    /// Repeats `attempt` for up to `links.hold` while `is_unavailable` says that it could not reach the upstream. Stops after a failover.
+    pub(super) async fn retry_while_unavailable<T, E, F: Future<Output = Result<T, E>>>(
+        self: &Rc<Self>,
+        is_unavailable: fn(&E) -> bool,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, E> {
+        let mut hold = pin!(tokio::time::sleep(self.connector.settings.hold_timeout));
+        loop {
+            let outcome = attempt().await;
+            if !outcome.as_ref().is_err_and(is_unavailable)
+                || self.connector.is_former()
+                || !self.wait_for_recovery(hold.as_mut()).await
+            {
+                return outcome;
+            }
+        }
+    }
+}
+
+/// Connects in order to kill lost links, in case no other connection attempt does so.
+async fn connect_to_kill_lost_links(reachability: &Weak<Reachability>, queue: &KillQueue) {
+    loop {
+        queue.wait_for_new().await;
+        let mut pause = Duration::ZERO;
+        loop {
+            tokio::time::sleep(pause).await;
+            let Some(this) = reachability.upgrade() else { return };
+            // If Lockgate's own link is not authenticated, a client's link has to send the kill.
+            if !queue.prune_and_check_pending()
+                || this.connect(&this.connector.service_key()).await.is_ok_and(|link| link.needs_auth)
+            {
+                break;
+            }
+            // A former master may never return, and no request waits for it.
+            let max_pause = if this.connector.is_former() { FORMER_RETRY_INTERVAL_MAX } else { RETRY_INTERVAL_MAX };
+            pause = (pause * 2).max(this.connector.settings.retry_base).min(max_pause);
+        }
+    }
+}

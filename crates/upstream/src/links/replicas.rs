@@ -1,0 +1,186 @@
+//! Waits until replicas acknowledge earlier writes. Concurrent callers share one `WAIT`.
+//!
+//! `WAIT` covers only the writes of its own connection, but replication offsets are server-wide. A small write just before it therefore
+//! makes it cover all earlier writes of all connections. Without that write it would cover nothing.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::liveness::Liveness;
+use super::pools::Lane;
+use super::shared::SharedLinks;
+use crate::cluster::slot::Slot;
+use crate::connect::LinkKey;
+use crate::link::Link;
+use crate::link::reply_slot::CallError;
+use crate::wire::parse_number;
+use crate::wire::{encoded, info_field};
+use lockgate_core::domain::{Db, FastMap, ReplicaRequirement};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_telemetry::panic_guard::catch_panic;
+
+/// The timeout argument of `WAIT`.
+const WAIT_TIMEOUT_MS: &str = "1000";
+/// How often a master's replica count is refreshed.
+const REPLICA_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// The target of the no-op write. The fence counter exists wherever a lock was granted, and appending nothing leaves it unchanged.
+const FENCE_COUNTER_KEY: &str = "lockgate:fence";
+
+type ReplicaOutcome = Result<ReplicationStatus, CallError>;
+
+/// One call that waits for replicas.
+struct ReplicaWait {
+    key: Vec<u8>,
+    replicas: ReplicaRequirement,
+    reply_tx: oneshot::Sender<ReplicaOutcome>,
+}
+
+/// The result of waiting for replicas.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicationStatus {
+    /// The number of replicas that acknowledged all earlier writes.
+    pub replicas_acked: u64,
+    /// The number of replicas that had to acknowledge them.
+    pub replicas_needed: u64,
+    /// The raw reply to a `GET` of the key, sent after `WAIT`.
+    pub value: Vec<u8>,
+}
+
+/// The calls that wait for one server's replicas, by database.
+pub(crate) struct ReplicaWaits {
+    shared: Rc<SharedLinks>,
+    liveness: Rc<Liveness>,
+    max_replicas_seen: Arc<AtomicU64>,
+    /// The server is a cluster node, which has one fence counter per slot.
+    is_cluster_node: bool,
+    by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
+    counted_at: Cell<Option<Instant>>,
+}
+
+impl ReplicaWaits {
+    pub(super) fn new(
+        shared: Rc<SharedLinks>,
+        liveness: Rc<Liveness>,
+        max_replicas_seen: Arc<AtomicU64>,
+        is_cluster_node: bool,
+    ) -> Rc<ReplicaWaits> {
+        let (by_db, counted_at) = Default::default();
+        Rc::new(ReplicaWaits { shared, liveness, max_replicas_seen, is_cluster_node, by_db, counted_at })
+    }
+
+    /// See [`crate::call::Caller::wait_for_replicas`].
+    pub fn wait(
+        self: &Rc<Self>,
+        db: Db,
+        key: &[u8],
+        replicas: ReplicaRequirement,
+    ) -> impl Future<Output = ReplicaOutcome> + use<> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let mut by_db = self.by_db.borrow_mut();
+        if !by_db.contains_key(&db) {
+            let this = self.clone();
+            tokio::task::spawn_local(async move {
+                // After a panic, the waiting calls fail, and the next call starts a new task.
+                let _ = catch_panic(this.serve_waits(db)).await;
+                this.by_db.borrow_mut().remove(&db);
+            });
+        }
+        by_db.entry(db).or_default().push(ReplicaWait { key: key.to_vec(), replicas, reply_tx });
+        async move {
+            reply_rx.await.unwrap_or_else(|_| Err(CallError::Lost("the wait for replicas did not complete".into())))
+        }
+    }
+
+    /// Serves one batch after another until no calls are waiting.
+    async fn serve_waits(&self, db: Db) {
+        loop {
+            let batch = match self.by_db.borrow_mut().get_mut(&db) {
+                Some(wait) if !wait.is_empty() => std::mem::take(wait),
+                _ => return,
+            };
+            let outcomes = self.wait_for_batch(db, &batch).await.unwrap_or_else(|error| vec![Err(error); batch.len()]);
+            for (wait, outcome) in batch.into_iter().zip(outcomes) {
+                let _ = wait.reply_tx.send(outcome);
+            }
+        }
+    }
+
+    async fn wait_for_batch(&self, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaOutcome>, CallError> {
+        let pool = self.shared.pool(LinkKey::service(db)).lane(Lane::Replicas);
+        let link = self.shared.pick(&pool).map_err(|unavailable| CallError::Unavailable(unavailable.0.to_string()))?;
+        let counter = match batch.first().filter(|_| self.is_cluster_node) {
+            Some(wait) => format!("{FENCE_COUNTER_KEY}:{{{}}}", Slot::for_key(&wait.key).tag()),
+            None => FENCE_COUNTER_KEY.to_owned(),
+        };
+        if let Some(outcomes) = self.wait_on_link(&link, batch, &counter).await? {
+            return Ok(outcomes);
+        }
+        // A client has overwritten the counter with another type. The key is reserved for Lockgate, so delete it.
+        self.liveness.clone().call(Ok(link.clone()), &encoded(&[b"DEL", counter.as_bytes()])).await?;
+        let outcomes = self.wait_on_link(&link, batch, &counter).await?;
+        outcomes.ok_or_else(|| CallError::Unavailable(format!("'{counter}' is not a string")))
+    }
+
+    /// Returns `None` if the key `counter` is not a string.
+    async fn wait_on_link(
+        &self,
+        link: &Rc<Link>,
+        batch: &[ReplicaWait],
+        counter: &str,
+    ) -> Result<Option<Vec<ReplicaOutcome>>, CallError> {
+        let send = |args: &[&[u8]]| self.liveness.clone().call(Ok(link.clone()), &encoded(args));
+        let replicas = batch.first().map(|wait| wait.replicas).unwrap_or_default();
+        if replicas == ReplicaRequirement::Majority
+            && self.counted_at.get().is_none_or(|at| at.elapsed() >= REPLICA_COUNT_INTERVAL)
+        {
+            let info = send(&[b"INFO", b"replication"]).await?;
+            self.max_replicas_seen.fetch_max(
+                info_field(&info, "connected_slaves").and_then(parse_number).unwrap_or(0),
+                Ordering::Relaxed,
+            );
+            self.counted_at.set(Some(Instant::now()));
+        }
+        let needed = replicas.required_acks(self.max_replicas_seen.load(Ordering::Relaxed));
+        // APPEND, WAIT and the GETs are pipelined in one write.
+        let written = if injected_bug("wait-without-write") {
+            send(&[b"TOUCH", counter.as_bytes()])
+        } else {
+            send(&[b"APPEND", counter.as_bytes(), b""])
+        };
+        let waited = send(&[b"WAIT", needed.to_string().as_bytes(), WAIT_TIMEOUT_MS.as_bytes()]);
+        let values: Vec<_> = batch.iter().map(|wait| send(&[b"GET", &wait.key])).collect();
+        let written = written.await?;
+        if written.starts_with(b"-WRONGTYPE") {
+            return Ok(None);
+        }
+        number(&written)?;
+        let replicas_acked = number(&waited.await?)?;
+        let mut outcomes = Vec::with_capacity(batch.len());
+        for value in values {
+            outcomes.push(value.await.map(|value| ReplicationStatus {
+                replicas_acked,
+                replicas_needed: needed,
+                value,
+            }));
+        }
+        Ok(Some(outcomes))
+    }
+}
+
+fn number(reply: &[u8]) -> Result<u64, CallError> {
+    match decode(reply) {
+        Ok(Value::Integer(number)) => Ok(u64::try_from(number).unwrap_or(0)),
+        Ok(Value::Error(line)) => Err(CallError::Unavailable(format!(
+            "it refuses to wait for replicas: {}; Lockgate's user needs +append and +wait",
+            String::from_utf8_lossy(line)
+        ))),
+        _ => Err(CallError::Lost("invalid WAIT reply".into())),
+    }
+}

@@ -1,0 +1,285 @@
+//! Per-server state that all threads share: the circuit breaker, the round-trip time and recent connects.
+
+pub mod breaker;
+mod info_permissions;
+mod rtt;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use self::breaker::{Breaker, BreakerState, Thresholds};
+use self::info_permissions::InfoPermissions;
+use self::rtt::RttEstimator;
+use lockgate_config::url::Address;
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+
+/// A state change of a server's circuit breaker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BreakerChange {
+    pub server: String,
+    pub state: BreakerState,
+    pub last_failure: Arc<str>,
+}
+
+/// A server's status, for replies and metrics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerStatus {
+    pub server: String,
+    pub state: BreakerState,
+    /// Failures since this process started.
+    pub failures: u64,
+    /// How often the breaker has opened.
+    pub openings: u64,
+    /// Why the server rejects Lockgate's own new connections, if it does.
+    pub rejection: Option<String>,
+}
+
+type ChangeCallback = Box<dyn Fn(&BreakerChange) + Send + Sync>;
+
+/// All servers of the process, by their addresses.
+#[derive(Clone, Default)]
+pub struct Servers(Arc<ServerRegistry>);
+
+impl std::fmt::Debug for Servers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?}", self.statuses())
+    }
+}
+
+#[derive(Default)]
+struct ServerRegistry {
+    thresholds: Thresholds,
+    all: Mutex<HashMap<Address, Arc<Server>>>,
+    on_change: OnceLock<ChangeCallback>,
+}
+
+impl Servers {
+    pub fn new(thresholds: Thresholds) -> Servers {
+        Servers(Arc::new(ServerRegistry { thresholds, ..ServerRegistry::default() }))
+    }
+
+    /// Calls `callback` whenever a breaker changes state. Set once, before any link is opened.
+    pub fn on_change(&self, callback: impl Fn(&BreakerChange) + Send + Sync + 'static) {
+        let _ = self.0.on_change.set(Box::new(callback));
+    }
+
+    /// The server at `address`, which is registered on first use.
+    pub fn get_or_insert(&self, address: &Address) -> Arc<Server> {
+        let mut all = self.0.all.lock();
+        let server = || Arc::new(Server::new(address.to_string(), self.0.clone()));
+        all.entry(address.clone()).or_insert_with(server).clone()
+    }
+
+    /// Creates an unregistered server, to represent a whole cluster. Its state changes are not reported.
+    pub fn untracked(&self, address: &Address) -> Arc<Server> {
+        Arc::new(Server::new(address.to_string(), Arc::default()))
+    }
+
+    /// The status of the servers in use, sorted by address. Former masters are omitted.
+    pub fn statuses(&self) -> Vec<ServerStatus> {
+        let all = self.0.all.lock();
+        let is_current = |address: &Address, server: &Server| {
+            !matches!(address, Address::Unresolved(_)) && !server.is_former.load(Ordering::Relaxed)
+        };
+        let known = all.iter().filter(|(address, server)| is_current(address, server));
+        let mut statuses: Vec<_> = known.map(|(_, server)| server.status()).collect();
+        statuses.sort_by(|a, b| a.server.cmp(&b.server));
+        statuses
+    }
+}
+
+/// The state of one server that all threads share.
+#[derive(Default)]
+pub struct Server {
+    address: String,
+    registry: Arc<ServerRegistry>,
+    breaker: Mutex<Breaker>,
+    /// A copy of the breaker's state that can be read without the lock.
+    state: AtomicU8,
+    rtt: Mutex<RttEstimator>,
+    last_failure: Mutex<Arc<str>>,
+    rejection: Mutex<Option<String>>,
+    failures: AtomicU64,
+    openings: AtomicU64,
+    /// How many connection attempts have reached the server.
+    connect_count: AtomicU64,
+    /// Notified whenever a connection attempt reaches the server.
+    connected: Notify,
+    log_limiter: LogRateLimiter,
+    is_down_logged: AtomicBool,
+    /// Another server has replaced this one as the master.
+    is_former: AtomicBool,
+    /// How often a different server was found at this address.
+    replacement_count: AtomicU64,
+    /// The newest `run_id` that a link or a probe has read, and when it was first read.
+    observed_run: Mutex<Option<(Box<[u8]>, Instant)>>,
+    /// The `run_id` has changed since the last call of `take_restart`.
+    has_restarted: AtomicBool,
+    /// The users that the server allowed to run `INFO`.
+    pub(crate) info_permissions: InfoPermissions,
+}
+
+impl Server {
+    fn new(address: String, registry: Arc<ServerRegistry>) -> Server {
+        Server { address, breaker: Mutex::new(Breaker::new(registry.thresholds)), registry, ..Server::default() }
+    }
+
+    pub fn state(&self) -> BreakerState {
+        match self.state.load(Ordering::Acquire) {
+            open if open == BreakerState::Open as u8 => BreakerState::Open,
+            half_open if half_open == BreakerState::HalfOpen as u8 => BreakerState::HalfOpen,
+            _ => BreakerState::Closed,
+        }
+    }
+
+    /// Records a failed connect, or a link that closed with pending replies.
+    pub fn record_failure(&self, why: &str) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+        *self.last_failure.lock() = why.into();
+        let mut breaker = self.breaker.lock();
+        let changed = breaker.record_failure(Instant::now());
+        self.publish_change(breaker, changed);
+    }
+
+    /// Records a response from the server in its breaker.
+    pub fn record_success(&self) {
+        let mut breaker = self.breaker.lock();
+        let changed = breaker.record_success(Instant::now());
+        self.publish_change(breaker, changed);
+    }
+
+    /// Records that a connection attempt reached the server. This also ends the other workers' backoff.
+    pub fn record_connect(&self) {
+        self.record_success();
+        self.connect_count.fetch_add(1, Ordering::AcqRel);
+        self.connected.notify_waiters();
+    }
+
+    /// How many connection attempts have reached the server.
+    pub fn connect_count(&self) -> u64 {
+        self.connect_count.load(Ordering::Acquire)
+    }
+
+    /// Resolves when a connection attempt reaches the server after this call.
+    pub fn next_connect(&self) -> impl Future<Output = ()> + '_ {
+        self.connected.notified()
+    }
+
+    /// Why the server rejects Lockgate's own new connections, if it does.
+    pub(crate) fn rejection(&self) -> Option<String> {
+        self.rejection.lock().clone()
+    }
+
+    /// Sets or clears the rejection reason. Returns whether the server has just started to reject connections.
+    pub(crate) fn set_rejection(&self, why: Option<String>) -> bool {
+        let mut rejection = self.rejection.lock();
+        std::mem::replace(&mut *rejection, why).is_none() && rejection.is_some()
+    }
+
+    /// The reason for the most recent failure.
+    pub fn last_failure(&self) -> Arc<str> {
+        self.last_failure.lock().clone()
+    }
+
+    /// Returns the number of outages to report if this one should be logged. Rate-limited, so that a flapping server does not flood the
+    /// log.
+    pub fn mark_down_for_log(&self) -> Option<u64> {
+        let times = (!self.is_down_logged.load(Ordering::Acquire)).then(|| self.log_limiter.record()).flatten();
+        if times.is_some() {
+            self.is_down_logged.store(true, Ordering::Release);
+        }
+        times
+    }
+
+    /// Returns `true` if the outage was logged and the recovery has not been logged yet.
+    pub fn mark_up_for_log(&self) -> bool {
+        self.is_down_logged.swap(false, Ordering::AcqRel)
+    }
+
+    pub(crate) fn set_former(&self, is_former: bool) {
+        self.is_former.store(is_former, Ordering::Relaxed);
+    }
+
+    /// Records that the address leads to a different server.
+    pub fn mark_replaced(&self) {
+        self.replacement_count.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Records that this run is at the address now.
+    pub fn observe_run(&self, run_id: &[u8]) {
+        let mut observed = self.observed_run.lock();
+        if observed.as_ref().is_none_or(|(known, _)| **known != *run_id) {
+            let previous = observed.replace((run_id.into(), Instant::now()));
+            self.has_restarted.fetch_or(previous.is_some(), Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the `run_id` has changed since the last call.
+    pub(crate) fn take_restart(&self) -> bool {
+        self.has_restarted.swap(false, Ordering::Relaxed)
+    }
+
+    /// How long this run is known to have been at the address.
+    pub fn observed_for(&self, run_id: &[u8]) -> Duration {
+        let observed = self.observed_run.lock();
+        observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
+
+    /// How often a different server was found at this address.
+    pub fn replacement_count(&self) -> u64 {
+        self.replacement_count.load(Ordering::Acquire)
+    }
+
+    /// How often the breaker has opened.
+    pub fn openings(&self) -> u64 {
+        self.openings.load(Ordering::Acquire)
+    }
+
+    /// See [`Breaker::try_claim_probe`].
+    pub fn try_claim_probe(&self, pause: Duration) -> bool {
+        self.breaker.lock().try_claim_probe(Instant::now(), pause)
+    }
+
+    /// See [`Breaker::initial_backoff`].
+    pub fn initial_backoff(&self, base: Duration, max_backoff: Duration) -> Duration {
+        self.breaker.lock().initial_backoff(base, max_backoff)
+    }
+
+    /// Adds one round-trip sample.
+    pub fn record_rtt(&self, rtt: Duration) {
+        self.rtt.lock().record(rtt);
+    }
+
+    /// See [`RttEstimator::timeout`]. A zero timeout stays zero.
+    pub fn adaptive_timeout(&self, base_timeout: Duration) -> Duration {
+        self.rtt.lock().timeout(base_timeout)
+    }
+
+    fn status(&self) -> ServerStatus {
+        ServerStatus {
+            server: self.address.clone(),
+            state: self.state(),
+            failures: self.failures.load(Ordering::Relaxed),
+            openings: self.openings(),
+            rejection: self.rejection(),
+        }
+    }
+
+    fn publish_change(&self, breaker: MutexGuard<'_, Breaker>, changed: Option<BreakerState>) {
+        let Some(state) = changed else { return };
+        if state == BreakerState::Open {
+            self.openings.fetch_add(1, Ordering::AcqRel);
+        }
+        self.state.store(state as u8, Ordering::Release);
+        drop(breaker);
+        if let Some(callback) = self.registry.on_change.get() {
+            callback(&BreakerChange { server: self.address.clone(), state, last_failure: self.last_failure() });
+        }
+    }
+}

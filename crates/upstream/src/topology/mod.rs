@@ -1,0 +1,122 @@
+//! Publishes the current master to all workers. The upstream types differ only in how the master is discovered.
+
+pub(crate) mod deployment;
+mod master;
+pub mod sentinel;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Notify, watch};
+
+pub use self::master::Master;
+use super::cluster::ClusterSeeds;
+use crate::cluster::follow::follow_slot_map;
+use crate::cluster::state::ClusterState;
+use crate::links::LinkSettings;
+use lockgate_config::url::{Endpoint, QuorumMembers, Sentinels};
+
+/// How often `wait_until_known` checks for the first result.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// How the master is determined.
+#[derive(Clone, Debug)]
+pub enum MasterSource {
+    /// A fixed server.
+    Single(Endpoint),
+    /// The master that these Sentinels report.
+    Sentinels(Sentinels),
+    /// The first server handles data, and a majority of all servers decides about locks.
+    Quorum(QuorumMembers),
+    /// A cluster, in which each node is the master of its slots.
+    Cluster(ClusterSeeds),
+}
+
+/// The process-wide view of the current master.
+pub struct Topology {
+    source: MasterSource,
+    master_tx: watch::Sender<Master>,
+    refresh_requested: Arc<Notify>,
+    /// The slot map, if the upstream is a cluster. Higher layers see a cluster as one server that is always the master.
+    cluster: Option<Arc<ClusterState>>,
+}
+
+impl Topology {
+    /// Creates the topology without contacting any server.
+    pub fn new(source: MasterSource) -> Topology {
+        let first = match &source {
+            MasterSource::Single(endpoint) => Master::At(endpoint.address.clone()),
+            MasterSource::Sentinels(sentinels) => sentinel::unknown_master(sentinels),
+            MasterSource::Quorum(members) => Master::At(members.first().address.clone()),
+            MasterSource::Cluster(seeds) => Master::At(seeds.template.address.clone()),
+        };
+        let cluster = matches!(source, MasterSource::Cluster(_)).then(Arc::default);
+        let master_tx = watch::Sender::new(first);
+        Topology { source, master_tx, refresh_requested: Arc::default(), cluster }
+    }
+
+    /// Credentials and database of the upstream's URL.
+    pub fn endpoint(&self) -> &Endpoint {
+        match &self.source {
+            MasterSource::Single(endpoint) => endpoint,
+            MasterSource::Sentinels(sentinels) => &sentinels.master,
+            MasterSource::Cluster(seeds) => &seeds.template,
+            MasterSource::Quorum(members) => members.first(),
+        }
+    }
+
+    /// The other masters of a quorum; empty for other topologies.
+    pub fn other_masters(&self) -> &[Endpoint] {
+        match &self.source {
+            MasterSource::Quorum(members) => &members.endpoints[1..],
+            MasterSource::Single(_) | MasterSource::Sentinels(_) | MasterSource::Cluster(_) => &[],
+        }
+    }
+
+    /// The cluster state, if the upstream is a cluster.
+    pub fn cluster(&self) -> Option<&Arc<ClusterState>> {
+        self.cluster.as_ref()
+    }
+
+    /// Subscribes to changes of the master.
+    pub fn master(&self) -> watch::Receiver<Master> {
+        self.master_tx.subscribe()
+    }
+
+    /// Blocks the thread for up to `limit` until a master is known, and returns whether one is.
+    pub fn wait_until_known(&self, limit: Duration) -> bool {
+        let until = Instant::now() + limit;
+        let is_known = || match &self.cluster {
+            Some(cluster) => cluster.map().borrow().is_complete(),
+            None => matches!(*self.master_tx.borrow(), Master::At(_)),
+        };
+        while !is_known() && Instant::now() < until {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        is_known()
+    }
+
+    /// Triggers an immediate query of the Sentinels or cluster nodes, because the master may have changed.
+    pub fn request_refresh(&self) {
+        match &self.cluster {
+            Some(cluster) => cluster.mark_map_suspect(),
+            None => self.refresh_requested.notify_one(),
+        }
+    }
+
+    /// Tracks the master until the future is dropped. Runs on one worker, within its `LocalSet`.
+    pub async fn follow_master(&self, settings: LinkSettings) {
+        match &self.source {
+            MasterSource::Single(_) | MasterSource::Quorum(_) => std::future::pending().await,
+            MasterSource::Sentinels(sentinels) => {
+                sentinel::follow(sentinels.clone(), settings, self.master_tx.clone(), self.refresh_requested.clone())
+                    .await;
+            }
+            MasterSource::Cluster(seeds) => {
+                if let Some(cluster) = &self.cluster {
+                    follow_slot_map(seeds, &settings, cluster).await;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Parses one Sentinel's replies into a report.
+
+use super::vote::MasterVote;
+use crate::topology::deployment::TopologyReport;
+use crate::wire::parse_number;
+use lockgate_config::url::Address;
+use lockgate_resp::protocol::frame::{Value, decode};
+
+/// One Sentinel's replies to one poll.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentinelReport {
+    /// The master and epoch that the Sentinel reports.
+    pub vote: MasterVote,
+    /// The other Sentinels that monitor this master.
+    pub peers: Vec<Address>,
+    /// The Sentinel was elected to run a failover, and is promoting a replica.
+    pub is_promoting: bool,
+    /// The master that the Sentinel monitors. During a failover this is still the old one.
+    pub monitored: Option<Address>,
+    /// The known replicas, including former masters; `None` if the Sentinel refuses to list them.
+    pub replicas: Option<Vec<Address>>,
+}
+
+impl SentinelReport {
+    fn knows_server(&self, server: &Address) -> bool {
+        let mut servers = self.replicas.iter().flatten().chain(&self.monitored).chain([&self.vote.master]);
+        servers.any(|known| known == server)
+    }
+}
+
+impl TopologyReport for SentinelReport {
+    /// A failover promotes a known replica. Sentinel IDs prove nothing, because some charts derive them from the pod's name.
+    fn is_same_deployment(&self, other: &Self) -> bool {
+        let lacks_replicas = self.replicas.is_none() || other.replicas.is_none();
+        self.knows_server(&other.vote.master)
+            || other.knows_server(&self.vote.master)
+            || (lacks_replicas && self.peers.iter().any(|peer| other.peers.contains(peer)))
+    }
+}
+
+/// Parses the replies to `SENTINEL GET-MASTER-ADDR-BY-NAME`, `MASTER`, `REPLICAS` and `SENTINELS`. The error is a message for operators.
+pub fn parse([address, state, replicas, others]: [&[u8]; 4], name: &str) -> Result<SentinelReport, String> {
+    let unknown = || format!("it knows no master named '{name}'");
+    let master = match decode_non_error(address)? {
+        Value::Null => return Err(unknown()),
+        value => match value.as_array() {
+            Some([host, port]) => parse_address(host, port).ok_or("invalid master address")?,
+            _ => return Err("invalid master address".to_owned()),
+        },
+    };
+    let state = decode_non_error(state)?;
+    let epoch = state
+        .get("config-epoch")
+        .and_then(Value::as_bytes)
+        .and_then(parse_number)
+        .ok_or("its reply has no config-epoch")?;
+    Ok(SentinelReport {
+        vote: MasterVote { master, epoch },
+        peers: addresses(others).unwrap_or_default(),
+        is_promoting: is_promoting(&state),
+        monitored: address_from_fields(&state),
+        replicas: addresses(replicas),
+    })
+}
+
+fn addresses(reply: &[u8]) -> Option<Vec<Address>> {
+    Some(decode_non_error(reply).ok()?.as_array()?.iter().filter_map(address_from_fields).collect())
+}
+
+/// A manual failover does not count: its master is healthy, and stays in use until the switch.
+fn is_promoting(state: &Value<'_>) -> bool {
+    let text = |name| state.get(name).and_then(Value::as_str).unwrap_or_default();
+    matches!(text("failover-state"), "send_slaveof_noone" | "wait_promotion")
+        && !text("flags").contains("force_failover")
+}
+
+fn decode_non_error(reply: &[u8]) -> Result<Value<'_>, String> {
+    match decode(reply) {
+        Ok(Value::Error(line)) => Err(line.escape_ascii().to_string()),
+        Ok(value) => Ok(value),
+        Err(error) => Err(format!("invalid reply: {error}")),
+    }
+}
+
+fn parse_address(host: &Value<'_>, port: &Value<'_>) -> Option<Address> {
+    let host = std::str::from_utf8(host.as_bytes()?).ok().filter(|host| !host.is_empty())?;
+    let port = parse_number(port.as_bytes()?).filter(|port| *port > 0)?;
+    Some(Address::Tcp { host: host.to_owned(), port })
+}
+
+fn address_from_fields(fields: &Value<'_>) -> Option<Address> {
+    parse_address(fields.get("ip")?, fields.get("port")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDRESS: &[u8] = b"*2\r\n$9\r\n127.0.0.1\r\n$4\r\n7001\r\n";
+
+    #[test]
+    fn report_is_parsed_in_both_protocols() {
+        let flat = b"*4\r\n$4\r\nname\r\n$1\r\nm\r\n$12\r\nconfig-epoch\r\n$1\r\n7\r\n";
+        let map = b"%2\r\n$4\r\nname\r\n$1\r\nm\r\n$12\r\nconfig-epoch\r\n$1\r\n7\r\n";
+        let others = b"*1\r\n%2\r\n$2\r\nip\r\n$2\r\n::\r\n$4\r\nport\r\n$5\r\n26379\r\n";
+        for state in [&flat[..], map] {
+            let answer = parse([ADDRESS, state, others, others], "m").unwrap();
+            assert_eq!(answer.vote.master.to_string(), "127.0.0.1:7001");
+            assert_eq!(answer.vote.epoch, 7);
+            assert_eq!(answer.peers, [Address::Tcp { host: "::".into(), port: 26379 }]);
+            assert_eq!(answer.replicas, Some(answer.peers));
+        }
+    }
+
+    #[test]
+    fn invalid_replies_give_a_descriptive_error() {
+        let map = b"%1\r\n$12\r\nconfig-epoch\r\n$1\r\n7\r\n";
+        for (address, state, expected) in [
+            (&b"*-1\r\n"[..], &map[..], "no master named 'm'"),
+            (b"_\r\n", map, "no master named 'm'"),
+            (b"-NOAUTH Authentication required.\r\n", map, "NOAUTH"),
+            (b"*1\r\n$1\r\nx\r\n", map, "invalid"),
+            (b"*2\r\n$1\r\nx\r\n$1\r\n0\r\n", map, "invalid"),
+            (ADDRESS, b"-ERR No such master with that name\r\n", "No such master"),
+            (ADDRESS, b"*0\r\n", "config-epoch"),
+        ] {
+            let message = parse([address, state, b"*0\r\n", b"*0\r\n"], "m").unwrap_err();
+            assert!(message.contains(expected), "{message}");
+        }
+        let refused = parse([ADDRESS, map, b"-NOPERM no\r\n", b"-ERR no\r\n"], "m").unwrap();
+        assert_eq!((refused.peers, refused.replicas), (vec![], None));
+    }
+}

@@ -1,0 +1,370 @@
+//! Combines the reports of all Sentinels and publishes the resulting master.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::report::SentinelReport;
+use super::vote::{MasterVote, choose_master};
+use crate::topology::deployment::{Reports, TopologyReport};
+use crate::topology::master::Master;
+use lockgate_config::url::{Address, Sentinels};
+
+/// Maximum Sentinels to poll; a typical deployment has three or five.
+const SENTINELS_MAX: usize = 16;
+/// How long fast polling continues after the last sign that the master may have changed.
+const FAST_POLL_DURATION: Duration = Duration::from_secs(10);
+
+struct KnownSentinel {
+    address: Address,
+    /// The last report, or the reason for having none; `None` before the first poll.
+    last_report: Option<Result<SentinelReport, String>>,
+    /// The report is about a different deployment than the one in use.
+    is_foreign: bool,
+}
+
+impl KnownSentinel {
+    fn report(&self) -> Option<&SentinelReport> {
+        self.last_report.as_ref()?.as_ref().ok()
+    }
+
+    /// The last report, if it is about the deployment in use.
+    fn trusted_report(&self) -> Option<&SentinelReport> {
+        self.report().filter(|_| !self.is_foreign)
+    }
+
+    fn is_replacing(&self, master: &MasterVote) -> bool {
+        self.report().is_some_and(|answer| answer.is_promoting && answer.vote == *master)
+    }
+}
+
+/// All known Sentinels with their latest reports.
+pub(super) struct SentinelSet {
+    sentinels: Sentinels,
+    known_sentinels: RefCell<Vec<KnownSentinel>>,
+    /// Sentinels that have no polling task yet.
+    new: RefCell<Vec<Address>>,
+    sentinel_added: Notify,
+    /// The latest report that named the master in use. It also identifies the deployment.
+    accepted_report: RefCell<Option<SentinelReport>>,
+    /// No Sentinel replies, and this has been logged.
+    is_all_unreachable: Cell<bool>,
+    master: watch::Sender<Master>,
+    suspected_at: Cell<Option<Instant>>,
+    master_suspect: Notify,
+}
+
+impl SentinelSet {
+    pub(super) fn new(sentinels: Sentinels, master: watch::Sender<Master>) -> SentinelSet {
+        let sentinel_set = SentinelSet {
+            known_sentinels: RefCell::default(),
+            new: RefCell::default(),
+            sentinel_added: Notify::new(),
+            accepted_report: RefCell::default(),
+            is_all_unreachable: Cell::new(false),
+            master,
+            // Poll fast at startup, because no master is known yet.
+            suspected_at: Cell::new(Some(Instant::now())),
+            master_suspect: Notify::new(),
+            sentinels,
+        };
+        sentinel_set.sentinels.addresses.iter().for_each(|address| sentinel_set.add_sentinel(address));
+        sentinel_set
+    }
+
+    pub(super) fn sentinels(&self) -> &Sentinels {
+        &self.sentinels
+    }
+
+    fn add_sentinel(&self, address: &Address) {
+        let mut known_sentinels = self.known_sentinels.borrow_mut();
+        if known_sentinels.len() >= SENTINELS_MAX || known_sentinels.iter().any(|known| known.address == *address) {
+            return;
+        }
+        known_sentinels.push(KnownSentinel { address: address.clone(), last_report: None, is_foreign: false });
+        self.new.borrow_mut().push(address.clone());
+        self.sentinel_added.notify_one();
+    }
+
+    pub(super) fn take_new_sentinel(&self) -> Option<Address> {
+        self.new.borrow_mut().pop()
+    }
+
+    /// Resolves when a Sentinel without a polling task is added.
+    pub(super) async fn wait_for_new_sentinel(&self) {
+        self.sentinel_added.notified().await;
+    }
+
+    /// Starts or extends fast polling, because the master may have changed.
+    pub(super) fn mark_master_suspect(&self) {
+        let was_suspect = self.is_master_suspect();
+        self.suspected_at.set(Some(Instant::now()));
+        if !was_suspect {
+            self.master_suspect.notify_waiters();
+        }
+    }
+
+    /// Whether there was a recent sign that the master may have changed.
+    pub(super) fn is_master_suspect(&self) -> bool {
+        self.suspected_at.get().is_some_and(|since| since.elapsed() < FAST_POLL_DURATION)
+    }
+
+    /// Resolves when the master becomes suspect.
+    pub(super) async fn wait_until_suspect(&self) {
+        self.master_suspect.notified().await;
+    }
+
+    pub(super) fn record_report(&self, address: &Address, answer: SentinelReport) {
+        self.record_result(address, Ok(answer));
+    }
+
+    /// Removes a silent Sentinel that is neither in the URL nor listed by any responding peer, and returns whether it did. Otherwise
+    /// Sentinels recreated at new addresses could never reach a majority.
+    pub(super) fn remove_if_obsolete(&self, address: &Address) -> bool {
+        let mut known_sentinels = self.known_sentinels.borrow_mut();
+        let answers = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
+        let is_listed_by_peer = answers().any(|answer| answer.peers.contains(address));
+        let has_any_report = answers().next().is_some();
+        if self.sentinels.addresses.contains(address) || is_listed_by_peer || !has_any_report {
+            return false;
+        }
+        known_sentinels.retain(|known| known.address != *address);
+        true
+    }
+
+    pub(super) fn record_failure(&self, address: &Address, why: &str) {
+        tracing::debug!(sentinel = %address, why, "a Sentinel does not answer");
+        self.record_result(address, Err(why.to_owned()));
+    }
+
+    fn record_result(&self, address: &Address, report: Result<SentinelReport, String>) {
+        if let Some(known) = self.known_sentinels.borrow_mut().iter_mut().find(|known| known.address == *address) {
+            known.last_report = Some(report);
+        }
+        if let Some(deployment) = self.select_deployment() {
+            self.mark_foreign(&deployment);
+            self.select_master();
+            self.discover_peers();
+        }
+        self.publish();
+    }
+
+    /// A report that identifies the deployment to follow. Forgets the master if the deployment has changed.
+    fn select_deployment(&self) -> Option<SentinelReport> {
+        let (known_sentinels, mut accepted_report) = (self.known_sentinels.borrow(), self.accepted_report.borrow_mut());
+        let (listed, discovered): (Vec<_>, Vec<_>) =
+            known_sentinels.iter().partition(|known| self.sentinels.addresses.contains(&known.address));
+        let reports = Reports {
+            listed: listed.iter().filter_map(|known| known.report()).collect(),
+            discovered: discovered.iter().filter_map(|known| known.report()).collect(),
+            listed_total: listed.len(),
+        };
+        let Some(current) = &*accepted_report else {
+            let is_complete = listed.iter().all(|known| known.last_report.is_some());
+            return reports.majority().or_else(|| reports.plurality().filter(|_| is_complete)).cloned();
+        };
+        let Some(replacement) = reports.replacement(current) else { return Some(current.clone()) };
+        tracing::warn!(
+            name = %self.sentinels.name, master = %replacement.vote.master,
+            "most Sentinels in the upstream URL now monitor other servers; following them"
+        );
+        *accepted_report = None;
+        Some(replacement.clone())
+    }
+
+    fn mark_foreign(&self, deployment: &SentinelReport) {
+        for known in self.known_sentinels.borrow_mut().iter_mut() {
+            let foreign = known.report().filter(|answer| !deployment.is_same_deployment(answer));
+            if let Some(answer) = foreign.filter(|_| !known.is_foreign) {
+                tracing::warn!(
+                    sentinel = %known.address, its_master = %answer.vote.master, master = %deployment.vote.master,
+                    "ignoring a Sentinel of another deployment; check the addresses in the upstream URL"
+                );
+            }
+            known.is_foreign = foreign.is_some();
+        }
+    }
+
+    fn select_master(&self) {
+        let (known_sentinels, mut accepted_report) = (self.known_sentinels.borrow(), self.accepted_report.borrow_mut());
+        let answers = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
+        let all: Vec<MasterVote> = answers().map(|answer| answer.vote.clone()).collect();
+        let is_all_unreachable = all.is_empty() && known_sentinels.iter().all(|known| known.last_report.is_some());
+        if accepted_report.is_some() && self.is_all_unreachable.replace(is_all_unreachable) != is_all_unreachable {
+            match is_all_unreachable {
+                true => {
+                    tracing::error!(name = %self.sentinels.name, "no Sentinel is reachable; a failover would not be detected")
+                }
+                false => tracing::info!(name = %self.sentinels.name, "a Sentinel is reachable again"),
+            }
+        }
+        let members = known_sentinels.iter().filter(|known| !known.is_foreign).count();
+        let master = choose_master(&all, members, accepted_report.as_ref().map(|answer| &answer.vote));
+        let matching = answers().filter(|answer| Some(&answer.vote) == master.as_ref());
+        // If no Sentinel names the master now, the last known one is still the best guess.
+        if let Some(answer) = matching.max_by_key(|answer| answer.replicas.as_ref().map(Vec::len)) {
+            *accepted_report = Some(answer.clone());
+        }
+    }
+
+    /// Adds the peers that trusted Sentinels report. The peers of a foreign Sentinel are never polled.
+    fn discover_peers(&self) {
+        let known_sentinels = self.known_sentinels.borrow();
+        let answers = known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
+        let peers: Vec<Address> = answers.flat_map(|answer| answer.peers.clone()).collect();
+        drop(known_sentinels);
+        peers.iter().for_each(|address| self.add_sentinel(address));
+    }
+
+    fn publish(&self) {
+        let known_sentinels = self.known_sentinels.borrow();
+        let now = match self.accepted_report.borrow().as_ref().map(|answer| &answer.vote) {
+            // A failed master that returns now, perhaps empty, still reports the master role. Writes sent to it would be lost.
+            Some(vote) if known_sentinels.iter().any(|known| known.is_replacing(vote)) => {
+                Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.sentinels.name).into())
+            }
+            Some(vote) => Master::At(vote.master.clone()),
+            // Some Sentinels have not replied yet.
+            None if known_sentinels.iter().any(|known| known.last_report.is_none()) => return,
+            None => Master::Unknown(self.no_master_reason(&known_sentinels).into()),
+        };
+        self.master.send_if_modified(|master| {
+            let has_changed = *master != now;
+            match &now {
+                _ if !has_changed => {}
+                Master::At(address) => {
+                    tracing::info!(name = %self.sentinels.name, master = %address, "the Sentinels report a master");
+                }
+                Master::Unknown(why) => tracing::warn!("{why}"),
+            }
+            *master = now;
+            has_changed
+        });
+    }
+
+    fn no_master_reason(&self, known_sentinels: &[KnownSentinel]) -> String {
+        let each = known_sentinels.iter().filter_map(|known| match known.last_report.as_ref()? {
+            Ok(answer) => Some(format!("{}: names {}", known.address, answer.vote.master)),
+            Err(why) => Some(format!("{}: {why}", known.address)),
+        });
+        let (name, each) = (&self.sentinels.name, each.collect::<Vec<_>>().join("; "));
+        if known_sentinels.iter().any(|known| known.report().is_some()) {
+            format!("the Sentinels for '{name}' belong to different deployments; correct the upstream URL ({each})")
+        } else {
+            format!("no Sentinel reports the master '{name}' ({each})")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lockgate_config::url::Upstream;
+
+    fn at(port: u16) -> Address {
+        Address::Tcp { host: "10.0.0.1".into(), port }
+    }
+
+    /// Servers 70 to 79 are one deployment, and 80 to 89 another.
+    fn report_naming(master: u16, epoch: u64, others: &[u16]) -> SentinelReport {
+        let first = master / 10 * 10;
+        SentinelReport {
+            vote: MasterVote { master: at(master), epoch },
+            peers: others.iter().copied().map(at).collect(),
+            is_promoting: false,
+            monitored: Some(at(master)),
+            replicas: Some((first..first + 3).filter(|port| *port != master).map(at).collect()),
+        }
+    }
+
+    fn sentinel_set_of(ports: &[u16]) -> (SentinelSet, watch::Receiver<Master>) {
+        let addresses: Vec<String> = ports.iter().map(|port| at(*port).to_string()).collect();
+        let Ok(Upstream::Sentinel(sentinels)) =
+            Upstream::parse(&format!("redis-sentinel://{}/name", addresses.join(",")))
+        else {
+            panic!("a URL")
+        };
+        let (master_tx, master) = watch::channel(crate::sentinel::unknown_master(&sentinels));
+        (SentinelSet::new(sentinels, master_tx), master)
+    }
+
+    #[test]
+    fn a_foreign_sentinel_is_ignored_in_whatever_order_they_answer() {
+        for order in [[3, 1, 2], [1, 3, 2], [1, 2, 3]] {
+            let (sentinel_set, master) = sentinel_set_of(&[1, 2, 3]);
+            for port in order {
+                let answer = if port == 3 { report_naming(80, 99, &[4, 5]) } else { report_naming(70, 1, &[3 - port]) };
+                sentinel_set.record_report(&at(port), answer);
+                assert_ne!(*master.borrow(), Master::At(at(80)), "{order:?}");
+            }
+            assert_eq!(*master.borrow(), Master::At(at(70)));
+            assert_eq!(sentinel_set.known_sentinels.borrow().len(), 3, "its peers are not asked");
+            sentinel_set.record_failure(&at(1), "gone");
+            sentinel_set.record_failure(&at(2), "gone");
+            assert_eq!(*master.borrow(), Master::At(at(70)), "it does not win by being the last");
+            sentinel_set.record_report(&at(2), report_naming(71, 2, &[1]));
+            assert_eq!(*master.borrow(), Master::At(at(71)), "one Sentinel of the deployment reports a failover");
+        }
+    }
+
+    #[test]
+    fn a_foreign_sentinel_at_the_only_listed_address_loses_to_the_discovered_ones() {
+        let (sentinel_set, master) = sentinel_set_of(&[1]);
+        for (one, others) in [(1, [2, 3]), (2, [1, 3]), (3, [1, 2])] {
+            sentinel_set.record_report(&at(one), report_naming(70, 1, &others));
+        }
+        sentinel_set.record_report(&at(1), report_naming(80, 99, &[4, 5]));
+        assert_eq!(*master.borrow(), Master::At(at(70)));
+    }
+
+    #[test]
+    fn a_tie_between_deployments_gives_no_master_and_says_why() {
+        let (sentinel_set, master) = sentinel_set_of(&[1, 2]);
+        sentinel_set.record_report(&at(1), report_naming(80, 99, &[]));
+        sentinel_set.record_report(&at(2), report_naming(70, 1, &[]));
+        let Master::Unknown(why) = master.borrow().clone() else { panic!("one was chosen") };
+        assert!(why.contains("different deployments") && why.contains("10.0.0.1:1: names 10.0.0.1:80"), "{why}");
+    }
+
+    #[test]
+    fn a_failover_is_followed_where_replicas_may_not_be_listed() {
+        let (sentinel_set, master) = sentinel_set_of(&[1, 2, 3]);
+        let answer = |master, epoch, others| SentinelReport { replicas: None, ..report_naming(master, epoch, others) };
+        sentinel_set.record_report(&at(1), answer(70, 1, &[2, 3]));
+        sentinel_set.record_report(&at(2), answer(70, 1, &[1, 3]));
+        sentinel_set.record_report(&at(3), answer(71, 2, &[1, 2]));
+        assert_eq!(*master.borrow(), Master::At(at(71)));
+    }
+
+    #[test]
+    fn sentinels_of_new_servers_are_followed_once_they_have_most_listed_addresses() {
+        let (sentinel_set, master) = sentinel_set_of(&[1, 2, 3]);
+        (1..=3).for_each(|port| sentinel_set.record_report(&at(port), report_naming(70, 9, &[])));
+        sentinel_set.record_report(&at(1), report_naming(80, 0, &[]));
+        assert_eq!(*master.borrow(), Master::At(at(70)));
+        sentinel_set.record_report(&at(2), report_naming(80, 0, &[]));
+        assert_eq!(*master.borrow(), Master::At(at(80)));
+    }
+
+    #[test]
+    fn sentinels_recreated_at_other_addresses_are_followed() {
+        let (sentinel_set, master) = sentinel_set_of(&[1]);
+        for (one, others) in [(1, [2, 3]), (2, [1, 3]), (3, [1, 2])] {
+            sentinel_set.record_report(&at(one), report_naming(70, 9, &others));
+        }
+        sentinel_set.record_failure(&at(2), "gone");
+        assert!(!sentinel_set.remove_if_obsolete(&at(2)), "its peers still list it");
+        // All three Sentinels are recreated, two of them at new addresses.
+        sentinel_set.record_failure(&at(3), "gone");
+        for (one, others) in [(1, [12, 13]), (12, [1, 13]), (13, [1, 12])] {
+            sentinel_set.record_report(&at(one), report_naming(71, 0, &others));
+        }
+        assert!(sentinel_set.remove_if_obsolete(&at(2)) && sentinel_set.remove_if_obsolete(&at(3)));
+        sentinel_set.record_failure(&at(1), "gone");
+        assert!(!sentinel_set.remove_if_obsolete(&at(1)), "the URL names it");
+        sentinel_set.record_report(&at(1), report_naming(71, 0, &[12, 13]));
+        assert_eq!(*master.borrow(), Master::At(at(71)));
+    }
+}

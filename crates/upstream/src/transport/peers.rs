@@ -1,0 +1,153 @@
+//! Detects peers that vanish while data is in flight. TCP keepalive only works on an idle connection; otherwise the kernel retransmits for
+//! about 15 minutes. TCP_USER_TIMEOUT would shorten that, but would also disconnect a live client that does not read. This module therefore
+//! reads the acknowledgement state from the kernel and decides itself.
+
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use nix::libc;
+use nix::sys::socket::getsockopt;
+use tokio::time::Instant;
+
+use super::socket::{TcpWriter, UnackedData, Writer};
+use lockgate_telemetry::panic_guard::restart_on_panic;
+
+/// The `TCP_INFO` socket option.
+#[derive(Clone, Copy, Debug)]
+struct TcpInfo;
+
+#[allow(unsafe_code, reason = "the macro writes the one call of getsockopt, with the type that belongs to it")]
+mod option {
+    use super::TcpInfo;
+    use nix::libc;
+    nix::getsockopt_impl!(
+        TcpInfo,
+        libc::IPPROTO_TCP,
+        libc::TCP_INFO,
+        libc::tcp_info,
+        nix::sys::socket::sockopt::GetStruct<libc::tcp_info>
+    );
+}
+
+/// Minimum unanswered retransmissions or probes before a peer counts as dead.
+const RETRANSMITS_MIN: u32 = 2;
+/// Tolerance when comparing two kernel timestamps.
+const TICK_MS: u32 = 10;
+const CHECKS_PER_TIMEOUT: u32 = 4;
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// Monitors the TCP connections of one thread for dead peers.
+#[derive(Debug)]
+pub struct PeerMonitor {
+    writers: RefCell<Vec<Weak<TcpWriter>>>,
+    silence_timeout: Duration,
+}
+
+impl PeerMonitor {
+    /// Closes connections whose peer acknowledges nothing for `silence_timeout` while data is in flight; zero disables this. Must run
+    /// within a `LocalSet`.
+    pub fn new(silence_timeout: Duration) -> Rc<PeerMonitor> {
+        let peers = Rc::new(PeerMonitor { writers: RefCell::default(), silence_timeout });
+        if !silence_timeout.is_zero() {
+            let (weak, pause) = (Rc::downgrade(&peers), (silence_timeout / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN));
+            tokio::task::spawn_local(restart_on_panic("detecting dead peers", async move || {
+                monitor_peers(weak.clone(), pause).await;
+            }));
+        }
+        peers
+    }
+
+    /// Monitors the peer of `writer` until the writer is dropped.
+    pub fn add(&self, writer: &Writer) {
+        let Some(writer) = writer.tcp() else { return };
+        let mut writers = self.writers.borrow_mut();
+        if writers.len() == writers.capacity() {
+            writers.retain(|writer| writer.strong_count() > 0);
+        }
+        writers.push(Rc::downgrade(writer));
+    }
+
+    /// Stops monitoring all connections and returns them.
+    pub fn take_all(&self) -> Vec<Weak<TcpWriter>> {
+        self.writers.take()
+    }
+
+    /// Closes all connections, even those with data in flight.
+    pub fn close_all(&self) {
+        self.take_all().iter().filter_map(Weak::upgrade).for_each(|writer| writer.shut_down());
+    }
+
+    fn close_dead_peers(&self, now: Instant) {
+        // Subtract one check interval, so that a dead peer is detected at the timeout and not up to an interval later.
+        let limit = self.silence_timeout - self.silence_timeout / CHECKS_PER_TIMEOUT;
+        let mut writers = self.writers.borrow_mut();
+        writers.retain(|writer| {
+            let Some(writer) = writer.upgrade() else { return false };
+            if check_peer_dead(&writer, now, limit) {
+                tracing::info!(?limit, "a peer has stopped acknowledging data; closing its connection");
+                writer.shut_down();
+                return false;
+            }
+            true
+        });
+        if writers.capacity() > 64 && writers.len() < writers.capacity() / 4 {
+            writers.shrink_to_fit();
+        }
+    }
+}
+
+async fn monitor_peers(peers: Weak<PeerMonitor>, pause: Duration) {
+    loop {
+        tokio::time::sleep(pause).await;
+        let Some(peers) = peers.upgrade() else { return };
+        peers.close_dead_peers(Instant::now());
+    }
+}
+
+/// Updates the writer's acknowledgement state. Returns `true` if data has been in flight for `limit` without any acknowledgement.
+fn check_peer_dead(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
+    if writer.is_fully_acked.get() {
+        return false;
+    }
+    let Ok(info) = getsockopt(writer, TcpInfo) else { return false };
+    if is_fully_acked(&info) {
+        writer.is_fully_acked.set(true);
+        writer.unacked.set(None);
+        return false;
+    }
+    let is_unanswered = is_unanswered(&info);
+    let since_last_ack = Duration::from_millis(info.tcpi_last_ack_recv.into());
+    match writer.unacked.get() {
+        Some(UnackedData { since, retransmit_counts: repeats })
+            if is_unanswered && since_last_ack >= now.saturating_duration_since(since) =>
+        {
+            // One missing answer proves nothing: the peer's kernel rate-limits its zero-window replies.
+            let [sent, tried] = retransmit_counts(&info);
+            let retries = sent.saturating_sub(repeats[0]).max(tried.saturating_sub(repeats[1]));
+            let retries = retries.max(info.tcpi_probes.into());
+            now >= since + limit && retries >= RETRANSMITS_MIN
+        }
+        _ => {
+            let unanswered = UnackedData { since: now, retransmit_counts: retransmit_counts(&info) };
+            writer.unacked.set(is_unanswered.then_some(unanswered));
+            false
+        }
+    }
+}
+
+/// Whether data or a probe was sent after the peer's last acknowledgement. Unacknowledged data alone is not enough: a peer that does not
+/// read still answers every probe and retransmission, and those are eventually minutes apart.
+fn is_unanswered(info: &libc::tcp_info) -> bool {
+    let was_sent_since = info.tcpi_last_data_sent.saturating_add(TICK_MS) < info.tcpi_last_ack_recv;
+    info.tcpi_probes > 0 || (info.tcpi_unacked > 0 && was_sent_since)
+}
+
+/// The counts of retransmitted segments and of retransmission timeouts. With the cable unplugged, only the second grows.
+fn retransmit_counts(info: &libc::tcp_info) -> [u32; 2] {
+    [info.tcpi_total_retrans, info.tcpi_retransmits.into()]
+}
+
+fn is_fully_acked(info: &libc::tcp_info) -> bool {
+    info.tcpi_unacked == 0 && info.tcpi_probes == 0 && info.tcpi_notsent_bytes == 0
+}

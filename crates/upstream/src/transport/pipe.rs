@@ -1,0 +1,144 @@
+//! An in-memory duplex connection. It presents a cluster as one server, and replaces sockets in simulations. It adds no delay; the code
+//! that moves the bytes models time.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use parking_lot::Mutex;
+
+/// Bytes that one direction buffers before its writer has to wait.
+const CAPACITY_BYTES: usize = 1 << 20;
+
+/// The buffer and wakers of one direction.
+#[derive(Debug, Default)]
+struct ChannelState {
+    bytes: VecDeque<u8>,
+    is_closed: bool,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+    close_waker: Option<Waker>,
+}
+
+/// One direction of a pipe, shared by its reader and writer.
+#[derive(Debug, Clone, Default)]
+pub struct PipeChannel(Arc<Mutex<ChannelState>>);
+
+/// One end of a connection.
+#[derive(Debug, Clone)]
+pub struct PipeEnd {
+    pub incoming: PipeChannel,
+    pub outgoing: PipeChannel,
+}
+
+/// Creates a pipe and returns its two ends.
+pub fn pipe() -> (PipeEnd, PipeEnd) {
+    let (forward, backward) = (PipeChannel::default(), PipeChannel::default());
+    (
+        PipeEnd { incoming: backward.clone(), outgoing: forward.clone() },
+        PipeEnd { incoming: forward, outgoing: backward },
+    )
+}
+
+impl PipeChannel {
+    /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
+    pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        let mut state = self.0.lock();
+        if state.bytes.is_empty() {
+            if state.is_closed {
+                return Poll::Ready(Ok(0));
+            }
+            state.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let n = buffer.len().min(state.bytes.len());
+        let (front, back) = state.bytes.as_slices();
+        let first = n.min(front.len());
+        buffer[..first].copy_from_slice(&front[..first]);
+        buffer[first..n].copy_from_slice(&back[..n - first]);
+        state.bytes.drain(..n);
+        wake(&mut state.writer);
+        Poll::Ready(Ok(n))
+    }
+
+    /// Writes as many bytes as fit; `WouldBlock` if none do.
+    pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
+        let mut state = self.0.lock();
+        if state.is_closed {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        let n = bytes.len().min(CAPACITY_BYTES.saturating_sub(state.bytes.len()));
+        if n == 0 && !bytes.is_empty() {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        state.bytes.extend(&bytes[..n]);
+        wake(&mut state.reader);
+        Ok(n)
+    }
+
+    /// Ready once the channel has room or is closed.
+    pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        if state.is_closed || state.bytes.len() < CAPACITY_BYTES {
+            return Poll::Ready(Ok(()));
+        }
+        state.writer = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    /// Rejects further writes. Buffered bytes can still be read.
+    pub fn close(&self) {
+        let mut state = self.0.lock();
+        state.is_closed = true;
+        wake(&mut state.reader);
+        wake(&mut state.writer);
+        wake(&mut state.close_waker);
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.0.lock().is_closed
+    }
+
+    /// Resolves when the channel is closed.
+    pub async fn closed(&self) {
+        std::future::poll_fn(|cx| {
+            let mut state = self.0.lock();
+            if state.is_closed {
+                return Poll::Ready(());
+            }
+            state.close_waker = Some(cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Waits for data and returns all buffered bytes; `None` at the end of the stream.
+    pub async fn read_available(&self) -> Option<Vec<u8>> {
+        std::future::poll_fn(|cx| {
+            let mut state = self.0.lock();
+            if state.bytes.is_empty() && !state.is_closed {
+                state.reader = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            wake(&mut state.writer);
+            let bytes: Vec<u8> = state.bytes.drain(..).collect();
+            Poll::Ready((!bytes.is_empty()).then_some(bytes))
+        })
+        .await
+    }
+}
+
+impl PipeEnd {
+    /// Closes both directions.
+    pub fn close(&self) {
+        self.incoming.close();
+        self.outgoing.close();
+    }
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
+    }
+}

@@ -1,0 +1,285 @@
+//! A stream socket (TCP, TLS, Unix or in-memory) that splits into a read half for one task and a write half that any task on the thread may
+//! use. Client and upstream connections use the same type.
+
+use std::cell::Cell;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, Interest, ReadBuf};
+use tokio::net::{TcpStream, UnixStream, tcp, unix};
+use tokio::time::Instant;
+
+use super::pipe;
+use lockgate_tls::TlsSession;
+
+/// A connected socket.
+#[derive(Debug)]
+pub enum Socket {
+    Tcp(TcpStream),
+    Tls(TcpStream, Box<TlsSession>),
+    Unix(UnixStream),
+    Pipe(pipe::PipeEnd),
+}
+
+/// The read half of a socket, used only by the task that owns the connection.
+#[derive(Debug)]
+pub enum Reader {
+    Tcp(tcp::OwnedReadHalf),
+    Tls(tcp::OwnedReadHalf, Rc<TlsSession>),
+    Unix(unix::OwnedReadHalf),
+    Pipe(pipe::PipeChannel),
+}
+
+/// The write half of a socket. Dropping it closes that direction.
+#[derive(Debug)]
+pub enum Writer {
+    /// Reference-counted, so that [`super::peers::PeerMonitor`] can monitor it.
+    Tcp(Rc<TcpWriter>),
+    Tls(TlsWriter),
+    Unix(unix::OwnedWriteHalf),
+    Pipe(PipeWriter),
+}
+
+/// The write half of a TCP connection, with the peer's acknowledgement state.
+#[derive(Debug)]
+pub struct TcpWriter {
+    half: tcp::OwnedWriteHalf,
+    /// The peer had acknowledged all data at the last check, and nothing has been written since.
+    pub(super) is_fully_acked: Cell<bool>,
+    pub(super) unacked: Cell<Option<UnackedData>>,
+}
+
+/// Sent data to which the peer has not responded.
+#[derive(Clone, Copy, Debug)]
+pub struct UnackedData {
+    /// When the missing response was first observed.
+    pub since: Instant,
+    /// The kernel's counts of retransmitted segments and of retransmission timeouts at that time.
+    pub retransmit_counts: [u32; 2],
+}
+
+impl TcpWriter {
+    fn new(half: tcp::OwnedWriteHalf) -> Rc<TcpWriter> {
+        Rc::new(TcpWriter { half, is_fully_acked: Cell::new(true), unacked: Cell::new(None) })
+    }
+
+    /// Closes both directions, also while the other half is still in use.
+    pub fn shut_down(&self) {
+        // Ignore errors: the peer may have closed the connection already.
+        let _ = socket2::SockRef::from(self.half.as_ref()).shutdown(std::net::Shutdown::Both);
+    }
+}
+
+impl AsFd for TcpWriter {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.half.as_ref().as_fd()
+    }
+}
+
+/// Encrypts data before writing it. Dropping it sends the TLS `close_notify` alert.
+#[derive(Debug)]
+pub struct TlsWriter {
+    tcp: Rc<TcpWriter>,
+    session: Rc<TlsSession>,
+}
+
+impl Drop for TlsWriter {
+    fn drop(&mut self) {
+        self.session.send_close_notify(self.tcp.half.as_ref());
+    }
+}
+
+/// The write half of a pipe. It also keeps the incoming direction, to detect that the peer has closed.
+#[derive(Debug)]
+pub struct PipeWriter(pipe::PipeEnd);
+
+impl Drop for PipeWriter {
+    fn drop(&mut self) {
+        self.0.outgoing.close();
+    }
+}
+
+/// Enables TCP keepalive, so that the kernel closes the connection after about `silence_timeout` without a response.
+pub fn keep_alive(stream: &TcpStream, silence_timeout: Duration) -> io::Result<()> {
+    let third = (silence_timeout / 3).max(Duration::from_secs(1));
+    let probes = socket2::TcpKeepalive::new().with_time(third).with_interval(third).with_retries(2);
+    socket2::SockRef::from(stream).set_tcp_keepalive(&probes)
+}
+
+impl Socket {
+    /// Sets `TCP_NODELAY`, and enables keepalive unless `silence_timeout` is zero.
+    pub fn set_tcp_options(&self, silence_timeout: Duration) -> io::Result<()> {
+        let (Socket::Tcp(stream) | Socket::Tls(stream, _)) = self else { return Ok(()) };
+        stream.set_nodelay(true)?;
+        if silence_timeout.is_zero() { Ok(()) } else { keep_alive(stream, silence_timeout) }
+    }
+
+    /// The peer and local addresses as `CLIENT LIST` shows them: `ip:port`, or the path of a Unix socket.
+    pub fn peer_and_local(&self) -> (String, String) {
+        match self {
+            Socket::Tcp(stream) | Socket::Tls(stream, _) => (
+                stream.peer_addr().map_or_else(|_| "?:0".into(), |a| a.to_string()),
+                stream.local_addr().map_or_else(|_| "?:0".into(), |a| a.to_string()),
+            ),
+            Socket::Unix(stream) => {
+                let path = stream.local_addr().ok().and_then(|a| a.as_pathname().map(|p| p.display().to_string()));
+                let name = format!("{}:0", path.unwrap_or_default());
+                (name.clone(), name)
+            }
+            Socket::Pipe(_) => ("127.0.0.1:1".into(), "127.0.0.1:2".into()),
+        }
+    }
+
+    /// The peer's IP address; `None` for a Unix socket or a pipe.
+    pub fn peer_address(&self) -> Option<IpAddr> {
+        match self {
+            Socket::Tcp(stream) | Socket::Tls(stream, _) => stream.peer_addr().ok().map(|address| address.ip()),
+            Socket::Unix(_) | Socket::Pipe(_) => None,
+        }
+    }
+
+    /// Reads at least one raw byte, or returns 0 at the end of the stream. Bypasses TLS, so it must not run during a handshake.
+    pub async fn read_some(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let outcome = match self {
+                Socket::Tcp(stream) | Socket::Tls(stream, _) => {
+                    stream.readable().await?;
+                    stream.try_read(buffer)
+                }
+                Socket::Unix(stream) => {
+                    stream.readable().await?;
+                    stream.try_read(buffer)
+                }
+                Socket::Pipe(end) => std::future::poll_fn(|cx| end.incoming.poll_read(cx, buffer)).await,
+            };
+            match outcome {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// The file descriptor, as `CLIENT LIST` shows it.
+    pub fn fd(&self) -> i32 {
+        use std::os::fd::AsRawFd;
+        match self {
+            Socket::Tcp(stream) | Socket::Tls(stream, _) => stream.as_raw_fd(),
+            Socket::Unix(stream) => stream.as_raw_fd(),
+            Socket::Pipe(_) => -1,
+        }
+    }
+
+    /// Splits the socket into its read and write halves.
+    pub fn split(self) -> (Reader, Writer) {
+        match self {
+            Socket::Tcp(stream) => {
+                let (r, w) = stream.into_split();
+                (Reader::Tcp(r), Writer::Tcp(TcpWriter::new(w)))
+            }
+            Socket::Tls(stream, session) => {
+                let ((r, w), session) = (stream.into_split(), Rc::from(session));
+                let writer = TlsWriter { tcp: TcpWriter::new(w), session: Rc::clone(&session) };
+                (Reader::Tls(r, session), Writer::Tls(writer))
+            }
+            Socket::Unix(stream) => {
+                let (r, w) = stream.into_split();
+                (Reader::Unix(r), Writer::Unix(w))
+            }
+            Socket::Pipe(end) => (Reader::Pipe(end.incoming.clone()), Writer::Pipe(PipeWriter(end))),
+        }
+    }
+}
+
+impl Reader {
+    /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
+    pub fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        let mut buffer = ReadBuf::new(buffer);
+        ready!(match self {
+            Reader::Tcp(half) => Pin::new(half).poll_read(cx, &mut buffer),
+            Reader::Tls(half, session) => {
+                return session.poll_read(half.as_ref(), cx, buffer.initialize_unfilled());
+            }
+            Reader::Unix(half) => Pin::new(half).poll_read(cx, &mut buffer),
+            Reader::Pipe(channel) => return channel.poll_read(cx, buffer.initialize_unfilled()),
+        })?;
+        Poll::Ready(Ok(buffer.filled().len()))
+    }
+}
+
+impl Writer {
+    /// Resolves when the peer has closed its side, even if unread data remains.
+    pub async fn closed_by_peer(&self) {
+        // The PRIORITY mask includes "read closed" but not "readable", so unread data does not end the wait.
+        let _ = match self {
+            Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => tcp.half.ready(Interest::PRIORITY).await,
+            Writer::Unix(half) => half.ready(Interest::PRIORITY).await,
+            Writer::Pipe(writer) => return writer.0.incoming.closed().await,
+        };
+    }
+
+    /// Writes as many bytes as the socket accepts immediately; `WouldBlock` if it accepts none.
+    pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Writer::Tcp(writer) => {
+                writer.is_fully_acked.set(false);
+                writer.half.try_write(bytes)
+            }
+            Writer::Tls(TlsWriter { tcp, session }) => {
+                tcp.is_fully_acked.set(false);
+                session.try_write(tcp.half.as_ref(), bytes)
+            }
+            Writer::Unix(half) => half.try_write(bytes),
+            Writer::Pipe(writer) => writer.0.outgoing.try_write(bytes),
+        }
+    }
+
+    /// Whether the peer has closed its side. Asks the kernel directly, because the runtime may not have seen the event yet.
+    pub fn peer_has_closed(&self) -> bool {
+        use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+        let fd = match self {
+            Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => tcp.as_fd(),
+            Writer::Unix(half) => half.as_ref().as_fd(),
+            Writer::Pipe(writer) => return writer.0.incoming.is_closed(),
+        };
+        // The kernel also reports a hang-up or an error without being asked.
+        let read_closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
+        poll(&mut [PollFd::new(fd, read_closed)], PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+    }
+
+    /// The underlying TCP writer, if any, for [`super::peers::PeerMonitor`].
+    pub fn tcp(&self) -> Option<&Rc<TcpWriter>> {
+        match self {
+            Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => Some(tcp),
+            Writer::Unix(_) | Writer::Pipe(_) => None,
+        }
+    }
+
+    /// Closes both directions, also while the other half is still in use.
+    pub fn shut_down(&self) {
+        match self {
+            Writer::Tcp(writer) => writer.shut_down(),
+            Writer::Tls(writer) => {
+                writer.session.send_close_notify(writer.tcp.half.as_ref());
+                writer.tcp.shut_down();
+            }
+            Writer::Unix(half) => {
+                let _ = socket2::SockRef::from(half.as_ref()).shutdown(std::net::Shutdown::Both);
+            }
+            Writer::Pipe(writer) => writer.0.close(),
+        }
+    }
+
+    /// Wakes the task once there is room to write.
+    pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => tcp.half.as_ref().poll_write_ready(cx),
+            Writer::Unix(half) => half.as_ref().poll_write_ready(cx),
+            Writer::Pipe(writer) => writer.0.outgoing.poll_writable(cx),
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The write buffer of an upstream link.
+
+use std::io;
+use std::task::Context;
+
+use super::socket::Writer;
+
+/// A buffer that grew beyond this size is freed once it is empty.
+const RETAINED_BUFFER_BYTES: usize = 64 << 10;
+
+/// Request bytes that are not yet written to the socket.
+#[derive(Default)]
+pub struct WriteBuffer {
+    bytes: Vec<u8>,
+    written: usize,
+}
+
+impl WriteBuffer {
+    /// The buffer to append requests to.
+    pub fn bytes_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.bytes
+    }
+
+    /// The number of unwritten bytes.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.bytes.len() - self.written
+    }
+
+    /// Writes as much as `writer` accepts, and wakes the task when it becomes writable again.
+    pub fn poll_flush(&mut self, writer: &Writer, cx: &mut Context<'_>) -> io::Result<()> {
+        while self.written < self.bytes.len() {
+            match writer.try_write(&self.bytes[self.written..]) {
+                Ok(n) => self.written += n,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    if writer.poll_writable(cx)?.is_pending() {
+                        break;
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if self.written == self.bytes.len() {
+            self.written = 0;
+            self.bytes.clear();
+            if self.bytes.capacity() > RETAINED_BUFFER_BYTES {
+                self.bytes = Vec::new();
+            }
+        } else if self.written >= RETAINED_BUFFER_BYTES {
+            self.bytes.drain(..self.written);
+            self.written = 0;
+        }
+        Ok(())
+    }
+}

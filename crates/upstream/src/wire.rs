@@ -1,0 +1,60 @@
+//! Builds Lockgate's own commands, and reads the replies that several modules have in common.
+
+use std::str::FromStr;
+use std::sync::LazyLock;
+
+use memchr::memmem::Finder;
+
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::args::encode_command;
+
+pub(crate) const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
+
+pub(crate) fn encoded(args: &[&[u8]]) -> Vec<u8> {
+    let mut out = Vec::new();
+    encode_command(args, &mut out);
+    out
+}
+
+pub(crate) fn parse_number<T: FromStr>(text: &[u8]) -> Option<T> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The value of an `INFO` field; `None` if it is missing or empty.
+pub(crate) fn info_field<'a>(info: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let mut lines = info.split(|byte| *byte == b'\n');
+    let value = lines.find_map(|line| line.strip_prefix(name.as_bytes())?.strip_prefix(b":"))?.trim_ascii();
+    (!value.is_empty()).then_some(value)
+}
+
+/// Whether `INFO server` reports cluster mode: `redis_mode` on Redis, `server_mode` on Valkey.
+pub fn is_cluster(info: &[u8]) -> bool {
+    ["redis_mode", "server_mode"].iter().any(|name| info_field(info, name) == Some(b"cluster"))
+}
+
+/// Whether the upstream rejected a command because authentication is required.
+pub fn is_noauth(reply: &[u8]) -> bool {
+    reply.starts_with(b"-NOAUTH")
+}
+
+/// Whether `reply` is the error that a server sends before it closes a connection that it does not accept: the client limit is reached, or
+/// protected mode is on.
+pub(crate) fn is_connection_rejection(reply: &[u8]) -> bool {
+    is_max_clients_error(reply) || reply.starts_with(b"-DENIED ")
+}
+
+/// Whether an error line, with or without its `-`, reports that the server's client limit is reached.
+pub fn is_max_clients_error(line: &[u8]) -> bool {
+    line.strip_prefix(b"-").unwrap_or(line).starts_with(b"ERR max number of clients ")
+}
+
+/// Whether an error line, with or without its `-`, reports that a script or module is blocking the server.
+pub fn is_busy(line: &[u8]) -> bool {
+    line.strip_prefix(b"-").unwrap_or(line).starts_with(b"BUSY ")
+}
+
+/// Whether `replies` may contain a `READONLY` error, which can also come from inside a script.
+pub(crate) fn may_contain_readonly_error(replies: &[u8]) -> bool {
+    static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(b"-READONLY "));
+    FINDER.find(replies).is_some() && !injected_bug("readonly-error-ignored")
+}
