@@ -413,3 +413,16 @@ fn a_node_of_another_cluster_at_a_listed_address_is_ignored() {
     lockgate.await_log("ignoring a node of another cluster");
     assert_eq!(foreign.servers[2].side_wire().run("DBSIZE"), Reply::Int(0));
 }
+
+#[test]
+fn monitor_is_acknowledged_again_after_reset() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let lockgate = cluster.lockgate();
+    let mut client = lockgate.wire();
+    for (command, expected) in [("MONITOR", "OK"), ("RESET", "RESET"), ("MONITOR", "OK")] {
+        client.ask_line(command);
+        // Monitor output starts with a timestamp.
+        let mut replies = std::iter::repeat_with(|| client.reply().text()).take(1000);
+        assert_eq!(replies.find(|reply| !reply.starts_with(char::is_numeric)).as_deref(), Some(expected));
+    }
+}
