@@ -1,7 +1,8 @@
 //! The servers behind Lockgate: master discovery, shared and dedicated links, failure detection, and the embedded server.
 //!
-//! From the bottom up: `transport` has sockets, `connect` opens a connection, `link` runs one, and `links` manages all of a worker's links to
-//! one server. `cluster` presents many servers as one, `topology` finds the master, `router` follows it, and `call` sends single commands.
+//! From the bottom up: `transport` has sockets, `connect` opens a connection, `link` runs one, and `links` manages all of a worker's links
+//! to one server. `cluster` presents many servers as one, `topology` finds the master, `router` follows it, and `call` sends single
+//! commands.
 
 pub mod call;
 pub mod cluster;

@@ -35,7 +35,6 @@ const FORMER_MASTERS_MAX: usize = 8;
 pub struct RouterContext {
     /// The credentials and database from the upstream URL, with the first master's address if it is known.
     pub endpoint: Endpoint,
-    /// The other masters of a quorum.
     pub other_masters: Vec<Endpoint>,
     pub settings: LinkSettings,
     pub read_buffer: Rc<RefCell<Box<[u8]>>>,
@@ -264,10 +263,10 @@ fn master_links(context: &Rc<RouterContext>, master: &Master) -> Rc<Links> {
 
 async fn follow_topology(router: Weak<Router>, topology: &mut watch::Receiver<Master>) {
     loop {
-        let Some(worker) = router.upgrade() else { return };
+        let Some(current) = router.upgrade() else { return };
         let master = topology.borrow_and_update().clone();
-        worker.switch_master(&master);
-        drop(worker);
+        current.switch_master(&master);
+        drop(current);
         // The sender is dropped if the master can never change.
         if topology.changed().await.is_err() {
             return std::future::pending().await;

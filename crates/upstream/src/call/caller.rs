@@ -287,8 +287,8 @@ impl Caller for LinkCaller {
 /// The reply contains the master's replication ID.
 const INFO_REPLICATION: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 
-/// Sends `INFO replication` on `link`, which has the identity of `key`, and marks `master` as identified: once per link, or once per node if
-/// `links` lead to a cluster. Falls back to Lockgate's own user on `NOPERM`.
+/// Sends `INFO replication` on `link`, which has the identity of `key`, and marks `master` as identified: once per link, or once per node
+/// if `links` lead to a cluster. Falls back to Lockgate's own user on `NOPERM`.
 fn identify(
     links: Rc<Links>,
     master: Rc<Links>,

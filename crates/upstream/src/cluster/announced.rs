@@ -12,7 +12,6 @@ pub struct AnnouncedNode {
     pub id: String,
     pub host: String,
     pub port: u16,
-    /// Whether this entry is the local node.
     pub is_self: bool,
 }
 

@@ -26,7 +26,6 @@ const FAST_REFRESH_DURATION: Duration = Duration::from_secs(2);
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(100);
 /// Replaces `OTHER_NODES_TIMEOUT` while more replies are needed to choose between clusters.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum nodes queried at once.
 const QUERIED_NODES_MAX: usize = 16;
 
 /// Keeps `state` up to date until the future is dropped.

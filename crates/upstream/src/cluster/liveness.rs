@@ -10,7 +10,6 @@ use crate::connect::{ConnectError, HandshakeMode};
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// A node that does not complete a handshake in this time counts as silent.
 const SILENT_AFTER: Duration = Duration::from_millis(700);
-/// The pause between two probes of a node.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 
 impl Cluster {

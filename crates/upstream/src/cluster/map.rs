@@ -80,12 +80,12 @@ impl SlotMap {
             }
         }
         masters.sort_by(|a, b| a.id.cmp(&b.id));
-        let place = |reported: &ReportedNode| {
-            let place = masters.iter().position(|master| master.id == reported.id)?;
-            u16::try_from(place).ok()
+        let index = |reported: &ReportedNode| {
+            let index = masters.iter().position(|master| master.id == reported.id)?;
+            u16::try_from(index).ok()
         };
         let by_slot: Box<[u16]> =
-            claims.iter().map(|claim| claim.and_then(|(_, reported)| place(reported)).unwrap_or(NO_MASTER)).collect();
+            claims.iter().map(|claim| claim.and_then(|(_, reported)| index(reported)).unwrap_or(NO_MASTER)).collect();
         let is_other = |reported: &&&ReportedNode| !masters.iter().any(|master| master.id == reported.id);
         let mut others: Vec<Address> =
             known.values().filter(is_other).map(|reported| reported.address.clone()).collect();
@@ -104,7 +104,7 @@ impl SlotMap {
 
     /// The index in [`SlotMap::masters`] of the master of `slot`.
     pub fn master_index(&self, slot: Slot) -> Option<usize> {
-        Some(self.by_slot[slot.index()]).filter(|place| *place != NO_MASTER).map(usize::from)
+        Some(self.by_slot[slot.index()]).filter(|index| *index != NO_MASTER).map(usize::from)
     }
 
     /// The slots of the master at `index`.
@@ -172,14 +172,14 @@ impl TopologyReport for ClusterView {
 /// `id ip:port@cport[,name[,…]] flags master ping pong epoch link slot slot …`
 fn parse_line(line: &str, queried: &Address, prefers_names: bool) -> Option<ReportedNode> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-    let [id, place, flags, _master, _ping, _pong, epoch, _link, slots @ ..] = fields.as_slice() else { return None };
+    let [id, endpoint, flags, _master, _ping, _pong, epoch, _link, slots @ ..] = fields.as_slice() else { return None };
     let has = |flag: &str| flags.split(',').any(|word| word == flag);
     if has("handshake") || has("noaddr") {
         return None;
     }
-    let mut place = place.split(',');
-    let (host, port) = place.next()?.split('@').next()?.rsplit_once(':')?;
-    let name = place.next().filter(|name| prefers_names && !name.is_empty() && !name.contains('='));
+    let mut names = endpoint.split(',');
+    let (host, port) = names.next()?.split('@').next()?.rsplit_once(':')?;
+    let name = names.next().filter(|name| prefers_names && !name.is_empty() && !name.contains('='));
     let host = match (name, queried) {
         (Some(name), _) => name,
         (None, Address::Tcp { host: known, .. }) if host.is_empty() && has("myself") => known,
@@ -213,8 +213,8 @@ mod tests {
     }
 
     fn master_of(map: &SlotMap, slot: u16) -> Option<Address> {
-        let place = map.master_index(Slot::from_number(slot).expect("a slot"))?;
-        Some(map.masters[place].address.clone())
+        let index = map.master_index(Slot::from_number(slot).expect("a slot"))?;
+        Some(map.masters[index].address.clone())
     }
 
     const STABLE_CLUSTER: &str = "\

@@ -14,11 +14,9 @@ use lockgate_resp::protocol::reply::ReplyScanner;
 pub(super) enum MergeStrategy {
     /// All replies are equal: returns the first, or the first error.
     FirstUnlessError,
-    /// Adds the integer replies.
     Sum,
     /// Puts the elements of each reply at these positions of one array.
     ByPosition(Vec<Vec<usize>>),
-    /// Concatenates the arrays.
     Concat,
     /// Arrays of 0 and 1: an element is 1 only if it is 1 in every reply.
     LogicalAnd,
@@ -32,7 +30,6 @@ pub(super) enum MergeStrategy {
     Info,
     /// `SLOWLOG GET`: this many of the newest entries.
     SlowlogEntries(usize),
-    /// `SLOWLOG LEN`
     SlowlogLen,
     /// Replaces the reply with Lockgate's own topology, unless the node rejected the command.
     Announce(ClusterQuery),
@@ -80,8 +77,8 @@ impl MergeStrategy {
                 let total = positions.iter().map(Vec::len).sum();
                 let mut all: Vec<&[u8]> = vec![b"$-1\r\n"; total];
                 for (reply, positions) in replies.iter().zip(positions) {
-                    for (element, place) in elements(reply).into_iter().zip(positions) {
-                        all[place] = element;
+                    for (element, index) in elements(reply).into_iter().zip(positions) {
+                        all[index] = element;
                     }
                 }
                 return array_of(all);
@@ -96,8 +93,8 @@ impl MergeStrategy {
             MergeStrategy::SumByName => {
                 let names = replies.first().map(|reply| elements(reply)).unwrap_or_default();
                 frame::array(names.len(), &mut out);
-                for (place, (name, column)) in names.iter().zip(columns(&replies)).enumerate() {
-                    match place % 2 {
+                for (index, (name, column)) in names.iter().zip(columns(&replies)).enumerate() {
+                    match index % 2 {
                         0 => out.extend_from_slice(name),
                         _ => frame::integer(column.iter().sum(), &mut out),
                     }

@@ -8,7 +8,6 @@ use lockgate_resp::protocol::frame;
 
 /// Cursor bits for the 1-based number of the master.
 const MASTER_BITS: u32 = 10;
-/// Cursor bits for the slot map's fingerprint.
 const FINGERPRINT_BITS: u32 = u8::BITS;
 /// Bit offset of the master's own cursor. The bit below it marks the second pass.
 const NODE_CURSOR_SHIFT: u32 = MASTER_BITS + FINGERPRINT_BITS + 1;
@@ -115,10 +114,10 @@ mod tests {
         let argv: [&[u8]; 4] = [b"SCAN", cursor.as_bytes(), b"COUNT", b"5"];
         let (slot, request, position) = next_request(&argv, map).expect("a valid cursor");
         let sent = String::from_utf8(args(&request).nth(1).unwrap().to_vec()).unwrap();
-        let answer = position.rewrite_cursor(reply(node_cursor, "k\r\n"));
-        let answer = decode(&answer).expect("a frame");
-        assert_eq!(answer.as_array().unwrap()[1].as_array().unwrap()[0].as_bytes(), Some(&b"k\r\n"[..]));
-        (slot.number(), sent, answer.as_array().unwrap()[0].as_str().unwrap().to_owned())
+        let merged = position.rewrite_cursor(reply(node_cursor, "k\r\n"));
+        let merged = decode(&merged).expect("a frame");
+        assert_eq!(merged.as_array().unwrap()[1].as_array().unwrap()[0].as_bytes(), Some(&b"k\r\n"[..]));
+        (slot.number(), sent, merged.as_array().unwrap()[0].as_str().unwrap().to_owned())
     }
 
     #[test]

@@ -58,7 +58,6 @@ impl Credentials {
 pub struct LinkKey {
     pub identity: Identity,
     pub db: Db,
-    /// The protocol version of the link's replies.
     pub resp: Resp,
 }
 

@@ -41,7 +41,8 @@ impl KillHandle {
         queue.added.notify_one();
     }
 
-    /// Records that `link` has been silent for too long since `read_count`. It is killed once another link shows that the upstream responds.
+    /// Records that `link` has been silent for too long since `read_count`. It is killed once another link shows that the upstream
+    /// responds.
     pub(crate) fn mark_suspect(self: &Rc<Self>, link: Weak<dyn Suspect>, read_count: u64) {
         let Some(queue) = self.queue.upgrade() else { return };
         let mut suspects = queue.suspects.borrow_mut();

@@ -58,7 +58,6 @@ pub fn check_program() -> Result<(), EmbeddedError> {
 }
 
 impl Embedded {
-    /// The server's Unix socket endpoint.
     pub fn endpoint(&self) -> Endpoint {
         Endpoint::at(Address::Unix(self.folder.socket().to_owned()))
     }

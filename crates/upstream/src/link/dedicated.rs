@@ -16,7 +16,6 @@ use lockgate_resp::protocol::script_error::is_read_only_error;
 
 /// Size limit of a reply that `read_frame` buffers.
 const FRAME_MAX_BYTES: usize = 16 << 20;
-/// Size of one socket read in `read_into`.
 const READ_MAX_BYTES: usize = 4096;
 
 /// The links of the server that a dedicated link connects to.
@@ -36,7 +35,6 @@ pub struct DedicatedLink {
     reader: Reader,
     writer: Writer,
     out: WriteBuffer,
-    /// Finds reply boundaries.
     pub scanner: ReplyScanner,
     upstream_id: u64,
     kill_handle: Option<Rc<KillHandle>>,

@@ -7,9 +7,8 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::time::Instant;
 
-use super::LinkStage;
 use super::sink::{ReplyLoss, Sink};
-use super::{BACKLOG_MAX_BYTES, Link};
+use super::{BACKLOG_MAX_BYTES, Link, LinkStage};
 use crate::connect::{ConnectError, ConnectedLink};
 use crate::transport::budget::yield_to_others;
 use crate::transport::socket::{Reader, Writer};
@@ -32,7 +31,6 @@ const DEMOTED_REASON: &str = "the master has become a replica";
 pub(crate) enum LinkExit {
     /// No replies were pending, or Lockgate closed the link itself.
     Clean,
-    /// The link broke with replies pending.
     WithPendingReplies,
 }
 

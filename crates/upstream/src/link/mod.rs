@@ -123,7 +123,6 @@ pub struct Link {
     scripts: ScriptSupport,
     read_count: Cell<u64>,
     kill_handle: RefCell<Option<Rc<KillHandle>>>,
-    /// Notified when the connection attempt succeeds or fails.
     connect_finished: Notify,
     refusal: RefCell<Option<Rc<[u8]>>>,
     /// Sessions that wait until the backlog is written.

@@ -8,9 +8,7 @@ pub enum Permission {
     /// The command has not been tried on this link.
     #[default]
     Unknown,
-    /// The command has run on this link.
     Allowed,
-    /// The server rejected the command.
     Denied,
 }
 

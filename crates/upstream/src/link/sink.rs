@@ -38,6 +38,5 @@ pub enum ReplyLoss {
 pub trait PushListener {
     /// Receives one complete push frame.
     fn on_push(&self, push: Vec<u8>);
-    /// Called when the link has closed.
     fn on_closed(&self);
 }

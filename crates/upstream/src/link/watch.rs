@@ -67,7 +67,6 @@ impl<T> Drop for WatchLink<T> {
 }
 
 impl<T> WatchLink<T> {
-    /// Wraps a new RESP3 connection.
     pub fn new(connected: ConnectedLink) -> Self {
         WatchLink {
             reader: connected.reader,

@@ -29,7 +29,6 @@ pub(super) struct AuthCheck {
     reachability: Rc<Reachability>,
     checks_started: Cell<u64>,
     checks_finished: Cell<u64>,
-    /// The error of the last check, if it failed.
     last_error: RefCell<Option<ConnectError>>,
     check_finished: Notify,
 }
@@ -40,7 +39,8 @@ impl AuthCheck {
         Rc::new(AuthCheck { connector, reachability, checks_started, checks_finished, last_error, check_finished })
     }
 
-    /// Checks whether a client that connects now may run commands without authenticating. Clients that arrive during a check share the next one.
+    /// Checks whether a client that connects now may run commands without authenticating. Clients that arrive during a check share the next
+    /// one.
     pub(super) async fn anonymous_access(self: Rc<Self>) -> AnonymousAccess {
         let started_before = if injected_bug("auth-check-cached-forever") { 0 } else { self.checks_started.get() };
         while self.checks_finished.get() <= started_before {
@@ -72,8 +72,8 @@ impl AuthCheck {
         self.check_finished.notify_waiters();
     }
 
-    /// Tests the credentials of `key` after one of its links closed, and reports a rejection. The upstream closes the links of a deleted user,
-    /// and that user's sessions must be closed too.
+    /// Tests the credentials of `key` after one of its links closed, and reports a rejection. The upstream closes the links of a deleted
+    /// user, and that user's sessions must be closed too.
     pub(super) async fn check_revoked(self: Rc<Self>, key: LinkKey) {
         let (Identity::Named(credentials), false) = (&key.identity, self.connector.is_former()) else { return };
         let requested_at = std::time::Instant::now();

@@ -81,10 +81,11 @@ impl ServerConnector {
             total_timeout: limit,
             masters_only: *follows_master && !was_former,
         };
+        let is_aborted_by_failover = !was_former && !injected_bug("failover-does-not-abort-connect");
         let started_at = Instant::now();
         let connected = tokio::select! {
             biased;
-            () = self.demoted(), if !was_former && !injected_bug("failover-does-not-abort-connect") => return Err(ConnectError::Unreachable(FORMER_MASTER_REASON.into())),
+            () = self.demoted(), if is_aborted_by_failover => return Err(ConnectError::Unreachable(FORMER_MASTER_REASON.into())),
             // Boxed, because this large future would otherwise be embedded several times in every future that can connect.
             connected = Box::pin(open_connection(&self.endpoint, key, handshake_mode, connector, options, *keepalive)) => connected?,
         };

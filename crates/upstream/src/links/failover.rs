@@ -1,5 +1,5 @@
-//! Leaves a server that is no longer the master. Discovery may say so, or a `READONLY` error. Behind a DNS name, Kubernetes Service or proxy
-//! there is no discovery: when a link reports the replica role, a new connection checks whether the address leads to another server.
+//! Leaves a server that is no longer the master. Discovery may say so, or a `READONLY` error. Behind a DNS name, Kubernetes Service or
+//! proxy there is no discovery: when a link reports the replica role, a new connection checks whether the address leads to another server.
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};

@@ -48,7 +48,8 @@ impl LostLinks {
         }
     }
 
-    /// Any reply, even an error, removes the links from the queue, because nothing more can be done. After `-BUSY` they stay for a later link.
+    /// Any reply, even an error, removes the links from the queue, because nothing more can be done. After `-BUSY` they stay for a later
+    /// link.
     async fn kill_through(&self, connected: &mut ConnectedLink) -> Result<(), ConnectError> {
         if connected.is_busy {
             return Ok(());

@@ -1,5 +1,5 @@
-//! One worker's links to one server, or to a cluster as a whole. [`Links`] connects the components in this folder, and is their interface to the
-//! higher layers.
+//! One worker's links to one server, or to a cluster as a whole. [`Links`] connects the components in this folder, and is their interface
+//! to the higher layers.
 
 pub mod auth_check;
 pub(crate) mod connector;
@@ -250,8 +250,8 @@ impl Links {
         tokio::time::sleep(self.settings().hold_timeout)
     }
 
-    /// Returns `true` once a retry is worthwhile, because the server has recovered or the master has changed; `false` if `hold` expires first.
-    /// Always suspends before it returns `true`, so a retry loop around it cannot block the worker.
+    /// Returns `true` once a retry is worthwhile, because the server has recovered or the master has changed; `false` if `hold` expires
+    /// first. Always suspends before it returns `true`, so a retry loop around it cannot block the worker.
     pub async fn wait_for_recovery(&self, hold: impl Future<Output = ()>) -> bool {
         self.reachability.wait_for_recovery(hold).await
     }
@@ -359,7 +359,8 @@ impl Links {
         self.dedicated.put_back(link);
     }
 
-    /// Resets a dedicated link in the background, and then returns it to the idle pool. It may be in any state, but must have no pending replies.
+    /// Resets a dedicated link in the background, and then returns it to the idle pool. It may be in any state, but must have no pending
+    /// replies.
     pub fn reset_and_return(&self, link: DedicatedLink) {
         self.dedicated.reset_and_put_back(link);
     }

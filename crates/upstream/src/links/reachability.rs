@@ -22,7 +22,6 @@ use lockgate_telemetry::panic_guard::restart_on_panic;
 pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Longest interval between attempts to connect to a former master in order to kill lost links.
 const FORMER_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// The error for a client that has not authenticated.
 const NOAUTH: &[u8] = b"-NOAUTH Authentication required.";
 /// Reconnect attempts within one `links.hold` period, so that held requests are sent soon after a recovery.
 const RECONNECTS_PER_HOLD: u32 = 10;
@@ -244,11 +243,11 @@ impl Reachability {
         let recovered = self.recovered.notified();
         let must_poll = self.connector.is_former() || self.unavailable_reason().is_none();
         tokio::select! {
-        biased;
-        () = hold => false,
-        () = tokio::time::sleep(RETRY_PAUSE), if must_poll => true,
-        () = recovered, if !must_poll => true,
-        () = self.connector.demoted(), if !must_poll => true,
+            biased;
+            () = hold => false,
+            () = tokio::time::sleep(RETRY_PAUSE), if must_poll => true,
+            () = recovered, if !must_poll => true,
+            () = self.connector.demoted(), if !must_poll => true,
         }
     }
 

@@ -28,7 +28,6 @@ const RECONNECTED_POOLS_MAX: usize = 32;
 pub enum LinkPick {
     /// The link accepts requests immediately.
     Open(Rc<Link>),
-    /// The link is still connecting.
     Connecting(Rc<Link>),
     Unavailable(Unavailable),
 }

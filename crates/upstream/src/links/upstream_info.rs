@@ -18,7 +18,6 @@ pub struct RawUpstreamInfo<'a> {
     pub commands: &'a [u8],
     /// The reply to `INFO server`.
     pub server: &'a [u8],
-    /// The number of logical databases.
     pub databases: u32,
 }
 

@@ -62,7 +62,6 @@ pub struct Breaker {
 }
 
 impl Breaker {
-    /// Creates a closed breaker.
     pub fn new(thresholds: Thresholds) -> Breaker {
         Breaker { thresholds, ..Breaker::default() }
     }

@@ -13,7 +13,6 @@ pub struct RttEstimator {
 }
 
 impl RttEstimator {
-    /// Adds one round-trip sample.
     pub fn record(&mut self, rtt: Duration) {
         let us = rtt.as_secs_f64() * 1e6;
         if self.average_us == 0.0 {

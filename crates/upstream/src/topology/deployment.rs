@@ -15,7 +15,6 @@ pub struct Reports<'a, R> {
     pub listed: Vec<&'a R>,
     /// Reports from addresses that the current deployment has announced.
     pub discovered: Vec<&'a R>,
-    /// How many addresses the URL has.
     pub listed_total: usize,
 }
 

@@ -22,7 +22,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How the master is determined.
 #[derive(Clone, Debug)]
 pub enum MasterSource {
-    /// A fixed server.
     Single(Endpoint),
     /// The master that these Sentinels report.
     Sentinels(Sentinels),

@@ -130,7 +130,6 @@ impl PipeChannel {
 }
 
 impl PipeEnd {
-    /// Closes both directions.
     pub fn close(&self) {
         self.incoming.close();
         self.outgoing.close();

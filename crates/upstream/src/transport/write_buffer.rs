@@ -16,7 +16,6 @@ pub struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    /// The buffer to append requests to.
     pub fn bytes_mut(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }

@@ -4,6 +4,7 @@
 //! Stateless commands use shared links. Commands that can block or leave state on a link use links dedicated to this connection.
 //! Transactions and subscriptions each use one node (`transaction`, `subscriptions`).
 
+mod commands;
 mod output;
 mod replicas;
 mod subscription_link;
@@ -16,15 +17,15 @@ use bytes::BytesMut;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
+use self::commands::{key_after, rejection_for};
 use self::output::{ConnectionClosed, ConnectionOutput, DiscardSink, NodePushListener};
-use self::replicas::minimum_reply;
-use self::replicas::wait_on;
-use self::subscriptions::{Subscriptions, is_allowed_while_subscribed};
+use self::replicas::{minimum_reply, wait_on};
+use self::subscriptions::Subscriptions;
 use self::transaction::{Transaction, TransactionRunner};
 use super::control::ControlRequest;
 use super::nodes::{Cluster, Node};
 use super::stream::ClusterStream;
-use crate::connect::{ConnectedLink, Credentials, Identity, LinkKey};
+use crate::connect::{ConnectedLink, Identity, LinkKey};
 use crate::link::dedicated::DedicatedLink;
 use crate::link::{RetryPolicy, Sink};
 use crate::links::DedicatedLinkError;
@@ -32,7 +33,7 @@ use crate::links::dedicated::DedicatedUse;
 use crate::links::pools::Lane;
 use crate::transport::pipe::{PipeChannel, pipe};
 use crate::transport::socket::Socket;
-use crate::wire::{encoded, parse_number};
+use crate::wire::encoded;
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, Handling, resolve};
 use lockgate_resp::protocol::args::{args, encode_command};
@@ -111,19 +112,6 @@ impl Drop for Connection {
     }
 }
 
-/// Commands that cannot apply to several servers at once, each with the advice for the error reply.
-const UNSUPPORTED_COMMANDS: [(&str, &str); 9] = [
-    ("sync", "a cluster has no single replication stream"),
-    ("psync", "a cluster has no single replication stream"),
-    ("replconf", "a cluster has no single replication stream"),
-    ("failover", "connect to the node directly"),
-    ("replicaof", "connect to the node directly"),
-    ("slaveof", "connect to the node directly"),
-    ("shutdown", "connect to the node that you want to stop"),
-    ("migrate", "use redis-cli --cluster reshard"),
-    ("module", "load modules in each node's configuration"),
-];
-
 impl Connection {
     async fn serve(mut self) -> Result<(), ConnectionClosed> {
         loop {
@@ -181,11 +169,11 @@ impl Connection {
     async fn wait_for_pending_replies(&mut self) -> Result<(), ConnectionClosed> {
         while self.pending_replies() > 0 {
             tokio::select! {
-                            biased;
-                            () = self.out.reply_arrived() => {}
-                            () = self.out.broken() => return Err(ConnectionClosed),
-                            Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await?,
-                            () = self.incoming.closed() => return Err(ConnectionClosed),
+                biased;
+                () = self.out.reply_arrived() => {}
+                () = self.out.broken() => return Err(ConnectionClosed),
+                Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await?,
+                () = self.incoming.closed() => return Err(ConnectionClosed),
             }
         }
         Ok(())
@@ -225,7 +213,8 @@ impl Connection {
         let Some(entry) = argv.first().and_then(|name| upstream_info.table.find(name)) else {
             return self.run_alone(&command).await;
         };
-        if let Some(refusal) = self.rejection_for(&entry.name) {
+        let is_resp2_subscriber = self.key.resp == Resp::V2 && self.subscriptions.is_subscribed();
+        if let Some(refusal) = rejection_for(&entry.name, is_resp2_subscriber) {
             return self.reject(&refusal).await;
         }
         let (handling, effect) = match entry.handling {
@@ -234,7 +223,7 @@ impl Connection {
         };
         let has_valid_arity = entry.accepts_arg_count(argv.len());
         match (&*entry.name, effect) {
-            ("ping", _) if self.key.resp == Resp::V2 && self.subscriptions.is_subscribed() => {
+            ("ping", _) if is_resp2_subscriber => {
                 self.wait_for_pending_replies().await?;
                 let mut pong = b"*2\r\n$4\r\npong\r\n".to_vec();
                 frame::bulk(argv.get(1).copied().unwrap_or_default(), &mut pong);
@@ -272,17 +261,6 @@ impl Connection {
         }
     }
 
-    /// The error text if the command `name` is unsupported, or not allowed while subscribed.
-    fn rejection_for(&self, name: &str) -> Option<String> {
-        if self.key.resp == Resp::V2 && self.subscriptions.is_subscribed() && !is_allowed_while_subscribed(name) {
-            return Some(format!(
-                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
-            ));
-        }
-        let (_, advice) = UNSUPPORTED_COMMANDS.iter().find(|(refused, _)| *refused == name)?;
-        Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {advice}"))
-    }
-
     /// Replies with the error `text`, after all earlier replies.
     async fn reject(&mut self, text: &str) -> Result<(), ConnectionClosed> {
         self.wait_for_pending_replies().await?;
@@ -293,9 +271,9 @@ impl Connection {
     /// Runs `work`, which may take long, and cancels it if the client disconnects.
     async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Result<T, ConnectionClosed> {
         tokio::select! {
-        biased;
-        outcome = work => Ok(outcome),
-        () = self.incoming.closed() => Err(ConnectionClosed),
+            biased;
+            outcome = work => Ok(outcome),
+            () = self.incoming.closed() => Err(ConnectionClosed),
         }
     }
 
@@ -463,7 +441,11 @@ impl Connection {
         match arg.as_slice() {
             b"tracking" => self.handle_client_tracking(command, &argv).await,
             b"caching" => {
-                self.reject("ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT").await
+                self.reject(
+                    "ERR CLIENT CACHING is not available through Lockgate on a cluster; \
+                             use CLIENT TRACKING ON without OPTIN and OPTOUT",
+                )
+                .await
             }
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
                 // Validated but not applied, because this connection keeps no link to a node for long.
@@ -524,29 +506,4 @@ impl Connection {
         self.out.send_reply(&replies.and_then(minimum_reply).ok_or(ConnectionClosed)?);
         Ok(())
     }
-}
-
-/// The link key after a successful `AUTH`, `SELECT` or `HELLO` with these arguments.
-fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
-    let named = |user: Option<&[u8]>, password: &[u8]| {
-        Identity::Named(Rc::new(Credentials { user: user.map(<[u8]>::to_vec), password: password.to_vec() }))
-    };
-    let mut key = key.clone();
-    match argv {
-        [name, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(None, password),
-        [name, user, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(Some(user), password),
-        [name, db] if name.eq_ignore_ascii_case(b"select") => {
-            key.db = parse_number(db).unwrap_or(key.db);
-        }
-        [_, version, rest @ ..] => {
-            key.resp = if *version == b"3" { Resp::V3 } else { Resp::V2 };
-            if let Some(at) = rest.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth"))
-                && let [user, password, ..] = &rest[at + 1..]
-            {
-                key.identity = named(Some(user), password);
-            }
-        }
-        _ => {}
-    }
-    key
 }

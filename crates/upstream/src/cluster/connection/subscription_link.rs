@@ -14,7 +14,6 @@ use lockgate_resp::protocol::args::encode_command;
 pub(super) enum LinkPurpose {
     /// Channels and patterns.
     Plain,
-    /// Sharded channels.
     Shard,
     /// Keyspace notifications from a master other than the one that `Plain` uses.
     Keyspace,

@@ -24,17 +24,11 @@ use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::SubscriptionKind;
 use lockgate_resp::protocol::frame::{self, Value, decode};
 
-/// Whether a RESP2 client may send the command `name` while it has subscriptions.
-pub(super) fn is_allowed_while_subscribed(name: &str) -> bool {
-    name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset")
-}
-
 /// Maximum attempts to subscribe, for example while a sharded channel's slot is moving.
 const ATTEMPTS_MAX: u32 = 100;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How often the subscriptions are compared with the list of masters.
 const MAINTAIN_EVERY: Duration = Duration::from_millis(500);
-/// The prefix of keyspace notification channels.
 const KEYSPACE_PREFIX: &[u8] = b"__key";
 
 /// The subscriptions of one cluster connection.
@@ -166,7 +160,7 @@ impl Subscriptions {
                 .iter()
                 .find(|subscription| subscription.purpose == LinkPurpose::Plain)
                 .map(|subscription| subscription.node.clone());
-            let (purpose, is_anywhere) = match kind {
+            let (purpose, is_any_node) = match kind {
                 SubscriptionKind::Shard => (LinkPurpose::Shard, false),
                 SubscriptionKind::Plain | SubscriptionKind::Pattern => (LinkPurpose::Plain, plain.is_none()),
             };
@@ -183,7 +177,7 @@ impl Subscriptions {
             }
             let attempt = self.subscribe_on(purpose, &node, kind, names, suppress_acks);
             let outcome =
-                if is_anywhere { self.cluster.unless_silent(&node, attempt).await } else { Some(attempt.await) };
+                if is_any_node { self.cluster.unless_silent(&node, attempt).await } else { Some(attempt.await) };
             match outcome {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(refusal)) => match Redirect::parse(&refusal, &node.address) {
@@ -314,10 +308,10 @@ impl Subscriptions {
             () = ended => {}
             () = self.maintain(&subscription.node), if subscription.purpose == LinkPurpose::Plain => {}
         }
-        let was_wanted = !subscription.is_closed.replace(true);
+        let was_in_use = !subscription.is_closed.replace(true);
         self.links.borrow_mut().retain(|other| !Rc::ptr_eq(other, subscription));
         subscription.changed.notify_one();
-        if !was_wanted
+        if !was_in_use
             || subscription.purpose == LinkPurpose::Keyspace
             || (injected_bug("subscriber-outlives-its-node") && subscription.purpose != LinkPurpose::Shard)
         {

@@ -4,10 +4,9 @@ use std::rc::Rc;
 
 use tokio::time::Instant;
 
-use super::RouteCache;
 use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PartId, ReplyState, StreamEntry};
-use super::{ClusterStream, StreamState};
+use super::{ClusterStream, RouteCache, StreamState};
 use crate::cluster::control::ClientControlCommand;
 use crate::cluster::merge::MergeStrategy;
 use crate::cluster::nodes::{NO_SLOT_MAP_REASON, Node};

@@ -1,8 +1,8 @@
 //! The commands of one connection over all nodes of a cluster. Each goes out at once to the node that serves it, over shared links, and the
 //! replies are passed on in the order of the commands.
 //!
-//! A command that a node redirects (`MOVED`, `ASK`), postpones (`TRYAGAIN`, `CLUSTERDOWN`) or never got is sent again, so its bytes are kept
-//! until it has a reply. New commands are then held until all replies in flight are in, so that they cannot overtake it.
+//! A command that a node redirects (`MOVED`, `ASK`), postpones (`TRYAGAIN`, `CLUSTERDOWN`) or never got is sent again, so its bytes are
+//! kept until it has a reply. New commands are then held until all replies in flight are in, so that they cannot overtake it.
 
 mod dispatch;
 mod link;
@@ -45,7 +45,6 @@ pub(super) struct ClusterStream {
     /// Set if the stream uses dedicated links.
     dedicated: Option<DedicatedSettings>,
     state: RefCell<StreamState>,
-    /// Wakes the task that retries.
     retry_wakeup: Notify,
 }
 

@@ -13,7 +13,6 @@ use lockgate_core::testing::injected_bug;
 const FAILURE_SERIES_GAP: Duration = Duration::from_secs(1);
 /// The first pause before a retry; it doubles.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
-/// The longest pause before a retry.
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// How long a command whose keys are on two nodes waits for the migration before it is split into single keys.
 const SPLIT_AFTER: Duration = Duration::from_millis(50);

@@ -4,11 +4,10 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::task::Waker;
 
-use super::ClusterStream;
-use super::StreamState;
 use super::node_pipeline::{DedicatedSettings, NodePipeline};
 use super::pushes::forward;
 use super::queue::RETAINED_ENTRIES;
+use super::{ClusterStream, StreamState};
 use crate::cluster::nodes::{Cluster, Node};
 use crate::connect::LinkKey;
 use crate::link::{PushListener, ReplyLoss, RetryPolicy, Sink};

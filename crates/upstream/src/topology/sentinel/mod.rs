@@ -131,7 +131,7 @@ async fn poll_until_lost(
     loop {
         let polled_at = Instant::now();
         match tokio::time::timeout(REPLY_TIMEOUT, request_report(&mut link, &name)).await {
-            Ok(Ok(answer)) => sentinel_set.record_report(address, answer),
+            Ok(Ok(report)) => sentinel_set.record_report(address, report),
             Ok(Err(why)) => return why,
             Err(_) => return format!("no answer within {REPLY_TIMEOUT:?}"),
         }

@@ -104,11 +104,11 @@ mod tests {
         let map = b"%2\r\n$4\r\nname\r\n$1\r\nm\r\n$12\r\nconfig-epoch\r\n$1\r\n7\r\n";
         let others = b"*1\r\n%2\r\n$2\r\nip\r\n$2\r\n::\r\n$4\r\nport\r\n$5\r\n26379\r\n";
         for state in [&flat[..], map] {
-            let answer = parse([ADDRESS, state, others, others], "m").unwrap();
-            assert_eq!(answer.vote.master.to_string(), "127.0.0.1:7001");
-            assert_eq!(answer.vote.epoch, 7);
-            assert_eq!(answer.peers, [Address::Tcp { host: "::".into(), port: 26379 }]);
-            assert_eq!(answer.replicas, Some(answer.peers));
+            let report = parse([ADDRESS, state, others, others], "m").unwrap();
+            assert_eq!(report.vote.master.to_string(), "127.0.0.1:7001");
+            assert_eq!(report.vote.epoch, 7);
+            assert_eq!(report.peers, [Address::Tcp { host: "::".into(), port: 26379 }]);
+            assert_eq!(report.replicas, Some(report.peers));
         }
     }
 

@@ -36,7 +36,7 @@ impl KnownSentinel {
     }
 
     fn is_replacing(&self, master: &MasterVote) -> bool {
-        self.report().is_some_and(|answer| answer.is_promoting && answer.vote == *master)
+        self.report().is_some_and(|report| report.is_promoting && report.vote == *master)
     }
 }
 
@@ -116,17 +116,17 @@ impl SentinelSet {
         self.master_suspect.notified().await;
     }
 
-    pub(super) fn record_report(&self, address: &Address, answer: SentinelReport) {
-        self.record_result(address, Ok(answer));
+    pub(super) fn record_report(&self, address: &Address, report: SentinelReport) {
+        self.record_result(address, Ok(report));
     }
 
     /// Removes a silent Sentinel that is neither in the URL nor listed by any responding peer, and returns whether it did. Otherwise
     /// Sentinels recreated at new addresses could never reach a majority.
     pub(super) fn remove_if_obsolete(&self, address: &Address) -> bool {
         let mut known_sentinels = self.known_sentinels.borrow_mut();
-        let answers = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
-        let is_listed_by_peer = answers().any(|answer| answer.peers.contains(address));
-        let has_any_report = answers().next().is_some();
+        let reports = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
+        let is_listed_by_peer = reports().any(|report| report.peers.contains(address));
+        let has_any_report = reports().next().is_some();
         if self.sentinels.addresses.contains(address) || is_listed_by_peer || !has_any_report {
             return false;
         }
@@ -176,10 +176,10 @@ impl SentinelSet {
 
     fn mark_foreign(&self, deployment: &SentinelReport) {
         for known in self.known_sentinels.borrow_mut().iter_mut() {
-            let foreign = known.report().filter(|answer| !deployment.is_same_deployment(answer));
-            if let Some(answer) = foreign.filter(|_| !known.is_foreign) {
+            let foreign = known.report().filter(|report| !deployment.is_same_deployment(report));
+            if let Some(report) = foreign.filter(|_| !known.is_foreign) {
                 tracing::warn!(
-                    sentinel = %known.address, its_master = %answer.vote.master, master = %deployment.vote.master,
+                    sentinel = %known.address, its_master = %report.vote.master, master = %deployment.vote.master,
                     "ignoring a Sentinel of another deployment; check the addresses in the upstream URL"
                 );
             }
@@ -189,8 +189,8 @@ impl SentinelSet {
 
     fn select_master(&self) {
         let (known_sentinels, mut accepted_report) = (self.known_sentinels.borrow(), self.accepted_report.borrow_mut());
-        let answers = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
-        let all: Vec<MasterVote> = answers().map(|answer| answer.vote.clone()).collect();
+        let reports = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
+        let all: Vec<MasterVote> = reports().map(|report| report.vote.clone()).collect();
         let is_all_unreachable = all.is_empty() && known_sentinels.iter().all(|known| known.last_report.is_some());
         if accepted_report.is_some() && self.is_all_unreachable.replace(is_all_unreachable) != is_all_unreachable {
             match is_all_unreachable {
@@ -201,26 +201,26 @@ impl SentinelSet {
             }
         }
         let members = known_sentinels.iter().filter(|known| !known.is_foreign).count();
-        let master = choose_master(&all, members, accepted_report.as_ref().map(|answer| &answer.vote));
-        let matching = answers().filter(|answer| Some(&answer.vote) == master.as_ref());
+        let master = choose_master(&all, members, accepted_report.as_ref().map(|report| &report.vote));
+        let matching = reports().filter(|report| Some(&report.vote) == master.as_ref());
         // If no Sentinel names the master now, the last known one is still the best guess.
-        if let Some(answer) = matching.max_by_key(|answer| answer.replicas.as_ref().map(Vec::len)) {
-            *accepted_report = Some(answer.clone());
+        if let Some(report) = matching.max_by_key(|report| report.replicas.as_ref().map(Vec::len)) {
+            *accepted_report = Some(report.clone());
         }
     }
 
     /// Adds the peers that trusted Sentinels report. The peers of a foreign Sentinel are never polled.
     fn discover_peers(&self) {
         let known_sentinels = self.known_sentinels.borrow();
-        let answers = known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
-        let peers: Vec<Address> = answers.flat_map(|answer| answer.peers.clone()).collect();
+        let reports = known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
+        let peers: Vec<Address> = reports.flat_map(|report| report.peers.clone()).collect();
         drop(known_sentinels);
         peers.iter().for_each(|address| self.add_sentinel(address));
     }
 
     fn publish(&self) {
         let known_sentinels = self.known_sentinels.borrow();
-        let now = match self.accepted_report.borrow().as_ref().map(|answer| &answer.vote) {
+        let now = match self.accepted_report.borrow().as_ref().map(|report| &report.vote) {
             // A failed master that returns now, perhaps empty, still reports the master role. Writes sent to it would be lost.
             Some(vote) if known_sentinels.iter().any(|known| known.is_replacing(vote)) => {
                 Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.sentinels.name).into())
@@ -246,7 +246,7 @@ impl SentinelSet {
 
     fn no_master_reason(&self, known_sentinels: &[KnownSentinel]) -> String {
         let each = known_sentinels.iter().filter_map(|known| match known.last_report.as_ref()? {
-            Ok(answer) => Some(format!("{}: names {}", known.address, answer.vote.master)),
+            Ok(report) => Some(format!("{}: names {}", known.address, report.vote.master)),
             Err(why) => Some(format!("{}: {why}", known.address)),
         });
         let (name, each) = (&self.sentinels.name, each.collect::<Vec<_>>().join("; "));
@@ -295,8 +295,8 @@ mod tests {
         for order in [[3, 1, 2], [1, 3, 2], [1, 2, 3]] {
             let (sentinel_set, master) = sentinel_set_of(&[1, 2, 3]);
             for port in order {
-                let answer = if port == 3 { report_naming(80, 99, &[4, 5]) } else { report_naming(70, 1, &[3 - port]) };
-                sentinel_set.record_report(&at(port), answer);
+                let report = if port == 3 { report_naming(80, 99, &[4, 5]) } else { report_naming(70, 1, &[3 - port]) };
+                sentinel_set.record_report(&at(port), report);
                 assert_ne!(*master.borrow(), Master::At(at(80)), "{order:?}");
             }
             assert_eq!(*master.borrow(), Master::At(at(70)));
@@ -331,10 +331,10 @@ mod tests {
     #[test]
     fn a_failover_is_followed_where_replicas_may_not_be_listed() {
         let (sentinel_set, master) = sentinel_set_of(&[1, 2, 3]);
-        let answer = |master, epoch, others| SentinelReport { replicas: None, ..report_naming(master, epoch, others) };
-        sentinel_set.record_report(&at(1), answer(70, 1, &[2, 3]));
-        sentinel_set.record_report(&at(2), answer(70, 1, &[1, 3]));
-        sentinel_set.record_report(&at(3), answer(71, 2, &[1, 2]));
+        let report = |master, epoch, others| SentinelReport { replicas: None, ..report_naming(master, epoch, others) };
+        sentinel_set.record_report(&at(1), report(70, 1, &[2, 3]));
+        sentinel_set.record_report(&at(2), report(70, 1, &[1, 3]));
+        sentinel_set.record_report(&at(3), report(71, 2, &[1, 2]));
         assert_eq!(*master.borrow(), Master::At(at(71)));
     }
 

@@ -1,0 +1,56 @@
+//! Which commands a cluster connection rejects, and how others change its settings. No I/O.
+
+use std::rc::Rc;
+
+use crate::connect::{Credentials, Identity, LinkKey};
+use crate::wire::parse_number;
+use lockgate_core::domain::Resp;
+
+/// Commands that cannot apply to several servers at once, each with the advice for the error reply.
+const UNSUPPORTED_COMMANDS: [(&str, &str); 9] = [
+    ("sync", "a cluster has no single replication stream"),
+    ("psync", "a cluster has no single replication stream"),
+    ("replconf", "a cluster has no single replication stream"),
+    ("failover", "connect to the node directly"),
+    ("replicaof", "connect to the node directly"),
+    ("slaveof", "connect to the node directly"),
+    ("shutdown", "connect to the node that you want to stop"),
+    ("migrate", "use redis-cli --cluster reshard"),
+    ("module", "load modules in each node's configuration"),
+];
+
+/// The error text if the command `name` is unsupported, or not allowed while subscribed.
+pub(super) fn rejection_for(name: &str, is_resp2_subscriber: bool) -> Option<String> {
+    if is_resp2_subscriber && !(name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset")) {
+        return Some(format!(
+            "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+        ));
+    }
+    let (_, advice) = UNSUPPORTED_COMMANDS.iter().find(|(refused, _)| *refused == name)?;
+    Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {advice}"))
+}
+
+/// The link key after a successful `AUTH`, `SELECT` or `HELLO` with these arguments.
+pub(super) fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
+    let named = |user: Option<&[u8]>, password: &[u8]| {
+        Identity::Named(Rc::new(Credentials { user: user.map(<[u8]>::to_vec), password: password.to_vec() }))
+    };
+    let mut key = key.clone();
+    match argv {
+        [name, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(None, password),
+        [name, user, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(Some(user), password),
+        [name, db] if name.eq_ignore_ascii_case(b"select") => {
+            key.db = parse_number(db).unwrap_or(key.db);
+        }
+        [_, version, rest @ ..] => {
+            key.resp = if *version == b"3" { Resp::V3 } else { Resp::V2 };
+            if let Some(at) = rest.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth"))
+                && let [user, password, ..] = &rest[at + 1..]
+            {
+                key.identity = named(Some(user), password);
+            }
+        }
+        _ => {}
+    }
+    key
+}
