@@ -27,7 +27,7 @@ pub struct QueueScanPage {
 
 /// The keys that nodes share: the leader lease and the queues.
 pub struct NodeStore {
-    pub(crate) runner: Runner,
+    runner: Runner,
 }
 
 impl NodeStore {

@@ -48,7 +48,7 @@ pub struct Store {
     nodes: NodeStore,
     quorum: Arc<Quorum>,
     client_keys: ClientKeys,
-    pub recheck_master: Arc<Notify>,
+    recheck_master: Arc<Notify>,
 }
 
 impl Store {
@@ -62,7 +62,7 @@ impl Store {
             encoder: Encoder::new(node.clone(), fences.clone(), queue_ttl_ms),
             decoder: Decoder::new(node.clone(), fences.clone()),
             nodes: NodeStore::new(runner.clone()),
-            client_keys: ClientKeys::new(quorum.clone(), NodeStore::new(runner.clone())),
+            client_keys: ClientKeys::new(quorum.clone()),
             node,
             fences,
             runner,

@@ -62,18 +62,11 @@ pub struct ClientKeys {
     pub(super) history: KeyHistory,
     pub(super) scripts: ScriptCache,
     stalled: Arc<StalledMasters>,
-    pub(crate) compat: crate::nodes::NodeStore,
 }
 
 impl ClientKeys {
-    pub(crate) fn new(quorum: Arc<Quorum>, compat: crate::nodes::NodeStore) -> ClientKeys {
-        ClientKeys {
-            quorum,
-            history: KeyHistory::default(),
-            scripts: ScriptCache::default(),
-            stalled: Arc::default(),
-            compat,
-        }
+    pub(crate) fn new(quorum: Arc<Quorum>) -> ClientKeys {
+        ClientKeys { quorum, history: KeyHistory::default(), scripts: ScriptCache::default(), stalled: Arc::default() }
     }
 
     /// Finds out which masters store each of `keys`.
