@@ -23,8 +23,7 @@ pub enum LockError {
     /// The owner or META exceeds its limit, as the command's parser words it.
     #[error("{0}")]
     TooLong(String),
-    #[error("ERR invalid SCAN reply from the upstream")]
-    InvalidScanReply,
+
     #[error("ERR invalid SET NX reply from the upstream; is it a Redis?")]
     InvalidSetReply,
     #[error(
@@ -152,12 +151,6 @@ impl LockError {
 impl From<StoreError> for LockError {
     fn from(error: StoreError) -> Self {
         LockError::from_store(error, CommandOutcome::TryAgain)
-    }
-}
-
-impl From<CallError> for LockError {
-    fn from(error: CallError) -> Self {
-        LockError::unavailable(error, CommandOutcome::TryAgain)
     }
 }
 

@@ -204,6 +204,23 @@ impl AcquireAll {
         reply
     }
 
+    /// Sorts the keys by name, so that all calls take them in the same order. Also returns the index of each in `keys`.
+    fn begin_call<C: Caller>(
+        self: &Arc<Self>,
+        ctx: &RequestContext<C>,
+        keys: &[LockKey],
+        args: &AcquireAllArgs,
+        lease_ms: u64,
+    ) -> (AcquireAllGuard<C>, Vec<usize>) {
+        let (owner, call, level) = (args.owner.clone(), self.call_ids.next(), args.level.unwrap_or_default());
+        let mut order: Vec<usize> = (0..keys.len()).collect();
+        order.sort_by(|a, b| keys[*a].name.cmp(&keys[*b].name));
+        let keys = order.iter().map(|index| keys[*index].clone()).collect();
+        let request = AcquireAllRequest { keys, owner, call, level, lease_ms };
+        let (calls, service) = (self.clone(), ctx.service.clone());
+        (AcquireAllGuard { calls, service, request, shared: Rc::default(), may_hold: false }, order)
+    }
+
     async fn take_all<C: Caller>(
         self: &Arc<Self>,
         ctx: &RequestContext<C>,
@@ -214,14 +231,8 @@ impl AcquireAll {
     ) -> CallResult {
         let wait_ms = args.wait_ms.min(self.settings.max_wait_ms.get());
         let deadline = (wait_ms > 0).then(|| self.clock.now().plus_ms(wait_ms));
-        let (owner, call, level) = (args.owner.clone(), self.call_ids.next(), args.level.unwrap_or_default());
-        // Sort by name, so that all calls take keys in the same order.
-        let mut order: Vec<usize> = (0..keys.len()).collect();
-        order.sort_by(|a, b| keys[*a].name.cmp(&keys[*b].name));
-        let sorted: Arc<[LockKey]> = order.iter().map(|index| keys[*index].clone()).collect();
-        let request = AcquireAllRequest { keys: sorted.clone(), owner, call, level, lease_ms };
-        let (calls, service) = (self.clone(), ctx.service.clone());
-        let mut all = AcquireAllGuard { calls, service, request, shared: Rc::default(), may_hold: false };
+        let (mut all, order) = self.begin_call(ctx, keys, args, lease_ms);
+        let sorted = all.request.keys.clone();
         let mut provisional: Option<ProvisionalHold<C>> = None;
         let (mut failures, mut pauses) = (0, 0);
         loop {

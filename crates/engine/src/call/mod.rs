@@ -17,18 +17,99 @@ mod stop_waiting;
 mod update;
 mod waiter;
 
-pub use acquire::Acquires;
-pub use acquire_all::AcquireAll;
+use std::sync::Arc;
+
+use crate::deadlock::Deadlocks;
+use crate::peers::InheritedPositions;
+use crate::renewal::Renewals;
+use crate::shared::Shared;
+use acquire::Acquires;
+use acquire_all::AcquireAll;
+use batch::Batches;
+use grants::Grants;
+use release::Releases;
+use set_nx::SetNxCalls;
+use update::HoldUpdates;
+use waiter::Waiters;
+
 pub use admission::Admission;
-pub use batch::{Batch, BatchCallOutcome, BatchReplies, BatchSpan, BatchedCall, Batches, MaybeReady};
-pub use grants::Grants;
+pub use batch::{Batch, BatchCallOutcome, BatchReplies, BatchSpan, BatchedCall, MaybeReady};
 pub use ids::CallIds;
 pub use plain::PlainSetNx;
 pub use queue_driver::{Access, QueueDriver};
-pub use release::Releases;
-pub use set_nx::SetNxCalls;
 pub use set_nx_request::{SetNx, SetNxAnswer, SetNxTerms, set_nx_lease_ms};
 pub use shards::{Shards, WaiterPosition};
 pub use stop_waiting::StopWaiting;
-pub use update::HoldUpdates;
-pub use waiter::Waiters;
+
+/// The components of the lock path.
+pub struct LockCalls {
+    pub admission: Arc<Admission>,
+    pub inherited_positions: Arc<InheritedPositions>,
+    pub grants: Arc<Grants>,
+    pub acquires: Arc<Acquires>,
+    pub acquire_all: Arc<AcquireAll>,
+    pub set_nx_calls: Arc<SetNxCalls>,
+    pub plain: Arc<PlainSetNx>,
+    pub releases: Arc<Releases>,
+    pub updates: Arc<HoldUpdates>,
+    pub batches: Arc<Batches>,
+}
+
+impl LockCalls {
+    pub fn new(shared: &Shared, deadlocks: &Arc<Deadlocks>, queues: &Arc<QueueDriver>) -> Self {
+        let renewals = Renewals::new(shared, queues.clone());
+        let admission = Admission::new(shared);
+        let inherited_positions = InheritedPositions::new(shared);
+        let grants = Grants::new(shared, deadlocks.clone(), queues.clone());
+        let waiters = Waiters::new(
+            shared,
+            deadlocks.clone(),
+            renewals.clone(),
+            queues.clone(),
+            admission.clone(),
+            grants.clone(),
+        );
+        let acquires = Acquires::new(
+            shared,
+            inherited_positions.clone(),
+            renewals.clone(),
+            admission.clone(),
+            grants.clone(),
+            waiters.clone(),
+        );
+        let acquire_all = AcquireAll::new(
+            shared,
+            queues.clone(),
+            admission.clone(),
+            grants.clone(),
+            waiters.clone(),
+            acquires.clone(),
+        );
+        let set_nx_calls =
+            SetNxCalls::new(shared, inherited_positions.clone(), admission.clone(), grants.clone(), waiters.clone());
+        let plain = PlainSetNx::new(shared, admission.clone(), grants.clone());
+        let releases = Releases::new(shared, renewals.clone(), queues.clone());
+        let updates = HoldUpdates::new(shared, renewals.clone(), queues.clone(), grants.clone());
+        let batches = Batches::new(
+            shared,
+            inherited_positions.clone(),
+            admission.clone(),
+            waiters.clone(),
+            acquires.clone(),
+            set_nx_calls.clone(),
+            releases.clone(),
+        );
+        LockCalls {
+            admission,
+            inherited_positions,
+            grants,
+            acquires,
+            acquire_all,
+            set_nx_calls,
+            plain,
+            releases,
+            updates,
+            batches,
+        }
+    }
+}

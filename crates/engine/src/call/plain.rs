@@ -11,6 +11,7 @@ use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_resp::protocol::unavailable;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
+use lockgate_store::Store;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::{CallError, Caller};
 
@@ -132,7 +133,7 @@ impl PlainSetNx {
     /// Whether the client's user may run `SETNX` on the key, which is a separate permission from `SET`. Returns `true` if this cannot be
     /// checked, because the user may not run scripts or the upstream is Redis 6.2.
     pub async fn may_setnx<C: Caller>(&self, ctx: &RequestContext<C>, key: &[u8]) -> bool {
-        if ctx.caller.masters().is_some() {
+        if !Store::has_single_master(&ctx.caller) {
             return true;
         }
         let mut request = Vec::new();
@@ -150,7 +151,7 @@ impl PlainSetNx {
         if let Err(error) = self.admission.check_audit_log() {
             return error.into();
         }
-        if ctx.caller.masters().is_some() {
+        if !Store::has_single_master(&ctx.caller) {
             return LockError::QuorumNeedsScripts.into();
         }
         let answer = self.send_plain_command(ctx, set_nx, form).await;

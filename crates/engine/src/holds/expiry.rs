@@ -4,22 +4,28 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::value::{LockValue, owner_of};
+use lockgate_resp::commands::lock_args::ListArgs;
 use lockgate_store::{HeldLock, Store};
 use lockgate_telemetry::events::{EventHub, LockEventKind};
+use lockgate_upstream::call::Caller;
 use lockgate_upstream::router::Router;
 
 use super::Holds;
 use super::leases::{Lease, LeaseCheck};
 use crate::clock::Clock;
 use crate::peers::Membership;
-use crate::query::LockListing;
+use crate::peers::parse_number;
+use crate::settings::LockSettings;
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::value::fence_of;
 
 /// Least time between scans for locks that predate a subscriber, in ms. Every dashboard reload is a new subscriber.
 const SCAN_INTERVAL_MIN_MS: u64 = 30_000;
+/// Roughly how many keys one scan step examines.
+const SCAN_COUNT: u64 = 1000;
 /// Each scan step is followed by a pause of this multiple of its duration.
 const SCAN_PAUSE_FACTOR: u32 = 4;
 
@@ -31,13 +37,13 @@ pub struct ExpiryWatcher {
     membership: Arc<Membership>,
     holds: Arc<Holds>,
     stats: Arc<Stats>,
-    listing: Arc<LockListing>,
+    settings: Arc<LockSettings>,
 }
 
 impl ExpiryWatcher {
-    pub fn new(shared: &Shared, listing: Arc<LockListing>) -> Self {
-        let Shared { clock, store, events, membership, holds, stats, .. } = shared.clone();
-        ExpiryWatcher { clock, store, events, membership, holds, stats, listing }
+    pub fn new(shared: &Shared) -> Self {
+        let Shared { clock, settings, store, events, membership, holds, stats, .. } = shared.clone();
+        ExpiryWatcher { clock, store, events, membership, holds, stats, settings }
     }
 
     /// Emits expiry events until dropped.
@@ -79,7 +85,7 @@ impl ExpiryWatcher {
         let (service, mut cursor) = (router.service_caller(db), 0);
         while self.events.has_consumers() {
             let (begun, sent_at) = (tokio::time::Instant::now(), self.clock.now());
-            let Some((next, locks)) = self.listing.scan_held_locks(&service, db, cursor).await else { return };
+            let Some((next, locks)) = self.scan_locks(&service, db, cursor).await else { return };
             for (key, HeldLock { value, left_ms }) in locks {
                 let fields = LockValue::parse(&value);
                 // An existing entry is newer than this scan.
@@ -96,6 +102,17 @@ impl ExpiryWatcher {
             }
             tokio::time::sleep(begun.elapsed() * SCAN_PAUSE_FACTOR).await;
         }
+    }
+
+    /// Runs one scan step, and returns the next cursor (0 at the end) and the locks found. Several masters are not scanned.
+    async fn scan_locks<C: Caller>(&self, caller: &C, db: Db, cursor: u64) -> Option<(u64, Vec<(LockKey, HeldLock)>)> {
+        if !Store::has_single_master(caller) {
+            return None;
+        }
+        let args = ListArgs { cursor, pattern: None, count: Some(SCAN_COUNT), owner: None };
+        let (next, locks) =
+            self.store.list_locks(caller, db, &args, |key| self.settings.is_rule_key(key)).await.ok()?;
+        Some((parse_number(&next)?, locks))
     }
 
     /// Whether this node reports the lock's expiry. The granting node does, or the leader if that node is dead or unknown.

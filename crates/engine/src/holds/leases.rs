@@ -13,8 +13,8 @@ const LEASES_MAX: usize = 65_536;
 const EXPIRY_DELAY_MS: u64 = 5;
 /// A lock that is still held this many ms before its end counts as expiring. One that is gone by then was released.
 const FINAL_READ_LEAD_MS: u64 = 25;
-/// How long before its estimated expiry a lock is first read, in ms. This corrects the estimate after a slow grant, and drops most `SET NX` locks
-/// that `DEL` or a script has freed.
+/// How long before its estimated expiry a lock is first read, in ms. This corrects the estimate after a slow grant, and drops most `SET NX`
+/// locks that `DEL` or a script has freed.
 const EARLY_READ_LEAD_MS: u64 = 2000;
 
 /// A tracked lease.

@@ -1,6 +1,6 @@
-//! The membership protocol, without I/O. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies on that node's own channel. Nodes
-//! with peers send heartbeats, and a peer that is silent for the node timeout is declared dead. A lone node sends nothing once it has
-//! received its own announcement. No membership state is stored upstream.
+//! The membership protocol, without I/O. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies on that
+//! node's own channel. Nodes with peers send heartbeats, and a peer that is silent for the node timeout is declared dead. A lone node sends
+//! nothing once it has received its own announcement. No membership state is stored upstream.
 //!
 //! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
 //! replayed message cannot revive a dead node, remove a live one or repeat a request.

@@ -29,7 +29,8 @@ struct LeaseInFlight {
     id: u64,
     sent_at: MonotonicTime,
     deadline_on_success: MonotonicTime,
-    /// For a request that can shorten the lease: the earliest time at which it can have taken effect, and the time from then to the deadline.
+    /// For a request that can shorten the lease: the earliest time at which it can have taken effect, and the time from then to the
+    /// deadline.
     shortens: Option<(MonotonicTime, u64)>,
 }
 

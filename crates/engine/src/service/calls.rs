@@ -34,11 +34,11 @@ impl LockService {
         command: LockCommand,
         is_connected: impl Fn() -> bool,
     ) -> LockReply {
-        let result = match self.admission.admit_command(&ctx.user, &command) {
+        let result = match self.calls.admission.admit_command(&ctx.user, &command) {
             Ok(()) => self.serve_if_compatible(ctx, &command, is_connected).await,
             Err(error) => Err(error),
         };
-        self.admission.record_result(ctx, command, &result);
+        self.calls.admission.record_result(ctx, command, &result);
         result.into()
     }
 
@@ -51,7 +51,7 @@ impl LockService {
         if !command.needs_background_link() {
             return self.serve(ctx, command, is_connected).await;
         }
-        self.admission.check_upstream()?;
+        self.calls.admission.check_upstream()?;
         if !command.may_wait() {
             return self.serve(ctx, command, is_connected).await;
         }
@@ -59,7 +59,7 @@ impl LockService {
             biased;
             reply = self.serve(ctx, command, is_connected) => reply,
             // Drops the call, as if its client had disconnected.
-            error = self.admission.upstream_failure() => Err(error),
+            error = self.calls.admission.upstream_failure() => Err(error),
         }
     }
 
@@ -71,7 +71,8 @@ impl LockService {
     ) -> CallResult {
         match command {
             LockCommand::Acquire(args) => {
-                self.acquires
+                self.calls
+                    .acquires
                     .acquire(ctx, LockKey::from_shared_name(ctx.db, args.key.clone()), args, is_connected)
                     .await
             }
@@ -89,12 +90,12 @@ impl LockService {
         let at = |name| LockKey::from_shared_name(ctx.db, name);
         match command {
             LockCommand::Acquire(_) => unreachable!("`serve` runs acquires"),
-            LockCommand::Release { key, owner, fence } => self.releases.release(ctx, at(key), owner, fence).await,
+            LockCommand::Release { key, owner, fence } => self.calls.releases.release(ctx, at(key), owner, fence).await,
             LockCommand::Extend { key, owner, ttl_ms, fence } => {
-                self.updates.extend(ctx, at(key), owner, ttl_ms, fence).await
+                self.calls.updates.extend(ctx, at(key), owner, ttl_ms, fence).await
             }
             // Boxed, to keep the future small for the frequent commands above.
-            LockCommand::Transfer(args) => Box::pin(self.updates.transfer(ctx, at(args.key.clone()), args)).await,
+            LockCommand::Transfer(args) => Box::pin(self.calls.updates.transfer(ctx, at(args.key.clone()), args)).await,
             LockCommand::Info { key } => Box::pin(self.listing.info(ctx, at(key))).await,
             LockCommand::Position { key, owner } => Box::pin(self.queue_queries.position(ctx, at(key), owner)).await,
             LockCommand::Cancel { key, owner } => Box::pin(self.queue_queries.cancel(ctx, at(key), owner)).await,
@@ -103,13 +104,13 @@ impl LockService {
             }
             LockCommand::Queue { key, count } => Box::pin(self.queue_queries.queue(ctx, at(key), count)).await,
             LockCommand::List(args) => Box::pin(self.listing.list(ctx, args)).await,
-            LockCommand::Force { key } => Box::pin(self.releases.force(ctx, at(key))).await,
+            LockCommand::Force { key } => Box::pin(self.calls.releases.force(ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {
                 let keys = args.keys.iter().cloned().map(at).collect();
-                Box::pin(self.acquire_all.run(ctx, keys, args, is_connected)).await
+                Box::pin(self.calls.acquire_all.run(ctx, keys, args, is_connected)).await
             }
             LockCommand::ReleaseAll { keys, owner } => {
-                Box::pin(self.releases.release_all(ctx, keys.into_iter().map(at).collect(), owner)).await
+                Box::pin(self.calls.releases.release_all(ctx, keys.into_iter().map(at).collect(), owner)).await
             }
             LockCommand::SlowLog(args) => Ok(self.shared.stats.slow_log(args)),
             LockCommand::Stats => Ok(self.reports.stats_reply()),
@@ -131,17 +132,17 @@ impl LockService {
         stop_waiting: Option<&StopWaiting>,
         is_connected: impl Fn() -> bool,
     ) -> impl Future<Output = SetNxAnswer> {
-        self.set_nx_calls.run(ctx, set_nx, stop_waiting, is_connected)
+        self.calls.set_nx_calls.run(ctx, set_nx, stop_waiting, is_connected)
     }
 
     /// The wait, priority and queue settings for a `SET NX` under `rule`.
     pub fn set_nx_terms(&self, rule: &Rule) -> SetNxTerms {
-        self.plain.set_nx_terms(rule)
+        self.calls.plain.set_nx_terms(rule)
     }
 
     /// The effective lease of a `SET NX` under `rule`.
     pub fn plain_lease(&self, rule: &Rule, requested: SetNxExpiry) -> SetNxExpiry {
-        self.plain.plain_lease(rule, requested)
+        self.calls.plain.plain_lease(rule, requested)
     }
 
     /// Handles [`SetNxAnswer::Fallback`]: sends the plain command, or fails if `fallback = false`.
@@ -151,13 +152,13 @@ impl LockService {
         set_nx: &SetNx,
         form: SetNxForm,
     ) -> impl Future<Output = SetNxAnswer> {
-        self.plain.fall_back_to_plain(ctx, set_nx, form)
+        self.calls.plain.fall_back_to_plain(ctx, set_nx, form)
     }
 
     /// Whether the client's user may run `SETNX` on the key, which is a separate permission from `SET`. Returns `true` if this cannot be
     /// checked, because the user may not run scripts or the upstream is Redis 6.2.
     pub fn may_setnx<C: Caller>(&self, ctx: &RequestContext<C>, key: &[u8]) -> impl Future<Output = bool> {
-        self.plain.may_setnx(ctx, key)
+        self.calls.plain.may_setnx(ctx, key)
     }
 
     /// Sends the plain command for the client. Never returns [`SetNxAnswer::Fallback`].
@@ -167,11 +168,11 @@ impl LockService {
         set_nx: &SetNx,
         form: SetNxForm,
     ) -> impl Future<Output = SetNxAnswer> {
-        self.plain.run_plain_set_nx(ctx, set_nx, form)
+        self.calls.plain.run_plain_set_nx(ctx, set_nx, form)
     }
 
     pub fn new_batch(&self) -> Batch {
-        self.batches.new_batch()
+        self.calls.batches.new_batch()
     }
 
     /// Adds a `LOCK.*` command to `batch`. Returns the command if it must go through [`Self::run`] instead.
@@ -182,17 +183,17 @@ impl LockService {
         key: &LockKey,
         command: LockCommand,
     ) -> Option<LockCommand> {
-        self.batches.add_to_batch(batch, user, key, command)
+        self.calls.batches.add_to_batch(batch, user, key, command)
     }
 
     /// Adds a `SET NX` to `batch`. Returns it if it must go through [`Self::set_nx`] instead.
     pub fn add_set_nx_to_batch(&self, batch: &mut Batch, user: &[u8], key: &LockKey, set_nx: SetNx) -> Option<SetNx> {
-        self.batches.add_set_nx_to_batch(batch, user, key, set_nx)
+        self.calls.batches.add_set_nx_to_batch(batch, user, key, set_nx)
     }
 
     /// Whether calls over `caller` may share a script; `None` if the upstream could not be asked.
     pub fn may_batch<C: Caller>(&self, caller: &C) -> impl Future<Output = Option<bool>> {
-        self.batches.may_batch(caller)
+        self.calls.batches.may_batch(caller)
     }
 
     /// Handles the reply to one batched call.
@@ -204,12 +205,12 @@ impl LockService {
         span: BatchSpan,
         is_connected: bool,
     ) -> BatchCallOutcome {
-        self.batches.finish_batched_call(client, call, reply, span, is_connected)
+        self.calls.batches.finish_batched_call(client, call, reply, span, is_connected)
     }
 
     /// Sends `batch`, on the first poll if the master of `caller` is known. Must be polled to completion.
     pub async fn send_batch<C: Caller>(self: Arc<Self>, caller: C, batch: Batch) -> BatchReplies {
-        self.batches.send_batch(caller, batch).await
+        self.calls.batches.send_batch(caller, batch).await
     }
 
     /// Starts tracking a lock request. A request for several keys is counted under the first.

@@ -31,7 +31,7 @@ impl LockService {
 
     /// Sets whether a `SET NX` that cannot be queued is forwarded as the plain command.
     pub fn set_fallback_allowed(&self, is_allowed: bool) {
-        self.plain.set_fallback_allowed(is_allowed)
+        self.calls.plain.set_fallback_allowed(is_allowed)
     }
 
     /// Applies new rules and mode to new calls. If waiting is disabled, current waiters get nil. Held locks are still renewed and released.
@@ -152,7 +152,7 @@ impl LockService {
 
     /// Sends the positions of the local waiters to the peers before shutdown. Resolves when they respond or time out.
     pub fn send_positions_to_peers(&self) -> impl Future<Output = ()> {
-        self.inherited_positions.send_positions_to_peers()
+        self.calls.inherited_positions.send_positions_to_peers()
     }
 
     /// Posts events until dropped.

@@ -10,17 +10,14 @@ use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_upstream::router::Router;
 use tokio::task::JoinSet;
 
-use crate::call::{
-    AcquireAll, Acquires, Admission, Batches, Grants, HoldUpdates, PlainSetNx, QueueDriver, Releases, SetNxCalls,
-    Waiters,
-};
+use crate::call::{LockCalls, QueueDriver};
 use crate::deadlock::{DeadlockHistory, DeadlockSearch, Deadlocks};
 use crate::health::{UpstreamHealth, Webhooks};
 use crate::holds::ExpiryWatcher;
-use crate::peers::{InheritedPositions, Leadership, PeerConfig, PeerHandler, QueueCleanup};
+use crate::peers::{Leadership, PeerConfig, PeerHandler, QueueCleanup};
 use crate::query::{LockListing, QueueLengths, QueueQueries};
 use crate::quorum::QuorumWrites;
-use crate::renewal::Renewals;
+
 use crate::settings::LockSettings;
 use crate::shared::Shared;
 use crate::stats::{Reports, Shadow};
@@ -33,16 +30,7 @@ pub struct LockService {
     shared: Shared,
     deadlocks: Arc<Deadlocks>,
     queues: Arc<QueueDriver>,
-    admission: Arc<Admission>,
-    inherited_positions: Arc<InheritedPositions>,
-    grants: Arc<Grants>,
-    acquires: Arc<Acquires>,
-    acquire_all: Arc<AcquireAll>,
-    set_nx_calls: Arc<SetNxCalls>,
-    plain: Arc<PlainSetNx>,
-    releases: Arc<Releases>,
-    updates: Arc<HoldUpdates>,
-    batches: Arc<Batches>,
+    calls: LockCalls,
     queue_lengths: Arc<QueueLengths>,
     queue_queries: Arc<QueueQueries>,
     listing: Arc<LockListing>,
@@ -62,48 +50,7 @@ impl LockService {
         let shared = Shared::new(settings);
         let deadlocks = Deadlocks::new(&shared);
         let queues = QueueDriver::new(&shared, deadlocks.clone());
-        let renewals = Renewals::new(&shared, queues.clone());
-        let admission = Admission::new(&shared);
-        let inherited_positions = InheritedPositions::new(&shared);
-        let grants = Grants::new(&shared, deadlocks.clone(), queues.clone());
-        let waiters = Waiters::new(
-            &shared,
-            deadlocks.clone(),
-            renewals.clone(),
-            queues.clone(),
-            admission.clone(),
-            grants.clone(),
-        );
-        let acquires = Acquires::new(
-            &shared,
-            inherited_positions.clone(),
-            renewals.clone(),
-            admission.clone(),
-            grants.clone(),
-            waiters.clone(),
-        );
-        let acquire_all = AcquireAll::new(
-            &shared,
-            queues.clone(),
-            admission.clone(),
-            grants.clone(),
-            waiters.clone(),
-            acquires.clone(),
-        );
-        let set_nx_calls =
-            SetNxCalls::new(&shared, inherited_positions.clone(), admission.clone(), grants.clone(), waiters.clone());
-        let plain = PlainSetNx::new(&shared, admission.clone(), grants.clone());
-        let releases = Releases::new(&shared, renewals.clone(), queues.clone());
-        let updates = HoldUpdates::new(&shared, renewals.clone(), queues.clone(), grants.clone());
-        let batches = Batches::new(
-            &shared,
-            inherited_positions.clone(),
-            admission.clone(),
-            waiters.clone(),
-            acquires.clone(),
-            set_nx_calls.clone(),
-            releases.clone(),
-        );
+        let calls = LockCalls::new(&shared, &deadlocks, &queues);
         let queue_lengths = QueueLengths::new(&shared);
         let queue_queries = QueueQueries::new(&shared, queues.clone());
         let listing = LockListing::new(&shared, queues.clone(), queue_lengths.clone());
@@ -119,25 +66,16 @@ impl LockService {
             shadow.clone(),
             deadlock_history.clone(),
             upstream_health.clone(),
-            admission.clone(),
-            plain.clone(),
+            calls.admission.clone(),
+            calls.plain.clone(),
         );
-        let quorum = QuorumWrites::new(&shared, queues.clone(), admission.clone());
+        let quorum = QuorumWrites::new(&shared, queues.clone(), calls.admission.clone());
         deadlocks.configure(shared.settings.deadlock_mode, shared.settings.victim);
         Arc::new(LockService {
             shared,
             deadlocks,
             queues,
-            admission,
-            inherited_positions,
-            grants,
-            acquires,
-            acquire_all,
-            set_nx_calls,
-            plain,
-            releases,
-            updates,
-            batches,
+            calls,
             queue_lengths,
             queue_queries,
             listing,
@@ -158,7 +96,7 @@ impl LockService {
     pub async fn run_watch(self: Arc<Self>, router: Rc<Router>) {
         let LockService { shared, deadlocks, queues, upstream_health, .. } = &*self;
         let search = DeadlockSearch::new(shared, deadlocks.clone(), self.deadlock_history.clone(), queues.clone());
-        let expiry = ExpiryWatcher::new(shared, self.listing.clone());
+        let expiry = ExpiryWatcher::new(shared);
         let (housekeeper, alerts) = (self.leadership.clone(), self.webhooks.clone());
         // Dropping the set aborts its tasks.
         let mut tasks = JoinSet::new();
@@ -186,15 +124,15 @@ impl LockService {
     fn new_watch_driver(&self) -> WatchDriver {
         let LockService { shared, deadlocks, queues, upstream_health, reports, .. } = self;
         let handlers: Vec<Arc<dyn PeerHandler>> = vec![
-            self.releases.clone(),
+            self.calls.releases.clone(),
             self.queue_queries.clone(),
             self.queue_lengths.clone(),
             self.deadlocks.clone(),
             self.deadlock_history.clone(),
-            self.admission.clone(),
-            self.grants.clone(),
+            self.calls.admission.clone(),
+            self.calls.grants.clone(),
             self.leadership.clone(),
-            self.inherited_positions.clone(),
+            self.calls.inherited_positions.clone(),
             self.peer_config.clone(),
         ];
         let jobs = WatchJobs {
