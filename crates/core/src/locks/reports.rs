@@ -165,6 +165,10 @@ impl WaitQueue {
             Stage::Ended { .. } if is_new && !call.has_attempt_in_flight() => {
                 self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
+            // A script that was still offering the call has granted it again, after the hold that its client knows had ended.
+            Stage::Granted(fence) if is_new && fence != named.fence && !call.has_attempt_in_flight() => {
+                self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
+            }
             // Either the call's own attempt decides, or the owner already knows of the hold.
             Stage::Ended { .. } | Stage::Attempting { .. } | Stage::Granted(_) => {}
         }
