@@ -30,7 +30,7 @@ pub(super) async fn cluster_status(State(admin): State<SharedState>) -> Response
         other => return reply_response(&other),
     };
     let lock_service = admin.handle.lock_service();
-    let report = lock_service.health_report();
+    let report = lock_service.upstream_health().health_report();
     let leader = nodes.as_array().into_iter().flatten().find(|node| node["is_leader"] == 1);
     let sum = |field: &str| nodes.as_array().into_iter().flatten().filter_map(|node| node[field].as_u64()).sum::<u64>();
     Json(json!({

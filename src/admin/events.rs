@@ -26,7 +26,6 @@ const MAX_STREAMS: usize = 64;
 const MAX_BUFFERED_EVENTS: usize = 1000;
 const EVENTS_CHANNEL: &[u8] = b"lockgate:events";
 
-/// Timeout for connecting and subscribing.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 static STREAM_PERMITS: Semaphore = Semaphore::const_new(MAX_STREAMS);

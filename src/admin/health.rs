@@ -23,18 +23,18 @@ pub(super) async fn readyz(State(admin): State<SharedState>) -> Response {
 
 /// The health score and its reasons. The status is 503 if no lock can be granted.
 pub(super) async fn health(State(admin): State<SharedState>) -> Response {
-    let report = admin.handle.lock_service().fresh_health_report().await;
+    let report = admin.handle.lock_service().upstream_health().fresh_health_report().await;
     health_response(&report, summary(&admin, &report))
 }
 
 /// Like [`health`], plus details of the upstream servers, the link pool, locks and nodes.
 pub(super) async fn detailed_health(State(admin): State<SharedState>) -> Response {
     let lock_service = admin.handle.lock_service();
-    let report = lock_service.fresh_health_report().await;
+    let report = lock_service.upstream_health().fresh_health_report().await;
     let mut summary = summary(&admin, &report);
     let stats = lock_service.metrics();
     summary["upstream"] = upstream_json(&report);
-    let servers = lock_service.health_by_server(&report);
+    let servers = lock_service.upstream_health().health_by_server(&report);
     summary["upstreams"] = servers.iter().map(|(state, report)| server_json(state, report)).collect();
     summary["pool"] = pool_stats_json(&admin);
     summary["locks"] = json!({ "active": stats.active_locks, "queue_depth": stats.queue_depth });

@@ -70,13 +70,13 @@ impl AdminState {
     /// Whether the upstream can grant locks, or why not.
     pub async fn readiness(&self) -> Result<(), String> {
         let lock_service = self.handle.lock_service();
-        if lock_service.has_several_masters() {
-            let report = lock_service.fresh_health_report().await;
+        if lock_service.upstream_health().has_several_masters() {
+            let report = lock_service.upstream_health().fresh_health_report().await;
             let cause = report.reasons.into_iter().next().filter(|_| report.status == HealthStatus::Down);
             return cause.map_or(Ok(()), |cause| Err(cause.message));
         }
         let is_reachable = self.ping_upstream().await;
-        match lock_service.unusable_reason() {
+        match lock_service.upstream_health().unusable_reason() {
             Some(reason) => Err(reason),
             None if is_reachable => Ok(()),
             None => Err("the upstream does not answer".to_owned()),

@@ -26,8 +26,8 @@ pub(super) async fn scrape(State(admin): State<SharedState>, headers: HeaderMap)
     const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
     let handle = &admin.handle;
-    handle.lock_service().refresh_votes().await;
-    let report = handle.lock_service().upstream_report();
+    handle.lock_service().upstream_health().refresh_votes().await;
+    let report = handle.lock_service().upstream_health().upstream_report();
     let scrape = metrics::MetricsSnapshot {
         stats: handle.lock_service().metrics(),
         clients: handle.client_count() as u64,
@@ -36,11 +36,17 @@ pub(super) async fn scrape(State(admin): State<SharedState>, headers: HeaderMap)
         commands: handle.command_counts(),
         wrong_passwords: handle.auth_failure_count(),
         tls: TlsMetrics {
-            periods: handle.lock_service().health().validity_periods(),
+            periods: handle.lock_service().upstream_health().health().validity_periods(),
             now_s: (handle.lock_service().unix_ms() / 1000).cast_signed(),
         },
         is_ready: admin.readiness().await.is_ok(),
-        upstreams: handle.lock_service().health_by_server(&report).into_iter().map(|(server, _)| server).collect(),
+        upstreams: handle
+            .lock_service()
+            .upstream_health()
+            .health_by_server(&report)
+            .into_iter()
+            .map(|(server, _)| server)
+            .collect(),
     };
     match scrape.to_openmetrics(report) {
         Ok(text) if accepts_openmetrics(&headers) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),

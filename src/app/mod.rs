@@ -34,19 +34,16 @@ const SUCCESSOR_ID_SUFFIX: &str = ".2";
 /// Why Lockgate did not start.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// All problems found in the configuration.
     #[error("the configuration has {} problem(s)", .0.len())]
     Config(Vec<ConfigProblem>),
     /// The embedded Redis server did not start.
     #[error(transparent)]
     Embedded(#[from] EmbeddedError),
-    /// The proxy did not start.
     #[error(transparent)]
     Proxy(#[from] StartError),
     /// An explicitly configured admin server did not start.
     #[error(transparent)]
     Admin(#[from] AdminError),
-    /// The take-over from the running process failed.
     #[error("cannot take over from the running Lockgate: {0}; stop it, and start this one without --take-over")]
     TakeOver(std::io::Error),
     #[error("cannot start the signal thread: {0}")]
@@ -172,7 +169,7 @@ fn complete_take_over(pending_take_over: PendingTakeOver, handle: &ProxyHandle) 
 /// Blocks until this node has discovered `node`, or until the timeout.
 fn wait_for_node(handle: &ProxyHandle, node: &str) {
     let deadline = Instant::now() + NODE_DISCOVERY_TIMEOUT;
-    while !handle.lock_service().knows_node(node) && Instant::now() < deadline {
+    while !handle.lock_service().membership().knows_node(node) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(10));
     }
 }

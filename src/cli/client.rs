@@ -16,7 +16,6 @@ use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_tls::ClientTls;
 
-/// Size of the read buffer, in bytes.
 const READ_BUFFER_BYTES: usize = 16_384;
 
 enum ClientStream {
@@ -191,7 +190,6 @@ impl AsFd for BlockingClient {
     }
 }
 
-/// The error text, if `reply` is an error.
 pub(super) fn error_text(reply: &[u8]) -> Option<String> {
     decode(reply).ok().as_ref().and_then(Value::as_error).map(|line| String::from_utf8_lossy(line).into_owned())
 }

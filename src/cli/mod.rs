@@ -44,7 +44,9 @@ pub fn run() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
         }
     };
-    let sources = ConfigSources::from_process(arguments.sources.into());
+    let mut sources = ConfigSources::from_process(arguments.sources.into());
+    // An empty `LOCKGATE_CONNECT` counts as unset, also in `${…}`.
+    sources.environment.retain(|name, value| name != CONNECT_VARIABLE || !value.is_empty());
     let resolve = |connect| resolve_lockgate(&sources, connect);
     let outcome = match arguments.command.unwrap_or_default() {
         CliCommand::Serve { hint, take_over } => serve(&ServeOptions { sources, show_hints: hint, take_over }),

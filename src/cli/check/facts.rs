@@ -8,9 +8,9 @@ use crate::cli::client::error_text;
 use crate::cli::direct::{DirectConnection, ScannedString};
 use crate::cli::table::escape_truncated;
 use lockgate_core::domain::WallClock;
+use lockgate_core::value::LockValue;
 use lockgate_engine::Rules;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_store::value::LockValue;
 use lockgate_upstream::incompatibility::{is_cluster, script_probe_command};
 
 /// Number of round trips to measure.

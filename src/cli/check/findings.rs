@@ -7,7 +7,6 @@ use std::time::Duration;
 pub(super) enum Severity {
     /// No change is needed.
     Ok,
-    /// Informational.
     Note,
     /// Locks work, but with reduced reliability or performance.
     Warning,

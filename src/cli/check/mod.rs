@@ -141,7 +141,6 @@ fn spawn_master_check(config: &Config, rules: &Rules, deadline: Instant) -> impl
     || result().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])
 }
 
-/// Checks several servers in parallel.
 fn check_in_parallel(servers: Vec<ServerTarget>, rules: &Rules, deadline: Instant) -> Vec<ServerFindings> {
     let start = |server: ServerTarget| {
         let rules = rules.clone();

@@ -32,7 +32,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long `exec` tries to reach a node again while the command runs.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The options of `lockgate exec`.
 #[derive(Clone)]
 pub(in crate::cli) struct ExecOptions {
     pub key: String,

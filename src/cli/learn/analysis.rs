@@ -345,7 +345,6 @@ fn pattern(name: &[u8]) -> String {
 /// The number of hex digits in each group of a UUID.
 const UUID_GROUP_LENGTHS: [usize; 5] = [8, 4, 4, 4, 12];
 
-/// Whether `text` starts with a UUID.
 fn starts_with_uuid(text: &str) -> bool {
     let mut parts = text.splitn(UUID_GROUP_LENGTHS.len(), '-');
     UUID_GROUP_LENGTHS.iter().enumerate().all(|(at, length)| {

@@ -4,7 +4,7 @@ use base64::Engine;
 use serde_json::{Map, Value, json};
 
 use lockgate_core::domain::{Fence, PriorityLevel};
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
 use lockgate_telemetry::events::bytes_to_json;
 
 /// A lock that was read from the upstream or is to be imported.
@@ -86,7 +86,7 @@ impl LockRecord {
                 return Err("has no ttl_ms, which is optional only for SET NX locks (\"fence\": null)".into());
             }
             let fence = number_field(&object, "fence")?;
-            if fence.is_some_and(|fence| !(1..=lockgate_store::value::MAX_FENCE).contains(&fence)) {
+            if fence.is_some_and(|fence| !(1..=lockgate_core::value::MAX_FENCE).contains(&fence)) {
                 return Err("has a fence that is not between 1 and 2^53 - 1".into());
             }
             let meta = bytes_field(&object, "meta")?.unwrap_or_default();

@@ -240,7 +240,6 @@ impl TopView {
 /// The column headers of the lock table.
 pub(super) const LOCK_HEADERS: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
 
-/// The cells of one row of the lock table.
 pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
     let fence = if lock.fence == 0 { String::new() } else { lock.fence.to_string() };
     [
