@@ -23,9 +23,7 @@ pub enum SanitizePayloadMode {
 pub struct Dialect {
     /// Whether command rules are listed as given, minus overridden ones. Otherwise they are recomputed from the allowed commands.
     pub lists_rules_verbatim: bool,
-    /// Whether `NOPERM` errors include the user name.
     pub errors_include_user_name: bool,
-    /// Whether `db=` rules are supported.
     pub supports_db_rules: bool,
     /// Whether category rules skip module commands.
     pub categories_skip_modules: bool,

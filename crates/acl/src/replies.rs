@@ -7,7 +7,6 @@ use crate::users::Users;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 
-/// Appends an array of bulk strings.
 pub(super) fn bulk_array(items: impl Iterator<Item = impl AsRef<[u8]>>, out: &mut Vec<u8>) {
     let items: Vec<_> = items.collect();
     frame::array(items.len(), out);

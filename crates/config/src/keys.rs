@@ -11,7 +11,6 @@ use super::{ByteSize, Config, RuleConfig, ScriptConfig, UserLimitsConfig};
 pub struct Key<C: 'static> {
     /// The dotted name, such as "links.shared".
     pub name: &'static str,
-    /// A one-sentence description.
     pub description: &'static str,
     /// When a change takes effect.
     pub applies: Applies,
@@ -313,7 +312,6 @@ pub const KEYS: &[Key<Config>] = &[
     key!("log.format", log.format, "Log format: text or json."),
 ];
 
-/// The keys of a `[[lock_keys]]` rule.
 pub const RULE_KEYS: &[Key<RuleConfig>] = &[
     key!("match", pattern, "Key pattern, a glob as in KEYS."),
     key!("wait", wait, "How long a SET NX on a held lock queues before returning nil; 0s does not wait."),

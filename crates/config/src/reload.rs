@@ -12,7 +12,6 @@ pub struct ConfigChanges {
     pub need_restart: Vec<&'static str>,
 }
 
-/// Compares the running configuration with a reloaded one.
 pub fn changes(running: &Config, reloaded: &Config) -> ConfigChanges {
     let mut changes = ConfigChanges::default();
     if running.lock_keys != reloaded.lock_keys {

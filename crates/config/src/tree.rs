@@ -13,7 +13,6 @@ use toml::de::{DeTable, DeValue};
 pub enum Origin {
     /// The value was not set.
     Default,
-    /// In the configuration file.
     File {
         /// The path as the user gave it.
         path: Arc<Path>,
@@ -22,9 +21,7 @@ pub enum Origin {
         /// 1-based, counted in characters.
         column: usize,
     },
-    /// In this environment variable.
     Environment(String),
-    /// In this flag.
     Flag(&'static str),
 }
 

@@ -31,7 +31,6 @@ pub enum UnitError {
     /// A bare number other than 0.
     #[error("it has no unit")]
     NoUnit,
-    /// A minus sign.
     #[error("it is negative")]
     Negative,
     /// Above [`MAX_DURATION`], or beyond 64 bits.

@@ -131,7 +131,6 @@ pub enum SetNxExpiry {
     AfterMs(u64),
     /// Expires at this Unix time in milliseconds.
     AtUnixMs(u64),
-    /// Never expires.
     Never,
 }
 
@@ -207,7 +206,7 @@ impl WallClock {
 
 impl fmt::Debug for WallClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", if self.0.is_some() { "a clock of its own" } else { "the system's clock" })
+        write!(f, "{}", if self.0.is_some() { "an injected clock" } else { "the system's clock" })
     }
 }
 
@@ -238,9 +237,7 @@ impl CallId {
         let number = u64::from_str_radix(std::str::from_utf8(text).ok()?, 36).ok()?;
         is_canonical.then_some(CallId(number))
     }
-}
 
-impl CallId {
     /// Appends the base-36 form used in a lock's value.
     pub fn push(self, out: &mut Vec<u8>) {
         let mut digits = [0u8; 13];

@@ -5,9 +5,7 @@ use super::{HealthLimits, HealthReport, HealthStatus};
 /// A change of health status to report.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Alert {
-    /// The status in the previous alert.
     pub previous_status: HealthStatus,
-    /// The current health report.
     pub report: HealthReport,
 }
 

@@ -47,7 +47,6 @@ pub struct HealthReport {
     pub score: u8,
     /// Sorted by penalty, highest first.
     pub reasons: Vec<HealthReason>,
-    /// The last round trip, in ms.
     pub round_trip_ms: Option<f64>,
     /// The age in ms and the content of the latest `INFO` reply.
     pub details: Option<(u64, ServerInfo)>,

@@ -8,7 +8,6 @@ const LAG_MAX_S: u64 = 10;
 pub struct ServerInfo {
     /// The server's product name and version.
     pub server: String,
-    /// Memory in use, in bytes.
     pub memory_used_bytes: u64,
     /// `maxmemory` in bytes; 0 means no limit.
     pub memory_max_bytes: u64,
@@ -16,7 +15,6 @@ pub struct ServerInfo {
     pub eviction_policy: String,
     /// `master` or `slave`.
     pub role: String,
-    /// Connected replicas.
     pub replicas: u64,
     /// Connected replicas that are lagging or still synchronizing.
     pub replicas_behind: u64,
@@ -30,7 +28,6 @@ pub struct ServerInfo {
     pub aof_enabled: bool,
     /// The last write to the append-only file succeeded.
     pub aof_write_ok: bool,
-    /// Connected clients.
     pub clients: u64,
     /// `maxclients`; 0 if the server does not report it.
     pub max_clients: u64,

@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use super::{Alert, HealthReason, HealthReport};
 pub use lockgate_config::url::webhook::Webhook;
 
-/// The JSON payload for an alert.
 pub fn alert_json(alert: &Alert, node: &str, at_ms: u64) -> Value {
     let HealthReport { status, score, reasons, .. } = &alert.report;
     let message = reasons.first().map_or("Health has recovered", |reason| &reason.message);
@@ -21,7 +20,6 @@ pub fn alert_json(alert: &Alert, node: &str, at_ms: u64) -> Value {
     })
 }
 
-/// A reason as JSON.
 pub fn reason(HealthReason { code, penalty, message }: &HealthReason) -> Value {
     json!({ "code": code, "costs": penalty, "says": message })
 }

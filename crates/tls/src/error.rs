@@ -18,7 +18,6 @@ pub enum TlsError {
         /// The cause and the fix.
         why: String,
     },
-    /// A file with invalid content.
     #[error("{path} is invalid: {why}", path = .path.display())]
     InvalidFile { path: PathBuf, why: String },
     /// A certificate and key that do not match or cannot be used.
@@ -34,16 +33,13 @@ pub enum TlsError {
     /// Only one of two settings that require each other is set.
     #[error("{given} is set, but {missing} is not; set both or neither")]
     MissingSetting { given: &'static str, missing: &'static str },
-    /// The system has no CA certificates.
     #[error(
         "this system has no CA certificates{0}; install the package ca-certificates, or name a CA file in SSL_CERT_FILE \
          (upstream_tls.ca for the upstream, --connect-ca for --connect)"
     )]
     NoSystemCas(String),
-    /// The upstream's server name is not a valid host name or address.
     #[error("'{0}' is not a host name or address; correct upstream_tls.server_name")]
     InvalidServerName(String),
-    /// Any other rustls error.
     #[error(transparent)]
     Other(#[from] rustls::Error),
 }

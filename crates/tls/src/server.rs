@@ -38,7 +38,6 @@ impl ServerTls {
         Ok(Arc::new(ServerTls { settings: settings.clone(), current }))
     }
 
-    /// Starts the handshake with a client.
     pub fn start_handshake(&self, stream: tokio::net::TcpStream) -> Result<Handshake, TlsError> {
         Ok(Handshake::new(stream, ServerConnection::new(self.current.config())?))
     }

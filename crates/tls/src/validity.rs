@@ -13,7 +13,6 @@ pub enum TlsRole {
     UpstreamClient,
     /// A trusted CA.
     Authority,
-    /// A certificate revocation list.
     RevocationList,
 }
 

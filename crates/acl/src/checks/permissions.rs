@@ -169,7 +169,6 @@ impl ClientPermissions {
         }
     }
 
-    /// Whether `command` runs a script or function.
     pub(crate) fn runs_script(&self, command: &[u8]) -> bool {
         let (argv, catalog) = (args(command).take(2).collect::<Vec<_>>(), self.users.catalog());
         matches!(catalog.find(&argv), CommandLookup::Command(id) if catalog.command(id).implicit_access == ImplicitAccess::Script)

@@ -44,7 +44,6 @@ pub(crate) fn is_lockgate_command(name: &str) -> bool {
     name.starts_with("lock.") || name == SENTINEL
 }
 
-/// The commands that Lockgate adds.
 pub(crate) fn lockgate_commands() -> impl Iterator<Item = CommandInfo> {
     let sentinel = CommandInfo {
         name: SENTINEL.into(),

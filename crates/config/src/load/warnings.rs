@@ -160,7 +160,6 @@ enum GlobToken<'a> {
     Star,
     /// `?`: any single byte.
     AnyByte,
-    /// A literal byte.
     Byte(u8),
     /// `[…]`: a character class, unparsed.
     Class(&'a [u8]),

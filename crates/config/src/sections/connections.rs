@@ -65,7 +65,6 @@ impl Default for LinksConfig {
 pub struct NodesConfig {
     /// The node ID; `None` uses the host name plus a random suffix.
     pub id: Option<String>,
-    /// The heartbeat interval.
     pub heartbeat: Duration,
     /// Other nodes consider this one dead after this long without a heartbeat.
     pub timeout: Duration,

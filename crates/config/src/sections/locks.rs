@@ -151,7 +151,6 @@ pub enum VictimConfig {
     LowestPriority,
     /// The owner whose lock in the cycle was acquired last.
     Youngest,
-    /// The owner with the fewest locks.
     FewestLocks,
     /// The most recent waiter.
     Requester,

@@ -68,7 +68,6 @@ pub enum AddressError {
     /// A bare port, or `:port`.
     #[error("has no host; use \"127.0.0.1:{port}\" for this machine only, or \"0.0.0.0:{port}\" for all interfaces")]
     NoHost { port: u16 },
-    /// A bare host.
     #[error("has no port; use host:port, for example \"127.0.0.1:7379\"")]
     NoPort,
     /// The port is not a valid number. Holds the text.
@@ -83,10 +82,8 @@ pub enum AddressError {
     /// A URL with another scheme, or a bare path.
     #[error("is not an address; use host:port, for example \"127.0.0.1:7379\", or unix:///path/to.sock")]
     InvalidFormat,
-    /// `unix://` without an absolute path.
     #[error("needs an absolute path after unix://, for example unix:///run/lockgate.sock")]
     SocketPath,
-    /// The path is longer than [`SOCKET_PATH_MAX`].
     #[error("has a socket path of {length} bytes; the system allows at most {SOCKET_PATH_MAX}")]
     SocketPathLength {
         /// The path's length in bytes.

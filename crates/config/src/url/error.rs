@@ -12,19 +12,15 @@ pub enum UrlError {
         "is not an upstream URL; use redis://host:port, redis://:password@host:port, unix:///path/to.sock, or embedded"
     )]
     NoScheme,
-    /// An unknown scheme.
     #[error(
         "has the unknown scheme '{0}://'; use redis://, rediss://, redis-sentinel://, redis-cluster://, \
          redis-quorum://, unix:///path/to.sock, or embedded"
     )]
     Scheme(String),
-    /// `redis://` and no host.
     #[error("has no host; use redis://host:port, or redis://:password@host:port")]
     NoHost,
-    /// The host name contains an invalid character.
     #[error("has an invalid host name; use redis://[user:password@]host:port, and commas between several hosts")]
     Host,
-    /// The port is not a valid number.
     #[error("has a port that is not a number from 0 to 65535; use redis://[user:password@]host:port")]
     Port,
     /// A list of hosts under a scheme for one server.
@@ -42,22 +38,17 @@ pub enum UrlError {
     /// The URL is invalid for every possible end of its password.
     #[error("{0}; if the password contains special characters, write % as %25, @ as %40, / as %2F and ? as %3F")]
     Ambiguous(Box<UrlError>),
-    /// `redis-sentinel://` and no host, or an empty one between commas.
     #[error("has an empty Sentinel address; use redis-sentinel://host:port,host:port/master-name")]
     NoSentinel,
-    /// `redis-sentinel://` without a master name.
     #[error("has no master name; use redis-sentinel://host:port,host:port/master-name")]
     NoMasterName,
-    /// `redis-quorum://` and no host, or an empty one between commas.
     #[error("has an empty master address; use redis-quorum://host:port,host:port,host:port")]
     NoMember,
-    /// A quorum lists the same master twice.
     #[error("lists {0} twice; the masters of a quorum must be independent")]
     DuplicateMember(String),
     /// Neither three nor five masters.
     #[error("lists {0} masters; a quorum needs 3 (tolerates one failure) or 5 (tolerates two)")]
     MemberCount(usize),
-    /// `redis-cluster://` and no host, or an empty one between commas.
     #[error("has an empty node address; use redis-cluster://host:port,host:port")]
     NoNode,
     /// An unknown option. Holds its name, or `None` if that may be a secret.
@@ -73,7 +64,6 @@ pub enum UrlError {
          and write & as %26"
     )]
     OptionAfterPassword,
-    /// An option with a value of the wrong kind.
     #[error("has an invalid value for the option {name}; use {wanted}")]
     OptionValue {
         name: &'static str,
@@ -94,7 +84,6 @@ pub enum UrlError {
         /// The configuration key to use.
         setting: &'static str,
     },
-    /// An option that disables certificate verification.
     #[error(
         "disables certificate verification with {0}, which Lockgate does not support; remove it, and set \
          upstream_tls.ca (or --connect-ca) to the server's CA certificate"
@@ -103,10 +92,8 @@ pub enum UrlError {
     /// Scheme, credentials and options contradict one another.
     #[error("has two different {0}; keep one of them")]
     Conflict(&'static str),
-    /// TLS on a unix socket.
     #[error("asks for TLS on a unix socket; use rediss://host:port, or unix:///path without TLS")]
     UnixTls,
-    /// The address part is invalid.
     #[error(transparent)]
     Address(#[from] AddressError),
 }

@@ -126,7 +126,6 @@ pub(super) struct UrlOptions {
 }
 
 impl UrlOptions {
-    /// Reads the query of a URL.
     pub(super) fn from_query(query: &str, kind: UpstreamKind) -> Result<UrlOptions, UrlError> {
         UrlOptions::parse(&pairs(query, '&'), kind, UrlPassword::decode)
     }

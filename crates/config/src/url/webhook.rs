@@ -39,20 +39,6 @@ impl std::fmt::Debug for Webhook {
 }
 
 impl Webhook {
-    /// The HTTP request that posts `body` to this webhook.
-    pub fn request(&self, body: &str) -> Vec<u8> {
-        let Webhook { authority, path, .. } = self;
-        let authorization = self.authorization.as_ref().map(|value| format!("authorization: {}\r\n", value.0));
-        let authorization = authorization.unwrap_or_default();
-        let request = format!(
-            "POST {path} HTTP/1.1\r\nhost: {authority}\r\ncontent-type: application/json\r\nuser-agent: lockgate/{}\r\n\
-             {authorization}content-length: {}\r\nconnection: close\r\n\r\n{body}",
-            env!("CARGO_PKG_VERSION"),
-            body.len(),
-        );
-        request.into_bytes()
-    }
-
     /// Parses a URL. The error describes the expected form.
     pub fn parse(url: &str) -> Result<Webhook, &'static str> {
         let url = without_quotes(url.trim());

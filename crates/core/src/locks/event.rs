@@ -32,7 +32,6 @@ pub enum ValueSpec {
     /// A `LOCK.*` lock.
     Lock {
         owner: OwnerId,
-        /// The requested lease, in ms.
         lease_ms: u64,
         /// Metadata stored in the lock's value.
         meta: Arc<[u8]>,
@@ -74,7 +73,6 @@ pub struct AcquireRequest {
     pub call: CallId,
     pub actor: Actor,
     pub value_spec: ValueSpec,
-    /// The priority level.
     pub level: PriorityLevel,
     /// If `false`, a refused attempt is answered immediately instead of queued.
     pub may_wait: bool,
@@ -334,7 +332,11 @@ pub enum Event {
     /// A call retries after [`Action::RetryLater`] or [`Action::ResumeAttempt`].
     Retry(CallId),
     /// The reply to a call's attempt has arrived.
-    AttemptReply { call: CallId, sent: SentScript, outcome: AttemptOutcome },
+    AttemptReply {
+        call: CallId,
+        sent: SentScript,
+        outcome: AttemptOutcome,
+    },
     /// The client has disconnected or stopped waiting.
     Disconnect(CallId),
     /// The call's deadline has passed, or the call blocks later commands. A poller keeps its position with a ticket.
@@ -358,7 +360,6 @@ pub enum Event {
         /// The releasing owner; `None` for a forced release.
         owner: Option<OwnerId>,
     },
-    /// The reply to a RELEASE has arrived.
     ReleaseReply {
         /// The owner whose pending calls the release ends. `None` if the release failed or named a stale fence.
         ends_calls_of: Option<OwnerId>,
@@ -383,8 +384,10 @@ pub enum Event {
         /// The lease in ms from now.
         lease_ms: u64,
     },
-    /// The reply to a hand-over script has arrived.
-    HandOverReply { sent: SentScript, outcome: HandOverOutcome },
+    HandOverReply {
+        sent: SentScript,
+        outcome: HandOverOutcome,
+    },
     /// The watch link has read the key and will report its next change.
     Observed {
         /// The holder; `None` if the key is free.
@@ -396,7 +399,6 @@ pub enum Event {
     Watched,
     /// Change notifications have stopped.
     Unwatched,
-    /// The key may have changed.
     KeyChanged,
     /// The timer has fired.
     Tick,
@@ -446,7 +448,6 @@ pub enum AcquireResult {
         is_new: bool,
     },
     NotGranted,
-    /// The queue is full.
     QueueFull {
         waiting: usize,
     },
@@ -486,13 +487,21 @@ pub enum Action {
         grant_step: GrantStep,
     },
     /// Retry the call after a pause.
-    RetryLater { call: CallId, after_ms: u64 },
+    RetryLater {
+        call: CallId,
+        after_ms: u64,
+    },
     /// Retry the call immediately: its owner's older attempt has returned, or its owner got the lock through another call.
     ResumeAttempt(CallId),
     /// Deliver the call's final result.
-    Reply { call: CallId, answer: AcquireResult },
-    /// Send the RELEASE script.
+    Reply {
+        call: CallId,
+        answer: AcquireResult,
+    },
     SendRelease(GrantStep),
     /// Send the hand-over script under Lockgate's own identity. A queue has at most one in flight.
-    SendHandOver { task: HandOverTask, grant_step: GrantStep },
+    SendHandOver {
+        task: HandOverTask,
+        grant_step: GrantStep,
+    },
 }

@@ -28,7 +28,6 @@ impl WaitQueue {
         self.calls.iter().filter_map(position).collect()
     }
 
-    /// The best-ranked waiter.
     pub(super) fn best_waiter(&self) -> Option<CallId> {
         self.ranked_waiters.nth(0).map(|(_, id)| id)
     }

@@ -2,7 +2,6 @@
 
 use super::handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand};
 
-/// Channels with this prefix are reserved for Lockgate.
 const RESERVED_CHANNEL_PREFIX: &[u8] = b"lockgate:";
 
 const SHARED: (Handling, ConnectionEffect) = (Handling::Shared, ConnectionEffect::None);

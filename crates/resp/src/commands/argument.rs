@@ -24,7 +24,6 @@ pub enum ArgumentKind {
     Integer,
     /// A keyword without a value.
     Token,
-    /// A glob pattern.
     Pattern,
     /// Exactly one of the nested arguments.
     OneOf(&'static [Argument]),

@@ -89,7 +89,6 @@ pub(super) const CONNECTION_COMMANDS: &[BuiltinCommand] = &[
     disconnect("post"),
 ];
 
-/// Commands that need a dedicated link.
 pub(super) const DEDICATED_LINK_COMMANDS: &[BuiltinCommand] = &[
     dedicated("asking", DedicatedReason::ClientFlags, ConnectionEffect::SetFlag, 1, N, [0, 0, 0]),
     dedicated("blmove", DedicatedReason::Blocking, ConnectionEffect::None, 6, W, [1, 2, 1]),

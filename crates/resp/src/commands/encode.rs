@@ -263,7 +263,6 @@ impl FrameWriter {
         self.bulk(text.as_bytes());
     }
 
-    /// Appends a set of simple strings.
     fn simple_string_set(&mut self, strings: &[&str]) {
         self.set(strings.len());
         for string in strings {

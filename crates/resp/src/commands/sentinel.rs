@@ -26,7 +26,6 @@ pub struct SentinelPeer {
 pub struct SentinelView<'a> {
     /// The master name reported by `SENTINEL MASTERS`.
     pub master_name: &'a str,
-    /// This node's ID.
     pub node_id: &'a str,
     /// The address at which the client reaches this node.
     pub own_address: AdvertisedAddress,

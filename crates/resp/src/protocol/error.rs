@@ -64,10 +64,8 @@ pub enum ReplyError {
     /// A length or integer is malformed or out of range.
     #[error("a bad number in a reply's '{}' line", .0.escape_ascii())]
     BadNumber(u8),
-    /// A line or a payload does not end with CR LF.
     #[error("a reply's '{}' frame does not end with CR LF", .0.escape_ascii())]
     BadEnd(u8),
-    /// The declared element count overflows the counter.
     #[error("a reply's element count is too large")]
     TooMany,
     /// Only from decoding: the nesting exceeds that of any reply that Lockgate reads.

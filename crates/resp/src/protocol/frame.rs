@@ -21,7 +21,6 @@ pub fn error(text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     push_text(b'-', text.as_ref(), out);
 }
 
-/// Appends an integer.
 pub fn integer(value: i64, out: &mut Vec<u8>) {
     out.push(b':');
     number::push(value, out);
@@ -154,7 +153,6 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The text of an error.
     pub fn as_error(&self) -> Option<&'a [u8]> {
         match self {
             Value::Error(text) => Some(text),

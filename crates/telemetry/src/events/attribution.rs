@@ -10,7 +10,6 @@ use super::{EventClient, LockEvent, LockEventKind};
 /// Entries per generation. Locks that end unseen (by `DEL`, or on another node) age out after two generations.
 const MAX_GENERATION_ENTRIES: usize = 32_768;
 
-/// A client and its address.
 type AttributedClient = (EventClient, Option<String>);
 
 /// The clients behind recent grants and waits, by a hash of key and owner so that entries have a fixed size.

@@ -18,12 +18,7 @@ pub enum AuditEvent {
         reason: String,
     },
     /// `LOCK.PROMOTE` changed a waiter's priority level.
-    Promoted {
-        key: LockKey,
-        owner: Vec<u8>,
-        /// The new level.
-        level: PriorityLevel,
-    },
+    Promoted { key: LockKey, owner: Vec<u8>, level: PriorityLevel },
     /// `LOCK.CANCEL` ended an owner's wait.
     Cancelled { key: LockKey, owner: Vec<u8> },
     /// `LOCK.CLEANUP` removed stale entries.
@@ -31,11 +26,7 @@ pub enum AuditEvent {
     /// `LOCK.SLOWLOG RESET`
     SlowLogReset,
     /// `LOCK.CONFIG SET`, or `SETALL` on each node that it reaches.
-    Configured {
-        name: String,
-        /// The new value.
-        value: String,
-    },
+    Configured { name: String, value: String },
     /// `ACL SETUSER`, `DELUSER`, `LOAD` or `SAVE`. The rules are not logged, because they may contain passwords.
     UsersChanged {
         command: String,

@@ -13,7 +13,6 @@ use super::{AuditEvent, EventClient, LockEvent, SystemEvent, WebhookOutbox, json
 use crate::audit::AuditLog;
 use lockgate_core::domain::LockKey;
 
-/// The channel of all events.
 const ALL_EVENTS_CHANNEL: &[u8] = b"lockgate:events";
 /// The prefix of a single lock's channel, which is followed by `<db>:<key>`.
 const LOCK_CHANNEL_PREFIX: &[u8] = b"lockgate:events:";

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// A bounded queue that drops its oldest events and counts them.
@@ -29,7 +29,7 @@ impl WebhookOutbox {
 
     /// Adds an event; returns whether another one was dropped to make room.
     pub(super) fn push(&self, event: String) -> bool {
-        let mut pending = self.pending();
+        let mut pending = self.pending.lock();
         let is_full = pending.events.len() >= self.max_events;
         if is_full {
             pending.events.pop_front();
@@ -42,13 +42,9 @@ impl WebhookOutbox {
 
     /// Waits until there is at least one event, then takes all pending events.
     pub async fn take(&self) -> WebhookBatch {
-        while self.pending().events.is_empty() {
+        while self.pending.lock().events.is_empty() {
             self.arrived.notified().await;
         }
-        std::mem::take(&mut self.pending())
-    }
-
-    fn pending(&self) -> MutexGuard<'_, WebhookBatch> {
-        self.pending.lock()
+        std::mem::take(&mut self.pending.lock())
     }
 }

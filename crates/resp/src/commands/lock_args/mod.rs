@@ -78,7 +78,6 @@ impl LockRequest {
 /// The arguments of `LOCK.GUARD`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GuardArgs {
-    /// The lock key.
     pub key: Arc<[u8]>,
     /// The fence with which the lock must be held.
     pub fence: Fence,
