@@ -2,6 +2,7 @@
 
 #![cfg(test)]
 
+mod check_counts;
 mod conformance;
 mod links;
 mod process;

@@ -136,9 +136,15 @@ impl Client {
         self.world.checker(|checker| checker.on_disconnect(client_id));
         // Ephemeral locks are released some time after the disconnect.
         for held in self.held.iter().filter(|held| held.is_ephemeral) {
-            self.world.checker(|checker| checker.add_disconnect_intent(&held.key, held.hold_id.owner()));
+            self.add_disconnect_intent(&held.key, held.hold_id.owner());
+            let id = (held.key.clone(), held.hold_id.owner().to_vec());
+            self.world.bug_triggers.borrow_mut().closed_ephemeral.insert(id);
         }
         self.held.retain(|held| !held.is_ephemeral);
+    }
+
+    fn add_disconnect_intent(&self, key: &[u8], owner: &[u8]) {
+        self.world.checker(|checker| checker.add_disconnect_intent(key, owner, self.connection_id));
     }
 
     fn pick_owner(&mut self) -> Vec<u8> {

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::World;
+use super::{QUEUE_PREFIX, World};
 
 /// The kinds of fault that are enabled in a run.
 #[derive(Debug, Clone, Copy)]
@@ -26,7 +26,7 @@ impl Faults {
         Faults { network: draw(2), has_crashes: draw(3), pauses: draw(3), data_loss: draw(4) }
     }
 
-    /// Whether clocks can jump, in which case their skew is unbounded.
+    /// Whether clocks can jump.
     pub fn has_clock_jumps(&self) -> bool {
         self.pauses
     }
@@ -73,8 +73,10 @@ pub async fn inject_faults(world: Rc<World>, seed: u64) {
             3 if faults.network => {
                 let (duration_ms, should_cut) = (rng.u64(10..6000), rng.bool());
                 world.checker(|checker| {
-                    checker
-                        .set_fault_active(true, &format!("nothing moves from and to {node_index} for {duration_ms} ms"))
+                    checker.set_fault_active(
+                        true,
+                        &format!("the network stalls for node {node_index} for {duration_ms} ms"),
+                    )
                 });
                 world.net.set_stalled(node_index, true);
                 ms(duration_ms).await;
@@ -87,7 +89,7 @@ pub async fn inject_faults(world: Rc<World>, seed: u64) {
             6 if faults.pauses => {
                 let duration_ms = rng.u64(10..5000);
                 world.checker(|checker| {
-                    checker.set_fault_active(true, &format!("node {node_index} stands still for {duration_ms} ms"))
+                    checker.set_fault_active(true, &format!("node {node_index} is paused for {duration_ms} ms"))
                 });
                 if let Some(process) = &world.processes.borrow()[node_index] {
                     process.pause(duration_ms);
@@ -97,7 +99,7 @@ pub async fn inject_faults(world: Rc<World>, seed: u64) {
             7 if faults.pauses => {
                 let duration_ms = rng.u64(10..2500);
                 world.checker(|checker| {
-                    checker.set_fault_active(true, &format!("the server stands still for {duration_ms} ms"))
+                    checker.set_fault_active(true, &format!("the server is paused for {duration_ms} ms"))
                 });
                 world.net.set_frozen(true);
                 ms(duration_ms).await;
@@ -112,7 +114,8 @@ pub async fn inject_faults(world: Rc<World>, seed: u64) {
                     process.step_clock(step_us);
                 }
                 world.net.with_server(|server| server.flush_scripts());
-                world.checker(|checker| checker.has_lost_scripts = true);
+                world.checker(|checker| checker.on_clock_step(node_index, step_us));
+                world.bug_triggers.borrow_mut().has_lost_scripts = true;
             }
             9 if faults.data_loss && now_us > last_data_loss_us + DATA_LOSS_GAP_MS * 1000 => {
                 inject_data_loss(&world, &mut rng).await;
@@ -120,7 +123,7 @@ pub async fn inject_faults(world: Rc<World>, seed: u64) {
             }
             _ => continue,
         }
-        world.checker(|checker| checker.set_fault_active(false, "that is over"));
+        world.checker(|checker| checker.set_fault_active(false, "the fault ends"));
     }
 }
 
@@ -152,13 +155,13 @@ async fn restart_node(world: &Rc<World>, node_index: usize, rng: &mut fastrand::
     if !has_counter && world.processes.borrow().iter().all(Option::is_none) {
         world.checker(|checker| checker.lower_fence_floor_to_clock());
     }
-    let name = if rng.bool() { format!("n{node_index}") } else { format!("n{node_index}-{}", world.lives.get()) };
-    world.checker(|checker| checker.trace(|| format!("---- {name} begins at {node_index}")));
+    let name = if rng.bool() { format!("n{node_index}") } else { format!("n{node_index}-{}", world.start_count.get()) };
+    world.checker(|checker| checker.trace(|| format!("---- {name} starts as node {node_index}")));
     world.start_node(node_index, name, rng.i64(-2_000_000..2_000_000));
 }
 
 async fn inject_data_loss(world: &Rc<World>, rng: &mut fastrand::Rng) {
-    world.checker(|checker| checker.had_data_loss = true);
+    world.bug_triggers.borrow_mut().has_lost_data = true;
     match rng.u8(..4) {
         0 => {
             world.checker(|checker| checker.set_fault_active(true, "FLUSHALL"));
@@ -166,8 +169,7 @@ async fn inject_data_loss(world: &Rc<World>, rng: &mut fastrand::Rng) {
         }
         kind => {
             let (lag_ms, downtime_ms) = (rng.u64(..400), rng.u64(..1500));
-            let descriptions =
-                ["", "a stale replica takes over", "the server begins anew", "the server begins anew, empty"];
+            let descriptions = ["", "a stale replica takes over", "the server restarts", "the server restarts, empty"];
             world.checker(|checker| {
                 checker.set_fault_active(true, &format!("{}, {lag_ms} ms behind", descriptions[usize::from(kind)]))
             });
@@ -185,6 +187,10 @@ async fn inject_data_loss(world: &Rc<World>, rng: &mut fastrand::Rng) {
                     _ => Default::default(),
                 });
             });
+            world.checker(|checker| checker.on_failover());
+            if kind == 1 {
+                world.restored_queues.replace(world.upstream_keys(QUEUE_PREFIX));
+            }
             ms(downtime_ms).await;
             world.net.set_refusing(false);
             // Sometimes flush the new server too, so that the fence counter is lost twice in a row.

@@ -5,17 +5,18 @@
 //! Clients acquire locks in every supported way, wait, deadlock, disconnect and reconnect, while faults are injected. The checker
 //! (`checker/`) sees each upstream change and each reply as it happens.
 //!
-//! `src/locks/simulation` tests a single wait queue without a process, and covers far more event orders.
+//! `wait_queue` tests a single wait queue without a process, and covers far more event orders.
 
+mod bugs;
 mod checker;
 mod clients;
 mod connection;
 mod coverage;
 mod faults;
 mod lease_loss;
+mod node;
 mod panics;
 mod plan;
-mod process;
 mod scripted;
 
 use std::cell::{Cell, RefCell};
@@ -28,12 +29,13 @@ use tokio::sync::Notify;
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::Instant;
 
-use self::checker::{Checker, RunStats};
+use self::bugs::BugTriggers;
+use self::checker::{Check, Checker, Key, RunStats};
 use self::clients::{Client, PastHold};
 use self::connection::{Connection, Reply};
 use self::coverage::{Coverage, CoverageCase};
+use self::node::Process;
 use self::plan::Plan;
-use self::process::Process;
 use crate::redis::net::Network;
 use crate::redis::server::{Change, ChangeCause};
 use lockgate_config::Config;
@@ -45,6 +47,11 @@ const START_TIME_US: u64 = 1_763_740_000_000_000;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// All leases, queue positions and registrations expire within this time after the last client disconnects.
 const CLEANUP_TIME: Duration = Duration::from_secs(20);
+
+/// How much longer clients act in a run with faults. The planned run ends about when the last fault stops excusing the liveness checks.
+const TIME_AFTER_RECOVERY: Duration = Duration::from_secs(5);
+
+const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
 
 /// Runs with this seed or higher also pipeline lock commands.
 const FIRST_PIPELINE_SEED: u64 = 1_000_000_000;
@@ -70,7 +77,11 @@ pub struct World {
     coverage: RefCell<Coverage>,
     is_finished: Cell<bool>,
     connection_count: Cell<u64>,
-    lives: Cell<u64>,
+    /// How many times a node has been started.
+    start_count: Cell<u64>,
+    /// The queue keys that a stale replica has restored and that have existed ever since. They may stay until they expire.
+    restored_queues: RefCell<Vec<Key>>,
+    bug_triggers: RefCell<BugTriggers>,
 }
 
 impl World {
@@ -96,7 +107,9 @@ impl World {
             direct_client_id: Cell::new(net.with_server(|server| server.connect())),
             is_finished: Cell::new(false),
             connection_count: Cell::new(0),
-            lives: Cell::new(0),
+            start_count: Cell::new(0),
+            restored_queues: RefCell::default(),
+            bug_triggers: RefCell::default(),
             plan,
         });
         // `LOCKGATE_WIRE=1` adds the upstream commands to the trace.
@@ -174,7 +187,7 @@ impl World {
     }
 
     fn start_node_with(&self, node_index: usize, config: Config, skew_us: i64) {
-        self.lives.set(self.lives.get() + 1);
+        self.start_count.set(self.start_count.get() + 1);
         let process = Process::start(&self.tasks, node_index, config, self.net.unix_us(), skew_us);
         self.net.set_max_latency(node_index, self.plan.max_latency_ms);
         let mut processes = self.processes.borrow_mut();
@@ -184,7 +197,7 @@ impl World {
         processes[node_index] = Some(process);
     }
 
-    async fn lives(self: Rc<Self>) -> (RunStats, Coverage) {
+    async fn run(self: Rc<Self>) -> (RunStats, Coverage) {
         let mut rng = fastrand::Rng::with_seed(self.seed ^ 0xd1ce);
         for node_index in 0..self.plan.node_count {
             self.start_node(node_index, format!("n{node_index}"), rng.i64(-2_000_000..2_000_000));
@@ -194,6 +207,9 @@ impl World {
             .collect();
         let faults = self.tasks.spawn_local(faults::inject_faults(self.clone(), rng.u64(..)));
         self.advance(Duration::from_millis(self.plan.duration_ms)).await;
+        if self.checker(|checker| checker.counts.faults > 0) {
+            self.advance(TIME_AFTER_RECOVERY).await;
+        }
         self.is_finished.set(true);
         let mut tasks = clients;
         tasks.push(faults);
@@ -208,7 +224,7 @@ impl World {
         }
         self.advance(CLEANUP_TIME).await;
         self.assert_no_leftovers().await;
-        (self.checker(|checker| checker.counts), self.coverage.take())
+        (self.checker(|checker| std::mem::take(&mut checker.counts)), self.coverage.take())
     }
 
     /// Advances time, running the liveness checks periodically. Panics if the checker found a violation.
@@ -217,8 +233,12 @@ impl World {
         while Instant::now() < until {
             tokio::time::sleep(CHECK_INTERVAL).await;
             self.net.with_server(|_| ());
+            self.restored_queues.borrow_mut().retain(|key| self.upstream_keys(QUEUE_PREFIX).contains(key));
             let now_us = self.net.unix_us();
-            let run_checks = std::panic::AssertUnwindSafe(|| self.checker.borrow_mut().check_liveness(now_us));
+            let run_checks = std::panic::AssertUnwindSafe(|| {
+                self.inject_upstream_bugs();
+                self.checker.borrow_mut().check_liveness(now_us);
+            });
             let _ = std::panic::catch_unwind(run_checks);
             if let Some(violation) = self.checker.borrow().violation() {
                 panic!("{violation}");
@@ -226,24 +246,35 @@ impl World {
         }
     }
 
+    fn upstream_keys(&self, prefix: &[u8]) -> Vec<Key> {
+        let keys = self.net.with_server(|server| server.keys());
+        keys.into_iter().map(|(_, key)| key).filter(|key| key.starts_with(prefix)).collect()
+    }
+
+    /// Checks that the upstream has only permanent keys, and those that are `excused`.
+    fn assert_no_keys_left(&self, excused: &[Key]) {
+        for key in self.upstream_keys(b"").into_iter().filter(|key| !excused.contains(key)) {
+            let is_permanent = key == b"lockgate:fence" || key == b"lockgate:leader" || key.starts_with(b"data:");
+            assert!(is_permanent, "seed {}: {} is left behind", self.seed, key.escape_ascii());
+        }
+    }
+
     /// Checks that no state is left upstream or on the nodes after all clients have disconnected.
     async fn assert_no_leftovers(&self) {
         self.checker(|checker| checker.check_no_pending_calls());
-        if self.checker(|checker| checker.had_data_loss) {
-            // A stale replica may have restored deleted keys.
+        let restored = self.restored_queues.take();
+        for key in &self.plan.keys {
+            let is_restored = restored.contains(&[QUEUE_PREFIX, key].concat());
+            self.checker(|checker| checker.enforces(Check::LeftoverQueue, is_restored));
+        }
+        self.assert_no_keys_left(&restored);
+        if !restored.is_empty() {
             let node = self.processes.borrow().iter().flatten().next().and_then(Process::connect);
             let Some(mut node) = node else { panic!("seed {}: no node is left", self.seed) };
             let reply = node.call(&["LOCK.CLEANUP"]).await;
             assert!(matches!(reply, Some(Reply::Integer(_))), "seed {}: CLEANUP says {reply:?}", self.seed);
+            self.assert_no_keys_left(&[]);
         }
-        let left: Vec<String> = self
-            .net
-            .with_server(|server| server.keys())
-            .into_iter()
-            .map(|(_, key)| key.escape_ascii().to_string())
-            .collect();
-        let is_known = |key: &String| key == "lockgate:fence" || key == "lockgate:leader" || key.starts_with("data:");
-        assert!(left.iter().all(is_known), "seed {}: left behind are {left:?}", self.seed);
         for (node_index, process) in self.processes.borrow().iter().enumerate() {
             let Some(worker) = process.as_ref().and_then(Process::worker) else { continue };
             let left = worker.lock_service().leaked_resources();
@@ -254,7 +285,7 @@ impl World {
 
 /// Runs the simulation for one seed.
 fn run_seed(seed: u64, is_tracing: bool) -> (RunStats, Coverage) {
-    with_world(seed, is_tracing, World::lives)
+    with_world(seed, is_tracing, World::run)
 }
 
 /// Runs `work` in the world of `seed`, with no nodes or clients started, and then checks for leaks.
@@ -280,7 +311,7 @@ fn with_world<F: Future>(seed: u64, is_tracing: bool, work: impl FnOnce(Rc<World
     drop(tasks);
     // A run allocates megabytes and a long test has 20,000 runs, so leaks add up.
     assert!(net.upgrade().is_none(), "seed {seed}: the simulated network was not freed");
-    assert!(lock_services.iter().all(|one| one.upgrade().is_none()), "seed {seed}: a coordinator was not freed");
+    assert!(lock_services.iter().all(|one| one.upgrade().is_none()), "seed {seed}: a lock service was not freed");
     outcome
 }
 
@@ -291,27 +322,47 @@ fn env_number(name: &str) -> Option<u64> {
 /// The number of runs unless `LOCKGATE_DAYS` is set.
 const DEFAULT_RUN_COUNT: u64 = 300;
 
+/// The share of its occasions on which each check must be enforced after a fault, so that the excuses cannot grow unnoticed.
+const MIN_ENFORCED_PERCENT: [(Check, u64); 9] = [
+    (Check::EndedHoldReturns, 95),
+    (Check::FenceKept, 80),
+    (Check::GrantOrder, 12),
+    (Check::GrantOptions, 30),
+    (Check::RefusalCause, 15),
+    (Check::OrphanedHold, 3),
+    (Check::FreeKey, 15),
+    (Check::WaitersListed, 20),
+    (Check::LeftoverQueue, 95),
+];
+
 #[test]
-fn no_day_breaks_a_promise() {
+fn invariants_hold_in_random_runs() {
     if let Some(seed) = env_number("LOCKGATE_DAY") {
-        eprintln!("{:?}", run_seed(seed, true).0);
+        eprintln!("{}", run_seed(seed, true).0);
         return;
     }
     let first = env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
-    let (_, coverage) = run_seeds(first, env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT));
-    let is_default_range = env_number("LOCKGATE_DAYS").is_none() && first == 0;
-    let missing = if is_default_range { coverage.missing() } else { Vec::new() };
-    assert!(missing.is_empty(), "required outcomes did not occur: {missing:#?}");
+    let (counts, coverage) = run_seeds(first, env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT));
+    if env_number("LOCKGATE_DAYS").is_none() && first == 0 {
+        let missing = coverage.missing();
+        assert!(missing.is_empty(), "required outcomes did not occur: {missing:#?}");
+        for (check, percent) in MIN_ENFORCED_PERCENT {
+            counts.checks.borrow().assert_enforced_after_faults(check, percent);
+        }
+    }
 }
 
 #[test]
-fn no_day_with_pipelines_breaks_a_promise() {
+fn invariants_hold_with_pipelines() {
     if env_number("LOCKGATE_DAY").is_some() {
         return;
     }
     let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(4);
     let (counts, _) = run_seeds(FIRST_PIPELINE_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
     assert!(counts.pipelined >= run_count, "too few pipelines were checked: {counts:?}");
+    if env_number("LOCKGATE_DAYS").is_none() {
+        counts.checks.borrow().assert_enforced_after_faults(Check::PipelineOrder, 15);
+    }
 }
 
 /// Runs consecutive seeds on all cores, and panics if one fails.
@@ -340,9 +391,11 @@ fn run_seeds(first: u64, run_count: u64) -> (RunStats, Coverage) {
     });
     let failed = failed.into_inner().expect("not poisoned");
     let (counts, coverage) = sum.into_inner().expect("not poisoned");
-    println!("{}{} days: {counts:?}", coverage.report(), last - first);
+    println!("{}{} runs: {counts}", coverage.report(), last - first);
     if let Some(seed) = failed.iter().min() {
-        panic!("seed {seed} failed; LOCKGATE_DAY={seed} cargo test --lib no_day -- --nocapture prints its trace");
+        panic!(
+            "seed {seed} failed; LOCKGATE_DAY={seed} cargo test -p lockgate-sim process::invariants -- --nocapture prints its trace"
+        );
     }
     (counts, coverage)
 }

@@ -202,9 +202,9 @@ impl Plan {
         (rule.and_then(|rule| rule.max_ttl_ms), rule.and_then(|rule| rule.default_ttl_ms))
     }
 
-    /// Whether a rule limits the key's queue for this client.
-    pub fn has_queue_limit(&self, key: &[u8], client_id: ClientId) -> bool {
-        self.rule(key, client_id).is_some_and(|rule| rule.queue_max > 0)
+    /// The limit that a rule sets on the key's queue for this client.
+    pub fn queue_limit(&self, key: &[u8], client_id: ClientId) -> Option<usize> {
+        self.rule(key, client_id).map(|rule| rule.queue_max).filter(|limit| *limit > 0)
     }
 
     /// The priority of a call that specifies none.

@@ -26,17 +26,11 @@ impl Simulation {
         }
         match self.rng.u8(..36) {
             0..=17 => self.start_call(node, owner),
-            18 => {
-                self.remove_waiter_records(node, |client| client.owner == owner);
-                self.step(node, Event::Cancel(Arc::from(owner_id(owner).as_bytes())));
-            }
+            18 => self.step(node, Event::Cancel(Arc::from(owner_id(owner).as_bytes()))),
             19 => self.delete_key_externally(node),
             20 => self.set_key_externally(),
             21 => self.extend_lease(node),
-            22 => {
-                self.remove_waiter_records(node, |client| client.owner == owner);
-                self.step(node, Event::Release { owner: Some(owner_id(owner)) });
-            }
+            22 => self.step(node, Event::Release { owner: Some(owner_id(owner)) }),
             // LOCK.FORCE, which releases any holder's lock.
             23 => self.step(node, Event::Release { owner: None }),
             24 => self.with_random_waiter(node, |sim, call| sim.promote_waiter(node, call)),
@@ -95,20 +89,48 @@ impl Simulation {
         }
     }
 
-    /// Moves a waiting `LOCK.*` call to a random level. In runs with unique owners the affected call is unambiguous: its level must change
-    /// immediately, and the upstream must learn of it as fast as of a new waiter.
+    /// Moves the queued call of this call's owner to a random level. Its level must change immediately, and the upstream must learn of it
+    /// as fast as of a new waiter.
     fn promote_waiter(&mut self, node: usize, call: u64) {
-        let level = self.random_level();
-        let owner = Arc::from(owner_id(self.calls[&call].owner).as_bytes());
-        self.step(node, Event::Promote { owner, level });
-        if !self.has_unique_owners || matches!(self.calls[&call].value_spec, ValueSpec::SetNx { .. }) {
+        let (level, owner) = (self.random_level(), self.calls[&call].owner);
+        self.step(node, Event::Promote { owner: Arc::from(owner_id(owner).as_bytes()), level });
+        if matches!(self.calls[&call].value_spec, ValueSpec::SetNx { .. }) {
             return;
         }
-        let at = self.nodes[node].to_node_time(self.now);
-        let actual_level = self.nodes[node].queue.level_and_wait_ms(CallId(call), at).map(|(level, _)| level);
-        if let (Some(actual_level), Some(waiter)) = (actual_level, self.waiting.get_mut(&call)) {
-            assert_eq!(actual_level, level, "seed {}: call {call} was promoted, and has kept its level", self.seed);
-            (waiter.level, waiter.queued_since) = (level, Some(self.now));
+        let (at, known_at) = (self.nodes[node].to_node_time(self.now), self.deadline_after(REGISTRATION_LAG_US));
+        let is_target = |call: &u64| self.calls[call].node == node && self.calls[call].owner == owner;
+        for (call, waiter) in self.waiting.iter_mut().filter(|(call, _)| is_target(call)) {
+            waiter.known_at = waiter.known_at.map(|at| at.max(known_at));
+            waiter.level = match self.nodes[node].queue.level_and_wait_ms(CallId(*call), at) {
+                Some((actual, _)) => {
+                    assert_eq!(actual, level, "seed {}: call {call} was promoted, and has kept its level", self.seed);
+                    level
+                }
+                // A call with a script in flight may or may not have been promoted.
+                None => std::cmp::min_by_key(waiter.level, level, |level| level.number()),
+            };
+        }
+    }
+
+    /// Records that a call sends its acquire script, which does not offer the other calls of its actor.
+    pub(super) fn record_attempt(&mut self, call: CallId) {
+        let caller = self.calls.get_mut(&call.0).expect("the call was started");
+        caller.attempts += 1;
+        let caller = caller.clone();
+        self.excuse_waiters(|_, client| client.node == caller.node && client.is_same_actor(&caller));
+        if let Some(waiter) = self.waiting.get_mut(&call.0) {
+            waiter.known_at = None;
+        }
+    }
+
+    /// Records that a call has received a refusal. The record is removed when the call ends, which may be at once.
+    pub(super) fn record_waiter(&mut self, call: CallId, arrival_us: u64) {
+        let client = &self.calls[&call.0];
+        if client.state == ClientState::Waiting {
+            let level = self.waiting.get(&call.0).map_or(client.level, |waiter| waiter.level);
+            let (position, known_at) =
+                (QueuePosition { arrival_us, first_call: call }, Some(self.deadline_after(REGISTRATION_LAG_US)));
+            self.waiting.insert(call.0, WaiterRecord { position, level, known_at });
         }
     }
 
@@ -146,6 +168,7 @@ impl Simulation {
             value_spec: value_spec.clone(),
             level,
             is_poller: has_ticket,
+            attempts: 0,
         };
         self.calls.insert(call, client);
         let call = CallId(call);
@@ -271,10 +294,5 @@ impl Simulation {
             let run_id = self.nodes[node].run_id;
             self.send_on_watch_link(node, SimEvent::RemoteRelease { node, run_id, owner, at_us });
         }
-    }
-
-    pub(super) fn remove_waiter_records(&mut self, node: usize, predicate: impl Fn(&Client) -> bool) {
-        let calls = &self.calls;
-        self.waiting.retain(|call, _| calls[call].node != node || !predicate(&calls[call]));
     }
 }

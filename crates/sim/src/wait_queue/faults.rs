@@ -1,7 +1,6 @@
 //! Simulated faults: node crashes and shutdowns, lost watch links, failovers to a stale replica, and `FLUSHALL`.
 
 use super::*;
-use lockgate_core::testing::injected_bug;
 
 /// A flush may follow a failover within this time, in µs.
 const FLUSH_AFTER_FAILOVER_US: u64 = 1_500_000;
@@ -37,7 +36,10 @@ impl Simulation {
         if let Some(key) = self.upstream.key.take() {
             self.end_hold(key, "flushed");
         }
-        self.upstream.queue.clear();
+        self.check_counts.record_fault();
+        for node in std::mem::take(&mut self.upstream.queue).into_keys() {
+            self.record_lost_registration(node);
+        }
         self.upstream.fence_counter = 0;
         self.changes += 1;
     }
@@ -46,6 +48,7 @@ impl Simulation {
         let state = &mut self.nodes[node];
         if self.has_link_faults && std::mem::take(&mut state.has_watch) {
             (state.is_tracking, state.is_watch_read_pending) = (false, false);
+            self.check_counts.record_fault();
             self.upstream.tracking_nodes.retain(|armed| *armed != node);
             let (run_id, delay_us) = (self.nodes[node].run_id, self.random_reconnect_delay_us());
             self.step(node, Event::Unwatched);
@@ -57,7 +60,6 @@ impl Simulation {
     fn begin_shutdown(&mut self, node: usize) {
         if !std::mem::replace(&mut self.nodes[node].is_shutting_down, true) {
             let run_id = self.nodes[node].run_id;
-            self.remove_waiter_records(node, |_| true);
             self.step(node, Event::Shutdown);
             self.schedule_after(SHUTDOWN_GRACE_US, SimEvent::NodeExit { node, run_id });
         }
@@ -90,15 +92,15 @@ impl Simulation {
         let Some((key, queue, counter)) = self.replica.take() else { return };
         self.trace(|| format!("the master fails; its replica has {key:?}"));
         self.master += 1;
-        let lost = std::mem::replace(&mut self.upstream.key, key);
-        if let Some(lost) = lost.filter(|lost| self.upstream.key.as_ref().is_none_or(|key| key.hold != lost.hold)) {
-            self.upstream.ended.insert(lost.hold, "lost with its master");
-        }
-        if let Some(key) = &self.upstream.key {
-            // The replica's hold may already have ended on the old master, so no client relies on it any more.
-            self.upstream.ended.insert(key.hold, "seen by a replica");
+        self.check_counts.record_fault();
+        self.roll_back_key(key);
+        for (node, entry) in queue.iter() {
+            if self.upstream.registered(*node) != Some(entry.offer.call) {
+                self.restored_registrations.insert(*node, entry.offer.call);
+            }
         }
         (self.upstream.queue, self.upstream.fence_counter) = (queue, counter);
+        self.upstream.has_failed_over = true;
         self.upstream.lag_us = self.rng.u64(..upstream::LAG_MAX_US);
         self.upstream.tracking_nodes.clear();
         for node in 0..self.nodes.len() {
@@ -107,10 +109,35 @@ impl Simulation {
             (state.has_watch, state.is_tracking, state.is_watch_read_pending) = (false, false, false);
             if state.is_up {
                 let run_id = state.run_id;
+                self.record_lost_registration(node);
                 let delay_us = self.random_reconnect_delay_us();
                 self.step(node, Event::Unwatched);
                 self.schedule_after(delay_us, SimEvent::WatchReconnects { node, run_id });
             }
+        }
+    }
+
+    /// Replaces the key with the replica's. A value that the replica has too stays as valid as it was.
+    fn roll_back_key(&mut self, replica_key: Option<Key>) {
+        let lost = std::mem::replace(&mut self.upstream.key, replica_key.clone());
+        let identity = |key: &Option<Key>| key.as_ref().map(|key| (key.hold, key.value()));
+        if identity(&lost) == identity(&replica_key) {
+            if injected_bug("undo-held-lock-after-failover")
+                && let Some(key @ Key { holder: Holder::Lock { node, is_claim: false, .. }, .. }) = &lost
+                && self.nodes[*node].is_up
+            {
+                self.step(*node, Event::UndoGrant { value: key.value(), lease_ms: CLAIM_MS });
+            }
+            return;
+        }
+        if let Some(lost) = lost {
+            self.upstream.ended.insert(lost.hold, "lost with its master");
+            self.on_hold_ended(&lost, None);
+        }
+        if let Some(key) = replica_key {
+            // This value was replaced or removed on the old master, so no client relies on it any more.
+            self.upstream.ended.insert(key.hold, "restored by a replica");
+            self.record_restored_hold(key.hold);
         }
     }
 
@@ -149,7 +176,8 @@ impl Simulation {
     /// Simulates `kill -9`.
     pub(super) fn crash(&mut self, node: usize) {
         self.trace(|| format!("node {node} dies"));
-        self.remove_waiter_records(node, |_| true);
+        self.check_counts.record_fault();
+        self.waiting.retain(|call, _| self.calls[call].node != node);
         for client in self.calls.values_mut().filter(|client| client.node == node) {
             client.state = ClientState::Done;
         }

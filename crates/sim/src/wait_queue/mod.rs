@@ -5,22 +5,29 @@
 //! Each run checks that no hold is granted twice, no waiter stays blocked on a free key, no waiter is overtaken, and no undelivered grant
 //! or registration is left behind.
 //!
-//! A failure prints its seed. `LOCKGATE_SEED=n cargo test --lib simulation` replays it with a trace; `LOCKGATE_SEEDS=n` runs more seeds.
+//! A failure prints its seed. `LOCKGATE_SEED=n cargo test -p lockgate-sim wait_queue::` replays it with a trace; `LOCKGATE_SEEDS=n`
+//! runs more seeds.
 
+mod checks;
 mod clients;
+mod excuses;
 mod faults;
 mod slot_moves;
 pub(crate) mod upstream;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
+use self::checks::Check;
+use self::excuses::{HoldHistory, NodeExcuses};
 use self::upstream::{GrantRecord, Holder, Key, ModelReply, Script, Upstream};
+use crate::check_counts::CheckCounts;
 use lockgate_core::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
 use lockgate_core::locks::rank::{QueuePosition, Rank};
 use lockgate_core::locks::*;
+use lockgate_core::testing::injected_bug;
 
 const OWNER_COUNT: u64 = 5;
 const START_TIME: MonotonicTime = MonotonicTime(1_000_000);
@@ -30,6 +37,9 @@ const CLIENTS_STOP_AT_LONG: MonotonicTime = MonotonicTime(60_000_000);
 /// Maximum clock skew between nodes, and between two runs of the same node.
 const SKEW_MAX_US: u64 = 60_000_000;
 const CLAIM_MS: u64 = 1000;
+const POLL_INTERVAL_MS: u64 = 1000;
+const RETRY_BASE_MS: u64 = 50;
+const RETRY_MAX_MS: u64 = 2000;
 /// How long a node's registration may lag behind its queue: two of the longest round trips.
 const REGISTRATION_LAG_US: u64 = 320_000;
 const MIN_DATA_LOSS_GAP_MS: u64 = 3000;
@@ -185,15 +195,16 @@ struct Node {
     last_watch_delivery: MonotonicTime,
     /// The scheduled ticks. Duplicates are dropped, because each tick schedules the next and their number would never shrink.
     ticks: BTreeSet<MonotonicTime>,
+    excuses: NodeExcuses,
 }
 
-/// The checker's record of a waiting call.
+/// The checker's record of a waiting call, with the worst rank that the call can have. It may have inherited a better position.
 #[derive(Debug)]
 struct WaiterRecord {
     position: QueuePosition,
     level: PriorityLevel,
-    /// Since when the call's node has had it queued at this level.
-    queued_since: Option<MonotonicTime>,
+    /// From when every script must respect this rank; `None` while the call's own attempt has no refusal.
+    known_at: Option<MonotonicTime>,
 }
 
 impl WaiterRecord {
@@ -202,6 +213,7 @@ impl WaiterRecord {
     }
 }
 
+#[derive(Clone)]
 struct Client {
     node: usize,
     owner: u64,
@@ -210,6 +222,14 @@ struct Client {
     level: PriorityLevel,
     /// The client polls with a ticket, and is the same actor as all pollers that write the same value.
     is_poller: bool,
+    /// The number of acquire scripts sent.
+    attempts: u32,
+}
+
+impl Client {
+    fn is_same_actor(&self, other: &Client) -> bool {
+        self.owner == other.owner || (self.is_poller && other.is_poller)
+    }
 }
 
 struct Simulation {
@@ -252,11 +272,15 @@ struct Simulation {
     /// Every call has its own owner, so its rank depends only on its level and arrival.
     has_unique_owners: bool,
     /// The calls that the upstream has refused and that are still waiting.
-    waiting: HashMap<u64, WaiterRecord>,
+    waiting: BTreeMap<u64, WaiterRecord>,
+    hold_histories: HashMap<u64, HoldHistory>,
+    /// The registrations that a failover has restored, until their node next checks the key.
+    restored_registrations: BTreeMap<usize, CallId>,
+    check_counts: CheckCounts<Check>,
     is_tracing: bool,
     changes: u64,
     /// The number of scripts that were sent only to check the key.
-    check_count: u64,
+    key_check_count: u64,
 }
 
 pub(crate) fn owner_id(owner: u64) -> OwnerId {
@@ -274,9 +298,9 @@ impl Simulation {
             promote_after_us: if rng.bool() { 0 } else { 50_000 },
             max_waiters: rng.usize(2..8),
             position_reserved_ms: 5000,
-            poll_interval_ms: 1000,
-            retry_base_ms: 50,
-            retry_max_ms: 2000,
+            poll_interval_ms: if injected_bug("poll-too-rarely") { 3 * POLL_INTERVAL_MS } else { POLL_INTERVAL_MS },
+            retry_base_ms: RETRY_BASE_MS,
+            retry_max_ms: RETRY_MAX_MS,
             claim_ms: CLAIM_MS,
             queue_key_ttl_ms: 60_000,
         };
@@ -315,10 +339,13 @@ impl Simulation {
             master: 0,
             replica: None,
             has_unique_owners,
-            waiting: HashMap::new(),
+            waiting: BTreeMap::new(),
+            hold_histories: HashMap::new(),
+            restored_registrations: BTreeMap::new(),
+            check_counts: CheckCounts::default(),
             is_tracing,
             changes: 0,
-            check_count: 0,
+            key_check_count: 0,
         }
     }
 
@@ -353,38 +380,7 @@ impl Simulation {
         }
         self.expire();
         self.assert_bounded_checks();
-        for (call, client) in &self.calls {
-            assert_ne!(client.state, ClientState::Waiting, "seed {}: call {call} has no answer", self.seed);
-        }
-        for (number, node) in self.nodes.iter().enumerate() {
-            let (seed, queue) = (self.seed, &node.queue);
-            assert!(
-                !node.is_up || queue.is_idle(),
-                "seed {seed}: node {number} has a queue that is not idle: {queue:?}"
-            );
-        }
-        let is_node_up = |node: &usize| self.nodes[*node].is_up;
-        let left: Vec<_> = self.upstream.queue.keys().filter(|node| is_node_up(node)).collect();
-        // A failover can restore an old registration. It expires with the queue key, or costs one claim.
-        let is_excused = self.has_failovers;
-        assert!(
-            is_excused || left.is_empty(),
-            "seed {}: nodes {left:?} stay registered: {:?}",
-            self.seed,
-            self.upstream.queue
-        );
-    }
-
-    /// Checks that nodes do not busy-loop: the number of key checks is bounded by the calls, the key changes and the elapsed time.
-    fn assert_bounded_checks(&self) {
-        let seconds = self.now.since_us(START_TIME) / 1_000_000 + 1;
-        let limit = 20 * (self.last_call + self.upstream.hold_count + 10) + 4 * seconds * self.nodes.len() as u64;
-        assert!(
-            self.check_count <= limit,
-            "seed {}: {} checks exceed the limit of {limit}",
-            self.seed,
-            self.check_count
-        );
+        self.assert_nothing_left();
     }
 
     fn is_current_run(&self, node: usize, run_id: u32) -> bool {
@@ -423,6 +419,7 @@ impl Simulation {
             }
             SimEvent::WatchReconnects { node, run_id } if self.is_current_run(node, run_id) => {
                 self.nodes[node].has_watch = true;
+                self.nodes[node].excuses.watched_since = self.now;
                 if std::mem::take(&mut self.nodes[node].has_new_history) {
                     self.record_master(node, true);
                 }
@@ -488,25 +485,15 @@ impl Simulation {
         let Some(key) = self.upstream.expire(self.now) else { return };
         self.changes += 1;
         self.trace(|| format!("upstream: {key:?} expires"));
-        // An undelivered grant must not be left to expire, unless a link failed or its node died. A SET NX value is never undone.
-        // One more exception: if an owner repeats an undelivered grant on another node and disconnects there too, the hold is left to
-        // expire, because that node cannot know that the first node never delivered the grant.
-        let is_cross_node_repeat = matches!(key.holder, Holder::Lock { is_repeat: true, .. }) && self.nodes.len() > 1;
-        let is_lock = matches!(key.holder, Holder::Lock { .. }) && !is_cross_node_repeat;
-        let is_undelivered = is_lock && !self.reported_holds.contains_key(&key.hold) && !key.is_claim();
-        // A grant cannot be undone while its slot is moving.
-        let is_excused = self.has_link_faults || self.has_crashes || self.has_failovers || self.is_affected_by_move();
-        assert!(
-            !is_undelivered || is_excused,
-            "seed {}: {key:?} expired without having been delivered or undone",
-            self.seed
-        );
+        self.assert_not_orphaned(&key);
+        self.on_hold_ended(&key, None);
         self.send_invalidations();
     }
 
     fn end_hold(&mut self, key: Key, reason: &'static str) {
         self.trace(|| format!("{key:?} is {reason}"));
         self.upstream.ended.insert(key.hold, reason);
+        self.on_hold_ended(&key, None);
         self.changes += 1;
     }
 
@@ -537,10 +524,17 @@ impl Simulation {
             let upstream = &self.upstream;
             self.replica = Some((upstream.key.clone(), upstream.queue.clone(), upstream.fence_counter));
         }
+        if self.is_current_run(node, run_id) {
+            self.record_delivery(node, purpose, delivery);
+        }
+        if matches!((purpose, delivery), (ScriptPurpose::HandOver, Delivery::Delivered)) {
+            self.restored_registrations.remove(&node);
+        }
         let before = self.upstream.key.clone();
         let reply = is_run.then(|| self.upstream.run(node, &script, self.now));
         if is_run && before != self.upstream.key {
             self.changes += 1;
+            self.record_write(node, run_id, delivery);
             if let Some(before) = before {
                 // The hold ended because its own connection closed, so a concurrent repeat may still be granted it.
                 if self.closed_values.contains(&before.value())
@@ -549,6 +543,9 @@ impl Simulation {
                     *reason = "ended with its connection";
                 }
                 self.assert_hold_not_stolen(&before, &script);
+                if before.is_claim() || self.upstream.key.as_ref().is_none_or(|key| key.hold != before.hold) {
+                    self.on_hold_ended(&before, Some(node));
+                }
             }
         }
         self.trace(|| {
@@ -557,28 +554,12 @@ impl Simulation {
                 key_before.unwrap_or_default()
             )
         });
-        if let Some(ModelReply::Acquire(
-            AttemptOutcome::Refused { arrival_us, .. } | AttemptOutcome::HandedOver { arrival_us, .. },
-        )) = &reply
-            && let Script::Acquire { request, rank_input, .. } = &script
-            && rank_input.may_queue
-        {
-            let position = QueuePosition {
-                arrival_us: rank_input.arrival_us.unwrap_or(*arrival_us),
-                first_call: rank_input.first_call,
-            };
-            let client = &self.calls[&request.call.0];
-            if client.state == ClientState::Waiting && !client.is_poller {
-                self.waiting
-                    .insert(request.call.0, WaiterRecord { position, level: request.level, queued_since: None });
-            }
-        }
         if let Some(key) = self.upstream.key.as_ref().filter(|key| key.fence > 0) {
             self.hold_by_fence.insert(key.fence, key.hold);
         }
         for granted in std::mem::take(&mut self.upstream.unchecked_grants) {
             let at = self.nodes[node].to_sim_time(at);
-            self.assert_grant_order(&granted, at);
+            self.assert_grant_order(&granted, node, at);
         }
         let reply = reply.filter(|_| delivery == Delivery::Delivered).unwrap_or_else(|| match (&script, delivery) {
             (Script::Acquire { .. }, Delivery::NeverSent) => {
@@ -646,6 +627,7 @@ impl Simulation {
             self.trace(|| format!("    {action:?}"));
             match action {
                 Action::SendAttempt { call, rank_input, grant_step } => {
+                    self.record_attempt(call);
                     let client = &self.calls[&call.0];
                     let request = AcquireRequest {
                         call,
@@ -664,10 +646,16 @@ impl Simulation {
                 Action::ResumeAttempt(call) => self.schedule_after(1, SimEvent::Retry(call.0)),
                 Action::Reply { call, answer } => self.on_call_result(node, call, answer),
                 Action::SendRelease(grant_step) => {
+                    // The script does not offer its own owner's call.
+                    self.excuse_waiters(|_, client| client.node == node && Some(client.owner) == releaser);
                     self.send(node, Script::Release { owner: releaser, grant_step }, ScriptPurpose::Release(releaser));
                 }
                 Action::SendHandOver { task, grant_step } => {
-                    self.check_count += u64::from(matches!(task, HandOverTask::Check));
+                    self.key_check_count += u64::from(matches!(task, HandOverTask::Check));
+                    let skips_undo = injected_bug("retry-undo-as-check")
+                        && matches!(task, HandOverTask::Undo(_))
+                        && self.now < self.nodes[node].excuses.retries_until;
+                    let task = if skips_undo { HandOverTask::Check } else { task };
                     self.send(node, Script::HandOver { task, grant_step }, ScriptPurpose::HandOver);
                 }
             }
@@ -718,8 +706,10 @@ impl Simulation {
     fn dispatch_reply(&mut self, node: usize, reply: ModelReply, sent: SentScript, purpose: ScriptPurpose) {
         match (reply, purpose) {
             (ModelReply::Acquire(outcome), ScriptPurpose::Attempt(call)) => {
-                if let Some(waiter) = self.waiting.get_mut(&call.0) {
-                    waiter.queued_since.get_or_insert(self.now);
+                if let AttemptOutcome::Refused { arrival_us, .. } | AttemptOutcome::HandedOver { arrival_us, .. } =
+                    outcome
+                {
+                    self.record_waiter(call, arrival_us);
                 }
                 self.step(node, Event::AttemptReply { call, sent, outcome });
             }
@@ -733,59 +723,6 @@ impl Simulation {
                 self.step(node, Event::ReleaseReply { ends_calls_of, sent, outcome });
             }
             (reply, purpose) => unreachable!("{reply:?} to {purpose:?}"),
-        }
-    }
-
-    // ---- Invariants.
-
-    /// Checks that a grant, made by a script sent at `sent`, did not overtake a better-ranked waiter.
-    fn assert_grant_order(&mut self, granted: &GrantRecord, sent: MonotonicTime) {
-        self.waiting.remove(&granted.call);
-        // Faults can let a claim expire unconfirmed, which is the only case in which a waiter may be overtaken.
-        if !self.has_unique_owners || self.has_link_faults || self.has_crashes || self.has_failovers {
-            return;
-        }
-        let settles_us = self.registration_lag_us();
-        for (other, waiter) in &self.waiting {
-            let (rank, is_known) =
-                (waiter.rank(&self.settings), waiter.queued_since.is_some_and(|at| at.0 + settles_us < sent.0));
-            let is_waiting = self.calls[other].state == ClientState::Waiting && is_known;
-            assert!(
-                !is_waiting || rank >= granted.rank,
-                "seed {}: {granted:?} overtakes call {other} {waiter:?}",
-                self.seed
-            );
-        }
-    }
-
-    /// Checks that a script that changed the key from `before` did not undo a hold that a client still relies on.
-    fn assert_hold_not_stolen(&self, before: &Key, script: &Script) {
-        let is_same_hold = self.upstream.key.as_ref().is_some_and(|key| key.hold == before.hold);
-        let ended = self.upstream.ended.get(&before.hold);
-        let is_legitimate = is_same_hold || ended.is_some_and(|reason| *reason != "undone");
-        // Only an undelivered grant, or an ephemeral one whose connection has closed, may be undone.
-        let was_reported = self.last_reported_call.get(&before.hold).is_some_and(|(_, is_over)| !is_over);
-        let seed = self.seed;
-        assert!(is_legitimate || !was_reported, "seed {seed}: {before:?} was taken from its holder by {script:?}");
-    }
-
-    fn assert_no_waiter_on_free_key(&mut self) {
-        let waiters: Vec<usize> =
-            (0..self.nodes.len()).filter(|n| self.nodes[*n].is_up && self.nodes[*n].queue.waiter_count() > 0).collect();
-        let is_idle = self.upstream.key.is_none() && !waiters.is_empty() && self.now >= self.move_ends_at;
-        let since = match (is_idle, self.idle_since) {
-            (false, _) => None,
-            (true, since) => Some(since.unwrap_or(self.now)),
-        };
-        self.idle_since = since;
-        let limit_ms = if self.has_link_faults || self.has_failovers { 8000 } else { 400 };
-        if let Some(since) = since {
-            let idle_us = self.now.since_us(since);
-            let seed = self.seed;
-            assert!(
-                idle_us < limit_ms * 1000,
-                "seed {seed}: {waiters:?} stayed blocked on a free key for {idle_us} µs"
-            );
         }
     }
 }
@@ -819,12 +756,23 @@ impl Node {
             has_new_history: false,
             last_watch_delivery: now,
             ticks: BTreeSet::new(),
+            excuses: NodeExcuses::default(),
         }
     }
 }
 
 /// The default number of simulation runs in `cargo test`.
 const SEEDS: u64 = 1500;
+
+/// The share of its occasions on which each check must be enforced after a fault, so that the excuses cannot grow unnoticed.
+const MIN_ENFORCED_PERCENT: [(Check, u64); 6] = [
+    (Check::OrphanedLock, 90),
+    (Check::StolenHold, 50),
+    (Check::GrantOrder, 30),
+    (Check::GrantOrderWithSharedOwners, 20),
+    (Check::FreeKey, 90),
+    (Check::LeftoverRegistration, 90),
+];
 
 #[test]
 fn lock_invariants_hold_in_random_runs() {
@@ -853,6 +801,14 @@ fn a_second_grant_to_an_answered_call_is_undone_after_a_repeat() {
     Simulation::new(54_889, RunKind::SlotMoves, false).run();
 }
 
+/// Two scripts in flight granted the key to the same call, and the reply to the second was lost.
+#[test]
+fn a_second_grant_to_an_answered_call_is_undone_after_a_lost_reply() {
+    for seed in [1699, 5587] {
+        Simulation::new(seed, RunKind::Any, false).run();
+    }
+}
+
 /// Runs seeds until enough runs were of this kind. A run without the required failover or move is checked, but not counted.
 fn run_seeds(kind: RunKind, default_runs: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
@@ -862,6 +818,7 @@ fn run_seeds(kind: RunKind, default_runs: u64) {
     let first = number("LOCKGATE_FIRST_SEED").unwrap_or(0);
     let (wanted, completed) = (number("LOCKGATE_SEEDS").unwrap_or(default_runs), AtomicU64::new(0));
     let (next, failed) = (AtomicU64::new(first), AtomicU64::new(u64::MAX));
+    let check_counts = Mutex::new(CheckCounts::default());
     let workers = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
         for _ in 0..workers {
@@ -871,6 +828,7 @@ fn run_seeds(kind: RunKind, default_runs: u64) {
                     let run_once = || {
                         let mut sim = Simulation::new(seed, kind, false);
                         sim.run();
+                        check_counts.lock().expect("not poisoned").merge(sim.check_counts);
                         match kind {
                             RunKind::Any => true,
                             RunKind::Failovers => sim.master > 0,
@@ -885,10 +843,16 @@ fn run_seeds(kind: RunKind, default_runs: u64) {
             });
         }
     });
-    println!("{kind:?}: {} runs of {} seeds", completed.into_inner(), next.into_inner() - first);
+    let check_counts = check_counts.into_inner().expect("not poisoned");
+    println!("{kind:?}: {} runs of {} seeds\n{check_counts}", completed.into_inner(), next.into_inner() - first);
     let failed = failed.into_inner();
     assert!(
         failed == u64::MAX,
-        "seed {failed} failed; LOCKGATE_SEED={failed} cargo test --lib simulation prints its trace"
+        "seed {failed} failed; LOCKGATE_SEED={failed} cargo test -p lockgate-sim wait_queue:: prints its trace"
     );
+    if wanted >= default_runs {
+        for (check, percent) in MIN_ENFORCED_PERCENT {
+            check_counts.assert_enforced_after_faults(check, percent);
+        }
+    }
 }

@@ -28,6 +28,7 @@ impl Simulation {
         let is_slow = self.has_link_faults && !self.has_failovers && self.rng.u8(..4) == 0;
         let duration_us = self.rng.u64(1000..if is_slow { SLOW_MOVE_MAX_US } else { MOVE_MAX_US });
         self.move_ends_at = MonotonicTime(self.now.0 + duration_us);
+        self.extend_excuses(duration_us);
         self.trace(|| format!("the slot moves, for {duration_us} µs"));
         self.schedule_after(duration_us, SimEvent::SlotMoveDone);
     }
@@ -67,11 +68,6 @@ impl Simulation {
     /// Whether a move is in progress, or requests that it delayed may still be in flight.
     pub(super) fn is_affected_by_move(&self) -> bool {
         self.now.0 < self.move_ends_at.0 + REGISTRATION_LAG_US
-    }
-
-    /// How long a waiter may take to be registered upstream, in µs.
-    pub(super) fn registration_lag_us(&self) -> u64 {
-        if self.is_affected_by_move() { REGISTRATION_LAG_US + MOVE_MAX_US } else { REGISTRATION_LAG_US }
     }
 }
 

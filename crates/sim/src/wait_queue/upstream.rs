@@ -65,7 +65,7 @@ impl Key {
     }
 
     /// The node that a claim is for.
-    fn claimant(&self) -> Option<usize> {
+    pub fn claimant(&self) -> Option<usize> {
         match self.holder {
             Holder::Lock { node, is_claim: true, .. } => Some(node),
             _ => None,
@@ -118,6 +118,8 @@ pub struct Upstream {
     pub lag_us: u64,
     /// The highest fence reported to any client. Unlike the other state, a failover does not roll it back.
     pub max_reported_fence: u64,
+    /// Only injected bugs depend on this.
+    pub has_failed_over: bool,
     /// The nodes that will be notified of the next change of the key.
     pub tracking_nodes: Vec<usize>,
     /// The grants that have not been checked yet.
@@ -286,6 +288,7 @@ impl Upstream {
     fn register(&mut self, node: usize, entry: Option<Entry>) {
         match entry {
             Some(entry) => drop(self.queue.insert(node, entry)),
+            None if self.has_failed_over && injected_bug("keep-registration-after-failover") => {}
             None => drop(self.queue.remove(&node)),
         }
     }
@@ -333,7 +336,9 @@ impl Upstream {
         candidates: Vec<Entry>,
         now: MonotonicTime,
     ) -> Option<(GrantRecipient, RegisteredCall)> {
-        let other = self.best_of_others(node);
+        let prefers_local =
+            injected_bug("prefer-local-waiters-after-failover") && self.has_failed_over && !candidates.is_empty();
+        let other = self.best_of_others(node).filter(|_| !prefers_local);
         let mut candidates = candidates.into_iter();
         let (first, second) = (candidates.next(), candidates.next());
         let recipient = match (&first, &other) {

@@ -1,12 +1,13 @@
 //! Tracks the clients' acquire calls, release intents and their results.
 
 use super::holds::{Hold, HoldId};
-use super::{AcquireRequest, Call, Checker, ClientId, EndedCall, Key, RECOVERY_US, ReleaseIntent, format_keys};
+use super::{
+    AcquireRequest, Call, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US, RECOVERY_US,
+    ReleaseIntent, format_keys,
+};
 
 /// A deadlock victim must have been in a cycle within this time.
 const VICTIM_CYCLE_WINDOW_US: u64 = 1_000_000;
-/// How long the queue position of a disconnected client is reserved.
-const POSITION_RETENTION_US: u64 = 5_100_000;
 
 impl Checker {
     pub fn on_connect(&mut self, client_id: ClientId, connection: u64) {
@@ -25,19 +26,21 @@ impl Checker {
             let kind = if request.value.is_some() { ", by SET NX" } else { "" };
             let (client_id, level, ms) = (request.client_id, request.level, request.wait_us / 1000);
             format!(
-                "person {client_id} asks for {:?} at level {level}, waits {ms} ms{kind}",
+                "client {client_id} asks for {:?} at level {level}, waits {ms} ms{kind}",
                 format_keys(&request.keys)
             )
         });
         self.mark_calls_may_end(&request.keys, &request.owner);
         let kept = self.inherited_arrival_us(&request);
         let (levels, may_end) = self.in_flight_effects(&request);
+        let has_sibling = self.mark_siblings(&request);
         let call = Call {
             sent_us: self.now_us,
             arrival_us: kept.unwrap_or(self.now_us),
             level_range: levels,
             promoted: None,
             may_end,
+            has_sibling,
             request,
             last_in_cycle_us: None,
             is_in_cycle: false,
@@ -46,6 +49,23 @@ impl Checker {
         self.calls.insert(self.last_id, call);
         self.update_cycles();
         self.last_id
+    }
+
+    /// Marks the owner's pending calls on these keys as having a sibling. Returns whether the new call has one: a pending call, or an ended
+    /// one whose grant may not have been undone yet.
+    fn mark_siblings(&mut self, request: &AcquireRequest) -> bool {
+        let is_sibling =
+            |keys: &[Key], owner: &[u8]| owner == request.owner && keys.iter().any(|key| request.has_key(key));
+        let may_be_running =
+            |ended: &EndedCall| self.now_us < ended.at_us + 2 * PROPAGATION_US || !self.is_fault_free_for(0);
+        let mut has_sibling = self
+            .ended_calls
+            .iter()
+            .any(|((keys, owner), all)| is_sibling(keys, owner) && all.iter().any(may_be_running));
+        for call in self.calls.values_mut().filter(|call| is_sibling(&call.request.keys, &call.request.owner)) {
+            (call.has_sibling, has_sibling) = (true, true);
+        }
+        has_sibling
     }
 
     /// The earliest queue position that this call may inherit from another call of the same owner: one whose client disconnected, or one
@@ -68,28 +88,24 @@ impl Checker {
         kept.chain(self.calls.values().filter(is_same_owner).map(|call| call.arrival_us)).min()
     }
 
-    /// Records that a disconnect may release this owner's ephemeral hold.
-    pub fn add_disconnect_intent(&mut self, key: &[u8], owner: &[u8]) {
-        let intent = self.add_release_intent(key, owner, None);
-        self.release_intents
-            .iter_mut()
-            .filter(|known| known.id == intent)
-            .for_each(|known| known.is_from_disconnect = true);
+    /// Records that this owner's ephemeral hold may be released when the connection closes, or has closed.
+    pub fn add_disconnect_intent(&mut self, key: &[u8], owner: &[u8], connection: u64) {
+        self.add_release_intent(key, owner, None);
+        self.release_intents.last_mut().expect("just added").connection = Some(connection);
     }
 
     /// Records that a client is about to end a hold, and returns the intent's ID.
     pub fn add_release_intent(&mut self, key: &[u8], owner: &[u8], fence: Option<u64>) -> u64 {
-        self.last_id += 1;
-        self.trace(|| format!("{} wishes to end its hold of {} ({fence:?})", owner.escape_ascii(), key.escape_ascii()));
+        self.trace(|| format!("{} may end its hold of {} ({fence:?})", owner.escape_ascii(), key.escape_ascii()));
         self.mark_calls_may_end(&[key.to_vec()], owner);
-        self.release_intents.push(ReleaseIntent {
-            key: key.to_vec(),
-            owner: owner.to_vec(),
-            id: self.last_id,
-            fence,
-            is_from_disconnect: false,
-        });
-        self.last_id
+        self.push_intent(key, owner, fence)
+    }
+
+    fn push_intent(&mut self, key: &[u8], owner: &[u8], fence: Option<u64>) -> u64 {
+        self.last_id += 1;
+        let (key, owner, id, since_us) = (key.to_vec(), owner.to_vec(), self.last_id, self.now_us);
+        self.release_intents.push(ReleaseIntent { key, owner, id, since_us, connection: None, fence });
+        id
     }
 
     /// Records a release intent with a stale fence. The hold may still exist, because its release is in flight or data loss restored it.
@@ -99,10 +115,7 @@ impl Checker {
         if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(|hold| hold.hold_id == hold_id) {
             return self.add_release_intent(key, owner, Some(fence));
         }
-        self.last_id += 1;
-        let (key, owner, fence) = (key.to_vec(), owner.to_vec(), Some(fence));
-        self.release_intents.push(ReleaseIntent { key, owner, id: self.last_id, fence, is_from_disconnect: false });
-        self.last_id
+        self.push_intent(key, owner, Some(fence))
     }
 
     /// Retires a release intent whose command was answered, so that it cannot justify a later release.
@@ -157,27 +170,30 @@ impl Checker {
 
     /// Checks and records that a hold was reported to a client.
     pub fn on_hold_reported(&mut self, key: &[u8], hold_id: &HoldId, client_id: Option<ClientId>) {
-        self.trace(|| format!("told: {hold_id} holds {}", key.escape_ascii()));
+        self.trace(|| format!("granted: {hold_id} holds {}", key.escape_ascii()));
         let lock = self.locks.entry(key.to_vec()).or_default();
         let present = lock.hold.as_mut().filter(|hold| hold.hold_id == *hold_id);
         let Some(hold) = present.or_else(|| lock.past_holds.iter_mut().rev().find(|hold| hold.hold_id == *hold_id))
         else {
-            self.fail(format!("{hold_id} was told of {} and never held it", key.escape_ascii()));
+            self.fail(format!("{hold_id} was granted {} and never held it", key.escape_ascii()));
         };
         let connection = client_id.and_then(|client_id| self.connections.get(&client_id).copied());
         hold.is_shared |= hold.reported_on.is_some() && hold.reported_on != connection;
         hold.reported_on = connection;
         let (was_reported, hold_copy) = (std::mem::replace(&mut hold.is_reported, true), hold.clone());
         if hold_copy.is_claim {
-            self.fail(format!("{hold_id} was told of {} and it was but a claim", key.escape_ascii()));
+            self.fail(format!("{hold_id} was granted {} while it was only a claim", key.escape_ascii()));
         }
         if let Some(at_us) = hold_copy.undone_us {
             let ms = (self.now_us - at_us) / 1000;
-            self.fail(format!("{hold_id} was told of {} {ms} ms after it was taken back", key.escape_ascii()));
+            self.fail(format!("{hold_id} was granted {} {ms} ms after it was undone", key.escape_ascii()));
         }
         if let (HoldId::Fenced(_, fence), false) = (hold_id, was_reported) {
             if !self.returned_fences.insert(*fence) {
-                self.fail(format!("{hold_id} was told of {}, and that fence had been told before", key.escape_ascii()));
+                self.fail(format!(
+                    "{hold_id} was granted {}, and that fence had been returned before",
+                    key.escape_ascii()
+                ));
             }
             self.max_returned_fence = self.max_returned_fence.max(*fence);
         }
@@ -196,13 +212,13 @@ impl Checker {
         }
         self.update_ticket(&call, refusal);
         let Call { request, last_in_cycle_us, is_in_cycle, sent_us: since_us, may_end, .. } = call;
-        self.trace(|| format!("person {} is refused: {refusal}", request.client_id));
+        self.trace(|| format!("client {} is refused: {refusal}", request.client_id));
         if refusal.starts_with("DEADLOCK") {
             self.counts.victims += 1;
             let was_in_cycle =
                 is_in_cycle || last_in_cycle_us.is_some_and(|at| self.now_us <= at + VICTIM_CYCLE_WINDOW_US);
             if !was_in_cycle && !self.had_fault_since(since_us) {
-                self.fail(format!("person {} was ended for a deadlock that was none: {refusal}", request.client_id));
+                self.fail(format!("client {} was aborted without a deadlock: {refusal}", request.client_id));
             }
         }
         if refusal.starts_with("UNAVAILABLE") {
@@ -217,7 +233,7 @@ impl Checker {
         if let Some(call) = self.calls.remove(&call) {
             self.record_ended_call(&call, true);
             let request = call.request;
-            self.trace(|| format!("person {} leaves", request.client_id));
+            self.trace(|| format!("client {} leaves", request.client_id));
             // A client that half-closes after a call without WAIT may still read the reply, so a grant stays until its lease expires.
             if request.wait_us == 0 || self.had_fault_since(self.now_us.saturating_sub(1)) {
                 self.mark_request_unknown(&request);
@@ -230,7 +246,7 @@ impl Checker {
     pub fn on_connection_lost(&mut self, call: u64) {
         if let Some(call) = self.calls.remove(&call) {
             self.record_ended_call(&call, true);
-            self.trace(|| format!("person {} lost the connection", call.request.client_id));
+            self.trace(|| format!("client {} lost the connection", call.request.client_id));
             self.mark_request_unknown(&call.request);
         }
         self.update_cycles();
@@ -264,13 +280,8 @@ impl Checker {
 
     pub(super) fn mark_request_unknown(&mut self, request: &AcquireRequest) {
         for key in &request.keys {
-            self.unknown_outcomes.insert((key.clone(), request.owner.clone()));
+            self.mark_outcome_unknown(key, &request.owner);
         }
-    }
-
-    /// Records that this owner may have received the lock without knowing it.
-    pub fn mark_outcome_unknown(&mut self, key: &[u8], owner: &[u8]) {
-        self.unknown_outcomes.insert((key.to_vec(), owner.to_vec()));
     }
 
     /// Checks that the hold no longer exists after RELEASE returned 1.

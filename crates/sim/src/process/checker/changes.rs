@@ -1,7 +1,7 @@
 //! Checks that each change to a lock on the upstream is allowed.
 
 use super::holds::{Hold, HoldId, KeyVersion, LockRecord};
-use super::{Checker, ReleaseIntent};
+use super::{Check, Checker, ReleaseIntent};
 use crate::process::plan::PRIVATE_PREFIX;
 use crate::redis::server::{Change, ChangeCause};
 use lockgate_resp::protocol::args::args;
@@ -41,9 +41,13 @@ impl Checker {
         match (before, after) {
             (Some(mut hold), Some((hold_id, is_claim))) if hold.hold_id == hold_id => {
                 if is_claim && !hold.is_claim && change.cause != ChangeCause::DataLoss {
-                    self.fail(format!("{hold_id} held {} and has but a claim now", change.key.escape_ascii()));
+                    self.fail(format!("{hold_id} held {} and has only a claim now", change.key.escape_ascii()));
+                }
+                if !hold.is_claim && matches!(hold_id, HoldId::Fenced(..)) {
+                    self.enforces(Check::FenceKept, hold.predates_failover);
                 }
                 hold.is_claim = is_claim;
+                hold.may_be_orphaned |= change.cause == ChangeCause::DataLoss;
                 hold.is_provisional &= is_provisional(change.after.as_deref());
                 lock.hold = Some(hold);
             }
@@ -78,7 +82,10 @@ impl Checker {
         let Some((hold_id @ HoldId::Fenced(_, fence), _)) = &change.after.as_deref().map(HoldId::parse) else { return };
         if self.written_fences.insert(*fence) && is_master_unknown {
             self.advance_to(change.at_us);
-            self.fail(format!("{hold_id} gets {} over a link that has not met its master", change.key.escape_ascii()));
+            self.fail(format!(
+                "{hold_id} gets {} over a link that has not identified its master",
+                change.key.escape_ascii()
+            ));
         }
     }
 
@@ -100,7 +107,7 @@ impl Checker {
         if before.fields().is_some_and(|fields| fields.is_claim && !is_being_released(fields.owner))
             && until_ms > before.expires_at_ms
         {
-            self.fail(format!("the claim of {key} is lengthened, to {until_ms:?}"));
+            self.fail(format!("the claim of {key} is extended, to {until_ms:?}"));
         }
         let words: Vec<&[u8]> = args(&change.request).collect();
         if is_renewal(&words) && before.expires_at_ms.is_some_and(|before| until_ms.is_some_and(|until| until < before))
@@ -111,15 +118,14 @@ impl Checker {
 
     fn end_hold(&mut self, change: &Change, mut hold: Hold, lock: &mut LockRecord, via_lockgate: bool) {
         let owner = hold.hold_id.owner();
-        // A hold that data loss may have restored continues with a new fence when its owner acquires again.
-        let next = change.after.as_deref().map(HoldId::parse).filter(|_| self.had_data_loss);
-        let continues = next.is_some_and(|(hold_id, is_claim)| !is_claim && hold_id.owner() == owner);
-        if via_lockgate
-            && matches!(change.cause, ChangeCause::Client(_))
+        let is_by_node = via_lockgate && matches!(change.cause, ChangeCause::Client(_));
+        let is_owners_hold = |(hold_id, is_claim): (HoldId, bool)| !is_claim && hold_id.owner() == owner;
+        // A hold from before a failover continues with a new fence when its owner acquires again.
+        let continues = is_by_node
             && !hold.is_claim
-            && !hold.is_provisional
-            && !continues
-        {
+            && change.after.as_deref().map(HoldId::parse).is_some_and(is_owners_hold)
+            && !self.enforces(Check::FenceKept, hold.predates_failover);
+        if is_by_node && !hold.is_claim && !hold.is_provisional && !continues {
             let fence = match hold.hold_id {
                 HoldId::Fenced(_, fence) => Some(fence),
                 _ => None,
@@ -139,7 +145,7 @@ impl Checker {
                         Some((None, _)) => intent.owner.is_empty(),
                         Some((Some(owner), fence)) => intent.owner == owner && intent.fence == fence,
                         // A node may undo a grant without a client's intent, but must not report that grant afterwards.
-                        None if is_undo => intent.is_from_disconnect && intent.owner == owner,
+                        None if is_undo => intent.connection.is_some() && intent.owner == owner,
                         None => {
                             intent.owner == owner && intent.fence.is_none_or(|intent_fence| Some(intent_fence) == fence)
                         }
@@ -169,21 +175,29 @@ impl Checker {
         lock: &mut LockRecord,
     ) -> Hold {
         let (key, cause) = (&change.key[..], change.cause);
+        // Only a stale replica may bring back a hold that has ended.
+        let is_restored = cause == ChangeCause::DataLoss;
+        let must_be_new = matches!(hold_id, HoldId::Fenced(..)) && self.enforces(Check::EndedHoldReturns, is_restored);
         if let Some(at) = lock.past_holds.iter().position(|past| past.hold_id == hold_id) {
-            let past = lock.past_holds.remove(at);
-            // After data loss, an owner may rewrite a lost hold, and a stale replica may restore an ended one.
-            let is_excused = cause == ChangeCause::DataLoss || self.had_data_loss;
-            if !is_excused && matches!(hold_id, HoldId::Fenced(..)) {
+            if must_be_new {
                 self.fail(format!("{hold_id} holds {} once more, after it had ended", key.escape_ascii()));
             }
-            return Hold { is_claim, is_provisional, started_us: self.now_us, undone_us: None, ..past };
+            let (past, started_us) = (lock.past_holds.remove(at), self.now_us);
+            return Hold {
+                is_claim,
+                is_provisional,
+                started_us,
+                undone_us: None,
+                may_be_orphaned: is_restored,
+                ..past
+            };
         }
         if let HoldId::Fenced(_, fence) = hold_id
             && cause != ChangeCause::DataLoss
             && fence <= self.max_returned_fence
         {
             self.fail(format!(
-                "{hold_id} begins to hold {}, but {} has been told",
+                "{hold_id} begins to hold {}, but {} has been returned",
                 key.escape_ascii(),
                 self.max_returned_fence
             ));
@@ -193,16 +207,17 @@ impl Checker {
         if cause != ChangeCause::DataLoss && !is_provisional && !is_transferred {
             self.check_grant_order(key, &hold_id, lock);
         }
-        let begun_us = self.now_us;
         Hold {
             hold_id,
             is_claim,
             is_provisional,
-            started_us: begun_us,
+            started_us: self.now_us,
             is_reported: false,
             reported_on: None,
             is_shared: false,
             undone_us: None,
+            predates_failover: false,
+            may_be_orphaned: false,
         }
     }
 

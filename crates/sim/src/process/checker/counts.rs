@@ -1,7 +1,13 @@
 //! Statistics that show how much a simulation run exercised.
 
+use std::cell::RefCell;
+use std::fmt;
+
+use super::Check;
+use crate::check_counts::CheckCounts;
+
 /// Event counts of one or more runs.
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default)]
 pub struct RunStats {
     /// Acquire calls sent.
     pub calls: u64,
@@ -24,6 +30,7 @@ pub struct RunStats {
     /// Replies in pipelines that were checked.
     pub pipelined: u64,
     pub faults: u64,
+    pub checks: RefCell<CheckCounts<Check>>,
 }
 
 impl RunStats {
@@ -39,5 +46,15 @@ impl RunStats {
         self.releases += other.releases;
         self.pipelined += other.pipelined;
         self.queries += other.queries;
+        self.checks.get_mut().merge(other.checks.into_inner());
+    }
+}
+
+impl fmt::Display for RunStats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let RunStats { calls, grants, waits, victims, writes, changes, extensions, releases, .. } = self;
+        write!(f, "{calls} calls, {grants} grants, {waits} waits, {victims} victims, {writes} guarded writes, ")?;
+        write!(f, "{changes} changes, {extensions} extensions, {releases} releases, {} queries, ", self.queries)?;
+        write!(f, "{} pipelined replies, {} faults\n{}", self.pipelined, self.faults, self.checks.borrow())
     }
 }

@@ -58,6 +58,10 @@ pub struct Hold {
     pub is_shared: bool,
     /// When a node undid the hold without any client requesting it.
     pub undone_us: Option<u64>,
+    /// The hold existed when the upstream was replaced.
+    pub predates_failover: bool,
+    /// No node can be expected to undo the hold: it may belong to a call with an unknown outcome, or a stale replica restored it.
+    pub may_be_orphaned: bool,
 }
 
 /// A key's value and expiry from `since_us` until the next change.

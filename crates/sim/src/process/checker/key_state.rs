@@ -11,6 +11,18 @@ impl Checker {
         Some((fields.owner.to_vec(), fields.fence.0))
     }
 
+    /// The value of the key's current `LOCK.*` hold if a client knows of it; for a free key, that of its last hold. For injected bugs.
+    pub fn current_and_ended_value(&self, key: &[u8]) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
+        let Some(lock) = self.locks.get(key) else { return (None, None) };
+        let last = lock.history.iter().rfind(|state| state.value.is_some());
+        let value = last.filter(|state| state.fields().is_some_and(|fields| !fields.is_claim));
+        let value = value.and_then(|state| state.value.clone());
+        match &lock.hold {
+            Some(hold) => (value.filter(|_| hold.is_reported), None),
+            None => (None, value),
+        }
+    }
+
     /// The current state of `key`, relative to `owner`.
     pub fn key_state(&self, key: &[u8], owner: &[u8]) -> KeyState {
         let is_other = |request: &super::AcquireRequest| {

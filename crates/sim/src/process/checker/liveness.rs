@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::holds::{Hold, HoldId};
-use super::{Call, Checker, ClientId, Key, RECOVERY_US, client_of_owner, format_keys};
+use super::{Call, Check, Checker, ClientId, Key, RECOVERY_US, client_of_owner, format_keys};
 
 /// The longest that a key with waiters may stay free when there are no faults.
 const FREE_KEY_WAIT_MAX_US: u64 = 1_500_000;
@@ -35,10 +35,10 @@ impl Checker {
     }
 
     pub(super) fn check_no_waiter_on_free_key(&self) {
-        if !self.is_fault_free_for(FREE_KEY_WAIT_MAX_US) {
-            return;
-        }
         for call in self.calls.values().filter(|call| call.request.wait_us > 0) {
+            if !self.enforces(Check::FreeKey, !self.is_fault_free_for(FREE_KEY_WAIT_MAX_US)) {
+                continue;
+            }
             let free_since = |key: &Key| match self.locks.get(key) {
                 None => Some(0),
                 Some(lock) => lock.hold.is_none().then_some(lock.free_since_us),
@@ -47,7 +47,7 @@ impl Checker {
             let Some(since) = since.and_then(|since| since.into_iter().max()) else { continue };
             if self.now_us > since.max(call.sent_us) + FREE_KEY_WAIT_MAX_US {
                 self.fail(format!(
-                    "person {} sleeps before a free {:?}",
+                    "client {} is still waiting for the free {:?}",
                     call.request.client_id,
                     format_keys(&call.request.keys)
                 ));
@@ -64,7 +64,7 @@ impl Checker {
             if call.in_cycle_since_us.is_some_and(|since| self.now_us > since + max_us) {
                 let request = &call.request;
                 self.fail(format!(
-                    "person {} waits for {:?} in a deadlock that lasts",
+                    "client {} waits for {:?} in a deadlock that lasts",
                     request.client_id,
                     format_keys(&request.keys)
                 ));
@@ -73,18 +73,18 @@ impl Checker {
     }
 
     pub(super) fn check_no_orphaned_holds(&self) {
-        if !self.is_fault_free_for(ORPHANED_HOLD_MAX_US) {
-            return;
-        }
         for (key, lock) in &self.locks {
             let Some(hold) = &lock.hold else { continue };
             // A `SET NX` value cannot be distinguished from other clients' values, so it stays until it expires, as on Redis.
             let is_known = hold.is_reported
                 || matches!(hold.hold_id, HoldId::SetNx(_))
-                || self.call_for_hold(key, &hold.hold_id).is_some()
-                || self.unknown_outcomes.contains(&(key.clone(), hold.hold_id.owner().to_vec()));
-            if !is_known && self.now_us > hold.started_us + ORPHANED_HOLD_MAX_US {
-                self.fail(format!("{} holds {}, and nobody was told", hold.hold_id, key.escape_ascii()));
+                || self.call_for_hold(key, &hold.hold_id).is_some();
+            let is_excused = hold.may_be_orphaned || !self.is_fault_free_for(ORPHANED_HOLD_MAX_US);
+            if !is_known
+                && self.enforces(Check::OrphanedHold, is_excused)
+                && self.now_us > hold.started_us + ORPHANED_HOLD_MAX_US
+            {
+                self.fail(format!("{} holds {}, and no client knows", hold.hold_id, key.escape_ascii()));
             }
         }
     }
@@ -97,7 +97,7 @@ impl Checker {
             let until = call.sent_us.max(self.last_fault_us + RECOVERY_US) + call.request.wait_us + REPLY_DELAY_MAX_US;
             if self.now_us > until {
                 self.fail(format!(
-                    "person {} has no answer about {:?}",
+                    "client {} has no answer about {:?}",
                     call.request.client_id,
                     format_keys(&call.request.keys)
                 ));
@@ -189,7 +189,9 @@ impl Checker {
             }
             let connection = value.split(|byte| *byte == b'.').nth(1).and_then(|text| std::str::from_utf8(text).ok());
             let connection: u64 = connection?.parse().ok()?;
-            let may_be_another = include_uncertain && self.plan.has_tickets;
+            let may_be_another = include_uncertain
+                && self.plan.has_tickets
+                && hold.reported_on.is_none_or(|reported_on| self.connections.get(&client_id) == Some(&reported_on));
             self.connections.get(&client_id).filter(|known| **known == connection || may_be_another)?;
         } else if !include_uncertain {
             // A waiting `SET NX` is identified only by its connection, so it is not linked to a hold that was granted on another

@@ -3,6 +3,7 @@
 mod calls;
 mod changes;
 mod counts;
+mod excuses;
 mod holds;
 mod key_state;
 mod liveness;
@@ -15,6 +16,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use counts::RunStats;
+pub use excuses::Check;
+use excuses::UnknownOutcome;
 pub use holds::HoldId;
 use holds::LockRecord;
 use order::Ticket;
@@ -29,6 +32,10 @@ pub type Key = Vec<u8>;
 
 /// The time allowed after a fault for links to reconnect and nodes to rediscover each other. Strict checks resume afterwards.
 const RECOVERY_US: u64 = 5_000_000;
+/// Without faults, all nodes learn within this time that a waiter has joined, changed or left.
+const PROPAGATION_US: u64 = 700_000;
+/// How long a queue position can outlive its call. A node reserves it for five seconds.
+const POSITION_RETENTION_US: u64 = 5_000_000 + PROPAGATION_US;
 
 /// The parameters of an acquire call.
 #[derive(Debug, Clone)]
@@ -85,6 +92,8 @@ struct Call {
     promoted: Option<(u64, u8)>,
     /// A CANCEL, release or newer call of the same owner may end this call early.
     may_end: bool,
+    /// Another call of the same owner may be at work on one of the keys, and may write the grant that this call receives.
+    has_sibling: bool,
     /// When the call was last in a wait-for cycle.
     last_in_cycle_us: Option<u64>,
     /// The call is in a cycle if every key that it needs counts as an edge.
@@ -108,12 +117,13 @@ struct EndedCall {
 struct ReleaseIntent {
     key: Key,
     owner: Vec<u8>,
-    /// The intent lasts until its command is answered, or forever if the outcome is unknown.
     id: u64,
+    /// The intent lasts until its command is answered, or, counted from this time, can no longer be running.
+    since_us: u64,
+    /// The connection whose closing will end the hold. The intent does not age while it is open.
+    connection: Option<u64>,
     /// If set, the intent applies only to the hold with this fence.
     fence: Option<u64>,
-    /// The intent comes from a disconnect, after which the node releases the ephemeral lock.
-    is_from_disconnect: bool,
 }
 
 /// Checks the lock invariants throughout one simulation run.
@@ -136,14 +146,11 @@ pub struct Checker {
     last_fault_us: u64,
     is_fault_active: bool,
     plan: Plan,
-    /// The upstream may have lost data in this run.
-    pub had_data_loss: bool,
-    /// The upstream's script cache was flushed while links stayed open.
-    pub has_lost_scripts: bool,
+    /// The sum of the forward jumps of each node's clock, in µs.
+    clock_jumps_us: BTreeMap<usize, u64>,
     /// Every CANCEL and PROMOTE of the run.
     waiter_updates: Vec<waiter_updates::WaiterUpdate>,
-    /// The keys and owners with a call whose outcome is unknown.
-    unknown_outcomes: BTreeSet<(Key, Vec<u8>)>,
+    unknown_outcomes: Vec<UnknownOutcome>,
     /// Recent calls that ended without a lock, by keys and owner. There can be several, because each node reserves positions separately.
     ended_calls: BTreeMap<(Vec<Key>, Vec<u8>), Vec<EndedCall>>,
     /// Pollers that were refused and have not given up, by key and value.
@@ -153,6 +160,7 @@ pub struct Checker {
     violation: RefCell<Option<String>>,
     pub counts: RunStats,
 }
+
 impl Checker {
     pub fn new(seed: u64, is_tracing: bool, plan: Plan) -> Self {
         Checker {
@@ -170,10 +178,9 @@ impl Checker {
             last_fault_us: 0,
             is_fault_active: false,
             plan,
-            had_data_loss: false,
-            has_lost_scripts: false,
+            clock_jumps_us: BTreeMap::new(),
             waiter_updates: Vec::new(),
-            unknown_outcomes: BTreeSet::new(),
+            unknown_outcomes: Vec::new(),
             ended_calls: BTreeMap::new(),
             tickets: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -185,6 +192,7 @@ impl Checker {
     /// Sets the time and runs the liveness checks.
     pub fn check_liveness(&mut self, now_us: u64) {
         self.now_us = now_us;
+        self.expire_excuses();
         self.check_no_waiter_on_free_key();
         self.check_no_lasting_deadlock();
         self.check_no_orphaned_holds();
@@ -225,12 +233,17 @@ impl Checker {
     pub fn set_fault_active(&mut self, is_fault_active: bool, message: &str) {
         self.trace(|| format!("---- {message}"));
         self.counts.faults += u64::from(is_fault_active);
+        self.counts.checks.get_mut().record_fault();
         self.is_fault_active = is_fault_active;
         self.last_fault_us = self.now_us;
     }
 
+    pub fn on_clock_step(&mut self, node_index: usize, step_us: i64) {
+        *self.clock_jumps_us.entry(node_index).or_default() += u64::try_from(step_us).unwrap_or(0);
+    }
+
     /// Lowers the required fence to the current time. Called when neither a node nor the server remembers how far a failover moved fences
-    /// ahead of the clock (see `docs/locks.md`).
+    /// ahead of the clock (docs/locks.md, "Corner cases").
     pub fn lower_fence_floor_to_clock(&mut self) {
         self.max_returned_fence = self.max_returned_fence.min(self.now_us);
     }
@@ -239,16 +252,16 @@ impl Checker {
         !self.is_fault_active && self.now_us >= self.last_fault_us + RECOVERY_US + us
     }
 
-    /// Whether a pipeline sent at `sent_us` must have taken effect in order. A retry after a lost link, or after the upstream has
-    /// lost its scripts, runs behind the commands that followed it.
+    /// Whether a pipeline sent at `sent_us` must have taken effect in order. A retry after a lost link runs behind the commands that
+    /// followed it.
     pub fn keeps_pipeline_order(&self, sent_us: u64) -> bool {
-        !self.had_fault_since(sent_us) && !self.has_lost_scripts
+        self.enforces(Check::PipelineOrder, self.had_fault_since(sent_us))
     }
 
     /// Checks that no call is unanswered at the end of the run.
     pub fn check_no_pending_calls(&self) {
         if let Some((call, open)) = self.calls.first_key_value() {
-            self.fail(format!("call {call} of person {} has no answer", open.request.client_id));
+            self.fail(format!("call {call} of client {} has no answer", open.request.client_id));
         }
     }
 }

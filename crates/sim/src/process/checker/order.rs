@@ -1,10 +1,8 @@
 //! Checks the grant order, allowing for priorities, arrival times, PROMOTE, `promote_after` and poll tickets.
 
 use super::holds::{HoldId, LockRecord};
-use super::{AcquireRequest, Call, Checker, EndedCall, client_of_owner};
+use super::{AcquireRequest, Call, Check, Checker, EndedCall, PROPAGATION_US, client_of_owner};
 
-/// Without faults, all nodes know of a new waiter within this time.
-const PROPAGATION_US: u64 = 700_000;
 /// How long order checks are suspended after a forced release. It may remove a claim, whose waiter is unregistered until its node notices.
 const FORCED_RELEASE_GRACE_US: u64 = 1_500_000;
 /// A ticket that expires within this time may already have expired by the node's clock.
@@ -22,6 +20,8 @@ pub struct Ticket {
     certain_us: u64,
     /// The earliest possible start of the ticket: when the last attempt was sent, plus its wait.
     sent_us: u64,
+    /// The latest possible start of the ticket: when the last refusal arrived.
+    pub(super) refused_us: u64,
 }
 
 /// A bound on a waiter's rank. An overtaken waiter is given its lowest priority and latest arrival, and the overtaking one its highest and
@@ -67,7 +67,7 @@ impl Checker {
         // A wait that ended early may have been cancelled, which leaves no ticket.
         let may_be_cancelled = call.request.wait_us > 0 && (self.now_us < waited_until_us || call.may_end);
         let has_none =
-            is_expired || may_be_cancelled || self.plan.has_queue_limit(&ticket_key.0, call.request.client_id);
+            is_expired || may_be_cancelled || self.may_be_full(&ticket_key.0, call.request.client_id, call.sent_us);
         let ticket = Ticket {
             connection: *connection,
             level: *level,
@@ -78,6 +78,7 @@ impl Checker {
                 false => before.filter(continues).map_or(self.now_us, |before| before.certain_us.min(self.now_us)),
             },
             sent_us: waited_until_us,
+            refused_us: self.now_us,
         };
         self.tickets.insert(ticket_key, ticket);
     }
@@ -99,10 +100,10 @@ impl Checker {
         let was_recent_holder = lock.past_holds.last().is_some_and(|past| {
             past.hold_id.owner() == hold_id.owner() && past.started_us + PROPAGATION_US > self.now_us
         });
-        if !self.is_fault_free_for(PROPAGATION_US) || was_forced || is_passthrough || was_recent_holder {
-            return;
-        }
-        let Some(next) = self.best_rank(key, hold_id) else { return };
+        let is_excused = !self.is_fault_free_for(PROPAGATION_US) || was_forced || is_passthrough || was_recent_holder;
+        let next = if is_excused { None } else { self.best_rank(key, hold_id) };
+        self.enforces(Check::GrantOrder, next.is_none());
+        let Some(next) = next else { return };
         for call in self.calls.values() {
             if self.is_certainly_waiting(call, key, self.now_us, lock)
                 && self.ranks_ahead(call.worst_rank(self.now_us), next)
@@ -111,7 +112,7 @@ impl Checker {
                 if !call.matches_hold(hold_id) {
                     let (client_id, level, key) = (one.client_id, one.level, key.escape_ascii());
                     self.fail(format!(
-                        "{hold_id} begins to hold {key}, before person {client_id} who waits for it since {since} at level {level}"
+                        "{hold_id} begins to hold {key}, before client {client_id} who waits for it since {since} at level {level}"
                     ));
                 }
             }

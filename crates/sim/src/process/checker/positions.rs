@@ -1,21 +1,27 @@
 //! Checks the queue positions and waiters reported by POSITION, PROMOTE, CANCEL, QUEUE and INFO.
 
 use super::holds::LockRecord;
-use super::{AcquireRequest, Call, Checker, EndedCall, Key, RECOVERY_US};
+use super::{AcquireRequest, Call, Check, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US};
 use crate::process::connection::Reply;
 use lockgate_core::domain::PriorityLevel;
 
-/// Without faults, all nodes learn within this time that a waiter joined or left.
-const PROPAGATION_US: u64 = 700_000;
-/// Upper bound on how long a queue position can outlive its call.
-const POSITION_RETENTION_US: u64 = 6_000_000;
+/// How long a query waits for other nodes.
+const RPC_TIMEOUT_US: u64 = 200_000;
 /// The highest network latency at which other nodes still answer an RPC within 200 ms.
 const RPC_SAFE_LATENCY_MS: u64 = 20;
 
 impl Checker {
-    /// Whether RPCs between nodes are certain to complete before their timeout.
-    fn are_rpcs_reliable(&self) -> bool {
-        self.plan.max_latency_ms <= RPC_SAFE_LATENCY_MS && self.is_fault_free_for(RECOVERY_US)
+    /// Whether a query sent at `sent_us` must have heard from every node. One that took less than the timeout did not leave a node out.
+    fn has_all_nodes(&self, sent_us: u64) -> bool {
+        let is_in_time = self.plan.node_count == 1
+            || self.plan.max_latency_ms <= RPC_SAFE_LATENCY_MS
+            || self.now_us < sent_us + RPC_TIMEOUT_US;
+        self.enforces(Check::WaitersListed, !is_in_time || !self.is_fault_free_for(PROPAGATION_US))
+    }
+
+    /// Whether a rule limits the key's queue for this client, and the limit may have been reached since `sent_us`.
+    pub(super) fn may_be_full(&self, key: &[u8], client_id: ClientId, sent_us: u64) -> bool {
+        self.plan.queue_limit(key, client_id).is_some_and(|limit| self.max_waiters(key, sent_us) >= limit)
     }
 
     /// Checks the reply to POSITION or PROMOTE: a position, 0 for the holder, or nil.
@@ -39,7 +45,7 @@ impl Checker {
                 let (min, max) = (self.best_position(key, owner, sent_us), self.max_waiters(key, sent_us) + 1);
                 let is_fault_free = self.is_fault_free_for(POSITION_RETENTION_US);
                 if is_fault_free && !(min..=max).contains(&(position as usize)) {
-                    self.fail(format!("{owner_name} is number {position} before {key_name}, not {min} to {max}"));
+                    self.fail(format!("{owner_name} has position {position} for {key_name}, not {min} to {max}"));
                 }
             }
             None => {
@@ -51,11 +57,11 @@ impl Checker {
                 });
                 let had_lock =
                     self.was_ever(key, sent_us.saturating_sub(PROPAGATION_US), |state| state.has_owner(owner));
-                if self.are_rpcs_reliable() && is_waiting && !had_lock {
+                if self.has_all_nodes(sent_us) && is_waiting && !had_lock {
                     self.fail(format!("{owner_name} waits for {key_name}, and it is said not to"));
                 }
             }
-            Some(other) => self.fail(format!("{other} is no place of {owner_name} before {key_name}")),
+            Some(other) => self.fail(format!("{other} is not a position of {owner_name} for {key_name}")),
         }
     }
 
@@ -99,12 +105,12 @@ impl Checker {
 
     /// The calls that are certainly waiting. Empty if some node may not answer in time.
     fn certain_waiters(&self, key: &[u8], sent_us: u64) -> impl Iterator<Item = &Call> {
-        let are_rpcs_reliable = self.are_rpcs_reliable();
+        let has_all_nodes = self.has_all_nodes(sent_us);
         let lock = self.lock_record(key);
         self.calls.values().filter(move |call| {
             // A call whose grant is in flight is no longer waiting.
             let is_granted = || self.was_ever(key, call.sent_us, |state| call.matches_value(state.value.as_deref()));
-            are_rpcs_reliable && self.is_certainly_waiting(call, key, sent_us, lock) && !is_granted()
+            has_all_nodes && self.is_certainly_waiting(call, key, sent_us, lock) && !is_granted()
         })
     }
 
@@ -148,7 +154,13 @@ impl Checker {
         if entries.len() > max {
             self.fail(format!("QUEUE of {key_name} has {} entries, and {max} can wait", entries.len()));
         }
-        for (owner, level) in &entries {
+        for (index, (owner, level)) in entries.iter().enumerate() {
+            let best_position = self.best_position(key, owner, sent_us);
+            if index + 1 < best_position {
+                self.fail(format!(
+                    "QUEUE of {key_name} has entry {index} ahead of position {best_position}: {entries:?}"
+                ));
+            }
             let is_match = |call: &Call| {
                 let (lowest, highest) = call.level_range_at(sent_us);
                 // A multi-key call waits with the priority of each key's rule.
@@ -163,12 +175,12 @@ impl Checker {
             });
             if !is_known && !is_poller && !was_known && !had_lock {
                 let owner_name = owner.escape_ascii();
-                self.fail(format!("QUEUE of {key_name} has {owner_name} at level {level}, and nobody asks so"));
+                self.fail(format!("QUEUE of {key_name} has {owner_name} at level {level}, which matches no call"));
             }
         }
         let is_missing = |call: &&Call| !entries.iter().any(|(owner, _)| call.listed_owner() == *owner);
         if let Some(call) = self.certain_waiters(key, sent_us).find(is_missing) {
-            self.fail(format!("QUEUE of {key_name} does not have person {}: {entries:?}", call.request.client_id));
+            self.fail(format!("QUEUE of {key_name} does not have client {}: {entries:?}", call.request.client_id));
         }
     }
 }

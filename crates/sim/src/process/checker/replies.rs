@@ -1,16 +1,14 @@
 //! Checks that each reply matches the upstream's state at some moment between request and reply.
 
 use super::holds::{HoldId, KeyVersion};
-use super::{AcquireRequest, Call, Checker, Key, format_keys};
+use super::{AcquireRequest, Call, Check, Checker, Key, POSITION_RETENTION_US, format_keys};
 use crate::process::connection::Reply;
 use lockgate_store::value::LockValue;
 
 /// How early a timeout may fire because of clock inaccuracy.
 const CLOCK_TOLERANCE_US: u64 = 20_000;
-/// The maximum skew of a node's clock in runs without clock jumps.
+/// The maximum skew of a node's clock when the node starts.
 const SKEW_MAX_US: u64 = 2_100_000;
-/// Upper bound on how long a queue position can outlive its call.
-const POSITION_RETENTION_US: u64 = 6_000_000;
 
 impl Checker {
     /// The states of `key` since `from_us`. A change in that exact microsecond may have come before or after, so both states are included.
@@ -40,22 +38,19 @@ impl Checker {
         let Call { request, sent_us: since_us, level_range: (lowest, highest), .. } = call;
         let since_us = *since_us;
         // A newer call can receive the grant that was written for an older call of the same owner, with the older call's options.
-        let is_older = |((keys, owner), _): (&(Vec<Key>, Vec<u8>), _)| {
-            *owner == request.owner && keys.iter().any(|key| request.keys.contains(key))
-        };
-        let is_only_call = self.has_distinct_owners() && !self.ended_calls.iter().any(is_older);
+        let is_only_call = self.enforces(Check::GrantOptions, call.has_sibling && request.value.is_none());
         for (key, fence) in request.keys.iter().zip(fences) {
             let hold_id = match &request.value {
                 Some(value) => HoldId::SetNx(value.clone()),
                 None => HoldId::Fenced(request.owner.clone(), *fence),
             };
             let is_single = request.keys.len() == 1 && request.value.is_none();
-            if !is_only_call && request.value.is_none() {
+            if !is_only_call {
                 // Any call of the owner may have written the hold, so only check that it existed while this call was pending.
                 if !self.was_ever(key, since_us, |state| state.is_held_by(&request.owner, Some(*fence))) {
                     let history = self.history_since(key, since_us);
                     self.fail(format!(
-                        "{hold_id} is told of {}, and never held it since: {history:?}",
+                        "{hold_id} was granted {}, and never held it since: {history:?}",
                         key.escape_ascii()
                     ));
                 }
@@ -76,7 +71,7 @@ impl Checker {
                 let level = request.level;
                 let history = self.history_since(key, since_us);
                 self.fail(format!(
-                    "{hold_id} is told of {}, and it was never written with a lease of {:?} at level {level}: {history:?}",
+                    "{hold_id} was granted {}, and it was never written with a lease of {:?} at level {level}: {history:?}",
                     key.escape_ascii(),
                     request.leases
                 ));
@@ -86,18 +81,18 @@ impl Checker {
 
     /// Checks that a refusal has a cause: a timeout, a competing holder or waiter, or a command that ended the call.
     pub(super) fn check_refusal_cause(&self, request: &AcquireRequest, since_us: u64, refusal: &str, may_end: bool) {
-        if self.had_fault_since(since_us) || may_end {
+        if !self.enforces(Check::RefusalCause, self.had_fault_since(since_us) || may_end) {
             return;
         }
         let code = refusal.split(' ').next().unwrap_or_default();
-        let is_full = || request.keys.iter().any(|key| self.plan.has_queue_limit(key, request.client_id));
+        let is_full = || request.keys.iter().any(|key| self.may_be_full(key, request.client_id, since_us));
         let was_data = || request.keys.iter().any(|key| self.was_ever(key, since_us, KeyVersion::is_data));
         match code {
             // An absolute expiry is compared with both the upstream's clock and the node's.
             "nil" if request.expires_at_ms.is_some_and(|expires_at_ms| self.may_have_expired(expires_at_ms)) => {}
             "nil" if request.wait_us > 0 => {
                 if self.now_us + CLOCK_TOLERANCE_US < since_us + request.wait_us {
-                    self.fail(format!("person {} is answered nil before its time", request.client_id));
+                    self.fail(format!("client {} is answered nil before its wait ended", request.client_id));
                 }
             }
             "nil" => {
@@ -114,18 +109,19 @@ impl Checker {
                         })
                 };
                 if !keys.iter().any(|key| self.was_ever(key, since_us, is_blocking) || had_waiters(key)) {
-                    self.fail(format!("person {} is answered nil, and nothing was in its way", request.client_id));
+                    self.fail(format!("client {} is answered nil, and nothing was in its way", request.client_id));
                 }
             }
             "DEADLOCK" => {}
             "QUEUEFULL" if is_full() => {}
             "ERR" if refusal.contains("is not a lock") && was_data() => {}
-            _ => self.fail(format!("person {} is answered an error out of nowhere: {refusal}", request.client_id)),
+            _ => self.fail(format!("client {} is answered an error without a cause: {refusal}", request.client_id)),
         }
     }
 
     pub(super) fn may_have_expired(&self, expires_at_ms: u64) -> bool {
-        self.plan.faults.has_clock_jumps() || expires_at_ms.saturating_mul(1000) <= self.now_us + SKEW_MAX_US
+        let jumps_us = self.clock_jumps_us.values().max().unwrap_or(&0);
+        expires_at_ms.saturating_mul(1000) <= self.now_us + SKEW_MAX_US + jumps_us
     }
 
     /// Checks the reply to EXTEND.
@@ -270,7 +266,10 @@ impl Checker {
         self.check_waiter_count(key, sent_us, reply_field("waiters"));
         if !self.was_ever(key, sent_us, is_match) {
             let history = self.history_since(key, sent_us);
-            self.fail(format!("INFO of {} never was so: {reply:?}, but {history:?}", key.escape_ascii()));
+            self.fail(format!(
+                "INFO of {} matches no state of the key: {reply:?}, but {history:?}",
+                key.escape_ascii()
+            ));
         }
     }
 }

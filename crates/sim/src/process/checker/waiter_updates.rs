@@ -1,9 +1,6 @@
 //! Tracks how CANCEL and PROMOTE may have affected pending calls.
 
-use super::{AcquireRequest, Checker, Key};
-
-/// Without faults, all nodes learn of a change to a waiter within this time.
-const PROPAGATION_US: u64 = 700_000;
+use super::{AcquireRequest, Checker, Key, PROPAGATION_US};
 
 impl Checker {
     /// Records the start of a CANCEL, or of a PROMOTE to `level`. It may affect the owner's pending calls, and calls that start before it
@@ -25,7 +22,7 @@ impl Checker {
         let now_us = self.now_us;
         self.waiter_updates[update_index].finished_us = Some(now_us);
         let WaiterUpdate { key, owner, level, sent_us, .. } = &self.waiter_updates[update_index];
-        let Some(level) = level.filter(|_| was_promoted && self.has_distinct_owners()) else { return };
+        let Some(level) = level.filter(|_| was_promoted) else { return };
         let overlaps = |other: &WaiterUpdate| {
             other.key == *key
                 && other.owner == *owner
@@ -38,7 +35,7 @@ impl Checker {
         for call in self.calls.values_mut() {
             let is_target =
                 call.request.owner == owner && call.request.keys == [key.clone()] && call.request.value.is_none();
-            if is_unambiguous && is_target && call.sent_us < sent_us {
+            if is_unambiguous && is_target && !call.has_sibling && call.sent_us < sent_us {
                 call.promoted = Some((now_us + PROPAGATION_US, level));
             }
         }
@@ -73,8 +70,9 @@ pub struct WaiterUpdate {
     key: Key,
     owner: Vec<u8>,
     level: Option<u8>,
-    sent_us: u64,
-    finished_us: Option<u64>,
+    pub(super) sent_us: u64,
+    /// When the command was answered, or could no longer be running.
+    pub(super) finished_us: Option<u64>,
 }
 
 impl WaiterUpdate {

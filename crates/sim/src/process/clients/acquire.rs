@@ -15,11 +15,13 @@ const POLLS_MAX: u8 = 8;
 
 impl Client {
     /// Sends an acquire call and reports it to the checker. Sometimes disconnects before the reply.
-    async fn send_acquire(&mut self, request: AcquireRequest, args: &[&[u8]], is_ephemeral: bool) {
+    async fn send_acquire(&mut self, mut request: AcquireRequest, args: &[&[u8]], is_ephemeral: bool) {
+        self.world.inject_request_bugs(&mut request);
         let coverage_case =
             self.coverage_case(args, &request.keys, if request.value.is_some() { b"" } else { &request.owner });
         let call = self.world.checker(|checker| checker.on_acquire(request.clone()));
-        let reply = self.call_or_abandon(args).await;
+        let reply = self.call_or_abandon(args).await.filter(|_| !self.world.loses_grant(&request));
+        self.world.record_bug_triggers(&request, &reply);
         self.world.record_coverage(&coverage_case, reply.as_ref().and_then(Option::as_ref));
         self.handle_acquire_reply(call, request, reply, is_ephemeral);
     }
@@ -37,7 +39,7 @@ impl Client {
             None | Some(None) => {
                 if is_ephemeral {
                     for key in &keys {
-                        self.world.checker(|checker| checker.add_disconnect_intent(key, &owner));
+                        self.add_disconnect_intent(key, &owner);
                     }
                 }
                 match reply {
@@ -56,7 +58,7 @@ impl Client {
             Some(Some(Reply::Array(fences))) => fences.into_iter().map(expect_fence).collect(),
             Some(Some(Reply::Nil)) => return self.world.checker(|checker| checker.on_refused(call, "nil")),
             Some(Some(Reply::Error(line))) => return self.world.checker(|checker| checker.on_refused(call, &line)),
-            Some(Some(other)) => panic!("no answer to a call: {other:?}"),
+            Some(Some(other)) => panic!("unexpected reply to a call: {other:?}"),
         };
         self.world.checker(|checker| checker.on_granted(call, &fences));
         self.pending_poll = None;

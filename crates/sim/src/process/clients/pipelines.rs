@@ -120,8 +120,9 @@ impl Client {
         let commands: Vec<_> = (0..self.rng.usize(2..=16))
             .map(|_| (self.rng.usize(..keys), PrivateCommand::random(&mut self.rng)))
             .collect();
-        let lines: Vec<String> =
+        let mut lines: Vec<String> =
             commands.iter().map(|(key, command)| command.command_line(&format!("{prefix}.{key}"))).collect();
+        self.world.inject_pipeline_bugs(&mut lines);
         let sent_us = self.world.net.unix_us();
         let replies_to_read = self.send_pipeline(&lines).await;
         for (at, (key, command)) in commands.into_iter().enumerate() {
@@ -212,7 +213,7 @@ impl Client {
 
     /// Sends the commands, mostly in one burst. Returns how many replies to read before disconnecting.
     async fn send_pipeline(&mut self, lines: &[String]) -> usize {
-        self.world.checker(|checker| checker.trace(|| format!("person {} pipelines {lines:?}", self.id)));
+        self.world.checker(|checker| checker.trace(|| format!("client {} pipelines {lines:?}", self.id)));
         let Some(conn) = &self.conn else { return 0 };
         for line in lines {
             conn.send(&line.split(' ').collect::<Vec<_>>());

@@ -71,7 +71,10 @@ impl Client {
                 self.handle_position_reply(&key, &owner, sent_us, reply, true);
             }
             _ => {
-                if let Some(Reply::Array(reply)) = self.call_with_coverage(&key, &owner, &[b"LOCK.QUEUE", &key]).await {
+                if let Some(Reply::Array(mut reply)) =
+                    self.call_with_coverage(&key, &owner, &[b"LOCK.QUEUE", &key]).await
+                {
+                    self.world.inject_queue_bugs(&mut reply);
                     self.world.checker(|checker| checker.check_queue_reply(&key, sent_us, &reply));
                 }
             }

@@ -32,7 +32,7 @@ impl Client {
         };
         // An ephemeral hold that may still exist is released on disconnect at the latest.
         if held.is_ephemeral && !reply.as_ref().is_some_and(|(reply, _)| *reply == Reply::Integer(1)) {
-            self.world.checker(|checker| checker.add_disconnect_intent(&held.key, &owner));
+            self.add_disconnect_intent(&held.key, &owner);
         }
         // Without a definite reply the release may still run, so its intent stays.
         if let Some((reply, intent)) = reply
@@ -127,7 +127,7 @@ impl Client {
         }
         // An ephemeral hold that may still exist is released on disconnect at the latest.
         for held in ended.iter().filter(|held| held.is_ephemeral) {
-            self.world.checker(|checker| checker.add_disconnect_intent(&held.key, &owner));
+            self.add_disconnect_intent(&held.key, &owner);
         }
     }
 
@@ -209,7 +209,7 @@ impl Client {
                 self.held.retain(|held| held.key != key);
             }
             Some(Reply::Error(line)) if line.starts_with("UNAVAILABLE") => {}
-            Some(other) => panic!("no answer to GUARD: {other:?}"),
+            Some(other) => panic!("unexpected reply to GUARD: {other:?}"),
         }
     }
 

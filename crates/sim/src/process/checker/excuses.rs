@@ -1,0 +1,84 @@
+//! The lifetime of excuses. A command with an unknown outcome may still take effect for a while, and so excuses something on its key.
+//! Each such excuse is dropped once the command can no longer be running.
+
+use super::{Checker, Key, POSITION_RETENTION_US, PROPAGATION_US};
+
+/// The most one-way trips that a command can take without faults. A pipeline may run six commands one after the other.
+const MAX_TRIPS: u64 = 30;
+
+/// The checks that can be excused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Check {
+    /// Counted for each hold that begins: it is not one that has ended.
+    EndedHoldReturns,
+    /// Counted for each write to a hold that leaves it with its owner: the fence stays the same.
+    FenceKept,
+    /// Counted for each new hold: it overtakes no waiter.
+    GrantOrder,
+    /// A grant has the lease, priority and META of its call.
+    GrantOptions,
+    /// A refusal has a cause.
+    RefusalCause,
+    /// Counted periodically for each unreported hold.
+    OrphanedHold,
+    /// Counted periodically for each waiting call.
+    FreeKey,
+    /// A query shows every call that is certainly waiting.
+    WaitersListed,
+    /// Pipelined commands take effect in order.
+    PipelineOrder,
+    /// Counted for each lock at the end of the run: its queue key is gone.
+    LeftoverQueue,
+}
+
+/// A call or transfer that may have given `owner` the lock without its client knowing.
+#[derive(Debug)]
+pub(super) struct UnknownOutcome {
+    pub key: Key,
+    pub owner: Vec<u8>,
+    pub since_us: u64,
+}
+
+impl Checker {
+    /// Counts one occasion for `check`, and returns whether it must be enforced.
+    pub fn enforces(&self, check: Check, is_excused: bool) -> bool {
+        self.counts.checks.borrow_mut().record(check, is_excused)
+    }
+
+    /// Records that this owner may have received the lock without knowing it.
+    pub fn mark_outcome_unknown(&mut self, key: &[u8], owner: &[u8]) {
+        self.unknown_outcomes.push(UnknownOutcome { key: key.to_vec(), owner: owner.to_vec(), since_us: self.now_us });
+    }
+
+    /// Records that another server has taken over. The holds that it has now may get a new fence when their owners ask again.
+    pub fn on_failover(&mut self) {
+        self.locks.values_mut().filter_map(|lock| lock.hold.as_mut()).for_each(|hold| hold.predates_failover = true);
+    }
+
+    /// Drops the excuses whose commands can no longer be running. A fault can delay any command, so it postpones that until the recovery.
+    pub(super) fn expire_excuses(&mut self) {
+        for UnknownOutcome { key, owner, .. } in &self.unknown_outcomes {
+            if let Some(hold) = self.locks.get_mut(key).and_then(|lock| lock.hold.as_mut()) {
+                hold.may_be_orphaned |= hold.hold_id.owner() == owner;
+            }
+        }
+        let now_us = self.now_us;
+        for intent in &mut self.release_intents {
+            if intent.connection.is_some_and(|connection| self.connections.values().any(|open| *open == connection)) {
+                intent.since_us = now_us;
+            }
+        }
+        if !self.is_fault_free_for(0) {
+            return;
+        }
+        let max_us = PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000;
+        let may_be_running = |since_us: u64| now_us < since_us + max_us;
+        self.unknown_outcomes.retain(|unknown| may_be_running(unknown.since_us));
+        self.release_intents.retain(|intent| may_be_running(intent.since_us));
+        self.consumed_intents.retain(|intent| may_be_running(intent.since_us));
+        for update in self.waiter_updates.iter_mut().filter(|update| !may_be_running(update.sent_us)) {
+            update.finished_us.get_or_insert(now_us);
+        }
+        self.tickets.retain(|_, ticket| now_us < ticket.refused_us + POSITION_RETENTION_US);
+    }
+}
