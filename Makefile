@@ -48,17 +48,17 @@ test-release: ## Build the released commit and run it beside today's build
 	LOCKGATE_RELEASED_SOURCE=target/released LOCKGATE_RELEASED_BINARY=target/released/target/debug/lockgate \
 		$(CARGO) test --locked --profile suite --test release -- --include-ignored --skip record_fixtures
 
-# How much `make test-long` plays.
+# The amounts for `make test-long`. DAYS counts runs of the process simulation, and SEEDS those of the wait queue simulation.
 DAYS ?= 20000
-LIVES ?= 1000000
-TOPOLOGY_LIVES ?= 100000
+SEEDS ?= 1000000
+TOPOLOGY_SEEDS ?= 100000
 MINUTES ?= 30
 CONVERSATIONS ?= 100000
-# So many changes of the scripts, and as many of the Rust code, that the proofs must notice; another seed draws others.
+# How many Lua mutants, and how many Rust mutants, the tests must notice. Another seed draws others.
 MUTANTS ?= 6
 MUTANTS_SEED ?= 1
 
-test-long: test-release ## The long form: Redis' own suite and redis-py's tests through Lockgate, many lives, days and histories; hours
+test-long: test-release ## The long form: Redis' own suite and redis-py's tests through Lockgate, long simulations and histories; hours
 	@scripts/setup-tests.sh
 	@scripts/setup-suites.sh
 	@scripts/setup-mutants.sh
@@ -69,9 +69,10 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 	UNITS=redis-py-cluster EXPECTED=tests/suites/expected-cluster.txt \
 		tests/suites/compare.sh target/suites/cluster target/release/lockgate
 	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test proxy differential::random_conversations_are_the_same_through
-	LOCKGATE_SEEDS=$(LIVES) $(CARGO) test --release --locked --lib no_life_of_a_lock
-	LOCKGATE_SEEDS=$(TOPOLOGY_LIVES) $(CARGO) test --release --locked --lib -- no_life_with no_short_life
-	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked --lib proxy::simulation
+	LOCKGATE_SEEDS=$(SEEDS) $(CARGO) test --release --locked -p lockgate-sim wait_queue::lock_invariants_hold_in_random_runs
+	LOCKGATE_SEEDS=$(TOPOLOGY_SEEDS) $(CARGO) test --release --locked -p lockgate-sim -- wait_queue::lock_invariants_hold_with \
+		invariants_hold_with_empty_restarts
+	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked -p lockgate-sim process::
 	LOCKGATE_PAIRS=2000000 $(CARGO) test --release --locked --test locks residue::
 	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test security handshakes_leave
 	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories
