@@ -295,7 +295,7 @@ def mutants_of(file, text):
 def whole(name, texts):
     """A script with what it includes."""
     text = texts[name]
-    for part in ("ask", "turn", "queue", "fence", "holds", "look"):
+    for part in ("ask", "turn", "lib/queue", "lib/fence", "lib/holds", "look"):
         text = text.replace(f"-- include {part}.lua\n", texts[f"{part}.lua"])
     return text
 

@@ -21,19 +21,19 @@ class Proof:
     environment: tuple = ()
     # Tests with these in their names are left out.
     without: tuple = ()
-    # `--lib`, or the name of a file in tests/.
-    program: str = "--lib"
+    # The name of a library of the workspace, or of a file in tests/.
+    program: str = "lockgate_sim"
     # What takes more of a processor does not end by itself: it is caught.
     cpu_s: int = 60
     # How long it takes at most on a machine that has other things to do; the same.
     limit_s: int = 300
 
 
-CONFORMANCE = ("every", "claims", "refused", "foreign")
-SCRIPTS = Proof("scripts", tuple(f"store::conformance::{name}" for name in CONFORMANCE))
-LIVES_BY_SCRIPTS = Proof("model of the scripts", ("store::conformance::the_model",))
-DAYS = Proof("days", ("proxy::simulation::no_day",), (("LOCKGATE_DAYS", "40"),), cpu_s=300, limit_s=600)
-EXACT = Proof("exact models", ("store::conformance::exact",))
+CONFORMANCE = ("random_calls", "claims", "denied_commands", "foreign_data")
+SCRIPTS = Proof("scripts", tuple(f"conformance::{name}" for name in CONFORMANCE))
+LIVES_BY_SCRIPTS = Proof("model of the scripts", ("conformance::simulation_model",))
+DAYS = Proof("days", ("process::invariants_hold",), (("LOCKGATE_DAYS", "40"),), cpu_s=300, limit_s=600)
+EXACT = Proof("exact models", ("conformance::exact",))
 FOR_LUA = [SCRIPTS, LIVES_BY_SCRIPTS, EXACT, DAYS]
 
 
@@ -44,47 +44,46 @@ def for_lua(file: str) -> list[Proof]:
     return FOR_LUA
 
 
-UNITS = Proof("unit tests", ("locks::", "store::", "coordinator::"), without=("simulation", "conformance"))
-FEW_LIVES = Proof("lives", ("locks::simulation",), (("LOCKGATE_SEEDS", "300"),))
-FEW_DAYS = Proof("days", ("proxy::simulation",), (("LOCKGATE_DAYS", "15"),))
+UNITS = [Proof("unit tests", (), program=f"lockgate_{crate}") for crate in ("core", "store", "engine")]
+FEW_LIVES = Proof("lives", ("wait_queue::",), (("LOCKGATE_SEEDS", "300"),))
+FEW_DAYS = Proof("days", ("process::",), (("LOCKGATE_DAYS", "15"),))
 # What CI plays of lives and days.
-LIVES = Proof("more lives", ("locks::simulation",), cpu_s=120)
-QUORUM = Proof("lives of a quorum", ("store::quorum::simulation",), (("LOCKGATE_SEEDS", "15"),), cpu_s=120)
-MORE_DAYS = Proof("more days", ("proxy::simulation::no_day",), cpu_s=300, limit_s=900)
+LIVES = Proof("more lives", ("wait_queue::",), cpu_s=120)
+QUORUM = Proof("lives of a quorum", ("quorum::",), (("LOCKGATE_SEEDS", "15"),), cpu_s=120)
+MORE_DAYS = Proof("more days", ("process::invariants_hold",), cpu_s=300, limit_s=900)
 
 
 def for_rust(file, is_brief):
     """What a change of that file is shown: whatever runs it."""
     if "/quorum/" in file:
-        return [UNITS, QUORUM]
-    of_scripts, of_lives = [SCRIPTS, LIVES_BY_SCRIPTS] * ("/store/" in file), [FEW_LIVES] * ("/locks/" in file)
+        return [*UNITS, QUORUM]
+    of_scripts, of_lives = [SCRIPTS, LIVES_BY_SCRIPTS] * ("crates/store/" in file), [FEW_LIVES] * ("/locks/" in file)
     whole = [] if is_brief else [LIVES] * ("/locks/" in file) + [MORE_DAYS]
-    return [UNITS, *of_scripts, *of_lives, FEW_DAYS, *whole]
+    return [*UNITS, *of_scripts, *of_lives, FEW_DAYS, *whole]
 
 
 # Tests of the whole program on real servers, by what they are about.
 OF_ALL = ("locks/family", "locks/queue", "locks/release")
 WITH_SERVERS = {
-    "src/store/quorum": ("upstream/quorum",),
-    "src/store/nodes": ("locks/nodes", "locks/crash"),
-    "src/coordinator/acquire": (*OF_ALL, "security/users", "locks/wait_replicas"),
-    "src/coordinator/deadlock": ("locks/deadlocks",),
-    "src/coordinator/keepalive": ("locks/family", "locks/heal", "locks/upstream", "proxy/doors"),
-    "src/coordinator/leases": ("operations/events",),
-    "src/locks/wait_graph": ("locks/deadlocks",),
-    "src/coordinator/list": ("locks/family", "operations/locks_cli", "upstream/quorum"),
-    "src/coordinator/replicas": ("locks/wait_replicas",),
-    "src/coordinator/section": ("operations/config", "operations/health", "operations/admin"),
-    "src/coordinator/shadow": ("locks/modes", "locks/set_nx"),
-    "src/coordinator/stats": ("operations/events", "operations/admin", "locks/family"),
-    "src/coordinator/mod": (*OF_ALL, "locks/engine"),
-    "src/coordinator/nodes": ("locks/nodes", "locks/order"),
-    "src/coordinator/peers": ("locks/nodes", "locks/order"),
-    "src/coordinator/queue": ("locks/queue", "locks/nodes", "locks/family"),
-    "src/coordinator/watch": ("locks/hints", "locks/nodes", "upstream/upstream_misfit", "operations/health"),
-    "src/coordinator/bound": ("locks/upstream", "locks/family"),
-    "src/coordinator/set_nx": ("locks/set_nx", "locks/set_nx_queue"),
-    "src/coordinator/house": ("locks/nodes", "locks/crash"),
+    "crates/store/src/quorum": ("upstream/quorum",),
+    "crates/store/src/nodes": ("locks/nodes", "locks/crash"),
+    "crates/engine/src/call/acquire": (*OF_ALL, "security/users", "locks/wait_replicas"),
+    "crates/engine/src/deadlock": ("locks/deadlocks",),
+    "crates/engine/src/renewal": ("locks/family", "locks/heal", "locks/upstream", "proxy/doors"),
+    "crates/engine/src/holds": ("operations/events",),
+    "crates/core/src/locks/wait_graph": ("locks/deadlocks",),
+    "crates/engine/src/query/listing": ("locks/family", "operations/locks_cli", "upstream/quorum"),
+    "crates/engine/src/call/grants": ("locks/wait_replicas",),
+    "crates/engine/src/stats/report": ("operations/config", "operations/health", "operations/admin"),
+    "crates/engine/src/stats/shadow": ("locks/modes", "locks/set_nx"),
+    "crates/engine/src/stats": ("operations/events", "operations/admin", "locks/family"),
+    "crates/engine/src/service": (*OF_ALL, "locks/engine"),
+    "crates/engine/src/peers/membership": ("locks/nodes", "locks/order"),
+    "crates/engine/src/peers/cleanup": ("locks/nodes", "locks/crash"),
+    "crates/engine/src/peers": ("locks/nodes", "locks/order"),
+    "crates/engine/src/query": ("locks/queue", "locks/nodes", "locks/family"),
+    "crates/engine/src/watch": ("locks/hints", "locks/nodes", "upstream/upstream_misfit", "operations/health"),
+    "crates/engine/src/call/set_nx": ("locks/set_nx", "locks/set_nx_queue"),
 }
 
 
@@ -122,7 +121,7 @@ def lines_of(span):
 
 
 def built(folder, environment, programs):
-    command = ["cargo", "test", "--locked", "--no-run", "--message-format=json"]
+    command = ["cargo", "test", "--locked", "--workspace", "--no-run", "--message-format=json"]
     for program in programs:
         command += ["--lib"] if program == "--lib" else ["--test", program]
     done = subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -130,8 +129,7 @@ def built(folder, environment, programs):
     for line in done.stdout.splitlines():
         message = json.loads(line)
         if message.get("reason") == "compiler-artifact" and message["profile"]["test"] and message["executable"]:
-            kind = message["target"]["kind"]
-            paths["--lib" if "lib" in kind else message["target"]["name"]] = message["executable"]
+            paths[message["target"]["name"]] = message["executable"]
         elif message.get("reason") == "compiler-message" and message["message"]["level"] == "error":
             told.append(message["message"]["rendered"])
             for span in message["message"]["spans"]:

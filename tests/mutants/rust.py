@@ -63,7 +63,7 @@ def as_lines(text, begin, end, replacement):
 
 def all_mutants(root):
     """Every mutant that cargo-mutants knows, as .cargo/mutants.toml asks."""
-    command = ["cargo", "mutants", "--list", "--json"]
+    command = ["cargo", "mutants", "--workspace", "--list", "--json"]
     done = subprocess.run(command, cwd=root, stdout=subprocess.PIPE, text=True)
     if done.returncode:
         sys.exit("cargo-mutants does not list its mutants: scripts/setup-mutants.sh installs it")
@@ -140,7 +140,7 @@ def with_all(text, numbered):
         first = line()
         numbers = [numbered[mutant] for mutant in mutants]
         others = " && ".join(f"chosen_mutant != {number}" for number in numbers)
-        put(f"\n match crate::mutant::chosen() {{ chosen_mutant if {others} => {{\n{text[opened:closed]}\n }}\n")
+        put(f"\n match lockgate_core::mutant::chosen() {{ chosen_mutant if {others} => {{\n{text[opened:closed]}\n }}\n")
         lines.append((first, line(), mutants))
         for place, mutant in enumerate(mutants):
             first = line()
@@ -191,10 +191,10 @@ class Tree:
             by_file[mutant.file][mutant] = number
         for file, those in by_file.items():
             texts[file], lines[file] = with_all(self.text(file), those)
-        library = self.text("src/lib.rs")
-        texts["src/lib.rs"] = library.replace("pub mod app;\n", "pub mod app;\npub mod mutant;\n", 1)
-        (self.folder / "src").mkdir(exist_ok=True)
-        switch = self.folder / "src" / "mutant.rs"
+        library = self.text("crates/core/src/lib.rs")
+        texts["crates/core/src/lib.rs"] = library + "extern crate self as lockgate_core;\npub mod mutant;\n"
+        (self.folder / "crates/core/src").mkdir(parents=True, exist_ok=True)
+        switch = self.folder / "crates/core/src/mutant.rs"
         if not switch.exists() or switch.read_text() != SWITCH:
             switch.write_text(SWITCH)
         self.holds(texts)
