@@ -116,7 +116,7 @@ impl Process {
         let lock_service = worker.lock_service();
         lock_service.shut_down();
         let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
-        lock_service.announce_shutdown();
+        lock_service.membership().announce_shutdown();
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 

@@ -4,9 +4,9 @@ use super::holds::{Hold, HoldId, KeyVersion, LockRecord};
 use super::{Check, Checker, ReleaseIntent};
 use crate::process::plan::PRIVATE_PREFIX;
 use crate::redis::server::{Change, ChangeCause};
+use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::args::args;
-use lockgate_store::value::LockValue;
-use lockgate_store::{PROVISIONAL_META, is_renewal, is_transfer, releases_of};
+use lockgate_store::{is_renewal, is_transfer, releases_of};
 
 impl Checker {
     /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
@@ -236,5 +236,5 @@ impl Checker {
 }
 
 fn is_provisional(value: Option<&[u8]>) -> bool {
-    value.and_then(LockValue::parse).is_some_and(|fields| fields.meta == PROVISIONAL_META)
+    value.and_then(LockValue::parse).is_some_and(|fields| fields.is_provisional())
 }

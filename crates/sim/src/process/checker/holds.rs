@@ -1,7 +1,7 @@
 //! The checker's records of holds and of each key's history.
 
 use super::Lease;
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
 
 /// Identifies a hold by its owner and fence, or by the whole value of a `SET NX`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -195,7 +195,7 @@ impl Call {
     fn matches_value(&self, value: Option<&[u8]>) -> bool {
         let AcquireRequest { owner, value: own, .. } = &self.request;
         let Some(value) = value else { return false };
-        match (lockgate_store::value::LockValue::parse(value), own) {
+        match (lockgate_core::value::LockValue::parse(value), own) {
             (Some(fields), None) => fields.owner == owner,
             (Some(fields), Some(_)) => fields.is_claim,
             (None, own) => own.as_deref() == Some(value),

@@ -3,7 +3,7 @@
 use super::holds::{HoldId, KeyVersion};
 use super::{AcquireRequest, Call, Check, Checker, Key, POSITION_RETENTION_US, format_keys};
 use crate::process::connection::Reply;
-use lockgate_store::value::LockValue;
+use lockgate_core::value::LockValue;
 
 /// How early a timeout may fire because of clock inaccuracy.
 const CLOCK_TOLERANCE_US: u64 = 20_000;
