@@ -1,0 +1,214 @@
+//! Evaluates the filters of `CLIENT LIST` and `CLIENT KILL`, which the upstream has already validated.
+
+use std::collections::HashMap;
+
+use super::info::ClientInfo;
+use super::list::{ClientKind, ListEntry, capabilities};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::client::parse_integer;
+
+/// The filters that [`Filters::parse`] supports, except `SKIPME`.
+const SUPPORTED_FILTERS: [&str; 14] = [
+    "id", "type", "addr", "laddr", "user", "maxage", "idle", "flags", "name", "lib-name", "lib-ver", "db", "capa", "ip",
+];
+
+/// The filters of one `CLIENT LIST` or `CLIENT KILL`. A client must match all of them.
+#[derive(Debug, Default)]
+pub struct Filters {
+    /// Keyed by filter name and whether it is negated (`NOT-…`). If a filter is repeated, the last one applies.
+    conditions: HashMap<(&'static str, bool), Vec<Vec<u8>>>,
+    skipped_id: Option<u64>,
+    is_legacy: bool,
+}
+
+impl Filters {
+    /// Parses filters that the upstream has accepted. `caller_id` is the calling client, which `KILL` skips unless `SKIPME no` is given.
+    /// `collects_ids` is set if the upstream combines repeated `ID` filters.
+    ///
+    /// # Errors
+    /// An error line if the upstream supports a filter that Lockgate does not.
+    pub fn parse(args: &[&[u8]], caller_id: u64, is_kill: bool, collects_ids: bool) -> Result<Self, String> {
+        let mut filters = Filters { skipped_id: is_kill.then_some(caller_id), ..Filters::default() };
+        let mut rest = args;
+        while let [arg, value, remainder @ ..] = rest {
+            rest = remainder;
+            let arg = arg.to_ascii_lowercase();
+            if arg == b"skipme" {
+                filters.skipped_id = value.eq_ignore_ascii_case(b"yes").then_some(caller_id);
+                continue;
+            }
+            let (name, is_negated) = match arg.strip_prefix(b"not-") {
+                Some(name) => (name, true),
+                None => (&*arg, false),
+            };
+            let Some(name) = SUPPORTED_FILTERS.into_iter().find(|known| known.as_bytes() == name) else {
+                let arg = String::from_utf8_lossy(&arg).into_owned();
+                return Err(format!("ERR Lockgate does not know the filter '{arg}' of this upstream; use ID instead"));
+            };
+            let mut values = vec![value.to_vec()];
+            if name == "id" {
+                let more = rest.iter().take_while(|arg| parse_integer(arg).is_some()).count();
+                values.extend(rest[..more].iter().map(|id| id.to_vec()));
+                rest = &rest[more..];
+            }
+            let wanted = filters.conditions.entry((name, is_negated)).or_default();
+            if !(name == "id" && collects_ids) {
+                wanted.clear();
+            }
+            wanted.append(&mut values);
+        }
+        // Valkey accepts a trailing `ID` without a number, which matches no client.
+        if let [arg] = rest
+            && arg.eq_ignore_ascii_case(b"id")
+        {
+            filters.conditions.entry(("id", false)).or_default();
+        }
+        Ok(filters)
+    }
+
+    /// The legacy form, `CLIENT KILL addr`.
+    pub fn for_address(addr: &[u8]) -> Self {
+        Filters {
+            conditions: HashMap::from([(("addr", false), vec![addr.to_vec()])]),
+            skipped_id: None,
+            is_legacy: true,
+        }
+    }
+
+    /// Returns the IDs if they are the only filter. Redis lists those clients in the given order, including duplicates.
+    pub fn only_ids(&self) -> Option<impl Iterator<Item = u64>> {
+        let ids =
+            self.conditions.get(&("id", false)).filter(|_| self.conditions.len() == 1 && self.skipped_id.is_none())?;
+        Some(ids.iter().filter_map(|id| parse_integer(id).and_then(|id| u64::try_from(id).ok())))
+    }
+
+    /// Whether this is the legacy form, which has different replies.
+    pub fn is_legacy_form(&self) -> bool {
+        self.is_legacy
+    }
+
+    /// Whether matching needs the upstream's lines for dedicated links.
+    pub fn needs_link_lines(&self) -> bool {
+        self.conditions.keys().any(|(name, _)| matches!(*name, "flags" | "type" | "user"))
+    }
+
+    /// Whether matching depends only on the upstream's line for a link.
+    pub fn depends_only_on_link(&self) -> bool {
+        self.skipped_id.is_none() && self.conditions.keys().all(|(name, _)| matches!(*name, "flags" | "type" | "db"))
+    }
+
+    pub fn matches(&self, client: &ListEntry) -> bool {
+        self.skipped_id != Some(client.client_info().id)
+            && self.conditions.iter().all(|((name, is_negated), values)| {
+                values.iter().any(|value| matches_filter(client, name, value)) != *is_negated
+            })
+    }
+}
+
+/// Whether the client matches one filter value.
+fn matches_filter(client: &ListEntry, name: &str, value: &[u8]) -> bool {
+    let client_info = client.client_info();
+    let number = || parse_integer(value).and_then(|number| u64::try_from(number).ok());
+    // An unset field matches nothing, not even an empty value.
+    let is_set_to = |set: &[u8]| !set.is_empty() && set == value;
+    match name {
+        "id" => number() == Some(client_info.id),
+        "type" => match value.to_ascii_lowercase().as_slice() {
+            b"normal" => client.kind() == ClientKind::Normal,
+            b"pubsub" => client.kind() == ClientKind::PubSub,
+            b"replica" | b"slave" => client.kind() == ClientKind::Replica,
+            // Masters never connect to Lockgate.
+            _ => false,
+        },
+        "addr" => client_info.peer.as_bytes() == value,
+        "laddr" => client_info.local.as_bytes() == value,
+        "user" => client.is_user(value) || injected_bug("user-filter-matches-any-user"),
+        "maxage" => number().is_some_and(|min_secs| client_info.connected_at.elapsed().as_secs() >= min_secs),
+        "idle" => number().is_some_and(|min_secs| client_info.idle_s() >= min_secs),
+        "flags" => {
+            let shown = client.flags();
+            value.iter().all(|flag| shown.contains(flag))
+        }
+        "name" => is_set_to(&client_info.profile().name),
+        "lib-name" => is_set_to(&client_info.profile().lib_name),
+        "lib-ver" => is_set_to(&client_info.profile().lib_ver),
+        "db" => number() == Some(u64::from(client_info.profile().db)),
+        "capa" => value.iter().all(|capability| capabilities(client_info).as_bytes().contains(capability)),
+        "ip" => ip(client_info) == value,
+        _ => false,
+    }
+}
+
+/// The client's address without the port.
+fn ip(client_info: &ClientInfo) -> &[u8] {
+    let host = client_info.peer.rsplit_once(':').map_or(client_info.peer.as_str(), |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']').as_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clients::{ClientOrigin, Profile};
+
+    fn client() -> ListEntry {
+        let profile = Profile { name: b"bob".to_vec(), user: b"ann".to_vec(), db: 3, ..Profile::default() };
+        let origin = ClientOrigin { peer: "127.0.0.1:5".into(), ..ClientOrigin::default() };
+        ListEntry::without_link(ClientInfo::new(1, origin, 9, false, profile).into())
+    }
+
+    fn filter_matches(args: &str) -> bool {
+        let args: Vec<&[u8]> = args.split(' ').map(str::as_bytes).collect();
+        Filters::parse(&args, 99, false, true).expect("known").matches(&client())
+    }
+
+    #[test]
+    fn filters_match_clients_as_the_server_does() {
+        for args in [
+            "ID 7 1",
+            "ID 7 ID 1",
+            "id 1 NAME bob",
+            "NAME x NAME bob",
+            "NOT-NAME x",
+            "TYPE normal",
+            "NOT-TYPE pubsub",
+            "USER ann",
+            "DB 3",
+            "FLAGS NN",
+            "NOT-FLAGS Nx",
+            "IP 127.0.0.1",
+            "ADDR 127.0.0.1:5",
+            "NOT-CAPA r",
+            "MAXAGE 0",
+            "SKIPME yes",
+            "NOT-ID 2 3",
+        ] {
+            assert!(filter_matches(args), "{args}");
+        }
+        for args in [
+            "ID 7",
+            "NAME x",
+            "NAME bob NAME x",
+            "NOT-ID 1",
+            "FLAGS Nx",
+            "LIB-NAME ",
+            "IP 127",
+            "TYPE primary",
+            "CAPA r",
+            "DB 0",
+        ] {
+            assert!(!filter_matches(args), "{args}");
+        }
+    }
+
+    #[test]
+    fn unknown_filter_is_an_error() {
+        assert!(Filters::parse(&[b"SHOE", b"44"], 1, true, false).is_err());
+    }
+
+    #[test]
+    fn last_repeated_filter_wins_unless_the_upstream_combines_ids() {
+        let ids = [&b"ID"[..], b"1", b"ID", b"2"];
+        assert!(!Filters::parse(&ids, 9, true, false).expect("known").matches(&client()));
+        assert!(Filters::parse(&ids, 9, true, true).expect("known").matches(&client()));
+    }
+}

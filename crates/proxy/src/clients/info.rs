@@ -1,0 +1,414 @@
+//! The state of one client that other sessions and threads can read and signal.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+use lockgate_core::domain::{Db, Resp};
+
+/// A request to a session from another client or from the process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum ControlRequest {
+    None = 0,
+    /// Close the connection.
+    Kill,
+    /// End the wait as if it had timed out.
+    UnblockTimeout,
+    /// End the wait with `-UNBLOCKED`.
+    UnblockError,
+}
+
+impl ControlRequest {
+    fn from_number(number: u8) -> ControlRequest {
+        match number {
+            1 => ControlRequest::Kill,
+            2 => ControlRequest::UnblockTimeout,
+            3 => ControlRequest::UnblockError,
+            _ => ControlRequest::None,
+        }
+    }
+}
+
+/// Records that the upstream accepted a client's credentials.
+#[derive(Clone, Copy, Debug)]
+pub struct AuthRecord {
+    /// Identifies the credentials; see [`Registry::hash_credentials`].
+    pub credentials_hash: u64,
+    pub accepted_at: Instant,
+}
+
+/// Client attributes that rarely change.
+#[derive(Clone, Debug, Default)]
+pub struct Profile {
+    /// Set by `CLIENT SETNAME`.
+    pub name: Vec<u8>,
+    /// Set by `CLIENT SETINFO LIB-NAME`.
+    pub lib_name: Vec<u8>,
+    /// Set by `CLIENT SETINFO LIB-VER`.
+    pub lib_ver: Vec<u8>,
+    /// Set by `CLIENT CAPA redirect`.
+    pub can_redirect: bool,
+    /// The authenticated user; `default` before authentication.
+    pub user: Vec<u8>,
+    /// `None` if the client has not authenticated.
+    pub auth: Option<AuthRecord>,
+    pub db: Db,
+    pub resp: Resp,
+}
+
+/// The addresses of a client's connection.
+#[derive(Clone, Debug, Default)]
+pub struct ClientOrigin {
+    /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
+    pub peer: String,
+    /// The address that the client connected to.
+    pub local: String,
+    /// The client's IP address; `None` on a unix socket.
+    pub address: Option<IpAddr>,
+}
+
+/// How a command is executed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommandPath {
+    /// Forwarded on a shared link.
+    Shared,
+    /// Pipelined on the client's dedicated link.
+    Dedicated,
+    /// Run alone, because Lockgate answers the command or inspects its reply.
+    Single,
+}
+
+impl CommandPath {
+    /// The metric labels, in variant order.
+    pub const NAMES: [&str; 3] = ["shared", "own", "single"];
+}
+
+/// The connection state that a session publishes for `CLIENT LIST` and the idle scan.
+#[derive(Default)]
+pub struct ConnectionStatus {
+    /// The client is waiting for a lock in Lockgate.
+    pub is_waiting_for_lock: AtomicBool,
+    /// The client sent `QUIT` with replies turned off. No more input is read, and the client is expected to close the connection.
+    pub is_quitting: AtomicBool,
+    /// A blocking command is running on the dedicated link.
+    pub is_blocked: AtomicBool,
+    /// The numbers of subscribed channels, patterns and shard channels.
+    pub subscriptions: [AtomicU32; 3],
+    /// The number of commands queued in `MULTI`; -1 outside a transaction.
+    pub queued_commands: AtomicI32,
+    /// The number of marker commands that Lockgate added to the transaction.
+    pub queued_markers: AtomicU32,
+    pub is_watching: AtomicBool,
+    pub is_monitor: AtomicBool,
+    pub is_tracking: AtomicBool,
+    /// A refused `HELLO` may have changed the user or name, and the upstream has not been queried yet.
+    pub is_unverified: AtomicBool,
+    /// The ID of the client that receives this client's invalidations: 0 for itself, -1 if tracking is off.
+    pub tracking_redirect: AtomicI64,
+}
+
+impl ConnectionStatus {
+    pub fn is_subscribed(&self) -> bool {
+        self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
+    }
+
+    /// Whether the client is blocked, subscribed or monitoring, which exempts it from the idle timeout.
+    fn is_exempt_from_idle_timeout(&self) -> bool {
+        let flags = [&self.is_waiting_for_lock, &self.is_blocked, &self.is_monitor];
+        flags.iter().any(|flag| flag.load(Ordering::Relaxed)) || self.is_subscribed()
+    }
+}
+
+/// A client's entry in the registry.
+pub struct ClientInfo {
+    /// Lockgate's client ID, never reused within a process.
+    pub id: u64,
+    /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
+    pub peer: String,
+    /// The address that the client connected to.
+    pub local: String,
+    /// The client's IP address; `None` on a unix socket.
+    pub address: Option<IpAddr>,
+    pub fd: i32,
+    pub connected_at: Instant,
+    pub is_unix: bool,
+    profile: Mutex<Profile>,
+    /// When the client last sent a command, in ms after `connected_at`.
+    last_command_ms: AtomicU64,
+    /// When the client was last seen in a long-running operation, in ms after `connected_at`.
+    last_busy_ms: AtomicU64,
+    /// Set by the idle scan. The session makes the final decision to close the connection.
+    is_idle_candidate: AtomicBool,
+    last_command: [AtomicU64; 2],
+    /// The number of commands sent, by [`CommandPath`].
+    command_counts: [AtomicU64; CommandPath::NAMES.len()],
+    signal: AtomicU8,
+    waker: Mutex<Option<Waker>>,
+    /// The upstream's client ID for the dedicated link; 0 if there is none.
+    upstream_id: AtomicU64,
+    /// The number of operations by other clients that are addressing the dedicated link by its upstream ID.
+    pin_count: AtomicU32,
+    /// Another client redirects its invalidations here, so the session must take a dedicated link and keep it.
+    needs_dedicated_link: AtomicBool,
+    /// Notified when the session gets a dedicated link or fails to get one.
+    link_changed: Notify,
+    pub status: ConnectionStatus,
+}
+
+impl ClientInfo {
+    pub fn new(id: u64, origin: ClientOrigin, fd: i32, is_unix: bool, profile: Profile) -> ClientInfo {
+        ClientInfo {
+            id,
+            peer: origin.peer,
+            local: origin.local,
+            address: origin.address,
+            fd,
+            connected_at: Instant::now(),
+            is_unix,
+            profile: Mutex::new(profile),
+            last_command_ms: AtomicU64::new(0),
+            last_busy_ms: AtomicU64::new(0),
+            is_idle_candidate: AtomicBool::new(false),
+            last_command: Default::default(),
+            command_counts: Default::default(),
+            signal: AtomicU8::new(0),
+            waker: Mutex::new(None),
+            upstream_id: AtomicU64::new(0),
+            pin_count: AtomicU32::new(0),
+            needs_dedicated_link: AtomicBool::new(false),
+            link_changed: Notify::new(),
+            status: ConnectionStatus {
+                queued_commands: (-1).into(),
+                tracking_redirect: (-1).into(),
+                ..Default::default()
+            },
+        }
+    }
+
+    fn age_ms(&self) -> u64 {
+        u64::try_from(self.connected_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    pub fn profile(&self) -> MutexGuard<'_, Profile> {
+        self.profile.lock()
+    }
+
+    /// Records the name and time of the client's latest command.
+    pub fn record_command(&self, name: &[u8]) {
+        let mut packed = [0u8; 16];
+        let len = name.len().min(packed.len());
+        packed[..len].copy_from_slice(&name[..len]);
+        let packed = u128::from_le_bytes(packed);
+        self.last_command[0].store(packed as u64, Ordering::Relaxed);
+        self.last_command[1].store((packed >> 64) as u64, Ordering::Relaxed);
+        self.last_command_ms.store(self.age_ms(), Ordering::Relaxed);
+    }
+
+    /// Adds to the command counter for `path`. Only the client's own session writes it, so no atomic add is needed.
+    pub fn count_commands(&self, path: CommandPath, count: u64) {
+        let commands = &self.command_counts[path as usize];
+        commands.store(commands.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
+    }
+
+    /// Adds this client's command counts to `sums`.
+    pub fn add_command_counts(&self, sums: &mut [u64; CommandPath::NAMES.len()]) {
+        sums.iter_mut().zip(&self.command_counts).for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
+    }
+
+    /// The first 16 bytes of the last command's name, in lower case. Spaces and unprintable bytes become `?`, so that they cannot break a
+    /// `CLIENT LIST` line.
+    pub fn last_command(&self) -> Vec<u8> {
+        let halves = self.last_command.iter().flat_map(|half| half.load(Ordering::Relaxed).to_le_bytes());
+        let named = halves.take_while(|byte| *byte != 0);
+        named.map(|byte| if byte.is_ascii_graphic() { byte.to_ascii_lowercase() } else { b'?' }).collect()
+    }
+
+    /// Seconds since the client's last command.
+    pub fn idle_s(&self) -> u64 {
+        self.age_ms().saturating_sub(self.last_command_ms.load(Ordering::Relaxed)) / 1000
+    }
+
+    /// Whether the client has neither sent a command nor been in a long-running operation for `limit`.
+    pub fn is_idle(&self, limit: Duration) -> bool {
+        let last = self.last_command_ms.load(Ordering::Relaxed).max(self.last_busy_ms.load(Ordering::Relaxed));
+        self.is_idle_candidate.load(Ordering::Relaxed)
+            && !self.status.is_exempt_from_idle_timeout()
+            && u128::from(self.age_ms().saturating_sub(last)) >= limit.as_millis()
+    }
+
+    /// Wakes the session if the client has been idle for `limit`.
+    pub fn wake_if_idle(&self, limit: Duration) {
+        if self.status.is_exempt_from_idle_timeout() {
+            return self.mark_busy();
+        }
+        self.is_idle_candidate.store(true, Ordering::Relaxed);
+        if self.is_idle(limit) {
+            self.wake();
+        }
+    }
+
+    /// Restarts the idle timeout of a client that is active without sending commands.
+    pub fn mark_busy(&self) {
+        self.last_busy_ms.store(self.age_ms(), Ordering::Relaxed);
+        self.is_idle_candidate.store(false, Ordering::Relaxed);
+    }
+
+    /// Sends a control request to the session and wakes it. Nothing overrides [`ControlRequest::Kill`].
+    pub fn signal(&self, request: ControlRequest) {
+        self.store_control_request(request);
+        self.wake();
+    }
+
+    fn store_control_request(&self, request: ControlRequest) {
+        let is_final = |present| ControlRequest::from_number(present) == ControlRequest::Kill;
+        let change = |present| (!is_final(present)).then_some(request as u8);
+        let _ = self.signal.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change);
+    }
+
+    /// Wakes the session's task so that it rechecks its state.
+    pub fn wake(&self) {
+        if let Some(waker) = self.waker.lock().as_ref() {
+            waker.wake_by_ref();
+        }
+    }
+
+    /// The pending control request. The session clears it with [`ClientInfo::clear_control_request`].
+    pub fn pending_control_request(&self) -> ControlRequest {
+        ControlRequest::from_number(self.signal.load(Ordering::Acquire))
+    }
+
+    pub fn is_killed(&self) -> bool {
+        self.pending_control_request() == ControlRequest::Kill
+    }
+
+    /// Clears an unblock request that was handled or came too late. A kill request stays.
+    pub fn clear_control_request(&self) {
+        self.store_control_request(ControlRequest::None);
+    }
+
+    /// Records the upstream client ID of the dedicated link that the session has taken.
+    pub fn attach_link(&self, upstream_id: u64) {
+        self.upstream_id.store(upstream_id, Ordering::SeqCst);
+        self.link_changed.notify_waiters();
+    }
+
+    /// Records that the session could not get a dedicated link.
+    pub fn mark_link_unavailable(&self) {
+        self.needs_dedicated_link.store(false, Ordering::SeqCst);
+        self.link_changed.notify_waiters();
+    }
+
+    /// Makes the session keep a dedicated link until it ends, so that no other session reads the invalidations redirected to it.
+    pub fn require_dedicated_link(&self) {
+        self.needs_dedicated_link.store(true, Ordering::SeqCst);
+        self.wake();
+    }
+
+    /// See [`ClientInfo::require_dedicated_link`].
+    pub fn needs_dedicated_link(&self) -> bool {
+        self.needs_dedicated_link.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the session has a dedicated link and returns its upstream client ID, or 0 if it cannot get one.
+    pub async fn wait_for_link(&self) -> u64 {
+        loop {
+            let mut changed = std::pin::pin!(self.link_changed.notified());
+            changed.as_mut().enable();
+            let upstream_id = self.upstream_id();
+            if upstream_id != 0 || !self.needs_dedicated_link() {
+                return upstream_id;
+            }
+            changed.await;
+        }
+    }
+
+    /// Detaches the dedicated link and returns whether it can be reused. If `false`, the link must be closed: a command addressed to its
+    /// upstream ID may be in flight and must not affect the next session.
+    #[must_use]
+    pub fn detach_link(&self) -> bool {
+        // Pinning and killing both set their flag before reading the ID, so at least one side sees the other's write.
+        self.upstream_id.store(0, Ordering::SeqCst);
+        self.pin_count.load(Ordering::SeqCst) == 0
+            && !self.needs_dedicated_link()
+            && ControlRequest::from_number(self.signal.load(Ordering::SeqCst)) != ControlRequest::Kill
+    }
+
+    /// The upstream client ID of the dedicated link; 0 if there is none. To act on the link, use [`ClientInfo::pin`] instead.
+    pub fn upstream_id(&self) -> u64 {
+        self.upstream_id.load(Ordering::SeqCst)
+    }
+
+    /// Prevents another session from reusing the dedicated link while a command addresses it by its upstream ID.
+    pub fn pin(self: &Arc<Self>) -> LinkPin {
+        self.pin_count.fetch_add(1, Ordering::SeqCst);
+        LinkPin { upstream_id: self.upstream_id(), client_info: self.clone() }
+    }
+
+    pub fn set_waker(&self, waker: &Waker) {
+        *self.waker.lock() = Some(waker.clone());
+    }
+}
+
+/// A guard that prevents reuse of a dedicated link; see [`ClientInfo::pin`].
+pub struct LinkPin {
+    client_info: Arc<ClientInfo>,
+    /// The link's upstream client ID; 0 if there is no link.
+    pub upstream_id: u64,
+}
+
+impl Drop for LinkPin {
+    fn drop(&mut self) {
+        self.client_info.pin_count.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client() -> Arc<ClientInfo> {
+        Arc::new(ClientInfo::new(1, ClientOrigin::default(), 0, false, Profile::default()))
+    }
+
+    #[test]
+    fn unprintable_command_name_is_sanitized() {
+        let client_info = client();
+        client_info.record_command(b"client|cr\r\nlf id");
+        assert_eq!(client_info.last_command(), b"client|cr??lf?id");
+    }
+
+    #[test]
+    fn pinned_or_killed_link_is_not_reused() {
+        let client_info = client();
+        client_info.attach_link(7);
+        let pin = client_info.pin();
+        assert_eq!(pin.upstream_id, 7);
+        assert!(!client_info.detach_link(), "while it is pinned");
+        drop(pin);
+        client_info.attach_link(8);
+        assert!(client_info.detach_link());
+        assert_eq!(client_info.pin().upstream_id, 0);
+        client_info.attach_link(9);
+        client_info.signal(ControlRequest::Kill);
+        assert!(!client_info.detach_link(), "a CLIENT KILL for its ID may be in flight");
+    }
+
+    #[test]
+    fn unblock_does_not_override_kill() {
+        let client_info = client();
+        client_info.signal(ControlRequest::UnblockError);
+        assert_eq!(client_info.pending_control_request(), ControlRequest::UnblockError);
+        client_info.signal(ControlRequest::Kill);
+        for later in [ControlRequest::UnblockTimeout, ControlRequest::UnblockError, ControlRequest::None] {
+            client_info.signal(later);
+            client_info.clear_control_request();
+            assert_eq!(client_info.pending_control_request(), ControlRequest::Kill, "{later:?}");
+        }
+    }
+}

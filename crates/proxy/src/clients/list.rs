@@ -1,0 +1,310 @@
+//! Formats `CLIENT LIST` and `CLIENT INFO` lines with the upstream's fields.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use super::info::ClientInfo;
+use super::registry::FieldNames;
+use lockgate_core::domain::Resp;
+use lockgate_resp::commands::client::parse_integer;
+
+/// The fields of Redis 7.0, used until the upstream's own `CLIENT LIST` has been seen.
+const DEFAULT_FIELDS: &str = "id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem rbs rbp \
+                              obl oll omem tot-mem events cmd user redir resp";
+
+/// Returns the field names in the first line of an upstream's `CLIENT LIST` reply; `None` if the reply is empty.
+pub fn parse_field_names(listed: &[u8]) -> Option<FieldNames> {
+    let line = listed.split(|byte| *byte == b'\n').next().filter(|line| !line.is_empty())?;
+    Some(split_fields(line).map(|(name, _)| name.into()).collect())
+}
+
+/// One client in `CLIENT LIST`.
+pub struct ListEntry {
+    client_info: Arc<ClientInfo>,
+    /// The upstream's `CLIENT LIST` line for the client's dedicated link; `None` if there is no such link or line.
+    link_line: Option<Box<[u8]>>,
+}
+
+impl ListEntry {
+    /// Creates the entry for a client that uses shared links.
+    pub fn without_link(client_info: Arc<ClientInfo>) -> ListEntry {
+        ListEntry { client_info, link_line: None }
+    }
+
+    /// Pairs each client with its link's line in the upstream's `CLIENT LIST` reply. Each client comes with the upstream ID that its link
+    /// had when the request was sent.
+    pub fn with_links(clients: Vec<(Arc<ClientInfo>, u64)>, listed: &[u8]) -> Vec<ListEntry> {
+        let lines: HashMap<u64, &[u8]> =
+            listed.split(|byte| *byte == b'\n').filter_map(|line| Some((parse_client_id(line)?, line))).collect();
+        let with_link = |(client_info, link): (Arc<ClientInfo>, u64)| {
+            // A link that was returned to the pool meanwhile no longer belongs to this client.
+            let line = lines.get(&link).filter(|_| client_info.upstream_id() == link);
+            ListEntry { client_info, link_line: line.map(|line| Box::from(*line)) }
+        };
+        clients.into_iter().map(with_link).collect()
+    }
+
+    /// Replaces the link's line with one that was captured at the relevant moment.
+    pub fn set_link_line(&mut self, line: &[u8]) {
+        self.link_line = Some(line.into());
+    }
+
+    /// Rewrites the link's line to show an open transaction with `queued` commands, including Lockgate's own. Used when no line was
+    /// captured at that moment.
+    pub fn set_queued_count(&mut self, queued: u64) {
+        let Some(link) = &self.link_line else { return };
+        let mut line = Vec::new();
+        for (at, (name, value)) in split_fields(link.trim_ascii_end()).enumerate() {
+            let new_value = match name {
+                b"flags" => normalize_flags([value, b"x"].concat()),
+                b"multi" => queued.to_string().into_bytes(),
+                _ => value.to_vec(),
+            };
+            push_field(at, name, &new_value, &mut line);
+        }
+        self.link_line = Some(line.into());
+    }
+
+    pub fn client_info(&self) -> &Arc<ClientInfo> {
+        &self.client_info
+    }
+
+    /// Appends the client's `CLIENT LIST` line with the upstream's fields. Unknown fields are shown as 0.
+    pub fn write_line(&self, fields: Option<&[Box<[u8]>]>, out: &mut Vec<u8>) {
+        if let Some(link) = &self.link_line {
+            return out.extend(merge_client_line(&self.client_info, link));
+        }
+        let known: Vec<&[u8]> = match fields {
+            Some(fields) => fields.iter().map(|name| &**name).collect(),
+            None => DEFAULT_FIELDS.split(' ').map(str::as_bytes).collect(),
+        };
+        for (at, name) in known.into_iter().enumerate() {
+            let value = client_field(&self.client_info, name).or_else(|| connection_field(&self.client_info, name));
+            push_field(at, name, value.as_deref().unwrap_or(b"0"), out);
+        }
+        out.push(b'\n');
+    }
+
+    pub fn flags(&self) -> Vec<u8> {
+        match self.link_line.as_deref().and_then(|link| field_value(link, b"flags")) {
+            Some(link_flags) => merge_flags(&self.client_info, link_flags),
+            None => flags(&self.client_info).into_bytes(),
+        }
+    }
+
+    /// After a refused `HELLO`, only the upstream may know the client's user.
+    pub fn is_user(&self, name: &[u8]) -> bool {
+        let link = self.link_line.as_deref().filter(|_| self.client_info.status.is_unverified.load(Ordering::Relaxed));
+        link.and_then(|link| field_value(link, b"user"))
+            .map_or_else(|| self.client_info.profile().user == name, |user| user == name)
+    }
+
+    pub fn kind(&self) -> ClientKind {
+        match &self.link_line {
+            Some(_) => ClientKind::from_flags(&self.flags()),
+            None => kind(&self.client_info),
+        }
+    }
+}
+
+/// Merges the upstream's line for a link with Lockgate's data about the client's connection. Used for `CLIENT INFO`, and for clients with a
+/// dedicated link in `CLIENT LIST`.
+pub fn merge_client_line(client_info: &ClientInfo, upstream: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    // While the identity is unverified, only the upstream's values for the user and name are reliable.
+    let is_unverified = client_info.status.is_unverified.load(Ordering::Relaxed);
+    for (at, (name, value)) in split_fields(upstream.trim_ascii_end()).enumerate() {
+        let override_value = match name {
+            b"flags" => Some(merge_flags(client_info, value)),
+            b"user" if is_unverified => None,
+            b"name" if is_unverified && !value.is_empty() => None,
+            b"cmd" => connection_field(client_info, name),
+            b"multi" => without_markers(client_info, value),
+            _ => client_field(client_info, name),
+        };
+        push_field(at, name, override_value.as_deref().unwrap_or(value), &mut out);
+    }
+    out.push(b'\n');
+    out
+}
+
+/// Returns the number of queued commands without Lockgate's markers; `None` if there are no markers.
+fn without_markers(client_info: &ClientInfo, queued: &[u8]) -> Option<Vec<u8>> {
+    let markers = i64::from(client_info.status.queued_markers.load(Ordering::Relaxed));
+    let queued = parse_integer(queued).filter(|queued| markers > 0 && *queued >= markers)?;
+    Some((queued - markers).to_string().into_bytes())
+}
+
+/// Finds the line with this upstream client ID.
+pub fn find_line(listed: &[u8], id: u64) -> Option<&[u8]> {
+    listed.split(|byte| *byte == b'\n').find(|line| parse_client_id(line) == Some(id))
+}
+
+fn parse_client_id(line: &[u8]) -> Option<u64> {
+    field_value(line, b"id").and_then(|id| std::str::from_utf8(id).ok()?.parse().ok())
+}
+
+/// Returns one field of a `CLIENT LIST` line.
+pub fn field_value<'a>(line: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
+    split_fields(line.trim_ascii_end()).find(|(name, _)| *name == wanted).map(|(_, value)| value)
+}
+
+fn push_field(at: usize, name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+    if at > 0 {
+        out.push(b' ');
+    }
+    out.extend_from_slice(name);
+    out.push(b'=');
+    out.extend_from_slice(value);
+}
+
+/// Splits a line into names and values. A value that is a path may contain spaces.
+fn split_fields(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let mut rest = line;
+    std::iter::from_fn(move || {
+        let equals = memchr::memchr(b'=', rest)?;
+        let (name, remainder) = (&rest[..equals], &rest[equals + 1..]);
+        // The next name starts after the last space before the next `=`.
+        let end = memchr::memchr(b'=', remainder).and_then(|next| memchr::memrchr(b' ', &remainder[..next]));
+        let value = &remainder[..end.unwrap_or(remainder.len())];
+        rest = end.map_or(&[][..], |end| &remainder[end + 1..]);
+        Some((name, value))
+    })
+}
+
+/// Returns a field that only Lockgate knows, such as the client's ID or address.
+fn client_field(client_info: &ClientInfo, name: &[u8]) -> Option<Vec<u8>> {
+    let text = |shown: &dyn std::fmt::Display| Some(shown.to_string().into_bytes());
+    match name {
+        b"id" => text(&client_info.id),
+        b"addr" => text(&client_info.peer),
+        b"laddr" => text(&client_info.local),
+        b"fd" => text(&client_info.fd),
+        b"age" => text(&client_info.connected_at.elapsed().as_secs()),
+        b"idle" => text(&client_info.idle_s()),
+        b"name" => Some(client_info.profile().name.clone()),
+        b"user" => Some(client_info.profile().user.clone()),
+        b"lib-name" => Some(client_info.profile().lib_name.clone()),
+        b"lib-ver" => Some(client_info.profile().lib_ver.clone()),
+        b"capa" => Some(capabilities(client_info).as_bytes().to_vec()),
+        b"redir" => text(&client_info.status.tracking_redirect.load(Ordering::Relaxed)),
+        _ => None,
+    }
+}
+
+/// Returns a connection state field from Lockgate's own tracking. The upstream has the same fields for a link.
+fn connection_field(client_info: &ClientInfo, name: &[u8]) -> Option<Vec<u8>> {
+    let text = |shown: &dyn std::fmt::Display| Some(shown.to_string().into_bytes());
+    let count = |n: &AtomicU32| text(&n.load(Ordering::Relaxed));
+    match name {
+        b"flags" => Some(flags(client_info).into_bytes()),
+        b"db" => text(&client_info.profile().db),
+        b"sub" => count(&client_info.status.subscriptions[0]),
+        b"psub" => count(&client_info.status.subscriptions[1]),
+        b"ssub" => count(&client_info.status.subscriptions[2]),
+        b"multi" => text(&client_info.status.queued_commands.load(Ordering::Relaxed)),
+        b"watch" => text(&u8::from(client_info.status.is_watching.load(Ordering::Relaxed))),
+        b"events" => Some(b"r".to_vec()),
+        b"cmd" => Some(client_info.last_command()).filter(|name| !name.is_empty()).or(Some(b"NULL".to_vec())),
+        b"resp" => text(&if client_info.profile().resp == Resp::V3 { 3 } else { 2 }),
+        _ => None,
+    }
+}
+
+pub fn capabilities(client_info: &ClientInfo) -> &'static str {
+    if client_info.profile().can_redirect { "r" } else { "" }
+}
+
+/// Converts a link's flags to the client's flags: `U` describes the client's own socket, waiting for a lock sets `b`, and quitting sets
+/// `c`.
+fn merge_flags(client_info: &ClientInfo, flags: &[u8]) -> Vec<u8> {
+    let client_flags = [
+        (client_info.status.is_waiting_for_lock.load(Ordering::Relaxed), b'b'),
+        (client_info.status.is_quitting.load(Ordering::Relaxed), b'c'),
+        (client_info.is_unix, b'U'),
+    ];
+    let link_flags = flags.iter().copied().filter(|flag| *flag != b'U');
+    normalize_flags(
+        link_flags.chain(client_flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag)).collect(),
+    )
+}
+
+/// Sorts flags in the upstream's order and removes duplicates; `N` if there are none.
+fn normalize_flags(mut flags: Vec<u8>) -> Vec<u8> {
+    const ORDER: &[u8] = b"OSMPxbtRBdcuAUreTI";
+    flags.retain(|flag| *flag != b'N');
+    flags.sort_by_key(|flag| ORDER.iter().position(|known| known == flag).unwrap_or(ORDER.len()));
+    flags.dedup();
+    if flags.is_empty() { b"N".to_vec() } else { flags }
+}
+
+fn flags(client_info: &ClientInfo) -> String {
+    let is_on = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
+    let all = [
+        (is_on(&client_info.status.is_monitor), 'O'),
+        (kind(client_info) == ClientKind::Replica, 'S'),
+        (kind(client_info) == ClientKind::PubSub, 'P'),
+        (client_info.status.queued_commands.load(Ordering::Relaxed) >= 0, 'x'),
+        (is_on(&client_info.status.is_blocked) || is_on(&client_info.status.is_waiting_for_lock), 'b'),
+        (is_on(&client_info.status.is_quitting), 'c'),
+        (is_on(&client_info.status.is_tracking), 't'),
+        (client_info.is_unix, 'U'),
+    ];
+    let set: String = all.iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| *letter).collect();
+    if set.is_empty() { "N".into() } else { set }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ClientKind {
+    Normal,
+    PubSub,
+    /// The connection has become a replication stream.
+    Replica,
+}
+
+impl ClientKind {
+    fn from_flags(flags: &[u8]) -> ClientKind {
+        match flags {
+            _ if flags.contains(&b'S') => ClientKind::Replica,
+            _ if flags.contains(&b'P') => ClientKind::PubSub,
+            _ => ClientKind::Normal,
+        }
+    }
+}
+
+fn kind(client_info: &ClientInfo) -> ClientKind {
+    // After these commands the connection carries a replication stream.
+    if [&b"sync"[..], b"psync", b"replconf"].contains(&client_info.last_command().as_slice()) {
+        ClientKind::Replica
+    } else if client_info.status.is_subscribed() {
+        ClientKind::PubSub
+    } else {
+        ClientKind::Normal
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clients::{ClientOrigin, Profile};
+
+    pub fn client() -> Arc<ClientInfo> {
+        let profile = Profile { name: b"bob".to_vec(), user: b"ann".to_vec(), db: 3, ..Profile::default() };
+        let origin = ClientOrigin { peer: "127.0.0.1:5".into(), local: "127.0.0.1:6".into(), address: None };
+        Arc::new(ClientInfo::new(1, origin, 9, false, profile))
+    }
+
+    #[test]
+    fn a_line_has_the_fields_of_the_upstream() {
+        let upstream = b"id=5 addr=/a b/s:0 name= new-one=7 flags=U user=x resp=2\nid=6 addr=\n";
+        let fields = parse_field_names(upstream).expect("one is listed");
+        let mut listed = Vec::new();
+        ListEntry::without_link(client()).write_line(Some(&fields), &mut listed);
+        assert_eq!(listed, b"id=1 addr=127.0.0.1:5 name=bob new-one=0 flags=N user=ann resp=2\n");
+        let first = upstream.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        let merged = merge_client_line(&client(), first);
+        assert_eq!(merged, b"id=1 addr=127.0.0.1:5 name=bob new-one=7 flags=N user=ann resp=2\n");
+        assert_eq!(parse_field_names(b""), None);
+    }
+}

@@ -1,0 +1,119 @@
+//! Tracks the `CLIENT PAUSE` commands sent through this process, so that a paused write does not block a shared link.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+/// The pause that is known to be in effect on the upstream. Times are in ms after `created_at`.
+pub struct ClientPause {
+    created_at: Instant,
+    /// When writes stop being blocked; 0 if there is no pause.
+    paused_until_ms: AtomicU64,
+    state: Mutex<PauseState>,
+}
+
+#[derive(Default)]
+struct PauseState {
+    /// The number of pauses requested through this process.
+    count: u64,
+    /// The value of `count` when the upstream was last probed for the end of the pause.
+    probed_count: u64,
+    /// When `CLIENT PAUSE ALL` ends.
+    all_paused_until_ms: u64,
+}
+
+impl PauseState {
+    fn end(&mut self, paused_until_ms: &AtomicU64) {
+        self.all_paused_until_ms = 0;
+        paused_until_ms.store(0, Ordering::Release);
+    }
+}
+
+impl ClientPause {
+    pub(crate) fn new() -> ClientPause {
+        ClientPause { created_at: Instant::now(), paused_until_ms: AtomicU64::new(0), state: Mutex::default() }
+    }
+
+    /// Records a client's `CLIENT PAUSE`. As in Redis, a pause never shortens an earlier one.
+    pub fn pause(&self, ms: u64, pauses_all: bool) {
+        let mut pauses = self.state.lock();
+        let until = self.now_ms().saturating_add(ms);
+        pauses.count += 1;
+        if pauses_all {
+            pauses.all_paused_until_ms = pauses.all_paused_until_ms.max(until);
+        }
+        self.paused_until_ms.fetch_max(until, Ordering::AcqRel);
+    }
+
+    /// Records a client's `CLIENT UNPAUSE`.
+    pub fn unpause(&self) {
+        self.state.lock().end(&self.paused_until_ms);
+    }
+
+    /// Whether a `CLIENT PAUSE` sent through this process is blocking writes.
+    pub fn is_paused(&self) -> bool {
+        let until = self.paused_until_ms.load(Ordering::Relaxed);
+        until != 0 && self.now_ms() < until
+    }
+
+    /// Whether a `CLIENT PAUSE ALL` is known to be in effect.
+    pub fn is_all_paused(&self) -> bool {
+        self.now_ms() < self.state.lock().all_paused_until_ms
+    }
+
+    /// Decides whether the caller should probe for the end of the pause, by sending a command that a pause blocks. Returns the pause count
+    /// to pass to [`ClientPause::finish_probe`]. Returns `None` if the latest pause was already probed, or during `CLIENT PAUSE ALL`.
+    pub fn start_probe(&self) -> Option<u64> {
+        let mut pauses = self.state.lock();
+        if pauses.probed_count == pauses.count || self.now_ms() < pauses.all_paused_until_ms {
+            return None;
+        }
+        pauses.probed_count = pauses.count;
+        Some(pauses.count)
+    }
+
+    /// Ends the pause after a probe got through, unless another pause began since the probe was sent. `count` is the pause count at that
+    /// time.
+    pub fn finish_probe(&self, count: u64) {
+        let mut pauses = self.state.lock();
+        if pauses.count == count {
+            pauses.end(&self.paused_until_ms);
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_pause_shortens_another_one() {
+        let pause = ClientPause::new();
+        pause.pause(60_000, true);
+        pause.pause(0, false);
+        assert!(pause.is_paused());
+        pause.unpause();
+        assert!(!pause.is_paused());
+    }
+
+    #[test]
+    fn stale_probe_does_not_end_a_newer_pause() {
+        let pause = ClientPause::new();
+        pause.pause(60_000, false);
+        let first = pause.start_probe().expect("no probe has started");
+        assert_eq!(pause.start_probe(), None, "a probe is already running");
+        pause.pause(60_000, false);
+        pause.finish_probe(first);
+        assert!(pause.is_paused());
+        let second = pause.start_probe().expect("the second pause needs a probe");
+        pause.finish_probe(second);
+        assert!(!pause.is_paused());
+        pause.pause(60_000, true);
+        assert_eq!(pause.start_probe(), None, "no probe during PAUSE ALL");
+    }
+}

@@ -1,0 +1,239 @@
+//! The registry of all clients across workers. It provides the data for `CLIENT LIST`, and delivers `CLIENT KILL` and `CLIENT UNBLOCK` to
+//! other sessions.
+
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Instant;
+
+use dashmap::DashMap;
+use parking_lot::Mutex;
+
+use super::info::{AuthRecord, ClientInfo, ClientOrigin, CommandPath, ControlRequest, Profile};
+use lockgate_resp::commands::DedicatedReason;
+use lockgate_upstream::connect::Credentials;
+
+/// The field names in the upstream's `CLIENT LIST`, in order.
+pub type FieldNames = Arc<[Box<[u8]>]>;
+
+/// The connection limit that caused a client to be rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectionLimitError {
+    #[error("max number of clients reached")]
+    Total,
+    #[error("max number of clients reached for your address")]
+    PerAddress,
+}
+
+/// All clients of the process, and the connection limits.
+pub struct Registry {
+    clients: DashMap<u64, Arc<ClientInfo>>,
+    /// The addresses of connections to the admin server, by client id.
+    admin_clients: DashMap<u64, String>,
+    /// Connections that have not sent their PROXY header yet.
+    awaiting_proxy_header: AtomicUsize,
+    next_id: AtomicU64,
+    count: AtomicUsize,
+    max_clients: AtomicUsize,
+    /// Connections per IP address. Only tracked if there is a limit per address.
+    count_per_address: DashMap<IpAddr, usize>,
+    max_per_address: usize,
+    dedicated_link_counters: [AtomicU64; DedicatedReason::ALL.len()],
+    /// The command counts of clients that have disconnected.
+    closed_command_counts: Mutex<[u64; CommandPath::NAMES.len()]>,
+    list_fields: Mutex<Option<FieldNames>>,
+    credentials_hasher: RandomState,
+}
+
+impl Registry {
+    /// Allows `max_clients` connections in total and `max_per_address` from one address. A `max_per_address` of 0 means no limit.
+    pub fn new(max_clients: usize, max_per_address: usize) -> Arc<Registry> {
+        Arc::new(Registry {
+            clients: DashMap::new(),
+            admin_clients: DashMap::new(),
+            awaiting_proxy_header: AtomicUsize::new(0),
+            next_id: AtomicU64::new(1),
+            count: AtomicUsize::new(0),
+            max_clients: AtomicUsize::new(max_clients),
+            count_per_address: DashMap::new(),
+            max_per_address,
+            dedicated_link_counters: Default::default(),
+            closed_command_counts: Mutex::default(),
+            list_fields: Mutex::default(),
+            credentials_hasher: RandomState::new(),
+        })
+    }
+
+    /// Changes the connection limit. Existing connections stay open.
+    pub fn set_max_clients(&self, max_clients: usize) {
+        self.max_clients.store(max_clients, Ordering::Relaxed);
+    }
+
+    /// Registers a new client, unless a connection limit is reached.
+    pub fn register(
+        self: &Arc<Self>,
+        origin: ClientOrigin,
+        fd: i32,
+        is_unix: bool,
+        profile: Profile,
+    ) -> Result<ClientRegistration, ConnectionLimitError> {
+        let address = origin.address;
+        if let Some(address) = address.filter(|_| self.max_per_address > 0) {
+            let mut count = self.count_per_address.entry(address).or_insert(0);
+            if *count >= self.max_per_address {
+                return Err(ConnectionLimitError::PerAddress);
+            }
+            *count += 1;
+        }
+        let max_clients =
+            self.max_clients.load(Ordering::Relaxed).saturating_sub(self.awaiting_proxy_header.load(Ordering::Acquire));
+        let taken =
+            self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < max_clients).then_some(n + 1));
+        if taken.is_err() {
+            self.release_address_slot(address);
+            return Err(ConnectionLimitError::Total);
+        }
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let client_info = Arc::new(ClientInfo::new(id, origin, fd, is_unix, profile));
+        self.clients.insert(client_info.id, client_info.clone());
+        Ok(ClientRegistration { registry: self.clone(), client_info })
+    }
+
+    /// Counts a connection towards the limit while its PROXY header is awaited.
+    pub fn reserve(&self) -> Result<ReservedConnection<'_>, ConnectionLimitError> {
+        let others = self.awaiting_proxy_header.fetch_add(1, Ordering::AcqRel) + self.count();
+        let reserved = ReservedConnection(self);
+        if others < self.max_clients.load(Ordering::Relaxed) { Ok(reserved) } else { Err(ConnectionLimitError::Total) }
+    }
+
+    /// Registers a connection to the admin server, which has a limit of its own.
+    pub fn register_admin_client(self: &Arc<Self>, peer: String) -> AdminClient {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        self.admin_clients.insert(id, peer);
+        AdminClient { registry: self.clone(), id }
+    }
+
+    /// The address of a Redis client or an admin client.
+    pub fn address_of(&self, id: u64) -> Option<String> {
+        self.find(id).map(|client| client.peer.clone()).or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
+    }
+
+    fn release_address_slot(&self, address: Option<IpAddr>) {
+        if let Some(address) = address.filter(|_| self.max_per_address > 0) {
+            self.count_per_address.alter(&address, |_, count| count - 1);
+            self.count_per_address.remove_if(&address, |_, count| *count == 0);
+        }
+    }
+
+    pub fn find(&self, id: u64) -> Option<Arc<ClientInfo>> {
+        self.clients.get(&id).map(|client| client.clone())
+    }
+
+    /// All clients, in the order in which they connected.
+    pub fn all(&self) -> Vec<Arc<ClientInfo>> {
+        let mut client_infos: Vec<_> = self.clients.iter().map(|entry| entry.value().clone()).collect();
+        client_infos.sort_by_key(|client| client.id);
+        client_infos
+    }
+
+    /// A keyed hash that identifies credentials without revealing them.
+    pub fn hash_credentials(&self, credentials: &Credentials) -> u64 {
+        self.credentials_hasher.hash_one((credentials.name(), &credentials.password))
+    }
+
+    /// Closes the connections that authenticated with these credentials before the upstream refused them at `refused_at`. Other connections
+    /// of the same user stay, because they may use a newer password.
+    pub fn disconnect_revoked(&self, credentials: &Credentials, refused_at: Instant) {
+        let (credentials_hash, user) = (self.hash_credentials(credentials), credentials.name().escape_ascii());
+        let is_match = |auth: AuthRecord| auth.credentials_hash == credentials_hash && auth.accepted_at <= refused_at;
+        let matching = self.all().into_iter().filter(|client| client.profile().auth.is_some_and(is_match));
+        let closed = matching.inspect(|client| client.signal(ControlRequest::Kill)).count();
+        if closed > 0 {
+            tracing::info!(%user, closed, "the upstream refuses this user's password; closing the connections that authenticated with it");
+        }
+    }
+
+    /// The clients that have authenticated as one of `users`.
+    pub fn authenticated_as(&self, users: &[&[u8]]) -> Vec<Arc<ClientInfo>> {
+        let is_match = |profile: &Profile| profile.auth.is_some() && users.contains(&profile.user.as_slice());
+        self.all().into_iter().filter(|client_info| is_match(&client_info.profile())).collect()
+    }
+
+    pub fn count(&self) -> usize {
+        self.count.load(Ordering::Acquire)
+    }
+
+    /// The field names last seen in the upstream's `CLIENT LIST`.
+    pub fn list_fields(&self) -> Option<FieldNames> {
+        self.list_fields.lock().clone()
+    }
+
+    pub fn set_list_fields(&self, names: FieldNames) {
+        *self.list_fields.lock() = Some(names);
+    }
+
+    /// Returns the ID of the client whose dedicated link has this upstream client ID.
+    pub fn find_by_link(&self, upstream_id: u64) -> Option<u64> {
+        self.clients.iter().find(|client| client.upstream_id() == upstream_id).map(|client| client.id)
+    }
+
+    pub fn count_dedicated_link(&self, reason: DedicatedReason) {
+        self.dedicated_link_counters[reason.index()].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The total number of commands since startup, by path.
+    pub fn command_counts(&self) -> [(&'static str, u64); CommandPath::NAMES.len()] {
+        let before = self.closed_command_counts.lock();
+        let mut sums = *before;
+        self.clients.iter().for_each(|client| client.add_command_counts(&mut sums));
+        std::array::from_fn(|path| (CommandPath::NAMES[path], sums[path]))
+    }
+
+    /// How many dedicated links have been taken since startup, by reason.
+    pub fn dedicated_link_counts(&self) -> impl Iterator<Item = (DedicatedReason, u64)> + '_ {
+        DedicatedReason::ALL
+            .iter()
+            .zip(&self.dedicated_link_counters)
+            .map(|(reason, count)| (*reason, count.load(Ordering::Relaxed)))
+    }
+}
+
+/// A client's registration. Dropping it removes the client from the registry.
+pub struct ClientRegistration {
+    registry: Arc<Registry>,
+    pub client_info: Arc<ClientInfo>,
+}
+
+impl Drop for ClientRegistration {
+    fn drop(&mut self) {
+        // Hold the lock across both steps, so that readers count this client's commands exactly once.
+        let mut before = self.registry.closed_command_counts.lock();
+        self.client_info.add_command_counts(&mut before);
+        self.registry.clients.remove(&self.client_info.id);
+        drop(before);
+        self.registry.release_address_slot(self.client_info.address);
+        self.registry.count.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// Counts as one connection until dropped.
+pub struct ReservedConnection<'a>(&'a Registry);
+
+impl Drop for ReservedConnection<'_> {
+    fn drop(&mut self) {
+        self.0.awaiting_proxy_header.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// A connection to the admin server, registered until dropped.
+pub struct AdminClient {
+    registry: Arc<Registry>,
+    pub id: u64,
+}
+
+impl Drop for AdminClient {
+    fn drop(&mut self) {
+        self.registry.admin_clients.remove(&self.id);
+    }
+}

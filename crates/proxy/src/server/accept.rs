@@ -1,0 +1,183 @@
+//! The steps between accepting a connection and starting its session: the PROXY header, the connection limits and the TLS handshake.
+
+use std::future::pending;
+use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::task::Poll;
+
+use tokio::net::TcpStream;
+
+use super::listener::AcceptedSocket;
+use crate::clients::{ClientInfo, ClientOrigin, ClientRegistration, ConnectionLimitError, Profile};
+use crate::session::serve_session;
+use crate::worker::Worker;
+use lockgate_config::Networks;
+use lockgate_resp::protocol::proxy_header::{self, Header, Source};
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+use lockgate_tls::ServerTls;
+use lockgate_upstream::socket::Socket;
+
+/// Starts a session for a connection that has neither TLS nor a PROXY header.
+pub fn start_plain_session(worker: &Rc<Worker>, socket: Socket) {
+    let origin = origin_of(&socket);
+    if let Some((socket, registration)) = register_client(worker, socket, origin, true) {
+        tokio::task::spawn_local(serve_session(worker.clone(), socket, registration, None));
+    }
+}
+
+/// Starts the task that serves a newly accepted connection.
+pub fn handle_connection(worker: &Rc<Worker>, AcceptedSocket { socket, is_tls }: AcceptedSocket) {
+    let is_trusted = |trusted: &Networks| match socket.peer_address() {
+        Some(address) => trusted.contains(address),
+        None => trusted.includes_unix && matches!(socket, Socket::Unix(_)),
+    };
+    let is_proxied = worker.shared().accept_settings.trusted_proxies.as_ref().is_some_and(is_trusted);
+    if is_tls || is_proxied {
+        tokio::task::spawn_local(handshake_and_serve(worker.clone(), socket, is_tls, is_proxied));
+    } else {
+        start_plain_session(worker, socket);
+    }
+}
+
+/// Reads the PROXY header and completes the TLS handshake where required, then serves the session.
+async fn handshake_and_serve(worker: Rc<Worker>, socket: Socket, is_tls: bool, is_proxied: bool) {
+    let mut origin = origin_of(&socket);
+    if is_proxied {
+        let _reserved = match worker.registry().reserve() {
+            Ok(reserved) => reserved,
+            Err(why) => return reject(socket, why, origin.address, !is_tls),
+        };
+        match with_handshake_timeout(&worker, read_proxy_header(&socket)).await {
+            Ok(Source::Local) => {}
+            Ok(Source::Client { from, to }) => {
+                let address = Some(from.ip().to_canonical());
+                origin = ClientOrigin { peer: from.to_string(), local: to.to_string(), address };
+            }
+            Err(why) => return log_handshake_failure("a PROXY header", &origin.peer, &why),
+        }
+    }
+    let Some((socket, registration)) = register_client(&worker, socket, origin, !is_tls) else { return };
+    if !is_tls {
+        return serve_session(worker, socket, registration, None).await;
+    }
+    if let Some((socket, user)) = Box::pin(run_tls_handshake(&worker, socket, &registration.client_info)).await {
+        serve_session(worker, socket, registration, user).await;
+    }
+}
+
+fn origin_of(socket: &Socket) -> ClientOrigin {
+    let (peer, local) = socket.peer_and_local();
+    ClientOrigin { peer, local, address: socket.peer_address().map(|address| address.to_canonical()) }
+}
+
+async fn with_handshake_timeout<T>(
+    worker: &Worker,
+    operation: impl Future<Output = io::Result<T>>,
+) -> Result<T, String> {
+    let limit = worker.shared().accept_settings.handshake_timeout;
+    let deadline = async { if limit.is_zero() { pending().await } else { tokio::time::sleep(limit).await } };
+    tokio::select! {
+        outcome = operation => outcome.map_err(|error| error.to_string()),
+        () = deadline => Err(format!("timed out after {limit:?}")),
+    }
+}
+
+/// Reads the PROXY header and returns the source that it names. Reads nothing past the header.
+async fn read_proxy_header(socket: &Socket) -> io::Result<Source> {
+    let mut header = Vec::new();
+    loop {
+        let received_len = header.len();
+        match proxy_header::parse(&header).map_err(io::Error::other)? {
+            Header::Complete(source) => return Ok(source),
+            Header::Incomplete(more) => header.resize(received_len + more, 0),
+        }
+        let read = socket.read_some(&mut header[received_len..]).await?;
+        if read == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        header.truncate(received_len + read);
+    }
+}
+
+/// Adds the client to the registry. If a limit is reached, closes the connection, with an error reply if `can_reply` is set.
+fn register_client(
+    worker: &Rc<Worker>,
+    socket: Socket,
+    origin: ClientOrigin,
+    can_reply: bool,
+) -> Option<(Socket, ClientRegistration)> {
+    if let Err(error) = socket.set_tcp_options(worker.shared().client_timeout) {
+        tracing::debug!(%error, "a client disconnected immediately");
+        return None;
+    }
+    let profile = Profile { user: b"default".to_vec(), db: worker.router().default_db(), ..Profile::default() };
+    let is_unix = matches!(socket, Socket::Unix(_));
+    let address = origin.address;
+    match worker.registry().register(origin, socket.fd(), is_unix, profile) {
+        Ok(registration) => Some((socket, registration)),
+        Err(reason) => {
+            reject(socket, reason, address, can_reply);
+            None
+        }
+    }
+}
+
+fn reject(socket: Socket, reason: ConnectionLimitError, address: Option<IpAddr>, can_reply: bool) {
+    log_rejection(reason, address);
+    if can_reply {
+        let (_, writer) = socket.split();
+        // A line this short always fits in a new socket's buffer, so the write fails only if the peer has disconnected.
+        let _ = writer.try_write(format!("-ERR {reason}\r\n").as_bytes());
+    }
+}
+
+fn log_rejection(reason: ConnectionLimitError, address: Option<IpAddr>) {
+    static TOTAL_LIMIT_LOG: LogRateLimiter = LogRateLimiter::new();
+    static ADDRESS_LIMIT_LOG: LogRateLimiter = LogRateLimiter::new();
+    match (reason, address) {
+        (ConnectionLimitError::PerAddress, Some(address)) => {
+            if let Some(clients) = ADDRESS_LIMIT_LOG.record() {
+                tracing::warn!(clients, last = %address, "clients were rejected; raise limits.connections_per_address");
+            }
+        }
+        _ => {
+            if let Some(clients) = TOTAL_LIMIT_LOG.record() {
+                tracing::warn!(clients, "clients were rejected; raise limits.connections");
+            }
+        }
+    }
+}
+
+/// Performs the TLS handshake. Returns the encrypted socket and the user named by the client's certificate.
+async fn run_tls_handshake(worker: &Worker, socket: Socket, info: &ClientInfo) -> Option<(Socket, Option<String>)> {
+    let (Socket::Tcp(stream), Some(tls)) = (socket, &worker.shared().accept_settings.tls) else { return None };
+    let handshake = accept_tls(tls, stream);
+    // `CLIENT KILL` and draining both abort the handshake.
+    let cancelled = std::future::poll_fn(|cx| {
+        info.set_waker(cx.waker());
+        let is_drained = worker.is_draining() && worker.may_close_for_drain(info, None);
+        if is_drained || info.is_killed() { Poll::Ready(()) } else { Poll::Pending }
+    });
+    tokio::select! {
+        outcome = with_handshake_timeout(worker, handshake) => match outcome {
+            Ok(tls_connection) => return Some(tls_connection),
+            Err(why) => log_handshake_failure("a TLS handshake", &info.peer, &why),
+        },
+        () = cancelled => {}
+    }
+    None
+}
+
+async fn accept_tls(tls: &ServerTls, stream: TcpStream) -> io::Result<(Socket, Option<String>)> {
+    let (stream, tls_session) = tls.start_handshake(stream).map_err(io::Error::other)?.complete().await?;
+    let user = tls_session.peer_certificate().and_then(|certificate| tls.user_name_source().user_name(&certificate));
+    Ok((Socket::Tls(stream, Box::new(tls_session)), user))
+}
+
+fn log_handshake_failure(what: &str, peer: &str, why: &str) {
+    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+    if let Some(times) = LOG_LIMITER.record() {
+        tracing::warn!(peer, why, times, "{what} failed on a new connection");
+    }
+}

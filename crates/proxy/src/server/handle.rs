@@ -1,0 +1,81 @@
+//! The admin server's view of the running proxy.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::clients::AdminClient;
+use crate::shared::SharedState;
+use lockgate_core::domain::Db;
+use lockgate_engine::LockService;
+use lockgate_upstream::links::LinkSettings;
+use lockgate_upstream::router::{Router, RouterContext};
+
+/// A cheap handle that any thread can use.
+#[derive(Clone)]
+pub struct ProxyHandle(Arc<SharedState>);
+
+impl ProxyHandle {
+    pub(crate) fn new(shared: Arc<SharedState>) -> ProxyHandle {
+        ProxyHandle(shared)
+    }
+
+    pub fn lock_service(&self) -> &Arc<LockService> {
+        &self.0.lock_service
+    }
+
+    /// The database in the upstream's URL, which new clients start in.
+    pub fn default_db(&self) -> Db {
+        self.0.topology.endpoint().db
+    }
+
+    /// Assigns a client ID to an admin connection, so that the audit log can look up its address.
+    pub fn register_admin_client(&self, peer: String) -> AdminClient {
+        self.0.registry.register_admin_client(peer)
+    }
+
+    pub fn client_count(&self) -> usize {
+        self.0.registry.count()
+    }
+
+    pub fn dedicated_links_in_use(&self) -> usize {
+        self.0.dedicated_in_use.load(Ordering::Relaxed)
+    }
+
+    /// How many dedicated links have been taken, by reason.
+    pub fn dedicated_link_counts(&self) -> Vec<(&'static str, u64)> {
+        self.0.registry.dedicated_link_counts().map(|(why, count)| (why.name(), count)).collect()
+    }
+
+    /// How many commands clients have sent, by path.
+    pub fn command_counts(&self) -> [(&'static str, u64); 3] {
+        self.0.registry.command_counts()
+    }
+
+    /// The number of wrong passwords since startup.
+    pub fn auth_failure_count(&self) -> u64 {
+        self.0.auth_throttle.total_failures()
+    }
+
+    /// Makes all workers open their shared links. Returns the number of connection attempts started.
+    pub async fn warm_up(&self) -> usize {
+        self.0.warmups.warm_up_all().await
+    }
+
+    pub fn is_draining(&self) -> bool {
+        self.0.is_draining.load(Ordering::Relaxed)
+    }
+
+    /// Creates a router for the calling thread. Must be called inside a `LocalSet`.
+    pub fn router(&self) -> Rc<Router> {
+        let common = RouterContext {
+            settings: LinkSettings { shared: 1, ..self.0.link_settings.clone() },
+            dedicated_in_use: self.0.dedicated_in_use.clone(),
+            servers: self.0.servers.clone(),
+            other_masters: self.0.topology.other_masters().to_vec(),
+            cluster: self.0.topology.cluster().cloned(),
+            ..RouterContext::for_single_server(self.0.topology.endpoint().clone(), self.0.link_settings.clone())
+        };
+        Router::new(common, self.0.topology.master())
+    }
+}

@@ -1,0 +1,201 @@
+//! Starts and stops the proxy: its listeners and worker threads.
+
+pub mod accept;
+mod handle;
+mod listener;
+mod worker_thread;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+pub use self::handle::ProxyHandle;
+use self::listener::{BoundSockets, ListenError, WorkerListeners, bind};
+pub use self::listener::{InheritedSockets, canonical_address, is_address_in_use};
+use self::worker_thread::{StopSignal, spawn_worker};
+use crate::drain::Drain;
+use crate::settings::{link_settings, lock_settings};
+use crate::shared::{SharedState, build_shared_state};
+use lockgate_config as config;
+use lockgate_config::{Config, LiveConfig};
+use lockgate_engine::LockService;
+use lockgate_telemetry::audit::{AuditError, AuditWriter};
+use lockgate_tls as tls;
+use lockgate_tls::{ClientTls, ServerTls, TlsConfigs, TlsError};
+use lockgate_upstream::connect::Connector;
+use lockgate_upstream::links::LinkSettings;
+use lockgate_upstream::topology::MasterSource;
+
+/// How long startup waits for the Sentinels to report the master before announcing that Lockgate is listening.
+const MASTER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often draining checks whether all clients have disconnected.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long draining waits for the workers to stop accepting. Only a hung worker takes that long.
+const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Failure to start the proxy.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Audit(#[from] AuditError),
+    #[error("cannot start a worker thread: {0}; is the limit of processes too low?")]
+    Thread(#[from] io::Error),
+}
+
+/// The running proxy.
+pub struct RunningProxy {
+    address: String,
+    shared: Arc<SharedState>,
+    stop: watch::Sender<StopSignal>,
+    workers: Vec<JoinHandle<()>>,
+    socket_path: Option<PathBuf>,
+    /// Dropped last, so that events caused by the shutdown are still logged.
+    auditor: Option<AuditWriter>,
+    /// Duplicates of the listening sockets' file descriptors.
+    listener_fds: Vec<OwnedFd>,
+}
+
+/// State inherited from systemd or from a predecessor process.
+#[derive(Debug, Default)]
+pub struct Inheritance {
+    pub inherited: InheritedSockets,
+    /// Another Lockgate is serving this address, and exits once this process is serving.
+    pub has_predecessor: bool,
+}
+
+/// Binds the listeners and starts the workers. Returns without waiting for the upstream. `live` is the reloadable configuration.
+pub fn start(
+    config: Arc<Config>,
+    live: Arc<LiveConfig>,
+    authority: MasterSource,
+    inheritance: &mut Inheritance,
+) -> Result<RunningProxy, StartError> {
+    let worker_count = match config.workers {
+        0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
+        workers => workers,
+    };
+    let tls = config.listen_tls.as_ref().map(|_| ServerTls::load(&config.tls)).transpose()?;
+    let tls_in_use = TlsConfigs { listener: tls.clone(), upstream: ClientTls::for_upstream(&config)? };
+    let connector = Connector::with_tls(tls_in_use.upstream.clone());
+    let start_auditor = |file| AuditWriter::start(&config.audit, file, inheritance.has_predecessor);
+    let auditor = config.audit.file.as_deref().map(start_auditor).transpose()?;
+    let bound = bind(&config.listen, worker_count, &mut inheritance.inherited)?;
+    if let (Some(path), Some(config::FileMode(mode))) = (&bound.path, config.listen_mode) {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
+            .map_err(|source| ListenError::Failed { address: config.listen.to_string(), source })?;
+    }
+    let tls_sockets = config
+        .listen_tls
+        .as_ref()
+        .map(|address| bind(address, worker_count, &mut inheritance.inherited))
+        .transpose()?;
+    let mut listener_fds = bound.duplicate_fds()?;
+    listener_fds.extend(tls_sockets.as_ref().map(BoundSockets::duplicate_fds).transpose()?.into_iter().flatten());
+    let BoundSockets { address, listeners, path } = bound;
+    if let (Some(tls), Some(bound)) = (&tls, &tls_sockets) {
+        tracing::info!("listening for TLS clients on {}", bound.address);
+        let tls_to_reload = tls.clone();
+        live.on_change(move |_| tls_to_reload.reload_if_changed());
+        tls::spawn_reload_thread(tls)?;
+    }
+    let mut tls_sockets = tls_sockets.map(|bound| bound.listeners).into_iter().flatten();
+    let worker_listeners =
+        listeners.into_iter().map(|plain| WorkerListeners { plain, tls: tls_sockets.next().unwrap_or_default() });
+    let links = LinkSettings { connector, ..link_settings(&config) };
+    let shared = build_shared_state(&config, live, authority, lock_settings(&config, &address), links, tls);
+    shared.lock_service.health().set_tls(tls_in_use);
+    if let Some(auditor) = &auditor {
+        let registry = shared.registry.clone();
+        let audit = auditor.audit().clone();
+        shared.lock_service.events().enable_audit(audit, move |id| registry.address_of(id));
+    }
+    let (stop, stop_receiver) = watch::channel(StopSignal::No);
+    let spawn = |(number, sockets)| spawn_worker(number, shared.clone(), sockets, stop_receiver.clone());
+    let workers = worker_listeners.enumerate().map(spawn).collect::<io::Result<_>>()?;
+    Ok(RunningProxy { address, shared, stop, workers, socket_path: path, auditor, listener_fds })
+}
+
+impl RunningProxy {
+    /// The listening address in the form that clients use.
+    pub fn address(&self) -> String {
+        self.address.clone()
+    }
+
+    pub fn handle(&self) -> ProxyHandle {
+        ProxyHandle::new(self.shared.clone())
+    }
+
+    /// Waits briefly until the master is known, and returns whether it is. Otherwise the first clients would get errors only because
+    /// discovery had not finished.
+    pub fn wait_for_master(&self) -> bool {
+        self.shared.topology.wait_until_known(MASTER_DISCOVERY_TIMEOUT)
+    }
+
+    /// Takes the listening sockets' file descriptors, for a successor process. The kernel queues connections on a socket as long as any of
+    /// its descriptors is open.
+    pub fn take_listener_fds(&mut self) -> Vec<OwnedFd> {
+        std::mem::take(&mut self.listener_fds)
+    }
+
+    /// Shuts down gracefully: stops accepting, closes idle connections, lets running commands finish and answers waiting calls. Returns
+    /// when all clients have disconnected, or after `limit`. `has_successor` is set if another process serves this address.
+    pub fn drain(self, limit: Duration, has_successor: bool) {
+        drop(self.listener_fds);
+        let deadline = Instant::now() + limit;
+        hand_over_queue_positions(&self.shared.lock_service);
+        let others = self.shared.lock_service.other_nodes();
+        let others = others.iter().filter_map(|(_, address)| address.parse().ok()).collect();
+        let announced = self.shared.announce_address.clone();
+        let _ = self.shared.drain.set(Drain { has_successor, announced_address: announced, other_nodes: others });
+        self.stop.send_replace(StopSignal::Drain);
+        // Close the listeners before sending `MOVING`, so that a client that reconnects immediately does not reach this process again.
+        let close_deadline = Instant::now() + LISTENER_CLOSE_TIMEOUT;
+        while self.shared.accepting_workers.load(Ordering::Acquire) > 0 && Instant::now() < close_deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.shared.is_draining.store(true, Ordering::Release);
+        self.shared.lock_service.shut_down();
+        while self.shared.registry.count() > 0 && Instant::now() < deadline {
+            for client_info in self.shared.registry.all() {
+                client_info.wake();
+            }
+            std::thread::sleep(DRAIN_POLL_INTERVAL);
+        }
+        let left = self.shared.registry.count();
+        if left > 0 {
+            tracing::warn!(left, "drain_timeout expired; closing the clients that are still busy");
+        }
+        self.stop.send_replace(StopSignal::Now);
+        for worker in self.workers {
+            let _ = worker.join();
+        }
+        for (why, count) in self.shared.registry.dedicated_link_counts().filter(|(_, count)| *count > 0) {
+            tracing::debug!(why = why.name(), count, "dedicated links used");
+        }
+        if let Some(path) = self.socket_path.filter(|_| !has_successor) {
+            let _ = std::fs::remove_file(path);
+        }
+        drop(self.auditor);
+    }
+}
+
+/// Sends the queue positions of this node's waiters to the other nodes. Blocks the calling thread.
+fn hand_over_queue_positions(lock_service: &Arc<LockService>) {
+    match tokio::runtime::Builder::new_current_thread().enable_time().build() {
+        Ok(runtime) => runtime.block_on(lock_service.send_positions_to_peers()),
+        Err(error) => tracing::warn!(%error, "waiters on this node will lose their queue positions"),
+    }
+}

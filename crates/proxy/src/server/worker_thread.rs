@@ -1,0 +1,179 @@
+//! The thread of a worker: its runtime, its background tasks and its accept loop.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::{LocalSet, spawn_local};
+
+use super::accept::handle_connection;
+use super::listener::{Acceptor, WorkerListeners};
+use crate::shared::SharedState;
+use crate::warmup::WarmupReply;
+use crate::worker::Worker;
+use lockgate_telemetry::memory;
+use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::cluster::announced::AnnouncedNode;
+use lockgate_upstream::router::Router;
+
+/// The number of tasks that the runtime runs between polls for I/O. A high value batches more requests into each upstream write.
+const TASKS_PER_IO_POLL: u32 = 256;
+
+/// How often the list of nodes announced to cluster clients is refreshed.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a worker returns freed memory to the system.
+const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Bounds for the interval of the idle client scan, which is a quarter of the idle timeout.
+const IDLE_SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const IDLE_SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// How long shutdown waits for pending lock releases.
+const SHUTDOWN_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The shutdown stage that the workers are told to enter.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StopSignal {
+    /// Keep serving.
+    No,
+    /// Stop accepting connections.
+    Drain,
+    /// Exit the thread.
+    Now,
+}
+
+/// Starts a worker that runs until `stop` is [`StopSignal::Now`]. Worker 0 also runs the watch link and the process-wide background tasks.
+pub fn spawn_worker(
+    number: usize,
+    shared: Arc<SharedState>,
+    listeners: WorkerListeners,
+    stop: watch::Receiver<StopSignal>,
+) -> io::Result<JoinHandle<()>> {
+    let warmups = shared.warmups.add_worker();
+    let run_thread = move || {
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().event_interval(TASKS_PER_IO_POLL).build()?;
+        LocalSet::new().block_on(&runtime, run(shared, listeners, stop, number == 0, warmups))
+    };
+    std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
+        match catch_unwind(AssertUnwindSafe(run_thread)) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::error!(%error, "a worker ended"),
+            Err(_) => {
+                // Without the worker, its clients would hang, and so would new connections to its listening socket.
+                eprintln!("lockgate: internal error in a worker thread; exiting so that the process can be restarted");
+                std::process::abort();
+            }
+        }
+    })
+}
+
+async fn run(
+    shared: Arc<SharedState>,
+    listeners: WorkerListeners,
+    mut stop: watch::Receiver<StopSignal>,
+    is_primary: bool,
+    mut warmups: mpsc::UnboundedReceiver<WarmupReply>,
+) -> io::Result<()> {
+    let worker = Worker::new(shared);
+    spawn_local(restart_on_panic("releasing memory", async || {
+        loop {
+            tokio::time::sleep(MEMORY_RELEASE_INTERVAL).await;
+            memory::release_freed_memory();
+        }
+    }));
+    let router = worker.router().clone();
+    spawn_local(restart_on_panic("warming up links", async move || {
+        while let Some(reply_sender) = warmups.recv().await {
+            // The requester may have stopped waiting.
+            let _ = reply_sender.send(router.master().warm_up());
+        }
+    }));
+    let watch = is_primary.then(|| spawn_local(worker.run_watch_link()));
+    if is_primary {
+        start_client_tasks(worker.shared());
+        start_monitoring(worker.shared(), worker.router());
+    }
+    let acceptor = listeners.into_acceptor().inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
+    // Accept in a separate task, because a `LocalSet` polls its main future whenever any task has run.
+    let _ = spawn_local(accept_connections(worker.clone(), acceptor, stop.clone())).await;
+    let _ = stop.wait_for(|stop| *stop == StopSignal::Now).await;
+    // Before exiting, release the ephemeral locks and undelivered grants of the clients that just disconnected.
+    let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, worker.lock_service().wait_until_idle()).await;
+    if let Some(watch) = watch {
+        worker.lock_service().announce_shutdown();
+        let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, watch).await;
+    }
+    Ok(())
+}
+
+/// Accepts connections until draining starts.
+async fn accept_connections(worker: Rc<Worker>, acceptor: Acceptor, mut stop: watch::Receiver<StopSignal>) {
+    worker.shared().accepting_workers.fetch_add(1, Ordering::AcqRel);
+    restart_on_panic("accepting clients", async || {
+        loop {
+            tokio::select! {
+                accepted = acceptor.accept() => handle_connection(&worker, accepted),
+                _ = stop.wait_for(|stop| *stop != StopSignal::No) => break,
+            }
+        }
+    })
+    .await;
+    drop(acceptor);
+    worker.shared().accepting_workers.fetch_sub(1, Ordering::AcqRel);
+}
+
+/// Starts the tasks that close idle clients and keep the node list for cluster clients current.
+fn start_client_tasks(shared: &SharedState) {
+    let (registry, idle_timeout) = (shared.registry.clone(), shared.idle_timeout);
+    if !idle_timeout.is_zero() {
+        spawn_local(restart_on_panic("closing idle clients", async move || {
+            loop {
+                tokio::time::sleep((idle_timeout / 4).clamp(IDLE_SCAN_INTERVAL_MIN, IDLE_SCAN_INTERVAL_MAX)).await;
+                registry.all().iter().for_each(|client| client.wake_if_idle(idle_timeout));
+            }
+        }));
+    }
+    if let Some(cluster) = shared.topology.cluster().cloned() {
+        let lock_service = shared.lock_service.clone();
+        spawn_local(restart_on_panic("announcing nodes to clients", async move || {
+            loop {
+                let addresses = lock_service.node_addresses();
+                let nodes = addresses.iter().filter_map(|(name, at, is_self)| AnnouncedNode::parse(name, at, *is_self));
+                cluster.set_announced_nodes(nodes.collect());
+                tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+            }
+        }));
+    }
+}
+
+/// Starts the tasks that probe the masters, post events and follow the topology.
+fn start_monitoring(shared: &Arc<SharedState>, router: &Rc<Router>) {
+    if router.is_quorum() {
+        let (state, db, caller) = (shared.clone(), router.default_db(), router.service_caller(router.default_db()));
+        let endpoints = std::iter::once(shared.topology.endpoint()).chain(shared.topology.other_masters());
+        let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
+        spawn_local(restart_on_panic("checking the quorum's votes", async move || {
+            state.lock_service.check_votes(caller.masters().unwrap_or_default(), &addresses, db).await;
+        }));
+    }
+    let state = shared.clone();
+    spawn_local(restart_on_panic("probing the masters", async move || {
+        state.lock_service.probe_masters(&state.topology, state.link_settings.clone(), state.servers.clone()).await;
+    }));
+    if let Some(webhook) = shared.events_webhook.clone() {
+        let lock_service = shared.lock_service.clone();
+        spawn_local(restart_on_panic("posting events", async move || lock_service.post_events(&webhook).await));
+    }
+    let state = shared.clone();
+    spawn_local(restart_on_panic("following the topology", async move || {
+        state.topology.follow_master(state.link_settings.clone()).await;
+    }));
+}

@@ -1,0 +1,117 @@
+//! The Lockgate user of a session and its permissions, which follow changes to the user list.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use crate::clients::{ClientInfo, ListEntry};
+use crate::session::backend::AclRecheckState;
+use crate::users::Accounts;
+use lockgate_acl::{ClientPermissions, ScriptPolicy, User, Users, may_stay_subscribed, needs_mirror};
+
+/// A client's cached view of its user.
+pub struct Account {
+    accounts: Arc<Accounts>,
+    users_version: u64,
+    permissions: Rc<ClientPermissions>,
+    /// The upstream identity matches the user, and the permissions are based on the upstream's command table.
+    is_identity_synced: bool,
+}
+
+impl Account {
+    /// Creates the account of a new client. `certificate_user` is the user name in its TLS certificate.
+    pub fn new(accounts: &Arc<Accounts>, certificate_user: Option<&str>) -> Box<Account> {
+        let (users_version, users) = accounts.snapshot();
+        let certified = certificate_user.and_then(|name| users.get(name.as_bytes())).filter(|user| user.is_enabled());
+        let is_authenticated = default_user_needs_no_password(&users) || certified.is_some();
+        // The default user always exists. The fallback has no permissions.
+        let user = certified.or_else(|| users.get(b"default")).cloned();
+        let user = user.unwrap_or_else(|| Arc::new(User::without_permissions(&users)));
+        let permissions = Rc::new(unsynced_permissions(accounts, users, user, is_authenticated));
+        let accounts = accounts.clone();
+        Box::new(Account { accounts, users_version, permissions, is_identity_synced: false })
+    }
+
+    pub fn accounts(&self) -> &Arc<Accounts> {
+        &self.accounts
+    }
+
+    pub fn permissions(&self) -> &Rc<ClientPermissions> {
+        &self.permissions
+    }
+
+    pub fn users_version(&self) -> u64 {
+        self.users_version
+    }
+
+    pub fn is_identity_synced(&self) -> bool {
+        self.is_identity_synced
+    }
+
+    pub fn mark_identity_synced(&mut self) {
+        self.is_identity_synced = true;
+    }
+
+    pub fn set_permissions(&mut self, permissions: ClientPermissions) {
+        self.permissions = Rc::new(permissions);
+    }
+
+    /// `user` must be one of `users`: its permissions are indexed by their command table.
+    pub fn set_user(&mut self, users: Arc<Users>, user: Arc<User>) {
+        self.permissions = Rc::new(unsynced_permissions(&self.accounts, users, user, true));
+        self.is_identity_synced = false;
+    }
+
+    /// Applies changes to the user list. Returns `false` if the user was deleted or lost access to a subscribed channel.
+    pub fn refresh_user(&mut self, recheck: Option<&mut AclRecheckState>) -> bool {
+        if self.accounts.version() == self.users_version {
+            return true;
+        }
+        let (version, users) = self.accounts.snapshot();
+        self.users_version = version;
+        let previous_user = self.permissions.user().clone();
+        let Some(user) = users.get(previous_user.name()).cloned() else { return false };
+        let is_authenticated = self.permissions.is_authenticated() || default_user_needs_no_password(&users);
+        if user == previous_user && Arc::ptr_eq(users.catalog(), self.permissions.users().catalog()) {
+            // Only other users have changed.
+            let permissions = ClientPermissions::new(users, user, is_authenticated, self.accounts.databases());
+            self.permissions = Rc::new(permissions.with_scripts(self.permissions.scripts().clone()));
+            return true;
+        }
+        if let Some(recheck) = recheck {
+            recheck.set_users_version(version);
+            if !may_stay_subscribed(&previous_user, &user, recheck.channels(), recheck.patterns()) {
+                return false;
+            }
+        }
+        self.permissions = Rc::new(unsynced_permissions(&self.accounts, users, user, is_authenticated));
+        self.is_identity_synced = false;
+        true
+    }
+}
+
+fn default_user_needs_no_password(users: &Users) -> bool {
+    users.get(b"default").is_some_and(|user| user.is_enabled() && user.is_nopass())
+}
+
+/// Permissions for a client whose upstream identity is not synced yet. Scripts that need a mirror user are denied until it is.
+fn unsynced_permissions(
+    accounts: &Accounts,
+    users: Arc<Users>,
+    user: Arc<User>,
+    is_authenticated: bool,
+) -> ClientPermissions {
+    let scripts = match needs_mirror(&user, users.catalog()) && !accounts.is_passthrough() {
+        true => ScriptPolicy::Refused(
+            "this user's permissions have changed; end the transaction or other connection state, and try again".into(),
+        ),
+        false => ScriptPolicy::Allowed,
+    };
+    ClientPermissions::new(users, user, is_authenticated, accounts.databases()).with_scripts(scripts)
+}
+
+/// The client's description in the `ACL LOG`.
+pub fn client_info_line(client_info: &Arc<ClientInfo>) -> Vec<u8> {
+    let mut line = Vec::new();
+    ListEntry::without_link(client_info.clone()).write_line(None, &mut line);
+    line.trim_ascii_end().to_vec()
+}

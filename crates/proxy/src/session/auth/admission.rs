@@ -1,0 +1,199 @@
+//! Chooses the identity with which a client's commands reach the upstream.
+//!
+//! Before an unauthenticated client's first command, the *admission check* asks the upstream whether it requires a password. For a Lockgate
+//! user, the upstream sees Lockgate's identity, the user's (`upstream_auth = "passthrough"`), or a mirror user with the same permissions if
+//! it has to authorize scripts.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::{Admission, UNAUTHENTICATED_LIMITS};
+use crate::session::connection::Connection;
+use crate::session::error::{Disconnected, StepError, StepResult};
+use crate::wire::{OK, error_reply};
+use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_mirror};
+use lockgate_resp::commands::DedicatedReason;
+use lockgate_resp::protocol::args::args;
+use lockgate_resp::protocol::request::RequestScanner;
+use lockgate_upstream::auth_check::AnonymousAccess;
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::connect::{Credentials, Identity, LinkKey, auth_check_command, is_noauth, service_credentials};
+
+/// How long the first client waits for a reachable upstream's command table before it is authorized without it.
+const COMMAND_TABLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Asks the upstream whether this client has to authenticate, if that is not known yet. A dedicated link is used if there is one, because
+/// it dates from when the client connected. It must have no pending replies.
+pub async fn check_admission(conn: &mut Connection) -> StepResult {
+    if conn.auth().needs_identity_sync() {
+        conn.drain().await?;
+        sync_upstream_identity(conn).await?;
+    }
+    if !conn.auth().needs_admission_check() {
+        return Ok(());
+    }
+    let access = match conn.dedicated() {
+        Some(dedicated) if dedicated.accepts_internal_commands() => {
+            AnonymousAccess::Confirmed(!is_noauth(&conn.call_on_dedicated(&auth_check_command()).await?))
+        }
+        Some(_) => return Ok(()),
+        None => {
+            conn.drain().await?;
+            conn.while_connected(conn.worker().router().clone().check_anonymous_access()).await?
+        }
+    };
+    let (is_allowed, admission) = match access {
+        AnonymousAccess::Confirmed(is_allowed) => (is_allowed, Admission::Checked),
+        AnonymousAccess::Assumed(is_allowed) => (is_allowed, Admission::Inconclusive),
+        // The upstream would also close the connection.
+        AnonymousAccess::Rejected(line) => return Err(StepError::Close([&line[..], b"\r\n"].concat())),
+    };
+    conn.auth_mut().set_admission(admission);
+    let identity = if is_allowed { Identity::Anonymous } else { Identity::Unauthenticated };
+    if identity != conn.key().identity {
+        conn.set_key(LinkKey { identity, ..conn.key().clone() });
+    }
+    Ok(())
+}
+
+/// Moves the session to a dedicated link, for example so that a slow reader does not delay a shared one. If none is available, waits for
+/// the client to read its output.
+pub async fn switch_to_dedicated(conn: &mut Connection, reason: DedicatedReason) -> StepResult {
+    // Another client's `REDIRECT` can require a link for a client that has not sent a command yet.
+    check_admission(conn).await?;
+    if let Err(error) = conn.acquire_dedicated(reason).await? {
+        tracing::debug!(client = conn.info().id, %error, why = reason.name(), "no dedicated link; waiting for the client");
+        conn.use_shared_links();
+        conn.info().mark_link_unavailable();
+        conn.client().flush().await?;
+    }
+    Ok(())
+}
+
+/// Waits for the upstream's command table, then switches to the upstream identity that the user's permissions require.
+pub async fn sync_upstream_identity(conn: &mut Connection) -> StepResult {
+    // The user cannot be changed inside a transaction.
+    if conn.dedicated().is_some_and(|dedicated| !dedicated.accepts_internal_commands()) {
+        return Ok(());
+    }
+    let Some(accounts) = conn.worker().shared().accounts.clone() else { return Ok(()) };
+    if !accounts.has_command_table() && conn.worker().links().is_available() {
+        let _ =
+            conn.while_connected(tokio::time::timeout(COMMAND_TABLE_TIMEOUT, accounts.command_table_loaded())).await?;
+    }
+    // Another worker may have loaded the command table in the meantime.
+    conn.refresh_permissions()?;
+    let Some(account) = conn.auth_mut().account_mut() else { return Ok(()) };
+    account.mark_identity_synced();
+    if accounts.is_passthrough() {
+        return Ok(());
+    }
+    let permissions = account.permissions().clone();
+    let (users, user) = (permissions.users(), permissions.user());
+    let upstream = conn.worker().router().service_caller(conn.key().db);
+    let (mut identity, mut scripts) = (Identity::Service, ScriptPolicy::Allowed);
+    if needs_mirror(user, users.catalog()) {
+        let service = service_credentials(conn.worker().links().endpoint());
+        let mirrored = accounts.mirror_credentials(users, user, service.as_ref());
+        match conn.while_connected(upstream.call(mirrored.create_command.clone())).await? {
+            Ok(reply) if reply.starts_with(b"-") => scripts = report_mirror_failure(user, &reply),
+            // If the upstream is unavailable, each link creates the mirror user when it reconnects.
+            _ => identity = Identity::Mirrored(Rc::new(mirrored)),
+        }
+    }
+    if accounts.outdated_mirrors.try_start_cleanup() {
+        tokio::task::spawn_local(async move { accounts.outdated_mirrors.run_cleanup(upstream).await });
+    }
+    if identity != conn.key().identity
+        && let Some(refused) = switch_upstream_identity(conn, identity).await?
+    {
+        scripts = report_mirror_failure(user, &refused);
+    }
+    if let Some(account) = conn.auth_mut().account_mut() {
+        account.set_permissions(ClientPermissions::clone(&permissions).with_scripts(scripts));
+    }
+    Ok(())
+}
+
+fn report_mirror_failure(user: &User, reply: &[u8]) -> ScriptPolicy {
+    let (user, why) = (user.name().escape_ascii(), reply.trim_ascii_end().escape_ascii());
+    tracing::warn!(%user, %why, "the upstream does not let Lockgate create users; this user's scripts are refused");
+    let reason = "this user's scripts are refused because Lockgate may not create an upstream user to enforce its \
+                  permissions; grant 'acl|setuser' to Lockgate's account, or set acl.upstream_auth = \"passthrough\"";
+    ScriptPolicy::Refused(reason.into())
+}
+
+/// Sends the client's further commands as `identity`. Returns the upstream's error if it rejects that identity.
+pub async fn switch_upstream_identity(conn: &mut Connection, identity: Identity) -> StepResult<Option<Vec<u8>>> {
+    let key = LinkKey { identity, ..conn.key().clone() };
+    let request = match &key.identity {
+        Identity::Named(credentials) => credentials.auth_command(),
+        Identity::Mirrored(mirrored) => mirrored.credentials.auth_command(),
+        // Without credentials Lockgate is the default user, which then accepts any password.
+        _ => service_credentials(conn.worker().links().endpoint())
+            .unwrap_or_else(|| Credentials { user: Some(b"default".to_vec()), password: b"any".to_vec() })
+            .auth_command(),
+    };
+    let reply = match conn.dedicated() {
+        Some(dedicated) if dedicated.accepts_internal_commands() => conn.call_on_dedicated(&request).await?,
+        Some(_) => error_reply("ERR a transaction is open"),
+        None if matches!(key.identity, Identity::Named(_)) => {
+            match conn.while_connected(conn.auth().validate_upstream(request, &key)).await? {
+                Ok(reply) => reply,
+                Err(error) => return conn.report(error).await.and(Err(Disconnected)).map_err(StepError::from),
+            }
+        }
+        None => OK.to_vec(),
+    };
+    if reply.starts_with(b"-") {
+        return Ok(Some(reply));
+    }
+    conn.rekey(key);
+    Ok(None)
+}
+
+/// Whether `bytes` start with a command that needs no admission check.
+pub fn skips_admission(bytes: &[u8]) -> bool {
+    starts_with_auth(bytes) || starts_with_quit(bytes)
+}
+
+/// Whether `bytes` start with a complete `AUTH` or `HELLO … AUTH`. These do not depend on the client's previous identity.
+fn starts_with_auth(bytes: &[u8]) -> bool {
+    let Ok(Some(frame)) = RequestScanner::new().advance(bytes, &UNAUTHENTICATED_LIMITS) else { return false };
+    if !frame.is_multibulk {
+        return false;
+    }
+    let mut argv = args(&bytes[..frame.len]);
+    match argv.next() {
+        Some(name) if name.eq_ignore_ascii_case(b"auth") => true,
+        Some(name) if name.eq_ignore_ascii_case(b"hello") => {
+            argv.nth(1).is_some_and(|arg| arg.eq_ignore_ascii_case(b"auth"))
+        }
+        _ => false,
+    }
+}
+
+/// Whether `bytes` begin with `QUIT`. It needs no permission, and liveness probes rely on a reply while the upstream hangs.
+fn starts_with_quit(bytes: &[u8]) -> bool {
+    let starts_with = |form: &[u8]| bytes.get(..form.len()).is_some_and(|start| start.eq_ignore_ascii_case(form));
+    starts_with(b"*1\r\n$4\r\nQUIT\r\n") || starts_with(b"QUIT\r\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_authenticating_commands_skip_the_admission_check() {
+        let command = |line: &str| crate::wire::encoded(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        for line in ["AUTH pw", "auth user pw", "HELLO 3 AUTH u p", "hello 2 auth u p SETNAME n"] {
+            assert!(starts_with_auth(&command(line)), "{line}");
+        }
+        for line in ["GET k", "HELLO", "HELLO 3", "HELLO 3 SETNAME auth", "HELLO AUTH u p", "MULTI", "QUIT"] {
+            assert!(!starts_with_auth(&command(line)), "{line}");
+        }
+        let cut = command("AUTH pw");
+        assert!(!starts_with_auth(&cut[..cut.len() - 3]));
+        assert!(!starts_with_auth(b""));
+    }
+}

@@ -1,0 +1,152 @@
+//! `HELLO`, `AUTH`, `SELECT` and `RESET`, which set a session's identity, database and protocol once the upstream has validated them.
+
+use std::rc::Rc;
+
+use super::admission::check_admission;
+use super::parse::{Hello, auth_credentials, parse_db_number, with_client_id};
+use super::{Auth, UNAUTHENTICATED_KEY};
+use crate::session::backend::SessionChange;
+use crate::session::commands::queue_local_command;
+use crate::session::connection::Connection;
+use crate::session::error::{StepError, StepResult};
+use crate::wire::{build_frame, encoded, is_error};
+use crate::worker::Worker;
+use lockgate_core::domain::Resp;
+use lockgate_engine::LockReply;
+use lockgate_resp::commands::DedicatedReason;
+use lockgate_upstream::connect::{Identity, LinkKey};
+use lockgate_upstream::router::Router;
+
+pub async fn run_hello(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+    let hello = Hello::parse(args);
+    let claimed = hello.auth().map(|credentials| Identity::Named(Rc::new(credentials.clone())));
+    if !hello.is_atomic() {
+        return match hello.options.is_empty() {
+            true => forward_isolated(conn, command).await,
+            false => run_non_atomic_hello(conn, command, claimed).await,
+        };
+    }
+    let mut key = conn.key().clone();
+    key.resp = hello.resp.unwrap_or(key.resp);
+    let mut local_reply = None;
+    match claimed {
+        Some(claimed) => key.identity = claimed,
+        None => local_reply = conn.while_connected(hello_during_outage(conn.worker(), conn.auth(), key.resp)).await?,
+    }
+    let reply = match local_reply {
+        Some(reply) => reply,
+        None => conn.while_connected(conn.auth().validate_upstream(hello.request(command), &key)).await??,
+    };
+    set_key_if_accepted(conn, key, &reply)?;
+    let sets_name_before_auth = || conn.worker().links().upstream_info().is_setname_applied_before_auth();
+    if let Some(name) = hello.name()
+        && (!is_error(&reply) || (reply.starts_with(b"-NOAUTH") && sets_name_before_auth()))
+    {
+        conn.info().profile().name = name.to_vec();
+    }
+    conn.send_reply(&with_client_id(reply, conn.info().id));
+    Ok(())
+}
+
+/// The reply to `HELLO` if the upstream stays unreachable for `links.hold`, so that RESP3 clients can still run `LOCK.HEALTH`. Passwords
+/// are never accepted this way: only the upstream can check them.
+async fn hello_during_outage(worker: &Worker, auth: &Auth, resp: Resp) -> Option<Vec<u8>> {
+    let links = worker.router().available_master();
+    if links.is_available() || auth.must_authenticate() {
+        return None;
+    }
+    let (server, version) = links.upstream_info().product.clone()?;
+    if links.wait_for_recovery(links.hold_timer()).await {
+        return None;
+    }
+    let text = |text: &str| LockReply::Bulk(text.into());
+    let fields = vec![
+        ("server", text(server)),
+        ("version", text(&version)),
+        ("proto", LockReply::Integer(if resp == Resp::V3 { 3 } else { 2 })),
+        ("id", LockReply::Integer(0)),
+        ("mode", text(if links.cluster().is_some() { "cluster" } else { "standalone" })),
+        ("role", text("master")),
+        ("modules", LockReply::Array(Vec::new())),
+    ];
+    Some(build_frame(|out| LockReply::Map(fields).encode(resp, out)))
+}
+
+/// Runs a `HELLO` that may be partly applied on failure. It uses a dedicated link, whose state is verified afterwards.
+async fn run_non_atomic_hello(conn: &mut Connection, command: &[u8], claimed: Option<Identity>) -> StepResult {
+    check_admission(conn).await?;
+    conn.acquire_dedicated(DedicatedReason::Unknown).await??;
+    if let Some(claimed) = &claimed {
+        conn.while_connected(conn.auth().throttle(claimed)).await?.map_err(StepError::Reply)?;
+    }
+    if let Some((client, dedicated)) = conn.client_and_dedicated() {
+        queue_local_command(client, dedicated, command);
+    }
+    conn.drain().await?;
+    Ok(conn.verify_failed_hello().await?)
+}
+
+pub async fn run_auth(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+    let Some(credentials) = auth_credentials(args) else { return forward_isolated(conn, command).await };
+    let key = LinkKey { identity: Identity::Named(Rc::new(credentials)), ..conn.key().clone() };
+    validate_and_set_key(conn, command, key).await
+}
+
+pub async fn run_select(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+    let db = if let [_, db] = args { parse_db_number(db) } else { None };
+    let Some(db) = db else { return forward_isolated(conn, command).await };
+    validate_and_set_key(conn, command, LinkKey { db, ..conn.key().clone() }).await
+}
+
+async fn validate_and_set_key(conn: &mut Connection, command: &[u8], key: LinkKey) -> StepResult {
+    let reply = conn.while_connected(conn.auth().validate_upstream(command.to_vec(), &key)).await??;
+    set_key_if_accepted(conn, key, &reply)?;
+    conn.send_reply(&reply);
+    Ok(())
+}
+
+fn set_key_if_accepted(conn: &mut Connection, key: LinkKey, reply: &[u8]) -> StepResult {
+    if is_error(reply) {
+        return Ok(());
+    }
+    conn.set_key(key);
+    conn.auth_mut().acquire_permit(false)
+}
+
+/// `RESET`: restores the state of a new connection. No upstream requires a permission for it.
+pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> StepResult {
+    if args.len() != 1 {
+        return Err(StepError::reply("ERR wrong number of arguments for 'reset' command"));
+    }
+    let key = conn.auth().initial_key();
+    // The link is kept if another client's invalidations are redirected to it, or if it has a flag that `RESET` may not clear.
+    if let Some((client, dedicated)) = conn.client_and_dedicated()
+        && (client.info().needs_dedicated_link() || dedicated.modes().has_sticky_state())
+        && key == UNAUTHENTICATED_KEY
+    {
+        dedicated.forward_entry(&encoded(&[b"RESET"]), SessionChange::Reset.into());
+        conn.drain().await?;
+        return conn.auth_mut().acquire_permit(true);
+    }
+    // `RESET` ends `CLIENT REPLY OFF`, but `SKIP` still suppresses its reply.
+    let is_skipped = conn.dedicated().is_some_and(|dedicated| dedicated.modes().skips_next_reply());
+    conn.use_shared_links();
+    conn.auth_mut().reset();
+    conn.set_key(key);
+    conn.auth_mut().acquire_permit(is_skipped)?;
+    if !is_skipped {
+        conn.send_reply(b"+RESET\r\n");
+    }
+    Ok(())
+}
+
+/// Forwards a command that the upstream is expected to reject. If it succeeds anyway, no shared link is affected.
+pub async fn forward_isolated(conn: &mut Connection, command: &[u8]) -> StepResult {
+    if conn.dedicated().is_some() {
+        return conn.forward_stateless(command, None).await;
+    }
+    check_admission(conn).await?;
+    let reply = conn.call_on_separate_link(Router::available_master, conn.auth().validation_key(), command).await?;
+    conn.send_reply(&reply);
+    Ok(())
+}

@@ -1,0 +1,159 @@
+//! `AUTH`, `HELLO … AUTH` and `ACL …` for Lockgate's own users. They are answered locally.
+
+use std::rc::Rc;
+
+use super::account::{Account, client_info_line};
+use super::admission::{switch_upstream_identity, sync_upstream_identity};
+use super::parse::{Hello, HelloOption, auth_credentials};
+use super::recheck::recheck_transaction;
+use super::upstream_user;
+use crate::session::commands::{LocalReply, execute_acl_command, not_in_multi_error, not_while_subscribed_error};
+use crate::session::connection::Connection;
+use crate::session::error::{Disconnected, StepError, StepResult};
+use crate::wire::{OK, encoded, split_args};
+use lockgate_acl::{AuthError, Context, Reason, execute_auth};
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::connect::Identity;
+
+/// The result of offering a command to the local account handler.
+pub enum AccountOutcome {
+    /// The client has been answered.
+    Handled,
+    /// The command continues unchanged.
+    NotHandled,
+    /// This command replaces the original one.
+    Rewritten(Vec<u8>),
+}
+
+/// Handles `AUTH`, `HELLO` and `ACL`, and rechecks the queued commands before `EXEC`.
+pub async fn handle_account_command(conn: &mut Connection, command: &[u8], name: &[u8]) -> StepResult<AccountOutcome> {
+    let (name, argv) = (name.to_ascii_lowercase(), split_args(command));
+    let hello = match name.as_slice() {
+        b"auth" | b"acl" => None,
+        b"hello" => Some(Hello::parse(&argv)),
+        b"exec" if recheck_transaction(conn).await? => return Ok(AccountOutcome::Handled),
+        _ => return Ok(AccountOutcome::NotHandled),
+    };
+    let is_authenticated = conn.auth().account().is_some_and(|account| account.permissions().is_authenticated());
+    if hello.as_ref().is_some_and(|hello| hello.auth().is_none() && (is_authenticated || !hello.is_fully_parsed)) {
+        return Ok(AccountOutcome::NotHandled);
+    }
+    conn.drain().await?;
+    match (conn.dedicated_mut(), hello) {
+        (Some(dedicated), _) if dedicated.state().is_multi() && name == b"acl" => dedicated.queue_acl(command),
+        (Some(dedicated), _) if dedicated.state().is_multi() => dedicated.reject(not_in_multi_error(&name)),
+        (Some(dedicated), _) if dedicated.modes().is_pubsub_only() => {
+            dedicated.reject(not_while_subscribed_error(&name))
+        }
+        (_, Some(hello)) => {
+            log_in_with_hello(conn, &hello).await?;
+            return Ok(AccountOutcome::Rewritten(without_credentials(&argv)));
+        }
+        _ if name == b"acl" => run_acl(conn, &argv).await?,
+        _ => {
+            log_in(conn, &argv).await?;
+            conn.send_reply(OK);
+        }
+    }
+    Ok(AccountOutcome::Handled)
+}
+
+/// Checks the credentials of a `HELLO`. Fails if the client is unauthenticated afterwards.
+async fn log_in_with_hello(conn: &mut Connection, hello: &Hello) -> StepResult {
+    for credentials in hello.options.iter().filter_map(HelloOption::credentials) {
+        log_in(conn, &[b"AUTH", credentials.name(), &credentials.password]).await?;
+    }
+    let permissions = conn.auth().account().map(Account::permissions);
+    let Some(permissions) = permissions.filter(|permissions| !permissions.is_authenticated()) else { return Ok(()) };
+    // Newer servers also mention the protocol argument.
+    let proto = if permissions.users().dialect().errors_include_user_name { "<proto> " } else { "" };
+    Err(StepError::reply(format!(
+        "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO {proto}AUTH <user> <pass> option can be used to \
+         authenticate the client and select the RESP protocol version at the same time"
+    )))
+}
+
+/// Runs `AUTH`, without sending the reply to a success.
+async fn log_in(conn: &mut Connection, argv: &[&[u8]]) -> StepResult {
+    let claimed = auth_credentials(argv).map(|credentials| Identity::Named(Rc::new(credentials)));
+    if let Some(claimed) = &claimed {
+        conn.while_connected(conn.auth().throttle(claimed)).await?.map_err(StepError::Reply)?;
+    }
+    let Some(accounts) = conn.worker().shared().accounts.clone() else { return Ok(()) };
+    let users = accounts.users();
+    let user = execute_auth(argv, &users).cloned().map_err(|error| {
+        if let (AuthError::WrongPassword, Some(claimed)) = (error, &claimed) {
+            let client = client_info_line(conn.info());
+            accounts.log_denial(Reason::Auth, Context::TopLevel, b"AUTH", upstream_user(claimed), &client);
+            conn.auth().record_wrong_password(claimed);
+        }
+        StepError::reply(error)
+    })?;
+    if let Some(claimed) = claimed {
+        conn.worker().shared().auth_throttle.record_success(&claimed);
+        if accounts.is_passthrough()
+            && let Some(refused) = switch_upstream_identity(conn, claimed).await?
+        {
+            return Err(StepError::Reply(refused));
+        }
+    }
+    if let Some(account) = conn.auth_mut().account_mut() {
+        account.set_user(users, user);
+    }
+    sync_upstream_identity(conn).await?;
+    conn.set_key(conn.key().clone());
+    conn.auth_mut().acquire_permit(false)
+}
+
+async fn run_acl(conn: &mut Connection, argv: &[&[u8]]) -> Result<(), Disconnected> {
+    let LocalReply { reply, closes_connection } = execute_acl_command(conn.info(), conn.auth(), argv);
+    conn.send_reply(&reply);
+    if let Some(deluser) = conn.auth().account().and_then(|account| account.accounts().outdated_mirrors.take_deleted())
+    {
+        // Best-effort cleanup: no client can authenticate as a deleted user's mirror.
+        drop(conn.worker().router().service_caller(conn.key().db).call(deluser));
+    }
+    if closes_connection { conn.close().await } else { Ok(()) }
+}
+
+/// Removes the credentials from a `HELLO` before it is forwarded, because they were checked locally.
+fn without_credentials(argv: &[&[u8]]) -> Vec<u8> {
+    let mut retained: Vec<&[u8]> = argv.iter().take(2).copied().collect();
+    let mut rest = argv.get(2..).unwrap_or_default();
+    while let [option, more @ ..] = rest {
+        rest = match more {
+            [_, _, tail @ ..] if option.eq_ignore_ascii_case(b"auth") => tail,
+            [name, tail @ ..] if option.eq_ignore_ascii_case(b"setname") => {
+                retained.extend([*option, *name]);
+                tail
+            }
+            // The upstream reports the invalid option. The remaining arguments are dropped.
+            _ => {
+                retained.push(option);
+                break;
+            }
+        };
+    }
+    encoded(&retained)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_password_goes_upstream_with_hello() {
+        for (input, sent) in [
+            ("HELLO 3 AUTH u p", "HELLO 3"),
+            ("HELLO 3 AUTH u p SETNAME n", "HELLO 3 SETNAME n"),
+            ("HELLO 3 SETNAME n auth u p", "HELLO 3 SETNAME n"),
+            ("HELLO 3 AUTH u p AUTH v", "HELLO 3 AUTH"),
+            ("HELLO 3 AUTH u p NOPE x", "HELLO 3 NOPE"),
+        ] {
+            let argv: Vec<&[u8]> = input.split(' ').map(str::as_bytes).collect();
+            let command = without_credentials(&argv);
+            let actual: Vec<_> = split_args(&command).into_iter().map(String::from_utf8_lossy).collect();
+            assert_eq!(actual.join(" "), sent);
+        }
+    }
+}

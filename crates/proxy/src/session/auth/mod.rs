@@ -1,0 +1,360 @@
+//! Who the client is: its user, its permissions, and the identity, database and protocol of its upstream links.
+
+mod account;
+mod admission;
+mod handshake;
+mod login;
+mod parse;
+mod recheck;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use self::account::{Account, client_info_line};
+pub use self::admission::{check_admission, skips_admission, switch_to_dedicated, sync_upstream_identity};
+pub use self::handshake::{forward_isolated, run_auth, run_hello, run_reset, run_select};
+pub use self::login::{AccountOutcome, handle_account_command};
+pub use self::parse::{
+    Hello, HelloOption, auth_credentials, command_credentials, is_wrong_password, parse_db_number, selected_db,
+    with_client_id,
+};
+use super::backend::SessionChange;
+use super::error::{StepError, StepResult};
+use crate::clients::{AuthRecord, ClientInfo};
+use crate::wire::{error_reply, is_error, split_args};
+use crate::worker::Worker;
+use lockgate_acl::{Authorizer, Context, Refusal};
+use lockgate_core::domain::Resp;
+use lockgate_engine::ConnectionPermit;
+use lockgate_resp::commands::lock_args::LockRequest;
+use lockgate_resp::protocol::request::RequestLimits;
+use lockgate_telemetry::events::{AuditEvent, EventClient};
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::connect::{Credentials, Identity, LinkKey};
+use lockgate_upstream::router::Router;
+
+/// The limits on a command from an unauthenticated client, as in Redis.
+pub const UNAUTHENTICATED_LIMITS: RequestLimits =
+    RequestLimits { args_max: 10, bulk_max: 16 << 10, unauthenticated: true };
+
+/// The settings of a new server connection.
+pub const UNAUTHENTICATED_KEY: LinkKey = LinkKey { identity: Identity::Unauthenticated, db: 0, resp: Resp::V2 };
+
+/// The state of the check whether the client has to authenticate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Admission {
+    Unchecked,
+    /// The upstream was unavailable during the check.
+    Inconclusive,
+    /// The upstream has answered the check.
+    Checked,
+}
+
+/// The authentication state of one client.
+pub struct Auth {
+    worker: Rc<Worker>,
+    info: Arc<ClientInfo>,
+    /// The identity, database and protocol of the client's commands.
+    key: LinkKey,
+    /// Changes whenever `key` is set, which invalidates what was derived from it.
+    key_version: u64,
+    /// The user name in the client's TLS certificate. It applies until the client authenticates as another user, and again after `RESET`.
+    certificate_user: Option<String>,
+    /// The client's Lockgate user, if Lockgate manages users itself.
+    account: Option<Box<Account>>,
+    admission: Admission,
+    /// Counts this connection towards its user's connection limit.
+    permit: Option<ConnectionPermit>,
+}
+
+impl Auth {
+    pub fn new(worker: Rc<Worker>, info: Arc<ClientInfo>, certificate_user: Option<String>) -> Auth {
+        let key = initial_key(&worker, certificate_user.as_deref());
+        let account =
+            worker.shared().accounts.as_ref().map(|accounts| Account::new(accounts, certificate_user.as_deref()));
+        if let Some(user) = &certificate_user {
+            info.profile().user = user.clone().into_bytes();
+        }
+        Auth {
+            worker,
+            info,
+            key,
+            key_version: 0,
+            certificate_user,
+            account,
+            admission: Admission::Unchecked,
+            permit: None,
+        }
+    }
+
+    pub fn key(&self) -> &LinkKey {
+        &self.key
+    }
+
+    pub fn key_version(&self) -> u64 {
+        self.key_version
+    }
+
+    pub fn initial_key(&self) -> LinkKey {
+        initial_key(&self.worker, self.certificate_user.as_deref())
+    }
+
+    /// Sets the identity, database and protocol, and shows them in the registry.
+    pub fn set_key(&mut self, key: LinkKey) {
+        let previous = std::mem::replace(&mut self.key, key);
+        self.key_version += 1;
+        let mut profile = self.info.profile();
+        (profile.db, profile.resp, profile.user) = (self.key.db, self.key.resp, self.user().to_vec());
+        profile.auth = match (&self.key.identity, &previous.identity) {
+            (Identity::Named(new), Identity::Named(old)) if Rc::ptr_eq(new, old) => profile.auth,
+            (Identity::Named(new), _) => Some(AuthRecord {
+                credentials_hash: self.worker.registry().hash_credentials(new),
+                accepted_at: Instant::now(),
+            }),
+            _ => None,
+        };
+    }
+
+    /// Restores the name, user and admission state of a new connection.
+    pub fn reset(&mut self) {
+        self.admission = Admission::Unchecked;
+        self.info.profile().name.clear();
+        if let Some(account) = &mut self.account {
+            *account = Account::new(account.accounts(), self.certificate_user.as_deref());
+        }
+    }
+
+    /// Applies changes that the upstream has accepted on the dedicated link. Returns the link's new settings.
+    pub fn apply_changes(&mut self, changes: Vec<SessionChange>) -> LinkKey {
+        let mut key = self.key.clone();
+        for change in changes {
+            match change {
+                SessionChange::Db(db) => key.db = db,
+                SessionChange::Reset => {
+                    key = UNAUTHENTICATED_KEY;
+                    self.reset();
+                }
+                SessionChange::Identity(credentials) => key.identity = Identity::Named(credentials.into()),
+                SessionChange::Hello { resp, auth, name } => {
+                    key.resp = resp.unwrap_or(key.resp);
+                    key.identity = auth.map_or(key.identity, |credentials| Identity::Named(credentials.into()));
+                    if let Some(name) = name {
+                        self.info.profile().name = name;
+                    }
+                }
+            }
+        }
+        key
+    }
+
+    pub fn account(&self) -> Option<&Account> {
+        self.account.as_deref()
+    }
+
+    pub fn account_mut(&mut self) -> Option<&mut Account> {
+        self.account.as_deref_mut()
+    }
+
+    /// The name of the client's user.
+    pub fn user(&self) -> &[u8] {
+        self.account().map_or_else(|| upstream_user(&self.key.identity), |account| account.permissions().user().name())
+    }
+
+    /// Returns the authorizer for this client's commands. It is a snapshot, valid until the session's state changes.
+    pub fn authorizer(&self) -> Authorizer {
+        self.account().map_or(Authorizer::Upstream, |account| Authorizer::Local(account.permissions().clone()))
+    }
+
+    /// Whether the session uses a mirror user that Lockgate created on the upstream.
+    pub fn is_mirrored(&self) -> bool {
+        matches!(self.key.identity, Identity::Mirrored(_))
+    }
+
+    /// Whether the client still has to authenticate, to the upstream or as a Lockgate user.
+    pub fn must_authenticate(&self) -> bool {
+        if self.account.as_ref().is_some_and(|account| !account.permissions().is_authenticated()) {
+            return true;
+        }
+        self.key.identity == Identity::Unauthenticated
+            && (self.admission == Admission::Checked || self.worker.links().auth_required())
+    }
+
+    /// Whether the client still has to authenticate and the upstream manages the users.
+    pub fn is_unauthenticated_upstream(&self) -> bool {
+        self.account.is_none() && self.must_authenticate()
+    }
+
+    pub fn needs_identity_sync(&self) -> bool {
+        self.account().is_some_and(|account| !account.is_identity_synced())
+    }
+
+    /// Whether the admission check or an identity sync must run before the next command is sent.
+    pub fn needs_admission_check(&self) -> bool {
+        if self.needs_identity_sync() {
+            return true;
+        }
+        match (&self.key.identity, self.admission) {
+            (Identity::Service | Identity::Named(_) | Identity::Mirrored(_), _) => false,
+            (Identity::Anonymous | Identity::Unauthenticated, Admission::Unchecked) => true,
+            (Identity::Anonymous | Identity::Unauthenticated, Admission::Inconclusive) => {
+                self.worker.links().is_available()
+            }
+            (Identity::Unauthenticated, Admission::Checked) => !self.worker.links().auth_required(),
+            (Identity::Anonymous, Admission::Checked) => false,
+        }
+    }
+
+    pub fn set_admission(&mut self, admission: Admission) {
+        self.admission = admission;
+    }
+
+    pub fn request_limits(&self) -> RequestLimits {
+        if self.must_authenticate() {
+            return UNAUTHENTICATED_LIMITS;
+        }
+        let bulk_max = self.worker.links().upstream_info().bulk_max_bytes;
+        RequestLimits { args_max: i32::MAX as u64, bulk_max, unauthenticated: false }
+    }
+
+    /// Sends one stateless request with this client's identity, and returns the reply.
+    pub async fn call_upstream(&self, request: Vec<u8>) -> Result<Vec<u8>, CallError> {
+        self.worker.router().clone().call(self.key.clone(), request).await
+    }
+
+    /// The settings of a link that can validate this client's commands. An unauthenticated client cannot set a protocol or database, and
+    /// neither affects the reply.
+    pub fn validation_key(&self) -> LinkKey {
+        if self.is_unauthenticated_upstream() { UNAUTHENTICATED_KEY } else { self.key.clone() }
+    }
+
+    /// Has the upstream validate a command that changes the link settings to `key`, and returns its reply. This uses an existing link with
+    /// those settings, or a new link that is then kept for reuse.
+    pub async fn validate_upstream(&self, request: Vec<u8>, key: &LinkKey) -> StepResult<Vec<u8>> {
+        let router = self.worker.router().clone();
+        // The command changes nothing on a link that already has these settings, so any such link can validate it. Permissions are
+        // respected: `AUTH` and `HELLO` need none, and `SELECT` runs as the client's user.
+        if router.available_master().connected_pool(key).is_some() {
+            return Ok(router.call(key.clone(), request).await?);
+        }
+        let changes_identity = key.identity != self.key.identity;
+        let link_key = if changes_identity {
+            self.throttle(&key.identity).await.map_err(StepError::Reply)?;
+            // Any connection can check a password. Use an anonymous one, because the client's previous password may no longer be valid.
+            LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 }
+        } else {
+            self.validation_key()
+        };
+        let (links, mut link) = router.take_dedicated_to(Router::available_master, &link_key).await?;
+        let reply = link.request(&request).await.map_err(StepError::link_lost)?;
+        if !is_error(&reply) {
+            if changes_identity {
+                self.worker.shared().auth_throttle.record_success(&key.identity);
+            }
+            link.set_key(key.clone());
+            links.reset_and_return(link);
+        } else if changes_identity && reply.strip_prefix(b"-").is_some_and(is_wrong_password) {
+            self.record_wrong_password(&key.identity);
+        }
+        Ok(reply)
+    }
+
+    /// Delays an authentication attempt if wrong passwords came from the client's address. Returns an error frame if too many attempts are
+    /// waiting.
+    pub async fn throttle(&self, claimed: &Identity) -> Result<(), Vec<u8>> {
+        let throttle = &self.worker.shared().auth_throttle;
+        if throttle.was_accepted_before(claimed) {
+            return Ok(());
+        }
+        let wait = throttle.reserve_attempt(self.info.address, Instant::now()).map_err(|rejected| {
+            let seconds = rejected.retry_after.as_secs();
+            error_reply(format!("ERR too many wrong passwords from your address; try again in {seconds} seconds"))
+        })?;
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        Ok(())
+    }
+
+    /// Records a wrong password in the authentication throttle and the audit log.
+    pub fn record_wrong_password(&self, claimed: &Identity) {
+        self.worker.shared().auth_throttle.record_failure(self.info.address, Instant::now());
+        if let Identity::Named(credentials) = claimed {
+            self.audit(&AuditEvent::AuthFailed, credentials.name());
+        }
+    }
+
+    /// Writes an action of this client as `user` to the audit log, if it is enabled.
+    pub fn audit(&self, event: &AuditEvent, user: &[u8]) {
+        let lock_service = self.worker.lock_service();
+        if lock_service.events().audit().is_some() {
+            let by = EventClient { session: self.info.id, user: user.into() };
+            lock_service.events().emit_audit_event(event, &by, lock_service.unix_ms());
+        }
+    }
+
+    /// Records a command that was denied to a Lockgate user in the ACL log and the audit log.
+    pub fn log_denial(&self, refusal: &Refusal, is_multi: bool, command: &[u8]) {
+        let (Some(account), Some((reason, object))) = (self.account(), &refusal.log_entry) else { return };
+        let context = if is_multi { Context::Multi } else { Context::TopLevel };
+        account.accounts().log_denial(*reason, context, object, self.user(), &client_info_line(&self.info));
+        let lock_service = self.worker.lock_service();
+        if lock_service.events().audit().is_none() {
+            return;
+        }
+        let argv = split_args(command);
+        if let Ok(request) = LockRequest::parse(&argv)
+            && let Some(key) = request.keys().first()
+        {
+            let by = EventClient { session: self.info.id, user: self.user().into() };
+            lock_service.record_acl_denial(&by, self.key.db, key, &String::from_utf8_lossy(&refusal.line));
+        } else if let Some(name) = argv.first() {
+            self.audit(&AuditEvent::denied(name, &refusal.line), self.user());
+        }
+    }
+
+    /// Counts the connection towards its user's limit (`acl.limits.NAME.max_connections`). Over the limit, the connection is closed, with
+    /// an error unless `already_replied`.
+    pub fn acquire_permit(&mut self, already_replied: bool) -> StepResult {
+        let limits = self.worker.lock_service().user_limits();
+        if !limits.has_limits() {
+            return Ok(());
+        }
+        let user = self.info.profile().user.clone();
+        if self.permit.as_ref().is_some_and(|permit| permit.belongs_to(&user)) {
+            return Ok(());
+        }
+        self.permit = None;
+        self.permit = limits.reserve_connection(&user).map_err(|line| {
+            static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+            if let Some(times) = LOG_LIMITER.record() {
+                tracing::warn!(times, user = %user.escape_ascii(), addr = self.info.peer, "a client was rejected: {line}");
+            }
+            StepError::Close(if already_replied { Vec::new() } else { error_reply(line) })
+        })?;
+        Ok(())
+    }
+}
+
+/// The link key of a new connection, before its first command and the upstream's admission check. If the client's certificate names a
+/// `user`, the client acts as that user, provided that the upstream accepts it without a password.
+fn initial_key(worker: &Worker, user: Option<&str>) -> LinkKey {
+    let shared = worker.shared();
+    let identity = match user {
+        // Lockgate authorizes the commands itself.
+        _ if shared.accounts.as_ref().is_some_and(|accounts| !accounts.is_passthrough()) => Identity::Service,
+        Some(user) => Identity::Named(Rc::new(Credentials { user: Some(user.into()), password: Vec::new() })),
+        None if shared.trust_clients => Identity::Service,
+        None => Identity::Unauthenticated,
+    };
+    LinkKey { identity, db: worker.router().default_db(), resp: Resp::V2 }
+}
+
+/// The upstream user name for `identity`.
+pub fn upstream_user(identity: &Identity) -> &[u8] {
+    match identity {
+        Identity::Named(credentials) => credentials.name(),
+        Identity::Anonymous | Identity::Unauthenticated | Identity::Service | Identity::Mirrored(_) => b"default",
+    }
+}

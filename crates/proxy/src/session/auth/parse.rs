@@ -1,0 +1,200 @@
+//! Parses `HELLO`, `AUTH` and `SELECT`, and inspects their replies. No I/O.
+
+use crate::wire::encoded;
+use lockgate_core::domain::{Db, Resp};
+use lockgate_resp::commands::client::truncate_name;
+use lockgate_upstream::connect::Credentials;
+
+/// A `HELLO` command, parsed up to its first invalid argument.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Hello {
+    pub resp: Option<Resp>,
+    /// The options in command order.
+    pub options: Vec<HelloOption>,
+    /// All arguments were valid options.
+    pub is_fully_parsed: bool,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub enum HelloOption {
+    Auth(Credentials),
+    Name(Vec<u8>),
+}
+
+impl std::fmt::Debug for HelloOption {
+    /// Omits passwords.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            HelloOption::Auth(_) => "Auth",
+            HelloOption::Name(_) => "Name",
+        })
+    }
+}
+
+impl HelloOption {
+    pub fn credentials(&self) -> Option<&Credentials> {
+        if let HelloOption::Auth(credentials) = self { Some(credentials) } else { None }
+    }
+
+    pub fn name(&self) -> Option<&[u8]> {
+        if let HelloOption::Name(name) = self { Some(name) } else { None }
+    }
+}
+
+impl Hello {
+    pub fn parse(args: &[&[u8]]) -> Hello {
+        let mut hello = Hello { is_fully_parsed: true, ..Hello::default() };
+        let Some(version) = args.get(1) else { return hello };
+        hello.resp = match *version {
+            b"2" => Some(Resp::V2),
+            b"3" => Some(Resp::V3),
+            _ => return Hello::default(),
+        };
+        let mut rest = args.get(2..).unwrap_or_default();
+        while let Some(option) = rest.first() {
+            rest = match (option.to_ascii_lowercase().as_slice(), rest) {
+                (b"auth", [_, user, password, rest @ ..]) => {
+                    let auth = Credentials { user: Some(user.to_vec()), password: password.to_vec() };
+                    hello.options.push(HelloOption::Auth(auth));
+                    rest
+                }
+                (b"setname", [_, name, rest @ ..]) if is_client_name(name) => {
+                    hello.options.push(HelloOption::Name(truncate_name(name).to_vec()));
+                    rest
+                }
+                _ => {
+                    hello.is_fully_parsed = false;
+                    return hello;
+                }
+            };
+        }
+        hello
+    }
+
+    /// Whether every server applies this `HELLO` completely or not at all. That holds if only the password can fail and no option precedes
+    /// it.
+    pub fn is_atomic(&self) -> bool {
+        self.is_fully_parsed && !self.options.iter().skip(1).any(|option| matches!(option, HelloOption::Auth(_)))
+    }
+
+    pub fn auth(&self) -> Option<&Credentials> {
+        self.options.iter().rev().find_map(HelloOption::credentials)
+    }
+
+    pub fn name(&self) -> Option<&[u8]> {
+        self.options.iter().rev().find_map(HelloOption::name)
+    }
+
+    /// The request to send upstream. The name is stored locally, so it is removed if that cannot change the reply.
+    pub fn request(&self, command: &[u8]) -> Vec<u8> {
+        if !self.is_atomic() {
+            return command.to_vec();
+        }
+        let mut argv: Vec<&[u8]> = vec![b"HELLO"];
+        if let Some(resp) = self.resp {
+            argv.push(if resp == Resp::V3 { b"3" } else { b"2" });
+        }
+        if let Some(Credentials { user: Some(user), password }) = self.auth() {
+            argv.extend([b"AUTH", user.as_slice(), password]);
+        }
+        encoded(&argv)
+    }
+}
+
+/// Whether `name` is a valid client name: printable ASCII without spaces, as in Redis.
+fn is_client_name(name: &[u8]) -> bool {
+    name.iter().all(|byte| (b'!'..=b'~').contains(byte))
+}
+
+/// The credentials of an `AUTH` command, or `None` if its arity is wrong.
+pub fn auth_credentials(args: &[&[u8]]) -> Option<Credentials> {
+    match args {
+        [_, password] => Some(Credentials { user: None, password: password.to_vec() }),
+        [_, user, password] => Some(Credentials { user: Some(user.to_vec()), password: password.to_vec() }),
+        _ => None,
+    }
+}
+
+/// The credentials of an `AUTH` or `HELLO` command; `None` for other commands.
+pub fn command_credentials(argv: &[&[u8]]) -> Option<Credentials> {
+    match argv.first()?.to_ascii_lowercase().as_slice() {
+        b"auth" => auth_credentials(argv),
+        b"hello" => Hello::parse(argv).auth().cloned(),
+        _ => None,
+    }
+}
+
+/// Whether `error` reports a wrong password, in the wording of Redis 6 and later or of earlier versions.
+pub fn is_wrong_password(error: &[u8]) -> bool {
+    error.starts_with(b"WRONGPASS") || error.starts_with(b"ERR invalid pass")
+}
+
+/// Parses a database number in canonical decimal form. Other spellings are left to the upstream.
+pub fn parse_db_number(text: &[u8]) -> Option<Db> {
+    let number: Db = std::str::from_utf8(text).ok()?.parse().ok()?;
+    (number.to_string().as_bytes() == text).then_some(number)
+}
+
+/// The database that a `SELECT` command names, if it is below `databases`.
+pub fn selected_db(argv: &[&[u8]], databases: u32) -> Option<Db> {
+    match argv {
+        [name, db] if name.eq_ignore_ascii_case(b"select") => parse_db_number(db).filter(|db| *db < databases),
+        _ => None,
+    }
+}
+
+/// Replaces the client ID in a `HELLO` reply with Lockgate's.
+pub fn with_client_id(reply: Vec<u8>, id: u64) -> Vec<u8> {
+    const FIELD: &[u8] = b"$2\r\nid\r\n:";
+    let Some(at) = memchr::memmem::find(&reply, FIELD) else { return reply };
+    let number = at + FIELD.len();
+    let Some(end) = memchr::memchr(b'\r', &reply[number..]) else { return reply };
+    [&reply[..number], id.to_string().as_bytes(), &reply[number + end..]].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hello_is_parsed_only_as_far_as_the_upstream_accepts_it() {
+        let parse = |line: &str| Hello::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        assert_eq!(parse("HELLO"), Hello { is_fully_parsed: true, ..Hello::default() });
+        let full = parse("hello 3 auth u p setname bob");
+        assert!(full.is_atomic());
+        assert_eq!(full.request(b""), encoded(&[b"HELLO", b"3", b"AUTH", b"u", b"p"]));
+        assert_eq!(full.name(), Some(&b"bob"[..]));
+        for bad in ["HELLO 4", "HELLO 3 AUTH u", "HELLO 3 SETNAME", "HELLO 3 NONSENSE", "HELLO 03"] {
+            assert!(!parse(bad).is_atomic() && parse(bad).options.is_empty(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_non_atomic_hello_is_forwarded_unchanged() {
+        for (line, options) in [
+            ("HELLO 3 AUTH u p BAD", 1),
+            ("HELLO 3 SETNAME x AUTH u p", 2),
+            ("HELLO 3 AUTH u p AUTH v q", 2),
+            ("HELLO 3 AUTH u p SETNAME x SETNAME", 2),
+        ] {
+            let hello = Hello::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+            assert!(!hello.is_atomic(), "{line}");
+            assert_eq!(hello.options.len(), options, "{line}");
+            assert_eq!(hello.request(b"as it came"), b"as it came");
+        }
+    }
+
+    #[test]
+    fn the_client_id_in_hello_is_lockgates() {
+        let reply = b"%2\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:12345\r\n".to_vec();
+        assert_eq!(with_client_id(reply, 7), b"%2\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:7\r\n");
+    }
+
+    #[test]
+    fn only_canonical_database_numbers_are_read_here() {
+        assert_eq!(parse_db_number(b"15"), Some(15));
+        for odd in ["015", "+1", "-1", "", "a", "99999999999"] {
+            assert_eq!(parse_db_number(odd.as_bytes()), None, "{odd}");
+        }
+    }
+}

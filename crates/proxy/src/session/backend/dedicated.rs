@@ -1,0 +1,434 @@
+//! A session's dedicated link: sends commands on it, records the replies to expect, and gives the link back.
+
+use std::task::{Context, Poll};
+
+use super::acl_recheck::AclRecheckState;
+use super::plan::{DedicatedPlan, plan_dedicated};
+use super::replies::ReplyReader;
+use super::state::{
+    ChannelCommand, CommandEffect, ConnectionState, ExpectedReply, LinkCleanup, Modes, StateChange, StoredArgs,
+};
+use crate::session::auth::Auth;
+use crate::session::client::Client;
+use crate::session::error::Disconnected;
+use crate::wire::{DISCARD, EXEC, MULTI, error_reply, split_args};
+use lockgate_acl::{Permitted, PermittedPrefix, Refusal};
+use lockgate_core::domain::Db;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::{CommandTable, ConnectionEffect, SubscriptionKind};
+use lockgate_resp::protocol::args::args;
+use lockgate_telemetry::events::SubscriptionGuard;
+use lockgate_upstream::connect::LinkKey;
+use lockgate_upstream::dedicated::DedicatedLink;
+
+/// A command that every server queues, that needs no permission, and that fails with a syntax error when it runs.
+pub const MARKER_COMMAND: &[u8] = b"*4\r\n$4\r\nAUTH\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\n";
+/// A command that every server rejects, without side effects.
+pub const FAILING_COMMAND: &[u8] = b"*1\r\n$6\r\nCLIENT\r\n";
+/// A write that changes no data. It makes `WAIT` cover earlier writes on shared links, and tests whether writes are paused.
+pub const NOOP_WRITE: &[u8] = b"*3\r\n$7\r\nPUBLISH\r\n$13\r\nlockgate:wait\r\n$0\r\n\r\n";
+
+/// A dedicated link and its state.
+pub struct DedicatedBackend {
+    link: DedicatedLink,
+    state: ConnectionState,
+    reader: ReplyReader,
+    /// The link belongs to this session for its whole lifetime. Commands that Lockgate emulates on shared links are forwarded unchanged.
+    is_relay: bool,
+    /// The upstream has closed the link.
+    is_lost: bool,
+    /// The client may have written on other links, which the next `WAIT` has to cover.
+    has_writes_elsewhere: bool,
+    /// `CLIENT CACHING` was sent, and applies to the next command.
+    is_caching_pending: bool,
+    /// The client's subscriptions to Lockgate's event channels.
+    event_subscriptions: SubscriptionGuard,
+    /// The plan and permit of the big command that is being streamed. The plan is applied when the command is complete.
+    streaming: Option<(DedicatedPlan, PermittedPrefix)>,
+    /// Data for authorizing commands again when permissions change. Only for Lockgate's own users.
+    recheck: Option<Box<AclRecheckState>>,
+}
+
+/// The result of trying to forward a command.
+#[derive(PartialEq, Eq)]
+pub enum ForwardOutcome {
+    Sent,
+    /// The command is local, or its handling depends on a pending reply.
+    NotSent,
+    Disconnect,
+}
+
+impl DedicatedBackend {
+    pub fn new(
+        link: DedicatedLink,
+        is_relay: bool,
+        had_big_reply: bool,
+        client: &Client,
+        auth: &Auth,
+    ) -> DedicatedBackend {
+        let recheck = auth.account().map(|account| {
+            let mut recheck = Box::<AclRecheckState>::default();
+            recheck.set_users_version(account.users_version());
+            recheck
+        });
+        DedicatedBackend {
+            link,
+            state: ConnectionState::new(auth.key().resp),
+            reader: ReplyReader::new((!is_relay).then_some(client.info().id), had_big_reply),
+            is_relay,
+            is_lost: false,
+            has_writes_elsewhere: !is_relay,
+            is_caching_pending: false,
+            event_subscriptions: SubscriptionGuard::new(client.worker().lock_service().events()),
+            streaming: None,
+            recheck,
+        }
+    }
+
+    /// Gives up the link, which is reused, reset or closed depending on its state.
+    pub fn release(self, client: &Client) {
+        let is_reusable = client.info().detach_link();
+        ConnectionState::default().publish(&client.info().status);
+        if !is_reusable || !self.state.has_no_pending() || !self.is_idle() {
+            return;
+        }
+        let links = client.worker().links();
+        match self.state.cleanup() {
+            LinkCleanup::NotNeeded => links.return_dedicated(self.link),
+            LinkCleanup::Reset if injected_bug("reuse-link-without-reset") => links.return_dedicated(self.link),
+            LinkCleanup::Reset => links.reset_and_return(self.link),
+            LinkCleanup::Close => {}
+        }
+    }
+
+    pub fn link(&self) -> &DedicatedLink {
+        &self.link
+    }
+
+    pub fn state(&self) -> &ConnectionState {
+        &self.state
+    }
+
+    pub fn state_mut(&mut self) -> &mut ConnectionState {
+        &mut self.state
+    }
+
+    pub fn modes(&self) -> &Modes {
+        self.state.modes()
+    }
+
+    pub fn reader_mut(&mut self) -> &mut ReplyReader {
+        &mut self.reader
+    }
+
+    pub fn recheck_mut(&mut self) -> Option<&mut AclRecheckState> {
+        self.recheck.as_deref_mut()
+    }
+
+    pub fn is_relay(&self) -> bool {
+        self.is_relay
+    }
+
+    pub fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
+    /// Whether the session could continue on shared links.
+    pub fn is_releasable(&self) -> bool {
+        !self.is_relay && self.state.is_default() && self.is_idle() && !self.reader.had_recent_big_reply()
+    }
+
+    /// Whether no partial command or reply is in transit on the link.
+    fn is_idle(&self) -> bool {
+        self.reader.is_empty()
+            && self.streaming.is_none()
+            && self.link.backlog() == 0
+            && self.link.scanner.is_at_boundary()
+    }
+
+    /// Whether a push can be sent to the client without splitting a frame.
+    pub fn is_between_frames(&self) -> bool {
+        self.state.is_between_replies() && self.link.scanner.is_at_boundary()
+    }
+
+    /// Whether the user list has changed since the open transaction began.
+    pub fn has_stale_transaction(&self) -> bool {
+        self.recheck.as_deref().is_some_and(AclRecheckState::is_stale)
+    }
+
+    /// The database of the next command: that of a `SELECT` queued in the open transaction, or else the connection's `db`.
+    pub fn effective_db(&self, db: Db) -> Db {
+        self.recheck.as_ref().map_or(db, |recheck| recheck.effective_db(db))
+    }
+
+    /// Whether Lockgate may answer a command instead of the upstream: the command would run immediately, and as a known user.
+    pub fn may_intercept(&self) -> bool {
+        self.executes_immediately() && !self.state.changes().is_user_unknown()
+    }
+
+    /// Whether a command runs immediately and its reply is the next frame other than pub/sub messages.
+    pub fn executes_immediately(&self) -> bool {
+        self.accepts_internal_commands() && !self.modes().is_monitor()
+    }
+
+    /// Whether Lockgate can send its own commands, which excludes transactions and replication streams.
+    pub fn accepts_internal_commands(&self) -> bool {
+        !self.state.is_multi() && !self.modes().is_opaque()
+    }
+
+    pub fn poll_flush(&mut self, cx: &mut Context<'_>) {
+        self.link.poll_flush(cx);
+    }
+
+    /// Passes the next bytes from the upstream on to the client. Returns `false` if none can be processed now.
+    pub fn read_replies(&mut self, cx: &mut Context<'_>, client: &Client) -> Result<bool, Disconnected> {
+        let (output, budget) = (client.output(), &client.worker().task_budget().replies);
+        // Backpressure: a slow client's replies stay on the upstream. Flushing the client's output wakes this task.
+        if !output.is_keeping_up() || self.state.due_command().is_some() || budget.yield_if_exhausted(cx) {
+            return Ok(false);
+        }
+        let mut scratch = client.worker().router().read_buffer().borrow_mut();
+        let unread = self.reader.take_unread();
+        let mut bytes = &unread[..];
+        if bytes.is_empty() {
+            let Poll::Ready(read) = self.link.poll_read(cx, &mut scratch) else { return Ok(false) };
+            let Ok(n @ 1..) = read else {
+                // The connection state is lost with the link, as when a direct connection to Redis breaks.
+                self.is_lost = true;
+                output.flush_now();
+                return Err(Disconnected);
+            };
+            budget.consume(n);
+            bytes = &scratch[..n];
+        }
+        self.reader.process(bytes, &mut self.link, &mut self.state, output)?;
+        Ok(true)
+    }
+
+    /// Takes the arguments of the local command that is due in the `EXEC` reply, and the upstream's reply to its stand-in.
+    pub fn take_due_command(&mut self) -> Option<(StoredArgs, Vec<u8>)> {
+        Some((self.state.due_command()?.clone(), self.reader.take_captured()))
+    }
+
+    pub fn send(&mut self, command: &[u8], expected: ExpectedReply) {
+        self.link.push(command);
+        self.state.expect(expected);
+    }
+
+    /// Sends part of a streamed command, or of a raw stream.
+    pub fn send_raw(&mut self, bytes: &[u8]) {
+        self.link.push(bytes);
+    }
+
+    /// Forwards a client command that has the effect `entry` if it succeeds.
+    pub fn forward_entry(&mut self, command: &[u8], entry: CommandEffect) {
+        self.send(command, entry.into());
+    }
+
+    /// Answers the current command with `error`. A failing command is sent in its place, which keeps the reply in order and aborts an open
+    /// transaction.
+    pub fn reject(&mut self, error: Vec<u8>) {
+        self.send(FAILING_COMMAND, ExpectedReply::Replace(error.into()));
+    }
+
+    /// Denies `command` with the same effect as an upstream denial.
+    pub fn refuse(&mut self, refusal: &Refusal, command: &[u8]) {
+        // A denied `EXEC` ends the transaction.
+        match args(command).next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) {
+            true => self.discard(error_reply(&refusal.line)),
+            false => self.reject(error_reply(&refusal.line)),
+        }
+    }
+
+    /// Records a client command that was queued through a stand-in, in case permissions change.
+    pub fn record_queued(&mut self, command: &[u8]) {
+        if let Some(recheck) = &mut self.recheck {
+            recheck.record_command(command);
+        }
+    }
+
+    /// Queues a stand-in for an `ACL` command in a transaction. Lockgate executes the real command during `EXEC`.
+    pub fn queue_acl(&mut self, command: &[u8]) {
+        self.record_queued(command);
+        self.forward_entry(MARKER_COMMAND, CommandEffect::Local(args(command).map(Box::from).collect()));
+    }
+
+    /// Discards the open transaction. The client gets `reply` instead of the upstream's.
+    pub fn discard(&mut self, reply: Vec<u8>) {
+        self.record_for_recheck(ConnectionEffect::Discard, DISCARD, &[]);
+        self.send(DISCARD, ExpectedReply::Discarded(reply.into()));
+    }
+
+    /// Discards the open transaction and begins another.
+    pub fn restart_transaction(&mut self) {
+        self.discard(Vec::new());
+        self.record_for_recheck(ConnectionEffect::Multi, MULTI, &[]);
+        self.send(MULTI, ExpectedReply::Multi);
+    }
+
+    /// Ends the transaction after Lockgate has sent the client's `EXEC` itself and read the reply.
+    pub fn record_internal_exec(&mut self) {
+        self.record_for_recheck(ConnectionEffect::Exec, EXEC, &[]);
+        self.state.end_transaction();
+    }
+
+    /// Records that the link's identity, database and protocol have changed to `key`.
+    pub fn rekey(&mut self, key: LinkKey) {
+        self.state.modes_mut().set_protocol(key.resp);
+        self.state.modes_mut().require_cleanup(LinkCleanup::Reset);
+        self.link.set_key(key);
+    }
+
+    pub fn forward_caching(&mut self, command: &[u8]) {
+        self.is_caching_pending = true;
+        self.send(command, ExpectedReply::Plain(1));
+    }
+
+    /// Consumes a pending `CLIENT CACHING` when the current command runs elsewhere, so that it does not apply to the next one.
+    pub fn consume_pending_caching(&mut self) {
+        if std::mem::take(&mut self.is_caching_pending) {
+            self.send(MARKER_COMMAND, ExpectedReply::Ignore);
+        }
+    }
+
+    /// Records that the current command was a write that ran on another link.
+    pub fn record_write_elsewhere(&mut self) {
+        self.has_writes_elsewhere = true;
+        self.consume_pending_caching();
+    }
+
+    pub fn is_streaming(&self) -> bool {
+        self.streaming.is_some()
+    }
+
+    pub fn start_streaming(&mut self, plan: DedicatedPlan, permit: PermittedPrefix) {
+        self.streaming = Some((plan, permit));
+    }
+
+    /// Sends the last part of the streamed command. Returns `false` if none is being streamed.
+    pub fn finish_streaming(&mut self, last_part: &[u8]) -> bool {
+        let Some((plan, _)) = self.streaming.take() else { return false };
+        if let Some(recheck) = &mut self.recheck {
+            recheck.mark_transaction_too_large();
+        }
+        self.link.push(last_part);
+        self.expect_reply_for(plan, &[]);
+        true
+    }
+
+    /// Sends `command` if it needs no further handling. `is_paused` means that `CLIENT PAUSE` is blocking writes.
+    pub fn forward(
+        &mut self,
+        table: &CommandTable,
+        command: &[u8],
+        frame: &Permitted,
+        is_paused: bool,
+    ) -> ForwardOutcome {
+        use ConnectionEffect::{Monitor, Replication, Wait};
+        let (name, argv) = (&command[frame.name.clone()], split_args(command));
+        let plan = plan_dedicated(table, name, &argv);
+        let effect = match plan {
+            DedicatedPlan::Disconnect => return ForwardOutcome::Disconnect,
+            DedicatedPlan::Local => return ForwardOutcome::NotSent,
+            DedicatedPlan::Forward { effect, .. } => effect,
+        };
+        if matches!(effect, Wait | Monitor | Replication) && !self.state.is_state_known() {
+            return ForwardOutcome::NotSent;
+        }
+        // `WAIT` covers only its own connection's writes, but earlier ones used a shared link. The no-op write is replicated after all of
+        // them. A `WAIT` for zero replicas returns immediately, so it must not follow a write that the pause would block.
+        if effect == Wait
+            && !(is_paused && waits_for_zero_replicas(&argv))
+            && self.may_intercept()
+            && !self.modes().is_pubsub_only()
+            && std::mem::take(&mut self.has_writes_elsewhere)
+        {
+            self.send(NOOP_WRITE, ExpectedReply::Ignore);
+        }
+        self.link.push(command);
+        let args = argv.get(1..).unwrap_or_default();
+        self.record_for_recheck(effect, command, args);
+        // A paused write counts as blocking: if the client disconnects meanwhile, the server must not run it.
+        match is_paused && effect == ConnectionEffect::None && is_write(table, name) {
+            true => self.state.expect(ExpectedReply::Blocking),
+            false => self.expect_reply_for(plan, args),
+        }
+        ForwardOutcome::Sent
+    }
+
+    /// Records transactions and subscriptions, in case permissions change.
+    fn record_for_recheck(&mut self, effect: ConnectionEffect, command: &[u8], args: &[&[u8]]) {
+        let Some(recheck) = &mut self.recheck else { return };
+        match effect {
+            ConnectionEffect::Multi => return recheck.begin_transaction(),
+            ConnectionEffect::Exec | ConnectionEffect::Discard => return recheck.end_transaction(),
+            ConnectionEffect::Subscribe(kind) => recheck.record_subscribe(kind, args),
+            ConnectionEffect::Unsubscribe(kind) => recheck.record_unsubscribe(kind, args),
+            _ => {}
+        }
+        recheck.record_command(command);
+    }
+
+    fn expect_reply_for(&mut self, plan: DedicatedPlan, args: &[&[u8]]) {
+        use ConnectionEffect::{ReplyOff, ReplyOn, ReplySkip, TrackingOff, TrackingOn};
+        let DedicatedPlan::Forward { effect, is_blocking, is_known } = plan else {
+            return self.state.expect(ExpectedReply::Plain(1));
+        };
+        let on_success = |change: StateChange| ExpectedReply::Entry(change.into());
+        let expected = match effect {
+            _ if !is_known => on_success(StateChange::Unknown),
+            ConnectionEffect::None if is_blocking => ExpectedReply::Blocking,
+            ConnectionEffect::Multi => ExpectedReply::Multi,
+            ConnectionEffect::Exec => ExpectedReply::Exec,
+            ConnectionEffect::Discard => ExpectedReply::Discard,
+            ConnectionEffect::Watch => on_success(StateChange::Watch),
+            ConnectionEffect::Unwatch => on_success(StateChange::Unwatch),
+            ConnectionEffect::Subscribe(kind) | ConnectionEffect::Unsubscribe(kind) => {
+                if let ConnectionEffect::Subscribe(_) = effect {
+                    let is_pattern = kind == SubscriptionKind::Pattern;
+                    args.iter().for_each(|name| self.event_subscriptions.subscribe(name, is_pattern));
+                }
+                CommandEffect::Channels(ChannelCommand::new(kind, args.len())).into()
+            }
+            // A monitor counts as a replica, and gets no reply to these commands unless they are rejected or queued.
+            ConnectionEffect::Monitor | ConnectionEffect::Replication
+                if self.modes().is_monitor() && !self.state.is_multi() && !self.modes().is_pubsub_only() =>
+            {
+                self.link.push(MARKER_COMMAND);
+                return self.state.expect_error_or_nothing();
+            }
+            ConnectionEffect::Monitor => on_success(StateChange::Monitor),
+            // The link cannot be reused after a command that gets no reply.
+            ConnectionEffect::Replication if has_no_reply(args) => {
+                return self.state.modes_mut().apply(&StateChange::Unknown);
+            }
+            ConnectionEffect::Replication => ExpectedReply::Raw,
+            ConnectionEffect::Wait if !self.state.is_multi() => {
+                // `WAIT` refers to this connection's writes, so the client keeps the link.
+                self.state.modes_mut().apply(&StateChange::Flag);
+                ExpectedReply::Plain(1)
+            }
+            ConnectionEffect::SetFlag => on_success(StateChange::Flag),
+            ConnectionEffect::PermanentState => on_success(StateChange::StickyFlag),
+            // Only `CLIENT` has these effects, and it does not take this path.
+            ReplyOn | ReplyOff | ReplySkip | TrackingOn | TrackingOff => on_success(StateChange::Unknown),
+            ConnectionEffect::None | ConnectionEffect::Wait => ExpectedReply::Plain(1),
+        };
+        self.state.expect(expected);
+    }
+}
+
+/// Whether `CLIENT PAUSE … WRITE` blocks the command `name`.
+pub fn is_write(table: &CommandTable, name: &[u8]) -> bool {
+    table.find(name).is_some_and(|entry| !entry.is_readonly())
+}
+
+/// Whether all counts of a `WAIT` or `WAITAOF` are zero.
+fn waits_for_zero_replicas(argv: &[&[u8]]) -> bool {
+    argv.get(1..argv.len().saturating_sub(1)).is_some_and(|counts| counts.iter().all(|count| *count == b"0"))
+}
+
+/// Whether the arguments are those of `REPLCONF ACK` or `GETACK`, which never get a reply.
+fn has_no_reply(args: &[&[u8]]) -> bool {
+    args.first().is_some_and(|arg| arg.eq_ignore_ascii_case(b"ack") || arg.eq_ignore_ascii_case(b"getack"))
+}

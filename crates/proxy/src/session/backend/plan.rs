@@ -1,0 +1,47 @@
+//! Decides how a command is handled on a dedicated link.
+
+use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling, resolve};
+
+/// How a command is handled on a dedicated link.
+#[derive(Clone, Copy)]
+pub enum DedicatedPlan {
+    Forward { effect: ConnectionEffect, is_blocking: bool, is_known: bool },
+    Local,
+    Disconnect,
+}
+
+impl DedicatedPlan {
+    /// Whether the command must be complete before any of it is forwarded.
+    pub fn must_be_buffered(self) -> bool {
+        match self {
+            DedicatedPlan::Local => true,
+            DedicatedPlan::Forward { effect, .. } => {
+                matches!(effect, ConnectionEffect::Subscribe(_) | ConnectionEffect::Unsubscribe(_))
+            }
+            DedicatedPlan::Disconnect => false,
+        }
+    }
+}
+
+/// `argv` holds the arguments that have arrived.
+pub fn plan_dedicated(table: &CommandTable, name: &[u8], argv: &[&[u8]]) -> DedicatedPlan {
+    let Some(entry) = table.find(name) else {
+        return DedicatedPlan::Forward { effect: ConnectionEffect::None, is_blocking: false, is_known: false };
+    };
+    let (handling, effect) = match entry.handling {
+        Handling::ByArgs(kind) if !argv.is_empty() => resolve(kind, argv),
+        handling => (handling, entry.effect),
+    };
+    // A command with the wrong arity is rejected and changes nothing, except that `EXEC` still ends the transaction.
+    let has_effect = argv.is_empty() || entry.accepts_arg_count(argv.len()) || effect == ConnectionEffect::Exec;
+    let effect = if has_effect { effect } else { ConnectionEffect::None };
+    match handling {
+        Handling::Local(_) => DedicatedPlan::Local,
+        Handling::Disconnect => DedicatedPlan::Disconnect,
+        handling => DedicatedPlan::Forward {
+            effect,
+            is_blocking: handling == Handling::Dedicated(DedicatedReason::Blocking),
+            is_known: true,
+        },
+    }
+}

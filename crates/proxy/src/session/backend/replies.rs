@@ -1,0 +1,308 @@
+//! Reads from a session's dedicated link. Replies and pushes go to the client, and replies to Lockgate's internal commands are captured.
+//! Reading pauses while Lockgate has to produce a reply itself.
+
+use super::state::{ConnectionState, FrameAction, FrameRoute, ReplyRewrite};
+use crate::session::auth::with_client_id;
+use crate::session::client::{BIG_REPLY_BYTES, ClientOutput};
+use crate::session::error::Disconnected;
+use lockgate_core::domain::Resp;
+use lockgate_resp::protocol::frame;
+use lockgate_resp::protocol::reply::ReplyScanner;
+use lockgate_upstream::dedicated::DedicatedLink;
+
+/// After a big reply, the session stays on its dedicated link for this many further replies.
+const REPLIES_AFTER_BIG_REPLY: u32 = 16;
+
+/// Size limit of a captured reply. `COMMAND DOCS` is the longest one in practice.
+const CAPTURE_MAX_BYTES: usize = 16 << 20;
+
+/// Size limit of an array header, including a sign, 19 digits and CR LF.
+const ARRAY_HEADER_MAX_BYTES: usize = 24;
+
+/// Splits the bytes from a dedicated link into frames, and routes each one as the connection state says.
+#[derive(Default)]
+pub struct ReplyReader {
+    /// The reply to an internal command, or one that Lockgate rewrites.
+    captured: Vec<u8>,
+    /// Bytes that follow the position of a due local reply.
+    unread: Vec<u8>,
+    /// The start of a frame that is still too short to be routed.
+    unclassified: Vec<u8>,
+    /// The incomplete header line of the `EXEC` reply.
+    exec_header: Vec<u8>,
+    /// The route of the current frame.
+    route: Option<FrameRoute>,
+    /// Bytes of the current frame received so far.
+    frame_bytes: u64,
+    /// The invalidation push to hide from a `NOLOOP` client, because Lockgate writes the key on that client's behalf.
+    hidden_push: Option<Box<[u8]>>,
+    /// That push has arrived and was hidden.
+    was_suppressed: bool,
+    /// The client ID to show in `HELLO` replies; `None` keeps the upstream's.
+    hello_id: Option<u64>,
+    /// The number of further replies for which the session keeps the link after a big reply.
+    big_reply_countdown: u32,
+}
+
+/// The result of consuming all or part of a frame.
+struct FrameProgress {
+    consumed: usize,
+    /// The consumed bytes go to the client unchanged.
+    is_forwarded: bool,
+    /// Bytes to send to the client after everything forwarded so far.
+    replacement: Vec<u8>,
+}
+
+impl ReplyReader {
+    pub fn new(hello_id: Option<u64>, had_big_reply: bool) -> ReplyReader {
+        let big_reply_countdown = if had_big_reply { REPLIES_AFTER_BIG_REPLY } else { 0 };
+        ReplyReader { hello_id, big_reply_countdown, ..ReplyReader::default() }
+    }
+
+    /// Whether no partial data is buffered.
+    pub fn is_empty(&self) -> bool {
+        self.captured.is_empty()
+            && self.unread.is_empty()
+            && self.unclassified.is_empty()
+            && self.exec_header.is_empty()
+    }
+
+    pub fn had_recent_big_reply(&self) -> bool {
+        self.big_reply_countdown > 0
+    }
+
+    pub fn take_captured(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.captured)
+    }
+
+    pub fn take_unread(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.unread)
+    }
+
+    /// Hides the next invalidation of `key`, which Lockgate is about to write for this client on another link.
+    pub fn suppress_invalidation(&mut self, key: &[u8]) {
+        let mut push = Vec::new();
+        frame::push(Resp::V3, 2, &mut push);
+        frame::bulk("invalidate", &mut push);
+        frame::array(1, &mut push);
+        frame::bulk(key, &mut push);
+        self.hidden_push = Some(push.into());
+        self.was_suppressed = false;
+    }
+
+    /// Stops hiding the invalidation. Returns it if it has arrived and was hidden.
+    pub fn stop_suppressing(&mut self) -> Option<Box<[u8]>> {
+        let expected_push = self.hidden_push.take();
+        expected_push.filter(|_| std::mem::take(&mut self.was_suppressed))
+    }
+
+    /// Whether the current push, complete or partial, matches the invalidation to hide.
+    fn matches_suppressed(&self, rest: &[u8], is_complete: bool) -> bool {
+        let Some(expected_push) = self.hidden_push.as_ref().filter(|_| !self.was_suppressed) else {
+            return false;
+        };
+        let seen = self.unclassified.len();
+        let is_prefix = expected_push.get(seen..seen + rest.len()).is_some_and(|part| part == rest)
+            && expected_push.starts_with(&self.unclassified);
+        is_prefix && (!is_complete || expected_push.len() == seen + rest.len())
+    }
+
+    fn record_frame_size(&mut self, bytes: usize, completed: u32) {
+        self.frame_bytes += bytes as u64;
+        if self.frame_bytes > BIG_REPLY_BYTES {
+            self.big_reply_countdown = REPLIES_AFTER_BIG_REPLY;
+        }
+        if completed > 0 {
+            if self.frame_bytes <= BIG_REPLY_BYTES {
+                self.big_reply_countdown = self.big_reply_countdown.saturating_sub(completed);
+            }
+            self.frame_bytes = 0;
+        }
+    }
+
+    /// Processes `bytes` up to the first due local reply, and buffers the rest.
+    pub fn process(
+        &mut self,
+        bytes: &[u8],
+        link: &mut DedicatedLink,
+        state: &mut ConnectionState,
+        output: &ClientOutput,
+    ) -> Result<(), Disconnected> {
+        // `bytes[from..at]` is forwarded to the client in one piece.
+        let (mut from, mut at) = (0, 0);
+        let may_be_demoted = link.may_be_demoted(bytes);
+        while at < bytes.len() && state.due_command().is_none() {
+            if state.modes().is_opaque() {
+                at = bytes.len();
+                break;
+            }
+            let rest = &bytes[at..];
+            if link.scanner.is_at_boundary() {
+                if state.try_enter_raw_mode(rest[0]) {
+                    continue;
+                }
+                if may_be_demoted && link.handle_demotion(rest) {
+                    // As in any failover, the client reconnects and reaches the new master.
+                    output.push(&bytes[from..at]);
+                    output.flush_now();
+                    return Err(Disconnected);
+                }
+                let plain =
+                    if may_be_demoted { 0 } else { self.consume_plain_replies(rest, &mut link.scanner, state)? };
+                if plain > 0 {
+                    at += plain;
+                    continue;
+                }
+                if state.must_parse_exec_reply() && (rest[0] == b'*' || !self.exec_header.is_empty()) {
+                    output.push(&bytes[from..at]);
+                    at += self.consume_exec_header(rest, state, output)?;
+                    from = at;
+                    continue;
+                }
+            }
+            let progress = self.consume_frame(rest, &mut link.scanner, state)?;
+            if !progress.is_forwarded {
+                output.push(&bytes[from..at]);
+                from = at + progress.consumed;
+            }
+            at += progress.consumed;
+            if !progress.replacement.is_empty() {
+                output.push(&bytes[from..at]);
+                output.push(&progress.replacement);
+                from = at;
+            }
+        }
+        output.push(&bytes[from..at]);
+        self.unread.extend_from_slice(&bytes[at..]);
+        Ok(())
+    }
+
+    /// Consumes leading frames that can only be plain replies. Returns the number of bytes consumed.
+    fn consume_plain_replies(
+        &mut self,
+        rest: &[u8],
+        scanner: &mut ReplyScanner,
+        state: &mut ConnectionState,
+    ) -> Result<usize, Disconnected> {
+        const QUEUED: &[u8] = b"+QUEUED\r\n";
+        let ahead = state.plain_replies_ahead();
+        if ahead == 0 {
+            return Ok(0);
+        }
+        if state.is_multi() {
+            let whole = rest.chunks_exact(QUEUED.len()).take(ahead as usize);
+            let queued = whole.take_while(|frame| *frame == QUEUED).count();
+            // The cast is lossless: the count is at most `ahead`, a `u32`.
+            state.on_plain_replies(queued as u32);
+            return Ok(queued * QUEUED.len());
+        }
+        let scan = scanner.scan(rest, ahead).map_err(|_| Disconnected)?;
+        self.record_frame_size(scan.consumed, scan.frames);
+        state.on_plain_replies(scan.frames);
+        Ok(scan.consumed)
+    }
+
+    /// Consumes all or part of the `EXEC` reply's array header. Returns the number of bytes consumed.
+    fn consume_exec_header(
+        &mut self,
+        rest: &[u8],
+        state: &mut ConnectionState,
+        output: &ClientOutput,
+    ) -> Result<usize, Disconnected> {
+        let end = memchr::memchr(b'\n', rest).map(|end| end + 1);
+        let used = end.unwrap_or(rest.len());
+        let mut head = std::mem::take(&mut self.exec_header);
+        head.extend_from_slice(&rest[..used]);
+        if head.len() > ARRAY_HEADER_MAX_BYTES {
+            return Err(Disconnected);
+        }
+        if end.is_none() {
+            self.exec_header = head;
+            return Ok(used);
+        }
+        let count = head.get(1..head.len() - 2).and_then(|count| std::str::from_utf8(count).ok()?.parse::<i64>().ok());
+        let count = count.ok_or(Disconnected)?;
+        if state.modes().replies_enabled() {
+            match state.queue().marker_count() {
+                markers if markers > 0 && count > 0 => {
+                    output.push(format!("*{}\r\n", count.saturating_sub_unsigned(markers)).as_bytes());
+                }
+                _ => output.push(&head),
+            }
+        }
+        state.on_exec_header(u64::try_from(count).ok());
+        Ok(used)
+    }
+
+    /// Consumes all or part of one frame.
+    fn consume_frame(
+        &mut self,
+        rest: &[u8],
+        scanner: &mut ReplyScanner,
+        state: &mut ConnectionState,
+    ) -> Result<FrameProgress, Disconnected> {
+        let seen = scanner.frame_bytes_scanned();
+        let (used, head) = scanner.next(rest).map_err(|_| Disconnected)?;
+        let mut progress = FrameProgress { consumed: used, is_forwarded: true, replacement: Vec::new() };
+        let route = match self.route {
+            Some(route) => route,
+            None => {
+                let kind = head.as_ref().map(|head| head.kind).or(scanner.pending_kind());
+                let first_word = head.as_ref().map_or(scanner.pending_prefix(), |head| head.prefix);
+                let can_classify = |kind| {
+                    head.is_some()
+                        || state.can_route_by_kind(kind)
+                        || seen + used as u64 >= ConnectionState::ROUTING_PREFIX_BYTES
+                };
+                let matches_suppressed = kind == Some(b'>') && self.matches_suppressed(&rest[..used], head.is_some());
+                if matches_suppressed && head.is_some() {
+                    self.unclassified.clear();
+                    self.was_suppressed = true;
+                    progress.is_forwarded = false;
+                    return Ok(progress);
+                }
+                let Some(kind) = kind.filter(|kind| !matches_suppressed && can_classify(*kind)) else {
+                    self.unclassified.extend_from_slice(&rest[..used]);
+                    progress.is_forwarded = false;
+                    return Ok(progress);
+                };
+                let route = state.route(kind, &first_word);
+                self.route = Some(route);
+                route
+            }
+        };
+        let unclassified = std::mem::take(&mut self.unclassified);
+        if route == FrameRoute::Capture {
+            self.captured.extend_from_slice(&unclassified);
+            self.captured.extend_from_slice(&rest[..used]);
+            if self.captured.len() > CAPTURE_MAX_BYTES {
+                return Err(Disconnected);
+            }
+        }
+        if route != FrameRoute::Forward {
+            progress.is_forwarded = false;
+        } else if !unclassified.is_empty() {
+            progress.is_forwarded = false;
+            progress.replacement = [&unclassified, &rest[..used]].concat();
+        }
+        self.record_frame_size(used, u32::from(head.is_some()));
+        if let Some(head) = head {
+            self.route = None;
+            let replies_enabled = state.modes().replies_enabled();
+            match state.on_frame(&head) {
+                FrameAction::Nothing | FrameAction::RunDueCommand => {}
+                FrameAction::Send(text) => progress.replacement.extend_from_slice(&text),
+                FrameAction::Rewrite(_) if !replies_enabled => self.captured = Vec::new(),
+                FrameAction::Rewrite(rewrite) => {
+                    let reply = self.take_captured();
+                    progress.replacement = match (rewrite, self.hello_id) {
+                        (ReplyRewrite::Hello, None) => reply,
+                        (ReplyRewrite::Hello, Some(id)) => with_client_id(reply, id),
+                        (ReplyRewrite::Merge(merge), _) => merge.apply(reply),
+                    };
+                }
+            }
+        }
+        Ok(progress)
+    }
+}

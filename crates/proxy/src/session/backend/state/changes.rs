@@ -1,0 +1,99 @@
+//! What the replies on a dedicated link have shown about the session's user, name, database and protocol.
+//!
+//! A failed `HELLO` may have changed some of them: Redis 7.0 applies the options in order and keeps those before the one that it rejects.
+//! The client stays on its dedicated link until its user and name have been verified.
+
+use super::effects::{CommandEffect, SessionChange};
+use crate::session::auth::{HelloOption, is_wrong_password};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::client::truncate_name;
+use lockgate_resp::protocol::frame::{self, Value};
+use lockgate_upstream::connect::{Credentials, Identity};
+
+/// The changes that the session has yet to apply or verify.
+#[derive(Default)]
+pub struct SessionChanges {
+    accepted: Vec<SessionChange>,
+    wrong_credentials: Vec<Credentials>,
+    /// The options of failed `HELLO` commands that may have been applied, in order. Complete only when no replies are pending.
+    unverified: Vec<HelloOption>,
+    is_user_unknown: bool,
+}
+
+impl SessionChanges {
+    /// Takes the changes confirmed since the last call.
+    pub fn take_accepted(&mut self) -> Vec<SessionChange> {
+        std::mem::take(&mut self.accepted)
+    }
+
+    /// Takes the credentials rejected since the last call.
+    pub fn take_wrong_credentials(&mut self) -> Vec<Credentials> {
+        std::mem::take(&mut self.wrong_credentials)
+    }
+
+    /// Whether a failed `HELLO` may have changed the user, and the upstream did not reveal the current one.
+    pub fn is_user_unknown(&self) -> bool {
+        self.is_user_unknown
+    }
+
+    pub fn has_unverified(&self) -> bool {
+        !self.unverified.is_empty()
+    }
+
+    pub fn has_unverified_user(&self) -> bool {
+        self.unverified.iter().any(|option| option.credentials().is_some())
+    }
+
+    pub fn has_unverified_name(&self) -> bool {
+        self.unverified.iter().any(|option| option.name().is_some())
+    }
+
+    pub fn record_accepted(&mut self, change: SessionChange) {
+        if matches!(
+            change,
+            SessionChange::Identity(_) | SessionChange::Hello { auth: Some(_), .. } | SessionChange::Reset
+        ) {
+            self.unverified.retain(|option| option.credentials().is_none());
+            self.is_user_unknown = false;
+        }
+        if !injected_bug("drop-session-changes") {
+            self.accepted.push(change);
+        }
+    }
+
+    /// Records an `AUTH` or `HELLO` that ran and failed with an error that starts with `first_word`.
+    pub fn record_auth_failure(&mut self, effect: CommandEffect, first_word: &[u8]) {
+        if is_wrong_password(first_word) {
+            self.wrong_credentials.extend(effect.credentials().cloned());
+        }
+        let CommandEffect::Hello { unverified: mut options, .. } = effect else { return };
+        if first_word.starts_with(b"WRONGPASS") {
+            // One password was wrong, so the last `AUTH` option either failed or was not reached.
+            options.truncate(options.iter().rposition(|option| option.credentials().is_some()).unwrap_or(0));
+        }
+        self.unverified.extend(options);
+    }
+
+    /// Adopts the user that the upstream names in `reply`. `previous` is the identity before the failed `HELLO`.
+    pub fn verify_user(&mut self, reply: &[u8], previous: &Identity) {
+        let options = self.unverified.extract_if(.., |option| option.credentials().is_some()).collect::<Vec<_>>();
+        let Ok(Value::Bulk(user)) = frame::decode(reply) else {
+            // `NOAUTH` shows that the connection is still unauthenticated.
+            return self.is_user_unknown = !reply.starts_with(b"-NOAUTH");
+        };
+        self.is_user_unknown = false;
+        if !matches!(previous, Identity::Named(known) if known.name() == user)
+            && let Some(credentials) =
+                options.iter().filter_map(HelloOption::credentials).find(|auth| auth.name() == user)
+        {
+            self.record_accepted(SessionChange::Identity(credentials.clone()));
+        }
+    }
+
+    /// Returns the client name in the upstream's `reply` if a failed `HELLO` has set it.
+    pub fn verify_name(&mut self, reply: &[u8]) -> Option<Vec<u8>> {
+        let options = self.unverified.extract_if(.., |option| option.name().is_some()).collect::<Vec<_>>();
+        let Ok(Value::Bulk(name)) = frame::decode(reply) else { return None };
+        options.iter().filter_map(HelloOption::name).find(|set| *set == truncate_name(name)).map(<[u8]>::to_vec)
+    }
+}

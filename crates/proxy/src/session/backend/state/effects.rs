@@ -1,0 +1,160 @@
+//! What a command does to its connection once its reply shows that it ran.
+
+use crate::session::auth::{Hello, HelloOption};
+use lockgate_core::domain::{Db, Resp};
+use lockgate_resp::commands::{CommandMerge, SubscriptionKind};
+use lockgate_upstream::connect::Credentials;
+
+/// The arguments of a command that Lockgate executes later.
+pub type StoredArgs = Box<[Box<[u8]>]>;
+
+/// The effect of a command once its reply shows that it ran, immediately or in `EXEC`.
+#[derive(Debug)]
+pub enum CommandEffect {
+    /// The command changes no connection state.
+    Plain,
+    /// The command changes the connection state.
+    StateChange(StateChange),
+    /// A subscription command, which gets one acknowledgement per channel instead of a reply.
+    Channels(ChannelCommand),
+    /// `HELLO`, whose reply contains the upstream's client ID and must be rewritten.
+    Hello {
+        change: StateChange,
+        /// The options that may have been applied if the command fails.
+        unverified: Vec<HelloOption>,
+    },
+    /// The reply is rewritten, for example to add `LOCK.*` to `COMMAND`.
+    Merge(CommandMerge),
+    /// The arguments of a local command. Lockgate executes it if the reply to its stand-in allows.
+    Local(StoredArgs),
+    /// Replaces a queued command whose permission was revoked. The client gets this text.
+    Denied(Box<[u8]>),
+    /// An internal command that always fails, queued after a command whose element may be missing. Its error shows where the next element
+    /// starts, and is hidden from the client.
+    Marker,
+}
+
+impl CommandEffect {
+    /// Whether the command's `EXEC` element can be missing. Redis 8.2 omits it for a wrong password, so the array is shorter than its
+    /// header says.
+    pub fn may_omit_reply(&self) -> bool {
+        matches!(
+            self,
+            CommandEffect::Hello { .. } | CommandEffect::StateChange(StateChange::Session(SessionChange::Identity(_)))
+        )
+    }
+
+    /// The credentials that the command tries to authenticate with.
+    pub fn credentials(&self) -> Option<&Credentials> {
+        match self {
+            CommandEffect::StateChange(StateChange::Session(SessionChange::Identity(credentials))) => Some(credentials),
+            CommandEffect::Hello {
+                change: StateChange::Session(SessionChange::Hello { auth: Some(credentials), .. }),
+                ..
+            } => Some(credentials),
+            CommandEffect::Hello { unverified, .. } => unverified.iter().find_map(HelloOption::credentials),
+            _ => None,
+        }
+    }
+}
+
+impl From<StateChange> for CommandEffect {
+    fn from(change: StateChange) -> Self {
+        CommandEffect::StateChange(change)
+    }
+}
+
+impl From<SessionChange> for CommandEffect {
+    fn from(change: SessionChange) -> Self {
+        StateChange::Session(change).into()
+    }
+}
+
+impl From<Hello> for CommandEffect {
+    fn from(hello: Hello) -> Self {
+        let (resp, auth, name) = (hello.resp, hello.auth().cloned(), hello.name().map(<[u8]>::to_vec));
+        let change = match hello.is_fully_parsed {
+            true => StateChange::Session(SessionChange::Hello { resp, auth, name }),
+            // The upstream may accept an option that Lockgate does not know.
+            false => StateChange::Unknown,
+        };
+        CommandEffect::Hello { change, unverified: if hello.is_atomic() { Vec::new() } else { hello.options } }
+    }
+}
+
+/// A change of connection state made by a successful command.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StateChange {
+    Watch,
+    Unwatch,
+    Monitor,
+    /// `CLIENT TRACKING ON`.
+    Tracking {
+        redirect: Option<u64>,
+        is_noloop: bool,
+    },
+    TrackingOff,
+    /// A client flag that `RESET` clears.
+    Flag,
+    /// A client flag that `RESET` does not clear on every server.
+    StickyFlag,
+    /// Any change that an unknown command may have made.
+    Unknown,
+    /// A `CLIENT REPLY` mode, which is emulated and not sent upstream.
+    ReplyMode(ReplyMode),
+    /// A change to the session's link settings or its `CLIENT LIST` entry.
+    Session(SessionChange),
+}
+
+/// A change of session settings made by a successful command.
+#[derive(Clone, PartialEq, Eq)]
+pub enum SessionChange {
+    /// The database chosen by `SELECT`.
+    Db(Db),
+    /// The credentials accepted by `AUTH`.
+    Identity(Credentials),
+    Hello {
+        resp: Option<Resp>,
+        auth: Option<Credentials>,
+        name: Option<Vec<u8>>,
+    },
+    /// `RESET`: the connection is unauthenticated and in database 0.
+    Reset,
+}
+
+impl std::fmt::Debug for SessionChange {
+    /// Omits passwords.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            SessionChange::Db(_) => "Db",
+            SessionChange::Identity(_) => "Identity",
+            SessionChange::Hello { .. } => "Hello",
+            SessionChange::Reset => "Reset",
+        })
+    }
+}
+
+/// The mode set by `CLIENT REPLY`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ReplyMode {
+    #[default]
+    On,
+    Off,
+    /// Only the next command's reply is suppressed.
+    Skip,
+}
+
+/// A command of the SUBSCRIBE family.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ChannelCommand {
+    pub kind: SubscriptionKind,
+    /// The number of channels or patterns in the command.
+    pub name_count: usize,
+    pub acks_received: usize,
+}
+
+impl ChannelCommand {
+    pub fn new(kind: SubscriptionKind, names: usize) -> ChannelCommand {
+        ChannelCommand { kind, name_count: names, acks_received: 0 }
+    }
+}

@@ -1,0 +1,102 @@
+//! Recognizes the kinds of frames that a dedicated link receives, by their type byte and first word.
+
+use crate::wire::is_error;
+use lockgate_core::domain::Resp;
+use lockgate_resp::commands::{CommandMerge, SubscriptionKind};
+use lockgate_resp::protocol::frame;
+use lockgate_resp::protocol::reply::{FrameHead, TextPrefix};
+
+/// The start of a marker's error reply. No command that a marker follows can return this error.
+const MARKER_ERROR: &[u8] = b"ERR syntax error";
+
+/// The destination of a frame from the upstream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FrameRoute {
+    /// Sent to the client.
+    Forward,
+    Drop,
+    /// Buffered for Lockgate to read.
+    Capture,
+}
+
+/// The type of a frame from the upstream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FrameClass {
+    Reply,
+    /// An expected subscribe or unsubscribe acknowledgement.
+    Ack,
+    /// A RESP3 push, or a pub/sub message in RESP2.
+    Push,
+    /// A line of `MONITOR` output.
+    MonitorLine,
+}
+
+/// The action to take once a frame is complete.
+#[derive(PartialEq, Debug)]
+pub enum FrameAction {
+    Nothing,
+    /// Send these bytes to the client.
+    Send(Box<[u8]>),
+    /// Rewrite the captured frame and send it to the client.
+    Rewrite(ReplyRewrite),
+    /// The captured frame is the reply to a stand-in. Lockgate must run the due command and reply before it reads on.
+    RunDueCommand,
+}
+
+/// How a captured reply is rewritten for the client.
+#[derive(Debug)]
+pub enum ReplyRewrite {
+    Hello,
+    Merge(CommandMerge),
+}
+
+impl PartialEq for ReplyRewrite {
+    fn eq(&self, other: &Self) -> bool {
+        std::mem::discriminant(self) == std::mem::discriminant(other)
+    }
+}
+
+pub fn is_redirect_broken(first_word: &[u8]) -> bool {
+    first_word == &b"tracking-redir-broken"[..TextPrefix::MAX]
+}
+
+/// Encodes the `tracking-redir-broken` push with Lockgate's client ID `id`.
+pub fn redirect_broken(id: u64) -> Vec<u8> {
+    let mut push = Vec::new();
+    frame::push(Resp::V3, 2, &mut push);
+    frame::bulk(b"tracking-redir-broken", &mut push);
+    frame::integer(i64::try_from(id).unwrap_or(i64::MAX), &mut push);
+    push
+}
+
+/// Whether `error` comes from a command that runs immediately inside a transaction and does not abort it.
+pub fn keeps_transaction_valid(error: &[u8]) -> bool {
+    error.starts_with(b"ERR MULTI calls") || error.starts_with(b"ERR WATCH inside")
+}
+
+pub fn is_marker(kind: u8, first_word: &[u8]) -> bool {
+    is_error(&[kind]) && first_word == MARKER_ERROR
+}
+
+pub fn is_queued(head: &FrameHead) -> bool {
+    head.kind == b'+' && &*head.prefix == b"QUEUED"
+}
+
+pub fn subscription_ack_kind(first_word: &[u8]) -> Option<SubscriptionKind> {
+    match first_word {
+        b"subscribe" | b"unsubscribe" => Some(SubscriptionKind::Plain),
+        b"psubscribe" | b"punsubscribe" => Some(SubscriptionKind::Pattern),
+        b"ssubscribe" | b"sunsubscribe" => Some(SubscriptionKind::Shard),
+        _ => None,
+    }
+}
+
+pub fn is_message(first_word: &[u8]) -> bool {
+    matches!(first_word, b"message" | b"pmessage" | b"smessage")
+}
+
+/// Recognizes `MONITOR` output, such as `1339518083.107412 [0 127.0.0.1:60866] "GET" "k"`.
+pub fn is_monitor_line(first_word: &[u8]) -> bool {
+    let seconds = first_word.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    seconds > 0 && first_word.get(seconds) == Some(&b'.')
+}

@@ -1,0 +1,176 @@
+//! Tracks the pending replies and the connection state of a dedicated link, without I/O. A command's state change is stored with its
+//! expected reply, and is applied only when that reply shows success.
+
+mod changes;
+mod effects;
+mod frames;
+mod modes;
+mod pending;
+mod receive;
+mod transaction;
+
+use std::sync::atomic::Ordering;
+
+use self::changes::SessionChanges;
+pub use self::effects::{ChannelCommand, CommandEffect, ReplyMode, SessionChange, StateChange, StoredArgs};
+pub use self::frames::{FrameAction, FrameRoute, ReplyRewrite};
+use self::modes::cleanup_for;
+pub use self::modes::{LinkCleanup, Modes};
+pub use self::pending::ExpectedReply;
+use self::pending::PendingReplies;
+pub use self::transaction::QueuedSnapshots;
+use self::transaction::{ExecProgress, TransactionQueue};
+use crate::clients::ConnectionStatus;
+use lockgate_core::domain::Resp;
+use lockgate_upstream::connect::Identity;
+
+/// Matches the frames of one dedicated link with the commands that were sent on it.
+#[derive(Default)]
+pub struct ConnectionState {
+    pending: PendingReplies,
+    modes: Modes,
+    changes: SessionChanges,
+    is_multi: bool,
+    /// The commands of the open transaction.
+    queue: TransactionQueue,
+    exec: Option<ExecProgress>,
+    due_command: Option<StoredArgs>,
+    /// The next `MONITOR` line shows a marker, and must be hidden from the client.
+    hide_next_monitor_line: bool,
+}
+
+impl ConnectionState {
+    pub fn new(resp: Resp) -> ConnectionState {
+        let mut state = ConnectionState::default();
+        state.modes.set_protocol(resp);
+        state
+    }
+
+    pub fn modes(&self) -> &Modes {
+        &self.modes
+    }
+
+    pub fn modes_mut(&mut self) -> &mut Modes {
+        &mut self.modes
+    }
+
+    pub fn changes(&self) -> &SessionChanges {
+        &self.changes
+    }
+
+    pub fn changes_mut(&mut self) -> &mut SessionChanges {
+        &mut self.changes
+    }
+
+    pub fn queue(&self) -> &TransactionQueue {
+        &self.queue
+    }
+
+    pub fn snapshots_mut(&mut self) -> &mut Option<QueuedSnapshots> {
+        &mut self.queue.snapshots
+    }
+
+    pub fn is_multi(&self) -> bool {
+        self.is_multi
+    }
+
+    /// Whether no upstream reply or local command is outstanding.
+    pub fn has_no_pending(&self) -> bool {
+        self.pending.is_empty() && self.due_command.is_none()
+    }
+
+    /// Whether the connection is in its default state, so that the session no longer needs a dedicated link.
+    pub fn is_default(&self) -> bool {
+        self.has_no_pending() && !self.is_multi && !self.changes.has_unverified() && self.modes.is_default()
+    }
+
+    /// The cleanup that the link needs before reuse. Valid only when no replies are pending.
+    pub fn cleanup(&self) -> LinkCleanup {
+        if self.is_multi { self.modes.cleanup().max(LinkCleanup::Reset) } else { self.modes.cleanup() }
+    }
+
+    /// The transaction whose `EXEC` reply is being read, or else the open one.
+    pub fn current_transaction(&self) -> &TransactionQueue {
+        self.exec.as_ref().map_or(&self.queue, |exec| &exec.queue)
+    }
+
+    /// Whether replies are enabled, or the client has already received the header of the current `EXEC` reply.
+    pub fn is_receiving_replies(&self) -> bool {
+        self.modes.replies_enabled() || self.exec.as_ref().is_some_and(|exec| exec.was_header_sent)
+    }
+
+    /// Whether a blocking command is waiting for its reply.
+    pub fn is_blocking(&self) -> bool {
+        self.pending.has_blocking() && !self.is_multi
+    }
+
+    /// Whether all pending replies are plain, so that the state cannot change before the next command runs.
+    pub fn is_state_known(&self) -> bool {
+        self.pending.is_all_plain()
+    }
+
+    /// Whether the link is outside an `EXEC` reply and a raw stream.
+    pub fn is_between_replies(&self) -> bool {
+        self.exec.is_none() && !self.modes.is_opaque()
+    }
+
+    /// Returns whether the current command's local reply should be sent. Consumes a `CLIENT REPLY SKIP`.
+    pub fn take_reply_permission(&mut self) -> bool {
+        let replies_enabled = self.modes.replies_enabled();
+        if self.exec.is_none() {
+            self.modes.clear_reply_skip();
+        }
+        replies_enabled
+    }
+
+    /// The arguments of the local command that must be answered before more is read.
+    pub fn due_command(&self) -> Option<&StoredArgs> {
+        self.due_command.as_ref()
+    }
+
+    /// Copies the state to the registry, for `CLIENT LIST`.
+    pub fn publish(&self, status: &ConnectionStatus) {
+        let saturate = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        let queued = if self.is_multi { i32::try_from(self.queue.len()).unwrap_or(i32::MAX) } else { -1 };
+        let redirect = self.modes.redirect().and_then(|id| i64::try_from(id).ok()).unwrap_or(0);
+        status.queued_commands.store(queued, Ordering::Relaxed);
+        status.queued_markers.store(saturate(self.current_transaction().marker_count()), Ordering::Relaxed);
+        status.is_watching.store(self.modes.is_watching(), Ordering::Relaxed);
+        status.is_blocked.store(self.is_blocking(), Ordering::Relaxed);
+        status.is_tracking.store(self.modes.is_tracking(), Ordering::Relaxed);
+        status.tracking_redirect.store(if self.modes.is_tracking() { redirect } else { -1 }, Ordering::Relaxed);
+        status.is_monitor.store(self.modes.is_monitor(), Ordering::Relaxed);
+        status.is_unverified.store(self.changes.has_unverified(), Ordering::Relaxed);
+        for (counter, count) in status.subscriptions.iter().zip(self.modes.subscriptions()) {
+            counter.store(saturate(count), Ordering::Relaxed);
+        }
+    }
+
+    /// Adopts the user that the upstream names in `reply`. If the user is still unknown, the link is never reused.
+    pub fn verify_user(&mut self, reply: &[u8], previous: &Identity) {
+        self.changes.verify_user(reply, previous);
+        if self.changes.is_user_unknown() {
+            self.modes.apply(&StateChange::Unknown);
+        }
+    }
+
+    /// Records that a command was sent.
+    pub fn expect(&mut self, expected: ExpectedReply) {
+        match &expected {
+            ExpectedReply::Entry(effect) => self.modes.require_cleanup(cleanup_for(effect)),
+            ExpectedReply::Raw => self.modes.require_cleanup(LinkCleanup::Close),
+            _ => {}
+        }
+        self.pending.push(expected);
+    }
+
+    /// Records a command that gets a reply only on error, and the marker that follows it. The link cannot be reused afterwards.
+    pub fn expect_error_or_nothing(&mut self) {
+        self.modes.apply(&StateChange::Unknown);
+        self.expect(ExpectedReply::ErrorOrNothing);
+        self.expect(CommandEffect::Marker.into());
+    }
+}
+
+#[cfg(test)]
+mod tests;

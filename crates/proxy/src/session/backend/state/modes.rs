@@ -1,0 +1,199 @@
+//! The modes that commands have put a dedicated link in, and the cleanup that they require.
+
+use super::effects::{CommandEffect, ReplyMode, SessionChange, StateChange};
+use lockgate_core::domain::Resp;
+use lockgate_resp::commands::SubscriptionKind;
+
+/// The cleanup that a link needs before another session can use it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum LinkCleanup {
+    /// The link carried only stateless commands or completed transactions.
+    #[default]
+    NotNeeded,
+    /// The link needs `RESET` and a new handshake.
+    Reset,
+    /// The link has state that `RESET` does not clear, and must be closed.
+    Close,
+}
+
+/// The modes of one connection. They reflect only the replies received so far.
+#[derive(Default)]
+pub struct Modes {
+    resp: Resp,
+    reply_mode: ReplyMode,
+    /// Nothing more is sent to the client, not even pub/sub messages.
+    is_muted: bool,
+    is_opaque: bool,
+    is_watching: bool,
+    is_monitor: bool,
+    is_tracking: bool,
+    is_noloop: bool,
+    redirect: Option<u64>,
+    /// The link has state that ties it to this client until the client disconnects.
+    is_pinned: bool,
+    has_sticky_state: bool,
+    subscription_counts: [u64; 3],
+    cleanup: LinkCleanup,
+}
+
+impl Modes {
+    pub fn resp(&self) -> Resp {
+        self.resp
+    }
+
+    pub fn is_default(&self) -> bool {
+        let has_mode = self.is_opaque || self.is_watching || self.is_tracking || self.is_monitor || self.is_pinned;
+        !has_mode && self.replies_enabled() && !self.is_subscribed()
+    }
+
+    pub fn cleanup(&self) -> LinkCleanup {
+        if self.is_watching { self.cleanup.max(LinkCleanup::Reset) } else { self.cleanup }
+    }
+
+    pub fn is_muted(&self) -> bool {
+        self.is_muted
+    }
+
+    pub fn is_watching(&self) -> bool {
+        self.is_watching
+    }
+
+    pub fn is_tracking(&self) -> bool {
+        self.is_tracking
+    }
+
+    pub fn is_monitor(&self) -> bool {
+        self.is_monitor
+    }
+
+    /// Whether the link carries a raw replication stream instead of RESP frames.
+    pub fn is_opaque(&self) -> bool {
+        self.is_opaque
+    }
+
+    /// Lockgate's client ID of the `CLIENT TRACKING … REDIRECT` target.
+    pub fn redirect(&self) -> Option<u64> {
+        self.redirect
+    }
+
+    /// Whether `CLIENT TRACKING … NOLOOP` is on and invalidations go to this client, `client_id`, as pushes.
+    pub fn suppresses_own_invalidations(&self, client_id: u64) -> bool {
+        self.is_tracking && self.is_noloop && self.redirect.is_none_or(|to| to == client_id && !self.is_subscribed())
+    }
+
+    /// Whether the link has state that `RESET` may not clear.
+    pub fn has_sticky_state(&self) -> bool {
+        self.has_sticky_state
+    }
+
+    /// Whether the connection has any channel, pattern or shard channel subscription.
+    pub fn is_subscribed(&self) -> bool {
+        self.subscription_counts != [0; 3]
+    }
+
+    /// Whether this is a RESP2 subscriber, which may run only pub/sub commands.
+    pub fn is_pubsub_only(&self) -> bool {
+        self.resp == Resp::V2 && self.is_subscribed()
+    }
+
+    /// The numbers of subscribed channels, patterns and shard channels.
+    pub fn subscriptions(&self) -> [u64; 3] {
+        self.subscription_counts
+    }
+
+    /// Whether the `CLIENT REPLY` mode is `ON`.
+    pub fn replies_enabled(&self) -> bool {
+        self.reply_mode == ReplyMode::On
+    }
+
+    /// Whether `CLIENT REPLY SKIP` applies to the next command.
+    pub fn skips_next_reply(&self) -> bool {
+        self.reply_mode == ReplyMode::Skip
+    }
+
+    pub fn replies_off(&self) -> bool {
+        self.reply_mode == ReplyMode::Off
+    }
+
+    /// Applies a `CLIENT REPLY`. `SKIP` has no effect while replies are off.
+    pub fn set_reply_mode(&mut self, mode: ReplyMode) {
+        if !(self.replies_off() && mode == ReplyMode::Skip) {
+            self.reply_mode = mode;
+        }
+    }
+
+    pub fn clear_reply_skip(&mut self) {
+        if self.reply_mode == ReplyMode::Skip {
+            self.reply_mode = ReplyMode::On;
+        }
+    }
+
+    /// Suppresses all further output to the client, including pub/sub messages.
+    pub fn mute(&mut self) {
+        self.is_muted = true;
+        self.reply_mode = ReplyMode::Off;
+    }
+
+    pub fn set_protocol(&mut self, resp: Resp) {
+        self.resp = resp;
+    }
+
+    pub fn enter_raw_mode(&mut self) {
+        self.is_opaque = true;
+    }
+
+    pub fn require_cleanup(&mut self, cleanup: LinkCleanup) {
+        self.cleanup = self.cleanup.max(cleanup);
+    }
+
+    /// Applies the count in an acknowledgement. Redis reports the sum of channels and patterns, so the change is attributed to `kind`.
+    pub fn set_subscription_count(&mut self, kind: SubscriptionKind, total: u64) {
+        let other = match kind {
+            SubscriptionKind::Plain => self.subscription_counts[SubscriptionKind::Pattern as usize],
+            SubscriptionKind::Pattern => self.subscription_counts[SubscriptionKind::Plain as usize],
+            SubscriptionKind::Shard => 0,
+        };
+        self.subscription_counts[kind as usize] = total.saturating_sub(other);
+    }
+
+    pub fn apply(&mut self, change: &StateChange) {
+        match *change {
+            StateChange::Watch => self.is_watching = true,
+            StateChange::Unwatch => self.is_watching = false,
+            StateChange::Monitor => self.is_monitor = true,
+            StateChange::Tracking { redirect, is_noloop } => {
+                (self.is_tracking, self.redirect, self.is_noloop) = (true, redirect, is_noloop);
+                // The upstream remembers tracked keys past `TRACKING OFF` and `RESET`, and would notify the next client that enables
+                // tracking.
+                (self.is_pinned, self.has_sticky_state, self.cleanup) = (true, true, LinkCleanup::Close);
+            }
+            StateChange::TrackingOff => (self.is_tracking, self.redirect, self.is_noloop) = (false, None, false),
+            StateChange::Flag => self.is_pinned = true,
+            StateChange::StickyFlag => (self.is_pinned, self.has_sticky_state) = (true, true),
+            StateChange::Unknown => (self.is_pinned, self.cleanup) = (true, LinkCleanup::Close),
+            // `SKIP` takes effect after the `EXEC` reply. A client that has closed its own connection stays muted.
+            StateChange::ReplyMode(mode) if mode != ReplyMode::Skip && !self.is_muted => self.reply_mode = mode,
+            StateChange::Session(SessionChange::Hello { resp: Some(resp), .. }) => self.resp = resp,
+            StateChange::Session(SessionChange::Reset) => {
+                let Modes { is_muted, is_opaque, is_pinned, has_sticky_state, cleanup, .. } = *self;
+                *self = Modes { is_muted, is_opaque, is_pinned, has_sticky_state, cleanup, ..Modes::default() };
+            }
+            StateChange::ReplyMode(_) | StateChange::Session(_) => {}
+        }
+    }
+}
+
+/// The cleanup that a link needs once a command with this effect has been sent on it.
+pub fn cleanup_for(effect: &CommandEffect) -> LinkCleanup {
+    use StateChange::{Flag, Monitor, ReplyMode, Session, StickyFlag, Tracking, TrackingOff, Unknown, Unwatch, Watch};
+    match effect {
+        CommandEffect::Channels(_) | CommandEffect::Hello { .. } => LinkCleanup::Reset,
+        CommandEffect::StateChange(change) => match change {
+            // For an unknown command, the reply determines whether it had any effect.
+            Watch | Unwatch | ReplyMode(_) | Unknown => LinkCleanup::NotNeeded,
+            Monitor | StickyFlag => LinkCleanup::Close,
+            Tracking { .. } | TrackingOff | Flag | Session(_) => LinkCleanup::Reset,
+        },
+        _ => LinkCleanup::NotNeeded,
+    }
+}

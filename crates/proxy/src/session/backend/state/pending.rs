@@ -1,0 +1,99 @@
+//! The queue of replies that are pending on a dedicated link.
+
+use std::collections::VecDeque;
+
+use super::effects::{ChannelCommand, CommandEffect};
+
+/// An entry in the queue of pending replies.
+#[derive(Debug)]
+pub enum ExpectedReply {
+    Plain(u64),
+    /// The reply to a blocking command.
+    Blocking,
+    Multi,
+    Exec,
+    Discard,
+    Entry(CommandEffect),
+    /// A raw byte stream follows, unless the reply is an error.
+    Raw,
+    /// The reply to an internal command, which Lockgate reads.
+    Capture,
+    /// The reply to an internal command, which is dropped.
+    Ignore,
+    /// The error of a command that was sent in order to fail. The client gets this text instead.
+    Replace(Box<[u8]>),
+    /// The reply to an internal `DISCARD`. The transaction ends, and the client gets this text instead.
+    Discarded(Box<[u8]>),
+    /// An error or no reply at all. The marker that follows shows which.
+    ErrorOrNothing,
+}
+
+impl From<CommandEffect> for ExpectedReply {
+    fn from(effect: CommandEffect) -> Self {
+        if let CommandEffect::Plain = effect { ExpectedReply::Plain(1) } else { ExpectedReply::Entry(effect) }
+    }
+}
+
+/// The expected replies, in order. Adjacent plain replies are stored as one count.
+#[derive(Default)]
+pub struct PendingReplies {
+    queue: VecDeque<ExpectedReply>,
+    non_plain_count: usize,
+    blocking_count: usize,
+}
+
+impl PendingReplies {
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub fn is_all_plain(&self) -> bool {
+        self.non_plain_count == 0
+    }
+
+    pub fn has_blocking(&self) -> bool {
+        self.blocking_count > 0
+    }
+
+    pub fn front(&self) -> Option<&ExpectedReply> {
+        self.queue.front()
+    }
+
+    pub fn front_channels(&mut self) -> Option<&mut ChannelCommand> {
+        match self.queue.front_mut() {
+            Some(ExpectedReply::Entry(CommandEffect::Channels(channels))) => Some(channels),
+            _ => None,
+        }
+    }
+
+    pub fn push(&mut self, expected: ExpectedReply) {
+        if let (ExpectedReply::Plain(more), Some(ExpectedReply::Plain(count))) = (&expected, self.queue.back_mut()) {
+            return *count += more;
+        }
+        self.non_plain_count += usize::from(!matches!(expected, ExpectedReply::Plain(_)));
+        self.blocking_count += usize::from(matches!(expected, ExpectedReply::Blocking));
+        self.queue.push_back(expected);
+    }
+
+    /// Removes one reply from the front.
+    pub fn pop(&mut self) -> Option<ExpectedReply> {
+        if let Some(ExpectedReply::Plain(_)) = self.front() {
+            self.pop_plain(1);
+            return Some(ExpectedReply::Plain(1));
+        }
+        let expected = self.queue.pop_front()?;
+        self.non_plain_count -= 1;
+        self.blocking_count -= usize::from(matches!(expected, ExpectedReply::Blocking));
+        Some(expected)
+    }
+
+    /// Removes `n` replies from the run of plain ones at the front.
+    pub fn pop_plain(&mut self, n: u64) {
+        if let Some(ExpectedReply::Plain(left)) = self.queue.front_mut() {
+            *left -= n;
+            if *left == 0 {
+                self.queue.pop_front();
+            }
+        }
+    }
+}

@@ -1,0 +1,392 @@
+//! Routes each frame from a dedicated link, and applies the state change that it confirms.
+
+use super::ConnectionState;
+use super::effects::{CommandEffect, ReplyMode, SessionChange, StateChange};
+use super::frames::{
+    FrameAction, FrameClass, FrameRoute, ReplyRewrite, is_marker, is_message, is_monitor_line, is_queued,
+    is_redirect_broken, keeps_transaction_valid, redirect_broken, subscription_ack_kind,
+};
+use super::pending::{ExpectedReply, PendingReplies};
+use super::transaction::{ExecProgress, TransactionQueue};
+use crate::wire::{OK, is_error};
+use lockgate_core::domain::Resp;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::reply::FrameHead;
+
+impl ConnectionState {
+    /// After this many bytes of a frame, its first word is known.
+    pub const ROUTING_PREFIX_BYTES: u64 = 48;
+
+    /// Routes the next frame by its RESP type byte `kind` and its first word.
+    pub fn route(&self, kind: u8, first_word: &[u8]) -> FrameRoute {
+        let replies_enabled = self.modes.replies_enabled();
+        match self.classify(kind, first_word) {
+            FrameClass::Push | FrameClass::Ack if self.modes.is_muted() => FrameRoute::Drop,
+            FrameClass::Push if is_redirect_broken(first_word) && self.modes.redirect().is_some() => FrameRoute::Drop,
+            FrameClass::Push | FrameClass::Ack => FrameRoute::Forward,
+            FrameClass::MonitorLine if replies_enabled && !self.hide_next_monitor_line => FrameRoute::Forward,
+            FrameClass::MonitorLine => FrameRoute::Drop,
+            FrameClass::Reply => match self.route_reply(kind, first_word) {
+                // `RESET` ends `CLIENT REPLY OFF`, so its reply is sent.
+                FrameRoute::Forward if !replies_enabled && !self.is_reset(kind) => FrameRoute::Drop,
+                route => route,
+            },
+        }
+    }
+
+    /// Whether the type byte `kind` alone determines the route of the next frame.
+    pub fn can_route_by_kind(&self, kind: u8) -> bool {
+        if is_error(&[kind]) && self.exec.as_ref().is_some_and(|exec| exec.queue.is_front_followed_by_marker()) {
+            return false;
+        }
+        if (kind == b'+' && self.hide_next_monitor_line) || (is_error(&[kind]) && self.may_be_unanswered()) {
+            return false;
+        }
+        let depends = match kind {
+            b'*' => self.modes.resp() == Resp::V2 && (self.modes.is_subscribed() || self.awaits_acks()),
+            // With a redirect, the push may be `tracking-redir-broken`, whose client ID has to be rewritten.
+            b'>' if self.modes.redirect().is_some() => return false,
+            b'>' => self.awaits_acks(),
+            b'+' => self.modes.is_monitor(),
+            _ => false,
+        };
+        !depends || (self.modes.replies_enabled() && self.route_reply(kind, b"") == FrameRoute::Forward)
+    }
+
+    fn route_reply(&self, kind: u8, first_word: &[u8]) -> FrameRoute {
+        let is_error = is_error(&[kind]);
+        if let Some(exec) = &self.exec {
+            return match exec.queue.front() {
+                CommandEffect::Local(_) => FrameRoute::Capture,
+                CommandEffect::Marker | CommandEffect::Denied(_) => FrameRoute::Drop,
+                _ if is_marker(kind, first_word) && exec.queue.is_front_followed_by_marker() => FrameRoute::Drop,
+                _ if is_error => FrameRoute::Forward,
+                // Lockgate generates the reply to `CLIENT REPLY`, if there is one.
+                CommandEffect::StateChange(StateChange::ReplyMode(_)) => FrameRoute::Drop,
+                CommandEffect::Hello { .. } | CommandEffect::Merge(_) => FrameRoute::Capture,
+                CommandEffect::Plain | CommandEffect::StateChange(_) | CommandEffect::Channels(_) => {
+                    FrameRoute::Forward
+                }
+            };
+        }
+        match self.pending.front() {
+            Some(ExpectedReply::ErrorOrNothing) if is_marker(kind, first_word) => FrameRoute::Drop,
+            Some(ExpectedReply::Capture) => FrameRoute::Capture,
+            Some(
+                ExpectedReply::Replace(_)
+                | ExpectedReply::Discarded(_)
+                | ExpectedReply::Ignore
+                | ExpectedReply::Entry(CommandEffect::Marker),
+            ) => FrameRoute::Drop,
+            Some(ExpectedReply::Entry(CommandEffect::Hello { .. })) if !self.is_multi && !is_error => {
+                FrameRoute::Capture
+            }
+            _ => FrameRoute::Forward,
+        }
+    }
+
+    /// Whether the next reply may belong to the marker after a command that got no reply.
+    fn may_be_unanswered(&self) -> bool {
+        self.exec.is_none() && matches!(self.pending.front(), Some(ExpectedReply::ErrorOrNothing))
+    }
+
+    /// Whether the next reply is a successful `RESET` that `CLIENT REPLY SKIP` does not suppress.
+    fn is_reset(&self, kind: u8) -> bool {
+        self.exec.is_none()
+            && !self.modes.skips_next_reply()
+            && !is_error(&[kind])
+            && matches!(self.pending.front(), Some(ExpectedReply::Entry(CommandEffect::StateChange(change))) if *change == StateChange::Session(SessionChange::Reset))
+    }
+
+    fn classify(&self, kind: u8, first_word: &[u8]) -> FrameClass {
+        match kind {
+            b'>' if self.awaits_acks() && subscription_ack_kind(first_word).is_some() => FrameClass::Ack,
+            b'>' => FrameClass::Push,
+            b'*' if self.awaits_acks() && subscription_ack_kind(first_word).is_some() => FrameClass::Ack,
+            b'*' if self.modes.resp() == Resp::V2 && self.modes.is_subscribed() && is_message(first_word) => {
+                FrameClass::Push
+            }
+            b'+' if self.modes.is_monitor() && is_monitor_line(first_word) => FrameClass::MonitorLine,
+            _ => FrameClass::Reply,
+        }
+    }
+
+    fn awaits_acks(&self) -> bool {
+        match (&self.exec, self.pending.front()) {
+            (Some(exec), _) => matches!(exec.queue.front(), CommandEffect::Channels(_)),
+            (None, Some(ExpectedReply::Entry(CommandEffect::Channels(_)))) => true,
+            _ => false,
+        }
+    }
+
+    /// The number of upcoming frames that can only be plain replies, and can be forwarded without inspection.
+    pub fn plain_replies_ahead(&self) -> u32 {
+        let may_interleave = self.modes.resp() == Resp::V3 || self.modes.is_subscribed() || self.modes.is_monitor();
+        match self.pending.front() {
+            Some(ExpectedReply::Plain(n)) if !may_interleave && self.modes.replies_enabled() => {
+                u32::try_from(*n).unwrap_or(u32::MAX)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Records `n` of the [`ConnectionState::plain_replies_ahead`]. In a transaction, all of them must be `+QUEUED`.
+    pub fn on_plain_replies(&mut self, n: u32) {
+        self.pending.pop_plain(n.into());
+        if self.is_multi {
+            self.queue.push_plain(n.into());
+        }
+    }
+
+    /// Switches to raw mode if a raw stream is expected and its `first` byte does not start an error. Returns whether it did.
+    pub fn try_enter_raw_mode(&mut self, first: u8) -> bool {
+        if self.is_multi || is_error(&[first]) || !matches!(self.pending.front(), Some(ExpectedReply::Raw)) {
+            return false;
+        }
+        self.modes.enter_raw_mode();
+        self.pending = PendingReplies::default();
+        true
+    }
+
+    /// Whether the next frame is an `EXEC` reply whose elements need individual handling.
+    pub fn must_parse_exec_reply(&self) -> bool {
+        let is_next = self.exec.is_none() && matches!(self.pending.front(), Some(ExpectedReply::Exec));
+        is_next && self.is_multi && (self.queue.tracked_count() > 0 || self.modes.is_subscribed())
+    }
+
+    /// Handles the header of a parsed `EXEC` reply. `elements` is `None` if the transaction did not run.
+    pub fn on_exec_header(&mut self, elements: Option<u64>) {
+        let queue = std::mem::take(&mut self.queue);
+        self.is_multi = false;
+        self.modes.apply(&StateChange::Unwatch);
+        match elements {
+            Some(left) if left > 0 => {
+                self.exec = Some(ExecProgress {
+                    remaining: left,
+                    queue,
+                    skips_next: false,
+                    was_header_sent: self.modes.replies_enabled(),
+                });
+            }
+            _ => {
+                self.pop_pending();
+            }
+        }
+    }
+
+    /// Updates the state for a complete frame.
+    pub fn on_frame(&mut self, head: &FrameHead) -> FrameAction {
+        let is_marker_expected = match &self.exec {
+            Some(exec) => exec.queue.is_front_followed_by_marker() || exec.queue.is_front_marker(),
+            None => matches!(
+                self.pending.front(),
+                Some(ExpectedReply::ErrorOrNothing | ExpectedReply::Entry(CommandEffect::Marker))
+            ),
+        };
+        self.hide_next_monitor_line =
+            self.modes.is_monitor() && is_marker_expected && is_marker(head.kind, &head.prefix);
+        match self.classify(head.kind, &head.prefix) {
+            FrameClass::Reply if self.exec.is_some() => self.on_exec_element(head),
+            FrameClass::Reply => self.on_reply(head),
+            FrameClass::Ack => {
+                self.update_subscription_count(head);
+                self.on_subscription_ack();
+                FrameAction::Nothing
+            }
+            FrameClass::Push => {
+                self.update_subscription_count(head);
+                match self.modes.redirect().filter(|_| is_redirect_broken(&head.prefix) && !self.modes.is_muted()) {
+                    Some(id) => FrameAction::Send(redirect_broken(id).into()),
+                    None => FrameAction::Nothing,
+                }
+            }
+            FrameClass::MonitorLine => FrameAction::Nothing,
+        }
+    }
+
+    fn update_subscription_count(&mut self, head: &FrameHead) {
+        if let Some(kind) = subscription_ack_kind(&head.prefix) {
+            self.modes.set_subscription_count(kind, u64::try_from(head.last_integer.unwrap_or(0)).unwrap_or(0));
+        }
+    }
+
+    fn on_subscription_ack(&mut self) {
+        let channels = match &mut self.exec {
+            Some(exec) => exec.queue.front_channels(),
+            None => self.pending.front_channels(),
+        };
+        let Some(channels) = channels else { return };
+        channels.acks_received += 1;
+        let has_ended = match channels.name_count {
+            // Without names, Redis sends one acknowledgement per subscription, but at least one.
+            0 => self.modes.subscriptions()[channels.kind as usize] == 0,
+            names => channels.acks_received == names,
+        };
+        if !has_ended {
+            return;
+        }
+        match &mut self.exec {
+            Some(exec) => {
+                exec.queue.pop();
+                self.finish_exec_element();
+            }
+            None => {
+                self.pop_pending();
+            }
+        }
+    }
+
+    fn on_exec_element(&mut self, head: &FrameHead) -> FrameAction {
+        let Some(exec) = &mut self.exec else { return FrameAction::Nothing };
+        if let CommandEffect::Local(argv) = exec.queue.front() {
+            self.due_command = Some(argv.clone());
+            return FrameAction::RunDueCommand;
+        }
+        let is_element_missing = is_marker(head.kind, &head.prefix) && exec.queue.is_front_followed_by_marker();
+        let entry = exec.queue.pop();
+        if is_element_missing {
+            // The upstream omitted the element for a wrong password, so this element is the marker's.
+            exec.queue.pop();
+            self.changes.record_auth_failure(entry, b"WRONGPASS");
+            self.finish_exec_element();
+            self.finish_exec_element();
+            return FrameAction::Nothing;
+        }
+        let after = match is_error(&[head.kind]) {
+            true => self.on_error_reply(ExpectedReply::Entry(entry), &head.prefix),
+            false => self.on_accepted(entry),
+        };
+        self.finish_exec_element();
+        after
+    }
+
+    /// Advances past [`ConnectionState::due_command`] once its reply has been sent.
+    pub fn complete_due_command(&mut self) {
+        if self.due_command.take().is_some()
+            && let Some(exec) = &mut self.exec
+        {
+            exec.queue.pop();
+            self.finish_exec_element();
+        }
+    }
+
+    fn finish_exec_element(&mut self) {
+        let Some(exec) = &mut self.exec else { return };
+        exec.remaining -= 1;
+        if exec.remaining == 0 {
+            let skips_next = exec.skips_next;
+            self.exec = None;
+            self.pop_pending();
+            if skips_next {
+                self.modes.set_reply_mode(ReplyMode::Skip);
+            }
+        }
+    }
+
+    fn on_reply(&mut self, head: &FrameHead) -> FrameAction {
+        let is_error = is_error(&[head.kind]);
+        if self.is_multi && is_error && !keeps_transaction_valid(&head.prefix) {
+            self.queue.abort();
+        }
+        if self.may_be_unanswered() && is_marker(head.kind, &head.prefix) {
+            self.pop_pending();
+        }
+        let (replies_enabled, is_queued) = (self.modes.replies_enabled(), self.is_multi && is_queued(head));
+        let send = |text| if replies_enabled { FrameAction::Send(text) } else { FrameAction::Nothing };
+        let Some(expected) = self.pop_pending() else { return FrameAction::Nothing };
+        match expected {
+            // The client gets the replacement text even if the upstream did not reject the command.
+            ExpectedReply::Replace(text) => {
+                if is_queued {
+                    self.queue.push(CommandEffect::Plain);
+                }
+                return send(text);
+            }
+            ExpectedReply::Discarded(text) => {
+                self.end_transaction();
+                return send(text);
+            }
+            ExpectedReply::Entry(entry) if is_queued => self.queue.push(entry),
+            ExpectedReply::Raw if is_queued => self.queue.push(StateChange::Unknown.into()),
+            _ if is_queued => self.queue.push(CommandEffect::Plain),
+            _ if is_error => return self.on_error_reply(expected, &head.prefix),
+            ExpectedReply::Multi => (self.is_multi, self.queue) = (true, TransactionQueue::default()),
+            ExpectedReply::Exec | ExpectedReply::Discard => self.end_transaction(),
+            ExpectedReply::Entry(entry) => return self.on_accepted(entry),
+            _ => {}
+        }
+        FrameAction::Nothing
+    }
+
+    fn on_error_reply(&mut self, expected: ExpectedReply, first_word: &[u8]) -> FrameAction {
+        match expected {
+            ExpectedReply::Multi if injected_bug("apply-rejected-multi") => self.is_multi = true,
+            ExpectedReply::Entry(entry @ CommandEffect::StateChange(StateChange::Tracking { .. }))
+                if injected_bug("apply-rejected-client-tracking") =>
+            {
+                return self.on_accepted(entry);
+            }
+            ExpectedReply::Exec if first_word.starts_with(b"EXECABORT") => self.end_transaction(),
+            ExpectedReply::Entry(CommandEffect::Denied(text)) if self.modes.replies_enabled() => {
+                return FrameAction::Send(text);
+            }
+            ExpectedReply::Entry(entry) if entry.may_omit_reply() && !self.is_multi => {
+                self.changes.record_auth_failure(entry, first_word)
+            }
+            // The upstream knows the command, so it may have changed state despite the error.
+            ExpectedReply::Entry(CommandEffect::StateChange(StateChange::Unknown))
+                if !first_word.starts_with(b"ERR unknown comm") =>
+            {
+                return self.on_accepted(StateChange::Unknown.into());
+            }
+            _ => {}
+        }
+        FrameAction::Nothing
+    }
+
+    pub fn end_transaction(&mut self) {
+        self.is_multi = false;
+        self.modes.apply(&StateChange::Unwatch);
+        self.queue = TransactionQueue::default();
+    }
+
+    /// Applies the effect of a command that succeeded.
+    fn on_accepted(&mut self, entry: CommandEffect) -> FrameAction {
+        let (change, action) = match entry {
+            CommandEffect::Merge(merge) => return FrameAction::Rewrite(ReplyRewrite::Merge(merge)),
+            CommandEffect::Hello { change, .. } if injected_bug("skip-hello-reply-rewrite") => {
+                (change, FrameAction::Nothing)
+            }
+            CommandEffect::Hello { change, .. } => (change, FrameAction::Rewrite(ReplyRewrite::Hello)),
+            CommandEffect::StateChange(change @ StateChange::ReplyMode(ReplyMode::On)) if !self.modes.is_muted() => {
+                (change, FrameAction::Send(OK.into()))
+            }
+            CommandEffect::StateChange(change) => (change, FrameAction::Nothing),
+            _ => return FrameAction::Nothing,
+        };
+        self.modes.apply(&change);
+        match (change, &mut self.exec) {
+            (StateChange::ReplyMode(ReplyMode::Skip), Some(exec)) => exec.skips_next |= !self.modes.replies_off(),
+            (StateChange::Session(change), _) => {
+                if change == SessionChange::Reset {
+                    self.end_transaction();
+                }
+                self.changes.record_accepted(change);
+            }
+            _ => {}
+        }
+        action
+    }
+
+    /// Removes the front pending entry, whose reply is complete.
+    fn pop_pending(&mut self) -> Option<ExpectedReply> {
+        let expected = self.pending.pop()?;
+        if !matches!(
+            expected,
+            ExpectedReply::Capture | ExpectedReply::Ignore | ExpectedReply::Entry(CommandEffect::Marker)
+        ) {
+            self.modes.clear_reply_skip();
+        }
+        Some(expected)
+    }
+}

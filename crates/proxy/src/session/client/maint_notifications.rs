@@ -1,0 +1,71 @@
+//! `CLIENT MAINT_NOTIFICATIONS`, which newer clients send automatically to be warned before their server shuts down. Lockgate rejects it as
+//! an unknown subcommand, because an upstream that accepted it would redirect clients past Lockgate. It still records the request and
+//! pushes `MOVING` when it shuts down itself. Clients handle that push whatever the reply was.
+
+use std::time::Instant;
+
+use crate::clients::ClientInfo;
+use crate::drain::{ClientEndpoints, MovingNotice, NEW_CONNECTION_GRACE};
+use crate::wire::build_frame;
+use crate::worker::Worker;
+use lockgate_core::domain::Resp;
+use lockgate_resp::protocol::frame;
+
+/// A client's request for maintenance notifications.
+#[derive(Debug, Clone, Copy)]
+pub struct MaintNotifications {
+    wants_address: bool,
+    /// When the `MOVING` push was sent.
+    notified_at: Option<Instant>,
+}
+
+impl MaintNotifications {
+    /// Parses the arguments after `MAINT_NOTIFICATIONS`. Returns `None` unless they enable notifications.
+    pub fn parse(argv: &[&[u8]]) -> Option<MaintNotifications> {
+        let (first, options) = argv.split_first()?;
+        let kind = options.chunks(2).find(|pair| pair[0].eq_ignore_ascii_case(b"moving-endpoint-type"));
+        let wants_none = kind.is_some_and(|pair| pair.get(1).is_some_and(|kind| kind.eq_ignore_ascii_case(b"none")));
+        first
+            .eq_ignore_ascii_case(b"on")
+            .then_some(MaintNotifications { wants_address: !wants_none, notified_at: None })
+    }
+
+    pub fn notified_at(self) -> Option<Instant> {
+        self.notified_at
+    }
+
+    /// Returns the `MOVING` push once. A very new connection is skipped, because its client library may not yet have handed it to the
+    /// component that handles the push.
+    pub fn take_push(&mut self, worker: &Worker, info: &ClientInfo) -> Option<Vec<u8>> {
+        if self.notified_at.is_some() || info.connected_at.elapsed() < NEW_CONNECTION_GRACE {
+            return None;
+        }
+        let client = ClientEndpoints { peer: &info.peer, local: &info.local, wants_address: self.wants_address };
+        let MovingNotice { ttl_s, address } = worker.shared().drain.get()?.moving_notice(client)?;
+        let mut push = build_frame(|out| frame::push(Resp::V3, 4, out));
+        frame::bulk(b"MOVING", &mut push);
+        // A unique sequence number: clients treat pushes with the same number as duplicates.
+        frame::integer(i64::try_from(worker.lock_service().unix_ms()).unwrap_or_default(), &mut push);
+        frame::integer(ttl_s, &mut push);
+        match address {
+            Some(address) => frame::bulk(address, &mut push),
+            None => frame::null(Resp::V3, &mut push),
+        }
+        self.notified_at = Some(Instant::now());
+        Some(push)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notifications_are_enabled_only_by_on() {
+        let read = |line: &str| MaintNotifications::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        assert!(read("ON moving-endpoint-type internal-ip").is_some_and(|notifications| notifications.wants_address));
+        assert!(read("on moving-endpoint-type none").is_some_and(|notifications| !notifications.wants_address));
+        assert!(read("ON").is_some() && read("ON moving-endpoint-type").is_some());
+        assert!(read("OFF").is_none() && read("").is_none() && MaintNotifications::parse(&[]).is_none());
+    }
+}

@@ -1,0 +1,126 @@
+//! The client's side of a session: its input, its output, and the pushes that Lockgate sends on its own.
+
+mod input;
+mod maint_notifications;
+mod output;
+mod reply_order;
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+pub use self::input::ClientInput;
+use self::maint_notifications::MaintNotifications;
+pub use self::output::{BIG_REPLY_BYTES, ClientOutput};
+pub use self::reply_order::ReplySlot;
+use super::error::Disconnected;
+use crate::clients::{ClientInfo, ClientRegistration, Outbox};
+use crate::wire::build_frame;
+use crate::worker::Worker;
+use lockgate_core::domain::Resp;
+use lockgate_engine::{Keepalives, LostLock};
+use lockgate_resp::protocol::frame;
+use lockgate_upstream::link::Sink;
+use lockgate_upstream::socket::Writer;
+
+/// A connected client, and everything that writes to it.
+pub struct Client {
+    worker: Rc<Worker>,
+    registration: ClientRegistration,
+    output: Rc<ClientOutput>,
+    /// The locks that Lockgate renews for this client, which is notified if one is lost.
+    keepalives: Keepalives,
+    /// Set if the client asked to be notified before this process shuts down.
+    maint_notifications: Cell<Option<MaintNotifications>>,
+}
+
+impl Client {
+    pub fn new(worker: Rc<Worker>, registration: ClientRegistration, writer: Writer) -> Client {
+        worker.peer_monitor().add(&writer);
+        let outbox = Outbox::new(worker.shared().output_max_bytes, &worker.shared().outboxes);
+        let output = Rc::new(ClientOutput::new(writer, outbox, worker.close_when_unavailable()));
+        Client { worker, registration, output, keepalives: Keepalives::default(), maint_notifications: Cell::new(None) }
+    }
+
+    pub fn worker(&self) -> &Rc<Worker> {
+        &self.worker
+    }
+
+    pub fn info(&self) -> &Arc<ClientInfo> {
+        &self.registration.client_info
+    }
+
+    pub fn output(&self) -> &Rc<ClientOutput> {
+        &self.output
+    }
+
+    pub fn keepalives(&self) -> &Keepalives {
+        &self.keepalives
+    }
+
+    pub fn set_task(&self, waker: &Waker) {
+        self.info().set_waker(waker);
+        self.output.set_task(waker);
+        self.keepalives.set_task(waker);
+    }
+
+    pub fn is_disconnected(&self) -> bool {
+        self.output.is_broken() || self.info().is_killed()
+    }
+
+    /// Writes as much output as possible. Fails if the connection is broken or killed.
+    pub fn try_flush(&self, cx: &mut Context<'_>) -> Result<(), Disconnected> {
+        self.output.poll_flush(cx);
+        if self.is_disconnected() { Err(Disconnected) } else { Ok(()) }
+    }
+
+    /// Waits until all buffered output has been written.
+    pub async fn flush(&self) -> Result<(), Disconnected> {
+        poll_fn(|cx| {
+            self.try_flush(cx)?;
+            if self.output.is_flushed() { Poll::Ready(Ok(())) } else { Poll::Pending }
+        })
+        .await
+    }
+
+    /// Pushes `lock.lost` for renewed locks that were lost. It does not wait for outstanding replies, which a silent upstream never sends.
+    /// Only RESP3 supports pushes.
+    pub fn push_lost_locks(&self, resp: Resp) {
+        if !self.output.can_push_ahead() {
+            return self.output.wake_for_push();
+        }
+        while let Some(LostLock { key, owner, reason }) = self.keepalives.take_lost() {
+            if resp == Resp::V3 {
+                let mut push = build_frame(|out| frame::push(resp, 4, out));
+                for part in [b"lock.lost", &*key, owner.as_bytes(), reason.as_bytes()] {
+                    frame::bulk(part, &mut push);
+                }
+                self.output.push(&push);
+            }
+        }
+        self.output.flush();
+    }
+
+    /// Records `CLIENT MAINT_NOTIFICATIONS` with these arguments.
+    pub fn set_maint_notifications(&self, options: &[&[u8]]) {
+        self.maint_notifications.set(MaintNotifications::parse(options));
+    }
+
+    /// Sends the `MOVING` push if it is due. No frame may be partly written.
+    pub fn push_moving(&self) {
+        if let Some(mut notifications) = self.maint_notifications.get()
+            && let Some(push) = notifications.take_push(&self.worker, self.info())
+        {
+            self.output.send(&push);
+            self.maint_notifications.set(Some(notifications));
+        }
+    }
+
+    /// Whether the client has had enough time to move during shutdown.
+    pub fn may_close_for_drain(&self) -> bool {
+        let notified_at = self.maint_notifications.get().and_then(MaintNotifications::notified_at);
+        self.worker.may_close_for_drain(self.info(), notified_at)
+    }
+}

@@ -1,0 +1,367 @@
+//! The output side of a client connection, shared with the upstream links. Replies are written immediately, and whatever the socket does
+//! not accept is buffered in the outbox.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use super::reply_order::{ReplyOrder, ReplySlot};
+use crate::clients::{Outbox, OutboxFull};
+use crate::wire::error_reply;
+use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+use lockgate_upstream::link::{ReplyLoss, Sink};
+use lockgate_upstream::socket::Writer;
+
+/// A reply larger than this moves the session to a dedicated link.
+pub const BIG_REPLY_BYTES: u64 = 256 << 10;
+
+/// Sending pauses when this many bytes are buffered behind a pending local reply.
+const REORDER_BUFFER_MAX_BYTES: usize = 256 << 10;
+
+/// Data of at least this size is written directly to the socket if the outbox is empty.
+const DIRECT_WRITE_MIN_BYTES: usize = 8 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ClientState {
+    Open,
+    /// New output is dropped, but buffered output is still written.
+    Closing,
+    /// Nothing more is written.
+    Broken,
+}
+
+/// The client's output, shared by the session and the links that have replies pending for it.
+pub struct ClientOutput {
+    writer: Writer,
+    outbox: RefCell<Outbox>,
+    /// Orders upstream replies behind pending local replies.
+    reply_order: RefCell<ReplyOrder>,
+    /// The number of outstanding replies, from shared links and from reserved local slots.
+    pending_replies: Cell<u64>,
+    /// The session is woken when at most this many replies are pending.
+    wake_at_pending: Cell<Option<u64>>,
+    state: Cell<ClientState>,
+    /// A lost reply closes the connection instead of producing an error reply.
+    disconnect_on_outage: bool,
+    task: RefCell<Option<Waker>>,
+    link_waiting_for_room: RefCell<Option<Waker>>,
+    /// Bytes received so far of the current reply from a shared link.
+    frame_bytes: Cell<u64>,
+    /// The last bytes from a shared link ended in the middle of a reply.
+    is_mid_reply: Cell<bool>,
+    /// The session has a push to send once more replies have arrived.
+    has_waiting_push: Cell<bool>,
+    had_big_reply: Cell<bool>,
+    /// The number and total bytes of shared-link replies since the last `take_mean_reply_bytes`.
+    reply_stats: Cell<(u64, u64)>,
+}
+
+impl ClientOutput {
+    /// With `disconnect_on_outage`, a lost reply closes the connection.
+    pub fn new(writer: Writer, outbox: Outbox, disconnect_on_outage: bool) -> ClientOutput {
+        ClientOutput {
+            writer,
+            outbox: RefCell::new(outbox),
+            reply_order: RefCell::default(),
+            pending_replies: Cell::new(0),
+            wake_at_pending: Cell::new(None),
+            state: Cell::new(ClientState::Open),
+            disconnect_on_outage,
+            task: RefCell::new(None),
+            link_waiting_for_room: RefCell::new(None),
+            frame_bytes: Cell::new(0),
+            is_mid_reply: Cell::new(false),
+            has_waiting_push: Cell::new(false),
+            had_big_reply: Cell::new(false),
+            reply_stats: Cell::new((0, 0)),
+        }
+    }
+
+    /// The approximate mean size of the shared-link replies since the last call, or `None` if there were none.
+    pub fn take_mean_reply_bytes(&self) -> Option<u64> {
+        let (replies, bytes) = self.reply_stats.take();
+        bytes.checked_div(replies)
+    }
+
+    pub fn set_task(&self, waker: &Waker) {
+        self.task.replace(Some(waker.clone()));
+    }
+
+    pub fn wake(&self) {
+        if let Some(task) = self.task.borrow().as_ref() {
+            task.wake_by_ref();
+        }
+    }
+
+    pub fn pending_replies(&self) -> u64 {
+        self.pending_replies.get()
+    }
+
+    /// Whether `lock.lost` can go out ahead of the outstanding replies. It must neither split a reply nor overtake its own grant.
+    pub fn can_push_ahead(&self) -> bool {
+        self.pending_replies.get() == 0 || !(self.is_mid_reply.get() || self.reply_order.borrow().has_buffered_fence())
+    }
+
+    /// Requests a wakeup when more replies arrive, so that the session can send its push.
+    pub fn wake_for_push(&self) {
+        self.has_waiting_push.set(true);
+    }
+
+    pub fn expect_replies(&self, replies: u64) {
+        self.reply_order.borrow_mut().expect_upstream(replies);
+        self.pending_replies.set(self.pending_replies.get() + replies);
+    }
+
+    /// Reserves a slot for a local reply after all pending replies.
+    pub fn reserve_reply(&self) -> ReplySlot {
+        let slot = self.reply_order.borrow_mut().reserve_slot(self.pending_replies.get());
+        self.pending_replies.set(self.pending_replies.get() + 1);
+        slot
+    }
+
+    pub fn fill_reply(&self, slot: ReplySlot, bytes: &[u8]) {
+        self.reply_order.borrow_mut().fill_slot(slot, bytes, |bytes| self.push(bytes));
+        self.pending_replies.set(self.pending_replies.get() - 1);
+    }
+
+    /// Queues upstream reply bytes, or errors that replace them, in request order.
+    fn push_upstream_replies(&self, bytes: &[u8], completed: u64) {
+        let mut reply_order = self.reply_order.borrow_mut();
+        if reply_order.is_empty() {
+            return self.push(bytes);
+        }
+        reply_order.on_upstream_bytes(bytes, completed, |bytes| self.push(bytes));
+        if reply_order.buffered_bytes() > self.outbox.borrow().limit_bytes() {
+            drop(reply_order);
+            self.disconnect_slow_client();
+        }
+    }
+
+    /// Drops all further output. Buffered output is still written.
+    pub fn close_after_flush(&self) {
+        if self.state.get() == ClientState::Open {
+            self.state.set(ClientState::Closing);
+        }
+    }
+
+    /// Wakes the session once at most `pending_replies` replies are pending.
+    pub fn wake_when_pending(&self, pending_replies: u64) {
+        self.wake_at_pending.set(Some(pending_replies));
+    }
+
+    /// Whether the connection must be closed: the client is disconnected, or a pending reply will never arrive.
+    pub fn is_broken(&self) -> bool {
+        match self.state.get() {
+            ClientState::Open => false,
+            ClientState::Closing => self.outbox.borrow().is_empty(),
+            ClientState::Broken => true,
+        }
+    }
+
+    /// Whether the connection closes once its buffered output is written.
+    pub fn is_closing(&self) -> bool {
+        self.state.get() == ClientState::Closing
+    }
+
+    fn mark_broken(&self) {
+        self.state.set(ClientState::Broken);
+    }
+
+    /// Returns whether a big reply has arrived since the last call.
+    pub fn take_big_reply(&self) -> bool {
+        self.had_big_reply.take() || self.frame_bytes.get() > BIG_REPLY_BYTES
+    }
+
+    /// Whether no replies are pending or buffered.
+    pub fn is_idle(&self) -> bool {
+        self.pending_replies.get() == 0 && self.outbox.borrow().is_empty()
+    }
+
+    pub fn is_flushed(&self) -> bool {
+        self.outbox.borrow().is_empty()
+    }
+
+    /// Whether the client's buffered output is below the backpressure thresholds.
+    pub fn is_keeping_up(&self) -> bool {
+        self.outbox.borrow().has_room() && self.reply_order.borrow().buffered_bytes() < REORDER_BUFFER_MAX_BYTES
+    }
+
+    /// Resolves when the client has closed its side, even if some of its input is unread.
+    pub async fn closed_by_peer(&self) {
+        self.writer.closed_by_peer().await;
+    }
+
+    /// Asks the kernel whether the client has closed its side.
+    pub fn peer_has_closed(&self) -> bool {
+        self.writer.peer_has_closed()
+    }
+
+    /// Closes the connection immediately, even if replies are pending.
+    pub fn close(&self) {
+        self.mark_broken();
+        self.writer.shut_down();
+        if let Some(link) = self.link_waiting_for_room.take() {
+            link.wake();
+        }
+    }
+
+    /// Queues bytes for the client. A client that exceeds its output limit is disconnected.
+    pub fn push(&self, mut bytes: &[u8]) {
+        if self.state.get() != ClientState::Open {
+            return;
+        }
+        let mut outbox = self.outbox.borrow_mut();
+        if bytes.len() >= DIRECT_WRITE_MIN_BYTES && outbox.is_empty() {
+            match self.writer.try_write(bytes) {
+                Ok(n) => bytes = &bytes[n..],
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(_) => return self.mark_broken(),
+            }
+            if bytes.is_empty() {
+                return;
+            }
+        }
+        if let Err(OutboxFull) = outbox.push(bytes) {
+            self.disconnect_slow_client();
+        }
+    }
+
+    /// Queues `bytes` and writes what the socket accepts.
+    pub fn send(&self, bytes: &[u8]) {
+        self.push(bytes);
+        self.flush();
+    }
+
+    /// Creates another sink for this client. `observe` sees each delivery and the number of replies that it completes.
+    pub fn observed_sink(self: &Rc<Self>, observe: impl Fn(&[u8], u32) + 'static) -> Rc<dyn Sink> {
+        Rc::new(ObservedSink(self.clone(), observe))
+    }
+
+    fn disconnect_slow_client(&self) {
+        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+        if let Some(clients) = LOG_LIMITER.record() {
+            tracing::warn!(
+                clients,
+                "closing a client that does not read: its unread replies reached limits.output_buffer, or all \
+                 clients' reached four times that"
+            );
+        }
+        self.mark_broken();
+    }
+
+    /// Writes as much as the socket accepts. Returns `false` if output remains buffered.
+    pub fn flush_now(&self) -> bool {
+        let mut outbox = self.outbox.borrow_mut();
+        let outcome = outbox.drain(|bytes| self.writer.try_write(bytes));
+        if outbox.has_room()
+            && let Some(link) = self.link_waiting_for_room.take()
+        {
+            link.wake();
+        }
+        outcome.inspect_err(|_| self.mark_broken()).unwrap_or(true)
+    }
+
+    /// Writes as much as the socket accepts, and registers for a wakeup if output remains.
+    pub fn poll_flush(&self, cx: &mut Context<'_>) {
+        while !self.flush_now() {
+            match self.writer.poll_writable(cx) {
+                Poll::Pending => return,
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Err(_)) => return self.mark_broken(),
+            }
+        }
+    }
+}
+
+impl Sink for ClientOutput {
+    fn deliver(&self, bytes: &[u8], completed: u32) {
+        self.push_upstream_replies(bytes, u64::from(completed));
+        self.is_mid_reply.set(completed == 0);
+        if completed == 0 {
+            self.frame_bytes.set(self.frame_bytes.get() + bytes.len() as u64);
+        } else if self.frame_bytes.replace(0) > BIG_REPLY_BYTES {
+            self.had_big_reply.set(true);
+        }
+        self.pending_replies.set(self.pending_replies.get() - u64::from(completed));
+        let (replies, total_bytes) = self.reply_stats.get();
+        self.reply_stats.set((replies + u64::from(completed), total_bytes + bytes.len() as u64));
+    }
+
+    fn note_partial_reply(&self) {
+        self.is_mid_reply.set(true);
+    }
+
+    fn flush(&self) {
+        let is_done = self.flush_now();
+        let is_awaited = self.wake_at_pending.get().is_some_and(|at| self.pending_replies.get() <= at);
+        if is_awaited {
+            self.wake_at_pending.set(None);
+        }
+        // The session's task waits for the socket to become writable, and closes a broken connection.
+        if self.has_waiting_push.take() || !is_done || is_awaited || self.state.get() != ClientState::Open {
+            self.wake();
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.state.get() == ClientState::Broken || self.is_keeping_up()
+    }
+
+    fn wake_when_room(&self, waker: &Waker) {
+        *self.link_waiting_for_room.borrow_mut() = Some(waker.clone());
+    }
+
+    fn on_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
+        self.pending_replies.set(self.pending_replies.get() - u64::from(replies));
+        let line = match loss {
+            ReplyLoss::NotSent(_) | ReplyLoss::Unknown(_) if self.disconnect_on_outage => {
+                self.close_after_flush();
+                return;
+            }
+            ReplyLoss::NotSent(loss) => {
+                error_reply(unavailable::error_with_outcome(loss, CommandOutcome::Reconnecting))
+            }
+            ReplyLoss::Unknown(loss) => error_reply(unavailable::error_with_outcome(loss, CommandOutcome::MaybeRun)),
+            ReplyLoss::Refused(line) => [line, &b"\r\n"[..]].concat(),
+        };
+        if is_partial {
+            // Part of a reply was already sent, so the client could not parse anything after it.
+            self.mark_broken();
+        }
+        for _ in 0..replies {
+            self.push_upstream_replies(&line, 1);
+        }
+    }
+}
+
+/// Passes replies on to the client, and then to an observer.
+struct ObservedSink<F>(Rc<ClientOutput>, F);
+
+impl<F: Fn(&[u8], u32)> Sink for ObservedSink<F> {
+    fn deliver(&self, bytes: &[u8], completed: u32) {
+        self.0.deliver(bytes, completed);
+        self.1(bytes, completed);
+    }
+
+    fn note_partial_reply(&self) {
+        self.0.note_partial_reply();
+    }
+
+    fn flush(&self) {
+        self.0.flush();
+    }
+
+    fn has_room(&self) -> bool {
+        self.0.has_room()
+    }
+
+    fn wake_when_room(&self, waker: &Waker) {
+        self.0.wake_when_room(waker);
+    }
+
+    fn on_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
+        self.0.on_lost(replies, is_partial, loss);
+    }
+}

@@ -1,0 +1,203 @@
+//! Keeps replies in request order when upstream replies are mixed with local ones, which Lockgate generates. A reply that arrives early is
+//! buffered here.
+
+use std::collections::VecDeque;
+
+/// A part of the reply sequence.
+#[derive(Debug)]
+enum Segment {
+    /// Consecutive upstream replies, and the bytes that arrived before this segment reached the front.
+    Upstream { remaining: u64, buffered: Vec<u8> },
+    /// A local reply; `None` until it is known.
+    Local(Option<Vec<u8>>),
+}
+
+/// The reserved position of a local reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplySlot(u64);
+
+/// The pending replies of a client. Empty while all of them come from one link, in which case they bypass this queue.
+#[derive(Debug, Default)]
+pub struct ReplyOrder {
+    segments: VecDeque<Segment>,
+    /// The sequence number of the front segment.
+    first_index: u64,
+    /// Upstream bytes that are buffered behind an unfilled slot.
+    buffered_bytes: usize,
+}
+
+impl ReplyOrder {
+    pub fn is_empty(&self) -> bool {
+        self.segments.is_empty()
+    }
+
+    /// Whether an integer reply, which may be a fence, is buffered.
+    pub fn has_buffered_fence(&self) -> bool {
+        self.segments.iter().any(|segment| matches!(segment, Segment::Local(Some(answer)) if answer.starts_with(b":")))
+    }
+
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
+    }
+
+    /// Appends `replies` expected upstream replies.
+    pub fn expect_upstream(&mut self, replies: u64) {
+        match self.segments.back_mut() {
+            None => {}
+            Some(Segment::Upstream { remaining, .. }) => *remaining += replies,
+            Some(Segment::Local(_)) => {
+                self.segments.push_back(Segment::Upstream { remaining: replies, buffered: Vec::new() })
+            }
+        }
+    }
+
+    /// Appends a slot for a local reply. If the queue is empty, `pending` upstream replies precede the slot.
+    pub fn reserve_slot(&mut self, pending: u64) -> ReplySlot {
+        if self.segments.is_empty() && pending > 0 {
+            self.segments.push_back(Segment::Upstream { remaining: pending, buffered: Vec::new() });
+        }
+        self.segments.push_back(Segment::Local(None));
+        ReplySlot(self.first_index + self.segments.len() as u64 - 1)
+    }
+
+    /// Accepts upstream `bytes` that complete `completed` replies. Passes all bytes that are next in order to `out`.
+    pub fn on_upstream_bytes(&mut self, bytes: &[u8], completed: u64, mut out: impl FnMut(&[u8])) {
+        let is_incomplete =
+            |segment: &Segment| matches!(segment, Segment::Upstream { remaining, .. } if *remaining > 0);
+        let Some(at) = self.segments.iter().position(is_incomplete) else { return out(bytes) };
+        let Segment::Upstream { remaining, buffered } = &mut self.segments[at] else { return };
+        *remaining = remaining.saturating_sub(completed);
+        if at == 0 {
+            out(bytes);
+            self.flush_ready(out);
+        } else {
+            buffered.extend_from_slice(bytes);
+            self.buffered_bytes += bytes.len();
+        }
+    }
+
+    /// Fills `slot` with its reply. Passes all bytes that are next in order to `out`.
+    pub fn fill_slot(&mut self, slot: ReplySlot, bytes: &[u8], mut out: impl FnMut(&[u8])) {
+        let at = usize::try_from(slot.0.wrapping_sub(self.first_index)).unwrap_or(usize::MAX);
+        let Some(Segment::Local(answer)) = self.segments.get_mut(at) else { return };
+        if at > 0 {
+            *answer = Some(bytes.to_vec());
+            return;
+        }
+        out(bytes);
+        self.segments.pop_front();
+        self.first_index += 1;
+        self.flush_ready(out);
+    }
+
+    fn flush_ready(&mut self, mut out: impl FnMut(&[u8])) {
+        while let Some(segment) = self.segments.front_mut() {
+            match segment {
+                Segment::Local(None) => return,
+                Segment::Local(Some(bytes)) => out(bytes),
+                Segment::Upstream { remaining, buffered } => {
+                    if !buffered.is_empty() {
+                        self.buffered_bytes -= buffered.len();
+                        out(buffered);
+                        *buffered = Vec::new();
+                    }
+                    if *remaining > 0 {
+                        return;
+                    }
+                }
+            }
+            self.segments.pop_front();
+            self.first_index += 1;
+        }
+        if self.segments.capacity() > RETAINED_SEGMENTS_MAX {
+            self.segments = VecDeque::new();
+        }
+    }
+}
+
+/// A queue with a larger capacity is freed once it is empty.
+const RETAINED_SEGMENTS_MAX: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn an_empty_slot_holds_back_later_replies() {
+        let (mut reply_order, mut output) = (ReplyOrder::default(), Vec::new());
+        let first = reply_order.reserve_slot(2);
+        reply_order.expect_upstream(1);
+        let second = reply_order.reserve_slot(0);
+        reply_order.on_upstream_bytes(b"a", 1, |bytes| output.extend_from_slice(bytes));
+        assert_eq!(output, b"a");
+        reply_order.on_upstream_bytes(b"b", 1, |bytes| output.extend_from_slice(bytes));
+        reply_order.on_upstream_bytes(b"c", 1, |bytes| output.extend_from_slice(bytes));
+        reply_order.fill_slot(second, b"2", |bytes| output.extend_from_slice(bytes));
+        assert_eq!((output.as_slice(), reply_order.buffered_bytes()), (&b"ab"[..], 1));
+        reply_order.fill_slot(first, b"1", |bytes| output.extend_from_slice(bytes));
+        assert_eq!(output, b"ab1c2");
+        assert!(reply_order.is_empty() && reply_order.buffered_bytes() == 0);
+    }
+
+    #[test]
+    fn a_partial_reply_continues_in_its_position() {
+        let (mut reply_order, mut output) = (ReplyOrder::default(), Vec::new());
+        let slot = reply_order.reserve_slot(0);
+        reply_order.expect_upstream(1);
+        reply_order.on_upstream_bytes(b"ha", 0, |bytes| output.extend_from_slice(bytes));
+        reply_order.fill_slot(slot, b"1", |bytes| output.extend_from_slice(bytes));
+        assert_eq!(output, b"1ha");
+        reply_order.on_upstream_bytes(b"lf", 1, |bytes| output.extend_from_slice(bytes));
+        assert_eq!(output, b"1half");
+        assert!(reply_order.is_empty());
+    }
+
+    proptest! {
+        /// The client gets its replies in request order, whatever order they arrive in.
+        #[test]
+        fn replies_are_delivered_in_request_order(
+            requests in prop::collection::vec(prop::option::of(1u64..4), 1..20),
+            order in prop::collection::vec(any::<prop::sample::Index>(), 60),
+        ) {
+            let (mut reply_order, mut output) = (ReplyOrder::default(), Vec::new());
+            let (mut expected, mut slots, mut replies, mut next) = (Vec::new(), Vec::new(), VecDeque::new(), 0u8);
+            for run in requests {
+                match run {
+                    None => {
+                        slots.push((reply_order.reserve_slot(replies.len() as u64), next));
+                        expected.push(next);
+                        next += 1;
+                    }
+                    Some(count) => {
+                        reply_order.expect_upstream(count);
+                        for _ in 0..count {
+                            replies.push_back(next);
+                            expected.push(next);
+                            next += 1;
+                        }
+                    }
+                }
+            }
+            for pick in order {
+                let at = pick.index(slots.len() + 1);
+                if at < slots.len() {
+                    let (slot, byte) = slots.remove(at);
+                    reply_order.fill_slot(slot, &[byte], |bytes| output.extend_from_slice(bytes));
+                } else if let Some(byte) = replies.pop_front() {
+                    reply_order.on_upstream_bytes(&[byte], 1, |bytes| output.extend_from_slice(bytes));
+                }
+                prop_assert_eq!(&output[..], &expected[..output.len()]);
+            }
+            for byte in replies {
+                reply_order.on_upstream_bytes(&[byte], 1, |bytes| output.extend_from_slice(bytes));
+            }
+            for (slot, byte) in slots {
+                reply_order.fill_slot(slot, &[byte], |bytes| output.extend_from_slice(bytes));
+            }
+            prop_assert_eq!(output, expected);
+            prop_assert!(reply_order.is_empty());
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The effects of `ACL` commands, inside or outside a transaction.
+
+use super::reply::LocalReply;
+use crate::clients::{ClientInfo, ControlRequest};
+use crate::session::auth::Auth;
+use crate::session::client::Client;
+use crate::users::AclOutcome;
+use lockgate_acl::AclCaller;
+use lockgate_telemetry::events::AuditEvent;
+use lockgate_upstream::connect::LinkKey;
+
+/// Executes an `ACL` command on Lockgate's own users.
+pub fn execute_acl_command(info: &ClientInfo, auth: &Auth, argv: &[&[u8]]) -> LocalReply {
+    let Some(account) = auth.account() else { return Vec::new().into() };
+    let (permissions, &LinkKey { db, resp, .. }) = (account.permissions(), auth.key());
+    let caller = AclCaller { user: permissions.user(), db, database_count: permissions.database_count(), resp };
+    let AclOutcome { reply, deleted_users } = account.accounts().run_acl_command(argv, caller, info.id);
+    if !reply.starts_with(b"-") {
+        audit_change(info, auth, argv);
+    }
+    LocalReply { reply, closes_connection: deleted_users.iter().any(|name| **name == *auth.user()) }
+}
+
+fn audit_change(info: &ClientInfo, auth: &Auth, argv: &[&[u8]]) {
+    let Some(command) = argv.get(1).map(|arg| arg.to_ascii_uppercase()) else { return };
+    let users = match command.as_slice() {
+        b"SETUSER" => argv.get(2..3),
+        b"DELUSER" => argv.get(2..),
+        b"LOAD" | b"SAVE" => None,
+        _ => return,
+    };
+    let users: Vec<Vec<u8>> = users.unwrap_or_default().iter().map(|name| name.to_vec()).collect();
+    let (user_names, by) = (users.join(&b' ').escape_ascii().to_string(), auth.user().escape_ascii());
+    let command = String::from_utf8_lossy(&command).into_owned();
+    tracing::info!(user = user_names, %by, client = info.id, addr = info.peer, "ACL {command}");
+    auth.audit(&AuditEvent::UsersChanged { command, users }, auth.user());
+}
+
+/// Disconnects the other clients of the upstream users that `ACL DELUSER` names in `args`, if `reply` shows that it succeeded. A server does
+/// that itself, but behind Lockgate it can close only links. Returns whether this client's user is among them.
+pub fn disconnect_deleted_users(client: &Client, args: &[&[u8]], reply: &[u8]) -> bool {
+    if !reply.starts_with(b":") {
+        return false;
+    }
+    let names = args.get(2..).unwrap_or_default();
+    client.worker().links().close_links_of(names);
+    let affected = client.worker().registry().authenticated_as(names);
+    affected.iter().filter(|other| other.id != client.info().id).for_each(|other| other.signal(ControlRequest::Kill));
+    affected.iter().any(|other| other.id == client.info().id)
+}

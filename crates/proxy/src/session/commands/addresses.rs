@@ -1,0 +1,119 @@
+//! Commands that reveal server addresses. Their replies name Lockgate instead of the upstream servers.
+
+use crate::session::backend::{CommandEffect, DedicatedBackend, FAILING_COMMAND};
+use crate::session::client::Client;
+use crate::session::connection::Connection;
+use crate::session::error::StepResult;
+use crate::wire::split_args;
+use crate::worker::Worker;
+use lockgate_config::url::Address;
+use lockgate_core::domain::Resp;
+use lockgate_resp::commands::CommandMerge;
+use lockgate_resp::commands::sentinel::{AdvertisedAddress, SentinelPeer, SentinelView, hide_addresses};
+use lockgate_resp::protocol::args::args;
+use lockgate_upstream::cluster::announced::{AnnouncedNode, is_emulated_for_single_server, single_server_reply};
+
+/// The error that a server returns when it is not a cluster node.
+const CLUSTER_DISABLED_ERROR: &[u8] = b"-ERR This instance has cluster support disabled";
+
+pub fn reveals_addresses(name: &[u8]) -> bool {
+    match name.len() {
+        4 => name.eq_ignore_ascii_case(b"info") || name.eq_ignore_ascii_case(b"role"),
+        7 => name.eq_ignore_ascii_case(b"cluster"),
+        8 => name.eq_ignore_ascii_case(b"sentinel"),
+        _ => false,
+    }
+}
+
+/// Answers a command that [reveals addresses](reveals_addresses). Returns `false` if it is forwarded instead, for example on a subscribed
+/// connection.
+pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command: &[u8]) -> StepResult<bool> {
+    let (is_cluster, is_sentinel) = (name.eq_ignore_ascii_case(b"cluster"), name.eq_ignore_ascii_case(b"sentinel"));
+    let is_relay = conn.dedicated().is_some_and(DedicatedBackend::is_relay);
+    if is_relay || (is_cluster && !args(command).nth(1).is_some_and(is_emulated_for_single_server)) {
+        return Ok(false);
+    }
+    conn.drain().await?;
+    if let Some((client, dedicated)) = conn.client_and_dedicated() {
+        if queue_hiding_addresses(client, dedicated, name, command) {
+            return Ok(true);
+        }
+        if !dedicated.may_intercept() || !dedicated.state().is_state_known() || dedicated.modes().is_pubsub_only() {
+            return Ok(false);
+        }
+    }
+    if is_info_or_role(name) && args(command).skip(1).any(|arg| arg.eq_ignore_ascii_case(b"lockgate")) {
+        return Ok(false);
+    }
+    let (address, resp) = (announced_address(conn.client()), conn.key().resp);
+    let reply = match is_sentinel {
+        true => sentinel_reply(conn.worker(), address, command, resp),
+        false => match conn.call_upstream(command.to_vec()).await? {
+            reply if reply.starts_with(CLUSTER_DISABLED_ERROR) => cluster_reply(conn.worker(), &address, command, resp),
+            reply if is_cluster => reply,
+            reply => hide_addresses(reply, &address),
+        },
+    };
+    conn.send_reply(&reply);
+    Ok(true)
+}
+
+fn is_info_or_role(name: &[u8]) -> bool {
+    name.len() == 4 && reveals_addresses(name)
+}
+
+/// Queues `INFO` or `ROLE` so that its `EXEC` element is rewritten. Returns `false` for other commands and outside a transaction.
+pub fn queue_hiding_addresses(client: &Client, dedicated: &mut DedicatedBackend, name: &[u8], command: &[u8]) -> bool {
+    if !is_info_or_role(name) || !dedicated.state().is_multi() || dedicated.is_relay() {
+        return false;
+    }
+    let merge = CommandMerge::hiding_addresses(announced_address(client), dedicated.modes().resp());
+    match dedicated.state().queue().is_full() {
+        true => dedicated.forward_entry(FAILING_COMMAND, CommandEffect::Plain),
+        false => dedicated.forward_entry(command, CommandEffect::Merge(merge)),
+    }
+    dedicated.record_queued(command);
+    true
+}
+
+/// The address that this client gets in place of a server's. A client on a Unix socket gets the TCP address.
+pub fn announced_address(client: &Client) -> AdvertisedAddress {
+    let shared = client.worker().shared();
+    let candidates =
+        [shared.announce_address.as_deref(), Some(&client.info().local), Some(shared.lock_service.address())];
+    let address = candidates.into_iter().flatten().find_map(parse_address);
+    address.unwrap_or_else(|| AdvertisedAddress { host: "127.0.0.1".into(), port: 0 })
+}
+
+fn parse_address(address: &str) -> Option<AdvertisedAddress> {
+    match Address::parse(address) {
+        Ok(Address::Tcp { host, port }) => Some(AdvertisedAddress { host, port }),
+        _ => None,
+    }
+}
+
+/// Describes the Lockgate nodes as Sentinels.
+fn sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
+    let lock_service = worker.lock_service();
+    let others = lock_service.other_nodes().into_iter();
+    let view = SentinelView {
+        master_name: &worker.shared().master_name,
+        node_id: lock_service.node(),
+        own_address,
+        peers: others
+            .filter_map(|(id, address)| Some(SentinelPeer { id, address: parse_address(&address)? }))
+            .collect(),
+        down_after_ms: lock_service.node_timeout_ms(),
+    };
+    view.reply(&split_args(command), resp)
+}
+
+/// Describes the Lockgate nodes as a Redis cluster, for cluster-aware clients.
+fn cluster_reply(worker: &Worker, own: &AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
+    let addresses = worker.lock_service().node_addresses();
+    let nodes = addresses.iter().filter_map(|(name, address, is_self)| {
+        let address = if *is_self { format!("{}:{}", own.host, own.port) } else { address.to_string() };
+        AnnouncedNode::parse(name, &address, *is_self)
+    });
+    single_server_reply(args(command).nth(1).unwrap_or_default(), &mut nodes.collect::<Vec<_>>(), resp)
+}

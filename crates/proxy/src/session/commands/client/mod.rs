@@ -1,0 +1,119 @@
+//! The `CLIENT` command. Subcommands about clients are answered from Lockgate's registry once the upstream has accepted a stand-in. Those
+//! that change connection state use a dedicated link. The rest are forwarded.
+
+mod handler;
+mod redirect;
+
+pub use self::handler::{ClientHandler, kill_filters};
+pub use self::redirect::Redirect;
+use self::redirect::UNKNOWN_REDIRECT_ERROR;
+use super::reply::LocalReply;
+use super::stand_ins::{REPLY_STAND_IN, parse_reply_mode, setting_effect, unknown_subcommand_error};
+use crate::session::auth::forward_isolated;
+use crate::session::backend::{DedicatedBackend, ReplyMode};
+use crate::session::connection::Connection;
+use crate::session::error::{StepError, StepResult};
+use crate::wire::error_text;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::client::ClientSubcommand;
+use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, client_effect};
+
+pub async fn run_client(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+    let Some(subcommand) = args.get(1).filter(|_| !conn.auth().must_authenticate()).map(|arg| arg.to_ascii_lowercase())
+    else {
+        return conn.forward_stateless(command, None).await;
+    };
+    conn.info().record_command(&[b"client|", &*subcommand].concat());
+    if let Some(call) = ClientSubcommand::parse(args) {
+        let upstream_reply = run_stand_in(conn, call.encode_probe(args)).await?;
+        match conn.execute_client_command(call, upstream_reply).await? {
+            LocalReply { reply, closes_connection: true } => conn.reply_and_close(&reply).await?,
+            LocalReply { reply, .. } => conn.send_reply(&reply),
+        }
+        return Ok(());
+    }
+    match subcommand.as_slice() {
+        b"maint_notifications" => {
+            conn.client().set_maint_notifications(&args[2..]);
+            // An upstream that accepted this would redirect clients past Lockgate.
+            Err(StepError::Reply(unknown_subcommand_error(String::from_utf8_lossy(args[1]))))
+        }
+        b"reply" => set_reply_mode(conn, command, args).await,
+        b"tracking" | b"no-evict" | b"no-touch" | b"caching" | b"import-source" => {
+            forward_setting(conn, command, args).await
+        }
+        _ => conn.forward_stateless(command, None).await,
+    }
+}
+
+/// Sends a stand-in on the link that the real command would use, and returns the reply.
+async fn run_stand_in(conn: &mut Connection, request: Vec<u8>) -> StepResult<Vec<u8>> {
+    match conn.dedicated().is_some_and(DedicatedBackend::accepts_internal_commands) {
+        true => Ok(conn.call_on_dedicated(&request).await?),
+        false => conn.call_upstream(request).await,
+    }
+}
+
+/// Emulates `CLIENT REPLY`. The upstream only checks the permission with `CLIENT REPLY ON` and keeps replying, and Lockgate drops the
+/// suppressed replies.
+async fn set_reply_mode(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+    let mode = match args {
+        [_, _, mode] => parse_reply_mode(mode),
+        [_, _, mode, ..] if injected_bug("accept-extra-client-reply-args") => parse_reply_mode(mode),
+        _ => None,
+    };
+    let Some(mode) = mode else { return forward_isolated(conn, command).await };
+    let reply = run_stand_in(conn, REPLY_STAND_IN.to_vec()).await?;
+    if reply.starts_with(b"-") {
+        return Err(StepError::Reply(reply));
+    }
+    if mode != ReplyMode::On {
+        conn.acquire_dedicated(DedicatedReason::ReplyMode).await??;
+    }
+    if let Some(dedicated) = conn.dedicated_mut() {
+        dedicated.state_mut().modes_mut().set_reply_mode(mode);
+    }
+    if mode == ReplyMode::On {
+        conn.send_reply(&reply);
+    }
+    Ok(())
+}
+
+/// Forwards `CLIENT TRACKING` and similar settings on a dedicated link, which keeps their state.
+async fn forward_setting(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+    let effect = client_effect(args);
+    if conn.dedicated().is_none() && matches!(effect, ConnectionEffect::TrackingOff | ConnectionEffect::None) {
+        return forward_isolated(conn, command).await;
+    }
+    if let Some(refusal) = prepare_redirect(conn, args).await? {
+        return Err(StepError::Reply(refusal));
+    }
+    let redirected = Redirect::find(args).map(|redirect| redirect.translate(conn.worker().registry())).transpose()?;
+    let is_tracking = effect == ConnectionEffect::TrackingOn;
+    conn.require_dedicated(if is_tracking { DedicatedReason::Tracking } else { DedicatedReason::ClientFlags }).await?;
+    let command = redirected.as_deref().unwrap_or(command);
+    match conn.dedicated_mut() {
+        Some(dedicated) if args[1].eq_ignore_ascii_case(b"caching") => dedicated.forward_caching(command),
+        Some(dedicated) => dedicated.forward_entry(command, setting_effect(args)),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Checks that this client may use `CLIENT TRACKING … REDIRECT id`, and waits for the target to acquire a dedicated link that the upstream
+/// can redirect to. Returns the upstream's reply if the command is rejected.
+pub async fn prepare_redirect(conn: &mut Connection, args: &[&[u8]]) -> StepResult<Option<Vec<u8>>> {
+    let Some(redirect) = Redirect::find(args) else { return Ok(None) };
+    let reply = run_stand_in(conn, redirect.with_unused_id()).await?;
+    let is_permitted = error_text(&reply).is_some_and(|text| text.starts_with(UNKNOWN_REDIRECT_ERROR));
+    let Some(target) = conn.worker().registry().find(redirect.id).filter(|_| is_permitted) else {
+        return Ok(Some(reply));
+    };
+    if target.id != conn.info().id || conn.acquire_dedicated(DedicatedReason::Tracking).await?.is_ok() {
+        target.require_dedicated_link();
+        let limit = conn.worker().links().settings().connect_timeout;
+        // After a timeout, `Redirect::translate` reports the missing link.
+        let _ = conn.while_connected(tokio::time::timeout(limit, target.wait_for_link())).await?;
+    }
+    Ok(None)
+}

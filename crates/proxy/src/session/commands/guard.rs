@@ -1,0 +1,312 @@
+//! `LOCK.GUARD key fence command …`: watches and reads the lock, then runs the command in a transaction that aborts if the lock changes. A
+//! script could not return the command's reply byte for byte.
+
+use std::future::poll_fn;
+use std::io;
+use std::task::{Poll, ready};
+
+use crate::session::connection::Connection;
+use crate::session::error::{StepError, StepResult};
+use crate::wire::{
+    BUFFERED_REQUEST_MAX_BYTES, DISCARD, EXEC, MULTI, as_slices, encoded, error_reply, is_error, is_nil,
+};
+use lockgate_core::domain::{Db, Fence, LockKey};
+use lockgate_engine::{LockService, RESERVED_KEY_ERROR};
+use lockgate_resp::commands::lock_args::GuardArgs;
+use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling, resolve};
+use lockgate_resp::protocol::frame::{self, Value};
+use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+use lockgate_store::value::LockValue;
+use lockgate_store::{StoreError, companion};
+use lockgate_upstream::connect::Identity;
+use lockgate_upstream::dedicated::DedicatedLink;
+
+/// Maximum attempts. A command is retried if the lock changes (for example, by a renewal) or the link breaks before it ran.
+const ATTEMPTS_MAX: u32 = 8;
+
+/// Connection commands that change no state, but still cannot be guarded.
+const CONNECTION_COMMANDS: [&str; 3] = ["echo", "ping", "readwrite"];
+
+/// The error for `LOCK.GUARD` on a quorum, where no single master has both the lock and the data.
+const GUARD_ON_QUORUM_ERROR: &str = "ERR LOCK.GUARD needs the lock and the data on one master, but this upstream is a quorum; \
+                        pass the fence to the resource and reject stale fences there";
+
+/// Why an attempt has failed.
+enum GuardError {
+    Disconnected,
+    /// The upstream link failed.
+    Link(io::Error),
+    /// The lock changed before `EXEC`, so the command did not run.
+    LockChanged,
+}
+
+pub async fn run_guard(conn: &mut Connection, guard: GuardArgs) -> StepResult {
+    if conn.worker().router().is_quorum() {
+        return Err(StepError::reply(GUARD_ON_QUORUM_ERROR));
+    }
+    if companion::is_reserved(&guard.key) {
+        return Err(StepError::reply(RESERVED_KEY_ERROR));
+    }
+    let table = &conn.worker().links().upstream_info().table;
+    if let Some(message) = unguardable_error(table, &guard.command) {
+        return Err(StepError::reply(message));
+    }
+    let entry = guard.command.first().and_then(|name| table.find(name));
+    let mut key = conn.key().clone();
+    // The upstream authorizes a script's commands as the mirror user. Any other command was authorized locally.
+    if conn.auth().is_mirrored() && entry.is_none_or(|entry| entry.handling != Handling::Script) {
+        key.identity = Identity::Service;
+    }
+    let mut failure = "";
+    for _ in 0..ATTEMPTS_MAX {
+        let links = conn.worker().links();
+        let link = conn.while_connected(links.try_take_dedicated(&key)).await?.map_err(StepError::reply)?;
+        conn.worker().registry().count_dedicated_link(DedicatedReason::Watch);
+        let mut attempt = Attempt { link, unread: Vec::new(), is_reusable: false, was_sent: false };
+        let outcome = attempt.run(conn, &guard, entry.is_some()).await;
+        if attempt.is_reusable && attempt.unread.is_empty() && attempt.link.scanner.is_at_boundary() {
+            links.return_dedicated(attempt.link);
+        }
+        failure = match outcome {
+            Ok(()) => return Ok(()),
+            Err(GuardError::Disconnected) => return Err(StepError::Disconnected),
+            Err(GuardError::LockChanged) => "the lock changed during every attempt",
+            Err(GuardError::Link(error)) if attempt.was_sent => {
+                let cause = format!("the link to the upstream broke: {error}");
+                return Err(StepError::reply(unavailable::error_with_outcome(cause, CommandOutcome::MaybeRun)));
+            }
+            // The upstream may have closed the link while it was idle.
+            Err(GuardError::Link(_)) => "the link to the upstream broke",
+        };
+    }
+    Err(StepError::reply(unavailable::error_with_outcome(failure, CommandOutcome::NotRun)))
+}
+
+/// One attempt to run the guarded command, on a borrowed dedicated link.
+struct Attempt {
+    link: DedicatedLink,
+    unread: Vec<u8>,
+    /// The link has no transaction, watched keys or pending replies.
+    is_reusable: bool,
+    /// The command was sent, and may have run.
+    was_sent: bool,
+}
+
+impl Attempt {
+    /// Succeeds once the client has its reply. A command that is not `is_known` may leave state on the link.
+    async fn run(&mut self, conn: &mut Connection, guard: &GuardArgs, is_known: bool) -> Result<(), GuardError> {
+        // Read enough for any owner name but no more, because the key may be a large data value.
+        let end = BUFFERED_REQUEST_MAX_BYTES.to_string();
+        self.link.push(&encoded(&[b"WATCH", &guard.key]));
+        self.link.push(&encoded(&[b"GETRANGE", &guard.key, b"0", end.as_bytes()]));
+        self.link.push(&encoded(&[b"PTTL", &guard.key]));
+        // Check the reply to `MULTI` before sending the command, which would run unguarded if `MULTI` were denied.
+        self.link.push(MULTI);
+        let mut first = Vec::with_capacity(4);
+        for _ in 0..4 {
+            first.push(self.read_frame(conn).await?);
+        }
+        if let Some(error) = first.iter().find(|reply| is_error(reply)) {
+            // The link's state is unknown, so it is not reused.
+            conn.send_reply(error);
+            return Ok(());
+        }
+        if let Some(message) = fence_error(conn.worker().lock_service(), conn.key().db, guard, &first[1], &first[2]) {
+            conn.send_reply(&error_reply(message));
+            self.link.push(DISCARD);
+            self.is_reusable = self.read_frame(conn).await.is_ok_and(|reply| !is_error(&reply));
+            return Ok(());
+        }
+        self.link.push(&encoded(&as_slices(&guard.command)));
+        self.link.push(EXEC);
+        self.was_sent = true;
+        let queued = self.read_frame(conn).await?;
+        let exec_reply = self.read_exec_reply(conn).await?;
+        // An `EXEC` error other than `EXECABORT` leaves the transaction open.
+        self.is_reusable =
+            is_known && exec_reply.as_ref().is_none_or(|reply| !is_error(reply) || reply.starts_with(b"-EXECABORT"));
+        match exec_reply {
+            // The command was rejected when queued. Return that error, because `EXECABORT` does not give the cause.
+            Some(_) if is_error(&queued) => conn.send_reply(&queued),
+            Some(reply) if is_nil(&reply) => return Err(GuardError::LockChanged),
+            Some(reply) => conn.send_reply(&reply),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Reads the reply to `EXEC`. If the command ran, streams its reply to the client and returns `None`. Otherwise returns the whole
+    /// reply.
+    async fn read_exec_reply(&mut self, conn: &mut Connection) -> Result<Option<Vec<u8>>, GuardError> {
+        const HEADER: &[u8] = b"*1\r\n";
+        while !self.unread.starts_with(HEADER) {
+            if !HEADER.starts_with(&self.unread) {
+                return self.read_frame(conn).await.map(Some);
+            }
+            self.read_bytes(conn, false).await?;
+        }
+        self.link.scanner.next(HEADER).map_err(invalid_reply)?;
+        self.unread.drain(..HEADER.len());
+        let (replies_enabled, mut has_begun) = (conn.take_reply_permission(), false);
+        loop {
+            if !self.unread.is_empty() {
+                let (used, head) = self.link.scanner.next(&self.unread).map_err(invalid_reply)?;
+                if replies_enabled {
+                    conn.client().output().send(&self.unread[..used]);
+                }
+                has_begun = true;
+                self.unread.drain(..used);
+                if head.is_some() {
+                    return Ok(None);
+                }
+            }
+            match self.read_bytes(conn, has_begun).await {
+                // Part of the reply was already sent, so the client could not parse anything after it.
+                Err(_) if has_begun && replies_enabled => return Err(GuardError::Disconnected),
+                more => more?,
+            }
+        }
+    }
+
+    /// Reads the next complete reply.
+    async fn read_frame(&mut self, conn: &Connection) -> Result<Vec<u8>, GuardError> {
+        let mut frame = Vec::new();
+        loop {
+            if self.unread.is_empty() {
+                self.read_bytes(conn, false).await?;
+            }
+            let (used, head) = self.link.scanner.next(&self.unread).map_err(invalid_reply)?;
+            frame.extend(self.unread.drain(..used));
+            match head {
+                // Skip pushes: this link has no subscriptions or tracking.
+                Some(head) if head.kind == b'>' => frame.clear(),
+                Some(_) => return Ok(frame),
+                None => {}
+            }
+        }
+    }
+
+    /// Flushes the link and reads more bytes. Waits while the client is not keeping up with its output.
+    async fn read_bytes(&mut self, conn: &Connection, is_mid_reply: bool) -> Result<(), GuardError> {
+        poll_fn(|cx| {
+            if !is_mid_reply {
+                conn.push_lost_locks();
+            }
+            conn.client().try_flush(cx).map_err(|_| GuardError::Disconnected)?;
+            if !conn.client().output().is_keeping_up() {
+                return Poll::Pending;
+            }
+            self.link.poll_flush(cx);
+            let mut scratch = conn.worker().router().read_buffer().borrow_mut();
+            let n = ready!(self.link.poll_read(cx, &mut scratch)).map_err(GuardError::Link)?;
+            self.unread.extend_from_slice(&scratch[..n]);
+            Poll::Ready(if n == 0 { Err(GuardError::Link(io::ErrorKind::UnexpectedEof.into())) } else { Ok(()) })
+        })
+        .await
+    }
+}
+
+fn invalid_reply(error: impl std::error::Error + Send + Sync + 'static) -> GuardError {
+    GuardError::Link(io::Error::other(error))
+}
+
+/// The error line if the lock is not held under the given fence.
+fn fence_error(lock_service: &LockService, db: Db, guard: &GuardArgs, value: &[u8], pttl: &[u8]) -> Option<String> {
+    let GuardArgs { key, fence: Fence(expected_fence), .. } = guard;
+    let key = LockKey::from_shared_name(db, key.clone());
+    let (Ok(Value::Bulk(value)), Ok(Value::Integer(pttl))) = (frame::decode(value), frame::decode(pttl)) else {
+        return Some("ERR invalid GETRANGE reply from the upstream".into());
+    };
+    if pttl == -2 {
+        return Some(format!("FENCED stale token {expected_fence}: '{key}' is not held"));
+    }
+    match LockValue::parse(value) {
+        // An unconfirmed claim does not count as a hold.
+        Some(fields) if fields.fence.0 == *expected_fence && !fields.is_claim => None,
+        Some(_) => Some(format!("FENCED invalid token {expected_fence}: '{key}' is not held under it")),
+        None if pttl == -1 && !lock_service.is_lock_key(&key) => Some(StoreError::NotALock(key).to_string()),
+        None => Some(format!("FENCED stale token {expected_fence}: '{key}' is held without a fence")),
+    }
+}
+
+/// The error line if `command` cannot be guarded. Unknown commands are left to the upstream.
+fn unguardable_error(table: &CommandTable, command: &[Vec<u8>]) -> Option<String> {
+    let argv = as_slices(command);
+    let entry = table.find(argv.first()?)?;
+    let (handling, effect) = match entry.handling {
+        Handling::ByArgs(kind) => resolve(kind, &argv),
+        handling => (handling, entry.effect),
+    };
+    let is_stateless = matches!(handling, Handling::Shared | Handling::Script) && effect == ConnectionEffect::None;
+    let is_guardable = is_stateless && !CONNECTION_COMMANDS.contains(&&*entry.name);
+    (!is_guardable).then(|| {
+        format!(
+            "ERR Command '{}' not allowed under LOCK.GUARD; only non-blocking data commands can be guarded",
+            entry.name
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_refused(line: &str) -> bool {
+        let command: Vec<Vec<u8>> = line.split(' ').map(|arg| arg.as_bytes().to_vec()).collect();
+        unguardable_error(&CommandTable::builtin(), &command).is_some()
+    }
+
+    #[test]
+    fn blocking_pubsub_and_connection_commands_cannot_be_guarded() {
+        for line in [
+            "BLPOP k 0",
+            "XREAD BLOCK 0 STREAMS s $",
+            "SUBSCRIBE c",
+            "SSUBSCRIBE c",
+            "MONITOR",
+            "MULTI",
+            "EXEC",
+            "discard",
+            "WATCH k",
+            "UNWATCH",
+            "SELECT 1",
+            "AUTH x",
+            "HELLO 3",
+            "CLIENT ID",
+            "QUIT",
+            "RESET",
+            "PING",
+            "READONLY",
+            "LOCK.INFO k",
+            "lock.guard k 1 GET x",
+            "WAIT 0 0",
+            "SYNC",
+            "FLUSHALL",
+            "SCRIPT KILL",
+            "DEBUG SLEEP 1",
+            "SHUTDOWN",
+        ] {
+            assert!(is_refused(line), "{line}");
+        }
+    }
+
+    #[test]
+    fn data_commands_can_be_guarded() {
+        for line in [
+            "GET k",
+            "SET k v",
+            "set k v nx px 5",
+            "DEL a b",
+            "EVAL x 0",
+            "XREAD STREAMS s 0",
+            "FCALL f 0",
+            "PUBLISH c m",
+            "NOSUCH",
+            "GET",
+            "FLUSHALL ASYNC",
+            "KEYS *",
+        ] {
+            assert!(!is_refused(line), "{line}");
+        }
+    }
+}

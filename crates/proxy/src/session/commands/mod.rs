@@ -1,0 +1,25 @@
+//! The handlers of the commands that Lockgate answers or rewrites, other than authentication and lock calls.
+
+mod acl;
+mod addresses;
+mod client;
+mod dedicated_step;
+mod guard;
+mod lock_config;
+mod lock_help;
+mod reply;
+mod server;
+mod stand_ins;
+
+pub use self::acl::{disconnect_deleted_users, execute_acl_command};
+pub use self::addresses::{handle_address_command, queue_hiding_addresses, reveals_addresses};
+pub use self::client::{ClientHandler, run_client};
+pub use self::dedicated_step::forward_step_on_dedicated;
+pub use self::guard::run_guard;
+pub use self::lock_config::lock_config_reply;
+pub use self::lock_help::lock_help_reply;
+pub use self::reply::LocalReply;
+pub use self::server::{run_command_introspection, run_deluser, run_info};
+pub use self::stand_ins::{
+    RESERVED_CHANNEL_ERROR, not_in_multi_error, not_while_subscribed_error, queue_local_command,
+};

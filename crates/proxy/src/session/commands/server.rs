@@ -1,0 +1,81 @@
+//! Server commands whose reply Lockgate extends or acts on: `INFO lockgate`, `COMMAND` and `ACL DELUSER`.
+
+use super::acl::disconnect_deleted_users;
+use super::addresses::announced_address;
+use crate::session::connection::Connection;
+use crate::session::error::StepResult;
+use lockgate_resp::commands::sentinel::hide_addresses;
+use lockgate_resp::commands::{IntrospectionPlan, plan};
+use lockgate_resp::protocol::args::args;
+use lockgate_resp::protocol::frame;
+
+/// Runs an `INFO` that requests the `lockgate` section. The upstream ignores that name. If it denies `INFO`, Lockgate's section is withheld
+/// too.
+pub async fn run_info(conn: &mut Connection, command: &[u8]) -> StepResult {
+    let (worker, auth) = (conn.worker(), conn.auth());
+    // During an outage the section alone is available to every client that may run LOCK.HEALTH.
+    let reply = if let Some((_, could_run_info)) =
+        worker.router().available_master().offline_info_permission(&auth.key().identity)
+        && (could_run_info || auth.account().is_some())
+        && !auth.must_authenticate()
+        && args(command).count() == 2
+    {
+        frame::text(&worker.lock_service().info_section(), auth.key().resp)
+    } else {
+        let reply = conn.call_upstream(command.to_vec()).await?;
+        with_section(&hide_addresses(reply, &announced_address(conn.client())), &worker.lock_service().info_section())
+    };
+    conn.send_reply(&reply);
+    Ok(())
+}
+
+/// Appends `section` to a text reply. Other replies are returned unchanged.
+fn with_section(reply: &[u8], section: &str) -> Vec<u8> {
+    let (kind, head) = match reply.first() {
+        Some(b'$') => (b'$', &b""[..]),
+        Some(b'=') => (b'=', &b"txt:"[..]),
+        _ => return reply.to_vec(),
+    };
+    let body = memchr::memmem::find(reply, b"\r\n").and_then(|end| reply[end + 2..].strip_suffix(b"\r\n"));
+    let upstream = body.and_then(|body| body.strip_prefix(head)).unwrap_or_default();
+    let separator: &[u8] = if upstream.is_empty() { b"" } else { b"\r\n" };
+    let text = [head, upstream, separator, section.as_bytes()].concat();
+    [&[kind][..], text.len().to_string().as_bytes(), b"\r\n", &text, b"\r\n"].concat()
+}
+
+/// Runs `COMMAND …`, adding the `LOCK.*` commands to the reply.
+pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+    let IntrospectionPlan::Rewrite { request, merge } = plan(args, conn.key().resp) else {
+        return conn.forward_stateless(command, None).await;
+    };
+    let reply = conn.call_upstream(request).await?;
+    conn.send_reply(&merge.apply(reply));
+    Ok(())
+}
+
+/// Runs `ACL DELUSER` for the upstream's users, outside a transaction.
+pub async fn run_deluser(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+    // In these cases only the client's current link has the right permissions.
+    if conn.auth().must_authenticate() || conn.is_user_unknown() {
+        return conn.forward_stateless(command, None).await;
+    }
+    let reply = conn.run_admin_command(command).await?;
+    match disconnect_deleted_users(conn.client(), args, &reply) {
+        true => conn.reply_and_close(&reply).await?,
+        false => conn.send_reply(&reply),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_section_is_appended_in_both_protocols() {
+        assert_eq!(with_section(b"$0\r\n\r\n", "# L\r\n"), b"$5\r\n# L\r\n\r\n");
+        assert_eq!(with_section(b"$5\r\n# A\r\n\r\n", "# L\r\n"), b"$12\r\n# A\r\n\r\n# L\r\n\r\n");
+        assert_eq!(with_section(b"=9\r\ntxt:# A\r\n\r\n", "# L\r\n"), b"=16\r\ntxt:# A\r\n\r\n# L\r\n\r\n");
+        assert_eq!(with_section(b"-NOPERM no\r\n", "# L\r\n"), b"-NOPERM no\r\n");
+    }
+}

@@ -1,0 +1,230 @@
+//! Local commands on a dedicated link. `HELLO`, `AUTH` and `SELECT` are forwarded, and take effect when the upstream accepts them. Inside
+//! `MULTI`, other local commands are replaced by a *stand-in*: a harmless command with the same permissions, arity and errors. When the
+//! `EXEC` reply shows that the stand-in ran, Lockgate applies the real effect or substitutes its own reply.
+
+use std::fmt::Display;
+
+use super::client::{Redirect, kill_filters};
+use crate::clients::ListEntry;
+use crate::session::auth::{Hello, auth_credentials, parse_db_number};
+use crate::session::backend::{
+    CommandEffect, DedicatedBackend, ExpectedReply, FAILING_COMMAND, MARKER_COMMAND, ReplyMode, SessionChange,
+    StateChange,
+};
+use crate::session::client::Client;
+use crate::wire::{as_slices, encoded, error_reply, split_args};
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::client::{ClientSubcommand, parse_integer, truncate_name};
+use lockgate_resp::commands::{
+    ConnectionEffect, Handling, IntrospectionPlan, LocalCommand, client_effect, plan, resolve,
+};
+
+/// The error for publishing on a channel that is reserved for Lockgate.
+pub const RESERVED_CHANNEL_ERROR: &str =
+    "NOPERM channels that begin with 'lockgate:' are reserved for Lockgate; publish on another one";
+
+/// A `CLIENT REPLY` that changes nothing, used as a permission check.
+pub const REPLY_STAND_IN: &[u8] = b"*3\r\n$6\r\nCLIENT\r\n$5\r\nREPLY\r\n$2\r\nON\r\n";
+
+/// The request that is sent upstream for a command, and its effect on success.
+type StandIn = (Vec<u8>, CommandEffect);
+
+/// Sends a local command or its stand-in on the dedicated link, if the upstream has to apply it, queue it (`MULTI`) or reject it (RESP2
+/// subscriber). Returns `false` if Lockgate has to answer it instead. No replies may be pending.
+pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, command: &[u8]) -> bool {
+    let args = split_args(command);
+    let name = args.first().copied().unwrap_or_default();
+    let handling = client.worker().links().upstream_info().table.find(name).map(|entry| match entry.handling {
+        Handling::ByArgs(kind) => resolve(kind, &args).0,
+        handling => handling,
+    });
+    let Some(Handling::Local(local)) = handling else { return false };
+    let (is_multi, is_pubsub_only) = (dedicated.state().is_multi(), dedicated.modes().is_pubsub_only());
+    if dedicated.is_relay()
+        && dedicated.recheck_mut().is_none()
+        && (local != LocalCommand::Quit || dedicated.modes().replies_enabled())
+        && let Some(effect) = relay_effect(local, &args)
+    {
+        let is_rejected = is_pubsub_only && local != LocalCommand::Reset;
+        dedicated.forward_entry(command, if is_rejected { CommandEffect::Plain } else { effect });
+        return true;
+    }
+    let runs_immediately = local == LocalCommand::Quit || (local == LocalCommand::Reset && args.len() == 1);
+    let changes_link_key = matches!(local, LocalCommand::Select | LocalCommand::Auth | LocalCommand::Hello);
+    if runs_immediately || !(is_multi || is_pubsub_only || changes_link_key) {
+        return false;
+    }
+    let stand_in = match local {
+        // The upstream rejects `LOCK.*` as unknown, which aborts an open transaction.
+        LocalCommand::Lock => {
+            let error = if is_multi { not_in_multi_error(name) } else { not_while_subscribed_error(name) };
+            dedicated.send(command, ExpectedReply::Replace(error.into()));
+            return true;
+        }
+        LocalCommand::ReservedChannel if is_multi => Err(error_reply(RESERVED_CHANNEL_ERROR)),
+        LocalCommand::ReservedChannel => Err(not_while_subscribed_error(name)),
+        _ if is_pubsub_only => Ok((command.to_vec(), CommandEffect::Plain)),
+        _ if dedicated.state().queue().is_full() => Ok((FAILING_COMMAND.to_vec(), CommandEffect::Plain)),
+        LocalCommand::Client => client_stand_in(client, dedicated, command, &args),
+        LocalCommand::Hello => {
+            let hello = Hello::parse(&args);
+            Ok((hello.request(command), hello.into()))
+        }
+        LocalCommand::Command => Ok(match plan(&args, dedicated.modes().resp()) {
+            IntrospectionPlan::Forward => (command.to_vec(), CommandEffect::Plain),
+            IntrospectionPlan::Rewrite { request, merge } => (request, CommandEffect::Merge(merge)),
+        }),
+        LocalCommand::DeleteUsers => {
+            Ok((command.to_vec(), CommandEffect::Local(args.iter().copied().map(Box::from).collect())))
+        }
+        // `INFO` is forwarded unchanged, so its reply lacks Lockgate's section.
+        _ => Ok((command.to_vec(), session_effect(local, &args))),
+    };
+    match stand_in {
+        Ok((request, effect)) => {
+            let needs_marker = is_multi && effect.may_omit_reply();
+            dedicated.forward_entry(&request, effect);
+            if needs_marker {
+                dedicated.forward_entry(MARKER_COMMAND, CommandEffect::Marker);
+            }
+        }
+        Err(error) => dedicated.reject(error),
+    }
+    true
+}
+
+/// The effect of a local command on a relay link, where it is forwarded unchanged. Returns `None` if Lockgate still handles it. That
+/// includes `CLIENT REPLY`, because state tracking needs every reply.
+fn relay_effect(local: LocalCommand, args: &[&[u8]]) -> Option<CommandEffect> {
+    let is_subcommand = |name: &[u8]| args.get(1).is_some_and(|subcommand| subcommand.eq_ignore_ascii_case(name));
+    match local {
+        LocalCommand::Lock | LocalCommand::ReservedChannel | LocalCommand::Info => None,
+        LocalCommand::Client if is_subcommand(b"reply") || is_subcommand(b"maint_notifications") => None,
+        LocalCommand::Client if is_subcommand(b"tracking") => Some(setting_effect(args)),
+        _ => Some(session_effect(local, args)),
+    }
+}
+
+/// The effect of a local command that is forwarded unchanged.
+fn session_effect(local: LocalCommand, args: &[&[u8]]) -> CommandEffect {
+    let change = match (local, args) {
+        (LocalCommand::Hello, _) => return Hello::parse(args).into(),
+        (LocalCommand::Select, [_, db]) => parse_db_number(db).map(SessionChange::Db),
+        (LocalCommand::Auth, _) => auth_credentials(args).map(SessionChange::Identity),
+        (LocalCommand::Reset, [_]) => Some(SessionChange::Reset),
+        _ => None,
+    };
+    change.map_or(CommandEffect::Plain, CommandEffect::from)
+}
+
+/// The effect of a successful `CLIENT TRACKING`, `CLIENT NO-EVICT` or similar setting.
+pub fn setting_effect(args: &[&[u8]]) -> CommandEffect {
+    match client_effect(args) {
+        ConnectionEffect::TrackingOn if args.get(2).is_some_and(|mode| mode.eq_ignore_ascii_case(b"on")) => {
+            let is_noloop = args.iter().any(|arg| arg.eq_ignore_ascii_case(b"noloop"));
+            StateChange::Tracking { redirect: Redirect::find(args).map(|redirect| redirect.id), is_noloop }.into()
+        }
+        ConnectionEffect::TrackingOff => StateChange::TrackingOff.into(),
+        ConnectionEffect::SetFlag => StateChange::Flag.into(),
+        ConnectionEffect::PermanentState => StateChange::StickyFlag.into(),
+        _ => CommandEffect::Plain,
+    }
+}
+
+/// The stand-in for a `CLIENT` command in a transaction, or the error that rejects it.
+fn client_stand_in(
+    client: &Client,
+    dedicated: &DedicatedBackend,
+    command: &[u8],
+    args: &[&[u8]],
+) -> Result<StandIn, Vec<u8>> {
+    let Some(subcommand) = args.get(1) else { return Ok((command.to_vec(), CommandEffect::Plain)) };
+    if let Some(call) = ClientSubcommand::parse(args)
+        && !(injected_bug("forward-queued-client-id") && call == ClientSubcommand::Id)
+    {
+        // Truncate names: they are not sent upstream, so nothing else limits the memory that they use here.
+        let is_naming = matches!(call, ClientSubcommand::SetName(_) | ClientSubcommand::SetInfo(..));
+        let to_stored_arg = |arg: &&[u8]| Box::from(if is_naming { truncate_name(arg) } else { arg });
+        let request = match call {
+            ClientSubcommand::List(filters) => list_stand_in(dedicated.link().upstream_id(), args, filters),
+            call => call.encode_probe(args),
+        };
+        return Ok((request, CommandEffect::Local(args.iter().map(to_stored_arg).collect())));
+    }
+    Ok(match (subcommand.to_ascii_lowercase().as_slice(), &args[2..]) {
+        (b"reply", [mode]) => match parse_reply_mode(mode) {
+            Some(mode) => (REPLY_STAND_IN.to_vec(), StateChange::ReplyMode(mode).into()),
+            None => (command.to_vec(), CommandEffect::Plain),
+        },
+        (b"tracking", _) => {
+            match Redirect::find(args).map(|redirect| (redirect.translate(client.worker().registry()), redirect)) {
+                None => (command.to_vec(), setting_effect(args)),
+                Some((Ok(request), redirect)) if !is_killed_by_transaction(client, dedicated, redirect.id) => {
+                    (request, setting_effect(args))
+                }
+                // The target is unknown, has no dedicated link or is killed earlier in the transaction.
+                Some((_, redirect)) => (redirect.with_unused_id(), CommandEffect::Plain),
+            }
+        }
+        // An upstream that accepted this would redirect clients past Lockgate.
+        (b"maint_notifications", _) => return Err(unknown_subcommand_error(subcommand.escape_ascii())),
+        _ => (command.to_vec(), setting_effect(args)),
+    })
+}
+
+/// The stand-in for `CLIENT LIST`. It includes this client's link if the filters allow, because the link's state during `EXEC` differs from
+/// its state afterwards.
+fn list_stand_in(link_id: u64, args: &[&[u8]], filters: &[&[u8]]) -> Vec<u8> {
+    let id = link_id.to_string();
+    match filters {
+        [] if link_id != 0 => encoded(&[args, &[b"ID", id.as_bytes()]].concat()),
+        [filter, ids @ ..]
+            if link_id != 0
+                && filter.eq_ignore_ascii_case(b"id")
+                && !ids.is_empty()
+                && ids.iter().all(|id| parse_integer(id).is_some()) =>
+        {
+            encoded(&[args, &[id.as_bytes()]].concat())
+        }
+        _ => ClientSubcommand::List(filters).encode_probe(args),
+    }
+}
+
+/// Whether the open transaction has a `CLIENT KILL` for another client with this `id`. Lockgate executes it only after the upstream has run
+/// the whole transaction.
+fn is_killed_by_transaction(client: &Client, dedicated: &DedicatedBackend, id: u64) -> bool {
+    let Some(target) = client.worker().registry().find(id).map(ListEntry::without_link) else { return false };
+    id != client.info().id
+        && dedicated.state().queue().local_commands().any(|argv| match ClientSubcommand::parse(&as_slices(argv)) {
+            Some(ClientSubcommand::Kill(filters)) => {
+                kill_filters(client, filters).is_ok_and(|filters| filters.matches(&target))
+            }
+            _ => false,
+        })
+}
+
+pub fn parse_reply_mode(token: &[u8]) -> Option<ReplyMode> {
+    match token.to_ascii_lowercase().as_slice() {
+        b"on" => Some(ReplyMode::On),
+        b"off" => Some(ReplyMode::Off),
+        b"skip" => Some(ReplyMode::Skip),
+        _ => None,
+    }
+}
+
+pub fn not_in_multi_error(name: &[u8]) -> Vec<u8> {
+    format!("-ERR Command '{}' not allowed in transactions\r\n", name.to_ascii_lowercase().escape_ascii()).into_bytes()
+}
+
+pub fn not_while_subscribed_error(name: &[u8]) -> Vec<u8> {
+    format!(
+        "-ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
+         context\r\n",
+        name.to_ascii_lowercase().escape_ascii()
+    )
+    .into_bytes()
+}
+
+pub fn unknown_subcommand_error(subcommand: impl Display) -> Vec<u8> {
+    error_reply(format!("ERR unknown subcommand '{subcommand}'. Try CLIENT HELP."))
+}

@@ -1,0 +1,201 @@
+//! Waits for a connection's pending replies, and produces the elements of an `EXEC` reply that belong to local commands.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+use super::Connection;
+use crate::clients::field_value;
+use crate::session::backend::{DedicatedBackend, ExpectedReply};
+use crate::session::commands::{ClientHandler, LocalReply, disconnect_deleted_users, execute_acl_command};
+use crate::session::error::Disconnected;
+use crate::wire::{as_slices, build_frame, encoded};
+use lockgate_resp::commands::client::ClientSubcommand;
+use lockgate_resp::protocol::frame::{self, Value};
+
+impl Connection {
+    /// Waits until all pending replies are delivered and no frame is partly written.
+    pub async fn drain(&mut self) -> Result<(), Disconnected> {
+        self.await_pending_replies().await?;
+        // One of the replies may have been a failed `HELLO` that left the user unverified.
+        self.verify_failed_hello().await
+    }
+
+    /// Drains the pending replies if one of them could change how the next command is handled.
+    pub async fn await_known_state(&mut self) -> Result<(), Disconnected> {
+        if self.dedicated().is_none_or(|dedicated| dedicated.state().is_state_known()) {
+            Ok(())
+        } else {
+            self.drain().await
+        }
+    }
+
+    /// Sends an internal command on the dedicated link and returns its reply. No replies may be pending.
+    pub async fn call_on_dedicated(&mut self, request: &[u8]) -> Result<Vec<u8>, Disconnected> {
+        if let Some(dedicated) = self.dedicated_mut() {
+            dedicated.reader_mut().take_captured();
+            dedicated.send(request, ExpectedReply::Capture);
+        }
+        self.await_pending_replies().await?;
+        Ok(self.dedicated_mut().map(|dedicated| dedicated.reader_mut().take_captured()).unwrap_or_default())
+    }
+
+    /// Waits for all pending replies, without verifying a failed `HELLO`.
+    async fn await_pending_replies(&mut self) -> Result<(), Disconnected> {
+        while !self.poll_until_drained().await? {
+            Box::pin(self.run_due_command()).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for all pending replies. Returns `false` early if a local command in an `EXEC` reply is due.
+    async fn poll_until_drained(&mut self) -> Result<bool, Disconnected> {
+        let output = self.client.output().clone();
+        let mut closed = pin!(output.closed_by_peer());
+        poll_fn(|cx| {
+            self.client.try_flush(cx)?;
+            self.poll_dedicated_replies(cx)?;
+            match self.backend.dedicated().map(|dedicated| (dedicated.state(), dedicated.link())) {
+                _ if output.is_broken() => return Poll::Ready(Err(Disconnected)),
+                _ if output.pending_replies() > 0 => output.wake_when_pending(0),
+                None => return Poll::Ready(Ok(true)),
+                Some((state, _)) if state.due_command().is_some() => return Poll::Ready(Ok(false)),
+                Some((state, link)) if state.has_no_pending() && link.scanner.is_at_boundary() => {
+                    return Poll::Ready(Ok(true));
+                }
+                Some((state, _)) => {
+                    if state.is_blocking()
+                        && (self.input.poll_closed(cx, self.client.worker())? || closed.as_mut().poll(cx).is_ready())
+                    {
+                        return Poll::Ready(Err(Disconnected));
+                    }
+                }
+            }
+            self.push_lost_locks();
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Runs the local command whose stand-in was reached in the `EXEC` reply, and sends its reply as that element.
+    pub async fn run_due_command(&mut self) -> Result<(), Disconnected> {
+        let Some((argv, upstream_reply)) = self.dedicated_mut().and_then(DedicatedBackend::take_due_command) else {
+            return Ok(());
+        };
+        let (args, mut is_deleted) = (as_slices(&argv), false);
+        let LocalReply { reply, closes_connection } = match ClientSubcommand::parse(&args) {
+            Some(call) => self.execute_client_command(call, upstream_reply).await?,
+            None if self.auth.account().is_some() => execute_acl_command(self.info(), &self.auth, &args),
+            None => {
+                is_deleted = disconnect_deleted_users(&self.client, &args, &upstream_reply);
+                upstream_reply.into()
+            }
+        };
+        // Redis closes a connection after writing its pending output, such as the start of this reply. Without output it stays open.
+        if closes_connection && self.dedicated().is_none_or(|dedicated| !dedicated.state().is_receiving_replies()) {
+            return self.wait_for_client_close().await;
+        }
+        self.send_reply(&reply);
+        if closes_connection {
+            return self.finish_transaction_silently().await;
+        }
+        if let Some(dedicated) = self.dedicated_mut() {
+            dedicated.state_mut().complete_due_command();
+        }
+        self.apply_changes();
+        if is_deleted {
+            // The upstream finishes the transaction, and runs nothing after it.
+            Box::pin(self.await_pending_replies()).await?;
+            return self.close().await;
+        }
+        Ok(())
+    }
+
+    /// Executes `call` if `upstream_reply`, the reply to its stand-in, shows success.
+    pub async fn execute_client_command(
+        &self,
+        call: ClientSubcommand<'_>,
+        upstream_reply: Vec<u8>,
+    ) -> Result<LocalReply, Disconnected> {
+        let handler = ClientHandler::new(&self.client, &self.auth, self.dedicated());
+        self.while_connected(Box::pin(handler.execute(call, upstream_reply))).await
+    }
+
+    /// Finishes a transaction in which the client closed its own connection. The remaining local commands run, but nothing more is sent to
+    /// the client.
+    async fn finish_transaction_silently(&mut self) -> Result<(), Disconnected> {
+        while let Some(dedicated) = self.dedicated_mut() {
+            dedicated.state_mut().modes_mut().mute();
+            dedicated.state_mut().complete_due_command();
+            let due = poll_fn(|cx| {
+                let is_open = self.client.try_flush(cx).is_ok() && self.poll_dedicated_replies(cx).is_ok();
+                match self.dedicated_mut().filter(|_| is_open) {
+                    Some(dedicated) if dedicated.state().due_command().is_some() => {
+                        Poll::Ready(dedicated.take_due_command())
+                    }
+                    Some(dedicated) if !dedicated.state().is_between_replies() => Poll::Pending,
+                    _ => Poll::Ready(None),
+                }
+            });
+            let Some((argv, upstream_reply)) = due.await else { break };
+            let args = as_slices(&argv);
+            if let Some(call) = ClientSubcommand::parse(&args) {
+                self.execute_client_command(call, upstream_reply).await?;
+            } else if self.auth.account().is_none() {
+                disconnect_deleted_users(&self.client, &args, &upstream_reply);
+            }
+        }
+        self.close().await
+    }
+
+    /// Asks the upstream what a failed `HELLO` has changed, before anything depends on it.
+    pub async fn verify_failed_hello(&mut self) -> Result<(), Disconnected> {
+        match self.dedicated().is_some_and(|dedicated| dedicated.state().changes().has_unverified()) {
+            true => Box::pin(self.query_user_and_name()).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Does nothing inside a transaction, where all commands go to the dedicated link anyway.
+    async fn query_user_and_name(&mut self) -> Result<(), Disconnected> {
+        self.await_pending_replies().await?;
+        let can_query =
+            |dedicated: &&DedicatedBackend| dedicated.executes_immediately() && !dedicated.modes().is_pubsub_only();
+        let Some(changes) = self.dedicated().filter(can_query).map(|dedicated| dedicated.state().changes()) else {
+            return Ok(());
+        };
+        let (must_check_user, must_check_name) = (changes.has_unverified_user(), changes.has_unverified_name());
+        if must_check_user {
+            let reply = self.query(&[b"ACL", b"WHOAMI"], b"-NOPERM", b"user").await?;
+            if let Some(dedicated) = self.backend.dedicated_mut() {
+                dedicated.state_mut().verify_user(&reply, &self.auth.key().identity);
+            }
+        }
+        if must_check_name {
+            // An unauthenticated client cannot run `CLIENT GETNAME`.
+            let reply = self.query(&[b"CLIENT", b"GETNAME"], b"-", b"name").await?;
+            if let Some(name) =
+                self.dedicated_mut().and_then(|dedicated| dedicated.state_mut().changes_mut().verify_name(&reply))
+            {
+                self.info().profile().name = name;
+            }
+        }
+        self.apply_changes();
+        self.release_dedicated_if_idle();
+        Ok(())
+    }
+
+    /// Runs `argv` on the dedicated link. If the reply starts with `denial`, returns `field` of the link's `CLIENT LIST` line as a bulk
+    /// reply instead, or nothing if that is unavailable.
+    async fn query(&mut self, argv: &[&[u8]], denial: &[u8], field: &[u8]) -> Result<Vec<u8>, Disconnected> {
+        let reply = self.call_on_dedicated(&encoded(argv)).await?;
+        if !reply.starts_with(denial) {
+            return Ok(reply);
+        }
+        let id = self.dedicated().map_or(0, |dedicated| dedicated.link().upstream_id()).to_string();
+        let listed =
+            self.while_connected(self.worker().call_as_service(&[b"CLIENT", b"LIST", b"ID", id.as_bytes()])).await?;
+        let Ok(Ok(Value::Bulk(line))) = listed.as_deref().map(frame::decode) else { return Ok(Vec::new()) };
+        Ok(field_value(line, field).map(|value| build_frame(|out| frame::bulk(value, out))).unwrap_or_default())
+    }
+}

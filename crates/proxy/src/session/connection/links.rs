@@ -1,0 +1,63 @@
+//! Takes dedicated links for a connection: to keep, or for a single command.
+
+use super::Connection;
+use crate::session::error::{Disconnected, StepError, StepResult};
+use crate::wire::is_error;
+use lockgate_resp::commands::DedicatedReason;
+use lockgate_upstream::connect::LinkKey;
+use lockgate_upstream::links::DedicatedLinkError;
+use lockgate_upstream::router::{PickServer, Router};
+
+impl Connection {
+    /// Waits for pending replies, then moves to a dedicated link. `Ok(Err(_))` is a failure to report to the client.
+    pub async fn acquire_dedicated(
+        &mut self,
+        reason: DedicatedReason,
+    ) -> Result<Result<(), DedicatedLinkError>, Disconnected> {
+        if self.dedicated().is_some() {
+            return Ok(Ok(()));
+        }
+        self.drain().await?;
+        let taken = self.while_connected(self.worker().router().clone().take_dedicated(self.key())).await?;
+        Ok(taken.map(|link| {
+            self.worker().registry().count_dedicated_link(reason);
+            tracing::debug!(client = self.info().id, why = reason.name(), "taking a dedicated link");
+            self.info().attach_link(link.upstream_id());
+            self.backend.use_dedicated(link, false, &self.client, &self.auth);
+        }))
+    }
+
+    /// Moves to a dedicated link for a command that needs one for `reason`.
+    pub async fn require_dedicated(&mut self, reason: DedicatedReason) -> StepResult {
+        self.acquire_dedicated(reason).await?.map_err(|error| StepError::no_link_for(reason, error))
+    }
+
+    /// Opens the link that a relay session keeps for its lifetime.
+    pub async fn begin_relay(&mut self) -> StepResult {
+        let link = self.while_connected(self.worker().router().clone().open_relay_link(self.key())).await??;
+        self.backend.use_dedicated(link, true, &self.client, &self.auth);
+        Ok(())
+    }
+
+    /// Runs an administrative command on the master, apart from the links that it could stall or close. It needs no database.
+    pub async fn run_admin_command(&mut self, command: &[u8]) -> StepResult<Vec<u8>> {
+        self.call_on_separate_link(Router::master, LinkKey { db: 0, ..self.key().clone() }, command).await
+    }
+
+    /// Runs a command on a separate link with the settings `key`, which is reused only if the command fails.
+    pub async fn call_on_separate_link(
+        &mut self,
+        server: PickServer,
+        key: LinkKey,
+        command: &[u8],
+    ) -> StepResult<Vec<u8>> {
+        self.drain().await?;
+        let (links, mut link) =
+            self.while_connected(self.worker().router().clone().take_dedicated_to(server, &key)).await??;
+        let reply = self.while_connected(link.request(command)).await?.map_err(StepError::link_lost)?;
+        if is_error(&reply) {
+            links.reset_and_return(link);
+        }
+        Ok(reply)
+    }
+}

@@ -1,0 +1,275 @@
+//! Connects a client with its backend. It keeps the client's replies in order, applies the state changes that they show, and lets command
+//! handlers wait without stalling the client's output.
+
+mod drain;
+mod links;
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+
+use super::auth::Auth;
+use super::backend::{Backend, CommandEffect, DedicatedBackend, SharedLinks};
+use super::client::{Client, ClientInput};
+use super::error::{Disconnected, StepError, StepResult};
+use crate::clients::{ClientInfo, ControlRequest};
+use crate::wire::error_reply;
+use crate::worker::Worker;
+use lockgate_upstream::connect::{Identity, LinkKey};
+use lockgate_upstream::link::Sink;
+
+/// The I/O of a session, as its command handlers see it.
+pub struct Connection {
+    client: Client,
+    input: ClientInput,
+    auth: Auth,
+    backend: Backend,
+}
+
+impl Connection {
+    pub fn new(client: Client, input: ClientInput, auth: Auth) -> Connection {
+        let backend = Backend::Shared(SharedLinks::new(&client, auth.key()));
+        Connection { client, input, auth, backend }
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub fn worker(&self) -> &Rc<Worker> {
+        self.client.worker()
+    }
+
+    pub fn info(&self) -> &Arc<ClientInfo> {
+        self.client.info()
+    }
+
+    pub fn input(&mut self) -> &mut ClientInput {
+        &mut self.input
+    }
+
+    pub fn auth(&self) -> &Auth {
+        &self.auth
+    }
+
+    pub fn auth_mut(&mut self) -> &mut Auth {
+        &mut self.auth
+    }
+
+    pub fn key(&self) -> &LinkKey {
+        self.auth.key()
+    }
+
+    pub fn dedicated(&self) -> Option<&DedicatedBackend> {
+        self.backend.dedicated()
+    }
+
+    pub fn dedicated_mut(&mut self) -> Option<&mut DedicatedBackend> {
+        self.backend.dedicated_mut()
+    }
+
+    pub fn client_and_dedicated(&mut self) -> Option<(&Client, &mut DedicatedBackend)> {
+        Some((&self.client, self.backend.dedicated_mut()?))
+    }
+
+    /// Borrows the components separately.
+    pub fn split(&mut self) -> (&Client, &Auth, &mut ClientInput, &mut Backend) {
+        (&self.client, &self.auth, &mut self.input, &mut self.backend)
+    }
+
+    /// Switches the identity, database and protocol of further commands to `key`.
+    pub fn set_key(&mut self, key: LinkKey) {
+        if let Backend::Shared(links) = &mut self.backend {
+            links.set_key(self.client.worker(), &key);
+        }
+        self.auth.set_key(key);
+    }
+
+    /// Like [`Connection::set_key`], after the dedicated link, if any, has also been switched to `key`.
+    pub fn rekey(&mut self, key: LinkKey) {
+        if let Some(dedicated) = self.dedicated_mut() {
+            dedicated.rekey(key.clone());
+        }
+        self.set_key(key);
+    }
+
+    /// Applies changes to the user list. Fails if the connection must be closed as a result.
+    pub fn refresh_permissions(&mut self) -> Result<(), Disconnected> {
+        let Some(account) = self.auth.account_mut() else { return Ok(()) };
+        let recheck = self.backend.dedicated_mut().and_then(DedicatedBackend::recheck_mut);
+        if account.refresh_user(recheck) { Ok(()) } else { Err(Disconnected) }
+    }
+
+    /// Whether no replies are pending or buffered.
+    pub fn is_idle(&self) -> bool {
+        self.client.output().is_idle() && self.dedicated().is_none_or(|dedicated| dedicated.state().has_no_pending())
+    }
+
+    /// Whether a failed `HELLO` has left the user of the dedicated link unknown.
+    pub fn is_user_unknown(&self) -> bool {
+        self.dedicated().is_some_and(|dedicated| dedicated.state().changes().is_user_unknown())
+    }
+
+    /// Returns whether `CLIENT REPLY` allows the current command's reply. Call it once per command, because it consumes a `SKIP`.
+    pub fn take_reply_permission(&mut self) -> bool {
+        self.dedicated_mut().is_none_or(|dedicated| dedicated.state_mut().take_reply_permission())
+    }
+
+    /// Sends a local reply, unless `CLIENT REPLY` suppresses it. No replies may be pending.
+    pub fn send_reply(&mut self, reply: &[u8]) {
+        if self.take_reply_permission() {
+            self.client.output().send(reply);
+        }
+    }
+
+    /// Pushes `lock.lost` for renewed locks that were lost, unless a frame is partly written.
+    pub fn push_lost_locks(&self) {
+        if self.client.keepalives().has_lost() && self.dedicated().is_none_or(DedicatedBackend::is_between_frames) {
+            self.client.push_lost_locks(self.key().resp);
+        }
+    }
+
+    /// Awaits `work` while flushing output, and cancels it if the connection breaks or is killed.
+    pub async fn while_connected<F: Future>(&self, work: F) -> Result<F::Output, Disconnected> {
+        let mut work = pin!(work);
+        poll_fn(|cx| {
+            self.push_lost_locks();
+            self.client.try_flush(cx)?;
+            work.as_mut().poll(cx).map(Ok)
+        })
+        .await
+    }
+
+    /// Awaits `work` in a task of its own, which continues if the client disconnects.
+    pub async fn run_to_completion<T: 'static>(
+        &self,
+        work: impl Future<Output = T> + 'static,
+    ) -> Result<T, Disconnected> {
+        self.while_connected(tokio::task::spawn_local(work)).await?.map_err(|_| Disconnected)
+    }
+
+    /// Sends one stateless request with this client's identity, and returns the reply instead of forwarding it.
+    pub async fn call_upstream(&self, request: Vec<u8>) -> StepResult<Vec<u8>> {
+        Ok(self.while_connected(self.auth.call_upstream(request)).await??)
+    }
+
+    /// Forwards a stateless command unchanged on the current link. On a shared link, the reply passes through `sink` if one is given.
+    pub async fn forward_stateless(&mut self, command: &[u8], sink: Option<Rc<dyn Sink>>) -> StepResult {
+        poll_fn(|cx| {
+            self.push_lost_locks();
+            self.client.try_flush(cx)?;
+            match &mut self.backend {
+                Backend::Shared(links) => {
+                    ready!(links.poll_send(cx, &self.client, &self.auth, command, 1, sink.as_ref()))?
+                }
+                Backend::Dedicated(dedicated) => dedicated.forward_entry(command, CommandEffect::Plain),
+            }
+            Poll::Ready(Ok(()))
+        })
+        .await
+    }
+
+    /// Forwards data from the dedicated link to the client, and releases the link when it is no longer needed.
+    pub fn poll_dedicated_replies(&mut self, cx: &mut Context<'_>) -> Result<(), Disconnected> {
+        let Some(dedicated) = self.dedicated_mut() else { return Ok(()) };
+        dedicated.poll_flush(cx);
+        while let Some(dedicated) = self.backend.dedicated_mut()
+            && dedicated.read_replies(cx, &self.client)?
+        {
+            // Publish the state before flushing, so that other clients see it once this client has its reply.
+            self.apply_changes();
+            self.client.output().poll_flush(cx);
+        }
+        self.apply_changes();
+        self.release_dedicated_if_idle();
+        Ok(())
+    }
+
+    /// Applies and publishes the changes and authentication failures that replies on the dedicated link have shown.
+    fn apply_changes(&mut self) {
+        let Some(dedicated) = self.backend.dedicated_mut() else { return };
+        dedicated.state().publish(&self.client.info().status);
+        let changes = dedicated.state_mut().changes_mut();
+        for credentials in changes.take_wrong_credentials() {
+            self.auth.record_wrong_password(&Identity::Named(credentials.into()));
+        }
+        let accepted = changes.take_accepted();
+        if accepted.is_empty() {
+            return;
+        }
+        let key = self.auth.apply_changes(accepted);
+        if key != *self.key() {
+            self.rekey(key);
+            // The client already has its reply, as for an `AUTH` inside a transaction.
+            if self.auth.acquire_permit(true).is_err() {
+                self.info().signal(ControlRequest::Kill);
+            }
+        }
+    }
+
+    fn release_dedicated_if_idle(&mut self) {
+        if self.dedicated().is_some_and(DedicatedBackend::is_releasable)
+            && !self.info().needs_dedicated_link()
+            && self.client.output().is_keeping_up()
+            // The link may have been acquired for a command that is still incomplete.
+            && self.input.scanner().is_at_start()
+        {
+            self.use_shared_links();
+        }
+    }
+
+    /// Starts over on shared links, and gives up any dedicated link. No replies may be pending.
+    pub fn use_shared_links(&mut self) {
+        self.backend.use_shared(&self.client, self.auth.key());
+    }
+
+    /// Tells the client why a step ended early. Fails if the connection has to be closed.
+    pub async fn report(&mut self, error: StepError) -> Result<(), Disconnected> {
+        match error {
+            StepError::Disconnected => return Err(Disconnected),
+            StepError::Reply(reply) => self.send_reply(&reply),
+            StepError::Close(reply) => {
+                self.send_reply(&reply);
+                return self.close().await;
+            }
+            StepError::Unavailable(_) if self.worker().close_when_unavailable() => return self.close().await,
+            StepError::Unavailable(line) => self.send_reply(&error_reply(line)),
+        }
+        Ok(())
+    }
+
+    /// Writes the buffered output, and then fails so that the session ends.
+    pub async fn close(&self) -> Result<(), Disconnected> {
+        self.client.flush().await.and(Err(Disconnected))
+    }
+
+    /// Sends the connection's last reply and ends the session, as for `QUIT`.
+    pub async fn reply_and_close(&mut self, reply: &[u8]) -> Result<(), Disconnected> {
+        if self.dedicated().is_some_and(|dedicated| !dedicated.modes().replies_enabled()) {
+            return self.wait_for_client_close().await;
+        }
+        self.send_reply(reply);
+        self.close().await
+    }
+
+    /// Handles `QUIT` or a self-`CLIENT KILL` while replies are suppressed. Redis closes only after writing a reply, so the connection
+    /// stays open, silent and ignoring input, until the client closes it.
+    async fn wait_for_client_close(&mut self) -> Result<(), Disconnected> {
+        self.info().status.is_quitting.store(true, Ordering::Relaxed);
+        if let Some(dedicated) = self.dedicated_mut() {
+            dedicated.state_mut().modes_mut().mute();
+        }
+        poll_fn(|cx| {
+            self.client.try_flush(cx)?;
+            if !self.worker().is_draining() {
+                self.poll_dedicated_replies(cx)?;
+                ready!(self.input.poll_discard(cx, self.client.worker()));
+            }
+            Poll::Ready(Err(Disconnected))
+        })
+        .await
+    }
+}

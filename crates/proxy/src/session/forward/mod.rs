@@ -1,0 +1,108 @@
+//! The fast path: reads the client's commands and forwards them without waiting for their replies.
+
+mod big_request;
+mod dedicated;
+mod pass;
+mod shared;
+mod window;
+
+use std::task::{Context, Poll};
+
+use self::big_request::BigRequestAuth;
+use self::dedicated::DedicatedPass;
+use self::pass::{Flow, PassContext, wait_for_replies};
+pub use self::pass::{Pause, Stop};
+use self::shared::{SharedPass, check_shared_capacity};
+use self::window::ReplyWindow;
+use super::backend::{Backend, DedicatedBackend};
+use super::connection::Connection;
+use super::locks::{LockClient, SetNxFilter, StreamedKeyScanner};
+use lockgate_upstream::link::BACKLOG_MAX_BYTES;
+
+/// The flow control of one session's forwarded commands.
+#[derive(Default)]
+pub struct Forwarder {
+    window: ReplyWindow,
+    big_request: BigRequestAuth,
+    /// On a quorum, checks that the command that is being streamed names no lock key.
+    streamed_keys: Option<Box<StreamedKeyScanner>>,
+}
+
+impl Forwarder {
+    /// Reads and forwards commands until the client has no more or the task has to yield.
+    pub fn forward_input(&mut self, cx: &mut Context<'_>, conn: &mut Connection, locks: &mut LockClient) -> Flow {
+        let worker = conn.worker().clone();
+        while !worker.task_budget().requests.yield_if_exhausted(cx) {
+            self.forward_buffered(cx, conn, locks)?;
+            if conn.input().is_closed() {
+                return finish_half_closed(conn);
+            }
+            match conn.split() {
+                (client, auth, _, Backend::Shared(links)) => {
+                    check_shared_capacity(cx, client, auth, links, &mut self.window)?
+                }
+                (.., Backend::Dedicated(dedicated)) if dedicated.link().backlog() >= BACKLOG_MAX_BYTES => break,
+                _ => {}
+            }
+            let mut scratch = worker.router().read_buffer().borrow_mut();
+            let Poll::Ready(n) = conn.input().poll_read(cx, &mut scratch).map_err(|_| Stop::Close)? else { break };
+            if n == 0 {
+                continue;
+            }
+            worker.task_budget().requests.consume(n);
+            if conn.input().buffered().is_empty() {
+                // Forwarding straight from the read buffer saves a copy.
+                let (used, flow) = self.forward(cx, conn, locks, &scratch[..n]);
+                if used < n {
+                    conn.input().append(&scratch[used..n]);
+                }
+                flow?;
+            } else {
+                conn.input().append(&scratch[..n]);
+                self.forward_buffered(cx, conn, locks)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn forward_buffered(&mut self, cx: &mut Context<'_>, conn: &mut Connection, locks: &mut LockClient) -> Flow {
+        if conn.input().buffered().is_empty() {
+            return Ok(());
+        }
+        let buffer = conn.input().take_buffer();
+        let (used, flow) = self.forward(cx, conn, locks, &buffer);
+        conn.input().return_buffer(buffer, used);
+        flow
+    }
+
+    /// Forwards the complete commands in `bytes`. Also returns the number of bytes consumed.
+    fn forward(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: &mut Connection,
+        locks: &mut LockClient,
+        bytes: &[u8],
+    ) -> (usize, Flow) {
+        let (client, auth, input, backend) = conn.split();
+        let Forwarder { window, big_request, streamed_keys } = self;
+        let (scanner, filter, authorizer) =
+            (input.scanner(), &SetNxFilter::new(client.worker(), auth), &auth.authorizer());
+        let (table, is_paused) =
+            (&client.worker().links().upstream_info().table, client.worker().shared().pause.is_paused());
+        let context = PassContext { client, auth, table, filter, authorizer, is_paused };
+        match backend {
+            Backend::Shared(links) => SharedPass { context, scanner, links, locks, window, big_request }.run(cx, bytes),
+            Backend::Dedicated(dedicated) => {
+                DedicatedPass { context, scanner, dedicated, big_request, streamed_keys }.run(cx, bytes)
+            }
+        }
+    }
+}
+
+/// Handles a client that has closed its side. Pending replies are still delivered, but blocking commands are not awaited.
+fn finish_half_closed(conn: &Connection) -> Flow {
+    let output = conn.client().output();
+    let state = conn.dedicated().map(DedicatedBackend::state);
+    let has_pending = !output.is_idle() || state.is_some_and(|state| !state.has_no_pending() && !state.is_blocking());
+    if has_pending && !output.is_broken() { wait_for_replies(output, 0) } else { Err(Stop::Close) }
+}

@@ -1,0 +1,60 @@
+//! What a pass over the client's input is given, and the reasons for which it stops.
+
+use crate::session::auth::Auth;
+use crate::session::client::{Client, ClientOutput};
+use crate::session::locks::SetNxFilter;
+use lockgate_acl::Authorizer;
+use lockgate_resp::commands::{CommandTable, DedicatedReason};
+use lockgate_resp::protocol::error::ProtocolError;
+use lockgate_resp::protocol::request::RequestFrame;
+
+/// The settings that hold for one pass over the client's input.
+#[derive(Clone, Copy)]
+pub struct PassContext<'a> {
+    pub client: &'a Client,
+    pub auth: &'a Auth,
+    pub table: &'a CommandTable,
+    pub filter: &'a SetNxFilter,
+    pub authorizer: &'a Authorizer,
+    /// `CLIENT PAUSE` is blocking writes on the upstream.
+    pub is_paused: bool,
+}
+
+/// Something that the session has to handle before it forwards more commands.
+pub enum Pause {
+    /// The next command runs as a step.
+    Step(RequestFrame),
+    /// The next command is incomplete and large enough to be streamed.
+    BigRequest,
+    /// The following commands need a dedicated link.
+    NeedsDedicatedLink(DedicatedReason),
+    ProtocolError(ProtocolError),
+    /// A command that must be buffered is too long.
+    TooLong,
+    /// The next element of an `EXEC` reply has to be produced locally.
+    LocalCommandDue,
+    /// The admission check or an identity sync has to run first.
+    NeedsAdmission,
+}
+
+/// Why forwarding has stopped before all complete commands were sent.
+pub enum Stop {
+    /// The remaining input must wait for replies or buffer space. The session is woken to retry.
+    Wait,
+    Pause(Pause),
+    Close,
+}
+
+pub type Flow<T = ()> = Result<T, Stop>;
+
+impl From<Pause> for Stop {
+    fn from(pause: Pause) -> Self {
+        Stop::Pause(pause)
+    }
+}
+
+/// Stops until at most `pending` replies are outstanding.
+pub fn wait_for_replies(output: &ClientOutput, pending: u64) -> Flow {
+    output.wake_when_pending(pending);
+    Err(Stop::Wait)
+}

@@ -1,0 +1,77 @@
+//! Limits a session's pending replies on shared links. Reply sizes are unknown in advance, and unread replies must be buffered because the
+//! link keeps serving others. The window therefore starts small, and grows for a client that fills it and gets short replies.
+
+/// The initial and minimum window, in replies. Most pipelines are shorter.
+const INITIAL_SIZE: u64 = 64;
+/// The maximum window, in replies.
+const MAX_SIZE: u64 = 4096;
+/// Limit on the window size multiplied by the recent mean reply size.
+const EXPECTED_REPLY_BYTES_MAX: u64 = 4 << 20;
+
+/// The adaptive limit on one session's pending replies.
+#[derive(Debug)]
+pub struct ReplyWindow {
+    size: u64,
+    /// The window has blocked the session since the last resize.
+    was_full: bool,
+}
+
+impl Default for ReplyWindow {
+    fn default() -> Self {
+        ReplyWindow { size: INITIAL_SIZE, was_full: false }
+    }
+}
+
+impl ReplyWindow {
+    /// How many more requests may be sent while `pending` replies are outstanding.
+    pub fn room(&self, pending: u64) -> u64 {
+        self.size.saturating_sub(pending)
+    }
+
+    /// Records that the window is full. Returns the number of pending replies at which the session should resume.
+    pub fn mark_full(&mut self) -> u64 {
+        self.was_full = true;
+        self.size / 2
+    }
+
+    /// If the window was full, doubles it, capped according to the mean size of the recent replies.
+    pub fn resize(&mut self, mean_reply_bytes: impl FnOnce() -> Option<u64>) {
+        if !std::mem::take(&mut self.was_full) {
+            return;
+        }
+        let Some(bytes) = mean_reply_bytes() else { return };
+        let fits = EXPECTED_REPLY_BYTES_MAX / bytes.max(1);
+        self.size = (self.size * 2).min(fits).clamp(INITIAL_SIZE, MAX_SIZE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_replies_grow_the_window_and_long_ones_shrink_it() {
+        let mut window = ReplyWindow::default();
+        assert_eq!((window.room(0), window.room(60), window.room(99)), (64, 4, 0));
+        for _ in 0..10 {
+            window.mark_full();
+            window.resize(|| Some(5));
+        }
+        assert_eq!(window.room(0), MAX_SIZE);
+        window.mark_full();
+        window.resize(|| Some(8 << 10));
+        assert_eq!(window.room(0), 512);
+        window.mark_full();
+        window.resize(|| Some(900 << 10));
+        assert_eq!(window.room(0), INITIAL_SIZE);
+    }
+
+    #[test]
+    fn a_window_that_was_never_full_keeps_its_initial_size() {
+        let mut window = ReplyWindow::default();
+        for _ in 0..1000 {
+            window.resize(|| Some(5));
+        }
+        assert_eq!(window.room(0), INITIAL_SIZE);
+    }
+}

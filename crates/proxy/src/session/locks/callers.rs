@@ -1,0 +1,85 @@
+//! The upstream callers with which a session's lock scripts are sent.
+
+use std::cell::Cell;
+
+use crate::session::auth::Auth;
+use crate::session::client::Client;
+use lockgate_acl::Authorizer;
+use lockgate_core::domain::{Db, Resp};
+use lockgate_engine::{Keepalives, RequestContext, SetNxAnswer};
+use lockgate_telemetry::events::EventClient;
+use lockgate_upstream::caller::LinkCaller;
+use lockgate_upstream::connect::{Identity, LinkKey};
+use lockgate_upstream::pools::Lane;
+
+/// One caller with the client's identity and one with Lockgate's.
+pub struct LockCallers {
+    pub client: LinkCaller,
+    service: LinkCaller,
+    pub by: EventClient,
+    db: Db,
+    pub resp: Resp,
+    key_version: u64,
+    pub set_nx_path: Cell<SetNxPath>,
+}
+
+impl LockCallers {
+    pub fn new(client: &Client, auth: &Auth) -> LockCallers {
+        let (router, &LinkKey { db, resp, .. }) = (client.worker().router(), auth.key());
+        // A Lockgate user was authorized locally, so Lockgate's identity replaces its mirror.
+        let identity = if auth.is_mirrored() { Identity::Service } else { auth.key().identity.clone() };
+        LockCallers {
+            // Lockgate parses the script replies itself, so RESP2 works for any client protocol.
+            client: router.caller(LinkKey { resp: Resp::V2, identity, db }, Lane::Locks),
+            service: router.service_caller(db),
+            by: EventClient { session: client.info().id, user: auth.user().into() },
+            db,
+            resp,
+            key_version: auth.key_version(),
+            set_nx_path: Cell::default(),
+        }
+    }
+
+    /// Whether the client's identity, database and protocol are still those of these callers.
+    pub fn is_current(&self, auth: &Auth) -> bool {
+        self.key_version == auth.key_version()
+    }
+
+    pub fn request_context(&self, keepalives: Keepalives, authorizer: Authorizer) -> RequestContext<LinkCaller> {
+        let EventClient { session, user } = self.by.clone();
+        RequestContext {
+            db: self.db,
+            session,
+            user,
+            caller: self.client.clone(),
+            service: self.service.clone(),
+            keepalives,
+            authorizer,
+        }
+    }
+}
+
+/// How the session's `SET NX` calls have been executed so far.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum SetNxPath {
+    /// No call has completed yet.
+    #[default]
+    Unknown,
+    LockEngine,
+    /// The upstream rejected the lock script, so the plain command was sent. In a pipeline, that fallback would run after later commands
+    /// unless they wait.
+    PlainCommand,
+}
+
+impl SetNxPath {
+    /// Records the result of a `SET NX` that ran as a step. The session's first one does, and so does every one after a fallback.
+    pub fn record(set_nx_path: &Cell<SetNxPath>, answer: &SetNxAnswer) {
+        match answer {
+            SetNxAnswer::Fallback => set_nx_path.set(SetNxPath::PlainCommand),
+            SetNxAnswer::Set | SetNxAnswer::NotSet if set_nx_path.get() == SetNxPath::Unknown => {
+                set_nx_path.set(SetNxPath::LockEngine);
+            }
+            _ => {}
+        }
+    }
+}

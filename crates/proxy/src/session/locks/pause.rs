@@ -1,0 +1,84 @@
+//! Holds back a `SET NX` during `CLIENT PAUSE`, because a blocked write would delay every session on its link.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use crate::session::auth::{switch_to_dedicated, upstream_user};
+use crate::session::backend::NOOP_WRITE;
+use crate::session::connection::Connection;
+use crate::session::error::{StepError, StepResult};
+use crate::wire::{MULTI, OK, split_args};
+use crate::worker::Worker;
+use lockgate_core::domain::Resp;
+use lockgate_resp::commands::DedicatedReason;
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::connect::{Identity, LinkKey};
+use lockgate_upstream::pools::Lane;
+
+/// How often a call blocked by `CLIENT PAUSE` checks whether the pause has ended.
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Waits until the pause ends. For a client without permission for `command`, returns the upstream's error immediately, as Redis does.
+pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult<Option<Vec<u8>>> {
+    if !conn.worker().shared().pause.is_paused() {
+        return Ok(None);
+    }
+    let worker = conn.worker().clone();
+    let pause = &worker.shared().pause;
+    let mut permission_check = pin!(check_permission(&worker, conn.key().clone(), command));
+    // `CLIENT PAUSE … ALL` also blocks a new link, so the permission cannot be checked.
+    let mut is_checked = pause.is_all_paused();
+    while pause.is_paused() {
+        if let Some(pause_count) = pause.start_probe() {
+            probe_pause_end(&worker, pause_count);
+        }
+        // Another client is waiting to redirect its invalidations here.
+        if conn.dedicated().is_none() && conn.info().needs_dedicated_link() {
+            Box::pin(switch_to_dedicated(conn, DedicatedReason::Tracking)).await?;
+        }
+        let next_poll = async {
+            tokio::select! {
+                biased;
+                reply = &mut permission_check, if !is_checked => Some(reply),
+                () = tokio::time::sleep(PAUSE_POLL_INTERVAL) => None,
+            }
+        };
+        match conn.while_connected(next_poll).await? {
+            Some(reply) if reply.starts_with(b"-NOPERM") => return Ok(Some(reply)),
+            reply => is_checked |= reply.is_some(),
+        }
+        if conn.client().output().peer_has_closed() {
+            return Err(StepError::Disconnected);
+        }
+    }
+    Ok(None)
+}
+
+/// Detects a pause that was ended directly on the upstream, by sending a no-op write that completes when the pause ends. Only other probes
+/// share its links.
+fn probe_pause_end(worker: &Worker, pause_count: u64) {
+    let (router, shared) = (worker.router(), worker.shared().clone());
+    let key = LinkKey { identity: Identity::Service, db: router.default_db(), resp: Resp::V2 };
+    let probe = router.caller(key, Lane::Scripts).call(NOOP_WRITE.to_vec());
+    tokio::task::spawn_local(async move {
+        if probe.await.is_ok_and(|reply| reply.starts_with(b":")) {
+            shared.pause.finish_probe(pause_count);
+        }
+    });
+}
+
+/// Sends a write during a pause, which gets an immediate reply only if it is denied. It is queued in a transaction that is never executed,
+/// in case the pause ends. If the client may not run `MULTI`, it is sent only after `ACL DRYRUN` shows a denial.
+async fn check_permission(worker: &Worker, key: LinkKey, command: &[u8]) -> Vec<u8> {
+    if let Ok(mut link) = worker.links().try_take_dedicated(&key).await {
+        let dry_run = [vec![b"ACL", &b"DRYRUN"[..], upstream_user(&key.identity)], split_args(command)].concat();
+        let is_queued = link.request(MULTI).await.is_ok_and(|reply| reply == OK);
+        // `ACL DRYRUN` returns a bulk string for a denial, and `+OK` otherwise.
+        if (is_queued || worker.call_as_service(&dry_run).await.is_ok_and(|reply| reply.starts_with(b"$")))
+            && let Ok(reply) = link.request(command).await
+        {
+            return reply;
+        }
+    }
+    std::future::pending().await
+}

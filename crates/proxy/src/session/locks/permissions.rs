@@ -1,0 +1,61 @@
+//! Checks the upstream's ACL for `LOCK.*` commands that have no key.
+
+use std::rc::Rc;
+
+use crate::session::auth::Auth;
+use crate::session::error::{StepError, StepResult};
+use crate::wire::{DISCARD, MULTI, as_slices, encoded, error_reply};
+use crate::worker::Worker;
+use lockgate_resp::commands::lock_permissions::RequiredPermission;
+use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+use lockgate_telemetry::events::AuditEvent;
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::connect::LinkKey;
+use lockgate_upstream::links::{DedicatedLinkError, Links};
+
+/// Asks the upstream whether the client has the permission that the command `name` needs. During an outage the command gets an error, and
+/// keeps its connection.
+pub async fn check_lock_permission(
+    worker: &Worker,
+    auth: &Auth,
+    name: &[u8],
+    needed: RequiredPermission,
+) -> StepResult {
+    let outage_error =
+        |error: CallError| StepError::reply(unavailable::error_with_outcome(error, CommandOutcome::TryAgain));
+    let links = worker.router().available_master();
+    match links.offline_info_permission(&auth.key().identity) {
+        // Read-only status commands stay available during an outage, when they are needed most.
+        Some((_, true)) if needed.is_info_permission() => return Ok(()),
+        Some((reason, _)) => return Err(outage_error(CallError::Unavailable(reason.to_string()))),
+        None => {}
+    }
+    let request = encoded(&as_slices(needed.probe));
+    let reply = match needed.has_effect {
+        true => check_in_discarded_transaction(&links, auth.key(), &request).await.map_err(CallError::Unavailable),
+        false => auth.call_upstream(request).await,
+    };
+    let Some(refusal) = needed.denial_error(name, &reply.map_err(outage_error)?) else { return Ok(()) };
+    if refusal.starts_with(b"NOPERM") {
+        auth.audit(&AuditEvent::denied(name, &refusal), auth.user());
+    }
+    Err(StepError::Reply(error_reply(refusal)))
+}
+
+/// Queues `request` in a transaction and discards it, so that the upstream checks permissions without running it. A user that may not run
+/// `MULTI` is denied. The error is the reason why the upstream is unavailable.
+async fn check_in_discarded_transaction(links: &Rc<Links>, key: &LinkKey, request: &[u8]) -> Result<Vec<u8>, String> {
+    let mut link = links.try_take_dedicated(key).await.map_err(|error| match error {
+        DedicatedLinkError::Unavailable(cause) => cause.0.to_string(),
+        error => unavailable::strip_error_code(&error.to_string()).to_owned(),
+    })?;
+    let opened = link.request(MULTI).await.map_err(|error| error.to_string())?;
+    if !opened.starts_with(b"+") {
+        return Ok(opened);
+    }
+    let reply = link.request(request).await.map_err(|error| error.to_string())?;
+    if link.request(DISCARD).await.map_err(|error| error.to_string())?.starts_with(b"+") {
+        links.return_dedicated(link);
+    }
+    Ok(reply)
+}

@@ -1,0 +1,175 @@
+//! Runs a client's commands on lock keys where a quorum decides about locks. The store chooses the masters.
+
+mod keys;
+mod transaction;
+
+use std::rc::Rc;
+
+pub use self::keys::{CommandLockKeys, StreamedKeyScanner, find_lock_keys, may_name_locks};
+pub use self::transaction::ends_lock_transaction;
+use self::transaction::{NO_SNAPSHOT_ERROR, ReplyOrError, exec_with_locks, queue_with_locks};
+use super::LockClient;
+use super::filter::SetNxFilter;
+use crate::session::auth::check_admission;
+use crate::session::connection::Connection;
+use crate::session::error::{Disconnected, StepResult};
+use crate::wire::{EXEC, MULTI, error_reply, error_text, normalized};
+use lockgate_core::domain::LockKey;
+use lockgate_resp::commands::lock_writes::KeyAccess;
+use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+use lockgate_store::quorum::{CommandRoute, MasterCallers, snapshot_request, split_snapshots};
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::caller::LinkCaller;
+use lockgate_upstream::connect::LinkKey;
+use lockgate_upstream::dedicated::DedicatedLink;
+use lockgate_upstream::links::Links;
+use lockgate_upstream::pools::Lane;
+
+const UNKNOWN_USER_ERROR: &str = "ERR a command on a lock key must run on every master of the quorum, but a failed HELLO left \
+                            this connection's user unknown; send AUTH or reconnect";
+
+/// Runs or refuses `command` if the first master cannot decide it alone; `false` if it can.
+pub async fn route_quorum_command(
+    conn: &mut Connection,
+    locks: &mut LockClient,
+    filter: &SetNxFilter,
+    command: &[u8],
+) -> StepResult<bool> {
+    if conn.dedicated().is_some_and(|dedicated| ends_lock_transaction(dedicated.state(), command)) {
+        return exec_with_locks(conn, locks).await;
+    }
+    if !filter.needs_quorum(command) {
+        return Ok(false);
+    }
+    conn.drain().await?;
+    let lock_keys = filter.command_lock_keys(command);
+    if let Some(dedicated) = conn.dedicated_mut() {
+        // The server itself refuses keys to subscribers and monitors.
+        if dedicated.modes().is_pubsub_only() || dedicated.modes().is_monitor() || dedicated.modes().is_opaque() {
+            return Ok(false);
+        }
+        if dedicated.state().changes().is_user_unknown() {
+            dedicated.reject(error_reply(UNKNOWN_USER_ERROR));
+            return Ok(true);
+        }
+        if dedicated.state().is_multi() {
+            let Some(lock_keys) = lock_keys else { return Ok(false) };
+            return queue_with_locks(conn, locks, lock_keys).await;
+        }
+    }
+    check_admission(conn).await?;
+    if conn.auth().must_authenticate() {
+        return Ok(false);
+    }
+    let request = normalized(command);
+    let reply = match lock_keys {
+        Some(lock_keys) => {
+            run_on_quorum(conn, locks.master_callers(conn.client(), conn.auth()), lock_keys, request).await?
+        }
+        None => Some(run_everywhere(conn, &[], &request, &[]).await?),
+    };
+    let Some(reply) = reply else { return Ok(false) };
+    if let Some(dedicated) = conn.dedicated_mut() {
+        dedicated.record_write_elsewhere();
+    }
+    conn.send_reply(&reply.unwrap_or_else(error_reply));
+    Ok(true)
+}
+
+/// `None` if the command is forwarded to the first master like any other.
+async fn run_on_quorum(
+    conn: &Connection,
+    masters: MasterCallers<LinkCaller>,
+    lock_keys: CommandLockKeys,
+    request: Vec<u8>,
+) -> Result<Option<ReplyOrError>, Disconnected> {
+    let (keys, lock_service) = (lock_keys.in_db(conn.key().db), conn.worker().lock_service().clone());
+    let CommandLockKeys { mut usage, are_undeclared, .. } = lock_keys;
+    // Only the first master can send invalidations to this connection.
+    let is_tracked =
+        !usage.access.is_write() && conn.dedicated().is_some_and(|dedicated| dedicated.modes().is_tracking());
+    usage.needs_first_master |= is_tracked || lock_service.script_uses_undeclared_keys(&request);
+    Ok(match conn.while_connected(lock_service.route(&masters, &keys, usage)).await? {
+        Err(line) if are_undeclared && line.starts_with("NOPERM") => None,
+        Err(line) => Some(Err(line)),
+        Ok(CommandRoute::FirstMaster) => None,
+        Ok(CommandRoute::Master(at)) => {
+            let caller = client_caller(conn);
+            let reply =
+                conn.while_connected(caller.masters().map_or(&caller, |masters| &masters[at]).call(request)).await?;
+            Some(reply.map_err(|error| unavailable::error_with_outcome(error, CommandOutcome::TryAgain)))
+        }
+        Ok(CommandRoute::AllMasters { ignored }) => {
+            let reply = run_everywhere(conn, &keys, &request, &ignored).await?;
+            if usage.access > KeyAccess::Update {
+                tokio::task::spawn_local(async move { lock_service.observe(&masters, &keys).await });
+            }
+            Some(reply)
+        }
+        Ok(CommandRoute::Replicated(mut pending)) => {
+            let (links, key) = (conn.worker().links(), conn.key().clone());
+            // A change that has reached the first master must reach the others.
+            conn.run_to_completion(async move {
+                let snapshot = snapshot_request(pending.keys());
+                let reply = match pending.run(run_between_snapshots(&links, &key, &request, &snapshot)).await {
+                    Ok(reply) => reply,
+                    // The user lacks a permission that only the snapshots need, and no quorum lock is at stake.
+                    Err(line) if line.starts_with("NOPERM") && (are_undeclared || pending.is_data_only()) => {
+                        return None;
+                    }
+                    Err(line) => return Some(Err(line)),
+                };
+                let Some((elements, changes)) = split_snapshots(&reply, &[0]) else {
+                    return Some(Err(NO_SNAPSHOT_ERROR.into()));
+                };
+                Some(lock_service.replicate(&masters, pending, changes).await.map(|()| elements.concat()))
+            })
+            .await?
+        }
+    })
+}
+
+async fn run_everywhere(
+    conn: &Connection,
+    keys: &[LockKey],
+    request: &[u8],
+    ignored: &[usize],
+) -> Result<ReplyOrError, Disconnected> {
+    conn.while_connected(conn.worker().lock_service().write_everywhere(&client_caller(conn), keys, request, ignored))
+        .await
+}
+
+/// A caller with the client's identity and protocol, so that replies can be forwarded unchanged.
+fn client_caller(conn: &Connection) -> LinkCaller {
+    conn.worker().router().caller(conn.key().clone(), Lane::Locks)
+}
+
+/// Runs `request` between two snapshots, in one transaction on the first master. Returns the reply to `EXEC`.
+async fn run_between_snapshots(links: &Rc<Links>, key: &LinkKey, request: &[u8], snapshot: &[u8]) -> ReplyOrError {
+    let mut link = links.try_take_dedicated(key).await.map_err(|error| error.to_string())?;
+    let reply = transact(&mut link, &[snapshot, request, snapshot]).await.map_err(|error| {
+        unavailable::error_with_outcome(
+            format_args!("the link to the first master broke: {error}"),
+            CommandOutcome::MaybeRun,
+        )
+    })?;
+    if reply.is_ok() {
+        links.return_dedicated(link);
+    }
+    reply
+}
+
+async fn transact(link: &mut DedicatedLink, commands: &[&[u8]]) -> std::io::Result<ReplyOrError> {
+    // Not pipelined: if MULTI is denied, the commands must not run.
+    if let Some(line) = error_text(&link.request(MULTI).await?) {
+        return Ok(Err(line));
+    }
+    commands.iter().for_each(|command| link.push(command));
+    link.push(EXEC);
+    let (mut refusal, mut reply) = (None, Vec::new());
+    for _ in 0..=commands.len() {
+        reply = link.request(b"").await?;
+        refusal = refusal.or_else(|| error_text(&reply));
+    }
+    Ok(refusal.map_or(Ok(reply), Err))
+}

@@ -1,0 +1,151 @@
+//! A client's transaction that writes lock keys of a quorum. It runs on the first master. Lockgate queues a snapshot before the first
+//! write of each key and another one at the end, removes them from the reply, and copies the difference to the other masters.
+
+use super::keys::CommandLockKeys;
+use crate::session::backend::{ConnectionState, QueuedSnapshots};
+use crate::session::connection::Connection;
+use crate::session::error::{Disconnected, StepError, StepResult};
+use crate::session::locks::LockClient;
+use crate::wire::{EXEC, error_reply, error_text};
+use lockgate_core::domain::LockKey;
+use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
+use lockgate_resp::protocol::args::args;
+use lockgate_store::quorum::{CommandRoute, MasterCallers, PendingReplication, snapshot_request, split_snapshots};
+use lockgate_upstream::caller::LinkCaller;
+
+/// Maximum number of lock keys that one transaction may write.
+const KEYS_MAX: usize = 1024;
+
+/// Maximum total size of those key names.
+const NAME_BYTES_MAX: usize = 1 << 20;
+
+const CONNECTION_COMMAND_ERROR: &str = "on a quorum, a transaction that writes lock keys cannot contain connection commands \
+                                  such as SELECT, CLIENT or SUBSCRIBE, or run on a subscribed connection";
+
+pub const NO_SNAPSHOT_ERROR: &str = "ERR the command has run on the first master of the quorum, but its lock keys \
+                                      could not be read; see 'Upstream permissions' in docs/operations.md";
+
+/// A reply, or an error line without the leading `-`.
+pub type ReplyOrError = Result<Vec<u8>, String>;
+
+/// Whether `command` is the `EXEC` of a transaction that writes lock keys.
+pub fn ends_lock_transaction(state: &ConnectionState, command: &[u8]) -> bool {
+    let mut argv = args(command);
+    state.queue().snapshots.is_some()
+        && argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"))
+        && argv.next().is_none()
+}
+
+/// Prepares the open transaction for a command on `lock_keys`. Returns whether the command was refused.
+pub async fn queue_with_locks(
+    conn: &mut Connection,
+    locks: &mut LockClient,
+    lock_keys: CommandLockKeys,
+) -> StepResult<bool> {
+    let (keys, usage) = (lock_keys.in_db(conn.key().db), LockKeyUse { needs_first_master: true, ..lock_keys.usage });
+    let mut access = Ok(usage.access);
+    if !usage.access.writes_strings() {
+        let masters = locks.master_callers(conn.client(), conn.auth());
+        access = match conn.while_connected(conn.worker().lock_service().route(&masters, &keys, usage)).await? {
+            Ok(CommandRoute::Replicated(_)) => Ok(KeyAccess::Update),
+            Ok(_) => return Ok(false),
+            Err(line) => Err(line),
+        };
+    }
+    let Some(dedicated) = conn.dedicated_mut() else { return Ok(false) };
+    match access.and_then(|access| add_snapshot(dedicated.state_mut(), keys, access)) {
+        Ok(new_keys) if new_keys.is_empty() => Ok(false),
+        // If the server refuses the snapshot, it aborts the transaction.
+        Ok(new_keys) => error_text(&conn.call_on_dedicated(&snapshot_request(&new_keys)).await?)
+            .map_or(Ok(false), |line| Err(StepError::reply(line))),
+        Err(line) => {
+            dedicated.reject(error_reply(line));
+            Ok(true)
+        }
+    }
+}
+
+/// Records a snapshot of those `keys` that the transaction has not written yet, and returns them.
+fn add_snapshot(
+    state: &mut ConnectionState,
+    mut keys: Vec<LockKey>,
+    access: KeyAccess,
+) -> Result<Vec<LockKey>, String> {
+    if state.queue().tracked_count() > 0 || state.modes().is_subscribed() {
+        return Err(format!("ERR {CONNECTION_COMMAND_ERROR}"));
+    }
+    let position = state.queue().len() as usize;
+    let snapshots =
+        state.snapshots_mut().get_or_insert(QueuedSnapshots { keys: Vec::new(), positions: Vec::new(), access });
+    snapshots.access = snapshots.access.max(access);
+    keys.retain(|key| !snapshots.keys.contains(key));
+    if keys.is_empty() {
+        return Ok(keys);
+    }
+    let name_bytes: usize = snapshots.keys.iter().chain(&keys).map(|key| key.name.len()).sum();
+    if snapshots.keys.len() + keys.len() > KEYS_MAX || name_bytes > NAME_BYTES_MAX {
+        return Err(format!(
+            "ERR on a quorum, a transaction can write at most {KEYS_MAX} lock keys with {NAME_BYTES_MAX} bytes of names; split it"
+        ));
+    }
+    snapshots.keys.extend_from_slice(&keys);
+    snapshots.positions.push(position);
+    Ok(keys)
+}
+
+/// Runs the `EXEC` of a transaction with snapshots; `false` if it is forwarded because nothing will run.
+pub async fn exec_with_locks(conn: &mut Connection, locks: &mut LockClient) -> StepResult<bool> {
+    conn.drain().await?;
+    let queue = conn.dedicated().map(|dedicated| dedicated.state().queue());
+    let Some(queue) = queue.filter(|queue| !queue.is_aborted()) else { return Ok(false) };
+    let Some(QueuedSnapshots { keys, positions, access }) = queue.snapshots.clone() else { return Ok(false) };
+    let masters = locks.master_callers(conn.client(), conn.auth());
+    let route = if queue.tracked_count() > 0 {
+        Err(CONNECTION_COMMAND_ERROR.to_owned())
+    } else {
+        let usage = LockKeyUse { needs_first_master: true, is_exec: true, ..LockKeyUse::lock_keys_only(access) };
+        conn.while_connected(conn.worker().lock_service().route(&masters, &keys, usage)).await?
+    };
+    let reason = match route {
+        Ok(CommandRoute::Replicated(pending)) => {
+            let reply = exec_and_replicate(conn, masters, pending, &positions).await?;
+            conn.send_reply(&reply.unwrap_or_else(error_reply));
+            return Ok(true);
+        }
+        Ok(_) => "its lock keys cannot be copied to the other masters".to_owned(),
+        Err(reason) => reason,
+    };
+    if let Some(dedicated) = conn.dedicated_mut() {
+        dedicated.discard(error_reply(format!("EXECABORT Transaction discarded because of: {reason}")));
+    }
+    Ok(true)
+}
+
+async fn exec_and_replicate(
+    conn: &mut Connection,
+    masters: MasterCallers<LinkCaller>,
+    mut pending: PendingReplication,
+    positions: &[usize],
+) -> Result<ReplyOrError, Disconnected> {
+    let snapshot = snapshot_request(pending.keys());
+    let exec = async {
+        conn.call_on_dedicated(&snapshot).await?;
+        conn.call_on_dedicated(EXEC).await
+    };
+    let reply = pending.run(exec).await?;
+    if let Some(dedicated) = conn.dedicated_mut() {
+        dedicated.record_internal_exec();
+    }
+    // An error, or nil because a watched key has changed.
+    if !reply.starts_with(b"*") || reply.starts_with(b"*-1") {
+        return Ok(Ok(reply));
+    }
+    let Some((elements, changes)) = split_snapshots(&reply, positions) else {
+        return Ok(Err(NO_SNAPSHOT_ERROR.into()));
+    };
+    let reply = [format!("*{}\r\n", elements.len()).as_bytes(), &elements.concat()].concat();
+    let lock_service = conn.worker().lock_service().clone();
+    // A change that has reached the first master must reach the others.
+    conn.run_to_completion(async move { lock_service.replicate(&masters, pending, changes).await.map(|()| reply) })
+        .await
+}

@@ -1,0 +1,191 @@
+//! The state that all workers share.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::clients::{ClientPause, OutboxBudget, Registry};
+use crate::drain::Drain;
+use crate::settings::{deadlock_mode, lock_limits, lock_rules, victim_policy};
+use crate::users::{Accounts, AuthThrottle};
+use crate::warmup::WarmupChannels;
+use lockgate_config::url::Upstream;
+use lockgate_config::{Config, LiveConfig, Networks, UnavailablePolicy};
+use lockgate_engine::{LockService, LockSettings};
+use lockgate_health::webhook::Webhook;
+use lockgate_tls::ServerTls;
+use lockgate_upstream::breaker::Thresholds;
+use lockgate_upstream::links::LinkSettings;
+use lockgate_upstream::servers::Servers;
+use lockgate_upstream::topology::{MasterSource, Topology};
+
+/// The limit on buffered replies of all clients, as a multiple of the limit per client.
+const TOTAL_OUTPUT_FACTOR: usize = 4;
+
+/// The master name used in the Redis documentation and in most client configurations.
+const DEFAULT_MASTER_NAME: &str = "mymaster";
+
+/// Requirements for new client connections.
+#[derive(Debug, Default)]
+pub struct AcceptSettings {
+    /// `None` if there is no TLS listener.
+    pub tls: Option<Arc<ServerTls>>,
+    /// Time limit for the PROXY header and for the TLS handshake; zero means no limit.
+    pub handshake_timeout: Duration,
+    /// Connections from these networks must start with a PROXY header.
+    pub trusted_proxies: Option<Networks>,
+}
+
+/// The state shared by all workers.
+pub struct SharedState {
+    /// Publishes the current master.
+    pub topology: Topology,
+    pub live_config: Arc<LiveConfig>,
+    pub link_settings: LinkSettings,
+    pub registry: Arc<Registry>,
+    pub pause: ClientPause,
+    /// Lockgate's own ACL users, if any are configured.
+    pub accounts: Option<Arc<Accounts>>,
+    pub lock_service: Arc<LockService>,
+    pub dedicated_in_use: Arc<AtomicUsize>,
+    /// The state of each upstream server.
+    pub servers: Servers,
+    pub warmups: WarmupChannels,
+    /// While the upstream is unavailable, close client connections instead of replying with errors.
+    pub close_when_unavailable: Arc<AtomicBool>,
+    /// Clients use the credentials in the upstream's URL without authenticating.
+    pub trust_clients: bool,
+    /// The address announced to clients; `None` means the one that each connected to.
+    pub announce_address: Option<String>,
+    /// The master name reported to clients that use Lockgate as a Sentinel.
+    pub master_name: String,
+    /// The limit on buffered replies per client, in bytes.
+    pub output_max_bytes: usize,
+    /// Tracks and limits the buffered replies of all clients together.
+    pub outboxes: Arc<OutboxBudget>,
+    /// A client whose host is unresponsive for this long is disconnected.
+    pub client_timeout: Duration,
+    pub accept_settings: AcceptSettings,
+    /// A client that sends no command for this long is disconnected; zero disables the timeout.
+    pub idle_timeout: Duration,
+    /// The webhook that receives this node's events.
+    pub events_webhook: Option<Webhook>,
+    pub auth_throttle: AuthThrottle,
+    /// The number of workers that are accepting connections.
+    pub accepting_workers: AtomicUsize,
+    /// Set at shutdown, after the listeners have closed. Idle sessions then end.
+    pub is_draining: AtomicBool,
+    /// Set before `is_draining`.
+    pub drain: OnceLock<Drain>,
+}
+
+/// Builds the state that all workers share.
+pub fn build_shared_state(
+    config: &Config,
+    live: Arc<LiveConfig>,
+    authority: MasterSource,
+    locks: LockSettings,
+    links: LinkSettings,
+    tls: Option<Arc<ServerTls>>,
+) -> Arc<SharedState> {
+    let clock = locks.clock.clone();
+    let lock_service = LockService::new(locks);
+    let registry = Registry::new(config.limits.connections, config.limits.connections_per_address);
+    let accounts = Accounts::from_config(config, clock, &registry);
+    if let Some(accounts) = accounts.clone() {
+        live.on_reload(move |config| accounts.reload(&config.acl));
+    }
+    let dedicated_in_use = Arc::new(AtomicUsize::new(0));
+    lock_service.health().set_pool(dedicated_in_use.clone(), config.links.own_max);
+    let health = &config.health;
+    let servers = Servers::new(Thresholds { failures: health.error_threshold, successes: health.recovery_threshold });
+    lock_service.health().set_servers(servers.clone());
+    // Weak, because the lock service holds `servers`.
+    let weak_service = Arc::downgrade(&lock_service);
+    servers.on_change(move |change| {
+        if let Some(lock_service) = weak_service.upgrade() {
+            lock_service.on_breaker_change(change);
+        }
+    });
+    let close_when_unavailable = Arc::new(AtomicBool::new(config.when_away == UnavailablePolicy::Close));
+    apply_config_changes(config, &live, lock_service.clone(), registry.clone(), close_when_unavailable.clone());
+    let weak_config = Arc::downgrade(&live);
+    lock_service.set_config_handler(move |pairs| match weak_config.upgrade() {
+        Some(live) => live.set(pairs),
+        None => Err("this node is shutting down".to_owned()),
+    });
+    if config.events.webhook.is_some() {
+        // Create the outbox before any worker can grant a lock.
+        lock_service.events().webhook_outbox();
+    }
+    let links = LinkSettings { name: shared_link_name(lock_service.node()), ..links };
+    Arc::new(SharedState {
+        topology: Topology::new(authority),
+        live_config: live,
+        link_settings: links,
+        registry,
+        pause: ClientPause::new(),
+        accounts,
+        lock_service,
+        dedicated_in_use,
+        servers,
+        warmups: WarmupChannels::default(),
+        trust_clients: config.trust_clients,
+        announce_address: config.nodes.announce.clone(),
+        master_name: match (&config.nodes.master_name, &config.upstream) {
+            (Some(name), _) => name.clone(),
+            (None, Upstream::Sentinel(sentinels)) => sentinels.name.clone(),
+            (None, _) => DEFAULT_MASTER_NAME.to_owned(),
+        },
+        close_when_unavailable,
+        output_max_bytes: config.limits.output_buffer.0,
+        outboxes: Arc::new(OutboxBudget::new(config.limits.output_buffer.0.saturating_mul(TOTAL_OUTPUT_FACTOR))),
+        client_timeout: config.client_timeout.unwrap_or_default(),
+        accept_settings: AcceptSettings {
+            tls,
+            handshake_timeout: config.limits.handshake_timeout.unwrap_or_default(),
+            trusted_proxies: config.limits.proxy_protocol.then(|| config.limits.proxy_trusted.clone()),
+        },
+        idle_timeout: config.limits.idle_timeout.unwrap_or_default(),
+        events_webhook: config.events.webhook.clone(),
+        auth_throttle: AuthThrottle::new(config.limits.auth_delay.unwrap_or_default()),
+        accepting_workers: AtomicUsize::new(0),
+        is_draining: AtomicBool::new(false),
+        drain: OnceLock::new(),
+    })
+}
+
+/// Applies the reloadable settings whenever the configuration changes.
+fn apply_config_changes(
+    config: &Config,
+    live: &LiveConfig,
+    lock_service: Arc<LockService>,
+    registry: Arc<Registry>,
+    close_when_unavailable: Arc<AtomicBool>,
+) {
+    let rule_settings_of = |config: &Config| (config.mode, config.lock_keys.clone(), config.lock_scripts.clone());
+    let rule_settings = Mutex::new(rule_settings_of(config));
+    live.on_change(move |config| {
+        lock_service.set_limits(&lock_limits(config));
+        lock_service.user_limits().replace(&config.acl.limits);
+        let mut rule_settings = rule_settings.lock();
+        // Replace the rules only if they changed, so that they keep their counters.
+        let new_settings = rule_settings_of(config);
+        if *rule_settings != new_settings {
+            lock_service.set_rules(lock_rules(config));
+            *rule_settings = new_settings;
+        }
+        lock_service.set_fallback_allowed(config.fallback);
+        lock_service.set_deadlock_policy(deadlock_mode(config), victim_policy(config));
+        registry.set_max_clients(config.limits.connections);
+        close_when_unavailable.store(config.when_away == UnavailablePolicy::Close, Ordering::Relaxed);
+    });
+}
+
+/// The name of shared links in the upstream's `CLIENT LIST`. Client names must be ASCII without spaces.
+fn shared_link_name(node: &str) -> Arc<str> {
+    let sanitized = node.chars().map(|letter| if letter.is_ascii_graphic() { letter } else { '_' });
+    "lockgate:".chars().chain(sanitized).collect::<String>().into()
+}

@@ -1,0 +1,176 @@
+//! Naming and cleanup of mirror users, which Lockgate creates on the upstream because only the server can authorize the commands in a
+//! script. A mirror's name includes a hash of its rules, so nodes with different rules for one user do not share a mirror.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::wire::{as_slices, encoded};
+use lockgate_acl as access;
+use lockgate_acl::{PasswordHash, User, Users};
+use lockgate_upstream::call::Caller;
+
+/// The prefix of every mirror user's name.
+const PREFIX: &[u8] = b"lockgate:";
+/// Number of hex digits of the rules' hash in the name.
+const NAME_HASH_LEN: usize = 16;
+/// Maximum number of tracked outdated mirrors. Beyond it, the oldest stay on the upstream until it restarts.
+const OUTDATED_MAX: usize = 1024;
+/// How often to check whether outdated mirrors still have connections.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The name and ACL rules of a user's mirror on the upstream.
+pub struct Mirror {
+    pub name: Vec<u8>,
+    pub rules: Vec<Vec<u8>>,
+}
+
+impl Mirror {
+    pub fn for_user(user: &User, users: &Users) -> Mirror {
+        let rules = access::mirror_rules(user, users.catalog());
+        let hash = PasswordHash::from_password(&rules.join(&b' ')).hex();
+        Mirror { name: [PREFIX, user.name(), b":", &hash.as_bytes()[..NAME_HASH_LEN]].concat(), rules }
+    }
+}
+
+/// A mirror whose rules no Lockgate user has any more.
+struct OutdatedUser {
+    name: Vec<u8>,
+    /// The Lockgate user was deleted, so the mirror is deleted without waiting for its connections to close.
+    is_deleted: bool,
+    /// The mirror had no connections at the last check. One check is not enough, because a connection may be opening.
+    was_unused: bool,
+}
+
+/// Mirror users to delete from the upstream.
+#[derive(Default)]
+pub struct OutdatedUsers {
+    users: Mutex<Vec<OutdatedUser>>,
+    is_cleanup_running: AtomicBool,
+}
+
+impl OutdatedUsers {
+    /// Records the mirrors that become outdated when `after` replaces `before`.
+    pub fn record_change(&self, before: &Users, after: &Users) {
+        let has_same_commands = std::sync::Arc::ptr_eq(before.catalog(), after.catalog());
+        for user in before.iter().filter(|user| access::needs_mirror(user, before.catalog())) {
+            let current = after.get(user.name());
+            if has_same_commands && current.is_some_and(|current| current == user) {
+                continue;
+            }
+            let name = Mirror::for_user(user, before).name;
+            if current.is_none_or(|current| Mirror::for_user(current, after).name != name) {
+                self.add(OutdatedUser { name, is_deleted: current.is_none(), was_unused: false });
+            }
+        }
+    }
+
+    fn add(&self, user: OutdatedUser) {
+        let mut users = self.users.lock();
+        users.retain(|known| known.name != user.name);
+        if users.len() == OUTDATED_MAX {
+            users.remove(0);
+        }
+        users.push(user);
+    }
+
+    /// Cancels the deletion of a mirror that is needed again.
+    pub fn cancel_deletion(&self, name: &[u8]) {
+        self.users.lock().retain(|known| known.name != name);
+    }
+
+    /// Removes the mirrors of deleted users and returns their `ACL DELUSER` command; `None` if there are none.
+    pub fn take_deleted(&self) -> Option<Vec<u8>> {
+        let deleted = self.users.lock().extract_if(.., |user| user.is_deleted).map(|user| user.name).collect();
+        deluser_command(deleted)
+    }
+
+    /// Removes the mirrors that had no connections in two consecutive checks and returns their `ACL DELUSER` command. `clients` is the
+    /// reply to `CLIENT LIST`.
+    fn take_unused(&self, clients: &[u8]) -> Option<Vec<u8>> {
+        let is_used = |name: &[u8]| memchr::memmem::find(clients, &[b" user=", name, b" "].concat()).is_some();
+        let mut users = self.users.lock();
+        let unused = users.extract_if(.., |user| {
+            let was_unused = std::mem::replace(&mut user.was_unused, !is_used(&user.name));
+            was_unused && user.was_unused
+        });
+        deluser_command(unused.map(|user| user.name).collect())
+    }
+
+    /// Returns `true` if there are outdated mirrors and no cleanup is running. The caller must then run [`OutdatedUsers::run_cleanup`].
+    pub fn try_start_cleanup(&self) -> bool {
+        !self.users.lock().is_empty() && !self.is_cleanup_running.swap(true, Ordering::AcqRel)
+    }
+
+    /// Deletes outdated mirrors as they become unused. Returns when none are left or the upstream refuses `CLIENT LIST`.
+    pub async fn run_cleanup<C: Caller>(&self, upstream: C) {
+        while !self.users.lock().is_empty() {
+            tokio::time::sleep(CLEANUP_INTERVAL).await;
+            let Ok(clients) = upstream.call(encoded(&[b"CLIENT", b"LIST"])).await else { continue };
+            if clients.starts_with(b"-") {
+                self.users.lock().clear();
+            }
+            if let Some(deluser_command) = self.take_unused(&clients) {
+                let _ = upstream.call(deluser_command).await;
+            }
+        }
+        self.is_cleanup_running.store(false, Ordering::Release);
+    }
+}
+
+fn deluser_command(names: Vec<Vec<u8>>) -> Option<Vec<u8>> {
+    (!names.is_empty()).then(|| encoded(&[vec![&b"ACL"[..], b"DELUSER"], as_slices(&names)].concat()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use lockgate_acl::{Catalog, Dialect};
+    use lockgate_resp::protocol::args::args;
+
+    fn users(text: &str) -> Users {
+        Users::load(text.as_bytes(), "", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("valid ACL rules")
+    }
+
+    fn name(text: &str, user: &[u8]) -> Vec<u8> {
+        let users = users(text);
+        Mirror::for_user(users.get(user).expect("the user exists"), &users).name
+    }
+
+    #[test]
+    fn mirror_name_depends_on_rules_but_not_on_password() {
+        let one = name("user app on >pw ~app:* +eval", b"app");
+        assert_eq!(one, name("user app on >other ~app:* +eval", b"app"));
+        assert_ne!(one, name("user app on >pw ~app:* ~secret +eval", b"app"));
+        assert!(one.starts_with(b"lockgate:app:"));
+    }
+
+    #[test]
+    fn unused_outdated_mirrors_are_deleted() {
+        let (outdated, before) = (OutdatedUsers::default(), "user app on nopass ~a +eval\nuser b on nopass ~b +eval");
+        outdated.record_change(&users(before), &users("user app on nopass ~c +eval"));
+        let parse_args = |command: Vec<u8>| args(&command).map(<[u8]>::to_vec).collect::<Vec<_>>();
+        let deleted = outdated.take_deleted().map(parse_args).expect("b was deleted");
+        assert_eq!(deleted[2..], [name(before, b"b")]);
+        let app = name(before, b"app");
+        let client_list = [b"id=1 user=", &*app, b" redir=-1\n"].concat();
+        assert_eq!(
+            (outdated.take_unused(b""), outdated.take_unused(&client_list)),
+            (None, None),
+            "the mirror is in use"
+        );
+        assert_eq!(outdated.take_unused(b""), None, "one check is not enough");
+        assert!(outdated.try_start_cleanup() && !outdated.try_start_cleanup());
+        assert_eq!(
+            outdated.take_unused(b"").map(parse_args).expect("the mirror is unused")[2..],
+            *std::slice::from_ref(&app)
+        );
+        outdated.record_change(&users(before), &users("user app on nopass ~c +eval"));
+        assert!(outdated.take_deleted().is_some());
+        outdated.cancel_deletion(&app);
+        assert_eq!((outdated.take_unused(b""), outdated.take_unused(b"")), (None, None), "rules were changed back");
+    }
+}

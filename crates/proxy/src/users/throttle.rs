@@ -1,0 +1,225 @@
+//! Throttles authentication by source address: each wrong password increases the delay before the next attempt. The delay comes before the
+//! password check, so reconnecting does not avoid it.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Number of wrong passwords per address that cause no delay, to allow for typos.
+const FREE_FAILURES: u32 = 3;
+/// The delay after the first failure beyond `FREE_FAILURES`. It doubles with each further failure.
+const FIRST_DELAY: Duration = Duration::from_millis(50);
+/// An attempt is rejected if it would wait longer than this multiple of the maximum delay behind other attempts from its address.
+const MAX_WAIT_FACTOR: u32 = 5;
+/// An address's failure count decreases by one per this interval.
+const FAILURE_DECAY_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of tracked addresses. The one with the oldest failure is evicted.
+const ADDRESSES_MAX: usize = 10_000;
+
+/// Maximum number of remembered valid credentials. The set is cleared when it is full.
+const VALID_CREDENTIALS_MAX: usize = 4096;
+
+/// Authentication delays per source address, shared by all workers.
+#[derive(Debug, Default)]
+pub struct AuthThrottle {
+    /// Maximum delay between attempts; zero disables throttling.
+    delay_max: Duration,
+    /// The size of `addresses`, so that the mutex can be skipped while the map is empty.
+    address_count: AtomicUsize,
+    addresses: Mutex<HashMap<IpAddr, AddressState>>,
+    /// Keyed hashes of credentials that were accepted.
+    valid_credentials: Mutex<HashSet<u64>>,
+    hasher: RandomState,
+    /// Total number of wrong passwords from all addresses.
+    total_failures: AtomicU64,
+}
+
+#[derive(Debug)]
+struct AddressState {
+    failures: u32,
+    /// When the failure count last changed.
+    updated_at: Instant,
+    /// The earliest time at which the next attempt is checked.
+    next_attempt_at: Instant,
+}
+
+/// Too many attempts from this address are already waiting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TooManyAttempts {
+    /// How long to wait before retrying.
+    pub retry_after: Duration,
+}
+
+impl AuthThrottle {
+    /// `delay_max` caps the delay between attempts; zero disables throttling.
+    pub fn new(delay_max: Duration) -> AuthThrottle {
+        AuthThrottle { delay_max, ..AuthThrottle::default() }
+    }
+
+    /// Returns the address if it is subject to throttling. Loopback is exempt: local processes are trusted, and all clients of a local
+    /// relay would share one address.
+    fn throttled_address(&self, address: Option<IpAddr>) -> Option<IpAddr> {
+        address.filter(|address| !address.is_loopback() && !self.delay_max.is_zero())
+    }
+
+    /// Remembers accepted credentials, so that clients using them are not delayed by other clients' failures from the same address.
+    pub fn record_success(&self, credentials: &impl Hash) {
+        let mut valid_credentials = self.valid_credentials.lock();
+        if valid_credentials.len() >= VALID_CREDENTIALS_MAX {
+            valid_credentials.clear();
+        }
+        valid_credentials.insert(self.hasher.hash_one(credentials));
+    }
+
+    /// Whether these credentials were accepted before. They must still be checked.
+    pub fn was_accepted_before(&self, credentials: &impl Hash) -> bool {
+        // The result is irrelevant while no address is throttled.
+        self.address_count.load(Ordering::Acquire) > 0
+            && self.valid_credentials.lock().contains(&self.hasher.hash_one(credentials))
+    }
+
+    /// Reserves the next attempt slot for `address` and returns how long to wait for it.
+    pub fn reserve_attempt(&self, address: Option<IpAddr>, now: Instant) -> Result<Duration, TooManyAttempts> {
+        let Some(address) = self.throttled_address(address).filter(|_| self.address_count.load(Ordering::Acquire) > 0)
+        else {
+            return Ok(Duration::ZERO);
+        };
+        let mut addresses = self.addresses.lock();
+        let Some(state) = addresses.get_mut(&address) else { return Ok(Duration::ZERO) };
+        state.decay(now);
+        if state.failures == 0 {
+            addresses.remove(&address);
+            self.address_count.store(addresses.len(), Ordering::Release);
+            return Ok(Duration::ZERO);
+        }
+        let delay = delay(state.failures).min(self.delay_max);
+        if delay.is_zero() {
+            return Ok(Duration::ZERO);
+        }
+        let slot = state.next_attempt_at.max(now);
+        let wait = slot - now;
+        if wait > self.delay_max * MAX_WAIT_FACTOR {
+            return Err(TooManyAttempts { retry_after: wait });
+        }
+        state.next_attempt_at = slot + delay;
+        Ok(wait)
+    }
+
+    /// Total number of wrong passwords since startup.
+    pub fn total_failures(&self) -> u64 {
+        self.total_failures.load(Ordering::Relaxed)
+    }
+
+    pub fn record_failure(&self, address: Option<IpAddr>, now: Instant) {
+        self.total_failures.fetch_add(1, Ordering::Relaxed);
+        let Some(address) = self.throttled_address(address) else { return };
+        let mut addresses = self.addresses.lock();
+        if addresses.len() >= ADDRESSES_MAX && !addresses.contains_key(&address) {
+            let oldest = addresses.iter().min_by_key(|(_, state)| state.updated_at).map(|(address, _)| *address);
+            oldest.map(|address| addresses.remove(&address));
+        }
+        let state =
+            addresses.entry(address).or_insert(AddressState { failures: 0, updated_at: now, next_attempt_at: now });
+        state.decay(now);
+        state.failures = state.failures.saturating_add(1).min(FREE_FAILURES + 10);
+        state.updated_at = now;
+        state.next_attempt_at = state.next_attempt_at.max(now + delay(state.failures).min(self.delay_max));
+        self.address_count.store(addresses.len(), Ordering::Release);
+    }
+}
+
+impl AddressState {
+    fn decay(&mut self, now: Instant) {
+        let passed = now.saturating_duration_since(self.updated_at).as_secs() / FAILURE_DECAY_INTERVAL.as_secs();
+        let forgotten = u32::try_from(passed).unwrap_or(u32::MAX).min(self.failures);
+        self.failures -= forgotten;
+        self.updated_at += FAILURE_DECAY_INTERVAL * forgotten;
+    }
+}
+
+fn delay(failures: u32) -> Duration {
+    match failures.checked_sub(FREE_FAILURES + 1) {
+        None => Duration::ZERO,
+        Some(doublings) => FIRST_DELAY.saturating_mul(1 << doublings.min(16)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLIENT_IP: Option<IpAddr> = Some(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 9)));
+    const MS: Duration = Duration::from_millis(1);
+
+    fn fail_attempt(throttle: &AuthThrottle, now: &mut Instant) -> Duration {
+        let wait = throttle.reserve_attempt(CLIENT_IP, *now).expect("the attempt is accepted");
+        *now += wait;
+        throttle.record_failure(CLIENT_IP, *now);
+        wait
+    }
+
+    #[test]
+    fn each_further_wrong_password_makes_the_next_one_wait_longer_up_to_a_bound() {
+        let (throttle, mut now) = (AuthThrottle::new(2000 * MS), Instant::now());
+        let waits: Vec<u128> = (0..14).map(|_| fail_attempt(&throttle, &mut now).as_millis()).collect();
+        assert_eq!(waits, [0, 0, 0, 0, 50, 100, 200, 400, 800, 1600, 2000, 2000, 2000, 2000]);
+        let other_ip = Some("192.0.2.1".parse().expect("an address"));
+        assert_eq!(throttle.reserve_attempt(other_ip, now), Ok(Duration::ZERO), "other addresses are not delayed");
+        assert_eq!(throttle.reserve_attempt(None, now), Ok(Duration::ZERO), "unix sockets are not delayed");
+        let (disabled, local) = (AuthThrottle::new(Duration::ZERO), Some(std::net::Ipv4Addr::LOCALHOST.into()));
+        for _ in 0..20 {
+            assert_eq!(fail_attempt(&disabled, &mut now), Duration::ZERO, "throttling is disabled");
+            throttle.record_failure(local, now);
+            assert_eq!(throttle.reserve_attempt(local, now), Ok(Duration::ZERO), "loopback is not delayed");
+        }
+    }
+
+    #[test]
+    fn parallel_attempts_share_one_delay_queue() {
+        let (throttle, mut now) = (AuthThrottle::new(2000 * MS), Instant::now());
+        for _ in 0..20 {
+            fail_attempt(&throttle, &mut now);
+        }
+        let slots: Vec<_> = (0..20).map(|_| throttle.reserve_attempt(CLIENT_IP, now)).collect();
+        assert_eq!(slots[..3], [Ok(2000 * MS), Ok(4000 * MS), Ok(6000 * MS)]);
+        assert_eq!(slots[5], Err(TooManyAttempts { retry_after: 12_000 * MS }));
+        assert_eq!(slots[19], Err(TooManyAttempts { retry_after: 12_000 * MS }), "rejected attempts reserve no slot");
+    }
+
+    #[test]
+    fn failures_decay_over_time() {
+        let (throttle, mut now) = (AuthThrottle::new(2000 * MS), Instant::now());
+        for _ in 0..40 {
+            fail_attempt(&throttle, &mut now);
+        }
+        now += FAILURE_DECAY_INTERVAL * 10 + MS;
+        assert_eq!(throttle.reserve_attempt(CLIENT_IP, now), Ok(Duration::ZERO));
+        now += FAILURE_DECAY_INTERVAL * 4;
+        assert_eq!(throttle.reserve_attempt(CLIENT_IP, now), Ok(Duration::ZERO));
+        assert_eq!(throttle.address_count.load(Ordering::Relaxed), 0, "the entry is removed");
+    }
+
+    #[test]
+    fn accepted_credentials_are_remembered() {
+        let throttle = AuthThrottle::new(2000 * MS);
+        throttle.record_success(&("ann", "secret"));
+        throttle.record_failure(CLIENT_IP, Instant::now());
+        assert!(throttle.was_accepted_before(&("ann", "secret")) && !throttle.was_accepted_before(&("ann", "secrets")));
+        (0..VALID_CREDENTIALS_MAX).for_each(|number| throttle.record_success(&number));
+        assert!(throttle.valid_credentials.lock().len() <= VALID_CREDENTIALS_MAX);
+    }
+
+    #[test]
+    fn tracked_addresses_are_bounded() {
+        let (throttle, now) = (AuthThrottle::new(2000 * MS), Instant::now());
+        for number in 0..u32::try_from(ADDRESSES_MAX + 10).expect("small") {
+            throttle.record_failure(Some(IpAddr::V4(number.into())), now + MS * number);
+        }
+        assert_eq!(throttle.address_count.load(Ordering::Relaxed), ADDRESSES_MAX);
+        assert!(!throttle.addresses.lock().contains_key(&IpAddr::V4(0.into())), "the oldest entry is evicted");
+    }
+}
