@@ -98,21 +98,21 @@ pub fn build_shared_state(
         live.on_reload(move |config| accounts.reload(&config.acl));
     }
     let dedicated_in_use = Arc::new(AtomicUsize::new(0));
-    lock_service.health().set_pool(dedicated_in_use.clone(), config.links.own_max);
+    lock_service.upstream_health().health().set_pool(dedicated_in_use.clone(), config.links.own_max);
     let health = &config.health;
     let servers = Servers::new(Thresholds { failures: health.error_threshold, successes: health.recovery_threshold });
-    lock_service.health().set_servers(servers.clone());
+    lock_service.upstream_health().health().set_servers(servers.clone());
     // Weak, because the lock service holds `servers`.
     let weak_service = Arc::downgrade(&lock_service);
     servers.on_change(move |change| {
         if let Some(lock_service) = weak_service.upgrade() {
-            lock_service.on_breaker_change(change);
+            lock_service.upstream_health().on_breaker_change(change);
         }
     });
     let close_when_unavailable = Arc::new(AtomicBool::new(config.when_away == UnavailablePolicy::Close));
     apply_config_changes(config, &live, lock_service.clone(), registry.clone(), close_when_unavailable.clone());
     let weak_config = Arc::downgrade(&live);
-    lock_service.set_config_handler(move |pairs| match weak_config.upgrade() {
+    lock_service.peer_config().set_config_handler(move |pairs| match weak_config.upgrade() {
         Some(live) => live.set(pairs),
         None => Err("this node is shutting down".to_owned()),
     });

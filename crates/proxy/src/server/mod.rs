@@ -116,7 +116,7 @@ pub fn start(
         listeners.into_iter().map(|plain| WorkerListeners { plain, tls: tls_sockets.next().unwrap_or_default() });
     let links = LinkSettings { connector, ..link_settings(&config) };
     let shared = build_shared_state(&config, live, authority, lock_settings(&config, &address), links, tls);
-    shared.lock_service.health().set_tls(tls_in_use);
+    shared.lock_service.upstream_health().health().set_tls(tls_in_use);
     if let Some(auditor) = &auditor {
         let registry = shared.registry.clone();
         let audit = auditor.audit().clone();
@@ -156,7 +156,7 @@ impl RunningProxy {
         drop(self.listener_fds);
         let deadline = Instant::now() + limit;
         hand_over_queue_positions(&self.shared.lock_service);
-        let others = self.shared.lock_service.other_nodes();
+        let others = self.shared.lock_service.membership().other_nodes();
         let others = others.iter().filter_map(|(_, address)| address.parse().ok()).collect();
         let announced = self.shared.announce_address.clone();
         let _ = self.shared.drain.set(Drain { has_successor, announced_address: announced, other_nodes: others });

@@ -108,7 +108,7 @@ async fn run(
     // Before exiting, release the ephemeral locks and undelivered grants of the clients that just disconnected.
     let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, worker.lock_service().wait_until_idle()).await;
     if let Some(watch) = watch {
-        worker.lock_service().announce_shutdown();
+        worker.lock_service().membership().announce_shutdown();
         let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, watch).await;
     }
     Ok(())
@@ -145,7 +145,7 @@ fn start_client_tasks(shared: &SharedState) {
         let lock_service = shared.lock_service.clone();
         spawn_local(restart_on_panic("announcing nodes to clients", async move || {
             loop {
-                let addresses = lock_service.node_addresses();
+                let addresses = lock_service.membership().node_addresses();
                 let nodes = addresses.iter().filter_map(|(name, at, is_self)| AnnouncedNode::parse(name, at, *is_self));
                 cluster.set_announced_nodes(nodes.collect());
                 tokio::time::sleep(ANNOUNCE_INTERVAL).await;
@@ -161,12 +161,14 @@ fn start_monitoring(shared: &Arc<SharedState>, router: &Rc<Router>) {
         let endpoints = std::iter::once(shared.topology.endpoint()).chain(shared.topology.other_masters());
         let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
         spawn_local(restart_on_panic("checking the quorum's votes", async move || {
-            state.lock_service.check_votes(caller.masters().unwrap_or_default(), &addresses, db).await;
+            let health = state.lock_service.upstream_health();
+            health.check_votes(caller.masters().unwrap_or_default(), &addresses, db).await;
         }));
     }
     let state = shared.clone();
     spawn_local(restart_on_panic("probing the masters", async move || {
-        state.lock_service.probe_masters(&state.topology, state.link_settings.clone(), state.servers.clone()).await;
+        let health = state.lock_service.upstream_health();
+        health.probe_masters(&state.topology, state.link_settings.clone(), state.servers.clone()).await;
     }));
     if let Some(webhook) = shared.events_webhook.clone() {
         let lock_service = shared.lock_service.clone();

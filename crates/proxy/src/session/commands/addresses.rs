@@ -79,8 +79,11 @@ pub fn queue_hiding_addresses(client: &Client, dedicated: &mut DedicatedBackend,
 /// The address that this client gets in place of a server's. A client on a Unix socket gets the TCP address.
 pub fn announced_address(client: &Client) -> AdvertisedAddress {
     let shared = client.worker().shared();
-    let candidates =
-        [shared.announce_address.as_deref(), Some(&client.info().local), Some(shared.lock_service.address())];
+    let candidates = [
+        shared.announce_address.as_deref(),
+        Some(&client.info().local),
+        Some(shared.lock_service.membership().me().address.as_ref()),
+    ];
     let address = candidates.into_iter().flatten().find_map(parse_address);
     address.unwrap_or_else(|| AdvertisedAddress { host: "127.0.0.1".into(), port: 0 })
 }
@@ -95,7 +98,7 @@ fn parse_address(address: &str) -> Option<AdvertisedAddress> {
 /// Describes the Lockgate nodes as Sentinels.
 fn sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
     let lock_service = worker.lock_service();
-    let others = lock_service.other_nodes().into_iter();
+    let others = lock_service.membership().other_nodes().into_iter();
     let view = SentinelView {
         master_name: &worker.shared().master_name,
         node_id: lock_service.node(),
@@ -103,14 +106,14 @@ fn sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8
         peers: others
             .filter_map(|(id, address)| Some(SentinelPeer { id, address: parse_address(&address)? }))
             .collect(),
-        down_after_ms: lock_service.node_timeout_ms(),
+        down_after_ms: lock_service.membership().me().timeout_ms,
     };
     view.reply(&split_args(command), resp)
 }
 
 /// Describes the Lockgate nodes as a Redis cluster, for cluster-aware clients.
 fn cluster_reply(worker: &Worker, own: &AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
-    let addresses = worker.lock_service().node_addresses();
+    let addresses = worker.lock_service().membership().node_addresses();
     let nodes = addresses.iter().filter_map(|(name, address, is_self)| {
         let address = if *is_self { format!("{}:{}", own.host, own.port) } else { address.to_string() };
         AnnouncedNode::parse(name, &address, *is_self)

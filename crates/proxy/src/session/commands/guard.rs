@@ -11,12 +11,12 @@ use crate::wire::{
     BUFFERED_REQUEST_MAX_BYTES, DISCARD, EXEC, MULTI, as_slices, encoded, error_reply, is_error, is_nil,
 };
 use lockgate_core::domain::{Db, Fence, LockKey};
+use lockgate_core::value::LockValue;
 use lockgate_engine::{LockService, RESERVED_KEY_ERROR};
 use lockgate_resp::commands::lock_args::GuardArgs;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling, resolve};
 use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
-use lockgate_store::value::LockValue;
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::dedicated::DedicatedLink;

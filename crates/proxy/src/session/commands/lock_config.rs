@@ -29,7 +29,8 @@ pub async fn lock_config_reply(client: &Client, auth: &Auth, request: ConfigArgs
         tracing::info!(name, value, %user, client = info.id, addr = info.peer, "{command}");
         auth.audit(&AuditEvent::Configured { name: name.clone(), value: value.clone() }, auth.user());
     }
-    let missing = if is_for_all { client.worker().lock_service().configure_peers(&pairs).await } else { Vec::new() };
+    let peers = client.worker().lock_service().peer_config();
+    let missing = if is_for_all { peers.configure_peers(&pairs).await } else { Vec::new() };
     if missing.is_empty() {
         return LockReply::ok();
     }

@@ -85,7 +85,7 @@ impl LockClient {
     /// Returns whether the call finds data on the first master of a quorum, which a majority would overrule.
     async fn check_taken_by_data(&mut self, conn: &Connection, call: &SetNxArgs<'_>) -> Result<bool, Disconnected> {
         let (masters, key) = (self.master_callers(conn.client(), conn.auth()), LockKey::new(conn.key().db, call.key));
-        conn.while_connected(conn.worker().lock_service().prepare_set_nx(&masters, &key, call.value)).await
+        conn.while_connected(conn.worker().lock_service().quorum().prepare_set_nx(&masters, &key, call.value)).await
     }
 
     /// Runs `args`, whose key `rule` identifies as a lock.

@@ -17,7 +17,7 @@ const REPLY_PREFIX_MAX_BYTES: usize = 32;
 /// Creates a sink that forwards the reply to `call` to the client, and reports its outcome to the shadow statistics.
 pub fn shadow_sink(client: &Client, db: Db, rule: &Rule, call: &SetNxArgs<'_>) -> Rc<dyn Sink> {
     let lock_service = client.worker().lock_service().clone();
-    let attempt = Cell::new(Some(lock_service.begin_shadow_attempt(rule, call, db, client.info().id)));
+    let attempt = Cell::new(Some(lock_service.shadow().begin_shadow_attempt(rule, call, db, client.info().id)));
     let (form, reply_prefix) = (call.form, RefCell::new(Vec::new()));
     client.output().observed_sink(move |bytes, completed| {
         let mut reply_prefix = reply_prefix.borrow_mut();
@@ -27,7 +27,7 @@ pub fn shadow_sink(client: &Client, db: Db, rule: &Rule, call: &SetNxArgs<'_>) -
             && let Some(is_granted) = parse_grant(form, &reply_prefix)
             && let Some(attempt) = attempt.take()
         {
-            lock_service.record_shadow_attempt(attempt, is_granted);
+            lock_service.shadow().record_shadow_attempt(attempt, is_granted);
         }
     })
 }

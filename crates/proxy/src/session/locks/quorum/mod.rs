@@ -88,8 +88,8 @@ async fn run_on_quorum(
     // Only the first master can send invalidations to this connection.
     let is_tracked =
         !usage.access.is_write() && conn.dedicated().is_some_and(|dedicated| dedicated.modes().is_tracking());
-    usage.needs_first_master |= is_tracked || lock_service.script_uses_undeclared_keys(&request);
-    Ok(match conn.while_connected(lock_service.route(&masters, &keys, usage)).await? {
+    usage.needs_first_master |= is_tracked || lock_service.quorum().script_uses_undeclared_keys(&request);
+    Ok(match conn.while_connected(lock_service.quorum().route(&masters, &keys, usage)).await? {
         Err(line) if are_undeclared && line.starts_with("NOPERM") => None,
         Err(line) => Some(Err(line)),
         Ok(CommandRoute::FirstMaster) => None,
@@ -102,7 +102,7 @@ async fn run_on_quorum(
         Ok(CommandRoute::AllMasters { ignored }) => {
             let reply = run_everywhere(conn, &keys, &request, &ignored).await?;
             if usage.access > KeyAccess::Update {
-                tokio::task::spawn_local(async move { lock_service.observe(&masters, &keys).await });
+                tokio::task::spawn_local(async move { lock_service.quorum().observe(&masters, &keys).await });
             }
             Some(reply)
         }
@@ -122,7 +122,7 @@ async fn run_on_quorum(
                 let Some((elements, changes)) = split_snapshots(&reply, &[0]) else {
                     return Some(Err(NO_SNAPSHOT_ERROR.into()));
                 };
-                Some(lock_service.replicate(&masters, pending, changes).await.map(|()| elements.concat()))
+                Some(lock_service.quorum().replicate(&masters, pending, changes).await.map(|()| elements.concat()))
             })
             .await?
         }
@@ -135,8 +135,8 @@ async fn run_everywhere(
     request: &[u8],
     ignored: &[usize],
 ) -> Result<ReplyOrError, Disconnected> {
-    conn.while_connected(conn.worker().lock_service().write_everywhere(&client_caller(conn), keys, request, ignored))
-        .await
+    let quorum = conn.worker().lock_service().quorum();
+    conn.while_connected(quorum.write_everywhere(&client_caller(conn), keys, request, ignored)).await
 }
 
 /// A caller with the client's identity and protocol, so that replies can be forwarded unchanged.

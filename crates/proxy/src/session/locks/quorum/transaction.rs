@@ -46,7 +46,8 @@ pub async fn queue_with_locks(
     let mut access = Ok(usage.access);
     if !usage.access.writes_strings() {
         let masters = locks.master_callers(conn.client(), conn.auth());
-        access = match conn.while_connected(conn.worker().lock_service().route(&masters, &keys, usage)).await? {
+        let quorum = conn.worker().lock_service().quorum();
+        access = match conn.while_connected(quorum.route(&masters, &keys, usage)).await? {
             Ok(CommandRoute::Replicated(_)) => Ok(KeyAccess::Update),
             Ok(_) => return Ok(false),
             Err(line) => Err(line),
@@ -104,7 +105,7 @@ pub async fn exec_with_locks(conn: &mut Connection, locks: &mut LockClient) -> S
         Err(CONNECTION_COMMAND_ERROR.to_owned())
     } else {
         let usage = LockKeyUse { needs_first_master: true, is_exec: true, ..LockKeyUse::lock_keys_only(access) };
-        conn.while_connected(conn.worker().lock_service().route(&masters, &keys, usage)).await?
+        conn.while_connected(conn.worker().lock_service().quorum().route(&masters, &keys, usage)).await?
     };
     let reason = match route {
         Ok(CommandRoute::Replicated(pending)) => {
@@ -146,6 +147,6 @@ async fn exec_and_replicate(
     let reply = [format!("*{}\r\n", elements.len()).as_bytes(), &elements.concat()].concat();
     let lock_service = conn.worker().lock_service().clone();
     // A change that has reached the first master must reach the others.
-    conn.run_to_completion(async move { lock_service.replicate(&masters, pending, changes).await.map(|()| reply) })
-        .await
+    let replication = async move { lock_service.quorum().replicate(&masters, pending, changes).await.map(|()| reply) };
+    conn.run_to_completion(replication).await
 }
