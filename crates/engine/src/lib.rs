@@ -14,7 +14,6 @@ mod deadlock;
 mod error;
 mod health;
 mod holds;
-mod old_interface;
 mod peers;
 mod query;
 mod quorum;

@@ -2,7 +2,6 @@
 //! master (`scripted`), or by majority vote on a quorum (`quorum`). The layers above decide which transition to run and when.
 
 pub mod companion;
-mod compat;
 mod error;
 mod fences;
 pub mod import;
@@ -18,11 +17,9 @@ mod store;
 mod transition;
 
 pub use companion::KeyLayout;
-pub use compat::PROVISIONAL_META;
 pub use error::{ErrorKind, Refusal, StoreError};
 pub use fences::{FenceAllocator, replication_id};
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
-pub use lockgate_core::value;
 pub use scan::LockPage;
 #[cfg(feature = "testing")]
 pub use script::inspect::{is_renewal, is_transfer, releases_of};

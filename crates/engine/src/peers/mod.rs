@@ -13,7 +13,7 @@ pub mod signing;
 mod wire;
 
 pub use cleanup::QueueCleanup;
-pub use configure::{ConfigPairs, PeerConfig};
+pub use configure::PeerConfig;
 pub use inherited_positions::InheritedPositions;
 pub use leadership::Leadership;
 pub use membership::{CHANNEL, Membership};

@@ -364,7 +364,7 @@ fn a_node_that_cannot_read_the_leader_key_leaves_it_unchanged() {
     for lease_ms in [LEASE_MS, 0] {
         fixture.admin.run(&[b"FLUSHALL"]);
         fixture.admin.run(&[b"SET", companion::LEADER_KEY, b"m", b"PX", b"100000"]);
-        let response = poll_ready(Fixture::store("n").update_leader_lease(&fixture.user, "n", lease_ms));
+        let response = poll_ready(Fixture::store("n").nodes().update_leader_lease(&fixture.user, "n", lease_ms));
         assert!(matches!(response, Err(StoreError::Refused(_))), "{response:?}");
         assert_eq!(fixture.admin.run(&[b"GET", companion::LEADER_KEY]), Reply::Text(b"m".to_vec()));
     }

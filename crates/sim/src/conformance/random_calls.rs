@@ -546,7 +546,7 @@ impl<'a> ConformanceRun<'a> {
         }
         self.log_call(setup, &("clean", read.len()));
         let (queue, state) = (companion::queue_key(&Self::lock_key(setup)), self.state(setup, None));
-        let real = poll_ready(self.stores[setup.node].remove_registrations(&self.link, &queue, &read))
+        let real = poll_ready(self.stores[setup.node].nodes().remove_registrations(&self.link, &queue, &read))
             .expect("the queue is a hash or missing");
         self.sync_spec();
         let expected = self.spec.remove_registrations(KEYS[setup.key_index], &read);
@@ -559,7 +559,7 @@ impl<'a> ConformanceRun<'a> {
         let node = generate::one_of(&mut self.rng, &["n", "n:1"]);
         self.log_call(setup, &("lead", node, lease_ms));
         let state = KeyState::classify(&self.spec, companion::LEADER_KEY, Some(node.as_bytes()), true);
-        let real = poll_ready(self.stores[setup.node].update_leader_lease(&self.link, node, lease_ms));
+        let real = poll_ready(self.stores[setup.node].nodes().update_leader_lease(&self.link, node, lease_ms));
         self.sync_spec();
         let expected = self.spec.update_leader_lease(companion::LEADER_KEY, node, lease_ms);
         self.assert_same_result(&real, &expected);
