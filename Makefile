@@ -88,6 +88,7 @@ test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky o
 lint: ## rustfmt and clippy, warnings as errors; ruff, mypy, ESLint and luacheck for other languages
 	@scripts/setup-rust.sh
 	@scripts/lint-scripts.sh
+	@scripts/check_structure.py
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 
