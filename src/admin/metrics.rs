@@ -33,7 +33,7 @@ pub(super) struct MetricsSnapshot {
 
 impl MetricsSnapshot {
     /// Encodes these metrics and the upstream's health report as OpenMetrics text.
-    pub(super) fn to_openmetrics(self, upstream: HealthReport) -> Result<String, fmt::Error> {
+    pub(super) fn into_openmetrics(self, upstream: HealthReport) -> Result<String, fmt::Error> {
         let mut registry = Registry::with_prefix("lockgate");
         registry.register_collector(Box::new(self));
         registry.register_collector(Box::new(UpstreamMetrics(upstream)));

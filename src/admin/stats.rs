@@ -48,7 +48,7 @@ pub(super) async fn scrape(State(admin): State<SharedState>, headers: HeaderMap)
             .map(|(server, _)| server)
             .collect(),
     };
-    match scrape.to_openmetrics(report) {
+    match scrape.into_openmetrics(report) {
         Ok(text) if accepts_openmetrics(&headers) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
         Ok(text) => ([(header::CONTENT_TYPE, PROMETHEUS)], metrics::to_prometheus_text(&text)).into_response(),
         Err(_) => error_response(StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics"),

@@ -41,10 +41,10 @@ impl<T: 'static> Future for Detached<T> {
 
 impl<T: 'static> Drop for Detached<T> {
     fn drop(&mut self) {
-        if let Some(work) = self.work.take() {
-            if !injected_bug("drop-script-in-flight") {
-                self.tasks.spawn(work);
-            }
+        if let Some(work) = self.work.take()
+            && !injected_bug("drop-script-in-flight")
+        {
+            self.tasks.spawn(work);
         }
     }
 }

@@ -13,6 +13,7 @@ pub struct Stage {
 }
 
 impl Stage {
+    #[expect(clippy::new_without_default, reason = "it starts processes")]
     pub fn new() -> Self {
         Self::with("")
     }

@@ -421,7 +421,7 @@ impl AcquireAll {
         attempt: &AcquireAllAttempt<'_>,
         shared: &AttemptState,
     ) -> Result<AcquireAllReply, StoreError> {
-        let is_rule_key = |key: &LockKey| self.settings.is_rule_key(&key);
+        let is_rule_key = |key: &LockKey| self.settings.is_rule_key(key);
         let mut groups = self.store.group_by_slot(keys);
         if groups.len() < 2 {
             return self.take_group(caller, keys, attempt).await;
@@ -476,7 +476,7 @@ impl AcquireAll {
         let tickets: Vec<_> = renewed
             .map(|key| self.keepalives.begin_extension(key, attempt.owner, attempt.lease_ms, || self.clock.now()))
             .collect();
-        let taken = self.store.acquire_all(caller, keys, attempt, |key| self.settings.is_rule_key(&key)).await;
+        let taken = self.store.acquire_all(caller, keys, attempt, |key| self.settings.is_rule_key(key)).await;
         let outcome = LeaseOutcome::of(&taken, |taken| matches!(taken, AcquireAllReply::Granted(_)));
         tickets.into_iter().for_each(|ticket| ticket.finish(outcome));
         taken

@@ -203,7 +203,7 @@ impl Batches {
             }
             command => return Some(command),
         };
-        let is_rule_key = self.settings.is_rule_key(&key);
+        let is_rule_key = self.settings.is_rule_key(key);
         batch.calls.push(BatchedCall { key: key.clone(), is_rule_key, command });
         None
     }

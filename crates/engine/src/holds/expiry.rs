@@ -153,9 +153,9 @@ impl ExpiryWatcher {
             }
             _ => {
                 let has_expired = match lease.next_check {
-                    LeaseCheck::LongBeforeExpiry => is_late && fence.is_some(),
-                    LeaseCheck::JustBeforeExpiry => is_late,
-                    LeaseCheck::AfterExpiry => true,
+                    LeaseCheck::LongBefore => is_late && fence.is_some(),
+                    LeaseCheck::JustBefore => is_late,
+                    LeaseCheck::After => true,
                 };
                 if self.holds.by_expiry.replace(&lease, None) && has_expired {
                     self.stats.emit_event(LockEventKind::Expired, key, owner, *fence);

@@ -30,20 +30,18 @@ pub struct Lease {
 /// When a lease is next read, relative to its expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseCheck {
-    LongBeforeExpiry,
-    JustBeforeExpiry,
-    AfterExpiry,
+    LongBefore,
+    JustBefore,
+    After,
 }
 
 impl LeaseCheck {
     /// The next check for a lease with `left_ms` remaining.
     pub fn for_remaining(left_ms: u64, fence: Option<Fence>) -> LeaseCheck {
         match left_ms {
-            0..=FINAL_READ_LEAD_MS => LeaseCheck::AfterExpiry,
-            left_ms if fence.is_some() || left_ms <= EARLY_READ_LEAD_MS + FINAL_READ_LEAD_MS => {
-                LeaseCheck::JustBeforeExpiry
-            }
-            _ => LeaseCheck::LongBeforeExpiry,
+            0..=FINAL_READ_LEAD_MS => LeaseCheck::After,
+            left_ms if fence.is_some() || left_ms <= EARLY_READ_LEAD_MS + FINAL_READ_LEAD_MS => LeaseCheck::JustBefore,
+            _ => LeaseCheck::LongBefore,
         }
     }
 }
@@ -53,9 +51,9 @@ impl Lease {
     fn due(&self) -> MonotonicTime {
         let before = |ms: u64| MonotonicTime(self.expires_at.0.saturating_sub(ms * 1000));
         match self.next_check {
-            LeaseCheck::LongBeforeExpiry => before(EARLY_READ_LEAD_MS),
-            LeaseCheck::JustBeforeExpiry => before(FINAL_READ_LEAD_MS),
-            LeaseCheck::AfterExpiry => self.expires_at.plus_ms(EXPIRY_DELAY_MS),
+            LeaseCheck::LongBefore => before(EARLY_READ_LEAD_MS),
+            LeaseCheck::JustBefore => before(FINAL_READ_LEAD_MS),
+            LeaseCheck::After => self.expires_at.plus_ms(EXPIRY_DELAY_MS),
         }
     }
 }
@@ -92,7 +90,7 @@ impl Leases {
                 owner: owner.into(),
                 fence,
                 expires_at: until,
-                next_check: LeaseCheck::LongBeforeExpiry,
+                next_check: LeaseCheck::LongBefore,
             },
         )
     }
@@ -107,7 +105,7 @@ impl Leases {
         let mut schedule = self.schedule.lock();
         let Some(mut lease) = schedule.remove(key) else { return };
         if until < lease.expires_at {
-            lease = Lease { expires_at: until, next_check: LeaseCheck::LongBeforeExpiry, ..lease };
+            lease = Lease { expires_at: until, next_check: LeaseCheck::LongBefore, ..lease };
         }
         self.insert_into(&mut schedule, lease);
     }

@@ -244,7 +244,7 @@ impl KeyTracking {
         let is_data = observed.is_other_type
             || observed.value.as_ref().is_some_and(|value| {
                 let is_bare = observed.left_ms.is_none() && LockValue::parse(value).is_none();
-                is_bare && !self.settings.is_rule_key(&key)
+                is_bare && !self.settings.is_rule_key(key)
             });
         let seen = observed
             .value

@@ -73,6 +73,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
+    #[expect(clippy::should_implement_trait, reason = "the end of the input is an error here")]
     pub fn next(&mut self) -> Result<Token<'a>, MalformedReply> {
         let line = self.read_line()?;
         let (&type_byte, rest) = line.split_first().ok_or(self.malformed())?;

@@ -387,6 +387,7 @@ impl Simulation {
         self.nodes[node].is_up && self.nodes[node].run_id == run_id
     }
 
+    #[expect(clippy::too_many_lines, reason = "one branch for each kind of event")]
     fn handle_event(&mut self, event: SimEvent) {
         match event {
             SimEvent::ScriptArrives { node, run_id, script, delivery, purpose, floor, master } => {

@@ -365,6 +365,7 @@ impl Upstream {
         Some((recipient, self.registered(node)))
     }
 
+    #[expect(clippy::too_many_lines, reason = "it follows lua/acquire.lua step by step")]
     fn acquire(
         &mut self,
         node: usize,

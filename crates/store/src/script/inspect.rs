@@ -6,13 +6,17 @@ use super::{BATCH, RELEASE, RENEW, Script, TRANSFER};
 pub fn releases_of<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
     let runs_script = |script: &Script| argv.get(1).is_some_and(|arg| script.source.matches_arg(arg));
     let release = |index: usize| {
-        let conditions: Vec<&str> = std::str::from_utf8(argv[index + 1]).unwrap().split('\x1f').collect();
+        let conditions: Vec<&str> =
+            std::str::from_utf8(argv[index + 1]).expect("a well-formed script call").split('\x1f').collect();
         ((conditions[2] != "1").then_some(argv[index]), conditions[0].parse().ok())
     };
     if !runs_script(&BATCH) {
         return runs_script(&RELEASE).then(|| release(8)).into_iter().collect();
     }
-    let args_start = 3 + std::str::from_utf8(argv[2]).unwrap().parse::<usize>().unwrap();
+    let args_start = 3 + std::str::from_utf8(argv[2])
+        .expect("a well-formed script call")
+        .parse::<usize>()
+        .expect("a well-formed script call");
     let (mut index, mut releases) = (args_start + 4, Vec::new());
     for (kind, lock) in argv[args_start + 2].iter().zip(&argv[3..]) {
         releases.extend((*kind == b'R' && *lock == key).then(|| release(index)));

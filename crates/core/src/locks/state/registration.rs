@@ -102,9 +102,10 @@ impl NodeRegistration {
 
     /// Whether the entry must be rewritten to name `best`.
     pub fn is_stale(&self, best: RegisteredCall) -> bool {
-        !self.awaits_attempt
-            && !(best.is_none() && injected_bug("keep-orphaned-registration"))
-            && self.entry != RegistrationState::Known(best)
+        if best.is_none() && injected_bug("keep-orphaned-registration") {
+            return false;
+        }
+        !self.awaits_attempt && self.entry != RegistrationState::Known(best)
     }
 
     /// Stops trying to remove an orphaned entry after `ttl_ms`, by which time the upstream has expired it.

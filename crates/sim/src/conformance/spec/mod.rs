@@ -222,15 +222,15 @@ pub enum Ownership {
     /// The value is an unconfirmed claim for the owner.
     ClaimedForOwner,
     /// Another owner holds the lock or has a claim.
-    OtherOwner,
+    Other,
 }
 
 fn ownership(value: &[u8], owner: &[u8]) -> Ownership {
     match LockValue::parse(value) {
-        Some(fields) if fields.owner != owner => Ownership::OtherOwner,
+        Some(fields) if fields.owner != owner => Ownership::Other,
         Some(fields) if fields.is_claim => Ownership::ClaimedForOwner,
         Some(fields) => Ownership::HeldByOwner(Some(fields.fence.0)),
         None if value == owner => Ownership::HeldByOwner(None),
-        None => Ownership::OtherOwner,
+        None => Ownership::Other,
     }
 }

@@ -145,7 +145,7 @@ impl Spec {
                     None => true,
                     // A release ends all calls of its owner, including one that only has a claim.
                     Some(owner) => match (ownership(value, owner), fence) {
-                        (Ownership::OtherOwner, _) | (Ownership::HeldByOwner(None), Some(_)) => false,
+                        (Ownership::Other, _) | (Ownership::HeldByOwner(None), Some(_)) => false,
                         (_, None) => true,
                         (_, Some(fence)) => fields.is_some_and(|fields| fields.fence == fence),
                     },

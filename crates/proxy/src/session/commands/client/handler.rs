@@ -37,10 +37,10 @@ impl<'a> ClientHandler<'a> {
 
     /// Executes `call` if `upstream_reply`, the reply to its stand-in, shows success. Otherwise returns that reply.
     pub async fn execute(&self, call: ClientSubcommand<'_>, upstream_reply: Vec<u8>) -> LocalReply {
-        if !call.is_accepted(&upstream_reply)
-            && !(injected_bug("apply-rejected-client-pause") && matches!(call, ClientSubcommand::Pause { .. }))
-            && !(injected_bug("apply-rejected-client-kill") && matches!(call, ClientSubcommand::Kill(_)))
-        {
+        let is_accepted = call.is_accepted(&upstream_reply)
+            || (injected_bug("apply-rejected-client-pause") && matches!(call, ClientSubcommand::Pause { .. }))
+            || (injected_bug("apply-rejected-client-kill") && matches!(call, ClientSubcommand::Kill(_)));
+        if !is_accepted {
             return upstream_reply.into();
         }
         let (info, pause, resp) = (self.client.info(), &self.client.worker().shared().pause, self.auth.key().resp);
