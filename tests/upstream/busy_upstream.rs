@@ -176,7 +176,9 @@ fn nodes_recover_from_a_long_script(threshold_ms: &str, db: u32) {
     await_whole(&mut direct);
     for node in &nodes {
         let log = node.wrote();
-        assert!(!log.contains("BUSY") && !log.contains("Upstream permissions"), "nothing was denied: {log}");
+        // The first cleanup starts one node timeout after startup. If it meets the script, it rightly reports `-BUSY` and is retried.
+        let reports_busy = |line: &str| line.contains("BUSY") && !line.contains("could not remove queue entries");
+        assert!(!log.lines().any(reports_busy) && !log.contains("Upstream permissions"), "nothing was denied: {log}");
     }
 }
 

@@ -1,7 +1,6 @@
 //! What the jobs on the watch link have in common.
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
-use lockgate_store::ErrorKind;
 use lockgate_upstream::watch::WatchLink;
 
 /// The delay before retrying a denied CLIENT TRACKING or SUBSCRIBE, in ms. The ACL may have changed by then.
@@ -38,8 +37,10 @@ pub enum ReplyKind {
     SlowLog,
 }
 
+/// Narrower than the store's list: errors that refuse only writes can last for hours, and must be reported.
 pub fn is_transient_error(refusal: &[u8]) -> bool {
-    ErrorKind::of(refusal).is_transient()
+    const TRANSIENT_CODES: [&[u8]; 5] = [b"LOADING", b"MASTERDOWN", b"BUSY", b"CLUSTERDOWN", b"TRYAGAIN"];
+    TRANSIENT_CODES.iter().any(|code| refusal.starts_with(code))
 }
 
 /// When a command that got `refusal` is sent again.

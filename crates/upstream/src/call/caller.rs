@@ -148,6 +148,10 @@ impl LinkCaller {
             Some(stream) => Ok(stream.link_for_key(key)?),
             None => node.pick(&Some(node.shared.pool_like(pool)).filter(|pool| !(is_identified && pool.is_open()))?),
         };
+        // Routing applies the latest slot map, so the link may lead to another node than the one that was looked up.
+        if !cluster.master_for(Some(key)).is_some_and(|current| Rc::ptr_eq(&current, &node)) {
+            return self.unidentified_master(links, pool, key);
+        }
         // A link that is still connecting may find that the node has restarted.
         (!is_identified || link.as_ref().is_ok_and(|link| !link.is_open())).then_some((node, link))
     }
@@ -265,7 +269,12 @@ impl Caller for LinkCaller {
         if let Some(pipelined) = self.next_pipelined_link() {
             pipelined.position.mark_sent();
         }
-        links.liveness.clone().call(link, &request)
+        let pending = links.liveness.clone().call(link, &request);
+        async move {
+            // Stuck-link detection runs only while the links exist.
+            let _links = links;
+            pending.await
+        }
     }
 
     fn wait_for_replicas(

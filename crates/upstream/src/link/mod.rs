@@ -244,7 +244,7 @@ impl Link {
     /// Requests that wait to be written, in bytes.
     #[inline]
     pub fn backlog(&self) -> usize {
-        self.stream().map_or_else(|| self.out.borrow().len(), |stream| stream.backlog())
+        self.stream().map_or_else(|| self.out.borrow().held_bytes(), |stream| stream.backlog())
     }
 
     #[inline]

@@ -26,6 +26,12 @@ impl WriteBuffer {
         self.bytes.len() - self.written
     }
 
+    /// The bytes held, including those of a partial write that are not yet discarded.
+    #[inline]
+    pub fn held_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Writes as much as `writer` accepts, and wakes the task when it becomes writable again.
     pub fn poll_flush(&mut self, writer: &Writer, cx: &mut Context<'_>) -> io::Result<()> {
         while self.written < self.bytes.len() {

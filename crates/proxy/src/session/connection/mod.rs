@@ -191,22 +191,22 @@ impl Connection {
     /// Applies and publishes the changes and authentication failures that replies on the dedicated link have shown.
     fn apply_changes(&mut self) {
         let Some(dedicated) = self.backend.dedicated_mut() else { return };
-        dedicated.state().publish(&self.client.info().status);
         let changes = dedicated.state_mut().changes_mut();
         for credentials in changes.take_wrong_credentials() {
             self.auth.record_wrong_password(&Identity::Named(credentials.into()));
         }
         let accepted = changes.take_accepted();
-        if accepted.is_empty() {
-            return;
-        }
-        let key = self.auth.apply_changes(accepted);
-        if key != *self.key() {
+        let key = (!accepted.is_empty()).then(|| self.auth.apply_changes(accepted));
+        if let Some(key) = key.filter(|key| key != self.key()) {
             self.rekey(key);
             // The client already has its reply, as for an `AUTH` inside a transaction.
             if self.auth.acquire_permit(true).is_err() {
                 self.info().signal(ControlRequest::Kill);
             }
+        }
+        // Published last: other threads trust the profile's user as soon as the status no longer marks it as unverified.
+        if let Some(dedicated) = self.backend.dedicated_mut() {
+            dedicated.state().publish(&self.client.info().status);
         }
     }
 
