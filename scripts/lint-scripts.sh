@@ -36,5 +36,6 @@ fi
 
 if [ ${#lua[@]} -gt 0 ]; then
     have luacheck || apt_install lua-check
-    luacheck --quiet --std lua51 --read-globals redis KEYS ARGV cjson --no-max-line-length -- "${lua[@]}"
+    # The script loader supplies Value, from lua/lib/value.lua.
+    luacheck --quiet --std lua51 --read-globals redis KEYS ARGV cjson Value --no-max-line-length -- "${lua[@]}"
 fi
