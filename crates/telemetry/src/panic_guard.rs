@@ -2,10 +2,11 @@
 //! task is restarted. The panic message goes to standard error.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// The pause before the first restart; it doubles with each panic.
@@ -46,6 +47,38 @@ pub async fn restart_on_panic(what: &'static str, mut work: impl AsyncFnMut()) {
         // Boxed so that the rarely needed timer does not enlarge every such future.
         Box::pin(tokio::time::sleep(pause)).await;
         pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// A task with its type erased. Each future type given to `spawn_local` compiles tokio's task code again, so all background tasks share
+/// this one. It costs an allocation: spawn per-connection and per-request tasks directly.
+pub type BoxedTask<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
+
+/// Spawns a background task on this thread.
+#[inline(never)]
+pub fn spawn_background(task: BoxedTask<'static>) -> JoinHandle<()> {
+    tokio::task::spawn_local(task)
+}
+
+/// Spawns a background task that runs under [`restart_on_panic`].
+pub fn spawn_restarting(what: &'static str, work: impl AsyncFnMut() + 'static) {
+    spawn_background(restarting(what, Box::new(work)));
+}
+
+/// [`restart_on_panic`] as a boxed task, for a `JoinSet`.
+pub fn restarting(what: &'static str, mut work: Box<dyn Restartable>) -> BoxedTask<'static> {
+    Box::pin(restart_on_panic(what, async move || work.start().await))
+}
+
+/// `AsyncFnMut()` in a form that can be a trait object.
+pub trait Restartable {
+    /// Starts one run.
+    fn start(&mut self) -> BoxedTask<'_>;
+}
+
+impl<F: AsyncFnMut()> Restartable for F {
+    fn start(&mut self) -> BoxedTask<'_> {
+        Box::pin(self())
     }
 }
 

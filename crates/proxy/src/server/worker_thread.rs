@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::LocalSet;
 
 use super::accept::handle_connection;
 use super::listener::{Acceptor, WorkerListeners};
@@ -17,7 +17,7 @@ use crate::shared::SharedState;
 use crate::warmup::WarmupReply;
 use crate::worker::Worker;
 use lockgate_telemetry::memory;
-use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_telemetry::panic_guard::{restart_on_panic, spawn_background, spawn_restarting};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::cluster::announced::AnnouncedNode;
 use lockgate_upstream::router::Router;
@@ -83,27 +83,27 @@ async fn run(
     mut warmups: mpsc::UnboundedReceiver<WarmupReply>,
 ) -> io::Result<()> {
     let worker = Worker::new(shared);
-    spawn_local(restart_on_panic("releasing memory", async || {
+    spawn_restarting("releasing memory", async || {
         loop {
             tokio::time::sleep(MEMORY_RELEASE_INTERVAL).await;
             memory::release_freed_memory();
         }
-    }));
+    });
     let router = worker.router().clone();
-    spawn_local(restart_on_panic("warming up links", async move || {
+    spawn_restarting("warming up links", async move || {
         while let Some(reply_sender) = warmups.recv().await {
             // The requester may have stopped waiting.
             let _ = reply_sender.send(router.master().warm_up());
         }
-    }));
-    let watch = is_primary.then(|| spawn_local(worker.run_watch_link()));
+    });
+    let watch = is_primary.then(|| spawn_background(Box::pin(worker.run_watch_link())));
     if is_primary {
         start_client_tasks(worker.shared());
         start_monitoring(worker.shared(), worker.router());
     }
     let acceptor = listeners.into_acceptor().inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
     // Accept in a separate task, because a `LocalSet` polls its main future whenever any task has run.
-    let _ = spawn_local(accept_connections(worker.clone(), acceptor, stop.clone())).await;
+    let _ = spawn_background(Box::pin(accept_connections(worker.clone(), acceptor, stop.clone()))).await;
     let _ = stop.wait_for(|stop| *stop == StopSignal::Now).await;
     // Before exiting, release the ephemeral locks and undelivered grants of the clients that just disconnected.
     let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, worker.lock_service().wait_until_idle()).await;
@@ -134,23 +134,23 @@ async fn accept_connections(worker: Rc<Worker>, acceptor: Acceptor, mut stop: wa
 fn start_client_tasks(shared: &SharedState) {
     let (registry, idle_timeout) = (shared.registry.clone(), shared.idle_timeout);
     if !idle_timeout.is_zero() {
-        spawn_local(restart_on_panic("closing idle clients", async move || {
+        spawn_restarting("closing idle clients", async move || {
             loop {
                 tokio::time::sleep((idle_timeout / 4).clamp(IDLE_SCAN_INTERVAL_MIN, IDLE_SCAN_INTERVAL_MAX)).await;
                 registry.all().iter().for_each(|client| client.wake_if_idle(idle_timeout));
             }
-        }));
+        });
     }
     if let Some(cluster) = shared.topology.cluster().cloned() {
         let lock_service = shared.lock_service.clone();
-        spawn_local(restart_on_panic("announcing nodes to clients", async move || {
+        spawn_restarting("announcing nodes to clients", async move || {
             loop {
                 let addresses = lock_service.membership().node_addresses();
                 let nodes = addresses.iter().filter_map(|(name, at, is_self)| AnnouncedNode::parse(name, at, *is_self));
                 cluster.set_announced_nodes(nodes.collect());
                 tokio::time::sleep(ANNOUNCE_INTERVAL).await;
             }
-        }));
+        });
     }
 }
 
@@ -160,22 +160,22 @@ fn start_monitoring(shared: &Arc<SharedState>, router: &Rc<Router>) {
         let (state, db, caller) = (shared.clone(), router.default_db(), router.service_caller(router.default_db()));
         let endpoints = std::iter::once(shared.topology.endpoint()).chain(shared.topology.other_masters());
         let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
-        spawn_local(restart_on_panic("checking the quorum's votes", async move || {
+        spawn_restarting("checking the quorum's votes", async move || {
             let health = state.lock_service.upstream_health();
             health.check_votes(caller.masters().unwrap_or_default(), &addresses, db).await;
-        }));
+        });
     }
     let state = shared.clone();
-    spawn_local(restart_on_panic("probing the masters", async move || {
+    spawn_restarting("probing the masters", async move || {
         let health = state.lock_service.upstream_health();
         health.probe_masters(&state.topology, state.link_settings.clone(), state.servers.clone()).await;
-    }));
+    });
     if let Some(webhook) = shared.events_webhook.clone() {
         let lock_service = shared.lock_service.clone();
-        spawn_local(restart_on_panic("posting events", async move || lock_service.post_events(&webhook).await));
+        spawn_restarting("posting events", async move || lock_service.post_events(&webhook).await);
     }
     let state = shared.clone();
-    spawn_local(restart_on_panic("following the topology", async move || {
+    spawn_restarting("following the topology", async move || {
         state.topology.follow_master(state.link_settings.clone()).await;
-    }));
+    });
 }
