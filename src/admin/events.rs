@@ -17,8 +17,8 @@ use super::response::error_response;
 use super::state::{AdminJob, SharedState};
 use lockgate_engine::LockService;
 use lockgate_telemetry::events::{SubscriptionGuard, SystemEvent, system_event_json};
+use lockgate_upstream::link::watch::{WatchEvent, WatchLink};
 use lockgate_upstream::links::Links;
-use lockgate_upstream::watch::{WatchEvent, WatchLink};
 
 /// Maximum concurrent streams. Each uses a dedicated upstream link.
 const MAX_STREAMS: usize = 64;
@@ -52,7 +52,7 @@ pub(super) async fn stream(State(admin): State<SharedState>) -> Response {
             tokio::select! {
                 () = event_tx.closed() => {}
                 // A former master gets no more events; the reader reconnects.
-                () = links.demoted() => {}
+                () = links.connector.demoted() => {}
                 () = forward_events(link, lock_service, &event_tx) => {}
             }
         })

@@ -14,8 +14,8 @@ use super::tls_metrics::TlsMetrics;
 use super::upstream_metrics::UpstreamMetrics;
 use lockgate_engine::{Buckets, Metrics};
 use lockgate_health::HealthReport;
-use lockgate_upstream::breaker::BreakerState;
 use lockgate_upstream::servers::ServerStatus;
+use lockgate_upstream::servers::breaker::BreakerState;
 
 /// The values reported by one scrape.
 #[derive(Debug)]

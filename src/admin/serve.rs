@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use super::state::CLIENT_ID;
 use lockgate_proxy::ProxyHandle;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
-use lockgate_upstream::socket::keep_alive;
+use lockgate_upstream::transport::socket::keep_alive;
 
 /// Maximum concurrent connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 256;

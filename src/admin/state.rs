@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 use super::auth::AdminAuth;
-use lockgate_acl::Authorizer;
 use lockgate_core::domain::Db;
-use lockgate_engine::{Keepalives, LockReply, RequestContext};
+use lockgate_engine::LockReply;
 use lockgate_health::HealthStatus;
 use lockgate_proxy::ProxyHandle;
+use lockgate_proxy::session::run_as_service;
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::protocol::unavailable;
 use lockgate_telemetry::events::{AuditEvent, EventClient};
@@ -47,15 +47,10 @@ impl AdminState {
             Ok(command) => command,
             Err(line) => return LockReply::Error(line),
         };
-        let (db, session) = (db.unwrap_or_else(|| self.handle.default_db()), CLIENT_ID.get());
-        let lock_service = self.handle.lock_service().clone();
+        let (db, lock_service) = (db.unwrap_or_else(|| self.handle.default_db()), self.handle.lock_service().clone());
+        let by = EventClient { session: CLIENT_ID.get(), user: ADMIN_USER.into() };
         let pending = self.run_on_admin_thread(async move |router: Rc<Router>| {
-            let service = router.service_caller(db);
-            let (caller, keepalives) = (service.clone(), Keepalives::default());
-            let authorizer = Authorizer::Upstream;
-            let context =
-                RequestContext { db, session, user: ADMIN_USER.into(), caller, service, keepalives, authorizer };
-            lock_service.run(&context, command).await
+            run_as_service(lock_service, &router, db, by, command).await
         });
         pending.await.unwrap_or_else(|| LockReply::Error(unavailable::SHUTTING_DOWN.into()))
     }

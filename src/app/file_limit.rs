@@ -3,7 +3,7 @@
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use lockgate_config::Config;
-use lockgate_upstream::pools::Lane;
+use lockgate_upstream::links::pools::Lane;
 
 /// File descriptors for everything but connections: listeners, logs and the runtime.
 const RESERVED_FDS: usize = 128;

@@ -11,13 +11,13 @@ use super::client::ServerTarget;
 use super::outage::{UPSTREAM_DOWN_MESSAGE, is_unanswered};
 use super::output::{Outcome, fail, load_config, print};
 use lockgate_config::ConfigSources;
+use lockgate_config::url::ClusterSeeds;
 use lockgate_config::url::{Address, Endpoint, Upstream};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_tls::ClientTls;
-use lockgate_upstream::cluster::ClusterSeeds;
 use lockgate_upstream::connect::Connector;
-use lockgate_upstream::incompatibility::{Incompatibility, check_cluster_node, check_compatibility};
-use lockgate_upstream::sentinel;
+use lockgate_upstream::connect::incompatibility::{Incompatibility, check_cluster_node, check_compatibility};
+use lockgate_upstream::topology::sentinel;
 
 /// How long after a failed `PING` the node may take to give the reason. Probes allow a second more than `--timeout`.
 const HEALTH_QUERY_TIMEOUT: Duration = Duration::from_millis(300);

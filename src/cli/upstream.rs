@@ -7,17 +7,18 @@ use std::time::Duration;
 use super::client::ServerTarget;
 use super::direct::{DirectConnection, REPLY_TIMEOUT};
 use super::output::{Outcome, fail, load_config};
+use lockgate_config::url::ClusterSeeds;
 use lockgate_config::url::{Address, Endpoint, QuorumMembers, Upstream};
 use lockgate_config::{Config, ConfigSources};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::companion::KeyLayout;
 use lockgate_tls::ClientTls;
-use lockgate_upstream::cluster::ClusterSeeds;
 use lockgate_upstream::cluster::identity::ClusterIdentity;
 use lockgate_upstream::cluster::map::{ClusterView, SlotMap};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::connect::Connector;
-use lockgate_upstream::{embedded, sentinel};
+use lockgate_upstream::embedded;
+use lockgate_upstream::topology::sentinel;
 
 /// One connection to each master that stores locks.
 pub(super) struct LockMasters {

@@ -219,7 +219,7 @@ impl Client {
         let (user, judge) = ((*b"default").into(), Authorizer::Upstream);
         let asker =
             RequestContext { db: 0, session: self.session, user, caller, service, keepalives, authorizer: judge };
-        let reply = tokio::time::timeout(PATIENCE, self.node.engine.run_if_connected(&asker, command, is_there)).await;
+        let reply = tokio::time::timeout(PATIENCE, self.node.engine.run_command(&asker, command, &is_there)).await;
         reply.unwrap_or_else(|_| panic!("no answer: {words:?}"))
     }
 
@@ -798,7 +798,7 @@ fn a_grant_whose_client_is_gone_when_it_comes_goes_on_unless_another_call_was_to
                 keepalives: Keepalives::default(),
                 authorizer: Authorizer::Upstream,
             };
-            node.engine.run_if_connected(&asker, command, || is_there).await
+            node.engine.run_command(&asker, command, &|| is_there).await
         };
         assert_eq!(is_there("LOCK.ACQUIRE k ann TTL 60000", false).await, LockReply::Nil);
         until("the key is free", async || get(server, "k") == b"$-1\r\n").await;

@@ -6,20 +6,17 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::{Arc, LazyLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-#[cfg(feature = "testing")]
-use foldhash::quality::FixedState as Seeded;
-#[cfg(not(feature = "testing"))]
-use foldhash::quality::RandomState as Seeded;
-
 /// A Redis logical database, as `SELECT` numbers it.
 pub type Db = u32;
 
 /// The hasher for client-supplied names on hot paths. It is several times faster than the standard one, and still randomly seeded per
 /// process. Unit tests use a fixed seed, so that map iteration is deterministic and a simulation run can be replayed.
-pub type FastHasher = Seeded;
+#[cfg(not(feature = "testing"))]
+pub type FastHasher = foldhash::quality::RandomState;
+#[cfg(feature = "testing")]
+pub type FastHasher = foldhash::quality::FixedState;
 /// A map for hot paths, or for cases where iteration order affects behaviour.
 pub type FastMap<K, V> = HashMap<K, V, FastHasher>;
-/// The set counterpart of [`FastMap`].
 pub type FastSet<K> = HashSet<K, FastHasher>;
 
 /// Identifies a lock: a Redis key in one logical database. The name is binary-safe and may be empty.
@@ -32,11 +29,13 @@ pub struct LockKey {
 }
 
 impl LockKey {
+    #[inline]
     pub fn new(db: Db, name: &[u8]) -> Self {
         LockKey::from_shared_name(db, name.into())
     }
 
     /// Like [`LockKey::new`], without copying the name.
+    #[inline]
     pub fn from_shared_name(db: Db, name: Arc<[u8]>) -> Self {
         static HASHER: LazyLock<FastHasher> = LazyLock::new(FastHasher::default);
         let hash = HASHER.hash_one((db, &*name));
@@ -50,6 +49,7 @@ impl LockKey {
 }
 
 impl Hash for LockKey {
+    #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(self.hash);
     }
@@ -76,6 +76,7 @@ pub const FIELD_SEPARATOR: u8 = 0x1F;
 
 impl OwnerId {
     /// Returns `None` if `bytes` contains 0x1F.
+    #[inline]
     pub fn new(bytes: &[u8]) -> Option<Self> {
         (!bytes.contains(&FIELD_SEPARATOR)).then(|| OwnerId(bytes.into()))
     }
@@ -124,7 +125,6 @@ impl ReplicaRequirement {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct Fence(pub u64);
 
-/// The expiry requested by a `SET NX`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum SetNxExpiry {
     /// Expires this many milliseconds after the grant.
@@ -148,13 +148,8 @@ pub enum PriorityLevel {
 impl PriorityLevel {
     /// Parses `low`, `normal`, `high` or `critical` (case-insensitive), or a number from 0 to 3.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        match text.to_ascii_lowercase().as_slice() {
-            b"low" | b"0" => Some(PriorityLevel::Low),
-            b"normal" | b"1" => Some(PriorityLevel::Normal),
-            b"high" | b"2" => Some(PriorityLevel::High),
-            b"critical" | b"3" => Some(PriorityLevel::Critical),
-            _ => None,
-        }
+        let mut levels = [Self::Low, Self::Normal, Self::High, Self::Critical].into_iter();
+        levels.find(|level| text == [b'0' + level.number()] || text.eq_ignore_ascii_case(level.name().as_bytes()))
     }
 
     /// The numeric level (0 to 3), as stored in a lock's value.
@@ -175,10 +170,8 @@ impl PriorityLevel {
 /// The RESP protocol version of a session or link.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Resp {
-    /// RESP2, the default for a new connection.
     #[default]
     V2,
-    /// RESP3, after `HELLO 3`.
     V3,
 }
 
@@ -187,20 +180,18 @@ pub enum Resp {
 pub struct WallClock(Option<Arc<dyn Fn() -> u64 + Send + Sync>>);
 
 impl WallClock {
-    /// Creates a clock that reads the time from `now_us`.
     pub fn new(now_us: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         WallClock(Some(Arc::new(now_us)))
     }
 
     /// The current Unix time in µs. It is not monotonic.
+    #[inline]
     pub fn unix_us(&self) -> u64 {
-        match &self.0 {
-            Some(now_us) => now_us(),
-            None => {
-                let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
-            }
+        if let Some(now_us) = &self.0 {
+            return now_us();
         }
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
     }
 }
 
@@ -239,11 +230,12 @@ impl CallId {
     }
 
     /// Appends the base-36 form used in a lock's value.
+    #[inline]
     pub fn push(self, out: &mut Vec<u8>) {
-        let mut digits = [0u8; 13];
-        out.extend_from_slice(self.to_base36(&mut digits));
+        out.extend_from_slice(self.to_base36(&mut [0; 13]));
     }
 
+    #[inline]
     fn to_base36(self, digits: &mut [u8; 13]) -> &[u8] {
         let (mut at, mut rest) = (digits.len(), self.0);
         loop {

@@ -30,6 +30,14 @@ pub struct AcquireAttempt {
     pub rank_input: RankInput,
 }
 
+impl AcquireAttempt {
+    /// The value that `node` writes for a `LOCK.*` attempt. `at_ms` is Unix time.
+    #[inline]
+    pub fn new_value<'a>(&'a self, node: &'a str, at_ms: u64) -> NewValue<'a> {
+        NewValue::new(self.form.display_owner(), self.level, at_ms, node, self.call).with_meta(self.form.display_meta())
+    }
+}
+
 /// A waiter of this node: the in-memory equivalent of a registration upstream.
 #[derive(Debug, Clone)]
 pub struct NodeWaiter {
@@ -41,17 +49,11 @@ pub struct NodeWaiter {
 impl NodeWaiter {
     /// Creates the waiter for an attempt, in case it has to wait.
     pub fn from_attempt(attempt: &AcquireAttempt, context: ScriptContext) -> NodeWaiter {
-        let rank_input = &attempt.rank_input;
-        let arrival_us = rank_input.arrival_us.unwrap_or(context.sent_us);
-        let position = QueuePosition { arrival_us, first_call: rank_input.first_call };
-        let rank = Rank::new(attempt.level, position, rank_input.promote_after_us);
-        let offer = OfferedWaiter {
-            call: attempt.call,
-            rank,
-            level: attempt.level,
-            value_spec: attempt.form.clone(),
-            claim_ms: rank_input.claim_ms,
-        };
+        let AcquireAttempt { call, level, rank_input, .. } = *attempt;
+        let RankInput { first_call, arrival_us, promote_after_us, claim_ms, .. } = rank_input;
+        let position = QueuePosition { arrival_us: arrival_us.unwrap_or(context.sent_us), first_call };
+        let rank = Rank::new(level, position, promote_after_us);
+        let offer = OfferedWaiter { call, rank, level, value_spec: attempt.form.clone(), claim_ms };
         NodeWaiter { offer, sent_us: context.sent_us }
     }
 

@@ -44,18 +44,13 @@ impl<'a> LockValue<'a> {
         let mut parts = value.splitn(6, |byte| *byte == FIELD_SEPARATOR);
         let owner = parts.next()?;
         let fence = parse_decimal(parts.next()?).filter(|fence| *fence <= MAX_FENCE)?;
-        let level = match parts.next()? {
-            [digit @ b'0'..=b'3'] => PriorityLevel::parse(&[*digit])?,
-            _ => return None,
-        };
+        let level = parts.next().filter(|digit| digit.len() == 1).and_then(PriorityLevel::parse)?;
         let acquired_at_ms = parse_decimal(parts.next()?)?;
         let grantor = parts.next()?;
         let meta = parts.next()?;
-        let (node_and_call, is_claim) =
-            grantor.strip_suffix(CLAIM_MARKER).map_or((grantor, false), |node_and_call| (node_and_call, true));
-        let (node_and_call, is_repeat) = node_and_call
-            .strip_suffix(REPEAT_MARKER)
-            .map_or((node_and_call, false), |node_and_call| (node_and_call, true));
+        let strip = |text: &'a [u8], marker| text.strip_suffix(marker).map_or((text, false), |rest| (rest, true));
+        let (grantor, is_claim) = strip(grantor, CLAIM_MARKER);
+        let (node_and_call, is_repeat) = strip(grantor, REPEAT_MARKER);
         let (node, call) = match node_and_call.iter().rposition(|byte| *byte == b':') {
             Some(colon) => (&node_and_call[..colon], &node_and_call[colon + 1..]),
             None => (node_and_call, &[][..]),
@@ -128,6 +123,7 @@ impl<'a> NewValue<'a> {
     }
 
     /// Appends the part that follows the fence, including its leading separator.
+    #[inline]
     pub fn write_suffix(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&[FIELD_SEPARATOR, b'0' + self.level.number(), FIELD_SEPARATOR]);
         out.extend_from_slice(itoa::Buffer::new().format(self.acquired_at_ms).as_bytes());
@@ -154,6 +150,7 @@ impl<'a> NewValue<'a> {
 }
 
 /// Appends the `node:call` field.
+#[inline]
 pub fn write_grantor(node: &str, call: CallId, out: &mut Vec<u8>) {
     out.extend_from_slice(node.as_bytes());
     out.push(b':');
@@ -201,13 +198,10 @@ fn parse_decimal(text: &[u8]) -> Option<u64> {
 
 /// Whether two values belong to the same hold. A repeat changes the call ID in the value, but keeps the owner and fence.
 pub fn is_same_hold(current: &[u8], granted: &[u8]) -> bool {
-    current == granted
-        || match (LockValue::parse(current), LockValue::parse(granted)) {
-            (Some(current), Some(granted)) => {
-                (current.owner, current.fence) == (granted.owner, granted.fence) && !current.is_claim
-            }
-            _ => false,
-        }
+    let is_repeat = |(current, granted): (LockValue<'_>, LockValue<'_>)| {
+        (current.owner, current.fence) == (granted.owner, granted.fence) && !current.is_claim
+    };
+    current == granted || LockValue::parse(current).zip(LockValue::parse(granted)).is_some_and(is_repeat)
 }
 
 #[cfg(test)]

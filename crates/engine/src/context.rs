@@ -11,7 +11,6 @@ use crate::renewal::Keepalives;
 /// The client's identity and upstream links for one command. Cheap to create.
 #[derive(Clone)]
 pub struct RequestContext<C> {
-    /// The session's logical database.
     pub db: Db,
     /// Lockgate's client ID.
     pub session: u64,

@@ -6,8 +6,9 @@ use lockgate_core::domain::{LockKey, PriorityLevel};
 use lockgate_resp::protocol::unavailable;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::StoreError;
+use lockgate_store::plain::PlainError;
 use lockgate_upstream::call::CallError;
-use lockgate_upstream::incompatibility::Incompatibility;
+use lockgate_upstream::connect::incompatibility::Incompatibility;
 
 /// The error reply for a key with the reserved prefix.
 pub const RESERVED_KEY_ERROR: &str = "ERR keys that begin with 'lockgate:' are reserved and cannot be locks";
@@ -89,11 +90,12 @@ pub enum LockError {
     ReplyLost { why: String, action: &'static str },
     #[error("UNAVAILABLE node '{node}' did not answer in time; it is unknown whether {effect} there, check LOCK.QUEUE")]
     PeerSilent { node: Arc<str>, effect: &'static str },
+    /// A `SET NX` cannot use the lock script. Its client sees this only if the plain command is forbidden too.
     #[error(
         "UNAVAILABLE could not queue for '{0}', and fallback = false forbids the plain SET NX; try again, check \
              Lockgate's log, or set fallback = true"
     )]
-    FallbackForbidden(LockKey),
+    CannotQueue(LockKey),
 }
 
 /// How statistics and the audit log classify a failure.
@@ -133,6 +135,11 @@ impl LockError {
         }
     }
 
+    /// Whether a `SET NX` found the upstream unavailable. As for a forwarded command, `when_away` decides whether its client gets the error.
+    pub fn is_set_nx_outage(&self) -> bool {
+        matches!(self, LockError::Unavailable { outcome: CommandOutcome::NotSet | CommandOutcome::MaybeSet, .. })
+    }
+
     pub fn kind(&self) -> ErrorKind {
         match self {
             LockError::Relayed(line) if is_permission_error(line) => ErrorKind::Permission,
@@ -154,22 +161,15 @@ impl From<StoreError> for LockError {
     }
 }
 
-/// A [`LockError`] as reply text, which keeps its classification.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ErrorReply {
-    pub text: String,
-    pub kind: ErrorKind,
-}
-
-impl From<LockError> for ErrorReply {
-    fn from(error: LockError) -> Self {
-        ErrorReply { text: error.to_string(), kind: error.kind() }
-    }
-}
-
-impl AsRef<[u8]> for ErrorReply {
-    fn as_ref(&self) -> &[u8] {
-        self.text.as_bytes()
+impl From<PlainError> for LockError {
+    fn from(error: PlainError) -> Self {
+        match error {
+            PlainError::NeedsScripts => LockError::QuorumNeedsScripts,
+            PlainError::Refused(line) => LockError::Relayed(line),
+            PlainError::InvalidReply => LockError::InvalidSetReply,
+            PlainError::Call(why @ CallError::Unavailable(_)) => LockError::unavailable(why, CommandOutcome::NotSet),
+            PlainError::Call(why @ CallError::Lost(_)) => LockError::unavailable(why, CommandOutcome::MaybeSet),
+        }
     }
 }
 

@@ -29,12 +29,10 @@ mod watch;
 
 #[cfg(feature = "testing")]
 pub use call::shards::failpoint;
-pub use call::{
-    Batch, BatchCallOutcome, BatchReplies, BatchSpan, MaybeReady, SetNx, SetNxAnswer, SetNxTerms, StopWaiting,
-};
+pub use call::{Answer, Batch, BatchOutcome, BatchReplies, Call, Request, Requester, Sent, SetNx, StopWaiting};
 pub use context::RequestContext;
 pub use deadlock::PipelinedReleases;
-pub use error::{ErrorKind, ErrorReply, RESERVED_KEY_ERROR};
+pub use error::{LockError, RESERVED_KEY_ERROR};
 pub use health::UpstreamHealth;
 pub use peers::signing;
 pub use peers::{Membership, PeerConfig};
@@ -47,4 +45,4 @@ pub use settings::{
     ConnectionPermit, DeadlockMode, Limits, LiveSetting, LockKeys, LockLimits, LockSettings, Masters, Rule, RuleCounts,
     RuleEffect, Rules, UserLimits,
 };
-pub use stats::{Buckets, Metrics, RequestTracker, Shadow, ShadowAttempt, ShadowCounts};
+pub use stats::{Buckets, Metrics, Shadow, ShadowAttempt, ShadowCounts};

@@ -21,8 +21,7 @@ pub struct QuorumWrites {
 
 impl QuorumWrites {
     pub(crate) fn new(shared: &Shared, queues: Arc<QueueDriver>, admission: Arc<Admission>) -> Arc<Self> {
-        let Shared { store, .. } = shared.clone();
-        Arc::new(QuorumWrites { store, queues, admission })
+        Arc::new(QuorumWrites { store: shared.store.clone(), queues, admission })
     }
 
     /// Where a command on the lock keys `keys` runs, or the error line for its client.

@@ -5,7 +5,6 @@ use lockgate_resp::protocol::frame;
 
 use crate::error::LockError;
 
-/// A reply to a `LOCK.*` command.
 #[derive(Debug, Clone, PartialEq)]
 pub enum LockReply {
     Simple(String),
@@ -39,6 +38,10 @@ pub fn bulk(bytes: impl AsRef<[u8]>) -> LockReply {
     LockReply::Bulk(bytes.as_ref().to_vec())
 }
 
+pub fn array(items: impl IntoIterator<Item = LockReply>) -> LockReply {
+    LockReply::Array(items.into_iter().collect())
+}
+
 impl LockReply {
     pub fn ok() -> LockReply {
         LockReply::Simple("OK".into())
@@ -62,9 +65,7 @@ impl LockReply {
             LockReply::Bulk(bytes) => frame::bulk(bytes, out),
             LockReply::Array(items) => {
                 frame::array(items.len(), out);
-                for item in items {
-                    item.encode(resp, out);
-                }
+                items.iter().for_each(|item| item.encode(resp, out));
             }
             LockReply::Map(fields) => {
                 frame::map(resp, fields.len(), out);

@@ -1,11 +1,11 @@
 //! Futures that must run to completion even if their caller is dropped.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
+use futures_util::FutureExt;
 use lockgate_core::testing::injected_bug;
 use tokio::sync::Notify;
 
@@ -41,9 +41,7 @@ impl<T: 'static> Future for Detached<T> {
 
 impl<T: 'static> Drop for Detached<T> {
     fn drop(&mut self) {
-        if let Some(work) = self.work.take()
-            && !injected_bug("drop-script-in-flight")
-        {
+        if let Some(work) = self.work.take().filter(|_| !injected_bug("drop-script-in-flight")) {
             self.tasks.spawn(work);
         }
     }
@@ -64,10 +62,8 @@ impl BackgroundTasks {
     /// Runs `work` on the current `LocalSet`. It counts from now, not from its first poll.
     pub fn spawn(self: &Arc<Self>, work: impl Future + 'static) {
         let task_guard = self.begin();
-        tokio::task::spawn_local(async move {
-            let _task_guard = task_guard;
-            work.await;
-        });
+        // An async block would store `work` twice.
+        tokio::task::spawn_local(work.map(move |_| drop(task_guard)));
     }
 
     pub fn begin(self: &Arc<Self>) -> BackgroundTaskGuard {
@@ -83,8 +79,7 @@ impl BackgroundTasks {
     /// Resolves when no background task is running.
     pub async fn all_done(&self) {
         loop {
-            let done = self.all_done.notified();
-            let mut done = std::pin::pin!(done);
+            let mut done = std::pin::pin!(self.all_done.notified());
             done.as_mut().enable();
             if self.in_flight.load(Ordering::SeqCst) == 0 {
                 return;

@@ -7,14 +7,10 @@ use lockgate_core::value::LockValue;
 use lockgate_store::{HeldLock, Store};
 
 pub fn to_observation(store: &Store, held: HeldLock) -> ObservedLock {
-    let by =
-        LockValue::parse(&held.value).filter(|fields| !fields.is_claim).and_then(|fields| OwnerId::new(fields.owner));
-    ObservedLock {
-        local_call: store.resolve_local_call(&held.value),
-        owner: by,
-        value: held.value,
-        remaining_ms: held.left_ms,
-    }
+    let fields = LockValue::parse(&held.value).filter(|fields| !fields.is_claim);
+    let (owner, local_call) =
+        (fields.and_then(|fields| OwnerId::new(fields.owner)), store.resolve_local_call(&held.value));
+    ObservedLock { local_call, owner, value: held.value, remaining_ms: held.left_ms }
 }
 
 /// The holder named in a lock value. `None` for an unconfirmed claim, and for a provisional hold of ACQUIREALL, which is undone before its
@@ -22,11 +18,9 @@ pub fn to_observation(store: &Store, held: HeldLock) -> ObservedLock {
 pub fn held_by(value: &[u8]) -> Option<HeldBy> {
     match LockValue::parse(value) {
         Some(fields) if fields.is_claim || fields.is_provisional() => None,
-        Some(fields) => Some(HeldBy::Owner {
-            owner: OwnerId::new(fields.owner)?,
-            fence: fields.fence,
-            since_ms: fields.acquired_at_ms,
-        }),
+        Some(LockValue { owner, fence, acquired_at_ms, .. }) => {
+            Some(HeldBy::Owner { owner: OwnerId::new(owner)?, fence, since_ms: acquired_at_ms })
+        }
         None => Some(HeldBy::from_set_nx_value(value)),
     }
 }

@@ -15,14 +15,14 @@ use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::domain::{MonotonicTime, Resp};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_upstream::connect::incompatibility::Incompatibility;
 use lockgate_upstream::connect::{
     ConnectError, ConnectOptions, HandshakeMode, Identity, LinkKey, is_busy, open_connection,
 };
-use lockgate_upstream::incompatibility::Incompatibility;
+use lockgate_upstream::link::watch::{WatchEvent, WatchLink};
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::servers::{Server, Servers};
 use lockgate_upstream::topology::Topology;
-use lockgate_upstream::watch::{WatchEvent, WatchLink};
 
 /// The longest time between two probes of a master; a shorter `health.check_interval` lowers it.
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);

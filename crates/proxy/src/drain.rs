@@ -4,6 +4,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use crate::clients::ClientOrigin;
+
 /// Time that a new connection gets to send its first command before draining closes it.
 pub const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(500);
 /// Time that a client gets to reconnect after a `MOVING` notification.
@@ -18,29 +20,16 @@ const RECONNECT_TTL_S: i64 = 2;
 pub struct Drain {
     /// Whether a successor process already serves the same address.
     pub has_successor: bool,
-    /// This node's announced address.
     pub announced_address: Option<String>,
     /// The client addresses of the other nodes.
     pub other_nodes: Vec<SocketAddr>,
 }
 
-/// The content of a `MOVING` notification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MovingNotice {
-    /// How long the notification applies, in seconds.
     pub ttl_s: i64,
     /// The address to reconnect to; `None` means the address that the client already uses.
     pub address: Option<String>,
-}
-
-/// The two ends of a client's connection, and whether the client wants an address in notifications.
-#[derive(Debug, Clone, Copy)]
-pub struct ClientEndpoints<'a> {
-    /// The client's `ip:port`.
-    pub peer: &'a str,
-    /// The `ip:port` that the client connected to.
-    pub local: &'a str,
-    pub wants_address: bool,
 }
 
 impl Drain {
@@ -50,8 +39,8 @@ impl Drain {
     }
 
     /// Returns the notification for a client; `None` if no address is known to be reachable for it.
-    pub fn moving_notice(&self, client: ClientEndpoints<'_>) -> Option<MovingNotice> {
-        if self.has_successor && !client.wants_address {
+    pub fn moving_notice(&self, client: &ClientOrigin, wants_address: bool) -> Option<MovingNotice> {
+        if self.has_successor && !wants_address {
             return Some(MovingNotice { ttl_s: RECONNECT_TTL_S, address: None });
         }
         let (peer, local) = (client.peer.parse::<SocketAddr>().ok()?, client.local.parse::<SocketAddr>().ok()?);
@@ -82,23 +71,27 @@ mod tests {
         Drain { has_successor, announced_address: None, other_nodes: others }
     }
 
-    fn client<'a>(peer: &'a str, local: &'a str) -> ClientEndpoints<'a> {
-        ClientEndpoints { peer, local, wants_address: true }
+    fn client(peer: &str, local: &str) -> ClientOrigin {
+        ClientOrigin { peer: peer.into(), local: local.into(), ..ClientOrigin::default() }
     }
 
-    fn redirect_address(drain: &Drain, client: ClientEndpoints<'_>) -> Option<String> {
-        drain.moving_notice(client).and_then(|moving| moving.address)
+    fn redirect_address(drain: &Drain, client: &ClientOrigin) -> Option<String> {
+        drain.moving_notice(client, true).and_then(|moving| moving.address)
     }
 
     #[test]
     fn client_is_redirected_only_to_a_reachable_lockgate() {
-        let local_client = client("127.0.0.1:5000", "127.0.0.1:7379");
-        let remote_client = client("10.0.0.9:5000", "10.0.0.1:7379");
+        let local_client = &client("127.0.0.1:5000", "127.0.0.1:7379");
+        let remote_client = &client("10.0.0.9:5000", "10.0.0.1:7379");
         let mut with_successor = drain(true, &[]);
         assert_eq!(redirect_address(&with_successor, local_client).as_deref(), Some("127.0.0.1:7379"));
-        assert_eq!(with_successor.moving_notice(remote_client), None, "it may have come through a translated address");
         assert_eq!(
-            with_successor.moving_notice(ClientEndpoints { wants_address: false, ..remote_client }),
+            with_successor.moving_notice(remote_client, true),
+            None,
+            "it may have come through a translated address"
+        );
+        assert_eq!(
+            with_successor.moving_notice(remote_client, false),
             Some(MovingNotice { ttl_s: RECONNECT_TTL_S, address: None })
         );
         with_successor.announced_address = Some("lock.example:7379".into());
@@ -106,8 +99,8 @@ mod tests {
         let without_successor = drain(false, &["0.0.0.0:7379", "127.0.0.2:7379", "10.0.0.2:7380", "10.0.0.3:7379"]);
         assert_eq!(redirect_address(&without_successor, local_client).as_deref(), Some("127.0.0.2:7379"));
         assert_eq!(redirect_address(&without_successor, remote_client).as_deref(), Some("10.0.0.3:7379"));
-        assert_eq!(drain(false, &[]).moving_notice(local_client), None);
-        assert_eq!(drain(false, &[]).moving_notice(ClientEndpoints { wants_address: false, ..local_client }), None);
+        assert_eq!(drain(false, &[]).moving_notice(local_client, true), None);
+        assert_eq!(drain(false, &[]).moving_notice(local_client, false), None);
     }
 
     #[test]

@@ -11,36 +11,20 @@ use crate::drain::Drain;
 use crate::settings::{deadlock_mode, lock_limits, lock_rules, victim_policy};
 use crate::users::{Accounts, AuthThrottle};
 use crate::warmup::WarmupChannels;
-use lockgate_config::url::Upstream;
-use lockgate_config::{Config, LiveConfig, Networks, UnavailablePolicy};
+use lockgate_config::{Config, LiveConfig, UnavailablePolicy};
 use lockgate_engine::{LockService, LockSettings};
-use lockgate_health::webhook::Webhook;
 use lockgate_tls::ServerTls;
-use lockgate_upstream::breaker::Thresholds;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::servers::Servers;
+use lockgate_upstream::servers::breaker::Thresholds;
 use lockgate_upstream::topology::{MasterSource, Topology};
 
 /// The limit on buffered replies of all clients, as a multiple of the limit per client.
 const TOTAL_OUTPUT_FACTOR: usize = 4;
 
-/// The master name used in the Redis documentation and in most client configurations.
-const DEFAULT_MASTER_NAME: &str = "mymaster";
-
-/// Requirements for new client connections.
-#[derive(Debug, Default)]
-pub struct AcceptSettings {
-    /// `None` if there is no TLS listener.
-    pub tls: Option<Arc<ServerTls>>,
-    /// Time limit for the PROXY header and for the TLS handshake; zero means no limit.
-    pub handshake_timeout: Duration,
-    /// Connections from these networks must start with a PROXY header.
-    pub trusted_proxies: Option<Networks>,
-}
-
-/// The state shared by all workers.
 pub struct SharedState {
-    /// Publishes the current master.
+    /// The configuration at startup. Read only settings that need a restart from it; the others are in `live_config`.
+    pub config: Config,
     pub topology: Topology,
     pub live_config: Arc<LiveConfig>,
     pub link_settings: LinkSettings,
@@ -50,38 +34,25 @@ pub struct SharedState {
     pub accounts: Option<Arc<Accounts>>,
     pub lock_service: Arc<LockService>,
     pub dedicated_in_use: Arc<AtomicUsize>,
-    /// The state of each upstream server.
     pub servers: Servers,
     pub warmups: WarmupChannels,
     /// While the upstream is unavailable, close client connections instead of replying with errors.
     pub close_when_unavailable: Arc<AtomicBool>,
-    /// Clients use the credentials in the upstream's URL without authenticating.
-    pub trust_clients: bool,
-    /// The address announced to clients; `None` means the one that each connected to.
-    pub announce_address: Option<String>,
-    /// The master name reported to clients that use Lockgate as a Sentinel.
-    pub master_name: String,
-    /// The limit on buffered replies per client, in bytes.
-    pub output_max_bytes: usize,
     /// Tracks and limits the buffered replies of all clients together.
     pub outboxes: Arc<OutboxBudget>,
-    /// A client whose host is unresponsive for this long is disconnected.
-    pub client_timeout: Duration,
-    pub accept_settings: AcceptSettings,
+    /// `None` if there is no TLS listener.
+    pub tls: Option<Arc<ServerTls>>,
     /// A client that sends no command for this long is disconnected; zero disables the timeout.
     pub idle_timeout: Duration,
-    /// The webhook that receives this node's events.
-    pub events_webhook: Option<Webhook>,
     pub auth_throttle: AuthThrottle,
-    /// The number of workers that are accepting connections.
-    pub accepting_workers: AtomicUsize,
+    /// The number of sockets on which workers are accepting connections.
+    pub open_listeners: AtomicUsize,
     /// Set at shutdown, after the listeners have closed. Idle sessions then end.
     pub is_draining: AtomicBool,
     /// Set before `is_draining`.
     pub drain: OnceLock<Drain>,
 }
 
-/// Builds the state that all workers share.
 pub fn build_shared_state(
     config: &Config,
     live: Arc<LiveConfig>,
@@ -122,6 +93,7 @@ pub fn build_shared_state(
     }
     let links = LinkSettings { name: shared_link_name(lock_service.node()), ..links };
     Arc::new(SharedState {
+        config: config.clone(),
         topology: Topology::new(authority),
         live_config: live,
         link_settings: links,
@@ -132,26 +104,12 @@ pub fn build_shared_state(
         dedicated_in_use,
         servers,
         warmups: WarmupChannels::default(),
-        trust_clients: config.trust_clients,
-        announce_address: config.nodes.announce.clone(),
-        master_name: match (&config.nodes.master_name, &config.upstream) {
-            (Some(name), _) => name.clone(),
-            (None, Upstream::Sentinel(sentinels)) => sentinels.name.clone(),
-            (None, _) => DEFAULT_MASTER_NAME.to_owned(),
-        },
         close_when_unavailable,
-        output_max_bytes: config.limits.output_buffer.0,
         outboxes: Arc::new(OutboxBudget::new(config.limits.output_buffer.0.saturating_mul(TOTAL_OUTPUT_FACTOR))),
-        client_timeout: config.client_timeout.unwrap_or_default(),
-        accept_settings: AcceptSettings {
-            tls,
-            handshake_timeout: config.limits.handshake_timeout.unwrap_or_default(),
-            trusted_proxies: config.limits.proxy_protocol.then(|| config.limits.proxy_trusted.clone()),
-        },
+        tls,
         idle_timeout: config.limits.idle_timeout.unwrap_or_default(),
-        events_webhook: config.events.webhook.clone(),
         auth_throttle: AuthThrottle::new(config.limits.auth_delay.unwrap_or_default()),
-        accepting_workers: AtomicUsize::new(0),
+        open_listeners: AtomicUsize::new(0),
         is_draining: AtomicBool::new(false),
         drain: OnceLock::new(),
     })

@@ -1,12 +1,11 @@
 //! Makes all workers open their shared links before clients need them.
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 /// A warm-up request. The worker replies with the number of connection attempts that it started.
-pub type WarmupReply = oneshot::Sender<usize>;
+pub type WarmupReply = mpsc::UnboundedSender<usize>;
 
-/// The channels that send warm-up requests to the workers.
 #[derive(Debug, Default)]
 pub struct WarmupChannels(Mutex<Vec<mpsc::UnboundedSender<WarmupReply>>>);
 
@@ -20,18 +19,12 @@ impl WarmupChannels {
 
     /// Sends a request to every worker and returns the total number of connection attempts started.
     pub async fn warm_up_all(&self) -> usize {
-        let workers = self.0.lock().clone();
-        let pending: Vec<_> = workers
-            .iter()
-            .filter_map(|worker| {
-                let (reply_sender, reply_receiver) = oneshot::channel();
-                worker.send(reply_sender).ok().map(|()| reply_receiver)
-            })
-            .collect();
+        let (reply_sender, mut replies) = mpsc::unbounded_channel();
+        // A worker that is shutting down drops its request.
+        self.0.lock().iter().for_each(move |worker| drop(worker.send(reply_sender.clone())));
         let mut started = 0;
-        for reply_receiver in pending {
-            // A worker that is shutting down does not reply.
-            started += reply_receiver.await.unwrap_or(0);
+        while let Some(attempts) = replies.recv().await {
+            started += attempts;
         }
         started
     }

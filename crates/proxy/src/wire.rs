@@ -1,7 +1,8 @@
 //! Helpers that build and inspect RESP frames.
 
 use lockgate_resp::protocol::args::{args, encode_command};
-use lockgate_resp::protocol::frame;
+use lockgate_resp::protocol::frame::{self, Value};
+use lockgate_resp::protocol::number;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
 /// Size limit of a command that has to be buffered completely (`LOCK.*`, `HELLO`, `CLIENT`, …).
@@ -12,7 +13,6 @@ pub const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 pub const EXEC: &[u8] = b"*1\r\n$4\r\nEXEC\r\n";
 pub const DISCARD: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
 
-/// Encodes `argv` as a multibulk command.
 pub fn encoded(argv: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::new();
     encode_command(argv, &mut out);
@@ -55,7 +55,26 @@ pub fn integer_reply(value: i64) -> Vec<u8> {
     build_frame(|out| frame::integer(value, out))
 }
 
-/// The text of an error reply.
+/// The content of a bulk or verbatim string.
+pub fn bulk_text(reply: &[u8]) -> Option<&[u8]> {
+    if let Ok(Value::Bulk(text)) = frame::decode(reply) { Some(text) } else { None }
+}
+
+/// Parses a canonical decimal integer that is not negative.
+pub fn parse_unsigned(text: &[u8]) -> Option<u64> {
+    number::parse(text)?.try_into().ok()
+}
+
+/// Replaces the integer after the first `prefix` in `reply`, if `replace` returns a new value for it.
+pub fn replace_integer(reply: Vec<u8>, prefix: &[u8], replace: impl FnOnce(u64) -> Option<u64>) -> Vec<u8> {
+    let replaced = memchr::memmem::find(&reply, prefix).and_then(|at| {
+        let (head, rest) = reply.split_at(at + prefix.len());
+        let (old, tail) = rest.split_at(memchr::memchr(b'\r', rest)?);
+        Some([head, replace(parse_unsigned(old)?)?.to_string().as_bytes(), tail].concat())
+    });
+    replaced.unwrap_or(reply)
+}
+
 pub fn error_text(reply: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(reply.strip_prefix(b"-")?.trim_ascii_end()).into_owned())
 }

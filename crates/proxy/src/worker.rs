@@ -11,11 +11,11 @@ use crate::clients::{ClientInfo, Registry};
 use crate::shared::SharedState;
 use crate::wire::encoded;
 use lockgate_engine::{LockService, Rules};
-use lockgate_upstream::budget::TaskBudget;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::links::Links;
-use lockgate_upstream::peers::PeerMonitor;
 use lockgate_upstream::router::{READ_BUFFER_BYTES, Router, RouterContext, UpstreamInfoCallback};
+use lockgate_upstream::transport::budget::TaskBudget;
+use lockgate_upstream::transport::peers::PeerMonitor;
 
 /// The per-thread state that a worker's sessions share.
 pub struct Worker {
@@ -53,7 +53,7 @@ impl Worker {
         let router = Router::new(context, shared.topology.master());
         let keys = shared.lock_service.lock_keys();
         let rules = RefCell::new((keys.version(), Rc::new(keys.read(Rules::clone))));
-        let peer_monitor = PeerMonitor::new(shared.client_timeout);
+        let peer_monitor = PeerMonitor::new(shared.config.client_timeout.unwrap_or_default());
         Rc::new(Worker { rules, shared, router, peer_monitor, task_budget: TaskBudget::default() })
     }
 
@@ -75,7 +75,6 @@ impl Worker {
         self.router.master()
     }
 
-    /// The monitor that closes connections to unresponsive client hosts.
     pub fn peer_monitor(&self) -> &PeerMonitor {
         &self.peer_monitor
     }

@@ -20,7 +20,7 @@ struct DemotingSink {
 impl Sink for DemotingSink {
     fn deliver(&self, _: &[u8], completed: u32) {
         if self.reply_count.get() == 0 {
-            self.links.mark_former_master();
+            self.links.failover.mark_former_master();
         }
         self.reply_count.set(self.reply_count.get() + completed);
     }
@@ -42,7 +42,7 @@ fn link_delivers_all_replies_when_a_reply_demotes_its_server() {
         let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
         let links = Router::for_single_server(RouterContext::for_single_server(endpoint, settings)).master();
         let pool = links.service_pool(0);
-        let link = links.pick(&pool).unwrap_or_else(|_| panic!("the upstream must be available"));
+        let link = links.shared.pick(&pool).unwrap_or_else(|_| panic!("the upstream must be available"));
         let reply_count = Rc::new(Cell::new(0));
         let sink: Rc<dyn Sink> = Rc::new(DemotingSink { links: links.clone(), reply_count: reply_count.clone() });
         link.send(&b"*1\r\n$4\r\nPING\r\n".repeat(3), &sink, 3);
@@ -60,9 +60,10 @@ fn connect_aborted_by_a_failover_does_not_mark_the_server_down() {
         let settings = LinkSettings { connector, ..LinkSettings::for_one_off_requests(Duration::from_secs(1)) };
         let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
         let links = Router::for_single_server(RouterContext::for_single_server(endpoint, settings)).master();
-        let (connected, ()) = tokio::join!(biased; links.connect_watch_link(), async { links.mark_former_master() });
+        let (connected, ()) =
+            tokio::join!(biased; links.connect_watch_link(), async { links.failover.mark_former_master() });
         assert!(matches!(connected, Err(ConnectError::Unreachable(why)) if &*why == FORMER_MASTER_REASON));
-        links.mark_current_master();
+        links.failover.mark_current_master();
         assert!(links.is_available());
     });
 }

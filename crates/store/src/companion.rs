@@ -29,7 +29,7 @@ pub enum KeyLayout {
 }
 
 impl KeyLayout {
-    /// Returns the name of the fence counter for `key`.
+    #[inline]
     pub fn fence_counter_key(self, key: &LockKey) -> Cow<'static, [u8]> {
         match self {
             KeyLayout::Plain => Cow::Borrowed(FENCE_COUNTER_KEY),
@@ -52,7 +52,6 @@ impl KeyLayout {
         }
     }
 
-    /// Returns the name of the lock that a queue key belongs to.
     pub fn lock_name_of_queue(self, queue_key: &[u8]) -> Option<&[u8]> {
         let rest = queue_key.strip_prefix(QUEUE_PREFIX)?;
         match self {
@@ -66,8 +65,8 @@ impl KeyLayout {
     }
 }
 
-/// The number of fence counters on each master of a quorum. Calls on different keys reach the masters in different orders, and a fence that arrives
-/// after a higher one on the same counter costs a second round trip. More counters make that rarer.
+/// The number of fence counters on each master of a quorum. Calls on different keys reach the masters in different orders, and a fence that
+/// arrives after a higher one on the same counter costs a second round trip. More counters make that rarer.
 const QUORUM_COUNTERS: u32 = 16;
 
 /// Returns a key in the slot of `key` that is never created, for writes that must have no effect.
@@ -94,7 +93,7 @@ pub fn queue_key(key: &LockKey) -> Vec<u8> {
     [QUEUE_PREFIX, &*key.name].concat()
 }
 
-/// Whether `name` has the prefix that is reserved for companion keys.
+#[inline]
 pub fn is_reserved(name: &[u8]) -> bool {
     name.starts_with(RESERVED_PREFIX) && !injected_bug("allow-reserved-lock-names")
 }

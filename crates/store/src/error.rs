@@ -1,11 +1,12 @@
 //! Why a lock transition failed. An error line of the upstream is classified once, here.
 
 use lockgate_core::domain::LockKey;
-use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+use lockgate_resp::protocol::unavailable;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::is_max_clients_error;
 
-/// Why a lock transition failed.
+pub type Result<T, E = StoreError> = std::result::Result<T, E>;
+
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     #[error(transparent)]
@@ -22,13 +23,6 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    pub fn into_error_reply(self) -> String {
-        match self {
-            StoreError::Call(error) => unavailable::error_with_outcome(error, CommandOutcome::TryAgain),
-            other => other.to_string(),
-        }
-    }
-
     /// The kind of the error reply, if there was one.
     pub fn kind(&self) -> Option<ErrorKind> {
         if let StoreError::Refused(refusal) = self { Some(refusal.kind) } else { None }
@@ -58,7 +52,6 @@ impl StoreError {
         StoreError::Refused(Refusal::new(line))
     }
 
-    /// Creates the error for a raw error reply.
     pub(crate) fn from_raw_reply(reply: &[u8]) -> StoreError {
         StoreError::refused(String::from_utf8_lossy(reply[1..].trim_ascii_end()))
     }

@@ -74,6 +74,7 @@ impl FenceAllocator {
     }
 
     /// Estimates the upstream's current time, in Unix µs.
+    #[inline]
     pub fn upstream_now_us(&self) -> u64 {
         if injected_bug("fences-use-node-clock") {
             return self.clock.unix_us();
@@ -99,6 +100,7 @@ impl FenceAllocator {
     }
 
     /// How far this node's fences are ahead of the upstream's clock.
+    #[inline]
     pub fn ahead_us(&self) -> u64 {
         self.ahead_us.load(Ordering::Relaxed)
     }

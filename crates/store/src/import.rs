@@ -2,15 +2,10 @@
 
 use lockgate_core::domain::{Fence, PriorityLevel};
 
-/// The lock to import.
 #[derive(Debug, Clone, Copy)]
 pub enum ImportedLock<'a> {
-    /// A `SET NX` lock.
-    Plain {
-        value: &'a [u8],
-        /// The remaining lease; `None` for no expiry.
-        lease_ms: Option<u64>,
-    },
+    /// A `SET NX` lock and its remaining lease, which is `None` for no expiry.
+    Plain { value: &'a [u8], lease_ms: Option<u64> },
     /// A `LOCK.*` lock.
     Fenced {
         owner: &'a [u8],
@@ -19,14 +14,12 @@ pub enum ImportedLock<'a> {
         level: PriorityLevel,
         /// Start of the hold, in Unix ms.
         acquired_at_ms: u64,
-        /// Client-supplied metadata.
         meta: &'a [u8],
         /// The remaining lease.
         lease_ms: u64,
     },
 }
 
-/// The result of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportOutcome {
     /// The lock was written with this fence (0 for a `SET NX` lock).

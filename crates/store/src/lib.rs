@@ -8,6 +8,7 @@ pub mod import;
 mod lease;
 mod lock_store;
 pub mod nodes;
+pub mod plain;
 pub mod quorum;
 pub mod reply;
 mod scan;

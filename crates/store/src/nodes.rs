@@ -1,6 +1,6 @@
 //! Upstream operations that coordinate nodes: the leader lease, and cleanup of the registrations that dead nodes leave behind.
 
-use crate::error::{StoreError, unexpected_reply};
+use crate::error::{Result, StoreError, unexpected_reply};
 use crate::reply::send;
 use crate::scripted::Runner;
 use crate::{companion, script};
@@ -8,7 +8,6 @@ use lockgate_core::domain::{CallId, Db, FIELD_SEPARATOR};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::Caller;
 
-/// The `COUNT` argument of each `SCAN`.
 const SCAN_COUNT: &[u8] = b"500";
 
 /// Returns the call ID in a registration, or `None` if the format is unknown.
@@ -16,6 +15,9 @@ pub fn registered_call(registration: &[u8]) -> Option<CallId> {
     // The fields are rank, send time, claim lease, lease, level and call; see lua/turn.lua.
     CallId::parse(registration.split(|byte| *byte == FIELD_SEPARATOR).nth(5)?)
 }
+
+/// A node's name and its entry in a queue key.
+pub type Registration = (Vec<u8>, Vec<u8>);
 
 /// One page of a `SCAN` for queue keys.
 #[derive(Debug, Default)]
@@ -26,29 +28,18 @@ pub struct QueueScanPage {
 }
 
 /// The keys that nodes share: the leader lease and the queues.
-pub struct NodeStore {
-    runner: Runner,
-}
+pub struct NodeStore<'a>(pub(crate) &'a Runner);
 
-impl NodeStore {
-    pub(crate) fn new(runner: Runner) -> NodeStore {
-        NodeStore { runner }
-    }
-
+impl NodeStore<'_> {
     /// Acquires or renews the leader lease for `node`, or gives it up if `lease_ms` is 0. Returns whether `node` is the leader.
-    pub async fn update_leader_lease<C: Caller>(
-        &self,
-        caller: &C,
-        node: &str,
-        lease_ms: u64,
-    ) -> Result<bool, StoreError> {
+    pub async fn update_leader_lease(&self, caller: &impl Caller, node: &str, lease_ms: u64) -> Result<bool> {
         let lease = lease_ms.to_string();
         let args = [node.as_bytes(), lease.as_bytes()];
-        Ok(self.runner.run(&script::LEAD, caller, &[companion::LEADER_KEY], &args).await?.integer()? == 1)
+        Ok(self.0.run(&script::LEAD, caller, &[companion::LEADER_KEY], &args).await?.integer()? == 1)
     }
 
     /// Lists the databases that are not empty.
-    pub async fn databases<C: Caller>(&self, caller: &C) -> Result<Vec<Db>, StoreError> {
+    pub async fn databases(&self, caller: &impl Caller) -> Result<Vec<Db>> {
         let raw = send(caller, &[b"INFO", b"keyspace"]).await?;
         let text = decode_reply(&raw)?.as_str().ok_or_else(unexpected_reply)?;
         let names = text.lines().filter_map(|line| line.split(':').next()?.strip_prefix("db")?.parse().ok());
@@ -56,7 +47,7 @@ impl NodeStore {
     }
 
     /// Scans one page of queue keys in the caller's database.
-    pub async fn scan_queues<C: Caller>(&self, caller: &C, cursor: &[u8]) -> Result<QueueScanPage, StoreError> {
+    pub async fn scan_queues(&self, caller: &impl Caller, cursor: &[u8]) -> Result<QueueScanPage> {
         let pattern = [companion::QUEUE_PREFIX, b"*"].concat();
         let raw = send(caller, &[b"SCAN", cursor, b"MATCH", &pattern, b"COUNT", SCAN_COUNT, b"TYPE", b"hash"]).await?;
         let reply = decode_reply(&raw)?;
@@ -67,12 +58,7 @@ impl NodeStore {
         Ok(QueueScanPage { cursor: (cursor != b"0").then(|| cursor.to_vec()), queues })
     }
 
-    /// Reads a queue key as pairs of node name and registration.
-    pub async fn registrations<C: Caller>(
-        &self,
-        caller: &C,
-        queue: &[u8],
-    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
+    pub async fn registrations(&self, caller: &impl Caller, queue: &[u8]) -> Result<Vec<Registration>> {
         let raw = send(caller, &[b"HGETALL", queue]).await?;
         let reply = decode_reply(&raw)?;
         let pairs = reply.pairs().filter_map(|(node, registration)| Some((node.as_bytes()?, registration.as_bytes()?)));
@@ -80,20 +66,14 @@ impl NodeStore {
     }
 
     /// Removes the given registrations if they are unchanged, and returns how many were removed.
-    pub async fn remove_registrations<C: Caller>(
-        &self,
-        caller: &C,
-        queue: &[u8],
-        registrations: &[(Vec<u8>, Vec<u8>)],
-    ) -> Result<u64, StoreError> {
-        let args: Vec<&[u8]> =
-            registrations.iter().flat_map(|(node, registration)| [&node[..], registration]).collect();
-        let removed = self.runner.run(&script::CLEAN, caller, &[queue], &args).await?.integer()?;
+    pub async fn remove_registrations(&self, caller: &impl Caller, key: &[u8], stale: &[Registration]) -> Result<u64> {
+        let args: Vec<&[u8]> = stale.iter().flat_map(|(node, registration)| [&node[..], registration]).collect();
+        let removed = self.0.run(&script::CLEAN, caller, &[key], &args).await?.integer()?;
         Ok(u64::try_from(removed).unwrap_or(0))
     }
 }
 
-fn decode_reply(raw: &[u8]) -> Result<Value<'_>, StoreError> {
+fn decode_reply(raw: &[u8]) -> Result<Value<'_>> {
     match decode(raw) {
         Ok(Value::Error(line)) => Err(StoreError::refused(String::from_utf8_lossy(line))),
         Ok(reply) => Ok(reply),

@@ -1,12 +1,11 @@
 //! Sends plain commands, and parses the replies of Lockgate's scripts: integers, strings, errors, and arrays of those.
 
-use crate::error::{StoreError, unexpected_reply};
+use crate::error::{Result, unexpected_reply};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::number::parse_length_line;
 use lockgate_resp::protocol::script_error;
 use lockgate_upstream::call::{CallError, Caller};
 
-/// A parsed RESP reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     Integer(i64),
@@ -30,11 +29,11 @@ impl Reply {
         rest.is_empty().then_some(reply)
     }
 
-    pub(crate) fn integer(&self) -> Result<i64, StoreError> {
+    pub(crate) fn integer(&self) -> Result<i64> {
         if let Reply::Integer(number) = self { Ok(*number) } else { Err(unexpected_reply()) }
     }
 
-    pub(crate) fn elements(&self) -> Result<&[Reply], StoreError> {
+    pub(crate) fn elements(&self) -> Result<&[Reply]> {
         if let Reply::Array(elements) = self { Ok(elements) } else { Err(unexpected_reply()) }
     }
 }
@@ -50,7 +49,7 @@ pub(crate) fn send<'a, C: Caller>(
 }
 
 /// Parses the two elements of `TIME` into Unix µs.
-pub fn parse_time_us(secs: &[u8], micros: &[u8]) -> Result<u64, StoreError> {
+pub fn parse_time_us(secs: &[u8], micros: &[u8]) -> Result<u64> {
     let number = |text: &[u8]| std::str::from_utf8(text).ok()?.parse::<u64>().ok();
     let at =
         number(secs).zip(number(micros)).and_then(|(secs, micros)| secs.checked_mul(1_000_000)?.checked_add(micros));

@@ -1,7 +1,7 @@
 //! Finds locks on one master with `SCAN`.
 
 use crate::companion;
-use crate::error::{ErrorKind, StoreError};
+use crate::error::{ErrorKind, Result, StoreError};
 use crate::reply::send;
 use crate::transition::HeldLock;
 use lockgate_core::domain::{Db, LockKey};
@@ -29,7 +29,7 @@ pub(crate) struct ScanRequest<'a> {
 
 impl ScanRequest<'_> {
     /// Returns the next cursor and the string keys that are not reserved.
-    pub async fn scan_keys<C: Caller>(&self, caller: &C, cursor: u64) -> Result<(Vec<u8>, Vec<LockKey>), StoreError> {
+    pub async fn scan_keys(&self, caller: &impl Caller, cursor: u64) -> Result<(Vec<u8>, Vec<LockKey>)> {
         let (cursor, count) = (cursor.to_string(), self.args.count.unwrap_or(DEFAULT_COUNT).min(MAX_COUNT).to_string());
         let mut command: Vec<&[u8]> = vec![b"SCAN", cursor.as_bytes()];
         if let Some(pattern) = &self.args.pattern {
@@ -51,7 +51,7 @@ impl ScanRequest<'_> {
     }
 
     /// Reads one page from a single master.
-    pub async fn scan_locks<C: Caller>(&self, caller: &C) -> Result<LockPage, StoreError> {
+    pub async fn scan_locks(&self, caller: &impl Caller) -> Result<LockPage> {
         let (cursor, keys) = self.scan_keys(caller, self.args.cursor).await?;
         let end = (MAX_VALUE_BYTES - 1).to_string();
         // Pipeline all reads before awaiting the first reply.
@@ -63,9 +63,7 @@ impl ScanRequest<'_> {
             let (value, pttl) = (value.await?, pttl.await?);
             let held = match (frame::decode(&value), frame::decode(&pttl)) {
                 // A `PTTL` of -2 means that the key was deleted after the scan.
-                (Ok(Value::Bulk(value)), Ok(Value::Integer(pttl))) if pttl != -2 => {
-                    Ok(Some(HeldLock::new(value, pttl)))
-                }
+                (Ok(Value::Bulk(value)), Ok(Value::Integer(ms))) if ms != -2 => Ok(Some(HeldLock::new(value, ms))),
                 (Ok(Value::Error(line)), _) | (_, Ok(Value::Error(line))) => {
                     Err(StoreError::refused(String::from_utf8_lossy(line)))
                 }
@@ -77,11 +75,7 @@ impl ScanRequest<'_> {
     }
 
     /// Returns the entry for a key that was read. Skips data, claims, keys that the user may not read and keys whose type has changed.
-    pub fn select(
-        &self,
-        key: LockKey,
-        read: Result<Option<HeldLock>, StoreError>,
-    ) -> Result<Option<(LockKey, HeldLock)>, StoreError> {
+    pub fn select(&self, key: LockKey, read: Result<Option<HeldLock>>) -> Result<Option<(LockKey, HeldLock)>> {
         let is_lock = |held: &HeldLock| LockValue::parse(&held.value).is_some() || (self.is_rule_key)(&key);
         match read {
             Ok(held) => Ok(held.filter(|held| is_lock(held) && !held.is_claim()).map(|held| (key, held))),

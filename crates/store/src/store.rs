@@ -5,8 +5,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use crate::companion::KeyLayout;
-use crate::error::StoreError;
-use crate::error::unexpected_reply;
+use crate::error::{Result, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::import::{ImportOutcome, ImportedLock};
 use crate::lock_store::LockStore;
@@ -15,10 +14,7 @@ use crate::quorum::round::Quorum;
 use crate::quorum::{ClientKeys, QuorumStore};
 use crate::scan::{LockPage, ScanRequest};
 use crate::scripted::{Decoder, Encoder, Runner, ScriptedStore};
-use crate::transition::{
-    AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, BatchScriptCall, GrantInput, HandOverScriptReply, HeldLock,
-    HoldOutcome, ReadMode, ReleaseScriptReply, ScriptReply, TransferRequest, TransferredLock,
-};
+use crate::transition::*;
 use lockgate_core::domain::{Db, Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{HandOverTask, LocalCallRef, OfferedWaiter};
@@ -32,46 +28,36 @@ macro_rules! dispatch {
     ($store:ident, $caller:ident, $method:ident($($arg:expr),*)) => {
         match $caller.masters() {
             None => $store.scripted($caller).$method($($arg),*).await,
-            Some(masters) => Box::pin(QuorumStore::new(&$store.node, &$store.quorum, masters).$method($($arg),*)).await,
+            Some(masters) => Box::pin(QuorumStore { quorum: &$store.quorum, masters }.$method($($arg),*)).await,
         }
     };
 }
 
 /// One node's access to the locks on its upstream. In every method, `is_rule_key` says whether the key matches a lock rule.
 pub struct Store {
-    node: Arc<str>,
     layout: KeyLayout,
-    fences: Arc<FenceAllocator>,
     encoder: Encoder,
     decoder: Decoder,
     runner: Runner,
-    nodes: NodeStore,
     quorum: Arc<Quorum>,
     client_keys: ClientKeys,
-    recheck_master: Arc<Notify>,
 }
 
 impl Store {
     /// Creates the store of `node`. `queue_ttl_ms` is how long a queue key lives after its last change.
     pub fn new(node: Arc<str>, clock: WallClock, queue_ttl_ms: u64) -> Self {
-        let (fences, recheck_master) = (Arc::new(FenceAllocator::new(clock)), Arc::new(Notify::new()));
-        let runner = Runner::new(fences.clone(), recheck_master.clone());
-        let quorum = Arc::new(Quorum::new(fences.clone()));
+        let fences = Arc::new(FenceAllocator::new(clock));
+        let quorum = Arc::new(Quorum::new(node.clone(), fences.clone()));
         Store {
             layout: KeyLayout::Plain,
             encoder: Encoder::new(node.clone(), fences.clone(), queue_ttl_ms),
-            decoder: Decoder::new(node.clone(), fences.clone()),
-            nodes: NodeStore::new(runner.clone()),
+            decoder: Decoder::new(node, fences.clone()),
+            runner: Runner::new(fences),
             client_keys: ClientKeys::new(quorum.clone()),
-            node,
-            fences,
-            runner,
             quorum,
-            recheck_master,
         }
     }
 
-    /// Sets the naming scheme for companion keys.
     pub fn with_layout(self, layout: KeyLayout) -> Self {
         Store { layout, ..self }
     }
@@ -82,16 +68,16 @@ impl Store {
 
     /// This node's name as it appears in lock values.
     pub fn node(&self) -> &str {
-        &self.node
+        self.encoder.node()
     }
 
     #[inline]
     pub fn fences(&self) -> &FenceAllocator {
-        &self.fences
+        self.runner.fences()
     }
 
-    pub fn nodes(&self) -> &NodeStore {
-        &self.nodes
+    pub fn nodes(&self) -> NodeStore<'_> {
+        NodeStore(&self.runner)
     }
 
     pub fn client_keys(&self) -> &ClientKeys {
@@ -100,7 +86,7 @@ impl Store {
 
     /// Notified when the upstream replies `-READONLY`, so that the master is identified again.
     pub fn recheck_master(&self) -> &Notify {
-        &self.recheck_master
+        self.runner.recheck_master()
     }
 
     /// Raises the lifetime of queue keys to at least `queue_ttl_ms`, so that they outlive the longest wait.
@@ -120,7 +106,7 @@ impl Store {
 
     /// Sets how long a quorum ignores the votes of a restarted master. This must cover the longest lease that the master may have lost.
     pub fn set_restart_guard_ms(&self, guard_ms: u64) {
-        self.quorum.restart_guard().set_ms(guard_ms);
+        self.quorum.restart_guard.set_ms(guard_ms);
     }
 
     /// Returns the call that the lock value names if it belongs to this node. Also records the value's fence if that is plausibly ahead of
@@ -146,34 +132,35 @@ impl Store {
     }
 
     fn scripted<'a, C>(&'a self, caller: &'a C) -> ScriptedStore<'a, C> {
-        ScriptedStore::new(self.layout, &self.encoder, &self.decoder, &self.runner, caller)
+        let Store { layout, encoder, decoder, runner, .. } = self;
+        ScriptedStore { layout: *layout, encoder, decoder, runner, caller }
     }
 
     /// Attempts to acquire `key`. A free lock goes to the best-ranked among the caller, this node's `others` and the waiters that other
     /// nodes have registered.
-    pub async fn acquire<C: Caller>(
+    pub async fn acquire(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         key: &LockKey,
         attempt: &AcquireAttempt,
         others: &[OfferedWaiter],
         context: ScriptContext,
         is_rule_key: bool,
-    ) -> Result<AcquireScriptReply, StoreError> {
+    ) -> Result<AcquireScriptReply> {
         let input = GrantInput { key, is_rule_key, offers: others, context };
         dispatch!(self, caller, acquire(&input, attempt))
     }
 
     /// Runs `task` on `key`. A free lock goes to the best-ranked among `offers` and the waiters that other nodes have registered.
-    pub async fn hand_over<C: Caller>(
+    pub async fn hand_over(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         key: &LockKey,
         task: &HandOverTask,
         offers: &[OfferedWaiter],
         context: ScriptContext,
         is_rule_key: bool,
-    ) -> Result<HandOverScriptReply, StoreError> {
+    ) -> Result<HandOverScriptReply> {
         let input = GrantInput { key, is_rule_key, offers, context };
         dispatch!(self, caller, hand_over(&input, task))
     }
@@ -181,35 +168,33 @@ impl Store {
     /// Releases `key` and hands it over atomically. The hold must match `owner` and `fence` where they are given; without an owner the
     /// release is forced.
     #[expect(clippy::too_many_arguments, reason = "they mirror the script's arguments")]
-    pub async fn release<C: Caller>(
+    pub async fn release(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         key: &LockKey,
         owner: Option<&[u8]>,
         fence: Option<Fence>,
         offers: &[OfferedWaiter],
         context: ScriptContext,
         is_rule_key: bool,
-    ) -> Result<ReleaseScriptReply, StoreError> {
+    ) -> Result<ReleaseScriptReply> {
         let input = GrantInput { key, is_rule_key, offers, context };
-        dispatch!(self, caller, release(&input, owner, fence))
+        dispatch!(self, caller, release(&input, (owner, fence)))
     }
 
     /// Checks whether the user of `caller` may run a batch on arbitrary keys. Returns `None` if the upstream could not answer.
-    pub async fn probe_batch_permission<C: Caller>(&self, caller: &C) -> Option<bool> {
+    pub async fn probe_batch_permission(&self, caller: &impl Caller) -> Option<bool> {
         self.scripted(caller).probe_batch_permission().await
     }
 
     /// Runs `calls` in order and returns one reply per call. In a cluster, a batch must have only one call. A quorum runs them one by one.
-    ///
-    /// # Errors
     /// Fails if the upstream rejects the whole batch or does not reply.
-    pub async fn run_batch<C: Caller>(
+    pub async fn run_batch(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         calls: &[BatchScriptCall<'_>],
         context: ScriptContext,
-    ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
+    ) -> Result<BatchReplies> {
         dispatch!(self, caller, run_batch(calls, context))
     }
 
@@ -223,11 +208,10 @@ impl Store {
         offers: &[OfferedWaiter],
         context: ScriptContext,
         is_rule_key: bool,
-    ) -> Result<AcquireScriptReply, StoreError> {
+    ) -> Result<AcquireScriptReply> {
+        let input = GrantInput { key, is_rule_key, offers, context };
         match reply {
-            ScriptReply::Raw(reply) => {
-                self.decoder.acquire(&reply, &GrantInput { key, is_rule_key, offers, context }, attempt)
-            }
+            ScriptReply::Raw(reply) => self.decoder.acquire(&reply, &input, attempt),
             ScriptReply::Acquire(result) => Ok(*result),
             ScriptReply::Release(_) => Err(unexpected_reply()),
         }
@@ -242,143 +226,125 @@ impl Store {
         is_forced: bool,
         offers: &[OfferedWaiter],
         context: ScriptContext,
-    ) -> Result<ReleaseScriptReply, StoreError> {
+    ) -> Result<ReleaseScriptReply> {
+        let input = GrantInput { key, is_rule_key: false, offers, context };
         match reply {
-            ScriptReply::Raw(reply) => {
-                self.decoder.release(&reply, &GrantInput { key, is_rule_key: false, offers, context }, is_forced)
-            }
+            ScriptReply::Raw(reply) => self.decoder.release(&reply, &input, is_forced),
             ScriptReply::Release(result) => Ok(*result),
             ScriptReply::Acquire(_) => Err(unexpected_reply()),
         }
     }
 
     /// Acquires all `keys` or none. The keys must share a slot. Retrying with the same call ID is safe.
-    pub async fn acquire_all<C: Caller>(
+    pub async fn acquire_all(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         keys: &[LockKey],
         request: &AcquireAllAttempt<'_>,
         is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<AcquireAllReply, StoreError> {
-        let rule_keys: Vec<bool> = keys.iter().map(is_rule_key).collect();
-        dispatch!(self, caller, acquire_all(keys, request, &rule_keys))
+    ) -> Result<AcquireAllReply> {
+        let input = request.on(keys, self.node(), keys.iter().map(is_rule_key).collect());
+        dispatch!(self, caller, acquire_all(&input))
     }
 
     /// Takes provisional holds on all free keys or on none, and leaves keys that the owner holds unchanged. `acquire_all` makes the holds
     /// permanent. Only a cluster needs this, for keys in several slots.
-    pub async fn acquire_provisionally<C: Caller>(
+    pub async fn acquire_provisionally(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         keys: &[LockKey],
         request: &AcquireAllAttempt<'_>,
         is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<AcquireAllReply, StoreError> {
-        let rule_keys: Vec<bool> = keys.iter().map(is_rule_key).collect();
-        let value = request.new_value(&self.node).provisional();
-        self.scripted(caller).run_acquire_all(keys, value, request.lease_ms, &rule_keys).await
+    ) -> Result<AcquireAllReply> {
+        let input = request.on(keys, self.node(), keys.iter().map(is_rule_key).collect());
+        self.scripted(caller).acquire_all(&AcquireAllInput { value: input.value.provisional(), ..input }).await
     }
 
     /// Sets the lease of `owner` on `key` to `lease_ms` from now.
-    pub async fn extend<C: Caller>(
+    pub async fn extend(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         key: &LockKey,
         owner: &[u8],
         fence: Option<Fence>,
         lease_ms: u64,
         is_rule_key: bool,
-    ) -> Result<HoldOutcome, StoreError> {
+    ) -> Result<HoldOutcome> {
         dispatch!(self, caller, extend(key, (owner, fence), lease_ms, is_rule_key))
     }
 
     /// Renews the lease of the grant that wrote `value`. Returns `false` if the key no longer has that value.
-    pub async fn renew<C: Caller>(
-        &self,
-        caller: &C,
-        key: &LockKey,
-        value: &[u8],
-        lease_ms: u64,
-    ) -> Result<bool, StoreError> {
+    pub async fn renew(&self, caller: &impl Caller, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool> {
         dispatch!(self, caller, renew(key, value, lease_ms))
     }
 
-    /// Transfers the lock. Returns `None` if `transfer.from` does not hold it.
-    pub async fn transfer<C: Caller>(
+    /// Transfers the lock. Returns `None` if `request.from` does not hold it.
+    pub async fn transfer(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         key: &LockKey,
-        transfer: &TransferRequest<'_>,
+        request: &TransferRequest<'_>,
         is_rule_key: bool,
-    ) -> Result<Option<TransferredLock>, StoreError> {
-        dispatch!(self, caller, transfer(key, transfer, is_rule_key))
+    ) -> Result<Option<TransferredLock>> {
+        dispatch!(self, caller, transfer(key, request, is_rule_key))
     }
 
     /// Reads the holder of `key`, or `None` if the lock is free.
-    pub async fn read_holder<C: Caller>(
+    pub async fn read_holder(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         key: &LockKey,
         is_rule_key: bool,
-    ) -> Result<Option<HeldLock>, StoreError> {
+    ) -> Result<Option<HeldLock>> {
         dispatch!(self, caller, read_holder(key, ReadMode::Plain, is_rule_key))
     }
 
     /// Like [`Store::read_holder`], but on a quorum it fails unless a majority confirms the hold. `read_holder` assumes that masters that
     /// do not reply have the lock too.
-    pub async fn read_confirmed_holder<C: Caller>(
-        &self,
-        caller: &C,
-        key: &LockKey,
-    ) -> Result<Option<HeldLock>, StoreError> {
+    pub async fn read_confirmed_holder(&self, caller: &impl Caller, key: &LockKey) -> Result<Option<HeldLock>> {
         dispatch!(self, caller, read_holder(key, ReadMode::Confirmed, true))
     }
 
     /// Like [`Store::read_holder`], but fails if the caller's user may not modify the queue of `key`.
-    pub async fn read_holder_for_update<C: Caller>(
+    pub async fn read_holder_for_update(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         key: &LockKey,
         is_rule_key: bool,
-    ) -> Result<Option<HeldLock>, StoreError> {
+    ) -> Result<Option<HeldLock>> {
         dispatch!(self, caller, read_holder(key, ReadMode::ForUpdate, is_rule_key))
     }
 
     /// Returns one page of the held locks in `db`. The owner filter in `args` is left to the caller.
-    pub async fn list_locks<C: Caller>(
+    pub async fn list_locks(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         db: Db,
         args: &ListArgs,
         is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<LockPage, StoreError> {
-        let request = ScanRequest { db, args, is_rule_key: &is_rule_key };
-        dispatch!(self, caller, list_locks(&request))
+    ) -> Result<LockPage> {
+        dispatch!(self, caller, list_locks(&ScanRequest { db, args, is_rule_key: &is_rule_key }))
     }
 
     /// Whether one master decides about each lock, so that a plain `SET NX` or `EVAL` can take it.
-    pub fn has_single_master<C: Caller>(caller: &C) -> bool {
+    pub fn has_single_master(caller: &impl Caller) -> bool {
         caller.masters().is_none()
     }
 
     /// Deletes the `value` that a `SET NX` has just written. A key with more than `left_max_ms` of its lease left belongs to another client
     /// and is kept. Pass `None` for a value without expiry.
-    pub async fn undo<C: Caller>(
+    pub async fn undo(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         key: &LockKey,
         value: &[u8],
         left_max_ms: Option<u64>,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool> {
         self.scripted(caller).undo(key, value, left_max_ms).await
     }
 
     /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
-    pub async fn import<C: Caller>(
-        &self,
-        caller: &C,
-        key: &LockKey,
-        import: &ImportedLock<'_>,
-    ) -> Result<ImportOutcome, StoreError> {
-        self.scripted(caller).import(key, import).await
+    pub async fn import(&self, caller: &impl Caller, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome> {
+        self.scripted(caller).import(key, lock).await
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::reply::Reply;
 use lockgate_core::domain::{CallId, Fence, LockKey, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
@@ -28,7 +28,15 @@ impl GrantInput<'_> {
     }
 }
 
-/// How a holder is read.
+/// The owner and fence that a hold must have; `None` matches any.
+pub(crate) type HoldFilter<'a> = (Option<&'a [u8]>, Option<Fence>);
+
+/// An owner, and the fence that its hold must have if one is given.
+pub(crate) type OwnedHold<'a> = (&'a [u8], Option<Fence>);
+
+/// One reply for each call of a batch.
+pub type BatchReplies = Vec<Result<ScriptReply>>;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
     /// On a quorum, masters that do not reply are assumed to have the lock too.
@@ -55,7 +63,7 @@ impl HeldLock {
     }
 
     /// Fails if the value is data and not a lock.
-    pub(crate) fn ensure_lock(self, key: &LockKey, is_rule_key: bool) -> Result<HeldLock, StoreError> {
+    pub(crate) fn ensure_lock(self, key: &LockKey, is_rule_key: bool) -> Result<HeldLock> {
         let is_lock = self.left_ms.is_some() || is_rule_key || LockValue::parse(&self.value).is_some();
         if is_lock { Ok(self) } else { Err(StoreError::NotALock(key.clone())) }
     }
@@ -91,11 +99,9 @@ pub enum HoldOutcome {
     Applied,
     /// Another owner holds the lock, or the same owner holds it under another fence.
     HeldByAnother,
-    /// The lock was free.
     NotHeld,
 }
 
-/// The result of a release.
 #[derive(Debug, Clone)]
 pub struct ReleaseScriptReply {
     pub outcome: HoldOutcome,
@@ -114,18 +120,10 @@ pub struct ReleaseScriptReply {
 impl ReleaseScriptReply {
     /// Creates the result of a release that met no waiter.
     pub(crate) fn new(outcome: HoldOutcome, acquired_at_ms: Option<u64>) -> ReleaseScriptReply {
-        ReleaseScriptReply {
-            outcome,
-            hand_over: None,
-            registered: None,
-            acquired_at_ms,
-            forced_value: None,
-            released_at_us: None,
-        }
+        Self { outcome, acquired_at_ms, hand_over: None, registered: None, forced_value: None, released_at_us: None }
     }
 }
 
-/// The result of the hand-over script.
 #[derive(Debug, Clone)]
 pub enum HandOverScriptReply {
     /// The lock was free and went to a waiter.
@@ -136,18 +134,14 @@ pub enum HandOverScriptReply {
     Free(RegisteredCall),
     /// The call's absolute expiry has passed on the upstream's clock, so its claim was not confirmed. The claim remains.
     Expired(RegisteredCall),
-    /// The lock is held.
     StillHeld(HeldLock, RegisteredCall),
 }
 
-/// The arguments of a lock transfer.
 #[derive(Debug, Clone, Copy)]
 pub struct TransferRequest<'a> {
-    /// The current holder.
     pub from: &'a [u8],
     /// The fence that the hold must have; `None` accepts any.
     pub fence: Option<Fence>,
-    /// The new holder.
     pub to: &'a [u8],
     /// The new holder's lease; `None` keeps the remaining lease.
     pub lease_ms: Option<u64>,
@@ -157,7 +151,6 @@ pub struct TransferRequest<'a> {
     pub now_ms: u64,
 }
 
-/// The result of a successful transfer.
 #[derive(Debug, Clone)]
 pub struct TransferredLock {
     /// The new holder's grant.
@@ -175,16 +168,25 @@ pub struct AcquireAllAttempt<'a> {
     /// The call ID to write into the lock values.
     pub call: CallId,
     pub level: PriorityLevel,
-    /// The lease of each lock.
     pub lease_ms: u64,
     /// Unix time in ms.
     pub now_ms: u64,
 }
 
-impl AcquireAllAttempt<'_> {
+/// An [`AcquireAllAttempt`] on particular keys.
+pub(crate) struct AcquireAllInput<'a> {
+    pub keys: &'a [LockKey],
+    /// Whether each key matches a lock rule.
+    pub is_rule_key: Vec<bool>,
     /// The value for each free key.
-    pub(crate) fn new_value<'a>(&'a self, node: &'a str) -> NewValue<'a> {
-        NewValue::new(self.owner, self.level, self.now_ms, node, self.call)
+    pub value: NewValue<'a>,
+    pub lease_ms: u64,
+}
+
+impl<'a> AcquireAllAttempt<'a> {
+    pub(crate) fn on(self, keys: &'a [LockKey], node: &'a str, is_rule_key: Vec<bool>) -> AcquireAllInput<'a> {
+        let value = NewValue::new(self.owner, self.level, self.now_ms, node, self.call);
+        AcquireAllInput { keys, is_rule_key, value, lease_ms: self.lease_ms }
     }
 }
 
@@ -198,18 +200,12 @@ pub struct AcquiredLock {
     pub previous_value: Option<Arc<[u8]>>,
 }
 
-/// The result of an [`AcquireAllAttempt`].
 #[derive(Debug, Clone)]
 pub enum AcquireAllReply {
     /// All locks were granted. They are listed in key order.
     Granted(Vec<AcquiredLock>),
-    /// No lock was granted, because a key has another holder or a waiter.
-    Blocked {
-        /// The index of the first such key.
-        key_index: usize,
-        /// The key is under a short provisional hold of another `LOCK.ACQUIREALL`.
-        is_provisional: bool,
-    },
+    /// No lock was granted. `key_index` is the first key that has a waiter or another holder, perhaps a provisional one.
+    Blocked { key_index: usize, is_provisional: bool },
 }
 
 /// One call in a batch. This node must have no waiter for its key.
@@ -221,7 +217,6 @@ pub struct BatchScriptCall<'a> {
     pub operation: BatchOperation<'a>,
 }
 
-/// The operation that a batched call performs.
 #[derive(Debug, Clone, Copy)]
 pub enum BatchOperation<'a> {
     /// `LOCK.ACQUIRE` or `SET NX` without waiting.

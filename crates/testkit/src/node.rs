@@ -8,7 +8,7 @@ use lockgate_config::url::Upstream;
 use lockgate_engine::signing::SigningKey;
 use lockgate_engine::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
-use lockgate_upstream::caller::LinkCaller;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::{Router, RouterContext};
 use std::pin::Pin;
@@ -90,7 +90,7 @@ impl Node {
         self.job(async move |coordinator, router| {
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
             let command = LockCommand::parse(&words).expect("a LOCK command");
-            coordinator.run(&asker(&router, db), command).await
+            coordinator.run_command(&asker(&router, db), command, &|| true).await
         })
     }
 
@@ -125,7 +125,12 @@ impl Node {
     #[track_caller]
     pub fn queue(&self, key: &str, count: Option<u64>) -> Vec<LockReply> {
         let command = LockCommand::Queue { key: key.as_bytes().into(), count };
-        items(self.job(async move |coordinator, router| coordinator.run(&asker(&router, 0), command).await).reply())
+        items(
+            self.job(async move |coordinator, router| {
+                coordinator.run_command(&asker(&router, 0), command, &|| true).await
+            })
+            .reply(),
+        )
     }
 
     #[track_caller]

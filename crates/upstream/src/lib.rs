@@ -13,18 +13,5 @@ pub mod links;
 pub mod router;
 pub mod servers;
 pub mod topology;
-mod transport;
+pub mod transport;
 mod wire;
-
-pub use call::caller;
-pub use connect::incompatibility;
-pub use link::{dedicated, deferred, scripts, watch};
-pub use links::{auth_check, pools, upstream_info};
-pub use servers::breaker;
-pub use topology::sentinel;
-pub use transport::{budget, peers, pipe, socket};
-
-/// The outcomes of asking for a shared link while the upstream may be unavailable.
-pub mod hold {
-    pub use crate::links::{LinkPick, NoLinkError};
-}

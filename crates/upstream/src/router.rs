@@ -13,10 +13,11 @@ use crate::cluster::Cluster;
 use crate::cluster::state::ClusterState;
 use crate::connect::LinkKey;
 use crate::link::dedicated::DedicatedLink;
-use crate::link::reply_slot::CallError;
+use crate::link::reply_slot::{CallError, CallResult};
 use crate::links::auth_check::AnonymousAccess;
 use crate::links::connector::ServerConnector;
 use crate::links::dedicated::DedicatedUse;
+use crate::links::liveness::call_on;
 use crate::links::settings::Callbacks;
 pub use crate::links::settings::{Callback, RevokedCallback, UpstreamInfoCallback};
 use crate::links::{DedicatedLinkError, LinkSettings, LinkTarget, Links};
@@ -26,7 +27,6 @@ use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::domain::Db;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
-/// Size of the worker's read buffer.
 pub const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Former masters whose links are kept. One may become the master again, and still have lost links to kill.
 const FORMER_MASTERS_MAX: usize = 8;
@@ -40,7 +40,6 @@ pub struct RouterContext {
     pub read_buffer: Rc<RefCell<Box<[u8]>>>,
     /// The number of dedicated links in use in the whole process.
     pub dedicated_in_use: Arc<AtomicUsize>,
-    /// The per-server state that all threads share.
     pub servers: Servers,
     /// Called with the server's time when a shared link has connected, before it sends anything. The server may have lost writes.
     pub on_connected: Callback<Option<u64>>,
@@ -50,12 +49,13 @@ pub struct RouterContext {
     pub on_upstream_info: Option<UpstreamInfoCallback>,
     /// Called when the server may no longer be the master.
     pub on_master_suspect: Callback<()>,
-    /// The process-wide cluster state, if the upstream is a cluster.
     pub cluster: Option<Arc<ClusterState>>,
 }
 
 /// [`Router::master`] or [`Router::available_master`].
 pub type PickServer = fn(&Router) -> Rc<Links>;
+/// A dedicated link, and the [`Links`] that it must go back to.
+type TakenLink = Result<(Rc<Links>, DedicatedLink), DedicatedLinkError>;
 
 impl RouterContext {
     /// A context for a single server, with callbacks that do nothing.
@@ -108,16 +108,12 @@ impl Router {
     pub fn new(context: RouterContext, mut topology: watch::Receiver<Master>) -> Rc<Router> {
         let context = Rc::new(context);
         let first = master_links(&context, &topology.borrow_and_update());
-        let other_masters = context
-            .other_masters
-            .iter()
-            .map(|endpoint| context.new_links(endpoint.clone(), LinkTarget::Server, Callbacks::default()))
-            .collect();
-        let router =
-            Rc::new(Router { context, master: RefCell::new(first), former: RefCell::default(), other_masters });
+        let connect = |to: &Endpoint| context.new_links(to.clone(), LinkTarget::Server, Callbacks::default());
+        let other_masters = context.other_masters.iter().map(connect).collect();
+        let router = Rc::new(Router { context, master: first.into(), former: RefCell::default(), other_masters });
         let weak = Rc::downgrade(&router);
         tokio::task::spawn_local(restart_on_panic("following the master", async move || {
-            follow_topology(weak.clone(), &mut topology).await;
+            follow_topology(&weak, &mut topology).await
         }));
         router
     }
@@ -128,7 +124,6 @@ impl Router {
         Router::new(context, watch::channel(master).1)
     }
 
-    /// The links to the current master.
     pub fn master(&self) -> Rc<Links> {
         self.master.borrow().clone()
     }
@@ -136,10 +131,8 @@ impl Router {
     /// The links for requests that any master can answer: the first master, or another master of a quorum if the first is unavailable.
     pub fn available_master(&self) -> Rc<Links> {
         let first = self.master();
-        match self.other_masters.iter().find(|other| !first.is_available() && other.is_available()) {
-            Some(other) => other.clone(),
-            None => first,
-        }
+        let other = self.other_masters.iter().find(|other| !first.is_available() && other.is_available());
+        other.cloned().unwrap_or(first)
     }
 
     /// The links to the other masters of a quorum; empty for other topologies.
@@ -152,18 +145,16 @@ impl Router {
         !self.other_masters.is_empty()
     }
 
-    /// Like [`Links::check_anonymous_access`]. In a quorum, the first master to give a confirmed result decides.
+    /// Checks whether a client that connects now may run commands without authenticating. In a quorum, the first confirmed result decides.
     pub async fn check_anonymous_access(self: Rc<Self>) -> AnonymousAccess {
-        let mut checks: FuturesUnordered<_> = std::iter::once(self.master())
-            .chain(self.other_masters.iter().cloned())
-            .map(Links::check_anonymous_access)
-            .collect();
+        let check = |links: Rc<Links>| links.auth_check.clone().anonymous_access();
+        let masters = std::iter::once(self.master()).chain(self.other_masters.iter().cloned());
+        let mut checks: FuturesUnordered<_> = masters.map(check).collect();
         let mut result = AnonymousAccess::Assumed(true);
-        while let Some(access) = checks.next().await {
+        while !matches!(result, AnonymousAccess::Confirmed(_))
+            && let Some(access) = checks.next().await
+        {
             result = access;
-            if matches!(result, AnonymousAccess::Confirmed(_)) {
-                break;
-            }
         }
         result
     }
@@ -186,12 +177,8 @@ impl Router {
         self.take_dedicated_to(Router::master, key).await.map(|(_, link)| link)
     }
 
-    /// Like [`Router::take_dedicated`], for the server that `server` picks. The link must go back to the [`Links`] returned with it.
-    pub async fn take_dedicated_to(
-        self: Rc<Self>,
-        server: PickServer,
-        key: &LinkKey,
-    ) -> Result<(Rc<Links>, DedicatedLink), DedicatedLinkError> {
+    /// Like [`Router::take_dedicated`], for the server that `server` picks.
+    pub async fn take_dedicated_to(self: Rc<Self>, server: PickServer, key: &LinkKey) -> TakenLink {
         self.take_link(server, key, DedicatedUse::Session).await
     }
 
@@ -200,12 +187,7 @@ impl Router {
         self.take_link(Router::master, key, DedicatedUse::Relay).await.map(|(_, link)| link)
     }
 
-    async fn take_link(
-        &self,
-        server: PickServer,
-        key: &LinkKey,
-        usage: DedicatedUse,
-    ) -> Result<(Rc<Links>, DedicatedLink), DedicatedLinkError> {
+    async fn take_link(&self, server: PickServer, key: &LinkKey, usage: DedicatedUse) -> TakenLink {
         loop {
             let links = server(self);
             match links.dedicated.take(key, usage).await {
@@ -215,11 +197,14 @@ impl Router {
         }
     }
 
-    /// Like [`Links::call`] on [`Router::available_master`], but retries on the new master after a failover.
-    pub async fn call(self: Rc<Self>, key: LinkKey, request: Vec<u8>) -> Result<Vec<u8>, CallError> {
+    /// Sends one command to [`Router::available_master`]. An unsent command is retried for up to `links.hold`, and follows a failover.
+    pub async fn call(self: Rc<Self>, key: LinkKey, request: Vec<u8>) -> CallResult {
+        let is_unsent = |error: &_| matches!(error, CallError::Unavailable(_));
         loop {
             let master = self.available_master();
-            match master.clone().call(master.pool(key.clone()), request.clone()).await {
+            let pool = master.pool(key.clone());
+            let attempt = || call_on(master.clone(), master.shared.pick(&pool), &request);
+            match master.reachability.retry_while_unavailable(is_unsent, attempt).await {
                 Err(CallError::Unavailable(_)) if master.is_former() => {}
                 outcome => return outcome,
             }
@@ -234,18 +219,15 @@ impl Router {
         }
         let mut former = self.former.borrow_mut();
         let known = former.iter().position(|links| links.endpoint().address == endpoint.address);
-        let next = match known.map(|at| former.remove(at)) {
-            Some(links) => links,
-            None => master_links(&self.context, master),
-        };
+        let next = known.map_or_else(|| master_links(&self.context, master), |at| former.remove(at));
         former.push(before.clone());
         if former.len() > FORMER_MASTERS_MAX {
             former.remove(0);
         }
         drop(former);
-        next.mark_current_master();
+        next.failover.mark_current_master();
         self.master.replace(next);
-        before.mark_former_master();
+        before.failover.mark_former_master();
     }
 }
 
@@ -261,7 +243,7 @@ fn master_links(context: &Rc<RouterContext>, master: &Master) -> Rc<Links> {
     context.new_links(master.endpoint(&context.endpoint), target, context.callbacks())
 }
 
-async fn follow_topology(router: Weak<Router>, topology: &mut watch::Receiver<Master>) {
+async fn follow_topology(router: &Weak<Router>, topology: &mut watch::Receiver<Master>) {
     loop {
         let Some(current) = router.upgrade() else { return };
         let master = topology.borrow_and_update().clone();

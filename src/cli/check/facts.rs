@@ -11,7 +11,7 @@ use lockgate_core::domain::WallClock;
 use lockgate_core::value::LockValue;
 use lockgate_engine::Rules;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_upstream::incompatibility::{is_cluster, script_probe_command};
+use lockgate_upstream::connect::incompatibility::{is_cluster, script_probe_command};
 
 /// Number of round trips to measure.
 const PING_COUNT: usize = 100;

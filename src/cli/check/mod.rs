@@ -15,13 +15,13 @@ use super::direct::DirectConnection;
 use super::output::{EXIT_FAILURE, Outcome, load_config, print, print_json_array};
 use super::upstream::{cluster_masters, fetch_slot_map, load_upstream_tls, quorum_masters, resolve_master};
 use findings::{Finding, Severity, evaluate, finding};
+use lockgate_config::url::ClusterSeeds;
 use lockgate_config::url::{Sentinels, Upstream};
 use lockgate_config::{Config, ConfigSources};
 use lockgate_core::text::escape;
 use lockgate_engine::Rules;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_tls::ClientTls;
-use lockgate_upstream::cluster::ClusterSeeds;
 use lockgate_upstream::cluster::map::SlotMap;
 
 /// Timeout for connecting to a server or a Sentinel.

@@ -8,7 +8,7 @@ use crate::cli::client::ServerTarget;
 use crate::cli::direct::DirectConnection;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::companion;
-use lockgate_upstream::incompatibility::{Incompatibility, script_probe_command};
+use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
 
 /// The state of a quorum master that determines whether its vote counts.
 #[derive(Debug, Default)]

@@ -16,22 +16,22 @@ pub(super) const MAX_LOST_ATTEMPTS: u32 = 2;
 
 impl WaitQueue {
     /// A new call replaces the actor's older ones only after its attempt has returned, because its client may lack access to the key.
-    pub(super) fn on_acquire(&mut self, request: AcquireRequest, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn on_acquire(&mut self, request: AcquireRequest, now: MonotonicTime) {
         let id = request.call;
         self.calls.insert(request, now);
         if !self.calls[id].is_deferred() {
-            self.send_attempt(id, now, actions);
+            self.send_attempt(id, now);
         }
     }
 
-    pub(super) fn on_retry(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn on_retry(&mut self, id: CallId, now: MonotonicTime) {
         let Some(call) = self.calls.get(id).filter(|call| !call.has_attempt_in_flight()) else { return };
         if matches!(call.stage, Stage::Attempting { .. } | Stage::Waiting(QueuedState { must_repeat: true, .. })) {
-            self.send_attempt(id, now, actions);
+            self.send_attempt(id, now);
         }
     }
 
-    fn send_attempt(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+    fn send_attempt(&mut self, id: CallId, now: MonotonicTime) {
         if !self.calls.begin_attempt(id, self.key.free_count(), now) {
             return;
         }
@@ -51,26 +51,19 @@ impl WaitQueue {
         if rank_input.may_queue {
             self.registration.on_attempt_sent(id, now);
         }
-        actions.push(Action::SendAttempt { call: id, rank_input, grant_step });
+        self.actions.push(Action::SendAttempt { call: id, rank_input, grant_step });
     }
 
-    pub(super) fn on_attempt_reply(
-        &mut self,
-        id: CallId,
-        sent: SentScript,
-        outcome: AttemptOutcome,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn on_attempt_reply(&mut self, id: CallId, sent: SentScript, reply: AttemptOutcome, now: MonotonicTime) {
         let (sent_at, free_count_at_send) = self.calls.end_attempt(id);
         let would_register = self.registration.on_attempt_returned(id, sent_at);
         let actor = self.calls[id].request.actor.clone();
-        match outcome {
+        match reply {
             AttemptOutcome::Granted { grant, registered } => {
                 if let Some(registered) = registered {
                     self.record_registration(registered, &sent);
                 }
-                self.on_attempt_granted(id, grant, true, now, actions);
+                self.on_attempt_granted(id, grant, true, now);
             }
             // This call's client has disconnected, and the call repeated a grant to the owner's older call, which is still waiting for the
             // reply that reports it. The new value belongs to that older call.
@@ -79,19 +72,19 @@ impl WaitQueue {
             {
                 // The value names this call, so mark the call as granted for the value to count as reported.
                 self.calls[id].stage = Stage::Granted(grant.fence);
-                self.grant_to_waiter(local_call.call, grant, !local_call.is_repeat, now, actions);
+                self.grant_to_waiter(local_call.call, grant, !local_call.is_repeat, now);
             }
             AttemptOutcome::Repeated { grant, previous_value, was_claim, local_call } => {
                 let is_new = was_claim
                     || self.calls[id].unreported.matches_value(&previous_value)
                     || local_call.is_some_and(|local_call| self.is_unreported(local_call))
                     || self.is_undoing(&previous_value);
-                self.on_attempt_granted(id, grant, is_new, now, actions);
+                self.on_attempt_granted(id, grant, is_new, now);
             }
             AttemptOutcome::HandedOver { recipient, registered, arrival_us } => {
                 self.record_registration(registered, &sent);
-                self.record_hand_over(recipient, now, actions);
-                self.on_attempt_refused(id, arrival_us, free_count_at_send, now, actions);
+                self.record_hand_over(recipient, now);
+                self.on_attempt_refused(id, arrival_us, free_count_at_send, now);
             }
             AttemptOutcome::Refused { observed_lock, registered, arrival_us } => {
                 // A refused attempt registers only its own call. Another call's entry, and its rank, is reported by that call's script.
@@ -100,45 +93,38 @@ impl WaitQueue {
                     self.record_registration(registered, &sent);
                 }
                 self.key.record_lease_from_attempt(observed_lock.remaining_ms, now);
-                self.record_holder(&observed_lock, now, actions);
-                self.on_attempt_refused(id, arrival_us, free_count_at_send, now, actions);
+                self.record_holder(&observed_lock, now);
+                self.on_attempt_refused(id, arrival_us, free_count_at_send, now);
             }
-            AttemptOutcome::NotSet => self.reject(id, AcquireResult::NotGranted, now, actions),
+            AttemptOutcome::NotSet => self.reject(id, AcquireResult::NotGranted, now),
             AttemptOutcome::Failed { error, is_temporary } if is_temporary && self.calls[id].request.may_wait => {
-                self.on_attempt_failed(id, false, error, now, actions);
+                self.on_attempt_failed(id, false, error, now);
             }
-            AttemptOutcome::Failed { error, .. } => self.reject(id, AcquireResult::Failed(error), now, actions),
-            AttemptOutcome::NotSent(reason) => self.on_attempt_failed(id, false, reason, now, actions),
+            AttemptOutcome::Failed { error, .. } => self.reject(id, AcquireResult::Failed(error), now),
+            AttemptOutcome::NotSent(reason) => self.on_attempt_failed(id, false, reason, now),
             AttemptOutcome::ReplyLost(reason) => {
                 // The call may have timed out since, so use the flag from when the attempt was sent.
                 if would_register {
                     self.registration.invalidate();
                 }
                 self.record_lost_reply(&sent, now);
-                self.on_attempt_failed(id, true, reason, now, actions);
+                self.on_attempt_failed(id, true, reason, now);
             }
         }
         self.calls.unpin(sent.offered);
-        actions.extend(self.calls.find(&actor, Call::is_deferred).map(Action::ResumeAttempt));
+        self.actions.extend(self.calls.find(&actor, Call::is_deferred).map(Action::ResumeAttempt));
         self.calls.remove_if_finished(id);
     }
 
     /// Handles an attempt that found the key free, or held by the same owner.
-    fn on_attempt_granted(
-        &mut self,
-        id: CallId,
-        grant: Grant,
-        is_new: bool,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    fn on_attempt_granted(&mut self, id: CallId, grant: Grant, is_new: bool, now: MonotonicTime) {
         self.calls[id].unreported.take_pending();
         let call = &self.calls[id];
         self.key.record_grant(call.request.value_spec.lease_ms(), now);
         if call.is_pending() {
-            self.supersede_older(id, now, actions);
+            self.supersede_older(id, now);
             self.end_call(id, Stage::Granted(grant.fence), now);
-            actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
+            self.actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
             return;
         }
         // A check of the key may have answered a queued call while its attempt was in flight.
@@ -153,14 +139,7 @@ impl WaitQueue {
         }
     }
 
-    fn on_attempt_refused(
-        &mut self,
-        id: CallId,
-        arrival_us: u64,
-        free_count_at_send: u64,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    fn on_attempt_refused(&mut self, id: CallId, arrival_us: u64, free_count_at_send: u64, now: MonotonicTime) {
         // The call has been removed if it was queued and the same reply showed its grant.
         let Some(call) = self.calls.get_mut(id) else { return };
         call.unreported.clear_on_refusal();
@@ -175,49 +154,37 @@ impl WaitQueue {
                 }
             }
             Stage::Granted(_) if injected_bug("requeue-granted-call") => {
-                self.join_queue(id, own_position, free_count_at_send, now, actions)
+                self.join_queue(id, own_position, free_count_at_send, now)
             }
             Stage::Ended { .. } | Stage::Granted(_) => {}
             // The hold that the call tried to repeat has ended. The call keeps its position.
-            Stage::Waiting(_) => self.end_wait_if_overdue(id, now, actions),
-            Stage::Attempting { .. } if was_released => self.reject(id, AcquireResult::NotGranted, now, actions),
+            Stage::Waiting(_) => self.end_wait_if_overdue(id, now),
+            Stage::Attempting { .. } if was_released => self.reject(id, AcquireResult::NotGranted, now),
             Stage::Attempting { owner_was_granted, .. } if *owner_was_granted => {
                 *owner_was_granted = false;
-                actions.push(Action::RetryLater { call: id, after_ms: 0 });
+                self.actions.push(Action::RetryLater { call: id, after_ms: 0 });
             }
-            Stage::Attempting { .. } => self.join_queue(id, own_position, free_count_at_send, now, actions),
+            Stage::Attempting { .. } => self.join_queue(id, own_position, free_count_at_send, now),
         }
     }
 
     /// Queues a refused call if it may wait and there is room; otherwise answers it.
-    fn join_queue(
-        &mut self,
-        id: CallId,
-        own_position: QueuePosition,
-        free_count_at_send: u64,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    fn join_queue(&mut self, id: CallId, own_position: QueuePosition, free_count_at_send: u64, now: MonotonicTime) {
         let AcquireRequest { may_wait, max_waiters_override, .. } = self.calls[id].request;
         let actor = self.calls[id].request.actor.clone();
         let reserved = self.calls.queued(&actor).and_then(|older| self.calls[older].take_reserved_claim());
-        let inherited = self.supersede_older(id, now, actions).or_else(|| self.reserved_positions.take(&actor, now));
+        let inherited = self.supersede_older(id, now).or_else(|| self.reserved_positions.take(&actor, now));
         let waiting = self.ranked_waiters.len();
+        let max_waiters = max_waiters_override.and_then(|limit| usize::try_from(limit).ok());
         if !self.calls[id].may_queue() {
-            self.reject(id, AcquireResult::NotGranted, now, actions);
+            self.reject(id, AcquireResult::NotGranted, now);
             if let Some(position) = inherited {
                 // A call without a wait does not cost the owner its position.
                 self.reserved_positions.reserve(actor, position, &self.settings, now);
             }
-        } else if waiting
-            >= max_waiters_override.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(self.settings.max_waiters)
-        {
-            self.reject(
-                id,
-                if may_wait { AcquireResult::QueueFull { waiting } } else { AcquireResult::NotGranted },
-                now,
-                actions,
-            );
+        } else if waiting >= max_waiters.unwrap_or(self.settings.max_waiters) {
+            let answer = if may_wait { AcquireResult::QueueFull { waiting } } else { AcquireResult::NotGranted };
+            self.reject(id, answer, now);
         } else {
             let position = inherited.unwrap_or(own_position);
             self.calls[id].stage =
@@ -228,32 +195,25 @@ impl WaitQueue {
             }
             match reserved {
                 Some(value) => self.jobs.schedule_confirmation(id, value),
-                None if !may_wait => self.issue_ticket(id, now, actions),
+                None if !may_wait => self.issue_ticket(id, now),
                 None => {}
             }
         }
     }
 
     /// Answers the actor's older calls with nil and returns their queue position.
-    fn supersede_older(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) -> Option<QueuePosition> {
+    fn supersede_older(&mut self, id: CallId, now: MonotonicTime) -> Option<QueuePosition> {
         let actor = &self.calls[id].request.actor;
         let position = self.queued_position(actor);
         for older in self.calls.pending(actor).into_iter().take_while(|older| *older != id) {
-            self.reject(older, AcquireResult::NotGranted, now, actions);
+            self.reject(older, AcquireResult::NotGranted, now);
         }
         position
     }
 
     /// Handles an attempt that was neither granted nor refused. A call that may wait retries until its deadline. Any other call retries
     /// only to learn the outcome of a lost attempt.
-    fn on_attempt_failed(
-        &mut self,
-        id: CallId,
-        was_lost: bool,
-        reason: Arc<str>,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    fn on_attempt_failed(&mut self, id: CallId, was_lost: bool, reason: Arc<str>, now: MonotonicTime) {
         let call = &mut self.calls[id];
         if was_lost {
             call.unreported.mark_reply_lost();
@@ -263,7 +223,7 @@ impl WaitQueue {
             Stage::Waiting(_) => {
                 // The call stays queued. A check will show whether it has repeated its owner's hold.
                 self.pacing.request_check();
-                self.end_wait_if_overdue(id, now, actions);
+                self.end_wait_if_overdue(id, now);
             }
             Stage::Attempting { attempts, ref mut last_error, .. } => {
                 *last_error = Some(reason.clone());
@@ -272,10 +232,11 @@ impl WaitQueue {
                 let wants_retry =
                     call.request.may_wait || (call.unreported.is_reply_lost() && attempts < MAX_LOST_ATTEMPTS);
                 if wants_retry && !is_unknowable {
-                    actions.push(Action::RetryLater { call: id, after_ms: backoff_ms(&self.settings, attempts, id.0) });
+                    self.actions
+                        .push(Action::RetryLater { call: id, after_ms: backoff_ms(&self.settings, attempts, id.0) });
                 } else {
                     let answer = call.no_reply_result(reason);
-                    self.reject(id, answer, now, actions);
+                    self.reject(id, answer, now);
                 }
             }
         }

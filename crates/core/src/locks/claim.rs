@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::event::{AcquireResult, Action, Grant};
+use super::event::{AcquireResult, Grant};
 use super::state::{QueuedState, Stage, WaitState};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
@@ -32,13 +32,7 @@ impl WaitQueue {
         }
     }
 
-    pub(super) fn on_claim_confirmed(
-        &mut self,
-        id: CallId,
-        grant: Grant,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn on_claim_confirmed(&mut self, id: CallId, grant: Grant, now: MonotonicTime) {
         let call = &self.calls[id];
         if matches!(call.stage, Stage::Ended { .. }) && call.is_set_nx() {
             // Other clients may write the same value, so removing it could free their lock. The key stays until it expires, as it does on
@@ -48,18 +42,12 @@ impl WaitQueue {
             }
             self.key.record_grant(call.request.value_spec.lease_ms(), now);
         } else {
-            self.grant_to_waiter(id, grant, true, now, actions);
+            self.grant_to_waiter(id, grant, true, now);
         }
     }
 
     /// Runs after every confirmation, and answers a call that was only waiting for its outcome.
-    pub(super) fn on_confirmation_ended(
-        &mut self,
-        id: CallId,
-        was_lost: bool,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn on_confirmation_ended(&mut self, id: CallId, was_lost: bool, now: MonotonicTime) {
         let call = &mut self.calls[id];
         if was_lost {
             match (call.is_set_nx(), call.is_pending()) {
@@ -70,21 +58,22 @@ impl WaitQueue {
                 (false, false) => return self.mark_unverified(id, now),
             }
         }
+        let action_count = self.actions.len();
+        self.end_wait_if_overdue(id, now);
         if injected_bug("drop-reply-after-confirmation") {
-            return self.end_wait_if_overdue(id, now, &mut Vec::new());
+            self.actions.truncate(action_count);
         }
-        self.end_wait_if_overdue(id, now, actions);
     }
 
     /// Resolves the `SET NX` calls whose confirmation reply was lost, given the key's current value.
-    pub(super) fn resolve_unconfirmed(&mut self, value: Option<&[u8]>, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn resolve_unconfirmed(&mut self, value: Option<&[u8]>, now: MonotonicTime) {
         for id in self.lost_replies.take_unconfirmed() {
             if value == Some(self.calls[id].request.value_spec.display_owner()) {
                 let reason =
                     "the reply to its grant was lost, and others may have written the same value since; ask GET".into();
-                self.reject(id, AcquireResult::Unavailable(reason), now, actions);
+                self.reject(id, AcquireResult::Unavailable(reason), now);
             } else {
-                self.end_wait_if_overdue(id, now, actions);
+                self.end_wait_if_overdue(id, now);
             }
         }
     }

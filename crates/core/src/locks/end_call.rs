@@ -10,7 +10,7 @@ use crate::testing::injected_bug;
 
 impl WaitQueue {
     /// If a script is in flight for the call, its reply decides the result. A wait shorter than a round trip therefore acts like no wait.
-    pub(super) fn on_timeout(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn on_timeout(&mut self, id: CallId, now: MonotonicTime) {
         let awaits_confirmation = self.awaits_confirmation(id);
         let Some(call) = self.calls.get_mut(id) else { return };
         let (has_attempt_in_flight, is_deferred) = (call.has_attempt_in_flight(), call.is_deferred());
@@ -24,27 +24,27 @@ impl WaitQueue {
             Stage::Attempting { last_error, .. } if !is_deferred => {
                 let reason = last_error.take().unwrap_or_else(|| "it did not answer while the call waited".into());
                 let answer = call.no_reply_result(reason);
-                self.reject(id, answer, now, actions);
+                self.reject(id, answer, now);
             }
-            _ => self.end_wait(id, now, actions),
+            _ => self.end_wait(id, now),
         }
     }
 
     /// Answers nil to a call whose wait is over. A queued poller keeps its position with a ticket.
-    fn end_wait(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+    fn end_wait(&mut self, id: CallId, now: MonotonicTime) {
         if self.is_blocked(id) && self.calls[id].request.ticket_ms > 0 {
             self.calls[id].request.may_wait = false;
-            self.issue_ticket(id, now, actions);
+            self.issue_ticket(id, now);
         } else {
-            self.reject(id, AcquireResult::NotGranted, now, actions);
+            self.reject(id, AcquireResult::NotGranted, now);
         }
     }
 
     /// Answers a queued call that was only waiting for the outcome of a script, unless another confirmation is pending for it.
-    pub(super) fn end_wait_if_overdue(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn end_wait_if_overdue(&mut self, id: CallId, now: MonotonicTime) {
         let call = &self.calls[id];
         if self.is_blocked(id) && (call.is_overdue() || !call.request.may_wait) && !self.jobs.is_confirming(id) {
-            self.end_wait(id, now, actions);
+            self.end_wait(id, now);
         }
     }
 
@@ -58,45 +58,39 @@ impl WaitQueue {
 
     /// Aborts a deadlock victim, unless it is about to get the lock. A `SET NX` only ends its wait early, because a ticket blocks no
     /// client.
-    pub(super) fn on_abort(&mut self, id: CallId, error: Arc<str>, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn on_abort(&mut self, id: CallId, error: Arc<str>, now: MonotonicTime) {
         if !self.is_waiting(id) {
             return;
         }
         if self.calls[id].is_set_nx() {
-            self.end_wait(id, now, actions);
+            self.end_wait(id, now);
         } else {
-            self.reject(id, AcquireResult::Failed(error), now, actions);
+            self.reject(id, AcquireResult::Failed(error), now);
         }
     }
 
-    pub(super) fn on_cancel(&mut self, owner: &[u8], now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn on_cancel(&mut self, owner: &[u8], now: MonotonicTime) {
         if let Some(actor) = OwnerId::new(owner).map(Actor::Owner).filter(|actor| self.calls.has_actor(actor)) {
-            return self.end_calls_of(&actor, now, actions);
+            return self.end_calls_of(&actor, now);
         }
         // The confirmation of a SET NX cannot be undone.
         if let Some(id) = self.find_waiter(owner).filter(|id| !self.jobs.is_confirming(*id)) {
-            self.reject(id, AcquireResult::NotGranted, now, actions);
+            self.reject(id, AcquireResult::NotGranted, now);
         }
     }
 
     /// Ends the owner's calls that arrived before the release, by the upstream's clock.
-    pub(super) fn on_release_elsewhere(
-        &mut self,
-        owner: OwnerId,
-        at_us: u64,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn on_release_elsewhere(&mut self, owner: OwnerId, at_us: u64, now: MonotonicTime) {
         let actor = Actor::Owner(owner);
         self.reserved_positions.remove_up_to(&actor, at_us);
         for id in self.calls.pending(&actor) {
             if self.calls[id].arrival.record_release(at_us) {
-                self.reject(id, AcquireResult::NotGranted, now, actions);
+                self.reject(id, AcquireResult::NotGranted, now);
             }
         }
     }
 
-    pub(super) fn on_shutdown(&mut self, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn on_shutdown(&mut self, now: MonotonicTime) {
         let is_waiter = |call: &&Call| call.is_pending() && (call.request.may_wait || call.has_ticket());
         let mut waiting: Vec<CallId> = self.calls.iter().filter(is_waiter).map(|call| call.request.call).collect();
         waiting.sort_unstable();
@@ -106,27 +100,27 @@ impl WaitQueue {
             if call.is_set_nx() && !call.has_ticket() && (call.has_attempt_in_flight() || self.awaits_confirmation(id))
             {
                 self.calls[id].request.ticket_ms = 0;
-                self.on_timeout(id, now, actions);
+                self.on_timeout(id, now);
             } else {
-                self.reject(id, AcquireResult::ShuttingDown, now, actions);
+                self.reject(id, AcquireResult::ShuttingDown, now);
             }
         }
         self.reserved_positions = ReservedPositions::default();
     }
 
-    pub(super) fn end_calls_of(&mut self, actor: &Actor, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn end_calls_of(&mut self, actor: &Actor, now: MonotonicTime) {
         self.reserved_positions.remove(actor);
         for id in self.calls.pending(actor) {
-            self.reject(id, AcquireResult::NotGranted, now, actions);
+            self.reject(id, AcquireResult::NotGranted, now);
         }
     }
 
     /// Ends a pending call without the lock. Does nothing if the call has already ended.
-    pub(super) fn reject(&mut self, id: CallId, answer: AcquireResult, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn reject(&mut self, id: CallId, answer: AcquireResult, now: MonotonicTime) {
         let Some(call) = self.calls.get(id).filter(|call| call.is_pending()) else { return };
         // A poller was answered when it got its ticket.
         if !call.has_ticket() || injected_bug("answer-poller-twice") {
-            actions.push(Action::Reply { call: id, answer });
+            self.actions.push(Action::Reply { call: id, answer });
         }
         self.end_call(id, Stage::Ended { reserves_position: false }, now);
     }

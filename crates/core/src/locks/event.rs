@@ -11,7 +11,6 @@ use crate::domain::{CallId, Fence, MonotonicTime, OwnerId, PriorityLevel, SetNxE
 pub struct Grant {
     /// The fencing token; 0 for a `SET NX`, which has none.
     pub fence: Fence,
-    /// The full value stored in the key.
     pub value: Arc<[u8]>,
 }
 
@@ -29,19 +28,21 @@ pub enum Actor {
 /// What a grant writes to the key.
 #[derive(Debug, Clone)]
 pub enum ValueSpec {
-    /// A `LOCK.*` lock.
     Lock {
         owner: OwnerId,
         lease_ms: u64,
-        /// Metadata stored in the lock's value.
         meta: Arc<[u8]>,
     },
     /// The unmodified value and expiry of a `SET NX`.
-    SetNx { value: Arc<[u8]>, lease: SetNxExpiry },
+    SetNx {
+        value: Arc<[u8]>,
+        lease: SetNxExpiry,
+    },
 }
 
 impl ValueSpec {
     /// The owner shown in listings.
+    #[inline]
     pub fn display_owner(&self) -> &[u8] {
         match self {
             ValueSpec::Lock { owner, .. } => owner.as_bytes(),
@@ -50,6 +51,7 @@ impl ValueSpec {
     }
 
     /// The metadata shown in listings; empty for a `SET NX`.
+    #[inline]
     pub fn display_meta(&self) -> &[u8] {
         match self {
             ValueSpec::Lock { meta, .. } => meta,
@@ -58,6 +60,7 @@ impl ValueSpec {
     }
 
     /// The lease in ms, counted from the grant; `None` if there is no expiry or an absolute one.
+    #[inline]
     pub fn lease_ms(&self) -> Option<u64> {
         match self {
             ValueSpec::Lock { lease_ms, .. } => Some(*lease_ms),
@@ -89,10 +92,7 @@ pub struct AcquireRequest {
 impl AcquireRequest {
     /// The size of the owner, metadata or value in bytes. Excludes the key.
     pub fn size_bytes(&self) -> usize {
-        match &self.value_spec {
-            ValueSpec::Lock { owner, meta, .. } => owner.as_bytes().len() + meta.len(),
-            ValueSpec::SetNx { value, .. } => value.len(),
-        }
+        self.value_spec.display_owner().len() + self.value_spec.display_meta().len()
     }
 }
 
@@ -138,12 +138,10 @@ pub struct GrantStep {
 
 impl GrantStep {
     /// The context that must be passed back to the queue with the script's reply.
+    #[inline]
     pub fn sent_script(&self) -> SentScript {
-        SentScript {
-            offered: self.offers.iter().map(|offer| offer.call).collect(),
-            epoch: self.epoch,
-            queue_id: self.queue_id,
-        }
+        let offered = self.offers.iter().map(|offer| offer.call).collect();
+        SentScript { offered, epoch: self.epoch, queue_id: self.queue_id }
     }
 }
 
@@ -202,27 +200,18 @@ pub struct LocalCallRef {
 pub enum GrantRecipient {
     /// A waiter of this node was granted the lock.
     LocalWaiter { call: CallId, grant: Grant },
-    /// The script wrote a claim, which the waiter's node must confirm.
-    Claimed {
-        /// The call of this node that must confirm the claim; `None` if the claim is for another node.
-        call: Option<CallId>,
-        /// The claim's full value.
-        value: Arc<[u8]>,
-    },
+    /// The script wrote a claim, which the waiter's node must confirm. `call` is `None` if that is another node.
+    Claimed { call: Option<CallId>, value: Arc<[u8]> },
 }
 
 /// The call of this node that is registered upstream after a script.
 pub type RegisteredCall = Option<CallId>;
 
-/// The result of a call's attempt, that is, of its acquire script.
+/// The result of a call's attempt, that is, of its acquire script. `arrival_us` is Unix time by the upstream's clock.
 #[derive(Debug, Clone)]
 pub enum AttemptOutcome {
-    /// The key was free and was granted to the caller.
-    Granted {
-        grant: Grant,
-        /// The registered call. Reported only if the key has waiters on some node.
-        registered: Option<RegisteredCall>,
-    },
+    /// The key was free and was granted to the caller. `registered` is reported only if the key has waiters on some node.
+    Granted { grant: Grant, registered: Option<RegisteredCall> },
     /// The owner already held the lock.
     Repeated {
         /// The existing fence with the caller's value.
@@ -235,89 +224,44 @@ pub enum AttemptOutcome {
         local_call: Option<LocalCallRef>,
     },
     /// The key was free and went to a waiter that ranks ahead of the caller.
-    HandedOver {
-        recipient: GrantRecipient,
-        /// The call registered afterwards.
-        registered: RegisteredCall,
-        /// The upstream's clock, Unix time in µs.
-        arrival_us: u64,
-    },
-    /// Another owner holds the lock.
-    Refused {
-        observed_lock: ObservedLock,
-        /// The call registered afterwards; `None` if the script did not read the registration.
-        registered: Option<RegisteredCall>,
-        /// The upstream's clock, Unix time in µs.
-        arrival_us: u64,
-    },
+    HandedOver { recipient: GrantRecipient, registered: RegisteredCall, arrival_us: u64 },
+    /// Another owner holds the lock. `registered` is `None` if the script did not read the registration.
+    Refused { observed_lock: ObservedLock, registered: Option<RegisteredCall>, arrival_us: u64 },
     /// A `SET NX` that does not wait was refused. The script reports nothing else.
     NotSet,
-    /// The upstream replied with an error.
-    Failed {
-        error: Arc<str>,
-        /// The error is temporary (LOADING, for example), so a call that may wait retries.
-        is_temporary: bool,
-    },
+    /// An error reply. If it is temporary (LOADING, for example), a call that may wait retries.
+    Failed { error: Arc<str>, is_temporary: bool },
     /// The upstream is unreachable and the attempt was not sent.
     NotSent(Arc<str>),
     /// The attempt was sent and its reply was lost, so the lock may have been granted.
     ReplyLost(Arc<str>),
 }
 
-/// The result of a RELEASE.
 #[derive(Debug, Clone)]
 pub enum ReleaseScriptOutcome {
-    /// The key was free or is free now.
-    Freed {
-        /// The next holder, if the script handed the lock over.
-        recipient: Option<GrantRecipient>,
-        /// The registered call; `None` if the key has no waiters on any node.
-        registered: Option<RegisteredCall>,
-    },
+    /// The key is free, or was handed over to `recipient`. `registered` is `None` if the key has no waiters on any node.
+    Freed { recipient: Option<GrantRecipient>, registered: Option<RegisteredCall> },
     /// The script changed nothing.
     Unchanged,
     /// The reply was lost: the key may be free or handed over to a waiter.
     ReplyLost,
 }
 
-/// The result of the hand-over script.
 #[derive(Debug, Clone)]
 pub enum HandOverOutcome {
     /// The key was free and went to a waiter.
-    HandedOver {
-        recipient: GrantRecipient,
-        /// The call registered afterwards.
-        registered: RegisteredCall,
-    },
+    HandedOver { recipient: GrantRecipient, registered: RegisteredCall },
     /// The claim was converted into a hold.
-    Confirmed {
-        grant: Grant,
-        /// The call registered afterwards.
-        registered: RegisteredCall,
-    },
+    Confirmed { grant: Grant, registered: RegisteredCall },
     /// The key is free and has no waiters.
-    Free {
-        /// The call registered afterwards.
-        registered: RegisteredCall,
-    },
+    Free { registered: RegisteredCall },
     /// The absolute expiry that the call asked for has passed by the upstream's clock, so the call ends. Its claim
     /// is still in the key.
-    ExpiryPassed {
-        /// The call registered afterwards.
-        registered: RegisteredCall,
-    },
-    /// The key is held.
-    Held {
-        observed_lock: ObservedLock,
-        /// The call registered afterwards.
-        registered: RegisteredCall,
-    },
-    /// The upstream replied with an error.
-    Failed {
-        error: Arc<str>,
-        /// The key is not a lock, so waiting is pointless.
-        is_final: bool,
-    },
+    ExpiryPassed { registered: RegisteredCall },
+    /// The key still has a holder or a claim.
+    Held { observed_lock: ObservedLock, registered: RegisteredCall },
+    /// An error reply. It is final if the key is not a lock, so that waiting is pointless.
+    Failed { error: Arc<str>, is_final: bool },
     /// The upstream is unreachable and the script was not sent.
     NotSent,
     /// The reply was lost, so the script may have run.
@@ -327,11 +271,9 @@ pub enum HandOverOutcome {
 /// An input to [`WaitQueue::step`](super::WaitQueue::step).
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// A new call arrives.
     Acquire(AcquireRequest),
     /// A call retries after [`Action::RetryLater`] or [`Action::ResumeAttempt`].
     Retry(CallId),
-    /// The reply to a call's attempt has arrived.
     AttemptReply {
         call: CallId,
         sent: SentScript,
@@ -341,58 +283,49 @@ pub enum Event {
     Disconnect(CallId),
     /// The call's deadline has passed, or the call blocks later commands. A poller keeps its position with a ticket.
     Timeout(CallId),
-    /// The call is the victim of a deadlock.
+    /// The call is the victim of a deadlock. A `SET NX` gets nil instead of `error`.
     Abort {
         call: CallId,
-        /// The error reply for the client. A `SET NX` gets nil instead.
         error: Arc<str>,
     },
     /// A client cancels this owner's wait.
     Cancel(Arc<[u8]>),
-    /// A waiter's level changes; its arrival time stays.
+    /// The level of the waiter that listings show as `owner` changes; its arrival time stays.
     Promote {
-        /// The waiter's owner, as shown in listings.
         owner: Arc<[u8]>,
         level: PriorityLevel,
     },
-    /// A RELEASE is about to be sent.
+    /// A RELEASE is about to be sent. A forced one has no owner.
     Release {
-        /// The releasing owner; `None` for a forced release.
         owner: Option<OwnerId>,
     },
+    /// `ends_calls_of` is the owner whose pending calls end; `None` if the release failed or named a stale fence.
     ReleaseReply {
-        /// The owner whose pending calls the release ends. `None` if the release failed or named a stale fence.
         ends_calls_of: Option<OwnerId>,
         sent: SentScript,
         outcome: ReleaseScriptOutcome,
     },
-    /// The owner released the key through another node, which ends the owner's earlier calls.
+    /// The owner released the key through another node, which ends its calls up to `at_us` (Unix time by the upstream's clock).
     ReleasedElsewhere {
         owner: OwnerId,
-        /// The time of the release by the upstream's clock, Unix time in µs. Later calls are not affected.
         at_us: u64,
     },
-    /// A grant must be undone, because no client received it or because its connection has closed.
+    /// A grant must be undone, because no client received it or because its connection has closed. After `lease_ms` it has expired.
     UndoGrant {
-        /// The grant's full value.
         value: Arc<[u8]>,
-        /// The grant's lease in ms. After that the key has expired and needs no undo.
         lease_ms: u64,
     },
-    /// The holder set a new lease.
+    /// The holder set a new lease, counted from now.
     Extended {
-        /// The lease in ms from now.
         lease_ms: u64,
     },
     HandOverReply {
         sent: SentScript,
         outcome: HandOverOutcome,
     },
-    /// The watch link has read the key and will report its next change.
+    /// The watch link has read the key and will report its next change. `observed_lock` is `None` if the key is free.
     Observed {
-        /// The holder; `None` if the key is free.
         observed_lock: Option<ObservedLock>,
-        /// The call of this node that is registered upstream.
         registered: RegisteredCall,
     },
     /// The watch link was already tracking the key before this queue existed.
@@ -400,7 +333,6 @@ pub enum Event {
     /// Change notifications have stopped.
     Unwatched,
     KeyChanged,
-    /// The timer has fired.
     Tick,
     /// All waits end: the node is shutting down, or queues were disabled.
     Shutdown,
@@ -419,32 +351,24 @@ impl Event {
 
     /// The grant that this event reports for a call of this node, if any.
     pub fn grant(&self) -> Option<&Grant> {
-        match self {
+        let recipient = match self {
             Event::AttemptReply { outcome: AttemptOutcome::Granted { grant, .. }, .. }
-            | Event::AttemptReply {
-                outcome: AttemptOutcome::HandedOver { recipient: GrantRecipient::LocalWaiter { grant, .. }, .. },
-                ..
-            }
-            | Event::ReleaseReply {
-                outcome: ReleaseScriptOutcome::Freed { recipient: Some(GrantRecipient::LocalWaiter { grant, .. }), .. },
-                ..
-            }
-            | Event::HandOverReply {
-                outcome: HandOverOutcome::HandedOver { recipient: GrantRecipient::LocalWaiter { grant, .. }, .. },
-                ..
-            }
-            | Event::HandOverReply { outcome: HandOverOutcome::Confirmed { grant, .. }, .. } => Some(grant),
-            _ => None,
-        }
+            | Event::HandOverReply { outcome: HandOverOutcome::Confirmed { grant, .. }, .. } => return Some(grant),
+            Event::AttemptReply { outcome: AttemptOutcome::HandedOver { recipient, .. }, .. }
+            | Event::ReleaseReply { outcome: ReleaseScriptOutcome::Freed { recipient: Some(recipient), .. }, .. }
+            | Event::HandOverReply { outcome: HandOverOutcome::HandedOver { recipient, .. }, .. } => recipient,
+            _ => return None,
+        };
+        if let GrantRecipient::LocalWaiter { grant, .. } = recipient { Some(grant) } else { None }
     }
 }
 
 /// The final result of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AcquireResult {
+    /// `is_new` is `false` if the owner had received this fence before, in which case the hold must outlive this call.
     Granted {
         grant: Grant,
-        /// `false` if the owner had received this fence before, in which case the hold must outlive this call.
         is_new: bool,
     },
     NotGranted,
@@ -469,31 +393,24 @@ pub enum HandOverTask {
     /// Remove the key if it has exactly this value.
     Undo(Arc<[u8]>),
     /// Convert a claim into a hold of its waiter.
-    Confirm {
-        /// The claim's full value.
-        claim: Arc<[u8]>,
-        offer: OfferedWaiter,
-    },
+    Confirm { claim: Arc<[u8]>, offer: OfferedWaiter },
 }
 
 /// An effect that the caller of `WaitQueue::step` must carry out.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// Send the call's attempt on its client's link.
+    /// Send the call's attempt on its client's link. A free key may go to a waiter in `grant_step` instead of the caller.
     SendAttempt {
         call: CallId,
         rank_input: RankInput,
-        /// The waiters that a free key may go to instead of the caller.
         grant_step: GrantStep,
     },
-    /// Retry the call after a pause.
     RetryLater {
         call: CallId,
         after_ms: u64,
     },
     /// Retry the call immediately: its owner's older attempt has returned, or its owner got the lock through another call.
     ResumeAttempt(CallId),
-    /// Deliver the call's final result.
     Reply {
         call: CallId,
         answer: AcquireResult,

@@ -17,6 +17,7 @@ pub struct FastPathCall {
 
 impl FastPathCall {
     /// Returns `None` for a call that may have to be queued.
+    #[inline]
     pub fn new(request: &AcquireRequest, queue_id: u64, now: MonotonicTime) -> Option<FastPathCall> {
         let may_queue = request.may_wait || request.ticket_ms > 0 || request.position.is_some();
         (!may_queue).then(|| FastPathCall { request: request.clone(), started_at: now, queue_id })
@@ -27,23 +28,12 @@ impl FastPathCall {
     }
 
     /// The arguments for the call's acquire script.
+    #[inline]
     pub fn attempt_args(&self, settings: &QueueSettings) -> (RankInput, GrantStep) {
-        let rank_input = RankInput {
-            first_call: self.request.call,
-            arrival_us: None,
-            promote_after_us: settings.promote_after_us,
-            may_queue: false,
-            claim_ms: settings.claim_ms,
-        };
-        (
-            rank_input,
-            GrantStep {
-                sent_at: self.started_at,
-                attempts_known_until: self.started_at,
-                queue_id: self.queue_id,
-                ..GrantStep::default()
-            },
-        )
+        let (QueueSettings { promote_after_us, claim_ms, .. }, first_call) = (*settings, self.request.call);
+        let FastPathCall { started_at: sent_at, queue_id, .. } = *self;
+        let rank_input = RankInput { first_call, arrival_us: None, promote_after_us, may_queue: false, claim_ms };
+        (rank_input, GrantStep { sent_at, attempts_known_until: sent_at, queue_id, ..GrantStep::default() })
     }
 
     /// Converts the call into a queue in which its attempt is in flight. Used when another call touches the key.
@@ -56,6 +46,7 @@ impl FastPathCall {
 
 impl AttemptOutcome {
     /// The result of a fast-path call, if this outcome affects no other call. Otherwise returns the outcome, which a queue must handle.
+    #[inline]
     pub fn into_fast_path_result(self) -> Result<AcquireResult, AttemptOutcome> {
         match self {
             AttemptOutcome::Granted { grant, registered: None } => Ok(AcquireResult::Granted { grant, is_new: true }),

@@ -8,7 +8,7 @@ use crate::domain::MonotonicTime;
 use crate::testing::injected_bug;
 
 impl WaitQueue {
-    pub(super) fn send_due_job(&mut self, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn send_due_job(&mut self, now: MonotonicTime) {
         if self.jobs.is_in_flight() {
             return;
         }
@@ -23,7 +23,7 @@ impl WaitQueue {
         let (job, task) = self.next_job(now);
         self.jobs.begin(job, self.key.lease_version());
         let grant_step = self.grant_step_excluding(None, now);
-        actions.push(Action::SendHandOver { task, grant_step });
+        self.actions.push(Action::SendHandOver { task, grant_step });
     }
 
     pub(super) fn next_job_at(&self) -> Option<MonotonicTime> {
@@ -55,13 +55,7 @@ impl WaitQueue {
         }
     }
 
-    pub(super) fn on_job_reply(
-        &mut self,
-        sent: SentScript,
-        outcome: HandOverOutcome,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn on_job_reply(&mut self, sent: SentScript, outcome: HandOverOutcome, now: MonotonicTime) {
         let (job, lease_version) = self.jobs.finish();
         let claim = if let QueueJob::Confirm(claim) = &job { Some(claim) } else { None };
         let was_lost = matches!(outcome, HandOverOutcome::ReplyLost);
@@ -75,20 +69,20 @@ impl WaitQueue {
             HandOverOutcome::HandedOver { recipient, registered } => {
                 self.record_registration(registered, &sent);
                 self.on_job_succeeded(now);
-                self.resolve_unconfirmed(None, now, actions);
-                self.record_hand_over(recipient, now, actions);
+                self.resolve_unconfirmed(None, now);
+                self.record_hand_over(recipient, now);
             }
             HandOverOutcome::Confirmed { grant, registered } => {
                 self.record_registration(registered, &sent);
                 self.on_job_succeeded(now);
                 if let Some(claim) = claim {
-                    self.on_claim_confirmed(claim.call, grant, now, actions);
+                    self.on_claim_confirmed(claim.call, grant, now);
                 }
             }
             HandOverOutcome::Free { registered } => {
                 self.record_registration(registered, &sent);
                 self.on_job_succeeded(now);
-                self.resolve_unconfirmed(None, now, actions);
+                self.resolve_unconfirmed(None, now);
                 self.record_key_free();
             }
             HandOverOutcome::ExpiryPassed { registered } => {
@@ -96,7 +90,7 @@ impl WaitQueue {
                 self.on_job_succeeded(now);
                 if let Some(claim) = claim {
                     if !injected_bug("expired-set-nx-keeps-waiting") {
-                        self.reject(claim.call, AcquireResult::NotGranted, now, actions);
+                        self.reject(claim.call, AcquireResult::NotGranted, now);
                     }
                     self.jobs.schedule_undo(claim.value.clone(), self.settings.claim_ms, now);
                 }
@@ -104,24 +98,18 @@ impl WaitQueue {
             HandOverOutcome::Held { observed_lock, registered } => {
                 self.record_registration(registered, &sent);
                 self.key.record_lease_from_job(observed_lock.remaining_ms, lease_version, now);
-                self.on_job_found_holder(&job, &observed_lock, now, actions);
+                self.on_job_found_holder(&job, &observed_lock, now);
             }
-            failure => self.on_job_failed(&job, failure, &sent, now, actions),
+            failure => self.on_job_failed(&job, failure, &sent, now),
         }
         if let Some(claim) = claim {
-            self.on_confirmation_ended(claim.call, was_lost, now, actions);
+            self.on_confirmation_ended(claim.call, was_lost, now);
             self.calls.unpin([claim.call]);
         }
         self.calls.unpin(sent.offered);
     }
 
-    fn on_job_found_holder(
-        &mut self,
-        job: &QueueJob,
-        observed_lock: &ObservedLock,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    fn on_job_found_holder(&mut self, job: &QueueJob, observed_lock: &ObservedLock, now: MonotonicTime) {
         // A newer call of the owner may have repeated the grant first. If its client disconnects too, that call must undo the grant.
         if let QueueJob::Undo(undo) = job
             && let Some(newer) = observed_lock.local_call.and_then(|local_call| self.calls.get_mut(local_call.call))
@@ -129,7 +117,7 @@ impl WaitQueue {
             newer.unreported.record_replaced(undo.value.clone());
         }
         // The order matters: the value may name a call that stays in the table only until it is verified.
-        self.record_holder(observed_lock, now, actions);
+        self.record_holder(observed_lock, now);
         self.on_job_succeeded(now);
     }
 
@@ -139,14 +127,7 @@ impl WaitQueue {
         self.calls.unpin(self.lost_replies.take_checked());
     }
 
-    fn on_job_failed(
-        &mut self,
-        job: &QueueJob,
-        failure: HandOverOutcome,
-        sent: &SentScript,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    fn on_job_failed(&mut self, job: &QueueJob, failure: HandOverOutcome, sent: &SentScript, now: MonotonicTime) {
         match (&failure, job) {
             (HandOverOutcome::Failed { error, is_final: true }, _) => {
                 for id in self.ranked_waiters.in_order() {
@@ -156,7 +137,7 @@ impl WaitQueue {
                     } else {
                         AcquireResult::Failed(error.clone())
                     };
-                    self.reject(id, answer, now, actions);
+                    self.reject(id, answer, now);
                 }
                 self.registration.on_script_failed(!sent.offered.is_empty());
             }

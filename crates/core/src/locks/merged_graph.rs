@@ -16,7 +16,6 @@ const MAX_LISTED_PARTIES: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CycleStep {
     pub wait: Wait,
-    /// The holder of the awaited key.
     pub holder: HeldBy,
     /// Why the hold cannot end before the next wait does.
     pub dependency: DependencyKind,
@@ -75,18 +74,17 @@ impl MergedWaitGraph {
         })
     }
 
-    /// A cycle through the wait `start`.
     pub fn find_cycle(&self, start: &WaitReport) -> Option<Cycle> {
-        let mut visited: FastMap<&WaitId, (&WaitReport, &WaitReport, DependencyKind)> = FastMap::default();
+        let mut visited = Predecessors::default();
         let mut pending: Vec<&WaitReport> = vec![start];
         while let Some(at) = pending.pop() {
             let Some(hold) = at.awaited_hold() else { continue };
             for edge in self.edges_from(&hold, &at.wait) {
                 if edge.to.wait.id == start.wait.id {
-                    return build_cycle(start, at, edge.dependency, &visited);
+                    return build_cycle(start, (at, edge.dependency), &visited);
                 }
                 if !visited.contains_key(&edge.to.wait.id) {
-                    visited.insert(&edge.to.wait.id, (&edge.to, at, edge.dependency));
+                    visited.insert(&edge.to.wait.id, (at, edge.dependency));
                     pending.push(&edge.to);
                 }
             }
@@ -95,22 +93,19 @@ impl MergedWaitGraph {
     }
 }
 
+/// For each visited wait, the wait from which a search reached it, and over which kind of edge.
+type Predecessors<'a> = FastMap<&'a WaitId, (&'a WaitReport, DependencyKind)>;
+
 /// Builds the cycle from the search path between `start` and `last`, whose awaited hold depends on `start`.
-fn build_cycle(
-    start: &WaitReport,
-    last: &WaitReport,
-    dependency: DependencyKind,
-    visited: &FastMap<&WaitId, (&WaitReport, &WaitReport, DependencyKind)>,
-) -> Option<Cycle> {
-    let (mut at, mut dependency) = (last, dependency);
+fn build_cycle(start: &WaitReport, last: (&WaitReport, DependencyKind), visited: &Predecessors<'_>) -> Option<Cycle> {
+    let (mut at, mut dependency) = last;
     let mut steps = Vec::new();
     loop {
         steps.push(CycleStep { wait: at.wait.clone(), holder: at.holder.clone()?, dependency });
         if at.wait.id == start.wait.id {
             break;
         }
-        let (_, before, previous_dependency) = visited.get(&at.wait.id)?;
-        (at, dependency) = (before, *previous_dependency);
+        (at, dependency) = *visited.get(&at.wait.id)?;
     }
     steps.reverse();
     Some(Cycle::new(steps))

@@ -69,16 +69,16 @@ impl WaitQueue {
     }
 
     /// Refuses a queued poller and reserves its position for the next poll.
-    pub(super) fn issue_ticket(&mut self, id: CallId, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn issue_ticket(&mut self, id: CallId, now: MonotonicTime) {
         self.calls.set_ticket(id, now.plus_ms(self.calls[id].request.ticket_ms));
-        actions.push(Action::Reply { call: id, answer: AcquireResult::NotGranted });
+        self.actions.push(Action::Reply { call: id, answer: AcquireResult::NotGranted });
     }
 
-    pub(super) fn expire_tickets(&mut self, now: MonotonicTime, actions: &mut Vec<Action>) {
+    pub(super) fn expire_tickets(&mut self, now: MonotonicTime) {
         while let Some((_, id)) = self.calls.next_ticket().filter(|(until, _)| *until <= now) {
             match self.calls.find(&self.calls[id].request.actor, Call::is_attempting) {
                 Some(_) => self.calls.set_ticket(id, now.plus_ms(TICKET_EXTENSION_MS)),
-                None => self.reject(id, AcquireResult::NotGranted, now, actions),
+                None => self.reject(id, AcquireResult::NotGranted, now),
             }
         }
     }

@@ -118,7 +118,6 @@ impl WaitQueue {
         self.key.is_watched()
     }
 
-    /// The last value that the watch link read.
     pub fn last_observed(&self) -> Option<&Arc<[u8]>> {
         self.key.last_observed()
     }

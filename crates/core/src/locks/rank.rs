@@ -66,6 +66,7 @@ pub struct RankParts {
     pub below_critical: u8,
 }
 
+#[inline]
 pub fn rank_parts(level: PriorityLevel, promote_after_us: u64) -> RankParts {
     let below_critical = PriorityLevel::Critical.number() - level.number();
     let tier = if promote_after_us == 0 { below_critical } else { 0 };

@@ -20,7 +20,6 @@ struct RankNode {
     right: u32,
 }
 
-/// The waiting calls, ordered by rank.
 #[derive(Debug)]
 pub struct RankTree {
     nodes: Vec<RankNode>,
@@ -100,17 +99,7 @@ impl RankTree {
 
     /// All waiters, best first.
     pub fn in_order(&self) -> Vec<CallId> {
-        let mut calls = Vec::with_capacity(self.len());
-        let (mut at, mut ancestors) = (self.root, Vec::new());
-        loop {
-            while let Some(node) = self.node(at) {
-                ancestors.push(at);
-                at = node.left;
-            }
-            let Some(node) = ancestors.pop().and_then(|top| self.node(top)) else { return calls };
-            calls.push(node.call);
-            at = node.right;
-        }
+        (0..).map_while(|before| Some(self.nth(before)?.1)).collect()
     }
 
     fn node(&self, at: u32) -> Option<&RankNode> {
@@ -133,16 +122,12 @@ impl RankTree {
         weight = (weight ^ (weight >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         weight = (weight ^ (weight >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
         let node = RankNode { rank, call, weight: weight ^ (weight >> 31), count: 1, left: NIL, right: NIL };
-        match self.free_indexes.pop() {
-            Some(at) => {
-                self.nodes[at as usize] = node;
-                at
-            }
-            None => {
-                self.nodes.push(node);
-                (self.nodes.len() - 1) as u32
-            }
+        if let Some(at) = self.free_indexes.pop() {
+            self.nodes[at as usize] = node;
+            return at;
         }
+        self.nodes.push(node);
+        (self.nodes.len() - 1) as u32
     }
 
     /// Splits a subtree into the nodes before `rank` and the rest. With `inclusive`, `rank` itself goes into the first part.

@@ -9,20 +9,14 @@ use crate::domain::{CallId, MonotonicTime, OwnerId};
 use crate::testing::injected_bug;
 
 impl WaitQueue {
-    pub(super) fn on_release_reply(
-        &mut self,
-        sent: SentScript,
-        outcome: ReleaseScriptOutcome,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn on_release_reply(&mut self, sent: SentScript, outcome: ReleaseScriptOutcome, now: MonotonicTime) {
         match outcome {
             ReleaseScriptOutcome::Freed { recipient, registered } => {
                 if let Some(registered) = registered {
                     self.record_registration(registered, &sent);
                 }
                 match recipient {
-                    Some(recipient) => self.record_hand_over(recipient, now, actions),
+                    Some(recipient) => self.record_hand_over(recipient, now),
                     None => self.record_key_free(),
                 }
             }
@@ -35,21 +29,15 @@ impl WaitQueue {
         self.calls.unpin(sent.offered);
     }
 
-    pub(super) fn on_observed(
-        &mut self,
-        observed_lock: Option<ObservedLock>,
-        registered: RegisteredCall,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
-        self.key.record_observed_value(observed_lock.as_ref().map(|observed_lock| observed_lock.value.clone()));
+    pub(super) fn on_observed(&mut self, holder: Option<ObservedLock>, registered: RegisteredCall, now: MonotonicTime) {
+        self.key.record_observed_value(holder.as_ref().map(|lock| lock.value.clone()));
         self.registration.on_watch_report(registered, &self.calls);
-        match &observed_lock {
+        match &holder {
             None if injected_bug("ignore-observed-free-key") => {}
             None => self.pacing.request_check(),
-            Some(observed_lock) => self.record_holder(observed_lock, now, actions),
+            Some(observed_lock) => self.record_holder(observed_lock, now),
         }
-        self.key.set_expiry(observed_lock.and_then(|observed_lock| observed_lock.remaining_ms), now);
+        self.key.set_expiry(holder.and_then(|lock| lock.remaining_ms), now);
     }
 
     pub(super) fn record_registration(&mut self, registered: RegisteredCall, sent: &SentScript) {
@@ -81,14 +69,9 @@ impl WaitQueue {
     }
 
     /// Records that a script of this node gave the key to a waiter.
-    pub(super) fn record_hand_over(
-        &mut self,
-        recipient: GrantRecipient,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn record_hand_over(&mut self, recipient: GrantRecipient, now: MonotonicTime) {
         match recipient {
-            GrantRecipient::LocalWaiter { call, grant } => self.grant_to_waiter(call, grant, true, now, actions),
+            GrantRecipient::LocalWaiter { call, grant } => self.grant_to_waiter(call, grant, true, now),
             GrantRecipient::Claimed { call, value } => {
                 let claim_ms = call.and_then(|id| self.calls.get(id)).map(|call| call.claim_ms(&self.settings));
                 self.key.record_grant(Some(claim_ms.unwrap_or(self.settings.claim_ms)), now);
@@ -100,14 +83,7 @@ impl WaitQueue {
     }
 
     /// Handles a grant that was made by a script other than the call's own attempt.
-    pub(super) fn grant_to_waiter(
-        &mut self,
-        id: CallId,
-        grant: Grant,
-        is_new: bool,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn grant_to_waiter(&mut self, id: CallId, grant: Grant, is_new: bool, now: MonotonicTime) {
         let call = &self.calls[id];
         let lease_ms = call.request.value_spec.lease_ms();
         match call.stage {
@@ -120,7 +96,7 @@ impl WaitQueue {
                         *owner_was_granted = has_attempt_in_flight;
                     }
                 }
-                actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
+                self.actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
             }
             Stage::Attempting { .. } => unreachable!("a call is offered only after its own attempt has returned"),
             // A second report of the same grant.
@@ -135,22 +111,17 @@ impl WaitQueue {
     }
 
     /// Records that the key was found held. If the value names a pending call, the reply with its grant is lost or still in flight.
-    pub(super) fn record_holder(
-        &mut self,
-        observed_lock: &ObservedLock,
-        now: MonotonicTime,
-        actions: &mut Vec<Action>,
-    ) {
-        self.resolve_unconfirmed(Some(&observed_lock.value), now, actions);
+    pub(super) fn record_holder(&mut self, observed_lock: &ObservedLock, now: MonotonicTime) {
+        self.resolve_unconfirmed(Some(&observed_lock.value), now);
         let Some(named) = observed_lock.local_call else {
-            return self.repeat_hold_of(observed_lock.owner.as_ref(), actions);
+            return self.repeat_hold_of(observed_lock.owner.as_ref());
         };
         if named.is_claim && !injected_bug("grant-unconfirmed-claim") {
             return self.record_claim(named.call, observed_lock.value.clone(), now);
         }
         // A call that the queue does not know may be a LOCK.TRANSFER.
         let Some(call) = self.calls.get(named.call) else {
-            return self.repeat_hold_of(observed_lock.owner.as_ref(), actions);
+            return self.repeat_hold_of(observed_lock.owner.as_ref());
         };
         let grant = Grant { fence: named.fence, value: observed_lock.value.clone() };
         let is_new = !named.is_repeat;
@@ -159,7 +130,7 @@ impl WaitQueue {
             Stage::Waiting(_)
                 if named.is_repeat && call.has_attempt_in_flight() && !injected_bug("report-repeat-early") => {}
             Stage::Waiting(_) => {
-                self.grant_to_waiter(named.call, grant, is_new, now, actions);
+                self.grant_to_waiter(named.call, grant, is_new, now);
                 self.key.set_expiry(observed_lock.remaining_ms, now);
             }
             Stage::Ended { .. } if is_new && !call.has_attempt_in_flight() => {
@@ -176,7 +147,7 @@ impl WaitQueue {
 
     /// Makes the owner's queued call repeat a hold that the owner was granted elsewhere. An owner is one actor on all nodes, so the call
     /// gets the same fence.
-    fn repeat_hold_of(&mut self, owner: Option<&OwnerId>, actions: &mut Vec<Action>) {
+    fn repeat_hold_of(&mut self, owner: Option<&OwnerId>) {
         let Some(id) = owner.and_then(|owner| self.calls.queued(&Actor::Owner(owner.clone()))) else { return };
         if self.calls[id].has_attempt_in_flight() || self.jobs.is_confirming(id) {
             return;
@@ -186,7 +157,7 @@ impl WaitQueue {
                 return;
             }
             in_queue.must_repeat = true;
-            actions.push(Action::ResumeAttempt(id));
+            self.actions.push(Action::ResumeAttempt(id));
         }
     }
 }

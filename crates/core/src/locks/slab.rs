@@ -16,16 +16,12 @@ impl<T> Default for Slab<T> {
 impl<T> Slab<T> {
     /// Adds a value and returns its index.
     pub fn insert(&mut self, entry: T) -> usize {
-        match self.free.pop() {
-            Some(index) => {
-                self.entries[index] = Some(entry);
-                index
-            }
-            None => {
-                self.entries.push(Some(entry));
-                self.entries.len() - 1
-            }
+        if let Some(index) = self.free.pop() {
+            self.entries[index] = Some(entry);
+            return index;
         }
+        self.entries.push(Some(entry));
+        self.entries.len() - 1
     }
 
     /// Removes a value. A large slab frees its memory when it becomes empty.

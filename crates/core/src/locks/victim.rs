@@ -6,15 +6,12 @@ use super::wait::WaitId;
 use crate::domain::PriorityLevel;
 use crate::testing::injected_bug;
 
-/// How the victim of a deadlock is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VictimPolicy {
-    /// The waiter with the lowest priority.
     #[default]
     LowestPriority,
     /// The party that took its lock last, and so loses the least work.
     Youngest,
-    /// The party that holds the fewest locks.
     FewestLocks,
     /// The most recent waiter, which closed the cycle.
     Requester,
@@ -44,7 +41,6 @@ pub struct VictimCandidate {
     /// When the party acquired the lock that its predecessor in the cycle waits for, Unix time in ms; `None` if the value does not record
     /// it.
     pub holds_since_ms: Option<u64>,
-    /// How many locks the party holds.
     pub lock_count: u64,
 }
 

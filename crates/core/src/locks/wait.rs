@@ -7,12 +7,10 @@ use crate::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel};
 /// Identifies one waiting call across all nodes. Ids are never reused.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct WaitId {
-    /// The node where the call waits.
     pub node: Arc<str>,
     pub call: CallId,
 }
 
-/// A call that waits for a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wait {
     pub id: WaitId,
@@ -31,20 +29,10 @@ pub struct Wait {
 /// The holder of a lock, according to the key's value.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum HeldBy {
-    /// An owner, with the fence that identifies this hold.
-    Owner {
-        owner: OwnerId,
-        fence: Fence,
-        /// When the lock was acquired, Unix time in ms.
-        since_ms: u64,
-    },
-    /// The client that wrote this value with `SET NX`.
-    SetNx {
-        /// The value, truncated to `DISPLAY_MAX_BYTES`.
-        display_name: Arc<[u8]>,
-        /// A hash of the whole value.
-        fingerprint: u64,
-    },
+    /// An owner, with the fence that identifies this hold and its start in Unix time.
+    Owner { owner: OwnerId, fence: Fence, since_ms: u64 },
+    /// The client that wrote a value with `SET NX`: the value truncated to `DISPLAY_MAX_BYTES`, and a hash of all of it.
+    SetNx { display_name: Arc<[u8]>, fingerprint: u64 },
 }
 
 /// `SET NX` values are truncated to this many bytes for display.
@@ -53,10 +41,8 @@ const DISPLAY_MAX_BYTES: usize = 256;
 impl HeldBy {
     /// The holder for a value that is not in the `LOCK.*` format.
     pub fn from_set_nx_value(value: &[u8]) -> Self {
-        HeldBy::SetNx {
-            display_name: value[..value.len().min(DISPLAY_MAX_BYTES)].into(),
-            fingerprint: fingerprint(value),
-        }
+        let display_name = value[..value.len().min(DISPLAY_MAX_BYTES)].into();
+        HeldBy::SetNx { display_name, fingerprint: fingerprint(value) }
     }
 
     /// A hash that distinguishes this hold from others on its key.
@@ -83,7 +69,6 @@ pub fn fingerprint(value: &[u8]) -> u64 {
     value.iter().fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01B3))
 }
 
-/// One hold on one key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Hold {
     pub key: LockKey,
@@ -121,7 +106,6 @@ impl WaitReport {
 /// A wait-for edge: `hold` cannot end before `to` does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitEdge {
-    /// The hold being waited for.
     pub hold: Hold,
     pub dependency: DependencyKind,
     /// The wait that has to end first.

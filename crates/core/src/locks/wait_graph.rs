@@ -22,7 +22,7 @@ use crate::testing::injected_bug;
 pub const MAX_PIPELINED_RELEASES: usize = 256;
 /// How many times a change is reported. Other nodes may learn their part of a cycle only after the first report.
 const REPORTS_PER_CHANGE: u8 = 2;
-/// Index of the granting connection in the array `[holder, release_connection, grant_connection]`.
+/// Index of the granting connection in [`AwaitedKey::parties`].
 const GRANT_CONNECTION_INDEX: usize = 2;
 /// Maximum number of edges returned for one query.
 pub const MAX_EDGES: usize = 4096;
@@ -49,12 +49,11 @@ struct PartyEntry {
 struct AwaitedKey {
     key: LockKey,
     held_by: Option<HeldBy>,
-    /// The owner, or the connection that took the lock with `SET NX`.
-    holder: Option<usize>,
-    /// The connection on which the holder's release is pipelined behind a blocked call.
-    release_connection: Option<usize>,
-    /// The connection on which the owner was granted the lock.
-    grant_connection: Option<usize>,
+    /// The parties that the hold depends on:
+    /// 0. the owner, or the connection that took the lock with `SET NX`;
+    /// 1. the connection on which the holder's release is pipelined behind a blocked call;
+    /// 2. the connection on which the owner was granted the lock.
+    parties: [Option<usize>; 3],
     wait_count: usize,
     /// How many times the key's waits were reported since the last change.
     report_count: u8,
@@ -70,7 +69,6 @@ struct WaitEntry {
     last_visit: (u32, usize),
 }
 
-/// The waits of one node.
 #[derive(Debug, Default)]
 pub struct WaitGraph {
     waits: Slab<WaitEntry>,
@@ -92,23 +90,10 @@ impl WaitGraph {
         if self.by_call.contains_key(&wait.id.call) {
             return;
         }
-        let key = match self.by_key.get(&wait.key) {
-            Some(key) => *key,
-            None => {
-                let key = wait.key.clone();
-                let index = self.keys.insert(AwaitedKey {
-                    key: key.clone(),
-                    held_by: None,
-                    holder: None,
-                    release_connection: None,
-                    grant_connection: None,
-                    wait_count: 0,
-                    report_count: 0,
-                });
-                self.by_key.insert(key, index);
-                index
-            }
-        };
+        let key = *self.by_key.entry(wait.key.clone()).or_insert_with(|| {
+            let key = wait.key.clone();
+            self.keys.insert(AwaitedKey { key, held_by: None, parties: [None; 3], wait_count: 0, report_count: 0 })
+        });
         let awaited = self.keys.get_mut(key);
         awaited.wait_count += 1;
         awaited.report_count = 0;
@@ -145,21 +130,17 @@ impl WaitGraph {
     pub fn set_holder(&mut self, key: &LockKey, held_by: Option<HeldBy>, taken_by: Option<u64>) -> bool {
         let Some(index) = self.by_key.get(key).copied() else { return false };
         let taken_by = taken_by.map(Party::Connection);
-        let (holder, release_connection, grant_connection) = match &held_by {
+        let named = match &held_by {
             Some(HeldBy::Owner { owner, .. }) => {
                 let release_connection = self.release_connection_by_hold.get(&(key.clone(), owner.clone())).copied();
-                (Some(Party::Owner(owner.clone())), release_connection.map(Party::Connection), taken_by)
+                [Some(Party::Owner(owner.clone())), release_connection.map(Party::Connection), taken_by]
             }
-            Some(HeldBy::SetNx { .. }) => (taken_by, None, None),
-            None => (None, None, None),
+            Some(HeldBy::SetNx { .. }) => [taken_by, None, None],
+            None => [None, None, None],
         };
         let awaited = self.keys.get(index);
-        let named = [holder, release_connection, grant_connection];
-        let known = [awaited.holder, awaited.release_connection, awaited.grant_connection];
         let name = |party: Option<usize>| party.map(|party| &self.parties.get(party).name);
-        if awaited.held_by == held_by
-            && known.into_iter().zip(&named).all(|(known, named)| name(known) == named.as_ref())
-        {
+        if awaited.held_by == held_by && awaited.parties.map(name) == named.each_ref().map(Option::as_ref) {
             return false;
         }
         let parties = named.map(|party| party.map(|party| self.intern_party(party)));
@@ -187,11 +168,8 @@ impl WaitGraph {
         for (key, _) in previous.iter().chain(&releases) {
             let Some(index) = self.by_key.get(key) else { continue };
             let awaited = self.keys.get(*index);
-            let grant_connection =
-                awaited.grant_connection.map(|grant_connection| &self.parties.get(grant_connection).name);
-            let grant_connection = grant_connection.and_then(|grant_connection| {
-                if let Party::Connection(number) = grant_connection { Some(*number) } else { None }
-            });
+            let party = awaited.parties[GRANT_CONNECTION_INDEX].map(|party| &self.parties.get(party).name);
+            let grant_connection = if let Some(Party::Connection(number)) = party { Some(*number) } else { None };
             let held_by = awaited.held_by.clone();
             if matches!(held_by, Some(HeldBy::Owner { .. })) {
                 self.set_holder(key, held_by, grant_connection);
@@ -220,10 +198,9 @@ impl WaitGraph {
         let mut last = None;
         'search: while let Some(at) = stack.pop() {
             let entry = self.waits.get(at);
-            let awaited = self.keys.get(entry.key);
+            let mut parties = self.keys.get(entry.key).parties;
             // An owner does not wait for itself: its next call repeats the hold.
-            let holder = awaited.holder.filter(|holder| entry.owner != Some(*holder));
-            let parties = [holder, awaited.release_connection, awaited.grant_connection];
+            parties[0].take_if(|holder| entry.owner == Some(*holder));
             for (kind, party) in parties.into_iter().enumerate().filter_map(|(kind, party)| Some((kind, party?))) {
                 for next in 0..self.parties.get(party).waits.len() {
                     let next = self.parties.get(party).waits[next];
@@ -262,8 +239,7 @@ impl WaitGraph {
     /// The waiting calls of the holder of `key`.
     pub fn calls_of_holder(&self, key: &LockKey) -> Vec<CallId> {
         let Some(index) = self.by_key.get(key) else { return Vec::new() };
-        let awaited = self.keys.get(*index);
-        let parties = awaited.holder.into_iter().chain(awaited.release_connection).chain(awaited.grant_connection);
+        let parties = self.keys.get(*index).parties.into_iter().flatten();
         let waits = parties.flat_map(|party| &self.parties.get(party).waits);
         waits.map(|wait| self.waits.get(*wait).wait.id.call).collect()
     }
@@ -311,27 +287,20 @@ impl WaitGraph {
         let mut visited: std::collections::HashSet<Hold> = holds.iter().cloned().collect();
         let mut pending: Vec<Hold> = holds.to_vec();
         while let Some(hold) = pending.pop() {
+            let taken_by = taking_connection(&hold).map(Party::Connection);
             let parties = match &hold.holder {
                 HeldBy::Owner { owner, .. } => {
-                    let release_connection =
-                        self.release_connection_by_hold.get(&(hold.key.clone(), owner.clone())).copied();
-                    [
-                        Some((DependencyKind::OwnerWaits, Party::Owner(owner.clone()))),
-                        release_connection
-                            .map(|connection| (DependencyKind::PipelinedRelease, Party::Connection(connection))),
-                        taking_connection(&hold)
-                            .map(|connection| (DependencyKind::GrantConnection, Party::Connection(connection))),
+                    let released_by = self.release_connection_by_hold.get(&(hold.key.clone(), owner.clone()));
+                    vec![
+                        (DependencyKind::OwnerWaits, Some(Party::Owner(owner.clone()))),
+                        (DependencyKind::PipelinedRelease, released_by.copied().map(Party::Connection)),
+                        (DependencyKind::GrantConnection, taken_by),
                     ]
                 }
-                HeldBy::SetNx { .. } => [
-                    taking_connection(&hold)
-                        .map(|connection| (DependencyKind::SetNxConnection, Party::Connection(connection))),
-                    None,
-                    None,
-                ],
+                HeldBy::SetNx { .. } => vec![(DependencyKind::SetNxConnection, taken_by)],
             };
-            for (dependency, party) in parties.into_iter().flatten() {
-                let Some(party) = self.by_party.get(&party) else { continue };
+            for (dependency, party) in parties {
+                let Some(party) = party.and_then(|party| self.by_party.get(&party)) else { continue };
                 for wait in &self.parties.get(*party).waits {
                     if dependency == DependencyKind::GrantConnection && self.waits.get(*wait).owner.is_some() {
                         continue;
@@ -366,11 +335,8 @@ impl WaitGraph {
         index
     }
 
-    /// `parties` is `[holder, release_connection, grant_connection]`.
     fn replace_holder_parties(&mut self, key: usize, parties: [Option<usize>; 3]) {
-        let awaited = self.keys.get_mut(key);
-        let before = [awaited.holder, awaited.release_connection, awaited.grant_connection];
-        [awaited.holder, awaited.release_connection, awaited.grant_connection] = parties;
+        let before = std::mem::replace(&mut self.keys.get_mut(key).parties, parties);
         for party in parties.into_iter().flatten() {
             self.parties.get_mut(party).hold_count += 1;
         }

@@ -22,6 +22,8 @@ pub struct WaitQueue {
     pub(super) lost_replies: LostReplies,
     pub(super) jobs: QueueJobs,
     pub(super) pacing: CheckPacing,
+    /// The actions of the current step. Empty between steps.
+    pub(super) actions: Vec<Action>,
 }
 
 impl WaitQueue {
@@ -42,10 +44,10 @@ impl WaitQueue {
             lost_replies: LostReplies::default(),
             jobs: QueueJobs::default(),
             pacing: CheckPacing::default(),
+            actions: Vec::new(),
         }
     }
 
-    /// See [`WaitQueue::with_id`].
     pub fn id(&self) -> u64 {
         self.id
     }
@@ -55,39 +57,34 @@ impl WaitQueue {
     /// Change notifications, other watch link events and [`Event::Shutdown`] send no script, because their caller may have no link.
     /// [`WaitQueue::wake_at`] then requests an immediate tick, which sends it.
     pub fn step(&mut self, event: Event, now: MonotonicTime) -> Vec<Action> {
-        let mut actions = Vec::new();
         let may_send = may_send_after(&event);
         if is_progress(&event) {
             self.pacing.record_progress();
         }
         match event {
-            Event::Acquire(request) => self.on_acquire(request, now, &mut actions),
-            Event::Retry(call) => self.on_retry(call, now, &mut actions),
-            Event::AttemptReply { call, sent, outcome } => {
-                self.on_attempt_reply(call, sent, outcome, now, &mut actions)
-            }
+            Event::Acquire(request) => self.on_acquire(request, now),
+            Event::Retry(call) => self.on_retry(call, now),
+            Event::AttemptReply { call, sent, outcome } => self.on_attempt_reply(call, sent, outcome, now),
             Event::Disconnect(call) => self.on_disconnect(call, now),
-            Event::Timeout(call) => self.on_timeout(call, now, &mut actions),
-            Event::Abort { call, error } => self.on_abort(call, error, now, &mut actions),
-            Event::Cancel(owner) => self.on_cancel(&owner, now, &mut actions),
+            Event::Timeout(call) => self.on_timeout(call, now),
+            Event::Abort { call, error } => self.on_abort(call, error, now),
+            Event::Cancel(owner) => self.on_cancel(&owner, now),
             Event::Promote { owner, level } => self.on_promote(&owner, level),
             Event::Release { owner } => {
                 let grant_step = self.grant_step_excluding(owner.map(Actor::Owner).as_ref(), now);
-                actions.push(Action::SendRelease(grant_step));
+                self.actions.push(Action::SendRelease(grant_step));
             }
             Event::ReleaseReply { ends_calls_of, sent, outcome } => {
                 if let Some(owner) = ends_calls_of {
-                    self.end_calls_of(&Actor::Owner(owner), now, &mut actions);
+                    self.end_calls_of(&Actor::Owner(owner), now);
                 }
-                self.on_release_reply(sent, outcome, now, &mut actions);
+                self.on_release_reply(sent, outcome, now);
             }
-            Event::ReleasedElsewhere { owner, at_us } => self.on_release_elsewhere(owner, at_us, now, &mut actions),
+            Event::ReleasedElsewhere { owner, at_us } => self.on_release_elsewhere(owner, at_us, now),
             Event::UndoGrant { value, lease_ms } => self.jobs.schedule_undo(value, lease_ms, now),
             Event::Extended { lease_ms } => self.key.record_extension(lease_ms, now),
-            Event::HandOverReply { sent, outcome } => self.on_job_reply(sent, outcome, now, &mut actions),
-            Event::Observed { observed_lock, registered } => {
-                self.on_observed(observed_lock, registered, now, &mut actions)
-            }
+            Event::HandOverReply { sent, outcome } => self.on_job_reply(sent, outcome, now),
+            Event::Observed { observed_lock, registered } => self.on_observed(observed_lock, registered, now),
             Event::Watched => self.key.watch(),
             Event::Unwatched if injected_bug("ignore-lost-watch-link") => {}
             Event::Unwatched => {
@@ -97,15 +94,15 @@ impl WaitQueue {
             Event::KeyChanged => self.pacing.request_check(),
             Event::Tick => {
                 self.reserved_positions.drop_expired(now);
-                self.expire_tickets(now, &mut actions);
+                self.expire_tickets(now);
             }
-            Event::Shutdown => self.on_shutdown(now, &mut actions),
+            Event::Shutdown => self.on_shutdown(now),
         }
         if may_send {
-            self.send_due_job(now, &mut actions);
+            self.send_due_job(now);
         }
         self.assert_invariants();
-        actions
+        std::mem::take(&mut self.actions)
     }
 
     /// Changes the queue limit. Current waiters stay.

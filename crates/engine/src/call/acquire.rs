@@ -1,8 +1,10 @@
 //! `LOCK.ACQUIRE`: turns the arguments into a request for the wait queue, and its answer into a reply.
 
+use std::pin::pin;
+use std::slice;
 use std::sync::Arc;
 
-use lockgate_core::domain::{LockKey, OwnerId};
+use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Actor, ValueSpec};
 use lockgate_resp::commands::lock_args::{AcquireArgs, ConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
@@ -11,7 +13,10 @@ use lockgate_upstream::call::Caller;
 use super::admission::Admission;
 use super::grants::Grants;
 use super::ids::CallIds;
-use super::waiter::{WaitResult, Waiters, lease_ms_or_zero};
+use super::pending::Stage;
+use super::request::Answer;
+use super::requester::Requester;
+use super::waiter::{Waiters, lease_ms_or_zero};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
@@ -64,56 +69,78 @@ impl Acquires {
         })
     }
 
-    /// `LOCK.ACQUIRE`
-    pub async fn acquire<C: Caller>(
+    /// Runs a call from `stage` to its answer.
+    pub async fn run<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         key: LockKey,
-        args: &AcquireArgs,
-        is_connected: impl Fn() -> bool,
-    ) -> CallResult {
-        let by = ctx.client_identity();
-        let tracker = self.stats.track_request(std::slice::from_ref(&key), args.owner.as_bytes(), &by, args.wait_ms);
-        let (reply, lease_ms) = self.run_acquire(ctx, &key, args, is_connected).await;
-        tracker.finish(&reply, lease_ms);
-        reply
+        args: AcquireArgs,
+        stage: Stage<C>,
+        requester: &dyn Requester,
+    ) -> Answer {
+        let result = match stage {
+            // The statistics count a refused call as a request only if it was refused for lack of room.
+            Stage::Refused(error) if !matches!(*error, LockError::RenewalMemoryFull) => Err(*error),
+            stage => {
+                let call = pin!(self.acquire(ctx, &key, &args, stage, requester));
+                self.admission.unless_upstream_fails(args.wait_ms > 0, call).await
+            }
+        };
+        self.admission.record_denial(ctx, Some(&key), &result);
+        result.into()
     }
 
-    /// Returns the reply and the lease of a grant in ms.
-    async fn run_acquire<C: Caller>(
+    async fn acquire<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         key: &LockKey,
         args: &AcquireArgs,
-        is_connected: impl Fn() -> bool,
-    ) -> (CallResult, u64) {
-        if let Err(error) = self.admission.check_renewal(key, args) {
-            return (Err(error), 0);
+        stage: Stage<C>,
+        requester: &dyn Requester,
+    ) -> CallResult {
+        let (keys, by, started_at) = (slice::from_ref(key), ctx.client_identity(), stage.started_at(&self.clock));
+        let tracker = self.stats.track_request(keys, args.owner.as_bytes(), &by, args.wait_ms, started_at);
+        let mut lease = FirstLease::new(0, args.binding, started_at);
+        let result = async {
+            let _limit_guard;
+            let answer = match stage {
+                Stage::Refused(error) => return Err(*error),
+                Stage::Admitted => {
+                    let request = self.build_acquire_request(args, key, &ctx.user);
+                    _limit_guard = self.admission.reserve_locks(ctx, keys).await?;
+                    lease = FirstLease::new(lease_ms_or_zero(&request.value_spec), args.binding, self.clock.now());
+                    self.waiters.wait_in_queue(ctx, key, request, None, Some(&lease), requester).await?
+                }
+                Stage::Attempted(resumed) => {
+                    lease.lease_ms = resumed.lease_ms();
+                    resumed.wait_for_answer(ctx, Some(&lease), requester).await?
+                }
+            };
+            let Some(answer) = answer else { return Ok(LockReply::Nil) };
+            if let AcquireResult::Granted { grant, is_new: false } = &answer {
+                Box::pin(self.enforce_max_hold(ctx, key, &args.owner, lease.lease_ms, &grant.value)).await;
+            }
+            self.acquire_reply(ctx, key, args, &lease, answer, self.clock.now())
         }
-        let request = self.build_acquire_request(args, key, &ctx.user);
-        let _limit_guard = match Box::pin(self.admission.reserve_locks(ctx, std::slice::from_ref(key))).await {
-            Ok(limit_guard) => limit_guard,
-            Err(error) => return (Err(error), 0),
-        };
-        let lease = FirstLease::new(lease_ms_or_zero(&request.value_spec), args.binding, self.clock.now());
-        let answer = self.waiters.wait_in_queue(ctx, key, request, None, Some(&lease), is_connected).await;
-        (self.finish_acquire(ctx, key, args, &lease, answer).await, lease.lease_ms)
+        .await;
+        tracker.finish(&result, lease.lease_ms);
+        result
     }
 
-    /// Converts `answer` to a reply.
-    pub async fn finish_acquire<C: Caller>(
+    /// Answers a call whose attempt in a batch got the final `answer` at `now`.
+    pub fn answer_batched<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         key: &LockKey,
         args: &AcquireArgs,
         lease: &FirstLease,
-        answer: WaitResult,
-    ) -> CallResult {
-        let Some(answer) = answer? else { return Ok(LockReply::Nil) };
-        if let AcquireResult::Granted { grant, is_new: false } = &answer {
-            Box::pin(self.enforce_max_hold(ctx, key, &args.owner, lease.lease_ms, &grant.value)).await;
-        }
-        self.acquire_reply(ctx, key, args, lease, answer)
+        answer: AcquireResult,
+        now: MonotonicTime,
+    ) -> Answer {
+        let (result, by) = (self.acquire_reply(ctx, key, args, lease, answer, now), ctx.client_identity());
+        let tracker = self.stats.track_request(slice::from_ref(key), args.owner.as_bytes(), &by, 0, lease.start());
+        tracker.finish_at(&result, lease.lease_ms, now);
+        result.into()
     }
 
     /// Shortens the fresh lease of a repeated grant, so that it does not exceed `max_hold`.
@@ -161,6 +188,7 @@ impl Acquires {
         }
     }
 
+    /// Records a grant, and converts the queue's answer.
     pub fn acquire_reply<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
@@ -168,11 +196,12 @@ impl Acquires {
         args: &AcquireArgs,
         lease: &FirstLease,
         answer: AcquireResult,
+        now: MonotonicTime,
     ) -> CallResult {
         match answer {
             AcquireResult::Granted { grant, .. } => {
                 let (lease_ms, start) = (lease.lease_ms, lease.start());
-                self.grants.record_grant(ctx, key, (&args.owner, grant.fence), lease_ms, self.clock.now());
+                self.grants.record_grant(ctx, key, (&args.owner, grant.fence), lease_ms, now);
                 let reply = integer(grant.fence.0);
                 if args.binding == ConnectionBinding::None {
                     ctx.keepalives.stop_renewing(&self.renewals, key, &args.owner);

@@ -25,6 +25,7 @@ use super::admission::Admission;
 use super::grants::Grants;
 use super::ids::CallIds;
 use super::queue_driver::QueueDriver;
+use super::requester::Requester;
 use super::shards::Shards;
 use super::waiter::{Waiters, lease_ms_or_zero};
 use crate::clock::Clock;
@@ -189,15 +190,15 @@ impl AcquireAll {
         ctx: &RequestContext<C>,
         keys: Vec<LockKey>,
         args: AcquireAllArgs,
-        is_connected: impl Fn() -> bool,
+        requester: &dyn Requester,
     ) -> CallResult {
         // All keys get the same lease: the shortest that their rules allow.
         let leases = keys.iter().map(|key| self.settings.lease_ms_for_key(key, &ctx.user, args.ttl_ms));
         let lease_ms = leases.min().unwrap_or_else(|| self.settings.lease_ms(args.ttl_ms));
         let by = ctx.client_identity();
-        let tracker = self.stats.track_request(&keys, args.owner.as_bytes(), &by, args.wait_ms);
+        let tracker = self.stats.track_request(&keys, args.owner.as_bytes(), &by, args.wait_ms, self.clock.now());
         let reply = match self.admission.reserve_locks(ctx, &keys).await {
-            Ok(_limit_guard) => self.take_all(ctx, &keys, &args, lease_ms, is_connected).await,
+            Ok(_limit_guard) => self.take_all(ctx, &keys, &args, lease_ms, requester).await,
             Err(error) => Err(error),
         };
         tracker.finish(&reply, lease_ms);
@@ -227,7 +228,7 @@ impl AcquireAll {
         keys: &[LockKey],
         args: &AcquireAllArgs,
         lease_ms: u64,
-        is_connected: impl Fn() -> bool,
+        requester: &dyn Requester,
     ) -> CallResult {
         let wait_ms = args.wait_ms.min(self.settings.max_wait_ms.get());
         let deadline = (wait_ms > 0).then(|| self.clock.now().plus_ms(wait_ms));
@@ -243,7 +244,7 @@ impl AcquireAll {
                     if let Some(provisional) = &mut provisional {
                         provisional.is_kept = true;
                     }
-                    return self.finish_acquire_all(ctx, &mut all, &taken, &order, is_connected).await;
+                    return self.finish_acquire_all(ctx, &mut all, &taken, &order, requester).await;
                 }
                 AcquireAllOutcome::Blocked { index, is_provisional } => {
                     all.may_hold = false;
@@ -270,7 +271,7 @@ impl AcquireAll {
                     let Some(left_ms) = deadline.map(|deadline| deadline.since_us(self.clock.now()) / 1000) else {
                         return Ok(LockReply::Nil);
                     };
-                    match self.acquire_provisional(ctx, key, args, left_ms, &is_connected).await {
+                    match self.acquire_provisional(ctx, key, args, left_ms, requester).await {
                         Ok(acquired) => {
                             if let Some(provisional) = &acquired {
                                 all.shared.record_provisional(provisional.key.clone(), provisional.value.clone());
@@ -300,12 +301,12 @@ impl AcquireAll {
         all: &mut AcquireAllGuard<C>,
         taken: &[AcquiredLock],
         order: &[usize],
-        is_connected: impl Fn() -> bool,
+        requester: &dyn Requester,
     ) -> CallResult {
         all.may_hold = true;
         let confirmed = self.wait_all_replicated(&all.request, taken, &ctx.service).await;
         all.may_hold = false;
-        if confirmed.is_err() || !is_connected() {
+        if confirmed.is_err() || !requester.is_connected() {
             self.undo_new_grants(&all.request, taken, &ctx.service);
             return confirmed.map(|()| LockReply::Nil);
         }
@@ -342,7 +343,7 @@ impl AcquireAll {
         key: &LockKey,
         args: &AcquireAllArgs,
         left_ms: u64,
-        is_connected: &impl Fn() -> bool,
+        requester: &dyn Requester,
     ) -> Result<Option<ProvisionalHold<C>>, CallResult> {
         if left_ms == 0 {
             return Err(Ok(LockReply::Nil));
@@ -359,7 +360,7 @@ impl AcquireAll {
         let mut request = self.acquires.build_acquire_request(&single_key_args, key, &ctx.user);
         request.value_spec = ValueSpec::provisional(args.owner.clone(), lease_ms_or_zero(&request.value_spec));
         let lease = FirstLease::new(PROVISIONAL_LEASE_MS, ConnectionBinding::None, self.clock.now());
-        match self.waiters.wait_in_queue(ctx, key, request, None, None, is_connected).await.map_err(Err)? {
+        match self.waiters.wait_in_queue(ctx, key, request, None, None, requester).await.map_err(Err)? {
             None => Err(Ok(LockReply::Nil)),
             Some(AcquireResult::Granted { grant, is_new }) => Ok(is_new.then(|| ProvisionalHold {
                 calls: self.clone(),
@@ -369,7 +370,9 @@ impl AcquireAll {
                 since: self.clock.now(),
                 is_kept: false,
             })),
-            Some(answer) => Err(self.acquires.acquire_reply(ctx, key, &single_key_args, &lease, answer)),
+            Some(answer) => {
+                Err(self.acquires.acquire_reply(ctx, key, &single_key_args, &lease, answer, self.clock.now()))
+            }
         }
     }
 

@@ -1,18 +1,19 @@
 //! Decides whether a call may run: reserved keys, length limits, per-user limits, the audit log and the state of the upstream and of
-//! this node. Every entry point asks here, and reports here what it answered, so that denials are counted and audited.
+//! this node. Calls also report their results here, so that denials are counted and audited.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::locks::wait::Hold;
-use lockgate_resp::commands::lock_args::{AcquireArgs, ConnectionBinding, LockArgLimits, LockCommand, SlowLogArgs};
+use lockgate_resp::commands::lock_args::{ConnectionBinding, LockArgLimits, LockCommand, SlowLogArgs};
 use lockgate_store::{Store, companion};
 use lockgate_telemetry::events::{AuditEvent, EventHub};
 use lockgate_upstream::call::Caller;
 
-use super::set_nx_request::SetNx;
+use super::request::{Request, SetNx};
 use super::shards::Shards;
 use crate::clock::Clock;
 use crate::context::RequestContext;
@@ -20,7 +21,7 @@ use crate::deadlock::{read_holds, write_holds};
 use crate::error::{ErrorKind, LockError};
 use crate::health::Compatibility;
 use crate::holds::Holds;
-use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request};
+use crate::peers::{self, Args, Membership, Origin, PeerHandler, PeerRpc};
 use crate::renewal::KeepaliveRegistry;
 use crate::reply::{CallResult, LockReply};
 use crate::settings::{LimitGuard, LockSettings};
@@ -80,8 +81,15 @@ impl Admission {
         })
     }
 
-    /// Checks everything about a `LOCK.*` command that needs no I/O, except the upstream's compatibility.
-    pub fn admit_command(&self, user: &[u8], command: &LockCommand) -> Result<(), LockError> {
+    /// Makes every check that needs no I/O, and caps a `SET NX` at its user's limits. Nothing is counted or reserved before the call runs.
+    pub fn admit(&self, user: &[u8], request: &mut Request) -> Result<(), LockError> {
+        match request {
+            Request::Lock(key, command) => self.admit_command(user, key.as_ref(), command),
+            Request::SetNx(_, set_nx) => self.admit_set_nx(user, set_nx),
+        }
+    }
+
+    fn admit_command(&self, user: &[u8], key: Option<&LockKey>, command: &LockCommand) -> Result<(), LockError> {
         if command.keys().iter().any(|key| companion::is_reserved(key)) {
             return Err(LockError::ReservedKey);
         }
@@ -93,26 +101,35 @@ impl Admission {
         if command.changes_hold() {
             self.check_audit_log()?;
         }
-        match self.settings.users.limits(user).level_max {
-            Some(max) if command.level().is_some_and(|level| level > max) => {
-                Err(LockError::PriorityLimit { user: user.escape_ascii().to_string(), max })
-            }
-            _ => Ok(()),
+        if let Some(level) = command.level()
+            && let Some(max) = self.settings.users.limits(user).level_max.filter(|max| level > *max)
+        {
+            return Err(LockError::PriorityLimit { user: user.escape_ascii().to_string(), max });
         }
+        if command.needs_background_link()
+            && let Some(found) = self.compatibility.incompatibility()
+        {
+            return Err(LockError::Incompatible(found.into()));
+        }
+        if let (Some(key), LockCommand::Acquire(args)) = (key, command)
+            && args.binding != ConnectionBinding::None
+            && !self.keepalives.has_room(key, args.owner.as_bytes())
+        {
+            return Err(LockError::RenewalMemoryFull);
+        }
+        Ok(())
     }
 
-    /// Like [`Self::admit_command`], for a `SET NX`. User limits do not refuse it; see [`Self::apply_user_limits`].
-    pub fn admit_set_nx(&self) -> Result<(), LockError> {
+    /// The user's limits cap the lease and the priority instead of refusing the call, because a lock library could not handle the error.
+    fn admit_set_nx(&self, user: &[u8], set_nx: &mut SetNx) -> Result<(), LockError> {
         self.membership.mark_in_use();
-        self.check_audit_log()
-    }
-
-    /// Caps the lease and priority at the user's limits.
-    pub fn apply_user_limits(&self, user: &[u8], mut set_nx: SetNx) -> SetNx {
-        let limits = self.settings.users.limits(user);
-        set_nx.lease = self.settings.users.cap_set_nx_lease(user, set_nx.lease, self.clock.unix_ms());
-        set_nx.terms.level = limits.level_max.map_or(set_nx.terms.level, |max| set_nx.terms.level.min(max));
-        set_nx
+        self.check_audit_log()?;
+        let users = &self.settings.users;
+        if users.has_limits() {
+            set_nx.lease = users.cap_set_nx_lease(user, set_nx.lease, self.clock.unix_ms());
+            set_nx.level = users.limits(user).level_max.map_or(set_nx.level, |max| set_nx.level.min(max));
+        }
+        Ok(())
     }
 
     /// Whether the audit log is full or broken, and configured to block lock changes.
@@ -124,20 +141,25 @@ impl Admission {
         if self.is_audit_blocked() { Err(LockError::AuditBlocked) } else { Ok(()) }
     }
 
-    /// Fails if the upstream cannot support calls that need Lockgate's own links.
-    pub fn check_upstream(&self) -> Result<(), LockError> {
-        self.compatibility.incompatibility().map_or(Ok(()), |found| Err(LockError::Incompatible(found.into())))
-    }
-
     /// Resolves when waiting has become pointless, because the upstream would never report a key as free.
     pub async fn upstream_failure(&self) -> LockError {
         LockError::Incompatible(self.compatibility.wait_until_incompatible().await.into())
     }
 
-    /// Fails if the call asks for a renewal that exceeds the memory limit.
-    pub fn check_renewal(&self, key: &LockKey, args: &AcquireArgs) -> Result<(), LockError> {
-        let has_room = args.binding == ConnectionBinding::None || self.keepalives.has_room(key, args.owner.as_bytes());
-        if has_room { Ok(()) } else { Err(LockError::RenewalMemoryFull) }
+    /// Runs a `LOCK.*` call. One that may wait ends with [`Self::upstream_failure`], and must then be dropped like a disconnected client's.
+    pub async fn unless_upstream_fails(
+        &self,
+        may_wait: bool,
+        call: Pin<&mut impl Future<Output = CallResult>>,
+    ) -> CallResult {
+        if !may_wait {
+            return call.await;
+        }
+        tokio::select! {
+            biased;
+            result = call => result,
+            error = self.upstream_failure() => Err(error),
+        }
     }
 
     /// Whether this node is shutting down, so that no call may wait.
@@ -155,15 +177,27 @@ impl Admission {
         self.settings.users.limits(user).locks_max.is_some()
     }
 
-    /// Counts `keys` against the user's `max_locks` across all nodes. Before refusing, it reads all recorded
-    /// locks, because most end without this node noticing.
+    /// Counts `keys` against the user's `max_locks` across all nodes.
     pub async fn reserve_locks<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         keys: &[LockKey],
     ) -> Result<Option<LimitGuard>, LockError> {
+        // Boxed, because few users have the limit and every waiting call would keep room for the future.
+        match self.has_lock_limit(&ctx.user) {
+            true => Box::pin(self.reserve_within_quota(ctx, keys)).await,
+            false => Ok(None),
+        }
+    }
+
+    /// Before refusing, reads all recorded locks, because most end without this node noticing.
+    async fn reserve_within_quota<C: Caller>(
+        &self,
+        ctx: &RequestContext<C>,
+        keys: &[LockKey],
+    ) -> Result<Option<LimitGuard>, LockError> {
         let Some((max, usage)) = self.settings.users.lock_quota(&ctx.user) else { return Ok(None) };
-        let responses = self.rpc.query(Request::new(LOCKS_OF_USER, [ctx.user.to_vec()])).await;
+        let responses = self.rpc.query(peers::Request::new(LOCKS_OF_USER, [ctx.user.to_vec()])).await;
         let remote_holds = responses.received.iter().filter_map(|(_, args)| read_holds(args.iter().map(Vec::as_slice)));
         let (index, user) = (&self.holds.by_user, &ctx.user);
         // A lock that is recorded both here and on a peer counts once.
@@ -183,20 +217,10 @@ impl Admission {
             .ok_or_else(|| LockError::LockLimit { user: user.escape_ascii().to_string(), max })
     }
 
-    /// Counts and audits the outcome of `command`.
-    pub fn record_result<C>(&self, ctx: &RequestContext<C>, command: LockCommand, result: &CallResult) {
-        match result {
-            Err(_) => {
-                let key = command.keys().first().map(|name| LockKey::from_shared_name(ctx.db, name.clone()));
-                self.record_denial(ctx, key.as_ref(), result);
-            }
-            Ok(reply) => {
-                if command.affects_other_clients()
-                    && let Some(event) = audit_event(ctx.db, command, reply)
-                {
-                    self.events.emit_audit_event(&event, &ctx.client_identity(), self.clock.unix_ms());
-                }
-            }
+    /// Audits `command` if it has changed something for other clients.
+    pub fn audit<C>(&self, ctx: &RequestContext<C>, command: LockCommand, reply: &LockReply) {
+        if let Some(event) = audit_event(ctx.db, command, reply) {
+            self.events.emit_audit_event(&event, &ctx.client_identity(), self.clock.unix_ms());
         }
     }
 
@@ -215,7 +239,7 @@ impl Admission {
 }
 
 impl PeerHandler for Admission {
-    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
+    fn answer(&self, request: &peers::Request, _: &Origin<'_>) -> Option<Args> {
         let user = request.arg(0).filter(|_| request.method == LOCKS_OF_USER)?;
         Some(write_holds(&self.holds.by_user.list(&user.into(), usize::MAX)))
     }

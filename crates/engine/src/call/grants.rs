@@ -15,7 +15,7 @@ use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
 use super::queue_driver::QueueDriver;
-use super::set_nx_request::set_nx_lease_ms;
+use super::request::set_nx_lease_ms;
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::deadlock::Deadlocks;

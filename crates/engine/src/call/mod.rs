@@ -1,5 +1,6 @@
-//! The path of a lock call. `admission` decides whether it may run; `acquire`, `acquire_all`, `set_nx` and `batch` are its entry points;
-//! `waiter` takes it through its queue in `shards`; `grants` confirms and records the result. `release` and `update` act on held locks.
+//! The path of a lock call. `admission` turns a `request` into a `pending` call, which joins a `batch` or runs alone: in `acquire`,
+//! `acquire_all` or `set_nx` if it takes a lock, in `release` or `update` if it acts on a held one. `waiter` takes a call through its queue
+//! in `shards`, and `grants` confirms and records the result.
 
 mod acquire;
 mod acquire_all;
@@ -7,13 +8,14 @@ mod admission;
 mod batch;
 mod grants;
 mod ids;
+mod pending;
 mod plain;
 mod queue_driver;
 mod release;
+mod request;
+mod requester;
 mod set_nx;
-mod set_nx_request;
 pub mod shards;
-mod stop_waiting;
 mod update;
 mod waiter;
 
@@ -33,13 +35,14 @@ use update::HoldUpdates;
 use waiter::Waiters;
 
 pub use admission::Admission;
-pub use batch::{Batch, BatchCallOutcome, BatchReplies, BatchSpan, BatchedCall, MaybeReady};
+pub use batch::{Batch, BatchOutcome, BatchReplies};
 pub use ids::CallIds;
+pub use pending::{Call, Sent, Stage};
 pub use plain::PlainSetNx;
 pub use queue_driver::{Access, QueueDriver};
-pub use set_nx_request::{SetNx, SetNxAnswer, SetNxTerms, set_nx_lease_ms};
+pub use request::{Answer, Request, SetNx, SetNxResult, set_nx_lease_ms};
+pub use requester::{Requester, StopWaiting};
 pub use shards::{Shards, WaiterPosition};
-pub use stop_waiting::StopWaiting;
 
 /// The components of the lock path.
 pub struct LockCalls {
@@ -85,9 +88,15 @@ impl LockCalls {
             waiters.clone(),
             acquires.clone(),
         );
-        let set_nx_calls =
-            SetNxCalls::new(shared, inherited_positions.clone(), admission.clone(), grants.clone(), waiters.clone());
         let plain = PlainSetNx::new(shared, admission.clone(), grants.clone());
+        let set_nx_calls = SetNxCalls::new(
+            shared,
+            inherited_positions.clone(),
+            admission.clone(),
+            grants.clone(),
+            waiters.clone(),
+            plain.clone(),
+        );
         let releases = Releases::new(shared, renewals.clone(), queues.clone());
         let updates = HoldUpdates::new(shared, renewals.clone(), queues.clone(), grants.clone());
         let batches = Batches::new(

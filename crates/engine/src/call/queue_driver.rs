@@ -15,7 +15,7 @@ use super::shards::entry::{Effects, HandOver};
 use crate::clock::Clock;
 use crate::deadlock::Deadlocks;
 use crate::health::Compatibility;
-use crate::settings::{LockSettings, Masters};
+use crate::settings::LockSettings;
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::tasks::BackgroundTasks;
@@ -61,7 +61,7 @@ impl QueueDriver {
     /// Starts watching the key, and spawns the timer and hand-over tasks, as `effects` requires.
     pub fn execute_effects<C: Caller>(self: &Arc<Self>, effects: Effects, key: &LockKey, service: &C) {
         if effects.has_first_waiter {
-            self.watch_key(key);
+            self.watch_key(key, Store::has_single_master(service));
         }
         if let Some(notify) = effects.start_timer {
             let (driver, key, service) = (self.clone(), key.clone(), service.clone());
@@ -85,14 +85,13 @@ impl QueueDriver {
         self.shards.feed_deferred(key, Event::KeyChanged, self.clock.now());
     }
 
-    /// Starts watching `key`, which has gained its first waiter.
-    fn watch_key(&self, key: &LockKey) {
+    /// Starts watching `key`, which has gained its first waiter. Unless the watched master `sees_all_changes`, the queue keeps polling.
+    fn watch_key(&self, key: &LockKey, sees_all_changes: bool) {
         self.watched_keys.add_key(
             key,
             |key| self.has_waiters(key),
             |is_watched| match is_watched {
-                // On a quorum, one master's notifications are incomplete, so the queue keeps polling.
-                true if self.settings.masters != Masters::One => {}
+                true if !sees_all_changes => {}
                 true => self.shards.feed_deferred(key, Event::Watched, self.clock.now()),
                 false => self.mark_unwatched(key),
             },
@@ -150,12 +149,14 @@ pub struct PanicGuard<'a> {
 
 impl<'a> PanicGuard<'a> {
     /// Keep the guard until the queue has received the result.
+    #[inline]
     pub fn new(shards: &'a Shards, key: &'a LockKey, queue_id: u64) -> Self {
         PanicGuard { shards, key, queue_id }
     }
 }
 
 impl Drop for PanicGuard<'_> {
+    #[inline]
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.shards.abort_queue_by_id(self.key, self.queue_id);
@@ -231,6 +232,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
 }
 
 /// The script input for a key that has no waiters on this node.
+#[inline]
 pub fn grant_step_without_waiters(at: MonotonicTime, queue_id: u64) -> GrantStep {
     GrantStep { sent_at: at, attempts_known_until: at, queue_id, ..GrantStep::default() }
 }

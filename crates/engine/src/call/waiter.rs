@@ -4,7 +4,7 @@
 use std::future::{Future, pending};
 use std::sync::Arc;
 
-use lockgate_core::domain::{CallId, Fence, LockKey};
+use lockgate_core::domain::{CallId, Fence, LockKey, MonotonicTime};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantStep, RankInput, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::LockValue;
@@ -16,9 +16,9 @@ use tokio::sync::Notify;
 use super::admission::Admission;
 use super::grants::Grants;
 use super::queue_driver::{PanicGuard, QueueDriver};
+use super::requester::{Requester, StopWaiting};
 use super::shards::entry::{CallNotification, Effects, NextAction};
 use super::shards::{EnqueueResult, Shards};
-use super::stop_waiting::StopWaiting;
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::deadlock::{Deadlocks, WaitRegistration};
@@ -101,7 +101,7 @@ impl Waiters {
         mut request: AcquireRequest,
         stop_waiting: Option<&StopWaiting>,
         lease: Option<&FirstLease>,
-        is_connected: impl Fn() -> bool,
+        requester: &dyn Requester,
     ) -> WaitResult {
         // If the user has reached `max_waiting`, the call makes one attempt and does not wait.
         let mut limit_error = None;
@@ -122,7 +122,7 @@ impl Waiters {
             let next = waiter.apply_effects(effects);
             (waiter, next, is_over_memory_limit)
         };
-        let answer = waiter.wait_for_answer(ctx, &mut next, stop_waiting, lease, is_connected).await?;
+        let answer = waiter.wait_for_answer(ctx, &mut next, stop_waiting, lease, requester).await?;
         match (&answer, limit_error) {
             (Some(AcquireResult::NotGranted), Some(error)) => Err(*error),
             (Some(AcquireResult::NotGranted), None) if is_over_memory_limit => Err(LockError::WaiterMemoryFull),
@@ -130,10 +130,9 @@ impl Waiters {
         }
     }
 
-    /// Whether `answer` can be sent as is, because neither [`WaiterGuard::wait_for_answer`] nor `finish_acquire` would await
-    /// anything.
+    /// Whether `answer` is a refusal, or a new grant that needs neither a confirmation nor a renewal before it is reported.
     pub fn is_answer_final(&self, answer: &AcquireResult, lease: Option<&FirstLease>) -> bool {
-        let AcquireResult::Granted { is_new, .. } = answer else { return true };
+        let AcquireResult::Granted { is_new, .. } = answer else { return matches!(answer, AcquireResult::NotGranted) };
         *is_new
             && !self.grants.needs_grant_confirmation()
             && !lease.is_some_and(|lease| lease.needs_renewal(&self.renewals))
@@ -204,6 +203,29 @@ impl Waiters {
         let next = effects.next.take();
         self.queues.execute_effects(effects, key, service);
         AttemptResult { next, refusal }
+    }
+}
+
+/// A call that continues alone after its attempt in a batch.
+pub struct ResumedCall<C: Caller> {
+    pub waiter: WaiterGuard<C>,
+    pub next: Option<NextAction>,
+    pub started_at: MonotonicTime,
+}
+
+impl<C: Caller> ResumedCall<C> {
+    pub fn lease_ms(&self) -> u64 {
+        lease_ms_or_zero(&self.waiter.request.value_spec)
+    }
+
+    pub async fn wait_for_answer(
+        mut self: Box<Self>,
+        ctx: &RequestContext<C>,
+        lease: Option<&FirstLease>,
+        requester: &dyn Requester,
+    ) -> WaitResult {
+        let ResumedCall { waiter, next, .. } = &mut *self;
+        waiter.wait_for_answer(ctx, next, None, lease, requester).await
     }
 }
 
@@ -307,13 +329,13 @@ impl<C: Caller> WaiterGuard<C> {
     }
 
     /// Runs the call from `next` to its answer.
-    pub async fn wait_for_answer(
+    async fn wait_for_answer(
         &mut self,
         ctx: &RequestContext<C>,
         next: &mut Option<NextAction>,
         stop_waiting: Option<&StopWaiting>,
         lease: Option<&FirstLease>,
-        is_connected: impl Fn() -> bool,
+        requester: &dyn Requester,
     ) -> WaitResult {
         let answer = self.run_attempts(ctx, next, stop_waiting).await;
         self.is_answered = true;
@@ -331,7 +353,7 @@ impl<C: Caller> WaiterGuard<C> {
         if waiters.grants.needs_grant_confirmation() {
             Box::pin(waiters.grants.confirm_grant(key, (grant, *is_new), &request.value_spec, service)).await?;
         }
-        if !is_connected() {
+        if !requester.is_connected() {
             if (*is_new || injected_bug("undo-repeated-grant")) && grant.fence.0 > 0 {
                 self.undo_grant(grant.value.clone());
             }
@@ -418,6 +440,7 @@ async fn wait_for_attempt(attempt: &mut Option<Detached<AttemptResult>>) -> Atte
 }
 
 /// The lease of a grant of this form in ms, or 0 if it is unknown.
+#[inline]
 pub fn lease_ms_or_zero(form: &ValueSpec) -> u64 {
     form.lease_ms().unwrap_or(0)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::locks::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitId, WaitReport};
 
-use crate::peers::{Args, RESPONSE_BYTES_MAX, number_arg, parse_number};
+use crate::peers::{Args, RESPONSE_BYTES_MAX, number_arg, parse_number, take_bytes};
 
 /// RPC: returns the waits that block the release of some holds.
 pub const BLOCKING_WAITS: &str = "holds";
@@ -30,61 +30,41 @@ pub struct BlockingWaits {
     pub claims: Vec<(Hold, u64)>,
 }
 
-/// One edge of `LOCK.GRAPH`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Edge {
-    pub waiter: Vec<u8>,
-    /// The key that is waited for.
-    pub resource: Vec<u8>,
-    pub holder: Vec<u8>,
-    pub waited_ms: u64,
+/// One edge of `LOCK.GRAPH`: the waiter, the key, its holder and the wait in ms.
+pub type Edge = [Vec<u8>; 4];
+
+/// The tag of each kind of entry in [`BlockingWaits::links`].
+const DEPENDENCY_TAGS: [(DependencyKind, &[u8]); 4] = [
+    (DependencyKind::OwnerWaits, b"owner"),
+    (DependencyKind::SetNxConnection, b"took"),
+    (DependencyKind::GrantConnection, b"over"),
+    (DependencyKind::PipelinedRelease, b"behind"),
+];
+
+fn key_args(key: &LockKey) -> [Vec<u8>; 2] {
+    [number_arg(key.db), key.name.to_vec()]
 }
 
-/// The edges of one node.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Edges(pub Vec<Edge>);
-
-fn put_number(args: &mut Args, number: impl ToString) {
-    args.push(number_arg(number));
+fn holder_args(by: Option<&HeldBy>) -> [Vec<u8>; 4] {
+    let (kind, name, first, second): (_, &[u8], _, _) = match by {
+        Some(HeldBy::Owner { owner, fence, since_ms }) => (b"o", owner.as_bytes(), fence.0, *since_ms),
+        Some(HeldBy::SetNx { display_name, fingerprint }) => (b"p", display_name, *fingerprint, 0),
+        None => (b"n", b"", 0, 0),
+    };
+    [kind.to_vec(), name.to_vec(), number_arg(first), number_arg(second)]
 }
 
-fn put_key(args: &mut Args, key: &LockKey) {
-    put_number(args, key.db);
-    args.push(key.name.to_vec());
+fn hold_args(hold: &Hold) -> impl Iterator<Item = Vec<u8>> {
+    key_args(&hold.key).into_iter().chain(holder_args(Some(&hold.holder)))
 }
 
-/// Appends four arguments: the kind, the name and two numbers.
-fn put_holder(args: &mut Args, by: Option<&HeldBy>) {
-    match by {
-        Some(HeldBy::Owner { owner, fence, since_ms }) => {
-            args.extend([b"o".to_vec(), owner.as_bytes().to_vec()]);
-            put_number(args, fence.0);
-            put_number(args, since_ms);
-        }
-        Some(HeldBy::SetNx { display_name, fingerprint }) => {
-            args.extend([b"p".to_vec(), display_name.to_vec()]);
-            put_number(args, fingerprint);
-            put_number(args, 0);
-        }
-        None => {
-            args.extend([b"n".to_vec(), Vec::new()]);
-            put_number(args, 0);
-            put_number(args, 0);
-        }
-    }
-}
-
-fn put_wait(args: &mut Args, wait_report: &WaitReport) {
-    let Wait { id, connection, owner, display_name, key, level, since_us } = &wait_report.wait;
-    args.push(id.node.as_bytes().to_vec());
-    put_number(args, id.call.0);
-    put_number(args, connection);
-    put_number(args, u8::from(owner.is_none()));
-    args.push(display_name.to_vec());
-    put_key(args, key);
-    put_number(args, level.number());
-    put_number(args, since_us);
-    put_holder(args, wait_report.holder.as_ref());
+fn put_wait(args: &mut Args, WaitReport { wait, holder }: &WaitReport) {
+    args.push(wait.id.node.as_bytes().to_vec());
+    args.extend([wait.id.call.0, wait.connection, u64::from(wait.owner.is_none())].map(number_arg));
+    args.push(wait.display_name.to_vec());
+    args.extend(key_args(&wait.key));
+    args.extend([number_arg(wait.level.number()), number_arg(wait.since_us)]);
+    args.extend(holder_args(holder.as_ref()));
 }
 
 fn number<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<u64> {
@@ -92,8 +72,7 @@ fn number<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<u64> {
 }
 
 fn read_key<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<LockKey> {
-    let db = u32::try_from(number(args)?).ok()?;
-    Some(LockKey::from_shared_name(db, args.next()?.into()))
+    Some(LockKey::from_shared_name(parse_number(args.next()?)?, args.next()?.into()))
 }
 
 /// The outer `None` means malformed input.
@@ -119,30 +98,19 @@ fn read_wait<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<WaitReport
     Some(WaitReport { wait, holder: read_holder(args)? })
 }
 
+fn name_bytes(hold: &Hold) -> usize {
+    hold.key.name.len() + hold.holder.display_name().len()
+}
+
 /// The length of the longest prefix of `holds` that fits in one request.
 pub fn count_fitting_request(holds: &[Hold]) -> usize {
-    let mut bytes = 0;
-    holds
-        .iter()
-        .take(HOLDS_MAX)
-        .take_while(|hold| {
-            bytes += hold.key.name.len() + hold.holder.display_name().len();
-            bytes <= REQUEST_BYTES_MAX
-        })
-        .count()
+    take_bytes(holds, REQUEST_BYTES_MAX, |hold| name_bytes(hold)).take(HOLDS_MAX).count()
 }
 
-/// Encodes `holds` as RPC arguments.
 pub fn write_holds(holds: &[Hold]) -> Args {
-    let mut args = Args::new();
-    for hold in holds {
-        put_key(&mut args, &hold.key);
-        put_holder(&mut args, Some(&hold.holder));
-    }
-    args
+    holds.iter().flat_map(hold_args).collect()
 }
 
-/// Decodes the output of [`write_holds`].
 pub fn read_holds<'a>(args: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Hold>> {
     let (mut args, mut holds) = (args.peekable(), Vec::new());
     while args.peek().is_some() && holds.len() < HOLDS_MAX {
@@ -155,31 +123,19 @@ impl BlockingWaits {
     /// Encodes the response, omitting entries beyond the size limit.
     pub fn encode(&self) -> Args {
         let (mut args, mut bytes) = (Args::new(), 0);
-        let mut fits = |names: &[&[u8]]| {
-            let size: usize = names.iter().map(|name| name.len()).sum();
+        let mut fits = |size: usize| {
             let fits = bytes + size <= RESPONSE_BYTES_MAX;
             bytes += if fits { size } else { 0 };
             fits
         };
-        for (hold, connection) in &self.claims {
-            if fits(&[&hold.key.name, hold.holder.display_name()]) {
-                args.push(b"claim".to_vec());
-                put_key(&mut args, &hold.key);
-                put_holder(&mut args, Some(&hold.holder));
-                put_number(&mut args, connection);
-            }
+        for (hold, connection) in self.claims.iter().filter(|(hold, _)| fits(name_bytes(hold))) {
+            args.push(b"claim".to_vec());
+            args.extend(hold_args(hold).chain([number_arg(connection)]));
         }
         for WaitEdge { hold, dependency, to } in &self.links {
-            if fits(&[&hold.key.name, hold.holder.display_name(), &to.wait.key.name, &to.wait.display_name]) {
-                let dependency: &[u8] = match dependency {
-                    DependencyKind::OwnerWaits => b"owner",
-                    DependencyKind::SetNxConnection => b"took",
-                    DependencyKind::GrantConnection => b"over",
-                    DependencyKind::PipelinedRelease => b"behind",
-                };
-                args.push(dependency.to_vec());
-                put_key(&mut args, &hold.key);
-                put_holder(&mut args, Some(&hold.holder));
+            if fits(name_bytes(hold) + to.wait.key.name.len() + to.wait.display_name.len()) {
+                args.extend(DEPENDENCY_TAGS.iter().find(|(kind, _)| kind == dependency).map(|(_, tag)| tag.to_vec()));
+                args.extend(hold_args(hold));
                 put_wait(&mut args, to);
             }
         }
@@ -195,59 +151,27 @@ impl BlockingWaits {
     }
 
     fn decode_entry<'a>(&mut self, args: &mut impl Iterator<Item = &'a [u8]>) -> Option<()> {
-        let kind = args.next()?;
-        let key = read_key(args)?;
-        let hold = Hold { key, holder: read_holder(args)?? };
-        let dependency = match kind {
-            b"owner" => DependencyKind::OwnerWaits,
-            b"took" => DependencyKind::SetNxConnection,
-            b"over" => DependencyKind::GrantConnection,
-            b"behind" => DependencyKind::PipelinedRelease,
-            b"claim" => {
-                self.claims.push((hold, number(args)?));
-                return Some(());
-            }
-            _ => return None,
-        };
-        self.links.push(WaitEdge { hold, dependency, to: read_wait(args)? });
+        let tag = args.next()?;
+        let hold = Hold { key: read_key(args)?, holder: read_holder(args)?? };
+        if tag == b"claim" {
+            self.claims.push((hold, number(args)?));
+        } else {
+            let (dependency, _) = DEPENDENCY_TAGS.into_iter().find(|(_, known)| *known == tag)?;
+            self.links.push(WaitEdge { hold, dependency, to: read_wait(args)? });
+        }
         Some(())
     }
 }
 
-impl Edges {
-    /// Encodes as many edges as fit in one response.
-    pub fn encode(&self) -> Args {
-        let (mut args, mut bytes) = (Args::new(), 0);
-        for Edge { waiter, resource, holder, waited_ms } in &self.0 {
-            bytes += waiter.len() + resource.len() + holder.len();
-            if bytes > RESPONSE_BYTES_MAX {
-                break;
-            }
-            args.extend([waiter.clone(), resource.clone(), holder.clone()]);
-            put_number(&mut args, waited_ms);
-        }
-        args
-    }
-
-    /// Decodes the output of [`Self::encode`].
-    pub fn decode(args: &[Vec<u8>]) -> Self {
-        let mut args = args.iter().map(Vec::as_slice);
-        let one = || {
-            let (waiter, resource, holder) = (args.next()?.to_vec(), args.next()?.to_vec(), args.next()?.to_vec());
-            Some(Edge { waiter, resource, holder, waited_ms: number(&mut args)? })
-        };
-        Edges(std::iter::from_fn(one).collect())
-    }
+/// Encodes as many edges as fit in one response.
+pub fn write_edges(edges: Vec<Edge>) -> Args {
+    take_bytes(edges, RESPONSE_BYTES_MAX, |edge| edge[..3].iter().map(Vec::len).sum()).flatten().collect()
 }
 
-/// Encodes `keys` as RPC arguments.
 pub fn write_keys(keys: &[LockKey]) -> Args {
-    let mut args = Args::new();
-    keys.iter().for_each(|key| put_key(&mut args, key));
-    args
+    keys.iter().flat_map(key_args).collect()
 }
 
-/// Decodes the output of [`write_keys`].
 pub fn read_keys(args: &[Vec<u8>]) -> Vec<LockKey> {
     let mut args = args.iter().map(Vec::as_slice);
     std::iter::from_fn(|| read_key(&mut args)).collect()
@@ -274,8 +198,8 @@ mod tests {
     #[test]
     fn edges_are_encoded_up_to_the_size_limit() {
         let name = vec![b'x'; 2000];
-        let edge = || Edge { waiter: name.clone(), resource: name.clone(), holder: name.clone(), waited_ms: 1 };
-        let args = |count: usize| Edges(std::iter::repeat_with(edge).take(count).collect()).encode().len();
+        let edge = [name.clone(), name.clone(), name, number_arg(1)];
+        let args = |count: usize| write_edges(vec![edge.clone(); count]).len();
         assert!(args(1) > 0);
         assert_eq!(args(100), 100 * args(1));
         assert_eq!(args(200), RESPONSE_BYTES_MAX / 6000 * args(1));
@@ -296,15 +220,13 @@ mod tests {
         let links = vec![
             link(DependencyKind::OwnerWaits, &waits[0]),
             link(DependencyKind::SetNxConnection, &waits[1]),
+            link(DependencyKind::GrantConnection, &waits[1]),
             link(DependencyKind::PipelinedRelease, &waits[0]),
         ];
         let known = BlockingWaits { links: links.clone(), claims: vec![(holds[1].clone(), 7)] };
         let args = known.encode();
         assert_eq!(BlockingWaits::decode(&args), known);
-        assert_eq!(BlockingWaits::decode(&args[..args.len() - 1]).links, links[..2]);
-        let edge = Edge { waiter: b"a".to_vec(), resource: vec![], holder: b"\xff".to_vec(), waited_ms: 3 };
-        let edges = Edges(vec![edge.clone(), edge]);
-        assert_eq!(Edges::decode(&edges.encode()), edges);
+        assert_eq!(BlockingWaits::decode(&args[..args.len() - 1]).links, links[..3]);
         let keys = [LockKey::new(1, b"a"), LockKey::new(2, b"")];
         assert_eq!(read_keys(&write_keys(&keys)), keys);
     }

@@ -1,5 +1,6 @@
 //! `LOCK.GRAPH` and `LOCK.DEADLOCKS`: the wait-for graph and the deadlock history of all nodes.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,18 +11,17 @@ use lockgate_telemetry::events::LockEventKind;
 use parking_lot::Mutex;
 
 use super::Deadlocks;
-use super::codec::{Edge, Edges, WAIT_EDGES};
+use super::codec::WAIT_EDGES;
 use crate::clock::Clock;
 use crate::peers::{Args, Origin, PeerHandler, PeerRpc, Request, number_arg, parse_number};
-use crate::reply::{LockReply, integer};
+use crate::reply::{LockReply, array, bulk, integer};
 use crate::settings::DeadlockMode;
 use crate::shared::Shared;
 use crate::stats::Stats;
 
-/// Most deadlocks in the history.
-pub const HISTORY_MAX: usize = 100;
-/// RPC arguments per deadlock: time, cycle, victim, policy.
-const ARGS_PER_DEADLOCK: usize = 4;
+const HISTORY_MAX: usize = 100;
+/// RPC arguments per deadlock (time, cycle, victim, policy), and per edge.
+const ARGS_PER_ROW: usize = 4;
 
 /// RPC: returns up to this many recent deadlocks.
 const HISTORY: &str = "deadlocks";
@@ -29,7 +29,7 @@ const HISTORY: &str = "deadlocks";
 /// The deadlocks that were broken on this node, and the reports that merge those of all nodes.
 pub struct DeadlockHistory {
     /// Newest first, each as its RPC arguments.
-    history: Mutex<VecDeque<[Vec<u8>; ARGS_PER_DEADLOCK]>>,
+    history: Mutex<VecDeque<[Vec<u8>; ARGS_PER_ROW]>>,
     broken_count: AtomicU64,
     clock: Clock,
     rpc: Arc<PeerRpc>,
@@ -40,14 +40,8 @@ pub struct DeadlockHistory {
 impl DeadlockHistory {
     pub fn new(shared: &Shared, deadlocks: Arc<Deadlocks>) -> Arc<Self> {
         let Shared { clock, rpc, stats, .. } = shared.clone();
-        Arc::new(DeadlockHistory {
-            history: Mutex::default(),
-            broken_count: AtomicU64::new(0),
-            clock,
-            rpc,
-            stats,
-            deadlocks,
-        })
+        let (history, broken_count) = Default::default();
+        Arc::new(DeadlockHistory { history, broken_count, clock, rpc, stats, deadlocks })
     }
 
     /// The number of deadlocks whose victim was on this node.
@@ -57,7 +51,7 @@ impl DeadlockHistory {
 
     /// Logs, counts and publishes a deadlock whose victim was on this node.
     pub fn record_deadlock(&self, cycle: &Cycle, victim: &Wait, line: &str) {
-        let (mode, policy) = self.deadlocks.mode_and_policy();
+        let (mode, policy) = *self.deadlocks.policy.lock();
         self.broken_count.fetch_add(1, Ordering::Relaxed);
         let policy = if mode == DeadlockMode::Prevent { "prevent" } else { policy.name() };
         let at_ms = self.clock.unix_ms_at(self.clock.now());
@@ -78,44 +72,35 @@ impl DeadlockHistory {
 
     /// `LOCK.GRAPH`: one entry per wait with a known holder, longest wait first.
     pub async fn graph_reply(&self) -> LockReply {
-        let mut edges = self.deadlocks.local_edges().0;
-        let responses = self.rpc.query(Request::new(WAIT_EDGES, [])).await;
-        edges.extend(responses.received.iter().flat_map(|(_, fields)| Edges::decode(fields).0));
-        edges.sort_by_key(|edge| std::cmp::Reverse(edge.waited_ms));
-        let replies = edges.into_iter().map(|Edge { waiter, resource, holder, waited_ms }| {
-            LockReply::Map(vec![
-                ("waiter", LockReply::Bulk(waiter)),
-                ("resource", LockReply::Bulk(resource)),
-                ("holder", LockReply::Bulk(holder)),
-                ("waited", integer(waited_ms)),
-            ])
-        });
-        LockReply::Array(replies.collect())
+        let (local, request) = (self.deadlocks.local_edges().concat(), Request::new(WAIT_EDGES, []));
+        self.merge_rows(local, request, ["waiter", "resource", "holder", "waited"], 3, usize::MAX).await
     }
 
     /// `LOCK.DEADLOCKS`: the newest first.
     pub async fn history_reply(&self, count: Option<u64>) -> LockReply {
         let max = count.map_or(HISTORY_MAX, |count| usize::try_from(count).unwrap_or(HISTORY_MAX)).min(HISTORY_MAX);
-        let mut found = self.encode_history(max);
-        let responses = self.rpc.query(Request::new(HISTORY, [number_arg(max)])).await;
-        for (_, fields) in responses.received {
-            let whole = fields.len() / ARGS_PER_DEADLOCK * ARGS_PER_DEADLOCK;
-            found.extend(fields.into_iter().take(whole));
-        }
-        let mut entries: Vec<(u64, &[Vec<u8>])> = found
-            .chunks_exact(ARGS_PER_DEADLOCK)
-            .filter_map(|fields| Some((parse_number(&fields[0])?, fields)))
-            .collect();
-        entries.sort_by_key(|(at_ms, _)| std::cmp::Reverse(*at_ms));
-        let replies = entries.into_iter().take(max).map(|(at_ms, fields)| {
-            LockReply::Map(vec![
-                ("when", integer(at_ms)),
-                ("cycle", LockReply::Bulk(fields[1].clone())),
-                ("victim", LockReply::Bulk(fields[2].clone())),
-                ("policy", LockReply::Bulk(fields[3].clone())),
-            ])
-        });
-        LockReply::Array(replies.collect())
+        let (local, request) = (self.encode_history(max), Request::new(HISTORY, [number_arg(max)]));
+        self.merge_rows(local, request, ["when", "cycle", "victim", "policy"], 0, max).await
+    }
+
+    /// Up to `max` of the `local` rows and those that the peers return, in descending order of the number in `sort_column`.
+    async fn merge_rows(
+        &self,
+        local: Args,
+        request: Request,
+        columns: [&'static str; ARGS_PER_ROW],
+        sort_column: usize,
+        max: usize,
+    ) -> LockReply {
+        let responses = self.rpc.query(request).await;
+        let all = std::iter::once(&local).chain(responses.received.iter().map(|(_, fields)| fields));
+        let rows = all.flat_map(|fields| fields.chunks_exact(ARGS_PER_ROW));
+        let mut rows: Vec<(u64, _)> = rows.filter_map(|row| Some((parse_number(&row[sort_column])?, row))).collect();
+        rows.sort_by_key(|(number, _)| Reverse(*number));
+        array(rows.into_iter().take(max).map(|(number, row)| {
+            let field = |at: usize| (columns[at], if at == sort_column { integer(number) } else { bulk(&row[at]) });
+            LockReply::Map((0..ARGS_PER_ROW).map(field).collect())
+        }))
     }
 }
 

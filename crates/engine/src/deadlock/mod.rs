@@ -15,13 +15,13 @@ pub use search::DeadlockSearch;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use lockgate_core::domain::{CallId, FastSet, LockKey, OwnerId};
+use lockgate_core::domain::{CallId, FastSet, LockKey, MonotonicTime, OwnerId, PriorityLevel};
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{Hold, Wait, WaitEdge, WaitId, WaitReport};
 use lockgate_core::locks::wait_graph::WaitGraph;
 use lockgate_core::locks::{AcquireRequest, ValueSpec};
 use lockgate_core::testing::injected_bug;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::call::Shards;
@@ -31,13 +31,12 @@ use crate::peers::{Args, Membership, Origin, PeerHandler, Request, number_arg};
 use crate::settings::DeadlockMode;
 use crate::shared::Shared;
 use crate::value::held_by;
-use codec::{BlockingWaits, Edge, Edges, write_keys};
+use codec::{BlockingWaits, Edge, write_edges, write_keys};
 
 /// Most calls queued for a search. Further ones are covered by the next periodic search.
 const SUSPECTS_MAX: usize = 4096;
 /// Most locks of one owner that a node reports for the `fewest_locks` policy.
 const COUNTED_LOCKS_MAX: usize = 128;
-
 /// Most waits that one node reports.
 const REPORTED_WAITS_MAX: usize = 10_000;
 
@@ -62,14 +61,15 @@ pub struct Deadlocks {
 impl Deadlocks {
     pub fn new(shared: &Shared) -> Arc<Self> {
         let Shared { clock, shards, membership, holds, .. } = shared.clone();
-        Arc::new(Deadlocks {
-            policy: Mutex::default(),
-            is_off: AtomicBool::default(),
-            counts_locks: AtomicBool::default(),
-            graph: Mutex::default(),
-            wait_count: AtomicUsize::new(0),
-            suspects: Mutex::default(),
-            notify: Notify::new(),
+        let (policy, is_off, counts_locks, graph, wait_count, suspects, notify) = Default::default();
+        Arc::new(Self {
+            policy,
+            is_off,
+            counts_locks,
+            graph,
+            wait_count,
+            suspects,
+            notify,
             clock,
             shards,
             membership,
@@ -78,12 +78,11 @@ impl Deadlocks {
     }
 
     pub fn configure(&self, mode: DeadlockMode, policy: VictimPolicy) {
-        // The call that closes a cycle is the most recent one.
-        let policy = if mode == DeadlockMode::Prevent { VictimPolicy::Requester } else { policy };
-        let policy = if mode == DeadlockMode::Prevent && injected_bug("prevent-aborts-earlier-waiter") {
-            VictimPolicy::LowestPriority
-        } else {
-            policy
+        let policy = match mode {
+            DeadlockMode::Prevent if injected_bug("prevent-aborts-earlier-waiter") => VictimPolicy::LowestPriority,
+            // The call that closes a cycle is the most recent one.
+            DeadlockMode::Prevent => VictimPolicy::Requester,
+            DeadlockMode::Detect | DeadlockMode::Off => policy,
         };
         *self.policy.lock() = (mode, policy);
         self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
@@ -93,10 +92,6 @@ impl Deadlocks {
         }
     }
 
-    pub fn mode_and_policy(&self) -> (DeadlockMode, VictimPolicy) {
-        *self.policy.lock()
-    }
-
     #[cfg(feature = "testing")]
     pub fn wait_count(&self) -> usize {
         self.wait_count.load(Ordering::SeqCst)
@@ -104,10 +99,6 @@ impl Deadlocks {
 
     pub fn is_off(&self) -> bool {
         self.is_off.load(Ordering::Relaxed)
-    }
-
-    pub fn graph(&self) -> MutexGuard<'_, WaitGraph> {
-        self.graph.lock()
     }
 
     /// Whether the victim policy needs to know how many locks each owner holds.
@@ -121,7 +112,7 @@ impl Deadlocks {
             return;
         }
         // A waiter may have seen the value before this node recorded which connection took the lock.
-        let mut graph = self.graph();
+        let mut graph = self.graph.lock();
         if let Some(known) = graph.holder(key).filter(|known| HoldId::of(known) == id).cloned() {
             graph.set_holder(key, Some(known), Some(connection));
         }
@@ -129,10 +120,11 @@ impl Deadlocks {
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
     pub fn track_pipelined_releases(self: &Arc<Self>, connection: u64) -> Option<PipelinedReleases> {
+        let releases = Vec::new();
         (!self.is_off()).then(|| PipelinedReleases {
             deadlocks: self.clone(),
             connection,
-            releases: Vec::new(),
+            releases,
             published_count: 0,
         })
     }
@@ -153,23 +145,16 @@ impl Deadlocks {
             ValueSpec::Lock { owner, .. } => Some(owner.clone()),
             ValueSpec::SetNx { .. } => None,
         };
-        let wait = Wait {
-            id: WaitId { node: self.membership.me().id.clone(), call: request.call },
-            connection,
-            owner,
-            display_name: request.value_spec.display_owner().into(),
-            key: key.clone(),
-            level: request.level,
-            since_us: arrival_us,
-        };
+        let id = WaitId { node: self.membership.me().id.clone(), call: request.call };
+        let (display_name, level) = (request.value_spec.display_owner().into(), request.level);
+        let wait = Wait { id, connection, owner, display_name, key: key.clone(), level, since_us: arrival_us };
         self.wait_count.fetch_add(1, Ordering::SeqCst);
-        {
-            let mut graph = self.graph();
-            graph.add_wait(wait);
-            if value.is_some() || self.last_observed(key).is_some() {
-                self.set_holder(&mut graph, key, value);
-            }
+        let mut graph = self.graph.lock();
+        graph.add_wait(wait);
+        if value.is_some() || self.last_observed(key).is_some() {
+            self.set_holder(&mut graph, key, value);
         }
+        drop(graph);
         self.schedule_deadlock_search([request.call]);
         // Starts the periodic search, which sleeps while the graph is empty.
         self.notify.notify_one();
@@ -182,14 +167,12 @@ impl Deadlocks {
         if self.is_off() {
             return;
         }
-        let waits = {
-            let mut graph = self.graph();
-            if !self.set_holder(&mut graph, key, value) {
-                return;
-            }
-            graph.calls_of_holder(key)
-        };
-        self.schedule_deadlock_search(waits);
+        let mut graph = self.graph.lock();
+        if self.set_holder(&mut graph, key, value) {
+            let waits = graph.calls_of_holder(key);
+            drop(graph);
+            self.schedule_deadlock_search(waits);
+        }
     }
 
     /// Records who holds `key`; `true` if that is a change. The watch link's value wins over `value`, because a script's reply can be older
@@ -199,11 +182,8 @@ impl Deadlocks {
     /// between, and nothing would correct the overwritten edge while the lock stays held.
     fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
         let observed = self.last_observed(key);
-        let by = observed
-            .as_deref()
-            .filter(|_| value.is_none() || !injected_bug("prefer-stale-script-holder"))
-            .or(value)
-            .and_then(held_by);
+        let observed = observed.as_deref().filter(|_| value.is_none() || !injected_bug("prefer-stale-script-holder"));
+        let by = observed.or(value).and_then(held_by);
         let taken_by = by.as_ref().and_then(|by| self.holds.by_key.connection(key, by));
         graph.set_holder(key, by, taken_by)
     }
@@ -221,7 +201,7 @@ impl Deadlocks {
     /// Schedules a search from waits that may have closed a cycle. A call that no local call waits for is skipped: any cycle through it is
     /// found by the nodes that wait for it.
     fn schedule_deadlock_search(&self, calls: impl IntoIterator<Item = CallId>) {
-        let mut graph = self.graph();
+        let mut graph = self.graph.lock();
         let is_alone = self.membership.is_alone();
         let mut has_new = false;
         for call in calls {
@@ -241,7 +221,7 @@ impl Deadlocks {
 
     /// Schedules a search after a peer found a cycle whose victim is `call`. Returns whether the call still waits.
     fn on_suspected_victim(&self, call: CallId) -> bool {
-        let waits = self.graph().wait_report(call).is_some();
+        let waits = self.graph.lock().wait_report(call).is_some();
         if waits && self.suspects.lock().insert(call) {
             self.notify.notify_one();
         }
@@ -250,23 +230,23 @@ impl Deadlocks {
 
     /// The local waits that block the release of `holds`, and the local connections that took them.
     pub fn waits_blocking(&self, holds: &[Hold]) -> BlockingWaits {
-        let links = self.graph().hold_dependencies(holds, |hold| self.holds.by_key.connection(&hold.key, &hold.holder));
+        let connection = |hold: &Hold| self.holds.by_key.connection(&hold.key, &hold.holder);
+        let links = self.graph.lock().hold_dependencies(holds, connection);
         let links = links.into_iter().filter(|link| !self.is_being_undone(&link.hold));
         let links = links.filter_map(|link| Some(WaitEdge { to: self.refresh_wait(link.to)?, ..link }));
-        let claims = holds
-            .iter()
-            .filter_map(|hold| Some((hold.clone(), self.holds.by_key.connection(&hold.key, &hold.holder)?)));
+        let claims = holds.iter().filter_map(|hold| Some((hold.clone(), connection(hold)?)));
         BlockingWaits { links: links.collect(), claims: claims.collect() }
     }
 
     /// Updates the wait's priority. Returns `None` if its call has been answered, since the graph keeps a wait until the client gets the
     /// reply.
     pub fn refresh_wait(&self, mut report: WaitReport) -> Option<WaitReport> {
-        let wait = &mut report.wait;
-        let (level, _) =
-            self.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, self.clock.now())).flatten()?;
-        wait.level = level;
+        report.wait.level = self.level_and_wait_ms(&report.wait, self.clock.now())?.0;
         Some(report)
+    }
+
+    fn level_and_wait_ms(&self, wait: &Wait, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
+        self.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, now)).flatten()
     }
 
     /// Whether this node is about to undo the hold.
@@ -275,25 +255,14 @@ impl Deadlocks {
         self.shards.read(&hold.key, |queue| queue.is_undoing_matching(predicate)).unwrap_or(false)
     }
 
-    pub fn local_edges(&self) -> Edges {
-        let waits: Vec<WaitReport> = self.graph().all_waits().take(REPORTED_WAITS_MAX).collect();
+    fn local_edges(&self) -> Vec<Edge> {
+        let waits: Vec<WaitReport> = self.graph.lock().all_waits().take(REPORTED_WAITS_MAX).collect();
         let now = self.clock.now();
-        let edges = waits.into_iter().filter_map(|WaitReport { wait, holder: by }| {
-            let (_, waited_ms) =
-                self.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, now)).flatten()?;
-            let (waiter, resource) = (wait.display_name.to_vec(), wait.key.name.to_vec());
-            Some(Edge { waiter, resource, holder: by?.display_name().to_vec(), waited_ms })
+        let edges = waits.into_iter().filter_map(|WaitReport { wait, holder }| {
+            let waited_ms = number_arg(self.level_and_wait_ms(&wait, now)?.1);
+            Some([wait.display_name.to_vec(), wait.key.name.to_vec(), holder?.display_name().to_vec(), waited_ms])
         });
-        Edges(edges.collect())
-    }
-
-    /// Resolves when a search may be due.
-    pub async fn search_requested(&self) {
-        self.notify.notified().await;
-    }
-
-    pub fn take_suspects(&self) -> FastSet<CallId> {
-        std::mem::take(&mut self.suspects.lock())
+        edges.collect()
     }
 }
 
@@ -303,7 +272,7 @@ impl PeerHandler for Deadlocks {
             codec::BLOCKING_WAITS => self.waits_blocking(&read_holds(request.args.iter().map(Vec::as_slice))?).encode(),
             codec::LOCKS_OF_OWNER => write_keys(&self.keys_held_by(&OwnerId::new(request.arg(0)?)?)),
             codec::SUSPECT => vec![number_arg(u8::from(self.on_suspected_victim(CallId(request.number(0)?))))],
-            codec::WAIT_EDGES => self.local_edges().encode(),
+            codec::WAIT_EDGES => write_edges(self.local_edges()),
             _ => return None,
         })
     }
@@ -317,7 +286,7 @@ pub struct WaitRegistration {
 
 impl Drop for WaitRegistration {
     fn drop(&mut self) {
-        self.deadlocks.graph().remove_wait(self.call);
+        self.deadlocks.graph.lock().remove_wait(self.call);
         self.deadlocks.wait_count.fetch_sub(1, Ordering::SeqCst);
     }
 }
@@ -343,12 +312,10 @@ impl PipelinedReleases {
             return;
         }
         self.published_count = self.releases.len();
-
-        let suspect = {
-            let mut graph = self.deadlocks.graph();
-            graph.set_pipelined_releases(self.connection, self.releases.clone());
-            graph.blocking_call(self.connection)
-        };
+        let mut graph = self.deadlocks.graph.lock();
+        graph.set_pipelined_releases(self.connection, self.releases.clone());
+        let suspect = graph.blocking_call(self.connection);
+        drop(graph);
         self.deadlocks.schedule_deadlock_search(suspect);
     }
 
@@ -360,7 +327,7 @@ impl PipelinedReleases {
 impl Drop for PipelinedReleases {
     fn drop(&mut self) {
         if self.published_count > 0 {
-            self.deadlocks.graph().set_pipelined_releases(self.connection, Vec::new());
+            self.deadlocks.graph.lock().set_pipelined_releases(self.connection, Vec::new());
         }
     }
 }
@@ -381,7 +348,7 @@ mod tests {
         let (key, now) = (LockKey::new(0, b"k"), shared.clock.now());
         // Any event that keeps a queue alive will do.
         shared.shards.feed_or_create(&key, Event::UndoGrant { value: (*b"x").into(), lease_ms: 60_000 }, now);
-        let mut graph = deadlocks.graph();
+        let mut graph = deadlocks.graph.lock();
         graph.add_wait(Wait {
             id: WaitId { node: "n".into(), call: shared.call_ids.next() },
             connection: 1,
@@ -400,6 +367,6 @@ mod tests {
             graph.set_holder(&key, held_by(b"new"), None);
             drop(graph);
         });
-        assert_eq!(deadlocks.graph().holder(&key), held_by(b"new").as_ref());
+        assert_eq!(deadlocks.graph.lock().holder(&key), held_by(b"new").as_ref());
     }
 }

@@ -20,9 +20,7 @@ use lockgate_store::Store;
 use lockgate_upstream::router::Router;
 
 use super::Deadlocks;
-use super::codec::{
-    BLOCKING_WAITS, BlockingWaits, LOCKS_OF_OWNER, SUSPECT, count_fitting_request, read_keys, write_holds,
-};
+use super::codec::{self, BlockingWaits, count_fitting_request, read_keys, write_holds};
 use super::history::DeadlockHistory;
 use crate::call::{QueueDriver, Shards};
 use crate::clock::Clock;
@@ -42,10 +40,8 @@ const CONFIRM_AFTER_MS: u64 = 40;
 const ROUNDS_MAX: usize = 64;
 /// Most cycles per pass. The rest are left to the next search.
 const CYCLES_MAX: usize = 64;
-/// Most keys read concurrently.
 const READ_BATCH_SIZE: usize = 64;
 
-/// The result of one search pass.
 #[derive(Default)]
 struct SearchPass {
     cycles: Vec<Cycle>,
@@ -53,7 +49,6 @@ struct SearchPass {
     is_partial: bool,
 }
 
-/// The task that searches for cycles.
 pub struct DeadlockSearch {
     clock: Clock,
     store: Arc<Store>,
@@ -62,7 +57,7 @@ pub struct DeadlockSearch {
     rpc: Arc<PeerRpc>,
     holds: Arc<Holds>,
     deadlocks: Arc<Deadlocks>,
-    deadlock_history: Arc<DeadlockHistory>,
+    history: Arc<DeadlockHistory>,
     queues: Arc<QueueDriver>,
 }
 
@@ -70,37 +65,36 @@ impl DeadlockSearch {
     pub fn new(
         shared: &Shared,
         deadlocks: Arc<Deadlocks>,
-        deadlock_history: Arc<DeadlockHistory>,
+        history: Arc<DeadlockHistory>,
         queues: Arc<QueueDriver>,
     ) -> Self {
         let Shared { clock, store, shards, membership, rpc, holds, .. } = shared.clone();
-        DeadlockSearch { clock, store, shards, membership, rpc, holds, deadlocks, deadlock_history, queues }
+        DeadlockSearch { clock, store, shards, membership, rpc, holds, deadlocks, history, queues }
     }
 
     /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker, and idles while detection is off.
     pub async fn search_for_deadlocks(&self, router: &Rc<Router>) {
         let (mut next_round, mut rounds) = (self.clock.now(), 0u64);
         loop {
-            let is_empty = self.deadlocks.graph().is_empty();
+            let is_empty = self.deadlocks.graph.lock().is_empty();
             tokio::select! {
                 biased;
-                () = self.deadlocks.search_requested() => {}
+                () = self.deadlocks.notify.notified() => {}
                 () = self.clock.sleep_until(next_round), if !is_empty => {}
             }
-            let mut starts = self.deadlocks.take_suspects();
+            let mut starts = std::mem::take(&mut *self.deadlocks.suspects.lock());
             if self.clock.now() >= next_round {
                 next_round = self.clock.now().plus_ms(SEARCH_INTERVAL_MS);
                 rounds += 1;
-                starts.extend(self.deadlocks.graph().take_changed_waits(rounds.is_multiple_of(FULL_SEARCH_EVERY)));
+                starts.extend(self.deadlocks.graph.lock().take_changed_waits(rounds.is_multiple_of(FULL_SEARCH_EVERY)));
             }
             if !starts.is_empty() {
-                let starts: Vec<CallId> = starts.into_iter().collect();
                 self.search(router, &starts).await;
             }
         }
     }
 
-    async fn search(&self, router: &Rc<Router>, starts: &[CallId]) {
+    async fn search(&self, router: &Rc<Router>, starts: &FastSet<CallId>) {
         let first = self.run_search_pass(router, starts).await;
         if first.is_partial {
             self.reschedule_search(starts);
@@ -109,21 +103,14 @@ impl DeadlockSearch {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(CONFIRM_AFTER_MS)).await;
-        let local_calls = |cycle: &Cycle| -> Vec<CallId> {
-            let waits = cycle.steps().iter().map(|step| &step.wait.id);
-            waits.filter(|id| id.node == self.membership.me().id).map(|id| id.call).collect()
-        };
+        let local_calls = |cycle: &Cycle| self.local_waits(cycle).map(|wait| wait.id.call).collect::<Vec<_>>();
         let starts: FastSet<CallId> = first.cycles.iter().flat_map(local_calls).collect();
-        let starts: Vec<CallId> = starts.into_iter().collect();
         let second = self.run_search_pass(router, &starts).await;
         let mut aborted: FastSet<CallId> = FastSet::default();
-        for cycle in first
-            .cycles
-            .iter()
-            .filter(|cycle| second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation"))
-        {
+        for cycle in &first.cycles {
+            let is_confirmed = second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation");
             // One victim may break several cycles.
-            if !local_calls(cycle).iter().any(|call| aborted.contains(call)) {
+            if is_confirmed && !local_calls(cycle).iter().any(|call| aborted.contains(call)) {
                 aborted.extend(self.abort_victim(router, cycle).await);
             }
         }
@@ -131,23 +118,22 @@ impl DeadlockSearch {
     }
 
     /// Includes these waits in the next periodic search.
-    fn reschedule_search(&self, starts: &[CallId]) {
-        let mut graph = self.deadlocks.graph();
+    fn reschedule_search(&self, starts: &FastSet<CallId>) {
+        let mut graph = self.deadlocks.graph.lock();
         starts.iter().for_each(|call| graph.mark_changed(*call));
     }
 
     /// Finds the cycles through the local waits `starts`, from freshly queried state.
-    async fn run_search_pass(&self, router: &Rc<Router>, starts: &[CallId]) -> SearchPass {
+    async fn run_search_pass(&self, router: &Rc<Router>, starts: &FastSet<CallId>) -> SearchPass {
         let is_alone = self.membership.is_alone();
         let starts: Vec<WaitReport> = {
-            let mut graph = self.deadlocks.graph();
+            let mut graph = self.deadlocks.graph.lock();
             let mut may_be_in_cycle =
                 |call: &CallId| !is_alone || (graph.is_awaited(*call) && graph.find_cycle(*call).is_some());
             let starts: Vec<CallId> = starts.iter().copied().filter(|call| may_be_in_cycle(call)).collect();
             starts.into_iter().filter_map(|call| graph.wait_report(call)).collect::<Vec<WaitReport>>()
         };
-        let starts: Vec<WaitReport> =
-            starts.into_iter().filter_map(|report| self.deadlocks.refresh_wait(report)).collect();
+        let starts: Vec<_> = starts.into_iter().filter_map(|report| self.deadlocks.refresh_wait(report)).collect();
         if starts.is_empty() {
             return SearchPass::default();
         }
@@ -163,14 +149,12 @@ impl DeadlockSearch {
                 break;
             }
         }
-        if !cycles.is_empty() {
-            let read = self.read_cycle_holders(router, &cycles).await;
-            let is_still_held =
-                |cycle: &Cycle| cycle.steps().iter().all(|step| read.get(&step.wait.key) == Some(&step.holder));
-            is_partial |= retain_reporting_removal(&mut cycles, |cycle| {
-                is_still_held(cycle) && self.are_local_calls_waiting(cycle)
-            });
-        }
+        let read = self.read_cycle_holders(router, &cycles).await;
+        let is_intact = |cycle: &Cycle| {
+            cycle.steps().iter().all(|step| read.get(&step.wait.key) == Some(&step.holder))
+                && self.local_waits(cycle).all(|wait| self.is_waiting(wait))
+        };
+        is_partial |= retain_reporting_removal(&mut cycles, is_intact);
         SearchPass { cycles, is_partial }
     }
 
@@ -184,14 +168,15 @@ impl DeadlockSearch {
             merge(&mut merged, &self.membership.me().id, self.deadlocks.waits_blocking(&holds));
             let mut rest = &holds[..];
             while !rest.is_empty() && !self.membership.is_alone() && !injected_bug("deadlock-search-ignores-peers") {
+                let fit = count_fitting_request(rest);
+                let chunk = &rest[..fit];
                 // A hold whose names exceed the request size limit is skipped.
-                let fit = count_fitting_request(rest).max(1);
-                let (chunk, others) = rest.split_at(fit);
-                rest = others;
-                if count_fitting_request(chunk) == 0 {
+                rest = &rest[fit.max(1)..];
+                if chunk.is_empty() {
                     continue;
                 }
-                let responses = self.rpc.query_except(Request::new(BLOCKING_WAITS, write_holds(chunk)), &silent).await;
+                let responses =
+                    self.rpc.query_except(Request::new(codec::BLOCKING_WAITS, write_holds(chunk)), &silent).await;
                 silent.extend(responses.silent);
                 for (node, args) in responses.received {
                     merge(&mut merged, &node, BlockingWaits::decode(&args));
@@ -210,29 +195,24 @@ impl DeadlockSearch {
         self.shards.read(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
     }
 
-    fn are_local_calls_waiting(&self, cycle: &Cycle) -> bool {
-        let mut local_calls = cycle.steps().iter().filter(|step| step.wait.id.node == self.membership.me().id);
-        local_calls.all(|step| self.is_waiting(&step.wait))
+    fn local_waits<'a>(&'a self, cycle: &'a Cycle) -> impl Iterator<Item = &'a Wait> {
+        cycle.steps().iter().map(|step| &step.wait).filter(|wait| wait.id.node == self.membership.me().id)
     }
 
     /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
     async fn read_cycle_holders(&self, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
-        let keys: FastSet<&LockKey> =
-            cycles.iter().flat_map(|cycle| cycle.steps()).map(|step| &step.wait.key).collect();
+        let keys: FastSet<&LockKey> = cycles.iter().flat_map(Cycle::steps).map(|step| &step.wait.key).collect();
         let keys: Vec<&LockKey> = keys.into_iter().collect();
         let mut read = FastMap::default();
         for chunk in keys.chunks(READ_BATCH_SIZE) {
-            let reads = chunk.iter().map(|key| async move {
-                let service = router.service_caller(key.db);
-                self.store.read_confirmed_holder(&service, key).await
-            });
+            let reads = chunk
+                .iter()
+                .map(async |key| self.store.read_confirmed_holder(&router.service_caller(key.db), key).await);
             for (key, held) in chunk.iter().zip(join_all(reads).await) {
                 let Ok(held) = held else { continue };
                 let value = held.as_ref().map(|held| &*held.value);
                 self.deadlocks.on_holder_observed(key, value);
-                if let Some(by) = value.and_then(held_by) {
-                    read.insert((*key).clone(), by);
-                }
+                read.extend(value.and_then(held_by).map(|by| ((*key).clone(), by)));
             }
         }
         read
@@ -240,7 +220,7 @@ impl DeadlockSearch {
 
     /// Aborts the victim if it is local, and returns its call. Otherwise asks the victim's node to verify the cycle.
     async fn abort_victim(&self, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
-        let (_, policy) = self.deadlocks.mode_and_policy();
+        let (_, policy) = *self.deadlocks.policy.lock();
         let locks = match policy {
             VictimPolicy::FewestLocks => self.count_locks(router, cycle).await?,
             _ => FastMap::default(),
@@ -249,7 +229,7 @@ impl DeadlockSearch {
         let victim = cycle.victim(policy, count)?;
         let call = victim.id.call;
         if victim.id.node != self.membership.me().id {
-            let request = Request::new(SUSPECT, [number_arg(call.0)]);
+            let request = Request::new(codec::SUSPECT, [number_arg(call.0)]);
             self.rpc.call(RESPONSE_TIMEOUT, vec![victim.id.node.clone()], &request).await;
             return None;
         }
@@ -258,7 +238,7 @@ impl DeadlockSearch {
         let effects = self.shards.feed(&victim.key, event, None, self.clock.now())?;
         let has_ended = effects.answered_count > 0;
         if has_ended {
-            self.deadlock_history.record_deadlock(cycle, victim, &line);
+            self.history.record_deadlock(cycle, victim, &line);
         }
         self.queues.execute_effects(effects, &victim.key, &router.service_caller(victim.key.db));
         has_ended.then_some(call)
@@ -270,29 +250,22 @@ impl DeadlockSearch {
         let mut locks = FastMap::default();
         for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
             let mut keys: FastSet<LockKey> = self.deadlocks.keys_held_by(owner).into_iter().collect();
-            let responses = self.rpc.query(Request::new(LOCKS_OF_OWNER, [owner.as_bytes().to_vec()])).await;
+            let responses = self.rpc.query(Request::new(codec::LOCKS_OF_OWNER, [owner.as_bytes().to_vec()])).await;
             let reachable = self.rpc.partition_peers(&[]).0;
-            if responses.silent.iter().any(|node| reachable.contains(node))
-                && !injected_bug("count-locks-without-silent-node")
-            {
+            let is_incomplete = responses.silent.iter().any(|node| reachable.contains(node));
+            if is_incomplete && !injected_bug("count-locks-without-silent-node") {
                 return None;
             }
             keys.extend(responses.received.iter().flat_map(|(_, args)| read_keys(args)));
             // The owner also holds the keys that others in the cycle wait for.
-            keys.extend(
-                cycle
-                    .steps()
-                    .iter()
-                    .filter(|step| step.holder.display_name() == owner.as_bytes())
-                    .map(|step| step.wait.key.clone()),
-            );
+            let awaited = cycle.steps().iter().filter(|step| step.holder.display_name() == owner.as_bytes());
+            keys.extend(awaited.map(|step| step.wait.key.clone()));
             let keys: Vec<LockKey> = keys.into_iter().collect();
             let mut held = 0;
             for chunk in keys.chunks(READ_BATCH_SIZE) {
-                let reads = chunk.iter().map(|key| async move {
-                    let service = router.service_caller(key.db);
-                    self.store.read_holder(&service, key, true).await
-                });
+                let reads = chunk
+                    .iter()
+                    .map(async |key| self.store.read_holder(&router.service_caller(key.db), key, true).await);
                 for (key, value) in chunk.iter().zip(join_all(reads).await) {
                     let Ok(value) = value else { continue };
                     match value.as_ref().and_then(|held| held_by(&held.value)) {
@@ -307,7 +280,6 @@ impl DeadlockSearch {
     }
 }
 
-/// Adds what `node` has reported to the graph.
 fn merge(merged: &mut MergedWaitGraph, node: &Arc<str>, BlockingWaits { links, claims }: BlockingWaits) {
     merged.add_edges(links);
     for (hold, connection) in claims {

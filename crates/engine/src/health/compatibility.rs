@@ -1,18 +1,10 @@
 //! Tracks whether the upstream can support locks, as seen by the watch link. If it cannot, calls that need Lockgate's own links fail
 //! immediately instead of waiting.
 
-use lockgate_upstream::incompatibility::Incompatibility;
+use lockgate_upstream::connect::incompatibility::Incompatibility;
 use tokio::sync::watch;
 
-/// The latest result of each check.
-#[derive(Default)]
-struct Incompatibilities {
-    handshake: Option<Incompatibility>,
-    role: Option<Incompatibility>,
-    scripts: Option<Incompatibility>,
-}
-
-/// The checks that the watch link runs.
+/// The checks that the watch link runs, the most serious first.
 #[derive(Clone, Copy)]
 pub enum CompatibilityCheck {
     Handshake,
@@ -20,37 +12,31 @@ pub enum CompatibilityCheck {
     Scripts,
 }
 
-/// The upstream's compatibility, shared by all workers.
+/// The latest result of each [`CompatibilityCheck`].
 #[derive(Default)]
-pub struct Compatibility(watch::Sender<Incompatibilities>);
+pub struct Compatibility(watch::Sender<[Option<Incompatibility>; 3]>);
 
-impl Incompatibilities {
-    fn worst(&self) -> Option<&Incompatibility> {
-        [&self.handshake, &self.role, &self.scripts].into_iter().find_map(Option::as_ref)
-    }
+fn worst(results: &[Option<Incompatibility>; 3]) -> Option<&Incompatibility> {
+    results.iter().flatten().next()
 }
 
 impl Compatibility {
     /// The most serious known incompatibility.
     pub fn incompatibility(&self) -> Option<Incompatibility> {
-        self.0.borrow().worst().cloned()
+        worst(&self.0.borrow()).cloned()
     }
 
     /// Whether no incompatibility is known. Individual failures are logged only then.
     pub fn is_compatible(&self) -> bool {
-        self.0.borrow().worst().is_none()
+        worst(&self.0.borrow()).is_none()
     }
 
     /// Records the result of a check, and logs any change.
     pub fn record(&self, check: CompatibilityCheck, result: Option<Incompatibility>) {
         self.0.send_if_modified(|found| {
-            let before = found.worst().cloned();
-            match check {
-                CompatibilityCheck::Handshake => found.handshake = result,
-                CompatibilityCheck::Role => found.role = result,
-                CompatibilityCheck::Scripts => found.scripts = result,
-            }
-            let after = found.worst();
+            let before = worst(found).cloned();
+            found[check as usize] = result;
+            let after = worst(found);
             let has_changed = before.as_ref() != after;
             match after {
                 Some(incompatibility) if has_changed => tracing::error!("{incompatibility}"),
@@ -65,10 +51,8 @@ impl Compatibility {
     pub async fn wait_until_incompatible(&self) -> Incompatibility {
         let mut found = self.0.subscribe();
         loop {
-            if let Some(incompatibility) =
-                found.borrow_and_update().worst().filter(|incompatibility| !incompatibility.is_transient())
-            {
-                return incompatibility.clone();
+            if let Some(found) = worst(&found.borrow_and_update()).filter(|found| !found.is_transient()) {
+                return found.clone();
             }
             // `self` owns the sender, so the channel cannot close during this await.
             if found.changed().await.is_err() {

@@ -25,7 +25,7 @@ use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
 use crate::clock::Clock;
-use crate::reply::{LockReply, bulk, integer};
+use crate::reply::{LockReply, array, bulk, integer};
 use crate::settings::LockSettings;
 use crate::shared::Shared;
 
@@ -43,15 +43,8 @@ pub struct UpstreamHealth {
 impl UpstreamHealth {
     pub(crate) fn new(shared: &Shared) -> Arc<Self> {
         let Shared { clock, settings, store, compatibility, events, .. } = shared.clone();
-        Arc::new(UpstreamHealth {
-            health: Health::new(shared.settings.health.clone()),
-            probed_masters: ProbedMasters::default(),
-            clock,
-            settings,
-            store,
-            compatibility,
-            events,
-        })
+        let (health, probed_masters) = (Health::new(settings.health.clone()), ProbedMasters::default());
+        Arc::new(UpstreamHealth { health, probed_masters, clock, settings, store, compatibility, events })
     }
 
     pub fn health(&self) -> &Health {
@@ -77,14 +70,10 @@ impl UpstreamHealth {
             let server = servers.iter().find(|server| server.server == *address);
             (address.clone(), health.report(server.and_then(|server| server.rejection.clone()), now))
         });
-        self.probed_masters.votes().request_if_older(self.health.limits().check_interval_ms, now);
-        combine_reports(
-            list.distribution,
-            masters.collect(),
-            &self.probed_masters.votes().problems(now),
-            self.incompatibility_reason(),
-            self.health.pool(),
-        )
+        let votes = self.probed_masters.votes();
+        votes.request_if_older(self.health.limits().check_interval_ms, now);
+        let (masters, problems) = (masters.collect(), votes.problems(now));
+        combine_reports(list.distribution, masters, &problems, self.incompatibility_reason(), self.health.pool())
     }
 
     /// Why a single master cannot grant locks although it replies.
@@ -142,16 +131,13 @@ impl UpstreamHealth {
     pub(crate) async fn health_reply(&self) -> LockReply {
         let report = self.fresh_health_report().await;
         let mut fields = score_fields(&report);
-        fields
-            .extend([("mode", bulk(self.settings.lock_keys.general_mode().name())), ("node", bulk(self.store.node()))]);
+        let (mode, servers) = (self.settings.lock_keys.general_mode(), self.health_by_server(&report));
+        fields.extend([("mode", bulk(mode.name())), ("node", bulk(self.store.node()))]);
         fields.extend(measurement_fields(&report));
-        let servers =
-            self.health_by_server(&report).iter().map(|(server, report)| server_reply(server, report)).collect();
-        fields.push(("upstreams", LockReply::Array(servers)));
+        fields.push(("upstreams", array(servers.iter().map(|(server, report)| server_reply(server, report)))));
         LockReply::Map(fields)
     }
 
-    /// Why the upstream cannot support locks, if it cannot.
     fn incompatibility_reason(&self) -> Option<String> {
         self.compatibility.incompatibility().map(|incompatibility| incompatibility.to_string())
     }
@@ -189,7 +175,7 @@ fn score_fields(report: &HealthReport) -> Vec<(&'static str, LockReply)> {
     vec![
         ("status", bulk(report.status.name())),
         ("health_score", integer(u64::from(report.score))),
-        ("reasons", LockReply::Array(reasons.collect())),
+        ("reasons", array(reasons)),
     ]
 }
 

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_health::AlertTracker;
-use lockgate_health::webhook::Webhook;
-use lockgate_health::webhook::alert_json;
+use lockgate_health::webhook::{Webhook, alert_json};
 use lockgate_store::Store;
 use lockgate_telemetry::events::{EventHub, SystemEvent, WebhookBatch, system_event_json};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
@@ -19,18 +18,17 @@ use crate::shared::Shared;
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The tasks that post to webhooks.
 pub struct Webhooks {
     clock: Clock,
     store: Arc<Store>,
     events: Arc<EventHub>,
-    upstream_health: Arc<UpstreamHealth>,
+    upstream: Arc<UpstreamHealth>,
 }
 
 impl Webhooks {
-    pub fn new(shared: &Shared, upstream_health: Arc<UpstreamHealth>) -> Arc<Self> {
+    pub fn new(shared: &Shared, upstream: Arc<UpstreamHealth>) -> Arc<Self> {
         let Shared { clock, store, events, .. } = shared.clone();
-        Arc::new(Webhooks { clock, store, events, upstream_health })
+        Arc::new(Webhooks { clock, store, events, upstream })
     }
 
     /// Posts events until dropped.
@@ -40,11 +38,8 @@ impl Webhooks {
         loop {
             let WebhookBatch { dropped, mut events } = outbox.take().await;
             if dropped > 0 {
-                events.push_front(system_event_json(
-                    &SystemEvent::Dropped { count: dropped },
-                    self.store.node(),
-                    self.clock.unix_ms(),
-                ));
+                let event = SystemEvent::Dropped { count: dropped };
+                events.push_front(system_event_json(&event, self.store.node(), self.clock.unix_ms()));
             }
             let body = format!("[{}]", Vec::from(events).join(","));
             let mut pause = PAUSE;
@@ -62,17 +57,14 @@ impl Webhooks {
     /// Posts an alert to `webhook` on every lasting health change, until dropped.
     pub async fn run_health_alerts(&self, webhook: &Webhook) {
         static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-        self.upstream_health.health().enable_constant_polling();
-        let interval = Duration::from_millis(self.upstream_health.health().limits().check_interval_ms.max(1));
+        let health = self.upstream.health();
+        health.enable_constant_polling();
+        let interval = Duration::from_millis(health.limits().check_interval_ms.max(1));
         let mut alerts = AlertTracker::default();
         loop {
             tokio::time::sleep(interval).await;
-            self.upstream_health.refresh_votes().await;
-            let Some(alert) =
-                alerts.record_check(&self.upstream_health.health_report(), self.upstream_health.health().limits())
-            else {
-                continue;
-            };
+            self.upstream.refresh_votes().await;
+            let Some(alert) = alerts.record_check(&self.upstream.health_report(), health.limits()) else { continue };
             let at_ms = self.clock.unix_ms_at(self.clock.now());
             if let Err(why) = post(webhook, &alert_json(&alert, self.store.node(), at_ms).to_string()).await {
                 alerts.mark_undelivered(&alert);

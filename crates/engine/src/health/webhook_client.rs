@@ -1,31 +1,33 @@
 //! Posts JSON to a webhook, over a new HTTP/1.1 connection for each request.
 
-use std::future::Future;
 use std::io;
 use std::net::ToSocketAddrs;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use hyper::client::conn::http1;
 use hyper::header;
-use hyper::rt::ReadBufCursor;
 use hyper_util::rt::TokioIo;
 use lockgate_config::UpstreamTlsConfig;
 use lockgate_health::webhook::Webhook;
-use lockgate_tls::ClientTls;
-use lockgate_tls::TlsSession;
+use lockgate_tls::{ClientTls, TlsSession};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 /// The timeout for connecting, for the TLS handshake and for the response.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for the whole request.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The length of `HTTP/1.1 200`.
+const STATUS_PREFIX_BYTES: usize = 12;
+/// A silent server is logged like a socket whose read timeout has passed.
+const EAGAIN: i32 = if cfg!(target_os = "linux") { 11 } else { 35 };
 
 /// Posts `body` to `webhook`. The error describes the failure.
 pub async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
-    match within(TOTAL_TIMEOUT, send_request(webhook, body)).await.map_err(|error| error.to_string())? {
+    let status = timeout(TOTAL_TIMEOUT, send_request(webhook, body)).await.map_err(|_| "timed out")?;
+    match status.map_err(|error| error.to_string())? {
         200..300 => Ok(()),
         status => Err(match webhook.rejection_hint.filter(|_| matches!(status, 401 | 403)) {
             Some(hint) => format!("it answered {status}; {hint}"),
@@ -34,16 +36,26 @@ pub async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
     }
 }
 
-async fn within<T>(timeout: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(timeout, work).await.map_err(|_| io::ErrorKind::TimedOut)?
-}
-
-/// Returns the HTTP status code.
+/// Returns the HTTP status code. It counts even if the rest of the response is malformed or missing.
 async fn send_request(webhook: &Webhook, body: &str) -> io::Result<u16> {
     let request = build_request(webhook, body).map_err(io::Error::other)?;
-    let (mut sender, connection) = http1::handshake(connect(webhook).await?).await.map_err(describe)?;
-    let mut response =
-        std::pin::pin!(within(IO_TIMEOUT, async { sender.send_request(request).await.map_err(describe) }));
+    let mut transport = connect(webhook).await?;
+    let error = match timeout(IO_TIMEOUT, exchange(&mut transport, request)).await {
+        Ok(Ok(status)) => return Ok(status),
+        Ok(Err(error)) => match std::error::Error::source(&error).filter(|cause| cause.is::<io::Error>()) {
+            Some(cause) => io::Error::other(cause.to_string()),
+            None => io::Error::other("failed to fill whole buffer"),
+        },
+        Err(_) => io::Error::from_raw_os_error(EAGAIN),
+    };
+    let prefix = transport.response_prefix.get(..STATUS_PREFIX_BYTES).ok_or(error)?;
+    let prefix = std::str::from_utf8(prefix).ok().filter(|prefix| prefix.starts_with("HTTP/1."));
+    prefix.and_then(|prefix| prefix.get(9..)?.parse().ok()).ok_or_else(|| io::Error::other("its response is not HTTP"))
+}
+
+async fn exchange(transport: &mut Transport, request: hyper::Request<String>) -> hyper::Result<u16> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(transport)).await?;
+    let mut response = pin!(sender.send_request(request));
     let response = tokio::select! {
         response = &mut response => response,
         _ = connection => response.await,
@@ -64,14 +76,6 @@ fn build_request(webhook: &Webhook, body: &str) -> hyper::http::Result<hyper::Re
     request.header(header::CONTENT_LENGTH, body.len()).header(header::CONNECTION, "close").body(body.to_owned())
 }
 
-fn describe(error: hyper::Error) -> io::Error {
-    match std::error::Error::source(&error) {
-        _ if error.is_parse() => io::Error::other("its response is not HTTP"),
-        Some(cause) => io::Error::other(cause.to_string()),
-        None => io::Error::other(error),
-    }
-}
-
 async fn connect(webhook: &Webhook) -> io::Result<Transport> {
     let (host, port, is_tls) = (webhook.host.clone(), webhook.port, webhook.is_tls);
     let (sender, receiver) = oneshot::channel();
@@ -83,38 +87,56 @@ async fn connect(webhook: &Webhook) -> io::Result<Transport> {
     let (addresses, tls) = receiver.await.map_err(io::Error::other)?;
     let mut stream = Err(io::Error::new(io::ErrorKind::NotFound, "its host name does not resolve"));
     for address in addresses? {
-        stream = within(IO_TIMEOUT, TcpStream::connect(address)).await;
+        let connected = timeout(IO_TIMEOUT, TcpStream::connect(address)).await;
+        stream = connected.unwrap_or_else(|_| Err(io::Error::other("connection timed out")));
         if stream.is_ok() {
             break;
         }
     }
-    let stream = stream?;
-    let Some(tls) = tls.transpose()? else { return Ok(Transport { stream, tls: None }) };
-    let handshake = tls.start_handshake(stream, &webhook.host).map_err(io::Error::other)?;
-    let (stream, session) = within(IO_TIMEOUT, handshake.complete()).await?;
-    Ok(Transport { stream, tls: Some(session) })
+    let (stream, tls) = match (stream?, tls.transpose()?) {
+        (stream, None) => (stream, None),
+        (stream, Some(tls)) => {
+            let handshake = tls.start_handshake(stream, &webhook.host).map_err(io::Error::other)?.complete();
+            let (stream, session) =
+                timeout(IO_TIMEOUT, handshake).await.map_err(|_| io::Error::from_raw_os_error(EAGAIN))??;
+            (stream, Some(session))
+        }
+    };
+    Ok(Transport { stream, tls, has_written: false, is_sent: false, response_prefix: Vec::new() })
 }
 
-/// A TCP or TLS connection for hyper.
+/// A TCP or TLS connection for one request.
 struct Transport {
     stream: TcpStream,
     tls: Option<TlsSession>,
+    has_written: bool,
+    /// Nothing is read until the whole request is sent, because hyper would abandon it for a server that answers early.
+    is_sent: bool,
+    response_prefix: Vec<u8>,
 }
 
-impl hyper::rt::Read for Transport {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, mut out: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
-        let Transport { stream, tls } = self.get_mut();
-        let Some(tls) = tls else { return Pin::new(&mut TokioIo::new(stream)).poll_read(cx, out) };
-        let mut buffer = vec![0; out.remaining()];
-        tls.poll_read(stream, cx, &mut buffer).map_ok(|count| out.put_slice(&buffer[..count]))
+impl AsyncRead for Transport {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Transport { stream, tls, is_sent: true, response_prefix, .. } = self.get_mut() else {
+            return Poll::Pending;
+        };
+        match tls {
+            Some(tls) => {
+                ready!(tls.poll_read(stream, cx, out.initialize_unfilled())).map(|count| out.advance(count))?
+            }
+            None => ready!(Pin::new(stream).poll_read(cx, out))?,
+        }
+        response_prefix.extend(out.filled().iter().take(STATUS_PREFIX_BYTES - response_prefix.len()));
+        Poll::Ready(Ok(()))
     }
 }
 
-impl hyper::rt::Write for Transport {
+impl AsyncWrite for Transport {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Transport { stream, tls } = &*self;
+        let Transport { stream, tls, has_written, .. } = self.get_mut();
+        *has_written = true;
         loop {
-            std::task::ready!(stream.poll_write_ready(cx))?;
+            ready!(stream.poll_write_ready(cx))?;
             match tls.as_ref().map_or_else(|| stream.try_write(bytes), |tls| tls.try_write(stream, bytes)) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 written => return Poll::Ready(written),
@@ -122,11 +144,53 @@ impl hyper::rt::Write for Transport {
         }
     }
 
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.has_written && !std::mem::replace(&mut self.is_sent, true) {
+            cx.waker().wake_by_ref();
+        }
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{Shutdown, TcpListener};
+
+    use super::*;
+
+    /// Posts to a server that sends `response` before it reads the request.
+    async fn post_to_server(response: &'static str) -> Result<(), String> {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let webhook = Webhook::parse(&format!("http://{}/hook", listener.local_addr().unwrap())).unwrap();
+        let server = std::thread::spawn(move || {
+            let (mut stream, mut request) = (listener.accept().unwrap().0, String::new());
+            stream.write_all(response.as_bytes()).unwrap();
+            stream.shutdown(Shutdown::Write).unwrap();
+            stream.read_to_string(&mut request).unwrap();
+            request
+        });
+        let result = post(&webhook, "[1]").await;
+        assert!(server.join().unwrap().ends_with("\r\n\r\n[1]"), "the whole request is sent");
+        result
+    }
+
+    #[tokio::test]
+    async fn the_status_code_decides_however_the_response_goes_on() {
+        for (response, expected) in [
+            ("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n", Ok(())),
+            ("HTTP/1.0 204", Ok(())),
+            ("HTTP/1.1 200 OK\r\nnot a header\r\n\r\n", Ok(())),
+            ("HTTP/1.1 500 Oops\r\n", Err("it answered 500")),
+            ("-ERR unknown command\r\n", Err("its response is not HTTP")),
+            ("HTTP/1.1", Err("failed to fill whole buffer")),
+            ("", Err("failed to fill whole buffer")),
+        ] {
+            assert_eq!(post_to_server(response).await, expected.map_err(String::from), "{response:?}");
+        }
     }
 }

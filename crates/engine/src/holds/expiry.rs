@@ -4,19 +4,17 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::ListArgs;
 use lockgate_store::{HeldLock, Store};
 use lockgate_telemetry::events::{EventHub, LockEventKind};
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::router::Router;
 
 use super::Holds;
 use super::leases::{Lease, LeaseCheck};
 use crate::clock::Clock;
-use crate::peers::Membership;
-use crate::peers::parse_number;
+use crate::peers::{Membership, parse_number};
 use crate::settings::LockSettings;
 use crate::shared::Shared;
 use crate::stats::Stats;
@@ -53,18 +51,16 @@ impl ExpiryWatcher {
 
     async fn check_due_leases(&self, router: &Rc<Router>) {
         loop {
-            match self.holds.by_expiry.next_due() {
-                None => self.holds.by_expiry.earliest_changed().await,
-                Some(due) => tokio::select! {
-                    biased;
-                    () = self.holds.by_expiry.earliest_changed() => {}
-                    () = self.clock.sleep_until(due) => {}
-                },
+            let (leases, due) = (&self.holds.by_expiry, self.holds.by_expiry.next_due());
+            tokio::select! {
+                biased;
+                () = leases.earliest_changed.notified() => {}
+                () = self.clock.sleep_until(due.unwrap_or_default()), if due.is_some() => {}
             }
             if !self.events.has_consumers() {
-                self.holds.by_expiry.clear();
+                leases.clear();
             }
-            while let Some(lease) = self.holds.by_expiry.first_due(self.clock.now()) {
+            while let Some(lease) = leases.first_due(self.clock.now()) {
                 self.check_lease(router, lease).await;
             }
         }
@@ -80,39 +76,30 @@ impl ExpiryWatcher {
         }
     }
 
+    /// Several masters are not scanned.
     async fn track_existing_locks(&self, router: &Rc<Router>) {
         let db = router.default_db();
-        let (service, mut cursor) = (router.service_caller(db), 0);
-        while self.events.has_consumers() {
+        let service = router.service_caller(db);
+        let mut args = ListArgs { cursor: 0, pattern: None, count: Some(SCAN_COUNT), owner: None };
+        while self.events.has_consumers() && Store::has_single_master(&service) {
             let (begun, sent_at) = (tokio::time::Instant::now(), self.clock.now());
-            let Some((next, locks)) = self.scan_locks(&service, db, cursor).await else { return };
-            for (key, HeldLock { value, left_ms }) in locks {
-                let fields = LockValue::parse(&value);
-                // An existing entry is newer than this scan.
-                if let Some(left_ms) = left_ms
-                    .filter(|_| !self.holds.by_expiry.contains(&key) && self.should_report_expiry(fields.as_ref()))
-                {
-                    let fence = fields.map(|fields| fields.fence);
-                    self.holds.by_expiry.insert(&key, owner_of(&value), fence, sent_at.plus_ms(left_ms));
-                }
-            }
-            cursor = next;
-            if cursor == 0 {
+            let page = self.store.list_locks(&service, db, &args, |key| self.settings.is_rule_key(key)).await;
+            let Ok((next, locks)) = page else { return };
+            locks.into_iter().for_each(|(key, held)| self.track(&key, &held, sent_at));
+            args.cursor = parse_number(&next).unwrap_or(0);
+            if args.cursor == 0 {
                 return;
             }
             tokio::time::sleep(begun.elapsed() * SCAN_PAUSE_FACTOR).await;
         }
     }
 
-    /// Runs one scan step, and returns the next cursor (0 at the end) and the locks found. Several masters are not scanned.
-    async fn scan_locks<C: Caller>(&self, caller: &C, db: Db, cursor: u64) -> Option<(u64, Vec<(LockKey, HeldLock)>)> {
-        if !Store::has_single_master(caller) {
-            return None;
+    fn track(&self, key: &LockKey, HeldLock { value, left_ms }: &HeldLock, read_at: MonotonicTime) {
+        let Some(left_ms) = left_ms else { return };
+        // An existing entry is newer than the scan.
+        if !self.holds.by_expiry.contains(key) && self.should_report_expiry(LockValue::parse(value).as_ref()) {
+            self.holds.by_expiry.insert(key, owner_of(value), fence_of(value), read_at.plus_ms(*left_ms));
         }
-        let args = ListArgs { cursor, pattern: None, count: Some(SCAN_COUNT), owner: None };
-        let (next, locks) =
-            self.store.list_locks(caller, db, &args, |key| self.settings.is_rule_key(key)).await.ok()?;
-        Some((parse_number(&next)?, locks))
     }
 
     /// Whether this node reports the lock's expiry. The granting node does, or the leader if that node is dead or unknown.
@@ -153,9 +140,9 @@ impl ExpiryWatcher {
             }
             _ => {
                 let has_expired = match lease.next_check {
-                    LeaseCheck::LongBefore => is_late && fence.is_some(),
-                    LeaseCheck::JustBefore => is_late,
-                    LeaseCheck::After => true,
+                    LeaseCheck::LongBeforeExpiry => is_late && fence.is_some(),
+                    LeaseCheck::JustBeforeExpiry => is_late,
+                    LeaseCheck::AfterExpiry => true,
                 };
                 if self.holds.by_expiry.replace(&lease, None) && has_expired {
                     self.stats.emit_event(LockEventKind::Expired, key, owner, *fence);

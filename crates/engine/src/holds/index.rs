@@ -49,7 +49,6 @@ impl<N> HolderGroups<N> {
     }
 }
 
-/// Holds by a name of type `N`.
 #[derive(Debug)]
 pub struct HolderIndex<N> {
     groups: Mutex<HolderGroups<N>>,
@@ -96,7 +95,6 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
         }
     }
 
-    /// Up to `max` holds of `name`.
     pub fn list(&self, name: &N, max: usize) -> Vec<Hold> {
         let groups = self.groups.lock();
         let holds = groups.by_name.get(name).into_iter().flatten().take(max);

@@ -17,7 +17,6 @@ const FINAL_READ_LEAD_MS: u64 = 25;
 /// locks that `DEL` or a script has freed.
 const EARLY_READ_LEAD_MS: u64 = 2000;
 
-/// A tracked lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
     pub key: LockKey,
@@ -30,35 +29,35 @@ pub struct Lease {
 /// When a lease is next read, relative to its expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseCheck {
-    LongBefore,
-    JustBefore,
-    After,
+    LongBeforeExpiry,
+    JustBeforeExpiry,
+    AfterExpiry,
 }
 
 impl LeaseCheck {
     /// The next check for a lease with `left_ms` remaining.
     pub fn for_remaining(left_ms: u64, fence: Option<Fence>) -> LeaseCheck {
         match left_ms {
-            0..=FINAL_READ_LEAD_MS => LeaseCheck::After,
-            left_ms if fence.is_some() || left_ms <= EARLY_READ_LEAD_MS + FINAL_READ_LEAD_MS => LeaseCheck::JustBefore,
-            _ => LeaseCheck::LongBefore,
+            0..=FINAL_READ_LEAD_MS => LeaseCheck::AfterExpiry,
+            left_ms if fence.is_some() || left_ms <= EARLY_READ_LEAD_MS + FINAL_READ_LEAD_MS => {
+                LeaseCheck::JustBeforeExpiry
+            }
+            _ => LeaseCheck::LongBeforeExpiry,
         }
     }
 }
 
 impl Lease {
-    /// The time of the next check.
     fn due(&self) -> MonotonicTime {
         let before = |ms: u64| MonotonicTime(self.expires_at.0.saturating_sub(ms * 1000));
         match self.next_check {
-            LeaseCheck::LongBefore => before(EARLY_READ_LEAD_MS),
-            LeaseCheck::JustBefore => before(FINAL_READ_LEAD_MS),
-            LeaseCheck::After => self.expires_at.plus_ms(EXPIRY_DELAY_MS),
+            LeaseCheck::LongBeforeExpiry => before(EARLY_READ_LEAD_MS),
+            LeaseCheck::JustBeforeExpiry => before(FINAL_READ_LEAD_MS),
+            LeaseCheck::AfterExpiry => self.expires_at.plus_ms(EXPIRY_DELAY_MS),
         }
     }
 }
 
-/// One lease per lock, ordered by the time of its next check.
 #[derive(Debug, Default)]
 struct DueLeases {
     by_due: BTreeMap<(MonotonicTime, LockKey), Lease>,
@@ -72,27 +71,18 @@ impl DueLeases {
     }
 }
 
-/// The leases tracked for expiry events.
 #[derive(Debug, Default)]
 pub struct Leases {
     schedule: Mutex<DueLeases>,
     /// Notified when a lease becomes the first one due.
-    earliest_changed: Notify,
+    pub(super) earliest_changed: Notify,
 }
 
 impl Leases {
     /// Tracks a grant, and returns the key's previous lease.
     pub fn insert(&self, key: &LockKey, owner: &[u8], fence: Option<Fence>, until: MonotonicTime) -> Option<Lease> {
-        self.insert_into(
-            &mut self.schedule.lock(),
-            Lease {
-                key: key.clone(),
-                owner: owner.into(),
-                fence,
-                expires_at: until,
-                next_check: LeaseCheck::LongBefore,
-            },
-        )
+        let (key, owner, next_check) = (key.clone(), owner.into(), LeaseCheck::LongBeforeExpiry);
+        self.insert_into(&mut self.schedule.lock(), Lease { key, owner, fence, expires_at: until, next_check })
     }
 
     /// Stops tracking a released or transferred lock, and returns its lease.
@@ -105,7 +95,7 @@ impl Leases {
         let mut schedule = self.schedule.lock();
         let Some(mut lease) = schedule.remove(key) else { return };
         if until < lease.expires_at {
-            lease = Lease { expires_at: until, next_check: LeaseCheck::LongBefore, ..lease };
+            lease = Lease { expires_at: until, next_check: LeaseCheck::LongBeforeExpiry, ..lease };
         }
         self.insert_into(&mut schedule, lease);
     }
@@ -123,22 +113,13 @@ impl Leases {
         before
     }
 
-    /// Resolves when another lease has become the first one due.
-    pub async fn earliest_changed(&self) {
-        self.earliest_changed.notified().await;
-    }
-
     pub fn next_due(&self) -> Option<MonotonicTime> {
         self.schedule.lock().by_due.first_key_value().map(|((due, _), _)| *due)
     }
 
     pub fn first_due(&self, now: MonotonicTime) -> Option<Lease> {
-        self.schedule
-            .lock()
-            .by_due
-            .first_key_value()
-            .filter(|((due, _), _)| *due <= now)
-            .map(|(_, lease)| lease.clone())
+        let schedule = self.schedule.lock();
+        schedule.by_due.first_key_value().filter(|((due, _), _)| *due <= now).map(|(_, lease)| lease.clone())
     }
 
     /// Replaces `lease` after a check. Returns `false`, and changes nothing, if the lock was released, granted or shortened meanwhile.

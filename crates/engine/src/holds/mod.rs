@@ -1,7 +1,7 @@
 //! The registry of locks that this node has granted. Statistics, deadlock detection, user limits and expiry events all read it.
 //!
-//! A grant is recorded once, by `Grants`. By default that takes one mutex,
-//! reuses the key's hash and allocates only when the table grows. The indexes are filled only while a feature needs them.
+//! A grant is recorded once, by `Grants`. By default that takes one mutex, reuses the key's hash and allocates only when the table grows.
+//! The indexes are filled only while a feature needs them.
 //!
 //! The registry is a hint. Locks also end by expiry, by `DEL` or through another node, so read the key before acting on an entry.
 
@@ -27,9 +27,7 @@ use crate::settings::LockSettings;
 use leases::Leases;
 use table::{HoldTable, RecordedHold};
 
-/// The locks granted through this node.
 pub struct Holds {
-    /// Every hold, by key.
     pub by_key: HoldTable,
     /// Filled while the deadlock victim policy is `fewest_locks`.
     pub by_owner: HolderIndex<OwnerId>,
@@ -50,25 +48,14 @@ pub struct Holds {
 pub enum HoldEnd {
     /// The hold may have ended earlier.
     Unconfirmed,
-    /// The upstream confirms that it was held until now.
-    Confirmed {
-        /// When it began, Unix time in ms, if the value says.
-        since_ms: Option<u64>,
-    },
+    /// The upstream confirms that it was held until now. `since_ms` is its start as Unix time, if the value says.
+    Confirmed { since_ms: Option<u64> },
 }
 
 impl Holds {
     pub fn new(clock: Clock, settings: Arc<LockSettings>) -> Self {
-        Holds {
-            by_key: HoldTable::default(),
-            by_owner: HolderIndex::default(),
-            by_user: HolderIndex::default(),
-            by_expiry: Leases::default(),
-            begun: AtomicU64::new(0),
-            released: AtomicU64::new(0),
-            clock,
-            settings,
-        }
+        let (by_key, by_owner, by_user, by_expiry, begun, released) = Default::default();
+        Holds { by_key, by_owner, by_user, by_expiry, begun, released, clock, settings }
     }
 
     pub fn begun_count(&self) -> u64 {
@@ -84,11 +71,11 @@ impl Holds {
         &self,
         key: &LockKey,
         id: HoldId,
-        connection: Option<u64>,
+        client: Option<u64>,
         lease_ms: Option<u64>,
         now: MonotonicTime,
     ) {
-        if self.by_key.record_grant(key, id, connection, lease_ms, now) {
+        if self.by_key.record_grant(key, id, client, lease_ms, now) {
             self.begun.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -98,7 +85,7 @@ impl Holds {
     pub fn record_hold_end(&self, key: &LockKey, ended: HoldEnd) -> Option<u64> {
         let now = self.clock.now();
         let us = match (self.by_key.record_end(key, now), ended) {
-            (RecordedHold::Held { us }, _) => Some(us),
+            (RecordedHold::Held(us), _) => Some(us),
             (_, HoldEnd::Unconfirmed) => return None,
             (recorded, HoldEnd::Confirmed { since_ms }) => {
                 if recorded == RecordedHold::Unknown && !injected_bug("uncounted-foreign-hold") {

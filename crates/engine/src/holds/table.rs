@@ -40,7 +40,7 @@ impl HoldId {
     pub fn of(by: &HeldBy) -> Self {
         match by {
             HeldBy::Owner { fence, .. } => HoldId::fenced(*fence),
-            HeldBy::SetNx { fingerprint: print, .. } => HoldId(print | Self::PLAIN),
+            HeldBy::SetNx { fingerprint, .. } => HoldId(fingerprint | Self::PLAIN),
         }
     }
 
@@ -66,19 +66,13 @@ impl HoldRecord {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct HoldShard {
     /// By the key's hash. If two keys collide, the later grant wins.
     held: FastMap<u64, HoldRecord>,
     sweep_at: usize,
     /// A full shard is not swept before then.
     next_sweep: MonotonicTime,
-}
-
-impl Default for HoldShard {
-    fn default() -> Self {
-        HoldShard { held: FastMap::default(), sweep_at: SWEEP_THRESHOLD, next_sweep: MonotonicTime::default() }
-    }
 }
 
 impl HoldShard {
@@ -100,7 +94,9 @@ impl HoldShard {
     }
 
     fn make_room(&mut self, now: MonotonicTime) -> bool {
-        if self.held.len() >= self.sweep_at && (self.held.len() < HOLDS_MAX || now >= self.next_sweep) {
+        if self.held.len() >= self.sweep_at.max(SWEEP_THRESHOLD)
+            && (self.held.len() < HOLDS_MAX || now >= self.next_sweep)
+        {
             self.sweep(now);
         }
         self.held.len() < HOLDS_MAX
@@ -110,18 +106,13 @@ impl HoldShard {
 /// What the table knew about a hold that has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordedHold {
-    /// The hold was live.
-    Held {
-        /// How long it was held, in µs.
-        us: u64,
-    },
-    /// The recorded lease had expired.
+    /// The hold was live, and had lasted this many µs.
+    Held(u64),
     Expired,
     /// The hold began on another node, or its record was dropped.
     Unknown,
 }
 
-/// The records of all keys.
 #[derive(Debug, Default)]
 pub struct HoldTable {
     shards: [Mutex<HoldShard>; SHARDS],
@@ -156,7 +147,6 @@ impl HoldTable {
         true
     }
 
-    /// Records a new lease.
     pub fn record_extension(&self, key: &LockKey, lease_ms: u64, now: MonotonicTime) {
         let (hash, mut shard) = self.shard(key);
         if let Some(hold) = shard.held.get_mut(&hash).filter(|hold| hold.until.is_some()) {
@@ -164,7 +154,6 @@ impl HoldTable {
         }
     }
 
-    /// Records the end of the key's hold.
     pub fn record_end(&self, key: &LockKey, now: MonotonicTime) -> RecordedHold {
         let (hash, mut shard) = self.shard(key);
         let Some(hold) = shard.held.remove(&hash) else { return RecordedHold::Unknown };
@@ -172,7 +161,7 @@ impl HoldTable {
             shard.held.insert(hash, HoldRecord { until: None, ..hold });
         }
         match hold.until {
-            Some(_) if hold.is_live(now) => RecordedHold::Held { us: now.since_us(hold.since) },
+            Some(_) if hold.is_live(now) => RecordedHold::Held(now.since_us(hold.since)),
             Some(_) => RecordedHold::Expired,
             None => RecordedHold::Unknown,
         }
@@ -193,7 +182,6 @@ impl HoldTable {
         Some(self.get(key).filter(|hold| hold.id == HoldId::of(by))?.connection?.get() - 1)
     }
 
-    /// The number of live holds.
     pub fn count(&self, now: MonotonicTime) -> usize {
         self.shards.iter().map(|shard| shard.lock().sweep(now)).sum()
     }
@@ -232,15 +220,11 @@ mod tests {
         holds.record_grant(&other, HoldId(2), None, Some(10), at(50));
         assert_eq!(holds.count(at(55)), 2);
         assert_eq!(holds.count(at(60)), 1, "the other has expired");
-        assert_eq!(
-            holds.record_end(&key, at(140)),
-            RecordedHold::Held { us: 140_000 },
-            "a repeat does not begin a new hold"
-        );
+        assert_eq!(holds.record_end(&key, at(140)), RecordedHold::Held(140_000), "a repeat does not begin a new hold");
         assert_eq!(holds.record_end(&key, at(141)), RecordedHold::Unknown);
         holds.record_grant(&key, HoldId(3), None, Some(100), at(200));
         holds.record_extension(&key, 500, at(250));
-        assert_eq!(holds.record_end(&key, at(700)), RecordedHold::Held { us: 500_000 });
+        assert_eq!(holds.record_end(&key, at(700)), RecordedHold::Held(500_000));
         holds.record_grant(&key, HoldId(4), None, Some(100), at(800));
         assert_eq!(holds.record_end(&key, at(900)), RecordedHold::Expired, "its lease is over in that moment");
     }

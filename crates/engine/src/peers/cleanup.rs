@@ -30,7 +30,6 @@ const SUBSCRIPTION_POLL_MS: u64 = 20;
 /// Receives the number of registrations removed, or the error.
 type Requester = oneshot::Sender<Result<u64, String>>;
 
-/// The reasons for the next cleanup.
 #[derive(Default)]
 struct PendingCleanup {
     /// A dead node may have left registrations behind, or the last cleanup failed.
@@ -40,7 +39,6 @@ struct PendingCleanup {
     requesters: Vec<Requester>,
 }
 
-/// Decides when the upstream's queues are cleaned, and cleans them.
 pub struct QueueCleanup {
     pending: Mutex<PendingCleanup>,
     clock: Clock,
@@ -58,8 +56,8 @@ impl QueueCleanup {
 
     /// Starts a cleanup if one was requested, or if one is due and this node is responsible.
     pub fn start_if_due(self: &Arc<Self>, router: &Rc<Router>) {
-        let status = self.membership.leadership_status(self.clock.now());
-        let mut pending = self.pending.lock();
+        let (now, mut pending) = (self.clock.now(), self.pending.lock());
+        let status = self.membership.leadership_status(now);
         pending.is_due |= self.membership.roster().take_orphans();
         if status.peer_is_leader && !status.is_leader {
             // The leader has seen the same failures and cleans up after them.
@@ -67,8 +65,7 @@ impl QueueCleanup {
         }
         let is_due = pending.is_due || (!pending.is_initial_done && (status.has_peers || self.membership.is_in_use()));
         let is_responsible = status.is_leader || !status.has_peers;
-        if (is_due && is_responsible && self.membership.roster().knows_all_peers(self.clock.now()))
-            || !pending.requesters.is_empty()
+        if (is_due && is_responsible && self.membership.roster().knows_all_peers(now)) || !pending.requesters.is_empty()
         {
             (pending.is_due, pending.is_initial_done) = (false, true);
             // A separate task, so that the leader lease is still renewed.
@@ -77,9 +74,8 @@ impl QueueCleanup {
     }
 
     async fn clean(self: Arc<Self>, router: Rc<Router>, requesters: Vec<Requester>) {
-        let removed = catch_panic(self.remove_stale_registrations(&router)).await.unwrap_or_else(|Panicked| {
-            Err(StoreError::Call(CallError::Lost("internal error during cleanup".to_owned())))
-        });
+        let internal_error = |Panicked| Err(StoreError::Call(CallError::Lost("internal error during cleanup".into())));
+        let removed = catch_panic(self.remove_stale_registrations(&router)).await.unwrap_or_else(internal_error);
         match &removed {
             Ok(0) => {}
             Ok(removed) => tracing::info!(removed, "removed queue entries left by dead nodes"),
@@ -105,20 +101,17 @@ impl QueueCleanup {
 
     /// Removes from all queues the registrations of dead nodes, and this node's own that have no waiter.
     async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
-        let service = |db: Db| router.service_caller(db);
         let mut removed = 0;
-        for db in self.store.nodes().databases(&service(router.default_db())).await? {
-            let service = service(db);
-            let mut cursor = Some(b"0".to_vec());
-            while let Some(at) = cursor {
-                let scanned = self.store.nodes().scan_queues(&service, &at).await?;
+        for db in self.store.nodes().databases(&router.service_caller(router.default_db())).await? {
+            let (service, mut cursor) = (router.service_caller(db), b"0".to_vec());
+            loop {
+                let scanned = self.store.nodes().scan_queues(&service, &cursor).await?;
                 for queue in scanned.queues {
                     removed += self.clean_queue(&service, db, &queue).await?;
                 }
-                cursor = scanned.cursor;
-                if cursor.is_some() {
-                    tokio::time::sleep(SCAN_PAUSE).await;
-                }
+                let Some(next) = scanned.cursor else { break };
+                cursor = next;
+                tokio::time::sleep(SCAN_PAUSE).await;
             }
         }
         Ok(removed)
@@ -148,11 +141,10 @@ impl QueueCleanup {
         }
         let (requester, removed) = oneshot::channel();
         self.pending.lock().requesters.push(requester);
-        self.membership.wake_housekeeping();
-        let removed = removed.await.map_err(|_| LockError::ShuttingDown)?;
-        removed.map(integer).map_err(|error| {
-            LockError::unavailable(format!("{error}; cleanup is incomplete"), CommandOutcome::TryAgain)
-        })
+        self.membership.wake_housekeeping.notify_one();
+        let incomplete =
+            |why| LockError::unavailable(format!("{why}; cleanup is incomplete"), CommandOutcome::TryAgain);
+        removed.await.map_err(|_| LockError::ShuttingDown)?.map(integer).map_err(incomplete)
     }
 
     /// Waits until this node knows all its peers, which takes one node timeout after the watch link has subscribed. A link that is

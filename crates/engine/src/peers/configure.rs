@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use lockgate_telemetry::events::{AuditEvent, EventClient, EventHub};
 
-use super::membership::Membership;
 use super::rpc::PeerRpc;
 use super::wire::{Args, Origin, PeerHandler, Request};
 use crate::clock::Clock;
 use crate::shared::Shared;
 
-/// How long to wait for the peers' responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const OK_RESPONSE: &[u8] = b"OK";
 
@@ -24,19 +22,17 @@ pub type ConfigPairs = [(String, String)];
 /// Applies settings to this node's live configuration. The error is a message for the user.
 type ApplyConfigFn = Box<dyn Fn(&ConfigPairs) -> Result<(), String> + Send + Sync>;
 
-/// Sends setting changes to the peers, and applies theirs.
 pub struct PeerConfig {
     apply: OnceLock<ApplyConfigFn>,
     clock: Clock,
     events: Arc<EventHub>,
-    membership: Arc<Membership>,
     rpc: Arc<PeerRpc>,
 }
 
 impl PeerConfig {
     pub(crate) fn new(shared: &Shared) -> Arc<Self> {
-        let Shared { clock, events, membership, rpc, .. } = shared.clone();
-        Arc::new(PeerConfig { apply: OnceLock::new(), clock, events, membership, rpc })
+        let Shared { clock, events, rpc, .. } = shared.clone();
+        Arc::new(PeerConfig { apply: OnceLock::new(), clock, events, rpc })
     }
 
     /// Registers the callback that applies settings received from peers.
@@ -46,10 +42,10 @@ impl PeerConfig {
 
     /// Sets `pairs` on all peers. Returns the peers that failed, with their reasons.
     pub async fn configure_peers(&self, pairs: &ConfigPairs) -> Vec<(Arc<str>, String)> {
-        if self.membership.is_alone() {
+        let (reachable, unreachable) = self.rpc.partition_peers(&[]);
+        if reachable.is_empty() && unreachable.is_empty() {
             return Vec::new();
         }
-        let (reachable, unreachable) = self.rpc.partition_peers(&[]);
         let args = pairs.iter().flat_map(|(name, value)| [name, value]);
         let request = Request::new(CONFIGURE, args.map(|arg| arg.clone().into_bytes()).collect::<Args>());
         let responses = self.rpc.call(RESPONSE_TIMEOUT, reachable, &request).await;
@@ -61,23 +57,6 @@ impl PeerConfig {
         let silent = responses.silent.into_iter().chain(unreachable).map(|node| (node, "no reply".to_owned()));
         refused.chain(silent).collect()
     }
-
-    /// Applies the settings sent by the node `by`, and returns the RPC response.
-    fn apply_peer_config(&self, pairs: &ConfigPairs, by: &str) -> Args {
-        let Some(change) = self.apply.get() else { return Vec::new() };
-        match change(pairs) {
-            Ok(()) => {
-                let author = EventClient { session: 0, user: format!("(node {by})").as_bytes().into() };
-                for (name, value) in pairs {
-                    let audit_event = AuditEvent::Configured { name: name.clone(), value: value.clone() };
-                    self.events.emit_audit_event(&audit_event, &author, self.clock.unix_ms());
-                    tracing::info!(name, value, node = by, "LOCK.CONFIG SETALL on another node");
-                }
-                vec![OK_RESPONSE.to_vec()]
-            }
-            Err(why) => vec![why.into_bytes()],
-        }
-    }
 }
 
 impl PeerHandler for PeerConfig {
@@ -86,8 +65,18 @@ impl PeerHandler for PeerConfig {
             return None;
         }
         let text = |arg: &Vec<u8>| String::from_utf8(arg.clone()).ok();
-        let pairs: Option<Vec<_>> =
-            request.args.chunks(2).map(|pair| Some((text(&pair[0])?, text(pair.get(1)?)?))).collect();
-        Some(self.apply_peer_config(&pairs?, origin.node))
+        let pairs = request.args.chunks(2).map(|pair| Some((text(&pair[0])?, text(pair.get(1)?)?)));
+        let pairs: Vec<_> = pairs.collect::<Option<_>>()?;
+        let Some(apply) = self.apply.get() else { return Some(Vec::new()) };
+        if let Err(why) = apply(&pairs) {
+            return Some(vec![why.into_bytes()]);
+        }
+        let author = EventClient { session: 0, user: format!("(node {})", origin.node).as_bytes().into() };
+        for (name, value) in &pairs {
+            let audit_event = AuditEvent::Configured { name: name.clone(), value: value.clone() };
+            self.events.emit_audit_event(&audit_event, &author, self.clock.unix_ms());
+            tracing::info!(name, value, node = origin.node, "LOCK.CONFIG SETALL on another node");
+        }
+        Some(vec![OK_RESPONSE.to_vec()])
     }
 }

@@ -41,23 +41,15 @@ pub struct InheritedPositions {
 impl InheritedPositions {
     pub fn new(shared: &Shared) -> Arc<Self> {
         let Shared { clock, settings, shards, membership, rpc, .. } = shared.clone();
-        Arc::new(InheritedPositions {
-            positions: Mutex::default(),
-            has_entries: AtomicBool::new(false),
-            clock,
-            settings,
-            shards,
-            membership,
-            rpc,
-        })
+        let (positions, has_entries) = Default::default();
+        Arc::new(InheritedPositions { positions, has_entries, clock, settings, shards, membership, rpc })
     }
 
     fn insert_all(&self, waiters: &[WaiterPosition], until: MonotonicTime, now: MonotonicTime) {
         let mut positions = self.positions.lock();
         positions.retain(|_, (_, until)| now < *until);
-        for WaiterPosition { key, owner, position } in
-            waiters.iter().take(POSITIONS_MAX.saturating_sub(positions.len()))
-        {
+        let room = POSITIONS_MAX.saturating_sub(positions.len());
+        for WaiterPosition { key, owner, position } in waiters.iter().take(room) {
             positions.insert((key.clone(), owner.clone()), (*position, until));
         }
         self.has_entries.store(!positions.is_empty(), Ordering::Relaxed);
@@ -108,13 +100,8 @@ impl PeerHandler for InheritedPositions {
 
 fn encode(waiters: &[WaiterPosition]) -> Args {
     let fields = |WaiterPosition { key, owner, position }: &WaiterPosition| {
-        [
-            number_arg(key.db),
-            key.name.to_vec(),
-            owner.to_vec(),
-            number_arg(position.arrival_us),
-            number_arg(position.first_call.0),
-        ]
+        let [arrival, first_call] = [position.arrival_us, position.first_call.0].map(number_arg);
+        [number_arg(key.db), key.name.to_vec(), owner.to_vec(), arrival, first_call]
     };
     waiters.iter().flat_map(fields).collect()
 }
@@ -122,8 +109,8 @@ fn encode(waiters: &[WaiterPosition]) -> Args {
 fn decode(args: &[Vec<u8>]) -> Option<Vec<WaiterPosition>> {
     let waiter = |args: &[Vec<u8>]| {
         let [db, name, owner, arrival, first_call] = args else { return None };
-        let position =
-            QueuePosition { arrival_us: parse_number(arrival)?, first_call: CallId(parse_number(first_call)?) };
+        let (arrival_us, first_call) = (parse_number(arrival)?, CallId(parse_number(first_call)?));
+        let position = QueuePosition { arrival_us, first_call };
         Some(WaiterPosition { key: LockKey::new(parse_number(db)?, name), owner: owner[..].into(), position })
     };
     args.chunks(ARGS_PER_POSITION).map(waiter).collect()

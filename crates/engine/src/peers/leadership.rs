@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_store::Store;
+use lockgate_store::{Store, StoreError};
 use lockgate_upstream::router::Router;
 
 use super::cleanup::QueueCleanup;
@@ -22,7 +22,6 @@ const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// RPC: asks the leader to resign. Returns 1, or 0 if the peer is not the leader.
 const RESIGN: &str = "cede";
 
-/// This node's part in the leader election.
 pub struct Leadership {
     must_resign: AtomicBool,
     clock: Clock,
@@ -46,12 +45,11 @@ impl Leadership {
             let next_heartbeat = self.clock.now().plus_ms(self.membership.me().heartbeat_ms);
             // The first cleanup is due as soon as peer discovery completes.
             let discovery_complete_at = self.membership.roster().discovery_complete_at();
-            let deadlines =
-                [discovery_complete_at, Some(abstains_until)].into_iter().flatten().filter(|at| *at > self.clock.now());
-            let wake_at = deadlines.fold(next_heartbeat, MonotonicTime::min);
+            let deadlines = [discovery_complete_at, Some(abstains_until)].into_iter().flatten();
+            let wake_at = deadlines.filter(|at| *at > self.clock.now()).fold(next_heartbeat, MonotonicTime::min);
             tokio::select! {
                 biased;
-                () = self.membership.housekeeping_woken() => {}
+                () = self.membership.wake_housekeeping.notified() => {}
                 () = self.clock.sleep_until(wake_at) => {}
             }
             #[cfg(feature = "testing")]
@@ -72,29 +70,25 @@ impl Leadership {
     async fn update_leadership(&self, router: &Rc<Router>) {
         let begun = self.clock.now();
         let status = self.membership.leadership_status(begun);
-        let service = router.service_caller(router.default_db());
-        let should_acquire = status.has_peers
-            && (status.is_leader || !status.peer_is_leader)
-            && self.membership.roster().can_reach_peers(begun);
-        if should_acquire {
-            let lease_ms = self.membership.me().timeout_ms;
-            let until = match self.store.nodes().update_leader_lease(&service, &self.leader_value(), lease_ms).await {
-                // Counted from before the request, so that this node never leads beyond the upstream's lease.
-                Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
-                Err(error) => {
-                    tracing::debug!(%error, "could not determine whether this node is the leader");
-                    return;
-                }
-            };
-            if self.membership.roster().set_leader_until(until, self.clock.now()) {
-                match until {
-                    Some(_) => tracing::info!("this node is now the leader"),
-                    None => tracing::info!("this node is no longer the leader"),
-                }
-                self.membership.request_heartbeat();
+        if status.is_leader && !status.has_peers {
+            return self.resign_leadership(router).await;
+        }
+        let is_candidate = status.has_peers && (status.is_leader || !status.peer_is_leader);
+        if !is_candidate || !self.membership.roster().can_reach_peers(begun) {
+            return;
+        }
+        let lease_ms = self.membership.me().timeout_ms;
+        let until = match self.set_leader_lease(router, lease_ms).await {
+            // Counted from before the request, so that this node never leads beyond the upstream's lease.
+            Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
+            Err(error) => return tracing::debug!(%error, "could not determine whether this node is the leader"),
+        };
+        if self.membership.roster().set_leader_until(until, self.clock.now()) {
+            match until {
+                Some(_) => tracing::info!("this node is now the leader"),
+                None => tracing::info!("this node is no longer the leader"),
             }
-        } else if status.is_leader && !status.has_peers {
-            self.resign_leadership(router).await;
+            self.membership.request_heartbeat();
         }
     }
 
@@ -121,15 +115,15 @@ impl Leadership {
     pub async fn resign_leadership(&self, router: &Rc<Router>) {
         if self.membership.leadership_status(self.clock.now()).is_leader {
             self.membership.roster().set_leader_until(None, self.clock.now());
-            let service = router.service_caller(router.default_db());
-            if let Err(error) = self.store.nodes().update_leader_lease(&service, &self.leader_value(), 0).await {
+            if let Err(error) = self.set_leader_lease(router, 0).await {
                 tracing::debug!(%error, "could not step down as leader; the leader lease will expire");
             }
         }
     }
 
-    fn leader_value(&self) -> String {
-        format!("{}:{}", self.membership.me().id, self.membership.me().run_id)
+    async fn set_leader_lease(&self, router: &Rc<Router>, lease_ms: u64) -> Result<bool, StoreError> {
+        let value = format!("{}:{}", self.membership.me().id, self.membership.me().run_id);
+        self.store.nodes().update_leader_lease(&router.service_caller(router.default_db()), &value, lease_ms).await
     }
 
     /// Makes this node resign if it is the leader, and returns whether it is.
@@ -137,7 +131,7 @@ impl Leadership {
         let is_leader = self.membership.leadership_status(self.clock.now()).is_leader;
         if is_leader {
             self.must_resign.store(true, Ordering::SeqCst);
-            self.membership.wake_housekeeping();
+            self.membership.wake_housekeeping.notify_one();
         }
         is_leader
     }

@@ -7,12 +7,9 @@ use lockgate_core::domain::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::presence::{Load, LocalNode, Peer, encode_presence};
+use super::presence::{Load, LocalNode, NodeMessage, Peer, encode_presence};
 use super::roster::{Introduction, MessageAction, Roster};
-use super::signing::{Envelope, Recipient, SigningKey};
-
-/// The channel for announcements and heartbeats.
-pub const CHANNEL: &[u8] = b"lockgate:nodes";
+use super::signing::{Envelope, Recipient, SigningKey, VerifyError};
 
 /// The input for the housekeeping task's decisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,15 +20,17 @@ pub struct LeadershipStatus {
 }
 
 /// The nodes that share an upstream, as seen by this one.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Membership {
     me: LocalNode,
     roster: Mutex<Roster>,
     signing_key: SigningKey,
     last_sequence: AtomicU64,
-    wake_housekeeping: Arc<Notify>,
-    wake_watch: Notify,
-    leaving: Notify,
+    /// Notified when leadership or cleanup may need attention.
+    pub(super) wake_housekeeping: Arc<Notify>,
+    /// Notified when a heartbeat is requested, or locks come into use.
+    pub(crate) wake_watch: Notify,
+    pub(crate) leaving: Notify,
     is_leaving: AtomicBool,
     is_heartbeat_due: AtomicBool,
     is_in_use: AtomicBool,
@@ -40,18 +39,8 @@ pub struct Membership {
 impl Membership {
     pub(crate) fn new(me: LocalNode, signing_key: SigningKey) -> Self {
         let wake_housekeeping = Arc::<Notify>::default();
-        Membership {
-            roster: Mutex::new(Roster::new(me.clone(), wake_housekeeping.clone())),
-            me,
-            signing_key,
-            last_sequence: AtomicU64::new(0),
-            wake_housekeeping,
-            wake_watch: Notify::new(),
-            leaving: Notify::new(),
-            is_leaving: AtomicBool::new(false),
-            is_heartbeat_due: AtomicBool::new(false),
-            is_in_use: AtomicBool::new(false),
-        }
+        let roster = Mutex::new(Roster::new(me.clone(), wake_housekeeping.clone()));
+        Membership { me, roster, signing_key, wake_housekeeping, ..Membership::default() }
     }
 
     pub fn me(&self) -> &LocalNode {
@@ -82,7 +71,6 @@ impl Membership {
     /// The live peers, sorted by ID.
     pub(crate) fn peers(&self) -> Vec<(Arc<str>, Peer)> {
         let mut peers: Vec<_> = self.roster().peers().iter().map(|(id, peer)| (id.clone(), peer.clone())).collect();
-
         peers.sort_by(|a, b| a.0.cmp(&b.0));
         peers
     }
@@ -91,14 +79,12 @@ impl Membership {
         self.roster().peers().is_empty()
     }
 
-    /// Builds a signed broadcast. Messages must be published in the order of their creation.
-    /// `kind` is `alive` or `bye`.
+    /// Builds a signed `alive` or `bye` broadcast. Messages must be published in the order of their creation.
     pub(crate) fn presence_message(&self, kind: &str, load: Load, now: MonotonicTime) -> Vec<u8> {
         let is_leader = self.roster().is_leader(now);
         self.sign(None, &encode_presence(&self.me, kind, load, is_leader, false))
     }
 
-    /// Builds a signed introduction for one node.
     pub(crate) fn introduction_message(&self, recipient: &Introduction, load: Load, now: MonotonicTime) -> Vec<u8> {
         let is_leader = self.roster().is_leader(now);
         let to = Recipient { id: &recipient.to, subscription_id: recipient.subscription_id };
@@ -113,15 +99,9 @@ impl Membership {
 
     fn sign(&self, to: Option<Recipient<'_>>, body: &[u8]) -> Vec<u8> {
         let subscription_id = self.roster().subscription_id();
-        let number = self.last_sequence.fetch_add(1, Ordering::Relaxed) + 1;
-        self.signing_key.sign(&Envelope {
-            from: &self.me.id,
-            run_id: self.me.run_id,
-            subscription_id,
-            sequence: number,
-            to,
-            body,
-        })
+        let sequence = self.last_sequence.fetch_add(1, Ordering::Relaxed) + 1;
+        let LocalNode { id: from, run_id, .. } = &self.me;
+        self.signing_key.sign(&Envelope { from, run_id: *run_id, subscription_id, sequence, to, body })
     }
 
     /// Records that locks are used through this node, which enables the initial cleanup and change tracking.
@@ -153,13 +133,25 @@ impl Membership {
 
     /// Verifies and handles a message from one of the node channels.
     pub(crate) fn on_message<'a>(&self, message: &'a [u8], now: MonotonicTime) -> MessageAction<'a> {
-        match self.signing_key.verify(message) {
-            Ok(envelope) => self.roster().on_message(envelope, now),
-            Err(why) => {
-                self.roster().on_auth_failure(why, now);
-                MessageAction::None
-            }
+        // Decoded before the roster is locked: a response can be large, and lock calls read the roster.
+        let why = match self.signing_key.verify(message).map(NodeMessage::decode) {
+            Ok(message) => return self.roster().on_message(&message, now),
+            Err(why) => why,
+        };
+        let should_log = self.roster().record_auth_failure(now);
+        match why {
+            _ if !should_log => {}
+            VerifyError::InvalidMac => tracing::error!(
+                "ignoring a node message that is not signed with this node's nodes.secret; use the same nodes.secret \
+                 on all nodes (the default is derived from the upstream's password), and do not let clients publish \
+                 on lockgate:*"
+            ),
+            VerifyError::UnsupportedFormat(form) => tracing::error!(
+                form,
+                "a newer node uses an unsupported message format; run only consecutive Lockgate versions together"
+            ),
         }
+        MessageAction::None
     }
 
     pub(crate) fn leadership_status(&self, now: MonotonicTime) -> LeadershipStatus {
@@ -175,23 +167,5 @@ impl Membership {
     pub fn announce_shutdown(&self) {
         self.is_leaving.store(true, Ordering::SeqCst);
         self.leaving.notify_one();
-    }
-
-    pub(crate) async fn shutdown_announced(&self) {
-        self.leaving.notified().await;
-    }
-
-    /// Resolves when a heartbeat was requested, or locks have come into use.
-    pub(crate) async fn watch_woken(&self) {
-        self.wake_watch.notified().await;
-    }
-
-    pub(crate) fn wake_housekeeping(&self) {
-        self.wake_housekeeping.notify_one();
-    }
-
-    /// Resolves when leadership or cleanup may need attention.
-    pub(crate) async fn housekeeping_woken(&self) {
-        self.wake_housekeeping.notified().await;
     }
 }

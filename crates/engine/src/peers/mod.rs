@@ -4,7 +4,6 @@ mod cleanup;
 mod configure;
 mod inherited_positions;
 mod leadership;
-mod lost_nodes;
 mod membership;
 mod presence;
 mod roster;
@@ -16,9 +15,11 @@ pub use cleanup::QueueCleanup;
 pub use configure::PeerConfig;
 pub use inherited_positions::InheritedPositions;
 pub use leadership::Leadership;
-pub use membership::{CHANNEL, Membership};
+pub use membership::Membership;
 pub use presence::{FORMAT, Load, LocalNode, Peer};
 pub use roster::{Introduction, MessageAction};
-pub use rpc::{PeerRpc, RESPONSE_TIMEOUT, RpcResponses, channel_of};
+pub use rpc::{PeerRpc, RESPONSE_TIMEOUT, RpcResponses};
 pub use signing::SigningKey;
-pub use wire::{Args, Origin, PeerHandler, RESPONSE_BYTES_MAX, Request, RpcMessage, number_arg, parse_number};
+pub use wire::{
+    Args, Origin, PeerHandler, RESPONSE_BYTES_MAX, Request, RpcMessage, number_arg, parse_number, take_bytes,
+};

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_resp::protocol::args::args;
 
 use super::signing::Envelope;
-use super::wire::parse_number;
+use super::wire::{encode_fields, parse_number};
 
 /// The version of the shared upstream data and node messages that this release writes.
 pub const FORMAT: u64 = 1;
@@ -18,13 +18,11 @@ pub const READABLE_FORMAT_MAX: u64 = 1;
 /// Text fields of an announcement are truncated to this many bytes.
 const TEXT_BYTES_MAX: usize = 256;
 
-/// This node's identity and timing settings.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct LocalNode {
     pub id: Arc<str>,
     /// Distinguishes restarts under the same ID. Increases with each restart.
     pub run_id: u64,
-    /// Unix time in ms.
     pub started_at_ms: u64,
     /// The address that clients connect to.
     pub address: Arc<str>,
@@ -36,7 +34,6 @@ pub struct LocalNode {
 /// The current figures that a node includes in each announcement.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Waiting calls.
     pub waiters: u64,
     /// Renewed (KEEPALIVE and EPHEMERAL) locks.
     pub locks: u64,
@@ -48,16 +45,14 @@ pub struct Load {
     pub event_mask: u8,
 }
 
-/// Another node.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Peer {
     pub run_id: u64,
     /// The peer's current subscription, which messages to it must quote.
     pub subscription_id: u64,
-    /// The sequence number of the peer's last message.
     pub last_sequence: u64,
     /// The peer has addressed this node's current subscription, so its later messages cannot be replays.
-    is_introduced: bool,
+    pub is_introduced: bool,
     pub version: Arc<str>,
     pub format: u64,
     pub started_at_ms: u64,
@@ -75,69 +70,45 @@ impl Peer {
     pub fn is_fresh_message(&self, message: &Envelope<'_>) -> bool {
         self.is_introduced && self.run_id == message.run_id && self.last_sequence < message.sequence
     }
-
-    /// Whether the message is from the peer's known run, but not newer than the last one.
-    pub fn is_replayed_message(&self, message: &Envelope<'_>) -> bool {
-        self.run_id == message.run_id && message.sequence <= self.last_sequence
-    }
-
-    /// Rejects the peer's messages until it introduces itself again.
-    pub fn require_introduction(&mut self) {
-        self.is_introduced = false;
-    }
-
-    /// Records an accepted message as a sign of life.
-    pub fn record_message(&mut self, message: &Envelope<'_>, now: MonotonicTime) {
-        (self.last_sequence, self.last_seen) = (message.sequence, now);
-    }
 }
 
-/// Encodes this node's announcement.
 pub fn encode_presence(me: &LocalNode, kind: &str, load: Load, is_leader: bool, knows_recipient: bool) -> Vec<u8> {
     let flag = |condition: bool| if condition { "1" } else { "0" };
     let Load { waiters, locks, fence_offset_us, fence, event_mask } = load;
     let numbers =
         [FORMAT, READABLE_FORMAT_MAX, me.started_at_ms, waiters, locks, fence_offset_us, fence, event_mask.into()];
     let [format, reads, started, waiters, locks, ahead, fence, event_mask] = numbers.map(|number| number.to_string());
-    let mut out = Vec::new();
     #[rustfmt::skip]
-    encode_command(&[
+    let fields = [
         kind, "format", &format, "reads", &reads, "version", env!("CARGO_PKG_VERSION"), "started", &started,
         "address", &me.address, "waiters", &waiters, "locks", &locks, "leads", flag(is_leader), "ahead", &ahead,
         "fence", &fence, "knows", flag(knows_recipient), "listens", &event_mask,
-    ], &mut out);
-    out
+    ];
+    encode_fields(&fields)
 }
 
-/// A decoded announcement: its kind, then name-value pairs. Unknown names are from newer versions and are ignored.
-pub struct Announcement<'a> {
+/// A verified message. An announcement consists of its kind and name-value pairs. Unknown names are from newer versions and are ignored.
+pub struct NodeMessage<'a> {
+    pub envelope: Envelope<'a>,
     pub kind: &'a [u8],
     values: HashMap<&'a [u8], &'a [u8]>,
 }
 
-impl<'a> Announcement<'a> {
-    pub fn decode(body: &'a [u8]) -> Self {
-        let mut fields = args(body);
-        let (kind, mut values) = (fields.next().unwrap_or_default(), HashMap::new());
-        while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
-            values.insert(name, value);
-        }
-        Announcement { kind, values }
+impl<'a> NodeMessage<'a> {
+    pub fn decode(envelope: Envelope<'a>) -> Self {
+        let mut fields = args(envelope.body);
+        let kind = fields.next().unwrap_or_default();
+        let values = std::iter::from_fn(|| fields.next().zip(fields.next())).collect();
+        NodeMessage { envelope, kind, values }
     }
 
     pub fn knows_recipient(&self) -> bool {
         self.number("knows") == 1
     }
 
-    /// The address that the sender's clients connect to.
-    pub fn address(&self) -> Arc<str> {
-        self.text("address").unwrap_or_default()
-    }
-
-    fn text(&self, name: &str) -> Option<Arc<str>> {
-        let bytes = self.values.get(name.as_bytes())?;
-        let text = String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES_MAX)]);
-        Some(text.chars().filter(|character| !character.is_control()).collect::<String>().into())
+    pub fn text(&self, name: &str) -> Arc<str> {
+        let bytes = self.values.get(name.as_bytes()).copied().unwrap_or_default();
+        String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES_MAX)]).replace(char::is_control, "").into()
     }
 
     fn number(&self, name: &str) -> u64 {
@@ -145,18 +116,17 @@ impl<'a> Announcement<'a> {
     }
 
     /// Builds the sender's peer record. `before` is the previous record of the same run.
-    pub fn to_peer(&self, message: &Envelope<'_>, now: MonotonicTime, before: Option<&Peer>) -> Peer {
-        let format = self.number("format");
-        let is_leader = self.number("leads") == 1;
+    pub fn to_peer(&self, now: MonotonicTime, before: Option<&Peer>) -> Peer {
+        let (message, format, is_leader) = (&self.envelope, self.number("format"), self.number("leads") == 1);
         Peer {
             run_id: message.run_id,
             subscription_id: message.subscription_id,
             last_sequence: message.sequence,
             is_introduced: true,
-            version: self.text("version").unwrap_or_default(),
+            version: self.text("version"),
             format,
             started_at_ms: self.number("started"),
-            address: self.address(),
+            address: self.text("address"),
             load: Load {
                 waiters: self.number("waiters"),
                 locks: self.number("locks"),

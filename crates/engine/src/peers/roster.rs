@@ -5,16 +5,14 @@
 //! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
 //! replayed message cannot revive a dead node, remove a live one or repeat a request.
 
-use std::collections::BTreeSet;
-use std::collections::hash_map::Entry;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use lockgate_core::domain::{FastMap, MonotonicTime};
 use tokio::sync::Notify;
 
-use super::lost_nodes::LostNodes;
-use super::presence::{Announcement, LocalNode, Peer};
-use super::signing::{Envelope, VerifyError};
+use super::presence::{Load, LocalNode, NodeMessage, Peer};
+use super::signing::Envelope;
 
 /// Most peers. Further nodes are ignored.
 pub const NODES_MAX: usize = 256;
@@ -22,9 +20,11 @@ pub const NODES_MAX: usize = 256;
 const NAME_MAX: usize = 256;
 /// Least time between log lines about messages with an invalid MAC, in ms.
 const AUTH_FAILURE_LOG_INTERVAL_MS: u64 = 60_000;
+/// How long a dead node counts for the metric `lockgate_nodes_lost`. A replacement usually has another ID, so most never return.
+const LOST_FOR_MS: u64 = 30 * 60 * 1000;
 
 /// This node's view of its peers and of the leader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Roster {
     me: LocalNode,
     /// Notified when a peer joins or leaves.
@@ -33,7 +33,8 @@ pub struct Roster {
     /// The last sequence number of each departed peer, by ID and run ID, to reject replays. When the map is full, it is cleared and
     /// `subscription_id` changes, which invalidates all earlier messages.
     departed: FastMap<(Arc<str>, u64), u64>,
-    lost: LostNodes,
+    /// The peers that were declared dead, and when. Oldest first, and at most `NODES_MAX`.
+    lost: VecDeque<(Arc<str>, MonotonicTime)>,
     /// Identifies the current subscription, and only increases. An introduction must quote it.
     subscription_id: u64,
     /// The start of the current uninterrupted subscription.
@@ -58,19 +59,13 @@ pub struct Roster {
 #[derive(Debug, PartialEq, Eq)]
 pub enum MessageAction<'a> {
     None,
-    /// Send an introduction to the sender.
     Introduce(Introduction),
-    /// Handle an RPC request or response from a live peer.
-    Rpc {
-        from: &'a str,
-        body: &'a [u8],
-    },
+    Rpc { from: &'a str, body: &'a [u8] },
 }
 
 /// The recipient of an introduction.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Introduction {
-    /// The recipient's node ID.
     pub to: Arc<str>,
     /// The subscription ID that the recipient announced.
     pub subscription_id: u64,
@@ -80,22 +75,7 @@ pub struct Introduction {
 
 impl Roster {
     pub fn new(me: LocalNode, changed: Arc<Notify>) -> Self {
-        Roster {
-            peers: FastMap::default(),
-            departed: FastMap::default(),
-            lost: LostNodes::default(),
-            subscription_id: me.run_id,
-            subscribed_since: None,
-            introduction_window: (MonotonicTime::default(), 0),
-            last_auth_failure: None,
-            last_echo: None,
-            must_announce: false,
-            leadership: None,
-            has_orphans: false,
-            reported_duplicate_run_id: 0,
-            me,
-            changed,
-        }
+        Roster { subscription_id: me.run_id, me, changed, ..Roster::default() }
     }
 
     pub fn peers(&self) -> &FastMap<Arc<str>, Peer> {
@@ -111,138 +91,104 @@ impl Roster {
         std::mem::take(&mut self.has_orphans)
     }
 
-    /// Handles a verified message from one of the node channels.
-    pub fn on_message<'a>(&mut self, envelope: Envelope<'a>, now: MonotonicTime) -> MessageAction<'a> {
+    pub fn on_message<'a>(&mut self, message: &NodeMessage<'a>, now: MonotonicTime) -> MessageAction<'a> {
+        let envelope = &message.envelope;
         let is_name = envelope.from.len() <= NAME_MAX && !envelope.from.contains(char::is_control);
         let is_for_me = envelope.to.is_none_or(|to| *to.id == *self.me.id);
-        if !is_name || !is_for_me {
-            return MessageAction::None;
-        }
-        let announcement = Announcement::decode(envelope.body);
-        if *envelope.from == *self.me.id {
-            return self.on_own_id(&envelope, &announcement, now);
-        }
-        match (envelope.to, announcement.kind) {
-            (None, b"alive") => self.on_heartbeat(&envelope, &announcement, now),
-            (None, b"bye") => self.on_goodbye(&envelope),
-            (Some(_), b"meet") => self.on_introduction(&envelope, &announcement, now),
+        let introduction = match (envelope.to, message.kind) {
+            _ if !is_name || !is_for_me => None,
+            _ if *envelope.from == *self.me.id => self.on_own_id(message, now),
+            (None, b"alive") => self.on_heartbeat(message, now),
+            (None, b"bye") => {
+                self.on_goodbye(envelope);
+                None
+            }
+            (Some(_), b"meet") => self.on_introduction(message, now),
             (Some(_), _) => match self.peers.get_mut(envelope.from) {
-                Some(peer) if peer.is_fresh_message(&envelope) => {
-                    peer.record_message(&envelope, now);
-                    MessageAction::Rpc { from: envelope.from, body: envelope.body }
+                Some(peer) if peer.is_fresh_message(envelope) => {
+                    (peer.last_sequence, peer.last_seen) = (envelope.sequence, now);
+                    return MessageAction::Rpc { from: envelope.from, body: envelope.body };
                 }
                 // The sender has not been introduced yet, or the message is a replay.
-                _ => MessageAction::None,
+                _ => None,
             },
-            (None, _) => MessageAction::None,
-        }
+            (None, _) => None,
+        };
+        introduction.filter(|_| self.count_introduction(now)).map_or(MessageAction::None, MessageAction::Introduce)
     }
 
-    fn on_heartbeat<'a>(
-        &mut self,
-        envelope: &Envelope<'a>,
-        announcement: &Announcement<'_>,
-        now: MonotonicTime,
-    ) -> MessageAction<'a> {
+    fn on_heartbeat(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<Introduction> {
+        let envelope = &message.envelope;
         let Some(known) = self.peers.get_mut(envelope.from).filter(|peer| peer.run_id >= envelope.run_id) else {
-            return self.plan_introduction(envelope, false, now);
+            return Some(introduce(envelope, false));
         };
         if known.is_fresh_message(envelope) {
             let has_resubscribed = known.subscription_id != envelope.subscription_id;
-            *known = announcement.to_peer(envelope, now, Some(known));
+            *known = message.to_peer(now, Some(known));
             // A peer that has resubscribed needs a new introduction from every node.
-            return if has_resubscribed { self.plan_introduction(envelope, true, now) } else { MessageAction::None };
+            return has_resubscribed.then(|| introduce(envelope, true));
         }
-        let needs_introduction = known.run_id == envelope.run_id && known.last_sequence < envelope.sequence;
-        if needs_introduction { self.plan_introduction(envelope, false, now) } else { MessageAction::None }
+        (known.run_id == envelope.run_id && known.last_sequence < envelope.sequence).then(|| introduce(envelope, false))
     }
 
-    fn on_goodbye<'a>(&mut self, envelope: &Envelope<'a>) -> MessageAction<'a> {
+    fn on_goodbye(&mut self, envelope: &Envelope<'_>) {
         if let Some(peer) = self.peers.get(envelope.from).filter(|peer| peer.is_fresh_message(envelope)) {
             tracing::info!(node = %envelope.from, "a node has left");
             // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
             self.has_orphans |= peer.load.waiters > 0;
             self.remove_peer(envelope.from);
-            self.changed.notify_one();
         }
-        MessageAction::None
     }
 
-    /// Handles an introduction. If it addresses the current subscription, its sender counts as alive.
-    fn on_introduction<'a>(
-        &mut self,
-        envelope: &Envelope<'a>,
-        announcement: &Announcement<'_>,
-        now: MonotonicTime,
-    ) -> MessageAction<'a> {
+    /// If the introduction addresses the current subscription, its sender counts as alive.
+    fn on_introduction(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<Introduction> {
+        let (envelope, is_full) = (&message.envelope, self.peers.len() >= NODES_MAX);
         if self.is_replay(envelope) {
-            return MessageAction::None;
+            return None;
         }
-        let is_full = self.peers.len() >= NODES_MAX;
-        match self.peers.entry(envelope.from.into()) {
+        match self.peers.get_mut(envelope.from) {
             // The message is from an earlier run of the peer, or a replay.
-            Entry::Occupied(known) if known.get().run_id > envelope.run_id => return MessageAction::None,
-            Entry::Occupied(known) if known.get().is_replayed_message(envelope) => return MessageAction::None,
-            Entry::Occupied(mut known) => {
-                let before = Some(known.get()).filter(|peer| peer.run_id == envelope.run_id);
-                let peer = announcement.to_peer(envelope, now, before);
-                known.insert(peer);
-            }
-            Entry::Vacant(_) if is_full => return MessageAction::None,
-            Entry::Vacant(place) => {
-                let peer = announcement.to_peer(envelope, now, None);
+            Some(known) if (envelope.run_id, envelope.sequence) <= (known.run_id, known.last_sequence) => return None,
+            Some(known) => *known = message.to_peer(now, Some(&*known).filter(|peer| peer.run_id == envelope.run_id)),
+            None if is_full => return None,
+            None => {
+                let peer = message.to_peer(now, None);
                 log_new_peer(envelope.from, &peer);
-                place.insert(peer);
-                self.lost.remove(envelope.from);
+                self.peers.insert(envelope.from.into(), peer);
+                self.lost.retain(|(id, _)| **id != *envelope.from);
                 self.changed.notify_one();
             }
         }
-        if announcement.knows_recipient() { MessageAction::None } else { self.plan_introduction(envelope, true, now) }
+        (!message.knows_recipient()).then(|| introduce(envelope, true))
     }
 
-    fn on_own_id<'a>(
-        &mut self,
-        envelope: &Envelope<'a>,
-        announcement: &Announcement<'_>,
-        now: MonotonicTime,
-    ) -> MessageAction<'a> {
+    fn on_own_id(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<Introduction> {
+        let envelope = &message.envelope;
         if envelope.run_id == self.me.run_id {
             if envelope.subscription_id == self.subscription_id {
-                self.last_echo = Some(now);
-                self.must_announce = false;
+                (self.last_echo, self.must_announce) = (Some(now), false);
             }
-            return MessageAction::None;
+            return None;
         }
-        if announcement.kind != b"meet" || self.is_replay(envelope) {
+        if message.kind != b"meet" || self.is_replay(envelope) {
             // Challenge the sender: a live node with the same ID will reply, but a replay of an earlier run will not.
-            return self.plan_introduction(envelope, false, now);
+            return Some(introduce(envelope, false));
         }
         if std::mem::replace(&mut self.reported_duplicate_run_id, envelope.run_id) != envelope.run_id {
             tracing::error!(
-                id = %self.me.id, address = %announcement.address(),
+                id = %self.me.id, address = %message.text("address"),
                 "another node has the same ID; make nodes.id unique, or remove it"
             );
         }
-        if announcement.knows_recipient() { MessageAction::None } else { self.plan_introduction(envelope, true, now) }
+        (!message.knows_recipient()).then(|| introduce(envelope, true))
     }
 
-    /// Records and logs a message that failed verification, from a client or from a node with another secret.
-    pub fn on_auth_failure(&mut self, why: VerifyError, now: MonotonicTime) {
+    /// Records a message that failed verification, from a client or from a node with another secret. Returns whether to log it.
+    pub fn record_auth_failure(&mut self, now: MonotonicTime) -> bool {
         let logged_at = self.last_auth_failure.map(|(_, logged_at)| logged_at);
-        let should_log = logged_at.is_none_or(|logged_at| logged_at.plus_ms(AUTH_FAILURE_LOG_INTERVAL_MS) <= now);
-        self.last_auth_failure = Some((now, logged_at.filter(|_| !should_log).unwrap_or(now)));
-        match why {
-            _ if !should_log => {}
-            VerifyError::InvalidMac => tracing::error!(
-                "ignoring a node message that is not signed with this node's nodes.secret; use the same nodes.secret \
-                 on all nodes (the default is derived from the upstream's password), and do not let clients publish \
-                 on lockgate:*"
-            ),
-            VerifyError::UnsupportedFormat(form) => tracing::error!(
-                form,
-                "a newer node uses an unsupported message format; run only consecutive Lockgate versions together"
-            ),
-        }
+        let recently_logged_at = logged_at.filter(|at| now < at.plus_ms(AUTH_FAILURE_LOG_INTERVAL_MS));
+        self.last_auth_failure = Some((now, recently_logged_at.unwrap_or(now)));
+        recently_logged_at.is_none()
     }
 
     /// Starts a new subscription ID, which invalidates messages addressed to the old one. `now_us` is Unix time in µs.
@@ -250,37 +196,34 @@ impl Roster {
         self.subscription_id = now_us.max(self.subscription_id + 1);
         self.last_echo = None;
         self.must_announce = true;
-        self.peers.values_mut().for_each(Peer::require_introduction);
+        self.peers.values_mut().for_each(|peer| peer.is_introduced = false);
     }
 
     /// Declares dead the peers that had been silent for the node timeout at `sent_at`, and returns whether there were any. `sent_at` is the
     /// send time of a request that the upstream has answered, so all earlier messages have been read, even if this node was paused.
     pub fn remove_dead_peers(&mut self, sent_at: MonotonicTime) -> bool {
-        let Some(since) = self.subscribed_since else { return false };
-        let timeout_ms = self.me.timeout_ms;
-        let dead: Vec<Arc<str>> = self
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.last_seen.max(since).plus_ms(timeout_ms) <= sent_at)
-            .map(|(id, _)| id.clone())
-            .collect();
+        let is_dead = |(_, peer): &(_, &Peer)| self.timeout_of(peer).is_some_and(|at| at <= sent_at);
+        let dead: Vec<Arc<str>> = self.peers.iter().filter(is_dead).map(|(id, _)| Arc::clone(id)).collect();
         for id in &dead {
+            let timeout_ms = self.me.timeout_ms;
             tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
             self.remove_peer(id);
-            self.lost.insert(id.clone(), sent_at);
-        }
-        if !dead.is_empty() {
-            self.has_orphans = true;
-            self.must_announce = true;
-            self.changed.notify_one();
+            if self.lost.len() == NODES_MAX {
+                self.lost.pop_front();
+            }
+            self.lost.push_back((id.clone(), sent_at));
+            (self.has_orphans, self.must_announce) = (true, true);
         }
         !dead.is_empty()
     }
 
-    /// The earliest time at which a peer times out if it stays silent.
+    /// When `peer` times out if it stays silent. `None` while failure detection is suspended.
+    fn timeout_of(&self, peer: &Peer) -> Option<MonotonicTime> {
+        Some(peer.last_seen.max(self.subscribed_since?).plus_ms(self.me.timeout_ms))
+    }
+
     pub fn next_peer_timeout(&self) -> Option<MonotonicTime> {
-        let since = self.subscribed_since?;
-        self.peers.values().map(|peer| peer.last_seen.max(since).plus_ms(self.me.timeout_ms)).min()
+        self.peers.values().filter_map(|peer| self.timeout_of(peer)).min()
     }
 
     /// The current leader. If two nodes briefly both claim leadership, the later one wins. A lone node leads without the lock.
@@ -300,14 +243,14 @@ impl Roster {
         had != self.leadership.is_some()
     }
 
-    /// The largest lead of any peer's fences over the upstream's clock, in µs.
-    pub fn max_fence_offset_us(&self) -> u64 {
-        self.peers.values().map(|peer| peer.load.fence_offset_us).max().unwrap_or(0)
-    }
-
-    /// The highest fence that any peer has seen.
-    pub fn max_fence(&self) -> u64 {
-        self.peers.values().map(|peer| peer.load.fence).max().unwrap_or(0)
+    /// The highest fence and fence offset of any peer, and all event kinds that their clients subscribe to.
+    pub fn combined_load(&self) -> Load {
+        self.peers.values().fold(Load::default(), |all, Peer { load, .. }| Load {
+            fence_offset_us: all.fence_offset_us.max(load.fence_offset_us),
+            fence: all.fence.max(load.fence),
+            event_mask: all.event_mask | load.event_mask,
+            ..all
+        })
     }
 
     /// Starts failure detection once the subscription is confirmed.
@@ -323,21 +266,11 @@ impl Roster {
 
     /// How many nodes recently missed their heartbeats and have not returned. A node that shuts down is not one of them.
     pub fn lost_count(&self, now: MonotonicTime) -> usize {
-        self.lost.count(now)
-    }
-
-    /// The bit mask of event kinds that the peers' clients subscribe to.
-    pub fn subscribed_event_mask(&self) -> u8 {
-        self.peers.values().fold(0, |mask, peer| mask | peer.load.event_mask)
+        self.lost.iter().filter(|(_, since)| now < since.plus_ms(LOST_FOR_MS)).count()
     }
 
     pub fn started_after_this_node(&self, id: &str) -> bool {
         self.peers.get(id).is_some_and(|peer| peer.started_at_ms >= self.me.started_at_ms)
-    }
-
-    /// The IDs of the live peers.
-    pub fn names(&self) -> BTreeSet<Arc<str>> {
-        self.peers.keys().cloned().collect()
     }
 
     /// Whether this node must announce itself even if it is alone. After lost messages, two nodes may have declared each other dead, and
@@ -359,8 +292,7 @@ impl Roster {
 
     /// Whether the peer list is complete: the subscription has lasted a node timeout, and no message has recently failed verification.
     pub fn knows_all_peers(&self, now: MonotonicTime) -> bool {
-        let has_auth_failures =
-            self.last_auth_failure.is_some_and(|(heard, _)| now < heard.plus_ms(self.me.timeout_ms));
+        let has_auth_failures = self.last_auth_failure.is_some_and(|(at, _)| now < at.plus_ms(self.me.timeout_ms));
         self.discovery_complete_at().is_some_and(|at| at <= now) && self.can_reach_peers(now) && !has_auth_failures
     }
 
@@ -375,8 +307,7 @@ impl Roster {
 
     /// A lone node sends no heartbeats, so its last echo stays valid. With peers, the echo must be recent.
     pub fn can_reach_peers(&self, now: MonotonicTime) -> bool {
-        let is_current =
-            |last_echo: MonotonicTime| self.peers.is_empty() || now < last_echo.plus_ms(self.me.timeout_ms);
+        let is_current = |echo: MonotonicTime| self.peers.is_empty() || now < echo.plus_ms(self.me.timeout_ms);
         self.subscribed_since.is_some() && self.last_echo.is_some_and(is_current)
     }
 
@@ -388,6 +319,7 @@ impl Roster {
             self.subscription_id += 1;
         }
         self.departed.insert((id, peer.run_id), peer.last_sequence);
+        self.changed.notify_one();
     }
 
     /// Whether the message addresses another subscription, or predates its sender's departure.
@@ -397,26 +329,18 @@ impl Roster {
             || last.is_some_and(|last| envelope.sequence <= *last)
     }
 
-    /// Requests an introduction to the sender, at most `NODES_MAX` times per heartbeat.
-    fn plan_introduction<'a>(
-        &mut self,
-        envelope: &Envelope<'a>,
-        knows_recipient: bool,
-        now: MonotonicTime,
-    ) -> MessageAction<'a> {
+    /// Returns whether the limit of `NODES_MAX` introductions per heartbeat allows this one.
+    fn count_introduction(&mut self, now: MonotonicTime) -> bool {
         if self.introduction_window.0.plus_ms(self.me.heartbeat_ms) <= now {
             self.introduction_window = (now, 0);
         }
         self.introduction_window.1 += 1;
-        match self.introduction_window.1 <= NODES_MAX {
-            true => MessageAction::Introduce(Introduction {
-                to: envelope.from.into(),
-                subscription_id: envelope.subscription_id,
-                knows_recipient,
-            }),
-            false => MessageAction::None,
-        }
+        self.introduction_window.1 <= NODES_MAX
     }
+}
+
+fn introduce(to: &Envelope<'_>, knows_recipient: bool) -> Introduction {
+    Introduction { to: to.from.into(), subscription_id: to.subscription_id, knows_recipient }
 }
 
 fn log_new_peer(node: &str, peer: &Peer) {
@@ -435,7 +359,6 @@ fn log_new_peer(node: &str, peer: &Peer) {
 mod tests {
     use super::*;
     use crate::peers::membership::Membership;
-    use crate::peers::presence::Load;
     use crate::peers::signing::{Recipient, SigningKey};
     use lockgate_resp::protocol::args::encode_command;
 

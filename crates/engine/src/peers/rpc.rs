@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 use super::membership::Membership;
 use super::wire::{Args, Request, encode_response, parse_number};
@@ -16,18 +15,11 @@ use crate::clock::Clock;
 /// The default time to wait for responses.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
-const CHANNEL_PREFIX: &str = "lockgate:node:";
 /// Most requests in flight. Further ones are not sent, and all their peers count as silent.
 const PENDING_REQUESTS_MAX: usize = 1024;
 /// Most queued outgoing messages. Further ones are dropped.
 const OUTBOX_MAX: usize = 8192;
 
-/// The channel on which `node` receives RPC messages.
-pub fn channel_of(node: &str) -> Vec<u8> {
-    [CHANNEL_PREFIX.as_bytes(), node.as_bytes()].concat()
-}
-
-/// The result of a request to several peers.
 #[derive(Debug, Default)]
 pub struct RpcResponses {
     /// Each responding peer's ID and response.
@@ -47,30 +39,12 @@ impl RpcResponses {
 pub struct PeerRpc {
     clock: Clock,
     membership: Arc<Membership>,
-    state: Mutex<RpcState>,
-    /// Wakes the watch link when there is something to send.
-    notify: Notify,
+    /// Unsigned messages and their recipients.
+    outbox: Mutex<VecDeque<(Arc<str>, Vec<u8>)>>,
+    /// The responses so far by request ID, and the caller to notify after the last one.
+    pending: Mutex<HashMap<u64, (RpcResponses, Arc<Notify>)>>,
+    pub message_queued: Notify,
     last_request_id: AtomicU64,
-}
-
-#[derive(Debug, Default)]
-struct RpcState {
-    outbox: VecDeque<OutgoingMessage>,
-    pending: HashMap<u64, PendingRequest>,
-}
-
-/// An unsigned message for one peer.
-#[derive(Debug, PartialEq, Eq)]
-pub struct OutgoingMessage {
-    pub to: Arc<str>,
-    pub body: Vec<u8>,
-}
-
-#[derive(Debug)]
-struct PendingRequest {
-    missing: Vec<Arc<str>>,
-    received: Vec<(Arc<str>, Args)>,
-    notify: Arc<Notify>,
 }
 
 /// Removes the pending request when dropped.
@@ -81,7 +55,7 @@ struct PendingRequestGuard<'a> {
 
 impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
-        self.rpc.state.lock().pending.remove(&self.request_id);
+        self.rpc.pending.lock().remove(&self.request_id);
     }
 }
 
@@ -89,7 +63,8 @@ impl PeerRpc {
     pub fn new(clock: Clock, membership: Arc<Membership>) -> Self {
         // IDs start at the run ID, so that a response to an earlier run of this node matches no request.
         let last_request_id = AtomicU64::new(membership.me().run_id);
-        PeerRpc { clock, membership, state: Mutex::default(), notify: Notify::new(), last_request_id }
+        let (outbox, pending, message_queued) = Default::default();
+        PeerRpc { clock, membership, outbox, pending, message_queued, last_request_id }
     }
 
     /// Sends `request` to all peers. Unreachable or incompatible peers are reported as silent.
@@ -122,86 +97,59 @@ impl PeerRpc {
 
     /// Sends `request` to `nodes`. Resolves when all have responded, or after `timeout`.
     pub async fn call(&self, timeout: Duration, nodes: Vec<Arc<str>>, request: &Request) -> RpcResponses {
-        let until = Instant::now() + timeout;
-        let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let notify = Arc::new(Notify::new());
+        let (request_id, notify) = (self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1, Arc::new(Notify::new()));
+        let all_silent = RpcResponses { received: Vec::new(), silent: nodes.clone() };
+        match self.pending.lock() {
+            pending if pending.len() >= PENDING_REQUESTS_MAX => return all_silent,
+            mut pending => pending.insert(request_id, (all_silent, notify.clone())),
+        };
         let _guard = PendingRequestGuard { rpc: self, request_id };
-        {
-            let mut state = self.state.lock();
-            if state.pending.len() >= PENDING_REQUESTS_MAX || state.outbox.len() + nodes.len() > OUTBOX_MAX {
-                return RpcResponses { received: Vec::new(), silent: nodes };
-            }
-            let body = request.encode(request_id);
-            for node in &nodes {
-                state.outbox.push_back(OutgoingMessage { to: node.clone(), body: body.clone() });
-            }
-            state
-                .pending
-                .insert(request_id, PendingRequest { missing: nodes, received: Vec::new(), notify: notify.clone() });
+        if self.send(nodes, request.encode(request_id)) {
+            let _ = tokio::time::timeout(timeout, notify.notified()).await;
         }
-        self.notify.notify_one();
-        loop {
-            let timed_out = tokio::time::timeout_at(until, notify.notified()).await.is_err();
-            let mut state = self.state.lock();
-            let Some(pending) = state.pending.get_mut(&request_id) else { return RpcResponses::default() };
-            if timed_out || pending.missing.is_empty() {
-                return RpcResponses {
-                    received: std::mem::take(&mut pending.received),
-                    silent: std::mem::take(&mut pending.missing),
-                };
-            }
-        }
+        let finished = self.pending.lock().remove(&request_id);
+        finished.map(|(responses, _)| responses).unwrap_or_default()
     }
 
-    /// Sends all peers a request that has no response. It is dropped if the outbox is full.
+    /// Sends all peers a request that has no response.
     pub fn broadcast(&self, request: &Request) {
-        let (nodes, _) = self.partition_peers(&[]);
         let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut state = self.state.lock();
-        if state.outbox.len() + nodes.len() > OUTBOX_MAX {
-            return;
+        self.send(self.partition_peers(&[]).0, request.encode(request_id));
+    }
+
+    pub fn respond(&self, to: &str, request_id: u64, fields: &[Vec<u8>]) {
+        self.send(vec![to.into()], encode_response(request_id, fields));
+    }
+
+    /// Queues `body` for all of `nodes`, or for none if the outbox has no room. Returns whether it had.
+    fn send(&self, nodes: Vec<Arc<str>>, body: Vec<u8>) -> bool {
+        let (count, mut outbox) = (nodes.len(), self.outbox.lock());
+        if outbox.len() + count > OUTBOX_MAX {
+            return false;
         }
-        let body = request.encode(request_id);
-        state.outbox.extend(nodes.into_iter().map(|to| OutgoingMessage { to, body: body.clone() }));
-        drop(state);
-        self.notify.notify_one();
+        outbox.extend(nodes.into_iter().zip(std::iter::repeat_n(body, count)));
+        drop(outbox);
+        self.message_queued.notify_one();
+        true
     }
 
     /// Delivers a response to its pending request, or drops it if there is none.
     pub fn on_response(&self, from: &str, request_id: u64, fields: Args) {
-        let mut state = self.state.lock();
-        let Some(pending) = state.pending.get_mut(&request_id) else { return };
-        let Some(at) = pending.missing.iter().position(|node| **node == *from) else { return };
-        let node = pending.missing.swap_remove(at);
-        pending.received.push((node, fields));
-        if pending.missing.is_empty() {
-            pending.notify.notify_one();
+        let mut pending = self.pending.lock();
+        let Some((RpcResponses { received, silent }, notify)) = pending.get_mut(&request_id) else { return };
+        let Some(at) = silent.iter().position(|node| **node == *from) else { return };
+        received.push((silent.swap_remove(at), fields));
+        if silent.is_empty() {
+            notify.notify_one();
         }
     }
 
-    /// Queues a response for the peer `to`.
-    pub fn respond(&self, to: &str, request_id: u64, fields: &[Vec<u8>]) {
-        let body = encode_response(request_id, fields);
-        let mut state = self.state.lock();
-        if state.outbox.len() < OUTBOX_MAX {
-            state.outbox.push_back(OutgoingMessage { to: to.into(), body });
-            drop(state);
-            self.notify.notify_one();
-        }
+    pub fn take_outgoing(&self) -> Option<(Arc<str>, Vec<u8>)> {
+        self.outbox.lock().pop_front()
     }
 
-    /// Resolves when there may be something to send.
-    pub async fn wait_for_outgoing(&self) {
-        self.notify.notified().await;
-    }
-
-    pub fn take_outgoing(&self) -> Option<OutgoingMessage> {
-        self.state.lock().outbox.pop_front()
-    }
-
-    /// Drops all queued messages, after the watch link was lost.
     pub fn clear_outbox(&self) {
-        self.state.lock().outbox.clear();
+        self.outbox.lock().clear();
     }
 }
 
@@ -210,6 +158,7 @@ mod tests {
     use super::*;
     use crate::peers::wire::RpcMessage;
     use lockgate_core::domain::LockKey;
+    use tokio::time::Instant;
 
     fn endpoint() -> PeerRpc {
         let rpc = crate::shared::Shared::new(Default::default()).rpc;
@@ -223,11 +172,11 @@ mod tests {
         let request = Request::for_key("promote", &key, [b"bob".to_vec(), b"1".to_vec()]);
         let nodes = vec!["b".into(), "c".into()];
         let replies = async {
-            rpc.wait_for_outgoing().await;
+            rpc.message_queued.notified().await;
             for to in ["b", "c"] {
-                let outgoing = rpc.take_outgoing().expect("both are asked");
-                assert_eq!(*outgoing.to, *to);
-                let Some(RpcMessage::Request { id, request: received }) = RpcMessage::decode(&outgoing.body) else {
+                let (recipient, body) = rpc.take_outgoing().expect("both are asked");
+                assert_eq!(*recipient, *to);
+                let Some(RpcMessage::Request { id, request: received }) = RpcMessage::decode(&body) else {
                     panic!("not a request")
                 };
                 assert_eq!(received, request);
@@ -244,7 +193,7 @@ mod tests {
         assert_eq!(responses.received, [("b".into(), vec![b"yes".to_vec()])]);
         assert_eq!(responses.silent, [std::sync::Arc::from("c")]);
         assert!(begun.elapsed() >= RESPONSE_TIMEOUT);
-        assert!(rpc.state.lock().pending.is_empty());
+        assert!(rpc.pending.lock().is_empty());
     }
 
     #[tokio::test]
@@ -255,10 +204,10 @@ mod tests {
         }
         let rpc = endpoint();
         rpc.respond("a", 9, &[b"x".to_vec(), vec![]]);
-        let outgoing = rpc.take_outgoing().unwrap();
-        assert_eq!(&*outgoing.to, "a");
+        let (recipient, body) = rpc.take_outgoing().unwrap();
+        assert_eq!(&*recipient, "a");
         let fields = vec![b"x".to_vec(), vec![]];
-        assert_eq!(RpcMessage::decode(&outgoing.body), Some(RpcMessage::Response { id: 9, fields }));
+        assert_eq!(RpcMessage::decode(&body), Some(RpcMessage::Response { id: 9, fields }));
         for odd in
             [&b""[..], b"PING", b"*3\r\n$3\r\nask\r\n$1\r\n1\r\n$5\r\nplace\r\n", b"*2\r\n$6\r\nanswer\r\n$1\r\nx\r\n"]
         {

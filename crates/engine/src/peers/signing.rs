@@ -6,10 +6,10 @@
 use std::fmt;
 use std::num::NonZeroU32;
 
-use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_resp::protocol::args::args;
 use ring::{hmac, pbkdf2};
 
-use super::wire::parse_number;
+use super::wire::{encode_fields, number_arg, parse_number};
 
 /// The message format that this release writes.
 const FORMAT: u64 = 1;
@@ -18,8 +18,6 @@ const READABLE_FORMAT_MAX: u64 = 1;
 /// The secret is stretched, so that a captured message is of little use for guessing a weak one.
 const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 const SALT: &[u8] = b"lockgate: messages between nodes";
-/// The number of fields before the MAC.
-const SIGNED_FIELDS: usize = 8;
 
 /// The HMAC key for node messages.
 #[derive(Clone, PartialEq, Eq)]
@@ -45,14 +43,11 @@ pub struct Recipient<'a> {
     pub subscription_id: u64,
 }
 
-/// A message body with its addressing and replay protection fields.
+/// A message body with its sender, recipient and replay protection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope<'a> {
-    /// The sender's node ID.
     pub from: &'a str,
-    /// The sender's run ID.
     pub run_id: u64,
-    /// The sender's subscription ID.
     pub subscription_id: u64,
     /// Increases with every message of the sender's run.
     pub sequence: u64,
@@ -61,7 +56,6 @@ pub struct Envelope<'a> {
     pub body: &'a [u8],
 }
 
-/// Why a message was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VerifyError {
     /// The MAC does not match, or the message is malformed.
@@ -81,27 +75,13 @@ impl SigningKey {
 
     /// Encodes `envelope` and appends its MAC.
     pub fn sign(&self, envelope: &Envelope<'_>) -> Vec<u8> {
-        let Envelope { from, run_id, subscription_id, sequence: number, to, body } = envelope;
-        let to_subscription_id = to.map_or(0, |to| to.subscription_id);
-        let [format, run_id, subscription_id, number, to_subscription_id] =
-            [FORMAT, *run_id, *subscription_id, *number, to_subscription_id]
-                .map(|number| number.to_string().into_bytes());
-        let to = to.map_or("", |to| to.id);
-        let mut fields: Vec<&[u8]> = vec![
-            &format,
-            from.as_bytes(),
-            &run_id,
-            &subscription_id,
-            &number,
-            to.as_bytes(),
-            &to_subscription_id,
-            body,
-        ];
-        let mac = self.mac(&fields);
-        fields.push(mac.as_ref());
-        let mut message = Vec::new();
-        encode_command(&fields, &mut message);
-        message
+        let Envelope { from, run_id, subscription_id, sequence, to, body } = *envelope;
+        let (to, to_subscription) = to.map_or(("", 0), |to| (to.id, to.subscription_id));
+        let [format, run, subscription, sequence, to_subscription] =
+            [FORMAT, run_id, subscription_id, sequence, to_subscription].map(number_arg);
+        let fields: [&[u8]; 8] =
+            [&format, from.as_bytes(), &run, &subscription, &sequence, to.as_bytes(), &to_subscription, body];
+        encode_fields(&[&fields[..], &[self.mac(&fields).as_ref()]].concat())
     }
 
     /// Verifies and decodes a message. No field is interpreted before the MAC has been checked.
@@ -125,28 +105,19 @@ impl SigningKey {
     }
 }
 
-fn encode_fields(fields: &[&[u8]]) -> Vec<u8> {
-    let mut encoded = Vec::new();
-    encode_command(fields, &mut encoded);
-    encoded
-}
-
 fn parse_envelope<'a>(fields: &[&'a [u8]]) -> Option<Envelope<'a>> {
-    let text = |at: usize| std::str::from_utf8(fields[at]).ok();
-    if fields.len() < SIGNED_FIELDS {
-        return None;
-    }
-    let to = match text(5)? {
+    let &[_, from, run_id, subscription_id, sequence, to, to_subscription_id, body, ..] = fields else { return None };
+    let to = match std::str::from_utf8(to).ok()? {
         "" => None,
-        id => Some(Recipient { id, subscription_id: parse_number(fields[6])? }),
+        id => Some(Recipient { id, subscription_id: parse_number(to_subscription_id)? }),
     };
     Some(Envelope {
-        from: text(1).filter(|from| !from.is_empty())?,
-        run_id: parse_number(fields[2])?,
-        subscription_id: parse_number(fields[3])?,
-        sequence: parse_number(fields[4])?,
+        from: std::str::from_utf8(from).ok().filter(|from| !from.is_empty())?,
+        run_id: parse_number(run_id)?,
+        subscription_id: parse_number(subscription_id)?,
+        sequence: parse_number(sequence)?,
         to,
-        body: fields[7],
+        body,
     })
 }
 
@@ -193,11 +164,9 @@ mod tests {
         let signing_key = SigningKey::default();
         let fields: [&[u8]; 3] = [b"2", b"whatever", b"comes"];
         let mac = signing_key.mac(&fields);
-        let mut message = Vec::new();
-        encode_command(&[fields[0], fields[1], fields[2], mac.as_ref()], &mut message);
+        let message = encode_fields(&[fields[0], fields[1], fields[2], mac.as_ref()]);
         assert_eq!(signing_key.verify(&message), Err(VerifyError::UnsupportedFormat(2)));
-        let mut forged = Vec::new();
-        encode_command(&[fields[0], fields[1], fields[2], &[0; 32]], &mut forged);
+        let forged = encode_fields(&[fields[0], fields[1], fields[2], &[0; 32]]);
         assert_eq!(signing_key.verify(&forged), Err(VerifyError::InvalidMac));
     }
 

@@ -22,7 +22,19 @@ pub fn number_arg(number: impl ToString) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-/// A call of `method` on a peer.
+/// The longest prefix of `items` whose sizes add up to at most `bytes_max`.
+pub fn take_bytes<T>(
+    items: impl IntoIterator<Item = T>,
+    bytes_max: usize,
+    size: impl Fn(&T) -> usize,
+) -> impl Iterator<Item = T> {
+    let mut bytes = 0;
+    items.into_iter().take_while(move |item| {
+        bytes += size(item);
+        bytes <= bytes_max
+    })
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     pub method: Cow<'static, str>,
@@ -58,9 +70,12 @@ pub fn encode_response(id: u64, fields: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn encode(header: &[&[u8]], rest: &[Vec<u8>]) -> Vec<u8> {
-    let fields: Vec<&[u8]> = header.iter().copied().chain(rest.iter().map(Vec::as_slice)).collect();
+    encode_fields(&header.iter().copied().chain(rest.iter().map(Vec::as_slice)).collect::<Vec<_>>())
+}
+
+pub fn encode_fields(fields: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut body = Vec::new();
-    encode_command(&fields, &mut body);
+    encode_command(fields, &mut body);
     body
 }
 
@@ -81,10 +96,8 @@ impl RpcMessage {
             b"ask" => {
                 let method = std::str::from_utf8(fields.next()?).ok()?.to_owned().into();
                 let key = LockKey::new(parse_number(fields.next()?)?, fields.next()?);
-                Some(RpcMessage::Request {
-                    id,
-                    request: Request { method, key, args: fields.map(<[u8]>::to_vec).collect() },
-                })
+                let request = Request { method, key, args: fields.map(<[u8]>::to_vec).collect() };
+                Some(RpcMessage::Request { id, request })
             }
             _ => None,
         }
@@ -97,7 +110,6 @@ pub struct Origin<'a> {
     pub router: &'a Rc<Router>,
 }
 
-/// A component that implements RPC methods.
 pub trait PeerHandler {
     /// Returns the response. `None` for another component's method, a malformed request or a one-way request.
     fn answer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args>;

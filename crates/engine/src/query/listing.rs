@@ -12,12 +12,10 @@ use lockgate_upstream::call::Caller;
 use super::queue_lengths::QueueLengths;
 use crate::call::{Access, QueueDriver};
 use crate::context::RequestContext;
-
-use crate::reply::{CallResult, LockReply, bulk, integer};
+use crate::reply::{CallResult, LockReply, array, bulk, integer};
 use crate::settings::LockSettings;
 use crate::shared::Shared;
 
-/// Describes held locks.
 pub struct LockListing {
     settings: Arc<LockSettings>,
     store: Arc<Store>,
@@ -47,7 +45,7 @@ impl LockListing {
             .filter(|(key, _)| ctx.authorizer.can_read_key(&key.name, ctx.db))
             .filter(|(_, held)| args.owner.as_ref().is_none_or(|owner| owner_of(&held.value) == &**owner))
             .map(|(key, held)| lock_info_reply(key, Some(held), waiting(key)));
-        Ok(LockReply::Array(vec![LockReply::Bulk(cursor), LockReply::Array(locks.collect())]))
+        Ok(array([LockReply::Bulk(cursor), array(locks)]))
     }
 }
 
@@ -56,7 +54,6 @@ fn lock_info_reply(key: &LockKey, held: Option<&HeldLock>, waiters: u64) -> Lock
     let held = held.filter(|held| !held.is_claim());
     let value = held.map(|held| &*held.value);
     let fields = value.and_then(LockValue::parse);
-
     let field = |read: fn(&LockValue<'_>) -> LockReply| fields.as_ref().map_or(LockReply::Nil, read);
     let owner = fields.as_ref().map(|fields| fields.owner).or(value);
     LockReply::Map(vec![
@@ -65,7 +62,7 @@ fn lock_info_reply(key: &LockKey, held: Option<&HeldLock>, waiters: u64) -> Lock
         ("owner", owner.map_or(LockReply::Nil, bulk)),
         ("fence", field(|fields| integer(fields.fence.0))),
         ("ttl", held.map_or(LockReply::Nil, |held| held.left_ms.map_or(LockReply::Integer(-1), integer))),
-        ("priority", field(|fields| LockReply::Bulk(fields.level.name().into()))),
+        ("priority", field(|fields| bulk(fields.level.name()))),
         ("acquired_at", field(|fields| integer(fields.acquired_at_ms))),
         ("meta", field(|fields| LockReply::Bulk(fields.meta.to_vec()))),
         ("waiters", integer(waiters)),

@@ -2,7 +2,6 @@
 
 mod listing;
 mod queue_lengths;
-mod waiter_list;
 mod waiters;
 
 pub use listing::LockListing;

@@ -11,13 +11,13 @@ use lockgate_core::value::owner_of;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
-use super::waiter_list::{LISTED_MAX, decode_waiters, encode_waiters};
 use crate::call::{Access, QueueDriver, Shards};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request, RpcResponses, number_arg, parse_number};
-use crate::reply::{CallResult, LockReply, integer};
+use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request, RpcResponses};
+use crate::peers::{RESPONSE_BYTES_MAX, number_arg, parse_number};
+use crate::reply::{CallResult, LockReply, array, bulk, integer};
 use crate::shared::Shared;
 
 /// RPC: returns the rank of an owner's waiter, or nothing.
@@ -31,11 +31,10 @@ const CANCEL: &str = "cancel";
 /// RPC: sets the priority of an owner's waiter. Returns the new rank, or nothing.
 const PROMOTE: &str = "promote";
 
-/// A waiter and its node.
-struct ListedWaiter {
-    node: Arc<str>,
-    waiter: Waiter,
-}
+/// Most waiters or queues in one RPC response.
+pub const LISTED_MAX: usize = 10_000;
+/// RPC arguments per waiter: rank, owner, level, time waited, time left, meta.
+const ARGS_PER_WAITER: usize = 6;
 
 /// Finds, lists, cancels and promotes the waiters of one key.
 pub struct QueueQueries {
@@ -54,7 +53,7 @@ impl QueueQueries {
 
     /// `LOCK.POSITION`: 0 for the holder, the 1-based position for a waiter, or nil.
     pub async fn position<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, owner: OwnerId) -> CallResult {
-        if self.is_held_by(ctx, &key, &owner).await? {
+        if self.is_held_by(&ctx.caller, &key, &owner).await? {
             return Ok(LockReply::Integer(0));
         }
         let (mut rank, mut silent) = (self.local_rank(&key, owner.as_bytes()), Vec::new());
@@ -67,17 +66,12 @@ impl QueueQueries {
             return Ok(integer(self.global_position(&key, rank, &silent).await));
         }
         // The owner may have been granted the lock between the two checks.
-        Ok(if self.is_held_by(ctx, &key, &owner).await? { LockReply::Integer(0) } else { LockReply::Nil })
+        Ok(if self.is_held_by(&ctx.caller, &key, &owner).await? { LockReply::Integer(0) } else { LockReply::Nil })
     }
 
     /// A claim does not count as held.
-    async fn is_held_by<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: &LockKey,
-        owner: &OwnerId,
-    ) -> Result<bool, StoreError> {
-        let held = self.queues.read_lock(&ctx.caller, key, Access::Read).await?;
+    async fn is_held_by<C: Caller>(&self, caller: &C, key: &LockKey, owner: &OwnerId) -> Result<bool, StoreError> {
+        let held = self.queues.read_lock(caller, key, Access::Read).await?;
         Ok(held.is_some_and(|held| !held.is_claim() && owner_of(&held.value) == owner.as_bytes()))
     }
 
@@ -120,35 +114,30 @@ impl QueueQueries {
     pub async fn queue<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, count: Option<u64>) -> CallResult {
         self.queues.read_lock(&ctx.caller, &key, Access::Read).await?;
         let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX));
-        let waiters = self.local_waiters(&key, count);
         let me = &self.membership.me().id;
-        let mut listed: Vec<ListedWaiter> =
-            waiters.into_iter().map(|waiter| ListedWaiter { node: me.clone(), waiter }).collect();
-        let mut responses = self.rpc.query(Request::for_key(LIST_WAITERS, &key, [number_arg(count)])).await;
+        let mut listed: Vec<_> =
+            self.local_waiters(&key, count).into_iter().map(|waiter| (waiter, me.clone())).collect();
+        let request = Request::for_key(LIST_WAITERS, &key, [number_arg(count)]);
+        let RpcResponses { received, mut silent } = self.rpc.query(request).await;
         let mut last_known_rank: Option<Rank> = None;
-        for (node, args) in std::mem::take(&mut responses.received) {
+        for (node, args) in received {
             let Some((waiters, is_truncated)) = decode_waiters(&args) else {
-                responses.silent.push(node);
+                silent.push(node);
                 continue;
             };
             if let Some(last) = waiters.last().filter(|_| is_truncated) {
                 last_known_rank = Some(last_known_rank.map_or(last.rank, |end| end.min(last.rank)));
             }
-            listed.extend(waiters.into_iter().map(|waiter| ListedWaiter { node: node.clone(), waiter }));
+            listed.extend(waiters.into_iter().map(|waiter| (waiter, node.clone())));
         }
         if !injected_bug("skip-queue-merge-sort") {
-            listed.sort_by(|a, b| (a.waiter.rank, &a.node).cmp(&(b.waiter.rank, &b.node)));
+            listed.sort_by(|a, b| (a.0.rank, &a.1).cmp(&(b.0.rank, &b.1)));
         }
         // Positions after the end of a truncated list are unknown.
-        if let Some(end) = last_known_rank {
-            listed.retain(|listed| listed.waiter.rank <= end);
-        }
-        listed.truncate(count);
-        responses.silent.sort();
-        let silent = responses.silent.into_iter().map(|node| entry(None, &node));
-        Ok(LockReply::Array(
-            listed.iter().map(|listed| entry(Some(&listed.waiter), &listed.node)).chain(silent).collect(),
-        ))
+        listed.retain(|(waiter, _)| last_known_rank.is_none_or(|end| waiter.rank <= end));
+        silent.sort();
+        let waiters = listed.iter().take(count).map(|(waiter, node)| entry(Some(waiter), node));
+        Ok(array(waiters.chain(silent.iter().map(|node| entry(None, node)))))
     }
 
     /// The 1-based position of `rank` across all nodes except the `silent` ones.
@@ -157,12 +146,8 @@ impl QueueQueries {
         if injected_bug("position-ignores-peers") {
             return 1 + local;
         }
-        1 + local
-            + self
-                .rpc
-                .query_except(Request::for_key(COUNT_BEFORE, key, [rank.encode().into_bytes()]), silent)
-                .await
-                .sum()
+        let request = Request::for_key(COUNT_BEFORE, key, [rank.encode().into_bytes()]);
+        1 + local + self.rpc.query_except(request, silent).await.sum()
     }
 
     fn local_rank(&self, key: &LockKey, owner: &[u8]) -> Option<Rank> {
@@ -226,11 +211,84 @@ fn best_rank(responses: &RpcResponses) -> Option<Rank> {
 fn entry(waiter: Option<&Waiter>, node: &str) -> LockReply {
     let field = |read: fn(&Waiter) -> LockReply| waiter.map_or(LockReply::Nil, read);
     LockReply::Map(vec![
-        ("owner", field(|waiter| LockReply::Bulk(waiter.owner.to_vec()))),
-        ("priority", field(|waiter| LockReply::Bulk(waiter.level.name().into()))),
+        ("owner", field(|waiter| bulk(&waiter.owner))),
+        ("priority", field(|waiter| bulk(waiter.level.name()))),
         ("waited", field(|waiter| integer(waiter.waited_ms))),
         ("deadline", field(|waiter| waiter.remaining_ms.map_or(LockReply::Nil, integer))),
-        ("node", LockReply::Bulk(node.as_bytes().to_vec())),
-        ("meta", field(|waiter| LockReply::Bulk(waiter.meta.to_vec()))),
+        ("node", bulk(node)),
+        ("meta", field(|waiter| bulk(&waiter.meta))),
     ])
+}
+
+/// Encodes a flag for whether the size limits truncated the list, followed by the waiters.
+fn encode_waiters(waiters: &[Waiter], count: usize) -> Args {
+    let mut args = vec![Vec::new()];
+    let mut bytes = 0;
+    for waiter in waiters {
+        bytes += waiter.owner.len() + waiter.meta.len();
+        if bytes > RESPONSE_BYTES_MAX && args.len() > 1 {
+            break;
+        }
+        let left = waiter.remaining_ms.map(number_arg).unwrap_or_default();
+        let (rank, level) = (waiter.rank.encode().into_bytes(), number_arg(waiter.level.number()));
+        args.extend([rank, waiter.owner.to_vec(), level, number_arg(waiter.waited_ms), left, waiter.meta.to_vec()]);
+    }
+    let listed = args.len() / ARGS_PER_WAITER;
+    let is_truncated = listed < waiters.len() || (waiters.len() == LISTED_MAX && count > LISTED_MAX);
+    args[0] = number_arg(u8::from(is_truncated));
+    args
+}
+
+fn decode_waiters(args: &[Vec<u8>]) -> Option<(Vec<Waiter>, bool)> {
+    let (is_truncated, waiters) = args.split_first()?;
+    let read = |args: &[Vec<u8>]| {
+        let [rank, owner, level, waited, left, meta] = args else { return None };
+        Some(Waiter {
+            rank: Rank::parse(rank)?,
+            owner: owner.as_slice().into(),
+            level: PriorityLevel::parse(level)?,
+            waited_ms: parse_number(waited)?,
+            remaining_ms: parse_number(left),
+            meta: meta.as_slice().into(),
+        })
+    };
+    Some((waiters.chunks(ARGS_PER_WAITER).map(read).collect::<Option<_>>()?, is_truncated == b"1"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waiter(number: u8, owner: &[u8]) -> Waiter {
+        let rank = Rank::parse(format!("{number:042}").as_bytes()).unwrap();
+        let (left_ms, meta) = ((number > 1).then_some(9), owner.into());
+        Waiter { rank, owner: owner.into(), level: PriorityLevel::High, waited_ms: 7, remaining_ms: left_ms, meta }
+    }
+
+    #[test]
+    fn a_waiter_list_round_trips() {
+        let waiters = vec![waiter(1, b"ann"), waiter(2, b""), waiter(3, b"\r\n\xff")];
+        assert_eq!(decode_waiters(&encode_waiters(&waiters, 3)), Some((waiters, false)));
+        assert_eq!(decode_waiters(&encode_waiters(&[], 3)), Some((vec![], false)));
+        assert_eq!(decode_waiters(&[]), None);
+        assert_eq!(decode_waiters(&[b"0".to_vec(), b"odd".to_vec()]), None);
+    }
+
+    #[test]
+    fn a_list_is_cut_where_more_were_asked_for_than_it_may_hold() {
+        let waiters: Vec<Waiter> = (0..LISTED_MAX).map(|_| waiter(1, b"x")).collect();
+        let is_truncated =
+            |waiters: &[Waiter], count| decode_waiters(&encode_waiters(waiters, count)).expect("it reads back").1;
+        assert!(!is_truncated(&waiters, LISTED_MAX), "the request was satisfied");
+        assert!(is_truncated(&waiters, LISTED_MAX + 1), "there may be more");
+        assert!(!is_truncated(&waiters[1..], LISTED_MAX + 1), "there are no more");
+    }
+
+    #[test]
+    fn a_list_of_long_names_is_cut_and_says_so() {
+        let waiters: Vec<Waiter> = (1..=3).map(|number| waiter(number, &vec![b'x'; RESPONSE_BYTES_MAX / 4])).collect();
+        assert_eq!(decode_waiters(&encode_waiters(&waiters, 9)), Some((waiters[..2].to_vec(), true)));
+        let giant = [waiter(1, &vec![b'x'; 2 * RESPONSE_BYTES_MAX])];
+        assert_eq!(decode_waiters(&encode_waiters(&giant, 9)), Some((giant.to_vec(), false)));
+    }
 }

@@ -1,19 +1,22 @@
-//! The renewed locks of one connection, and the timer that starts their renewals.
+//! The renewed locks of one connection, the timer that starts their renewals, and the losses that its client has yet to learn of.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::task::Waker;
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::owner_of;
+use lockgate_telemetry::events::LockEventKind;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
 use super::Renewals;
-use super::lost_locks::{LostLock, LostLockQueue};
+use super::registry::RenewalSignal;
 use super::renewed::{RenewedLock, RenewedLocks};
-use super::signal::RenewalSignal;
-use crate::tasks::BackgroundTaskGuard;
+use crate::tasks::BackgroundTasks;
+use crate::value::fence_of;
 
 /// When a connection closes, its ephemeral locks are released in batches of this size, yielding in between.
 const RELEASE_BATCH_SIZE: usize = 64;
@@ -26,10 +29,9 @@ pub trait Renewer {
     fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>);
     /// Unregisters the lock, and releases it if it is ephemeral.
     fn on_connection_closed(&self, key: &LockKey, lock: &RenewedLock, signal: &Arc<RenewalSignal>);
-    fn begin_background_task(&self) -> BackgroundTaskGuard;
+    fn tasks(&self) -> Arc<BackgroundTasks>;
 }
 
-/// The renewal state of one connection.
 #[derive(Default)]
 pub struct KeepaliveConnection {
     pub renewed: RefCell<RenewedLocks>,
@@ -39,17 +41,6 @@ pub struct KeepaliveConnection {
     signal: OnceCell<Arc<RenewalSignal>>,
     has_timer_task: Cell<bool>,
     pub lost_locks: LostLockQueue,
-}
-
-/// Starts renewals as they become due, until the connection closes or has none scheduled.
-async fn run_renewal_timer(renewals: &Renewals, connection: &Weak<KeepaliveConnection>, signal: &RenewalSignal) {
-    while let Some(next) = connection.upgrade().and_then(|connection| connection.start_due_renewals(renewals)) {
-        tokio::select! {
-            biased;
-            () = signal.notified() => {}
-            () = renewals.clock.sleep_until(next) => {}
-        }
-    }
 }
 
 impl KeepaliveConnection {
@@ -65,7 +56,8 @@ impl KeepaliveConnection {
         }
         loop {
             let Some(key) = self.renewed.borrow_mut().take_due(now) else { break };
-            if let Some(renewer) = self.renewer(key.db) {
+            let renewer = self.renewers.borrow().iter().find(|(db, _)| *db == key.db).map(|(_, one)| one.clone());
+            if let Some(renewer) = renewer {
                 renewer.renew(key, Rc::downgrade(self));
             }
         }
@@ -74,10 +66,6 @@ impl KeepaliveConnection {
             self.has_timer_task.set(false);
         }
         next
-    }
-
-    fn renewer(&self, db: Db) -> Option<Rc<dyn Renewer>> {
-        self.renewers.borrow().iter().find(|(known, _)| *known == db).map(|(_, renewer)| renewer.clone())
     }
 
     pub fn signal(&self) -> &Arc<RenewalSignal> {
@@ -104,23 +92,43 @@ impl KeepaliveConnection {
         let signal = self.signal();
         if self.has_timer_task.replace(true) {
             if is_earliest {
-                signal.wake();
+                signal.wake.notify_one();
             }
             return;
         }
         let (renewals, connection, signal) = (renewals.clone(), Rc::downgrade(self), signal.clone());
         tokio::task::spawn_local(restart_on_panic("lock renewal", async move || {
-            run_renewal_timer(&renewals, &connection, &signal).await;
+            // Ends when the connection closes or has no renewal scheduled.
+            while let Some(next) = connection.upgrade().and_then(|connection| connection.start_due_renewals(&renewals))
+            {
+                tokio::select! {
+                    biased;
+                    () = signal.wake.notified() => {}
+                    () = renewals.clock.sleep_until(next) => {}
+                }
+            }
         }));
+    }
+
+    /// Unregisters a lock that was taken out of `renewed`, and reports its `loss` unless the owner has released it on another connection.
+    pub fn unregister(&self, renewals: &Renewals, key: &LockKey, lock: &RenewedLock, loss: Option<&'static str>) {
+        let was_released = renewals.keepalives.was_released(key, owner_of(&lock.value));
+        renewals.keepalives.unregister(key, owner_of(&lock.value), self.signal());
+        if let (false, Some(reason)) = (was_released, loss) {
+            self.report_loss(renewals, key, lock, reason);
+        }
     }
 
     /// Records the loss of a renewed lock and queues the notification for the client.
     pub fn report_loss(&self, renewals: &Renewals, key: &LockKey, lock: &RenewedLock, reason: &'static str) {
         let Some(owner) = OwnerId::new(owner_of(&lock.value)) else { return };
-        renewals.record_loss(key, &owner, &lock.value, reason);
-        self.lost_locks.reserve(self.renewed.borrow().len());
+        renewals.holds.by_key.record_end(key, renewals.clock.now());
+        let fence = fence_of(&lock.value);
+        renewals.stats.emit_event(LockEventKind::Lost { reason }, key, owner.as_bytes(), fence);
+        let fence = fence.map_or(0, |fence| fence.0);
+        tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
         if !injected_bug("skip-lost-lock-notification") {
-            self.lost_locks.add(LostLock { key: key.name.clone(), owner, reason });
+            self.lost_locks.add(LostLock { key: key.name.clone(), owner, reason }, self.renewed.borrow().len());
         }
     }
 }
@@ -128,17 +136,12 @@ impl KeepaliveConnection {
 impl Drop for KeepaliveConnection {
     fn drop(&mut self) {
         if let Some(signal) = self.signal.get() {
-            signal.wake();
+            signal.wake.notify_one();
         }
         let (locks, renewers) = (self.renewed.take().into_locks(), self.renewers.take());
-        let Some((_, renewer)) = renewers.first() else { return };
-        if locks.is_empty() {
-            return;
-        }
-        // Taken before the spawn, so that shutdown waits for these releases.
-        let (task_guard, signal) = (renewer.begin_background_task(), self.signal().clone());
-        tokio::task::spawn_local(async move {
-            let _task_guard = task_guard;
+        let Some((_, renewer)) = renewers.first().filter(|_| !locks.is_empty()) else { return };
+        let signal = self.signal().clone();
+        renewer.tasks().spawn(async move {
             for (at, (key, lock)) in locks.into_iter().enumerate() {
                 if let Some((_, renewer)) = renewers.iter().find(|(db, _)| *db == key.db) {
                     renewer.on_connection_closed(&key, &lock, &signal);
@@ -148,5 +151,55 @@ impl Drop for KeepaliveConnection {
                 }
             }
         });
+    }
+}
+
+/// Most pending notifications, in addition to one per lock that the connection held. Beyond that the oldest are dropped.
+const PENDING_MAX: usize = 1024;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LostLock {
+    pub key: Arc<[u8]>,
+    pub owner: OwnerId,
+    /// `expired`: renewal failed and the lease is about to end; `taken`: another owner holds the key; `freed`: the key was deleted;
+    /// `max_hold`: the hold reached its time limit.
+    pub reason: &'static str,
+}
+
+/// The losses that a session has yet to push to its client.
+#[derive(Default)]
+pub struct LostLockQueue {
+    lost: RefCell<VecDeque<LostLock>>,
+    pub has_pending: Cell<bool>,
+    /// The most locks that the connection has held since the queue was last empty.
+    held_max: Cell<usize>,
+    /// The session, which is woken by each loss.
+    pub task: RefCell<Option<Waker>>,
+}
+
+impl LostLockQueue {
+    pub fn take(&self) -> Option<LostLock> {
+        let mut all = self.lost.borrow_mut();
+        let next = all.pop_front();
+        self.has_pending.set(!all.is_empty());
+        if all.is_empty() {
+            self.held_max.set(0);
+            all.shrink_to(PENDING_MAX);
+        }
+        next
+    }
+
+    /// Leaves room for the `held` other locks: an outage loses them all before the session can push any notification.
+    fn add(&self, lost: LostLock, held: usize) {
+        self.held_max.set(self.held_max.get().max(held));
+        let mut all = self.lost.borrow_mut();
+        if all.len() >= PENDING_MAX + self.held_max.get() {
+            all.pop_front();
+        }
+        all.push_back(lost);
+        self.has_pending.set(true);
+        if let Some(task) = self.task.borrow().as_ref() {
+            task.wake_by_ref();
+        }
     }
 }

@@ -16,7 +16,6 @@ pub fn deadline_of(sent_at: MonotonicTime, lease_ms: u64) -> MonotonicTime {
     MonotonicTime(sent_at.0.saturating_add(lease_us - lease_us / MARGIN_DIVISOR))
 }
 
-/// How a request that sets a lease has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseOutcome {
     Applied,
@@ -38,7 +37,6 @@ struct LeaseInFlight {
 #[derive(Debug, Default)]
 struct LeasesInFlight(Vec<LeaseInFlight>);
 
-/// The deadline of one owner's lock.
 #[derive(Debug, Default)]
 pub struct HoldDeadline {
     confirmed: MonotonicTime,
@@ -85,8 +83,8 @@ impl HoldDeadline {
         self.confirmed = self.confirmed.max(request.deadline_on_success);
         // Each other request has either been overridden by this one, or runs after it.
         for (from, span_us) in self.requests().filter_map(|other| other.shortens.as_mut()) {
-            *from =
-                (*from).max(request.sent_at.min(MonotonicTime(request.deadline_on_success.0.saturating_sub(*span_us))));
+            let latest = MonotonicTime(request.deadline_on_success.0.saturating_sub(*span_us));
+            *from = (*from).max(request.sent_at.min(latest));
         }
     }
 

@@ -10,9 +10,8 @@ use lockgate_resp::commands::lock_args::ConnectionBinding;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
-use super::Renewals;
 use super::deadline::deadline_of;
-use super::{FINAL_LEASE_MARGIN_MS, retry_pause_ms};
+use super::{FINAL_LEASE_MARGIN_MS, Renewals, retry_pause_ms};
 
 /// The renewal may take this long even if the call's `WAIT` is over, in ms.
 const TIMEOUT_MIN_MS: u64 = 1000;
@@ -78,8 +77,8 @@ impl FirstLease {
         let mut value = value.clone();
         loop {
             let left_ms = renewals.holds.remaining_hold_ms(key, user, &value).unwrap_or(u64::MAX);
-            let (sent_at, lease_ms) =
-                (renewals.clock.now(), self.lease_ms.min(left_ms.saturating_add(FINAL_LEASE_MARGIN_MS)));
+            let lease_ms = self.lease_ms.min(left_ms.saturating_add(FINAL_LEASE_MARGIN_MS));
+            let sent_at = renewals.clock.now();
             match renewals.store.renew(service, key, &value, lease_ms).await {
                 Ok(true) => {
                     self.start.set(sent_at);

@@ -9,13 +9,11 @@ use lockgate_core::value::owner_of;
 use lockgate_resp::commands::lock_args::ConnectionBinding;
 use lockgate_upstream::call::Caller;
 
-use super::EXPIRED_REASON;
-use super::Renewals;
-use super::connection::KeepaliveConnection;
+use super::connection::{KeepaliveConnection, LostLock};
 use super::deadline::deadline_of;
-use super::lost_locks::LostLock;
 use super::renewed::RenewedLock;
 use super::renewer::LinkRenewer;
+use super::{EXPIRED_REASON, Renewals};
 use crate::value::fence_of;
 
 /// The locks renewed for one connection. The session gives a clone to each command. Dropping the last clone stops the renewals and releases
@@ -23,7 +21,6 @@ use crate::value::fence_of;
 #[derive(Clone, Default)]
 pub struct Keepalives(Rc<KeepaliveConnection>);
 
-/// A granted lock that is to be renewed.
 pub struct RenewableGrant<C> {
     pub key: LockKey,
     pub owner: OwnerId,
@@ -44,12 +41,12 @@ impl Keepalives {
 
     /// Registers the session's waker, which is woken when a lock is lost.
     pub fn set_task(&self, task: &Waker) {
-        self.0.lost_locks.set_task(task);
+        *self.0.lost_locks.task.borrow_mut() = Some(task.clone());
     }
 
     /// Whether [`Self::take_lost`] would return a lock.
     pub fn has_lost(&self) -> bool {
-        self.0.lost_locks.has_pending()
+        self.0.lost_locks.has_pending.get()
     }
 
     /// Takes the oldest unreported loss.
@@ -78,7 +75,6 @@ impl Keepalives {
         }
     }
 
-    /// Starts renewing a new grant.
     pub(crate) fn start_renewing<C: Caller>(&self, renewals: &Arc<Renewals>, granted: RenewableGrant<C>) {
         let RenewableGrant { key, owner, value, lease_ms, start, binding, hold_deadline, service } = granted;
         let (now, hold_deadline) = (renewals.clock.now(), hold_deadline.unwrap_or(MonotonicTime(u64::MAX)));

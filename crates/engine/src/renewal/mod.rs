@@ -5,24 +5,20 @@ mod connection;
 mod deadline;
 mod first_lease;
 mod keepalives;
-mod lost_locks;
 mod registry;
 mod renewed;
 mod renewer;
-mod signal;
 
+pub use connection::LostLock;
 pub use deadline::LeaseOutcome;
 pub use first_lease::FirstLease;
 pub use keepalives::{Keepalives, RenewableGrant};
-pub use lost_locks::LostLock;
 pub use registry::KeepaliveRegistry;
 
 use std::sync::Arc;
 
-use lockgate_core::domain::{Fence, LockKey, OwnerId};
-use lockgate_core::value::{is_same_hold, owner_of};
+use lockgate_core::domain::{Fence, LockKey};
 use lockgate_store::{HoldOutcome, Store, StoreError};
-use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::{CallError, Caller};
 
 use crate::call::{QueueDriver, Shards};
@@ -31,21 +27,11 @@ use crate::holds::Holds;
 use crate::shared::Shared;
 use crate::stats::Stats;
 use crate::tasks::BackgroundTasks;
-use crate::value::fence_of;
 
 /// The final lease outlasts `max_hold` by this many ms, plus 1 % for clock drift.
 const FINAL_LEASE_MARGIN_MS: u64 = 50;
 /// The loss reason when the deadline passed before a renewal was confirmed.
 const EXPIRED_REASON: &str = "expired";
-/// Why a key stopped holding the value that was being renewed.
-enum GrantFate {
-    /// Another call of the owner repeated the hold and wrote this value.
-    Repeated(Arc<[u8]>),
-    /// The owner released the lock, or holds it under a new grant.
-    ReleasedByOwner,
-    /// The lock was lost, for this reason.
-    Lost(&'static str),
-}
 
 /// Changes the leases of renewed locks, and records their loss. The timers of all connections share it.
 pub struct Renewals {
@@ -80,35 +66,6 @@ impl Renewals {
         ticket.finish(LeaseOutcome::of(&extended, |outcome| *outcome == HoldOutcome::Applied));
         extended
     }
-
-    /// Reads the key to find out what happened to the grant `value`, whose deadline has not passed.
-    async fn read_grant_fate<C: Caller>(
-        &self,
-        service: &C,
-        key: &LockKey,
-        owner: &OwnerId,
-        value: &[u8],
-    ) -> Result<GrantFate, StoreError> {
-        let held = match self.store.read_holder(service, key, true).await {
-            Ok(held) => held,
-            Err(error) if error.is_wrong_type() => return Ok(GrantFate::Lost("taken")),
-            Err(error) => return Err(error),
-        };
-        Ok(match held {
-            Some(held) if is_same_hold(&held.value, value) => GrantFate::Repeated(held.value),
-            Some(held) if owner_of(&held.value) == owner.as_bytes() => GrantFate::ReleasedByOwner,
-            Some(_) => GrantFate::Lost("taken"),
-            None => GrantFate::Lost("freed"),
-        })
-    }
-
-    fn record_loss(&self, key: &LockKey, owner: &OwnerId, value: &[u8], reason: &str) {
-        self.holds.by_key.record_end(key, self.clock.now());
-        let fence = fence_of(value);
-        self.stats.emit_event(LockEventKind::Lost { reason }, key, owner.as_bytes(), fence);
-        let fence = fence.map_or(0, |fence| fence.0);
-        tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
-    }
 }
 
 impl LeaseOutcome {
@@ -122,7 +79,6 @@ impl LeaseOutcome {
     }
 }
 
-/// The pause before retrying a failed renewal.
 fn retry_pause_ms(lease_ms: u64) -> u64 {
     (lease_ms / 16).clamp(1, 1000)
 }

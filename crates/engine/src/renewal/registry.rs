@@ -6,16 +6,37 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use dashmap::DashMap;
+use dashmap::mapref::one::RefMut;
 use lockgate_core::domain::{FastHasher, LockKey, MonotonicTime};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::deadline::{HoldDeadline, LeaseOutcome, deadline_of};
-use super::signal::RenewalSignal;
 
 /// Upper bound on the memory of a renewed lock besides its key and owner, in bytes: three table entries and the rest of its value.
 const ENTRY_OVERHEAD_BYTES: u64 = 512;
 
 fn entry_bytes(key: &LockKey, owner: &[u8]) -> u64 {
     ENTRY_OVERHEAD_BYTES + (key.name.len() + owner.len()) as u64
+}
+
+/// Wakes a connection's renewal timer from any thread.
+#[derive(Debug, Default)]
+pub struct RenewalSignal {
+    pub wake: Notify,
+    /// Locks that may have been lost or changed.
+    keys_to_recheck: Mutex<Vec<LockKey>>,
+}
+
+impl RenewalSignal {
+    fn request_recheck(&self, key: &LockKey) {
+        self.keys_to_recheck.lock().push(key.clone());
+        self.wake.notify_one();
+    }
+
+    pub fn take_rechecks(&self) -> Vec<LockKey> {
+        std::mem::take(&mut *self.keys_to_recheck.lock())
+    }
 }
 
 #[derive(Debug, Default)]
@@ -63,7 +84,6 @@ impl Drop for LeaseRequestGuard<'_> {
     }
 }
 
-/// The renewed locks of all connections in the process.
 #[derive(Debug, Default)]
 pub struct KeepaliveRegistry {
     /// Keyed by the hash of key and owner. After a collision, a loss might go unreported.
@@ -108,7 +128,6 @@ impl KeepaliveRegistry {
         }
     }
 
-    /// Removes the registration of the connection with this `signal`.
     pub fn unregister(&self, key: &LockKey, owner: &[u8], signal: &Arc<RenewalSignal>) {
         self.locks.remove_if_mut(&self.entry_hash(key, owner), |_, lock| {
             let mut signals = std::mem::take(&mut lock.signals).into_vec();
@@ -163,8 +182,7 @@ impl KeepaliveRegistry {
         owner: &[u8],
         begin: impl FnOnce(&mut HoldDeadline, u64),
     ) -> LeaseRequestGuard<'a> {
-        let lock = (self.count() > 0).then(|| self.locks.get_mut(&self.entry_hash(key, owner))).flatten();
-        let request = lock.map(|mut lock| {
+        let request = self.entry(key, owner).map(|mut lock| {
             let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
             lock.change_deadline(key, |deadline| begin(deadline, id));
             (*lock.key(), id)
@@ -174,21 +192,14 @@ impl KeepaliveRegistry {
 
     /// Records that the owner released or transferred the lock.
     pub fn mark_released(&self, key: &LockKey, owner: &[u8]) {
-        if self.count() == 0 {
-            return;
-        }
-        if let Some(mut lock) = self.locks.get_mut(&self.entry_hash(key, owner)) {
+        if let Some(mut lock) = self.entry(key, owner) {
             lock.was_released = true;
         }
     }
 
     /// Makes the renewing connection check the lock immediately, because it was forced or its lease was changed.
     pub fn request_recheck(&self, key: &LockKey, owner: &[u8]) {
-        if self.count() == 0 {
-            return;
-        }
-        if let Some(signal) = self.locks.get(&self.entry_hash(key, owner)).and_then(|lock| lock.signals.last().cloned())
-        {
+        if let Some(signal) = self.entry(key, owner).and_then(|lock| lock.signals.last().cloned()) {
             signal.request_recheck(key);
         }
     }
@@ -198,14 +209,18 @@ impl KeepaliveRegistry {
         self.count() > 0 && self.locks.contains_key(&self.entry_hash(key, owner))
     }
 
-    /// Whether the owner released or transferred the lock.
     pub fn was_released(&self, key: &LockKey, owner: &[u8]) -> bool {
         self.locks.get(&self.entry_hash(key, owner)).is_none_or(|lock| lock.was_released)
     }
 
-    /// The number of renewed locks on all workers.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::SeqCst)
+    }
+
+    /// Skips the hash while no lock is renewed.
+    #[inline]
+    fn entry(&self, key: &LockKey, owner: &[u8]) -> Option<RefMut<'_, u64, RenewalEntry>> {
+        if self.count() == 0 { None } else { self.locks.get_mut(&self.entry_hash(key, owner)) }
     }
 
     fn entry_hash(&self, key: &LockKey, owner: &[u8]) -> u64 {

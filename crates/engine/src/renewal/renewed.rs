@@ -114,9 +114,8 @@ impl RenewedLocks {
             self.positions.find_bucket_index(self.heap[at].0.cached_hash(), |position| *position as usize == at)
         };
         for (bucket, to) in [(bucket(one), other), (bucket(other), one)] {
-            *bucket
-                .and_then(|bucket| self.positions.get_bucket_mut(bucket))
-                .expect("every lock is in the position index") = to as u32;
+            let position = bucket.and_then(|bucket| self.positions.get_bucket_mut(bucket));
+            *position.expect("every lock is in the position index") = to as u32;
         }
         self.heap.swap(one, other);
     }

@@ -3,26 +3,23 @@
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::locks::Event;
-use lockgate_core::value::owner_of;
+use lockgate_core::value::{is_same_hold, owner_of};
 use lockgate_resp::commands::lock_args::ConnectionBinding;
 use lockgate_telemetry::events::LockEventKind;
-use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
+use lockgate_telemetry::panic_guard::catch_panic;
 use lockgate_upstream::call::Caller;
 
-use super::Renewals;
 use super::connection::{KeepaliveConnection, Renewer};
 use super::deadline::{LeaseOutcome, deadline_of};
+use super::registry::RenewalSignal;
 use super::renewed::RenewedLock;
-use super::signal::RenewalSignal;
-use super::{EXPIRED_REASON, FINAL_LEASE_MARGIN_MS, GrantFate, retry_pause_ms};
+use super::{EXPIRED_REASON, FINAL_LEASE_MARGIN_MS, Renewals, retry_pause_ms};
 use crate::holds::HoldEnd;
-use crate::tasks::BackgroundTaskGuard;
+use crate::tasks::BackgroundTasks;
 use crate::value::fence_of;
 
-/// The loss reason for a hold that reached `max_hold`.
-const MAX_HOLD_REASON: &str = "max_hold";
 /// A [`Renewer`] that uses Lockgate's own link to one database.
 pub struct LinkRenewer<C> {
     pub renewals: Arc<Renewals>,
@@ -32,10 +29,7 @@ pub struct LinkRenewer<C> {
 impl<C: Caller> Renewer for LinkRenewer<C> {
     fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>) {
         tokio::task::spawn_local(async move {
-            let pause_ms = match catch_panic(self.renew_before_deadline(&key, &connection)).await {
-                Ok(pause_ms) => pause_ms,
-                Err(Panicked) => Some(1),
-            };
+            let pause_ms = catch_panic(self.renew_before_deadline(&key, &connection)).await.unwrap_or(Some(1));
             if let (Some(connection), Some(pause_ms)) = (connection.upgrade(), pause_ms) {
                 connection.schedule_renewal(&self.renewals, &key, pause_ms);
             }
@@ -49,13 +43,12 @@ impl<C: Caller> Renewer for LinkRenewer<C> {
             return;
         }
         let held_us = renewals.holds.record_hold_end(key, HoldEnd::Unconfirmed);
-        let fence = fence_of(&lock.value);
-        renewals.stats.emit_event(LockEventKind::Released { held_us }, key, owner, fence);
+        renewals.stats.emit_event(LockEventKind::Released { held_us }, key, owner, fence_of(&lock.value));
         renewals.queues.undo_grant(key, lock.value.clone(), lock.lease_ms, &self.caller);
     }
 
-    fn begin_background_task(&self) -> BackgroundTaskGuard {
-        self.renewals.tasks.begin()
+    fn tasks(&self) -> Arc<BackgroundTasks> {
+        self.renewals.tasks.clone()
     }
 }
 
@@ -78,8 +71,7 @@ impl<C: Caller> LinkRenewer<C> {
         let (renewals, connection, now) = (&self.renewals, weak.upgrade()?, self.renewals.clock.now());
         let (value, hold_deadline) =
             connection.renewed.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.hold_deadline))?;
-        let owner = owner_of(&value);
-        let deadline = renewals.keepalives.check_deadline(key, owner, now).min(hold_deadline);
+        let deadline = renewals.keepalives.check_deadline(key, owner_of(&value), now).min(hold_deadline);
         if now < deadline {
             return Some(deadline);
         }
@@ -89,24 +81,15 @@ impl<C: Caller> LinkRenewer<C> {
         }
         // The key is left to expire, so that the holder has the margin to stop.
         let lock = connection.renewed.borrow_mut().take(key, |_| true)?;
-        let was_released = renewals.keepalives.was_released(key, owner);
-        renewals.keepalives.unregister(key, owner, connection.signal());
-        if !was_released {
-            connection.report_loss(renewals, key, &lock, EXPIRED_REASON);
-        }
+        connection.unregister(renewals, key, &lock, Some(EXPIRED_REASON));
         None
     }
 
     /// Returns the delay until the next renewal in ms, or `None` if renewal has ended.
     async fn renew_once(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
-        let (value, hold_deadline, lease_ms) = {
-            let connection = connection.upgrade()?;
-            let mut locks = connection.renewed.borrow_mut();
-            let lock = locks.get_mut(key)?;
-            (lock.value.clone(), lock.hold_deadline, lock.lease_ms)
-        };
-        let renewals = &self.renewals;
-        let sent_at = renewals.clock.now();
+        let read = |lock: &mut RenewedLock| (lock.value.clone(), lock.hold_deadline, lock.lease_ms);
+        let (value, hold_deadline, lease_ms) = connection.upgrade()?.renewed.borrow_mut().get_mut(key).map(read)?;
+        let (renewals, sent_at) = (&self.renewals, self.renewals.clock.now());
         let left_ms = hold_deadline.since_us(sent_at) / 1000;
         if left_ms == 0 {
             self.end_at_max_hold(key, &value, connection);
@@ -127,14 +110,12 @@ impl<C: Caller> LinkRenewer<C> {
                 let pause_ms = if is_last { lease_ms } else { lease_ms / 2 };
                 Some(pause_ms.saturating_sub(now.since_us(sent_at) / 1000).max(1))
             }
-            // The key holds another value, or none.
-            Ok(false) => self.on_renewal_rejected(key, &value, connection).await,
-            // The key was overwritten with another type.
-            Err(error) if error.is_wrong_type() => self.on_renewal_rejected(key, &value, connection).await,
-            Err(error) => {
+            Err(error) if !error.is_wrong_type() => {
                 tracing::debug!(%key, %error, "could not renew a lease; retrying");
                 Some(retry_pause_ms(lease_ms))
             }
+            // The key is free, or holds another value or type.
+            _ => self.on_renewal_rejected(key, &value, connection).await,
         }
     }
 
@@ -146,7 +127,7 @@ impl<C: Caller> LinkRenewer<C> {
         let Some(lock) = lock else { return };
         renewals.keepalives.unregister(key, owner_of(value), connection.signal());
         renewals.holds.unindex(key, None);
-        connection.report_loss(renewals, key, &lock, MAX_HOLD_REASON);
+        connection.report_loss(renewals, key, &lock, "max_hold");
         renewals.queues.undo_grant(key, value.clone(), lock.lease_ms, &self.caller);
     }
 
@@ -157,41 +138,38 @@ impl<C: Caller> LinkRenewer<C> {
         value: &Arc<[u8]>,
         connection: &Weak<KeepaliveConnection>,
     ) -> Option<u64> {
-        let (renewals, owner) = (&self.renewals, OwnerId::new(owner_of(value))?);
+        let (renewals, owner) = (&self.renewals, owner_of(value));
         // The entry may have been updated or replaced on this connection while the renewal was in flight.
         let is_same_grant = |lock: &RenewedLock| Arc::ptr_eq(&lock.value, value);
-        let lease_ms = {
-            let connection = connection.upgrade()?;
-            let mut locks = connection.renewed.borrow_mut();
-            match locks.get_mut(key)? {
-                lock if is_same_grant(lock) => lock.lease_ms,
-                _ => return Some(1),
+        let lease_ms = match connection.upgrade()?.renewed.borrow_mut().get_mut(key)? {
+            lock if is_same_grant(lock) => lock.lease_ms,
+            _ => return Some(1),
+        };
+        let (mut repeated, mut loss) = (None, None);
+        if !renewals.keepalives.was_released(key, owner) {
+            match renewals.store.read_holder(&self.caller, key, true).await {
+                Ok(Some(held)) if is_same_hold(&held.value, value) => repeated = Some(held.value),
+                // The owner holds the lock under a new grant.
+                Ok(Some(held)) if owner_of(&held.value) == owner => {}
+                Ok(None) => loss = Some("freed"),
+                Err(error) if !error.is_wrong_type() => return Some(retry_pause_ms(lease_ms)),
+                _ => loss = Some("taken"),
             }
-        };
-        let fate = match renewals.keepalives.was_released(key, owner.as_bytes()) {
-            true => Ok(GrantFate::ReleasedByOwner),
-            false => renewals.read_grant_fate(&self.caller, key, &owner, value).await,
-        };
-        let Ok(fate) = fate else { return Some(retry_pause_ms(lease_ms)) };
+        }
         let connection = connection.upgrade()?;
         let mut locks = connection.renewed.borrow_mut();
         let lock = locks.get_mut(key)?;
         if !is_same_grant(lock) {
             return Some(1);
         }
-        if let GrantFate::Repeated(now) = fate {
+        if let Some(value) = repeated {
             // Another call of the owner repeated this hold. Renewal continues, but closing this connection must not release it.
-            (lock.value, lock.binding) = (now, ConnectionBinding::KeepAlive);
+            (lock.value, lock.binding) = (value, ConnectionBinding::KeepAlive);
             return Some(1);
         }
         let lock = locks.take(key, is_same_grant)?;
         drop(locks);
-        // The owner may have released the lock on another connection during the read.
-        let was_released = renewals.keepalives.was_released(key, owner.as_bytes());
-        renewals.keepalives.unregister(key, owner.as_bytes(), connection.signal());
-        if let (false, GrantFate::Lost(reason)) = (was_released, fate) {
-            connection.report_loss(renewals, key, &lock, reason);
-        }
+        connection.unregister(renewals, key, &lock, loss);
         None
     }
 }

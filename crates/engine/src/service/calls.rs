@@ -1,95 +1,137 @@
-//! The entry points of lock calls, and the dispatch of `LOCK.*` commands.
+//! The entry points of the lock path. [`LockService::submit`] admits a request and returns a call. The session then runs the call as a
+//! step, sends it in its pipeline, or adds it to a batch. All futures must be polled inside a `LocalSet`.
 
 use std::sync::Arc;
 
-use lockgate_core::domain::{Db, LockKey, MonotonicTime, SetNxExpiry};
+use futures_util::future::LocalBoxFuture;
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_resp::commands::lock_args::LockCommand;
-use lockgate_resp::commands::set_nx::SetNxForm;
-use lockgate_store::{ScriptReply, StoreError};
+use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::Caller;
 
 use super::LockService;
-use crate::call::{
-    Batch, BatchCallOutcome, BatchReplies, BatchSpan, BatchedCall, SetNx, SetNxAnswer, SetNxTerms, StopWaiting,
-};
+use crate::call::{Answer, Batch, BatchOutcome, BatchReplies, Call, Request, Requester, Sent, Stage};
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
 use crate::reply::{CallResult, LockReply};
 use crate::settings::Rule;
-use crate::stats::RequestTracker;
 
 impl LockService {
-    /// Runs one `LOCK.*` command. Must be awaited inside a `LocalSet`. Cancel-safe: dropping the future means that the client disconnected
-    /// or was unblocked.
-    pub async fn run<C: Caller>(&self, ctx: &RequestContext<C>, command: LockCommand) -> LockReply {
-        self.run_if_connected(ctx, command, || true).await
+    /// The request for a `SET NX` whose key `rule` identifies as a lock.
+    #[inline]
+    pub fn set_nx_request(&self, db: Db, rule: &Rule, args: &SetNxArgs<'_>) -> Request {
+        Request::SetNx(LockKey::new(db, args.key), self.calls.set_nx_calls.apply_rule(rule, args))
     }
 
-    /// Like [`Self::run`], but checks `is_connected` just before returning a grant. If the client has disconnected, the reply is nil and
-    /// the grant is undone by its full value. Owner and fence would not do, because the owner's call on a new connection may share them.
-    pub async fn run_if_connected<C: Caller>(
+    /// Admits or refuses a request of `user`. A refusal is answered, counted and audited when the call runs.
+    #[inline]
+    pub fn submit<C: Caller>(&self, user: &[u8], mut request: Request) -> Call<C> {
+        let stage = match self.calls.admission.admit(user, &mut request) {
+            Ok(()) => Stage::Admitted,
+            Err(error) => Stage::Refused(Box::new(error)),
+        };
+        Call { request, stage }
+    }
+
+    /// Runs `call` alone. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
+    pub fn run<'a, C: Caller>(
+        &'a self,
+        ctx: &'a RequestContext<C>,
+        Call { request, stage }: Call<C>,
+        requester: &'a dyn Requester,
+    ) -> LocalBoxFuture<'a, Answer> {
+        // Each kind has a box of its own size, so that a waiting call keeps no room for the others.
+        match request {
+            Request::SetNx(key, set_nx) => Box::pin(self.calls.set_nx_calls.run(ctx, key, set_nx, stage, requester)),
+            Request::Lock(Some(key), LockCommand::Acquire(args)) => {
+                Box::pin(self.calls.acquires.run(ctx, key, args, stage, requester))
+            }
+            Request::Lock(key, command) => Box::pin(self.run_other(ctx, key, command, stage, requester)),
+        }
+    }
+
+    /// Like [`Self::run`], but the call's script is on the link when this returns, so that later commands can follow it. See [`Sent`].
+    pub fn send<C: Caller>(
+        self: &Arc<Self>,
+        ctx: RequestContext<C>,
+        call: Call<C>,
+        requester: impl Requester + 'static,
+    ) -> Sent<Answer> {
+        let service = self.clone();
+        Sent::start(Box::pin(async move { service.run(&ctx, call, &requester).await }))
+    }
+
+    /// Submits and runs a `LOCK.*` command, for a caller that is not a client session.
+    pub async fn run_command<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         command: LockCommand,
-        is_connected: impl Fn() -> bool,
+        requester: &dyn Requester,
     ) -> LockReply {
-        let result = match self.calls.admission.admit_command(&ctx.user, &command) {
-            Ok(()) => self.serve_if_compatible(ctx, &command, is_connected).await,
-            Err(error) => Err(error),
+        self.run(ctx, self.submit(&ctx.user, Request::from_command(ctx.db, command)), requester).await.into()
+    }
+
+    pub fn new_batch(&self) -> Batch {
+        self.calls.batches.new_batch()
+    }
+
+    /// Whether calls over `caller` may share a script; `None` if the upstream could not be asked.
+    pub fn may_batch<C: Caller>(&self, caller: &C) -> impl Future<Output = Option<bool>> {
+        self.shared.store.probe_batch_permission(caller)
+    }
+
+    /// Adds a call of `user` to `batch`. Returns the call if it must run alone.
+    #[inline]
+    pub fn add_to_batch<C: Caller>(&self, batch: &mut Batch, user: &[u8], call: Call<C>) -> Option<Call<C>> {
+        let Call { request, stage: Stage::Admitted } = call else { return Some(call) };
+        self.calls.batches.add(batch, user, request).map(|request| Call { request, stage: Stage::Admitted })
+    }
+
+    /// Like [`Self::send`], for a batch. Its replies must be awaited even if all its clients have disconnected.
+    pub fn send_batch<C: Caller>(&self, caller: C, batch: Batch) -> Sent<BatchReplies> {
+        Sent::start(Box::pin(self.calls.batches.clone().run(caller, batch)))
+    }
+
+    /// Handles the reply to the next call in `replies`, which the client of `ctx` made.
+    pub fn finish_batched_call<C: Caller>(
+        &self,
+        replies: &mut BatchReplies,
+        ctx: &RequestContext<C>,
+        is_connected: bool,
+    ) -> BatchOutcome<C> {
+        self.calls.batches.finish_next(replies, ctx, is_connected)
+    }
+
+    async fn run_other<C: Caller>(
+        &self,
+        ctx: &RequestContext<C>,
+        key: Option<LockKey>,
+        command: LockCommand,
+        stage: Stage<C>,
+        requester: &dyn Requester,
+    ) -> Answer {
+        let audited = command.affects_other_clients().then(|| command.clone());
+        let result = match stage {
+            Stage::Refused(error) => Err(*error),
+            Stage::Admitted | Stage::Attempted(_) => self.dispatch(ctx, command, requester).await,
         };
-        self.calls.admission.record_result(ctx, command, &result);
+        self.calls.admission.record_denial(ctx, key.as_ref(), &result);
+        if let (Some(command), Ok(reply)) = (audited, &result) {
+            self.calls.admission.audit(ctx, command, reply);
+        }
         result.into()
     }
 
-    async fn serve_if_compatible<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        command: &LockCommand,
-        is_connected: impl Fn() -> bool,
-    ) -> CallResult {
-        if !command.needs_background_link() {
-            return self.serve(ctx, command, is_connected).await;
-        }
-        self.calls.admission.check_upstream()?;
-        if !command.may_wait() {
-            return self.serve(ctx, command, is_connected).await;
-        }
-        tokio::select! {
-            biased;
-            reply = self.serve(ctx, command, is_connected) => reply,
-            // Drops the call, as if its client had disconnected.
-            error = self.calls.admission.upstream_failure() => Err(error),
-        }
-    }
-
-    async fn serve<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        command: &LockCommand,
-        is_connected: impl Fn() -> bool,
-    ) -> CallResult {
-        match command {
-            LockCommand::Acquire(args) => {
-                self.calls
-                    .acquires
-                    .acquire(ctx, LockKey::from_shared_name(ctx.db, args.key.clone()), args, is_connected)
-                    .await
-            }
-            // Boxed, so that these futures do not enlarge that of a waiting acquire.
-            command => Box::pin(self.serve_other(ctx, command.clone(), is_connected)).await,
-        }
-    }
-
-    async fn serve_other<C: Caller>(
+    async fn dispatch<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         command: LockCommand,
-        is_connected: impl Fn() -> bool,
+        requester: &dyn Requester,
     ) -> CallResult {
         let at = |name| LockKey::from_shared_name(ctx.db, name);
         match command {
-            LockCommand::Acquire(_) => unreachable!("`serve` runs acquires"),
+            LockCommand::Acquire(_) => unreachable!("`run` dispatches acquires"),
             LockCommand::Release { key, owner, fence } => self.calls.releases.release(ctx, at(key), owner, fence).await,
             LockCommand::Extend { key, owner, ttl_ms, fence } => {
                 self.calls.updates.extend(ctx, at(key), owner, ttl_ms, fence).await
@@ -107,7 +149,9 @@ impl LockService {
             LockCommand::Force { key } => Box::pin(self.calls.releases.force(ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {
                 let keys = args.keys.iter().cloned().map(at).collect();
-                Box::pin(self.calls.acquire_all.run(ctx, keys, args, is_connected)).await
+                let may_wait = args.wait_ms > 0;
+                let mut call = Box::pin(self.calls.acquire_all.run(ctx, keys, args, requester));
+                self.calls.admission.unless_upstream_fails(may_wait, call.as_mut()).await
             }
             LockCommand::ReleaseAll { keys, owner } => {
                 Box::pin(self.calls.releases.release_all(ctx, keys.into_iter().map(at).collect(), owner)).await
@@ -120,120 +164,6 @@ impl LockService {
             LockCommand::Graph => Ok(Box::pin(self.deadlock_history.graph_reply()).await),
             LockCommand::Deadlocks { count } => Ok(Box::pin(self.deadlock_history.history_reply(count)).await),
         }
-    }
-
-    /// Runs one `SET NX`; `stop_waiting` ends its wait early. If `is_connected` is false at the grant, the lock passes to the next waiter.
-    ///
-    /// Must be awaited inside a `LocalSet`. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
-    pub fn set_nx<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        set_nx: SetNx,
-        stop_waiting: Option<&StopWaiting>,
-        is_connected: impl Fn() -> bool,
-    ) -> impl Future<Output = SetNxAnswer> {
-        self.calls.set_nx_calls.run(ctx, set_nx, stop_waiting, is_connected)
-    }
-
-    /// The wait, priority and queue settings for a `SET NX` under `rule`.
-    pub fn set_nx_terms(&self, rule: &Rule) -> SetNxTerms {
-        self.calls.plain.set_nx_terms(rule)
-    }
-
-    /// The effective lease of a `SET NX` under `rule`.
-    pub fn plain_lease(&self, rule: &Rule, requested: SetNxExpiry) -> SetNxExpiry {
-        self.calls.plain.plain_lease(rule, requested)
-    }
-
-    /// Handles [`SetNxAnswer::Fallback`]: sends the plain command, or fails if `fallback = false`.
-    pub fn fall_back_to_plain<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        set_nx: &SetNx,
-        form: SetNxForm,
-    ) -> impl Future<Output = SetNxAnswer> {
-        self.calls.plain.fall_back_to_plain(ctx, set_nx, form)
-    }
-
-    /// Whether the client's user may run `SETNX` on the key, which is a separate permission from `SET`. Returns `true` if this cannot be
-    /// checked, because the user may not run scripts or the upstream is Redis 6.2.
-    pub fn may_setnx<C: Caller>(&self, ctx: &RequestContext<C>, key: &[u8]) -> impl Future<Output = bool> {
-        self.calls.plain.may_setnx(ctx, key)
-    }
-
-    /// Sends the plain command for the client. Never returns [`SetNxAnswer::Fallback`].
-    pub fn run_plain_set_nx<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        set_nx: &SetNx,
-        form: SetNxForm,
-    ) -> impl Future<Output = SetNxAnswer> {
-        self.calls.plain.run_plain_set_nx(ctx, set_nx, form)
-    }
-
-    pub fn new_batch(&self) -> Batch {
-        self.calls.batches.new_batch()
-    }
-
-    /// Adds a `LOCK.*` command to `batch`. Returns the command if it must go through [`Self::run`] instead.
-    pub fn add_to_batch(
-        &self,
-        batch: &mut Batch,
-        user: &[u8],
-        key: &LockKey,
-        command: LockCommand,
-    ) -> Option<LockCommand> {
-        self.calls.batches.add_to_batch(batch, user, key, command)
-    }
-
-    /// Adds a `SET NX` to `batch`. Returns it if it must go through [`Self::set_nx`] instead.
-    pub fn add_set_nx_to_batch(&self, batch: &mut Batch, user: &[u8], key: &LockKey, set_nx: SetNx) -> Option<SetNx> {
-        self.calls.batches.add_set_nx_to_batch(batch, user, key, set_nx)
-    }
-
-    /// Whether calls over `caller` may share a script; `None` if the upstream could not be asked.
-    pub fn may_batch<C: Caller>(&self, caller: &C) -> impl Future<Output = Option<bool>> {
-        self.calls.batches.may_batch(caller)
-    }
-
-    /// Handles the reply to one batched call.
-    pub fn finish_batched_call<C: Caller>(
-        &self,
-        client: (&RequestContext<C>, &EventClient),
-        call: BatchedCall,
-        reply: Result<ScriptReply, StoreError>,
-        span: BatchSpan,
-        is_connected: bool,
-    ) -> BatchCallOutcome {
-        self.calls.batches.finish_batched_call(client, call, reply, span, is_connected)
-    }
-
-    /// Sends `batch`, on the first poll if the master of `caller` is known. Must be polled to completion.
-    pub async fn send_batch<C: Caller>(self: Arc<Self>, caller: C, batch: Batch) -> BatchReplies {
-        self.calls.batches.send_batch(caller, batch).await
-    }
-
-    /// Starts tracking a lock request. A request for several keys is counted under the first.
-    pub fn track_request<'a>(
-        &'a self,
-        keys: &'a [LockKey],
-        owner: &'a [u8],
-        by: &'a EventClient,
-        wait_ms: u64,
-    ) -> RequestTracker<'a> {
-        self.shared.stats.track_request(keys, owner, by, wait_ms)
-    }
-
-    /// Like [`Self::track_request`], for a call that arrived at `since`.
-    pub fn track_request_since<'a>(
-        &'a self,
-        keys: &'a [LockKey],
-        owner: &'a [u8],
-        by: &'a EventClient,
-        wait_ms: u64,
-        since: MonotonicTime,
-    ) -> RequestTracker<'a> {
-        self.shared.stats.track_request_since(keys, owner, by, wait_ms, since)
     }
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.

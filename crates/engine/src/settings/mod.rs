@@ -22,7 +22,6 @@ use crate::peers::SigningKey;
 /// An upstream queue outlives the longest wait by this many ms.
 const QUEUE_TTL_MARGIN_MS: u64 = 60_000;
 
-/// How deadlocks are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DeadlockMode {
     /// Abort one call in each cycle.
@@ -41,10 +40,8 @@ pub enum Masters {
     #[default]
     One,
     /// A majority of several independent masters.
-    Quorum {
-        /// The masters keep their locks across restarts.
-        are_persistent: bool,
-    },
+    /// A majority of several independent masters. Persistent ones keep their locks across restarts.
+    Quorum { are_persistent: bool },
 }
 
 /// Settings of the lock engine. Times are in milliseconds.
@@ -52,9 +49,7 @@ pub enum Masters {
 pub struct LockSettings {
     /// The lease for calls without a TTL.
     pub default_ttl_ms: LiveSetting,
-    /// The cap on leases.
     pub max_ttl_ms: LiveSetting,
-    /// The cap on waits.
     pub max_wait_ms: LiveSetting,
     /// Most waiters of one key on this node.
     pub max_queue: u64,
@@ -77,9 +72,7 @@ pub struct LockSettings {
     pub retry_max_ms: u64,
     /// How long a node has to confirm a claim. A dead node delays other waiters by this much.
     pub claim_ms: u64,
-    /// The `[[lock_keys]]` rules.
     pub lock_keys: LockKeys,
-    /// Per-user limits.
     pub users: UserLimits,
     /// The interval between heartbeats to the peers and the upstream.
     pub heartbeat_ms: u64,
@@ -94,14 +87,11 @@ pub struct LockSettings {
     /// How many replicas must have a grant before it is reported.
     pub replicas: ReplicaRequirement,
     pub masters: Masters,
-    /// The thresholds for the health score.
     pub health: health::HealthLimits,
-    /// Receives health alerts.
     pub webhook: Option<Webhook>,
     /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
     pub fallback: bool,
     pub deadlock_mode: DeadlockMode,
-    /// Chooses the call to abort in a deadlock.
     pub victim: VictimPolicy,
     /// This node's ID, which is stored in every lock value, so a short one saves upstream memory. Control characters are removed.
     pub node: String,
@@ -201,7 +191,6 @@ impl LockSettings {
         [of_rule, self.users.limits(user).hold_max_ms].into_iter().flatten().min()
     }
 
-    /// Whether a rule matches the key's name.
     #[inline]
     pub(crate) fn is_rule_key(&self, key: &LockKey) -> bool {
         self.lock_keys.matches(&key.name[..])
@@ -226,15 +215,11 @@ impl LockSettings {
         }
     }
 
-    /// The settings that a wait queue needs.
     pub(crate) fn queue_rules(&self) -> QueueSettings {
+        let max_queue = if injected_bug("ignore-max-queue") { u64::MAX } else { self.max_queue };
         QueueSettings {
             promote_after_us: self.promote_after_ms.saturating_mul(1000),
-            max_waiters: if injected_bug("ignore-max-queue") {
-                usize::MAX
-            } else {
-                usize::try_from(self.max_queue).unwrap_or(usize::MAX)
-            },
+            max_waiters: usize::try_from(max_queue).unwrap_or(usize::MAX),
             position_reserved_ms: self.position_reserved_ms,
             poll_interval_ms: self.poll_interval_ms,
             retry_base_ms: self.retry_base_ms,
@@ -245,23 +230,16 @@ impl LockSettings {
     }
 }
 
-/// The limits that can change at run time.
+/// The subset of [`LockSettings`] that can change at run time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LockLimits {
-    /// See [`LockSettings::default_ttl_ms`].
     pub default_ttl_ms: u64,
-    /// See [`LockSettings::max_ttl_ms`].
     pub max_ttl_ms: u64,
-    /// See [`LockSettings::max_wait_ms`].
     pub max_wait_ms: u64,
-    /// See [`LockSettings::max_queue`].
     pub max_queue: u64,
-    /// See [`LockSettings::waiting_bytes`].
     pub waiting_bytes: u64,
-    /// See [`LockSettings::owner_max`].
     pub owner_max: u64,
-    /// See [`LockSettings::meta_max`].
     pub meta_max: u64,
-    /// See [`LockSettings::promote_after_ms`]. Existing queues keep the old value, because their order depends on it.
+    /// Existing queues keep the old value, because their order depends on it.
     pub promote_after_ms: u64,
 }

@@ -4,10 +4,7 @@ use lockgate_resp::commands::glob;
 
 /// A glob over key names, as Redis' `KEYS` understands it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pattern(PatternShape);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum PatternShape {
+pub enum Pattern {
     /// `orders`: no wildcards.
     Literal(Box<[u8]>),
     /// `lock:*`, `*:lock` or `a*b`: exactly one star.
@@ -19,26 +16,24 @@ enum PatternShape {
 impl Pattern {
     pub fn new(glob: &[u8]) -> Self {
         let is_special = |byte: &u8| b"*?[\\".contains(byte);
-        let Some(first) = glob.iter().position(is_special) else {
-            return Pattern(PatternShape::Literal(glob.into()));
-        };
+        let Some(first) = glob.iter().position(is_special) else { return Pattern::Literal(glob.into()) };
         let (prefix, rest) = glob.split_at(first);
-        Pattern(match rest.split_first() {
+        match rest.split_first() {
             Some((b'*', suffix)) if !suffix.iter().any(is_special) => {
-                PatternShape::PrefixSuffix { prefix: prefix.into(), suffix: suffix.into() }
+                Pattern::PrefixSuffix { prefix: prefix.into(), suffix: suffix.into() }
             }
-            _ => PatternShape::Glob { prefix: prefix.into(), glob: glob.into() },
-        })
+            _ => Pattern::Glob { prefix: prefix.into(), glob: glob.into() },
+        }
     }
 
     /// Whether the pattern matches the whole of `name`.
     pub fn matches(&self, name: &[u8]) -> bool {
-        match &self.0 {
-            PatternShape::Literal(literal) => name == &**literal,
-            PatternShape::PrefixSuffix { prefix, suffix } => {
+        match self {
+            Pattern::Literal(literal) => name == &**literal,
+            Pattern::PrefixSuffix { prefix, suffix } => {
                 name.len() >= prefix.len() + suffix.len() && name.starts_with(prefix) && name.ends_with(suffix)
             }
-            PatternShape::Glob { prefix, glob } => name.starts_with(prefix) && glob::matches(glob, name),
+            Pattern::Glob { prefix, glob } => name.starts_with(prefix) && glob::matches(glob, name),
         }
     }
 }
@@ -62,7 +57,7 @@ mod tests {
     #[test]
     fn the_usual_patterns_need_no_glob_matcher() {
         for pattern in ["lock:*", "*:lock", "a*b", "*", "orders"] {
-            assert!(!matches!(Pattern::new(pattern.as_bytes()).0, PatternShape::Glob { .. }), "{pattern}");
+            assert!(!matches!(Pattern::new(pattern.as_bytes()), Pattern::Glob { .. }), "{pattern}");
         }
     }
 }

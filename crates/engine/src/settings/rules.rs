@@ -37,7 +37,6 @@ pub struct Rule {
     pattern: Pattern,
     /// The users that the rule applies to. Empty means all.
     users: Vec<Box<[u8]>>,
-    /// The rule's own mode.
     mode: Mode,
     /// The less active of the rule's mode and the global mode.
     set_nx_mode: Mode,
@@ -54,7 +53,6 @@ pub struct Rule {
     pub barge: bool,
     /// A waiting `SET NX` ends when another command arrives on its connection.
     pub yields: bool,
-    /// The cap on leases.
     pub max_ttl_ms: Option<u64>,
     /// The lease for calls that specify none.
     pub default_ttl_ms: Option<u64>,
@@ -94,7 +92,6 @@ impl Rules {
         Rules { global_mode: general, rules, scripts: Arc::default() }
     }
 
-    /// Sets the scripts that are treated as a `SET NX`.
     #[must_use]
     pub fn with_scripts(self, scripts: LockScripts) -> Self {
         Rules { scripts: Arc::new(scripts), ..self }
@@ -105,7 +102,6 @@ impl Rules {
         &self.scripts
     }
 
-    /// The global mode.
     pub fn general_mode(&self) -> Mode {
         self.global_mode
     }
@@ -230,7 +226,6 @@ impl LockKeys {
         LockKeys(Arc::new(ActiveRules { have_waits, rules: RwLock::new(rules), version: AtomicU64::new(0) }))
     }
 
-    /// Whether any rule matches the key.
     pub fn matches(&self, name: &[u8]) -> bool {
         self.read(|rules| rules.matches(name))
     }
@@ -240,7 +235,6 @@ impl LockKeys {
         self.read(|rules| rules.find(name, user).map(|rule| rule.name.clone()))
     }
 
-    /// The global mode.
     pub fn general_mode(&self) -> Mode {
         self.read(Rules::general_mode)
     }
@@ -255,7 +249,6 @@ impl LockKeys {
         read(&self.0.rules.read())
     }
 
-    /// Replaces the rules for new calls.
     pub fn replace(&self, rules: Rules) {
         let mut current = self.0.rules.write();
         self.0.have_waits.store(rules.have_waits(), Ordering::Relaxed);

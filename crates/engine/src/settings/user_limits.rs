@@ -1,7 +1,6 @@
 //! Per-user limits (`[acl.limits.NAME]`) on priority, leases, hold time, locks, waiters and connections. Users without limits are not
 //! tracked.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,9 +16,7 @@ use crate::holds::HolderIndex;
 /// One user's limits. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Limits {
-    /// The highest allowed priority.
     pub level_max: Option<PriorityLevel>,
-    /// The cap on leases.
     pub ttl_max_ms: Option<u64>,
     /// The cap on a hold's total duration.
     pub hold_max_ms: Option<u64>,
@@ -44,13 +41,11 @@ impl Limits {
         }
     }
 
-    /// The longest lease.
     fn lease_max_ms(&self) -> u64 {
         self.ttl_max_ms.unwrap_or(u64::MAX).min(self.hold_max_ms.unwrap_or(u64::MAX)).max(1)
     }
 }
 
-/// A user's current resource usage.
 #[derive(Debug, Default)]
 pub struct UserUsage {
     waiting: AtomicU64,
@@ -59,7 +54,6 @@ pub struct UserUsage {
     requested: Mutex<HashMap<LockKey, usize>>,
 }
 
-/// A user with limits.
 #[derive(Debug, Clone)]
 struct LimitedUser {
     limits: Limits,
@@ -89,11 +83,9 @@ impl Drop for LimitGuard {
         if !self.locks.is_empty() {
             let mut requested = self.usage.requested.lock();
             for key in &self.locks {
-                if let Entry::Occupied(mut calls) = requested.entry(key.clone()) {
-                    *calls.get_mut() -= 1;
-                    if *calls.get() == 0 {
-                        calls.remove();
-                    }
+                match requested.get_mut(key) {
+                    Some(calls) if *calls > 1 => *calls -= 1,
+                    _ => drop(requested.remove(key)),
                 }
             }
         }
@@ -158,7 +150,6 @@ impl UserLimits {
         self.find(user).map(|limited| limited.limits).unwrap_or_default()
     }
 
-    /// Caps `lease_ms` at the user's limit.
     pub fn cap_lease_ms(&self, user: &[u8], lease_ms: u64) -> u64 {
         lease_ms.min(self.limits(user).lease_max_ms())
     }
@@ -190,7 +181,6 @@ impl UserLimits {
         Some((limits.locks_max?, usage))
     }
 
-    /// Whether any user has limits.
     pub fn has_limits(&self) -> bool {
         self.0.has_limits.load(Ordering::Acquire)
     }

@@ -18,7 +18,6 @@ const HISTOGRAM_MAX_US: u64 = 2 * 60 * 60 * 1_000_000;
 /// Significant digits of the histograms. Two cost 24 KB per histogram.
 const HISTOGRAM_DIGITS: u8 = 2;
 
-/// The durations that are measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Timing {
     /// From a blocking call's arrival to its end.
@@ -31,10 +30,7 @@ pub enum Timing {
     Acquisition,
 }
 
-impl Timing {
-    /// The number of variants.
-    pub const COUNT: usize = 4;
-}
+const TIMINGS: usize = 4;
 
 /// A histogram of durations, for Prometheus.
 #[derive(Debug, Clone, PartialEq)]
@@ -69,54 +65,27 @@ impl GrantCounts {
     }
 }
 
-/// Request and expiry counters.
-#[derive(Debug, Clone, Copy, Default)]
+pub type GrantCountsByName = FastMap<Box<[u8]>, GrantCounts>;
+
+/// The counters of one worker, or the sum of all.
+#[derive(Debug, Default)]
 pub struct Counts {
     pub requests: u64,
     /// Finished requests, indexed by [`CallEnd`].
     pub outcomes: [u64; 5],
     /// Leases that were found expired.
     pub expired: u64,
-}
-
-/// One worker's counters.
-#[derive(Debug, Default)]
-struct CounterShard {
-    counts: Counts,
+    pub rules: GrantCountsByName,
+    pub roles: GrantCountsByName,
     /// Allocated on first use.
-    spans: [Option<Box<Histogram<u64>>>; Timing::COUNT],
+    spans: [Option<Box<Histogram<u64>>>; TIMINGS],
     /// Exact totals in µs. The histograms round, and cap at `HISTOGRAM_MAX_US`.
-    totals_us: [u64; Timing::COUNT],
-    rules: GrantCountsByName,
-    roles: GrantCountsByName,
+    totals_us: [u64; TIMINGS],
 }
 
-impl CounterShard {
-    fn record_duration(&mut self, span: Timing, us: u64) {
-        record(self.spans[span as usize].get_or_insert_with(new_histogram), us);
-        self.totals_us[span as usize] = self.totals_us[span as usize].saturating_add(us);
-    }
-}
-
-type GrantCountsByName = FastMap<Box<[u8]>, GrantCounts>;
-
-/// The counters of all workers.
 #[derive(Debug)]
-pub struct Counters(Vec<Mutex<CounterShard>>);
+pub struct Counters(Vec<Mutex<Counts>>);
 
-/// The counters merged over all workers.
-#[derive(Debug)]
-pub struct CounterTotals {
-    pub counts: Counts,
-    /// Indexed by [`Timing`].
-    pub spans: [LatencySummary; Timing::COUNT],
-    /// Sorted by the rule's pattern.
-    pub rules: Vec<(Box<[u8]>, GrantCounts)>,
-    /// Sorted by user name.
-    pub roles: Vec<(Box<[u8]>, GrantCounts)>,
-}
-
-/// The count, mean and percentiles of a duration.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct LatencySummary {
     pub count: u64,
@@ -134,96 +103,79 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// Counts a lock request. `rule` is the pattern that its key matches.
-    pub fn record_request(&self, rule: Option<&str>) {
-        let mut shard = self.shard();
-        shard.counts.requests += 1;
+    /// Locks the current thread's shard.
+    pub fn local(&self) -> MutexGuard<'_, Counts> {
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static INDEX: usize = NEXT.fetch_add(1, Ordering::Relaxed));
+        self.0[INDEX.with(|index| *index) % SHARDS].lock()
+    }
+
+    pub fn sum(&self) -> Counts {
+        let mut sum = Counts::default();
+        self.0.iter().for_each(|shard| sum.add(&shard.lock()));
+        sum
+    }
+}
+
+impl Counts {
+    /// `rule` is the pattern that the request's key matches.
+    pub fn record_request(&mut self, rule: Option<&str>) {
+        self.requests += 1;
         if let Some(rule) = rule {
-            count(&mut shard.rules, rule.as_bytes(), GrantCounts { requests: 1, granted: 0 });
+            count(&mut self.rules, rule.as_bytes(), GrantCounts { requests: 1, granted: 0 });
         }
     }
 
-    /// Counts the outcome of a request that took `took_us`. `role` is its user, if it was answered.
-    pub fn record_outcome(&self, rule: Option<&str>, role: Option<&[u8]>, end: CallEnd, took_us: u64) {
-        let mut shard = self.shard();
-        shard.counts.outcomes[end as usize] += 1;
+    /// `role` is the request's user, if it was answered.
+    pub fn record_outcome(&mut self, rule: Option<&str>, role: Option<&[u8]>, end: CallEnd, took_us: u64) {
+        self.outcomes[end as usize] += 1;
         let granted = u64::from(end == CallEnd::Granted);
         if let Some(role) = role {
-            count(&mut shard.roles, role, GrantCounts { requests: 1, granted });
+            count(&mut self.roles, role, GrantCounts { requests: 1, granted });
         }
         if granted == 0 {
             return;
         }
         if let Some(rule) = rule {
-            count(&mut shard.rules, rule.as_bytes(), GrantCounts { requests: 0, granted });
+            count(&mut self.rules, rule.as_bytes(), GrantCounts { requests: 0, granted });
         }
-        shard.record_duration(Timing::Acquisition, took_us);
+        self.record_duration(Timing::Acquisition, took_us);
     }
 
-    pub fn record_expiry(&self) {
-        self.shard().counts.expired += 1;
+    pub fn record_duration(&mut self, span: Timing, us: u64) {
+        record(&mut self.spans[span as usize], us);
+        self.totals_us[span as usize] = self.totals_us[span as usize].saturating_add(us);
     }
 
-    pub fn record_duration(&self, span: Timing, us: u64) {
-        self.shard().record_duration(span, us);
-    }
-
-    /// Merges the shards.
-    pub fn sum(&self) -> CounterTotals {
-        let mut counts = Counts::default();
-        let mut spans = [(); Timing::COUNT].map(|()| new_histogram());
-        let (mut rules, mut roles) = (GrantCountsByName::default(), GrantCountsByName::default());
-        for shard in &self.0 {
-            let shard = shard.lock();
-            counts.requests += shard.counts.requests;
-            counts.expired += shard.counts.expired;
-            for (sum, count) in counts.outcomes.iter_mut().zip(shard.counts.outcomes) {
-                *sum += count;
-            }
-            for (sum, span) in spans.iter_mut().zip(&shard.spans) {
-                if let Some(span) = span {
-                    // Cannot fail, because all histograms have the same bounds.
-                    let _ = sum.add(&**span);
-                }
-            }
-            for (sum, shares) in [(&mut rules, &shard.rules), (&mut roles, &shard.roles)] {
-                for (name, share) in shares {
-                    sum.entry(name.clone()).or_default().add(*share);
-                }
-            }
+    fn add(&mut self, other: &Counts) {
+        self.requests += other.requests;
+        self.expired += other.expired;
+        self.outcomes.iter_mut().zip(other.outcomes).for_each(|(sum, count)| *sum += count);
+        for (at, span) in other.spans.iter().enumerate() {
+            let Some(span) = span else { continue };
+            // Cannot fail, because all histograms have the same bounds.
+            let _ = self.spans[at].get_or_insert_with(new_histogram).add(&**span);
+            self.totals_us[at] = self.totals_us[at].saturating_add(other.totals_us[at]);
         }
-        let sorted = |shares: GrantCountsByName| {
-            let mut shares: Vec<_> = shares.into_iter().collect();
-            shares.sort_by(|(a, _), (b, _)| a.cmp(b));
-            shares
-        };
-        CounterTotals { counts, spans: spans.map(|span| summarize(&span)), rules: sorted(rules), roles: sorted(roles) }
+        for (sum, shares) in [(&mut self.rules, &other.rules), (&mut self.roles, &other.roles)] {
+            shares.iter().for_each(|(name, share)| sum.entry(name.clone()).or_default().add(*share));
+        }
     }
 
-    /// Merges one duration into Prometheus buckets.
+    pub fn summary(&self, span: Timing) -> LatencySummary {
+        self.spans[span as usize].as_deref().map(summarize).unwrap_or_default()
+    }
+
     pub fn buckets(&self, span: Timing) -> Buckets {
-        let (mut sum, mut total_us) = (new_histogram(), 0u64);
-        for shard in &self.0 {
-            let shard = shard.lock();
-            total_us = total_us.saturating_add(shard.totals_us[span as usize]);
-            if let Some(histogram) = &shard.spans[span as usize] {
-                // Cannot fail, because all histograms have the same bounds.
-                let _ = sum.add(&**histogram);
-            }
-        }
-        let (mut buckets, mut below) = (Vec::with_capacity(BOUNDS_US.len() + 1), 0);
+        let histogram = self.spans[span as usize].as_deref();
+        let (count, mut buckets, mut below) = (histogram.map_or(0, Histogram::len), Vec::new(), 0);
         for bound_us in BOUNDS_US {
-            let up_to = sum.count_between(0, bound_us);
+            let up_to = histogram.map_or(0, |histogram| histogram.count_between(0, bound_us));
             buckets.push((bound_us as f64 / 1e6, up_to.saturating_sub(below)));
             below = up_to;
         }
-        buckets.push((f64::INFINITY, sum.len().saturating_sub(below)));
-        Buckets { sum_seconds: total_us as f64 / 1e6, count: sum.len(), buckets }
-    }
-
-    /// Locks the current thread's shard.
-    fn shard(&self) -> MutexGuard<'_, CounterShard> {
-        self.0[shard_index() % SHARDS].lock()
+        buckets.push((f64::INFINITY, count.saturating_sub(below)));
+        Buckets { sum_seconds: self.totals_us[span as usize] as f64 / 1e6, count, buckets }
     }
 }
 
@@ -235,28 +187,16 @@ fn count(shares: &mut GrantCountsByName, name: &[u8], more: GrantCounts) {
     }
 }
 
-fn shard_index() -> usize {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    thread_local!(static INDEX: usize = NEXT.fetch_add(1, Ordering::Relaxed));
-    INDEX.with(|index| *index)
-}
-
-pub fn new_histogram() -> Box<Histogram<u64>> {
-    Box::new(
-        Histogram::new_with_bounds(1, HISTOGRAM_MAX_US, HISTOGRAM_DIGITS)
-            .expect("the histogram bounds are valid constants"),
-    )
+fn new_histogram() -> Box<Histogram<u64>> {
+    Box::new(Histogram::new_with_bounds(1, HISTOGRAM_MAX_US, HISTOGRAM_DIGITS).expect("the bounds are valid constants"))
 }
 
 /// Records a duration, clamped to the histogram's range.
-pub fn record(histogram: &mut Histogram<u64>, us: u64) {
-    histogram.saturating_record(us.clamp(1, HISTOGRAM_MAX_US));
+pub fn record(histogram: &mut Option<Box<Histogram<u64>>>, us: u64) {
+    histogram.get_or_insert_with(new_histogram).saturating_record(us.clamp(1, HISTOGRAM_MAX_US));
 }
 
 pub fn summarize(span: &Histogram<u64>) -> LatencySummary {
-    if span.is_empty() {
-        return LatencySummary::default();
-    }
     LatencySummary {
         count: span.len(),
         average_us: span.mean(),
@@ -278,31 +218,32 @@ mod tests {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for us in 1..=100 {
-                        counters.record_request(Some("lock:*"));
+                        counters.local().record_request(Some("lock:*"));
                         let end = if us % 2 == 0 { CallEnd::Granted } else { CallEnd::Refused };
-                        counters.record_outcome(Some("lock:*"), Some(b"app"), end, us);
-                        counters.record_duration(Timing::Wait, us * 1000);
+                        counters.local().record_outcome(Some("lock:*"), Some(b"app"), end, us);
+                        counters.local().record_duration(Timing::Wait, us * 1000);
                     }
-                    counters.record_request(None);
-                    counters.record_outcome(None, None, CallEnd::Refused, 1);
-                    counters.record_expiry();
+                    counters.local().record_request(None);
+                    counters.local().record_outcome(None, None, CallEnd::Refused, 1);
+                    counters.local().expired += 1;
                 });
             }
         });
         let sum = counters.sum();
-        assert_eq!((sum.counts.requests, sum.counts.expired), (404, 4));
-        assert_eq!(sum.counts.outcomes, [200, 204, 0, 0, 0]);
-        assert_eq!(sum.rules, [(b"lock:*"[..].into(), GrantCounts { requests: 400, granted: 200 })]);
-        assert_eq!(sum.roles, [(b"app"[..].into(), GrantCounts { requests: 400, granted: 200 })]);
-        let wait = sum.spans[Timing::Wait as usize];
+        assert_eq!((sum.requests, sum.expired), (404, 4));
+        assert_eq!(sum.outcomes, [200, 204, 0, 0, 0]);
+        for (shares, name) in [(&sum.rules, &b"lock:*"[..]), (&sum.roles, &b"app"[..])] {
+            assert_eq!((shares.len(), shares[name]), (1, GrantCounts { requests: 400, granted: 200 }));
+        }
+        let wait = sum.summary(Timing::Wait);
         assert_eq!(wait.count, 400);
         for (actual, expected) in
             [(wait.p50_us, 50_000), (wait.p95_us, 95_000), (wait.p99_us, 99_000), (wait.max_us, 100_000)]
         {
             assert!(actual.abs_diff(expected) <= expected / 50, "{actual} for {expected}");
         }
-        assert_eq!(sum.spans[Timing::Hold as usize], LatencySummary::default());
-        let buckets = counters.buckets(Timing::Wait);
+        assert_eq!(sum.summary(Timing::Hold), LatencySummary::default());
+        let buckets = sum.buckets(Timing::Wait);
         assert_eq!((buckets.count, buckets.buckets.iter().map(|(_, count)| count).sum::<u64>()), (400, 400));
         assert_eq!(buckets.sum_seconds, 20.2);
         let up_to_10_ms: u64 = buckets.buckets.iter().filter(|(bound, _)| *bound <= 0.01).map(|(_, count)| count).sum();
@@ -313,7 +254,7 @@ mod tests {
     fn the_number_of_names_is_bounded() {
         let counters = Counters::default();
         for number in 0..NAMES_MAX * 3 {
-            counters.record_outcome(None, Some(format!("user-{number}").as_bytes()), CallEnd::Granted, 1);
+            counters.local().record_outcome(None, Some(format!("user-{number}").as_bytes()), CallEnd::Granted, 1);
         }
         let sum = counters.sum();
         assert_eq!(sum.roles.len(), NAMES_MAX + 1);

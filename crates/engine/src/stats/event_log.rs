@@ -14,8 +14,13 @@ pub fn log(by: Option<&EventClient>, kind: &LockEventKind<'_>, key: &LockKey, ow
         LockEventKind::Ended { outcome, elapsed_us, may_wait: true, .. } if *outcome != CallEnd::Granted => *elapsed_us,
         _ => 0,
     };
-    if waited_us >= LONG_WAIT_US {
-        log_long_wait(kind, key, owner, waited_us / 1000);
+    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+    if waited_us >= LONG_WAIT_US
+        && let Some(times) = LOG_LIMITER.record()
+    {
+        let (owner, waited_ms) = (owner.escape_ascii(), waited_us / 1000);
+        let is_granted = matches!(kind, LockEventKind::Acquired { .. });
+        tracing::info!(%key, db = key.db, %owner, waited_ms, is_granted, times, "long wait for a lock; see LOCK.SLOWLOG");
     }
     if !tracing::enabled!(tracing::Level::DEBUG) {
         return;
@@ -43,14 +48,5 @@ pub fn log(by: Option<&EventClient>, kind: &LockEventKind<'_>, key: &LockKey, ow
             tracing::debug!(%key, db = key.db, %owner, waited_ms = elapsed_us / 1000, why, "a wait ended without the lock");
         }
         _ => {}
-    }
-}
-
-fn log_long_wait(kind: &LockEventKind<'_>, key: &LockKey, owner: &[u8], waited_ms: u64) {
-    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-    let is_granted = matches!(kind, LockEventKind::Acquired { .. });
-    if let Some(times) = LOG_LIMITER.record() {
-        let owner = owner.escape_ascii();
-        tracing::info!(%key, db = key.db, %owner, waited_ms, is_granted, times, "long wait for a lock; see LOCK.SLOWLOG");
     }
 }

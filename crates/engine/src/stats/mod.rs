@@ -10,7 +10,6 @@ mod tracker;
 pub use counters::Buckets;
 pub use report::{Metrics, Reports};
 pub use shadow::{Shadow, ShadowAttempt, ShadowCounts};
-pub use tracker::RequestTracker;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +22,7 @@ use parking_lot::Mutex;
 
 use crate::clock::Clock;
 use crate::holds::{Holds, Lease};
-use crate::reply::{LockReply, integer};
+use crate::reply::LockReply;
 use crate::settings::LockSettings;
 use counters::{Counters, Timing};
 use slow_log::{SlowKind, SlowLog};
@@ -32,12 +31,12 @@ use slow_log::{SlowKind, SlowLog};
 const PENDING_CLAIMS_MAX: usize = 1024;
 /// A claim older than this, in µs, is assumed never to be confirmed.
 const CLAIM_AGE_MAX_US: u64 = 10_000_000;
+
 /// The start time of the hand-over for each unconfirmed claim of this node.
 #[derive(Debug, Default)]
 struct PendingClaims(HashMap<LockKey, MonotonicTime>);
 
 impl PendingClaims {
-    /// Records that the hand-over of `key` started at `since`.
     fn insert(&mut self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
         if self.0.len() >= PENDING_CLAIMS_MAX {
             // Claims that were declined or expired are never confirmed.
@@ -58,7 +57,6 @@ impl PendingClaims {
 pub struct Stats {
     counters: Counters,
     slow_log: SlowLog,
-    /// The start times of hand-overs to this node's claims, which are measured on confirmation.
     pending_claims: Mutex<PendingClaims>,
     clock: Clock,
     settings: Arc<LockSettings>,
@@ -68,19 +66,8 @@ pub struct Stats {
 
 impl Stats {
     pub fn new(clock: Clock, settings: Arc<LockSettings>, events: Arc<EventHub>, holds: Arc<Holds>) -> Self {
-        Stats {
-            counters: Counters::default(),
-            slow_log: SlowLog::default(),
-            pending_claims: Mutex::default(),
-            clock,
-            settings,
-            events,
-            holds,
-        }
-    }
-
-    pub fn counters(&self) -> &Counters {
-        &self.counters
+        let (counters, slow_log, pending_claims) = Default::default();
+        Stats { counters, slow_log, pending_claims, clock, settings, events, holds }
     }
 
     /// Emits an event that happens now and that no client caused.
@@ -88,7 +75,6 @@ impl Stats {
         self.emit_client_event(None, kind, key, owner, fence, self.clock.now());
     }
 
-    /// Emits the event for a command on `key` that was denied to the client.
     pub fn emit_denial(&self, by: &EventClient, key: &LockKey, reason: &str) {
         self.emit_client_event(Some(by), LockEventKind::Denied { reason }, key, b"", None, self.clock.now());
     }
@@ -134,37 +120,29 @@ impl Stats {
 
     /// Updates the counters and the slow log for one event.
     fn record(&self, event: &LockEvent<'_>) {
-        let LockEvent { kind, key, owner, at_ms, client: by, .. } = event;
-        let held = |us: u64| {
-            self.counters.record_duration(Timing::Hold, us);
-            self.slow_log.record(SlowKind::Hold, us / 1000, key, owner, *at_ms);
-        };
+        let LockEvent { kind, key, owner, at_ms, client, .. } = *event;
         match kind {
-            LockEventKind::Requested { rule } => self.counters.record_request(*rule),
+            LockEventKind::Requested { rule } => self.counters.local().record_request(rule),
             LockEventKind::Ended { outcome, elapsed_us, may_wait, rule } => {
-                self.counters.record_outcome(*rule, by.map(|by| &*by.user), *outcome, *elapsed_us);
-                if *may_wait {
-                    self.counters.record_duration(Timing::Wait, *elapsed_us);
-                    self.slow_log.record(SlowKind::Wait, elapsed_us / 1000, key, owner, *at_ms);
+                self.counters.local().record_outcome(rule, client.map(|by| &*by.user), outcome, elapsed_us);
+                if may_wait {
+                    self.counters.local().record_duration(Timing::Wait, elapsed_us);
+                    self.slow_log.record(SlowKind::Wait, elapsed_us / 1000, key, owner, at_ms);
                 }
             }
-            LockEventKind::HandedOver { elapsed_us } => self.counters.record_duration(Timing::HandOver, *elapsed_us),
-            LockEventKind::Released { held_us }
-            | LockEventKind::Forced { held_us }
-            | LockEventKind::Transferred { held_us, .. } => {
-                if let Some(us) = held_us {
-                    held(*us);
-                }
+            LockEventKind::HandedOver { elapsed_us } => {
+                self.counters.local().record_duration(Timing::HandOver, elapsed_us)
+            }
+            LockEventKind::Released { held_us: Some(us) }
+            | LockEventKind::Forced { held_us: Some(us) }
+            | LockEventKind::Transferred { held_us: Some(us), .. } => {
+                self.counters.local().record_duration(Timing::Hold, us);
+                self.slow_log.record(SlowKind::Hold, us / 1000, key, owner, at_ms);
             }
             LockEventKind::ReleasedAfterExpiry | LockEventKind::Lost { reason: "expired" } => {
-                self.counters.record_expiry()
+                self.counters.local().expired += 1
             }
-            LockEventKind::Queued { .. }
-            | LockEventKind::Acquired { .. }
-            | LockEventKind::Expired
-            | LockEventKind::Lost { .. }
-            | LockEventKind::Denied { .. }
-            | LockEventKind::Deadlock { .. } => {}
+            _ => {}
         }
     }
 
@@ -178,11 +156,10 @@ impl Stats {
 
     /// Measures the hand-over of a lock that was released or found free at `since`.
     pub fn record_hand_over(&self, key: &LockKey, handed: &GrantRecipient, since: MonotonicTime) {
+        let now = self.clock.now();
         match handed {
-            GrantRecipient::LocalWaiter { .. } => self.emit_hand_over(key, since, self.clock.now()),
-            GrantRecipient::Claimed { call: Some(_), .. } => {
-                self.pending_claims.lock().insert(key, since, self.clock.now())
-            }
+            GrantRecipient::LocalWaiter { .. } => self.emit_hand_over(key, since, now),
+            GrantRecipient::Claimed { call: Some(_), .. } => self.pending_claims.lock().insert(key, since, now),
             // The claiming node measures this hand-over.
             GrantRecipient::Claimed { call: None, .. } => {}
         }
@@ -197,51 +174,17 @@ impl Stats {
 
     /// `LOCK.SLOWLOG`
     pub fn slow_log(&self, args: SlowLogArgs) -> LockReply {
-        let log = &self.slow_log;
-        match args {
-            SlowLogArgs::Len => integer(log.len() as u64),
-            SlowLogArgs::Reset => {
-                log.reset();
-                LockReply::ok()
-            }
-            SlowLogArgs::Get(max) => {
-                let max = max.map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
-                let replies = log.entries().into_iter().take(max).map(|entry| {
-                    LockReply::Map(vec![
-                        ("id", integer(entry.id)),
-                        ("when", integer(entry.at_ms)),
-                        ("kind", LockReply::Bulk(entry.kind.name().into())),
-                        ("ms", integer(entry.duration_ms)),
-                        ("key", LockReply::Bulk(entry.key)),
-                        ("owner", LockReply::Bulk(entry.owner)),
-                    ])
-                });
-                LockReply::Array(replies.collect())
-            }
-        }
+        self.slow_log.reply(args)
     }
 
     fn emit_hand_over(&self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
-        self.emit_client_event(
-            None,
-            LockEventKind::HandedOver { elapsed_us: now.since_us(since) },
-            key,
-            b"",
-            None,
-            now,
-        );
+        let kind = LockEventKind::HandedOver { elapsed_us: now.since_us(since) };
+        self.emit_client_event(None, kind, key, b"", None, now);
     }
 
     fn publish_expiry(&self, Lease { key, owner, fence, .. }: &Lease, now: MonotonicTime) {
-        let at_ms = self.clock.unix_ms_at(now);
-        self.events.emit_lock_event(&LockEvent {
-            kind: LockEventKind::Expired,
-            key,
-            owner,
-            fence: *fence,
-            at_ms,
-            client: None,
-        });
+        let (kind, at_ms) = (LockEventKind::Expired, self.clock.unix_ms_at(now));
+        self.events.emit_lock_event(&LockEvent { kind, key, owner, fence: *fence, at_ms, client: None });
     }
 }
 

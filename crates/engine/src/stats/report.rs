@@ -4,39 +4,30 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use lockgate_config::Mode;
-use lockgate_store::Store;
-use lockgate_telemetry::events::{CallEnd, EventHub};
+use lockgate_telemetry::events::CallEnd;
 
-use super::Stats;
-use super::counters::{Buckets, CounterTotals, GrantCounts, LatencySummary, Timing};
+use super::counters::{Buckets, GrantCounts, GrantCountsByName, LatencySummary, Timing};
 use super::shadow::{Shadow, ShadowCounts};
-use crate::call::{Admission, PlainSetNx, Shards};
-use crate::clock::Clock;
+use crate::call::{Admission, PlainSetNx};
 use crate::deadlock::DeadlockHistory;
 use crate::health::UpstreamHealth;
-use crate::holds::Holds;
-use crate::peers::{FORMAT, Load, Membership, Peer};
-use crate::renewal::KeepaliveRegistry;
-use crate::reply::{LockReply, bulk, integer};
-use crate::settings::LockSettings;
+use crate::peers::{FORMAT, Load, Peer};
+use crate::reply::{LockReply, array, bulk, integer};
 use crate::shared::Shared;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// A snapshot of this node's metrics. Counters run from its start.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Metrics {
-    /// Lock requests.
     pub requests: u64,
-    /// Finished requests by outcome.
     pub outcomes: [(&'static str, u64); 5],
-    /// Leases that were found expired.
     pub expired: u64,
     /// Holds that were released or transferred.
     pub released: u64,
     /// `SET NX` calls that were forwarded because they could not be queued.
     pub fallbacks: u64,
-    /// Deadlocks that were broken.
     pub deadlocks: u64,
-    /// Calls that are currently waiting.
     pub queue_depth: u64,
     /// The longest wait of any queue's first waiter.
     pub longest_wait_ms: u64,
@@ -48,17 +39,13 @@ pub struct Metrics {
     pub nodes: u64,
     /// Nodes that recently went silent without shutting down.
     pub nodes_lost: u64,
-    /// The global mode.
     pub mode: Mode,
-    /// The shadow mode estimates.
     pub shadow: ShadowCounts,
-    /// Events dropped because the buffer was full.
     pub events_dropped: u64,
     /// `LOCK.*` calls refused for lack of permissions.
     pub denied: u64,
     /// Locks are refused because the audit log cannot be written.
     pub is_audit_blocked: bool,
-    /// The health score, from 0 to 100.
     pub health_score: u64,
     /// Time from a call's arrival to its grant.
     pub acquisition: Buckets,
@@ -70,17 +57,9 @@ pub struct Metrics {
     pub hand_over: Buckets,
 }
 
-/// Collects figures from the other components.
+/// Reads the figures of all other components.
 pub struct Reports {
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    store: Arc<Store>,
-    shards: Arc<Shards>,
-    events: Arc<EventHub>,
-    keepalives: Arc<KeepaliveRegistry>,
-    membership: Arc<Membership>,
-    holds: Arc<Holds>,
-    stats: Arc<Stats>,
+    shared: Shared,
     shadow: Arc<Shadow>,
     deadlock_history: Arc<DeadlockHistory>,
     upstream_health: Arc<UpstreamHealth>,
@@ -97,32 +76,15 @@ impl Reports {
         admission: Arc<Admission>,
         plain: Arc<PlainSetNx>,
     ) -> Arc<Self> {
-        let Shared { clock, settings, store, shards, events, keepalives, membership, holds, stats, .. } =
-            shared.clone();
-        Arc::new(Reports {
-            clock,
-            settings,
-            store,
-            shards,
-            events,
-            keepalives,
-            membership,
-            holds,
-            stats,
-            shadow,
-            deadlock_history,
-            upstream_health,
-            admission,
-            plain,
-        })
+        Arc::new(Reports { shared: shared.clone(), shadow, deadlock_history, upstream_health, admission, plain })
     }
 
     pub fn metrics(&self) -> Metrics {
-        let CounterTotals { counts, .. } = self.stats.counters().sum();
+        let Shared { clock, settings, shards, events, keepalives, membership, holds, stats, .. } = &self.shared;
+        let (counts, now) = (stats.counters.sum(), clock.now());
         let ends = |end: CallEnd| counts.outcomes[end as usize];
-        let buckets = |span: Timing| self.stats.counters().buckets(span);
-        let (nodes, nodes_lost) =
-            (self.membership.peers().len() + 1, self.membership.roster().lost_count(self.clock.now()));
+        let peers = membership.roster().peers().len();
+        let nodes_lost = membership.roster().lost_count(now);
         Metrics {
             requests: counts.requests,
             outcomes: [
@@ -133,48 +95,49 @@ impl Reports {
                 ("failed", ends(CallEnd::Failed)),
             ],
             expired: counts.expired,
-            released: self.holds.released_count(),
+            released: holds.released_count(),
             fallbacks: self.plain.fallback_count(),
             deadlocks: self.deadlock_history.broken_count(),
-            queue_depth: self.shards.waiting(),
-            longest_wait_ms: self.shards.longest_wait_ms(self.clock.now()),
-            active_locks: self.holds.by_key.count(self.clock.now()) as u64,
-            renewed_locks: self.keepalives.count() as u64,
-            nodes: nodes as u64,
+            queue_depth: shards.waiting(),
+            longest_wait_ms: shards.longest_wait_ms(now),
+            active_locks: holds.by_key.count(now) as u64,
+            renewed_locks: keepalives.count() as u64,
+            nodes: peers as u64 + 1,
             nodes_lost: nodes_lost as u64,
-            mode: self.settings.lock_keys.general_mode(),
-            shadow: ShadowCounts::sum(self.shadow.shadow_stats().0.iter().map(|(_, shadow_counts)| shadow_counts)),
-            events_dropped: self.events.dropped_count(),
+            mode: settings.lock_keys.general_mode(),
+            shadow: ShadowCounts::sum(self.shadow.shadow_stats().0.values()),
+            events_dropped: events.dropped_count(),
             denied: self.admission.denied_count(),
             is_audit_blocked: self.admission.is_audit_blocked(),
             health_score: u64::from(self.upstream_health.health_report().score),
-            acquisition: buckets(Timing::Acquisition),
-            wait: buckets(Timing::Wait),
-            hold: buckets(Timing::Hold),
-            hand_over: buckets(Timing::HandOver),
+            acquisition: counts.buckets(Timing::Acquisition),
+            wait: counts.buckets(Timing::Wait),
+            hold: counts.buckets(Timing::Hold),
+            hand_over: counts.buckets(Timing::HandOver),
         }
     }
 
     /// `LOCK.STATS`
     pub fn stats_reply(&self) -> LockReply {
-        let CounterTotals { counts, spans, mut rules, roles } = self.stats.counters().sum();
+        let Shared { clock, settings, store, shards, keepalives, holds, stats, .. } = &self.shared;
+        let counts = stats.counters.sum();
+        let mut rules = sorted(&counts.rules);
         // Also list rules that no call has matched, since their pattern may be wrong.
         let all: Vec<Arc<str>> =
-            self.settings.lock_keys.read(|rules| rules.all().iter().map(|rule| rule.name.clone()).collect());
-        for name in all {
-            if !rules.iter().any(|(known, _)| **known == *name.as_bytes()) {
-                rules.push((name.as_bytes().into(), GrantCounts::default()));
+            settings.lock_keys.read(|rules| rules.all().iter().map(|rule| rule.name.clone()).collect());
+        for name in &all {
+            if !rules.iter().any(|(known, _)| *known == name.as_bytes()) {
+                rules.push((name.as_bytes(), GrantCounts::default()));
             }
         }
-        let [wait, hold, hand_over, _] = spans.map(latency_reply);
         let ends = |end: CallEnd| integer(counts.outcomes[end as usize]);
         LockReply::Map(vec![
-            ("node", LockReply::Bulk(self.store.node().into())),
-            ("mode", LockReply::Bulk(self.settings.lock_keys.general_mode().name().into())),
-            ("version", LockReply::Bulk(env!("CARGO_PKG_VERSION").into())),
-            ("uptime", integer(self.clock.now().0 / 1_000_000)),
+            ("node", bulk(store.node())),
+            ("mode", bulk(settings.lock_keys.general_mode().name())),
+            ("version", bulk(VERSION)),
+            ("uptime", integer(clock.now().0 / 1_000_000)),
             ("memory", resident_bytes().map_or(LockReply::Nil, integer)),
-            ("active_locks", integer(self.holds.by_key.count(self.clock.now()) as u64)),
+            ("active_locks", integer(holds.by_key.count(clock.now()) as u64)),
             ("total_requests", integer(counts.requests)),
             ("successful_acquires", ends(CallEnd::Granted)),
             ("refused", ends(CallEnd::Refused)),
@@ -182,34 +145,31 @@ impl Reports {
             ("cancelled", ends(CallEnd::Cancelled)),
             ("failed", ends(CallEnd::Failed)),
             ("expired", integer(counts.expired)),
-            ("holds", integer(self.holds.begun_count())),
-            ("released", integer(self.holds.released_count())),
+            ("holds", integer(holds.begun_count())),
+            ("released", integer(holds.released_count())),
             ("fallbacks", integer(self.plain.fallback_count())),
             ("deadlocks", integer(self.deadlock_history.broken_count())),
             ("health_score", integer(u64::from(self.upstream_health.health_report().score))),
-            ("queue_depth", integer(self.shards.waiting())),
-            ("bound_locks", integer(self.keepalives.count() as u64)),
-            ("wait_ms", wait),
-            ("hold_ms", hold),
-            ("hand_over_ms", hand_over),
+            ("queue_depth", integer(shards.waiting())),
+            ("bound_locks", integer(keepalives.count() as u64)),
+            ("wait_ms", latency_reply(counts.summary(Timing::Wait))),
+            ("hold_ms", latency_reply(counts.summary(Timing::Hold))),
+            ("hand_over_ms", latency_reply(counts.summary(Timing::HandOver))),
             ("rules", grant_counts_reply("match", &rules)),
-            ("roles", grant_counts_reply("role", &roles)),
+            ("roles", grant_counts_reply("role", &sorted(&counts.roles))),
             ("shadow", self.shadow_reply()),
         ])
     }
 
     /// The shadow mode estimates, in total and by rule.
     fn shadow_reply(&self) -> LockReply {
-        let (shadow_counts, waited) = self.shadow.shadow_stats();
-        let rules = shadow_counts.iter().map(|(rule, shadow_counts)| {
-            let name = ("match", bulk(rule.as_bytes()));
-            LockReply::Map([vec![name], shadow_counts.reply_fields()].concat())
-        });
-        let rules = LockReply::Array(rules.collect());
-        let mut replies =
-            ShadowCounts::sum(shadow_counts.iter().map(|(_, shadow_counts)| shadow_counts)).reply_fields();
-        replies.extend([("polled_ms", latency_reply(waited)), ("rules", rules)]);
-        LockReply::Map(replies)
+        let (by_rule, waited) = self.shadow.shadow_stats();
+        let fields = |counts: &ShadowCounts| counts.named_counts().map(|(name, count)| (name, integer(count))).to_vec();
+        let rule_reply =
+            |(rule, counts): (&Arc<str>, _)| LockReply::Map([vec![("match", bulk(&**rule))], fields(counts)].concat());
+        let mut totals = fields(&ShadowCounts::sum(by_rule.values()));
+        totals.extend([("polled_ms", latency_reply(waited)), ("rules", array(by_rule.iter().map(rule_reply)))]);
+        LockReply::Map(totals)
     }
 
     /// The `# Lockgate` section of `INFO`, including its title.
@@ -220,10 +180,10 @@ impl Reports {
             // Writing to a string does not fail.
             let _ = write!(section, "lockgate_{name}:{value}\r\n");
         };
-        line("version", &env!("CARGO_PKG_VERSION"));
-        line("node", &self.store.node());
-        line("mode", &self.settings.lock_keys.general_mode().name());
-        line("uptime_in_seconds", &(self.clock.now().0 / 1_000_000));
+        line("version", &VERSION);
+        line("node", &self.shared.store.node());
+        line("mode", &metrics.mode.name());
+        line("uptime_in_seconds", &(self.shared.clock.now().0 / 1_000_000));
         line("health", &health.status.name());
         line("health_score", &health.score);
         for (number, (server, report)) in self.upstream_health.health_by_server(&health).iter().enumerate() {
@@ -245,50 +205,48 @@ impl Reports {
     }
 
     pub fn load(&self) -> Load {
-        let (ahead_us, fence) = (self.store.fences().ahead_us(), self.store.fences().max_fence());
-        let (waiters, locks) = (self.shards.waiting(), self.keepalives.count() as u64);
-        Load { waiters, locks, fence_offset_us: ahead_us, fence, event_mask: self.events.local_mask() }
+        let Shared { store, shards, events, keepalives, .. } = &self.shared;
+        let (fence_offset_us, fence) = (store.fences().ahead_us(), store.fences().max_fence());
+        let (waiters, locks) = (shards.waiting(), keepalives.count() as u64);
+        Load { waiters, locks, fence_offset_us, fence, event_mask: events.local_mask() }
     }
 
     /// `LOCK.NODES`: one entry per live node, including this one.
     pub fn nodes_reply(&self) -> LockReply {
-        let now = self.clock.now();
-        let me = &self.membership.me();
-        let leader = self.membership.roster().leader(now);
-        let mut entries: Vec<(Arc<str>, LockReply)> = Vec::new();
-        let mut add_entry = |id: &Arc<str>, info: &NodeInfo<'_>| {
-            entries.push((id.clone(), node_entry(id, leader.as_ref() == Some(id), info)));
-        };
-        for (id, peer) in self.membership.peers() {
-            let silent_ms = now.since_us(peer.last_seen) / 1000;
-            let Peer { address, version, format, started_at_ms, load, .. } = &peer;
-            let (format, started_at_ms, load) = (*format, *started_at_ms, *load);
-            add_entry(&id, &NodeInfo { address, version, format, is_self: false, started_at_ms, silent_ms, load });
-        }
-        let info = NodeInfo {
-            address: &me.address,
-            version: env!("CARGO_PKG_VERSION"),
-            format: FORMAT,
-            is_self: true,
-            started_at_ms: me.started_at_ms,
-            silent_ms: 0,
-            load: self.load(),
-        };
-        add_entry(&me.id, &info);
-        entries.sort_by(|a, b| a.0.cmp(&b.0));
-        LockReply::Array(entries.into_iter().map(|(_, entry)| entry).collect())
+        let (membership, now) = (&self.shared.membership, self.shared.clock.now());
+        let (me, leader) = (membership.me(), membership.roster().leader(now));
+        let (address, version, started_at_ms, load) =
+            (me.address.clone(), VERSION.into(), me.started_at_ms, self.load());
+        let this = Peer { address, version, format: FORMAT, started_at_ms, last_seen: now, load, ..Peer::default() };
+        let mut nodes = membership.peers();
+        nodes.insert(nodes.partition_point(|(id, _)| *id < me.id), (me.id.clone(), this));
+        array(nodes.iter().map(|(id, node)| {
+            LockReply::Map(vec![
+                ("id", bulk(&**id)),
+                ("address", bulk(&*node.address)),
+                ("version", bulk(&*node.version)),
+                ("format", integer(node.format)),
+                ("is_leader", integer(u64::from(leader.as_ref() == Some(id)))),
+                ("is_self", integer(u64::from(*id == me.id))),
+                ("started_at", integer(node.started_at_ms)),
+                ("last_seen", integer(now.since_us(node.last_seen) / 1000)),
+                ("waiters", integer(node.load.waiters)),
+                ("locks", integer(node.load.locks)),
+            ])
+        }))
     }
 }
 
-fn grant_counts_reply(name: &'static str, shares: &[(Box<[u8]>, GrantCounts)]) -> LockReply {
-    let replies = shares.iter().map(|(kind, share)| {
-        LockReply::Map(vec![
-            (name, bulk(kind)),
-            ("requests", integer(share.requests)),
-            ("granted", integer(share.granted)),
-        ])
-    });
-    LockReply::Array(replies.collect())
+fn sorted(shares: &GrantCountsByName) -> Vec<(&[u8], GrantCounts)> {
+    let mut shares: Vec<_> = shares.iter().map(|(name, share)| (&**name, *share)).collect();
+    shares.sort_by_key(|(name, _)| *name);
+    shares
+}
+
+fn grant_counts_reply(label: &'static str, shares: &[(&[u8], GrantCounts)]) -> LockReply {
+    array(shares.iter().map(|&(name, GrantCounts { requests, granted })| {
+        LockReply::Map(vec![(label, bulk(name)), ("requests", integer(requests)), ("granted", integer(granted))])
+    }))
 }
 
 fn latency_reply(spread: LatencySummary) -> LockReply {
@@ -310,30 +268,4 @@ fn resident_bytes() -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kilobytes * 1024)
-}
-
-struct NodeInfo<'a> {
-    address: &'a str,
-    version: &'a str,
-    format: u64,
-    is_self: bool,
-    started_at_ms: u64,
-    silent_ms: u64,
-    load: Load,
-}
-
-fn node_entry(id: &str, is_leader: bool, info: &NodeInfo<'_>) -> LockReply {
-    let flag = |condition: bool| LockReply::Integer(i64::from(condition));
-    LockReply::Map(vec![
-        ("id", bulk(id)),
-        ("address", bulk(info.address)),
-        ("version", bulk(info.version)),
-        ("format", integer(info.format)),
-        ("is_leader", flag(is_leader)),
-        ("is_self", flag(info.is_self)),
-        ("started_at", integer(info.started_at_ms)),
-        ("last_seen", integer(info.silent_ms)),
-        ("waiters", integer(info.load.waiters)),
-        ("locks", integer(info.load.locks)),
-    ])
 }

@@ -3,7 +3,7 @@
 //!
 //! Only attempts and their replies are visible here. Releases and locks taken without Lockgate are not.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use hdrhistogram::Histogram;
@@ -12,10 +12,9 @@ use lockgate_core::locks::MIN_UNIQUE_VALUE_BYTES;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use parking_lot::Mutex;
 
-use super::counters::{LatencySummary, new_histogram, record, summarize};
+use super::counters::{LatencySummary, record, summarize};
 use crate::call::Shards;
 use crate::clock::Clock;
-use crate::reply::{LockReply, integer};
 use crate::settings::Rule;
 use crate::shared::Shared;
 
@@ -23,13 +22,11 @@ use crate::shared::Shared;
 const POLLER_TIMEOUT_MS: u64 = 10_000;
 /// Most tracked pollers, and most tracked holders. Further calls are only counted.
 const TRACKED_MAX: usize = 10_000;
-/// The interval between sweeps for idle pollers.
 const SWEEP_EVERY_MS: u64 = 1000;
 /// Most rules counted by name. The rest are counted together.
 const RULES_MAX: usize = 1000;
 /// The name for the rules beyond `RULES_MAX`.
 const OTHERS: &str = "(others)";
-/// The longest cycle that is detected.
 const CYCLE_MAX: usize = 32;
 
 /// Estimates of what queuing would have done.
@@ -79,7 +76,6 @@ impl PollingCaller {
     }
 }
 
-/// A caller that is polling for a lock.
 #[derive(Debug)]
 struct Poller {
     by: PollingCaller,
@@ -94,10 +90,9 @@ struct Holder {
     until: Option<MonotonicTime>,
 }
 
-/// The tracked pollers and holders, and the resulting counts.
 #[derive(Debug, Default)]
 struct ShadowState {
-    counts: HashMap<Arc<str>, ShadowCounts>,
+    counts: BTreeMap<Arc<str>, ShadowCounts>,
     waited: Option<Box<Histogram<u64>>>,
     /// The pollers of each key, in the order of their first attempts.
     pollers: HashMap<LockKey, Vec<Poller>>,
@@ -129,7 +124,7 @@ impl ShadowState {
                 self.poller_count -= 1;
                 counts.polls_saved += 1;
                 counts.overtaken += u64::from(position > 0);
-                record(self.waited.get_or_insert_with(new_histogram), now.since_us(poller.since));
+                record(&mut self.waited, now.since_us(poller.since));
             }
             (None, true) => counts.overtaken += u64::from(!queue.is_empty()),
             (Some(position), false) => {
@@ -196,18 +191,13 @@ impl ShadowState {
         }
         self.last_sweep = now;
         let ShadowState { counts, pollers, poller_count, awaited_keys, holders, deadlocked, .. } = self;
-        let has_given_up = |poller: &Poller| poller.last.plus_ms(POLLER_TIMEOUT_MS) <= now;
         pollers.retain(|_, queue| {
-            queue.retain(|poller| {
-                let has_given_up = has_given_up(poller);
-                if has_given_up {
-                    *poller_count -= 1;
-                    awaited_keys.remove(&poller.by.connection);
-                    deadlocked.remove(&poller.by.connection);
-                    counts.entry(poller.rule.clone()).or_default().given_up += 1;
-                }
-                !has_given_up
-            });
+            for poller in queue.extract_if(.., |poller| poller.last.plus_ms(POLLER_TIMEOUT_MS) <= now) {
+                *poller_count -= 1;
+                awaited_keys.remove(&poller.by.connection);
+                deadlocked.remove(&poller.by.connection);
+                counts.entry(poller.rule).or_default().given_up += 1;
+            }
             !queue.is_empty()
         });
         if holders.len() >= TRACKED_MAX {
@@ -216,7 +206,6 @@ impl ShadowState {
     }
 }
 
-/// The shadow mode estimates, shared by all workers.
 pub struct Shadow {
     state: Mutex<ShadowState>,
     clock: Clock,
@@ -225,21 +214,15 @@ pub struct Shadow {
 
 impl Shadow {
     pub(crate) fn new(shared: &Shared) -> Arc<Self> {
-        let Shared { clock, shards, .. } = shared.clone();
-        Arc::new(Shadow { state: Mutex::default(), clock, shards })
+        Arc::new(Shadow { state: Mutex::default(), clock: shared.clock.clone(), shards: shared.shards.clone() })
     }
 
     /// Describes a `SET NX` or known lock script that is forwarded under the shadow rule `rule`.
     pub fn begin_shadow_attempt(&self, rule: &Rule, call: &SetNxArgs<'_>, db: Db, connection: u64) -> ShadowAttempt {
         let name = (call.value.len() >= MIN_UNIQUE_VALUE_BYTES).then(|| call.value.into());
-        let queue_max = rule.queue_max.map(|max| usize::try_from(max).unwrap_or(usize::MAX));
-        ShadowAttempt {
-            key: LockKey::from_shared_name(db, call.key.into()),
-            by: PollingCaller { connection, name },
-            lease: call.lease,
-            rule: rule.name.clone(),
-            queue_max: queue_max.unwrap_or_else(|| self.shards.waiting_max()),
-        }
+        let queue_max = rule.queue_max.map_or_else(|| self.shards.waiting_max(), |max| max as usize);
+        let (key, by) = (LockKey::from_shared_name(db, call.key.into()), PollingCaller { connection, name });
+        ShadowAttempt { key, by, lease: call.lease, rule: rule.name.clone(), queue_max }
     }
 
     /// Records the upstream's answer to `attempt`.
@@ -248,12 +231,10 @@ impl Shadow {
     }
 
     /// The counts for each rule, and the time that successful pollers took to get their locks.
-    pub(crate) fn shadow_stats(&self) -> (Vec<(Arc<str>, ShadowCounts)>, LatencySummary) {
+    pub(crate) fn shadow_stats(&self) -> (BTreeMap<Arc<str>, ShadowCounts>, LatencySummary) {
         let mut state = self.state.lock();
         state.sweep(self.clock.now());
-        let mut counts: Vec<_> = state.counts.iter().map(|(rule, counts)| (rule.clone(), *counts)).collect();
-        counts.sort_by(|a, b| a.0.cmp(&b.0));
-        (counts, state.waited.as_deref().map(summarize).unwrap_or_default())
+        (state.counts.clone(), state.waited.as_deref().map(summarize).unwrap_or_default())
     }
 }
 
@@ -281,10 +262,6 @@ impl ShadowCounts {
             given_up: sum.given_up + one.given_up,
             deadlocks: sum.deadlocks + one.deadlocks,
         })
-    }
-
-    pub(crate) fn reply_fields(&self) -> Vec<(&'static str, LockReply)> {
-        self.named_counts().map(|(name, count)| (name, integer(count))).into()
     }
 }
 

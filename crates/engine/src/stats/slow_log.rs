@@ -3,14 +3,16 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockgate_core::domain::LockKey;
+use lockgate_resp::commands::lock_args::SlowLogArgs;
 use parking_lot::Mutex;
+
+use crate::reply::{LockReply, array, bulk, integer};
 
 /// Most entries per kind. Holds last longer than waits and would displace them in a shared list.
 const ENTRIES_MAX: usize = 64;
 /// Keys and owners are truncated to this many bytes.
 const NAME_MAX: usize = 1024;
 
-/// What a slow log entry measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SlowKind {
     /// A wait for a lock, granted or not.
@@ -19,30 +21,18 @@ pub enum SlowKind {
     Hold,
 }
 
-impl SlowKind {
-    /// The name in `LOCK.SLOWLOG` replies.
-    pub fn name(self) -> &'static str {
-        match self {
-            SlowKind::Wait => "wait",
-            SlowKind::Hold => "hold",
-        }
-    }
-}
-
-/// One wait or hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SlowEntry {
+struct SlowEntry {
     /// Increases with every entry on this node.
-    pub id: u64,
+    id: u64,
     /// The end of the wait or hold, as Unix time in ms.
-    pub at_ms: u64,
-    pub kind: SlowKind,
-    pub duration_ms: u64,
-    pub key: Vec<u8>,
-    pub owner: Vec<u8>,
+    at_ms: u64,
+    kind: SlowKind,
+    duration_ms: u64,
+    key: Vec<u8>,
+    owner: Vec<u8>,
 }
 
-/// The longest entries of one kind.
 #[derive(Debug, Default)]
 struct LongestEntries {
     /// Longest first.
@@ -51,7 +41,6 @@ struct LongestEntries {
     threshold_ms: AtomicU64,
 }
 
-/// The longest waits and holds.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     longest: [LongestEntries; 2],
@@ -78,22 +67,36 @@ impl SlowLog {
     }
 
     /// The entries of both kinds, longest first.
-    pub fn entries(&self) -> Vec<SlowEntry> {
-        let mut entries: Vec<SlowEntry> =
-            self.longest.iter().flat_map(|longest| longest.entries.lock().clone()).collect();
+    fn entries(&self) -> Vec<SlowEntry> {
+        let mut entries: Vec<_> = self.longest.iter().flat_map(|longest| longest.entries.lock().clone()).collect();
         entries.sort_by_key(|entry| (std::cmp::Reverse(entry.duration_ms), entry.id));
         entries
     }
 
-    pub fn len(&self) -> usize {
-        self.longest.iter().map(|longest| longest.entries.lock().len()).sum()
-    }
-
-    pub fn reset(&self) {
-        for longest in &self.longest {
-            let mut entries = longest.entries.lock();
-            entries.clear();
-            longest.threshold_ms.store(0, Ordering::Relaxed);
+    pub fn reply(&self, args: SlowLogArgs) -> LockReply {
+        match args {
+            SlowLogArgs::Len => integer(self.longest.iter().map(|longest| longest.entries.lock().len() as u64).sum()),
+            SlowLogArgs::Reset => {
+                for longest in &self.longest {
+                    let mut entries = longest.entries.lock();
+                    entries.clear();
+                    longest.threshold_ms.store(0, Ordering::Relaxed);
+                }
+                LockReply::ok()
+            }
+            SlowLogArgs::Get(max) => {
+                let max = max.map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
+                array(self.entries().into_iter().take(max).map(|entry| {
+                    LockReply::Map(vec![
+                        ("id", integer(entry.id)),
+                        ("when", integer(entry.at_ms)),
+                        ("kind", bulk(if entry.kind == SlowKind::Wait { "wait" } else { "hold" })),
+                        ("ms", integer(entry.duration_ms)),
+                        ("key", LockReply::Bulk(entry.key)),
+                        ("owner", LockReply::Bulk(entry.owner)),
+                    ])
+                }))
+            }
         }
     }
 }
@@ -112,13 +115,13 @@ mod tests {
         log.record(SlowKind::Hold, 2, &key, b"bob", 7);
         log.record(SlowKind::Hold, 0, &key, b"bob", 7);
         let entries = log.entries();
-        assert_eq!((log.len(), entries.len()), (ENTRIES_MAX + 1, ENTRIES_MAX + 1));
+        assert_eq!((log.reply(SlowLogArgs::Len), entries.len()), (integer(ENTRIES_MAX as u64 + 1), ENTRIES_MAX + 1));
         assert_eq!((entries[0].duration_ms, entries[1].duration_ms), (500, 200));
         assert_eq!(entries[ENTRIES_MAX - 1].duration_ms, 200 - ENTRIES_MAX as u64 + 2);
         assert_eq!(entries[ENTRIES_MAX].kind, SlowKind::Hold, "holds have their own list");
-        log.reset();
-        assert_eq!(log.len(), 0);
+        log.reply(SlowLogArgs::Reset);
+        assert_eq!(log.reply(SlowLogArgs::Len), integer(0));
         log.record(SlowKind::Wait, 1, &key, b"ann", 7);
-        assert_eq!(log.len(), 1);
+        assert_eq!(log.reply(SlowLogArgs::Len), integer(1));
     }
 }

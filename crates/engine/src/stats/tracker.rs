@@ -6,7 +6,7 @@ use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_telemetry::events::{CallEnd, EventClient, LockEventKind};
 
 use super::Stats;
-use crate::call::{SetNxAnswer, set_nx_lease_ms};
+use crate::call::{SetNx, SetNxResult, set_nx_lease_ms};
 use crate::error::ErrorKind;
 use crate::reply::{CallResult, LockReply};
 
@@ -46,29 +46,21 @@ impl RequestTracker<'_> {
     }
 
     /// Records the answer to a `SET NX`.
-    pub fn finish_set_nx(mut self, answer: &SetNxAnswer, lease: SetNxExpiry) {
-        let now = self.stats.clock.now();
+    pub(crate) fn finish_set_nx(mut self, result: &SetNxResult, lease: SetNxExpiry, now: MonotonicTime) {
         self.is_answered = true;
-        let users = &self.stats.settings.users;
-        let lease = users.cap_set_nx_lease(&self.by.user, lease, self.stats.clock.unix_ms_at(now));
-        match answer {
-            SetNxAnswer::Set => {
+        match (result, self.keys) {
+            (Ok(true), [key]) => {
                 let lease_ms = set_nx_lease_ms(lease, self.stats.clock.unix_ms_at(now));
-                let waited_us = self.waited_us(now);
-                if let [key] = self.keys {
-                    let kind = LockEventKind::Acquired { waited_us, lease_ms };
-                    self.stats.emit_client_event(Some(self.by), kind, key, self.owner, None, now);
-                }
-                self.record_outcome(CallEnd::Granted, now);
+                let kind = LockEventKind::Acquired { waited_us: self.waited_us(now), lease_ms };
+                self.stats.emit_client_event(Some(self.by), kind, key, self.owner, None, now);
             }
-            SetNxAnswer::NotSet | SetNxAnswer::Fallback => self.record_not_granted(now),
-            SetNxAnswer::Error(error) => {
-                if let (true, [key]) = (error.kind.is_denial(), self.keys) {
-                    self.stats.emit_denial(self.by, key, &error.text);
-                }
-                self.record_error(error.kind, now);
-            }
-            SetNxAnswer::NotSent(_) | SetNxAnswer::Unknown(_) => self.record_outcome(CallEnd::Failed, now),
+            (Err(error), [key]) if error.kind().is_denial() => self.stats.emit_denial(self.by, key, &error.to_string()),
+            _ => {}
+        }
+        match result {
+            Ok(true) => self.record_outcome(CallEnd::Granted, now),
+            Ok(false) => self.record_not_granted(now),
+            Err(error) => self.record_error(error.kind(), now),
         }
     }
 
@@ -116,19 +108,8 @@ impl Drop for RequestTracker<'_> {
 }
 
 impl Stats {
-    /// Starts tracking a lock request. A request for several keys is counted under the first.
+    /// Starts tracking a `LOCK.*` request that arrived at `since`. A request for several keys is counted under the first.
     pub fn track_request<'a>(
-        &'a self,
-        keys: &'a [LockKey],
-        owner: &'a [u8],
-        by: &'a EventClient,
-        wait_ms: u64,
-    ) -> RequestTracker<'a> {
-        self.track_request_since(keys, owner, by, wait_ms, self.clock.now())
-    }
-
-    /// Like [`Self::track_request`], for a call that arrived at `since`.
-    pub fn track_request_since<'a>(
         &'a self,
         keys: &'a [LockKey],
         owner: &'a [u8],
@@ -137,7 +118,29 @@ impl Stats {
         since: MonotonicTime,
     ) -> RequestTracker<'a> {
         let rule = keys.first().and_then(|key| self.settings.lock_keys.rule_for(&key.name, &by.user));
-        let wait_ms = wait_ms.min(self.settings.max_wait_ms.get());
+        self.track(keys, owner, by, rule, wait_ms.min(self.settings.max_wait_ms.get()), since)
+    }
+
+    /// Like [`Self::track_request`], for a `SET NX`, whose rule is already known.
+    pub fn track_set_nx<'a>(
+        &'a self,
+        key: &'a LockKey,
+        set_nx: &'a SetNx,
+        by: &'a EventClient,
+        since: MonotonicTime,
+    ) -> RequestTracker<'a> {
+        self.track(std::slice::from_ref(key), &set_nx.value, by, Some(set_nx.rule.clone()), set_nx.wait_ms, since)
+    }
+
+    fn track<'a>(
+        &'a self,
+        keys: &'a [LockKey],
+        owner: &'a [u8],
+        by: &'a EventClient,
+        rule: Option<Arc<str>>,
+        wait_ms: u64,
+        since: MonotonicTime,
+    ) -> RequestTracker<'a> {
         if let Some(key) = keys.first() {
             // The audit log names this client if its wait ends in a deadlock.
             let kind = LockEventKind::Requested { rule: rule.as_deref() };

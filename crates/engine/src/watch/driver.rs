@@ -8,19 +8,16 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
-use lockgate_upstream::breaker::BreakerState;
-use lockgate_upstream::connect::ConnectedLink;
-use lockgate_upstream::connect::{ConnectError, is_busy};
+use lockgate_upstream::connect::{ConnectedLink, is_busy};
+use lockgate_upstream::link::watch::WatchEvent;
 use lockgate_upstream::links::Links;
 use lockgate_upstream::router::Router;
-use lockgate_upstream::watch::WatchEvent;
+use lockgate_upstream::servers::breaker::BreakerState;
 
 use super::events::EventPublisher;
-use super::heartbeats::Heartbeats;
 use super::link::{Link, ReplyKind, retry_time};
-use super::master::MasterDetection;
-use super::peer_calls::PeerCalls;
-use super::probes::HealthProbes;
+use super::node_messages::{Heartbeats, PeerCalls};
+use super::probes::{HealthProbes, MasterDetection};
 use super::tracking::KeyTracking;
 use crate::call::{QueueDriver, Shards};
 use crate::clock::Clock;
@@ -35,7 +32,8 @@ const IDLE_PING_MS: u64 = 3000;
 /// The longest ping interval while the circuit breaker is half open, in ms.
 const HALF_OPEN_PING_MS: u64 = 250;
 
-/// How the link ended.
+type Received = WatchEvent<ReplyKind>;
+
 pub enum LinkEnd {
     Lost(String),
     /// A script keeps the server busy, so this node can neither reach its peers nor receive notifications. A new link starts over.
@@ -54,7 +52,6 @@ pub struct WatchJobs {
     pub master: MasterDetection,
 }
 
-/// One connection of the watch link.
 struct Connection<'a> {
     link: Link,
     links: &'a Rc<Links>,
@@ -67,8 +64,7 @@ struct Connection<'a> {
 
 /// Decides when each job sends, and passes each reply to the job that asked for it.
 pub struct WatchDriver {
-    jobs: WatchJobs,
-    has_warned_unavailable: bool,
+    pub(super) jobs: WatchJobs,
     clock: Clock,
     store: Arc<Store>,
     shards: Arc<Shards>,
@@ -76,34 +72,16 @@ pub struct WatchDriver {
     events: Arc<EventHub>,
     membership: Arc<Membership>,
     rpc: Arc<PeerRpc>,
-    upstream_health: Arc<UpstreamHealth>,
+    upstream: Arc<UpstreamHealth>,
     queues: Arc<QueueDriver>,
 }
 
 impl WatchDriver {
-    pub fn new(
-        shared: &Shared,
-        jobs: WatchJobs,
-        upstream_health: Arc<UpstreamHealth>,
-        queues: Arc<QueueDriver>,
-    ) -> Self {
+    pub fn new(shared: &Shared, jobs: WatchJobs, upstream: Arc<UpstreamHealth>, queues: Arc<QueueDriver>) -> Self {
         let Shared { clock, store, shards, compatibility, events, membership, rpc, .. } = shared.clone();
-        WatchDriver {
-            jobs,
-            has_warned_unavailable: false,
-            clock,
-            store,
-            shards,
-            compatibility,
-            events,
-            membership,
-            rpc,
-            upstream_health,
-            queues,
-        }
+        WatchDriver { jobs, clock, store, shards, compatibility, events, membership, rpc, upstream, queues }
     }
 
-    /// Runs `connection` to its end.
     pub async fn run(&mut self, connection: ConnectedLink, links: &Rc<Links>, router: &Rc<Router>) -> LinkEnd {
         let run_id = connection.run_id.clone();
         let mut link = Link::new(connection);
@@ -111,8 +89,8 @@ impl WatchDriver {
         link.send(&[b"CLIENT", b"SETNAME", b"lockgate-watch"], ReplyKind::Ignored);
         tracking.on_connected(links.default_db());
         publisher.on_connected();
-        master.on_connected(&mut link, run_id);
         heartbeats.on_connected();
+        master.on_connected(&mut link, run_id);
         heartbeats.subscribe(&mut link);
         master.check(&mut link);
         probes.probe_scripts(&mut link);
@@ -139,14 +117,12 @@ impl WatchDriver {
             return Ok(());
         }
         // Skip the peer timeout if the request that decides it is already in flight.
-        let peer_timeout_at =
-            self.membership.roster().next_peer_timeout().filter(|at| self.jobs.master.checked_at() < *at);
+        let peer_timeout_at = self.membership.roster().next_peer_timeout();
+        let peer_timeout_at = peer_timeout_at.filter(|at| self.jobs.master.checked_at() < *at);
         let wake_at = peer_timeout_at.map_or(next_heartbeat, |at| at.min(next_heartbeat));
         tokio::select! {
             biased;
-            received = connection.link.recv() => {
-                received.and_then(|first| self.handle_received_batch(connection, first)).map_err(LinkEnd::Lost)?;
-            }
+            first = connection.link.recv() => self.handle_batch(connection, first).map_err(LinkEnd::Lost)?,
             () = self.clock.sleep_until(wake_at) => {
                 // Checked only when nothing is left to read, because this process may itself have been paused.
                 if self.is_silent(connection) {
@@ -157,14 +133,14 @@ impl WatchDriver {
                     self.jobs.master.check(&mut connection.link);
                 }
             }
-            () = connection.links.demoted() => return Err(LinkEnd::Lost("another server has become the master".into())),
-            () = self.queues.watched_keys().wait_for_pending() => {}
-            () = self.rpc.wait_for_outgoing() => {}
-            () = self.membership.watch_woken() => {}
+            () = connection.links.connector.demoted() => return Err(LinkEnd::Lost("another server has become the master".into())),
+            () = self.queues.watched_keys().key_added.notified() => {}
+            () = self.rpc.message_queued.notified() => {}
+            () = self.membership.wake_watch.notified() => {}
             () = self.jobs.publisher.ready(now) => {}
             () = self.events.subscriptions_changed.notified() => self.membership.request_heartbeat(),
-            () = self.membership.shutdown_announced() => {}
-            () = self.upstream_health.health().details_requested() => {}
+            () = self.membership.leaving.notified() => {}
+            () = self.upstream.health().details_requested() => {}
             () = self.store.recheck_master().notified() => self.jobs.master.identify(&mut connection.link),
         }
         Ok(())
@@ -193,7 +169,7 @@ impl WatchDriver {
     }
 
     fn is_silent(&self, Connection { link, links, .. }: &Connection<'_>) -> bool {
-        let reply_timeout = links.adaptive_reply_timeout();
+        let reply_timeout = links.connector.adaptive_reply_timeout();
         let timeout = Duration::from_millis(self.membership.me().timeout_ms);
         let limit = if reply_timeout.is_zero() { timeout } else { timeout.min(reply_timeout) };
         link.oldest_pending_since().is_some_and(|since| since.elapsed() > limit)
@@ -238,12 +214,8 @@ impl WatchDriver {
         LinkEnd::Left
     }
 
-    fn handle_received_batch(
-        &mut self,
-        connection: &mut Connection<'_>,
-        first: WatchEvent<ReplyKind>,
-    ) -> Result<(), String> {
-        self.handle_received(connection, first);
+    fn handle_batch(&mut self, connection: &mut Connection<'_>, first: Result<Received, String>) -> Result<(), String> {
+        self.handle_received(connection, first?);
         for _ in 0..RECEIVE_BATCH_SIZE {
             let Some(received) = connection.link.next_buffered()? else { break };
             self.handle_received(connection, received);
@@ -251,7 +223,7 @@ impl WatchDriver {
         Ok(())
     }
 
-    fn handle_received(&mut self, connection: &mut Connection<'_>, received: WatchEvent<ReplyKind>) {
+    fn handle_received(&mut self, connection: &mut Connection<'_>, received: Received) {
         match received {
             WatchEvent::Reply(kind, raw) => {
                 let reply = raw.as_deref().and_then(|raw| decode(raw).ok());
@@ -290,7 +262,7 @@ impl WatchDriver {
             ReplyKind::Subscription | ReplyKind::Tracking | ReplyKind::Published if was_busy => {
                 *is_upstream_busy = true
             }
-            ReplyKind::Replication { sent_at } if was_busy => {
+            ReplyKind::Replication(sent_at) if was_busy => {
                 probes.record_round_trip(links, sent_at, now);
                 master.mark_unverified();
             }
@@ -299,33 +271,21 @@ impl WatchDriver {
             ReplyKind::Event => publisher.on_published(),
             ReplyKind::Subscription => heartbeats.on_subscription_reply(refusal, now),
             ReplyKind::Published => heartbeats.on_publish_reply(refusal, now),
-            ReplyKind::Tracking => {
-                tracking.on_tracking_reply(refusal);
-                self.has_warned_unavailable &= refusal.is_some();
-            }
+            ReplyKind::Tracking => tracking.on_tracking_reply(refusal),
             ReplyKind::Database(db) => tracking.on_select_reply(db, refusal),
             ReplyKind::Value(key) => tracking.on_value_reply(key, reply),
             ReplyKind::Lease => tracking.on_pttl_reply(reply),
             ReplyKind::Registration => tracking.on_registration_reply(reply),
-            ReplyKind::ScriptProbe => probes.on_script_reply(refusal),
-            ReplyKind::Ping { sent_at } => probes.record_round_trip(links, sent_at, now),
-            ReplyKind::Info => probes.on_info_reply(reply, now),
-            ReplyKind::SlowLog => probes.on_slow_log_reply(reply, now),
+            ReplyKind::ScriptProbe | ReplyKind::Info | ReplyKind::SlowLog => probes.on_reply(&kind, reply, now),
+            ReplyKind::Ping(sent_at) => probes.record_round_trip(links, sent_at, now),
             ReplyKind::Counter => master.on_counter_reply(reply),
-            ReplyKind::Time { replication_history } => master.on_time_reply(reply, replication_history.as_deref()),
-            ReplyKind::Replication { sent_at } => {
+            ReplyKind::Time(replication_id) => master.on_time_reply(reply, replication_id.as_deref()),
+            ReplyKind::Replication(sent_at) => {
                 probes.record_round_trip(links, sent_at, now);
                 heartbeats.remove_dead_peers(link, sent_at);
                 publisher.report_membership_changes();
                 master.on_replication_info(link, links, reply);
             }
-        }
-    }
-
-    /// Logs that the upstream refused the link, once until tracking works again.
-    pub fn warn_unavailable(&mut self, why: &ConnectError) {
-        if !std::mem::replace(&mut self.has_warned_unavailable, true) {
-            tracing::warn!(%why, "no change notifications from the upstream ({why}); polling waited-for locks every 500 ms");
         }
     }
 }

@@ -18,7 +18,6 @@ const EVENTS_EVERY_MS: u64 = 5;
 /// Most departed nodes remembered for `NodeUp` events.
 const NODES_DOWN_MAX: usize = 256;
 
-/// Sends events in batches.
 pub struct EventPublisher {
     in_flight: usize,
     next_batch_at: MonotonicTime,
@@ -34,18 +33,10 @@ pub struct EventPublisher {
 impl EventPublisher {
     pub fn new(shared: &Shared) -> Self {
         let Shared { clock, events, membership, .. } = shared.clone();
-        EventPublisher {
-            in_flight: 0,
-            next_batch_at: MonotonicTime::default(),
-            known_nodes: BTreeSet::new(),
-            nodes_down: BTreeSet::new(),
-            clock,
-            events,
-            membership,
-        }
+        let (known_nodes, nodes_down, next_batch_at) = Default::default();
+        EventPublisher { in_flight: 0, next_batch_at, known_nodes, nodes_down, clock, events, membership }
     }
 
-    /// Starts over on a new link.
     pub fn on_connected(&mut self) {
         (self.in_flight, self.next_batch_at) = (0, MonotonicTime::default());
     }
@@ -91,25 +82,22 @@ impl EventPublisher {
 
     /// Updates the peers' event subscriptions, and emits events for peers that joined or left.
     pub fn report_membership_changes(&mut self) {
-        let mask = self.membership.roster().subscribed_event_mask();
+        let mask = self.membership.roster().combined_load().event_mask;
         self.events.set_remote_mask(mask);
-        let names = self.membership.roster().names();
-        let known = &mut self.known_nodes;
-        if names != *known {
-            let at_ms = self.clock.unix_ms_at(self.clock.now());
-            for peer in names.difference(known) {
-                // Peers that were running before this node started have not joined.
-                if self.nodes_down.remove(peer) || self.membership.roster().started_after_this_node(peer) {
-                    self.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
-                }
+        let names: BTreeSet<Arc<str>> = self.membership.roster().peers().keys().cloned().collect();
+        let at_ms = self.clock.unix_ms_at(self.clock.now());
+        for peer in names.difference(&self.known_nodes) {
+            // Peers that were running before this node started have not joined.
+            if self.nodes_down.remove(peer) || self.membership.roster().started_after_this_node(peer) {
+                self.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
             }
-            for peer in known.difference(&names) {
-                self.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
-                if self.nodes_down.len() < NODES_DOWN_MAX {
-                    self.nodes_down.insert(peer.clone());
-                }
-            }
-            *known = names;
         }
+        for peer in self.known_nodes.difference(&names) {
+            self.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
+            if self.nodes_down.len() < NODES_DOWN_MAX {
+                self.nodes_down.insert(peer.clone());
+            }
+        }
+        self.known_nodes = names;
     }
 }

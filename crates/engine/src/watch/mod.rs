@@ -1,22 +1,18 @@
 //! The watch link: one connection to the master that reads keys with waiters, receives their invalidations and carries node messages.
-//! This file keeps it connected, `driver` runs a connection, and each job on it has a file of its own.
+//! This file keeps it connected, and `driver` runs the jobs on one connection.
 
 mod driver;
 mod events;
-mod heartbeats;
 mod link;
-mod master;
-mod peer_calls;
+mod node_messages;
 mod probes;
 mod tracking;
 mod watched_keys;
 
 pub use driver::{WatchDriver, WatchJobs};
 pub use events::EventPublisher;
-pub use heartbeats::Heartbeats;
-pub use master::MasterDetection;
-pub use peer_calls::PeerCalls;
-pub use probes::HealthProbes;
+pub use node_messages::{Heartbeats, PeerCalls};
+pub use probes::{HealthProbes, MasterDetection};
 pub use tracking::KeyTracking;
 pub use watched_keys::WatchedKeys;
 
@@ -24,8 +20,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockgate_upstream::connect::incompatibility::Incompatibility;
 use lockgate_upstream::connect::{ConnectError, is_busy};
-use lockgate_upstream::incompatibility::Incompatibility;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::Router;
 
@@ -36,47 +32,43 @@ use crate::peers::Membership;
 use crate::shared::Shared;
 use driver::LinkEnd;
 
-/// The longest pause between two attempts to connect.
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Keeps the watch link connected.
 pub struct Watcher {
     clock: Clock,
     shards: Arc<Shards>,
     compatibility: Arc<Compatibility>,
     membership: Arc<Membership>,
-    upstream_health: Arc<UpstreamHealth>,
+    upstream: Arc<UpstreamHealth>,
 }
 
 impl Watcher {
-    pub fn new(shared: &Shared, upstream_health: Arc<UpstreamHealth>) -> Self {
+    pub fn new(shared: &Shared, upstream: Arc<UpstreamHealth>) -> Self {
         let Shared { clock, shards, compatibility, membership, .. } = shared.clone();
-        Watcher { clock, shards, compatibility, membership, upstream_health }
+        Watcher { clock, shards, compatibility, membership, upstream }
     }
 
     /// Connects and reconnects the watch link until the node shuts down.
     pub async fn watch_upstream(&self, router: &Rc<Router>, driver: &mut WatchDriver) {
-        let mut pause = Duration::ZERO;
+        let (health, mut pause) = (self.upstream.health(), Duration::ZERO);
         while !self.membership.is_leaving() {
             let links = &router.master();
             match links.connect_watch_link().await {
                 // The server is alive, but would answer every command with -BUSY.
-                Ok(connection) if connection.is_busy => self.upstream_health.health().mark_connected(),
-                Err(ConnectError::Refused(line)) if is_busy(&line) => self.upstream_health.health().mark_connected(),
+                Ok(connection) if connection.is_busy => health.mark_connected(),
+                Err(ConnectError::Refused(line)) if is_busy(&line) => health.mark_connected(),
                 Ok(connection) => {
-                    self.compatibility.record(
-                        CompatibilityCheck::Handshake,
-                        connection.is_cluster.then_some(Incompatibility::UnexpectedCluster),
-                    );
-                    self.upstream_health.health().mark_connected();
+                    let incompatibility = connection.is_cluster.then_some(Incompatibility::UnexpectedCluster);
+                    self.compatibility.record(CompatibilityCheck::Handshake, incompatibility);
+                    health.mark_connected();
                     let begun = self.clock.now();
                     match driver.run(connection, links, router).await {
                         LinkEnd::Left => break,
-                        LinkEnd::Busy => self.upstream_health.health().mark_connected(),
+                        LinkEnd::Busy => health.mark_connected(),
                         LinkEnd::Lost(why) => {
                             tracing::debug!(%why, "the watch link was lost");
                             if !links.is_former() {
-                                self.upstream_health.health().record_failure(&why, self.clock.now());
+                                health.record_failure(&why, self.clock.now());
                             }
                             if self.clock.now().since_us(begun) > 1_000_000 {
                                 pause = Duration::ZERO;
@@ -85,20 +77,17 @@ impl Watcher {
                         }
                     }
                 }
-                // The shared links already log this failure.
-                Err(why @ ConnectError::Unreachable(_)) => {
-                    self.upstream_health.health().record_failure(&why.to_string(), self.clock.now());
-                    tracing::debug!(%why, "no watch link");
-                }
-                Err(ConnectError::Refused(line)) => {
-                    let incompatibility = Incompatibility::from_handshake_error(links.endpoint(), &line);
-                    let why = ConnectError::Refused(line);
-                    self.upstream_health.health().record_failure(&why.to_string(), self.clock.now());
-                    match incompatibility {
-                        Some(incompatibility) => {
-                            self.compatibility.record(CompatibilityCheck::Handshake, Some(incompatibility))
+                Err(why) => {
+                    health.record_failure(&why.to_string(), self.clock.now());
+                    match &why {
+                        // The shared links already log this failure.
+                        ConnectError::Unreachable(_) => tracing::debug!(%why, "no watch link"),
+                        ConnectError::Refused(line) => {
+                            match Incompatibility::from_handshake_error(links.endpoint(), line) {
+                                None => driver.jobs.tracking.warn_unavailable(&why),
+                                found => self.compatibility.record(CompatibilityCheck::Handshake, found),
+                            }
                         }
-                        None => driver.warn_unavailable(&why),
                     }
                 }
             }
@@ -107,8 +96,8 @@ impl Watcher {
             tokio::select! {
                 biased;
                 () = sleep => {}
-                () = self.membership.shutdown_announced() => {}
-                () = links.demoted() => {}
+                () = self.membership.leaving.notified() => {}
+                () = links.connector.demoted() => {}
             }
             if links.is_former() {
                 pause = Duration::ZERO;

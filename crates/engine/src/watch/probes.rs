@@ -1,39 +1,157 @@
-//! Measures the upstream's health and compatibility over the watch link.
+//! What the watch link finds out about its server: its role and replication history, its health and its compatibility.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::testing::injected_bug;
 use lockgate_health::newest_slow_log_id;
 use lockgate_resp::protocol::frame::Value;
-use lockgate_upstream::incompatibility;
-use lockgate_upstream::incompatibility::Incompatibility;
+use lockgate_store::{ErrorKind, Store, companion, replication_id};
+use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
 use lockgate_upstream::links::Links;
 
 use super::link::{Link, ReplyKind};
+use crate::clock::Clock;
 use crate::health::{Compatibility, CompatibilityCheck, UpstreamHealth};
+use crate::peers::{Membership, parse_number};
 use crate::shared::Shared;
+
+/// What is known about the connected server.
+#[derive(Default)]
+struct Server {
+    run_id: Option<Rc<[u8]>>,
+    checked_at: MonotonicTime,
+    is_identified: bool,
+    /// Until then the master could change unnoticed, so every heartbeat checks it.
+    is_verified: bool,
+}
+
+/// Detects that the master has changed, and keeps fences above all that were issued before.
+pub struct MasterDetection {
+    server: Server,
+    has_warned: bool,
+    clock: Clock,
+    store: Arc<Store>,
+    compatibility: Arc<Compatibility>,
+    membership: Arc<Membership>,
+    upstream: Arc<UpstreamHealth>,
+}
+
+impl MasterDetection {
+    pub fn new(shared: &Shared, upstream: Arc<UpstreamHealth>) -> Self {
+        let Shared { clock, store, compatibility, membership, .. } = shared.clone();
+        let server = Server::default();
+        MasterDetection { server, has_warned: false, clock, store, compatibility, membership, upstream }
+    }
+
+    pub fn on_connected(&mut self, link: &mut Link, run_id: Option<Rc<[u8]>>) {
+        self.server = Server { run_id, ..Server::default() };
+        // Fences may be ahead of the clock, and must continue above those that other nodes issued.
+        link.send(&[b"GET", companion::FENCE_COUNTER_KEY], ReplyKind::Counter);
+    }
+
+    /// Sends `INFO replication`. The reply also serves as a ping, and proves that all earlier node messages have been read.
+    pub fn check(&mut self, link: &mut Link) {
+        self.server.checked_at = self.clock.now();
+        self.upstream.health().record_probe_sent(self.server.checked_at);
+        link.send(&[b"INFO", b"replication"], ReplyKind::Replication(self.server.checked_at));
+    }
+
+    /// Like [`Self::check`], and reads the server's clock even if its replication history is known.
+    pub fn identify(&mut self, link: &mut Link) {
+        self.server.is_identified = false;
+        self.check(link);
+    }
+
+    pub fn checked_at(&self) -> MonotonicTime {
+        self.server.checked_at
+    }
+
+    pub fn is_unverified(&self) -> bool {
+        !self.server.is_verified
+    }
+
+    pub fn mark_unverified(&mut self) {
+        self.server.is_verified = false;
+    }
+
+    pub fn on_replication_info(&mut self, link: &mut Link, links: &Rc<Links>, reply: Option<&Value<'_>>) {
+        let (text, refusal) = (reply.and_then(Value::as_bytes), reply.and_then(Value::as_error));
+        if text.is_none() && !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(
+                upstream = %refusal.unwrap_or_default().escape_ascii(),
+                "INFO replication was refused; a failover is detected only when the link to the old master breaks"
+            );
+        }
+        // A replica can be promoted while the link stays open. A server that denies `INFO` is not checked repeatedly.
+        let is_master =
+            text.is_some_and(|text| text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"role:master")));
+        if let Some(text) = text {
+            let incompatibility = Incompatibility::from_replication_info(text);
+            if incompatibility.is_some() {
+                links.on_replica_role(self.server.run_id.clone());
+            }
+            self.compatibility.record(CompatibilityCheck::Role, incompatibility);
+        }
+        self.server.is_verified = is_master || refusal.is_some_and(|line| ErrorKind::of(line).is_noperm());
+        let replication_history = text.and_then(replication_id);
+        if !self.server.is_identified || !self.store.fences().is_known_replication_id(replication_history) {
+            self.server.is_identified = true;
+            link.send(&[b"TIME"], ReplyKind::Time(replication_history.map(<[u8]>::to_vec)));
+        }
+    }
+
+    pub fn on_time_reply(&self, reply: Option<&Value<'_>>, replication_history: Option<&[u8]>) {
+        if let Some(time_us) = reply.and_then(time_us) {
+            self.store.fences().observe_upstream_time(time_us);
+        }
+        self.store.fences().observe_replication_id(replication_history, self.store.fences().upstream_now_us());
+    }
+
+    pub fn on_counter_reply(&self, reply: Option<&Value<'_>>) {
+        if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {
+            self.store.fences().observe_fence(fence, self.store.fences().upstream_now_us());
+        }
+    }
+
+    /// Continues above the peers' fences, in case this node started after a failover or noticed it later.
+    pub fn adopt_peer_fences(&self) {
+        let (peers, fences) = (self.membership.roster().combined_load(), self.store.fences());
+        fences.observe_fence_offset(peers.fence_offset_us, fences.upstream_now_us());
+        if !injected_bug("ignore-peer-fences") {
+            fences.observe_fence(peers.fence, fences.upstream_now_us());
+        }
+    }
+}
+
+/// Parses a `TIME` reply as Unix time in µs.
+fn time_us(reply: &Value<'_>) -> Option<u64> {
+    let [seconds, micros] = reply.as_array()? else { return None };
+    let [seconds, micros] = [seconds, micros].map(|part| u64::try_from(part.as_integer()?).ok());
+    seconds?.checked_mul(1_000_000)?.checked_add(micros?)
+}
 
 /// Sends the requests that health reports are based on.
 pub struct HealthProbes {
     compatibility: Arc<Compatibility>,
-    upstream_health: Arc<UpstreamHealth>,
+    upstream: Arc<UpstreamHealth>,
 }
 
 impl HealthProbes {
-    pub fn new(shared: &Shared, upstream_health: Arc<UpstreamHealth>) -> Self {
-        let Shared { compatibility, .. } = shared.clone();
-        HealthProbes { compatibility, upstream_health }
+    pub fn new(shared: &Shared, upstream: Arc<UpstreamHealth>) -> Self {
+        HealthProbes { compatibility: shared.compatibility.clone(), upstream }
     }
 
     /// Checks whether Lockgate's user may run scripts.
     pub fn probe_scripts(&self, link: &mut Link) {
-        link.send(&incompatibility::script_probe_command(), ReplyKind::ScriptProbe);
+        link.send(&script_probe_command(), ReplyKind::ScriptProbe);
     }
 
     /// Sends `INFO` and `SLOWLOG GET` if the health monitor needs fresh data.
     pub fn send_health_queries(&self, link: &mut Link, now: MonotonicTime) {
-        let Some(queries) = self.upstream_health.health().take_due_queries(now) else { return };
+        let Some(queries) = self.upstream.health().take_due_queries(now) else { return };
         if queries.info {
             link.send(&[b"INFO"], ReplyKind::Info);
         }
@@ -44,26 +162,28 @@ impl HealthProbes {
 
     /// Records a reply to a request sent at `sent_at`, as a sign of life and a latency sample.
     pub fn record_round_trip(&self, links: &Links, sent_at: MonotonicTime, now: MonotonicTime) {
-        self.upstream_health.health().record_probe_reply(sent_at, now);
+        self.upstream.health().record_probe_reply(sent_at, now);
         links.server().record_success();
         links.server().record_rtt(Duration::from_micros(now.since_us(sent_at)));
     }
 
     pub fn ping(&self, link: &mut Link, sent_at: MonotonicTime) {
-        self.upstream_health.health().record_probe_sent(sent_at);
-        link.send(&[b"PING"], ReplyKind::Ping { sent_at });
+        self.upstream.health().record_probe_sent(sent_at);
+        link.send(&[b"PING"], ReplyKind::Ping(sent_at));
     }
 
-    pub fn on_script_reply(&self, refusal: Option<&[u8]>) {
-        self.compatibility.record(CompatibilityCheck::Scripts, refusal.and_then(Incompatibility::from_script_probe));
-    }
-
-    pub fn on_info_reply(&self, reply: Option<&Value<'_>>, now: MonotonicTime) {
-        let info = reply.and_then(Value::as_bytes).map(String::from_utf8_lossy);
-        self.upstream_health.health().record_info(info.as_deref(), now);
-    }
-
-    pub fn on_slow_log_reply(&self, reply: Option<&Value<'_>>, now: MonotonicTime) {
-        self.upstream_health.health().record_slow_log_id(newest_slow_log_id(reply), now);
+    pub fn on_reply(&self, kind: &ReplyKind, reply: Option<&Value<'_>>, now: MonotonicTime) {
+        let health = self.upstream.health();
+        match kind {
+            ReplyKind::ScriptProbe => {
+                let found = reply.and_then(Value::as_error).and_then(Incompatibility::from_script_probe);
+                self.compatibility.record(CompatibilityCheck::Scripts, found);
+            }
+            ReplyKind::Info => {
+                health.record_info(reply.and_then(Value::as_bytes).map(String::from_utf8_lossy).as_deref(), now)
+            }
+            ReplyKind::SlowLog => health.record_slow_log_id(newest_slow_log_id(reply), now),
+            _ => {}
+        }
     }
 }

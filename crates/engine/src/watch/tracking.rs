@@ -11,40 +11,31 @@ use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::frame::Value;
 use lockgate_store::nodes::registered_call;
 use lockgate_store::{ErrorKind, HeldLock, Store};
+use lockgate_upstream::connect::ConnectError;
 
 use super::link::{Link, ReplyKind, is_transient_error};
 use crate::call::{QueueDriver, Shards};
 use crate::clock::Clock;
 use crate::deadlock::Deadlocks;
-use crate::peers::Membership;
 use crate::settings::{LockSettings, Masters};
 use crate::shared::Shared;
 use crate::value::to_observation;
 
-/// Most key reads in flight.
 const READS_IN_FLIGHT_MAX: usize = 512;
 
-/// A key as the watch link saw it.
-struct Observed {
+/// A key read whose first reply has arrived.
+struct KeyRead {
+    key: LockKey,
     /// The whole value; `None` where the key is free, or holds no string.
     value: Option<Arc<[u8]>>,
     /// The key has a non-string type, so it is not a lock.
     is_other_type: bool,
     /// The remaining lease in ms. `None` if the key has no expiry.
     left_ms: Option<u64>,
-    /// This node's registration in the key's queue.
-    registered: Option<Vec<u8>>,
-}
-
-/// A key read whose first reply has arrived.
-struct KeyRead {
-    key: LockKey,
-    observed: Observed,
     /// Set if the read failed; `true` if the error is transient.
     failure: Option<bool>,
 }
 
-/// What is known about the current link.
 #[derive(Default)]
 struct TrackedLink {
     /// The database in which the next request will run.
@@ -58,32 +49,32 @@ struct TrackedLink {
     current_read: Option<KeyRead>,
 }
 
-/// Reports the changes of watched keys to their queues.
 pub struct KeyTracking {
     link: TrackedLink,
+    has_warned_link: bool,
     has_warned_tracking: bool,
     has_warned_read: bool,
     clock: Clock,
     settings: Arc<LockSettings>,
     store: Arc<Store>,
     shards: Arc<Shards>,
-    membership: Arc<Membership>,
     deadlocks: Arc<Deadlocks>,
     queues: Arc<QueueDriver>,
 }
 
 impl KeyTracking {
     pub fn new(shared: &Shared, deadlocks: Arc<Deadlocks>, queues: Arc<QueueDriver>) -> Self {
-        let Shared { clock, settings, store, shards, membership, .. } = shared.clone();
-        KeyTracking {
-            link: TrackedLink::default(),
-            has_warned_tracking: false,
-            has_warned_read: false,
+        let Shared { clock, settings, store, shards, .. } = shared.clone();
+        let (link, has_warned_link, has_warned_tracking, has_warned_read) = Default::default();
+        Self {
+            link,
+            has_warned_link,
+            has_warned_tracking,
+            has_warned_read,
             clock,
             settings,
             store,
             shards,
-            membership,
             deadlocks,
             queues,
         }
@@ -128,8 +119,16 @@ impl KeyTracking {
         }
     }
 
+    /// Logs that the upstream refused the link, once until tracking works again.
+    pub fn warn_unavailable(&mut self, why: &ConnectError) {
+        if !std::mem::replace(&mut self.has_warned_link, true) {
+            tracing::warn!(%why, "no change notifications from the upstream ({why}); polling waited-for locks every 500 ms");
+        }
+    }
+
     pub fn on_tracking_reply(&mut self, refusal: Option<&[u8]>) {
         self.link.is_tracking = refusal.is_none();
+        self.has_warned_link &= refusal.is_some();
         let was_logged = std::mem::replace(&mut self.has_warned_tracking, !self.link.is_tracking);
         if let (Some(line), false) = (refusal, was_logged) {
             tracing::warn!(
@@ -155,7 +154,7 @@ impl KeyTracking {
             let queue = self.store.layout().queue_key(&key);
             link.send(&[b"GET", &key.name], ReplyKind::Value(key.clone()));
             link.send(&[b"PTTL", &key.name], ReplyKind::Lease);
-            link.send(&[b"HGET", &queue, self.membership.me().id.as_bytes()], ReplyKind::Registration);
+            link.send(&[b"HGET", &queue, self.store.node().as_bytes()], ReplyKind::Registration);
             self.link.reads_in_flight += 1;
         }
     }
@@ -163,64 +162,55 @@ impl KeyTracking {
     /// Handles the first reply of a key read.
     pub fn on_value_reply(&mut self, key: LockKey, reply: Option<&Value<'_>>) {
         self.queues.watched_keys().mark_armed(&key);
-        let mut observed = Observed { value: None, is_other_type: false, left_ms: None, registered: None };
-        let mut failure = None;
+        let is_in_wrong_db = self.link.answered_db != Some(key.db);
+        let read = KeyRead { key, value: None, is_other_type: false, left_ms: None, failure: None };
+        let read = self.link.current_read.insert(read);
         match reply {
-            // The read ran in the wrong database, because `SELECT` failed.
-            _ if self.link.answered_db != Some(key.db) => failure = Some(false),
+            // `SELECT` has failed.
+            _ if is_in_wrong_db => read.failure = Some(false),
             Some(Value::Null) => {}
-            Some(Value::Bulk(value)) => observed.value = Some((*value).into()),
-            Some(Value::Error(line)) if ErrorKind::of(line) == ErrorKind::WrongType => observed.is_other_type = true,
-            other => failure = Some(self.warn_read_failure(other)),
+            Some(Value::Bulk(value)) => read.value = Some((*value).into()),
+            Some(Value::Error(line)) if ErrorKind::of(line) == ErrorKind::WrongType => read.is_other_type = true,
+            other => self.fail_read(other),
         }
-        self.link.current_read = Some(KeyRead { key, observed, failure });
     }
 
     pub fn on_pttl_reply(&mut self, reply: Option<&Value<'_>>) {
-        let lease = match reply {
-            Some(Value::Integer(left)) => Ok(*left),
-            other => Err(self.warn_read_failure(other)),
-        };
-        let Some(current_read) = &mut self.link.current_read else { return };
-        match lease {
+        match (reply, &mut self.link.current_read) {
             // The key was deleted between the two commands.
-            Ok(-2) => current_read.observed.value = None,
-            Ok(left) => current_read.observed.left_ms = u64::try_from(left).ok(),
-            Err(failure) => current_read.failure = current_read.failure.or(Some(failure)),
+            (Some(Value::Integer(-2)), Some(read)) => read.value = None,
+            (Some(Value::Integer(left)), Some(read)) => read.left_ms = u64::try_from(*left).ok(),
+            _ => self.fail_read(reply),
         }
     }
 
-    /// Handles the last reply of a key read.
+    /// Handles the last reply of a key read: this node's registration in the key's queue.
     pub fn on_registration_reply(&mut self, reply: Option<&Value<'_>>) {
-        let registered = match reply {
-            Some(Value::Bulk(registered)) => Ok(Some(registered.to_vec())),
-            Some(Value::Null) => Ok(None),
+        let mut registration = None;
+        match reply {
+            Some(Value::Bulk(found)) => registration = Some(*found),
+            Some(Value::Null) => {}
             // The queue key has the wrong type, which the next script repairs.
-            Some(Value::Error(line)) if ErrorKind::of(line) == ErrorKind::WrongType => Ok(None),
-            other => Err(self.warn_read_failure(other)),
-        };
+            Some(Value::Error(line)) if ErrorKind::of(line) == ErrorKind::WrongType => {}
+            other => self.fail_read(other),
+        }
         self.link.reads_in_flight = self.link.reads_in_flight.saturating_sub(1);
-        let Some(KeyRead { key, mut observed, mut failure }) = self.link.current_read.take() else { return };
-        match registered {
-            Ok(registered) => observed.registered = registered,
-            Err(is_transient) => failure = failure.or(Some(is_transient)),
+        let Some(read) = self.link.current_read.take() else { return };
+        if let Some(is_transient) = read.failure {
+            self.queues.watched_keys().on_read_failed(&read.key, is_transient);
+            return self.queues.mark_unwatched(&read.key);
         }
-        match failure {
-            None => {
-                self.queues.watched_keys().on_read_complete(&key);
-                self.on_key_observed(&key, observed);
-            }
-            Some(is_transient) => {
-                self.queues.watched_keys().on_read_failed(&key, is_transient);
-                self.queues.mark_unwatched(&key);
-            }
-        }
+        self.queues.watched_keys().on_read_complete(&read.key);
+        self.on_key_observed(&read, registration);
     }
 
-    /// Logs a permanent read failure once. Returns whether the error is transient.
-    fn warn_read_failure(&mut self, reply: Option<&Value<'_>>) -> bool {
+    /// Records the first failure of the current read. A permanent failure is logged once.
+    fn fail_read(&mut self, reply: Option<&Value<'_>>) {
         let line = reply.and_then(Value::as_error).unwrap_or(b"invalid reply");
         let is_transient = is_transient_error(line);
+        if let Some(read) = &mut self.link.current_read {
+            read.failure.get_or_insert(is_transient);
+        }
         if !is_transient && !std::mem::replace(&mut self.has_warned_read, true) {
             tracing::warn!(
                 upstream = %line.escape_ascii(),
@@ -228,31 +218,25 @@ impl KeyTracking {
                  docs/operations.md"
             );
         }
-        is_transient
     }
 
-    /// Passes the watch link's read of `key` to its queue. Tracking is armed for the next change.
-    fn on_key_observed(&self, key: &LockKey, observed: Observed) {
+    /// Passes a read to the key's queue. Tracking is armed for the next change.
+    fn on_key_observed(&self, read: &KeyRead, registration: Option<&[u8]>) {
+        let KeyRead { key, value, left_ms, .. } = read;
         if self.settings.masters != Masters::One {
             // One master is not authoritative on a quorum, so a free key only triggers a recheck.
-            if observed.value.is_none() {
+            if value.is_none() {
                 self.queues.recheck_key(key);
             }
             return;
         }
-        let registered = observed.registered.as_deref().and_then(registered_call);
-        let is_data = observed.is_other_type
-            || observed.value.as_ref().is_some_and(|value| {
-                let is_bare = observed.left_ms.is_none() && LockValue::parse(value).is_none();
-                is_bare && !self.settings.is_rule_key(key)
-            });
-        let seen = observed
-            .value
-            .clone()
-            .map(|value| to_observation(&self.store, HeldLock { value, left_ms: observed.left_ms }));
-        self.shards.feed_deferred(key, Event::Observed { observed_lock: seen, registered }, self.clock.now());
-        self.deadlocks.on_holder_observed(key, observed.value.as_deref());
-        if is_data {
+        let is_bare = left_ms.is_none() && value.as_ref().is_some_and(|value| LockValue::parse(value).is_none());
+        let observed_lock =
+            value.clone().map(|value| to_observation(&self.store, HeldLock { value, left_ms: *left_ms }));
+        let registered = registration.and_then(registered_call);
+        self.shards.feed_deferred(key, Event::Observed { observed_lock, registered }, self.clock.now());
+        self.deadlocks.on_holder_observed(key, value.as_deref());
+        if read.is_other_type || (is_bare && !self.settings.is_rule_key(key)) {
             // The recheck script fails the waiters, because the key is not a lock.
             self.queues.recheck_key(key);
         }

@@ -14,15 +14,15 @@ use tokio::sync::Notify;
 /// Below this many keys, those without waiters are not swept.
 const SWEEP_THRESHOLD: usize = 256;
 
-/// The keys with waiters and their watch state.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct WatchedKeys {
     table: Mutex<WatchTable>,
-    notify: Notify,
+    /// Notified when there may be a key to read.
+    pub(super) key_added: Notify,
     read_count: AtomicU64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct WatchTable {
     /// Keyed by name, because invalidations do not include the database.
     by_name: EntriesByName,
@@ -55,9 +55,7 @@ enum QueueChanges {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WatchStage {
-    /// The key is queued for a read.
     Pending,
-    /// A read is in flight.
     Reading {
         /// The `GET` has been answered, so later changes produce an invalidation.
         is_armed: bool,
@@ -66,20 +64,12 @@ enum WatchStage {
     },
     /// The key has been read, and tracking is armed.
     Watched,
-    /// The last read failed.
     Deferred,
 }
 
 impl WatchedKeys {
     pub fn new() -> Self {
-        let table = WatchTable {
-            by_name: FastMap::default(),
-            count: 0,
-            to_read: VecDeque::new(),
-            deferred: Vec::new(),
-            sweep_at: SWEEP_THRESHOLD,
-        };
-        WatchedKeys { table: Mutex::new(table), notify: Notify::new(), read_count: AtomicU64::new(0) }
+        WatchedKeys::default()
     }
 
     /// Adds `key`, and calls `report` once with whether tracking is already armed for it.
@@ -87,7 +77,7 @@ impl WatchedKeys {
     /// Both closures run under this mutex, so that the report cannot be reordered with the loss of the link. They may lock a shard.
     pub fn add_key(&self, key: &LockKey, has_waiters: impl Fn(&LockKey) -> bool, report: impl FnOnce(bool)) {
         let mut table = self.table.lock();
-        if table.count >= table.sweep_at {
+        if table.count >= table.sweep_at.max(SWEEP_THRESHOLD) {
             table.sweep(has_waiters);
         }
         let is_watched = match table.stage_mut(key) {
@@ -99,20 +89,18 @@ impl WatchedKeys {
                 false
             }
             None => {
-                table.insert(key);
+                let entry = WatchEntry { db: key.db, stage: WatchStage::Pending, queue: QueueChanges::None };
+                table.by_name.entry(key.name.clone()).or_default().push(entry);
+                table.count += 1;
+                table.to_read.push_back(key.clone());
                 false
             }
         };
         report(is_watched);
         drop(table);
         if !is_watched {
-            self.notify.notify_one();
+            self.key_added.notify_one();
         }
-    }
-
-    /// Resolves when there may be a key to read.
-    pub async fn wait_for_pending(&self) {
-        self.notify.notified().await;
     }
 
     /// Returns the next key to read and marks it as `Reading`. Drops keys without waiters along the way.
@@ -163,7 +151,6 @@ impl WatchedKeys {
         }
     }
 
-    /// Queues the deferred keys for reading.
     pub fn on_heartbeat(&self) {
         let mut table = self.table.lock();
         for key in std::mem::take(&mut table.deferred) {
@@ -204,7 +191,6 @@ impl WatchedKeys {
         }
     }
 
-    /// Handles an invalidation of all keys.
     pub fn all_changed(&self) {
         let mut table = self.table.lock();
         let names: Vec<Arc<[u8]>> = table.by_name.keys().cloned().collect();
@@ -233,11 +219,6 @@ impl WatchedKeys {
     pub fn read_count(&self) -> u64 {
         self.read_count.load(Ordering::Relaxed)
     }
-
-    #[cfg(test)]
-    fn len(&self) -> usize {
-        self.table.lock().count
-    }
 }
 
 type EntriesByName = FastMap<Arc<[u8]>, Vec<WatchEntry>>;
@@ -254,16 +235,6 @@ impl WatchTable {
 
     fn stage_mut(&mut self, key: &LockKey) -> Option<&mut WatchStage> {
         self.entry_mut(key).map(|entry| &mut entry.stage)
-    }
-
-    fn insert(&mut self, key: &LockKey) {
-        self.by_name.entry(key.name.clone()).or_default().push(WatchEntry {
-            db: key.db,
-            stage: WatchStage::Pending,
-            queue: QueueChanges::None,
-        });
-        self.count += 1;
-        self.to_read.push_back(key.clone());
     }
 
     fn remove(&mut self, key: &LockKey) {
@@ -293,32 +264,33 @@ impl WatchTable {
 
     /// Drops keys without waiters. The next sweep runs when the table has doubled, so the amortized cost is constant.
     fn sweep(&mut self, has_waiters: impl Fn(&LockKey) -> bool) {
-        let WatchTable { by_name, count, .. } = self;
-        *count = 0;
+        let WatchTable { by_name, count, sweep_at, to_read, deferred } = self;
         by_name.retain(|name, entries| {
             entries.retain(|entry| {
                 matches!(entry.stage, WatchStage::Reading { .. })
                     || has_waiters(&LockKey::from_shared_name(entry.db, name.clone()))
             });
-            *count += entries.len();
             !entries.is_empty()
         });
-        self.sweep_at = SWEEP_THRESHOLD.max(self.count * 2);
-        let mut to_read = std::mem::take(&mut self.to_read);
-        to_read.retain(|key| matches!(self.stage_mut(key), Some(WatchStage::Pending)));
-        self.to_read = to_read;
-        let mut deferred = std::mem::take(&mut self.deferred);
+        *count = by_name.values().map(Vec::len).sum();
+        *sweep_at = *count * 2;
+        let entry = |key: &LockKey| by_name.get(&key.name)?.iter().find(|entry| entry.db == key.db);
+        to_read.retain(|key| entry(key).is_some_and(|entry| entry.stage == WatchStage::Pending));
         deferred.retain(|key| {
-            self.entry_mut(key)
-                .is_some_and(|entry| entry.stage == WatchStage::Deferred || entry.queue != QueueChanges::None)
+            entry(key).is_some_and(|entry| entry.stage == WatchStage::Deferred || entry.queue != QueueChanges::None)
         });
-        self.deferred = deferred;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl WatchedKeys {
+        fn len(&self) -> usize {
+            self.table.lock().count
+        }
+    }
 
     fn key(db: Db, name: &str) -> LockKey {
         LockKey::new(db, name.as_bytes())

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 
 use super::info::ClientInfo;
-use super::list::{ClientKind, ListEntry, capabilities};
+use super::list::{ListEntry, capabilities};
+use crate::wire::parse_unsigned;
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::commands::client::parse_integer;
+use lockgate_resp::protocol::number::parse as parse_integer;
 
 /// The filters that [`Filters::parse`] supports, except `SKIPME`.
 const SUPPORTED_FILTERS: [&str; 14] = [
@@ -18,15 +19,11 @@ pub struct Filters {
     /// Keyed by filter name and whether it is negated (`NOT-…`). If a filter is repeated, the last one applies.
     conditions: HashMap<(&'static str, bool), Vec<Vec<u8>>>,
     skipped_id: Option<u64>,
-    is_legacy: bool,
 }
 
 impl Filters {
     /// Parses filters that the upstream has accepted. `caller_id` is the calling client, which `KILL` skips unless `SKIPME no` is given.
-    /// `collects_ids` is set if the upstream combines repeated `ID` filters.
-    ///
-    /// # Errors
-    /// An error line if the upstream supports a filter that Lockgate does not.
+    /// `collects_ids` is set if the upstream combines repeated `ID` filters. Fails with an error line for a filter that Lockgate lacks.
     pub fn parse(args: &[&[u8]], caller_id: u64, is_kill: bool, collects_ids: bool) -> Result<Self, String> {
         let mut filters = Filters { skipped_id: is_kill.then_some(caller_id), ..Filters::default() };
         let mut rest = args;
@@ -37,25 +34,18 @@ impl Filters {
                 filters.skipped_id = value.eq_ignore_ascii_case(b"yes").then_some(caller_id);
                 continue;
             }
-            let (name, is_negated) = match arg.strip_prefix(b"not-") {
-                Some(name) => (name, true),
-                None => (&*arg, false),
-            };
+            let (name, is_negated) = arg.strip_prefix(b"not-").map_or((&*arg, false), |name| (name, true));
             let Some(name) = SUPPORTED_FILTERS.into_iter().find(|known| known.as_bytes() == name) else {
-                let arg = String::from_utf8_lossy(&arg).into_owned();
+                let arg = String::from_utf8_lossy(&arg);
                 return Err(format!("ERR Lockgate does not know the filter '{arg}' of this upstream; use ID instead"));
             };
-            let mut values = vec![value.to_vec()];
-            if name == "id" {
-                let more = rest.iter().take_while(|arg| parse_integer(arg).is_some()).count();
-                values.extend(rest[..more].iter().map(|id| id.to_vec()));
-                rest = &rest[more..];
-            }
-            let wanted = filters.conditions.entry((name, is_negated)).or_default();
+            let values = filters.conditions.entry((name, is_negated)).or_default();
             if !(name == "id" && collects_ids) {
-                wanted.clear();
+                values.clear();
             }
-            wanted.append(&mut values);
+            let more = rest.iter().take_while(|arg| name == "id" && parse_integer(arg).is_some()).count();
+            values.extend(std::iter::once(value).chain(&rest[..more]).map(|value| value.to_vec()));
+            rest = &rest[more..];
         }
         // Valkey accepts a trailing `ID` without a number, which matches no client.
         if let [arg] = rest
@@ -68,23 +58,14 @@ impl Filters {
 
     /// The legacy form, `CLIENT KILL addr`.
     pub fn for_address(addr: &[u8]) -> Self {
-        Filters {
-            conditions: HashMap::from([(("addr", false), vec![addr.to_vec()])]),
-            skipped_id: None,
-            is_legacy: true,
-        }
+        Filters { conditions: HashMap::from([(("addr", false), vec![addr.to_vec()])]), skipped_id: None }
     }
 
     /// Returns the IDs if they are the only filter. Redis lists those clients in the given order, including duplicates.
     pub fn only_ids(&self) -> Option<impl Iterator<Item = u64>> {
         let ids =
             self.conditions.get(&("id", false)).filter(|_| self.conditions.len() == 1 && self.skipped_id.is_none())?;
-        Some(ids.iter().filter_map(|id| parse_integer(id).and_then(|id| u64::try_from(id).ok())))
-    }
-
-    /// Whether this is the legacy form, which has different replies.
-    pub fn is_legacy_form(&self) -> bool {
-        self.is_legacy
+        Some(ids.iter().filter_map(|id| parse_unsigned(id)))
     }
 
     /// Whether matching needs the upstream's lines for dedicated links.
@@ -105,23 +86,26 @@ impl Filters {
     }
 }
 
-/// Whether the client matches one filter value.
 fn matches_filter(client: &ListEntry, name: &str, value: &[u8]) -> bool {
     let client_info = client.client_info();
-    let number = || parse_integer(value).and_then(|number| u64::try_from(number).ok());
+    let number = || parse_unsigned(value);
     // An unset field matches nothing, not even an empty value.
     let is_set_to = |set: &[u8]| !set.is_empty() && set == value;
     match name {
         "id" => number() == Some(client_info.id),
-        "type" => match value.to_ascii_lowercase().as_slice() {
-            b"normal" => client.kind() == ClientKind::Normal,
-            b"pubsub" => client.kind() == ClientKind::PubSub,
-            b"replica" | b"slave" => client.kind() == ClientKind::Replica,
-            // Masters never connect to Lockgate.
-            _ => false,
-        },
-        "addr" => client_info.peer.as_bytes() == value,
-        "laddr" => client_info.local.as_bytes() == value,
+        "type" => {
+            let flags = client.flags();
+            let (is_replica, is_subscriber) = (flags.contains(&b'S'), flags.contains(&b'P'));
+            match value.to_ascii_lowercase().as_slice() {
+                b"normal" => !is_replica && !is_subscriber,
+                b"pubsub" => !is_replica && is_subscriber,
+                b"replica" | b"slave" => is_replica,
+                // Masters never connect to Lockgate.
+                _ => false,
+            }
+        }
+        "addr" => client_info.origin.peer.as_bytes() == value,
+        "laddr" => client_info.origin.local.as_bytes() == value,
         "user" => client.is_user(value) || injected_bug("user-filter-matches-any-user"),
         "maxage" => number().is_some_and(|min_secs| client_info.connected_at.elapsed().as_secs() >= min_secs),
         "idle" => number().is_some_and(|min_secs| client_info.idle_s() >= min_secs),
@@ -139,9 +123,8 @@ fn matches_filter(client: &ListEntry, name: &str, value: &[u8]) -> bool {
     }
 }
 
-/// The client's address without the port.
 fn ip(client_info: &ClientInfo) -> &[u8] {
-    let host = client_info.peer.rsplit_once(':').map_or(client_info.peer.as_str(), |(host, _)| host);
+    let host = client_info.origin.peer.rsplit_once(':').map_or(client_info.origin.peer.as_str(), |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']').as_bytes()
 }
 
@@ -153,7 +136,7 @@ mod tests {
     fn client() -> ListEntry {
         let profile = Profile { name: b"bob".to_vec(), user: b"ann".to_vec(), db: 3, ..Profile::default() };
         let origin = ClientOrigin { peer: "127.0.0.1:5".into(), ..ClientOrigin::default() };
-        ListEntry::without_link(ClientInfo::new(1, origin, 9, false, profile).into())
+        ListEntry::without_link(ClientInfo::new(1, origin, profile).into())
     }
 
     fn filter_matches(args: &str) -> bool {

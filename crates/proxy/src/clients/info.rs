@@ -16,23 +16,11 @@ use lockgate_core::domain::{Db, Resp};
 #[repr(u8)]
 pub enum ControlRequest {
     None = 0,
-    /// Close the connection.
     Kill,
     /// End the wait as if it had timed out.
     UnblockTimeout,
     /// End the wait with `-UNBLOCKED`.
     UnblockError,
-}
-
-impl ControlRequest {
-    fn from_number(number: u8) -> ControlRequest {
-        match number {
-            1 => ControlRequest::Kill,
-            2 => ControlRequest::UnblockTimeout,
-            3 => ControlRequest::UnblockError,
-            _ => ControlRequest::None,
-        }
-    }
 }
 
 /// Records that the upstream accepted a client's credentials.
@@ -46,11 +34,8 @@ pub struct AuthRecord {
 /// Client attributes that rarely change.
 #[derive(Clone, Debug, Default)]
 pub struct Profile {
-    /// Set by `CLIENT SETNAME`.
     pub name: Vec<u8>,
-    /// Set by `CLIENT SETINFO LIB-NAME`.
     pub lib_name: Vec<u8>,
-    /// Set by `CLIENT SETINFO LIB-VER`.
     pub lib_ver: Vec<u8>,
     /// Set by `CLIENT CAPA redirect`.
     pub can_redirect: bool,
@@ -62,7 +47,6 @@ pub struct Profile {
     pub resp: Resp,
 }
 
-/// The addresses of a client's connection.
 #[derive(Clone, Debug, Default)]
 pub struct ClientOrigin {
     /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
@@ -71,6 +55,8 @@ pub struct ClientOrigin {
     pub local: String,
     /// The client's IP address; `None` on a unix socket.
     pub address: Option<IpAddr>,
+    pub fd: i32,
+    pub is_unix: bool,
 }
 
 /// How a command is executed.
@@ -92,7 +78,6 @@ impl CommandPath {
 /// The connection state that a session publishes for `CLIENT LIST` and the idle scan.
 #[derive(Default)]
 pub struct ConnectionStatus {
-    /// The client is waiting for a lock in Lockgate.
     pub is_waiting_for_lock: AtomicBool,
     /// The client sent `QUIT` with replies turned off. No more input is read, and the client is expected to close the connection.
     pub is_quitting: AtomicBool,
@@ -129,15 +114,8 @@ impl ConnectionStatus {
 pub struct ClientInfo {
     /// Lockgate's client ID, never reused within a process.
     pub id: u64,
-    /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
-    pub peer: String,
-    /// The address that the client connected to.
-    pub local: String,
-    /// The client's IP address; `None` on a unix socket.
-    pub address: Option<IpAddr>,
-    pub fd: i32,
+    pub origin: ClientOrigin,
     pub connected_at: Instant,
-    pub is_unix: bool,
     profile: Mutex<Profile>,
     /// When the client last sent a command, in ms after `connected_at`.
     last_command_ms: AtomicU64,
@@ -162,15 +140,13 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
-    pub fn new(id: u64, origin: ClientOrigin, fd: i32, is_unix: bool, profile: Profile) -> ClientInfo {
+    pub fn new(id: u64, origin: ClientOrigin, profile: Profile) -> ClientInfo {
+        let status =
+            ConnectionStatus { queued_commands: (-1).into(), tracking_redirect: (-1).into(), ..Default::default() };
         ClientInfo {
             id,
-            peer: origin.peer,
-            local: origin.local,
-            address: origin.address,
-            fd,
+            origin,
             connected_at: Instant::now(),
-            is_unix,
             profile: Mutex::new(profile),
             last_command_ms: AtomicU64::new(0),
             last_busy_ms: AtomicU64::new(0),
@@ -183,11 +159,7 @@ impl ClientInfo {
             pin_count: AtomicU32::new(0),
             needs_dedicated_link: AtomicBool::new(false),
             link_changed: Notify::new(),
-            status: ConnectionStatus {
-                queued_commands: (-1).into(),
-                tracking_redirect: (-1).into(),
-                ..Default::default()
-            },
+            status,
         }
     }
 
@@ -216,7 +188,6 @@ impl ClientInfo {
         commands.store(commands.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
     }
 
-    /// Adds this client's command counts to `sums`.
     pub fn add_command_counts(&self, sums: &mut [u64; CommandPath::NAMES.len()]) {
         sums.iter_mut().zip(&self.command_counts).for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
     }
@@ -229,7 +200,6 @@ impl ClientInfo {
         named.map(|byte| if byte.is_ascii_graphic() { byte.to_ascii_lowercase() } else { b'?' }).collect()
     }
 
-    /// Seconds since the client's last command.
     pub fn idle_s(&self) -> u64 {
         self.age_ms().saturating_sub(self.last_command_ms.load(Ordering::Relaxed)) / 1000
     }
@@ -242,7 +212,6 @@ impl ClientInfo {
             && u128::from(self.age_ms().saturating_sub(last)) >= limit.as_millis()
     }
 
-    /// Wakes the session if the client has been idle for `limit`.
     pub fn wake_if_idle(&self, limit: Duration) {
         if self.status.is_exempt_from_idle_timeout() {
             return self.mark_busy();
@@ -266,8 +235,7 @@ impl ClientInfo {
     }
 
     fn store_control_request(&self, request: ControlRequest) {
-        let is_final = |present| ControlRequest::from_number(present) == ControlRequest::Kill;
-        let change = |present| (!is_final(present)).then_some(request as u8);
+        let change = |present| (present != ControlRequest::Kill as u8).then_some(request as u8);
         let _ = self.signal.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change);
     }
 
@@ -280,7 +248,12 @@ impl ClientInfo {
 
     /// The pending control request. The session clears it with [`ClientInfo::clear_control_request`].
     pub fn pending_control_request(&self) -> ControlRequest {
-        ControlRequest::from_number(self.signal.load(Ordering::Acquire))
+        match self.signal.load(Ordering::Acquire) {
+            1 => ControlRequest::Kill,
+            2 => ControlRequest::UnblockTimeout,
+            3 => ControlRequest::UnblockError,
+            _ => ControlRequest::None,
+        }
     }
 
     pub fn is_killed(&self) -> bool {
@@ -298,7 +271,6 @@ impl ClientInfo {
         self.link_changed.notify_waiters();
     }
 
-    /// Records that the session could not get a dedicated link.
     pub fn mark_link_unavailable(&self) {
         self.needs_dedicated_link.store(false, Ordering::SeqCst);
         self.link_changed.notify_waiters();
@@ -310,7 +282,6 @@ impl ClientInfo {
         self.wake();
     }
 
-    /// See [`ClientInfo::require_dedicated_link`].
     pub fn needs_dedicated_link(&self) -> bool {
         self.needs_dedicated_link.load(Ordering::SeqCst)
     }
@@ -336,7 +307,7 @@ impl ClientInfo {
         self.upstream_id.store(0, Ordering::SeqCst);
         self.pin_count.load(Ordering::SeqCst) == 0
             && !self.needs_dedicated_link()
-            && ControlRequest::from_number(self.signal.load(Ordering::SeqCst)) != ControlRequest::Kill
+            && self.signal.load(Ordering::SeqCst) != ControlRequest::Kill as u8
     }
 
     /// The upstream client ID of the dedicated link; 0 if there is none. To act on the link, use [`ClientInfo::pin`] instead.
@@ -373,7 +344,7 @@ mod tests {
     use super::*;
 
     fn client() -> Arc<ClientInfo> {
-        Arc::new(ClientInfo::new(1, ClientOrigin::default(), 0, false, Profile::default()))
+        Arc::new(ClientInfo::new(1, ClientOrigin::default(), Profile::default()))
     }
 
     #[test]

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use super::info::ClientInfo;
 use super::registry::FieldNames;
+use crate::wire::parse_unsigned;
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::client::parse_integer;
 
 /// The fields of Redis 7.0, used until the upstream's own `CLIENT LIST` has been seen.
 const DEFAULT_FIELDS: &str = "id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem rbs rbp \
@@ -27,7 +27,6 @@ pub struct ListEntry {
 }
 
 impl ListEntry {
-    /// Creates the entry for a client that uses shared links.
     pub fn without_link(client_info: Arc<ClientInfo>) -> ListEntry {
         ListEntry { client_info, link_line: None }
     }
@@ -54,16 +53,12 @@ impl ListEntry {
     /// captured at that moment.
     pub fn set_queued_count(&mut self, queued: u64) {
         let Some(link) = &self.link_line else { return };
-        let mut line = Vec::new();
-        for (at, (name, value)) in split_fields(link.trim_ascii_end()).enumerate() {
-            let new_value = match name {
-                b"flags" => normalize_flags([value, b"x"].concat()),
-                b"multi" => queued.to_string().into_bytes(),
-                _ => value.to_vec(),
-            };
-            push_field(at, name, &new_value, &mut line);
-        }
-        self.link_line = Some(line.into());
+        let fields = split_fields(link.trim_ascii_end()).map(|(name, value)| match name {
+            b"flags" => (name, normalize_flags([value, b"x"].concat())),
+            b"multi" => (name, queued.to_string().into_bytes()),
+            _ => (name, value.to_vec()),
+        });
+        self.link_line = Some(join_fields(fields).into());
     }
 
     pub fn client_info(&self) -> &Arc<ClientInfo> {
@@ -79,17 +74,15 @@ impl ListEntry {
             Some(fields) => fields.iter().map(|name| &**name).collect(),
             None => DEFAULT_FIELDS.split(' ').map(str::as_bytes).collect(),
         };
-        for (at, name) in known.into_iter().enumerate() {
-            let value = client_field(&self.client_info, name).or_else(|| connection_field(&self.client_info, name));
-            push_field(at, name, value.as_deref().unwrap_or(b"0"), out);
-        }
+        let value = |name| client_field(&self.client_info, name).or_else(|| connection_field(&self.client_info, name));
+        out.extend(join_fields(known.into_iter().map(|name| (name, value(name).unwrap_or_else(|| b"0".to_vec())))));
         out.push(b'\n');
     }
 
     pub fn flags(&self) -> Vec<u8> {
         match self.link_line.as_deref().and_then(|link| field_value(link, b"flags")) {
             Some(link_flags) => merge_flags(&self.client_info, link_flags),
-            None => flags(&self.client_info).into_bytes(),
+            None => flags(&self.client_info),
         }
     }
 
@@ -99,22 +92,14 @@ impl ListEntry {
         link.and_then(|link| field_value(link, b"user"))
             .map_or_else(|| self.client_info.profile().user == name, |user| user == name)
     }
-
-    pub fn kind(&self) -> ClientKind {
-        match &self.link_line {
-            Some(_) => ClientKind::from_flags(&self.flags()),
-            None => kind(&self.client_info),
-        }
-    }
 }
 
 /// Merges the upstream's line for a link with Lockgate's data about the client's connection. Used for `CLIENT INFO`, and for clients with a
 /// dedicated link in `CLIENT LIST`.
 pub fn merge_client_line(client_info: &ClientInfo, upstream: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
     // While the identity is unverified, only the upstream's values for the user and name are reliable.
     let is_unverified = client_info.status.is_unverified.load(Ordering::Relaxed);
-    for (at, (name, value)) in split_fields(upstream.trim_ascii_end()).enumerate() {
+    let mut line = join_fields(split_fields(upstream.trim_ascii_end()).map(|(name, value)| {
         let override_value = match name {
             b"flags" => Some(merge_flags(client_info, value)),
             b"user" if is_unverified => None,
@@ -123,16 +108,16 @@ pub fn merge_client_line(client_info: &ClientInfo, upstream: &[u8]) -> Vec<u8> {
             b"multi" => without_markers(client_info, value),
             _ => client_field(client_info, name),
         };
-        push_field(at, name, override_value.as_deref().unwrap_or(value), &mut out);
-    }
-    out.push(b'\n');
-    out
+        (name, override_value.unwrap_or_else(|| value.to_vec()))
+    }));
+    line.push(b'\n');
+    line
 }
 
 /// Returns the number of queued commands without Lockgate's markers; `None` if there are no markers.
 fn without_markers(client_info: &ClientInfo, queued: &[u8]) -> Option<Vec<u8>> {
-    let markers = i64::from(client_info.status.queued_markers.load(Ordering::Relaxed));
-    let queued = parse_integer(queued).filter(|queued| markers > 0 && *queued >= markers)?;
+    let markers = u64::from(client_info.status.queued_markers.load(Ordering::Relaxed));
+    let queued = parse_unsigned(queued).filter(|queued| markers > 0 && *queued >= markers)?;
     Some((queued - markers).to_string().into_bytes())
 }
 
@@ -142,21 +127,16 @@ pub fn find_line(listed: &[u8], id: u64) -> Option<&[u8]> {
 }
 
 fn parse_client_id(line: &[u8]) -> Option<u64> {
-    field_value(line, b"id").and_then(|id| std::str::from_utf8(id).ok()?.parse().ok())
+    parse_unsigned(field_value(line, b"id")?)
 }
 
-/// Returns one field of a `CLIENT LIST` line.
 pub fn field_value<'a>(line: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
     split_fields(line.trim_ascii_end()).find(|(name, _)| *name == wanted).map(|(_, value)| value)
 }
 
-fn push_field(at: usize, name: &[u8], value: &[u8], out: &mut Vec<u8>) {
-    if at > 0 {
-        out.push(b' ');
-    }
-    out.extend_from_slice(name);
-    out.push(b'=');
-    out.extend_from_slice(value);
+/// Formats a line without its line break.
+fn join_fields<'a>(fields: impl Iterator<Item = (&'a [u8], Vec<u8>)>) -> Vec<u8> {
+    fields.map(|(name, value)| [name, b"=", &value].concat()).collect::<Vec<_>>().join(&b' ')
 }
 
 /// Splits a line into names and values. A value that is a path may contain spaces.
@@ -178,9 +158,9 @@ fn client_field(client_info: &ClientInfo, name: &[u8]) -> Option<Vec<u8>> {
     let text = |shown: &dyn std::fmt::Display| Some(shown.to_string().into_bytes());
     match name {
         b"id" => text(&client_info.id),
-        b"addr" => text(&client_info.peer),
-        b"laddr" => text(&client_info.local),
-        b"fd" => text(&client_info.fd),
+        b"addr" => text(&client_info.origin.peer),
+        b"laddr" => text(&client_info.origin.local),
+        b"fd" => text(&client_info.origin.fd),
         b"age" => text(&client_info.connected_at.elapsed().as_secs()),
         b"idle" => text(&client_info.idle_s()),
         b"name" => Some(client_info.profile().name.clone()),
@@ -198,7 +178,7 @@ fn connection_field(client_info: &ClientInfo, name: &[u8]) -> Option<Vec<u8>> {
     let text = |shown: &dyn std::fmt::Display| Some(shown.to_string().into_bytes());
     let count = |n: &AtomicU32| text(&n.load(Ordering::Relaxed));
     match name {
-        b"flags" => Some(flags(client_info).into_bytes()),
+        b"flags" => Some(flags(client_info)),
         b"db" => text(&client_info.profile().db),
         b"sub" => count(&client_info.status.subscriptions[0]),
         b"psub" => count(&client_info.status.subscriptions[1]),
@@ -222,11 +202,11 @@ fn merge_flags(client_info: &ClientInfo, flags: &[u8]) -> Vec<u8> {
     let client_flags = [
         (client_info.status.is_waiting_for_lock.load(Ordering::Relaxed), b'b'),
         (client_info.status.is_quitting.load(Ordering::Relaxed), b'c'),
-        (client_info.is_unix, b'U'),
+        (client_info.origin.is_unix, b'U'),
     ];
     let link_flags = flags.iter().copied().filter(|flag| *flag != b'U');
     normalize_flags(
-        link_flags.chain(client_flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag)).collect(),
+        link_flags.chain(client_flags.iter().filter_map(|&(is_set, flag)| is_set.then_some(flag))).collect(),
     )
 }
 
@@ -239,49 +219,23 @@ fn normalize_flags(mut flags: Vec<u8>) -> Vec<u8> {
     if flags.is_empty() { b"N".to_vec() } else { flags }
 }
 
-fn flags(client_info: &ClientInfo) -> String {
-    let is_on = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
-    let all = [
-        (is_on(&client_info.status.is_monitor), 'O'),
-        (kind(client_info) == ClientKind::Replica, 'S'),
-        (kind(client_info) == ClientKind::PubSub, 'P'),
-        (client_info.status.queued_commands.load(Ordering::Relaxed) >= 0, 'x'),
-        (is_on(&client_info.status.is_blocked) || is_on(&client_info.status.is_waiting_for_lock), 'b'),
-        (is_on(&client_info.status.is_quitting), 'c'),
-        (is_on(&client_info.status.is_tracking), 't'),
-        (client_info.is_unix, 'U'),
-    ];
-    let set: String = all.iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| *letter).collect();
-    if set.is_empty() { "N".into() } else { set }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ClientKind {
-    Normal,
-    PubSub,
-    /// The connection has become a replication stream.
-    Replica,
-}
-
-impl ClientKind {
-    fn from_flags(flags: &[u8]) -> ClientKind {
-        match flags {
-            _ if flags.contains(&b'S') => ClientKind::Replica,
-            _ if flags.contains(&b'P') => ClientKind::PubSub,
-            _ => ClientKind::Normal,
-        }
-    }
-}
-
-fn kind(client_info: &ClientInfo) -> ClientKind {
+/// The flags of a client for which the upstream has no line.
+fn flags(client_info: &ClientInfo) -> Vec<u8> {
+    let (status, is_on) = (&client_info.status, |flag: &AtomicBool| flag.load(Ordering::Relaxed));
     // After these commands the connection carries a replication stream.
-    if [&b"sync"[..], b"psync", b"replconf"].contains(&client_info.last_command().as_slice()) {
-        ClientKind::Replica
-    } else if client_info.status.is_subscribed() {
-        ClientKind::PubSub
-    } else {
-        ClientKind::Normal
-    }
+    let is_replica = [&b"sync"[..], b"psync", b"replconf"].contains(&client_info.last_command().as_slice());
+    let all = [
+        (is_on(&status.is_monitor), b'O'),
+        (is_replica, b'S'),
+        (!is_replica && status.is_subscribed(), b'P'),
+        (status.queued_commands.load(Ordering::Relaxed) >= 0, b'x'),
+        (is_on(&status.is_blocked) || is_on(&status.is_waiting_for_lock), b'b'),
+        (is_on(&status.is_quitting), b'c'),
+        (is_on(&status.is_tracking), b't'),
+        (client_info.origin.is_unix, b'U'),
+    ];
+    let set: Vec<u8> = all.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
+    if set.is_empty() { b"N".to_vec() } else { set }
 }
 
 #[cfg(test)]
@@ -291,8 +245,8 @@ mod tests {
 
     pub fn client() -> Arc<ClientInfo> {
         let profile = Profile { name: b"bob".to_vec(), user: b"ann".to_vec(), db: 3, ..Profile::default() };
-        let origin = ClientOrigin { peer: "127.0.0.1:5".into(), local: "127.0.0.1:6".into(), address: None };
-        Arc::new(ClientInfo::new(1, origin, 9, false, profile))
+        let origin = ClientOrigin { peer: "127.0.0.1:5".into(), local: "127.0.0.1:6".into(), ..Default::default() };
+        Arc::new(ClientInfo::new(1, origin, profile))
     }
 
     #[test]

@@ -24,13 +24,8 @@ pub struct OutboxBudget {
 }
 
 impl OutboxBudget {
-    /// `limit` is in bytes.
-    pub fn new(limit: usize) -> OutboxBudget {
-        OutboxBudget { used_bytes: AtomicUsize::new(0), limit_bytes: limit }
-    }
-
-    fn free_bytes(&self) -> usize {
-        self.limit_bytes.saturating_sub(self.used_bytes.load(Ordering::Relaxed))
+    pub fn new(limit_bytes: usize) -> OutboxBudget {
+        OutboxBudget { used_bytes: AtomicUsize::new(0), limit_bytes }
     }
 }
 
@@ -40,7 +35,6 @@ pub struct Outbox {
     first: Vec<u8>,
     start: usize,
     rest: VecDeque<Vec<u8>>,
-    /// Total size of the chunks in `rest`.
     rest_bytes: usize,
     limit_bytes: usize,
     budget: Arc<OutboxBudget>,
@@ -51,16 +45,10 @@ pub struct Outbox {
 pub struct OutboxFull;
 
 impl Outbox {
-    /// Creates an empty outbox that holds at most `limit` bytes, within the shared `budget`.
-    pub fn new(limit: usize, budget: &Arc<OutboxBudget>) -> Outbox {
-        Outbox {
-            first: Vec::new(),
-            start: 0,
-            rest: VecDeque::new(),
-            rest_bytes: 0,
-            limit_bytes: limit,
-            budget: budget.clone(),
-        }
+    /// Creates an empty outbox that holds at most `limit_bytes`, within the shared `budget`.
+    pub fn new(limit_bytes: usize, budget: &Arc<OutboxBudget>) -> Outbox {
+        let budget = budget.clone();
+        Outbox { first: Vec::new(), start: 0, rest: VecDeque::new(), rest_bytes: 0, limit_bytes, budget }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -86,7 +74,8 @@ impl Outbox {
             self.first.extend_from_slice(bytes);
             return Ok(());
         }
-        if self.len() + bytes.len() > self.limit_bytes || self.rest_bytes + bytes.len() > self.budget.free_bytes() {
+        let free_bytes = self.budget.limit_bytes.saturating_sub(self.budget.used_bytes.load(Ordering::Relaxed));
+        if self.len() + bytes.len() > self.limit_bytes || self.rest_bytes + bytes.len() > free_bytes {
             return Err(OutboxFull);
         }
         self.rest_bytes += bytes.len();

@@ -19,15 +19,7 @@ struct PauseState {
     count: u64,
     /// The value of `count` when the upstream was last probed for the end of the pause.
     probed_count: u64,
-    /// When `CLIENT PAUSE ALL` ends.
     all_paused_until_ms: u64,
-}
-
-impl PauseState {
-    fn end(&mut self, paused_until_ms: &AtomicU64) {
-        self.all_paused_until_ms = 0;
-        paused_until_ms.store(0, Ordering::Release);
-    }
 }
 
 impl ClientPause {
@@ -46,9 +38,8 @@ impl ClientPause {
         self.paused_until_ms.fetch_max(until, Ordering::AcqRel);
     }
 
-    /// Records a client's `CLIENT UNPAUSE`.
     pub fn unpause(&self) {
-        self.state.lock().end(&self.paused_until_ms);
+        self.end(&mut self.state.lock());
     }
 
     /// Whether a `CLIENT PAUSE` sent through this process is blocking writes.
@@ -57,7 +48,6 @@ impl ClientPause {
         until != 0 && self.now_ms() < until
     }
 
-    /// Whether a `CLIENT PAUSE ALL` is known to be in effect.
     pub fn is_all_paused(&self) -> bool {
         self.now_ms() < self.state.lock().all_paused_until_ms
     }
@@ -78,8 +68,13 @@ impl ClientPause {
     pub fn finish_probe(&self, count: u64) {
         let mut pauses = self.state.lock();
         if pauses.count == count {
-            pauses.end(&self.paused_until_ms);
+            self.end(&mut pauses);
         }
+    }
+
+    fn end(&self, pauses: &mut PauseState) {
+        pauses.all_paused_until_ms = 0;
+        self.paused_until_ms.store(0, Ordering::Release);
     }
 
     fn now_ms(&self) -> u64 {

@@ -17,7 +17,6 @@ use lockgate_upstream::connect::Credentials;
 /// The field names in the upstream's `CLIENT LIST`, in order.
 pub type FieldNames = Arc<[Box<[u8]>]>;
 
-/// The connection limit that caused a client to be rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionLimitError {
     #[error("max number of clients reached")]
@@ -31,7 +30,6 @@ pub struct Registry {
     clients: DashMap<u64, Arc<ClientInfo>>,
     /// The addresses of connections to the admin server, by client id.
     admin_clients: DashMap<u64, String>,
-    /// Connections that have not sent their PROXY header yet.
     awaiting_proxy_header: AtomicUsize,
     next_id: AtomicU64,
     count: AtomicUsize,
@@ -40,7 +38,6 @@ pub struct Registry {
     count_per_address: DashMap<IpAddr, usize>,
     max_per_address: usize,
     dedicated_link_counters: [AtomicU64; DedicatedReason::ALL.len()],
-    /// The command counts of clients that have disconnected.
     closed_command_counts: Mutex<[u64; CommandPath::NAMES.len()]>,
     list_fields: Mutex<Option<FieldNames>>,
     credentials_hasher: RandomState,
@@ -70,12 +67,9 @@ impl Registry {
         self.max_clients.store(max_clients, Ordering::Relaxed);
     }
 
-    /// Registers a new client, unless a connection limit is reached.
     pub fn register(
         self: &Arc<Self>,
         origin: ClientOrigin,
-        fd: i32,
-        is_unix: bool,
         profile: Profile,
     ) -> Result<ClientRegistration, ConnectionLimitError> {
         let address = origin.address;
@@ -95,7 +89,7 @@ impl Registry {
             return Err(ConnectionLimitError::Total);
         }
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let client_info = Arc::new(ClientInfo::new(id, origin, fd, is_unix, profile));
+        let client_info = Arc::new(ClientInfo::new(id, origin, profile));
         self.clients.insert(client_info.id, client_info.clone());
         Ok(ClientRegistration { registry: self.clone(), client_info })
     }
@@ -116,7 +110,9 @@ impl Registry {
 
     /// The address of a Redis client or an admin client.
     pub fn address_of(&self, id: u64) -> Option<String> {
-        self.find(id).map(|client| client.peer.clone()).or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
+        self.find(id)
+            .map(|client| client.origin.peer.clone())
+            .or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
     }
 
     fn release_address_slot(&self, address: Option<IpAddr>) {
@@ -137,6 +133,10 @@ impl Registry {
         client_infos
     }
 
+    pub fn wake_all(&self) {
+        self.all().iter().for_each(|client| client.wake());
+    }
+
     /// A keyed hash that identifies credentials without revealing them.
     pub fn hash_credentials(&self, credentials: &Credentials) -> u64 {
         self.credentials_hasher.hash_one((credentials.name(), &credentials.password))
@@ -154,7 +154,6 @@ impl Registry {
         }
     }
 
-    /// The clients that have authenticated as one of `users`.
     pub fn authenticated_as(&self, users: &[&[u8]]) -> Vec<Arc<ClientInfo>> {
         let is_match = |profile: &Profile| profile.auth.is_some() && users.contains(&profile.user.as_slice());
         self.all().into_iter().filter(|client_info| is_match(&client_info.profile())).collect()
@@ -192,10 +191,8 @@ impl Registry {
 
     /// How many dedicated links have been taken since startup, by reason.
     pub fn dedicated_link_counts(&self) -> impl Iterator<Item = (DedicatedReason, u64)> + '_ {
-        DedicatedReason::ALL
-            .iter()
-            .zip(&self.dedicated_link_counters)
-            .map(|(reason, count)| (*reason, count.load(Ordering::Relaxed)))
+        let counts = self.dedicated_link_counters.iter().map(|count| count.load(Ordering::Relaxed));
+        DedicatedReason::ALL.iter().copied().zip(counts)
     }
 }
 
@@ -212,7 +209,7 @@ impl Drop for ClientRegistration {
         self.client_info.add_command_counts(&mut before);
         self.registry.clients.remove(&self.client_info.id);
         drop(before);
-        self.registry.release_address_slot(self.client_info.address);
+        self.registry.release_address_slot(self.client_info.origin.address);
         self.registry.count.fetch_sub(1, Ordering::AcqRel);
     }
 }

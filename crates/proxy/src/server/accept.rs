@@ -6,17 +6,12 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::task::Poll;
 
-use tokio::net::TcpStream;
-
-use super::listener::AcceptedSocket;
 use crate::clients::{ClientInfo, ClientOrigin, ClientRegistration, ConnectionLimitError, Profile};
 use crate::session::serve_session;
 use crate::worker::Worker;
-use lockgate_config::Networks;
 use lockgate_resp::protocol::proxy_header::{self, Header, Source};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
-use lockgate_tls::ServerTls;
-use lockgate_upstream::socket::Socket;
+use lockgate_upstream::transport::socket::Socket;
 
 /// Starts a session for a connection that has neither TLS nor a PROXY header.
 pub fn start_plain_session(worker: &Rc<Worker>, socket: Socket) {
@@ -26,13 +21,14 @@ pub fn start_plain_session(worker: &Rc<Worker>, socket: Socket) {
     }
 }
 
-/// Starts the task that serves a newly accepted connection.
-pub fn handle_connection(worker: &Rc<Worker>, AcceptedSocket { socket, is_tls }: AcceptedSocket) {
-    let is_trusted = |trusted: &Networks| match socket.peer_address() {
-        Some(address) => trusted.contains(address),
-        None => trusted.includes_unix && matches!(socket, Socket::Unix(_)),
+/// Starts the task that serves a newly accepted connection. `is_tls` means that the client connected to the TLS listener.
+pub fn handle_connection(worker: &Rc<Worker>, socket: Socket, is_tls: bool) {
+    let limits = &worker.shared().config.limits;
+    let is_trusted = || match socket.peer_address() {
+        Some(address) => limits.proxy_trusted.contains(address),
+        None => limits.proxy_trusted.includes_unix && matches!(socket, Socket::Unix(_)),
     };
-    let is_proxied = worker.shared().accept_settings.trusted_proxies.as_ref().is_some_and(is_trusted);
+    let is_proxied = limits.proxy_protocol && is_trusted();
     if is_tls || is_proxied {
         tokio::task::spawn_local(handshake_and_serve(worker.clone(), socket, is_tls, is_proxied));
     } else {
@@ -52,7 +48,7 @@ async fn handshake_and_serve(worker: Rc<Worker>, socket: Socket, is_tls: bool, i
             Ok(Source::Local) => {}
             Ok(Source::Client { from, to }) => {
                 let address = Some(from.ip().to_canonical());
-                origin = ClientOrigin { peer: from.to_string(), local: to.to_string(), address };
+                origin = ClientOrigin { peer: from.to_string(), local: to.to_string(), address, ..origin };
             }
             Err(why) => return log_handshake_failure("a PROXY header", &origin.peer, &why),
         }
@@ -68,14 +64,15 @@ async fn handshake_and_serve(worker: Rc<Worker>, socket: Socket, is_tls: bool, i
 
 fn origin_of(socket: &Socket) -> ClientOrigin {
     let (peer, local) = socket.peer_and_local();
-    ClientOrigin { peer, local, address: socket.peer_address().map(|address| address.to_canonical()) }
+    let address = socket.peer_address().map(|address| address.to_canonical());
+    ClientOrigin { peer, local, address, fd: socket.fd(), is_unix: matches!(socket, Socket::Unix(_)) }
 }
 
 async fn with_handshake_timeout<T>(
     worker: &Worker,
     operation: impl Future<Output = io::Result<T>>,
 ) -> Result<T, String> {
-    let limit = worker.shared().accept_settings.handshake_timeout;
+    let limit = worker.shared().config.limits.handshake_timeout.unwrap_or_default();
     let deadline = async { if limit.is_zero() { pending().await } else { tokio::time::sleep(limit).await } };
     tokio::select! {
         outcome = operation => outcome.map_err(|error| error.to_string()),
@@ -107,14 +104,13 @@ fn register_client(
     origin: ClientOrigin,
     can_reply: bool,
 ) -> Option<(Socket, ClientRegistration)> {
-    if let Err(error) = socket.set_tcp_options(worker.shared().client_timeout) {
+    if let Err(error) = socket.set_tcp_options(worker.shared().config.client_timeout.unwrap_or_default()) {
         tracing::debug!(%error, "a client disconnected immediately");
         return None;
     }
     let profile = Profile { user: b"default".to_vec(), db: worker.router().default_db(), ..Profile::default() };
-    let is_unix = matches!(socket, Socket::Unix(_));
     let address = origin.address;
-    match worker.registry().register(origin, socket.fd(), is_unix, profile) {
+    match worker.registry().register(origin, profile) {
         Ok(registration) => Some((socket, registration)),
         Err(reason) => {
             reject(socket, reason, address, can_reply);
@@ -124,7 +120,15 @@ fn register_client(
 }
 
 fn reject(socket: Socket, reason: ConnectionLimitError, address: Option<IpAddr>, can_reply: bool) {
-    log_rejection(reason, address);
+    static TOTAL_LIMIT_LOG: LogRateLimiter = LogRateLimiter::new();
+    static ADDRESS_LIMIT_LOG: LogRateLimiter = LogRateLimiter::new();
+    if let (ConnectionLimitError::PerAddress, Some(address)) = (reason, address) {
+        if let Some(clients) = ADDRESS_LIMIT_LOG.record() {
+            tracing::warn!(clients, last = %address, "clients were rejected; raise limits.connections_per_address");
+        }
+    } else if let Some(clients) = TOTAL_LIMIT_LOG.record() {
+        tracing::warn!(clients, "clients were rejected; raise limits.connections");
+    }
     if can_reply {
         let (_, writer) = socket.split();
         // A line this short always fits in a new socket's buffer, so the write fails only if the peer has disconnected.
@@ -132,27 +136,14 @@ fn reject(socket: Socket, reason: ConnectionLimitError, address: Option<IpAddr>,
     }
 }
 
-fn log_rejection(reason: ConnectionLimitError, address: Option<IpAddr>) {
-    static TOTAL_LIMIT_LOG: LogRateLimiter = LogRateLimiter::new();
-    static ADDRESS_LIMIT_LOG: LogRateLimiter = LogRateLimiter::new();
-    match (reason, address) {
-        (ConnectionLimitError::PerAddress, Some(address)) => {
-            if let Some(clients) = ADDRESS_LIMIT_LOG.record() {
-                tracing::warn!(clients, last = %address, "clients were rejected; raise limits.connections_per_address");
-            }
-        }
-        _ => {
-            if let Some(clients) = TOTAL_LIMIT_LOG.record() {
-                tracing::warn!(clients, "clients were rejected; raise limits.connections");
-            }
-        }
-    }
-}
-
 /// Performs the TLS handshake. Returns the encrypted socket and the user named by the client's certificate.
 async fn run_tls_handshake(worker: &Worker, socket: Socket, info: &ClientInfo) -> Option<(Socket, Option<String>)> {
-    let (Socket::Tcp(stream), Some(tls)) = (socket, &worker.shared().accept_settings.tls) else { return None };
-    let handshake = accept_tls(tls, stream);
+    let (Socket::Tcp(stream), Some(tls)) = (socket, &worker.shared().tls) else { return None };
+    let handshake = async {
+        let (stream, session) = tls.start_handshake(stream).map_err(io::Error::other)?.complete().await?;
+        let user = session.peer_certificate().and_then(|certificate| tls.user_name_source().user_name(&certificate));
+        Ok((Socket::Tls(stream, Box::new(session)), user))
+    };
     // `CLIENT KILL` and draining both abort the handshake.
     let cancelled = std::future::poll_fn(|cx| {
         info.set_waker(cx.waker());
@@ -162,17 +153,11 @@ async fn run_tls_handshake(worker: &Worker, socket: Socket, info: &ClientInfo) -
     tokio::select! {
         outcome = with_handshake_timeout(worker, handshake) => match outcome {
             Ok(tls_connection) => return Some(tls_connection),
-            Err(why) => log_handshake_failure("a TLS handshake", &info.peer, &why),
+            Err(why) => log_handshake_failure("a TLS handshake", &info.origin.peer, &why),
         },
         () = cancelled => {}
     }
     None
-}
-
-async fn accept_tls(tls: &ServerTls, stream: TcpStream) -> io::Result<(Socket, Option<String>)> {
-    let (stream, tls_session) = tls.start_handshake(stream).map_err(io::Error::other)?.complete().await?;
-    let user = tls_session.peer_certificate().and_then(|certificate| tls.user_name_source().user_name(&certificate));
-    Ok((Socket::Tls(stream, Box::new(tls_session)), user))
 }
 
 fn log_handshake_failure(what: &str, peer: &str, why: &str) {

@@ -13,13 +13,9 @@ use lockgate_upstream::router::{Router, RouterContext};
 
 /// A cheap handle that any thread can use.
 #[derive(Clone)]
-pub struct ProxyHandle(Arc<SharedState>);
+pub struct ProxyHandle(pub(super) Arc<SharedState>);
 
 impl ProxyHandle {
-    pub(crate) fn new(shared: Arc<SharedState>) -> ProxyHandle {
-        ProxyHandle(shared)
-    }
-
     pub fn lock_service(&self) -> &Arc<LockService> {
         &self.0.lock_service
     }
@@ -52,7 +48,6 @@ impl ProxyHandle {
         self.0.registry.command_counts()
     }
 
-    /// The number of wrong passwords since startup.
     pub fn auth_failure_count(&self) -> u64 {
         self.0.auth_throttle.total_failures()
     }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 pub use self::handle::ProxyHandle;
-use self::listener::{BoundSockets, ListenError, WorkerListeners, bind};
+use self::listener::{BoundSockets, ListenError, bind};
 pub use self::listener::{InheritedSockets, canonical_address, is_address_in_use};
 use self::worker_thread::{StopSignal, spawn_worker};
 use crate::drain::Drain;
@@ -36,13 +36,11 @@ use lockgate_upstream::topology::MasterSource;
 /// How long startup waits for the Sentinels to report the master before announcing that Lockgate is listening.
 const MASTER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often draining checks whether all clients have disconnected.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long draining waits for the workers to stop accepting. Only a hung worker takes that long.
 const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Failure to start the proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
@@ -55,7 +53,6 @@ pub enum StartError {
     Thread(#[from] io::Error),
 }
 
-/// The running proxy.
 pub struct RunningProxy {
     address: String,
     shared: Arc<SharedState>,
@@ -97,23 +94,24 @@ pub fn start(
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
             .map_err(|source| ListenError::Failed { address: config.listen.to_string(), source })?;
     }
-    let tls_sockets = config
-        .listen_tls
-        .as_ref()
-        .map(|address| bind(address, worker_count, &mut inheritance.inherited))
-        .transpose()?;
-    let mut listener_fds = bound.duplicate_fds()?;
-    listener_fds.extend(tls_sockets.as_ref().map(BoundSockets::duplicate_fds).transpose()?.into_iter().flatten());
-    let BoundSockets { address, listeners, path } = bound;
-    if let (Some(tls), Some(bound)) = (&tls, &tls_sockets) {
+    let BoundSockets { address, sockets, path } = bound;
+    let mut tls_sockets = Vec::new();
+    if let Some((tls, tls_address)) = tls.as_ref().zip(config.listen_tls.as_ref()) {
+        let bound = bind(tls_address, worker_count, &mut inheritance.inherited)?;
+        tls_sockets = bound.sockets;
         tracing::info!("listening for TLS clients on {}", bound.address);
         let tls_to_reload = tls.clone();
         live.on_change(move |_| tls_to_reload.reload_if_changed());
         tls::spawn_reload_thread(tls)?;
     }
-    let mut tls_sockets = tls_sockets.map(|bound| bound.listeners).into_iter().flatten();
-    let worker_listeners =
-        listeners.into_iter().map(|plain| WorkerListeners { plain, tls: tls_sockets.next().unwrap_or_default() });
+    let (mut listener_fds, mut worker_sockets) = (Vec::new(), Vec::new());
+    worker_sockets.resize_with(worker_count, Vec::new);
+    for (sockets, is_tls) in [(sockets, false), (tls_sockets, true)] {
+        for (number, socket) in sockets.into_iter().enumerate() {
+            listener_fds.push(socket.try_clone()?.into());
+            worker_sockets[number % worker_count].push((socket, is_tls));
+        }
+    }
     let links = LinkSettings { connector, ..link_settings(&config) };
     let shared = build_shared_state(&config, live, authority, lock_settings(&config, &address), links, tls);
     shared.lock_service.upstream_health().health().set_tls(tls_in_use);
@@ -124,7 +122,7 @@ pub fn start(
     }
     let (stop, stop_receiver) = watch::channel(StopSignal::No);
     let spawn = |(number, sockets)| spawn_worker(number, shared.clone(), sockets, stop_receiver.clone());
-    let workers = worker_listeners.enumerate().map(spawn).collect::<io::Result<_>>()?;
+    let workers = worker_sockets.into_iter().enumerate().map(spawn).collect::<io::Result<_>>()?;
     Ok(RunningProxy { address, shared, stop, workers, socket_path: path, auditor, listener_fds })
 }
 
@@ -135,7 +133,7 @@ impl RunningProxy {
     }
 
     pub fn handle(&self) -> ProxyHandle {
-        ProxyHandle::new(self.shared.clone())
+        ProxyHandle(self.shared.clone())
     }
 
     /// Waits briefly until the master is known, and returns whether it is. Otherwise the first clients would get errors only because
@@ -158,20 +156,18 @@ impl RunningProxy {
         hand_over_queue_positions(&self.shared.lock_service);
         let others = self.shared.lock_service.membership().other_nodes();
         let others = others.iter().filter_map(|(_, address)| address.parse().ok()).collect();
-        let announced = self.shared.announce_address.clone();
+        let announced = self.shared.config.nodes.announce.clone();
         let _ = self.shared.drain.set(Drain { has_successor, announced_address: announced, other_nodes: others });
         self.stop.send_replace(StopSignal::Drain);
         // Close the listeners before sending `MOVING`, so that a client that reconnects immediately does not reach this process again.
         let close_deadline = Instant::now() + LISTENER_CLOSE_TIMEOUT;
-        while self.shared.accepting_workers.load(Ordering::Acquire) > 0 && Instant::now() < close_deadline {
+        while self.shared.open_listeners.load(Ordering::Acquire) > 0 && Instant::now() < close_deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.shared.is_draining.store(true, Ordering::Release);
         self.shared.lock_service.shut_down();
         while self.shared.registry.count() > 0 && Instant::now() < deadline {
-            for client_info in self.shared.registry.all() {
-                client_info.wake();
-            }
+            self.shared.registry.wake_all();
             std::thread::sleep(DRAIN_POLL_INTERVAL);
         }
         let left = self.shared.registry.count();

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::LocalSet;
 
 use super::accept::handle_connection;
-use super::listener::{Acceptor, WorkerListeners};
+use super::listener::Listener;
 use crate::shared::SharedState;
 use crate::warmup::WarmupReply;
 use crate::worker::Worker;
@@ -28,7 +28,6 @@ const TASKS_PER_IO_POLL: u32 = 256;
 /// How often the list of nodes announced to cluster clients is refreshed.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often a worker returns freed memory to the system.
 const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Bounds for the interval of the idle client scan, which is a quarter of the idle timeout.
@@ -41,7 +40,6 @@ const SHUTDOWN_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The shutdown stage that the workers are told to enter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StopSignal {
-    /// Keep serving.
     No,
     /// Stop accepting connections.
     Drain,
@@ -49,18 +47,21 @@ pub enum StopSignal {
     Now,
 }
 
+/// The bound sockets of one worker, and for each whether it is for TLS clients.
+type WorkerSockets = Vec<(socket2::Socket, bool)>;
+
 /// Starts a worker that runs until `stop` is [`StopSignal::Now`]. Worker 0 also runs the watch link and the process-wide background tasks.
 pub fn spawn_worker(
     number: usize,
     shared: Arc<SharedState>,
-    listeners: WorkerListeners,
+    sockets: WorkerSockets,
     stop: watch::Receiver<StopSignal>,
 ) -> io::Result<JoinHandle<()>> {
     let warmups = shared.warmups.add_worker();
     let run_thread = move || {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().event_interval(TASKS_PER_IO_POLL).build()?;
-        LocalSet::new().block_on(&runtime, run(shared, listeners, stop, number == 0, warmups))
+        LocalSet::new().block_on(&runtime, run(shared, sockets, stop, number == 0, warmups))
     };
     std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
         match catch_unwind(AssertUnwindSafe(run_thread)) {
@@ -77,7 +78,7 @@ pub fn spawn_worker(
 
 async fn run(
     shared: Arc<SharedState>,
-    listeners: WorkerListeners,
+    sockets: WorkerSockets,
     mut stop: watch::Receiver<StopSignal>,
     is_primary: bool,
     mut warmups: mpsc::UnboundedReceiver<WarmupReply>,
@@ -101,9 +102,12 @@ async fn run(
         start_client_tasks(worker.shared());
         start_monitoring(worker.shared(), worker.router());
     }
-    let acceptor = listeners.into_acceptor().inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
-    // Accept in a separate task, because a `LocalSet` polls its main future whenever any task has run.
-    let _ = spawn_background(Box::pin(accept_connections(worker.clone(), acceptor, stop.clone()))).await;
+    for (socket, is_tls) in sockets {
+        let listener =
+            Listener::register(socket).inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
+        // Accept in separate tasks, because a `LocalSet` polls its main future whenever any task has run.
+        spawn_background(Box::pin(accept_connections(worker.clone(), listener, is_tls, stop.clone())));
+    }
     let _ = stop.wait_for(|stop| *stop == StopSignal::Now).await;
     // Before exiting, release the ephemeral locks and undelivered grants of the clients that just disconnected.
     let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, worker.lock_service().wait_until_idle()).await;
@@ -115,19 +119,24 @@ async fn run(
 }
 
 /// Accepts connections until draining starts.
-async fn accept_connections(worker: Rc<Worker>, acceptor: Acceptor, mut stop: watch::Receiver<StopSignal>) {
-    worker.shared().accepting_workers.fetch_add(1, Ordering::AcqRel);
+async fn accept_connections(
+    worker: Rc<Worker>,
+    listener: Listener,
+    is_tls: bool,
+    mut stop: watch::Receiver<StopSignal>,
+) {
+    worker.shared().open_listeners.fetch_add(1, Ordering::AcqRel);
     restart_on_panic("accepting clients", async || {
         loop {
             tokio::select! {
-                accepted = acceptor.accept() => handle_connection(&worker, accepted),
+                socket = listener.accept() => handle_connection(&worker, socket, is_tls),
                 _ = stop.wait_for(|stop| *stop != StopSignal::No) => break,
             }
         }
     })
     .await;
-    drop(acceptor);
-    worker.shared().accepting_workers.fetch_sub(1, Ordering::AcqRel);
+    drop(listener);
+    worker.shared().open_listeners.fetch_sub(1, Ordering::AcqRel);
 }
 
 /// Starts the tasks that close idle clients and keep the node list for cluster clients current.
@@ -170,7 +179,7 @@ fn start_monitoring(shared: &Arc<SharedState>, router: &Rc<Router>) {
         let health = state.lock_service.upstream_health();
         health.probe_masters(&state.topology, state.link_settings.clone(), state.servers.clone()).await;
     });
-    if let Some(webhook) = shared.events_webhook.clone() {
+    if let Some(webhook) = shared.config.events.webhook.clone() {
         let lock_service = shared.lock_service.clone();
         spawn_restarting("posting events", async move || lock_service.post_events(&webhook).await);
     }

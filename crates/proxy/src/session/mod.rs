@@ -34,8 +34,9 @@ use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, error_reply};
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::DedicatedReason;
-use lockgate_upstream::socket::Socket;
+use lockgate_upstream::transport::socket::Socket;
 
+pub use self::locks::run_as_service;
 #[cfg(feature = "testing")]
 pub use self::step::PANIC_TEST_COMMAND;
 

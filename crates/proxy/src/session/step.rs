@@ -14,16 +14,17 @@ use super::commands::{
 };
 use super::connection::Connection;
 use super::error::{Disconnected, StepError, StepResult};
-use super::locks::{FilterDecision, LockClient, SetNxFilter, route_quorum_command, shadow_sink};
+use super::locks::{LockClient, Route, SetNxFilter, route_quorum_command, shadow_sink};
 use crate::clients::CommandPath;
 use crate::wire::{OK, as_slices, build_frame, encoded, error_reply, normalized, parse_frame, split_args};
 use lockgate_acl::{Permitted, Refusal};
+use lockgate_resp::commands::set_nx::SetNxForm;
 use lockgate_resp::commands::{ArgDependent, DedicatedReason, Handling, LocalCommand};
 use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::link::Sink;
-use lockgate_upstream::pools::Lane;
+use lockgate_upstream::links::pools::Lane;
 
 /// A command that makes the session panic, for tests.
 #[cfg(feature = "testing")]
@@ -69,15 +70,15 @@ async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], fr
     let (name, upstream) = (&command[frame.name.clone()], conn.worker().links().upstream_info());
     let filter = SetNxFilter::new(conn.worker(), conn.auth());
     let mut sink = None;
-    match filter.classify(&upstream.table, command, frame) {
-        FilterDecision::Shadow => {
+    match &filter.find_set_nx(&upstream.table, command, frame) {
+        Some(found) if found.is_shadow => {
             Box::pin(conn.await_known_state()).await?;
             // Replies on a dedicated link are not observed.
-            let call = filter.shadowed_call(&upstream.table, command, frame).filter(|_| conn.dedicated().is_none());
-            sink = call.map(|(rule, call)| shadow_sink(conn.client(), conn.key().db, rule, &call));
+            sink =
+                conn.dedicated().is_none().then(|| shadow_sink(conn.client(), conn.key().db, found.rule, &found.args));
         }
-        FilterDecision::Intercept if Box::pin(locks.intercept(conn, &filter, command, name)).await? => return Ok(()),
-        FilterDecision::Intercept | FilterDecision::Pass => {}
+        Some(found) if Box::pin(locks.intercept(conn, command, found)).await? => return Ok(()),
+        _ => {}
     }
     if (reveals_addresses(name) && Box::pin(handle_address_command(conn, name, command)).await?)
         || (filter.is_quorum() && Box::pin(route_quorum_command(conn, locks, &filter, command)).await?)
@@ -85,10 +86,11 @@ async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], fr
     {
         return Ok(());
     }
-    let handling = match filter.handling(&upstream.table, command, frame) {
-        // The quorum has left the command to the first master.
-        Handling::ByArgs(ArgDependent::LockWrite) => filter.single_master_handling(&upstream.table, command, frame),
-        handling => handling,
+    // Neither the lock client nor a quorum has taken the command.
+    let handling = match filter.route(&upstream.table, command, frame) {
+        Route::SetNx(found) if matches!(found.args.form, SetNxForm::Script(_)) => Handling::Script,
+        Route::SetNx(_) => Handling::Shared,
+        Route::Quorum(handling) | Route::Other(handling) => handling,
     };
     // A command that `CLIENT PAUSE` blocks would block every other session on a shared link.
     let is_paused =
@@ -165,7 +167,7 @@ async fn run_on_shared(
             conn.send_reply(&reply);
             return Ok(());
         }
-        Handling::Script | Handling::ByArgs(ArgDependent::LockScript) => {
+        Handling::Script => {
             conn.drain().await?;
             if let (.., Backend::Shared(links)) = conn.split() {
                 links.switch_lane(Lane::Scripts);

@@ -5,10 +5,10 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::SetOnce;
 
 use super::mirrors::{Mirror, OutdatedUsers};
 use crate::clients::{ControlRequest, Registry};
@@ -20,26 +20,23 @@ use lockgate_acl::{
 use lockgate_config::{AclConfig, Config, UpstreamAuth, read_acl, read_acl_source};
 use lockgate_core::domain::WallClock;
 use lockgate_upstream::connect::{Credentials, Mirrored};
-use lockgate_upstream::upstream_info::RawUpstreamInfo;
+use lockgate_upstream::links::upstream_info::RawUpstreamInfo;
 
 /// Redis's default number of databases.
 const DEFAULT_DATABASE_COUNT: u32 = 16;
-
-enum UserSource {
-    File(PathBuf),
-    /// The `acl.users` setting.
-    Inline,
-}
 
 /// The ACL users of the process and the `ACL LOG`.
 pub struct Accounts {
     state: Mutex<AccountsState>,
     version: AtomicU64,
     databases: AtomicU32,
-    source: UserSource,
+    /// `None` if the users come from the `acl.users` setting.
+    file: Option<PathBuf>,
+    /// How error messages name the file or setting.
+    source_name: String,
     is_passthrough: bool,
-    has_command_table: AtomicBool,
-    command_table_loaded: Notify,
+    /// Set once the rules have been resolved against the upstream's command table.
+    pub command_table_loaded: SetOnce<()>,
     clock: WallClock,
     registry: Arc<Registry>,
     /// Mirror users on the upstream whose rules no Lockgate user has any more.
@@ -55,11 +52,8 @@ struct AccountsState {
     inline_users: String,
 }
 
-/// The result of an `ACL` command.
 pub struct AclOutcome {
-    /// A complete RESP frame.
     pub reply: Vec<u8>,
-    /// Names of the users that the command removed.
     pub deleted_users: Vec<Box<[u8]>>,
 }
 
@@ -71,37 +65,26 @@ impl Accounts {
             return None;
         }
         let (catalog, dialect) = (Arc::new(Catalog::builtin()), Dialect::NEWEST);
-        let source = acl.file.clone().map_or(UserSource::Inline, UserSource::File);
-        let read = match &source {
-            UserSource::File(path) => read_acl(path).map_err(|error| error.to_string()),
-            UserSource::Inline => Ok(acl.users.text().into_bytes()),
+        let source_name = acl.file.as_ref().map_or_else(|| "acl.users".to_owned(), |path| path.display().to_string());
+        let read = match &acl.file {
+            Some(path) => read_acl(path).map_err(|error| error.to_string()),
+            None => Ok(acl.users.text().into_bytes()),
         };
-        let loaded = read.and_then(|text| {
-            let users = Users::load(&text, &source.name(), catalog.clone(), dialect).map_err(lossy_string)?;
-            Ok((users, text))
+        let load = |text: &[u8]| Users::load(text, &source_name, catalog.clone(), dialect).map_err(lossy_string);
+        let (users, source_text) = read.and_then(|text| Ok((load(&text)?, Some(text)))).unwrap_or_else(|why| {
+            tracing::error!("could not load the users; rejecting all clients: {why}");
+            (load(b"user default off").unwrap_or_else(|_| Users::empty(catalog.clone(), dialect)), None)
         });
-        let (users, text) = match loaded {
-            Ok((users, text)) => (users, Some(text)),
-            Err(why) => {
-                tracing::error!("could not load the users; rejecting all clients: {why}");
-                let deny_all = Users::load(b"user default off", "", catalog.clone(), dialect);
-                (deny_all.unwrap_or_else(|_| Users::empty(catalog, dialect)), None)
-            }
-        };
-        let state = AccountsState {
-            users: Arc::new(users),
-            log: AclLog::new(acl.log_max),
-            source_text: text,
-            inline_users: acl.users.text(),
-        };
+        let (log, inline_users) = (AclLog::new(acl.log_max), acl.users.text());
+        let state = AccountsState { users: Arc::new(users), log, source_text, inline_users };
         Some(Arc::new(Accounts {
             state: Mutex::new(state),
             version: AtomicU64::new(1),
             databases: AtomicU32::new(DEFAULT_DATABASE_COUNT),
-            source,
+            file: acl.file.clone(),
+            source_name,
             is_passthrough: acl.upstream_auth == UpstreamAuth::Passthrough,
-            has_command_table: AtomicBool::new(false),
-            command_table_loaded: Notify::new(),
+            command_table_loaded: SetOnce::new(),
             clock,
             registry: registry.clone(),
             outdated_mirrors: OutdatedUsers::default(),
@@ -119,10 +102,6 @@ impl Accounts {
         (self.version(), state.users.clone())
     }
 
-    pub fn users(&self) -> Arc<Users> {
-        self.state.lock().users.clone()
-    }
-
     /// The upstream's number of databases.
     pub fn databases(&self) -> u32 {
         self.databases.load(Ordering::Relaxed)
@@ -131,17 +110,6 @@ impl Accounts {
     /// Whether each user authenticates to the upstream with its own credentials.
     pub fn is_passthrough(&self) -> bool {
         self.is_passthrough
-    }
-
-    pub fn has_command_table(&self) -> bool {
-        self.has_command_table.load(Ordering::Acquire)
-    }
-
-    pub async fn command_table_loaded(&self) {
-        let loaded = self.command_table_loaded.notified();
-        if !self.has_command_table() {
-            loaded.await;
-        }
     }
 
     /// Applies the upstream's command table, version and database count, and resolves the ACL rules against them.
@@ -153,14 +121,13 @@ impl Accounts {
                 let mut state = self.state.lock();
                 let before = state.users.clone();
                 if **before.catalog() != catalog || before.dialect() != dialect {
-                    state.apply_catalog(Arc::new(catalog), dialect, &self.source.name());
+                    state.apply_catalog(Arc::new(catalog), dialect, &self.source_name);
                     self.publish_change(state, &before);
                 }
             }
             Err(error) => tracing::warn!(%error, "applying ACL rules to the built-in command table"),
         }
-        self.has_command_table.store(true, Ordering::Release);
-        self.command_table_loaded.notify_waiters();
+        let _ = self.command_table_loaded.set(());
     }
 
     /// Runs an `ACL` command for client `id`. If the command deletes that client's own user, the client stays connected to get the reply.
@@ -192,14 +159,14 @@ impl Accounts {
     /// Handles SIGHUP: reloads the ACL file, or `acl.users` if that setting has changed.
     pub fn reload(&self, acl: &AclConfig) {
         let is_unchanged = self.state.lock().inline_users == acl.users.text();
-        let outcome = match &self.source {
-            UserSource::File(_) => self.load_file(None),
-            UserSource::Inline if is_unchanged => return,
-            UserSource::Inline if !acl.has_users() => {
+        let outcome = match &self.file {
+            Some(_) => self.load_file(None),
+            None if is_unchanged => return,
+            None if !acl.has_users() => {
                 tracing::warn!("acl.users was removed from the configuration; the users are unchanged until a restart");
                 return;
             }
-            UserSource::Inline => {
+            None => {
                 self.state.lock().inline_users = acl.users.text();
                 self.load(acl.users.text().into_bytes(), None)
             }
@@ -211,17 +178,14 @@ impl Accounts {
     }
 
     fn load_file(&self, id: Option<u64>) -> Result<Vec<Box<[u8]>>, String> {
-        let UserSource::File(path) = &self.source else {
-            return Err("no ACL file is configured; set acl.file, or change acl.users and send SIGHUP".into());
-        };
-        let text = read_acl(path).map_err(|error| error.to_string())?;
-        self.load(text, id)
+        let missing = "no ACL file is configured; set acl.file, or change acl.users and send SIGHUP";
+        self.load(read_acl(self.file.as_ref().ok_or(missing)?).map_err(|error| error.to_string())?, id)
     }
 
     fn load(&self, text: Vec<u8>, id: Option<u64>) -> Result<Vec<Box<[u8]>>, String> {
         let mut state = self.state.lock();
         let before = state.users.clone();
-        let loaded = Users::load(&text, &self.source.name(), before.catalog().clone(), before.dialect());
+        let loaded = Users::load(&text, &self.source_name, before.catalog().clone(), before.dialect());
         let users = Arc::new(loaded.map_err(lossy_string)?);
         let deleted_users: Vec<Box<[u8]>> =
             before.iter().map(|user| user.name()).filter(|name| users.get(name).is_none()).map(Box::from).collect();
@@ -232,16 +196,13 @@ impl Accounts {
     }
 
     fn save(&self) -> Result<(), String> {
-        let UserSource::File(path) = &self.source else {
-            return Err("no ACL file is configured; set acl.file".into());
-        };
+        let path = self.file.as_ref().ok_or("no ACL file is configured; set acl.file")?;
         let reload_error = |why| format!("nothing was written because the file could not be loaded again: {why}");
-        let text = self.users().save().map_err(reload_error)?;
+        let text = self.snapshot().1.save().map_err(reload_error)?;
         let text = access::merge_acl_comments(&read_acl_source(path).unwrap_or_default(), &text);
         write_atomically(path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
-    /// Records a denial in the `ACL LOG`.
     pub fn log_denial(&self, reason: Reason, context: Context, object: &[u8], user: &[u8], client: &[u8]) {
         let now_ms = self.clock.unix_us() / 1000;
         self.state.lock().log.add(now_ms, reason, context, object, user, client);
@@ -270,7 +231,7 @@ impl Accounts {
         }
         self.version.fetch_add(1, Ordering::AcqRel);
         drop(state);
-        self.registry.all().iter().for_each(|client_info| client_info.wake());
+        self.registry.wake_all();
     }
 
     /// Disconnects the clients of deleted users, except the client that deleted them.
@@ -278,43 +239,25 @@ impl Accounts {
         if deleted_users.is_empty() {
             return;
         }
-        for client_info in self.registry.all().iter().filter(|client_info| Some(client_info.id) != except_id) {
-            let is_deleted = deleted_users.iter().any(|name| **name == *client_info.profile().user);
-            if is_deleted {
-                client_info.signal(ControlRequest::Kill);
-            }
-        }
+        let is_deleted = |name: &[u8]| deleted_users.iter().any(|deleted| **deleted == *name);
+        let mut clients = self.registry.all();
+        clients.retain(|client| Some(client.id) != except_id && is_deleted(&client.profile().user));
+        clients.iter().for_each(|client| client.signal(ControlRequest::Kill));
     }
 }
 
 impl AccountsState {
     /// Resolves the users' rules against another command table.
     fn apply_catalog(&mut self, catalog: Arc<Catalog>, dialect: Dialect, name: &str) {
-        let reparsed = self.source_text.as_ref().map(|text| Users::load(text, name, catalog.clone(), dialect));
-        self.users = match reparsed {
-            Some(Ok(users)) => Arc::new(users),
-            other => {
-                if let Some(Err(errors)) = other {
-                    tracing::error!(
-                        "these ACL rules are inactive because the upstream does not know their commands: {}",
-                        lossy_string(errors)
-                    );
-                }
-                let mut users = Users::clone(&self.users);
-                users.set_catalog(catalog, dialect);
-                Arc::new(users)
-            }
-        };
-    }
-}
-
-impl UserSource {
-    /// The name shown in error messages.
-    fn name(&self) -> String {
-        match self {
-            UserSource::File(path) => path.display().to_string(),
-            UserSource::Inline => "acl.users".to_owned(),
+        match self.source_text.as_ref().map(|text| Users::load(text, name, catalog.clone(), dialect)) {
+            Some(Ok(users)) => return self.users = Arc::new(users),
+            Some(Err(errors)) => tracing::error!(
+                "these ACL rules are inactive because the upstream does not know their commands: {}",
+                lossy_string(errors)
+            ),
+            None => {}
         }
+        Arc::make_mut(&mut self.users).set_catalog(catalog, dialect);
     }
 }
 

@@ -11,7 +11,6 @@ use lockgate_acl as access;
 use lockgate_acl::{PasswordHash, User, Users};
 use lockgate_upstream::call::Caller;
 
-/// The prefix of every mirror user's name.
 const PREFIX: &[u8] = b"lockgate:";
 /// Number of hex digits of the rules' hash in the name.
 const NAME_HASH_LEN: usize = 16;

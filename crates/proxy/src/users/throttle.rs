@@ -34,7 +34,6 @@ pub struct AuthThrottle {
     /// Keyed hashes of credentials that were accepted.
     valid_credentials: Mutex<HashSet<u64>>,
     hasher: RandomState,
-    /// Total number of wrong passwords from all addresses.
     total_failures: AtomicU64,
 }
 
@@ -50,12 +49,10 @@ struct AddressState {
 /// Too many attempts from this address are already waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooManyAttempts {
-    /// How long to wait before retrying.
     pub retry_after: Duration,
 }
 
 impl AuthThrottle {
-    /// `delay_max` caps the delay between attempts; zero disables throttling.
     pub fn new(delay_max: Duration) -> AuthThrottle {
         AuthThrottle { delay_max, ..AuthThrottle::default() }
     }
@@ -109,7 +106,6 @@ impl AuthThrottle {
         Ok(wait)
     }
 
-    /// Total number of wrong passwords since startup.
     pub fn total_failures(&self) -> u64 {
         self.total_failures.load(Ordering::Relaxed)
     }
@@ -142,10 +138,8 @@ impl AddressState {
 }
 
 fn delay(failures: u32) -> Duration {
-    match failures.checked_sub(FREE_FAILURES + 1) {
-        None => Duration::ZERO,
-        Some(doublings) => FIRST_DELAY.saturating_mul(1 << doublings.min(16)),
-    }
+    let doublings = failures.checked_sub(FREE_FAILURES + 1);
+    doublings.map_or(Duration::ZERO, |doublings| FIRST_DELAY.saturating_mul(1 << doublings.min(16)))
 }
 
 #[cfg(test)]

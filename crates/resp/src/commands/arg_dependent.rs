@@ -27,11 +27,7 @@ pub fn resolve(family: ArgDependent, args: &[&[u8]]) -> (Handling, ConnectionEff
         ArgDependent::Flush => dedicated(DedicatedReason::Blocking),
         ArgDependent::Cluster => resolve_cluster(args),
         // The fallback when no lock or routing rule applies. Sessions check those rules first.
-        ArgDependent::Set
-        | ArgDependent::SetNx
-        | ArgDependent::LockWrite
-        | ArgDependent::AnyMaster
-        | ArgDependent::HideAddresses => SHARED,
+        ArgDependent::Set | ArgDependent::SetNx | ArgDependent::AnyMaster | ArgDependent::HideAddresses => SHARED,
         ArgDependent::Publish if args.get(1).is_some_and(|channel| is_reserved_channel(channel)) => {
             (Handling::Local(LocalCommand::ReservedChannel), ConnectionEffect::None)
         }

@@ -5,7 +5,7 @@
 //! no effect and the client gets that error.
 
 use crate::protocol::args::encode_command;
-pub use crate::protocol::number::parse as parse_integer;
+use crate::protocol::number::parse as parse_integer;
 
 /// A client ID that no server ever assigns.
 const UNUSED_CLIENT_ID: &[u8] = b"9223372036854775807";

@@ -156,8 +156,6 @@ pub enum ArgDependent {
     Info,
     /// `EVAL` and `EVALSHA`: a lock library's acquire script on a lock key joins the wait queue.
     LockScript,
-    /// A command on lock keys. On a quorum, it is routed according to which masters have the keys.
-    LockWrite,
     /// `PING` and `ECHO`: on a quorum, any available master may reply.
     AnyMaster,
     /// `INFO` and `ROLE`: the addresses of upstream servers are hidden.

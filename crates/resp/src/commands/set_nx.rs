@@ -6,8 +6,9 @@
 //! SETNX key value
 //! ```
 
+use crate::protocol::frame;
 use crate::protocol::number::{NUMBER_MAX, parse_bounded};
-use lockgate_core::domain::SetNxExpiry;
+use lockgate_core::domain::{Resp, SetNxExpiry};
 
 /// A value that a lock script returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
@@ -15,6 +16,17 @@ pub enum LockScriptReply {
     Ok,
     Nil,
     Integer(i64),
+}
+
+impl LockScriptReply {
+    #[inline]
+    pub fn encode(self, resp: Resp, out: &mut Vec<u8>) {
+        match self {
+            LockScriptReply::Ok => out.extend_from_slice(b"+OK\r\n"),
+            LockScriptReply::Nil => frame::null(resp, out),
+            LockScriptReply::Integer(number) => frame::integer(number, out),
+        }
+    }
 }
 
 /// The replies of a lock script for each outcome.
@@ -35,6 +47,20 @@ pub enum SetNxForm {
     SetNx,
     /// A lock library's script that is equivalent to `SET … NX`, with its replies.
     Script(LockScriptReplies),
+}
+
+impl SetNxForm {
+    /// How the command reports whether it set the key.
+    #[inline]
+    pub fn reply(self, is_set: bool) -> LockScriptReply {
+        match self {
+            SetNxForm::Set if is_set => LockScriptReply::Ok,
+            SetNxForm::Set => LockScriptReply::Nil,
+            SetNxForm::SetNx => LockScriptReply::Integer(is_set.into()),
+            SetNxForm::Script(replies) if is_set => replies.granted,
+            SetNxForm::Script(replies) => replies.refused,
+        }
+    }
 }
 
 /// A parsed `SET … NX`, `SETNX` or equivalent script call.
@@ -88,6 +114,7 @@ enum ExpiryOption {
 }
 
 impl ExpiryOption {
+    #[inline]
     fn from_name(arg: &[u8]) -> Option<Self> {
         let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
         match arg.len() {
@@ -114,6 +141,7 @@ impl ExpiryOption {
 }
 
 /// Truncates an option name at its first NUL, because Redis compares option names as C strings.
+#[inline]
 fn truncate_at_nul(arg: &[u8]) -> &[u8] {
     // The longest known option has 4 bytes, so only the first 5 need to be searched.
     match arg.iter().take(5).position(|&byte| byte == 0) {

@@ -3,7 +3,7 @@
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_resp::protocol::reply::ReplyScanner;
-use lockgate_upstream::pipe::PipeEnd;
+use lockgate_upstream::transport::pipe::PipeEnd;
 
 /// A decoded reply or push.
 #[derive(Debug, Clone, PartialEq)]

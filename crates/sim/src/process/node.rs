@@ -19,9 +19,9 @@ use lockgate_proxy::accept::start_plain_session;
 use lockgate_proxy::worker::Worker;
 use lockgate_proxy::{build_shared_state, link_settings, lock_settings};
 use lockgate_upstream::connect::Connector;
-use lockgate_upstream::pipe::pipe;
-use lockgate_upstream::socket::Socket;
 use lockgate_upstream::topology::MasterSource;
+use lockgate_upstream::transport::pipe::pipe;
+use lockgate_upstream::transport::socket::Socket;
 
 /// A simulated process, which runs until it is killed.
 pub struct Process {

@@ -681,7 +681,7 @@ fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
     block_on_paused(async {
         let (sim, quorum, key) = (
             new_simulation(0),
-            Arc::new(Quorum::new(Arc::new(lockgate_store::FenceAllocator::new(WallClock::default())))),
+            Arc::new(Quorum::new("n".into(), Arc::new(lockgate_store::FenceAllocator::new(WallClock::default())))),
             LockKey::new(0, b"job"),
         );
         let (all, max_minority) = (SimulatedLink::to_quorum(&sim), (sim.masters.len() - 1) / 2);
@@ -694,11 +694,11 @@ fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
                     })
                 })
                 .collect();
-            let mut guard = quorum.keys().lock(&key).await.expect("the key is idle");
+            let mut guard = quorum.keys.lock(&key).await.expect("the key is idle");
             quorum.process_late_replies(&mut guard, all.masters().expect("a quorum link"), pending, b"");
             drop(guard);
             let since = Instant::now();
-            quorum.keys().lock(&key).await.expect("the late replies arrive in time");
+            quorum.keys.lock(&key).await.expect("the late replies arrive in time");
             assert_eq!(since.elapsed().as_secs(), waits_s, "{silent} are silent");
         }
     });

@@ -13,8 +13,8 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use super::server::{Change, Server};
-use lockgate_upstream::pipe::{PipeEnd, pipe};
-use lockgate_upstream::socket::Socket;
+use lockgate_upstream::transport::pipe::{PipeEnd, pipe};
+use lockgate_upstream::transport::socket::Socket;
 
 /// Identifies the source of a connection: a node, or a client that bypasses the nodes.
 pub type NodeIndex = usize;

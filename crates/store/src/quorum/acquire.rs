@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use super::key_guards::StepGuard;
 use super::step::StepTarget;
-use super::store::QuorumStore;
 use super::votes::VoteOutcome;
-use super::write::{StepResult, Write};
-use crate::error::{ErrorKind, StoreError, unexpected_reply};
+use super::write::{LockedKey, StepResult, Write};
+use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::lease::Lease;
 use crate::transition::{AcquireScriptReply, GrantInput, HandOverScriptReply, HeldLock};
 use lockgate_core::domain::Fence;
@@ -34,37 +32,32 @@ fn with_early_recheck(held: HeldLock) -> HeldLock {
     HeldLock { left_ms: Some(held.left_ms.map_or(SPLIT_RECHECK_MS, |left| left.min(SPLIT_RECHECK_MS))), ..held }
 }
 
-impl<C: Caller> QuorumStore<'_, C> {
-    pub(super) async fn run_acquire(
-        &self,
-        guard: &mut StepGuard,
-        input: &GrantInput<'_>,
-        attempt: &AcquireAttempt,
-    ) -> Result<AcquireScriptReply, StoreError> {
+impl<'a, C: Caller> LockedKey<'a, C> {
+    pub async fn acquire(&mut self, input: &GrantInput<'_>, attempt: &'a AcquireAttempt) -> Result<AcquireScriptReply> {
         let GrantInput { key, offers, context, .. } = *input;
         let (is_set_nx, may_queue) = (attempt.form.is_set_nx(), attempt.rank_input.may_queue);
         let (is_lock, at_ms) = (input.is_rule_key || is_set_nx, context.sent_us / 1000);
         let requester = NodeWaiter::from_attempt(attempt, context);
         let mut retries = 0;
         loop {
-            let mut waiters = Candidates::new(offers, guard.state().registered.as_ref(), context);
+            let mut waiters = Candidates::new(offers, self.guard.state().registered.as_ref(), context);
             let ahead = waiters.ahead_of(&requester);
             let next = match ahead {
-                Some(best) => Write::for_waiter(best, self.node, at_ms),
+                Some(best) => Write::for_waiter(best, self.node(), at_ms),
                 None => self.write_for_attempt(attempt, at_ms),
             };
-            let result = self.quorum.run_step(guard, self.masters, (StepTarget::FreeKey, is_lock), Some(&next)).await;
+            let result = self.run_step(StepTarget::FreeKey, is_lock, Some(&next)).await;
             if let Some(grant) = result.grant {
                 if ahead.is_none() {
-                    let has_waiters = guard.state().registered.is_some() || waiters.best().is_some();
-                    let registered = guard.register(waiters.best());
+                    let has_waiters = self.guard.state().registered.is_some() || waiters.best().is_some();
+                    let registered = self.guard.register(waiters.best());
                     return Ok(AcquireScriptReply::Granted(grant, has_waiters.then_some(registered)));
                 }
                 let recipient = waiters.grant_to_best(grant);
                 if may_queue {
                     waiters.insert(requester);
                 }
-                let registered = guard.register(waiters.best());
+                let registered = self.guard.register(waiters.best());
                 return Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, context.sent_us));
             }
             let holder = match result.votes.outcome() {
@@ -81,7 +74,7 @@ impl<C: Caller> QuorumStore<'_, C> {
                 _ => return Err(result.to_error(key)),
             };
             if let Some(repeat) = self.write_for_repeat(attempt, &holder) {
-                match self.repeat_grant(guard, attempt, (&holder, repeat), &result).await? {
+                match self.repeat_grant(attempt, (&holder, repeat), &result).await? {
                     Some(repeated) => return Ok(repeated),
                     None if retries < MAX_RETRIES => {
                         retries += 1;
@@ -95,7 +88,7 @@ impl<C: Caller> QuorumStore<'_, C> {
             }
             let holder = holder.ensure_lock(key, is_lock)?;
             let registered = may_queue.then(|| {
-                let state = guard.state();
+                let state = self.guard.state();
                 if state.registered.as_ref().is_none_or(|best| requester.offer.rank < best.offer.rank) {
                     state.registered = Some(requester);
                 }
@@ -106,19 +99,16 @@ impl<C: Caller> QuorumStore<'_, C> {
     }
 
     /// Returns the value to write for the caller if the key is free.
-    fn write_for_attempt<'a>(&'a self, attempt: &'a AcquireAttempt, at_ms: u64) -> Write<'a> {
+    fn write_for_attempt(&self, attempt: &'a AcquireAttempt, at_ms: u64) -> Write<'a> {
         let lease = Lease::of(&attempt.form);
         match &attempt.form {
             ValueSpec::SetNx { value, .. } => Write::Literal(value.clone(), lease),
-            ValueSpec::Lock { owner, meta, .. } => {
-                let value = NewValue::new(owner.as_bytes(), attempt.level, at_ms, self.node, attempt.call);
-                Write::Fenced(value.with_meta(meta), lease)
-            }
+            ValueSpec::Lock { .. } => Write::Fenced(attempt.new_value(self.node(), at_ms), lease),
         }
     }
 
     /// Returns the value to write if the caller's owner already holds the lock, or `None` if another owner does.
-    fn write_for_repeat<'a>(&'a self, attempt: &'a AcquireAttempt, holder: &HeldLock) -> Option<Write<'a>> {
+    fn write_for_repeat(&self, attempt: &'a AcquireAttempt, holder: &HeldLock) -> Option<Write<'a>> {
         let fields = LockValue::parse(&holder.value)?;
         let Write::Fenced(value, lease) = self.write_for_attempt(attempt, fields.acquired_at_ms) else { return None };
         if fields.owner != value.owner || (fields.owner.is_empty() && fields.fence == Fence(0)) {
@@ -132,23 +122,22 @@ impl<C: Caller> QuorumStore<'_, C> {
         if attempt.form.is_provisional() {
             return Some(Write::Literal(holder.value.clone(), lease));
         }
-        let kind = if fields.was_acquired_by(self.node, attempt.call) { GrantKind::First } else { GrantKind::Repeat };
+        let kind = if fields.was_acquired_by(self.node(), attempt.call) { GrantKind::First } else { GrantKind::Repeat };
         Some(Write::Literal(NewValue { kind, ..value }.to_grant(fields.fence).value, lease))
     }
 
     /// Repeats a grant for its holder, with the same fence and a new lease. Returns `None` if the lock has changed in the meantime.
     async fn repeat_grant(
-        &self,
-        guard: &mut StepGuard,
+        &mut self,
         attempt: &AcquireAttempt,
         (holder, repeat): (&HeldLock, Write<'_>),
         refused: &StepResult,
-    ) -> Result<Option<AcquireScriptReply>, StoreError> {
+    ) -> Result<Option<AcquireScriptReply>> {
         // A value on a minority is not a hold, and repeating it could give one hold two values. An undelivered value that is waiting to be
         // undone is not a hold either.
         let lacks_majority = !refused.votes.has_majority_holder() && !injected_bug("repeat-minority-value");
-        if lacks_majority || self.quorum.is_undelivered(&guard.key, &holder.value) {
-            return Err(refused.to_error(&guard.key));
+        if lacks_majority || self.quorum.is_undelivered(&self.guard.key, &holder.value) {
+            return Err(refused.to_error(&self.guard.key));
         }
         // Only a provisional request skips the write. Other calls rewrite even an unchanged value, because its lease may have expired since
         // the votes were cast.
@@ -156,7 +145,7 @@ impl<C: Caller> QuorumStore<'_, C> {
         let value = if is_unchanged && (attempt.form.is_provisional() || injected_bug("repeat-trusts-stale-votes")) {
             holder.value.clone()
         } else {
-            let replaced = self.quorum.replace(guard, self.masters, &holder.value, &repeat).await;
+            let replaced = self.replace(&holder.value, &repeat).await;
             match (replaced.grant, replaced.votes.outcome()) {
                 (Some(grant), _) => grant.value,
                 (None, VoteOutcome::Refused(refusal)) => return Err(StoreError::Refused(refusal)),
@@ -167,30 +156,25 @@ impl<C: Caller> QuorumStore<'_, C> {
         Ok(Some(AcquireScriptReply::Repeated(Grant { fence, value }, holder.value.clone())))
     }
 
-    pub(super) async fn run_hand_over(
-        &self,
-        guard: &mut StepGuard,
-        input: &GrantInput<'_>,
-        task: &HandOverTask,
-    ) -> Result<HandOverScriptReply, StoreError> {
+    pub async fn hand_over(&mut self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply> {
         let (key, is_lock) = (input.key, input.accepts_any_value());
-        let mut waiters = Candidates::new(input.offers, guard.state().registered.as_ref(), input.context);
+        let mut waiters = Candidates::new(input.offers, self.guard.state().registered.as_ref(), input.context);
         if let HandOverTask::Confirm { claim, offer } = task
-            && let Some(confirmed) = self.confirm_claim(guard, claim, offer, waiters.best_after(offer.call)).await?
+            && let Some(confirmed) = self.confirm_claim(claim, offer, waiters.best_after(offer.call)).await?
         {
             return Ok(confirmed);
         }
         let target = if let HandOverTask::Undo(value) = task { StepTarget::Value(value) } else { StepTarget::FreeKey };
-        let next = waiters.best().map(|best| Write::for_waiter(best, self.node, input.context.sent_us / 1000));
-        let mut result = self.quorum.run_step(guard, self.masters, (target, is_lock), next.as_ref()).await;
+        let next = waiters.best().map(|best| Write::for_waiter(best, self.node(), input.context.sent_us / 1000));
+        let mut result = self.run_step(target, is_lock, next.as_ref()).await;
         if result.grant.is_none() && matches!(task, HandOverTask::Undo(_)) && result.votes.most_common_hold().is_none()
         {
             // The value to undo was already gone, so try the free key.
-            result = self.quorum.run_step(guard, self.masters, (StepTarget::FreeKey, is_lock), next.as_ref()).await;
+            result = self.run_step(StepTarget::FreeKey, is_lock, next.as_ref()).await;
         }
         if let Some(grant) = result.grant {
             let recipient = waiters.grant_to_best(grant);
-            return Ok(HandOverScriptReply::HandedToWaiter(recipient, guard.register(waiters.best())));
+            return Ok(HandOverScriptReply::HandedToWaiter(recipient, self.guard.register(waiters.best())));
         }
         let holder = match (next, result.votes.outcome()) {
             // There was no value to write, so only the current holder matters.
@@ -199,29 +183,28 @@ impl<C: Caller> QuorumStore<'_, C> {
             (Some(_), VoteOutcome::Split(holder)) => Some(with_early_recheck(holder)),
             _ => return Err(result.to_error(key)),
         };
-        let registered = guard.register(waiters.best());
+        let registered = self.guard.register(waiters.best());
         let Some(holder) = holder else { return Ok(HandOverScriptReply::Free(registered)) };
         Ok(HandOverScriptReply::StillHeld(holder.ensure_lock(key, is_lock)?, registered))
     }
 
     /// Turns a claim into a grant for its waiter, and registers `successor`. Returns `None` if the claim no longer exists.
     async fn confirm_claim(
-        &self,
-        guard: &mut StepGuard,
+        &mut self,
         claim: &[u8],
         offer: &OfferedWaiter,
         successor: Option<&NodeWaiter>,
-    ) -> Result<Option<HandOverScriptReply>, StoreError> {
+    ) -> Result<Option<HandOverScriptReply>> {
         let lease = Lease::of(&offer.value_spec);
-        if lease.has_passed(self.quorum.fences().upstream_now_us() / 1000) {
-            return Ok(Some(HandOverScriptReply::Expired(guard.register(successor))));
+        if lease.has_passed(self.quorum.fences.upstream_now_us() / 1000) {
+            return Ok(Some(HandOverScriptReply::Expired(self.guard.register(successor))));
         }
         let grant = offer.value_spec.confirm_claim(claim).ok_or_else(unexpected_reply)?;
-        let result = self.quorum.replace(guard, self.masters, claim, &Write::Literal(grant.value.clone(), lease)).await;
+        let result = self.replace(claim, &Write::Literal(grant.value.clone(), lease)).await;
         match result.grant {
-            Some(_) => Ok(Some(HandOverScriptReply::Confirmed(grant, guard.register(successor)))),
+            Some(_) => Ok(Some(HandOverScriptReply::Confirmed(grant, self.guard.register(successor)))),
             None if result.votes.has_enough_votes() => Ok(None),
-            None => Err(result.to_error(&guard.key)),
+            None => Err(result.to_error(&self.guard.key)),
         }
     }
 }

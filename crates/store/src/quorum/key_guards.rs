@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::fan_out::REPLY_TIMEOUT;
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use lockgate_core::domain::{FastMap, LockKey};
 use lockgate_core::grant::NodeWaiter;
 use lockgate_core::locks::RegisteredCall;
@@ -56,7 +56,7 @@ pub struct KeyGuards(Mutex<FastMap<LockKey, SharedKeyState>>);
 
 impl KeyGuards {
     /// Waits until this node has no other step in flight on `key`.
-    pub async fn lock(self: &Arc<Self>, key: &LockKey) -> Result<StepGuard, StoreError> {
+    pub async fn lock(self: &Arc<Self>, key: &LockKey) -> Result<StepGuard> {
         let state = self.0.lock().entry(key.clone()).or_default().clone();
         let acquire_state = async {
             let mut state = state.lock_owned().await;
@@ -67,19 +67,16 @@ impl KeyGuards {
             state.pending_steps.clear();
             state
         };
-        match tokio::time::timeout(REPLY_TIMEOUT, acquire_state).await {
-            Ok(state) => Ok(StepGuard { guards: self.clone(), key: key.clone(), state: Some(state) }),
-            Err(_) => {
-                self.remove_if_idle(key);
-                Err(StoreError::NoMajority(format!(
-                    "most masters of the quorum have not answered the previous request for '{key}'"
-                )))
-            }
-        }
+        let Ok(state) = tokio::time::timeout(REPLY_TIMEOUT, acquire_state).await else {
+            self.remove_if_idle(key);
+            let reason = format!("most masters of the quorum have not answered the previous request for '{key}'");
+            return Err(StoreError::NoMajority(reason));
+        };
+        Ok(StepGuard { guards: self.clone(), key: key.clone(), state: Some(state) })
     }
 
     /// Locks several keys, in an order that cannot deadlock.
-    pub async fn lock_all(self: &Arc<Self>, keys: &[LockKey]) -> Result<Vec<StepGuard>, StoreError> {
+    pub async fn lock_all(self: &Arc<Self>, keys: &[LockKey]) -> Result<Vec<StepGuard>> {
         let mut sorted: Vec<&LockKey> = keys.iter().collect();
         sorted.sort();
         sorted.dedup();

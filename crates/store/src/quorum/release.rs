@@ -1,37 +1,34 @@
 //! Release on a quorum.
 
-use super::key_guards::StepGuard;
 use super::step::{HoldSelector, StepTarget};
-use super::store::QuorumStore;
 use super::votes::TargetState;
-use super::write::{StepResult, Write};
-use crate::error::StoreError;
-use crate::transition::{GrantInput, HoldOutcome, ReleaseScriptReply};
+use super::write::{LockedKey, StepResult, Write};
+use crate::error::{Result, StoreError};
+use crate::transition::{GrantInput, HoldFilter, HoldOutcome, ReleaseScriptReply};
 use lockgate_core::domain::Fence;
 use lockgate_core::grant::Candidates;
 use lockgate_core::value::LockValue;
 use lockgate_upstream::call::Caller;
 
-impl<C: Caller> QuorumStore<'_, C> {
-    pub(super) async fn run_release(
-        &self,
-        guard: &mut StepGuard,
+impl<C: Caller> LockedKey<'_, C> {
+    pub async fn release(
+        &mut self,
         input: &GrantInput<'_>,
-        owner: Option<&[u8]>,
-        fence: Option<Fence>,
-    ) -> Result<ReleaseScriptReply, StoreError> {
+        (owner, fence): HoldFilter<'_>,
+    ) -> Result<ReleaseScriptReply> {
         let GrantInput { key, is_rule_key, offers, context } = *input;
-        let mut waiters = Candidates::new(offers, guard.state().registered.as_ref(), context);
-        let next = waiters.best().map(|best| Write::for_waiter(best, self.node, context.sent_us / 1000));
+        let mut waiters = Candidates::new(offers, self.guard.state().registered.as_ref(), context);
+        let next = waiters.best().map(|best| Write::for_waiter(best, self.node(), context.sent_us / 1000));
+        let quorum = self.quorum;
         let target = |fence| {
-            let sender = (self.node, self.quorum.fences().max_fence());
-            (StepTarget::Hold(HoldSelector { owner, fence, sender }), is_rule_key)
+            let sender = (&*quorum.node, quorum.fences.max_fence());
+            StepTarget::Hold(HoldSelector { owner, fence, sender })
         };
-        let mut result = self.quorum.run_step(guard, self.masters, target(fence), next.as_ref()).await;
+        let mut result = self.run_step(target(fence), is_rule_key, next.as_ref()).await;
         if fence.is_none()
             && let Some(remaining) = unreleased_fence(&result, owner)
         {
-            result = self.quorum.run_step(guard, self.masters, target(Some(remaining)), next.as_ref()).await;
+            result = self.run_step(target(Some(remaining)), is_rule_key, next.as_ref()).await;
         }
         let votes = &result.votes;
         let (matched, other_holds) = (votes.count_in(TargetState::Matched), votes.count_in(TargetState::OtherHold));
@@ -53,9 +50,9 @@ impl<C: Caller> QuorumStore<'_, C> {
         } else {
             ReleaseScriptReply::new(HoldOutcome::NotHeld, None)
         };
-        let has_waiters = guard.state().registered.is_some() || waiters.best().is_some();
+        let has_waiters = self.guard.state().registered.is_some() || waiters.best().is_some();
         reply.hand_over = result.grant.map(|grant| waiters.grant_to_best(grant));
-        reply.registered = has_waiters.then_some(guard.register(waiters.best()));
+        reply.registered = has_waiters.then_some(self.guard.register(waiters.best()));
         Ok(reply)
     }
 }

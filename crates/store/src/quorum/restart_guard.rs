@@ -1,8 +1,8 @@
 //! Ignores the votes of a master that may have lost locks, and bootstraps a new quorum at its first lock.
 //!
-//! An empty master cannot tell whether it has lost locks. Only if all masters were new at the
-//! same moment did no lock exist. Several nodes can detect this concurrently, and their writes can be lost. So every master stores the run
-//! IDs of that moment (the founders), and any node that finds a founder still under its guard lifts the guard.
+//! An empty master cannot tell whether it has lost locks. Only if all masters were new at the same moment did no lock exist. Several nodes
+//! can detect this concurrently, and their writes can be lost. So every master stores the run IDs of that moment (the founders), and any
+//! node that finds a founder still under its guard lifts the guard.
 //!
 //! Masters that have all restarted empty also look new. A node that has seen them in use keeps their guards in force.
 
@@ -33,8 +33,7 @@ impl RunRecord {
     fn parse(text: &[u8]) -> Option<RunRecord> {
         let mut fields = std::str::from_utf8(text).ok()?.split(' ');
         let (recorded_run, _, is_new) = (fields.next()?, fields.next()?, fields.next()?);
-        let founder_run_ids =
-            fields.filter(|recorded_run| *recorded_run != UNKNOWN_RUN_ID).map(str::to_owned).collect();
+        let founder_run_ids = fields.filter(|run| *run != UNKNOWN_RUN_ID).map(str::to_owned).collect();
         Some(RunRecord { run_id: recorded_run.to_owned(), is_new: is_new == "1", founder_run_ids })
     }
 }
@@ -70,13 +69,10 @@ fn infer_history(new_runs: &[Option<Arc<str>>], records: &[Option<RunRecord>]) -
         return QuorumHistory::PreviouslyUsed;
     }
     // If every master was new in the same run in both rounds, all of them were new at once between the rounds.
-    let run_ids: Option<Vec<String>> = new_runs
-        .iter()
-        .zip(records)
-        .map(|(recorded_run, record)| {
-            Some(record.as_ref()?.run_id.clone()).filter(|current_run| Some(&**current_run) == recorded_run.as_deref())
-        })
-        .collect();
+    let unchanged = |(voted_run, record): (&Option<Arc<str>>, &Option<RunRecord>)| {
+        Some(record.as_ref()?.run_id.clone()).filter(|current_run| Some(&**current_run) == voted_run.as_deref())
+    };
+    let run_ids: Option<Vec<String>> = new_runs.iter().zip(records).map(unchanged).collect();
     run_ids.map_or(QuorumHistory::Unknown, QuorumHistory::Bootstrapped)
 }
 
@@ -84,11 +80,11 @@ pub struct RestartGuard {
     /// How long the votes of a restarted master are ignored.
     guard_ms: AtomicU64,
     runs_in_use: Arc<RunsInUse>,
-    fan_out: FanOut,
+    fan_out: Arc<FanOut>,
 }
 
 impl RestartGuard {
-    pub fn new(fan_out: FanOut, runs_in_use: Arc<RunsInUse>) -> RestartGuard {
+    pub fn new(fan_out: Arc<FanOut>, runs_in_use: Arc<RunsInUse>) -> RestartGuard {
         RestartGuard { guard_ms: AtomicU64::new(0), runs_in_use, fan_out }
     }
 
@@ -101,7 +97,7 @@ impl RestartGuard {
     }
 
     /// Initializes new masters: lifts the guard of founders, keeps it for the others, and updates `votes` accordingly.
-    pub async fn bootstrap<C: Caller>(&self, masters: &[C], db: Db, votes: &mut Votes) {
+    pub async fn bootstrap(&self, masters: &[impl Caller], db: Db, votes: &mut Votes) {
         let new_runs = votes.new_run_ids();
         let mut targets: Vec<usize> = (0..new_runs.len()).filter(|index| new_runs[*index].is_some()).collect();
         // This must precede reading the records. Otherwise a run that comes into use in between would look as if its record had been
@@ -147,12 +143,12 @@ impl RestartGuard {
     }
 
     /// Whether masters that all report themselves as new in `new_runs` were in use before they restarted.
-    pub async fn was_in_use<C: Caller>(&self, masters: &[C], db: Db, new_runs: &[Option<Arc<str>>]) -> bool {
+    pub async fn was_in_use(&self, masters: &[impl Caller], db: Db, new_runs: &[Option<Arc<str>>]) -> bool {
         have_restarted(&self.fetch_runs_in_use((masters, ALL_MASTERS), db).await, new_runs)
     }
 
     /// Returns the runs that this node has seen in use, after asking `targets` for the markers that other nodes have left.
-    async fn fetch_runs_in_use<C: Caller>(&self, (masters, targets): (&[C], &[usize]), db: Db) -> RunIds {
+    async fn fetch_runs_in_use(&self, (masters, targets): (&[impl Caller], &[usize]), db: Db) -> RunIds {
         let pending = self.fan_out.send((masters, targets), |index, master| {
             let seen = self.runs_in_use.clone();
             on_current_run(master, move |master, run| async move {

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use futures_util::stream::StreamExt;
 use tokio::sync::watch;
 
-use super::fan_out::{ALL_MASTERS, FanOut, MasterIndices, PendingReplies, collect_until};
+use super::fan_out::{ALL_MASTERS, FanOut, PendingReplies, Targets, collect_until};
 use super::key_guards::{KeyGuards, StepGuard};
 use super::restart_guard::RestartGuard;
 use super::runs::{RunsInUse, guard_left_ms, on_current_run, run_id};
-use super::step::{GUARD_LEFT_ARG_INDEX, RUN_ID_ARG_INDEX, Step, StepTarget, parse_ballot_reply};
+use super::step::{GUARD_LEFT_ARG_INDEX, RUN_ID_ARG_INDEX, Step, parse_ballot_reply};
 use super::undelivered::UndeliveredValues;
 use super::votes::{MasterResponse, TargetState, Vote, Votes};
 use crate::companion;
@@ -22,37 +22,26 @@ use crate::scripted::parse_holder;
 use lockgate_core::domain::LockKey;
 use lockgate_upstream::call::Caller;
 
+/// The votes so far, and the requests that are still outstanding.
+pub type Tally = (Votes, PendingReplies);
+
 /// Runs this node's steps on the masters of a quorum.
 pub struct Quorum {
-    fences: Arc<FenceAllocator>,
-    fan_out: FanOut,
-    keys: Arc<KeyGuards>,
-    restart_guard: RestartGuard,
+    pub(super) node: Arc<str>,
+    pub(super) fences: Arc<FenceAllocator>,
+    pub(super) fan_out: Arc<FanOut>,
+    pub keys: Arc<KeyGuards>,
+    pub(crate) restart_guard: RestartGuard,
     runs_in_use: Arc<RunsInUse>,
     undelivered: UndeliveredValues,
 }
 
 impl Quorum {
-    pub fn new(fences: Arc<FenceAllocator>) -> Quorum {
-        let (fan_out, runs_in_use) = (FanOut::default(), Arc::<RunsInUse>::default());
+    pub fn new(node: Arc<str>, fences: Arc<FenceAllocator>) -> Quorum {
+        let (fan_out, runs_in_use) = (Arc::<FanOut>::default(), Arc::<RunsInUse>::default());
         let restart_guard = RestartGuard::new(fan_out.clone(), runs_in_use.clone());
-        Quorum { fences, fan_out, keys: Arc::default(), restart_guard, runs_in_use, undelivered: Default::default() }
-    }
-
-    pub fn fences(&self) -> &FenceAllocator {
-        &self.fences
-    }
-
-    pub fn fan_out(&self) -> &FanOut {
-        &self.fan_out
-    }
-
-    pub fn keys(&self) -> &Arc<KeyGuards> {
-        &self.keys
-    }
-
-    pub fn restart_guard(&self) -> &RestartGuard {
-        &self.restart_guard
+        let (keys, undelivered) = Default::default();
+        Quorum { node, fences, fan_out, keys, restart_guard, runs_in_use, undelivered }
     }
 
     #[cfg(feature = "testing")]
@@ -60,15 +49,14 @@ impl Quorum {
         self.runs_in_use.runs(db).iter().any(Option::is_some)
     }
 
-    /// Runs a single-master script, whose reply is a result code or the holder, on all masters until `is_decided` is true. Returns the votes
-    /// and the requests that are still outstanding.
-    pub async fn run_script<C: Caller>(
+    /// Runs a single-master script, whose reply is a result code or the holder, on all masters until `is_decided` is true.
+    pub async fn run_script(
         &self,
-        masters: &[C],
+        masters: &[impl Caller],
         script: &'static Script,
         (keys, args): (&[&[u8]], &[&[u8]]),
         is_decided: fn(&Votes) -> bool,
-    ) -> (Votes, PendingReplies) {
+    ) -> Tally {
         let owned = |parts: &[&[u8]]| -> Rc<[Vec<u8>]> { parts.iter().map(|part| part.to_vec()).collect() };
         let (keys, args) = (owned(keys), owned(args));
         let mut pending = self.fan_out.send((masters, ALL_MASTERS), move |_, master| {
@@ -89,17 +77,12 @@ impl Quorum {
     }
 
     /// Sends one step on `key` to each target master.
-    pub fn send_step<C: Caller>(
-        &self,
-        (masters, targets): (&[C], MasterIndices<'_>),
-        key: &LockKey,
-        step: Step<'_>,
-    ) -> PendingReplies {
+    pub fn send_step<C: Caller>(&self, to: Targets<'_, C>, key: &LockKey, step: Step<'_>) -> PendingReplies {
         let restart_guard_ms = self.restart_guard.ms();
         let (counter, low_fence) = (companion::quorum_counter_key(key), companion::low_fence_key(key));
         let request = Rc::new((key.name.clone(), counter, low_fence, step.encode(restart_guard_ms)));
         let (db, writes) = (key.db, step.new_value.is_some());
-        self.fan_out.send((masters, targets), |index, master| {
+        self.fan_out.send(to, |index, master| {
             let (request, seen) = (request.clone(), self.runs_in_use.clone());
             on_current_run(master, move |master, run| async move {
                 let (name, counter, low_fence, args) = &*request;
@@ -107,13 +90,9 @@ impl Quorum {
                 let (keys, mut args) = ([&**name, counter, companion::RUN_RECORD_KEY, low_fence], args.to_slices());
                 (args[RUN_ID_ARG_INDEX], args[GUARD_LEFT_ARG_INDEX]) = (run_id(&run), guard_left.as_bytes());
                 let reply = BALLOT.run(&master, &keys, &args).await?;
-                if writes
-                    && !seen.contains((db, index), &run)
-                    && matches!(
-                        parse_ballot_reply(Ok(reply.clone())),
-                        MasterResponse::Vote(Vote { new_run_id: None, .. })
-                    )
-                {
+                let is_in_use =
+                    || parse_ballot_reply(Ok(reply.clone())).vote().is_some_and(|vote| vote.new_run_id.is_none());
+                if writes && !seen.contains((db, index), &run) && is_in_use() {
                     seen.publish((db, index), &master, &run);
                 }
                 Ok(reply)
@@ -121,14 +100,9 @@ impl Quorum {
         })
     }
 
-    /// Runs one step until the votes decide it. Returns the votes and the requests that are still outstanding.
-    pub async fn run_ballot<C: Caller>(
-        &self,
-        (masters, targets): (&[C], MasterIndices<'_>),
-        key: &LockKey,
-        step: Step<'_>,
-    ) -> (Votes, PendingReplies) {
-        let mut pending = self.send_step((masters, targets), key, step);
+    /// Runs one step until the votes decide it.
+    pub async fn run_ballot<C: Caller>(&self, to: Targets<'_, C>, key: &LockKey, step: Step<'_>) -> Tally {
+        let ((masters, targets), mut pending) = (to, self.send_step(to, key, step));
         let mut votes = Votes::new(masters.len(), targets);
         let record = |votes: &mut Votes, (index, reply): (usize, _)| votes.0[index] = Some(parse_ballot_reply(reply));
         collect_until(&mut pending, &mut votes, record, |votes| step.is_decided(votes)).await;
@@ -160,7 +134,7 @@ impl Quorum {
             let mut late = Votes::new(masters.len(), ALL_MASTERS);
             while let Some((index, response)) = pending.next().await {
                 late.0[index] = Some(parse_ballot_reply(response));
-                if matches!(&late.0[index], Some(MasterResponse::Vote(Vote { is_written: true, .. }))) {
+                if late.vote(index).is_some_and(|vote| vote.is_written) {
                     written.push(index);
                 }
                 if pending.len() > max_minority {
@@ -183,9 +157,9 @@ impl Quorum {
     }
 
     /// Records the `value` of a failed step, which masters may have written without confirming it, and starts to undo it in the background.
-    pub fn track_undelivered<C: Caller>(
+    pub fn track_undelivered(
         self: &Arc<Self>,
-        masters: &[C],
+        masters: &[impl Caller],
         key: &LockKey,
         value: Arc<[u8]>,
         lease_ms: Option<u64>,
@@ -202,10 +176,9 @@ impl Quorum {
 
     /// Deletes this node's undelivered values for `key`. The next step would otherwise mistake one for a hold, although its fence may be
     /// lower than fences already returned to clients.
-    pub async fn undo_undelivered<C: Caller>(&self, masters: &[C], key: &LockKey) {
+    pub async fn undo_undelivered(&self, masters: &[impl Caller], key: &LockKey) {
         for value in self.undelivered.values(key) {
-            let step = Step::without_write(StepTarget::Value(&value), true);
-            let (votes, _) = self.run_ballot((masters, ALL_MASTERS), key, step).await;
+            let (votes, _) = self.run_ballot((masters, ALL_MASTERS), key, Step::delete(&value)).await;
             if votes.count(|vote| vote.confirms_deletion(&value)) >= votes.majority() {
                 self.undelivered.remove(key, &value);
             }
@@ -214,14 +187,8 @@ impl Quorum {
 
     /// Deletes `value` on each target master that still has it. Returns whether all of them confirmed that it is gone. Once a majority of
     /// all masters has confirmed, the other targets have been sent the request, but are not waited for and count as unconfirmed.
-    pub async fn undo_write<C: Caller>(
-        &self,
-        (masters, targets): (&[C], MasterIndices<'_>),
-        key: &LockKey,
-        value: &[u8],
-    ) -> bool {
-        let (votes, _) =
-            self.run_ballot((masters, targets), key, Step::without_write(StepTarget::Value(value), true)).await;
+    pub async fn undo_write<C: Caller>(&self, to: Targets<'_, C>, key: &LockKey, value: &[u8]) -> bool {
+        let ((masters, targets), (votes, _)) = (to, self.run_ballot(to, key, Step::delete(value)).await);
         votes.count(|vote| vote.confirms_deletion(value)) == targets.len().min(masters.len())
     }
 }

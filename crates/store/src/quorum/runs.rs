@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use sha1_smol::Sha1;
 
 use super::fan_out::MAX_MASTERS;
+use crate::reply::send;
+use crate::script::source::digest;
 use lockgate_core::domain::{Db, FastMap};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::encode_command;
@@ -65,7 +66,6 @@ pub type RunIds = [Option<Arc<[u8]>>; MAX_MASTERS];
 pub struct RunsInUse(Mutex<FastMap<Db, RunIds>>);
 
 impl RunsInUse {
-    /// Returns the runs that this node has seen in use in `db`.
     pub fn runs(&self, db: Db) -> RunIds {
         self.0.lock().get(&db).cloned().unwrap_or_default()
     }
@@ -80,7 +80,7 @@ impl RunsInUse {
     }
 
     /// Records that `master` is in use in this run, and leaves the marker for other nodes.
-    pub fn publish<C: Caller>(&self, (db, index): (Db, usize), master: &C, run: &ServerRun) {
+    pub fn publish(&self, (db, index): (Db, usize), master: &impl Caller, run: &ServerRun) {
         self.insert((db, index), run);
         let mut command = Vec::new();
         encode_command(&[b"EVAL", &marker(db, run)[..], b"0"], &mut command);
@@ -88,18 +88,17 @@ impl RunsInUse {
     }
 
     /// Learns whether another node has seen `master` in use in this run.
-    pub async fn refresh<C: Caller>(
+    pub async fn refresh(
         &self,
         (db, index): (Db, usize),
-        master: &C,
+        master: &impl Caller,
         run: &ServerRun,
     ) -> Result<(), CallError> {
         if self.contains((db, index), run) {
             return Ok(());
         }
-        let mut command = Vec::new();
-        encode_command(&["EVALSHA", &Sha1::from(marker(db, run)).digest().to_string(), "0"], &mut command);
-        if master.call(command).await? == b":1\r\n" && !injected_bug("ignore-in-use-marker") {
+        let reply = send(master, &[b"EVALSHA", digest(marker(db, run)).as_bytes(), b"0"]).await?;
+        if reply == b":1\r\n" && !injected_bug("ignore-in-use-marker") {
             self.insert((db, index), run);
         }
         Ok(())

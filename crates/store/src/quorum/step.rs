@@ -41,7 +41,6 @@ pub struct HoldSelector<'a> {
 #[derive(Debug, Clone, Copy)]
 pub struct Step<'a> {
     pub target: StepTarget<'a>,
-    /// Whether the key matches a lock rule.
     pub is_rule_key: bool,
     /// The full value to write, its lease, and its new fence (0 for none).
     pub new_value: Option<(&'a [u8], Lease, Fence)>,
@@ -53,6 +52,10 @@ impl<'a> Step<'a> {
     /// Creates a step that ends a hold and writes nothing.
     pub fn without_write(target: StepTarget<'a>, is_rule_key: bool) -> Step<'a> {
         Step { target, is_rule_key, new_value: None, replaces: false }
+    }
+
+    pub fn delete(value: &'a [u8]) -> Step<'a> {
+        Step::without_write(StepTarget::Value(value), true)
     }
 
     /// Creates a step that writes `value`, without a new fence, where the key is free.
@@ -107,21 +110,10 @@ impl<'a> Step<'a> {
     }
 }
 
-/// Parses one master's reply to a step.
 pub fn parse_ballot_reply(response: Result<Vec<u8>, CallError>) -> MasterResponse {
     MasterResponse::parse(response, |reply: &Reply| {
-        let [
-            Integer(code),
-            Text(value),
-            Integer(pttl),
-            Integer(is_written),
-            Integer(max_fence),
-            Integer(guard_left_ms),
-            Text(run),
-        ] = reply.elements().ok()?
-        else {
-            return None;
-        };
+        let [Integer(code), Text(value), Integer(pttl), rest @ ..] = reply.elements().ok()? else { return None };
+        let [Integer(is_written), Integer(max_fence), Integer(guard_left_ms), Text(run)] = rest else { return None };
         Some(Vote {
             target_state: TargetState::from_code(*code),
             previous: (*pttl != -2).then(|| HeldLock::new(value, *pttl)),

@@ -5,24 +5,20 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::key_guards::StepGuard;
+use super::acquire_all::acquire_all;
 use super::round::Quorum;
 use super::votes::{TargetState, Votes};
-use super::write::Write;
+use super::write::{LockedKey, Write};
 use crate::companion;
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::lease::Lease;
 use crate::lock_store::LockStore;
 use crate::reply::send;
 use crate::scan::{LockPage, ScanRequest};
 use crate::script::{self, Script};
 use crate::scripted::extend_args;
-use crate::transition::{
-    AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, BatchOperation, BatchScriptCall, GrantInput,
-    HandOverScriptReply, HeldLock, HoldOutcome, ReadMode, ReleaseScriptReply, ScriptReply, TransferRequest,
-    TransferredLock,
-};
-use lockgate_core::domain::{Fence, LockKey};
+use crate::transition::*;
+use lockgate_core::domain::LockKey;
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::HandOverTask;
 use lockgate_core::testing::injected_bug;
@@ -30,43 +26,29 @@ use lockgate_core::value::{LockValue, NewValue};
 use lockgate_upstream::call::Caller;
 
 pub(crate) struct QuorumStore<'a, C> {
-    pub(super) node: &'a str,
-    pub(super) quorum: &'a Arc<Quorum>,
-    pub(super) masters: &'a [C],
+    pub quorum: &'a Arc<Quorum>,
+    pub masters: &'a [C],
 }
 
 impl<C: Caller> LockStore for QuorumStore<'_, C> {
-    async fn acquire(
-        &self,
-        input: &GrantInput<'_>,
-        attempt: &AcquireAttempt,
-    ) -> Result<AcquireScriptReply, StoreError> {
-        if Lease::of(&attempt.form).has_passed(self.quorum.fences().upstream_now_us() / 1000) {
+    async fn acquire(&self, input: &GrantInput<'_>, attempt: &AcquireAttempt) -> Result<AcquireScriptReply> {
+        if Lease::of(&attempt.form).has_passed(self.quorum.fences.upstream_now_us() / 1000) {
             return Ok(AcquireScriptReply::NotSet);
         }
-        self.run_acquire(&mut self.quorum.keys().lock(input.key).await?, input, attempt).await
+        self.lock(input.key).await?.acquire(input, attempt).await
     }
 
-    async fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply, StoreError> {
-        let replacement = self.quorum.fences().replace_stale_confirm(task);
+    async fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply> {
+        let replacement = self.quorum.fences.replace_stale_confirm(task);
         let task = replacement.as_ref().unwrap_or(task);
-        self.run_hand_over(&mut self.quorum.keys().lock(input.key).await?, input, task).await
+        self.lock(input.key).await?.hand_over(input, task).await
     }
 
-    async fn release(
-        &self,
-        input: &GrantInput<'_>,
-        owner: Option<&[u8]>,
-        fence: Option<Fence>,
-    ) -> Result<ReleaseScriptReply, StoreError> {
-        self.run_release(&mut self.quorum.keys().lock(input.key).await?, input, owner, fence).await
+    async fn release(&self, input: &GrantInput<'_>, hold: HoldFilter<'_>) -> Result<ReleaseScriptReply> {
+        self.lock(input.key).await?.release(input, hold).await
     }
 
-    async fn run_batch(
-        &self,
-        calls: &[BatchScriptCall<'_>],
-        context: ScriptContext,
-    ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
+    async fn run_batch(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> Result<BatchReplies> {
         let mut replies = Vec::with_capacity(calls.len());
         for &BatchScriptCall { key, is_rule_key, operation } in calls {
             let input = GrantInput { key, is_rule_key, offers: &[], context };
@@ -75,46 +57,41 @@ impl<C: Caller> LockStore for QuorumStore<'_, C> {
                     self.acquire(&input, attempt).await.map(Box::new).map(ScriptReply::Acquire)
                 }
                 BatchOperation::Release(owner, fence) => {
-                    self.release(&input, Some(owner), fence).await.map(Box::new).map(ScriptReply::Release)
+                    self.release(&input, (Some(owner), fence)).await.map(Box::new).map(ScriptReply::Release)
                 }
             });
         }
         Ok(replies)
     }
 
-    async fn acquire_all(
-        &self,
-        keys: &[LockKey],
-        attempt: &AcquireAllAttempt<'_>,
-        is_rule_key: &[bool],
-    ) -> Result<AcquireAllReply, StoreError> {
-        let mut guards = Vec::with_capacity(keys.len());
-        for key in keys {
-            guards.push(self.quorum.keys().lock(key).await?);
+    async fn acquire_all(&self, input: &AcquireAllInput<'_>) -> Result<AcquireAllReply> {
+        let mut locked = Vec::with_capacity(input.keys.len());
+        for key in input.keys {
+            locked.push(self.lock(key).await?);
         }
-        self.run_acquire_all(&mut guards, attempt, is_rule_key).await
+        acquire_all(&mut locked, input).await
     }
 
     async fn extend(
         &self,
         key: &LockKey,
-        (owner, mut fence): (&[u8], Option<Fence>),
+        (owner, mut fence): OwnedHold<'_>,
         lease_ms: u64,
         is_rule_key: bool,
-    ) -> Result<HoldOutcome, StoreError> {
-        let mut guard = self.quorum.keys().lock(key).await?;
+    ) -> Result<HoldOutcome> {
+        let mut locked = self.lock(key).await?;
         // Always send a fence, so that a master that receives the request late cannot shorten a later hold of the same owner.
         if fence.is_none() {
             let held = self.read_holder(key, ReadMode::Plain, is_rule_key).await?;
             fence = held.and_then(|held| Some(LockValue::parse(&held.value)?.fence));
         }
         let args = extend_args((owner, fence), lease_ms, is_rule_key);
-        self.set_lease(&mut guard, &script::EXTEND, &args.to_slices(), lease_ms).await
+        locked.set_lease(&script::EXTEND, &args.to_slices(), lease_ms).await
     }
 
-    async fn renew(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool, StoreError> {
-        let (mut guard, lease) = (self.quorum.keys().lock(key).await?, lease_ms.to_string());
-        let outcome = self.set_lease(&mut guard, &script::RENEW, &[value, lease.as_bytes()], lease_ms).await?;
+    async fn renew(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool> {
+        let (mut locked, lease) = (self.lock(key).await?, lease_ms.to_string());
+        let outcome = locked.set_lease(&script::RENEW, &[value, lease.as_bytes()], lease_ms).await?;
         Ok(outcome == HoldOutcome::Applied)
     }
 
@@ -123,9 +100,9 @@ impl<C: Caller> LockStore for QuorumStore<'_, C> {
         key: &LockKey,
         request: &TransferRequest<'_>,
         is_rule_key: bool,
-    ) -> Result<Option<TransferredLock>, StoreError> {
+    ) -> Result<Option<TransferredLock>> {
         let TransferRequest { from, fence, to, lease_ms, call, now_ms } = *request;
-        let mut guard = self.quorum.keys().lock(key).await?;
+        let mut locked = self.lock(key).await?;
         let Some(holder) = self.read_holder(key, ReadMode::Plain, is_rule_key).await? else { return Ok(None) };
         let fields = LockValue::parse(&holder.value);
         let is_holder = match &fields {
@@ -136,20 +113,22 @@ impl<C: Caller> LockStore for QuorumStore<'_, C> {
             return Ok(None);
         }
         if let Some(fields) = &fields {
-            self.quorum.fences().observe_fence(fields.fence.0, self.quorum.fences().upstream_now_us());
+            self.quorum.fences.observe_fence(fields.fence.0, self.quorum.fences.upstream_now_us());
         }
         let (level, meta) = fields.map(|fields| (fields.level, fields.meta)).unwrap_or_default();
         let left_ms = lease_ms.or(holder.left_ms);
-        let next =
-            Write::Fenced(NewValue::new(to, level, now_ms, self.node, call).with_meta(meta), Lease::remaining(left_ms));
-        let result = self.quorum.replace(&mut guard, self.masters, &holder.value, &next).await;
+        let next = Write::Fenced(
+            NewValue::new(to, level, now_ms, locked.node(), call).with_meta(meta),
+            Lease::remaining(left_ms),
+        );
+        let result = locked.replace(&holder.value, &next).await;
         let Some(grant) = result.grant else { return Err(result.to_error(key)) };
         let previous_acquired_at_ms = fields.map(|fields| fields.acquired_at_ms).filter(|at_ms| *at_ms > 0);
         Ok(Some(TransferredLock { grant, left_ms, previous_acquired_at_ms }))
     }
 
     /// The masters are scanned in order, with the index encoded in the cursor. Each lock is listed with the first master that has it.
-    async fn list_locks(&self, request: &ScanRequest<'_>) -> Result<LockPage, StoreError> {
+    async fn list_locks(&self, request: &ScanRequest<'_>) -> Result<LockPage> {
         let count = self.masters.len() as u64;
         let (index, cursor) = (request.args.cursor % count, request.args.cursor / count);
         let (earlier, rest) = self.masters.split_at(usize::try_from(index).unwrap_or_default());
@@ -175,12 +154,7 @@ impl<C: Caller> LockStore for QuorumStore<'_, C> {
         Ok((cursor.to_string().into_bytes(), locks))
     }
 
-    async fn read_holder(
-        &self,
-        key: &LockKey,
-        mode: ReadMode,
-        is_rule_key: bool,
-    ) -> Result<Option<HeldLock>, StoreError> {
+    async fn read_holder(&self, key: &LockKey, mode: ReadMode, is_rule_key: bool) -> Result<Option<HeldLock>> {
         let queue = companion::queue_key(key);
         let (script, keys): (&'static Script, &[&[u8]]) = match mode {
             ReadMode::ForUpdate => (&script::MAY_CHANGE, &[&key.name, &queue]),
@@ -199,19 +173,15 @@ impl<C: Caller> LockStore for QuorumStore<'_, C> {
 }
 
 impl<'a, C: Caller> QuorumStore<'a, C> {
-    pub fn new(node: &'a str, quorum: &'a Arc<Quorum>, masters: &'a [C]) -> Self {
-        QuorumStore { node, quorum, masters }
+    async fn lock(&self, key: &LockKey) -> Result<LockedKey<'a, C>> {
+        LockedKey::new(self.quorum, self.masters, key).await
     }
+}
 
+impl<C: Caller> LockedKey<'_, C> {
     /// Runs a script that sets the lease of a hold. Fails if it is unknown whether a majority did so in time.
-    async fn set_lease(
-        &self,
-        guard: &mut StepGuard,
-        script: &'static Script,
-        args: &[&[u8]],
-        lease_ms: u64,
-    ) -> Result<HoldOutcome, StoreError> {
-        let (started_at, key) = (Instant::now(), &guard.key.clone());
+    async fn set_lease(&mut self, script: &'static Script, args: &[&[u8]], lease_ms: u64) -> Result<HoldOutcome> {
+        let (started_at, key) = (Instant::now(), &self.guard.key.clone());
         let (votes, pending) =
             self.quorum.run_script(self.masters, script, (&[&key.name], args), majority_agrees).await;
         let matched = votes.count_in(TargetState::Matched);
@@ -220,7 +190,7 @@ impl<'a, C: Caller> QuorumStore<'a, C> {
             let is_missing = votes.votes().count() > matched;
             self.quorum.repair_if_inconsistent(self.masters, key.clone(), pending, (b":1\r\n".to_vec(), is_missing));
         } else {
-            self.quorum.process_late_replies(guard, self.masters, pending, b"");
+            self.quorum.process_late_replies(&mut self.guard, self.masters, pending, b"");
         }
         if votes.has_majority_in(TargetState::Data) {
             return Err(StoreError::NotALock(key.clone()));

@@ -1,9 +1,8 @@
 //! Counts the masters' votes on one quorum step and derives the result. No I/O.
 
-use std::fmt::Write;
 use std::sync::Arc;
 
-use crate::error::{ErrorKind, Refusal, StoreError};
+use crate::error::{ErrorKind, Refusal, Result, StoreError};
 use crate::reply::Reply;
 use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
@@ -20,7 +19,6 @@ pub enum TargetState {
     Matched,
     /// The key has another hold.
     OtherHold,
-    /// The key was free.
     Free,
     /// The key holds data, not a lock.
     Data,
@@ -38,7 +36,6 @@ impl TargetState {
     }
 }
 
-/// One master's result for a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vote {
     pub target_state: TargetState,
@@ -72,7 +69,6 @@ impl Vote {
     }
 }
 
-/// One master's response to a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MasterResponse {
     Vote(Vote),
@@ -82,6 +78,10 @@ pub enum MasterResponse {
 }
 
 impl MasterResponse {
+    pub fn vote(&self) -> Option<&Vote> {
+        if let MasterResponse::Vote(vote) = self { Some(vote) } else { None }
+    }
+
     /// Parses a script's reply. A transient error, such as from a loading, busy or demoted master, counts as no reply.
     pub fn parse(response: Result<Vec<u8>, CallError>, to_vote: impl FnOnce(&Reply) -> Option<Vote>) -> MasterResponse {
         const UNEXPECTED: &str = "ERR unexpected reply to a lock script; is every master a Redis or Valkey?";
@@ -113,7 +113,6 @@ pub enum VoteOutcome {
     Held(HeldLock),
     /// Concurrent attempts split the vote, so no value has a majority. Contains the value that the most masters have.
     Split(HeldLock),
-    /// An error reply from the masters.
     Refused(Refusal),
     /// Too few masters replied or were eligible to vote.
     Unknown,
@@ -127,11 +126,7 @@ impl Votes {
 
     /// The run IDs of the new masters, indexed by master.
     pub fn new_run_ids(&self) -> Vec<Option<Arc<str>>> {
-        let new_run_id = |response: &Option<MasterResponse>| match response {
-            Some(MasterResponse::Vote(vote)) => vote.new_run_id.clone(),
-            _ => None,
-        };
-        self.0.iter().map(new_run_id).collect()
+        (0..self.0.len()).map(|index| self.vote(index)?.new_run_id.clone()).collect()
     }
 
     /// Whether some master is new and there are enough other votes to try to bootstrap it.
@@ -149,21 +144,25 @@ impl Votes {
 
     /// The indices of the masters that wrote the new value.
     pub fn written_masters(&self) -> Vec<usize> {
-        let is_written =
-            |response: &Option<MasterResponse>| matches!(response, Some(MasterResponse::Vote(vote)) if vote.is_written);
-        self.0.iter().enumerate().filter(|(_, response)| is_written(response)).map(|(index, _)| index).collect()
+        (0..self.0.len()).filter(|index| self.vote(*index).is_some_and(|vote| vote.is_written)).collect()
     }
 
-    /// The number of masters that form a majority.
     pub fn majority(&self) -> usize {
         self.0.len() / 2 + 1
     }
 
+    pub fn vote(&self, index: usize) -> Option<&Vote> {
+        self.0[index].as_ref()?.vote()
+    }
+
     pub fn votes(&self) -> impl Iterator<Item = &Vote> {
-        self.0.iter().filter_map(|response| match response {
-            Some(MasterResponse::Vote(vote)) => Some(vote),
-            _ => None,
-        })
+        self.0.iter().flatten().filter_map(MasterResponse::vote)
+    }
+
+    fn refusals(&self) -> impl Iterator<Item = &Refusal> {
+        self.0
+            .iter()
+            .filter_map(|response| if let Some(MasterResponse::Refused(line)) = response { Some(line) } else { None })
     }
 
     pub fn count(&self, predicate: impl Fn(&Vote) -> bool) -> usize {
@@ -235,7 +234,6 @@ impl Votes {
         self.most_common_hold().is_some_and(|(_, count)| count >= self.majority())
     }
 
-    /// Derives the result of the step from the responses so far.
     pub fn outcome(&self) -> VoteOutcome {
         if self.has_write_majority() {
             return VoteOutcome::Won;
@@ -243,21 +241,14 @@ impl Votes {
         // A restarted master may have had this hold too.
         let guarded_writes = self.count(|vote| vote.is_written && !vote.is_in_favor());
         match self.most_common_hold() {
-            Some((held, count)) if self.may_be_majority(count + guarded_writes) => {
-                return VoteOutcome::Held(held);
-            }
-            Some((held, _)) => return VoteOutcome::Split(held),
-            None => {}
+            Some((held, count)) if self.may_be_majority(count + guarded_writes) => VoteOutcome::Held(held),
+            Some((held, _)) => VoteOutcome::Split(held),
+            None => self.refusals().next().cloned().map_or(VoteOutcome::Unknown, VoteOutcome::Refused),
         }
-        let refusal = self.0.iter().find_map(|response| match response {
-            Some(MasterResponse::Refused(line)) => Some(line),
-            _ => None,
-        });
-        refusal.map_or(VoteOutcome::Unknown, |line| VoteOutcome::Refused(line.clone()))
     }
 
     /// Returns the holder of `key` according to the masters. Fails if too few of them voted.
-    pub fn current_holder(&self, key: &LockKey) -> Result<Option<HeldLock>, StoreError> {
+    pub fn current_holder(&self, key: &LockKey) -> Result<Option<HeldLock>> {
         if !self.has_enough_votes() {
             return Err(self.to_error(key, false));
         }
@@ -275,39 +266,31 @@ impl Votes {
         }
     }
 
-    /// Formats the error message for a step on `key` that reached no majority.
     pub fn no_majority_message(&self, key: &LockKey) -> String {
-        let total = self.0.len();
-        let mut message = format!("too few masters of the quorum agree on '{key}'");
-        let mut separator = ": ";
-        let mut add = |detail: String| {
-            let _ = write!(message, "{separator}{detail}");
-            separator = ", ";
-        };
+        let (total, mut details) = (self.0.len(), Vec::new());
         if let Some((held, count)) = self.most_common_hold() {
             let owner = owner_of(&held.value);
             let owner = owner[..owner.len().min(MAX_OWNER_BYTES)].escape_ascii();
-            add(format!("held by {owner} on {count} of {total}"));
+            details.push(format!("held by {owner} on {count} of {total}"));
         }
-        match self.silent_count() {
-            0 => {}
-            silent => add(format!("{silent} of {total} not answering")),
+        if let silent @ 1.. = self.silent_count() {
+            details.push(format!("{silent} of {total} not answering"));
         }
         if let Some(ms) = self.votes().map(|vote| vote.guard_left_ms).max().filter(|ms| *ms > 0) {
             let (count, secs) = (self.count(|vote| vote.guard_left_ms > 0), ms.div_ceil(1000));
             let new = self.count(|vote| vote.new_run_id.is_some());
-            add(match new {
+            details.push(match new {
                 0 => format!("{count} of {total} restarted and excluded for up to {secs} s"),
                 _ => format!(
                     "{count} of {total} new or restarted: the first lock needs every master, or {secs} s from now"
                 ),
             });
         }
-        let refused = self.0.iter().filter(|response| matches!(response, Some(MasterResponse::Refused(_)))).count();
-        if refused > 0 {
-            add(format!("{refused} of {total} refusing"));
+        if let refused @ 1.. = self.refusals().count() {
+            details.push(format!("{refused} of {total} refusing"));
         }
-        message
+        let separator = if details.is_empty() { "" } else { ": " };
+        format!("too few masters of the quorum agree on '{key}'{separator}{}", details.join(", "))
     }
 }
 

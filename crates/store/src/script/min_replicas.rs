@@ -10,7 +10,7 @@ use crate::error::ErrorKind;
 use crate::reply::send;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::Link;
-use lockgate_upstream::scripts::Permission;
+use lockgate_upstream::link::scripts::Permission;
 
 /// Prepended to every script that writes. On servers older than Redis 7 it ends the script before any effect.
 pub(super) const VERSION_CHECK: &str = "if not redis.acl_check_cmd then return {ok='REDIS6'} end ";
@@ -35,9 +35,9 @@ impl From<CallError> for TransactionError {
 
 /// Runs `source`, which has no [`VERSION_CHECK`], if the server accepts plain writes. Otherwise returns the error that a plain write gets.
 /// `only_grants` means that the script is useless on a server that is out of memory.
-pub(super) async fn run<C: Caller>(
+pub(super) async fn run(
     source: &ScriptSource,
-    caller: &C,
+    caller: &impl Caller,
     call: Invocation<'_>,
     only_grants: bool,
 ) -> Result<Vec<u8>, CallError> {
@@ -70,8 +70,8 @@ pub(super) async fn run<C: Caller>(
 }
 
 /// Sends the request `script` in a transaction through `bound`, a caller bound to `link`, and returns the script's reply.
-async fn in_transaction<C: Caller>(
-    bound: &C,
+async fn in_transaction(
+    bound: &impl Caller,
     link: &Link,
     key: &[u8],
     script: Vec<u8>,
@@ -112,14 +112,14 @@ async fn in_transaction<C: Caller>(
 }
 
 /// Returns the error reply if the server of `key` refuses plain writes. Runs before the script is sent.
-async fn check_before<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+async fn check_before(caller: &impl Caller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     let checked = probe_write_refusal(caller, key).await;
     checked.map_err(|(CallError::Unavailable(reason) | CallError::Lost(reason))| CallError::Unavailable(reason))
 }
 
 /// Returns the script's `reply` if the server still accepts plain writes. Otherwise the call fails as if its reply had been lost: the
 /// client gets no grant, and the lock engine undoes whatever the script wrote.
-async fn check_after<C: Caller>(caller: &C, key: &[u8], reply: Vec<u8>) -> Result<Vec<u8>, CallError> {
+async fn check_after(caller: &impl Caller, key: &[u8], reply: Vec<u8>) -> Result<Vec<u8>, CallError> {
     if reply.starts_with(b"-") {
         return Ok(reply);
     }
@@ -136,7 +136,7 @@ async fn check_after<C: Caller>(caller: &C, key: &[u8], reply: Vec<u8>) -> Resul
 /// Sends a no-op write, using the first command that the user may run, and returns the error if the server refuses writes. The server
 /// checks that before it parses the arguments. The first command names the lock key itself, so it reaches the lock's node even during a
 /// slot migration.
-async fn probe_write_refusal<C: Caller>(caller: &C, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+async fn probe_write_refusal(caller: &impl Caller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     const BAD_ARGUMENTS: [&[u8]; 2] = [b"-ERR value is not an integer", b"-ERR syntax error"];
     let writes: [&[&[u8]]; 3] =
         [&[b"PEXPIRE", key, b""], &[b"DEL", &companion::absent_key(key)], &[b"SET", key, b"", b"NX", b"XX"]];

@@ -2,9 +2,9 @@
 
 #[cfg(feature = "testing")]
 pub(crate) mod inspect;
-pub mod loader;
+pub(crate) mod loader;
 mod min_replicas;
-mod source;
+pub(crate) mod source;
 
 use std::sync::LazyLock;
 
@@ -21,7 +21,6 @@ pub struct Script {
     effect: ScriptEffect,
 }
 
-/// The kind of writes that a script can make.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ScriptEffect {
     Reads,
@@ -39,12 +38,7 @@ impl Script {
     }
 
     /// Runs the script and returns its raw reply.
-    pub async fn run<C: Caller>(
-        &'static self,
-        caller: &C,
-        keys: &[&[u8]],
-        args: &[&[u8]],
-    ) -> Result<Vec<u8>, CallError> {
+    pub async fn run(&self, caller: &impl Caller, keys: &[&[u8]], args: &[&[u8]]) -> Result<Vec<u8>, CallError> {
         let call = Invocation { keys, args };
         let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for(call.key())).flatten();
         let support = link.as_ref().map(|link| link.scripts());

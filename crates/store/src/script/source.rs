@@ -3,53 +3,48 @@
 
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::number;
-use lockgate_upstream::scripts::{Permission, PipelinePosition, ScriptSupport};
+use lockgate_upstream::link::scripts::{Permission, PipelinePosition, ScriptSupport};
 
 /// The text of a script as it is sent to the upstream.
-pub(super) struct ScriptSource {
+pub struct ScriptSource {
     text: String,
-    #[cfg(feature = "testing")]
-    digest: String,
     /// `EVALSHA` and the digest, encoded as RESP.
     evalsha_prefix: Vec<u8>,
 }
 
 /// `KEYS` and `ARGV` of one call.
 #[derive(Clone, Copy)]
-pub(super) struct Invocation<'a> {
+pub struct Invocation<'a> {
     pub keys: &'a [&'a [u8]],
     pub args: &'a [&'a [u8]],
 }
 
 impl<'a> Invocation<'a> {
     /// The first key, which selects the node in a cluster.
-    pub(super) fn key(self) -> &'a [u8] {
+    pub fn key(self) -> &'a [u8] {
         self.keys.first().copied().unwrap_or_default()
     }
 }
 
 impl ScriptSource {
-    pub(super) fn new(text: String) -> ScriptSource {
-        let digest = sha1_smol::Sha1::from(&text).digest().to_string();
-        ScriptSource {
-            text,
-            evalsha_prefix: encode_prefix(b"EVALSHA", &digest),
-            #[cfg(feature = "testing")]
-            digest,
-        }
+    pub fn new(text: String) -> ScriptSource {
+        ScriptSource { evalsha_prefix: encode_prefix(b"EVALSHA", &digest(&text)), text }
+    }
+
+    pub fn eval_request(&self, Invocation { keys, args }: Invocation<'_>) -> Vec<u8> {
+        request(&encode_prefix(b"EVAL", &self.text), keys, args)
     }
 
     /// Runs the script through `send`, which uses the link that `support` describes. If `may_be_final` is false, the caller may retry for
     /// its own reasons, so no command may be pipelined behind `position`.
-    pub(super) async fn run<E>(
+    pub async fn run<E>(
         &self,
-        Invocation { keys, args }: Invocation<'_>,
+        call: Invocation<'_>,
         support: Option<&ScriptSupport>,
         position: Option<&PipelinePosition>,
         may_be_final: bool,
         send: impl AsyncFn(Vec<u8>) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
-        let eval_request = || request(&encode_prefix(b"EVAL", &self.text), keys, args);
         if let Some((support, position)) = support.zip(position) {
             let is_final = may_be_final && position.is_followed() && support.eval.get() == Permission::Allowed;
             if is_final {
@@ -57,7 +52,7 @@ impl ScriptSource {
             }
             // The first call on a link tests whether its user may run `EVAL`.
             if is_final || support.eval.get() == Permission::Unknown {
-                let reply = send(eval_request()).await?;
+                let reply = send(self.eval_request(call)).await?;
                 if !reply.starts_with(b"-") {
                     support.eval.set(Permission::Allowed);
                 }
@@ -69,18 +64,23 @@ impl ScriptSource {
                 }
             }
         }
-        let reply = send(request(&self.evalsha_prefix, keys, args)).await?;
+        let reply = send(request(&self.evalsha_prefix, call.keys, call.args)).await?;
         if !reply.starts_with(b"-NOSCRIPT") || injected_bug("no-retry-after-noscript") {
             return Ok(reply);
         }
-        send(eval_request()).await
+        send(self.eval_request(call)).await
     }
 
     /// Whether the command argument `arg` is this script's digest or text.
     #[cfg(feature = "testing")]
-    pub(super) fn matches_arg(&self, arg: &[u8]) -> bool {
-        arg == self.digest.as_bytes() || arg == self.text.as_bytes()
+    pub fn matches_arg(&self, arg: &[u8]) -> bool {
+        arg == self.text.as_bytes() || encode_prefix(b"EVALSHA", &String::from_utf8_lossy(arg)) == self.evalsha_prefix
     }
+}
+
+/// The SHA1 digest in hexadecimal, as servers compute it for scripts.
+pub fn digest(text: impl AsRef<[u8]>) -> String {
+    sha1_smol::Sha1::from(text).digest().to_string()
 }
 
 /// Encodes `command` and its script or digest as two RESP bulk strings.

@@ -13,7 +13,7 @@ const TYPICAL_BYTES: usize = 384;
 const TYPICAL_ARG_COUNT: usize = 8;
 
 /// The finished arguments, followed by the fields of the current one.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ArgBuffer {
     bytes: Vec<u8>,
     ends: SmallVec<[usize; TYPICAL_ARG_COUNT]>,
@@ -24,12 +24,9 @@ impl ArgBuffer {
         ArgBuffer { bytes: Vec::with_capacity(TYPICAL_BYTES), ends: SmallVec::new() }
     }
 
-    /// Creates a buffer with capacity for a batch of `calls` calls.
     pub fn for_batch(calls: usize) -> ArgBuffer {
-        ArgBuffer {
-            bytes: Vec::with_capacity(TYPICAL_BYTES / 2 * (calls + 1)),
-            ends: SmallVec::with_capacity(5 * (calls + 1)),
-        }
+        let bytes = Vec::with_capacity(TYPICAL_BYTES / 2 * (calls + 1));
+        ArgBuffer { bytes, ends: SmallVec::with_capacity(5 * (calls + 1)) }
     }
 
     /// Lets `write` append to the current argument.
@@ -40,14 +37,11 @@ impl ArgBuffer {
 
     /// Appends bytes to the current argument.
     pub fn append(&mut self, bytes: &[u8]) -> &mut ArgBuffer {
-        self.bytes.extend_from_slice(bytes);
-        self
+        self.append_with(|out| out.extend_from_slice(bytes))
     }
 
-    /// Appends a decimal number.
     pub fn append_number(&mut self, number: u64) -> &mut ArgBuffer {
-        number::push_unsigned(number, 1, &mut self.bytes);
-        self
+        self.append_padded(number, 1)
     }
 
     /// Appends a decimal number, or nothing for `None`.
@@ -56,8 +50,7 @@ impl ArgBuffer {
     }
 
     pub fn append_flag(&mut self, is_set: bool) -> &mut ArgBuffer {
-        self.bytes.push(b'0' + u8::from(is_set));
-        self
+        self.append_with(|out| out.push(b'0' + u8::from(is_set)))
     }
 
     pub fn append_lease(&mut self, lease: Lease) -> &mut ArgBuffer {
@@ -83,23 +76,17 @@ impl ArgBuffer {
 
     /// Appends a decimal number, zero-padded to at least `digits` digits.
     pub fn append_padded(&mut self, number: u64, digits: usize) -> &mut ArgBuffer {
-        number::push_unsigned(number, digits, &mut self.bytes);
-        self
+        self.append_with(|out| number::push_unsigned(number, digits, out))
     }
 
-    /// Appends a call ID in the encoding that lock values use.
     pub fn append_call_id(&mut self, call: CallId) -> &mut ArgBuffer {
-        call.push(&mut self.bytes);
-        self
+        self.append_with(|out| call.push(out))
     }
 
-    /// Appends the field separator.
     pub fn end_field(&mut self) -> &mut ArgBuffer {
-        self.bytes.push(FIELD_SEPARATOR);
-        self
+        self.append_with(|out| out.push(FIELD_SEPARATOR))
     }
 
-    /// Ends the current argument.
     pub fn end_arg(&mut self) {
         self.ends.push(self.bytes.len());
     }
@@ -110,6 +97,7 @@ impl ArgBuffer {
     }
 
     /// Returns the finished arguments.
+    #[inline]
     pub fn to_slices(&self) -> SmallVec<[&[u8]; TYPICAL_ARG_COUNT]> {
         let mut start = 0;
         self.ends.iter().map(|end| &self.bytes[std::mem::replace(&mut start, *end)..*end]).collect()

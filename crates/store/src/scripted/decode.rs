@@ -2,20 +2,17 @@
 
 use std::sync::Arc;
 
-use crate::error::{StoreError, unexpected_reply};
+use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
-use crate::reply::Reply::{self, Array, Integer, Text};
+use crate::reply::Reply::{self, Integer, Text};
 use crate::reply::parse_time_us;
-use crate::transition::{
-    AcquireAllReply, AcquireScriptReply, AcquiredLock, GrantInput, HandOverScriptReply, HeldLock, HoldOutcome,
-    ReleaseScriptReply, TransferredLock,
-};
+use crate::transition::*;
 use lockgate_core::domain::{CallId, Fence, LockKey};
 use lockgate_core::grant::AcquireAttempt;
 use lockgate_core::locks::{Grant, GrantRecipient, LocalCallRef, RegisteredCall, ValueSpec};
 use lockgate_core::value::{LockValue, MAX_FENCE, NewValue};
 
-pub struct Decoder {
+pub(crate) struct Decoder {
     node: Arc<str>,
     fences: Arc<FenceAllocator>,
 }
@@ -31,19 +28,10 @@ impl Decoder {
         fields.local_call(&self.node)
     }
 
-    pub(crate) fn acquire(
-        &self,
-        reply: &Reply,
-        input: &GrantInput<'_>,
-        attempt: &AcquireAttempt,
-    ) -> Result<AcquireScriptReply, StoreError> {
-        let is_set_nx = attempt.form.is_set_nx();
-        let grant = |fence: i64| match &attempt.form {
-            ValueSpec::Lock { owner, meta, .. } => {
-                let at_ms = input.context.sent_us / 1000;
-                let value = NewValue::new(owner.as_bytes(), attempt.level, at_ms, &self.node, attempt.call);
-                self.accept_grant(value.with_meta(meta), fence)
-            }
+    pub fn acquire(&self, reply: &Reply, input: &GrantInput<'_>, sent: &AcquireAttempt) -> Result<AcquireScriptReply> {
+        let (is_set_nx, at_ms) = (sent.form.is_set_nx(), input.context.sent_us / 1000);
+        let grant = |fence: i64| match &sent.form {
+            ValueSpec::Lock { .. } => self.accept_grant(sent.new_value(&self.node, at_ms), fence),
             ValueSpec::SetNx { value, .. } => Ok(Grant { fence: Fence(0), value: value.clone() }),
         };
         let parts = match reply {
@@ -61,7 +49,7 @@ impl Decoder {
             [Text(status), Text(value), Integer(pttl), Text(registered), Text(secs), Text(micros)]
                 if status == b"held" =>
             {
-                let registered = attempt.rank_input.may_queue.then(|| CallId::parse(registered));
+                let registered = sent.rank_input.may_queue.then(|| CallId::parse(registered));
                 let held = HeldLock::new(value, *pttl).ensure_lock(input.key, input.is_rule_key || is_set_nx)?;
                 Ok(AcquireScriptReply::Refused(held, registered, parse_time_us(secs, micros)?))
             }
@@ -74,12 +62,12 @@ impl Decoder {
     }
 
     /// `confirmed` is the grant that the script was asked to confirm.
-    pub(crate) fn hand_over(
+    pub fn hand_over(
         &self,
         reply: &Reply,
         input: &GrantInput<'_>,
         confirmed: Option<Grant>,
-    ) -> Result<HandOverScriptReply, StoreError> {
+    ) -> Result<HandOverScriptReply> {
         Ok(match reply.elements()? {
             [Text(status), Text(registered)] => match (status.as_slice(), confirmed) {
                 (b"over", _) => HandOverScriptReply::Expired(CallId::parse(registered)),
@@ -98,12 +86,7 @@ impl Decoder {
         })
     }
 
-    pub(crate) fn release(
-        &self,
-        reply: &Reply,
-        input: &GrantInput<'_>,
-        is_forced: bool,
-    ) -> Result<ReleaseScriptReply, StoreError> {
+    pub fn release(&self, reply: &Reply, input: &GrantInput<'_>, is_forced: bool) -> Result<ReleaseScriptReply> {
         if let Integer(code) = reply {
             return parse_release_code(*code);
         }
@@ -125,12 +108,7 @@ impl Decoder {
     }
 
     /// `value` is what the script writes to free keys.
-    pub fn acquire_all(
-        &self,
-        reply: &Reply,
-        keys: &[LockKey],
-        value: NewValue<'_>,
-    ) -> Result<AcquireAllReply, StoreError> {
+    pub fn acquire_all(&self, reply: &Reply, keys: &[LockKey], value: NewValue<'_>) -> Result<AcquireAllReply> {
         let key_index = |number: i64| {
             let key_index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
             key_index.filter(|key_index| *key_index < keys.len()).ok_or_else(unexpected_reply)
@@ -150,7 +128,7 @@ impl Decoder {
         }
     }
 
-    fn acquired_lock(&self, entry: &Reply, value: NewValue<'_>) -> Result<AcquiredLock, StoreError> {
+    fn acquired_lock(&self, entry: &Reply, value: NewValue<'_>) -> Result<AcquiredLock> {
         if let Integer(fence) = entry {
             let fence = parse_fence(*fence)?;
             self.fences.raise_max_fence(fence.0);
@@ -163,7 +141,7 @@ impl Decoder {
         Ok(AcquiredLock { grant, is_new, previous_value: Some(before.as_slice().into()) })
     }
 
-    pub fn transfer(&self, reply: &Reply, key: &LockKey) -> Result<Option<TransferredLock>, StoreError> {
+    pub fn transfer(&self, reply: &Reply, key: &LockKey) -> Result<Option<TransferredLock>> {
         if *reply == Integer(0) {
             return Ok(None);
         }
@@ -179,11 +157,7 @@ impl Decoder {
     }
 
     /// Parses a hand-over: `handed` or `claimed`, the fence or value, the call, and the registered call.
-    fn recipient(
-        &self,
-        parts: &[Reply],
-        input: &GrantInput<'_>,
-    ) -> Result<(GrantRecipient, RegisteredCall), StoreError> {
+    fn recipient(&self, parts: &[Reply], input: &GrantInput<'_>) -> Result<(GrantRecipient, RegisteredCall)> {
         let [Text(status), given, Text(call), Text(registered)] = parts else { return Err(unexpected_reply()) };
         let call = CallId::parse(call);
         let recipient = match (status.as_slice(), given) {
@@ -201,7 +175,7 @@ impl Decoder {
     }
 
     /// Rebuilds the value that a script wrote under `fence`.
-    fn accept_grant(&self, value: NewValue<'_>, fence: i64) -> Result<Grant, StoreError> {
+    fn accept_grant(&self, value: NewValue<'_>, fence: i64) -> Result<Grant> {
         let fence = parse_fence(fence)?;
         self.fences.observe_fence(fence.0, self.fences.upstream_now_us());
         Ok(value.to_grant(fence))
@@ -209,7 +183,7 @@ impl Decoder {
 }
 
 /// Parses the reply of `lua/look.lua`.
-pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>, StoreError> {
+pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>> {
     match reply.elements()? {
         [Text(status)] if status == b"free" => Ok(None),
         [Text(status), Text(value), Integer(pttl)] if status == b"held" => Ok(Some(HeldLock::new(value, *pttl))),
@@ -217,23 +191,23 @@ pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>, StoreError> {
     }
 }
 
-fn parse_fence(fence: i64) -> Result<Fence, StoreError> {
+fn parse_fence(fence: i64) -> Result<Fence> {
     u64::try_from(fence).ok().filter(|fence| (1..=MAX_FENCE).contains(fence)).map(Fence).ok_or_else(unexpected_reply)
 }
 
-fn parse_grant(value: &[u8]) -> Result<Grant, StoreError> {
+fn parse_grant(value: &[u8]) -> Result<Grant> {
     Ok(Grant { fence: LockValue::parse(value).ok_or_else(unexpected_reply)?.fence, value: value.into() })
 }
 
 /// Parses a release script's result code. A code above 1 means success and is the start of the hold in Unix ms.
-fn parse_release_code(code: i64) -> Result<ReleaseScriptReply, StoreError> {
+fn parse_release_code(code: i64) -> Result<ReleaseScriptReply> {
     match code {
         2.. => Ok(ReleaseScriptReply::new(HoldOutcome::Applied, Some(code.unsigned_abs()))),
         _ => Ok(ReleaseScriptReply::new(parse_hold_outcome(code)?, None)),
     }
 }
 
-pub fn parse_hold_outcome(code: i64) -> Result<HoldOutcome, StoreError> {
+pub fn parse_hold_outcome(code: i64) -> Result<HoldOutcome> {
     match code {
         1 => Ok(HoldOutcome::Applied),
         0 => Ok(HoldOutcome::HeldByAnother),
@@ -243,10 +217,8 @@ pub fn parse_hold_outcome(code: i64) -> Result<HoldOutcome, StoreError> {
 }
 
 pub fn not_a_lock_or_unexpected(key: &LockKey, reply: &Reply) -> StoreError {
-    match reply {
-        Array(parts) if matches!(&parts[..], [Text(status)] if status == b"no lock") => {
-            StoreError::NotALock(key.clone())
-        }
+    match reply.elements() {
+        Ok([Text(status)]) if status == b"no lock" => StoreError::NotALock(key.clone()),
         _ => unexpected_reply(),
     }
 }

@@ -9,15 +9,15 @@ use crate::fences::FenceAllocator;
 use crate::import::ImportedLock;
 use crate::lease::Lease;
 use crate::script::{self, Script};
-use crate::transition::{BatchOperation, BatchScriptCall, GrantInput, TransferRequest};
-use lockgate_core::domain::{CallId, Fence};
+use crate::transition::*;
+use lockgate_core::domain::CallId;
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{self, RankParts};
 use lockgate_core::locks::{HandOverTask, RankInput, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{NewValue, write_grantor};
 
-pub struct Encoder {
+pub(crate) struct Encoder {
     node: Arc<str>,
     fences: Arc<FenceAllocator>,
     /// How long a queue key lives after its last change.
@@ -41,8 +41,7 @@ impl Encoder {
         self.queue_ttl_ms.fetch_max(queue_ttl_ms, Ordering::Relaxed);
     }
 
-    /// Returns the script for `attempt` and its arguments.
-    pub(crate) fn acquire(&self, input: &GrantInput<'_>, attempt: &AcquireAttempt) -> (&'static Script, ArgBuffer) {
+    pub fn acquire(&self, input: &GrantInput<'_>, attempt: &AcquireAttempt) -> (&'static Script, ArgBuffer) {
         let mut args = ArgBuffer::new();
         self.write_context(&mut args, input.context);
         self.write_value_and_lease(&mut args, attempt, input.context);
@@ -58,7 +57,7 @@ impl Encoder {
     }
 
     /// `confirmed` is the value that replaces the claim if `task` confirms one.
-    pub(crate) fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask, confirmed: &[u8]) -> ArgBuffer {
+    pub fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask, confirmed: &[u8]) -> ArgBuffer {
         let mut args = ArgBuffer::new();
         self.write_context(&mut args, input.context);
         match task {
@@ -74,10 +73,10 @@ impl Encoder {
         args
     }
 
-    pub(crate) fn release(&self, input: &GrantInput<'_>, owner: Option<&[u8]>, fence: Option<Fence>) -> ArgBuffer {
+    pub fn release(&self, input: &GrantInput<'_>, hold: HoldFilter<'_>) -> ArgBuffer {
         let mut args = ArgBuffer::new();
         self.write_context(&mut args, input.context);
-        write_release_args(&mut args, owner, fence, input.is_rule_key);
+        write_release_args(&mut args, hold, input.is_rule_key);
         args.push_offers(input.offers);
         args
     }
@@ -87,7 +86,7 @@ impl Encoder {
         let input = GrantInput { key: call.key, is_rule_key: call.is_rule_key, offers: &[], context };
         match call.operation {
             BatchOperation::Acquire(attempt) => self.acquire(&input, attempt),
-            BatchOperation::Release(owner, fence) => (&script::RELEASE, self.release(&input, Some(owner), fence)),
+            BatchOperation::Release(owner, fence) => (&script::RELEASE, self.release(&input, (Some(owner), fence))),
         }
     }
 
@@ -100,8 +99,8 @@ impl Encoder {
         self.write_context(&mut encoded, context);
         for call in calls {
             encoded.append(match call.operation {
-                BatchOperation::Acquire(AcquireAttempt { form: ValueSpec::Lock { .. }, .. }) => b"A",
-                BatchOperation::Acquire(AcquireAttempt { form: ValueSpec::SetNx { .. }, .. }) => b"S",
+                BatchOperation::Acquire(attempt) if attempt.form.is_set_nx() => b"S",
+                BatchOperation::Acquire(_) => b"A",
                 BatchOperation::Release(..) => b"R",
             });
         }
@@ -117,18 +116,18 @@ impl Encoder {
             match call.operation {
                 BatchOperation::Acquire(attempt) => self.write_value_and_lease(&mut encoded, attempt, context),
                 BatchOperation::Release(owner, fence) => {
-                    write_release_args(&mut encoded, Some(owner), fence, call.is_rule_key)
+                    write_release_args(&mut encoded, (Some(owner), fence), call.is_rule_key)
                 }
             }
         }
         encoded
     }
 
-    pub fn acquire_all(&self, value: NewValue<'_>, lease_ms: u64, is_rule_key: &[bool]) -> ArgBuffer {
+    pub fn acquire_all(&self, AcquireAllInput { is_rule_key, value, lease_ms, .. }: &AcquireAllInput<'_>) -> ArgBuffer {
         let mut args = ArgBuffer::new();
         args.append_number(self.fences.floor()).end_arg();
         args.push_arg(value.owner);
-        args.append_number(lease_ms).end_arg();
+        args.append_number(*lease_ms).end_arg();
         args.append_with(|out| value.write_suffix(out)).end_arg();
         args.append_number(self.fences.ahead_us()).end_arg();
         is_rule_key.iter().for_each(|is_rule_key| args.append_flag(*is_rule_key).end_arg());
@@ -186,13 +185,11 @@ impl Encoder {
     /// Writes the owner, lease and value suffix for `LOCK.*`, or the value and lease for `SET NX`.
     fn write_value_and_lease(&self, args: &mut ArgBuffer, attempt: &AcquireAttempt, context: ScriptContext) {
         match &attempt.form {
-            ValueSpec::Lock { owner, lease_ms, meta } => {
+            ValueSpec::Lock { owner, lease_ms, .. } => {
                 args.push_arg(owner.as_bytes());
                 let lease_ms = if injected_bug("round-lease-to-seconds") { *lease_ms / 1000 * 1000 } else { *lease_ms };
                 args.append_number(lease_ms).end_arg();
-                let value =
-                    NewValue::new(owner.as_bytes(), attempt.level, context.sent_us / 1000, &self.node, attempt.call);
-                args.append_with(|out| value.with_meta(meta).write_suffix(out));
+                args.append_with(|out| attempt.new_value(&self.node, context.sent_us / 1000).write_suffix(out));
             }
             ValueSpec::SetNx { value, lease } => {
                 args.push_arg(value);
@@ -204,7 +201,7 @@ impl Encoder {
 }
 
 /// Encodes the arguments of `lua/extend.lua`.
-pub fn extend_args((owner, fence): (&[u8], Option<Fence>), lease_ms: u64, is_rule_key: bool) -> ArgBuffer {
+pub(crate) fn extend_args((owner, fence): OwnedHold<'_>, lease_ms: u64, is_rule_key: bool) -> ArgBuffer {
     let mut args = ArgBuffer::new();
     args.push_arg(owner);
     args.append_optional(fence.map(|fence| fence.0)).end_arg();
@@ -226,7 +223,7 @@ fn write_rank_input(args: &mut ArgBuffer, attempt: &AcquireAttempt, is_rule_key:
 }
 
 /// Encodes the owner and the conditions of a release; see `lua/release.lua`.
-fn write_release_args(args: &mut ArgBuffer, owner: Option<&[u8]>, fence: Option<Fence>, is_rule_key: bool) {
+fn write_release_args(args: &mut ArgBuffer, (owner, fence): HoldFilter<'_>, is_rule_key: bool) {
     args.push_arg(owner.unwrap_or_default());
     args.append_optional(fence.map(|fence| fence.0)).end_field();
     args.append_flag(is_rule_key).end_field().append_flag(owner.is_none()).end_arg();

@@ -7,8 +7,8 @@ mod runner;
 mod store;
 
 pub use arg_buffer::ArgBuffer;
-pub use decode::{Decoder, parse_holder};
-pub use encode::{Encoder, extend_args};
+pub(crate) use decode::{Decoder, parse_holder};
+pub(crate) use encode::{Encoder, extend_args};
 pub use runner::Runner;
 pub use store::MAX_BATCH_CALLS;
 pub(crate) use store::ScriptedStore;

@@ -4,22 +4,25 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use crate::error::{ErrorKind, StoreError, unexpected_reply};
+use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::fences::{FenceAllocator, replication_id};
 use crate::reply::Reply;
 use crate::script::Script;
 use lockgate_upstream::call::{CallError, Caller};
 
-#[derive(Clone)]
 pub struct Runner {
     fences: Arc<FenceAllocator>,
     /// Notified when the upstream replies `-READONLY`.
-    recheck_master: Arc<Notify>,
+    recheck_master: Notify,
 }
 
 impl Runner {
-    pub fn new(fences: Arc<FenceAllocator>, recheck_master: Arc<Notify>) -> Runner {
-        Runner { fences, recheck_master }
+    pub fn new(fences: Arc<FenceAllocator>) -> Runner {
+        Runner { fences, recheck_master: Notify::new() }
+    }
+
+    pub fn recheck_master(&self) -> &Notify {
+        &self.recheck_master
     }
 
     pub fn fences(&self) -> &FenceAllocator {
@@ -28,7 +31,7 @@ impl Runner {
 
     /// Returns `caller` bound to a link whose master has been identified. A script that can issue a fence must compute its floor afterwards
     /// and run on that link.
-    pub async fn bind_to_master<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C, StoreError> {
+    pub async fn bind_to_master<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C> {
         let caller = caller.pin_to_link();
         if let Some(info) = caller.identify_master(key).await? {
             if ErrorKind::of_reply(&info) == Some(ErrorKind::Busy) {
@@ -40,41 +43,25 @@ impl Runner {
     }
 
     /// Runs `script`. An error reply becomes an error.
-    pub async fn run<C: Caller>(
-        &self,
-        script: &'static Script,
-        caller: &C,
-        keys: &[&[u8]],
-        args: &[&[u8]],
-    ) -> Result<Reply, StoreError> {
+    pub async fn run(&self, script: &Script, caller: &impl Caller, keys: &[&[u8]], args: &[&[u8]]) -> Result<Reply> {
         let failover_floor = self.fences.failover_floor();
-        let raw = match script.run(caller, keys, args).await {
-            Err(CallError::Unavailable(_)) if caller.has_lost_link() => {
-                Box::pin(self.run_on_another_link(script, caller, keys, args, failover_floor)).await?
+        // The link closed before the script was fully sent, for example after a long pause. The floor in `args` is still valid unless a
+        // failover has happened since they were encoded.
+        let retry_on_another_link = async || -> Result<Vec<u8>> {
+            let caller = self.bind_to_master(caller, keys.first().copied().unwrap_or_default()).await?;
+            if self.fences.failover_floor() != failover_floor {
+                return Err(CallError::Unavailable("another master has taken over".into()).into());
             }
+            Ok(script.run(&caller, keys, args).await?)
+        };
+        let raw = match script.run(caller, keys, args).await {
+            Err(CallError::Unavailable(_)) if caller.has_lost_link() => Box::pin(retry_on_another_link()).await?,
             outcome => outcome?,
         };
         self.check_error_reply(Reply::parse(&raw).ok_or_else(unexpected_reply)?)
     }
 
-    /// Retries a script whose link closed before it was fully sent, for example after a long pause. The floor in `args` is still valid
-    /// unless a failover has changed `failover_floor` since they were encoded.
-    async fn run_on_another_link<C: Caller>(
-        &self,
-        script: &'static Script,
-        caller: &C,
-        keys: &[&[u8]],
-        args: &[&[u8]],
-        failover_floor: u64,
-    ) -> Result<Vec<u8>, StoreError> {
-        let caller = self.bind_to_master(caller, keys.first().copied().unwrap_or_default()).await?;
-        if self.fences.failover_floor() != failover_floor {
-            return Err(CallError::Unavailable("another master has taken over".into()).into());
-        }
-        Ok(script.run(&caller, keys, args).await?)
-    }
-
-    pub fn check_error_reply(&self, reply: Reply) -> Result<Reply, StoreError> {
+    pub fn check_error_reply(&self, reply: Reply) -> Result<Reply> {
         let Reply::Error(line) = reply else { return Ok(reply) };
         let error = StoreError::refused(line);
         if error.kind() == Some(ErrorKind::ReadOnly) {

@@ -5,20 +5,16 @@ use super::decode::{Decoder, not_a_lock_or_unexpected, parse_hold_outcome, parse
 use super::encode::{Encoder, extend_args};
 use super::runner::Runner;
 use crate::companion::KeyLayout;
-use crate::error::{StoreError, unexpected_reply};
+use crate::error::{Result, StoreError, unexpected_reply};
 use crate::import::{ImportOutcome, ImportedLock};
 use crate::lock_store::LockStore;
 use crate::reply::Reply;
 use crate::scan::{LockPage, ScanRequest};
 use crate::script::{self, Script};
-use crate::transition::{
-    AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, BatchScriptCall, GrantInput, HandOverScriptReply, HeldLock,
-    HoldOutcome, ReadMode, ReleaseScriptReply, ScriptReply, TransferRequest, TransferredLock,
-};
+use crate::transition::*;
 use lockgate_core::domain::{Fence, LockKey};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::HandOverTask;
-use lockgate_core::value::NewValue;
 use lockgate_upstream::call::Caller;
 
 /// Maximum number of calls in one batch. The script blocks the upstream for about 3 µs per call.
@@ -26,38 +22,22 @@ pub const MAX_BATCH_CALLS: usize = 64;
 
 /// A script that can issue a fence is encoded only after [`Runner::bind_to_master`], because that may raise the fence floor.
 pub(crate) struct ScriptedStore<'a, C> {
-    layout: KeyLayout,
-    encoder: &'a Encoder,
-    decoder: &'a Decoder,
-    runner: &'a Runner,
-    caller: &'a C,
-}
-
-impl<'a, C> ScriptedStore<'a, C> {
-    pub fn new(
-        layout: KeyLayout,
-        encoder: &'a Encoder,
-        decoder: &'a Decoder,
-        runner: &'a Runner,
-        caller: &'a C,
-    ) -> Self {
-        ScriptedStore { layout, encoder, decoder, runner, caller }
-    }
+    pub layout: KeyLayout,
+    pub encoder: &'a Encoder,
+    pub decoder: &'a Decoder,
+    pub runner: &'a Runner,
+    pub caller: &'a C,
 }
 
 impl<C: Caller> LockStore for ScriptedStore<'_, C> {
-    async fn acquire(
-        &self,
-        input: &GrantInput<'_>,
-        attempt: &AcquireAttempt,
-    ) -> Result<AcquireScriptReply, StoreError> {
+    async fn acquire(&self, input: &GrantInput<'_>, attempt: &AcquireAttempt) -> Result<AcquireScriptReply> {
         let caller = &self.runner.bind_to_master(self.caller, &input.key.name).await?;
         let (script, args) = self.encoder.acquire(input, attempt);
         let reply = self.run_with_queue(script, caller, input.key, &args).await?;
         self.decoder.acquire(&reply, input, attempt)
     }
 
-    async fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply, StoreError> {
+    async fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply> {
         let caller = &self.runner.bind_to_master(self.caller, &input.key.name).await?;
         let replacement = self.runner.fences().replace_stale_confirm(task);
         let task = replacement.as_ref().unwrap_or(task);
@@ -72,24 +52,15 @@ impl<C: Caller> LockStore for ScriptedStore<'_, C> {
         self.decoder.hand_over(&reply, input, confirmed)
     }
 
-    async fn release(
-        &self,
-        input: &GrantInput<'_>,
-        owner: Option<&[u8]>,
-        fence: Option<Fence>,
-    ) -> Result<ReleaseScriptReply, StoreError> {
+    async fn release(&self, input: &GrantInput<'_>, hold: HoldFilter<'_>) -> Result<ReleaseScriptReply> {
         let caller = &self.runner.bind_to_master(self.caller, &input.key.name).await?;
-        let args = self.encoder.release(input, owner, fence);
+        let args = self.encoder.release(input, hold);
         let reply = self.run_with_queue(&script::RELEASE, caller, input.key, &args).await?;
-        self.decoder.release(&reply, input, owner.is_none())
+        self.decoder.release(&reply, input, hold.0.is_none())
     }
 
     /// Most of a lock's cost on the upstream is starting a script, reading the clock and writing the fence counter. A batch does these once.
-    async fn run_batch(
-        &self,
-        calls: &[BatchScriptCall<'_>],
-        context: ScriptContext,
-    ) -> Result<Vec<Result<ScriptReply, StoreError>>, StoreError> {
+    async fn run_batch(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> Result<BatchReplies> {
         let Some(first) = calls.first() else { return Ok(Vec::new()) };
         let caller = &self.runner.bind_to_master(self.caller, &first.key.name).await?;
         if calls.len() == 1 {
@@ -99,31 +70,33 @@ impl<C: Caller> LockStore for ScriptedStore<'_, C> {
         let encoded = self.encoder.batch(&self.layout.fence_counter_key(first.key), calls, context);
         let encoded = encoded.to_slices();
         let (keys, args) = encoded.split_at(2 * calls.len() + 1);
+        let check = |reply| self.runner.check_error_reply(reply).map(ScriptReply::Raw);
         match self.runner.run(&script::BATCH, caller, keys, args).await? {
-            Reply::Array(replies) if replies.len() == calls.len() => Ok(replies
-                .into_iter()
-                .map(|reply| self.runner.check_error_reply(reply).map(ScriptReply::Raw))
-                .collect()),
+            Reply::Array(replies) if replies.len() == calls.len() => Ok(replies.into_iter().map(check).collect()),
             _ => Err(unexpected_reply()),
         }
     }
 
-    async fn acquire_all(
-        &self,
-        keys: &[LockKey],
-        attempt: &AcquireAllAttempt<'_>,
-        is_rule_key: &[bool],
-    ) -> Result<AcquireAllReply, StoreError> {
-        self.run_acquire_all(keys, attempt.new_value(self.encoder.node()), attempt.lease_ms, is_rule_key).await
+    async fn acquire_all(&self, input: &AcquireAllInput<'_>) -> Result<AcquireAllReply> {
+        let keys = input.keys;
+        let Some(first) = keys.first() else { return Ok(AcquireAllReply::Granted(Vec::new())) };
+        let caller = &self.runner.bind_to_master(self.caller, &first.name).await?;
+        let mut names = ArgBuffer::new();
+        keys.iter().for_each(|key| names.push_arg(&key.name));
+        keys.iter().for_each(|key| names.push_arg(&self.layout.queue_key(key)));
+        names.push_arg(&self.layout.fence_counter_key(first));
+        let args = self.encoder.acquire_all(input);
+        let reply = self.runner.run(&script::ACQUIRE_ALL, caller, &names.to_slices(), &args.to_slices()).await?;
+        self.decoder.acquire_all(&reply, keys, input.value)
     }
 
     async fn extend(
         &self,
         key: &LockKey,
-        hold: (&[u8], Option<Fence>),
+        hold: OwnedHold<'_>,
         lease_ms: u64,
         is_rule_key: bool,
-    ) -> Result<HoldOutcome, StoreError> {
+    ) -> Result<HoldOutcome> {
         let args = extend_args(hold, lease_ms, is_rule_key);
         match self.runner.run(&script::EXTEND, self.caller, &[&key.name], &args.to_slices()).await? {
             Reply::Integer(code) => parse_hold_outcome(code),
@@ -131,7 +104,7 @@ impl<C: Caller> LockStore for ScriptedStore<'_, C> {
         }
     }
 
-    async fn renew(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool, StoreError> {
+    async fn renew(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool> {
         let lease = lease_ms.to_string();
         let reply = self.runner.run(&script::RENEW, self.caller, &[&key.name], &[value, lease.as_bytes()]).await?;
         Ok(reply.integer()? == 1)
@@ -142,25 +115,20 @@ impl<C: Caller> LockStore for ScriptedStore<'_, C> {
         key: &LockKey,
         request: &TransferRequest<'_>,
         is_rule_key: bool,
-    ) -> Result<Option<TransferredLock>, StoreError> {
+    ) -> Result<Option<TransferredLock>> {
         let caller = &self.runner.bind_to_master(self.caller, &key.name).await?;
         let (args, counter) = (self.encoder.transfer(request, is_rule_key), self.layout.fence_counter_key(key));
         let reply = self.runner.run(&script::TRANSFER, caller, &[&key.name, &counter], &args.to_slices()).await?;
         self.decoder.transfer(&reply, key)
     }
 
-    async fn list_locks(&self, request: &ScanRequest<'_>) -> Result<LockPage, StoreError> {
+    async fn list_locks(&self, request: &ScanRequest<'_>) -> Result<LockPage> {
         request.scan_locks(self.caller).await
     }
 
-    async fn read_holder(
-        &self,
-        key: &LockKey,
-        mode: ReadMode,
-        is_rule_key: bool,
-    ) -> Result<Option<HeldLock>, StoreError> {
+    async fn read_holder(&self, key: &LockKey, mode: ReadMode, is_rule_key: bool) -> Result<Option<HeldLock>> {
         let queue = (mode == ReadMode::ForUpdate).then(|| self.layout.queue_key(key));
-        let (script, keys): (&'static Script, &[&[u8]]) = match &queue {
+        let (script, keys): (&Script, &[&[u8]]) = match &queue {
             Some(queue) => (&script::MAY_CHANGE, &[&key.name, queue]),
             None => (&script::LOOK, &[&key.name]),
         };
@@ -173,39 +141,20 @@ impl<C: Caller> ScriptedStore<'_, C> {
     pub async fn probe_batch_permission(&self) -> Option<bool> {
         match self.runner.run(&script::MAY_BATCH, self.caller, &[], &[]).await {
             Ok(reply) => Some(reply == Reply::Integer(1)),
-            Err(StoreError::Refused(refusal)) if refusal.kind().is_noperm() || refusal.line().starts_with("ERR") => {
+            Err(StoreError::Refused(error)) if error.kind().is_noperm() || error.line().starts_with("ERR") => {
                 Some(false)
             }
             Err(_) => None,
         }
     }
 
-    /// Acquires all `keys` or none, and writes `value` to those that are free.
-    pub async fn run_acquire_all(
-        &self,
-        keys: &[LockKey],
-        value: NewValue<'_>,
-        lease_ms: u64,
-        is_rule_key: &[bool],
-    ) -> Result<AcquireAllReply, StoreError> {
-        let Some(first) = keys.first() else { return Ok(AcquireAllReply::Granted(Vec::new())) };
-        let caller = &self.runner.bind_to_master(self.caller, &first.name).await?;
-        let mut names = ArgBuffer::new();
-        keys.iter().for_each(|key| names.push_arg(&key.name));
-        keys.iter().for_each(|key| names.push_arg(&self.layout.queue_key(key)));
-        names.push_arg(&self.layout.fence_counter_key(first));
-        let args = self.encoder.acquire_all(value, lease_ms, is_rule_key);
-        let reply = self.runner.run(&script::ACQUIRE_ALL, caller, &names.to_slices(), &args.to_slices()).await?;
-        self.decoder.acquire_all(&reply, keys, value)
-    }
-
-    pub async fn undo(&self, key: &LockKey, value: &[u8], left_max_ms: Option<u64>) -> Result<bool, StoreError> {
+    pub async fn undo(&self, key: &LockKey, value: &[u8], left_max_ms: Option<u64>) -> Result<bool> {
         let left_max = left_max_ms.map(|ms| ms.to_string()).unwrap_or_default();
         let reply = self.runner.run(&script::UNDO, self.caller, &[&key.name], &[value, left_max.as_bytes()]).await?;
         Ok(reply.integer()? == 1)
     }
 
-    pub async fn import(&self, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome, StoreError> {
+    pub async fn import(&self, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome> {
         let caller = &self.runner.bind_to_master(self.caller, &key.name).await?;
         let (args, counter) = (self.encoder.import(lock), self.layout.fence_counter_key(key));
         match self.runner.run(&script::IMPORT, caller, &[&key.name, &counter], &args.to_slices()).await?.integer()? {
@@ -219,13 +168,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
     }
 
     /// Runs a script whose keys are the lock, its fence counter and its queue.
-    async fn run_with_queue(
-        &self,
-        script: &'static Script,
-        caller: &C,
-        key: &LockKey,
-        args: &ArgBuffer,
-    ) -> Result<Reply, StoreError> {
+    async fn run_with_queue(&self, script: &Script, caller: &C, key: &LockKey, args: &ArgBuffer) -> Result<Reply> {
         let (counter, queue) = (self.layout.fence_counter_key(key), self.layout.queue_key(key));
         self.runner.run(script, caller, &[&key.name, &counter, &queue], &args.to_slices()).await
     }

@@ -7,16 +7,15 @@ use super::{BindError, Caller, ServerRun};
 use crate::cluster::NO_SLOT_MAP_REASON;
 use crate::connect::{Identity, LinkKey};
 use crate::link::Link;
-use crate::link::reply_slot::CallError;
+use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
+use crate::links::liveness::call_on;
 use crate::links::pools::{Lane, Pool};
 use crate::links::replicas::ReplicationStatus;
-use crate::links::{Links, Unavailable};
+use crate::links::{ClusterNodes, Links, PickedLink, Unavailable};
 use crate::router::Router;
 use crate::wire::is_busy;
 use lockgate_core::domain::{Db, ReplicaRequirement};
-
-type PickedLink = Result<Rc<Link>, Unavailable>;
 
 /// Sends single commands over the shared links of one pool.
 #[derive(Clone)]
@@ -33,7 +32,6 @@ pub struct LinkCaller {
     is_first_master: bool,
 }
 
-/// The server that a caller sends to.
 #[derive(Clone)]
 enum Target {
     Fixed(Rc<Links>, Rc<Pool>),
@@ -73,7 +71,6 @@ struct PipelinedLink {
 }
 
 impl Links {
-    /// Sends single commands over the shared links of `pool`.
     pub fn caller(self: &Rc<Self>, pool: &Rc<Pool>) -> LinkCaller {
         LinkCaller::new(Target::Fixed(self.clone(), pool.clone()))
     }
@@ -82,22 +79,19 @@ impl Links {
 impl Router {
     /// A caller for `key` and `lane` that resolves the current master on every call.
     pub fn caller(self: &Rc<Self>, key: LinkKey, lane: Lane) -> LinkCaller {
+        let master = self.master();
         let pool_on = |links: &Links| links.pool(key.clone()).lane(lane);
-        let last = RefCell::new((self.master(), pool_on(&self.master())));
-        let first = LinkCaller::new(Target::CurrentMaster(Rc::new(MasterTracker {
-            router: self.clone(),
-            key: key.clone(),
-            lane,
-            last,
-        })));
-        let others = self.other_masters().iter().map(|links| links.caller(&pool_on(links)));
-        let masters = self
-            .is_quorum()
-            .then(|| std::iter::once(LinkCaller { is_first_master: true, ..first.clone() }).chain(others).collect());
-        LinkCaller { masters, ..first }
+        let others: Vec<_> = self.other_masters().iter().map(|links| links.caller(&pool_on(links))).collect();
+        let pool = pool_on(&master);
+        let tracker = MasterTracker { router: self.clone(), key, lane, last: RefCell::new((master, pool)) };
+        let mut first = LinkCaller::new(Target::CurrentMaster(Rc::new(tracker)));
+        if self.is_quorum() {
+            let as_member = LinkCaller { is_first_master: true, ..first.clone() };
+            first.masters = Some(std::iter::once(as_member).chain(others).collect());
+        }
+        first
     }
 
-    /// A caller for Lockgate's own commands in `db`.
     pub fn service_caller(self: &Rc<Self>, db: Db) -> LinkCaller {
         self.caller(LinkKey::service(db), Lane::Locks)
     }
@@ -132,7 +126,7 @@ impl LinkCaller {
             (Some(pipelined), _) => Ok(pipelined.link.clone()),
             (None, Some(link)) if link.is_usable() => Ok(link.clone()),
             (None, Some(_)) => Err(Unavailable("the link was closed".into())),
-            (None, None) => links.pick(pool),
+            (None, None) => links.shared.pick(pool),
         }
     }
 
@@ -142,26 +136,24 @@ impl LinkCaller {
             let link = self.next_link(links, pool);
             return (!link.as_ref().is_ok_and(|link| link.is_master_identified())).then(|| (links.clone(), link));
         };
-        let node = cluster.master_for(Some(key))?;
-        let is_identified = node.shared.is_master_identified();
-        let link = match self.next_pipelined_link().and_then(|pipelined| pipelined.link.stream()) {
-            Some(stream) => Ok(stream.link_for_key(key)?),
-            None => node.pick(&Some(node.shared.pool_like(pool)).filter(|pool| !(is_identified && pool.is_open()))?),
-        };
-        // Routing applies the latest slot map, so the link may lead to another node than the one that was looked up.
-        if !cluster.master_for(Some(key)).is_some_and(|current| Rc::ptr_eq(&current, &node)) {
-            return self.unidentified_master(links, pool, key);
-        }
         // A link that is still connecting may find that the node has restarted.
+        if let Some(stream) = self.next_pipelined_link().and_then(|pipelined| pipelined.link.stream()) {
+            let (link, _) =
+                stream.route_key(key).filter(|(link, is_identified)| !(*is_identified && link.is_open()))?;
+            return Some((cluster.known_master_for(key)?, Ok(link)));
+        }
+        let (node, pool) = node_for(&**cluster, pool, key)?;
+        let is_identified = node.shared.is_master_identified();
+        let link = (!(is_identified && pool.is_open())).then(|| node.shared.pick(&pool))?;
         (!is_identified || link.as_ref().is_ok_and(|link| !link.is_open())).then_some((node, link))
     }
 }
 
-/// The server that has `key`, and its counterpart of `pool`. Only in a cluster do they differ from the arguments.
-fn route_key((links, pool): (Rc<Links>, Rc<Pool>), key: &[u8]) -> Option<(Rc<Links>, Rc<Pool>)> {
-    let Some(cluster) = links.cluster() else { return Some((links, pool)) };
-    let node = cluster.master_for(Some(key))?;
-    let pool = node.shared.pool_like(&pool);
+/// The node that has `key`, and its counterpart of `pool`.
+fn node_for(cluster: &dyn ClusterNodes, pool: &Pool, key: &[u8]) -> Option<(Rc<Links>, Rc<Pool>)> {
+    cluster.apply_latest_map();
+    let node = cluster.known_master_for(key)?;
+    let pool = node.shared.pool_like(pool);
     Some((node, pool))
 }
 
@@ -176,8 +168,7 @@ impl Caller for LinkCaller {
         async move {
             // A link that was opened while the server was busy has no run ID, and is replaced once.
             for _ in 0..2 {
-                let link =
-                    links.pick(&pool).map_err(|unavailable| BindError::Unavailable(unavailable.0.to_string()))?;
+                let link = links.shared.pick(&pool).map_err(|why| BindError::Unavailable(why.0.to_string()))?;
                 link.wait_for_connect().await;
                 if let Some(line) = link.refusal() {
                     return Err(BindError::Refused([&line, &b"\r\n"[..]].concat()));
@@ -189,11 +180,7 @@ impl Caller for LinkCaller {
                 if link.is_open() {
                     let id = link.run_id();
                     let observed_for = id.as_deref().map(|id| links.server().observed_for(id)).unwrap_or_default();
-                    let bound = LinkCaller {
-                        pinned_link: Some(link),
-                        is_first_master,
-                        ..LinkCaller::new(Target::Fixed(links, pool))
-                    };
+                    let bound = LinkCaller { pinned_link: Some(link), is_first_master, ..links.caller(&pool) };
                     return Ok((bound, ServerRun { id, observed_for }));
                 }
             }
@@ -216,22 +203,22 @@ impl Caller for LinkCaller {
         }
         let (links, pool) = self.target.resolve();
         match links.cluster() {
-            Some(_) => route_key((links, pool), key).and_then(|(node, pool)| node.pick(&pool).ok()),
+            Some(cluster) => node_for(&**cluster, &pool, key).and_then(|(node, pool)| node.shared.pick(&pool).ok()),
             None => self.next_link(&links, &pool).ok(),
         }
     }
 
     fn pin_to_link_for(&self, key: &[u8]) -> Option<Self> {
         let (links, pool) = self.target.resolve();
-        if links.cluster().is_none() {
+        let Some(cluster) = links.cluster() else {
             let pinned_link = Some(self.next_link(&links, &pool).ok()?);
             return Some(LinkCaller { target: Target::Fixed(links, pool), pinned_link, ..self.clone() });
-        }
+        };
         if self.next_pipelined_link().is_some_and(|pipelined| pipelined.link.pending_replies() > 0) {
             return None;
         }
-        let (node, pool) = route_key((links, pool), key)?;
-        let pinned_link = Some(node.pick(&pool).ok()?);
+        let (node, pool) = node_for(&**cluster, &pool, key)?;
+        let pinned_link = Some(node.shared.pick(&pool).ok()?);
         Some(LinkCaller { pinned_link, ..LinkCaller::new(Target::Fixed(node, pool)) })
     }
 
@@ -240,8 +227,10 @@ impl Caller for LinkCaller {
         if links.cluster().is_some() {
             return self.clone();
         }
-        let pinned_link =
-            self.next_pipelined_link().map(|pipelined| pipelined.link.clone()).or_else(|| links.pick(&pool).ok());
+        let pinned_link = self
+            .next_pipelined_link()
+            .map(|pipelined| pipelined.link.clone())
+            .or_else(|| links.shared.pick(&pool).ok());
         LinkCaller { target: Target::Fixed(links, pool), pinned_link, ..self.clone() }
     }
 
@@ -251,30 +240,22 @@ impl Caller for LinkCaller {
 
     fn identify_master(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
         let (links, pool) = self.target.resolve();
-        let pending = self
-            .unidentified_master(&links, &pool, key)
-            .map(|(master, link)| Box::pin(identify(links, master, link, pool.key())));
+        let unidentified = self.unidentified_master(&links, &pool, key);
+        let pending = unidentified.map(|(master, link)| Box::pin(identify(links, master, link, pool.key())));
         async move {
             let Some(pending) = pending else { return Ok(None) };
-            pending
-                .await
-                .map(Some)
-                .map_err(|(CallError::Unavailable(why) | CallError::Lost(why))| CallError::Unavailable(why))
+            let unsent = |(CallError::Unavailable(why) | CallError::Lost(why))| CallError::Unavailable(why);
+            pending.await.map(Some).map_err(unsent)
         }
     }
 
-    fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+    fn call(&self, request: Vec<u8>) -> impl Future<Output = CallResult> + 'static {
         let (links, pool) = self.target.resolve();
         let link = self.next_link(&links, &pool);
         if let Some(pipelined) = self.next_pipelined_link() {
             pipelined.position.mark_sent();
         }
-        let pending = links.liveness.clone().call(link, &request);
-        async move {
-            // Stuck-link detection runs only while the links exist.
-            let _links = links;
-            pending.await
-        }
+        call_on(links, link, &request)
     }
 
     fn wait_for_replicas(
@@ -282,14 +263,13 @@ impl Caller for LinkCaller {
         key: &[u8],
         replicas: ReplicaRequirement,
     ) -> impl Future<Output = Result<Option<ReplicationStatus>, CallError>> + 'static {
-        let master = route_key(self.target.resolve(), key);
-        let pending = master.map(|(links, pool)| links.replica_waits.wait(pool.key().db, key, replicas));
-        async move {
-            match pending {
-                Some(pending) => pending.await.map(Some),
-                None => Err(CallError::Unavailable(NO_SLOT_MAP_REASON.to_owned())),
-            }
-        }
+        let (links, pool) = self.target.resolve();
+        let master = match links.cluster() {
+            Some(cluster) => node_for(&**cluster, &pool, key).map(|(node, _)| node),
+            None => Some(links),
+        };
+        let pending = master.map(|master| master.replica_waits.wait(pool.key().db, key, replicas));
+        async move { pending.ok_or_else(|| CallError::Unavailable(NO_SLOT_MAP_REASON.to_owned()))?.await.map(Some) }
     }
 }
 
@@ -303,9 +283,9 @@ fn identify(
     master: Rc<Links>,
     link: PickedLink,
     key: &LinkKey,
-) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<> {
+) -> impl Future<Output = CallResult> + use<> {
     let (is_service, db) = (key.identity == Identity::Service, key.db);
-    let pending = master.liveness.clone().call(link.clone(), INFO_REPLICATION);
+    let pending = call_on(master.clone(), link.clone(), INFO_REPLICATION);
     async move {
         let mut info = pending.await?;
         if !is_service && info.starts_with(b"-NOPERM") {

@@ -20,7 +20,6 @@ pub struct ServerRun {
     pub observed_for: Duration,
 }
 
-/// Why [`Caller::bind_to_run`] has no connection.
 #[derive(Debug, Clone)]
 pub enum BindError {
     /// The server cannot be reached, or is busy with a script.

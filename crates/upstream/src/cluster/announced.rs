@@ -48,7 +48,6 @@ pub fn single_server_reply(subcommand: &[u8], nodes: &mut [AnnouncedNode], resp:
     }
 }
 
-/// A `CLUSTER` subcommand that asks about nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClusterQuery {
     Slots,
@@ -78,25 +77,10 @@ impl ClusterQuery {
         let count = nodes.len().max(1);
         let range = |at: usize| ((SLOT_COUNT * at / count) as i64, (SLOT_COUNT * (at + 1) / count) as i64 - 1);
         match self {
-            ClusterQuery::Slots => {
+            ClusterQuery::Slots | ClusterQuery::Shards => {
+                let encode = if self == ClusterQuery::Slots { encode_slots } else { encode_shard };
                 frame::array(nodes.len(), &mut out);
-                for (at, node) in nodes.iter().enumerate() {
-                    let (first, last) = range(at);
-                    frame::array(3, &mut out);
-                    frame::integer(first, &mut out);
-                    frame::integer(last, &mut out);
-                    frame::array(4, &mut out);
-                    frame::bulk(&node.host, &mut out);
-                    frame::integer(node.port.into(), &mut out);
-                    frame::bulk(&node.id, &mut out);
-                    frame::array(0, &mut out);
-                }
-            }
-            ClusterQuery::Shards => {
-                frame::array(nodes.len(), &mut out);
-                for (at, node) in nodes.iter().enumerate() {
-                    encode_shard(node, range(at), resp, &mut out);
-                }
+                nodes.iter().enumerate().for_each(|(at, node)| encode(node, range(at), resp, &mut out));
             }
             ClusterQuery::Nodes => {
                 let lines = nodes.iter().enumerate().map(|(at, node)| {
@@ -105,8 +89,7 @@ impl ClusterQuery {
                     let bus = port.checked_add(10_000).unwrap_or(*port);
                     format!("{id} {host}:{port}@{bus} {myself}master - 0 0 {} connected {first}-{last}\n", at + 1)
                 });
-                let text: String = lines.collect();
-                out = frame::text(&text, resp);
+                out = frame::text(&lines.collect::<String>(), resp);
             }
             ClusterQuery::MyId => {
                 let own = nodes.iter().find(|node| node.is_self);
@@ -118,6 +101,17 @@ impl ClusterQuery {
     }
 }
 
+fn encode_slots(node: &AnnouncedNode, (first, last): (i64, i64), _: Resp, out: &mut Vec<u8>) {
+    frame::array(3, out);
+    frame::integer(first, out);
+    frame::integer(last, out);
+    frame::array(4, out);
+    frame::bulk(&node.host, out);
+    frame::integer(node.port.into(), out);
+    frame::bulk(&node.id, out);
+    frame::array(0, out);
+}
+
 fn encode_shard(node: &AnnouncedNode, (first, last): (i64, i64), resp: Resp, out: &mut Vec<u8>) {
     frame::map(resp, 2, out);
     frame::bulk("slots", out);
@@ -127,19 +121,12 @@ fn encode_shard(node: &AnnouncedNode, (first, last): (i64, i64), resp: Resp, out
     frame::bulk("nodes", out);
     frame::array(1, out);
     frame::map(resp, 7, out);
-    let port = i64::from(node.port);
-    frame::bulk("id", out);
-    frame::bulk(&node.id, out);
-    frame::bulk("port", out);
-    frame::integer(port, out);
-    for (name, value) in [("ip", &*node.host), ("endpoint", &node.host), ("role", "master")] {
-        frame::bulk(name, out);
-        frame::bulk(value, out);
-    }
-    frame::bulk("replication-offset", out);
+    ["id", &node.id, "port"].iter().for_each(|text| frame::bulk(text, out));
+    frame::integer(node.port.into(), out);
+    let texts = ["ip", &node.host, "endpoint", &node.host, "role", "master", "replication-offset"];
+    texts.iter().for_each(|text| frame::bulk(text, out));
     frame::integer(0, out);
-    frame::bulk("health", out);
-    frame::bulk("online", out);
+    ["health", "online"].iter().for_each(|text| frame::bulk(text, out));
 }
 
 #[cfg(test)]

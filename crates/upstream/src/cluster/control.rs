@@ -6,20 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::wire::parse_number;
+use crate::wire::{encoded, parse_number};
 
-/// A request to kill or unblock a cluster connection.
-#[derive(Debug)]
-pub(super) enum ControlRequest {
-    /// Close the connection, and end any command that it is blocked in.
-    Kill(oneshot::Sender<()>),
-    Unblock {
-        /// `CLIENT UNBLOCK … ERROR`
-        with_error: bool,
-        /// Receives whether the connection was blocked.
-        reply_tx: oneshot::Sender<bool>,
-    },
-}
+/// A command, and the receiver of whether it had an effect.
+pub(super) type ControlRequest = (ClientControlCommand, oneshot::Sender<bool>);
 
 /// Cluster connections get IDs above this value, which no server's client IDs reach.
 const FIRST_CONNECTION_ID: u64 = 1 << 52;
@@ -44,14 +34,19 @@ impl ConnectionRegistry {
         self.inboxes.lock().remove(&id);
     }
 
-    /// Returns whether the connection exists.
-    fn send(&self, id: u64, request: ControlRequest) -> bool {
-        self.inboxes.lock().get(&id).is_some_and(|inbox| inbox.send(request).is_ok())
+    /// Passes `command` to its connection, and returns the reply that Redis would give.
+    pub(super) async fn execute(&self, command: ClientControlCommand) -> Vec<u8> {
+        let (ClientControlCommand::Kill(id) | ClientControlCommand::Unblock { number: id, .. }) = command;
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let is_sent = self.inboxes.lock().get(&id).is_some_and(|inbox| inbox.send((command, reply_tx)).is_ok());
+        // A connection that ends before it replies counts as killed.
+        let is_done = is_sent && reply_rx.await.unwrap_or(command == ClientControlCommand::Kill(id));
+        format!(":{}\r\n", u8::from(is_done)).into_bytes()
     }
 }
 
 /// `CLIENT KILL ID number`, or `CLIENT UNBLOCK number`.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClientControlCommand {
     Kill(u64),
     Unblock { number: u64, with_error: bool },
@@ -61,35 +56,23 @@ impl ClientControlCommand {
     /// Parses the arguments after `CLIENT`; `None` unless they address a cluster connection.
     pub(super) fn parse(argv: &[Vec<u8>]) -> Option<ClientControlCommand> {
         let is = |at: usize, arg: &str| argv.get(at).is_some_and(|found| found.eq_ignore_ascii_case(arg.as_bytes()));
-        let number = |at: usize| {
-            let number: u64 = parse_number(argv.get(at)?)?;
-            (number >= FIRST_CONNECTION_ID && number < i64::MAX as u64).then_some(number)
-        };
+        let number =
+            |at: usize| parse_number(argv.get(at)?).filter(|id| (FIRST_CONNECTION_ID..i64::MAX as u64).contains(id));
         match argv.len() {
             3 if is(0, "kill") && is(1, "id") => number(2).map(ClientControlCommand::Kill),
-            2 | 3 if is(0, "unblock") => {
-                Some(ClientControlCommand::Unblock { number: number(1)?, with_error: is(2, "error") })
-            }
+            2 | 3 if is(0, "unblock") => Some(Self::Unblock { number: number(1)?, with_error: is(2, "error") }),
             _ => None,
         }
     }
 
-    /// Sends the request to the connection, and returns the reply that Redis would give.
-    pub(super) async fn execute(self, connections: &ConnectionRegistry) -> Vec<u8> {
-        let is_done = match self {
-            ClientControlCommand::Kill(id) => {
-                let (killed_tx, killed_rx) = oneshot::channel();
-                let exists = connections.send(id, ControlRequest::Kill(killed_tx));
-                let _ = killed_rx.await;
-                exists
-            }
-            ClientControlCommand::Unblock { number, with_error } => {
-                let (reply_tx, reply_rx) = oneshot::channel();
-                connections.send(number, ControlRequest::Unblock { with_error, reply_tx });
-                reply_rx.await.unwrap_or(false)
-            }
-        };
-        format!(":{}\r\n", u8::from(is_done)).into_bytes()
+    /// The same command for the connection with `id` on a node.
+    pub(super) fn encode_for(self, id: u64) -> Vec<u8> {
+        let id = id.to_string();
+        match self {
+            Self::Kill(_) => encoded(&[b"CLIENT", b"KILL", b"ID", id.as_bytes()]),
+            Self::Unblock { with_error: true, .. } => encoded(&[b"CLIENT", b"UNBLOCK", id.as_bytes(), b"ERROR"]),
+            Self::Unblock { .. } => encoded(&[b"CLIENT", b"UNBLOCK", id.as_bytes(), b"TIMEOUT"]),
+        }
     }
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 /// The longest time that a reply waits for the rest of its pipeline.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(5);
 
-/// A stream with unwritten replies.
 pub(super) trait DeferredFlush {
     fn on_flush_due(&self);
 }

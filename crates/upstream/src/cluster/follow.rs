@@ -6,14 +6,13 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::ClusterSeeds;
 use super::identity::ClusterIdentity;
 use super::map::{ClusterView, SlotMap};
 use super::state::ClusterState;
-use crate::connect::{ConnectOptions, ConnectedLink, HandshakeMode, LinkKey, open_connection};
+use crate::connect::{ConnectedLink, LinkKey};
 use crate::links::LinkSettings;
 use crate::wire::encoded;
-use lockgate_config::url::{Address, Endpoint};
+use lockgate_config::url::{Address, ClusterSeeds, Endpoint};
 use lockgate_resp::protocol::frame::decode;
 
 /// How often one node is queried while the map is stable.
@@ -49,7 +48,7 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
         let next = tokio::time::sleep(pause);
         tokio::select! {
             biased;
-            () = state.wait_until_suspect() => {
+            () = state.map_suspect.notified() => {
                 refresh_requested_at = Some(Instant::now());
                 // Wait briefly, so that one refresh serves a burst of requests.
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -98,9 +97,8 @@ impl SlotMapPoller<'_> {
         let queries = addresses.into_iter().map(|address| {
             let (link, template, settings) = (self.links.remove(&address), &self.seeds.template, self.settings);
             async move {
-                let response =
-                    tokio::time::timeout(limit, query_node(link, &address, template, settings)).await.ok()??;
-                Some((address, response))
+                let response = tokio::time::timeout(limit, query_node(link, &address, template, settings)).await;
+                Some((address, response.ok()??))
             }
         });
         let mut queries: FuturesUnordered<_> = queries.collect();
@@ -131,18 +129,12 @@ async fn query_node(
     {
         return Some((link, parse_view(&reply, address, template)?));
     }
-    let mut link = connect(address, template, settings).await?;
+    let (endpoint, key) = (Endpoint { address: address.clone(), ..template.clone() }, LinkKey::service(0));
+    let link = settings.connect_for_discovery(&endpoint, &key, settings.connect_timeout).await;
+    let mut link =
+        link.inspect_err(|why| tracing::debug!(node = %address, %why, "a node of the cluster does not answer")).ok()?;
     let reply = link.request_one(&request).await.ok()?;
     Some((link, parse_view(&reply, address, template)?))
-}
-
-async fn connect(address: &Address, template: &Endpoint, settings: &LinkSettings) -> Option<ConnectedLink> {
-    let endpoint = Endpoint { address: address.clone(), ..template.clone() };
-    let (key, options) = (LinkKey::service(0), ConnectOptions::within(settings.connect_timeout));
-    open_connection(&endpoint, &key, HandshakeMode::Minimal, &settings.connector, options, settings.keepalive)
-        .await
-        .inspect_err(|why| tracing::debug!(node = %address, %why, "a node of the cluster does not answer"))
-        .ok()
 }
 
 fn parse_view(reply: &[u8], address: &Address, template: &Endpoint) -> Option<ClusterView> {

@@ -4,7 +4,6 @@ use super::map::ClusterView;
 use crate::topology::deployment::{Reports, TopologyReport};
 use lockgate_config::url::Address;
 
-/// The cluster in use.
 pub struct ClusterIdentity {
     /// The addresses in the URL, each once.
     seeds: Vec<Address>,
@@ -15,7 +14,6 @@ pub struct ClusterIdentity {
 }
 
 impl ClusterIdentity {
-    /// `addresses` are those of the URL.
     pub fn new(addresses: &[Address]) -> Self {
         let is_first = |(at, address): &(usize, &Address)| !addresses[..*at].contains(address);
         let seeds = addresses.iter().enumerate().filter(is_first).map(|(_, address)| address.clone()).collect();

@@ -16,7 +16,6 @@ pub struct SlotMaster {
     pub first_slot: Slot,
 }
 
-/// A snapshot of the masters and their slots.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SlotMap {
     /// Sorted by ID.
@@ -30,24 +29,19 @@ pub struct SlotMap {
 
 /// The largest prime that fits a fingerprint.
 const PRIME: u64 = 251;
-/// Marks a slot that no master serves.
 const NO_MASTER: u16 = u16::MAX;
 
 impl Default for SlotMap {
     fn default() -> Self {
-        SlotMap {
-            masters: Vec::new(),
-            other_nodes: Vec::new(),
-            by_slot: vec![NO_MASTER; SLOT_COUNT].into(),
-            fingerprint: 0,
-        }
+        let by_slot = vec![NO_MASTER; SLOT_COUNT].into();
+        SlotMap { masters: Vec::new(), other_nodes: Vec::new(), by_slot, fingerprint: 0 }
     }
 }
 
 impl std::fmt::Debug for SlotMap {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let masters = self.masters.iter().map(|master| (&master.address, self.slot_count(master)));
-        f.debug_map().entries(masters).finish()
+        let slot_counts = (0..self.masters.len()).map(|index| self.slots_of_master(index).count());
+        f.debug_map().entries(self.masters.iter().map(|master| &master.address).zip(slot_counts)).finish()
     }
 }
 
@@ -70,25 +64,17 @@ impl SlotMap {
         }
         let mut masters: Vec<SlotMaster> = Vec::new();
         for (slot, claim) in (0_u16..).zip(&claims) {
-            let (Some((_, reported)), Some(first)) = (claim, Slot::from_number(slot)) else { continue };
+            let (Some((_, reported)), Some(first_slot)) = (claim, Slot::from_number(slot)) else { continue };
             if !masters.iter().any(|master| master.id == reported.id) {
-                masters.push(SlotMaster {
-                    id: reported.id.clone(),
-                    address: reported.address.clone(),
-                    first_slot: first,
-                });
+                masters.push(SlotMaster { id: reported.id.clone(), address: reported.address.clone(), first_slot });
             }
         }
         masters.sort_by(|a, b| a.id.cmp(&b.id));
-        let index = |reported: &ReportedNode| {
-            let index = masters.iter().position(|master| master.id == reported.id)?;
-            u16::try_from(index).ok()
-        };
+        let index = |node: &ReportedNode| u16::try_from(masters.iter().position(|master| master.id == node.id)?).ok();
         let by_slot: Box<[u16]> =
             claims.iter().map(|claim| claim.and_then(|(_, reported)| index(reported)).unwrap_or(NO_MASTER)).collect();
-        let is_other = |reported: &&&ReportedNode| !masters.iter().any(|master| master.id == reported.id);
-        let mut others: Vec<Address> =
-            known.values().filter(is_other).map(|reported| reported.address.clone()).collect();
+        let others = known.values().filter(|node| index(node).is_none());
+        let mut others: Vec<Address> = others.map(|node| node.address.clone()).collect();
         others.sort_by_key(Address::to_string);
         let ids = masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
         let weighted =
@@ -107,7 +93,6 @@ impl SlotMap {
         Some(self.by_slot[slot.index()]).filter(|index| *index != NO_MASTER).map(usize::from)
     }
 
-    /// The slots of the master at `index`.
     pub fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
         let is_owned = move |of: &u16| usize::from(*of) == index;
         (0_u16..).zip(&self.by_slot).filter(move |(_, of)| is_owned(of)).filter_map(|(slot, _)| Slot::from_number(slot))
@@ -116,11 +101,6 @@ impl SlotMap {
     /// Whether every slot has a master.
     pub fn is_complete(&self) -> bool {
         !self.by_slot.contains(&NO_MASTER)
-    }
-
-    fn slot_count(&self, master: &SlotMaster) -> usize {
-        let index = self.masters.iter().position(|other| other == master);
-        self.by_slot.iter().filter(|of| Some(usize::from(**of)) == index).count()
     }
 }
 
@@ -145,13 +125,10 @@ pub struct ClusterView {
 impl ClusterView {
     /// Parses the `CLUSTER NODES` reply of the node at `queried`, which may not know its own address.
     pub fn parse(text: &str, queried: &Address, prefers_names: bool) -> ClusterView {
-        ClusterView {
-            nodes: text.lines().filter_map(|line| parse_line(line, queried, prefers_names)).collect(),
-            is_resharding: text.contains("->-"),
-        }
+        let nodes = text.lines().filter_map(|line| parse_line(line, queried, prefers_names)).collect();
+        ClusterView { nodes, is_resharding: text.contains("->-") }
     }
 
-    /// Whether the view lists no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }

@@ -1,5 +1,7 @@
 //! Merges the replies of several nodes into one.
 
+use std::collections::BTreeMap;
+
 use super::announced::ClusterQuery;
 use super::scan::ScanPosition;
 use super::state::ClusterState;
@@ -8,6 +10,9 @@ use lockgate_config::url::Address;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame::{self, decode};
 use lockgate_resp::protocol::reply::ReplyScanner;
+
+/// Replies, each with the node that sent it.
+pub(super) type NodeReplies = Vec<(Option<Address>, Vec<u8>)>;
 
 /// How the replies to the parts of a command are combined.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,9 +27,7 @@ pub(super) enum MergeStrategy {
     LogicalAnd,
     /// Arrays of names and counts: adds the counts of each name.
     SumByName,
-    /// Picks a random reply that is not nil.
     AnyNonNil,
-    /// Returns the first reply that is not an error.
     FirstSuccess,
     /// `INFO`: the first node's text, with keyspaces and counters summed over all nodes.
     Info,
@@ -43,13 +46,7 @@ impl MergeStrategy {
         matches!(self, MergeStrategy::Info | MergeStrategy::SlowlogEntries(_) | MergeStrategy::SlowlogLen)
     }
 
-    /// Merges `parts`, each a reply with the node that sent it.
-    pub(super) fn merge_replies(
-        self,
-        mut parts: Vec<(Option<Address>, Vec<u8>)>,
-        resp: Resp,
-        state: &ClusterState,
-    ) -> Vec<u8> {
+    pub(super) fn merge_replies(self, mut parts: NodeReplies, resp: Resp, state: &ClusterState) -> Vec<u8> {
         let is_error = |reply: &[u8]| matches!(reply.first(), Some(b'-' | b'!'));
         match self {
             MergeStrategy::Info => return info(&parts, resp, state),
@@ -65,7 +62,7 @@ impl MergeStrategy {
         if let Some((_, error)) = parts.iter().find(|(_, reply)| is_error(reply)) {
             return error.clone();
         }
-        let replies: Vec<Vec<u8>> = parts.into_iter().map(|(_, reply)| reply).collect();
+        let mut replies: Vec<Vec<u8>> = parts.into_iter().map(|(_, reply)| reply).collect();
         let mut out = Vec::new();
         match self {
             MergeStrategy::SlowlogEntries(count) => return newest_entries(&replies, count),
@@ -85,10 +82,9 @@ impl MergeStrategy {
             }
             MergeStrategy::Concat => return array_of(replies.iter().flat_map(|reply| elements(reply)).collect()),
             MergeStrategy::LogicalAnd => {
-                let numbers = columns(&replies).map(|column| i64::from(column.iter().all(|number| *number == 1)));
-                let numbers: Vec<i64> = numbers.collect();
-                frame::array(numbers.len(), &mut out);
-                numbers.into_iter().for_each(|number| frame::integer(number, &mut out));
+                let columns = columns(&replies);
+                frame::array(columns.len(), &mut out);
+                columns.for_each(|column| frame::integer(column.iter().all(|number| *number == 1).into(), &mut out));
             }
             MergeStrategy::SumByName => {
                 let names = replies.first().map(|reply| elements(reply)).unwrap_or_default();
@@ -106,9 +102,7 @@ impl MergeStrategy {
                 let one = some.get(fastrand::usize(..some.len().max(1))).copied().or(replies.first());
                 out.extend(one.into_iter().flatten());
             }
-            MergeStrategy::Scan(position) => {
-                return position.rewrite_cursor(replies.into_iter().next().unwrap_or_default());
-            }
+            MergeStrategy::Scan(position) => out = position.rewrite_cursor(replies.pop().unwrap_or_default()),
             MergeStrategy::Announce(query) => return query.reply(&state.announced(), resp),
             MergeStrategy::FirstUnlessError | MergeStrategy::FirstSuccess | MergeStrategy::Info => {
                 out = replies.into_iter().next().unwrap_or_default()
@@ -147,16 +141,9 @@ fn elements(reply: &[u8]) -> Vec<&[u8]> {
 }
 
 /// For each position, the integers of all array replies at that position. Other values count as 0.
-fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
-    let rows: Vec<Vec<i64>> = replies
-        .iter()
-        .map(|reply| {
-            elements(reply)
-                .iter()
-                .map(|element| decode(element).ok().and_then(|value| value.as_integer()).unwrap_or(0))
-                .collect()
-        })
-        .collect();
+fn columns(replies: &[Vec<u8>]) -> impl ExactSizeIterator<Item = Vec<i64>> {
+    let number = |element| decode(element).ok().and_then(|value| value.as_integer()).unwrap_or(0);
+    let rows: Vec<Vec<i64>> = replies.iter().map(|reply| elements(reply).into_iter().map(number).collect()).collect();
     let width = rows.iter().map(Vec::len).max().unwrap_or(0);
     (0..width).map(move |position| rows.iter().map(|row| row.get(position).copied().unwrap_or(0)).collect())
 }
@@ -164,7 +151,6 @@ fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
 /// Fields of `INFO` that are 1 while they are on any master, since `BGSAVE` and `BGREWRITEAOF` run on all of them.
 const BUSY_FLAGS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
 
-/// Fields of `INFO` that are summed over the nodes.
 const SUMMED_FIELDS: [&str; 16] = [
     "connected_clients",
     "blocked_clients",
@@ -185,18 +171,14 @@ const SUMMED_FIELDS: [&str; 16] = [
 ];
 
 fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) -> Vec<u8> {
-    let mut texts = Vec::new();
+    let record = |(from, reply): &(Option<Address>, Vec<u8>)| {
+        let text = decode(reply).ok()?.as_bytes()?;
+        let text = from.as_ref().map_or_else(|| text.to_vec(), |from| state.record_replication_info(from, text));
+        Some(String::from_utf8_lossy(&text).into_owned())
+    };
     // Two passes, so that every text includes the possible write losses that the other nodes' replies reveal.
-    for _ in 0..2 {
-        texts = parts
-            .iter()
-            .filter_map(|(from, reply)| {
-                let text = decode(reply).ok()?.as_bytes()?.to_vec();
-                let text = from.as_ref().map_or(text.clone(), |from| state.record_replication_info(from, &text));
-                Some(String::from_utf8_lossy(&text).into_owned())
-            })
-            .collect::<Vec<String>>();
-    }
+    parts.iter().filter_map(record).for_each(drop);
+    let texts: Vec<String> = parts.iter().filter_map(record).collect();
     let Some((first, others)) = texts.split_first() else {
         return parts.first().map(|(_, reply)| reply.clone()).unwrap_or_default();
     };
@@ -205,14 +187,10 @@ fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) 
 
 fn info_text(first: &str, others: &[String]) -> String {
     let field = |text: &str, name: &str| parse_number::<u64>(info_field(text.as_bytes(), name)?);
-    let mut keyspaces: Vec<(String, [u64; 2])> = Vec::new();
-    for text in std::iter::once(first).chain(others.iter().map(String::as_str)) {
-        for (db, counts) in text.lines().filter_map(keyspace) {
-            match keyspaces.iter_mut().find(|(known, _)| *known == db) {
-                Some((_, sums)) => sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count),
-                None => keyspaces.push((db, counts)),
-            }
-        }
+    let texts = || std::iter::once(first).chain(others.iter().map(String::as_str));
+    let mut keyspaces: BTreeMap<String, [u64; 2]> = BTreeMap::new();
+    for (db, counts) in texts().flat_map(str::lines).filter_map(keyspace) {
+        keyspaces.entry(db).or_default().iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
     }
     let mut lines = Vec::new();
     for line in first.lines() {
@@ -222,8 +200,7 @@ fn info_text(first: &str, others: &[String]) -> String {
             // Keyspace lines are merged below, and replica addresses are hidden from clients.
             continue;
         }
-        let values =
-            std::iter::once(first).chain(others.iter().map(String::as_str)).filter_map(|text| field(text, name));
+        let values = texts().filter_map(|text| field(text, name));
         lines.push(if SUMMED_FIELDS.contains(&name) {
             format!("{name}:{}", values.sum::<u64>())
         } else if BUSY_FLAGS.contains(&name) {
@@ -232,10 +209,9 @@ fn info_text(first: &str, others: &[String]) -> String {
             line.to_owned()
         });
         if line.trim_end() == "# Keyspace" {
-            keyspaces.sort();
-            lines.extend(
-                keyspaces.iter().map(|(db, [keys, expires])| format!("{db}:keys={keys},expires={expires},avg_ttl=0")),
-            );
+            for (db, [keys, expires]) in &keyspaces {
+                lines.push(format!("{db}:keys={keys},expires={expires},avg_ttl=0"));
+            }
         }
     }
     lines.join("\r\n") + "\r\n"

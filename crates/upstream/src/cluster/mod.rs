@@ -8,7 +8,6 @@ mod flush;
 pub(crate) mod follow;
 mod front;
 pub mod identity;
-mod liveness;
 pub mod map;
 mod merge;
 mod nodes;
@@ -18,7 +17,5 @@ mod scan;
 pub mod slot;
 pub mod state;
 mod stream;
-
-pub use lockgate_config::url::ClusterSeeds;
 
 pub(crate) use self::nodes::{Cluster, NO_SLOT_MAP_REASON};

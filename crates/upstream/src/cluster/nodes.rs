@@ -1,4 +1,4 @@
-//! One worker's view of the cluster: which node serves each slot, and the links to the nodes.
+//! One worker's view of the cluster: which node serves each slot, the links to the nodes, and which of them hang.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -13,6 +13,7 @@ use super::flush::FlushTimer;
 use super::map::SlotMap;
 use super::slot::Slot;
 use super::state::ClusterState;
+use crate::connect::{ConnectError, HandshakeMode};
 use crate::links::upstream_info::UpstreamInfo;
 use crate::links::{LinkSettings, Links};
 use lockgate_config::url::Address;
@@ -24,6 +25,12 @@ const FORMER_MASTERS_MAX: usize = 8;
 /// For this long after an `ASK` has named it, a master without slots gets the commands that go to all masters.
 const IMPORTING_DURATION: Duration = Duration::from_secs(10);
 
+/// A request that has waited this long starts a probe, and checks its outcome at this interval.
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// A node that does not complete a handshake in this time counts as silent.
+const SILENT_AFTER: Duration = Duration::from_millis(700);
+const PROBE_PAUSE: Duration = Duration::from_millis(500);
+
 type NewLinks = Box<dyn Fn(&Address) -> Rc<Links>>;
 
 /// The links of one worker to a node.
@@ -34,7 +41,14 @@ pub(super) struct Node {
     ask_redirected_at: Cell<Option<Instant>>,
     /// The node did not answer the last probe.
     pub is_silent: Cell<bool>,
-    pub is_probed: Cell<bool>,
+    is_probed: Cell<bool>,
+}
+
+impl Node {
+    /// Whether the node is neither marked down nor silent.
+    pub(super) fn is_responsive(&self) -> bool {
+        !self.is_silent.get() && self.links.is_available()
+    }
 }
 
 /// One worker's view of a cluster, with its links to the nodes.
@@ -61,7 +75,6 @@ struct NodeTable {
 }
 
 impl Cluster {
-    /// `new_links` creates the links to one node.
     pub(crate) fn new(state: Arc<ClusterState>, settings: LinkSettings, new_links: NewLinks) -> Rc<Cluster> {
         let mut map = state.map();
         map.mark_changed();
@@ -79,7 +92,6 @@ impl Cluster {
         self.upstream_info.borrow().clone()
     }
 
-    /// Applies a newer slot map, if there is one.
     pub(super) fn apply_latest_map(&self) {
         if !self.map.borrow().has_changed().unwrap_or(false) {
             return;
@@ -91,12 +103,9 @@ impl Cluster {
             before.masters.into_iter().chain(before.moved.into_values()).chain(before.former).collect();
         for master in &map.masters {
             let index = known.iter().position(|node| node.address == master.address);
-            let node = match index.map(|index| known.swap_remove(index)) {
-                Some(node) => node,
-                None => self.new_node(&master.address),
-            };
+            let node = index.map_or_else(|| self.new_node(&master.address), |index| known.swap_remove(index));
             if node.links.is_former() {
-                node.links.mark_current_master();
+                node.links.failover.mark_current_master();
             }
             nodes.masters.push(node);
         }
@@ -106,7 +115,7 @@ impl Cluster {
                 continue;
             }
             if !node.links.is_former() {
-                node.links.mark_former_master();
+                node.links.failover.mark_former_master();
             }
             if nodes.former.len() < FORMER_MASTERS_MAX {
                 nodes.former.push(node);
@@ -118,13 +127,8 @@ impl Cluster {
 
     fn new_node(&self, address: &Address) -> Rc<Node> {
         let (ask_redirected_at, is_silent, is_probed) = Default::default();
-        Rc::new(Node {
-            links: (self.new_links)(address),
-            address: address.clone(),
-            ask_redirected_at,
-            is_silent,
-            is_probed,
-        })
+        let links = (self.new_links)(address);
+        Rc::new(Node { links, address: address.clone(), ask_redirected_at, is_silent, is_probed })
     }
 
     /// The master of `slot`, after applying any newer map.
@@ -197,18 +201,16 @@ impl Cluster {
             nodes.map.slots_of_master(index).find(|slot| !nodes.moved.contains_key(slot)).or_else(|| given_to(node))
         });
         let mut one_slot_per_master: Vec<Slot> = of_map.collect();
-        let mut newcomers: Vec<&Rc<Node>> = Vec::new();
+        let mut seen: Vec<&Rc<Node>> = nodes.masters.iter().collect();
         for (slot, node) in &moved {
-            let is_known = |other: &&Rc<Node>| Rc::ptr_eq(other, node);
-            if !nodes.masters.iter().any(|other| is_known(&other)) && !newcomers.iter().any(is_known) {
-                newcomers.push(node);
+            if !seen.iter().any(|other| Rc::ptr_eq(other, node)) {
+                seen.push(node);
                 one_slot_per_master.push(**slot);
             }
         }
         one_slot_per_master
     }
 
-    /// The masters and their slots.
     pub(super) fn slot_map(&self) -> Arc<SlotMap> {
         self.apply_latest_map();
         self.nodes.borrow().map.clone()
@@ -219,8 +221,8 @@ impl Cluster {
         self.apply_latest_map();
         let mut nodes = self.nodes.borrow_mut();
         let NodeTable { masters, moved, former, .. } = &mut *nodes;
-        let all = masters.iter().chain(moved.values()).chain(former.iter());
-        let known = all.into_iter().find(|node| node.address == *address).cloned();
+        let mut all = masters.iter().chain(moved.values()).chain(former.iter());
+        let known = all.find(|node| node.address == *address).cloned();
         let node = known.unwrap_or_else(|| {
             let node = self.new_node(address);
             former.truncate(FORMER_MASTERS_MAX - 1);
@@ -228,7 +230,7 @@ impl Cluster {
             node
         });
         if node.links.is_former() {
-            node.links.mark_current_master();
+            node.links.failover.mark_current_master();
             self.routes_version.update(|version| version + 1);
         }
         node
@@ -247,16 +249,65 @@ impl Cluster {
     /// Resolves when there is a newer map than the one last applied.
     pub(super) async fn wait_for_map_change(&self) {
         let mut map = self.map.borrow().clone();
-        if map.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        // The sender is part of `state`, so waiting cannot fail.
+        let _ = map.changed().await;
     }
 
     /// How long a command that has not run is retried.
     pub(super) fn hold_timeout(&self) -> Duration {
         self.settings.hold_timeout
     }
+
+    /// Probes `node`, which has kept a request waiting, until it answers or is no longer a master.
+    pub(super) fn probe(self: &Rc<Self>, node: &Rc<Node>) {
+        if node.is_probed.replace(true) {
+            return;
+        }
+        let (cluster, node) = (self.clone(), node.clone());
+        tokio::task::spawn_local(async move {
+            let key = node.links.connector.service_key();
+            while !node.links.is_former() {
+                // A node that is already marked down is left to its own reconnect loop.
+                let is_silent = !node.links.is_available() || {
+                    let handshake = node.links.connector.connect(HandshakeMode::AuthCheck, &key, SILENT_AFTER);
+                    let outcome = tokio::time::timeout(SILENT_AFTER, handshake).await;
+                    matches!(outcome, Err(_) | Ok(Err(ConnectError::Unreachable(_))))
+                };
+                node.is_silent.set(is_silent);
+                tokio::time::sleep(PROBE_PAUSE).await;
+                if !is_silent {
+                    break;
+                }
+                cluster.state.mark_map_suspect();
+                cluster.apply_latest_map();
+            }
+            node.is_silent.set(false);
+            node.is_probed.set(false);
+        });
+    }
+
+    /// Whether `node` is silent while another master is not.
+    pub(super) fn should_avoid(&self, node: &Node) -> bool {
+        node.is_silent.get() && self.nodes.borrow().masters.iter().any(|master| master.is_responsive())
+    }
+
+    /// Returns the result of `work`, or `None` once `node` is silent and another master should be used.
+    pub(super) async fn unless_silent<T>(self: &Rc<Self>, node: &Rc<Node>, work: impl Future<Output = T>) -> Option<T> {
+        let is_avoided = async {
+            loop {
+                tokio::time::sleep(CHECK_EVERY).await;
+                self.probe(node);
+                if self.should_avoid(node) {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            outcome = work => Some(outcome),
+            () = is_avoided => None,
+        }
+    }
 }
 
-/// The error reason when no master is known for a request.
 pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";

@@ -29,10 +29,7 @@ impl Redirect {
                 let slot = Slot::from_number(fields.next()?.parse().ok()?)?;
                 Some(Redirect::Moved(slot, parse_address(fields.next()?, sender)?))
             }
-            "ASK" => {
-                fields.next()?;
-                Some(Redirect::Ask(parse_address(fields.next()?, sender)?))
-            }
+            "ASK" => Some(Redirect::Ask(parse_address(fields.nth(1)?, sender)?)),
             "TRYAGAIN" => Some(Redirect::TryAgain),
             "CLUSTERDOWN" => Some(Redirect::ClusterDown),
             "READONLY" => Some(Redirect::NotMaster),
@@ -51,16 +48,12 @@ impl Redirect {
             b"-READONLY You can't write against a read only replica.\r\n",
             b"-READONLY You can't write against a read only slave.\r\n",
         ];
-        match Redirect::parse(line, sender)? {
-            Redirect::Moved(to, address) if Some(to) == slot && address != *sender => {
-                Some(Redirect::Moved(to, address))
-            }
-            Redirect::Ask(address) if address != *sender => Some(Redirect::Ask(address)),
-            Redirect::Moved(..) | Redirect::Ask(_) => None,
-            redirect => (SERVER_ERRORS.contains(&line)
-                && !(injected_bug("script-tryagain-not-retried") && redirect == Redirect::TryAgain))
-                .then_some(redirect),
-        }
+        Redirect::parse(line, sender).filter(|redirect| match redirect {
+            Redirect::Moved(to, address) => Some(*to) == slot && address != sender,
+            Redirect::Ask(address) => address != sender,
+            Redirect::TryAgain => SERVER_ERRORS.contains(&line) && !injected_bug("script-tryagain-not-retried"),
+            Redirect::ClusterDown | Redirect::NotMaster => SERVER_ERRORS.contains(&line),
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use super::announced::ClusterQuery;
 use super::merge::MergeStrategy;
 use super::slot::Slot;
+use crate::links::upstream_info::UpstreamInfo;
 use crate::wire::{encoded, parse_number};
 use lockgate_acl::{Catalog, CommandLookup};
 use lockgate_core::testing::injected_bug;
@@ -15,10 +16,8 @@ use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScann
 /// The sub-commands of a split command, each with its slot.
 pub(super) type SlotParts = Vec<(Slot, Vec<u8>)>;
 
-/// Where a command is sent.
 #[derive(Debug, PartialEq)]
 pub(super) enum Route {
-    /// To the master of this slot.
     Slot(Slot),
     /// To the default node, because the command has no keys.
     DefaultNode,
@@ -34,12 +33,6 @@ pub(super) enum Route {
     ClientControl(Vec<Vec<u8>>),
     /// Nowhere: Lockgate sends this reply itself.
     LocalReply(&'static [u8]),
-}
-
-/// The command metadata that the upstream has reported.
-pub(super) struct KnownCommands<'a> {
-    pub table: &'a CommandTable,
-    pub catalog: &'a Catalog,
 }
 
 /// Scans the command at the start of `input`. The session has already checked its size.
@@ -63,8 +56,7 @@ pub(super) fn can_run_on_any_node(name: &[u8]) -> bool {
         .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
-/// Routes one complete command.
-pub(super) fn route(known: &KnownCommands<'_>, command: &[u8], frame: &RequestFrame) -> Route {
+pub(super) fn route(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) -> Route {
     let entry = known.table.find(&command[frame.name.clone()]);
     let position = |position: i32| usize::try_from(position).ok().filter(|position| *position > 0);
     if let Some(entry) = entry
@@ -79,13 +71,10 @@ pub(super) fn route(known: &KnownCommands<'_>, command: &[u8], frame: &RequestFr
         return Route::Slot(Slot::for_key(key));
     }
     let argv: Vec<&[u8]> = args(command).collect();
-    match name {
-        "mget" => return split(&argv, 1, MergeStrategy::ByPosition),
-        "del" | "unlink" | "exists" | "touch" => return split(&argv, 1, |_| MergeStrategy::Sum),
-        "mset" if argv.len() % 2 == 1 => return split(&argv, 2, |_| MergeStrategy::FirstUnlessError),
-        _ => {}
+    if let Some((step, merge)) = splitting(name, argv.len()) {
+        return split(&argv, step, merge);
     }
-    if let Some(first) = first_key(known.catalog, &argv) {
+    if let Some(first) = first_key(&known.catalog, &argv) {
         return Route::Slot(Slot::for_key(first));
     }
     match entry.and_then(|entry| argv.get(position(entry.first_key)?)) {
@@ -111,17 +100,27 @@ pub(super) fn keys_of<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Vec<&'a [u8]>
 }
 
 fn first_key<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Option<&'a [u8]> {
-    let CommandLookup::Command(id) =
-        catalog.find(if injected_bug("subcommand-key-not-routed") { &argv[..1] } else { argv })
-    else {
-        return None;
-    };
+    let name = if injected_bug("subcommand-key-not-routed") { &argv[..1] } else { argv };
+    let CommandLookup::Command(id) = catalog.find(name) else { return None };
     let keys = catalog.command(id).keys(argv);
     argv.get(keys.as_slice().first()?.arg_index).copied()
 }
 
+/// Makes the merge strategy from the key positions of each part.
+type MergeFor = fn(Vec<Vec<usize>>) -> MergeStrategy;
+
+/// For a multi-key command that can be split: its arguments per key, and how the replies are merged.
+fn splitting(name: &str, arg_count: usize) -> Option<(usize, MergeFor)> {
+    match name {
+        "mget" => Some((1, MergeStrategy::ByPosition)),
+        "del" | "unlink" | "exists" | "touch" => Some((1, |_| MergeStrategy::Sum)),
+        "mset" if arg_count % 2 == 1 => Some((2, |_| MergeStrategy::FirstUnlessError)),
+        _ => None,
+    }
+}
+
 /// Splits a multi-key command by slot. Keys of the same slot stay together and keep their order.
-fn split(argv: &[&[u8]], step: usize, merge: impl FnOnce(Vec<Vec<usize>>) -> MergeStrategy) -> Route {
+fn split(argv: &[&[u8]], step: usize, merge: MergeFor) -> Route {
     let Some((name, rest)) = argv.split_first() else { return Route::DefaultNode };
     let mut positions: HashMap<Slot, usize> = HashMap::new();
     let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
@@ -151,20 +150,10 @@ fn split(argv: &[&[u8]], step: usize, merge: impl FnOnce(Vec<Vec<usize>>) -> Mer
 pub(super) fn split_per_key(command: &[u8]) -> Option<(SlotParts, MergeStrategy)> {
     let argv: Vec<&[u8]> = args(command).collect();
     let (name, rest) = argv.split_first()?;
-    let lower = String::from_utf8_lossy(name).to_ascii_lowercase();
-    let step = if lower == "mset" { 2 } else { 1 };
-    let merge = match &*lower {
-        "mget" => MergeStrategy::ByPosition((0..rest.len()).map(|position| vec![position]).collect()),
-        "del" | "unlink" | "exists" | "touch" => MergeStrategy::Sum,
-        "mset" if rest.len() % 2 == 0 => MergeStrategy::FirstUnlessError,
-        _ => return None,
-    };
-    let parts = rest.chunks(step).map(|part| {
-        let argv: Vec<&[u8]> = std::iter::once(name).chain(part).copied().collect();
-        (Slot::for_key(part[0]), encoded(&argv))
-    });
-    let parts: SlotParts = parts.collect();
-    (parts.len() > 1).then_some((parts, merge))
+    let (step, merge) = splitting(&String::from_utf8_lossy(name).to_ascii_lowercase(), argv.len())?;
+    let encode = |part: &[&[u8]]| (Slot::for_key(part[0]), encoded(&[&[*name], part].concat()));
+    let parts: SlotParts = rest.chunks(step).map(encode).collect();
+    (parts.len() > 1).then(|| (parts, merge((0..rest.len()).map(|position| vec![position]).collect())))
 }
 
 fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
@@ -212,12 +201,11 @@ mod tests {
     use lockgate_resp::protocol::args::encode_command;
 
     fn routed(line: &str) -> Route {
-        let (table, catalog) = (CommandTable::builtin(), Catalog::builtin());
         let mut command = Vec::new();
         encode_command(&line.split(' ').collect::<Vec<_>>(), &mut command);
         let limits = RequestLimits { args_max: 99, bulk_max: 99, unauthenticated: false };
         let frame = RequestScanner::new().advance(&command, &limits).unwrap().unwrap();
-        route(&KnownCommands { table: &table, catalog: &catalog }, &command, &frame)
+        route(&UpstreamInfo::builtin(), &command, &frame)
     }
 
     #[test]

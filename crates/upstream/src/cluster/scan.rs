@@ -12,7 +12,6 @@ const FINGERPRINT_BITS: u32 = u8::BITS;
 /// Bit offset of the master's own cursor. The bit below it marks the second pass.
 const NODE_CURSOR_SHIFT: u32 = MASTER_BITS + FINGERPRINT_BITS + 1;
 
-/// The progress of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ScanPosition {
     /// 1-based.
@@ -56,11 +55,8 @@ impl ScanPosition {
     pub(super) fn end_first_pass(self, reply: Vec<u8>, map: &SlotMap, is_resharding: bool) -> Vec<u8> {
         let has_changed =
             (is_resharding || map.fingerprint() != self.fingerprint) && !injected_bug("scan-skips-second-pass");
-        if has_changed {
-            ScanPosition { master_number: 0, is_second_pass: true, ..self }.rewrite_cursor(reply)
-        } else {
-            reply
-        }
+        let second_pass = ScanPosition { master_number: 0, is_second_pass: true, ..self };
+        if has_changed { second_pass.rewrite_cursor(reply) } else { reply }
     }
 
     /// Replaces the cursor in a master's reply with the cluster-wide cursor.
@@ -68,20 +64,13 @@ impl ScanPosition {
         const HEAD: &[u8] = b"*2\r\n$";
         let Some(rest) = reply.strip_prefix(HEAD) else { return reply };
         let mut lines = rest.splitn(3, |byte| *byte == b'\n');
-        let (Some(_length), Some(cursor), Some(keys)) = (lines.next(), lines.next(), lines.next()) else {
-            return reply;
-        };
-        let Some(node_cursor) = parse_number::<u64>(cursor.trim_ascii_end()) else {
-            return reply;
-        };
+        let (Some(cursor), Some(keys)) = (lines.nth(1), lines.next()) else { return reply };
+        let Some(node_cursor) = parse_number::<u64>(cursor.trim_ascii_end()) else { return reply };
         let master_number = if node_cursor == 0 { self.master_number + 1 } else { self.master_number };
-        let next = match master_number > self.master_count {
-            true => 0,
-            false => {
-                let second = u64::from(self.is_second_pass) << (NODE_CURSOR_SHIFT - 1);
-                master_number | u64::from(self.fingerprint) << MASTER_BITS | second | node_cursor << NODE_CURSOR_SHIFT
-            }
-        };
+        let second = u64::from(self.is_second_pass) << (NODE_CURSOR_SHIFT - 1);
+        let next =
+            master_number | u64::from(self.fingerprint) << MASTER_BITS | second | node_cursor << NODE_CURSOR_SHIFT;
+        let next = if master_number > self.master_count { 0 } else { next };
         let mut out = b"*2\r\n".to_vec();
         frame::bulk(next.to_string(), &mut out);
         out.extend_from_slice(keys);

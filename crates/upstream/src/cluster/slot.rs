@@ -4,7 +4,6 @@ use std::sync::LazyLock;
 
 pub const SLOT_COUNT: usize = 16_384;
 
-/// The number of a hash slot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(u16);
 
@@ -23,7 +22,6 @@ impl Slot {
         self.0
     }
 
-    /// The slot number as a table index.
     pub fn index(self) -> usize {
         usize::from(self.0)
     }

@@ -17,7 +17,7 @@ use lockgate_config::url::Address;
 #[derive(Default)]
 pub struct ClusterState {
     map: watch::Sender<Arc<SlotMap>>,
-    map_suspect: Notify,
+    pub(super) map_suspect: Notify,
     /// Callers of [`ClusterState::refresh_now`]; each is told whether a slot is migrating.
     refreshes: Mutex<Vec<oneshot::Sender<bool>>>,
     pub(super) refresh_requested: Notify,
@@ -26,7 +26,6 @@ pub struct ClusterState {
     pub(super) connections: ConnectionRegistry,
 }
 
-/// The longest wait for an up-to-date map.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The replication IDs of the masters identified so far.
@@ -38,7 +37,6 @@ struct ReplicationHistories {
 }
 
 impl ClusterState {
-    /// Subscribes to the slot map.
     pub fn map(&self) -> watch::Receiver<Arc<SlotMap>> {
         self.map.subscribe()
     }
@@ -46,11 +44,6 @@ impl ClusterState {
     /// Triggers an immediate refresh, because the slot map may be stale.
     pub fn mark_map_suspect(&self) {
         self.map_suspect.notify_one();
-    }
-
-    /// Resolves after a call to `mark_map_suspect`.
-    pub(super) async fn wait_until_suspect(&self) {
-        self.map_suspect.notified().await;
     }
 
     /// Queries the nodes now. Returns the map, and whether a slot may be migrating.
@@ -66,7 +59,6 @@ impl ClusterState {
         std::mem::take(&mut self.refreshes.lock())
     }
 
-    /// Publishes a new slot map.
     pub(super) fn update_map(&self, map: SlotMap) {
         let mut histories = self.histories.lock();
         let before = histories.by_master.len();
@@ -120,7 +112,6 @@ impl ClusterState {
         *self.announced.lock() = nodes;
     }
 
-    /// The Lockgate nodes that clients are shown.
     pub(super) fn announced(&self) -> Vec<AnnouncedNode> {
         self.announced.lock().clone()
     }

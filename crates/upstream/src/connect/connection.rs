@@ -11,7 +11,6 @@ use lockgate_resp::protocol::reply::ReplyScanner;
 /// Size limit of a handshake reply; `HELLO` lists every loaded module.
 const HANDSHAKE_MAX_BYTES: usize = 1 << 20;
 
-/// A connected link after its handshake.
 pub struct ConnectedLink {
     pub reader: Reader,
     pub writer: Writer,
@@ -67,6 +66,7 @@ impl ConnectedLink {
             }
         }
         let (mut scanner, mut frames, mut frame) = (ReplyScanner::new(), Vec::with_capacity(replies), Vec::new());
+        let invalid = |error| ConnectError::Unreachable(format!("invalid handshake reply: {error}").into());
         let mut chunk = vec![0u8; 4096];
         while frames.len() < replies {
             let n = std::future::poll_fn(|cx| reader.poll_read(cx, &mut chunk)).await.map_err(broken)?;
@@ -76,9 +76,7 @@ impl ConnectedLink {
             }
             let mut rest = &chunk[..n];
             while !rest.is_empty() && frames.len() < replies {
-                let scan = scanner
-                    .scan(rest, 1)
-                    .map_err(|error| ConnectError::Unreachable(format!("invalid handshake reply: {error}").into()))?;
+                let scan = scanner.scan(rest, 1).map_err(invalid)?;
                 frame.extend_from_slice(&rest[..scan.consumed]);
                 rest = &rest[scan.consumed..];
                 if scan.frames == 1 {
@@ -111,7 +109,8 @@ impl ConnectedLink {
     }
 }
 
-/// Why a connection attempt failed.
+pub type ConnectResult<T = ConnectedLink> = Result<T, ConnectError>;
+
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The connection failed or timed out.

@@ -10,7 +10,8 @@ use lockgate_core::domain::{Db, Resp};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::decode;
 
-/// Which commands the handshake sends.
+const HELLO_3: &[u8] = b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n";
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HandshakeMode<'a> {
     /// Like `Full`, and also sets this name for the upstream's `CLIENT LIST`.
@@ -29,7 +30,6 @@ pub fn auth_check_command() -> Vec<u8> {
     encoded(&[b"HELLO"])
 }
 
-/// Runs the handshake on a new connection.
 pub(super) async fn run_handshake(
     link: &mut ConnectedLink,
     endpoint: &Endpoint,
@@ -48,12 +48,10 @@ pub(super) async fn run_handshake(
 /// Fails if `HELLO`, which needs no permission, reports a role other than master. A server that reports no role is accepted.
 pub(super) async fn require_master_role(connected: &mut ConnectedLink) -> Result<(), ConnectError> {
     let reply = connected.request_one(&encoded(&[b"HELLO"])).await?;
-    let role = decode(&reply).ok().and_then(|hello| hello.get("role")?.as_bytes().map(<[u8]>::to_vec));
-    match role.as_deref() {
+    match decode(&reply).ok().and_then(|hello| hello.get("role")?.as_bytes()) {
         None | Some(b"master") => Ok(()),
         Some(role) => {
-            let role = role.escape_ascii();
-            Err(ConnectError::Unreachable(format!("the server is a {role}, not a master").into()))
+            Err(ConnectError::Unreachable(format!("the server is a {}, not a master", role.escape_ascii()).into()))
         }
     }
 }
@@ -75,7 +73,7 @@ impl Handshake<'_> {
         }
         self.authenticate().await?;
         if self.key.resp == Resp::V3 {
-            self.link.expect_ok(&hello_3()).await?;
+            self.link.expect_ok(HELLO_3).await?;
         }
         if self.key.db != 0 {
             self.link.expect_ok(&select(self.key.db)).await?;
@@ -95,9 +93,10 @@ impl Handshake<'_> {
         let (mut has_protocol, mut has_db, mut has_info) = (key.resp == Resp::V2, key.db == 0, false);
         if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) && !injected_bug("select-after-auth") {
             // The client's user may lack the permissions for these queries.
-            has_info = self.query_info(service_credentials(self.endpoint)).await?.is_complete;
+            self.query_info(service_credentials(self.endpoint)).await?;
+            has_info = self.has_info();
             // Select before authenticating: a client that switched to a user without SELECT permission keeps its database.
-            has_protocol = has_protocol || self.link.try_command(&hello_3()).await?;
+            has_protocol = has_protocol || self.link.try_command(HELLO_3).await?;
             has_db = has_db || self.link.try_command(&select(key.db)).await?;
         }
         if !self.authenticate().await? && self.check_auth_required().await? {
@@ -105,12 +104,12 @@ impl Handshake<'_> {
             self.link.needs_auth = !has_info || self.check_auth_required().await?;
         }
         if !has_protocol {
-            self.link.expect_ok(&hello_3()).await?;
+            self.link.expect_ok(HELLO_3).await?;
         }
         if !has_db && !self.link.needs_auth {
             self.link.expect_ok(&select(key.db)).await?;
         }
-        if !has_info && self.query_info(None).await?.is_id_denied {
+        if !has_info && self.query_info(None).await?.starts_with(b"-NOPERM") {
             // HELLO also reports the client ID, needs no permission and changes nothing.
             self.link.upstream_id = id_in_hello(&self.link.request_one(&auth_check_command()).await?).unwrap_or(0);
         }
@@ -136,12 +135,13 @@ impl Handshake<'_> {
         if service.is_none() || !self.link.try_command(&reset).await? {
             return Ok(false);
         }
-        let outcome = self.query_info(service).await?;
-        self.link.expect_ok(&reset).await.map(|()| outcome.is_complete)
+        self.query_info(service).await?;
+        self.link.expect_ok(&reset).await.map(|()| self.has_info())
     }
 
     /// Stores the client ID and server information in the link, and names it. If `credentials` are rejected, this runs as the default user.
-    async fn query_info(&mut self, credentials: Option<Credentials>) -> Result<QueryOutcome, ConnectError> {
+    /// Returns the reply to `CLIENT ID`.
+    async fn query_info(&mut self, credentials: Option<Credentials>) -> Result<Vec<u8>, ConnectError> {
         let mut requests: Vec<_> = credentials.iter().map(Credentials::auth_command).collect();
         let first = requests.len();
         requests.extend([encoded(&[b"CLIENT", b"ID"]), encoded(&[b"INFO", b"server"])]);
@@ -153,26 +153,19 @@ impl Handshake<'_> {
         link.run_id = info_field(info, "run_id").map(Rc::from);
         link.time_us = info_field(info, "server_time_usec").and_then(parse_number);
         link.is_cluster = is_cluster(info);
-        let is_complete = link.is_busy || (link.upstream_id > 0 && link.run_id.is_some());
-        Ok(QueryOutcome { is_complete, is_id_denied: id.starts_with(b"-NOPERM") })
+        Ok(id.clone())
+    }
+
+    /// Whether repeating the queries as another user could not add anything.
+    fn has_info(&self) -> bool {
+        self.link.is_busy || (self.link.upstream_id > 0 && self.link.run_id.is_some())
     }
 }
 
-struct QueryOutcome {
-    /// Repeating the queries as another user could not add anything.
-    is_complete: bool,
-    is_id_denied: bool,
-}
-
-/// Extracts the client ID from a `HELLO` reply.
 fn id_in_hello(reply: &[u8]) -> Option<u64> {
     const FIELD: &[u8] = b"$2\r\nid\r\n:";
     let number = &reply[memchr::memmem::find(reply, FIELD)? + FIELD.len()..];
     parse_number(number.split(|byte| *byte == b'\r').next()?)
-}
-
-fn hello_3() -> Vec<u8> {
-    encoded(&[b"HELLO", b"3"])
 }
 
 fn select(db: Db) -> Vec<u8> {

@@ -14,7 +14,6 @@ use lockgate_core::domain::Resp;
 /// A digest that matches no script. The upstream replies `-NOSCRIPT` if the user may run scripts.
 const UNKNOWN_SCRIPT_SHA: &[u8] = b"0000000000000000000000000000000000000000";
 
-/// A problem with the upstream or its URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Incompatibility {
     /// The upstream rejects the URL's user or password with this error line.
@@ -71,10 +70,8 @@ impl Incompatibility {
     pub fn from_script_probe(reply: &[u8]) -> Option<Incompatibility> {
         const SCRIPT_ERRORS: [&[u8]; 2] = [b"NOPERM", b"ERR unknown command "];
         let line = reply.strip_prefix(b"-").unwrap_or(reply);
-        SCRIPT_ERRORS
-            .iter()
-            .any(|code| line.starts_with(code))
-            .then(|| Incompatibility::ScriptsDenied(display_error(reply)))
+        let is_denied = SCRIPT_ERRORS.iter().any(|code| line.starts_with(code));
+        is_denied.then(|| Incompatibility::ScriptsDenied(display_error(reply)))
     }
 
     /// Whether the problem can resolve itself, as in a failover. Existing waiters then keep waiting.
@@ -87,33 +84,26 @@ fn display_error(line: &[u8]) -> String {
     line.strip_prefix(b"-").unwrap_or(line).trim_ascii().escape_ascii().to_string()
 }
 
-/// Checks the upstream on a new connection. `None` if it is compatible or its replies are inconclusive.
-/// The error has the address and why it did not reply within `limit`.
-pub async fn check_compatibility(
-    endpoint: &Endpoint,
-    connector: &Connector,
-    limit: Duration,
-) -> Result<Option<Incompatibility>, String> {
+/// `None` if the upstream is compatible or its replies are inconclusive. The error has the address and why it did not reply.
+type CheckResult = Result<Option<Incompatibility>, String>;
+
+/// Checks the upstream on a new connection.
+pub async fn check_compatibility(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> CheckResult {
     let timeout_error = || ConnectError::Unreachable("no answer from the server in time".into());
     let result = tokio::time::timeout(limit, run_checks(endpoint, connector)).await;
     result.unwrap_or_else(|_| Err(timeout_error())).or_else(|error| classify(endpoint, &error))
 }
 
 /// Checks that a node listed in a cluster URL is usable and is in cluster mode.
-pub async fn check_cluster_node(
-    endpoint: &Endpoint,
-    connector: &Connector,
-    limit: Duration,
-) -> Result<Option<Incompatibility>, String> {
-    let key = LinkKey::service(0);
-    let limits = ConnectOptions::within(limit);
+pub async fn check_cluster_node(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> CheckResult {
+    let (key, limits) = (LinkKey::service(0), ConnectOptions::within(limit));
     match open_connection(endpoint, &key, HandshakeMode::Full, connector, limits, Duration::ZERO).await {
         Ok(connected) => Ok((!connected.is_cluster).then_some(Incompatibility::NotACluster)),
         Err(error) => classify(endpoint, &error),
     }
 }
 
-fn classify(endpoint: &Endpoint, error: &ConnectError) -> Result<Option<Incompatibility>, String> {
+fn classify(endpoint: &Endpoint, error: &ConnectError) -> CheckResult {
     match error {
         ConnectError::Refused(line) => Ok(Incompatibility::from_handshake_error(endpoint, line)),
         ConnectError::Unreachable(why) => Err(format!("{}: {why}", endpoint.address)),

@@ -63,11 +63,8 @@ pub struct LinkKey {
 
 /// The credentials of the upstream's URL.
 pub fn service_credentials(endpoint: &Endpoint) -> Option<Credentials> {
-    let password = endpoint.password.as_ref()?;
-    Some(Credentials {
-        user: endpoint.user.as_ref().map(|u| u.clone().into_bytes()),
-        password: password.clone().into_bytes(),
-    })
+    let password = endpoint.password.clone()?.into_bytes();
+    Some(Credentials { user: endpoint.user.clone().map(String::into_bytes), password })
 }
 
 impl LinkKey {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::net::{TcpStream, UnixStream};
 
-pub use self::connection::{ConnectError, ConnectedLink};
+pub use self::connection::{ConnectError, ConnectResult, ConnectedLink};
 pub use self::handshake::{HandshakeMode, auth_check_command};
 use self::handshake::{require_master_role, run_handshake};
 pub use self::key::{Credentials, Identity, LinkKey, Mirrored, service_credentials};
@@ -73,7 +73,6 @@ impl std::fmt::Debug for Connector {
     }
 }
 
-/// Timeouts and the role requirement of a connection attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectOptions {
     /// Limit for establishing the socket.
@@ -91,7 +90,6 @@ impl ConnectOptions {
     }
 }
 
-/// Connects to `endpoint` and runs the handshake.
 pub async fn open_connection(
     endpoint: &Endpoint,
     key: &LinkKey,
@@ -99,7 +97,7 @@ pub async fn open_connection(
     connector: &Connector,
     options: ConnectOptions,
     keepalive: Duration,
-) -> Result<ConnectedLink, ConnectError> {
+) -> ConnectResult {
     // These reasons reach clients, so they name no address. The log adds it.
     let timeout_error =
         |limit: Duration| ConnectError::Unreachable(format!("no answer from the server within {limit:?}").into());
@@ -114,13 +112,8 @@ pub async fn open_connection(
             .map_err(|error| ConnectError::Unreachable(format!("cannot connect to the server: {error}").into()))?;
         // Ignore errors: a missing socket option only costs speed or delays the detection of a dead peer.
         let _ = socket.set_tcp_options(keepalive);
-        let socket = match endpoint.is_tls {
-            false => socket,
-            true => connector
-                .start_tls(socket, &endpoint.address)
-                .await
-                .map_err(|why| ConnectError::Unreachable(format!("TLS handshake failed: {why}").into()))?,
-        };
+        let socket = if endpoint.is_tls { connector.start_tls(socket, &endpoint.address).await } else { Ok(socket) };
+        let socket = socket.map_err(|why| ConnectError::Unreachable(format!("TLS handshake failed: {why}").into()))?;
         let mut link = ConnectedLink::new(socket);
         run_handshake(&mut link, endpoint, key, handshake_mode).await?;
         if options.masters_only && handshake_mode != HandshakeMode::AuthCheck {
@@ -131,18 +124,13 @@ pub async fn open_connection(
         }
         Ok(link)
     };
-    let link =
-        tokio::time::timeout(options.total_timeout, attempt).await.map_err(|_| timeout_error(options.total_timeout))?;
-    link.map_err(|error| with_rejection_hint(error, endpoint, key))
+    let link = tokio::time::timeout(options.total_timeout, attempt).await;
+    link.map_err(|_| timeout_error(options.total_timeout))?.map_err(|error| with_rejection_hint(error, endpoint, key))
 }
 
 /// Adds the likely cause to a rejection of the URL's password, for every message that quotes it.
 fn with_rejection_hint(error: ConnectError, endpoint: &Endpoint, key: &LinkKey) -> ConnectError {
-    match (&error, &key.identity) {
-        (ConnectError::Refused(line), Identity::Service) => match endpoint.rejection_hint(line) {
-            Some(hint) => ConnectError::Refused([line, &b" Note: "[..], hint.as_bytes()].concat().into()),
-            None => error,
-        },
-        _ => error,
-    }
+    let (ConnectError::Refused(line), Identity::Service) = (&error, &key.identity) else { return error };
+    let Some(hint) = endpoint.rejection_hint(line) else { return error };
+    ConnectError::Refused([line, &b" Note: "[..], hint.as_bytes()].concat().into())
 }

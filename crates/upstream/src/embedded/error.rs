@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-/// Why the embedded server could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum EmbeddedError {
     #[error(
@@ -19,18 +18,9 @@ pub enum EmbeddedError {
     #[error(
         "the data folder {folder} is in use by another Lockgate (process {owner}); stop that one, or set another data_dir"
     )]
-    InUse {
-        folder: PathBuf,
-        /// The other Lockgate's process ID, or "unknown".
-        owner: String,
-    },
+    InUse { folder: PathBuf, owner: String },
     #[error("cannot {action} {path}: {error}; check its permissions, or set another data_dir")]
-    Folder {
-        /// The failed operation, such as "create" or "open".
-        action: &'static str,
-        path: PathBuf,
-        error: std::io::Error,
-    },
+    Folder { action: &'static str, path: PathBuf, error: std::io::Error },
     #[error(
         "cannot put the embedded upstream's socket in {path}: other users own it or can access it; remove it, or set \
          a data_dir with a shorter path"

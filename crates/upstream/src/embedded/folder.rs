@@ -1,7 +1,7 @@
 //! The embedded server's data folder: its exclusive lock, and a socket path short enough for the kernel.
 
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{Read, Seek, Write};
+use std::io::{Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -23,10 +23,7 @@ pub(super) struct DataFolder {
 impl DataFolder {
     /// Creates the folder if necessary, and locks it.
     pub fn open(configured: Option<&Path>) -> Result<Self, EmbeddedError> {
-        let configured = match configured {
-            Some(path) => path.to_owned(),
-            None => default_folder().ok_or(EmbeddedError::NoHome)?,
-        };
+        let configured = configured.map(Path::to_owned).or_else(default_folder).ok_or(EmbeddedError::NoHome)?;
         create(&configured)?;
         let path = configured.canonicalize().map_err(folder_error("open", &configured))?;
         let lock = take_lock(&path)?;
@@ -83,20 +80,13 @@ fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
         Err(TryLockError::WouldBlock) => {
             let mut owner = String::new();
             let _ = file.take(32).read_to_string(&mut owner);
-            let owner = match owner.trim() {
-                "" => "unknown".to_owned(),
-                pid => pid.to_owned(),
-            };
+            let owner = if owner.trim().is_empty() { "unknown" } else { owner.trim() }.to_owned();
             return Err(EmbeddedError::InUse { folder: folder.to_owned(), owner });
         }
         Err(TryLockError::Error(error)) => return Err(folder_error("lock", &path)(error)),
     }
-    let write_pid = |file: &mut File| {
-        file.set_len(0)?;
-        file.rewind()?;
-        writeln!(file, "{}", std::process::id())
-    };
-    write_pid(&mut file).map_err(folder_error("write", &path))?;
+    let written = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
+    written.map_err(folder_error("write", &path))?;
     Ok(file)
 }
 
@@ -114,11 +104,8 @@ fn socket_for(folder: &Path) -> Result<PathBuf, EmbeddedError> {
     let metadata = private.symlink_metadata().map_err(folder_error("open", &private))?;
     let is_ours = metadata.is_dir() && metadata.uid() == nix::unistd::getuid().as_raw() && metadata.mode() & 0o077 == 0;
     let socket = private.join(SOCKET_FILE);
-    if is_ours && socket.as_os_str().len() <= SOCKET_PATH_MAX {
-        Ok(socket)
-    } else {
-        Err(EmbeddedError::SocketFolder { path: private })
-    }
+    let is_usable = is_ours && socket.as_os_str().len() <= SOCKET_PATH_MAX;
+    if is_usable { Ok(socket) } else { Err(EmbeddedError::SocketFolder { path: private }) }
 }
 
 /// A stable hash, unlike the standard library's.

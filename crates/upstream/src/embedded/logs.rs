@@ -11,7 +11,6 @@ const LINE_MAX_BYTES: u64 = 4096;
 /// How many lines are kept to explain why the server exited.
 const RECENT_LINES_MAX: usize = 3;
 
-/// The most recent lines of the server's output.
 #[derive(Clone, Default)]
 pub(super) struct RecentLines(Arc<Mutex<VecDeque<String>>>);
 
@@ -24,10 +23,8 @@ impl RecentLines {
         lines.push_back(line.to_owned());
     }
 
-    /// The lines joined into one.
     pub fn joined(&self) -> String {
-        let lines = self.0.lock();
-        lines.iter().map(String::as_str).collect::<Vec<_>>().join(" / ")
+        self.0.lock().make_contiguous().join(" / ")
     }
 }
 
@@ -35,18 +32,12 @@ impl RecentLines {
 pub(super) fn forward(output: PipeReader, recent_lines: &RecentLines) {
     let mut reader = BufReader::new(output);
     let mut line = Vec::new();
-    loop {
-        line.clear();
-        match reader.by_ref().take(LINE_MAX_BYTES).read_until(b'\n', &mut line) {
-            Ok(0) | Err(_) => return,
-            Ok(_) => {
-                let text = String::from_utf8_lossy(&line);
-                let text = text.trim();
-                if !text.is_empty() {
-                    log_line(text, recent_lines);
-                }
-            }
+    while let Ok(1..) = reader.by_ref().take(LINE_MAX_BYTES).read_until(b'\n', &mut line) {
+        match String::from_utf8_lossy(&line).trim() {
+            "" => {}
+            text => log_line(text, recent_lines),
         }
+        line.clear();
     }
 }
 
@@ -66,11 +57,7 @@ fn log_line(line: &str, recent_lines: &RecentLines) {
 
 /// Splits `123:M 21 Nov 2026 16:09:32.123 * Ready to accept connections` into the level mark and the text.
 fn split(line: &str) -> Option<(char, &str)> {
-    let mut rest = line;
-    for _ in 0..5 {
-        rest = rest.split_once(' ')?.1;
-    }
-    let (level_mark, text) = rest.split_once(' ')?;
+    let (level_mark, text) = line.splitn(6, ' ').nth(5)?.split_once(' ')?;
     let level_mark = level_mark.parse().ok()?;
     ".-*#".contains(level_mark).then_some((level_mark, text))
 }

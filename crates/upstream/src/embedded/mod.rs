@@ -17,14 +17,13 @@ use std::time::Duration;
 pub use self::error::EmbeddedError;
 use self::folder::DataFolder;
 pub use self::folder::running_socket;
-use self::program::Program;
+use self::program::{EmbeddedServer, find_program};
 use self::supervisor::Supervisor;
 use lockgate_config::url::{Address, Endpoint};
 
 /// How long startup waits for the server's first reply before it continues.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Settings of the embedded server.
 #[derive(Clone, Debug, Default)]
 pub struct EmbeddedOptions {
     /// The data folder; `None` means `lockgate` in the user's state folder.
@@ -42,9 +41,9 @@ pub struct Embedded {
 /// Locks the folder, starts or adopts the server, and waits for its first reply. If that takes too long, as with gigabytes to load, it
 /// returns anyway and the proxy reports the state to clients.
 pub fn start(options: &EmbeddedOptions) -> Result<Embedded, EmbeddedError> {
-    let program = Program::find()?;
+    let program = find_program()?;
     let folder = DataFolder::open(options.data_dir.as_deref())?;
-    let server = program.server(&folder, options.connections_max);
+    let server = EmbeddedServer::new(program, &folder, options.connections_max);
     let supervisor = Supervisor::start(server).map_err(EmbeddedError::Thread)?;
     if !supervisor.wait_until_responsive(STARTUP_TIMEOUT) {
         tracing::warn!(folder = %folder.path().display(), "the embedded upstream has not answered yet; starting without it");
@@ -54,7 +53,7 @@ pub fn start(options: &EmbeddedOptions) -> Result<Embedded, EmbeddedError> {
 
 /// Checks that a server program of a supported version is installed.
 pub fn check_program() -> Result<(), EmbeddedError> {
-    Program::find().map(drop)
+    find_program().map(drop)
 }
 
 impl Embedded {
@@ -67,7 +66,7 @@ impl Embedded {
     }
 
     /// Asks the server to flush its data and exit, and kills it after `limit`.
-    pub fn stop(self, limit: Duration) {
+    pub fn stop(mut self, limit: Duration) {
         self.supervisor.stop(limit);
     }
 }

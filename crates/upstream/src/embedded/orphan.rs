@@ -19,7 +19,6 @@ pub(super) fn servers_in(folder: &Path) -> Vec<Pid> {
     ids.filter(|pid| is_server_in(*pid, folder)).collect()
 }
 
-/// Whether `pid` is a server whose working directory is `folder`.
 pub(super) fn is_server_in(pid: Pid, folder: &Path) -> bool {
     let process = Path::new("/proc").join(pid.to_string());
     // A zombie has no working directory, so it does not count as alive.
@@ -31,16 +30,16 @@ pub(super) fn is_server_in(pid: Pid, folder: &Path) -> bool {
 /// Whether a server replies on `socket`. An error (loading, busy, unable to write) counts too: the server is alive, and clients get that
 /// error.
 pub(super) fn responds_to_ping(socket: &Path) -> bool {
-    ping(socket).is_ok_and(|reply| matches!(reply.first(), Some(b'+' | b'-')))
+    matches!(ping(socket), Ok(Some(b'+' | b'-')))
 }
 
-fn ping(socket: &Path) -> std::io::Result<Vec<u8>> {
+/// Returns the first byte of the reply.
+fn ping(socket: &Path) -> std::io::Result<Option<u8>> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(PING_TIMEOUT))?;
     stream.set_write_timeout(Some(PING_TIMEOUT))?;
     stream.write_all(b"PING\r\n")?;
-    let mut reply = vec![0; 64];
+    let mut reply = [0; 64];
     let length = stream.read(&mut reply)?;
-    reply.truncate(length);
-    Ok(reply)
+    Ok(reply[..length].first().copied())
 }

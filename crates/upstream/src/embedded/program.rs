@@ -20,11 +20,6 @@ const MIN_VERSION: (u32, u32) = (6, 2);
 /// The lowest `maxclients`, which leaves room for Lockgate's own links and for direct connections.
 const CONNECTIONS_MIN: usize = 10_000;
 
-/// A server program of a supported version.
-pub(super) struct Program {
-    path: PathBuf,
-}
-
 /// Everything needed to start and restart the server.
 #[derive(Clone)]
 pub(super) struct EmbeddedServer {
@@ -34,53 +29,36 @@ pub(super) struct EmbeddedServer {
     connections_max: usize,
 }
 
-impl Program {
-    /// Finds the first server program on the `PATH`, and checks its version.
-    pub fn find() -> Result<Self, EmbeddedError> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let candidates =
-            PROGRAM_NAMES.iter().flat_map(|name| std::env::split_paths(&path).map(move |folder| folder.join(name)));
-        let path = candidates.into_iter().find(|path| is_executable(path)).ok_or(EmbeddedError::NoProgram)?;
-        Program { path }.check_version()
+/// Finds the first server program on the `PATH`, and checks its version.
+pub(super) fn find_program() -> Result<PathBuf, EmbeddedError> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let in_folders = |name| std::env::split_paths(&path).map(move |folder| folder.join(name));
+    let program = PROGRAM_NAMES.into_iter().flat_map(in_folders).find(|path| is_executable(path));
+    let program = program.ok_or(EmbeddedError::NoProgram)?;
+    let broken = |error: String| EmbeddedError::BrokenProgram { program: program.clone(), error };
+    let output = Command::new(&program).arg("--version").stdin(Stdio::null()).output();
+    let output = output.map_err(|error| broken(error.to_string()))?;
+    if !output.status.success() {
+        return Err(broken(output.status.to_string()));
     }
-
-    fn check_version(self) -> Result<Self, EmbeddedError> {
-        let broken = |error: String| EmbeddedError::BrokenProgram { program: self.path.clone(), error };
-        let output = Command::new(&self.path)
-            .arg("--version")
-            .stdin(Stdio::null())
-            .output()
-            .map_err(|error| broken(error.to_string()))?;
-        if !output.status.success() {
-            return Err(broken(output.status.to_string()));
+    let said = String::from_utf8_lossy(&output.stdout);
+    let version = said.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default().to_owned();
+    match version.split('.').map_while(|number| number.parse().ok()).collect::<Vec<u32>>()[..] {
+        [major, minor, ..] if (major, minor) < MIN_VERSION => {
+            return Err(EmbeddedError::OldProgram { program, version });
         }
-        let version_output = String::from_utf8_lossy(&output.stdout).into_owned();
-        let version = version_output.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default();
-        let mut numbers = version.split('.').map_while(|number| number.parse::<u32>().ok());
-        match (numbers.next(), numbers.next()) {
-            (Some(major), Some(minor)) if (major, minor) < MIN_VERSION => {
-                Err(EmbeddedError::OldProgram { program: self.path, version: version.to_owned() })
-            }
-            (Some(_), Some(_)) => Ok(self),
-            _ => {
-                tracing::warn!(program = %self.path.display(), said = version_output.trim(), "cannot determine the server's version");
-                Ok(self)
-            }
-        }
+        [_, _, ..] => {}
+        _ => tracing::warn!(program = %program.display(), said = said.trim(), "cannot determine the server's version"),
     }
-
-    /// The launch settings for this program in `folder`.
-    pub fn server(self, folder: &DataFolder, connections_max: usize) -> EmbeddedServer {
-        EmbeddedServer {
-            program: self.path,
-            folder: folder.path().to_owned(),
-            socket: folder.socket().to_owned(),
-            connections_max: connections_max.max(CONNECTIONS_MIN),
-        }
-    }
+    Ok(program)
 }
 
 impl EmbeddedServer {
+    pub fn new(program: PathBuf, folder: &DataFolder, connections_max: usize) -> EmbeddedServer {
+        let (socket, connections_max) = (folder.socket().to_owned(), connections_max.max(CONNECTIONS_MIN));
+        EmbeddedServer { program, folder: folder.path().to_owned(), socket, connections_max }
+    }
+
     /// Starts the server. The calling thread must outlive it, because the kernel signals the child when the forking thread exits, not only
     /// when the process does.
     pub fn spawn(&self) -> io::Result<(Child, PipeReader)> {

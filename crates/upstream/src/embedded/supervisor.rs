@@ -32,7 +32,6 @@ const ADOPTED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the server may take to exit when the supervisor is dropped without `stop`.
 const DROP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A handle to the supervisor thread.
 pub(super) struct Supervisor {
     shared: Arc<Supervised>,
     thread: Option<JoinHandle<()>>,
@@ -71,14 +70,11 @@ impl Supervisor {
         let deadline = Instant::now() + limit;
         loop {
             // Check `running` first: replies from an orphan that has not been adopted do not count.
-            let (is_running, has_failed) = {
-                let state = self.shared.state.lock();
-                (state.running.is_some(), state.failed)
-            };
-            if is_running && orphan::responds_to_ping(&self.shared.server.socket) {
+            let SupervisorState { running, failed, .. } = *self.shared.state.lock();
+            if running.is_some() && orphan::responds_to_ping(&self.shared.server.socket) {
                 return true;
             }
-            if has_failed || Instant::now() >= deadline {
+            if failed || Instant::now() >= deadline {
                 return false;
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -86,11 +82,7 @@ impl Supervisor {
     }
 
     /// Asks the server to flush its data and exit, and kills it after `limit`.
-    pub fn stop(mut self, limit: Duration) {
-        self.shut_down(limit);
-    }
-
-    fn shut_down(&mut self, limit: Duration) {
+    pub fn stop(&mut self, limit: Duration) {
         let Some(thread) = self.thread.take() else { return };
         let deadline = Instant::now() + limit;
         let mut state = self.shared.state.lock();
@@ -113,7 +105,7 @@ impl Supervisor {
 
 impl Drop for Supervisor {
     fn drop(&mut self) {
-        self.shut_down(DROP_STOP_TIMEOUT);
+        self.stop(DROP_STOP_TIMEOUT);
     }
 }
 
@@ -170,9 +162,7 @@ impl Supervised {
 
     fn supervise_adopted(&self, orphan: Pid) -> String {
         tracing::info!(pid = orphan.as_raw(), "adopted the embedded upstream that an earlier Lockgate left running");
-        if !self.register_running(orphan) {
-            signal(Some(orphan), Signal::SIGTERM);
-        }
+        self.register_running(orphan);
         while orphan::is_server_in(orphan, &self.server.folder) {
             let pause = if self.state.lock().stopping { POLL_INTERVAL } else { ADOPTED_POLL_INTERVAL };
             self.sleep_unless_stopping(pause);
@@ -188,14 +178,11 @@ impl Supervised {
         };
         let pid = Pid::from_raw(child.id() as i32);
         tracing::info!(pid = pid.as_raw(), "started the embedded upstream");
-        if !self.register_running(pid) {
-            signal(Some(pid), Signal::SIGTERM);
-        }
+        self.register_running(pid);
         let recent_lines = RecentLines::default();
         let thread_lines = recent_lines.clone();
-        let listener = std::thread::Builder::new()
-            .name("embedded-log".to_owned())
-            .spawn(move || logs::forward(output, &thread_lines));
+        let forward = move || logs::forward(output, &thread_lines);
+        let listener = std::thread::Builder::new().name("embedded-log".to_owned()).spawn(forward);
         if let Err(error) = &listener {
             tracing::warn!(%error, "cannot read the embedded upstream's log");
         }
@@ -222,11 +209,11 @@ impl Supervised {
         status
     }
 
-    /// Records the running server. Returns `false` if a stop was requested during startup, so it must be terminated.
-    fn register_running(&self, pid: Pid) -> bool {
+    /// Records the running server, and terminates it if a stop was requested during its startup.
+    fn register_running(&self, pid: Pid) {
         let mut state = self.state.lock();
         state.running = Some(pid);
-        !state.stopping
+        signal(state.running.filter(|_| state.stopping), Signal::SIGTERM);
     }
 
     /// Sleeps for `pause`, or until a stop is requested.

@@ -1,14 +1,12 @@
 //! A dedicated upstream link, which one session uses exclusively while its connection has state.
 
 use std::io;
-use std::rc::{Rc, Weak};
+use std::rc::Weak;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use crate::connect::kill::KillHandle;
 use crate::connect::{ConnectedLink, LinkKey};
-use crate::transport::socket::{Reader, Writer};
 use crate::transport::write_buffer::WriteBuffer;
 use crate::wire::may_contain_readonly_error;
 use lockgate_resp::protocol::reply::ReplyScanner;
@@ -29,15 +27,10 @@ pub(crate) trait LinkOwner {
 /// A connection that one session uses exclusively. The session keeps track of pending replies.
 pub struct DedicatedLink {
     owner: Weak<dyn LinkOwner>,
-    /// See [`ConnectedLink::is_master_only`].
-    is_master_only: bool,
     key: LinkKey,
-    reader: Reader,
-    writer: Writer,
+    connected: ConnectedLink,
     out: WriteBuffer,
     pub scanner: ReplyScanner,
-    upstream_id: u64,
-    kill_handle: Option<Rc<KillHandle>>,
     /// A request has been sent since the link was taken from the pool.
     is_used: bool,
     is_broken: bool,
@@ -53,22 +46,9 @@ impl DedicatedLink {
         connected: ConnectedLink,
         permit: Option<DedicatedPermit>,
         owner: Weak<dyn LinkOwner>,
-    ) -> DedicatedLink {
-        DedicatedLink {
-            owner,
-            is_master_only: connected.is_master_only,
-            key,
-            reader: connected.reader,
-            writer: connected.writer,
-            out: WriteBuffer::default(),
-            scanner: ReplyScanner::new(),
-            upstream_id: connected.upstream_id,
-            kill_handle: connected.kill_handle,
-            is_used: false,
-            is_broken: false,
-            read_ahead: Vec::new(),
-            permit,
-        }
+    ) -> Self {
+        let (out, scanner, is_used, is_broken, read_ahead) = Default::default();
+        DedicatedLink { owner, key, connected, out, scanner, is_used, is_broken, read_ahead, permit }
     }
 
     pub(crate) fn is_owned_by(&self, owner: &Weak<dyn LinkOwner>) -> bool {
@@ -77,7 +57,7 @@ impl DedicatedLink {
 
     /// Whether `replies` may show that Sentinel's master has become a replica.
     pub fn may_be_demoted(&self, replies: &[u8]) -> bool {
-        self.is_master_only && may_contain_readonly_error(replies)
+        self.connected.is_master_only && may_contain_readonly_error(replies)
     }
 
     /// Returns whether `reply` is a `READONLY` error. If so, all links to that server are retired.
@@ -88,7 +68,6 @@ impl DedicatedLink {
         true
     }
 
-    /// The link's current identity, database and protocol.
     pub fn key(&self) -> &LinkKey {
         &self.key
     }
@@ -106,19 +85,15 @@ impl DedicatedLink {
 
     /// The link's `CLIENT ID` on the upstream.
     pub fn upstream_id(&self) -> u64 {
-        self.upstream_id
+        self.connected.upstream_id
     }
 
     /// Whether the link is still connected and has no unread data. May consume a byte, so discard the link on `false`.
     pub fn check_reusable(&mut self) -> bool {
-        if !self.read_ahead.is_empty() {
-            return false;
-        }
-        let mut byte = [0u8; 1];
-        self.reader.poll_read(&mut Context::from_waker(Waker::noop()), &mut byte).is_pending()
+        let cx = &mut Context::from_waker(Waker::noop());
+        self.read_ahead.is_empty() && self.connected.reader.poll_read(cx, &mut [0]).is_pending()
     }
 
-    /// Appends `bytes` to the write buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.is_used = true;
         self.out.bytes_mut().extend_from_slice(bytes);
@@ -132,7 +107,7 @@ impl DedicatedLink {
     /// Writes as much as the socket accepts, and wakes the task when it becomes writable again. A write error is not returned: the reader
     /// reports the close, after any data that the upstream sent first.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) {
-        if self.out.poll_flush(&self.writer, cx).is_err() {
+        if self.out.poll_flush(&self.connected.writer, cx).is_err() {
             self.is_broken = true;
             self.out = WriteBuffer::default();
         }
@@ -140,7 +115,7 @@ impl DedicatedLink {
 
     /// Reads into `buffer` and returns the byte count; 0 once the upstream has closed the link.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        let outcome = self.reader.poll_read(cx, buffer);
+        let outcome = self.connected.reader.poll_read(cx, buffer);
         self.is_broken |= matches!(&outcome, Poll::Ready(Ok(0) | Err(_)));
         if matches!(&outcome, Poll::Ready(Ok(n)) if is_read_only_error(&buffer[..*n]))
             && let Some(owner) = self.owner.upgrade()
@@ -187,11 +162,11 @@ impl DedicatedLink {
     /// Flushes pending requests, and waits for one read.
     async fn read_into(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
         chunk.resize(READ_MAX_BYTES, 0);
-        let n = std::future::poll_fn(|cx| {
+        let flush_and_read = |cx: &mut Context<'_>| {
             self.poll_flush(cx);
             self.poll_read(cx, chunk)
-        })
-        .await?;
+        };
+        let n = std::future::poll_fn(flush_and_read).await?;
         if n == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -199,7 +174,6 @@ impl DedicatedLink {
         Ok(())
     }
 
-    /// Reads the next complete frame.
     pub(crate) async fn read_frame(&mut self) -> io::Result<Vec<u8>> {
         let mut frame = Vec::new();
         let mut chunk = std::mem::take(&mut self.read_ahead);
@@ -221,7 +195,7 @@ impl DedicatedLink {
 impl Drop for DedicatedLink {
     /// Schedules a kill only if the link broke. Requests of a client that merely disconnected may still run, as on a direct connection.
     fn drop(&mut self) {
-        if let Some(kill_handle) = self.kill_handle.take().filter(|_| self.is_broken && self.is_used) {
+        if let Some(kill_handle) = self.connected.kill_handle.take().filter(|_| self.is_broken && self.is_used) {
             kill_handle.mark_lost();
         }
     }
@@ -233,10 +207,8 @@ pub(crate) struct DedicatedPermit(Arc<AtomicUsize>);
 
 impl DedicatedPermit {
     pub(crate) fn take(in_use: &Arc<AtomicUsize>, max: usize) -> Option<DedicatedPermit> {
-        in_use
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1))
-            .ok()
-            .map(|_| DedicatedPermit(in_use.clone()))
+        in_use.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1)).ok()?;
+        Some(DedicatedPermit(in_use.clone()))
     }
 }
 

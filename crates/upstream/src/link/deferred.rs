@@ -9,9 +9,10 @@ pub trait Deferred: Any {
 }
 
 /// Whether several lock calls may share one script on a link.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Batching {
     /// The user's key permissions have not been checked yet.
+    #[default]
     Unknown,
     /// The link's user may access any key.
     Allowed,

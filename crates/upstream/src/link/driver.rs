@@ -3,13 +3,13 @@
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use tokio::time::Instant;
 
 use super::sink::{ReplyLoss, Sink};
 use super::{BACKLOG_MAX_BYTES, Link, LinkStage};
-use crate::connect::{ConnectError, ConnectedLink};
+use crate::connect::{ConnectError, ConnectResult, ConnectedLink};
 use crate::transport::budget::yield_to_others;
 use crate::transport::socket::{Reader, Writer};
 use crate::wire::may_contain_readonly_error;
@@ -26,40 +26,17 @@ const READS_PER_POLL: usize = 4;
 /// The reason reported for a write that a demoted master rejected.
 const DEMOTED_REASON: &str = "the master has become a replica";
 
-/// How an established link ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum LinkExit {
-    /// No replies were pending, or Lockgate closed the link itself.
-    Clean,
-    WithPendingReplies,
-}
-
 impl Link {
-    /// Runs the link from the connection attempt until it closes. Returns how it ended, or why connecting failed. `scratch` is the worker's
-    /// read buffer.
+    /// Runs the link from the connection attempt until it closes. Returns whether it broke with pending replies; `None` if it never
+    /// connected. `scratch` is the worker's read buffer.
     pub(crate) async fn drive(
         self: Rc<Self>,
-        connected: impl Future<Output = Result<ConnectedLink, ConnectError>>,
+        connected: impl Future<Output = ConnectResult>,
         scratch: Rc<RefCell<Box<[u8]>>>,
-    ) -> Result<LinkExit, ConnectError> {
-        let connected = match catch_panic(connected)
-            .await
-            .unwrap_or_else(|Panicked| Err(ConnectError::Unreachable(PANIC_REASON.into())))
-        {
-            Ok(connected) => connected,
-            Err(error) => {
-                let loss = match &error {
-                    ConnectError::Unreachable(why) => ReplyLoss::NotSent(why.clone()),
-                    ConnectError::Refused(line) => {
-                        self.refusal.replace(Some(line.clone()));
-                        ReplyLoss::Refused(line.clone())
-                    }
-                };
-                self.close(&loss, false);
-                self.connect_finished.notify_waiters();
-                return Err(error);
-            }
-        };
+    ) -> Option<bool> {
+        let on_panic = |Panicked| Err(ConnectError::Unreachable(PANIC_REASON.into()));
+        let connected = catch_panic(connected).await.unwrap_or_else(on_panic);
+        let connected = connected.map_err(|error| self.fail_connect(error)).ok()?;
         self.stage.set(LinkStage::Open);
         self.connect_finished.notify_waiters();
         self.needs_auth.set(connected.needs_auth);
@@ -84,10 +61,19 @@ impl Link {
                 );
                 // After a panic, it is unknown how much of the first reply was delivered.
                 self.close(&ReplyLoss::Unknown(PANIC_REASON.into()), true);
-                return Ok(LinkExit::Clean);
+                return Some(false);
             }
         }
-        Ok(if had_pending { LinkExit::WithPendingReplies } else { LinkExit::Clean })
+        Some(had_pending)
+    }
+
+    fn fail_connect(&self, error: ConnectError) {
+        let loss = match error {
+            ConnectError::Unreachable(why) => ReplyLoss::NotSent(why),
+            ConnectError::Refused(line) => ReplyLoss::Refused(self.refusal.borrow_mut().insert(line).clone()),
+        };
+        self.close(&loss, false);
+        self.connect_finished.notify_waiters();
     }
 
     fn poll(&self, cx: &mut Context<'_>, io: &mut LinkIo, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
@@ -110,22 +96,17 @@ impl Link {
                 return Poll::Pending;
             }
             let mut buffer = scratch.borrow_mut();
-            let n = match io.reader.poll_read(cx, &mut buffer) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(0)) => return Poll::Ready("the upstream closed the link".into()),
-                Poll::Ready(Ok(n)) => n,
-                Poll::Ready(Err(error)) => {
-                    return Poll::Ready(format!("the link to the upstream broke: {error}").into());
-                }
+            let n = match ready!(io.reader.poll_read(cx, &mut buffer)) {
+                Ok(0) => return Poll::Ready("the upstream closed the link".into()),
+                Ok(n) => n,
+                Err(error) => return Poll::Ready(format!("the link to the upstream broke: {error}").into()),
             };
             self.read_count.set(self.read_count.get() + 1);
             self.is_stuck.set(false);
             let outcome = self.distribute_replies(io, &buffer[..n]);
             drop(buffer);
             self.stalled_since.set((!io.scanner.is_at_boundary()).then(Instant::now));
-            for sink in io.sinks_to_flush.drain(..) {
-                sink.flush();
-            }
+            io.sinks_to_flush.drain(..).for_each(|sink| sink.flush());
             if let Err(why) = outcome {
                 return Poll::Ready(why);
             }
@@ -143,7 +124,7 @@ impl Link {
         let had_backlog = out.len() > 0;
         out.poll_flush(&io.writer, cx)?;
         if had_backlog && out.len() == 0 {
-            self.last_used.set(Instant::now());
+            self.last_used.set(Some(Instant::now()));
         }
         let has_room = out.len() < BACKLOG_MAX_BYTES / 2;
         drop(out);
@@ -179,9 +160,7 @@ impl Link {
         let mut pending = self.pending.borrow_mut();
         let may_be_demoted = io.is_master_only && may_contain_readonly_error(bytes);
         while !bytes.is_empty() {
-            if io.scanner.is_at_boundary() && bytes[0] == b'>' {
-                io.is_in_push = true;
-            }
+            io.is_in_push |= io.scanner.is_at_boundary() && bytes[0] == b'>';
             if io.is_in_push {
                 let (n, head) = io.scanner.next(bytes).map_err(|error| Rc::from(error.to_string()))?;
                 io.is_in_push = head.is_none();
@@ -201,10 +180,8 @@ impl Link {
             // With a listener, scan one reply at a time, because a push may arrive between two replies.
             let is_refused = may_be_demoted && io.scanner.is_at_boundary() && is_read_only_error(bytes);
             let max_replies = if self.push_listener.is_some() || may_be_demoted { 1 } else { front.replies };
-            let scan = io
-                .scanner
-                .scan(bytes, max_replies)
-                .map_err(|error| Rc::from(format!("invalid reply from the upstream: {error}")))?;
+            let invalid = |error| Rc::from(format!("invalid reply from the upstream: {error}"));
+            let scan = io.scanner.scan(bytes, max_replies).map_err(invalid)?;
             let (reply, rest) = bytes.split_at(scan.consumed);
             #[cfg(feature = "testing")]
             lockgate_telemetry::panic_guard::failpoint::hit("a shared link");

@@ -22,7 +22,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::deferred::{Batching, Deferred};
-pub(crate) use self::driver::LinkExit;
 use self::scripts::ScriptSupport;
 pub use self::sink::{PushListener, ReplyLoss, Sink};
 use self::stuck::{StuckDetector, StuckMonitor};
@@ -60,8 +59,8 @@ pub trait Stream {
     fn is_idle(&self) -> bool;
     /// Resolves with the reason once the next reply is no longer expected to arrive.
     fn wait_until_dead(&self) -> LocalBoxFuture<'_, String>;
-    /// The link that the next command on `key` will use.
-    fn link_for_key(&self, key: &[u8]) -> Option<Rc<Link>>;
+    /// The link that the next command on `key` will use, and whether the master of its node is identified.
+    fn route_key(&self, key: &[u8]) -> Option<(Rc<Link>, bool)>;
 }
 
 /// The idle streams of a pool. They keep their buffers and routes, because a client without a pipeline takes a stream for every command.
@@ -87,14 +86,16 @@ struct PendingReplies {
     replies: u32,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum LinkStage {
+    #[default]
     Connecting,
     Open,
     Closed,
 }
 
 /// One shared upstream connection. A lost link never reconnects; `Links` opens a new one.
+#[derive(Default)]
 pub struct Link {
     stage: Cell<LinkStage>,
     retired: Cell<bool>,
@@ -108,13 +109,13 @@ pub struct Link {
     pending: RefCell<VecDeque<PendingReplies>>,
     pending_replies: Cell<u64>,
     waker: RefCell<Option<Waker>>,
-    last_used: Cell<Instant>,
+    last_used: Cell<Option<Instant>>,
     /// The time of the last read, if that read ended in the middle of a reply.
     stalled_since: Cell<Option<Instant>>,
     abort_reason: Cell<Option<&'static str>>,
     /// When the upstream was last found to have paused this link's requests.
     paused_at: Cell<Option<Instant>>,
-    stuck_monitor: Rc<StuckMonitor>,
+    stuck_monitor: Option<Rc<StuckMonitor>>,
     stuck_detector: StuckDetector,
     is_stuck: Cell<bool>,
     /// The link was opened while the upstream was busy, so the IDs needed to kill it are unknown.
@@ -137,59 +138,16 @@ pub struct Link {
 
 impl Link {
     /// Creates a link that buffers requests until it is connected. With a `push_listener`, it serves a single connection.
-    pub(crate) fn connecting(
-        stuck_monitor: &Rc<StuckMonitor>,
-        push_listener: Option<Rc<dyn PushListener>>,
-    ) -> Rc<Link> {
-        Rc::new(Link::new(stuck_monitor, LinkStage::Connecting, None, push_listener))
+    pub(crate) fn connecting(monitor: &Rc<StuckMonitor>, push_listener: Option<Rc<dyn PushListener>>) -> Rc<Link> {
+        let last_used = Cell::new(Some(Instant::now()));
+        Rc::new(Link { stuck_monitor: Some(monitor.clone()), push_listener, last_used, ..Link::default() })
     }
 
     /// Creates a link that routes to all nodes of a cluster through `stream`.
-    pub(crate) fn for_stream(stuck_monitor: &Rc<StuckMonitor>, stream: PooledStream) -> Rc<Link> {
-        Rc::new(Link::new(stuck_monitor, LinkStage::Open, Some(stream), None))
+    pub(crate) fn for_stream(stream: PooledStream) -> Rc<Link> {
+        Rc::new(Link { stage: Cell::new(LinkStage::Open), stream: Some(stream), ..Link::default() })
     }
 
-    fn new(
-        stuck_monitor: &Rc<StuckMonitor>,
-        stage: LinkStage,
-        stream: Option<PooledStream>,
-        push_listener: Option<Rc<dyn PushListener>>,
-    ) -> Link {
-        Link {
-            stage: Cell::new(stage),
-            retired: Cell::new(false),
-            needs_auth: Cell::new(false),
-            was_read_only: Cell::new(false),
-            out: RefCell::default(),
-            deferred: Cell::new(None),
-            batching: Cell::new(Batching::Unknown),
-            pending: RefCell::default(),
-            pending_replies: Cell::new(0),
-            waker: RefCell::new(None),
-            last_used: Cell::new(Instant::now()),
-            stalled_since: Cell::new(None),
-            abort_reason: Cell::new(None),
-            paused_at: Cell::new(None),
-            read_count: Cell::new(0),
-            is_master_identified: Cell::new(false),
-            scripts: ScriptSupport::default(),
-            stuck_monitor: stuck_monitor.clone(),
-            stuck_detector: StuckDetector::default(),
-            is_stuck: Cell::new(false),
-            is_provisional: Cell::new(false),
-            kill_handle: RefCell::new(None),
-            connect_finished: Notify::new(),
-            refusal: RefCell::new(None),
-            waiting_for_room: RefCell::default(),
-            stream,
-            push_listener,
-            is_detached: Cell::new(false),
-            upstream_id: Cell::new(0),
-            run_id: RefCell::new(None),
-        }
-    }
-
-    /// The cluster stream behind this link, if it has one.
     #[inline]
     pub fn stream(&self) -> Option<&dyn Stream> {
         self.stream.as_ref().map(|pooled| &*pooled.stream)
@@ -241,7 +199,7 @@ impl Link {
         self.needs_auth.get()
     }
 
-    /// Requests that wait to be written, in bytes.
+    /// Buffered request bytes. A partial write does not lower this at once, so that a link with a full socket stays busy.
     #[inline]
     pub fn backlog(&self) -> usize {
         self.stream().map_or_else(|| self.out.borrow().held_bytes(), |stream| stream.backlog())
@@ -252,8 +210,8 @@ impl Link {
         self.stream().map_or(self.pending_replies.get(), |stream| stream.pending_replies() as u64)
     }
 
-    /// When a request was last written to the socket.
-    pub(crate) fn last_used(&self) -> Instant {
+    /// When a request was last written to the socket; `None` for a stream.
+    pub(crate) fn last_used(&self) -> Option<Instant> {
         self.last_used.get()
     }
 
@@ -273,10 +231,7 @@ impl Link {
 
     /// The link that carries the next command on `key`: this one, or a link to a cluster node.
     pub fn link_for_key(self: &Rc<Self>, key: &[u8]) -> Option<Rc<Link>> {
-        match self.stream() {
-            Some(stream) => stream.link_for_key(key),
-            None => Some(self.clone()),
-        }
+        self.stream().map_or_else(|| Some(self.clone()), |stream| Some(stream.route_key(key)?.0))
     }
 
     /// Whether `INFO replication` has identified the master behind this link.
@@ -289,7 +244,6 @@ impl Link {
         self.is_master_identified.set(true);
     }
 
-    /// What is known about running lock scripts on this link.
     #[inline]
     pub fn scripts(&self) -> &ScriptSupport {
         &self.scripts
@@ -360,8 +314,8 @@ impl Link {
             Some(last) if Rc::ptr_eq(&last.sink, sink) && last.replies < u32::MAX / 2 => last.replies += replies,
             _ => pending.push_back(PendingReplies { sink: sink.clone(), replies }),
         }
-        if self.pending_replies.get() == 0 {
-            self.stuck_monitor.on_reply_pending();
+        if let (0, Some(monitor)) = (self.pending_replies.get(), &self.stuck_monitor) {
+            monitor.on_reply_pending();
         }
         self.pending_replies.set(self.pending_replies.get() + u64::from(replies));
         if was_empty {
@@ -397,14 +351,12 @@ impl Link {
         (request as Box<dyn Any>).downcast().ok()
     }
 
-    /// Sends the deferred request, if there is one.
     pub fn send_deferred(&self) {
         if let Some(request) = self.deferred.take() {
             request.send();
         }
     }
 
-    /// Whether several lock calls may share one script on this link.
     #[inline]
     pub fn batching(&self) -> Batching {
         self.batching.get()

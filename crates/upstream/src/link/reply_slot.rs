@@ -5,7 +5,6 @@ use std::task::{Context, Poll, Waker};
 
 use super::sink::{ReplyLoss, Sink};
 
-/// Why a command got no reply.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
     /// The command never reached the upstream, so a retry is safe.
@@ -16,15 +15,17 @@ pub enum CallError {
     Lost(String),
 }
 
+/// The complete raw reply to one command.
+pub(crate) type CallResult = Result<Vec<u8>, CallError>;
+
 /// Size limit of a buffered reply. The largest reply that Lockgate requests is that of `COMMAND DOCS`.
 const REPLY_MAX_BYTES: usize = 64 << 20;
 
-/// A sink that buffers a single reply.
 #[derive(Default)]
 pub(crate) struct ReplySlot {
     bytes: RefCell<Vec<u8>>,
     is_too_long: Cell<bool>,
-    outcome: Cell<Option<Result<Vec<u8>, CallError>>>,
+    outcome: Cell<Option<CallResult>>,
     /// The link has reported a delay.
     pub is_delayed: Cell<bool>,
     waker: RefCell<Option<Waker>>,
@@ -32,7 +33,7 @@ pub(crate) struct ReplySlot {
 
 impl ReplySlot {
     #[inline]
-    pub fn poll(&self, cx: &mut Context<'_>) -> Poll<Result<Vec<u8>, CallError>> {
+    pub fn poll(&self, cx: &mut Context<'_>) -> Poll<CallResult> {
         if let Some(outcome) = self.outcome.take() {
             return Poll::Ready(outcome);
         }
@@ -40,8 +41,12 @@ impl ReplySlot {
         Poll::Pending
     }
 
-    pub fn complete(&self, outcome: Result<Vec<u8>, CallError>) {
+    fn complete(&self, outcome: CallResult) {
         self.outcome.set(Some(outcome));
+        self.wake();
+    }
+
+    fn wake(&self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
@@ -69,10 +74,8 @@ impl Sink for ReplySlot {
     fn flush(&self) {}
 
     fn on_reply_delayed(&self) {
-        if !self.is_delayed.replace(true)
-            && let Some(waker) = self.waker.take()
-        {
-            waker.wake();
+        if !self.is_delayed.replace(true) {
+            self.wake();
         }
     }
 

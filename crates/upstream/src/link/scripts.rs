@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 
-/// Whether a link's user may run a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Permission {
     /// The command has not been tried on this link.

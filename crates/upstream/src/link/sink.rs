@@ -3,7 +3,6 @@
 use std::rc::Rc;
 use std::task::Waker;
 
-/// Receives the replies to requests sent on a link.
 pub trait Sink {
     /// Delivers the next reply bytes, in which `completed` replies end. Must not send on a link.
     fn deliver(&self, bytes: &[u8], completed: u32);
@@ -15,7 +14,6 @@ pub trait Sink {
     fn has_room(&self) -> bool {
         true
     }
-    /// Registers `waker` to be woken when the sink has room.
     fn wake_when_room(&self, _waker: &Waker) {}
     /// Called when the link has been silent for a while or is retired. A sink that needs failure detection starts it here.
     fn on_reply_delayed(&self) {}
@@ -23,7 +21,6 @@ pub trait Sink {
     fn on_lost(&self, replies: u32, is_partial: bool, why: &ReplyLoss);
 }
 
-/// Why pending replies will not arrive.
 #[derive(Clone, Debug)]
 pub enum ReplyLoss {
     /// The requests were never sent, so a retry is safe.

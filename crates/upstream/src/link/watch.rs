@@ -3,14 +3,11 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use tokio::time::Instant;
 
 use crate::connect::ConnectedLink;
-use crate::connect::kill::KillHandle;
-use crate::transport::socket::{Reader, Writer};
 use crate::transport::write_buffer::WriteBuffer;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
@@ -20,7 +17,6 @@ use lockgate_resp::protocol::reply::{FrameHead, ReplyScanner};
 const FRAME_MAX_BYTES: usize = 64 << 20;
 const READ_BUFFER_BYTES: usize = 16 << 10;
 
-/// A reply or push received on a watch link.
 #[derive(Debug, PartialEq, Eq)]
 pub enum WatchEvent<T> {
     /// The raw reply to the command with this tag; `None` if it was too long to buffer.
@@ -44,8 +40,7 @@ struct ExpectedReply<T> {
 
 /// A connected watch link. `T` is the tag that matches replies to commands.
 pub struct WatchLink<T> {
-    reader: Reader,
-    writer: Writer,
+    connected: ConnectedLink,
     out: WriteBuffer,
     input: Box<[u8]>,
     /// The range of `input` that has been read but not scanned.
@@ -55,12 +50,11 @@ pub struct WatchLink<T> {
     frame: Vec<u8>,
     is_too_long: bool,
     expected: VecDeque<ExpectedReply<T>>,
-    kill_handle: Option<Rc<KillHandle>>,
 }
 
 impl<T> Drop for WatchLink<T> {
     fn drop(&mut self) {
-        if let Some(kill_handle) = self.kill_handle.take().filter(|_| !self.expected.is_empty()) {
+        if let Some(kill_handle) = self.connected.kill_handle.take().filter(|_| !self.expected.is_empty()) {
             kill_handle.mark_lost();
         }
     }
@@ -68,18 +62,9 @@ impl<T> Drop for WatchLink<T> {
 
 impl<T> WatchLink<T> {
     pub fn new(connected: ConnectedLink) -> Self {
-        WatchLink {
-            reader: connected.reader,
-            writer: connected.writer,
-            out: WriteBuffer::default(),
-            input: vec![0; READ_BUFFER_BYTES].into_boxed_slice(),
-            unread: 0..0,
-            scanner: ReplyScanner::new(),
-            frame: Vec::new(),
-            is_too_long: false,
-            expected: VecDeque::new(),
-            kill_handle: connected.kill_handle,
-        }
+        let input = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
+        let (out, unread, scanner, frame, is_too_long, expected) = Default::default();
+        WatchLink { connected, out, input, unread, scanner, frame, is_too_long, expected }
     }
 
     /// Queues a command that has one reply. The next [`WatchLink::recv`] writes it.
@@ -109,14 +94,13 @@ impl<T> WatchLink<T> {
     }
 
     fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchEvent<T>, String>> {
-        if let Err(error) = self.out.poll_flush(&self.writer, cx) {
-            return Poll::Ready(Err(format!("could not write to the upstream: {error}")));
-        }
+        let flushed = self.out.poll_flush(&self.connected.writer, cx);
+        flushed.map_err(|error| format!("could not write to the upstream: {error}"))?;
         loop {
             if let Some(event) = self.next_buffered()? {
                 return Poll::Ready(Ok(event));
             }
-            match ready!(self.reader.poll_read(cx, &mut self.input)) {
+            match ready!(self.connected.reader.poll_read(cx, &mut self.input)) {
                 Ok(0) => return Poll::Ready(Err("the upstream closed the link".into())),
                 Ok(n) => self.unread = 0..n,
                 Err(error) => return Poll::Ready(Err(format!("the link to the upstream broke: {error}"))),
@@ -155,10 +139,8 @@ impl<T> WatchLink<T> {
             }
             return self.parse_push(frame);
         }
-        match self.expected.pop_front() {
-            Some(expected) => Ok(Some(WatchEvent::Reply(expected.tag, (!is_too_long).then_some(frame)))),
-            None => Err("the upstream sent an unexpected reply".into()),
-        }
+        let expected = self.expected.pop_front().ok_or("the upstream sent an unexpected reply")?;
+        Ok(Some(WatchEvent::Reply(expected.tag, (!is_too_long).then_some(frame))))
     }
 
     fn parse_push(&mut self, frame: Vec<u8>) -> Result<Option<WatchEvent<T>>, String> {
@@ -171,16 +153,14 @@ impl<T> WatchLink<T> {
                 let names = names.as_array().unwrap_or_default();
                 Some(WatchEvent::KeysChanged(names.iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect()))
             }
-            (b"message", [channel, payload]) => match (channel.as_bytes(), payload.as_bytes()) {
-                (Some(channel), Some(payload)) => {
-                    Some(WatchEvent::Message { channel: channel.to_vec(), payload: payload.to_vec() })
-                }
-                _ => None,
-            },
+            (b"message", [channel, payload]) => {
+                let message = channel.as_bytes().zip(payload.as_bytes());
+                message
+                    .map(|(channel, payload)| WatchEvent::Message { channel: channel.into(), payload: payload.into() })
+            }
             (b"subscribe", _) => {
-                let Some(expected) = self.expected.front_mut().filter(|expected| expected.acks > 0) else {
-                    return Err("the upstream acknowledged an unexpected subscription".into());
-                };
+                let expected = self.expected.front_mut().filter(|expected| expected.acks > 0);
+                let expected = expected.ok_or("the upstream acknowledged an unexpected subscription")?;
                 expected.acks -= 1;
                 match expected.acks {
                     0 => self.expected.pop_front().map(|expected| WatchEvent::Reply(expected.tag, Some(frame))),
@@ -201,7 +181,7 @@ mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
-    use crate::socket::Socket;
+    use crate::transport::socket::Socket;
 
     fn link() -> (WatchLink<&'static str>, UnixStream) {
         let (ours, theirs) = UnixStream::pair().unwrap();

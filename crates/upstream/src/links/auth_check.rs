@@ -24,7 +24,7 @@ pub enum AnonymousAccess {
 }
 
 /// Tests on new connections whether the upstream accepts anonymous clients, and whether it still accepts a user.
-pub(super) struct AuthCheck {
+pub(crate) struct AuthCheck {
     connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
     checks_started: Cell<u64>,
@@ -41,7 +41,7 @@ impl AuthCheck {
 
     /// Checks whether a client that connects now may run commands without authenticating. Clients that arrive during a check share the next
     /// one.
-    pub(super) async fn anonymous_access(self: Rc<Self>) -> AnonymousAccess {
+    pub(crate) async fn anonymous_access(self: Rc<Self>) -> AnonymousAccess {
         let started_before = if injected_bug("auth-check-cached-forever") { 0 } else { self.checks_started.get() };
         while self.checks_finished.get() <= started_before {
             if self.reachability.unavailable_reason().is_some() {

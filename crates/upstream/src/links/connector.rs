@@ -1,7 +1,7 @@
 //! Opens connections to one server, or to a cluster as a whole, and knows whether that server is still the master.
 
 use std::cell::Cell;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,17 +11,19 @@ use tokio::time::Instant;
 
 use super::pools::Lane;
 use super::settings::{Callbacks, LinkSettings};
-use crate::connect::{ConnectError, ConnectOptions, ConnectedLink, HandshakeMode, Identity, LinkKey, open_connection};
+use crate::connect::incompatibility::Incompatibility;
+use crate::connect::{ConnectError, ConnectOptions, ConnectResult, HandshakeMode, Identity, LinkKey, open_connection};
 use crate::link::{RetryPolicy, Stream};
 use crate::servers::Server;
 use crate::transport::peers::PeerMonitor;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::testing::injected_bug;
 
-/// The reason reported for requests to a former master.
 pub const FORMER_MASTER_REASON: &str = "another server has become the master";
 /// Approximate round trips of a connect, including the handshake.
 const ROUND_TRIPS_PER_CONNECT: u32 = 3;
+/// How often rejected credentials are tried again.
+const LOGIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A cluster, as it appears to links that treat it as one server.
 pub trait ClusterTransport {
@@ -31,16 +33,16 @@ pub trait ClusterTransport {
         mode: HandshakeMode<'a>,
         key: &'a LinkKey,
         retry_policy: RetryPolicy,
-    ) -> LocalBoxFuture<'a, Result<ConnectedLink, ConnectError>>;
+    ) -> LocalBoxFuture<'a, ConnectResult>;
     /// Creates a stream that sends one connection's commands over the shared links of the nodes.
     fn new_stream(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn Stream>;
 }
 
 /// Connects to one server. It records what a connection shows about the server, but not whether the attempt succeeded.
-pub(crate) struct ServerConnector {
+pub struct ServerConnector {
     pub endpoint: Endpoint,
     pub settings: LinkSettings,
-    pub callbacks: Callbacks,
+    pub(crate) callbacks: Callbacks,
     /// The server's state that all threads share.
     pub server: Arc<Server>,
     /// Set if the "server" is a whole cluster.
@@ -52,46 +54,37 @@ pub(crate) struct ServerConnector {
 }
 
 impl ServerConnector {
-    pub fn new(
+    pub(crate) fn new(
         endpoint: Endpoint,
         settings: LinkSettings,
         callbacks: Callbacks,
         server: Arc<Server>,
         cluster: Option<Rc<dyn ClusterTransport>>,
     ) -> ServerConnector {
-        let (peer_monitor, is_former, demoted) =
-            (PeerMonitor::new(settings.keepalive), Cell::new(false), Notify::new());
+        let (peer_monitor, (is_former, demoted)) = (PeerMonitor::new(settings.keepalive), Default::default());
         ServerConnector { endpoint, settings, callbacks, server, cluster, peer_monitor, is_former, demoted }
     }
 
-    pub(crate) async fn connect(
-        &self,
-        handshake_mode: HandshakeMode<'_>,
-        key: &LinkKey,
-        limit: Duration,
-    ) -> Result<ConnectedLink, ConnectError> {
+    pub(crate) async fn connect(&self, mode: HandshakeMode<'_>, key: &LinkKey, limit: Duration) -> ConnectResult {
         if let Some(cluster) = &self.cluster {
-            return cluster.clone().connect(handshake_mode, key, RetryPolicy::Hold).await;
+            return cluster.clone().connect(mode, key, RetryPolicy::Hold).await;
         }
         let LinkSettings { connector, connect_timeout, keepalive, follows_master, .. } = &self.settings;
         // Skip the role check for a former master: its lost links must be killed even if it is a replica.
         let was_former = self.is_former.get();
-        let options = ConnectOptions {
-            connect_timeout: *connect_timeout,
-            total_timeout: limit,
-            masters_only: *follows_master && !was_former,
-        };
+        let masters_only = *follows_master && !was_former;
+        let options = ConnectOptions { connect_timeout: *connect_timeout, total_timeout: limit, masters_only };
         let is_aborted_by_failover = !was_former && !injected_bug("failover-does-not-abort-connect");
         let started_at = Instant::now();
         let connected = tokio::select! {
             biased;
             () = self.demoted(), if is_aborted_by_failover => return Err(ConnectError::Unreachable(FORMER_MASTER_REASON.into())),
             // Boxed, because this large future would otherwise be embedded several times in every future that can connect.
-            connected = Box::pin(open_connection(&self.endpoint, key, handshake_mode, connector, options, *keepalive)) => connected?,
+            connected = Box::pin(open_connection(&self.endpoint, key, mode, connector, options, *keepalive)) => connected?,
         };
         self.server.record_rtt(started_at.elapsed() / ROUND_TRIPS_PER_CONNECT);
         self.peer_monitor.add(&connected.writer);
-        if matches!(handshake_mode, HandshakeMode::Full | HandshakeMode::Named(_)) {
+        if matches!(mode, HandshakeMode::Full | HandshakeMode::Named(_)) {
             if !connected.is_busy {
                 self.server.info_permissions.record(&key.identity, connected.run_id.is_some());
             }
@@ -103,6 +96,19 @@ impl ServerConnector {
             }
         }
         Ok(connected)
+    }
+
+    /// Records whether the server accepted Lockgate's own credentials, for readiness and health. Open links outlive a password change, so
+    /// only a new connection shows it.
+    pub(super) fn record_login_result(self: &Rc<Self>, key: &LinkKey, error: Option<&ConnectError>) {
+        let rejection = match error {
+            _ if key.identity != Identity::Service => return,
+            Some(ConnectError::Refused(line)) => Incompatibility::from_handshake_error(&self.endpoint, line),
+            Some(ConnectError::Unreachable(_)) | None => None,
+        };
+        if self.server.set_rejection(rejection.map(|incompatibility| incompatibility.to_string())) {
+            tokio::task::spawn_local(retry_login(Rc::downgrade(self), key.clone()));
+        }
     }
 
     /// Whether discovery has not found a master. The placeholder address holds the reason.
@@ -165,5 +171,15 @@ impl ServerConnector {
     /// The key of Lockgate's own links in the default database.
     pub fn service_key(&self) -> LinkKey {
         self.normalize(LinkKey::service(self.endpoint.db))
+    }
+}
+
+/// A node that is not ready gets no clients, so nothing else would connect again.
+async fn retry_login(connector: Weak<ServerConnector>, key: LinkKey) {
+    loop {
+        tokio::time::sleep(LOGIN_RETRY_INTERVAL).await;
+        let Some(this) = connector.upgrade().filter(|this| this.server.rejection().is_some()) else { return };
+        let outcome = this.connect(HandshakeMode::Minimal, &key, this.silence_timeout()).await;
+        this.record_login_result(&key, outcome.as_ref().err());
     }
 }

@@ -12,14 +12,13 @@ use super::connector::ServerConnector;
 use super::error::DedicatedLinkError;
 use super::idle::{IdleLinks, reset_link};
 use super::reachability::Reachability;
-use crate::connect::{ConnectError, ConnectedLink, HandshakeMode, Identity, LinkKey};
+use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey};
 use crate::link::dedicated::{DedicatedLink, DedicatedPermit, LinkOwner};
 use crate::servers::breaker::BreakerState;
 
 /// Maximum concurrent connects for dedicated links, per worker, while the breaker is half-open.
 const HALF_OPEN_CONNECTS_MAX: usize = 8;
 
-/// What a dedicated link is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DedicatedUse {
     /// A session, while its connection has state. Counts towards `links.own_max`.
@@ -30,8 +29,7 @@ pub(crate) enum DedicatedUse {
     ClusterNode,
 }
 
-/// One worker's dedicated links to one server.
-pub(crate) struct DedicatedLinks {
+pub struct DedicatedLinks {
     connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
     owner: Weak<dyn LinkOwner>,
@@ -53,13 +51,17 @@ impl DedicatedLinks {
     }
 
     /// Like `try_take`, but waits for up to `links.hold` if the upstream is unavailable.
-    pub async fn take(&self, key: &LinkKey, usage: DedicatedUse) -> Result<DedicatedLink, DedicatedLinkError> {
+    pub(crate) async fn take(&self, key: &LinkKey, usage: DedicatedUse) -> Result<DedicatedLink, DedicatedLinkError> {
         let is_unavailable = |error: &_| matches!(error, DedicatedLinkError::Unavailable(_));
         self.reachability.retry_while_unavailable(is_unavailable, || self.try_take(key, usage)).await
     }
 
     /// Takes an idle link or opens a new one. Fails immediately if the upstream is unavailable.
-    pub async fn try_take(&self, key: &LinkKey, usage: DedicatedUse) -> Result<DedicatedLink, DedicatedLinkError> {
+    pub(crate) async fn try_take(
+        &self,
+        key: &LinkKey,
+        usage: DedicatedUse,
+    ) -> Result<DedicatedLink, DedicatedLinkError> {
         let max = self.connector.settings.dedicated_max;
         let take_permit = || DedicatedPermit::take(&self.in_use, max).ok_or(DedicatedLinkError::Exhausted(max));
         let permit = (usage == DedicatedUse::Session).then(take_permit).transpose()?;
@@ -84,7 +86,7 @@ impl DedicatedLinks {
     }
 
     /// Records only failures: an open socket does not prove that the upstream responds.
-    async fn connect_relay(&self, key: &LinkKey) -> Result<ConnectedLink, ConnectError> {
+    async fn connect_relay(&self, key: &LinkKey) -> ConnectResult {
         let outcome = self.connector.connect(HandshakeMode::Minimal, key, self.connector.silence_timeout()).await;
         if let Err(error @ ConnectError::Unreachable(_)) = &outcome {
             self.reachability.record_outcome(Some(error));
@@ -100,14 +102,16 @@ impl DedicatedLinks {
             && self.connector.cluster.is_none()
     }
 
-    pub(super) fn put_back(&self, mut link: DedicatedLink) {
+    /// Adds a link to the idle ones. It must match its key and have no pending replies.
+    pub fn put_back(&self, mut link: DedicatedLink) {
         if self.is_reusable(&link) {
             link.mark_idle();
             self.idle.borrow_mut().put(link);
         }
     }
 
-    pub(super) fn reset_and_put_back(self: &Rc<Self>, mut link: DedicatedLink) {
+    /// Like `put_back` for a link in any state, which is first reset in the background.
+    pub fn reset_and_put_back(self: &Rc<Self>, mut link: DedicatedLink) {
         if !self.is_reusable(&link) {
             return;
         }
@@ -121,7 +125,6 @@ impl DedicatedLinks {
         });
     }
 
-    /// Closes the idle links whose key matches.
     pub(super) fn close_where(&self, matches: impl Fn(&LinkKey) -> bool) {
         self.idle.borrow_mut().close_where(matches);
     }

@@ -3,12 +3,23 @@
 use std::rc::Rc;
 
 use crate::connect::ConnectError;
+use crate::link::Link;
+use crate::link::reply_slot::CallError;
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 
 /// The upstream is unavailable. Holds the reason.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}", unavailable::error_with_outcome(.0, CommandOutcome::Reconnecting))]
 pub struct Unavailable(pub Rc<str>);
+
+/// A usable shared link, which may still be connecting.
+pub type PickedLink = Result<Rc<Link>, Unavailable>;
+
+impl From<Unavailable> for CallError {
+    fn from(Unavailable(why): Unavailable) -> CallError {
+        CallError::Unavailable(why.to_string())
+    }
+}
 
 fn exhausted_message(max: &usize) -> String {
     unavailable::error_line(format_args!(
@@ -17,7 +28,6 @@ fn exhausted_message(max: &usize) -> String {
     ))
 }
 
-/// Why a session cannot get a dedicated link.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DedicatedLinkError {
     /// All `links.own_max` links are in use.
@@ -39,7 +49,6 @@ impl From<ConnectError> for DedicatedLinkError {
     }
 }
 
-/// Why a session cannot get a shared link.
 #[derive(Clone, Debug)]
 pub enum NoLinkError {
     /// The upstream stayed unavailable for the whole hold timeout.

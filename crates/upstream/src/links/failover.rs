@@ -23,7 +23,7 @@ const GRACE: Duration = Duration::from_millis(500);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Closes one worker's links to a server that was demoted or replaced.
-pub(crate) struct Failover {
+pub struct Failover {
     connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
     shared: Rc<SharedLinks>,
@@ -31,7 +31,8 @@ pub(crate) struct Failover {
     pub dedicated: Rc<DedicatedLinks>,
     /// The server's replacement count when this worker last checked it.
     replacements_seen: Cell<u64>,
-    replacement_checked_at: Cell<Option<Instant>>,
+    /// When a connection last checked for a replacement.
+    checked_at: Cell<Option<Instant>>,
     /// A dedicated link has received a `READONLY` error.
     was_read_only: Cell<bool>,
 }
@@ -41,26 +42,17 @@ impl Failover {
         connector: Rc<ServerConnector>,
         reachability: Rc<Reachability>,
         shared: Rc<SharedLinks>,
-        dedicated_in_use: Arc<AtomicUsize>,
+        in_use: Arc<AtomicUsize>,
     ) -> Rc<Failover> {
-        let (replacements_seen, replacement_checked_at, was_read_only) = Default::default();
+        let (replacements_seen, checked_at, was_read_only) = Default::default();
         Rc::new_cyclic(|owner: &Weak<Failover>| {
-            let dedicated =
-                DedicatedLinks::new(connector.clone(), reachability.clone(), owner.clone(), dedicated_in_use);
-            Failover {
-                connector,
-                reachability,
-                shared,
-                dedicated,
-                replacements_seen,
-                replacement_checked_at,
-                was_read_only,
-            }
+            let dedicated = DedicatedLinks::new(connector.clone(), reachability.clone(), owner.clone(), in_use);
+            Failover { connector, reachability, shared, dedicated, replacements_seen, checked_at, was_read_only }
         })
     }
 
-    /// Pending replies get a grace period. Then all connections are closed, because the server may never notice its demotion.
-    pub(super) fn mark_former_master(&self) {
+    /// Stops using this server. Pending replies get a grace period, then all connections are closed: it may never notice its demotion.
+    pub fn mark_former_master(&self) {
         self.connector.set_former(true);
         self.dedicated.close_where(|_| true);
         let (connector, shared) = (self.connector.clone(), self.shared.clone());
@@ -75,7 +67,8 @@ impl Failover {
         });
     }
 
-    pub(super) fn mark_current_master(&self) {
+    /// Starts using this server as the master, possibly for a second time.
+    pub fn mark_current_master(&self) {
         self.connector.set_former(false);
         self.shared.forget_pools();
         // A former master is not probed, and nothing else connects to a server that is marked down.
@@ -84,10 +77,10 @@ impl Failover {
 
     /// Tells all workers to close their links if a new connection reaches another server than the one with `run_id`.
     pub(super) fn check_replaced(&self, run_id: Rc<[u8]>) {
-        if self.replacement_checked_at.get().is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
+        if self.checked_at.get().is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
             return;
         }
-        self.replacement_checked_at.set(Some(Instant::now()));
+        self.checked_at.set(Some(Instant::now()));
         let (connector, reachability) = (self.connector.clone(), self.reachability.clone());
         tokio::task::spawn_local(async move {
             let key = LinkKey { resp: Resp::V3, ..connector.service_key() };

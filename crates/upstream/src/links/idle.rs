@@ -1,7 +1,6 @@
 //! The pool of idle dedicated links, and the reset that a link needs before another session may use it. The reset runs in a background task
 //! and checks every reply. A link that cannot be reset is closed.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -19,27 +18,26 @@ const IDLE_MAX: usize = 16;
 /// Idle dedicated links, oldest first. They do not count towards `links.own_max`.
 #[derive(Default)]
 pub(crate) struct IdleLinks {
-    links: VecDeque<(DedicatedLink, Instant)>,
+    links: Vec<(DedicatedLink, Instant)>,
 }
 
 impl IdleLinks {
     /// Stores a link that matches its key and has no pending replies. Evicts the oldest link if the pool is full.
     pub(crate) fn put(&mut self, link: DedicatedLink) {
-        let same_key_count = self.links.iter().filter(|(other, _)| other.key() == link.key()).count();
-        if same_key_count >= IDLE_PER_KEY_MAX {
+        if self.links.iter().filter(|(other, _)| other.key() == link.key()).count() >= IDLE_PER_KEY_MAX {
             return;
         }
         if self.links.len() >= IDLE_MAX {
-            self.links.pop_front();
+            self.links.remove(0);
         }
-        self.links.push_back((link, Instant::now()));
+        self.links.push((link, Instant::now()));
     }
 
     /// Takes the most recently used link for `key` that the upstream has not closed.
     pub(crate) fn take(&mut self, key: &LinkKey) -> Option<DedicatedLink> {
         loop {
             let at = self.links.iter().rposition(|(link, _)| link.key() == key)?;
-            let (mut link, _) = self.links.remove(at)?;
+            let (mut link, _) = self.links.remove(at);
             if link.check_reusable() {
                 return Some(link);
             }
@@ -48,23 +46,13 @@ impl IdleLinks {
 
     /// Drops the links that the upstream has closed, and returns their keys.
     pub(crate) fn drop_closed(&mut self) -> Vec<LinkKey> {
-        let mut closed = Vec::new();
-        self.links.retain_mut(|(link, _)| {
-            let is_open = link.check_reusable();
-            if !is_open {
-                closed.push(link.key().clone());
-            }
-            is_open
-        });
-        closed
+        self.links.extract_if(.., |(link, _)| !link.check_reusable()).map(|(link, _)| link.key().clone()).collect()
     }
 
-    /// Closes the links whose key matches.
     pub(crate) fn close_where(&mut self, matches: impl Fn(&LinkKey) -> bool) {
         self.links.retain(|(link, _)| !matches(link.key()));
     }
 
-    /// Closes the links that have been idle for `limit`.
     pub(crate) fn close_older_than(&mut self, limit: Duration) {
         self.links.retain(|(_, since)| since.elapsed() < limit);
     }

@@ -9,9 +9,9 @@ use tokio::net::UnixStream;
 
 use super::*;
 use crate::connect::ConnectedLink;
-use crate::dedicated::DedicatedPermit;
+use crate::link::dedicated::DedicatedPermit;
 use crate::links::failover::Failover;
-use crate::socket::Socket;
+use crate::transport::socket::Socket;
 
 const LIMIT: Duration = Duration::from_secs(1);
 

@@ -2,7 +2,6 @@
 //! responds on a new connection. A script can block the server for five seconds, after which it replies `-BUSY`; neither counts as a
 //! failure.
 
-use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 
@@ -10,15 +9,14 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::connector::ServerConnector;
-use super::error::Unavailable;
+use super::error::PickedLink;
 use super::reachability::Reachability;
 use crate::connect::kill::Suspect;
 use crate::connect::{ConnectError, HandshakeMode};
-use crate::link::reply_slot::{CallError, ReplySlot};
+use crate::link::reply_slot::{CallError, CallResult, ReplySlot};
 use crate::link::{Link, Sink};
 use crate::wire::{is_busy, is_max_clients_error};
 
-/// The result of probing the server with a new connection.
 #[derive(Clone, Debug)]
 enum ProbeResult {
     /// The server is alive, but is running a script or is at its client limit. Requests already sent will be answered.
@@ -27,6 +25,36 @@ enum ProbeResult {
     Responsive,
     /// The server did not respond in time.
     Unreachable(Rc<str>),
+}
+
+/// Sends one command on `link` before returning. The future resolves to the complete reply. It keeps `owner` alive, and with it the
+/// detection of stuck links, which reports a delay.
+pub(crate) fn call_on(
+    owner: Rc<dyn AsRef<Liveness>>,
+    link: PickedLink,
+    request: &[u8],
+) -> impl Future<Output = CallResult> + use<> {
+    let slot = Rc::new(ReplySlot::default());
+    let sent = link.map(|link| {
+        link.send_fail_fast(request, &(slot.clone() as Rc<dyn Sink>));
+        (link.read_count(), link)
+    });
+    async move {
+        let (read_count, link) = sent?;
+        // Most replies arrive quickly, so start no timer until the link reports a delay.
+        let fast_path = std::future::poll_fn(|cx| match slot.poll(cx) {
+            Poll::Pending if !slot.is_delayed.get() => Poll::Pending,
+            reply => Poll::Ready(reply),
+        });
+        if let Poll::Ready(outcome) = fast_path.await {
+            return outcome;
+        }
+        tokio::select! {
+            biased;
+            outcome = std::future::poll_fn(|cx| slot.poll(cx)) => outcome,
+            why = (*owner).as_ref().wait_until_dead(&link, read_count) => Err(CallError::Lost(why)),
+        }
+    }
 }
 
 /// Detects the loss of requests that were sent to one server.
@@ -40,41 +68,6 @@ pub(crate) struct Liveness {
 impl Liveness {
     pub(super) fn new(connector: Rc<ServerConnector>, reachability: Rc<Reachability>) -> Rc<Liveness> {
         Rc::new(Liveness { connector, reachability, last_probe: Mutex::default() })
-    }
-
-    /// Sends one command on `link` before returning. The future resolves to the complete reply.
-    pub(crate) fn call(
-        self: Rc<Self>,
-        link: Result<Rc<Link>, Unavailable>,
-        request: &[u8],
-    ) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<> {
-        let slot = Rc::new(ReplySlot::default());
-        let mut sent = None;
-        match link {
-            Ok(link) => {
-                link.send_fail_fast(request, &(slot.clone() as Rc<dyn Sink>));
-                let read_count = link.read_count();
-                sent = Some((link, read_count));
-            }
-            Err(unavailable) => slot.complete(Err(CallError::Unavailable(unavailable.0.to_string()))),
-        }
-        async move {
-            // Most replies arrive quickly, so start no timer until the link reports a delay.
-            let fast_path = std::future::poll_fn(|cx| match slot.poll(cx) {
-                Poll::Pending if !slot.is_delayed.get() => Poll::Pending,
-                reply => Poll::Ready(reply),
-            });
-            if let Poll::Ready(outcome) = fast_path.await {
-                return outcome;
-            }
-            let mut reply = pin!(std::future::poll_fn(|cx| slot.poll(cx)));
-            let Some((link, read_count)) = sent else { return reply.await };
-            tokio::select! {
-                biased;
-                outcome = &mut reply => outcome,
-                why = self.wait_until_dead(&link, read_count) => Err(CallError::Lost(why)),
-            }
-        }
     }
 
     /// Resolves with the reason once a request sent on `link` at `read_count` is not expected to get a reply. Either the server has been
@@ -128,12 +121,8 @@ impl Liveness {
         {
             return result.clone();
         }
-        let key = self.connector.service_key();
-        let result = match self
-            .reachability
-            .connect_within(HandshakeMode::Full, &key, self.connector.settings.connect_timeout)
-            .await
-        {
+        let (key, limit) = (self.connector.service_key(), self.connector.settings.connect_timeout);
+        let result = match self.reachability.connect_within(HandshakeMode::Full, &key, limit).await {
             Ok(connected) if connected.is_busy => ProbeResult::Busy,
             Err(ConnectError::Refused(line)) if is_busy(&line) || is_max_clients_error(&line) => ProbeResult::Busy,
             Ok(_) | Err(ConnectError::Refused(_)) => ProbeResult::Responsive,

@@ -59,8 +59,8 @@ impl LostLinks {
         // Client IDs are per server, and start over with each server run.
         let is_same_run = |handle: &KillHandle| run_id.as_ref() == Some(&handle.run_id);
         let silent = targets.iter().filter(|(handle, link)| link.is_some() && is_same_run(handle));
-        let paused =
-            find_blocked_ids(connected, silent.map(|(handle, _)| handle.upstream_id.to_string()).collect()).await?;
+        let silent_ids = silent.map(|(handle, _)| handle.upstream_id.to_string()).collect();
+        let paused = find_blocked_ids(connected, silent_ids).await?;
         let kills: Vec<Vec<u8>> = targets
             .iter()
             .filter(|(handle, _)| is_same_run(handle) || injected_bug("kill-client-id-of-other-run"))
@@ -108,13 +108,12 @@ async fn find_blocked_ids(connected: &mut ConnectedLink, ids: Vec<String>) -> Re
     if ids.is_empty() {
         return Ok(Vec::new());
     }
-    let argv: Vec<&[u8]> =
-        ["CLIENT", "LIST", "ID"].into_iter().chain(ids.iter().map(String::as_str)).map(str::as_bytes).collect();
-    let reply = connected.request_one(&encoded(&argv)).await?;
+    let argv = [&["CLIENT", "LIST", "ID"].map(String::from)[..], &ids].concat();
+    let reply = connected.request_one(&encoded(&argv.iter().map(String::as_bytes).collect::<Vec<_>>())).await?;
     let list = decode(&reply).ok().and_then(|list| list.as_bytes()).unwrap_or_default();
-    let is_blocked = |line: &&str| {
-        line.split(' ').any(|field| field.strip_prefix("flags=").is_some_and(|flags| flags.contains('b')))
+    let blocked_id = |line: &str| {
+        let field = |name| line.split(' ').find_map(|field| field.strip_prefix(name));
+        field("id=").filter(|_| field("flags=").is_some_and(|flags| flags.contains('b')))?.parse().ok()
     };
-    let id = |line: &str| line.split(' ').find_map(|field| field.strip_prefix("id=")?.parse().ok());
-    Ok(String::from_utf8_lossy(list).lines().filter(is_blocked).filter_map(id).collect())
+    Ok(String::from_utf8_lossy(list).lines().filter_map(blocked_id).collect())
 }

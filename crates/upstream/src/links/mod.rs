@@ -1,5 +1,4 @@
-//! One worker's links to one server, or to a cluster as a whole. [`Links`] connects the components in this folder, and is their interface
-//! to the higher layers.
+//! One worker's links to one server, or to a cluster as a whole. [`Links`] connects the components in this folder.
 
 pub mod auth_check;
 pub(crate) mod connector;
@@ -7,12 +6,11 @@ pub(crate) mod dedicated;
 mod error;
 mod failover;
 mod idle;
-mod liveness;
+pub(crate) mod liveness;
 mod lost;
 pub mod pools;
 mod reachability;
 pub(crate) mod replicas;
-mod service_login;
 pub(crate) mod settings;
 mod shared;
 pub mod upstream_info;
@@ -25,13 +23,13 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use self::auth_check::{AnonymousAccess, AuthCheck};
+use self::auth_check::AuthCheck;
 pub use self::connector::FORMER_MASTER_REASON;
 use self::connector::{ClusterTransport, ServerConnector};
 use self::dedicated::{DedicatedLinks, DedicatedUse};
-pub use self::error::{DedicatedLinkError, NoLinkError, Unavailable};
+pub use self::error::{DedicatedLinkError, NoLinkError, PickedLink, Unavailable};
 use self::failover::Failover;
-use self::liveness::Liveness;
+use self::liveness::{Liveness, call_on};
 use self::pools::{Lane, Pool};
 use self::reachability::{RETRY_INTERVAL_MAX, Reachability};
 use self::replicas::ReplicaWaits;
@@ -39,10 +37,10 @@ pub use self::settings::LinkSettings;
 pub use self::shared::LinkPick;
 use self::shared::SharedLinks;
 use self::upstream_info::UpstreamInfo;
-use crate::connect::{ConnectError, ConnectedLink, HandshakeMode, Identity, LinkKey};
+use crate::connect::{ConnectResult, HandshakeMode, Identity, LinkKey};
+use crate::link::RetryPolicy;
 use crate::link::dedicated::{DedicatedLink, LinkOwner};
-use crate::link::reply_slot::CallError;
-use crate::link::{Link, RetryPolicy};
+use crate::link::reply_slot::CallResult;
 use crate::servers::Server;
 use crate::wire::encoded;
 use lockgate_config::url::{Address, Endpoint};
@@ -52,7 +50,6 @@ use lockgate_telemetry::rate_limit::LogRateLimiter;
 
 /// Reply timeout for a cluster node on the watch link, which also carries the other nodes' notifications.
 const WATCH_NODE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often idle and stalled links are checked.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 /// The nodes behind links to a whole cluster.
@@ -62,14 +59,15 @@ pub trait ClusterNodes: ClusterTransport {
     /// Resolves once the slot map has at least one master.
     fn wait_until_known(&self) -> LocalBoxFuture<'_, ()>;
     fn masters(&self) -> Vec<Rc<Links>>;
-    /// The master of `key`, or the one for commands without keys.
-    fn master_for(&self, key: Option<&[u8]>) -> Option<Rc<Links>>;
+    /// The master for commands without keys.
+    fn default_master(&self) -> Option<Rc<Links>>;
+    /// The master of `key` in the map that was last applied.
+    fn known_master_for(&self, key: &[u8]) -> Option<Rc<Links>>;
     fn set_upstream_info(&self, upstream_info: Rc<UpstreamInfo>);
     /// Records a master's reply to `INFO replication`, and returns its text with the cluster-wide replication ID.
     fn record_replication_info(&self, master: &Address, reply: &[u8]) -> Vec<u8>;
 }
 
-/// What a set of links connects to.
 pub enum LinkTarget {
     /// A standalone server, or one master of a quorum.
     Server,
@@ -82,15 +80,21 @@ pub enum LinkTarget {
 /// All links of one worker to one server, or to a cluster as a whole.
 pub struct Links {
     target: LinkTarget,
-    pub(crate) connector: Rc<ServerConnector>,
-    pub(crate) reachability: Rc<Reachability>,
+    pub connector: Rc<ServerConnector>,
+    pub reachability: Rc<Reachability>,
     pub(crate) liveness: Rc<Liveness>,
-    pub(crate) shared: Rc<SharedLinks>,
-    pub(crate) dedicated: Rc<DedicatedLinks>,
+    pub shared: Rc<SharedLinks>,
+    pub dedicated: Rc<DedicatedLinks>,
     pub(crate) replica_waits: Rc<ReplicaWaits>,
-    auth_check: Rc<AuthCheck>,
-    failover: Rc<Failover>,
-    upstream_info: RefCell<Rc<UpstreamInfo>>,
+    pub(crate) auth_check: Rc<AuthCheck>,
+    pub failover: Rc<Failover>,
+    info: RefCell<Rc<UpstreamInfo>>,
+}
+
+impl AsRef<Liveness> for Links {
+    fn as_ref(&self) -> &Liveness {
+        &self.liveness
+    }
 }
 
 impl Links {
@@ -111,9 +115,8 @@ impl Links {
             let shared = SharedLinks::new(connector.clone(), reachability.clone(), auth_check.clone(), read_buffer);
             let failover = Failover::new(connector.clone(), reachability.clone(), shared.clone(), dedicated_in_use);
             let dedicated = failover.dedicated.clone();
-            let LinkSettings { max_replicas_seen, passes_lock_commands, .. } = &connector.settings;
-            let replica_waits = ReplicaWaits::new(shared.clone(), liveness.clone(), max_replicas_seen.clone(), is_node);
-            let upstream_info = RefCell::new(UpstreamInfo::builtin().adapted(*passes_lock_commands));
+            let replica_waits = ReplicaWaits::new(shared.clone(), liveness.clone(), is_node);
+            let info = RefCell::new(UpstreamInfo::builtin().adapted(connector.settings.passes_lock_commands));
             Links {
                 target,
                 connector,
@@ -124,7 +127,7 @@ impl Links {
                 replica_waits,
                 auth_check,
                 failover,
-                upstream_info,
+                info,
             }
         });
         if !links.connector.is_address_unknown() && !is_node {
@@ -169,7 +172,7 @@ impl Links {
         }));
     }
 
-    async fn fetch_upstream_info(&self) {
+    async fn fetch_upstream_info(self: &Rc<Self>) {
         if let Some(cluster) = self.cluster() {
             cluster.wait_until_known().await;
         }
@@ -177,11 +180,11 @@ impl Links {
         loop {
             match UpstreamInfo::fetch(call, self.connector.callbacks.on_upstream_info.as_deref()).await {
                 Ok(Some(upstream_info)) => {
-                    self.upstream_info.replace(upstream_info.adapted(self.settings().passes_lock_commands));
-                    return self
-                        .cluster()
-                        .into_iter()
-                        .for_each(|cluster| cluster.set_upstream_info(self.upstream_info()));
+                    self.info.replace(upstream_info.adapted(self.settings().passes_lock_commands));
+                    if let Some(cluster) = self.cluster() {
+                        cluster.set_upstream_info(self.upstream_info());
+                    }
+                    return;
                 }
                 // The upstream is busy with a script or rejects new connections.
                 Ok(None) => {}
@@ -202,18 +205,14 @@ impl Links {
         }
     }
 
-    /// The cluster, if these links target a whole cluster.
     #[inline]
     pub fn cluster(&self) -> Option<&Rc<dyn ClusterNodes>> {
-        match &self.target {
-            LinkTarget::Cluster(cluster) => Some(cluster),
-            LinkTarget::Server | LinkTarget::ClusterNode => None,
-        }
+        if let LinkTarget::Cluster(cluster) = &self.target { Some(cluster) } else { None }
     }
 
     #[inline]
     pub fn upstream_info(&self) -> Rc<UpstreamInfo> {
-        self.upstream_info.borrow().clone()
+        self.info.borrow().clone()
     }
 
     /// The upstream's address and Lockgate's credentials for it.
@@ -231,29 +230,12 @@ impl Links {
         &self.connector.settings
     }
 
-    /// The server's state that all threads share.
     pub fn server(&self) -> &Arc<Server> {
         &self.connector.server
     }
 
-    /// How long a reply may take before the upstream is probed.
-    pub fn adaptive_reply_timeout(&self) -> Duration {
-        self.connector.adaptive_reply_timeout()
-    }
-
     pub fn is_available(&self) -> bool {
         self.reachability.require_available().is_ok()
-    }
-
-    /// A timer that expires after `links.hold`.
-    pub fn hold_timer(&self) -> impl Future<Output = ()> + 'static {
-        tokio::time::sleep(self.settings().hold_timeout)
-    }
-
-    /// Returns `true` once a retry is worthwhile, because the server has recovered or the master has changed; `false` if `hold` expires
-    /// first. Always suspends before it returns `true`, so a retry loop around it cannot block the worker.
-    pub async fn wait_for_recovery(&self, hold: impl Future<Output = ()>) -> bool {
-        self.reachability.wait_for_recovery(hold).await
     }
 
     /// If the upstream is unavailable, returns the reason and whether `user` was last allowed to run `INFO`.
@@ -263,17 +245,6 @@ impl Links {
         let is_as_service = *user == Identity::Anonymous && !self.connector.has_credentials();
         let permissions = &self.server().info_permissions;
         Some((why, permissions.was_allowed(user) || (is_as_service && permissions.was_allowed(&Identity::Service))))
-    }
-
-    /// Whether the upstream required authentication at the last check.
-    #[inline]
-    pub fn auth_required(&self) -> bool {
-        self.reachability.auth_required()
-    }
-
-    /// Checks whether a client that connects now may run commands without authenticating.
-    pub async fn check_anonymous_access(self: Rc<Self>) -> AnonymousAccess {
-        self.auth_check.clone().anonymous_access().await
     }
 
     /// The pool for `key`. If the URL has no credentials, `Service` and `Anonymous` share a pool.
@@ -289,27 +260,10 @@ impl Links {
     /// The pool for `key`, if it has an open link. Opens no link.
     pub fn connected_pool(&self, key: &LinkKey) -> Option<Rc<Pool>> {
         let is_connected = match self.cluster() {
-            Some(cluster) => cluster.master_for(None)?.shared.has_open_link(key),
+            Some(cluster) => cluster.default_master()?.shared.has_open_link(key),
             None => self.shared.has_open_link(key),
         };
         is_connected.then(|| self.pool(key.clone()))
-    }
-
-    /// A usable link of the pool, which may still be connecting.
-    #[inline]
-    pub fn pick(&self, pool: &Rc<Pool>) -> Result<Rc<Link>, Unavailable> {
-        self.shared.pick(pool)
-    }
-
-    /// Like [`Links::pick`], but reports a connecting link separately.
-    #[inline]
-    pub fn pick_open(&self, pool: &Rc<Pool>) -> LinkPick {
-        self.shared.pick_open(pool)
-    }
-
-    /// Waits for an open link of `pool`, for up to `links.hold` if the upstream is unavailable.
-    pub async fn wait_for_link(self: Rc<Self>, pool: Rc<Pool>) -> Result<Rc<Link>, NoLinkError> {
-        self.shared.clone().wait_for_link(pool).await
     }
 
     /// Opens Lockgate's own shared links before they are needed, and returns how many. Without authentication, clients use the same links.
@@ -320,49 +274,22 @@ impl Links {
         }
     }
 
-    /// Sends one command on a shared link of `pool` and returns its reply. An unsent command is retried for up to `links.hold`.
-    pub async fn call(self: Rc<Self>, pool: Rc<Pool>, request: Vec<u8>) -> Result<Vec<u8>, CallError> {
-        let is_unsent = |error: &_| matches!(error, CallError::Unavailable(_));
-        self.reachability
-            .retry_while_unavailable(is_unsent, || self.liveness.clone().call(self.pick(&pool), &request))
-            .await
-    }
-
     /// Sends one command as Lockgate's own user, without retries.
-    pub(crate) fn call_as_service(
-        &self,
-        db: Db,
-        request: &[u8],
-    ) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<> {
-        self.liveness.clone().call(self.pick(&self.service_pool(db)), request)
+    pub(crate) fn call_as_service(self: &Rc<Self>, db: Db, request: &[u8]) -> impl Future<Output = CallResult> + use<> {
+        call_on(self.clone(), self.shared.pick(&self.service_pool(db)), request)
     }
 
-    /// Connects a RESP3 link for [`crate::watch::WatchLink`], under Lockgate's own identity.
-    pub async fn connect_watch_link(&self) -> Result<ConnectedLink, ConnectError> {
+    /// Connects a RESP3 link for [`crate::link::watch::WatchLink`], under Lockgate's own identity.
+    pub async fn connect_watch_link(&self) -> ConnectResult {
         let key = LinkKey { resp: Resp::V3, ..self.connector.service_key() };
-        match self.cluster() {
-            // One silent node must not block notifications from the others.
-            Some(cluster) => {
-                cluster.clone().connect(HandshakeMode::Full, &key, RetryPolicy::Deadline(WATCH_NODE_TIMEOUT)).await
-            }
-            None => self.reachability.connect(&key).await,
-        }
+        let Some(cluster) = self.cluster() else { return self.reachability.connect(&key).await };
+        // One silent node must not block notifications from the others.
+        cluster.clone().connect(HandshakeMode::Full, &key, RetryPolicy::Deadline(WATCH_NODE_TIMEOUT)).await
     }
 
     /// Takes or opens a dedicated link. Fails immediately if the upstream is unavailable.
     pub async fn try_take_dedicated(&self, key: &LinkKey) -> Result<DedicatedLink, DedicatedLinkError> {
         self.dedicated.try_take(key, DedicatedUse::Session).await
-    }
-
-    /// Returns a dedicated link to the idle pool. It must match its key and have no pending replies.
-    pub fn return_dedicated(&self, link: DedicatedLink) {
-        self.dedicated.put_back(link);
-    }
-
-    /// Resets a dedicated link in the background, and then returns it to the idle pool. It may be in any state, but must have no pending
-    /// replies.
-    pub fn reset_and_return(&self, link: DedicatedLink) {
-        self.dedicated.reset_and_put_back(link);
     }
 
     /// Stops using the links of deleted `users`. The upstream closes them too, but only after it has replied to `ACL DELUSER`.
@@ -377,21 +304,6 @@ impl Links {
     #[inline]
     pub fn is_former(&self) -> bool {
         self.connector.is_former()
-    }
-
-    /// Resolves when another server becomes the master.
-    pub async fn demoted(&self) {
-        self.connector.demoted().await;
-    }
-
-    /// Stops using this server after a failover.
-    pub fn mark_former_master(&self) {
-        self.failover.mark_former_master();
-    }
-
-    /// Starts using this server as the master, possibly for a second time.
-    pub fn mark_current_master(&self) {
-        self.failover.mark_current_master();
     }
 
     /// Handles the server with `run_id` reporting the replica role. Without discovery, the address may now lead to another server.

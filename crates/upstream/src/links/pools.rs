@@ -59,7 +59,6 @@ impl Pool {
         self.lane
     }
 
-    /// Whether at least one link is open.
     pub fn is_open(&self) -> bool {
         self.links.borrow().iter().any(|link| link.is_open())
     }
@@ -80,7 +79,7 @@ impl Pool {
     pub(super) fn close_idle(self: &Rc<Self>, limit: Duration) -> bool {
         self.streams.take();
         self.links.borrow_mut().retain(|link| {
-            let is_idle = link.pending_replies() == 0 && link.last_used().elapsed() > limit;
+            let is_idle = link.pending_replies() == 0 && link.last_used().is_some_and(|at| at.elapsed() > limit);
             if is_idle {
                 link.retire();
             }
@@ -95,17 +94,15 @@ impl Pool {
     pub(super) fn least_busy(&self, accepts: impl Fn(&Link) -> bool) -> Option<(Rc<Link>, bool)> {
         let mut links = self.links.borrow_mut();
         links.retain(|link| link.is_usable());
-        let mut least_busy: Option<&Rc<Link>> = None;
-        for link in links.iter().filter(|link| accepts(link)) {
-            if link.pending_replies() < BUSY_REPLIES && link.backlog() < BUSY_BACKLOG_BYTES && !link.is_stuck() {
-                return Some((link.clone(), true));
-            }
-            let load = |link: &Link| (link.is_stuck(), link.backlog(), link.pending_replies());
-            if least_busy.is_none_or(|least_busy| load(link) < load(least_busy)) {
-                least_busy = Some(link);
-            }
+        let accepted = || links.iter().filter(|link| accepts(link));
+        let is_free = |link: &&Rc<Link>| {
+            link.pending_replies() < BUSY_REPLIES && link.backlog() < BUSY_BACKLOG_BYTES && !link.is_stuck()
+        };
+        let load = |link: &&Rc<Link>| (link.is_stuck(), link.backlog(), link.pending_replies());
+        match accepted().find(is_free) {
+            Some(link) => Some((link.clone(), true)),
+            None => Some((accepted().min_by_key(load)?.clone(), false)),
         }
-        least_busy.map(|link| (link.clone(), false))
     }
 
     pub(super) fn has_room(&self, shared: usize) -> bool {

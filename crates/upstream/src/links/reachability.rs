@@ -6,19 +6,18 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
 use super::connector::{FORMER_MASTER_REASON, ServerConnector};
 use super::error::Unavailable;
 use super::lost::LostLinks;
-use super::service_login::record_login_result;
+use super::settings::LinkSettings;
 use crate::connect::kill::KillQueue;
-use crate::connect::{ConnectError, ConnectedLink, HandshakeMode, Identity, LinkKey};
+use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, Identity, LinkKey};
 use crate::servers::breaker::BreakerState;
 use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
-/// Longest interval between reconnect attempts.
 pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Longest interval between attempts to connect to a former master in order to kill lost links.
 const FORMER_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -29,11 +28,11 @@ const RECONNECTS_PER_HOLD: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// One worker's view of whether a server responds, based on the outcomes of its connection attempts.
-pub(crate) struct Reachability {
+pub struct Reachability {
     connector: Rc<ServerConnector>,
     lost: LostLinks,
-    down_reason: RefCell<Option<Rc<str>>>,
-    connects_when_marked_down: Cell<u64>,
+    /// Why the server is down, and its connect count when it was marked so.
+    down: RefCell<Option<(Rc<str>, u64)>>,
     is_reconnecting: Cell<bool>,
     /// The last connection without credentials had to authenticate.
     auth_required: Cell<bool>,
@@ -43,18 +42,8 @@ pub(crate) struct Reachability {
 
 impl Reachability {
     pub(super) fn new(connector: Rc<ServerConnector>, on_recovered: Box<dyn Fn()>) -> Rc<Reachability> {
-        let (lost, down_reason, connects_when_marked_down, is_reconnecting, auth_required, recovered) =
-            Default::default();
-        let this = Rc::new(Reachability {
-            connector,
-            lost,
-            down_reason,
-            connects_when_marked_down,
-            is_reconnecting,
-            auth_required,
-            recovered,
-            on_recovered,
-        });
+        let (lost, down, is_reconnecting, auth_required, recovered) = Default::default();
+        let this = Rc::new(Self { connector, lost, down, is_reconnecting, auth_required, recovered, on_recovered });
         let (weak, queue) = (Rc::downgrade(&this), this.lost.queue.clone());
         tokio::task::spawn_local(restart_on_panic("killing lost links", async move || {
             connect_to_kill_lost_links(&weak, &queue).await
@@ -63,7 +52,7 @@ impl Reachability {
     }
 
     /// Connects with the full handshake, and records the outcome.
-    pub async fn connect(self: &Rc<Self>, key: &LinkKey) -> Result<ConnectedLink, ConnectError> {
+    pub async fn connect(self: &Rc<Self>, key: &LinkKey) -> ConnectResult {
         self.connect_within(HandshakeMode::Full, key, self.connector.silence_timeout()).await
     }
 
@@ -73,9 +62,9 @@ impl Reachability {
         mode: HandshakeMode<'_>,
         key: &LinkKey,
         limit: Duration,
-    ) -> Result<ConnectedLink, ConnectError> {
+    ) -> ConnectResult {
         let mut outcome = self.connector.connect(mode, key, limit).await;
-        record_login_result(&self.connector, key, outcome.as_ref().err());
+        self.connector.record_login_result(key, outcome.as_ref().err());
         if let Ok(connected) = &mut outcome {
             if matches!(key.identity, Identity::Anonymous | Identity::Unauthenticated) {
                 self.auth_required.set(connected.needs_auth);
@@ -102,12 +91,10 @@ impl Reachability {
         }
         let is_service = key.identity == Identity::Service || key.identity == self.connector.service_key().identity;
         let has_service = self.connector.has_credentials() || !self.auth_required.get();
-        let (service, limit) =
-            ((has_service && !is_service).then_some(&*self.connector), self.connector.silence_timeout());
+        let service = (has_service && !is_service).then_some(&*self.connector);
+        let limit = self.connector.silence_timeout();
         let outcome = tokio::time::timeout(limit, Box::pin(self.lost.kill_all(connected, service))).await;
-        outcome.unwrap_or_else(|_| {
-            Err(ConnectError::Unreachable(format!("no answer to CLIENT KILL within {limit:?}").into()))
-        })
+        outcome.map_err(|_| ConnectError::Unreachable(format!("no answer to CLIENT KILL within {limit:?}").into()))?
     }
 
     /// Tests on a new connection whether the server requires authentication.
@@ -118,8 +105,9 @@ impl Reachability {
         outcome.map(|connected| self.auth_required.set(connected.needs_auth))
     }
 
+    /// Whether the upstream required authentication at the last check.
     #[inline]
-    pub(super) fn auth_required(&self) -> bool {
+    pub fn auth_required(&self) -> bool {
         self.auth_required.get()
     }
 
@@ -146,9 +134,9 @@ impl Reachability {
         if self.connector.is_former() {
             return Some(FORMER_MASTER_REASON.into());
         }
-        let down = self.down_reason.borrow().clone();
+        let down = self.down.borrow().clone();
         match down {
-            Some(_) if self.connector.server.connect_count() != self.connects_when_marked_down.get() => {
+            Some((_, connects)) if self.connector.server.connect_count() != connects => {
                 self.mark_up();
                 None
             }
@@ -158,12 +146,12 @@ impl Reachability {
                 self.mark_down(&why);
                 Some(why)
             }
-            down => down,
+            down => down.map(|(why, _)| why),
         }
     }
 
     fn mark_up(&self) {
-        if self.down_reason.take().is_some() {
+        if self.down.take().is_some() {
             if self.connector.server.mark_up_for_log() {
                 tracing::info!(upstream = %self.connector.endpoint.address, "the upstream is back");
             }
@@ -174,8 +162,7 @@ impl Reachability {
 
     fn mark_down(self: &Rc<Self>, why: &Rc<str>) {
         self.connector.report_master_suspect();
-        self.connects_when_marked_down.set(self.connector.server.connect_count());
-        let was_up = self.down_reason.replace(Some(why.clone())).is_none();
+        let was_up = self.down.replace(Some((why.clone(), self.connector.server.connect_count()))).is_none();
         if was_up
             && !self.connector.is_address_unknown()
             && let Some(times) = self.connector.server.mark_down_for_log()
@@ -188,12 +175,10 @@ impl Reachability {
     /// Reconnects with backoff until this worker or another one reaches the upstream.
     async fn reconnect_loop(self: &Rc<Self>) {
         let down_since = Instant::now();
-        let mut pause = self
-            .connector
-            .server
-            .initial_backoff(self.connector.settings.retry_base, self.max_reconnect_backoff(Duration::ZERO));
+        let ServerConnector { server, settings, .. } = &*self.connector;
+        let mut pause = server.initial_backoff(settings.retry_base, self.max_reconnect_backoff(Duration::ZERO));
         loop {
-            let reached = self.connector.server.next_connect();
+            let reached = server.next_connect();
             if self.connector.is_former() || self.unavailable_reason().is_none() {
                 break;
             }
@@ -205,7 +190,7 @@ impl Reachability {
             }
             #[cfg(feature = "testing")]
             lockgate_telemetry::panic_guard::failpoint::hit("reconnecting to the upstream");
-            if self.connector.server.try_claim_probe(pause) {
+            if server.try_claim_probe(pause) {
                 let _ = self.connect(&self.connector.service_key()).await;
             }
             pause = (pause * 2).min(self.max_reconnect_backoff(down_since.elapsed()));
@@ -215,13 +200,9 @@ impl Reachability {
 
     /// The longest reconnect backoff for an upstream that has been unavailable for `down_for`.
     fn max_reconnect_backoff(&self, down_for: Duration) -> Duration {
-        let hold = self.connector.settings.hold_timeout;
-        let longest = self.connector.settings.retry_max.min(RETRY_INTERVAL_MAX);
-        if down_for <= hold {
-            longest.min((hold / RECONNECTS_PER_HOLD).max(self.connector.settings.retry_base))
-        } else {
-            longest
-        }
+        let LinkSettings { hold_timeout: hold, retry_base, retry_max, .. } = self.connector.settings;
+        let longest = retry_max.min(RETRY_INTERVAL_MAX);
+        if down_for <= hold { longest.min((hold / RECONNECTS_PER_HOLD).max(retry_base)) } else { longest }
     }
 
     /// Fails if the upstream is believed to be unavailable.
@@ -230,7 +211,7 @@ impl Reachability {
     }
 
     pub(super) fn reconnect_if_down(self: &Rc<Self>) {
-        if self.down_reason.borrow().is_some() && !self.is_reconnecting.replace(true) {
+        if self.down.borrow().is_some() && !self.is_reconnecting.replace(true) {
             let this = self.clone();
             tokio::task::spawn_local(restart_on_panic("reconnecting to the upstream", async move || {
                 this.reconnect_loop().await
@@ -238,8 +219,14 @@ impl Reachability {
         }
     }
 
-    /// See [`super::Links::wait_for_recovery`].
-    pub(super) async fn wait_for_recovery(self: &Rc<Self>, hold: impl Future<Output = ()>) -> bool {
+    /// A timer that expires after `links.hold`.
+    pub fn hold_timer(&self) -> Sleep {
+        tokio::time::sleep(self.connector.settings.hold_timeout)
+    }
+
+    /// Returns `true` once a retry is worthwhile, because the server has recovered or the master has changed; `false` if `hold` expires
+    /// first. Always suspends before it returns `true`, so a retry loop around it cannot block the worker.
+    pub async fn wait_for_recovery(self: &Rc<Self>, hold: impl Future<Output = ()>) -> bool {
         let recovered = self.recovered.notified();
         let must_poll = self.connector.is_former() || self.unavailable_reason().is_none();
         tokio::select! {
@@ -252,18 +239,16 @@ impl Reachability {
     }
 
     /// Repeats `attempt` for up to `links.hold` while `is_unavailable` says that it could not reach the upstream. Stops after a failover.
-    pub(super) async fn retry_while_unavailable<T, E, F: Future<Output = Result<T, E>>>(
+    pub(crate) async fn retry_while_unavailable<T, E, F: Future<Output = Result<T, E>>>(
         self: &Rc<Self>,
         is_unavailable: fn(&E) -> bool,
         attempt: impl Fn() -> F,
     ) -> Result<T, E> {
-        let mut hold = pin!(tokio::time::sleep(self.connector.settings.hold_timeout));
+        let mut hold = pin!(self.hold_timer());
         loop {
             let outcome = attempt().await;
-            if !outcome.as_ref().is_err_and(is_unavailable)
-                || self.connector.is_former()
-                || !self.wait_for_recovery(hold.as_mut()).await
-            {
+            let can_retry = outcome.as_ref().is_err_and(is_unavailable) && !self.connector.is_former();
+            if !can_retry || !self.wait_for_recovery(hold.as_mut()).await {
                 return outcome;
             }
         }

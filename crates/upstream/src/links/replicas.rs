@@ -5,14 +5,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::liveness::Liveness;
+use super::liveness::{Liveness, call_on};
 use super::pools::Lane;
 use super::shared::SharedLinks;
 use crate::cluster::slot::Slot;
@@ -34,14 +33,12 @@ const FENCE_COUNTER_KEY: &str = "lockgate:fence";
 
 type ReplicaOutcome = Result<ReplicationStatus, CallError>;
 
-/// One call that waits for replicas.
 struct ReplicaWait {
     key: Vec<u8>,
     replicas: ReplicaRequirement,
     reply_tx: oneshot::Sender<ReplicaOutcome>,
 }
 
-/// The result of waiting for replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationStatus {
     /// The number of replicas that acknowledged all earlier writes.
@@ -56,25 +53,24 @@ pub struct ReplicationStatus {
 pub(crate) struct ReplicaWaits {
     shared: Rc<SharedLinks>,
     liveness: Rc<Liveness>,
-    max_replicas_seen: Arc<AtomicU64>,
     /// The server is a cluster node, which has one fence counter per slot.
     is_cluster_node: bool,
     by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
     counted_at: Cell<Option<Instant>>,
 }
 
+impl AsRef<Liveness> for ReplicaWaits {
+    fn as_ref(&self) -> &Liveness {
+        &self.liveness
+    }
+}
+
 impl ReplicaWaits {
-    pub(super) fn new(
-        shared: Rc<SharedLinks>,
-        liveness: Rc<Liveness>,
-        max_replicas_seen: Arc<AtomicU64>,
-        is_cluster_node: bool,
-    ) -> Rc<ReplicaWaits> {
+    pub(super) fn new(shared: Rc<SharedLinks>, liveness: Rc<Liveness>, is_cluster_node: bool) -> Rc<Self> {
         let (by_db, counted_at) = Default::default();
-        Rc::new(ReplicaWaits { shared, liveness, max_replicas_seen, is_cluster_node, by_db, counted_at })
+        Rc::new(ReplicaWaits { shared, liveness, is_cluster_node, by_db, counted_at })
     }
 
-    /// See [`crate::call::Caller::wait_for_replicas`].
     pub fn wait(
         self: &Rc<Self>,
         db: Db,
@@ -98,7 +94,7 @@ impl ReplicaWaits {
     }
 
     /// Serves one batch after another until no calls are waiting.
-    async fn serve_waits(&self, db: Db) {
+    async fn serve_waits(self: &Rc<Self>, db: Db) {
         loop {
             let batch = match self.by_db.borrow_mut().get_mut(&db) {
                 Some(wait) if !wait.is_empty() => std::mem::take(wait),
@@ -111,9 +107,9 @@ impl ReplicaWaits {
         }
     }
 
-    async fn wait_for_batch(&self, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaOutcome>, CallError> {
+    async fn wait_for_batch(self: &Rc<Self>, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaOutcome>, CallError> {
         let pool = self.shared.pool(LinkKey::service(db)).lane(Lane::Replicas);
-        let link = self.shared.pick(&pool).map_err(|unavailable| CallError::Unavailable(unavailable.0.to_string()))?;
+        let link = self.shared.pick(&pool)?;
         let counter = match batch.first().filter(|_| self.is_cluster_node) {
             Some(wait) => format!("{FENCE_COUNTER_KEY}:{{{}}}", Slot::for_key(&wait.key).tag()),
             None => FENCE_COUNTER_KEY.to_owned(),
@@ -122,38 +118,37 @@ impl ReplicaWaits {
             return Ok(outcomes);
         }
         // A client has overwritten the counter with another type. The key is reserved for Lockgate, so delete it.
-        self.liveness.clone().call(Ok(link.clone()), &encoded(&[b"DEL", counter.as_bytes()])).await?;
+        call_on(self.clone(), Ok(link.clone()), &encoded(&[b"DEL", counter.as_bytes()])).await?;
         let outcomes = self.wait_on_link(&link, batch, &counter).await?;
         outcomes.ok_or_else(|| CallError::Unavailable(format!("'{counter}' is not a string")))
     }
 
     /// Returns `None` if the key `counter` is not a string.
     async fn wait_on_link(
-        &self,
+        self: &Rc<Self>,
         link: &Rc<Link>,
         batch: &[ReplicaWait],
         counter: &str,
     ) -> Result<Option<Vec<ReplicaOutcome>>, CallError> {
-        let send = |args: &[&[u8]]| self.liveness.clone().call(Ok(link.clone()), &encoded(args));
+        let send = |args: &[&[u8]]| call_on(self.clone(), Ok(link.clone()), &encoded(args));
+        let max_seen = &self.shared.settings().max_replicas_seen;
         let replicas = batch.first().map(|wait| wait.replicas).unwrap_or_default();
         if replicas == ReplicaRequirement::Majority
             && self.counted_at.get().is_none_or(|at| at.elapsed() >= REPLICA_COUNT_INTERVAL)
         {
             let info = send(&[b"INFO", b"replication"]).await?;
-            self.max_replicas_seen.fetch_max(
-                info_field(&info, "connected_slaves").and_then(parse_number).unwrap_or(0),
-                Ordering::Relaxed,
-            );
+            let count = info_field(&info, "connected_slaves").and_then(parse_number).unwrap_or(0);
+            max_seen.fetch_max(count, Ordering::Relaxed);
             self.counted_at.set(Some(Instant::now()));
         }
-        let needed = replicas.required_acks(self.max_replicas_seen.load(Ordering::Relaxed));
+        let replicas_needed = replicas.required_acks(max_seen.load(Ordering::Relaxed));
         // APPEND, WAIT and the GETs are pipelined in one write.
         let written = if injected_bug("wait-without-write") {
             send(&[b"TOUCH", counter.as_bytes()])
         } else {
             send(&[b"APPEND", counter.as_bytes(), b""])
         };
-        let waited = send(&[b"WAIT", needed.to_string().as_bytes(), WAIT_TIMEOUT_MS.as_bytes()]);
+        let waited = send(&[b"WAIT", replicas_needed.to_string().as_bytes(), WAIT_TIMEOUT_MS.as_bytes()]);
         let values: Vec<_> = batch.iter().map(|wait| send(&[b"GET", &wait.key])).collect();
         let written = written.await?;
         if written.starts_with(b"-WRONGTYPE") {
@@ -163,11 +158,7 @@ impl ReplicaWaits {
         let replicas_acked = number(&waited.await?)?;
         let mut outcomes = Vec::with_capacity(batch.len());
         for value in values {
-            outcomes.push(value.await.map(|value| ReplicationStatus {
-                replicas_acked,
-                replicas_needed: needed,
-                value,
-            }));
+            outcomes.push(value.await.map(|value| ReplicationStatus { replicas_acked, replicas_needed, value }));
         }
         Ok(Some(outcomes))
     }

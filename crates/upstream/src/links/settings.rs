@@ -6,7 +6,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use super::upstream_info::RawUpstreamInfo;
-use crate::connect::{Connector, Credentials};
+use crate::connect::{ConnectOptions, ConnectResult, Connector, Credentials, HandshakeMode, LinkKey, open_connection};
+use lockgate_config::url::Endpoint;
 
 /// Link settings, mostly from the `[links]` section of the configuration.
 #[derive(Clone, Debug)]
@@ -62,6 +63,12 @@ impl LinkSettings {
             name: "lockgate".into(),
             connector: Connector::default(),
         }
+    }
+
+    /// Connects to a Sentinel or cluster node in order to query the topology.
+    pub(crate) async fn connect_for_discovery(&self, to: &Endpoint, key: &LinkKey, limit: Duration) -> ConnectResult {
+        let options = ConnectOptions::within(limit);
+        open_connection(to, key, HandshakeMode::Minimal, &self.connector, options, self.keepalive).await
     }
 }
 

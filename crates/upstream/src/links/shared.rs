@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use super::auth_check::AuthCheck;
 use super::connector::{ClusterTransport, ServerConnector};
-use super::error::{NoLinkError, Unavailable};
+use super::error::{NoLinkError, PickedLink, Unavailable};
 use super::pools::{Lane, Pool};
 use super::reachability::Reachability;
-use crate::connect::{ConnectError, ConnectedLink, HandshakeMode, LinkKey};
+use super::settings::LinkSettings;
+use crate::connect::{ConnectResult, HandshakeMode, LinkKey};
 use crate::link::stuck::StuckMonitor;
-use crate::link::{Link, LinkExit, PooledStream, PushListener, RetryPolicy};
+use crate::link::{Link, PooledStream, PushListener, RetryPolicy};
 use lockgate_core::domain::FastMap;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
@@ -24,7 +25,6 @@ const POOLS_MAX: usize = 1024;
 /// Maximum pools that reconnect immediately when the upstream recovers. The others reconnect on demand.
 const RECONNECTED_POOLS_MAX: usize = 32;
 
-/// The result of picking a link from a pool.
 pub enum LinkPick {
     /// The link accepts requests immediately.
     Open(Rc<Link>),
@@ -32,17 +32,16 @@ pub enum LinkPick {
     Unavailable(Unavailable),
 }
 
-/// The pools of shared links to one server.
-pub(crate) struct SharedLinks {
+pub struct SharedLinks {
     connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
     auth_check: Rc<AuthCheck>,
     read_buffer: Rc<RefCell<Box<[u8]>>>,
     pools: RefCell<FastMap<LinkKey, Rc<Pool>>>,
     stuck_monitor: Rc<StuckMonitor>,
-    /// A cluster node's master has been identified since the last new link, which could lead to a restarted server.
-    is_master_identified: Cell<bool>,
-    has_connected: Cell<bool>,
+    /// Whether a cluster node's master has been identified since the last new link, which could lead to a restarted server. `None` before
+    /// the first link.
+    is_identified: Cell<Option<bool>>,
 }
 
 impl SharedLinks {
@@ -52,22 +51,18 @@ impl SharedLinks {
         auth_check: Rc<AuthCheck>,
         read_buffer: Rc<RefCell<Box<[u8]>>>,
     ) -> Rc<SharedLinks> {
-        let (pools, stuck_monitor, is_master_identified, has_connected) = Default::default();
-        let this = Rc::new(SharedLinks {
-            connector,
-            reachability,
-            auth_check,
-            read_buffer,
-            pools,
-            stuck_monitor,
-            is_master_identified,
-            has_connected,
-        });
+        let (pools, stuck_monitor, is_identified) = Default::default();
+        let this = Self { connector, reachability, auth_check, read_buffer, pools, stuck_monitor, is_identified };
+        let this = Rc::new(this);
         let (weak, monitor) = (Rc::downgrade(&this), this.stuck_monitor.clone());
         tokio::task::spawn_local(restart_on_panic("detecting stuck links", async move || {
-            monitor.run(|| Some(weak.upgrade()?.bypass_stuck_links())).await;
+            monitor.run(|| Some(weak.upgrade()?.bypass_stuck_links())).await
         }));
         this
+    }
+
+    pub(super) fn settings(&self) -> &LinkSettings {
+        &self.connector.settings
     }
 
     /// The pool for `key` in [`Lane::Data`].
@@ -89,7 +84,7 @@ impl SharedLinks {
     }
 
     /// Returns a usable link of the pool, which may still be connecting. Opens another if all are busy and the limit allows.
-    pub fn pick(self: &Rc<Self>, pool: &Rc<Pool>) -> Result<Rc<Link>, Unavailable> {
+    pub fn pick(self: &Rc<Self>, pool: &Rc<Pool>) -> PickedLink {
         if let Some(cluster) = &self.connector.cluster {
             return Ok(self.stream_link(cluster, pool, RetryPolicy::FailFast));
         }
@@ -98,7 +93,7 @@ impl SharedLinks {
             least_busy => least_busy.map(|(link, _)| link),
         };
         match (least_busy, self.reachability.require_available()) {
-            (Some(link), available) if available.is_err() || !pool.has_room(self.connector.settings.shared) => Ok(link),
+            (Some(link), available) if available.is_err() || !pool.has_room(self.settings().shared) => Ok(link),
             (_, available) => available.map(|()| self.add_link(pool)),
         }
     }
@@ -116,7 +111,7 @@ impl SharedLinks {
         let connecting = pool.links.borrow().iter().find(|link| !link.is_open()).cloned();
         match (least_busy, connecting, available) {
             (Some(least_busy), connecting, available) => {
-                if connecting.is_none() && available.is_ok() && pool.has_room(self.connector.settings.shared) {
+                if connecting.is_none() && available.is_ok() && pool.has_room(self.settings().shared) {
                     self.add_link(pool);
                 }
                 LinkPick::Open(least_busy)
@@ -131,12 +126,12 @@ impl SharedLinks {
         let spare = pool.streams.borrow_mut().pop();
         let stream = spare.unwrap_or_else(|| cluster.clone().new_stream(pool.key(), pool.current_lane()));
         stream.set_retry_policy(retry_policy);
-        Link::for_stream(&self.stuck_monitor, PooledStream { stream, spares: pool.streams.clone() })
+        Link::for_stream(PooledStream { stream, spares: pool.streams.clone() })
     }
 
     /// Waits for an open link of `pool`, for up to `links.hold` if the upstream is unavailable.
     pub async fn wait_for_link(self: Rc<Self>, pool: Rc<Pool>) -> Result<Rc<Link>, NoLinkError> {
-        let mut hold = pin!(tokio::time::sleep(self.connector.settings.hold_timeout));
+        let mut hold = pin!(self.reachability.hold_timer());
         loop {
             if self.connector.is_former() {
                 return Err(NoLinkError::FormerMaster);
@@ -166,11 +161,7 @@ impl SharedLinks {
     }
 
     /// Opens a link outside the pools for a single connection, whose pushes go to `push_listener`.
-    pub fn open_exclusive(
-        self: &Rc<Self>,
-        key: LinkKey,
-        push_listener: Rc<dyn PushListener>,
-    ) -> Result<Rc<Link>, Unavailable> {
+    pub fn open_exclusive(self: &Rc<Self>, key: LinkKey, push_listener: Rc<dyn PushListener>) -> PickedLink {
         self.reachability.require_available().map(|()| self.spawn_link(key, Some(push_listener)))
     }
 
@@ -182,28 +173,27 @@ impl SharedLinks {
 
     /// Holds `self` only while connecting, so that an open link does not keep the pools alive.
     async fn run_link(self: Rc<Self>, link: Rc<Link>, key: LinkKey) {
-        let (weak, read_buffer, openings) =
-            (Rc::downgrade(&self), self.read_buffer.clone(), self.connector.server.openings());
+        let (weak, read_buffer) = (Rc::downgrade(&self), self.read_buffer.clone());
+        let openings = self.connector.server.openings();
         let ended = link.clone().drive(self.connect(&key), read_buffer).await;
         if let Some(push_listener) = link.push_listener() {
             push_listener.on_closed();
         }
-        let (Some(this), Ok(exit)) = (weak.upgrade(), ended) else { return };
+        let (Some(this), Some(is_broken)) = (weak.upgrade(), ended) else { return };
         let connector = &this.connector;
         // Neither a link from before the breaker last opened nor a link to a whole cluster shows a server's current health.
         let is_relevant =
             !connector.is_former() && connector.cluster.is_none() && connector.server.openings() == openings;
-        if is_relevant && exit == LinkExit::WithPendingReplies {
+        if is_relevant && is_broken {
             connector.server.record_failure("a link closed with unanswered requests");
         }
         this.auth_check.clone().check_revoked(key).await;
     }
 
-    async fn connect(self: Rc<Self>, key: &LinkKey) -> Result<ConnectedLink, ConnectError> {
+    async fn connect(self: Rc<Self>, key: &LinkKey) -> ConnectResult {
         let mode = HandshakeMode::Named(&self.connector.settings.name);
         let connected = self.reachability.connect_within(mode, key, self.connector.silence_timeout()).await?;
-        self.has_connected.set(true);
-        self.is_master_identified.set(false);
+        self.is_identified.set(Some(false));
         if let Some(callback) = &self.connector.callbacks.on_connected {
             callback(connected.time_us);
         }
@@ -211,11 +201,11 @@ impl SharedLinks {
     }
 
     pub fn is_master_identified(&self) -> bool {
-        self.is_master_identified.get()
+        self.is_identified.get() == Some(true)
     }
 
     pub fn mark_master_identified(&self) {
-        self.is_master_identified.set(self.has_connected.get());
+        self.is_identified.update(|is_identified| is_identified.map(|_| true));
     }
 
     /// At the link limit, retires the longest-idle shared link. If none is idle, the limit is exceeded.
@@ -234,10 +224,8 @@ impl SharedLinks {
         let mut has_pending = false;
         for pool in self.all_pools() {
             pool.links.borrow().iter().for_each(|link| has_pending |= link.update_stuck_state());
-            if pool.is_stuck()
-                && pool.has_room(self.connector.settings.shared)
-                && self.reachability.require_available().is_ok()
-            {
+            let has_room = pool.has_room(self.settings().shared);
+            if pool.is_stuck() && has_room && self.reachability.require_available().is_ok() {
                 self.add_link(&pool);
             }
         }
@@ -248,9 +236,7 @@ impl SharedLinks {
     pub(super) fn warm_up(self: &Rc<Self>) -> usize {
         let (pool, mut opened) = (self.pool(self.connector.service_key()), 0);
         for pool in [Lane::Data, Lane::Locks].map(|lane| pool.lane(lane)) {
-            while self.reachability.require_available().is_ok()
-                && pool.links.borrow().len() < self.connector.settings.shared
-            {
+            while self.reachability.require_available().is_ok() && pool.links.borrow().len() < self.settings().shared {
                 self.add_link(&pool);
                 opened += 1;
             }
@@ -270,7 +256,6 @@ impl SharedLinks {
         }
     }
 
-    /// Retires and forgets the links whose key matches.
     pub(super) fn close_where(&self, matches: impl Fn(&LinkKey) -> bool) {
         for pool in self.all_pools().iter().filter(|pool| matches(pool.key())) {
             pool.links.take().iter().for_each(|link| link.retire());
@@ -280,10 +265,10 @@ impl SharedLinks {
     /// Closes the links that have stalled, are provisional, or have been idle for `idle_limit`.
     pub(super) fn sweep(&self, idle_limit: Duration) {
         // A script can block the server for the whole silence timeout.
-        let stall_limit =
-            (!self.connector.adaptive_reply_timeout().is_zero()).then(|| self.connector.silence_timeout());
+        let has_stall_limit = !self.connector.adaptive_reply_timeout().is_zero();
+        let stall_limit = if has_stall_limit { self.connector.silence_timeout() } else { Duration::MAX };
         for link in self.all_links() {
-            link.abort_if_stalled(stall_limit.unwrap_or(Duration::MAX));
+            link.abort_if_stalled(stall_limit);
             link.retire_if_provisional();
         }
         self.pools.borrow_mut().retain(|_, pool| pool.close_idle(idle_limit));
@@ -293,7 +278,6 @@ impl SharedLinks {
         self.pools.borrow_mut().clear();
     }
 
-    /// The pools of all keys and lanes.
     fn all_pools(&self) -> Vec<Rc<Pool>> {
         let pools = self.pools.borrow();
         pools.values().flat_map(|pool| std::iter::once(pool).chain(pool.other_lanes())).cloned().collect()

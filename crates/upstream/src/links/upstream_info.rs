@@ -11,6 +11,8 @@ use lockgate_resp::protocol::frame::decode;
 
 /// Redis' default for `proto-max-bulk-len`.
 const DEFAULT_BULK_MAX_BYTES: u64 = 512 << 20;
+/// Redis' default for `databases`.
+const DEFAULT_DATABASES: u32 = 16;
 
 /// The raw replies behind [`UpstreamInfo`], for callers that need further details.
 pub struct RawUpstreamInfo<'a> {
@@ -20,9 +22,6 @@ pub struct RawUpstreamInfo<'a> {
     pub server: &'a [u8],
     pub databases: u32,
 }
-
-/// Redis' default for `databases`.
-const DEFAULT_DATABASES: u32 = 16;
 
 /// The upstream's commands, version and limits. Fetched again whenever the upstream recovers.
 pub struct UpstreamInfo {
@@ -46,13 +45,8 @@ impl UpstreamInfo {
 
     /// The defaults that apply until the upstream has replied.
     pub fn builtin() -> UpstreamInfo {
-        UpstreamInfo {
-            table: CommandTable::builtin(),
-            catalog: Catalog::builtin(),
-            bulk_max_bytes: DEFAULT_BULK_MAX_BYTES,
-            version: (0, 0),
-            product: None,
-        }
+        let (table, catalog) = (CommandTable::builtin(), Catalog::builtin());
+        UpstreamInfo { table, catalog, bulk_max_bytes: DEFAULT_BULK_MAX_BYTES, version: (0, 0), product: None }
     }
 
     /// Queries the upstream, and passes the raw replies to `on_info`. Values that the upstream refuses to report keep their defaults.
@@ -77,22 +71,18 @@ impl UpstreamInfo {
             CommandTable::builtin()
         });
         let catalog = Catalog::from_command_reply(&commands).unwrap_or_else(|_| Catalog::builtin());
-        let (bulk_max_bytes, version) =
-            (parse_config_number(&limit).unwrap_or(DEFAULT_BULK_MAX_BYTES), version(&server).unwrap_or((0, 0)));
+        let bulk_max_bytes = parse_config_number(&limit).unwrap_or(DEFAULT_BULK_MAX_BYTES);
+        let version = version(&server).unwrap_or((0, 0));
         Ok(Some(UpstreamInfo { table, catalog, bulk_max_bytes, version, product: product(&server) }))
     }
 
     /// Removes the `LOCK.*` commands from the table if they are passed through to the upstream.
     pub(super) fn adapted(self, passes_lock_commands: bool) -> Rc<UpstreamInfo> {
-        Rc::new(if passes_lock_commands {
-            UpstreamInfo { table: self.table.without_lock_commands(), ..self }
-        } else {
-            self
-        })
+        let table = if passes_lock_commands { self.table.without_lock_commands() } else { self.table };
+        Rc::new(UpstreamInfo { table, ..self })
     }
 }
 
-/// The number in a reply to `CONFIG GET`.
 fn parse_config_number<T: FromStr>(reply: &[u8]) -> Option<T> {
     parse_number(decode(reply).ok()?.as_array()?.get(1)?.as_bytes()?)
 }

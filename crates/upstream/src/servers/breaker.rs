@@ -10,7 +10,6 @@ const FAILURE_MERGE_WINDOW: Duration = Duration::from_millis(20);
 /// Successes this close together count once, because many links reconnect when a server recovers.
 const SUCCESS_MERGE_WINDOW: Duration = Duration::from_millis(100);
 
-/// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum BreakerState {
     /// Requests are sent normally.
@@ -48,7 +47,6 @@ impl Default for Thresholds {
     }
 }
 
-/// The circuit breaker of one server.
 #[derive(Debug, Default)]
 pub struct Breaker {
     thresholds: Thresholds,

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 
 use crate::connect::Identity;
 
-/// Maximum number of remembered users.
 const USERS_MAX: usize = 1024;
 
 /// The users that may run `INFO`. Stores hashes of identities, so that no password is kept.
@@ -19,7 +18,6 @@ pub(crate) struct InfoPermissions {
 }
 
 impl InfoPermissions {
-    /// Records whether a new link of `user` could run `INFO`.
     pub fn record(&self, user: &Identity, is_allowed: bool) {
         let (hash, mut users) = (self.hasher.hash_one(user), self.users.lock());
         if !is_allowed {

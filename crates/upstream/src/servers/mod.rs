@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -19,7 +19,6 @@ use self::rtt::RttEstimator;
 use lockgate_config::url::Address;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
-/// A state change of a server's circuit breaker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BreakerChange {
     pub server: String,
@@ -34,7 +33,6 @@ pub struct ServerStatus {
     pub state: BreakerState,
     /// Failures since this process started.
     pub failures: u64,
-    /// How often the breaker has opened.
     pub openings: u64,
     /// Why the server rejects Lockgate's own new connections, if it does.
     pub rejection: Option<String>,
@@ -84,10 +82,8 @@ impl Servers {
     /// The status of the servers in use, sorted by address. Former masters are omitted.
     pub fn statuses(&self) -> Vec<ServerStatus> {
         let all = self.0.all.lock();
-        let is_current = |address: &Address, server: &Server| {
-            !matches!(address, Address::Unresolved(_)) && !server.is_former.load(Ordering::Relaxed)
-        };
-        let known = all.iter().filter(|(address, server)| is_current(address, server));
+        let resolved = all.iter().filter(|(address, _)| !matches!(address, Address::Unresolved(_)));
+        let known = resolved.filter(|(_, server)| !server.is_former.load(Ordering::Relaxed));
         let mut statuses: Vec<_> = known.map(|(_, server)| server.status()).collect();
         statuses.sort_by(|a, b| a.server.cmp(&b.server));
         statuses
@@ -107,7 +103,6 @@ pub struct Server {
     rejection: Mutex<Option<String>>,
     failures: AtomicU64,
     openings: AtomicU64,
-    /// How many connection attempts have reached the server.
     connect_count: AtomicU64,
     /// Notified whenever a connection attempt reaches the server.
     connected: Notify,
@@ -115,7 +110,6 @@ pub struct Server {
     is_down_logged: AtomicBool,
     /// Another server has replaced this one as the master.
     is_former: AtomicBool,
-    /// How often a different server was found at this address.
     replacement_count: AtomicU64,
     /// The newest `run_id` that a link or a probe has read, and when it was first read.
     observed_run: Mutex<Option<(Box<[u8]>, Instant)>>,
@@ -142,16 +136,12 @@ impl Server {
     pub fn record_failure(&self, why: &str) {
         self.failures.fetch_add(1, Ordering::Relaxed);
         *self.last_failure.lock() = why.into();
-        let mut breaker = self.breaker.lock();
-        let changed = breaker.record_failure(Instant::now());
-        self.publish_change(breaker, changed);
+        self.update_breaker(Breaker::record_failure);
     }
 
     /// Records a response from the server in its breaker.
     pub fn record_success(&self) {
-        let mut breaker = self.breaker.lock();
-        let changed = breaker.record_success(Instant::now());
-        self.publish_change(breaker, changed);
+        self.update_breaker(Breaker::record_success);
     }
 
     /// Records that a connection attempt reached the server. This also ends the other workers' backoff.
@@ -161,7 +151,6 @@ impl Server {
         self.connected.notify_waiters();
     }
 
-    /// How many connection attempts have reached the server.
     pub fn connect_count(&self) -> u64 {
         self.connect_count.load(Ordering::Acquire)
     }
@@ -182,7 +171,6 @@ impl Server {
         std::mem::replace(&mut *rejection, why).is_none() && rejection.is_some()
     }
 
-    /// The reason for the most recent failure.
     pub fn last_failure(&self) -> Arc<str> {
         self.last_failure.lock().clone()
     }
@@ -191,10 +179,7 @@ impl Server {
     /// log.
     pub fn mark_down_for_log(&self) -> Option<u64> {
         let times = (!self.is_down_logged.load(Ordering::Acquire)).then(|| self.log_limiter.record()).flatten();
-        if times.is_some() {
-            self.is_down_logged.store(true, Ordering::Release);
-        }
-        times
+        times.inspect(|_| self.is_down_logged.store(true, Ordering::Release))
     }
 
     /// Returns `true` if the outage was logged and the recovery has not been logged yet.
@@ -206,7 +191,6 @@ impl Server {
         self.is_former.store(is_former, Ordering::Relaxed);
     }
 
-    /// Records that the address leads to a different server.
     pub fn mark_replaced(&self) {
         self.replacement_count.fetch_add(1, Ordering::AcqRel);
     }
@@ -231,27 +215,22 @@ impl Server {
         observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// How often a different server was found at this address.
     pub fn replacement_count(&self) -> u64 {
         self.replacement_count.load(Ordering::Acquire)
     }
 
-    /// How often the breaker has opened.
     pub fn openings(&self) -> u64 {
         self.openings.load(Ordering::Acquire)
     }
 
-    /// See [`Breaker::try_claim_probe`].
     pub fn try_claim_probe(&self, pause: Duration) -> bool {
         self.breaker.lock().try_claim_probe(Instant::now(), pause)
     }
 
-    /// See [`Breaker::initial_backoff`].
     pub fn initial_backoff(&self, base: Duration, max_backoff: Duration) -> Duration {
         self.breaker.lock().initial_backoff(base, max_backoff)
     }
 
-    /// Adds one round-trip sample.
     pub fn record_rtt(&self, rtt: Duration) {
         self.rtt.lock().record(rtt);
     }
@@ -271,8 +250,10 @@ impl Server {
         }
     }
 
-    fn publish_change(&self, breaker: MutexGuard<'_, Breaker>, changed: Option<BreakerState>) {
-        let Some(state) = changed else { return };
+    /// Passes an event to the breaker, and publishes a change of its state.
+    fn update_breaker(&self, record: fn(&mut Breaker, Instant) -> Option<BreakerState>) {
+        let mut breaker = self.breaker.lock();
+        let Some(state) = record(&mut breaker, Instant::now()) else { return };
         if state == BreakerState::Open {
             self.openings.fetch_add(1, Ordering::AcqRel);
         }

@@ -3,7 +3,6 @@
 //! Addresses get reused, so a listed address can lead to a Sentinel or cluster node of another deployment. Epochs are comparable only
 //! within one deployment. Its reports must therefore be selected before the newest configuration is.
 
-/// What one Sentinel or cluster node reports about its deployment.
 pub trait TopologyReport {
     /// Whether both reports describe the same deployment, perhaps at different times.
     fn is_same_deployment(&self, other: &Self) -> bool;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use lockgate_config::url::{Address, Endpoint};
 
-/// The current master, if it is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Master {
     At(Address),

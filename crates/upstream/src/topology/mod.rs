@@ -10,16 +10,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
 pub use self::master::Master;
-use super::cluster::ClusterSeeds;
 use crate::cluster::follow::follow_slot_map;
 use crate::cluster::state::ClusterState;
 use crate::links::LinkSettings;
-use lockgate_config::url::{Endpoint, QuorumMembers, Sentinels};
+use lockgate_config::url::{ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
 
 /// How often `wait_until_known` checks for the first result.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How the master is determined.
 #[derive(Clone, Debug)]
 pub enum MasterSource {
     Single(Endpoint),
@@ -35,7 +33,7 @@ pub enum MasterSource {
 pub struct Topology {
     source: MasterSource,
     master_tx: watch::Sender<Master>,
-    refresh_requested: Arc<Notify>,
+    refresh_requested: Notify,
     /// The slot map, if the upstream is a cluster. Higher layers see a cluster as one server that is always the master.
     cluster: Option<Arc<ClusterState>>,
 }
@@ -50,8 +48,7 @@ impl Topology {
             MasterSource::Cluster(seeds) => Master::At(seeds.template.address.clone()),
         };
         let cluster = matches!(source, MasterSource::Cluster(_)).then(Arc::default);
-        let master_tx = watch::Sender::new(first);
-        Topology { source, master_tx, refresh_requested: Arc::default(), cluster }
+        Topology { source, master_tx: watch::Sender::new(first), refresh_requested: Notify::new(), cluster }
     }
 
     /// Credentials and database of the upstream's URL.
@@ -66,18 +63,13 @@ impl Topology {
 
     /// The other masters of a quorum; empty for other topologies.
     pub fn other_masters(&self) -> &[Endpoint] {
-        match &self.source {
-            MasterSource::Quorum(members) => &members.endpoints[1..],
-            MasterSource::Single(_) | MasterSource::Sentinels(_) | MasterSource::Cluster(_) => &[],
-        }
+        if let MasterSource::Quorum(members) = &self.source { &members.endpoints[1..] } else { &[] }
     }
 
-    /// The cluster state, if the upstream is a cluster.
     pub fn cluster(&self) -> Option<&Arc<ClusterState>> {
         self.cluster.as_ref()
     }
 
-    /// Subscribes to changes of the master.
     pub fn master(&self) -> watch::Receiver<Master> {
         self.master_tx.subscribe()
     }
@@ -108,8 +100,7 @@ impl Topology {
         match &self.source {
             MasterSource::Single(_) | MasterSource::Quorum(_) => std::future::pending().await,
             MasterSource::Sentinels(sentinels) => {
-                sentinel::follow(sentinels.clone(), settings, self.master_tx.clone(), self.refresh_requested.clone())
-                    .await;
+                sentinel::follow(sentinels.clone(), settings, self.master_tx.clone(), &self.refresh_requested).await
             }
             MasterSource::Cluster(seeds) => {
                 if let Some(cluster) = &self.cluster {

@@ -31,14 +31,12 @@ impl TaskBudget {
     }
 }
 
-/// The remaining budget for one direction.
 #[derive(Default)]
 pub struct ByteBudget {
     remaining_bytes: Cell<usize>,
 }
 
 impl ByteBudget {
-    /// Charges the budget for `bytes` that the task has read.
     pub fn consume(&self, bytes: usize) {
         self.remaining_bytes.set(self.remaining_bytes.get().saturating_sub(bytes));
     }

@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use super::socket::{TcpWriter, UnackedData, Writer};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
-/// The `TCP_INFO` socket option.
 #[derive(Clone, Copy, Debug)]
 struct TcpInfo;
 
@@ -37,7 +36,6 @@ const TICK_MS: u32 = 10;
 const CHECKS_PER_TIMEOUT: u32 = 4;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// Monitors the TCP connections of one thread for dead peers.
 #[derive(Debug)]
 pub struct PeerMonitor {
     writers: RefCell<Vec<Weak<TcpWriter>>>,
@@ -52,7 +50,11 @@ impl PeerMonitor {
         if !silence_timeout.is_zero() {
             let (weak, pause) = (Rc::downgrade(&peers), (silence_timeout / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN));
             tokio::task::spawn_local(restart_on_panic("detecting dead peers", async move || {
-                monitor_peers(weak.clone(), pause).await;
+                loop {
+                    tokio::time::sleep(pause).await;
+                    let Some(peers) = weak.upgrade() else { return };
+                    peers.close_dead_peers(Instant::now());
+                }
             }));
         }
         peers
@@ -94,14 +96,6 @@ impl PeerMonitor {
         if writers.capacity() > 64 && writers.len() < writers.capacity() / 4 {
             writers.shrink_to_fit();
         }
-    }
-}
-
-async fn monitor_peers(peers: Weak<PeerMonitor>, pause: Duration) {
-    loop {
-        tokio::time::sleep(pause).await;
-        let Some(peers) = peers.upgrade() else { return };
-        peers.close_dead_peers(Instant::now());
     }
 }
 

@@ -2,7 +2,7 @@
 //! that moves the bytes models time.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 /// Bytes that one direction buffers before its writer has to wait.
 const CAPACITY_BYTES: usize = 1 << 20;
 
-/// The buffer and wakers of one direction.
 #[derive(Debug, Default)]
 struct ChannelState {
     bytes: VecDeque<u8>,
@@ -25,39 +24,27 @@ struct ChannelState {
 #[derive(Debug, Clone, Default)]
 pub struct PipeChannel(Arc<Mutex<ChannelState>>);
 
-/// One end of a connection.
 #[derive(Debug, Clone)]
 pub struct PipeEnd {
     pub incoming: PipeChannel,
     pub outgoing: PipeChannel,
 }
 
-/// Creates a pipe and returns its two ends.
 pub fn pipe() -> (PipeEnd, PipeEnd) {
-    let (forward, backward) = (PipeChannel::default(), PipeChannel::default());
-    (
-        PipeEnd { incoming: backward.clone(), outgoing: forward.clone() },
-        PipeEnd { incoming: forward, outgoing: backward },
-    )
+    let near = PipeEnd { incoming: PipeChannel::default(), outgoing: PipeChannel::default() };
+    (near.clone(), PipeEnd { incoming: near.outgoing, outgoing: near.incoming })
 }
 
 impl PipeChannel {
     /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut state = self.0.lock();
-        if state.bytes.is_empty() {
-            if state.is_closed {
-                return Poll::Ready(Ok(0));
-            }
+        if state.bytes.is_empty() && !state.is_closed {
             state.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
         let n = buffer.len().min(state.bytes.len());
-        let (front, back) = state.bytes.as_slices();
-        let first = n.min(front.len());
-        buffer[..first].copy_from_slice(&front[..first]);
-        buffer[first..n].copy_from_slice(&back[..n - first]);
-        state.bytes.drain(..n);
+        state.bytes.read_exact(&mut buffer[..n])?;
         wake(&mut state.writer);
         Poll::Ready(Ok(n))
     }
@@ -100,7 +87,6 @@ impl PipeChannel {
         self.0.lock().is_closed
     }
 
-    /// Resolves when the channel is closed.
     pub async fn closed(&self) {
         std::future::poll_fn(|cx| {
             let mut state = self.0.lock();

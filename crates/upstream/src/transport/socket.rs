@@ -3,8 +3,8 @@
 
 use std::cell::Cell;
 use std::io;
-use std::net::IpAddr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use super::pipe;
 use lockgate_tls::TlsSession;
 
-/// A connected socket.
 #[derive(Debug)]
 pub enum Socket {
     Tcp(TcpStream),
@@ -121,11 +120,9 @@ impl Socket {
 
     /// The peer and local addresses as `CLIENT LIST` shows them: `ip:port`, or the path of a Unix socket.
     pub fn peer_and_local(&self) -> (String, String) {
+        let show = |address: io::Result<SocketAddr>| address.map_or_else(|_| "?:0".into(), |a| a.to_string());
         match self {
-            Socket::Tcp(stream) | Socket::Tls(stream, _) => (
-                stream.peer_addr().map_or_else(|_| "?:0".into(), |a| a.to_string()),
-                stream.local_addr().map_or_else(|_| "?:0".into(), |a| a.to_string()),
-            ),
+            Socket::Tcp(stream) | Socket::Tls(stream, _) => (show(stream.peer_addr()), show(stream.local_addr())),
             Socket::Unix(stream) => {
                 let path = stream.local_addr().ok().and_then(|a| a.as_pathname().map(|p| p.display().to_string()));
                 let name = format!("{}:0", path.unwrap_or_default());
@@ -166,7 +163,6 @@ impl Socket {
 
     /// The file descriptor, as `CLIENT LIST` shows it.
     pub fn fd(&self) -> i32 {
-        use std::os::fd::AsRawFd;
         match self {
             Socket::Tcp(stream) | Socket::Tls(stream, _) => stream.as_raw_fd(),
             Socket::Unix(stream) => stream.as_raw_fd(),
@@ -174,7 +170,6 @@ impl Socket {
         }
     }
 
-    /// Splits the socket into its read and write halves.
     pub fn split(self) -> (Reader, Writer) {
         match self {
             Socket::Tcp(stream) => {
@@ -201,9 +196,7 @@ impl Reader {
         let mut buffer = ReadBuf::new(buffer);
         ready!(match self {
             Reader::Tcp(half) => Pin::new(half).poll_read(cx, &mut buffer),
-            Reader::Tls(half, session) => {
-                return session.poll_read(half.as_ref(), cx, buffer.initialize_unfilled());
-            }
+            Reader::Tls(half, session) => return session.poll_read(half.as_ref(), cx, buffer.initialize_unfilled()),
             Reader::Unix(half) => Pin::new(half).poll_read(cx, &mut buffer),
             Reader::Pipe(channel) => return channel.poll_read(cx, buffer.initialize_unfilled()),
         })?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::domain::{Fence, MonotonicTime};
-use crate::locks::event::{AcquireRequest, AcquireResult, Grant, OfferedWaiter, ValueSpec};
+use crate::locks::event::{AcquireRequest, AcquireResult, Grant, OfferedWaiter};
 use crate::locks::rank::{QueuePosition, Rank};
 use crate::locks::settings::QueueSettings;
 use crate::testing::injected_bug;
@@ -23,12 +23,10 @@ pub struct Call {
     pub(super) pins: u32,
 }
 
-/// The stage of a call's lifecycle.
 #[derive(Debug)]
 pub enum Stage {
     /// Not queued yet. No other script of this node grants to the call: only its own attempt proves that the client may access the key.
     Attempting {
-        /// Attempts sent so far.
         attempts: u32,
         /// Why the last attempt failed.
         last_error: Option<Arc<str>>,
@@ -39,14 +37,10 @@ pub enum Stage {
     Waiting(QueuedState),
     /// Answered with this fence.
     Granted(Fence),
-    /// Ended without reporting a grant.
-    Ended {
-        /// The client disconnected and may return to its queue position.
-        reserves_position: bool,
-    },
+    /// Ended without reporting a grant. A client that disconnected may return to its reserved position.
+    Ended { reserves_position: bool },
 }
 
-/// The state of a queued call.
 #[derive(Debug)]
 pub struct QueuedState {
     pub position: QueuePosition,
@@ -62,13 +56,8 @@ pub enum WaitState {
     Blocked,
     /// The deadline has passed; the attempt or confirmation in flight decides the answer.
     Overdue,
-    /// The client was refused and will poll again. The call only reserves its queue position.
-    Ticket {
-        /// When the ticket expires.
-        until: MonotonicTime,
-        /// A claim reserved for the next poll.
-        reserved_claim: Option<Arc<[u8]>>,
-    },
+    /// The client was refused and will poll again. The call only reserves its queue position, and any claim, for the next poll.
+    Ticket { until: MonotonicTime, reserved_claim: Option<Arc<[u8]>> },
 }
 
 /// The state of the call's own acquire script.
@@ -79,11 +68,8 @@ pub enum AttemptState {
     /// The attempt waits for that of an older call of the same actor. Two attempts on different links could be reordered, and the older
     /// call would overwrite the newer one's value.
     Deferred,
-    InFlight {
-        sent_at: MonotonicTime,
-        /// `KeyView::free_count` when the attempt was sent.
-        free_count_at_send: u64,
-    },
+    /// `free_count_at_send` is the `KeyView::free_count` at `sent_at`.
+    InFlight { sent_at: MonotonicTime, free_count_at_send: u64 },
 }
 
 /// Orders a call against releases by its owner through other nodes. Times are the upstream's Unix time in µs.
@@ -187,7 +173,6 @@ impl Call {
         if self.unreported.is_reply_lost { AcquireResult::Unavailable(reason) } else { AcquireResult::NotSent(reason) }
     }
 
-    /// Whether the call is attempting or queued.
     pub fn is_pending(&self) -> bool {
         matches!(self.stage, Stage::Attempting { .. } | Stage::Waiting(_))
     }
@@ -197,7 +182,7 @@ impl Call {
     }
 
     pub fn is_set_nx(&self) -> bool {
-        matches!(self.request.value_spec, ValueSpec::SetNx { .. })
+        self.request.value_spec.is_set_nx()
     }
 
     /// Whether a refusal queues the call, blocked or with a ticket.
@@ -213,7 +198,6 @@ impl Call {
         if let Stage::Waiting(in_queue) = &mut self.stage { Some(in_queue) } else { None }
     }
 
-    /// When the call's ticket expires, if it has one.
     pub fn ticket_expiry(&self) -> Option<MonotonicTime> {
         if let WaitState::Ticket { until, .. } = self.in_queue()?.state { Some(until) } else { None }
     }
@@ -224,11 +208,8 @@ impl Call {
 
     /// Takes the claim that is reserved for the call's next poll.
     pub fn take_reserved_claim(&mut self) -> Option<Arc<[u8]>> {
-        if let WaitState::Ticket { reserved_claim, .. } = &mut self.in_queue_mut()?.state {
-            reserved_claim.take()
-        } else {
-            None
-        }
+        let WaitState::Ticket { reserved_claim, .. } = &mut self.in_queue_mut()?.state else { return None };
+        reserved_claim.take()
     }
 
     pub fn is_overdue(&self) -> bool {
@@ -277,13 +258,7 @@ impl Call {
     pub fn pin_and_offer(&mut self, settings: &QueueSettings) -> Option<OfferedWaiter> {
         let rank = self.rank(settings.promote_after_us)?;
         self.pin();
-        let AcquireRequest { call, value_spec, level, .. } = &self.request;
-        Some(OfferedWaiter {
-            call: *call,
-            rank,
-            level: *level,
-            value_spec: value_spec.clone(),
-            claim_ms: self.claim_ms(settings),
-        })
+        let AcquireRequest { call, ref value_spec, level, .. } = self.request;
+        Some(OfferedWaiter { call, rank, level, value_spec: value_spec.clone(), claim_ms: self.claim_ms(settings) })
     }
 }

@@ -150,7 +150,6 @@ impl CallTable {
         self.by_actor.get(actor)?.pending.iter().copied().find(|id| predicate(&self[*id]))
     }
 
-    /// The actor's queued call.
     pub fn queued(&self, actor: &Actor) -> Option<CallId> {
         self.find(actor, |call| call.in_queue().is_some())
     }
@@ -170,16 +169,10 @@ impl CallTable {
 
     /// Checks the indexes against the calls.
     pub fn assert_invariants(&self) {
-        assert_eq!(
-            self.bytes,
-            self.iter().map(|call| call.request.size_bytes()).sum::<usize>(),
-            "the byte count is wrong"
-        );
-        assert_eq!(
-            self.tickets.len(),
-            self.iter().filter(|call| call.has_ticket()).count(),
-            "the ticket index is wrong"
-        );
+        let bytes: usize = self.iter().map(|call| call.request.size_bytes()).sum();
+        assert_eq!(self.bytes, bytes, "the byte count is wrong");
+        let tickets = self.iter().filter(|call| call.has_ticket()).count();
+        assert_eq!(self.tickets.len(), tickets, "the ticket index is wrong");
         for (id, call) in &self.by_id {
             let actor_calls = &self.by_actor[&call.request.actor];
             assert!(!call.is_finished(), "a finished call is still kept");

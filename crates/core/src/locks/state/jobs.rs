@@ -28,22 +28,11 @@ pub enum QueueJob {
     Confirm(Claim),
 }
 
-/// At most one job is in flight.
-#[derive(Debug, Default)]
-enum JobSlot {
-    #[default]
-    Idle,
-    InFlight {
-        job: QueueJob,
-        /// The key's lease version when the job was sent.
-        lease_version: u64,
-    },
-}
-
 /// The job in flight and the backlog.
 #[derive(Debug, Default)]
 pub struct QueueJobs {
-    slot: JobSlot,
+    /// The job that was sent, and the key's lease version at that time.
+    in_flight: Option<(QueueJob, u64)>,
     /// A key holds one claim at a time, so a newer one replaces this.
     to_confirm: Option<Claim>,
     undos: VecDeque<PendingUndo>,
@@ -74,15 +63,12 @@ impl QueueJobs {
 
     pub fn begin(&mut self, job: QueueJob, lease_version: u64) {
         assert!(!self.is_in_flight(), "a queue has two jobs in flight");
-        self.slot = JobSlot::InFlight { job, lease_version };
+        self.in_flight = Some((job, lease_version));
     }
 
     /// Marks the job as completed, and returns what was passed to [`QueueJobs::begin`].
     pub fn finish(&mut self) -> (QueueJob, u64) {
-        match std::mem::take(&mut self.slot) {
-            JobSlot::InFlight { job, lease_version } => (job, lease_version),
-            JobSlot::Idle => unreachable!("a hand-over returned that was never sent"),
-        }
+        self.in_flight.take().expect("a hand-over returns only after it was sent")
     }
 
     /// Puts a failed job back in the backlog.
@@ -95,7 +81,7 @@ impl QueueJobs {
     }
 
     pub fn is_in_flight(&self) -> bool {
-        matches!(self.slot, JobSlot::InFlight { .. })
+        self.in_flight.is_some()
     }
 
     pub fn has_backlog(&self) -> bool {
@@ -103,7 +89,7 @@ impl QueueJobs {
     }
 
     pub fn claim_in_flight(&self) -> Option<&Claim> {
-        if let JobSlot::InFlight { job: QueueJob::Confirm(claim), .. } = &self.slot { Some(claim) } else { None }
+        if let Some((QueueJob::Confirm(claim), _)) = &self.in_flight { Some(claim) } else { None }
     }
 
     /// Whether a confirmation for the call is in flight or in the backlog.
@@ -113,7 +99,7 @@ impl QueueJobs {
 
     /// Whether an undo of a matching value is in flight or in the backlog.
     pub fn is_undoing(&self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
-        matches!(&self.slot, JobSlot::InFlight { job: QueueJob::Undo(sent), .. } if matches_value(&sent.value))
+        matches!(&self.in_flight, Some((QueueJob::Undo(sent), _)) if matches_value(&sent.value))
             || self.undos.iter().any(|undo| matches_value(&undo.value))
     }
 }

@@ -5,23 +5,14 @@ use std::sync::Arc;
 use crate::domain::MonotonicTime;
 use crate::testing::injected_bug;
 
-/// How the queue learns of changes made by other nodes or clients.
-#[derive(Debug)]
-enum ChangeSource {
-    /// The queue polls the key.
-    Polling,
-    /// The watch link reports changes.
-    Notifications {
-        /// The last value that the watch link read. Script replies may be older.
-        last_value: Option<Arc<[u8]>>,
-    },
-}
-
 /// The last known state of the key. Replies on different links can be reordered, so each script records a counter when it is sent, to
 /// detect that its reply is out of date.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct KeyView {
-    source: ChangeSource,
+    /// Whether the watch link reports changes made by other nodes or clients. Otherwise the queue polls.
+    is_watched: bool,
+    /// The last value that the watch link read. Script replies may be older.
+    last_observed: Option<Arc<[u8]>>,
     expires_at: Option<MonotonicTime>,
     checked_at: MonotonicTime,
     free_count: u64,
@@ -30,7 +21,7 @@ pub struct KeyView {
 
 impl KeyView {
     pub fn new(now: MonotonicTime) -> Self {
-        KeyView { source: ChangeSource::Polling, expires_at: None, checked_at: now, free_count: 0, lease_version: 0 }
+        KeyView { checked_at: now, ..KeyView::default() }
     }
 
     /// Records that the key has a new holder or claim.
@@ -57,7 +48,6 @@ impl KeyView {
         self.free_count += 1;
     }
 
-    /// Replaces the known expiry.
     pub fn set_expiry(&mut self, remaining_ms: Option<u64>, now: MonotonicTime) {
         self.expires_at = remaining_ms.map(|remaining_ms| now.plus_ms(remaining_ms));
     }
@@ -84,25 +74,23 @@ impl KeyView {
 
     /// Records the value that the watch link read. The link will report the next change.
     pub fn record_observed_value(&mut self, last_value: Option<Arc<[u8]>>) {
-        self.source = ChangeSource::Notifications { last_value };
+        (self.is_watched, self.last_observed) = (true, last_value);
     }
 
     pub fn watch(&mut self) {
-        if !self.is_watched() {
-            self.record_observed_value(None);
-        }
+        self.is_watched = true;
     }
 
     pub fn unwatch(&mut self) {
-        self.source = ChangeSource::Polling;
+        (self.is_watched, self.last_observed) = (false, None);
     }
 
     pub fn is_watched(&self) -> bool {
-        matches!(self.source, ChangeSource::Notifications { .. })
+        self.is_watched
     }
 
     pub fn last_observed(&self) -> Option<&Arc<[u8]>> {
-        if let ChangeSource::Notifications { last_value } = &self.source { last_value.as_ref() } else { None }
+        self.last_observed.as_ref()
     }
 
     /// When the lease expires or the next poll is due, whichever is earlier.

@@ -47,9 +47,7 @@ impl LostReplies {
     pub fn take_expired(&mut self, now: MonotonicTime) -> Vec<CallId> {
         let expired: Vec<CallId> =
             self.unverified.iter().filter(|(_, until)| **until <= now).map(|(id, _)| *id).collect();
-        for id in &expired {
-            self.unverified.remove(id);
-        }
+        self.unverified.retain(|_, until| *until > now);
         expired
     }
 

@@ -9,36 +9,20 @@ const MAX_CHECKS_WITHOUT_PROGRESS: u32 = 3;
 
 /// Backoff state for a series of consecutive bad outcomes.
 #[derive(Debug, Default, Clone, Copy)]
-enum Backoff {
-    #[default]
-    None,
-    /// The next job may be sent, or has been.
-    Running { length: u32 },
-    /// The next job has to wait.
-    Paused { length: u32, until: MonotonicTime },
+struct Backoff {
+    length: u32,
+    /// The next job has to wait until then. The default means no pause.
+    not_before: MonotonicTime,
 }
 
 impl Backoff {
     /// Records a bad outcome. The first `tolerated` ones cause no pause.
     fn record_bad_outcome(&mut self, tolerated: u32, settings: &QueueSettings, jitter: u64, now: MonotonicTime) {
-        let length = match *self {
-            Backoff::None => 1,
-            Backoff::Running { length } | Backoff::Paused { length, .. } => length.saturating_add(1),
+        self.length = self.length.saturating_add(1);
+        self.not_before = match self.length.saturating_sub(tolerated) {
+            0 => MonotonicTime::default(),
+            excess => now.plus_ms(backoff_ms(settings, excess, jitter)),
         };
-        *self = match length.saturating_sub(tolerated) {
-            0 => Backoff::Running { length },
-            excess => Backoff::Paused { length, until: now.plus_ms(backoff_ms(settings, excess, jitter)) },
-        };
-    }
-
-    fn resume(&mut self) {
-        if let Backoff::Paused { length, .. } = *self {
-            *self = Backoff::Running { length };
-        }
-    }
-
-    fn not_before(self) -> MonotonicTime {
-        if let Backoff::Paused { until, .. } = self { until } else { MonotonicTime::default() }
     }
 }
 
@@ -65,12 +49,12 @@ impl CheckPacing {
 
     pub fn on_job_sent(&mut self) {
         self.needs_check = false;
-        self.failure_backoff.resume();
-        self.no_progress_backoff.resume();
+        self.failure_backoff.not_before = MonotonicTime::default();
+        self.no_progress_backoff.not_before = MonotonicTime::default();
     }
 
     pub fn on_job_succeeded(&mut self) {
-        self.failure_backoff = Backoff::None;
+        self.failure_backoff = Backoff::default();
     }
 
     pub fn on_job_failed(&mut self, settings: &QueueSettings, jitter: u64, now: MonotonicTime) {
@@ -85,28 +69,25 @@ impl CheckPacing {
 
     /// Resets the no-progress backoff, because a change gives a new reason to check the key.
     pub fn record_progress(&mut self) {
-        self.no_progress_backoff = Backoff::None;
+        self.no_progress_backoff = Backoff::default();
     }
 
     pub fn is_failing(&self) -> bool {
-        !matches!(self.failure_backoff, Backoff::None)
+        self.failure_backoff.length > 0
     }
 
     pub fn earliest_job_at(&self) -> MonotonicTime {
-        self.failure_backoff.not_before()
+        self.failure_backoff.not_before
     }
 
     pub fn earliest_recheck_at(&self) -> MonotonicTime {
-        self.no_progress_backoff.not_before()
+        self.no_progress_backoff.not_before
     }
 }
 
 /// Exponential backoff in ms, plus up to a quarter derived from `jitter`, so that many waiters do not retry together.
 pub fn backoff_ms(settings: &QueueSettings, attempts: u32, jitter: u64) -> u64 {
-    let pause = settings
-        .retry_base_ms
-        .saturating_mul(1 << attempts.saturating_sub(1).min(20))
-        .min(settings.retry_max_ms)
-        .max(1);
+    let factor = 1 << attempts.saturating_sub(1).min(20);
+    let pause = settings.retry_base_ms.saturating_mul(factor).min(settings.retry_max_ms).max(1);
     pause + jitter.wrapping_mul(0x9E37_79B9_7F4A_7C15) % (pause / 4 + 1)
 }

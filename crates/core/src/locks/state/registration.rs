@@ -125,14 +125,8 @@ impl NodeRegistration {
     pub fn grant_step(&self, offers: Vec<OfferedWaiter>, queue_id: u64, now: MonotonicTime) -> GrantStep {
         let attempts_known_until =
             self.attempts.first().map_or(now, |(sent_at, _)| MonotonicTime(sent_at.0.saturating_sub(1)).min(now));
-        GrantStep {
-            offers,
-            sent_at: now,
-            attempts_known_until,
-            epoch: self.epoch,
-            stale_call: self.stale_call,
-            queue_id,
-        }
+        let NodeRegistration { epoch, stale_call, .. } = *self;
+        GrantStep { offers, sent_at: now, attempts_known_until, epoch, stale_call, queue_id }
     }
 
     fn record_stale_call(&mut self, registered: RegisteredCall, calls: &CallTable) {

@@ -12,9 +12,9 @@ use lockgate_acl::{ClientPermissions, ScriptPolicy, User, Users, may_stay_subscr
 pub struct Account {
     accounts: Arc<Accounts>,
     users_version: u64,
-    permissions: Rc<ClientPermissions>,
+    pub(super) permissions: Rc<ClientPermissions>,
     /// The upstream identity matches the user, and the permissions are based on the upstream's command table.
-    is_identity_synced: bool,
+    pub(super) is_identity_synced: bool,
 }
 
 impl Account {
@@ -41,18 +41,6 @@ impl Account {
 
     pub fn users_version(&self) -> u64 {
         self.users_version
-    }
-
-    pub fn is_identity_synced(&self) -> bool {
-        self.is_identity_synced
-    }
-
-    pub fn mark_identity_synced(&mut self) {
-        self.is_identity_synced = true;
-    }
-
-    pub fn set_permissions(&mut self, permissions: ClientPermissions) {
-        self.permissions = Rc::new(permissions);
     }
 
     /// `user` must be one of `users`: its permissions are indexed by their command table.

@@ -15,9 +15,10 @@ use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_mirror};
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::RequestScanner;
-use lockgate_upstream::auth_check::AnonymousAccess;
+use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey, auth_check_command, is_noauth, service_credentials};
+use lockgate_upstream::links::auth_check::AnonymousAccess;
 
 /// How long the first client waits for a reachable upstream's command table before it is authorized without it.
 const COMMAND_TABLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +49,7 @@ pub async fn check_admission(conn: &mut Connection) -> StepResult {
         // The upstream would also close the connection.
         AnonymousAccess::Rejected(line) => return Err(StepError::Close([&line[..], b"\r\n"].concat())),
     };
-    conn.auth_mut().set_admission(admission);
+    conn.auth_mut().admission = admission;
     let identity = if is_allowed { Identity::Anonymous } else { Identity::Unauthenticated };
     if identity != conn.key().identity {
         conn.set_key(LinkKey { identity, ..conn.key().clone() });
@@ -77,32 +78,33 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> StepResult {
         return Ok(());
     }
     let Some(accounts) = conn.worker().shared().accounts.clone() else { return Ok(()) };
-    if !accounts.has_command_table() && conn.worker().links().is_available() {
-        let _ =
-            conn.while_connected(tokio::time::timeout(COMMAND_TABLE_TIMEOUT, accounts.command_table_loaded())).await?;
+    if !accounts.command_table_loaded.initialized() && conn.worker().links().is_available() {
+        let loaded = tokio::time::timeout(COMMAND_TABLE_TIMEOUT, accounts.command_table_loaded.wait());
+        let _ = conn.while_connected(loaded).await?;
     }
     // Another worker may have loaded the command table in the meantime.
     conn.refresh_permissions()?;
     let Some(account) = conn.auth_mut().account_mut() else { return Ok(()) };
-    account.mark_identity_synced();
+    account.is_identity_synced = true;
     if accounts.is_passthrough() {
         return Ok(());
     }
     let permissions = account.permissions().clone();
     let (users, user) = (permissions.users(), permissions.user());
-    let upstream = conn.worker().router().service_caller(conn.key().db);
+    let upstream = |conn: &Connection| conn.worker().router().service_caller(conn.key().db);
     let (mut identity, mut scripts) = (Identity::Service, ScriptPolicy::Allowed);
     if needs_mirror(user, users.catalog()) {
         let service = service_credentials(conn.worker().links().endpoint());
         let mirrored = accounts.mirror_credentials(users, user, service.as_ref());
-        match conn.while_connected(upstream.call(mirrored.create_command.clone())).await? {
+        match conn.while_connected(upstream(conn).call(mirrored.create_command.clone())).await? {
             Ok(reply) if reply.starts_with(b"-") => scripts = report_mirror_failure(user, &reply),
             // If the upstream is unavailable, each link creates the mirror user when it reconnects.
             _ => identity = Identity::Mirrored(Rc::new(mirrored)),
         }
     }
     if accounts.outdated_mirrors.try_start_cleanup() {
-        tokio::task::spawn_local(async move { accounts.outdated_mirrors.run_cleanup(upstream).await });
+        let upstream = upstream(conn);
+        spawn_background(Box::pin(async move { accounts.outdated_mirrors.run_cleanup(upstream).await }));
     }
     if identity != conn.key().identity
         && let Some(refused) = switch_upstream_identity(conn, identity).await?
@@ -110,7 +112,7 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> StepResult {
         scripts = report_mirror_failure(user, &refused);
     }
     if let Some(account) = conn.auth_mut().account_mut() {
-        account.set_permissions(ClientPermissions::clone(&permissions).with_scripts(scripts));
+        account.permissions = Rc::new(ClientPermissions::clone(&permissions).with_scripts(scripts));
     }
     Ok(())
 }
@@ -152,7 +154,6 @@ pub async fn switch_upstream_identity(conn: &mut Connection, identity: Identity)
     Ok(None)
 }
 
-/// Whether `bytes` start with a command that needs no admission check.
 pub fn skips_admission(bytes: &[u8]) -> bool {
     starts_with_auth(bytes) || starts_with_quit(bytes)
 }
@@ -160,17 +161,8 @@ pub fn skips_admission(bytes: &[u8]) -> bool {
 /// Whether `bytes` start with a complete `AUTH` or `HELLO … AUTH`. These do not depend on the client's previous identity.
 fn starts_with_auth(bytes: &[u8]) -> bool {
     let Ok(Some(frame)) = RequestScanner::new().advance(bytes, &UNAUTHENTICATED_LIMITS) else { return false };
-    if !frame.is_multibulk {
-        return false;
-    }
-    let mut argv = args(&bytes[..frame.len]);
-    match argv.next() {
-        Some(name) if name.eq_ignore_ascii_case(b"auth") => true,
-        Some(name) if name.eq_ignore_ascii_case(b"hello") => {
-            argv.nth(1).is_some_and(|arg| arg.eq_ignore_ascii_case(b"auth"))
-        }
-        _ => false,
-    }
+    let is_at = |at, word: &[u8]| args(&bytes[..frame.len]).nth(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word));
+    frame.is_multibulk && (is_at(0, b"auth") || (is_at(0, b"hello") && is_at(2, b"auth")))
 }
 
 /// Whether `bytes` begin with `QUIT`. It needs no permission, and liveness probes rely on a reply while the upstream hangs.

@@ -1,10 +1,8 @@
 //! `HELLO`, `AUTH`, `SELECT` and `RESET`, which set a session's identity, database and protocol once the upstream has validated them.
 
-use std::rc::Rc;
-
 use super::admission::check_admission;
 use super::parse::{Hello, auth_credentials, parse_db_number, with_client_id};
-use super::{Auth, UNAUTHENTICATED_KEY};
+use super::{Auth, UNAUTHENTICATED_KEY, initial_key};
 use crate::session::backend::SessionChange;
 use crate::session::commands::queue_local_command;
 use crate::session::connection::Connection;
@@ -19,7 +17,7 @@ use lockgate_upstream::router::Router;
 
 pub async fn run_hello(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
     let hello = Hello::parse(args);
-    let claimed = hello.auth().map(|credentials| Identity::Named(Rc::new(credentials.clone())));
+    let claimed = hello.auth().map(|credentials| Identity::Named(credentials.clone().into()));
     if !hello.is_atomic() {
         return match hello.options.is_empty() {
             true => forward_isolated(conn, command).await,
@@ -56,7 +54,7 @@ async fn hello_during_outage(worker: &Worker, auth: &Auth, resp: Resp) -> Option
         return None;
     }
     let (server, version) = links.upstream_info().product.clone()?;
-    if links.wait_for_recovery(links.hold_timer()).await {
+    if links.reachability.wait_for_recovery(links.reachability.hold_timer()).await {
         return None;
     }
     let text = |text: &str| LockReply::Bulk(text.into());
@@ -88,7 +86,7 @@ async fn run_non_atomic_hello(conn: &mut Connection, command: &[u8], claimed: Op
 
 pub async fn run_auth(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
     let Some(credentials) = auth_credentials(args) else { return forward_isolated(conn, command).await };
-    let key = LinkKey { identity: Identity::Named(Rc::new(credentials)), ..conn.key().clone() };
+    let key = LinkKey { identity: Identity::Named(credentials.into()), ..conn.key().clone() };
     validate_and_set_key(conn, command, key).await
 }
 
@@ -118,7 +116,7 @@ pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> StepResult {
     if args.len() != 1 {
         return Err(StepError::reply("ERR wrong number of arguments for 'reset' command"));
     }
-    let key = conn.auth().initial_key();
+    let key = initial_key(conn.worker(), conn.auth().certificate_user.as_deref());
     // The link is kept if another client's invalidations are redirected to it, or if it has a flag that `RESET` may not clear.
     if let Some((client, dedicated)) = conn.client_and_dedicated()
         && (client.info().needs_dedicated_link() || dedicated.modes().has_sticky_state())

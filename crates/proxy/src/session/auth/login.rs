@@ -1,7 +1,5 @@
 //! `AUTH`, `HELLO … AUTH` and `ACL …` for Lockgate's own users. They are answered locally.
 
-use std::rc::Rc;
-
 use super::account::{Account, client_info_line};
 use super::admission::{switch_upstream_identity, sync_upstream_identity};
 use super::parse::{Hello, HelloOption, auth_credentials};
@@ -15,11 +13,8 @@ use lockgate_acl::{AuthError, Context, Reason, execute_auth};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::Identity;
 
-/// The result of offering a command to the local account handler.
 pub enum AccountOutcome {
-    /// The client has been answered.
     Handled,
-    /// The command continues unchanged.
     NotHandled,
     /// This command replaces the original one.
     Rewritten(Vec<u8>),
@@ -75,12 +70,12 @@ async fn log_in_with_hello(conn: &mut Connection, hello: &Hello) -> StepResult {
 
 /// Runs `AUTH`, without sending the reply to a success.
 async fn log_in(conn: &mut Connection, argv: &[&[u8]]) -> StepResult {
-    let claimed = auth_credentials(argv).map(|credentials| Identity::Named(Rc::new(credentials)));
+    let claimed = auth_credentials(argv).map(|credentials| Identity::Named(credentials.into()));
     if let Some(claimed) = &claimed {
         conn.while_connected(conn.auth().throttle(claimed)).await?.map_err(StepError::Reply)?;
     }
     let Some(accounts) = conn.worker().shared().accounts.clone() else { return Ok(()) };
-    let users = accounts.users();
+    let users = accounts.snapshot().1;
     let user = execute_auth(argv, &users).cloned().map_err(|error| {
         if let (AuthError::WrongPassword, Some(claimed)) = (error, &claimed) {
             let client = client_info_line(conn.info());

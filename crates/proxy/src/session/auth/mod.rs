@@ -48,11 +48,9 @@ pub enum Admission {
     Unchecked,
     /// The upstream was unavailable during the check.
     Inconclusive,
-    /// The upstream has answered the check.
     Checked,
 }
 
-/// The authentication state of one client.
 pub struct Auth {
     worker: Rc<Worker>,
     info: Arc<ClientInfo>,
@@ -77,16 +75,8 @@ impl Auth {
         if let Some(user) = &certificate_user {
             info.profile().user = user.clone().into_bytes();
         }
-        Auth {
-            worker,
-            info,
-            key,
-            key_version: 0,
-            certificate_user,
-            account,
-            admission: Admission::Unchecked,
-            permit: None,
-        }
+        let admission = Admission::Unchecked;
+        Auth { worker, info, key, key_version: 0, certificate_user, account, admission, permit: None }
     }
 
     pub fn key(&self) -> &LinkKey {
@@ -95,10 +85,6 @@ impl Auth {
 
     pub fn key_version(&self) -> u64 {
         self.key_version
-    }
-
-    pub fn initial_key(&self) -> LinkKey {
-        initial_key(&self.worker, self.certificate_user.as_deref())
     }
 
     /// Sets the identity, database and protocol, and shows them in the registry.
@@ -157,7 +143,6 @@ impl Auth {
         self.account.as_deref_mut()
     }
 
-    /// The name of the client's user.
     pub fn user(&self) -> &[u8] {
         self.account().map_or_else(|| upstream_user(&self.key.identity), |account| account.permissions().user().name())
     }
@@ -178,7 +163,7 @@ impl Auth {
             return true;
         }
         self.key.identity == Identity::Unauthenticated
-            && (self.admission == Admission::Checked || self.worker.links().auth_required())
+            && (self.admission == Admission::Checked || self.worker.links().reachability.auth_required())
     }
 
     /// Whether the client still has to authenticate and the upstream manages the users.
@@ -187,7 +172,7 @@ impl Auth {
     }
 
     pub fn needs_identity_sync(&self) -> bool {
-        self.account().is_some_and(|account| !account.is_identity_synced())
+        self.account().is_some_and(|account| !account.is_identity_synced)
     }
 
     /// Whether the admission check or an identity sync must run before the next command is sent.
@@ -197,17 +182,11 @@ impl Auth {
         }
         match (&self.key.identity, self.admission) {
             (Identity::Service | Identity::Named(_) | Identity::Mirrored(_), _) => false,
-            (Identity::Anonymous | Identity::Unauthenticated, Admission::Unchecked) => true,
-            (Identity::Anonymous | Identity::Unauthenticated, Admission::Inconclusive) => {
-                self.worker.links().is_available()
-            }
-            (Identity::Unauthenticated, Admission::Checked) => !self.worker.links().auth_required(),
+            (_, Admission::Unchecked) => true,
+            (_, Admission::Inconclusive) => self.worker.links().is_available(),
+            (Identity::Unauthenticated, Admission::Checked) => !self.worker.links().reachability.auth_required(),
             (Identity::Anonymous, Admission::Checked) => false,
         }
-    }
-
-    pub fn set_admission(&mut self, admission: Admission) {
-        self.admission = admission;
     }
 
     pub fn request_limits(&self) -> RequestLimits {
@@ -253,7 +232,7 @@ impl Auth {
                 self.worker.shared().auth_throttle.record_success(&key.identity);
             }
             link.set_key(key.clone());
-            links.reset_and_return(link);
+            links.dedicated.reset_and_put_back(link);
         } else if changes_identity && reply.strip_prefix(b"-").is_some_and(is_wrong_password) {
             self.record_wrong_password(&key.identity);
         }
@@ -267,7 +246,7 @@ impl Auth {
         if throttle.was_accepted_before(claimed) {
             return Ok(());
         }
-        let wait = throttle.reserve_attempt(self.info.address, Instant::now()).map_err(|rejected| {
+        let wait = throttle.reserve_attempt(self.info.origin.address, Instant::now()).map_err(|rejected| {
             let seconds = rejected.retry_after.as_secs();
             error_reply(format!("ERR too many wrong passwords from your address; try again in {seconds} seconds"))
         })?;
@@ -279,7 +258,7 @@ impl Auth {
 
     /// Records a wrong password in the authentication throttle and the audit log.
     pub fn record_wrong_password(&self, claimed: &Identity) {
-        self.worker.shared().auth_throttle.record_failure(self.info.address, Instant::now());
+        self.worker.shared().auth_throttle.record_failure(self.info.origin.address, Instant::now());
         if let Identity::Named(credentials) = claimed {
             self.audit(&AuditEvent::AuthFailed, credentials.name());
         }
@@ -329,7 +308,7 @@ impl Auth {
         self.permit = limits.reserve_connection(&user).map_err(|line| {
             static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
             if let Some(times) = LOG_LIMITER.record() {
-                tracing::warn!(times, user = %user.escape_ascii(), addr = self.info.peer, "a client was rejected: {line}");
+                tracing::warn!(times, user = %user.escape_ascii(), addr = self.info.origin.peer, "a client was rejected: {line}");
             }
             StepError::Close(if already_replied { Vec::new() } else { error_reply(line) })
         })?;
@@ -345,16 +324,12 @@ fn initial_key(worker: &Worker, user: Option<&str>) -> LinkKey {
         // Lockgate authorizes the commands itself.
         _ if shared.accounts.as_ref().is_some_and(|accounts| !accounts.is_passthrough()) => Identity::Service,
         Some(user) => Identity::Named(Rc::new(Credentials { user: Some(user.into()), password: Vec::new() })),
-        None if shared.trust_clients => Identity::Service,
+        None if shared.config.trust_clients => Identity::Service,
         None => Identity::Unauthenticated,
     };
     LinkKey { identity, db: worker.router().default_db(), resp: Resp::V2 }
 }
 
-/// The upstream user name for `identity`.
 pub fn upstream_user(identity: &Identity) -> &[u8] {
-    match identity {
-        Identity::Named(credentials) => credentials.name(),
-        Identity::Anonymous | Identity::Unauthenticated | Identity::Service | Identity::Mirrored(_) => b"default",
-    }
+    if let Identity::Named(credentials) = identity { credentials.name() } else { b"default" }
 }

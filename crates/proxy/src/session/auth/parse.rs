@@ -1,6 +1,6 @@
 //! Parses `HELLO`, `AUTH` and `SELECT`, and inspects their replies. No I/O.
 
-use crate::wire::encoded;
+use crate::wire::{encoded, parse_unsigned, replace_integer};
 use lockgate_core::domain::{Db, Resp};
 use lockgate_resp::commands::client::truncate_name;
 use lockgate_upstream::connect::Credentials;
@@ -9,7 +9,6 @@ use lockgate_upstream::connect::Credentials;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Hello {
     pub resp: Option<Resp>,
-    /// The options in command order.
     pub options: Vec<HelloOption>,
     /// All arguments were valid options.
     pub is_fully_parsed: bool,
@@ -24,10 +23,7 @@ pub enum HelloOption {
 impl std::fmt::Debug for HelloOption {
     /// Omits passwords.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            HelloOption::Auth(_) => "Auth",
-            HelloOption::Name(_) => "Name",
-        })
+        f.write_str(if self.name().is_some() { "Name" } else { "Auth" })
     }
 }
 
@@ -58,14 +54,12 @@ impl Hello {
                     hello.options.push(HelloOption::Auth(auth));
                     rest
                 }
-                (b"setname", [_, name, rest @ ..]) if is_client_name(name) => {
+                // As in Redis, a name is printable ASCII without spaces.
+                (b"setname", [_, name, rest @ ..]) if name.iter().all(u8::is_ascii_graphic) => {
                     hello.options.push(HelloOption::Name(truncate_name(name).to_vec()));
                     rest
                 }
-                _ => {
-                    hello.is_fully_parsed = false;
-                    return hello;
-                }
+                _ => return Hello { is_fully_parsed: false, ..hello },
             };
         }
         hello
@@ -101,11 +95,6 @@ impl Hello {
     }
 }
 
-/// Whether `name` is a valid client name: printable ASCII without spaces, as in Redis.
-fn is_client_name(name: &[u8]) -> bool {
-    name.iter().all(|byte| (b'!'..=b'~').contains(byte))
-}
-
 /// The credentials of an `AUTH` command, or `None` if its arity is wrong.
 pub fn auth_credentials(args: &[&[u8]]) -> Option<Credentials> {
     match args {
@@ -131,8 +120,7 @@ pub fn is_wrong_password(error: &[u8]) -> bool {
 
 /// Parses a database number in canonical decimal form. Other spellings are left to the upstream.
 pub fn parse_db_number(text: &[u8]) -> Option<Db> {
-    let number: Db = std::str::from_utf8(text).ok()?.parse().ok()?;
-    (number.to_string().as_bytes() == text).then_some(number)
+    parse_unsigned(text)?.try_into().ok()
 }
 
 /// The database that a `SELECT` command names, if it is below `databases`.
@@ -145,11 +133,7 @@ pub fn selected_db(argv: &[&[u8]], databases: u32) -> Option<Db> {
 
 /// Replaces the client ID in a `HELLO` reply with Lockgate's.
 pub fn with_client_id(reply: Vec<u8>, id: u64) -> Vec<u8> {
-    const FIELD: &[u8] = b"$2\r\nid\r\n:";
-    let Some(at) = memchr::memmem::find(&reply, FIELD) else { return reply };
-    let number = at + FIELD.len();
-    let Some(end) = memchr::memchr(b'\r', &reply[number..]) else { return reply };
-    [&reply[..number], id.to_string().as_bytes(), &reply[number + end..]].concat()
+    replace_integer(reply, b"$2\r\nid\r\n:", |_| Some(id))
 }
 
 #[cfg(test)]

@@ -6,9 +6,7 @@ use std::collections::HashSet;
 use lockgate_core::domain::Db;
 use lockgate_resp::commands::SubscriptionKind;
 
-/// Maximum total size of the recorded commands of a transaction.
 const QUEUED_MAX_BYTES: usize = 1 << 20;
-/// Maximum total size of the recorded channel names and patterns.
 const CHANNEL_NAMES_MAX_BYTES: usize = 64 << 10;
 
 /// The open transaction and the subscriptions of one dedicated link.
@@ -17,40 +15,35 @@ pub struct AclRecheckState {
     /// The latest known version of the user list.
     users_version: u64,
     queued: Option<QueuedTransaction>,
-    channels: HashSet<Box<[u8]>>,
-    sharded: HashSet<Box<[u8]>>,
-    patterns: HashSet<Box<[u8]>>,
+    /// The subscribed names, by `SubscriptionKind`.
+    names: [HashSet<Box<[u8]>>; 3],
     name_bytes: usize,
     has_overflowed: bool,
 }
 
 /// The commands sent so far in an open transaction.
+#[derive(Default)]
 struct QueuedTransaction {
     /// The version of the user list at `MULTI`.
     users_version: u64,
     commands: Vec<Vec<u8>>,
     bytes: usize,
-    /// The database of the last queued `SELECT`.
     db: Option<Db>,
 }
 
 impl AclRecheckState {
+    pub fn new(users_version: u64) -> Self {
+        AclRecheckState { users_version, ..Default::default() }
+    }
+
     pub fn set_users_version(&mut self, version: u64) {
         self.users_version = version;
     }
 
-    /// Records that `MULTI` was sent.
     pub fn begin_transaction(&mut self) {
-        let version = self.users_version;
-        self.queued.get_or_insert_with(|| QueuedTransaction {
-            users_version: version,
-            commands: Vec::new(),
-            bytes: 0,
-            db: None,
-        });
+        self.queued.get_or_insert(QueuedTransaction { users_version: self.users_version, ..Default::default() });
     }
 
-    /// Records that `EXEC` or `DISCARD` was sent.
     pub fn end_transaction(&mut self) {
         self.queued = None;
     }
@@ -73,7 +66,6 @@ impl AclRecheckState {
         }
     }
 
-    /// The database of the next command: that of the last queued `SELECT`, or else the connection's `db`.
     pub fn effective_db(&self, db: Db) -> Db {
         self.queued.as_ref().and_then(|queued| queued.db).unwrap_or(db)
     }
@@ -85,7 +77,6 @@ impl AclRecheckState {
         }
     }
 
-    /// Whether the user list has changed since the transaction began.
     pub fn is_stale(&self) -> bool {
         self.queued.as_ref().is_some_and(|queued| queued.users_version != self.users_version)
     }
@@ -101,7 +92,7 @@ impl AclRecheckState {
                 self.has_overflowed = true;
                 return;
             }
-            if self.names_mut(kind).insert((*name).into()) {
+            if self.names[kind as usize].insert((*name).into()) {
                 self.name_bytes += name.len();
             }
         }
@@ -109,30 +100,22 @@ impl AclRecheckState {
 
     /// Removes `names`, or all subscriptions of this kind if `names` is empty.
     pub fn record_unsubscribe(&mut self, kind: SubscriptionKind, names: &[&[u8]]) {
-        let all = self.names_mut(kind);
-        match names {
-            [] => all.clear(),
-            names => all.retain(|name| !names.contains(&&**name)),
-        }
-        self.name_bytes = self.channels().chain(self.patterns.iter().map(|name| &**name)).map(<[u8]>::len).sum();
+        self.names[kind as usize].retain(|name| !names.is_empty() && !names.contains(&&**name));
+        self.name_bytes = self.names.iter().flatten().map(|name| name.len()).sum();
     }
 
     /// The subscribed channels, including shard channels.
     pub fn channels(&self) -> impl Iterator<Item = &[u8]> {
-        self.channels.iter().chain(&self.sharded).map(|name| &**name)
+        self.names_of(SubscriptionKind::Plain).chain(self.names_of(SubscriptionKind::Shard))
     }
 
     /// The subscribed patterns. After an overflow, also yields a pattern that no rule allows.
     pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
-        self.patterns.iter().map(|name| &**name).chain(self.has_overflowed.then_some(&b"\0"[..]))
+        self.names_of(SubscriptionKind::Pattern).chain(self.has_overflowed.then_some(&b"\0"[..]))
     }
 
-    fn names_mut(&mut self, kind: SubscriptionKind) -> &mut HashSet<Box<[u8]>> {
-        match kind {
-            SubscriptionKind::Plain => &mut self.channels,
-            SubscriptionKind::Shard => &mut self.sharded,
-            SubscriptionKind::Pattern => &mut self.patterns,
-        }
+    fn names_of(&self, kind: SubscriptionKind) -> impl Iterator<Item = &[u8]> {
+        self.names[kind as usize].iter().map(|name| &**name)
     }
 }
 

@@ -19,7 +19,7 @@ use lockgate_resp::commands::{CommandTable, ConnectionEffect, SubscriptionKind};
 use lockgate_resp::protocol::args::args;
 use lockgate_telemetry::events::SubscriptionGuard;
 use lockgate_upstream::connect::LinkKey;
-use lockgate_upstream::dedicated::DedicatedLink;
+use lockgate_upstream::link::dedicated::DedicatedLink;
 
 /// A command that every server queues, that needs no permission, and that fails with a syntax error when it runs.
 pub const MARKER_COMMAND: &[u8] = b"*4\r\n$4\r\nAUTH\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\n";
@@ -28,14 +28,12 @@ pub const FAILING_COMMAND: &[u8] = b"*1\r\n$6\r\nCLIENT\r\n";
 /// A write that changes no data. It makes `WAIT` cover earlier writes on shared links, and tests whether writes are paused.
 pub const NOOP_WRITE: &[u8] = b"*3\r\n$7\r\nPUBLISH\r\n$13\r\nlockgate:wait\r\n$0\r\n\r\n";
 
-/// A dedicated link and its state.
 pub struct DedicatedBackend {
     link: DedicatedLink,
     state: ConnectionState,
     reader: ReplyReader,
     /// The link belongs to this session for its whole lifetime. Commands that Lockgate emulates on shared links are forwarded unchanged.
     is_relay: bool,
-    /// The upstream has closed the link.
     is_lost: bool,
     /// The client may have written on other links, which the next `WAIT` has to cover.
     has_writes_elsewhere: bool,
@@ -49,7 +47,6 @@ pub struct DedicatedBackend {
     recheck: Option<Box<AclRecheckState>>,
 }
 
-/// The result of trying to forward a command.
 #[derive(PartialEq, Eq)]
 pub enum ForwardOutcome {
     Sent,
@@ -59,18 +56,7 @@ pub enum ForwardOutcome {
 }
 
 impl DedicatedBackend {
-    pub fn new(
-        link: DedicatedLink,
-        is_relay: bool,
-        had_big_reply: bool,
-        client: &Client,
-        auth: &Auth,
-    ) -> DedicatedBackend {
-        let recheck = auth.account().map(|account| {
-            let mut recheck = Box::<AclRecheckState>::default();
-            recheck.set_users_version(account.users_version());
-            recheck
-        });
+    pub fn new(link: DedicatedLink, is_relay: bool, had_big_reply: bool, client: &Client, auth: &Auth) -> Self {
         DedicatedBackend {
             link,
             state: ConnectionState::new(auth.key().resp),
@@ -81,7 +67,7 @@ impl DedicatedBackend {
             is_caching_pending: false,
             event_subscriptions: SubscriptionGuard::new(client.worker().lock_service().events()),
             streaming: None,
-            recheck,
+            recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.users_version()))),
         }
     }
 
@@ -94,9 +80,9 @@ impl DedicatedBackend {
         }
         let links = client.worker().links();
         match self.state.cleanup() {
-            LinkCleanup::NotNeeded => links.return_dedicated(self.link),
-            LinkCleanup::Reset if injected_bug("reuse-link-without-reset") => links.return_dedicated(self.link),
-            LinkCleanup::Reset => links.reset_and_return(self.link),
+            LinkCleanup::NotNeeded => links.dedicated.put_back(self.link),
+            LinkCleanup::Reset if injected_bug("reuse-link-without-reset") => links.dedicated.put_back(self.link),
+            LinkCleanup::Reset => links.dedicated.reset_and_put_back(self.link),
             LinkCleanup::Close => {}
         }
     }
@@ -259,7 +245,6 @@ impl DedicatedBackend {
         self.send(DISCARD, ExpectedReply::Discarded(reply.into()));
     }
 
-    /// Discards the open transaction and begins another.
     pub fn restart_transaction(&mut self) {
         self.discard(Vec::new());
         self.record_for_recheck(ConnectionEffect::Multi, MULTI, &[]);

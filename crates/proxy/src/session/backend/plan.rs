@@ -2,7 +2,6 @@
 
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling, resolve};
 
-/// How a command is handled on a dedicated link.
 #[derive(Clone, Copy)]
 pub enum DedicatedPlan {
     Forward { effect: ConnectionEffect, is_blocking: bool, is_known: bool },
@@ -13,13 +12,8 @@ pub enum DedicatedPlan {
 impl DedicatedPlan {
     /// Whether the command must be complete before any of it is forwarded.
     pub fn must_be_buffered(self) -> bool {
-        match self {
-            DedicatedPlan::Local => true,
-            DedicatedPlan::Forward { effect, .. } => {
-                matches!(effect, ConnectionEffect::Subscribe(_) | ConnectionEffect::Unsubscribe(_))
-            }
-            DedicatedPlan::Disconnect => false,
-        }
+        use ConnectionEffect::{Subscribe, Unsubscribe};
+        matches!(self, DedicatedPlan::Local | DedicatedPlan::Forward { effect: Subscribe(_) | Unsubscribe(_), .. })
     }
 }
 
@@ -35,13 +29,10 @@ pub fn plan_dedicated(table: &CommandTable, name: &[u8], argv: &[&[u8]]) -> Dedi
     // A command with the wrong arity is rejected and changes nothing, except that `EXEC` still ends the transaction.
     let has_effect = argv.is_empty() || entry.accepts_arg_count(argv.len()) || effect == ConnectionEffect::Exec;
     let effect = if has_effect { effect } else { ConnectionEffect::None };
+    let is_blocking = handling == Handling::Dedicated(DedicatedReason::Blocking);
     match handling {
         Handling::Local(_) => DedicatedPlan::Local,
         Handling::Disconnect => DedicatedPlan::Disconnect,
-        handling => DedicatedPlan::Forward {
-            effect,
-            is_blocking: handling == Handling::Dedicated(DedicatedReason::Blocking),
-            is_known: true,
-        },
+        _ => DedicatedPlan::Forward { effect, is_blocking, is_known: true },
     }
 }

@@ -1,14 +1,14 @@
 //! Reads from a session's dedicated link. Replies and pushes go to the client, and replies to Lockgate's internal commands are captured.
 //! Reading pauses while Lockgate has to produce a reply itself.
 
-use super::state::{ConnectionState, FrameAction, FrameRoute, ReplyRewrite};
+use super::state::{ConnectionState, FrameAction, FrameRoute};
 use crate::session::auth::with_client_id;
 use crate::session::client::{BIG_REPLY_BYTES, ClientOutput};
 use crate::session::error::Disconnected;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::reply::ReplyScanner;
-use lockgate_upstream::dedicated::DedicatedLink;
+use lockgate_upstream::link::dedicated::DedicatedLink;
 
 /// After a big reply, the session stays on its dedicated link for this many further replies.
 const REPLIES_AFTER_BIG_REPLY: u32 = 16;
@@ -28,9 +28,7 @@ pub struct ReplyReader {
     unread: Vec<u8>,
     /// The start of a frame that is still too short to be routed.
     unclassified: Vec<u8>,
-    /// The incomplete header line of the `EXEC` reply.
     exec_header: Vec<u8>,
-    /// The route of the current frame.
     route: Option<FrameRoute>,
     /// Bytes of the current frame received so far.
     frame_bytes: u64,
@@ -44,10 +42,8 @@ pub struct ReplyReader {
     big_reply_countdown: u32,
 }
 
-/// The result of consuming all or part of a frame.
 struct FrameProgress {
     consumed: usize,
-    /// The consumed bytes go to the client unchanged.
     is_forwarded: bool,
     /// Bytes to send to the client after everything forwarded so far.
     replacement: Vec<u8>,
@@ -59,12 +55,8 @@ impl ReplyReader {
         ReplyReader { hello_id, big_reply_countdown, ..ReplyReader::default() }
     }
 
-    /// Whether no partial data is buffered.
     pub fn is_empty(&self) -> bool {
-        self.captured.is_empty()
-            && self.unread.is_empty()
-            && self.unclassified.is_empty()
-            && self.exec_header.is_empty()
+        [&self.captured, &self.unread, &self.unclassified, &self.exec_header].iter().all(|bytes| bytes.is_empty())
     }
 
     pub fn had_recent_big_reply(&self) -> bool {
@@ -92,30 +84,23 @@ impl ReplyReader {
 
     /// Stops hiding the invalidation. Returns it if it has arrived and was hidden.
     pub fn stop_suppressing(&mut self) -> Option<Box<[u8]>> {
-        let expected_push = self.hidden_push.take();
-        expected_push.filter(|_| std::mem::take(&mut self.was_suppressed))
+        self.hidden_push.take().filter(|_| std::mem::take(&mut self.was_suppressed))
     }
 
     /// Whether the current push, complete or partial, matches the invalidation to hide.
     fn matches_suppressed(&self, rest: &[u8], is_complete: bool) -> bool {
-        let Some(expected_push) = self.hidden_push.as_ref().filter(|_| !self.was_suppressed) else {
-            return false;
-        };
-        let seen = self.unclassified.len();
-        let is_prefix = expected_push.get(seen..seen + rest.len()).is_some_and(|part| part == rest)
-            && expected_push.starts_with(&self.unclassified);
-        is_prefix && (!is_complete || expected_push.len() == seen + rest.len())
+        let hidden = self.hidden_push.as_ref().filter(|_| !self.was_suppressed);
+        let missing = hidden.and_then(|push| push.strip_prefix(&*self.unclassified)?.strip_prefix(rest));
+        missing.is_some_and(|missing| !is_complete || missing.is_empty())
     }
 
     fn record_frame_size(&mut self, bytes: usize, completed: u32) {
         self.frame_bytes += bytes as u64;
-        if self.frame_bytes > BIG_REPLY_BYTES {
-            self.big_reply_countdown = REPLIES_AFTER_BIG_REPLY;
-        }
+        self.big_reply_countdown = match self.frame_bytes > BIG_REPLY_BYTES {
+            true => REPLIES_AFTER_BIG_REPLY,
+            false => self.big_reply_countdown.saturating_sub(completed),
+        };
         if completed > 0 {
-            if self.frame_bytes <= BIG_REPLY_BYTES {
-                self.big_reply_countdown = self.big_reply_countdown.saturating_sub(completed);
-            }
             self.frame_bytes = 0;
         }
     }
@@ -222,13 +207,12 @@ impl ReplyReader {
         }
         let count = head.get(1..head.len() - 2).and_then(|count| std::str::from_utf8(count).ok()?.parse::<i64>().ok());
         let count = count.ok_or(Disconnected)?;
+        let markers = state.queue().marker_count();
+        if markers > 0 && count > 0 {
+            head = format!("*{}\r\n", count.saturating_sub_unsigned(markers)).into_bytes();
+        }
         if state.modes().replies_enabled() {
-            match state.queue().marker_count() {
-                markers if markers > 0 && count > 0 => {
-                    output.push(format!("*{}\r\n", count.saturating_sub_unsigned(markers)).as_bytes());
-                }
-                _ => output.push(&head),
-            }
+            output.push(&head);
         }
         state.on_exec_header(u64::try_from(count).ok());
         Ok(used)
@@ -243,7 +227,7 @@ impl ReplyReader {
     ) -> Result<FrameProgress, Disconnected> {
         let seen = scanner.frame_bytes_scanned();
         let (used, head) = scanner.next(rest).map_err(|_| Disconnected)?;
-        let mut progress = FrameProgress { consumed: used, is_forwarded: true, replacement: Vec::new() };
+        let mut progress = FrameProgress { consumed: used, is_forwarded: false, replacement: Vec::new() };
         let route = match self.route {
             Some(route) => route,
             None => {
@@ -258,49 +242,38 @@ impl ReplyReader {
                 if matches_suppressed && head.is_some() {
                     self.unclassified.clear();
                     self.was_suppressed = true;
-                    progress.is_forwarded = false;
                     return Ok(progress);
                 }
                 let Some(kind) = kind.filter(|kind| !matches_suppressed && can_classify(*kind)) else {
                     self.unclassified.extend_from_slice(&rest[..used]);
-                    progress.is_forwarded = false;
                     return Ok(progress);
                 };
-                let route = state.route(kind, &first_word);
-                self.route = Some(route);
-                route
+                *self.route.insert(state.route(kind, &first_word))
             }
         };
         let unclassified = std::mem::take(&mut self.unclassified);
-        if route == FrameRoute::Capture {
-            self.captured.extend_from_slice(&unclassified);
-            self.captured.extend_from_slice(&rest[..used]);
-            if self.captured.len() > CAPTURE_MAX_BYTES {
+        match route {
+            FrameRoute::Forward if unclassified.is_empty() => progress.is_forwarded = true,
+            FrameRoute::Forward => progress.replacement = [&unclassified, &rest[..used]].concat(),
+            FrameRoute::Capture if self.captured.len() + unclassified.len() + used > CAPTURE_MAX_BYTES => {
                 return Err(Disconnected);
             }
-        }
-        if route != FrameRoute::Forward {
-            progress.is_forwarded = false;
-        } else if !unclassified.is_empty() {
-            progress.is_forwarded = false;
-            progress.replacement = [&unclassified, &rest[..used]].concat();
+            FrameRoute::Capture => self.captured.extend(unclassified.iter().chain(&rest[..used])),
+            FrameRoute::Drop => {}
         }
         self.record_frame_size(used, u32::from(head.is_some()));
         if let Some(head) = head {
             self.route = None;
             let replies_enabled = state.modes().replies_enabled();
-            match state.on_frame(&head) {
-                FrameAction::Nothing | FrameAction::RunDueCommand => {}
-                FrameAction::Send(text) => progress.replacement.extend_from_slice(&text),
-                FrameAction::Rewrite(_) if !replies_enabled => self.captured = Vec::new(),
-                FrameAction::Rewrite(rewrite) => {
-                    let reply = self.take_captured();
-                    progress.replacement = match (rewrite, self.hello_id) {
-                        (ReplyRewrite::Hello, None) => reply,
-                        (ReplyRewrite::Hello, Some(id)) => with_client_id(reply, id),
-                        (ReplyRewrite::Merge(merge), _) => merge.apply(reply),
-                    };
+            match (state.on_frame(&head), self.hello_id) {
+                (FrameAction::Nothing, _) => {}
+                (FrameAction::Send(text), _) => progress.replacement.extend_from_slice(&text),
+                _ if !replies_enabled => self.captured = Vec::new(),
+                (FrameAction::RewriteHello, None) => progress.replacement = self.take_captured(),
+                (FrameAction::RewriteHello, Some(id)) => {
+                    progress.replacement = with_client_id(self.take_captured(), id)
                 }
+                (FrameAction::Merge(merge), _) => progress.replacement = merge.apply(self.take_captured()),
             }
         }
         Ok(progress)

@@ -12,12 +12,11 @@ use crate::wire::error_reply;
 use crate::worker::Worker;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::connect::LinkKey;
-use lockgate_upstream::hold::{LinkPick, NoLinkError};
 use lockgate_upstream::link::{Link, Sink};
 use lockgate_upstream::links::Links;
-use lockgate_upstream::pools::{Lane, Pool};
+use lockgate_upstream::links::pools::{Lane, Pool};
+use lockgate_upstream::links::{LinkPick, NoLinkError};
 
-/// A future that resolves to a shared link once one is connected.
 pub type PendingLink = Pin<Box<dyn Future<Output = Result<Rc<Link>, NoLinkError>>>>;
 
 /// A session's choice among the shared links.
@@ -106,16 +105,15 @@ impl SharedLinks {
         }
     }
 
-    /// Polls for a link for the session's next commands.
     fn poll_link(&mut self, cx: &mut Context<'_>) -> Poll<Result<Rc<Link>, NoLinkError>> {
         let pending_link = match &mut self.pending_link {
             Some(pending_link) => pending_link,
             none => {
                 let pool = self.pool.lane(self.lane);
-                if let LinkPick::Open(link) = self.master.pick_open(&pool) {
+                if let LinkPick::Open(link) = self.master.shared.pick_open(&pool) {
                     return Poll::Ready(Ok(link));
                 }
-                none.insert(Box::pin(self.master.clone().wait_for_link(pool)))
+                none.insert(Box::pin(self.master.shared.clone().wait_for_link(pool)))
             }
         };
         let outcome = ready!(pending_link.as_mut().poll(cx));
@@ -129,7 +127,7 @@ impl SharedLinks {
             return link.is_open().then(|| link.clone());
         }
         // A `CLIENT PAUSE` that bypassed Lockgate blocks writes. On the lock lane it delays only the sessions that share that link.
-        match self.master.pick_open(&self.pool.lane(Lane::Locks)) {
+        match self.master.shared.pick_open(&self.pool.lane(Lane::Locks)) {
             LinkPick::Open(link) if self.pending_link.is_none() => {
                 self.switch_lane(Lane::Locks);
                 self.link = Some(link.clone());

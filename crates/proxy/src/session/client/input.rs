@@ -7,7 +7,7 @@ use bytes::{Buf, BytesMut};
 use crate::session::error::Disconnected;
 use crate::worker::Worker;
 use lockgate_resp::protocol::request::RequestScanner;
-use lockgate_upstream::socket::Reader;
+use lockgate_upstream::transport::socket::Reader;
 
 /// An input buffer larger than this is freed once it is empty.
 const RETAINED_INPUT_MAX_BYTES: usize = 4 << 10;
@@ -37,7 +37,6 @@ impl ClientInput {
         &mut self.scanner
     }
 
-    /// Whether the client has closed its side.
     pub fn is_closed(&self) -> bool {
         self.is_closed
     }

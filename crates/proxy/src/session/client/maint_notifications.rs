@@ -5,18 +5,17 @@
 use std::time::Instant;
 
 use crate::clients::ClientInfo;
-use crate::drain::{ClientEndpoints, MovingNotice, NEW_CONNECTION_GRACE};
+use crate::drain::{MovingNotice, NEW_CONNECTION_GRACE};
 use crate::wire::build_frame;
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 
-/// A client's request for maintenance notifications.
 #[derive(Debug, Clone, Copy)]
 pub struct MaintNotifications {
     wants_address: bool,
     /// When the `MOVING` push was sent.
-    notified_at: Option<Instant>,
+    pub(super) notified_at: Option<Instant>,
 }
 
 impl MaintNotifications {
@@ -25,13 +24,8 @@ impl MaintNotifications {
         let (first, options) = argv.split_first()?;
         let kind = options.chunks(2).find(|pair| pair[0].eq_ignore_ascii_case(b"moving-endpoint-type"));
         let wants_none = kind.is_some_and(|pair| pair.get(1).is_some_and(|kind| kind.eq_ignore_ascii_case(b"none")));
-        first
-            .eq_ignore_ascii_case(b"on")
-            .then_some(MaintNotifications { wants_address: !wants_none, notified_at: None })
-    }
-
-    pub fn notified_at(self) -> Option<Instant> {
-        self.notified_at
+        let is_on = first.eq_ignore_ascii_case(b"on");
+        is_on.then_some(MaintNotifications { wants_address: !wants_none, notified_at: None })
     }
 
     /// Returns the `MOVING` push once. A very new connection is skipped, because its client library may not yet have handed it to the
@@ -40,8 +34,8 @@ impl MaintNotifications {
         if self.notified_at.is_some() || info.connected_at.elapsed() < NEW_CONNECTION_GRACE {
             return None;
         }
-        let client = ClientEndpoints { peer: &info.peer, local: &info.local, wants_address: self.wants_address };
-        let MovingNotice { ttl_s, address } = worker.shared().drain.get()?.moving_notice(client)?;
+        let MovingNotice { ttl_s, address } =
+            worker.shared().drain.get()?.moving_notice(&info.origin, self.wants_address)?;
         let mut push = build_frame(|out| frame::push(Resp::V3, 4, out));
         frame::bulk(b"MOVING", &mut push);
         // A unique sequence number: clients treat pushes with the same number as duplicates.

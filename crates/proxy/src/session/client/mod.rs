@@ -23,7 +23,7 @@ use lockgate_core::domain::Resp;
 use lockgate_engine::{Keepalives, LostLock};
 use lockgate_resp::protocol::frame;
 use lockgate_upstream::link::Sink;
-use lockgate_upstream::socket::Writer;
+use lockgate_upstream::transport::socket::Writer;
 
 /// A connected client, and everything that writes to it.
 pub struct Client {
@@ -39,7 +39,7 @@ pub struct Client {
 impl Client {
     pub fn new(worker: Rc<Worker>, registration: ClientRegistration, writer: Writer) -> Client {
         worker.peer_monitor().add(&writer);
-        let outbox = Outbox::new(worker.shared().output_max_bytes, &worker.shared().outboxes);
+        let outbox = Outbox::new(worker.shared().config.limits.output_buffer.0, &worker.shared().outboxes);
         let output = Rc::new(ClientOutput::new(writer, outbox, worker.close_when_unavailable()));
         Client { worker, registration, output, keepalives: Keepalives::default(), maint_notifications: Cell::new(None) }
     }
@@ -76,7 +76,6 @@ impl Client {
         if self.is_disconnected() { Err(Disconnected) } else { Ok(()) }
     }
 
-    /// Waits until all buffered output has been written.
     pub async fn flush(&self) -> Result<(), Disconnected> {
         poll_fn(|cx| {
             self.try_flush(cx)?;
@@ -103,7 +102,6 @@ impl Client {
         self.output.flush();
     }
 
-    /// Records `CLIENT MAINT_NOTIFICATIONS` with these arguments.
     pub fn set_maint_notifications(&self, options: &[&[u8]]) {
         self.maint_notifications.set(MaintNotifications::parse(options));
     }
@@ -120,7 +118,7 @@ impl Client {
 
     /// Whether the client has had enough time to move during shutdown.
     pub fn may_close_for_drain(&self) -> bool {
-        let notified_at = self.maint_notifications.get().and_then(MaintNotifications::notified_at);
+        let notified_at = self.maint_notifications.get().and_then(|notifications| notifications.notified_at);
         self.worker.may_close_for_drain(self.info(), notified_at)
     }
 }

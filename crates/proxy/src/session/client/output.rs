@@ -9,10 +9,10 @@ use std::task::{Context, Poll, Waker};
 use super::reply_order::{ReplyOrder, ReplySlot};
 use crate::clients::{Outbox, OutboxFull};
 use crate::wire::error_reply;
-use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+use lockgate_resp::protocol::unavailable::{CommandOutcome, error_with_outcome};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::link::{ReplyLoss, Sink};
-use lockgate_upstream::socket::Writer;
+use lockgate_upstream::transport::socket::Writer;
 
 /// A reply larger than this moves the session to a dedicated link.
 pub const BIG_REPLY_BYTES: u64 = 256 << 10;
@@ -59,7 +59,6 @@ pub struct ClientOutput {
 }
 
 impl ClientOutput {
-    /// With `disconnect_on_outage`, a lost reply closes the connection.
     pub fn new(writer: Writer, outbox: Outbox, disconnect_on_outage: bool) -> ClientOutput {
         ClientOutput {
             writer,
@@ -146,7 +145,6 @@ impl ClientOutput {
         }
     }
 
-    /// Wakes the session once at most `pending_replies` replies are pending.
     pub fn wake_when_pending(&self, pending_replies: u64) {
         self.wake_at_pending.set(Some(pending_replies));
     }
@@ -160,21 +158,14 @@ impl ClientOutput {
         }
     }
 
-    /// Whether the connection closes once its buffered output is written.
     pub fn is_closing(&self) -> bool {
         self.state.get() == ClientState::Closing
     }
 
-    fn mark_broken(&self) {
-        self.state.set(ClientState::Broken);
-    }
-
-    /// Returns whether a big reply has arrived since the last call.
     pub fn take_big_reply(&self) -> bool {
         self.had_big_reply.take() || self.frame_bytes.get() > BIG_REPLY_BYTES
     }
 
-    /// Whether no replies are pending or buffered.
     pub fn is_idle(&self) -> bool {
         self.pending_replies.get() == 0 && self.outbox.borrow().is_empty()
     }
@@ -200,7 +191,7 @@ impl ClientOutput {
 
     /// Closes the connection immediately, even if replies are pending.
     pub fn close(&self) {
-        self.mark_broken();
+        self.state.set(ClientState::Broken);
         self.writer.shut_down();
         if let Some(link) = self.link_waiting_for_room.take() {
             link.wake();
@@ -217,7 +208,7 @@ impl ClientOutput {
             match self.writer.try_write(bytes) {
                 Ok(n) => bytes = &bytes[n..],
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(_) => return self.mark_broken(),
+                Err(_) => return self.state.set(ClientState::Broken),
             }
             if bytes.is_empty() {
                 return;
@@ -248,7 +239,7 @@ impl ClientOutput {
                  clients' reached four times that"
             );
         }
-        self.mark_broken();
+        self.state.set(ClientState::Broken);
     }
 
     /// Writes as much as the socket accepts. Returns `false` if output remains buffered.
@@ -260,7 +251,7 @@ impl ClientOutput {
         {
             link.wake();
         }
-        outcome.inspect_err(|_| self.mark_broken()).unwrap_or(true)
+        outcome.inspect_err(|_| self.state.set(ClientState::Broken)).unwrap_or(true)
     }
 
     /// Writes as much as the socket accepts, and registers for a wakeup if output remains.
@@ -269,7 +260,7 @@ impl ClientOutput {
             match self.writer.poll_writable(cx) {
                 Poll::Pending => return,
                 Poll::Ready(Ok(())) => {}
-                Poll::Ready(Err(_)) => return self.mark_broken(),
+                Poll::Ready(Err(_)) => return self.state.set(ClientState::Broken),
             }
         }
     }
@@ -316,19 +307,14 @@ impl Sink for ClientOutput {
     fn on_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
         self.pending_replies.set(self.pending_replies.get() - u64::from(replies));
         let line = match loss {
-            ReplyLoss::NotSent(_) | ReplyLoss::Unknown(_) if self.disconnect_on_outage => {
-                self.close_after_flush();
-                return;
-            }
-            ReplyLoss::NotSent(loss) => {
-                error_reply(unavailable::error_with_outcome(loss, CommandOutcome::Reconnecting))
-            }
-            ReplyLoss::Unknown(loss) => error_reply(unavailable::error_with_outcome(loss, CommandOutcome::MaybeRun)),
             ReplyLoss::Refused(line) => [line, &b"\r\n"[..]].concat(),
+            _ if self.disconnect_on_outage => return self.close_after_flush(),
+            ReplyLoss::NotSent(loss) => error_reply(error_with_outcome(loss, CommandOutcome::Reconnecting)),
+            ReplyLoss::Unknown(loss) => error_reply(error_with_outcome(loss, CommandOutcome::MaybeRun)),
         };
         if is_partial {
             // Part of a reply was already sent, so the client could not parse anything after it.
-            self.mark_broken();
+            self.state.set(ClientState::Broken);
         }
         for _ in 0..replies {
             self.push_upstream_replies(&line, 1);

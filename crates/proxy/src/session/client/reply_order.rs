@@ -3,7 +3,9 @@
 
 use std::collections::VecDeque;
 
-/// A part of the reply sequence.
+/// A queue with a larger capacity is freed once it is empty.
+const RETAINED_SEGMENTS_MAX: usize = 64;
+
 #[derive(Debug)]
 enum Segment {
     /// Consecutive upstream replies, and the bytes that arrived before this segment reached the front.
@@ -12,7 +14,6 @@ enum Segment {
     Local(Option<Vec<u8>>),
 }
 
-/// The reserved position of a local reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplySlot(u64);
 
@@ -40,14 +41,11 @@ impl ReplyOrder {
         self.buffered_bytes
     }
 
-    /// Appends `replies` expected upstream replies.
     pub fn expect_upstream(&mut self, replies: u64) {
         match self.segments.back_mut() {
             None => {}
             Some(Segment::Upstream { remaining, .. }) => *remaining += replies,
-            Some(Segment::Local(_)) => {
-                self.segments.push_back(Segment::Upstream { remaining: replies, buffered: Vec::new() })
-            }
+            Some(_) => self.segments.push_back(Segment::Upstream { remaining: replies, buffered: Vec::new() }),
         }
     }
 
@@ -98,8 +96,7 @@ impl ReplyOrder {
                 Segment::Upstream { remaining, buffered } => {
                     if !buffered.is_empty() {
                         self.buffered_bytes -= buffered.len();
-                        out(buffered);
-                        *buffered = Vec::new();
+                        out(&std::mem::take(buffered));
                     }
                     if *remaining > 0 {
                         return;
@@ -114,9 +111,6 @@ impl ReplyOrder {
         }
     }
 }
-
-/// A queue with a larger capacity is freed once it is empty.
-const RETAINED_SEGMENTS_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,6 @@ use lockgate_acl::AclCaller;
 use lockgate_telemetry::events::AuditEvent;
 use lockgate_upstream::connect::LinkKey;
 
-/// Executes an `ACL` command on Lockgate's own users.
 pub fn execute_acl_command(info: &ClientInfo, auth: &Auth, argv: &[&[u8]]) -> LocalReply {
     let Some(account) = auth.account() else { return Vec::new().into() };
     let (permissions, &LinkKey { db, resp, .. }) = (account.permissions(), auth.key());
@@ -32,7 +31,7 @@ fn audit_change(info: &ClientInfo, auth: &Auth, argv: &[&[u8]]) {
     let users: Vec<Vec<u8>> = users.unwrap_or_default().iter().map(|name| name.to_vec()).collect();
     let (user_names, by) = (users.join(&b' ').escape_ascii().to_string(), auth.user().escape_ascii());
     let command = String::from_utf8_lossy(&command).into_owned();
-    tracing::info!(user = user_names, %by, client = info.id, addr = info.peer, "ACL {command}");
+    tracing::info!(user = user_names, %by, client = info.id, addr = info.origin.peer, "ACL {command}");
     auth.audit(&AuditEvent::UsersChanged { command, users }, auth.user());
 }
 

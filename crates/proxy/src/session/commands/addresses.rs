@@ -6,15 +6,17 @@ use crate::session::connection::Connection;
 use crate::session::error::StepResult;
 use crate::wire::split_args;
 use crate::worker::Worker;
-use lockgate_config::url::Address;
+use lockgate_config::url::{Address, Upstream};
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::CommandMerge;
 use lockgate_resp::commands::sentinel::{AdvertisedAddress, SentinelPeer, SentinelView, hide_addresses};
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::cluster::announced::{AnnouncedNode, is_emulated_for_single_server, single_server_reply};
 
-/// The error that a server returns when it is not a cluster node.
 const CLUSTER_DISABLED_ERROR: &[u8] = b"-ERR This instance has cluster support disabled";
+
+/// The master name used in the Redis documentation and in most client configurations.
+const DEFAULT_MASTER_NAME: &str = "mymaster";
 
 pub fn reveals_addresses(name: &[u8]) -> bool {
     match name.len() {
@@ -79,33 +81,30 @@ pub fn queue_hiding_addresses(client: &Client, dedicated: &mut DedicatedBackend,
 /// The address that this client gets in place of a server's. A client on a Unix socket gets the TCP address.
 pub fn announced_address(client: &Client) -> AdvertisedAddress {
     let shared = client.worker().shared();
-    let candidates = [
-        shared.announce_address.as_deref(),
-        Some(&client.info().local),
-        Some(shared.lock_service.membership().me().address.as_ref()),
-    ];
+    let node_address: &str = shared.lock_service.membership().me().address.as_ref();
+    let candidates = [shared.config.nodes.announce.as_deref(), Some(&client.info().origin.local), Some(node_address)];
     let address = candidates.into_iter().flatten().find_map(parse_address);
     address.unwrap_or_else(|| AdvertisedAddress { host: "127.0.0.1".into(), port: 0 })
 }
 
 fn parse_address(address: &str) -> Option<AdvertisedAddress> {
-    match Address::parse(address) {
-        Ok(Address::Tcp { host, port }) => Some(AdvertisedAddress { host, port }),
-        _ => None,
-    }
+    let Ok(Address::Tcp { host, port }) = Address::parse(address) else { return None };
+    Some(AdvertisedAddress { host, port })
 }
 
 /// Describes the Lockgate nodes as Sentinels.
 fn sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
-    let lock_service = worker.lock_service();
+    let (lock_service, config) = (worker.lock_service(), &worker.shared().config);
     let others = lock_service.membership().other_nodes().into_iter();
     let view = SentinelView {
-        master_name: &worker.shared().master_name,
+        master_name: match (&config.nodes.master_name, &config.upstream) {
+            (Some(name), _) => name,
+            (None, Upstream::Sentinel(sentinels)) => &sentinels.name,
+            (None, _) => DEFAULT_MASTER_NAME,
+        },
         node_id: lock_service.node(),
         own_address,
-        peers: others
-            .filter_map(|(id, address)| Some(SentinelPeer { id, address: parse_address(&address)? }))
-            .collect(),
+        peers: others.filter_map(|(id, at)| Some(SentinelPeer { id, address: parse_address(&at)? })).collect(),
         down_after_ms: lock_service.membership().me().timeout_ms,
     };
     view.reply(&split_args(command), resp)

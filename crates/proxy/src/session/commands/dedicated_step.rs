@@ -1,7 +1,5 @@
 //! Runs a step on the session's dedicated link.
 
-use std::rc::Rc;
-
 use super::client::prepare_redirect;
 use super::stand_ins::queue_local_command;
 use crate::session::auth::{command_credentials, selected_db};
@@ -37,7 +35,7 @@ pub async fn forward_step_on_dedicated(conn: &mut Connection, command: &[u8], fr
     {
         prepare_redirect(conn, &argv).await?;
     }
-    let claimed = command_credentials(&argv).map(|credentials| Identity::Named(Rc::new(credentials)));
+    let claimed = command_credentials(&argv).map(|credentials| Identity::Named(credentials.into()));
     let throttled = match &claimed {
         Some(claimed) => conn.while_connected(conn.auth().throttle(claimed)).await?,
         None => Ok(()),

@@ -19,7 +19,7 @@ use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::connect::Identity;
-use lockgate_upstream::dedicated::DedicatedLink;
+use lockgate_upstream::link::dedicated::DedicatedLink;
 
 /// Maximum attempts. A command is retried if the lock changes (for example, by a renewal) or the link breaks before it ran.
 const ATTEMPTS_MAX: u32 = 8;
@@ -31,10 +31,8 @@ const CONNECTION_COMMANDS: [&str; 3] = ["echo", "ping", "readwrite"];
 const GUARD_ON_QUORUM_ERROR: &str = "ERR LOCK.GUARD needs the lock and the data on one master, but this upstream is a quorum; \
                         pass the fence to the resource and reject stale fences there";
 
-/// Why an attempt has failed.
 enum GuardError {
     Disconnected,
-    /// The upstream link failed.
     Link(io::Error),
     /// The lock changed before `EXEC`, so the command did not run.
     LockChanged,
@@ -65,7 +63,7 @@ pub async fn run_guard(conn: &mut Connection, guard: GuardArgs) -> StepResult {
         let mut attempt = Attempt { link, unread: Vec::new(), is_reusable: false, was_sent: false };
         let outcome = attempt.run(conn, &guard, entry.is_some()).await;
         if attempt.is_reusable && attempt.unread.is_empty() && attempt.link.scanner.is_at_boundary() {
-            links.return_dedicated(attempt.link);
+            links.dedicated.put_back(attempt.link);
         }
         failure = match outcome {
             Ok(()) => return Ok(()),
@@ -168,7 +166,6 @@ impl Attempt {
         }
     }
 
-    /// Reads the next complete reply.
     async fn read_frame(&mut self, conn: &Connection) -> Result<Vec<u8>, GuardError> {
         let mut frame = Vec::new();
         loop {
@@ -239,12 +236,8 @@ fn unguardable_error(table: &CommandTable, command: &[Vec<u8>]) -> Option<String
     };
     let is_stateless = matches!(handling, Handling::Shared | Handling::Script) && effect == ConnectionEffect::None;
     let is_guardable = is_stateless && !CONNECTION_COMMANDS.contains(&&*entry.name);
-    (!is_guardable).then(|| {
-        format!(
-            "ERR Command '{}' not allowed under LOCK.GUARD; only non-blocking data commands can be guarded",
-            entry.name
-        )
-    })
+    let hint = "only non-blocking data commands can be guarded";
+    (!is_guardable).then(|| format!("ERR Command '{}' not allowed under LOCK.GUARD; {hint}", entry.name))
 }
 
 #[cfg(test)]

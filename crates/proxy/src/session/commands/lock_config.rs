@@ -13,9 +13,8 @@ pub async fn lock_config_reply(client: &Client, auth: &Auth, request: ConfigArgs
         ConfigArgs::Get(globs) => {
             let mut values = config.values();
             values.retain(|(name, _)| globs.iter().any(|glob| glob::matches(glob, name.as_bytes())));
-            return LockReply::Map(
-                values.into_iter().map(|(name, value)| (name, LockReply::Bulk(value.into_bytes()))).collect(),
-            );
+            let fields = values.into_iter().map(|(name, value)| (name, LockReply::Bulk(value.into_bytes())));
+            return LockReply::Map(fields.collect());
         }
         ConfigArgs::Set(pairs) => (pairs, false),
         ConfigArgs::SetAll(pairs) => (pairs, true),
@@ -26,7 +25,7 @@ pub async fn lock_config_reply(client: &Client, auth: &Auth, request: ConfigArgs
     let (info, user) = (client.info(), auth.user().escape_ascii());
     let command = if is_for_all { "LOCK.CONFIG SETALL" } else { "LOCK.CONFIG SET" };
     for (name, value) in &pairs {
-        tracing::info!(name, value, %user, client = info.id, addr = info.peer, "{command}");
+        tracing::info!(name, value, %user, client = info.id, addr = info.origin.peer, "{command}");
         auth.audit(&AuditEvent::Configured { name: name.clone(), value: value.clone() }, auth.user());
     }
     let peers = client.worker().lock_service().peer_config();

@@ -20,9 +20,7 @@ fn usage(spec: &LockSpec) -> String {
 }
 
 fn format_argument(argument: &Argument) -> String {
-    let join_arguments = |arguments: &[Argument], separator: &str| {
-        arguments.iter().map(format_argument).collect::<Vec<_>>().join(separator)
-    };
+    let join_arguments = |all: &[Argument], by: &str| all.iter().map(format_argument).collect::<Vec<_>>().join(by);
     let value = match argument.kind {
         ArgumentKind::Token => None,
         ArgumentKind::OneOf(choices) => Some(join_arguments(choices, "|")),

@@ -4,6 +4,8 @@ use super::acl::disconnect_deleted_users;
 use super::addresses::announced_address;
 use crate::session::connection::Connection;
 use crate::session::error::StepResult;
+use crate::wire::bulk_text;
+use lockgate_core::domain::Resp;
 use lockgate_resp::commands::sentinel::hide_addresses;
 use lockgate_resp::commands::{IntrospectionPlan, plan};
 use lockgate_resp::protocol::args::args;
@@ -31,16 +33,10 @@ pub async fn run_info(conn: &mut Connection, command: &[u8]) -> StepResult {
 
 /// Appends `section` to a text reply. Other replies are returned unchanged.
 fn with_section(reply: &[u8], section: &str) -> Vec<u8> {
-    let (kind, head) = match reply.first() {
-        Some(b'$') => (b'$', &b""[..]),
-        Some(b'=') => (b'=', &b"txt:"[..]),
-        _ => return reply.to_vec(),
-    };
-    let body = memchr::memmem::find(reply, b"\r\n").and_then(|end| reply[end + 2..].strip_suffix(b"\r\n"));
-    let upstream = body.and_then(|body| body.strip_prefix(head)).unwrap_or_default();
+    let Some(upstream) = bulk_text(reply) else { return reply.to_vec() };
     let separator: &[u8] = if upstream.is_empty() { b"" } else { b"\r\n" };
-    let text = [head, upstream, separator, section.as_bytes()].concat();
-    [&[kind][..], text.len().to_string().as_bytes(), b"\r\n", &text, b"\r\n"].concat()
+    let resp = if reply.starts_with(b"=") { Resp::V3 } else { Resp::V2 };
+    frame::text_bytes(&[upstream, separator, section.as_bytes()].concat(), resp)
 }
 
 /// Runs `COMMAND …`, adding the `LOCK.*` commands to the reply.

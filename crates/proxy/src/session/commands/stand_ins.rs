@@ -14,12 +14,12 @@ use crate::session::backend::{
 use crate::session::client::Client;
 use crate::wire::{as_slices, encoded, error_reply, split_args};
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::commands::client::{ClientSubcommand, parse_integer, truncate_name};
+use lockgate_resp::commands::client::{ClientSubcommand, truncate_name};
 use lockgate_resp::commands::{
     ConnectionEffect, Handling, IntrospectionPlan, LocalCommand, client_effect, plan, resolve,
 };
+use lockgate_resp::protocol::number::parse as parse_integer;
 
-/// The error for publishing on a channel that is reserved for Lockgate.
 pub const RESERVED_CHANNEL_ERROR: &str =
     "NOPERM channels that begin with 'lockgate:' are reserved for Lockgate; publish on another one";
 
@@ -54,6 +54,7 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
     if runs_immediately || !(is_multi || is_pubsub_only || changes_link_key) {
         return false;
     }
+    let unchanged = |effect| Ok((command.to_vec(), effect));
     let stand_in = match local {
         // The upstream rejects `LOCK.*` as unknown, which aborts an open transaction.
         LocalCommand::Lock => {
@@ -63,7 +64,7 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
         }
         LocalCommand::ReservedChannel if is_multi => Err(error_reply(RESERVED_CHANNEL_ERROR)),
         LocalCommand::ReservedChannel => Err(not_while_subscribed_error(name)),
-        _ if is_pubsub_only => Ok((command.to_vec(), CommandEffect::Plain)),
+        _ if is_pubsub_only => unchanged(CommandEffect::Plain),
         _ if dedicated.state().queue().is_full() => Ok((FAILING_COMMAND.to_vec(), CommandEffect::Plain)),
         LocalCommand::Client => client_stand_in(client, dedicated, command, &args),
         LocalCommand::Hello => {
@@ -74,11 +75,9 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
             IntrospectionPlan::Forward => (command.to_vec(), CommandEffect::Plain),
             IntrospectionPlan::Rewrite { request, merge } => (request, CommandEffect::Merge(merge)),
         }),
-        LocalCommand::DeleteUsers => {
-            Ok((command.to_vec(), CommandEffect::Local(args.iter().copied().map(Box::from).collect())))
-        }
+        LocalCommand::DeleteUsers => unchanged(CommandEffect::Local(args.iter().copied().map(Box::from).collect())),
         // `INFO` is forwarded unchanged, so its reply lacks Lockgate's section.
-        _ => Ok((command.to_vec(), session_effect(local, &args))),
+        _ => unchanged(session_effect(local, &args)),
     };
     match stand_in {
         Ok((request, effect)) => {
@@ -176,14 +175,10 @@ fn client_stand_in(
 /// its state afterwards.
 fn list_stand_in(link_id: u64, args: &[&[u8]], filters: &[&[u8]]) -> Vec<u8> {
     let id = link_id.to_string();
+    let is_id_list = |ids: &[&[u8]]| !ids.is_empty() && ids.iter().all(|id| parse_integer(id).is_some());
     match filters {
         [] if link_id != 0 => encoded(&[args, &[b"ID", id.as_bytes()]].concat()),
-        [filter, ids @ ..]
-            if link_id != 0
-                && filter.eq_ignore_ascii_case(b"id")
-                && !ids.is_empty()
-                && ids.iter().all(|id| parse_integer(id).is_some()) =>
-        {
+        [filter, ids @ ..] if link_id != 0 && filter.eq_ignore_ascii_case(b"id") && is_id_list(ids) => {
             encoded(&[args, &[id.as_bytes()]].concat())
         }
         _ => ClientSubcommand::List(filters).encode_probe(args),
@@ -194,13 +189,11 @@ fn list_stand_in(link_id: u64, args: &[&[u8]], filters: &[&[u8]]) -> Vec<u8> {
 /// the whole transaction.
 fn is_killed_by_transaction(client: &Client, dedicated: &DedicatedBackend, id: u64) -> bool {
     let Some(target) = client.worker().registry().find(id).map(ListEntry::without_link) else { return false };
-    id != client.info().id
-        && dedicated.state().queue().local_commands().any(|argv| match ClientSubcommand::parse(&as_slices(argv)) {
-            Some(ClientSubcommand::Kill(filters)) => {
-                kill_filters(client, filters).is_ok_and(|filters| filters.matches(&target))
-            }
-            _ => false,
-        })
+    let is_kill = |argv: &[Box<[u8]>]| match ClientSubcommand::parse(&as_slices(argv)) {
+        Some(ClientSubcommand::Kill(filters)) => kill_filters(client, filters).is_ok_and(|kill| kill.matches(&target)),
+        _ => false,
+    };
+    id != client.info().id && dedicated.state().queue().local_commands().any(is_kill)
 }
 
 pub fn parse_reply_mode(token: &[u8]) -> Option<ReplyMode> {
@@ -213,16 +206,12 @@ pub fn parse_reply_mode(token: &[u8]) -> Option<ReplyMode> {
 }
 
 pub fn not_in_multi_error(name: &[u8]) -> Vec<u8> {
-    format!("-ERR Command '{}' not allowed in transactions\r\n", name.to_ascii_lowercase().escape_ascii()).into_bytes()
+    error_reply(format!("ERR Command '{}' not allowed in transactions", name.to_ascii_lowercase().escape_ascii()))
 }
 
 pub fn not_while_subscribed_error(name: &[u8]) -> Vec<u8> {
-    format!(
-        "-ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
-         context\r\n",
-        name.to_ascii_lowercase().escape_ascii()
-    )
-    .into_bytes()
+    let allowed = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
+    error_reply(format!("ERR Can't execute '{}': {allowed}", name.to_ascii_lowercase().escape_ascii()))
 }
 
 pub fn unknown_subcommand_error(subcommand: impl Display) -> Vec<u8> {

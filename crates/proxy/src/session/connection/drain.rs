@@ -9,9 +9,9 @@ use crate::clients::field_value;
 use crate::session::backend::{DedicatedBackend, ExpectedReply};
 use crate::session::commands::{ClientHandler, LocalReply, disconnect_deleted_users, execute_acl_command};
 use crate::session::error::Disconnected;
-use crate::wire::{as_slices, build_frame, encoded};
+use crate::wire::{as_slices, build_frame, bulk_text, encoded};
 use lockgate_resp::commands::client::ClientSubcommand;
-use lockgate_resp::protocol::frame::{self, Value};
+use lockgate_resp::protocol::frame;
 
 impl Connection {
     /// Waits until all pending replies are delivered and no frame is partly written.
@@ -23,11 +23,8 @@ impl Connection {
 
     /// Drains the pending replies if one of them could change how the next command is handled.
     pub async fn await_known_state(&mut self) -> Result<(), Disconnected> {
-        if self.dedicated().is_none_or(|dedicated| dedicated.state().is_state_known()) {
-            Ok(())
-        } else {
-            self.drain().await
-        }
+        let is_known = self.dedicated().is_none_or(|dedicated| dedicated.state().is_state_known());
+        if is_known { Ok(()) } else { self.drain().await }
     }
 
     /// Sends an internal command on the dedicated link and returns its reply. No replies may be pending.
@@ -55,21 +52,17 @@ impl Connection {
         poll_fn(|cx| {
             self.client.try_flush(cx)?;
             self.poll_dedicated_replies(cx)?;
-            match self.backend.dedicated().map(|dedicated| (dedicated.state(), dedicated.link())) {
+            match self.backend.dedicated().map(|backend| (backend.state(), backend.link().scanner.is_at_boundary())) {
                 _ if output.is_broken() => return Poll::Ready(Err(Disconnected)),
                 _ if output.pending_replies() > 0 => output.wake_when_pending(0),
                 None => return Poll::Ready(Ok(true)),
                 Some((state, _)) if state.due_command().is_some() => return Poll::Ready(Ok(false)),
-                Some((state, link)) if state.has_no_pending() && link.scanner.is_at_boundary() => {
-                    return Poll::Ready(Ok(true));
+                Some((state, true)) if state.has_no_pending() => return Poll::Ready(Ok(true)),
+                Some((state, _)) if !state.is_blocking() => {}
+                _ if self.input.poll_closed(cx, self.client.worker())? || closed.as_mut().poll(cx).is_ready() => {
+                    return Poll::Ready(Err(Disconnected));
                 }
-                Some((state, _)) => {
-                    if state.is_blocking()
-                        && (self.input.poll_closed(cx, self.client.worker())? || closed.as_mut().poll(cx).is_ready())
-                    {
-                        return Poll::Ready(Err(Disconnected));
-                    }
-                }
+                _ => {}
             }
             self.push_lost_locks();
             Poll::Pending
@@ -111,7 +104,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Executes `call` if `upstream_reply`, the reply to its stand-in, shows success.
     pub async fn execute_client_command(
         &self,
         call: ClientSubcommand<'_>,
@@ -195,7 +187,7 @@ impl Connection {
         let id = self.dedicated().map_or(0, |dedicated| dedicated.link().upstream_id()).to_string();
         let listed =
             self.while_connected(self.worker().call_as_service(&[b"CLIENT", b"LIST", b"ID", id.as_bytes()])).await?;
-        let Ok(Ok(Value::Bulk(line))) = listed.as_deref().map(frame::decode) else { return Ok(Vec::new()) };
-        Ok(field_value(line, field).map(|value| build_frame(|out| frame::bulk(value, out))).unwrap_or_default())
+        let value = listed.as_deref().ok().and_then(|listed| field_value(bulk_text(listed)?, field));
+        Ok(value.map(|value| build_frame(|out| frame::bulk(value, out))).unwrap_or_default())
     }
 }

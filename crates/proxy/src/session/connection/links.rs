@@ -1,10 +1,12 @@
 //! Takes dedicated links for a connection: to keep, or for a single command.
 
 use super::Connection;
+use crate::session::backend::{Backend, DedicatedBackend};
 use crate::session::error::{Disconnected, StepError, StepResult};
 use crate::wire::is_error;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::connect::LinkKey;
+use lockgate_upstream::link::dedicated::DedicatedLink;
 use lockgate_upstream::links::DedicatedLinkError;
 use lockgate_upstream::router::{PickServer, Router};
 
@@ -23,11 +25,10 @@ impl Connection {
             self.worker().registry().count_dedicated_link(reason);
             tracing::debug!(client = self.info().id, why = reason.name(), "taking a dedicated link");
             self.info().attach_link(link.upstream_id());
-            self.backend.use_dedicated(link, false, &self.client, &self.auth);
+            self.use_dedicated(link, false);
         }))
     }
 
-    /// Moves to a dedicated link for a command that needs one for `reason`.
     pub async fn require_dedicated(&mut self, reason: DedicatedReason) -> StepResult {
         self.acquire_dedicated(reason).await?.map_err(|error| StepError::no_link_for(reason, error))
     }
@@ -35,8 +36,15 @@ impl Connection {
     /// Opens the link that a relay session keeps for its lifetime.
     pub async fn begin_relay(&mut self) -> StepResult {
         let link = self.while_connected(self.worker().router().clone().open_relay_link(self.key())).await??;
-        self.backend.use_dedicated(link, true, &self.client, &self.auth);
+        self.use_dedicated(link, true);
         Ok(())
+    }
+
+    /// `link` must be idle, and no replies may be pending.
+    fn use_dedicated(&mut self, link: DedicatedLink, is_relay: bool) {
+        let had_big_reply = matches!(&self.backend, Backend::Shared(links) if links.had_big_reply());
+        let dedicated = DedicatedBackend::new(link, is_relay, had_big_reply, &self.client, &self.auth);
+        self.backend = Backend::Dedicated(Box::new(dedicated));
     }
 
     /// Runs an administrative command on the master, apart from the links that it could stall or close. It needs no database.
@@ -56,7 +64,7 @@ impl Connection {
             self.while_connected(self.worker().router().clone().take_dedicated_to(server, &key)).await??;
         let reply = self.while_connected(link.request(command)).await?.map_err(StepError::link_lost)?;
         if is_error(&reply) {
-            links.reset_and_return(link);
+            links.dedicated.reset_and_put_back(link);
         }
         Ok(reply)
     }

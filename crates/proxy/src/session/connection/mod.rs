@@ -75,7 +75,6 @@ impl Connection {
         Some((&self.client, self.backend.dedicated_mut()?))
     }
 
-    /// Borrows the components separately.
     pub fn split(&mut self) -> (&Client, &Auth, &mut ClientInput, &mut Backend) {
         (&self.client, &self.auth, &mut self.input, &mut self.backend)
     }
@@ -103,7 +102,6 @@ impl Connection {
         if account.refresh_user(recheck) { Ok(()) } else { Err(Disconnected) }
     }
 
-    /// Whether no replies are pending or buffered.
     pub fn is_idle(&self) -> bool {
         self.client.output().is_idle() && self.dedicated().is_none_or(|dedicated| dedicated.state().has_no_pending())
     }
@@ -204,9 +202,9 @@ impl Connection {
                 self.info().signal(ControlRequest::Kill);
             }
         }
-        // Published last: other threads trust the profile's user as soon as the status no longer marks it as unverified.
-        if let Some(dedicated) = self.backend.dedicated_mut() {
-            dedicated.state().publish(&self.client.info().status);
+        // Published last: other threads trust the profile's user as soon as the status no longer says that it is unverified.
+        if let Some(dedicated) = self.dedicated() {
+            dedicated.state().publish(&self.info().status);
         }
     }
 
@@ -223,7 +221,10 @@ impl Connection {
 
     /// Starts over on shared links, and gives up any dedicated link. No replies may be pending.
     pub fn use_shared_links(&mut self) {
-        self.backend.use_shared(&self.client, self.auth.key());
+        let shared = Backend::Shared(SharedLinks::new(&self.client, self.auth.key()));
+        if let Backend::Dedicated(dedicated) = std::mem::replace(&mut self.backend, shared) {
+            dedicated.release(&self.client);
+        }
     }
 
     /// Tells the client why a step ended early. Fails if the connection has to be closed.

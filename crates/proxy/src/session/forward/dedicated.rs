@@ -7,7 +7,7 @@ use super::pass::{Flow, PassContext, Pause, Stop};
 use crate::clients::CommandPath;
 use crate::session::backend::{DedicatedBackend, ForwardOutcome, plan_dedicated};
 use crate::session::commands::reveals_addresses;
-use crate::session::locks::{FilterDecision, StreamedKeyScanner, ends_lock_transaction};
+use crate::session::locks::{StreamedKeyScanner, ends_lock_transaction};
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, split_args};
 use lockgate_acl::Permitted;
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
@@ -153,9 +153,9 @@ impl DedicatedPass<'_> {
         if authorizer.is_local() && (name.eq_ignore_ascii_case(b"acl") || needs_recheck()) {
             return true;
         }
-        match filter.classify(table, command, frame) {
-            FilterDecision::Intercept if self.may_be_answered_locally() => true,
-            FilterDecision::Shadow if !state.is_state_known() => true,
+        match filter.find_set_nx(table, command, frame) {
+            Some(found) if !found.is_shadow && self.may_be_answered_locally() => true,
+            Some(found) if found.is_shadow && !state.is_state_known() => true,
             _ if self.dedicated.is_relay() => false,
             _ if reveals_addresses(name) && (self.may_be_answered_locally() || state.is_multi()) => true,
             _ => filter.needs_quorum(command) || ends_lock_transaction(state, command),

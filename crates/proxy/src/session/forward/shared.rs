@@ -10,15 +10,15 @@ use crate::clients::CommandPath;
 use crate::session::auth::{Auth, skips_admission};
 use crate::session::backend::SharedLinks;
 use crate::session::client::Client;
-use crate::session::locks::{LockClient, PipelineOutcome};
+use crate::session::locks::{LockClient, PipelineOutcome, Route, SetNxMatch};
 use crate::wire::error_reply;
 use lockgate_acl::{Permitted, Refusal};
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::{ArgDependent, Handling, LocalCommand};
+use lockgate_resp::commands::{Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
-use lockgate_upstream::budget::yield_to_others;
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
-use lockgate_upstream::pools::Lane;
+use lockgate_upstream::links::pools::Lane;
+use lockgate_upstream::transport::budget::yield_to_others;
 
 /// Consecutive complete commands, `bytes[start..end]`, that are sent in one piece.
 struct CommandRun<'a> {
@@ -125,10 +125,10 @@ impl SharedPass<'_> {
                     continue;
                 }
             };
-            match filter.handling(table, command, &frame) {
-                Handling::Shared if is_plain => run.include(&frame),
+            match filter.route(table, command, &frame) {
+                Route::Other(Handling::Shared) if is_plain => run.include(&frame),
                 // A script waits for the replies to plain commands. Commands after it stay on its lane, which keeps their order.
-                Handling::Script if is_plain => {
+                Route::Other(Handling::Script) if is_plain => {
                     if self.links.lane() != Lane::Scripts && (run.count > 0 || client.output().pending_replies() > 0) {
                         *self.scanner = RequestScanner::new();
                         break wait_for_replies(client.output(), 0);
@@ -136,14 +136,11 @@ impl SharedPass<'_> {
                     self.links.switch_lane(Lane::Scripts);
                     run.include(&frame);
                 }
-                Handling::Disconnect => break Err(Stop::Close),
-                Handling::Local(LocalCommand::Lock) | Handling::ByArgs(ArgDependent::Set | ArgDependent::SetNx)
-                    if is_plain =>
-                {
-                    self.send_run(cx, run)?;
-                    self.forward_lock_call(cx, run, frame)?;
-                    room = self.room();
+                Route::Other(Handling::Disconnect) => break Err(Stop::Close),
+                Route::Other(Handling::Local(LocalCommand::Lock)) if is_plain => {
+                    room = self.forward_lock_call(cx, run, frame, None)?;
                 }
+                Route::SetNx(ref found) if is_plain => room = self.forward_lock_call(cx, run, frame, Some(found))?,
                 _ => break Err(Pause::Step(frame.into_frame()).into()),
             }
         };
@@ -220,21 +217,25 @@ impl SharedPass<'_> {
         Ok(())
     }
 
-    /// Starts the command after the empty `run` as a pipelined lock call.
-    fn forward_lock_call(&mut self, cx: &mut Context<'_>, run: &mut CommandRun<'_>, frame: Permitted) -> Flow {
-        let PassContext { client, auth, filter, .. } = self.context;
+    /// Sends `run`, and starts the command after it as a pipelined lock call. Returns the room that is left in the reply window.
+    fn forward_lock_call(
+        &mut self,
+        cx: &mut Context<'_>,
+        run: &mut CommandRun<'_>,
+        frame: Permitted,
+        set_nx: Option<&SetNxMatch<'_>>,
+    ) -> Flow<u64> {
+        self.send_run(cx, run)?;
+        let PassContext { client, auth, .. } = self.context;
         let command = &run.bytes[run.end..run.end + frame.len];
-        let Some(call) = self.locks.parse_non_blocking_call(client.worker(), auth, filter, command, &frame) else {
-            return Err(Pause::Step(frame.into_frame()).into());
-        };
-        match self.locks.start_pipelined_call(cx, client, auth, self.links, call) {
+        match self.locks.start_pipelined_call(cx, client, auth, self.links, command, set_nx) {
             PipelineOutcome::InFlight => {
                 // `record_command` reads the clock, so it is skipped in the middle of a pipeline.
                 if run.end == 0 || run.end + frame.len == run.bytes.len() {
                     client.info().record_command(&command[frame.name.clone()]);
                 }
                 run.skip(frame.len);
-                if self.locks.is_blocked() { Err(Stop::Wait) } else { Ok(()) }
+                if self.locks.is_blocked() { Err(Stop::Wait) } else { Ok(self.room()) }
             }
             PipelineOutcome::Blocked => {
                 *self.scanner = RequestScanner::new();

@@ -4,17 +4,16 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
 
 use super::callers::LockCallers;
-use super::pipelined::{NonBlockingCall, PipelinedCalls, Recipient};
+use super::pipelined::{PipelinedCalls, Recipient};
 use lockgate_acl::Authorizer;
-use lockgate_core::domain::LockKey;
-use lockgate_engine::{Batch, BatchReplies, LockService};
-use lockgate_upstream::caller::LinkCaller;
-use lockgate_upstream::deferred::{Batching, Deferred};
+use lockgate_engine::{Batch, BatchOutcome, BatchReplies, Call, LockService, Request};
+use lockgate_telemetry::panic_guard::spawn_background;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::Link;
-use lockgate_upstream::scripts::PipelinePosition;
+use lockgate_upstream::link::deferred::{Batching, Deferred};
+use lockgate_upstream::link::scripts::PipelinePosition;
 
 /// A batch that has not been sent yet.
 struct OpenBatch {
@@ -26,13 +25,11 @@ struct OpenBatch {
     recipients: Vec<Recipient>,
 }
 
-/// A call that is offered to a batch.
-pub struct OfferedCall<'a> {
+/// The session that offers a request to a batch.
+pub struct Sender<'a> {
     pub pipelined: &'a PipelinedCalls,
     pub callers: &'a LockCallers,
-    pub key: &'a LockKey,
-    pub call_kind: NonBlockingCall,
-    /// Another command is likely to follow this call.
+    /// Another command is likely to follow the request.
     pub is_followed: bool,
 }
 
@@ -42,17 +39,17 @@ pub enum JoinOutcome {
     /// The call has to wait for the reply to the session's previous call.
     Blocked,
     /// The call cannot be batched and needs its own future.
-    Declined(NonBlockingCall),
+    Declined(Call<LinkCaller>),
 }
 
-/// Adds `call` to the open batch of `link`, or opens one. `begin` reserves the reply slot, given the script's position.
+/// Submits `request` and adds it to the open batch of `link`, or opens one. `begin` reserves the reply slot, given the script's position.
 pub fn join_batch(
     lock_service: &Arc<LockService>,
     link: &Rc<Link>,
-    call: OfferedCall<'_>,
+    Sender { pipelined, callers, is_followed }: Sender<'_>,
+    request: Request,
     begin: impl FnOnce(&Rc<PipelinePosition>) -> Recipient,
 ) -> JoinOutcome {
-    let OfferedCall { pipelined, callers, key, call_kind, is_followed } = call;
     let open = take_open_batch(lock_service, link, pipelined, callers);
     if !open.as_ref().is_some_and(|open| pipelined.is_newest_at(&open.position)) && pipelined.must_wait() {
         if let Some(open) = open {
@@ -63,18 +60,10 @@ pub fn join_batch(
     }
     let mut open = open.unwrap_or_else(|| new_batch(lock_service, link, callers));
     let user = &callers.by.user;
-    let declined = match call_kind {
-        NonBlockingCall::Lock(command) => {
-            lock_service.add_to_batch(&mut open.batch, user, key, command).map(NonBlockingCall::Lock)
-        }
-        NonBlockingCall::SetNx(request) => {
-            lock_service.add_set_nx_to_batch(&mut open.batch, user, key, request).map(NonBlockingCall::SetNx)
-        }
-    };
-    if let Some(call_kind) = declined {
+    if let Some(call) = lock_service.add_to_batch(&mut open.batch, user, lock_service.submit(user, request)) {
         pipelined.mark_followed();
         open.send();
-        return if pipelined.prepare_next_send(link) { JoinOutcome::Declined(call_kind) } else { JoinOutcome::Blocked };
+        return if pipelined.prepare_next_send(link) { JoinOutcome::Declined(call) } else { JoinOutcome::Blocked };
     }
     open.recipients.push(begin(&open.position));
     // In a cluster the keys of a script have to share a slot, so each call is sent separately.
@@ -121,13 +110,13 @@ fn new_batch(lock_service: &Arc<LockService>, link: &Rc<Link>, callers: &LockCal
 fn probe_batching_allowed(lock_service: Arc<LockService>, link: Rc<Link>, caller: &LinkCaller) {
     link.set_batching(Batching::Off);
     let (caller, _) = caller.clone().pipelined_on(&link);
-    tokio::task::spawn_local(async move {
+    spawn_background(Box::pin(async move {
         link.set_batching(match lock_service.may_batch(&caller).await {
             Some(true) => Batching::Allowed,
             Some(false) => Batching::Off,
             None => Batching::Unknown,
         });
-    });
+    }));
 }
 
 impl Deferred for OpenBatch {
@@ -136,14 +125,10 @@ impl Deferred for OpenBatch {
         if batch.is_empty() {
             return;
         }
-        let mut sending = Box::pin(lock_service.clone().send_batch(caller, batch));
-        // The first poll puts the request on the link. The task then waits for the reply, even if all sessions have disconnected.
-        let polled = sending.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        let sent = lock_service.send_batch(caller, batch);
+        // The task waits for the reply even if all sessions have disconnected.
         tokio::task::spawn_local(async move {
-            let replies = match polled {
-                Poll::Ready(replies) => replies,
-                Poll::Pending => sending.await,
-            };
+            let replies = sent.finish().await;
             if replies.was_refused {
                 link.set_batching(Batching::Off);
             }
@@ -153,20 +138,21 @@ impl Deferred for OpenBatch {
 }
 
 /// Completes every call of a batch, and replies to the sessions that are still connected.
-fn complete_batch(lock_service: &Arc<LockService>, replies: BatchReplies, recipients: &[Recipient]) {
-    let BatchReplies { calls, replies, span, task_guard: _task_guard, .. } = replies;
-    let (mut calls, mut scratch) = (calls.into_iter().zip(replies), Vec::new());
+fn complete_batch(lock_service: &LockService, mut replies: BatchReplies, recipients: &[Recipient]) {
+    let mut scratch = Vec::new();
     for session_recipients in recipients.chunk_by(|one, next| Rc::ptr_eq(&one.callers, &next.callers)) {
         let (pipelined, callers) = (session_recipients[0].pipelined.upgrade(), &session_recipients[0].callers);
         let keepalives = pipelined.as_ref().map(|pipelined| pipelined.keepalives().clone()).unwrap_or_default();
         // The authorizer only filters listings, and these calls list nothing.
         let context = callers.request_context(keepalives, Authorizer::Upstream);
-        for (recipient, (call, reply)) in session_recipients.iter().zip(&mut calls) {
+        for recipient in session_recipients {
             let result = catch_unwind(AssertUnwindSafe(|| {
-                let concluded =
-                    lock_service.finish_batched_call((&context, &callers.by), call, reply, span, pipelined.is_some());
-                if let Some(pipelined) = &pipelined {
-                    pipelined.on_batch_result(recipient, concluded, span, &mut scratch);
+                let outcome = lock_service.finish_batched_call(&mut replies, &context, pipelined.is_some());
+                let Some(pipelined) = &pipelined else { return };
+                match outcome {
+                    BatchOutcome::Answered(answer) => pipelined.deliver(recipient, &answer, &mut scratch),
+                    BatchOutcome::Continues(call) => _ = pipelined.send(recipient.clone(), context.clone(), call),
+                    BatchOutcome::Abandoned => {}
                 }
             }));
             if let (Err(_), Some(pipelined)) = (result, &pipelined) {

@@ -1,16 +1,22 @@
 //! The upstream callers with which a session's lock scripts are sent.
 
 use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
 
 use crate::session::auth::Auth;
 use crate::session::client::Client;
 use lockgate_acl::Authorizer;
 use lockgate_core::domain::{Db, Resp};
-use lockgate_engine::{Keepalives, RequestContext, SetNxAnswer};
+use lockgate_engine::{Keepalives, LockReply, LockService, RequestContext};
+use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_telemetry::events::EventClient;
-use lockgate_upstream::caller::LinkCaller;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::connect::{Identity, LinkKey};
-use lockgate_upstream::pools::Lane;
+use lockgate_upstream::links::pools::Lane;
+use lockgate_upstream::router::Router;
 
 /// One caller with the client's identity and one with Lockgate's.
 pub struct LockCallers {
@@ -59,7 +65,7 @@ impl LockCallers {
     }
 }
 
-/// How the session's `SET NX` calls have been executed so far.
+/// How the session's `SET NX` calls have been executed so far. They run as steps unless the lock script is known to work.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum SetNxPath {
     /// No call has completed yet.
@@ -71,15 +77,16 @@ pub enum SetNxPath {
     PlainCommand,
 }
 
-impl SetNxPath {
-    /// Records the result of a `SET NX` that ran as a step. The session's first one does, and so does every one after a fallback.
-    pub fn record(set_nx_path: &Cell<SetNxPath>, answer: &SetNxAnswer) {
-        match answer {
-            SetNxAnswer::Fallback => set_nx_path.set(SetNxPath::PlainCommand),
-            SetNxAnswer::Set | SetNxAnswer::NotSet if set_nx_path.get() == SetNxPath::Unknown => {
-                set_nx_path.set(SetNxPath::LockEngine);
-            }
-            _ => {}
-        }
-    }
+/// Runs a `LOCK.*` command with Lockgate's own identity, for the admin server. The future is boxed here, because a crate that names its
+/// type would compile the whole lock path again. Dropping it cancels the call.
+pub fn run_as_service(
+    lock_service: Arc<LockService>,
+    router: &Rc<Router>,
+    db: Db,
+    EventClient { session, user }: EventClient,
+    command: LockCommand,
+) -> LocalBoxFuture<'static, LockReply> {
+    let (service, keepalives, authorizer) = (router.service_caller(db), Keepalives::default(), Authorizer::Upstream);
+    let context = RequestContext { db, session, user, caller: service.clone(), service, keepalives, authorizer };
+    Box::pin(async move { lock_service.run_command(&context, command, &|| true).await })
 }

@@ -2,12 +2,12 @@
 
 use super::LockClient;
 use super::permissions::check_lock_permission;
-use super::wait::{await_lock_call, has_successor};
+use super::wait::run_as_step;
 use crate::session::commands::{lock_config_reply, lock_help_reply, run_guard};
 use crate::session::connection::Connection;
 use crate::session::error::{StepError, StepResult};
 use crate::wire::build_frame;
-use lockgate_engine::LockReply;
+use lockgate_engine::{Answer, LockReply, Request};
 use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
 use lockgate_resp::commands::lock_permissions::required_permission;
 
@@ -28,30 +28,25 @@ impl LockClient {
             conn.while_connected(Box::pin(check_lock_permission(conn.worker(), conn.auth(), args[0], needed)))
                 .await??;
         }
-        let reply = match request {
+        let answer = match request {
             LockRequest::Engine(call) => Box::pin(self.call_engine(conn, command, call)).await?,
             LockRequest::Guard(guard) => return Box::pin(run_guard(conn, guard)).await,
             LockRequest::Config(request) => {
-                conn.while_connected(Box::pin(lock_config_reply(conn.client(), conn.auth(), request))).await?
+                let reply = Box::pin(lock_config_reply(conn.client(), conn.auth(), request));
+                Answer::Reply(conn.while_connected(reply).await?)
             }
-            LockRequest::Help => lock_help_reply(),
+            LockRequest::Help => Answer::Reply(lock_help_reply()),
         };
-        let reply = build_frame(|out| reply.encode(conn.key().resp, out));
+        let reply = build_frame(|out| answer.encode(conn.key().resp, out));
         conn.send_reply(&reply);
         Ok(())
     }
 
-    async fn call_engine(&mut self, conn: &mut Connection, command: &[u8], call: LockCommand) -> StepResult<LockReply> {
-        let (may_wait, context) = (call.may_wait(), self.request_context(conn.client(), conn.auth()));
-        let (lock_service, output) = (conn.worker().lock_service().clone(), conn.client().output().clone());
-        // If the client has disconnected when the grant arrives, the lock goes to the next waiter.
+    async fn call_engine(&mut self, conn: &mut Connection, command: &[u8], call: LockCommand) -> StepResult<Answer> {
+        let (may_wait, output) = (call.may_wait(), conn.client().output().clone());
+        let context = self.request_context(conn.client(), conn.auth());
         let is_connected = move || !(may_wait && output.peer_has_closed());
-        let call = Box::pin(lock_service.run_if_connected(&context, call, is_connected));
-        match await_lock_call(conn, call, may_wait.then_some(command), None).await? {
-            Some(LockReply::Nil | LockReply::Error(_)) if may_wait && has_successor(conn.worker()) => {
-                Err(StepError::Disconnected)
-            }
-            reply => Ok(reply.unwrap_or(LockReply::Nil)),
-        }
+        let answer = run_as_step(conn, command, &context, Request::from_command(context.db, call), &is_connected, None);
+        Ok(answer.await?.unwrap_or(Answer::Reply(LockReply::Nil)))
     }
 }

@@ -17,17 +17,25 @@ use lockgate_resp::commands::{
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::connect::Identity;
-use lockgate_upstream::upstream_info::UpstreamInfo;
+use lockgate_upstream::links::upstream_info::UpstreamInfo;
 
-/// How a possible `SET NX` lock command is handled.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FilterDecision {
-    /// The command is forwarded unchanged.
-    Pass,
-    /// The command matches a rule in shadow mode, so it is forwarded and observed.
-    Shadow,
-    /// The lock engine handles the command.
-    Intercept,
+/// How a session in its default state handles a command.
+pub enum Route<'a> {
+    /// The lock client intercepts the command, or observes it in shadow mode.
+    SetNx(SetNxMatch<'a>),
+    /// A quorum chooses the masters. The handling applies if it leaves the command to the first one.
+    Quorum(Handling),
+    Other(Handling),
+}
+
+/// A parsed `SET NX`, `SETNX` or lock script, whose key `rule` identifies as a lock.
+pub struct SetNxMatch<'a> {
+    pub rule: &'a Rule,
+    pub args: SetNxArgs<'a>,
+    /// See [`ScriptCall::token`].
+    pub token: Option<&'a [u8]>,
+    /// The rule is in shadow mode, so the command is forwarded and observed.
+    pub is_shadow: bool,
 }
 
 /// Matches a client's commands against the lock rules. It is a snapshot, valid until the session's state changes.
@@ -56,31 +64,23 @@ impl SetNxFilter {
         self.quorum_info.is_some()
     }
 
-    /// How a session in its default state handles the complete `command`.
-    pub fn handling(&self, table: &CommandTable, command: &[u8], frame: &RequestFrame) -> Handling {
-        match self.single_master_handling(table, command, frame) {
-            Handling::Shared | Handling::Script if self.needs_quorum(command) => {
-                Handling::ByArgs(ArgDependent::LockWrite)
-            }
-            Handling::Shared if self.is_quorum() && is_ping_or_echo(&command[frame.name.clone()]) => {
-                Handling::ByArgs(ArgDependent::AnyMaster)
-            }
-            handling => handling,
-        }
-    }
-
-    /// How `command` is handled when one master has both the data and the locks.
-    pub fn single_master_handling(&self, table: &CommandTable, command: &[u8], frame: &RequestFrame) -> Handling {
+    /// Routes the complete `command`.
+    pub fn route<'a>(&'a self, table: &CommandTable, command: &'a [u8], frame: &RequestFrame) -> Route<'a> {
         let name = &command[frame.name.clone()];
-        let Some(entry) = table.find(name) else { return Handling::Dedicated(DedicatedReason::Unknown) };
-        // A matching command is left to the lock client, which intercepts it or counts it for shadow mode.
-        let unless_lock = |kind, handling| match self.classify_set(kind, command, frame.args) {
-            FilterDecision::Pass => handling,
-            FilterDecision::Shadow | FilterDecision::Intercept => Handling::ByArgs(kind),
-        };
-        match entry.handling {
-            Handling::ByArgs(kind @ (ArgDependent::Set | ArgDependent::SetNx)) => unless_lock(kind, Handling::Shared),
-            Handling::Script if is_eval_command(name) => unless_lock(ArgDependent::LockScript, Handling::Script),
+        let Some(entry) = table.find(name) else { return Route::Other(Handling::Dedicated(DedicatedReason::Unknown)) };
+        let handling = match entry.handling {
+            Handling::ByArgs(kind @ (ArgDependent::Set | ArgDependent::SetNx)) => {
+                match self.parse_set_nx(kind, command, frame.args) {
+                    Some(found) => return Route::SetNx(found),
+                    None => Handling::Shared,
+                }
+            }
+            Handling::Script if is_eval_command(name) => {
+                match self.parse_set_nx(ArgDependent::LockScript, command, frame.args) {
+                    Some(found) => return Route::SetNx(found),
+                    None => Handling::Script,
+                }
+            }
             // These run as a step, which hides the upstream's addresses.
             Handling::ByArgs(ArgDependent::HideAddresses) => entry.handling,
             Handling::ByArgs(kind @ (ArgDependent::Info | ArgDependent::Cluster)) => {
@@ -96,113 +96,72 @@ impl SetNxFilter {
             },
             Handling::ByArgs(kind) => resolve(kind, &split_args(command)).0,
             handling => handling,
+        };
+        match handling {
+            _ if !self.is_quorum() => Route::Other(handling),
+            Handling::Shared | Handling::Script if self.needs_quorum(command) => Route::Quorum(handling),
+            Handling::Shared if is_ping_or_echo(name) => Route::Other(Handling::ByArgs(ArgDependent::AnyMaster)),
+            _ => Route::Other(handling),
         }
     }
 
-    /// Classifies a complete multibulk command.
-    pub fn classify(&self, table: &CommandTable, command: &[u8], frame: &RequestFrame) -> FilterDecision {
+    /// Parses a complete multibulk command if it is a `SET NX` on a lock key.
+    pub fn find_set_nx<'a>(
+        &'a self,
+        table: &CommandTable,
+        command: &'a [u8],
+        frame: &RequestFrame,
+    ) -> Option<SetNxMatch<'a>> {
         // The length check spares most commands a second table lookup.
         if !matches!(frame.name.len(), 3 | 4 | 5 | 7) {
-            return FilterDecision::Pass;
+            return None;
         }
-        match set_kind(table, &command[frame.name.clone()]) {
-            Some(set_kind) => self.classify_set(set_kind, command, frame.args),
-            None => FilterDecision::Pass,
-        }
+        self.parse_set_nx(set_kind(table, &command[frame.name.clone()])?, command, frame.args)
     }
 
-    /// Classifies a complete command of a known `SET` kind. Most are ruled out by their argument count or key.
-    pub fn classify_set(&self, set_kind: ArgDependent, command: &[u8], arg_count: u32) -> FilterDecision {
-        match self.matching_rule(set_kind, arg_count, command) {
-            Some((rule, key)) if self.parse_call(set_kind, command).is_some() => match self.rule_status(rule, key) {
-                RuleEffect::Enforced => FilterDecision::Intercept,
-                RuleEffect::Shadow => FilterDecision::Shadow,
-                RuleEffect::Disabled => FilterDecision::Pass,
-            },
-            _ => FilterDecision::Pass,
-        }
+    /// Most commands are ruled out by their argument count or key, before their options are parsed.
+    fn parse_set_nx<'a>(&'a self, set_kind: ArgDependent, command: &'a [u8], arg_count: u32) -> Option<SetNxMatch<'a>> {
+        let (rule, effect) = self.matching_rule(set_kind, arg_count, command)?;
+        let ScriptCall { call, token } = match set_kind {
+            ArgDependent::LockScript => self.rules.as_ref()?.scripts().parse_call(args(command))?,
+            ArgDependent::Set => ScriptCall { call: SetNxArgs::parse_set(args(command).skip(1))?, token: None },
+            _ => ScriptCall { call: SetNxArgs::parse_setnx(args(command).skip(1))?, token: None },
+        };
+        Some(SetNxMatch { rule, args: call, token, is_shadow: effect == RuleEffect::Shadow })
     }
 
     /// Whether the incomplete command that starts with `bytes` could be intercepted.
     pub fn may_intercept(&self, table: &CommandTable, name: &[u8], arg_count: u32, bytes: &[u8]) -> bool {
         let rule = set_kind(table, name).and_then(|set_kind| self.matching_rule(set_kind, arg_count, bytes));
-        rule.is_some_and(|(rule, key)| self.rule_status(rule, key) == RuleEffect::Enforced)
+        rule.is_some_and(|(_, effect)| effect == RuleEffect::Enforced)
     }
 
-    /// The rule and the parsed call of a command that matches a rule in shadow mode.
-    pub fn shadowed_call<'a>(
-        &self,
-        table: &CommandTable,
-        command: &'a [u8],
-        frame: &RequestFrame,
-    ) -> Option<(&Rule, SetNxArgs<'a>)> {
-        let set_kind = set_kind(table, &command[frame.name.clone()])?;
-        let (rule, _) = self.matching_rule(set_kind, frame.args, command)?;
-        Some((rule, self.parse_call(set_kind, command)?))
-    }
-
-    /// The rule that matches the command's key, and that key.
-    fn matching_rule<'a>(
-        &self,
-        set_kind: ArgDependent,
-        arg_count: u32,
-        command: &'a [u8],
-    ) -> Option<(&Rule, &'a [u8])> {
+    /// The rule that matches the command's key and its effect, unless it is disabled for that key.
+    fn matching_rule(&self, set_kind: ArgDependent, arg_count: u32, command: &[u8]) -> Option<(&Rule, RuleEffect)> {
         // Rule out a `SET` without options first: it is the most common write, and cannot have `NX`.
         let has_valid_arity = match set_kind {
             ArgDependent::Set => arg_count >= 4,
             ArgDependent::LockScript => arg_count >= 5,
             _ => arg_count == 3,
         };
-        if !has_valid_arity || self.rules.is_none() {
-            return None;
-        }
+        let rules = self.rules.as_ref().filter(|_| has_valid_arity)?;
         // In a script call, the key follows the script and the key count.
         let key = args(command).nth(if set_kind == ArgDependent::LockScript { 3 } else { 1 })?;
-        self.find_rule(key).filter(|rule| self.is_quorum() || !rule.barge).map(|rule| (rule, key))
-    }
-
-    /// The rule's status for `key`. On a quorum every rule is active, because no single master can decide a lock.
-    fn rule_status(&self, rule: &Rule, key: &[u8]) -> RuleEffect {
-        if self.is_quorum() { RuleEffect::Enforced } else { rule.effect(key) }
+        let user = self
+            .permissions
+            .as_ref()
+            .map_or_else(|| upstream_user(&self.identity), |permissions| permissions.user().name());
+        let rule = rules.find(key, user)?;
+        // On a quorum every rule is enforced, because no single master can decide a lock.
+        if self.is_quorum() {
+            return Some((rule, RuleEffect::Enforced));
+        }
+        Some((rule, rule.effect(key))).filter(|(_, effect)| !rule.barge && *effect != RuleEffect::Disabled)
     }
 
     /// The rules, if a quorum decides about their keys. It does so for every user, because any of them can name another's lock.
     pub fn quorum_rules(&self) -> Option<&Rules> {
         self.rules.as_deref().filter(|_| self.is_quorum())
-    }
-
-    /// Parses `command` as an intercepted `SET NX`, and returns it with its rule.
-    pub fn plain_call<'a>(&self, command: &'a [u8], frame: &RequestFrame) -> Option<(&Rule, SetNxArgs<'a>)> {
-        // No `LOCK.*` command has a name this short.
-        let set_kind = match frame.name.len() {
-            3 => ArgDependent::Set,
-            5 => ArgDependent::SetNx,
-            _ => return None,
-        };
-        let (rule, key) = self.matching_rule(set_kind, frame.args, command)?;
-        let is_intercepted = self.rule_status(rule, key) == RuleEffect::Enforced;
-        self.parse_call(set_kind, command).filter(|_| is_intercepted).map(|call| (rule, call))
-    }
-
-    pub fn parse_call<'a>(&self, set_kind: ArgDependent, command: &'a [u8]) -> Option<SetNxArgs<'a>> {
-        match set_kind {
-            ArgDependent::Set => SetNxArgs::parse_set(args(command).skip(1)),
-            ArgDependent::LockScript => self.script_call(command).map(|script| script.call),
-            _ => SetNxArgs::parse_setnx(args(command).skip(1)),
-        }
-    }
-
-    pub fn script_call<'a>(&self, command: &'a [u8]) -> Option<ScriptCall<'a>> {
-        self.rules.as_ref()?.scripts().parse_call(args(command))
-    }
-
-    pub fn find_rule(&self, key: &[u8]) -> Option<&Rule> {
-        let user = self
-            .permissions
-            .as_ref()
-            .map_or_else(|| upstream_user(&self.identity), |permissions| permissions.user().name());
-        self.rules.as_ref()?.find(key, user)
     }
 
     /// Whether a quorum has to route `command`.
@@ -221,7 +180,7 @@ impl SetNxFilter {
 }
 
 /// The kind of lock call that a command of this name can be.
-pub fn set_kind(table: &CommandTable, name: &[u8]) -> Option<ArgDependent> {
+fn set_kind(table: &CommandTable, name: &[u8]) -> Option<ArgDependent> {
     if matches!(name.len(), 4 | 7) {
         return is_eval_command(name).then_some(ArgDependent::LockScript);
     }

@@ -1,5 +1,6 @@
 //! The lock client: turns a session's `LOCK.*` commands, its `SET NX` on lock keys, and on a quorum all its writes to lock keys, into calls
-//! to the lock service. A call runs as a step ([`command`], [`set_nx`], [`quorum`]), or is [`pipelined`] and perhaps part of a [`batch`].
+//! to the lock service. Each becomes one `Request`. It runs as a step ([`wait`], with [`command`] or [`set_nx`] around it), or is
+//! [`pipelined`] and perhaps part of a [`batch`]. Other writes go through [`quorum`].
 
 mod batch;
 mod callers;
@@ -10,22 +11,22 @@ mod permissions;
 mod pipelined;
 mod quorum;
 mod read_ahead;
+mod requester;
 mod set_nx;
-mod set_nx_call;
 mod set_nx_holds;
 mod shadow;
 mod wait;
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::Context;
 
 use smallvec::SmallVec;
 
-use self::batch::{JoinOutcome, OfferedCall, join_batch};
+use self::batch::{JoinOutcome, Sender, join_batch};
+pub use self::callers::run_as_service;
 use self::callers::{LockCallers, SetNxPath};
-pub use self::filter::{FilterDecision, SetNxFilter};
-use self::pipelined::{NonBlockingCall, PipelinedCalls};
+pub use self::filter::{Route, SetNxFilter, SetNxMatch};
+use self::pipelined::PipelinedCalls;
 pub use self::quorum::{StreamedKeyScanner, ends_lock_transaction, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
 pub use self::shadow::shadow_sink;
@@ -34,16 +35,15 @@ use super::backend::SharedLinks;
 use super::client::Client;
 use crate::clients::CommandPath;
 use crate::worker::Worker;
-use lockgate_acl::Permitted;
 use lockgate_core::domain::LockKey;
-use lockgate_engine::{RequestContext, RuleCounts, SetNx};
+use lockgate_engine::{Request, RequestContext, RuleCounts};
 use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
 use lockgate_resp::commands::set_nx::SetNxForm;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::quorum::MasterCallers;
 use lockgate_upstream::call::Caller;
-use lockgate_upstream::caller::LinkCaller;
-use lockgate_upstream::scripts::PipelinePosition;
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::link::scripts::PipelinePosition;
 
 /// The lock calls of one session.
 #[derive(Default)]
@@ -65,9 +65,6 @@ pub enum PipelineOutcome {
     Blocked,
     RunAsStep,
 }
-
-/// A key, the call on it, and for `SET NX` the counters of its rule.
-pub type KeyedCall<'a> = (Arc<[u8]>, NonBlockingCall, Option<&'a RuleCounts>);
 
 impl LockClient {
     /// The calls in flight, which have to be polled during a step too.
@@ -100,88 +97,79 @@ impl LockClient {
         self.pipelined.as_ref().zip(links.link()).is_none_or(|(pipelined, link)| pipelined.prepare_next_send(link))
     }
 
-    /// Parses `command` as a lock call that can be pipelined.
-    pub fn parse_non_blocking_call<'a>(
-        &self,
-        worker: &Worker,
-        auth: &Auth,
-        filter: &'a SetNxFilter,
-        command: &[u8],
-        frame: &Permitted,
-    ) -> Option<KeyedCall<'a>> {
-        // Order can be kept on one master only, so on a quorum the call waits for all earlier replies. A mirror user may not run the lock
-        // scripts, so its calls run as steps on another link.
-        if filter.is_quorum() || auth.must_authenticate() || auth.is_mirrored() {
-            return None;
-        }
-        let Some((rule, call)) = filter.plain_call(command, frame) else {
-            let argv: SmallVec<[&[u8]; 8]> = args(command).collect();
-            let LockRequest::Engine(command) = LockRequest::parse(&argv).ok()? else { return None };
-            let key = match &command {
-                LockCommand::Release { key, .. } | LockCommand::Extend { key, .. } => key.clone(),
-                LockCommand::Acquire(acquire) if acquire.wait_ms == 0 => acquire.key.clone(),
-                _ => return None,
-            };
-            return Some((key, NonBlockingCall::Lock(command), None));
-        };
-        let lock_service = worker.lock_service();
-        let terms = lock_service.set_nx_terms(rule);
-        let is_non_blocking = call.form == SetNxForm::Set && terms.wait_ms == 0 && terms.ticket_ms == 0;
-        let uses_engine =
-            |callers: &Rc<LockCallers>| callers.is_current(auth) && callers.set_nx_path.get() == SetNxPath::LockEngine;
-        if !is_non_blocking
-            || !self.callers.as_ref().is_some_and(uses_engine)
-            || (worker.rules().have_waits() && self.holds.is_full())
-        {
-            return None;
-        }
-        let lease = lock_service.plain_lease(rule, call.lease);
-        let request = SetNx { key: call.key.into(), value: call.value.into(), lease, terms };
-        Some((request.key.clone(), NonBlockingCall::SetNx(request), Some(&rule.counts)))
-    }
-
-    /// Starts a pipelined lock call if possible. All earlier commands must have been sent.
+    /// Starts `command` as a pipelined lock call if possible. It is a `LOCK.*` command unless it has parsed as `set_nx`. All earlier commands
+    /// must have been sent.
     pub fn start_pipelined_call(
         &mut self,
         cx: &mut Context<'_>,
         client: &Client,
         auth: &Auth,
         links: &mut SharedLinks,
-        (name, call_kind, counts): KeyedCall<'_>,
+        command: &[u8],
+        set_nx: Option<&SetNxMatch<'_>>,
     ) -> PipelineOutcome {
-        let key = LockKey::from_shared_name(auth.key().db, name);
+        let Some(request) = self.build_request(client.worker(), auth, command, set_nx) else {
+            return PipelineOutcome::RunAsStep;
+        };
+        let Some(key_hash) = pipelined_key(&request).map(LockKey::cached_hash) else {
+            return PipelineOutcome::RunAsStep;
+        };
         let pipelined = self.pipelined.get_or_insert_with(|| Rc::new(PipelinedCalls::new(client))).clone();
-        if !pipelined.check_capacity(&key) {
+        if !pipelined.check_capacity(key_hash) {
             return PipelineOutcome::Blocked;
         }
         let Some(link) = links.open_link_for_lock_call(client.output()) else { return PipelineOutcome::RunAsStep };
         let callers = self.callers(client, auth).clone();
         // A script that is sent immediately cannot know what follows it. Assume that a pipelining client continues to pipeline.
         let is_followed = client.output().pending_replies() > 0 || pipelined.had_to_wait();
-        let call = OfferedCall { pipelined: &pipelined, callers: &callers, key: &key, call_kind, is_followed };
-        let begin = |position: &Rc<PipelinePosition>| pipelined.begin_call(&callers, &key, position);
-        let unbatched = match join_batch(client.worker().lock_service(), &link, call, begin) {
-            JoinOutcome::Blocked => return PipelineOutcome::Blocked,
-            JoinOutcome::Batched => None,
-            JoinOutcome::Declined(call_kind) => Some(call_kind),
+        let begin = |position: &Rc<PipelinePosition>| {
+            if let Some(found) = set_nx {
+                RuleCounts::increment(&found.rule.counts.intercepted);
+            }
+            client.info().count_commands(CommandPath::Single, 1);
+            pipelined.begin_call(&callers, key_hash, position)
         };
-        if let Some(counts) = counts {
-            RuleCounts::increment(&counts.intercepted);
+        let sender = Sender { pipelined: &pipelined, callers: &callers, is_followed };
+        let call = match join_batch(client.worker().lock_service(), &link, sender, request, begin) {
+            JoinOutcome::Blocked => return PipelineOutcome::Blocked,
+            JoinOutcome::Batched => return PipelineOutcome::InFlight,
+            JoinOutcome::Declined(call) => call,
+        };
+        let context = self.request_context(client, auth);
+        let (caller, position) = context.caller.pipelined_on(&link);
+        if is_followed {
+            position.mark_followed();
         }
-        client.info().count_commands(CommandPath::Single, 1);
-        if let Some(call_kind) = unbatched {
-            let context = self.request_context(client, auth);
-            let (caller, position) = context.caller.pipelined_on(&link);
-            if is_followed {
-                position.mark_followed();
-            }
-            let future = pipelined.call_future(begin(&position), RequestContext { caller, ..context }, call_kind);
-            if !pipelined.start_future(future) {
-                client.output().poll_flush(cx);
-            }
-            self.poll(cx);
+        if !pipelined.send(begin(&position), RequestContext { caller, ..context }, call) {
+            client.output().poll_flush(cx);
         }
+        self.poll(cx);
         PipelineOutcome::InFlight
+    }
+
+    /// Returns `None` if the command is invalid, or if the session's state requires a step.
+    fn build_request(
+        &self,
+        worker: &Worker,
+        auth: &Auth,
+        command: &[u8],
+        set_nx: Option<&SetNxMatch<'_>>,
+    ) -> Option<Request> {
+        // Order can be kept on one master only, so on a quorum the call waits for all earlier replies. A mirror user may not run the lock
+        // scripts, so its calls run as steps on another link.
+        if worker.router().is_quorum() || auth.must_authenticate() || auth.is_mirrored() {
+            return None;
+        }
+        let Some(found) = set_nx else {
+            let argv: SmallVec<[&[u8]; 8]> = args(command).collect();
+            let LockRequest::Engine(command) = LockRequest::parse(&argv).ok()? else { return None };
+            return Some(Request::from_command(auth.key().db, command));
+        };
+        let (callers, lock_service) = (self.callers.as_ref()?, worker.lock_service());
+        let uses_engine = callers.is_current(auth) && callers.set_nx_path.get() == SetNxPath::LockEngine;
+        let needs_hold_check = self.holds.is_full() && lock_service.lock_keys().have_waits();
+        (uses_engine && !found.is_shadow && !needs_hold_check)
+            .then(|| lock_service.set_nx_request(auth.key().db, found.rule, &found.args))
     }
 
     /// The identity and upstream callers for this session's lock requests.
@@ -199,5 +187,19 @@ impl LockClient {
     fn callers(&mut self, client: &Client, auth: &Auth) -> &Rc<LockCallers> {
         self.callers.take_if(|callers| !callers.is_current(auth));
         self.callers.get_or_insert_with(|| Rc::new(LockCallers::new(client, auth)))
+    }
+}
+
+/// The key of a request that can be pipelined, because it neither queues nor needs a round trip before its script.
+fn pipelined_key(request: &Request) -> Option<&LockKey> {
+    match request {
+        Request::Lock(key, LockCommand::Release { .. } | LockCommand::Extend { .. }) => key.as_ref(),
+        Request::Lock(key, LockCommand::Acquire(args)) if args.wait_ms == 0 => key.as_ref(),
+        Request::SetNx(key, set_nx)
+            if set_nx.form == SetNxForm::Set && set_nx.wait_ms == 0 && set_nx.ticket_ms == 0 =>
+        {
+            Some(key)
+        }
+        _ => None,
     }
 }

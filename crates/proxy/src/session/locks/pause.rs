@@ -13,7 +13,7 @@ use lockgate_core::domain::Resp;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::{Identity, LinkKey};
-use lockgate_upstream::pools::Lane;
+use lockgate_upstream::links::pools::Lane;
 
 /// How often a call blocked by `CLIENT PAUSE` checks whether the pause has ended.
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);

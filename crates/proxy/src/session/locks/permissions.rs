@@ -55,7 +55,7 @@ async fn check_in_discarded_transaction(links: &Rc<Links>, key: &LinkKey, reques
     }
     let reply = link.request(request).await.map_err(|error| error.to_string())?;
     if link.request(DISCARD).await.map_err(|error| error.to_string())?.starts_with(b"+") {
-        links.return_dedicated(link);
+        links.dedicated.put_back(link);
     }
     Ok(reply)
 }

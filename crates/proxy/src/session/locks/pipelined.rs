@@ -9,45 +9,29 @@
 //! command, the script is sent as text instead ([`PipelinePosition`]).
 
 use std::cell::{Cell, RefCell};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::{Rc, Weak};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
+use futures_util::future::{Join, LocalBoxFuture, Ready, join, ready};
 use futures_util::stream::{FuturesUnordered, Stream};
 
-use super::callers::{LockCallers, SetNxPath};
-use super::set_nx_call::retry_or_fall_back;
+use super::callers::LockCallers;
+use super::requester::SessionRequester;
 use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
-use lockgate_acl::Authorizer;
-use lockgate_core::domain::{FastSet, LockKey, MonotonicTime};
+use lockgate_core::domain::FastSet;
 use lockgate_core::testing::injected_bug;
-use lockgate_engine::{
-    BatchCallOutcome, BatchSpan, Keepalives, LockReply, MaybeReady, RequestContext, SetNx, SetNxAnswer,
-};
-use lockgate_resp::commands::lock_args::LockCommand;
-use lockgate_resp::commands::set_nx::SetNxForm;
-use lockgate_resp::protocol::frame;
-use lockgate_upstream::caller::LinkCaller;
+use lockgate_engine::{Answer, Call, Keepalives, RequestContext, Sent};
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::link::scripts::PipelinePosition;
 use lockgate_upstream::link::{Link, Sink};
-use lockgate_upstream::scripts::PipelinePosition;
 
 /// Maximum pipelined calls in flight per session. Each can use several KB.
 const CALLS_MAX: usize = 256;
 
-/// A lock command that does not wait for the lock.
-pub enum NonBlockingCall {
-    Lock(LockCommand),
-    SetNx(SetNx),
-}
-
-pub enum CallOutcome {
-    Lock(LockReply),
-    SetNx(SetNx, SetNxAnswer),
-}
-
-pub type CallFuture = Pin<Box<dyn Future<Output = (Recipient, CallOutcome)>>>;
+type CallFuture = Join<Ready<Recipient>, LocalBoxFuture<'static, Answer>>;
 
 /// The destination of a call's reply.
 #[derive(Clone)]
@@ -55,8 +39,8 @@ pub struct Recipient {
     /// Weak, so that a batch does not keep a closed session's state alive.
     pub pipelined: Weak<PipelinedCalls>,
     pub callers: Rc<LockCallers>,
-    pub slot: ReplySlot,
-    pub key: LockKey,
+    slot: ReplySlot,
+    key_hash: u64,
 }
 
 /// The pipelined lock calls that one session has in flight. Only the session holds a strong reference.
@@ -109,38 +93,38 @@ impl PipelinedCalls {
     pub fn poll(&self, cx: &mut Context<'_>) {
         let (mut calls, mut reply) = (self.calls.borrow_mut(), Vec::new());
         while !calls.is_empty()
-            && let Poll::Ready(Some((recipient, outcome))) = Pin::new(&mut *calls).poll_next(cx)
+            && let Poll::Ready(Some((recipient, answer))) = Pin::new(&mut *calls).poll_next(cx)
         {
-            self.deliver_reply(&recipient, outcome, &mut reply);
+            self.deliver(&recipient, &answer, &mut reply);
         }
         if !reply.is_empty() {
             self.output.poll_flush(cx);
         }
     }
 
-    /// Returns whether a call on `key` may start. If not, the session is woken when a call ends.
-    pub fn check_capacity(&self, key: &LockKey) -> bool {
+    /// Returns whether a call on the key may start. If not, the session is woken when a call ends.
+    pub fn check_capacity(&self, key_hash: u64) -> bool {
         let keys = self.key_hashes.borrow();
-        let has_room = keys.len() < CALLS_MAX
-            && (!keys.contains(&key.cached_hash()) || injected_bug("pipeline-calls-on-same-key"));
+        let has_room =
+            keys.len() < CALLS_MAX && (!keys.contains(&key_hash) || injected_bug("pipeline-calls-on-same-key"));
         self.needs_wake.set(self.needs_wake.get() || !has_room);
         has_room
     }
 
-    /// Reserves the reply slot for a call on `key` whose script is at `position`.
+    /// Reserves the reply slot for a call whose script is at `position`.
     pub fn begin_call(
         self: &Rc<Self>,
         callers: &Rc<LockCallers>,
-        key: &LockKey,
+        key_hash: u64,
         position: &Rc<PipelinePosition>,
     ) -> Recipient {
-        self.key_hashes.borrow_mut().insert(key.cached_hash());
+        self.key_hashes.borrow_mut().insert(key_hash);
         let slot = self.output.reserve_reply();
         if !injected_bug("overtake-unsent-lock-call") {
             self.newest.replace(Some((slot, position.clone())));
         }
         self.had_to_wait.set(false);
-        Recipient { pipelined: Rc::downgrade(self), callers: callers.clone(), slot, key: key.clone() }
+        Recipient { pipelined: Rc::downgrade(self), callers: callers.clone(), slot, key_hash }
     }
 
     /// Whether the newest call is part of the script at `position`.
@@ -177,129 +161,39 @@ impl PipelinedCalls {
         !must_wait
     }
 
-    /// Answers a batched call, or continues it as a future if its script reply was not final.
-    pub fn on_batch_result(
-        &self,
-        recipient: &Recipient,
-        concluded: BatchCallOutcome,
-        span: BatchSpan,
-        scratch: &mut Vec<u8>,
-    ) {
-        let future: CallFuture = match concluded {
-            BatchCallOutcome::Abandoned => return,
-            BatchCallOutcome::Lock(MaybeReady::Ready(reply)) => {
-                return self.deliver_reply(recipient, CallOutcome::Lock(reply), scratch);
+    /// Sends `call` on its own, and leaves its reply to [`Self::poll`]. Returns `false` if it has been answered already.
+    pub fn send(&self, recipient: Recipient, context: RequestContext<LinkCaller>, call: Call<LinkCaller>) -> bool {
+        let requester = SessionRequester::new(&self.worker, &recipient.callers, None);
+        match self.worker.lock_service().send(context, call, requester) {
+            Sent::Done(answer) => {
+                self.deliver(&recipient, &answer, &mut Vec::new());
+                false
             }
-            BatchCallOutcome::SetNx(request, MaybeReady::Ready(answer @ (SetNxAnswer::Set | SetNxAnswer::NotSet))) => {
-                let keys = std::slice::from_ref(&recipient.key);
-                let request_record = self.worker.lock_service().track_request_since(
-                    keys,
-                    &request.value,
-                    &recipient.callers.by,
-                    0,
-                    span.started_at,
-                );
-                request_record.finish_set_nx(&answer, request.lease);
-                return self.deliver_reply(recipient, CallOutcome::SetNx(request, answer), scratch);
+            Sent::InFlight(answer) => {
+                self.calls.borrow_mut().push(join(ready(recipient), answer));
+                self.needs_wake.set(true);
+                true
             }
-            BatchCallOutcome::Lock(MaybeReady::Pending(reply)) => {
-                let recipient = recipient.clone();
-                Box::pin(async move { (recipient, CallOutcome::Lock(reply.await)) })
-            }
-            BatchCallOutcome::SetNx(request, first) => {
-                let context = recipient.callers.request_context(self.keepalives.clone(), Authorizer::Upstream);
-                self.set_nx_future(recipient.clone(), context, request, Some((first, span.started_at)))
-            }
-        };
-        self.start_future(future);
-    }
-
-    /// Polls `future` once, which sends its script, and leaves further polling to the session. Returns `false` if it has already completed.
-    pub fn start_future(&self, mut future: CallFuture) -> bool {
-        let Poll::Ready((recipient, outcome)) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
-            self.calls.borrow_mut().push(future);
-            self.needs_wake.set(true);
-            return true;
-        };
-        self.deliver_reply(&recipient, outcome, &mut Vec::new());
-        false
-    }
-
-    pub fn call_future(
-        &self,
-        recipient: Recipient,
-        context: RequestContext<LinkCaller>,
-        call_kind: NonBlockingCall,
-    ) -> CallFuture {
-        match call_kind {
-            NonBlockingCall::Lock(command) => {
-                let lock_service = self.worker.lock_service().clone();
-                Box::pin(async move {
-                    (recipient, CallOutcome::Lock(lock_service.run_if_connected(&context, command, || true).await))
-                })
-            }
-            NonBlockingCall::SetNx(request) => self.set_nx_future(recipient, context, request, None),
         }
     }
 
-    /// Builds the future that completes a `SET NX`. For a call that started in a batch, `batched` is its first result and arrival time.
-    fn set_nx_future(
-        &self,
-        recipient: Recipient,
-        context: RequestContext<LinkCaller>,
-        request: SetNx,
-        batched: Option<(MaybeReady<SetNxAnswer>, MonotonicTime)>,
-    ) -> CallFuture {
-        let (lock_service, links) = (self.worker.lock_service().clone(), self.worker.links());
-        Box::pin(async move {
-            let (keys, by) = (std::slice::from_ref(&recipient.key), &recipient.callers.by);
-            let request_record = match &batched {
-                Some((_, since)) => lock_service.track_request_since(keys, &request.value, by, 0, *since),
-                None => lock_service.track_request(keys, &request.value, by, 0),
-            };
-            let outage_timeout = pin!(links.hold_timer());
-            let retry = || lock_service.set_nx(&context, request.clone(), None, || true);
-            let first = match batched {
-                Some((MaybeReady::Ready(answer), _)) => answer,
-                Some((MaybeReady::Pending(answer), _)) => answer.await,
-                None => retry().await,
-            };
-            let fall_back = || {
-                recipient.callers.set_nx_path.set(SetNxPath::PlainCommand);
-                Box::pin(lock_service.fall_back_to_plain(&context, &request, SetNxForm::Set))
-            };
-            let answer = retry_or_fall_back(&links, outage_timeout, first, retry, fall_back).await;
-            request_record.finish_set_nx(&answer, request.lease);
-            (recipient, CallOutcome::SetNx(request, answer))
-        })
-    }
-
-    /// Encodes a call's reply into its slot. `out` is a scratch buffer.
-    fn deliver_reply(&self, recipient: &Recipient, outcome: CallOutcome, out: &mut Vec<u8>) {
-        self.key_hashes.borrow_mut().remove(&recipient.key.cached_hash());
+    /// Encodes `answer` into its slot. `out` is a scratch buffer.
+    pub fn deliver(&self, recipient: &Recipient, answer: &Answer, out: &mut Vec<u8>) {
+        self.key_hashes.borrow_mut().remove(&recipient.key_hash);
         if self.newest.borrow_mut().take_if(|(slot, _)| *slot == recipient.slot).is_some() && self.had_to_wait.get() {
             self.needs_wake.set(true);
         }
-        out.clear();
-        match outcome {
-            CallOutcome::Lock(reply) => reply.encode(recipient.callers.resp, out),
-            CallOutcome::SetNx(request, SetNxAnswer::Set) => {
-                if self.worker.rules().have_waits() {
-                    self.new_holds.borrow_mut().push(SetNxHold::new(recipient.key.db, &request.key, &request.value));
-                }
-                out.extend_from_slice(b"+OK\r\n");
+        match answer {
+            Answer::Set { .. } if self.worker.lock_service().lock_keys().have_waits() => {
+                self.new_holds.borrow_mut().extend(SetNxHold::from_answer(answer));
             }
-            CallOutcome::SetNx(_, SetNxAnswer::NotSet | SetNxAnswer::Fallback) => {
-                frame::null(recipient.callers.resp, out)
+            Answer::Error(error) if error.is_set_nx_outage() && self.worker.close_when_unavailable() => {
+                self.close_after_flush();
             }
-            CallOutcome::SetNx(_, SetNxAnswer::Error(line)) => frame::error(line, out),
-            CallOutcome::SetNx(_, SetNxAnswer::NotSent(line) | SetNxAnswer::Unknown(line)) => {
-                if self.worker.close_when_unavailable() {
-                    self.output.close_after_flush();
-                }
-                frame::error(line, out);
-            }
+            _ => {}
         }
+        out.clear();
+        answer.encode(recipient.callers.resp, out);
         self.output.fill_reply(recipient.slot, out);
     }
 

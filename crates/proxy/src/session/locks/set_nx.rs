@@ -3,36 +3,32 @@
 use std::cell::RefCell;
 
 use super::LockClient;
-use super::filter::{SetNxFilter, set_kind};
+use super::callers::SetNxPath;
+use super::filter::SetNxMatch;
 use super::pause::wait_out_pause;
-use super::set_nx_call::{SetNxCall, set_nx_reply};
+use super::requester::{SessionRequester, SetNxWait};
 use super::set_nx_holds::{SetNxHold, check_holds};
-use super::wait::{await_lock_call, has_successor};
-use crate::session::auth::{Auth, check_admission};
-use crate::session::client::Client;
+use super::wait::run_as_step;
+use crate::session::auth::check_admission;
 use crate::session::connection::Connection;
 use crate::session::error::{Disconnected, StepError, StepResult};
-use crate::wire::{encoded, error_reply};
+use crate::wire::{build_frame, encoded};
 use lockgate_core::domain::LockKey;
 use lockgate_core::testing::injected_bug;
-use lockgate_engine::{Rule, RuleCounts, SetNx, SetNxAnswer, StopWaiting};
-use lockgate_resp::commands::ArgDependent;
-use lockgate_resp::commands::lock_scripts::ScriptCall;
+use lockgate_engine::{Answer, Request, RuleCounts, StopWaiting};
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_resp::protocol::frame;
 use lockgate_upstream::call::Caller;
 
 impl LockClient {
-    /// Waits for pending replies, then runs the intercepted `command`. Returns `false` if it must be forwarded unchanged, for example
-    /// inside a transaction.
+    /// Waits for pending replies, then runs `command`, which parsed as `found`. Returns `false` if it must be forwarded unchanged, for
+    /// example inside a transaction.
     pub async fn intercept(
         &mut self,
         conn: &mut Connection,
-        filter: &SetNxFilter,
         command: &[u8],
-        name: &[u8],
+        found: &SetNxMatch<'_>,
     ) -> StepResult<bool> {
-        let Some(kind) = set_kind(&conn.worker().links().upstream_info().table, name) else { return Ok(false) };
         if conn.dedicated().is_some_and(|dedicated| dedicated.state().is_state_known() && !dedicated.may_intercept()) {
             return Ok(false);
         }
@@ -42,18 +38,22 @@ impl LockClient {
             return Ok(false);
         }
         Box::pin(check_admission(conn)).await?;
-        let Some(call) = filter.parse_call(kind, command).filter(|_| !conn.auth().must_authenticate()) else {
+        if conn.auth().must_authenticate() {
             return Ok(false);
-        };
-        let Some(rule) = filter.find_rule(call.key) else { return Ok(false) };
-        if kind == ArgDependent::LockScript && Box::pin(self.check_held_by_token(conn, filter, command)).await? {
+        }
+        if let Some(token) = found.token
+            && Box::pin(self.check_held_by_token(conn, found.args.key, token)).await?
+        {
             return Ok(false);
         }
         let mut early_reply = Box::pin(wait_out_pause(conn, command)).await?;
-        if early_reply.is_none() && filter.is_quorum() && Box::pin(self.check_taken_by_data(conn, &call)).await? {
-            early_reply = Some(set_nx_reply(call.form, false, conn.key().resp));
+        if early_reply.is_none()
+            && conn.worker().router().is_quorum()
+            && Box::pin(self.check_taken_by_data(conn, &found.args)).await?
+        {
+            early_reply = Some(build_frame(|out| Answer::NotSet(found.args.form).encode(conn.key().resp, out)));
         }
-        let Some(reply) = early_reply else { return self.run_set_nx(conn, command, rule, &call).await.map(|()| true) };
+        let Some(reply) = early_reply else { return self.run_set_nx(conn, command, found).await.map(|()| true) };
         if let Some(dedicated) = conn.dedicated_mut() {
             dedicated.consume_pending_caching();
         }
@@ -61,23 +61,17 @@ impl LockClient {
         Ok(true)
     }
 
-    /// Returns whether a lock script's key is already held under the script's token. Such a script lets its holder acquire again.
-    async fn check_held_by_token(
-        &mut self,
-        conn: &Connection,
-        filter: &SetNxFilter,
-        command: &[u8],
-    ) -> Result<bool, Disconnected> {
-        let Some(ScriptCall { call, token: Some(token) }) = filter.script_call(command) else { return Ok(false) };
+    /// Returns whether a lock script's `key` is already held under its `token`. Such a script lets its holder acquire again.
+    async fn check_held_by_token(&mut self, conn: &Connection, key: &[u8], token: &[u8]) -> Result<bool, Disconnected> {
         let context = self.request_context(conn.client(), conn.auth());
-        if filter.is_quorum() {
-            let key = LockKey::new(context.db, call.key);
+        if conn.worker().router().is_quorum() {
+            let key = LockKey::new(context.db, key);
             let held = conn.while_connected(conn.worker().lock_service().read_lock_value(&context, &key)).await?;
             return Ok(!token.is_empty() && held.is_some_and(|held| held.starts_with(token)));
         }
         let last = token.len().saturating_sub(1).to_string();
         let reply =
-            conn.while_connected(context.caller.call(encoded(&[b"GETRANGE", call.key, b"0", last.as_bytes()]))).await?;
+            conn.while_connected(context.caller.call(encoded(&[b"GETRANGE", key, b"0", last.as_bytes()]))).await?;
         Ok(!token.is_empty()
             && reply.is_ok_and(|reply| frame::decode(&reply).is_ok_and(|held| held.as_bytes() == Some(token))))
     }
@@ -88,53 +82,34 @@ impl LockClient {
         conn.while_connected(conn.worker().lock_service().quorum().prepare_set_nx(&masters, &key, call.value)).await
     }
 
-    /// Runs `args`, whose key `rule` identifies as a lock.
-    async fn run_set_nx(
-        &mut self,
-        conn: &mut Connection,
-        command: &[u8],
-        rule: &Rule,
-        args: &SetNxArgs<'_>,
-    ) -> StepResult {
+    async fn run_set_nx(&mut self, conn: &mut Connection, command: &[u8], found: &SetNxMatch<'_>) -> StepResult {
+        let SetNxMatch { rule, args, .. } = found;
         RuleCounts::increment(&rule.counts.intercepted);
         self.collect_holds();
-        let call = self.build_call(conn.client(), conn.auth(), rule, args);
-        let (request, db, may_wait) = (&call.request, call.context.db, call.may_wait());
-        let own_holds = match may_wait {
-            true if rule.wait_while_holding => self.holds.for_key(db, args.key),
-            // The newest hold is the most likely to be still held.
-            true => self.holds.newest_first(),
-            false => Vec::new(),
-        };
-        if may_wait && injected_bug("waiting-set-nx-blocks-shared-link") {
-            let blpop = encoded(&[b"BLPOP", b"lockgate:wait", b"60"]);
-            drop(call.links.caller(&call.links.pool(conn.key().clone())).call(blpop));
+        let context = self.request_context(conn.client(), conn.auth());
+        let mut request = conn.worker().lock_service().set_nx_request(context.db, rule, args);
+        // The connection may hold an untracked lock, whose release a wait would block.
+        if let (Request::SetNx(_, set_nx), true) = (&mut request, self.holds.has_overflowed()) {
+            set_nx.wait_ms = 0;
         }
+        let wait = request.may_wait().then(|| self.prepare_wait(conn, found));
         // A waiting call may be granted by another client's script, which does not count as its own write for `NOLOOP`.
-        let hides_invalidation = !may_wait && start_hiding_invalidation(conn, args.key);
-        let output = conn.client().output().clone();
-        let is_connected = move || !(may_wait && output.peer_has_closed());
-        let keys = [LockKey::from_shared_name(db, request.key.clone())];
-        let request_record =
-            call.lock_service.track_request(&keys, &request.value, &call.callers.by, request.terms.wait_ms);
-        let stop_waiting = (may_wait && rule.yields).then_some(&call.stop_waiting);
-        let running = Box::pin(call.run(own_holds, is_connected));
-        let outcome = await_lock_call(conn, running, may_wait.then_some(command), stop_waiting).await;
-        self.holds.forget(&call.ended_holds.take());
-        if let Ok(Some(answer)) = &outcome {
-            request_record.finish_set_nx(answer, request.lease);
+        let hides_invalidation = wait.is_none() && start_hiding_invalidation(conn, args.key);
+        let callers = self.callers(conn.client(), conn.auth()).clone();
+        let requester = SessionRequester::new(conn.worker(), &callers, wait.as_ref());
+        let stop_waiting = wait.as_ref().filter(|_| rule.yields).map(|wait| &wait.stop);
+        let outcome = run_as_step(conn, command, &context, request, &requester, stop_waiting).await;
+        if let Some(wait) = &wait {
+            self.holds.forget(&wait.ended_holds.take());
         }
-        let is_set = matches!(outcome, Ok(Some(SetNxAnswer::Set)));
-        let reply = match outcome {
-            Ok(Some(SetNxAnswer::NotSet)) if may_wait && has_successor(conn.worker()) => {
-                return Err(StepError::Disconnected);
-            }
-            Ok(Some(SetNxAnswer::NotSent(line) | SetNxAnswer::Unknown(line))) => {
-                return Err(StepError::Unavailable(line));
-            }
-            Ok(Some(SetNxAnswer::Error(line))) => error_reply(line),
-            Ok(_) => set_nx_reply(args.form, is_set, conn.key().resp),
-            Err(StepError::Reply(error)) => error,
+        if matches!(outcome, Ok(Some(Answer::Set { .. } | Answer::NotSet(_))))
+            && callers.set_nx_path.get() == SetNxPath::Unknown
+        {
+            callers.set_nx_path.set(SetNxPath::LockEngine);
+        }
+        let (reply, hold) = match outcome.map(|answer| answer.unwrap_or(Answer::NotSet(args.form))) {
+            Ok(answer) => (build_frame(|out| answer.encode(conn.key().resp, out)), SetNxHold::from_answer(&answer)),
+            Err(StepError::Reply(error)) => (error, None),
             Err(error) => return Err(error),
         };
         if let Some(dedicated) = conn.dedicated_mut() {
@@ -142,30 +117,28 @@ impl LockClient {
         }
         conn.send_reply(&reply);
         if hides_invalidation {
-            Box::pin(finish_hiding_invalidation(conn, is_set)).await?;
+            Box::pin(finish_hiding_invalidation(conn, hold.is_some())).await?;
         }
-        if is_set && conn.worker().rules().have_waits() {
-            self.record_hold(conn, SetNxHold::new(db, &request.key, &request.value)).await?;
+        if let Some(hold) = hold.filter(|_| conn.worker().lock_service().lock_keys().have_waits()) {
+            self.record_hold(conn, hold).await?;
         }
         Ok(())
     }
 
-    fn build_call(&mut self, client: &Client, auth: &Auth, rule: &Rule, args: &SetNxArgs<'_>) -> SetNxCall {
-        let lock_service = client.worker().lock_service().clone();
-        let (mut terms, lease) = (lock_service.set_nx_terms(rule), lock_service.plain_lease(rule, args.lease));
-        if self.holds.has_overflowed() {
-            terms.wait_ms = 0;
+    fn prepare_wait(&self, conn: &Connection, found: &SetNxMatch<'_>) -> SetNxWait {
+        if injected_bug("waiting-set-nx-blocks-shared-link") {
+            let (links, blpop) = (conn.worker().links(), encoded(&[b"BLPOP", b"lockgate:wait", b"60"]));
+            drop(links.caller(&links.pool(conn.key().clone())).call(blpop));
         }
-        SetNxCall {
-            lock_service,
-            links: client.worker().links(),
-            identity: auth.key().identity.clone(),
-            context: self.request_context(client, auth),
-            callers: self.callers(client, auth).clone(),
-            request: SetNx { key: args.key.into(), value: args.value.into(), lease, terms },
-            form: args.form,
-            is_authorized_upstream: auth.account().is_none(),
-            stop_waiting: StopWaiting::default(),
+        SetNxWait {
+            output: conn.client().output().clone(),
+            identity: conn.key().identity.clone(),
+            stop: StopWaiting::default(),
+            own_holds: match found.rule.wait_while_holding {
+                true => self.holds.for_key(conn.key().db, found.args.key),
+                // The newest hold is the most likely to be still held.
+                false => self.holds.newest_first(),
+            },
             ended_holds: RefCell::default(),
         }
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::wire::encoded;
 use lockgate_core::domain::{Db, Resp};
+use lockgate_engine::Answer;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::connect::{Identity, LinkKey};
@@ -30,7 +31,13 @@ pub struct SetNxHold {
 }
 
 impl SetNxHold {
-    pub fn new(db: Db, key: &Arc<[u8]>, value: &[u8]) -> Self {
+    /// The lock that `answer` grants.
+    pub fn from_answer(answer: &Answer) -> Option<Self> {
+        let Answer::Set { key, value, .. } = answer else { return None };
+        Some(SetNxHold::new(key.db, &key.name, value))
+    }
+
+    fn new(db: Db, key: &Arc<[u8]>, value: &[u8]) -> Self {
         SetNxHold { db, key: key.clone(), value_hash: value_hash(value) }
     }
 

@@ -3,9 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use super::set_nx_call::set_nx_reply;
 use crate::session::client::Client;
-use crate::wire::is_nil;
+use crate::wire::{build_frame, is_nil};
 use lockgate_core::domain::{Db, Resp};
 use lockgate_engine::Rule;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxForm};
@@ -35,7 +34,7 @@ pub fn shadow_sink(client: &Client, db: Db, rule: &Rule, call: &SetNxArgs<'_>) -
 /// Whether `reply` is a grant or a refusal; `None` if it is neither.
 fn parse_grant(form: SetNxForm, reply: &[u8]) -> Option<bool> {
     let reply = if is_nil(reply) { b"_\r\n" } else { reply };
-    [true, false].into_iter().find(|is_set| set_nx_reply(form, *is_set, Resp::V3) == reply)
+    [true, false].into_iter().find(|is_set| build_frame(|out| form.reply(*is_set).encode(Resp::V3, out)) == reply)
 }
 
 #[cfg(test)]

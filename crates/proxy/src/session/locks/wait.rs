@@ -1,9 +1,11 @@
-//! Waits for a lock call that runs as a step, while watching the client's connection.
+//! Runs a lock call as a step, while watching the client's connection.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
+
+use futures_util::future::LocalBoxFuture;
 
 use super::read_ahead::{READ_AHEAD_DELAY, ReadAhead};
 use crate::clients::ControlRequest;
@@ -11,30 +13,34 @@ use crate::session::connection::Connection;
 use crate::session::error::{StepError, StepResult};
 use crate::wire::{error_reply, parse_frame};
 use crate::worker::Worker;
-use lockgate_engine::StopWaiting;
+use lockgate_engine::{Answer, LockReply, Request, RequestContext, Requester, StopWaiting};
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// Whether another process has taken over this address. A call whose wait was ended then gets no reply, so that its client reconnects,
 /// usually automatically, and keeps its queue position.
-pub fn has_successor(worker: &Worker) -> bool {
+fn has_successor(worker: &Worker) -> bool {
     worker.shared().drain.get().is_some_and(|drain| drain.has_successor)
 }
 
-/// Waits until `call` completes, the client disconnects or the client is unblocked. Dropping `call` cancels it. Returns `None` if it was
-/// unblocked as if it had timed out.
+/// Submits `request`, and waits until it is answered, the client disconnects or the client is unblocked. Returns `None` if it was unblocked
+/// as if it had timed out.
 ///
-/// For a call that may wait, `waiting_command` is the client's command, which is authorized again whenever permissions change.
-/// `stop_waiting` is triggered when the client sends more input.
+/// While the call waits, the client's `command` is authorized again whenever permissions change, and `stop_waiting` is triggered when the
+/// client sends more input.
 ///
 /// The reply goes after any partly sent push and before pushes that the call itself caused. The dedicated link is therefore not read during
 /// a call that does not wait.
-///
-/// `call` is boxed because every async function that takes a future by value keeps room for a copy of it.
-pub async fn await_lock_call<T>(
+pub async fn run_as_step(
     conn: &mut Connection,
-    call: Pin<Box<impl Future<Output = T>>>,
-    waiting_command: Option<&[u8]>,
+    command: &[u8],
+    context: &RequestContext<LinkCaller>,
+    request: Request,
+    requester: &dyn Requester,
     stop_waiting: Option<&StopWaiting>,
-) -> StepResult<Option<T>> {
+) -> StepResult<Option<Answer>> {
+    let (waiting_command, is_set_nx) = (request.may_wait().then_some(command), matches!(request, Request::SetNx(..)));
+    let lock_service = conn.worker().lock_service().clone();
+    let call = lock_service.run(context, lock_service.submit(&context.user, request), requester);
     if waiting_command.is_some() {
         conn.info().clear_control_request();
         conn.info().status.is_waiting_for_lock.store(true, Ordering::Release);
@@ -45,15 +51,22 @@ pub async fn await_lock_call<T>(
     }
     conn.info().status.is_waiting_for_lock.store(false, Ordering::Release);
     conn.info().clear_control_request();
-    outcome
+    let is_moving = waiting_command.is_some() && has_successor(conn.worker());
+    match outcome? {
+        Some(Answer::Reply(LockReply::Nil) | Answer::NotSet(_)) if is_moving => Err(StepError::Disconnected),
+        Some(Answer::Error(_)) if is_moving && !is_set_nx => Err(StepError::Disconnected),
+        Some(Answer::Error(error)) if error.is_set_nx_outage() => Err(StepError::Unavailable(error.to_string())),
+        answer => Ok(answer),
+    }
 }
 
-async fn drive_call<T>(
+/// Dropping `call` on return cancels it.
+async fn drive_call(
     conn: &mut Connection,
-    mut call: Pin<Box<impl Future<Output = T>>>,
+    mut call: LocalBoxFuture<'_, Answer>,
     waiting_command: Option<&[u8]>,
     stop_waiting: Option<&StopWaiting>,
-) -> StepResult<Option<T>> {
+) -> StepResult<Option<Answer>> {
     let (may_wait, output) = (waiting_command.is_some(), conn.client().output().clone());
     let mut closed = pin!(output.closed_by_peer());
     let mut read_ahead = if may_wait && stop_waiting.is_none() { ReadAhead::start(conn.client()) } else { None };

@@ -214,6 +214,7 @@ impl LockCommand {
     }
 
     /// Whether the command can block, like `BLPOP`.
+    #[inline]
     pub fn may_wait(&self) -> bool {
         match self {
             LockCommand::Acquire(args) => args.wait_ms > 0,
@@ -223,6 +224,7 @@ impl LockCommand {
     }
 
     /// The priority level specified in the command, if any.
+    #[inline]
     pub fn level(&self) -> Option<PriorityLevel> {
         match self {
             LockCommand::Acquire(args) => args.level,
@@ -233,6 +235,7 @@ impl LockCommand {
     }
 
     /// Whether the command can grant, extend, transfer or revoke a hold. An owner's own release does not count.
+    #[inline]
     pub fn changes_hold(&self) -> bool {
         matches!(
             self,
@@ -256,11 +259,13 @@ impl LockCommand {
     }
 
     /// Whether Lockgate continues the command later on its own upstream links, because the call waits or its lease is renewed.
+    #[inline]
     pub fn needs_background_link(&self) -> bool {
         self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.binding != ConnectionBinding::None)
     }
 
     /// The lock keys of the command. Empty for commands that are not about specific keys.
+    #[inline]
     pub fn keys(&self) -> &[Arc<[u8]>] {
         match self {
             LockCommand::Acquire(args) => slice::from_ref(&args.key),

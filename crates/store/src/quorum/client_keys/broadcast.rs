@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::stream::StreamExt;
 
 use super::locate::ClientKeys;
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::quorum::fan_out::{ALL_MASTERS, collect_until};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::uses_undeclared_keys;
@@ -22,18 +22,18 @@ impl ClientKeys {
     }
 
     /// Runs `command`, which writes only to `keys`, on every master and returns the majority's raw reply. Masters in `ignored` get no vote.
-    pub async fn broadcast<C: Caller>(
+    pub async fn broadcast(
         &self,
-        caller: &C,
+        caller: &impl Caller,
         keys: &[LockKey],
         command: &[u8],
         ignored: &[usize],
-    ) -> Result<Vec<u8>, StoreError> {
+    ) -> Result<Vec<u8>> {
         let Some(masters) = caller.masters() else { return Ok(caller.call(command.to_vec()).await?) };
-        let mut guards = self.quorum.keys().lock_all(keys).await?;
+        let mut guards = self.quorum.keys.lock_all(keys).await?;
         let eval_request = self.scripts.cache_or_expand(command);
         let command: Arc<[u8]> = command.into();
-        let mut pending = self.quorum.fan_out().send((masters, ALL_MASTERS), |index, master| {
+        let mut pending = self.quorum.fan_out.send((masters, ALL_MASTERS), |index, master| {
             let (command, eval_request, is_ignored) = (command.clone(), eval_request.clone(), ignored.contains(&index));
             async move {
                 // On a pipelined link the client's next command could overtake a retry, so send the script's text from the start.

@@ -5,11 +5,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::locate::{ClientKeys, MasterCallers, is_denied};
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
 use crate::lease::Lease;
 use crate::quorum::fan_out::ALL_MASTERS;
 use crate::quorum::step::{Step, StepTarget};
-use crate::quorum::write::Write;
+use crate::quorum::write::{LockedKey, Write};
 use crate::reply::Reply;
 use lockgate_core::domain::{Db, LockKey, SetNxExpiry};
 use lockgate_upstream::call::{CallError, Caller};
@@ -22,15 +22,13 @@ const EXPIRED_LEASE: Lease = Lease::SetNx(SetNxExpiry::AtUnixMs(1));
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Eligibility {
     Eligible,
-    /// The master is under its restart guard.
+    /// The master is under its restart guard. `new_run` is its run ID if it is new, meaning that its vote has never counted.
     Guarded {
         left_ms: u64,
-        /// The master's run ID if it is new, meaning that its vote has never counted.
         new_run: Option<Arc<str>>,
     },
     /// The master rejects lock scripts with this error.
     Refusing(String),
-    /// The master did not reply.
     Unresponsive,
 }
 
@@ -62,11 +60,8 @@ impl fmt::Display for Eligibility {
                 write!(f, "has restarted and is excluded for {} s", left_ms.div_ceil(1000))
             }
             Eligibility::Guarded { left_ms, .. } => {
-                write!(
-                    f,
-                    "is new or restarted: the first lock needs every master, or {} s from now",
-                    left_ms.div_ceil(1000)
-                )
+                let secs = left_ms.div_ceil(1000);
+                write!(f, "is new or restarted: the first lock needs every master, or {secs} s from now")
             }
             Eligibility::Refusing(line) => write!(f, "refuses locks ({line})"),
             Eligibility::Unresponsive => f.write_str("is not answering"),
@@ -77,12 +72,11 @@ impl fmt::Display for Eligibility {
 impl ClientKeys {
     /// Returns whether each master could vote for a grant in `db`. Like a lock request, this arms the guard of a restarted master. A new
     /// quorum is not bootstrapped until its first lock.
-    pub async fn eligibility<C: Caller>(&self, masters: &[C], db: Db) -> Vec<Eligibility> {
+    pub async fn eligibility(&self, masters: &[impl Caller], db: Db) -> Vec<Eligibility> {
         let key = LockKey::new(db, PROBE_KEY);
         let (votes, _) = self.probe(masters, &key).await;
         let new_runs: Vec<_> = votes.iter().map(Eligibility::new_run).collect();
-        if new_runs.iter().all(Option::is_some) && !self.quorum.restart_guard().was_in_use(masters, db, &new_runs).await
-        {
+        if new_runs.iter().all(Option::is_some) && !self.quorum.restart_guard.was_in_use(masters, db, &new_runs).await {
             return vec![Eligibility::Eligible; votes.len()];
         }
         self.initialize_new_masters(masters, &key, votes).await
@@ -93,7 +87,7 @@ impl ClientKeys {
         &self,
         masters: &MasterCallers<C>,
         lock: &LockKey,
-    ) -> Result<Vec<usize>, StoreError> {
+    ) -> Result<Vec<usize>> {
         let key = LockKey::new(lock.db, PROBE_KEY);
         let (votes, callers) = match self.probe(&masters.service, &key).await {
             (_, true) => (self.probe(&masters.client, &key).await.0, &masters.client),
@@ -110,9 +104,9 @@ impl ClientKeys {
     }
 
     /// Runs a full step to initialize any new masters, and returns the votes after it.
-    async fn initialize_new_masters<C: Caller>(
+    async fn initialize_new_masters(
         &self,
-        masters: &[C],
+        masters: &[impl Caller],
         key: &LockKey,
         votes: Vec<Eligibility>,
     ) -> Vec<Eligibility> {
@@ -122,15 +116,15 @@ impl ClientKeys {
         if new == 0 || (new < votes.len() && !votes.iter().any(is_established)) {
             return votes;
         }
-        let Ok(mut guard) = self.quorum.keys().lock(key).await else { return votes };
+        let Ok(mut locked) = LockedKey::new(&self.quorum, masters, key).await else { return votes };
         let probe = Write::Literal(b"probe"[..].into(), EXPIRED_LEASE);
-        self.quorum.run_step(&mut guard, masters, (StepTarget::FreeKey, true), Some(&probe)).await;
-        drop(guard);
+        locked.run_step(StepTarget::FreeKey, true, Some(&probe)).await;
+        drop(locked);
         self.probe(masters, key).await.0
     }
 
     /// Returns each master's eligibility, and whether any master denied the caller's user.
-    async fn probe<C: Caller>(&self, masters: &[C], key: &LockKey) -> (Vec<Eligibility>, bool) {
+    async fn probe(&self, masters: &[impl Caller], key: &LockKey) -> (Vec<Eligibility>, bool) {
         let pending = self.quorum.send_step((masters, ALL_MASTERS), key, Step::copy(b"probe", EXPIRED_LEASE));
         let replies = self.collect_until_settled(pending, masters.len(), false, |_| false).await;
         let was_denied = replies.iter().flatten().flatten().any(|reply| is_denied(reply));

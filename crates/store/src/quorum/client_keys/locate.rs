@@ -1,7 +1,7 @@
 //! Asks all masters for the state of keys.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -11,10 +11,11 @@ use tokio::time::{Instant, timeout_at};
 use super::history::KeyHistory;
 use super::plan::{KeyHints, KeyLocation, Placement};
 use super::script_cache::ScriptCache;
-use super::state::{KEY_STATE_SCRIPT, KeyState, script_request};
-use crate::error::StoreError;
-use crate::quorum::fan_out::{ALL_MASTERS, MAX_MASTERS, MasterIndices, PendingReplies};
+use super::state::{KEY_STATE, KeyState};
+use crate::error::{Result, StoreError};
+use crate::quorum::fan_out::{ALL_MASTERS, MAX_MASTERS, PendingReplies};
 use crate::quorum::round::Quorum;
+use crate::script::source::Invocation;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_upstream::call::{CallError, Caller};
@@ -37,14 +38,12 @@ pub fn is_denied(reply: &[u8]) -> bool {
         && (has(b"NOPERM") || has(b"NOAUTH") || has(b"ACL failure") || has(b"user executing the script"))
 }
 
-async fn run_key_script_on<C: Caller>(master: &C, keys: &[LockKey], args: &[Vec<u8>]) -> Result<Vec<u8>, CallError> {
-    static DIGEST: LazyLock<String> = LazyLock::new(|| sha1_smol::Sha1::from(&*KEY_STATE_SCRIPT).digest().to_string());
-    match master.call(script_request([b"EVALSHA", DIGEST.as_bytes()], keys, args)).await? {
-        reply if reply.starts_with(b"-NOSCRIPT") => {
-            master.call(script_request([b"EVAL", KEY_STATE_SCRIPT.as_bytes()], keys, args)).await
-        }
-        reply => Ok(reply),
-    }
+async fn run_key_script_on(master: &impl Caller, keys: &[LockKey], args: &[Vec<u8>]) -> Result<Vec<u8>, CallError> {
+    let keys: Vec<&[u8]> = keys.iter().map(|key| &*key.name).collect();
+    let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+    KEY_STATE
+        .run(Invocation { keys: &keys, args: &args }, None, None, false, async |call| master.call(call).await)
+        .await
 }
 
 /// Callers for all masters, under the two identities that may be permitted to run Lockgate's own requests.
@@ -75,14 +74,13 @@ impl ClientKeys {
         masters: &MasterCallers<C>,
         keys: &[LockKey],
         usage: LockKeyUse,
-    ) -> Result<Vec<KeyLocation>, StoreError> {
+    ) -> Result<Vec<KeyLocation>> {
         let pending = self.run_key_script((masters, ALL_MASTERS), keys, vec![b"describe".to_vec()]);
         let is_collection = matches!(usage.access, KeyAccess::Collection { .. } | KeyAccess::Blocking);
         let waits_for_first = usage.needs_first_master && !is_collection;
         let is_settled = |replies: &MasterReplies| {
-            let locations = self.parse_locations(replies, keys, usage);
             (replies[0].is_some() || !(usage.needs_first_master || usage.has_signal_key))
-                && locations.iter().all(|(location, hints)| location.is_settled(*hints))
+                && self.parse_locations(replies, keys, usage).iter().all(KeyLocation::is_settled)
         };
         let replies = self.collect_until_settled(pending, masters.service.len(), waits_for_first, is_settled).await;
         let errors: Vec<&Vec<u8>> =
@@ -90,20 +88,14 @@ impl ClientKeys {
         if !is_collection && errors.len() > replies.len() / 2 {
             return Err(StoreError::from_raw_reply(errors[0]));
         }
-        let locations: Vec<_> =
-            self.parse_locations(&replies, keys, usage).into_iter().map(|(location, _)| location).collect();
+        let locations = self.parse_locations(&replies, keys, usage);
         for (key, location) in keys.iter().zip(&locations) {
             self.record_location(key, location, usage.access);
         }
         Ok(locations)
     }
 
-    fn parse_locations(
-        &self,
-        replies: &MasterReplies,
-        keys: &[LockKey],
-        usage: LockKeyUse,
-    ) -> Vec<(KeyLocation, KeyHints)> {
+    fn parse_locations(&self, replies: &MasterReplies, keys: &[LockKey], usage: LockKeyUse) -> Vec<KeyLocation> {
         let read = |reply: &Option<Result<Vec<u8>, CallError>>| KeyState::parse_all(reply.as_ref()?.as_ref().ok()?);
         let mut by_master: Vec<_> = replies.iter().map(|reply| read(reply).unwrap_or_default().into_iter()).collect();
         let history = &self.history;
@@ -111,8 +103,7 @@ impl ClientKeys {
             let states: Vec<Option<KeyState>> = by_master.iter_mut().map(Iterator::next).collect();
             let first = states[0].as_ref().filter(|first| first.is_copyable());
             let was_replicated = first.is_some_and(|first| history.was_replicated(key, &first.digest));
-            let hints = KeyHints { was_replicated, was_data: history.is_data(key) };
-            (KeyLocation::new(states, hints, usage), hints)
+            KeyLocation::new(states, KeyHints { was_replicated, was_data: history.is_data(key) }, usage)
         };
         keys.iter().map(locate).collect()
     }
@@ -134,12 +125,12 @@ impl ClientKeys {
     /// Runs `lua/key_state.lua` on the target masters, as Lockgate's user or, if that is denied, as the client's.
     pub(super) fn run_key_script<C: Caller>(
         &self,
-        (masters, targets): (&MasterCallers<C>, MasterIndices<'_>),
+        (masters, targets): (&MasterCallers<C>, &[usize]),
         keys: &[LockKey],
         args: Vec<Vec<u8>>,
     ) -> PendingReplies {
         let request = Arc::new((keys.to_vec(), args));
-        self.quorum.fan_out().send((&masters.service, targets), |index, service| {
+        self.quorum.fan_out.send((&masters.service, targets), |index, service| {
             let (request, client) = (request.clone(), masters.client.get(index).cloned());
             async move {
                 let reply = run_key_script_on(&service, &request.0, &request.1).await?;

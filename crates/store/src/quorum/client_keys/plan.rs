@@ -33,11 +33,12 @@ pub struct KeyLocation {
     /// In the order of the URL; `None` for a master that has not answered.
     pub states: Vec<Option<KeyState>>,
     pub placement: Placement,
+    hints: KeyHints,
 }
 
 impl KeyLocation {
     pub fn new(states: Vec<Option<KeyState>>, hints: KeyHints, usage: LockKeyUse) -> KeyLocation {
-        let mut location = KeyLocation { states, placement: Placement::Unknown };
+        let mut location = KeyLocation { states, placement: Placement::Unknown, hints };
         location.placement = location.compute_placement(hints, usage);
         location
     }
@@ -63,11 +64,8 @@ impl KeyLocation {
         }
         let exact_copies =
             |state: &KeyState| self.replied_states().filter(|other| other.digest == state.digest).count();
-        match self
-            .replied_states()
-            .filter(may_be_held)
-            .max_by_key(|state| (self.copy_count(state), exact_copies(state)))
-        {
+        let candidates = self.replied_states().filter(may_be_held);
+        match candidates.max_by_key(|state| (self.copy_count(state), exact_copies(state))) {
             Some(state) => Placement::Quorum(state.clone()),
             None if hints.was_data && self.first_master_state().is_none() && usage.access != KeyAccess::Script => {
                 Placement::Unknown
@@ -90,10 +88,10 @@ impl KeyLocation {
     }
 
     /// Whether further replies can no longer change where a command runs.
-    pub fn is_settled(&self, hints: KeyHints) -> bool {
+    pub fn is_settled(&self) -> bool {
         let missing = self.replied_states().filter(|state| !state.exists()).count();
         match self.placement {
-            Placement::Data => missing >= self.majority() || (hints.was_data && missing > 0),
+            Placement::Data => missing >= self.majority() || (self.hints.was_data && missing > 0),
             Placement::Quorum(_) => self.is_held(),
             Placement::Absent => missing >= self.majority() && self.first_master_state().is_some(),
             Placement::Unknown => false,
@@ -123,7 +121,6 @@ impl KeyLocation {
     }
 }
 
-/// Where a command should run.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RoutePlan {
     FirstMaster,

@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use super::locate::{ClientKeys, MasterCallers, MasterReplies};
 use super::plan::{KeyLocation, Placement};
 use super::state::{KeyChange, KeyState};
-use crate::error::StoreError;
-use crate::quorum::fan_out::{ALL_MASTERS, MasterIndices};
+use crate::error::{Result, StoreError};
+use crate::quorum::fan_out::ALL_MASTERS;
 use crate::quorum::key_guards::StepGuard;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
@@ -17,27 +17,17 @@ use lockgate_upstream::call::Caller;
 
 /// How long a command may block this node's other requests on its keys, in case the first master is frozen.
 const EXCLUSIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of keys that are copied concurrently.
 const MAX_CONCURRENT_COPIES: usize = 256;
 
 /// A command that is about to run on the first master, which is up to date for all of its keys.
 pub struct PendingReplication {
-    keys: Vec<LockKey>,
-    locations: Vec<KeyLocation>,
-    usage: LockKeyUse,
-    guards: Vec<StepGuard>,
+    pub(super) keys: Vec<LockKey>,
+    pub(super) locations: Vec<KeyLocation>,
+    pub(super) usage: LockKeyUse,
+    pub(super) guards: Vec<StepGuard>,
 }
 
 impl PendingReplication {
-    pub(super) fn new(
-        keys: &[LockKey],
-        locations: Vec<KeyLocation>,
-        usage: LockKeyUse,
-        guards: Vec<StepGuard>,
-    ) -> Self {
-        PendingReplication { keys: keys.to_vec(), locations, usage, guards }
-    }
-
     /// The lock keys of the command.
     pub fn keys(&self) -> &[LockKey] {
         &self.keys
@@ -85,7 +75,7 @@ impl ClientKeys {
         masters: &MasterCallers<C>,
         pending: PendingReplication,
         changes: Vec<KeyChange>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let PendingReplication { keys, locations, usage, mut guards } = pending;
         let mut copies = Vec::new();
         for ((key, location), change) in keys.iter().zip(&locations).zip(changes) {
@@ -184,7 +174,7 @@ impl ClientKeys {
 
     async fn compare_and_set<C: Caller>(
         &self,
-        (masters, targets): (&MasterCallers<C>, MasterIndices<'_>),
+        (masters, targets): (&MasterCallers<C>, &[usize]),
         key: &LockKey,
         expected: &KeyState,
         new: &KeyState,

@@ -1,11 +1,13 @@
 //! Chooses where a client's command on lock keys runs.
 
+use std::slice;
 use std::time::Duration;
 
 use super::locate::{ClientKeys, MasterCallers};
 use super::plan::{self, KeyLocation, RoutePlan};
 use super::replicate::PendingReplication;
-use crate::error::StoreError;
+use crate::error::{Result, StoreError};
+use crate::script::source::digest;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_upstream::call::Caller;
@@ -15,17 +17,13 @@ const MAX_ATTEMPTS: u32 = 5;
 /// The pause before the second attempt. It doubles with each further attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Where a command runs.
 pub enum CommandRoute {
     /// On the first master, like any other command.
     FirstMaster,
     /// On this master, which agrees with the majority.
     Master(usize),
-    /// On every master. The replies of `ignored` do not count.
-    AllMasters {
-        /// Masters that may have lost a lock.
-        ignored: Vec<usize>,
-    },
+    /// On every master. The replies of `ignored` do not count, because those masters may have lost a lock.
+    AllMasters { ignored: Vec<usize> },
     /// On the first master, between two snapshots whose difference is then copied to the others.
     Replicated(PendingReplication),
 }
@@ -37,10 +35,10 @@ impl ClientKeys {
         masters: &MasterCallers<C>,
         keys: &[LockKey],
         usage: LockKeyUse,
-    ) -> Result<CommandRoute, StoreError> {
+    ) -> Result<CommandRoute> {
         let mut guards = Vec::new();
         if usage.needs_first_master && usage.access.writes_strings() {
-            guards = self.quorum.keys().lock_all(keys).await?;
+            guards = self.quorum.keys.lock_all(keys).await?;
         }
         let mut attempt = 0;
         loop {
@@ -60,9 +58,10 @@ impl ClientKeys {
                         self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
                     }
                     if guards.is_empty() {
-                        guards = self.quorum.keys().lock_all(keys).await?;
+                        guards = self.quorum.keys.lock_all(keys).await?;
                     }
-                    return Ok(CommandRoute::Replicated(PendingReplication::new(keys, locations, usage, guards)));
+                    let keys = keys.to_vec();
+                    return Ok(CommandRoute::Replicated(PendingReplication { keys, locations, usage, guards }));
                 }
                 RoutePlan::Refused(refusal) => return Err(refusal.into_error(keys)),
                 RoutePlan::FirstMasterDiffers(index) => index,
@@ -82,12 +81,11 @@ impl ClientKeys {
     /// Records the value of a `SET NX`. Returns `true` if the key exists as data on the first master, which a majority vote would miss.
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
         let is_data = self.history.is_data(key) && {
-            let located =
-                self.locate(masters, std::slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
+            let located = self.locate(masters, slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
             located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_data))
         };
         if !is_data {
-            self.history.record_replicated(key, sha1_smol::Sha1::from(value).digest().to_string().as_bytes());
+            self.history.record_replicated(key, digest(value).as_bytes());
         }
         is_data
     }
@@ -105,7 +103,7 @@ impl ClientKeys {
         keys: &[LockKey],
         access: KeyAccess,
         locations: &[KeyLocation],
-    ) -> Result<Vec<usize>, StoreError> {
+    ) -> Result<Vec<usize>> {
         let may_be_free = locations.iter().position(|location| !location.is_data() && !location.is_held());
         match may_be_free.filter(|_| access.may_acquire()) {
             Some(index) => self.ineligible_masters(masters, &keys[index]).await,

@@ -4,11 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sha1_smol::Sha1;
 
+use crate::script::source::digest;
 use lockgate_resp::protocol::args::{args, encode_command};
 
-/// Maximum number of client scripts that are cached.
 const MAX_CACHED_SCRIPTS: usize = 64;
 /// Longer scripts are not cached.
 const MAX_CACHED_SCRIPT_BYTES: usize = 64 << 10;
@@ -29,7 +28,7 @@ impl ScriptCache {
         };
         let mut scripts = self.0.lock();
         if let Some(text) = text.filter(|text| text.len() <= MAX_CACHED_SCRIPT_BYTES) {
-            let digest = Sha1::from(text).digest().to_string().into_bytes();
+            let digest = digest(text).into_bytes();
             if scripts.len() >= MAX_CACHED_SCRIPTS && !scripts.contains_key(&digest) {
                 scripts.clear();
             }

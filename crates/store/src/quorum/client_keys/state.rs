@@ -4,15 +4,14 @@ use std::sync::LazyLock;
 
 use crate::reply::Reply;
 use crate::script::loader;
+use crate::script::source::{Invocation, ScriptSource};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::cursor::{Cursor, Token};
-use lockgate_resp::protocol::args::encode_command;
 
-pub static KEY_STATE_SCRIPT: LazyLock<String> = LazyLock::new(|| loader::load("key_state.lua"));
+pub static KEY_STATE: LazyLock<ScriptSource> = LazyLock::new(|| ScriptSource::new(loader::load("key_state.lua")));
 /// The `PTTL`s of two snapshots in one transaction can differ by this much even if the expiry is unchanged.
 const CLOCK_TICK_MS: i64 = 2;
 
-/// The state of a key on one master.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyState {
     /// The Redis type, or `lock` for a value that Lockgate wrote.
@@ -87,17 +86,8 @@ impl KeyChange {
 
 /// Encodes the command that takes a snapshot of `keys`. It uses `EVAL`, because a transaction cannot retry after `NOSCRIPT`.
 pub fn snapshot_request(keys: &[LockKey]) -> Vec<u8> {
-    script_request([b"EVAL", KEY_STATE_SCRIPT.as_bytes()], keys, &[b"snapshot".to_vec()])
-}
-
-/// Encodes a script call. `command` is `EVAL` with the text, or `EVALSHA` with the digest.
-pub fn script_request(command: [&[u8]; 2], keys: &[LockKey], args: &[Vec<u8>]) -> Vec<u8> {
-    let count = keys.len().to_string();
-    let rest = keys.iter().map(|key| &*key.name).chain(args.iter().map(Vec::as_slice));
-    let argv: Vec<&[u8]> = command.into_iter().chain([count.as_bytes()]).chain(rest).collect();
-    let mut request = Vec::new();
-    encode_command(&argv, &mut request);
-    request
+    let names: Vec<&[u8]> = keys.iter().map(|key| &*key.name).collect();
+    KEY_STATE.eval_request(Invocation { keys: &names, args: &[b"snapshot"] })
 }
 
 /// Splits an `EXEC` reply into the client's replies and the key changes. The elements at `positions` are snapshots taken before the first

@@ -6,19 +6,6 @@ use crate::connect::{Credentials, Identity, LinkKey};
 use crate::wire::parse_number;
 use lockgate_core::domain::Resp;
 
-/// Commands that cannot apply to several servers at once, each with the advice for the error reply.
-const UNSUPPORTED_COMMANDS: [(&str, &str); 9] = [
-    ("sync", "a cluster has no single replication stream"),
-    ("psync", "a cluster has no single replication stream"),
-    ("replconf", "a cluster has no single replication stream"),
-    ("failover", "connect to the node directly"),
-    ("replicaof", "connect to the node directly"),
-    ("slaveof", "connect to the node directly"),
-    ("shutdown", "connect to the node that you want to stop"),
-    ("migrate", "use redis-cli --cluster reshard"),
-    ("module", "load modules in each node's configuration"),
-];
-
 /// The error text if the command `name` is unsupported, or not allowed while subscribed.
 pub(super) fn rejection_for(name: &str, is_resp2_subscriber: bool) -> Option<String> {
     if is_resp2_subscriber && !(name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset")) {
@@ -26,7 +13,15 @@ pub(super) fn rejection_for(name: &str, is_resp2_subscriber: bool) -> Option<Str
             "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
         ));
     }
-    let (_, advice) = UNSUPPORTED_COMMANDS.iter().find(|(refused, _)| *refused == name)?;
+    // These cannot apply to several servers at once.
+    let advice = match name {
+        "sync" | "psync" | "replconf" => "a cluster has no single replication stream",
+        "failover" | "replicaof" | "slaveof" => "connect to the node directly",
+        "shutdown" => "connect to the node that you want to stop",
+        "migrate" => "use redis-cli --cluster reshard",
+        "module" => "load modules in each node's configuration",
+        _ => return None,
+    };
     Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {advice}"))
 }
 
@@ -39,9 +34,7 @@ pub(super) fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
     match argv {
         [name, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(None, password),
         [name, user, password] if name.eq_ignore_ascii_case(b"auth") => key.identity = named(Some(user), password),
-        [name, db] if name.eq_ignore_ascii_case(b"select") => {
-            key.db = parse_number(db).unwrap_or(key.db);
-        }
+        [name, db] if name.eq_ignore_ascii_case(b"select") => key.db = parse_number(db).unwrap_or(key.db),
         [_, version, rest @ ..] => {
             key.resp = if *version == b"3" { Resp::V3 } else { Resp::V2 };
             if let Some(at) = rest.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth"))

@@ -18,11 +18,11 @@ use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
 use self::commands::{key_after, rejection_for};
-use self::output::{ConnectionClosed, ConnectionOutput, DiscardSink, NodePushListener};
+use self::output::{ConnectionClosed, ConnectionOutput, DiscardSink, NodePushListener, UnlessClosed};
 use self::replicas::{minimum_reply, wait_on};
 use self::subscriptions::Subscriptions;
 use self::transaction::{Transaction, TransactionRunner};
-use super::control::ControlRequest;
+use super::control::{ClientControlCommand, ControlRequest};
 use super::nodes::{Cluster, Node};
 use super::stream::ClusterStream;
 use crate::connect::{ConnectedLink, Identity, LinkKey};
@@ -48,12 +48,18 @@ const BULK_MAX_BYTES: usize = 512 << 20;
 /// Maximum databases, other than the current one, in which keys stay tracked.
 const PARKED_STREAMS_MAX: usize = 16;
 
+const NO_DEBUGGER: &str = "ERR the script debugger is not available through Lockgate on a cluster; connect to a node";
+const NO_NODE_MANAGEMENT: &str = "ERR manage cluster nodes with redis-cli --cluster, or connect to them directly";
+const NO_CACHING: &str = "ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT";
+const NO_TRACKING_OPTIONS: &str =
+    "ERR REDIRECT, OPTIN and OPTOUT are not available through Lockgate on a cluster; use RESP3 and CLIENT TRACKING ON";
+
 /// Opens a cluster connection with the identity, database and protocol of `key`.
 pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolicy) -> ConnectedLink {
     let (ours, theirs) = pipe();
     let (id, control_inbox) = cluster.state.connections.register();
     let out = ConnectionOutput::new(theirs.outgoing.clone());
-    let shared = ClusterStream::with_shared_links(cluster.clone(), key.clone(), Lane::Data, retry_policy);
+    let shared = Rc::new(ClusterStream::new(cluster.clone(), key.clone(), Lane::Data, retry_policy));
     let connection = Connection {
         subscriptions: Subscriptions::new(cluster.clone(), out.clone(), retry_policy),
         cluster: cluster.clone(),
@@ -113,7 +119,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    async fn serve(mut self) -> Result<(), ConnectionClosed> {
+    async fn serve(mut self) -> UnlessClosed {
         loop {
             while let Some(command) = self.next_command().await? {
                 self.dispatch(command).await?;
@@ -123,7 +129,7 @@ impl Connection {
     }
 
     /// Takes the next complete command from the input buffer, converted to multibulk form.
-    async fn next_command(&mut self) -> Result<Option<Vec<u8>>, ConnectionClosed> {
+    async fn next_command(&mut self) -> UnlessClosed<Option<Vec<u8>>> {
         const LIMITS: RequestLimits =
             RequestLimits { args_max: i32::MAX as u64, bulk_max: BULK_MAX_BYTES as u64, unauthenticated: false };
         loop {
@@ -133,9 +139,7 @@ impl Connection {
                 Err(error) => {
                     let mut line = Vec::new();
                     error.encode(&mut line);
-                    self.wait_for_pending_replies().await?;
-                    self.out.send_reply(&line);
-                    return Err(ConnectionClosed);
+                    return self.reply(&line).await.and(Err(ConnectionClosed));
                 }
             };
             let command = self.input.split_to(frame.len);
@@ -145,15 +149,14 @@ impl Connection {
             if frame.is_multibulk {
                 return Ok(Some(command.to_vec()));
             }
-            let argv = inline::split(&command).unwrap_or_default();
             let mut whole = Vec::new();
-            encode_command(&argv, &mut whole);
+            encode_command(&inline::split(&command).unwrap_or_default(), &mut whole);
             return Ok(Some(whole));
         }
     }
 
     /// Waits for more input or handles one control request.
-    async fn read_input(&mut self) -> Result<(), ConnectionClosed> {
+    async fn read_input(&mut self) -> UnlessClosed {
         tokio::select! {
             biased;
             Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await,
@@ -166,7 +169,7 @@ impl Connection {
     }
 
     /// Waits until all pending replies have arrived, and handles control requests meanwhile.
-    async fn wait_for_pending_replies(&mut self) -> Result<(), ConnectionClosed> {
+    async fn wait_for_pending_replies(&mut self) -> UnlessClosed {
         while self.pending_replies() > 0 {
             tokio::select! {
                 biased;
@@ -184,27 +187,18 @@ impl Connection {
     }
 
     /// Executes a `CLIENT KILL` or `CLIENT UNBLOCK` that addresses this connection.
-    async fn handle_control_request(&mut self, request: ControlRequest) -> Result<(), ConnectionClosed> {
-        match request {
-            ControlRequest::Kill(ended) => {
-                if let Some(dedicated) = self.dedicated.take() {
-                    dedicated.kill_busy_links().await;
-                }
-                let _ = ended.send(());
-                Err(ConnectionClosed)
-            }
-            ControlRequest::Unblock { with_error, reply_tx } => {
-                let was_blocked = match &self.dedicated {
-                    Some(dedicated) => dedicated.unblock(with_error).await,
-                    None => false,
-                };
-                let _ = reply_tx.send(was_blocked);
-                Ok(())
-            }
-        }
+    async fn handle_control_request(&mut self, (command, reply_tx): ControlRequest) -> UnlessClosed {
+        let is_kill = matches!(command, ClientControlCommand::Kill(_));
+        let dedicated = if is_kill { self.dedicated.take() } else { self.dedicated.clone() };
+        let is_done = match dedicated {
+            Some(dedicated) => dedicated.control_busy_links(command).await,
+            None => false,
+        };
+        let _ = reply_tx.send(is_kill || is_done);
+        if is_kill { Err(ConnectionClosed) } else { Ok(()) }
     }
 
-    async fn dispatch(&mut self, command: Vec<u8>) -> Result<(), ConnectionClosed> {
+    async fn dispatch(&mut self, command: Vec<u8>) -> UnlessClosed {
         if self.transaction.as_ref().is_some_and(Transaction::is_open) {
             return self.run_transaction_commands(command).await;
         }
@@ -224,20 +218,14 @@ impl Connection {
         let has_valid_arity = entry.accepts_arg_count(argv.len());
         match (&*entry.name, effect) {
             ("ping", _) if is_resp2_subscriber => {
-                self.wait_for_pending_replies().await?;
                 let mut pong = b"*2\r\n$4\r\npong\r\n".to_vec();
                 frame::bulk(argv.get(1).copied().unwrap_or_default(), &mut pong);
-                self.out.send_reply(&pong);
-                Ok(())
+                self.reply(&pong).await
             }
             ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if has_valid_arity => {
                 self.run_transaction_commands(command).await
             }
-            ("quit", _) => {
-                self.wait_for_pending_replies().await?;
-                self.out.send_reply(b"+OK\r\n");
-                Err(ConnectionClosed)
-            }
+            ("quit", _) => self.reply(b"+OK\r\n").await.and(Err(ConnectionClosed)),
             ("reset", _) if has_valid_arity => self.reset().await,
             ("auth" | "hello" | "select", _) => self.change_connection_settings(&command).await,
             ("client", _) => self.handle_client_command(&command).await,
@@ -246,13 +234,8 @@ impl Connection {
                 self.change_subscriptions(effect, &argv[1..]).await
             }
             (_, ConnectionEffect::Unsubscribe(_)) => self.change_subscriptions(effect, &argv[1..]).await,
-            (_, ConnectionEffect::Replication) => {
-                self.reject("ERR the script debugger is not available through Lockgate on a cluster; connect to a node")
-                    .await
-            }
-            ("cluster", _) if matches!(handling, Handling::Dedicated(_)) => {
-                self.reject("ERR manage cluster nodes with redis-cli --cluster, or connect to them directly").await
-            }
+            (_, ConnectionEffect::Replication) => self.reject(NO_DEBUGGER).await,
+            ("cluster", _) if matches!(handling, Handling::Dedicated(_)) => self.reject(NO_NODE_MANAGEMENT).await,
             ("readonly" | "asking", _) if handling == Handling::Dedicated(DedicatedReason::ClientFlags) => {
                 self.send_stateless(&command).await
             }
@@ -261,15 +244,17 @@ impl Connection {
         }
     }
 
-    /// Replies with the error `text`, after all earlier replies.
-    async fn reject(&mut self, text: &str) -> Result<(), ConnectionClosed> {
-        self.wait_for_pending_replies().await?;
-        self.out.send_error(text);
-        Ok(())
+    /// Sends `reply` after all earlier ones.
+    async fn reply(&mut self, reply: &[u8]) -> UnlessClosed {
+        self.wait_for_pending_replies().await.map(|()| self.out.send_reply(reply))
+    }
+
+    async fn reject(&mut self, text: &str) -> UnlessClosed {
+        self.wait_for_pending_replies().await.map(|()| self.out.send_error(text))
     }
 
     /// Runs `work`, which may take long, and cancels it if the client disconnects.
-    async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Result<T, ConnectionClosed> {
+    async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> UnlessClosed<T> {
         tokio::select! {
             biased;
             outcome = work => Ok(outcome),
@@ -277,20 +262,13 @@ impl Connection {
         }
     }
 
-    async fn change_subscriptions(
-        &mut self,
-        effect: ConnectionEffect,
-        names: &[&[u8]],
-    ) -> Result<(), ConnectionClosed> {
+    async fn change_subscriptions(&mut self, effect: ConnectionEffect, names: &[&[u8]]) -> UnlessClosed {
         self.wait_for_pending_replies().await?;
         let names: Vec<Vec<u8>> = names.iter().map(|name| name.to_vec()).collect();
         let change = async {
             match effect {
                 ConnectionEffect::Subscribe(kind) => self.subscriptions.subscribe(&self.key, kind, &names).await,
-                ConnectionEffect::Unsubscribe(kind) => {
-                    self.subscriptions.unsubscribe(self.key.resp, kind, names).await;
-                    Ok(())
-                }
+                ConnectionEffect::Unsubscribe(kind) => self.subscriptions.unsubscribe(&self.key, kind, names).await,
                 _ => self.subscriptions.monitor(&self.key).await,
             }
         };
@@ -303,7 +281,7 @@ impl Connection {
     }
 
     /// Runs `command`, together with any buffered commands of the same transaction.
-    async fn run_transaction_commands(&mut self, command: Vec<u8>) -> Result<(), ConnectionClosed> {
+    async fn run_transaction_commands(&mut self, command: Vec<u8>) -> UnlessClosed {
         self.wait_for_pending_replies().await?;
         let mut transaction = self.transaction.take().unwrap_or_default();
         let mut steps = vec![transaction.prepare_step(&self.cluster, command)];
@@ -312,14 +290,14 @@ impl Connection {
         {
             steps.push(transaction.prepare_step(&self.cluster, command));
         }
-        let runner = TransactionRunner { cluster: &self.cluster, key: &self.key, out: &self.out };
-        self.unless_closed(runner.run(&mut transaction, &mut steps)).await??;
+        let (cluster, key, out) = (&self.cluster, &self.key, &*self.out);
+        self.unless_closed(TransactionRunner { cluster, key, out, state: &mut transaction }.run(&mut steps)).await??;
         self.transaction = transaction.finish_if_inactive();
         Ok(())
     }
 
     /// Sends a command that neither blocks nor leaves state. Later commands do not wait for its reply.
-    async fn send_stateless(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+    async fn send_stateless(&mut self, command: &[u8]) -> UnlessClosed {
         if self.preamble.is_some() {
             // Keys read on a shared link would not be tracked.
             return self.send_dedicated(command).await;
@@ -335,35 +313,27 @@ impl Connection {
     }
 
     /// Sends a command that may block or leave state on a dedicated link, and waits for its reply.
-    async fn run_alone(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+    async fn run_alone(&mut self, command: &[u8]) -> UnlessClosed {
         self.send_dedicated(command).await?;
         self.wait_for_pending_replies().await
     }
 
-    async fn send_dedicated(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+    async fn send_dedicated(&mut self, command: &[u8]) -> UnlessClosed {
         if self.shared.pending_replies() > 0 || self.pending_replies() > PENDING_REPLIES_MAX || self.out.is_full() {
             self.wait_for_pending_replies().await?;
         }
         let dedicated = self.dedicated.get_or_insert_with(|| {
-            let preamble = self.preamble.clone().map_or((Vec::new(), 0), |command| (command, 1));
-            let push_listener = Rc::new(NodePushListener {
-                out: self.out.clone(),
-                is_tracking: self.preamble.is_some() && self.key.resp == Resp::V3,
-            });
-            ClusterStream::with_dedicated_links(
-                self.cluster.clone(),
-                self.key.clone(),
-                self.retry_policy,
-                preamble,
-                push_listener,
-            )
+            let is_tracking = self.preamble.is_some() && self.key.resp == Resp::V3;
+            let listener = Rc::new(NodePushListener { out: self.out.clone(), is_tracking });
+            ClusterStream::new(self.cluster.clone(), self.key.clone(), Lane::Data, self.retry_policy)
+                .with_dedicated_links(self.preamble.clone(), listener)
         });
         dedicated.send(command, &self.sink, false);
         Ok(())
     }
 
     /// Handles `RESET`: restores the state of a new connection.
-    async fn reset(&mut self) -> Result<(), ConnectionClosed> {
+    async fn reset(&mut self) -> UnlessClosed {
         self.wait_for_pending_replies().await?;
         self.transaction = None;
         self.subscriptions.close();
@@ -374,8 +344,7 @@ impl Connection {
     }
 
     fn switch_link_key(&mut self, key: LinkKey) {
-        self.shared =
-            ClusterStream::with_shared_links(self.cluster.clone(), key.clone(), Lane::Data, self.retry_policy);
+        self.shared = Rc::new(ClusterStream::new(self.cluster.clone(), key.clone(), Lane::Data, self.retry_policy));
         if let Some(dedicated) = self.dedicated.take().filter(|_| self.preamble.is_some()) {
             self.parked.push((self.key.clone(), dedicated));
         }
@@ -390,14 +359,13 @@ impl Connection {
     }
 
     /// Handles `AUTH`, `HELLO` or `SELECT`. A node validates the command on a dedicated link before the new settings apply.
-    async fn change_connection_settings(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+    async fn change_connection_settings(&mut self, command: &[u8]) -> UnlessClosed {
         self.wait_for_pending_replies().await?;
-        let Some((node, mut link, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
+        let Some((node, mut link, reply)) = self.request_from_any(command).await? else { return Ok(()) };
         if !matches!(reply.first(), None | Some(b'-' | b'!')) {
-            let argv: Vec<&[u8]> = args(command).collect();
-            let key = key_after(&self.key, &argv);
+            let key = key_after(&self.key, &args(command).collect::<Vec<_>>());
             link.set_key(key.clone());
-            node.links.reset_and_return(link);
+            node.links.dedicated.reset_and_put_back(link);
             self.switch_link_key(key);
         }
         self.out.send_reply(&reply);
@@ -405,10 +373,7 @@ impl Connection {
     }
 
     /// Sends `command` to any responsive master on a dedicated link. `None` if the link was rejected; the client has received that error.
-    async fn request_from_any_master(
-        &self,
-        command: &[u8],
-    ) -> Result<Option<(Rc<Node>, DedicatedLink, Vec<u8>)>, ConnectionClosed> {
+    async fn request_from_any(&self, command: &[u8]) -> UnlessClosed<Option<(Rc<Node>, DedicatedLink, Vec<u8>)>> {
         loop {
             let node = self.cluster.default_node().ok_or(ConnectionClosed)?;
             let attempt = async {
@@ -423,11 +388,11 @@ impl Connection {
     }
 
     /// Takes a dedicated link to `node`. `None` if it was rejected; the client has received that error.
-    async fn take_node_link(&self, node: &Node) -> Result<Option<DedicatedLink>, ConnectionClosed> {
+    async fn take_node_link(&self, node: &Node) -> UnlessClosed<Option<DedicatedLink>> {
         match node.links.dedicated.take(&self.key, DedicatedUse::ClusterNode).await {
             Ok(link) => Ok(Some(link)),
             Err(DedicatedLinkError::Refused(line)) => {
-                self.out.send_error(String::from_utf8_lossy(&line));
+                self.out.send_error(&String::from_utf8_lossy(&line));
                 Ok(None)
             }
             Err(_) => Err(ConnectionClosed),
@@ -435,47 +400,32 @@ impl Connection {
     }
 
     /// Handles `CLIENT`. Sessions answer most subcommands themselves, and send them here only as a permission check.
-    async fn handle_client_command(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+    async fn handle_client_command(&mut self, command: &[u8]) -> UnlessClosed {
         let argv: Vec<&[u8]> = args(command).collect();
         let arg = argv.get(1).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
         match arg.as_slice() {
             b"tracking" => self.handle_client_tracking(command, &argv).await,
-            b"caching" => {
-                self.reject(
-                    "ERR CLIENT CACHING is not available through Lockgate on a cluster; \
-                             use CLIENT TRACKING ON without OPTIN and OPTOUT",
-                )
-                .await
-            }
+            b"caching" => self.reject(NO_CACHING).await,
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
                 // Validated but not applied, because this connection keeps no link to a node for long.
                 self.wait_for_pending_replies().await?;
-                let Some((_, _, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
+                let Some((_, _, reply)) = self.request_from_any(command).await? else { return Ok(()) };
                 self.out.send_reply(&reply);
                 Ok(())
             }
-            b"id" if argv.len() == 2 => {
-                self.wait_for_pending_replies().await?;
-                let mut reply = Vec::new();
-                frame::integer(i64::try_from(self.id).unwrap_or(i64::MAX), &mut reply);
-                self.out.send_reply(&reply);
-                Ok(())
-            }
+            b"id" if argv.len() == 2 => self.reply(format!(":{}\r\n", self.id).as_bytes()).await,
             _ => self.send_stateless(command).await,
         }
     }
 
     /// Handles `CLIENT TRACKING`: every master sends invalidations for the keys that are read afterwards.
-    async fn handle_client_tracking(&mut self, command: &[u8], argv: &[&[u8]]) -> Result<(), ConnectionClosed> {
+    async fn handle_client_tracking(&mut self, command: &[u8], argv: &[&[u8]]) -> UnlessClosed {
         self.wait_for_pending_replies().await?;
         let has = |option: &str| argv.iter().any(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
         if has("redirect") || has("optin") || has("optout") {
-            self.out.send_error(
-                "ERR REDIRECT, OPTIN and OPTOUT are not available through Lockgate on a cluster; use RESP3 and CLIENT TRACKING ON",
-            );
-            return Ok(());
+            return self.reject(NO_TRACKING_OPTIONS).await;
         }
-        let Some((_, _, reply)) = self.request_from_any_master(command).await? else { return Ok(()) };
+        let Some((_, _, reply)) = self.request_from_any(command).await? else { return Ok(()) };
         if reply == b"+OK\r\n" {
             self.preamble = argv.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
             (self.dedicated, self.parked) = (None, Vec::new());
@@ -494,7 +444,7 @@ impl Connection {
     }
 
     /// Runs `WAIT` or `WAITAOF` on every master, each after a dummy write, and replies with the minimum.
-    async fn wait_for_replicas(&mut self, command: &[u8]) -> Result<(), ConnectionClosed> {
+    async fn wait_for_replicas(&mut self, command: &[u8]) -> UnlessClosed {
         self.wait_for_pending_replies().await?;
         let mut waits = Vec::new();
         for slot in self.cluster.one_slot_per_master() {
@@ -502,8 +452,8 @@ impl Connection {
             let Some(link) = self.take_node_link(&node).await? else { return Ok(()) };
             waits.push(wait_on(node, link, slot, command));
         }
-        let replies: Option<Vec<_>> = self.unless_closed(join_all(waits)).await?.into_iter().collect();
-        self.out.send_reply(&replies.and_then(minimum_reply).ok_or(ConnectionClosed)?);
+        let replies = self.unless_closed(join_all(waits)).await?;
+        self.out.send_reply(&minimum_reply(replies).ok_or(ConnectionClosed)?);
         Ok(())
     }
 }

@@ -13,9 +13,11 @@ use lockgate_resp::protocol::frame;
 /// Overflow size above which links stop reading from the nodes.
 const BUFFER_MAX_BYTES: usize = 1 << 20;
 
-/// The error that ends a cluster connection's task.
 pub(super) struct ConnectionClosed;
 
+pub(super) type UnlessClosed<T = ()> = Result<T, ConnectionClosed>;
+
+#[derive(Default)]
 pub(super) struct ConnectionOutput {
     weak_self: Weak<ConnectionOutput>,
     outgoing: PipeChannel,
@@ -33,18 +35,7 @@ pub(super) struct ConnectionOutput {
 
 impl ConnectionOutput {
     pub(super) fn new(outgoing: PipeChannel) -> Rc<ConnectionOutput> {
-        Rc::new_cyclic(|weak_self| ConnectionOutput {
-            weak_self: weak_self.clone(),
-            outgoing,
-            overflow: RefCell::default(),
-            is_writing: Cell::new(false),
-            is_mid_reply: Cell::new(false),
-            queued_pushes: RefCell::default(),
-            reply_arrived: Notify::new(),
-            broken: Cell::new(false),
-            lost: Notify::new(),
-            stalled: RefCell::default(),
-        })
+        Rc::new_cyclic(|weak_self| ConnectionOutput { weak_self: weak_self.clone(), outgoing, ..Self::default() })
     }
 
     /// Resolves when a reply has arrived since the previous call.
@@ -52,7 +43,6 @@ impl ConnectionOutput {
         self.reply_arrived.notified().await;
     }
 
-    /// Resolves when the connection is broken.
     pub(super) async fn broken(&self) {
         if !self.broken.get() {
             self.lost.notified().await;
@@ -80,49 +70,41 @@ impl ConnectionOutput {
                 Err(_) => return,
             }
         }
-        if rest.is_empty() {
-            return;
-        }
         overflow.extend_from_slice(rest);
-        drop(overflow);
-        if let Some(out) = self.weak_self.upgrade() {
-            out.spawn_overflow_writer();
+        if !rest.is_empty()
+            && !self.is_writing.replace(true)
+            && let Some(out) = self.weak_self.upgrade()
+        {
+            tokio::task::spawn_local(out.write_overflow());
         }
     }
 
-    /// Starts a task that writes the overflow as the pipe drains, unless one is running.
-    fn spawn_overflow_writer(self: &Rc<Self>) {
-        if self.is_writing.replace(true) {
-            return;
-        }
-        let out = self.clone();
-        tokio::task::spawn_local(async move {
-            loop {
-                let is_closed = std::future::poll_fn(|cx| out.outgoing.poll_writable(cx)).await.is_err();
-                let mut overflow = out.overflow.borrow_mut();
-                match out.outgoing.try_write(&overflow) {
-                    Ok(n) => drop(overflow.drain(..n)),
-                    Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
-                    Err(_) => overflow.clear(),
-                }
-                if overflow.len() < BUFFER_MAX_BYTES / 2 {
-                    out.stalled.take().iter().for_each(Waker::wake_by_ref);
-                }
-                if is_closed || overflow.is_empty() {
-                    out.is_writing.set(false);
-                    return;
-                }
+    /// Writes the overflow as the pipe drains.
+    async fn write_overflow(self: Rc<Self>) {
+        loop {
+            let is_closed = std::future::poll_fn(|cx| self.outgoing.poll_writable(cx)).await.is_err();
+            let mut overflow = self.overflow.borrow_mut();
+            match self.outgoing.try_write(&overflow) {
+                Ok(n) => drop(overflow.drain(..n)),
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+                Err(_) => overflow.clear(),
             }
-        });
+            if overflow.len() < BUFFER_MAX_BYTES / 2 {
+                self.stalled.take().iter().for_each(Waker::wake_by_ref);
+            }
+            if is_closed || overflow.is_empty() {
+                return self.is_writing.set(false);
+            }
+        }
     }
 
     pub(super) fn send_reply(&self, reply: &[u8]) {
         self.deliver(reply, 1);
     }
 
-    pub(super) fn send_error(&self, text: impl AsRef<str>) {
+    pub(super) fn send_error(&self, text: &str) {
         let mut line = Vec::new();
-        frame::error(text.as_ref(), &mut line);
+        frame::error(text, &mut line);
         self.send_reply(&line);
     }
 
@@ -166,11 +148,7 @@ impl Sink for ConnectionOutput {
 
     fn on_lost(&self, replies: u32, _is_partial: bool, why: &ReplyLoss) {
         match why {
-            ReplyLoss::Refused(line) => {
-                for _ in 0..replies {
-                    self.deliver(&[line, &b"\r\n"[..]].concat(), 1);
-                }
-            }
+            ReplyLoss::Refused(line) => (0..replies).for_each(|_| self.send_reply(&[line, &b"\r\n"[..]].concat())),
             // Close the connection as a failed server would, so that the client reconnects.
             ReplyLoss::NotSent(_) | ReplyLoss::Unknown(_) => self.mark_broken(),
         }
@@ -197,7 +175,6 @@ impl PushListener for NodePushListener {
     }
 }
 
-/// Discards replies.
 pub(super) struct DiscardSink(pub Rc<ConnectionOutput>);
 
 impl Sink for DiscardSink {

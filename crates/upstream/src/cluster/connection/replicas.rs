@@ -13,15 +13,16 @@ pub(super) async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: Slot,
     let key = format!("lockgate:wait:{{{}}}", slot.tag());
     let written = link.request(&encoded(&[b"SET", key.as_bytes(), b"", b"PX", b"1"])).await.ok()?;
     let reply = link.request(command).await.ok()?;
-    node.links.return_dedicated(link);
+    node.links.dedicated.put_back(link);
     // If the write failed, WAIT reports success regardless of other connections' writes, so report zero replicas.
     Some(if written.starts_with(b"-") && reply.starts_with(b":") { b":0\r\n".to_vec() } else { reply })
 }
 
-/// The smallest counts in the masters' replies, or the first error. `None` if a reply is malformed.
-pub(super) fn minimum_reply(replies: Vec<Vec<u8>>) -> Option<Vec<u8>> {
+/// The smallest counts in the masters' replies, or the first error. `None` if a reply before that is missing or malformed.
+pub(super) fn minimum_reply(replies: Vec<Option<Vec<u8>>>) -> Option<Vec<u8>> {
     let mut counts: Vec<Vec<i64>> = Vec::new();
     for reply in &replies {
+        let reply = reply.as_ref()?;
         let value = decode(reply).ok()?;
         counts.push(match (value.as_integer(), value.as_array()) {
             (Some(number), _) => vec![number],

@@ -9,7 +9,6 @@ use tokio::sync::Notify;
 use crate::cluster::nodes::Node;
 use lockgate_resp::protocol::args::encode_command;
 
-/// What a subscription link is used for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LinkPurpose {
     /// Channels and patterns.
@@ -36,20 +35,10 @@ pub(super) struct SubscriptionLink {
 impl SubscriptionLink {
     pub fn new(purpose: LinkPurpose, node: Rc<Node>) -> Rc<SubscriptionLink> {
         let (out, waker, pending_acks, suppress_acks, refusal, changed, is_closed) = Default::default();
-        Rc::new(SubscriptionLink {
-            purpose,
-            node,
-            out,
-            waker,
-            pending_acks,
-            suppress_acks,
-            refusal,
-            changed,
-            is_closed,
-        })
+        Rc::new(Self { purpose, node, out, waker, pending_acks, suppress_acks, refusal, changed, is_closed })
     }
 
-    pub fn send<W: AsRef<[u8]>>(&self, argv: &[W]) {
+    pub fn send(&self, argv: &[&[u8]]) {
         encode_command(argv, &mut self.out.borrow_mut());
         self.wake();
     }
@@ -59,7 +48,7 @@ impl SubscriptionLink {
         self.wake();
     }
 
-    pub fn wake(&self) {
+    fn wake(&self) {
         if let Some(waker) = self.waker.borrow().as_ref() {
             waker.wake_by_ref();
         }

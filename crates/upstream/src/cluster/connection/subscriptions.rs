@@ -1,10 +1,10 @@
 //! Subscriptions and `MONITOR` of a cluster connection. Channels and patterns use a single node, because nodes forward published messages
 //! to each other. A sharded channel is subscribed on the master of its slot, and follows the slot when it moves.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -31,7 +31,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const MAINTAIN_EVERY: Duration = Duration::from_millis(500);
 const KEYSPACE_PREFIX: &[u8] = b"__key";
 
-/// The subscriptions of one cluster connection.
+/// The error is the reply for the client, or empty if the connection must close.
+type Outcome<T = ()> = Result<T, Vec<u8>>;
+
 pub(super) struct Subscriptions {
     cluster: Rc<Cluster>,
     out: Rc<ConnectionOutput>,
@@ -52,60 +54,63 @@ impl Subscriptions {
         Rc::new(Subscriptions { cluster, out, key, links, names, is_monitor, update_lock, retry_policy })
     }
 
-    /// Whether any channel or pattern is subscribed.
     pub(super) fn is_subscribed(&self) -> bool {
         self.names.borrow().iter().any(|names| !names.is_empty())
     }
 
-    /// Closes all subscription links and clears the subscriptions.
     pub(super) fn close(&self) {
-        for subscription in self.links.take() {
-            subscription.close();
-        }
+        self.close_links_where(|_| true);
         self.names.take();
         self.is_monitor.set(false);
     }
 
-    /// The error is the reply for the client, or empty if the connection must close.
     pub(super) async fn subscribe(
         self: &Rc<Self>,
         key: &LinkKey,
         kind: SubscriptionKind,
         names: &[Vec<u8>],
-    ) -> Result<(), Vec<u8>> {
+    ) -> Outcome {
         self.key.replace(Some(key.clone()));
         let _guard = self.update_lock.lock().await;
         self.subscribe_routed(kind, names, false).await
     }
 
-    pub(super) async fn unsubscribe(&self, resp: Resp, kind: SubscriptionKind, names: Vec<Vec<u8>>) {
+    pub(super) async fn unsubscribe(&self, key: &LinkKey, kind: SubscriptionKind, names: Vec<Vec<u8>>) -> Outcome {
         let _guard = self.update_lock.lock().await;
-        let known = self.names.borrow()[kind as usize].clone();
-        let is_all = names.is_empty();
-        let targets: Vec<Vec<u8>> = if is_all { known.iter().cloned().collect() } else { names };
-        if targets.is_empty() {
-            self.acknowledge(kind, false, None, resp);
+        let names = if names.is_empty() { self.names_of(kind).iter().cloned().collect() } else { names };
+        if names.is_empty() {
+            self.acknowledge(kind, false, None, key.resp);
         }
-        for name in targets {
-            let was_known = self.names.borrow_mut()[kind as usize].remove(&name);
-            if was_known {
+        for name in names {
+            if self.names.borrow_mut()[kind as usize].remove(&name) {
                 self.send_unsubscribe(kind, &name);
             }
-            self.acknowledge(kind, false, Some(&name), resp);
+            self.acknowledge(kind, false, Some(&name), key.resp);
         }
         if !self.is_subscribed() {
             self.close();
         }
+        Ok(())
     }
 
-    pub(super) async fn monitor(self: &Rc<Self>, key: &LinkKey) -> Result<(), Vec<u8>> {
+    fn names_of(&self, kind: SubscriptionKind) -> Ref<'_, BTreeSet<Vec<u8>>> {
+        Ref::map(self.names.borrow(), |names| &names[kind as usize])
+    }
+
+    /// The link for `purpose` to `node`. There is only one plain link, so it may lead to any node.
+    fn find_link(&self, purpose: LinkPurpose, node: Option<&Rc<Node>>) -> Option<Rc<SubscriptionLink>> {
+        let leads_there = |to: &_| purpose == LinkPurpose::Plain || node.is_some_and(|node| Rc::ptr_eq(to, node));
+        self.links.borrow().iter().find(|link| link.purpose == purpose && leads_there(&link.node)).cloned()
+    }
+
+    pub(super) async fn monitor(self: &Rc<Self>, key: &LinkKey) -> Outcome {
         let slots = self.cluster.one_slot_per_master();
         self.key.replace(Some(key.clone()));
         for slot in slots {
             let node = self.cluster.master_of(slot).ok_or_else(Vec::new)?;
             let subscription = self.clone().get_or_open_link(LinkPurpose::Monitor, node).await?;
             subscription.pending_acks.set(1);
-            subscription.send(&[&b"MONITOR"[..]]);
+            subscription.send(&[b"MONITOR"]);
             while subscription.pending_acks.get() > 0 && !subscription.is_closed.get() {
                 if let Some(line) = subscription.refusal.take() {
                     subscription.close();
@@ -119,54 +124,32 @@ impl Subscriptions {
     }
 
     /// Returns the link to `node` for `purpose`, and opens it if necessary.
-    async fn get_or_open_link(
-        self: Rc<Self>,
-        purpose: LinkPurpose,
-        node: Rc<Node>,
-    ) -> Result<Rc<SubscriptionLink>, Vec<u8>> {
-        let is_match = |subscription: &&Rc<SubscriptionLink>| {
-            subscription.purpose == purpose && (purpose == LinkPurpose::Plain || Rc::ptr_eq(&subscription.node, &node))
-        };
-        if let Some(subscription) = self.links.borrow().iter().find(is_match) {
-            return Ok(subscription.clone());
+    async fn get_or_open_link(self: Rc<Self>, purpose: LinkPurpose, node: Rc<Node>) -> Outcome<Rc<SubscriptionLink>> {
+        if let Some(subscription) = self.find_link(purpose, Some(&node)) {
+            return Ok(subscription);
         }
-        let key = self.key.borrow().clone().ok_or_else(Vec::new)?;
-        let link = match node.links.dedicated.take(&LinkKey { resp: Resp::V3, ..key }, DedicatedUse::ClusterNode).await
-        {
-            Ok(link) => link,
-            Err(DedicatedLinkError::Refused(line)) => {
-                return Err([b"-", &*line, b"\r\n"].concat());
-            }
-            Err(_) => return Err(Vec::new()),
-        };
+        let key = LinkKey { resp: Resp::V3, ..self.key.borrow().clone().ok_or_else(Vec::new)? };
+        let link = node.links.dedicated.take(&key, DedicatedUse::ClusterNode).await.map_err(|error| match error {
+            DedicatedLinkError::Refused(line) => [b"-", &*line, b"\r\n"].concat(),
+            _ => Vec::new(),
+        })?;
         let subscription = SubscriptionLink::new(purpose, node);
         self.links.borrow_mut().push(subscription.clone());
-        let (state, listening) = (self.clone(), subscription.clone());
-        tokio::task::spawn_local(async move { state.listen(&listening, link).await });
+        tokio::task::spawn_local(self.listen(subscription.clone(), link));
         Ok(subscription)
     }
 
-    /// Subscribes to `names` on the responsible node, following redirects. With `suppress_acks`, the client gets no acknowledgements.
-    async fn subscribe_routed(
-        self: &Rc<Self>,
-        kind: SubscriptionKind,
-        names: &[Vec<u8>],
-        suppress_acks: bool,
-    ) -> Result<(), Vec<u8>> {
+    /// Subscribes to `names` on the responsible node, following redirects. With `is_quiet`, the client gets no acknowledgements.
+    async fn subscribe_routed(self: &Rc<Self>, kind: SubscriptionKind, names: &[Vec<u8>], is_quiet: bool) -> Outcome {
         for _ in 0..ATTEMPTS_MAX {
-            let plain = self
-                .links
-                .borrow()
-                .iter()
-                .find(|subscription| subscription.purpose == LinkPurpose::Plain)
-                .map(|subscription| subscription.node.clone());
-            let (purpose, is_any_node) = match kind {
-                SubscriptionKind::Shard => (LinkPurpose::Shard, false),
-                SubscriptionKind::Plain | SubscriptionKind::Pattern => (LinkPurpose::Plain, plain.is_none()),
-            };
-            let node = match kind {
-                SubscriptionKind::Shard => names.first().and_then(|name| self.cluster.master_of(Slot::for_key(name))),
-                SubscriptionKind::Plain | SubscriptionKind::Pattern => plain.or_else(|| self.cluster.default_node()),
+            let (purpose, is_any_node, node) = match (kind, self.find_link(LinkPurpose::Plain, None)) {
+                (SubscriptionKind::Shard, _) => (
+                    LinkPurpose::Shard,
+                    false,
+                    names.first().and_then(|name| self.cluster.master_of(Slot::for_key(name))),
+                ),
+                (_, Some(plain)) => (LinkPurpose::Plain, false, Some(plain.node.clone())),
+                (_, None) => (LinkPurpose::Plain, true, self.cluster.default_node()),
             };
             let Some(node) = node else {
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -175,7 +158,7 @@ impl Subscriptions {
             if purpose == LinkPurpose::Plain {
                 self.subscribe_keyspace(&node, kind, names).await;
             }
-            let attempt = self.subscribe_on(purpose, &node, kind, names, suppress_acks);
+            let attempt = self.subscribe_on(purpose, &node, kind, names, is_quiet);
             let outcome =
                 if is_any_node { self.cluster.unless_silent(&node, attempt).await } else { Some(attempt.await) };
             match outcome {
@@ -185,9 +168,9 @@ impl Subscriptions {
                     Some(_) => tokio::time::sleep(RETRY_PAUSE).await,
                     None => return Err(refusal),
                 },
-                None => self.close_links_where(|subscription| {
-                    matches!(subscription.purpose, LinkPurpose::Plain | LinkPurpose::Keyspace)
-                }),
+                None => {
+                    self.close_links_where(|link| matches!(link.purpose, LinkPurpose::Plain | LinkPurpose::Keyspace))
+                }
             }
         }
         Err(b"-CLUSTERDOWN no node serves the slot of this channel; try again\r\n".to_vec())
@@ -201,14 +184,14 @@ impl Subscriptions {
         kind: SubscriptionKind,
         names: &[Vec<u8>],
         suppress_acks: bool,
-    ) -> Result<(), Vec<u8>> {
+    ) -> Outcome {
         let command = command_name(kind, true).to_ascii_uppercase();
-        let command = command.as_bytes();
         let subscription = self.clone().get_or_open_link(purpose, node.clone()).await?;
         subscription.refusal.take();
         subscription.pending_acks.set(names.len());
         subscription.suppress_acks.set(suppress_acks);
-        subscription.send(&std::iter::once(command).chain(names.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+        subscription
+            .send(&std::iter::once(command.as_bytes()).chain(names.iter().map(Vec::as_slice)).collect::<Vec<_>>());
         while subscription.pending_acks.get() > 0 {
             if let Some(line) = subscription.refusal.take().or_else(|| subscription.is_closed.get().then(Vec::new)) {
                 subscription.pending_acks.set(0);
@@ -220,10 +203,7 @@ impl Subscriptions {
     }
 
     fn close_links_where(&self, predicate: impl Fn(&SubscriptionLink) -> bool) {
-        self.links
-            .borrow_mut()
-            .extract_if(.., |subscription| predicate(subscription))
-            .for_each(|subscription| subscription.close());
+        self.links.borrow_mut().extract_if(.., |link| predicate(link)).for_each(|link| link.close());
     }
 
     /// Keyspace notifications stay on the node of their key, so every master other than `plain` is subscribed to them too. `new` names are
@@ -231,26 +211,19 @@ impl Subscriptions {
     async fn subscribe_keyspace(self: &Rc<Self>, plain: &Rc<Node>, new_kind: SubscriptionKind, new: &[Vec<u8>]) {
         let is_keyspace = |name: &&Vec<u8>| name.starts_with(KEYSPACE_PREFIX);
         let known = [SubscriptionKind::Plain, SubscriptionKind::Pattern].map(|kind| {
-            let names = &self.names.borrow()[kind as usize];
+            let names = self.names_of(kind);
             (kind, names.range(KEYSPACE_PREFIX.to_vec()..).take_while(is_keyspace).cloned().collect::<Vec<_>>())
         });
         let new = (new_kind, new.iter().filter(is_keyspace).cloned().collect::<Vec<_>>());
         let masters = self.cluster.known_masters();
         for node in masters.iter().filter(|node| !Rc::ptr_eq(node, plain)) {
-            let is_node_link = |subscription: &SubscriptionLink| {
-                subscription.purpose == LinkPurpose::Keyspace && Rc::ptr_eq(&subscription.node, node)
-            };
-            let missing = if self.links.borrow().iter().any(|subscription| is_node_link(subscription)) {
-                &[][..]
-            } else {
-                &known[..]
-            };
+            let missing = if self.find_link(LinkPurpose::Keyspace, Some(node)).is_some() { &[][..] } else { &known };
             for (kind, names) in missing.iter().chain([&new]).filter(|(_, names)| !names.is_empty()) {
-                let attempt = self
-                    .cluster
-                    .unless_silent(node, self.subscribe_on(LinkPurpose::Keyspace, node, *kind, names, true));
-                if !node.is_responsive() || attempt.await.is_none() {
-                    self.close_links_where(is_node_link);
+                let attempt = self.subscribe_on(LinkPurpose::Keyspace, node, *kind, names, true);
+                if !node.is_responsive() || self.cluster.unless_silent(node, attempt).await.is_none() {
+                    self.close_links_where(|link| {
+                        link.purpose == LinkPurpose::Keyspace && Rc::ptr_eq(&link.node, node)
+                    });
                     break;
                 }
             }
@@ -271,22 +244,18 @@ impl Subscriptions {
     /// Unsubscribes from `name` on all relevant links, without waiting for acknowledgements.
     fn send_unsubscribe(&self, kind: SubscriptionKind, name: &[u8]) {
         let command = command_name(kind, false).to_ascii_uppercase();
-        let command = command.as_bytes();
-        let links: Vec<Rc<SubscriptionLink>> = self.links.borrow().clone();
-        let is_shard = kind == SubscriptionKind::Shard;
-        for subscription in links.iter().filter(|subscription| {
-            (subscription.purpose == LinkPurpose::Shard) == is_shard && subscription.purpose != LinkPurpose::Monitor
-        }) {
-            subscription.send(&[command, name]);
+        for link in self.links.borrow().iter().filter(|link| link.purpose != LinkPurpose::Monitor) {
+            if (link.purpose == LinkPurpose::Shard) == (kind == SubscriptionKind::Shard) {
+                link.send(&[command.as_bytes(), name]);
+            }
         }
     }
 
     /// Sends the client an acknowledgement (`subscribe`, `punsubscribe` and so on) with its subscription count.
     fn acknowledge(&self, kind: SubscriptionKind, is_new: bool, name: Option<&[u8]>, resp: Resp) {
-        let names = self.names.borrow();
         let count = match kind {
-            SubscriptionKind::Shard => names[SubscriptionKind::Shard as usize].len(),
-            _ => names[SubscriptionKind::Plain as usize].len() + names[SubscriptionKind::Pattern as usize].len(),
+            SubscriptionKind::Shard => self.names_of(kind).len(),
+            _ => self.names_of(SubscriptionKind::Plain).len() + self.names_of(SubscriptionKind::Pattern).len(),
         };
         let mut out = Vec::new();
         frame::push(resp, 3, &mut out);
@@ -300,9 +269,8 @@ impl Subscriptions {
     }
 
     /// Forwards the node's messages to the client until the link closes.
-    async fn listen(self: Rc<Self>, subscription: &Rc<SubscriptionLink>, mut link: DedicatedLink) {
-        let mut frame = Vec::new();
-        let mut chunk = vec![0; 16 << 10];
+    async fn listen(self: Rc<Self>, subscription: Rc<SubscriptionLink>, mut link: DedicatedLink) {
+        let (subscription, mut frame, mut chunk) = (&subscription, Vec::new(), vec![0; 16 << 10]);
         let ended = std::future::poll_fn(|cx| self.poll_listen(cx, subscription, &mut link, &mut chunk, &mut frame));
         tokio::select! {
             () = ended => {}
@@ -320,7 +288,7 @@ impl Subscriptions {
         if subscription.purpose != LinkPurpose::Shard {
             return self.out.mark_broken();
         }
-        let channels: Vec<Vec<u8>> = self.names.borrow()[SubscriptionKind::Shard as usize].iter().cloned().collect();
+        let channels: Vec<Vec<u8>> = self.names_of(SubscriptionKind::Shard).iter().cloned().collect();
         for channel in channels {
             self.clone().resubscribe_shard_channel(channel).await;
         }
@@ -349,11 +317,7 @@ impl Subscriptions {
                 self.out.wake_when_room(cx.waker());
                 return Poll::Pending;
             }
-            let n = match link.poll_read(cx, chunk) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(n)) if n > 0 => n,
-                Poll::Ready(_) => return Poll::Ready(()),
-            };
+            let Ok(n @ 1..) = ready!(link.poll_read(cx, chunk)) else { return Poll::Ready(()) };
             let mut rest = &chunk[..n];
             while !rest.is_empty() {
                 let Ok((used, head)) = link.scanner.next(rest) else { return Poll::Ready(()) };
@@ -387,22 +351,19 @@ impl Subscriptions {
                 let parts = push.as_array().unwrap_or_default();
                 let frame_type = parts.first().and_then(Value::as_bytes).unwrap_or_default();
                 let name = parts.get(1).and_then(Value::as_bytes).unwrap_or_default();
+                let is_subscribed = || self.names.borrow().iter().any(|names| names.contains(name));
                 let kind = match frame_type {
                     b"subscribe" => SubscriptionKind::Plain,
                     b"psubscribe" => SubscriptionKind::Pattern,
                     b"ssubscribe" => SubscriptionKind::Shard,
                     // The client did not unsubscribe, so the channel's slot has moved to another node.
-                    b"sunsubscribe" if self.names.borrow()[SubscriptionKind::Shard as usize].contains(name) => {
+                    b"sunsubscribe" if self.names_of(SubscriptionKind::Shard).contains(name) => {
                         tokio::task::spawn_local(self.clone().resubscribe_shard_channel(name.to_vec()));
                         return;
                     }
                     b"unsubscribe" | b"punsubscribe" | b"sunsubscribe" => return,
                     // Drop messages that arrive before the subscribe acknowledgement or after the unsubscribe acknowledgement.
-                    b"message" | b"pmessage" | b"smessage"
-                        if !self.names.borrow().iter().any(|names| names.contains(name)) =>
-                    {
-                        return;
-                    }
+                    b"message" | b"pmessage" | b"smessage" if !is_subscribed() => return,
                     _ => {
                         if resp == Resp::V2 {
                             frame[0] = b'*';
@@ -428,16 +389,14 @@ impl Subscriptions {
         for _ in 0..ATTEMPTS_MAX {
             self.cluster.state.mark_map_suspect();
             let guard = self.update_lock.lock().await;
-            let is_wanted = self.names.borrow()[SubscriptionKind::Shard as usize].contains(&channel);
+            let is_wanted = self.names_of(SubscriptionKind::Shard).contains(&channel);
             if !is_wanted
                 || injected_bug("shard-channel-not-resubscribed")
                 || self.subscribe_routed(SubscriptionKind::Shard, std::slice::from_ref(&channel), true).await.is_ok()
             {
                 // The client may have unsubscribed or disconnected meanwhile.
-                return self.close_links_where(|subscription| {
-                    subscription.purpose == LinkPurpose::Shard
-                        && self.names.borrow()[SubscriptionKind::Shard as usize].is_empty()
-                });
+                let is_unused = self.names_of(SubscriptionKind::Shard).is_empty();
+                return self.close_links_where(|link| link.purpose == LinkPurpose::Shard && is_unused);
             }
             drop(guard);
             tokio::time::sleep(RETRY_PAUSE).await;

@@ -6,11 +6,12 @@ use tokio::time::Instant;
 
 use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PartId, ReplyState, StreamEntry};
+use super::silence::SILENT_NODE_REASON;
 use super::{ClusterStream, RouteCache, StreamState};
 use crate::cluster::control::ClientControlCommand;
 use crate::cluster::merge::MergeStrategy;
 use crate::cluster::nodes::{NO_SLOT_MAP_REASON, Node};
-use crate::cluster::route::{KnownCommands, Route, has_one_leading_key, route, scan_frame};
+use crate::cluster::route::{Route, has_one_leading_key, route, scan_frame};
 use crate::cluster::scan::next_request;
 use crate::cluster::slot::Slot;
 use crate::link::{ReplyLoss, RetryPolicy, Sink};
@@ -36,15 +37,14 @@ impl ClusterStream {
     }
 
     fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], has_deadline: bool) {
-        let upstream_info = self.cluster.upstream_info();
-        let known = KnownCommands { table: &upstream_info.table, catalog: &upstream_info.catalog };
+        let known = self.cluster.upstream_info();
         // Pipelines tend to repeat a command, so cache the last single-key command name.
         let mut keyed_name = None;
         let mut at = 0;
         while at < requests.len() {
             let (rest, command) = (&requests[at..], state.queue.end());
             let (length, slot, reply_state) = match peek_command(rest) {
-                Some((name, key, length)) if keyed_name == Some(name) || has_one_leading_key(known.table, name) => {
+                Some((name, key, length)) if keyed_name == Some(name) || has_one_leading_key(&known.table, name) => {
                     keyed_name = Some(name);
                     (length, Some(Slot::for_key(key)), ReplyState::Pending)
                 }
@@ -95,12 +95,13 @@ impl ClusterStream {
             Route::AuthorizeAndReply(merge) => {
                 Some(ReplyState::split([(Destination::DefaultNode, request.to_vec())], merge))
             }
-            Route::Scan => next_request(&args(request).collect::<Vec<_>>(), &self.cluster.slot_map()).map(
-                |(slot, request, position)| ReplyState::by_slot(vec![(slot, request)], MergeStrategy::Scan(position)),
-            ),
+            Route::Scan => {
+                let next = next_request(&args(request).collect::<Vec<_>>(), &self.cluster.slot_map());
+                next.map(|(slot, request, at)| ReplyState::by_slot(vec![(slot, request)], MergeStrategy::Scan(at)))
+            }
             Route::ClientControl(argv) => ClientControlCommand::parse(&argv).map(|control| {
                 let shared = self.cluster.state.clone();
-                self.spawn_reply_task(command, async move { control.execute(&shared.connections).await });
+                self.spawn_reply_task(command, async move { shared.connections.execute(control).await });
                 ReplyState::Computing
             }),
         };
@@ -135,29 +136,18 @@ impl ClusterStream {
         }
         let staged = match node {
             None => Err(NO_SLOT_MAP_REASON.into()),
-            Some(node) if can_skip && self.cluster.should_avoid(&node) => {
-                Err(super::silence::SILENT_NODE_REASON.into())
+            Some(node) if can_skip && self.cluster.should_avoid(&node) => Err(SILENT_NODE_REASON.into()),
+            Some(node) => {
+                let at = self.pipeline_for_node(state, node);
+                let Some((_, request)) = state.queue.request(part_id) else { return };
+                let (pipeline, dedicated) = (&mut state.pipelines[at], self.dedicated.as_ref());
+                let asked = if ask_target.is_some() { pipeline.stage(None, ASKING, dedicated) } else { Ok(()) };
+                asked.and_then(|()| pipeline.stage(Some(part_id), request, dedicated))
             }
-            Some(node) => self.stage(state, node, part_id, ask_target.is_some()),
         };
         if let Err(why) = staged {
             self.on_part_lost(&mut state.queue, &mut state.retries, part_id, ReplyLoss::NotSent(why));
         }
-    }
-
-    fn stage(
-        self: &Rc<Self>,
-        state: &mut StreamState,
-        node: Rc<Node>,
-        part_id: PartId,
-        is_asking: bool,
-    ) -> Result<(), Rc<str>> {
-        let at = self.pipeline_for_node(state, node);
-        let Some((_, request)) = state.queue.request(part_id) else { return Ok(()) };
-        if is_asking {
-            state.pipelines[at].stage(None, ASKING, self.dedicated.as_ref())?;
-        }
-        state.pipelines[at].stage(Some(part_id), request, self.dedicated.as_ref())
     }
 
     /// Applies changed routes. If a request in flight is about to be redirected, new ones are held, because they would overtake it.
@@ -171,13 +161,12 @@ impl ClusterStream {
             RouteCache { version, pipelines: vec![None; map.as_ref().map_or(0, |map| map.masters.len())], map };
         state.pipelines.retain(|pipeline| !pipeline.in_flight.is_empty() || !pipeline.node.links.is_former());
         state.pipelines.iter_mut().for_each(NodePipeline::renew_pool);
+        let master_of = |part_id| match state.queue.request(part_id)? {
+            (Destination::Slot(slot), _) => self.cluster.known_master_of(slot),
+            _ => None,
+        };
         let is_misrouted = |pipeline: &NodePipeline| {
-            pipeline.parts_in_flight().any(|part_id| match state.queue.request(part_id) {
-                Some((Destination::Slot(slot), _)) => {
-                    self.cluster.known_master_of(slot).is_some_and(|master| !Rc::ptr_eq(&master, &pipeline.node))
-                }
-                _ => false,
-            })
+            pipeline.parts_in_flight().filter_map(master_of).any(|master| !Rc::ptr_eq(&master, &pipeline.node))
         };
         if state.pipelines.iter().any(is_misrouted) {
             state.retries.hold_from(state.queue.end());

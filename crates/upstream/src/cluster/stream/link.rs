@@ -10,32 +10,24 @@ use super::node_pipeline::NodePipeline;
 use crate::cluster::slot::Slot;
 use crate::link::{Link, RetryPolicy, Sink, Stream};
 
-pub(in crate::cluster) struct SharedStream(pub Rc<ClusterStream>);
-
-impl SharedStream {
+impl ClusterStream {
     fn with_fullest_link<T>(&self, act: impl FnOnce(&Rc<Link>) -> T) -> Option<T> {
-        self.0
-            .state
-            .borrow()
-            .pipelines
-            .iter()
-            .filter_map(NodePipeline::busy_link)
-            .max_by_key(|link| link.backlog())
-            .map(act)
+        let state = self.state.borrow();
+        state.pipelines.iter().filter_map(NodePipeline::busy_link).max_by_key(|link| link.backlog()).map(act)
     }
 }
 
-impl Stream for SharedStream {
+impl Stream for Rc<ClusterStream> {
     fn send(&self, requests: &[u8], sink: &Rc<dyn Sink>, fail_fast: bool) {
-        self.0.send(requests, sink, fail_fast);
+        ClusterStream::send(self, requests, sink, fail_fast);
     }
 
     fn set_retry_policy(&self, retry_policy: RetryPolicy) {
-        self.0.retry_policy.set(retry_policy);
+        self.retry_policy.set(retry_policy);
     }
 
     fn pending_replies(&self) -> usize {
-        self.0.pending_replies()
+        ClusterStream::pending_replies(self)
     }
 
     fn backlog(&self) -> usize {
@@ -47,7 +39,7 @@ impl Stream for SharedStream {
     }
 
     fn is_idle(&self) -> bool {
-        self.0.state.try_borrow().is_ok_and(|state| {
+        self.state.try_borrow().is_ok_and(|state| {
             state.queue.len() == 0
                 && !state.retries.is_holding()
                 && state.pipelines.iter().all(|pipeline| pipeline.in_flight.is_empty())
@@ -55,13 +47,14 @@ impl Stream for SharedStream {
     }
 
     fn wait_until_dead(&self) -> LocalBoxFuture<'_, String> {
-        Box::pin(self.0.wait_until_dead())
+        Box::pin(ClusterStream::wait_until_dead(self))
     }
 
-    fn link_for_key(&self, key: &[u8]) -> Option<Rc<Link>> {
-        let state = &mut *self.0.state.borrow_mut();
-        self.0.update_routes(state);
-        let at = self.0.pipeline_for_slot(state, Slot::for_key(key))?;
-        state.pipelines[at].open(None).ok().cloned()
+    fn route_key(&self, key: &[u8]) -> Option<(Rc<Link>, bool)> {
+        let state = &mut *self.state.borrow_mut();
+        self.update_routes(state);
+        let at = self.pipeline_for_slot(state, Slot::for_key(key))?;
+        let pipeline = &mut state.pipelines[at];
+        Some((pipeline.open(None).ok()?.clone(), pipeline.node.links.shared.is_master_identified()))
     }
 }

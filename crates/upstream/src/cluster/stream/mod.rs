@@ -20,20 +20,18 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-pub(super) use self::link::SharedStream;
 use self::node_pipeline::{DedicatedSettings, NodePipeline};
 use self::pushes::RepeatedPushes;
 use self::queue::{PartId, ReplyQueue, ReplyState};
 use self::retries::Retries;
+use super::control::ClientControlCommand;
 use super::flush::DeferredFlush;
 use super::map::SlotMap;
 use super::merge::MergeStrategy;
 use super::nodes::Cluster;
 use crate::connect::LinkKey;
 use crate::link::{ReplyLoss, RetryPolicy};
-use crate::links::Links;
 use crate::links::pools::Lane;
-use crate::wire::encoded;
 use lockgate_config::url::Address;
 
 /// Routes one connection's commands to the cluster nodes, and returns the replies in order.
@@ -74,32 +72,10 @@ struct StreamState {
 }
 
 impl ClusterStream {
-    pub(super) fn with_shared_links(
-        cluster: Rc<Cluster>,
-        key: LinkKey,
-        lane: Lane,
-        retry_policy: RetryPolicy,
-    ) -> Rc<ClusterStream> {
-        Rc::new(Self::new(cluster, key, lane, retry_policy, None))
-    }
-
-    fn new(
-        cluster: Rc<Cluster>,
-        key: LinkKey,
-        lane: Lane,
-        retry_policy: RetryPolicy,
-        dedicated: Option<DedicatedSettings>,
-    ) -> ClusterStream {
-        let retry_policy = Cell::new(retry_policy);
-        ClusterStream {
-            cluster,
-            key,
-            lane,
-            retry_policy,
-            dedicated,
-            state: RefCell::default(),
-            retry_wakeup: Notify::new(),
-        }
+    /// Creates a stream that uses shared links.
+    pub(super) fn new(cluster: Rc<Cluster>, key: LinkKey, lane: Lane, retry_policy: RetryPolicy) -> ClusterStream {
+        let (dedicated, state, retry_wakeup) = Default::default();
+        ClusterStream { cluster, key, lane, retry_policy: Cell::new(retry_policy), dedicated, state, retry_wakeup }
     }
 
     /// The number of commands without a reply.
@@ -147,18 +123,9 @@ impl ClusterStream {
 
     /// Handles a reply, or a chunk of one.
     #[inline]
-    fn on_reply(
-        self: &Rc<Self>,
-        queue: &mut ReplyQueue,
-        part_id: PartId,
-        piece: &[u8],
-        is_complete: bool,
-        sender: &Address,
-    ) {
-        if !(is_complete && queue.store_short(part_id.command, piece))
-            && queue.receive(part_id, piece, is_complete, sender)
-        {
-            self.merge_parts(queue, part_id.command);
+    fn on_reply(self: &Rc<Self>, queue: &mut ReplyQueue, id: PartId, piece: &[u8], is_last: bool, from: &Address) {
+        if !(is_last && queue.store_short(id.command, piece)) && queue.receive(id, piece, is_last, from) {
+            self.merge_parts(queue, id.command);
         }
     }
 
@@ -195,19 +162,16 @@ impl ClusterStream {
         });
     }
 
-    /// The nodes with pending replies, each with the link's client ID on that node.
-    fn busy_client_ids(&self) -> Vec<(Rc<Links>, String)> {
-        let state = self.state.borrow();
-        let ids =
-            state.pipelines.iter().filter_map(|pipeline| Some((&pipeline.node, pipeline.busy_link()?.upstream_id())));
-        ids.filter(|(_, id)| *id > 0).map(|(node, id)| (node.links.clone(), id.to_string())).collect()
-    }
-
-    /// Kills the links with pending replies on their nodes, so that nothing runs for a client that has disconnected.
-    pub(super) async fn kill_busy_links(&self) {
-        for (links, id) in self.busy_client_ids() {
-            let _ = links.call_as_service(0, &encoded(&[b"CLIENT", b"KILL", b"ID", id.as_bytes()])).await;
+    /// Applies `command` to the links with pending replies, on their nodes. Returns whether that affected any.
+    pub(super) async fn control_busy_links(&self, command: ClientControlCommand) -> bool {
+        let client_id = |pipeline: &NodePipeline| Some((pipeline.node.clone(), pipeline.busy_link()?.upstream_id()));
+        let busy: Vec<_> = self.state.borrow().pipelines.iter().filter_map(client_id).collect();
+        let mut is_done = false;
+        for (node, id) in busy.into_iter().filter(|(_, id)| *id > 0) {
+            let reply = node.links.call_as_service(0, &command.encode_for(id)).await;
+            is_done |= reply.is_ok_and(|reply| reply == b":1\r\n");
         }
+        is_done
     }
 
     /// Closes the dedicated links, so that a blocked command cannot pop an element for a client that has disconnected.
@@ -220,17 +184,6 @@ impl ClusterStream {
         state.routes = RouteCache::default();
         state.queue.clear();
         self.retry_wakeup.notify_one();
-    }
-
-    /// Sends `CLIENT UNBLOCK` for the dedicated links. Returns `true` if one was blocked.
-    pub(super) async fn unblock(&self, with_error: bool) -> bool {
-        let mode: &[u8] = if with_error { b"ERROR" } else { b"TIMEOUT" };
-        let mut was_blocked = false;
-        for (links, id) in self.busy_client_ids() {
-            let reply = links.call_as_service(0, &encoded(&[b"CLIENT", b"UNBLOCK", id.as_bytes(), mode])).await;
-            was_blocked |= reply.is_ok_and(|reply| reply == b":1\r\n");
-        }
-        was_blocked
     }
 }
 

@@ -9,10 +9,9 @@ use crate::link::{Link, PushListener, Sink};
 use crate::links::pools::Pool;
 use lockgate_resp::protocol::reply::ReplyScanner;
 
-/// The settings of a stream that uses dedicated links.
 pub(super) struct DedicatedSettings {
-    /// The commands that start every link to a node, and their number.
-    pub preamble: (Vec<u8>, u32),
+    /// The command that starts every link to a node.
+    pub preamble: Option<Vec<u8>>,
     /// Receives the pushes of the links, and orders them for `listener`.
     pub push_listener: Rc<dyn PushListener>,
     pub listener: Rc<dyn PushListener>,
@@ -35,16 +34,8 @@ pub(super) struct NodePipeline {
 
 impl NodePipeline {
     pub(super) fn new(sink: Rc<dyn Sink>, pool: Rc<Pool>, node: Rc<Node>) -> NodePipeline {
-        NodePipeline {
-            sink,
-            pool,
-            node,
-            in_flight: VecDeque::new(),
-            link: None,
-            staged: (Vec::new(), 0),
-            scanner: ReplyScanner::new(),
-            error: Vec::new(),
-        }
+        let (in_flight, link, staged, scanner, error) = Default::default();
+        NodePipeline { node, in_flight, sink, pool, link, staged, scanner, error }
     }
 
     /// A node that becomes a master again starts with new pools.
@@ -79,22 +70,18 @@ impl NodePipeline {
 
     /// The link for the next request.
     pub(super) fn open(&mut self, dedicated: Option<&DedicatedSettings>) -> Result<&Rc<Link>, Rc<str>> {
-        let has_pending = !self.in_flight.is_empty();
+        let (shared, has_pending) = (&self.node.links.shared, !self.in_flight.is_empty());
         let link = match (&self.link, dedicated) {
             (Some(link), _) if link.is_usable() && (has_pending || dedicated.is_some()) => link.clone(),
             // A request on another link could overtake those on this one.
             _ if has_pending => return Err("the link to the node is being replaced".into()),
-            (_, None) => self.node.links.pick(&self.pool).map_err(|unavailable| unavailable.0)?,
-            (_, Some(DedicatedSettings { preamble: (preamble, replies), push_listener, .. })) => {
-                let link = self
-                    .node
-                    .links
-                    .shared
-                    .open_exclusive(self.pool.key().clone(), push_listener.clone())
-                    .map_err(|unavailable| unavailable.0)?;
-                if *replies > 0 {
-                    self.in_flight.extend((0..*replies).map(|_| None));
-                    link.send(preamble, &self.sink, *replies);
+            (_, None) => shared.pick(&self.pool).map_err(|why| why.0)?,
+            (_, Some(DedicatedSettings { preamble, push_listener, .. })) => {
+                let link =
+                    shared.open_exclusive(self.pool.key().clone(), push_listener.clone()).map_err(|why| why.0)?;
+                if let Some(preamble) = preamble {
+                    self.in_flight.push_back(None);
+                    link.send(preamble, &self.sink, 1);
                 }
                 link
             }

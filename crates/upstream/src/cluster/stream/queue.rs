@@ -8,7 +8,7 @@ use std::task::Waker;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::cluster::merge::MergeStrategy;
+use crate::cluster::merge::{MergeStrategy, NodeReplies};
 use crate::cluster::route::SlotParts;
 use crate::cluster::slot::Slot;
 use crate::link::{ReplyLoss, Sink};
@@ -57,7 +57,6 @@ pub(super) struct RequestBatch {
     replies: Vec<u8>,
 }
 
-/// One command in the reply queue.
 pub(super) struct StreamEntry {
     /// The command's range in the batch's request buffer.
     pub request: Range<usize>,
@@ -66,7 +65,6 @@ pub(super) struct StreamEntry {
     pub reply_state: ReplyState,
 }
 
-/// The progress of the reply to a command.
 pub(super) enum ReplyState {
     /// Nothing has arrived.
     Pending,
@@ -93,7 +91,6 @@ pub(super) struct PartId {
     pub part: usize,
 }
 
-/// Where a request goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Destination {
     Slot(Slot),
@@ -118,8 +115,6 @@ struct CommandPart {
     from: Option<Address>,
     reply: Vec<u8>,
 }
-
-type NodeReplies = Vec<(Option<Address>, Vec<u8>)>;
 
 impl ReplyState {
     pub(super) fn split(parts: impl IntoIterator<Item = (Destination, Vec<u8>)>, merge: MergeStrategy) -> ReplyState {
@@ -200,14 +195,8 @@ impl ReplyQueue {
     ) {
         let (mut requests, replies) = std::mem::take(&mut self.spare);
         requests.extend_from_slice(bytes);
-        self.batches.push_back(RequestBatch {
-            sink: sink.clone(),
-            fail_fast,
-            deadline,
-            end: u64::MAX,
-            requests,
-            replies,
-        });
+        let sink = sink.clone();
+        self.batches.push_back(RequestBatch { sink, fail_fast, deadline, end: u64::MAX, requests, replies });
     }
 
     #[inline]
@@ -367,13 +356,8 @@ impl ReplyQueue {
                 return split.remaining == 0;
             }
             (Some(ReplyState::Streaming), loss) => ReplyState::Lost(loss.into(), true),
-            (
-                None
-                | Some(ReplyState::Short(_) | ReplyState::Complete(_) | ReplyState::Computing | ReplyState::Lost(..)),
-                _,
-            ) => {
-                return false;
-            }
+            (Some(ReplyState::Short(_) | ReplyState::Complete(_) | ReplyState::Computing), _) => return false,
+            (Some(ReplyState::Lost(..)) | None, _) => return false,
             _ if must_answer => ReplyState::Complete(SILENT.to_vec()),
             // Other parts may have run.
             (Some(ReplyState::Parts(split)), ReplyLoss::NotSent(why)) if split.parts.len() > 1 => {
@@ -465,7 +449,6 @@ impl ReplyQueue {
         !self.must_flush && !self.sinks_to_flush.is_empty()
     }
 
-    /// The next sink that needs a flush.
     pub(super) fn pop_sink_to_flush(&mut self) -> Option<Rc<dyn Sink>> {
         self.must_flush = false;
         self.sinks_to_flush.pop()

@@ -29,7 +29,6 @@ pub(super) struct Retries {
     backoff_count: u32,
 }
 
-/// How a request is sent again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RetryMode {
     /// Immediately, using the current routes.
@@ -49,11 +48,6 @@ impl Retries {
 
     pub(super) fn hold_from(&mut self, command: u64) {
         self.held_from.get_or_insert(command);
-    }
-
-    /// Schedules a retry on the node that is now responsible.
-    pub(super) fn reroute(&mut self, queue: &ReplyQueue, part_id: PartId) {
-        self.add(queue, part_id, RetryMode::Reroute, Duration::MAX);
     }
 
     /// Schedules a retry. Returns `false` if the request has already been failing for `limit`.
@@ -76,9 +70,8 @@ impl Retries {
 
     /// Whether a request has waited so long for a migration that it should be split into single keys.
     pub(super) fn has_waited_too_long(&self, part_id: PartId) -> bool {
-        self.failures
-            .get(&part_id)
-            .is_some_and(|(first, last)| *last - *first > SPLIT_AFTER || injected_bug("split-on-first-tryagain"))
+        let Some((first, last)) = self.failures.get(&part_id) else { return false };
+        *last - *first > SPLIT_AFTER || injected_bug("split-on-first-tryagain")
     }
 
     pub(super) fn next_backoff(&mut self) -> Duration {

@@ -23,10 +23,8 @@ const REDIRECT_LOOP_ERROR: &[u8] =
 impl StreamState {
     /// Whether no request is in flight whose reply is still needed.
     fn is_drained(&self) -> bool {
-        self.pipelines
-            .iter()
-            .flat_map(NodePipeline::parts_in_flight)
-            .all(|part_id| part_id.command < self.queue.first())
+        let mut in_flight = self.pipelines.iter().flat_map(NodePipeline::parts_in_flight);
+        in_flight.all(|part_id| part_id.command < self.queue.first())
     }
 }
 
@@ -93,11 +91,8 @@ impl ClusterStream {
     /// How long a request waits for a node that is down.
     fn hold_timeout(&self, queue: &mut ReplyQueue, part_id: PartId) -> Duration {
         let fail_fast = queue.is_optional(part_id) || queue.batch(part_id.command).is_some_and(|batch| batch.fail_fast);
-        if self.retry_policy.get() == RetryPolicy::Hold && !fail_fast {
-            self.cluster.hold_timeout()
-        } else {
-            Duration::ZERO
-        }
+        let is_held = self.retry_policy.get() == RetryPolicy::Hold && !fail_fast;
+        if is_held { self.cluster.hold_timeout() } else { Duration::ZERO }
     }
 
     /// Starts or wakes the task that retries, if it has work.
@@ -148,17 +143,13 @@ impl ClusterStream {
         for (part_id, mode) in std::mem::take(&mut state.retries.due) {
             if mode == RetryMode::Migrating
                 && state.retries.has_waited_too_long(part_id)
-                && let Some((pieces, merge)) =
-                    state.queue.request(part_id).and_then(|(_, request)| split_per_key(request))
+                && let Some((_, request)) = state.queue.request(part_id)
+                && let Some((pieces, merge)) = split_per_key(request)
             {
-                state
-                    .queue
-                    .split(part_id, pieces, merge)
-                    .for_each(|part| self.send_part(state, PartId { part, ..part_id }, None));
-            } else if let RetryMode::Asking(address) = &mode {
-                self.send_part(state, part_id, Some(address));
+                let parts = state.queue.split(part_id, pieces, merge);
+                parts.for_each(|part| self.send_part(state, PartId { part, ..part_id }, None));
             } else {
-                self.send_part(state, part_id, None);
+                self.send_part(state, part_id, if let RetryMode::Asking(to) = &mode { Some(to) } else { None });
             }
         }
     }

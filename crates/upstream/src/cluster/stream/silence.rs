@@ -6,8 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::queue::Destination;
+use super::retries::RetryMode;
 use super::{ClusterStream, StreamState};
-use crate::cluster::liveness::CHECK_EVERY;
+use crate::cluster::nodes::CHECK_EVERY;
 use crate::cluster::route::can_run_on_any_node;
 use crate::link::{Link, ReplyLoss};
 use crate::links::Links;
@@ -39,11 +40,8 @@ impl ClusterStream {
 
     /// Fails or reroutes the requests that need not wait for their node. Only commands numbered below `overdue_below` have waited long
     /// enough.
-    fn abandon_silent_nodes(
-        self: &Rc<Self>,
-        StreamState { queue, pipelines, retries, .. }: &mut StreamState,
-        overdue_below: u64,
-    ) {
+    fn abandon_silent_nodes(self: &Rc<Self>, state: &mut StreamState, overdue_below: u64) {
+        let StreamState { queue, pipelines, retries, .. } = state;
         let now = Instant::now();
         for pipeline in pipelines {
             let is_avoided = self.cluster.should_avoid(&pipeline.node);
@@ -61,7 +59,7 @@ impl ClusterStream {
                 }
                 *awaited = None;
                 match can_move && is_avoided {
-                    true => retries.reroute(queue, part_id),
+                    true => _ = retries.add(queue, part_id, RetryMode::Reroute, Duration::MAX),
                     false => self.fail_part(queue, part_id, ReplyLoss::Unknown(SILENT_NODE_REASON.into())),
                 }
             }

@@ -8,30 +8,17 @@ use super::node_pipeline::{DedicatedSettings, NodePipeline};
 use super::pushes::forward;
 use super::queue::RETAINED_ENTRIES;
 use super::{ClusterStream, StreamState};
-use crate::cluster::nodes::{Cluster, Node};
-use crate::connect::LinkKey;
-use crate::link::{PushListener, ReplyLoss, RetryPolicy, Sink};
-use crate::links::pools::Lane;
+use crate::cluster::nodes::Node;
+use crate::link::{PushListener, ReplyLoss, Sink};
 use lockgate_core::testing::injected_bug;
 
 impl ClusterStream {
-    /// Creates a stream with dedicated links. Each starts with the commands of `preamble`; `listener` gets their pushes.
-    pub(in crate::cluster) fn with_dedicated_links(
-        cluster: Rc<Cluster>,
-        key: LinkKey,
-        retry_policy: RetryPolicy,
-        preamble: (Vec<u8>, u32),
-        listener: Rc<dyn PushListener>,
-    ) -> Rc<ClusterStream> {
+    /// Switches to dedicated links. Each starts with the command `preamble`; `listener` gets their pushes.
+    pub fn with_dedicated_links(mut self, preamble: Option<Vec<u8>>, listener: Rc<dyn PushListener>) -> Rc<Self> {
         Rc::new_cyclic(|stream| {
             let push_listener = Rc::new(OrderedPushes { stream: stream.clone(), listener: listener.clone() });
-            Self::new(
-                cluster,
-                key,
-                Lane::Data,
-                retry_policy,
-                Some(DedicatedSettings { preamble, push_listener, listener }),
-            )
+            self.dedicated = Some(DedicatedSettings { preamble, push_listener, listener });
+            self
         })
     }
 
@@ -73,9 +60,8 @@ impl Sink for NodeSink {
                 }
                 if is_error {
                     pipeline.error.extend_from_slice(piece);
-                    if let (Some(line), Some(part_id)) =
-                        (is_complete.then(|| std::mem::take(&mut pipeline.error)), part_id)
-                    {
+                    let line = is_complete.then(|| std::mem::take(&mut pipeline.error));
+                    if let Some((line, part_id)) = line.zip(part_id) {
                         stream.on_error_reply(queue, retries, part_id, &line, sender);
                     }
                 } else if let Some(part_id) = part_id {
@@ -137,9 +123,8 @@ impl OrderedPushes {
         if let Some(stream) = self.stream.upgrade() {
             let state = &mut *stream.state.borrow_mut();
             stream.finish_update(state);
-            if let Some(after_command) =
-                state.queue.last_arrived().filter(|_| !injected_bug("invalidation-overtakes-reply"))
-            {
+            let last_arrived = state.queue.last_arrived().filter(|_| !injected_bug("invalidation-overtakes-reply"));
+            if let Some(after_command) = last_arrived {
                 state.pushes.add(after_command, push.clone());
             }
         }

@@ -6,7 +6,6 @@ mod sentinel_set;
 mod vote;
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
@@ -16,44 +15,41 @@ use tokio::time::Instant;
 use self::report::SentinelReport;
 use self::sentinel_set::SentinelSet;
 use super::master::Master;
-use crate::connect::{ConnectError, ConnectOptions, Connector, HandshakeMode, Identity, LinkKey, open_connection};
+use crate::connect::{Connector, Identity, LinkKey};
 use crate::link::watch::{WatchEvent, WatchLink};
 use crate::links::LinkSettings;
 use lockgate_config::url::{Address, Endpoint, Sentinels};
 use lockgate_core::domain::Resp;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
-/// The normal polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The polling interval while the master may have changed.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A Sentinel that has not replied within this time counts as unreachable.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest pause before reconnecting to an unreachable Sentinel.
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The channels on which Sentinels announce the stages of a failover.
 const CHANNELS: [&[u8]; 3] = [b"+switch-master", b"+selected-slave", b"+promoted-slave"];
+/// The `SENTINEL` subcommands of one poll, in the order that [`report::parse`] expects.
+const QUERIES: [&[u8]; 4] = [b"GET-MASTER-ADDR-BY-NAME", b"MASTER", b"REPLICAS", b"SENTINELS"];
 
-/// Publishes the reported master on `master` until the future is dropped. `refresh_requested` is notified when links suspect that the
+/// A reply is tagged with its index in [`QUERIES`].
+type SentinelLink = WatchLink<Option<usize>>;
+
+/// Publishes the reported master on `master` until the future is dropped. `refresh` is notified when links suspect that the
 /// master has changed. Must run within a `LocalSet`.
-pub async fn follow(
-    sentinels: Sentinels,
-    settings: LinkSettings,
-    master: watch::Sender<Master>,
-    refresh_requested: Arc<Notify>,
-) {
+pub async fn follow(sentinels: Sentinels, settings: LinkSettings, master: watch::Sender<Master>, refresh: &Notify) {
     let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
     let mut pollers = JoinSet::new();
     loop {
         while let Some(address) = sentinel_set.take_new_sentinel() {
             let (sentinel_set, settings) = (sentinel_set.clone(), settings.clone());
-            pollers.spawn_local(restart_on_panic("talking to a Sentinel", async move || {
-                poll_sentinel(&sentinel_set, &address, &settings).await;
-            }));
+            let poll = async move || poll_sentinel(&sentinel_set, &address, &settings).await;
+            pollers.spawn_local(restart_on_panic("talking to a Sentinel", poll));
         }
         tokio::select! {
-            () = refresh_requested.notified() => sentinel_set.mark_master_suspect(),
+            () = refresh.notified() => sentinel_set.mark_master_suspect(),
             () = sentinel_set.wait_for_new_sentinel() => {}
         }
     }
@@ -64,8 +60,8 @@ pub async fn find_master(sentinels: &Sentinels, connector: &Connector, limit: Du
     let (master_tx, mut master_rx) = watch::channel(unknown_master(sentinels));
     let settings = LinkSettings { connector: connector.clone(), ..LinkSettings::for_one_off_requests(limit) };
     let tasks = tokio::task::LocalSet::new();
-    let refresh_requested = Arc::new(Notify::new());
-    tasks.spawn_local(follow(sentinels.clone(), settings, master_tx, refresh_requested));
+    let followed = sentinels.clone();
+    tasks.spawn_local(async move { follow(followed, settings, master_tx, &Notify::new()).await });
     let found = master_rx.wait_for(|master| matches!(master, Master::At(_)));
     let _ = tokio::time::timeout(limit, tasks.run_until(found)).await;
     match &*master_rx.borrow() {
@@ -74,21 +70,15 @@ pub async fn find_master(sentinels: &Sentinels, connector: &Connector, limit: Du
     }
 }
 
-/// The tag that matches a Sentinel's reply to its request.
-enum SentinelReply {
-    Subscription,
-    Address,
-    State,
-    Replicas,
-    Others,
-}
-
 async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settings: &LinkSettings) {
+    let endpoint = sentinel_set.sentinels().endpoint(address.clone());
+    let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
+    let (key, limit) = (LinkKey { identity, db: 0, resp: Resp::V3 }, settings.connect_timeout.min(REPLY_TIMEOUT));
     let mut pause = settings.retry_base;
     loop {
         let started_at = Instant::now();
-        let why = match connect(sentinel_set.sentinels(), address, settings).await {
-            Ok(link) => poll_until_lost(sentinel_set, address, link).await,
+        let why = match settings.connect_for_discovery(&endpoint, &key, limit).await {
+            Ok(link) => poll_until_lost(sentinel_set, address, WatchLink::new(link)).await,
             Err(why) => why.to_string(),
         };
         sentinel_set.record_failure(address, &why);
@@ -104,30 +94,10 @@ async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settin
     }
 }
 
-async fn connect(
-    sentinels: &Sentinels,
-    address: &Address,
-    settings: &LinkSettings,
-) -> Result<WatchLink<SentinelReply>, ConnectError> {
-    let endpoint = sentinels.endpoint(address.clone());
-    let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
-    let key = LinkKey { identity, db: 0, resp: Resp::V3 };
-    let limit = settings.connect_timeout.min(REPLY_TIMEOUT);
-    let options = ConnectOptions::within(limit);
-    let connected =
-        open_connection(&endpoint, &key, HandshakeMode::Minimal, &settings.connector, options, settings.keepalive)
-            .await?;
-    Ok(WatchLink::new(connected))
-}
-
 /// Polls the Sentinel on `link` until the link is lost, and returns the reason.
-async fn poll_until_lost(
-    sentinel_set: &Rc<SentinelSet>,
-    address: &Address,
-    mut link: WatchLink<SentinelReply>,
-) -> String {
+async fn poll_until_lost(sentinel_set: &SentinelSet, address: &Address, mut link: SentinelLink) -> String {
     let name = sentinel_set.sentinels().name.clone();
-    link.subscribe(&CHANNELS, SentinelReply::Subscription);
+    link.subscribe(&CHANNELS, None);
     loop {
         let polled_at = Instant::now();
         match tokio::time::timeout(REPLY_TIMEOUT, request_report(&mut link, &name)).await {
@@ -150,23 +120,17 @@ async fn poll_until_lost(
     }
 }
 
-async fn request_report(link: &mut WatchLink<SentinelReply>, name: &str) -> Result<SentinelReport, String> {
-    let name_bytes = name.as_bytes();
-    link.send(&[b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", name_bytes], SentinelReply::Address);
-    link.send(&[b"SENTINEL", b"MASTER", name_bytes], SentinelReply::State);
-    link.send(&[b"SENTINEL", b"REPLICAS", name_bytes], SentinelReply::Replicas);
-    link.send(&[b"SENTINEL", b"SENTINELS", name_bytes], SentinelReply::Others);
-    let (mut address, mut state, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
+async fn request_report(link: &mut SentinelLink, name: &str) -> Result<SentinelReport, String> {
+    for (index, query) in QUERIES.iter().enumerate() {
+        link.send(&[b"SENTINEL", query, name.as_bytes()], Some(index));
+    }
+    let mut replies: [Vec<u8>; QUERIES.len()] = Default::default();
     loop {
-        match link.recv().await? {
-            WatchEvent::Reply(SentinelReply::Address, reply) => address = reply.unwrap_or_default(),
-            WatchEvent::Reply(SentinelReply::State, reply) => state = reply.unwrap_or_default(),
-            WatchEvent::Reply(SentinelReply::Replicas, reply) => replicas = reply.unwrap_or_default(),
-            WatchEvent::Reply(SentinelReply::Others, reply) => {
-                return report::parse([&address, &state, &replicas, &reply.unwrap_or_default()], name);
-            }
-            // Events need no handling here, because a poll is already in progress.
-            _ => {}
+        // Events need no handling here, because a poll is already in progress.
+        let WatchEvent::Reply(Some(index), reply) = link.recv().await? else { continue };
+        replies[index] = reply.unwrap_or_default();
+        if index + 1 == QUERIES.len() {
+            return report::parse(replies.each_ref().map(Vec::as_slice), name);
         }
     }
 }

@@ -6,7 +6,6 @@ use crate::wire::parse_number;
 use lockgate_config::url::Address;
 use lockgate_resp::protocol::frame::{Value, decode};
 
-/// One Sentinel's replies to one poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SentinelReport {
     /// The master and epoch that the Sentinel reports.
@@ -40,20 +39,16 @@ impl TopologyReport for SentinelReport {
 
 /// Parses the replies to `SENTINEL GET-MASTER-ADDR-BY-NAME`, `MASTER`, `REPLICAS` and `SENTINELS`. The error is a message for operators.
 pub fn parse([address, state, replicas, others]: [&[u8]; 4], name: &str) -> Result<SentinelReport, String> {
-    let unknown = || format!("it knows no master named '{name}'");
     let master = match decode_non_error(address)? {
-        Value::Null => return Err(unknown()),
+        Value::Null => return Err(format!("it knows no master named '{name}'")),
         value => match value.as_array() {
             Some([host, port]) => parse_address(host, port).ok_or("invalid master address")?,
             _ => return Err("invalid master address".to_owned()),
         },
     };
     let state = decode_non_error(state)?;
-    let epoch = state
-        .get("config-epoch")
-        .and_then(Value::as_bytes)
-        .and_then(parse_number)
-        .ok_or("its reply has no config-epoch")?;
+    let epoch = state.get("config-epoch").and_then(Value::as_bytes).and_then(parse_number);
+    let epoch = epoch.ok_or("its reply has no config-epoch")?;
     Ok(SentinelReport {
         vote: MasterVote { master, epoch },
         peers: addresses(others).unwrap_or_default(),

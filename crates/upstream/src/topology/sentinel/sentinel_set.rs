@@ -111,7 +111,6 @@ impl SentinelSet {
         self.suspected_at.get().is_some_and(|since| since.elapsed() < FAST_POLL_DURATION)
     }
 
-    /// Resolves when the master becomes suspect.
     pub(super) async fn wait_until_suspect(&self) {
         self.master_suspect.notified().await;
     }
@@ -193,11 +192,10 @@ impl SentinelSet {
         let all: Vec<MasterVote> = reports().map(|report| report.vote.clone()).collect();
         let is_all_unreachable = all.is_empty() && known_sentinels.iter().all(|known| known.last_report.is_some());
         if accepted_report.is_some() && self.is_all_unreachable.replace(is_all_unreachable) != is_all_unreachable {
+            let name = &self.sentinels.name;
             match is_all_unreachable {
-                true => {
-                    tracing::error!(name = %self.sentinels.name, "no Sentinel is reachable; a failover would not be detected")
-                }
-                false => tracing::info!(name = %self.sentinels.name, "a Sentinel is reachable again"),
+                true => tracing::error!(%name, "no Sentinel is reachable; a failover would not be detected"),
+                false => tracing::info!(%name, "a Sentinel is reachable again"),
             }
         }
         let members = known_sentinels.iter().filter(|known| !known.is_foreign).count();
@@ -286,7 +284,7 @@ mod tests {
         else {
             panic!("a URL")
         };
-        let (master_tx, master) = watch::channel(crate::sentinel::unknown_master(&sentinels));
+        let (master_tx, master) = watch::channel(crate::topology::sentinel::unknown_master(&sentinels));
         (SentinelSet::new(sentinels, master_tx), master)
     }
 

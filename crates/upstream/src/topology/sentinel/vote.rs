@@ -2,7 +2,6 @@
 
 use lockgate_config::url::Address;
 
-/// The master according to one Sentinel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MasterVote {
     pub master: Address,
@@ -21,11 +20,8 @@ pub fn choose_master(reported: &[MasterVote], sentinel_count: usize, known: Opti
     }
     let newest = reported.iter().filter(|reported| reported.epoch == newest);
     // On a tie, prefer the previously known master.
-    newest
-        .max_by_key(|candidate| {
-            (votes(reported, candidate), known.is_some_and(|known| known.master == candidate.master))
-        })
-        .cloned()
+    let is_known = |vote: &MasterVote| known.is_some_and(|known| known.master == vote.master);
+    newest.max_by_key(|candidate| (votes(reported, candidate), is_known(candidate))).cloned()
 }
 
 fn votes(reported: &[MasterVote], candidate: &MasterVote) -> usize {

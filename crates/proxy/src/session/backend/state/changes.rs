@@ -5,9 +5,9 @@
 
 use super::effects::{CommandEffect, SessionChange};
 use crate::session::auth::{HelloOption, is_wrong_password};
+use crate::wire::bulk_text;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::truncate_name;
-use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_upstream::connect::{Credentials, Identity};
 
 /// The changes that the session has yet to apply or verify.
@@ -21,12 +21,10 @@ pub struct SessionChanges {
 }
 
 impl SessionChanges {
-    /// Takes the changes confirmed since the last call.
     pub fn take_accepted(&mut self) -> Vec<SessionChange> {
         std::mem::take(&mut self.accepted)
     }
 
-    /// Takes the credentials rejected since the last call.
     pub fn take_wrong_credentials(&mut self) -> Vec<Credentials> {
         std::mem::take(&mut self.wrong_credentials)
     }
@@ -49,10 +47,7 @@ impl SessionChanges {
     }
 
     pub fn record_accepted(&mut self, change: SessionChange) {
-        if matches!(
-            change,
-            SessionChange::Identity(_) | SessionChange::Hello { auth: Some(_), .. } | SessionChange::Reset
-        ) {
+        if let SessionChange::Identity(_) | SessionChange::Hello { auth: Some(_), .. } | SessionChange::Reset = change {
             self.unverified.retain(|option| option.credentials().is_none());
             self.is_user_unknown = false;
         }
@@ -77,7 +72,7 @@ impl SessionChanges {
     /// Adopts the user that the upstream names in `reply`. `previous` is the identity before the failed `HELLO`.
     pub fn verify_user(&mut self, reply: &[u8], previous: &Identity) {
         let options = self.unverified.extract_if(.., |option| option.credentials().is_some()).collect::<Vec<_>>();
-        let Ok(Value::Bulk(user)) = frame::decode(reply) else {
+        let Some(user) = bulk_text(reply) else {
             // `NOAUTH` shows that the connection is still unauthenticated.
             return self.is_user_unknown = !reply.starts_with(b"-NOAUTH");
         };
@@ -93,7 +88,7 @@ impl SessionChanges {
     /// Returns the client name in the upstream's `reply` if a failed `HELLO` has set it.
     pub fn verify_name(&mut self, reply: &[u8]) -> Option<Vec<u8>> {
         let options = self.unverified.extract_if(.., |option| option.name().is_some()).collect::<Vec<_>>();
-        let Ok(Value::Bulk(name)) = frame::decode(reply) else { return None };
-        options.iter().filter_map(HelloOption::name).find(|set| *set == truncate_name(name)).map(<[u8]>::to_vec)
+        let name = truncate_name(bulk_text(reply)?);
+        options.iter().filter_map(HelloOption::name).find(|set| *set == name).map(<[u8]>::to_vec)
     }
 }

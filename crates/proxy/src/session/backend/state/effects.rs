@@ -11,9 +11,7 @@ pub type StoredArgs = Box<[Box<[u8]>]>;
 /// The effect of a command once its reply shows that it ran, immediately or in `EXEC`.
 #[derive(Debug)]
 pub enum CommandEffect {
-    /// The command changes no connection state.
     Plain,
-    /// The command changes the connection state.
     StateChange(StateChange),
     /// A subscription command, which gets one acknowledgement per channel instead of a reply.
     Channels(ChannelCommand),
@@ -38,21 +36,16 @@ impl CommandEffect {
     /// Whether the command's `EXEC` element can be missing. Redis 8.2 omits it for a wrong password, so the array is shorter than its
     /// header says.
     pub fn may_omit_reply(&self) -> bool {
-        matches!(
-            self,
-            CommandEffect::Hello { .. } | CommandEffect::StateChange(StateChange::Session(SessionChange::Identity(_)))
-        )
+        matches!(self, Self::Hello { .. } | Self::StateChange(StateChange::Session(SessionChange::Identity(_))))
     }
 
     /// The credentials that the command tries to authenticate with.
     pub fn credentials(&self) -> Option<&Credentials> {
+        use StateChange::Session;
         match self {
-            CommandEffect::StateChange(StateChange::Session(SessionChange::Identity(credentials))) => Some(credentials),
-            CommandEffect::Hello {
-                change: StateChange::Session(SessionChange::Hello { auth: Some(credentials), .. }),
-                ..
-            } => Some(credentials),
-            CommandEffect::Hello { unverified, .. } => unverified.iter().find_map(HelloOption::credentials),
+            Self::StateChange(Session(SessionChange::Identity(auth))) => Some(auth),
+            Self::Hello { change: Session(SessionChange::Hello { auth: Some(auth), .. }), .. } => Some(auth),
+            Self::Hello { unverified, .. } => unverified.iter().find_map(HelloOption::credentials),
             _ => None,
         }
     }
@@ -88,7 +81,6 @@ pub enum StateChange {
     Watch,
     Unwatch,
     Monitor,
-    /// `CLIENT TRACKING ON`.
     Tracking {
         redirect: Option<u64>,
         is_noloop: bool,
@@ -109,9 +101,7 @@ pub enum StateChange {
 /// A change of session settings made by a successful command.
 #[derive(Clone, PartialEq, Eq)]
 pub enum SessionChange {
-    /// The database chosen by `SELECT`.
     Db(Db),
-    /// The credentials accepted by `AUTH`.
     Identity(Credentials),
     Hello {
         resp: Option<Resp>,
@@ -134,7 +124,6 @@ impl std::fmt::Debug for SessionChange {
     }
 }
 
-/// The mode set by `CLIENT REPLY`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ReplyMode {
     #[default]

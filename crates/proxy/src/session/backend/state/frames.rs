@@ -9,17 +9,14 @@ use lockgate_resp::protocol::reply::{FrameHead, TextPrefix};
 /// The start of a marker's error reply. No command that a marker follows can return this error.
 const MARKER_ERROR: &[u8] = b"ERR syntax error";
 
-/// The destination of a frame from the upstream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameRoute {
-    /// Sent to the client.
     Forward,
     Drop,
     /// Buffered for Lockgate to read.
     Capture,
 }
 
-/// The type of a frame from the upstream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameClass {
     Reply,
@@ -27,33 +24,18 @@ pub enum FrameClass {
     Ack,
     /// A RESP3 push, or a pub/sub message in RESP2.
     Push,
-    /// A line of `MONITOR` output.
     MonitorLine,
 }
 
 /// The action to take once a frame is complete.
-#[derive(PartialEq, Debug)]
+#[derive(Debug)]
 pub enum FrameAction {
     Nothing,
-    /// Send these bytes to the client.
     Send(Box<[u8]>),
-    /// Rewrite the captured frame and send it to the client.
-    Rewrite(ReplyRewrite),
-    /// The captured frame is the reply to a stand-in. Lockgate must run the due command and reply before it reads on.
-    RunDueCommand,
-}
-
-/// How a captured reply is rewritten for the client.
-#[derive(Debug)]
-pub enum ReplyRewrite {
-    Hello,
+    /// Send the captured `HELLO` reply with Lockgate's client ID.
+    RewriteHello,
+    /// Send the captured reply, merged with Lockgate's data.
     Merge(CommandMerge),
-}
-
-impl PartialEq for ReplyRewrite {
-    fn eq(&self, other: &Self) -> bool {
-        std::mem::discriminant(self) == std::mem::discriminant(other)
-    }
 }
 
 pub fn is_redirect_broken(first_word: &[u8]) -> bool {

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use self::changes::SessionChanges;
 pub use self::effects::{ChannelCommand, CommandEffect, ReplyMode, SessionChange, StateChange, StoredArgs};
-pub use self::frames::{FrameAction, FrameRoute, ReplyRewrite};
+pub use self::frames::{FrameAction, FrameRoute};
 use self::modes::cleanup_for;
 pub use self::modes::{LinkCleanup, Modes};
 pub use self::pending::ExpectedReply;
@@ -31,7 +31,6 @@ pub struct ConnectionState {
     modes: Modes,
     changes: SessionChanges,
     is_multi: bool,
-    /// The commands of the open transaction.
     queue: TransactionQueue,
     exec: Option<ExecProgress>,
     due_command: Option<StoredArgs>,
@@ -74,9 +73,8 @@ impl ConnectionState {
         self.is_multi
     }
 
-    /// Whether no upstream reply or local command is outstanding.
     pub fn has_no_pending(&self) -> bool {
-        self.pending.is_empty() && self.due_command.is_none()
+        self.pending.front().is_none() && self.due_command.is_none()
     }
 
     /// Whether the connection is in its default state, so that the session no longer needs a dedicated link.
@@ -99,14 +97,13 @@ impl ConnectionState {
         self.modes.replies_enabled() || self.exec.as_ref().is_some_and(|exec| exec.was_header_sent)
     }
 
-    /// Whether a blocking command is waiting for its reply.
     pub fn is_blocking(&self) -> bool {
         self.pending.has_blocking() && !self.is_multi
     }
 
     /// Whether all pending replies are plain, so that the state cannot change before the next command runs.
     pub fn is_state_known(&self) -> bool {
-        self.pending.is_all_plain()
+        self.pending.non_plain_count() == 0
     }
 
     /// Whether the link is outside an `EXEC` reply and a raw stream.
@@ -141,7 +138,7 @@ impl ConnectionState {
         status.tracking_redirect.store(if self.modes.is_tracking() { redirect } else { -1 }, Ordering::Relaxed);
         status.is_monitor.store(self.modes.is_monitor(), Ordering::Relaxed);
         status.is_unverified.store(self.changes.has_unverified(), Ordering::Relaxed);
-        for (counter, count) in status.subscriptions.iter().zip(self.modes.subscriptions()) {
+        for (counter, count) in status.subscriptions.iter().zip(self.modes.subscription_counts) {
             counter.store(saturate(count), Ordering::Relaxed);
         }
     }
@@ -154,7 +151,6 @@ impl ConnectionState {
         }
     }
 
-    /// Records that a command was sent.
     pub fn expect(&mut self, expected: ExpectedReply) {
         match &expected {
             ExpectedReply::Entry(effect) => self.modes.require_cleanup(cleanup_for(effect)),

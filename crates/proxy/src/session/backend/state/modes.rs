@@ -20,10 +20,10 @@ pub enum LinkCleanup {
 #[derive(Default)]
 pub struct Modes {
     resp: Resp,
-    reply_mode: ReplyMode,
+    pub(super) reply_mode: ReplyMode,
     /// Nothing more is sent to the client, not even pub/sub messages.
-    is_muted: bool,
-    is_opaque: bool,
+    pub(super) is_muted: bool,
+    pub(super) is_opaque: bool,
     is_watching: bool,
     is_monitor: bool,
     is_tracking: bool,
@@ -32,7 +32,8 @@ pub struct Modes {
     /// The link has state that ties it to this client until the client disconnects.
     is_pinned: bool,
     has_sticky_state: bool,
-    subscription_counts: [u64; 3],
+    /// The numbers of subscribed channels, patterns and shard channels.
+    pub(super) subscription_counts: [u64; 3],
     cleanup: LinkCleanup,
 }
 
@@ -48,10 +49,6 @@ impl Modes {
 
     pub fn cleanup(&self) -> LinkCleanup {
         if self.is_watching { self.cleanup.max(LinkCleanup::Reset) } else { self.cleanup }
-    }
-
-    pub fn is_muted(&self) -> bool {
-        self.is_muted
     }
 
     pub fn is_watching(&self) -> bool {
@@ -86,7 +83,6 @@ impl Modes {
         self.has_sticky_state
     }
 
-    /// Whether the connection has any channel, pattern or shard channel subscription.
     pub fn is_subscribed(&self) -> bool {
         self.subscription_counts != [0; 3]
     }
@@ -96,28 +92,17 @@ impl Modes {
         self.resp == Resp::V2 && self.is_subscribed()
     }
 
-    /// The numbers of subscribed channels, patterns and shard channels.
-    pub fn subscriptions(&self) -> [u64; 3] {
-        self.subscription_counts
-    }
-
-    /// Whether the `CLIENT REPLY` mode is `ON`.
     pub fn replies_enabled(&self) -> bool {
         self.reply_mode == ReplyMode::On
     }
 
-    /// Whether `CLIENT REPLY SKIP` applies to the next command.
     pub fn skips_next_reply(&self) -> bool {
         self.reply_mode == ReplyMode::Skip
     }
 
-    pub fn replies_off(&self) -> bool {
-        self.reply_mode == ReplyMode::Off
-    }
-
     /// Applies a `CLIENT REPLY`. `SKIP` has no effect while replies are off.
     pub fn set_reply_mode(&mut self, mode: ReplyMode) {
-        if !(self.replies_off() && mode == ReplyMode::Skip) {
+        if (self.reply_mode, mode) != (ReplyMode::Off, ReplyMode::Skip) {
             self.reply_mode = mode;
         }
     }
@@ -128,7 +113,6 @@ impl Modes {
         }
     }
 
-    /// Suppresses all further output to the client, including pub/sub messages.
     pub fn mute(&mut self) {
         self.is_muted = true;
         self.reply_mode = ReplyMode::Off;
@@ -136,10 +120,6 @@ impl Modes {
 
     pub fn set_protocol(&mut self, resp: Resp) {
         self.resp = resp;
-    }
-
-    pub fn enter_raw_mode(&mut self) {
-        self.is_opaque = true;
     }
 
     pub fn require_cleanup(&mut self, cleanup: LinkCleanup) {

@@ -4,11 +4,9 @@ use std::collections::VecDeque;
 
 use super::effects::{ChannelCommand, CommandEffect};
 
-/// An entry in the queue of pending replies.
 #[derive(Debug)]
 pub enum ExpectedReply {
     Plain(u64),
-    /// The reply to a blocking command.
     Blocking,
     Multi,
     Exec,
@@ -43,12 +41,13 @@ pub struct PendingReplies {
 }
 
 impl PendingReplies {
-    pub fn is_empty(&self) -> bool {
-        self.queue.is_empty()
+    /// The entries, front first.
+    pub fn entries(&self) -> &VecDeque<ExpectedReply> {
+        &self.queue
     }
 
-    pub fn is_all_plain(&self) -> bool {
-        self.non_plain_count == 0
+    pub fn non_plain_count(&self) -> usize {
+        self.non_plain_count
     }
 
     pub fn has_blocking(&self) -> bool {
@@ -75,7 +74,6 @@ impl PendingReplies {
         self.queue.push_back(expected);
     }
 
-    /// Removes one reply from the front.
     pub fn pop(&mut self) -> Option<ExpectedReply> {
         if let Some(ExpectedReply::Plain(_)) = self.front() {
             self.pop_plain(1);

@@ -3,8 +3,8 @@
 use super::ConnectionState;
 use super::effects::{CommandEffect, ReplyMode, SessionChange, StateChange};
 use super::frames::{
-    FrameAction, FrameClass, FrameRoute, ReplyRewrite, is_marker, is_message, is_monitor_line, is_queued,
-    is_redirect_broken, keeps_transaction_valid, redirect_broken, subscription_ack_kind,
+    FrameAction, FrameClass, FrameRoute, is_marker, is_message, is_monitor_line, is_queued, is_redirect_broken,
+    keeps_transaction_valid, redirect_broken, subscription_ack_kind,
 };
 use super::pending::{ExpectedReply, PendingReplies};
 use super::transaction::{ExecProgress, TransactionQueue};
@@ -21,7 +21,7 @@ impl ConnectionState {
     pub fn route(&self, kind: u8, first_word: &[u8]) -> FrameRoute {
         let replies_enabled = self.modes.replies_enabled();
         match self.classify(kind, first_word) {
-            FrameClass::Push | FrameClass::Ack if self.modes.is_muted() => FrameRoute::Drop,
+            FrameClass::Push | FrameClass::Ack if self.modes.is_muted => FrameRoute::Drop,
             FrameClass::Push if is_redirect_broken(first_word) && self.modes.redirect().is_some() => FrameRoute::Drop,
             FrameClass::Push | FrameClass::Ack => FrameRoute::Forward,
             FrameClass::MonitorLine if replies_enabled && !self.hide_next_monitor_line => FrameRoute::Forward,
@@ -36,10 +36,8 @@ impl ConnectionState {
 
     /// Whether the type byte `kind` alone determines the route of the next frame.
     pub fn can_route_by_kind(&self, kind: u8) -> bool {
-        if is_error(&[kind]) && self.exec.as_ref().is_some_and(|exec| exec.queue.is_front_followed_by_marker()) {
-            return false;
-        }
-        if (kind == b'+' && self.hide_next_monitor_line) || (is_error(&[kind]) && self.may_be_unanswered()) {
+        let may_be_marker = is_error(&[kind]) && (self.may_be_omitted() || self.may_be_unanswered());
+        if may_be_marker || (kind == b'+' && self.hide_next_monitor_line) {
             return false;
         }
         let depends = match kind {
@@ -54,6 +52,7 @@ impl ConnectionState {
     }
 
     fn route_reply(&self, kind: u8, first_word: &[u8]) -> FrameRoute {
+        use ExpectedReply::{Capture, Discarded, Entry, ErrorOrNothing, Ignore, Replace};
         let is_error = is_error(&[kind]);
         if let Some(exec) = &self.exec {
             return match exec.queue.front() {
@@ -64,23 +63,14 @@ impl ConnectionState {
                 // Lockgate generates the reply to `CLIENT REPLY`, if there is one.
                 CommandEffect::StateChange(StateChange::ReplyMode(_)) => FrameRoute::Drop,
                 CommandEffect::Hello { .. } | CommandEffect::Merge(_) => FrameRoute::Capture,
-                CommandEffect::Plain | CommandEffect::StateChange(_) | CommandEffect::Channels(_) => {
-                    FrameRoute::Forward
-                }
+                _ => FrameRoute::Forward,
             };
         }
         match self.pending.front() {
-            Some(ExpectedReply::ErrorOrNothing) if is_marker(kind, first_word) => FrameRoute::Drop,
-            Some(ExpectedReply::Capture) => FrameRoute::Capture,
-            Some(
-                ExpectedReply::Replace(_)
-                | ExpectedReply::Discarded(_)
-                | ExpectedReply::Ignore
-                | ExpectedReply::Entry(CommandEffect::Marker),
-            ) => FrameRoute::Drop,
-            Some(ExpectedReply::Entry(CommandEffect::Hello { .. })) if !self.is_multi && !is_error => {
-                FrameRoute::Capture
-            }
+            Some(ErrorOrNothing) if is_marker(kind, first_word) => FrameRoute::Drop,
+            Some(Capture) => FrameRoute::Capture,
+            Some(Replace(_) | Discarded(_) | Ignore | Entry(CommandEffect::Marker)) => FrameRoute::Drop,
+            Some(Entry(CommandEffect::Hello { .. })) if !self.is_multi && !is_error => FrameRoute::Capture,
             _ => FrameRoute::Forward,
         }
     }
@@ -92,40 +82,45 @@ impl ConnectionState {
 
     /// Whether the next reply is a successful `RESET` that `CLIENT REPLY SKIP` does not suppress.
     fn is_reset(&self, kind: u8) -> bool {
-        self.exec.is_none()
-            && !self.modes.skips_next_reply()
-            && !is_error(&[kind])
-            && matches!(self.pending.front(), Some(ExpectedReply::Entry(CommandEffect::StateChange(change))) if *change == StateChange::Session(SessionChange::Reset))
+        let is_next =
+            matches!(self.next_effect(), Some(CommandEffect::StateChange(StateChange::Session(SessionChange::Reset))));
+        is_next && self.exec.is_none() && !self.modes.skips_next_reply() && !is_error(&[kind])
     }
 
     fn classify(&self, kind: u8, first_word: &[u8]) -> FrameClass {
         match kind {
-            b'>' if self.awaits_acks() && subscription_ack_kind(first_word).is_some() => FrameClass::Ack,
+            b'>' | b'*' if self.awaits_acks() && subscription_ack_kind(first_word).is_some() => FrameClass::Ack,
             b'>' => FrameClass::Push,
-            b'*' if self.awaits_acks() && subscription_ack_kind(first_word).is_some() => FrameClass::Ack,
-            b'*' if self.modes.resp() == Resp::V2 && self.modes.is_subscribed() && is_message(first_word) => {
-                FrameClass::Push
-            }
+            b'*' if self.modes.is_pubsub_only() && is_message(first_word) => FrameClass::Push,
             b'+' if self.modes.is_monitor() && is_monitor_line(first_word) => FrameClass::MonitorLine,
             _ => FrameClass::Reply,
         }
     }
 
-    fn awaits_acks(&self) -> bool {
+    /// The effect of the command that the next reply or `EXEC` element belongs to, unless it is untracked.
+    fn next_effect(&self) -> Option<&CommandEffect> {
         match (&self.exec, self.pending.front()) {
-            (Some(exec), _) => matches!(exec.queue.front(), CommandEffect::Channels(_)),
-            (None, Some(ExpectedReply::Entry(CommandEffect::Channels(_)))) => true,
-            _ => false,
+            (Some(exec), _) => Some(exec.queue.front()),
+            (None, Some(ExpectedReply::Entry(effect))) => Some(effect),
+            _ => None,
         }
+    }
+
+    fn awaits_acks(&self) -> bool {
+        matches!(self.next_effect(), Some(CommandEffect::Channels(_)))
+    }
+
+    /// Whether the next `EXEC` element can be missing, in which case the next frame is the marker's error.
+    fn may_be_omitted(&self) -> bool {
+        self.exec.as_ref().is_some_and(|exec| exec.queue.is_front_followed_by_marker())
     }
 
     /// The number of upcoming frames that can only be plain replies, and can be forwarded without inspection.
     pub fn plain_replies_ahead(&self) -> u32 {
         let may_interleave = self.modes.resp() == Resp::V3 || self.modes.is_subscribed() || self.modes.is_monitor();
         match self.pending.front() {
-            Some(ExpectedReply::Plain(n)) if !may_interleave && self.modes.replies_enabled() => {
-                u32::try_from(*n).unwrap_or(u32::MAX)
-            }
+            _ if may_interleave || !self.modes.replies_enabled() => 0,
+            Some(ExpectedReply::Plain(n)) => u32::try_from(*n).unwrap_or(u32::MAX),
             _ => 0,
         }
     }
@@ -143,7 +138,7 @@ impl ConnectionState {
         if self.is_multi || is_error(&[first]) || !matches!(self.pending.front(), Some(ExpectedReply::Raw)) {
             return false;
         }
-        self.modes.enter_raw_mode();
+        self.modes.is_opaque = true;
         self.pending = PendingReplies::default();
         true
     }
@@ -157,32 +152,16 @@ impl ConnectionState {
     /// Handles the header of a parsed `EXEC` reply. `elements` is `None` if the transaction did not run.
     pub fn on_exec_header(&mut self, elements: Option<u64>) {
         let queue = std::mem::take(&mut self.queue);
-        self.is_multi = false;
-        self.modes.apply(&StateChange::Unwatch);
-        match elements {
-            Some(left) if left > 0 => {
-                self.exec = Some(ExecProgress {
-                    remaining: left,
-                    queue,
-                    skips_next: false,
-                    was_header_sent: self.modes.replies_enabled(),
-                });
-            }
-            _ => {
-                self.pop_pending();
-            }
-        }
+        self.end_transaction();
+        let Some(remaining @ 1..) = elements else { return drop(self.pop_pending()) };
+        let was_header_sent = self.modes.replies_enabled();
+        self.exec = Some(ExecProgress { remaining, queue, skips_next: false, was_header_sent });
     }
 
-    /// Updates the state for a complete frame.
     pub fn on_frame(&mut self, head: &FrameHead) -> FrameAction {
-        let is_marker_expected = match &self.exec {
-            Some(exec) => exec.queue.is_front_followed_by_marker() || exec.queue.is_front_marker(),
-            None => matches!(
-                self.pending.front(),
-                Some(ExpectedReply::ErrorOrNothing | ExpectedReply::Entry(CommandEffect::Marker))
-            ),
-        };
+        let is_marker_expected = self.may_be_omitted()
+            || self.may_be_unanswered()
+            || matches!(self.next_effect(), Some(CommandEffect::Marker));
         self.hide_next_monitor_line =
             self.modes.is_monitor() && is_marker_expected && is_marker(head.kind, &head.prefix);
         match self.classify(head.kind, &head.prefix) {
@@ -195,7 +174,7 @@ impl ConnectionState {
             }
             FrameClass::Push => {
                 self.update_subscription_count(head);
-                match self.modes.redirect().filter(|_| is_redirect_broken(&head.prefix) && !self.modes.is_muted()) {
+                match self.modes.redirect().filter(|_| is_redirect_broken(&head.prefix) && !self.modes.is_muted) {
                     Some(id) => FrameAction::Send(redirect_broken(id).into()),
                     None => FrameAction::Nothing,
                 }
@@ -219,37 +198,30 @@ impl ConnectionState {
         channels.acks_received += 1;
         let has_ended = match channels.name_count {
             // Without names, Redis sends one acknowledgement per subscription, but at least one.
-            0 => self.modes.subscriptions()[channels.kind as usize] == 0,
+            0 => self.modes.subscription_counts[channels.kind as usize] == 0,
             names => channels.acks_received == names,
         };
-        if !has_ended {
-            return;
-        }
-        match &mut self.exec {
-            Some(exec) => {
-                exec.queue.pop();
-                self.finish_exec_element();
-            }
-            None => {
-                self.pop_pending();
-            }
+        if has_ended && self.exec.is_some() {
+            self.skip_exec_element();
+        } else if has_ended {
+            self.pop_pending();
         }
     }
 
     fn on_exec_element(&mut self, head: &FrameHead) -> FrameAction {
         let Some(exec) = &mut self.exec else { return FrameAction::Nothing };
         if let CommandEffect::Local(argv) = exec.queue.front() {
+            // The captured frame is the reply to a stand-in. Reading stops until the real command has run.
             self.due_command = Some(argv.clone());
-            return FrameAction::RunDueCommand;
+            return FrameAction::Nothing;
         }
         let is_element_missing = is_marker(head.kind, &head.prefix) && exec.queue.is_front_followed_by_marker();
         let entry = exec.queue.pop();
         if is_element_missing {
             // The upstream omitted the element for a wrong password, so this element is the marker's.
-            exec.queue.pop();
             self.changes.record_auth_failure(entry, b"WRONGPASS");
             self.finish_exec_element();
-            self.finish_exec_element();
+            self.skip_exec_element();
             return FrameAction::Nothing;
         }
         let after = match is_error(&[head.kind]) {
@@ -262,9 +234,14 @@ impl ConnectionState {
 
     /// Advances past [`ConnectionState::due_command`] once its reply has been sent.
     pub fn complete_due_command(&mut self) {
-        if self.due_command.take().is_some()
-            && let Some(exec) = &mut self.exec
-        {
+        if self.due_command.take().is_some() {
+            self.skip_exec_element();
+        }
+    }
+
+    /// Advances past an `EXEC` element without applying its effect.
+    fn skip_exec_element(&mut self) {
+        if let Some(exec) = &mut self.exec {
             exec.queue.pop();
             self.finish_exec_element();
         }
@@ -350,15 +327,14 @@ impl ConnectionState {
         self.queue = TransactionQueue::default();
     }
 
-    /// Applies the effect of a command that succeeded.
     fn on_accepted(&mut self, entry: CommandEffect) -> FrameAction {
         let (change, action) = match entry {
-            CommandEffect::Merge(merge) => return FrameAction::Rewrite(ReplyRewrite::Merge(merge)),
+            CommandEffect::Merge(merge) => return FrameAction::Merge(merge),
             CommandEffect::Hello { change, .. } if injected_bug("skip-hello-reply-rewrite") => {
                 (change, FrameAction::Nothing)
             }
-            CommandEffect::Hello { change, .. } => (change, FrameAction::Rewrite(ReplyRewrite::Hello)),
-            CommandEffect::StateChange(change @ StateChange::ReplyMode(ReplyMode::On)) if !self.modes.is_muted() => {
+            CommandEffect::Hello { change, .. } => (change, FrameAction::RewriteHello),
+            CommandEffect::StateChange(change @ StateChange::ReplyMode(ReplyMode::On)) if !self.modes.is_muted => {
                 (change, FrameAction::Send(OK.into()))
             }
             CommandEffect::StateChange(change) => (change, FrameAction::Nothing),
@@ -366,7 +342,9 @@ impl ConnectionState {
         };
         self.modes.apply(&change);
         match (change, &mut self.exec) {
-            (StateChange::ReplyMode(ReplyMode::Skip), Some(exec)) => exec.skips_next |= !self.modes.replies_off(),
+            (StateChange::ReplyMode(ReplyMode::Skip), Some(exec)) => {
+                exec.skips_next |= self.modes.reply_mode != ReplyMode::Off
+            }
             (StateChange::Session(change), _) => {
                 if change == SessionChange::Reset {
                     self.end_transaction();
@@ -380,11 +358,9 @@ impl ConnectionState {
 
     /// Removes the front pending entry, whose reply is complete.
     fn pop_pending(&mut self) -> Option<ExpectedReply> {
+        use ExpectedReply::{Capture, Entry, Ignore};
         let expected = self.pending.pop()?;
-        if !matches!(
-            expected,
-            ExpectedReply::Capture | ExpectedReply::Ignore | ExpectedReply::Entry(CommandEffect::Marker)
-        ) {
+        if !matches!(expected, Capture | Ignore | Entry(CommandEffect::Marker)) {
             self.modes.clear_reply_skip();
         }
         Some(expected)

@@ -8,6 +8,12 @@ use lockgate_resp::protocol::reply::FrameHead;
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_upstream::connect::Credentials;
 
+impl PartialEq for FrameAction {
+    fn eq(&self, other: &Self) -> bool {
+        format!("{self:?}") == format!("{other:?}")
+    }
+}
+
 fn head(frame: &str) -> FrameHead {
     ReplyScanner::new().next(frame.as_bytes()).expect("valid RESP").1.expect("a complete frame")
 }
@@ -151,11 +157,11 @@ fn channel_and_pattern_counts_are_derived_from_their_sum() {
         assert!(!state.is_default());
         ack(&mut state, "subscribe", count);
     }
-    assert_eq!(state.modes.subscriptions(), [2, 0, 0]);
+    assert_eq!(state.modes.subscription_counts, [2, 0, 0]);
     ack(&mut state, "psubscribe", 3);
     ack(&mut state, "psubscribe", 4);
     ack(&mut state, "ssubscribe", 1);
-    assert_eq!(state.modes.subscriptions(), [2, 2, 1]);
+    assert_eq!(state.modes.subscription_counts, [2, 2, 1]);
     assert!(state.has_no_pending() && state.modes.is_pubsub_only());
     // A pub/sub message does not count as a reply.
     state.expect(ExpectedReply::Plain(1));
@@ -168,14 +174,14 @@ fn channel_and_pattern_counts_are_derived_from_their_sum() {
     ack(&mut state, "unsubscribe", 3);
     assert!(!state.has_no_pending());
     ack(&mut state, "unsubscribe", 2);
-    assert_eq!((state.modes.subscriptions(), state.has_no_pending()), ([0, 2, 1], true));
+    assert_eq!((state.modes.subscription_counts, state.has_no_pending()), ([0, 2, 1], true));
     // Without subscriptions there is still one acknowledgement.
     state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 0)).into());
     ack(&mut state, "unsubscribe", 2);
     assert!(state.has_no_pending());
     // The upstream ends a shard subscription by itself when its slot moves.
     unsolicited_ack(&mut state, "sunsubscribe", 0);
-    assert_eq!(state.modes.subscriptions(), [0, 2, 0]);
+    assert_eq!(state.modes.subscription_counts, [0, 2, 0]);
     state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Pattern, 2)).into());
     ack(&mut state, "punsubscribe", 1);
     ack(&mut state, "punsubscribe", 0);

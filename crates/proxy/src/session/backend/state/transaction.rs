@@ -1,8 +1,7 @@
 //! The commands queued in a transaction, and their mapping to the elements of the `EXEC` reply. No I/O.
 
-use std::collections::VecDeque;
-
 use super::effects::{ChannelCommand, CommandEffect};
+use super::pending::{ExpectedReply, PendingReplies};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::KeyAccess;
 
@@ -19,21 +18,15 @@ pub struct QueuedSnapshots {
     pub access: KeyAccess,
 }
 
-/// The commands queued in a transaction, in order. Adjacent plain commands are stored as one count.
+/// The commands queued in a transaction, as the elements that they will have in the `EXEC` reply.
 #[derive(Default)]
 pub struct TransactionQueue {
-    runs: VecDeque<QueuedRun>,
+    elements: PendingReplies,
     len: u32,
-    tracked_count: usize,
     marker_count: u64,
     is_aborted: bool,
     /// Only on a quorum, if the transaction writes lock keys.
     pub snapshots: Option<QueuedSnapshots>,
-}
-
-enum QueuedRun {
-    Plain(u64),
-    Tracked(CommandEffect),
 }
 
 impl TransactionQueue {
@@ -42,14 +35,7 @@ impl TransactionQueue {
             CommandEffect::Marker => self.marker_count += u64::from(!self.is_aborted),
             _ => self.len = self.len.saturating_add(1),
         }
-        match (entry, self.runs.back_mut()) {
-            (CommandEffect::Plain, Some(QueuedRun::Plain(n))) => *n += 1,
-            (CommandEffect::Plain, _) => self.runs.push_back(QueuedRun::Plain(1)),
-            (entry, _) => {
-                self.tracked_count += 1;
-                self.runs.push_back(QueuedRun::Tracked(entry));
-            }
-        }
+        self.elements.push(entry.into());
     }
 
     /// Records a rejected command. `EXEC` will run nothing, and the upstream still replies `QUEUED` but stores no more commands.
@@ -57,16 +43,14 @@ impl TransactionQueue {
         self.is_aborted = true;
     }
 
-    /// Whether a command was rejected since `MULTI`, so that `EXEC` will run nothing.
     pub fn is_aborted(&self) -> bool {
         self.is_aborted
     }
 
     pub fn push_plain(&mut self, n: u64) {
         self.len = self.len.saturating_add(u32::try_from(n).unwrap_or(u32::MAX));
-        match self.runs.back_mut() {
-            Some(QueuedRun::Plain(count)) => *count += n,
-            _ => self.runs.push_back(QueuedRun::Plain(n)),
+        if n > 0 {
+            self.elements.push(ExpectedReply::Plain(n));
         }
     }
 
@@ -76,19 +60,14 @@ impl TransactionQueue {
     }
 
     pub fn is_front_followed_by_marker(&self) -> bool {
-        matches!(self.runs.get(1), Some(QueuedRun::Tracked(CommandEffect::Marker)))
+        matches!(self.elements.entries().get(1), Some(ExpectedReply::Entry(CommandEffect::Marker)))
     }
 
-    /// The arguments of each queued local command, in order.
     pub fn local_commands(&self) -> impl Iterator<Item = &[Box<[u8]>]> {
-        self.runs.iter().filter_map(|run| match run {
-            QueuedRun::Tracked(CommandEffect::Local(argv)) => Some(&**argv),
+        self.elements.entries().iter().filter_map(|element| match element {
+            ExpectedReply::Entry(CommandEffect::Local(argv)) => Some(&**argv),
             _ => None,
         })
-    }
-
-    pub fn is_front_marker(&self) -> bool {
-        matches!(self.runs.front(), Some(QueuedRun::Tracked(CommandEffect::Marker)))
     }
 
     /// The number of queued client commands, excluding markers.
@@ -98,51 +77,34 @@ impl TransactionQueue {
 
     /// The number of entries whose `EXEC` elements need individual handling.
     pub fn tracked_count(&self) -> usize {
-        self.tracked_count
+        self.elements.non_plain_count()
     }
 
     /// Whether no further command can be tracked individually.
     pub fn is_full(&self) -> bool {
-        self.tracked_count >= TRACKED_COMMANDS_MAX
+        self.tracked_count() >= TRACKED_COMMANDS_MAX
     }
 
     /// The entry that the next element of the reply belongs to.
     pub fn front(&self) -> &CommandEffect {
-        match self.runs.front() {
-            Some(QueuedRun::Tracked(entry)) => entry,
-            _ => &CommandEffect::Plain,
-        }
+        if let Some(ExpectedReply::Entry(entry)) = self.elements.front() { entry } else { &CommandEffect::Plain }
     }
 
     pub fn front_channels(&mut self) -> Option<&mut ChannelCommand> {
-        match self.runs.front_mut() {
-            Some(QueuedRun::Tracked(CommandEffect::Channels(channels))) => Some(channels),
-            _ => None,
-        }
+        self.elements.front_channels()
     }
 
     pub fn pop(&mut self) -> CommandEffect {
-        match self.runs.pop_front() {
-            Some(QueuedRun::Plain(n)) => {
-                if n > 1 {
-                    self.runs.push_front(QueuedRun::Plain(n - 1));
-                }
-                CommandEffect::Plain
-            }
-            Some(QueuedRun::Tracked(entry)) => entry,
-            None => CommandEffect::Plain,
-        }
+        if let Some(ExpectedReply::Entry(entry)) = self.elements.pop() { entry } else { CommandEffect::Plain }
     }
 }
 
-/// The progress of reading an `EXEC` reply.
 pub struct ExecProgress {
     /// The number of unread elements, including the current one.
     pub remaining: u64,
     pub queue: TransactionQueue,
     /// The transaction ran `CLIENT REPLY SKIP`, so the command after `EXEC` gets no reply.
     pub skips_next: bool,
-    /// The client has received the array header.
     pub was_header_sent: bool,
 }
 

@@ -10,19 +10,17 @@ use crate::session::auth::Auth;
 use crate::session::backend::DedicatedBackend;
 use crate::session::client::Client;
 use crate::session::commands::reply::LocalReply;
-use crate::wire::{OK, as_slices, build_frame, encoded, error_reply, integer_reply};
-use lockgate_core::domain::Resp;
+use crate::wire::{OK, as_slices, build_frame, bulk_text, encoded, error_reply, integer_reply, replace_integer};
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::commands::client::{ClientSubcommand, parse_integer, truncate_name};
-use lockgate_resp::protocol::frame::{self, Value};
+use lockgate_resp::commands::client::{ClientSubcommand, truncate_name};
+use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::unavailable;
 use lockgate_upstream::call::Caller;
-use lockgate_upstream::caller::LinkCaller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// A longer pause overflows the server's clock when added to the current time, so it ends immediately.
 const PAUSE_MAX_MS: u64 = i64::MAX as u64 - (1 << 44);
 
-/// Executes `CLIENT` subcommands for one client.
 pub struct ClientHandler<'a> {
     client: &'a Client,
     auth: &'a Auth,
@@ -64,7 +62,7 @@ impl<'a> ClientHandler<'a> {
             }
             ClientSubcommand::Info => {
                 if let Some(line) = bulk_text(&reply) {
-                    reply = text_reply(resp, &merge_client_line(info, line));
+                    reply = frame::text_bytes(&merge_client_line(info, line), resp);
                 }
             }
             ClientSubcommand::List(filters) => reply = self.list(filters, &reply).await.unwrap_or_else(error_reply),
@@ -102,11 +100,9 @@ impl<'a> ClientHandler<'a> {
         let mut entries = self.fetch_link_details(clients).await;
         self.adjust_listing_for_exec(&mut entries, &filters, listed);
         let mut lines = Vec::new();
-        entries
-            .iter()
-            .filter(|entry| filters.matches(entry))
-            .for_each(|entry| entry.write_line(fields.as_deref(), &mut lines));
-        Ok(text_reply(self.auth.key().resp, &lines))
+        entries.retain(|entry| filters.matches(entry));
+        entries.iter().for_each(|entry| entry.write_line(fields.as_deref(), &mut lines));
+        Ok(frame::text_bytes(&lines, self.auth.key().resp))
     }
 
     /// Inside `EXEC`, shows this client's link as the upstream listed it when the command ran.
@@ -143,25 +139,14 @@ impl<'a> ClientHandler<'a> {
 
     /// Replaces the upstream's client ID of the `REDIRECT` target in `reply` with Lockgate's.
     fn rewrite_redirect_id(&self, reply: Vec<u8>) -> Vec<u8> {
-        const FIELD: &[u8] = b"redirect\r\n:";
-        let number = match reply.first() {
-            Some(b':') => 1,
-            _ => match memchr::memmem::find(&reply, FIELD) {
-                Some(at) => at + FIELD.len(),
-                None => return reply,
-            },
-        };
-        let Some(len) = memchr::memchr(b'\r', &reply[number..]) else { return reply };
-        let upstream_id =
-            parse_integer(&reply[number..number + len]).and_then(|id| u64::try_from(id).ok()).filter(|id| *id > 0);
-        let Some(upstream_id) = upstream_id else { return reply };
+        let prefix: &[u8] = if reply.starts_with(b":") { b":" } else { b"redirect\r\n:" };
         let requested_id = self.dedicated.and_then(|dedicated| dedicated.modes().redirect());
-        let id = requested_id.or_else(|| self.registry.find_by_link(upstream_id)).unwrap_or(upstream_id);
-        [&reply[..number], id.to_string().as_bytes(), &reply[number + len..]].concat()
+        let own_id = |link_id| requested_id.or_else(|| self.registry.find_by_link(link_id));
+        replace_integer(reply, prefix, |link_id| if link_id == 0 { None } else { own_id(link_id) })
     }
 
-    async fn kill(&self, filters: &[&[u8]]) -> Result<LocalReply, String> {
-        let (filters, own_id) = (kill_filters(self.client, filters)?, self.client.info().id);
+    async fn kill(&self, argv: &[&[u8]]) -> Result<LocalReply, String> {
+        let (filters, own_id) = (kill_filters(self.client, argv)?, self.client.info().id);
         let mut victims = match filters.needs_link_lines() {
             true => self.fetch_link_details(self.registry.all()).await,
             false => self.registry.all().into_iter().map(ListEntry::without_link).collect(),
@@ -174,21 +159,18 @@ impl<'a> ClientHandler<'a> {
             // After the kill request, the victim's link is not reused by another session. It may close only later, so it is also killed on
             // the upstream, which ends any blocking command before the caller gets its reply.
             if let link_id @ 1.. = victim.upstream_id() {
-                kill_calls.push(self.caller().call(encoded(&[
-                    b"CLIENT",
-                    b"KILL",
-                    b"ID",
-                    link_id.to_string().as_bytes(),
-                ])));
+                let request = encoded(&[b"CLIENT", b"KILL", b"ID", link_id.to_string().as_bytes()]);
+                kill_calls.push(self.caller().call(request));
             }
         }
         for kill_call in kill_calls {
             let _ = kill_call.await;
         }
-        let reply = match (filters.is_legacy_form(), victims.is_empty()) {
-            (true, true) => error_reply("ERR No such client"),
-            (true, false) => OK.to_vec(),
-            (false, _) => integer_reply(victims.len() as i64),
+        let reply = match argv {
+            // The legacy form, with only an address, has other replies.
+            [_] if victims.is_empty() => error_reply("ERR No such client"),
+            [_] => OK.to_vec(),
+            _ => integer_reply(victims.len() as i64),
         };
         Ok(LocalReply { reply, closes_connection: victims.iter().any(|victim| victim.client_info().id == own_id) })
     }
@@ -238,16 +220,4 @@ pub fn kill_filters(client: &Client, argv: &[&[u8]]) -> Result<Filters, String> 
 /// Whether the server combines several `ID` filters into one set. Servers that list the `capa` field do.
 fn merges_id_filters(fields: Option<&[Box<[u8]>]>) -> bool {
     fields.is_some_and(|fields| fields.iter().any(|name| **name == *b"capa"))
-}
-
-fn bulk_text(reply: &[u8]) -> Option<&[u8]> {
-    if let Ok(Value::Bulk(text)) = frame::decode(reply) { Some(text) } else { None }
-}
-
-/// Encodes text as Redis does: a bulk string in RESP2, a verbatim string in RESP3.
-fn text_reply(resp: Resp, text: &[u8]) -> Vec<u8> {
-    match resp {
-        Resp::V2 => build_frame(|out| frame::bulk(text, out)),
-        Resp::V3 => [format!("={}\r\ntxt:", text.len() + 4).as_bytes(), text, b"\r\n"].concat(),
-    }
 }

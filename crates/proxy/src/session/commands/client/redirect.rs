@@ -2,13 +2,11 @@
 
 use crate::clients::Registry;
 use crate::session::error::{StepError, StepResult};
-use crate::wire::encoded;
-use lockgate_resp::commands::client::parse_integer;
+use crate::wire::{encoded, parse_unsigned};
 use lockgate_resp::protocol::unavailable;
 
 pub const UNKNOWN_REDIRECT_ERROR: &str = "ERR The client ID you want redirect to does not exist";
 
-/// A command with a `REDIRECT` option.
 pub struct Redirect<'a> {
     args: &'a [&'a [u8]],
     /// The position of the ID in `args`.
@@ -21,7 +19,7 @@ impl<'a> Redirect<'a> {
     /// `None` without the option, or if the upstream will reject its value.
     pub fn find(args: &'a [&'a [u8]]) -> Option<Redirect<'a>> {
         let at = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"redirect"))? + 1;
-        Some(Redirect { args, at, id: u64::try_from(parse_integer(args.get(at)?)?).ok()? })
+        Some(Redirect { args, at, id: parse_unsigned(args.get(at)?)? })
     }
 
     /// The command with an ID that no server ever assigns, so that it fails.

@@ -9,7 +9,7 @@ use lockgate_engine::Rules;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, is_script, is_signal_key};
 use lockgate_resp::commands::{CommandEntry, CommandFlags, CommandTable, DedicatedReason, Handling, resolve};
 use lockgate_resp::protocol::args::args;
-use lockgate_upstream::upstream_info::UpstreamInfo;
+use lockgate_upstream::links::upstream_info::UpstreamInfo;
 
 /// The longest argument of a streamed command that is compared with the rules, in bytes.
 const STREAMED_KEY_MAX_BYTES: usize = 64 << 10;

@@ -19,11 +19,11 @@ use lockgate_resp::commands::lock_writes::KeyAccess;
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_store::quorum::{CommandRoute, MasterCallers, snapshot_request, split_snapshots};
 use lockgate_upstream::call::Caller;
-use lockgate_upstream::caller::LinkCaller;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::connect::LinkKey;
-use lockgate_upstream::dedicated::DedicatedLink;
+use lockgate_upstream::link::dedicated::DedicatedLink;
 use lockgate_upstream::links::Links;
-use lockgate_upstream::pools::Lane;
+use lockgate_upstream::links::pools::Lane;
 
 const UNKNOWN_USER_ERROR: &str = "ERR a command on a lock key must run on every master of the quorum, but a failed HELLO left \
                             this connection's user unknown; send AUTH or reconnect";
@@ -154,7 +154,7 @@ async fn run_between_snapshots(links: &Rc<Links>, key: &LinkKey, request: &[u8],
         )
     })?;
     if reply.is_ok() {
-        links.return_dedicated(link);
+        links.dedicated.put_back(link);
     }
     reply
 }

@@ -11,7 +11,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_resp::protocol::args::args;
 use lockgate_store::quorum::{CommandRoute, MasterCallers, PendingReplication, snapshot_request, split_snapshots};
-use lockgate_upstream::caller::LinkCaller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 /// Maximum number of lock keys that one transaction may write.
 const KEYS_MAX: usize = 1024;

@@ -1,15 +1,25 @@
-//! Subscribes to the node channels, and publishes this node's presence.
+//! Carries the messages between nodes over the watch link: presence and RPC.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::testing::injected_bug;
+use lockgate_upstream::router::Router;
 
-use super::link::{Link, ReplyKind, publish, retry_time};
+use super::link::{Link, ReplyKind, retry_time};
 use crate::clock::Clock;
-use crate::peers::{CHANNEL, Introduction, Membership, channel_of};
+use crate::peers::{Introduction, Membership, Origin, PeerHandler, PeerRpc, RpcMessage};
 use crate::shared::Shared;
 use crate::stats::Reports;
+
+/// The channel for announcements and heartbeats.
+const CHANNEL: &[u8] = b"lockgate:nodes";
+
+/// The channel for introductions and RPC messages to `node`.
+fn channel_of(node: &str) -> Vec<u8> {
+    format!("lockgate:node:{node}").into_bytes()
+}
 
 /// Keeps this node known to its peers.
 pub struct Heartbeats {
@@ -27,18 +37,10 @@ pub struct Heartbeats {
 impl Heartbeats {
     pub fn new(shared: &Shared, reports: Arc<Reports>) -> Self {
         let Shared { clock, membership, .. } = shared.clone();
-        Heartbeats {
-            is_subscribed: false,
-            announce_from: MonotonicTime::default(),
-            last_at: MonotonicTime::default(),
-            has_warned: false,
-            clock,
-            membership,
-            reports,
-        }
+        let (announce_from, last_at) = Default::default();
+        Heartbeats { is_subscribed: false, announce_from, last_at, has_warned: false, clock, membership, reports }
     }
 
-    /// Starts over on a new link.
     pub fn on_connected(&mut self) {
         (self.is_subscribed, self.announce_from, self.last_at) = (false, MonotonicTime::default(), self.clock.now());
     }
@@ -97,11 +99,12 @@ impl Heartbeats {
 
     pub fn introduce(&self, link: &mut Link, recipient: &Introduction) {
         let message = self.membership.introduction_message(recipient, self.reports.load(), self.clock.now());
-        publish(link, &channel_of(&recipient.to), &message);
+        link.send(&[b"PUBLISH", &channel_of(&recipient.to), &message], ReplyKind::Published);
     }
 
     fn publish_presence(&self, link: &mut Link, kind: &str) {
-        publish(link, CHANNEL, &self.membership.presence_message(kind, self.reports.load(), self.clock.now()));
+        let message = self.membership.presence_message(kind, self.reports.load(), self.clock.now());
+        link.send(&[b"PUBLISH", CHANNEL, &message], ReplyKind::Published);
     }
 
     pub fn on_subscription_reply(&mut self, refusal: Option<&[u8]>, now: MonotonicTime) {
@@ -127,6 +130,41 @@ impl Heartbeats {
                 "node messages are unavailable (PUBLISH and SUBSCRIBE on lockgate:*); this node cannot discover \
                  other nodes"
             );
+        }
+    }
+}
+
+/// The transport of [`PeerRpc`]. It passes each request to the component that knows its method.
+pub struct PeerCalls {
+    handlers: Vec<Arc<dyn PeerHandler>>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+}
+
+impl PeerCalls {
+    pub fn new(shared: &Shared, handlers: Vec<Arc<dyn PeerHandler>>) -> Self {
+        PeerCalls { handlers, membership: shared.membership.clone(), rpc: shared.rpc.clone() }
+    }
+
+    pub fn send_queued(&self, link: &mut Link) {
+        while let Some((to, body)) = self.rpc.take_outgoing() {
+            if let Some(message) = self.membership.rpc_message(&to, &body) {
+                link.send(&[b"PUBLISH", &channel_of(&to), &message], ReplyKind::Published);
+            }
+        }
+    }
+
+    /// Handles a message from the live peer `from`. A request that is malformed or unknown to this version gets no response.
+    pub fn on_rpc_message(&self, from: &str, body: &[u8], router: &Rc<Router>) {
+        match RpcMessage::decode(body) {
+            Some(RpcMessage::Response { id, fields }) => self.rpc.on_response(from, id, fields),
+            Some(RpcMessage::Request { id, request }) => {
+                let origin = Origin { node: from, router };
+                if let Some(fields) = self.handlers.iter().find_map(|handler| handler.answer(&request, &origin)) {
+                    self.rpc.respond(from, id, &fields);
+                }
+            }
+            None => {}
         }
     }
 }

@@ -1,0 +1,67 @@
+//! What a running `SET NX` or pipelined call can ask of its session.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use futures_util::future::LocalBoxFuture;
+use tokio::time::{Instant, sleep_until};
+
+use super::callers::{LockCallers, SetNxPath};
+use super::set_nx_holds::{SetNxHold, check_holds};
+use crate::session::client::ClientOutput;
+use crate::worker::Worker;
+use lockgate_engine::{Requester, StopWaiting};
+use lockgate_upstream::connect::Identity;
+use lockgate_upstream::links::Links;
+
+pub struct SessionRequester<'a> {
+    callers: Rc<LockCallers>,
+    links: Rc<Links>,
+    /// `links.hold` counts from here.
+    started_at: Instant,
+    wait: Option<&'a SetNxWait>,
+}
+
+/// The session's side of a `SET NX` that may wait.
+pub struct SetNxWait {
+    pub output: Rc<ClientOutput>,
+    pub identity: Identity,
+    pub stop: StopWaiting,
+    /// The locks of this connection whose release the wait would block.
+    pub own_holds: Vec<SetNxHold>,
+    /// Those of them that were found to have ended.
+    pub ended_holds: RefCell<Vec<SetNxHold>>,
+}
+
+impl<'a> SessionRequester<'a> {
+    pub fn new(worker: &Worker, callers: &Rc<LockCallers>, wait: Option<&'a SetNxWait>) -> Self {
+        SessionRequester { callers: callers.clone(), links: worker.links(), started_at: Instant::now(), wait }
+    }
+}
+
+impl Requester for SessionRequester<'_> {
+    fn is_connected(&self) -> bool {
+        !self.wait.is_some_and(|wait| wait.output.peer_has_closed())
+    }
+
+    fn stop_waiting(&self) -> Option<&StopWaiting> {
+        self.wait.map(|wait| &wait.stop)
+    }
+
+    fn check_own_holds(&self) -> Option<LocalBoxFuture<'_, bool>> {
+        let wait = self.wait.filter(|wait| !wait.own_holds.is_empty())?;
+        Some(Box::pin(check_holds(&self.links, &wait.identity, &wait.own_holds, &wait.ended_holds, true)))
+    }
+
+    fn wait_for_recovery(&self) -> LocalBoxFuture<'_, bool> {
+        Box::pin(
+            self.links
+                .reachability
+                .wait_for_recovery(sleep_until(self.started_at + self.links.settings().hold_timeout)),
+        )
+    }
+
+    fn on_script_rejected(&self) {
+        self.callers.set_nx_path.set(SetNxPath::PlainCommand);
+    }
+}

@@ -1,0 +1,99 @@
+//! The client's own `SET … NX` or `SETNX`, for a user that may not run the lock scripts.
+
+use lockgate_core::domain::SetNxExpiry;
+use lockgate_core::testing::injected_bug;
+use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxForm};
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_upstream::call::{CallError, Caller};
+
+/// KEYS: the key. Returns: 1, or 0 where the user may not run SETNX on it.
+const MAY_SETNX: &[u8] =
+    b"if redis.acl_check_cmd and not redis.acl_check_cmd('SETNX', KEYS[1], '') then return 0 end return 1";
+
+/// Why a plain command has no result.
+#[derive(Debug)]
+pub enum PlainError {
+    /// The upstream is a quorum, where the command would lock only one master.
+    NeedsScripts,
+    Call(CallError),
+    /// The upstream's error line.
+    Refused(String),
+    InvalidReply,
+}
+
+/// Whether the user of `client` may run `SETNX` on `key`, which is a separate permission from `SET`. Returns `true` if this cannot be
+/// checked: on a quorum, on Redis 6.2, and for a user that may not run scripts.
+pub async fn may_setnx<C: Caller>(client: &C, key: &[u8]) -> bool {
+    client.masters().is_some()
+        || !client.call(encoded(&[b"EVAL", MAY_SETNX, b"1", key])).await.is_ok_and(|reply| reply == b":0\r\n")
+}
+
+/// Sends the command with the client's identity. Returns whether it set the key.
+pub async fn set_nx<C: Caller>(client: &C, service: &C, args: &SetNxArgs<'_>) -> Result<bool, PlainError> {
+    if client.masters().is_some() {
+        return Err(PlainError::NeedsScripts);
+    }
+    let reply = client.call(plain_command(args)).await.map_err(PlainError::Call)?;
+    match decode(&reply) {
+        Ok(Value::Simple(_) | Value::Integer(1)) => {}
+        Ok(Value::Null | Value::Integer(0)) => return Ok(false),
+        Ok(Value::Error(line)) => return Err(PlainError::Refused(String::from_utf8_lossy(line).into_owned())),
+        _ => return Err(PlainError::InvalidReply),
+    }
+    if let (SetNxForm::SetNx, SetNxExpiry::AfterMs(ms)) = (args.form, args.lease)
+        && !injected_bug("skip-forwarded-setnx-lease")
+    {
+        add_lease(client, service, args.key, ms).await;
+    }
+    Ok(true)
+}
+
+/// Sets a rule's lease after `SETNX`, which has no expiry option. `NX` protects a key that another client has locked meanwhile. Uses
+/// Lockgate's identity if the client may not run `PEXPIRE`.
+async fn add_lease<C: Caller>(client: &C, service: &C, key: &[u8], ms: u64) {
+    let ms = ms.to_string();
+    let argv: [&[u8]; 4] = [b"PEXPIRE", key, ms.as_bytes(), b"NX"];
+    // Redis 6.2 has no `PEXPIRE … NX`.
+    for (caller, count) in [(client, 4), (service, 4), (service, 3)] {
+        if caller.call(encoded(&argv[..count])).await.is_ok_and(|reply| reply.starts_with(b":")) {
+            return;
+        }
+    }
+    tracing::warn!(key = %key.escape_ascii(), ms, "could not set a lease on a forwarded SETNX: PEXPIRE was refused; the lock stays until it is released");
+}
+
+/// Encodes the command in the client's form, because a user that may run `SETNX` may lack permission for `SET`.
+fn plain_command(&SetNxArgs { key, value, lease, form }: &SetNxArgs<'_>) -> Vec<u8> {
+    match lease {
+        _ if form == SetNxForm::SetNx => encoded(&[b"SETNX", key, value]),
+        SetNxExpiry::Never => encoded(&[b"SET", key, value, b"NX"]),
+        SetNxExpiry::AfterMs(ms) => encoded(&[b"SET", key, value, b"NX", b"PX", ms.to_string().as_bytes()]),
+        SetNxExpiry::AtUnixMs(at) => encoded(&[b"SET", key, value, b"NX", b"PXAT", at.to_string().as_bytes()]),
+    }
+}
+
+fn encoded(argv: &[&[u8]]) -> Vec<u8> {
+    let mut out = Vec::new();
+    encode_command(argv, &mut out);
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lockgate_resp::protocol::args::args;
+
+    fn command_args(form: SetNxForm, lease: SetNxExpiry) -> String {
+        let command = plain_command(&SetNxArgs { key: b"k", value: b"v", lease, form });
+        args(&command).map(String::from_utf8_lossy).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn the_plain_command_matches_the_clients_command() {
+        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::Never), "SET k v NX");
+        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::AfterMs(30)), "SET k v NX PX 30");
+        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::AtUnixMs(9000)), "SET k v NX PXAT 9000");
+        assert_eq!(command_args(SetNxForm::SetNx, SetNxExpiry::Never), "SETNX k v");
+    }
+}
