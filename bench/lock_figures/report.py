@@ -97,7 +97,7 @@ def markdown(results: dict) -> str:
             parts.append(f"In {loud} of {len(samples)} rounds other processes were at work as well.")
     if hand_over := results.get("hand_over"):
         labels = {"same node": "Lockgate, same node", "across nodes": "Lockgate, across two nodes", "direct": "LPUSH to BLPOP on Redis, no lock", "polling": "redis-py's Lock on Redis, polling"}
-        parts.append(table("From a release to the next one's answer, ms", ("", "p50", "p99", "longest", "upstream commands"), [
+        parts.append(table("From a release to the waiter's reply, ms", ("", "p50", "p99", "longest", "upstream commands"), [
             (labels[way], f"{row['p50_ms']:.2f}", f"{row['p99_ms']:.2f}", f"{row['longest_ms']:.2f}",
              ", ".join(f"{calls:.0f} {name}" for name, calls in sorted(row.get("commands", {}).items())))
             for way, row in hand_over.items()
@@ -112,11 +112,11 @@ def markdown(results: dict) -> str:
         parts.append(table(f"Beside and among {crowd['waiters']:,} waiters for one key, µs", ("", "p50", "p99", "CPU of the proxy", "CPU of Redis"), [
             ("take and release another key without waiters", f"{crowd['without_us']['p50']:.0f}", f"{crowd['without_us']['p99']:.0f}", "", ""),
             ("take and release another key beside them", f"{crowd['beside_us']['p50']:.0f}", f"{crowd['beside_us']['p99']:.0f}", "", ""),
-            *((f"a turn (release, hand-over, stand in line again) among {name}", f"{row['p50_us']:.0f}", f"{row['p99_us']:.0f}",
+            *((f"a turn (release, hand-over, queue again) among {name}", f"{row['p50_us']:.0f}", f"{row['p99_us']:.0f}",
                f"{row['proxy_us']:.0f}", f"{row['redis_us']:.0f}")
               for name, row in (("10", crowd["turns"]["short"]), (f"{crowd['waiters']:,}", crowd["turns"]["long"]))),
         ]))
-        parts.append(f"All {crowd['waiters']:,} stood in line {crowd['joined_s']:.1f} s after the first asked; 7 s later the proxy had grown by {crowd['growth'] / MIB:.0f} MiB.")
+        parts.append(f"All {crowd['waiters']:,} were queued {crowd['joined_s']:.1f} s after the first request; 7 s later the proxy had grown by {crowd['growth'] / MIB:.0f} MiB.")
     return "\n\n".join(parts)
 
 
