@@ -1,56 +1,46 @@
-//! The configuration as TOML, for `lockgate config dump`.
+//! The configuration as TOML, for `lockgate config dump` and `LOCK.CONFIG GET`.
 
-use std::fmt::Write;
-
-use super::keys::{KEYS, Key, RULE_KEYS, SCRIPT_KEYS, USER_LIMIT_KEYS};
-use super::{Config, LoadedConfig, RuleConfig, UserLimitsConfig};
+use super::{Config, KEYS, Key, LoadedConfig, RuleConfig, ScriptConfig, UserLimitsConfig};
 
 /// The effective configuration, with the origin of each value in a comment. Passwords are masked.
 pub fn dump(loaded: &LoadedConfig) -> String {
     let origin_comment = |key: &str| loaded.origins.get(key).map(|origin| format!("  # {origin}")).unwrap_or_default();
-    render_config(&loaded.config, &|_| String::new(), &origin_comment)
+    render_config(&loaded.config, false, &origin_comment)
 }
 
 /// The defaults with their descriptions, as a template for a configuration file.
 pub fn dump_defaults() -> String {
-    render_config(&Config::default(), &|description| format!("# {description}\n"), &|_| String::new())
+    render_config(&Config::default(), true, &|_| String::new())
 }
 
-fn render_config(
-    config: &Config,
-    comment_above: &dyn Fn(&str) -> String,
-    trailing_comment: &dyn Fn(&str) -> String,
-) -> String {
-    let mut out = String::new();
-    let mut table = "";
-    for key in KEYS {
+fn render_config(config: &Config, with_descriptions: bool, trailing_comment: &dyn Fn(&str) -> String) -> String {
+    let render_table = |header: &str, key: &str, pairs: Vec<String>| {
+        let lines: String = pairs.into_iter().map(|pair| pair + "\n").collect();
+        format!("\n{header}{}\n{lines}", trailing_comment(key))
+    };
+    let (mut out, mut table) = (String::new(), "");
+    for key in KEYS.iter() {
         let (key_table, name) = key.name.rsplit_once('.').unwrap_or(("", key.name));
         if key_table != table {
-            let mut write_table = |header: &str, key: &str, pairs: Vec<String>| {
-                let _ = write!(out, "\n{header}{}\n", trailing_comment(key));
-                out.extend(pairs.into_iter().map(|pair| pair + "\n"));
-            };
             // The rules go before the first table, because `lock_keys = []` after a header would belong to that table.
             if table.is_empty() {
                 if config.lock_keys.is_empty() {
-                    write_table("lock_keys = []", "lock_keys", Vec::new());
+                    out += &render_table("lock_keys = []", "lock_keys", Vec::new());
                 }
-                rule_tables(config).for_each(|pairs| write_table("[[lock_keys]]", "lock_keys", pairs));
-                script_tables(config).for_each(|pairs| write_table("[[lock_scripts]]", "lock_scripts", pairs));
+                out.extend(rule_tables(config).map(|pairs| render_table("[[lock_keys]]", "lock_keys", pairs)));
+                out.extend(script_tables(config).map(|pairs| render_table("[[lock_scripts]]", "lock_scripts", pairs)));
             } else if table == "acl" {
-                limit_tables(config)
-                    .for_each(|(name, pairs)| write_table(&format!("[acl.limits.{name}]"), "acl.limits", pairs));
+                for (user, pairs) in limit_tables(config) {
+                    out += &render_table(&format!("[acl.limits.{user}]"), "acl.limits", pairs);
+                }
             }
             table = key_table;
-            let _ = write!(out, "\n[{table}]\n");
+            out += &format!("\n[{table}]\n");
         }
-        let _ = writeln!(
-            out,
-            "{}{name} = {}{}",
-            comment_above(key.description),
-            (key.show)(config),
-            trailing_comment(key.name)
-        );
+        if with_descriptions {
+            out += &format!("# {}\n", key.description);
+        }
+        out += &format!("{name} = {}{}\n", (key.show)(config), trailing_comment(key.name));
     }
     out
 }
@@ -62,16 +52,16 @@ fn assignments<C>(keys: &[Key<C>], table: &C, unset: Option<&C>) -> Vec<String> 
 }
 
 fn rule_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
-    config.lock_keys.iter().map(|rule| assignments(RULE_KEYS, rule, Some(&RuleConfig::matching(""))))
+    config.lock_keys.iter().map(|rule| assignments(RuleConfig::KEYS, rule, Some(&RuleConfig::default())))
 }
 
 fn script_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
-    config.lock_scripts.iter().map(|script| assignments(SCRIPT_KEYS, script, None))
+    config.lock_scripts.iter().map(|script| assignments(ScriptConfig::KEYS, script, None))
 }
 
 /// Each user's quoted name and limits.
 fn limit_tables(config: &Config) -> impl Iterator<Item = (toml::Value, Vec<String>)> {
-    let table = |limits: &UserLimitsConfig| assignments(USER_LIMIT_KEYS, limits, Some(&UserLimitsConfig::default()));
+    let table = |limits| assignments(UserLimitsConfig::KEYS, limits, Some(&UserLimitsConfig::default()));
     config.acl.limits.iter().map(move |(name, limits)| (toml::Value::String(name.clone()), table(limits)))
 }
 
@@ -91,8 +81,5 @@ pub(super) fn inline_values(config: &Config) -> Vec<(&'static str, String)> {
 /// Removes the TOML quotes from a string value. Other values are returned unchanged.
 fn unquote(formatted: String) -> String {
     let table: Option<toml::Table> = format!("v = {formatted}").parse().ok();
-    match table.as_ref().and_then(|table| table.get("v")) {
-        Some(toml::Value::String(text)) => text.clone(),
-        _ => formatted,
-    }
+    table.and_then(|table| table.get("v")?.as_str().map(str::to_owned)).unwrap_or(formatted)
 }

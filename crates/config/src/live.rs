@@ -2,30 +2,28 @@
 
 use parking_lot::Mutex;
 
-use super::keys::{Applies, KEYS, Key};
 use super::load::reader::set_list;
 use super::load::validate::duration_conflicts;
 use super::tree::TreeValue;
-use super::{Config, ConfigChanges, Mode, changes, dump, suggest};
+use super::{Applies, Config, KEYS, Mode, dump, suggest};
+
+/// Keys whose value is an inline TOML array of tables, and is replaced as a whole.
+const LIST_KEYS: [&str; 2] = ["lock_keys", "lock_scripts"];
 
 /// A callback that applies a changed configuration.
 type ChangeListener = Box<dyn Fn(&Config) + Send + Sync>;
 
 /// The configuration of a running Lockgate, shared between threads.
+#[derive(Default)]
 pub struct LiveConfig {
     config: Mutex<Config>,
     change_listeners: Mutex<Vec<ChangeListener>>,
-    /// Listeners that are called only on a reload.
     reload_listeners: Mutex<Vec<ChangeListener>>,
 }
 
 impl LiveConfig {
     pub fn new(config: Config) -> Self {
-        LiveConfig {
-            config: Mutex::new(config),
-            change_listeners: Mutex::default(),
-            reload_listeners: Mutex::default(),
-        }
+        LiveConfig { config: Mutex::new(config), ..LiveConfig::default() }
     }
 
     /// Calls `listener` with the new configuration after every change, in order. It runs under the lock, so it must not call back into
@@ -39,7 +37,6 @@ impl LiveConfig {
         self.reload_listeners.lock().push(Box::new(listener));
     }
 
-    /// Calls `read` with the current configuration.
     pub fn read<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
         read(&self.config.lock())
     }
@@ -53,17 +50,12 @@ impl LiveConfig {
     pub fn set<N: AsRef<str>, V: AsRef<str>>(&self, pairs: &[(N, V)]) -> Result<(), String> {
         let mut config = self.config.lock();
         let mut updated = config.clone();
-        let mut seen: Vec<&str> = Vec::new();
-        for (name, value) in pairs {
-            if let Some(list) = LIST_KEYS.into_iter().find(|list| *list == name.as_ref()) {
-                reject_duplicate(&mut seen, list)?;
-                set_list(&mut updated, list, value.as_ref())?;
-                continue;
+        for (at, (name, value)) in pairs.iter().enumerate() {
+            let name = name.as_ref();
+            if pairs[..at].iter().any(|(earlier, _)| earlier.as_ref() == name) {
+                return Err(format!("{name} is named twice; name it once"));
             }
-            let key = settable_key(name.as_ref())?;
-            reject_duplicate(&mut seen, key.name)?;
-            (key.set)(&mut updated, &TreeValue::Text(value.as_ref().to_owned()))
-                .map_err(|message| format!("{}: {message}", key.name))?;
+            set_key(&mut updated, name, value.as_ref())?;
         }
         if updated.forwards_lock_commands && updated.mode != Mode::Off {
             return Err("mode stays off, since DISABLE_ENHANCED_LOCKING is set; unset it and restart".to_owned());
@@ -96,38 +88,48 @@ impl LiveConfig {
     }
 }
 
-/// Keys whose value is an inline TOML array of tables, and is replaced as a whole.
-const LIST_KEYS: [&str; 2] = ["lock_keys", "lock_scripts"];
-
-fn reject_duplicate<'a>(seen: &mut Vec<&'a str>, name: &'a str) -> Result<(), String> {
-    if seen.contains(&name) {
-        return Err(format!("{name} is named twice; name it once"));
-    }
-    seen.push(name);
-    Ok(())
-}
-
-/// Looks up a key that `LOCK.CONFIG SET` may change.
-fn settable_key(name: &str) -> Result<&'static Key<Config>, String> {
+/// Sets one key for `LOCK.CONFIG SET`.
+fn set_key(config: &mut Config, name: &str, text: &str) -> Result<(), String> {
+    let needs_restart =
+        || format!("{name} cannot change while Lockgate runs; change the configuration file and restart");
     let Some(key) = KEYS.iter().find(|key| key.name == name) else {
-        if name == "acl.limits" {
-            return Err(needs_restart_message(name));
-        }
-        return Err(match suggest::nearest(name, KEYS.iter().map(|key| key.name).chain(LIST_KEYS)) {
-            Some(suggestion) => format!("unknown key '{name}'; did you mean {suggestion}?"),
-            None => format!("unknown key '{name}'; LOCK.CONFIG GET * lists all keys"),
-        });
+        return match suggest::nearest(name, KEYS.iter().map(|key| key.name).chain(LIST_KEYS)) {
+            _ if LIST_KEYS.contains(&name) => set_list(config, name, text),
+            _ if name == "acl.limits" => Err(needs_restart()),
+            Some(suggestion) => Err(format!("unknown key '{name}'; did you mean {suggestion}?")),
+            None => Err(format!("unknown key '{name}'; LOCK.CONFIG GET * lists all keys")),
+        };
     };
     match key.applies {
-        Applies::AtRunTime => Ok(key),
+        Applies::AtRunTime => {
+            (key.set)(config, &TreeValue::Text(text.to_owned())).map_err(|why| format!("{name}: {why}"))
+        }
         Applies::WithReload => Err(format!("{name} cannot be set here; change the configuration file and send SIGHUP")),
-        Applies::AtStart => Err(needs_restart_message(name)),
-        Applies::Later => Err(format!("{name} has no effect in this version")),
+        Applies::AtStart => Err(needs_restart()),
+        Applies::Never => Err(format!("{name} has no effect in this version")),
     }
 }
 
-fn needs_restart_message(name: &str) -> String {
-    format!("{name} cannot change while Lockgate runs; change the configuration file and restart")
+/// The keys in which two configurations differ.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ConfigChanges {
+    pub applied_now: Vec<&'static str>,
+    pub need_restart: Vec<&'static str>,
+}
+
+pub fn changes(running: &Config, reloaded: &Config) -> ConfigChanges {
+    let mut changes = ConfigChanges::default();
+    changes.applied_now.extend((running.lock_keys != reloaded.lock_keys).then_some("lock_keys"));
+    changes.applied_now.extend((running.acl.limits != reloaded.acl.limits).then_some("acl.limits"));
+    changes.applied_now.extend((running.lock_scripts != reloaded.lock_scripts).then_some("lock_scripts"));
+    for key in KEYS.iter().filter(|key| !(key.is_equal)(running, reloaded)) {
+        match key.applies {
+            Applies::AtRunTime | Applies::WithReload => changes.applied_now.push(key.name),
+            Applies::AtStart => changes.need_restart.push(key.name),
+            Applies::Never => {}
+        }
+    }
+    changes
 }
 
 #[cfg(test)]

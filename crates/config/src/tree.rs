@@ -1,8 +1,7 @@
 //! Untyped configuration values from the file, the environment and the flags, each with its source location.
 
 use std::fmt;
-use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use toml::Spanned;
@@ -13,12 +12,10 @@ use toml::de::{DeTable, DeValue};
 pub enum Origin {
     /// The value was not set.
     Default,
+    /// Lines and columns start at 1, and columns count characters.
     File {
-        /// The path as the user gave it.
         path: Arc<Path>,
-        /// 1-based.
         line: usize,
-        /// 1-based, counted in characters.
         column: usize,
     },
     Environment(String),
@@ -51,6 +48,10 @@ pub enum TreeValue {
 }
 
 impl TreeValue {
+    pub fn as_text(&self) -> Option<&str> {
+        if let TreeValue::Text(text) = self { Some(text) } else { None }
+    }
+
     /// Describes the value's type for error messages, as in "a string" or "a table".
     pub fn kind(&self) -> &'static str {
         match self {
@@ -74,7 +75,6 @@ pub struct TreeNode {
 /// One key-value pair of a table.
 #[derive(Clone, Debug)]
 pub struct TreeEntry {
-    /// The key as written.
     pub name: String,
     /// The location of the key. The value's location is in `node`.
     pub origin: Origin,
@@ -91,6 +91,13 @@ pub struct ConfigProblem {
     pub message: String,
 }
 
+impl ConfigProblem {
+    /// A problem with `key`, which was set at `origin` if at all.
+    pub(crate) fn new(origin: Option<&Origin>, key: &str, message: String) -> Self {
+        ConfigProblem { origin: origin.cloned().unwrap_or(Origin::Default), key: Some(key.to_owned()), message }
+    }
+}
+
 impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.origin != Origin::Default {
@@ -103,129 +110,81 @@ impl fmt::Display for ConfigProblem {
     }
 }
 
-/// Turns byte offsets of a text into lines and columns.
-struct SourceMap<'a> {
-    path: Arc<Path>,
-    text: &'a str,
-}
-
-impl SourceMap<'_> {
-    fn origin_of(&self, span: &Range<usize>) -> Origin {
-        let before = self.text.get(..span.start.min(self.text.len())).unwrap_or(self.text);
-        let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
-        Origin::File {
-            path: Arc::clone(&self.path),
-            line: before.matches('\n').count() + 1,
-            column: before[line_start..].chars().count() + 1,
-        }
-    }
-}
-
 /// Reads a TOML document. `variable` looks up `${NAME}` in its strings.
 pub fn parse_file(
     path: &Path,
     text: &str,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<TreeEntry>, Vec<ConfigProblem>> {
-    let source_map = SourceMap { path: path.into(), text };
-    let (table, errors) = DeTable::parse_recoverable(text);
-    if !errors.is_empty() {
-        // Only the first error on each line is reported, because the others usually follow from it.
-        let mut problems: Vec<ConfigProblem> = Vec::new();
-        for error in errors {
-            let span = error.span().unwrap_or(0..0);
-            let origin = source_map.origin_of(&span);
-            let is_follow_up = problems.iter().any(|seen| same_line(&seen.origin, &origin));
-            if !is_follow_up {
-                let message = explain_syntax_error(error.message(), line_around(text, span.start));
-                problems.push(ConfigProblem { origin, key: None, message });
-            }
-        }
-        return Err(problems);
-    }
-    let mut problems = Vec::new();
-    let entries = table_entries(table.get_ref(), "", &source_map, variable, &mut problems);
-    if problems.is_empty() { Ok(entries) } else { Err(problems) }
-}
-
-/// Reads a list or a table that an environment variable holds, as `[{ match = "orders:*" }]`.
-pub fn parse_variable(name: &str, text: &str) -> Result<TreeNode, ConfigProblem> {
-    let origin = Origin::Environment(name.to_owned());
-    let invalid = |message: String| ConfigProblem { origin: origin.clone(), key: None, message };
-    let value = DeValue::parse(text).map_err(|error| {
-        invalid(format!("is not a TOML value ({}); write it as in the file, on one line", first_line(error.message())))
-    })?;
-    let source_map = SourceMap { path: PathBuf::new().into(), text };
-    let mut problems = Vec::new();
-    let mut node = value_node(&value, "", &source_map, &|_| None, &mut problems);
-    if let Some(problem) = problems.into_iter().next() {
-        return Err(invalid(problem.message));
-    }
-    set_origin_recursively(&mut node, &origin);
-    Ok(node)
-}
-
-fn set_origin_recursively(node: &mut TreeNode, origin: &Origin) {
-    node.origin = origin.clone();
-    match &mut node.value {
-        TreeValue::List(items) => items.iter_mut().for_each(|item| set_origin_recursively(item, origin)),
-        TreeValue::Table(entries) => entries.iter_mut().for_each(|entry| {
-            entry.origin = origin.clone();
-            set_origin_recursively(&mut entry.node, origin);
-        }),
-        _ => {}
-    }
-}
-
-fn table_entries(
-    table: &DeTable<'_>,
-    prefix: &str,
-    source_map: &SourceMap<'_>,
-    variable: &dyn Fn(&str) -> Option<String>,
-    problems: &mut Vec<ConfigProblem>,
-) -> Vec<TreeEntry> {
-    let mut entries: Vec<(usize, TreeEntry)> = table
-        .iter()
-        .map(|(name, value)| {
-            let path = join_key(prefix, name.get_ref());
-            let node = value_node(value, &path, source_map, variable, problems);
-            let origin = source_map.origin_of(&name.span());
-            (name.span().start, TreeEntry { name: name.get_ref().to_string(), origin, node })
-        })
-        .collect();
-    entries.sort_by_key(|(start, _)| *start);
-    entries.into_iter().map(|(_, entry)| entry).collect()
-}
-
-fn value_node(
-    value: &Spanned<DeValue<'_>>,
-    path: &str,
-    source_map: &SourceMap<'_>,
-    variable: &dyn Fn(&str) -> Option<String>,
-    problems: &mut Vec<ConfigProblem>,
-) -> TreeNode {
-    let origin = source_map.origin_of(&value.span());
-    let value = match value.get_ref() {
-        DeValue::String(text) => match expand_variables(text, variable) {
-            Ok(text) => TreeValue::Text(text),
-            Err(message) => {
-                problems.push(ConfigProblem { origin: origin.clone(), key: Some(path.to_owned()), message });
-                TreeValue::Text(String::new())
-            }
-        },
-        DeValue::Integer(digits) => match i64::from_str_radix(digits.as_str(), digits.radix()) {
-            Ok(number) => TreeValue::Integer(number),
-            Err(_) => TreeValue::Other("a number that is too large"),
-        },
-        DeValue::Float(_) => TreeValue::Other("a number with a fraction"),
-        DeValue::Boolean(flag) => TreeValue::Bool(*flag),
-        DeValue::Datetime(_) => TreeValue::Other("a date"),
-        DeValue::Array(items) => {
-            TreeValue::List(items.iter().map(|item| value_node(item, path, source_map, variable, problems)).collect())
-        }
-        DeValue::Table(table) => TreeValue::Table(table_entries(table, path, source_map, variable, problems)),
+    let path: Arc<Path> = path.into();
+    let origin_at = |offset| {
+        let (line, column) = line_and_column(text, offset);
+        Origin::File { path: path.clone(), line, column }
     };
-    TreeNode { value, origin }
+    let mut builder = TreeBuilder { origin_at: &origin_at, variable, problems: Vec::new() };
+    let (table, errors) = DeTable::parse_recoverable(text);
+    let mut reported_lines = Vec::new();
+    for error in &errors {
+        let offset = error.span().map_or(0, |span| span.start);
+        let (line, _) = line_and_column(text, offset);
+        // Only the first error on each line is reported, because the others usually follow from it.
+        if !reported_lines.contains(&line) {
+            reported_lines.push(line);
+            let message = explain_syntax_error(error.message(), text.lines().nth(line - 1).unwrap_or_default());
+            builder.problems.push(ConfigProblem { origin: origin_at(offset), key: None, message });
+        }
+    }
+    let entries = if errors.is_empty() { builder.entries(table.get_ref(), "") } else { Vec::new() };
+    if builder.problems.is_empty() { Ok(entries) } else { Err(builder.problems) }
+}
+
+/// Reads a list or a table from outside the file, such as `[{ match = "orders:*" }]`. All of its parts get `origin`.
+pub fn parse_inline(text: &str, origin: &Origin) -> Result<TreeNode, String> {
+    let value = DeValue::parse(text).map_err(|error| {
+        format!("is not a TOML value ({}); write it as in the file, on one line", first_line(error.message()))
+    })?;
+    let mut builder = TreeBuilder { origin_at: &|_| origin.clone(), variable: &|_| None, problems: Vec::new() };
+    let node = builder.node(&value, "");
+    builder.problems.first().map_or(Ok(node), |problem| Err(problem.message.clone()))
+}
+
+/// Converts parsed TOML into tree nodes, and expands the variables in its strings.
+struct TreeBuilder<'a> {
+    /// The location of a byte offset in the text.
+    origin_at: &'a dyn Fn(usize) -> Origin,
+    variable: &'a dyn Fn(&str) -> Option<String>,
+    problems: Vec<ConfigProblem>,
+}
+
+impl TreeBuilder<'_> {
+    fn entries(&mut self, table: &DeTable<'_>, prefix: &str) -> Vec<TreeEntry> {
+        let mut entries = Vec::new();
+        for (name, value) in table {
+            let (offset, name) = (name.span().start, name.get_ref().to_string());
+            let node = self.node(value, &join_key(prefix, &name));
+            entries.push((offset, TreeEntry { name, origin: (self.origin_at)(offset), node }));
+        }
+        entries.sort_by_key(|(offset, _)| *offset);
+        entries.into_iter().map(|(_, entry)| entry).collect()
+    }
+
+    fn node(&mut self, value: &Spanned<DeValue<'_>>, key: &str) -> TreeNode {
+        let origin = (self.origin_at)(value.span().start);
+        let value = match value.get_ref() {
+            DeValue::String(text) => TreeValue::Text(expand_variables(text, self.variable).unwrap_or_else(|message| {
+                self.problems.push(ConfigProblem::new(Some(&origin), key, message));
+                String::new()
+            })),
+            DeValue::Integer(digits) => i64::from_str_radix(digits.as_str(), digits.radix())
+                .map_or(TreeValue::Other("a number that is too large"), TreeValue::Integer),
+            DeValue::Float(_) => TreeValue::Other("a number with a fraction"),
+            DeValue::Boolean(flag) => TreeValue::Bool(*flag),
+            DeValue::Datetime(_) => TreeValue::Other("a date"),
+            DeValue::Array(items) => TreeValue::List(items.iter().map(|item| self.node(item, key)).collect()),
+            DeValue::Table(table) => TreeValue::Table(self.entries(table, key)),
+        };
+        TreeNode { value, origin }
+    }
 }
 
 /// Joins `links` and `shared` into `links.shared`.
@@ -237,45 +196,29 @@ pub fn join_key(prefix: &str, name: &str) -> String {
 fn expand_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(dollar) = rest.find('$') {
-        out.push_str(&rest[..dollar]);
-        let after = &rest[dollar + 1..];
-        if let Some(after) = after.strip_prefix('$') {
+    while let Some((before, after)) = rest.split_once('$') {
+        out.push_str(before);
+        let Some(reference) = after.strip_prefix('{') else {
             out.push('$');
-            rest = after;
-        } else if let Some(after) = after.strip_prefix('{') {
-            let (name, after) = after
-                .split_once('}')
-                .ok_or("has '${' without its '}'; use ${NAME}, or $$ for a literal dollar sign")?;
-            let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-            if !is_name {
-                return Err(
-                    "has an invalid variable name in ${…}; use ${NAME}, or $$ for a literal dollar sign".to_owned()
-                );
-            }
-            let value = variable(name).ok_or_else(|| {
-                format!("the environment variable {name} is not set; set it, or write the value here")
-            })?;
-            out.push_str(&value);
-            rest = after;
-        } else {
-            out.push('$');
-            rest = after;
+            rest = after.strip_prefix('$').unwrap_or(after);
+            continue;
+        };
+        let fix = "use ${NAME}, or $$ for a literal dollar sign";
+        let (name, after) = reference.split_once('}').ok_or_else(|| format!("has '${{' without its '}}'; {fix}"))?;
+        if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
+            return Err(format!("has an invalid variable name in ${{…}}; {fix}"));
         }
+        let unset = || format!("the environment variable {name} is not set; set it, or write the value here");
+        out.push_str(&variable(name).ok_or_else(unset)?);
+        rest = after;
     }
     out.push_str(rest);
     Ok(out)
 }
 
-fn same_line(a: &Origin, b: &Origin) -> bool {
-    matches!((a, b), (Origin::File { line: a, .. }, Origin::File { line: b, .. }) if a == b)
-}
-
-fn line_around(text: &str, offset: usize) -> &str {
-    let offset = offset.min(text.len());
+fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset).unwrap_or(text);
-    let start = before.rfind('\n').map_or(0, |newline| newline + 1);
-    text.get(start..).and_then(|rest| rest.lines().next()).unwrap_or("")
+    (before.matches('\n').count() + 1, before.chars().rev().take_while(|c| *c != '\n').count() + 1)
 }
 
 fn first_line(message: &str) -> &str {

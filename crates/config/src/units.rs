@@ -1,26 +1,19 @@
-//! Durations and sizes as people write them: "250ms", "1h30m", "256mb".
+//! Durations, sizes and flags as people write them: "250ms", "1h30m", "256mb", "yes".
 
-use std::fmt;
 use std::time::Duration;
 
 /// The maximum duration of any setting. It is small enough that adding it to a clock cannot overflow.
 pub const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-const TIME_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
+const TIME_UNITS: [(&str, u128); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 /// A percentage from 1 to 100.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Percent(pub u8);
 
 /// A number of bytes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub usize);
-
-impl fmt::Debug for ByteSize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", format_size(self.0 as u64))
-    }
-}
 
 /// Why a text is not a duration or a size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -117,16 +110,10 @@ fn split_number(text: &str) -> (&str, &str) {
 
 /// Formats a duration in the largest unit that is exact. [`parse_duration`] can parse the result.
 pub fn format_duration(duration: Duration) -> String {
-    let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    if ms == 0 {
-        return "0s".to_owned();
-    }
-    let (name, unit_ms) =
-        TIME_UNITS.iter().rev().find(|(_, unit_ms)| ms.is_multiple_of(*unit_ms)).unwrap_or(&TIME_UNITS[0]);
-    format!("{}{name}", ms / unit_ms)
+    if duration.as_millis() == 0 { "0s".to_owned() } else { in_largest_unit(duration.as_millis(), &TIME_UNITS) }
 }
 
-const SIZE_UNITS: [(&str, u64); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)];
+const SIZE_UNITS: [(&str, u128); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)];
 
 /// Reads "256mb", "64Mi", "64 MiB", "1.5G" or a plain number of bytes. All units are powers of 1024, in any case.
 pub fn parse_size(text: &str) -> Result<u64, UnitError> {
@@ -151,11 +138,20 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
 
 /// Formats a size in the largest unit that is exact. [`parse_size`] can parse the result.
 pub fn format_size(bytes: u64) -> String {
-    if bytes == 0 {
-        return "0b".to_owned();
+    if bytes == 0 { "0b".to_owned() } else { in_largest_unit(bytes.into(), &SIZE_UNITS) }
+}
+
+fn in_largest_unit(amount: u128, units: &[(&str, u128)]) -> String {
+    let (name, size) = units.iter().rfind(|(_, size)| amount.is_multiple_of(*size)).unwrap_or(&units[0]);
+    format!("{}{name}", amount / size)
+}
+
+pub(crate) fn parse_bool(value: &str) -> Option<bool> {
+    match value.trim().to_ascii_lowercase().as_str() {
+        "true" | "1" | "yes" | "on" => Some(true),
+        "false" | "0" | "no" | "off" => Some(false),
+        _ => None,
     }
-    let (name, unit) = SIZE_UNITS.iter().rev().find(|(_, unit)| bytes.is_multiple_of(*unit)).unwrap_or(&SIZE_UNITS[0]);
-    format!("{}{name}", bytes / unit)
 }
 
 #[cfg(test)]

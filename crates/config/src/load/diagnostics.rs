@@ -19,14 +19,15 @@ pub(super) struct Diagnostics {
 impl Diagnostics {
     /// Adds a problem, located where `key` was set.
     pub fn reject(&mut self, key: &str, message: impl Into<String>) {
-        self.reject_at(&self.origins.get(key).cloned().unwrap_or(Origin::Default), key, message);
+        self.problems.push(ConfigProblem::new(self.origins.get(key), key, message.into()));
     }
 
     pub fn reject_at(&mut self, origin: &Origin, key: &str, message: impl Into<String>) {
-        self.problems.push(ConfigProblem {
-            origin: origin.clone(),
-            key: Some(key.to_owned()),
-            message: message.into(),
-        });
+        self.problems.push(ConfigProblem::new(Some(origin), key, message.into()));
+    }
+
+    /// Adds a problem with a whole file or variable.
+    pub fn reject_source(&mut self, origin: Origin, message: String) {
+        self.problems.push(ConfigProblem { origin, key: None, message });
     }
 }

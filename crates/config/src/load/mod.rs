@@ -28,11 +28,7 @@ pub struct LoadedConfig {
 impl LoadedConfig {
     /// Creates a problem for `key`, located where the key was set.
     pub fn problem(&self, key: &str, message: String) -> ConfigProblem {
-        ConfigProblem {
-            origin: self.origins.get(key).cloned().unwrap_or(Origin::Default),
-            key: Some(key.to_owned()),
-            message,
-        }
+        ConfigProblem::new(self.origins.get(key), key, message)
     }
 }
 

@@ -3,17 +3,20 @@
 use std::path::Path;
 
 use super::diagnostics::Diagnostics;
-use super::sources::{CONFIG_FILE_VARIABLE, CONNECT_VARIABLE, CliFlags, ConfigSources};
+use super::sources::{CONFIG_FILE_VARIABLE, CONNECT_VARIABLE, ConfigSources};
 use super::validate::duration_conflict;
 use crate::files::read_toml;
-use crate::keys::{KEYS, Key, RULE_KEYS, SCRIPT_KEYS, TABLE_KEYS, USER_LIMIT_KEYS, VARIABLE_PREFIX, variable_of};
-use crate::tree::{ConfigProblem, Origin, TreeEntry, TreeNode, TreeValue, join_key, parse_file, parse_variable};
+use crate::settings::TABLE_KEYS;
+use crate::tree::{Origin, TreeEntry, TreeNode, TreeValue, join_key, parse_file, parse_inline};
+use crate::units::parse_bool;
 use crate::url::Upstream;
-use crate::{Config, Mode, RuleConfig, ScriptConfig, ScriptSha1, UserLimitsConfig, suggest};
+use crate::{Config, KEYS, Key, Mode, RuleConfig, ScriptConfig, UserLimitsConfig, suggest};
 
+/// `LOCKGATE_LINKS__SHARED` sets `links.shared`.
+const VARIABLE_PREFIX: &str = "LOCKGATE_";
 /// Variables that `lockgate exec` sets for its command, which may itself be Lockgate. They are not settings.
 const EXEC_VARIABLES: [&str; 3] = ["LOCKGATE_FENCE", "LOCKGATE_KEY", "LOCKGATE_OWNER"];
-/// Makes Lockgate a plain proxy that forwards `LOCK.*` to the upstream unchanged.
+/// Makes Lockgate a plain proxy that forwards `LOCK.*` unchanged, without an edit of the file.
 const KILL_SWITCH_VARIABLE: &str = "DISABLE_ENHANCED_LOCKING";
 
 #[derive(Default)]
@@ -29,22 +32,26 @@ pub(super) fn read(file: Option<&Path>, sources: &ConfigSources) -> (Config, Dia
         reader.read_file(path, sources);
     }
     reader.read_environment(sources);
-    reader.read_flags(&sources.flags);
+    reader.read_kill_switch(sources);
+    let flags = &sources.flags;
+    for (flag, value) in [("--listen", &flags.listen), ("--admin", &flags.admin), ("--upstream", &flags.upstream)] {
+        if let Some(value) = value {
+            reader.apply_text(flag.trim_start_matches('-'), Origin::Flag(flag), value);
+        }
+    }
     (reader.config, reader.diagnostics)
 }
 
 /// Replaces `lock_keys` or `lock_scripts` with an inline TOML value. The error is one sentence that includes the fix.
 pub(crate) fn set_list(config: &mut Config, name: &str, text: &str) -> Result<(), String> {
     let mut reader = ConfigReader { config: config.clone(), ..ConfigReader::default() };
-    let node = parse_variable(name, text).map_err(|problem| format!("{name}: {}", problem.message))?;
+    let node = parse_inline(text, &Origin::Default).map_err(|message| format!("{name}: {message}"))?;
     reader.apply(name, &node.origin, &node);
-    match reader.diagnostics.problems.into_iter().next() {
-        Some(ConfigProblem { key, message, .. }) => Err(format!("{}: {message}", key.as_deref().unwrap_or(name))),
-        None => {
-            *config = reader.config;
-            Ok(())
-        }
+    if let Some(problem) = reader.diagnostics.problems.first() {
+        return Err(problem.to_string());
     }
+    *config = reader.config;
+    Ok(())
 }
 
 impl ConfigReader {
@@ -58,9 +65,7 @@ impl ConfigReader {
                 Ok(entries) => self.apply_table(&entries, ""),
                 Err(problems) => self.diagnostics.problems.extend(problems),
             },
-            Err(error) => {
-                self.diagnostics.problems.push(ConfigProblem { origin, key: None, message: error.to_string() })
-            }
+            Err(error) => self.diagnostics.reject_source(origin, error.to_string()),
         }
     }
 
@@ -73,15 +78,13 @@ impl ConfigReader {
                 self.apply_variable(name, value);
             }
         }
-        self.read_kill_switch(sources);
     }
 
-    /// Reads `DISABLE_ENHANCED_LOCKING`, a kill switch that turns Lockgate into a plain proxy without editing the file.
     fn read_kill_switch(&mut self, sources: &ConfigSources) {
         let Some(value) = sources.variable(KILL_SWITCH_VARIABLE) else { return };
         let origin = Origin::Environment(KILL_SWITCH_VARIABLE.to_owned());
-        match value.trim().to_ascii_lowercase().as_str() {
-            "true" | "1" | "yes" | "on" => {
+        match parse_bool(value) {
+            Some(true) => {
                 (self.config.mode, self.config.forwards_lock_commands) = (Mode::Off, true);
                 self.diagnostics.origins.insert("mode", origin);
                 self.diagnostics.warnings.push(format!(
@@ -89,11 +92,8 @@ impl ConfigReader {
                      and restart to enable queuing"
                 ));
             }
-            "false" | "0" | "no" | "off" => {}
-            _ => {
-                let message = format!("invalid value '{value}'; use true or false");
-                self.diagnostics.problems.push(ConfigProblem { origin, key: None, message });
-            }
+            Some(false) => {}
+            None => self.diagnostics.reject_source(origin, format!("invalid value '{value}'; use true or false")),
         }
     }
 
@@ -104,31 +104,19 @@ impl ConfigReader {
         let key = name[VARIABLE_PREFIX.len()..].to_ascii_lowercase().replace("__", ".");
         let origin = Origin::Environment(name.to_owned());
         if TABLE_KEYS.contains(&key.as_str()) {
-            match parse_variable(name, value) {
+            match parse_inline(value, &origin) {
                 Ok(node) => self.apply(&key, &origin, &node),
-                Err(problem) => self.diagnostics.problems.push(problem),
+                Err(message) => self.diagnostics.reject_source(origin, message),
             }
         } else if KEYS.iter().any(|known| known.name == key) {
             self.apply_text(&key, origin, value);
         } else if let Some(suggestion) = suggest::nearest(&key, known_keys()) {
-            let message = format!("unknown variable; did you mean {}?", variable_of(suggestion));
-            self.diagnostics.problems.push(ConfigProblem { origin, key: None, message });
+            let variable = suggestion.replace('.', "__").to_ascii_uppercase();
+            self.diagnostics
+                .reject_source(origin, format!("unknown variable; did you mean {VARIABLE_PREFIX}{variable}?"));
         } else if !is_from_kubernetes(name) {
             // Other software may use the same prefix, so an unknown variable is only a warning.
             self.diagnostics.warnings.push(format!("ignoring the unknown environment variable {name}"));
-        }
-    }
-
-    fn read_flags(&mut self, flags: &CliFlags) {
-        let given = [
-            ("--listen", "listen", &flags.listen),
-            ("--admin", "admin", &flags.admin),
-            ("--upstream", "upstream", &flags.upstream),
-        ];
-        for (flag, key, value) in given {
-            if let Some(value) = value {
-                self.apply_text(key, Origin::Flag(flag), value);
-            }
         }
     }
 
@@ -147,111 +135,69 @@ impl ConfigReader {
         if let ("upstream", TreeValue::Text(url)) = (name, &node.value) {
             self.diagnostics.ignored_options = Upstream::ignored_options(url);
         }
-        if let Some(key) = KEYS.iter().find(|key| key.name == name) {
-            match (key.set)(&mut self.config, &node.value) {
-                Ok(()) => drop(self.diagnostics.origins.insert(key.name, node.origin.clone())),
-                Err(message) => self.diagnostics.reject_at(&node.origin, name, message),
+        let (name, outcome) = match (KEYS.iter().find(|key| key.name == name), name, &node.value) {
+            (Some(key), ..) => (key.name, (key.set)(&mut self.config, &node.value)),
+            (_, "lock_keys", value) => ("lock_keys", self.set_rules(value)),
+            (_, "lock_scripts", value) => ("lock_scripts", self.set_scripts(value)),
+            (_, "acl.limits", value) => ("acl.limits", self.set_user_limits(value)),
+            _ if !is_section(name) => {
+                return self.diagnostics.reject_at(name_origin, name, unknown_key_message(name, known_keys()));
             }
-        } else if name == "lock_keys" {
-            self.apply_rules(node);
-        } else if name == "lock_scripts" {
-            self.apply_scripts(node);
-        } else if name == "acl.limits" {
-            self.apply_limits(node);
-        } else if let (true, TreeValue::Table(entries)) = (is_table(name), &node.value) {
-            self.apply_table(entries, name);
-        } else if is_table(name) {
-            let message = format!("is a table, not {}; write [{name}] on a line and its keys below", node.value.kind());
-            self.diagnostics.reject_at(&node.origin, name, message);
-        } else {
-            self.diagnostics.reject_at(name_origin, name, unknown_key_message(name, known_keys()));
+            (.., TreeValue::Table(entries)) => return self.apply_table(entries, name),
+            (.., value) => {
+                let message = format!("is a table, not {}; write [{name}] on a line and its keys below", value.kind());
+                return self.diagnostics.reject_at(&node.origin, name, message);
+            }
+        };
+        match outcome {
+            Ok(()) => drop(self.diagnostics.origins.insert(name, node.origin.clone())),
+            Err(message) => self.diagnostics.reject_at(&node.origin, name, message),
         }
     }
 
-    fn apply_rules(&mut self, node: &TreeNode) {
-        let TreeValue::List(items) = &node.value else {
-            let message = format!("is {}; write [[lock_keys]] on a line and the rule's keys below", node.value.kind());
-            return self.diagnostics.reject_at(&node.origin, "lock_keys", message);
+    fn set_rules(&mut self, value: &TreeValue) -> Result<(), String> {
+        let TreeValue::List(items) = value else {
+            return Err(format!("is {}; write [[lock_keys]] on a line and the rule's keys below", value.kind()));
         };
-        let rules: Vec<(RuleConfig, Origin)> =
-            items.iter().filter_map(|item| Some((self.read_rule(item)?, item.origin.clone()))).collect();
-        (self.config.lock_keys, self.diagnostics.rule_origins) = rules.into_iter().unzip();
-        self.diagnostics.origins.insert("lock_keys", node.origin.clone());
+        (self.config.lock_keys, self.diagnostics.rule_origins) =
+            items.iter().filter_map(|item| Some((self.read_rule(item)?, item.origin.clone()))).unzip();
+        Ok(())
     }
 
-    fn apply_scripts(&mut self, node: &TreeNode) {
-        const NAME: &str = "lock_scripts";
-        let TreeValue::List(items) = &node.value else {
-            let message =
-                format!("is {}; write [[lock_scripts]] on a line and the script's keys below", node.value.kind());
-            return self.diagnostics.reject_at(&node.origin, NAME, message);
+    fn set_scripts(&mut self, value: &TreeValue) -> Result<(), String> {
+        let TreeValue::List(items) = value else {
+            return Err(format!("is {}; write [[lock_scripts]] on a line and the script's keys below", value.kind()));
         };
-        let mut scripts = Vec::new();
-        for item in items {
-            let problems_before = self.diagnostics.problems.len();
-            let Some(script) = self.read_item(item, NAME, "sha1 = \"…\"", SCRIPT_KEYS, ScriptConfig::default())
-            else {
-                continue;
-            };
-            if script.sha1 == ScriptSha1([0; 20]) && self.diagnostics.problems.len() == problems_before {
-                let message = "is missing; use the SHA1 of the script's text, as 40 hexadecimal digits";
-                self.diagnostics.reject_at(&item.origin, "lock_scripts.sha1", message);
-            }
-            if script.value.max(script.ttl) > script.arguments || script.value == script.ttl {
-                let message =
-                    "value and ttl must refer to two of the script's arguments; raise arguments, or correct them";
-                self.diagnostics.reject_at(&item.origin, "lock_scripts.arguments", message);
-            }
-            scripts.push(script);
+        self.config.lock_scripts = items.iter().filter_map(|item| self.read_script(item)).collect();
+        Ok(())
+    }
+
+    fn set_user_limits(&mut self, value: &TreeValue) -> Result<(), String> {
+        let TreeValue::Table(users) = value else {
+            return Err(format!("is {}; write [acl.limits.NAME] on a line and the user's limits below", value.kind()));
+        };
+        for TreeEntry { name, node, .. } in users {
+            let limits = self.read_item(node, &join_key("acl.limits", name), "max_locks = 10", UserLimitsConfig::KEYS);
+            self.config.acl.limits.extend(limits.map(|limits| (name.clone(), limits)));
         }
-        self.config.lock_scripts = scripts;
-        self.diagnostics.origins.insert(NAME, node.origin.clone());
+        Ok(())
     }
 
-    fn apply_limits(&mut self, node: &TreeNode) {
-        const NAME: &str = "acl.limits";
-        let TreeValue::Table(users) = &node.value else {
-            let message =
-                format!("is {}; write [acl.limits.NAME] on a line and the user's limits below", node.value.kind());
-            return self.diagnostics.reject_at(&node.origin, NAME, message);
-        };
-        for user in users {
-            let name = join_key(NAME, &user.name);
-            if let Some(limits) =
-                self.read_item(&user.node, &name, "max_locks = 10", USER_LIMIT_KEYS, UserLimitsConfig::default())
-            {
-                self.config.acl.limits.insert(user.name.clone(), limits);
-            }
-        }
-        self.diagnostics.origins.insert(NAME, node.origin.clone());
-    }
-
-    /// Parses one table of `list` into `item`. `example` is shown in the error if the node is not a table.
-    fn read_item<T>(
-        &mut self,
-        node: &TreeNode,
-        list: &str,
-        example: &str,
-        keys: &'static [Key<T>],
-        mut item: T,
-    ) -> Option<T> {
+    /// Parses one table of `list`. `example` is shown in the error if the node is not a table.
+    fn read_item<T: Default>(&mut self, node: &TreeNode, list: &str, example: &str, keys: &[Key<T>]) -> Option<T> {
         let TreeValue::Table(entries) = &node.value else {
             let message = format!("contains {}; each entry must be a table such as {{ {example} }}", node.value.kind());
             self.diagnostics.reject_at(&node.origin, list, message);
             return None;
         };
-        for entry in entries {
-            let name = join_key(list, &entry.name);
-            match keys.iter().find(|key| key.name == entry.name) {
-                Some(key) => {
-                    if let Err(message) = (key.set)(&mut item, &entry.node.value) {
-                        self.diagnostics.reject_at(&entry.node.origin, &name, message);
-                    }
-                }
-                None => {
-                    let message = unknown_key_message(&entry.name, keys.iter().map(|key| key.name));
-                    self.diagnostics.reject_at(&entry.origin, &name, message);
-                }
+        let mut item = T::default();
+        for TreeEntry { name, origin, node } in entries {
+            let (origin, outcome) = match keys.iter().find(|key| key.name == name) {
+                Some(key) => (&node.origin, (key.set)(&mut item, &node.value)),
+                None => (origin, Err(unknown_key_message(name, keys.iter().map(|key| key.name)))),
+            };
+            if let Err(message) = outcome {
+                self.diagnostics.reject_at(origin, &join_key(list, name), message);
             }
         }
         Some(item)
@@ -259,7 +205,7 @@ impl ConfigReader {
 
     fn read_rule(&mut self, node: &TreeNode) -> Option<RuleConfig> {
         let problems_before = self.diagnostics.problems.len();
-        let rule = self.read_item(node, "lock_keys", "match = \"orders:*\"", RULE_KEYS, RuleConfig::matching(""))?;
+        let rule = self.read_item(node, "lock_keys", "match = \"orders:*\"", RuleConfig::KEYS)?;
         if let (Some(small), Some(large)) = (rule.default_ttl, rule.max_ttl)
             && let Some(message) = duration_conflict(("default_ttl", small), ("max_ttl", large))
         {
@@ -272,13 +218,27 @@ impl ConfigReader {
         }
         Some(rule)
     }
+
+    fn read_script(&mut self, node: &TreeNode) -> Option<ScriptConfig> {
+        let problems_before = self.diagnostics.problems.len();
+        let script = self.read_item(node, "lock_scripts", "sha1 = \"…\"", ScriptConfig::KEYS)?;
+        if script.sha1 == ScriptConfig::default().sha1 && self.diagnostics.problems.len() == problems_before {
+            let message = "is missing; use the SHA1 of the script's text, as 40 hexadecimal digits";
+            self.diagnostics.reject_at(&node.origin, "lock_scripts.sha1", message);
+        }
+        if script.value.max(script.ttl) > script.arguments || script.value == script.ttl {
+            let message = "value and ttl must refer to two of the script's arguments; raise arguments, or correct them";
+            self.diagnostics.reject_at(&node.origin, "lock_scripts.arguments", message);
+        }
+        Some(script)
+    }
 }
 
 fn known_keys() -> impl Iterator<Item = &'static str> + Clone {
     KEYS.iter().map(|key| key.name).chain(TABLE_KEYS)
 }
 
-fn is_table(name: &str) -> bool {
+fn is_section(name: &str) -> bool {
     known_keys().any(|known| known.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
 }
 

@@ -75,10 +75,7 @@ pub(crate) fn duration_conflicts(config: &Config) -> Vec<([&'static str; 2], Str
         (("links.retry_base", config.links.retry_base), ("links.retry_max", config.links.retry_max)),
         (("nodes.heartbeat", config.nodes.heartbeat), ("nodes.timeout", config.nodes.timeout)),
     ];
-    pairs
-        .into_iter()
-        .filter_map(|(small, large)| Some(([small.0, large.0], duration_conflict(small, large)?)))
-        .collect()
+    pairs.into_iter().filter_map(|(min, max)| Some(([min.0, max.0], duration_conflict(min, max)?))).collect()
 }
 
 /// The error message if the first key's duration exceeds the second's.

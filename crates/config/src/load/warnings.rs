@@ -22,11 +22,11 @@ pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
         let is_set_by_deployment = |origin: &Origin| key == "data_dir" && matches!(origin, Origin::Environment(_));
         if let Some(origin) = origins.get(key).filter(|origin| !is_default && !is_set_by_deployment(origin)) {
             let message = format!("has no effect because {reason}");
-            warnings.push(ConfigProblem { origin: origin.clone(), key: Some(key.to_owned()), message }.to_string());
+            warnings.push(ConfigProblem::new(Some(origin), key, message).to_string());
         }
     }
-    warnings.extend(rule_warnings(config, rule_origins).iter().map(ToString::to_string));
-    let unimplemented = KEYS.iter().filter(|key| key.applies == Applies::Later && origins.contains_key(key.name));
+    warn_about_rules(config, rule_origins, warnings);
+    let unimplemented = KEYS.iter().filter(|key| key.applies == Applies::Never && origins.contains_key(key.name));
     let unimplemented: Vec<&str> = unimplemented.map(|key| key.name).collect();
     if !unimplemented.is_empty() {
         warnings.push(format!("these keys have no effect in this version: {}", unimplemented.join(", ")));
@@ -83,18 +83,22 @@ fn ineffective_keys(config: &Config) -> impl Iterator<Item = (&'static str, &'st
 }
 
 /// `rule_origins` has the source location of each `lock_keys` rule, in order.
-fn rule_warnings(config: &Config, rule_origins: &[Origin]) -> Vec<ConfigProblem> {
-    let mut warnings = Vec::new();
+fn warn_about_rules(config: &Config, rule_origins: &[Origin], warnings: &mut Vec<String>) {
     for (index, rule) in config.lock_keys.iter().enumerate() {
-        let origin = rule_origins.get(index).cloned().unwrap_or(Origin::Default);
         let mut warn = |key: &str, message: String| {
-            warnings.push(ConfigProblem { origin: origin.clone(), key: Some(format!("lock_keys.{key}")), message });
+            warnings
+                .push(ConfigProblem::new(rule_origins.get(index), &format!("lock_keys.{key}"), message).to_string());
         };
         if let Some(earlier) = config.lock_keys[..index].iter().position(|earlier| shadows(earlier, rule)) {
-            warn(
-                "match",
-                unreachable_rule_message(rule, &config.lock_keys[earlier], earlier, rule_origins.get(earlier)),
-            );
+            let label = match rule_origins.get(earlier) {
+                Some(Origin::File { line, .. }) => format!("the rule in line {line}"),
+                _ => format!("rule {}", earlier + 1),
+            };
+            let cause = match &config.lock_keys[earlier].pattern {
+                same if *same == rule.pattern => "matches the same keys first; keep one of them".to_owned(),
+                wider => format!("('{wider}') matches all its keys first; put this one before it"),
+            };
+            warn("match", format!("'{}' is unreachable: {label} {cause}", rule.pattern));
         }
         if let Some(wait) = rule.wait.filter(|wait| *wait > config.max_wait) {
             let (wait, max_wait) = (units::format_duration(wait), units::format_duration(config.max_wait));
@@ -104,46 +108,23 @@ fn rule_warnings(config: &Config, rule_origins: &[Origin]) -> Vec<ConfigProblem>
             warn(key, message.to_owned());
         }
     }
-    warnings
 }
 
 /// Finds a key of the rule that another of its keys makes ineffective. Returns the key and the warning.
 fn ineffective_rule_key(rule: &RuleConfig) -> Option<(&'static str, &'static str)> {
-    let waits = rule.wait.is_some();
-    if rule.barge && (waits || rule.poll_ticket.is_some()) {
-        let key = if waits { "wait" } else { "poll_ticket" };
-        return Some((key, "has no effect because barge forwards SET NX as a plain command; keep one of them"));
+    let barges = "has no effect because barge forwards SET NX as a plain command; keep one of them";
+    let needs_wait = "has no effect without a wait; set one, or remove this key";
+    match rule.wait {
+        Some(_) if rule.barge => Some(("wait", barges)),
+        Some(_) if rule.mode == Mode::Off => Some(("wait", "has no effect because the rule's mode is \"off\"")),
+        Some(_) if rule.percent == 0 => {
+            Some(("wait", "has no effect because percent is 0, so the rule applies to no key"))
+        }
+        None if rule.barge && rule.poll_ticket.is_some() => Some(("poll_ticket", barges)),
+        None if rule.wait_while_holding => Some(("wait_while_holding", needs_wait)),
+        None if !rule.yields => Some(("yield", needs_wait)),
+        _ => None,
     }
-    if rule.mode == Mode::Off && waits {
-        return Some(("wait", "has no effect because the rule's mode is \"off\""));
-    }
-    if rule.percent == 0 && waits {
-        return Some(("wait", "has no effect because percent is 0, so the rule applies to no key"));
-    }
-    if !waits && rule.wait_while_holding {
-        return Some(("wait_while_holding", "has no effect without a wait; set one, or remove this key"));
-    }
-    if !waits && !rule.yields {
-        return Some(("yield", "has no effect without a wait; set one, or remove this key"));
-    }
-    None
-}
-
-fn unreachable_rule_message(rule: &RuleConfig, earlier: &RuleConfig, index: usize, origin: Option<&Origin>) -> String {
-    let earlier_label = match origin {
-        Some(Origin::File { line, .. }) => format!("the rule in line {line}"),
-        _ => format!("rule {}", index + 1),
-    };
-    if rule.pattern == earlier.pattern {
-        return format!(
-            "'{}' is unreachable: {earlier_label} matches the same keys first; keep one of them",
-            rule.pattern
-        );
-    }
-    format!(
-        "'{}' is unreachable: {earlier_label} ('{}') matches all its keys first; put this one before it",
-        rule.pattern, earlier.pattern
-    )
 }
 
 /// Whether `later` is unreachable, because `earlier` matches all of its keys and users first.

@@ -13,10 +13,9 @@ pub const SOCKET_PATH_MAX: usize = 107;
 /// An address to connect to or to listen on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
+    /// An IPv6 host has no brackets. For a listener, port 0 selects a free port.
     Tcp {
-        /// A host name, an IPv4 address, or an IPv6 address without brackets.
         host: String,
-        /// For a listener, 0 selects a free port.
         port: u16,
     },
     Unix(PathBuf),
@@ -41,12 +40,9 @@ impl Address {
             return Err(AddressError::InvalidFormat);
         }
         match split_port(text)? {
-            (host, Some(port)) if !host.is_empty() => Ok(Address::Tcp { host, port }),
             (host, Some(port)) if host.is_empty() => Err(AddressError::NoHost { port }),
-            (host, _) => match host.parse() {
-                Ok(port) => Err(AddressError::NoHost { port }),
-                Err(_) => Err(AddressError::NoPort),
-            },
+            (host, Some(port)) => Ok(Address::Tcp { host, port }),
+            (text, None) => Err(text.parse().map_or(AddressError::NoPort, |port| AddressError::NoHost { port })),
         }
     }
 }
@@ -70,13 +66,11 @@ pub enum AddressError {
     NoHost { port: u16 },
     #[error("has no port; use host:port, for example \"127.0.0.1:7379\"")]
     NoPort,
-    /// The port is not a valid number. Holds the text.
     #[error("has '{0}' where the port should be; use a number from 0 to 65535")]
     Port(String),
     /// A missing `]`, or text other than a port after it.
     #[error("has an IPv6 address without proper brackets; write it as \"[::1]:7379\"")]
     Brackets,
-    /// An IPv6 address that is not in brackets at all.
     #[error("looks like an IPv6 address; put it in brackets: \"[::1]:7379\"")]
     NeedsBrackets,
     /// A URL with another scheme, or a bare path.
@@ -85,10 +79,7 @@ pub enum AddressError {
     #[error("needs an absolute path after unix://, for example unix:///run/lockgate.sock")]
     SocketPath,
     #[error("has a socket path of {length} bytes; the system allows at most {SOCKET_PATH_MAX}")]
-    SocketPathLength {
-        /// The path's length in bytes.
-        length: usize,
-    },
+    SocketPathLength { length: usize },
 }
 
 /// `text` without the quotes that `docker --env-file` and similar tools leave around a value.
@@ -116,11 +107,8 @@ pub(super) fn split_port(location: &str) -> Result<(String, Option<u16>), Addres
             None => (location, None),
         }
     };
-    let port = match port {
-        Some(digits) => Some(digits.parse().map_err(|_| AddressError::Port(digits.to_owned()))?),
-        None => None,
-    };
-    Ok((host.to_owned(), port))
+    let port = port.map(|digits| digits.parse().map_err(|_| AddressError::Port(digits.to_owned())));
+    Ok((host.to_owned(), port.transpose()?))
 }
 
 pub(super) fn socket_path(path: &str) -> Result<PathBuf, AddressError> {

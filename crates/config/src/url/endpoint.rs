@@ -50,25 +50,19 @@ impl Endpoint {
         }
     }
 
-    /// Formats the URL of several servers that share this endpoint's settings, up to the query. `path` precedes the database.
-    pub(super) fn fmt_group<'a>(
-        &self,
-        f: &mut fmt::Formatter<'_>,
-        kind: &str,
-        addresses: impl Iterator<Item = &'a Address>,
-        path: &str,
-    ) -> fmt::Result {
-        write!(f, "{}-{kind}://", if self.is_tls { "rediss" } else { "redis" })?;
-        self.fmt_credentials(f)?;
-        write!(f, "{}{path}", addresses.map(Address::to_string).collect::<Vec<_>>().join(","))?;
-        if self.db == 0 { Ok(()) } else { write!(f, "/{}", self.db) }
+    /// Formats a URL for `addresses` with this endpoint's settings, up to the query. `path` precedes the database.
+    pub(super) fn format_url(&self, scheme_suffix: &str, addresses: &[&Address], path: &str) -> String {
+        let scheme = if self.is_tls { "rediss" } else { "redis" };
+        let hosts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        let db = if self.db == 0 { String::new() } else { format!("/{}", self.db) };
+        format!("{scheme}{scheme_suffix}://{}{}{path}{db}", self.masked_credentials(), hosts.join(","))
     }
 
-    fn fmt_credentials(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.user, &self.password) {
-            (None, None) => Ok(()),
-            (user, None) => write!(f, "{}@", user.as_deref().unwrap_or_default()),
-            (user, Some(_)) => write!(f, "{}:***@", user.as_deref().unwrap_or_default()),
+    fn masked_credentials(&self) -> String {
+        match (self.user.as_deref(), &self.password) {
+            (None, None) => String::new(),
+            (Some(user), None) => format!("{user}@"),
+            (user, Some(_)) => format!("{}:***@", user.unwrap_or_default()),
         }
     }
 }
@@ -76,18 +70,14 @@ impl Endpoint {
 impl fmt::Display for Endpoint {
     /// Formats the URL with the password masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, location) = match &self.address {
-            Address::Tcp { .. } if self.is_tls => ("rediss", self.address.to_string()),
-            Address::Tcp { .. } | Address::Unresolved(_) => ("redis", self.address.to_string()),
-            Address::Unix(path) => ("unix", path.display().to_string()),
-        };
-        write!(f, "{scheme}://")?;
-        self.fmt_credentials(f)?;
-        write!(f, "{location}")?;
-        match (&self.address, self.db) {
-            (_, 0) => Ok(()),
-            (Address::Tcp { .. } | Address::Unresolved(_), db) => write!(f, "/{db}"),
-            (Address::Unix(_), db) => write!(f, "?db={db}"),
+        let Endpoint { address, db, .. } = self;
+        let credentials = self.masked_credentials();
+        match address {
+            Address::Tcp { .. } => f.write_str(&self.format_url("", &[address], "")),
+            Address::Unresolved(_) if *db == 0 => write!(f, "redis://{credentials}{address}"),
+            Address::Unresolved(_) => write!(f, "redis://{credentials}{address}/{db}"),
+            Address::Unix(path) if *db == 0 => write!(f, "unix://{credentials}{}", path.display()),
+            Address::Unix(path) => write!(f, "unix://{credentials}{}?db={db}", path.display()),
         }
     }
 }

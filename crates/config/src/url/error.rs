@@ -4,10 +4,11 @@ use thiserror::Error;
 
 use super::AddressError;
 
+pub(super) const SENTINEL_URL_FORM: &str = "redis-sentinel://host:port,host:port/master-name";
+
 /// Why an upstream URL is invalid. The messages never quote text that may be a secret.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum UrlError {
-    /// Neither a URL nor an address.
     #[error(
         "is not an upstream URL; use redis://host:port, redis://:password@host:port, unix:///path/to.sock, or embedded"
     )]
@@ -38,15 +39,14 @@ pub enum UrlError {
     /// The URL is invalid for every possible end of its password.
     #[error("{0}; if the password contains special characters, write % as %25, @ as %40, / as %2F and ? as %3F")]
     Ambiguous(Box<UrlError>),
-    #[error("has an empty Sentinel address; use redis-sentinel://host:port,host:port/master-name")]
+    #[error("has an empty Sentinel address; use {SENTINEL_URL_FORM}")]
     NoSentinel,
-    #[error("has no master name; use redis-sentinel://host:port,host:port/master-name")]
+    #[error("has no master name; use {SENTINEL_URL_FORM}")]
     NoMasterName,
     #[error("has an empty master address; use redis-quorum://host:port,host:port,host:port")]
     NoMember,
     #[error("lists {0} twice; the masters of a quorum must be independent")]
     DuplicateMember(String),
-    /// Neither three nor five masters.
     #[error("lists {0} masters; a quorum needs 3 (tolerates one failure) or 5 (tolerates two)")]
     MemberCount(usize),
     #[error("has an empty node address; use redis-cluster://host:port,host:port")]
@@ -65,25 +65,11 @@ pub enum UrlError {
     )]
     OptionAfterPassword,
     #[error("has an invalid value for the option {name}; use {wanted}")]
-    OptionValue {
-        name: &'static str,
-        /// A description of the valid values.
-        wanted: &'static str,
-    },
-    /// An option that is valid only with another scheme.
+    OptionValue { name: &'static str, wanted: &'static str },
     #[error("has the option {name}, which needs {url}; change the scheme, or remove the option")]
-    OptionNeedsScheme {
-        name: &'static str,
-        /// The form of URL that supports the option.
-        url: &'static str,
-    },
-    /// An option that must be given as a Lockgate setting instead.
+    OptionNeedsScheme { name: &'static str, url: &'static str },
     #[error("has the option {name}; remove it, and use rediss:// with the setting {setting}")]
-    OptionIsSetting {
-        name: &'static str,
-        /// The configuration key to use.
-        setting: &'static str,
-    },
+    OptionIsSetting { name: &'static str, setting: &'static str },
     #[error(
         "disables certificate verification with {0}, which Lockgate does not support; remove it, and set \
          upstream_tls.ca (or --connect-ca) to the server's CA certificate"

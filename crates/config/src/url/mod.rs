@@ -4,12 +4,9 @@ mod address;
 mod credentials;
 mod endpoint;
 mod error;
-mod members;
 mod options;
 mod parse;
 mod scheme;
-mod seeds;
-mod sentinels;
 mod upstream;
 pub mod webhook;
 
@@ -17,11 +14,8 @@ pub use self::address::{Address, AddressError, SOCKET_PATH_MAX};
 pub use self::credentials::secret_warning;
 pub use self::endpoint::{Endpoint, Secret};
 pub use self::error::UrlError;
-pub use self::members::QuorumMembers;
 pub use self::parse::{DEFAULT_PORT, DEFAULT_SENTINEL_PORT};
-pub use self::seeds::ClusterSeeds;
-pub use self::sentinels::Sentinels;
-pub use self::upstream::Upstream;
+pub use self::upstream::{ClusterSeeds, QuorumMembers, Sentinels, Upstream};
 
 #[cfg(test)]
 mod tests {
@@ -86,6 +80,56 @@ mod tests {
     }
 
     #[test]
+    fn a_quorum_url_names_three_or_five_masters() {
+        let display = |url: &str| match Upstream::parse(url) {
+            Ok(upstream @ Upstream::Quorum(_)) => upstream.to_string(),
+            other => panic!("{url}: {other:?}"),
+        };
+        assert_eq!(display("redis-quorum://a,b:1,[::1]"), "redis-quorum://a:6379,b:1,[::1]:6379");
+        assert_eq!(
+            display("valkeys-quorum://u:s3cret@a,b,c,d,e/2?persistent=1"),
+            "rediss-quorum://u:***@a:6379,b:6379,c:6379,d:6379,e:6379/2?persistent=1"
+        );
+        for (url, expected) in [
+            ("redis-quorum://a,b", "lists 2 masters"),
+            ("redis-quorum://a,b,c,d", "lists 4 masters"),
+            ("redis-quorum://a,,c", "empty master address"),
+            ("redis-quorum://a,b,a:6379", "a:6379 twice"),
+            ("redis-quorum://a,b,c?persistent=maybe", "persistent; use true or false"),
+            ("redis-quorum://a,b,c/x", "database number"),
+        ] {
+            let error = Upstream::parse(url).expect_err(url).to_string();
+            assert!(error.contains(expected), "{url}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_cluster_url_names_some_of_its_nodes() {
+        for (url, shown) in [
+            ("redis-cluster://a", "redis-cluster://a:6379"),
+            ("redis-cluster://a,b:1,[::1]:2", "redis-cluster://a:6379,b:1,[::1]:2"),
+            ("valkeys-cluster://u:s3cret@a,b/2", "rediss-cluster://u:***@a:6379,b:6379/2"),
+        ] {
+            match Upstream::parse(url) {
+                Ok(upstream @ Upstream::Cluster(_)) => {
+                    assert_eq!(upstream.to_string(), shown);
+                    assert!(!format!("{upstream:?}").contains("s3cret"));
+                }
+                other => panic!("{url}: {other:?}"),
+            }
+        }
+        for (url, expected) in [
+            ("redis-cluster://", "empty node address"),
+            ("redis-cluster://a,,b", "empty node address"),
+            ("redis-cluster://a:x", "port that is not a number"),
+            ("redis-cluster://a?persistent=1", "needs redis-quorum://"),
+        ] {
+            let error = Upstream::parse(url).expect_err(url).to_string();
+            assert!(error.contains(expected), "{url}: {error}");
+        }
+    }
+
+    #[test]
     fn rediss_schemes_enable_tls() {
         for url in ["rediss://h:1", "valkeys://h:1"] {
             assert!(standalone(url).is_tls);
@@ -99,7 +143,8 @@ mod tests {
             ("redis-sentinel://s1:1/m", false, false),
         ] {
             let Ok(Upstream::Sentinel(read)) = Upstream::parse(url) else { panic!("{url} is a good URL") };
-            assert_eq!((read.master.is_tls, read.is_tls, read.to_string().as_str()), (master, sentinels, url));
+            assert_eq!((read.master.is_tls, read.is_tls), (master, sentinels));
+            assert_eq!(Upstream::Sentinel(read).to_string(), url);
         }
     }
 

@@ -2,9 +2,10 @@
 //!
 //! An option is applied, or ignored with a note if it only tunes a client, or refused. One that affects security is never ignored.
 
-use super::UrlError;
 use super::credentials::{UrlPassword, decode};
+use super::error::{SENTINEL_URL_FORM, UrlError};
 use super::scheme::UpstreamKind;
+use crate::units::parse_bool;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OptionKind {
@@ -108,7 +109,6 @@ fn pairs(text: &str, separator: char) -> Vec<String> {
     pairs
 }
 
-/// The parsed options of a URL.
 #[derive(Default)]
 pub(super) struct UrlOptions {
     pub db: Option<u32>,
@@ -147,13 +147,11 @@ impl UrlOptions {
                     false => UrlError::UnknownOption((is_word && pair.contains('=')).then(|| raw_name.to_owned())),
                 });
             };
-            let flag = || parse_bool(value).ok_or(UrlError::OptionValue { name, wanted: "true or false" });
+            let invalid = |wanted| UrlError::OptionValue { name, wanted };
+            let flag = || parse_bool(value).ok_or(invalid("true or false"));
             let is_sentinel = upstream == UpstreamKind::Sentinel;
             match kind {
-                OptionKind::Db => {
-                    let db = value.trim().parse().map_err(|_| UrlError::OptionValue { name, wanted: "a number" })?;
-                    options.db = Some(db);
-                }
+                OptionKind::Db => options.db = Some(value.trim().parse().map_err(|_| invalid("a number"))?),
                 OptionKind::User => options.user = Some(decode(value)),
                 OptionKind::Password => options.password = Some(password(value)),
                 OptionKind::Tls if options.tls == Some(!flag()?) => return Err(UrlError::Conflict("TLS settings")),
@@ -166,10 +164,7 @@ impl UrlOptions {
                 | OptionKind::SentinelUser
                 | OptionKind::SentinelPassword
                 | OptionKind::SentinelTls => {
-                    return Err(UrlError::OptionNeedsScheme {
-                        name,
-                        url: "redis-sentinel://host:port,host:port/master-name",
-                    });
+                    return Err(UrlError::OptionNeedsScheme { name, url: SENTINEL_URL_FORM });
                 }
                 OptionKind::Persistent if upstream == UpstreamKind::Quorum => options.is_persistent = flag()?,
                 OptionKind::Persistent => return Err(UrlError::OptionNeedsScheme { name, url: "redis-quorum://" }),
@@ -178,21 +173,11 @@ impl UrlOptions {
                 OptionKind::Verify | OptionKind::SkipVerify => return Err(UrlError::VerificationDisabled(name)),
                 OptionKind::Setting(setting) => return Err(UrlError::OptionIsSetting { name, setting }),
                 // "timeout=5?ssl=true" and "timeout=5;ssl=true" must not hide their second option.
-                OptionKind::Ignored if value.contains('=') => {
-                    return Err(UrlError::OptionValue { name, wanted: "& between options" });
-                }
+                OptionKind::Ignored if value.contains('=') => return Err(invalid("& between options")),
                 OptionKind::Ignored => options.ignored.push(name),
             }
         }
         Ok(options)
-    }
-}
-
-fn parse_bool(value: &str) -> Option<bool> {
-    match value.trim().to_ascii_lowercase().as_str() {
-        "true" | "1" | "yes" | "on" => Some(true),
-        "false" | "0" | "no" | "off" => Some(false),
-        _ => None,
     }
 }
 

@@ -6,9 +6,7 @@ use super::options::{self, UrlOptions, is_option};
 use super::scheme::{Scheme, UpstreamKind};
 use super::{Address, AddressError, ClusterSeeds, Endpoint, QuorumMembers, Secret, Sentinels, Upstream, UrlError};
 
-/// The Redis port if the URL has none.
 pub const DEFAULT_PORT: u16 = 6379;
-/// The Sentinel port if the URL has none.
 pub const DEFAULT_SENTINEL_PORT: u16 = 26379;
 /// The port of a .NET connection string that has `ssl=True` and no port.
 const DOTNET_TLS_PORT: u16 = 6380;
@@ -138,6 +136,19 @@ fn merge_option<T: PartialEq>(first: Option<T>, second: Option<T>, label: &'stat
     }
 }
 
+/// Checks that `endpoints` are three or five different masters.
+fn quorum(endpoints: Vec<Endpoint>, are_persistent: bool) -> Result<Upstream, UrlError> {
+    for (at, endpoint) in endpoints.iter().enumerate() {
+        if endpoints[..at].iter().any(|other| other.address == endpoint.address) {
+            return Err(UrlError::DuplicateMember(endpoint.address.to_string()));
+        }
+    }
+    match endpoints.len() {
+        3 | 5 => Ok(Upstream::Quorum(QuorumMembers { endpoints, are_persistent })),
+        count => Err(UrlError::MemberCount(count)),
+    }
+}
+
 impl<'a> UrlParts<'a> {
     fn from_split(scheme: Scheme, credentials: Option<&'a str>, location: &'a str) -> Result<Self, UrlError> {
         let (address, query) = location.split_once('?').unwrap_or((location, ""));
@@ -171,7 +182,7 @@ impl<'a> UrlParts<'a> {
             }
             UpstreamKind::Quorum => {
                 let endpoints = list(UrlError::NoMember)?.into_iter().map(|address| self.endpoint(address, path_db()?));
-                Upstream::Quorum(QuorumMembers::new(endpoints.collect::<Result<_, _>>()?, self.options.is_persistent)?)
+                quorum(endpoints.collect::<Result<_, _>>()?, self.options.is_persistent)?
             }
         };
         match self.options.tls_only_option {

@@ -2,21 +2,78 @@
 
 use std::{fmt, slice};
 
-use super::{Address, ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
+use super::{Address, Endpoint, Secret};
 
 /// The Redis deployment behind Lockgate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Upstream {
     /// A private redis-server that Lockgate starts and supervises.
     Embedded,
-    /// One Redis or Valkey.
     Standalone(Endpoint),
-    /// A master discovered through Sentinels.
     Sentinel(Sentinels),
-    /// Independent masters that grant locks by majority.
     Quorum(QuorumMembers),
     /// A Redis Cluster, presented to clients as one server.
     Cluster(ClusterSeeds),
+}
+
+/// The Sentinels to query, and the settings for the master that they monitor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sentinels {
+    /// The Sentinels listed in the URL, at least one.
+    pub addresses: Vec<Address>,
+    /// The master's name in the Sentinel configuration.
+    pub name: String,
+    /// This and the next three fields are for connections to the Sentinels.
+    pub user: Option<String>,
+    pub password: Option<Secret>,
+    /// Percent-decoding changed `password`.
+    pub is_password_decoded: bool,
+    pub is_tls: bool,
+    /// The credentials, database and TLS flag for the master. Its address comes from the Sentinels.
+    pub master: Endpoint,
+}
+
+impl Sentinels {
+    /// How to connect to the Sentinel at `address`.
+    pub fn endpoint(&self, address: Address) -> Endpoint {
+        let password = self.password.as_ref().map(|secret| secret.0.clone());
+        let Sentinels { is_password_decoded, is_tls, .. } = *self;
+        Endpoint { user: self.user.clone(), password, is_password_decoded, is_tls, ..Endpoint::at(address) }
+    }
+
+    /// The URL's query, with the password masked.
+    fn masked_query(&self) -> String {
+        let user = self.user.as_ref().map(|user| format!("sentinel_user={user}"));
+        let password = self.password.as_ref().map(|_| "sentinel_password=***".to_owned());
+        let tls = (self.is_tls != self.master.is_tls).then(|| format!("sentinel_tls={}", self.is_tls));
+        let options: Vec<String> = [user, password, tls].into_iter().flatten().collect();
+        if options.is_empty() { String::new() } else { format!("?{}", options.join("&")) }
+    }
+}
+
+/// Three or five independent masters. A client holds a lock if it holds it on a majority of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuorumMembers {
+    /// In URL order. All use the same credentials and database.
+    pub endpoints: Vec<Endpoint>,
+    /// The masters lose no writes even in a crash, so a restarted master can vote immediately.
+    pub are_persistent: bool,
+}
+
+impl QuorumMembers {
+    /// The master that receives all commands that are not about locks.
+    pub fn first(&self) -> &Endpoint {
+        &self.endpoints[0]
+    }
+}
+
+/// The nodes that are queried first for the cluster's topology.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterSeeds {
+    /// The nodes listed in the URL, at least one.
+    pub addresses: Vec<Address>,
+    /// The credentials, database and TLS flag for every node. Its address is that of the first seed.
+    pub template: Endpoint,
 }
 
 impl Upstream {
@@ -66,13 +123,20 @@ impl Upstream {
 }
 
 impl fmt::Display for Upstream {
+    /// Formats the URL with the passwords masked.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Upstream::Embedded => write!(f, "embedded"),
-            Upstream::Standalone(endpoint) => write!(f, "{endpoint}"),
-            Upstream::Sentinel(sentinels) => write!(f, "{sentinels}"),
-            Upstream::Quorum(members) => write!(f, "{members}"),
-            Upstream::Cluster(seeds) => write!(f, "{seeds}"),
-        }
+        let addresses = &self.addresses();
+        f.write_str(&match self {
+            Upstream::Embedded => "embedded".to_owned(),
+            Upstream::Standalone(endpoint) => endpoint.to_string(),
+            Upstream::Sentinel(sentinels @ Sentinels { master, name, .. }) => {
+                master.format_url("-sentinel", addresses, &format!("/{name}")) + &sentinels.masked_query()
+            }
+            Upstream::Quorum(members) => {
+                let query = if members.are_persistent { "?persistent=1" } else { "" };
+                members.first().format_url("-quorum", addresses, "") + query
+            }
+            Upstream::Cluster(seeds) => seeds.template.format_url("-cluster", addresses, ""),
+        })
     }
 }

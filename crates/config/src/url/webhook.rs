@@ -15,7 +15,6 @@ const PATH_ESCAPES: &AsciiSet = &CONTROLS.add(b' ');
 /// A webhook URL: `http://host[:port]/path` or `https://…`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Webhook {
-    /// The complete URL.
     pub url: String,
     pub is_tls: bool,
     /// A host name, or an IP address without brackets.
@@ -45,7 +44,7 @@ impl Webhook {
         let https = strip_prefix_ignoring_case(url, "https://");
         let rest = https.or_else(|| strip_prefix_ignoring_case(url, "http://")).ok_or(EXPECTED_FORMAT)?;
         let mut candidates = credentials::candidate_splits(rest).filter_map(|(credentials, location)| {
-            Some((credentials, Webhook::from_location(url, https.is_some(), location).ok()?))
+            Some((credentials, Webhook::from_location(url, https.is_some(), location)?))
         });
         match (candidates.next().ok_or(EXPECTED_FORMAT)?, candidates.next()) {
             ((None, webhook), _) => Ok(webhook),
@@ -64,29 +63,21 @@ impl Webhook {
     }
 
     /// Reads `host[:port][/path]`.
-    fn from_location(url: &str, is_tls: bool, location: &str) -> Result<Webhook, &'static str> {
+    fn from_location(url: &str, is_tls: bool, location: &str) -> Option<Webhook> {
         let (authority, path) = location.split_at(location.find(['/', '?']).unwrap_or(location.len()));
         let slash = if path.starts_with('/') { "" } else { "/" };
         let path = format!("{slash}{}", utf8_percent_encode(path, PATH_ESCAPES));
         let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
         let (host, port) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
-            Some((host, port)) => (host, port.parse().map_err(|_| EXPECTED_FORMAT)?),
+            Some((host, port)) => (host, port.parse().ok()?),
             None => (authority, if is_tls { 443 } else { 80 }),
         };
         if host.is_empty() || authority.contains('@') || !is_plain(authority) || location.contains(char::is_control) {
-            return Err(EXPECTED_FORMAT);
+            return None;
         }
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        Ok(Webhook {
-            url: url.to_owned(),
-            is_tls,
-            host,
-            port,
-            authority: authority.to_owned(),
-            path,
-            authorization: None,
-            rejection_hint: None,
-        })
+        let (url, authority) = (url.to_owned(), authority.to_owned());
+        Some(Webhook { url, is_tls, host, port, authority, path, authorization: None, rejection_hint: None })
     }
 }
 

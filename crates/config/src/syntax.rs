@@ -1,18 +1,19 @@
-//! Parses and formats configuration values: the [`Setting`] trait, implemented for each value type.
+//! How each type of setting is written: the [`Setting`] trait parses and formats values.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::tree::{TreeNode, TreeValue, parse_variable};
-use super::units::{UnitError, format_duration, format_size, parse_size, read_duration};
-use super::{
-    AclLines, AuditFailurePolicy, ByteSize, ClientAuth, ClientUserField, DeadlockModeConfig, FileMode, LogFormat,
-    LogLevel, Mode, Networks, Percent, ScriptReplyConfig, ScriptSha1, Secret, UnavailablePolicy, UpstreamAuth,
-    VictimConfig,
-};
+use crate::networks::Networks;
+use crate::tree::{Origin, TreeValue, parse_inline};
+use crate::units::{ByteSize, Percent, UnitError, format_duration, format_size, parse_size, read_duration};
 use crate::url::webhook::Webhook;
-use crate::url::{Address, Upstream};
+use crate::url::{Address, Secret, Upstream};
+use crate::values::{
+    AclLines, AuditFailurePolicy, ClientAuth, ClientUserField, DeadlockModeConfig, FileMode, LogFormat, LogLevel, Mode,
+    ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
+};
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
+use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::text::{escape, escape_json};
 use lockgate_resp::commands::lock_scripts::{LockScriptReply, parse_sha1};
 
@@ -24,6 +25,14 @@ pub(super) trait Setting: Sized + PartialEq {
     fn show(&self) -> String;
 }
 
+/// `min` and `max` are inclusive.
+pub(super) fn check_range<T: Setting + PartialOrd>(value: &T, min: T, max: T) -> Result<(), String> {
+    if *value < min || *value > max {
+        return Err(format!("{} is out of range; use {} to {}", value.show(), min.show(), max.show()));
+    }
+    Ok(())
+}
+
 fn invalid_value(value: &TreeValue, expected: &str) -> String {
     match value {
         TreeValue::Text(text) if text.is_empty() => format!("is empty; use {expected}"),
@@ -33,13 +42,18 @@ fn invalid_value(value: &TreeValue, expected: &str) -> String {
     }
 }
 
-const PEM_INSTEAD_OF_PATH: &str = "is the content of a PEM file; save it to a file, and give that file's path";
-
-/// Whether `text` is PEM, plain or in base64.
-fn is_pem(text: &str) -> bool {
-    text.contains("-----BEGIN ") || text.starts_with("LS0tLS1CRUdJT")
+fn invalid_quantity(value: &TreeValue, error: UnitError, expected: &str) -> String {
+    match (error, number_or_text(value)) {
+        (UnitError::Syntax, _) | (_, None) => invalid_value(value, expected),
+        (cause, Some(text)) => format!("invalid value '{text}': {cause}; use {expected}"),
+    }
 }
 
+fn expect_text<'a>(value: &'a TreeValue, expected: &str) -> Result<&'a str, String> {
+    value.as_text().ok_or_else(|| invalid_value(value, expected))
+}
+
+/// Numbers may be given as strings, because values from the environment and from `${VAR}` are strings.
 fn number_or_text(value: &TreeValue) -> Option<String> {
     match value {
         TreeValue::Text(text) => Some(text.clone()),
@@ -48,10 +62,23 @@ fn number_or_text(value: &TreeValue) -> Option<String> {
     }
 }
 
-fn invalid_quantity(value: &TreeValue, error: UnitError, expected: &str) -> String {
-    match error {
-        UnitError::Syntax => invalid_value(value, expected),
-        cause => format!("invalid value '{}': {cause}; use {expected}", number_or_text(value).unwrap_or_default()),
+fn is_keyword(value: &TreeValue, keyword: &str) -> bool {
+    value.as_text().is_some_and(|text| text.trim().eq_ignore_ascii_case(keyword))
+}
+
+/// Rejects PEM, plain or in base64, in place of a path. Errors quote paths, and this may be a private key.
+fn reject_pem(text: &str) -> Result<&str, String> {
+    if text.contains("-----BEGIN ") || text.starts_with("LS0tLS1CRUdJT") {
+        return Err("is the content of a PEM file; save it to a file, and give that file's path".to_owned());
+    }
+    Ok(text)
+}
+
+/// Parses a string that holds a TOML list, as an environment variable does. Other values are returned unchanged.
+fn parse_list_in_text(value: &TreeValue) -> Result<TreeValue, String> {
+    match value.as_text() {
+        Some(text) if text.trim_start().starts_with('[') => Ok(parse_inline(text, &Origin::Default)?.value),
+        _ => Ok(value.clone()),
     }
 }
 
@@ -63,15 +90,22 @@ fn quoted(text: &str) -> String {
     escape_json(&serde_json::Value::from(text).to_string())
 }
 
-/// Implements [`Setting`] for an enum whose values are case-insensitive keywords.
+/// Implements [`Setting`] for an enum whose values are case-insensitive keywords. Errors list them in the given order.
 macro_rules! keyword_setting {
     ($kind:ident: $($word:literal => $variant:ident),+) => {
+        impl $kind {
+            /// The value's name in the configuration.
+            pub fn name(self) -> &'static str {
+                match self { $($kind::$variant => $word),+ }
+            }
+        }
+
         impl Setting for $kind {
             fn read(value: &TreeValue) -> Result<Self, String> {
                 read_keyword(value, &[$($word),+]).map(|index| [$($kind::$variant),+][index])
             }
             fn show(&self) -> String {
-                quoted(match self { $($kind::$variant => $word),+ })
+                quoted(self.name())
             }
         }
     };
@@ -79,8 +113,7 @@ macro_rules! keyword_setting {
 
 /// The index of `value` in `keywords`.
 fn read_keyword(value: &TreeValue, keywords: &[&str]) -> Result<usize, String> {
-    let matches = |word: &&str| matches!(value, TreeValue::Text(text) if text.trim().eq_ignore_ascii_case(word));
-    keywords.iter().position(matches).ok_or_else(|| {
+    keywords.iter().position(|keyword| is_keyword(value, keyword)).ok_or_else(|| {
         let (last, others) = keywords.split_last().unwrap_or((&"", &[]));
         invalid_value(value, &format!("\"{}\" or \"{last}\"", others.join("\", \"")))
     })
@@ -88,8 +121,6 @@ fn read_keyword(value: &TreeValue, keywords: &[&str]) -> Result<usize, String> {
 
 keyword_setting!(Mode: "on" => On, "shadow" => Shadow, "off" => Off);
 keyword_setting!(DeadlockModeConfig: "detect" => Detect, "prevent" => Prevent, "off" => Off);
-keyword_setting!(VictimConfig:
-    "lowest_priority" => LowestPriority, "youngest" => Youngest, "fewest_locks" => FewestLocks, "requester" => Requester);
 keyword_setting!(UnavailablePolicy: "close" => Close, "error" => Error);
 keyword_setting!(ClientAuth: "required" => Required, "optional" => Optional);
 keyword_setting!(ClientUserField: "none" => None, "cn" => Cn, "san" => San);
@@ -98,37 +129,32 @@ keyword_setting!(AuditFailurePolicy: "refuse" => Refuse, "drop" => Drop);
 keyword_setting!(LogFormat: "text" => Text, "json" => Json);
 keyword_setting!(LogLevel: "error" => Error, "warn" => Warn, "info" => Info, "debug" => Debug, "trace" => Trace, "off" => Off);
 
+impl Setting for VictimPolicy {
+    fn read(value: &TreeValue) -> Result<Self, String> {
+        let all = [Self::LowestPriority, Self::Youngest, Self::FewestLocks, Self::Requester];
+        Ok(all[read_keyword(value, &all.map(Self::name))?])
+    }
+    fn show(&self) -> String {
+        quoted(self.name())
+    }
+}
+
 impl Setting for Option<PriorityLevel> {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let name = match value {
-            TreeValue::Text(text) if text.is_empty() => return Ok(None),
-            TreeValue::Text(text) => text.trim().to_owned(),
-            TreeValue::Integer(number) => number.to_string(),
-            _ => String::new(),
-        };
-        let level = PriorityLevel::parse(name.as_bytes());
-        level.map(Some).ok_or_else(|| invalid_value(value, "\"low\", \"normal\", \"high\" or \"critical\""))
+        let level = number_or_text(value).and_then(|name| PriorityLevel::parse(name.trim().as_bytes()));
+        if level.is_none() && value.as_text() != Some("") {
+            return Err(invalid_value(value, "\"low\", \"normal\", \"high\" or \"critical\""));
+        }
+        Ok(level)
     }
     fn show(&self) -> String {
         quoted(self.map_or("", PriorityLevel::name))
     }
 }
 
-impl Setting for Option<Address> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("off") => Ok(None),
-            value => Address::read(value).map(Some),
-        }
-    }
-    fn show(&self) -> String {
-        self.as_ref().map_or_else(|| quoted("off"), Address::show)
-    }
-}
-
 impl Setting for ScriptSha1 {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let sha1 = String::read(value).ok().and_then(|text| parse_sha1(text.trim().as_bytes()));
+        let sha1 = value.as_text().and_then(|text| parse_sha1(text.trim().as_bytes()));
         sha1.map(ScriptSha1).ok_or_else(|| invalid_value(value, "the 40 hexadecimal digits of a SHA1"))
     }
     fn show(&self) -> String {
@@ -139,11 +165,9 @@ impl Setting for ScriptSha1 {
 impl Setting for ScriptReplyConfig {
     fn read(value: &TreeValue) -> Result<Self, String> {
         let reply = match value {
-            TreeValue::Integer(number) => Some(LockScriptReply::Integer(*number)),
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("ok") => Some(LockScriptReply::Ok),
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("nil") => Some(LockScriptReply::Nil),
-            TreeValue::Text(text) => text.parse().ok().map(LockScriptReply::Integer),
-            _ => None,
+            _ if is_keyword(value, "ok") => Some(LockScriptReply::Ok),
+            _ if is_keyword(value, "nil") => Some(LockScriptReply::Nil),
+            _ => number_or_text(value).and_then(|text| text.parse().ok()).map(LockScriptReply::Integer),
         };
         reply.map(ScriptReplyConfig).ok_or_else(|| invalid_value(value, "\"OK\", \"nil\" or a number"))
     }
@@ -159,10 +183,8 @@ impl Setting for ScriptReplyConfig {
 /// Errors never quote the value.
 impl Setting for Option<Secret> {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            TreeValue::Text(text) => Ok(Some(Secret(text.clone())).filter(|secret| !secret.0.is_empty())),
-            other => Err(format!("is {}; use a string", other.kind())),
-        }
+        let text = value.as_text().ok_or_else(|| format!("is {}; use a string", value.kind()))?;
+        Ok((!text.is_empty()).then(|| Secret(text.to_owned())))
     }
     fn show(&self) -> String {
         quoted(if self.is_some() { "***" } else { "" })
@@ -173,8 +195,8 @@ impl Setting for bool {
     fn read(value: &TreeValue) -> Result<Self, String> {
         match value {
             TreeValue::Bool(flag) => Ok(*flag),
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("true") => Ok(true),
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("false") => Ok(false),
+            _ if is_keyword(value, "true") => Ok(true),
+            _ if is_keyword(value, "false") => Ok(false),
             _ => Err(invalid_value(value, "true or false")),
         }
     }
@@ -185,10 +207,7 @@ impl Setting for bool {
 
 impl Setting for Percent {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let number = match value {
-            TreeValue::Text(text) => text.trim().strip_suffix('%').and_then(|number| number.trim_end().parse().ok()),
-            _ => None,
-        };
+        let number = value.as_text().and_then(|text| text.trim().strip_suffix('%')?.trim_end().parse().ok());
         let percent = number.filter(|number| (1..=100).contains(number)).map(Percent);
         percent.ok_or_else(|| invalid_value(value, "a percentage from \"1%\" to \"100%\""))
     }
@@ -197,16 +216,12 @@ impl Setting for Percent {
     }
 }
 
-/// An empty string means `None`. The URL is masked, because it may contain credentials or a token.
+/// The URL is masked, because it may contain credentials or a token.
 impl Setting for Option<Webhook> {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            TreeValue::Text(text) if text.is_empty() => Ok(None),
-            TreeValue::Text(text) => {
-                let read = Webhook::parse(text).map(Some);
-                read.map_err(|expected| format!("invalid webhook URL; use {expected}"))
-            }
-            _ => Err(invalid_value(value, "a URL such as \"http://127.0.0.1:9000/alerts\"")),
+        match expect_text(value, "a URL such as \"http://127.0.0.1:9000/alerts\"")? {
+            "" => Ok(None),
+            url => Webhook::parse(url).map(Some).map_err(|expected| format!("invalid webhook URL; use {expected}")),
         }
     }
     fn show(&self) -> String {
@@ -214,14 +229,9 @@ impl Setting for Option<Webhook> {
     }
 }
 
-/// Also accepts strings, because values from the environment and from `${VAR}` are strings.
 impl Setting for usize {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        let number = match value {
-            TreeValue::Integer(number) => usize::try_from(*number).ok(),
-            TreeValue::Text(text) => text.trim().parse().ok(),
-            _ => None,
-        };
+        let number = number_or_text(value).and_then(|text| text.trim().parse().ok());
         number.ok_or_else(|| invalid_value(value, "a non-negative integer"))
     }
     fn show(&self) -> String {
@@ -240,14 +250,11 @@ impl Setting for u32 {
 
 impl Setting for ReplicaRequirement {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            TreeValue::Text(text) if text.trim().eq_ignore_ascii_case("majority") => Ok(ReplicaRequirement::Majority),
-            value => {
-                match u32::read(value).map_err(|_| invalid_value(value, "a number of replicas, or \"majority\""))? {
-                    0 => Ok(ReplicaRequirement::NotRequired),
-                    count => Ok(ReplicaRequirement::AtLeast(count)),
-                }
-            }
+        match u32::read(value) {
+            Ok(0) => Ok(ReplicaRequirement::NotRequired),
+            Ok(count) => Ok(ReplicaRequirement::AtLeast(count)),
+            Err(_) if is_keyword(value, "majority") => Ok(ReplicaRequirement::Majority),
+            Err(_) => Err(invalid_value(value, "a number of replicas, or \"majority\"")),
         }
     }
     fn show(&self) -> String {
@@ -273,7 +280,6 @@ impl Setting for Duration {
     }
 }
 
-/// "0s" means `None`.
 impl Setting for Option<Duration> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         Ok(Some(Duration::read(value)?).filter(|duration| !duration.is_zero()))
@@ -297,17 +303,13 @@ impl Setting for ByteSize {
 
 impl Setting for String {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            TreeValue::Text(text) => Ok(text.clone()),
-            _ => Err(invalid_value(value, "a string in double quotes")),
-        }
+        expect_text(value, "a string in double quotes").map(str::to_owned)
     }
     fn show(&self) -> String {
         quoted(self)
     }
 }
 
-/// An empty string means `None`.
 impl Setting for Option<String> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         Ok(Some(String::read(value)?).filter(|text| !text.is_empty()))
@@ -320,58 +322,43 @@ impl Setting for Option<String> {
 impl Setting for Option<FileMode> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         let expected = "permissions in octal such as \"0660\"";
-        match value {
-            TreeValue::Text(text) if text.is_empty() => Ok(None),
-            TreeValue::Text(text) => match u32::from_str_radix(text.trim(), 8) {
-                Ok(mode) if mode <= 0o777 && !text.contains('+') => Ok(Some(FileMode(mode))),
-                _ => Err(invalid_value(value, expected)),
-            },
+        let text = expect_text(value, expected)?;
+        match u32::from_str_radix(text.trim(), 8) {
+            _ if text.is_empty() => Ok(None),
+            Ok(mode) if mode <= 0o777 && !text.contains('+') => Ok(Some(FileMode(mode))),
             _ => Err(invalid_value(value, expected)),
         }
     }
     fn show(&self) -> String {
-        self.map_or_else(|| "\"\"".to_owned(), |FileMode(mode)| format!("\"{mode:04o}\""))
+        self.map(|FileMode(mode)| format!("{mode:04o}")).show()
     }
 }
 
 impl Setting for Option<PathBuf> {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            // Errors quote paths, and this may be a private key.
-            TreeValue::Text(text) if is_pem(text) => Err(PEM_INSTEAD_OF_PATH.to_owned()),
-            TreeValue::Text(text) if text.contains('\0') => {
-                Err("contains a zero byte, which is not allowed in a path".to_owned())
-            }
-            TreeValue::Text(text) => Ok(Some(PathBuf::from(text)).filter(|path| !path.as_os_str().is_empty())),
-            _ => Err(invalid_value(value, "a path in double quotes")),
+        match reject_pem(expect_text(value, "a path in double quotes")?)? {
+            "" => Ok(None),
+            path if path.contains('\0') => Err("contains a zero byte, which is not allowed in a path".to_owned()),
+            path => Ok(Some(path.into())),
         }
     }
     fn show(&self) -> String {
-        quoted(&self.as_ref().map(|path| path.display().to_string()).unwrap_or_default())
+        self.as_ref().map(|path| path.display().to_string()).show()
     }
 }
 
 impl Setting for Vec<String> {
     fn read(value: &TreeValue) -> Result<Self, String> {
         let expected = "a list of strings such as [\"a\", \"b\"]";
-        match value {
-            // An environment variable holds the list as TOML text.
-            TreeValue::Text(text) if text.trim_start().starts_with('[') => match parse_variable("", text) {
-                Ok(TreeNode { value: value @ TreeValue::List(_), .. }) => Self::read(&value),
-                Ok(_) => Err(invalid_value(value, expected)),
-                Err(problem) => Err(problem.message),
-            },
-            TreeValue::Text(text) if is_pem(text) => Err(PEM_INSTEAD_OF_PATH.to_owned()),
-            TreeValue::List(items) => items
-                .iter()
-                .map(|item| match &item.value {
-                    TreeValue::Text(text) if is_pem(text) => Err(PEM_INSTEAD_OF_PATH.to_owned()),
-                    TreeValue::Text(text) => Ok(text.clone()),
-                    other => Err(format!("contains {}; use {expected}", other.kind())),
-                })
-                .collect(),
-            _ => Err(invalid_value(value, expected)),
-        }
+        let TreeValue::List(items) = parse_list_in_text(value)? else {
+            reject_pem(value.as_text().unwrap_or_default())?;
+            return Err(invalid_value(value, expected));
+        };
+        let read_item = |item: &TreeValue| match item {
+            TreeValue::Text(text) => reject_pem(text).map(str::to_owned),
+            other => Err(format!("contains {}; use {expected}", other.kind())),
+        };
+        items.iter().map(|item| read_item(&item.value)).collect()
     }
     fn show(&self) -> String {
         let items: Vec<String> = self.iter().map(|item| quoted(item)).collect();
@@ -379,12 +366,18 @@ impl Setting for Vec<String> {
     }
 }
 
-/// The ACL syntax is validated later, once the whole configuration is loaded.
+/// A list of lines, or one string with several lines. The ACL syntax is validated once the whole configuration is loaded.
 impl Setting for AclLines {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        AclLines::from_value(value).ok_or_else(|| {
-            "invalid value; use a list of lines such as [\"user app on >${APP_PASSWORD} ~app:* +@read\"]".to_owned()
-        })
+        let lines = match parse_list_in_text(value) {
+            Ok(TreeValue::Text(text)) => {
+                Some(text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect())
+            }
+            Ok(TreeValue::List(items)) => items.iter().map(|item| item.value.as_text().map(str::to_owned)).collect(),
+            _ => None,
+        };
+        let message = "invalid value; use a list of lines such as [\"user app on >${APP_PASSWORD} ~app:* +@read\"]";
+        lines.map(AclLines).ok_or_else(|| message.to_owned())
     }
     fn show(&self) -> String {
         self.masked().show()
@@ -402,40 +395,34 @@ impl Setting for Networks {
 
 impl Setting for Address {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            TreeValue::Text(text) if text.is_empty() => Err(invalid_value(value, "host:port or unix:///path")),
-            TreeValue::Text(text) => Address::parse(text).map_err(|error| match text.contains(['@', '=']) {
-                // The text is not quoted, because it may be a URL with a password.
-                true => error.to_string(),
-                false => format!("'{text}' {error}"),
-            }),
-            _ => Err(invalid_value(value, "an address such as \"127.0.0.1:7379\"")),
+        match expect_text(value, "an address such as \"127.0.0.1:7379\"")? {
+            "" => Err(invalid_value(value, "host:port or unix:///path")),
+            // The text is not quoted, because it may be a URL with a password.
+            text if text.contains(['@', '=']) => Address::parse(text).map_err(|error| error.to_string()),
+            text => Address::parse(text).map_err(|error| format!("'{text}' {error}")),
         }
     }
     fn show(&self) -> String {
         quoted(&self.to_string())
+    }
+}
+
+impl Setting for Option<Address> {
+    fn read(value: &TreeValue) -> Result<Self, String> {
+        if is_keyword(value, "off") { Ok(None) } else { Address::read(value).map(Some) }
+    }
+    fn show(&self) -> String {
+        self.as_ref().map_or_else(|| quoted("off"), Address::show)
     }
 }
 
 impl Setting for Upstream {
     fn read(value: &TreeValue) -> Result<Self, String> {
-        match value {
-            // The URL is not quoted, because it may contain a password.
-            TreeValue::Text(url) => Upstream::parse(url).map_err(|error| format!("the URL {error}")),
-            _ => Err(invalid_value(value, "a URL such as \"redis://10.0.0.5:6379\", or \"embedded\"")),
-        }
+        let url = expect_text(value, "a URL such as \"redis://10.0.0.5:6379\", or \"embedded\"")?;
+        // The URL is not quoted, because it may contain a password.
+        Upstream::parse(url).map_err(|error| format!("the URL {error}"))
     }
     fn show(&self) -> String {
         quoted(&self.to_string())
     }
-}
-
-/// Parses a value and checks that it is within the inclusive range.
-pub(super) fn read_in_range<T: Setting + PartialOrd>(value: &TreeValue, min: T, max: T) -> Result<T, String> {
-    let read = T::read(value)?;
-    if read < min || read > max {
-        let (read, min, max) = (read.show(), min.show(), max.show());
-        return Err(format!("{read} is out of range; use {min} to {max}"));
-    }
-    Ok(read)
 }

@@ -1,0 +1,145 @@
+//! The types of settings that are neither standard types, units nor URLs.
+
+use std::fmt;
+
+use lockgate_acl::normalize_acl;
+use lockgate_resp::commands::lock_scripts::LockScriptReply;
+
+/// The locking mode, ordered from most to least active. If the global mode and a rule's mode differ, the less active one applies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mode {
+    /// Lock requests are queued.
+    #[default]
+    On,
+    /// `SET NX` is only observed and counted, not queued.
+    Shadow,
+    /// Nothing is queued.
+    Off,
+}
+
+impl Mode {
+    /// The value of the `mode` metric: 2 for on, 1 for shadow, 0 for off.
+    pub fn level(self) -> u64 {
+        match self {
+            Mode::On => 2,
+            Mode::Shadow => 1,
+            Mode::Off => 0,
+        }
+    }
+}
+
+/// How deadlocks are handled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadlockModeConfig {
+    /// One call in each cycle is aborted.
+    Detect,
+    /// The call that would close a cycle is refused.
+    Prevent,
+    /// Deadlocked calls wait until they time out.
+    Off,
+}
+
+/// What clients see while the upstream is unavailable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnavailablePolicy {
+    /// The connection is closed, as if Redis itself were down.
+    Close,
+    /// Commands fail with `-UNAVAILABLE`.
+    Error,
+}
+
+/// Whether clients must present a certificate when `tls.client_ca` is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientAuth {
+    Required,
+    /// Clients without a certificate are accepted, but an untrusted certificate is rejected.
+    Optional,
+}
+
+/// The field of a client certificate that names the user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientUserField {
+    /// Certificates do not identify a user.
+    None,
+    /// The common name.
+    Cn,
+    /// The first DNS name among the subject alternative names, or else the first e-mail address.
+    San,
+}
+
+/// The identity that clients have upstream when Lockgate manages its own users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UpstreamAuth {
+    /// Lockgate's service account. Only Lockgate authorizes the client's commands.
+    Service,
+    /// The client's own user, which must also exist upstream. Both Lockgate and the upstream authorize its commands.
+    Passthrough,
+}
+
+/// What happens to lock requests while the audit log cannot be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuditFailurePolicy {
+    /// No locks are granted.
+    Refuse,
+    /// Locks are still granted, and the log later records how many entries were dropped.
+    Drop,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogLevel {
+    Off,
+    Error,
+    Warn,
+    Info,
+    Debug,
+    Trace,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    Text,
+    Json,
+}
+
+/// Unix permission bits, as for `chmod`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileMode(pub u32);
+
+/// A SHA1, written as 40 hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScriptSha1(pub [u8; 20]);
+
+/// A configured script reply: `"OK"`, `"nil"` or a number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScriptReplyConfig(pub LockScriptReply);
+
+/// Lines of an ACL file. They hold passwords.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct AclLines(pub Vec<String>);
+
+impl AclLines {
+    /// The lines joined into an ACL file in Redis syntax.
+    pub fn text(&self) -> String {
+        let lines: String = self.0.iter().map(|line| format!("{line}\n")).collect();
+        String::from_utf8_lossy(&normalize_acl(lines.as_bytes())).into_owned()
+    }
+
+    /// The lines with passwords and password hashes masked.
+    pub(crate) fn masked(&self) -> Vec<String> {
+        let mask_rule = |rule: &str| match rule.chars().next() {
+            Some(sign @ ('>' | '<' | '#' | '!')) => format!("{sign}***"),
+            _ => rule.to_owned(),
+        };
+        let text = self.text();
+        text.lines()
+            .filter(|line| !line.is_empty())
+            .map(|line| line.split(' ').map(mask_rule).collect::<Vec<_>>().join(" "))
+            .collect()
+    }
+}
+
+impl fmt::Debug for AclLines {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.masked()).finish()
+    }
+}
