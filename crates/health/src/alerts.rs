@@ -10,16 +10,10 @@ pub struct Alert {
 }
 
 /// The last alerted status, and for how many consecutive checks the status has differed from it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct AlertTracker {
     alerted_status: HealthStatus,
     pending_change: Option<(HealthStatus, u32)>,
-}
-
-impl Default for AlertTracker {
-    fn default() -> Self {
-        AlertTracker { alerted_status: HealthStatus::Ok, pending_change: None }
-    }
 }
 
 impl AlertTracker {
@@ -33,9 +27,7 @@ impl AlertTracker {
         }
         let check_count = match self.pending_change {
             // Keep counting while the status stays on the same side of the alerted one, for example from degraded to down.
-            Some((before, check_count)) if (before > self.alerted_status) == (status > self.alerted_status) => {
-                check_count + 1
-            }
+            Some((before, count)) if (before > self.alerted_status) == (status > self.alerted_status) => count + 1,
             _ => 1,
         };
         self.pending_change = Some((status, check_count));
@@ -44,8 +36,7 @@ impl AlertTracker {
             return None;
         }
         self.pending_change = None;
-        let before = std::mem::replace(&mut self.alerted_status, status);
-        Some(Alert { previous_status: before, report: report.clone() })
+        Some(Alert { previous_status: std::mem::replace(&mut self.alerted_status, status), report: report.clone() })
     }
 
     /// Records that `alert` could not be delivered, so that a later check raises it again.
@@ -60,16 +51,7 @@ mod tests {
 
     fn run_checks(alerts: &mut AlertTracker, statuses: &[HealthStatus]) -> Vec<(usize, HealthStatus)> {
         let limits = HealthLimits { error_threshold: 3, recovery_threshold: 2, ..HealthLimits::default() };
-        let report_with = |status| HealthReport {
-            status,
-            score: 0,
-            reasons: vec![],
-            round_trip_ms: None,
-            details: None,
-            slow_commands: None,
-            max_replicas_seen: 0,
-            masters: vec![],
-        };
+        let report_with = |status| HealthReport { status, ..HealthReport::default() };
         let raised = statuses.iter().enumerate().filter_map(|(number, status)| {
             alerts.record_check(&report_with(*status), &limits).map(|alert| (number, alert.report.status))
         });
@@ -98,16 +80,7 @@ mod tests {
     fn an_undelivered_alert_is_raised_again() {
         let mut alerts = AlertTracker::default();
         let limits = HealthLimits { error_threshold: 1, ..HealthLimits::default() };
-        let report = HealthReport {
-            status: HealthStatus::Down,
-            score: 0,
-            reasons: vec![],
-            round_trip_ms: None,
-            details: None,
-            slow_commands: None,
-            max_replicas_seen: 0,
-            masters: vec![],
-        };
+        let report = HealthReport { status: HealthStatus::Down, ..HealthReport::default() };
         let alert = alerts.record_check(&report, &limits).expect("an alert");
         assert_eq!(alerts.record_check(&report, &limits), None);
         alerts.mark_undelivered(&alert);

@@ -16,16 +16,12 @@ const EXPIRES_SOON_PENALTY: u8 = 10;
 impl HealthReport {
     /// Adds a reason for each of `periods` that needs attention at `now_s` (Unix time). Only the worst one costs points, because one
     /// expired intermediate is often in several files.
-    pub fn with_certificates(mut self, periods: &[ValidityPeriod], now_s: i64) -> HealthReport {
+    pub fn with_certificates(self, periods: &[ValidityPeriod], now_s: i64) -> HealthReport {
         let mut added: Vec<_> = periods.iter().filter_map(|period| reason(period, now_s)).collect();
         added.sort_by_key(|reason| std::cmp::Reverse(reason.penalty));
         added.iter_mut().skip(1).for_each(|reason| reason.penalty = 0);
-        if added.is_empty() {
-            return self;
-        }
-        added.splice(..0, self.reasons.drain(..));
-        let HealthReport { status, score, reasons, .. } = HealthReport::from_reasons(added);
-        HealthReport { status: status.max(self.status), score, reasons, ..self }
+        let reasons = [self.reasons.as_slice(), &added].concat();
+        self.with_reasons(reasons)
     }
 }
 
@@ -48,11 +44,8 @@ fn reason(period: &ValidityPeriod, now_s: i64) -> Option<HealthReason> {
         ("certificate_not_yet_valid", penalty, problem)
     } else if not_after - now_s < EXPIRY_WARNING_S && *role != TlsRole::RevocationList {
         // Revocation lists are left out: they are normally issued for a few days.
-        (
-            "certificate_expiring",
-            EXPIRES_SOON_PENALTY,
-            format!("expires in {}; replace the file", format_duration(not_after - now_s)),
-        )
+        let problem = format!("expires in {}; replace the file", format_duration(not_after - now_s));
+        ("certificate_expiring", EXPIRES_SOON_PENALTY, problem)
     } else {
         return None;
     };
@@ -86,7 +79,7 @@ mod tests {
             not_after: to * DAY_S,
         };
         let periods: Vec<_> = days.iter().map(period).collect();
-        let report = HealthReport::from_reasons(Vec::new()).with_certificates(&deciding_periods(&periods, 0), 0);
+        let report = HealthReport::default().with_certificates(&deciding_periods(&periods, 0), 0);
         (report.status, report.score, report.reasons.iter().map(|reason| reason.code).collect())
     }
 

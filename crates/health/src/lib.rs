@@ -31,8 +31,8 @@ use lockgate_resp::protocol::frame::Value;
 use lockgate_tls::{TlsConfigs, ValidityPeriod};
 use lockgate_upstream::servers::{ServerStatus, Servers};
 
-/// How many round-trip times are recorded.
-const MAX_ROUND_TRIPS: usize = 12;
+/// How many round-trip times are recorded. The score uses their median.
+const MAX_ROUND_TRIPS: usize = 3;
 /// How many connection failures are recorded.
 const MAX_FAILURES: usize = 100;
 /// `INFO` is polled for this long after a client last requested health details, in ms.
@@ -43,11 +43,12 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 const DENIED_BACKOFF_MS: u64 = 600_000;
 
 /// The health record of one upstream, shared by all threads.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Health {
     limits: HealthLimits,
     measurements: Mutex<UpstreamMeasurements>,
     poll_state: Mutex<PollState>,
+    /// This and the next two fields are set once, at startup.
     pool: OnceLock<(Arc<AtomicUsize>, usize)>,
     servers: OnceLock<Servers>,
     tls: OnceLock<TlsConfigs>,
@@ -56,13 +57,12 @@ pub struct Health {
 }
 
 /// Tracks the demand for health details, and when the upstream was last polled for them.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct PollState {
     /// When a client last requested details.
     requested_at: Option<MonotonicTime>,
     /// Details are polled even if no client requests them.
     always_poll: bool,
-    /// When the upstream was last polled.
     polled_at: Option<MonotonicTime>,
     info_denied_at: Option<MonotonicTime>,
     slow_log_denied_at: Option<MonotonicTime>,
@@ -71,7 +71,6 @@ struct PollState {
 /// The commands to send in one health poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HealthQueries {
-    /// `INFO`
     pub info: bool,
     /// `SLOWLOG GET 1`
     pub slow_log: bool,
@@ -88,17 +87,15 @@ impl Health {
 
     /// Sets the counter of dedicated links in use, and their limit.
     pub fn set_pool(&self, used: Arc<AtomicUsize>, max: usize) {
-        // Set once, at startup.
         let _ = self.pool.set((used, max));
     }
 
     /// Sets the upstream servers whose circuit breakers are reported.
     pub fn set_servers(&self, servers: Servers) {
-        // Set once, at startup.
         let _ = self.servers.set(servers);
     }
 
-    /// Sets the TLS configurations whose certificates are monitored. Only the first call has an effect.
+    /// Sets the TLS configurations whose certificates are monitored.
     pub fn set_tls(&self, tls: TlsConfigs) {
         let _ = self.tls.set(tls);
     }
@@ -151,8 +148,7 @@ impl Health {
     /// Returns the commands to send if a poll is due, and records the poll as started.
     pub fn take_due_queries(&self, now: MonotonicTime) -> Option<HealthQueries> {
         let mut poll_state = self.poll_state.lock();
-        let within =
-            |at: Option<MonotonicTime>, ms: u64| at.is_some_and(|at| now.since_us(at) < ms.saturating_mul(1000));
+        let within = |at: Option<MonotonicTime>, ms: u64| at.is_some_and(|at| now.since_us(at) / 1000 < ms);
         let is_in_demand = poll_state.always_poll || within(poll_state.requested_at, DEMAND_WINDOW_MS);
         if !is_in_demand || within(poll_state.polled_at, self.limits.check_interval_ms) {
             return None;
@@ -201,13 +197,8 @@ impl Health {
     pub async fn refresh_details(&self, now: MonotonicTime) {
         let details_received = self.details_received.notified();
         self.request_details(now);
-        let has_fresh_details = self
-            .measurements
-            .lock()
-            .details
-            .as_ref()
-            .is_some_and(|(at, _)| now.since_us(*at) < self.limits.check_interval_ms.saturating_mul(1000));
-        if !has_fresh_details
+        let received_at = self.measurements.lock().details.as_ref().map(|(at, _)| *at);
+        if received_at.is_none_or(|at| now.since_us(at) / 1000 >= self.limits.check_interval_ms)
             && self.measurements.lock().unavailable_reason.is_none()
             && self.poll_state.lock().info_denied_at.is_none()
         {
@@ -221,17 +212,14 @@ impl Health {
         self.details_requested.notified().await;
     }
 
-    /// Computes the health report from the current measurements.
     pub fn report(&self, incompatibility: Option<String>, now: MonotonicTime) -> HealthReport {
         compute_report(&self.measurements.lock(), incompatibility.as_deref(), self.pool(), &self.limits, now)
     }
 
     /// The use of dedicated upstream connections.
     pub fn pool(&self) -> PoolUsage {
-        self.pool.get().map_or(PoolUsage::default(), |(used, max)| PoolUsage {
-            used: used.load(Ordering::Relaxed) as u64,
-            max: *max as u64,
-        })
+        let Some((used, max)) = self.pool.get() else { return PoolUsage::default() };
+        PoolUsage { used: used.load(Ordering::Relaxed) as u64, max: *max as u64 }
     }
 }
 

@@ -22,14 +22,10 @@ pub enum LockDistribution {
     /// Every lock needs a majority of the masters.
     Quorum,
     /// Every lock is on one master.
-    Cluster {
-        /// Every slot has a master.
-        serves_all_slots: bool,
-    },
+    Cluster { serves_all_slots: bool },
 }
 
 /// The masters at one point in time.
-#[derive(Debug)]
 pub struct MasterList {
     pub distribution: LockDistribution,
     /// Each master's address and health record, sorted by address.
@@ -37,7 +33,7 @@ pub struct MasterList {
 }
 
 /// The masters that are being probed, shared by all threads.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct ProbedMasters {
     list: Mutex<Option<Arc<MasterList>>>,
     votes: VoteChecks,
@@ -77,9 +73,7 @@ pub fn combine_reports(
             let reason = vote_reason(problem);
             let guard_ms = if let VoteProblem::Guarded { left_ms, .. } = problem { Some(*left_ms) } else { None };
             excluded.push((format!("{address}: {}", reason.message), guard_ms));
-            let HealthReport { status, score, reasons, .. } =
-                HealthReport::from_reasons([vec![reason], report.reasons.clone()].concat());
-            *report = HealthReport { status, score, reasons, ..report.clone() };
+            *report = report.clone().with_reasons([vec![reason], report.reasons.clone()].concat());
         }
     }
     let up = || masters.iter().map(|(_, report)| report).filter(|report| report.status != HealthStatus::Down);
@@ -96,10 +90,8 @@ pub fn combine_reports(
     for reason in reasons.iter_mut().filter(|reason| !counted.insert(reason.code)) {
         reason.penalty = 0;
     }
-    let HealthReport { status, score, reasons, .. } = HealthReport::from_reasons(reasons);
-    let worst =
-        up().min_by_key(|report| report.score).cloned().unwrap_or_else(|| HealthReport::from_reasons(Vec::new()));
-    HealthReport { status, score, reasons, masters, ..worst }
+    let worst = up().min_by_key(|report| report.score).cloned().unwrap_or_default();
+    HealthReport { masters, ..worst }.with_reasons(reasons)
 }
 
 fn vote_reason(problem: &VoteProblem) -> HealthReason {
@@ -167,7 +159,7 @@ mod tests {
     /// The combined status and score of masters that each have one problem with the given penalty.
     fn combined(distribution: LockDistribution, penalty: &[u8]) -> (HealthStatus, u8) {
         let report = |penalty| {
-            HealthReport::from_reasons(vec![HealthReason { code: "memory", penalty, message: String::new() }])
+            HealthReport::default().with_reasons(vec![HealthReason { code: "memory", penalty, message: String::new() }])
         };
         let masters = penalty.iter().map(|penalty| ("host:1".to_owned(), report(*penalty))).collect();
         let report = combine_reports(distribution, masters, &[], None, PoolUsage::default());
@@ -187,7 +179,7 @@ mod tests {
     #[test]
     fn a_quorum_is_down_until_enough_restart_guards_have_ended() {
         let report = |guards_s: &[u64]| {
-            let masters = (0..3).map(|at| (at.to_string(), HealthReport::from_reasons(Vec::new()))).collect();
+            let masters = (0..3).map(|at| (at.to_string(), HealthReport::default().with_reasons(Vec::new()))).collect();
             let guard =
                 |(at, s): (usize, &u64)| (at.to_string(), VoteProblem::Guarded { left_ms: s * 1000, is_new: false });
             let votes: Vec<_> = guards_s.iter().enumerate().map(guard).collect();

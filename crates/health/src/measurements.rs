@@ -42,7 +42,6 @@ pub struct UpstreamMeasurements {
     pub unavailable_reason: Option<String>,
     /// Why the server cannot grant locks although it replies, as found by its probe.
     pub unusable_reason: Option<&'static str>,
-    /// Whether the server was ever reached.
     pub was_connected: bool,
     /// The latest round-trip times in µs, oldest first.
     pub round_trips_us: VecDeque<u64>,
@@ -52,7 +51,6 @@ pub struct UpstreamMeasurements {
     pub failures: VecDeque<MonotonicTime>,
     /// The latest `INFO` reply and when it arrived.
     pub details: Option<(MonotonicTime, ServerInfo)>,
-    /// The highest number of replicas seen so far.
     pub max_replicas_seen: u64,
     /// The ID of the newest slow log entry.
     pub last_slow_log_id: Option<i64>,

@@ -33,9 +33,7 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// What the probes of all masters share.
 pub struct Prober {
-    /// Thresholds and the interval.
     pub limits: HealthLimits,
-    /// How to connect.
     pub settings: LinkSettings,
     /// The circuit breakers, which the probes feed.
     pub servers: Servers,
@@ -157,23 +155,20 @@ impl MasterProbe {
     }
 
     async fn connect(&self) -> Result<WatchLink<()>, String> {
-        let LinkSettings { connector, connect_timeout, reply_timeout, keepalive, .. } = &self.prober.settings;
+        let LinkSettings { ref connector, connect_timeout, reply_timeout, keepalive, .. } = self.prober.settings;
         let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V3 };
-        let handshake_timeout = *connect_timeout + *reply_timeout;
-        let terms =
-            ConnectOptions { connect_timeout: *connect_timeout, total_timeout: handshake_timeout, masters_only: false };
-        match open_connection(&self.endpoint, &key, HandshakeMode::Minimal, connector, terms, *keepalive).await {
+        let total_timeout = connect_timeout + reply_timeout;
+        let options = ConnectOptions { connect_timeout, total_timeout, masters_only: false };
+        match open_connection(&self.endpoint, &key, HandshakeMode::Minimal, connector, options, keepalive).await {
             Ok(connection) => Ok(WatchLink::new(connection)),
             Err(ConnectError::Unreachable(reason)) => {
                 self.server.record_failure(&reason);
                 Err(reason.to_string())
             }
-            Err(ConnectError::Refused(line)) => {
-                Err(match Incompatibility::from_handshake_error(&self.endpoint, &line) {
-                    Some(incompatibility) => incompatibility.to_string(),
-                    None => ConnectError::Refused(line).to_string(),
-                })
-            }
+            Err(ConnectError::Refused(line)) => match Incompatibility::from_handshake_error(&self.endpoint, &line) {
+                Some(incompatibility) => Err(incompatibility.to_string()),
+                None => Err(ConnectError::Refused(line).to_string()),
+            },
         }
     }
 

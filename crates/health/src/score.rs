@@ -6,10 +6,10 @@ use lockgate_core::domain::MonotonicTime;
 /// How long a connection failure lowers the score, in ms.
 const FAILURE_WINDOW_MS: u64 = 60_000;
 
-/// The overall health status.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthStatus {
     /// There are no problems, or only minor ones.
+    #[default]
     Ok,
     /// Locks work, but the upstream needs attention.
     Degraded,
@@ -40,7 +40,7 @@ pub struct HealthReason {
 }
 
 /// The health of an upstream: status, score, reasons and measurements.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct HealthReport {
     pub status: HealthStatus,
     /// From 0 to 100.
@@ -50,7 +50,6 @@ pub struct HealthReport {
     pub round_trip_ms: Option<f64>,
     /// The age in ms and the content of the latest `INFO` reply.
     pub details: Option<(u64, ServerInfo)>,
-    /// The highest number of replicas seen so far.
     pub max_replicas_seen: u64,
     /// The number of slow commands between the last two checks.
     pub slow_commands: Option<u64>,
@@ -59,8 +58,8 @@ pub struct HealthReport {
 }
 
 impl HealthReport {
-    /// The score and status that `reasons` add up to, without measurements.
-    pub(super) fn from_reasons(mut reasons: Vec<HealthReason>) -> HealthReport {
+    /// Replaces the reasons, and sets the score and status that they add up to.
+    pub(super) fn with_reasons(self, mut reasons: Vec<HealthReason>) -> HealthReport {
         reasons.sort_by_key(|reason| std::cmp::Reverse(reason.penalty));
         let score = reasons.iter().fold(100u8, |score, reason| score.saturating_sub(reason.penalty));
         let status = match reasons.first() {
@@ -68,16 +67,7 @@ impl HealthReport {
             _ if score < MIN_OK_SCORE => HealthStatus::Degraded,
             _ => HealthStatus::Ok,
         };
-        HealthReport {
-            status,
-            score,
-            reasons,
-            round_trip_ms: None,
-            details: None,
-            max_replicas_seen: 0,
-            slow_commands: None,
-            masters: Vec::new(),
-        }
+        HealthReport { status, score, reasons, ..self }
     }
 
     /// The report for the server at `address`: its own if there are several masters, otherwise this one.
@@ -127,13 +117,14 @@ pub fn compute_report(
         add_reason("slow_commands", 10, format!("{slow} slow commands since the last check; see SLOWLOG GET"));
     }
     reasons.extend(pool_reason(pool));
-    HealthReport {
+    let report = HealthReport {
         round_trip_ms: measurements.round_trips_us.back().map(|us| *us as f64 / 1000.0),
         details: measurements.details.clone().map(|(at, details)| (now.since_us(at) / 1000, details)),
         max_replicas_seen: measurements.max_replicas_seen,
         slow_commands: measurements.slow_commands,
-        ..HealthReport::from_reasons(reasons)
-    }
+        ..HealthReport::default()
+    };
+    report.with_reasons(reasons)
 }
 
 pub(super) fn pool_reason(PoolUsage { used, max }: PoolUsage) -> Option<HealthReason> {
@@ -144,87 +135,66 @@ pub(super) fn pool_reason(PoolUsage { used, max }: PoolUsage) -> Option<HealthRe
     })
 }
 
-/// The penalty and message for slow replies. Uses the median of the last three round trips, so one outlier is ignored. An unanswered probe
+/// The penalty and message for slow replies. Uses the median of the latest round trips, so one outlier is ignored. An unanswered probe
 /// counts with the time that it has waited so far.
 fn round_trip_penalty(
     measurements: &UpstreamMeasurements,
     limits: &HealthLimits,
     now: MonotonicTime,
 ) -> Option<(u8, String)> {
-    let pending_us = measurements.probe_sent_at.map(|at| now.since_us(at));
     let limit_us = limits.timeout_threshold_ms.saturating_mul(1000);
-    if let Some(us) = pending_us.filter(|us| *us > limit_us) {
+    if let Some(us) = measurements.probe_sent_at.map(|at| now.since_us(at)).filter(|us| *us > limit_us) {
         return Some((40, format!("no reply from the upstream for {} ms", us / 1000)));
     }
-    let mut last: Vec<u64> = measurements.round_trips_us.iter().rev().take(3).copied().collect();
+    let mut last: Vec<u64> = measurements.round_trips_us.iter().copied().collect();
     last.sort_unstable();
     let median_us = *last.get(last.len() / 2)?;
     let (ms, threshold) = (median_us as f64 / 1000.0, limits.timeout_threshold_ms);
-    match median_us {
-        us if us > limit_us => {
-            Some((40, format!("round trips take {ms:.0} ms, more than health.timeout_threshold = {threshold} ms")))
-        }
-        us if us > limit_us / 2 => {
-            Some((15, format!("round trips take {ms:.0} ms; health.timeout_threshold is {threshold} ms")))
-        }
-        _ => None,
+    if median_us > limit_us {
+        return Some((40, format!("round trips take {ms:.0} ms, more than health.timeout_threshold = {threshold} ms")));
     }
+    let message = || format!("round trips take {ms:.0} ms; health.timeout_threshold is {threshold} ms");
+    (median_us > limit_us / 2).then(|| (15, message()))
 }
 
 fn add_info_reasons(
     details: &ServerInfo,
     max_replicas_seen: u64,
     limits: &HealthLimits,
-    add_reason: &mut impl FnMut(&'static str, u8, String),
+    add_reason: &mut dyn FnMut(&'static str, u8, String),
 ) {
+    let ServerInfo { eviction_policy, replicas, replicas_behind, clients, max_clients, .. } = details;
     if details.loading {
         add_reason("loading", 50, "the upstream is still loading its data".to_owned());
     }
-    if let Some(fraction) = details.memory_fraction() {
-        let percent = fraction * 100.0;
-        match percent {
-            full if full >= 95.0 => {
-                add_reason("memory", 40, format!("{percent:.0} % of maxmemory is in use: writes are about to fail"))
-            }
-            high if high >= f64::from(limits.memory_threshold) => {
-                add_reason("memory", 20, format!("{percent:.0} % of maxmemory is in use"));
-            }
-            _ => {}
+    if let Some(percent) = details.memory_fraction().map(|fraction| fraction * 100.0) {
+        if percent >= 95.0 {
+            add_reason("memory", 40, format!("{percent:.0} % of maxmemory is in use: writes are about to fail"));
+        } else if percent >= f64::from(limits.memory_threshold) {
+            add_reason("memory", 20, format!("{percent:.0} % of maxmemory is in use"));
         }
-        if !details.eviction_policy.is_empty() && details.eviction_policy != "noeviction" {
-            add_reason(
-                "evicts",
-                10,
-                format!("maxmemory-policy is {}: held locks may be evicted; set noeviction", details.eviction_policy),
-            );
+        if !eviction_policy.is_empty() && eviction_policy != "noeviction" {
+            let message = format!("maxmemory-policy is {eviction_policy}: held locks may be evicted; set noeviction");
+            add_reason("evicts", 10, message);
         }
     }
-    if details.replicas < max_replicas_seen {
-        add_reason("replicas", 15, format!("{} of {max_replicas_seen} replicas are connected", details.replicas));
+    if *replicas < max_replicas_seen {
+        add_reason("replicas", 15, format!("{replicas} of {max_replicas_seen} replicas are connected"));
     }
-    if details.replicas_behind > 0 {
-        let message = format!(
-            "{} of {} replicas are far behind: a failover to them loses locks",
-            details.replicas_behind, details.replicas
-        );
+    if *replicas_behind > 0 {
+        let message =
+            format!("{replicas_behind} of {replicas} replicas are far behind: a failover to them loses locks");
         add_reason("replicas_behind", 15, message);
     }
     if !details.aof_write_ok {
-        add_reason(
-            "append_only_file",
-            25,
-            "the upstream cannot write its append-only file: is its disk full?".to_owned(),
-        );
+        let message = "the upstream cannot write its append-only file: is its disk full?";
+        add_reason("append_only_file", 25, message.to_owned());
     }
     if !details.snapshot_ok {
         add_reason("snapshot", 15, "the upstream's last snapshot failed (rdb_last_bgsave_status)".to_owned());
     }
-    if details.max_clients > 0 && details.clients * 10 >= details.max_clients * 9 {
-        add_reason(
-            "clients",
-            15,
-            format!("{} of {} clients are connected upstream (maxclients)", details.clients, details.max_clients),
-        );
+    if *max_clients > 0 && clients * 10 >= max_clients * 9 {
+        add_reason("clients", 15, format!("{clients} of {max_clients} clients are connected upstream (maxclients)"));
     }
 }
 

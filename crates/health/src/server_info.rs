@@ -11,7 +11,6 @@ pub struct ServerInfo {
     pub memory_used_bytes: u64,
     /// `maxmemory` in bytes; 0 means no limit.
     pub memory_max_bytes: u64,
-    /// `maxmemory-policy`
     pub eviction_policy: String,
     /// `master` or `slave`.
     pub role: String,
@@ -24,7 +23,6 @@ pub struct ServerInfo {
     pub snapshot_ok: bool,
     /// Changes since the last snapshot.
     pub unsaved_changes: u64,
-    /// The append-only file is enabled.
     pub aof_enabled: bool,
     /// The last write to the append-only file succeeded.
     pub aof_write_ok: bool,
@@ -34,7 +32,6 @@ pub struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// Parses the reply to `INFO`.
     pub fn parse(info: &str) -> Self {
         let mut parsed = ServerInfo { snapshot_ok: true, aof_write_ok: true, ..ServerInfo::default() };
         let (mut product, mut version, mut backups) = ("Redis", "", 0);

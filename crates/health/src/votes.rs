@@ -15,13 +15,8 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(800);
 /// Why a reachable master's vote does not count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VoteProblem {
-    /// The restart guard excludes the master.
-    Guarded {
-        /// The remaining time of the guard.
-        left_ms: u64,
-        /// The master's vote has never counted, so the quorum may be new.
-        is_new: bool,
-    },
+    /// The restart guard excludes the master for `left_ms`. With `is_new`, its vote has never counted, so the quorum may be new.
+    Guarded { left_ms: u64, is_new: bool },
     /// The master refuses lock scripts with this error.
     Refusing(String),
 }
@@ -30,7 +25,7 @@ pub enum VoteProblem {
 pub type VoteProblems = Vec<(String, VoteProblem)>;
 
 /// Shared between the task that runs the check and the tasks that report health.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct VoteChecks {
     latest: Mutex<Option<(MonotonicTime, VoteProblems)>>,
     requests: Notify,

@@ -1,4 +1,4 @@
-//! Logging, panic isolation, and returning freed memory to the operating system.
+//! Logging, events, the audit log, panic isolation, and returning freed memory to the operating system.
 
 pub mod audit;
 pub mod events;

@@ -7,13 +7,13 @@ use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, SyncSender, TrySendError};
+use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
-use tracing_subscriber::fmt::{FormatFields, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
@@ -21,7 +21,6 @@ use tracing_subscriber::{Registry, reload};
 use lockgate_config::{LogConfig, LogFormat, LogLevel};
 use lockgate_core::text::{escape, escape_json};
 
-/// Maximum number of queued log lines.
 const MAX_QUEUED_LINES: usize = 8192;
 /// How long shutdown waits for the queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,7 +51,7 @@ pub fn start(log: &LogConfig) -> LogHandle {
     let writer = LineWriter { lines: lines.clone(), dropped };
     let (filter, level) = reload::Layer::new(level_filter(log.level));
     let registry = tracing_subscriber::registry().with(filter);
-    let layer = tracing_subscriber::fmt::layer().with_writer(writer);
+    let layer = tracing_subscriber::fmt::layer().with_writer(Arc::new(writer));
     let colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let _ = match log.format {
         LogFormat::Text => registry.with(layer.with_ansi(colours).fmt_fields(EscapedFields)).try_init(),
@@ -62,7 +61,6 @@ pub fn start(log: &LogConfig) -> LogHandle {
 }
 
 impl LogHandle {
-    /// Changes the log level at runtime.
     pub fn set_level(&self, level: LogLevel) {
         let _ = self.level.reload(level_filter(level));
     }
@@ -95,9 +93,7 @@ fn write_message(message: LogMessage, format: LogFormat, dropped: &AtomicU64) {
         LogMessage::Line(line) if format == LogFormat::Json => {
             let _ = stderr.write_all(escape_json(&String::from_utf8_lossy(&line)).as_bytes());
         }
-        LogMessage::Line(line) => {
-            let _ = stderr.write_all(&line);
-        }
+        LogMessage::Line(line) => drop(stderr.write_all(&line)),
         LogMessage::Flush(done) => {
             let _ = stderr.flush();
             let _ = done.send(());
@@ -121,28 +117,16 @@ fn level_filter(level: LogLevel) -> LevelFilter {
     }
 }
 
-#[derive(Clone)]
 struct LineWriter {
     lines: SyncSender<LogMessage>,
     dropped: Arc<AtomicU64>,
 }
 
-impl<'a> MakeWriter<'a> for LineWriter {
-    type Writer = &'a LineWriter;
-
-    fn make_writer(&'a self) -> Self::Writer {
-        self
-    }
-}
-
 impl Write for &LineWriter {
     /// `tracing` passes one complete line per call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        match self.lines.try_send(LogMessage::Line(line.to_vec())) {
-            Ok(()) => {}
-            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
-                self.dropped.fetch_add(1, Ordering::Relaxed);
-            }
+        if self.lines.try_send(LogMessage::Line(line.to_vec())).is_err() {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
     }

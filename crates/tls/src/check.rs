@@ -4,7 +4,7 @@ use std::path::Path;
 
 use x509_parser::time::ASN1Time;
 
-use super::files::{read_certificates, read_certified_key, read_private_key, read_revocation_lists, read_root_store};
+use super::files::{PemReader, add_key, read_private_key};
 use super::{ClientTls, ServerTls, TlsError, TlsRole, ValidityPeriod, deciding_periods};
 use lockgate_config::Config;
 
@@ -15,6 +15,18 @@ pub struct TlsFindings {
     pub problems: Vec<(&'static str, String)>,
     /// Warnings about files that are out of date but still work.
     pub notes: Vec<(&'static str, String)>,
+}
+
+impl TlsFindings {
+    /// Records an error unless an earlier check found the same one.
+    fn record<T>(&mut self, setting: &'static str, result: Result<T, TlsError>) -> Option<T> {
+        if let Some(message) = result.as_ref().err().map(TlsError::to_string)
+            && !self.problems.iter().any(|(_, known)| *known == message)
+        {
+            self.problems.push((setting, message));
+        }
+        result.ok()
+    }
 }
 
 /// Checks the files that `config` uses, at `now_s` (Unix time).
@@ -28,24 +40,22 @@ pub fn check_files(config: &Config, now_s: i64) -> TlsFindings {
             checker.check_key_pair(TlsRole::Listener, combined_file, combined_file);
         }
         checker.check_ca_file("tls.client_ca", tls.client_ca.as_deref());
-        if let Some(path) = tls.client_crl.as_deref().filter(|_| tls.client_ca.is_some())
-            && let Some(lists) = checker.record_error("tls.client_crl", read_revocation_lists(path))
-        {
-            checker.periods.extend(ValidityPeriod::parse_all(TlsRole::RevocationList, "tls.client_crl", path, &lists));
+        if let (Some(_), Some(path)) = (&tls.client_ca, &tls.client_crl) {
+            checker.findings.record("tls.client_crl", checker.reader.revocation_lists(path));
         }
         // A missing setting is reported with the configuration.
         if tls.cert.is_some() && tls.key.is_some() {
-            checker.record_error("listen_tls", ServerTls::load(tls));
+            checker.findings.record("listen_tls", ServerTls::load(tls));
         }
     }
     if config.upstream.uses_tls() {
         let (cert, key) = (upstream_tls.cert.as_deref(), upstream_tls.key.as_deref());
         checker.check_key_pair(TlsRole::UpstreamClient, ("upstream_tls.cert", cert), ("upstream_tls.key", key));
         checker.check_ca_file("upstream_tls.ca", upstream_tls.ca.as_deref());
-        checker.record_error("upstream", ClientTls::load(upstream_tls));
+        checker.findings.record("upstream", ClientTls::load(upstream_tls));
     }
     let mut findings = checker.findings;
-    for period in deciding_periods(&checker.periods, now_s).iter().filter(|period| !period.is_valid_at(now_s)) {
+    for period in deciding_periods(&checker.reader.periods, now_s).iter().filter(|period| !period.is_valid_at(now_s)) {
         let is_presented = matches!(period.role, TlsRole::Listener | TlsRole::UpstreamClient);
         let list = if is_presented { &mut findings.problems } else { &mut findings.notes };
         list.push((period.setting, describe_invalid(period, now_s)));
@@ -59,41 +69,22 @@ type FileSetting<'a> = (&'static str, Option<&'a Path>);
 #[derive(Default)]
 struct TlsChecker {
     findings: TlsFindings,
-    periods: Vec<ValidityPeriod>,
+    reader: PemReader,
 }
 
 impl TlsChecker {
-    /// Records an error unless an earlier check found the same one.
-    fn record_error<T>(&mut self, setting: &'static str, result: Result<T, TlsError>) -> Option<T> {
-        if let Err(error) = &result {
-            let message = error.to_string();
-            if !self.findings.problems.iter().any(|(_, known)| *known == message) {
-                self.findings.problems.push((setting, message));
-            }
-        }
-        result.ok()
-    }
-
-    fn check_key_pair(
-        &mut self,
-        role: TlsRole,
-        (cert_setting, cert): FileSetting<'_>,
-        (key_setting, key): FileSetting<'_>,
-    ) {
-        let chain = cert.and_then(|path| Some((path, self.record_error(cert_setting, read_certificates(path))?)));
-        let key = key.filter(|path| self.record_error(key_setting, read_private_key(path)).is_some());
-        let Some((cert, chain)) = chain else { return };
-        self.periods.extend(ValidityPeriod::parse_all(role, cert_setting, cert, &chain));
-        if let Some(key) = key {
-            self.record_error(key_setting, read_certified_key(cert, key));
+    fn check_key_pair(&mut self, role: TlsRole, (cert_setting, cert): FileSetting, (key_setting, key): FileSetting) {
+        let TlsChecker { findings, reader } = self;
+        let chain = cert.and_then(|path| findings.record(cert_setting, reader.certificates(role, cert_setting, path)));
+        let key = key.filter(|path| findings.record(key_setting, read_private_key(path)).is_some());
+        if let (Some(chain), Some(cert), Some(key)) = (chain, cert, key) {
+            findings.record(key_setting, add_key(chain, cert, key));
         }
     }
 
     fn check_ca_file(&mut self, setting: &'static str, path: Option<&Path>) {
-        if let Some(path) = path
-            && let Some(all) = self.record_error(setting, read_root_store(path).and_then(|_| read_certificates(path)))
-        {
-            self.periods.extend(ValidityPeriod::parse_all(TlsRole::Authority, setting, path, &all));
+        if let Some(path) = path {
+            self.findings.record(setting, self.reader.root_store(setting, path));
         }
     }
 }

@@ -6,7 +6,7 @@ use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-use super::files::{crypto_provider, read_certificates, read_certified_key, read_root_store};
+use super::files::{PemReader, add_key, crypto_provider};
 use super::reload::{Built, Reloadable};
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use lockgate_config::{Config, UpstreamTlsConfig};
@@ -14,7 +14,6 @@ use lockgate_config::{Config, UpstreamTlsConfig};
 /// The TLS client configuration, shared by all upstream connections.
 pub struct ClientTls {
     settings: UpstreamTlsConfig,
-    server_name: Option<ServerName<'static>>,
     current: Reloadable<ClientConfig>,
 }
 
@@ -27,13 +26,10 @@ impl std::fmt::Debug for ClientTls {
 impl ClientTls {
     /// Loads the files named in `settings`. Without `ca`, the system's CA certificates are used.
     pub fn load(settings: &UpstreamTlsConfig) -> Result<Arc<ClientTls>, TlsError> {
-        let server_name = settings
-            .server_name
-            .as_ref()
-            .map(|name| ServerName::try_from(name.clone()).map_err(|_| TlsError::InvalidServerName(name.clone())));
         let files = [&settings.cert, &settings.key, &settings.ca].into_iter().flatten().cloned().collect();
         let current = Reloadable::load(files, || build_config(settings))?;
-        Ok(Arc::new(ClientTls { settings: settings.clone(), server_name: server_name.transpose()?, current }))
+        settings.server_name.as_deref().map(parse_server_name).transpose()?;
+        Ok(Arc::new(ClientTls { settings: settings.clone(), current }))
     }
 
     /// Loads the TLS configuration for the upstream in `config`; `None` if that upstream does not use TLS.
@@ -48,10 +44,7 @@ impl ClientTls {
 
     /// Creates the TLS state for a connection to `host` without a socket, for callers that use blocking I/O.
     pub fn new_connection(&self, host: &str) -> Result<ClientConnection, TlsError> {
-        let name = match &self.server_name {
-            Some(name) => name.clone(),
-            None => ServerName::try_from(host.to_owned()).map_err(|_| TlsError::InvalidServerName(host.to_owned()))?,
-        };
+        let name = parse_server_name(self.settings.server_name.as_deref().unwrap_or(host))?;
         Ok(ClientConnection::new(self.config(), name)?)
     }
 
@@ -72,37 +65,27 @@ impl ClientTls {
     }
 }
 
+fn parse_server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
+    ServerName::try_from(name.to_owned()).map_err(|_| TlsError::InvalidServerName(name.to_owned()))
+}
+
 fn build_config(settings: &UpstreamTlsConfig) -> Result<Built<ClientConfig>, TlsError> {
-    let mut periods = Vec::new();
-    let roots = match &settings.ca {
-        Some(path) => {
-            periods = ValidityPeriod::parse_all(TlsRole::Authority, "upstream_tls.ca", path, &read_certificates(path)?);
-            read_root_store(path)?
-        }
-        None => system_root_store()?,
-    };
+    let mut reader = PemReader::default();
+    let roots =
+        settings.ca.as_ref().map_or_else(system_root_store, |path| reader.root_store("upstream_tls.ca", path))?;
     let builder = ClientConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots);
+    let (cert_setting, key_setting) = ("upstream_tls.cert", "upstream_tls.key");
     let config = match (&settings.cert, &settings.key) {
         (None, None) => builder.with_no_client_auth(),
         (Some(cert), Some(key)) => {
-            let certified = read_certified_key(cert, key)?;
-            periods.extend(ValidityPeriod::parse_all(
-                TlsRole::UpstreamClient,
-                "upstream_tls.cert",
-                cert,
-                &certified.cert,
-            ));
+            let certified = add_key(reader.certificates(TlsRole::UpstreamClient, cert_setting, cert)?, cert, key)?;
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
         }
-        (Some(_), None) => {
-            return Err(TlsError::MissingSetting { given: "upstream_tls.cert", missing: "upstream_tls.key" });
-        }
-        (None, Some(_)) => {
-            return Err(TlsError::MissingSetting { given: "upstream_tls.key", missing: "upstream_tls.cert" });
-        }
+        (Some(_), None) => return Err(TlsError::MissingSetting { given: cert_setting, missing: key_setting }),
+        (None, Some(_)) => return Err(TlsError::MissingSetting { given: key_setting, missing: cert_setting }),
     };
-    Ok((Arc::new(config), periods))
+    Ok((Arc::new(config), reader.periods))
 }
 
 fn system_root_store() -> Result<Arc<RootCertStore>, TlsError> {

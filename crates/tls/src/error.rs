@@ -6,31 +6,14 @@ use lockgate_config::text_file::TextFileError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file that cannot be read.
     #[error(transparent)]
     Unreadable(#[from] TextFileError),
-    /// A file that contains no PEM item of the expected kind.
     #[error("{path} contains no {what} in PEM format: {why}", path = .path.display())]
-    MissingPemItem {
-        path: PathBuf,
-        /// The kind of item that was expected.
-        what: &'static str,
-        /// The cause and the fix.
-        why: String,
-    },
-    #[error("{path} is invalid: {why}", path = .path.display())]
-    InvalidFile { path: PathBuf, why: String },
-    /// A certificate and key that do not match or cannot be used.
+    MissingPemItem { path: PathBuf, what: &'static str, why: String },
+    #[error("{} is invalid: {}", .0.display(), .1)]
+    InvalidFile(PathBuf, String),
     #[error("{cert} and {key} cannot be used together: {why}", cert = .cert.display(), key = .key.display())]
-    InvalidKeyPair {
-        /// The certificate's file.
-        cert: PathBuf,
-        /// The key's file.
-        key: PathBuf,
-        /// The cause and the fix.
-        why: String,
-    },
-    /// Only one of two settings that require each other is set.
+    InvalidKeyPair { cert: PathBuf, key: PathBuf, why: String },
     #[error("{given} is set, but {missing} is not; set both or neither")]
     MissingSetting { given: &'static str, missing: &'static str },
     #[error(

@@ -9,11 +9,10 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-use super::TlsError;
 use super::pem::{self, PemKind};
+use super::{TlsError, TlsRole, ValidityPeriod};
 use lockgate_config::text_file;
 
-/// Maximum size of a PEM file, in MB.
 const FILE_MAX_MB: u64 = 1;
 
 /// The provider of the cipher suites and key exchanges for TLS 1.2 and 1.3.
@@ -21,19 +20,47 @@ pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Reads the PEM items in a file. Fails if there are none.
-fn read_pem_items<T: PemObject>(path: &Path, kind: PemKind) -> Result<Vec<T>, TlsError> {
-    let content = text_file::read(path, FILE_MAX_MB)?;
-    pem::parse(&content, kind, path).map_err(|why| TlsError::MissingPemItem {
-        path: path.to_owned(),
-        what: kind.name(),
-        why,
-    })
+/// Reads PEM files, and collects the validity periods of what they contain. `setting` is always the key that names the file.
+#[derive(Default)]
+pub(super) struct PemReader {
+    pub periods: Vec<ValidityPeriod>,
 }
 
-/// Reads all certificates in a file. Fails if there are none.
-pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    read_pem_items(path, PemKind::Certificate)
+impl PemReader {
+    pub fn certificates(
+        &mut self,
+        role: TlsRole,
+        setting: &'static str,
+        path: &Path,
+    ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let chain: Vec<CertificateDer> = read_pem_items(path, PemKind::Certificate)?;
+        self.periods.extend(chain.iter().filter_map(|der| ValidityPeriod::parse(role, setting, path, der)));
+        Ok(chain)
+    }
+
+    pub fn revocation_lists(&mut self, path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+        let lists: Vec<CertificateRevocationListDer> = read_pem_items(path, PemKind::RevocationList)?;
+        for der in &lists {
+            self.periods.extend(ValidityPeriod::parse(TlsRole::RevocationList, "tls.client_crl", path, der));
+        }
+        Ok(lists)
+    }
+
+    /// Reads a file of trusted CA certificates. An invalid file adds no periods.
+    pub fn root_store(&mut self, setting: &'static str, path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
+        let (mut roots, mut reader) = (RootCertStore::empty(), PemReader::default());
+        for certificate in reader.certificates(TlsRole::Authority, setting, path)? {
+            roots.add(certificate).map_err(|error| TlsError::InvalidFile(path.to_owned(), error.to_string()))?;
+        }
+        self.periods.extend(reader.periods);
+        Ok(Arc::new(roots))
+    }
+}
+
+/// Reads the PEM items in a file. Fails if there are none.
+fn read_pem_items<T: PemObject>(path: &Path, kind: PemKind) -> Result<Vec<T>, TlsError> {
+    let missing = |why| TlsError::MissingPemItem { path: path.to_owned(), what: kind.name(), why };
+    pem::parse(&text_file::read(path, FILE_MAX_MB)?, kind, path).map_err(missing)
 }
 
 /// Reads the first private key in a file.
@@ -41,14 +68,9 @@ pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Tl
     read_pem_items(path, PemKind::PrivateKey).map(|mut keys| keys.swap_remove(0))
 }
 
-/// Reads the certificate revocation lists in a file. Fails if there are none.
-pub(super) fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    read_pem_items(path, PemKind::RevocationList)
-}
-
-/// Reads a certificate chain and its key. Both paths may name the same file.
-pub(super) fn read_certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
-    CertifiedKey::from_der(read_certificates(cert)?, read_private_key(key)?, &crypto_provider()).map_err(|error| {
+/// Pairs `chain`, which was read from `cert`, with the private key in `key`. Both paths may name the same file.
+pub(super) fn add_key(chain: Vec<CertificateDer<'static>>, cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
+    CertifiedKey::from_der(chain, read_private_key(key)?, &crypto_provider()).map_err(|error| {
         let (cert_file, key_file) = (cert.display(), key.display());
         let why = match error {
             rustls::Error::InconsistentKeys(_) => format!(
@@ -63,15 +85,4 @@ pub(super) fn read_certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey
         };
         TlsError::InvalidKeyPair { cert: cert.to_owned(), key: key.to_owned(), why }
     })
-}
-
-/// Reads a file of trusted CA certificates.
-pub(super) fn read_root_store(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in read_certificates(path)? {
-        roots
-            .add(certificate)
-            .map_err(|error| TlsError::InvalidFile { path: path.to_owned(), why: error.to_string() })?;
-    }
-    Ok(Arc::new(roots))
 }

@@ -23,11 +23,9 @@ pub use validity::{TlsRole, ValidityPeriod, deciding_periods};
 use std::sync::Arc;
 
 /// The TLS configurations of a node.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct TlsConfigs {
-    /// For clients.
     pub listener: Option<Arc<ServerTls>>,
-    /// For the upstream.
     pub upstream: Option<Arc<ClientTls>>,
 }
 

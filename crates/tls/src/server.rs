@@ -8,11 +8,11 @@ use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{ServerConfig, ServerConnection};
 
 use super::certificate::UserNameSource;
-use super::files::{crypto_provider, read_certificates, read_certified_key, read_revocation_lists, read_root_store};
+use super::files::{PemReader, add_key, crypto_provider};
 use super::reload::{Built, Reloadable};
-use super::sni::{NamedCertificate, SniResolver};
+use super::sni::SniResolver;
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
-use lockgate_config::{ClientAuth, ClientUserField, ListenerTlsConfig};
+use lockgate_config::{ClientAuth, ListenerTlsConfig};
 
 /// How often the files are checked for changes.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,14 +23,7 @@ pub struct ServerTls {
     current: Reloadable<ServerConfig>,
 }
 
-impl std::fmt::Debug for ServerTls {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ServerTls({:?})", self.settings.cert)
-    }
-}
-
 impl ServerTls {
-    /// Loads the files named in `settings`.
     pub fn load(settings: &ListenerTlsConfig) -> Result<Arc<ServerTls>, TlsError> {
         let files = [&settings.cert, &settings.key, &settings.client_ca, &settings.client_crl].into_iter().flatten();
         let files = files.cloned().chain(settings.more_certs.iter().map(PathBuf::from)).collect();
@@ -48,11 +41,7 @@ impl ServerTls {
 
     /// The field of a client certificate that holds the user name.
     pub fn user_name_source(&self) -> UserNameSource {
-        match self.settings.client_user {
-            ClientUserField::None => UserNameSource::Disabled,
-            ClientUserField::Cn => UserNameSource::CommonName,
-            ClientUserField::San => UserNameSource::AlternativeName,
-        }
+        UserNameSource(self.settings.client_user)
     }
 
     /// Reloads the files if they have changed. An error is logged once, and the previous configuration stays in use.
@@ -84,41 +73,34 @@ fn build_config(settings: &ListenerTlsConfig) -> Result<Built<ServerConfig>, Tls
         (Some(_), None) => return Err(TlsError::MissingSetting { given: "tls.cert", missing: "tls.key" }),
         (None, _) => return Err(TlsError::MissingSetting { given: "listen_tls", missing: "tls.cert" }),
     };
-    let mut periods = Vec::new();
+    let mut reader = PemReader::default();
     let builder = ServerConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions()?;
     let builder = match &settings.client_ca {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let mut verifier = WebPkiClientVerifier::builder_with_provider(read_root_store(path)?, crypto_provider());
-            periods = ValidityPeriod::parse_all(TlsRole::Authority, "tls.client_ca", path, &read_certificates(path)?);
+            let roots = reader.root_store("tls.client_ca", path)?;
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, crypto_provider());
             if settings.client_auth == ClientAuth::Optional {
                 verifier = verifier.allow_unauthenticated();
             }
             if let Some(lists) = &settings.client_crl {
-                let crls = read_revocation_lists(lists)?;
-                periods.extend(ValidityPeriod::parse_all(TlsRole::RevocationList, "tls.client_crl", lists, &crls));
                 // Accept certificates whose CA has no revocation list in the file.
-                verifier = verifier.with_crls(crls).allow_unknown_revocation_status();
+                verifier = verifier.with_crls(reader.revocation_lists(lists)?).allow_unknown_revocation_status();
             }
             let verifier = verifier.build().map_err(|error| {
                 let lists =
                     settings.client_crl.as_ref().filter(|_| matches!(error, VerifierBuilderError::InvalidCrl(_)));
-                TlsError::InvalidFile { path: lists.unwrap_or(path).clone(), why: error.to_string() }
+                TlsError::InvalidFile(lists.unwrap_or(path).clone(), error.to_string())
             })?;
             builder.with_client_cert_verifier(verifier)
         }
     };
-    let default_cert = read_certified_key(cert, key)?;
-    periods.extend(ValidityPeriod::parse_all(TlsRole::Listener, "tls.cert", cert, &default_cert.cert));
-    let mut additional = Vec::new();
+    let mut resolver = SniResolver::new(add_key(reader.certificates(TlsRole::Listener, "tls.cert", cert)?, cert, key)?);
     for path in settings.more_certs.iter().map(Path::new) {
-        let certified = read_certified_key(path, path)?;
-        periods.extend(ValidityPeriod::parse_all(TlsRole::Listener, "tls.more_certs", path, &certified.cert));
-        additional.push(NamedCertificate::new(certified));
+        resolver.add(add_key(reader.certificates(TlsRole::Listener, "tls.more_certs", path)?, path, path)?);
     }
-    let mut config =
-        builder.with_cert_resolver(Arc::new(SniResolver { default_cert: Arc::new(default_cert), additional }));
+    let mut config = builder.with_cert_resolver(Arc::new(resolver));
     // Use new ticket keys on each load, so that a session accepted under the previous CAs cannot be resumed.
     config.ticketer = rustls::crypto::ring::Ticketer::new()?;
-    Ok((Arc::new(config), periods))
+    Ok((Arc::new(config), reader.periods))
 }

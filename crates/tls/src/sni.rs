@@ -11,37 +11,30 @@ use super::certificate::dns_names;
 #[derive(Debug)]
 pub(super) struct SniResolver {
     /// Presented if no other certificate matches.
-    pub default_cert: Arc<CertifiedKey>,
-    /// Checked in order; the first match is presented.
-    pub additional: Vec<NamedCertificate>,
+    default: Arc<CertifiedKey>,
+    /// DNS names with their certificates. The first match is presented.
+    by_name: Vec<(String, Arc<CertifiedKey>)>,
 }
 
-/// A certificate and the DNS names that it is valid for.
-#[derive(Debug)]
-pub(super) struct NamedCertificate {
-    names: Vec<String>,
-    certified_key: Arc<CertifiedKey>,
-}
+impl SniResolver {
+    pub fn new(default: CertifiedKey) -> Self {
+        SniResolver { default: Arc::new(default), by_name: Vec::new() }
+    }
 
-impl NamedCertificate {
-    /// Takes the names from the leaf certificate.
-    pub fn new(certified_key: CertifiedKey) -> NamedCertificate {
-        let names = certified_key.cert.first().map(|first| dns_names(first)).unwrap_or_default();
-        NamedCertificate { names, certified_key: Arc::new(certified_key) }
+    /// Adds a certificate for the DNS names of its leaf.
+    pub fn add(&mut self, certified: CertifiedKey) {
+        let certified = Arc::new(certified);
+        let names = certified.cert.first().map(|leaf| dns_names(leaf)).unwrap_or_default();
+        self.by_name.extend(names.into_iter().map(|name| (name, certified.clone())));
     }
 }
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let requested = hello.server_name().map(str::to_ascii_lowercase);
-        let find_match = |requested: String| {
-            self.additional
-                .iter()
-                .find(|certificate| certificate.names.iter().any(|name| matches_name(name, &requested)))
-        };
-        Some(
-            requested.and_then(find_match).map_or(&self.default_cert, |certificate| &certificate.certified_key).clone(),
-        )
+        let found =
+            requested.and_then(|requested| self.by_name.iter().find(|(name, _)| matches_name(name, &requested)));
+        Some(found.map_or(&self.default, |(_, certified)| certified).clone())
     }
 }
 

@@ -32,23 +32,18 @@ pub struct ValidityPeriod {
 }
 
 impl ValidityPeriod {
-    /// The periods of the DER-encoded `items` of a file. A revocation list without a next update has none.
-    pub(super) fn parse_all(
-        role: TlsRole,
-        setting: &'static str,
-        path: &Path,
-        items: &[impl AsRef<[u8]>],
-    ) -> Vec<Self> {
-        let parse = if role == TlsRole::RevocationList { parse_revocation_list } else { parse_certificate };
-        let period = |(name, not_before, not_after)| ValidityPeriod {
-            role,
-            setting,
-            path: path.to_owned(),
-            name,
-            not_before,
-            not_after,
+    /// `None` if `der` is invalid, or a revocation list without a next update.
+    pub(super) fn parse(role: TlsRole, setting: &'static str, path: &Path, der: &[u8]) -> Option<Self> {
+        let (name, not_before, not_after) = if role == TlsRole::RevocationList {
+            let (_, list) = CertificateRevocationList::from_der(der).ok()?;
+            // A list applies as soon as it is loaded, whatever its date of issue.
+            (list.issuer().to_string(), i64::MIN, list.next_update()?.timestamp())
+        } else {
+            let (_, certificate) = X509Certificate::from_der(der).ok()?;
+            let validity = certificate.validity();
+            (certificate.subject().to_string(), validity.not_before.timestamp(), validity.not_after.timestamp())
         };
-        items.iter().filter_map(|der| parse(der.as_ref())).map(period).collect()
+        Some(ValidityPeriod { role, setting, path: path.to_owned(), name, not_before, not_after })
     }
 
     /// Whether `now_s` (Unix time) is within the period.
@@ -67,16 +62,4 @@ pub fn deciding_periods(periods: &[ValidityPeriod], now_s: i64) -> Vec<ValidityP
         _ => file.iter().min_by_key(rank),
     });
     deciding.cloned().collect()
-}
-
-fn parse_certificate(der: &[u8]) -> Option<(String, i64, i64)> {
-    let (_, certificate) = X509Certificate::from_der(der).ok()?;
-    let validity = certificate.validity();
-    Some((certificate.subject().to_string(), validity.not_before.timestamp(), validity.not_after.timestamp()))
-}
-
-fn parse_revocation_list(der: &[u8]) -> Option<(String, i64, i64)> {
-    let (_, list) = CertificateRevocationList::from_der(der).ok()?;
-    // A list applies as soon as it is loaded, whatever its date of issue.
-    Some((list.issuer().to_string(), i64::MIN, list.next_update()?.timestamp()))
 }

@@ -17,7 +17,7 @@ const TAIL_BYTES: u64 = 1 << 20;
 
 /// An open audit log file, exclusively locked by this process.
 pub(super) struct AuditFile {
-    path: PathBuf,
+    pub path: PathBuf,
     file: Flock<File>,
     /// The length of the complete lines, in bytes.
     length: u64,
@@ -38,10 +38,6 @@ impl AuditFile {
             opened.append(&mut VecDeque::from([chain::torn_line_record(torn_bytes)]))?;
         }
         Ok(opened)
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.path
     }
 
     /// Writes `objects` as chained lines and removes those that were written. After an error, the rest stay in `objects`.

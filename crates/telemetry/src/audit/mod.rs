@@ -17,8 +17,7 @@ use std::time::Duration;
 
 use self::file::AuditFile;
 use crate::rate_limit::LogRateLimiter;
-use lockgate_config as config;
-use lockgate_config::AuditFailurePolicy;
+use lockgate_config::{AuditConfig, AuditFailurePolicy};
 use parking_lot::{Condvar, Mutex};
 
 /// Maximum number of queued records. Further records are dropped, and their count is written to the log.
@@ -43,7 +42,6 @@ pub fn check_writable(path: &Path) -> Result<(), AuditError> {
 }
 
 /// The queue of records for the writer thread, shared by all workers.
-#[derive(Debug)]
 pub struct AuditLog {
     queue: Mutex<AuditQueue>,
     wakeup: Condvar,
@@ -52,7 +50,7 @@ pub struct AuditLog {
     on_failure: AuditFailurePolicy,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct AuditQueue {
     /// JSON objects without the chain fields.
     lines: VecDeque<String>,
@@ -61,7 +59,6 @@ struct AuditQueue {
 }
 
 /// Owns the writer thread. Dropping it writes the queued records and joins the thread.
-#[derive(Debug)]
 pub struct AuditWriter {
     audit: Arc<AuditLog>,
     thread: Option<JoinHandle<()>>,
@@ -70,11 +67,7 @@ pub struct AuditWriter {
 impl AuditWriter {
     /// Starts the writer thread, which appends to the file. With `has_predecessor`, a file that is still locked by an exiting Lockgate
     /// process is opened as soon as that process has released it.
-    pub fn start(
-        settings: &config::AuditConfig,
-        path: &Path,
-        has_predecessor: bool,
-    ) -> Result<AuditWriter, AuditError> {
+    pub fn start(settings: &AuditConfig, path: &Path, has_predecessor: bool) -> Result<AuditWriter, AuditError> {
         let failed = |why| AuditError { path: path.to_owned(), why };
         let (file_path, max_size_bytes, keep) = (path.to_owned(), settings.max_size.0 as u64, settings.keep);
         let open = move || AuditFile::open(&file_path, max_size_bytes, keep);
@@ -178,7 +171,7 @@ impl AuditLog {
         let Err(error) = outcome else { return true };
         static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
         if let Some(times) = LOG_LIMITER.record() {
-            let path = file.path().display().to_string();
+            let path = file.path.display().to_string();
             tracing::error!(%error, times, path, on_failure = self.on_failure.name(), "the audit log cannot be written");
         }
         let mut queue = self.queue.lock();

@@ -11,23 +11,13 @@ use lockgate_core::text;
 /// The result of verifying an audit log.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ChainStatus {
-    /// Nothing is missing between the first and the last line.
-    Intact {
-        lines: u64,
-        /// The sequence number of the first line. Earlier lines are not in these files.
-        first_seq: u64,
-        /// The hash of the last line. Truncation after that line can be detected only by comparing with a hash stored elsewhere.
-        last_hash: String,
-    },
+    /// Nothing is missing between the first line, numbered `first_seq`, and the last. Truncation after that line can be detected only by
+    /// comparing `last_hash` with a copy stored elsewhere.
+    Intact { lines: u64, first_seq: u64, last_hash: String },
     /// There are no lines.
     Empty,
-    /// The chain is broken at this line.
-    Broken {
-        file: PathBuf,
-        /// The line number, from 1.
-        line: u64,
-        reason: &'static str,
-    },
+    /// The chain is broken at `line`, counted from 1.
+    Broken { file: PathBuf, line: u64, reason: &'static str },
 }
 
 /// Verifies the chain across all files. They are read in the order in which they were written, regardless of the order of `paths`.
@@ -38,23 +28,20 @@ pub fn verify(paths: &[PathBuf]) -> Result<ChainStatus, (PathBuf, io::Error)> {
         files.push((first.unwrap_or(u64::MAX), path));
     }
     files.sort();
-    let (mut lines, mut first, mut last) = (0, 0, None::<ChainLink>);
-    for (_, path) in files {
-        for line in read_lines(path).map_err(|error| (path.clone(), error))? {
-            let (number, line) = line.map_err(|error| (path.clone(), error))?;
+    let (mut lines, mut last) = (0, None);
+    for (_, path) in &files {
+        let failed = |error| (path.to_path_buf(), error);
+        for line in read_lines(path).map_err(failed)? {
+            let (number, line) = line.map_err(failed)?;
             match verify_link(&line, last.as_ref()) {
-                Ok(link) => {
-                    if last.is_none() {
-                        first = link.seq;
-                    }
-                    last = Some(link);
-                }
-                Err(why) => return Ok(ChainStatus::Broken { file: path.clone(), line: number, reason: why }),
+                Ok(link) => last = Some(link),
+                Err(reason) => return Ok(ChainStatus::Broken { file: path.to_path_buf(), line: number, reason }),
             }
             lines += 1;
         }
     }
-    Ok(last.map_or(ChainStatus::Empty, |last| ChainStatus::Intact { lines, first_seq: first, last_hash: last.hash }))
+    let Some(ChainLink { seq, hash }) = last else { return Ok(ChainStatus::Empty) };
+    Ok(ChainStatus::Intact { lines, first_seq: seq - (lines - 1), last_hash: hash })
 }
 
 /// The lines that are not blank, with their numbers. Encoding, line ends and indentation are not part of a record, so a copy that

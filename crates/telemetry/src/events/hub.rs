@@ -65,14 +65,8 @@ struct AuditSink {
     addresses: Box<dyn Fn(u64) -> Option<String> + Send + Sync>,
 }
 
-impl std::fmt::Debug for AuditSink {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?}", self.audit)
-    }
-}
-
 /// The events that have not been published yet.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct UnsentEvents {
     events: VecDeque<OutgoingEvent>,
     /// How many events were dropped before the oldest buffered one, and the time of the last drop.
@@ -83,7 +77,7 @@ struct UnsentEvents {
 }
 
 /// Distributes events to Pub/Sub subscribers, the webhook and the audit log.
-#[derive(Debug)]
+#[derive(Default)]
 pub struct EventHub {
     node: Arc<str>,
     /// The number of subscribers on this node, indexed by [`ChannelKind`].
@@ -93,7 +87,7 @@ pub struct EventHub {
     /// Caches whether any node has a subscriber, so that the check is one atomic load.
     has_subscribers: AtomicBool,
     unsent: Mutex<UnsentEvents>,
-    max_unsent: AtomicUsize,
+    max_unsent: usize,
     dropped_count: AtomicU64,
     audit: OnceLock<AuditSink>,
     webhook: OnceLock<WebhookOutbox>,
@@ -108,23 +102,8 @@ pub struct EventHub {
 }
 
 impl EventHub {
-    /// Creates the hub for `node`, which buffers at most `max_unsent` events.
     pub fn new(node: Arc<str>, max_unsent: usize) -> Arc<EventHub> {
-        Arc::new(EventHub {
-            node,
-            local_subscribers: Default::default(),
-            remote_mask: AtomicU8::new(0),
-            has_subscribers: AtomicBool::new(false),
-            unsent: Mutex::default(),
-            max_unsent: AtomicUsize::new(max_unsent),
-            dropped_count: AtomicU64::new(0),
-            audit: OnceLock::new(),
-            webhook: OnceLock::new(),
-            event_ready: Notify::new(),
-            buffer_filling: Notify::new(),
-            subscriptions_changed: Notify::new(),
-            consumer_added: Notify::new(),
-        })
+        Arc::new(EventHub { node, max_unsent, ..EventHub::default() })
     }
 
     /// Whether any node has a subscriber.
@@ -170,7 +149,7 @@ impl EventHub {
 
     /// The queue for `events.webhook`. Events are added to it from the first call on.
     pub fn webhook_outbox(&self) -> &WebhookOutbox {
-        let outbox = self.webhook.get_or_init(|| WebhookOutbox::new(self.max_unsent.load(Ordering::Relaxed)));
+        let outbox = self.webhook.get_or_init(|| WebhookOutbox::new(self.max_unsent));
         self.consumer_added.notify_one();
         outbox
     }
@@ -183,7 +162,6 @@ impl EventHub {
         }
     }
 
-    /// The audit log, if it is enabled.
     pub fn audit(&self) -> Option<&Arc<AuditLog>> {
         self.audit.get().map(|audited| &audited.audit)
     }
@@ -237,7 +215,7 @@ impl EventHub {
 
     fn enqueue(&self, outgoing: OutgoingEvent, at_ms: u64) {
         let mut unsent = self.unsent.lock();
-        if unsent.events.len() >= self.max_unsent.load(Ordering::Relaxed) {
+        if unsent.events.len() >= self.max_unsent {
             unsent.events.pop_front();
             unsent.dropped = Some((unsent.dropped.map_or(1, |(count, _)| count + 1), at_ms));
             self.dropped_count.fetch_add(1, Ordering::Relaxed);
@@ -245,7 +223,7 @@ impl EventHub {
         unsent.events.push_back(outgoing);
         let count = unsent.events.len();
         drop(unsent);
-        if count >= self.max_unsent.load(Ordering::Relaxed) / 4 {
+        if count >= self.max_unsent / 4 {
             self.buffer_filling.notify_one();
         }
         self.event_ready.notify_one();
@@ -275,25 +253,23 @@ impl EventHub {
 }
 
 /// One client's subscriptions to event channels. Dropping the guard removes them from the hub's counts.
-#[derive(Debug)]
 pub struct SubscriptionGuard {
     events: Arc<EventHub>,
     subscribed: [bool; 2],
 }
 
 impl SubscriptionGuard {
-    /// Creates the guard for a client that has no subscriptions yet.
     pub fn new(events: &Arc<EventHub>) -> SubscriptionGuard {
         SubscriptionGuard { events: events.clone(), subscribed: [false; 2] }
     }
 
     /// Records a subscription to the channel `name`, or to the pattern `name` if `is_pattern`.
     pub fn subscribe(&mut self, name: &[u8], is_pattern: bool) {
-        let (all, per_lock) = if is_pattern && literal_prefix_len(name) < name.len() {
-            (
-                literal_prefix_len(name) <= ALL_EVENTS_CHANNEL.len() && may_match(name, ALL_EVENTS_CHANNEL),
-                may_match(name, LOCK_CHANNEL_PREFIX),
-            )
+        let wildcard_at = name.iter().position(|byte| is_pattern && b"*?[\\".contains(byte));
+        let (all, per_lock) = if let Some(literal) = wildcard_at.map(|at| &name[..at]) {
+            // Only the pattern's literal prefix is compared. A false match wastes work, but a missed one would lose events.
+            let may_match_lock = LOCK_CHANNEL_PREFIX.starts_with(literal) || literal.starts_with(LOCK_CHANNEL_PREFIX);
+            (ALL_EVENTS_CHANNEL.starts_with(literal), may_match_lock)
         } else {
             (name == ALL_EVENTS_CHANNEL, name.starts_with(LOCK_CHANNEL_PREFIX))
         };
@@ -309,30 +285,14 @@ impl SubscriptionGuard {
 
 impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
-        let mut subscriptions_changed = false;
-        for channel in ChannelKind::BOTH {
-            if self.subscribed[channel as usize] {
-                self.events.local_subscribers[channel as usize].fetch_sub(1, Ordering::SeqCst);
-                subscriptions_changed = true;
-            }
+        for channel in ChannelKind::BOTH.into_iter().filter(|channel| self.subscribed[*channel as usize]) {
+            self.events.local_subscribers[channel as usize].fetch_sub(1, Ordering::SeqCst);
         }
-        if subscriptions_changed {
+        if self.subscribed.contains(&true) {
             self.events.refresh_has_subscribers();
             self.events.subscriptions_changed.notify_one();
         }
     }
-}
-
-/// Whether the glob may match a name that begins with `start`. A false positive only wastes work, but a false negative would lose events,
-/// so `false` is always exact.
-fn may_match(glob: &[u8], start: &[u8]) -> bool {
-    let common = literal_prefix_len(glob).min(start.len());
-    glob[..common] == start[..common]
-}
-
-/// The length of the glob's literal prefix, up to the first special character.
-fn literal_prefix_len(glob: &[u8]) -> usize {
-    glob.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(glob.len())
 }
 
 #[cfg(test)]

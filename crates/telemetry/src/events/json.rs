@@ -1,10 +1,10 @@
 //! Events as JSON objects.
 
-use base64::Engine;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Value, json};
 
-use super::{EventClient, LockEvent, LockEventKind, SystemEvent};
+use super::{LockEvent, LockEventKind, SystemEvent};
 
 /// Serializes bytes as a string if they are UTF-8, otherwise as `{"base64": …}`.
 struct TextOrBase64<'a>(&'a [u8]);
@@ -13,11 +13,7 @@ impl Serialize for TextOrBase64<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(self.0) {
             Ok(text) => serializer.serialize_str(text),
-            Err(_) => {
-                let mut map = serializer.serialize_map(Some(1))?;
-                map.serialize_entry("base64", &base64::engine::general_purpose::STANDARD.encode(self.0))?;
-                map.end()
-            }
+            Err(_) => serializer.collect_map([("base64", BASE64_STANDARD.encode(self.0))]),
         }
     }
 }
@@ -29,17 +25,12 @@ pub fn bytes_to_json(bytes: &[u8]) -> Value {
 
 /// Formats an event on `node` as one line of JSON; `None` if its kind is not published.
 pub(super) fn lock_event_json(event: &LockEvent<'_>, node: &str) -> Option<String> {
-    to_json_string(&EventLine { event, name: event.kind.name()?, node, client: None })
+    to_json_string(&EventLine { event, name: event.kind.name()?, node, is_audited: false, address: None })
 }
 
 /// Formats an event for the audit log, including the client that caused it; `None` if its kind is not audited.
 pub(super) fn audit_json(event: &LockEvent<'_>, node: &str, address: Option<&str>) -> Option<String> {
-    to_json_string(&EventLine {
-        event,
-        name: event.kind.audit_name()?,
-        node,
-        client: Some(AuditedClient { client: event.client, address }),
-    })
+    to_json_string(&EventLine { event, name: event.kind.audit_name()?, node, is_audited: true, address })
 }
 
 fn to_json_string(json_event: &EventLine<'_>) -> Option<String> {
@@ -49,23 +40,19 @@ fn to_json_string(json_event: &EventLine<'_>) -> Option<String> {
     String::from_utf8(text).ok()
 }
 
-/// The client that caused an event and its address, as far as they are known.
-struct AuditedClient<'a> {
-    client: Option<&'a EventClient>,
-    address: Option<&'a str>,
-}
-
 /// The JSON form of a lock event. With a subscriber, every grant is serialized, so this writes directly instead of building a `Value`.
 struct EventLine<'a> {
     event: &'a LockEvent<'a>,
     name: &'static str,
     node: &'a str,
-    client: Option<AuditedClient<'a>>,
+    /// Adds the client that caused the event and its `address`, as far as they are known.
+    is_audited: bool,
+    address: Option<&'a str>,
 }
 
 impl Serialize for EventLine<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let LockEvent { kind, key, owner, fence, at_ms, .. } = self.event;
+        let LockEvent { kind, key, owner, fence, at_ms, client } = self.event;
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("event", self.name)?;
         map.serialize_entry("db", &key.db)?;
@@ -75,10 +62,10 @@ impl Serialize for EventLine<'_> {
         map.serialize_entry("node", self.node)?;
         map.serialize_entry("at_ms", at_ms)?;
         serialize_kind_fields(kind, &mut map)?;
-        if let Some(AuditedClient { client, address }) = &self.client {
+        if self.is_audited {
             map.serialize_entry("user", &client.map(|client| TextOrBase64(&client.user)))?;
             map.serialize_entry("client", &client.map(|client| client.session))?;
-            map.serialize_entry("addr", address)?;
+            map.serialize_entry("addr", &self.address)?;
         }
         map.end()
     }
@@ -93,8 +80,8 @@ fn serialize_kind_fields<M: SerializeMap>(kind: &LockEventKind<'_>, map: &mut M)
             map.serialize_entry("waited_ms", &ms(waited_us))?;
             map.serialize_entry("ttl_ms", lease_ms)
         }
-        LockEventKind::Ended { elapsed_us: took_us, may_wait, .. } => {
-            map.serialize_entry("waited_ms", &ms(&may_wait.then_some(*took_us)))
+        LockEventKind::Ended { elapsed_us, may_wait, .. } => {
+            map.serialize_entry("waited_ms", &ms(&may_wait.then_some(*elapsed_us)))
         }
         LockEventKind::Released { held_us } | LockEventKind::Forced { held_us } => {
             map.serialize_entry("held_ms", &ms(held_us))
@@ -107,7 +94,7 @@ fn serialize_kind_fields<M: SerializeMap>(kind: &LockEventKind<'_>, map: &mut M)
         | LockEventKind::Requested { .. }
         | LockEventKind::HandedOver { .. }
         | LockEventKind::ReleasedAfterExpiry => Ok(()),
-        LockEventKind::Denied { reason: why } => map.serialize_entry("why", why),
+        LockEventKind::Denied { reason } => map.serialize_entry("why", reason),
         LockEventKind::Lost { reason } => map.serialize_entry("reason", reason),
         LockEventKind::Deadlock { cycle, policy } => {
             map.serialize_entry("cycle", cycle)?;
@@ -126,13 +113,17 @@ pub fn system_event_json(system_event: &SystemEvent<'_>, node: &str, at_ms: u64)
         }
         SystemEvent::Dropped { count } => ("dropped", json!({ "count": count })),
     };
-    let mut json_event = json!({
+    let common = json!({
         "event": event, "db": null, "key": null, "owner": null, "fence": null, "node": node, "at_ms": at_ms,
     });
-    if let (Value::Object(json_event), Value::Object(extra_fields)) = (&mut json_event, extra_fields) {
-        json_event.extend(extra_fields);
+    merge_objects(common, extra_fields).to_string()
+}
+
+pub(super) fn merge_objects(mut object: Value, more: Value) -> Value {
+    if let (Value::Object(fields), Value::Object(more)) = (&mut object, more) {
+        fields.extend(more);
     }
-    json_event.to_string()
+    object
 }
 
 #[cfg(test)]

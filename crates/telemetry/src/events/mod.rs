@@ -19,15 +19,12 @@ use lockgate_core::domain::{Fence, LockKey, PriorityLevel};
 /// How a call for a lock ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallEnd {
-    /// The call got the lock.
     Granted,
     /// The call was refused immediately: the lock is held, or the queue is full.
     Refused,
-    /// The call's wait timed out.
     TimedOut,
     /// The call was cancelled, released, unblocked or replaced by the owner's newer call, or its client disconnected.
     Cancelled,
-    /// The call ended with an error.
     Failed,
 }
 
@@ -36,71 +33,31 @@ pub enum CallEnd {
 pub enum LockEventKind<'a> {
     /// A call did not get the lock immediately, and waits.
     Queued { level: PriorityLevel },
-    /// A call got the lock, or its holder acquired it again.
-    Acquired {
-        /// How long the call waited, in µs; `None` if it was not allowed to wait.
-        waited_us: Option<u64>,
-        /// The lease in ms; `None` if the lock has no expiry.
-        lease_ms: Option<u64>,
-    },
-    /// A lock call has arrived. A call for several keys is reported under its first key.
-    Requested {
-        /// The matching rule, as written in the configuration.
-        rule: Option<&'a str>,
-    },
-    /// A lock call has ended.
-    Ended {
-        outcome: CallEnd,
-        /// The time since the call arrived, in µs.
-        elapsed_us: u64,
-        /// Whether the call was allowed to wait.
-        may_wait: bool,
-        /// The matching rule, as written in the configuration.
-        rule: Option<&'a str>,
-    },
-    /// A lock that was released or found free went to the next waiter.
-    HandedOver {
-        /// The time from the release or discovery to the hand-over, in µs.
-        elapsed_us: u64,
-    },
+    /// A call got the lock, or its holder acquired it again. `waited_us` is `None` if the call was not allowed to wait, and `lease_ms`
+    /// if the lock has no expiry.
+    Acquired { waited_us: Option<u64>, lease_ms: Option<u64> },
+    /// A lock call has arrived. A call for several keys is reported under its first key. `rule` is the pattern of the matching rule.
+    Requested { rule: Option<&'a str> },
+    /// A lock call has ended, `elapsed_us` after it arrived.
+    Ended { outcome: CallEnd, elapsed_us: u64, may_wait: bool, rule: Option<&'a str> },
+    /// A lock went to the next waiter, `elapsed_us` after it was released or found free.
+    HandedOver { elapsed_us: u64 },
     /// A client tried to release a lock whose lease had already expired.
     ReleasedAfterExpiry,
-    /// The holder released the lock.
-    Released {
-        /// How long the lock was held, in µs, if known.
-        held_us: Option<u64>,
-    },
+    /// The holder released the lock. Here and below, `held_us` is the length of the hold, if known.
+    Released { held_us: Option<u64> },
     /// `LOCK.FORCE` took the lock from its holder.
-    Forced {
-        /// How long the lock was held, in µs, if known.
-        held_us: Option<u64>,
-    },
-    /// The holder transferred the lock to another owner.
-    Transferred {
-        /// The new owner.
-        to: &'a [u8],
-        /// How long the previous owner held the lock, in µs, if known.
-        held_us: Option<u64>,
-    },
+    Forced { held_us: Option<u64> },
+    /// The holder transferred the lock to the owner `to`.
+    Transferred { to: &'a [u8], held_us: Option<u64> },
     /// The lease expired without a release.
     Expired,
-    /// An automatically renewed lock (`KEEPALIVE`, `EPHEMERAL`) was lost.
-    Lost {
-        /// `expired`, `taken` or `freed`.
-        reason: &'a str,
-    },
-    /// A call was denied because its user lacks the permission.
-    Denied {
-        /// The error reply sent to the client.
-        reason: &'a str,
-    },
-    /// A deadlock was broken by aborting this owner's call.
-    Deadlock {
-        /// The cycle, as alternating owners and keys.
-        cycle: &'a str,
-        /// How the victim was chosen.
-        policy: &'a str,
-    },
+    /// An automatically renewed lock (`KEEPALIVE`, `EPHEMERAL`) was lost. `reason` is `expired`, `taken` or `freed`.
+    Lost { reason: &'a str },
+    /// A call was denied because its user lacks the permission. `reason` is the error reply.
+    Denied { reason: &'a str },
+    /// A deadlock was broken by aborting this owner's call, which `policy` chose. `cycle` lists alternating owners and keys.
+    Deadlock { cycle: &'a str, policy: &'a str },
 }
 
 impl LockEventKind<'_> {
@@ -142,15 +99,8 @@ pub enum SystemEvent<'a> {
     NodeUp { peer: &'a str },
     /// Another node has left or died.
     NodeDown { peer: &'a str },
-    /// The circuit breaker of an upstream server has changed state.
-    Breaker {
-        /// The server's address.
-        upstream: &'a str,
-        /// `closed`, `open` or `half_open`.
-        state: &'a str,
-        /// The server's last failure.
-        reason: &'a str,
-    },
+    /// The circuit breaker of the server at `upstream` is now `closed`, `open` or `half_open`. `reason` is the server's last failure.
+    Breaker { upstream: &'a str, state: &'a str, reason: &'a str },
     /// `count` events were dropped at this point, because they arrived faster than they could be published.
     Dropped { count: u64 },
 }
@@ -160,7 +110,6 @@ pub enum SystemEvent<'a> {
 pub struct EventClient {
     /// The client's ID in Lockgate.
     pub session: u64,
-    /// The client's user name.
     pub user: Arc<[u8]>,
 }
 

@@ -6,7 +6,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// A bounded queue that drops its oldest events and counts them.
-#[derive(Debug)]
 pub struct WebhookOutbox {
     pending: Mutex<WebhookBatch>,
     max_events: usize,
@@ -14,7 +13,7 @@ pub struct WebhookOutbox {
 }
 
 /// The events for one request.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct WebhookBatch {
     /// How many events were dropped before the first one in this batch.
     pub dropped: u64,
