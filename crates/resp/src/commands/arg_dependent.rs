@@ -1,46 +1,48 @@
 //! Resolves the handling of commands for which it depends on the arguments.
 
 use super::handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand};
+use crate::protocol::args::is_one_of;
 
 const RESERVED_CHANNEL_PREFIX: &[u8] = b"lockgate:";
-
-const SHARED: (Handling, ConnectionEffect) = (Handling::Shared, ConnectionEffect::None);
-
-const fn dedicated(reason: DedicatedReason) -> (Handling, ConnectionEffect) {
-    (Handling::Dedicated(reason), ConnectionEffect::None)
-}
 
 /// Determines the handling and effect of a command from its complete arguments, including the name. In case of doubt it chooses a dedicated
 /// link, which is slower but always correct.
 pub fn resolve(family: ArgDependent, args: &[&[u8]]) -> (Handling, ConnectionEffect) {
-    match family {
-        ArgDependent::Acl if subcommand_is(args, &["deluser"]) => {
-            (Handling::Local(LocalCommand::DeleteUsers), ConnectionEffect::None)
+    let subcommand_is = |names: &[&str]| arg_is(args, 1, names);
+    let raw_stream = |reason| (Handling::Dedicated(reason), ConnectionEffect::Replication);
+    let handling = match family {
+        ArgDependent::Acl if subcommand_is(&["deluser"]) => Handling::Local(LocalCommand::DeleteUsers),
+        ArgDependent::StreamRead if has_block_option(args) => Handling::Dedicated(DedicatedReason::Blocking),
+        ArgDependent::Script | ArgDependent::Function if subcommand_is(&["kill"]) => {
+            Handling::Dedicated(DedicatedReason::Kill)
         }
-        ArgDependent::Acl => SHARED,
-        ArgDependent::StreamRead if has_block_option(args) => dedicated(DedicatedReason::Blocking),
-        ArgDependent::StreamRead => SHARED,
-        ArgDependent::Script => resolve_script(args),
-        ArgDependent::Function if subcommand_is(args, &["kill"]) => dedicated(DedicatedReason::Kill),
-        ArgDependent::Function => SHARED,
-        ArgDependent::Flush if args.last().is_some_and(|last| last.eq_ignore_ascii_case(b"async")) => SHARED,
-        ArgDependent::Flush => dedicated(DedicatedReason::Blocking),
-        ArgDependent::Cluster => resolve_cluster(args),
-        // The fallback when no lock or routing rule applies. Sessions check those rules first.
-        ArgDependent::Set | ArgDependent::SetNx | ArgDependent::AnyMaster | ArgDependent::HideAddresses => SHARED,
+        ArgDependent::Script if subcommand_is(&["debug"]) => match arg_is(args, 2, &["no"]) {
+            true => Handling::Dedicated(DedicatedReason::ClientFlags),
+            // The next `EVAL` on this connection switches to the script debugger's protocol.
+            false => return raw_stream(DedicatedReason::ClientFlags),
+        },
+        ArgDependent::Flush if args.last().is_some_and(|last| is_one_of(last, &["async"])) => Handling::Shared,
+        ArgDependent::Flush => Handling::Dedicated(DedicatedReason::Blocking),
+        ArgDependent::Cluster if subcommand_is(&["syncslots"]) => return raw_stream(DedicatedReason::Replication),
+        ArgDependent::Cluster if subcommand_is(&READ_ONLY_CLUSTER_SUBCOMMANDS) => Handling::Shared,
+        ArgDependent::Module if subcommand_is(&["list", "help"]) => Handling::Shared,
+        ArgDependent::Cluster | ArgDependent::Module => Handling::Dedicated(DedicatedReason::Admin),
         ArgDependent::Publish if args.get(1).is_some_and(|channel| is_reserved_channel(channel)) => {
-            (Handling::Local(LocalCommand::ReservedChannel), ConnectionEffect::None)
+            Handling::Local(LocalCommand::ReservedChannel)
         }
-        ArgDependent::Publish => SHARED,
-        ArgDependent::Info if args.iter().skip(1).any(|section| section.eq_ignore_ascii_case(b"lockgate")) => {
-            (Handling::Local(LocalCommand::Info), ConnectionEffect::None)
+        ArgDependent::Info if args.iter().skip(1).any(|section| is_one_of(section, &["lockgate"])) => {
+            Handling::Local(LocalCommand::Info)
         }
-        ArgDependent::Info => SHARED,
-        ArgDependent::Module if subcommand_is(args, &["list", "help"]) => SHARED,
         // A lock script that is not intercepted runs like any other script.
-        ArgDependent::LockScript => (Handling::Script, ConnectionEffect::None),
-        ArgDependent::Module => dedicated(DedicatedReason::Admin),
-    }
+        ArgDependent::LockScript => Handling::Script,
+        // The fallback when no lock or routing rule applies. Sessions check those rules first.
+        ArgDependent::Set | ArgDependent::SetNx | ArgDependent::AnyMaster | ArgDependent::HideAddresses => {
+            Handling::Shared
+        }
+        ArgDependent::Acl | ArgDependent::StreamRead | ArgDependent::Publish | ArgDependent::Info => Handling::Shared,
+        ArgDependent::Script | ArgDependent::Function => Handling::Shared,
+    };
+    (handling, ConnectionEffect::None)
 }
 
 /// Whether only Lockgate may publish to `channel`.
@@ -50,35 +52,16 @@ pub fn is_reserved_channel(channel: &[u8]) -> bool {
 
 /// The effect of a `CLIENT` command that a session forwards on a dedicated link.
 pub fn client_effect(args: &[&[u8]]) -> ConnectionEffect {
-    let word = |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
-    if word(1, "reply") {
-        return match args.get(2).map(|mode| mode.to_ascii_lowercase()).as_deref() {
-            Some(b"on") => ConnectionEffect::ReplyOn,
-            Some(b"off") => ConnectionEffect::ReplyOff,
-            Some(b"skip") => ConnectionEffect::ReplySkip,
-            _ => ConnectionEffect::None,
-        };
-    }
-    if word(1, "tracking") {
-        return if word(2, "off") { ConnectionEffect::TrackingOff } else { ConnectionEffect::TrackingOn };
-    }
-    if word(1, "caching") {
-        return ConnectionEffect::SetFlag;
-    }
-    let persistent_subcommands = ["no-evict", "no-touch", "capa", "import-source"];
-    if subcommand_is(args, &persistent_subcommands) { ConnectionEffect::PermanentState } else { ConnectionEffect::None }
-}
-
-fn resolve_script(args: &[&[u8]]) -> (Handling, ConnectionEffect) {
-    if subcommand_is(args, &["kill"]) {
-        dedicated(DedicatedReason::Kill)
-    } else if subcommand_is(args, &["debug"]) && args.get(2).is_some_and(|mode| mode.eq_ignore_ascii_case(b"no")) {
-        dedicated(DedicatedReason::ClientFlags)
-    } else if subcommand_is(args, &["debug"]) {
-        // The next `EVAL` on this connection switches to the script debugger's protocol.
-        (Handling::Dedicated(DedicatedReason::ClientFlags), ConnectionEffect::Replication)
-    } else {
-        SHARED
+    let lowercase = |at: usize| args.get(at).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
+    match (lowercase(1).as_slice(), lowercase(2).as_slice()) {
+        (b"reply", b"on") => ConnectionEffect::ReplyOn,
+        (b"reply", b"off") => ConnectionEffect::ReplyOff,
+        (b"reply", b"skip") => ConnectionEffect::ReplySkip,
+        (b"tracking", b"off") => ConnectionEffect::TrackingOff,
+        (b"tracking", _) => ConnectionEffect::TrackingOn,
+        (b"caching", _) => ConnectionEffect::SetFlag,
+        (b"no-evict" | b"no-touch" | b"capa" | b"import-source", _) => ConnectionEffect::PermanentState,
+        _ => ConnectionEffect::None,
     }
 }
 
@@ -102,18 +85,8 @@ const READ_ONLY_CLUSTER_SUBCOMMANDS: [&str; 16] = [
     "slots",
 ];
 
-fn resolve_cluster(args: &[&[u8]]) -> (Handling, ConnectionEffect) {
-    if subcommand_is(args, &["syncslots"]) {
-        (Handling::Dedicated(DedicatedReason::Replication), ConnectionEffect::Replication)
-    } else if subcommand_is(args, &READ_ONLY_CLUSTER_SUBCOMMANDS) {
-        SHARED
-    } else {
-        dedicated(DedicatedReason::Admin)
-    }
-}
-
-fn subcommand_is(args: &[&[u8]], names: &[&str]) -> bool {
-    args.get(1).is_some_and(|arg| names.iter().any(|name| arg.eq_ignore_ascii_case(name.as_bytes())))
+fn arg_is(args: &[&[u8]], at: usize, keywords: &[&str]) -> bool {
+    args.get(at).is_some_and(|arg| is_one_of(arg, keywords))
 }
 
 /// Whether an `XREAD` or `XREADGROUP` has the `BLOCK` option. Skips option values, because a group or consumer may be named "block".

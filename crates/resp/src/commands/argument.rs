@@ -43,13 +43,9 @@ pub(super) const fn repeated(name: &'static str, kind: ArgumentKind) -> Argument
     Argument { is_multiple: true, ..required(name, kind) }
 }
 
-pub(super) const fn option(
-    token: &'static str,
-    name: &'static str,
-    display: &'static str,
-    kind: ArgumentKind,
-) -> Argument {
-    Argument { display, token: Some(token), ..optional(name, kind) }
+/// An optional `TOKEN value` pair.
+pub(super) const fn option(token: &'static str, name: &'static str, kind: ArgumentKind) -> Argument {
+    Argument { token: Some(token), ..optional(name, kind) }
 }
 
 pub(super) const fn keyword(name: &'static str, token: &'static str) -> Argument {

@@ -4,365 +4,193 @@
 use super::flags::CommandFlags;
 use super::handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand, SubscriptionKind};
 
-/// A built-in command definition. The upstream's arity, key positions and flags take precedence once they are known.
-pub(super) struct BuiltinCommand {
-    pub name: &'static str,
+/// Commands that have the same definition. The upstream's arity, key positions and flags take precedence once they are known.
+#[derive(Clone, Copy)]
+pub(super) struct CommandGroup {
     pub handling: Handling,
     pub effect: ConnectionEffect,
-    pub arity: i32,
     pub flags: CommandFlags,
-    /// First key, last key and key step, as reported by `COMMAND`.
-    pub keys: [i32; 3],
+    pub keys: KeyRange,
+    pub arity: i32,
+    /// Separated by spaces.
+    pub names: &'static str,
 }
 
-const N: CommandFlags = CommandFlags::NONE;
-const R: CommandFlags = CommandFlags::READONLY;
-const W: CommandFlags = CommandFlags::WRITE;
-/// Read-only, but may be propagated to replicas. `COMMAND` does not report this.
-const RR: CommandFlags = R.union(CommandFlags::MAY_REPLICATE);
-/// The key positions depend on other arguments.
-const NM: CommandFlags = CommandFlags::MOVABLE_KEYS;
-const RM: CommandFlags = R.union(NM);
-const WM: CommandFlags = W.union(NM);
+/// First key, last key and key step, as reported by `COMMAND`.
+type KeyRange = [i32; 3];
 
-const fn shared(name: &'static str, arity: i32, flags: CommandFlags, keys: [i32; 3]) -> BuiltinCommand {
-    BuiltinCommand { name, handling: Handling::Shared, effect: ConnectionEffect::None, arity, flags, keys }
-}
+const NO_KEYS: KeyRange = [0, 0, 0];
+const ONE_KEY: KeyRange = [1, 1, 1];
+const TWO_KEYS: KeyRange = [1, 2, 1];
+const ALL_KEYS: KeyRange = [1, -1, 1];
 
-const fn script(name: &'static str, arity: i32, flags: CommandFlags, keys: [i32; 3]) -> BuiltinCommand {
-    BuiltinCommand { name, handling: Handling::Script, effect: ConnectionEffect::None, arity, flags, keys }
-}
+const NONE: CommandFlags = CommandFlags::NONE;
+const READ: CommandFlags = CommandFlags::READONLY;
+const WRITE: CommandFlags = CommandFlags::WRITE;
+const READ_MOVABLE: CommandFlags = READ.union(CommandFlags::MOVABLE_KEYS);
+const WRITE_MOVABLE: CommandFlags = WRITE.union(CommandFlags::MOVABLE_KEYS);
 
-/// Defines a command that is a no-op in the default connection state (no `MULTI`, `WATCH` or `READONLY`), where it can use a shared link.
-const fn noop_by_default(name: &'static str, effect: ConnectionEffect, arity: i32) -> BuiltinCommand {
-    BuiltinCommand { name, handling: Handling::Shared, effect, arity, flags: N, keys: [0, 0, 0] }
+const fn shared(flags: CommandFlags, keys: KeyRange, arity: i32, names: &'static str) -> CommandGroup {
+    CommandGroup { handling: Handling::Shared, effect: ConnectionEffect::None, flags, keys, arity, names }
 }
 
 const fn dedicated(
-    name: &'static str,
     reason: DedicatedReason,
-    effect: ConnectionEffect,
-    arity: i32,
     flags: CommandFlags,
-    keys: [i32; 3],
-) -> BuiltinCommand {
-    BuiltinCommand { name, handling: Handling::Dedicated(reason), effect, arity, flags, keys }
+    keys: KeyRange,
+    arity: i32,
+    names: &'static str,
+) -> CommandGroup {
+    CommandGroup { handling: Handling::Dedicated(reason), ..shared(flags, keys, arity, names) }
+}
+
+const fn subscription(effect: ConnectionEffect, keys: KeyRange, arity: i32, names: &'static str) -> CommandGroup {
+    dedicated(DedicatedReason::Subscribe, NONE, keys, arity, names).with_effect(effect)
 }
 
 const fn by_args(
-    name: &'static str,
     family: ArgDependent,
-    arity: i32,
     flags: CommandFlags,
-    keys: [i32; 3],
-) -> BuiltinCommand {
-    BuiltinCommand { name, handling: Handling::ByArgs(family), effect: ConnectionEffect::None, arity, flags, keys }
+    keys: KeyRange,
+    arity: i32,
+    names: &'static str,
+) -> CommandGroup {
+    CommandGroup { handling: Handling::ByArgs(family), ..shared(flags, keys, arity, names) }
 }
 
-const fn local(name: &'static str, command: LocalCommand, arity: i32) -> BuiltinCommand {
-    BuiltinCommand { handling: Handling::Local(command), ..shared(name, arity, N, [0, 0, 0]) }
+const fn local(command: LocalCommand, arity: i32, names: &'static str) -> CommandGroup {
+    CommandGroup { handling: Handling::Local(command), ..shared(NONE, NO_KEYS, arity, names) }
 }
 
-const fn disconnect(name: &'static str) -> BuiltinCommand {
-    BuiltinCommand { handling: Handling::Disconnect, ..shared(name, -1, N, [0, 0, 0]) }
+const fn script(flags: CommandFlags, names: &'static str) -> CommandGroup {
+    CommandGroup { handling: Handling::Script, ..shared(flags.union(CommandFlags::MOVABLE_KEYS), NO_KEYS, -3, names) }
 }
 
-/// Defines a command that changes the connection's subscriptions.
-const fn subscription(name: &'static str, effect: ConnectionEffect, arity: i32, keys: [i32; 3]) -> BuiltinCommand {
-    dedicated(name, DedicatedReason::Subscribe, effect, arity, N, keys)
+impl CommandGroup {
+    const fn with_effect(self, effect: ConnectionEffect) -> CommandGroup {
+        CommandGroup { effect, ..self }
+    }
 }
 
-/// Commands that concern the connection itself.
-pub(super) const CONNECTION_COMMANDS: &[BuiltinCommand] = &[
-    local("auth", LocalCommand::Auth, -2),
-    local("client", LocalCommand::Client, -2),
-    local("command", LocalCommand::Command, -1),
-    local("hello", LocalCommand::Hello, -1),
-    local("quit", LocalCommand::Quit, -1),
-    local("reset", LocalCommand::Reset, 1),
-    local("select", LocalCommand::Select, 2),
-    noop_by_default("discard", ConnectionEffect::Discard, 1),
-    noop_by_default("exec", ConnectionEffect::Exec, 1),
-    noop_by_default("unwatch", ConnectionEffect::Unwatch, 1),
-    noop_by_default("readwrite", ConnectionEffect::None, 1),
-    disconnect("host:"),
-    disconnect("post"),
-];
-
-pub(super) const DEDICATED_LINK_COMMANDS: &[BuiltinCommand] = &[
-    dedicated("asking", DedicatedReason::ClientFlags, ConnectionEffect::SetFlag, 1, N, [0, 0, 0]),
-    dedicated("blmove", DedicatedReason::Blocking, ConnectionEffect::None, 6, W, [1, 2, 1]),
-    dedicated("blmpop", DedicatedReason::Blocking, ConnectionEffect::None, -5, WM, [0, 0, 0]),
-    dedicated("blpop", DedicatedReason::Blocking, ConnectionEffect::None, -3, W, [1, -2, 1]),
-    dedicated("brpop", DedicatedReason::Blocking, ConnectionEffect::None, -3, W, [1, -2, 1]),
-    dedicated("brpoplpush", DedicatedReason::Blocking, ConnectionEffect::None, 4, W, [1, 2, 1]),
-    dedicated("bzmpop", DedicatedReason::Blocking, ConnectionEffect::None, -5, WM, [0, 0, 0]),
-    dedicated("bzpopmax", DedicatedReason::Blocking, ConnectionEffect::None, -3, W, [1, -2, 1]),
-    dedicated("bzpopmin", DedicatedReason::Blocking, ConnectionEffect::None, -3, W, [1, -2, 1]),
-    dedicated("debug", DedicatedReason::Admin, ConnectionEffect::None, -2, N, [0, 0, 0]),
-    dedicated("failover", DedicatedReason::Admin, ConnectionEffect::None, -1, N, [0, 0, 0]),
-    dedicated("hotkeys", DedicatedReason::Admin, ConnectionEffect::PermanentState, -2, N, [0, 0, 0]),
-    dedicated("migrate", DedicatedReason::Admin, ConnectionEffect::None, -6, WM, [3, 3, 1]),
-    dedicated("monitor", DedicatedReason::Monitor, ConnectionEffect::Monitor, 1, N, [0, 0, 0]),
-    dedicated("multi", DedicatedReason::Transaction, ConnectionEffect::Multi, 1, N, [0, 0, 0]),
-    dedicated("pfdebug", DedicatedReason::Admin, ConnectionEffect::None, 3, W, [2, 2, 1]),
-    dedicated("pfselftest", DedicatedReason::Admin, ConnectionEffect::None, 1, N, [0, 0, 0]),
-    subscription("psubscribe", ConnectionEffect::Subscribe(SubscriptionKind::Pattern), -2, [0, 0, 0]),
-    dedicated("psync", DedicatedReason::Replication, ConnectionEffect::Replication, -3, N, [0, 0, 0]),
-    subscription("punsubscribe", ConnectionEffect::Unsubscribe(SubscriptionKind::Pattern), -1, [0, 0, 0]),
-    dedicated("readonly", DedicatedReason::ClientFlags, ConnectionEffect::SetFlag, 1, N, [0, 0, 0]),
-    dedicated("replconf", DedicatedReason::Replication, ConnectionEffect::Replication, -1, N, [0, 0, 0]),
-    dedicated("replicaof", DedicatedReason::Admin, ConnectionEffect::None, 3, N, [0, 0, 0]),
-    dedicated("save", DedicatedReason::Admin, ConnectionEffect::None, 1, N, [0, 0, 0]),
-    dedicated("shutdown", DedicatedReason::Kill, ConnectionEffect::None, -1, N, [0, 0, 0]),
-    dedicated("slaveof", DedicatedReason::Admin, ConnectionEffect::None, 3, N, [0, 0, 0]),
-    subscription("ssubscribe", ConnectionEffect::Subscribe(SubscriptionKind::Shard), -2, [1, -1, 1]),
-    subscription("subscribe", ConnectionEffect::Subscribe(SubscriptionKind::Plain), -2, [0, 0, 0]),
-    subscription("sunsubscribe", ConnectionEffect::Unsubscribe(SubscriptionKind::Shard), -1, [1, -1, 1]),
-    dedicated("sync", DedicatedReason::Replication, ConnectionEffect::Replication, 1, N, [0, 0, 0]),
-    dedicated("trimslots", DedicatedReason::Admin, ConnectionEffect::None, -5, W, [0, 0, 0]),
-    subscription("unsubscribe", ConnectionEffect::Unsubscribe(SubscriptionKind::Plain), -1, [0, 0, 0]),
-    dedicated("vadd", DedicatedReason::Module, ConnectionEffect::None, -1, W, [1, 1, 1]),
-    dedicated("vsim", DedicatedReason::Module, ConnectionEffect::None, -1, R, [1, 1, 1]),
-    dedicated("wait", DedicatedReason::Wait, ConnectionEffect::Wait, 3, N, [0, 0, 0]),
-    dedicated("waitaof", DedicatedReason::Wait, ConnectionEffect::Wait, 4, N, [0, 0, 0]),
-    dedicated("watch", DedicatedReason::Watch, ConnectionEffect::Watch, -2, N, [1, -1, 1]),
-];
-
-/// Commands whose handling depends on their arguments.
-pub(super) const ARG_DEPENDENT_COMMANDS: &[BuiltinCommand] = &[
-    by_args("acl", ArgDependent::Acl, -2, N, [0, 0, 0]),
-    by_args("cluster", ArgDependent::Cluster, -2, N, [0, 0, 0]),
-    by_args("flushall", ArgDependent::Flush, -1, W, [0, 0, 0]),
-    by_args("flushdb", ArgDependent::Flush, -1, W, [0, 0, 0]),
-    by_args("function", ArgDependent::Function, -2, N, [0, 0, 0]),
-    by_args("module", ArgDependent::Module, -2, N, [0, 0, 0]),
-    by_args("publish", ArgDependent::Publish, 3, N, [0, 0, 0]),
-    by_args("role", ArgDependent::HideAddresses, 1, N, [0, 0, 0]),
-    by_args("script", ArgDependent::Script, -2, N, [0, 0, 0]),
-    by_args("set", ArgDependent::Set, -3, W, [1, 1, 1]),
-    by_args("setnx", ArgDependent::SetNx, 3, W, [1, 1, 1]),
-    by_args("sflush", ArgDependent::Flush, -3, W, [0, 0, 0]),
-    by_args("spublish", ArgDependent::Publish, 3, N, [1, 1, 1]),
-    by_args("xread", ArgDependent::StreamRead, -4, RM, [0, 0, 0]),
-    by_args("xreadgroup", ArgDependent::StreamRead, -7, WM, [0, 0, 0]),
-];
-
-/// Stateless, non-blocking commands with exactly one reply.
-pub(super) const SHARED_LINK_COMMANDS: &[BuiltinCommand] = &[
-    shared("append", 3, W, [1, 1, 1]),
-    shared("bgrewriteaof", 1, N, [0, 0, 0]),
-    shared("bgsave", -1, N, [0, 0, 0]),
-    shared("bitcount", -2, R, [1, 1, 1]),
-    shared("bitfield", -2, W, [1, 1, 1]),
-    shared("bitfield_ro", -2, R, [1, 1, 1]),
-    shared("bitop", -4, W, [2, -1, 1]),
-    shared("bitpos", -3, R, [1, 1, 1]),
-    shared("clusterscan", -2, R, [1, 1, 1]),
-    shared("commandlog", -2, N, [0, 0, 0]),
-    shared("config", -2, N, [0, 0, 0]),
-    shared("copy", -3, W, [1, 2, 1]),
-    shared("dbsize", 1, R, [0, 0, 0]),
-    shared("decr", 2, W, [1, 1, 1]),
-    shared("decrby", 3, W, [1, 1, 1]),
-    shared("del", -2, W, [1, -1, 1]),
-    shared("delex", -2, W, [1, 1, 1]),
-    shared("delifeq", 3, W, [1, 1, 1]),
-    shared("digest", 2, R, [1, 1, 1]),
-    shared("dump", 2, R, [1, 1, 1]),
-    shared("echo", 2, N, [0, 0, 0]),
-    script("eval", -3, NM, [0, 0, 0]),
-    script("eval_ro", -3, RM, [0, 0, 0]),
-    script("evalsha", -3, NM, [0, 0, 0]),
-    script("evalsha_ro", -3, RM, [0, 0, 0]),
-    shared("exists", -2, R, [1, -1, 1]),
-    shared("expire", -3, W, [1, 1, 1]),
-    shared("expireat", -3, W, [1, 1, 1]),
-    shared("expiretime", 2, R, [1, 1, 1]),
-    script("fcall", -3, NM, [0, 0, 0]),
-    script("fcall_ro", -3, RM, [0, 0, 0]),
-    shared("geoadd", -5, W, [1, 1, 1]),
-    shared("geodist", -4, R, [1, 1, 1]),
-    shared("geohash", -2, R, [1, 1, 1]),
-    shared("geopos", -2, R, [1, 1, 1]),
-    shared("georadius", -6, WM, [1, 1, 1]),
-    shared("georadius_ro", -6, R, [1, 1, 1]),
-    shared("georadiusbymember", -5, WM, [1, 1, 1]),
-    shared("georadiusbymember_ro", -5, R, [1, 1, 1]),
-    shared("geosearch", -7, R, [1, 1, 1]),
-    shared("geosearchstore", -8, W, [1, 2, 1]),
-    shared("get", 2, R, [1, 1, 1]),
-    shared("getbit", 3, R, [1, 1, 1]),
-    shared("getdel", 2, W, [1, 1, 1]),
-    shared("getex", -2, W, [1, 1, 1]),
-    shared("getrange", 4, R, [1, 1, 1]),
-    shared("getset", 3, W, [1, 1, 1]),
-    shared("hdel", -3, W, [1, 1, 1]),
-    shared("hexists", 3, R, [1, 1, 1]),
-    shared("hexpire", -6, W, [1, 1, 1]),
-    shared("hexpireat", -6, W, [1, 1, 1]),
-    shared("hexpiretime", -5, R, [1, 1, 1]),
-    shared("hget", 3, R, [1, 1, 1]),
-    shared("hgetall", 2, R, [1, 1, 1]),
-    shared("hgetdel", -5, W, [1, 1, 1]),
-    shared("hgetex", -5, W, [1, 1, 1]),
-    shared("hincrby", 4, W, [1, 1, 1]),
-    shared("hincrbyfloat", 4, W, [1, 1, 1]),
-    shared("hkeys", 2, R, [1, 1, 1]),
-    shared("hlen", 2, R, [1, 1, 1]),
-    shared("hmget", -3, R, [1, 1, 1]),
-    shared("hmset", -4, W, [1, 1, 1]),
-    shared("hpersist", -5, W, [1, 1, 1]),
-    shared("hpexpire", -6, W, [1, 1, 1]),
-    shared("hpexpireat", -6, W, [1, 1, 1]),
-    shared("hpexpiretime", -5, R, [1, 1, 1]),
-    shared("hpttl", -5, R, [1, 1, 1]),
-    shared("hrandfield", -2, R, [1, 1, 1]),
-    shared("hscan", -3, R, [1, 1, 1]),
-    shared("hset", -4, W, [1, 1, 1]),
-    shared("hsetex", -6, W, [1, 1, 1]),
-    shared("hsetnx", 4, W, [1, 1, 1]),
-    shared("hstrlen", 3, R, [1, 1, 1]),
-    shared("httl", -5, R, [1, 1, 1]),
-    shared("hvals", 2, R, [1, 1, 1]),
-    shared("incr", 2, W, [1, 1, 1]),
-    shared("incrby", 3, W, [1, 1, 1]),
-    shared("incrbyfloat", 3, W, [1, 1, 1]),
-    by_args("info", ArgDependent::Info, -1, N, [0, 0, 0]),
-    shared("keys", 2, R, [0, 0, 0]),
-    shared("lastsave", 1, N, [0, 0, 0]),
-    shared("latency", -2, N, [0, 0, 0]),
-    shared("lcs", -3, R, [1, 2, 1]),
-    shared("lindex", 3, R, [1, 1, 1]),
-    shared("linsert", 5, W, [1, 1, 1]),
-    shared("llen", 2, R, [1, 1, 1]),
-    shared("lmove", 5, W, [1, 2, 1]),
-    shared("lmpop", -4, WM, [0, 0, 0]),
-    shared("lolwut", -1, R, [0, 0, 0]),
-    shared("lpop", -2, W, [1, 1, 1]),
-    shared("lpos", -3, R, [1, 1, 1]),
-    shared("lpush", -3, W, [1, 1, 1]),
-    shared("lpushx", -3, W, [1, 1, 1]),
-    shared("lrange", 4, R, [1, 1, 1]),
-    shared("lrem", 4, W, [1, 1, 1]),
-    shared("lset", 4, W, [1, 1, 1]),
-    shared("ltrim", 4, W, [1, 1, 1]),
-    shared("memory", -2, N, [0, 0, 0]),
-    shared("mget", -2, R, [1, -1, 1]),
-    shared("move", 3, W, [1, 1, 1]),
-    shared("mset", -3, W, [1, -1, 2]),
-    shared("msetex", -4, WM, [0, 0, 0]),
-    shared("msetnx", -3, W, [1, -1, 2]),
-    shared("object", -2, N, [0, 0, 0]),
-    shared("persist", 2, W, [1, 1, 1]),
-    shared("pexpire", -3, W, [1, 1, 1]),
-    shared("pexpireat", -3, W, [1, 1, 1]),
-    shared("pexpiretime", 2, R, [1, 1, 1]),
-    shared("pfadd", -2, W, [1, 1, 1]),
-    shared("pfcount", -2, RR, [1, -1, 1]),
-    shared("pfmerge", -2, W, [1, -1, 1]),
-    shared("ping", -1, N, [0, 0, 0]),
-    shared("psetex", 4, W, [1, 1, 1]),
-    shared("pttl", 2, R, [1, 1, 1]),
-    shared("pubsub", -2, N, [0, 0, 0]),
-    shared("randomkey", 1, R, [0, 0, 0]),
-    shared("rename", 3, W, [1, 2, 1]),
-    shared("renamenx", 3, W, [1, 2, 1]),
-    shared("restore", -4, W, [1, 1, 1]),
-    shared("restore-asking", -4, W, [1, 1, 1]),
-    shared("rpop", -2, W, [1, 1, 1]),
-    shared("rpoplpush", 3, W, [1, 2, 1]),
-    shared("rpush", -3, W, [1, 1, 1]),
-    shared("rpushx", -3, W, [1, 1, 1]),
-    shared("sadd", -3, W, [1, 1, 1]),
-    shared("scan", -2, R, [0, 0, 0]),
-    shared("scard", 2, R, [1, 1, 1]),
-    shared("sdiff", -2, R, [1, -1, 1]),
-    shared("sdiffstore", -3, W, [1, -1, 1]),
-    shared("setbit", 4, W, [1, 1, 1]),
-    shared("setex", 4, W, [1, 1, 1]),
-    shared("setrange", 4, W, [1, 1, 1]),
-    shared("sinter", -2, R, [1, -1, 1]),
-    shared("sintercard", -3, RM, [0, 0, 0]),
-    shared("sinterstore", -3, W, [1, -1, 1]),
-    shared("sismember", 3, R, [1, 1, 1]),
-    shared("slowlog", -2, N, [0, 0, 0]),
-    shared("smembers", 2, R, [1, 1, 1]),
-    shared("smismember", -3, R, [1, 1, 1]),
-    shared("smove", 4, W, [1, 2, 1]),
-    shared("sort", -2, WM, [1, 1, 1]),
-    shared("sort_ro", -2, RM, [1, 1, 1]),
-    shared("spop", -2, W, [1, 1, 1]),
-    shared("srandmember", -2, R, [1, 1, 1]),
-    shared("srem", -3, W, [1, 1, 1]),
-    shared("sscan", -3, R, [1, 1, 1]),
-    shared("stralgo", -2, R, [0, 0, 0]),
-    shared("strlen", 2, R, [1, 1, 1]),
-    shared("substr", 4, R, [1, 1, 1]),
-    shared("sunion", -2, R, [1, -1, 1]),
-    shared("sunionstore", -3, W, [1, -1, 1]),
-    shared("swapdb", 3, W, [0, 0, 0]),
-    shared("time", 1, N, [0, 0, 0]),
-    shared("touch", -2, R, [1, -1, 1]),
-    shared("ttl", 2, R, [1, 1, 1]),
-    shared("type", 2, R, [1, 1, 1]),
-    shared("unlink", -2, W, [1, -1, 1]),
-    shared("vcard", -1, R, [1, 1, 1]),
-    shared("vdim", -1, R, [1, 1, 1]),
-    shared("vemb", -1, R, [1, 1, 1]),
-    shared("vgetattr", -1, R, [1, 1, 1]),
-    shared("vinfo", -1, R, [1, 1, 1]),
-    shared("vismember", -1, R, [1, 1, 1]),
-    shared("vlinks", -1, R, [1, 1, 1]),
-    shared("vrandmember", -1, R, [1, 1, 1]),
-    shared("vrem", -1, W, [1, 1, 1]),
-    shared("vsetattr", -1, W, [1, 1, 1]),
-    shared("xack", -4, W, [1, 1, 1]),
-    shared("xackdel", -6, W, [1, 1, 1]),
-    shared("xadd", -5, W, [1, 1, 1]),
-    shared("xautoclaim", -6, W, [1, 1, 1]),
-    shared("xcfgset", -2, W, [1, 1, 1]),
-    shared("xclaim", -6, W, [1, 1, 1]),
-    shared("xdel", -3, W, [1, 1, 1]),
-    shared("xdelex", -5, W, [1, 1, 1]),
-    shared("xgroup", -2, N, [0, 0, 0]),
-    shared("xinfo", -2, N, [0, 0, 0]),
-    shared("xlen", 2, R, [1, 1, 1]),
-    shared("xpending", -3, R, [1, 1, 1]),
-    shared("xrange", -4, R, [1, 1, 1]),
-    shared("xrevrange", -4, R, [1, 1, 1]),
-    shared("xsetid", -3, W, [1, 1, 1]),
-    shared("xtrim", -4, W, [1, 1, 1]),
-    shared("zadd", -4, W, [1, 1, 1]),
-    shared("zcard", 2, R, [1, 1, 1]),
-    shared("zcount", 4, R, [1, 1, 1]),
-    shared("zdiff", -3, RM, [0, 0, 0]),
-    shared("zdiffstore", -4, WM, [1, 1, 1]),
-    shared("zincrby", 4, W, [1, 1, 1]),
-    shared("zinter", -3, RM, [0, 0, 0]),
-    shared("zintercard", -3, RM, [0, 0, 0]),
-    shared("zinterstore", -4, WM, [1, 1, 1]),
-    shared("zlexcount", 4, R, [1, 1, 1]),
-    shared("zmpop", -4, WM, [0, 0, 0]),
-    shared("zmscore", -3, R, [1, 1, 1]),
-    shared("zpopmax", -2, W, [1, 1, 1]),
-    shared("zpopmin", -2, W, [1, 1, 1]),
-    shared("zrandmember", -2, R, [1, 1, 1]),
-    shared("zrange", -4, R, [1, 1, 1]),
-    shared("zrangebylex", -4, R, [1, 1, 1]),
-    shared("zrangebyscore", -4, R, [1, 1, 1]),
-    shared("zrangestore", -5, W, [1, 2, 1]),
-    shared("zrank", 3, R, [1, 1, 1]),
-    shared("zrem", -3, W, [1, 1, 1]),
-    shared("zremrangebylex", 4, W, [1, 1, 1]),
-    shared("zremrangebyrank", 4, W, [1, 1, 1]),
-    shared("zremrangebyscore", 4, W, [1, 1, 1]),
-    shared("zrevrange", -4, R, [1, 1, 1]),
-    shared("zrevrangebylex", -4, R, [1, 1, 1]),
-    shared("zrevrangebyscore", -4, R, [1, 1, 1]),
-    shared("zrevrank", 3, R, [1, 1, 1]),
-    shared("zscan", -3, R, [1, 1, 1]),
-    shared("zscore", 3, R, [1, 1, 1]),
-    shared("zunion", -3, RM, [0, 0, 0]),
-    shared("zunionstore", -4, WM, [1, 1, 1]),
+/// Each row ends with the flags, the key positions, the arity and the names of the commands that it defines.
+pub(super) const BUILTIN_COMMANDS: &[CommandGroup] = &[
+    // Commands that concern the connection itself.
+    local(LocalCommand::Auth, -2, "auth"),
+    local(LocalCommand::Client, -2, "client"),
+    local(LocalCommand::Command, -1, "command"),
+    local(LocalCommand::Hello, -1, "hello"),
+    local(LocalCommand::Quit, -1, "quit"),
+    local(LocalCommand::Reset, 1, "reset"),
+    local(LocalCommand::Select, 2, "select"),
+    CommandGroup { handling: Handling::Disconnect, ..shared(NONE, NO_KEYS, -1, "host: post") },
+    // No-ops in the default connection state (no `MULTI`, `WATCH` or `READONLY`), where they can use a shared link.
+    shared(NONE, NO_KEYS, 1, "discard").with_effect(ConnectionEffect::Discard),
+    shared(NONE, NO_KEYS, 1, "exec").with_effect(ConnectionEffect::Exec),
+    shared(NONE, NO_KEYS, 1, "unwatch").with_effect(ConnectionEffect::Unwatch),
+    shared(NONE, NO_KEYS, 1, "readwrite"),
+    // Commands that need a dedicated link.
+    dedicated(DedicatedReason::Admin, NONE, NO_KEYS, -2, "debug"),
+    dedicated(DedicatedReason::Admin, NONE, NO_KEYS, -1, "failover"),
+    dedicated(DedicatedReason::Admin, NONE, NO_KEYS, -2, "hotkeys").with_effect(ConnectionEffect::PermanentState),
+    dedicated(DedicatedReason::Admin, WRITE_MOVABLE, [3, 3, 1], -6, "migrate"),
+    dedicated(DedicatedReason::Admin, WRITE, [2, 2, 1], 3, "pfdebug"),
+    dedicated(DedicatedReason::Admin, NONE, NO_KEYS, 1, "pfselftest save"),
+    dedicated(DedicatedReason::Admin, NONE, NO_KEYS, 3, "replicaof slaveof"),
+    dedicated(DedicatedReason::Admin, WRITE, NO_KEYS, -5, "trimslots"),
+    dedicated(DedicatedReason::Blocking, WRITE, TWO_KEYS, 6, "blmove"),
+    dedicated(DedicatedReason::Blocking, WRITE_MOVABLE, NO_KEYS, -5, "blmpop bzmpop"),
+    dedicated(DedicatedReason::Blocking, WRITE, [1, -2, 1], -3, "blpop brpop bzpopmax bzpopmin"),
+    dedicated(DedicatedReason::Blocking, WRITE, TWO_KEYS, 4, "brpoplpush"),
+    dedicated(DedicatedReason::ClientFlags, NONE, NO_KEYS, 1, "asking readonly").with_effect(ConnectionEffect::SetFlag),
+    dedicated(DedicatedReason::Kill, NONE, NO_KEYS, -1, "shutdown"),
+    dedicated(DedicatedReason::Module, WRITE, ONE_KEY, -1, "vadd"),
+    dedicated(DedicatedReason::Module, READ, ONE_KEY, -1, "vsim"),
+    dedicated(DedicatedReason::Monitor, NONE, NO_KEYS, 1, "monitor").with_effect(ConnectionEffect::Monitor),
+    dedicated(DedicatedReason::Replication, NONE, NO_KEYS, -3, "psync").with_effect(ConnectionEffect::Replication),
+    dedicated(DedicatedReason::Replication, NONE, NO_KEYS, -1, "replconf").with_effect(ConnectionEffect::Replication),
+    dedicated(DedicatedReason::Replication, NONE, NO_KEYS, 1, "sync").with_effect(ConnectionEffect::Replication),
+    dedicated(DedicatedReason::Transaction, NONE, NO_KEYS, 1, "multi").with_effect(ConnectionEffect::Multi),
+    dedicated(DedicatedReason::Wait, NONE, NO_KEYS, 3, "wait").with_effect(ConnectionEffect::Wait),
+    dedicated(DedicatedReason::Wait, NONE, NO_KEYS, 4, "waitaof").with_effect(ConnectionEffect::Wait),
+    dedicated(DedicatedReason::Watch, NONE, ALL_KEYS, -2, "watch").with_effect(ConnectionEffect::Watch),
+    subscription(ConnectionEffect::Subscribe(SubscriptionKind::Pattern), NO_KEYS, -2, "psubscribe"),
+    subscription(ConnectionEffect::Subscribe(SubscriptionKind::Plain), NO_KEYS, -2, "subscribe"),
+    subscription(ConnectionEffect::Subscribe(SubscriptionKind::Shard), ALL_KEYS, -2, "ssubscribe"),
+    subscription(ConnectionEffect::Unsubscribe(SubscriptionKind::Pattern), NO_KEYS, -1, "punsubscribe"),
+    subscription(ConnectionEffect::Unsubscribe(SubscriptionKind::Plain), NO_KEYS, -1, "unsubscribe"),
+    subscription(ConnectionEffect::Unsubscribe(SubscriptionKind::Shard), ALL_KEYS, -1, "sunsubscribe"),
+    // Commands whose handling depends on their arguments.
+    by_args(ArgDependent::Acl, NONE, NO_KEYS, -2, "acl"),
+    by_args(ArgDependent::Cluster, NONE, NO_KEYS, -2, "cluster"),
+    by_args(ArgDependent::Flush, WRITE, NO_KEYS, -1, "flushall flushdb"),
+    by_args(ArgDependent::Flush, WRITE, NO_KEYS, -3, "sflush"),
+    by_args(ArgDependent::Function, NONE, NO_KEYS, -2, "function"),
+    by_args(ArgDependent::HideAddresses, NONE, NO_KEYS, 1, "role"),
+    by_args(ArgDependent::Info, NONE, NO_KEYS, -1, "info"),
+    by_args(ArgDependent::Module, NONE, NO_KEYS, -2, "module"),
+    by_args(ArgDependent::Publish, NONE, NO_KEYS, 3, "publish"),
+    by_args(ArgDependent::Publish, NONE, ONE_KEY, 3, "spublish"),
+    by_args(ArgDependent::Script, NONE, NO_KEYS, -2, "script"),
+    by_args(ArgDependent::Set, WRITE, ONE_KEY, -3, "set"),
+    by_args(ArgDependent::SetNx, WRITE, ONE_KEY, 3, "setnx"),
+    by_args(ArgDependent::StreamRead, READ_MOVABLE, NO_KEYS, -4, "xread"),
+    by_args(ArgDependent::StreamRead, WRITE_MOVABLE, NO_KEYS, -7, "xreadgroup"),
+    // The rest are stateless and non-blocking, and have exactly one reply.
+    script(NONE, "eval evalsha fcall"),
+    script(READ, "eval_ro evalsha_ro fcall_ro"),
+    shared(NONE, NO_KEYS, 1, "bgrewriteaof lastsave time"),
+    shared(NONE, NO_KEYS, 2, "echo"),
+    shared(NONE, NO_KEYS, -1, "bgsave ping"),
+    shared(NONE, NO_KEYS, -2, "commandlog config latency memory object pubsub slowlog xgroup xinfo"),
+    // Reads.
+    shared(READ, NO_KEYS, 1, "dbsize randomkey"),
+    shared(READ, NO_KEYS, 2, "keys"),
+    shared(READ, NO_KEYS, -1, "lolwut"),
+    shared(READ, NO_KEYS, -2, "scan stralgo"),
+    shared(READ, ONE_KEY, 2, "digest dump expiretime get hgetall hkeys hlen hvals llen pexpiretime pttl scard"),
+    shared(READ, ONE_KEY, 2, "smembers strlen ttl type xlen zcard"),
+    shared(READ, ONE_KEY, 3, "getbit hexists hget hstrlen lindex sismember zrank zrevrank zscore"),
+    shared(READ, ONE_KEY, 4, "getrange lrange substr zcount zlexcount"),
+    shared(READ, ONE_KEY, -1, "vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember"),
+    shared(READ, ONE_KEY, -2, "bitcount bitfield_ro clusterscan geohash geopos hrandfield srandmember zrandmember"),
+    shared(READ, ONE_KEY, -3, "bitpos hmget hscan lpos smismember sscan xpending zmscore zscan"),
+    shared(READ, ONE_KEY, -4, "geodist xrange xrevrange zrange zrangebylex zrangebyscore zrevrange zrevrangebylex"),
+    shared(READ, ONE_KEY, -4, "zrevrangebyscore"),
+    shared(READ, ONE_KEY, -5, "georadiusbymember_ro hexpiretime hpexpiretime hpttl httl"),
+    shared(READ, ONE_KEY, -6, "georadius_ro"),
+    shared(READ, ONE_KEY, -7, "geosearch"),
+    shared(READ, TWO_KEYS, -3, "lcs"),
+    shared(READ, ALL_KEYS, -2, "exists mget sdiff sinter sunion touch"),
+    shared(READ_MOVABLE, NO_KEYS, -3, "sintercard zdiff zinter zintercard zunion"),
+    shared(READ_MOVABLE, ONE_KEY, -2, "sort_ro"),
+    shared(READ.union(CommandFlags::MAY_REPLICATE), ALL_KEYS, -2, "pfcount"),
+    // Writes.
+    shared(WRITE, NO_KEYS, 3, "swapdb"),
+    shared(WRITE, ONE_KEY, 2, "decr getdel incr persist"),
+    shared(WRITE, ONE_KEY, 3, "append decrby delifeq getset incrby incrbyfloat move"),
+    shared(WRITE, ONE_KEY, 4, "hincrby hincrbyfloat hsetnx lrem lset ltrim psetex setbit setex setrange zincrby"),
+    shared(WRITE, ONE_KEY, 4, "zremrangebylex zremrangebyrank zremrangebyscore"),
+    shared(WRITE, ONE_KEY, 5, "linsert"),
+    shared(WRITE, ONE_KEY, -1, "vrem vsetattr"),
+    shared(WRITE, ONE_KEY, -2, "bitfield delex getex lpop pfadd rpop spop xcfgset zpopmax zpopmin"),
+    shared(WRITE, ONE_KEY, -3, "expire expireat hdel lpush lpushx pexpire pexpireat rpush rpushx sadd srem xdel"),
+    shared(WRITE, ONE_KEY, -3, "xsetid zrem"),
+    shared(WRITE, ONE_KEY, -4, "hmset hset restore restore-asking xack xtrim zadd"),
+    shared(WRITE, ONE_KEY, -5, "geoadd hgetdel hgetex hpersist xadd xdelex"),
+    shared(WRITE, ONE_KEY, -6, "hexpire hexpireat hpexpire hpexpireat hsetex xackdel xautoclaim xclaim"),
+    shared(WRITE, TWO_KEYS, 3, "rename renamenx rpoplpush"),
+    shared(WRITE, TWO_KEYS, 4, "smove"),
+    shared(WRITE, TWO_KEYS, 5, "lmove"),
+    shared(WRITE, TWO_KEYS, -3, "copy"),
+    shared(WRITE, TWO_KEYS, -5, "zrangestore"),
+    shared(WRITE, TWO_KEYS, -8, "geosearchstore"),
+    shared(WRITE, ALL_KEYS, -2, "del pfmerge unlink"),
+    shared(WRITE, ALL_KEYS, -3, "sdiffstore sinterstore sunionstore"),
+    shared(WRITE, [1, -1, 2], -3, "mset msetnx"),
+    shared(WRITE, [2, -1, 1], -4, "bitop"),
+    shared(WRITE_MOVABLE, NO_KEYS, -4, "lmpop msetex zmpop"),
+    shared(WRITE_MOVABLE, ONE_KEY, -2, "sort"),
+    shared(WRITE_MOVABLE, ONE_KEY, -4, "zdiffstore zinterstore zunionstore"),
+    shared(WRITE_MOVABLE, ONE_KEY, -5, "georadiusbymember"),
+    shared(WRITE_MOVABLE, ONE_KEY, -6, "georadius"),
 ];

@@ -4,7 +4,7 @@
 //! with arguments that are validated the same way, but that affect no upstream client. If the upstream rejects the probe, the command has
 //! no effect and the client gets that error.
 
-use crate::protocol::args::encode_command;
+use crate::protocol::args::{encode_command, is_one_of};
 use crate::protocol::number::parse as parse_integer;
 
 /// A client ID that no server ever assigns.
@@ -31,7 +31,6 @@ pub enum ClientSubcommand<'a> {
     /// `KILL`, with either a single address (the legacy form) or filters.
     Kill(&'a [&'a [u8]]),
     Unblock {
-        /// The ID of the client to unblock.
         id: i64,
         /// Whether the blocked command ends with an error instead of a timeout.
         with_error: bool,
@@ -117,7 +116,7 @@ impl<'a> ClientSubcommand<'a> {
 fn last_filter_lacks_value(filters: &[&[u8]]) -> bool {
     let mut rest = filters;
     while let [arg, _, after @ ..] = rest {
-        let is_id = arg.eq_ignore_ascii_case(b"id") || arg.eq_ignore_ascii_case(b"not-id");
+        let is_id = is_one_of(arg, &["id", "not-id"]);
         let more = after.iter().take_while(|arg| is_id && parse_integer(arg).is_some()).count();
         rest = &after[more..];
     }

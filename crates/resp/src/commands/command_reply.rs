@@ -42,7 +42,7 @@ impl<'a> EntryHeader<'a> {
         let (name, arity) = (cursor.read_text()?, i32::try_from(cursor.read_int()?).unwrap_or_default());
         let mut flags = CommandFlags::NONE;
         for _ in 0..cursor.read_aggregate_len()? {
-            flags = flags.union(CommandFlags::from_name(cursor.read_text()?));
+            flags = flags.with_name(cursor.read_text()?);
         }
         let keys = [cursor.read_int()?, cursor.read_int()?, cursor.read_int()?];
         Ok(EntryHeader { name, arity, flags, keys, remaining_fields: 6..fields })

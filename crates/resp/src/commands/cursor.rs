@@ -63,12 +63,9 @@ impl<'a> Cursor<'a> {
 
     /// Parses a length; `None` is the -1 of a RESP2 null. A length larger than the input is rejected, so that callers can allocate by it.
     fn parse_length(&self, text: &[u8]) -> Result<Option<usize>, MalformedReply> {
-        let number = self.parse_number(text)?;
-        if number == -1 {
-            return Ok(None);
-        }
-        match usize::try_from(number) {
-            Ok(length) if length <= self.input.len() => Ok(Some(length)),
+        match self.parse_number(text)? {
+            -1 => Ok(None),
+            length @ 0.. if length as u64 <= self.input.len() as u64 => Ok(Some(length as usize)),
             _ => Err(self.malformed()),
         }
     }

@@ -2,7 +2,7 @@
 
 use super::cursor::{Cursor, MalformedReply};
 use super::lock_spec::{Argument, ArgumentKind, GROUP, KeyLayout, LockSpec};
-use crate::protocol::{args, frame};
+use crate::protocol::frame::Value;
 use lockgate_core::domain::Resp;
 
 /// The format of the upstream's `COMMAND` entries.
@@ -44,229 +44,87 @@ impl EntryFormat {
 
     /// Detects the format from a `COMMAND DOCS` reply.
     pub fn from_docs(resp: Resp, docs: &[u8]) -> EntryFormat {
-        EntryFormat {
-            has_display_text: memchr::memmem::find(docs, b"display_text").is_some(),
-            ..EntryFormat::newest(resp)
-        }
+        let has_display_text = memchr::memmem::find(docs, b"display_text").is_some();
+        EntryFormat { has_display_text, ..EntryFormat::newest(resp) }
     }
 }
 
 /// Encodes one `COMMAND INFO` entry.
 pub(super) fn info_entry(spec: &LockSpec, format: EntryFormat) -> Vec<u8> {
-    let mut out = FrameWriter::new(format.resp);
-    out.array(format.field_count.clamp(6, 10));
-    out.bulk(spec.name.as_bytes());
-    out.int(spec.arity.into());
-    out.simple_string_set(spec.flags);
-    for _first_last_step in 0..3 {
-        out.int(spec.keys.fixed_key_index().into());
-    }
-    if format.field_count >= 7 {
-        out.simple_string_set(spec.categories);
-    }
-    if format.field_count >= 8 {
-        out.set(0);
-    }
-    if format.field_count >= 9 {
-        key_specifications(&mut out, spec.keys);
-    }
-    if format.field_count >= 10 {
-        if format.has_subcommand_set { out.set(0) } else { out.array(0) }
-    }
-    out.bytes
+    let mut fields = vec![Value::bulk(spec.name), Value::Integer(spec.arity.into()), flag_set(spec.flags)];
+    // First key, last key and key step.
+    fields.extend([spec.keys.fixed_key_index().into(); 3].map(Value::Integer));
+    let tips = Value::Set(Vec::new());
+    let subcommands = if format.has_subcommand_set { Value::Set(Vec::new()) } else { Value::Array(Vec::new()) };
+    fields.extend([flag_set(spec.categories), tips, Value::Set(key_specs(spec.keys)), subcommands]);
+    fields.truncate(format.field_count.max(6));
+    Value::Array(fields).encode(format.resp)
 }
 
-fn key_specifications(out: &mut FrameWriter, keys: KeyLayout) {
+pub(super) fn flag_set<'a>(flags: &[&'a str]) -> Value<'a> {
+    Value::Set(flags.iter().map(|flag| Value::Simple(flag.as_bytes())).collect())
+}
+
+fn key_specs(keys: KeyLayout) -> Vec<Value<'static>> {
+    let search = |kind: &'static str, numbers: &[(&'static str, i64)]| {
+        let spec = numbers.iter().map(|&(name, number)| (name, Value::Integer(number))).collect();
+        Value::map(vec![("type", Value::bulk(kind)), ("spec", Value::map(spec))])
+    };
+    let key_spec = |flags: &[&'static str], begin, find| {
+        Value::map(vec![("flags", flag_set(flags)), ("begin_search", begin), ("find_keys", find)])
+    };
+    let first_argument = search("index", &[("index", 1)]);
+    let one_key = search("range", &[("lastkey", 0), ("keystep", 1), ("limit", 0)]);
+    let counted_keys = search("keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]);
     match keys {
-        KeyLayout::None => out.set(0),
-        KeyLayout::First(flags) => {
-            out.set(1);
-            key_specification(out, flags, "range", &[("lastkey", 0), ("keystep", 1), ("limit", 0)]);
-        }
-        KeyLayout::Counted(flags) => {
-            out.set(1);
-            key_specification(out, flags, "keynum", &[("keynumidx", 0), ("firstkey", 1), ("keystep", 1)]);
-        }
-        KeyLayout::FirstAndInner(flags) => {
-            out.set(2);
-            key_specification(out, flags, "range", &[("lastkey", 0), ("keystep", 1), ("limit", 0)]);
-            out.map(3);
-            out.bulk(b"flags");
-            out.simple_string_set(&["RW", "access", "update", "incomplete"]);
-            for search in ["begin_search", "find_keys"] {
-                out.bulk(search.as_bytes());
-                out.map(2);
-                out.pair("type", "unknown");
-                out.bulk(b"spec");
-                out.map(0);
-            }
-        }
-    }
-}
-
-/// Encodes a key specification whose search begins at the first argument.
-fn key_specification(out: &mut FrameWriter, flags: &[&str], kind: &str, find: &[(&str, i64)]) {
-    out.map(3);
-    out.bulk(b"flags");
-    out.simple_string_set(flags);
-    out.bulk(b"begin_search");
-    out.map(2);
-    out.pair("type", "index");
-    out.bulk(b"spec");
-    out.map(1);
-    out.bulk(b"index");
-    out.int(1);
-    out.bulk(b"find_keys");
-    out.map(2);
-    out.pair("type", kind);
-    out.bulk(b"spec");
-    out.map(find.len());
-    for (name, number) in find {
-        out.bulk(name.as_bytes());
-        out.int(*number);
+        KeyLayout::None => Vec::new(),
+        KeyLayout::First(flags) => vec![key_spec(flags, first_argument, one_key)],
+        KeyLayout::Counted(flags) => vec![key_spec(flags, first_argument, counted_keys)],
+        KeyLayout::FirstAndInner(flags) => vec![
+            key_spec(flags, first_argument, one_key),
+            key_spec(&["RW", "access", "update", "incomplete"], search("unknown", &[]), search("unknown", &[])),
+        ],
     }
 }
 
 /// Encodes one `COMMAND DOCS` entry: the command name and its documentation map.
 pub(super) fn docs(spec: &LockSpec, format: EntryFormat) -> Vec<u8> {
-    let mut out = FrameWriter::new(format.resp);
-    out.bulk(spec.name.as_bytes());
+    let texts = [("summary", spec.summary), ("since", spec.since), ("group", GROUP), ("complexity", spec.complexity)];
+    let mut fields = Vec::from(texts.map(|(name, text)| (name, Value::bulk(text))));
     // Like Redis, omit the `arguments` field for a command without arguments.
-    let has_arguments = !spec.arguments.is_empty();
-    out.map(4 + usize::from(has_arguments));
-    out.pair("summary", spec.summary);
-    out.pair("since", spec.since);
-    out.pair("group", GROUP);
-    out.pair("complexity", spec.complexity);
-    if has_arguments {
-        out.bulk(b"arguments");
-        arguments(&mut out, spec.arguments, format);
+    if !spec.arguments.is_empty() {
+        fields.push(("arguments", argument_list(spec.arguments, format)));
     }
-    out.bytes
+    [Value::bulk(spec.name).encode(format.resp), Value::map(fields).encode(format.resp)].concat()
 }
 
-fn arguments(out: &mut FrameWriter, list: &[Argument], format: EntryFormat) {
-    out.array(list.len());
-    for argument in list {
-        self::argument(out, argument, format);
-    }
+fn argument_list(arguments: &[Argument], format: EntryFormat) -> Value<'static> {
+    Value::Array(arguments.iter().map(|argument| describe_argument(argument, format)).collect())
 }
 
-fn argument(out: &mut FrameWriter, argument: &Argument, format: EntryFormat) {
-    let (kind, inner) = match argument.kind {
+fn describe_argument(argument: &Argument, format: EntryFormat) -> Value<'static> {
+    let (kind, nested) = match argument.kind {
         ArgumentKind::Key => ("key", None),
         ArgumentKind::String => ("string", None),
         ArgumentKind::Integer => ("integer", None),
         ArgumentKind::Pattern => ("pattern", None),
         ArgumentKind::Token => ("pure-token", None),
-        ArgumentKind::OneOf(inner) => ("oneof", Some(inner)),
-        ArgumentKind::Block(inner) => ("block", Some(inner)),
+        ArgumentKind::OneOf(nested) => ("oneof", Some(nested)),
+        ArgumentKind::Block(nested) => ("block", Some(nested)),
     };
-    let is_key = matches!(argument.kind, ArgumentKind::Key);
-    let shows_display = format.has_display_text && inner.is_none();
-    let mut flags = Vec::new();
-    flags.extend(argument.is_optional.then_some("optional"));
+    let mut fields = vec![("name", Value::bulk(argument.name)), ("type", Value::bulk(kind))];
+    if format.has_display_text && nested.is_none() {
+        fields.push(("display_text", Value::bulk(argument.display)));
+    }
+    if matches!(argument.kind, ArgumentKind::Key) {
+        fields.push(("key_spec_index", Value::Integer(0)));
+    }
+    fields.extend(argument.token.map(|token| ("token", Value::bulk(token))));
+    let mut flags = Vec::from_iter(argument.is_optional.then_some("optional"));
     flags.extend(argument.is_multiple.then_some("multiple"));
-    let extras = [shows_display, is_key, argument.token.is_some(), !flags.is_empty(), inner.is_some()];
-    out.map(2 + extras.into_iter().filter(|&is_present| is_present).count());
-    out.pair("name", argument.name);
-    out.pair("type", kind);
-    if shows_display {
-        out.pair("display_text", argument.display);
-    }
-    if is_key {
-        out.bulk(b"key_spec_index");
-        out.int(0);
-    }
-    if let Some(token) = argument.token {
-        out.pair("token", token);
-    }
     if !flags.is_empty() {
-        out.bulk(b"flags");
-        out.simple_string_set(&flags);
+        fields.push(("flags", flag_set(&flags)));
     }
-    if let Some(inner) = inner {
-        out.bulk(b"arguments");
-        arguments(out, inner, format);
-    }
-}
-
-/// Encodes the elements of a `COMMAND GETKEYS` or `COMMAND LIST` reply.
-pub(super) fn bulk_strings(strings: &[&[u8]]) -> Vec<u8> {
-    let mut out = FrameWriter::new(Resp::V2);
-    strings.iter().for_each(|string| out.bulk(string));
-    out.bytes
-}
-
-/// Encodes the elements of a `COMMAND GETKEYSANDFLAGS` reply.
-pub(super) fn keys_and_flags(keys: &[&[u8]], flags: &[&str], resp: Resp) -> Vec<u8> {
-    let mut out = FrameWriter::new(resp);
-    for key in keys {
-        out.array(2);
-        out.bulk(key);
-        out.simple_string_set(flags);
-    }
-    out.bytes
-}
-
-/// Encodes a request to the upstream.
-pub(super) fn request(command: &[&[u8]]) -> Vec<u8> {
-    let mut out = Vec::new();
-    args::encode_command(command, &mut out);
-    out
-}
-
-/// Encodes the header of an array of `count` elements or a map of `count` pairs.
-pub(super) fn aggregate_header(count: usize, is_map: bool, resp: Resp) -> Vec<u8> {
-    let mut out = FrameWriter::new(resp);
-    if is_map {
-        out.map(count)
-    } else {
-        out.array(count)
-    }
-    out.bytes
-}
-
-/// A buffer that encodes frames in one RESP version.
-struct FrameWriter {
-    bytes: Vec<u8>,
-    resp: Resp,
-}
-
-impl FrameWriter {
-    fn new(resp: Resp) -> Self {
-        FrameWriter { bytes: Vec::new(), resp }
-    }
-
-    fn array(&mut self, count: usize) {
-        frame::array(count, &mut self.bytes);
-    }
-
-    fn set(&mut self, count: usize) {
-        frame::set(self.resp, count, &mut self.bytes);
-    }
-
-    fn map(&mut self, pairs: usize) {
-        frame::map(self.resp, pairs, &mut self.bytes);
-    }
-
-    fn int(&mut self, number: i64) {
-        frame::integer(number, &mut self.bytes);
-    }
-
-    fn bulk(&mut self, text: &[u8]) {
-        frame::bulk(text, &mut self.bytes);
-    }
-
-    fn pair(&mut self, name: &str, text: &str) {
-        self.bulk(name.as_bytes());
-        self.bulk(text.as_bytes());
-    }
-
-    fn simple_string_set(&mut self, strings: &[&str]) {
-        self.set(strings.len());
-        for string in strings {
-            frame::simple(string, &mut self.bytes);
-        }
-    }
+    fields.extend(nested.map(|nested| ("arguments", argument_list(nested, format))));
+    Value::map(fields)
 }

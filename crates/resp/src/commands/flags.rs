@@ -48,8 +48,9 @@ impl CommandFlags {
         CommandFlags(self.0 | other.0)
     }
 
-    pub(super) fn from_name(name: &[u8]) -> CommandFlags {
-        match name {
+    /// Adds the flag that `COMMAND` reports as `name`, if Lockgate uses it.
+    pub(super) fn with_name(self, name: &[u8]) -> CommandFlags {
+        self.union(match name {
             b"write" => CommandFlags::WRITE,
             b"readonly" => CommandFlags::READONLY,
             b"movablekeys" => CommandFlags::MOVABLE_KEYS,
@@ -62,6 +63,6 @@ impl CommandFlags {
             b"module" => CommandFlags::MODULE,
             b"fast" => CommandFlags::FAST,
             _ => CommandFlags::NONE,
-        }
+        })
     }
 }

@@ -54,9 +54,7 @@ fn match_element(pattern: &[u8], p: usize, byte: u8, fold: fn(u8) -> u8) -> Opti
 /// Matches a `[…]` class, with `p` just after the `[`. As in Redis, an unclosed class ends at the end of the pattern.
 fn match_class(pattern: &[u8], mut p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
     let is_negated = pattern.get(p) == Some(&b'^');
-    if is_negated {
-        p += 1;
-    }
+    p += usize::from(is_negated);
     let mut is_in_class = false;
     loop {
         match (pattern.get(p), pattern.get(p + 1), pattern.get(p + 2)) {

@@ -5,6 +5,9 @@ use super::cursor::{Cursor, MalformedReply};
 use super::encode::{self, EntryFormat};
 use super::glob;
 use super::lock_spec::{KeyLayout, LOCK_COMMANDS, LockSpec, lock_command};
+use super::sentinel::{AdvertisedAddress, hide_addresses};
+use crate::protocol::args::encode_command;
+use crate::protocol::frame::{self, Value};
 use lockgate_core::domain::Resp;
 
 /// How to serve a `COMMAND` request.
@@ -26,24 +29,24 @@ pub struct CommandMerge {
 #[derive(Debug)]
 enum MergeKind {
     /// Replaces the server addresses in an `INFO` or `ROLE` reply with this one.
-    HideAddresses(super::sentinel::AdvertisedAddress),
+    HideAddresses(AdvertisedAddress),
     /// Adds the number of `LOCK.*` commands to the upstream's count.
     Count,
-    /// Appends the `LOCK.*` entries to the upstream's.
+    /// Appends the `LOCK.*` entries to those of `COMMAND` or `COMMAND INFO`.
     AllInfo,
+    /// Appends the `LOCK.*` entries to those of `COMMAND DOCS`.
     AllDocs,
+    /// Appends the names of these commands to those of `COMMAND LIST`.
     List(Vec<&'static LockSpec>),
     /// The commands that the client requested, in order. The upstream is queried for its own commands plus [`SAMPLE_COMMAND`].
     NamedInfo(Vec<RequestedCommand>),
+    /// Like `NamedInfo`, for `COMMAND DOCS`.
     NamedDocs(Vec<RequestedCommand>),
     /// Returns this reply if the upstream accepts an equivalent request for one of its own commands.
     Replace(Vec<u8>),
-    /// For `LOCK.GUARD`: prepends the lock key to the guarded command's keys.
-    GuardKeys {
-        lock: Vec<u8>,
-        /// Whether a dummy argument was added, because the upstream rejects `GETKEYS` for a command without arguments.
-        is_padded: bool,
-    },
+    /// For `LOCK.GUARD`: prepends the encoded `lock` key to the guarded command's keys. `is_padded` means that a dummy argument was added,
+    /// because the upstream rejects `GETKEYS` for a command without arguments.
+    GuardKeys { lock: Vec<u8>, is_padded: bool },
 }
 
 #[derive(Debug)]
@@ -65,54 +68,50 @@ pub fn plan(args: &[&[u8]], resp: Resp) -> IntrospectionPlan {
         (b"docs", []) => rewrite_plan(args, resp, MergeKind::AllDocs),
         (b"info", _) => plan_for_names(args, resp, MergeKind::NamedInfo),
         (b"docs", _) => plan_for_names(args, resp, MergeKind::NamedDocs),
-        (b"list", _) => list(args, resp),
+        (b"list", _) => plan_for_list(args, resp),
         (b"getkeys" | b"getkeysandflags", [name, inner @ ..]) => {
-            lock_command(name).map_or(IntrospectionPlan::Forward, |spec| keys(args, spec, inner, resp))
+            lock_command(name).map_or(IntrospectionPlan::Forward, |spec| plan_for_keys(args, spec, inner, resp))
         }
         _ => IntrospectionPlan::Forward,
     }
 }
 
-fn rewrite_plan(request: &[&[u8]], resp: Resp, kind: MergeKind) -> IntrospectionPlan {
-    IntrospectionPlan::Rewrite { request: encode::request(request), merge: CommandMerge { resp, kind } }
+fn rewrite_plan(args: &[&[u8]], resp: Resp, kind: MergeKind) -> IntrospectionPlan {
+    let mut request = Vec::new();
+    encode_command(args, &mut request);
+    IntrospectionPlan::Rewrite { request, merge: CommandMerge { resp, kind } }
 }
 
 fn plan_for_names(args: &[&[u8]], resp: Resp, kind: fn(Vec<RequestedCommand>) -> MergeKind) -> IntrospectionPlan {
-    let requested: Vec<RequestedCommand> = args[2..]
-        .iter()
-        .map(|name| {
-            lock_command(name).map_or_else(|| RequestedCommand::Upstream(name.to_vec()), RequestedCommand::Lockgate)
-        })
-        .collect();
-    if requested.iter().all(|requested| matches!(requested, RequestedCommand::Upstream(_))) {
+    let (mut request, mut requested) = (args[..2].to_vec(), Vec::new());
+    for name in &args[2..] {
+        if let Some(spec) = lock_command(name) {
+            requested.push(RequestedCommand::Lockgate(spec));
+        } else {
+            requested.push(RequestedCommand::Upstream(name.to_vec()));
+            request.push(name);
+        }
+    }
+    if request.len() == args.len() {
         return IntrospectionPlan::Forward;
     }
-    let mut request = args[..2].to_vec();
-    request.extend(args[2..].iter().filter(|name| lock_command(name).is_none()));
     request.push(SAMPLE_COMMAND);
     rewrite_plan(&request, resp, kind(requested))
 }
 
-fn list(args: &[&[u8]], resp: Resp) -> IntrospectionPlan {
-    let matches: Box<dyn Fn(&LockSpec) -> bool> = match &args[2..] {
-        [] => Box::new(|_| true),
-        [filter, by, filter_value] if filter.eq_ignore_ascii_case(b"filterby") => {
-            match by.to_ascii_lowercase().as_slice() {
-                b"pattern" => Box::new(|spec| glob::matches_ignore_case(filter_value, spec.name.as_bytes())),
-                b"aclcat" => Box::new(|spec| {
-                    spec.categories.iter().any(|category| category.as_bytes()[1..].eq_ignore_ascii_case(filter_value))
-                }),
-                // `LOCK.*` commands do not belong to a module.
-                _ => return IntrospectionPlan::Forward,
-            }
-        }
-        _ => return IntrospectionPlan::Forward,
-    };
-    let lock_commands: Vec<_> = LOCK_COMMANDS.iter().filter(|spec| matches(spec)).collect();
-    if lock_commands.is_empty() {
-        IntrospectionPlan::Forward
-    } else {
-        rewrite_plan(args, resp, MergeKind::List(lock_commands))
+fn plan_for_list(args: &[&[u8]], resp: Resp) -> IntrospectionPlan {
+    let listed: Vec<_> = LOCK_COMMANDS.iter().filter(|spec| matches_list_filter(spec, &args[2..])).collect();
+    if listed.is_empty() { IntrospectionPlan::Forward } else { rewrite_plan(args, resp, MergeKind::List(listed)) }
+}
+
+/// Whether `COMMAND LIST` with these arguments includes the command.
+fn matches_list_filter(spec: &LockSpec, filter: &[&[u8]]) -> bool {
+    let [keyword, kind, value] = filter else { return filter.is_empty() };
+    match (keyword.to_ascii_lowercase().as_slice(), kind.to_ascii_lowercase().as_slice()) {
+        (b"filterby", b"pattern") => glob::matches_ignore_case(value, spec.name.as_bytes()),
+        (b"filterby", b"aclcat") => spec.categories.iter().any(|name| name.as_bytes()[1..].eq_ignore_ascii_case(value)),
+        // `LOCK.*` commands do not belong to a module.
+        _ => false,
     }
 }
 
@@ -122,21 +121,17 @@ const WRONG_ARG_COUNT_ERROR: &[u8] = b"-ERR Invalid number of arguments specifie
 const NO_KEYS_ERROR: &[u8] = b"-ERR The command has no key arguments\r\n";
 
 /// Plans `COMMAND GETKEYS` or `GETKEYSANDFLAGS` for a `LOCK.*` command. `inner` holds the arguments after that command's name.
-fn keys(args: &[&[u8]], spec: &'static LockSpec, inner: &[&[u8]], resp: Resp) -> IntrospectionPlan {
-    let elements = |keys: &[&[u8]], flags: &[&str]| match args[1].len() {
-        7 => encode::bulk_strings(keys),
-        _ => encode::keys_and_flags(keys, flags, resp),
+fn plan_for_keys(args: &[&[u8]], spec: &LockSpec, inner: &[&[u8]], resp: Resp) -> IntrospectionPlan {
+    let element = |key: &[u8], flags: &[&str]| match args[1].eq_ignore_ascii_case(b"getkeys") {
+        true => Value::Bulk(key).encode(resp),
+        false => Value::Array(vec![Value::Bulk(key), encode::flag_set(flags)]).encode(resp),
     };
-    let list = |keys: &[&[u8]], flags: &[&str]| {
-        [encode::aggregate_header(keys.len(), false, resp), elements(keys, flags)].concat()
-    };
-    let has_valid_arity = spec.accepts_arg_count(inner.len() + 1);
     let answer = match spec.keys {
         KeyLayout::None => NO_KEYS_ERROR.to_vec(),
-        _ if !has_valid_arity => WRONG_ARG_COUNT_ERROR.to_vec(),
-        KeyLayout::First(flags) => list(&inner[..1], flags),
+        _ if !spec.accepts_arg_count(inner.len() + 1) => WRONG_ARG_COUNT_ERROR.to_vec(),
+        KeyLayout::First(flags) => array_of(&[element(inner[0], flags)]),
         KeyLayout::Counted(flags) => match counted_keys(inner) {
-            Some(keys) => list(keys, flags),
+            Some(keys) => array_of(&keys.iter().map(|key| element(key, flags)).collect::<Vec<_>>()),
             None => b"-ERR Invalid arguments specified for command\r\n".to_vec(),
         },
         KeyLayout::FirstAndInner(flags) => {
@@ -146,11 +141,7 @@ fn keys(args: &[&[u8]], spec: &'static LockSpec, inner: &[&[u8]], resp: Resp) ->
             if is_padded {
                 request.push(b"k");
             }
-            return rewrite_plan(
-                &request,
-                resp,
-                MergeKind::GuardKeys { lock: elements(&inner[..1], flags), is_padded },
-            );
+            return rewrite_plan(&request, resp, MergeKind::GuardKeys { lock: element(inner[0], flags), is_padded });
         }
     };
     rewrite_plan(&[args[0], args[1], SAMPLE_COMMAND, b"k"], resp, MergeKind::Replace(answer))
@@ -164,126 +155,114 @@ fn counted_keys<'a, 'b>(args: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
 
 impl CommandMerge {
     /// For `INFO` and `ROLE` in a transaction: replaces the server addresses in the reply with `own`.
-    pub fn hiding_addresses(own: super::sentinel::AdvertisedAddress, resp: Resp) -> CommandMerge {
+    pub fn hiding_addresses(own: AdvertisedAddress, resp: Resp) -> CommandMerge {
         CommandMerge { resp, kind: MergeKind::HideAddresses(own) }
     }
 
     /// Converts the upstream's reply, one complete frame, into the client's. Errors and unparsable replies pass through unchanged.
     pub fn apply(self, upstream: Vec<u8>) -> Vec<u8> {
         if let (MergeKind::GuardKeys { lock, .. }, NO_KEYS_ERROR) = (&self.kind, upstream.as_slice()) {
-            return [encode::aggregate_header(1, false, self.resp), lock.clone()].concat();
+            return array_of(std::slice::from_ref(lock));
         }
         if matches!(upstream.first(), None | Some(b'-' | b'!')) {
             return upstream;
         }
+        let resp = self.resp;
         let merged = match self.kind {
-            MergeKind::HideAddresses(own) => return super::sentinel::hide_addresses(upstream, &own),
-            MergeKind::Count => merge_count(&upstream),
-            MergeKind::AllInfo => merge_all_info(&upstream, self.resp),
-            MergeKind::AllDocs => merge_all_docs(&upstream, self.resp),
-            MergeKind::List(lock_commands) => merge_list(&upstream, &lock_commands),
-            MergeKind::NamedInfo(requested) => merge_named_info(&upstream, &requested, self.resp),
-            MergeKind::NamedDocs(requested) => merge_named_docs(&upstream, &requested, self.resp),
+            MergeKind::HideAddresses(own) => return hide_addresses(upstream, &own),
+            MergeKind::Count => {
+                let count = Cursor::new(&upstream).read_int();
+                count.map(|count| Value::Integer(count + LOCK_COMMANDS.len() as i64).encode(resp))
+            }
+            MergeKind::AllInfo => merge_all_info(&upstream, resp),
+            MergeKind::AllDocs => merge_all_docs(&upstream, resp),
+            MergeKind::List(listed) => split_elements(&upstream).map(|mut names| {
+                names.extend(listed.iter().map(|spec| Value::bulk(spec.name).encode(resp)));
+                array_of(&names)
+            }),
+            MergeKind::NamedInfo(requested) => merge_named_info(&upstream, &requested, resp),
+            MergeKind::NamedDocs(requested) => merge_named_docs(&upstream, &requested, resp),
             MergeKind::Replace(answer) => Ok(answer),
             MergeKind::GuardKeys { is_padded: true, .. } => Ok(WRONG_ARG_COUNT_ERROR.to_vec()),
-            MergeKind::GuardKeys { lock, .. } => prepend_key(&lock, &upstream, self.resp),
+            MergeKind::GuardKeys { lock, .. } => {
+                split_elements(&upstream).map(|keys| array_of(&[vec![lock], keys].concat()))
+            }
         };
         merged.unwrap_or(upstream)
     }
 }
 
-fn merge_count(upstream: &[u8]) -> Result<Vec<u8>, MalformedReply> {
-    let from_upstream = Cursor::new(upstream).read_int()?;
-    let lock_commands = i64::try_from(LOCK_COMMANDS.len()).unwrap_or_default();
-    Ok(format!(":{}\r\n", from_upstream + lock_commands).into_bytes())
+/// Splits an aggregate into its encoded elements.
+fn split_elements(reply: &[u8]) -> Result<Vec<Vec<u8>>, MalformedReply> {
+    let mut cursor = Cursor::new(reply);
+    (0..cursor.read_aggregate_len()?).map(|_| cursor.read_raw_value().map(<[u8]>::to_vec)).collect()
+}
+
+/// Joins encoded elements into an array.
+fn array_of(elements: &[Vec<u8>]) -> Vec<u8> {
+    let mut header = Vec::new();
+    frame::array(elements.len(), &mut header);
+    [header, elements.concat()].concat()
 }
 
 fn merge_all_info(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
     let mut cursor = Cursor::new(upstream);
-    let from_upstream = cursor.read_aggregate_len()?;
-    if from_upstream == 0 {
+    let count = cursor.read_aggregate_len()?;
+    if count == 0 {
         // Redis 6.2 returns an empty list for `COMMAND INFO` without names.
         return Ok(upstream.to_vec());
     }
-    let entries = &upstream[cursor.position()..];
-    let entry_format = EntryFormat::from_info_entries(resp, entries, from_upstream)?;
-    let mut reply = encode::aggregate_header(from_upstream + LOCK_COMMANDS.len(), false, resp);
+    let (entries, mut reply) = (&upstream[cursor.position()..], Vec::new());
+    let format = EntryFormat::from_info_entries(resp, entries, count)?;
+    frame::array(count + LOCK_COMMANDS.len(), &mut reply);
     reply.extend_from_slice(entries);
-    reply.extend(LOCK_COMMANDS.iter().flat_map(|spec| encode::info_entry(spec, entry_format)));
+    LOCK_COMMANDS.iter().for_each(|spec| reply.extend(encode::info_entry(spec, format)));
     Ok(reply)
 }
 
 fn merge_all_docs(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
     let mut cursor = Cursor::new(upstream);
-    let from_upstream = cursor.read_aggregate_len()? / 2;
-    let entries = &upstream[cursor.position()..];
-    let entry_format = EntryFormat::from_docs(resp, entries);
-    let mut reply = encode::aggregate_header(from_upstream + LOCK_COMMANDS.len(), true, resp);
+    let count = cursor.read_aggregate_len()? / 2;
+    let (entries, mut reply) = (&upstream[cursor.position()..], Vec::new());
+    let format = EntryFormat::from_docs(resp, entries);
+    frame::map(resp, count + LOCK_COMMANDS.len(), &mut reply);
     reply.extend_from_slice(entries);
-    reply.extend(LOCK_COMMANDS.iter().flat_map(|spec| encode::docs(spec, entry_format)));
+    LOCK_COMMANDS.iter().for_each(|spec| reply.extend(encode::docs(spec, format)));
     Ok(reply)
-}
-
-fn merge_list(upstream: &[u8], lock_commands: &[&LockSpec]) -> Result<Vec<u8>, MalformedReply> {
-    let mut cursor = Cursor::new(upstream);
-    let from_upstream = cursor.read_aggregate_len()?;
-    let mut reply = encode::aggregate_header(from_upstream + lock_commands.len(), false, Resp::V2);
-    reply.extend_from_slice(&upstream[cursor.position()..]);
-    reply.extend(lock_commands.iter().flat_map(|spec| encode::bulk_strings(&[spec.name.as_bytes()])));
-    Ok(reply)
-}
-
-/// Prepends the encoded element `first` to the upstream's array.
-fn prepend_key(first: &[u8], upstream: &[u8], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
-    let mut cursor = Cursor::new(upstream);
-    let from_upstream = cursor.read_aggregate_len()?;
-    Ok([&encode::aggregate_header(from_upstream + 1, false, resp), first, &upstream[cursor.position()..]].concat())
 }
 
 /// Builds a `COMMAND INFO` reply with one entry per requested name, and nil for unknown names.
 fn merge_named_info(upstream: &[u8], requested: &[RequestedCommand], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
-    let mut cursor = Cursor::new(upstream);
-    let count = cursor.read_aggregate_len()?;
-    let entries = (0..count).map(|_| cursor.read_raw_value()).collect::<Result<Vec<_>, _>>()?;
-    let upstream_count =
-        requested.iter().filter(|requested| matches!(requested, RequestedCommand::Upstream(_))).count();
-    let [from_upstream @ .., sample] = entries.as_slice() else { return Err(MalformedReply { offset: 0 }) };
-    if from_upstream.len() != upstream_count {
-        return Err(MalformedReply { offset: upstream.len() });
-    }
+    let mut from_upstream = split_elements(upstream)?;
+    let expected = requested.iter().filter(|command| matches!(command, RequestedCommand::Upstream(_))).count();
+    let sample = from_upstream.pop().filter(|_| from_upstream.len() == expected).ok_or(MalformedReply { offset: 0 })?;
     // The sample's entry is nil if that command was renamed or disabled.
-    let entry_format = EntryFormat::from_info_entries(resp, sample, 1).unwrap_or(EntryFormat::newest(resp));
-    let mut from_upstream = from_upstream.iter();
-    let mut reply = encode::aggregate_header(requested.len(), false, resp);
-    for requested in requested {
-        match requested {
-            RequestedCommand::Lockgate(spec) => reply.extend(encode::info_entry(spec, entry_format)),
-            RequestedCommand::Upstream(_) => reply.extend_from_slice(from_upstream.next().copied().unwrap_or_default()),
-        }
-    }
-    Ok(reply)
+    let format = EntryFormat::from_info_entries(resp, &sample, 1).unwrap_or(EntryFormat::newest(resp));
+    let mut from_upstream = from_upstream.into_iter();
+    let entries = requested.iter().map(|command| match command {
+        RequestedCommand::Lockgate(spec) => encode::info_entry(spec, format),
+        RequestedCommand::Upstream(_) => from_upstream.next().unwrap_or_default(),
+    });
+    Ok(array_of(&entries.collect::<Vec<_>>()))
 }
 
 /// Builds a `COMMAND DOCS` reply in request order, omitting unknown names.
 fn merge_named_docs(upstream: &[u8], requested: &[RequestedCommand], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
     let mut cursor = Cursor::new(upstream);
-    let count = cursor.read_aggregate_len()? / 2;
-    let mut from_upstream = Vec::with_capacity(count);
-    for _ in 0..count {
+    let mut from_upstream = Vec::new();
+    for _ in 0..cursor.read_aggregate_len()? / 2 {
         let from = cursor.position();
         let name = cursor.read_text()?;
         cursor.skip()?;
         from_upstream.push((name, &upstream[from..cursor.position()]));
     }
-    let mut entry_format = EntryFormat::newest(resp);
-    if from_upstream.last().is_some_and(|(name, _)| name.eq_ignore_ascii_case(SAMPLE_COMMAND)) {
-        entry_format = from_upstream.pop().map_or(entry_format, |(_, sample)| EntryFormat::from_docs(resp, sample));
-    }
+    let sample = from_upstream.pop_if(|(name, _)| name.eq_ignore_ascii_case(SAMPLE_COMMAND));
+    let format = sample.map_or(EntryFormat::newest(resp), |(_, sample)| EntryFormat::from_docs(resp, sample));
     let mut from_upstream = from_upstream.into_iter().peekable();
-    let mut entries: Vec<Vec<u8>> = Vec::with_capacity(requested.len());
-    for requested in requested {
-        match requested {
-            RequestedCommand::Lockgate(spec) => entries.push(encode::docs(spec, entry_format)),
+    let mut entries = Vec::new();
+    for command in requested {
+        match command {
+            RequestedCommand::Lockgate(spec) => entries.push(encode::docs(spec, format)),
             RequestedCommand::Upstream(wanted) => {
                 let entry = from_upstream.next_if(|(name, _)| name.eq_ignore_ascii_case(wanted));
                 entries.extend(entry.map(|(_, entry)| entry.to_vec()));
@@ -292,7 +271,9 @@ fn merge_named_docs(upstream: &[u8], requested: &[RequestedCommand], resp: Resp)
     }
     // A renamed command is listed under its original name, so it matched no requested name. Append such entries.
     entries.extend(from_upstream.map(|(_, entry)| entry.to_vec()));
-    Ok([encode::aggregate_header(entries.len(), true, resp), entries.concat()].concat())
+    let mut header = Vec::new();
+    frame::map(resp, entries.len(), &mut header);
+    Ok([header, entries.concat()].concat())
 }
 
 #[cfg(test)]

@@ -68,8 +68,7 @@ impl RequiredPermission {
     pub fn denial_error(&self, name: &[u8], probe_reply: &[u8]) -> Option<Vec<u8>> {
         let line = probe_reply.strip_prefix(b"-")?;
         if line.starts_with(b"NOPERM") {
-            let RequiredPermission { permission, .. } = self;
-            let name = String::from_utf8_lossy(name).to_ascii_uppercase();
+            let (name, permission) = (String::from_utf8_lossy(name).to_ascii_uppercase(), self.permission);
             let message = format!(
                 "NOPERM {name} needs the permission to run '{permission}' on the upstream; grant it to this user there (ACL SETUSER \
                  user +{permission})"

@@ -5,7 +5,7 @@ use sha1_smol::Sha1;
 
 pub use super::set_nx::{LockScriptReplies, LockScriptReply};
 use super::set_nx::{SetNxArgs, SetNxForm};
-use crate::protocol::number::parse_bounded;
+use crate::protocol::number::{parse_bounded, parse_hex};
 use lockgate_core::domain::SetNxExpiry;
 
 /// Describes a script that acquires one lock, like `SET key value NX PX ms`.
@@ -46,14 +46,8 @@ const fn redlock(replies: LockScriptReplies) -> LockScript {
     LockScript { sha1: [0; 20], arg_count: 2, value_index: 1, ttl_index: 2, token_length_index: None, replies }
 }
 
-const REDISLOCK: LockScript = LockScript {
-    sha1: [0; 20],
-    arg_count: 3,
-    value_index: 1,
-    ttl_index: 3,
-    token_length_index: Some(2),
-    replies: OK_OR_NIL,
-};
+const REDISLOCK: LockScript =
+    LockScript { arg_count: 3, ttl_index: 3, token_length_index: Some(2), ..redlock(OK_OR_NIL) };
 
 /// The scripts that are treated as `SET NX`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,24 +107,12 @@ impl Default for LockScripts {
 
 /// Whether `name` is `EVAL` or `EVALSHA`, the commands that can run a lock script.
 pub fn is_eval_command(name: &[u8]) -> bool {
-    match name.len() {
-        4 => name.eq_ignore_ascii_case(b"eval"),
-        7 => name.eq_ignore_ascii_case(b"evalsha"),
-        _ => false,
-    }
+    name.eq_ignore_ascii_case(b"eval") || name.eq_ignore_ascii_case(b"evalsha")
 }
 
 /// Parses a SHA1 digest from 40 hex digits in either case.
 pub fn parse_sha1(text: &[u8]) -> Option<[u8; 20]> {
-    let mut digest = [0; 20];
-    if text.len() != 40 {
-        return None;
-    }
-    for (byte, pair) in digest.iter_mut().zip(text.chunks_exact(2)) {
-        let digit = |letter: u8| char::from(letter).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-        *byte = digit(pair[0])? * 16 + digit(pair[1])?;
-    }
-    Some(digest)
+    parse_hex(text)
 }
 
 #[cfg(test)]

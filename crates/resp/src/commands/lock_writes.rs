@@ -1,5 +1,7 @@
 //! Classifies how a command can affect lock keys. A quorum uses this to decide on which masters the command runs.
 
+use crate::protocol::args::{is_one_of, to_lowercase_in};
+
 /// How a command accesses its keys. The order matters: string writes, `Update` to `Create`, go from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeyAccess {
@@ -22,30 +24,14 @@ pub enum KeyAccess {
 impl KeyAccess {
     /// Classifies a command that writes strings or keys of any type.
     pub fn classify_write(args: &[&[u8]]) -> KeyAccess {
-        const UPDATES: [&str; 13] = [
-            "del",
-            "unlink",
-            "getdel",
-            "delex",
-            "delifeq",
-            "expire",
-            "pexpire",
-            "expireat",
-            "pexpireat",
-            "persist",
-            "getex",
-            "move",
-            "migrate",
-        ];
+        const CONDITIONS: [&str; 6] = ["nx", "get", "ifeq", "ifne", "ifdeq", "ifdne"];
         let name = args.first().copied().unwrap_or_default();
-        let is_unconditional_set = is_one_of(name, &["set"])
-            && !args.iter().skip(3).any(|option| is_one_of(option, &["nx", "get", "ifeq", "ifne", "ifdeq", "ifdne"]));
-        if is_one_of(name, &UPDATES) {
-            KeyAccess::Update
-        } else if is_unconditional_set || is_one_of(name, &["setex", "psetex", "mset"]) {
-            KeyAccess::Overwrite
-        } else {
-            KeyAccess::Create
+        match to_lowercase_in(name, &mut [0; 16]).unwrap_or_default() {
+            b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq" | b"move" | b"migrate" => KeyAccess::Update,
+            b"expire" | b"pexpire" | b"expireat" | b"pexpireat" | b"persist" | b"getex" => KeyAccess::Update,
+            b"set" if !args.iter().skip(3).any(|option| is_one_of(option, &CONDITIONS)) => KeyAccess::Overwrite,
+            b"setex" | b"psetex" | b"mset" => KeyAccess::Overwrite,
+            _ => KeyAccess::Create,
         }
     }
 
@@ -112,10 +98,6 @@ pub fn uses_undeclared_keys(script: &[u8]) -> bool {
         !is_one_of(command, &KEYLESS) && (is_built || matches!(key, [b'\'' | b'"', ..] | [b'A', b'R', b'G', b'V', ..]))
     };
     memchr::memmem::find_iter(script, b"call(").any(|at| is_undeclared(&script[at + b"call(".len()..]))
-}
-
-fn is_one_of(arg: &[u8], names: &[&str]) -> bool {
-    names.iter().any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 #[cfg(test)]

@@ -37,48 +37,37 @@ pub struct SentinelView<'a> {
 
 /// The error for `SENTINEL` subcommands that are not about discovery.
 const UNSUPPORTED_SUBCOMMAND_ERROR: &str = "ERR Lockgate supports only the SENTINEL subcommands for master discovery; send others to \
-                         the Sentinels directly";
-
-type SentinelFields<'a> = Vec<(&'a str, String)>;
+    the Sentinels directly";
 
 impl SentinelView<'_> {
     /// Builds the reply to a `SENTINEL` command. `args` includes the command name.
     pub fn reply(&self, args: &[&[u8]], resp: Resp) -> Vec<u8> {
         let mut out = Vec::new();
         let subcommand = args.get(1).map(|subcommand| subcommand.to_ascii_lowercase()).unwrap_or_default();
-        let name = args.get(2).map(|name| String::from_utf8_lossy(name).into_owned());
-        match (subcommand.as_slice(), name, args.len()) {
-            (b"get-master-addr-by-name", Some(_), 3) => {
+        match (subcommand.as_slice(), args.get(2..).unwrap_or_default()) {
+            (b"get-master-addr-by-name", [_]) => {
                 frame::array(2, &mut out);
                 frame::bulk(&self.own_address.host, &mut out);
                 frame::bulk(self.own_address.port.to_string(), &mut out);
             }
-            (b"masters", None, 2) => encode_instances(&[self.master_fields(self.master_name)], resp, &mut out),
-            (b"master", Some(name), 3) => encode_instance(&self.master_fields(&name), resp, &mut out),
-            (b"slaves" | b"replicas", Some(_), 3) => frame::array(0, &mut out),
-            (b"sentinels", Some(_), 3) => {
-                let peers: Vec<SentinelFields<'_>> = self.peers.iter().map(|peer| self.sentinel_fields(peer)).collect();
-                encode_instances(&peers, resp, &mut out);
+            (b"masters", []) => {
+                frame::array(1, &mut out);
+                out.extend(self.describe_master(self.master_name, resp));
             }
-            (b"myid", None, 2) => frame::bulk(run_id(self.node_id), &mut out),
-            (b"ckquorum", Some(_), 3) => {
+            (b"master", [name]) => return self.describe_master(&String::from_utf8_lossy(name), resp),
+            (b"slaves" | b"replicas", [_]) => frame::array(0, &mut out),
+            (b"sentinels", [_]) => {
+                frame::array(self.peers.len(), &mut out);
+                self.peers.iter().for_each(|peer| out.extend(self.describe_sentinel(peer, resp)));
+            }
+            (b"myid", []) => frame::bulk(run_id(self.node_id), &mut out),
+            (b"ckquorum", [_]) => {
                 let count = self.peers.len() + 1;
-                frame::simple(
-                    format!("OK {count} usable Sentinels. Quorum and failover authorization can be reached").as_str(),
-                    &mut out,
-                );
+                let text = format!("OK {count} usable Sentinels. Quorum and failover authorization can be reached");
+                frame::simple(text, &mut out);
             }
-            (
-                b"get-master-addr-by-name"
-                | b"masters"
-                | b"master"
-                | b"slaves"
-                | b"replicas"
-                | b"sentinels"
-                | b"myid"
-                | b"ckquorum",
-                ..,
-            ) => {
+            (b"get-master-addr-by-name" | b"masters" | b"master" | b"slaves" | b"replicas", _)
+            | (b"sentinels" | b"myid" | b"ckquorum", _) => {
                 frame::error(wrong_arity_error(format!("sentinel|{}", subcommand.escape_ascii())), &mut out);
             }
             _ => frame::error(UNSUPPORTED_SUBCOMMAND_ERROR, &mut out),
@@ -86,54 +75,53 @@ impl SentinelView<'_> {
         out
     }
 
-    fn master_fields<'a>(&self, name: &str) -> SentinelFields<'a> {
-        let count = self.peers.len();
-        let mut fields = self.instance_fields(name, &self.own_address, run_id(self.node_id), "master");
-        fields.extend([
-            ("info-refresh", "0".to_owned()),
-            ("role-reported", "master".to_owned()),
-            ("role-reported-time", "0".to_owned()),
-            ("config-epoch", "0".to_owned()),
-            ("num-slaves", "0".to_owned()),
-            ("num-other-sentinels", count.to_string()),
-            ("quorum", (count.div_ceil(2) + 1).to_string()),
-            ("failover-timeout", "180000".to_owned()),
-            ("parallel-syncs", "1".to_owned()),
-        ]);
-        fields
+    fn describe_master(&self, name: &str, resp: Resp) -> Vec<u8> {
+        let (peers, quorum) = (self.peers.len().to_string(), (self.peers.len().div_ceil(2) + 1).to_string());
+        let fields = [
+            ("info-refresh", "0"),
+            ("role-reported", "master"),
+            ("role-reported-time", "0"),
+            ("config-epoch", "0"),
+            ("num-slaves", "0"),
+            ("num-other-sentinels", peers.as_str()),
+            ("quorum", quorum.as_str()),
+            ("failover-timeout", "180000"),
+            ("parallel-syncs", "1"),
+        ];
+        self.describe_instance(name, &self.own_address, self.node_id, "master", &fields, resp)
     }
 
-    fn sentinel_fields<'a>(&self, peer: &SentinelPeer) -> SentinelFields<'a> {
-        let id = run_id(&peer.id);
-        let mut fields = self.instance_fields(&id, &peer.address, id.clone(), "sentinel");
-        fields.extend([
-            ("last-hello-message", "0".to_owned()),
-            ("voted-leader", "?".to_owned()),
-            ("voted-leader-epoch", "0".to_owned()),
-        ]);
-        fields
+    fn describe_sentinel(&self, peer: &SentinelPeer, resp: Resp) -> Vec<u8> {
+        let fields = [("last-hello-message", "0"), ("voted-leader", "?"), ("voted-leader-epoch", "0")];
+        self.describe_instance(&run_id(&peer.id), &peer.address, &peer.id, "sentinel", &fields, resp)
     }
 
-    fn instance_fields<'a>(
+    /// Encodes a map of the fields that every instance has, followed by `role_fields`.
+    fn describe_instance(
         &self,
         name: &str,
         address: &AdvertisedAddress,
-        run_id: String,
-        flags: &str,
-    ) -> SentinelFields<'a> {
-        vec![
-            ("name", name.to_owned()),
-            ("ip", address.host.clone()),
-            ("port", address.port.to_string()),
-            ("runid", run_id),
-            ("flags", flags.to_owned()),
-            ("link-pending-commands", "0".to_owned()),
-            ("link-refcount", "1".to_owned()),
-            ("last-ping-sent", "0".to_owned()),
-            ("last-ok-ping-reply", "0".to_owned()),
-            ("last-ping-reply", "0".to_owned()),
-            ("down-after-milliseconds", self.down_after_ms.to_string()),
-        ]
+        node_id: &str,
+        role: &str,
+        role_fields: &[(&str, &str)],
+        resp: Resp,
+    ) -> Vec<u8> {
+        let (port, run_id, down_after_ms) = (address.port.to_string(), run_id(node_id), self.down_after_ms.to_string());
+        let fields = [
+            ("name", name),
+            ("ip", &address.host),
+            ("port", &port),
+            ("runid", &run_id),
+            ("flags", role),
+            ("link-pending-commands", "0"),
+            ("link-refcount", "1"),
+            ("last-ping-sent", "0"),
+            ("last-ok-ping-reply", "0"),
+            ("last-ping-reply", "0"),
+            ("down-after-milliseconds", &down_after_ms),
+        ];
+        let fields = fields.iter().chain(role_fields).map(|&(name, text)| (name, Value::bulk(text)));
+        Value::map(fields.collect()).encode(resp)
     }
 }
 
@@ -142,23 +130,10 @@ fn run_id(node: &str) -> String {
     sha1_smol::Sha1::from(node).digest().to_string()
 }
 
-fn encode_instance(fields: &SentinelFields<'_>, resp: Resp, out: &mut Vec<u8>) {
-    frame::map(resp, fields.len(), out);
-    for (name, value) in fields {
-        frame::bulk(name, out);
-        frame::bulk(value, out);
-    }
-}
-
-fn encode_instances(instances: &[SentinelFields<'_>], resp: Resp, out: &mut Vec<u8>) {
-    frame::array(instances.len(), out);
-    instances.iter().for_each(|fields| encode_instance(fields, resp, out));
-}
-
 /// Replaces the server addresses in a `ROLE` or `INFO` reply with `own`. A reply without addresses is returned unchanged.
 pub fn hide_addresses(reply: Vec<u8>, own: &AdvertisedAddress) -> Vec<u8> {
     let hidden = match frame::decode(&reply) {
-        Ok(Value::Array(role)) => rewrite_role(&role, own),
+        Ok(Value::Array(role)) => rewrite_role(role, own),
         Ok(text) if matches!(reply.first(), Some(b'$' | b'=')) => {
             let resp = if reply.starts_with(b"=") { Resp::V3 } else { Resp::V2 };
             text.as_bytes().and_then(|text| rewrite_info(text, own)).map(|text| frame::text_bytes(&text, resp))
@@ -169,52 +144,35 @@ pub fn hide_addresses(reply: Vec<u8>, own: &AdvertisedAddress) -> Vec<u8> {
 }
 
 /// Rewrites a `ROLE` reply, in which a master lists its replicas and a replica names its master.
-fn rewrite_role(role: &[Value<'_>], own: &AdvertisedAddress) -> Option<Vec<u8>> {
-    let mut out = Vec::new();
-    match role {
-        [Value::Bulk(role_name), Value::Integer(offset), Value::Array(replicas)] if !replicas.is_empty() => {
-            frame::array(3, &mut out);
-            frame::bulk(role_name, &mut out);
-            frame::integer(*offset, &mut out);
-            frame::array(replicas.len(), &mut out);
+fn rewrite_role(role: Vec<Value<'_>>, own: &AdvertisedAddress) -> Option<Vec<u8>> {
+    let port = own.port.to_string();
+    // Rebinding shortens the lifetime of the values, so that they can borrow `port`.
+    let mut role = role;
+    match role.as_mut_slice() {
+        [Value::Bulk(_), Value::Integer(_), Value::Array(replicas)] if !replicas.is_empty() => {
             for replica in replicas {
                 let offset = replica.as_array().and_then(|parts| parts.get(2)?.as_bytes()).unwrap_or(b"0");
-                frame::array(3, &mut out);
-                frame::bulk(&own.host, &mut out);
-                frame::bulk(own.port.to_string(), &mut out);
-                frame::bulk(offset, &mut out);
+                *replica = Value::Array(vec![Value::bulk(&own.host), Value::bulk(&port), Value::Bulk(offset)]);
             }
         }
-        [Value::Bulk(role_name), Value::Bulk(_), Value::Integer(_), Value::Bulk(state), Value::Integer(offset)] => {
-            frame::array(5, &mut out);
-            frame::bulk(role_name, &mut out);
-            frame::bulk(&own.host, &mut out);
-            frame::integer(i64::from(own.port), &mut out);
-            frame::bulk(state, &mut out);
-            frame::integer(*offset, &mut out);
+        [Value::Bulk(_), Value::Bulk(master_host), Value::Integer(master_port), Value::Bulk(_), Value::Integer(_)] => {
+            (*master_host, *master_port) = (own.host.as_bytes(), own.port.into());
         }
         _ => return None,
     }
-    Some(out)
+    Some(Value::Array(role).encode(Resp::V2))
 }
 
 /// Rewrites the text of an `INFO` reply. Returns `None` if it contains no address.
 fn rewrite_info(text: &[u8], own: &AdvertisedAddress) -> Option<Vec<u8>> {
-    const ADDRESS_LINE_PREFIXES: [&[u8]; 5] = [b"slave", b"master_host:", b"master_port:", b"tcp_port:", b"listener"];
     let mut has_hidden = false;
     let mut out = Vec::with_capacity(text.len());
     for line in text.split_inclusive(|byte| *byte == b'\n') {
-        let end: &[u8] = if line.ends_with(b"\r\n") { b"\r\n" } else { b"\n" };
-        let hidden = ADDRESS_LINE_PREFIXES
-            .iter()
-            .any(|prefix| line.starts_with(prefix))
-            .then(|| rewrite_info_line(line, own))
-            .flatten();
-        match hidden {
+        match rewrite_info_line(line, own) {
             Some(hidden) => {
                 has_hidden = true;
                 out.extend_from_slice(hidden.as_bytes());
-                out.extend_from_slice(end);
+                out.extend_from_slice(if line.ends_with(b"\r\n") { b"\r\n" } else { b"\n" });
             }
             None => out.extend_from_slice(line),
         }

@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 
-use super::builtin::{self, BuiltinCommand};
+use super::builtin::{BUILTIN_COMMANDS, CommandGroup};
 use super::command_reply::{CommandTableError, EntryHeader, read_entry_count};
 use super::cursor::{Cursor, MalformedReply};
 use super::errors::arity_allows;
 use super::flags::CommandFlags;
 use super::handling::{ConnectionEffect, DedicatedReason, Handling, LocalCommand};
-use super::lock_spec::{LOCK_COMMANDS, LockSpec};
+use super::lock_spec::LOCK_COMMANDS;
+use crate::protocol::args::to_lowercase_in;
 
 /// The metadata of one command in a [`CommandTable`].
 #[derive(Clone, Debug)]
@@ -73,7 +74,7 @@ const ENTRIES_MAX: usize = 16_384;
 impl CommandTable {
     /// The table used until the upstream's `COMMAND` reply is available.
     pub fn builtin() -> CommandTable {
-        CommandTable::from_entries(builtin_entries().collect())
+        CommandTable::from_entries(builtin_entries())
     }
 
     /// Builds the table from an upstream's `COMMAND` reply (RESP2 or RESP3, any version).
@@ -82,17 +83,15 @@ impl CommandTable {
     /// link if its flags show a plain read or write. A module command must also be `fast`, because a module may reply to slow commands from
     /// a background thread.
     pub fn from_command_reply(upstream_command_reply: &[u8]) -> Result<CommandTable, CommandTableError> {
-        let known: HashMap<Box<str>, CommandEntry> =
-            builtin_entries().map(|entry| (entry.name.clone(), entry)).collect();
-        let mut entries: HashMap<Box<str>, CommandEntry> = known
-            .values()
-            .filter(|entry| exists_without_listing(entry))
-            .map(|entry| (entry.name.clone(), entry.clone()))
-            .collect();
+        let builtin = CommandTable::builtin();
+        let mut entries = HashMap::new();
+        for entry in builtin.entries.iter().filter(|entry| exists_without_listing(entry)) {
+            entries.insert(entry.name.clone(), entry.clone());
+        }
         let mut cursor = Cursor::new(upstream_command_reply);
         for _ in 0..read_entry_count(&mut cursor)?.min(ENTRIES_MAX) {
             let Some(reported) = read_entry(&mut cursor)? else { continue };
-            let entry = match known.get(&reported.name) {
+            let entry = match builtin.find(reported.name.as_bytes()) {
                 Some(builtin_entry) => {
                     let flags = reported.flags.union(builtin_entry.flags.intersection(CommandFlags::MAY_REPLICATE));
                     CommandEntry { handling: builtin_entry.handling, effect: builtin_entry.effect, flags, ..reported }
@@ -135,85 +134,49 @@ impl CommandTable {
         }
     }
 
-    /// All entries, in unspecified order.
-    pub fn entries(&self) -> &[CommandEntry] {
-        &self.entries
-    }
-
     fn find_long(&self, name: &[u8]) -> Option<&CommandEntry> {
-        if name.len() > NAME_MAX_BYTES {
-            return None;
-        }
-        let mut lowercase = [0; NAME_MAX_BYTES];
-        let lowercase = &mut lowercase[..name.len()];
-        lowercase.copy_from_slice(name);
-        lowercase.make_ascii_lowercase();
-        let index = *self.long_names.get(std::str::from_utf8(lowercase).ok()?)?;
+        let index = *self.long_names.get(str::from_utf8(to_lowercase_in(name, &mut [0; NAME_MAX_BYTES])?).ok()?)?;
         self.entries.get(usize::from(index))
     }
 
     fn from_entries(entries: Vec<CommandEntry>) -> CommandTable {
-        let slots = vec![0; (entries.len() * 4).next_power_of_two()];
-        let mut table = CommandTable {
-            packed_names: Vec::with_capacity(entries.len()),
-            slots,
-            long_names: HashMap::new(),
-            entries,
-        };
-        let mask = table.slots.len() - 1;
-        for (index, entry) in (0_u16..).zip(&table.entries) {
+        let mut slots = vec![0; (entries.len() * 4).next_power_of_two()];
+        let (mut packed_names, mut long_names) = (Vec::with_capacity(entries.len()), HashMap::new());
+        let mask = slots.len() - 1;
+        for (index, entry) in (0_u16..).zip(&entries) {
+            let key = pack_name(entry.name.as_bytes());
+            packed_names.push(key);
             if entry.name.len() > PACKED_MAX_BYTES {
-                table.packed_names.push([0; 2]);
-                table.long_names.insert(entry.name.clone(), index);
+                long_names.insert(entry.name.clone(), index);
                 continue;
             }
-            let key = pack_name(entry.name.as_bytes());
-            table.packed_names.push(key);
             let mut slot = hash(key) & mask;
-            while table.slots[slot] != 0 {
+            while slots[slot] != 0 {
                 slot = (slot + 1) & mask;
             }
-            table.slots[slot] = index + 1;
+            slots[slot] = index + 1;
         }
-        table
+        CommandTable { entries, packed_names, slots, long_names }
     }
 }
 
-fn builtin_entries() -> impl Iterator<Item = CommandEntry> {
-    let lists = [
-        builtin::CONNECTION_COMMANDS,
-        builtin::DEDICATED_LINK_COMMANDS,
-        builtin::ARG_DEPENDENT_COMMANDS,
-        builtin::SHARED_LINK_COMMANDS,
-    ];
-    lists.into_iter().flatten().map(CommandEntry::from).chain(LOCK_COMMANDS.iter().map(CommandEntry::from))
-}
-
-impl From<&LockSpec> for CommandEntry {
-    fn from(spec: &LockSpec) -> Self {
-        let flags = spec
-            .flags
-            .iter()
-            .fold(CommandFlags::NONE, |flags, name| flags.union(CommandFlags::from_name(name.as_bytes())));
-        let index = spec.keys.fixed_key_index();
-        CommandEntry {
-            name: spec.name.into(),
-            handling: Handling::Local(LocalCommand::Lock),
-            effect: ConnectionEffect::None,
-            arity: spec.arity,
-            first_key: index,
-            last_key: index,
-            step: index,
-            flags,
+fn builtin_entries() -> Vec<CommandEntry> {
+    let lock_commands = LOCK_COMMANDS.iter().map(|spec| CommandGroup {
+        handling: Handling::Local(LocalCommand::Lock),
+        effect: ConnectionEffect::None,
+        flags: spec.flags.iter().fold(CommandFlags::NONE, |flags, name| flags.with_name(name.as_bytes())),
+        keys: [spec.keys.fixed_key_index(); 3],
+        arity: spec.arity,
+        names: spec.name,
+    });
+    let mut entries = Vec::new();
+    for group in BUILTIN_COMMANDS.iter().copied().chain(lock_commands) {
+        let CommandGroup { handling, effect, flags, keys: [first_key, last_key, step], arity, names } = group;
+        for name in names.split(' ').map(Box::from) {
+            entries.push(CommandEntry { name, handling, effect, arity, first_key, last_key, step, flags });
         }
     }
-}
-
-impl From<&BuiltinCommand> for CommandEntry {
-    fn from(known: &BuiltinCommand) -> Self {
-        let BuiltinCommand { name, handling, effect, arity, flags, keys: [first_key, last_key, step] } = *known;
-        CommandEntry { name: name.into(), handling, effect, arity, first_key, last_key, step, flags }
-    }
+    entries
 }
 
 /// Whether the command exists even if the upstream does not list it: `LOCK.*`, and commands that older servers omit from `COMMAND`.
@@ -264,8 +227,8 @@ fn classify_unknown(reported: CommandEntry) -> CommandEntry {
     CommandEntry { handling, effect: ConnectionEffect::None, ..reported }
 }
 
-/// Packs a name of up to 16 bytes into two lowercase `u64`s. Uses overlapping reads instead of a byte loop, because it runs for every
-/// command.
+/// Packs a name of up to 16 bytes into two lowercase `u64`s. A longer name gives zero. Uses overlapping reads instead of a
+/// byte loop, because it runs for every command.
 fn pack_name(name: &[u8]) -> PackedName {
     let word = |at: usize| u64::from_le_bytes(name[at..at + 8].try_into().unwrap_or_default());
     let half = |at: usize| u64::from(u32::from_le_bytes(name[at..at + 4].try_into().unwrap_or_default()));
@@ -325,7 +288,7 @@ mod tests {
     #[test]
     fn every_command_is_found_in_any_case() {
         let table = CommandTable::builtin();
-        for entry in table.entries() {
+        for entry in &table.entries {
             for name in [entry.name.to_string(), entry.name.to_uppercase(), capitalized(&entry.name)] {
                 assert_eq!(table.find(name.as_bytes()).map(|found| &found.name), Some(&entry.name), "{name}");
             }
@@ -349,7 +312,7 @@ mod tests {
 
     #[test]
     fn builtin_names_are_unique() {
-        let mut names: Vec<_> = builtin_entries().map(|entry| entry.name).collect();
+        let mut names: Vec<_> = builtin_entries().into_iter().map(|entry| entry.name).collect();
         let count = names.len();
         names.sort();
         names.dedup();

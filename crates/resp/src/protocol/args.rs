@@ -48,6 +48,20 @@ impl<'a> Iterator for Args<'a> {
     }
 }
 
+/// Whether `arg` is one of `keywords`, ignoring case.
+#[inline]
+pub fn is_one_of(arg: &[u8], keywords: &[&str]) -> bool {
+    keywords.iter().any(|keyword| arg.eq_ignore_ascii_case(keyword.as_bytes()))
+}
+
+/// Lowercases `arg` into `buffer`, which avoids an allocation. Returns `None` if it does not fit.
+#[inline]
+pub fn to_lowercase_in<'a>(arg: &[u8], buffer: &'a mut [u8]) -> Option<&'a [u8]> {
+    let buffer = buffer.get_mut(..arg.len())?;
+    buffer.iter_mut().zip(arg).for_each(|(to, from)| *to = from.to_ascii_lowercase());
+    Some(buffer)
+}
+
 /// Appends `args` to `out` as a multibulk command. `args[0]` is the command name.
 pub fn encode_command<I: AsRef<[u8]>>(args: &[I], out: &mut Vec<u8>) {
     let size: usize = args.iter().map(|arg| arg.as_ref().len() + 16).sum();

@@ -50,18 +50,7 @@ pub fn text_bytes(text: &[u8], resp: Resp) -> Vec<u8> {
 
 /// Appends a null in place of a string or an integer.
 pub fn null(resp: Resp, out: &mut Vec<u8>) {
-    out.extend_from_slice(match resp {
-        Resp::V2 => b"$-1\r\n",
-        Resp::V3 => b"_\r\n",
-    });
-}
-
-/// Appends a null in place of an array.
-pub fn null_array(resp: Resp, out: &mut Vec<u8>) {
-    out.extend_from_slice(match resp {
-        Resp::V2 => b"*-1\r\n",
-        Resp::V3 => b"_\r\n",
-    });
+    out.extend_from_slice(if resp == Resp::V3 { b"_\r\n" } else { b"$-1\r\n" });
 }
 
 /// Appends an array header. The caller must append `len` elements.
@@ -79,19 +68,13 @@ pub fn map(resp: Resp, pairs: usize, out: &mut Vec<u8>) {
 
 /// Appends a set header (an array in RESP2). The caller must append `len` elements.
 pub fn set(resp: Resp, len: usize, out: &mut Vec<u8>) {
-    match resp {
-        Resp::V2 => push_length_line(b'*', len, out),
-        Resp::V3 => push_length_line(b'~', len, out),
-    }
+    push_length_line(if resp == Resp::V3 { b'~' } else { b'*' }, len, out);
 }
 
 /// Appends a push header (an array in RESP2). The caller must append `len` elements. A RESP2 client cannot tell a push from a reply, so in
 /// RESP2 only subscribers may receive one.
 pub fn push(resp: Resp, len: usize, out: &mut Vec<u8>) {
-    match resp {
-        Resp::V2 => push_length_line(b'*', len, out),
-        Resp::V3 => push_length_line(b'>', len, out),
-    }
+    push_length_line(if resp == Resp::V3 { b'>' } else { b'*' }, len, out);
 }
 
 /// Appends a single-line frame; `line` starts with the type byte. As in Redis, line breaks become spaces so that they cannot end the frame.
@@ -107,7 +90,7 @@ fn push_text(kind: u8, text: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// A decoded reply that borrows from the input buffer.
+/// A reply that borrows its strings, either decoded or to be encoded.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value<'a> {
     /// A simple string (`+`).
@@ -132,6 +115,49 @@ pub enum Value<'a> {
 }
 
 impl<'a> Value<'a> {
+    pub fn bulk(text: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+        Value::Bulk(text.as_ref())
+    }
+
+    /// A map whose keys are bulk strings.
+    pub fn map(fields: Vec<(&'a str, Value<'a>)>) -> Self {
+        Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
+    }
+
+    /// Encodes the value. In RESP2, types that only RESP3 has are replaced as Redis replaces them.
+    pub fn encode(&self, resp: Resp) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.append_to(resp, &mut out);
+        out
+    }
+
+    fn append_to(&self, resp: Resp, out: &mut Vec<u8>) {
+        match self {
+            Value::Simple(text) => simple(text, out),
+            Value::Error(text) => error(text, out),
+            Value::Integer(number) => integer(*number, out),
+            Value::Null => null(resp, out),
+            Value::Boolean(flag) if resp == Resp::V3 => push_text(b'#', if *flag { b"t" } else { b"f" }, out),
+            Value::Boolean(flag) => integer((*flag).into(), out),
+            Value::Double(text) if resp == Resp::V3 => push_text(b',', text, out),
+            Value::BigNumber(text) if resp == Resp::V3 => push_text(b'(', text, out),
+            Value::Bulk(text) | Value::Double(text) | Value::BigNumber(text) => bulk(text, out),
+            Value::Array(elements) => array(elements.len(), out),
+            Value::Set(elements) => set(resp, elements.len(), out),
+            Value::Push(elements) => push(resp, elements.len(), out),
+            Value::Map(pairs) => {
+                map(resp, pairs.len(), out);
+                for (key, value) in pairs {
+                    key.append_to(resp, out);
+                    value.append_to(resp, out);
+                }
+            }
+        }
+        for element in self.as_array().unwrap_or_default() {
+            element.append_to(resp, out);
+        }
+    }
+
     /// The bytes of a simple or bulk string.
     pub fn as_bytes(&self) -> Option<&'a [u8]> {
         match self {
@@ -313,8 +339,6 @@ mod tests {
             (encoded(|out| bulk(b"a\r\nb", out)), b"$4\r\na\r\nb\r\n"),
             (encoded(|out| null(Resp::V2, out)), b"$-1\r\n"),
             (encoded(|out| null(Resp::V3, out)), b"_\r\n"),
-            (encoded(|out| null_array(Resp::V2, out)), b"*-1\r\n"),
-            (encoded(|out| null_array(Resp::V3, out)), b"_\r\n"),
             (encoded(|out| array(3, out)), b"*3\r\n"),
             (encoded(|out| map(Resp::V2, 2, out)), b"*4\r\n"),
             (encoded(|out| map(Resp::V3, 2, out)), b"%2\r\n"),
@@ -350,6 +374,15 @@ mod tests {
         ] {
             assert_eq!(decode(reply), Ok(value), "{}", reply.escape_ascii());
         }
+    }
+
+    #[test]
+    fn a_value_is_encoded_in_either_protocol() {
+        let resp3 = b"%2\r\n$1\r\na\r\n~2\r\n+b\r\n_\r\n:1\r\n*4\r\n,1.5\r\n#t\r\n(7\r\n>1\r\n-ERR\r\n";
+        let resp2 = b"*4\r\n$1\r\na\r\n*2\r\n+b\r\n$-1\r\n:1\r\n*4\r\n$3\r\n1.5\r\n:1\r\n$1\r\n7\r\n*1\r\n-ERR\r\n";
+        let value = decode(resp3).unwrap();
+        assert_eq!(value.encode(Resp::V3), resp3);
+        assert_eq!(value.encode(Resp::V2), resp2);
     }
 
     #[test]

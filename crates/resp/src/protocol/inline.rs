@@ -1,6 +1,7 @@
 //! Parses inline commands: space-separated arguments on one line, as typed in telnet.
 
 use super::error::ProtocolError;
+use super::number::parse_hex;
 
 /// Whether `byte` separates arguments. A closing quote must be followed by such a byte.
 #[inline]
@@ -59,9 +60,7 @@ fn read_quoted(input: &[u8], quote: u8, arg: &mut Vec<u8>) -> Result<usize, Prot
     let mut at = 0;
     loop {
         let (byte, len) = match (quote, &input[at..]) {
-            (b'"', &[b'\\', b'x', high, low, ..]) if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
-                (hex_digit(high) << 4 | hex_digit(low), 4)
-            }
+            (b'"', &[b'\\', b'x', high, low, ..]) => parse_hex(&[high, low]).map_or((b'x', 2), |[byte]| (byte, 4)),
             (b'"', &[b'\\', escaped, ..]) => (unescape(escaped), 2),
             (b'\'', [b'\\', b'\'', ..]) => (b'\'', 2),
             (_, &[byte, ..]) if byte == quote => return Ok(at + 1),
@@ -81,14 +80,6 @@ fn unescape(byte: u8) -> u8 {
         b'b' => 0x08,
         b'a' => 0x07,
         other => other,
-    }
-}
-
-/// The value of `byte`, which must be a hex digit.
-fn hex_digit(byte: u8) -> u8 {
-    match byte {
-        b'0'..=b'9' => byte - b'0',
-        _ => (byte | 0x20).wrapping_sub(b'a').wrapping_add(10),
     }
 }
 

@@ -37,6 +37,19 @@ pub(crate) fn parse_unsigned(text: &[u8]) -> Option<u64> {
     text.iter().try_fold(0u64, |value, byte| value.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into()))
 }
 
+/// Parses exactly `N` bytes from pairs of hex digits in either case.
+pub fn parse_hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
+    if text.len() != 2 * N {
+        return None;
+    }
+    let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
+    let mut bytes = [0; N];
+    for (byte, pair) in bytes.iter_mut().zip(text.chunks_exact(2)) {
+        *byte = digit(pair[0])? << 4 | digit(pair[1])?;
+    }
+    Some(bytes)
+}
+
 /// Most digits that the fast path accepts. Enough for any real length, and adding 2 for the CRLF cannot overflow.
 const FAST_PATH_DIGITS_MAX: usize = 18;
 

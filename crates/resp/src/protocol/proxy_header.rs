@@ -16,13 +16,8 @@ const V2_MAX_BYTES: usize = V2_FIXED_BYTES + 2048;
 /// The origin of a connection according to its PROXY header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// A proxied client connection.
-    Client {
-        /// The client's address.
-        from: SocketAddr,
-        /// The address that the client connected to.
-        to: SocketAddr,
-    },
+    /// A client at the address `from` connected to the address `to`.
+    Client { from: SocketAddr, to: SocketAddr },
     /// The header names no client, as for the load balancer's health checks. The socket's own addresses apply.
     Local,
 }
@@ -47,15 +42,11 @@ pub fn parse(bytes: &[u8]) -> Result<Header, InvalidHeader> {
     if bytes.is_empty() {
         return Ok(Header::Incomplete(MIN_HEADER_BYTES));
     }
-    let common = bytes.len().min(V2_SIGNATURE.len());
-    if bytes[..common] == V2_SIGNATURE[..common] {
+    let may_start_with = |signature: &[u8]| bytes.starts_with(signature) || signature.starts_with(bytes);
+    if may_start_with(&V2_SIGNATURE) {
         return parse_v2(bytes);
     }
-    let common = bytes.len().min(6);
-    if bytes[..common] == b"PROXY "[..common] {
-        return parse_v1(bytes);
-    }
-    Err(InvalidHeader)
+    if may_start_with(b"PROXY ") { parse_v1(bytes) } else { Err(InvalidHeader) }
 }
 
 fn parse_v2(bytes: &[u8]) -> Result<Header, InvalidHeader> {
@@ -107,10 +98,8 @@ fn parse_v1(bytes: &[u8]) -> Result<Header, InvalidHeader> {
                 let port = port.parse().ok().filter(|_| is_decimal).ok_or(InvalidHeader)?;
                 (address.is_ipv4() == (family == "TCP4")).then(|| SocketAddr::new(address, port)).ok_or(InvalidHeader)
             };
-            Ok(Header::Complete(Source::Client {
-                from: parse_address(from, from_port)?,
-                to: parse_address(to, to_port)?,
-            }))
+            let (from, to) = (parse_address(from, from_port)?, parse_address(to, to_port)?);
+            Ok(Header::Complete(Source::Client { from, to }))
         }
         _ => Err(InvalidHeader),
     }

@@ -25,7 +25,8 @@ pub struct ReplyScanner {
     is_first_child: bool,
     /// Whether the current element's bytes are captured as the frame's [`TextPrefix`].
     captures_prefix: bool,
-    head: PartialHead,
+    /// The summary of the current frame so far. Its `kind` is 0 until the type byte has been read.
+    head: FrameHead,
 }
 
 /// The progress made by one call to [`ReplyScanner::scan`].
@@ -38,7 +39,7 @@ pub struct ScanProgress {
 }
 
 /// A summary of a frame, collected while scanning and without decoding it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FrameHead {
     /// The frame's type byte. If the frame starts with a RESP3 attribute, this is the type of the value after it.
     pub kind: u8,
@@ -88,15 +89,6 @@ impl std::fmt::Debug for TextPrefix {
     }
 }
 
-/// A [`FrameHead`] under construction. `kind` is 0 until the type byte has been read.
-#[derive(Debug, Default)]
-struct PartialHead {
-    kind: u8,
-    prefix: TextPrefix,
-    last_integer: Option<i64>,
-    is_nil: bool,
-}
-
 impl ReplyScanner {
     pub fn new() -> Self {
         Self::default()
@@ -135,8 +127,7 @@ impl ReplyScanner {
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self, input: &[u8]) -> Result<(usize, Option<FrameHead>), ReplyError> {
         let (used, has_ended) = self.read_frame(input)?;
-        let PartialHead { kind, prefix, last_integer, is_nil } = self.head;
-        Ok((used, has_ended.then_some(FrameHead { kind, prefix, last_integer, is_nil })))
+        Ok((used, has_ended.then_some(self.head)))
     }
 
     /// Whether the scanner is between frames.
@@ -171,7 +162,7 @@ impl ReplyScanner {
                 return Ok((0, false));
             }
             self.open_elements = 1;
-            self.head = PartialHead::default();
+            self.head = FrameHead::default();
             self.is_first_child = false;
         }
         let mut at = 0;
@@ -293,7 +284,7 @@ impl ReplyScanner {
         };
         self.is_first_child = self.is_top_level && matches!(kind, b'*' | b'%' | b'~' | b'>');
         if self.is_top_level {
-            self.head = PartialHead { kind, is_nil: kind == b'_', ..PartialHead::default() };
+            self.head = FrameHead { kind, is_nil: kind == b'_', ..FrameHead::default() };
         }
         Ok(())
     }

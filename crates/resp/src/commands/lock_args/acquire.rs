@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::values::{
-    parse_fence, parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error, to_lowercase_in,
-};
+use super::values::{parse_fence, parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error};
+use crate::protocol::args::to_lowercase_in;
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
+
+const OPTION_MAX_BYTES: usize = "keepalive".len();
 
 /// Whether a lock is tied to the connection that acquired it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -40,21 +41,19 @@ impl AcquireArgs {
     /// option.
     pub(super) fn parse(
         key: &[u8],
-        owner_text: &[u8],
+        owner: &[u8],
         positional_level: Option<PriorityLevel>,
         options: &[&[u8]],
     ) -> Result<Self, String> {
-        let owner = parse_owner(owner_text)?;
-        let (mut ttl_ms, mut wait_ms, mut level_option, mut meta, mut binding) = (None, None, None, None, None);
+        let owner = parse_owner(owner)?;
+        let (mut ttl_ms, mut wait_ms, mut level, mut meta, mut binding) = (None, None, None, None, None);
         let mut remaining = options.iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
-            match to_lowercase_in(option, &mut [0; 9]) {
+            match to_lowercase_in(option, &mut [0; OPTION_MAX_BYTES]).unwrap_or_default() {
                 b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
                 b"wait" => set_once(&mut wait_ms, option, parse_wait(value()?))?,
-                b"priority" if positional_level.is_none() => {
-                    set_once(&mut level_option, option, parse_level(value()?))?
-                }
+                b"priority" if positional_level.is_none() => set_once(&mut level, option, parse_level(value()?))?,
                 b"meta" => set_once(&mut meta, option, Ok(value()?))?,
                 b"keepalive" => set_once(&mut binding, option, Ok(ConnectionBinding::KeepAlive))?,
                 b"ephemeral" => set_once(&mut binding, option, Ok(ConnectionBinding::Ephemeral))?,
@@ -66,7 +65,7 @@ impl AcquireArgs {
             owner,
             ttl_ms,
             wait_ms: wait_ms.unwrap_or(0),
-            level: positional_level.or(level_option),
+            level: positional_level.or(level),
             meta: meta.map(Arc::from).unwrap_or_default(),
             binding: binding.unwrap_or_default(),
         })
@@ -90,22 +89,16 @@ pub struct TransferArgs {
 impl TransferArgs {
     /// Parses `key from to [TTL ms] [FENCE n]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
-        let (mut ttl_ms, mut fence_option) = (None, None);
+        let (mut ttl_ms, mut fence) = (None, None);
         let mut remaining = args[3..].iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
-            match to_lowercase_in(option, &mut [0; 9]) {
+            match to_lowercase_in(option, &mut [0; OPTION_MAX_BYTES]).unwrap_or_default() {
                 b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
-                b"fence" => set_once(&mut fence_option, option, parse_fence(value()?))?,
+                b"fence" => set_once(&mut fence, option, parse_fence(value()?))?,
                 _ => return Err(syntax_error(option)),
             }
         }
-        Ok(TransferArgs {
-            key: args[0].into(),
-            from: parse_owner(args[1])?,
-            to: parse_owner(args[2])?,
-            ttl_ms,
-            fence: fence_option,
-        })
+        Ok(TransferArgs { key: args[0].into(), from: parse_owner(args[1])?, to: parse_owner(args[2])?, ttl_ms, fence })
     }
 }

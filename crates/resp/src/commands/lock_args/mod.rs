@@ -38,7 +38,8 @@ use super::errors::wrong_arity_error;
 use super::lock_spec::lock_command;
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
 use values::{
-    parse_count, parse_fence, parse_level, parse_owner, parse_single_option, parse_ttl, unknown_command_error,
+    parse_count, parse_fence, parse_level, parse_owner, parse_single_option, parse_ttl, syntax_error,
+    unknown_command_error,
 };
 
 /// A parsed `LOCK.*` command, classified by the component that executes it.
@@ -56,12 +57,14 @@ pub enum LockRequest {
 impl LockRequest {
     /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
     pub fn parse(args: &[&[u8]]) -> Result<LockRequest, String> {
-        let (name, rest) = split_command_name(args)?;
-        match name {
-            "lock.guard" => GuardArgs::parse(rest).map(LockRequest::Guard),
-            "lock.config" => ConfigArgs::parse(rest).map(LockRequest::Config),
+        match checked_command_name(args)? {
+            "lock.guard" => {
+                let command = args[3..].iter().map(|arg| arg.to_vec()).collect();
+                Ok(LockRequest::Guard(GuardArgs { key: args[1].into(), fence: parse_fence(args[2])?, command }))
+            }
+            "lock.config" => ConfigArgs::parse(&args[1..]).map(LockRequest::Config),
             "lock.help" => Ok(LockRequest::Help),
-            _ => LockCommand::parse_named(name, args).map(LockRequest::Engine),
+            name => LockCommand::parse_named(name, args).map(LockRequest::Engine),
         }
     }
 
@@ -85,83 +88,40 @@ pub struct GuardArgs {
     pub command: Vec<Vec<u8>>,
 }
 
-impl GuardArgs {
-    fn parse(args: &[&[u8]]) -> Result<Self, String> {
-        let command = args[2..].iter().map(|arg| arg.to_vec()).collect();
-        Ok(GuardArgs { key: args[0].into(), fence: parse_fence(args[1])?, command })
-    }
-}
-
-/// A `LOCK.*` command that the lock engine executes.
+/// A `LOCK.*` command that the lock engine executes. `LOCK.PRIORITY` is an `Acquire`, and `LOCK.REFRESH` is an `Extend`.
+///
+/// - With a `fence`, the command applies only if the lock is held with that fence.
+/// - `ttl_ms` is the new lease duration, counted from now.
+/// - `count` limits the reply to the first waiters or the newest deadlocks.
+/// - `keys` contains no duplicates.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LockCommand {
-    /// `LOCK.ACQUIRE` and `LOCK.PRIORITY`
     Acquire(AcquireArgs),
-    Release {
-        key: Arc<[u8]>,
-        owner: OwnerId,
-        /// If set, the lock is released only if it is held with this fence.
-        fence: Option<Fence>,
-    },
-    /// `LOCK.EXTEND` and `LOCK.REFRESH`
-    Extend {
-        key: Arc<[u8]>,
-        owner: OwnerId,
-        /// The new lease duration, counted from now.
-        ttl_ms: u64,
-        /// If set, the lease is extended only if the lock is held with this fence.
-        fence: Option<Fence>,
-    },
+    Release { key: Arc<[u8]>, owner: OwnerId, fence: Option<Fence> },
+    Extend { key: Arc<[u8]>, owner: OwnerId, ttl_ms: u64, fence: Option<Fence> },
     Transfer(TransferArgs),
-    Info {
-        key: Arc<[u8]>,
-    },
-    Position {
-        key: Arc<[u8]>,
-        owner: OwnerId,
-    },
-    Cancel {
-        key: Arc<[u8]>,
-        owner: OwnerId,
-    },
-    Promote {
-        key: Arc<[u8]>,
-        owner: OwnerId,
-        /// The waiter's new priority level.
-        level: PriorityLevel,
-    },
-    Queue {
-        key: Arc<[u8]>,
-        /// The maximum number of waiters to return, from the head of the queue; `None` for all.
-        count: Option<u64>,
-    },
+    Info { key: Arc<[u8]> },
+    Position { key: Arc<[u8]>, owner: OwnerId },
+    Cancel { key: Arc<[u8]>, owner: OwnerId },
+    Promote { key: Arc<[u8]>, owner: OwnerId, level: PriorityLevel },
+    Queue { key: Arc<[u8]>, count: Option<u64> },
     List(ListArgs),
-    Force {
-        key: Arc<[u8]>,
-    },
+    Force { key: Arc<[u8]> },
     AcquireAll(AcquireAllArgs),
-    ReleaseAll {
-        /// Contains no duplicates.
-        keys: Vec<Arc<[u8]>>,
-        owner: OwnerId,
-    },
+    ReleaseAll { keys: Vec<Arc<[u8]>>, owner: OwnerId },
     SlowLog(SlowLogArgs),
     Stats,
     Nodes,
     Health,
     Cleanup,
     Graph,
-    Deadlocks {
-        /// The maximum number of deadlocks to return, newest first; `None` for the whole history.
-        count: Option<u64>,
-    },
+    Deadlocks { count: Option<u64> },
 }
 
 impl LockCommand {
     /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
     pub fn parse(args: &[&[u8]]) -> Result<LockCommand, String> {
-        let (name, _) = split_command_name(args)?;
-        LockCommand::parse_named(name, args)
+        LockCommand::parse_named(checked_command_name(args)?, args)
     }
 
     /// Parses `args` for the command `name`. The caller must have checked the arity.
@@ -196,10 +156,10 @@ impl LockCommand {
             "lock.list" => LockCommand::List(ListArgs::parse(params)?),
             "lock.force" => LockCommand::Force { key: key() },
             "lock.acquireall" => LockCommand::AcquireAll(AcquireAllArgs::parse(params)?),
-            "lock.releaseall" => {
-                let (keys, owner) = multi_key::parse_release_all(params)?;
-                LockCommand::ReleaseAll { keys, owner }
-            }
+            "lock.releaseall" => match multi_key::parse_keys_and_owner(params)? {
+                (keys, owner, []) => LockCommand::ReleaseAll { keys, owner },
+                (_, _, [option, ..]) => return Err(syntax_error(option)),
+            },
             "lock.slowlog" => LockCommand::SlowLog(SlowLogArgs::parse(params)?),
             "lock.stats" => LockCommand::Stats,
             "lock.nodes" => LockCommand::Nodes,
@@ -290,18 +250,7 @@ impl LockCommand {
             | LockCommand::Deadlocks { .. } => &[],
         }
     }
-}
 
-/// Size limits for the arguments of `LOCK.*` commands, from the `[limits]` configuration section.
-#[derive(Clone, Copy, Debug)]
-pub struct LockArgLimits {
-    /// Maximum owner length, in bytes.
-    pub owner: u64,
-    /// Maximum `META` length, in bytes.
-    pub meta: u64,
-}
-
-impl LockCommand {
     /// Returns the error text if an owner or `META` exceeds `limits`. Both are copied into the lock's value, the waiter's registration and
     /// every script that may grant to the waiter.
     pub fn length_error(&self, limits: &LockArgLimits) -> Option<String> {
@@ -346,13 +295,19 @@ impl LockCommand {
     }
 }
 
-/// Looks up the command and checks its arity. Returns the canonical lowercase name and the remaining arguments.
-fn split_command_name<'a, 'b>(args: &'b [&'a [u8]]) -> Result<(&'static str, &'b [&'a [u8]]), String> {
+/// Size limits for the arguments of `LOCK.*` commands, from the `[limits]` configuration section.
+#[derive(Clone, Copy, Debug)]
+pub struct LockArgLimits {
+    /// Maximum owner length, in bytes.
+    pub owner: u64,
+    /// Maximum `META` length, in bytes.
+    pub meta: u64,
+}
+
+/// Looks up the command and checks its arity. Returns the canonical lowercase name.
+fn checked_command_name(args: &[&[u8]]) -> Result<&'static str, String> {
     let spec = args.first().and_then(|name| lock_command(name)).ok_or_else(|| unknown_command_error(args))?;
-    if !spec.accepts_arg_count(args.len()) {
-        return Err(wrong_arity_error(spec.name));
-    }
-    Ok((spec.name, &args[1..]))
+    if spec.accepts_arg_count(args.len()) { Ok(spec.name) } else { Err(wrong_arity_error(spec.name)) }
 }
 
 #[cfg(test)]

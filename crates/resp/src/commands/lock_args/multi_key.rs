@@ -28,35 +28,26 @@ impl AcquireAllArgs {
     /// Parses `numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let (keys, owner, options) = parse_keys_and_owner(args)?;
-        let (mut ttl_ms, mut wait_ms, mut level_option) = (None, None, None);
+        let (mut ttl_ms, mut wait_ms, mut level) = (None, None, None);
         let mut remaining = options.iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
             match option.to_ascii_lowercase().as_slice() {
                 b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
                 b"wait" => set_once(&mut wait_ms, option, parse_wait(value()?))?,
-                b"priority" => set_once(&mut level_option, option, parse_level(value()?))?,
+                b"priority" => set_once(&mut level, option, parse_level(value()?))?,
                 _ => return Err(syntax_error(option)),
             }
         }
-        Ok(AcquireAllArgs { keys, owner, ttl_ms, wait_ms: wait_ms.unwrap_or(0), level: level_option })
+        Ok(AcquireAllArgs { keys, owner, ttl_ms, wait_ms: wait_ms.unwrap_or(0), level })
     }
 }
-
-/// Parses `numkeys key… owner` and rejects any further argument.
-pub(super) fn parse_release_all(args: &[&[u8]]) -> Result<(KeyNames, OwnerId), String> {
-    match parse_keys_and_owner(args)? {
-        (keys, owner, []) => Ok((keys, owner)),
-        (_, _, [option, ..]) => Err(syntax_error(option)),
-    }
-}
-
-type KeyNames = Vec<Arc<[u8]>>;
 
 /// The keys, the owner and the remaining arguments.
-type KeysAndOwner<'a, 'b> = (KeyNames, OwnerId, &'b [&'a [u8]]);
+type KeysAndOwner<'a, 'b> = (Vec<Arc<[u8]>>, OwnerId, &'b [&'a [u8]]);
 
-fn parse_keys_and_owner<'a, 'b>(args: &'b [&'a [u8]]) -> Result<KeysAndOwner<'a, 'b>, String> {
+/// Parses `numkeys key… owner`.
+pub(super) fn parse_keys_and_owner<'a, 'b>(args: &'b [&'a [u8]]) -> Result<KeysAndOwner<'a, 'b>, String> {
     let (count, rest) = args.split_first().ok_or("ERR numkeys is missing")?;
     let count = parse_bounded(count, 1).ok_or("ERR numkeys should be greater than 0")?;
     let count = usize::try_from(count).unwrap_or(usize::MAX);

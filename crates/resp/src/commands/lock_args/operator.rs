@@ -23,18 +23,18 @@ impl ListArgs {
     /// Parses `cursor [MATCH glob] [COUNT n] [OWNER owner]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let cursor = parse_unsigned(args[0]).ok_or("ERR invalid cursor")?;
-        let (mut pattern, mut count_option, mut owner) = (None, None, None);
+        let (mut pattern, mut count, mut owner) = (None, None, None);
         let mut remaining = args[1..].iter();
         while let Some(keyword) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));
             match keyword.to_ascii_lowercase().as_slice() {
                 b"match" => set_once(&mut pattern, keyword, Ok(value()?.into()))?,
-                b"count" => set_once(&mut count_option, keyword, parse_count(value()?))?,
+                b"count" => set_once(&mut count, keyword, parse_count(value()?))?,
                 b"owner" => set_once(&mut owner, keyword, Ok(value()?.into()))?,
                 _ => return Err(syntax_error(keyword)),
             }
         }
-        Ok(ListArgs { cursor, pattern, count: count_option, owner })
+        Ok(ListArgs { cursor, pattern, count, owner })
     }
 }
 
@@ -56,11 +56,10 @@ impl SlowLogArgs {
         match (args[0].to_ascii_lowercase().as_slice(), &args[1..]) {
             (b"get", []) => Ok(SlowLogArgs::Get(Some(SLOWLOG_DEFAULT_COUNT))),
             (b"get", [all]) if *all == b"-1" => Ok(SlowLogArgs::Get(None)),
-            (b"get", [max_entries]) => {
-                let max_entries =
-                    parse_unsigned(max_entries).ok_or("ERR count should be greater than or equal to -1")?;
-                Ok(SlowLogArgs::Get(Some(max_entries)))
-            }
+            (b"get", [count]) => match parse_unsigned(count) {
+                None => Err("ERR count should be greater than or equal to -1".into()),
+                count => Ok(SlowLogArgs::Get(count)),
+            },
             (b"reset", []) => Ok(SlowLogArgs::Reset),
             (b"len", []) => Ok(SlowLogArgs::Len),
             (keyword @ (b"get" | b"reset" | b"len"), _) => {

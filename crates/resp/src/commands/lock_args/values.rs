@@ -35,13 +35,6 @@ pub(super) fn parse_level(text: &[u8]) -> Result<PriorityLevel, String> {
     PriorityLevel::parse(text).ok_or_else(|| "ERR PRIORITY must be low, normal, high, critical or 0 to 3".into())
 }
 
-/// Lowercases `arg` into `buffer`, which must fit the longest option name. Returns an empty slice if `arg` is longer.
-pub(super) fn to_lowercase_in<'a>(arg: &[u8], buffer: &'a mut [u8]) -> &'a [u8] {
-    let Some(buffer) = buffer.get_mut(..arg.len()) else { return &[] };
-    buffer.iter_mut().zip(arg).for_each(|(to, from)| *to = from.to_ascii_lowercase());
-    buffer
-}
-
 /// Stores an option's value. A repeated option is a syntax error, even with the same value.
 pub(super) fn set_once<T>(option: &mut Option<T>, arg: &[u8], value: Result<T, String>) -> Result<(), String> {
     if option.is_some() {
