@@ -1,6 +1,7 @@
 //! Parses ACL arguments exactly as Redis does: integers, NUL-terminated strings and quoted argument lists.
 
 use crate::dialect::Dialect;
+pub(super) use lockgate_resp::protocol::args::is_one_of;
 pub(super) use lockgate_resp::protocol::inline::truncate_at_nul;
 use lockgate_resp::protocol::inline::{is_whitespace, split_at_terminators};
 pub(super) use lockgate_resp::protocol::number::parse as parse_integer;
@@ -50,16 +51,17 @@ pub(super) fn merge_selector_args(rules: &[&[u8]], dialect: Dialect) -> Result<V
             }
         }
     }
-    match open {
-        Some((from, _)) => Err(from),
-        None => Ok(merged),
-    }
+    open.map_or(Ok(merged), |(from, _)| Err(from))
 }
 
 /// Replaces line breaks with spaces, because an error reply must be a single line.
 pub(super) fn to_single_line(mut text: Vec<u8>) -> Vec<u8> {
     text.iter_mut().filter(|byte| matches!(byte, b'\r' | b'\n')).for_each(|byte| *byte = b' ');
     text
+}
+
+pub(super) fn truncate(text: &[u8], max_len: usize) -> &[u8] {
+    &text[..text.len().min(max_len)]
 }
 
 /// Removes the bytes in `blanks` from both ends of `text`.

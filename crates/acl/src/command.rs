@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use crate::arguments::parse_integer;
+use crate::arguments::{parse_integer, truncate};
 use crate::checks::decision::{Request, authorize};
-use crate::commands::catalog::CommandLookup;
-use crate::log::{AclLog, LogEntry};
+use crate::commands::catalog::{Catalog, Command, CommandLookup};
+use crate::log::AclLog;
 use crate::replies;
 use crate::rules::password::{GENPASS_BITS_MAX, genpass};
 use crate::rules::user::User;
 use crate::users::{DEFAULT_USER, Users};
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::errors::wrong_arity_error;
-use lockgate_resp::protocol::frame;
+use lockgate_resp::commands::errors::{PREVIEW_MAX_BYTES, wrong_arity_error};
+use lockgate_resp::protocol::frame::Value;
 
 /// The connection that runs an `ACL` command.
 #[derive(Clone, Copy, Debug)]
@@ -40,17 +40,8 @@ pub enum AclCommandResult {
     Save,
 }
 
-fn error_reply(text: impl AsRef<[u8]>) -> AclCommandResult {
-    reply_with(|out| frame::error([b"ERR ", text.as_ref()].concat(), out))
-}
-
-/// Redis' error for an unknown subcommand, or for one with the wrong number of arguments.
-fn unknown_subcommand_error(subcommand: &[u8], is_arity_error: bool) -> AclCommandResult {
-    let message =
-        if is_arity_error { "unknown subcommand or wrong number of arguments for" } else { "unknown subcommand" };
-    let subcommand = &subcommand[..subcommand.len().min(128)];
-    error_reply([message.as_bytes(), b" '", subcommand, b"'. Try ACL HELP."].concat())
-}
+const OK: &[u8] = b"+OK\r\n";
+const NOT_AN_INTEGER_ERROR: &[u8] = b"-ERR value is not an integer or out of range\r\n";
 
 /// Executes an `ACL` command. `args` includes the command name, and `fill_random` supplies the bytes for `GENPASS`.
 pub fn execute_acl(
@@ -61,122 +52,98 @@ pub fn execute_acl(
     now_ms: u64,
     fill_random: impl FnOnce(&mut [u8]),
 ) -> AclCommandResult {
-    let catalog = Arc::clone(users.catalog());
-    match catalog.find(args) {
-        CommandLookup::Command(id) if !catalog.command(id).accepts_arg_count(args.len()) => {
-            return reply_with(|out| frame::error(wrong_arity_error(&catalog.command(id).name), out));
-        }
-        CommandLookup::Command(_) => {}
-        CommandLookup::UnknownSubcommand(_) | CommandLookup::UnknownCommand => {
-            return unknown_subcommand_error(args.get(1).copied().unwrap_or_default(), false);
-        }
-    }
-    let subcommand = args[1].to_ascii_lowercase();
-    match (subcommand.as_slice(), &args[2..]) {
-        (b"whoami", []) => reply_with(|out| frame::bulk(caller.user.name(), out)),
-        (b"users", []) => reply_with(|out| replies::bulk_array(users.iter().map(|user| user.name()), out)),
-        (b"list", []) => reply_with(|out| replies::bulk_array(users.list().into_iter(), out)),
-        (b"getuser", [name]) => reply_with(|out| replies::user(users, name, caller.resp, out)),
-        (b"setuser", [name, rules @ ..]) => match users.set(name, rules) {
-            Ok(()) => AclCommandResult::UserChanged((*name).into()),
-            Err(text) => error_reply(text),
-        },
-        (b"deluser", names) => delete_users(names, users),
-        (b"cat", []) => reply_with(|out| replies::bulk_array(catalog.categories().iter().map(|(name, _)| name), out)),
-        (b"cat", [name]) => category(name, users),
-        (b"log", rest) => execute_log(args[1], rest, caller.resp, users, log, now_ms),
-        (b"dryrun", [name, command @ ..]) => dry_run(name, command, caller, users),
-        (b"genpass", []) => password(256, fill_random),
-        (b"genpass", [bits]) => match parse_integer(bits) {
-            Some(bits) => password(bits, fill_random),
-            None => error_reply(NOT_AN_INTEGER_ERROR),
-        },
-        (b"load", []) => AclCommandResult::Load,
-        (b"save", []) => AclCommandResult::Save,
-        (b"help", []) => reply_with(replies::help),
-        _ => unknown_subcommand_error(args[1], true),
-    }
-}
-
-const NOT_AN_INTEGER_ERROR: &str = "value is not an integer or out of range";
-
-fn reply_with(encode: impl FnOnce(&mut Vec<u8>)) -> AclCommandResult {
-    let mut out = Vec::new();
-    encode(&mut out);
-    AclCommandResult::Reply(out)
-}
-
-fn delete_users(names: &[&[u8]], users: &mut Users) -> AclCommandResult {
-    let deleted: Vec<Box<[u8]>> =
-        names.iter().filter(|name| users.get(name).is_some()).map(|name| (*name).into()).collect();
-    match users.delete(names) {
-        Ok(count) => {
-            let mut out = Vec::new();
-            frame::integer(i64::try_from(count).unwrap_or(i64::MAX), &mut out);
-            AclCommandResult::UsersDeleted(out, deleted)
-        }
-        Err(text) => error_reply(text),
-    }
-}
-
-fn category(name: &[u8], users: &Users) -> AclCommandResult {
-    let catalog = users.catalog();
-    match catalog.categories().find(name) {
-        Some(category) => {
-            let members = catalog.iter().filter(|(_, command)| command.categories.intersects(category));
-            reply_with(|out| replies::bulk_array(members.map(|(_, command)| command.name.as_bytes()), out))
-        }
-        None => error_reply([b"Unknown category '", &name[..name.len().min(128)], b"'"].concat()),
-    }
-}
-
-fn execute_log(
-    arg: &[u8],
-    rest: &[&[u8]],
-    resp: Resp,
-    users: &Users,
-    log: &mut AclLog,
-    now_ms: u64,
-) -> AclCommandResult {
-    let count = match rest {
-        [] => 10,
-        [arg] if arg.eq_ignore_ascii_case(b"reset") => {
-            log.reset();
-            return reply_with(|out| frame::simple("OK", out));
-        }
-        [count] => match parse_integer(count) {
-            Some(count) => usize::try_from(count).unwrap_or(0),
-            None => return error_reply(NOT_AN_INTEGER_ERROR),
-        },
-        _ => return unknown_subcommand_error(arg, true),
-    };
-    let entries: Vec<&LogEntry> = log.entries().take(count).collect();
-    reply_with(|out| replies::log(&entries, users.dialect(), resp, now_ms, out))
-}
-
-fn dry_run(name: &[u8], args: &[&[u8]], caller: AclCaller<'_>, users: &Users) -> AclCommandResult {
-    let (catalog, dialect) = (users.catalog(), users.dialect());
-    let Some(user) = users.get(name) else { return error_reply([b"User '", name, b"' not found"].concat()) };
+    let (catalog, resp) = (Arc::clone(users.catalog()), caller.resp);
+    let subcommand = args.get(1).copied().unwrap_or_default();
     let CommandLookup::Command(id) = catalog.find(args) else {
-        return error_reply([b"Command '", args[0], b"' not found"].concat());
+        return AclCommandResult::Reply(subcommand_error(b"unknown subcommand", subcommand));
     };
-    let command = catalog.command(id);
-    if !command.accepts_arg_count(args.len()) {
-        return reply_with(|out| frame::error(wrong_arity_error(&command.name), out));
+    if !catalog.command(id).accepts_arg_count(args.len()) {
+        return AclCommandResult::Reply(arity_error(catalog.command(id)));
     }
-    match authorize(user, catalog, Request { command: id, args, db: caller.db, database_count: caller.database_count })
-    {
-        Ok(()) => reply_with(|out| frame::simple("OK", out)),
-        Err(denied) => reply_with(|out| frame::bulk(denied.dry_run_message(user, catalog, dialect, args), out)),
+    AclCommandResult::Reply(match (subcommand.to_ascii_lowercase().as_slice(), &args[2..]) {
+        (b"whoami", []) => Value::Bulk(caller.user.name()).encode(resp),
+        (b"users", []) => Value::Array(users.iter().map(|user| Value::Bulk(user.name())).collect()).encode(resp),
+        (b"list", []) => Value::Array(users.list().iter().map(Value::bulk).collect()).encode(resp),
+        (b"getuser", [name]) => replies::user(users, name, resp),
+        (b"setuser", [name, rules @ ..]) => match users.set(name, rules) {
+            Ok(()) => return AclCommandResult::UserChanged((*name).into()),
+            Err(text) => error(&[&text]),
+        },
+        (b"deluser", names) => return delete_users(names, users, resp),
+        (b"cat", []) => {
+            Value::Array(catalog.categories().iter().map(|(name, _)| Value::bulk(name)).collect()).encode(resp)
+        }
+        (b"cat", [name]) => list_category(name, &catalog, resp),
+        (b"log", []) => replies::log(log, 10, users.dialect(), resp, now_ms),
+        (b"log", [arg]) if arg.eq_ignore_ascii_case(b"reset") => {
+            log.reset();
+            OK.to_vec()
+        }
+        (b"log", [count]) => match parse_integer(count) {
+            Some(count) => replies::log(log, usize::try_from(count).unwrap_or(0), users.dialect(), resp, now_ms),
+            None => NOT_AN_INTEGER_ERROR.to_vec(),
+        },
+        (b"dryrun", [name, command @ ..]) => dry_run(name, command, caller, users),
+        (b"genpass", []) => generate_password(b"256", fill_random, resp),
+        (b"genpass", [bits]) => generate_password(bits, fill_random, resp),
+        (b"load", []) => return AclCommandResult::Load,
+        (b"save", []) => return AclCommandResult::Save,
+        (b"help", []) => replies::help(resp),
+        _ => subcommand_error(b"unknown subcommand or wrong number of arguments for", subcommand),
+    })
+}
+
+/// Encodes an `ERR` reply whose message consists of `parts`.
+fn error(parts: &[&[u8]]) -> Vec<u8> {
+    Value::Error(&[b"ERR ", parts.concat().as_slice()].concat()).encode(Resp::V2)
+}
+
+fn arity_error(command: &Command) -> Vec<u8> {
+    Value::Error(wrong_arity_error(&command.name).as_bytes()).encode(Resp::V2)
+}
+
+fn subcommand_error(problem: &[u8], subcommand: &[u8]) -> Vec<u8> {
+    error(&[problem, b" '", truncate(subcommand, PREVIEW_MAX_BYTES), b"'. Try ACL HELP."])
+}
+
+fn delete_users(names: &[&[u8]], users: &mut Users, resp: Resp) -> AclCommandResult {
+    let deleted = names.iter().filter(|name| users.get(name).is_some()).map(|name| (*name).into()).collect();
+    match users.delete(names) {
+        Ok(count) => AclCommandResult::UsersDeleted(Value::Integer(count as i64).encode(resp), deleted),
+        Err(text) => AclCommandResult::Reply(error(&[text.as_bytes()])),
     }
 }
 
-fn password(bits: i64, fill_random: impl FnOnce(&mut [u8])) -> AclCommandResult {
+fn list_category(name: &[u8], catalog: &Catalog, resp: Resp) -> Vec<u8> {
+    let Some(category) = catalog.categories().find(name) else {
+        return error(&[b"Unknown category '", truncate(name, PREVIEW_MAX_BYTES), b"'"]);
+    };
+    Value::Array(catalog.members(category).map(|(_, command)| Value::bulk(&*command.name)).collect()).encode(resp)
+}
+
+fn dry_run(name: &[u8], args: &[&[u8]], caller: AclCaller<'_>, users: &Users) -> Vec<u8> {
+    let (AclCaller { db, database_count, resp, .. }, catalog) = (caller, users.catalog());
+    let Some(user) = users.get(name) else { return error(&[b"User '", name, b"' not found"]) };
+    let CommandLookup::Command(command) = catalog.find(args) else {
+        return error(&[b"Command '", args[0], b"' not found"]);
+    };
+    if !catalog.command(command).accepts_arg_count(args.len()) {
+        return arity_error(catalog.command(command));
+    }
+    match authorize(user, catalog, Request { command, args, db, database_count }) {
+        Ok(()) => OK.to_vec(),
+        Err(denied) => Value::Bulk(&denied.dry_run_message(user, catalog, users.dialect(), args)).encode(resp),
+    }
+}
+
+fn generate_password(bits: &[u8], fill_random: impl FnOnce(&mut [u8]), resp: Resp) -> Vec<u8> {
+    let Some(bits) = parse_integer(bits) else { return NOT_AN_INTEGER_ERROR.to_vec() };
     match genpass(bits, fill_random) {
-        Some(password) => reply_with(|out| frame::bulk(password, out)),
-        None => error_reply(format!(
-            "ACL GENPASS argument must be the number of bits for the output password, a positive number up to {GENPASS_BITS_MAX}"
-        )),
+        Some(password) => Value::bulk(&password).encode(resp),
+        None => error(&[
+            b"ACL GENPASS argument must be the number of bits for the output password, a positive number up to ",
+            GENPASS_BITS_MAX.to_string().as_bytes(),
+        ]),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Access control for Lockgate's own users: Redis ACL rules, the user table, and command authorization. The module is pure: callers supply
+//! Access control for Lockgate's own users: Redis ACL rules, the user table, and command authorization. The crate is pure: callers supply
 //! time, randomness and file contents. See `docs/access.md` for the rationale.
 //!
 //! A [`Catalog`] describes the upstream's commands, the rules of [`Users`] are resolved against it, and [`authorize`] checks a command
@@ -16,9 +16,9 @@ mod rules;
 mod tests;
 mod users;
 
-pub use checks::authorizer::{Authorizer, Permitted, PermittedPrefix};
+pub use checks::authorizer::{Authorizer, Permitted, PermittedPrefix, PrefixDecision};
 pub use checks::decision::{Denial, DenialKind, Request, authorize, is_unrestricted};
-pub use checks::permissions::{ClientPermissions, PrefixDecision, Refusal, ScriptPolicy};
+pub use checks::permissions::{ClientPermissions, Refusal, ScriptPolicy};
 pub use checks::subscriptions::may_stay_subscribed;
 pub use command::{AclCaller, AclCommandResult, AuthError, execute_acl, execute_auth};
 pub use commands::catalog::{Catalog, Command, CommandId, CommandLookup};

@@ -29,12 +29,10 @@ impl Reason {
 /// The context in which a denied command was issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Context {
-    /// Outside a transaction or script.
+    /// Outside a transaction.
     TopLevel,
     /// In a transaction, when queued or at `EXEC`.
     Multi,
-    /// In a script.
-    Lua,
 }
 
 impl Context {
@@ -43,7 +41,6 @@ impl Context {
         match self {
             Context::TopLevel => "toplevel",
             Context::Multi => "multi",
-            Context::Lua => "lua",
         }
     }
 }
@@ -71,14 +68,6 @@ impl LogEntry {
     /// Seconds since the latest occurrence.
     pub fn age_s(&self, now_ms: u64) -> f64 {
         now_ms.saturating_sub(self.updated_ms) as f64 / 1000.0
-    }
-
-    fn can_merge_with(&self, other: &LogEntry) -> bool {
-        self.reason == other.reason
-            && self.context == other.context
-            && self.updated_ms.abs_diff(other.updated_ms) <= MERGE_WINDOW_MS
-            && self.object == other.object
-            && self.user == other.user
     }
 }
 
@@ -116,31 +105,21 @@ impl AclLog {
         if self.entries_max == 0 {
             return;
         }
-        let new = LogEntry {
-            count: 1,
-            reason,
-            context,
-            object: object.into(),
-            user: user.into(),
-            client_info: client_info.into(),
-            id: self.next_id,
-            created_ms: now_ms,
-            updated_ms: now_ms,
-        };
-        let duplicate = self.entries.iter().take(MERGE_SEARCH_DEPTH).position(|entry| entry.can_merge_with(&new));
-        match duplicate.and_then(|index| self.entries.remove(index)) {
-            Some(old) => self.entries.push_front(LogEntry {
-                count: old.count + 1,
-                client_info: new.client_info,
-                updated_ms: now_ms,
-                ..old
-            }),
+        let duplicate = self.entries.iter().take(MERGE_SEARCH_DEPTH).position(|entry| {
+            (entry.reason, entry.context, &*entry.object, &*entry.user) == (reason, context, object, user)
+                && entry.updated_ms.abs_diff(now_ms) <= MERGE_WINDOW_MS
+        });
+        let (count, id, created_ms) = match duplicate.and_then(|index| self.entries.remove(index)) {
+            Some(old) => (old.count + 1, old.id, old.created_ms),
             None => {
                 self.next_id += 1;
-                self.entries.push_front(new);
-                self.entries.truncate(self.entries_max);
+                (1, self.next_id - 1, now_ms)
             }
-        }
+        };
+        let (object, user, client_info, updated_ms) = (object.into(), user.into(), client_info.into(), now_ms);
+        let entry = LogEntry { count, reason, context, object, user, client_info, id, created_ms, updated_ms };
+        self.entries.push_front(entry);
+        self.entries.truncate(self.entries_max);
     }
 
     /// Iterates over the entries, newest first.

@@ -1,89 +1,55 @@
 //! Encodes the replies to `ACL` subcommands.
 
 use crate::dialect::Dialect;
-use crate::log::LogEntry;
+use crate::log::AclLog;
 use crate::rules::describe::SelectorText;
 use crate::users::Users;
 use lockgate_core::domain::Resp;
-use lockgate_resp::protocol::frame;
+use lockgate_resp::protocol::frame::{self, Value};
 
-pub(super) fn bulk_array(items: impl Iterator<Item = impl AsRef<[u8]>>, out: &mut Vec<u8>) {
-    let items: Vec<_> = items.collect();
-    frame::array(items.len(), out);
-    items.iter().for_each(|item| frame::bulk(item, out));
+/// The reply to `ACL GETUSER`.
+pub(super) fn user(users: &Users, name: &[u8], resp: Resp) -> Vec<u8> {
+    let Some(user) = users.get(name) else { return Value::Null.encode(resp) };
+    let (passwords, selectors) = (Vec::from_iter(user.passwords()), user.selectors(users.catalog(), users.dialect()));
+    let mut fields = vec![
+        ("flags", Value::Set(user.flags().into_iter().map(Value::bulk).collect())),
+        ("passwords", Value::Array(passwords.iter().map(Value::bulk).collect())),
+    ];
+    fields.extend(selector_fields(&selectors[0]));
+    fields.push(("selectors", Value::Array(selectors[1..].iter().map(selector_fields).map(Value::map).collect())));
+    Value::map(fields).encode(resp)
 }
 
-/// Appends the reply to `ACL GETUSER`.
-pub(super) fn user(users: &Users, name: &[u8], resp: Resp, out: &mut Vec<u8>) {
-    let (catalog, dialect) = (users.catalog(), users.dialect());
-    let Some(user) = users.get(name) else { return frame::null(resp, out) };
-    let selectors = user.selectors(catalog, dialect);
-    let Some((root, extra_selectors)) = selectors.split_first() else { return frame::null(resp, out) };
-    frame::map(resp, 3 + field_count(root), out);
-    frame::bulk("flags", out);
-    let flags = user.flags();
-    frame::set(resp, flags.len(), out);
-    flags.iter().for_each(|flag| frame::bulk(flag, out));
-    frame::bulk("passwords", out);
-    bulk_array(user.passwords(), out);
-    selector(root, out);
-    frame::bulk("selectors", out);
-    frame::array(extra_selectors.len(), out);
-    for extra in extra_selectors {
-        frame::map(resp, field_count(extra), out);
-        selector(extra, out);
-    }
+fn selector_fields(text: &SelectorText) -> Vec<(&str, Value<'_>)> {
+    let mut fields = vec![("commands", &text.commands), ("keys", &text.keys), ("channels", &text.channels)];
+    fields.extend(text.databases.as_ref().map(|databases| ("databases", databases)));
+    fields.into_iter().map(|(name, rules)| (name, Value::Bulk(rules))).collect()
 }
 
-fn field_count(text: &SelectorText) -> usize {
-    3 + usize::from(text.databases.is_some())
-}
-
-fn selector(text: &SelectorText, out: &mut Vec<u8>) {
-    for (name, value) in [("commands", &text.commands), ("keys", &text.keys), ("channels", &text.channels)] {
-        frame::bulk(name, out);
-        frame::bulk(value, out);
-    }
-    if let Some(databases) = &text.databases {
-        frame::bulk("databases", out);
-        frame::bulk(databases, out);
-    }
-}
-
-/// Appends the reply to `ACL LOG`. Servers before 7.2 omit entry IDs and timestamps.
-pub(super) fn log(entries: &[&LogEntry], dialect: Dialect, resp: Resp, now_ms: u64, out: &mut Vec<u8>) {
-    frame::array(entries.len(), out);
+/// The reply to `ACL LOG count`. Servers before 7.2 omit entry IDs and timestamps.
+pub(super) fn log(log: &AclLog, count: usize, dialect: Dialect, resp: Resp, now_ms: u64) -> Vec<u8> {
+    let integer = |number: u64| Value::Integer(i64::try_from(number).unwrap_or(i64::MAX));
+    let (entries, mut out) = (log.entries().take(count), Vec::new());
+    frame::array(entries.len(), &mut out);
     for entry in entries {
-        frame::map(resp, if dialect.lists_rules_verbatim { 10 } else { 7 }, out);
-        number("count", entry.count, out);
-        for (name, text) in [
-            ("reason", entry.reason.name().as_bytes()),
-            ("context", entry.context.name().as_bytes()),
-            ("object", &entry.object),
-            ("username", &entry.user),
-        ] {
-            frame::bulk(name, out);
-            frame::bulk(text, out);
-        }
-        frame::bulk("age-seconds", out);
         let age = entry.age_s(now_ms).to_string();
-        match resp {
-            Resp::V2 => frame::bulk(age, out),
-            Resp::V3 => frame::line(format!(",{age}"), out),
-        }
-        frame::bulk("client-info", out);
-        frame::bulk(&entry.client_info, out);
+        let mut fields = vec![
+            ("count", integer(entry.count)),
+            ("reason", Value::bulk(entry.reason.name())),
+            ("context", Value::bulk(entry.context.name())),
+            ("object", Value::Bulk(&entry.object)),
+            ("username", Value::Bulk(&entry.user)),
+            ("age-seconds", Value::Double(age.as_bytes())),
+            ("client-info", Value::Bulk(&entry.client_info)),
+        ];
         if dialect.lists_rules_verbatim {
-            number("entry-id", entry.id, out);
-            number("timestamp-created", entry.created_ms, out);
-            number("timestamp-last-updated", entry.updated_ms, out);
+            fields.push(("entry-id", integer(entry.id)));
+            fields.push(("timestamp-created", integer(entry.created_ms)));
+            fields.push(("timestamp-last-updated", integer(entry.updated_ms)));
         }
+        out.extend(Value::map(fields).encode(resp));
     }
-}
-
-fn number(name: &str, number: u64, out: &mut Vec<u8>) {
-    frame::bulk(name, out);
-    frame::integer(i64::try_from(number).unwrap_or(i64::MAX), out);
+    out
 }
 
 const HELP: &[&str] = &[
@@ -116,8 +82,7 @@ const HELP: &[&str] = &[
     "    Print this help.",
 ];
 
-/// Appends the reply to `ACL HELP`.
-pub(super) fn help(out: &mut Vec<u8>) {
-    frame::array(HELP.len(), out);
-    HELP.iter().for_each(|line| frame::simple(line, out));
+/// The reply to `ACL HELP`.
+pub(super) fn help(resp: Resp) -> Vec<u8> {
+    Value::Array(HELP.iter().map(|line| Value::Simple(line.as_bytes())).collect()).encode(resp)
 }

@@ -1,13 +1,12 @@
 //! The ACL user table, with the operations that list and modify users.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::arguments::{has_whitespace_or_nul, merge_selector_args, to_single_line, truncate_at_nul};
 use crate::checks::decision::is_unrestricted;
 use crate::commands::catalog::Catalog;
 use crate::dialect::Dialect;
-use crate::rules::file;
+use crate::rules::file::{self, UsersByName};
 use crate::rules::user::User;
 
 /// The name of the user that a new connection starts as.
@@ -18,41 +17,34 @@ pub const DEFAULT_USER: &[u8] = b"default";
 pub struct Users {
     catalog: Arc<Catalog>,
     dialect: Dialect,
-    by_name: BTreeMap<Box<[u8]>, Arc<User>>,
+    by_name: UsersByName,
 }
 
 impl Users {
     /// Creates a table with only the default user, which has all permissions.
     pub fn new(catalog: Arc<Catalog>, dialect: Dialect) -> Users {
-        let mut users = Users::empty(catalog, dialect);
-        users.add_default();
-        users
+        Users::empty(catalog, dialect).with_default_user()
     }
 
     /// Creates a table without users, so that no client can authenticate.
     pub fn empty(catalog: Arc<Catalog>, dialect: Dialect) -> Users {
-        Users { catalog, dialect, by_name: BTreeMap::new() }
+        Users { catalog, dialect, by_name: UsersByName::new() }
     }
 
     /// Adds an unrestricted default user if there is no default user yet.
-    fn add_default(&mut self) {
-        if self.by_name.contains_key(DEFAULT_USER) {
-            return;
+    fn with_default_user(mut self) -> Users {
+        if self.get(DEFAULT_USER).is_none() {
+            // These rules are valid in every dialect.
+            let _ = self.set(DEFAULT_USER, &[b"+@all", b"~*", b"&*", b"on", b"nopass"]);
         }
-        let mut user = User::new(DEFAULT_USER, &self.catalog, self.dialect);
-        for rule in [&b"+@all"[..], b"~*", b"&*", b"on", b"nopass"] {
-            let _ = user.apply(rule, &self.catalog, self.dialect);
-        }
-        self.insert(user);
+        self
     }
 
     /// Parses an ACL file or inline configuration; `name` identifies the source in errors. If any line is invalid, all errors are returned
     /// and no user is loaded. A missing default user is added with all permissions.
     pub fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dialect) -> Result<Users, Vec<u8>> {
         let by_name = file::parse(text, name, &catalog, dialect)?;
-        let mut users = Users { catalog, dialect, by_name };
-        users.add_default();
-        Ok(users)
+        Ok(Users { catalog, dialect, by_name }.with_default_user())
     }
 
     /// Whether the default user is enabled, needs no password and has all permissions.
@@ -67,10 +59,6 @@ impl Users {
 
     pub fn dialect(&self) -> Dialect {
         self.dialect
-    }
-
-    fn insert(&mut self, user: User) {
-        self.by_name.insert(user.name().into(), Arc::new(user));
     }
 
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
@@ -93,9 +81,8 @@ impl Users {
             return Err(b"Usernames can't contain spaces or null characters".to_vec());
         }
         let rules = merge_selector_args(rules, self.dialect).map_err(|at| {
-            to_single_line(
-                [b"Unmatched parenthesis in acl selector starting at '", truncate_at_nul(rules[at]), b"'."].concat(),
-            )
+            let start = truncate_at_nul(rules[at]);
+            to_single_line([b"Unmatched parenthesis in acl selector starting at '", start, b"'."].concat())
         })?;
         let mut user = match self.get(name) {
             Some(user) => User::clone(user),
@@ -103,13 +90,11 @@ impl Users {
         };
         for rule in &rules {
             user.apply(rule, &self.catalog, self.dialect).map_err(|error| {
-                let rule = truncate_at_nul(rule);
-                to_single_line(
-                    [b"Error in ACL SETUSER modifier '", rule, b"': ", error.to_string().as_bytes()].concat(),
-                )
+                let (rule, error) = (truncate_at_nul(rule), error.to_string());
+                to_single_line([b"Error in ACL SETUSER modifier '", rule, b"': ", error.as_bytes()].concat())
             })?;
         }
-        self.insert(user);
+        self.by_name.insert(name.into(), Arc::new(user));
         Ok(())
     }
 

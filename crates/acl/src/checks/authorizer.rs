@@ -4,7 +4,7 @@
 use std::ops::Deref;
 use std::rc::Rc;
 
-use super::permissions::{ClientPermissions, PrefixDecision, Refusal};
+use super::permissions::{ClientPermissions, Refusal};
 use lockgate_core::domain::Db;
 use lockgate_resp::protocol::request::RequestFrame;
 
@@ -37,6 +37,16 @@ impl Permitted {
 #[derive(Debug)]
 pub struct PermittedPrefix(());
 
+/// The authorization decision for a partially received command.
+#[derive(Debug)]
+pub enum PrefixDecision {
+    /// The command is permitted, whatever its remaining arguments are.
+    Permitted(PermittedPrefix),
+    Refused(Box<Refusal>),
+    /// The decision depends on arguments that have not arrived yet.
+    Undecided,
+}
+
 /// Decides which commands a client may run.
 #[derive(Clone)]
 pub enum Authorizer {
@@ -57,12 +67,12 @@ impl Authorizer {
     }
 
     /// Authorizes a partially received command. `bytes` is the part received so far, and `count` is the declared number of arguments.
-    pub fn authorize_prefix(&self, bytes: &[u8], count: u32, db: Db) -> PrefixDecision<PermittedPrefix> {
-        match self {
-            Authorizer::Upstream => PrefixDecision::Permitted(PermittedPrefix(())),
-            Authorizer::Local(permissions) => {
-                permissions.authorize_prefix(bytes, count as usize, db).map(|()| PermittedPrefix(()))
-            }
+    pub fn authorize_prefix(&self, bytes: &[u8], count: u32, db: Db) -> PrefixDecision {
+        let Authorizer::Local(permissions) = self else { return PrefixDecision::Permitted(PermittedPrefix(())) };
+        match permissions.authorize_prefix(bytes, count as usize, db) {
+            Some(Ok(())) => PrefixDecision::Permitted(PermittedPrefix(())),
+            Some(Err(refusal)) => PrefixDecision::Refused(refusal),
+            None => PrefixDecision::Undecided,
         }
     }
 

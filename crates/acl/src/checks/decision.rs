@@ -48,32 +48,23 @@ pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result
     authorize_with_keys(user, catalog, request, None)?;
     let Some(nested_index) = catalog.command(request.command).nested_command_index else { return Ok(()) };
     let args = request.args.get(nested_index..).unwrap_or_default();
+    let in_guard =
+        |denied: Denial| Denial { arg_index: denied.arg_index + nested_index, command_start: nested_index, ..denied };
     let CommandLookup::Command(command) = catalog.find(args) else {
-        let denied = Denial {
-            kind: DenialKind::Command,
-            command: request.command,
-            arg_index: nested_index,
-            command_start: nested_index,
-        };
-        return if is_unrestricted(user) { Ok(()) } else { Err(denied) };
+        let denied = Denial { kind: DenialKind::Command, command: request.command, arg_index: 0, command_start: 0 };
+        return if is_unrestricted(user) { Ok(()) } else { Err(in_guard(denied)) };
     };
     // A nested `LOCK.GUARD` is rejected later as invalid, not as a permission error.
     if catalog.command(command).nested_command_index.is_some() {
         return Ok(());
     }
-    authorize_with_keys(user, catalog, Request { command, args, ..request }, None).map_err(|denied| Denial {
-        arg_index: denied.arg_index + nested_index,
-        command_start: nested_index,
-        ..denied
-    })
+    authorize_with_keys(user, catalog, Request { command, args, ..request }, None).map_err(in_guard)
 }
 
 /// Whether one of the user's selectors allows everything. Only such a user may run commands that are missing from the catalog: the upstream
 /// may have gained them since, and their keys are unknown.
 pub fn is_unrestricted(user: &User) -> bool {
-    user.selectors
-        .iter()
-        .any(|selector| selector.commands.all && selector.all_keys && selector.all_channels && selector.all_databases)
+    user.selectors.iter().any(|selector| selector.commands.all && selector.allows_all_resources())
 }
 
 /// Authorizes one command, ignoring any nested command. `keys` holds its keys if they are already known.
@@ -91,8 +82,8 @@ pub(crate) fn authorize_with_keys(
             Some(denied) => worst = worst.max(denied),
         }
     }
-    let (kind, at) = worst;
-    Err(Denial { kind, command: request.command, arg_index: at, command_start: 0 })
+    let (kind, arg_index) = worst;
+    Err(Denial { kind, command: request.command, arg_index, command_start: 0 })
 }
 
 /// Returns the kind and argument index of the first thing that `selector` denies, if any. `keys` caches the command's keys across
@@ -137,28 +128,20 @@ impl Denial {
         let name = catalog.command(self.command).name.as_bytes();
         // A denied `EXEC` aborts the transaction.
         let abort_prefix: &[u8] = if name == b"exec" { b"EXECABORT Transaction discarded because of: " } else { b"" };
-        let message = self.noperm_message(name, user, dialect);
-        to_single_line([abort_prefix, &message].concat())
-    }
-
-    fn noperm_message(&self, name: &[u8], user: &User, dialect: Dialect) -> Vec<u8> {
-        match (self.kind, dialect.errors_include_user_name) {
+        let message: &[&[u8]] = match (self.kind, dialect.errors_include_user_name) {
             (DenialKind::Command, true) => {
-                [b"NOPERM User ", user.name(), b" has no permissions to run the '", name, b"' command"].concat()
+                &[b"User ", user.name(), b" has no permissions to run the '", name, b"' command"]
             }
-            (DenialKind::Command, false) => {
-                [b"NOPERM this user has no permissions to run the '", name, b"' command"].concat()
-            }
-            (DenialKind::Key, true) => b"NOPERM No permissions to access a key".to_vec(),
-            (DenialKind::Channel, true) => b"NOPERM No permissions to access a channel".to_vec(),
-            (DenialKind::Key, false) => {
-                b"NOPERM this user has no permissions to access one of the keys used as arguments".to_vec()
-            }
+            (DenialKind::Command, false) => &[b"this user has no permissions to run the '", name, b"' command"],
+            (DenialKind::Key, true) => &[b"No permissions to access a key"],
+            (DenialKind::Key, false) => &[b"this user has no permissions to access one of the keys used as arguments"],
+            (DenialKind::Channel, true) => &[b"No permissions to access a channel"],
             (DenialKind::Channel, false) => {
-                b"NOPERM this user has no permissions to access one of the channels used as arguments".to_vec()
+                &[b"this user has no permissions to access one of the channels used as arguments"]
             }
-            (DenialKind::Database, _) => b"NOPERM No permissions to access database".to_vec(),
-        }
+            (DenialKind::Database, _) => &[b"No permissions to access database"],
+        };
+        to_single_line([abort_prefix, b"NOPERM ", &message.concat()].concat())
     }
 
     /// The error text for a command that was permitted when it was queued and is denied at `EXEC`.
@@ -177,18 +160,16 @@ impl Denial {
 
     /// The message for `ACL DRYRUN`, which returns it as a bulk string rather than an error.
     pub fn dry_run_message(&self, user: &User, catalog: &Catalog, dialect: Dialect, args: &[&[u8]]) -> Vec<u8> {
-        let subject: &[u8] = if dialect.errors_include_user_name { b"User " } else { b"This user" };
-        let name: &[u8] = if dialect.errors_include_user_name { user.name() } else { b"" };
-        let command = catalog.command(self.command).name.as_bytes();
+        let subject: &[&[u8]] =
+            if dialect.errors_include_user_name { &[b"User ", user.name()] } else { &[b"This user"] };
         let object = args.get(self.arg_index).copied().unwrap_or_default();
-        match self.kind {
-            DenialKind::Command => [subject, name, b" has no permissions to run the '", command, b"' command"].concat(),
-            DenialKind::Key => [subject, name, b" has no permissions to access the '", object, b"' key"].concat(),
-            DenialKind::Channel => {
-                [subject, name, b" has no permissions to access the '", object, b"' channel"].concat()
-            }
-            DenialKind::Database => [subject, name, b" has no permissions to access database ", object].concat(),
-        }
+        let action: &[&[u8]] = match self.kind {
+            DenialKind::Command => &[b"run the '", catalog.command(self.command).name.as_bytes(), b"' command"],
+            DenialKind::Key => &[b"access the '", object, b"' key"],
+            DenialKind::Channel => &[b"access the '", object, b"' channel"],
+            DenialKind::Database => &[b"access database ", object],
+        };
+        [subject.concat().as_slice(), b" has no permissions to ", &action.concat()].concat()
     }
 
     /// The `reason` field for `ACL LOG`.
@@ -203,11 +184,10 @@ impl Denial {
 
     /// The `object` field for `ACL LOG`: the command name, key, channel or database.
     pub fn log_object<'a>(&self, catalog: &'a Catalog, args: &[&'a [u8]]) -> &'a [u8] {
+        let name = catalog.command(self.command).name.as_bytes();
         match self.kind {
-            DenialKind::Command => catalog.command(self.command).name.as_bytes(),
-            DenialKind::Database if self.arg_index == self.command_start => {
-                catalog.command(self.command).name.as_bytes()
-            }
+            DenialKind::Command => name,
+            DenialKind::Database if self.arg_index == self.command_start => name,
             _ => args.get(self.arg_index).copied().unwrap_or_default(),
         }
     }

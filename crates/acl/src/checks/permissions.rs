@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use super::decision::{Denial, Request, authorize, is_unrestricted};
 use super::prefix::authorize_prefix;
-use crate::arguments::to_single_line;
+use crate::arguments::{is_one_of, to_single_line, truncate};
 use crate::commands::catalog::{Catalog, Command, CommandLookup, ImplicitAccess};
 use crate::log::Reason;
 use crate::rules::user::User;
@@ -17,7 +19,7 @@ use lockgate_resp::protocol::args::args;
 const INLINE_ARGS_MAX: usize = 16;
 
 /// Commands that need no permission and that older servers omit from `COMMAND`: `QUIT`, and the HTTP keywords that close the connection.
-const UNLISTED_COMMANDS: [&[u8]; 3] = [b"quit", b"post", b"host:"];
+const UNLISTED_COMMANDS: [&str; 3] = ["quit", "post", "host:"];
 
 const NOAUTH: &str = "NOAUTH Authentication required.";
 
@@ -27,7 +29,8 @@ pub struct ClientPermissions {
     users: Arc<Users>,
     user: Arc<User>,
     is_authenticated: bool,
-    is_unrestricted: bool,
+    /// Whether the connection is authenticated as an unrestricted user, so that nothing needs to be checked.
+    allows_everything: bool,
     database_count: u32,
     scripts: ScriptPolicy,
 }
@@ -52,26 +55,6 @@ pub struct Refusal {
     pub exec_error: String,
 }
 
-/// The authorization decision for a partially received command.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PrefixDecision<T> {
-    /// The command is permitted, whatever its remaining arguments are.
-    Permitted(T),
-    Refused(Box<Refusal>),
-    /// The decision depends on arguments that have not arrived yet.
-    Undecided,
-}
-
-impl<T> PrefixDecision<T> {
-    pub(crate) fn map<U>(self, make: impl FnOnce(T) -> U) -> PrefixDecision<U> {
-        match self {
-            PrefixDecision::Permitted(value) => PrefixDecision::Permitted(make(value)),
-            PrefixDecision::Refused(refusal) => PrefixDecision::Refused(refusal),
-            PrefixDecision::Undecided => PrefixDecision::Undecided,
-        }
-    }
-}
-
 fn refusal(line: impl Into<Vec<u8>>) -> Box<Refusal> {
     Box::new(Refusal { line: to_single_line(line.into()), log_entry: None, exec_error: String::new() })
 }
@@ -79,15 +62,9 @@ fn refusal(line: impl Into<Vec<u8>>) -> Box<Refusal> {
 impl ClientPermissions {
     /// `is_authenticated` is also `true` for a connection that does not need to authenticate.
     pub fn new(users: Arc<Users>, user: Arc<User>, is_authenticated: bool, database_count: u32) -> ClientPermissions {
-        let is_unrestricted = is_unrestricted(&user);
-        ClientPermissions {
-            users,
-            user,
-            is_authenticated,
-            is_unrestricted,
-            database_count,
-            scripts: ScriptPolicy::Allowed,
-        }
+        let allows_everything = is_authenticated && is_unrestricted(&user);
+        let scripts = ScriptPolicy::Allowed;
+        ClientPermissions { users, user, is_authenticated, allows_everything, database_count, scripts }
     }
 
     #[must_use]
@@ -120,42 +97,23 @@ impl ClientPermissions {
 
     /// Authorizes a complete multibulk command in the database `db`.
     pub(crate) fn authorize(&self, command: &[u8], db: Db) -> Result<(), Box<Refusal>> {
-        if self.is_unrestricted && self.is_authenticated {
+        if self.allows_everything {
             return Ok(());
         }
-        let (mut inline, mut count) = ([&[][..]; INLINE_ARGS_MAX], 0);
-        let mut argv = args(command);
-        for arg in argv.by_ref().take(INLINE_ARGS_MAX) {
-            inline[count] = arg;
-            count += 1;
-        }
-        match argv.next() {
-            None => self.authorize_args(&inline[..count], db),
-            Some(next) => {
-                let all: Vec<&[u8]> = inline.into_iter().chain([next]).chain(argv).collect();
-                self.authorize_args(&all, db)
-            }
-        }
+        self.authorize_args(&args(command).collect::<SmallVec<[_; INLINE_ARGS_MAX]>>(), db)
     }
 
     fn authorize_args(&self, argv: &[&[u8]], db: Db) -> Result<(), Box<Refusal>> {
         let catalog = self.users.catalog();
-        let is_unlisted =
-            || argv.first().is_some_and(|name| UNLISTED_COMMANDS.iter().any(|known| name.eq_ignore_ascii_case(known)));
+        let is_catalog_hidden = !self.is_authenticated && self.users.dialect().hides_commands_before_auth;
+        let is_unlisted = || argv.first().is_some_and(|name| is_one_of(name, &UNLISTED_COMMANDS));
         let found = catalog.find(argv);
         let is_no_auth = matches!(found, CommandLookup::Command(id) if catalog.command(id).is_no_auth);
-        if !self.is_authenticated && self.users.dialect().hides_commands_before_auth && !is_no_auth && !is_unlisted() {
+        if is_catalog_hidden && !is_no_auth && !is_unlisted() {
             return Err(refusal(NOAUTH));
         }
         let CommandLookup::Command(id) = found else {
-            if is_unlisted() {
-                return Ok(());
-            }
-            return if self.is_unrestricted && self.is_authenticated {
-                Ok(())
-            } else {
-                Err(refusal(unknown_command_error(argv, catalog)))
-            };
+            return if is_unlisted() { Ok(()) } else { Err(refusal(unknown_command_error(argv, catalog))) };
         };
         let command = catalog.command(id);
         self.check_arity_and_auth(command, argv.len())?;
@@ -196,13 +154,10 @@ impl ClientPermissions {
 
     /// Checks access to keys that the arguments do not name: by scripts, and by `SORT … BY` or `GET`.
     fn check_implicit_access(&self, command: &Command, argv: &[&[u8]]) -> Result<(), Box<Refusal>> {
-        match command.implicit_access {
-            ImplicitAccess::None => Ok(()),
-            ImplicitAccess::Script => match &self.scripts {
-                ScriptPolicy::Allowed => Ok(()),
-                ScriptPolicy::Refused(reason) => Err(refusal(format!("NOPERM {reason}"))),
-            },
-            ImplicitAccess::KeysByPattern => match sort_pattern_option(argv) {
+        match (command.implicit_access, &self.scripts) {
+            (ImplicitAccess::None, _) | (ImplicitAccess::Script, ScriptPolicy::Allowed) => Ok(()),
+            (ImplicitAccess::Script, ScriptPolicy::Refused(reason)) => Err(refusal(format!("NOPERM {reason}"))),
+            (ImplicitAccess::KeysByPattern, _) => match sort_pattern_option(argv) {
                 Some(option) if !self.user.can_read_all_keys(argv, self.users.catalog()) => {
                     Err(refusal(format!("ERR {option} option of SORT denied due to insufficient ACL permissions.")))
                 }
@@ -211,65 +166,48 @@ impl ClientPermissions {
         }
     }
 
-    pub(crate) fn authorize_prefix(&self, bytes: &[u8], count: usize, db: Db) -> PrefixDecision<()> {
-        if self.is_unrestricted && self.is_authenticated {
-            return PrefixDecision::Permitted(());
+    /// Authorizes the first `bytes` of a command with `count` arguments. Returns `None` if the decision depends on the rest.
+    pub(crate) fn authorize_prefix(&self, bytes: &[u8], count: usize, db: Db) -> Option<Result<(), Box<Refusal>>> {
+        if self.allows_everything {
+            return Some(Ok(()));
         }
         let seen: Vec<&[u8]> = args(bytes).collect();
         let catalog = self.users.catalog();
         let id = match catalog.find(&seen) {
             // The subcommand may not have arrived yet.
-            _ if seen.len() < 2 && seen.len() < count => return PrefixDecision::Undecided,
+            _ if seen.len() < 2 && seen.len() < count => return None,
             CommandLookup::Command(id) => id,
-            _ => return PrefixDecision::Refused(refusal(unknown_command_error(&seen, catalog))),
+            _ => return Some(Err(refusal(unknown_command_error(&seen, catalog)))),
         };
-        let command = catalog.command(id);
-        if let Err(refusal) = self.check_arity_and_auth(command, count) {
-            return PrefixDecision::Refused(refusal);
+        if let Err(refusal) = self.check_arity_and_auth(catalog.command(id), count) {
+            return Some(Err(refusal));
         }
-        if command.implicit_access != ImplicitAccess::None && self.check_implicit_access(command, &seen).is_err() {
-            return PrefixDecision::Undecided;
-        }
+        self.check_implicit_access(catalog.command(id), &seen).ok()?;
         let request = Request { command: id, args: &seen, db, database_count: self.database_count };
-        match authorize_prefix(&self.user, catalog, request, count) {
-            Some(Ok(())) => PrefixDecision::Permitted(()),
-            Some(Err(denied)) => PrefixDecision::Refused(self.refusal_for(denied, &seen)),
-            None => PrefixDecision::Undecided,
-        }
+        Some(authorize_prefix(&self.user, catalog, request, count)?.map_err(|denied| self.refusal_for(denied, &seen)))
     }
 }
 
 /// Redis' error for an unknown command or subcommand.
 fn unknown_command_error(argv: &[&[u8]], catalog: &Catalog) -> Vec<u8> {
-    let truncate = |arg: &[u8], max_len: usize| arg[..arg.len().min(max_len)].to_vec();
-    let name = argv.first().copied().unwrap_or_default();
-    if let CommandLookup::UnknownSubcommand(_) = catalog.find(argv) {
-        let arg = truncate(argv.get(1).copied().unwrap_or_default(), PREVIEW_MAX_BYTES);
-        return [b"ERR unknown subcommand '", arg.as_slice(), b"'. Try ", &name.to_ascii_uppercase(), b" HELP."]
-            .concat();
+    if let (CommandLookup::UnknownSubcommand(_), [name, subcommand, ..]) = (catalog.find(argv), argv) {
+        let (name, subcommand) = (name.to_ascii_uppercase(), truncate(subcommand, PREVIEW_MAX_BYTES));
+        return [b"ERR unknown subcommand '", subcommand, b"'. Try ", &name, b" HELP."].concat();
     }
-    errors::unknown_command_error(argv, truncate)
+    errors::unknown_command_error(argv, |arg, max_len| truncate(arg, max_len).to_vec())
 }
 
 /// Returns the first `SORT` option, `BY` or `GET`, that reads other keys by pattern.
 fn sort_pattern_option(argv: &[&[u8]]) -> Option<&'static str> {
-    let is = |at: usize, option: &str| argv.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
-    let mut at = 2;
-    while at < argv.len() {
-        let left = argv.len() - at - 1;
-        if is(at, "limit") && left >= 2 {
-            at += 2;
-        } else if is(at, "store") && left >= 1 {
-            at += 1;
-        } else if is(at, "by") && left >= 1 {
-            if argv[at + 1].contains(&b'*') {
-                return Some("BY");
-            }
-            at += 1;
-        } else if is(at, "get") && left >= 1 {
-            return Some("GET");
-        }
-        at += 1;
+    let mut options = argv.get(2..)?;
+    loop {
+        options = match options {
+            [option, _, _, rest @ ..] if is_one_of(option, &["limit"]) => rest,
+            [option, pattern, ..] if is_one_of(option, &["by"]) && pattern.contains(&b'*') => return Some("BY"),
+            [option, _, ..] if is_one_of(option, &["get"]) => return Some("GET"),
+            [option, _, rest @ ..] if is_one_of(option, &["store", "by"]) => rest,
+            [_, rest @ ..] => rest,
+            [] => return None,
+        };
     }
-    None
 }

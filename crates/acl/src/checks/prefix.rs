@@ -15,25 +15,20 @@ pub(crate) fn authorize_prefix(
     count: usize,
 ) -> Option<Result<(), Denial>> {
     let command = catalog.command(request.command);
+    if command.nested_command_index.is_some() {
+        return None;
+    }
     // Key positions are irrelevant if a selector allows the command on all keys, channels and databases.
-    let has_full_access = user.selectors.iter().any(|selector| {
-        selector.all_keys
-            && selector.all_channels
-            && selector.all_databases
-            && selector.commands.allows(request.command, request.args)
-    });
-    if has_full_access && command.nested_command_index.is_none() {
+    let mut unrestricted = user.selectors.iter().filter(|selector| selector.allows_all_resources());
+    if unrestricted.any(|selector| selector.commands.allows(request.command, request.args)) {
         return Some(Ok(()));
     }
     // A database argument may not have arrived yet.
     if user.selectors.iter().any(|selector| !selector.all_databases) && command.database_scope.depends_on_args() {
         return None;
     }
-    let has_known_channels = matches!(command.channels, None | Some(ChannelUsage::Published));
-    if command.nested_command_index.is_some()
-        || !has_known_channels
-        || (command.channels.is_some() && request.args.len() < 2)
-    {
+    // Only the channel of a `PUBLISH` is known before the last argument.
+    if command.channels.is_some_and(|usage| usage != ChannelUsage::Published || request.args.len() < 2) {
         return None;
     }
     let (keys, is_worst_case) = command.keys.find_in_prefix(request.args, count)?;

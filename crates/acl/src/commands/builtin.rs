@@ -41,7 +41,7 @@ fn parse_key_spec(text: &str) -> Option<KeySpec> {
     let mut parts = text.split('/');
     let (flags, begin, find) = (parts.next()?, parts.next()?, parts.next()?);
     let begin = match begin.split_once('@') {
-        Some((item, from)) => BeginSearch::Keyword { keyword: item.as_bytes().into(), from: from.parse().ok()? },
+        Some((word, from)) => BeginSearch::Keyword { keyword: word.as_bytes().into(), from: from.parse().ok()? },
         None => begin.parse().map_or(BeginSearch::Unknown, BeginSearch::Index),
     };
     let numbers: Vec<i64> = find.split(':').skip(1).filter_map(|number| number.parse().ok()).collect();
@@ -50,7 +50,7 @@ fn parse_key_spec(text: &str) -> Option<KeySpec> {
         (Some("count"), &[index, first, step]) => FindKeys::Count { index, first, step },
         _ => FindKeys::Unknown,
     };
-    let mut spec = KeySpec::new(begin, find);
+    let mut spec = KeySpec { begin, find, ..KeySpec::default() };
     flags.split('+').for_each(|flag| spec.apply_flag(flag.as_bytes()));
     Some(spec)
 }

@@ -12,9 +12,10 @@ use super::key_refs::KeyRefs;
 use super::keys::KeyFinder;
 use lockgate_resp::commands::CommandTableError;
 use lockgate_resp::commands::errors::arity_allows;
+use lockgate_resp::protocol::args::{is_one_of, to_lowercase_in};
 
 /// The index of a command in its [`Catalog`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CommandId(u16);
 
 impl CommandId {
@@ -49,9 +50,8 @@ pub struct Command {
 }
 
 /// Data that a command can access without naming it in its arguments.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ImplicitAccess {
-    #[default]
     None,
     /// Keys selected by a pattern: `SORT … BY` and `SORT … GET`.
     KeysByPattern,
@@ -123,42 +123,41 @@ impl Catalog {
 
     /// Like [`Catalog::from_command_reply`], but without Lockgate's commands, so that it matches the upstream's own ACL checks.
     pub fn upstream_only(reply: &[u8]) -> Result<Catalog, CommandTableError> {
-        Ok(Catalog::from_infos(command_reply::parse_commands(reply)?.into_iter()))
+        Ok(Catalog::from_infos(command_reply::parse_commands(reply)?))
     }
 
-    fn with_lockgate_commands(info: Vec<CommandInfo>) -> Catalog {
-        let mut catalog = Catalog::from_infos(info.into_iter().chain(command_info::lockgate_commands()));
-        catalog.apply_inherited_permissions();
-        catalog
-    }
-
-    fn from_infos(info: impl Iterator<Item = CommandInfo>) -> Catalog {
-        let mut catalog = Catalog::default();
-        info.for_each(|command| catalog.add(command));
-        catalog
-    }
-
-    fn add(&mut self, mut info: CommandInfo) {
-        let subcommands = std::mem::take(&mut info.subcommands);
-        let Some(parent) = self.add_entry(info, None) else { return };
-        for subcommand in subcommands {
-            if let Some(id) = self.add_entry(subcommand, Some(parent)) {
-                self.commands[parent.index()].subcommands.push(id);
-            }
+    /// Also makes some Lockgate commands inherit the categories and rules of an upstream command, as `LOCK.STATS` does from `INFO`.
+    fn with_lockgate_commands(mut infos: Vec<CommandInfo>) -> Catalog {
+        infos.extend(command_info::lockgate_commands());
+        let mut catalog = Catalog::from_infos(infos);
+        for (source, inheritor) in command_info::INHERITED_PERMISSIONS {
+            let ids = catalog.find_by_name(source.as_bytes()).zip(catalog.find_by_name(inheritor.as_bytes()));
+            let Some((source, inheritor)) = ids else { continue };
+            catalog.commands[inheritor.index()].categories = catalog.command(source).categories;
+            catalog.commands[source.index()].inheriting_commands.push(inheritor);
         }
+        catalog
     }
 
-    /// Adds one entry. Returns `None` if the name is a duplicate or too long, or the catalog is full.
-    fn add_entry(&mut self, info: CommandInfo, parent: Option<CommandId>) -> Option<CommandId> {
+    fn from_infos(infos: Vec<CommandInfo>) -> Catalog {
+        let mut catalog = Catalog::default();
+        for info in infos {
+            catalog.add(info, None);
+        }
+        catalog
+    }
+
+    /// Adds a command and its subcommands. Returns `None` if the name is a duplicate or too long, or the catalog is full.
+    fn add(&mut self, info: CommandInfo, parent: Option<CommandId>) -> Option<CommandId> {
         let lower = info.name.to_ascii_lowercase();
         if lower.len() > NAME_MAX_BYTES || self.by_name.contains_key(lower.as_bytes()) {
             return None;
         }
         let id = CommandId(u16::try_from(self.commands.len()).ok()?);
-        let categories = info
-            .categories
-            .iter()
-            .fold(Categories::NONE, |all, name| all.union(self.categories.find_or_add(name.as_bytes())));
+        let mut categories = Categories::NONE;
+        for name in &info.categories {
+            categories = categories.union(self.categories.find_or_add(name.as_bytes()));
+        }
         let keys = KeyFinder::new(&lower, info.specs);
         let database_scope = DatabaseScope::for_command(&lower, categories, keys.has_keys());
         self.commands.push(Command {
@@ -178,20 +177,9 @@ impl Catalog {
             implicit_access: ImplicitAccess::for_command(&lower),
         });
         self.by_name.insert(lower.into_bytes().into(), id);
+        let subcommands = info.subcommands.into_iter().filter_map(|info| self.add(info, Some(id))).collect();
+        self.commands[id.index()].subcommands = subcommands;
         Some(id)
-    }
-
-    /// Makes some Lockgate commands inherit the categories and rules of an upstream command, as `LOCK.STATS` does from `INFO`.
-    fn apply_inherited_permissions(&mut self) {
-        for (source, inheritor) in command_info::INHERITED_PERMISSIONS {
-            let (Some(source), Some(inheritor)) =
-                (self.find_by_name(source.as_bytes()), self.find_by_name(inheritor.as_bytes()))
-            else {
-                continue;
-            };
-            self.commands[inheritor.index()].categories = self.commands[source.index()].categories;
-            self.commands[source.index()].inheriting_commands.push(inheritor);
-        }
     }
 
     /// Returns the command for `id`, which must come from this catalog.
@@ -202,6 +190,11 @@ impl Catalog {
     /// Iterates over all commands. Subcommands follow their parent.
     pub fn iter(&self) -> impl Iterator<Item = (CommandId, &Command)> {
         (0..).map(CommandId).zip(&self.commands)
+    }
+
+    /// Iterates over the commands in `category`.
+    pub(crate) fn members(&self, category: Categories) -> impl Iterator<Item = (CommandId, &Command)> {
+        self.iter().filter(move |(_, command)| command.categories.intersects(category))
     }
 
     pub fn len(&self) -> usize {
@@ -216,7 +209,7 @@ impl Catalog {
     pub(crate) fn may_belong_to_module(&self, name: &[u8]) -> bool {
         self.is_builtin
             && match name.strip_prefix(b"@") {
-                Some(category) => MODULE_CATEGORIES.iter().any(|known| category.eq_ignore_ascii_case(known.as_bytes())),
+                Some(category) => is_one_of(category, &MODULE_CATEGORIES),
                 None => name.contains(&b'.'),
             }
     }
@@ -227,11 +220,7 @@ impl Catalog {
 
     /// Looks up a name as written in a rule, such as `get` or `config|get`, ignoring case.
     pub fn find_by_name(&self, name: &[u8]) -> Option<CommandId> {
-        let mut lower = [0; NAME_MAX_BYTES];
-        let lower = lower.get_mut(..name.len())?;
-        lower.copy_from_slice(name);
-        lower.make_ascii_lowercase();
-        self.by_name.get(&*lower).copied()
+        self.by_name.get(to_lowercase_in(name, &mut [0; NAME_MAX_BYTES])?).copied()
     }
 
     /// Looks up the command or subcommand that `args` invokes, as Redis does. Never allocates.
@@ -249,10 +238,8 @@ impl Catalog {
             name.len() == command.name.len() + 1 + subcommand.len()
                 && name[command.name.len() + 1..].eq_ignore_ascii_case(subcommand)
         };
-        match command.subcommands.iter().find(is_requested) {
-            Some(sub) => CommandLookup::Command(*sub),
-            None => CommandLookup::UnknownSubcommand(id),
-        }
+        let found = command.subcommands.iter().find(is_requested);
+        found.copied().map_or(CommandLookup::UnknownSubcommand(id), CommandLookup::Command)
     }
 }
 

@@ -32,10 +32,6 @@ pub(crate) const INHERITED_PERMISSIONS: [(&str, &str); 9] = [
     ("slowlog|get", "lock.deadlocks"),
 ];
 
-/// The Lockgate commands that have subcommands for ACL rules to name.
-const LOCK_SUBCOMMANDS: [(&str, &[&str]); 2] =
-    [("lock.slowlog", &["get", "len", "reset"]), ("lock.config", &["get", "set", "setall"])];
-
 /// Lockgate serves `SENTINEL` for discovery only, which reveals nothing but addresses to connect to.
 const SENTINEL: &str = "sentinel";
 
@@ -45,33 +41,31 @@ pub(crate) fn is_lockgate_command(name: &str) -> bool {
 }
 
 pub(crate) fn lockgate_commands() -> impl Iterator<Item = CommandInfo> {
-    let sentinel = CommandInfo {
-        name: SENTINEL.into(),
-        arity: -2,
-        categories: vec!["slow".to_owned(), "connection".to_owned()],
-        ..CommandInfo::default()
-    };
-    let lock_commands = LOCK_COMMANDS.iter().map(|spec| {
-        let subcommand_names = LOCK_SUBCOMMANDS
-            .iter()
-            .find(|(name, _)| *name == spec.name)
-            .map_or(&[][..], |(_, subcommand_names)| subcommand_names);
-        let command_info = |name: String| CommandInfo {
-            name: name.into(),
-            arity: spec.arity,
-            categories: spec.categories.iter().map(|name| name.trim_start_matches('@').to_owned()).collect(),
-            specs: specs(spec),
-            nested_command_index: matches!(spec.keys, KeyLayout::FirstAndInner(_)).then_some(3),
-            ..CommandInfo::default()
-        };
-        let subcommands =
-            subcommand_names.iter().map(|subcommand| command_info(format!("{}|{subcommand}", spec.name))).collect();
-        CommandInfo { subcommands, ..command_info(spec.name.to_owned()) }
-    });
-    lock_commands.chain([sentinel])
+    let categories = vec!["slow".to_owned(), "connection".to_owned()];
+    let sentinel = CommandInfo { name: SENTINEL.into(), arity: -2, categories, ..CommandInfo::default() };
+    LOCK_COMMANDS.iter().map(describe_lock_command).chain([sentinel])
 }
 
-fn specs(spec: &LockSpec) -> Vec<KeySpec> {
+fn describe_lock_command(spec: &LockSpec) -> CommandInfo {
+    let info = CommandInfo {
+        name: spec.name.into(),
+        arity: spec.arity,
+        categories: spec.categories.iter().map(|name| name.trim_start_matches('@').to_owned()).collect(),
+        specs: key_specs(spec),
+        nested_command_index: matches!(spec.keys, KeyLayout::FirstAndInner(_)).then_some(3),
+        ..CommandInfo::default()
+    };
+    // The subcommands that ACL rules can name.
+    let names: &[&str] = match spec.name {
+        "lock.slowlog" => &["get", "len", "reset"],
+        "lock.config" => &["get", "set", "setall"],
+        _ => &[],
+    };
+    let subcommand = |name| CommandInfo { name: format!("{}|{name}", spec.name).into(), ..info.clone() };
+    CommandInfo { subcommands: names.iter().map(subcommand).collect(), ..info }
+}
+
+fn key_specs(spec: &LockSpec) -> Vec<KeySpec> {
     let (flags, find) = match spec.keys {
         KeyLayout::None => return Vec::new(),
         // The keys of a guarded command are checked when that command is authorized.
@@ -80,7 +74,7 @@ fn specs(spec: &LockSpec) -> Vec<KeySpec> {
         }
         KeyLayout::Counted(flags) => (flags, FindKeys::Count { index: 0, first: 1, step: 1 }),
     };
-    let mut key = KeySpec::new(BeginSearch::Index(1), find);
+    let mut key = KeySpec { begin: BeginSearch::Index(1), find, ..KeySpec::default() };
     flags.iter().for_each(|flag| key.apply_flag(flag.as_bytes()));
     vec![key]
 }

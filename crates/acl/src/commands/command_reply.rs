@@ -4,8 +4,9 @@ use super::command_info::CommandInfo;
 use super::key_refs::KeyPermission;
 use super::keys::{BeginSearch, FindKeys, KeySpec};
 use lockgate_resp::commands::command_reply::{EntryHeader, read_entry_count};
-use lockgate_resp::commands::cursor::{Cursor, MalformedReply, Token};
+use lockgate_resp::commands::cursor::{Cursor, MalformedReply};
 use lockgate_resp::commands::{CommandFlags, CommandTableError};
+use lockgate_resp::protocol::frame::{self, Value};
 
 /// Limit on the number of commands, and of subcommands per command. No real server comes close.
 const COMMANDS_MAX: usize = 10_000;
@@ -40,7 +41,8 @@ fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Op
             }
             8 => {
                 for _ in 0..cursor.read_aggregate_len()? {
-                    specs.push(parse_key_spec(cursor)?);
+                    let offset = cursor.position();
+                    specs.push(parse_key_spec(cursor.read_raw_value()?).ok_or(MalformedReply { offset })?);
                 }
             }
             9 if may_have_subcommands => {
@@ -71,78 +73,56 @@ fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Op
 /// and write permission are required.
 fn legacy_key_spec([first, last, step]: [i64; 3]) -> Option<KeySpec> {
     let find = FindKeys::Range { last: if last < 0 { last } else { last.saturating_sub(first) }, step, limit: 0 };
-    (first > 0)
-        .then(|| KeySpec { permission: KeyPermission::READ_WRITE, ..KeySpec::new(BeginSearch::Index(first), find) })
+    let begin = BeginSearch::Index(first);
+    (first > 0).then(|| KeySpec { permission: KeyPermission::READ_WRITE, begin, find, ..KeySpec::default() })
 }
 
-fn parse_key_spec(cursor: &mut Cursor<'_>) -> Result<KeySpec, MalformedReply> {
-    let mut spec = KeySpec::new(BeginSearch::Unknown, FindKeys::Unknown);
-    for _ in 0..cursor.read_aggregate_len()? / 2 {
-        match cursor.read_text()? {
+/// Parses an encoded key specification. Returns `None` if it is malformed.
+fn parse_key_spec(encoded: &[u8]) -> Option<KeySpec> {
+    let fields = frame::decode(encoded).ok().filter(is_map)?;
+    let mut spec = KeySpec::default();
+    for (name, value) in fields.pairs() {
+        match name.as_bytes()? {
             b"flags" => {
-                for _ in 0..cursor.read_aggregate_len()? {
-                    spec.apply_flag(cursor.read_text()?);
+                for flag in value.as_array()? {
+                    spec.apply_flag(flag.as_bytes()?);
                 }
             }
-            b"begin_search" => spec.begin = parse_begin_search(cursor)?,
-            b"find_keys" => spec.find = parse_find_keys(cursor)?,
-            _ => cursor.skip()?,
+            b"begin_search" | b"find_keys" if !is_map(value) => return None,
+            b"begin_search" => spec.begin = parse_begin_search(value),
+            b"find_keys" => spec.find = parse_find_keys(value),
+            _ => {}
         }
     }
-    Ok(spec)
+    Some(spec)
 }
 
-/// The name-value pairs in the `spec` of a `begin_search` or `find_keys` map.
-type SearchFields<'a> = Vec<(&'a [u8], Token<'a>)>;
-
-/// Parses a `begin_search` or `find_keys` map into its `type` and `spec`.
-fn parse_search<'a>(cursor: &mut Cursor<'a>) -> Result<(&'a [u8], SearchFields<'a>), MalformedReply> {
-    let (mut kind, mut fields) = (&[][..], Vec::new());
-    for _ in 0..cursor.read_aggregate_len()? / 2 {
-        match cursor.read_text()? {
-            b"type" => kind = cursor.read_text()?,
-            b"spec" => {
-                for _ in 0..cursor.read_aggregate_len()? / 2 {
-                    fields.push((cursor.read_text()?, cursor.next()?));
-                }
-            }
-            _ => cursor.skip()?,
-        }
-    }
-    Ok((kind, fields))
+/// RESP2 sends a map as a flat array.
+fn is_map(value: &Value<'_>) -> bool {
+    matches!(value, Value::Map(_) | Value::Array(_))
 }
 
-fn number(fields: &[(&[u8], Token<'_>)], name: &[u8]) -> i64 {
-    fields
-        .iter()
-        .find_map(|(field, value)| match value {
-            Token::Int(number) if *field == name => Some(*number),
-            _ => None,
-        })
-        .unwrap_or_default()
+/// A number in the `spec` of a `begin_search` or `find_keys` map; 0 if it is missing.
+fn search_number(search: &Value<'_>, name: &str) -> i64 {
+    search.get("spec").and_then(|spec| spec.get(name)?.as_integer()).unwrap_or_default()
 }
 
-fn parse_begin_search(cursor: &mut Cursor<'_>) -> Result<BeginSearch, MalformedReply> {
-    let (kind, fields) = parse_search(cursor)?;
-    let keyword = fields.iter().find_map(|(name, value)| match value {
-        Token::Text(keyword) if *name == b"keyword" => Some(*keyword),
-        _ => None,
-    });
-    Ok(match (kind, keyword) {
-        (b"index", _) => BeginSearch::Index(number(&fields, b"index")),
-        (b"keyword", Some(keyword)) => {
-            BeginSearch::Keyword { keyword: keyword.into(), from: number(&fields, b"startfrom") }
+fn parse_begin_search(search: &Value<'_>) -> BeginSearch {
+    let keyword = search.get("spec").and_then(|spec| spec.get("keyword")?.as_bytes());
+    match (search.get("type").and_then(Value::as_str), keyword) {
+        (Some("index"), _) => BeginSearch::Index(search_number(search, "index")),
+        (Some("keyword"), Some(keyword)) => {
+            BeginSearch::Keyword { keyword: keyword.into(), from: search_number(search, "startfrom") }
         }
         _ => BeginSearch::Unknown,
-    })
+    }
 }
 
-fn parse_find_keys(cursor: &mut Cursor<'_>) -> Result<FindKeys, MalformedReply> {
-    let (kind, fields) = parse_search(cursor)?;
-    let number = |name: &str| number(&fields, name.as_bytes());
-    Ok(match kind {
-        b"range" => FindKeys::Range { last: number("lastkey"), step: number("keystep"), limit: number("limit") },
-        b"keynum" => FindKeys::Count { index: number("keynumidx"), first: number("firstkey"), step: number("keystep") },
+fn parse_find_keys(search: &Value<'_>) -> FindKeys {
+    let (number, step) = (|name| search_number(search, name), search_number(search, "keystep"));
+    match search.get("type").and_then(Value::as_str) {
+        Some("range") => FindKeys::Range { last: number("lastkey"), step, limit: number("limit") },
+        Some("keynum") => FindKeys::Count { index: number("keynumidx"), first: number("firstkey"), step },
         _ => FindKeys::Unknown,
-    })
+    }
 }

@@ -41,17 +41,9 @@ impl DatabaseScope {
     }
 
     /// Returns the index of the first argument that names a database which is not `allowed`, or 0 if an implicitly used database is denied.
-    /// `db` is the selected database, and `databases` is the number of databases.
-    pub fn first_denied(
-        self,
-        args: &[&[u8]],
-        db: u32,
-        database_count: u32,
-        allowed: impl Fn(u32) -> bool,
-    ) -> Option<usize> {
-        let number = |arg: &&[u8]| {
-            parse_integer(arg).and_then(|number| u32::try_from(number).ok()).filter(|number| *number < database_count)
-        };
+    /// `db` is the selected database, and `db_count` is the number of databases.
+    pub fn first_denied(self, args: &[&[u8]], db: u32, db_count: u32, allowed: impl Fn(u32) -> bool) -> Option<usize> {
+        let number = |arg: &&[u8]| u32::try_from(parse_integer(arg)?).ok().filter(|number| *number < db_count);
         // If any database number is invalid, the command fails anyway, so nothing is denied.
         let named = |indices: &mut dyn Iterator<Item = usize>| {
             let mut denied = None;
@@ -67,7 +59,7 @@ impl DatabaseScope {
         match self {
             DatabaseScope::NoDatabase => None,
             DatabaseScope::Current => current(),
-            DatabaseScope::AllDatabases => (0..database_count).any(|db| !allowed(db)).then_some(0),
+            DatabaseScope::AllDatabases => (0..db_count).any(|db| !allowed(db)).then_some(0),
             DatabaseScope::FromArgs => named(&mut (1..args.len())),
             DatabaseScope::CurrentAndSecondArg => named(&mut [2].into_iter()).or_else(current),
             DatabaseScope::CurrentAndDbOption => {

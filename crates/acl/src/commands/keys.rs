@@ -5,39 +5,30 @@ use super::key_refs::{KeyPermission, KeyRefs};
 use crate::arguments::parse_integer;
 
 /// The `begin_search` step of a key specification: where the search for keys starts.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) enum BeginSearch {
     /// At a fixed argument index.
     Index(i64),
     /// After a keyword, which is searched for starting at `from`. A negative `from` counts from the end and searches backwards.
-    Keyword {
-        keyword: Box<[u8]>,
-        from: i64,
-    },
+    Keyword { keyword: Box<[u8]>, from: i64 },
+    #[default]
     Unknown,
 }
 
 /// The `find_keys` step of a key specification: which arguments after the start are keys.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum FindKeys {
     /// Keys run to `last`, which is relative to the first key or, if negative, to the end. A nonzero `limit` restricts them to 1/`limit` of
     /// the remaining arguments.
-    Range {
-        last: i64,
-        step: i64,
-        limit: i64,
-    },
+    Range { last: i64, step: i64, limit: i64 },
     /// The argument at offset `index` is the number of keys, and the keys start at offset `first`.
-    Count {
-        index: i64,
-        first: i64,
-        step: i64,
-    },
+    Count { index: i64, first: i64, step: i64 },
+    #[default]
     Unknown,
 }
 
 /// A key specification as reported by `COMMAND`.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct KeySpec {
     pub permission: KeyPermission,
     /// Whether the argument is routed like a key without being one, such as a shard channel.
@@ -54,18 +45,6 @@ pub(crate) struct KeySpec {
 struct SpecMismatch;
 
 impl KeySpec {
-    /// A specification without flags.
-    pub fn new(begin: BeginSearch, find: FindKeys) -> KeySpec {
-        KeySpec {
-            permission: KeyPermission::NONE,
-            is_not_key: false,
-            is_incomplete: false,
-            has_variable_flags: false,
-            begin,
-            find,
-        }
-    }
-
     /// Applies one of the key specification flags reported by `COMMAND`.
     pub fn apply_flag(&mut self, flag: &[u8]) {
         match flag {
@@ -118,8 +97,7 @@ impl KeySpec {
         let step = if start <= end { 1 } else { -1 };
         let mut at = start;
         while at != end && (1..count).contains(&at) {
-            let is_keyword = usize::try_from(at).is_ok_and(|at| args[at].eq_ignore_ascii_case(keyword));
-            if is_keyword {
+            if usize::try_from(at).is_ok_and(|at| args[at].eq_ignore_ascii_case(keyword)) {
                 return Ok(Some(at + 1));
             }
             at += step;
@@ -129,37 +107,32 @@ impl KeySpec {
 }
 
 /// Locates a command's keys, using its key specifications or a command-specific finder.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct KeyFinder {
     specs: Box<[KeySpec]>,
     custom_finder: Option<CustomKeyFinder>,
+    /// Whether the specifications are tried first. If not, only the custom finder is used.
     prefers_specs: bool,
-    has_keys: bool,
 }
 
 impl KeyFinder {
     pub fn new(name: &str, specs: Vec<KeySpec>) -> Self {
         let custom_finder = CustomKeyFinder::for_command(name);
         let has_spec = specs.iter().any(|spec| !spec.is_not_key);
-        KeyFinder {
-            // Variable flags do not change key positions, so the specifications also work for a command without a custom finder, such as
-            // `DELEX`.
-            prefers_specs: has_spec && (custom_finder.is_none() || !specs.iter().any(|spec| spec.has_variable_flags)),
-            has_keys: has_spec || custom_finder.is_some(),
-            custom_finder,
-            specs: specs.into(),
-        }
+        // Variable flags do not change key positions, so the specifications also work for a command without a custom finder, such as `DELEX`.
+        let prefers_specs = has_spec && (custom_finder.is_none() || !specs.iter().any(|spec| spec.has_variable_flags));
+        KeyFinder { specs: specs.into(), custom_finder, prefers_specs }
     }
 
     /// Whether the command can have keys at all.
     pub fn has_keys(&self) -> bool {
-        self.has_keys
+        self.prefers_specs || self.custom_finder.is_some()
     }
 
     /// Finds the keys of a command when only `seen` of its `count` arguments have arrived. Returns `None` if more keys may follow. The flag
     /// is `true` if the permissions are a worst-case assumption.
     pub fn find_in_prefix(&self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
-        if !self.has_keys {
+        if !self.has_keys() {
             return Some((KeyRefs::default(), false));
         }
         if !self.prefers_specs {

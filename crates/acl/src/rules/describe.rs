@@ -1,5 +1,7 @@
 //! Formats permissions as ACL rules for `ACL LIST`, `ACL GETUSER` and `ACL SAVE`. Parsing the output restores the same permissions.
 
+use std::cmp::Reverse;
+
 use super::selector::{AllowedCommands, KeyPattern, Selector};
 use crate::commands::catalog::{Catalog, CommandId};
 use crate::commands::category::Categories;
@@ -18,12 +20,7 @@ pub struct SelectorText {
 
 impl SelectorText {
     pub(crate) fn from_selector(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> SelectorText {
-        let keys =
-            if selector.all_keys { b"~*".to_vec() } else { join_with_spaces(selector.keys.iter().map(key_rule)) };
-        let channels = match selector.all_channels {
-            true => b"&*".to_vec(),
-            false => join_with_spaces(selector.channels.iter().map(|pattern| [b"&", pattern.text()].concat())),
-        };
+        let (keys, channels) = (key_rules(selector).join(&b' '), channel_rules(selector).join(&b' '));
         let databases = dialect.supports_db_rules.then(|| match selector.all_databases {
             true => b"alldbs".to_vec(),
             false => database_rule(selector).unwrap_or_default(),
@@ -36,57 +33,52 @@ impl SelectorText {
 pub(crate) fn rules(selector: &Selector, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
     let mut tokens = resource_rules(selector);
     tokens.push(command_rules(&selector.commands, catalog, dialect));
-    join_with_spaces(tokens.into_iter())
+    tokens.join(&b' ')
 }
 
 /// The key, channel and database rules of `selector`.
 pub(crate) fn resource_rules(selector: &Selector) -> Vec<Vec<u8>> {
-    let mut tokens: Vec<Vec<u8>> = Vec::new();
-    if selector.all_keys {
-        tokens.push(b"~*".to_vec());
+    let mut tokens = key_rules(selector);
+    if !selector.all_channels {
+        tokens.push(b"resetchannels".to_vec());
     }
-    tokens.extend(selector.keys.iter().map(key_rule));
-    tokens.push(if selector.all_channels { b"&*".to_vec() } else { b"resetchannels".to_vec() });
-    tokens.extend(selector.channels.iter().map(|pattern| [b"&", pattern.text()].concat()));
+    tokens.extend(channel_rules(selector));
     if !selector.all_databases {
         tokens.push(database_rule(selector).unwrap_or_else(|| b"resetdbs".to_vec()));
     }
     tokens
 }
 
-fn join_with_spaces(tokens: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
-    tokens.collect::<Vec<_>>().join(&b' ')
+fn key_rules(selector: &Selector) -> Vec<Vec<u8>> {
+    let rule = |key: &KeyPattern| match key.permission {
+        KeyPermission::READ => [b"%R~", key.pattern.text()].concat(),
+        KeyPermission::WRITE => [b"%W~", key.pattern.text()].concat(),
+        _ => [b"~", key.pattern.text()].concat(),
+    };
+    if selector.all_keys { vec![b"~*".to_vec()] } else { selector.keys.iter().map(rule).collect() }
 }
 
-fn key_rule(key: &KeyPattern) -> Vec<u8> {
-    let sign: &[u8] =
-        match (key.permission.contains(KeyPermission::READ), key.permission.contains(KeyPermission::WRITE)) {
-            (true, false) => b"%R~",
-            (false, true) => b"%W~",
-            _ => b"~",
-        };
-    [sign, key.pattern.text()].concat()
+fn channel_rules(selector: &Selector) -> Vec<Vec<u8>> {
+    let rules = selector.channels.iter().map(|pattern| [b"&", pattern.text()].concat());
+    if selector.all_channels { vec![b"&*".to_vec()] } else { rules.collect() }
 }
 
 fn database_rule(selector: &Selector) -> Option<Vec<u8>> {
-    if selector.databases.is_empty() {
-        return None;
-    }
     let numbers: Vec<String> = selector.databases.iter().map(u32::to_string).collect();
-    Some(format!("db={}", numbers.join(",")).into_bytes())
+    (!numbers.is_empty()).then(|| format!("db={}", numbers.join(",")).into_bytes())
 }
 
 fn command_rules(commands: &AllowedCommands, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
-    let mut tokens = vec![if commands.allows_future_commands { b"+@all".to_vec() } else { b"-@all".to_vec() }];
+    let mut tokens = vec![signed_rule(commands.allows_future_commands, b"@all")];
     if dialect.lists_rules_verbatim {
         tokens.extend(commands.rules.iter().map(|rule| signed_rule(rule.allows, &rule.name)));
     } else {
         reconstruct_rules(commands, catalog, dialect, &mut tokens);
     }
-    join_with_spaces(tokens.into_iter())
+    tokens.join(&b' ')
 }
 
-fn signed_rule(allows: bool, name: &[u8]) -> Vec<u8> {
+pub(crate) fn signed_rule(allows: bool, name: &[u8]) -> Vec<u8> {
     [if allows { b"+" } else { b"-" }, name].concat()
 }
 
@@ -94,8 +86,7 @@ fn signed_rule(allows: bool, name: &[u8]) -> Vec<u8> {
 /// commands than it breaks, then corrects the remaining commands individually.
 fn reconstruct_rules(commands: &AllowedCommands, catalog: &Catalog, dialect: Dialect, tokens: &mut Vec<Vec<u8>>) {
     let adds = !commands.allows_future_commands;
-    let mut reconstructed = AllowedCommands::none(catalog);
-    reconstructed.set_all(commands.allows_future_commands, catalog);
+    let mut reconstructed = AllowedCommands::new(commands.allows_future_commands, catalog);
     let mut remaining = commands.clone();
     let mut used_categories = Categories::NONE;
     while let Some((name, category)) = best_category(&remaining, used_categories, adds, catalog) {
@@ -105,21 +96,20 @@ fn reconstruct_rules(commands: &AllowedCommands, catalog: &Catalog, dialect: Dia
         tokens.push(signed_rule(adds, [b"@", name.as_bytes()].concat().as_slice()));
     }
     for (id, command) in catalog.iter() {
-        let is_allowed = commands.allowed.contains(id);
-        if is_allowed != reconstructed.allowed.contains(id) {
+        let is_allowed = commands.contains(id);
+        if is_allowed != reconstructed.contains(id) {
             tokens.push(signed_rule(is_allowed, command.name.as_bytes()));
             reconstructed.set(id, is_allowed, catalog);
         }
         if !is_allowed {
-            append_first_arg_rules(commands, id, command.name.as_bytes(), tokens);
+            tokens.extend(first_arg_rules(commands, id, &command.name));
         }
     }
 }
 
-fn append_first_arg_rules(commands: &AllowedCommands, id: CommandId, name: &[u8], tokens: &mut Vec<Vec<u8>>) {
-    for (_, args) in commands.first_args.iter().filter(|(command_id, _)| *command_id == id) {
-        tokens.extend(args.iter().map(|arg| [b"+", name, b"|", arg].concat()));
-    }
+/// The `+name|arg` rules that allow the command `id` with specific first arguments.
+pub(crate) fn first_arg_rules(commands: &AllowedCommands, id: CommandId, name: &str) -> Vec<Vec<u8>> {
+    commands.first_args(id).iter().map(|arg| [b"+", name.as_bytes(), b"|", arg].concat()).collect()
 }
 
 /// Picks the category with the fewest mismatched commands, among those with more matches than mismatches. Ties go to the one with more
@@ -130,23 +120,11 @@ fn best_category<'c>(
     adds: bool,
     catalog: &'c Catalog,
 ) -> Option<(&'c str, Categories)> {
-    let mut best: Option<(usize, usize, &str, Categories)> = None;
-    for (name, category) in catalog.categories().iter().filter(|(_, category)| !used_categories.intersects(*category)) {
-        let members = catalog.iter().filter(|(_, command)| command.categories.intersects(category));
-        let (mut mismatches, mut matches) = (0, 0);
-        for (id, _) in members {
-            if remaining.allowed.contains(id) == adds {
-                matches += 1;
-            } else {
-                mismatches += 1;
-            }
-        }
-        let is_better = best.is_none_or(|(best_mismatches, best_matches, ..)| {
-            mismatches < best_mismatches || mismatches == best_mismatches && matches > best_matches
-        });
-        if matches > mismatches && is_better {
-            best = Some((mismatches, matches, name, category));
-        }
-    }
-    best.map(|(_, _, name, category)| (name, category))
+    let unused = catalog.categories().iter().filter(|(_, category)| !used_categories.intersects(*category));
+    let candidates = unused.filter_map(|(name, category)| {
+        let matches = catalog.members(category).filter(|(id, _)| remaining.contains(*id) == adds).count();
+        let mismatches = catalog.members(category).count() - matches;
+        (matches > mismatches).then_some(((mismatches, Reverse(matches)), (name, category)))
+    });
+    candidates.min_by_key(|(rank, _)| *rank).map(|(_, best)| best)
 }

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use super::describe;
-use super::selector::{AllowedCommands, Selector};
+use super::describe::{first_arg_rules, resource_rules, signed_rule};
+use super::selector::Selector;
 use super::user::User;
 use crate::checks::decision::is_unrestricted;
 use crate::commands::catalog::{Catalog, ImplicitAccess};
@@ -24,46 +24,30 @@ pub fn needs_mirror(user: &User, catalog: &Catalog) -> bool {
 /// The `ACL SETUSER` rules that create the mirror of `user`, excluding its password.
 pub fn mirror_rules(user: &User, catalog: &Arc<Catalog>) -> Vec<Vec<u8>> {
     let mut rules = vec![b"reset".to_vec(), b"on".to_vec()];
-    for (index, selector) in user.selectors.iter().enumerate() {
-        let selector_tokens = selector_rules(selector, catalog);
-        match index {
-            0 => {
-                rules.extend(selector_tokens);
-                rules.extend(LINK_MANAGEMENT_RULES.map(<[u8]>::to_vec));
-            }
-            _ => rules.push([b"(", selector_tokens.join(&b' ').as_slice(), b")"].concat()),
-        }
+    rules.extend(selector_rules(&user.selectors[0], catalog));
+    rules.extend(LINK_MANAGEMENT_RULES.map(<[u8]>::to_vec));
+    for selector in &user.selectors[1..] {
+        rules.push([b"(", selector_rules(selector, catalog).join(&b' ').as_slice(), b")"].concat());
     }
-    rules
-}
-
-fn selector_rules(selector: &Selector, catalog: &Catalog) -> Vec<Vec<u8>> {
-    let mut rules = describe::resource_rules(selector);
-    rules.extend(commands(&selector.commands, catalog));
     rules
 }
 
 /// Lists allowed commands individually, because categories differ between servers and include Lockgate's own commands.
-fn commands(commands: &AllowedCommands, catalog: &Catalog) -> Vec<Vec<u8>> {
-    let mut rules = vec![if commands.all { b"+@all".to_vec() } else { b"-@all".to_vec() }];
+fn selector_rules(selector: &Selector, catalog: &Catalog) -> Vec<Vec<u8>> {
+    let (commands, mut rules) = (&selector.commands, resource_rules(selector));
+    rules.push(signed_rule(commands.all, b"@all"));
     if commands.all {
         return rules;
     }
     for (id, command) in catalog.iter().filter(|(_, command)| !is_lockgate_command(&command.name)) {
-        let is_allowed = commands.allowed.contains(id);
+        let is_allowed = commands.contains(id);
         // A rule for a command also covers its subcommands.
-        let is_parent_allowed = command.parent.is_some_and(|parent| commands.allowed.contains(parent));
-        match (is_allowed, is_parent_allowed) {
-            (true, false) => rules.push([b"+", command.name.as_bytes()].concat()),
-            (false, true) => rules.push([b"-", command.name.as_bytes()].concat()),
-            _ => {}
+        if is_allowed != command.parent.is_some_and(|parent| commands.contains(parent)) {
+            rules.push(signed_rule(is_allowed, command.name.as_bytes()));
         }
-        let first_args = commands
-            .first_args
-            .iter()
-            .filter(|(command_id, _)| *command_id == id && !is_allowed)
-            .flat_map(|(_, first_args)| first_args);
-        rules.extend(first_args.map(|arg| [b"+", command.name.as_bytes(), b"|", arg].concat()));
+        if !is_allowed {
+            rules.extend(first_arg_rules(commands, id, &command.name));
+        }
     }
     rules
 }

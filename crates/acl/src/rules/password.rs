@@ -4,6 +4,7 @@ use ring::digest::{SHA256, digest};
 use subtle::{Choice, ConstantTimeEq};
 
 use super::rule::RuleError;
+use lockgate_resp::protocol::number::parse_hex;
 
 /// The SHA-256 hash of a password.
 #[derive(Clone, PartialEq, Eq)]
@@ -18,24 +19,8 @@ impl PasswordHash {
 
     /// Parses 64 lowercase hex digits.
     pub fn parse(text: &[u8]) -> Result<Self, RuleError> {
-        let digit = |byte: u8| match byte {
-            b'0'..=b'9' => Ok(byte - b'0'),
-            b'a'..=b'f' => Ok(byte - b'a' + 10),
-            _ => Err(RuleError::BadHash),
-        };
-        if text.len() != 64 {
-            return Err(RuleError::BadHash);
-        }
-        let mut hash = [0; 32];
-        for (byte, pair) in hash.iter_mut().zip(text.chunks_exact(2)) {
-            *byte = digit(pair[0])? << 4 | digit(pair[1])?;
-        }
-        Ok(PasswordHash(hash))
-    }
-
-    /// Compares two hashes in constant time.
-    pub fn constant_time_eq(&self, other: &PasswordHash) -> Choice {
-        self.0.ct_eq(&other.0)
+        let hash = parse_hex(text).filter(|_| !text.iter().any(u8::is_ascii_uppercase));
+        hash.map(PasswordHash).ok_or(RuleError::BadHash)
     }
 
     pub fn hex(&self) -> String {
@@ -52,7 +37,7 @@ impl std::fmt::Debug for PasswordHash {
 /// Whether `password` matches any of `hashes`. Always compares all of them, so that timing reveals nothing.
 pub(crate) fn matches_any_hash(password: &[u8], hashes: &[PasswordHash]) -> bool {
     let given = PasswordHash::from_password(password);
-    hashes.iter().fold(Choice::from(0), |found, hash| found | hash.constant_time_eq(&given)).into()
+    hashes.iter().fold(Choice::from(0), |found, hash| found | hash.0.ct_eq(&given.0)).into()
 }
 
 /// The maximum number of bits for `ACL GENPASS`.

@@ -11,7 +11,6 @@ pub(crate) struct AclPattern {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PatternKind {
-    Any,
     /// The pattern has no wildcards.
     Literal,
     /// The only wildcard is a trailing `*`.
@@ -23,7 +22,6 @@ impl AclPattern {
     pub fn new(text: &[u8]) -> Self {
         let is_literal = |text: &[u8]| !text.iter().any(|byte| b"*?[\\".contains(byte));
         let kind = match text.split_last() {
-            Some((b'*', [])) => PatternKind::Any,
             Some((b'*', prefix)) if is_literal(prefix) => PatternKind::Prefix,
             _ if is_literal(text) => PatternKind::Literal,
             _ => PatternKind::Glob,
@@ -41,7 +39,6 @@ impl AclPattern {
             return self.text.is_empty();
         }
         match self.kind {
-            PatternKind::Any => true,
             PatternKind::Literal => *self.text == *text,
             PatternKind::Prefix => text.starts_with(&self.text[..self.text.len() - 1]),
             PatternKind::Glob => glob::matches(&self.text, text),

@@ -8,27 +8,6 @@ use crate::commands::category::Categories;
 use crate::commands::key_refs::KeyPermission;
 use crate::dialect::Dialect;
 
-/// A bit set with one bit per command in a catalog.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct CommandBitSet(Vec<u64>);
-
-impl CommandBitSet {
-    fn all(commands: usize, value: bool) -> CommandBitSet {
-        CommandBitSet(vec![if value { u64::MAX } else { 0 }; commands.div_ceil(64)])
-    }
-
-    pub fn contains(&self, id: CommandId) -> bool {
-        self.0.get(id.index() / 64).is_some_and(|word| word >> (id.index() % 64) & 1 == 1)
-    }
-
-    fn set(&mut self, id: CommandId, value: bool) {
-        if let Some(word) = self.0.get_mut(id.index() / 64) {
-            let bit = 1 << (id.index() % 64);
-            *word = if value { *word | bit } else { *word & !bit };
-        }
-    }
-}
-
 /// A `+name` or `-name` rule as it was given. The name is a command, or a category with its `@` prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct CommandRule {
@@ -37,63 +16,52 @@ pub(crate) struct CommandRule {
 }
 
 /// The commands that a selector allows.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct AllowedCommands {
-    /// Whether all commands are allowed, so that the bit set need not be checked.
+    /// Whether all commands are allowed, so that `by_id` need not be checked.
     pub all: bool,
     /// Whether the rules start with `+@all`, which also allows commands that the upstream adds later.
     pub allows_future_commands: bool,
-    pub allowed: CommandBitSet,
+    /// For each command in the catalog, whether it is allowed with any arguments.
+    by_id: Vec<bool>,
     /// Otherwise denied commands that are allowed with specific first arguments, as in `+select|0`.
-    pub first_args: Vec<(CommandId, Vec<Box<[u8]>>)>,
+    first_args: Vec<(CommandId, Vec<Box<[u8]>>)>,
     pub rules: Vec<CommandRule>,
 }
 
 impl AllowedCommands {
-    pub fn none(catalog: &Catalog) -> Self {
-        let allowed = CommandBitSet::all(catalog.len(), false);
-        AllowedCommands {
-            all: false,
-            allows_future_commands: false,
-            allowed,
-            first_args: Vec::new(),
-            rules: Vec::new(),
-        }
+    /// The result of `+@all` if `all` is set, and of `-@all` otherwise.
+    pub fn new(all: bool, catalog: &Catalog) -> Self {
+        AllowedCommands { all, allows_future_commands: all, by_id: vec![all; catalog.len()], ..Self::default() }
     }
 
-    /// Applies `+@all` or `-@all`.
-    pub fn set_all(&mut self, value: bool, catalog: &Catalog) {
-        *self = AllowedCommands {
-            all: value,
-            allows_future_commands: value,
-            allowed: CommandBitSet::all(catalog.len(), value),
-            ..AllowedCommands::none(catalog)
-        };
+    /// Whether the command is allowed whatever its arguments are.
+    pub fn contains(&self, id: CommandId) -> bool {
+        self.by_id.get(id.index()) == Some(&true)
     }
 
-    pub fn set_one(&mut self, id: CommandId, value: bool) {
-        self.allowed.set(id, value);
-        if !value {
-            self.all = false;
-        }
+    /// The first arguments with which the command is allowed even if it is otherwise denied.
+    pub fn first_args(&self, id: CommandId) -> &[Box<[u8]>] {
+        self.first_args.iter().find(|(command, _)| *command == id).map_or(&[], |(_, args)| args)
     }
 
     /// Allows or denies a command, its subcommands, and the Lockgate commands that inherit from them.
-    pub fn set(&mut self, id: CommandId, value: bool, catalog: &Catalog) {
-        let command = catalog.command(id);
-        self.first_args.retain(|(of, _)| *of != id);
-        for one in std::iter::once(&id).chain(&command.subcommands) {
-            self.set_one(*one, value);
-            for inheritor in &catalog.command(*one).inheriting_commands {
-                self.set_one(*inheritor, value);
+    pub fn set(&mut self, id: CommandId, allows: bool, catalog: &Catalog) {
+        self.all &= allows;
+        self.first_args.retain(|(command, _)| *command != id);
+        for command in std::iter::once(&id).chain(&catalog.command(id).subcommands) {
+            for affected in std::iter::once(command).chain(&catalog.command(*command).inheriting_commands) {
+                if let Some(allowed) = self.by_id.get_mut(affected.index()) {
+                    *allowed = allows;
+                }
             }
         }
     }
 
-    pub fn set_category(&mut self, category: Categories, value: bool, catalog: &Catalog, dialect: Dialect) {
-        for (id, command) in catalog.iter() {
-            if command.categories.intersects(category) && !(dialect.categories_skip_modules && command.is_module) {
-                self.set(id, value, catalog);
+    pub fn set_category(&mut self, category: Categories, allows: bool, catalog: &Catalog, dialect: Dialect) {
+        for (id, command) in catalog.members(category) {
+            if !(dialect.categories_skip_modules && command.is_module) {
+                self.set(id, allows, catalog);
             }
         }
     }
@@ -111,7 +79,7 @@ impl AllowedCommands {
     /// Reapplies the recorded rules to a new catalog.
     pub fn set_catalog(&mut self, catalog: &Catalog, dialect: Dialect) {
         let rules = std::mem::take(&mut self.rules);
-        self.set_all(self.allows_future_commands, catalog);
+        *self = AllowedCommands::new(self.allows_future_commands, catalog);
         for rule in &rules {
             // Keep the rule, because its command may exist again in a later catalog.
             if self.apply(rule.allows, &rule.name, catalog, dialect).is_err() {
@@ -139,8 +107,8 @@ impl AllowedCommands {
             self.record_rule(allows, name);
             return Ok(());
         }
-        if allows && let Some(separator_index) = name.iter().rposition(|byte| *byte == b'|') {
-            return self.allow_subcommand_or_first_arg(name, separator_index, catalog);
+        if allows && let Some(separator) = name.iter().rposition(|byte| *byte == b'|') {
+            return self.allow_with_first_arg(name, separator, catalog);
         }
         let id = catalog.find_by_name(name).ok_or(RuleError::Unknown)?;
         self.set(id, allows, catalog);
@@ -149,14 +117,9 @@ impl AllowedCommands {
     }
 
     /// Applies `+command|arg`, which allows a subcommand or, for a command without subcommands, a first argument.
-    fn allow_subcommand_or_first_arg(
-        &mut self,
-        name: &[u8],
-        separator_index: usize,
-        catalog: &Catalog,
-    ) -> Result<(), RuleError> {
-        let id = catalog.find_by_name(&name[..separator_index]).ok_or(RuleError::Unknown)?;
-        let (command, arg) = (catalog.command(id), &name[separator_index + 1..]);
+    fn allow_with_first_arg(&mut self, name: &[u8], separator: usize, catalog: &Catalog) -> Result<(), RuleError> {
+        let id = catalog.find_by_name(&name[..separator]).ok_or(RuleError::Unknown)?;
+        let (command, arg) = (catalog.command(id), &name[separator + 1..]);
         if command.parent.is_some() {
             return Err(RuleError::FirstArgOfSubcommand);
         }
@@ -165,7 +128,7 @@ impl AllowedCommands {
             return Err(RuleError::Syntax);
         }
         if command.subcommands.is_empty() {
-            self.allow_first_arg(id, arg);
+            self.add_first_arg(id, arg);
         } else {
             self.set(catalog.find_by_name(name).ok_or(RuleError::Unknown)?, true, catalog);
         }
@@ -173,7 +136,7 @@ impl AllowedCommands {
         Ok(())
     }
 
-    fn allow_first_arg(&mut self, id: CommandId, arg: &[u8]) {
+    fn add_first_arg(&mut self, id: CommandId, arg: &[u8]) {
         match self.first_args.iter_mut().find(|(command_id, _)| *command_id == id) {
             Some((_, first_args)) if first_args.iter().any(|known| known.eq_ignore_ascii_case(arg)) => {}
             Some((_, first_args)) => first_args.push(arg.into()),
@@ -183,18 +146,14 @@ impl AllowedCommands {
 
     /// Whether the command is allowed with `args`, which includes its name.
     pub fn allows(&self, id: CommandId, args: &[&[u8]]) -> bool {
-        self.all || self.allowed.contains(id) || (!self.first_args.is_empty() && self.allows_first_arg(id, args))
+        let is_given =
+            |allowed: &[u8]| args.get(1).is_some_and(|arg| allowed.eq_ignore_ascii_case(truncate_at_nul(arg)));
+        self.all || self.contains(id) || self.first_args(id).iter().any(|allowed| is_given(allowed))
     }
 
     /// Whether the command is allowed with at least some arguments.
     pub fn allows_with_some_args(&self, id: CommandId) -> bool {
-        self.all || self.allowed.contains(id) || self.first_args.iter().any(|(command_id, _)| *command_id == id)
-    }
-
-    fn allows_first_arg(&self, id: CommandId, args: &[&[u8]]) -> bool {
-        let Some(given) = args.get(1).map(|arg| truncate_at_nul(arg)) else { return false };
-        let first_args = self.first_args.iter().find(|(command_id, _)| *command_id == id);
-        first_args.is_some_and(|(_, first_args)| first_args.iter().any(|word| word.eq_ignore_ascii_case(given)))
+        self.all || self.contains(id) || !self.first_args(id).is_empty()
     }
 }
 
@@ -206,7 +165,7 @@ pub(crate) struct KeyPattern {
 }
 
 /// A set of allowed commands, keys, channels and databases.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Selector {
     pub commands: AllowedCommands,
     pub all_keys: bool,
@@ -220,57 +179,29 @@ pub(crate) struct Selector {
 
 impl Selector {
     pub fn deny_all(catalog: &Catalog) -> Self {
-        Selector {
-            commands: AllowedCommands::none(catalog),
-            all_keys: false,
-            keys: Vec::new(),
-            all_channels: false,
-            channels: Vec::new(),
-            all_databases: true,
-            databases: Vec::new(),
-        }
+        Selector { commands: AllowedCommands::new(false, catalog), all_databases: true, ..Selector::default() }
     }
 
     /// Applies one rule.
     pub fn apply(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         let token = truncate_at_nul(rule);
-        if self.apply_keyword(token, catalog) || dialect.supports_db_rules && self.apply_database_keyword(token) {
-            return Ok(());
-        }
-        match *rule.first().ok_or(RuleError::Syntax)? {
-            b'~' | b'%' => self.allow_keys(rule),
-            b'&' => self.allow_channels(&rule[1..]),
-            b'+' => self.commands.apply(true, &token[1..], catalog, dialect),
-            b'-' => self.commands.apply(false, &token[1..], catalog, dialect),
-            _ if dialect.supports_db_rules && token.len() >= 3 && token[..3].eq_ignore_ascii_case(b"db=") => {
-                self.databases = databases(&token[3..])?;
-                self.all_databases = false;
-                Ok(())
-            }
-            _ => Err(RuleError::Syntax),
-        }
-    }
-
-    fn apply_keyword(&mut self, keyword: &[u8], catalog: &Catalog) -> bool {
-        match keyword.to_ascii_lowercase().as_slice() {
+        match token.to_ascii_lowercase().as_slice() {
             b"allkeys" | b"~*" => (self.all_keys, self.keys) = (true, Vec::new()),
             b"resetkeys" => (self.all_keys, self.keys) = (false, Vec::new()),
             b"allchannels" | b"&*" => (self.all_channels, self.channels) = (true, Vec::new()),
             b"resetchannels" => (self.all_channels, self.channels) = (false, Vec::new()),
-            b"allcommands" | b"+@all" => self.commands.set_all(true, catalog),
-            b"nocommands" | b"-@all" => self.commands.set_all(false, catalog),
-            _ => return false,
-        }
-        true
-    }
-
-    fn apply_database_keyword(&mut self, keyword: &[u8]) -> bool {
-        match keyword.to_ascii_lowercase().as_slice() {
+            b"allcommands" | b"+@all" => self.commands = AllowedCommands::new(true, catalog),
+            b"nocommands" | b"-@all" => self.commands = AllowedCommands::new(false, catalog),
+            [b'~' | b'%', ..] => self.allow_keys(rule)?,
+            [b'&', ..] => self.allow_channels(&rule[1..])?,
+            [sign @ (b'+' | b'-'), ..] => self.commands.apply(*sign == b'+', &token[1..], catalog, dialect)?,
+            _ if !dialect.supports_db_rules => return Err(RuleError::Syntax),
             b"alldbs" => (self.all_databases, self.databases) = (true, Vec::new()),
             b"resetdbs" => (self.all_databases, self.databases) = (false, Vec::new()),
-            _ => return false,
+            [b'd', b'b', b'=', list @ ..] => (self.all_databases, self.databases) = (false, parse_databases(list)?),
+            _ => return Err(RuleError::Syntax),
         }
-        true
+        Ok(())
     }
 
     fn allow_keys(&mut self, rule: &[u8]) -> Result<(), RuleError> {
@@ -301,17 +232,19 @@ impl Selector {
         Ok(())
     }
 
+    /// Whether all keys, channels and databases are allowed.
+    pub fn allows_all_resources(&self) -> bool {
+        self.all_keys && self.all_channels && self.all_databases
+    }
+
     pub fn allows_key(&self, key: &[u8], permission: KeyPermission) -> bool {
         self.all_keys
             || self.keys.iter().any(|known| known.permission.contains(permission) && known.pattern.matches(key))
     }
 
     pub fn can_read_all_keys(&self) -> bool {
-        self.all_keys
-            || self
-                .keys
-                .iter()
-                .any(|known| known.permission.contains(KeyPermission::READ) && known.pattern.text() == b"*")
+        let mut readable = self.keys.iter().filter(|known| known.permission.contains(KeyPermission::READ));
+        self.all_keys || readable.any(|known| known.pattern.text() == b"*")
     }
 
     pub fn allows_channel(&self, channel: &[u8]) -> bool {
@@ -347,7 +280,7 @@ fn parse_key_rule(rule: &[u8]) -> Result<(KeyPermission, &[u8]), RuleError> {
 }
 
 /// Parses the list of a `db=` rule into sorted, distinct database numbers.
-fn databases(list: &[u8]) -> Result<Vec<u32>, RuleError> {
+fn parse_databases(list: &[u8]) -> Result<Vec<u32>, RuleError> {
     let mut numbers = list.split(|byte| *byte == b',').map(parse_database).collect::<Result<Vec<u32>, _>>()?;
     numbers.sort_unstable();
     numbers.dedup();

@@ -59,12 +59,9 @@ impl User {
 
     /// The flags of `ACL GETUSER`.
     pub fn flags(&self) -> Vec<&'static str> {
-        let mut flags = vec![if self.is_enabled { "on" } else { "off" }];
-        flags.extend(self.is_nopass.then_some("nopass"));
-        flags.extend(
-            self.sanitize_payload.map(|enabled| if enabled { "sanitize-payload" } else { "skip-sanitize-payload" }),
-        );
-        flags
+        let state = if self.is_enabled { "on" } else { "off" };
+        let sanitize = self.sanitize_payload.map(|on| if on { "sanitize-payload" } else { "skip-sanitize-payload" });
+        [Some(state), self.is_nopass.then_some("nopass"), sanitize].into_iter().flatten().collect()
     }
 
     /// Whether any selector allows reading `key` in the database `db`.
@@ -87,22 +84,13 @@ impl User {
 
     /// The rules that recreate this user, as `ACL LIST` shows them after the name.
     pub fn describe(&self, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
-        let mut line = Vec::new();
-        for flag in self.flags() {
-            line.extend_from_slice(flag.as_bytes());
-            line.push(b' ');
+        let mut tokens: Vec<Vec<u8>> = self.flags().into_iter().map(Vec::from).collect();
+        tokens.extend(self.passwords().map(|hash| format!("#{hash}").into_bytes()));
+        tokens.push(describe::rules(&self.selectors[0], catalog, dialect));
+        for selector in &self.selectors[1..] {
+            tokens.push([b"(", describe::rules(selector, catalog, dialect).as_slice(), b")"].concat());
         }
-        for password in self.passwords() {
-            line.extend_from_slice(format!("#{password} ").as_bytes());
-        }
-        for (index, selector) in self.selectors.iter().enumerate() {
-            let rules = describe::rules(selector, catalog, dialect);
-            match index {
-                0 => line.extend(rules),
-                _ => line.extend([b" (", rules.as_slice(), b")"].concat()),
-            }
-        }
-        line
+        tokens.join(&b' ')
     }
 
     /// Reapplies the command rules to a new catalog.
@@ -128,8 +116,10 @@ impl User {
                 self.set_sanitize_payload(true, dialect);
             }
             _ => match first {
-                b'>' | b'#' => self.add_password(rule)?,
-                b'<' | b'!' => self.remove_password(rule)?,
+                b'>' => self.add_password(PasswordHash::from_password(&rule[1..])),
+                b'#' => self.add_password(PasswordHash::parse(&rule[1..])?),
+                b'<' => self.remove_password(&PasswordHash::from_password(&rule[1..]))?,
+                b'!' => self.remove_password(&PasswordHash::parse(&rule[1..])?)?,
                 b'(' if rule.ends_with(b")") => self.selectors.push(parse_selector(rule, catalog, dialect)?),
                 _ => self.selectors[0].apply(rule, catalog, dialect)?,
             },
@@ -141,20 +131,15 @@ impl User {
         self.sanitize_payload = (dialect.sanitize_payload != SanitizePayloadMode::Ignored).then_some(enabled);
     }
 
-    fn add_password(&mut self, rule: &[u8]) -> Result<(), RuleError> {
-        let hash =
-            if rule[0] == b'>' { PasswordHash::from_password(&rule[1..]) } else { PasswordHash::parse(&rule[1..])? };
+    fn add_password(&mut self, hash: PasswordHash) {
         if !self.passwords.contains(&hash) {
             self.passwords.push(hash);
         }
         self.is_nopass = false;
-        Ok(())
     }
 
-    fn remove_password(&mut self, rule: &[u8]) -> Result<(), RuleError> {
-        let hash =
-            if rule[0] == b'<' { PasswordHash::from_password(&rule[1..]) } else { PasswordHash::parse(&rule[1..])? };
-        let index = self.passwords.iter().position(|known| *known == hash).ok_or(RuleError::NoSuchPassword)?;
+    fn remove_password(&mut self, hash: &PasswordHash) -> Result<(), RuleError> {
+        let index = self.passwords.iter().position(|known| known == hash).ok_or(RuleError::NoSuchPassword)?;
         self.passwords.remove(index);
         Ok(())
     }
