@@ -14,10 +14,10 @@ use lockgate_acl::{Catalog, CommandLookup, Dialect, Request, User, Users, author
 thread_local!(static ALLOCATED: Cell<u64> = const { Cell::new(0) });
 
 /// The system allocator with a per-thread allocation counter.
-struct Counting;
+struct CountingAllocator;
 
 // SAFETY: all calls are delegated to the system allocator, and the counter does not allocate.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let _ = ALLOCATED.try_with(|count| count.set(count.get() + 1));
         unsafe { System.alloc(layout) }
@@ -29,10 +29,10 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static COUNTING: Counting = Counting;
+static COUNTING: CountingAllocator = CountingAllocator;
 
 /// Commands that applications commonly send.
-const USUAL: &[&str] = &[
+const COMMON_COMMANDS: &[&str] = &[
     "GET app:user:1234",
     "SET app:user:1234 value EX 60",
     "SET locks:order:77 token NX PX 30000",
@@ -55,26 +55,26 @@ const USUAL: &[&str] = &[
     "CLIENT SETNAME app",
 ];
 
-fn find_and_judge(user: &User, catalog: &Catalog, args: &[&[u8]]) -> bool {
+fn find_and_authorize(user: &User, catalog: &Catalog, args: &[&[u8]]) -> bool {
     let CommandLookup::Command(command) = catalog.find(args) else { return false };
     authorize(user, catalog, Request { command, args, db: 0, database_count: 16 }).is_ok()
 }
 
 #[test]
-fn a_check_allocates_nothing_and_costs_next_to_nothing() {
+fn an_acl_check_is_fast_and_does_not_allocate() {
     let file = include_bytes!("../configs/users.acl");
     let users = Users::load(file, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("good roles");
     let (user, catalog) = (users.get(b"app").expect("there"), users.catalog());
     let mut costs = Vec::new();
-    for line in USUAL {
+    for line in COMMON_COMMANDS {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let before = ALLOCATED.get();
-        black_box(find_and_judge(user, catalog, black_box(&args)));
+        black_box(find_and_authorize(user, catalog, black_box(&args)));
         assert_eq!(ALLOCATED.get(), before, "{line}");
         let best = (0..50).map(|_| {
             let began = Instant::now();
             for _ in 0..1000 {
-                black_box(find_and_judge(user, catalog, black_box(&args)));
+                black_box(find_and_authorize(user, catalog, black_box(&args)));
             }
             began.elapsed().as_nanos() as f64 / 1000.0
         });

@@ -13,11 +13,11 @@ use lockgate_upstream::embedded::{self, Embedded, EmbeddedOptions};
 use lockgate_upstream::topology::MasterSource;
 
 /// The read timeout for fuzzed requests. It is short because many of them get no reply.
-const PATIENCE: Duration = Duration::from_millis(20);
+const READ_TIMEOUT: Duration = Duration::from_millis(20);
 /// The timeout of the liveness check that follows each input.
-const LIVES_WITHIN: Duration = Duration::from_secs(30);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Live {
+struct RunningNode {
     clients: SocketAddr,
     admin: AdminServer,
     _running: RunningProxy,
@@ -25,7 +25,7 @@ struct Live {
     _folder: tempfile::TempDir,
 }
 
-static LIVE: LazyLock<Live> = LazyLock::new(|| {
+static NODE: LazyLock<RunningNode> = LazyLock::new(|| {
     let folder = tempfile::tempdir().expect("a folder");
     let flags =
         CliFlags { listen: Some("127.0.0.1:0".into()), admin: Some("127.0.0.1:0".into()), ..CliFlags::default() };
@@ -34,50 +34,50 @@ static LIVE: LazyLock<Live> = LazyLock::new(|| {
     let server = embedded::start(&options).expect("a redis-server");
     let live = Arc::new(LiveConfig::new(config.clone()));
     let config = Arc::new(config);
-    let authority = MasterSource::Single(server.endpoint());
-    let running = proxy::start(config.clone(), live, authority, &mut Inheritance::default()).expect("Lockgate");
+    let master_source = MasterSource::Single(server.endpoint());
+    let running = proxy::start(config.clone(), live, master_source, &mut Inheritance::default()).expect("Lockgate");
     let address = config.admin.as_ref().expect("an admin server");
     let admin = admin::start(address, None, None, false, running.handle()).expect("an admin server");
     let clients = running.address().parse().expect("an address");
-    Live { clients, admin, _running: running, _server: server, _folder: folder }
+    RunningNode { clients, admin, _running: running, _server: server, _folder: folder }
 });
 
 /// Sends a liveness probe and returns the reply. Retries if the connection is closed first, because fuzzed input may have run `CLIENT
 /// KILL`.
-fn lives(address: SocketAddr, question: &[u8]) -> Vec<u8> {
-    let until = Instant::now() + LIVES_WITHIN;
+fn probe_liveness(address: SocketAddr, request: &[u8]) -> Vec<u8> {
+    let until = Instant::now() + LIVENESS_TIMEOUT;
     loop {
-        let answer = tell(address, question, LIVES_WITHIN);
-        if !answer.is_empty() || Instant::now() > until {
-            return answer;
+        let reply = send(address, request, LIVENESS_TIMEOUT);
+        if !reply.is_empty() || Instant::now() > until {
+            return reply;
         }
     }
 }
 
 /// Sends `data` on a new connection, and returns the start of the reply.
-fn tell(address: SocketAddr, data: &[u8], patience: Duration) -> Vec<u8> {
+fn send(address: SocketAddr, data: &[u8], timeout: Duration) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("it listens");
-    stream.set_read_timeout(Some(patience)).expect("a patience");
+    stream.set_read_timeout(Some(timeout)).expect("a patience");
     // The server may close the connection before it has read everything.
     let _ = stream.write_all(data);
-    let mut answer = vec![0; 4096];
-    let came = stream.read(&mut answer).unwrap_or(0);
-    answer.truncate(came);
-    answer
+    let mut reply = vec![0; 4096];
+    let received = stream.read(&mut reply).unwrap_or(0);
+    reply.truncate(received);
+    reply
 }
 
 /// Checks that the admin server answers in HTTP or closes the connection, and stays healthy.
 pub fn http(data: &[u8]) {
-    let address = LIVE.admin.address();
-    let answer = tell(address, data, PATIENCE);
-    assert!(answer.is_empty() || answer.starts_with(b"HTTP/1."), "{}", answer.escape_ascii());
-    let alive = lives(address, b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n");
+    let address = NODE.admin.address();
+    let reply = send(address, data, READ_TIMEOUT);
+    assert!(reply.is_empty() || reply.starts_with(b"HTTP/1."), "{}", reply.escape_ascii());
+    let alive = probe_liveness(address, b"GET /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n");
     assert!(alive.starts_with(b"HTTP/1.1 200"), "{}", alive.escape_ascii());
 }
 
 /// Checks that Lockgate still serves other clients after one has sent `data`.
 pub fn sessions(data: &[u8]) {
-    tell(LIVE.clients, data, PATIENCE);
-    let alive = lives(LIVE.clients, b"LOCK.HELP\r\n");
+    send(NODE.clients, data, READ_TIMEOUT);
+    let alive = probe_liveness(NODE.clients, b"LOCK.HELP\r\n");
     assert!(alive.starts_with(b"*"), "{}", alive.escape_ascii());
 }

@@ -10,14 +10,14 @@ use lockgate_resp::commands::set_nx::SetNxArgs;
 
 /// Parses `data`, one argument per line, as a `LOCK.*` command and as `SET`.
 pub fn lock_arguments(data: &[u8]) {
-    let words: Vec<&[u8]> = data.split(|byte| *byte == b'\n').collect();
-    let _ = SetNxArgs::parse_set(words.iter().skip(1).copied());
-    let Ok(request) = LockRequest::parse(&words) else { return };
-    let shouted = words[0].to_ascii_uppercase();
-    let again: Vec<&[u8]> = std::iter::once(&shouted[..]).chain(words[1..].iter().copied()).collect();
+    let args: Vec<&[u8]> = data.split(|byte| *byte == b'\n').collect();
+    let _ = SetNxArgs::parse_set(args.iter().skip(1).copied());
+    let Ok(request) = LockRequest::parse(&args) else { return };
+    let upper_name = args[0].to_ascii_uppercase();
+    let again: Vec<&[u8]> = std::iter::once(&upper_name[..]).chain(args[1..].iter().copied()).collect();
     assert_eq!(LockRequest::parse(&again).as_ref(), Ok(&request), "a name has no case");
     for key in request.keys() {
-        assert!(words.contains(&&**key), "a key that nobody has named");
+        assert!(args.contains(&&**key), "a key that nobody has named");
     }
     if let LockRequest::Engine(command) = &request {
         let _ = command.length_error(&LockArgLimits { owner: 1 << 10, meta: 4 << 10 });
@@ -33,16 +33,16 @@ pub fn acl_rules(data: &[u8]) {
         Some(at) => (&data[..at], &data[at + 2..]),
         None => (data, &b"GET\nk"[..]),
     };
-    let words: Vec<&[u8]> = command.split(|byte| *byte == b'\n').collect();
+    let args: Vec<&[u8]> = command.split(|byte| *byte == b'\n').collect();
     for dialect in [Dialect::REDIS_7_0, Dialect::REDIS_7_2, Dialect::VALKEY_9_1] {
         let Ok(users) = Users::load(file, "users.acl", CATALOG.clone(), dialect) else { continue };
         let Ok(saved) = users.save() else { continue };
         let again = Users::load(&saved, "users.acl", CATALOG.clone(), dialect);
-        let again = again.unwrap_or_else(|why| panic!("what was saved: {}", String::from_utf8_lossy(&why)));
+        let again = again.unwrap_or_else(|error| panic!("what was saved: {}", String::from_utf8_lossy(&error)));
         assert_eq!(again.save().expect("it was read").escape_ascii().to_string(), saved.escape_ascii().to_string());
-        let CommandLookup::Command(id) = CATALOG.find(&words) else { continue };
+        let CommandLookup::Command(id) = CATALOG.find(&args) else { continue };
         for (user, same) in users.iter().zip(again.iter()) {
-            let request = Request { command: id, args: &words, db: 0, database_count: 16 };
+            let request = Request { command: id, args: &args, db: 0, database_count: 16 };
             assert_eq!(
                 authorize(user, &CATALOG, request),
                 authorize(same, &CATALOG, request),

@@ -8,23 +8,23 @@ use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
 /// Splits the input into a chunk size, taken from the first byte, and the stream.
-fn cut(data: &[u8]) -> Option<(usize, &[u8])> {
+fn split_chunk_len(data: &[u8]) -> Option<(usize, &[u8])> {
     let (first, rest) = data.split_first()?;
     Some((usize::from(*first) + 1, rest))
 }
 
 /// Returns all request frames of a stream with their offsets, and whether scanning ended with an error.
-fn frames(stream: &[u8], piece: usize, unauthenticated: bool) -> (Vec<(usize, RequestFrame)>, bool) {
+fn frames(stream: &[u8], chunk_len: usize, unauthenticated: bool) -> (Vec<(usize, RequestFrame)>, bool) {
     let limits = RequestLimits { args_max: 1 << 20, bulk_max: 512 << 20, unauthenticated };
-    let (mut scanner, mut found, mut from, mut came) = (RequestScanner::new(), Vec::new(), 0, 0);
-    while came < stream.len() {
-        came = (came + piece).min(stream.len());
+    let (mut scanner, mut found, mut from, mut received) = (RequestScanner::new(), Vec::new(), 0, 0);
+    while received < stream.len() {
+        received = (received + chunk_len).min(stream.len());
         loop {
-            match scanner.advance(&stream[from..came], &limits) {
+            match scanner.advance(&stream[from..received], &limits) {
                 Ok(Some(frame)) => {
-                    let begins = from;
+                    let offset = from;
                     from += frame.len;
-                    found.push((begins, frame));
+                    found.push((offset, frame));
                 }
                 Ok(None) => break,
                 Err(_) => return (found, true),
@@ -36,10 +36,10 @@ fn frames(stream: &[u8], piece: usize, unauthenticated: bool) -> (Vec<(usize, Re
 
 /// Checks the request scanner.
 pub fn requests(data: &[u8]) {
-    let Some((piece, stream)) = cut(data) else { return };
+    let Some((chunk_len, stream)) = split_chunk_len(data) else { return };
     for unauthenticated in [false, true] {
         let whole = frames(stream, stream.len().max(1), unauthenticated);
-        assert_eq!(frames(stream, piece, unauthenticated), whole, "in pieces of {piece}");
+        assert_eq!(frames(stream, chunk_len, unauthenticated), whole, "in pieces of {chunk_len}");
         for (from, frame) in &whole.0 {
             let bytes = &stream[*from..from + frame.len];
             let name = &bytes[frame.name.clone()];
@@ -56,10 +56,10 @@ pub fn requests(data: &[u8]) {
 }
 
 /// Returns the end offsets of all replies, and whether scanning ended with an error.
-fn reply_ends(stream: &[u8], piece: usize) -> (Vec<usize>, bool) {
+fn reply_ends(stream: &[u8], chunk_len: usize) -> (Vec<usize>, bool) {
     let (mut scanner, mut ends, mut at) = (ReplyScanner::new(), Vec::new(), 0);
     while at < stream.len() {
-        let until = (at + piece).min(stream.len());
+        let until = (at + chunk_len).min(stream.len());
         while at < until {
             match scanner.next(&stream[at..until]) {
                 Ok((len, head)) => {
@@ -75,9 +75,9 @@ fn reply_ends(stream: &[u8], piece: usize) -> (Vec<usize>, bool) {
 
 /// Checks the reply scanner and the decoders.
 pub fn replies(data: &[u8]) {
-    let Some((piece, stream)) = cut(data) else { return };
+    let Some((chunk_len, stream)) = split_chunk_len(data) else { return };
     let whole = reply_ends(stream, stream.len().max(1));
-    assert_eq!(reply_ends(stream, piece), whole, "in pieces of {piece}");
+    assert_eq!(reply_ends(stream, chunk_len), whole, "in pieces of {chunk_len}");
     let mut from = 0;
     for end in whole.0 {
         let _ = frame::decode(&stream[from..end]);
@@ -88,18 +88,18 @@ pub fn replies(data: &[u8]) {
 
 /// Checks the parser of PROXY protocol headers.
 pub fn proxy_header(data: &[u8]) {
-    let mut came = 0;
+    let mut received = 0;
     loop {
-        match proxy_header::parse(&data[..came]) {
+        match proxy_header::parse(&data[..received]) {
             Ok(Header::Incomplete(more)) => {
                 assert!(more > 0, "it is not whole, and wants nothing");
-                if came + more > data.len() {
+                if received + more > data.len() {
                     return;
                 }
-                came += more;
+                received += more;
             }
             Ok(Header::Complete(_)) => {
-                assert!(data[0] == b'\r' || data[..came].ends_with(b"\r\n"), "it took what belongs to the client");
+                assert!(data[0] == b'\r' || data[..received].ends_with(b"\r\n"), "it took what belongs to the client");
                 return;
             }
             Err(_) => return,

@@ -10,22 +10,22 @@
 
 mod history;
 
-use history::check::{Count, check};
-use history::fleet::Trouble;
-use history::foreign::judge as judge_foreign;
+use history::check::{RunStats, check};
+use history::linearizability::check_linearizability as judge_foreign;
+use history::multi_server::MultiServerFault;
 use history::record::{self, Topology};
-use history::run::{Variant, forget, judge};
+use history::run::{RunConfig, delete_files, run_and_check};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The duration of a run's workload, not counting the final checks.
-const LASTS: Duration = Duration::from_secs(9);
+const RUN_DURATION: Duration = Duration::from_secs(9);
 /// The number of concurrent runs. Each has two nodes, a server, and clients that mostly wait.
-const AT_A_TIME: usize = 3;
+const CONCURRENT_RUNS: usize = 3;
 
-fn number(name: &str) -> Option<u64> {
+fn number_from_env(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
 }
@@ -37,52 +37,53 @@ struct Seeds {
     /// The number of seeds to run.
     count: u64,
     /// If set, seeds run for this long instead, and the recordings of passing runs are deleted.
-    lasts: Option<Duration>,
+    duration: Option<Duration>,
 }
 
 impl Seeds {
-    fn wanted(topology: Topology) -> Self {
-        let (seed, minutes) = (number("LOCKGATE_HISTORY_SEED"), number("LOCKGATE_HISTORY_MINUTES"));
-        let lasts = minutes.map(|minutes| Duration::from_secs(60 * minutes));
+    fn from_env(topology: Topology) -> Self {
+        let (seed, minutes) = (number_from_env("LOCKGATE_HISTORY_SEED"), number_from_env("LOCKGATE_HISTORY_MINUTES"));
+        let duration = minutes.map(|minutes| Duration::from_secs(60 * minutes));
         match seed {
-            Some(first) => Self { topology, first, count: 1, lasts },
-            None if lasts.is_some() => Self { topology, first: 1000, count: 1, lasts },
-            None if topology != Topology::Single => Self { topology, first: 1, count: 1, lasts },
-            None => Self { topology, first: 1, count: Variant::ALL.len() as u64, lasts },
+            Some(first) => Self { topology, first, count: 1, duration },
+            None if duration.is_some() => Self { topology, first: 1000, count: 1, duration },
+            None if topology != Topology::Single => Self { topology, first: 1, count: 1, duration },
+            None => Self { topology, first: 1, count: RunConfig::ALL.len() as u64, duration },
         }
     }
 
     /// Runs and checks the seeds, and returns how often each kind of fault was injected.
     fn run(&self) -> BTreeMap<String, usize> {
-        let (next, all) = (AtomicU64::new(self.first), Mutex::new((0, Count::default(), Vec::new(), BTreeMap::new())));
-        let began = Instant::now();
+        let (next, all) =
+            (AtomicU64::new(self.first), Mutex::new((0, RunStats::default(), Vec::new(), BTreeMap::new())));
+        let started_at = Instant::now();
         let work = || {
             loop {
                 let seed = next.fetch_add(1, Ordering::SeqCst);
-                if self.lasts.map_or(seed >= self.first + self.count, |lasts| began.elapsed() >= lasts) {
+                if self.duration.map_or(seed >= self.first + self.count, |duration| started_at.elapsed() >= duration) {
                     return;
                 }
-                let variant = Variant::of_seed(seed, self.topology);
-                let judged = judge(seed, variant, LASTS);
+                let variant = RunConfig::of_seed(seed, self.topology);
+                let judged = run_and_check(seed, variant, RUN_DURATION);
                 let mut all = all.lock().unwrap();
                 all.0 += 1;
                 match judged {
                     Ok((count, faults)) => {
                         faults.into_iter().for_each(|kind| *all.3.entry(kind).or_default() += 1);
                         all.1 += count;
-                        if self.lasts.is_some() {
-                            forget(seed, variant);
+                        if self.duration.is_some() {
+                            delete_files(seed, variant);
                         }
                     }
-                    Err(story) => {
-                        eprintln!("{story}");
-                        all.2.push(story);
+                    Err(report) => {
+                        eprintln!("{report}");
+                        all.2.push(report);
                     }
                 }
             }
         };
         std::thread::scope(|scope| {
-            let at_a_time = if self.topology == Topology::Single { AT_A_TIME } else { 1 };
+            let at_a_time = if self.topology == Topology::Single { CONCURRENT_RUNS } else { 1 };
             for _ in 0..at_a_time {
                 scope.spawn(work);
             }
@@ -97,7 +98,7 @@ impl Seeds {
 
 #[test]
 fn seeds_draw_histories_in_which_a_lock_is_a_lock() {
-    Seeds::wanted(Topology::Single).run();
+    Seeds::from_env(Topology::Single).run();
 }
 
 /// The topologies run concurrently because they mostly wait. `LOCKGATE_HISTORY_TOPOLOGY=cluster` selects one.
@@ -110,9 +111,9 @@ fn a_lock_is_a_lock_through_every_fault_on_all_topologies() {
     std::thread::scope(|scope| {
         for topology in topologies {
             scope.spawn(move || {
-                let played = Seeds::wanted(topology).run();
-                for trouble in Trouble::all(topology) {
-                    assert!(played.contains_key(&format!("{trouble:?}")), "{topology:?} never had {trouble:?}");
+                let injected = Seeds::from_env(topology).run();
+                for fault in MultiServerFault::all(topology) {
+                    assert!(injected.contains_key(&format!("{fault:?}")), "{topology:?} never had {fault:?}");
                 }
             });
         }
@@ -127,6 +128,6 @@ fn a_recording_can_be_checked_again() {
     let (foreign, judged) = judge_foreign(&history);
     found.extend(foreign);
     println!("{count:?} {judged:?}");
-    let story: Vec<String> = found.iter().map(|violation| format!("- {violation}")).collect();
-    assert!(found.is_empty(), "{} violations\n{}", found.len(), story.join("\n"));
+    let report: Vec<String> = found.iter().map(|violation| format!("- {violation}")).collect();
+    assert!(found.is_empty(), "{} violations\n{}", found.len(), report.join("\n"));
 }

@@ -2,21 +2,22 @@
 //! as usual. The client scripts are in `tests/clients/`.
 
 use lockgate_testkit::relay::Relay;
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools, within};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, poll_until, tools};
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// Rules whose `wait` is longer than any test, but shorter than the client timeout that the scripts set.
-const QUEUED: &str = "[[lock_keys]]\nmatch = '*lock:*'\nwait = '50s'\n[[lock_keys]]\nmatch = '*:lock'\nwait = '50s'\n";
+const QUEUEING_RULES: &str =
+    "[[lock_keys]]\nmatch = '*lock:*'\nwait = '50s'\n[[lock_keys]]\nmatch = '*:lock'\nwait = '50s'\n";
 /// Rules whose `wait` is below redis-py's default reply timeout of five seconds.
-const QUEUED_BRIEFLY: &str =
+const SHORT_WAIT_RULES: &str =
     "[[lock_keys]]\nmatch = '*lock:*'\nwait = '4s'\n[[lock_keys]]\nmatch = '*:lock'\nwait = '4s'\n";
 
 /// The number of workers in `tests/clients/*/order.*`.
-const IN_LINE: usize = 6;
+const QUEUED_WORKERS: usize = 6;
 /// The total number of acquisitions (workers times rounds) in `tests/clients/*/workers.*`.
-const COUNTED: usize = 96;
+const TOTAL_ACQUISITIONS: usize = 96;
 
 /// Two nodes on one server, behind a round-robin relay.
 struct Nodes {
@@ -28,8 +29,8 @@ struct Nodes {
 impl Nodes {
     fn with(kind: ServerKind, config: &str) -> Self {
         let server = RedisServer::start_with(kind, &[]);
-        let nodes = [Lockgate::before_with(&server, config), Lockgate::before_with(&server, config)];
-        Self { relay: Relay::before(nodes.iter().map(Lockgate::addr).collect()), nodes, server }
+        let nodes = [Lockgate::for_server_with(&server, config), Lockgate::for_server_with(&server, config)];
+        Self { relay: Relay::start(nodes.iter().map(Lockgate::addr).collect()), nodes, server }
     }
 
     fn port(&self) -> String {
@@ -39,10 +40,10 @@ impl Nodes {
     /// Waits until `key` has `count` waiters across both nodes.
     #[track_caller]
     fn await_waiters(&self, key: &str, count: usize) {
-        let mut look = self.nodes[0].wire();
+        let mut observer = self.nodes[0].wire();
         // A call that is still in flight does not count as a waiter yet.
         eventually(&format!("{count} clients wait"), || {
-            let waiters = look.run(&format!("LOCK.INFO {key}")).field("waiters");
+            let waiters = observer.run(&format!("LOCK.INFO {key}")).field("waiters");
             (waiters == Reply::Int(count as i64)).then_some(())
         });
     }
@@ -62,7 +63,7 @@ fn script(name: &str) -> Command {
 
 /// Waits up to a minute for the process to exit successfully, and returns its output.
 #[track_caller]
-fn ends_well(mut child: Child) -> String {
+fn expect_success(mut child: Child) -> String {
     drop(child.stdin.take());
     let reader = |pipe: Option<Box<dyn Read + Send>>| {
         std::thread::spawn(move || {
@@ -73,7 +74,7 @@ fn ends_well(mut child: Child) -> String {
     };
     let out = reader(child.stdout.take().map(|pipe| Box::new(pipe) as _));
     let err = reader(child.stderr.take().map(|pipe| Box::new(pipe) as _));
-    let status = within(Duration::from_secs(60), || child.try_wait().unwrap());
+    let status = poll_until(Duration::from_secs(60), || child.try_wait().unwrap());
     if status.is_none() {
         let _ = child.kill();
         let _ = child.wait();
@@ -94,30 +95,30 @@ fn start(command: &mut Command) -> Child {
 
 /// Queues workers on a held lock, alternating between the nodes, then frees the lock and checks the grant order.
 #[track_caller]
-fn are_granted_in_arrival_order_without_polling(name: &str, library: &str, key: &str) {
-    let nodes = Nodes::with(ServerKind::Redis70, QUEUED);
+fn assert_arrival_order_without_polling(name: &str, library: &str, key: &str) {
+    let nodes = Nodes::with(ServerKind::Redis70, QUEUEING_RULES);
     let mut holder = nodes.nodes[0].wire();
     assert_eq!(holder.call(&["SET", key, "holder", "NX", "PX", "120000"]), b"+OK\r\n");
-    let mut child = start(script(name).args([nodes.port().as_str(), library, &IN_LINE.to_string()]));
-    for number in 0..IN_LINE {
+    let mut child = start(script(name).args([nodes.port().as_str(), library, &QUEUED_WORKERS.to_string()]));
+    for number in 0..QUEUED_WORKERS {
         child.stdin.as_mut().unwrap().write_all(b"next\n").unwrap();
         nodes.await_waiters(key, number + 1);
     }
     assert_eq!(holder.run(&format!("DEL {key}")), Reply::Int(1));
-    ends_well(child);
+    expect_success(child);
     let order = nodes.server.wire().run("LRANGE order 0 -1");
-    let expected: Vec<Reply> = (0..IN_LINE).map(|number| Reply::bulk(number.to_string())).collect();
+    let expected: Vec<Reply> = (0..QUEUED_WORKERS).map(|number| Reply::bulk(number.to_string())).collect();
     assert_eq!(order, Reply::Array(expected));
-    assert_eq!(nodes.relay.tries(), IN_LINE, "SET NX commands that the clients sent");
+    assert_eq!(nodes.relay.lock_attempts(), QUEUED_WORKERS, "SET NX commands that the clients sent");
 }
 
 /// Runs eight workers that count to 96 under the lock, and returns the number of lock attempts.
 #[track_caller]
-fn tries_to_count(kind: ServerKind, config: &str, name: &str, variant: &str) -> usize {
+fn count_lock_attempts(kind: ServerKind, config: &str, name: &str, variant: &str) -> usize {
     let nodes = Nodes::with(kind, config);
-    let written = ends_well(start(script(name).args([nodes.port().as_str(), "counter", variant])));
+    let written = expect_success(start(script(name).args([nodes.port().as_str(), "counter", variant])));
     assert!(written.contains("counted to 96"), "{written}");
-    nodes.relay.tries()
+    nodes.relay.lock_attempts()
 }
 
 macro_rules! libraries {
@@ -128,19 +129,19 @@ macro_rules! libraries {
 
                 #[test]
                 fn is_granted_in_arrival_order_without_polling() {
-                    are_granted_in_arrival_order_without_polling($order, $library, $key);
+                    assert_arrival_order_without_polling($order, $library, $key);
                 }
 
                 #[test]
                 fn asks_once_for_each_acquisition() {
                     for kind in ServerKind::ALL {
-                        assert_eq!(tries_to_count(kind, $wait, $count, $variant), COUNTED, "{}", kind.name());
+                        assert_eq!(count_lock_attempts(kind, $wait, $count, $variant), TOTAL_ACQUISITIONS, "{}", kind.name());
                     }
                 }
 
                 #[test]
                 fn polls_as_ever_where_no_rule_has_a_wait() {
-                    assert!(tries_to_count(ServerKind::Redis70, "", $count, $variant) >= COUNTED);
+                    assert!(count_lock_attempts(ServerKind::Redis70, "", $count, $variant) >= TOTAL_ACQUISITIONS);
                 }
             }
         )*
@@ -148,21 +149,21 @@ macro_rules! libraries {
 }
 
 libraries! {
-    ioredis_5: "order.mjs" "ioredis5" "lock:order", "set-nx.mjs" "ioredis5", QUEUED;
-    ioredis_6: "order.mjs" "ioredis6" "lock:order", "set-nx.mjs" "ioredis6", QUEUED;
-    node_redis: "order.mjs" "node-redis" "lock:order", "set-nx.mjs" "node-redis", QUEUED;
-    redis_semaphore: "order.mjs" "redis-semaphore" "mutex:order:lock", "redis-semaphore.mjs" "ioredis6", QUEUED;
-    redis_py: "order.py" "redis-py" "lock:order", "redis_py_lock.py" "3", QUEUED_BRIEFLY;
-    python_redis_lock: "order.py" "python-redis-lock" "lock:order", "python_redis_lock.py" "", QUEUED_BRIEFLY;
-    redlock: "order.mjs" "redlock" "lock:order", "redlock.mjs" "ioredis6", QUEUED;
-    pottery: "order.py" "pottery" "redlock:order", "pottery_redlock.py" "", QUEUED_BRIEFLY;
+    ioredis_5: "order.mjs" "ioredis5" "lock:order", "set-nx.mjs" "ioredis5", QUEUEING_RULES;
+    ioredis_6: "order.mjs" "ioredis6" "lock:order", "set-nx.mjs" "ioredis6", QUEUEING_RULES;
+    node_redis: "order.mjs" "node-redis" "lock:order", "set-nx.mjs" "node-redis", QUEUEING_RULES;
+    redis_semaphore: "order.mjs" "redis-semaphore" "mutex:order:lock", "redis-semaphore.mjs" "ioredis6", QUEUEING_RULES;
+    redis_py: "order.py" "redis-py" "lock:order", "redis_py_lock.py" "3", SHORT_WAIT_RULES;
+    python_redis_lock: "order.py" "python-redis-lock" "lock:order", "python_redis_lock.py" "", SHORT_WAIT_RULES;
+    redlock: "order.mjs" "redlock" "lock:order", "redlock.mjs" "ioredis6", QUEUEING_RULES;
+    pottery: "order.py" "pottery" "redlock:order", "pottery_redlock.py" "", SHORT_WAIT_RULES;
 }
 
 /// A waiting `SET NX` yields to later commands, so that it does not block other users of a shared connection.
 #[test]
 fn ioredis_shared_by_a_whole_program_is_not_held_up_by_a_wait() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before_with(&server, QUEUED);
+    let lockgate = Lockgate::for_server_with(&server, QUEUEING_RULES);
     for library in ["ioredis5", "ioredis6"] {
         let mut holder = lockgate.wire();
         assert_eq!(holder.call(&["SET", "lock:queued", "holder", "NX", "PX", "120000"]), b"+OK\r\n");
@@ -173,32 +174,32 @@ fn ioredis_shared_by_a_whole_program_is_not_held_up_by_a_wait() {
             (done > 100).then_some(())
         });
         assert_eq!(holder.run("DEL lock:queued"), Reply::Int(1));
-        let written = ends_well(child);
+        let written = expect_success(child);
         assert!(written.contains("got it"), "{written}");
     }
 }
 
 /// When a node shuts down, a waiting library gets nil, reconnects to another node, and acquires the lock there.
 #[test]
-fn libraries_that_wait_while_a_node_ends_get_their_lock_from_another_one() {
+fn waiting_libraries_get_the_lock_from_another_node_after_a_shutdown() {
     let programs = [
-        (QUEUED_BRIEFLY, "queued_lock.py", ["", ""]),
-        (QUEUED, "queued-lock.mjs", ["ioredis5", "alone"]),
-        (QUEUED, "queued-lock.mjs", ["ioredis6", "alone"]),
+        (SHORT_WAIT_RULES, "queued_lock.py", ["", ""]),
+        (QUEUEING_RULES, "queued-lock.mjs", ["ioredis5", "alone"]),
+        (QUEUEING_RULES, "queued-lock.mjs", ["ioredis6", "alone"]),
     ];
-    for (config, name, words) in programs {
+    for (config, name, args) in programs {
         let mut nodes = Nodes::with(ServerKind::Redis70, config);
         let mut holder = nodes.server.wire();
         assert_eq!(holder.call(&["SET", "lock:queued", "holder", "PX", "120000"]), b"+OK\r\n");
-        let child = start(script(name).arg(nodes.port()).args(words));
+        let child = start(script(name).arg(nodes.port()).args(args));
         eventually("it waits at the first node", || {
-            let mut look = nodes.nodes[0].wire();
-            (look.run("LOCK.INFO lock:queued").field("waiters") == Reply::Int(1)).then_some(())
+            let mut observer = nodes.nodes[0].wire();
+            (observer.run("LOCK.INFO lock:queued").field("waiters") == Reply::Int(1)).then_some(())
         });
         nodes.nodes[0].terminate();
         assert_eq!(nodes.nodes[0].exit().code(), Some(0));
         assert_eq!(holder.run("DEL lock:queued"), Reply::Int(1));
-        let written = ends_well(child);
+        let written = expect_success(child);
         assert!(written.contains("got it"), "{name}: {written}");
     }
 }

@@ -1,8 +1,8 @@
 //! Kills, suspends or replaces nodes at each stage of a hand-over. Waiters on the surviving nodes are delayed by at most the node timeout,
 //! no update is lost, and no keys are left behind.
 
-use lockgate_testkit::holder::{Hold, Holder};
-use lockgate_testkit::{Circle, PATIENCE, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::delaying_relay::{DelayingRelay, Intercept};
+use lockgate_testkit::{MultiNodeFixture, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually};
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -16,10 +16,10 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const SLACK: Duration = Duration::from_secs(1);
 
 /// Hands a lock from node 0 to node 1 once, so that the server has the scripts cached.
-fn warm_up(circle: &Circle) {
-    circle.client(0).acquires("warm:1", "ann");
-    let mut bob = circle.waits(1, "warm:1", "bob", "");
-    circle.client(0).releases("warm:1", "ann");
+fn warm_up(fixture: &MultiNodeFixture) {
+    fixture.client(0).acquires("warm:1", "ann");
+    let mut bob = fixture.enqueue(1, "warm:1", "bob", "");
+    fixture.client(0).releases("warm:1", "ann");
     bob.is_granted();
     bob.releases("warm:1", "bob");
 }
@@ -35,93 +35,94 @@ fn assert_granted_soon(client: &mut Wire, since: Instant) -> i64 {
 #[test]
 fn a_killed_node_with_the_best_waiters_of_many_keys_holds_up_nobody_for_long() {
     for kind in ServerKind::ALL {
-        let mut circle = Circle::with(kind, 3, "");
+        let mut fixture = MultiNodeFixture::start_with(kind, 3, "");
         let keys: Vec<String> = (0..8).map(|number| format!("orders:{number}")).collect();
-        let mut holder = circle.client(0);
+        let mut holder = fixture.client(0);
         let mut living = Vec::new();
         let mut doomed = Vec::new();
         for (number, key) in keys.iter().enumerate() {
             holder.acquires(key, "ann");
-            doomed.push(circle.waits(2, key, "bob", "PRIORITY high"));
-            doomed.push(circle.waits(2, key, "bill", "PRIORITY high"));
-            living.push(circle.waits(number % 2, key, "cat", ""));
-            living.push(circle.waits(1 - number % 2, key, "dan", ""));
+            doomed.push(fixture.enqueue(2, key, "bob", "PRIORITY high"));
+            doomed.push(fixture.enqueue(2, key, "bill", "PRIORITY high"));
+            living.push(fixture.enqueue(number % 2, key, "cat", ""));
+            living.push(fixture.enqueue(1 - number % 2, key, "dan", ""));
         }
-        circle.nodes[2].kill();
+        fixture.nodes[2].kill();
         let killed = Instant::now();
         // Release half of the keys at once, so that they are handed to the dead node, and the rest after it is considered dead.
         for (number, key) in keys.iter().enumerate() {
             if number == keys.len() / 2 {
                 eventually("it counts as dead", || {
-                    circle.nodes[..2].iter().all(|node| node.wrote().contains("considered dead")).then_some(())
+                    fixture.nodes[..2].iter().all(|node| node.output().contains("considered dead")).then_some(())
                 });
                 assert!(killed.elapsed() < NODE_TIMEOUT + SLACK, "{:?} until then", killed.elapsed());
             }
             let released = Instant::now();
-            circle.client(number % 2).releases(key, "ann");
+            fixture.client(number % 2).releases(key, "ann");
             assert_granted_soon(&mut living[2 * number], released);
-            living[2 * number + 1].still_waits();
+            living[2 * number + 1].assert_waiting();
             let released = Instant::now();
-            circle.client(number / 2 % 2).releases(key, "cat");
+            fixture.client(number / 2 % 2).releases(key, "cat");
             assert_granted_soon(&mut living[2 * number + 1], released);
-            circle.client(0).releases(key, "dan");
+            fixture.client(0).releases(key, "dan");
         }
-        circle.assert_nothing_stays();
-        assert_eq!(circle.server.wire().run("EXISTS orders:0 orders:7"), Reply::Int(0));
+        fixture.assert_no_leftover_keys();
+        assert_eq!(fixture.server.wire().run("EXISTS orders:0 orders:7"), Reply::Int(0));
     }
 }
 
 #[test]
 fn two_dead_nodes_of_three_cost_no_more_than_one() {
-    let mut circle = Circle::of(3);
-    circle.client(0).acquires(KEY, "ann");
-    let _doomed = [circle.waits(1, KEY, "bob", ""), circle.waits(2, KEY, "cat", ""), circle.waits(1, KEY, "dan", "")];
-    let mut eve = circle.waits(0, KEY, "eve", "");
-    circle.nodes[1].kill();
-    circle.nodes[2].kill();
+    let mut fixture = MultiNodeFixture::start(3);
+    fixture.client(0).acquires(KEY, "ann");
+    let _doomed =
+        [fixture.enqueue(1, KEY, "bob", ""), fixture.enqueue(2, KEY, "cat", ""), fixture.enqueue(1, KEY, "dan", "")];
+    let mut eve = fixture.enqueue(0, KEY, "eve", "");
+    fixture.nodes[1].kill();
+    fixture.nodes[2].kill();
     let killed = Instant::now();
-    circle.client(0).releases(KEY, "ann");
+    fixture.client(0).releases(KEY, "ann");
     assert_granted_soon(&mut eve, killed);
     eve.releases(KEY, "eve");
-    circle.assert_nothing_stays();
+    fixture.assert_no_leftover_keys();
 }
 
 #[test]
-fn a_lock_that_was_handed_to_a_node_which_then_dies_goes_on() {
+fn a_lock_handed_to_a_node_that_dies_passes_to_the_next_waiter() {
     for kind in ServerKind::ALL {
-        let mut circle = Circle::with(kind, 2, "");
-        circle.client(0).acquires(KEY, "ann");
-        let _bob = circle.waits(1, KEY, "bob", "");
-        let mut cat = circle.waits(0, KEY, "cat", "");
-        circle.stop(1);
+        let mut fixture = MultiNodeFixture::start_with(kind, 2, "");
+        fixture.client(0).acquires(KEY, "ann");
+        let _bob = fixture.enqueue(1, KEY, "bob", "");
+        let mut cat = fixture.enqueue(0, KEY, "cat", "");
+        fixture.suspend(1);
         let released = Instant::now();
-        circle.client(0).releases(KEY, "ann");
-        assert_eq!(circle.holder(KEY).as_deref(), Some("bob"), "it is the stopped node's turn");
-        circle.nodes[1].kill();
+        fixture.client(0).releases(KEY, "ann");
+        assert_eq!(fixture.holder(KEY).as_deref(), Some("bob"), "it is the stopped node's turn");
+        fixture.nodes[1].kill();
         assert_granted_soon(&mut cat, released);
         cat.releases(KEY, "cat");
-        assert_eq!(circle.holder(KEY), None);
-        circle.assert_nothing_stays();
+        assert_eq!(fixture.holder(KEY), None);
+        fixture.assert_no_leftover_keys();
     }
 }
 
 #[test]
 fn a_node_that_dies_while_its_confirmation_is_on_its_way_holds_up_nobody_for_long() {
     let server = RedisServer::start();
-    let holder = Holder::before(server.addr(), b"\r\nconfirm\r\n");
-    let mut circle = Circle::last_by(server, 2, &holder.url());
-    warm_up(&circle);
-    circle.client(0).acquires(KEY, "ann");
-    let _bob = circle.waits(1, KEY, "bob", "");
-    let mut cat = circle.waits(0, KEY, "cat", "");
-    holder.hold(Hold::Request);
+    let holder = DelayingRelay::start(server.addr(), b"\r\nconfirm\r\n");
+    let mut fixture = MultiNodeFixture::start_with_last_via(server, 2, &holder.url());
+    warm_up(&fixture);
+    fixture.client(0).acquires(KEY, "ann");
+    let _bob = fixture.enqueue(1, KEY, "bob", "");
+    let mut cat = fixture.enqueue(0, KEY, "cat", "");
+    holder.set_intercept(Intercept::DropRequest);
     let released = Instant::now();
-    circle.client(0).releases(KEY, "ann");
-    eventually("the confirmation is on its way", || (holder.held() > 0).then_some(()));
-    circle.nodes[1].kill();
+    fixture.client(0).releases(KEY, "ann");
+    eventually("the confirmation is on its way", || (holder.intercepted_count() > 0).then_some(()));
+    fixture.nodes[1].kill();
     assert_granted_soon(&mut cat, released);
     cat.releases(KEY, "cat");
-    circle.assert_nothing_stays();
+    fixture.assert_no_leftover_keys();
 }
 
 #[test]
@@ -129,149 +130,148 @@ fn a_node_that_dies_about_to_answer_has_granted_and_the_owner_learns_of_it_elsew
     // The upstream has confirmed the claim, and it is unknown whether the client got the reply. As for a client that dies after its `SET
     // NX`, the lock stays the owner's until the lease ends, and a repeated acquire returns it.
     let server = RedisServer::start();
-    let holder = Holder::before(server.addr(), b"\r\nconfirm\r\n");
-    let mut circle = Circle::last_by(server, 2, &holder.url());
-    warm_up(&circle);
+    let holder = DelayingRelay::start(server.addr(), b"\r\nconfirm\r\n");
+    let mut fixture = MultiNodeFixture::start_with_last_via(server, 2, &holder.url());
+    warm_up(&fixture);
     for asks_again in [true, false] {
-        circle.client(0).acquires(KEY, "ann");
-        let bob = circle.waits(1, KEY, "bob", "TTL 2500");
-        let mut cat = circle.waits(0, KEY, "cat", "");
-        holder.hold(Hold::Replies);
-        let (before, released) = (holder.held(), Instant::now());
-        circle.client(0).releases(KEY, "ann");
+        fixture.client(0).acquires(KEY, "ann");
+        let bob = fixture.enqueue(1, KEY, "bob", "TTL 2500");
+        let mut cat = fixture.enqueue(0, KEY, "cat", "");
+        holder.set_intercept(Intercept::DropReplies);
+        let (before, released) = (holder.intercepted_count(), Instant::now());
+        fixture.client(0).releases(KEY, "ann");
         eventually("it is confirmed", || {
-            let value = match circle.server.wire().run(&format!("GET {KEY}")) {
+            let value = match fixture.server.wire().run(&format!("GET {KEY}")) {
                 Reply::Nil => return None,
                 value => value.text(),
             };
-            (holder.held() > before && value.starts_with("bob\x1f") && !value.contains('?')).then_some(())
+            (holder.intercepted_count() > before && value.starts_with("bob\x1f") && !value.contains('?')).then_some(())
         });
-        holder.hold(Hold::Nothing);
-        circle.nodes[1].kill();
+        holder.set_intercept(Intercept::Forward);
+        fixture.nodes[1].kill();
         drop(bob);
-        cat.still_waits();
+        cat.assert_waiting();
         if asks_again {
-            let mut bob = circle.client(0);
+            let mut bob = fixture.client(0);
             bob.acquires(KEY, "bob");
             bob.releases(KEY, "bob");
         }
         assert_granted_soon(&mut cat, released);
         cat.releases(KEY, "cat");
-        circle.assert_nothing_stays();
+        fixture.assert_no_leftover_keys();
         let url = holder.url();
-        circle.restart_at(1, &url);
+        fixture.restart_via(1, &url);
     }
 }
 
 #[test]
 fn a_lost_confirmation_whose_node_lives_is_found_again() {
     let server = RedisServer::start();
-    let holder = Holder::before(server.addr(), b"\r\nconfirm\r\n");
-    let circle = Circle::last_by(server, 2, &holder.url());
-    warm_up(&circle);
-    for hold in [Hold::Request, Hold::Replies] {
-        circle.client(0).acquires(KEY, "ann");
-        let mut bob = circle.waits(1, KEY, "bob", "");
-        let mut cat = circle.waits(0, KEY, "cat", "");
-        holder.hold(hold);
-        let before = holder.held();
-        circle.client(0).releases(KEY, "ann");
-        eventually("it is on its way", || (holder.held() > before).then_some(()));
-        holder.hold(Hold::Nothing);
-        if hold == Hold::Request {
+    let holder = DelayingRelay::start(server.addr(), b"\r\nconfirm\r\n");
+    let fixture = MultiNodeFixture::start_with_last_via(server, 2, &holder.url());
+    warm_up(&fixture);
+    for hold in [Intercept::DropRequest, Intercept::DropReplies] {
+        fixture.client(0).acquires(KEY, "ann");
+        let mut bob = fixture.enqueue(1, KEY, "bob", "");
+        let mut cat = fixture.enqueue(0, KEY, "cat", "");
+        holder.set_intercept(hold);
+        let before = holder.intercepted_count();
+        fixture.client(0).releases(KEY, "ann");
+        eventually("it is on its way", || (holder.intercepted_count() > before).then_some(()));
+        holder.set_intercept(Intercept::Forward);
+        if hold == Intercept::DropRequest {
             // The confirmation never arrives, so the lock passes to the next waiter. Bob keeps the first position.
             cat.is_granted();
-            holder.cut();
-            bob.still_waits();
-            circle.client(0).releases(KEY, "cat");
+            holder.close_connections();
+            bob.assert_waiting();
+            fixture.client(0).releases(KEY, "cat");
             bob.is_granted();
         } else {
-            holder.cut();
+            holder.close_connections();
             bob.is_granted();
-            cat.still_waits();
-            circle.client(0).releases(KEY, "bob");
+            cat.assert_waiting();
+            fixture.client(0).releases(KEY, "bob");
             cat.is_granted();
             cat.releases(KEY, "cat");
         }
-        circle.server.wire().run(&format!("DEL {KEY}"));
-        circle.assert_nothing_stays();
+        fixture.server.wire().run(&format!("DEL {KEY}"));
+        fixture.assert_no_leftover_keys();
     }
 }
 
 #[test]
-fn a_node_that_begins_anew_under_its_name_right_after_a_crash_takes_its_turn_again() {
-    let mut circle = Circle::of(2);
-    circle.client(0).acquires(KEY, "ann");
-    let _lost = circle.waits(1, KEY, "bob", "");
-    let mut cat = circle.waits(0, KEY, "cat", "");
-    circle.restart(1);
+fn a_node_restarted_with_the_same_id_queues_normally() {
+    let mut fixture = MultiNodeFixture::start(2);
+    fixture.client(0).acquires(KEY, "ann");
+    let _lost = fixture.enqueue(1, KEY, "bob", "");
+    let mut cat = fixture.enqueue(0, KEY, "cat", "");
+    fixture.restart(1);
     // The registrations of the node's previous process still exist.
     let released = Instant::now();
-    let mut dan = circle.client(1);
+    let mut dan = fixture.client(1);
     dan.ask_line(&format!("LOCK.ACQUIRE {KEY} dan WAIT 60000"));
-    circle.await_place(1, KEY, "dan");
-    circle.client(1).releases(KEY, "ann");
+    fixture.await_queued(1, KEY, "dan");
+    fixture.client(1).releases(KEY, "ann");
     assert_granted_soon(&mut cat, released);
-    dan.still_waits();
-    circle.client(1).releases(KEY, "cat");
+    dan.assert_waiting();
+    fixture.client(1).releases(KEY, "cat");
     dan.is_granted();
     // Repeat with the stale registration at the head of the queue, and no waiter on the restarted node.
-    let _lost = circle.waits(1, KEY, "eve", "PRIORITY high");
-    let mut fay = circle.waits(0, KEY, "fay", "");
-    circle.restart(1);
+    let _lost = fixture.enqueue(1, KEY, "eve", "PRIORITY high");
+    let mut fay = fixture.enqueue(0, KEY, "fay", "");
+    fixture.restart(1);
     let released = Instant::now();
-    circle.client(0).releases(KEY, "dan");
+    fixture.client(0).releases(KEY, "dan");
     assert_granted_soon(&mut fay, released);
     fay.releases(KEY, "fay");
-    circle.assert_nothing_stays();
+    fixture.assert_no_leftover_keys();
 }
 
 #[test]
-fn a_node_that_stood_still_goes_on_with_its_waiters() {
-    let circle = Circle::of(2);
-    circle.client(0).acquires(KEY, "ann");
-    let mut bob = circle.waits(1, KEY, "bob", "");
-    let mut cat = circle.waits(0, KEY, "cat", "");
-    let mut dan = circle.waits(1, KEY, "dan", "");
-    let mut elsewhere = circle.client(0);
+fn a_suspended_node_resumes_with_its_waiters() {
+    let fixture = MultiNodeFixture::start(2);
+    fixture.client(0).acquires(KEY, "ann");
+    let mut bob = fixture.enqueue(1, KEY, "bob", "");
+    let mut cat = fixture.enqueue(0, KEY, "cat", "");
+    let mut dan = fixture.enqueue(1, KEY, "dan", "");
+    let mut elsewhere = fixture.client(0);
     elsewhere.acquires("orders:2", "ann");
-    let mut eve = circle.waits(1, "orders:2", "eve", "");
-    circle.stop(1);
+    let mut eve = fixture.enqueue(1, "orders:2", "eve", "");
+    fixture.suspend(1);
     let stopped = Instant::now();
-    circle.client(0).releases(KEY, "ann");
+    fixture.client(0).releases(KEY, "ann");
     assert_granted_soon(&mut cat, stopped);
     eventually("it stands still for 5 s, and counts as dead", || {
-        let is_dead = circle.nodes[0].wrote().contains("considered dead");
+        let is_dead = fixture.nodes[0].output().contains("considered dead");
         (is_dead && stopped.elapsed() > Duration::from_secs(5)).then_some(())
     });
     eventually("what it had registered is gone", || {
-        circle.companions().iter().all(|name| !name.starts_with("lockgate:q:")).then_some(())
+        fixture.companion_keys().iter().all(|name| !name.starts_with("lockgate:q:")).then_some(())
     });
-    circle.go_on(1);
+    fixture.resume(1);
     // Fay arrives later, so the resumed node's waiters are ahead of her once they are registered again.
-    circle.await_waiters(0, KEY, 2);
+    fixture.await_waiters(0, KEY, 2);
     eventually("they are registered again", || {
-        (circle.companions().iter().filter(|name| name.contains(":q:")).count() == 2).then_some(())
+        (fixture.companion_keys().iter().filter(|name| name.contains(":q:")).count() == 2).then_some(())
     });
-    let mut fay = circle.waits(0, KEY, "fay", "");
+    let mut fay = fixture.enqueue(0, KEY, "fay", "");
     for (holder, next, name) in [("cat", &mut bob, "bob"), ("bob", &mut dan, "dan"), ("dan", &mut fay, "fay")] {
-        circle.client(0).releases(KEY, holder);
+        fixture.client(0).releases(KEY, holder);
         next.is_granted();
-        assert_eq!(circle.holder(KEY).as_deref(), Some(name));
+        assert_eq!(fixture.holder(KEY).as_deref(), Some(name));
     }
     elsewhere.releases("orders:2", "ann");
     eve.is_granted();
     fay.releases(KEY, "fay");
     eve.releases("orders:2", "eve");
-    circle.assert_nothing_stays();
+    fixture.assert_no_leftover_keys();
 }
 
 /// Runs `rounds` cycles of acquire, non-atomic counter increment, and release.
-fn count_up(client: &mut Wire, owner: &str, rounds: usize, options: &str) {
+fn increment_under_lock(client: &mut Wire, owner: &str, rounds: usize, options: &str) {
     for _ in 0..rounds {
         client.ask_line(&format!("LOCK.ACQUIRE {KEY} {owner} WAIT 60000 TTL 60000 {options}"));
-        let granted =
-            client.try_frame(4 * PATIENCE).unwrap_or_else(|silence| panic!("{owner}: {}", silence.describe()));
+        let granted = client.try_frame(4 * TIMEOUT).unwrap_or_else(|error| panic!("{owner}: {}", error.describe()));
         assert!(Reply::parse(&granted).int() > 0);
         let before = match client.run("GET counter") {
             Reply::Nil => 0,
@@ -283,17 +283,17 @@ fn count_up(client: &mut Wire, owner: &str, rounds: usize, options: &str) {
 }
 
 #[test]
-fn workers_lose_no_count_while_a_node_stands_still_and_goes_on() {
-    let circle = Circle::of(2);
+fn no_update_is_lost_while_a_node_is_suspended_and_resumed() {
+    let fixture = MultiNodeFixture::start(2);
     let done = AtomicUsize::new(0);
     let rounds = 60;
     std::thread::scope(|scope| {
         for number in 0..6 {
-            let (circle, done) = (&circle, &done);
+            let (fixture, done) = (&fixture, &done);
             scope.spawn(move || {
-                let mut client = circle.client(number % 2);
+                let mut client = fixture.client(number % 2);
                 for _ in 0..rounds {
-                    count_up(&mut client, &format!("w{number}"), 1, "");
+                    increment_under_lock(&mut client, &format!("w{number}"), 1, "");
                     done.fetch_add(1, Ordering::SeqCst);
                 }
             });
@@ -302,24 +302,24 @@ fn workers_lose_no_count_while_a_node_stands_still_and_goes_on() {
             eventually("they are in the middle of it", || {
                 (done.load(Ordering::SeqCst) > 6 * rounds * share / 5).then_some(())
             });
-            circle.stop(1);
+            fixture.suspend(1);
             let stopped = Instant::now();
             eventually("it stands still for 5 s", || (stopped.elapsed() > Duration::from_secs(5)).then_some(()));
-            circle.go_on(1);
+            fixture.resume(1);
         }
     });
-    assert_eq!(circle.server.wire().run("GET counter"), Reply::bulk((6 * rounds).to_string()));
-    circle.assert_nothing_stays();
+    assert_eq!(fixture.server.wire().run("GET counter"), Reply::bulk((6 * rounds).to_string()));
+    fixture.assert_no_leftover_keys();
 }
 
 /// A client process that acquires the lock and holds it until it is killed.
-struct Victim {
+struct KillableClient {
     child: Child,
-    said: BufReader<std::process::ChildStdout>,
+    output: BufReader<std::process::ChildStdout>,
 }
 
-impl Victim {
-    fn of(circle: &Circle, node: usize, owner: &str) -> Self {
+impl KillableClient {
+    fn of(fixture: &MultiNodeFixture, node: usize, owner: &str) -> Self {
         let program = "import socket, sys\n\
             connection = socket.create_connection(('127.0.0.1', int(sys.argv[1])))\n\
             connection.sendall(sys.argv[2].encode() + b'\\r\\n')\n\
@@ -328,18 +328,18 @@ impl Victim {
             connection.recv(64)\n";
         let line = format!("LOCK.ACQUIRE {KEY} {owner} WAIT 60000 TTL 60000 EPHEMERAL");
         let mut child = Command::new("python3")
-            .args(["-c", program, &circle.nodes[node].port().to_string(), &line])
+            .args(["-c", program, &fixture.nodes[node].port().to_string(), &line])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
             .expect("python3 is there");
-        let said = BufReader::new(child.stdout.take().unwrap());
-        Self { child, said }
+        let output = BufReader::new(child.stdout.take().unwrap());
+        Self { child, output }
     }
 
     fn line(&mut self) -> String {
         let mut line = String::new();
-        self.said.read_line(&mut line).unwrap();
+        self.output.read_line(&mut line).unwrap();
         line
     }
 
@@ -349,7 +349,7 @@ impl Victim {
     }
 }
 
-impl Drop for Victim {
+impl Drop for KillableClient {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -358,14 +358,14 @@ impl Drop for Victim {
 
 #[test]
 fn eight_workers_on_two_nodes_and_clients_that_are_killed_share_one_lock() {
-    let circle = Circle::of(2);
+    let fixture = MultiNodeFixture::start(2);
     let at_work = AtomicI64::new(8);
     std::thread::scope(|scope| {
         for number in 0..8 {
-            let (circle, at_work) = (&circle, &at_work);
+            let (fixture, at_work) = (&fixture, &at_work);
             scope.spawn(move || {
                 let options = if number % 3 == 0 { "EPHEMERAL" } else { "" };
-                count_up(&mut circle.client(number % 2), &format!("w{number}"), 50, options);
+                increment_under_lock(&mut fixture.client(number % 2), &format!("w{number}"), 50, options);
                 at_work.fetch_sub(1, Ordering::SeqCst);
             });
         }
@@ -374,7 +374,7 @@ fn eight_workers_on_two_nodes_and_clients_that_are_killed_share_one_lock() {
             if at_work.load(Ordering::SeqCst) == 0 && number >= 12 {
                 break;
             }
-            let mut victim = Victim::of(&circle, number % 2, &format!("victim-{number}"));
+            let mut victim = KillableClient::of(&fixture, number % 2, &format!("victim-{number}"));
             assert_eq!(victim.line(), "asked\n");
             if number % 3 > 0 {
                 assert!(victim.line().starts_with(':'));
@@ -382,43 +382,43 @@ fn eight_workers_on_two_nodes_and_clients_that_are_killed_share_one_lock() {
             victim.kill();
         }
     });
-    assert_eq!(circle.server.wire().run("GET counter"), Reply::bulk("400"));
-    eventually("the last one's lock is free", || circle.holder(KEY).is_none().then_some(()));
-    circle.assert_nothing_stays();
+    assert_eq!(fixture.server.wire().run("GET counter"), Reply::bulk("400"));
+    eventually("the last one's lock is free", || fixture.holder(KEY).is_none().then_some(()));
+    fixture.assert_no_leftover_keys();
 }
 
 /// A seeded random number generator, for reproducible runs.
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
-    fn throw(&mut self, sides: u64) -> u64 {
+impl SeededRng {
+    fn below(&mut self, sides: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % sides
     }
 }
 
 /// A worker that reconnects to another node when its own fails, and retries as the same owner.
-struct Wanderer<'a> {
-    doors: &'a [Mutex<SocketAddr>],
+struct FailoverWorker<'a> {
+    node_addrs: &'a [Mutex<SocketAddr>],
     owner: String,
-    dice: Dice,
+    rng: SeededRng,
     client: Option<Wire>,
 }
 
-impl Wanderer<'_> {
+impl FailoverWorker<'_> {
     /// Sends a command to any node. Returns `None` if the connection fails before the reply.
-    fn try_ask(&mut self, line: &str) -> Option<Reply> {
+    fn try_call(&mut self, line: &str) -> Option<Reply> {
         let client = match &mut self.client {
             Some(client) => client,
             None => {
-                let door = self.dice.throw(self.doors.len() as u64) as usize;
-                let addr = *self.doors[door].lock().unwrap();
+                let node_index = self.rng.below(self.node_addrs.len() as u64) as usize;
+                let addr = *self.node_addrs[node_index].lock().unwrap();
                 self.client.insert(Wire::try_connect(addr)?)
             }
         };
         client.ask_line(line);
-        let reply = client.try_frame(4 * PATIENCE);
-        if matches!(reply, Err(lockgate_testkit::wire::Silence::TooLong(_))) {
+        let reply = client.try_frame(4 * TIMEOUT);
+        if matches!(reply, Err(lockgate_testkit::wire::ReadError::TimedOut(_))) {
             panic!("{}: nobody answers '{line}'", self.owner);
         }
         let reply = reply.ok().map(|frame| Reply::parse(&frame));
@@ -429,95 +429,95 @@ impl Wanderer<'_> {
     }
 
     /// Repeatedly acquires the lock and increments the counter until the stop flag is set. Returns the number of increments.
-    fn counts_up(mut self, holds: &Mutex<(Option<String>, i64)>, is_over: &AtomicBool) -> i64 {
+    fn run_increments(mut self, holds: &Mutex<(Option<String>, i64)>, should_stop: &AtomicBool) -> i64 {
         let owner = self.owner.clone();
         let mut count = 0;
-        while !is_over.load(Ordering::SeqCst) {
-            if self.dice.throw(4) == 0 {
+        while !should_stop.load(Ordering::SeqCst) {
+            if self.rng.below(4) == 0 {
                 self.client = None;
             }
-            let level = ["low", "normal", "high"][self.dice.throw(3) as usize];
+            let level = ["low", "normal", "high"][self.rng.below(3) as usize];
             let line = format!("LOCK.ACQUIRE {KEY} {owner} WAIT 60000 TTL 120000 PRIORITY {level}");
-            let fence = self.ask(&line).int();
+            let fence = self.call(&line).int();
             {
                 let mut holds = holds.lock().unwrap();
                 assert_eq!(holds.0, None, "{owner} was told that he has it, too");
                 assert!(fence > holds.1, "{owner} has fence {fence} after {}", holds.1);
                 *holds = (Some(owner.clone()), fence);
             }
-            let before = match self.ask("GET counter") {
+            let before = match self.call("GET counter") {
                 Reply::Nil => 0,
                 text => text.text().parse::<i64>().unwrap(),
             };
-            self.ask(&format!("SET counter {}", before + 1));
+            self.call(&format!("SET counter {}", before + 1));
             count += 1;
             // The next waiter may get the lock as soon as the release is sent.
             holds.lock().unwrap().0 = None;
-            self.ask(&format!("LOCK.RELEASE {KEY} {owner} FENCE {fence}"));
+            self.call(&format!("LOCK.RELEASE {KEY} {owner} FENCE {fence}"));
         }
         count
     }
 
-    fn ask(&mut self, line: &str) -> Reply {
-        eventually(&format!("{} is answered: {line}", self.owner), || self.try_ask(line))
+    fn call(&mut self, line: &str) -> Reply {
+        eventually(&format!("{} is answered: {line}", self.owner), || self.try_call(line))
     }
 }
 
 #[test]
-fn whatever_befalls_the_nodes_one_at_a_time_has_the_lock_under_ever_higher_fences() {
+fn node_faults_preserve_exclusion_and_increasing_fences() {
     let seed = std::env::var("LOCKGATE_SEED").map_or_else(|_| std::process::id().into(), |text| text.parse().unwrap());
     let seconds = std::env::var("LOCKGATE_CHAOS_S").map_or(12, |text| text.parse().unwrap());
     println!("LOCKGATE_SEED={seed}");
-    let mut circle = Circle::of(3);
-    let doors: Vec<Mutex<SocketAddr>> = circle.nodes.iter().map(|node| Mutex::new(node.addr())).collect();
-    let (holds, is_over) = (Mutex::new((None::<String>, 0)), AtomicBool::new(false));
+    let mut fixture = MultiNodeFixture::start(3);
+    let node_addrs: Vec<Mutex<SocketAddr>> = fixture.nodes.iter().map(|node| Mutex::new(node.addr())).collect();
+    let (holds, should_stop) = (Mutex::new((None::<String>, 0)), AtomicBool::new(false));
     let counts: Vec<i64> = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..6)
             .map(|number| {
-                let (doors, holds, is_over) = (&doors, &holds, &is_over);
+                let (node_addrs, holds, should_stop) = (&node_addrs, &holds, &should_stop);
                 let owner = format!("w{number}");
-                let worker = Wanderer { doors, owner, dice: Dice(seed + number), client: None };
-                scope.spawn(move || worker.counts_up(holds, is_over))
+                let worker = FailoverWorker { node_addrs, owner, rng: SeededRng(seed + number), client: None };
+                scope.spawn(move || worker.run_increments(holds, should_stop))
             })
             .collect();
-        let _over = Over(&is_over);
-        let (mut dice, end) = (Dice(seed), Instant::now() + Duration::from_secs(seconds));
+        let _over = StopOnDrop(&should_stop);
+        let (mut rng, end) = (SeededRng(seed), Instant::now() + Duration::from_secs(seconds));
         while Instant::now() < end {
-            let node = dice.throw(3) as usize;
-            let pause = Duration::from_millis(dice.throw(600));
-            match dice.throw(3) {
+            let node = rng.below(3) as usize;
+            let pause = Duration::from_millis(rng.below(600));
+            match rng.below(3) {
                 0 => {
-                    circle.restart(node);
-                    *doors[node].lock().unwrap() = circle.nodes[node].addr();
+                    fixture.restart(node);
+                    *node_addrs[node].lock().unwrap() = fixture.nodes[node].addr();
                 }
                 1 => {
-                    circle.stop(node);
+                    fixture.suspend(node);
                     std::thread::sleep(pause * 6);
-                    circle.go_on(node);
+                    fixture.resume(node);
                 }
                 _ => {
-                    circle.stop(node);
+                    fixture.suspend(node);
                     std::thread::sleep(pause);
-                    circle.restart(node);
-                    *doors[node].lock().unwrap() = circle.nodes[node].addr();
+                    fixture.restart(node);
+                    *node_addrs[node].lock().unwrap() = fixture.nodes[node].addr();
                 }
             }
             std::thread::sleep(pause);
         }
-        is_over.store(true, Ordering::SeqCst);
+        should_stop.store(true, Ordering::SeqCst);
         workers.into_iter().map(|worker| worker.join().unwrap()).collect()
     });
     let total: i64 = counts.iter().sum();
     println!("{total} holds: {counts:?}");
-    assert_eq!(circle.server.wire().run("GET counter"), Reply::bulk(total.to_string()));
-    assert_eq!(circle.holder(KEY), None);
-    circle.assert_nothing_stays();
+    assert_eq!(fixture.server.wire().run("GET counter"), Reply::bulk(total.to_string()));
+    assert_eq!(fixture.holder(KEY), None);
+    fixture.assert_no_leftover_keys();
 }
 
 /// Sets a stop flag on drop, so that background threads end even if the test panics.
-struct Over<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }

@@ -13,7 +13,7 @@ use lockgate_core::domain::Resp;
 use lockgate_engine::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_testkit::reply::frame_len;
-use lockgate_testkit::{PATIENCE, RedisServer, ServerKind};
+use lockgate_testkit::{RedisServer, ServerKind, TIMEOUT};
 use lockgate_upstream::call::{CallError, Caller};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -23,42 +23,42 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 /// What becomes of the next commands on a link.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Weather {
-    Fine,
+enum LinkState {
+    Healthy,
     /// Nothing goes out.
-    Away,
+    Unavailable,
     /// Commands run, their replies are lost.
     LosesReplies,
     /// Commands run, their replies wait for better weather.
     HoldsReplies,
 }
 
-type Parcel = (Vec<u8>, oneshot::Sender<Vec<u8>>);
+type QueuedRequest = (Vec<u8>, oneshot::Sender<Vec<u8>>);
 
 /// A pipelined link to a server's socket.
 #[derive(Clone)]
 struct Link {
-    out: mpsc::UnboundedSender<Parcel>,
-    weather: Rc<Cell<Weather>>,
+    out: mpsc::UnboundedSender<QueuedRequest>,
+    link_state: Rc<Cell<LinkState>>,
     change: Rc<Notify>,
     calls: Rc<Cell<u32>>,
 }
 
 impl Link {
     fn new(server: &RedisServer, db: u32) -> Self {
-        Link::after(server, lockgate_testkit::command(&["SELECT", &db.to_string()]))
+        Link::with_handshake(server, lockgate_testkit::command(&["SELECT", &db.to_string()]))
     }
 
     /// A link whose connections begin with that command.
-    fn after(server: &RedisServer, first: Vec<u8>) -> Self {
-        let (out, parcels) = mpsc::unbounded_channel();
-        spawn_local(carry(server.socket(), first, parcels));
-        let (weather, change) = (Rc::new(Cell::new(Weather::Fine)), Rc::default());
-        Link { out, weather, change, calls: Rc::default() }
+    fn with_handshake(server: &RedisServer, first: Vec<u8>) -> Self {
+        let (out, requests) = mpsc::unbounded_channel();
+        spawn_local(run_link(server.socket(), first, requests));
+        let (link_state, change) = (Rc::new(Cell::new(LinkState::Healthy)), Rc::default());
+        Link { out, link_state, change, calls: Rc::default() }
     }
 
-    fn becomes(&self, weather: Weather) {
-        self.weather.set(weather);
+    fn set_state(&self, link_state: LinkState) {
+        self.link_state.set(link_state);
         self.change.notify_waiters();
     }
 }
@@ -66,21 +66,21 @@ impl Link {
 impl Caller for Link {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
         self.calls.set(self.calls.get() + 1);
-        let weather = self.weather.get();
+        let link_state = self.link_state.get();
         let (back, reply) = oneshot::channel();
-        if weather != Weather::Away {
+        if link_state != LinkState::Unavailable {
             self.out.send((request, back)).expect("the link's task lives");
         }
         let link = self.clone();
         async move {
-            if weather == Weather::Away {
+            if link_state == LinkState::Unavailable {
                 return Err(CallError::Unavailable("it is away".into()));
             }
             let reply = reply.await.map_err(|_| CallError::Lost("the server is gone".into()))?;
-            if weather == Weather::LosesReplies {
+            if link_state == LinkState::LosesReplies {
                 return Err(CallError::Lost("the wire was cut".into()));
             }
-            while weather == Weather::HoldsReplies && link.weather.get() == Weather::HoldsReplies {
+            while link_state == LinkState::HoldsReplies && link.link_state.get() == LinkState::HoldsReplies {
                 link.change.notified().await;
             }
             Ok(reply)
@@ -89,9 +89,9 @@ impl Caller for Link {
 }
 
 /// Sends what comes and brings back the replies, one at a time; a lost connection loses what was on it, and the next dials anew.
-async fn carry(socket: std::path::PathBuf, first: Vec<u8>, mut parcels: mpsc::UnboundedReceiver<Parcel>) {
+async fn run_link(socket: std::path::PathBuf, first: Vec<u8>, mut requests: mpsc::UnboundedReceiver<QueuedRequest>) {
     let mut stream = None;
-    while let Some((request, back)) = parcels.recv().await {
+    while let Some((request, back)) = requests.recv().await {
         if stream.is_none() {
             stream = tokio::net::UnixStream::connect(&socket).await.ok();
             if let Some(stream) = &mut stream {
@@ -111,13 +111,13 @@ async fn carry(socket: std::path::PathBuf, first: Vec<u8>, mut parcels: mpsc::Un
 
 async fn exchange(stream: &mut tokio::net::UnixStream, request: &[u8]) -> Option<Vec<u8>> {
     stream.write_all(request).await.ok()?;
-    let mut came = Vec::new();
+    let mut received = Vec::new();
     loop {
-        if let Some(len) = frame_len(&came) {
-            assert_eq!(len, came.len(), "one command, one reply");
-            return Some(came);
+        if let Some(len) = frame_len(&received) {
+            assert_eq!(len, received.len(), "one command, one reply");
+            return Some(received);
         }
-        if stream.read_buf(&mut came).await.ok()? == 0 {
+        if stream.read_buf(&mut received).await.ok()? == 0 {
             return None;
         }
     }
@@ -185,14 +185,14 @@ impl Node {
     }
 
     /// A call that goes on while the test does something else. It has begun to wait when this returns.
-    async fn waits(&self, line: &str) -> JoinHandle<LockReply> {
+    async fn enqueue(&self, line: &str) -> JoinHandle<LockReply> {
         let client = self.client();
         let line = line.to_owned();
         let (key, owner) = (line.split(' ').nth(1).unwrap().to_owned(), line.split(' ').nth(2).unwrap().to_owned());
         let call = spawn_local(async move { client.run(&line).await });
-        until("the call waits", async || {
-            let place = self.run(&format!("LOCK.POSITION {key} {owner}")).await;
-            matches!(place, LockReply::Integer(place) if place > 0)
+        wait_until("the call waits", async || {
+            let position = self.run(&format!("LOCK.POSITION {key} {owner}")).await;
+            matches!(position, LockReply::Integer(position) if position > 0)
         })
         .await;
         call
@@ -201,16 +201,16 @@ impl Node {
 
 impl Client {
     async fn run(&self, line: &str) -> LockReply {
-        self.run_words(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()).await
+        self.run_args(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()).await
     }
 
-    async fn run_words(&self, words: &[&[u8]]) -> LockReply {
-        self.run_while(words, || true).await
+    async fn run_args(&self, args: &[&[u8]]) -> LockReply {
+        self.run_while(args, || true).await
     }
 
     /// Its client has gone by the time of the answer where `is_there` says so.
-    async fn run_while(&self, words: &[&[u8]], is_there: impl Fn() -> bool) -> LockReply {
-        let command = match LockCommand::parse(words) {
+    async fn run_while(&self, args: &[&[u8]], is_connected: impl Fn() -> bool) -> LockReply {
+        let command = match LockCommand::parse(args) {
             Ok(command) => command,
             Err(line) => return LockReply::Error(line),
         };
@@ -219,11 +219,11 @@ impl Client {
         let (user, judge) = ((*b"default").into(), Authorizer::Upstream);
         let asker =
             RequestContext { db: 0, session: self.session, user, caller, service, keepalives, authorizer: judge };
-        let reply = tokio::time::timeout(PATIENCE, self.node.engine.run_command(&asker, command, &is_there)).await;
-        reply.unwrap_or_else(|_| panic!("no answer: {words:?}"))
+        let reply = tokio::time::timeout(TIMEOUT, self.node.engine.run_command(&asker, command, &is_connected)).await;
+        reply.unwrap_or_else(|_| panic!("no answer: {args:?}"))
     }
 
-    fn closes(&self) {
+    fn close(&self) {
         self.keepalives.borrow_mut().take();
     }
 }
@@ -243,26 +243,26 @@ fn error(reply: LockReply) -> String {
 }
 
 /// Looks until it is so.
-async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !is_so().await {
+async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let end = Instant::now() + TIMEOUT;
+    while !condition().await {
         assert!(Instant::now() < end, "this never came to be: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
 /// A test's story on one worker, and at its end nothing may be left over.
-fn story(tell: impl AsyncFnOnce(&mut RedisServer) -> Node) {
-    story_on(RedisServer::start(), tell);
+fn run_scenario(test_body: impl AsyncFnOnce(&mut RedisServer) -> Node) {
+    run_scenario_on(RedisServer::start(), test_body);
 }
 
-fn story_on(mut server: RedisServer, tell: impl AsyncFnOnce(&mut RedisServer) -> Node) {
+fn run_scenario_on(mut server: RedisServer, test_body: impl AsyncFnOnce(&mut RedisServer) -> Node) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
-        let node = tell(&mut server).await;
-        tokio::time::timeout(PATIENCE, node.engine.wait_until_idle()).await.expect("everything comes to an end");
+        let node = test_body(&mut server).await;
+        tokio::time::timeout(TIMEOUT, node.engine.wait_until_idle()).await.expect("everything comes to an end");
         node.engine.shut_down();
-        until("no line is left", async || node.engine.queue_count() == 0).await;
+        wait_until("no line is left", async || node.engine.queue_count() == 0).await;
     });
 }
 
@@ -293,7 +293,7 @@ const ZERO: LockReply = LockReply::Integer(0);
 #[test]
 fn a_lock_is_taken_repeated_extended_and_released_with_its_three_outcomes() {
     for kind in ServerKind::ALL {
-        story_on(RedisServer::start_with(kind, &[]), async |server| {
+        run_scenario_on(RedisServer::start_with(kind, &[]), async |server| {
             let node = Node::new(server);
             let first = node.fence("LOCK.ACQUIRE k ann TTL 5000 META note PRIORITY high").await;
             assert_eq!(node.run("LOCK.ACQUIRE k bob").await, LockReply::Nil);
@@ -318,7 +318,7 @@ fn a_lock_is_taken_repeated_extended_and_released_with_its_three_outcomes() {
 
 #[test]
 fn an_uncontended_acquire_is_one_round_trip() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE warm ann").await;
         node.run("LOCK.RELEASE warm ann").await;
@@ -337,7 +337,7 @@ fn an_uncontended_acquire_is_one_round_trip() {
 
 #[test]
 fn the_value_of_a_lock_is_in_the_long_form() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let fence = node.fence("LOCK.PRIORITY k ann critical META by:hand").await;
         let value = get(server, "k");
@@ -354,7 +354,7 @@ fn the_value_of_a_lock_is_in_the_long_form() {
 
 #[test]
 fn info_tells_of_every_kind_of_holder() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let free = node.run("LOCK.INFO lock:a").await;
         assert_eq!(
@@ -388,16 +388,16 @@ fn info_tells_of_every_kind_of_holder() {
 
 #[test]
 fn keys_and_owners_may_be_any_bytes() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let client = node.client();
         for key in [&b""[..], b"\x00\xff{}\r\n", b"{", b"}{a}", b"%s\x1f"] {
             for owner in [&b" "[..], b"\x00\r\n\xff", b"%d$1"] {
-                let first = fence(client.run_words(&[b"LOCK.ACQUIRE", key, owner, b"META", b"\x1f\x00"]).await);
-                assert_eq!(fence(client.run_words(&[b"LOCK.ACQUIRE", key, owner]).await), first);
-                assert_eq!(client.run_words(&[b"LOCK.POSITION", key, owner]).await, ZERO);
-                assert_eq!(client.run_words(&[b"LOCK.EXTEND", key, owner, b"50"]).await, ONE);
-                assert_eq!(client.run_words(&[b"LOCK.RELEASE", key, owner]).await, ONE);
+                let first = fence(client.run_args(&[b"LOCK.ACQUIRE", key, owner, b"META", b"\x1f\x00"]).await);
+                assert_eq!(fence(client.run_args(&[b"LOCK.ACQUIRE", key, owner]).await), first);
+                assert_eq!(client.run_args(&[b"LOCK.POSITION", key, owner]).await, ZERO);
+                assert_eq!(client.run_args(&[b"LOCK.EXTEND", key, owner, b"50"]).await, ONE);
+                assert_eq!(client.run_args(&[b"LOCK.RELEASE", key, owner]).await, ONE);
             }
         }
         node
@@ -405,12 +405,12 @@ fn keys_and_owners_may_be_any_bytes() {
 }
 
 #[test]
-fn data_is_no_lock_and_a_lock_taken_around_us_is_anothers() {
-    story(async |server| {
+fn data_is_not_a_lock_and_an_external_lock_is_respected() {
+    run_scenario(async |server| {
         let node = Node::new(server);
-        let mut side = server.side_wire();
-        side.run("SET data ann");
-        side.run("HSET hash f v");
+        let mut direct = server.side_wire();
+        direct.run("SET data ann");
+        direct.run("HSET hash f v");
         for command in ["ACQUIRE", "ACQUIRE", "RELEASE", "POSITION", "CANCEL"] {
             assert_eq!(error(node.run(&format!("LOCK.{command} data ann")).await), "ERR 'data' is not a lock");
             assert_eq!(
@@ -421,10 +421,10 @@ fn data_is_no_lock_and_a_lock_taken_around_us_is_anothers() {
         assert_eq!(error(node.run("LOCK.ACQUIRE data ann WAIT 60000").await), "ERR 'data' is not a lock");
         assert_eq!(error(node.run("LOCK.EXTEND data ann 5").await), "ERR 'data' is not a lock");
         assert_eq!(error(node.run("LOCK.INFO data").await), "ERR 'data' is not a lock");
-        assert_eq!(side.run("GET data").text(), "ann");
+        assert_eq!(direct.run("GET data").text(), "ann");
         // A value of another form is an owner as it stands, where it expires or a rule names the key.
-        side.run("SET k ann PX 60000");
-        side.run("SET lock:k ann");
+        direct.run("SET k ann PX 60000");
+        direct.run("SET lock:k ann");
         for key in ["k", "lock:k"] {
             assert_eq!(node.run(&format!("LOCK.ACQUIRE {key} ann")).await, LockReply::Nil, "never re-entrant");
             assert_eq!(node.run(&format!("LOCK.POSITION {key} ann")).await, ZERO);
@@ -438,12 +438,12 @@ fn data_is_no_lock_and_a_lock_taken_around_us_is_anothers() {
 
 #[test]
 fn leases_and_waits_are_cut_at_their_maximum() {
-    story(async |server| {
+    run_scenario(async |server| {
         let settings =
             LockSettings { default_ttl_ms: 7000.into(), max_ttl_ms: 9000.into(), max_wait_ms: 30.into(), ..settings() };
         let node = Node::with(server, settings);
-        let mut side = server.side_wire();
-        let mut lease = |line: &str| (side.run(line).int() + 999) / 1000;
+        let mut direct = server.side_wire();
+        let mut lease = |line: &str| (direct.run(line).int() + 999) / 1000;
         node.fence("LOCK.ACQUIRE a ann").await;
         node.fence("LOCK.ACQUIRE b ann TTL 9007199254740991").await;
         node.fence("LOCK.ACQUIRE c ann TTL 1000").await;
@@ -457,14 +457,14 @@ fn leases_and_waits_are_cut_at_their_maximum() {
 
 #[test]
 fn fences_grow_though_the_counter_is_lost() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
-        let mut side = server.side_wire();
+        let mut direct = server.side_wire();
         let first = node.fence("LOCK.ACQUIRE a ann").await;
-        side.run("FLUSHALL");
+        direct.run("FLUSHALL");
         let second = node.fence("LOCK.ACQUIRE a ann").await;
         assert!(second > first, "{first} {second}");
-        side.run("SET lockgate:fence 17");
+        direct.run("SET lockgate:fence 17");
         let third = node.fence("LOCK.ACQUIRE b ann").await;
         assert!(third > second, "{second} {third}");
         assert!(node.fence("LOCK.ACQUIRE d ann").await > third);
@@ -474,7 +474,7 @@ fn fences_grow_though_the_counter_is_lost() {
 
 #[test]
 fn scripts_that_the_server_lost_are_sent_again() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k ann").await;
         server.side_wire().run("SCRIPT FLUSH");
@@ -485,22 +485,22 @@ fn scripts_that_the_server_lost_are_sent_again() {
 
 #[test]
 fn the_smallest_acl_suffices_and_without_it_nobody_elses_wait_is_touched() {
-    story(async |server| {
-        let mut side = server.side_wire();
+    run_scenario(async |server| {
+        let mut direct = server.side_wire();
         let least =
             "+evalsha +eval +exists +get +set +del +pexpire +pttl +time +hget +hset +hdel +hgetall ~lock:* ~lockgate:*";
-        side.run(&format!("ACL SETUSER some on >pw {least}"));
+        direct.run(&format!("ACL SETUSER some on >pw {least}"));
         let full = Node::new(server);
-        let link = Link::after(server, lockgate_testkit::command(&["AUTH", "some", "pw"]));
+        let link = Link::with_handshake(server, lockgate_testkit::command(&["AUTH", "some", "pw"]));
         let node = Node { caller: link.clone(), service: link, ..full.clone() };
         node.fence("LOCK.ACQUIRE lock:a holder TTL 60000").await;
         assert_eq!(node.run("LOCK.EXTEND lock:a holder 60000").await, ONE);
-        let ann = node.waits("LOCK.ACQUIRE lock:a ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE lock:a ann WAIT 60000").await;
         assert_eq!(node.run("LOCK.RELEASE lock:a holder").await, ONE);
         fence(ann.await.unwrap());
         // Somebody waits for a key that this user may not touch.
         full.fence("LOCK.ACQUIRE k holder TTL 60000").await;
-        let bob = full.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
+        let bob = full.enqueue("LOCK.ACQUIRE k bob WAIT 60000").await;
         for line in ["LOCK.ACQUIRE k bob", "LOCK.ACQUIRE k bob WAIT 60000", "LOCK.RELEASE k bob", "LOCK.CANCEL k bob"] {
             let refused = error(node.run(line).await);
             assert!(refused.starts_with("NOPERM"), "{line}: {refused}");
@@ -516,12 +516,12 @@ fn the_smallest_acl_suffices_and_without_it_nobody_elses_wait_is_touched() {
 
 #[test]
 fn waiters_are_served_by_level_then_by_arrival_and_the_key_is_never_free_between() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let mut last = node.fence("LOCK.ACQUIRE k holder").await;
         let mut waiting = Vec::new();
         for (owner, level) in [("b1", 1), ("b2", 1), ("a1", 3), ("c1", 0), ("b3", 1), ("a2", 3)] {
-            waiting.push((owner, node.waits(&format!("LOCK.ACQUIRE k {owner} WAIT 60000 PRIORITY {level}")).await));
+            waiting.push((owner, node.enqueue(&format!("LOCK.ACQUIRE k {owner} WAIT 60000 PRIORITY {level}")).await));
         }
         assert_eq!(field(&node.run("LOCK.INFO k").await, "waiters"), LockReply::Integer(6));
         assert_eq!(node.run("LOCK.POSITION k c1").await, LockReply::Integer(6));
@@ -541,10 +541,10 @@ fn waiters_are_served_by_level_then_by_arrival_and_the_key_is_never_free_between
 
 #[test]
 fn a_newcomer_without_wait_does_not_overtake() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         // Freed around us, and nobody told us.
         server.side_wire().run("DEL k");
         assert_eq!(node.run("LOCK.ACQUIRE k bob").await, LockReply::Nil);
@@ -556,12 +556,12 @@ fn a_newcomer_without_wait_does_not_overtake() {
 
 #[test]
 fn a_timeout_is_nil_and_the_waiter_has_left() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k holder").await;
-        let began = Instant::now();
+        let started_at = Instant::now();
         assert_eq!(node.run("LOCK.ACQUIRE k ann WAIT 80").await, LockReply::Nil);
-        assert!(began.elapsed() >= Duration::from_millis(80));
+        assert!(started_at.elapsed() >= Duration::from_millis(80));
         assert_eq!(node.run("LOCK.POSITION k ann").await, LockReply::Nil);
         assert_eq!(node.run("LOCK.RELEASE k holder").await, ONE);
         assert_eq!(get(server, "k"), b"$-1\r\n");
@@ -571,10 +571,10 @@ fn a_timeout_is_nil_and_the_waiter_has_left() {
 
 #[test]
 fn an_expired_lock_goes_to_the_waiter_promptly() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k holder TTL 150").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         fence(ann.await.unwrap());
         assert_eq!(owner_of(server, "k"), "ann");
         node
@@ -583,10 +583,10 @@ fn an_expired_lock_goes_to_the_waiter_promptly() {
 
 #[test]
 fn an_extended_lock_is_waited_for_longer_and_a_shortened_one_less() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k holder TTL 60000").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         assert_eq!(node.run("LOCK.EXTEND k holder 120").await, ONE);
         fence(ann.await.unwrap());
         node
@@ -594,15 +594,15 @@ fn an_extended_lock_is_waited_for_longer_and_a_shortened_one_less() {
 }
 
 #[test]
-fn a_key_deleted_around_us_is_found_by_a_hint_or_by_looking() {
-    story(async |server| {
+fn an_external_delete_is_found_by_notification_or_polling() {
+    run_scenario(async |server| {
         let node = Node::with(server, LockSettings { poll_interval_ms: 50, ..settings() });
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         server.side_wire().run("DEL k");
         fence(ann.await.unwrap());
         let quiet = Node::new(server);
-        let bob = quiet.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
+        let bob = quiet.enqueue("LOCK.ACQUIRE k bob WAIT 60000").await;
         server.side_wire().run("DEL k");
         quiet.engine.recheck_key(&lockgate_core::domain::LockKey::new(0, b"k"));
         fence(bob.await.unwrap());
@@ -611,11 +611,11 @@ fn a_key_deleted_around_us_is_found_by_a_hint_or_by_looking() {
 }
 
 #[test]
-fn a_waited_for_key_that_becomes_data_sends_its_waiters_home() {
-    story(async |server| {
+fn waiters_are_rejected_when_their_key_becomes_data() {
+    run_scenario(async |server| {
         let node = Node::with(server, LockSettings { poll_interval_ms: 20, ..settings() });
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         server.side_wire().run("SET k data");
         assert_eq!(error(ann.await.unwrap()), "ERR 'k' is not a lock");
         node
@@ -624,11 +624,11 @@ fn a_waited_for_key_that_becomes_data_sends_its_waiters_home() {
 
 #[test]
 fn a_full_queue_says_so() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::with(server, LockSettings { max_queue: 2, ..settings() });
         node.fence("LOCK.ACQUIRE k holder").await;
-        let _ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
-        let _bob = node.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
+        let _ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let _bob = node.enqueue("LOCK.ACQUIRE k bob WAIT 60000").await;
         let full = error(node.run("LOCK.ACQUIRE k cat WAIT 60000").await);
         assert_eq!(full, "QUEUEFULL 'k' already has 2 waiters; raise max_queue or lower the load");
         assert_eq!(node.run("LOCK.ACQUIRE k cat").await, LockReply::Nil);
@@ -640,17 +640,17 @@ fn a_full_queue_says_so() {
 
 #[test]
 fn a_client_that_left_is_skipped_and_its_place_is_kept_for_it() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
-        let bob = node.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
-        let cat = node.waits("LOCK.ACQUIRE k cat WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let bob = node.enqueue("LOCK.ACQUIRE k bob WAIT 60000").await;
+        let cat = node.enqueue("LOCK.ACQUIRE k cat WAIT 60000").await;
         ann.abort();
-        until("ann is passed over", async || node.run("LOCK.POSITION k ann").await == LockReply::Nil).await;
+        wait_until("ann is passed over", async || node.run("LOCK.POSITION k ann").await == LockReply::Nil).await;
         assert_eq!(node.run("LOCK.RELEASE k holder").await, ONE);
         fence(bob.await.unwrap());
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         assert_eq!(node.run("LOCK.POSITION k ann").await, ONE, "before cat, who came later");
         node.run("LOCK.RELEASE k bob").await;
         fence(ann.await.unwrap());
@@ -662,14 +662,14 @@ fn a_client_that_left_is_skipped_and_its_place_is_kept_for_it() {
 
 #[test]
 fn whose_client_has_gone_by_the_time_of_the_answer_gives_back_what_is_new_and_nothing_that_was_told() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE held ann").await;
         for key in [&b"held"[..], b"new"] {
-            let words = [&b"LOCK.ACQUIRE"[..], key, b"ann", b"WAIT", b"60000"];
-            assert_eq!(node.client().run_while(&words, || false).await, LockReply::Nil);
+            let args = [&b"LOCK.ACQUIRE"[..], key, b"ann", b"WAIT", b"60000"];
+            assert_eq!(node.client().run_while(&args, || false).await, LockReply::Nil);
         }
-        until("the new one is free", async || node.run("LOCK.POSITION new ann").await == LockReply::Nil).await;
+        wait_until("the new one is free", async || node.run("LOCK.POSITION new ann").await == LockReply::Nil).await;
         node.engine.wait_until_idle().await;
         assert_eq!(node.run("LOCK.POSITION held ann").await, ZERO, "his other connection was told of it");
         assert_eq!(node.run("LOCK.RELEASE held ann").await, ONE);
@@ -679,7 +679,7 @@ fn whose_client_has_gone_by_the_time_of_the_answer_gives_back_what_is_new_and_no
 
 /// What the session of a granted call finds when it runs at last.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Found {
+enum GrantRecipient {
     Client,
     NoClient,
     /// It is dropped without another poll.
@@ -688,32 +688,32 @@ enum Found {
 
 #[test]
 fn a_grant_that_is_repeated_before_its_session_runs_stays_only_if_a_client_gets_it() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
-        let words = [&b"LOCK.ACQUIRE"[..], b"k", b"bob", b"WAIT", b"60000"];
+        let args = [&b"LOCK.ACQUIRE"[..], b"k", b"bob", b"WAIT", b"60000"];
         let position = async || node.run("LOCK.POSITION k bob").await;
-        for found in [Found::Client, Found::NoClient, Found::Nothing] {
+        for found in [GrantRecipient::Client, GrantRecipient::NoClient, GrantRecipient::Nothing] {
             for is_newer_there in [true, false] {
                 node.fence("LOCK.ACQUIRE k ann").await;
                 let client = node.client();
-                let mut older = Box::pin(client.run_while(&words, || found == Found::Client));
+                let mut older = Box::pin(client.run_while(&args, || found == GrantRecipient::Client));
                 tokio::select! {
                     reply = &mut older => panic!("ann holds the lock: {reply:?}"),
-                    () = until("bob waits", async || position().await == ONE) => {}
+                    () = wait_until("bob waits", async || position().await == ONE) => {}
                 }
                 // The line answers the older call, which is not polled meanwhile.
                 assert_eq!(node.run("LOCK.RELEASE k ann").await, ONE);
                 let (client, sent) = (node.client(), node.caller.calls.get());
-                let newer = spawn_local(async move { client.run_while(&words, || is_newer_there).await });
-                until("the repeat is sent", async || node.caller.calls.get() > sent).await;
+                let newer = spawn_local(async move { client.run_while(&args, || is_newer_there).await });
+                wait_until("the repeat is sent", async || node.caller.calls.get() > sent).await;
                 // Replies come in order, so the repeat has returned after this.
                 assert_eq!(position().await, ZERO);
 
-                let mut replies = if found == Found::Nothing { vec![] } else { vec![older.as_mut().await] };
+                let mut replies = if found == GrantRecipient::Nothing { vec![] } else { vec![older.as_mut().await] };
                 drop(older);
                 replies.push(newer.await.unwrap());
                 replies.retain(|reply| *reply != LockReply::Nil);
-                assert_eq!(replies.len(), usize::from(found == Found::Client) + usize::from(is_newer_there));
+                assert_eq!(replies.len(), usize::from(found == GrantRecipient::Client) + usize::from(is_newer_there));
                 assert!(replies.iter().all(|reply| fence(reply.clone()) == fence(replies[0].clone())));
                 node.engine.wait_until_idle().await;
                 let is_held = node.run("LOCK.RELEASE k bob").await == ONE;
@@ -726,12 +726,12 @@ fn a_grant_that_is_repeated_before_its_session_runs_stays_only_if_a_client_gets_
 
 #[test]
 fn a_repeat_takes_over_and_the_older_call_gets_nil() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k holder").await;
-        let older = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
-        let _bob = node.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
-        let newer = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let older = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let _bob = node.enqueue("LOCK.ACQUIRE k bob WAIT 60000").await;
+        let newer = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         assert_eq!(older.await.unwrap(), LockReply::Nil);
         assert_eq!(node.run("LOCK.POSITION k ann").await, ONE);
         node.run("LOCK.RELEASE k holder").await;
@@ -742,16 +742,16 @@ fn a_repeat_takes_over_and_the_older_call_gets_nil() {
 
 #[test]
 fn cancel_ends_a_wait_and_release_ends_the_owners_own() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         assert_eq!(node.run("LOCK.CANCEL k bob").await, ZERO);
         assert_eq!(node.run("LOCK.CANCEL k holder").await, ZERO);
         assert_eq!(node.run("LOCK.CANCEL k ann").await, ONE);
         assert_eq!(ann.await.unwrap(), LockReply::Nil);
         assert_eq!(node.run("LOCK.CANCEL k ann").await, ZERO);
-        let bob = node.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
+        let bob = node.enqueue("LOCK.ACQUIRE k bob WAIT 60000").await;
         assert_eq!(node.run("LOCK.RELEASE k bob").await, ZERO, "another holds it");
         assert_eq!(bob.await.unwrap(), LockReply::Nil);
         node
@@ -759,20 +759,20 @@ fn cancel_ends_a_wait_and_release_ends_the_owners_own() {
 }
 
 #[test]
-fn a_grant_that_met_nobody_goes_on_to_the_next() {
-    story(async |server| {
+fn an_undelivered_grant_passes_to_the_next_waiter() {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
-        let bob = node.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let bob = node.enqueue("LOCK.ACQUIRE k bob WAIT 60000").await;
         // The release runs and hands over to ann; while its reply is on its way, she leaves.
-        node.caller.becomes(Weather::HoldsReplies);
+        node.caller.set_state(LinkState::HoldsReplies);
         let releasing = node.client();
         let release = spawn_local(async move { releasing.run("LOCK.RELEASE k holder").await });
-        until("the key is ann's", async || owner_of(server, "k") == "ann").await;
+        wait_until("the key is ann's", async || owner_of(server, "k") == "ann").await;
         ann.abort();
         let _ = ann.await;
-        node.caller.becomes(Weather::Fine);
+        node.caller.set_state(LinkState::Healthy);
         assert_eq!(release.await.unwrap(), ONE);
         fence(bob.await.unwrap());
         assert_eq!(owner_of(server, "k"), "bob");
@@ -782,12 +782,12 @@ fn a_grant_that_met_nobody_goes_on_to_the_next() {
 
 #[test]
 fn a_grant_whose_client_is_gone_when_it_comes_goes_on_unless_another_call_was_told_of_it() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let client = node.client();
-        let is_there = async |line: &str, is_there: bool| {
-            let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            let command = LockCommand::parse(&words).expect("a command");
+        let is_connected = async |line: &str, is_connected: bool| {
+            let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            let command = LockCommand::parse(&args).expect("a command");
             let (caller, service) = (node.caller.clone(), node.service.clone());
             let asker = RequestContext {
                 db: 0,
@@ -798,12 +798,12 @@ fn a_grant_whose_client_is_gone_when_it_comes_goes_on_unless_another_call_was_to
                 keepalives: Keepalives::default(),
                 authorizer: Authorizer::Upstream,
             };
-            node.engine.run_command(&asker, command, &|| is_there).await
+            node.engine.run_command(&asker, command, &|| is_connected).await
         };
-        assert_eq!(is_there("LOCK.ACQUIRE k ann TTL 60000", false).await, LockReply::Nil);
-        until("the key is free", async || get(server, "k") == b"$-1\r\n").await;
+        assert_eq!(is_connected("LOCK.ACQUIRE k ann TTL 60000", false).await, LockReply::Nil);
+        wait_until("the key is free", async || get(server, "k") == b"$-1\r\n").await;
         let first = fence(client.run("LOCK.ACQUIRE k ann TTL 60000").await);
-        assert_eq!(is_there("LOCK.ACQUIRE k ann TTL 60000", false).await, LockReply::Nil);
+        assert_eq!(is_connected("LOCK.ACQUIRE k ann TTL 60000", false).await, LockReply::Nil);
         node.engine.wait_until_idle().await;
         assert_eq!(
             fence(client.run("LOCK.ACQUIRE k ann").await),
@@ -816,33 +816,33 @@ fn a_grant_whose_client_is_gone_when_it_comes_goes_on_unless_another_call_was_to
 
 #[test]
 fn a_client_that_leaves_during_its_try_leaves_no_lock_behind() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
-        node.caller.becomes(Weather::HoldsReplies);
+        node.caller.set_state(LinkState::HoldsReplies);
         let client = node.client();
         let ann = spawn_local(async move { client.run("LOCK.ACQUIRE k ann TTL 60000").await });
-        until("the key is ann's", async || owner_of(server, "k") == "ann").await;
+        wait_until("the key is ann's", async || owner_of(server, "k") == "ann").await;
         ann.abort();
         let _ = ann.await;
-        node.caller.becomes(Weather::Fine);
-        until("the key is free", async || get(server, "k") == b"$-1\r\n").await;
+        node.caller.set_state(LinkState::Healthy);
+        wait_until("the key is free", async || get(server, "k") == b"$-1\r\n").await;
         node
     });
 }
 
 #[test]
 fn a_release_whose_client_left_still_hands_over() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
-        node.caller.becomes(Weather::HoldsReplies);
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
+        node.caller.set_state(LinkState::HoldsReplies);
         let client = node.client();
         let release = spawn_local(async move { client.run("LOCK.RELEASE k holder").await });
-        until("the key is ann's", async || owner_of(server, "k") == "ann").await;
+        wait_until("the key is ann's", async || owner_of(server, "k") == "ann").await;
         release.abort();
         let _ = release.await;
-        node.caller.becomes(Weather::Fine);
+        node.caller.set_state(LinkState::Healthy);
         fence(ann.await.unwrap());
         node
     });
@@ -851,10 +851,10 @@ fn a_release_whose_client_left_still_hands_over() {
 // ---- Bad weather.
 
 #[test]
-fn while_the_upstream_is_away_a_waiting_call_waits_and_another_is_told() {
-    story(async |server| {
+fn during_an_outage_waiting_calls_wait_and_others_fail() {
+    run_scenario(async |server| {
         let node = Node::new(server);
-        node.caller.becomes(Weather::Away);
+        node.caller.set_state(LinkState::Unavailable);
         for line in
             ["LOCK.ACQUIRE k ann", "LOCK.RELEASE k ann", "LOCK.EXTEND k ann 5", "LOCK.INFO k", "LOCK.POSITION k a"]
         {
@@ -864,10 +864,10 @@ fn while_the_upstream_is_away_a_waiting_call_waits_and_another_is_told() {
         let client = node.client();
         let ann = spawn_local(async move { client.run("LOCK.ACQUIRE k ann WAIT 60000").await });
         let before = node.caller.calls.get();
-        until("ann tries and tries", async || node.caller.calls.get() > before + 2).await;
-        node.caller.becomes(Weather::Fine);
+        wait_until("ann tries and tries", async || node.caller.calls.get() > before + 2).await;
+        node.caller.set_state(LinkState::Healthy);
         fence(ann.await.unwrap());
-        node.caller.becomes(Weather::Away);
+        node.caller.set_state(LinkState::Unavailable);
         assert!(error(node.run("LOCK.ACQUIRE k bob WAIT 120").await).starts_with("UNAVAILABLE"));
         node
     });
@@ -875,14 +875,14 @@ fn while_the_upstream_is_away_a_waiting_call_waits_and_another_is_told() {
 
 #[test]
 fn an_acquire_whose_reply_was_lost_is_asked_again_and_never_granted_twice() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
-        node.caller.becomes(Weather::LosesReplies);
+        node.caller.set_state(LinkState::LosesReplies);
         let client = node.client();
         let ann = spawn_local(async move { client.run("LOCK.ACQUIRE k ann WAIT 60000").await });
-        until("the key is ann's", async || owner_of(server, "k") == "ann").await;
+        wait_until("the key is ann's", async || owner_of(server, "k") == "ann").await;
         let value = get(server, "k");
-        node.caller.becomes(Weather::Fine);
+        node.caller.set_state(LinkState::Healthy);
         let fence = fence(ann.await.unwrap());
         assert_eq!(get(server, "k"), value, "the same grant");
         assert!(String::from_utf8_lossy(&value).contains(&format!("\x1f{fence}\x1f")));
@@ -891,29 +891,29 @@ fn an_acquire_whose_reply_was_lost_is_asked_again_and_never_granted_twice() {
 }
 
 #[test]
-fn an_acquire_that_stays_unknown_is_an_error_and_its_ghost_is_laid() {
-    story(async |server| {
+fn an_acquire_with_unknown_outcome_fails_and_is_undone() {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
-        node.caller.becomes(Weather::LosesReplies);
-        node.service.becomes(Weather::Away);
+        node.caller.set_state(LinkState::LosesReplies);
+        node.service.set_state(LinkState::Unavailable);
         assert!(error(node.run("LOCK.ACQUIRE k ann TTL 60000").await).starts_with("UNAVAILABLE the link"));
         assert_eq!(owner_of(server, "k"), "ann", "a ghost holds it");
-        node.service.becomes(Weather::Fine);
-        until("the key is free", async || get(server, "k") == b"$-1\r\n").await;
+        node.service.set_state(LinkState::Healthy);
+        wait_until("the key is free", async || get(server, "k") == b"$-1\r\n").await;
         node
     });
 }
 
 #[test]
 fn a_lost_repeat_does_not_end_the_hold() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
         let first = node.fence("LOCK.ACQUIRE k ann TTL 60000").await;
-        node.caller.becomes(Weather::LosesReplies);
+        node.caller.set_state(LinkState::LosesReplies);
         assert!(error(node.run("LOCK.ACQUIRE k ann TTL 60000").await).starts_with("UNAVAILABLE the link"));
-        node.caller.becomes(Weather::Fine);
+        node.caller.set_state(LinkState::Healthy);
         node.engine.wait_until_idle().await;
-        until("the line has looked", async || node.engine.queue_count() == 0).await;
+        wait_until("the line has looked", async || node.engine.queue_count() == 0).await;
         assert_eq!(node.fence("LOCK.ACQUIRE k ann").await, first);
         node
     });
@@ -921,27 +921,27 @@ fn a_lost_repeat_does_not_end_the_hold() {
 
 #[test]
 fn a_release_whose_reply_was_lost_is_never_sent_again() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
-        node.caller.becomes(Weather::LosesReplies);
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
+        node.caller.set_state(LinkState::LosesReplies);
         let before = node.caller.calls.get();
         let line = error(node.run("LOCK.RELEASE k holder").await);
         assert!(line.starts_with("UNAVAILABLE") && line.contains("may or may not"), "{line}");
         assert_eq!(node.caller.calls.get(), before + 1);
         fence(ann.await.unwrap());
-        node.caller.becomes(Weather::Fine);
+        node.caller.set_state(LinkState::Healthy);
         node
     });
 }
 
 #[test]
 fn waiters_survive_a_server_that_comes_back_empty() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::with(server, LockSettings { poll_interval_ms: 50, ..settings() });
         let first = node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         server.restart();
         assert!(fence(ann.await.unwrap()) > first);
         node
@@ -950,30 +950,30 @@ fn waiters_survive_a_server_that_comes_back_empty() {
 
 #[test]
 fn a_script_error_reaches_the_client_as_it_is_and_a_waiter_outlives_it() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::with(server, LockSettings { poll_interval_ms: 20, ..settings() });
-        let mut side = server.side_wire();
-        side.run("CONFIG SET maxmemory 1");
+        let mut direct = server.side_wire();
+        direct.run("CONFIG SET maxmemory 1");
         let refused = error(node.run("LOCK.ACQUIRE k ann").await);
         assert!(refused.starts_with("OOM "), "{refused}");
-        side.run("CONFIG SET maxmemory 0");
+        direct.run("CONFIG SET maxmemory 0");
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
-        side.run("CONFIG SET maxmemory 1");
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
+        direct.run("CONFIG SET maxmemory 1");
         assert_eq!(node.run("LOCK.RELEASE k holder").await, ONE, "a release needs no memory");
         assert_eq!(get(server, "k"), b"$-1\r\n");
-        side.run("CONFIG SET maxmemory 0");
+        direct.run("CONFIG SET maxmemory 0");
         fence(ann.await.unwrap());
         node
     });
 }
 
 #[test]
-fn shutting_down_sends_waiters_home_and_lets_the_others_end() {
-    story(async |server| {
+fn shutdown_ends_waits_and_lets_other_calls_finish() {
+    run_scenario(async |server| {
         let node = Node::new(server);
         node.fence("LOCK.ACQUIRE k holder").await;
-        let ann = node.waits("LOCK.ACQUIRE k ann WAIT 60000").await;
+        let ann = node.enqueue("LOCK.ACQUIRE k ann WAIT 60000").await;
         node.engine.shut_down();
         assert_eq!(error(ann.await.unwrap()), "UNAVAILABLE shutting down");
         assert_eq!(error(node.run("LOCK.ACQUIRE k bob WAIT 60000").await), "UNAVAILABLE shutting down");
@@ -987,25 +987,25 @@ fn shutting_down_sends_waiters_home_and_lets_the_others_end() {
 
 #[test]
 fn a_kept_alive_lock_is_renewed_while_its_connection_lives() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let client = node.client();
         fence(client.run("LOCK.ACQUIRE k ann TTL 1000 KEEPALIVE").await);
         let end = Instant::now() + Duration::from_millis(3200);
-        until("it has been held for more than three leases", async || {
+        wait_until("it has been held for more than three leases", async || {
             assert_eq!(owner_of(server, "k"), "ann");
             Instant::now() > end
         })
         .await;
-        client.closes();
-        until("it ends with its lease", async || get(server, "k") == b"$-1\r\n").await;
+        client.close();
+        wait_until("it ends with its lease", async || get(server, "k") == b"$-1\r\n").await;
         node
     });
 }
 
 #[test]
 fn a_kept_alive_lock_outlives_a_shorter_lease_that_another_call_sets() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let (client, other) = (node.client(), node.client());
         for shorter in [
@@ -1017,7 +1017,7 @@ fn a_kept_alive_lock_outlives_a_shorter_lease_that_another_call_sets() {
             fence(client.run("LOCK.ACQUIRE k ann TTL 60000 KEEPALIVE").await);
             other.run(shorter).await;
             let end = Instant::now() + Duration::from_millis(1200);
-            until("the shorter lease has passed twice", async || {
+            wait_until("the shorter lease has passed twice", async || {
                 assert_eq!(owner_of(server, "k"), "ann", "{shorter}");
                 Instant::now() > end
             })
@@ -1029,12 +1029,12 @@ fn a_kept_alive_lock_outlives_a_shorter_lease_that_another_call_sets() {
 
 #[test]
 fn an_ephemeral_lock_is_released_when_its_connection_closes() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let client = node.client();
         fence(client.run("LOCK.ACQUIRE k ann TTL 60000 EPHEMERAL").await);
-        let bob = node.waits("LOCK.ACQUIRE k bob WAIT 60000").await;
-        client.closes();
+        let bob = node.enqueue("LOCK.ACQUIRE k bob WAIT 60000").await;
+        client.close();
         fence(bob.await.unwrap());
         assert_eq!(owner_of(server, "k"), "bob");
         node
@@ -1043,12 +1043,12 @@ fn an_ephemeral_lock_is_released_when_its_connection_closes() {
 
 #[test]
 fn the_end_of_an_older_connection_touches_nothing_any_more() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let (older, newer) = (node.client(), node.client());
         let first = fence(older.run("LOCK.ACQUIRE k ann TTL 60000 EPHEMERAL").await);
         assert_eq!(fence(newer.run("LOCK.ACQUIRE k ann TTL 60000").await), first);
-        older.closes();
+        older.close();
         node.engine.wait_until_idle().await;
         assert_eq!(owner_of(server, "k"), "ann");
         node
@@ -1057,15 +1057,15 @@ fn the_end_of_an_older_connection_touches_nothing_any_more() {
 
 #[test]
 fn a_renewal_never_brings_a_released_lock_back_nor_touches_the_next() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
         let client = node.client();
         fence(client.run("LOCK.ACQUIRE k ann TTL 1000 KEEPALIVE").await);
         assert_eq!(node.run("LOCK.RELEASE k ann").await, ONE, "from another connection");
         let before = node.service.calls.get();
-        until("a renewal was tried", async || node.service.calls.get() > before).await;
+        wait_until("a renewal was tried", async || node.service.calls.get() > before).await;
         assert_eq!(get(server, "k"), b"$-1\r\n");
-        client.closes();
+        client.close();
         fence(node.client().run("LOCK.ACQUIRE k bob TTL 60000").await);
         assert_eq!(owner_of(server, "k"), "bob");
         node
@@ -1116,13 +1116,13 @@ async fn count(node: Node, data: Link, owner: String) {
 
 #[test]
 fn a_crowd_that_comes_and_goes_leaves_nothing_behind() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server);
-        let mut dice = fastrand::Rng::with_seed(11);
+        let mut rng = fastrand::Rng::with_seed(11);
         let mut crowd = Vec::new();
         for number in 0..300 {
             let client = node.client();
-            let (key, wait, stays) = (dice.u8(..3), dice.u16(..300), dice.u64(..40));
+            let (key, wait, stays) = (rng.u8(..3), rng.u16(..300), rng.u64(..40));
             crowd.push(spawn_local(async move {
                 let line = format!("LOCK.ACQUIRE k{key} o{number} TTL 60000 WAIT {wait}");
                 let call = client.run(&line);
@@ -1137,14 +1137,14 @@ fn a_crowd_that_comes_and_goes_leaves_nothing_behind() {
         for call in crowd {
             call.await.unwrap();
         }
-        until("no lock is left", async || server.side_wire().run("DBSIZE").int() == 1).await;
+        wait_until("no lock is left", async || server.side_wire().run("DBSIZE").int() == 1).await;
         node
     });
 }
 
 #[test]
 fn a_thousand_waiters_on_one_key_do_not_delay_another() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::with(server, LockSettings { max_queue: 5000, ..settings() });
         node.fence("LOCK.ACQUIRE k holder TTL 600000").await;
         let mut waiting = HashSet::new();
@@ -1154,10 +1154,10 @@ fn a_thousand_waiters_on_one_key_do_not_delay_another() {
             waiting.insert(number);
         }
         let everyone = LockReply::Integer(1000);
-        until("all wait", async || field(&node.run("LOCK.INFO k").await, "waiters") == everyone).await;
-        let began = Instant::now();
+        wait_until("all wait", async || field(&node.run("LOCK.INFO k").await, "waiters") == everyone).await;
+        let started_at = Instant::now();
         node.fence("LOCK.ACQUIRE other ann").await;
-        assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+        assert!(started_at.elapsed() < Duration::from_millis(500), "{:?}", started_at.elapsed());
         assert_eq!(node.run("LOCK.RELEASE k holder").await, ONE);
         node
     });
@@ -1171,7 +1171,7 @@ fn fences(reply: &LockReply) -> Vec<i64> {
 }
 
 /// The server knows these scripts from now on.
-async fn knows_more_scripts(node: &Node) {
+async fn load_more_scripts(node: &Node) {
     assert_eq!(fences(&node.run("LOCK.ACQUIREALL 1 warm ann").await).len(), 1);
     node.fence("LOCK.TRANSFER warm ann bob").await;
     assert_eq!(node.run("LOCK.RELEASE warm bob").await, ONE);
@@ -1179,14 +1179,14 @@ async fn knows_more_scripts(node: &Node) {
 
 #[test]
 fn several_keys_whose_grant_was_lost_on_its_way_are_granted_by_the_second_try() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
-        knows_more_scripts(&node).await;
-        node.caller.becomes(Weather::LosesReplies);
+        load_more_scripts(&node).await;
+        node.caller.set_state(LinkState::LosesReplies);
         let (other, clears) = (node.clone(), node.caller.clone());
         let call = spawn_local(async move { other.run("LOCK.ACQUIREALL 3 a b c ann TTL 60000 WAIT 60000").await });
-        until("the first try ran", async || owner_of(server, "c") == "ann").await;
-        clears.becomes(Weather::Fine);
+        wait_until("the first try ran", async || owner_of(server, "c") == "ann").await;
+        clears.set_state(LinkState::Healthy);
         let granted = fences(&call.await.unwrap());
         for (key, fence) in ["a", "b", "c"].into_iter().zip(granted) {
             assert_eq!(field(&node.run(&format!("LOCK.INFO {key}")).await, "fence"), LockReply::Integer(fence));
@@ -1197,25 +1197,25 @@ fn several_keys_whose_grant_was_lost_on_its_way_are_granted_by_the_second_try() 
 }
 
 #[test]
-fn several_keys_of_whose_grant_nobody_was_told_are_given_back() {
-    story(async |server| {
+fn an_undelivered_multi_key_grant_is_undone() {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
-        knows_more_scripts(&node).await;
+        load_more_scripts(&node).await;
         let held = node.fence("LOCK.ACQUIRE b ann TTL 60000").await;
         // Every reply is lost, and the call gives up.
-        node.caller.becomes(Weather::LosesReplies);
+        node.caller.set_state(LinkState::LosesReplies);
         assert!(error(node.run("LOCK.ACQUIREALL 3 a b c ann TTL 60000").await).starts_with("UNAVAILABLE"));
-        node.caller.becomes(Weather::Fine);
-        until("they are free", async || server.side_wire().run("EXISTS a c").int() == 0).await;
+        node.caller.set_state(LinkState::Healthy);
+        wait_until("they are free", async || server.side_wire().run("EXISTS a c").int() == 0).await;
         // The client leaves while the reply is on its way.
-        node.caller.becomes(Weather::HoldsReplies);
+        node.caller.set_state(LinkState::HoldsReplies);
         let other = node.clone();
         let call = spawn_local(async move { other.run("LOCK.ACQUIREALL 3 a b c ann TTL 60000").await });
-        until("they are taken", async || server.side_wire().run("EXISTS a c").int() == 2).await;
+        wait_until("they are taken", async || server.side_wire().run("EXISTS a c").int() == 2).await;
         call.abort();
         assert!(call.await.is_err());
-        node.caller.becomes(Weather::Fine);
-        until("they are free again", async || server.side_wire().run("EXISTS a c").int() == 0).await;
+        node.caller.set_state(LinkState::Healthy);
+        wait_until("they are free again", async || server.side_wire().run("EXISTS a c").int() == 0).await;
         assert_eq!(field(&node.run("LOCK.INFO b").await, "fence"), LockReply::Integer(held), "his own hold stays");
         assert_eq!(node.run("LOCK.RELEASE b ann").await, ONE);
         node
@@ -1224,16 +1224,16 @@ fn several_keys_of_whose_grant_nobody_was_told_are_given_back() {
 
 #[test]
 fn several_keys_are_waited_for_while_the_upstream_is_away() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
-        knows_more_scripts(&node).await;
-        node.caller.becomes(Weather::Away);
+        load_more_scripts(&node).await;
+        node.caller.set_state(LinkState::Unavailable);
         assert!(error(node.run("LOCK.ACQUIREALL 2 a b ann").await).starts_with("UNAVAILABLE"));
         assert!(error(node.run("LOCK.ACQUIREALL 2 a b ann WAIT 50").await).starts_with("UNAVAILABLE"));
         let other = node.clone();
         let call = spawn_local(async move { other.run("LOCK.ACQUIREALL 2 a b ann WAIT 60000").await });
         tokio::task::yield_now().await;
-        node.caller.becomes(Weather::Fine);
+        node.caller.set_state(LinkState::Healthy);
         assert_eq!(fences(&call.await.unwrap()).len(), 2);
         assert_eq!(node.run("LOCK.RELEASEALL 2 a b ann").await, LockReply::Integer(2));
         assert_eq!(server.side_wire().run("DBSIZE").int(), 1);
@@ -1242,15 +1242,15 @@ fn several_keys_are_waited_for_while_the_upstream_is_away() {
 }
 
 #[test]
-fn who_waits_for_several_keys_and_leaves_gives_on_what_he_was_about_to_get() {
-    story(async |server| {
+fn a_disconnected_multi_key_waiter_passes_on_its_grant() {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
         for round in 0..30_u64 {
             node.fence("LOCK.ACQUIRE b holder TTL 60000").await;
             let other = node.clone();
             let call = spawn_local(async move { other.run("LOCK.ACQUIREALL 3 a b c many TTL 60000 WAIT 60000").await });
-            until("it waits", async || node.run("LOCK.POSITION b many").await == ONE).await;
-            let next = node.waits("LOCK.ACQUIRE b next TTL 60000 WAIT 60000").await;
+            wait_until("it waits", async || node.run("LOCK.POSITION b many").await == ONE).await;
+            let next = node.enqueue("LOCK.ACQUIRE b next TTL 60000 WAIT 60000").await;
             assert_eq!(node.run("LOCK.RELEASE b holder").await, ONE);
             tokio::time::sleep(Duration::from_micros(round * 40)).await;
             call.abort();
@@ -1259,7 +1259,9 @@ fn who_waits_for_several_keys_and_leaves_gives_on_what_he_was_about_to_get() {
                     assert_eq!(fences(&granted).len(), 3);
                     assert_eq!(node.run("LOCK.RELEASEALL 3 a b c many").await, LockReply::Integer(3));
                 }
-                Err(_) => until("a and c are free", async || server.side_wire().run("EXISTS a c").int() == 0).await,
+                Err(_) => {
+                    wait_until("a and c are free", async || server.side_wire().run("EXISTS a c").int() == 0).await
+                }
             }
             fence(next.await.unwrap());
             assert_eq!(node.run("LOCK.RELEASE b next").await, ONE);
@@ -1270,15 +1272,15 @@ fn who_waits_for_several_keys_and_leaves_gives_on_what_he_was_about_to_get() {
 
 #[test]
 fn a_transfer_whose_reply_was_lost_is_told_when_it_can_be_seen() {
-    story(async |server| {
+    run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;
-        knows_more_scripts(&node).await;
+        load_more_scripts(&node).await;
         node.fence("LOCK.ACQUIRE k ann TTL 60000").await;
-        node.caller.becomes(Weather::LosesReplies);
-        let told = error(node.run("LOCK.TRANSFER k ann bob").await);
-        assert!(told.contains("may or may not have been transferred"), "{told}");
+        node.caller.set_state(LinkState::LosesReplies);
+        let reported = error(node.run("LOCK.TRANSFER k ann bob").await);
+        assert!(reported.contains("may or may not have been transferred"), "{reported}");
         assert_eq!(owner_of(server, "k"), "bob");
-        node.caller.becomes(Weather::Fine);
+        node.caller.set_state(LinkState::Healthy);
         assert_eq!(node.run("LOCK.RELEASE k bob").await, ONE);
         node
     });

@@ -2,44 +2,48 @@
 //! looks at a key by itself, and leases are long: who is granted, was granted because the upstream told of the change.
 
 use lockgate_engine::{LockReply, LockSettings};
-use lockgate_testkit::node::{Call, never_looking};
+use lockgate_testkit::node::{PendingCall, settings_without_polling};
 use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, eventually};
 
 /// A server, a node whose waiters hear of changes, and another Lockgate for those who go through one.
-struct Scene {
+struct NotificationFixture {
     node: Node,
     lockgate: Lockgate,
     server: RedisServer,
 }
 
-impl Scene {
+impl NotificationFixture {
     fn new() -> Self {
         Self::on(RedisServer::start())
     }
 
     fn on(server: RedisServer) -> Self {
-        Scene { node: Node::before(&server, never_looking("near")), lockgate: Lockgate::before(&server), server }
+        NotificationFixture {
+            node: Node::for_server(&server, settings_without_polling("near")),
+            lockgate: Lockgate::for_server(&server),
+            server,
+        }
     }
 
     /// ann has the lock for a minute, and bob waits for it; the upstream will tell of its next change.
-    fn bob_waits(&self, db: u32, key: &str) -> Call {
-        let held = self.node.ask_in(db, &format!("LOCK.ACQUIRE {key} ann TTL 60000")).reply();
+    fn enqueue_bob(&self, db: u32, key: &str) -> PendingCall {
+        let held = self.node.send_in_db(db, &format!("LOCK.ACQUIRE {key} ann TTL 60000")).reply();
         assert!(matches!(held, LockReply::Integer(_)), "{held:?}");
-        self.asks_and_is_watched(db, &format!("LOCK.ACQUIRE {key} bob WAIT 60000"))
+        self.send_and_await_tracking(db, &format!("LOCK.ACQUIRE {key} bob WAIT 60000"))
     }
 
-    fn asks_and_is_watched(&self, db: u32, line: &str) -> Call {
-        let before = self.node.looks();
-        let call = self.node.ask_in(db, line);
-        eventually("the waited-for key is watched", || (self.node.looks() > before).then_some(()));
+    fn send_and_await_tracking(&self, db: u32, line: &str) -> PendingCall {
+        let before = self.node.key_read_count();
+        let call = self.node.send_in_db(db, line);
+        eventually("the waited-for key is watched", || (self.node.key_read_count() > before).then_some(()));
         call
     }
 
-    fn bypass(&self, db: u32) -> Wire {
+    fn direct_client(&self, db: u32) -> Wire {
         in_db(self.server.wire(), db)
     }
 
-    fn through(&self, db: u32) -> Wire {
+    fn proxied_client(&self, db: u32) -> Wire {
         in_db(self.lockgate.wire(), db)
     }
 }
@@ -69,7 +73,7 @@ fn links_other_than(server: &RedisServer, before: &[String]) -> Option<Vec<Strin
 }
 
 /// Ways to end a lock for good, in words that any client may send.
-const ENDS: [&str; 9] = [
+const WAYS_TO_FREE: [&str; 9] = [
     "DEL k",
     "UNLINK k",
     "EVAL return(redis.call('DEL',KEYS[1])) 1 k",
@@ -83,15 +87,15 @@ const ENDS: [&str; 9] = [
 
 #[test]
 fn whatever_ends_a_lock_grants_it_to_the_next_waiter() {
-    let scene = Scene::new();
-    for end in ENDS.iter().copied().chain(["FLUSHALL"]) {
+    let fixture = NotificationFixture::new();
+    for end in WAYS_TO_FREE.iter().copied().chain(["FLUSHALL"]) {
         for db in [0, 3] {
-            for mut client in [scene.bypass(db), scene.through(db)] {
-                let bob = scene.bob_waits(db, "k");
-                bob.still_waits();
+            for mut client in [fixture.direct_client(db), fixture.proxied_client(db)] {
+                let bob = fixture.enqueue_bob(db, "k");
+                bob.assert_waiting();
                 let reply = client.run(end);
                 assert!(!matches!(reply, Reply::Error(_)), "{end}: {reply:?}");
-                let fence = bob.is_granted();
+                let fence = bob.expect_grant();
                 let value = client.run("GET k").text();
                 assert!(value.starts_with(&format!("bob\x1f{fence}\x1f")), "{end} in {db}: {value:?}");
                 client.run("DEL k elsewhere");
@@ -103,20 +107,20 @@ fn whatever_ends_a_lock_grants_it_to_the_next_waiter() {
 #[test]
 fn every_server_that_is_supported_tells_of_changes() {
     for kind in [ServerKind::Redis82, ServerKind::Valkey91] {
-        let scene = Scene::on(RedisServer::start_with(kind, &[]));
-        for end in ENDS {
-            let bob = scene.bob_waits(3, "k");
-            scene.bypass(3).run(end);
-            bob.is_granted();
-            scene.bypass(3).run("DEL k elsewhere");
+        let fixture = NotificationFixture::on(RedisServer::start_with(kind, &[]));
+        for end in WAYS_TO_FREE {
+            let bob = fixture.enqueue_bob(3, "k");
+            fixture.direct_client(3).run(end);
+            bob.expect_grant();
+            fixture.direct_client(3).run("DEL k elsewhere");
         }
     }
 }
 
 #[test]
 fn a_lock_that_somebody_wrote_over_is_watched_on_and_granted_when_that_ends() {
-    let scene = Scene::new();
-    let mut client = scene.bypass(0);
+    let fixture = NotificationFixture::new();
+    let mut client = fixture.direct_client(0);
     for over in [
         "RENAME other lock:k",
         "SET lock:k stranger",
@@ -124,27 +128,27 @@ fn a_lock_that_somebody_wrote_over_is_watched_on_and_granted_when_that_ends() {
         "PERSIST lock:k",
         "COPY other lock:k REPLACE",
     ] {
-        let bob = scene.bob_waits(0, "lock:k");
+        let bob = fixture.enqueue_bob(0, "lock:k");
         client.run("SET other stranger PX 60000");
-        let before = scene.node.looks();
+        let before = fixture.node.key_read_count();
         let reply = client.run(over);
         assert!(!matches!(reply, Reply::Error(_)), "{over}: {reply:?}");
-        eventually("it is looked at again", || (scene.node.looks() > before).then_some(()));
+        eventually("it is looked at again", || (fixture.node.key_read_count() > before).then_some(()));
         if !over.contains("PX") {
-            bob.still_waits();
+            bob.assert_waiting();
             client.run("DEL lock:k");
         }
-        bob.is_granted();
+        bob.expect_grant();
         client.run("DEL lock:k other");
     }
 }
 
 #[test]
-fn who_waits_for_what_is_no_lock_any_more_is_told() {
-    let scene = Scene::new();
+fn a_waiter_gets_an_error_when_its_key_becomes_data() {
+    let fixture = NotificationFixture::new();
     for (over, code) in [("SET k data", "ERR 'k' is not a lock"), ("SADD k data", "WRONGTYPE")] {
-        let bob = scene.bob_waits(0, "k");
-        let mut client = scene.bypass(0);
+        let bob = fixture.enqueue_bob(0, "k");
+        let mut client = fixture.direct_client(0);
         client.run("MULTI");
         client.run("DEL k");
         client.run(over);
@@ -157,139 +161,146 @@ fn who_waits_for_what_is_no_lock_any_more_is_told() {
 
 #[test]
 fn a_lease_that_ends_by_itself_is_granted_on_also_if_it_was_set_by_somebody_else() {
-    let scene = Scene::new();
-    let mut client = scene.bypass(0);
+    let fixture = NotificationFixture::new();
+    let mut client = fixture.direct_client(0);
     client.run("SET k stranger PX 60000");
-    let bob = scene.asks_and_is_watched(0, "LOCK.ACQUIRE k bob WAIT 60000");
+    let bob = fixture.send_and_await_tracking(0, "LOCK.ACQUIRE k bob WAIT 60000");
     // Longer first, then shorter than was known.
     client.run("PEXPIRE k 90000");
     client.run("PEXPIRE k 100");
-    bob.is_granted();
+    bob.expect_grant();
 }
 
 #[test]
 fn eviction_frees_a_lock_as_well() {
-    let scene = Scene::on(RedisServer::start_with(ServerKind::Redis70, &["--maxmemory-policy", "volatile-random"]));
-    let mut client = scene.bypass(0);
-    let bob = scene.bob_waits(0, "k");
+    let fixture = NotificationFixture::on(RedisServer::start_with(
+        ServerKind::Redis70,
+        &["--maxmemory-policy", "volatile-random"],
+    ));
+    let mut client = fixture.direct_client(0);
+    let bob = fixture.enqueue_bob(0, "k");
     client.run("CONFIG SET maxmemory 500kb");
     eventually("the lock is evicted", || {
         client.run("SET more x");
         (client.run("EXISTS k") == Reply::Int(0)).then_some(())
     });
-    bob.still_waits();
+    bob.assert_waiting();
     client.run("CONFIG SET maxmemory 0");
-    bob.is_granted();
+    bob.expect_grant();
 }
 
 #[test]
 fn the_same_name_in_two_databases_is_two_locks() {
-    let scene = Scene::new();
-    let (here, there) = (scene.bob_waits(0, "k"), scene.bob_waits(3, "k"));
-    scene.bypass(3).run("DEL k");
-    there.is_granted();
-    here.still_waits();
-    scene.bypass(0).run("DEL k");
-    here.is_granted();
+    let fixture = NotificationFixture::new();
+    let (here, there) = (fixture.enqueue_bob(0, "k"), fixture.enqueue_bob(3, "k"));
+    fixture.direct_client(3).run("DEL k");
+    there.expect_grant();
+    here.assert_waiting();
+    fixture.direct_client(0).run("DEL k");
+    here.expect_grant();
 }
 
 #[test]
 fn names_of_any_bytes_are_watched() {
-    let scene = Scene::new();
+    let fixture = NotificationFixture::new();
     for name in ["{k}", "a{b", "}{", "lock:é", "k:lockgate:q:"] {
-        let bob = scene.bob_waits(0, name);
-        scene.bypass(0).run(&format!("DEL {name}"));
-        bob.is_granted();
+        let bob = fixture.enqueue_bob(0, name);
+        fixture.direct_client(0).run(&format!("DEL {name}"));
+        bob.expect_grant();
     }
 }
 
 #[test]
-fn many_waited_for_locks_are_all_told_of() {
+fn notifications_arrive_for_many_contended_locks() {
     const COUNT: usize = 1500;
-    let scene = Scene::new();
-    let mut client = scene.bypass(0);
-    let waiting: Vec<Call> = (0..COUNT)
+    let fixture = NotificationFixture::new();
+    let mut client = fixture.direct_client(0);
+    let waiting: Vec<PendingCall> = (0..COUNT)
         .map(|number| {
             client.run(&format!("SET k{number} stranger PX 60000"));
-            scene.node.ask_in(number as u32 % 2 * 3, &format!("LOCK.ACQUIRE k{number} bob WAIT 60000"))
+            fixture.node.send_in_db(number as u32 % 2 * 3, &format!("LOCK.ACQUIRE k{number} bob WAIT 60000"))
         })
         .collect();
     // Every other one is in a database where nobody holds it.
     for call in waiting.iter().skip(1).step_by(2) {
-        call.is_granted();
+        call.expect_grant();
     }
     client.run("FLUSHALL");
     for call in waiting.iter().step_by(2) {
-        call.is_granted();
+        call.expect_grant();
     }
 }
 
 #[test]
 fn what_happened_while_the_watch_link_was_lost_is_noticed_afterwards() {
-    let scene = Scene::new();
-    let mut client = scene.bypass(0);
-    let bob = scene.bob_waits(0, "k");
-    let first = eventually("each node has one", || links_other_than(&scene.server, &[]));
+    let fixture = NotificationFixture::new();
+    let mut client = fixture.direct_client(0);
+    let bob = fixture.enqueue_bob(0, "k");
+    let first = eventually("each node has one", || links_other_than(&fixture.server, &[]));
     for id in &first {
         assert_eq!(client.run(&format!("CLIENT KILL ID {id}")), Reply::Int(1));
     }
     client.run("DEL k");
-    bob.is_granted();
-    eventually("both are back", || links_other_than(&scene.server, &first));
+    bob.expect_grant();
+    eventually("both are back", || links_other_than(&fixture.server, &first));
     // And once more, with a link on which nothing is told for a while.
     client.run("DEL k");
-    let bob = scene.bob_waits(0, "k");
+    let bob = fixture.enqueue_bob(0, "k");
     client.run("ACL SETUSER default -client|tracking");
-    let killed = watch_links(&scene.server);
+    let killed = watch_links(&fixture.server);
     for id in &killed {
         client.run(&format!("CLIENT KILL ID {id}"));
     }
-    let deaf = eventually("both have another link, of no use", || links_other_than(&scene.server, &killed));
+    let deaf = eventually("both have another link, of no use", || links_other_than(&fixture.server, &killed));
     client.run("DEL k");
-    bob.still_waits();
+    bob.assert_waiting();
     client.run("ACL SETUSER default +client|tracking");
     for id in &deaf {
         client.run(&format!("CLIENT KILL ID {id}"));
     }
-    bob.is_granted();
+    bob.expect_grant();
 }
 
 #[test]
 fn a_server_that_hangs_is_given_up_and_watched_again_when_it_goes_on() {
-    let settings = LockSettings { heartbeat_ms: 50, node_timeout_ms: 300, ..never_looking("near") };
+    let settings = LockSettings { heartbeat_ms: 50, node_timeout_ms: 300, ..settings_without_polling("near") };
     let server = RedisServer::start();
-    let scene = Scene { node: Node::before(&server, settings), lockgate: Lockgate::before(&server), server };
-    let bob = scene.bob_waits(0, "k");
-    let before = eventually("each node has one", || links_other_than(&scene.server, &[]));
-    let mut client = scene.bypass(0);
+    let fixture = NotificationFixture {
+        node: Node::for_server(&server, settings),
+        lockgate: Lockgate::for_server(&server),
+        server,
+    };
+    let bob = fixture.enqueue_bob(0, "k");
+    let before = eventually("each node has one", || links_other_than(&fixture.server, &[]));
+    let mut client = fixture.direct_client(0);
     // A server that hangs does not see who leaves it; that it was left shows when it goes on.
     client.run("DEBUG SLEEP 1");
     eventually("there is another link", || {
-        let now = watch_links(&scene.server);
+        let now = watch_links(&fixture.server);
         now.iter().any(|link| !before.contains(link)).then_some(())
     });
     client.run("DEL k");
-    bob.is_granted();
+    bob.expect_grant();
 }
 
 #[test]
 fn waiting_costs_no_polling() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before_with(&server, "[nodes]\nheartbeat = \"100ms\"\ntimeout = \"500ms\"\n");
+    let lockgate = Lockgate::for_server_with(&server, "[nodes]\nheartbeat = \"100ms\"\ntimeout = \"500ms\"\n");
     server.wire().run("SET k stranger PX 60000");
     let mut waiting: Vec<Wire> = Vec::new();
     for number in 0..5 {
         let mut client = lockgate.wire();
-        client.waits_for("k", &format!("bob-{number}"));
+        client.send_waiting_acquire("k", &format!("bob-{number}"));
         waiting.push(client);
     }
-    let mut look = lockgate.wire();
-    eventually("all wait", || (look.run("LOCK.INFO k").field("waiters") == Reply::Int(5)).then_some(()));
+    let mut observer = lockgate.wire();
+    eventually("all wait", || (observer.run("LOCK.INFO k").field("waiters") == Reply::Int(5)).then_some(()));
     let commands = ["get", "pttl", "hget", "hgetall", "evalsha", "eval", "exists", "select", "set", "scan"];
     let counts = || commands.map(|command| calls(&server, command));
     let beat = |beats: u64| {
-        let begun = calls(&server, "info");
-        eventually("the node's heart beats", || (calls(&server, "info") >= begun + beats).then_some(()));
+        let started_at = calls(&server, "info");
+        eventually("the node's heart beats", || (calls(&server, "info") >= started_at + beats).then_some(()));
     };
     eventually("the node has looked for leftovers once", || (calls(&server, "scan") > 0).then_some(()));
     eventually("calm has come", || {
@@ -302,33 +313,35 @@ fn waiting_costs_no_polling() {
     beat(25);
     assert_eq!(counts(), before, "{commands:?}");
     server.wire().run("DEL k");
-    let mut look = server.wire();
-    eventually("one of them has it", || look.call(&["GET", "k"]).windows(4).any(|part| part == b"bob-").then_some(()));
+    let mut observer = server.wire();
+    eventually("one of them has it", || {
+        observer.call(&["GET", "k"]).windows(4).any(|part| part == b"bob-").then_some(())
+    });
 }
 
 #[test]
-fn where_tracking_is_refused_locks_are_looked_at_instead() {
+fn locks_are_polled_if_tracking_is_refused() {
     let server = RedisServer::start();
     server.wire().run("ACL SETUSER service on >secret ~* &* +@all -client|tracking");
-    let settings = LockSettings { poll_interval_ms: 50, ..never_looking("near") };
-    let node = Node::at(&format!("redis://service:secret@{}", server.addr()), settings);
+    let settings = LockSettings { poll_interval_ms: 50, ..settings_without_polling("near") };
+    let node = Node::for_url(&format!("redis://service:secret@{}", server.addr()), settings);
     server.wire().run("SET k stranger PX 60000");
-    let bob = node.ask("LOCK.ACQUIRE k bob WAIT 60000");
+    let bob = node.send("LOCK.ACQUIRE k bob WAIT 60000");
     let before = calls(&server, "evalsha");
     eventually("it is looked at now and then", || (calls(&server, "evalsha") > before + 3).then_some(()));
     server.wire().run("DEL k");
-    bob.is_granted();
+    bob.expect_grant();
 }
 
 #[test]
-fn where_the_watch_may_not_read_a_lock_it_is_looked_at_instead() {
+fn a_lock_that_the_watch_link_cannot_read_is_polled() {
     let server = RedisServer::start();
     server.wire().run("ACL SETUSER service on >secret ~* &* +@all -pttl");
     let lockgate = Lockgate::serve(&["--upstream", &format!("redis://service:secret@{}", server.addr())], None);
     server.wire().run("SET k stranger PX 60000");
     let mut bob = lockgate.wire();
-    bob.waits_for("k", "bob");
-    eventually("it says so", || lockgate.wrote().contains("cannot be watched").then_some(()));
+    bob.send_waiting_acquire("k", "bob");
+    eventually("it says so", || lockgate.output().contains("cannot be watched").then_some(()));
     server.wire().run("DEL k");
     bob.is_granted();
     assert_eq!(lockgate.await_log("cannot be watched"), 1, "once");

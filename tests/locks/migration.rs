@@ -1,7 +1,7 @@
 //! Runs the phases of docs/migration.md forwards and backwards, while direct Redis clients and Lockgate clients increment one counter under
 //! one lock.
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, eventually, tools, within};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, eventually, poll_until, tools};
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,9 +23,9 @@ fn phases() -> Vec<(String, String)> {
 }
 
 /// A typical existing client, which polls with `SET NX` and a unique token.
-fn old_program(addr: SocketAddr, name: &str, is_over: &AtomicBool) -> i64 {
+fn run_set_nx_client(addr: SocketAddr, name: &str, should_stop: &AtomicBool) -> i64 {
     let (mut client, mut done) = (Wire::connect(addr), 0);
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         let token = format!("{name}-with-a-token-of-its-own-{done}");
         match client.run(&format!("SET lock:orders:1 {token} NX PX 60000")) {
             Reply::Nil => {
@@ -46,9 +46,9 @@ fn old_program(addr: SocketAddr, name: &str, is_over: &AtomicBool) -> i64 {
 }
 
 /// A migrated client, which uses `LOCK.ACQUIRE`.
-fn new_program(addr: SocketAddr, name: &str, is_over: &AtomicBool) -> i64 {
+fn run_lock_acquire_client(addr: SocketAddr, name: &str, should_stop: &AtomicBool) -> i64 {
     let (mut client, mut done) = (Wire::connect(addr), 0);
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         match client.run(&format!("LOCK.ACQUIRE lock:orders:1 {name} TTL 60000 WAIT 1000")) {
             Reply::Nil => continue,
             fence => assert!(fence.int() > 0, "{name}"),
@@ -82,29 +82,29 @@ fn old_and_new_programs_exclude_one_another_in_every_phase_and_on_the_way_back()
     std::fs::write(&file, config(&phases[0].1)).unwrap();
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--config", file.to_str().unwrap()], None);
     let (direct, through) = (server.addr(), lockgate.addr());
-    let is_over = &AtomicBool::new(false);
+    let should_stop = &AtomicBool::new(false);
     let done: i64 = thread::scope(|scope| {
         let programs = [
-            scope.spawn(move || old_program(direct, "old-direct", is_over)),
-            scope.spawn(move || old_program(through, "old-moved", is_over)),
-            scope.spawn(move || old_program(through, "old-moved-too", is_over)),
-            scope.spawn(move || new_program(through, "new", is_over)),
+            scope.spawn(move || run_set_nx_client(direct, "old-direct", should_stop)),
+            scope.spawn(move || run_set_nx_client(through, "old-moved", should_stop)),
+            scope.spawn(move || run_set_nx_client(through, "old-moved-too", should_stop)),
+            scope.spawn(move || run_lock_acquire_client(through, "new", should_stop)),
         ];
-        let mut look = server.wire();
+        let mut observer = server.wire();
         let there_and_back = phases.iter().chain(phases.iter().rev().skip(1));
         for (number, (name, text)) in there_and_back.enumerate() {
             std::fs::write(&file, config(text)).unwrap();
             tools::signal(lockgate.pid(), Signal::SIGHUP);
             eventually(&format!("phase '{name}' is read"), || {
-                (lockgate.wrote().matches("reloaded the configuration").count() > number).then_some(())
+                (lockgate.output().matches("reloaded the configuration").count() > number).then_some(())
             });
-            let before = look.run("GET count");
-            let goes_on = within(lockgate_testkit::PATIENCE, || (look.run("GET count") != before).then_some(()));
+            let before = observer.run("GET count");
+            let goes_on = poll_until(lockgate_testkit::TIMEOUT, || (observer.run("GET count") != before).then_some(()));
             assert!(goes_on.is_some(), "nobody gets a lock in phase '{name}'");
         }
-        is_over.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         programs.into_iter().map(|program| program.join().expect("a program")).sum()
     });
     assert_eq!(server.wire().run("GET count").text(), done.to_string());
-    assert!(!lockgate.wrote().contains("was not reloaded"), "{}", lockgate.wrote());
+    assert!(!lockgate.output().contains("was not reloaded"), "{}", lockgate.output());
 }

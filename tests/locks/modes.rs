@@ -1,27 +1,27 @@
 //! The effect of `mode = on | shadow | off` on waiters, holders, new calls and pollers, including switches under load on one node and on
 //! all.
 
-use lockgate_testkit::{Circle, Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, eventually, tools};
+use lockgate_testkit::{Fixture, Lockgate, MultiNodeFixture, RedisServer, Reply, ServerKind, Wire, eventually, tools};
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-const QUEUED: &str = "[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\n";
+const QUEUEING_RULES: &str = "[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\n";
 
 fn ok() -> Reply {
     Reply::Simple("OK".into())
 }
 
 #[test]
-fn off_sends_those_home_who_wait_and_takes_nothing_from_those_who_hold() {
-    let stage = Stage::with(QUEUED);
-    let [mut ann, mut bob, mut cat, mut operator] = [(); 4].map(|()| stage.client());
+fn mode_off_ends_waits_and_keeps_holds() {
+    let fixture = Fixture::with_config(QUEUEING_RULES);
+    let [mut ann, mut bob, mut cat, mut operator] = [(); 4].map(|()| fixture.client());
     let fence = ann.run("LOCK.ACQUIRE lock:1 ann TTL 2000 KEEPALIVE").int();
-    bob.waits_for("lock:1", "bob");
+    bob.send_waiting_acquire("lock:1", "bob");
     cat.ask_line("SET lock:1 cat NX PX 60000");
-    stage.await_waiters("lock:1", 2);
+    fixture.await_waiters("lock:1", 2);
     assert_eq!(operator.run("LOCK.CONFIG SET mode off"), ok());
     assert_eq!((bob.reply(), cat.reply()), (Reply::Nil, Reply::Nil));
     assert_eq!(operator.run("LOCK.HEALTH").field("mode"), Reply::bulk("off"));
@@ -36,65 +36,69 @@ fn off_sends_those_home_who_wait_and_takes_nothing_from_those_who_hold() {
     assert!(!bob.run(&format!("LOCK.GUARD lock:2 {other} SET data:{{x}} 1")).is_error("UNAVAILABLE"));
     bob.releases("lock:2", "bob");
     // Renewal continues: the remaining TTL goes up again, twice.
-    let mut bypass = stage.bypass();
+    let mut direct = fixture.direct_client();
     for _ in 0..2 {
-        let low = eventually("the lease runs", || Some(bypass.run("PTTL lock:1").int()).filter(|left| *left < 1500));
-        eventually("the lease is renewed", || (bypass.run("PTTL lock:1").int() > low + 100).then_some(()));
+        let low = eventually("the lease runs", || Some(direct.run("PTTL lock:1").int()).filter(|left| *left < 1500));
+        eventually("the lease is renewed", || (direct.run("PTTL lock:1").int() > low + 100).then_some(()));
     }
-    assert_eq!(stage.holder("lock:1").as_deref(), Some("ann"));
+    assert_eq!(fixture.holder("lock:1").as_deref(), Some("ann"));
     // After switching back on, calls queue again.
     assert_eq!(operator.run("LOCK.CONFIG SET mode on"), ok());
-    bob.waits_for("lock:1", "bob");
-    stage.await_waiters("lock:1", 1);
+    bob.send_waiting_acquire("lock:1", "bob");
+    fixture.await_waiters("lock:1", 1);
     ann.releases("lock:1", "ann");
     assert!(bob.is_granted() > fence);
-    stage.lockgate.await_log("the mode has changed");
+    fixture.lockgate.await_log("the mode has changed");
 }
 
 #[test]
 fn a_node_that_begins_off_is_a_proxy_until_it_is_switched_on() {
-    let stage = Stage::with(&format!("mode = 'off'\n{QUEUED}"));
-    let (mut ann, mut bob) = (stage.client(), stage.client());
+    let fixture = Fixture::with_config(&format!("mode = 'off'\n{QUEUEING_RULES}"));
+    let (mut ann, mut bob) = (fixture.client(), fixture.client());
     assert_eq!(ann.run("SET lock:1 ann NX"), ok());
     assert_eq!(bob.run("SET lock:1 bob NX"), Reply::Nil);
     assert_eq!(ann.run("LOCK.CONFIG SET mode on"), ok());
     bob.ask_line("SET lock:1 bob NX");
-    stage.await_waiters("lock:1", 1);
+    fixture.await_waiters("lock:1", 1);
     ann.run("DEL lock:1");
     assert_eq!(bob.reply(), ok());
 }
 
 #[test]
-fn one_word_switches_all_nodes_and_names_those_that_do_not_answer() {
-    let circle = Circle::with(ServerKind::Redis70, 3, QUEUED);
-    let mut ann = circle.client(0);
+fn one_command_switches_all_nodes_and_names_unresponsive_ones() {
+    let fixture = MultiNodeFixture::start_with(ServerKind::Redis70, 3, QUEUEING_RULES);
+    let mut ann = fixture.client(0);
     ann.acquires("lock:1", "ann");
-    let mut waiting: Vec<Wire> = (0..3).map(|node| circle.waits(node, "lock:1", &format!("w{node}"), "")).collect();
+    let mut waiting: Vec<Wire> = (0..3).map(|node| fixture.enqueue(node, "lock:1", &format!("w{node}"), "")).collect();
     assert_eq!(ann.run("LOCK.CONFIG SETALL mode off"), ok());
     for waiter in &mut waiting {
         assert_eq!(waiter.reply(), Reply::Nil);
     }
     for node in 0..3 {
-        assert_eq!(circle.client(node).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"), "{node}");
+        assert_eq!(fixture.client(node).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"), "{node}");
     }
-    circle.nodes[2].await_log("LOCK.CONFIG SETALL on another node");
+    fixture.nodes[2].await_log("LOCK.CONFIG SETALL on another node");
     assert!(ann.run("LOCK.CONFIG SETALL mode maybe").is_error("ERR mode: invalid value 'maybe'"));
     assert!(ann.run("LOCK.CONFIG SETALL mode").is_error("ERR wrong number of arguments for 'lock.config|setall'"));
     assert_eq!(ann.run("LOCK.CONFIG SETALL mode on max_wait 5m"), ok());
-    assert_eq!(circle.client(1).run("LOCK.CONFIG GET max_wait").field("max_wait"), Reply::bulk("5m"));
-    tools::signal(circle.nodes[1].pid(), Signal::SIGSTOP);
-    let told = ann.run("LOCK.CONFIG SETALL mode off");
-    tools::signal(circle.nodes[1].pid(), Signal::SIGCONT);
-    assert!(told.is_error("ERR set here, but not on n1 (no reply)"), "{told:?}");
-    assert_eq!(circle.client(2).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"));
+    assert_eq!(fixture.client(1).run("LOCK.CONFIG GET max_wait").field("max_wait"), Reply::bulk("5m"));
+    tools::signal(fixture.nodes[1].pid(), Signal::SIGSTOP);
+    let reported = ann.run("LOCK.CONFIG SETALL mode off");
+    tools::signal(fixture.nodes[1].pid(), Signal::SIGCONT);
+    assert!(reported.is_error("ERR set here, but not on n1 (no reply)"), "{reported:?}");
+    assert_eq!(fixture.client(2).run("LOCK.HEALTH").field("mode"), Reply::bulk("off"));
 }
 
 #[test]
 fn switched_off_by_the_environment_every_command_is_the_upstreams() {
     let (alone, server) = (RedisServer::start(), RedisServer::start());
     let url = server.url();
-    let lockgate =
-        Lockgate::serve_as("127.0.0.1:0", &["--upstream", &url], Some(QUEUED), &[("DISABLE_ENHANCED_LOCKING", "true")]);
+    let lockgate = Lockgate::serve_with_env(
+        "127.0.0.1:0",
+        &["--upstream", &url],
+        Some(QUEUEING_RULES),
+        &[("DISABLE_ENHANCED_LOCKING", "true")],
+    );
     let (mut direct, mut through) = (alone.wire(), lockgate.wire());
     for line in [
         "LOCK.ACQUIRE lock:1 ann",
@@ -110,10 +114,10 @@ fn switched_off_by_the_environment_every_command_is_the_upstreams() {
         "LOCK.RELEASE lock:1 a",
         "EXEC",
     ] {
-        let words: Vec<&str> = line.split(' ').collect();
+        let args: Vec<&str> = line.split(' ').collect();
         assert_eq!(
-            String::from_utf8_lossy(&through.call(&words)),
-            String::from_utf8_lossy(&direct.call(&words)),
+            String::from_utf8_lossy(&through.call(&args)),
+            String::from_utf8_lossy(&direct.call(&args)),
             "{line}"
         );
     }
@@ -121,15 +125,15 @@ fn switched_off_by_the_environment_every_command_is_the_upstreams() {
 }
 
 /// Returns the named shadow-mode counters from `LOCK.STATS`.
-fn shadow(client: &mut Wire, names: &[&str]) -> Vec<i64> {
-    let told = client.run("LOCK.STATS").field("shadow");
-    names.iter().map(|name| told.field(name).int()).collect()
+fn shadow_stats(client: &mut Wire, names: &[&str]) -> Vec<i64> {
+    let reported = client.run("LOCK.STATS").field("shadow");
+    names.iter().map(|name| reported.field(name).int()).collect()
 }
 
 #[test]
 fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
-    let stage = Stage::with(&format!("mode = 'shadow'\n{QUEUED}"));
-    let [mut ann, mut bob, mut cat] = [(); 3].map(|()| stage.client());
+    let fixture = Fixture::with_config(&format!("mode = 'shadow'\n{QUEUEING_RULES}"));
+    let [mut ann, mut bob, mut cat] = [(); 3].map(|()| fixture.client());
     assert_eq!(ann.run("SET lock:1 a NX PX 60000"), ok());
     for _ in 0..3 {
         assert_eq!(bob.run("SET lock:1 b NX PX 60000"), Reply::Nil);
@@ -139,7 +143,7 @@ fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
     // A later client overtakes the earlier ones.
     assert_eq!(cat.run("SETNX lock:1 c"), Reply::Int(1));
     assert_eq!(
-        shadow(&mut ann, &["calls", "would_wait", "polls_saved", "overtaken", "deadlocks"]),
+        shadow_stats(&mut ann, &["calls", "would_wait", "polls_saved", "overtaken", "deadlocks"]),
         [6, 2, 3, 1, 0],
         "{:?}",
         ann.run("LOCK.STATS")
@@ -148,7 +152,7 @@ fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
     assert_eq!(bob.run("SET lock:2 b NX PX 60000"), ok());
     assert_eq!(cat.run("SET lock:2 c NX PX 60000"), Reply::Nil);
     assert_eq!(bob.run("SET lock:1 b NX PX 60000"), Reply::Nil);
-    assert_eq!(shadow(&mut ann, &["deadlocks"]), [1]);
+    assert_eq!(shadow_stats(&mut ann, &["deadlocks"]), [1]);
     let rules = ann.run("LOCK.STATS").field("shadow").field("rules");
     assert_eq!(rules.items()[0].field("match"), Reply::bulk("lock:*"));
     // Pipelined commands keep the upstream's replies too.
@@ -157,17 +161,17 @@ fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
     assert_eq!(ann.frames(2), b"-ERR syntax error\r\n+PONG\r\n");
     // `LOCK.*` commands work as usual in shadow mode.
     let fence = ann.acquires("orders:1", "ann");
-    bob.waits_for("orders:1", "bob");
-    stage.await_waiters("orders:1", 1);
+    bob.send_waiting_acquire("orders:1", "bob");
+    fixture.await_waiters("orders:1", 1);
     ann.releases("orders:1", "ann");
     assert!(bob.is_granted() > fence);
 }
 
 /// Repeatedly increments a counter non-atomically under the lock until the stop flag is set. Returns the number of increments.
-fn count_under_lock(addr: SocketAddr, name: &str, by_set_nx: bool, is_over: &AtomicBool) -> i64 {
+fn count_under_lock(addr: SocketAddr, name: &str, by_set_nx: bool, should_stop: &AtomicBool) -> i64 {
     let mut client = Wire::connect(addr);
     let mut done = 0;
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         let taken = match by_set_nx {
             true => client.run(&format!("SET lock:1 {name} NX PX 60000")),
             false => client.run(&format!("LOCK.ACQUIRE lock:1 {name} WAIT 1000")),
@@ -194,26 +198,28 @@ fn count_under_lock(addr: SocketAddr, name: &str, by_set_nx: bool, is_over: &Ato
 
 #[test]
 fn switching_back_and_forth_under_load_refuses_nobody_and_loses_no_update() {
-    let stage = Stage::with(QUEUED);
-    let addr = stage.lockgate.addr();
-    let is_over = AtomicBool::new(false);
-    let is_over = &is_over;
+    let fixture = Fixture::with_config(QUEUEING_RULES);
+    let addr = fixture.lockgate.addr();
+    let should_stop = AtomicBool::new(false);
+    let should_stop = &should_stop;
     let done: i64 = thread::scope(|scope| {
         let workers: Vec<_> = (0..6)
-            .map(|number| scope.spawn(move || count_under_lock(addr, &format!("w{number}"), number % 2 == 0, is_over)))
+            .map(|number| {
+                scope.spawn(move || count_under_lock(addr, &format!("w{number}"), number % 2 == 0, should_stop))
+            })
             .collect();
-        let mut operator = stage.client();
+        let mut operator = fixture.client();
         for round in 0..24 {
             let mode = ["shadow", "on", "off", "on"][round % 4];
             assert_eq!(operator.run(&format!("LOCK.CONFIG SET mode {mode}")), ok());
             let before = operator.run("GET count");
-            let moves = lockgate_testkit::within(Duration::from_secs(10), || {
+            let moves = lockgate_testkit::poll_until(Duration::from_secs(10), || {
                 (operator.run("GET count") != before).then_some(())
             });
             assert!(moves.is_some(), "nothing goes on in mode {mode}");
         }
-        is_over.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         workers.into_iter().map(|worker| worker.join().expect("a worker")).sum()
     });
-    assert_eq!(stage.client().run("GET count").text(), done.to_string());
+    assert_eq!(fixture.client().run("GET count").text(), done.to_string());
 }

@@ -1,21 +1,24 @@
 //! Several nodes on one upstream: they see one another, answer for one another, and clean up after one another.
 
 use lockgate_engine::{LockReply, LockSettings};
-use lockgate_testkit::holder::{Hold, Holder};
-use lockgate_testkit::node::{Call, field, never_looking, text};
-use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, Speaker, Wire, eventually};
+use lockgate_testkit::delaying_relay::{DelayingRelay, Intercept};
+use lockgate_testkit::node::{PendingCall, field, settings_without_polling, text};
+use lockgate_testkit::{FakeNode, Lockgate, Node, RedisServer, Reply, Wire, eventually};
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
 /// A heartbeat that a test need not wait for, and a timeout that a busy machine keeps.
-const BEATS: &str = "[nodes]\nheartbeat = \"100ms\"\ntimeout = \"1s\"\n";
+const FAST_HEARTBEATS: &str = "[nodes]\nheartbeat = \"100ms\"\ntimeout = \"1s\"\n";
 
 fn node(server: &RedisServer, name: &str) -> Node {
-    Node::before(server, LockSettings { heartbeat_ms: 100, node_timeout_ms: 1000, ..never_looking(name) })
+    Node::for_server(
+        server,
+        LockSettings { heartbeat_ms: 100, node_timeout_ms: 1000, ..settings_without_polling(name) },
+    )
 }
 
 fn lockgate(server: &RedisServer, name: &str) -> Lockgate {
-    Lockgate::before_with(server, &format!("{BEATS}id = \"{name}\"\n"))
+    Lockgate::for_server_with(server, &format!("{FAST_HEARTBEATS}id = \"{name}\"\n"))
 }
 
 fn names(node: &Node) -> Vec<String> {
@@ -42,7 +45,7 @@ fn queue(node: &Node, key: &str) -> Vec<(String, String)> {
 fn await_queue(node: &Node, key: &str, expected: &[(&str, &str)]) {
     let expected: Vec<_> = expected.iter().map(|(owner, on)| (owner.to_string(), on.to_string())).collect();
     let mut last = Vec::new();
-    let found = lockgate_testkit::within(lockgate_testkit::PATIENCE, || {
+    let found = lockgate_testkit::poll_until(lockgate_testkit::TIMEOUT, || {
         last = queue(node, key);
         (last == expected).then_some(())
     });
@@ -50,7 +53,7 @@ fn await_queue(node: &Node, key: &str, expected: &[(&str, &str)]) {
 }
 
 /// Stops a process where it stands; no thread of it moves when this returns.
-fn stop(lockgate: &Lockgate) {
+fn suspend(lockgate: &Lockgate) {
     lockgate_testkit::tools::signal(lockgate.pid(), Signal::SIGSTOP);
     eventually("all of it stands still", || {
         let threads = std::fs::read_dir(format!("/proc/{}/task", lockgate.pid())).unwrap();
@@ -68,11 +71,11 @@ fn hold(server: &RedisServer, key: &str) {
 
 /// Asks on that Lockgate, and comes back when the call waits, as `from` lists it.
 #[track_caller]
-fn waits(on: &Lockgate, from: &Node, line: &str) -> Wire {
-    let words: Vec<&str> = line.split(' ').collect();
+fn enqueue(on: &Lockgate, from: &Node, line: &str) -> Wire {
+    let args: Vec<&str> = line.split(' ').collect();
     let mut client = on.wire();
     client.ask_line(line);
-    eventually("the call waits", || queue(from, words[1]).iter().any(|(owner, _)| owner == words[2]).then_some(()));
+    eventually("the call waits", || queue(from, args[1]).iter().any(|(owner, _)| owner == args[2]).then_some(()));
     client
 }
 
@@ -104,7 +107,7 @@ fn nodes_see_one_another_and_one_of_them_leads() {
     assert_eq!(text(&entries[1], "address"), b.addr().to_string());
     // What a node has to do is told with the next heartbeat.
     hold(&server, "k");
-    let (_bob, mut tied) = (waits(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000"), b.wire());
+    let (_bob, mut tied) = (enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000"), b.wire());
     tied.run("LOCK.ACQUIRE other ann EPHEMERAL").int();
     eventually("its load is told", || {
         let load = ["waiters", "locks"].map(|name| field(&a.nodes()[1], name));
@@ -131,7 +134,7 @@ fn a_killed_node_is_gone_within_the_timeout_and_another_takes_the_lead() {
 #[test]
 fn a_node_that_ends_orderly_says_so() {
     let server = RedisServer::start();
-    let a = Node::before(&server, LockSettings { node_timeout_ms: 600_000, ..never_looking("a") });
+    let a = Node::for_server(&server, LockSettings { node_timeout_ms: 600_000, ..settings_without_polling("a") });
     let mut b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
     b.terminate();
@@ -145,14 +148,14 @@ fn a_node_says_goodbye_even_if_its_introduction_was_not_answered_yet() {
     let server = RedisServer::start();
     let mut listener = server.wire();
     listener.run("PSUBSCRIBE lockgate:node*");
-    let mut await_word = |word: &str| {
-        let element = format!("\r\n{word}\r\n");
+    let mut await_word = |arg: &str| {
+        let element = format!("\r\n{arg}\r\n");
         while !String::from_utf8_lossy(&listener.frame()).contains(&element) {}
     };
     // With a short timeout it would drop its watch link after a long stop.
-    let mut b = Lockgate::before_with(&server, "[nodes]\nid = \"b\"\ntimeout = \"60s\"\n");
+    let mut b = Lockgate::for_server_with(&server, "[nodes]\nid = \"b\"\ntimeout = \"60s\"\n");
     await_word("alive");
-    stop(&b);
+    suspend(&b);
     let mut a = lockgate(&server, "a");
     await_word("alive");
     a.kill();
@@ -181,7 +184,7 @@ fn nodes_that_took_each_other_for_dead_meet_again() {
 }
 
 #[test]
-fn a_node_that_stood_still_takes_nobody_for_dead_and_is_welcome_again() {
+fn a_resumed_node_declares_no_peer_dead_and_rejoins() {
     let server = RedisServer::start();
     let (a, b, c) = (node(&server, "a"), node(&server, "b"), node(&server, "c"));
     for node in [&a, &b, &c] {
@@ -203,10 +206,10 @@ fn whoever_waits_on_one_node_is_known_on_the_others() {
     let (b, c) = (lockgate(&server, "b"), lockgate(&server, "c"));
     await_names(&a, &["a", "b", "c"]);
     hold(&server, "k");
-    let mut bob = waits(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
-    let mut cat = waits(&c, &a, "LOCK.ACQUIRE k cat WAIT 50000 PRIORITY high");
-    let mut dan = waits(&b, &a, "LOCK.ACQUIRE k dan WAIT 60000 PRIORITY low");
-    let here = a.ask("LOCK.ACQUIRE k ann WAIT 60000");
+    let mut bob = enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
+    let mut cat = enqueue(&c, &a, "LOCK.ACQUIRE k cat WAIT 50000 PRIORITY high");
+    let mut dan = enqueue(&b, &a, "LOCK.ACQUIRE k dan WAIT 60000 PRIORITY low");
+    let here = a.send("LOCK.ACQUIRE k ann WAIT 60000");
     await_queue(&a, "k", &[("cat", "c"), ("bob", "b"), ("ann", "a"), ("dan", "b")]);
     let entries = a.queue("k", Some(1));
     assert_eq!((entries.len(), text(&entries[0], "priority")), (1, "high".into()));
@@ -214,8 +217,8 @@ fn whoever_waits_on_one_node_is_known_on_the_others() {
     assert!(matches!(field(&entries[0], "waited"), LockReply::Integer(waited) if (0..20_000).contains(&waited)));
     for client in [&mut b.wire(), &mut c.wire()] {
         assert_eq!(client.run("LOCK.INFO k").field("waiters"), Reply::Int(4));
-        for (place, owner) in ["cat", "bob", "ann", "dan"].iter().enumerate() {
-            assert_eq!(client.run(&format!("LOCK.POSITION k {owner}")), Reply::Int(place as i64 + 1), "{owner}");
+        for (position, owner) in ["cat", "bob", "ann", "dan"].iter().enumerate() {
+            assert_eq!(client.run(&format!("LOCK.POSITION k {owner}")), Reply::Int(position as i64 + 1), "{owner}");
         }
         assert_eq!(client.run("LOCK.POSITION k nobody"), Reply::Nil);
         assert_eq!(client.run("LOCK.CANCEL k nobody"), Reply::Int(0));
@@ -231,11 +234,11 @@ fn whoever_waits_on_one_node_is_known_on_the_others() {
     assert_eq!(here.reply(), LockReply::Nil);
     await_queue(&a, "k", &[("dan", "b"), ("cat", "c")]);
     assert!(matches!(b.wire().run("LOCK.ACQUIRE listed zoe TTL 60000"), Reply::Int(_)));
-    let _yve = waits(&c, &a, "LOCK.ACQUIRE listed yve WAIT 60000");
+    let _yve = enqueue(&c, &a, "LOCK.ACQUIRE listed yve WAIT 60000");
     let listed = b.wire().run("LOCK.LIST 0 COUNT 1000");
     assert_eq!(listed.items()[1].items()[0].field("waiters"), Reply::Int(1), "{listed:?}");
     for client in [&mut cat, &mut dan] {
-        client.still_waits();
+        client.assert_waiting();
     }
 }
 
@@ -243,26 +246,26 @@ fn whoever_waits_on_one_node_is_known_on_the_others() {
 fn a_node_that_does_not_answer_is_named_and_holds_nobody_up() {
     let server = RedisServer::start();
     let long = "[nodes]\nheartbeat = \"100ms\"\ntimeout = \"60s\"\nid = \"b\"\n";
-    let a = Node::before(&server, LockSettings { node_timeout_ms: 60_000, ..never_looking("a") });
-    let b = Lockgate::before_with(&server, long);
+    let a = Node::for_server(&server, LockSettings { node_timeout_ms: 60_000, ..settings_without_polling("a") });
+    let b = Lockgate::for_server_with(&server, long);
     await_names(&a, &["a", "b"]);
     hold(&server, "k");
-    let mut bob = waits(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
-    let ann = a.ask("LOCK.ACQUIRE k ann WAIT 60000");
+    let mut bob = enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
+    let ann = a.send("LOCK.ACQUIRE k ann WAIT 60000");
     await_queue(&a, "k", &[("bob", "b"), ("ann", "a")]);
-    stop(&b);
-    let begun = Instant::now();
+    suspend(&b);
+    let started_at = Instant::now();
     assert_eq!(queue(&a, "k"), [("ann".to_owned(), "a".to_owned()), ("nil".to_owned(), "b".to_owned())]);
     assert_eq!(field(&a.run("LOCK.INFO k"), "waiters"), LockReply::Integer(1));
     assert_eq!(a.run("LOCK.POSITION k ann"), LockReply::Integer(1));
     for reply in [a.run("LOCK.CANCEL k nobody"), a.promote("k", "nobody", "low")] {
         assert!(matches!(&reply, LockReply::Error(line) if line.starts_with("UNAVAILABLE node 'b'")), "{reply:?}");
     }
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?} for five answers", begun.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(3), "{:?} for five answers", started_at.elapsed());
     lockgate_testkit::tools::signal(b.pid(), Signal::SIGCONT);
     await_queue(&a, "k", &[("bob", "b"), ("ann", "a")]);
-    ann.still_waits();
-    bob.still_waits();
+    ann.assert_waiting();
+    bob.assert_waiting();
 }
 
 #[test]
@@ -270,30 +273,30 @@ fn what_a_dead_node_has_left_in_queues_is_removed() {
     let server = RedisServer::start();
     let (a, mut b) = (node(&server, "a"), lockgate(&server, "b"));
     await_names(&a, &["a", "b"]);
-    let mut side = server.wire();
+    let mut direct = server.wire();
     for db in [0, 3] {
-        side.run(&format!("SELECT {db}"));
-        side.run("HSET lockgate:q:k b registration c another");
-        side.run("SADD lockgate:q:data b");
-        side.run("HSET queues:k b registration");
+        direct.run(&format!("SELECT {db}"));
+        direct.run("HSET lockgate:q:k b registration c another");
+        direct.run("SADD lockgate:q:data b");
+        direct.run("HSET queues:k b registration");
         for number in 0..2000 {
-            side.ask_line(&format!("SET filler:{number} x"));
+            direct.ask_line(&format!("SET filler:{number} x"));
         }
-        side.frames(2000);
+        direct.frames(2000);
     }
     b.kill();
     for db in [0, 3] {
-        side.run(&format!("SELECT {db}"));
-        eventually("it is removed", || (side.run("EXISTS lockgate:q:k") == Reply::Int(0)).then_some(()));
-        assert_eq!(side.run("EXISTS lockgate:q:data queues:k"), Reply::Int(2), "other data stays");
+        direct.run(&format!("SELECT {db}"));
+        eventually("it is removed", || (direct.run("EXISTS lockgate:q:k") == Reply::Int(0)).then_some(()));
+        assert_eq!(direct.run("EXISTS lockgate:q:data queues:k"), Reply::Int(2), "other data stays");
     }
 }
 
 /// Calls `LOCK.CLEANUP` and returns once the call is past its permission check.
-fn begin_cleanup(server: &RedisServer, node: &Node) -> Call {
-    let call = node.ask("LOCK.CLEANUP");
-    let mut side = server.wire();
-    eventually("the check has run", || side.run("INFO commandstats").text().contains("cmdstat_scan:").then_some(()));
+fn begin_cleanup(server: &RedisServer, node: &Node) -> PendingCall {
+    let call = node.send("LOCK.CLEANUP");
+    let mut direct = server.wire();
+    eventually("the check has run", || direct.run("INFO commandstats").text().contains("cmdstat_scan:").then_some(()));
     node.run("LOCK.INFO k");
     call
 }
@@ -301,20 +304,20 @@ fn begin_cleanup(server: &RedisServer, node: &Node) -> Call {
 #[test]
 fn cleanup_waits_for_a_watch_link_that_has_not_subscribed_yet() {
     let server = RedisServer::start();
-    let holder = Holder::before(server.addr(), b"SUBSCRIBE");
-    holder.hold(Hold::Request);
-    let a = Node::at(&holder.url(), never_looking("a"));
-    eventually("the subscription is held back", || (holder.held() > 0).then_some(()));
+    let holder = DelayingRelay::start(server.addr(), b"SUBSCRIBE");
+    holder.set_intercept(Intercept::DropRequest);
+    let a = Node::for_url(&holder.url(), settings_without_polling("a"));
+    eventually("the subscription is held back", || (holder.intercepted_count() > 0).then_some(()));
     let cleanup = begin_cleanup(&server, &a);
-    holder.hold(Hold::Nothing);
-    holder.cut();
+    holder.set_intercept(Intercept::Forward);
+    holder.close_connections();
     assert_eq!(cleanup.reply(), LockReply::Integer(0));
 }
 
 #[test]
 fn cleanup_waits_for_a_watch_link_that_reconnects() {
     let server = RedisServer::start();
-    let a = Node::before(&server, never_looking("a"));
+    let a = Node::for_server(&server, settings_without_polling("a"));
     eventually("it receives node messages", || (leaders(&a) == ["a"]).then_some(()));
     let cleanup = begin_cleanup(&server, &a);
     assert_eq!(server.wire().run("CLIENT KILL TYPE pubsub"), Reply::Int(1));
@@ -322,34 +325,34 @@ fn cleanup_waits_for_a_watch_link_that_reconnects() {
 }
 
 #[test]
-fn cleanup_removes_what_nobody_is_behind_and_tells_how_much() {
+fn cleanup_removes_and_counts_orphaned_registrations() {
     let server = RedisServer::start();
     let (a, b) = (node(&server, "a"), lockgate(&server, "b"));
     await_names(&a, &["a", "b"]);
     assert_eq!(a.cleanup(), LockReply::Integer(0));
     // Its first look around is over as well: it would find that nobody of its own is behind what is put there under its name.
     assert_eq!(b.wire().run("LOCK.CLEANUP"), Reply::Int(0));
-    let mut side = server.wire();
+    let mut direct = server.wire();
     hold(&server, "waited");
-    let waits = a.ask("LOCK.ACQUIRE waited ann WAIT 60000");
+    let waits = a.send("LOCK.ACQUIRE waited ann WAIT 60000");
     await_queue(&a, "waited", &[("ann", "a")]);
     // In a queue that is in use, what reads as no registration would be gone by then.
     let registration = format!("{}\x1f0\x1f1000\x1fL1000\x1f1\x1fabc\x1f3\x1fbob", "9".repeat(42));
-    side.run(&format!("HSET lockgate:q:waited b {registration} ghost {registration}"));
-    side.run("HSET lockgate:q:k a nobody-waits-here b his ghost x");
-    side.run("SELECT 5");
-    side.run("HSET lockgate:q:k ghost x spectre y");
+    direct.run(&format!("HSET lockgate:q:waited b {registration} ghost {registration}"));
+    direct.run("HSET lockgate:q:k a nobody-waits-here b his ghost x");
+    direct.run("SELECT 5");
+    direct.run("HSET lockgate:q:k ghost x spectre y");
     assert_eq!(a.cleanup(), LockReply::Integer(5));
-    assert_eq!(side.run("EXISTS lockgate:q:k"), Reply::Int(0));
-    side.run("SELECT 0");
-    assert_eq!(side.run("HKEYS lockgate:q:waited").items().len(), 2);
-    assert_eq!(side.run("HKEYS lockgate:q:k"), Reply::Array(vec![Reply::bulk("b")]));
+    assert_eq!(direct.run("EXISTS lockgate:q:k"), Reply::Int(0));
+    direct.run("SELECT 0");
+    assert_eq!(direct.run("HKEYS lockgate:q:waited").items().len(), 2);
+    assert_eq!(direct.run("HKEYS lockgate:q:k"), Reply::Array(vec![Reply::bulk("b")]));
     assert_eq!(a.cleanup(), LockReply::Integer(0));
-    waits.still_waits();
+    waits.assert_waiting();
 }
 
 #[test]
-fn a_master_with_another_history_is_met_with_a_leap_of_the_fences() {
+fn fences_jump_on_a_master_with_another_replication_id() {
     let (server, old_master) = (RedisServer::start(), RedisServer::start());
     let a = node(&server, "a");
     let fence = || {
@@ -358,13 +361,13 @@ fn a_master_with_another_history_is_met_with_a_leap_of_the_fences() {
         Some(fence)
     };
     let before = eventually("the lock is granted", fence);
-    let mut side = server.wire();
-    side.run(&format!("REPLICAOF 127.0.0.1 {}", old_master.port()));
+    let mut direct = server.wire();
+    direct.run(&format!("REPLICAOF 127.0.0.1 {}", old_master.port()));
     eventually("it follows its master", || {
-        side.run("INFO replication").text().contains("link_status:up").then_some(())
+        direct.run("INFO replication").text().contains("link_status:up").then_some(())
     });
     assert!(matches!(a.run("LOCK.ACQUIRE k ann"), LockReply::Error(line) if line.starts_with("READONLY")));
-    side.run("REPLICAOF NO ONE");
+    direct.run("REPLICAOF NO ONE");
     // The link stands as it stood; a heartbeat tells that the master is another.
     eventually("fences go on far above all that was given out", || fence().filter(|fence| fence - before > 1 << 32));
 }
@@ -374,11 +377,11 @@ fn a_repeat_keeps_its_fence_if_it_is_the_call_that_detects_a_failover() {
     for wait_ms in [0, 10_000] {
         let server = RedisServer::start();
         let node = lockgate(&server, "a");
-        let (mut ann, mut side) = (node.wire(), server.side_wire());
+        let (mut ann, mut direct) = (node.wire(), server.side_wire());
         let fence = ann.acquires("k", "ann");
-        side.run("DEBUG CHANGE-REPL-ID");
+        direct.run("DEBUG CHANGE-REPL-ID");
         // The watch link is a subscriber and stays, so only a new link shows the change.
-        side.run("CLIENT KILL TYPE normal");
+        direct.run("CLIENT KILL TYPE normal");
         assert_eq!(ann.run(&format!("LOCK.ACQUIRE k ann WAIT {wait_ms}")).int(), fence);
         assert!(ann.acquires("other", "ann") > fence + (1 << 32), "the failover was detected");
     }
@@ -389,25 +392,25 @@ fn two_nodes_of_one_name_are_complained_about() {
     let server = RedisServer::start();
     let (first, second) = (lockgate(&server, "same"), lockgate(&server, "same"));
     for lockgate in [&first, &second] {
-        eventually("it says so", || lockgate.wrote().contains("has the same ID").then_some(()));
+        eventually("it says so", || lockgate.output().contains("has the same ID").then_some(()));
     }
 }
 
 #[test]
-fn a_node_of_another_form_is_complained_about_and_not_asked() {
+fn a_node_with_another_format_is_logged_and_not_queried() {
     let server = RedisServer::start();
     let a = node(&server, "a");
     let b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
-    let mut new = Speaker::named(&server, "new", 2);
+    let mut new = FakeNode::new(&server, "new", 2);
     eventually("it is known", || {
-        new.speaks();
+        new.send_heartbeat();
         names(&a).contains(&"new".to_owned()).then_some(())
     });
     assert!(queue(&a, "k").contains(&("nil".into(), "new".into())));
     eventually("and the log tells", || {
-        new.speaks();
-        b.wrote().contains("incompatible data format").then_some(())
+        new.send_heartbeat();
+        b.output().contains("incompatible data format").then_some(())
     });
     await_names(&a, &["a", "b"]);
 }
@@ -417,8 +420,8 @@ fn nonsense_on_the_nodes_channels_changes_nothing() {
     let server = RedisServer::start();
     let (a, b) = (node(&server, "a"), lockgate(&server, "b"));
     await_names(&a, &["a", "b"]);
-    let mut side = server.wire();
-    let ask = |words: &[&str]| String::from_utf8(lockgate_testkit::command(words)).unwrap();
+    let mut direct = server.wire();
+    let ask = |args: &[&str]| String::from_utf8(lockgate_testkit::command(args)).unwrap();
     // What a version without MACs would have heeded, and what none would.
     let odd = [
         String::new(),
@@ -435,24 +438,24 @@ fn nonsense_on_the_nodes_channels_changes_nothing() {
         ask(&["bye", "id", "b", "instance", "0"]),
     ];
     hold(&server, "k");
-    let mut bob = waits(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
+    let mut bob = enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
     for message in &odd {
         for channel in ["lockgate:nodes", "lockgate:node:b"] {
-            assert!(side.call(&["PUBLISH", channel, message]).starts_with(b":"));
+            assert!(direct.call(&["PUBLISH", channel, message]).starts_with(b":"));
         }
     }
     await_queue(&a, "k", &[("bob", "b")]);
     await_names(&a, &["a", "b"]);
-    bob.still_waits();
+    bob.assert_waiting();
     let complaint = "not signed with this node's nodes.secret";
-    eventually("the log tells, once", || b.wrote().contains(complaint).then_some(()));
+    eventually("the log tells, once", || b.output().contains(complaint).then_some(()));
     assert_eq!(b.await_log(complaint), 1);
 }
 
 #[test]
 fn no_client_publishes_on_lockgates_own_channels() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     let (mut ear, mut client) = (server.wire(), lockgate.wire());
     ear.ask_line("PSUBSCRIBE lockgate:x*");
     ear.frames(1);
@@ -486,7 +489,7 @@ fn no_client_publishes_on_lockgates_own_channels() {
 }
 
 #[test]
-fn what_nodes_said_once_does_no_harm_when_it_is_said_again() {
+fn replayed_node_messages_are_harmless() {
     let server = RedisServer::start();
     let (a, b) = (node(&server, "a"), lockgate(&server, "b"));
     await_names(&a, &["a", "b"]);
@@ -494,14 +497,14 @@ fn what_nodes_said_once_does_no_harm_when_it_is_said_again() {
     let mut tape = server.wire();
     tape.ask_line("SUBSCRIBE lockgate:nodes lockgate:node:a lockgate:node:b");
     tape.frames(2);
-    let mut bob = waits(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
+    let mut bob = enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
     assert_eq!(a.run("LOCK.CANCEL k bob"), LockReply::Integer(1));
     assert_eq!(bob.reply(), Reply::Nil);
     let c = lockgate(&server, "c");
     await_names(&a, &["a", "b", "c"]);
     drop(c);
     await_names(&a, &["a", "b"]);
-    let mut bob = waits(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
+    let mut bob = enqueue(&b, &a, "LOCK.ACQUIRE k bob WAIT 60000");
     let mut recorded = Vec::new();
     while let Ok(frame) = tape.try_frame(Duration::from_millis(10)) {
         if let [_, Reply::Bulk(channel), Reply::Bulk(message)] = Reply::parse(&frame).items() {
@@ -509,20 +512,20 @@ fn what_nodes_said_once_does_no_harm_when_it_is_said_again() {
         }
     }
     assert!(recorded.len() > 10, "{} messages", recorded.len());
-    let mut side = server.wire();
+    let mut direct = server.wire();
     for (channel, message) in &recorded {
-        assert!(side.call(&[&b"PUBLISH"[..], channel, message]).starts_with(b":"));
+        assert!(direct.call(&[&b"PUBLISH"[..], channel, message]).starts_with(b":"));
     }
     assert_eq!(names(&a), ["a", "b"], "who is gone stays so");
     await_queue(&a, "k", &[("bob", "b")]);
-    bob.still_waits();
+    bob.assert_waiting();
 }
 
 #[test]
-fn nodes_with_different_secrets_are_strangers_and_say_so() {
+fn nodes_with_different_secrets_ignore_each_other_and_log_it() {
     let server = RedisServer::start();
     let with = |id: &str, secret: &str| {
-        Lockgate::before_with(&server, &format!("{BEATS}id = \"{id}\"\nsecret = \"{secret}\"\n"))
+        Lockgate::for_server_with(&server, &format!("{FAST_HEARTBEATS}id = \"{id}\"\nsecret = \"{secret}\"\n"))
     };
     let (a, b, c) = (with("a", "one"), with("b", "one"), with("c", "two"));
     let seen = |lockgate: &Lockgate| {
@@ -530,7 +533,7 @@ fn nodes_with_different_secrets_are_strangers_and_say_so() {
     };
     for lockgate in [&a, &b] {
         eventually("it knows its like", || (seen(lockgate) == ["a", "b"]).then_some(()));
-        eventually("and that there is another", || lockgate.wrote().contains("nodes.secret").then_some(()));
+        eventually("and that there is another", || lockgate.output().contains("nodes.secret").then_some(()));
     }
     assert_eq!(seen(&c), ["c"]);
 }
@@ -546,7 +549,7 @@ impl Monitor {
     }
 
     /// The next commands that come within so long, without their times and arguments.
-    fn sees_for(&mut self, period: Duration) -> Vec<String> {
+    fn lines_during(&mut self, period: Duration) -> Vec<String> {
         let until = Instant::now() + period;
         let mut seen = Vec::new();
         while let Some(left) = until.checked_duration_since(Instant::now()) {
@@ -559,9 +562,9 @@ impl Monitor {
 
     /// Comes back once nothing but pings has come for longer than a ping takes to come.
     #[track_caller]
-    fn falls_silent(&mut self) {
+    fn await_silence(&mut self) {
         eventually("nothing but pings comes", || {
-            let seen = self.sees_for(Duration::from_millis(3500));
+            let seen = self.lines_during(Duration::from_millis(3500));
             (!seen.is_empty() && seen.iter().all(|command| command == "PING")).then_some(())
         });
     }
@@ -571,52 +574,54 @@ impl Monitor {
 fn a_node_alone_sends_nothing_but_a_ping_every_few_seconds() {
     let server = RedisServer::start();
     let mut monitor = Monitor::on(&server);
-    let a = Lockgate::before(&server);
-    monitor.falls_silent();
-    let seen = monitor.sees_for(Duration::from_secs(10));
+    let a = Lockgate::for_server(&server);
+    monitor.await_silence();
+    let seen = monitor.lines_during(Duration::from_secs(10));
     assert!((2..=4).contains(&seen.len()) && seen.iter().all(|command| command == "PING"), "{seen:?}");
     // A newcomer is answered, and when it is gone it is quiet again.
-    let mut b = Lockgate::before(&server);
+    let mut b = Lockgate::for_server(&server);
     let knows_the_other = |lockgate: &Lockgate| {
         eventually("they know each other", || (lockgate.wire().run("LOCK.NODES").items().len() == 2).then_some(()));
     };
     knows_the_other(&a);
     knows_the_other(&b);
-    assert!(monitor.sees_for(Duration::from_millis(2500)).iter().any(|command| command == "PUBLISH"));
+    assert!(monitor.lines_during(Duration::from_millis(2500)).iter().any(|command| command == "PUBLISH"));
     b.kill();
     // A link over which locks are taken has its master asked, once.
     let mut client = a.wire();
     client.acquires("k", "ann");
     client.releases("k", "ann");
-    monitor.falls_silent();
+    monitor.await_silence();
     // Who is used asks for what it is asked for, and no more.
     for _ in 0..3 {
         client.acquires("k", "ann");
         client.releases("k", "ann");
     }
-    let seen = monitor.sees_for(Duration::from_millis(3500));
+    let seen = monitor.lines_during(Duration::from_millis(3500));
     assert!(seen.iter().all(|command| !["PUBLISH", "INFO"].contains(&command.as_str())), "{seen:?}");
 }
 
 #[test]
 fn nodes_find_each_other_however_they_lost_each_other() {
     let server = RedisServer::start();
-    let (a, mut side) = (lockgate(&server, "a"), server.wire());
+    let (a, mut direct) = (lockgate(&server, "a"), server.wire());
     let await_both = |lockgate: &Lockgate| {
         eventually("both are there", || (lockgate.wire().run("LOCK.NODES").items().len() == 2).then_some(()));
     };
-    eventually("it listens", || (side.run("PUBSUB NUMSUB lockgate:nodes").items()[1] == Reply::Int(1)).then_some(()));
+    eventually("it listens", || (direct.run("PUBSUB NUMSUB lockgate:nodes").items()[1] == Reply::Int(1)).then_some(()));
     // The announcement of the second one is lost: the first has no link just then.
-    stop(&a);
-    assert!(side.run("CLIENT KILL TYPE pubsub").int() > 0);
+    suspend(&a);
+    assert!(direct.run("CLIENT KILL TYPE pubsub").int() > 0);
     let b = lockgate(&server, "b");
-    eventually("it listens", || (side.run("PUBSUB NUMSUB lockgate:node:b").items()[1] == Reply::Int(1)).then_some(()));
+    eventually("it listens", || {
+        (direct.run("PUBSUB NUMSUB lockgate:node:b").items()[1] == Reply::Int(1)).then_some(())
+    });
     lockgate_testkit::tools::signal(a.pid(), Signal::SIGCONT);
     await_both(&a);
     await_both(&b);
     // Both stand still for longer than the timeout.
-    stop(&a);
-    stop(&b);
+    suspend(&a);
+    suspend(&b);
     std::thread::sleep(Duration::from_millis(1500));
     for lockgate in [&a, &b] {
         lockgate_testkit::tools::signal(lockgate.pid(), Signal::SIGCONT);
@@ -624,8 +629,8 @@ fn nodes_find_each_other_however_they_lost_each_other() {
     await_both(&a);
     await_both(&b);
     // The server closes all their links at once.
-    side.run("CLIENT KILL TYPE normal");
-    side.run("CLIENT KILL TYPE pubsub");
+    direct.run("CLIENT KILL TYPE normal");
+    direct.run("CLIENT KILL TYPE pubsub");
     await_both(&a);
     await_both(&b);
 }
@@ -635,12 +640,13 @@ fn where_pub_sub_is_refused_a_node_is_on_its_own_and_says_so() {
     let server = RedisServer::start();
     server.wire().run("ACL SETUSER service on >secret ~* resetchannels +@all");
     let url = format!("redis://service:secret@{}", server.addr());
-    let b = Lockgate::serve(&["--upstream", &url], Some(BEATS));
-    let a = Node::at(&url, LockSettings { heartbeat_ms: 100, node_timeout_ms: 1000, ..never_looking("a") });
+    let b = Lockgate::serve(&["--upstream", &url], Some(FAST_HEARTBEATS));
+    let a =
+        Node::for_url(&url, LockSettings { heartbeat_ms: 100, node_timeout_ms: 1000, ..settings_without_polling("a") });
     hold(&server, "k");
     let mut bob = b.wire();
-    bob.waits_for("k", "bob");
-    eventually("it says so once", || b.wrote().contains("node messages are unavailable").then_some(()));
+    bob.send_waiting_acquire("k", "bob");
+    eventually("it says so once", || b.output().contains("node messages are unavailable").then_some(()));
     assert_eq!(names(&a), ["a"]);
     assert_eq!(leaders(&a), Vec::<String>::new(), "whether others are there is not known");
     assert!(matches!(a.cleanup(), LockReply::Error(line) if line.starts_with("UNAVAILABLE")));
@@ -655,30 +661,30 @@ const SMALLEST_ACL: &str = "~locks:* ~lockgate:* &lockgate:* +@connection +evals
 
 #[test]
 fn the_smallest_acl_line_that_the_docs_give_is_enough() {
-    let words: String = SMALLEST_ACL.split_whitespace().filter(|word| word.starts_with('+')).collect();
+    let args: String = SMALLEST_ACL.split_whitespace().filter(|arg| arg.starts_with('+')).collect();
     let docs = std::fs::read_to_string(lockgate_testkit::tools::source_dir().join("docs/operations.md")).unwrap();
     let block = docs.split("```").find(|block| block.contains("+evalsha")).expect("the docs give it");
-    assert_eq!(words, block.split_whitespace().filter(|word| word.starts_with('+')).collect::<String>());
+    assert_eq!(args, block.split_whitespace().filter(|arg| arg.starts_with('+')).collect::<String>());
 
     let server = RedisServer::start();
-    let mut side = server.wire();
+    let mut direct = server.wire();
     assert_eq!(
-        side.run(&format!("ACL SETUSER service on >secret resetchannels {SMALLEST_ACL}")),
+        direct.run(&format!("ACL SETUSER service on >secret resetchannels {SMALLEST_ACL}")),
         Reply::Simple("OK".into())
     );
     let url = format!("redis://service:secret@{}", server.addr());
-    let settings = LockSettings { heartbeat_ms: 100, node_timeout_ms: 1000, ..never_looking("a") };
-    let (a, b) = (Node::at(&url, settings), Lockgate::serve(&["--upstream", &url], Some(BEATS)));
+    let settings = LockSettings { heartbeat_ms: 100, node_timeout_ms: 1000, ..settings_without_polling("a") };
+    let (a, b) = (Node::for_url(&url, settings), Lockgate::serve(&["--upstream", &url], Some(FAST_HEARTBEATS)));
     eventually("they see one another", || (names(&a).len() == 2).then_some(()));
     hold(&server, "locks:k");
-    side.run("HSET lockgate:q:locks:other ghost x");
-    let bob = a.ask("LOCK.ACQUIRE locks:k bob WAIT 60000");
+    direct.run("HSET lockgate:q:locks:other ghost x");
+    let bob = a.send("LOCK.ACQUIRE locks:k bob WAIT 60000");
     let waiting = [("bob".to_owned(), "a".to_owned())];
     eventually("bob waits", || (queue(&a, "locks:k") == waiting).then_some(()));
-    side.run("DEL locks:k");
-    bob.is_granted();
-    eventually("it was cleaned up", || (side.run("EXISTS lockgate:q:locks:other") == Reply::Int(0)).then_some(()));
+    direct.run("DEL locks:k");
+    bob.expect_grant();
+    eventually("it was cleaned up", || (direct.run("EXISTS lockgate:q:locks:other") == Reply::Int(0)).then_some(()));
     assert_eq!(a.run("LOCK.RELEASE locks:k bob"), LockReply::Integer(1));
-    let wrote = b.wrote();
+    let wrote = b.output();
     assert!(!wrote.contains("WARN lockgate::coordinator"), "{wrote}");
 }

@@ -2,19 +2,19 @@
 
 mod missing_scripts;
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
 
 /// Generates a random pipeline, as the arguments of each command.
-fn draw(dice: &mut fastrand::Rng) -> Vec<Vec<String>> {
-    (0..dice.usize(2..40)).map(|_| draw_one(dice).split(' ').map(str::to_owned).collect()).collect()
+fn random_pipeline(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
+    (0..rng.usize(2..40)).map(|_| random_command(rng).split(' ').map(str::to_owned).collect()).collect()
 }
 
-fn draw_one(dice: &mut fastrand::Rng) -> String {
-    let key = ["lock:a", "lock:b", "lock:c", "d"][dice.usize(..4)];
-    let owner = ["ann", "bob"][dice.usize(..2)];
-    match dice.u8(..24) {
+fn random_command(rng: &mut fastrand::Rng) -> String {
+    let key = ["lock:a", "lock:b", "lock:c", "d"][rng.usize(..4)];
+    let owner = ["ann", "bob"][rng.usize(..2)];
+    match rng.u8(..24) {
         0..=4 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000"),
         5 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000 META note EPHEMERAL"),
         6 => format!("LOCK.ACQUIRE {key} {owner} WAIT 1"),
@@ -26,28 +26,28 @@ fn draw_one(dice: &mut fastrand::Rng) -> String {
         15 => format!("SET {key} plain"),
         16..=17 => format!("GET {key}"),
         18 => format!("DEL {key}"),
-        19 => format!("SELECT {}", dice.u8(..2)),
+        19 => format!("SELECT {}", rng.u8(..2)),
         20 => format!("LOCK.INFO {key}"),
         21..=22 => "SCRIPT FLUSH".into(),
-        _ => ["MULTI", "EXEC", "EXEC", "DISCARD", "LOCK.ACQUIRE lock:a", "EVAL return{1,2} 0"][dice.usize(..6)].into(),
+        _ => ["MULTI", "EXEC", "EXEC", "DISCARD", "LOCK.ACQUIRE lock:a", "EVAL return{1,2} 0"][rng.usize(..6)].into(),
     }
 }
 
 /// Normalizes a reply by masking what differs between runs: fences, times and call numbers.
-fn same(frame: &[u8]) -> String {
+fn normalize(frame: &[u8]) -> String {
     let text = String::from_utf8_lossy(frame);
-    let is_number = |word: &str| word.len() >= 9 && word.bytes().all(|byte| byte.is_ascii_digit());
-    let field = |word: &str| {
-        let (node_and_call, mark) = match word.strip_suffix('+') {
-            Some(word) => (word, "+"),
-            None => (word, ""),
+    let is_number = |arg: &str| arg.len() >= 9 && arg.bytes().all(|byte| byte.is_ascii_digit());
+    let field = |arg: &str| {
+        let (node_and_call, mark) = match arg.strip_suffix('+') {
+            Some(arg) => (arg, "+"),
+            None => (arg, ""),
         };
         match node_and_call.split_once(':') {
             Some((_, call)) if call.len() >= 8 && call.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
                 format!("node:call{mark}")
             }
-            _ if is_number(word.trim_start_matches(':')) => "number".into(),
-            _ => word.to_owned(),
+            _ if is_number(arg.trim_start_matches(':')) => "number".into(),
+            _ => arg.to_owned(),
         }
     };
     let lines = text.split("\r\n").map(|line| line.split('\x1f').map(field).collect::<Vec<_>>().join("|"));
@@ -62,30 +62,30 @@ fn ttl(line: String) -> String {
     }
 }
 
-fn answers(pipeline: &[Vec<String>], at_once: bool, stage: &Stage) -> Vec<String> {
-    let mut client = stage.client();
+fn run_pipeline(pipeline: &[Vec<String>], at_once: bool, fixture: &Fixture) -> Vec<String> {
+    let mut client = fixture.client();
     if at_once {
-        client.send(&pipeline.iter().flat_map(|words| command(words)).collect::<Vec<u8>>());
-        return pipeline.iter().map(|_| same(&client.frame())).collect();
+        client.send(&pipeline.iter().flat_map(|args| command(args)).collect::<Vec<u8>>());
+        return pipeline.iter().map(|_| normalize(&client.frame())).collect();
     }
-    pipeline.iter().map(|words| same(&client.call(words))).collect()
+    pipeline.iter().map(|args| normalize(&client.call(args))).collect()
 }
 
-fn left(stage: &Stage) -> Vec<String> {
-    let mut direct = stage.bypass();
+fn remaining_keys(fixture: &Fixture) -> Vec<String> {
+    let mut direct = fixture.direct_client();
     let mut left = Vec::new();
     for db in 0..2 {
         direct.run(&format!("SELECT {db}"));
         for key in ["lock:a", "lock:b", "lock:c", "d", "data:lock:a", "data:d"] {
-            left.push(format!("{db} {key} {}", same(&direct.call(&["GET", key]))));
+            left.push(format!("{db} {key} {}", normalize(&direct.call(&["GET", key]))));
         }
     }
     left
 }
 
 /// Waits until no lock is bound to a connection, because the release of an ephemeral lock is asynchronous.
-fn await_unbound(stage: &Stage) {
-    let mut client = stage.client3();
+fn await_unbound(fixture: &Fixture) {
+    let mut client = fixture.client3();
     eventually("no lock is bound", || (client.run("LOCK.NODES").items()[0].field("locks").int() == 0).then_some(()));
 }
 
@@ -107,32 +107,32 @@ fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted_and_on_red
 fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
     let [one, other] = [0, 1].map(|_| {
         let server = RedisServer::start_with(kind, &[]);
-        Stage { lockgate: Lockgate::before_with(&server, RULES), server }
+        Fixture { lockgate: Lockgate::for_server_with(&server, RULES), server }
     });
     let first = std::env::var("LOCKGATE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seeds = first.map_or(seeds, |seed: u64| seed..seed + 1);
     for seed in seeds {
-        let pipeline = draw(&mut fastrand::Rng::with_seed(seed));
+        let pipeline = random_pipeline(&mut fastrand::Rng::with_seed(seed));
         match seed % 4 {
-            0 => drop(other.bypass().run("SCRIPT FLUSH")),
-            1 if kind == ServerKind::Valkey91 => missing_scripts::evict_scripts(&mut other.bypass()),
+            0 => drop(other.direct_client().run("SCRIPT FLUSH")),
+            1 if kind == ServerKind::Valkey91 => missing_scripts::evict_scripts(&mut other.direct_client()),
             _ => {}
         }
-        let (slow, fast) = (answers(&pipeline, false, &one), answers(&pipeline, true, &other));
-        for (at, words) in pipeline.iter().enumerate() {
-            assert_eq!(fast[at], slow[at], "seed {seed}, number {at}, {words:?} of {pipeline:?}");
+        let (slow, fast) = (run_pipeline(&pipeline, false, &one), run_pipeline(&pipeline, true, &other));
+        for (at, args) in pipeline.iter().enumerate() {
+            assert_eq!(fast[at], slow[at], "seed {seed}, number {at}, {args:?} of {pipeline:?}");
         }
         // Ephemeral locks end with their connections.
         await_unbound(&one);
         await_unbound(&other);
         let mut last = (Vec::new(), Vec::new());
-        let are_alike = lockgate_testkit::within(lockgate_testkit::PATIENCE, || {
-            last = (left(&one), left(&other));
+        let are_alike = lockgate_testkit::poll_until(lockgate_testkit::TIMEOUT, || {
+            last = (remaining_keys(&one), remaining_keys(&other));
             (last.0 == last.1).then_some(())
         });
         assert!(are_alike.is_some(), "seed {seed}: {pipeline:?} leaves {last:?}");
-        for stage in [&one, &other] {
-            stage.bypass().run("FLUSHALL");
+        for fixture in [&one, &other] {
+            fixture.direct_client().run("FLUSHALL");
         }
     }
 }
@@ -140,15 +140,15 @@ fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
 /// While the first command is paused upstream, the commands behind the lock commands are still sent.
 #[test]
 fn locks_do_not_stop_the_pipeline() {
-    let stage = Stage::with(RULES);
-    let mut client = stage.client();
+    let fixture = Fixture::with_config(RULES);
+    let mut client = fixture.client();
     // Warm up: the first call opens the link and the second identifies its master, and both stall the pipeline.
     for number in 0..3 {
         client.acquires(&format!("warm:{number}"), "up");
     }
     // The first `SET NX` finds out whether the connection's user may run its script.
     assert_eq!(client.run("SET lock:warm up NX PX 60000"), Reply::Simple("OK".into()));
-    let mut direct = stage.bypass();
+    let mut direct = fixture.direct_client();
     direct.run("CLIENT PAUSE 60000 WRITE");
     let mut pipeline = Vec::new();
     for number in 0..5 {
@@ -204,8 +204,8 @@ fn await_batching(client: &mut Wire, direct: &mut Wire) {
 #[test]
 fn lock_commands_that_follow_one_another_share_a_script() {
     for kind in ServerKind::ALL {
-        let stage = Stage::on(kind);
-        let (mut client, mut direct) = (stage.client3(), stage.bypass());
+        let fixture = Fixture::on_server(kind);
+        let (mut client, mut direct) = (fixture.client3(), fixture.direct_client());
         client.run("SET lock:first x NX PX 600000");
         await_batching(&mut client, &mut direct);
         direct.run("SET lock:a:7 other PX 600000");
@@ -227,10 +227,10 @@ fn lock_commands_that_follow_one_another_share_a_script() {
 #[test]
 fn a_forbidden_key_fails_only_its_own_call() {
     for kind in ServerKind::ALL {
-        let stage = Stage::on(kind);
-        let mut direct = stage.bypass();
+        let fixture = Fixture::on_server(kind);
+        let mut direct = fixture.direct_client();
         for (user, is_restricted_late) in [("early", false), ("late", true)] {
-            let mut client = stage.client();
+            let mut client = fixture.client();
             direct.run(&format!("ACL SETUSER {user} on >pw ~* +@all"));
             client.run(&format!("AUTH {user} pw"));
             if is_restricted_late {
@@ -254,7 +254,7 @@ fn a_forbidden_key_fails_only_its_own_call() {
 #[test]
 fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     let (mut client, mut direct) = (lockgate.wire(), server.side_wire());
     await_batching(&mut client, &mut direct);
     let id = client.run("CLIENT ID").int();
@@ -264,7 +264,7 @@ fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
     server.await_blocked(1);
     // RESP3 clients use separate links, which the paused script does not block.
     assert_eq!(lockgate.wire3().run(&format!("CLIENT KILL ID {id}")).int(), 1);
-    assert_eq!(client.until_closed(lockgate_testkit::PATIENCE), Ok(Vec::new()));
+    assert_eq!(client.read_until_closed(lockgate_testkit::TIMEOUT), Ok(Vec::new()));
     direct.run("CLIENT UNPAUSE");
     eventually("the batch has run", || (direct.run("EXISTS lockgate:fence").int() == 1).then_some(()));
     eventually("its locks are free", || (direct.run("EXISTS a b c").int() == 0).then_some(()));
@@ -272,8 +272,8 @@ fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
 
 #[test]
 fn a_burst_of_grants_longer_than_the_event_buffer_loses_no_event() {
-    let stage = Stage::with("workers = 1\n");
-    let (mut client, mut listener) = (stage.client(), stage.client());
+    let fixture = Fixture::with_config("workers = 1\n");
+    let (mut client, mut listener) = (fixture.client(), fixture.client());
     listener.run("SUBSCRIBE lockgate:events");
     client.acquires("first", "ann");
     listener.frame();

@@ -1,11 +1,11 @@
 //! The protocol of the `LOCK.*` commands: options and their errors, pipelining, maps, transactions and `COMMAND`.
 
-use lockgate_testkit::{Reply, Stage, command};
+use lockgate_testkit::{Fixture, Reply, command};
 
 #[test]
 fn options_come_in_any_order_and_any_case() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     for (number, options) in [
         "TTL 5000 WAIT 10 PRIORITY high META note KEEPALIVE",
         "ephemeral meta note priority HIGH wait 10 ttl 5000",
@@ -24,8 +24,8 @@ fn options_come_in_any_order_and_any_case() {
 
 #[test]
 fn every_level_has_a_name_and_a_number() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     for (number, name) in ["low", "normal", "high", "critical"].into_iter().enumerate() {
         for (key, level) in [(format!("n:{number}"), number.to_string()), (format!("w:{number}"), name.to_uppercase())]
         {
@@ -39,8 +39,8 @@ fn every_level_has_a_name_and_a_number() {
 
 #[test]
 fn wrong_options_are_refused_and_nothing_is_locked() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     for line in [
         "LOCK.ACQUIRE orders:1 ann BOGUS",
         "LOCK.ACQUIRE orders:1 ann TTL",
@@ -92,13 +92,13 @@ fn wrong_options_are_refused_and_nothing_is_locked() {
         let reply = client.run(line);
         assert!(reply.is_error("ERR "), "{line}: {reply:?}");
     }
-    assert_eq!(stage.bypass().run("DBSIZE"), Reply::Int(0));
+    assert_eq!(fixture.direct_client().run("DBSIZE"), Reply::Int(0));
 }
 
 #[test]
-fn a_wrong_number_of_arguments_is_told_as_redis_tells_it() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+fn an_arity_error_has_the_same_text_as_in_redis() {
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     for line in [
         "LOCK.ACQUIRE",
         "LOCK.ACQUIRE orders:1",
@@ -121,16 +121,16 @@ fn a_wrong_number_of_arguments_is_told_as_redis_tells_it() {
 
 #[test]
 fn a_lock_command_that_does_not_exist_is_unknown() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     let expected = Reply::Error("ERR unknown command 'LOCK.NOPE', with args beginning with: 'a' 'b' ".into());
     assert_eq!(client.run("LOCK.NOPE a b"), expected);
 }
 
 #[test]
 fn answers_keep_their_place_in_a_pipeline() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     for round in 0..20 {
         let key = format!("orders:{round}");
         let mut pipeline = Vec::new();
@@ -157,8 +157,8 @@ fn answers_keep_their_place_in_a_pipeline() {
 
 #[test]
 fn a_pipeline_of_ten_thousand_locks_is_answered_in_order() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     let mut pipeline = Vec::new();
     for i in 0..5_000 {
         pipeline.extend(command(&["LOCK.ACQUIRE", &format!("orders:{}", i % 100), "ann", "TTL", "60000"]));
@@ -176,8 +176,8 @@ fn a_pipeline_of_ten_thousand_locks_is_answered_in_order() {
 
 #[test]
 fn requests_cut_anywhere_are_understood() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     let request = [command(&["LOCK.ACQUIRE", "orders:1", "ann", "TTL", "60000"]), command(&["PING"])].concat();
     let mut fence = None;
     for cut in 1..request.len() {
@@ -191,8 +191,8 @@ fn requests_cut_anywhere_are_understood() {
 
 #[test]
 fn info_is_a_flat_array_in_resp2_and_a_map_in_resp3() {
-    let stage = Stage::new();
-    let (mut two, mut three) = (stage.client(), stage.client3());
+    let fixture = Fixture::new();
+    let (mut two, mut three) = (fixture.client(), fixture.client3());
     let fields = ["key", "held", "owner", "fence", "ttl", "priority", "acquired_at", "meta", "waiters", "node"];
     let fence = two.run("LOCK.ACQUIRE orders:1 ann TTL 60000 META note PRIORITY low").int();
     let raw = two.call(&["LOCK.INFO", "orders:1"]);
@@ -227,9 +227,9 @@ fn info_is_a_flat_array_in_resp2_and_a_map_in_resp3() {
 
 #[test]
 fn info_on_a_lock_of_set_nx_knows_its_owner_and_no_fence() {
-    let stage = Stage::new();
-    stage.bypass().run("SET lock:1 somebody NX PX 60000");
-    let info = stage.client().run("LOCK.INFO lock:1");
+    let fixture = Fixture::new();
+    fixture.direct_client().run("SET lock:1 somebody NX PX 60000");
+    let info = fixture.client().run("LOCK.INFO lock:1");
     assert_eq!(info.field("owner"), Reply::bulk("somebody"));
     assert_eq!(info.field("fence"), Reply::Nil);
     assert!(info.field("ttl").int() > 50_000);
@@ -240,8 +240,8 @@ fn info_on_a_lock_of_set_nx_knows_its_owner_and_no_fence() {
 
 #[test]
 fn in_a_transaction_lock_commands_are_refused_and_exec_aborts() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     for line in [
         "LOCK.ACQUIRE orders:1 ann",
         "LOCK.RELEASE orders:1 ann",
@@ -279,8 +279,8 @@ fn in_a_transaction_lock_commands_are_refused_and_exec_aborts() {
 
 #[test]
 fn locks_work_beside_watch_and_transactions() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     assert_eq!(client.run("WATCH k"), Reply::Simple("OK".into()));
     client.acquires("orders:1", "ann");
     client.run("MULTI");
@@ -296,8 +296,8 @@ fn locks_work_beside_watch_and_transactions() {
 
 #[test]
 fn a_subscriber_in_resp2_may_not_lock_and_one_in_resp3_may() {
-    let stage = Stage::new();
-    let (mut two, mut three) = (stage.client(), stage.client3());
+    let fixture = Fixture::new();
+    let (mut two, mut three) = (fixture.client(), fixture.client3());
     two.run("SUBSCRIBE ch");
     let refusal = two.run("LOCK.ACQUIRE orders:1 ann");
     assert_eq!(
@@ -311,20 +311,20 @@ fn a_subscriber_in_resp2_may_not_lock_and_one_in_resp3_may() {
     three.run("SUBSCRIBE ch");
     three.acquires("orders:1", "ann");
     three.ask_line("LOCK.ACQUIRE orders:1 bob WAIT 60000");
-    stage.await_waiters("orders:1", 1);
-    stage.client().run("PUBLISH ch hello");
+    fixture.await_waiters("orders:1", 1);
+    fixture.client().run("PUBLISH ch hello");
     assert_eq!(three.reply().items()[2], Reply::bulk("hello"), "a push does not wait for the lock");
-    stage.client().releases("orders:1", "ann");
+    fixture.client().releases("orders:1", "ann");
     three.is_granted();
 }
 
 #[test]
 fn client_reply_off_and_skip_silence_lock_commands_too() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     client.send(&[command(&["CLIENT", "REPLY", "SKIP"]), command(&["LOCK.ACQUIRE", "orders:1", "ann"])].concat());
     assert_eq!(client.run("ECHO next"), Reply::bulk("next"));
-    assert_eq!(stage.holder("orders:1").as_deref(), Some("ann"));
+    assert_eq!(fixture.holder("orders:1").as_deref(), Some("ann"));
     client.send(
         &[
             command(&["CLIENT", "REPLY", "OFF"]),
@@ -336,15 +336,15 @@ fn client_reply_off_and_skip_silence_lock_commands_too() {
         .concat(),
     );
     assert_eq!(client.reply(), Reply::Simple("OK".into()));
-    assert_eq!(stage.holder("orders:1"), None);
-    assert_eq!(stage.holder("orders:2").as_deref(), Some("ann"));
+    assert_eq!(fixture.holder("orders:1"), None);
+    assert_eq!(fixture.holder("orders:2").as_deref(), Some("ann"));
 }
 
 #[test]
 fn command_knows_the_lock_commands() {
-    let stage = Stage::new();
-    let (mut client, mut bypass) = (stage.client(), stage.bypass());
-    let own = client.run("COMMAND COUNT").int() - bypass.run("COMMAND COUNT").int();
+    let fixture = Fixture::new();
+    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    let own = client.run("COMMAND COUNT").int() - direct.run("COMMAND COUNT").int();
     assert!(own >= 7, "{own} commands more than the server's");
     let list = client.run("COMMAND LIST");
     let all = client.run("COMMAND");
@@ -366,7 +366,7 @@ fn command_knows_the_lock_commands() {
     assert_eq!(mixed.items()[2], Reply::Nil);
     let keys = client.run("COMMAND GETKEYS LOCK.ACQUIRE orders:1 ann TTL 5");
     assert_eq!(keys, Reply::Array(vec![Reply::bulk("orders:1")]));
-    let mut three = stage.client3();
+    let mut three = fixture.client3();
     let docs = three.call(&["COMMAND", "DOCS", "LOCK.ACQUIRE"]);
     assert!(docs.starts_with(b"%1\r\n$12\r\nlock.acquire\r\n%"), "{}", docs.escape_ascii());
     // `COMMAND DOCS`, which redis-cli sends at startup, lists the lock commands along with the server's.
@@ -377,15 +377,15 @@ fn command_knows_the_lock_commands() {
 
 #[test]
 fn a_client_that_sends_an_acquire_and_goes_leaves_no_waiter() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     ann.acquires("orders:1", "ann");
     for _ in 0..20 {
-        let mut client = stage.client();
-        client.waits_for("orders:1", "bob");
+        let mut client = fixture.client();
+        client.send_waiting_acquire("orders:1", "bob");
         drop(client);
     }
     ann.releases("orders:1", "ann");
-    stage.await_free("orders:1");
-    stage.await_waiters("orders:1", 0);
+    fixture.await_free("orders:1");
+    fixture.await_waiters("orders:1", 0);
 }

@@ -1,23 +1,23 @@
 //! Releasing and extending locks.
 
-use lockgate_testkit::{Reply, Stage, eventually};
+use lockgate_testkit::{Fixture, Reply, eventually};
 
 #[test]
 fn a_release_says_whether_it_released_another_holds_or_nobody_does() {
-    let stage = Stage::new();
-    let (mut ann, mut bob) = (stage.client(), stage.client());
+    let fixture = Fixture::new();
+    let (mut ann, mut bob) = (fixture.client(), fixture.client());
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(-1));
     ann.acquires("orders:1", "ann");
     assert_eq!(bob.run("LOCK.RELEASE orders:1 bob"), Reply::Int(0));
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(1));
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(-1));
-    assert_eq!(stage.bypass().run("EXISTS orders:1"), Reply::Int(0));
+    assert_eq!(fixture.direct_client().run("EXISTS orders:1"), Reply::Int(0));
 }
 
 #[test]
 fn a_release_with_a_fence_ends_only_the_grant_it_means() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     let first = ann.acquires("orders:1", "ann");
     ann.releases("orders:1", "ann");
     let second = ann.acquires("orders:1", "ann");
@@ -29,18 +29,18 @@ fn a_release_with_a_fence_ends_only_the_grant_it_means() {
 
 #[test]
 fn any_connection_may_release_in_the_owners_name() {
-    let stage = Stage::new();
-    stage.client().acquires("orders:1", "ann");
-    stage.client().releases("orders:1", "ann");
+    let fixture = Fixture::new();
+    fixture.client().acquires("orders:1", "ann");
+    fixture.client().releases("orders:1", "ann");
 }
 
 #[test]
 fn a_lock_without_keepalive_outlives_its_connection() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     ann.acquires("orders:1", "ann");
     drop(ann);
-    let mut bob = stage.client();
+    let mut bob = fixture.client();
     for _ in 0..20 {
         assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob"), Reply::Nil);
     }
@@ -49,23 +49,23 @@ fn a_lock_without_keepalive_outlives_its_connection() {
 
 #[test]
 fn after_its_expiry_a_lock_cannot_be_released_or_extended() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 40").int();
-    eventually("the lease ends", || (stage.bypass().run("EXISTS orders:1") == Reply::Int(0)).then_some(()));
+    eventually("the lease ends", || (fixture.direct_client().run("EXISTS orders:1") == Reply::Int(0)).then_some(()));
     assert_eq!(ann.run("LOCK.EXTEND orders:1 ann 60000"), Reply::Int(0));
-    assert_eq!(stage.bypass().run("EXISTS orders:1"), Reply::Int(0), "an extension brings nothing back");
+    assert_eq!(fixture.direct_client().run("EXISTS orders:1"), Reply::Int(0), "an extension brings nothing back");
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(-1));
-    stage.client().acquires("orders:1", "bob");
+    fixture.client().acquires("orders:1", "bob");
     assert_eq!(ann.run("LOCK.EXTEND orders:1 ann 60000"), Reply::Int(0));
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(0));
-    assert_eq!(stage.holder("orders:1").as_deref(), Some("bob"));
+    assert_eq!(fixture.holder("orders:1").as_deref(), Some("bob"));
 }
 
 #[test]
 fn an_extension_sets_the_lease_for_the_holder_alone() {
-    let stage = Stage::new();
-    let (mut ann, mut bob) = (stage.client(), stage.client());
+    let fixture = Fixture::new();
+    let (mut ann, mut bob) = (fixture.client(), fixture.client());
     let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 5000").int();
     let value = ann.run("GET orders:1");
     assert_eq!(ann.run("LOCK.EXTEND orders:1 ann 60000"), Reply::Int(1));
@@ -84,8 +84,8 @@ fn an_extension_sets_the_lease_for_the_holder_alone() {
 
 #[test]
 fn a_lock_of_set_nx_is_not_released_or_extended_by_a_name_that_looks_alike() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     ann.run("SET lock:1 ann NX PX 30000");
     assert_eq!(ann.run("LOCK.RELEASE lock:1 bob"), Reply::Int(0));
     assert_eq!(ann.run("LOCK.RELEASE lock:1 ann FENCE 1"), Reply::Int(0), "it has no fence");
@@ -95,12 +95,12 @@ fn a_lock_of_set_nx_is_not_released_or_extended_by_a_name_that_looks_alike() {
 
 #[test]
 fn a_release_hands_the_lock_on_in_the_same_step() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     let first = ann.acquires("orders:1", "ann");
-    let mut bob = stage.client();
-    bob.waits_for("orders:1", "bob");
-    stage.await_waiters("orders:1", 1);
+    let mut bob = fixture.client();
+    bob.send_waiting_acquire("orders:1", "bob");
+    fixture.await_waiters("orders:1", 1);
     // A `GET` pipelined right behind the release already sees the next holder.
     ann.send(
         &[
@@ -115,32 +115,32 @@ fn a_release_hands_the_lock_on_in_the_same_step() {
 }
 
 #[test]
-fn a_release_ends_what_its_owner_waits_for_and_one_of_the_past_does_not() {
-    let stage = Stage::new();
-    let (mut ann, mut bob, mut other) = (stage.client(), stage.client(), stage.client());
+fn a_release_ends_its_owners_wait_unless_its_fence_is_stale() {
+    let fixture = Fixture::new();
+    let (mut ann, mut bob, mut other) = (fixture.client(), fixture.client(), fixture.client());
     let past = bob.acquires("orders:1", "bob");
     bob.releases("orders:1", "bob");
     ann.acquires("orders:1", "ann");
-    bob.waits_for("orders:1", "bob");
-    stage.await_waiters("orders:1", 1);
+    bob.send_waiting_acquire("orders:1", "bob");
+    fixture.await_waiters("orders:1", 1);
     assert_eq!(other.run(&format!("LOCK.RELEASE orders:1 bob FENCE {past}")), Reply::Int(0));
-    bob.still_waits();
+    bob.assert_waiting();
     assert_eq!(other.run("LOCK.RELEASE orders:1 bob"), Reply::Int(0));
     assert_eq!(bob.reply(), Reply::Nil);
-    stage.await_waiters("orders:1", 0);
-    assert_eq!(stage.holder("orders:1").as_deref(), Some("ann"));
+    fixture.await_waiters("orders:1", 0);
+    assert_eq!(fixture.holder("orders:1").as_deref(), Some("ann"));
 }
 
 #[test]
 fn a_release_by_the_new_holders_predecessor_hits_nobody() {
-    let stage = Stage::new();
-    let (mut ann, mut bob) = (stage.client(), stage.client());
+    let fixture = Fixture::new();
+    let (mut ann, mut bob) = (fixture.client(), fixture.client());
     let fence = ann.acquires("orders:1", "ann");
-    bob.waits_for("orders:1", "bob");
-    stage.await_waiters("orders:1", 1);
+    bob.send_waiting_acquire("orders:1", "bob");
+    fixture.await_waiters("orders:1", 1);
     ann.releases("orders:1", "ann");
     bob.is_granted();
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(0));
     assert_eq!(ann.run(&format!("LOCK.RELEASE orders:1 ann FENCE {fence}")), Reply::Int(0));
-    assert_eq!(stage.holder("orders:1").as_deref(), Some("bob"));
+    assert_eq!(fixture.holder("orders:1").as_deref(), Some("bob"));
 }

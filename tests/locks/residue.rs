@@ -1,6 +1,6 @@
 //! A lock that is neither held nor waited for leaves no state in the proxy, and only the fence counter upstream.
 
-use lockgate_testkit::{Circle, Reply, ServerKind, Wire, command, eventually, within};
+use lockgate_testkit::{MultiNodeFixture, Reply, ServerKind, Wire, command, eventually, poll_until};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -45,19 +45,19 @@ fn pair(number: u64) -> Vec<(Vec<u8>, &'static [u8])> {
 }
 
 /// Acquires and frees `count` locks, numbered from `first`.
-fn run_pairs(circle: &Circle, first: u64, count: u64) {
+fn run_pairs(fixture: &MultiNodeFixture, first: u64, count: u64) {
     let mut done = 0;
     while done < count {
         // Reconnect periodically, which releases the connection's ephemeral locks.
-        let mut client = circle.client(((first + done) / PIPELINE) as usize % circle.nodes.len());
+        let mut client = fixture.client(((first + done) / PIPELINE) as usize % fixture.nodes.len());
         for _ in 0..8 {
             let some = PIPELINE.min(count - done);
             let steps: Vec<_> = (first + done..first + done + some).flat_map(pair).collect();
             client.send(&steps.iter().flat_map(|(request, _)| request.clone()).collect::<Vec<u8>>());
             for (request, expected) in &steps {
                 let reply = client.frame();
-                let (asked, told) = (String::from_utf8_lossy(request), String::from_utf8_lossy(&reply));
-                assert!(reply.starts_with(expected), "{told:?} to {asked:?}");
+                let (asked, reported) = (String::from_utf8_lossy(request), String::from_utf8_lossy(&reply));
+                assert!(reply.starts_with(expected), "{reported:?} to {asked:?}");
             }
             done += some;
         }
@@ -65,29 +65,29 @@ fn run_pairs(circle: &Circle, first: u64, count: u64) {
 }
 
 /// Runs waits that end in every possible way, on separate keys.
-fn run_waits(circle: &Circle, keys: &str, rounds: u64) {
-    let (mut ann, mut bob, mut cat, mut side) =
-        (circle.client(0), circle.client(1), circle.client(0), circle.client(0));
+fn run_waits(fixture: &MultiNodeFixture, keys: &str, rounds: u64) {
+    let (mut ann, mut bob, mut cat, mut direct) =
+        (fixture.client(0), fixture.client(1), fixture.client(0), fixture.client(0));
     for round in 0..rounds {
         let key = &format!("{keys}:{round}");
         ann.acquires(key, "ann");
         bob.ask_line(&format!("LOCK.ACQUIRE {key} bob WAIT 60000"));
-        circle.await_place(1, key, "bob");
+        fixture.await_queued(1, key, "bob");
         cat.ask_line(&format!("LOCK.ACQUIRE {key} cat WAIT 60000 PRIORITY high"));
-        circle.await_place(0, key, "cat");
+        fixture.await_queued(0, key, "cat");
         match round % 5 {
             0 => ann.releases(key, "ann"),
             1 => {
-                side.run(&format!("LOCK.CANCEL {key} cat"));
+                direct.run(&format!("LOCK.CANCEL {key} cat"));
                 assert_eq!(cat.reply(), Reply::Nil);
                 ann.releases(key, "ann");
                 bob.is_granted();
                 bob.releases(key, "bob");
                 continue;
             }
-            2 => drop(side.run(&format!("DEL {key}"))),
+            2 => drop(direct.run(&format!("DEL {key}"))),
             3 => {
-                cat = circle.client(0);
+                cat = fixture.client(0);
                 ann.releases(key, "ann");
                 bob.is_granted();
                 bob.releases(key, "bob");
@@ -102,31 +102,31 @@ fn run_waits(circle: &Circle, keys: &str, rounds: u64) {
     }
 }
 
-struct Weight {
+struct MemoryUsage {
     keys: i64,
     server: u64,
     proxies: Vec<u64>,
 }
 
-fn used_memory(side: &mut Wire) -> u64 {
-    let info = side.run("INFO memory").text();
+fn used_memory(direct: &mut Wire) -> u64 {
+    let info = direct.run("INFO memory").text();
     let line = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap();
     line.trim().parse().unwrap()
 }
 
-fn weigh(circle: &Circle) -> Weight {
-    let mut side = circle.server.wire();
-    let proxies = circle.nodes.iter().map(|node| lockgate_testkit::tools::resident_bytes(node.pid())).collect();
-    Weight { keys: side.run("DBSIZE").int(), server: used_memory(&mut side), proxies }
+fn measure_memory(fixture: &MultiNodeFixture) -> MemoryUsage {
+    let mut direct = fixture.server.wire();
+    let proxies = fixture.nodes.iter().map(|node| lockgate_testkit::tools::resident_bytes(node.pid())).collect();
+    MemoryUsage { keys: direct.run("DBSIZE").int(), server: used_memory(&mut direct), proxies }
 }
 
 /// Asserts that no node has waiters, connection-bound locks or wait queues left.
 #[track_caller]
-fn assert_idle(circle: &Circle) {
-    for node in &circle.nodes {
+fn assert_idle(fixture: &MultiNodeFixture) {
+    for node in &fixture.nodes {
         let mut client = node.wire();
         let mut last = Reply::Nil;
-        let found = within(lockgate_testkit::PATIENCE, || {
+        let found = poll_until(lockgate_testkit::TIMEOUT, || {
             last = client.run("LOCK.STATS");
             ["queue_depth", "bound_locks"]
                 .iter()
@@ -139,79 +139,79 @@ fn assert_idle(circle: &Circle) {
 
 #[test]
 fn a_great_many_locks_leave_one_counter_behind() {
-    let circle = Circle::with(ServerKind::Redis70, 2, RULES);
+    let fixture = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
     let next = AtomicU64::new(1);
     let storm = |count: u64, waits: u64| {
         std::thread::scope(|scope| {
             for number in 0..CONNECTIONS {
-                let (circle, next) = (&circle, &next);
+                let (fixture, next) = (&fixture, &next);
                 scope.spawn(move || {
                     let share = count / CONNECTIONS;
-                    run_pairs(circle, next.fetch_add(share, Ordering::SeqCst), share);
-                    run_waits(circle, &format!("waits:{number}:{count}"), waits);
+                    run_pairs(fixture, next.fetch_add(share, Ordering::SeqCst), share);
+                    run_waits(fixture, &format!("waits:{number}:{count}"), waits);
                 });
             }
         });
     };
     // Warm up, so that the baseline includes the scripts, the counter, buffers and allocator overhead.
     storm(20_000, 5);
-    circle.assert_nothing_stays();
+    fixture.assert_no_leftover_keys();
     let before = eventually("leases of the first ones have ended", || {
-        let weight = weigh(&circle);
-        (weight.keys == circle.companions().len() as i64).then_some(weight)
+        let usage = measure_memory(&fixture);
+        (usage.keys == fixture.companion_keys().len() as i64).then_some(usage)
     });
     storm(pairs(), 40);
-    circle.assert_nothing_stays();
+    fixture.assert_no_leftover_keys();
     let mut last = 0;
-    let same = within(lockgate_testkit::PATIENCE, || {
-        last = weigh(&circle).keys;
+    let same = poll_until(lockgate_testkit::TIMEOUT, || {
+        last = measure_memory(&fixture).keys;
         (last == before.keys).then_some(())
     });
-    assert!(same.is_some(), "{last} keys instead of {}: {:?}", before.keys, circle.companions());
+    assert!(same.is_some(), "{last} keys instead of {}: {:?}", before.keys, fixture.companion_keys());
     let mut grown = 0;
-    let settled = within(lockgate_testkit::PATIENCE, || {
-        grown = weigh(&circle).server.saturating_sub(before.server);
+    let settled = poll_until(lockgate_testkit::TIMEOUT, || {
+        grown = measure_memory(&fixture).server.saturating_sub(before.server);
         // This allows for connection buffers. A leak of a byte or two per lock would exceed it.
         (grown < 400_000).then_some(())
     });
     assert!(settled.is_some(), "the server holds {grown} bytes more");
-    for (node, before) in circle.nodes.iter().zip(before.proxies) {
-        node.assert_settles_below(before + 48 * 1024 * 1024);
+    for (node, before) in fixture.nodes.iter().zip(before.proxies) {
+        node.assert_memory_settles_below(before + 48 * 1024 * 1024);
     }
-    assert_idle(&circle);
+    assert_idle(&fixture);
 }
 
 #[test]
 fn cleanup_brings_back_what_a_crash_has_left() {
-    let mut circle = Circle::with(ServerKind::Redis70, 3, RULES);
-    let before = circle.server.wire().run("DBSIZE").int();
-    let mut holder = circle.client(0);
+    let mut fixture = MultiNodeFixture::start_with(ServerKind::Redis70, 3, RULES);
+    let before = fixture.server.wire().run("DBSIZE").int();
+    let mut holder = fixture.client(0);
     let mut lost = Vec::new();
     for number in 0..50 {
         let key = format!("job:{number}");
         holder.acquires(&key, "ann");
-        let mut client = circle.client(1 + number % 2);
+        let mut client = fixture.client(1 + number % 2);
         client.ask_line(&format!("LOCK.ACQUIRE {key} bob WAIT 60000"));
         lost.push(client);
     }
     eventually("all are registered", || {
-        let queues = circle.companions().iter().filter(|name| name.starts_with("lockgate:q:")).count();
+        let queues = fixture.companion_keys().iter().filter(|name| name.starts_with("lockgate:q:")).count();
         (queues == 50).then_some(())
     });
-    circle.nodes[1].kill();
-    circle.nodes[2].kill();
+    fixture.nodes[1].kill();
+    fixture.nodes[2].kill();
     // Some node cleans up, whether or not the leader died. Wait until all registrations are gone.
-    let removed = within(Duration::from_secs(15), || match holder.run("LOCK.CLEANUP") {
-        Reply::Int(_) if circle.companions().iter().all(|name| !name.starts_with("lockgate:q:")) => Some(()),
+    let removed = poll_until(Duration::from_secs(15), || match holder.run("LOCK.CLEANUP") {
+        Reply::Int(_) if fixture.companion_keys().iter().all(|name| !name.starts_with("lockgate:q:")) => Some(()),
         _ => None,
     });
-    assert!(removed.is_some(), "{:?}", circle.companions());
+    assert!(removed.is_some(), "{:?}", fixture.companion_keys());
     for number in 0..50 {
         holder.releases(&format!("job:{number}"), "ann");
     }
-    circle.assert_nothing_stays();
-    let after = circle.server.wire().run("DBSIZE").int();
-    assert!(after <= before + 1, "{after} keys, {before} before: {:?}", circle.companions());
-    circle.nodes.truncate(1);
-    assert_idle(&circle);
+    fixture.assert_no_leftover_keys();
+    let after = fixture.server.wire().run("DBSIZE").int();
+    assert!(after <= before + 1, "{after} keys, {before} before: {:?}", fixture.companion_keys());
+    fixture.nodes.truncate(1);
+    assert_idle(&fixture);
 }

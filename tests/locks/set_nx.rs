@@ -1,21 +1,21 @@
 //! `SET … NX` and `SETNX` on lock keys, and the rules that define lock keys. Queueing is tested in `set_nx_queue.rs`.
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually, tools};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually, tools};
 use nix::sys::signal::Signal;
 
 /// A rule with a visible effect: a `SET NX` that it matches gets a default TTL of one minute.
-const MARKED: &str = "[[lock_keys]]\nmatch = 'lock:*'\ndefault_ttl = '60s'\n";
+const DEFAULT_TTL_RULE: &str = "[[lock_keys]]\nmatch = 'lock:*'\ndefault_ttl = '60s'\n";
 
 trait WireExt {
-    fn is_taken_in_hand(&mut self, key: &str) -> bool;
+    fn set_nx_matches_rule(&mut self, key: &str) -> bool;
     fn has_lease(&mut self, key: &str) -> bool;
-    fn left_ms(&mut self, key: &str) -> i64;
+    fn remaining_ttl_ms(&mut self, key: &str) -> i64;
 }
 
 impl WireExt for Wire {
     /// Sends `SET NX` without an expiry for the free `key`. Returns true if a rule matched and added a TTL.
     #[track_caller]
-    fn is_taken_in_hand(&mut self, key: &str) -> bool {
+    fn set_nx_matches_rule(&mut self, key: &str) -> bool {
         assert_eq!(self.call(&["SET", key, "v", "NX"]), b"+OK\r\n", "{key}");
         self.has_lease(key)
     }
@@ -29,7 +29,7 @@ impl WireExt for Wire {
     }
 
     #[track_caller]
-    fn left_ms(&mut self, key: &str) -> i64 {
+    fn remaining_ttl_ms(&mut self, key: &str) -> i64 {
         self.call(&["PTTL", key])
             .strip_prefix(b":")
             .map_or(-9, |left| String::from_utf8_lossy(left).trim_end().parse().unwrap())
@@ -64,12 +64,12 @@ fn sequences(length: usize) -> Vec<Vec<&'static str>> {
 
 /// The allowed difference between the two servers' TTLs. It covers the delay between the two reads, and is below the difference between any
 /// two expiry options.
-const LEASES_DIFFER_MS_MAX: u64 = 15_000;
+const MAX_TTL_DIFFERENCE_MS: u64 = 15_000;
 
 #[track_caller]
-fn every_form_answers_as_without_lockgate(kind: ServerKind, length: usize) {
+fn assert_all_forms_match_direct(kind: ServerKind, length: usize) {
     let (alone, server) = (RedisServer::start_with(kind, &[]), RedisServer::start_with(kind, &[]));
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     for resp in ["2", "3"] {
         let mut wires = [alone.wire(), lockgate.wire()];
         for wire in &mut wires {
@@ -86,12 +86,12 @@ fn every_form_answers_as_without_lockgate(kind: ServerKind, length: usize) {
                 let [direct, through] = wires.each_mut().map(|wire| {
                     wire.run(before);
                     let seen = [wire.call(form), wire.call(&["GET", "lock:1"])];
-                    (seen, wire.left_ms("lock:1"))
+                    (seen, wire.remaining_ttl_ms("lock:1"))
                 });
                 assert_eq!(direct.0, through.0, "RESP{resp}: {before}; {form:?}");
                 // The TTLs are read at different times. A negative one means no expiry or no key.
                 let is_same = direct.1 == through.1
-                    || direct.1.min(through.1) >= 0 && direct.1.abs_diff(through.1) < LEASES_DIFFER_MS_MAX;
+                    || direct.1.min(through.1) >= 0 && direct.1.abs_diff(through.1) < MAX_TTL_DIFFERENCE_MS;
                 assert!(is_same, "RESP{resp}: {before}; {form:?}: {} ms directly, {} ms through", direct.1, through.1);
             }
         }
@@ -100,82 +100,84 @@ fn every_form_answers_as_without_lockgate(kind: ServerKind, length: usize) {
 
 #[test]
 fn every_form_answers_as_redis_7_0_does() {
-    every_form_answers_as_without_lockgate(ServerKind::Redis70, 3);
+    assert_all_forms_match_direct(ServerKind::Redis70, 3);
 }
 
 #[test]
 fn every_form_answers_as_redis_8_2_does() {
-    every_form_answers_as_without_lockgate(ServerKind::Redis82, 2);
+    assert_all_forms_match_direct(ServerKind::Redis82, 2);
 }
 
 #[test]
 fn every_form_answers_as_valkey_9_1_does() {
-    every_form_answers_as_without_lockgate(ServerKind::Valkey91, 2);
+    assert_all_forms_match_direct(ServerKind::Valkey91, 2);
 }
 
 #[test]
 fn a_set_nx_without_expiry_stays_so_unless_its_rule_says_otherwise() {
-    let stage = Stage::new();
-    assert!(!stage.client().is_taken_in_hand("lock:1"));
-    let stage = Stage::with(MARKED);
-    let mut ann = stage.client();
-    assert!(ann.is_taken_in_hand("lock:1"));
+    let fixture = Fixture::new();
+    assert!(!fixture.client().set_nx_matches_rule("lock:1"));
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let mut ann = fixture.client();
+    assert!(ann.set_nx_matches_rule("lock:1"));
     assert_eq!(ann.run("SETNX lock:2 v"), Reply::Int(1));
     assert!(ann.has_lease("lock:2"));
     ann.run("SET lock:3 v NX PX 500000");
-    assert!(ann.left_ms("lock:3") > 400_000, "what the client wrote stands");
+    assert!(ann.remaining_ttl_ms("lock:3") > 400_000, "what the client wrote stands");
 }
 
 #[test]
 fn max_ttl_cuts_every_kind_of_expiry_and_adds_none() {
-    let stage = Stage::with(
+    let fixture = Fixture::with_config(
         "max_ttl = '90s'\n[[lock_keys]]\nmatch = 'lock:*'\nmax_ttl = '60s'\n[[lock_keys]]\nmatch = 'locks:*'",
     );
-    let mut ann = stage.client();
+    let mut ann = fixture.client();
     for expiry in ["PX 500000", "EX 500", "PXAT 9000000000000", "EXAT 9000000000"] {
         assert_eq!(ann.run(&format!("SET lock:1 v NX {expiry}")), Reply::Simple("OK".into()));
         assert!(ann.has_lease("lock:1"), "{expiry}");
         ann.run("DEL lock:1");
     }
     ann.run("SET lock:2 v NX PX 5000");
-    assert!(ann.left_ms("lock:2") <= 5000);
-    assert!(!ann.is_taken_in_hand("lock:3"));
+    assert!(ann.remaining_ttl_ms("lock:2") <= 5000);
+    assert!(!ann.set_nx_matches_rule("lock:3"));
     ann.run("SET locks:1 v NX EX 500");
-    assert!(ann.left_ms("locks:1") > 400_000, "the general max_ttl is for LOCK.*");
+    assert!(ann.remaining_ttl_ms("locks:1") > 400_000, "the general max_ttl is for LOCK.*");
 }
 
 #[test]
 fn the_first_rule_that_matches_counts() {
-    let stage = Stage::with(&format!("[[lock_keys]]\nmatch = 'lock:plain:*'\n{MARKED}[[lock_keys]]\nmatch = '*'\n"));
-    let mut ann = stage.client();
-    assert!(!ann.is_taken_in_hand("lock:plain:1"));
-    assert!(ann.is_taken_in_hand("lock:1"));
-    assert!(!ann.is_taken_in_hand("orders:1"));
+    let fixture = Fixture::with_config(&format!(
+        "[[lock_keys]]\nmatch = 'lock:plain:*'\n{DEFAULT_TTL_RULE}[[lock_keys]]\nmatch = '*'\n"
+    ));
+    let mut ann = fixture.client();
+    assert!(!ann.set_nx_matches_rule("lock:plain:1"));
+    assert!(ann.set_nx_matches_rule("lock:1"));
+    assert!(!ann.set_nx_matches_rule("orders:1"));
 }
 
 #[test]
-fn a_rule_may_rest_or_stay_in_the_shadow_or_barge() {
+fn a_rule_can_be_off_shadowed_or_barging() {
     for set in ["mode = 'off'", "mode = 'shadow'", "percent = 0", "barge = true"] {
-        let stage = Stage::with(&format!("{MARKED}{set}\n"));
-        let mut ann = stage.client();
-        assert!(!ann.is_taken_in_hand("lock:1"), "{set}");
+        let fixture = Fixture::with_config(&format!("{DEFAULT_TTL_RULE}{set}\n"));
+        let mut ann = fixture.client();
+        assert!(!ann.set_nx_matches_rule("lock:1"), "{set}");
         // The same holds in a pipeline, for inline commands and on a dedicated link.
         ann.send(b"SET lock:2 v NX\r\nPTTL lock:2\r\n");
         assert_eq!(ann.frames(2), b"+OK\r\n:-1\r\n", "{set}");
         ann.run("WATCH x");
-        assert!(!ann.is_taken_in_hand("lock:3"), "{set}");
+        assert!(!ann.set_nx_matches_rule("lock:3"), "{set}");
     }
 }
 
 #[test]
 fn a_canary_takes_the_same_share_of_the_keys_on_every_node() {
     let server = RedisServer::start();
-    let config = format!("{MARKED}percent = 30\n");
-    let nodes = [Lockgate::before_with(&server, &config), Lockgate::before_with(&server, &config)];
+    let config = format!("{DEFAULT_TTL_RULE}percent = 30\n");
+    let nodes = [Lockgate::for_server_with(&server, &config), Lockgate::for_server_with(&server, &config)];
     let mut wires = nodes.each_ref().map(Lockgate::wire);
     let shares = wires.each_mut().map(|wire| {
         wire.run("FLUSHALL");
-        (0..300).filter(|i| wire.is_taken_in_hand(&format!("lock:{i}"))).collect::<Vec<_>>()
+        (0..300).filter(|i| wire.set_nx_matches_rule(&format!("lock:{i}"))).collect::<Vec<_>>()
     });
     assert_eq!(shares[0], shares[1]);
     assert!((50..130).contains(&shares[0].len()), "{} of 300", shares[0].len());
@@ -183,29 +185,29 @@ fn a_canary_takes_the_same_share_of_the_keys_on_every_node() {
 
 #[test]
 fn a_rule_with_users_is_for_them_alone() {
-    let stage = Stage::with(&format!("{MARKED}users = ['bob']\n"));
-    let mut side = stage.bypass();
+    let fixture = Fixture::with_config(&format!("{DEFAULT_TTL_RULE}users = ['bob']\n"));
+    let mut direct = fixture.direct_client();
     for user in ["ann", "bob"] {
-        side.run(&format!("ACL SETUSER {user} on >pw ~* +@all"));
+        direct.run(&format!("ACL SETUSER {user} on >pw ~* +@all"));
     }
-    let mut client = stage.client();
-    assert!(!client.is_taken_in_hand("lock:1"), "the default user");
+    let mut client = fixture.client();
+    assert!(!client.set_nx_matches_rule("lock:1"), "the default user");
     client.run("AUTH bob pw");
-    assert!(client.is_taken_in_hand("lock:2"));
+    assert!(client.set_nx_matches_rule("lock:2"));
     client.run("AUTH ann pw");
-    assert!(!client.is_taken_in_hand("lock:3"));
+    assert!(!client.set_nx_matches_rule("lock:3"));
     assert!(client.call(&["HELLO", "3", "AUTH", "bob", "pw"]).starts_with(b"%"));
-    assert!(client.is_taken_in_hand("lock:4"));
+    assert!(client.set_nx_matches_rule("lock:4"));
 }
 
 #[test]
-fn a_rule_for_the_default_user_is_for_those_who_name_nobody() {
+fn a_default_user_rule_applies_to_unauthenticated_clients() {
     let server = RedisServer::start_with(ServerKind::Redis70, &["--requirepass", "secret"]);
-    let lockgate = Lockgate::before_with(&server, &format!("{MARKED}users = ['default']\n"));
+    let lockgate = Lockgate::for_server_with(&server, &format!("{DEFAULT_TTL_RULE}users = ['default']\n"));
     let mut ann = lockgate.wire();
     assert!(ann.run("SET lock:1 v NX").is_error("NOAUTH"));
     assert_eq!(ann.call(&["AUTH", "secret"]), b"+OK\r\n");
-    assert!(ann.is_taken_in_hand("lock:1"));
+    assert!(ann.set_nx_matches_rule("lock:1"));
 }
 
 #[test]
@@ -216,40 +218,40 @@ fn rules_change_with_a_sighup() {
     let server = RedisServer::start();
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--config", file.to_str().unwrap()], None);
     let mut ann = lockgate.wire();
-    assert!(!ann.is_taken_in_hand("lock:1"));
-    std::fs::write(&file, MARKED).unwrap();
+    assert!(!ann.set_nx_matches_rule("lock:1"));
+    std::fs::write(&file, DEFAULT_TTL_RULE).unwrap();
     tools::signal(lockgate.pid(), Signal::SIGHUP);
     eventually("the new rule acts, for connections that stand as well", || {
         ann.run("DEL lock:1");
-        ann.is_taken_in_hand("lock:1").then_some(())
+        ann.set_nx_matches_rule("lock:1").then_some(())
     });
     lockgate.await_log("changed: lock_keys");
 }
 
 #[test]
 fn lockgates_own_keys_are_no_lock_keys() {
-    let stage = Stage::with("[[lock_keys]]\nmatch = '*'\ndefault_ttl = '60s'\n");
-    assert!(!stage.client().is_taken_in_hand("lockgate:mine"));
-    assert!(stage.client().is_taken_in_hand("mine"));
+    let fixture = Fixture::with_config("[[lock_keys]]\nmatch = '*'\ndefault_ttl = '60s'\n");
+    assert!(!fixture.client().set_nx_matches_rule("lockgate:mine"));
+    assert!(fixture.client().set_nx_matches_rule("mine"));
 }
 
 #[test]
 fn lock_commands_take_lease_level_and_queue_from_the_rule_too() {
-    let stage = Stage::with(
+    let fixture = Fixture::with_config(
         "default_ttl = '20s'\nmax_ttl = '20s'\n[[lock_keys]]\nmatch = 'lock:*'\npriority = 'high'\nmax_ttl = '60s'\ndefault_ttl = '55s'\nmax_queue = 1\n",
     );
-    let mut ann = stage.client();
+    let mut ann = fixture.client();
     ann.acquires("lock:1", "ann");
     let info = ann.run("LOCK.INFO lock:1");
     assert_eq!(info.field("priority"), Reply::bulk("high"));
     assert!((50_000..=55_000).contains(&info.field("ttl").int()), "{info:?}");
     ann.run("LOCK.EXTEND lock:1 ann 600000");
     assert!(ann.has_lease("lock:1"), "longer than the general max_ttl");
-    let mut bob = stage.client();
-    bob.waits_for("lock:1", "bob");
-    stage.await_waiters("lock:1", 1);
+    let mut bob = fixture.client();
+    bob.send_waiting_acquire("lock:1", "bob");
+    fixture.await_waiters("lock:1", 1);
     assert!(
-        stage.client().run("LOCK.ACQUIRE lock:1 cat WAIT 1000").is_error("QUEUEFULL 'lock:1' already has 1 waiters")
+        fixture.client().run("LOCK.ACQUIRE lock:1 cat WAIT 1000").is_error("QUEUEFULL 'lock:1' already has 1 waiters")
     );
     ann.run("LOCK.ACQUIRE lock:2 ann PRIORITY low TTL 5000");
     let info = ann.run("LOCK.INFO lock:2");
@@ -263,38 +265,38 @@ fn lock_commands_take_lease_level_and_queue_from_the_rule_too() {
 
 #[test]
 fn a_transaction_sees_the_plain_command() {
-    let stage = Stage::with(MARKED);
-    let mut ann = stage.client();
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let mut ann = fixture.client();
     ann.send(&["MULTI", "SET lock:1 v NX", "SETNX lock:2 v", "EXEC", "PTTL lock:1", "PTTL lock:2"].map(line).concat());
     assert_eq!(ann.frames(6), b"+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+OK\r\n:1\r\n:-1\r\n:-1\r\n");
-    assert!(ann.is_taken_in_hand("lock:3"), "and nobody else does");
+    assert!(ann.set_nx_matches_rule("lock:3"), "and nobody else does");
 }
 
-fn line(words: &str) -> Vec<u8> {
-    command(&words.split(' ').collect::<Vec<_>>())
+fn line(args: &str) -> Vec<u8> {
+    command(&args.split(' ').collect::<Vec<_>>())
 }
 
 #[test]
 fn a_connection_with_state_of_its_own_is_served_too() {
-    let stage = Stage::with(MARKED);
-    let mut ann = stage.client3();
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let mut ann = fixture.client3();
     for (number, state) in
         ["WATCH x", "CLIENT TRACKING ON", "CLIENT NO-EVICT ON", "WAIT 0 0", "SUBSCRIBE news"].iter().enumerate()
     {
         ann.run(state);
-        assert!(ann.is_taken_in_hand(&format!("lock:{number}")), "{state}");
+        assert!(ann.set_nx_matches_rule(&format!("lock:{number}")), "{state}");
     }
-    let mut bob = stage.client();
+    let mut bob = fixture.client();
     bob.run("SUBSCRIBE news");
     assert!(bob.run("SET lock:9 v NX").is_error("ERR Can't execute 'set'"));
     bob.run("UNSUBSCRIBE news");
-    assert!(bob.is_taken_in_hand("lock:9"));
+    assert!(bob.set_nx_matches_rule("lock:9"));
 }
 
 #[test]
 fn an_answer_that_client_reply_forbids_is_not_given() {
-    let stage = Stage::with(MARKED);
-    let mut ann = stage.client();
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let mut ann = fixture.client();
     ann.send(&["CLIENT REPLY SKIP", "SET lock:1 v NX", "SET lock:1 v NX"].map(line).concat());
     assert_eq!(ann.frame(), b"$-1\r\n");
     ann.send(
@@ -306,13 +308,13 @@ fn an_answer_that_client_reply_forbids_is_not_given() {
     for key in ["lock:1", "lock:2", "lock:3"] {
         assert!(ann.has_lease(key), "{key}");
     }
-    ann.assert_nothing_waits();
+    ann.assert_no_pending_reply();
 }
 
 #[test]
 fn a_pipeline_keeps_its_order() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     let mut sent = Vec::new();
     let mut expected = Vec::new();
     for round in 0..200 {
@@ -330,20 +332,19 @@ fn a_pipeline_keeps_its_order() {
 }
 
 #[test]
-fn a_long_value_is_a_value() {
-    let stage = Stage::with(MARKED);
-    let mut ann = stage.client();
+fn long_values_are_stored_unchanged() {
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let mut ann = fixture.client();
     for (size, is_held) in [(60_000, true), (70_000, true), (2 << 20, true), (9 << 20, false)] {
         let value = "x".repeat(size);
-        for (count, words) in [vec!["SET", "lock:a", &value, "NX"], vec!["SETNX", "lock:b", &value]].iter().enumerate()
-        {
+        for (count, args) in [vec!["SET", "lock:a", &value, "NX"], vec!["SETNX", "lock:b", &value]].iter().enumerate() {
             let (first, again): (&[u8], &[u8]) =
                 if count == 0 { (b"+OK\r\n", b"$-1\r\n") } else { (b":1\r\n", b":0\r\n") };
-            assert_eq!(ann.call(words), first, "{size}");
-            assert_eq!(ann.call(words), again, "{size}");
-            assert_eq!(ann.run(&format!("STRLEN {}", words[1])).int(), i64::try_from(size).unwrap());
-            assert_eq!(ann.has_lease(words[1]), is_held, "{size}: longer ones pass as they are");
-            ann.run(&format!("DEL {}", words[1]));
+            assert_eq!(ann.call(args), first, "{size}");
+            assert_eq!(ann.call(args), again, "{size}");
+            assert_eq!(ann.run(&format!("STRLEN {}", args[1])).int(), i64::try_from(size).unwrap());
+            assert_eq!(ann.has_lease(args[1]), is_held, "{size}: longer ones pass as they are");
+            ann.run(&format!("DEL {}", args[1]));
         }
         // Values of the same size also work in other forms of `SET`, and behind a small command.
         let mut sent = command(&["SET", "k", "1"]);
@@ -358,8 +359,8 @@ fn a_long_value_is_a_value() {
 
 #[test]
 fn a_key_of_another_type_is_present() {
-    let stage = Stage::with(MARKED);
-    let mut ann = stage.client();
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let mut ann = fixture.client();
     ann.run("LPUSH lock:l x");
     assert_eq!(ann.run("SET lock:l v NX"), Reply::Nil);
     assert_eq!(ann.run("SETNX lock:l v"), Reply::Int(0));
@@ -368,46 +369,46 @@ fn a_key_of_another_type_is_present() {
 
 #[test]
 fn a_lock_belongs_to_the_database_of_the_connection() {
-    let stage = Stage::with(MARKED);
-    let mut ann = stage.client();
-    assert!(ann.is_taken_in_hand("lock:1"));
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let mut ann = fixture.client();
+    assert!(ann.set_nx_matches_rule("lock:1"));
     ann.run("SELECT 5");
-    assert!(ann.is_taken_in_hand("lock:1"));
+    assert!(ann.set_nx_matches_rule("lock:1"));
     assert_eq!(ann.run("SET lock:1 v NX"), Reply::Nil);
 }
 
 #[test]
 fn the_upstreams_refusal_is_the_answer() {
-    let stage = Stage::with(MARKED);
-    stage.bypass().run("ACL SETUSER reader on >pw ~* +@read");
-    let mut reader = stage.client();
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    fixture.direct_client().run("ACL SETUSER reader on >pw ~* +@read");
+    let mut reader = fixture.client();
     reader.run("AUTH reader pw");
     assert!(reader.run("SET lock:1 v NX").is_error("NOPERM"));
     assert!(reader.run("SETNX lock:1 v").is_error("NOPERM"));
-    stage.bypass().run("CONFIG SET maxmemory 1");
-    assert!(stage.client().run("SET lock:1 v NX").is_error("OOM"));
-    assert_eq!(stage.bypass().run("EXISTS lock:1"), Reply::Int(0));
+    fixture.direct_client().run("CONFIG SET maxmemory 1");
+    assert!(fixture.client().run("SET lock:1 v NX").is_error("OOM"));
+    assert_eq!(fixture.direct_client().run("EXISTS lock:1"), Reply::Int(0));
 }
 
 #[test]
-fn while_the_upstream_is_away_the_answer_is_one_clear_line() {
-    let mut stage = Stage::with(&format!("when_away = 'error'\n{MARKED}"));
-    let mut ann = stage.client();
-    assert!(ann.is_taken_in_hand("lock:1"));
-    stage.server.kill();
+fn an_outage_gives_one_clear_error_line() {
+    let mut fixture = Fixture::with_config(&format!("when_away = 'error'\n{DEFAULT_TTL_RULE}"));
+    let mut ann = fixture.client();
+    assert!(ann.set_nx_matches_rule("lock:1"));
+    fixture.server.kill();
     eventually("the loss is noticed", || ann.run("SET lock:2 v NX").is_error("UNAVAILABLE").then_some(()));
     assert!(ann.run("SETNX lock:2 v").is_error("UNAVAILABLE"));
-    stage.server.restart();
+    fixture.server.restart();
     eventually("it is there again", || (ann.run("SET lock:2 v NX") == Reply::Simple("OK".into())).then_some(()));
 }
 
 #[test]
 fn what_client_pause_holds_back_holds_nobody_else_up() {
-    let stage = Stage::with(MARKED);
-    let (mut ann, mut bob) = (stage.client(), stage.client());
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let (mut ann, mut bob) = (fixture.client(), fixture.client());
     bob.run("CLIENT PAUSE 60000 WRITE");
     ann.ask_line("SET lock:1 v NX");
-    ann.still_waits();
+    ann.assert_waiting();
     assert_eq!(bob.run("GET lock:1"), Reply::Nil, "readers go on");
     bob.run("CLIENT UNPAUSE");
     assert_eq!(ann.reply(), Reply::Simple("OK".into()));
@@ -416,10 +417,10 @@ fn what_client_pause_holds_back_holds_nobody_else_up() {
 
 #[test]
 fn wait_asks_about_the_locks_of_its_connection_too() {
-    let stage = Stage::with(MARKED);
-    let address = stage.server.port().to_string();
+    let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
+    let address = fixture.server.port().to_string();
     let replica = RedisServer::start_with(ServerKind::Redis70, &["--replicaof", "127.0.0.1", &address]);
-    let mut ann = stage.client();
+    let mut ann = fixture.client();
     eventually("the replica follows", || {
         ann.run("SET k v");
         (ann.run("WAIT 1 1000") == Reply::Int(1)).then_some(())

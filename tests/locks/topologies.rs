@@ -1,6 +1,6 @@
 //! Lock commands behave on a cluster and on a quorum as on a single server, although multi-key calls take several steps there.
 
-use lockgate_testkit::{Cluster, Lockgate, Quorum, Reply, ServerKind, Stage, Wire, eventually};
+use lockgate_testkit::{Cluster, Fixture, Lockgate, Quorum, Reply, ServerKind, Wire, eventually};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,7 +23,7 @@ fn on_each_topology(test: impl Fn(&str, [&Lockgate; 2])) {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     run("cluster", [&cluster.lockgate_with(CONFIG), &cluster.lockgate_with(CONFIG)]);
     let quorum = Quorum::with(ServerKind::Redis70, "", CONFIG);
-    run("quorum", [&quorum.lockgate, &quorum.another(CONFIG)]);
+    run("quorum", [&quorum.lockgate, &quorum.start_another_node(CONFIG)]);
 }
 
 /// The holder, the lease rounded to hours, and the metadata; `None` if the lock is free.
@@ -37,10 +37,10 @@ fn await_waiter(wire: &mut Wire, key: &str, owner: &str) {
     eventually("it waits", || (wire.run(&format!("LOCK.POSITION {key} {owner}")) == Reply::Int(1)).then_some(()));
 }
 
-fn some_keys(dice: &mut fastrand::Rng) -> Vec<&'static str> {
+fn some_keys(rng: &mut fastrand::Rng) -> Vec<&'static str> {
     let mut keys = KEYS.to_vec();
-    dice.shuffle(&mut keys);
-    keys.truncate(dice.usize(1..=KEYS.len()));
+    rng.shuffle(&mut keys);
+    keys.truncate(rng.usize(1..=KEYS.len()));
     keys
 }
 
@@ -76,11 +76,11 @@ fn overlapping_sets_exclude_each_other_and_leave_nothing_behind() {
     on_each_topology(|topology, nodes| {
         let in_use: HashMap<&str, AtomicBool> = KEYS.map(|key| (key, AtomicBool::new(false))).into();
         let work = |client: usize| {
-            let (mut wire, mut dice) = (nodes[client % 2].wire(), fastrand::Rng::with_seed(client as u64));
+            let (mut wire, mut rng) = (nodes[client % 2].wire(), fastrand::Rng::with_seed(client as u64));
             for round in 0..40 {
-                let keys = some_keys(&mut dice);
+                let keys = some_keys(&mut rng);
                 let set = format!("{} {} c{client}.{round}", keys.len(), keys.join(" "));
-                let wait_ms = dice.choice([0, 5, 30, 200]).unwrap();
+                let wait_ms = rng.choice([0, 5, 30, 200]).unwrap();
                 match wire.run(&format!("LOCK.ACQUIREALL {set} TTL {HOUR_MS} WAIT {wait_ms}")) {
                     Reply::Nil => continue,
                     Reply::Array(_) => {}
@@ -105,11 +105,11 @@ fn overlapping_sets_exclude_each_other_and_leave_nothing_behind() {
     });
 }
 
-fn random_command(dice: &mut fastrand::Rng) -> String {
-    let (key, owner, other) = (dice.choice(KEYS).unwrap(), dice.choice(OWNERS).unwrap(), dice.choice(OWNERS).unwrap());
-    let (keys, ttl) = (some_keys(dice), dice.i64(1..5) * HOUR_MS);
+fn random_command(rng: &mut fastrand::Rng) -> String {
+    let (key, owner, other) = (rng.choice(KEYS).unwrap(), rng.choice(OWNERS).unwrap(), rng.choice(OWNERS).unwrap());
+    let (keys, ttl) = (some_keys(rng), rng.i64(1..5) * HOUR_MS);
     let set = format!("{} {} {owner}", keys.len(), keys.join(" "));
-    match dice.u8(..14) {
+    match rng.u8(..14) {
         0 => format!("LOCK.ACQUIRE {key} {owner} TTL {ttl}"),
         1 => format!("LOCK.ACQUIRE {key} {owner} TTL {ttl} META {other}"),
         2..=4 => format!("LOCK.ACQUIREALL {set} TTL {ttl}"),
@@ -136,10 +136,10 @@ fn without_fences(reply: Reply) -> Reply {
 fn random_lock_commands_have_the_same_replies_and_effects_as_on_one_server() {
     let steps = std::env::var("LOCKGATE_STEPS").map_or(300, |steps| steps.parse().unwrap());
     on_each_topology(|topology, [node, _]| {
-        let single = Stage::with(CONFIG);
-        let (mut oracle, mut wire, mut dice) = (single.client(), node.wire(), fastrand::Rng::with_seed(1));
+        let single = Fixture::with_config(CONFIG);
+        let (mut oracle, mut wire, mut rng) = (single.client(), node.wire(), fastrand::Rng::with_seed(1));
         for step in 0..steps {
-            let command = random_command(&mut dice);
+            let command = random_command(&mut rng);
             let what = format!("{topology}, step {step}, {command}");
             assert_eq!(without_fences(wire.run(&command)), without_fences(oracle.run(&command)), "{what}");
             for key in KEYS {

@@ -63,26 +63,26 @@ def for_rust(file, is_brief):
 
 
 # Tests of the whole program on real servers, by what they are about.
-OF_ALL = ("locks/family", "locks/queue", "locks/release")
+OF_ALL = ("locks/lock_commands", "locks/queue", "locks/release")
 WITH_SERVERS = {
     "crates/store/src/quorum": ("upstream/quorum",),
     "crates/store/src/nodes": ("locks/nodes", "locks/crash"),
     "crates/engine/src/call/acquire": (*OF_ALL, "security/users", "locks/wait_replicas"),
     "crates/engine/src/deadlock": ("locks/deadlocks",),
-    "crates/engine/src/renewal": ("locks/family", "locks/heal", "locks/upstream", "proxy/doors"),
+    "crates/engine/src/renewal": ("locks/lock_commands", "locks/self_repair", "locks/upstream", "proxy/connection_limits"),
     "crates/engine/src/holds": ("operations/events",),
     "crates/core/src/locks/wait_graph": ("locks/deadlocks",),
-    "crates/engine/src/query/listing": ("locks/family", "operations/locks_cli", "upstream/quorum"),
+    "crates/engine/src/query/listing": ("locks/lock_commands", "operations/locks_cli", "upstream/quorum"),
     "crates/engine/src/call/grants": ("locks/wait_replicas",),
     "crates/engine/src/stats/report": ("operations/config", "operations/health", "operations/admin"),
     "crates/engine/src/stats/shadow": ("locks/modes", "locks/set_nx"),
-    "crates/engine/src/stats": ("operations/events", "operations/admin", "locks/family"),
+    "crates/engine/src/stats": ("operations/events", "operations/admin", "locks/lock_commands"),
     "crates/engine/src/service": (*OF_ALL, "locks/engine"),
     "crates/engine/src/peers/membership": ("locks/nodes", "locks/order"),
     "crates/engine/src/peers/cleanup": ("locks/nodes", "locks/crash"),
     "crates/engine/src/peers": ("locks/nodes", "locks/order"),
-    "crates/engine/src/query": ("locks/queue", "locks/nodes", "locks/family"),
-    "crates/engine/src/watch": ("locks/hints", "locks/nodes", "upstream/upstream_misfit", "operations/health"),
+    "crates/engine/src/query": ("locks/queue", "locks/nodes", "locks/lock_commands"),
+    "crates/engine/src/watch": ("locks/hints", "locks/nodes", "upstream/unusable", "operations/health"),
     "crates/engine/src/call/set_nx": ("locks/set_nx", "locks/set_nx_queue"),
 }
 

@@ -5,27 +5,27 @@ use serde_json::{Value, json};
 use std::io::BufRead;
 use std::net::SocketAddr;
 
-fn stage(config: &str) -> (RedisServer, Lockgate, Admin) {
+fn start_with_admin(config: &str) -> (RedisServer, Lockgate, Admin) {
     let server = RedisServer::start();
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(config));
     let admin = Admin::of(&lockgate);
     (server, lockgate, admin)
 }
 
-fn queue_up(lockgate: &Lockgate, key: &str, owner: &str) -> Wire {
+fn enqueue(lockgate: &Lockgate, key: &str, owner: &str) -> Wire {
     let mut wire = lockgate.wire();
     wire.ask_line(&format!("LOCK.ACQUIRE {key} {owner} WAIT 60000 TTL 60000"));
-    let mut look = lockgate.wire();
-    eventually("it waits", || match look.run(&format!("LOCK.POSITION {key} {owner}")) {
-        Reply::Int(place) if place > 0 => Some(()),
+    let mut observer = lockgate.wire();
+    eventually("it waits", || match observer.run(&format!("LOCK.POSITION {key} {owner}")) {
+        Reply::Int(position) if position > 0 => Some(()),
         _ => None,
     });
     wire
 }
 
 #[test]
-fn probes_tell_life_and_readiness() {
-    let (mut server, lockgate, admin) = stage("[links]\nhold = '100ms'\n");
+fn probes_report_liveness_and_readiness() {
+    let (mut server, lockgate, admin) = start_with_admin("[links]\nhold = '100ms'\n");
     assert_eq!(admin.ask("GET", "/healthz").status, 200);
     assert_eq!(admin.ask("GET", "/readyz").status, 200);
     server.kill();
@@ -39,7 +39,7 @@ fn probes_tell_life_and_readiness() {
 }
 
 #[test]
-fn an_upstream_of_no_use_is_named_by_readyz() {
+fn readyz_reports_an_unusable_upstream() {
     let master = RedisServer::start();
     let of_master = format!("127.0.0.1 {}", master.port());
     let replica = RedisServer::start_with(lockgate_testkit::ServerKind::Redis70, &["--replicaof", &of_master]);
@@ -53,19 +53,22 @@ fn an_upstream_of_no_use_is_named_by_readyz() {
 
 #[test]
 fn locks_and_queues_are_shown_and_changed() {
-    let (_server, lockgate, admin) = stage("");
+    let (_server, lockgate, admin) = start_with_admin("");
     let mut ann = lockgate.wire();
     let fence = ann.call(&["LOCK.ACQUIRE", "a/b c%", "ann", "TTL", "60000", "META", "deploy"]);
     assert!(fence.starts_with(b":"));
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000");
-    let mut bob = queue_up(&lockgate, "orders:1", "bob");
-    let mut cat = queue_up(&lockgate, "orders:1", "cat");
-    let told = admin.get("/api/locks/a%2Fb%20c%25");
-    assert_eq!((&told["key"], &told["owner"], &told["meta"]), (&json!("a/b c%"), &json!("ann"), &json!("deploy")));
-    let told = admin.get("/api/locks/orders:1");
+    let mut bob = enqueue(&lockgate, "orders:1", "bob");
+    let mut cat = enqueue(&lockgate, "orders:1", "cat");
+    let reported = admin.get("/api/locks/a%2Fb%20c%25");
+    assert_eq!(
+        (&reported["key"], &reported["owner"], &reported["meta"]),
+        (&json!("a/b c%"), &json!("ann"), &json!("deploy"))
+    );
+    let reported = admin.get("/api/locks/orders:1");
     let owners: Vec<&str> =
-        told["queue"].as_array().unwrap().iter().map(|waiter| waiter["owner"].as_str().unwrap()).collect();
-    assert_eq!((owners, &told["waiters"]), (vec!["bob", "cat"], &json!(2)));
+        reported["queue"].as_array().unwrap().iter().map(|waiter| waiter["owner"].as_str().unwrap()).collect();
+    assert_eq!((owners, &reported["waiters"]), (vec!["bob", "cat"], &json!(2)));
     let listed = admin.get("/api/locks?match=orders:*&count=1000");
     assert_eq!(listed["locks"].as_array().unwrap().len(), 1, "{listed}");
     assert_eq!(
@@ -81,7 +84,7 @@ fn locks_and_queues_are_shown_and_changed() {
     let forced = admin.ask("DELETE", "/api/locks/orders:1");
     assert_eq!((forced.status, forced.json()), (200, json!({"forced": true})));
     assert!(cat.reply().int() > 0, "the one who was promoted is next");
-    bob.still_waits();
+    bob.assert_waiting();
     assert_eq!(admin.ask("DELETE", "/api/locks/nobody:1").status, 404);
     assert_eq!(admin.ask("POST", "/api/locks/orders:1/promote?owner=x&level=high").status, 404);
     assert_eq!(admin.ask("POST", "/api/locks/orders:1/promote").status, 400);
@@ -92,8 +95,8 @@ fn locks_and_queues_are_shown_and_changed() {
 }
 
 #[test]
-fn the_whole_is_shown_and_wrong_requests_are_told_so() {
-    let (_server, lockgate, admin) = stage("[nodes]\nid = 'one'\n");
+fn the_overview_is_served_and_bad_requests_are_rejected() {
+    let (_server, lockgate, admin) = start_with_admin("[nodes]\nid = 'one'\n");
     lockgate.wire().run("LOCK.ACQUIRE orders:1 ann");
     assert_eq!(admin.get("/api/stats")["successful_acquires"], 1);
     assert_eq!(admin.get("/api/cluster/nodes")[0]["id"], "one");
@@ -113,10 +116,10 @@ fn the_whole_is_shown_and_wrong_requests_are_told_so() {
 
 #[test]
 fn metrics_are_as_prometheus_reads_them() {
-    let (_server, lockgate, admin) = stage("");
+    let (_server, lockgate, admin) = start_with_admin("");
     let mut ann = lockgate.wire();
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000");
-    let _bob = queue_up(&lockgate, "orders:1", "bob");
+    let _bob = enqueue(&lockgate, "orders:1", "bob");
     ann.run("LOCK.ACQUIRE secret:key ann");
     ann.run("LOCK.RELEASE secret:key ann");
     let plain = admin.ask("GET", "/metrics");
@@ -143,7 +146,7 @@ fn metrics_are_as_prometheus_reads_them() {
         "lockgate_calls_denied_total 0",
         "lockgate_audit_blocked 0",
     ] {
-        assert!(answer.body.lines().any(|told| told.starts_with(line)), "{line} in\n{}", answer.body);
+        assert!(answer.body.lines().any(|reported| reported.starts_with(line)), "{line} in\n{}", answer.body);
     }
     assert!(!answer.body.contains("secret") && !answer.body.contains("orders"), "no label has a key");
     assert!(answer.body.ends_with("# EOF\n"));
@@ -185,7 +188,7 @@ fn strict_parsers_accept_both_forms_of_the_metrics() {
 
 #[test]
 fn metrics_tell_how_the_upstream_is() {
-    let (server, lockgate, admin) = stage("[health]\ncheck_interval = '100ms'\n");
+    let (server, lockgate, admin) = start_with_admin("[health]\ncheck_interval = '100ms'\n");
     let value = |name: &str| {
         let body = admin.ask("GET", "/metrics").body;
         let line = body.lines().find_map(|line| line.strip_prefix(&format!("lockgate_{name} ")).map(str::to_owned))?;
@@ -195,10 +198,10 @@ fn metrics_tell_how_the_upstream_is() {
     assert!(used > 0.0);
     assert_eq!((value("upstream_memory_max_bytes"), value("upstream_append_only_file_ok")), (Some(0.0), Some(1.0)));
     assert!(value("upstream_clients_max") > Some(0.0) && value("upstream_round_trip_seconds").is_some());
-    let mut side = server.side_wire();
-    side.run("CONFIG SET maxmemory 100mb");
+    let mut direct = server.side_wire();
+    direct.run("CONFIG SET maxmemory 100mb");
     eventually("a changed limit is told", || (value("upstream_memory_max_bytes")? == 104_857_600.0).then_some(()));
-    side.run("ACL SETUSER app on >pw ~app:* +@all");
+    direct.run("ACL SETUSER app on >pw ~app:* +@all");
     let mut app = lockgate.wire();
     app.run("AUTH app wrong");
     app.run("AUTH app pw");
@@ -207,41 +210,45 @@ fn metrics_tell_how_the_upstream_is() {
 }
 
 #[test]
-fn health_is_told_with_its_reasons() {
-    let (mut server, _lockgate, admin) = stage("[links]\nhold = '100ms'\n[nodes]\nid = 'one'\n");
-    let told = eventually("all of it is known", || {
-        Some(admin.get("/api/health/detailed")).filter(|told| told["upstream"]["replication"]["role"] == "master")
+fn health_is_reported_with_its_reasons() {
+    let (mut server, _lockgate, admin) = start_with_admin("[links]\nhold = '100ms'\n[nodes]\nid = 'one'\n");
+    let reported = eventually("all of it is known", || {
+        Some(admin.get("/api/health/detailed"))
+            .filter(|reported| reported["upstream"]["replication"]["role"] == "master")
     });
-    assert_eq!((&told["status"], &told["health_score"], &told["mode"]), (&json!("ok"), &json!(100), &json!("on")));
-    assert!(told["upstream"]["round_trip_ms"].is_f64() && told["pool"]["clients"].is_u64(), "{told}");
+    assert_eq!(
+        (&reported["status"], &reported["health_score"], &reported["mode"]),
+        (&json!("ok"), &json!(100), &json!("on"))
+    );
+    assert!(reported["upstream"]["round_trip_ms"].is_f64() && reported["pool"]["clients"].is_u64(), "{reported}");
     assert_eq!(admin.get("/api/health")["node"], "one");
     server.kill();
     let answer =
         eventually("it is down", || Some(admin.ask("GET", "/api/health")).filter(|answer| answer.status == 503));
-    let told = answer.json();
-    assert_eq!((&told["status"], &told["health_score"]), (&json!("down"), &json!(0)));
-    assert_eq!(told["reasons"][0]["code"], "away", "{told}");
+    let reported = answer.json();
+    assert_eq!((&reported["status"], &reported["health_score"]), (&json!("down"), &json!(0)));
+    assert_eq!(reported["reasons"][0]["code"], "away", "{reported}");
     assert!(admin.ask("GET", "/metrics").body.contains("lockgate_health_score 0\n"));
 }
 
 #[test]
-fn queues_of_all_nodes_are_told_as_one() {
-    let (server, one, admin) = stage("");
-    let two = Lockgate::before(&server);
-    let mut look = two.wire();
-    eventually("they know each other", || (look.run("LOCK.NODES").items().len() == 2).then_some(()));
+fn queues_of_all_nodes_are_merged() {
+    let (server, one, admin) = start_with_admin("");
+    let two = Lockgate::for_server(&server);
+    let mut observer = two.wire();
+    eventually("they know each other", || (observer.run("LOCK.NODES").items().len() == 2).then_some(()));
     one.wire().run("LOCK.ACQUIRE orders:1 ann TTL 60000");
-    let _waiting = [queue_up(&one, "orders:1", "bob"), queue_up(&two, "orders:1", "cat")];
-    let told = admin.get("/api/queue-status");
-    assert_eq!((&told["queue_depth"], &told["queues"][0]["waiters"]), (&json!(2), &json!(2)), "{told}");
+    let _waiting = [enqueue(&one, "orders:1", "bob"), enqueue(&two, "orders:1", "cat")];
+    let reported = admin.get("/api/queue-status");
+    assert_eq!((&reported["queue_depth"], &reported["queues"][0]["waiters"]), (&json!(2), &json!(2)), "{reported}");
 }
 
 #[test]
 fn another_node_leads_after_an_election() {
-    let (server, one, admin) = stage("[nodes]\nid = 'one'\n");
+    let (server, one, admin) = start_with_admin("[nodes]\nid = 'one'\n");
     eventually("who is alone leads", || {
-        let told = admin.ask("POST", "/api/cluster/leader/election").json();
-        (told == json!({"before": "one", "leader": "one"})).then_some(())
+        let reported = admin.ask("POST", "/api/cluster/leader/election").json();
+        (reported == json!({"before": "one", "leader": "one"})).then_some(())
     });
     let two = Lockgate::serve(
         &["--upstream", &server.url(), "--admin", "127.0.0.1:0"],
@@ -257,10 +264,10 @@ fn another_node_leads_after_an_election() {
     });
     // Request one election on the leader's node and one on the other node.
     for _ in 0..2 {
-        let told = admin.ask("POST", "/api/cluster/leader/election").json();
-        assert_eq!(told["before"], before.as_str(), "{told}");
-        assert_ne!(told["leader"], before.as_str(), "{told}");
-        let now = told["leader"].as_str().unwrap().to_owned();
+        let reported = admin.ask("POST", "/api/cluster/leader/election").json();
+        assert_eq!(reported["before"], before.as_str(), "{reported}");
+        assert_ne!(reported["leader"], before.as_str(), "{reported}");
+        let now = reported["leader"].as_str().unwrap().to_owned();
         eventually("the other node says so as well", || {
             let nodes = Admin::of(&two).get("/api/cluster/nodes");
             let leads = |node: &Value| node["id"] == now.as_str() && node["is_leader"] == 1;
@@ -271,8 +278,8 @@ fn another_node_leads_after_an_election() {
 }
 
 #[test]
-fn links_are_dialled_before_clients_need_them() {
-    let (server, _lockgate, admin) = stage("workers = 2\n[links]\nshared = 3\n");
+fn warmup_opens_links_in_advance() {
+    let (server, _lockgate, admin) = start_with_admin("workers = 2\n[links]\nshared = 3\n");
     let links =
         || server.wire().run("CLIENT LIST").text().lines().filter(|line| !line.contains("cmd=client|list")).count();
     eventually("it has settled", || (links() > 0).then_some(()));
@@ -285,36 +292,39 @@ fn links_are_dialled_before_clients_need_them() {
 
 #[test]
 fn measuring_is_allowed_by_the_configuration_only() {
-    let (_server, _lockgate, admin) = stage("");
+    let (_server, _lockgate, admin) = start_with_admin("");
     let refused = admin.ask("POST", "/api/benchmark");
     assert_eq!(refused.status, 403);
     assert!(refused.body.contains("admin_benchmark"), "{}", refused.body);
-    let (_server, lockgate, admin) = stage("admin_benchmark = true\n");
-    let told = admin.ask("POST", "/api/benchmark?duration=200ms").json();
-    assert!(told["pairs"].as_u64().unwrap() > 0 && told["acquire_ms"]["p50"].as_f64().unwrap() > 0.0, "{told}");
+    let (_server, lockgate, admin) = start_with_admin("admin_benchmark = true\n");
+    let reported = admin.ask("POST", "/api/benchmark?duration=200ms").json();
+    assert!(
+        reported["pairs"].as_u64().unwrap() > 0 && reported["acquire_ms"]["p50"].as_f64().unwrap() > 0.0,
+        "{reported}"
+    );
     assert_eq!(lockgate.wire().run("LOCK.POSITION lockgate-benchmark x"), Reply::Nil, "nothing is left");
 }
 
 #[test]
-fn measured_times_are_told_in_buckets() {
-    let (_server, lockgate, admin) = stage("");
+fn benchmark_latencies_are_reported_in_buckets() {
+    let (_server, lockgate, admin) = start_with_admin("");
     let mut ann = lockgate.wire();
     for _ in 0..3 {
         ann.run("LOCK.ACQUIRE orders:1 ann");
         ann.run("LOCK.RELEASE orders:1 ann");
     }
-    let told = admin.get("/api/latency");
+    let reported = admin.get("/api/latency");
     for (kind, count) in [("acquisition", 3), ("hold", 3), ("wait", 0), ("hand_over", 0)] {
-        let buckets = told[kind]["buckets"].as_array().unwrap();
+        let buckets = reported[kind]["buckets"].as_array().unwrap();
         let sum: u64 = buckets.iter().map(|bucket| bucket["count"].as_u64().unwrap()).sum();
-        assert_eq!((&told[kind]["count"], sum), (&json!(count), count), "{kind}");
+        assert_eq!((&reported[kind]["count"], sum), (&json!(count), count), "{kind}");
         assert!(buckets.last().unwrap()["up_to"].is_null(), "the last has no bound");
     }
 }
 
 #[test]
 fn the_page_runs_no_script_but_its_own() {
-    let (_server, _lockgate, admin) = stage("");
+    let (_server, _lockgate, admin) = start_with_admin("");
     let page = admin.ask("GET", "/");
     assert_eq!(page.status, 200);
     assert!(page.head.contains("content-type: text/html"), "{}", page.head);
@@ -351,7 +361,7 @@ fn off_the_loopback_a_browser_is_asked_for_the_token() {
 
 #[test]
 fn a_token_and_the_origin_guard_what_changes_something() {
-    let (_server, lockgate, admin) = stage("admin_token = 's3cret'\n");
+    let (_server, lockgate, admin) = start_with_admin("admin_token = 's3cret'\n");
     lockgate.wire().run("LOCK.ACQUIRE orders:1 ann TTL 60000");
     assert_eq!(admin.ask("GET", "/api/stats").status, 200);
     let path = "/api/locks/orders:1";
@@ -361,12 +371,12 @@ fn a_token_and_the_origin_guard_what_changes_something() {
     assert_eq!(admin.ask_with("DELETE", path, &[right, ("origin", "http://evil.example")], "").status, 403);
     assert_eq!(admin.ask_with("DELETE", path, &[right, ("host", "evil.example")], "").status, 403);
     assert_eq!(admin.ask_with("DELETE", path, &[right], "").status, 200);
-    assert!(!lockgate.wrote().contains("s3cret"));
+    assert!(!lockgate.output().contains("s3cret"));
 }
 
 #[test]
 fn events_come_as_a_stream() {
-    let (_server, lockgate, admin) = stage("");
+    let (_server, lockgate, admin) = start_with_admin("");
     let mut stream = admin.open("GET", "/api/events", &[], "");
     let mut ann = lockgate.wire();
     let mut line = String::new();
@@ -376,7 +386,7 @@ fn events_come_as_a_stream() {
     }
     assert!(line.contains("text/event-stream"), "{line}");
     // Events from before the subscription is active are not delivered.
-    let told = std::thread::scope(|scope| {
+    let reported = std::thread::scope(|scope| {
         let reader = scope.spawn(move || {
             let mut line = String::new();
             while !line.starts_with("data:") {
@@ -393,7 +403,7 @@ fn events_come_as_a_stream() {
         });
         reader.join().unwrap()
     });
-    let event: Value = serde_json::from_str(told.trim_start_matches("data:").trim()).unwrap();
+    let event: Value = serde_json::from_str(reported.trim_start_matches("data:").trim()).unwrap();
     assert_eq!((&event["event"], &event["owner"]), (&json!("acquired"), &json!("ann")));
 }
 
@@ -403,7 +413,7 @@ fn info(id: &str) -> String {
 
 #[test]
 fn terraform_runs_queue_in_order() {
-    let (_server, lockgate, admin) = stage("");
+    let (_server, lockgate, admin) = start_with_admin("");
     let path = "/api/terraform/prod%2Fnetwork";
     assert_eq!(admin.ask_with("LOCK", path, &[], &info("one")).status, 200);
     assert_eq!(admin.ask_with("POST", path, &[], &info("one")).status, 200, "it may ask again");
@@ -413,14 +423,14 @@ fn terraform_runs_queue_in_order() {
     let waits = format!("{path}?wait=60s&ttl=10m");
     let contenders: Vec<String> = (1..=20).map(|number| format!("run-{number}")).collect();
     std::thread::scope(|scope| {
-        let mut look = lockgate.wire();
+        let mut observer = lockgate.wire();
         let waiting: Vec<_> = contenders
             .iter()
             .map(|id| {
                 let (admin, waits) = (&admin, &waits);
                 let handle = scope.spawn(move || admin.ask_with("LOCK", waits, &[], &info(id)).status);
-                eventually("it waits", || match look.run(&format!("LOCK.POSITION prod/network {id}")) {
-                    Reply::Int(place) if place > 0 => Some(()),
+                eventually("it waits", || match observer.run(&format!("LOCK.POSITION prod/network {id}")) {
+                    Reply::Int(position) if position > 0 => Some(()),
                     _ => None,
                 });
                 (id.as_str(), handle)
@@ -431,7 +441,7 @@ fn terraform_runs_queue_in_order() {
             assert!(!handle.is_finished(), "{id} is not granted before its turn");
             assert_eq!(admin.ask_with("UNLOCK", path, &[], &info(holder)).status, 200);
             assert_eq!(handle.join().unwrap(), 200, "{id}");
-            assert_eq!(look.run(&format!("LOCK.POSITION prod/network {id}")), Reply::Int(0));
+            assert_eq!(observer.run(&format!("LOCK.POSITION prod/network {id}")), Reply::Int(0));
             holder = id;
         }
         assert_eq!(admin.ask_with("DELETE", path, &[], &info(holder)).status, 200);
@@ -451,18 +461,18 @@ fn terraform_runs_queue_in_order() {
 
 #[test]
 fn a_run_that_is_given_up_leaves_the_queue() {
-    let (_server, lockgate, admin) = stage("");
+    let (_server, lockgate, admin) = start_with_admin("");
     let mut ann = lockgate.wire();
     ann.run("LOCK.ACQUIRE state ann TTL 60000");
     let stream = admin.open("LOCK", "/api/terraform/state?wait=60s", &[], &info("gone"));
-    let mut look = lockgate.wire();
-    eventually("it waits", || (look.run("LOCK.POSITION state gone") == Reply::Int(1)).then_some(()));
+    let mut observer = lockgate.wire();
+    eventually("it waits", || (observer.run("LOCK.POSITION state gone") == Reply::Int(1)).then_some(()));
     drop(stream);
-    eventually("it waits no more", || (look.run("LOCK.POSITION state gone") == Reply::Nil).then_some(()));
+    eventually("it waits no more", || (observer.run("LOCK.POSITION state gone") == Reply::Nil).then_some(()));
 }
 
 #[test]
-fn a_place_that_is_taken_ends_only_the_start_that_asked_for_it() {
+fn a_busy_admin_port_is_fatal_only_if_configured_explicitly() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let server = RedisServer::start();
@@ -490,7 +500,7 @@ fn the_default_database_is_the_one_that_clients_start_in() {
 
 #[test]
 fn a_rejected_event_stream_does_not_change_the_limit() {
-    let (server, _lockgate, admin) = stage("");
+    let (server, _lockgate, admin) = start_with_admin("");
     let open = |wanted: &str| {
         let (mut stream, mut status) = (admin.open("GET", "/api/events", &[], ""), String::new());
         stream.read_line(&mut status).unwrap();
@@ -506,7 +516,7 @@ fn a_rejected_event_stream_does_not_change_the_limit() {
 
 #[test]
 fn a_rejected_benchmark_does_not_let_the_next_one_in() {
-    let (_server, _lockgate, admin) = stage("admin_benchmark = true\n");
+    let (_server, _lockgate, admin) = start_with_admin("admin_benchmark = true\n");
     let _running = admin.open("POST", "/api/benchmark?duration=10s", &[], "");
     eventually("it runs", || (admin.get("/api/stats")["total_requests"] != 0).then_some(()));
     for _ in 0..2 {

@@ -1,6 +1,6 @@
 //! The `lockgate bench`, `lockgate learn` and `lockgate top` subcommands.
 
-use lockgate_testkit::{Stage, eventually, tools};
+use lockgate_testkit::{Fixture, eventually, tools};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -20,8 +20,8 @@ fn json(output: &Output) -> Vec<Value> {
 
 #[test]
 fn bench_measures_three_parts_and_leaves_nothing_behind() {
-    let stage = Stage::new();
-    let url = format!("redis://{}", stage.lockgate.addr());
+    let fixture = Fixture::new();
+    let url = format!("redis://{}", fixture.lockgate.addr());
     let arguments = ["bench", "--duration", "300ms", "--connections", "3", "--json", "--connect", &url];
     let parts = json(&lockgate(&arguments).output().unwrap());
     let names: Vec<&str> = parts.iter().map(|part| part["part"].as_str().unwrap()).collect();
@@ -34,7 +34,7 @@ fn bench_measures_three_parts_and_leaves_nothing_behind() {
         let commands = part["commands_per_lock"].as_f64().unwrap();
         assert!((2.0..3.0).contains(&commands), "one to ask and one to let go, and what was cut off: {part}");
     }
-    assert_eq!(stage.bypass().run("KEYS lockgate-bench:*").items().len(), 0);
+    assert_eq!(fixture.direct_client().run("KEYS lockgate-bench:*").items().len(), 0);
     let table = lockgate(&["bench", "--duration", "100ms", "--rate", "50", "--connect", &url]).output().unwrap();
     let table = String::from_utf8(table.stdout).unwrap();
     assert!(table.contains("COMMANDS/LOCK") && table.contains("50 requests per second"), "{table}");
@@ -49,10 +49,10 @@ fn bench_needs_a_lockgate() {
 }
 
 /// Starts `lockgate learn` on the server, and waits until its `MONITOR` is active.
-fn watching(addr: SocketAddr, side: &mut lockgate_testkit::wire::Wire, arguments: &[&str]) -> Child {
+fn start_learn(addr: SocketAddr, direct: &mut lockgate_testkit::wire::Wire, arguments: &[&str]) -> Child {
     let url = format!("redis://{addr}");
     let child = lockgate(&[&["learn", "--duration", "3s", "--connect", &url], arguments].concat()).spawn().unwrap();
-    eventually("it watches", || side.run("CLIENT LIST").text().contains("cmd=monitor").then_some(()));
+    eventually("it watches", || direct.run("CLIENT LIST").text().contains("cmd=monitor").then_some(()));
     child
 }
 
@@ -68,17 +68,17 @@ fn client(program: &std::path::Path, script: &str, arguments: &[&str]) -> String
 #[test]
 fn learn_tells_the_locks_of_all_libraries_from_a_cache_and_other_data() {
     let server = lockgate_testkit::server::RedisServer::start();
-    let mut side = server.wire();
+    let mut direct = server.wire();
     let url = format!("redis://{}", server.addr());
     let child = lockgate(&["learn", "--duration", "1m", "--json", "--connect", &url]).spawn().unwrap();
-    eventually("it watches", || side.run("CLIENT LIST").text().contains("cmd=monitor").then_some(()));
+    eventually("it watches", || direct.run("CLIENT LIST").text().contains("cmd=monitor").then_some(()));
     let port = server.port().to_string();
     let python = tools::target_dir().join("test-venv/bin/python");
-    let told = client(&python, "python/locks_and_data.py", &[&port]);
+    let reported = client(&python, "python/locks_and_data.py", &[&port]);
     let node = std::path::Path::new("node");
     client(node, "node/redlock.mjs", &[&port, "counter:a", "ioredis6"]);
     client(node, "node/redis-semaphore.mjs", &[&port, "counter:b", "ioredis6"]);
-    let locks: BTreeSet<&str> = told.lines().chain(["lock:redlock", "mutex:semaphore:lock"]).collect();
+    let locks: BTreeSet<&str> = reported.lines().chain(["lock:redlock", "mutex:semaphore:lock"]).collect();
     // `lockgate learn` prints its results on `SIGINT`.
     tools::signal(child.id(), nix::sys::signal::Signal::SIGINT);
     let found = json(&child.wait_with_output().unwrap());
@@ -91,10 +91,10 @@ fn learn_tells_the_locks_of_all_libraries_from_a_cache_and_other_data() {
 
 #[test]
 fn learn_proposes_rules_and_knows_what_is_queued() {
-    let stage = Stage::new();
-    let mut side = stage.bypass();
-    let child = watching(stage.lockgate.addr(), &mut side, &[]);
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut direct = fixture.direct_client();
+    let child = start_learn(fixture.lockgate.addr(), &mut direct, &[]);
+    let mut client = fixture.client();
     client.run("SET orders:17 x NX PX 60000");
     client.run("SET orders:17 y NX PX 60000");
     client.run("DEL orders:17");
@@ -115,9 +115,9 @@ fn learn_proposes_rules_and_knows_what_is_queued() {
 
 #[test]
 fn top_is_a_table_where_there_is_no_terminal() {
-    let stage = Stage::new();
-    stage.client().run("LOCK.ACQUIRE orders:1 ann TTL 60000 PRIORITY high");
-    let url = format!("redis://{}", stage.lockgate.addr());
+    let fixture = Fixture::new();
+    fixture.client().run("LOCK.ACQUIRE orders:1 ann TTL 60000 PRIORITY high");
+    let url = format!("redis://{}", fixture.lockgate.addr());
     let output = lockgate(&["top", "--connect", &url]).output().unwrap();
     let table = String::from_utf8(output.stdout).unwrap();
     let lines: Vec<&str> = table.lines().collect();
@@ -134,10 +134,12 @@ fn top_is_a_table_where_there_is_no_terminal() {
 #[test]
 fn top_on_a_terminal_shows_what_changes_and_ends_with_q() {
     use std::io::{Read, Write};
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let program = env!("CARGO_BIN_EXE_lockgate");
-    let shell =
-        format!("stty rows 30 cols 120; exec {program} top --every 100ms --connect redis://{}", stage.lockgate.addr());
+    let shell = format!(
+        "stty rows 30 cols 120; exec {program} top --every 100ms --connect redis://{}",
+        fixture.lockgate.addr()
+    );
     let mut child = Command::new("script")
         .args(["-qefc", &shell, "/dev/null"])
         .env("TERM", "xterm")
@@ -146,15 +148,15 @@ fn top_on_a_terminal_shows_what_changes_and_ends_with_q() {
         .spawn()
         .unwrap();
     let (mut out, screen) = (child.stdout.take().unwrap(), std::sync::Arc::new(std::sync::Mutex::new(String::new())));
-    let told = screen.clone();
+    let reported = screen.clone();
     let reader = std::thread::spawn(move || {
         let mut chunk = [0; 4096];
         while let Ok(read @ 1..) = out.read(&mut chunk) {
-            told.lock().unwrap().push_str(&String::from_utf8_lossy(&chunk[..read]));
+            reported.lock().unwrap().push_str(&String::from_utf8_lossy(&chunk[..read]));
         }
     });
     eventually("it shows the frame", || screen.lock().unwrap().contains("q quit").then_some(()));
-    stage.client().run("LOCK.ACQUIRE orders:1 ann TTL 60000");
+    fixture.client().run("LOCK.ACQUIRE orders:1 ann TTL 60000");
     eventually("it shows the lock", || screen.lock().unwrap().contains("orders:1").then_some(()));
     child.stdin.take().unwrap().write_all(b"q").unwrap();
     let ended = eventually("it ends", || child.try_wait().unwrap());

@@ -15,7 +15,7 @@ fn report(url: &str) -> (Option<i32>, String) {
 }
 
 #[test]
-fn a_server_is_judged_by_how_it_is_set_up() {
+fn check_evaluates_the_server_configuration() {
     for kind in [ServerKind::Redis70, ServerKind::Redis82, ServerKind::Valkey91] {
         let server = RedisServer::start_with(kind, &[]);
         let mut client = server.wire();
@@ -49,16 +49,19 @@ fn a_server_is_judged_by_how_it_is_set_up() {
 fn the_report_is_json_for_programs_too() {
     let server = RedisServer::start();
     let output = lockgate(&["check", "--json", "--upstream", &server.url()]);
-    let told: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let levels: Vec<&str> = told.as_array().unwrap().iter().filter_map(|one| one["level"].as_str()).collect();
-    assert!(levels.contains(&"ok") && levels.iter().all(|level| ["ok", "note", "warning"].contains(level)), "{told}");
+    let reported: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let levels: Vec<&str> = reported.as_array().unwrap().iter().filter_map(|one| one["level"].as_str()).collect();
+    assert!(
+        levels.contains(&"ok") && levels.iter().all(|level| ["ok", "note", "warning"].contains(level)),
+        "{reported}"
+    );
 }
 
 #[test]
-fn where_nobody_answers_that_is_the_report() {
-    let (code, told) = report("redis://127.0.0.1:1");
+fn an_unreachable_upstream_is_reported() {
+    let (code, reported) = report("redis://127.0.0.1:1");
     assert_eq!(code, Some(1));
-    assert!(told.contains("BLOCKER   upstream: check failed: 127.0.0.1:1: Connection refused"), "{told}");
+    assert!(reported.contains("BLOCKER   upstream: check failed: 127.0.0.1:1: Connection refused"), "{reported}");
 }
 
 #[test]
@@ -67,20 +70,20 @@ fn each_master_of_a_quorum_is_judged_and_a_minority_may_be_away() {
     let url =
         |third: u16| format!("redis-quorum://127.0.0.1:{},127.0.0.1:{},127.0.0.1:{third}", one.port(), two.port());
     two.wire().run("CONFIG SET maxmemory-policy allkeys-lru");
-    let (code, told) = report(&url(1));
-    assert!(code == Some(1) && told.contains("the first lock needs every master"), "{told}");
+    let (code, reported) = report(&url(1));
+    assert!(code == Some(1) && reported.contains("the first lock needs every master"), "{reported}");
     // Masters that are declared persistent may vote immediately.
-    let (code, told) = report(&(url(1) + "?persistent=1"));
-    assert_eq!(code, Some(0), "{told}");
-    assert_eq!(told.matches("ok        scripts: allowed").count(), 2, "{told}");
-    assert!(told.contains("WARNING   upstream: check failed: 127.0.0.1:1"), "{told}");
+    let (code, reported) = report(&(url(1) + "?persistent=1"));
+    assert_eq!(code, Some(0), "{reported}");
+    assert_eq!(reported.matches("ok        scripts: allowed").count(), 2, "{reported}");
+    assert!(reported.contains("WARNING   upstream: check failed: 127.0.0.1:1"), "{reported}");
     two.wire().run("CONFIG SET maxmemory 100mb");
-    let (code, told) = report(&url(1));
-    assert!(code == Some(1) && told.contains("BLOCKER   memory"), "{told}");
+    let (code, reported) = report(&url(1));
+    assert!(code == Some(1) && reported.contains("BLOCKER   memory"), "{reported}");
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_failure() {
+fn a_closed_output_pipe_is_not_an_error() {
     for arguments in [&["completions", "bash"][..], &["config", "dump", "--defaults"]] {
         let mut child = Command::new(env!("CARGO_BIN_EXE_lockgate"));
         let mut child = child.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

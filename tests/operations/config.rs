@@ -16,29 +16,29 @@ use lockgate_config::{
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 
 /// A builder for configuration sources: a file, environment variables and flags.
-struct Said {
+struct SourcesBuilder {
     folder: tempfile::TempDir,
     sources: ConfigSources,
 }
 
-impl Said {
-    fn nothing() -> Self {
-        Said { folder: tempfile::tempdir().expect("a temporary folder"), sources: ConfigSources::default() }
+impl SourcesBuilder {
+    fn new() -> Self {
+        SourcesBuilder { folder: tempfile::tempdir().expect("a temporary folder"), sources: ConfigSources::default() }
     }
 
-    fn in_file(mut self, text: &str) -> Self {
+    fn with_file(mut self, text: &str) -> Self {
         let path = self.path("lockgate.toml");
         std::fs::write(&path, text).expect("writes");
         self.sources.flags.config = Some(path);
         self
     }
 
-    fn in_variable(mut self, name: &str, value: &str) -> Self {
+    fn with_env(mut self, name: &str, value: &str) -> Self {
         self.sources.environment.insert(name.to_owned(), value.to_owned());
         self
     }
 
-    fn in_flags(mut self, set: impl FnOnce(&mut CliFlags)) -> Self {
+    fn with_flags(mut self, set: impl FnOnce(&mut CliFlags)) -> Self {
         set(&mut self.sources.flags);
         self
     }
@@ -48,7 +48,7 @@ impl Said {
     }
 
     #[track_caller]
-    fn loads(&self) -> LoadedConfig {
+    fn load(&self) -> LoadedConfig {
         match config::load(&self.sources) {
             Ok(loaded) => loaded,
             Err(problems) => panic!("refused: {}", problems.iter().map(|p| format!("\n  {p}")).collect::<String>()),
@@ -64,15 +64,15 @@ impl Said {
     }
 
     #[track_caller]
-    fn is_refused(&self, with: &str) {
+    fn assert_refused(&self, with: &str) {
         let problems = self.problems();
         assert_eq!(problems.len(), 1, "one problem was to be named: {problems:#?}");
         assert!(problems[0].contains(with), "{:?} does not say {with:?}", problems[0]);
     }
 }
 
-fn file(text: &str) -> Said {
-    Said::nothing().in_file(text)
+fn file(text: &str) -> SourcesBuilder {
+    SourcesBuilder::new().with_file(text)
 }
 
 fn repository() -> &'static Path {
@@ -80,8 +80,8 @@ fn repository() -> &'static Path {
 }
 
 #[test]
-fn nothing_said_gives_the_defaults_of_the_contract() {
-    let config = Said::nothing().loads().config;
+fn an_empty_configuration_gives_the_documented_defaults() {
+    let config = SourcesBuilder::new().load().config;
     assert_eq!(config, Config::default());
     assert_eq!(config.listen, Address::Tcp { host: "127.0.0.1".into(), port: 7379 });
     assert_eq!(config.upstream, Upstream::Embedded);
@@ -146,12 +146,12 @@ format = "json"
 
 #[test]
 fn every_key_of_a_whole_file_is_read() {
-    let said = file(WHOLE_FILE);
-    let password_file = said.path("password");
+    let output = file(WHOLE_FILE);
+    let password_file = output.path("password");
     std::fs::write(&password_file, "p@ss word\n").expect("writes");
-    let text = std::fs::read_to_string(said.path("lockgate.toml")).expect("reads");
-    let said = said.in_file(&text.replace("PASSWORD_FILE", &password_file.display().to_string()));
-    let config = said.loads().config;
+    let text = std::fs::read_to_string(output.path("lockgate.toml")).expect("reads");
+    let output = output.with_file(&text.replace("PASSWORD_FILE", &password_file.display().to_string()));
+    let config = output.load().config;
     assert_eq!(config.listen, Address::Unix("/run/lockgate.sock".into()));
     let Upstream::Standalone(upstream) = &config.upstream else { panic!("{:?}", config.upstream) };
     assert_eq!(upstream.address, Address::Tcp { host: "10.0.0.5".into(), port: 7000 });
@@ -186,12 +186,12 @@ fn every_key_of_a_whole_file_is_read() {
 
 #[test]
 fn flags_beat_the_environment_which_beats_the_file() {
-    let said = file("listen = '127.0.0.1:1'\nmax_queue = 1\nworkers = 1\n[links]\nshared = 1\n[log]\nlevel = 'warn'")
-        .in_variable("LOCKGATE_LISTEN", "127.0.0.1:2")
-        .in_variable("LOCKGATE_MAX_QUEUE", "2")
-        .in_variable("LOCKGATE_LINKS__SHARED", "2")
-        .in_flags(|flags| flags.listen = Some("127.0.0.1:3".to_owned()));
-    let loaded = said.loads();
+    let output = file("listen = '127.0.0.1:1'\nmax_queue = 1\nworkers = 1\n[links]\nshared = 1\n[log]\nlevel = 'warn'")
+        .with_env("LOCKGATE_LISTEN", "127.0.0.1:2")
+        .with_env("LOCKGATE_MAX_QUEUE", "2")
+        .with_env("LOCKGATE_LINKS__SHARED", "2")
+        .with_flags(|flags| flags.listen = Some("127.0.0.1:3".to_owned()));
+    let loaded = output.load();
     assert_eq!(loaded.config.listen, Address::Tcp { host: "127.0.0.1".into(), port: 3 });
     assert_eq!(loaded.config.max_queue, 2);
     assert_eq!(loaded.config.links.shared, 2);
@@ -204,34 +204,34 @@ fn flags_beat_the_environment_which_beats_the_file() {
 
 #[test]
 fn the_environment_sets_rules_and_the_file_to_read() {
-    let said =
-        Said::nothing().in_variable("LOCKGATE_LOCK_KEYS", r#"[{ match = "a:*", wait = "1s" }, { match = "b" }]"#);
-    let rules = said.loads().config.lock_keys;
+    let output =
+        SourcesBuilder::new().with_env("LOCKGATE_LOCK_KEYS", r#"[{ match = "a:*", wait = "1s" }, { match = "b" }]"#);
+    let rules = output.load().config.lock_keys;
     assert_eq!(rules.iter().map(|rule| rule.pattern.as_str()).collect::<Vec<_>>(), ["a:*", "b"]);
 
     let written = file("workers = 3");
     let path = written.path("lockgate.toml").display().to_string();
-    let said = Said::nothing().in_variable("LOCKGATE_CONFIG", &path);
-    assert_eq!(said.loads().config.workers, 3);
+    let output = SourcesBuilder::new().with_env("LOCKGATE_CONFIG", &path);
+    assert_eq!(output.load().config.workers, 3);
 }
 
 #[test]
 fn a_variable_set_to_nothing_is_not_set() {
-    let said = Said::nothing().in_variable("LOCKGATE_UPSTREAM", "").in_variable("LOCKGATE_WORKERS", "");
-    assert_eq!(said.loads().config, Config::default());
+    let output = SourcesBuilder::new().with_env("LOCKGATE_UPSTREAM", "").with_env("LOCKGATE_WORKERS", "");
+    assert_eq!(output.load().config, Config::default());
 }
 
 #[test]
 fn variables_are_put_into_the_texts_of_the_file() {
-    let said = file("upstream = 'redis://:${PW}@h'\nmax_queue = '${QUEUE}'\n[nodes]\nannounce = 'a$$b'")
-        .in_variable("PW", "s3cret")
-        .in_variable("QUEUE", "5");
-    let config = said.loads().config;
+    let output = file("upstream = 'redis://:${PW}@h'\nmax_queue = '${QUEUE}'\n[nodes]\nannounce = 'a$$b'")
+        .with_env("PW", "s3cret")
+        .with_env("QUEUE", "5");
+    let config = output.load().config;
     let Upstream::Standalone(endpoint) = &config.upstream else { panic!("{:?}", config.upstream) };
     assert_eq!(endpoint.password.as_deref(), Some("s3cret"));
     assert_eq!(config.max_queue, 5);
     assert_eq!(config.nodes.announce.as_deref(), Some("a$b"));
-    file("\n\nupstream = 'redis://:${PW}@h'").is_refused(
+    file("\n\nupstream = 'redis://:${PW}@h'").assert_refused(
         "lockgate.toml:3:12: upstream: the environment variable PW is not set; set it, or write the value here",
     );
 }
@@ -277,7 +277,7 @@ fn an_error_names_file_line_column_key_and_the_fix() {
         ("upstream = 'redis://h'\nupstream_password_file = '/no/such'", "cannot read /no/such (No such file"),
     ] {
         println!("{text}");
-        file(text).is_refused(says);
+        file(text).assert_refused(says);
     }
 }
 
@@ -301,46 +301,50 @@ fn what_is_no_toml_is_explained_with_its_place() {
 
 #[test]
 fn all_problems_are_named_at_once() {
-    let said = file("lisen = 'x'\nmax_ttl = 3\n[links]\nshared = 65")
-        .in_variable("LOCKGATE_WORKERS", "x")
-        .in_flags(|flags| flags.upstream = Some("redis-quorum://h".to_owned()));
-    let problems = said.problems();
+    let output = file("lisen = 'x'\nmax_ttl = 3\n[links]\nshared = 65")
+        .with_env("LOCKGATE_WORKERS", "x")
+        .with_flags(|flags| flags.upstream = Some("redis-quorum://h".to_owned()));
+    let problems = output.problems();
     assert_eq!(problems.len(), 5, "{problems:#?}");
 }
 
 #[test]
 fn an_error_of_the_environment_names_the_variable_and_of_a_flag_the_flag() {
-    let said = Said::nothing();
-    said.in_variable("LOCKGATE_MAX_TTL", "soon").is_refused("LOCKGATE_MAX_TTL: max_ttl: invalid value 'soon'");
-    let said = Said::nothing();
-    said.in_variable("LOCKGATE_LINKS_SHARED", "2")
-        .is_refused("LOCKGATE_LINKS_SHARED: unknown variable; did you mean LOCKGATE_LINKS__SHARED?");
-    let said = Said::nothing();
-    said.in_variable("LOCKGATE_LOCK_KEYS", "orders:*").is_refused("LOCKGATE_LOCK_KEYS: is not a TOML value");
-    let said = Said::nothing();
-    said.in_flags(|flags| flags.listen = Some("nowhere".into())).is_refused("--listen: listen: 'nowhere' has no port");
-    let said = Said::nothing();
-    said.in_flags(|flags| flags.config = Some("/no/such.toml".into()))
-        .is_refused("--config: cannot read /no/such.toml");
+    let output = SourcesBuilder::new();
+    output.with_env("LOCKGATE_MAX_TTL", "soon").assert_refused("LOCKGATE_MAX_TTL: max_ttl: invalid value 'soon'");
+    let output = SourcesBuilder::new();
+    output
+        .with_env("LOCKGATE_LINKS_SHARED", "2")
+        .assert_refused("LOCKGATE_LINKS_SHARED: unknown variable; did you mean LOCKGATE_LINKS__SHARED?");
+    let output = SourcesBuilder::new();
+    output.with_env("LOCKGATE_LOCK_KEYS", "orders:*").assert_refused("LOCKGATE_LOCK_KEYS: is not a TOML value");
+    let output = SourcesBuilder::new();
+    output
+        .with_flags(|flags| flags.listen = Some("nowhere".into()))
+        .assert_refused("--listen: listen: 'nowhere' has no port");
+    let output = SourcesBuilder::new();
+    output
+        .with_flags(|flags| flags.config = Some("/no/such.toml".into()))
+        .assert_refused("--config: cannot read /no/such.toml");
 }
 
 #[test]
-fn strangers_with_our_prefix_are_noted_and_those_of_kubernetes_left_alone() {
-    let said = Said::nothing().in_variable("LOCKGATE_HOUSE_COLOUR", "red");
-    assert!(said.loads().warnings.iter().any(|note| note.contains("LOCKGATE_HOUSE_COLOUR")));
-    let said = Said::nothing()
-        .in_variable("LOCKGATE_SERVICE_HOST", "10.0.0.1")
-        .in_variable("LOCKGATE_SERVICE_PORT_REDIS", "7379")
-        .in_variable("LOCKGATE_PORT", "tcp://10.0.0.1:7379")
-        .in_variable("LOCKGATE_PORT_7379_TCP_ADDR", "10.0.0.1");
-    assert_eq!(said.loads().warnings, [""; 0]);
+fn unknown_variables_warn_except_those_of_kubernetes() {
+    let output = SourcesBuilder::new().with_env("LOCKGATE_HOUSE_COLOUR", "red");
+    assert!(output.load().warnings.iter().any(|note| note.contains("LOCKGATE_HOUSE_COLOUR")));
+    let output = SourcesBuilder::new()
+        .with_env("LOCKGATE_SERVICE_HOST", "10.0.0.1")
+        .with_env("LOCKGATE_SERVICE_PORT_REDIS", "7379")
+        .with_env("LOCKGATE_PORT", "tcp://10.0.0.1:7379")
+        .with_env("LOCKGATE_PORT_7379_TCP_ADDR", "10.0.0.1");
+    assert_eq!(output.load().warnings, [""; 0]);
 }
 
 #[test]
 fn what_asks_for_nothing_more_than_this_version_does_is_fine() {
-    file("admin = 'off'\nmode = 'on'").loads();
-    file("[health]\ncheck_interval = '5s'\ntimeout_threshold = '1s'\nerror_threshold = 5\nmemory_threshold = '80%'\nwebhook = ''").loads();
-    Said::nothing().in_variable("LOCKGATE_ADMIN_TOKEN", "x").in_variable("DISABLE_ENHANCED_LOCKING", "false").loads();
+    file("admin = 'off'\nmode = 'on'").load();
+    file("[health]\ncheck_interval = '5s'\ntimeout_threshold = '1s'\nerror_threshold = 5\nmemory_threshold = '80%'\nwebhook = ''").load();
+    SourcesBuilder::new().with_env("LOCKGATE_ADMIN_TOKEN", "x").with_env("DISABLE_ENHANCED_LOCKING", "false").load();
 }
 
 #[test]
@@ -353,22 +357,22 @@ fn users_that_are_not_understood_are_refused_and_their_passwords_not_repeated() 
         ("[acl.limits.bob]\nmax_lock = 1", "acl.limits.bob.max_lock: unknown key; did you mean max_locks?"),
         ("[acl.limits]\nbob = 3", "each entry must be a table such as { max_locks = 10 }"),
     ] {
-        file(text).is_refused(says);
+        file(text).assert_refused(says);
     }
     let config = file("[acl]\nusers = ['user default off', 'user app on >hushhush ~app:* +@read +ft.search']\n[acl.limits.\"a.b\"]\nmax_priority = 'high'\nmax_hold = '1h'")
-        .loads();
+        .load();
     let dumped = config::dump(&config);
     assert!(dumped.contains("user app on >*** ~app:* +@read") && !dumped.contains("hushhush"), "{dumped}");
     assert!(dumped.contains("[acl.limits.\"a.b\"]") && dumped.contains("max_hold = \"1h\""), "{dumped}");
     assert!(!format!("{:?}", config.config).contains("hushhush"));
-    let open = file("[acl]\nusers = ['user app on >hushhush +@all']").loads();
+    let open = file("[acl]\nusers = ['user app on >hushhush +@all']").load();
     assert!(open.warnings.iter().any(|note| note.contains("add a line `user default off`")), "{:?}", open.warnings);
-    let said = Said::nothing().in_variable("LOCKGATE_ACL__USERS", "user default off\nuser app on >hushhush +@all");
-    assert_eq!(said.loads().config.acl.users.0.len(), 2);
+    let output = SourcesBuilder::new().with_env("LOCKGATE_ACL__USERS", "user default off\nuser app on >hushhush +@all");
+    assert_eq!(output.load().config.acl.users.0.len(), 2);
 }
 
 #[test]
-fn half_of_tls_is_refused_and_not_believed_in() {
+fn incomplete_tls_settings_are_refused() {
     for (text, says) in [
         ("listen_tls = '0.0.0.0:7390'", "listen_tls: needs a certificate; set tls.cert and tls.key"),
         ("[tls]\ncert = 'a'\nkey = 'b'", "tls.cert: is set, but there is no TLS listener; set listen_tls"),
@@ -378,21 +382,22 @@ fn half_of_tls_is_refused_and_not_believed_in() {
         ("[limits]\nproxy_trusted = ['10.0.0']", "invalid address '10.0.0'"),
         ("upstream = 'redis://h'\n[upstream_tls]\nca = 'a'", "upstream: does not use TLS"),
     ] {
-        file(text).is_refused(says);
+        file(text).assert_refused(says);
     }
-    file("listen_tls = 'h:1'\n[tls]\ncert = 'a'\nkey = 'b'\nclient_ca = 'c'\nclient_user = 'san'").loads();
-    file("upstream = 'rediss://h'\n[upstream_tls]\nca = 'a'").loads();
+    file("listen_tls = 'h:1'\n[tls]\ncert = 'a'\nkey = 'b'\nclient_ca = 'c'\nclient_user = 'san'").load();
+    file("upstream = 'rediss://h'\n[upstream_tls]\nca = 'a'").load();
 }
 
 #[test]
 fn a_share_and_the_address_of_a_webhook_are_checked() {
-    let config = file("[health]\nmemory_threshold = ' 90 %'\nwebhook = 'http://relay:9000/a'").loads().config;
+    let config = file("[health]\nmemory_threshold = ' 90 %'\nwebhook = 'http://relay:9000/a'").load().config;
     assert_eq!(
         (config.health.memory_threshold.0, config.health.webhook.unwrap().url.as_str()),
         (90, "http://relay:9000/a")
     );
     for share in ["'80'", "80", "'0%'", "'101%'", "'-1%'", "''"] {
-        file(&format!("[health]\nmemory_threshold = {share}")).is_refused("use a percentage from \"1%\" to \"100%\"");
+        file(&format!("[health]\nmemory_threshold = {share}"))
+            .assert_refused("use a percentage from \"1%\" to \"100%\"");
     }
     let refused = file("[health]\nwebhook = 'ftp://chat.example/s3cret'").problems();
     assert!(
@@ -416,7 +421,7 @@ fn no_error_and_no_dump_shows_a_password() {
         let problems = file(text).problems().join("\n");
         assert!(!problems.contains("s3cret"), "{problems}");
     }
-    let loaded = file("upstream = 'redis://app:s3cret@h'").loads();
+    let loaded = file("upstream = 'redis://app:s3cret@h'").load();
     assert!(!config::dump(&loaded).contains("s3cret"));
     assert!(!format!("{loaded:?}").contains("s3cret"));
 }
@@ -424,54 +429,54 @@ fn no_error_and_no_dump_shows_a_password() {
 #[test]
 fn a_password_that_was_not_escaped_is_not_repeated() {
     for url in ["redis://:S3cret/x@10.0.0.5:x", "redis://app:12345/S3cret@h/x", "redis-cluster://:a?S3cret@"] {
-        let problems = Said::nothing().in_variable("LOCKGATE_UPSTREAM", url).problems().join("\n");
+        let problems = SourcesBuilder::new().with_env("LOCKGATE_UPSTREAM", url).problems().join("\n");
         assert!(!problems.contains("S3cret") && problems.contains("%2F"), "{url}: {problems}");
     }
 }
 
 #[test]
 fn lists_and_permissions_come_from_the_environment_as_well() {
-    let said = Said::nothing()
-        .in_variable("LOCKGATE_LIMITS__PROXY_PROTOCOL", "true")
-        .in_variable("LOCKGATE_LIMITS__PROXY_TRUSTED", r#"["10.0.0.0/8", "unix"]"#)
-        .in_variable("LOCKGATE_LISTEN_MODE", "0660");
-    let config = said.loads().config;
+    let output = SourcesBuilder::new()
+        .with_env("LOCKGATE_LIMITS__PROXY_PROTOCOL", "true")
+        .with_env("LOCKGATE_LIMITS__PROXY_TRUSTED", r#"["10.0.0.0/8", "unix"]"#)
+        .with_env("LOCKGATE_LISTEN_MODE", "0660");
+    let config = output.load().config;
     assert!(config.limits.proxy_trusted.includes_unix);
     assert_eq!(config.listen_mode, Some(FileMode(0o660)));
-    Said::nothing().in_variable("LOCKGATE_LISTEN_MODE", "rw").is_refused("permissions in octal");
+    SourcesBuilder::new().with_env("LOCKGATE_LISTEN_MODE", "rw").assert_refused("permissions in octal");
 }
 
 #[test]
 fn the_dump_reads_back_as_the_same_configuration() {
     let text = "max_ttl = '90m'\nworkers = 2\n[[lock_keys]]\nmatch = 'a\"\\b'\nwait = '1s'\n[nodes]\nannounce = 'é'";
-    let loaded = file(text).loads();
+    let loaded = file(text).load();
     let dumped = config::dump(&loaded);
-    assert_eq!(file(&dumped).loads().config, loaded.config, "{dumped}");
+    assert_eq!(file(&dumped).load().config, loaded.config, "{dumped}");
     assert!(dumped.contains("lockgate.toml:2:11"), "{dumped}");
-    assert_eq!(file(&config::dump_defaults()).loads().config, Config::default());
-    let none = file("lock_keys = []").loads();
-    assert_eq!(file(&config::dump(&none)).loads().config, none.config);
+    assert_eq!(file(&config::dump_defaults()).load().config, Config::default());
+    let none = file("lock_keys = []").load();
+    assert_eq!(file(&config::dump(&none)).load().config, none.config);
 }
 
 #[test]
 fn a_reload_tells_what_changes_at_once_from_what_needs_a_restart() {
     let before = Config::default();
-    let after = file("workers = 9\nupstream = 'redis://h'\n[log]\nlevel = 'debug'").loads().config;
+    let after = file("workers = 9\nupstream = 'redis://h'\n[log]\nlevel = 'debug'").load().config;
     let changes = config::changes(&before, &after);
     assert_eq!(changes.applied_now, ["log.level"]);
     assert_eq!(changes.need_restart, ["upstream", "workers"]);
     assert_eq!(config::changes(&after, &after), config::ConfigChanges::default());
-    let ruled = file("[[lock_keys]]\nmatch = 'orders:*'").loads().config;
+    let ruled = file("[[lock_keys]]\nmatch = 'orders:*'").load().config;
     assert_eq!(config::changes(&before, &ruled).applied_now, ["lock_keys"]);
     // A password change is detected even though passwords are masked in all output.
-    let one = file("upstream = 'redis://:a@h'").loads().config;
-    let two = file("upstream = 'redis://:b@h'").loads().config;
+    let one = file("upstream = 'redis://:a@h'").load().config;
+    let two = file("upstream = 'redis://:b@h'").load().config;
     assert_eq!(config::changes(&one, &two).need_restart, ["upstream"]);
 }
 
 #[test]
-fn an_open_door_is_noted() {
-    let notes = |text: &str| file(text).loads().warnings.join("\n");
+fn an_unprotected_listener_causes_a_warning() {
+    let notes = |text: &str| file(text).load().warnings.join("\n");
     assert!(notes("listen = '0.0.0.0:7379'").contains("any client that can reach this port has full access"));
     assert!(notes("listen = '[::]:1'\nupstream = 'redis://h'\ntrust_clients = true").contains("trust_clients is true"));
     assert!(notes("listen = '0.0.0.0:7379'\nupstream = 'redis://h'").contains("without TLS"));
@@ -482,16 +487,16 @@ fn an_open_door_is_noted() {
 
 #[test]
 fn a_path_that_is_no_configuration_is_refused() {
-    let said = Said::nothing();
-    let folder = said.folder.path().to_owned();
-    said.in_flags(|flags| flags.config = Some(folder)).is_refused("check that it is a file");
-    Said::nothing()
-        .in_flags(|flags| flags.config = Some("/dev/zero".into()))
-        .is_refused("too large for a configuration file");
-    let said = Said::nothing();
-    std::fs::write(said.path("latin"), b"\n\nid = '\xe9'").expect("writes");
-    let path = said.path("latin");
-    said.in_flags(|flags| flags.config = Some(path)).is_refused("is not valid UTF-8 (line 3)");
+    let output = SourcesBuilder::new();
+    let folder = output.folder.path().to_owned();
+    output.with_flags(|flags| flags.config = Some(folder)).assert_refused("check that it is a file");
+    SourcesBuilder::new()
+        .with_flags(|flags| flags.config = Some("/dev/zero".into()))
+        .assert_refused("too large for a configuration file");
+    let output = SourcesBuilder::new();
+    std::fs::write(output.path("latin"), b"\n\nid = '\xe9'").expect("writes");
+    let path = output.path("latin");
+    output.with_flags(|flags| flags.config = Some(path)).assert_refused("is not valid UTF-8 (line 3)");
 }
 
 #[test]
@@ -502,7 +507,7 @@ fn the_examples_load_and_the_documentation_knows_every_key() {
         let path = entry.expect("an entry").path();
         if path.extension().is_some_and(|extension| extension == "toml") {
             examples += 1;
-            Said::nothing().in_variable("REDIS_PASSWORD", "x").in_flags(|flags| flags.config = Some(path)).loads();
+            SourcesBuilder::new().with_env("REDIS_PASSWORD", "x").with_flags(|flags| flags.config = Some(path)).load();
         }
     }
     assert!(examples >= 4, "{examples} examples");
@@ -553,7 +558,7 @@ fn exit_codes_tell_a_wrong_configuration_from_a_wrong_command_line() {
 #[test]
 fn one_variable_makes_it_a_plain_proxy() {
     let off = |value: &str| {
-        let config = file("mode = 'on'").in_variable("DISABLE_ENHANCED_LOCKING", value).loads().config;
+        let config = file("mode = 'on'").with_env("DISABLE_ENHANCED_LOCKING", value).load().config;
         (config.mode, config.forwards_lock_commands)
     };
     for value in ["true", "TRUE", "1", "yes", "on"] {
@@ -562,15 +567,15 @@ fn one_variable_makes_it_a_plain_proxy() {
     for value in ["", "false", "0", "no", "off"] {
         assert_eq!(off(value), (Mode::On, false), "{value}");
     }
-    Said::nothing()
-        .in_variable("DISABLE_ENHANCED_LOCKING", "maybe")
-        .is_refused("DISABLE_ENHANCED_LOCKING: invalid value 'maybe'; use true or false");
+    SourcesBuilder::new()
+        .with_env("DISABLE_ENHANCED_LOCKING", "maybe")
+        .assert_refused("DISABLE_ENHANCED_LOCKING: invalid value 'maybe'; use true or false");
 }
 
 #[test]
-fn what_can_hardly_be_meant_is_noted_with_its_line() {
+fn suspicious_settings_warn_with_their_line() {
     let notes = |text: &str| {
-        let notes = file(text).loads().warnings;
+        let notes = file(text).load().warnings;
         notes
             .iter()
             .map(|note| note.split_once("lockgate.toml:").map_or(note.as_str(), |(_, note)| note).to_owned())

@@ -22,32 +22,32 @@ const REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
 /// Returns true if an SPDX expression is satisfied by the allowed licences. `AND` binds more tightly than `OR`, which older crates write as
 /// `/`.
-fn lets_in(expression: &str) -> bool {
+fn is_allowed(expression: &str) -> bool {
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ").replace(" WITH ", "_WITH_");
     any(&mut spaced.split_whitespace().peekable())
 }
 
-fn any<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
-    let mut is_any = all(words);
-    while words.next_if_eq(&"OR").is_some() {
-        is_any |= all(words);
+fn any<'a>(args: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
+    let mut is_any = all(args);
+    while args.next_if_eq(&"OR").is_some() {
+        is_any |= all(args);
     }
     is_any
 }
 
-fn all<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
-    let mut are_all = one(words);
-    while words.next_if_eq(&"AND").is_some() {
-        are_all &= one(words);
+fn all<'a>(args: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
+    let mut are_all = one(args);
+    while args.next_if_eq(&"AND").is_some() {
+        are_all &= one(args);
     }
     are_all
 }
 
-fn one<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
-    match words.next() {
+fn one<'a>(args: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
+    match args.next() {
         Some("(") => {
-            let is_any = any(words);
-            words.next() == Some(")") && is_any
+            let is_any = any(args);
+            args.next() == Some(")") && is_any
         }
         Some(name) => LICENCES.contains(&name.replace("_WITH_", " WITH ").as_str()),
         None => false,
@@ -56,9 +56,11 @@ fn one<'a>(words: &mut Peekable<impl Iterator<Item = &'a str>>) -> bool {
 
 #[test]
 fn an_expression_is_read_as_it_is_meant() {
-    assert!(lets_in("GPL-3.0 OR MIT") && lets_in("MIT/GPL-3.0") && lets_in("(MIT OR GPL-3.0) AND Unicode-3.0"));
-    assert!(!lets_in("GPL-3.0") && !lets_in("MIT AND GPL-3.0") && !lets_in("") && !lets_in("(ISC"));
-    assert!(lets_in("MIT OR GPL-3.0 AND LGPL-3.0") && !lets_in("GPL-3.0 OR MIT AND LGPL-3.0"));
+    assert!(
+        is_allowed("GPL-3.0 OR MIT") && is_allowed("MIT/GPL-3.0") && is_allowed("(MIT OR GPL-3.0) AND Unicode-3.0")
+    );
+    assert!(!is_allowed("GPL-3.0") && !is_allowed("MIT AND GPL-3.0") && !is_allowed("") && !is_allowed("(ISC"));
+    assert!(is_allowed("MIT OR GPL-3.0 AND LGPL-3.0") && !is_allowed("GPL-3.0 OR MIT AND LGPL-3.0"));
 }
 
 #[test]
@@ -67,12 +69,12 @@ fn every_package_is_public_and_free_to_give_away() {
     cargo.args(["metadata", "--locked", "--offline", "--format-version", "1", "--filter-platform"]);
     let output = cargo.arg("x86_64-unknown-linux-gnu").current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let told: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let packages = told["packages"].as_array().unwrap();
+    let reported: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let packages = reported["packages"].as_array().unwrap();
     assert!(packages.len() > 100, "{} packages", packages.len());
     for package in packages.iter().filter(|package| !package["source"].is_null()) {
         let (name, licence) = (&package["name"], package["license"].as_str().unwrap_or_default());
         assert_eq!(package["source"], REGISTRY, "{name}");
-        assert!(lets_in(licence), "{name} is under '{licence}'");
+        assert!(is_allowed(licence), "{name} is under '{licence}'");
     }
 }

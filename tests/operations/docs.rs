@@ -131,18 +131,18 @@ fn the_reference_has_each_setting_with_its_default() {
     let output = Command::new(env!("CARGO_BIN_EXE_lockgate")).args(["config", "dump", "--defaults"]).output().unwrap();
     let defaults: toml::Table = String::from_utf8(output.stdout).unwrap().parse().unwrap();
     let page = read(&tools::source_dir().join("docs/configuration.md"));
-    let mut told = BTreeMap::new();
+    let mut reported = BTreeMap::new();
     for line in page.lines().filter_map(|line| line.strip_prefix("| `")) {
         if let Some((name, rest)) = line.split_once('`') {
             let default = rest.split('|').nth(1).unwrap_or_default().trim().trim_matches('`').to_owned();
-            told.entry(name.to_owned()).or_insert(default);
+            reported.entry(name.to_owned()).or_insert(default);
         }
     }
     let mut wrong = Vec::new();
     let mut compare = |name: String, value: &toml::Value| {
         let is = value.to_string();
         let is = if is == "\"\"" { String::new() } else { is };
-        match told.get(&name) {
+        match reported.get(&name) {
             None => wrong.push(format!("{name} is missing")),
             Some(says) if *says != is && !(says == "\"\"" && is.is_empty()) => {
                 wrong.push(format!("{name} is {is}, and the page says {says}"))
@@ -162,7 +162,7 @@ fn the_reference_has_each_setting_with_its_default() {
 }
 
 /// What is typed in the sessions of a page, a line each.
-fn typed(text: &str) -> Vec<String> {
+fn shell_commands(text: &str) -> Vec<String> {
     text.lines().filter_map(|line| line.trim_start().strip_prefix("$ ")).map(str::to_owned).collect()
 }
 
@@ -186,20 +186,20 @@ fn every_alert_has_a_runbook_whose_commands_exist() {
     }
 
     let server = RedisServer::start();
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     let mut wire = lockgate.wire();
     let known: BTreeSet<String> =
         wire.run("COMMAND LIST").items().iter().map(|name| name.text().to_ascii_uppercase()).collect();
     let backup = read(&root.join("configs/backup/lockgate-backup"));
     for page in pages(&root.join("docs/runbooks")) {
-        for line in typed(&read(&page)) {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            let exists = match words.as_slice() {
+        for line in shell_commands(&read(&page)) {
+            let args: Vec<&str> = line.split_whitespace().collect();
+            let exists = match args.as_slice() {
                 ["redis-cli", rest @ ..] => {
                     // The first word that is no option, nor the value of one.
                     let mut rest = rest.iter().peekable();
-                    while let Some(word) = rest.next_if(|word| word.starts_with('-')) {
-                        if !word.starts_with("--") {
+                    while let Some(arg) = rest.next_if(|arg| arg.starts_with('-')) {
+                        if !arg.starts_with("--") {
                             rest.next();
                         }
                     }
@@ -254,16 +254,16 @@ fn blocks(text: &str) -> Vec<Block> {
 /// Numbers differ from one day to the next; long ones only, so that an exit code still counts.
 fn masked(text: &str) -> String {
     let mut masked = String::new();
-    for word in text.split_inclusive(|letter: char| !letter.is_ascii_digit()) {
-        let digits = word.chars().take_while(char::is_ascii_digit).count();
-        masked += if digits > 9 { "#" } else { &word[..digits] };
-        masked += &word[digits..];
+    for arg in text.split_inclusive(|letter: char| !letter.is_ascii_digit()) {
+        let digits = arg.chars().take_while(char::is_ascii_digit).count();
+        masked += if digits > 9 { "#" } else { &arg[..digits] };
+        masked += &arg[digits..];
     }
     masked
 }
 
 /// Does what a tutorial says, in a folder of its own and before a Lockgate of its own, and compares what is written.
-fn follow(name: &str, sessions: usize, more: &[(&str, &str)]) {
+fn run_tutorial(name: &str, sessions: usize, more: &[(&str, &str)]) {
     let page = read(&tools::source_dir().join("docs/tutorials").join(name));
     let blocks = blocks(&page);
     let config =
@@ -294,7 +294,7 @@ fn follow(name: &str, sessions: usize, more: &[(&str, &str)]) {
         + &std::env::var("PATH").unwrap();
     let mut followed = 0;
     for block in blocks.iter().filter(|block| block.kind == "console" && block.text.starts_with("$ ")) {
-        let script = typed(&block.text).iter().map(|line| as_here(line) + "\n").collect::<String>();
+        let script = shell_commands(&block.text).iter().map(|line| as_here(line) + "\n").collect::<String>();
         let output = Command::new("bash")
             .args(["-c", &format!("exec 2>&1\n{script}")])
             .current_dir(folder.path())
@@ -304,9 +304,9 @@ fn follow(name: &str, sessions: usize, more: &[(&str, &str)]) {
             .output()
             .unwrap();
         let wrote = String::from_utf8_lossy(&output.stdout).into_owned();
-        let told: String =
+        let reported: String =
             block.text.lines().filter(|line| !line.starts_with("$ ")).map(|line| format!("{line}\n")).collect();
-        assert_eq!(masked(&wrote), masked(&told), "{name}:\n{script}");
+        assert_eq!(masked(&wrote), masked(&reported), "{name}:\n{script}");
         followed += 1;
     }
     assert_eq!(followed, sessions, "{name} has another number of sessions");
@@ -314,9 +314,9 @@ fn follow(name: &str, sessions: usize, more: &[(&str, &str)]) {
 
 #[test]
 fn the_tutorials_do_what_they_say() {
-    follow("redis-py.md", 4, &[]);
-    follow("ioredis.md", 1, &[]);
-    follow("shell.md", 3, &[]);
+    run_tutorial("redis-py.md", 4, &[]);
+    run_tutorial("ioredis.md", 1, &[]);
+    run_tutorial("shell.md", 3, &[]);
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn the_examples_of_the_readme_work_on_a_held_lock() {
     assert_eq!(python.as_ref().unwrap().stdout, b"False\n", "{python:?}");
     assert!(wire.run("LOCK.STATS").field("timeouts").int() > 0, "the wait ran out before the client gave up");
 
-    let lines: Vec<_> = typed(&readme).into_iter().filter(|line| line.starts_with("redis-cli")).collect();
+    let lines: Vec<_> = shell_commands(&readme).into_iter().filter(|line| line.starts_with("redis-cli")).collect();
     let start = |line: &str| {
         let line = line.split(['&', '#']).next().unwrap().replace("7379", &port);
         Command::new("sh").args(["-c", &line]).stdout(std::process::Stdio::piped()).spawn().unwrap()
@@ -398,7 +398,7 @@ fn state_server() -> String {
 #[test]
 fn terraform_runs_as_its_tutorial_says() {
     Command::new("terraform").arg("version").output().expect("terraform is installed");
-    follow("terraform.md", 1, &[("https://state.example/prod", &state_server())]);
+    run_tutorial("terraform.md", 1, &[("https://state.example/prod", &state_server())]);
 }
 
 /// The code of the product below `folder`, by its path there: without tests, and without what only they use.
@@ -407,7 +407,7 @@ fn code(folder: &Path) -> Vec<(String, String)> {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        let is_for_tests = ["simulation", "simulated", "conformance"].iter().any(|word| name.starts_with(word));
+        let is_for_tests = ["simulation", "simulated", "conformance"].iter().any(|arg| name.starts_with(arg));
         if is_for_tests || name.ends_with("tests.rs") {
             continue;
         }

@@ -4,7 +4,7 @@ mod leases;
 mod processes;
 mod terminal;
 
-use lockgate_testkit::{Reply, Stage, eventually, tools, within};
+use lockgate_testkit::{Fixture, Reply, eventually, poll_until, tools};
 use nix::sys::signal::Signal;
 use std::io::Read;
 use std::os::unix::process::CommandExt;
@@ -15,8 +15,8 @@ fn binary() -> String {
     std::env::var("LOCKGATE_BINARY").unwrap_or(env!("CARGO_BIN_EXE_lockgate").into())
 }
 
-fn exec(stage: &Stage, options: &[&str], command: &[&str]) -> Command {
-    exec_at(&format!("redis://{}", stage.lockgate.addr()), options, command)
+fn exec(fixture: &Fixture, options: &[&str], command: &[&str]) -> Command {
+    exec_at(&format!("redis://{}", fixture.lockgate.addr()), options, command)
 }
 
 fn exec_at(url: &str, options: &[&str], command: &[&str]) -> Command {
@@ -28,11 +28,11 @@ fn exec_at(url: &str, options: &[&str], command: &[&str]) -> Command {
 
 /// Starts a shell script under the lock, and waits until it reaches the word `ready`.
 #[track_caller]
-fn running(stage: &Stage, options: &[&str], script: &str) -> Child {
+fn start_script(fixture: &Fixture, options: &[&str], script: &str) -> Child {
     let folder = tempfile::tempdir().unwrap();
     let ready = folder.path().join("ready");
     let script = script.replace("ready", &format!("touch {}", ready.display()));
-    let child = exec(stage, options, &["sh", "-c", &script]).spawn().unwrap();
+    let child = exec(fixture, options, &["sh", "-c", &script]).spawn().unwrap();
     eventually("the command runs", || ready.exists().then_some(()));
     child
 }
@@ -87,8 +87,8 @@ fn state(pid: u32) -> Option<char> {
 
 /// Waits for the process to exit, and returns its exit code and output.
 #[track_caller]
-fn ends(mut child: Child) -> (Option<i32>, String) {
-    let status = within(Duration::from_secs(20), || child.try_wait().unwrap());
+fn wait_for_exit(mut child: Child) -> (Option<i32>, String) {
+    let status = poll_until(Duration::from_secs(20), || child.try_wait().unwrap());
     if status.is_none() {
         let _ = child.kill();
     }
@@ -100,95 +100,95 @@ fn ends(mut child: Child) -> (Option<i32>, String) {
 
 #[test]
 fn the_command_runs_under_the_lock_and_its_status_is_the_answer() {
-    let stage = Stage::new();
-    let child = exec(&stage, &[], &["sh", "-c", "echo fence=$LOCKGATE_FENCE key=$LOCKGATE_KEY; sleep 0.3; exit 7"])
+    let fixture = Fixture::new();
+    let child = exec(&fixture, &[], &["sh", "-c", "echo fence=$LOCKGATE_FENCE key=$LOCKGATE_KEY; sleep 0.3; exit 7"])
         .spawn()
         .unwrap();
-    let mut look = stage.client();
-    let held = eventually("the lock is held", || match look.run("LOCK.INFO deploy").field("fence") {
+    let mut observer = fixture.client();
+    let held = eventually("the lock is held", || match observer.run("LOCK.INFO deploy").field("fence") {
         Reply::Int(fence) => Some(fence),
         _ => None,
     });
-    let (code, wrote) = ends(child);
+    let (code, wrote) = wait_for_exit(child);
     assert_eq!(
         (code, wrote.as_str()),
         (Some(7), format!("fence={held} key=deploy\n").as_str()),
         "nothing is said in a pipe"
     );
-    assert_eq!(look.run("EXISTS deploy"), Reply::Int(0), "it is let go of");
+    assert_eq!(observer.run("EXISTS deploy"), Reply::Int(0), "it is let go of");
 }
 
 #[test]
-fn those_who_come_later_stand_in_line_and_who_waits_too_long_is_told() {
-    let stage = Stage::new();
-    let mut holder = stage.client();
+fn later_jobs_queue_and_a_timeout_is_reported() {
+    let fixture = Fixture::new();
+    let mut holder = fixture.client();
     assert!(holder.run("LOCK.ACQUIRE deploy holder TTL 60000").int() > 0);
-    let (code, wrote) = ends(exec(&stage, &["--wait", "200ms"], &["true"]).spawn().unwrap());
+    let (code, wrote) = wait_for_exit(exec(&fixture, &["--wait", "200ms"], &["true"]).spawn().unwrap());
     assert_eq!(code, Some(75), "{wrote}");
     assert!(wrote.contains("'deploy' was not free"), "{wrote}");
     let low = exec(
-        &stage,
+        &fixture,
         &["--priority", "low"],
-        &["sh", "-c", "redis-cli -h 127.0.0.1 -p $0 rpush order low", &stage.lockgate.port().to_string()],
+        &["sh", "-c", "redis-cli -h 127.0.0.1 -p $0 rpush order low", &fixture.lockgate.port().to_string()],
     )
     .spawn()
     .unwrap();
-    stage.await_waiters("deploy", 1);
+    fixture.await_waiters("deploy", 1);
     let high = exec(
-        &stage,
+        &fixture,
         &["--priority", "high"],
-        &["sh", "-c", "redis-cli -h 127.0.0.1 -p $0 rpush order high", &stage.lockgate.port().to_string()],
+        &["sh", "-c", "redis-cli -h 127.0.0.1 -p $0 rpush order high", &fixture.lockgate.port().to_string()],
     )
     .spawn()
     .unwrap();
-    stage.await_waiters("deploy", 2);
+    fixture.await_waiters("deploy", 2);
     assert_eq!(holder.run("LOCK.RELEASE deploy holder"), Reply::Int(1));
-    assert_eq!((ends(high).0, ends(low).0), (Some(0), Some(0)));
+    assert_eq!((wait_for_exit(high).0, wait_for_exit(low).0), (Some(0), Some(0)));
     assert_eq!(holder.run("LRANGE order 0 -1"), Reply::Array(vec![Reply::bulk("high"), Reply::bulk("low")]));
 }
 
 #[test]
 fn a_short_lease_is_kept_for_as_long_as_the_command_runs() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let folder = JobFolder::new();
     let script = "echo $$ > job.pid; while [ ! -e finish ]; do sleep 0.02; done";
-    let child = folder.spawn(exec(&stage, &["--ttl", "10ms"], &["sh", "-c", script]));
+    let child = folder.spawn(exec(&fixture, &["--ttl", "10ms"], &["sh", "-c", script]));
     folder.pid("job");
-    assert_eq!(stage.client().run("LOCK.ACQUIRE deploy next WAIT 1500"), Reply::Nil);
+    assert_eq!(fixture.client().run("LOCK.ACQUIRE deploy next WAIT 1500"), Reply::Nil);
     folder.touch("finish");
-    assert_eq!(ends(child), (Some(0), String::new()));
+    assert_eq!(wait_for_exit(child), (Some(0), String::new()));
 }
 
 #[test]
 fn a_lost_lock_ends_the_command() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let options = ["--ttl", "600ms", "--grace", "300ms"];
-    let child = running(&stage, &options, "trap 'echo told; exit 0' TERM; ready; while :; do sleep 0.05; done");
+    let child = start_script(&fixture, &options, "trap 'echo told; exit 0' TERM; ready; while :; do sleep 0.05; done");
     let lost = Instant::now();
-    assert_eq!(stage.bypass().run("DEL deploy"), Reply::Int(1));
-    let (code, wrote) = ends(child);
+    assert_eq!(fixture.direct_client().run("DEL deploy"), Reply::Int(1));
+    let (code, wrote) = wait_for_exit(child);
     assert!(lost.elapsed() < Duration::from_secs(2), "{:?}", lost.elapsed());
     assert_eq!(code, Some(1), "it is no success: {wrote}");
     assert!(wrote.contains("told") && wrote.contains("the lock 'deploy' is lost"), "{wrote}");
     // A command that ignores `SIGTERM` is killed after the grace period.
-    let child = running(&stage, &options, "trap '' TERM; ready; while :; do sleep 0.05; done");
-    assert_eq!(stage.bypass().run("DEL deploy"), Reply::Int(1));
-    let (code, wrote) = ends(child);
+    let child = start_script(&fixture, &options, "trap '' TERM; ready; while :; do sleep 0.05; done");
+    assert_eq!(fixture.direct_client().run("DEL deploy"), Reply::Int(1));
+    let (code, wrote) = wait_for_exit(child);
     assert_eq!(code, Some(128 + 9), "{wrote}");
 }
 
 #[test]
 fn what_a_command_has_started_ends_with_the_lock_as_well() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("work");
     let script =
         format!("ready; sh -c 'trap \"\" HUP; while :; do date +%N > {}; sleep 0.01; done' & wait", file.display());
-    let child = running(&stage, &["--grace", "500ms"], &script);
+    let child = start_script(&fixture, &["--grace", "500ms"], &script);
     let work = || std::fs::read_to_string(&file).unwrap_or_default();
     eventually("it works", || (!work().is_empty()).then_some(()));
-    assert_eq!(stage.client().run("LOCK.FORCE deploy"), Reply::Int(1));
-    ends(child);
+    assert_eq!(fixture.client().run("LOCK.FORCE deploy"), Reply::Int(1));
+    wait_for_exit(child);
     let last = work();
     std::thread::sleep(Duration::from_millis(100));
     assert_eq!(work(), last, "nothing works on without the lock");
@@ -196,75 +196,75 @@ fn what_a_command_has_started_ends_with_the_lock_as_well() {
 
 #[test]
 fn a_wait_goes_on_beyond_what_one_call_may_wait() {
-    let stage = Stage::with("max_wait = \"300ms\"");
-    let mut holder = stage.client();
+    let fixture = Fixture::with_config("max_wait = \"300ms\"");
+    let mut holder = fixture.client();
     assert!(holder.run("LOCK.ACQUIRE deploy holder TTL 60000").int() > 0);
-    let child = exec(&stage, &["--wait", "60s"], &["true"]).spawn().unwrap();
+    let child = exec(&fixture, &["--wait", "60s"], &["true"]).spawn().unwrap();
     std::thread::sleep(Duration::from_millis(700));
     assert_eq!(holder.run("LOCK.RELEASE deploy holder"), Reply::Int(1));
-    let (code, wrote) = ends(child);
+    let (code, wrote) = wait_for_exit(child);
     assert_eq!(code, Some(0), "{wrote}");
 }
 
 #[test]
 fn a_command_ends_within_a_second_of_the_loss_however_long_the_lease_is() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     for loss in ["DEL deploy", "SET deploy thief PX 60000", "FLUSHALL"] {
-        let child = running(&stage, &["--ttl", "10m"], "ready; exec sleep 30");
-        stage.bypass().run(loss);
+        let child = start_script(&fixture, &["--ttl", "10m"], "ready; exec sleep 30");
+        fixture.direct_client().run(loss);
         let lost = Instant::now();
-        let (code, wrote) = ends(child);
+        let (code, wrote) = wait_for_exit(child);
         assert!(lost.elapsed() < Duration::from_secs(3), "{loss}: {:?}", lost.elapsed());
         assert_eq!(code, Some(128 + 15), "{loss}: {wrote}");
-        stage.bypass().run("DEL deploy");
+        fixture.direct_client().run("DEL deploy");
     }
 }
 
 #[test]
 fn where_lockgate_ends_the_lock_is_lost() {
-    let stage = Stage::new();
-    let child = running(&stage, &["--ttl", "1s"], "ready; exec sleep 30");
-    tools::signal(stage.lockgate.pid(), Signal::SIGKILL);
-    let (code, wrote) = ends(child);
+    let fixture = Fixture::new();
+    let child = start_script(&fixture, &["--ttl", "1s"], "ready; exec sleep 30");
+    tools::signal(fixture.lockgate.pid(), Signal::SIGKILL);
+    let (code, wrote) = wait_for_exit(child);
     assert_eq!(code, Some(128 + 15), "{wrote}");
     assert!(wrote.contains("is lost"), "{wrote}");
 }
 
 #[test]
 fn signals_are_passed_on_and_a_killed_wrapper_frees_the_lock() {
-    let stage = Stage::new();
-    let child = running(&stage, &[], "trap 'exit 5' TERM; ready; while :; do sleep 0.05; done");
+    let fixture = Fixture::new();
+    let child = start_script(&fixture, &[], "trap 'exit 5' TERM; ready; while :; do sleep 0.05; done");
     tools::signal(child.id(), Signal::SIGTERM);
-    assert_eq!(ends(child).0, Some(5));
-    let child = running(&stage, &[], "ready; exec sleep 2");
+    assert_eq!(wait_for_exit(child).0, Some(5));
+    let child = start_script(&fixture, &[], "ready; exec sleep 2");
     tools::signal(child.id(), Signal::SIGKILL);
-    stage.await_free("deploy");
+    fixture.await_free("deploy");
     drop(child);
 }
 
 #[test]
-fn what_cannot_be_done_is_told() {
-    let stage = Stage::new();
-    let (code, wrote) = ends(exec(&stage, &[], &["/no/such/program"]).spawn().unwrap());
+fn failures_to_run_are_reported() {
+    let fixture = Fixture::new();
+    let (code, wrote) = wait_for_exit(exec(&fixture, &[], &["/no/such/program"]).spawn().unwrap());
     assert_eq!(code, Some(127), "{wrote}");
     assert!(wrote.contains("cannot run /no/such/program"), "{wrote}");
-    assert_eq!(stage.client().run("EXISTS deploy"), Reply::Int(0));
-    let (code, _) = ends(exec(&stage, &["--wait", "soon"], &["true"]).spawn().unwrap());
+    assert_eq!(fixture.client().run("EXISTS deploy"), Reply::Int(0));
+    let (code, _) = wait_for_exit(exec(&fixture, &["--wait", "soon"], &["true"]).spawn().unwrap());
     assert_eq!(code, Some(2));
-    let mut nobody = exec(&stage, &[], &["true"]);
+    let mut nobody = exec(&fixture, &[], &["true"]);
     nobody.env("LOCKGATE_CONNECT", format!("redis://127.0.0.1:{}", lockgate_testkit::server::free_port()));
-    let (code, wrote) = ends(nobody.spawn().unwrap());
+    let (code, wrote) = wait_for_exit(nobody.spawn().unwrap());
     assert_eq!(code, Some(1), "{wrote}");
     assert!(wrote.contains("127.0.0.1:"), "{wrote}");
 }
 
 #[test]
 fn on_a_terminal_the_position_and_the_holder_are_shown() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     ann.run("LOCK.ACQUIRE deploy ann TTL 600000");
     let screen = tempfile::NamedTempFile::new().unwrap();
-    let line = format!("{} exec deploy --connect redis://{} -- true", binary(), stage.lockgate.addr());
+    let line = format!("{} exec deploy --connect redis://{} -- true", binary(), fixture.lockgate.addr());
     let mut script = Command::new("script");
     script.args(["-qefc", &line]).arg(screen.path());
     let child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -272,13 +272,13 @@ fn on_a_terminal_the_position_and_the_holder_are_shown() {
         std::fs::read_to_string(screen.path()).ok()?.find("position 1; held by ann")
     });
     ann.run("LOCK.RELEASE deploy ann");
-    assert_eq!(ends(child).0, Some(0));
+    assert_eq!(wait_for_exit(child).0, Some(0));
 }
 
 #[test]
 fn an_empty_key_is_a_usage_error() {
-    let stage = Stage::new();
-    let url = format!("redis://{}", stage.lockgate.addr());
+    let fixture = Fixture::new();
+    let url = format!("redis://{}", fixture.lockgate.addr());
     let output = Command::new(binary()).args(["exec", "", "--connect", &url, "--", "echo", "ran"]).output().unwrap();
     assert_eq!((output.status.code(), output.stdout.as_slice()), (Some(2), &b""[..]), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("the key is empty"), "{output:?}");
@@ -286,8 +286,8 @@ fn an_empty_key_is_a_usage_error() {
 
 #[test]
 fn control_characters_are_never_echoed() {
-    let stage = Stage::new();
-    let (url, key) = (format!("redis://{}", stage.lockgate.addr()), "a\x1b[2J\u{9b}b");
+    let fixture = Fixture::new();
+    let (url, key) = (format!("redis://{}", fixture.lockgate.addr()), "a\x1b[2J\u{9b}b");
     let run = |options: &[&str], command: &[&str]| {
         let mut exec = Command::new(binary());
         let output =
@@ -296,14 +296,14 @@ fn control_characters_are_never_echoed() {
         assert!(wrote.contains("x1b[2J") && !wrote.trim_end().contains(char::is_control), "{wrote:?}");
     };
     run(&[], &[key]);
-    let lose = format!("redis-cli -p {} del \"$LOCKGATE_KEY\"; exec sleep 600", stage.server.port());
+    let lose = format!("redis-cli -p {} del \"$LOCKGATE_KEY\"; exec sleep 600", fixture.server.port());
     run(&[], &["sh", "-c", &lose]);
-    stage.client().call(&["LOCK.ACQUIRE", key, "ann"]);
+    fixture.client().call(&["LOCK.ACQUIRE", key, "ann"]);
     run(&["--wait", "0s"], &["true"]);
     let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let refused = exec_at(&format!("redis://{}", server.local_addr().unwrap()), &[], &["true"]).spawn().unwrap();
     let (mut connection, _) = server.accept().unwrap();
     std::io::Write::write_all(&mut connection, b"-ERR \x1b[2J\r\n").unwrap();
-    let (_, wrote) = ends(refused);
+    let (_, wrote) = wait_for_exit(refused);
     assert!(wrote.ends_with("ERR \\x1b[2J\n"), "{wrote:?}");
 }

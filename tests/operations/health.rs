@@ -9,16 +9,16 @@ use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
 
 fn health(wire: &mut Wire) -> (String, i64, Vec<String>) {
-    let told = wire.run("LOCK.HEALTH");
-    let reasons = told.field("reasons").items().iter().map(|reason| reason.field("code").text()).collect();
-    (told.field("status").text(), told.field("health_score").int(), reasons)
+    let reported = wire.run("LOCK.HEALTH");
+    let reasons = reported.field("reasons").items().iter().map(|reason| reason.field("code").text()).collect();
+    (reported.field("status").text(), reported.field("health_score").int(), reasons)
 }
 
 /// Waits until health has this status and exactly these reasons, and returns the score.
 #[track_caller]
-fn comes_to(wire: &mut Wire, status: &str, reasons: &[&str]) -> i64 {
+fn await_health(wire: &mut Wire, status: &str, reasons: &[&str]) -> i64 {
     let mut last = None;
-    let score = lockgate_testkit::within(std::time::Duration::from_secs(20), || {
+    let score = lockgate_testkit::poll_until(std::time::Duration::from_secs(20), || {
         let (is, score, codes) = health(wire);
         let fits = is == status && codes == reasons;
         last = Some((is, score, codes));
@@ -27,29 +27,30 @@ fn comes_to(wire: &mut Wire, status: &str, reasons: &[&str]) -> i64 {
     score.unwrap_or_else(|| panic!("{status} {reasons:?} never came; it was {last:?}"))
 }
 
-const OFTEN: &str = "[health]\ncheck_interval = '100ms'\n";
+const FAST_HEALTH_CHECKS: &str = "[health]\ncheck_interval = '100ms'\n";
 
 #[test]
 fn each_trouble_of_the_upstream_shows_and_passes() {
     for kind in [ServerKind::Redis70, ServerKind::Redis82, ServerKind::Valkey91] {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before_with(&server, &format!("{OFTEN}[nodes]\nheartbeat = '100ms'\n"));
+        let lockgate =
+            Lockgate::for_server_with(&server, &format!("{FAST_HEALTH_CHECKS}[nodes]\nheartbeat = '100ms'\n"));
         let (mut wire, mut direct) = (lockgate.wire3(), server.wire());
-        assert_eq!(comes_to(&mut wire, "ok", &[]), 100);
-        let told = wire.run("LOCK.HEALTH");
-        assert_eq!(told.field("role").text(), "master");
-        assert!(told.field("memory_used").int() > 100_000 && told.field("memory_max").int() == 0);
+        assert_eq!(await_health(&mut wire, "ok", &[]), 100);
+        let reported = wire.run("LOCK.HEALTH");
+        assert_eq!(reported.field("role").text(), "master");
+        assert!(reported.field("memory_used").int() > 100_000 && reported.field("memory_max").int() == 0);
         let name = if kind == ServerKind::Valkey91 { "Valkey 9.1" } else { "Redis " };
-        assert!(told.field("server").text().starts_with(name), "{told:?}");
+        assert!(reported.field("server").text().starts_with(name), "{reported:?}");
         direct.run("CONFIG SET maxmemory 1mb");
-        assert_eq!(comes_to(&mut wire, "degraded", &["memory"]), 60);
+        assert_eq!(await_health(&mut wire, "degraded", &["memory"]), 60);
         direct.run("CONFIG SET maxmemory 10gb");
         direct.run("CONFIG SET maxmemory-policy allkeys-lru");
-        assert_eq!(comes_to(&mut wire, "ok", &["evicts"]), 90);
+        assert_eq!(await_health(&mut wire, "ok", &["evicts"]), 90);
         direct.run("CONFIG SET maxmemory 0");
-        comes_to(&mut wire, "ok", &[]);
+        await_health(&mut wire, "ok", &[]);
         direct.run("CONFIG SET slowlog-log-slower-than 0");
-        comes_to(&mut wire, "ok", &[]);
+        await_health(&mut wire, "ok", &[]);
         eventually("slow commands are seen", || {
             for _ in 0..200 {
                 direct.run("PING");
@@ -63,7 +64,7 @@ fn each_trouble_of_the_upstream_shows_and_passes() {
 fn a_backup_is_not_counted_as_a_replica() {
     // The delay keeps the backup waiting, and listed as a replica.
     let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync-delay", "600"]);
-    let lockgate = Lockgate::before_with(&server, OFTEN);
+    let lockgate = Lockgate::for_server_with(&server, FAST_HEALTH_CHECKS);
     let (mut wire, mut backup, mut direct) = (lockgate.wire3(), server.wire(), server.wire());
     backup.run("REPLCONF capa eof");
     backup.run("REPLCONF rdb-only 1");
@@ -73,23 +74,23 @@ fn a_backup_is_not_counted_as_a_replica() {
     eventually("health has read INFO since", || (wire.run("LOCK.HEALTH").field("memory_max").int() > 0).then_some(()));
     assert_eq!(wire.run("LOCK.HEALTH").field("replicas").int(), 0);
     drop(backup);
-    comes_to(&mut wire, "ok", &[]);
+    await_health(&mut wire, "ok", &[]);
 }
 
 #[test]
 fn a_lost_replica_costs_points() {
     let server = RedisServer::start();
     let of_master = format!("127.0.0.1 {}", server.port());
-    let lockgate = Lockgate::before_with(&server, OFTEN);
+    let lockgate = Lockgate::for_server_with(&server, FAST_HEALTH_CHECKS);
     let mut wire = lockgate.wire3();
     let mut replica = RedisServer::start_with(ServerKind::Redis70, &["--replicaof", &of_master]);
     eventually("the replica is known", || (wire.run("LOCK.HEALTH").field("replicas").int() == 1).then_some(()));
     replica.kill();
-    assert_eq!(comes_to(&mut wire, "ok", &["replicas"]), 85);
+    assert_eq!(await_health(&mut wire, "ok", &["replicas"]), 85);
 }
 
 /// Returns `/api/health/detailed`. Unlike `LOCK.HEALTH`, which the upstream must authorize, it works while the upstream is down.
-fn told(lockgate: &Lockgate) -> serde_json::Value {
+fn detailed_health(lockgate: &Lockgate) -> serde_json::Value {
     Admin::of(lockgate).ask("GET", "/api/health/detailed").json()
 }
 
@@ -101,37 +102,38 @@ fn with_admin(url: &str, config: &str) -> Lockgate {
 fn an_upstream_that_is_away_is_down_and_the_answer_still_comes() {
     let mut server = RedisServer::start();
     let lockgate = with_admin(&server.url(), "[links]\nhold = '100ms'\n");
-    eventually("it is well", || (told(&lockgate)["health_score"] == 100).then_some(()));
+    eventually("it is well", || (detailed_health(&lockgate)["health_score"] == 100).then_some(()));
     server.kill();
-    let down = eventually("it is down", || Some(told(&lockgate)).filter(|told| told["status"] == "down"));
+    let down =
+        eventually("it is down", || Some(detailed_health(&lockgate)).filter(|reported| reported["status"] == "down"));
     assert_eq!(down["health_score"], 0);
     assert!(down["reasons"][0]["says"].as_str().unwrap().contains("cannot be reached"), "{down}");
     server.restart();
     eventually("it is up, and the failures are not forgotten at once", || {
-        let told = told(&lockgate);
-        let score = told["health_score"].as_u64().unwrap();
-        (told["status"] != "down" && score < 100 && told["reasons"][0]["code"] == "failures").then_some(())
+        let reported = detailed_health(&lockgate);
+        let score = reported["health_score"].as_u64().unwrap();
+        (reported["status"] != "down" && score < 100 && reported["reasons"][0]["code"] == "failures").then_some(())
     });
     let score = lockgate.wire3().run("LOCK.STATS").field("health_score").int();
     assert!((70..100).contains(&score), "{score}");
 }
 
 #[test]
-fn an_upstream_that_stands_still_is_noticed() {
+fn a_frozen_upstream_is_detected() {
     let server = RedisServer::start();
     let config = "[health]\ntimeout_threshold = '300ms'\n[nodes]\nheartbeat = '100ms'\n";
     let lockgate = with_admin(&server.url(), config);
-    eventually("it is well", || (told(&lockgate)["health_score"] == 100).then_some(()));
+    eventually("it is well", || (detailed_health(&lockgate)["health_score"] == 100).then_some(()));
     server.freeze();
-    eventually("an answer is owed", || (told(&lockgate)["health_score"].as_u64()? <= 60).then_some(()));
+    eventually("an answer is owed", || (detailed_health(&lockgate)["health_score"].as_u64()? <= 60).then_some(()));
     server.thaw();
-    eventually("it is of use again", || (told(&lockgate)["health_score"].as_u64()? > 60).then_some(()));
+    eventually("it is of use again", || (detailed_health(&lockgate)["health_score"].as_u64()? > 60).then_some(()));
 }
 
 /// Returns the upstream's call count for each command.
-fn asked(direct: &mut Wire) -> Vec<(String, u64)> {
-    let told = direct.run("INFO commandstats").text();
-    let counts = told.lines().filter_map(|line| {
+fn command_counts(direct: &mut Wire) -> Vec<(String, u64)> {
+    let reported = direct.run("INFO commandstats").text();
+    let counts = reported.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
         Some((name.to_owned(), rest.split(',').next()?.parse().ok()?))
     });
@@ -141,15 +143,16 @@ fn asked(direct: &mut Wire) -> Vec<(String, u64)> {
 #[test]
 fn nothing_but_a_ping_is_sent_while_nobody_asks() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     let mut direct = server.wire();
-    let count =
-        |direct: &mut Wire, name: &str| asked(direct).iter().find(|(is, _)| is == name).map_or(0, |(_, count)| *count);
+    let count = |direct: &mut Wire, name: &str| {
+        command_counts(direct).iter().find(|(is, _)| is == name).map_or(0, |(_, count)| *count)
+    };
     // Retry, because the first interval may still include startup commands.
     eventually("two heartbeats bring nothing but a PING each", || {
         direct.run("CONFIG RESETSTAT");
         eventually("it pings", || (count(&mut direct, "ping") >= 2).then_some(()));
-        (asked(&mut direct).len() == 1).then_some(())
+        (command_counts(&mut direct).len() == 1).then_some(())
     });
     lockgate.wire().run("LOCK.HEALTH");
     assert_eq!(count(&mut direct, "slowlog|get"), 1, "it is asked once somebody wants to know");
@@ -161,20 +164,22 @@ fn what_the_upstream_refuses_to_tell_is_not_asked_again_and_again() {
     let mut direct = server.wire();
     direct.run("ACL SETUSER gate on >pw ~* &* +@all -slowlog -info");
     let url = format!("redis://gate:pw@127.0.0.1:{}", server.port());
-    let lockgate = with_admin(&url, OFTEN);
+    let lockgate = with_admin(&url, FAST_HEALTH_CHECKS);
     let refusals = |direct: &mut Wire| {
         let log = direct.run("ACL LOG 128");
         let count = |entry: &Reply| entry.items().get(1).map_or(0, Reply::int);
         log.items().iter().filter(|entry| entry.items()[7].text() == "slowlog|get").map(count).sum::<i64>()
     };
     eventually("it was asked", || {
-        assert_eq!(told(&lockgate)["status"], "ok");
+        assert_eq!(detailed_health(&lockgate)["status"], "ok");
         (refusals(&mut direct) == 1).then_some(())
     });
     // Wait for further health checks to run.
-    let before = told(&lockgate)["upstream"]["round_trip_ms"].clone();
-    eventually("it goes on looking", || (told(&lockgate)["upstream"]["round_trip_ms"] != before).then_some(()));
-    assert_eq!(told(&lockgate)["upstream"]["server"], serde_json::Value::Null, "INFO was refused too");
+    let before = detailed_health(&lockgate)["upstream"]["round_trip_ms"].clone();
+    eventually("it goes on looking", || {
+        (detailed_health(&lockgate)["upstream"]["round_trip_ms"] != before).then_some(())
+    });
+    assert_eq!(detailed_health(&lockgate)["upstream"]["server"], serde_json::Value::Null, "INFO was refused too");
     assert_eq!(refusals(&mut direct), 1);
 }
 
@@ -183,11 +188,11 @@ fn webhook(tls: Option<Arc<rustls::ServerConfig>>) -> (String, mpsc::Receiver<se
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let scheme = if tls.is_some() { "https" } else { "http" };
     let url = format!("{scheme}://{}/alerts", listener.local_addr().unwrap());
-    let (tell, told) = mpsc::channel();
+    let (tell, reported) = mpsc::channel();
     std::thread::spawn(move || {
         'next: for (number, stream) in listener.incoming().enumerate() {
             let stream = stream.unwrap();
-            let mut stream: Box<dyn Speaks> = match &tls {
+            let mut stream: Box<dyn Stream> = match &tls {
                 Some(tls) => {
                     Box::new(rustls::StreamOwned::new(rustls::ServerConnection::new(tls.clone()).unwrap(), stream))
                 }
@@ -215,70 +220,77 @@ fn webhook(tls: Option<Arc<rustls::ServerConfig>>) -> (String, mpsc::Receiver<se
             }
         }
     });
-    (url, told)
+    (url, reported)
 }
 
 /// A plain or TLS stream.
-trait Speaks: Read + Write {}
-impl<T: Read + Write> Speaks for T {}
+trait Stream: Read + Write {}
+impl<T: Read + Write> Stream for T {}
 
 #[test]
-fn a_webhook_behind_tls_is_told_if_somebody_vouches_for_it() {
+fn a_tls_webhook_is_called_only_if_its_certificate_is_trusted() {
     let certificates = Certificates::make(&[]);
-    let (url, told) = webhook(Some(certificates.server()));
-    let config = format!("upstream = 'redis://127.0.0.1:1'\n{OFTEN}error_threshold = 1\nwebhook = '{url}'\n");
+    let (url, reported) = webhook(Some(certificates.server_config()));
+    let config =
+        format!("upstream = 'redis://127.0.0.1:1'\n{FAST_HEALTH_CHECKS}error_threshold = 1\nwebhook = '{url}'\n");
     let ca = certificates.path("ca.crt").display().to_string();
     let stranger = Lockgate::serve(&[], Some(&config));
-    eventually("it does not trust the webhook", || stranger.wrote().contains("could not deliver").then_some(()));
-    assert!(told.try_recv().is_err());
-    let _lockgate = Lockgate::serve_as("127.0.0.1:0", &[], Some(&config), &[("SSL_CERT_FILE", &ca)]);
-    let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
+    eventually("it does not trust the webhook", || stranger.output().contains("could not deliver").then_some(()));
+    assert!(reported.try_recv().is_err());
+    let _lockgate = Lockgate::serve_with_env("127.0.0.1:0", &[], Some(&config), &[("SSL_CERT_FILE", &ca)]);
+    let alert = reported.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
     assert_eq!(alert["alert"], "down");
 }
 
 #[test]
-fn a_webhook_is_told_once_of_a_trouble_and_once_of_its_end() {
-    let (url, told) = webhook(None);
+fn the_webhook_gets_one_alert_and_one_recovery() {
+    let (url, reported) = webhook(None);
     let mut server = RedisServer::start();
-    let config =
-        format!("{OFTEN}error_threshold = 3\nrecovery_threshold = 3\nwebhook = '{url}'\n[nodes]\nid = 'one'\n");
-    let lockgate = Lockgate::before_with(&server, &config);
+    let config = format!(
+        "{FAST_HEALTH_CHECKS}error_threshold = 3\nrecovery_threshold = 3\nwebhook = '{url}'\n[nodes]\nid = 'one'\n"
+    );
+    let lockgate = Lockgate::for_server_with(&server, &config);
     let mut wire = lockgate.wire3();
-    comes_to(&mut wire, "ok", &[]);
+    await_health(&mut wire, "ok", &[]);
     server.kill();
-    let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
+    let alert = reported.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
     assert_eq!((&alert["alert"], &alert["node"], &alert["health_score"]), (&"down".into(), &"one".into(), &0.into()));
     assert!(alert["text"].as_str().unwrap().contains("Lockgate one: down"), "{alert}");
     // Further health checks send no more alerts.
-    assert!(told.recv_timeout(std::time::Duration::from_millis(1500)).is_err());
+    assert!(reported.recv_timeout(std::time::Duration::from_millis(1500)).is_err());
     server.restart();
-    let alert = told.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
+    let alert = reported.recv_timeout(std::time::Duration::from_secs(30)).unwrap();
     assert!(["ok", "degraded"].contains(&alert["alert"].as_str().unwrap()), "{alert}");
     assert_eq!(alert["before"], "down");
-    assert!(!lockgate.wrote().contains(&url), "the address may be a secret");
+    assert!(!lockgate.output().contains(&url), "the address may be a secret");
 }
 
 #[test]
 fn info_has_a_section_about_lockgate() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before_with(&server, "[nodes]\nid = 'n1'\n");
+    let lockgate = Lockgate::for_server_with(&server, "[nodes]\nid = 'n1'\n");
     let mut wire = lockgate.wire();
     assert!(wire.run("LOCK.ACQUIRE orders:1 ann").int() > 0);
-    let told = wire.run("INFO lockgate").text();
+    let reported = wire.run("INFO lockgate").text();
     let line = |name: &str| {
         let start = format!("lockgate_{name}:");
-        told.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_else(|| panic!("no {name} in {told}"))
+        reported.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_else(|| panic!("no {name} in {reported}"))
     };
-    assert!(line("uptime_in_seconds").parse::<u64>().unwrap() < 600, "{told}");
+    assert!(line("uptime_in_seconds").parse::<u64>().unwrap() < 600, "{reported}");
     assert_eq!((line("node"), line("mode"), line("active_locks"), line("queue_depth")), ("n1", "on", "1", "0"));
-    assert_eq!((line("total_requests"), line("requests_granted")), ("1", "1"), "{told}");
+    assert_eq!((line("total_requests"), line("requests_granted")), ("1", "1"), "{reported}");
 }
 
 /// Waits until the upstream has `status` and each listed master has its own; returns the report.
 #[track_caller]
-fn masters_become(lockgate: &Lockgate, status: &str, masters: &[RedisServer], each: [&str; 3]) -> serde_json::Value {
+fn await_master_health(
+    lockgate: &Lockgate,
+    status: &str,
+    masters: &[RedisServer],
+    each: [&str; 3],
+) -> serde_json::Value {
     eventually(&format!("{status} with masters {each:?}"), || {
-        let report = told(lockgate);
+        let report = detailed_health(lockgate);
         let has = |(master, status): (&RedisServer, &str)| {
             let mut listed = report["upstreams"].as_array().unwrap().iter();
             listed.any(|one| one["upstream"] == master.addr().to_string() && one["status"] == status)
@@ -291,27 +303,27 @@ fn masters_become(lockgate: &Lockgate, status: &str, masters: &[RedisServer], ea
 fn a_quorum_is_scored_by_master_and_is_ready_with_any_majority() {
     let mut masters = [(); 3].map(|()| RedisServer::start());
     let addresses = masters.each_ref().map(|master| master.addr().to_string());
-    let lockgate = with_admin(&format!("redis-quorum://{}", addresses.join(",")), OFTEN);
+    let lockgate = with_admin(&format!("redis-quorum://{}", addresses.join(",")), FAST_HEALTH_CHECKS);
     let (admin, mut wire) = (Admin::of(&lockgate), lockgate.wire3());
-    masters_become(&lockgate, "ok", &masters, ["ok"; 3]);
+    await_master_health(&lockgate, "ok", &masters, ["ok"; 3]);
     eventually("a lock is granted", || {
         matches!(wire.run("LOCK.ACQUIRE k ann TTL 600000"), Reply::Int(_)).then_some(())
     });
     masters[2].wire().run("CONFIG SET maxmemory 1kb");
-    masters_become(&lockgate, "degraded", &masters, ["ok", "ok", "degraded"]);
+    await_master_health(&lockgate, "degraded", &masters, ["ok", "ok", "degraded"]);
     let line = format!("lockgate_upstream_memory_max_bytes{{upstream=\"{}\"}} 1024", addresses[2]);
     eventually("the metric names the master", || admin.ask("GET", "/metrics").body.contains(&line).then_some(()));
     masters[2].wire().run("CONFIG SET maxmemory 0");
     masters[0].kill();
-    masters_become(&lockgate, "degraded", &masters, ["down", "ok", "ok"]);
+    await_master_health(&lockgate, "degraded", &masters, ["down", "ok", "ok"]);
     assert_eq!(admin.ask("GET", "/readyz").status, 200);
     eventually("an operator can still force a lock", || {
         matches!(wire.run("LOCK.FORCE k"), Reply::Int(_)).then_some(())
     });
-    assert_eq!(comes_to(&mut wire, "degraded", &["master_down"]), 70);
+    assert_eq!(await_health(&mut wire, "degraded", &["master_down"]), 70);
     assert_eq!(wire.run("INFO lockgate").text().matches("health=down").count(), 1);
     masters[1].wire().run("REPLICAOF 127.0.0.1 1");
-    masters_become(&lockgate, "down", &masters, ["down", "down", "ok"]);
+    await_master_health(&lockgate, "down", &masters, ["down", "down", "ok"]);
     let ready = admin.ask("GET", "/readyz");
     assert!(ready.status == 503 && ready.body.contains("only 1 of 3"), "{}", ready.body);
     masters[0].restart();
@@ -326,20 +338,20 @@ fn a_quorum_is_scored_by_master_and_is_ready_with_any_majority() {
 #[test]
 fn a_cluster_is_scored_by_master_and_listed_in_one_page() {
     let mut cluster = Cluster::with(ServerKind::Redis70, 3, false, &["--cluster-require-full-coverage", "no"]);
-    let lockgate = with_admin(&cluster.url(), OFTEN);
+    let lockgate = with_admin(&cluster.url(), FAST_HEALTH_CHECKS);
     let admin = Admin::of(&lockgate);
-    masters_become(&lockgate, "ok", &cluster.servers, ["ok"; 3]);
+    await_master_health(&lockgate, "ok", &cluster.servers, ["ok"; 3]);
     for master in 0..3 {
         assert!(lockgate.wire().run(&format!("LOCK.ACQUIRE {} ann", cluster.key_on(master, "k"))).int() > 0);
     }
     assert_eq!(admin.get("/api/locks")["locks"].as_array().unwrap().len(), 3);
     cluster.servers[2].kill();
-    let report = masters_become(&lockgate, "degraded", &cluster.servers, ["ok", "ok", "down"]);
+    let report = await_master_health(&lockgate, "degraded", &cluster.servers, ["ok", "ok", "down"]);
     assert!(report["reasons"].to_string().contains(&cluster.servers[2].addr().to_string()), "{report}");
     assert_eq!(admin.ask("GET", "/readyz").status, 200);
     // The last master still replies, but without a majority it serves no keys.
     cluster.servers[1].kill();
-    masters_become(&lockgate, "down", &cluster.servers, ["down"; 3]);
+    await_master_health(&lockgate, "down", &cluster.servers, ["down"; 3]);
     assert_eq!(admin.ask("GET", "/readyz").status, 503);
 }
 
@@ -350,13 +362,14 @@ fn a_changed_service_password_ends_readiness_although_old_links_stay_open() {
     direct.run("ACL SETUSER gate on >pw ~* &* +@all");
     let lockgate = with_admin(&format!("redis://gate:pw@{}", server.addr()), "");
     let admin = Admin::of(&lockgate);
-    let is_ready = || (admin.ask("GET", "/readyz").status == 200 && told(&lockgate)["status"] != "down").then_some(());
+    let is_ready =
+        || (admin.ask("GET", "/readyz").status == 200 && detailed_health(&lockgate)["status"] != "down").then_some(());
     eventually("it is ready", is_ready);
     direct.run("ACL SETUSER gate resetpass >other");
     assert_eq!(admin.ask("GET", "/api/locks/k?db=5").status, 503, "another database needs a new link");
     let ready = admin.ask("GET", "/readyz");
     assert!(ready.status == 503 && ready.body.contains("WRONGPASS"), "{}", ready.body);
-    assert_eq!(told(&lockgate)["status"], "down");
+    assert_eq!(detailed_health(&lockgate)["status"], "down");
     direct.run("ACL SETUSER gate >pw");
     eventually("it recovers without traffic", is_ready);
 }
@@ -369,13 +382,15 @@ fn resp3_clients_and_the_command_line_get_the_reason_for_an_outage() {
         let mut direct = server.wire();
         let real = lockgate.wire().run("HELLO 3");
         eventually("Lockgate knows the server", || {
-            asked(&mut direct).iter().find(|(name, _)| name == "command").map(drop)
+            command_counts(&mut direct).iter().find(|(name, _)| name == "command").map(drop)
         });
         eventually("and has read its reply", || {
             (lockgate.wire().run("LOCK.RELEASE k ann") == Reply::Int(-1)).then_some(())
         });
         server.kill();
-        eventually("the breaker opens", || (told(&lockgate)["upstreams"][0]["breaker"] == "open").then_some(()));
+        eventually("the breaker opens", || {
+            (detailed_health(&lockgate)["upstreams"][0]["breaker"] == "open").then_some(())
+        });
         let mut wire = lockgate.wire();
         let hello = wire.run("HELLO 3");
         for field in ["server", "version", "proto", "mode", "role"] {
@@ -398,7 +413,7 @@ fn the_events_webhook_gets_every_event_in_order_or_a_count_of_dropped_ones() {
     const LOCKS: u64 = 300;
     let (url, batches) = webhook(None);
     let server = RedisServer::start();
-    let lockgate = Lockgate::before_with(&server, &format!("[events]\nbuffer = 4\nwebhook = '{url}'\n"));
+    let lockgate = Lockgate::for_server_with(&server, &format!("[events]\nbuffer = 4\nwebhook = '{url}'\n"));
     let mut wire = lockgate.wire();
     for number in 0..LOCKS {
         wire.run(&format!("LOCK.ACQUIRE k{number} ann TTL 600000"));
@@ -406,11 +421,11 @@ fn the_events_webhook_gets_every_event_in_order_or_a_count_of_dropped_ones() {
     // The webhook rejects the first request, so that batch must come again.
     let mut next = 0;
     while next < LOCKS {
-        for event in batches.recv_timeout(lockgate_testkit::PATIENCE).unwrap().as_array().unwrap() {
+        for event in batches.recv_timeout(lockgate_testkit::TIMEOUT).unwrap().as_array().unwrap() {
             assert!(event["event"] == "dropped" || event["key"] == format!("k{next}"), "{event} in place of k{next}");
             next += event["count"].as_u64().unwrap_or(1);
         }
     }
     assert_eq!(next, LOCKS);
-    assert!(!lockgate.wrote().contains(&url), "the URL may be a secret");
+    assert!(!lockgate.output().contains(&url), "the URL may be a secret");
 }

@@ -47,13 +47,13 @@ fn files(folder: &Path, end: &str) -> Vec<PathBuf> {
 
 /// Returns the `lockgate_*` metric names in `text`, without the `_bucket` suffix of histograms.
 fn metrics_in(text: &str) -> BTreeSet<String> {
-    let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    let ours = words.filter(|word| word.starts_with("lockgate_"));
+    let args = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+    let ours = args.filter(|arg| arg.starts_with("lockgate_"));
     ours.map(|name| name.trim_end_matches("_bucket").to_owned()).collect()
 }
 
 #[test]
-fn prometheus_and_alertmanager_take_their_files() {
+fn prometheus_and_alertmanager_files_are_valid() {
     run(Command::new("promtool").args(["check", "rules"]).arg(configs().join("prometheus/alerts.yml")));
     run(Command::new("promtool").args(["test", "rules"]).arg(tools::source_dir().join("tests/kit/alerts.yml")));
     run(Command::new("amtool").arg("check-config").arg(configs().join("alertmanager/alertmanager.yml")));
@@ -69,7 +69,7 @@ fn prometheus_and_alertmanager_take_their_files() {
 }
 
 #[test]
-fn compose_and_kubernetes_take_theirs() {
+fn compose_and_kubernetes_files_are_valid() {
     let check = ["--builtin-schema", "vendor.compose-spec"];
     run(python("check-jsonschema").args(check).arg(configs().join("compose.yaml")));
     let whole = run(Command::new("kubectl").arg("kustomize").arg(configs()));
@@ -130,7 +130,7 @@ fn the_helm_chart_makes_what_kubernetes_and_lockgate_take() {
 
 #[test]
 fn the_helm_chart_says_what_is_wrong_with_its_values() {
-    for (value, said) in [
+    for (value, output) in [
         ("replicas=2", "say where Redis is"),
         ("upstream=redis://:secret@redis", "name it in upstreamSecret"),
         ("upstream=redis-sentinel://a/main?sentinel_password=secret", "name it in upstreamSecret"),
@@ -139,12 +139,12 @@ fn the_helm_chart_says_what_is_wrong_with_its_values() {
     ] {
         let made = chart(&[value]);
         let error = made.expect_err(value);
-        assert!(error.contains(said), "{value}: {error}");
+        assert!(error.contains(output), "{value}: {error}");
     }
 }
 
 #[test]
-fn scripts_and_images_have_nothing_that_their_linters_mind() {
+fn scripts_and_images_pass_their_linters() {
     let root = tools::source_dir();
     let mut scripts = files(&root.join("scripts"), ".sh");
     scripts.extend(files(&configs(), ".sh"));
@@ -186,18 +186,18 @@ fn probes_that_restart_a_node_do_not_depend_on_the_upstream() {
 }
 
 #[test]
-fn alerts_and_dashboards_ask_for_figures_that_there_are() {
+fn alerts_and_dashboards_only_use_existing_metrics() {
     let server = RedisServer::start();
     let certificates = Certificates::make(&[]);
     let config = certificates.tls_table("[health]\ncheck_interval = '100ms'");
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config));
     let admin = Admin::of(&lockgate);
-    let mut told = eventually("all figures are told", || {
+    let mut reported = eventually("all figures are told", || {
         let body = admin.ask("GET", "/metrics").body;
         (body.contains("lockgate_upstream_slow_commands") && body.contains("lockgate_upstream_memory")).then_some(body)
     });
-    told += &std::fs::read_to_string(configs().join("backup/lockgate-backup")).unwrap();
-    let told = metrics_in(&told);
+    reported += &std::fs::read_to_string(configs().join("backup/lockgate-backup")).unwrap();
+    let reported = metrics_in(&reported);
 
     let mut queries = vec![std::fs::read_to_string(configs().join("prometheus/alerts.yml")).unwrap()];
     let boards = files(&configs().join("grafana/dashboards"), ".json");
@@ -214,7 +214,7 @@ fn alerts_and_dashboards_ask_for_figures_that_there_are() {
         }
     }
     for query in &queries {
-        let missing: Vec<String> = metrics_in(query).difference(&told).cloned().collect();
+        let missing: Vec<String> = metrics_in(query).difference(&reported).cloned().collect();
         assert!(missing.is_empty(), "nobody tells {missing:?}, for which this asks: {query}");
     }
     let folder = tempfile::tempdir().unwrap();
@@ -244,12 +244,12 @@ fn redis_with_the_settings_for_tls_serves_lockgate() {
 /// Runs the services of the compose file in private network and mount namespaces (see `tests/kit/stage.py`).
 #[test]
 fn the_compose_file_works_as_it_lies_there() {
-    let mut story = Command::new("unshare");
-    story.args(["--net", "--mount"]).arg(tools::target_dir().join("test-venv/bin/python"));
-    story.arg(tools::source_dir().join("tests/kit/story.py")).arg(env!("CARGO_BIN_EXE_lockgate"));
-    let told = run(&mut story);
-    println!("{told}");
-    assert!(told.ends_with("all of it works"), "{told}");
+    let mut scenario = Command::new("unshare");
+    scenario.args(["--net", "--mount"]).arg(tools::target_dir().join("test-venv/bin/python"));
+    scenario.arg(tools::source_dir().join("tests/kit/story.py")).arg(env!("CARGO_BIN_EXE_lockgate"));
+    let reported = run(&mut scenario);
+    println!("{reported}");
+    assert!(reported.ends_with("all of it works"), "{reported}");
 }
 
 /// A mock S3 bucket that only accepts signed requests. It is killed on drop.
@@ -277,7 +277,7 @@ impl Drop for Bucket {
 }
 
 #[test]
-fn backups_are_kept_encrypted_sent_away_and_come_back() {
+fn backups_are_encrypted_uploaded_and_restored() {
     let server = RedisServer::start_with(lockgate_testkit::ServerKind::Redis70, &["--repl-diskless-sync-delay", "0"]);
     server.wire().run("SET fruit apple");
     server.wire().run("SET lock:1 ann PX 600000");
@@ -295,8 +295,8 @@ fn backups_are_kept_encrypted_sent_away_and_come_back() {
         backup
     };
     for round in 1..=3 {
-        let said = run(backup("secret").arg("run"));
-        assert!(said.contains("2 keys"), "round {round}: {said}");
+        let output = run(backup("secret").arg("run"));
+        assert!(output.contains("2 keys"), "round {round}: {output}");
         // Backup names have a resolution of one second.
         let second = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
         let before = second();
@@ -370,6 +370,6 @@ fn it_is_installed_as_a_package_and_removed() {
         let text = std::fs::read_to_string(unit).unwrap();
         std::fs::write(unit, text.replace("/usr/bin/lockgate", there.to_str().unwrap())).unwrap();
     }
-    let said = run(Command::new("systemd-analyze").args(["verify", "--man=no"]).args(units));
-    assert!(!said.contains("lockgate"), "{said}");
+    let output = run(Command::new("systemd-analyze").args(["verify", "--man=no"]).args(units));
+    assert!(!output.contains("lockgate"), "{output}");
 }

@@ -1,16 +1,16 @@
 //! Checks `docs/openapi.json` against the running server: every operation is called, and each response must match its declared schema.
 
-use lockgate_testkit::admin::Answer;
+use lockgate_testkit::admin::HttpResponse;
 use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually, tools};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-struct File(Value);
+struct OpenApiSpec(Value);
 
-impl File {
-    fn read() -> File {
+impl OpenApiSpec {
+    fn read() -> OpenApiSpec {
         let text = std::fs::read_to_string(tools::source_dir().join("docs/openapi.json")).unwrap();
-        File(serde_json::from_str(&text).unwrap())
+        OpenApiSpec(serde_json::from_str(&text).unwrap())
     }
 
     /// Returns the method and path of every operation.
@@ -24,7 +24,7 @@ impl File {
 
     /// Asserts that the response matches one that the operation declares.
     #[track_caller]
-    fn allows(&self, method: &str, path: &str, answer: &Answer) {
+    fn assert_declared(&self, method: &str, path: &str, answer: &HttpResponse) {
         let what = format!("{method} {path}: {} {}", answer.status, answer.body);
         let operation = &self.0["paths"][path][method.to_lowercase()];
         let declared = &operation["responses"][answer.status.to_string()];
@@ -39,25 +39,25 @@ impl File {
             assert!(header.contains(kind.as_str()), "{header} instead of {kind}: {what}");
         }
         if kind == "application/json" && body["schema"]["type"] != "string" {
-            self.fits(&answer.json(), &body["schema"], &what);
+            self.assert_matches(&answer.json(), &body["schema"], &what);
         }
     }
 
     /// Asserts that `value` matches `schema`. Only the subset of JSON Schema that the file uses is supported.
     #[track_caller]
-    fn fits(&self, value: &Value, schema: &Value, at: &str) {
-        if let Some(wrong) = self.misfit(value, schema, at) {
+    fn assert_matches(&self, value: &Value, schema: &Value, at: &str) {
+        if let Some(wrong) = self.mismatch(value, schema, at) {
             panic!("{wrong}");
         }
     }
 
-    fn misfit(&self, value: &Value, schema: &Value, at: &str) -> Option<String> {
+    fn mismatch(&self, value: &Value, schema: &Value, at: &str) -> Option<String> {
         if let Some(name) = schema["$ref"].as_str() {
             let schema = self.0.pointer(name.strip_prefix('#').unwrap()).unwrap_or_else(|| panic!("{name} is missing"));
-            return self.misfit(value, schema, at);
+            return self.mismatch(value, schema, at);
         }
         if let Some(either) = schema["oneOf"].as_array() {
-            let wrong: Vec<_> = either.iter().map(|schema| self.misfit(value, schema, at)).collect();
+            let wrong: Vec<_> = either.iter().map(|schema| self.mismatch(value, schema, at)).collect();
             return wrong.iter().all(Option::is_some).then(|| format!("{wrong:?}"));
         }
         let kind = match value {
@@ -77,23 +77,23 @@ impl File {
         if !is_whole_number && !kinds.contains(&kind) {
             return Some(format!("{at}: {value} is no {kinds:?}"));
         }
-        if let Some(words) = schema["enum"].as_array()
-            && !words.contains(value)
+        if let Some(args) = schema["enum"].as_array()
+            && !args.contains(value)
             && !value.is_null()
         {
-            return Some(format!("{at}: {value} is none of {words:?}"));
+            return Some(format!("{at}: {value} is none of {args:?}"));
         }
         match value {
             Value::Array(items) => items
                 .iter()
                 .enumerate()
-                .find_map(|(number, item)| self.misfit(item, &schema["items"], &format!("{at}[{number}]"))),
-            Value::Object(fields) => self.object_misfit(fields, schema, at),
+                .find_map(|(number, item)| self.mismatch(item, &schema["items"], &format!("{at}[{number}]"))),
+            Value::Object(fields) => self.object_mismatch(fields, schema, at),
             _ => None,
         }
     }
 
-    fn object_misfit(&self, fields: &serde_json::Map<String, Value>, schema: &Value, at: &str) -> Option<String> {
+    fn object_mismatch(&self, fields: &serde_json::Map<String, Value>, schema: &Value, at: &str) -> Option<String> {
         let required = schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
         if let Some(missing) = required.into_iter().find(|name| !fields.contains_key(*name)) {
             return Some(format!("{at}: {missing} is missing"));
@@ -101,20 +101,20 @@ impl File {
         fields.iter().find_map(|(name, value)| {
             let at = format!("{at}.{name}");
             match (&schema["properties"][name], &schema["additionalProperties"]) {
-                (known @ Value::Object(_), _) => self.misfit(value, known, &at),
-                (_, other @ Value::Object(_)) => self.misfit(value, other, &at),
+                (known @ Value::Object(_), _) => self.mismatch(value, known, &at),
+                (_, other @ Value::Object(_)) => self.mismatch(value, other, &at),
                 _ => Some(format!("{at} is not declared")),
             }
         })
     }
 }
 
-fn waits(lockgate: &Lockgate, owner: &str) -> Wire {
+fn enqueue(lockgate: &Lockgate, owner: &str) -> Wire {
     let mut wire = lockgate.wire();
     wire.ask_line(&format!("LOCK.ACQUIRE orders:1 {owner} WAIT 60000 TTL 60000"));
-    let mut look = lockgate.wire();
-    eventually("it waits", || match look.run(&format!("LOCK.POSITION orders:1 {owner}")) {
-        Reply::Int(place) if place > 0 => Some(()),
+    let mut observer = lockgate.wire();
+    eventually("it waits", || match observer.run(&format!("LOCK.POSITION orders:1 {owner}")) {
+        Reply::Int(position) if position > 0 => Some(()),
         _ => None,
     });
     wire
@@ -122,7 +122,7 @@ fn waits(lockgate: &Lockgate, owner: &str) -> Wire {
 
 #[test]
 fn the_server_answers_as_the_file_says() {
-    let file = File::read();
+    let file = OpenApiSpec::read();
     let mut server = RedisServer::start();
     let config = "admin_token = 's3cret'\nadmin_benchmark = true\n[links]\nhold = '100ms'\n";
     let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(config));
@@ -132,7 +132,7 @@ fn the_server_answers_as_the_file_says() {
     ann.call(&["LOCK.ACQUIRE", "bytes\u{0}", "ann", "TTL", "600000"]);
     ann.run("SET lock:old host-1");
     ann.run("SET data text");
-    let _waiting = [waits(&lockgate, "bob"), waits(&lockgate, "cat")];
+    let _waiting = [enqueue(&lockgate, "bob"), enqueue(&lockgate, "cat")];
     let info = json!({"ID": "one"}).to_string();
     let other = json!({"ID": "two"}).to_string();
     let token = [("authorization", "Bearer s3cret")];
@@ -143,14 +143,14 @@ fn the_server_answers_as_the_file_says() {
             format!("{}{with}", path.replace("{key}", if path.contains("terraform") { "prod" } else { "orders:1" }));
         let answer = admin.ask_with(method, &target, &token, body);
         assert_eq!(answer.status, status, "{method} {target}: {}", answer.body);
-        file.allows(method, path, &answer);
+        file.assert_declared(method, path, &answer);
         if method != "GET" {
             let refused = admin.ask_with(method, &target, &[], body);
             assert_eq!(refused.status, 401, "{method} {target}");
-            file.allows(method, path, &refused);
+            file.assert_declared(method, path, &refused);
             let foreign = admin.ask_with(method, &target, &[token[0], ("origin", "http://evil.example")], body);
             assert_eq!(foreign.status, 403, "{method} {target}");
-            file.allows(method, path, &foreign);
+            file.assert_declared(method, path, &foreign);
         }
     };
     eventually("the upstream has told of itself", || {
@@ -201,7 +201,7 @@ fn the_file_the_page_of_docs_and_the_routes_name_the_same_paths() {
         .lines()
         .filter_map(|line| line.strip_prefix("| `/")?.split('`').next().map(|path| format!("/{path}")))
         .collect();
-    let in_file: BTreeSet<String> = File::read().operations().into_iter().map(|(_, path)| path).collect();
+    let in_file: BTreeSet<String> = OpenApiSpec::read().operations().into_iter().map(|(_, path)| path).collect();
     assert_eq!(in_docs, in_file);
     let routes = read("src/admin/mod.rs");
     let in_routes: BTreeSet<String> = routes
@@ -224,11 +224,14 @@ fn promtool_finds_nothing_to_complain_of() {
     let mut ann = lockgate.wire();
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 600000");
     ann.run("PING");
-    let _bob = waits(&lockgate, "bob");
+    let _bob = enqueue(&lockgate, "bob");
     let answer = Admin::of(&lockgate).ask("GET", "/metrics");
     for line in ["lockgate_commands_total{path=\"shared\"} ", "lockgate_commands_total{path=\"single\"} "] {
-        let count =
-            answer.body.lines().find_map(|told| told.strip_prefix(line)).unwrap_or_else(|| panic!("{}", answer.body));
+        let count = answer
+            .body
+            .lines()
+            .find_map(|reported| reported.strip_prefix(line))
+            .unwrap_or_else(|| panic!("{}", answer.body));
         assert!(count.parse::<u64>().unwrap() >= 1, "{line}{count}");
     }
     let mut promtool = std::process::Command::new("promtool")

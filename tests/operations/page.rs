@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Runs one scenario and asserts that it succeeds.
 #[track_caller]
-fn plays(story: &str) {
+fn run_scenario(scenario: &str) {
     let folder = tools::source_dir().join("tests/clients/node");
     assert!(folder.join("node_modules").exists(), "run scripts/setup-tests.sh first (or npm ci in {folder:?})");
     assert!(
@@ -19,39 +19,39 @@ fn plays(story: &str) {
     let admin = Admin::of(&lockgate).0.to_string();
     let mut child = Command::new("node")
         .arg(folder.join("page.mjs"))
-        .args([&lockgate.port().to_string(), story, &admin, "s3cret", &server.pid().to_string()])
+        .args([&lockgate.port().to_string(), scenario, &admin, "s3cret", &server.pid().to_string()])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let ended = lockgate_testkit::within(Duration::from_secs(180), || child.try_wait().unwrap());
+    let ended = lockgate_testkit::poll_until(Duration::from_secs(180), || child.try_wait().unwrap());
     if ended.is_none() {
         let _ = child.kill();
     }
     let output = child.wait_with_output().unwrap();
     let said = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && said.contains("seen"), "{story}: {said}");
-    println!("{story}: {said}");
+    assert!(output.status.success() && said.contains("seen"), "{scenario}: {said}");
+    println!("{scenario}: {said}");
 }
 
 #[test]
-fn what_would_like_to_be_markup_is_text_and_a_lock_is_taken_away_with_the_token_only() {
-    plays("hostile");
+fn markup_is_escaped_and_forcing_a_lock_needs_the_token() {
+    run_scenario("hostile");
 }
 
 #[test]
 fn a_change_is_seen_within_half_a_second() {
-    plays("quick");
+    run_scenario("quick");
 }
 
 #[test]
 fn ten_thousand_locks_are_listed_and_filtered_without_a_stutter() {
-    plays("many");
+    run_scenario("many");
 }
 
 /// With `LOCKGATE_PICTURES=docs/pictures` this test and the one above write the screenshots of the docs.
 #[test]
 fn the_page_is_usable_when_empty_busy_deadlocked_dark_narrow_and_without_its_upstream() {
-    plays("states");
+    run_scenario("states");
 }

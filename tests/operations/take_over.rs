@@ -1,8 +1,8 @@
 //! A new process takes over a node under load, including its sockets, queue positions, audit log, and clients that asked for maintenance
 //! notifications.
 
-use lockgate_testkit::program::Program;
-use lockgate_testkit::{Circle, Lockgate, PATIENCE, RedisServer, Reply, Wire, eventually, tools};
+use lockgate_testkit::program::ClientScript;
+use lockgate_testkit::{Lockgate, MultiNodeFixture, RedisServer, Reply, TIMEOUT, Wire, eventually, tools};
 use nix::fcntl::{FcntlArg, fcntl};
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsRawFd;
@@ -12,12 +12,12 @@ use std::thread;
 
 /// Starts a process that takes over from `old`, and waits until `old` has exited successfully.
 fn successor(old: &mut Lockgate, server: &RedisServer, config: &str) -> Lockgate {
-    let new = begins(old, server, config);
-    assert!(old.exit().success(), "{}", old.wrote());
+    let new = start_successor(old, server, config);
+    assert!(old.exit().success(), "{}", old.output());
     new
 }
 
-fn begins(old: &Lockgate, server: &RedisServer, config: &str) -> Lockgate {
+fn start_successor(old: &Lockgate, server: &RedisServer, config: &str) -> Lockgate {
     Lockgate::serve_at(&old.addr().to_string(), &["--upstream", &server.url(), "--take-over"], Some(config))
 }
 
@@ -27,14 +27,14 @@ fn rolls() -> usize {
 }
 
 /// Repeatedly connects, sends `PING` and disconnects. Returns the number of connections.
-fn come_and_go(addr: SocketAddr, is_over: &AtomicBool) -> usize {
-    let mut came = 0;
-    while !is_over.load(Ordering::Relaxed) {
+fn reconnect_loop(addr: SocketAddr, should_stop: &AtomicBool) -> usize {
+    let mut received = 0;
+    while !should_stop.load(Ordering::Relaxed) {
         let mut client = Wire::connect(addr);
-        assert_eq!(client.run("PING"), Reply::Simple("PONG".into()), "after {came} connections");
-        came += 1;
+        assert_eq!(client.run("PING"), Reply::Simple("PONG".into()), "after {received} connections");
+        received += 1;
     }
-    came
+    received
 }
 
 #[test]
@@ -43,13 +43,13 @@ fn no_connection_is_refused_while_one_process_follows_another() {
     // With no running process to take over from, it starts normally.
     let mut node = Lockgate::serve(&["--upstream", &server.url(), "--take-over"], None);
     let addr = node.addr();
-    let is_over = &AtomicBool::new(false);
+    let should_stop = &AtomicBool::new(false);
     thread::scope(|scope| {
-        let comers: Vec<_> = (0..3).map(|_| scope.spawn(move || come_and_go(addr, is_over))).collect();
+        let comers: Vec<_> = (0..3).map(|_| scope.spawn(move || reconnect_loop(addr, should_stop))).collect();
         for _ in 0..rolls() {
             node = successor(&mut node, &server, "");
         }
-        is_over.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         for comer in comers {
             assert!(comer.join().expect("nobody was refused") > 0);
         }
@@ -59,22 +59,22 @@ fn no_connection_is_refused_while_one_process_follows_another() {
 #[test]
 fn client_libraries_do_not_notice_that_both_nodes_are_replaced_in_turn() {
     let server = RedisServer::start();
-    let mut nodes = [Lockgate::before(&server), Lockgate::before(&server)];
+    let mut nodes = [Lockgate::for_server(&server), Lockgate::for_server(&server)];
     let ports = nodes.each_ref().map(|node| node.port().to_string());
     let programs = [
-        Program::python("roll.py", &[&ports[0], "py2", "2"]),
-        Program::python("roll.py", &[&ports[1], "py3", "3"]),
-        Program::node("roll.mjs", &[&ports[0], "ioredis", "ioredis6"]),
-        Program::node("roll.mjs", &[&ports[1], "node-redis", "redis"]),
+        ClientScript::python("roll.py", &[&ports[0], "py2", "2"]),
+        ClientScript::python("roll.py", &[&ports[1], "py3", "3"]),
+        ClientScript::node("roll.mjs", &[&ports[0], "ioredis", "ioredis6"]),
+        ClientScript::node("roll.mjs", &[&ports[1], "node-redis", "redis"]),
     ];
-    programs.iter().for_each(Program::goes_on);
+    programs.iter().for_each(ClientScript::assert_progress);
     for _ in 0..rolls() {
         for node in &mut nodes {
             *node = successor(node, &server, "");
-            programs.iter().for_each(Program::goes_on);
+            programs.iter().for_each(ClientScript::assert_progress);
         }
     }
-    let steps = programs.map(|program| program.ends_well().split(' ').nth(4).unwrap().parse::<i64>().unwrap());
+    let steps = programs.map(|program| program.finish().split(' ').nth(4).unwrap().parse::<i64>().unwrap());
     let [own @ .., polled] = steps;
     let own: i64 = own.iter().sum();
     for (counter, steps) in [("count:own", own), ("count:polled", polled), ("count:library", own + polled)] {
@@ -83,31 +83,31 @@ fn client_libraries_do_not_notice_that_both_nodes_are_replaced_in_turn() {
 }
 
 /// Opens a connection with maintenance notifications, and returns it with the ID of the node that serves it.
-fn asks_for_notices(addr: SocketAddr) -> (Wire, String) {
+fn connect_with_notifications(addr: SocketAddr) -> (Wire, String) {
     let mut client = Wire::connect(addr);
     client.run("HELLO 3");
     client.run("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type external-ip");
-    let told = client.run("INFO lockgate").text();
-    let node = told.lines().find_map(|line| line.strip_prefix("lockgate_node:")).expect("it has a name").to_owned();
+    let reported = client.run("INFO lockgate").text();
+    let node = reported.lines().find_map(|line| line.strip_prefix("lockgate_node:")).expect("it has a name").to_owned();
     (client, node)
 }
 
 /// When notified, node-redis switches to a new connection and ignores notifications on that one meanwhile.
 #[test]
-fn who_moves_at_once_meets_the_next_process_and_not_the_same_again() {
+fn a_client_that_reconnects_at_once_reaches_the_successor() {
     let server = RedisServer::start();
     let config = "workers = 8\n";
     let mut node = Lockgate::serve(&["--upstream", &server.url()], Some(config));
     for _ in 0..rolls() * 2 {
         let addr = node.addr();
-        let clients: Vec<_> = (0..16).map(|_| asks_for_notices(addr)).collect();
+        let clients: Vec<_> = (0..16).map(|_| connect_with_notifications(addr)).collect();
         thread::scope(|scope| {
             let moved: Vec<_> = clients
                 .into_iter()
                 .map(|(mut client, old)| {
                     scope.spawn(move || {
                         assert!(matches!(client.reply(), Reply::Push(parts) if parts[0].text() == "MOVING"));
-                        (old, asks_for_notices(addr).1)
+                        (old, connect_with_notifications(addr).1)
                     })
                 })
                 .collect();
@@ -121,33 +121,33 @@ fn who_moves_at_once_meets_the_next_process_and_not_the_same_again() {
 }
 
 #[test]
-fn whoever_waits_finds_his_place_in_the_next_process() {
+fn waiters_keep_their_positions_in_the_successor() {
     let server = RedisServer::start();
-    let mut old = Lockgate::before_with(&server, "[nodes]\nid = 'north'\n");
+    let mut old = Lockgate::for_server_with(&server, "[nodes]\nid = 'north'\n");
     let mut ann = server.wire();
     let fence = old.wire().run("LOCK.ACQUIRE orders:1 ann TTL 60000").int();
     let waits = |name: &str| {
         let mut client = old.wire();
-        client.waits_for("orders:1", name);
-        let mut look = old.wire();
+        client.send_waiting_acquire("orders:1", name);
+        let mut observer = old.wire();
         eventually("it waits", || {
-            matches!(look.run(&format!("LOCK.POSITION orders:1 {name}")), Reply::Int(1..)).then_some(())
+            matches!(observer.run(&format!("LOCK.POSITION orders:1 {name}")), Reply::Int(1..)).then_some(())
         });
         client
     };
     let (mut bob, mut cat) = (waits("bob"), waits("cat"));
     let new = successor(&mut old, &server, "[nodes]\nid = 'north'\n");
     for client in [&mut bob, &mut cat] {
-        assert_eq!(client.until_closed(PATIENCE), Ok(vec![]), "a call that is to be asked again has no answer");
+        assert_eq!(client.read_until_closed(TIMEOUT), Ok(vec![]), "a call that is to be asked again has no answer");
     }
     assert_eq!(new.wire().run("LOCK.HEALTH").field("node"), Reply::bulk("north.2"));
     // The later waiter reconnects first.
-    let mut look = new.wire();
+    let mut observer = new.wire();
     let mut asks = |name: &str| {
         let mut client = new.wire();
-        client.waits_for("orders:1", name);
+        client.send_waiting_acquire("orders:1", name);
         eventually("it waits", || {
-            matches!(look.run(&format!("LOCK.POSITION orders:1 {name}")), Reply::Int(1..)).then_some(())
+            matches!(observer.run(&format!("LOCK.POSITION orders:1 {name}")), Reply::Int(1..)).then_some(())
         });
         client
     };
@@ -155,7 +155,7 @@ fn whoever_waits_finds_his_place_in_the_next_process() {
     assert_eq!(new.wire().run("LOCK.POSITION orders:1 bob"), Reply::Int(1));
     assert_eq!(ann.run("DEL orders:1"), Reply::Int(1));
     assert!(bob.is_granted() > fence);
-    cat.still_waits();
+    cat.assert_waiting();
 }
 
 /// Runs a shell script under `lockgate exec`, connected to `node`.
@@ -168,16 +168,16 @@ fn exec(node: &Lockgate, script: &str) -> Child {
 #[test]
 fn a_command_under_a_lock_runs_on_and_who_waits_for_it_waits_on() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let (begun, over) = (folder.path().join("begun"), folder.path().join("over"));
-    let mut node = Lockgate::before(&server);
-    let works = format!("touch {}; while [ ! -e {} ]; do sleep 0.05; done", begun.display(), over.display());
+    let (started_at, over) = (folder.path().join("begun"), folder.path().join("over"));
+    let mut node = Lockgate::for_server(&server);
+    let works = format!("touch {}; while [ ! -e {} ]; do sleep 0.05; done", started_at.display(), over.display());
     let works = exec(&node, &works);
-    eventually("it runs", || begun.exists().then_some(()));
+    eventually("it runs", || started_at.exists().then_some(()));
     let waits = exec(&node, "echo mine");
     for _ in 0..rolls() {
-        let mut look = node.wire();
+        let mut observer = node.wire();
         eventually("the other one waits", || {
-            (look.run("LOCK.INFO deploy").field("waiters") == Reply::Int(1)).then_some(())
+            (observer.run("LOCK.INFO deploy").field("waiters") == Reply::Int(1)).then_some(())
         });
         node = successor(&mut node, &server, "");
     }
@@ -193,39 +193,41 @@ fn a_command_under_a_lock_runs_on_and_who_waits_for_it_waits_on() {
 }
 
 #[test]
-fn whoever_waited_on_a_node_that_stops_stands_where_he_stood_on_another() {
-    let mut circle = Circle::of(2);
-    let mut ann = circle.client(1);
+fn waiters_of_a_stopped_node_keep_their_positions_on_another() {
+    let mut fixture = MultiNodeFixture::start(2);
+    let mut ann = fixture.client(1);
     ann.acquires("orders:1", "ann");
-    let first = [circle.waits(0, "orders:1", "bob", ""), circle.waits(0, "orders:1", "cat", "")];
-    circle.nodes[0].terminate();
+    let first = [fixture.enqueue(0, "orders:1", "bob", ""), fixture.enqueue(0, "orders:1", "cat", "")];
+    fixture.nodes[0].terminate();
     for mut client in first {
         assert!(client.reply().is_error("UNAVAILABLE shutting down"));
     }
-    assert!(circle.nodes[0].exit().success());
-    let mut cat = circle.waits(1, "orders:1", "cat", "");
-    let mut bob = circle.waits(1, "orders:1", "bob", "");
+    assert!(fixture.nodes[0].exit().success());
+    let mut cat = fixture.enqueue(1, "orders:1", "cat", "");
+    let mut bob = fixture.enqueue(1, "orders:1", "bob", "");
     ann.releases("orders:1", "ann");
     bob.is_granted();
-    cat.still_waits();
+    cat.assert_waiting();
 }
 
 #[test]
 fn a_client_that_asked_for_notices_is_told_where_to_go_and_has_time_to() {
     let server = RedisServer::start();
-    let mut old = Lockgate::before(&server);
-    let mut told = old.wire3();
+    let mut old = Lockgate::for_server(&server);
+    let mut reported = old.wire3();
     assert!(
-        told.run("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip").is_error("ERR unknown subcommand")
+        reported
+            .run("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip")
+            .is_error("ERR unknown subcommand")
     );
     let mut untold = old.wire3();
     untold.run("PING");
-    let new = begins(&old, &server, "");
-    let push = String::from_utf8(told.frame()).unwrap();
+    let new = start_successor(&old, &server, "");
+    let push = String::from_utf8(reported.frame()).unwrap();
     assert!(push.starts_with(">4\r\n$6\r\nMOVING\r\n:") && push.contains(&new.addr().to_string()), "{push}");
-    assert_eq!(told.run("PING"), Reply::Simple("PONG".into()), "it has time to move");
-    assert_eq!(untold.until_closed(PATIENCE), Ok(vec![]));
-    assert_eq!(told.until_closed(PATIENCE), Ok(vec![]));
+    assert_eq!(reported.run("PING"), Reply::Simple("PONG".into()), "it has time to move");
+    assert_eq!(untold.read_until_closed(TIMEOUT), Ok(vec![]));
+    assert_eq!(reported.read_until_closed(TIMEOUT), Ok(vec![]));
     assert!(old.exit().success());
 }
 
@@ -234,7 +236,7 @@ fn the_audit_goes_on_in_the_next_process_without_a_gap() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let file = folder.path().join("audit.jsonl");
     let config = format!("[audit]\nfile = '{}'\n", file.display());
-    let mut node = Lockgate::before_with(&server, &config);
+    let mut node = Lockgate::for_server_with(&server, &config);
     for number in 0..3 {
         node.wire().acquires(&format!("orders:{number}"), "ann");
         node = successor(&mut node, &server, &config);
@@ -253,10 +255,10 @@ fn systemd_can_hand_it_the_socket_and_is_told_when_it_is_ready() {
     let address = listener.local_addr().unwrap();
     // Duplicate the socket without `CLOEXEC`, so that the child inherits it.
     let inherited = fcntl(&listener, FcntlArg::F_DUPFD(10)).unwrap();
-    let (notices, place) = (folder.path().join("notify"), listener.as_raw_fd());
-    assert_ne!(inherited, place);
+    let (notices, position) = (folder.path().join("notify"), listener.as_raw_fd());
+    assert_ne!(inherited, position);
     let heard = std::os::unix::net::UnixDatagram::bind(&notices).unwrap();
-    heard.set_read_timeout(Some(PATIENCE)).unwrap();
+    heard.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut child = Command::new("bash")
         .args(["-c", "exec 3<&$0; LISTEN_FDS=1 LISTEN_PID=$$ exec \"$@\"", &inherited.to_string()])
         .args([env!("CARGO_BIN_EXE_lockgate"), "serve", "--admin", "off", "--listen", &address.to_string()])
@@ -283,7 +285,7 @@ fn the_embedded_server_is_not_taken_over() {
         .args(["serve", "--take-over", "--admin", "off", "--listen", &old.addr().to_string()])
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("the embedded server stops with it"), "{said}");
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && output.contains("the embedded server stops with it"), "{output}");
     assert_eq!(old.wire().run("PING"), Reply::Simple("PONG".into()), "it goes on");
 }

@@ -11,11 +11,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::scanner_common::{Dice, number_from_env};
+use crate::scanner_common::{SeededRng, number_from_env};
 use targets::Target;
 
 /// The number of panics in any thread, including those that Lockgate recovers from.
-static FAULTS: AtomicUsize = AtomicUsize::new(0);
+static PANIC_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 fn corpus(target: &Target) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target.name);
@@ -25,39 +25,39 @@ fn corpus(target: &Target) -> Vec<Vec<u8>> {
 }
 
 #[track_caller]
-fn holds(target: &Target, data: &[u8], story: &str) {
+fn assert_target_passes(target: &Target, data: &[u8], context: &str) {
     let outcome = catch_unwind(AssertUnwindSafe(|| (target.check)(data)));
-    let faults = FAULTS.load(Ordering::SeqCst);
-    assert!(outcome.is_ok() && faults == 0, "{} {story}: b\"{}\"", target.name, data.escape_ascii());
+    let faults = PANIC_COUNT.load(Ordering::SeqCst);
+    assert!(outcome.is_ok() && faults == 0, "{} {context}: b\"{}\"", target.name, data.escape_ascii());
 }
 
 /// How long each target runs on mutated input, unless `FUZZ_SECONDS` is set.
 const SECONDS: u64 = 2;
 
-fn plays(target: &Target) {
+fn fuzz_target(target: &Target) {
     let known = corpus(target);
-    known.iter().for_each(|data| holds(target, data, "in the corpus"));
-    let (mut dice, seed) = Dice::seeded();
+    known.iter().for_each(|data| assert_target_passes(target, data, "in the corpus"));
+    let (mut rng, seed) = SeededRng::seeded();
     let until = Instant::now() + Duration::from_secs(number_from_env("FUZZ_SECONDS").unwrap_or(SECONDS));
     let mut round = 0;
     while Instant::now() < until {
-        let mut data = dice.pick(&known).clone();
-        for _ in 0..=dice.below(4) {
-            dice.mutate(&mut data);
+        let mut data = rng.pick(&known).clone();
+        for _ in 0..=rng.below(4) {
+            rng.mutate(&mut data);
         }
-        holds(target, &data, &format!("seed {seed}, round {round}"));
+        assert_target_passes(target, &data, &format!("seed {seed}, round {round}"));
         round += 1;
     }
     println!("{}: {round} variations", target.name);
 }
 
 #[test]
-fn whatever_comes_is_read_the_same_or_refused() {
+fn all_fuzz_targets_pass_on_the_corpus_and_its_mutations() {
     std::panic::set_hook(Box::new(|fault| {
-        FAULTS.fetch_add(1, Ordering::SeqCst);
+        PANIC_COUNT.fetch_add(1, Ordering::SeqCst);
         eprintln!("{fault}");
     }));
     for target in &targets::TARGETS {
-        plays(target);
+        fuzz_target(target);
     }
 }

@@ -2,7 +2,7 @@
 
 // Tests report failures by panicking.
 
-use crate::scanner_common::{Dice, rounds};
+use crate::scanner_common::{SeededRng, rounds};
 use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_resp::protocol::error::{ProtocolError, ReplyError};
 use lockgate_resp::protocol::frame::{self, Value};
@@ -174,53 +174,53 @@ fn resp3() -> impl Strategy<Value = Reply> {
 
 /// A decoder's result for the start of the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum ScanOutcome {
     Frame(usize),
-    More,
-    Refused,
+    Incomplete,
+    Invalid,
 }
 
-fn oracle_resp2(input: &[u8]) -> Verdict {
+fn oracle_resp2(input: &[u8]) -> ScanOutcome {
     match redis_protocol::resp2::decode::decode_range(input) {
-        Ok(Some((_, len))) => Verdict::Frame(len),
-        Ok(None) => Verdict::More,
-        Err(_) => Verdict::Refused,
+        Ok(Some((_, len))) => ScanOutcome::Frame(len),
+        Ok(None) => ScanOutcome::Incomplete,
+        Err(_) => ScanOutcome::Invalid,
     }
 }
 
-fn oracle_resp3(input: &[u8]) -> Verdict {
+fn oracle_resp3(input: &[u8]) -> ScanOutcome {
     match redis_protocol::resp3::decode::complete::decode_range(input) {
-        Ok(Some((_, len))) => Verdict::Frame(len),
-        Ok(None) => Verdict::More,
-        Err(_) => Verdict::Refused,
+        Ok(Some((_, len))) => ScanOutcome::Frame(len),
+        Ok(None) => ScanOutcome::Incomplete,
+        Err(_) => ScanOutcome::Invalid,
     }
 }
 
-fn scanned(input: &[u8]) -> Verdict {
+fn scanned(input: &[u8]) -> ScanOutcome {
     match ReplyScanner::new().next(input) {
-        Ok((len, Some(_))) => Verdict::Frame(len),
-        Ok((_, None)) => Verdict::More,
-        Err(_) => Verdict::Refused,
+        Ok((len, Some(_))) => ScanOutcome::Frame(len),
+        Ok((_, None)) => ScanOutcome::Incomplete,
+        Err(_) => ScanOutcome::Invalid,
     }
 }
 
 /// Scans `input` in chunks of these lengths. Returns each frame's end offset and head, and whether scanning failed.
-fn replies_in(input: &[u8], pieces: impl IntoIterator<Item = usize>) -> (Vec<(usize, FrameHead)>, bool) {
+fn replies_in(input: &[u8], chunk_lens: impl IntoIterator<Item = usize>) -> (Vec<(usize, FrameHead)>, bool) {
     let mut scanner = ReplyScanner::new();
     let mut frames = Vec::new();
     let mut from = 0;
-    let mut begun = 0;
-    for piece in pieces {
-        let end = from + piece;
+    let mut started_at = 0;
+    for chunk_len in chunk_lens {
+        let end = from + chunk_len;
         while from < end {
             let Ok((used, head)) = scanner.next(&input[from..end]) else { return (frames, true) };
             from += used;
             if let Some(head) = head {
                 frames.push((from, head));
-                begun = from;
+                started_at = from;
             }
-            assert_eq!(scanner.frame_bytes_scanned(), (from - begun) as u64);
-            assert_eq!(scanner.is_at_boundary(), from == begun);
+            assert_eq!(scanner.frame_bytes_scanned(), (from - started_at) as u64);
+            assert_eq!(scanner.is_at_boundary(), from == started_at);
             assert!(head.is_some() || from == end, "a frame that has not ended takes all there is");
         }
     }
@@ -230,13 +230,13 @@ fn replies_in(input: &[u8], pieces: impl IntoIterator<Item = usize>) -> (Vec<(us
 /// Scans `input` in chunks of these lengths. Returns each command with its start offset, and the error that ended the scan.
 fn requests_in(
     input: &[u8],
-    pieces: impl IntoIterator<Item = usize>,
+    chunk_lens: impl IntoIterator<Item = usize>,
 ) -> (Vec<(usize, RequestFrame)>, Option<ProtocolError>) {
     let mut scanner = RequestScanner::new();
     let mut frames = Vec::new();
     let (mut from, mut end) = (0, 0);
-    for piece in pieces {
-        end += piece;
+    for chunk_len in chunk_lens {
+        end += chunk_len;
         loop {
             match scanner.advance(&input[from..end], &LIMITS) {
                 Ok(Some(frame)) => {
@@ -256,15 +256,15 @@ fn requests_in(
 }
 
 /// Like [`requests_in`], but forwards each chunk of an incomplete command immediately. Returns where the commands end.
-fn request_ends_passing_on(
+fn request_ends_when_streamed(
     input: &[u8],
-    pieces: impl IntoIterator<Item = usize>,
+    chunk_lens: impl IntoIterator<Item = usize>,
 ) -> (Vec<(usize, u32)>, Option<ProtocolError>) {
     let mut scanner = RequestScanner::new();
     let mut ends = Vec::new();
     let (mut from, mut end) = (0, 0);
-    for piece in pieces {
-        end += piece;
+    for chunk_len in chunk_lens {
+        end += chunk_len;
         while from < end {
             match scanner.advance(&input[from..end], &LIMITS) {
                 Ok(Some(frame)) => {
@@ -282,20 +282,20 @@ fn request_ends_passing_on(
     (ends, None)
 }
 
-fn words() -> impl Strategy<Value = Vec<Vec<u8>>> {
+fn arg_lists() -> impl Strategy<Value = Vec<Vec<u8>>> {
     vec(vec(any::<u8>(), 0..30), 1..6)
 }
 
 /// Generates a command's bytes, its arguments, and whether it is in multibulk form.
 fn command() -> impl Strategy<Value = (Vec<u8>, Vec<Vec<u8>>, bool)> {
-    let multibulk = words().prop_map(|words| {
+    let multibulk = arg_lists().prop_map(|args| {
         let mut bytes = Vec::new();
-        encode_command(&words, &mut bytes);
-        (bytes, words, true)
+        encode_command(&args, &mut bytes);
+        (bytes, args, true)
     });
-    let inline = vec("[A-Za-z0-9.:{}-]{1,9}", 1..5).prop_map(|words| {
-        let words: Vec<Vec<u8>> = words.into_iter().map(String::into_bytes).collect();
-        ([&words.join(&b' ')[..], b"\r\n"].concat(), words, false)
+    let inline = vec("[A-Za-z0-9.:{}-]{1,9}", 1..5).prop_map(|args| {
+        let args: Vec<Vec<u8>> = args.into_iter().map(String::into_bytes).collect();
+        ([&args.join(&b' ')[..], b"\r\n"].concat(), args, false)
     });
     let empty = proptest::sample::select(&[("*0\r\n", true), ("*-5\r\n", true), ("\r\n", false), (" \n", false)][..])
         .prop_map(|(text, is_multibulk)| (text.as_bytes().to_vec(), vec![], is_multibulk));
@@ -303,14 +303,14 @@ fn command() -> impl Strategy<Value = (Vec<u8>, Vec<Vec<u8>>, bool)> {
 }
 
 /// Checks a stream of replies against an oracle, both whole and split at every byte.
-fn check_replies(replies: &[Reply], oracle: fn(&[u8]) -> Verdict) -> Result<(), TestCaseError> {
+fn check_replies(replies: &[Reply], oracle: fn(&[u8]) -> ScanOutcome) -> Result<(), TestCaseError> {
     let mut stream = Vec::new();
     let mut ends = Vec::new();
     for reply in replies {
         let from = stream.len();
         reply.encode(&mut stream);
         ends.push(stream.len());
-        prop_assert_eq!(oracle(&stream[from..]), Verdict::Frame(stream.len() - from), "the oracle itself");
+        prop_assert_eq!(oracle(&stream[from..]), ScanOutcome::Frame(stream.len() - from), "the oracle itself");
         let decoded = frame::decode(&stream[from..]);
         prop_assert!(decoded.as_ref().is_ok_and(|decoded| is_same(decoded, reply)), "{:?}", decoded);
     }
@@ -355,25 +355,25 @@ proptest! {
         prop_assert_eq!(whole.1, None);
         prop_assert_eq!(whole.0.len(), commands.len());
         let mut ends = Vec::new();
-        for ((from, frame), (bytes, words, is_multibulk)) in whole.0.iter().zip(&commands) {
+        for ((from, frame), (bytes, arg_lists, is_multibulk)) in whole.0.iter().zip(&commands) {
             prop_assert_eq!(frame.len, bytes.len());
             prop_assert_eq!(frame.is_multibulk, *is_multibulk);
-            prop_assert_eq!(frame.args == 0, words.is_empty());
+            prop_assert_eq!(frame.args == 0, arg_lists.is_empty());
             let name = &stream[*from..][frame.name.clone()];
-            prop_assert_eq!(name, words.first().map_or(&b""[..], |word| &word[..]));
+            prop_assert_eq!(name, arg_lists.first().map_or(&b""[..], |arg| &arg[..]));
             if *is_multibulk {
-                prop_assert_eq!(frame.args as usize, words.len());
-                prop_assert_eq!(args(bytes).map(<[u8]>::to_vec).collect::<Vec<_>>(), words.clone());
+                prop_assert_eq!(frame.args as usize, arg_lists.len());
+                prop_assert_eq!(args(bytes).map(<[u8]>::to_vec).collect::<Vec<_>>(), arg_lists.clone());
             } else {
-                prop_assert_eq!(inline::split(bytes), Ok(words.clone()));
+                prop_assert_eq!(inline::split(bytes), Ok(arg_lists.clone()));
             }
             ends.push((from + frame.len, frame.args));
         }
         prop_assert_eq!(&requests_in(&stream, vec![1; stream.len()]), &whole, "byte by byte");
-        prop_assert_eq!(&request_ends_passing_on(&stream, vec![1; stream.len()]).0, &ends);
+        prop_assert_eq!(&request_ends_when_streamed(&stream, vec![1; stream.len()]).0, &ends);
         for cut in 0..=stream.len() {
             prop_assert_eq!(&requests_in(&stream, [cut, stream.len() - cut]), &whole, "cut at {}", cut);
-            prop_assert_eq!(&request_ends_passing_on(&stream, [cut, stream.len() - cut]).0, &ends);
+            prop_assert_eq!(&request_ends_when_streamed(&stream, [cut, stream.len() - cut]).0, &ends);
         }
     }
 
@@ -410,115 +410,117 @@ const REQUESTS: [&[u8]; 8] = [
     b"GET 'single'\n",
 ];
 
-fn stream_of(from: &[&[u8]], dice: &mut Dice) -> Vec<u8> {
-    (0..1 + dice.below(4)).flat_map(|_| dice.pick(from).to_vec()).collect()
+fn stream_of(from: &[&[u8]], rng: &mut SeededRng) -> Vec<u8> {
+    (0..1 + rng.below(4)).flat_map(|_| rng.pick(from).to_vec()).collect()
 }
 
 /// Asserts that the scanner and the oracle agree on frame ends, and that neither needs more input for a frame that the other accepts.
-fn assert_agreement(input: &[u8], oracle: fn(&[u8]) -> Verdict, story: &str) {
+fn assert_agreement(input: &[u8], oracle: fn(&[u8]) -> ScanOutcome, context: &str) {
     let mut from = 0;
     while from < input.len() {
         let rest = &input[from..];
         match (scanned(rest), oracle(rest)) {
-            (Verdict::Frame(ours), Verdict::Frame(theirs)) => {
-                assert_eq!(ours, theirs, "{story}: {}", rest.escape_ascii());
+            (ScanOutcome::Frame(ours), ScanOutcome::Frame(theirs)) => {
+                assert_eq!(ours, theirs, "{context}: {}", rest.escape_ascii());
                 from += ours;
             }
-            (Verdict::Refused, _) | (_, Verdict::Refused) | (Verdict::More, Verdict::More) => return,
+            (ScanOutcome::Invalid, _)
+            | (_, ScanOutcome::Invalid)
+            | (ScanOutcome::Incomplete, ScanOutcome::Incomplete) => return,
             // For a verbatim string, the oracle reads four bytes before it checks the length.
-            (Verdict::Frame(_), Verdict::More) if memchr::memchr(b'=', rest).is_some() => return,
-            (ours, theirs) => panic!("{story}: {ours:?}, oracle {theirs:?}: {}", rest.escape_ascii()),
+            (ScanOutcome::Frame(_), ScanOutcome::Incomplete) if memchr::memchr(b'=', rest).is_some() => return,
+            (ours, theirs) => panic!("{context}: {ours:?}, oracle {theirs:?}: {}", rest.escape_ascii()),
         }
     }
 }
 
 #[test]
 fn mutated_replies_end_where_redis_protocol_says() {
-    let (mut dice, seed) = Dice::seeded();
+    let (mut rng, seed) = SeededRng::seeded();
     for round in 0..rounds(50_000) {
-        let story = format!("seed {seed}, round {round}");
-        let mut input = stream_of(&REPLIES, &mut dice);
-        dice.mutate(&mut input);
-        assert_agreement(&input, oracle_resp2, &story);
-        assert_agreement(&input, oracle_resp3, &story);
+        let context = format!("seed {seed}, round {round}");
+        let mut input = stream_of(&REPLIES, &mut rng);
+        rng.mutate(&mut input);
+        assert_agreement(&input, oracle_resp2, &context);
+        assert_agreement(&input, oracle_resp3, &context);
         let whole = replies_in(&input, [input.len()]);
-        let cuts = dice.cuts(input.len());
-        assert_eq!(replies_in(&input, cuts.clone()), whole, "{story}, pieces {cuts:?}: {}", input.escape_ascii());
-        assert_eq!(replies_in(&input, vec![1; input.len()]), whole, "{story}: {}", input.escape_ascii());
-        assert_scan_agrees(&input, &whole, cuts, &story);
+        let cuts = rng.chunk_lengths(input.len());
+        assert_eq!(replies_in(&input, cuts.clone()), whole, "{context}, pieces {cuts:?}: {}", input.escape_ascii());
+        assert_eq!(replies_in(&input, vec![1; input.len()]), whole, "{context}: {}", input.escape_ascii());
+        assert_scan_agrees(&input, &whole, cuts, &context);
         let mut from = 0;
         for (end, head) in &whole.0 {
-            assert_decoded(&input[from..*end], head, &story);
+            assert_decoded(&input[from..*end], head, &context);
             from = *end;
         }
     }
 }
 
 /// Asserts that the fast `scan` counts the same frames as scanning them one by one.
-fn assert_scan_agrees(input: &[u8], whole: &(Vec<(usize, FrameHead)>, bool), cuts: Vec<usize>, story: &str) {
+fn assert_scan_agrees(input: &[u8], whole: &(Vec<(usize, FrameHead)>, bool), cuts: Vec<usize>, context: &str) {
     let mut scanner = ReplyScanner::new();
     let (mut from, mut frames, mut is_refused) = (0, 0, false);
-    for piece in cuts {
-        match scanner.scan(&input[from..from + piece], u32::MAX) {
+    for chunk_len in cuts {
+        match scanner.scan(&input[from..from + chunk_len], u32::MAX) {
             Ok(scan) => frames += scan.frames as usize,
             Err(_) => {
                 is_refused = true;
                 break;
             }
         }
-        from += piece;
+        from += chunk_len;
     }
-    assert_eq!(is_refused, whole.1, "{story}: {}", input.escape_ascii());
-    assert!(frames <= whole.0.len() && (is_refused || frames == whole.0.len()), "{story}: {}", input.escape_ascii());
+    assert_eq!(is_refused, whole.1, "{context}: {}", input.escape_ascii());
+    assert!(frames <= whole.0.len() && (is_refused || frames == whole.0.len()), "{context}: {}", input.escape_ascii());
 }
 
 /// Asserts that a scanned frame decodes, apart from errors that only the decoder checks, and that its head matches the decoded value.
-fn assert_decoded(reply: &[u8], head: &FrameHead, story: &str) {
+fn assert_decoded(reply: &[u8], head: &FrameHead, context: &str) {
     match frame::decode(reply) {
         Ok(value) => {
-            assert_eq!(value.is_null(), head.is_nil, "{story}: {}", reply.escape_ascii());
+            assert_eq!(value.is_null(), head.is_nil, "{context}: {}", reply.escape_ascii());
             let first = value.as_array().and_then(<[_]>::first);
             if let Some(text) =
                 value.as_bytes().or(value.as_error()).filter(|_| matches!(head.kind, b'+' | b'-' | b'$'))
             {
-                assert_eq!(head.prefix.as_bytes(), &text[..text.len().min(16)], "{story}: {}", reply.escape_ascii());
+                assert_eq!(head.prefix.as_bytes(), &text[..text.len().min(16)], "{context}: {}", reply.escape_ascii());
             } else if let Some(text) =
                 first.and_then(Value::as_bytes).filter(|_| !reply.contains(&b'|') && !reply.contains(&b'='))
             {
-                assert_eq!(head.prefix.as_bytes(), &text[..text.len().min(16)], "{story}: {}", reply.escape_ascii());
+                assert_eq!(head.prefix.as_bytes(), &text[..text.len().min(16)], "{context}: {}", reply.escape_ascii());
             }
             if let Value::Integer(integer) = value {
-                assert_eq!(head.last_integer, Some(integer), "{story}: {}", reply.escape_ascii());
+                assert_eq!(head.last_integer, Some(integer), "{context}: {}", reply.escape_ascii());
             }
         }
         // A verbatim string must be long enough for its format prefix.
-        Err(error) => assert_eq!(error, ReplyError::BadNumber(b'='), "{story}: {}", reply.escape_ascii()),
+        Err(error) => assert_eq!(error, ReplyError::BadNumber(b'='), "{context}: {}", reply.escape_ascii()),
     }
 }
 
 #[test]
 fn mutated_requests_are_read_the_same_however_they_are_cut() {
-    let (mut dice, seed) = Dice::seeded();
+    let (mut rng, seed) = SeededRng::seeded();
     for round in 0..rounds(50_000) {
-        let mut input = stream_of(&REQUESTS, &mut dice);
-        dice.mutate(&mut input);
+        let mut input = stream_of(&REQUESTS, &mut rng);
+        rng.mutate(&mut input);
         let whole = requests_in(&input, [input.len()]);
-        let cuts = dice.cuts(input.len());
-        let story = format!("seed {seed}, round {round}, pieces {cuts:?}: {}", input.escape_ascii());
-        assert_eq!(requests_in(&input, cuts.clone()), whole, "{story}");
-        assert_eq!(requests_in(&input, vec![1; input.len()]), whole, "{story}");
+        let cuts = rng.chunk_lengths(input.len());
+        let context = format!("seed {seed}, round {round}, pieces {cuts:?}: {}", input.escape_ascii());
+        assert_eq!(requests_in(&input, cuts.clone()), whole, "{context}");
+        assert_eq!(requests_in(&input, vec![1; input.len()]), whole, "{context}");
         let ends: Vec<_> = whole.0.iter().map(|(from, frame)| (from + frame.len, frame.args)).collect();
-        assert_eq!(request_ends_passing_on(&input, cuts), (ends, whole.1), "{story}");
+        assert_eq!(request_ends_when_streamed(&input, cuts), (ends, whole.1), "{context}");
         for (from, frame) in &whole.0 {
             let bytes = &input[*from..from + frame.len];
             if frame.is_multibulk {
                 let words: Vec<_> = args(bytes).collect();
-                assert_eq!(words.len(), frame.args as usize, "{story}");
-                assert_eq!(words.first().copied().unwrap_or_default(), &bytes[frame.name.clone()], "{story}");
+                assert_eq!(words.len(), frame.args as usize, "{context}");
+                assert_eq!(words.first().copied().unwrap_or_default(), &bytes[frame.name.clone()], "{context}");
             } else if let Ok(words) = inline::split(bytes) {
-                assert_eq!(words.is_empty(), frame.args == 0, "{story}");
+                assert_eq!(words.is_empty(), frame.args == 0, "{context}");
                 let name = &bytes[frame.name.clone()];
-                assert!(name.is_empty() || *name == words[0][..], "{story}");
+                assert!(name.is_empty() || *name == words[0][..], "{context}");
             }
         }
     }
@@ -530,8 +532,8 @@ fn a_hundred_thousand_nested_arrays_are_one_frame_however_they_come() {
     input.extend(b"$1\r\na\r\n");
     let mut scanner = ReplyScanner::new();
     let mut frames = 0;
-    for piece in input.chunks(4093) {
-        frames += scanner.scan(piece, u32::MAX).unwrap().frames;
+    for chunk_len in input.chunks(4093) {
+        frames += scanner.scan(chunk_len, u32::MAX).unwrap().frames;
     }
     assert_eq!(frames, 1);
     assert!(scanner.is_at_boundary());

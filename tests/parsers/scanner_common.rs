@@ -3,16 +3,16 @@
 use std::env;
 
 /// A seeded random number generator (splitmix64).
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     /// Returns a generator and its seed, which is `LOCKGATE_FUZZ_SEED` or a fixed default.
     pub fn seeded() -> (Self, u64) {
         let seed = number_from_env("LOCKGATE_FUZZ_SEED").unwrap_or(0x10C6_6A7E);
-        (Dice(seed), seed)
+        (SeededRng(seed), seed)
     }
 
-    pub fn roll(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -22,7 +22,7 @@ impl Dice {
 
     /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
-        (self.roll() % bound.max(1) as u64) as usize
+        (self.next_u64() % bound.max(1) as u64) as usize
     }
 
     pub fn one_in(&mut self, chances: usize) -> bool {
@@ -36,7 +36,7 @@ impl Dice {
     /// Returns a random byte, biased towards those that are significant in RESP.
     pub fn byte(&mut self) -> u8 {
         if self.one_in(3) {
-            self.roll() as u8
+            self.next_u64() as u8
         } else {
             *self.pick(b"\r\n\0 \t\"'\\*$+-:_,#(!=%~>|?.;0123456789xna\x0b\xff")
         }
@@ -74,14 +74,14 @@ impl Dice {
     }
 
     /// Returns random chunk lengths that add up to `len`.
-    pub fn cuts(&mut self, len: usize) -> Vec<usize> {
+    pub fn chunk_lengths(&mut self, len: usize) -> Vec<usize> {
         let mut cuts = Vec::new();
         let mut left = len;
         let piece_max = *self.pick(&[1, 3, 17, 1000, usize::MAX]);
         while left > 0 {
-            let piece = 1 + self.below(left.min(piece_max));
-            cuts.push(piece);
-            left -= piece;
+            let chunk_len = 1 + self.below(left.min(piece_max));
+            cuts.push(chunk_len);
+            left -= chunk_len;
         }
         cuts
     }

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::scanner_common::{Dice, rounds};
+use crate::scanner_common::{SeededRng, rounds};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::frame;
@@ -19,7 +19,7 @@ use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
 
 const LIMITS: RequestLimits = RequestLimits { args_max: i32::MAX as u64, bulk_max: 512 << 20, unauthenticated: false };
-const STRANGER: RequestLimits = RequestLimits { args_max: 10, bulk_max: 16_384, unauthenticated: true };
+const UNAUTHENTICATED_LIMITS: RequestLimits = RequestLimits { args_max: 10, bulk_max: 16_384, unauthenticated: true };
 const LINE_MAX: usize = 64 * 1024;
 
 /// A redis-server on a unix socket in a temporary directory. Both are removed on drop.
@@ -53,24 +53,24 @@ impl Redis {
     }
 
     /// Sends `stream` in chunks of these lengths, and returns everything received until the connection closes.
-    fn answers(&self, stream: &[u8], pieces: &[usize]) -> Vec<u8> {
+    fn answers(&self, stream: &[u8], chunk_lens: &[usize]) -> Vec<u8> {
         let mut socket = UnixStream::connect(&self.socket).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let mut rest = stream;
-        for &piece in pieces {
+        for &chunk_len in chunk_lens {
             // Redis closes the connection after a protocol error, but its replies can still be read.
-            if socket.write_all(&rest[..piece]).is_err() {
+            if socket.write_all(&rest[..chunk_len]).is_err() {
                 break;
             }
-            rest = &rest[piece..];
+            rest = &rest[chunk_len..];
         }
         let _ = socket.shutdown(Shutdown::Write);
         let mut answers = Vec::new();
-        let mut piece = [0; 4096];
+        let mut chunk_len = [0; 4096];
         loop {
-            match socket.read(&mut piece) {
+            match socket.read(&mut chunk_len) {
                 Ok(0) => return answers,
-                Ok(len) => answers.extend(&piece[..len]),
+                Ok(len) => answers.extend(&chunk_len[..len]),
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => return answers,
                 Err(error) => panic!("no end of {}: {error}", answers.escape_ascii()),
             }
@@ -121,27 +121,27 @@ fn frames_of(answers: &[u8]) -> Vec<&[u8]> {
     frames
 }
 
-fn assert_agreement(redis: &Redis, stream: &[u8], pieces: &[usize], limits: &RequestLimits, story: &str) {
+fn assert_agreement(redis: &Redis, stream: &[u8], chunk_lens: &[usize], limits: &RequestLimits, context: &str) {
     let (answered, error) = predicted(stream, limits);
-    let answers = redis.answers(stream, pieces);
+    let answers = redis.answers(stream, chunk_lens);
     let mut frames = frames_of(&answers);
-    let story = || {
+    let context = || {
         let shown = &stream[..stream.len().min(300)];
-        format!("{story}: {}\nanswered {}", shown.escape_ascii(), answers.escape_ascii())
+        format!("{context}: {}\nanswered {}", shown.escape_ascii(), answers.escape_ascii())
     };
     if let Some(error) = error {
         let mut expected = Vec::new();
         error.encode(&mut expected);
-        assert_eq!(frames.pop(), Some(&expected[..]), "{error}; {}", story());
+        assert_eq!(frames.pop(), Some(&expected[..]), "{error}; {}", context());
     }
-    assert_eq!(frames.len(), answered, "{error:?}; {}", story());
-    assert!(!frames.iter().any(|frame| frame.starts_with(b"-ERR Protocol error")), "{}", story());
+    assert_eq!(frames.len(), answered, "{error:?}; {}", context());
+    assert!(!frames.iter().any(|frame| frame.starts_with(b"-ERR Protocol error")), "{}", context());
 }
 
 /// Generates a command that has one reply and is harmless under any mutation.
-fn command(dice: &mut Dice) -> Vec<u8> {
-    let value: Vec<u8> = (0..dice.below(30)).map(|_| dice.byte()).collect();
-    let words: &[&[u8]] = match dice.below(5) {
+fn command(rng: &mut SeededRng) -> Vec<u8> {
+    let value: Vec<u8> = (0..rng.below(30)).map(|_| rng.byte()).collect();
+    let args: &[&[u8]] = match rng.below(5) {
         0 => &[b"PING"],
         1 => &[b"ECHO", &value],
         2 => &[b"SET", b"key", &value],
@@ -149,25 +149,25 @@ fn command(dice: &mut Dice) -> Vec<u8> {
         _ => &[b"NOSUCH", b"", &value],
     };
     let mut bytes = Vec::new();
-    match dice.below(8) {
+    match rng.below(8) {
         0 => {
-            bytes.extend(*dice.pick(&[&b"PING\r\n"[..], b"GET key\n", b"ECHO \"a\\x41\\n\"\r\n", b"ECHO 'it\\'s'\r\n"]))
+            bytes.extend(*rng.pick(&[&b"PING\r\n"[..], b"GET key\n", b"ECHO \"a\\x41\\n\"\r\n", b"ECHO 'it\\'s'\r\n"]))
         }
-        1 => bytes.extend(*dice.pick(&[&b"\r\n"[..], b"\n", b" \t\x0b\r\n", b"*0\r\n", b"*-1\r\n", b"*-12\rx"])),
-        _ => encode_command(words, &mut bytes),
+        1 => bytes.extend(*rng.pick(&[&b"\r\n"[..], b"\n", b" \t\x0b\r\n", b"*0\r\n", b"*-1\r\n", b"*-12\rx"])),
+        _ => encode_command(args, &mut bytes),
     }
     bytes
 }
 
 fn fuzz(redis: &Redis, limits: &RequestLimits) {
-    let (mut dice, seed) = Dice::seeded();
+    let (mut rng, seed) = SeededRng::seeded();
     for round in 0..rounds(10_000) {
-        let mut stream: Vec<u8> = (0..1 + dice.below(4)).flat_map(|_| command(&mut dice)).collect();
-        if !dice.one_in(8) {
-            dice.mutate(&mut stream);
+        let mut stream: Vec<u8> = (0..1 + rng.below(4)).flat_map(|_| command(&mut rng)).collect();
+        if !rng.one_in(8) {
+            rng.mutate(&mut stream);
         }
-        let pieces = if dice.one_in(4) { dice.cuts(stream.len()) } else { vec![stream.len()] };
-        assert_agreement(redis, &stream, &pieces, limits, &format!("seed {seed}, round {round}"));
+        let chunk_lens = if rng.one_in(4) { rng.chunk_lengths(stream.len()) } else { vec![stream.len()] };
+        assert_agreement(redis, &stream, &chunk_lens, limits, &format!("seed {seed}, round {round}"));
     }
 }
 
@@ -177,9 +177,9 @@ fn redis_reads_the_same_commands_and_refuses_in_the_same_words() {
 }
 
 #[test]
-fn redis_reads_the_same_from_a_stranger() {
+fn redis_reads_the_same_from_an_unauthenticated_client() {
     let redis = Redis::start(&["--requirepass", "secret"]);
-    fuzz(&redis, &STRANGER);
+    fuzz(&redis, &UNAUTHENTICATED_LIMITS);
     for stream in [
         "*10\r\n$4\r\nPING\r\n",
         "*11\r\n",
@@ -190,7 +190,7 @@ fn redis_reads_the_same_from_a_stranger() {
         "*1\r\n$536870912\r\n",
         "*1\r\n$536870913\r\n",
     ] {
-        assert_agreement(&redis, stream.as_bytes(), &[stream.len()], &STRANGER, "by hand");
+        assert_agreement(&redis, stream.as_bytes(), &[stream.len()], &UNAUTHENTICATED_LIMITS, "by hand");
     }
 }
 
@@ -233,12 +233,12 @@ fn redis_has_the_same_bounds() {
 #[test]
 fn redis_splits_inline_commands_into_the_same_words() {
     let redis = Redis::start(&[]);
-    let (mut dice, seed) = Dice::seeded();
+    let (mut rng, seed) = SeededRng::seeded();
     for round in 0..rounds(10_000) {
         let mut line = b"EVAL \"return ARGV\" 0 ".to_vec();
-        for _ in 0..dice.below(16) {
-            match dice.below(6) {
-                0 => line.extend(*dice.pick(&[
+        for _ in 0..rng.below(16) {
+            match rng.below(6) {
+                0 => line.extend(*rng.pick(&[
                     &b"\\x4a"[..],
                     b"\\xG0",
                     b"\\x4",
@@ -249,25 +249,26 @@ fn redis_splits_inline_commands_into_the_same_words() {
                     b"\" \"",
                     b"' '",
                 ])),
-                1 => line.push(dice.roll() as u8),
-                _ => line.push(*dice.pick(b"\"\"''  \t\x0b\x0c\r\\abnrtx0fF")),
+                1 => line.push(rng.next_u64() as u8),
+                _ => line.push(*rng.pick(b"\"\"''  \t\x0b\x0c\r\\abnrtx0fF")),
             }
         }
         line.retain(|byte| !matches!(byte, 0 | b'\n'));
-        line.extend(*dice.pick(&[&b"\n"[..], b"\r\n", b"\r\r\n", b" \r\n"]));
+        line.extend(*rng.pick(&[&b"\n"[..], b"\r\n", b"\r\r\n", b" \r\n"]));
         let answers = redis.answers(&line, &[line.len()]);
-        let story = format!("seed {seed}, round {round}: {}\nanswered {}", line.escape_ascii(), answers.escape_ascii());
+        let context =
+            format!("seed {seed}, round {round}: {}\nanswered {}", line.escape_ascii(), answers.escape_ascii());
         match inline::split(&line) {
-            Ok(words) => {
-                let decoded = frame::decode(&answers).unwrap_or_else(|error| panic!("{error}: {story}"));
+            Ok(args) => {
+                let decoded = frame::decode(&answers).unwrap_or_else(|error| panic!("{error}: {context}"));
                 let seen: Vec<&[u8]> =
-                    decoded.as_array().expect(&story).iter().map(|word| word.as_bytes().unwrap()).collect();
-                assert_eq!(seen, words[3..], "{story}");
+                    decoded.as_array().expect(&context).iter().map(|arg| arg.as_bytes().unwrap()).collect();
+                assert_eq!(seen, args[3..], "{context}");
             }
             Err(error) => {
                 let mut expected = Vec::new();
                 error.encode(&mut expected);
-                assert_eq!(answers, expected, "{story}");
+                assert_eq!(answers, expected, "{context}");
             }
         }
     }

@@ -31,7 +31,7 @@ fn use_all_links(lockgate: &Lockgate) {
     }
 }
 
-fn assert_is_kept_out(lockgate: &Lockgate, when: &str) {
+fn assert_needs_auth(lockgate: &Lockgate, when: &str) {
     for line in ATTEMPTS {
         let reply = lockgate.wire().run(line);
         assert!(reply.is_error("NOAUTH"), "{when}: {line}: {reply:?}");
@@ -46,7 +46,7 @@ fn assert_is_kept_out(lockgate: &Lockgate, when: &str) {
 fn on_each_server(play: impl Fn(ServerKind, &RedisServer, &Lockgate)) {
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before_with(&server, "workers = 2\n");
+        let lockgate = Lockgate::for_server_with(&server, "workers = 2\n");
         play(kind, &server, &lockgate);
     }
 }
@@ -60,7 +60,7 @@ fn a_password_that_is_set_keeps_out_who_comes_later() {
             assert!(is_ok(&standing.run("SET k v")), "{kind:?}");
             let mut admin: Wire = if is_around { server.wire() } else { lockgate.wire() };
             assert!(is_ok(&admin.run("CONFIG SET requirepass pw")), "{kind:?}");
-            assert_is_kept_out(lockgate, &format!("{kind:?} around Lockgate: {is_around}"));
+            assert_needs_auth(lockgate, &format!("{kind:?} around Lockgate: {is_around}"));
             assert_eq!(standing.run("GET k"), Reply::bulk("v"), "as with the server, who is in stays in");
             let mut entering = lockgate.wire();
             assert!(entering.run("GET k").is_error("NOAUTH"));
@@ -72,12 +72,12 @@ fn a_password_that_is_set_keeps_out_who_comes_later() {
 }
 
 #[test]
-fn a_user_without_password_that_is_switched_off_keeps_out_who_comes_later() {
+fn disabling_the_default_user_rejects_new_clients() {
     on_each_server(|kind, server, lockgate| {
         use_all_links(lockgate);
         let mut admin = server.wire();
         assert!(is_ok(&admin.run("ACL SETUSER default resetpass >pw")), "{kind:?}");
-        assert_is_kept_out(lockgate, &format!("{kind:?}"));
+        assert_needs_auth(lockgate, &format!("{kind:?}"));
         assert!(is_ok(&admin.run("ACL SETUSER default nopass")), "{kind:?}");
         assert!(is_ok(&lockgate.wire().run("SET k v")), "{kind:?}");
     });
@@ -97,12 +97,12 @@ fn a_password_that_is_taken_away_lets_in_whoever_is_there() {
         assert_eq!(lockgate.wire().run("GET k"), Reply::bulk("v"), "{kind:?}: it comes now");
         // Once the password is set again, new clients must not inherit the links of these three.
         assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
-        assert_is_kept_out(lockgate, &format!("{kind:?} again"));
+        assert_needs_auth(lockgate, &format!("{kind:?} again"));
     });
 }
 
 #[test]
-fn reset_makes_a_client_one_that_comes_now() {
+fn reset_repeats_the_admission_check() {
     on_each_server(|kind, server, lockgate| {
         let mut client = lockgate.wire();
         assert!(is_ok(&client.run("SET k v")));
@@ -117,7 +117,7 @@ fn reset_makes_a_client_one_that_comes_now() {
 }
 
 #[test]
-fn those_who_authenticate_at_once_cost_the_upstream_no_question() {
+fn clients_that_authenticate_first_need_no_admission_check() {
     let server = RedisServer::start_with(ServerKind::Redis70, &["--requirepass", "pw"]);
     let url = format!("redis://:pw@{}", server.addr());
     let lockgate = Lockgate::serve(&["--upstream", &url], None);

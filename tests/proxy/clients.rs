@@ -40,12 +40,12 @@ impl Client {
 
     /// Runs the script's eight workers, which verify the counter themselves.
     #[track_caller]
-    fn counts_without_losing_an_update(&self, kind: ServerKind) {
+    fn assert_no_lost_update(&self, kind: ServerKind) {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before(&server);
+        let lockgate = Lockgate::for_server(&server);
         let output = run(self.command(lockgate.addr()));
         assert!(output.contains("counted to 96"), "{output}");
-        lockgate.wire().assert_nothing_waits();
+        lockgate.wire().assert_no_pending_reply();
     }
 }
 
@@ -82,7 +82,7 @@ fn finish(mut command: Command, input: &[u8]) -> (Output, String) {
     };
     let out = reader(Box::new(child.stdout.take().unwrap()));
     let err = reader(Box::new(child.stderr.take().unwrap()));
-    let status = lockgate_testkit::within(Duration::from_secs(60), || child.try_wait().unwrap());
+    let status = lockgate_testkit::poll_until(Duration::from_secs(60), || child.try_wait().unwrap());
     if status.is_none() {
         let _ = child.kill();
     }
@@ -101,7 +101,7 @@ fn redis_cli(addr: SocketAddr, arguments: &[&str]) -> Command {
 
 /// Runs one command with redis-cli and returns its output.
 #[track_caller]
-fn says(addr: SocketAddr, arguments: &[&str]) -> String {
+fn redis_cli_output(addr: SocketAddr, arguments: &[&str]) -> String {
     run(redis_cli(addr, arguments)).trim_end().to_owned()
 }
 
@@ -124,84 +124,84 @@ macro_rules! on_every_server {
 
 on_every_server! {
     ioredis_5_queues_with_lock_acquire(kind) {
-        Client::Node("ioredis.mjs", "ioredis5").counts_without_losing_an_update(kind);
+        Client::Node("ioredis.mjs", "ioredis5").assert_no_lost_update(kind);
     }
 
     ioredis_6_queues_with_lock_acquire(kind) {
-        Client::Node("ioredis.mjs", "ioredis6").counts_without_losing_an_update(kind);
+        Client::Node("ioredis.mjs", "ioredis6").assert_no_lost_update(kind);
     }
 
     node_redis_queues_with_lock_acquire_in_resp2(kind) {
-        Client::Node("node-redis.mjs", "2").counts_without_losing_an_update(kind);
+        Client::Node("node-redis.mjs", "2").assert_no_lost_update(kind);
     }
 
     node_redis_queues_with_lock_acquire_in_resp3(kind) {
-        Client::Node("node-redis.mjs", "3").counts_without_losing_an_update(kind);
+        Client::Node("node-redis.mjs", "3").assert_no_lost_update(kind);
     }
 
     redlock_over_ioredis_5_excludes(kind) {
-        Client::Node("redlock.mjs", "ioredis5").counts_without_losing_an_update(kind);
+        Client::Node("redlock.mjs", "ioredis5").assert_no_lost_update(kind);
     }
 
     redlock_over_ioredis_6_excludes(kind) {
-        Client::Node("redlock.mjs", "ioredis6").counts_without_losing_an_update(kind);
+        Client::Node("redlock.mjs", "ioredis6").assert_no_lost_update(kind);
     }
 
     redis_semaphore_over_ioredis_5_excludes(kind) {
-        Client::Node("redis-semaphore.mjs", "ioredis5").counts_without_losing_an_update(kind);
+        Client::Node("redis-semaphore.mjs", "ioredis5").assert_no_lost_update(kind);
     }
 
     redis_semaphore_over_ioredis_6_excludes(kind) {
-        Client::Node("redis-semaphore.mjs", "ioredis6").counts_without_losing_an_update(kind);
+        Client::Node("redis-semaphore.mjs", "ioredis6").assert_no_lost_update(kind);
     }
 
     redis_py_queues_with_lock_acquire_in_resp2(kind) {
-        Client::Python("redis_py_queue.py", "2").counts_without_losing_an_update(kind);
+        Client::Python("redis_py_queue.py", "2").assert_no_lost_update(kind);
     }
 
     redis_py_queues_with_lock_acquire_in_resp3(kind) {
-        Client::Python("redis_py_queue.py", "3").counts_without_losing_an_update(kind);
+        Client::Python("redis_py_queue.py", "3").assert_no_lost_update(kind);
     }
 
     redis_pys_own_lock_excludes_in_resp2(kind) {
-        Client::Python("redis_py_lock.py", "2").counts_without_losing_an_update(kind);
+        Client::Python("redis_py_lock.py", "2").assert_no_lost_update(kind);
     }
 
     redis_pys_own_lock_excludes_in_resp3(kind) {
-        Client::Python("redis_py_lock.py", "3").counts_without_losing_an_update(kind);
+        Client::Python("redis_py_lock.py", "3").assert_no_lost_update(kind);
     }
 
     python_redis_lock_excludes(kind) {
-        Client::Python("python_redis_lock.py", "").counts_without_losing_an_update(kind);
+        Client::Python("python_redis_lock.py", "").assert_no_lost_update(kind);
     }
 
     pottery_excludes(kind) {
-        Client::Python("pottery_redlock.py", "").counts_without_losing_an_update(kind);
+        Client::Python("pottery_redlock.py", "").assert_no_lost_update(kind);
     }
 
     redis_cli_talks_as_ever(kind) {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before(&server);
+        let lockgate = Lockgate::for_server(&server);
         let addr = lockgate.addr();
-        assert_eq!(says(addr, &["PING"]), "PONG");
-        assert_eq!(says(addr, &["SET", "k", "a value"]), "OK");
-        assert_eq!(says(addr, &["GET", "k"]), "a value");
-        assert_eq!(says(addr, &["-3", "HSET", "h", "f", "v"]), "1");
-        assert_eq!(says(addr, &["-3", "--json", "HGETALL", "h"]), r#"{"f":"v"}"#);
-        assert_eq!(says(addr, &["-n", "3", "EXISTS", "k"]), "0");
-        assert!(says(addr, &["NOPE"]).starts_with("ERR unknown command"));
-        assert!(says(addr, &["LOCK.ACQUIRE", "orders:1", "ann"]).parse::<u64>().unwrap() > 0);
-        assert_eq!(says(addr, &["LOCK.ACQUIRE", "orders:1", "bob"]), "");
-        assert_eq!(says(addr, &["LOCK.POSITION", "orders:1", "ann"]), "0");
-        let info = says(addr, &["-3", "--json", "LOCK.INFO", "orders:1"]);
+        assert_eq!(redis_cli_output(addr, &["PING"]), "PONG");
+        assert_eq!(redis_cli_output(addr, &["SET", "k", "a value"]), "OK");
+        assert_eq!(redis_cli_output(addr, &["GET", "k"]), "a value");
+        assert_eq!(redis_cli_output(addr, &["-3", "HSET", "h", "f", "v"]), "1");
+        assert_eq!(redis_cli_output(addr, &["-3", "--json", "HGETALL", "h"]), r#"{"f":"v"}"#);
+        assert_eq!(redis_cli_output(addr, &["-n", "3", "EXISTS", "k"]), "0");
+        assert!(redis_cli_output(addr, &["NOPE"]).starts_with("ERR unknown command"));
+        assert!(redis_cli_output(addr, &["LOCK.ACQUIRE", "orders:1", "ann"]).parse::<u64>().unwrap() > 0);
+        assert_eq!(redis_cli_output(addr, &["LOCK.ACQUIRE", "orders:1", "bob"]), "");
+        assert_eq!(redis_cli_output(addr, &["LOCK.POSITION", "orders:1", "ann"]), "0");
+        let info = redis_cli_output(addr, &["-3", "--json", "LOCK.INFO", "orders:1"]);
         assert!(info.contains(r#""owner":"ann""#), "{info}");
-        assert_eq!(says(addr, &["LOCK.RELEASE", "orders:1", "ann"]), "1");
-        assert_eq!(says(addr, &["--scan"]).lines().filter(|key| *key == "orders:1").count(), 0);
+        assert_eq!(redis_cli_output(addr, &["LOCK.RELEASE", "orders:1", "ann"]), "1");
+        assert_eq!(redis_cli_output(addr, &["--scan"]).lines().filter(|key| *key == "orders:1").count(), 0);
     }
 
     redis_cli_types_ahead_from_standard_input(kind) {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before(&server);
+        let lockgate = Lockgate::for_server(&server);
         let (output, written) = finish(
             redis_cli(lockgate.addr(), &[]),
             b"SET k 1\nMULTI\nINCR k\nINCR k\nEXEC\nLOCK.ACQUIRE l ann\nLOCK.RELEASE l ann\nSUBSCRIBE\nGET k\n",
@@ -217,7 +217,7 @@ on_every_server! {
 
     redis_cli_shows_hints_for_lock_commands(kind) {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before(&server);
+        let lockgate = Lockgate::for_server(&server);
         let mut hints = Command::new(python());
         hints.arg(tools::source_dir().join("tests/clients/python/redis_cli_hints.py"));
         hints.arg(lockgate.port().to_string());
@@ -233,7 +233,7 @@ on_every_server! {
 
     redis_cli_pipes_in_bulk(kind) {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before(&server);
+        let lockgate = Lockgate::for_server(&server);
         let mut input = Vec::new();
         for i in 0..20_000 {
             input.extend(lockgate_testkit::command(&["SET", &format!("key:{i}"), "value"]));
@@ -246,7 +246,7 @@ on_every_server! {
 
     redis_benchmark_runs_its_usual_tests(kind) {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before(&server);
+        let lockgate = Lockgate::for_server(&server);
         for depth in ["1", "16"] {
             let written = benchmark(&lockgate, &["-n", "4000", "-c", "20", "-P", depth, "-t", "ping,set,get,lpush,lrange_100,mset"]);
             assert!(written.contains("\"SET\","), "{written}");
@@ -261,7 +261,7 @@ on_every_server! {
 
     redis_benchmark_measures_locks(kind) {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before(&server);
+        let lockgate = Lockgate::for_server(&server);
         for depth in ["1", "16"] {
             let common = ["-n", "2000", "-c", "10", "-P", depth, "-r", "50"];
             let lock = "orders:__rand_int__";
@@ -274,10 +274,10 @@ on_every_server! {
 
     a_worker_that_dies_leaves_its_lock_to_the_next_one(kind) {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before(&server);
+        let lockgate = Lockgate::for_server(&server);
         // The first redis-cli acquires the lock and exits. The second gets it when the lease expires.
-        let first: u64 = says(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "ann", "TTL", "300"]).parse().unwrap();
-        let second: u64 = says(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "bob", "WAIT", "20000"]).parse().unwrap();
+        let first: u64 = redis_cli_output(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "ann", "TTL", "300"]).parse().unwrap();
+        let second: u64 = redis_cli_output(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "bob", "WAIT", "20000"]).parse().unwrap();
         assert!(second > first);
     }
 }

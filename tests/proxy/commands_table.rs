@@ -7,7 +7,7 @@ use lockgate_resp::commands::{
 use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
 
 /// Opens a direct connection that uses this protocol version.
-fn speaking(server: &RedisServer, resp: Resp) -> Wire {
+fn connect_with_protocol(server: &RedisServer, resp: Resp) -> Wire {
     let mut wire = server.wire();
     wire.call(&["HELLO", if resp == Resp::V3 { "3" } else { "2" }]);
     wire
@@ -15,8 +15,8 @@ fn speaking(server: &RedisServer, resp: Resp) -> Wire {
 
 /// Returns the reply that Lockgate would send for `line`.
 fn through_lockgate(wire: &mut Wire, line: &str, resp: Resp) -> Reply {
-    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    match plan(&words, resp) {
+    let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    match plan(&args, resp) {
         IntrospectionPlan::Forward => wire.run(line),
         IntrospectionPlan::Rewrite { request, merge } => {
             wire.send(&request);
@@ -35,7 +35,7 @@ fn each_server(mut check: impl FnMut(&RedisServer)) {
 fn each_server_and_protocol(mut check: impl FnMut(&mut Wire, Resp)) {
     each_server(|server| {
         for resp in [Resp::V2, Resp::V3] {
-            check(&mut speaking(server, resp), resp);
+            check(&mut connect_with_protocol(server, resp), resp);
         }
     });
 }
@@ -49,9 +49,9 @@ fn pairs(reply: &Reply) -> Vec<(String, Reply)> {
 }
 
 /// Returns the type structure of a reply. Strings and numbers are blanked, repeated element types are merged, and map keys are kept.
-fn skeleton(reply: &Reply) -> String {
+fn type_structure(reply: &Reply) -> String {
     let kinds = |items: &[Reply]| {
-        let mut kinds: Vec<String> = items.iter().map(skeleton).collect();
+        let mut kinds: Vec<String> = items.iter().map(type_structure).collect();
         kinds.dedup();
         kinds.join(" ")
     };
@@ -62,7 +62,8 @@ fn skeleton(reply: &Reply) -> String {
         Reply::Array(items) => format!("*[{}]", kinds(items)),
         Reply::Set(items) => format!("~[{}]", kinds(items)),
         Reply::Map(pairs) => {
-            let fields: Vec<String> = pairs.iter().map(|(k, v)| format!("{}={}", k.text(), skeleton(v))).collect();
+            let fields: Vec<String> =
+                pairs.iter().map(|(k, v)| format!("{}={}", k.text(), type_structure(v))).collect();
             format!("%[{}]", fields.join(" "))
         }
         other => panic!("nothing of that kind is in the replies of COMMAND: {other:?}"),
@@ -70,7 +71,7 @@ fn skeleton(reply: &Reply) -> String {
 }
 
 #[test]
-fn every_command_of_every_server_has_a_treatment_that_somebody_decided_on() {
+fn every_server_command_is_explicitly_classified() {
     each_server(|server| {
         let reply = server.wire().call(&["COMMAND"]);
         let builtin = CommandTable::builtin();
@@ -95,18 +96,18 @@ fn what_was_learned_agrees_with_the_server_in_arity_keys_and_access() {
     each_server_and_protocol(|wire, _| {
         let reply = wire.call(&["COMMAND"]);
         let table = CommandTable::from_command_reply(&reply).expect("a real server's reply");
-        for told in Reply::parse(&reply).items() {
-            let told = told.items();
-            let name = told[0].text();
+        for reported in Reply::parse(&reply).items() {
+            let reported = reported.items();
+            let name = reported[0].text();
             let entry = table.find(name.as_bytes()).unwrap_or_else(|| panic!("{name} was not learned"));
-            let flags: Vec<String> = told[2].items().iter().map(Reply::text).collect();
-            assert_eq!(i64::from(entry.arity), told[1].int(), "{name}");
+            let flags: Vec<String> = reported[2].items().iter().map(Reply::text).collect();
+            assert_eq!(i64::from(entry.arity), reported[1].int(), "{name}");
             assert_eq!(entry.is_write(), flags.iter().any(|flag| flag == "write"), "{name}");
             // The server flags `PFCOUNT` as read-only, but pauses it like a write.
             let is_reader = name != "pfcount" && flags.iter().any(|flag| flag == "readonly");
             assert_eq!(entry.is_readonly(), is_reader, "{name}");
             let keys = [entry.first_key, entry.last_key, entry.step].map(i64::from);
-            assert_eq!(keys, [told[3].int(), told[4].int(), told[5].int()], "{name}");
+            assert_eq!(keys, [reported[3].int(), reported[4].int(), reported[5].int()], "{name}");
             assert_ne!(entry.handling, Handling::Dedicated(DedicatedReason::Unknown), "{name}");
         }
     });
@@ -116,12 +117,12 @@ fn what_was_learned_agrees_with_the_server_in_arity_keys_and_access() {
 fn what_is_known_before_the_upstream_answers_agrees_with_redis_7() {
     let server = RedisServer::start();
     let builtin = CommandTable::builtin();
-    for told in Reply::parse(&server.wire().call(&["COMMAND"])).items() {
-        let told = told.items();
-        let name = told[0].text();
+    for reported in Reply::parse(&server.wire().call(&["COMMAND"])).items() {
+        let reported = reported.items();
+        let name = reported[0].text();
         let entry = builtin.find(name.as_bytes()).unwrap_or_else(|| panic!("{name} is missing"));
         let ours = [entry.arity, entry.first_key, entry.last_key, entry.step].map(i64::from);
-        assert_eq!(ours, [told[1].int(), told[3].int(), told[4].int(), told[5].int()], "{name}");
+        assert_eq!(ours, [reported[1].int(), reported[3].int(), reported[4].int(), reported[5].int()], "{name}");
     }
 }
 
@@ -130,11 +131,11 @@ fn what_may_wait_never_shares_a_link() {
     each_server(|server| {
         let reply = server.wire().call(&["COMMAND"]);
         let table = CommandTable::from_command_reply(&reply).expect("a real server's reply");
-        for told in Reply::parse(&reply).items() {
-            let told = told.items();
-            let flags: Vec<String> = told[2].items().iter().map(Reply::text).collect();
+        for reported in Reply::parse(&reply).items() {
+            let reported = reported.items();
+            let flags: Vec<String> = reported[2].items().iter().map(Reply::text).collect();
             if flags.iter().any(|flag| flag == "blocking") {
-                let name = told[0].text();
+                let name = reported[0].text();
                 assert_ne!(table.find(name.as_bytes()).map(|entry| entry.handling), Some(Handling::Shared), "{name}");
             }
         }
@@ -166,13 +167,13 @@ fn lock_commands_stand_among_the_servers_own_in_the_same_shape() {
                 KeyLayout::FirstAndInner(_) => "sort_ro",
             };
             let alike = wire.run(&format!("COMMAND INFO {alike}")).items()[0].clone();
-            let mut expected = skeleton(&alike);
+            let mut expected = type_structure(&alike);
             if matches!(spec.keys, KeyLayout::FirstAndInner(_)) {
                 // Servers differ in how they describe keys whose position is unknown.
-                expected = skeleton(lock);
+                expected = type_structure(lock);
                 assert_eq!(lock.items().len(), alike.items().len());
             }
-            assert_eq!(skeleton(lock), expected, "{}", spec.name);
+            assert_eq!(type_structure(lock), expected, "{}", spec.name);
         }
     });
 }
@@ -186,7 +187,7 @@ fn entries_keep_the_order_in_which_they_were_asked_for() {
         assert_eq!([set, nosuch, config], [&theirs.items()[0], &theirs.items()[1], &theirs.items()[2]]);
         assert_eq!(info.items()[0].text(), "lock.info");
         assert_eq!(acquire.items()[0].text(), "lock.acquire");
-        assert_eq!(skeleton(info), skeleton(&wire.run("COMMAND INFO get").items()[0]));
+        assert_eq!(type_structure(info), type_structure(&wire.run("COMMAND INFO get").items()[0]));
     });
 }
 
@@ -199,7 +200,7 @@ fn descriptions_have_the_servers_shape() {
         assert_eq!(pairs(&all).len(), pairs(&theirs).len() + LOCK_COMMANDS.len());
         for line in ["COMMAND DOCS", "COMMAND DOCS get lock.info", "COMMAND DOCS lock.info nosuch get"] {
             let docs = through_lockgate(wire, line, resp);
-            assert_eq!(skeleton(&docs.field("lock.info")), skeleton(&docs.field("get")), "{line}");
+            assert_eq!(type_structure(&docs.field("lock.info")), type_structure(&docs.field("get")), "{line}");
         }
         let names = |line: &str, wire: &mut Wire| -> Vec<String> {
             pairs(&through_lockgate(wire, line, resp)).into_iter().map(|(name, _)| name).collect()
@@ -208,8 +209,8 @@ fn descriptions_have_the_servers_shape() {
         assert_eq!(names("COMMAND DOCS lock.info", wire), ["lock.info"]);
         for argument in all.field("lock.acquire").field("arguments").items() {
             let fields: Vec<String> = pairs(argument).into_iter().map(|(name, _)| name).collect();
-            let places: Vec<_> = fields.iter().map(|field| ORDER.iter().position(|known| known == field)).collect();
-            assert!(places.iter().all(Option::is_some) && places.is_sorted(), "{fields:?}");
+            let addresses: Vec<_> = fields.iter().map(|field| ORDER.iter().position(|known| known == field)).collect();
+            assert!(addresses.iter().all(Option::is_some) && addresses.is_sorted(), "{fields:?}");
         }
     });
 }
@@ -248,9 +249,9 @@ fn lists_and_keys_include_lock_commands() {
         }
         let guard = through_lockgate(wire, "COMMAND GETKEYSANDFLAGS LOCK.GUARD K 7 GET a", resp);
         assert_eq!(guard.items().len(), 2);
-        assert_eq!(skeleton(&guard), skeleton(&wire.run("COMMAND GETKEYSANDFLAGS MGET K a")));
+        assert_eq!(type_structure(&guard), type_structure(&wire.run("COMMAND GETKEYSANDFLAGS MGET K a")));
         let lock = through_lockgate(wire, "COMMAND GETKEYSANDFLAGS lock.info K", resp);
-        assert_eq!(skeleton(&lock), skeleton(&wire.run("COMMAND GETKEYSANDFLAGS get K")));
+        assert_eq!(type_structure(&lock), type_structure(&wire.run("COMMAND GETKEYSANDFLAGS get K")));
     });
 }
 

@@ -1,6 +1,6 @@
 //! No connection state leaks from one client to the next through a reused upstream link.
 
-use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually};
 
 /// One worker, so that each client reuses the previous client's links.
 const ONE_WORKER: &str = "workers = 1\n";
@@ -17,13 +17,13 @@ fn run(wire: &mut Wire, lines: &[&str]) -> Vec<Reply> {
 
 /// Waits until the upstream's `CLIENT LIST` lines for Lockgate's links satisfy the predicate, and returns them.
 #[track_caller]
-fn await_links(server: &RedisServer, what: &str, is_so: impl Fn(&str) -> bool) -> String {
+fn await_links(server: &RedisServer, what: &str, predicate: impl Fn(&str) -> bool) -> String {
     let mut side = server.side_wire();
     eventually(what, || {
         let list = String::from_utf8_lossy(&side.call(&["CLIENT", "LIST"])).into_owned();
         let links: String =
             list.lines().filter(|line| !line.contains(" laddr=/")).map(|line| format!("{line}\n")).collect();
-        is_so(&links).then_some(links)
+        predicate(&links).then_some(links)
     })
 }
 
@@ -38,12 +38,12 @@ fn setup(kind: ServerKind) -> (RedisServer, Lockgate) {
     ] {
         side.run(line);
     }
-    let lockgate = Lockgate::before_with(&server, ONE_WORKER);
+    let lockgate = Lockgate::for_server_with(&server, ONE_WORKER);
     (server, lockgate)
 }
 
 #[test]
-fn who_authenticated_within_a_transaction_is_nobody_elses_user() {
+fn auth_in_a_transaction_does_not_leak_to_other_clients() {
     for kind in ServerKind::ALL {
         let (_server, lockgate) = setup(kind);
         for (from, to, sees) in [("dev", "boss", false), ("boss", "dev", true)] {
@@ -105,7 +105,7 @@ fn a_hello_that_is_refused_after_a_part_of_it_gives_nobody_else_a_user() {
 }
 
 #[test]
-fn nothing_is_carried_out_for_a_client_of_whom_nobody_says_who_it_is() {
+fn nothing_runs_for_a_client_whose_identity_is_unverified() {
     let server = RedisServer::start_with(ServerKind::Redis70, &[]);
     let mut side = server.side_wire();
     for line in [
@@ -132,7 +132,7 @@ fn nothing_is_carried_out_for_a_client_of_whom_nobody_says_who_it_is() {
 }
 
 #[test]
-fn locks_are_judged_by_whom_a_refused_hello_has_made_of_the_client() {
+fn locks_are_authorized_as_the_user_that_a_failed_hello_set() {
     for kind in ServerKind::ALL {
         let (_server, lockgate) = setup(kind);
         for lines in [&["HELLO 2 AUTH dev pw BAD"][..], &["MULTI", "HELLO 2 AUTH dev pw BAD", "EXEC"]] {
@@ -151,7 +151,7 @@ fn locks_are_judged_by_whom_a_refused_hello_has_made_of_the_client() {
 }
 
 #[test]
-fn a_link_that_is_lent_on_has_no_name_database_protocol_or_flag_of_the_one_before() {
+fn a_reused_link_keeps_no_name_database_protocol_or_flag() {
     for kind in ServerKind::ALL {
         let (server, lockgate) = setup(kind);
         for _ in 0..3 {
@@ -179,9 +179,9 @@ fn a_link_that_is_lent_on_has_no_name_database_protocol_or_flag_of_the_one_befor
                 })
             });
         }
-        let mut look = server.side_wire();
-        look.run("SELECT 7");
-        assert_eq!(look.run("EXISTS k"), Reply::Int(0), "a write went to the database of the one before");
+        let mut observer = server.side_wire();
+        observer.run("SELECT 7");
+        assert_eq!(observer.run("EXISTS k"), Reply::Int(0), "a write went to the database of the one before");
     }
 }
 
@@ -200,14 +200,14 @@ fn messages_for_one_client_are_no_replies_to_the_next() {
         let value = format!("v{round}");
         let replies = run(&mut next, &["MULTI", &format!("SET k {value}"), "GET k", "EXEC"]);
         assert_eq!(replies[3], Reply::Array(vec![Reply::Simple("OK".into()), Reply::bulk(&value)]));
-        next.assert_nothing_waits();
+        next.assert_no_pending_reply();
     }
 }
 
 #[test]
 fn an_upstream_without_reset_gets_its_links_closed_instead() {
     let server = RedisServer::start_with(ServerKind::Redis70, &["--rename-command", "RESET", ""]);
-    let lockgate = Lockgate::before_with(&server, ONE_WORKER);
+    let lockgate = Lockgate::for_server_with(&server, ONE_WORKER);
     for _ in 0..3 {
         let mut first = lockgate.wire();
         first.send(&pipeline(&["MULTI", "CLIENT SETNAME leftover", "SELECT 7", "EXEC", "SELECT 0", "UNWATCH"]));
@@ -218,8 +218,8 @@ fn an_upstream_without_reset_gets_its_links_closed_instead() {
         assert_eq!(replies[2], Reply::Array(vec![Reply::Simple("OK".into())]));
     }
     await_links(&server, "links with a name are closed", |links| !links.contains("name=leftover"));
-    let mut look = server.side_wire();
-    assert_eq!(look.run("EXISTS k"), Reply::Int(1));
+    let mut observer = server.side_wire();
+    assert_eq!(observer.run("EXISTS k"), Reply::Int(1));
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here
         let replies = run(&mut killer, &["MULTI", "CLIENT ID", &kill, "CLIENT KILL ID 999999", "EXEC"]);
         assert_eq!(replies[4], Reply::Array(vec![Reply::Int(mine), Reply::Int(1), Reply::Int(0)]), "{}", kind.name());
         let mut victim = bystanders.remove(2);
-        assert!(victim.until_closed(lockgate_testkit::PATIENCE).is_ok(), "it is closed");
+        assert!(victim.read_until_closed(lockgate_testkit::TIMEOUT).is_ok(), "it is closed");
         for wire in &mut bystanders {
             assert_eq!(wire.run("PING"), Reply::Simple("PONG".into()));
         }
@@ -258,9 +258,9 @@ fn a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here
 }
 
 #[test]
-fn links_that_nobody_uses_are_in_nobodys_way() {
+fn idle_links_do_not_count_towards_the_limit() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before_with(&server, "workers = 4\n[links]\nown_max = 4\n");
+    let lockgate = Lockgate::for_server_with(&server, "workers = 4\n[links]\nown_max = 4\n");
     for round in 0..72 {
         let mut client = lockgate.wire();
         if round % 3 == 0 {
@@ -285,9 +285,12 @@ fn links_that_nobody_uses_are_in_nobodys_way() {
     for first in ["WATCH k", "MULTI", "SELECT 9"] {
         let mut late = lockgate.wire();
         late.send(&pipeline(&[first, "SET behind x", "EXEC"]));
-        let told = late.until_closed(PATIENCE).expect("its connection ends");
-        let told = String::from_utf8_lossy(&told).into_owned();
-        assert!(told.starts_with("-UNAVAILABLE all 4 dedicated") && told.lines().count() == 1, "{first}: {told}");
+        let reported = late.read_until_closed(TIMEOUT).expect("its connection ends");
+        let reported = String::from_utf8_lossy(&reported).into_owned();
+        assert!(
+            reported.starts_with("-UNAVAILABLE all 4 dedicated") && reported.lines().count() == 1,
+            "{first}: {reported}"
+        );
     }
     let mut side = server.side_wire();
     assert_eq!(side.run("EXISTS behind"), Reply::Int(0));

@@ -1,10 +1,10 @@
 //! Seeded differential fuzzing: several sessions send random commands, directly to a server and through Lockgate, and must get the same
 //! replies. docs/testing/compatibility.md explains how to repeat or extend a run.
 
+mod comparer;
 mod connection;
 mod conversation;
 mod generator;
-mod judge;
 mod links;
 mod mask;
 mod player;
@@ -15,14 +15,14 @@ mod vocabulary;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use self::comparer::{Comparer, Finding};
 use self::conversation::Conversation;
-use self::judge::{Finding, Judge};
 use self::player::Difference;
 use self::vocabulary::Topic;
 use lockgate_testkit::{ServerKind, tools};
 
 /// The default number of conversations per kind of server.
-const SHORT: u64 = 60;
+const DEFAULT_CONVERSATIONS: u64 = 60;
 
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -36,20 +36,20 @@ fn kinds() -> Vec<ServerKind> {
 }
 
 /// Returns the topics that `DIFF_WITHOUT` excludes. If it is unset, only commands with known differences are excluded.
-fn left_out() -> Option<Vec<Topic>> {
+fn excluded_topics() -> Option<Vec<Topic>> {
     let names = std::env::var("DIFF_WITHOUT").ok()?;
     let all = Topic::ALL.into_iter().map(|(topic, _)| topic);
     Some(all.filter(|topic| names.split_whitespace().any(|name| name == format!("{topic:?}"))).collect())
 }
 
 /// Saves a finding to a file, and returns a message that says how to reproduce it.
-fn told(finding: &Finding, kind: ServerKind, seed: u64) -> String {
+fn save_finding(finding: &Finding, kind: ServerKind, seed: u64) -> String {
     let folder = tools::target_dir().join("differential");
     std::fs::create_dir_all(&folder).unwrap();
     let path = folder.join(format!("{}-{seed}.txt", kind.name()));
-    let text = finding.tell(kind.name());
+    let text = finding.to_case_file(kind.name());
     std::fs::write(&path, &text).unwrap();
-    std::fs::write(path.with_extension("log"), &finding.lockgate_wrote).unwrap();
+    std::fs::write(path.with_extension("log"), &finding.lockgate_log).unwrap();
     format!(
         "seed {seed} differs on {}; play it again with\n  DIFF_SEED={seed} DIFF_SERVER={} cargo test --test proxy random\nor DIFF_CASE={}:\n{text}",
         kind.name(),
@@ -59,10 +59,10 @@ fn told(finding: &Finding, kind: ServerKind, seed: u64) -> String {
 }
 
 /// Runs all seeds, on several servers in parallel, and returns a report for each difference.
-fn play(judge: fn(ServerKind) -> Judge, seeds: std::ops::Range<u64>) -> Vec<String> {
+fn run_seeds(comparer: fn(ServerKind) -> Comparer, seeds: std::ops::Range<u64>) -> Vec<String> {
     let workers = number("DIFF_WORKERS").unwrap_or(1);
-    let goes_on = std::env::var_os("DIFF_GO_ON").is_some();
-    let began = Instant::now();
+    let continue_on_failure = std::env::var_os("DIFF_GO_ON").is_some();
+    let started_at = Instant::now();
     let mut findings = Vec::new();
     std::thread::scope(|scope| {
         let mut running = Vec::new();
@@ -71,29 +71,29 @@ fn play(judge: fn(ServerKind) -> Judge, seeds: std::ops::Range<u64>) -> Vec<Stri
             for _ in 0..workers {
                 let (next, end) = (next.clone(), seeds.end);
                 running.push(scope.spawn(move || {
-                    let mut judge = judge(kind);
+                    let mut comparer = comparer(kind);
                     let mut findings = Vec::new();
                     loop {
                         let seed = next.fetch_add(1, Ordering::Relaxed);
-                        if seed >= end || (!findings.is_empty() && !goes_on) {
+                        if seed >= end || (!findings.is_empty() && !continue_on_failure) {
                             return findings;
                         }
                         if seed % 500 == 499 {
-                            eprintln!("{}: {seed} after {:.0} s", kind.name(), began.elapsed().as_secs_f64());
+                            eprintln!("{}: {seed} after {:.0} s", kind.name(), started_at.elapsed().as_secs_f64());
                         }
-                        let conversation = generator::conversation(seed, kind, left_out().as_deref());
+                        let conversation = generator::conversation(seed, kind, excluded_topics().as_deref());
                         let announce = |found: &Difference| {
                             eprintln!(
                                 "seed {seed} differs on {}, step {}: {}",
                                 kind.name(),
                                 found.step + 1,
-                                found.says
+                                found.description
                             );
                         };
-                        if let Some(finding) = judge.judge(&conversation, announce) {
-                            let told = told(&finding, kind, seed);
-                            eprintln!("{told}");
-                            findings.push(told);
+                        if let Some(finding) = comparer.compare(&conversation, announce) {
+                            let reported = save_finding(&finding, kind, seed);
+                            eprintln!("{reported}");
+                            findings.push(reported);
                         }
                     }
                 }));
@@ -104,7 +104,7 @@ fn play(judge: fn(ServerKind) -> Judge, seeds: std::ops::Range<u64>) -> Vec<Stri
         }
     });
     let conversations = (seeds.end - seeds.start) * kinds().len() as u64;
-    eprintln!("{conversations} conversations in {:.1} s", began.elapsed().as_secs_f64());
+    eprintln!("{conversations} conversations in {:.1} s", started_at.elapsed().as_secs_f64());
     findings
 }
 
@@ -119,14 +119,14 @@ fn seeds(short: u64) -> std::ops::Range<u64> {
 
 #[test]
 fn random_conversations_are_the_same_through_lockgate() {
-    let findings = play(Judge::of_lockgate, seeds(SHORT));
+    let findings = run_seeds(Comparer::with_lockgate, seeds(DEFAULT_CONVERSATIONS));
     assert!(findings.is_empty(), "{} differ; the first:\n{}", findings.len(), findings[0]);
 }
 
 /// A control without Lockgate: any difference here is a bug in the test harness.
 #[test]
 fn random_conversations_are_the_same_twice_without_lockgate() {
-    let findings = play(Judge::of_itself, seeds(SHORT / 10));
+    let findings = run_seeds(Comparer::without_lockgate, seeds(DEFAULT_CONVERSATIONS / 10));
     assert!(findings.is_empty(), "{} differ; the first:\n{}", findings.len(), findings[0]);
 }
 
@@ -141,16 +141,21 @@ fn conversations_that_differed_once_are_the_same() {
     files.sort();
     let mut wrong = Vec::new();
     for kind in kinds() {
-        let mut judge = Judge::of_lockgate(kind);
+        let mut comparer = Comparer::with_lockgate(kind);
         for file in &files {
             let text = std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
             let case = Conversation::parse(&text);
             if !case.is_for(kind.name()) {
                 continue;
             }
-            if let Some(found) = judge.play_fresh(&case, lockgate_testkit::PATIENCE) {
+            if let Some(found) = comparer.play_fresh(&case, lockgate_testkit::TIMEOUT) {
                 let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                wrong.push(format!("{name} on {}, step {}: {}\n{case}", kind.name(), found.step + 1, found.says));
+                wrong.push(format!(
+                    "{name} on {}, step {}: {}\n{case}",
+                    kind.name(),
+                    found.step + 1,
+                    found.description
+                ));
             }
         }
     }

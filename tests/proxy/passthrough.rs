@@ -1,50 +1,51 @@
 //! Forwarding under load: long pipelines, large values, many connections and broken links.
 
 use lockgate_testkit::{
-    Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually, tools, within,
+    Fixture, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually, poll_until, tools,
 };
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The longest acceptable delay of a small command while other clients cause load. It is generous, because the test machine is busy.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const MAX_DELAY: Duration = Duration::from_secs(2);
 
 /// The same limit while hundreds of megabytes are being copied.
-const PAUSE_OF_A_BUSY_SERVER_MAX: Duration = Duration::from_secs(12);
+const MAX_DELAY_UNDER_BULK_COPY: Duration = Duration::from_secs(12);
 
 /// Runs `during` while another client sends small commands. Panics if one of them is lost, or takes `pause_max` longer than the same
 /// commands sent directly to the server.
 #[track_caller]
-fn with_an_undisturbed_neighbour<T>(stage: &Stage, pause_max: Duration, during: impl FnOnce() -> T) -> T {
+fn with_an_undisturbed_neighbour<T>(fixture: &Fixture, pause_max: Duration, during: impl FnOnce() -> T) -> T {
     let over = AtomicBool::new(false);
     let longest_wait = |[mut neighbour, mut other]: [Wire; 2], key: &str| {
         let mut longest = Duration::ZERO;
         let mut count = 0;
         while !over.load(Ordering::SeqCst) || count == 0 {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             count += 1;
             assert_eq!(neighbour.run(&format!("INCR {key}")), Reply::Int(count));
             assert_eq!(other.run("PING"), Reply::Simple("PONG".into()));
-            longest = longest.max(begun.elapsed());
+            longest = longest.max(started_at.elapsed());
             std::thread::sleep(Duration::from_millis(1));
         }
         longest
     };
-    let (clients, bypasses) = ([stage.client(), stage.client()], [stage.bypass(), stage.bypass()]);
+    let (clients, bypasses) =
+        ([fixture.client(), fixture.client()], [fixture.direct_client(), fixture.direct_client()]);
     std::thread::scope(|scope| {
         let watch = scope.spawn(|| longest_wait(clients, "neighbour"));
         let direct = scope.spawn(|| longest_wait(bypasses, "direct"));
         // Set the stop flag even if `during` panics, or the scope would never end.
-        struct Over<'a>(&'a AtomicBool);
-        impl Drop for Over<'_> {
+        struct StopOnDrop<'a>(&'a AtomicBool);
+        impl Drop for StopOnDrop<'_> {
             fn drop(&mut self) {
                 self.0.store(true, Ordering::SeqCst);
             }
         }
-        let told = Over(&over);
+        let reported = StopOnDrop(&over);
         let result = during();
-        drop(told);
+        drop(reported);
         let longest = watch.join().expect("the neighbour was served rightly");
         let direct = direct.join().expect("the server answered");
         println!("a neighbour waited {longest:?}, and {direct:?} directly");
@@ -55,8 +56,8 @@ fn with_an_undisturbed_neighbour<T>(stage: &Stage, pause_max: Duration, during: 
 
 #[test]
 fn a_pipeline_of_ten_thousand_commands_is_sent_whole_before_the_first_read() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     let mut pipeline = Vec::new();
     for i in 0..5_000 {
         pipeline.extend(command(&["SET", &format!("k:{}", i % 50), &i.to_string()]));
@@ -67,13 +68,13 @@ fn a_pipeline_of_ten_thousand_commands_is_sent_whole_before_the_first_read() {
         assert_eq!(client.frame(), b"+OK\r\n");
         assert_eq!(client.reply(), Reply::bulk(i.to_string()));
     }
-    client.assert_nothing_waits();
+    client.assert_no_pending_reply();
 }
 
 #[test]
 fn a_pipeline_of_ten_thousand_commands_with_values_of_a_kilobyte() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     let value = "v".repeat(1024);
     let mut pipeline = Vec::new();
     for i in 0..10_000 {
@@ -91,19 +92,19 @@ fn a_pipeline_of_ten_thousand_commands_with_values_of_a_kilobyte() {
         let expected = format!("{}-{value}", 9_900 + i % 100);
         assert_eq!(client.frame(), format!("${}\r\n{expected}\r\n", expected.len()).as_bytes(), "{i}");
     }
-    client.assert_nothing_waits();
+    client.assert_no_pending_reply();
     drop(client);
-    stage.lockgate.assert_settles_below(60 << 20);
+    fixture.lockgate.assert_memory_settles_below(60 << 20);
 }
 
 #[test]
 fn a_long_pipeline_may_mix_commands_with_and_without_state() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     let mut pipeline = Vec::new();
     for i in 0..400 {
         let number = i.to_string();
-        for words in [
+        for args in [
             &["SET", "k", &number][..],
             &["SELECT", "1"],
             &["SET", "k", &format!("one-{i}")],
@@ -119,7 +120,7 @@ fn a_long_pipeline_may_mix_commands_with_and_without_state() {
             &["NOPE"],
             &["EVAL", "return ARGV[1]", "0", &number],
         ] {
-            pipeline.extend(command(words));
+            pipeline.extend(command(args));
         }
     }
     client.send(&pipeline);
@@ -137,15 +138,15 @@ fn a_long_pipeline_may_mix_commands_with_and_without_state() {
         assert!(client.reply().is_error("ERR unknown command"), "{i}");
         assert_eq!(client.reply(), number, "{i}");
     }
-    client.assert_nothing_waits();
+    client.assert_no_pending_reply();
 }
 
 #[test]
 fn many_clients_at_once_each_get_their_own_replies() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     std::thread::scope(|scope| {
         for number in 0..24 {
-            let mut client = stage.client();
+            let mut client = fixture.client();
             scope.spawn(move || {
                 for round in 0..40 {
                     let mut pipeline = Vec::new();
@@ -167,13 +168,13 @@ fn many_clients_at_once_each_get_their_own_replies() {
 }
 
 #[test]
-fn clients_that_leave_with_replies_owed_leave_them_to_nobody_else() {
-    let stage = Stage::new();
-    let mut steady = stage.client();
+fn pending_replies_of_a_closed_client_reach_no_other_client() {
+    let fixture = Fixture::new();
+    let mut steady = fixture.client();
     for round in 0..150 {
-        let mut hasty = stage.client();
-        let words = command(&["ECHO", &format!("for the hasty one {round}")]);
-        hasty.send(&words.repeat(round % 20 + 1));
+        let mut hasty = fixture.client();
+        let args = command(&["ECHO", &format!("for the hasty one {round}")]);
+        hasty.send(&args.repeat(round % 20 + 1));
         drop(hasty);
         assert_eq!(steady.run(&format!("ECHO steady-{round}")), Reply::bulk(format!("steady-{round}")));
     }
@@ -181,23 +182,23 @@ fn clients_that_leave_with_replies_owed_leave_them_to_nobody_else() {
 
 #[test]
 fn a_thousand_stateless_clients_share_a_few_links() {
-    let stage = Stage::new();
-    let mut clients: Vec<Wire> = (0..1000).map(|_| stage.client()).collect();
+    let fixture = Fixture::new();
+    let mut clients: Vec<Wire> = (0..1000).map(|_| fixture.client()).collect();
     for (number, client) in clients.iter_mut().enumerate() {
         client.ask(&["SET", &format!("k:{number}"), "v"]);
     }
     for client in &mut clients {
         assert_eq!(client.frame(), b"+OK\r\n");
     }
-    assert_eq!(stage.bypass().run("DBSIZE"), Reply::Int(1000));
-    let links = connected_clients(&stage);
+    assert_eq!(fixture.direct_client().run("DBSIZE"), Reply::Int(1000));
+    let links = connected_clients(&fixture);
     assert!(links <= 16, "{links} connections to the server for a thousand clients");
 }
 
 #[test]
-fn what_modern_clients_send_when_they_connect_costs_no_link_of_their_own() {
-    let stage = Stage::new();
-    let mut clients: Vec<Wire> = (0..60).map(|_| stage.client()).collect();
+fn a_modern_client_handshake_needs_no_dedicated_link() {
+    let fixture = Fixture::new();
+    let mut clients: Vec<Wire> = (0..60).map(|_| fixture.client()).collect();
     for (number, client) in clients.iter_mut().enumerate() {
         let hello = [
             command(&["HELLO", "3"]),
@@ -215,20 +216,20 @@ fn what_modern_clients_send_when_they_connect_costs_no_link_of_their_own() {
         }
         assert_eq!(client.frame(), b"_\r\n");
     }
-    let links = connected_clients(&stage);
+    let links = connected_clients(&fixture);
     assert!(links <= 16, "{links} connections to the server for sixty clients");
 }
 
 #[test]
-fn a_link_of_ones_own_is_given_back_when_the_state_is_gone() {
-    let stage = Stage::new();
+fn a_dedicated_link_is_returned_when_its_state_ends() {
+    let fixture = Fixture::new();
     let mut most = 0;
     for _ in 0..5 {
-        let mut clients: Vec<Wire> = (0..30).map(|_| stage.client()).collect();
+        let mut clients: Vec<Wire> = (0..30).map(|_| fixture.client()).collect();
         for client in &mut clients {
             client.run("SUBSCRIBE ch");
         }
-        most = most.max(connected_clients(&stage));
+        most = most.max(connected_clients(&fixture));
         for client in &mut clients {
             client.run("UNSUBSCRIBE ch");
             client.run("WATCH k");
@@ -238,19 +239,19 @@ fn a_link_of_ones_own_is_given_back_when_the_state_is_gone() {
             assert_eq!(client.run("GET k"), Reply::Nil);
         }
         // Clients that no longer need a dedicated link return it for reuse, although they stay connected.
-        let mut others: Vec<Wire> = (0..30).map(|_| stage.client()).collect();
+        let mut others: Vec<Wire> = (0..30).map(|_| fixture.client()).collect();
         for client in &mut others {
             client.run("SUBSCRIBE ch");
         }
-        most = most.max(connected_clients(&stage));
+        most = most.max(connected_clients(&fixture));
     }
     // Links of clients that disconnected while subscribed cannot be reused, and may take a moment to close.
     assert!(most <= 80, "{most} connections to the server, thirty were ever needed at a time");
 }
 
 /// Returns the number of the server's clients, excluding this query's connection.
-fn connected_clients(stage: &Stage) -> usize {
-    let info = String::from_utf8_lossy(&stage.server.side_wire().call(&["INFO", "clients"])).into_owned();
+fn connected_clients(fixture: &Fixture) -> usize {
+    let info = String::from_utf8_lossy(&fixture.server.side_wire().call(&["INFO", "clients"])).into_owned();
     let count = info.lines().find_map(|line| line.strip_prefix("connected_clients:")).unwrap();
     count.parse::<usize>().unwrap() - 1
 }
@@ -258,10 +259,10 @@ fn connected_clients(stage: &Stage) -> usize {
 #[test]
 fn a_value_of_512_megabytes_streams_through_a_few_kilobytes() {
     const LEN: u64 = 512 << 20;
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     client.run("PING");
-    with_an_undisturbed_neighbour(&stage, PAUSE_OF_A_BUSY_SERVER_MAX, || {
+    with_an_undisturbed_neighbour(&fixture, MAX_DELAY_UNDER_BULK_COPY, || {
         client.send(format!("*3\r\n$3\r\nSET\r\n$3\r\nbig\r\n${LEN}\r\n").as_bytes());
         let piece: Vec<u8> = (0..1 << 20).map(|i| byte_at(i as u64)).collect();
         for _ in 0..LEN >> 20 {
@@ -269,23 +270,23 @@ fn a_value_of_512_megabytes_streams_through_a_few_kilobytes() {
         }
         client.send(b"\r\n");
         assert_eq!(client.frame(), b"+OK\r\n");
-        let peak = tools::peak_resident_bytes(stage.lockgate.pid());
+        let peak = tools::peak_resident_bytes(fixture.lockgate.pid());
         assert!(peak < 64 << 20, "{peak} bytes resident for the SET");
         assert_eq!(client.run("STRLEN big"), Reply::Int(LEN as i64));
 
         client.ask(&["GET", "big"]);
         let head = format!("${LEN}\r\n");
         assert_eq!(client.bytes(head.len()), head.as_bytes());
-        client.swallow(LEN, |offset, bytes| {
+        client.discard_bytes(LEN, |offset, bytes| {
             // Checking both ends of each chunk is enough to detect a lost or duplicated byte.
             assert_eq!(bytes[0], byte_at(offset), "at {offset}");
             let last = bytes.len() - 1;
             assert_eq!(bytes[last], byte_at(offset + last as u64), "at {}", offset + last as u64);
         });
         assert_eq!(client.bytes(2), b"\r\n");
-        client.assert_nothing_waits();
+        client.assert_no_pending_reply();
         // The first large reply arrives on a shared link, where up to `limits.output_buffer` of it is buffered for a slow client.
-        let peak = tools::peak_resident_bytes(stage.lockgate.pid());
+        let peak = tools::peak_resident_bytes(fixture.lockgate.pid());
         assert!(peak < OUTPUT_BUFFER + (64 << 20), "{peak} bytes resident for the GET");
     });
 }
@@ -300,8 +301,8 @@ fn byte_at(offset: u64) -> u8 {
 
 #[test]
 fn values_of_every_size_around_a_buffers_end_come_back_whole() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     let sizes = [1, 2, 4, 8, 16, 32, 64, 128, 256, 1024]
         .into_iter()
         .flat_map(|kib: usize| (kib * 1024 - 40..kib * 1024 + 40).step_by(7).chain([kib * 1024]))
@@ -317,37 +318,37 @@ fn values_of_every_size_around_a_buffers_end_come_back_whole() {
 
 #[test]
 fn large_replies_of_many_members_come_back_whole() {
-    let stage = Stage::new();
-    let mut client = stage.client();
-    let mut words = vec!["RPUSH".to_owned(), "l".to_owned()];
-    words.extend((0..100_000).map(|i| format!("member-{i}")));
-    assert_eq!(Reply::parse(&client.call(&words)), Reply::Int(100_000));
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
+    let mut args = vec!["RPUSH".to_owned(), "l".to_owned()];
+    args.extend((0..100_000).map(|i| format!("member-{i}")));
+    assert_eq!(Reply::parse(&client.call(&args)), Reply::Int(100_000));
     client.send(&[command(&["LRANGE", "l", "0", "-1"]), command(&["PING"])].concat());
     let list = client.reply();
     assert_eq!(list.items().len(), 100_000);
     assert_eq!(list.items()[99_999], Reply::bulk("member-99999"));
     assert_eq!(client.frame(), b"+PONG\r\n");
     let nested = "local t = {} for i = 1, 1000 do t[i] = {i, {tostring(i), {}}, 'x'} end return t";
-    let direct = stage.bypass().call(&["EVAL", nested, "0"]);
+    let direct = fixture.direct_client().call(&["EVAL", nested, "0"]);
     assert_eq!(client.call(&["EVAL", nested, "0"]), direct);
     let deep = "local t = 'end' for i = 1, 500 do t = {t} end return t";
-    let direct = stage.bypass().call(&["EVAL", deep, "0"]);
+    let direct = fixture.direct_client().call(&["EVAL", deep, "0"]);
     assert_eq!(client.call(&["EVAL", deep, "0"]), direct);
 }
 
 #[test]
 fn broken_links_are_made_anew_and_no_reply_goes_astray() {
-    let stage = Stage::new();
-    let mut clients: Vec<Wire> = (0..8).map(|_| stage.client()).collect();
+    let fixture = Fixture::new();
+    let mut clients: Vec<Wire> = (0..8).map(|_| fixture.client()).collect();
     for round in 0..10 {
         // Kill all connections except this one.
-        stage.server.side_wire().run("CLIENT KILL TYPE normal SKIPME yes");
+        fixture.server.side_wire().run("CLIENT KILL TYPE normal SKIPME yes");
         for (number, client) in clients.iter_mut().enumerate() {
-            let words = format!("ECHO {number}-{round}");
+            let args = format!("ECHO {number}-{round}");
             let own = Reply::bulk(format!("{number}-{round}"));
             eventually("the client is served again", || {
-                client.ask_line(&words);
-                match client.try_frame(PATIENCE) {
+                client.ask_line(&args);
+                match client.try_frame(TIMEOUT) {
                     Ok(frame) => {
                         let reply = Reply::parse(&frame);
                         assert!(reply == own || reply.is_error("UNAVAILABLE"), "{reply:?}");
@@ -355,7 +356,7 @@ fn broken_links_are_made_anew_and_no_reply_goes_astray() {
                     }
                     // A client whose replies were lost with the link can only be disconnected.
                     Err(_) => {
-                        *client = stage.client();
+                        *client = fixture.client();
                         None
                     }
                 }
@@ -366,73 +367,77 @@ fn broken_links_are_made_anew_and_no_reply_goes_astray() {
 
 #[test]
 fn a_server_that_ends_and_comes_back_is_found_again() {
-    let mut stage = Stage::with("when_away = 'error'\n");
-    let mut client = stage.client();
+    let mut fixture = Fixture::with_config("when_away = 'error'\n");
+    let mut client = fixture.client();
     assert_eq!(client.run("SET k v"), Reply::Simple("OK".into()));
-    stage.server.kill();
-    let begun = Instant::now();
+    fixture.server.kill();
+    let started_at = Instant::now();
     let refused = eventually("a command is refused", || {
         client.ask_line("GET k");
-        match client.try_frame(PATIENCE) {
+        match client.try_frame(TIMEOUT) {
             Ok(frame) => Some(Reply::parse(&frame)),
             Err(_) => {
-                client = stage.client();
+                client = fixture.client();
                 None
             }
         }
     });
     assert!(refused.is_error("UNAVAILABLE"), "{refused:?}");
-    assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
-    stage.server.restart();
-    let begun = Instant::now();
+    assert!(started_at.elapsed() < Duration::from_secs(8), "{:?}", started_at.elapsed());
+    fixture.server.restart();
+    let started_at = Instant::now();
     eventually("the command is served", || {
         client.ask_line("GET k");
-        match client.try_frame(PATIENCE) {
+        match client.try_frame(TIMEOUT) {
             Ok(frame) => (Reply::parse(&frame) == Reply::Nil).then_some(()),
             Err(_) => {
-                client = stage.client();
+                client = fixture.client();
                 None
             }
         }
     });
-    assert!(begun.elapsed() < Duration::from_secs(5), "tried at least every second, not after {:?}", begun.elapsed());
+    assert!(
+        started_at.elapsed() < Duration::from_secs(5),
+        "tried at least every second, not after {:?}",
+        started_at.elapsed()
+    );
 }
 
 #[test]
 fn a_subscriber_whose_link_breaks_is_closed() {
-    let stage = Stage::new();
-    let (mut subscriber, mut watcher) = (stage.client(), stage.client());
+    let fixture = Fixture::new();
+    let (mut subscriber, mut watcher) = (fixture.client(), fixture.client());
     subscriber.run("SUBSCRIBE ch");
     watcher.run("WATCH k");
-    stage.server.side_wire().run("CLIENT KILL TYPE pubsub");
+    fixture.server.side_wire().run("CLIENT KILL TYPE pubsub");
     // The subscriber may have missed messages. Closing its connection makes its library resubscribe.
-    assert!(subscriber.until_closed(PATIENCE).is_ok());
-    stage.server.side_wire().run("CLIENT KILL TYPE normal SKIPME yes");
+    assert!(subscriber.read_until_closed(TIMEOUT).is_ok());
+    fixture.server.side_wire().run("CLIENT KILL TYPE normal SKIPME yes");
     // The watched keys are lost with the link, so `EXEC` must not succeed.
     watcher.send(&[command(&["MULTI"]), command(&["SET", "k", "v"]), command(&["EXEC"])].concat());
-    let outcome = watcher.until_closed(Duration::from_secs(2));
-    assert_eq!(stage.bypass().run("EXISTS k"), Reply::Int(0), "{outcome:?}");
+    let outcome = watcher.read_until_closed(Duration::from_secs(2));
+    assert_eq!(fixture.direct_client().run("EXISTS k"), Reply::Int(0), "{outcome:?}");
 }
 
 #[test]
 fn a_server_that_hangs_does_not_hang_those_who_ask_for_locks() {
-    let stage = Stage::with("[links]\nreply_timeout = \"500ms\"\nconnect_timeout = \"1s\"\n");
-    let mut client = stage.client();
+    let fixture = Fixture::with_config("[links]\nreply_timeout = \"500ms\"\nconnect_timeout = \"1s\"\n");
+    let mut client = fixture.client();
     client.run("SET k v");
-    stage.server.freeze();
-    let begun = Instant::now();
+    fixture.server.freeze();
+    let started_at = Instant::now();
     // Timeouts of plain commands are left to the client. For its own lock calls, Lockgate probes the server.
     client.ask_line("LOCK.ACQUIRE orders:1 ann");
-    let outcome = client.try_frame(PATIENCE);
-    stage.server.thaw();
-    let frame = outcome.unwrap_or_else(|silence| panic!("a clear error, not: {}", silence.describe()));
+    let outcome = client.try_frame(TIMEOUT);
+    fixture.server.thaw();
+    let frame = outcome.unwrap_or_else(|error| panic!("a clear error, not: {}", error.describe()));
     let reply = Reply::parse(&frame);
     assert!(reply.is_error("UNAVAILABLE"), "{reply:?}");
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(5), "{:?}", started_at.elapsed());
     eventually("it serves again", || {
-        let mut client = stage.client();
+        let mut client = fixture.client();
         client.ask_line("GET k");
-        client.try_frame(PATIENCE).ok().filter(|frame| frame == b"$1\r\nv\r\n").map(|_| ())
+        client.try_frame(TIMEOUT).ok().filter(|frame| frame == b"$1\r\nv\r\n").map(|_| ())
     });
 }
 
@@ -461,7 +466,7 @@ fn a_unix_socket_a_password_and_a_database_in_the_url() {
 #[test]
 fn a_password_that_changes_counts_from_then_on() {
     let server = RedisServer::start_with(ServerKind::Redis70, &["--requirepass", "old"]);
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     let (mut first, mut second) = (lockgate.wire(), lockgate.wire());
     assert_eq!(first.run("AUTH old"), Reply::Simple("OK".into()));
     assert_eq!(first.run("SET k v"), Reply::Simple("OK".into()));
@@ -476,17 +481,17 @@ fn a_password_that_changes_counts_from_then_on() {
 
 #[test]
 fn a_client_that_reads_slowly_slows_itself_and_nobody_else() {
-    let stage = Stage::new();
-    let mut client = stage.client();
+    let fixture = Fixture::new();
+    let mut client = fixture.client();
     let value = "v".repeat(1 << 20);
     client.call(&["SET", "big", &value]);
-    with_an_undisturbed_neighbour(&stage, PAUSE_OF_A_BUSY_SERVER_MAX, || {
+    with_an_undisturbed_neighbour(&fixture, MAX_DELAY_UNDER_BULK_COPY, || {
         // Request hundreds of megabytes of replies without reading them.
         let requests = command(&["GET", "big"]).repeat(400);
         let sent = client.send_for(&requests, Duration::from_millis(300));
         let mut peak = 0;
-        within(Duration::from_millis(1500), || {
-            peak = peak.max(tools::resident_bytes(stage.lockgate.pid()));
+        poll_until(Duration::from_millis(1500), || {
+            peak = peak.max(tools::resident_bytes(fixture.lockgate.pid()));
             None::<()>
         });
         assert!(peak < 200 << 20, "{peak} bytes resident for one client that does not read");
@@ -496,30 +501,30 @@ fn a_client_that_reads_slowly_slows_itself_and_nobody_else() {
         let feeder = std::thread::spawn(move || writer.write_all(&rest).is_ok());
         for number in 0..400 {
             assert_eq!(client.bytes(10), b"$1048576\r\n", "{number}");
-            client.swallow(1 << 20, |_, bytes| assert!(bytes.iter().all(|byte| *byte == b'v')));
+            client.discard_bytes(1 << 20, |_, bytes| assert!(bytes.iter().all(|byte| *byte == b'v')));
             assert_eq!(client.bytes(2), b"\r\n");
         }
         assert!(feeder.join().unwrap());
-        client.assert_nothing_waits();
+        client.assert_no_pending_reply();
     });
 }
 
 #[test]
 fn a_subscriber_that_never_reads_costs_bounded_memory() {
-    let stage = Stage::new();
-    let (mut subscriber, mut publisher) = (stage.client(), stage.client());
+    let fixture = Fixture::new();
+    let (mut subscriber, mut publisher) = (fixture.client(), fixture.client());
     subscriber.run("SUBSCRIBE ch");
     let message = "m".repeat(64 << 10);
-    with_an_undisturbed_neighbour(&stage, PAUSE_MAX, || {
+    with_an_undisturbed_neighbour(&fixture, MAX_DELAY, || {
         for _ in 0..200 {
             publisher.send(&command(&["PUBLISH", "ch", &message]).repeat(10));
             publisher.frames(10);
         }
     });
-    let resident = tools::resident_bytes(stage.lockgate.pid());
+    let resident = tools::resident_bytes(fixture.lockgate.pid());
     assert!(resident < 200 << 20, "{resident} bytes resident");
     drop(subscriber);
-    stage.lockgate.assert_settles_below(100 << 20);
+    fixture.lockgate.assert_memory_settles_below(100 << 20);
 }
 
 /// If the upstream closes after its last reply, a slow client still receives all of it.
@@ -528,23 +533,23 @@ fn what_was_said_before_the_upstream_closed_reaches_a_slow_reader() {
     let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync", "no"]);
     let value: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(8 << 20).collect();
     assert_eq!(server.wire().call(&[&b"SET"[..], b"k", &value]), b"+OK\r\n");
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
     socket.connect(&lockgate.addr().into()).unwrap();
     let mut client = std::net::TcpStream::from(socket);
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     client.write_all(&[command(&["REPLCONF", "rdb-only", "1"]), command(&["SYNC"])].concat()).unwrap();
-    let (mut came, mut chunk) = (Vec::new(), [0; 1024]);
+    let (mut received, mut chunk) = (Vec::new(), [0; 1024]);
     loop {
         match client.read(&mut chunk).unwrap() {
             0 => break,
-            n => came.extend_from_slice(&chunk[..n]),
+            n => received.extend_from_slice(&chunk[..n]),
         }
     }
-    let head = came.iter().position(|byte| *byte == b'$').unwrap();
-    let end = head + came[head..].iter().position(|byte| *byte == b'\n').unwrap() + 1;
-    let announced: usize = std::str::from_utf8(&came[head + 1..end - 2]).unwrap().parse().unwrap();
+    let head = received.iter().position(|byte| *byte == b'$').unwrap();
+    let end = head + received[head..].iter().position(|byte| *byte == b'\n').unwrap() + 1;
+    let announced: usize = std::str::from_utf8(&received[head + 1..end - 2]).unwrap().parse().unwrap();
     assert!(announced > value.len());
-    assert_eq!(came.len() - end, announced);
+    assert_eq!(received.len() - end, announced);
 }

@@ -1,17 +1,17 @@
 //! An upstream that sends malformed replies. The requesting client gets a clear error, the raw bytes or a close, other clients are
 //! unaffected, and Lockgate keeps running.
 
-use lockgate_testkit::meddler::Meddler;
-use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, eventually};
+use lockgate_testkit::injecting_relay::InjectingRelay;
+use lockgate_testkit::{Lockgate, RedisServer, Reply, TIMEOUT, eventually};
 use std::time::Duration;
 
 /// Makes the upstream reply to one request with `answer`, and asserts that other clients are still served correctly.
 #[track_caller]
-fn nonsense_is_survived(answer: &[u8], close: bool) -> Vec<u8> {
+fn assert_survives_reply(answer: &[u8], close: bool) -> Vec<u8> {
     let server = RedisServer::start();
-    let meddler = Meddler::before(server.addr(), answer.to_vec(), close);
+    let relay = InjectingRelay::start(server.addr(), answer.to_vec(), close);
     let mut lockgate =
-        Lockgate::serve(&["--upstream", &meddler.url()], Some("workers = 1\n[links]\nreply_timeout = \"500ms\"\n"));
+        Lockgate::serve(&["--upstream", &relay.url()], Some("workers = 1\n[links]\nreply_timeout = \"500ms\"\n"));
     let mut neighbour = lockgate.wire();
     assert_eq!(neighbour.run("ECHO before"), Reply::bulk("before"));
 
@@ -27,19 +27,21 @@ fn nonsense_is_survived(answer: &[u8], close: bool) -> Vec<u8> {
     // The client gets one frame, a close or a timeout.
     let seen = match client.try_frame(Duration::from_secs(3)) {
         Ok(frame) => frame,
-        Err(lockgate_testkit::wire::Silence::Closed(part) | lockgate_testkit::wire::Silence::TooLong(part)) => part,
+        Err(lockgate_testkit::wire::ReadError::Closed(part) | lockgate_testkit::wire::ReadError::TimedOut(part)) => {
+            part
+        }
     };
     drop(client);
 
     for round in 0..20 {
-        let word = format!("round-{round}");
+        let arg = format!("round-{round}");
         eventually("the neighbour is served its own replies", || {
-            neighbour.ask(&["ECHO", &word]);
-            match neighbour.try_frame(PATIENCE) {
+            neighbour.ask(&["ECHO", &arg]);
+            match neighbour.try_frame(TIMEOUT) {
                 Ok(frame) => {
                     let reply = Reply::parse(&frame);
-                    assert!(reply == Reply::bulk(&word) || reply.is_error("UNAVAILABLE"), "{reply:?} for {word}");
-                    (reply == Reply::bulk(&word)).then_some(())
+                    assert!(reply == Reply::bulk(&arg) || reply.is_error("UNAVAILABLE"), "{reply:?} for {arg}");
+                    (reply == Reply::bulk(&arg)).then_some(())
                 }
                 Err(_) => {
                     neighbour = lockgate.wire();
@@ -48,51 +50,51 @@ fn nonsense_is_survived(answer: &[u8], close: bool) -> Vec<u8> {
             }
         });
     }
-    assert!(lockgate.lives());
-    lockgate.assert_settles_below(60 << 20);
+    assert!(lockgate.is_running());
+    lockgate.assert_memory_settles_below(60 << 20);
     seen
 }
 
 #[test]
 fn a_reply_of_a_hundred_thousand_nested_arrays() {
-    nonsense_is_survived(&[b"*1\r\n".repeat(100_000), b":1\r\n".to_vec()].concat(), false);
+    assert_survives_reply(&[b"*1\r\n".repeat(100_000), b":1\r\n".to_vec()].concat(), false);
 }
 
 #[test]
 fn a_reply_of_no_known_kind() {
-    nonsense_is_survived(b"?what\r\n", false);
+    assert_survives_reply(b"?what\r\n", false);
 }
 
 #[test]
-fn a_reply_with_a_length_that_is_none() {
+fn a_reply_with_an_invalid_length() {
     for length in ["$99999999999999999999\r\n", "$x\r\n", "*99999999999999999999\r\n", "$-7\r\n", "*\r\n"] {
-        nonsense_is_survived(length.as_bytes(), false);
+        assert_survives_reply(length.as_bytes(), false);
     }
 }
 
 #[test]
 fn a_line_that_never_ends() {
-    nonsense_is_survived(&[b"+".to_vec(), b"x".repeat(8 << 20)].concat(), false);
+    assert_survives_reply(&[b"+".to_vec(), b"x".repeat(8 << 20)].concat(), false);
 }
 
 #[test]
 fn more_replies_than_were_asked_for() {
-    let seen = nonsense_is_survived(b"$5\r\nfirst\r\n$6\r\nsecond\r\n$5\r\nthird\r\n", false);
+    let seen = assert_survives_reply(b"$5\r\nfirst\r\n$6\r\nsecond\r\n$5\r\nthird\r\n", false);
     assert!(seen == b"$5\r\nfirst\r\n" || seen.is_empty() || seen.starts_with(b"-"), "{}", seen.escape_ascii());
 }
 
 #[test]
 fn a_push_that_nobody_asked_for() {
-    nonsense_is_survived(b">2\r\n+message\r\n+x\r\n$4\r\nreal\r\n", false);
+    assert_survives_reply(b">2\r\n+message\r\n+x\r\n$4\r\nreal\r\n", false);
 }
 
 #[test]
-fn half_a_reply_and_the_end() {
-    nonsense_is_survived(b"$100\r\nonly this much", true);
-    nonsense_is_survived(b"", true);
+fn half_a_reply_then_a_close() {
+    assert_survives_reply(b"$100\r\nonly this much", true);
+    assert_survives_reply(b"", true);
 }
 
 #[test]
 fn half_a_reply_and_nothing_more() {
-    nonsense_is_survived(b"$100\r\nonly this much", false);
+    assert_survives_reply(b"$100\r\nonly this much", false);
 }

@@ -1,6 +1,6 @@
 //! Runs the scripted conversations directly and through Lockgate. Every client must receive the same bytes.
 
-use crate::recorder::chopper::Pieces;
+use crate::recorder::splitting_relay::Chunking;
 use crate::recorder::{Path, compare};
 use lockgate_testkit::ServerKind;
 
@@ -17,32 +17,32 @@ macro_rules! conversations {
         $(
             mod $name {
                 use super::*;
-                const TALKS: &str = include_str!(concat!("recorder/talks/", $file));
+                const CONVERSATIONS: &str = include_str!(concat!("recorder/talks/", $file));
 
                 #[test]
                 fn are_the_same_through_lockgate_on_redis_7_0() {
-                    compare(ServerKind::Redis70, TALKS, Path::Direct, Path::Lockgate);
+                    compare(ServerKind::Redis70, CONVERSATIONS, Path::Direct, Path::Lockgate);
                 }
 
                 #[test]
                 fn are_the_same_through_lockgate_on_redis_8_2() {
-                    compare(ServerKind::Redis82, TALKS, Path::Direct, Path::Lockgate);
+                    compare(ServerKind::Redis82, CONVERSATIONS, Path::Direct, Path::Lockgate);
                 }
 
                 #[test]
                 fn are_the_same_through_lockgate_on_valkey_9_1() {
-                    compare(ServerKind::Valkey91, TALKS, Path::Direct, Path::Lockgate);
+                    compare(ServerKind::Valkey91, CONVERSATIONS, Path::Direct, Path::Lockgate);
                 }
 
                 #[test]
                 fn are_the_same_when_every_byte_comes_alone() {
-                    compare(ServerKind::Redis70, TALKS, Path::Direct, Path::ChoppedLockgate(Pieces::Single));
+                    compare(ServerKind::Redis70, CONVERSATIONS, Path::Direct, Path::SplitLockgate(Chunking::Single));
                 }
 
                 #[test]
                 fn are_the_same_when_cut_at_random() {
-                    let pieces = Pieces::Random(cut_seed());
-                    compare(ServerKind::Redis70, TALKS, Path::Direct, Path::ChoppedLockgate(pieces));
+                    let chunking = Chunking::Random(cut_seed());
+                    compare(ServerKind::Redis70, CONVERSATIONS, Path::Direct, Path::SplitLockgate(chunking));
                 }
 
                 /// A control without Lockgate, on one kind of server per run: any difference here is a bug in the test harness.
@@ -50,7 +50,7 @@ macro_rules! conversations {
                 fn are_the_same_twice_without_lockgate() {
                     let seed = cut_seed();
                     let kind = ServerKind::ALL[seed as usize % ServerKind::ALL.len()];
-                    compare(kind, TALKS, Path::Direct, Path::Chopped(Pieces::Random(seed)));
+                    compare(kind, CONVERSATIONS, Path::Direct, Path::Split(Chunking::Random(seed)));
                 }
             }
         )*

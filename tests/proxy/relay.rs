@@ -1,7 +1,7 @@
 //! Relay mode (`links.shared = 0`): each client has a dedicated upstream link for its whole lifetime, and everything except lock commands
 //! is forwarded unchanged.
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually};
 use std::time::{Duration, Instant};
 
 const RELAY: &str = "workers = 1\nlinks.shared = 0\n";
@@ -11,50 +11,53 @@ fn pipeline(lines: &[&str]) -> Vec<u8> {
 }
 
 /// Returns the upstream's `CLIENT LIST` line for client `id`.
-fn upstream_says(server: &RedisServer, id: i64) -> String {
+fn upstream_client_line(server: &RedisServer, id: i64) -> String {
     let list = server.side_wire().run("CLIENT LIST").text();
     let found = list.lines().find(|line| line.starts_with(&format!("id={id} ")));
     found.unwrap_or_else(|| panic!("the upstream has no client {id}: {list}")).to_owned()
 }
 
 #[test]
-fn a_client_is_the_upstreams_client_under_its_own_number() {
+fn a_relayed_client_sees_its_upstream_client_id() {
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before_with(&server, RELAY);
+        let lockgate = Lockgate::for_server_with(&server, RELAY);
         let mut client = lockgate.wire();
         let id = client.run("CLIENT ID").int();
-        assert!(upstream_says(&server, id).contains(" cmd=client|id "));
+        assert!(upstream_client_line(&server, id).contains(" cmd=client|id "));
         assert_eq!(client.run("CLIENT SETNAME bob"), Reply::Simple("OK".into()));
-        assert!(upstream_says(&server, id).contains(" name=bob "));
+        assert!(upstream_client_line(&server, id).contains(" name=bob "));
         assert_eq!(client.run("HELLO 3").field("id"), Reply::Int(id));
         client.run("SELECT 3");
-        assert!(upstream_says(&server, id).contains(" db=3 "));
+        assert!(upstream_client_line(&server, id).contains(" db=3 "));
         assert!(client.run("CLIENT INFO").text().contains(&format!("id={id} ")));
         assert!(client.run("CLIENT LIST").text().contains(&format!("id={id} ")));
         client.run("RESET");
         assert_eq!(client.run("CLIENT GETNAME"), Reply::Nil);
         assert_eq!(client.run("CLIENT ID").int(), id);
-        assert!(upstream_says(&server, id).contains(" db=0 "));
+        assert!(upstream_client_line(&server, id).contains(" db=0 "));
     }
 }
 
 #[test]
 fn lockgate_says_nothing_on_a_clients_connection_and_closes_it_with_the_client() {
-    let stage = Stage::with(RELAY);
-    let mut client = stage.client();
+    let fixture = Fixture::with_config(RELAY);
+    let mut client = fixture.client();
     client.run("PING");
-    let mut side = stage.server.side_wire();
+    let mut side = fixture.server.side_wire();
     side.run("CONFIG RESETSTAT");
     let id = client.run("CLIENT ID").int();
-    let mut seen = stage.server.side_wire();
+    let mut seen = fixture.server.side_wire();
     seen.run("MONITOR");
     for n in 0..3 {
         client.run(&format!("SET k {n}"));
     }
     // The watch link may send commands meanwhile, so identify this client's link by its address.
-    let address =
-        upstream_says(&stage.server, id).split(' ').find_map(|word| word.strip_prefix("addr=")).unwrap().to_owned();
+    let address = upstream_client_line(&fixture.server, id)
+        .split(' ')
+        .find_map(|arg| arg.strip_prefix("addr="))
+        .unwrap()
+        .to_owned();
     side.run("PING");
     let mut lines = Vec::new();
     loop {
@@ -77,7 +80,7 @@ fn lockgate_says_nothing_on_a_clients_connection_and_closes_it_with_the_client()
 fn a_lock_command_acts_in_the_database_and_as_the_user_that_the_client_has_come_to_be() {
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before_with(&server, RELAY);
+        let lockgate = Lockgate::for_server_with(&server, RELAY);
         server.side_wire().run("ACL SETUSER dev on >pw ~dev* ~lockgate:* &* +@all");
         let mut client = lockgate.wire();
         client.send(&pipeline(&[
@@ -117,11 +120,11 @@ fn a_lock_command_acts_in_the_database_and_as_the_user_that_the_client_has_come_
 
 #[test]
 fn a_set_nx_on_a_lock_key_queues_and_one_in_a_transaction_is_the_upstreams() {
-    let stage = Stage::with(&format!("{RELAY}[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\n"));
-    let (mut holder, mut waiter) = (stage.client(), stage.client());
+    let fixture = Fixture::with_config(&format!("{RELAY}[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\n"));
+    let (mut holder, mut waiter) = (fixture.client(), fixture.client());
     assert_eq!(holder.run("SET lock:a h NX PX 60000"), Reply::Simple("OK".into()));
     waiter.ask_line("SET lock:a w NX PX 60000");
-    stage.await_waiters("lock:a", 1);
+    fixture.await_waiters("lock:a", 1);
     assert_eq!(holder.run("DEL lock:a"), Reply::Int(1));
     assert_eq!(waiter.reply(), Reply::Simple("OK".into()));
     holder.send(&pipeline(&["MULTI", "SET lock:a h NX", "EXEC"]));
@@ -148,7 +151,7 @@ fn where_a_password_is_asked_for_nobody_without_it_takes_a_lock() {
 }
 
 /// Pipelines that must get the same replies directly and through Lockgate. Each is sent in one write.
-const ALIKE: &[&[&str]] = &[
+const IDENTICAL_PIPELINES: &[&[&str]] = &[
     &["SUBSCRIBE a b", "PING", "GET x", "CLIENT ID", "UNSUBSCRIBE", "GET x"],
     &["SUBSCRIBE a", "PSUBSCRIBE p*", "RESET", "GET x"],
     &["HELLO 3", "SUBSCRIBE a", "GET x", "RESET", "HGETALL h"],
@@ -173,18 +176,18 @@ const ALIKE: &[&[&str]] = &[
 ];
 
 #[test]
-fn what_is_said_through_it_is_what_is_said_directly() {
+fn relayed_replies_match_direct_replies() {
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before_with(&server, RELAY);
-        for lines in ALIKE {
-            let said = [server.addr(), lockgate.addr()].map(|addr| {
+        let lockgate = Lockgate::for_server_with(&server, RELAY);
+        for lines in IDENTICAL_PIPELINES {
+            let output = [server.addr(), lockgate.addr()].map(|addr| {
                 server.side_wire().run("FLUSHALL");
                 let mut wire = Wire::connect(addr);
                 let id = wire.run("CLIENT ID").int();
                 wire.send(&pipeline(lines));
                 if lines.iter().any(|line| line.starts_with("QUIT")) {
-                    return wire.until_closed(lockgate_testkit::PATIENCE).unwrap();
+                    return wire.read_until_closed(lockgate_testkit::TIMEOUT).unwrap();
                 }
                 wire.send(&pipeline(&["ECHO end"]));
                 let mut all = Vec::new();
@@ -194,7 +197,11 @@ fn what_is_said_through_it_is_what_is_said_directly() {
                 // Mask the connection's client ID.
                 String::from_utf8(all).unwrap().replace(&format!(":{id}\r"), ":ID\r").into_bytes()
             });
-            assert_eq!(said[0].escape_ascii().to_string(), said[1].escape_ascii().to_string(), "{kind:?} {lines:?}");
+            assert_eq!(
+                output[0].escape_ascii().to_string(),
+                output[1].escape_ascii().to_string(),
+                "{kind:?} {lines:?}"
+            );
         }
     }
 }
@@ -203,7 +210,7 @@ fn what_is_said_through_it_is_what_is_said_directly() {
 fn a_refused_hello_is_answered_whatever_comes_behind_it() {
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before_with(&server, RELAY);
+        let lockgate = Lockgate::for_server_with(&server, RELAY);
         let mut client = lockgate.wire();
         client.send(&pipeline(&[
             "SET x 1",
@@ -222,12 +229,15 @@ fn a_refused_hello_is_answered_whatever_comes_behind_it() {
 
 #[test]
 fn monitor_shows_the_clients_own_connection_and_ends_with_reset() {
-    let stage = Stage::with(RELAY);
-    let (mut monitor, mut client) = (stage.client(), stage.client());
+    let fixture = Fixture::with_config(RELAY);
+    let (mut monitor, mut client) = (fixture.client(), fixture.client());
     assert_eq!(monitor.run("MONITOR"), Reply::Simple("OK".into()));
     let id = client.run("CLIENT ID").int();
-    let address =
-        upstream_says(&stage.server, id).split(' ').find_map(|word| word.strip_prefix("addr=")).unwrap().to_owned();
+    let address = upstream_client_line(&fixture.server, id)
+        .split(' ')
+        .find_map(|arg| arg.strip_prefix("addr="))
+        .unwrap()
+        .to_owned();
     client.run("SET shown 1");
     let line =
         eventually("the command is shown", || Some(monitor.reply().text()).filter(|line| line.contains("shown")));
@@ -239,32 +249,32 @@ fn monitor_shows_the_clients_own_connection_and_ends_with_reset() {
 
 #[test]
 fn a_client_that_the_upstream_ends_is_ended_and_one_that_comes_while_it_is_away_is_held() {
-    let mut stage = Stage::with(RELAY);
-    let (mut killer, mut killed) = (stage.client(), stage.client());
+    let mut fixture = Fixture::with_config(RELAY);
+    let (mut killer, mut killed) = (fixture.client(), fixture.client());
     let id = killed.run("CLIENT ID").int();
     assert_eq!(killer.run(&format!("CLIENT KILL ID {id}")), Reply::Int(1));
-    killed.until_closed(lockgate_testkit::PATIENCE).unwrap();
-    stage.server.kill();
-    killer.until_closed(lockgate_testkit::PATIENCE).unwrap();
-    let mut held = stage.client();
+    killed.read_until_closed(lockgate_testkit::TIMEOUT).unwrap();
+    fixture.server.kill();
+    killer.read_until_closed(lockgate_testkit::TIMEOUT).unwrap();
+    let mut held = fixture.client();
     held.ask_line("PING");
-    stage.server.restart();
+    fixture.server.restart();
     assert_eq!(held.reply(), Reply::Simple("PONG".into()));
-    stage.server.kill();
-    held.until_closed(lockgate_testkit::PATIENCE).unwrap();
-    let mut given_up = stage.client();
+    fixture.server.kill();
+    held.read_until_closed(lockgate_testkit::TIMEOUT).unwrap();
+    let mut given_up = fixture.client();
     given_up.ask_line("PING");
-    let said = given_up.until_closed(lockgate_testkit::PATIENCE).unwrap();
-    assert_eq!(said, b"", "the connection ends as with a Redis that is away");
+    let output = given_up.read_until_closed(lockgate_testkit::TIMEOUT).unwrap();
+    assert_eq!(output, b"", "the connection ends as with a Redis that is away");
 }
 
 #[test]
 fn an_idle_relay_pauses_before_it_replaces_a_killed_watch_link() {
-    let stage = Stage::with(&format!("{RELAY}links.retry_base = '600ms'\n"));
-    let mut direct = stage.server.side_wire();
-    stage.server.await_watch_link();
+    let fixture = Fixture::with_config(&format!("{RELAY}links.retry_base = '600ms'\n"));
+    let mut direct = fixture.server.side_wire();
+    fixture.server.await_watch_link();
     let killed = Instant::now();
     direct.run("CLIENT KILL SKIPME yes");
-    stage.server.await_watch_link();
+    fixture.server.await_watch_link();
     assert!(killed.elapsed() >= Duration::from_millis(300), "{:?}", killed.elapsed());
 }

@@ -9,7 +9,7 @@ use lockgate_testkit::{Lockgate, RedisServer, Wire, command, eventually, tools};
 use nix::sys::signal::Signal;
 
 /// The most bytes that may be forwarded before the other client is served: four task budgets.
-const PASSED_MAX: u64 = 256 << 10;
+const MAX_FORWARDED_BYTES: u64 = 256 << 10;
 /// Sent before Lockgate is stopped, so that a big command is already streaming.
 const HEAD: usize = 128 << 10;
 const ROUNDS: usize = 5;
@@ -26,13 +26,14 @@ fn received_bytes(direct: &mut Wire) -> u64 {
 }
 
 /// Asserts that little of `flood`, which consists of `commands` commands, is forwarded before another client is served.
-fn assert_takes_turns(flood: &[u8], commands: usize) {
+fn assert_other_client_is_served(flood: &[u8], commands: usize) {
     let server = RedisServer::start();
-    let gate = Lockgate::before_with(&server, "workers = 1\n[acl]\nusers = [\"user default on nopass ~* +@all\"]\n");
-    let (mut direct, mut neighbour) = (server.wire(), gate.wire());
+    let lockgate =
+        Lockgate::for_server_with(&server, "workers = 1\n[acl]\nusers = [\"user default on nopass ~* +@all\"]\n");
+    let (mut direct, mut neighbour) = (server.wire(), lockgate.wire());
     for _ in 0..ROUNDS {
         assert_eq!(neighbour.call(&["ACL", "SETUSER", "flood", "on", "nopass", "~*", "+@all"]), b"+OK\r\n");
-        let mut flooder = gate.wire();
+        let mut flooder = lockgate.wire();
         assert_eq!(flooder.call(&["AUTH", "flood", "any"]), b"+OK\r\n");
         // Warm up, so that the kernel enlarges the connection's buffers.
         for _ in 0..4 {
@@ -43,27 +44,27 @@ fn assert_takes_turns(flood: &[u8], commands: usize) {
         flooder.send(&flood[..HEAD]);
         eventually("the head has passed", || (received_bytes(&mut direct) > start + HEAD as u64 - 2000).then_some(()));
 
-        tools::signal(gate.pid(), Signal::SIGSTOP);
+        tools::signal(lockgate.pid(), Signal::SIGSTOP);
         let before = received_bytes(&mut direct);
         let backlog = flooder.send_for(&flood[HEAD..], Duration::from_millis(100)) as u64;
         neighbour.ask(&["ACL", "DELUSER", "flood"]);
-        tools::signal(gate.pid(), Signal::SIGCONT);
+        tools::signal(lockgate.pid(), Signal::SIGCONT);
 
         assert_eq!(neighbour.frame(), b":1\r\n");
         assert_eq!(neighbour.call(&["PING"]), b"+PONG\r\n");
         let passed = received_bytes(&mut direct) - before;
-        assert!(backlog > 2 * PASSED_MAX, "the sockets hold only {backlog} bytes");
-        assert!(passed < PASSED_MAX, "{passed} of {backlog} bytes passed first");
+        assert!(backlog > 2 * MAX_FORWARDED_BYTES, "the sockets hold only {backlog} bytes");
+        assert!(passed < MAX_FORWARDED_BYTES, "{passed} of {backlog} bytes passed first");
     }
 }
 
 #[test]
 fn a_flood_of_lines_that_run_alone_leaves_others_their_turns() {
     let line = format!("EXISTS {}\r\n", "x".repeat(1000));
-    assert_takes_turns(line.repeat(2000).as_bytes(), 2000);
+    assert_other_client_is_served(line.repeat(2000).as_bytes(), 2000);
 }
 
 #[test]
 fn a_flood_of_big_commands_leaves_others_their_turns() {
-    assert_takes_turns(&command(&[&b"SET"[..], b"long", &vec![b'v'; 4 << 20]]), 1);
+    assert_other_client_is_served(&command(&[&b"SET"[..], b"long", &vec![b'v'; 4 << 20]]), 1);
 }

@@ -2,11 +2,11 @@
 //!
 //! `ACL_SEED=n` sets the first seed, `ACL_ROUNDS=n` the number of rounds, and `ACL_SERVER=redis-8.2` selects one server.
 
-pub mod draw;
+pub mod generator;
 
 use std::sync::Arc;
 
-use draw::Draw;
+use generator::AclGenerator;
 use lockgate_acl::{
     AclCaller, AclCommandResult, AclLog, Catalog, CommandId, CommandLookup, Context, Denial, Dialect, KeyPermission,
     Product, Request, Users, authorize, execute_acl, execute_auth,
@@ -23,7 +23,7 @@ struct Pair {
     server: RedisServer,
     wire: Wire,
     users: Users,
-    draw: Draw,
+    draw: AclGenerator,
 }
 
 fn number(name: &str, otherwise: u64) -> u64 {
@@ -48,11 +48,11 @@ fn with_each_server(rounds: u64, extra: &[&str], mut play: impl FnMut(&mut Pair)
         let mut wire = server.wire();
         let catalog = Catalog::upstream_only(&wire.call(&["COMMAND"])).expect("a real server's reply");
         let users = Users::new(Arc::new(catalog), dialect(kind));
-        let mut pair = Pair { kind, server, wire, users, draw: Draw::new(0) };
+        let mut pair = Pair { kind, server, wire, users, draw: AclGenerator::new(0) };
         let first = number("ACL_SEED", 1);
         let mut cases = 0;
         for seed in first..first + number("ACL_ROUNDS", rounds) {
-            pair.draw = Draw::new(seed);
+            pair.draw = AclGenerator::new(seed);
             eprintln!("{}, ACL_SEED={seed}", kind.name());
             pair.forget_users();
             play(&mut pair);
@@ -66,8 +66,8 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn bytes(words: &[Vec<u8>]) -> Vec<&[u8]> {
-    words.iter().map(Vec::as_slice).collect()
+fn bytes(args: &[Vec<u8>]) -> Vec<&[u8]> {
+    args.iter().map(Vec::as_slice).collect()
 }
 
 impl Pair {
@@ -85,8 +85,8 @@ impl Pair {
 
     /// Runs `ACL SETUSER` on both sides and compares the replies.
     fn set(&mut self, name: &[u8], rules: &[Vec<u8>]) {
-        let words = [&[&b"ACL"[..], b"SETUSER", name], bytes(rules).as_slice()].concat();
-        let theirs = Reply::parse(&self.wire.call(&words));
+        let args = [&[&b"ACL"[..], b"SETUSER", name], bytes(rules).as_slice()].concat();
+        let theirs = Reply::parse(&self.wire.call(&args));
         let ours = match self.users.set(name, &bytes(rules)) {
             Ok(()) => Reply::Simple("OK".into()),
             Err(error) => Reply::Error(format!("ERR {}", text(&error))),
@@ -117,9 +117,9 @@ impl Pair {
         }
         let sorted = |line: &String| {
             let line = line.replace(')', " )");
-            let mut words: Vec<&str> = line.split(' ').collect();
-            words.sort_unstable();
-            words.join(" ")
+            let mut args: Vec<&str> = line.split(' ').collect();
+            args.sort_unstable();
+            args.join(" ")
         };
         lines.iter().map(sorted).collect()
     }
@@ -133,15 +133,15 @@ impl Pair {
             assert_eq!(theirs, Reply::Nil);
             return;
         };
-        let list = |words: Vec<String>| Reply::Array(words.iter().map(Reply::bulk).collect());
+        let list = |args: Vec<String>| Reply::Array(args.iter().map(Reply::bulk).collect());
         assert_eq!(theirs.field("flags"), list(user.flags().iter().map(|flag| flag.to_string()).collect()));
         assert_eq!(theirs.field("passwords"), list(user.passwords().collect()));
         let selectors = user.selectors(&catalog, dialect);
         let inner = theirs.field("selectors");
         assert_eq!(selectors.len(), 1 + inner.items().len());
         for (ours, theirs) in selectors.iter().zip(std::iter::once(&theirs).chain(inner.items())) {
-            let words = |reply: Reply| self.comparable(&[reply.text()]);
-            assert_eq!(self.comparable(&[text(&ours.commands)]), words(theirs.field("commands")));
+            let args = |reply: Reply| self.comparable(&[reply.text()]);
+            assert_eq!(self.comparable(&[text(&ours.commands)]), args(theirs.field("commands")));
             assert_eq!(text(&ours.keys), theirs.field("keys").text());
             assert_eq!(text(&ours.channels), theirs.field("channels").text());
             let databases = theirs.maybe_field("databases").map(|reply| reply.text());
@@ -155,15 +155,15 @@ impl Pair {
         self.draw.rules(&catalog, self.users.dialect(), count)
     }
 
-    fn judge(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Result<(), Denial> {
+    fn authorize_command(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Result<(), Denial> {
         let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
         authorize(user, catalog, Request { command, args, db, database_count: DATABASES })
     }
 
     /// Returns Lockgate's equivalent of the `ACL DRYRUN` reply.
-    fn judged(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Reply {
+    fn dry_run_reply(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Reply {
         let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
-        match self.judge(name, command, args, db) {
+        match self.authorize_command(name, command, args, db) {
             Ok(()) => Reply::Simple("OK".into()),
             Err(denied) => Reply::Bulk(denied.dry_run_message(user, catalog, self.users.dialect(), args)),
         }
@@ -186,7 +186,7 @@ impl Pair {
             if is_protected || !catalog.command(id).accepts_arg_count(args.len()) {
                 continue;
             }
-            let Err(denied) = self.judge(name, id, &args, db) else { continue };
+            let Err(denied) = self.authorize_command(name, id, &args, db) else { continue };
             let user = self.users.get(name).expect("it was made");
             let ours = Reply::Error(text(&denied.noperm_error(user, &catalog, dialect)));
             assert_eq!(ours, Reply::parse(&wire.call(&args)), "{}", command.name);
@@ -208,7 +208,7 @@ impl Pair {
     }
 
     /// Compares the decisions for one user on every server command, with random arguments.
-    fn compare_verdicts(&mut self, name: &[u8], db: u32) {
+    fn compare_decisions(&mut self, name: &[u8], db: u32) {
         self.wire.call(&["SELECT", &db.to_string()]);
         let catalog = Arc::clone(self.users.catalog());
         let mut asked = Vec::new();
@@ -236,7 +236,7 @@ impl Pair {
                 );
                 continue;
             }
-            let ours = self.judged(name, id, &args, db);
+            let ours = self.dry_run_reply(name, id, &args, db);
             let line: Vec<String> = args.iter().map(|arg| text(arg)).collect();
             let user = self.users.list().iter().map(|line| text(line)).find(|line| line.starts_with("user u "));
             assert_eq!(ours, theirs, "{line:?} in database {db} by {user:?}");
@@ -246,7 +246,7 @@ impl Pair {
 }
 
 #[test]
-fn every_command_is_judged_as_by_the_server() {
+fn every_command_is_authorized_as_by_the_server() {
     with_each_server(12, &[], |pair| {
         for _ in 0..2 {
             let count = pair.draw.below(8);
@@ -256,7 +256,7 @@ fn every_command_is_judged_as_by_the_server() {
                 continue;
             }
             let db = pair.draw.pick(&[0, 0, 1, 3]);
-            pair.compare_verdicts(b"u", db);
+            pair.compare_decisions(b"u", db);
         }
     });
 }
@@ -332,7 +332,9 @@ fn keys_are_those_that_the_server_finds() {
             let CommandLookup::Command(id) = catalog.find(&args) else { continue };
             let words = [&[&b"COMMAND"[..], b"GETKEYSANDFLAGS"], args.as_slice()].concat();
             let theirs = match Reply::parse(&pair.wire.call(&words)) {
-                Reply::Array(keys) => keys.iter().map(|key| told(&key.items()[0], key.items()[1].items())).collect(),
+                Reply::Array(keys) => {
+                    keys.iter().map(|key| key_permission(&key.items()[0], key.items()[1].items())).collect()
+                }
                 // The command has no keys, or the wrong number of arguments.
                 Reply::Error(_) => Vec::new(),
                 other => panic!("{other:?}"),
@@ -354,13 +356,13 @@ fn keys_are_those_that_the_server_finds() {
 }
 
 /// Converts a key and its `COMMAND GETKEYSANDFLAGS` flags to the permission that it needs.
-fn told(key: &Reply, flags: &[Reply]) -> (String, KeyPermission) {
-    let touch = flags.iter().fold(KeyPermission::NONE, |touch, flag| match flag.text().as_str() {
-        "access" => touch.union(KeyPermission::READ),
-        "insert" | "update" | "delete" => touch.union(KeyPermission::WRITE),
-        _ => touch,
+fn key_permission(key: &Reply, flags: &[Reply]) -> (String, KeyPermission) {
+    let permission = flags.iter().fold(KeyPermission::NONE, |permission, flag| match flag.text().as_str() {
+        "access" => permission.union(KeyPermission::READ),
+        "insert" | "update" | "delete" => permission.union(KeyPermission::WRITE),
+        _ => permission,
     });
-    (key.text(), touch)
+    (key.text(), permission)
 }
 
 #[test]
@@ -402,7 +404,7 @@ fn refusals_and_their_log_are_the_servers() {
 }
 
 #[test]
-fn what_is_taken_away_before_exec_is_refused_in_the_servers_words() {
+fn permissions_revoked_before_exec_give_the_servers_error() {
     with_each_server(1, &[], |pair| {
         for (taken, line) in
             [("-get", "GET a"), ("resetkeys", "GET a"), ("resetchannels", "PUBLISH c x"), ("resetdbs", "GET a")]
@@ -418,7 +420,7 @@ fn what_is_taken_away_before_exec_is_refused_in_the_servers_words() {
             pair.set(b"u", &[taken.as_bytes().to_vec()]);
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let CommandLookup::Command(id) = pair.users.catalog().find(&args) else { panic!("every server has it") };
-            let denied = pair.judge(b"u", id, &args, 0).expect_err("it was taken away");
+            let denied = pair.authorize_command(b"u", id, &args, 0).expect_err("it was taken away");
             assert_eq!(wire.run("EXEC"), Reply::Array(vec![Reply::Error(denied.exec_error())]), "{taken}");
         }
     });
@@ -480,13 +482,13 @@ fn the_four_roles_are_what_they_say_before_every_server() {
             Users::load(file, "users.acl", Arc::new(catalog), pair.users.dialect()).map_err(|error| text(&error));
         pair.users = users.expect("they are right");
         for line in text(file).lines().filter(|line| line.starts_with("user ")) {
-            let words = line.split(' ').skip(1).map(|word| word.as_bytes());
-            let words: Vec<&[u8]> = [&b"ACL"[..], b"SETUSER"].into_iter().chain(words).collect();
-            assert_eq!(Reply::parse(&pair.wire.call(&words)), Reply::Simple("OK".into()), "{line}");
+            let args = line.split(' ').skip(1).map(|arg| arg.as_bytes());
+            let args: Vec<&[u8]> = [&b"ACL"[..], b"SETUSER"].into_iter().chain(args).collect();
+            assert_eq!(Reply::parse(&pair.wire.call(&args)), Reply::Simple("OK".into()), "{line}");
         }
         for name in [&b"admin"[..], b"app", b"lockservice", b"monitor"] {
             for _ in 0..4 {
-                pair.compare_verdicts(name, 0);
+                pair.compare_decisions(name, 0);
             }
             pair.compare_user(name);
         }
@@ -502,13 +504,13 @@ fn an_empty_key_is_matched_by_no_star() {
             let args: [&[u8]; 2] = [b"GET", b""];
             let theirs = Reply::parse(&pair.wire.call(&[&b"ACL"[..], b"DRYRUN", b"u", args[0], args[1]]));
             let CommandLookup::Command(id) = pair.users.catalog().find(&args) else { panic!("every server has it") };
-            assert_eq!(pair.judged(b"u", id, &args, 0), theirs, "{rule}");
+            assert_eq!(pair.dry_run_reply(b"u", id, &args, 0), theirs, "{rule}");
         }
     });
 }
 
 #[test]
-fn what_is_known_before_an_upstream_has_told_is_what_servers_have() {
+fn the_builtin_catalog_matches_real_servers() {
     with_each_server(1, &[], |pair| {
         let builtin = Catalog::builtin();
         for (_, command) in pair.users.catalog().iter() {

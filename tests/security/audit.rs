@@ -22,40 +22,40 @@ fn verify(files: &[PathBuf]) -> Output {
 }
 
 #[track_caller]
-fn is_whole(files: &[PathBuf], count: usize) {
+fn assert_verifies(files: &[PathBuf], count: usize) {
     let output = verify(files);
     let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && said.starts_with(&format!("{count} lines")), "{said}");
 }
 
 #[track_caller]
-fn is_broken(files: &[PathBuf], says: &str) {
+fn assert_verification_fails(files: &[PathBuf], says: &str) {
     let output = verify(files);
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.code() == Some(1) && said.contains(says), "{said}");
 }
 
-fn named<'a>(lines: &'a [Value], event: &str) -> Vec<&'a Value> {
+fn events_named<'a>(lines: &'a [Value], event: &str) -> Vec<&'a Value> {
     lines.iter().filter(|line| line["event"] == event).collect()
 }
 
 #[test]
-fn it_holds_who_did_what_to_which_lock_and_whose_password_was_wrong() {
+fn lock_operations_and_failed_logins_are_audited() {
     let server = RedisServer::start();
     let mut direct = server.wire();
     assert_eq!(direct.call(&["ACL", "SETUSER", "ann", "on", ">secret", "~*", "&*", "+@all"]), b"+OK\r\n");
     assert_eq!(direct.call(&["ACL", "SETUSER", "bob", "on", ">secret", "~other:*", "&*", "+@all"]), b"+OK\r\n");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("audit.jsonl");
-    let lockgate = Lockgate::before_with(&server, &table(&file, ""));
+    let lockgate = Lockgate::for_server_with(&server, &table(&file, ""));
     let mut ann = lockgate.wire();
     assert_eq!(ann.call(&["AUTH", "ann", "secret"]), b"+OK\r\n");
     let fence: u64 =
         String::from_utf8(ann.call(&["LOCK.ACQUIRE", "l", "worker-1"])).unwrap()[1..].trim().parse().unwrap();
     // The line is due within 100 ms, but the test machine may be busy.
-    let begun = Instant::now();
+    let started_at = Instant::now();
     eventually("the line is there", || (!lines(&file).is_empty()).then_some(()));
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(1), "{:?}", started_at.elapsed());
     assert!(ann.call(&["LOCK.TRANSFER", "l", "worker-1", "worker-2"]).starts_with(b":"));
     assert_eq!(ann.call(&["LOCK.RELEASE", "l", "worker-2"]), b":1\r\n");
     assert!(ann.call(&["LOCK.ACQUIRE", "l", "worker-3"]).starts_with(b":"));
@@ -83,16 +83,16 @@ fn it_holds_who_did_what_to_which_lock_and_whose_password_was_wrong() {
     assert!(!all[6].to_string().contains("guess"));
     assert_eq!((&all[7]["user"], &all[7]["key"]), (&"bob".into(), &"l".into()));
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&file.metadata().unwrap().permissions()) & 0o777, 0o600);
-    is_whole(&[file], 8);
+    assert_verifies(&[file], 8);
 }
 
 #[test]
-fn who_changes_queues_settings_or_users_is_written_down() {
+fn changes_to_queues_settings_and_users_are_audited() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let file = folder.path().join("audit.jsonl");
     let users = "[acl]\nusers = ['user ann on >secret ~* &* +@all', 'user default on nopass ~* &* +@all']\n";
     let limits = "[acl.limits.default]\nmax_priority = 'normal'\nmax_ttl = '1s'\n";
-    let lockgate = Lockgate::before_with(&server, &(table(&file, "") + users + limits));
+    let lockgate = Lockgate::for_server_with(&server, &(table(&file, "") + users + limits));
     let mut ann = lockgate.wire();
     assert_eq!(ann.call(&["AUTH", "ann", "secret"]), b"+OK\r\n");
     assert!(ann.call(&["LOCK.ACQUIRE", "k", "holder"]).starts_with(b":"));
@@ -112,9 +112,9 @@ fn who_changes_queues_settings_or_users_is_written_down() {
         ("ACL SETUSER eve nonsense", "-ERR"),
         ("ACL DELUSER eve", ":1"),
     ] {
-        let words: Vec<&str> = command.split(' ').collect();
-        let said = ann.call(&words);
-        assert!(said.starts_with(reply.as_bytes()), "{command}: {}", said.escape_ascii());
+        let args: Vec<&str> = command.split(' ').collect();
+        let output = ann.call(&args);
+        assert!(output.starts_with(reply.as_bytes()), "{command}: {}", output.escape_ascii());
     }
     assert!(waiter.frame().starts_with(b"$-1"));
     // Cause a shortened lease, a refusal and an expiry.
@@ -123,16 +123,16 @@ fn who_changes_queues_settings_or_users_is_written_down() {
     let over = || lines(&file).iter().any(|line| line["event"] == "expired").then_some(());
     eventually("the lease is over, and nobody listens", over);
     let all = lines(&file);
-    let told = |line: &Value| {
+    let reported = |line: &Value| {
         let more = ["priority", "name", "value", "command", "users", "key", "ttl_ms"].map(|name| match &line[name] {
             Value::Null => String::new(),
             value => format!(" {value}"),
         });
         format!("{} {}{}", line["event"], line["user"], more.concat()).replace('"', "")
     };
-    let told: Vec<String> = all.iter().map(told).collect();
+    let reported: Vec<String> = all.iter().map(reported).collect();
     assert_eq!(
-        told,
+        reported,
         [
             "acquired ann k 30000",
             "promoted ann high k",
@@ -149,14 +149,14 @@ fn who_changes_queues_settings_or_users_is_written_down() {
     );
     assert!(all[..8].iter().all(|line| line["addr"] == ann.local_addr().to_string()));
     assert!(!std::fs::read_to_string(&file).unwrap().contains("hidden"));
-    is_whole(&[file], 11);
+    assert_verifies(&[file], 11);
 }
 
 #[test]
-fn what_was_changed_or_taken_out_is_found() {
+fn verify_detects_changed_and_removed_lines() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let file = folder.path().join("audit.jsonl");
-    let mut lockgate = Lockgate::before_with(&server, &table(&file, ""));
+    let mut lockgate = Lockgate::for_server_with(&server, &table(&file, ""));
     let mut wire = lockgate.wire();
     for number in 0..20 {
         assert!(wire.call(&["LOCK.ACQUIRE", &format!("k{number}"), "ann"]).starts_with(b":"));
@@ -164,26 +164,26 @@ fn what_was_changed_or_taken_out_is_found() {
     // A shutdown flushes pending records.
     lockgate.terminate();
     assert!(lockgate.exit().success());
-    is_whole(std::slice::from_ref(&file), 20);
+    assert_verifies(std::slice::from_ref(&file), 20);
     let text = std::fs::read_to_string(&file).unwrap();
     let kept: Vec<&str> = text.lines().collect();
     let write = |lines: &[&str]| std::fs::write(&file, lines.join("\n") + "\n").unwrap();
     write(&[&kept[..5], &kept[6..]].concat());
-    is_broken(std::slice::from_ref(&file), "audit.jsonl:6: lines are missing before it");
+    assert_verification_fails(std::slice::from_ref(&file), "audit.jsonl:6: lines are missing before it");
     let forged = kept[5].replace("\"ann\"", "\"eve\"");
     write(&[&kept[..5], &[forged.as_str()], &kept[6..]].concat());
-    is_broken(std::slice::from_ref(&file), "audit.jsonl:7: the line before it was changed");
+    assert_verification_fails(std::slice::from_ref(&file), "audit.jsonl:7: the line before it was changed");
     write(&[&kept[..5], &["nonsense"], &kept[6..]].concat());
-    is_broken(std::slice::from_ref(&file), "audit.jsonl:6: the line is not an audit record");
+    assert_verification_fails(std::slice::from_ref(&file), "audit.jsonl:6: the line is not an audit record");
 
     // After a crash, the next start continues the chain and records the torn line.
     std::fs::write(&file, kept.join("\n") + "\n{\"event\":\"acq").unwrap();
-    let lockgate = Lockgate::before_with(&server, &table(&file, ""));
+    let lockgate = Lockgate::for_server_with(&server, &table(&file, ""));
     assert_eq!(lockgate.wire().call(&["LOCK.RELEASE", "k1", "ann"]), b":1\r\n");
     eventually("it goes on", || (lines(&file).len() == 22).then_some(()));
     let all = lines(&file);
     assert_eq!((&all[20]["event"], &all[20]["bytes"]), (&"audit_torn".into(), &13.into()));
-    is_whole(std::slice::from_ref(&file), 22);
+    assert_verifies(std::slice::from_ref(&file), 22);
     // A second Lockgate cannot use the same file.
     let second = Command::new(env!("CARGO_BIN_EXE_lockgate"))
         .args(["serve", "--listen", "127.0.0.1:0", "--admin", "off", "--upstream", &server.url()])
@@ -197,7 +197,7 @@ fn what_was_changed_or_taken_out_is_found() {
 fn a_full_file_gets_a_number_and_the_chain_goes_on() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let file = folder.path().join("audit.jsonl");
-    let lockgate = Lockgate::before_with(&server, &table(&file, "max_size = '4kb'\nkeep = 3"));
+    let lockgate = Lockgate::for_server_with(&server, &table(&file, "max_size = '4kb'\nkeep = 3"));
     let mut wire = lockgate.wire();
     for number in 0..100 {
         assert!(wire.call(&["LOCK.ACQUIRE", &format!("k{number}"), "ann"]).starts_with(b":"));
@@ -211,15 +211,15 @@ fn a_full_file_gets_a_number_and_the_chain_goes_on() {
     assert!(!numbered(4).exists());
     let files: Vec<PathBuf> = [file.clone(), numbered(1), numbered(2), numbered(3)].into();
     let kept: usize = files.iter().map(|file| lines(file).len()).sum();
-    is_whole(&files, kept);
-    is_broken(&[file, numbered(2)], "lines are missing before it");
+    assert_verifies(&files, kept);
+    assert_verification_fails(&[file, numbered(2)], "lines are missing before it");
 }
 
 #[test]
 fn a_file_that_was_moved_away_costs_no_others() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let file = folder.path().join("audit.jsonl");
-    let lockgate = Lockgate::before_with(&server, &table(&file, "max_size = '4kb'\nkeep = 7"));
+    let lockgate = Lockgate::for_server_with(&server, &table(&file, "max_size = '4kb'\nkeep = 7"));
     let mut wire = lockgate.wire();
     let mut take = |from: usize| {
         for number in from..from + 50 {
@@ -262,13 +262,13 @@ fn a_file_that_is_no_audit_stays_as_it_is() {
 }
 
 /// A small tmpfs that fills up quickly. Mounting it needs privileges.
-struct Small(tempfile::TempDir);
+struct SmallTmpfs(tempfile::TempDir);
 
-impl Small {
-    fn mount() -> Option<Small> {
+impl SmallTmpfs {
+    fn mount() -> Option<SmallTmpfs> {
         let folder = tempfile::tempdir().unwrap();
         let output = Command::new("mount").args(["-t", "tmpfs", "-o", "size=64k", "tmpfs"]).arg(folder.path()).output();
-        output.is_ok_and(|output| output.status.success()).then_some(Small(folder))
+        output.is_ok_and(|output| output.status.success()).then_some(SmallTmpfs(folder))
     }
 
     fn fill(&self) {
@@ -280,22 +280,22 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallTmpfs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(self.0.path()).output();
     }
 }
 
 #[test]
-fn on_a_full_disk_nobody_gets_a_lock_or_the_gap_is_told() {
+fn a_full_disk_blocks_grants_or_records_a_gap() {
     let server = RedisServer::start();
     for on_failure in ["refuse", "drop"] {
-        let Some(disk) = Small::mount() else {
+        let Some(disk) = SmallTmpfs::mount() else {
             eprintln!("not tested: no file system can be mounted here");
             return;
         };
         let file = disk.0.path().join("audit.jsonl");
-        let lockgate = Lockgate::before_with(&server, &table(&file, &format!("on_failure = '{on_failure}'")));
+        let lockgate = Lockgate::for_server_with(&server, &table(&file, &format!("on_failure = '{on_failure}'")));
         let mut wire = lockgate.wire();
         assert!(wire.call(&["LOCK.ACQUIRE", "first", on_failure]).starts_with(b":"));
         eventually("it is written", || (lines(&file).len() == 1).then_some(()));
@@ -305,7 +305,7 @@ fn on_a_full_disk_nobody_gets_a_lock_or_the_gap_is_told() {
         eventually("the log says that it cannot be written", || {
             number += 1;
             wire.call(&["LOCK.ACQUIRE", &format!("{on_failure}{number}"), "ann", "TTL", "60000"]);
-            lockgate.wrote().contains("the audit log cannot be written").then_some(())
+            lockgate.output().contains("the audit log cannot be written").then_some(())
         });
         let answer = wire.call(&["LOCK.ACQUIRE", "more", on_failure]);
         let plain = wire.call(&["SET", "lock:more", on_failure, "NX"]);
@@ -324,15 +324,18 @@ fn on_a_full_disk_nobody_gets_a_lock_or_the_gap_is_told() {
         eventually("the last line is there", || lines(&file).iter().any(|line| line["key"] == "last").then_some(()));
         let all = lines(&file);
         if on_failure == "refuse" {
-            assert_eq!(named(&all, "audit_gap").len(), 0, "nothing is missing");
-            assert_eq!(named(&all, "released").len(), 1);
+            assert_eq!(events_named(&all, "audit_gap").len(), 0, "nothing is missing");
+            assert_eq!(events_named(&all, "released").len(), 1);
         } else {
-            let gaps = named(&all, "audit_gap");
+            let gaps = events_named(&all, "audit_gap");
             let missing: u64 = gaps.iter().filter_map(|gap| gap["left_out"].as_u64()).sum();
-            let told = all.iter().filter(|line| line["event"] == "acquired").count() as u64;
-            assert!(!gaps.is_empty() && missing + told >= number, "{missing} left out, {told} told, {number} given");
+            let reported = all.iter().filter(|line| line["event"] == "acquired").count() as u64;
+            assert!(
+                !gaps.is_empty() && missing + reported >= number,
+                "{missing} left out, {reported} told, {number} given"
+            );
         }
-        is_whole(&[file], all.len());
+        assert_verifies(&[file], all.len());
         for key in ["first", "more", "last"] {
             wire.call(&["DEL", key, "lock:more"]);
         }
@@ -370,7 +373,7 @@ fn lines_that_no_redis_request_causes_name_a_user_and_an_address() {
             request.get_ref().local_addr().unwrap().to_string()
         );
     }
-    let other = Lockgate::before_with(&server, "[nodes]\nid = 'other'\n");
+    let other = Lockgate::for_server_with(&server, "[nodes]\nid = 'other'\n");
     let mut wire = other.wire();
     eventually("the nodes have met", || (wire.run("LOCK.NODES").items().len() == 2).then_some(()));
     wire.run("LOCK.CONFIG SETALL default_ttl 20s");
@@ -384,7 +387,7 @@ fn a_denied_command_without_a_key_is_audited() {
     for users in ["", "[acl]\nusers = ['user ann on >pw ~* +@read']"] {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("audit.jsonl");
-        let lockgate = Lockgate::before_with(&server, &table(&file, users));
+        let lockgate = Lockgate::for_server_with(&server, &table(&file, users));
         let mut ann = lockgate.wire();
         ann.run("AUTH ann pw");
         assert!(ann.run("LOCK.CONFIG SET mode off").is_error("NOPERM"));

@@ -4,6 +4,6 @@
 
 mod access_oracle;
 mod audit;
-mod rights;
+mod permissions;
 mod tls;
 mod users;

@@ -1,7 +1,7 @@
 //! TLS for clients and for the upstream, with real client libraries and with misbehaving peers.
 
 use lockgate_testkit::{
-    Certificates, Lockgate, PATIENCE, RedisServer, ServerKind, TlsWire, Wire, command, eventually, tools,
+    Certificates, Lockgate, RedisServer, ServerKind, TIMEOUT, TlsConnection, Wire, command, eventually, tools,
 };
 use nix::sys::signal::Signal;
 use std::io::{Read, Write};
@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 fn with_tls(server: &RedisServer, certificates: &Certificates, more: &str) -> Lockgate {
-    Lockgate::before_with(server, &certificates.tls_table(more))
+    Lockgate::for_server_with(server, &certificates.tls_table(more))
 }
 
 /// Runs the command, asserts that it succeeds, and returns its output.
@@ -60,16 +60,16 @@ fn both_versions_are_spoken_and_sessions_are_resumed() {
         (&rustls::version::TLS12, rustls::ProtocolVersion::TLSv1_2),
         (&rustls::version::TLS13, rustls::ProtocolVersion::TLSv1_3),
     ] {
-        let client = certificates.client_of(None, &[version]);
-        let mut first = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+        let client = certificates.client_config_with_versions(None, &[version]);
+        let mut first = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
         assert_eq!(first.call(&["PING"]).unwrap(), b"+PONG\r\n");
         assert_eq!((first.version(), first.is_resumed()), (Some(number), false));
-        let mut second = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+        let mut second = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
         assert_eq!(second.call(&["PING"]).unwrap(), b"+PONG\r\n");
         assert!(second.is_resumed(), "{number:?}");
         // Lockgate sends `close_notify`, so that clients can tell a close from a truncation.
         assert_eq!(second.call(&["QUIT"]).unwrap(), b"+OK\r\n");
-        assert!(second.ends_in_order());
+        assert!(second.read_to_clean_close());
     }
 }
 
@@ -77,7 +77,7 @@ fn both_versions_are_spoken_and_sessions_are_resumed() {
 fn every_byte_comes_through_whoever_is_slow() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
     let lockgate = with_tls(&server, &certificates, "");
-    let mut wire = TlsWire::connect(lockgate.tls_addr(), &certificates.client(None)).unwrap();
+    let mut wire = TlsConnection::connect(lockgate.tls_addr(), &certificates.client_config(None)).unwrap();
     let value: String = (0..200_000).map(|number| format!("{number:05} ")).collect();
     assert_eq!(wire.call(&["SET", "big", &value]).unwrap(), b"+OK\r\n");
     // Request many replies of different sizes before reading any, so that the socket repeatedly fills up in the middle of a TLS record.
@@ -106,7 +106,7 @@ fn every_byte_comes_through_whoever_is_slow() {
 fn a_lock_is_handed_over_between_tls_and_plain_clients() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
     let lockgate = with_tls(&server, &certificates, "");
-    let mut holder = TlsWire::connect(lockgate.tls_addr(), &certificates.client(None)).unwrap();
+    let mut holder = TlsConnection::connect(lockgate.tls_addr(), &certificates.client_config(None)).unwrap();
     let answer = holder.call(&["LOCK.ACQUIRE", "orders:1", "ann", "TTL", "60000", "EPHEMERAL"]).unwrap();
     assert!(answer.starts_with(b":"), "{}", answer.escape_ascii());
     let mut waiter = lockgate.wire();
@@ -120,14 +120,15 @@ fn a_lock_is_handed_over_between_tls_and_plain_clients() {
 }
 
 #[test]
-fn a_certificate_is_asked_for_where_authorities_are_named() {
+fn a_client_certificate_is_required_if_a_ca_is_set() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&["app"]));
     let strangers = Certificates::make(&["app"]);
     let required = with_tls(&server, &certificates, "client_ca = '{folder}/ca.crt'");
     // With TLS 1.3, a client only learns of the rejection on its first read.
-    let refused = |addr, client| TlsWire::connect(addr, &client).and_then(|mut wire| wire.call(&["PING"])).is_err();
-    assert!(refused(required.tls_addr(), certificates.client(None)));
-    let mut wire = TlsWire::connect(required.tls_addr(), &certificates.client(Some("app"))).unwrap();
+    let refused =
+        |addr, client| TlsConnection::connect(addr, &client).and_then(|mut wire| wire.call(&["PING"])).is_err();
+    assert!(refused(required.tls_addr(), certificates.client_config(None)));
+    let mut wire = TlsConnection::connect(required.tls_addr(), &certificates.client_config(Some("app"))).unwrap();
     assert_eq!(wire.call(&["PING"]).unwrap(), b"+PONG\r\n");
     assert_eq!(wire.call(&["ACL", "WHOAMI"]).unwrap(), b"$7\r\ndefault\r\n", "client_user is none");
     // A certificate for "app" from another CA is rejected.
@@ -145,13 +146,13 @@ fn a_certificate_is_asked_for_where_authorities_are_named() {
     };
     assert!(refused(required.tls_addr(), forged.clone()));
     let optional = with_tls(&server, &certificates, "client_ca = '{folder}/ca.crt'\nclient_auth = 'optional'");
-    assert!(!refused(optional.tls_addr(), certificates.client(None)));
-    assert!(!refused(optional.tls_addr(), certificates.client(Some("app"))));
+    assert!(!refused(optional.tls_addr(), certificates.client_config(None)));
+    assert!(!refused(optional.tls_addr(), certificates.client_config(Some("app"))));
     assert!(refused(optional.tls_addr(), forged));
 }
 
 #[test]
-fn who_names_a_server_is_shown_the_certificate_for_it() {
+fn sni_selects_the_certificate() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
     let make = |host: &str| {
         let mut script = Command::new(tools::source_dir().join("configs/make-certs.sh"));
@@ -187,12 +188,12 @@ fn a_revoked_certificate_is_turned_away() {
         let mut ca = Command::new("openssl");
         ca.current_dir(certificates.folder())
             .args(["ca", "-config", "ca.cnf", "-cert", "ca.crt", "-keyfile", "ca.key"]);
-        run(ca.args(what.iter().flat_map(|word| word.split('='))));
+        run(ca.args(what.iter().flat_map(|arg| arg.split('='))));
     }
     let table = "client_ca = '{folder}/ca.crt'\nclient_crl = '{folder}/revoked.pem'";
     let lockgate = with_tls(&server, &certificates, table);
     let answer = |user| {
-        TlsWire::connect(lockgate.tls_addr(), &certificates.client(Some(user)))
+        TlsConnection::connect(lockgate.tls_addr(), &certificates.client_config(Some(user)))
             .and_then(|mut wire| wire.call(&["PING"]))
     };
     assert_eq!(answer("app").unwrap(), b"+PONG\r\n");
@@ -200,7 +201,7 @@ fn a_revoked_certificate_is_turned_away() {
 }
 
 #[test]
-fn a_certificate_says_who_its_holder_is() {
+fn a_client_certificate_identifies_the_user() {
     let certificates = Certificates::make(&["app", "ghost"]);
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
@@ -210,10 +211,10 @@ fn a_certificate_says_who_its_holder_is() {
         for what in ["cn", "san"] {
             let table = format!("client_ca = '{{folder}}/ca.crt'\nclient_user = '{what}'");
             let lockgate = with_tls(&server, &certificates, &table);
-            let client = certificates.client(Some("app"));
-            let mut first = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+            let client = certificates.client_config(Some("app"));
+            let mut first = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
             assert_eq!(first.call(&["SET", "app:x", "1"]).unwrap(), b"+OK\r\n");
-            let mut wire = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+            let mut wire = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
             assert_eq!(wire.call(&["SET", "app:x", "1"]).unwrap(), b"+OK\r\n");
             assert!(wire.is_resumed(), "the certificate is shown once, and counts");
             assert!(wire.call(&["SET", "other", "1"]).unwrap().starts_with(b"-NOPERM"));
@@ -222,7 +223,8 @@ fn a_certificate_says_who_its_holder_is() {
             assert_eq!(wire.call(&["RESET"]).unwrap(), b"+RESET\r\n");
             assert_eq!(wire.call(&["ACL", "WHOAMI"]).unwrap(), b"$3\r\napp\r\n", "it is whom it was at its coming");
             // A certificate for a user that the upstream does not know grants no access.
-            let mut ghost = TlsWire::connect(lockgate.tls_addr(), &certificates.client(Some("ghost"))).unwrap();
+            let mut ghost =
+                TlsConnection::connect(lockgate.tls_addr(), &certificates.client_config(Some("ghost"))).unwrap();
             assert!(ghost.call(&["SET", "app:x", "1"]).unwrap().starts_with(b"-WRONGPASS"));
         }
     }
@@ -232,37 +234,37 @@ fn a_certificate_says_who_its_holder_is() {
 fn changed_certificates_are_taken_over_and_bad_ones_are_not() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
     let lockgate = with_tls(&server, &certificates, "");
-    let client = certificates.client(None);
-    let mut standing = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+    let client = certificates.client_config(None);
+    let mut standing = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
     let first = standing.server_certificate();
-    let shown = || TlsWire::connect(lockgate.tls_addr(), &client).unwrap().server_certificate();
+    let shown = || TlsConnection::connect(lockgate.tls_addr(), &client).unwrap().server_certificate();
 
     // An incomplete update is ignored.
     std::fs::write(certificates.path("server.crt"), "no certificate").unwrap();
     tools::signal(lockgate.pid(), Signal::SIGHUP);
     eventually("the log says why", || {
-        let said = lockgate.wrote();
-        (said.contains("keeping the old ones") && said.contains("server.crt contains no certificate")).then_some(())
+        let output = lockgate.output();
+        (output.contains("keeping the old ones") && output.contains("server.crt contains no certificate")).then_some(())
     });
     assert_eq!(shown(), first);
 
     // Changed files are reloaded without a signal.
-    certificates.make_again(&[]);
+    certificates.reissue(&[]);
     eventually("the new certificate is shown", || (shown() != first).then_some(()));
     assert_eq!(standing.call(&["PING"]).unwrap(), b"+PONG\r\n", "who is connected stays");
 }
 
 #[test]
-fn what_is_no_handshake_ends_and_harms_nobody() {
+fn invalid_handshakes_are_closed_without_affecting_others() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
     let table = certificates.tls_table("[limits]\nhandshake_timeout = '1s'");
-    let lockgate = Lockgate::before_with(&server, &table);
-    let client = certificates.client(None);
-    let mut other = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+    let lockgate = Lockgate::for_server_with(&server, &table);
+    let client = certificates.client_config(None);
+    let mut other = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
 
     // Plain text on the TLS port.
     let mut plain = TcpStream::connect(lockgate.tls_addr()).unwrap();
-    plain.set_read_timeout(Some(PATIENCE)).unwrap();
+    plain.set_read_timeout(Some(TIMEOUT)).unwrap();
     plain.write_all(b"*1\r\n$4\r\nPING\r\n").unwrap();
     let mut answer = Vec::new();
     let _ = plain.read_to_end(&mut answer);
@@ -270,12 +272,12 @@ fn what_is_no_handshake_ends_and_harms_nobody() {
 
     // Incomplete handshakes, and one that never starts, all time out.
     let hello = client_hello(&certificates);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut halves: Vec<TcpStream> = (0..hello.len())
         .step_by(20)
         .map(|cut| {
             let mut half = TcpStream::connect(lockgate.tls_addr()).unwrap();
-            half.set_read_timeout(Some(PATIENCE)).unwrap();
+            half.set_read_timeout(Some(TIMEOUT)).unwrap();
             half.write_all(&hello[..cut]).unwrap();
             half
         })
@@ -286,9 +288,9 @@ fn what_is_no_handshake_ends_and_harms_nobody() {
         let _ = half.read_to_end(&mut rest);
         assert!(rest.is_empty() || rest[0] == 0x15, "{rest:?}");
     }
-    assert!(begun.elapsed() >= Duration::from_millis(900), "they had their time");
+    assert!(started_at.elapsed() >= Duration::from_millis(900), "they had their time");
     // A corrupt record closes only its own connection.
-    let mut broken = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+    let mut broken = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
     assert_eq!(broken.call(&["PING"]).unwrap(), b"+PONG\r\n");
     broken.socket().write_all(&[0x17, 3, 3, 0, 5, 1, 2, 3, 4, 5]).unwrap();
     assert!(broken.frame().is_err());
@@ -307,8 +309,8 @@ fn handshakes_leave_nothing_behind() {
     let hello = client_hello(&certificates);
     let round = |count: usize| {
         for number in 0..count {
-            let client = certificates.client(None);
-            let mut wire = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+            let client = certificates.client_config(None);
+            let mut wire = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
             if number % 10 == 0 {
                 assert_eq!(wire.call(&["PING"]).unwrap(), b"+PONG\r\n");
             }
@@ -319,28 +321,29 @@ fn handshakes_leave_nothing_behind() {
     round(300);
     let before = tools::resident_bytes(lockgate.pid());
     round(count);
-    lockgate.assert_settles_below(before + (4 << 20));
+    lockgate.assert_memory_settles_below(before + (4 << 20));
 }
 
 #[test]
 fn a_shutdown_does_not_wait_for_handshakes() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
-    let mut lockgate = Lockgate::before_with(&server, &certificates.tls_table("[limits]\nhandshake_timeout = '0s'"));
+    let mut lockgate =
+        Lockgate::for_server_with(&server, &certificates.tls_table("[limits]\nhandshake_timeout = '0s'"));
     let _half = TcpStream::connect(lockgate.tls_addr()).unwrap();
     eventually("it is there", || {
         let list = lockgate.wire().call(&["CLIENT", "LIST"]);
         (String::from_utf8_lossy(&list).matches("id=").count() == 2).then_some(())
     });
-    let begun = Instant::now();
+    let started_at = Instant::now();
     lockgate.terminate();
     assert!(lockgate.exit().success());
-    assert!(begun.elapsed() < Duration::from_secs(4), "drain_timeout is 5s");
+    assert!(started_at.elapsed() < Duration::from_secs(4), "drain_timeout is 5s");
 }
 
 /// Returns the bytes of a TLS ClientHello.
 fn client_hello(certificates: &Certificates) -> Vec<u8> {
     let name = rustls::pki_types::ServerName::try_from("localhost").unwrap();
-    let mut connection = rustls::ClientConnection::new(certificates.client(None), name).unwrap();
+    let mut connection = rustls::ClientConnection::new(certificates.client_config(None), name).unwrap();
     let mut hello = Vec::new();
     connection.write_tls(&mut hello).unwrap();
     hello
@@ -402,7 +405,7 @@ fn the_upstream_is_reached_over_tls() {
 }
 
 #[test]
-fn an_upstream_that_nobody_vouches_for_is_not_used() {
+fn an_untrusted_upstream_is_not_used() {
     let (certificates, others) = (Certificates::make(&["gate"]), Certificates::make(&["gate"]));
     let port = lockgate_testkit::server::free_port();
     let _server = redis_with_tls(&certificates, ServerKind::Redis70, port);
@@ -419,7 +422,7 @@ fn an_upstream_that_nobody_vouches_for_is_not_used() {
         let lockgate = Lockgate::serve(&["--upstream", &url], Some(&table));
         let answer = lockgate.wire().call(&["LOCK.ACQUIRE", "l", "ann"]);
         assert!(answer.starts_with(b"-UNAVAILABLE"), "{}", answer.escape_ascii());
-        eventually(&format!("the log says why: {why}"), || lockgate.wrote().contains(why).then_some(()));
+        eventually(&format!("the log says why: {why}"), || lockgate.output().contains(why).then_some(()));
     }
     // `server_name` overrides the host name that is checked against the certificate.
     let lockgate = Lockgate::serve(
@@ -430,7 +433,7 @@ fn an_upstream_that_nobody_vouches_for_is_not_used() {
 }
 
 #[test]
-fn a_lost_link_over_tls_is_dialled_again() {
+fn a_lost_tls_link_reconnects() {
     let certificates = Certificates::make(&["gate"]);
     let port = lockgate_testkit::server::free_port();
     let server = redis_with_tls(&certificates, ServerKind::Redis70, port);
@@ -442,6 +445,6 @@ fn a_lost_link_over_tls_is_dialled_again() {
     eventually("it goes on", || {
         let mut fresh = lockgate.wire();
         fresh.ask(&["GET", "k"]);
-        fresh.try_frame(PATIENCE).is_ok_and(|frame| frame == b"$1\r\n1\r\n").then_some(())
+        fresh.try_frame(TIMEOUT).is_ok_and(|frame| frame == b"$1\r\n1\r\n").then_some(())
     });
 }

@@ -3,10 +3,10 @@
 
 use std::io::Write;
 
-use crate::access_oracle::draw::Draw;
+use crate::access_oracle::generator::AclGenerator;
 use lockgate_acl::Catalog;
 
-use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually};
 
 /// The example roles that ship with Lockgate.
 const ROLES: &str = include_str!("../../configs/users.acl");
@@ -44,11 +44,11 @@ impl Pair {
         // Change the default user last, because this connection uses it.
         let (own, others): (Vec<&str>, Vec<&str>) = roles.lines().partition(|line| line.starts_with("user default"));
         for line in others.into_iter().chain(own) {
-            let words: Vec<&str> = line.split(' ').skip(1).collect();
-            assert_eq!(admin.call(&[&["ACL", "SETUSER"], words.as_slice()].concat()), b"+OK\r\n", "{line}");
+            let args: Vec<&str> = line.split(' ').skip(1).collect();
+            assert_eq!(admin.call(&[&["ACL", "SETUSER"], args.as_slice()].concat()), b"+OK\r\n", "{line}");
         }
         let upstream = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
+        let lockgate = Lockgate::for_server_with(&upstream, &users(roles, ""));
         Pair { oracle, lockgate, upstream }
     }
 
@@ -64,7 +64,7 @@ fn the_four_roles_work_as_they_are_written() {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(ROLES.as_bytes()).unwrap();
     let config = format!("[acl]\nfile = {:?}", file.path().display().to_string());
-    let lockgate = Lockgate::before_with(&upstream, &config);
+    let lockgate = Lockgate::for_server_with(&upstream, &config);
 
     let mut admin = login(lockgate.wire(), "admin");
     assert_eq!(admin.run("ACL WHOAMI"), Reply::bulk("admin"));
@@ -92,7 +92,7 @@ fn the_four_roles_work_as_they_are_written() {
 }
 
 #[test]
-fn what_a_script_does_is_judged_as_the_user_who_runs_it() {
+fn a_script_runs_with_its_callers_permissions() {
     let pair = Pair::start(ServerKind::Redis70, ROLES);
     let [mut ours, mut theirs] = pair.both("lockservice");
     for script in [
@@ -101,8 +101,8 @@ fn what_a_script_does_is_judged_as_the_user_who_runs_it() {
         "return redis.call('CONFIG', 'GET', 'save')",
         "return redis.call('GET', KEYS[1])",
     ] {
-        let words = ["EVAL", script, "1", "locks:a"];
-        assert_eq!(Reply::parse(&ours.call(&words)), Reply::parse(&theirs.call(&words)), "{script}");
+        let args = ["EVAL", script, "1", "locks:a"];
+        assert_eq!(Reply::parse(&ours.call(&args)), Reply::parse(&theirs.call(&args)), "{script}");
     }
     // A user that may not run scripts gets no mirror user upstream.
     login(pair.lockgate.wire(), "app");
@@ -117,7 +117,7 @@ fn what_a_script_does_is_judged_as_the_user_who_runs_it() {
 fn a_user_has_the_same_name_on_every_upstream_with_the_same_commands() {
     let [one, other] = [(); 2].map(|()| {
         let upstream = RedisServer::start();
-        let lockgate = Lockgate::before_with(&upstream, &users(ROLES, ""));
+        let lockgate = Lockgate::for_server_with(&upstream, &users(ROLES, ""));
         assert_eq!(login(lockgate.wire(), "lockservice").run("EVAL return(1) 0"), Reply::Int(1));
         upstream.wire().run("ACL USERS")
     });
@@ -133,7 +133,7 @@ fn a_user_of_one_script_and_a_guarded_command_reach_no_more_than_they_may() {
          user sorts on >change-me-sorts ~app:* +@read +@write +@connection +@lock +sort"
     );
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &users(&roles, ""));
+    let lockgate = Lockgate::for_server_with(&upstream, &users(&roles, ""));
     let mut admin = login(lockgate.wire(), "admin");
     admin.run("SET secret topsecret");
     admin.run("RPUSH app:l secret");
@@ -154,8 +154,8 @@ fn sha1(text: &str) -> String {
     let mut sum = std::process::Command::new("sha1sum");
     let mut sum = sum.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped()).spawn().unwrap();
     sum.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-    let told = String::from_utf8(sum.wait_with_output().unwrap().stdout).unwrap();
-    told.split(' ').next().unwrap().to_owned()
+    let reported = String::from_utf8(sum.wait_with_output().unwrap().stdout).unwrap();
+    reported.split(' ').next().unwrap().to_owned()
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn nodes_with_other_rules_for_a_user_do_not_take_each_others() {
         let roles = format!(
             "user admin on >change-me-admin ~* &* +@all\nuser default off\nuser app on >change-me-app {keys} +@all -@admin"
         );
-        Lockgate::before_with(&upstream, &users(&roles, ""))
+        Lockgate::for_server_with(&upstream, &users(&roles, ""))
     };
     let (strict, lax) = (node("~app:*"), node("~app:* ~secret"));
     upstream.wire().run("SET secret topsecret");
@@ -205,20 +205,20 @@ fn rights_in_databases_hold_within_transactions() {
 fn what_a_transaction_holds_keeps_its_place_when_rights_change() {
     let roles = "user default off\nuser admin on >change-me-admin ~* &* +@all\nuser app on >change-me-app ~* &* +@all -flushall";
     let pair = Pair::start(ServerKind::Redis82, roles);
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for (mut wire, mut admin) in pair.both("app").into_iter().zip(pair.both("admin")) {
         for line in ["MULTI", "SET a 1", "SUBSCRIBE ch", "GET a", "INCR n"] {
             wire.run(line);
         }
         admin.run("ACL SETUSER app -get");
-        told.push(wire.run("EXEC").items().len());
+        reported.push(wire.run("EXEC").items().len());
         let mut other = admin;
         other.run("MULTI");
         other.call(&["SET", "big", &"x".repeat(2 << 20)]);
         other.run("ACL SETUSER somebody on");
         assert_eq!(other.run("EXEC").items().len(), 2, "somebody else's rights have changed");
     }
-    assert_eq!(told[0], told[1], "each reply belongs to its command");
+    assert_eq!(reported[0], reported[1], "each reply belongs to its command");
 }
 
 #[test]
@@ -237,18 +237,18 @@ fn where_the_upstream_makes_no_users_scripts_are_refused_and_locks_are_not() {
 
 /// Returns a call of every server command and subcommand, with a valid number of arguments.
 fn every_command(server: &RedisServer) -> Vec<Vec<String>> {
-    let told = Reply::parse(&server.wire().call(&["COMMAND"]));
+    let reported = Reply::parse(&server.wire().call(&["COMMAND"]));
     let mut all = Vec::new();
-    let mut add = |told: &Reply| {
-        let name = told.items()[0].text();
-        let arity: i64 = told.items()[1].int();
-        let mut words: Vec<String> = name.split('|').map(str::to_owned).collect();
-        while words.len() < usize::try_from(arity.abs()).expect("a small number") {
-            words.push("1".into());
+    let mut add = |reported: &Reply| {
+        let name = reported.items()[0].text();
+        let arity: i64 = reported.items()[1].int();
+        let mut args: Vec<String> = name.split('|').map(str::to_owned).collect();
+        while args.len() < usize::try_from(arity.abs()).expect("a small number") {
+            args.push("1".into());
         }
-        all.push(words);
+        all.push(args);
     };
-    for command in told.items() {
+    for command in reported.items() {
         add(command);
         if let Some(subcommands) = command.items().get(9) {
             subcommands.items().iter().for_each(&mut add);
@@ -272,11 +272,11 @@ fn calls(server: &RedisServer, links_before: usize) -> Vec<String> {
         "time",
         "client|setinfo",
     ];
-    let mut side = server.side_wire();
-    side.send(b"INFO commandstats\r\nCLIENT LIST\r\n");
-    let stats = side.reply().text();
+    let mut direct = server.side_wire();
+    direct.send(b"INFO commandstats\r\nCLIENT LIST\r\n");
+    let stats = direct.reply().text();
     // Lockgate sends `CLIENT SETNAME` for each link that it opens, at any time.
-    let naming = format!("cmdstat_client|setname:calls={},", named_links(&side.reply()) - links_before);
+    let naming = format!("cmdstat_client|setname:calls={},", named_links(&direct.reply()) - links_before);
     let named = |line: &&str| {
         !line.starts_with(&naming) && !own.iter().any(|name| line.starts_with(&format!("cmdstat_{name}:")))
     };
@@ -292,7 +292,7 @@ fn named_links(list: &Reply) -> usize {
 fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
     let upstream = RedisServer::start();
     let roles = "user default reset off\nuser none on >change-me-none\nuser admin on >change-me-admin ~* &* +@all";
-    let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
+    let lockgate = Lockgate::for_server_with(&upstream, &users(roles, ""));
     // After this command, Lockgate has finished its startup queries.
     let mut admin = login(lockgate.wire(), "admin");
     assert_eq!(admin.run("GET a"), Reply::Nil);
@@ -309,23 +309,23 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
     ];
     commands.extend(ours.map(|line| line.split(' ').map(str::to_owned).collect()));
     // Send both in one write, so that no link is named in between.
-    let mut side = upstream.side_wire();
-    side.send(b"CLIENT LIST\r\nCONFIG RESETSTAT\r\n");
-    let links = named_links(&side.reply());
-    assert_eq!(side.frame(), b"+OK\r\n");
+    let mut direct = upstream.side_wire();
+    direct.send(b"CLIENT LIST\r\nCONFIG RESETSTAT\r\n");
+    let links = named_links(&direct.reply());
+    assert_eq!(direct.frame(), b"+OK\r\n");
     let free = ["auth", "hello", "reset", "quit"];
     let mut refused = 0;
-    for words in commands.iter().filter(|words| !free.contains(&words[0].to_ascii_lowercase().as_str())) {
+    for args in commands.iter().filter(|args| !free.contains(&args[0].to_ascii_lowercase().as_str())) {
         let mut none = login(lockgate.wire(), "none");
-        let line = words.join(" ");
+        let line = args.join(" ");
         // Send the command alone, inline, in a transaction, in a pipeline, and with a large argument.
-        let mut all = command(words);
+        let mut all = command(args);
         all.extend(format!("{line}\r\n").into_bytes());
         all.extend(command(&["MULTI"]));
-        all.extend(command(words));
+        all.extend(command(args));
         all.extend(command(&["EXEC"]));
-        all.extend([command(words), command(words)].concat());
-        let mut big = words.clone();
+        all.extend([command(args), command(args)].concat());
+        let mut big = args.clone();
         big.push("x".repeat(100_000));
         all.extend(command(&big));
         none.send(&all);
@@ -340,7 +340,7 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
 }
 
 #[test]
-fn whoever_has_not_authenticated_hears_what_redis_says() {
+fn unauthenticated_clients_get_the_same_replies_as_from_redis() {
     for kind in ServerKind::ALL {
         let pair = Pair::start(kind, "user default reset off\nuser app on >change-me-app ~* +@all");
         let (mut ours, mut theirs) = (pair.lockgate.wire(), pair.oracle.wire());
@@ -377,8 +377,8 @@ fn whoever_has_not_authenticated_hears_what_redis_says() {
 }
 
 /// Returns false for commands that would block, close the connection, stop the server or change the protocol state.
-fn is_fit(name: &str) -> bool {
-    const UNFIT: &[&str] = &[
+fn is_safe_to_run(name: &str) -> bool {
+    const UNSAFE_COMMANDS: &[&str] = &[
         "auth",
         "hello",
         "quit",
@@ -421,7 +421,7 @@ fn is_fit(name: &str) -> bool {
         "readwrite",
     ];
     let name = name.split('|').next().unwrap_or_default();
-    !UNFIT.contains(&name)
+    !UNSAFE_COMMANDS.contains(&name)
         && !name.starts_with("bl")
         && !name.starts_with("br")
         && !name.starts_with("bz")
@@ -437,18 +437,18 @@ fn in_a_random_conversation_every_role_hears_what_redis_says() {
         let pair = Pair::start(kind, ROLES);
         let catalog = Catalog::upstream_only(&pair.oracle.wire().call(&["COMMAND"])).unwrap();
         let commands: Vec<_> =
-            catalog.iter().map(|(_, command)| command).filter(|command| is_fit(&command.name)).collect();
-        let (mut draw, mut refused) = (Draw::new(seed), 0);
+            catalog.iter().map(|(_, command)| command).filter(|command| is_safe_to_run(&command.name)).collect();
+        let (mut draw, mut refused) = (AclGenerator::new(seed), 0);
         for role in ["app", "lockservice", "monitor"] {
             let [mut ours, mut theirs] = pair.both(role);
             for _ in 0..rounds {
                 let at = draw.below(commands.len());
-                let words = draw.arguments(commands[at]);
-                let (ours, theirs) = (ours.call(&words), theirs.call(&words));
+                let args = draw.arguments(commands[at]);
+                let (ours, theirs) = (ours.call(&args), theirs.call(&args));
                 let is_verdict =
                     |reply: &[u8]| reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR wrong number");
                 if is_verdict(&ours) || is_verdict(&theirs) {
-                    let line: Vec<_> = words.iter().map(|word| String::from_utf8_lossy(word)).collect();
+                    let line: Vec<_> = args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
                     let text = String::from_utf8_lossy;
                     assert_eq!(text(&ours), text(&theirs), "{role} on {}, ACL_SEED={seed}: {line:?}", kind.name());
                     refused += 1;
@@ -460,7 +460,7 @@ fn in_a_random_conversation_every_role_hears_what_redis_says() {
 }
 
 #[test]
-fn a_refusal_spoils_a_transaction_and_what_was_queued_is_judged_again() {
+fn a_denial_aborts_a_transaction_and_exec_rechecks_permissions() {
     let roles = "user default reset off\nuser app on >change-me-app ~app:* +@all -@dangerous\nuser admin on >change-me-admin ~* &* +@all";
     let pair = Pair::start(ServerKind::Redis70, roles);
     let [mut ours, mut theirs] = pair.both("app");
@@ -492,7 +492,7 @@ fn a_refusal_spoils_a_transaction_and_what_was_queued_is_judged_again() {
 #[test]
 fn acl_list_in_a_transaction_lists_the_users() {
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &users(ROLES, ""));
+    let lockgate = Lockgate::for_server_with(&upstream, &users(ROLES, ""));
     let mut admin = login(lockgate.wire(), "admin");
     let listed = admin.run("ACL LIST");
     assert!(listed.items().len() > 1);
@@ -505,7 +505,7 @@ fn acl_list_in_a_transaction_lists_the_users() {
 fn a_user_that_is_gone_is_closed_and_its_waiters_leave_the_queue() {
     let roles = "user default reset off\nuser admin on >change-me-admin ~* &* +@all\nuser a on >change-me-a ~* &* +@all\nuser b on >change-me-b ~* &news +@all";
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
+    let lockgate = Lockgate::for_server_with(&upstream, &users(roles, ""));
     let mut admin = login(lockgate.wire(), "admin");
     assert!(matches!(admin.run("LOCK.ACQUIRE k admin TTL 60000"), Reply::Int(_)));
     let (mut gone, mut narrowed) = (login(lockgate.wire(), "a"), login(lockgate.wire(), "b"));
@@ -516,7 +516,7 @@ fn a_user_that_is_gone_is_closed_and_its_waiters_leave_the_queue() {
     };
     waiters(&mut admin, 2);
     assert_eq!(admin.run("ACL DELUSER a"), Reply::Int(1));
-    assert_eq!(gone.until_closed(PATIENCE), Ok(Vec::new()));
+    assert_eq!(gone.read_until_closed(TIMEOUT), Ok(Vec::new()));
     waiters(&mut admin, 1);
     assert_eq!(admin.run("ACL SETUSER b resetkeys ~b:*"), Reply::Simple("OK".into()));
     assert!(narrowed.reply().text().starts_with("NOPERM"));
@@ -529,7 +529,7 @@ fn a_user_that_is_gone_is_closed_and_its_waiters_leave_the_queue() {
     assert_eq!(admin.run("PUBLISH news x"), Reply::Int(1));
     assert_eq!(narrowed.reply().items().len(), 3);
     assert_eq!(admin.run("ACL SETUSER b resetchannels &more"), Reply::Simple("OK".into()));
-    assert_eq!(narrowed.until_closed(PATIENCE), Ok(Vec::new()));
+    assert_eq!(narrowed.read_until_closed(TIMEOUT), Ok(Vec::new()));
 }
 
 #[test]
@@ -538,7 +538,7 @@ fn users_are_loaded_and_saved_and_no_password_is_told() {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(b"user default reset off\nuser admin on >change-me-admin ~* &* +@all\n").unwrap();
     let config = format!("[acl]\nfile = {:?}\n[log]\nlevel = \"trace\"", file.path().display().to_string());
-    let lockgate = Lockgate::before_with(&upstream, &config);
+    let lockgate = Lockgate::for_server_with(&upstream, &config);
     let mut admin = login(lockgate.wire(), "admin");
     assert_eq!(admin.run("ACL SETUSER new on >change-me-new ~* +@all"), Reply::Simple("OK".into()));
     assert_eq!(admin.run("ACL SAVE"), Reply::Simple("OK".into()));
@@ -550,10 +550,10 @@ fn users_are_loaded_and_saved_and_no_password_is_told() {
     let mut new = login(lockgate.wire(), "new");
     std::fs::write(file.path(), "user default reset off\nuser admin on >change-me-admin ~* &* +@all\n").unwrap();
     lockgate_testkit::tools::signal(lockgate.pid(), nix::sys::signal::Signal::SIGHUP);
-    assert_eq!(new.until_closed(PATIENCE), Ok(Vec::new()));
+    assert_eq!(new.read_until_closed(TIMEOUT), Ok(Vec::new()));
     lockgate.wire().call(&["AUTH", "admin", "change-me-wrong"]);
     assert_eq!(admin.run("ACL LOG").items()[0].field("reason"), Reply::bulk("auth"));
-    let wrote = lockgate.wrote();
+    let wrote = lockgate.output();
     assert!(!wrote.contains("change-me"), "{wrote}");
 }
 
@@ -563,7 +563,7 @@ fn with_passthrough_each_user_is_itself_upstream() {
     let rules = ["ACL", "SETUSER", "app", "on", ">change-me-app", "~app:*", "+@all"];
     assert_eq!(upstream.wire().call(&rules), b"+OK\r\n");
     let roles = "user app on >change-me-app ~* +@all -get\nuser other on >change-me-other ~* +@all";
-    let lockgate = Lockgate::before_with(&upstream, &users(roles, "upstream_auth = \"passthrough\""));
+    let lockgate = Lockgate::for_server_with(&upstream, &users(roles, "upstream_auth = \"passthrough\""));
     let mut app = login(lockgate.wire(), "app");
     assert_eq!(app.run("SET app:a 1"), Reply::Simple("OK".into()));
     assert!(app.run("GET app:a").text().starts_with("NOPERM"), "Lockgate does not allow it");
@@ -580,7 +580,7 @@ fn with_passthrough_each_user_is_itself_upstream() {
 fn only_locks_that_a_user_may_read_are_listed_for_it() {
     let upstream = RedisServer::start();
     let more = "user ann on >change-me-ann ~a:* +@lock +@read +@connection";
-    let lockgate = Lockgate::before_with(&upstream, &users(&format!("{ROLES}\n{more}"), ""));
+    let lockgate = Lockgate::for_server_with(&upstream, &users(&format!("{ROLES}\n{more}"), ""));
     let mut admin = login(lockgate.wire(), "admin");
     for key in ["a:1", "b:1", "lock:c"] {
         assert!(matches!(Reply::parse(&admin.call(&["LOCK.ACQUIRE", key, "me", "META", "secret"])), Reply::Int(_)));
@@ -599,7 +599,7 @@ fn only_locks_that_a_user_may_read_are_listed_for_it() {
 fn a_big_value_streams_where_its_key_is_allowed_and_is_dropped_where_not() {
     let roles = "user default reset off\nuser app on >change-me-app ~app:* +@all";
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &users(roles, ""));
+    let lockgate = Lockgate::for_server_with(&upstream, &users(roles, ""));
     let mut app = login(lockgate.wire(), "app");
     let value = "x".repeat(20 << 20);
     for _ in 0..2 {
@@ -626,9 +626,9 @@ fn limits(of_app: &str) -> String {
 }
 
 #[test]
-fn levels_and_leases_of_a_user_have_an_end() {
+fn a_users_priority_and_ttl_are_limited() {
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &limits("max_priority = \"normal\"\nmax_ttl = \"5s\""));
+    let lockgate = Lockgate::for_server_with(&upstream, &limits("max_priority = \"normal\"\nmax_ttl = \"5s\""));
     let mut app = lockgate.wire();
     let refused = app.run("LOCK.ACQUIRE k me PRIORITY high").text();
     assert_eq!(refused, "LIMIT the highest priority of user 'default' is normal (acl.limits.default.max_priority)");
@@ -648,7 +648,7 @@ fn levels_and_leases_of_a_user_have_an_end() {
 #[test]
 fn no_call_holds_a_lock_for_longer_than_max_hold() {
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &limits(""));
+    let lockgate = Lockgate::for_server_with(&upstream, &limits(""));
     let mut app = lockgate.wire();
     let calls = [
         ("LOCK.ACQUIRE short:a me TTL 500", "LOCK.ACQUIRE short:a me TTL 60000"),
@@ -663,18 +663,18 @@ fn no_call_holds_a_lock_for_longer_than_max_hold() {
         let left = app.run(&format!("PTTL {key}")).int();
         assert!((-2..=700).contains(&left), "{then}: {left}");
     }
-    let begun = |reply: Reply| reply.field("acquired_at").int();
+    let started_at = |reply: Reply| reply.field("acquired_at").int();
     app.run("LOCK.ACQUIRE own me TTL 60000");
-    let before = begun(app.run("LOCK.INFO own"));
+    let before = started_at(app.run("LOCK.INFO own"));
     assert!(matches!(app.run("LOCK.TRANSFER own me me"), Reply::Int(_)));
-    assert_eq!(begun(app.run("LOCK.INFO own")), before, "who gives it to himself holds it on");
+    assert_eq!(started_at(app.run("LOCK.INFO own")), before, "who gives it to himself holds it on");
 }
 
 #[test]
-fn a_user_holds_so_many_locks_over_all_nodes_and_no_more() {
+fn a_users_locks_are_limited_across_nodes() {
     let upstream = RedisServer::start();
     let config = limits("max_locks = 3");
-    let nodes = [Lockgate::before_with(&upstream, &config), Lockgate::before_with(&upstream, &config)];
+    let nodes = [Lockgate::for_server_with(&upstream, &config), Lockgate::for_server_with(&upstream, &config)];
     let [mut a, mut b] = [nodes[0].wire(), nodes[1].wire()];
     eventually("two nodes", || {
         [&mut a, &mut b].into_iter().all(|wire| wire.run("LOCK.NODES").items().len() == 2).then_some(())
@@ -698,7 +698,7 @@ fn a_user_holds_so_many_locks_over_all_nodes_and_no_more() {
 #[test]
 fn a_lock_that_is_given_away_counts_until_it_ends() {
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &limits("max_locks = 2"));
+    let lockgate = Lockgate::for_server_with(&upstream, &limits("max_locks = 2"));
     let mut app = lockgate.wire();
     for number in 0..2 {
         assert!(app.run(&format!("LOCK.ACQUIRE t{number} o TTL 60000")).int() > 0);
@@ -710,9 +710,9 @@ fn a_lock_that_is_given_away_counts_until_it_ends() {
 }
 
 #[test]
-fn so_many_calls_of_a_user_wait_and_no_more() {
+fn a_users_waiting_calls_are_limited() {
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &limits("max_waiting = 1"));
+    let lockgate = Lockgate::for_server_with(&upstream, &limits("max_waiting = 1"));
     let mut admin = lockgate.wire();
     assert!(matches!(admin.run("LOCK.ACQUIRE k holder TTL 60000"), Reply::Int(_)));
     let (mut first, mut second) = (lockgate.wire(), lockgate.wire());
@@ -729,13 +729,13 @@ fn so_many_calls_of_a_user_wait_and_no_more() {
 }
 
 #[test]
-fn a_user_has_so_many_connections_and_no_more() {
+fn a_users_connections_are_limited() {
     let upstream = RedisServer::start();
     assert_eq!(upstream.wire().call(&["ACL", "SETUSER", "ann", "on", ">pw", "~*", "&*", "+@all"]), b"+OK\r\n");
     let limits = "[acl.limits.ann]\nmax_connections = 2\n";
     // Test both local users and upstream users.
     for config in [users("user ann on >pw ~* &* +@all", limits), limits.to_owned()] {
-        let lockgate = Lockgate::before_with(&upstream, &config);
+        let lockgate = Lockgate::for_server_with(&upstream, &config);
         let comes = || {
             let mut wire = lockgate.wire();
             (wire.call(&["AUTH", "ann", "pw"]), wire)
@@ -748,14 +748,14 @@ fn a_user_has_so_many_connections_and_no_more() {
             "{}",
             answer.escape_ascii()
         );
-        assert!(third.until_closed(PATIENCE).is_ok());
+        assert!(third.read_until_closed(TIMEOUT).is_ok());
         // Authenticating again as the same user does not count twice, and a dedicated link does not bypass the limit.
         let mut again = second.1;
         assert_eq!(again.call(&["AUTH", "ann", "pw"]), b"+OK\r\n");
         let mut other = lockgate.wire();
         assert_eq!(other.call(&["WATCH", "k"]), b"+OK\r\n");
         other.ask(&["AUTH", "ann", "pw"]);
-        assert!(other.until_closed(PATIENCE).is_ok());
+        assert!(other.read_until_closed(TIMEOUT).is_ok());
         drop(first);
         eventually("there is room again", || (comes().0 == b"+OK\r\n").then_some(()));
     }
@@ -764,16 +764,16 @@ fn a_user_has_so_many_connections_and_no_more() {
 #[test]
 fn no_lock_is_held_for_longer_than_it_may_be() {
     let upstream = RedisServer::start();
-    let lockgate = Lockgate::before_with(&upstream, &limits(""));
+    let lockgate = Lockgate::for_server_with(&upstream, &limits(""));
     let mut holder = lockgate.wire3();
     let mut next = lockgate.wire();
-    let begun = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     assert!(matches!(holder.run("LOCK.ACQUIRE short:a hung TTL 400 KEEPALIVE"), Reply::Int(_)));
     assert!(matches!(next.run("LOCK.ACQUIRE short:a next WAIT 60000"), Reply::Int(_)));
-    let held = begun.elapsed();
-    let told = holder.reply();
-    let words: Vec<String> = told.items().iter().map(Reply::text).collect();
-    assert_eq!(words, ["lock.lost", "short:a", "hung", "max_hold"]);
+    let held = started_at.elapsed();
+    let reported = holder.reply();
+    let args: Vec<String> = reported.items().iter().map(Reply::text).collect();
+    assert_eq!(args, ["lock.lost", "short:a", "hung", "max_hold"]);
     assert!(held >= std::time::Duration::from_millis(650), "{held:?}");
     // Acquiring again or extending does not restart `max_hold`.
     assert!(matches!(next.run("LOCK.ACQUIRE short:b me TTL 60000"), Reply::Int(_)));
@@ -789,7 +789,7 @@ fn no_lock_is_held_for_longer_than_it_may_be() {
 fn refusals_keep_their_place_in_a_pipeline() {
     let pair = Pair::start(ServerKind::Redis70, ROLES);
     let [mut ours, mut theirs] = pair.both("app");
-    let mut draw = Draw::new(7);
+    let mut draw = AclGenerator::new(7);
     for round in 0..40 {
         let lines: Vec<String> = (0..1 + draw.below(200))
             .map(|_| {
@@ -813,8 +813,8 @@ fn refusals_keep_their_place_in_a_pipeline() {
             // Vary the splits, so that the commands before a refusal may or may not have been forwarded.
             all.chunks(1 + all.len() / (1 + round % 4)).for_each(|part| wire.send(part));
         }
-        for (place, line) in lines.iter().enumerate() {
-            assert_eq!(ours.reply(), theirs.reply(), "round {round}, place {place}: {line}");
+        for (position, line) in lines.iter().enumerate() {
+            assert_eq!(ours.reply(), theirs.reply(), "round {round}, place {position}: {line}");
         }
     }
 }

@@ -16,13 +16,13 @@ fn with_admin(url: &str, config: &str) -> (Lockgate, Admin) {
 
 /// Returns the state of the only server's breaker, and how often it has opened.
 fn breaker(admin: &Admin) -> (String, u64) {
-    let told = admin.ask("GET", "/api/health/detailed").json();
-    let servers = told["upstreams"].as_array().unwrap();
-    assert_eq!(servers.len(), 1, "{told}");
+    let reported = admin.ask("GET", "/api/health/detailed").json();
+    let servers = reported["upstreams"].as_array().unwrap();
+    assert_eq!(servers.len(), 1, "{reported}");
     (servers[0]["breaker"].as_str().unwrap().to_owned(), servers[0]["openings"].as_u64().unwrap())
 }
 
-fn comes_to(admin: &Admin, state: &str) -> u64 {
+fn await_breaker_state(admin: &Admin, state: &str) -> u64 {
     eventually(&format!("the breaker is {state}"), || {
         let (is, openings) = breaker(admin);
         (is == state).then_some(openings)
@@ -30,7 +30,7 @@ fn comes_to(admin: &Admin, state: &str) -> u64 {
 }
 
 /// Subscribes to all events, retrying until that succeeds.
-fn listener(lockgate: &Lockgate) -> Wire {
+fn subscribe_to_events(lockgate: &Lockgate) -> Wire {
     eventually("somebody can listen", || {
         let mut wire = lockgate.wire();
         wire.ask_line("SUBSCRIBE lockgate:events");
@@ -43,36 +43,40 @@ fn a_server_that_goes_away_opens_its_breaker_and_has_to_show_that_it_is_back() {
     let mut server = RedisServer::start();
     let (lockgate, admin) = with_admin(&server.url(), "[links]\nhold = '100ms'\n[nodes]\nheartbeat = '100ms'\n");
     assert!(lockgate.wire().run("LOCK.ACQUIRE k ann TTL 600000").int() > 0);
-    assert_eq!(comes_to(&admin, "closed"), 0);
-    let told = lockgate.wire3().run("LOCK.HEALTH");
-    assert_eq!(told.field("upstreams").items()[0].field("breaker").text(), "closed");
-    let _before = listener(&lockgate);
+    assert_eq!(await_breaker_state(&admin, "closed"), 0);
+    let reported = lockgate.wire3().run("LOCK.HEALTH");
+    assert_eq!(reported.field("upstreams").items()[0].field("breaker").text(), "closed");
+    let _before = subscribe_to_events(&lockgate);
     server.kill();
-    assert_eq!(comes_to(&admin, "open"), 1);
+    assert_eq!(await_breaker_state(&admin, "open"), 1);
     let metrics = admin.ask("GET", "/metrics").body;
     let address = format!("127.0.0.1:{}", server.port());
     assert!(metrics.contains(&format!("lockgate_upstream_breaker{{upstream=\"{address}\"}} 2\n")), "{metrics}");
     server.restart();
-    let mut listener = listener(&lockgate);
+    let mut listener = subscribe_to_events(&lockgate);
     let mut states = Vec::new();
     eventually("those who listened are told, though they were cut off", || {
         let Reply::Array(parts) = Reply::parse(&listener.try_frame(Duration::from_secs(5)).ok()?) else { return None };
-        let told: Value = serde_json::from_str(&parts.last()?.text()).unwrap();
-        if told["event"] == "breaker" {
-            assert_eq!((&told["upstream"], &told["key"]), (&Value::from(address.as_str()), &Value::Null), "{told}");
-            assert!(!told["why"].as_str().unwrap().is_empty(), "{told}");
-            states.push(told["state"].as_str().unwrap().to_owned());
+        let reported: Value = serde_json::from_str(&parts.last()?.text()).unwrap();
+        if reported["event"] == "breaker" {
+            assert_eq!(
+                (&reported["upstream"], &reported["key"]),
+                (&Value::from(address.as_str()), &Value::Null),
+                "{reported}"
+            );
+            assert!(!reported["why"].as_str().unwrap().is_empty(), "{reported}");
+            states.push(reported["state"].as_str().unwrap().to_owned());
         }
         (states.last().is_some_and(|state| state == "closed")).then_some(())
     });
     assert_eq!(states, ["open", "half_open", "closed"]);
-    assert_eq!(comes_to(&admin, "closed"), 1);
+    assert_eq!(await_breaker_state(&admin, "closed"), 1);
     let away = lockgate.await_log("the upstream is down");
-    assert_eq!(away, 1, "the log tells it once, whatever the number of workers:\n{}", lockgate.wrote());
+    assert_eq!(away, 1, "the log tells it once, whatever the number of workers:\n{}", lockgate.output());
 }
 
 #[test]
-fn all_who_have_links_of_their_own_get_them_again_when_the_server_is_back() {
+fn dedicated_links_reconnect_when_the_server_is_back() {
     let mut server = RedisServer::start();
     let (lockgate, admin) = with_admin(&server.url(), "[links]\nhold = '10s'\n");
     let connect = || {
@@ -82,7 +86,7 @@ fn all_who_have_links_of_their_own_get_them_again_when_the_server_is_back() {
     };
     let mut clients: Vec<Wire> = (0..60).map(|_| connect()).collect();
     server.kill();
-    comes_to(&admin, "open");
+    await_breaker_state(&admin, "open");
     clients.iter_mut().for_each(|client| client.ask_line("WATCH k"));
     server.restart();
     for client in &mut clients {
@@ -91,13 +95,13 @@ fn all_who_have_links_of_their_own_get_them_again_when_the_server_is_back() {
 }
 
 /// A TCP relay that delays a server's replies.
-struct Slow {
+struct SlowRelay {
     address: SocketAddr,
     connections: Arc<AtomicUsize>,
 }
 
-impl Slow {
-    fn before(server: &RedisServer, late: Duration) -> Slow {
+impl SlowRelay {
+    fn start(server: &RedisServer, delay: Duration) -> SlowRelay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (address, connections) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
         let (port, counting) = (server.port(), connections.clone());
@@ -105,19 +109,19 @@ impl Slow {
             for client in listener.incoming() {
                 let (Ok(client), Ok(server)) = (client, TcpStream::connect(("127.0.0.1", port))) else { return };
                 counting.fetch_add(1, Ordering::SeqCst);
-                pass(client.try_clone().unwrap(), server.try_clone().unwrap(), Duration::ZERO);
-                pass(server, client, late);
+                forward(client.try_clone().unwrap(), server.try_clone().unwrap(), Duration::ZERO);
+                forward(server, client, delay);
             }
         });
-        Slow { address, connections }
+        SlowRelay { address, connections }
     }
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, late: Duration) {
+fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) {
     std::thread::spawn(move || {
         let mut bytes = vec![0; 64 << 10];
         while let Ok(count @ 1..) = from.read(&mut bytes) {
-            std::thread::sleep(late);
+            std::thread::sleep(delay);
             if to.write_all(&bytes[..count]).is_err() {
                 break;
             }
@@ -129,7 +133,7 @@ fn pass(mut from: TcpStream, mut to: TcpStream, late: Duration) {
 #[test]
 fn a_server_that_is_slow_and_not_away_gets_the_time_that_it_needs() {
     let server = RedisServer::start();
-    let slow = Slow::before(&server, Duration::from_millis(300));
+    let slow = SlowRelay::start(&server, Duration::from_millis(300));
     let config = "[links]\nreply_timeout = '200ms'\n[nodes]\nheartbeat = '100ms'\n";
     let (lockgate, _) = with_admin(&format!("redis://{}", slow.address), config);
     let mut wire = lockgate.wire();

@@ -1,11 +1,11 @@
 //! An upstream that is busy with a script or paused. Calls wait as they would on a direct connection, errors are forwarded unchanged,
 //! `SCRIPT KILL` gets through, and unrelated commands do not queue behind blocked ones.
 
-use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, Stage, Wire, eventually};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually};
 use std::time::{Duration, Instant};
 
 /// Lockgate probes a silent server early but does not give up on it during a test. All clients share their links.
-const WATCHFUL: &str = "workers = 1\n[links]\nshared = 1\nreply_timeout = '200ms'\nconnect_timeout = '30s'\n";
+const FAST_PROBE_CONFIG: &str = "workers = 1\n[links]\nshared = 1\nreply_timeout = '200ms'\nconnect_timeout = '30s'\n";
 
 const ENDLESS: [&str; 3] = ["EVAL", "while true do end", "0"];
 
@@ -14,22 +14,22 @@ fn ok() -> Reply {
 }
 
 /// Starts a fixture whose server replies `-BUSY` because of an endless script. Also returns the client that sent the script.
-fn endlessly_busy() -> (Stage, Wire) {
-    let stage = Stage::with(WATCHFUL);
-    assert_eq!(stage.bypass().run("CONFIG SET busy-reply-threshold 100"), ok());
-    assert_eq!(stage.client().run("SET k v"), ok());
-    assert_eq!(stage.client().run("EVAL return(1) 0"), Reply::Int(1));
-    let mut ann = stage.client();
+fn start_busy_fixture() -> (Fixture, Wire) {
+    let fixture = Fixture::with_config(FAST_PROBE_CONFIG);
+    assert_eq!(fixture.direct_client().run("CONFIG SET busy-reply-threshold 100"), ok());
+    assert_eq!(fixture.client().run("SET k v"), ok());
+    assert_eq!(fixture.client().run("EVAL return(1) 0"), Reply::Int(1));
+    let mut ann = fixture.client();
     ann.ask(&ENDLESS);
-    let mut look = stage.bypass();
+    let mut look = fixture.direct_client();
     eventually("the server is busy", || look.run("PING").is_error("BUSY").then_some(()));
-    (stage, ann)
+    (fixture, ann)
 }
 
 #[test]
 fn while_the_server_says_nothing_at_all_calls_wait_for_their_answer() {
-    let stage = Stage::with(WATCHFUL);
-    let mut holder = stage.client();
+    let fixture = Fixture::with_config(FAST_PROBE_CONFIG);
+    let mut holder = fixture.client();
     holder.acquires("orders:1", "ann");
     holder.acquires("orders:2", "ann");
     let lines = [
@@ -41,18 +41,18 @@ fn while_the_server_says_nothing_at_all_calls_wait_for_their_answer() {
         ("GET none", Reply::Nil),
         ("SELECT 3", ok()),
     ];
-    let mut sleeper = stage.bypass();
+    let mut sleeper = fixture.direct_client();
     sleeper.ask_line("DEBUG SLEEP 2");
     eventually("it sleeps", || {
-        let mut look = stage.bypass();
+        let mut look = fixture.direct_client();
         look.ask_line("PING");
         look.try_frame(Duration::from_millis(50)).is_err().then_some(())
     });
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut asked: Vec<Wire> = lines
         .iter()
         .map(|(line, _)| {
-            let mut wire = stage.client();
+            let mut wire = fixture.client();
             wire.ask_line(line);
             wire
         })
@@ -60,26 +60,26 @@ fn while_the_server_says_nothing_at_all_calls_wait_for_their_answer() {
     for (wire, (line, reply)) in asked.iter_mut().zip(lines) {
         assert_eq!(wire.reply(), reply, "{line}");
     }
-    assert!(begun.elapsed() > Duration::from_secs(1), "it did sleep");
-    assert_eq!(stage.bypass().run("GET lock:n"), Reply::bulk("v"));
+    assert!(started_at.elapsed() > Duration::from_secs(1), "it did sleep");
+    assert_eq!(fixture.direct_client().run("GET lock:n"), Reply::bulk("v"));
 }
 
 #[test]
 fn behind_an_endless_script_others_are_told_busy_at_once() {
-    let (stage, _ann) = endlessly_busy();
-    let mut bob = stage.client();
+    let (fixture, _ann) = start_busy_fixture();
+    let mut bob = fixture.client();
     for line in
         ["GET k", "SET k v", "INFO server", "SET lock:1 v NX", "LOCK.ACQUIRE orders:1 bob", "LOCK.INFO orders:1"]
     {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let reply = bob.run(line);
         assert!(reply.is_error("BUSY"), "{line}: {reply:?}");
-        assert!(begun.elapsed() < Duration::from_secs(5), "{line}: {:?}", begun.elapsed());
+        assert!(started_at.elapsed() < Duration::from_secs(5), "{line}: {:?}", started_at.elapsed());
     }
     // Once the link is known to be stuck, another script uses a different one.
     let mut behind = Vec::new();
     eventually("another script is refused", || {
-        let mut bob = stage.client();
+        let mut bob = fixture.client();
         bob.ask_line("EVAL return(1) 0");
         match bob.try_frame(Duration::from_millis(300)) {
             Ok(frame) => Reply::parse(&frame).is_error("BUSY").then_some(()),
@@ -91,18 +91,18 @@ fn behind_an_endless_script_others_are_told_busy_at_once() {
     });
     // New clients get `-BUSY` too.
     for line in ["GET k", "SELECT 3"] {
-        let reply = stage.client3().run(line);
+        let reply = fixture.client3().run(line);
         assert!(reply.is_error("BUSY"), "{line}: {reply:?}");
     }
 }
 
 #[test]
 fn script_kill_gets_through_and_all_is_well() {
-    let (stage, mut ann) = endlessly_busy();
-    let mut bob = stage.client3();
-    let begun = Instant::now();
+    let (fixture, mut ann) = start_busy_fixture();
+    let mut bob = fixture.client3();
+    let started_at = Instant::now();
     assert_eq!(bob.run("SCRIPT KILL"), ok());
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(started_at.elapsed() < Duration::from_secs(5), "{:?}", started_at.elapsed());
     let killed = ann.reply();
     assert!(matches!(&killed, Reply::Error(line) if line.contains("killed")), "{killed:?}");
     assert!(bob.run("SCRIPT KILL").is_error("NOTBUSY"));
@@ -113,11 +113,11 @@ fn script_kill_gets_through_and_all_is_well() {
 
 #[test]
 fn function_kill_gets_through_from_any_database() {
-    let stage = Stage::with(WATCHFUL);
+    let fixture = Fixture::with_config(FAST_PROBE_CONFIG);
     let library = "#!lua name=lib\nredis.register_function('forever', function() while true do end end)";
-    assert!(!matches!(stage.bypass().call(&["FUNCTION", "LOAD", library]).first(), Some(b'-')));
-    assert_eq!(stage.bypass().run("CONFIG SET busy-reply-threshold 100"), ok());
-    let (mut ann, mut bob) = (stage.client(), stage.client());
+    assert!(!matches!(fixture.direct_client().call(&["FUNCTION", "LOAD", library]).first(), Some(b'-')));
+    assert_eq!(fixture.direct_client().run("CONFIG SET busy-reply-threshold 100"), ok());
+    let (mut ann, mut bob) = (fixture.client(), fixture.client());
     assert_eq!(bob.run("SELECT 5"), ok());
     ann.ask_line("FCALL forever 0");
     eventually("the function is ended", || (bob.run("FUNCTION KILL") == ok()).then_some(()));
@@ -126,15 +126,15 @@ fn function_kill_gets_through_from_any_database() {
 
 #[test]
 fn outside_database_0_busy_ends_only_a_connection_whose_transaction_cannot_begin() {
-    let stage = Stage::with(WATCHFUL);
-    assert_eq!(stage.bypass().run("CONFIG SET busy-reply-threshold 100"), ok());
-    let [mut ann, mut bob, mut watcher] = [(); 3].map(|()| stage.client());
+    let fixture = Fixture::with_config(FAST_PROBE_CONFIG);
+    assert_eq!(fixture.direct_client().run("CONFIG SET busy-reply-threshold 100"), ok());
+    let [mut ann, mut bob, mut watcher] = [(); 3].map(|()| fixture.client());
     for client in [&mut ann, &mut bob, &mut watcher] {
         assert_eq!(client.run("SELECT 5"), ok());
     }
     // Takes the idle link that the SELECTs left.
     assert_eq!(watcher.run("WATCH k"), ok());
-    let (mut script, mut direct) = (stage.bypass(), stage.bypass());
+    let (mut script, mut direct) = (fixture.direct_client(), fixture.direct_client());
     script.ask(&ENDLESS);
     eventually("the server is busy", || direct.run("PING").is_error("BUSY").then_some(()));
 
@@ -142,7 +142,7 @@ fn outside_database_0_busy_ends_only_a_connection_whose_transaction_cannot_begin
         assert_eq!(ann.run(line), direct.run(line), "{line}");
     }
     assert!(bob.run("MULTI").is_error("BUSY"));
-    assert!(bob.until_closed(PATIENCE).is_ok(), "what follows must not run outside the transaction");
+    assert!(bob.read_until_closed(TIMEOUT).is_ok(), "what follows must not run outside the transaction");
 
     assert_eq!(direct.run("SCRIPT KILL"), ok());
     script.reply();
@@ -175,7 +175,7 @@ fn nodes_recover_from_a_long_script(threshold_ms: &str, db: u32) {
     assert_eq!(direct.call(&["EVAL", SCRIPT, "0"]), b"$-1\r\n");
     await_whole(&mut direct);
     for node in &nodes {
-        let log = node.wrote();
+        let log = node.output();
         // The first cleanup starts one node timeout after startup. If it meets the script, it rightly reports `-BUSY` and is retried.
         let reports_busy = |line: &str| line.contains("BUSY") && !line.contains("could not remove queue entries");
         assert!(!log.lines().any(reports_busy) && !log.contains("Upstream permissions"), "nothing was denied: {log}");
@@ -200,18 +200,18 @@ fn nodes_recover_after_their_new_watch_links_could_not_select_a_database() {
 
 #[test]
 fn shutdown_gets_through() {
-    let (stage, mut ann) = endlessly_busy();
-    let mut bob = stage.client();
+    let (fixture, mut ann) = start_busy_fixture();
+    let mut bob = fixture.client();
     bob.ask_line("SHUTDOWN NOSAVE");
-    assert!(bob.until_closed(PATIENCE).is_ok_and(|rest| rest.is_empty()));
-    let _ = ann.until_closed(PATIENCE).expect("its link is gone");
-    assert!(Wire::try_connect(stage.server.addr()).is_none());
+    assert!(bob.read_until_closed(TIMEOUT).is_ok_and(|rest| rest.is_empty()));
+    let _ = ann.read_until_closed(TIMEOUT).expect("its link is gone");
+    assert!(Wire::try_connect(fixture.server.addr()).is_none());
 }
 
 #[test]
 fn scripts_and_plain_commands_of_one_pipeline_run_in_order() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     let script = "return redis.call('INCR', KEYS[1])";
     let mut pipeline = Vec::new();
     let mut next = 0;
@@ -232,32 +232,32 @@ fn scripts_and_plain_commands_of_one_pipeline_run_in_order() {
 
 #[test]
 fn while_writes_are_paused_reads_go_on_and_locks_wait_for_the_end() {
-    let stage = Stage::with(WATCHFUL);
-    let mut reader = stage.client();
+    let fixture = Fixture::with_config(FAST_PROBE_CONFIG);
+    let mut reader = fixture.client();
     assert_eq!(reader.run("SET k v"), ok());
-    let (mut ann, mut bob) = (stage.client(), stage.client());
+    let (mut ann, mut bob) = (fixture.client(), fixture.client());
     ann.acquires("orders:1", "ann");
-    bob.waits_for("orders:1", "bob");
-    stage.await_waiters("orders:1", 1);
+    bob.send_waiting_acquire("orders:1", "bob");
+    fixture.await_waiters("orders:1", 1);
     // Pause the server directly, so that Lockgate does not know about it.
-    let mut ruler = stage.bypass();
-    assert_eq!(ruler.run("CLIENT PAUSE 600000 WRITE"), ok());
-    let begun = Instant::now();
+    let mut direct = fixture.direct_client();
+    assert_eq!(direct.run("CLIENT PAUSE 600000 WRITE"), ok());
+    let started_at = Instant::now();
     let mut asked =
         ["LOCK.ACQUIRE orders:2 cat", "LOCK.RELEASE orders:1 ann", "SET lock:1 v NX PX 60000"].map(|line| {
-            let mut wire = stage.client();
+            let mut wire = fixture.client();
             wire.ask_line(line);
             wire
         });
     // Keep reading for long enough that Lockgate probes its silent links several times.
-    while begun.elapsed() < Duration::from_secs(2) {
+    while started_at.elapsed() < Duration::from_secs(2) {
         let read = Instant::now();
         assert_eq!(reader.run("GET k"), Reply::bulk("v"));
         // The limit can be generous, because the pause outlasts the test.
         assert!(read.elapsed() < Duration::from_secs(15), "a read waited {:?}", read.elapsed());
     }
-    asked.iter_mut().for_each(Wire::still_waits);
-    assert_eq!(ruler.run("CLIENT UNPAUSE"), ok());
+    asked.iter_mut().for_each(Wire::assert_waiting);
+    assert_eq!(direct.run("CLIENT UNPAUSE"), ok());
     assert!(asked[0].is_granted() > 0);
     assert_eq!(asked[1].reply(), Reply::Int(1));
     assert_eq!(asked[2].reply(), ok());
@@ -266,15 +266,15 @@ fn while_writes_are_paused_reads_go_on_and_locks_wait_for_the_end() {
 
 #[test]
 fn behind_a_plain_write_that_is_held_back_reads_take_another_link() {
-    let stage = Stage::with(WATCHFUL);
-    assert_eq!(stage.client().run("SET k v"), ok());
-    let mut ruler = stage.bypass();
-    assert_eq!(ruler.run("CLIENT PAUSE 600000 WRITE"), ok());
-    let mut writer = stage.client();
+    let fixture = Fixture::with_config(FAST_PROBE_CONFIG);
+    assert_eq!(fixture.client().run("SET k v"), ok());
+    let mut direct = fixture.direct_client();
+    assert_eq!(direct.run("CLIENT PAUSE 600000 WRITE"), ok());
+    let mut writer = fixture.client();
     writer.ask_line("SET k w");
     let mut stuck = Vec::new();
     let mut reader = eventually("a newcomer is served", || {
-        let mut reader = stage.client();
+        let mut reader = fixture.client();
         reader.ask_line("GET k");
         match reader.try_frame(Duration::from_millis(300)) {
             Ok(_) => Some(reader),
@@ -288,8 +288,8 @@ fn behind_a_plain_write_that_is_held_back_reads_take_another_link() {
     for _ in 0..100 {
         assert_eq!(reader.run("GET k"), Reply::bulk("v"));
     }
-    writer.still_waits();
-    assert_eq!(ruler.run("CLIENT UNPAUSE"), ok());
+    writer.assert_waiting();
+    assert_eq!(direct.run("CLIENT UNPAUSE"), ok());
     assert_eq!(writer.reply(), ok());
     for reader in &mut stuck {
         assert_eq!(reader.reply(), Reply::bulk("w"));
@@ -298,36 +298,36 @@ fn behind_a_plain_write_that_is_held_back_reads_take_another_link() {
 
 #[test]
 fn what_a_pause_through_lockgate_holds_back_never_shares_a_link_with_reads() {
-    let stage = Stage::with("workers = 1\nlinks.shared = 1\n");
-    let mut ruler = stage.client();
-    assert_eq!(ruler.run("PFADD h a"), Reply::Int(1));
-    assert_eq!(ruler.run("CLIENT PAUSE 600000 WRITE"), ok());
+    let fixture = Fixture::with_config("workers = 1\nlinks.shared = 1\n");
+    let mut direct = fixture.client();
+    assert_eq!(direct.run("PFADD h a"), Reply::Int(1));
+    assert_eq!(direct.run("CLIENT PAUSE 600000 WRITE"), ok());
     // `PFCOUNT` may replicate and is therefore paused, although `COMMAND` flags it as read-only.
     for line in ["SET k v", "PFCOUNT h", "PUBLISH ch m", "EVAL return 0", "LOCK.ACQUIRE l ann", "SET lock:1 v NX"] {
-        let mut writer = stage.client();
+        let mut writer = fixture.client();
         writer.ask_line(line);
-        assert!(matches!(ruler.run("GET h"), Reply::Bulk(_)), "behind {line}");
-        writer.still_waits();
+        assert!(matches!(direct.run("GET h"), Reply::Bulk(_)), "behind {line}");
+        writer.assert_waiting();
     }
-    assert_eq!(ruler.run("CLIENT UNPAUSE"), ok());
+    assert_eq!(direct.run("CLIENT UNPAUSE"), ok());
 }
 
 #[test]
 fn what_lockgate_answers_itself_is_answered_while_writes_are_paused() {
-    let stage = Stage::with(WATCHFUL);
-    assert_eq!(stage.client().run("CLIENT PAUSE 600000 WRITE"), ok());
-    assert!(stage.client().run("INFO lockgate").text().starts_with("# Lockgate"));
-    assert!(stage.client().run("PUBLISH lockgate:nodes forged").is_error("NOPERM"));
-    assert_eq!(stage.client().run("ACL DELUSER nobody"), Reply::Int(0));
+    let fixture = Fixture::with_config(FAST_PROBE_CONFIG);
+    assert_eq!(fixture.client().run("CLIENT PAUSE 600000 WRITE"), ok());
+    assert!(fixture.client().run("INFO lockgate").text().starts_with("# Lockgate"));
+    assert!(fixture.client().run("PUBLISH lockgate:nodes forged").is_error("NOPERM"));
+    assert_eq!(fixture.client().run("ACL DELUSER nobody"), Reply::Int(0));
 }
 
 #[test]
 fn a_pause_that_is_ended_around_lockgate_is_over() {
     for kind in ServerKind::ALL {
-        let stage = Stage::on(kind);
-        let mut admin = stage.bypass();
-        assert_eq!(stage.client().run("CLIENT PAUSE 600000 WRITE"), ok());
-        let mut asker = stage.client();
+        let fixture = Fixture::on_server(kind);
+        let mut admin = fixture.direct_client();
+        assert_eq!(fixture.client().run("CLIENT PAUSE 600000 WRITE"), ok());
+        let mut asker = fixture.client();
         asker.ask_line("SET lock:n v NX PX 60000");
         eventually("something is held back", || {
             admin.run("CLIENT LIST").text().lines().any(|line| line.contains(" flags=b")).then_some(())

@@ -1,18 +1,18 @@
 //! A cluster behind Lockgate behaves like one server, for all kinds of commands and for locks, through slot migrations and failovers.
 
+mod known_bugs;
 mod shards;
-mod traps;
 
-use lockgate_testkit::{Cluster, Lockgate, PATIENCE, Reply, ServerKind, eventually};
+use lockgate_testkit::{Cluster, Lockgate, Reply, ServerKind, TIMEOUT, eventually};
 use std::time::{Duration, Instant};
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
 
 /// Runs a command on a new connection. Returns `None` if the connection is closed without a reply.
-fn tried(lockgate: &Lockgate, line: &str) -> Option<Reply> {
+fn try_on_new_connection(lockgate: &Lockgate, line: &str) -> Option<Reply> {
     let mut wire = lockgate.wire();
     wire.ask_line(line);
-    wire.try_frame(PATIENCE).ok().map(|frame| Reply::parse(&frame))
+    wire.try_frame(TIMEOUT).ok().map(|frame| Reply::parse(&frame))
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn who_subscribes_hears_what_is_published_through_whichever_node() {
     assert_eq!(bob.reply(), Reply::Push(vec![Reply::bulk("smessage"), Reply::bulk("shard"), Reply::bulk("one")]));
     // A sharded subscription follows its slot.
     let to = (cluster.master_of("shard") + 1) % 3;
-    cluster.moves("shard", to);
+    cluster.migrate_slot("shard", to);
     eventually("it is heard from there", || (cat.run("SPUBLISH shard two") == Reply::Int(1)).then_some(()));
     assert_eq!(bob.reply(), Reply::Push(vec![Reply::bulk("smessage"), Reply::bulk("shard"), Reply::bulk("two")]));
     assert_eq!(
@@ -208,17 +208,17 @@ fn what_is_read_is_tracked_on_every_master() {
 }
 
 /// Increments `keys` on several connections while `meanwhile` runs, and asserts that no increment is lost.
-fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()) {
-    let is_over = std::sync::atomic::AtomicBool::new(false);
+fn assert_no_lost_increment(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()) {
+    let should_stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writers: Vec<_> = keys
             .chunks(keys.len().div_ceil(4))
             .map(|keys| {
-                let is_over = &is_over;
+                let should_stop = &should_stop;
                 scope.spawn(move || {
                     let mut wire = lockgate.wire();
                     let mut count = 0;
-                    while !is_over.load(std::sync::atomic::Ordering::Relaxed) {
+                    while !should_stop.load(std::sync::atomic::Ordering::Relaxed) {
                         count += 1;
                         // Pipeline the increments and check every reply.
                         let all: Vec<u8> =
@@ -227,8 +227,8 @@ fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()
                         for key in keys {
                             assert_eq!(wire.reply(), Reply::Int(count), "{key}");
                         }
-                        let words: Vec<&str> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
-                        let all = Reply::parse(&wire.call(&words));
+                        let args: Vec<&str> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
+                        let all = Reply::parse(&wire.call(&args));
                         assert!(all.items().iter().all(|value| *value == Reply::bulk(count.to_string())), "{all:?}");
                     }
                     count
@@ -236,7 +236,7 @@ fn counts_through(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()
             })
             .collect();
         {
-            let _ends = lockgate_testkit::SetAtEnd(&is_over);
+            let _ends = lockgate_testkit::SetOnDrop(&should_stop);
             meanwhile();
         }
         for writer in writers {
@@ -254,14 +254,14 @@ fn a_watched_key_that_has_moved_does_not_draw_writes_away_from_keys_that_have_no
         let mut ann = lockgate.wire();
         let fence = ann.acquires("{a}lock", "ann");
         ann.run("SET {a}data 1");
-        let moving = cluster.begins_to_move("{a}lock", (cluster.master_of("{a}lock") + 1) % 3);
-        moving.key(b"{a}lock");
+        let migration = cluster.begin_migration("{a}lock", (cluster.master_of("{a}lock") + 1) % 3);
+        migration.migrate_key(b"{a}lock");
         let guarded = format!("LOCK.GUARD {{a}}lock {fence} INCR {{a}}data");
         let refused = ann.run(&guarded);
         assert!(refused.is_error("UNAVAILABLE"), "{kind:?}: {refused:?}");
         let replies = ["WATCH {a}lock", "GET {a}data", "MULTI", "INCR {a}data", "EXEC"].map(|line| ann.run(line));
         assert_eq!((&replies[1], &replies[4]), (&Reply::bulk("1"), &Reply::Nil), "{kind:?}");
-        moving.key(b"{a}data");
+        migration.migrate_key(b"{a}data");
         assert_eq!(ann.run(&guarded), Reply::Int(2), "{kind:?}: both have arrived");
     }
 }
@@ -273,13 +273,13 @@ fn slots_that_move_key_by_key_under_load_go_unnoticed() {
         let cluster = Cluster::with(kind, 3, false, &[]);
         let lockgate = cluster.lockgate();
         let keys: Vec<String> = (0..8).flat_map(|slot| (0..4).map(move |key| format!("{{s{slot}}}{key}"))).collect();
-        counts_through(&lockgate, &keys, || {
+        assert_no_lost_increment(&lockgate, &keys, || {
             for round in 0..2 {
                 for slot in 0..8 {
                     let key = format!("{{s{slot}}}0");
                     let to = (cluster.master_of(&key) + 1 + round) % 3;
                     if to != cluster.master_of(&key) {
-                        cluster.moves(&key, to);
+                        cluster.migrate_slot(&key, to);
                     }
                 }
             }
@@ -292,7 +292,7 @@ fn slots_that_move_in_one_piece_under_load_go_unnoticed() {
     let cluster = Cluster::with(ServerKind::Valkey91, 3, false, &[]);
     let lockgate = cluster.lockgate();
     let keys: Vec<String> = (0..8).flat_map(|slot| (0..4).map(move |key| format!("{{s{slot}}}{key}"))).collect();
-    counts_through(&lockgate, &keys, || {
+    assert_no_lost_increment(&lockgate, &keys, || {
         for slot in 0..8 {
             let key = format!("{{s{slot}}}0");
             let from = cluster.master_of(&key);
@@ -313,7 +313,7 @@ fn a_lock_can_be_had_while_its_slot_is_on_its_way() {
     bob.ask_line("LOCK.ACQUIRE lock bob TTL 60000 WAIT 60000");
     eventually("bob waits", || (ann.run("LOCK.POSITION lock bob") == Reply::Int(1)).then_some(()));
     let to = (cluster.master_of("lock") + 1) % 3;
-    cluster.moves("lock", to);
+    cluster.migrate_slot("lock", to);
     assert_eq!(ann.run("LOCK.RELEASE lock ann"), Reply::Int(1));
     let next = bob.reply().int();
     assert!(next > fence);
@@ -342,21 +342,21 @@ fn a_master_dies_and_its_replica_takes_over() {
     assert_eq!(lockgate.wire().run(&format!("LOCK.RELEASE {living} ann")), Reply::Int(1));
     assert!(cat.reply().int() > 0);
     eventually("the lock is released", || {
-        (tried(&lockgate, &format!("LOCK.RELEASE {dying} ann")) == Some(Reply::Int(1))).then_some(())
+        (try_on_new_connection(&lockgate, &format!("LOCK.RELEASE {dying} ann")) == Some(Reply::Int(1))).then_some(())
     });
     assert!(bob.reply().int() > first, "fences grow over a failover");
 }
 
 /// The time after which a server has aborted an unsuccessful `CLUSTER FAILOVER`.
-const FAILOVER_LASTS: Duration = Duration::from_secs(6);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Runs a manual failover to the given replica.
-fn promote(heir: &lockgate_testkit::RedisServer) {
-    let mut asked = Instant::now() - FAILOVER_LASTS;
+fn promote(replica: &lockgate_testkit::RedisServer) {
+    let mut asked = Instant::now() - FAILOVER_TIMEOUT;
     eventually("it is master now", || {
-        let mut wire = heir.side_wire();
+        let mut wire = replica.side_wire();
         // Repeat the request, because a busy server may abort the failover.
-        if asked.elapsed() >= FAILOVER_LASTS {
+        if asked.elapsed() >= FAILOVER_TIMEOUT {
             asked = Instant::now();
             wire.run("CLUSTER FAILOVER");
         }
@@ -369,11 +369,13 @@ fn a_master_that_was_down_is_used_again_when_it_is_promoted_later() {
     let mut cluster = Cluster::start(ServerKind::Redis70);
     let lockgate = cluster.lockgate_with("workers = 1");
     let key = cluster.key_on(0, "k");
-    let writes = |what| eventually(what, || (tried(&lockgate, &format!("SET {key} 1")) == Some(OK())).then_some(()));
+    let writes = |what| {
+        eventually(what, || (try_on_new_connection(&lockgate, &format!("SET {key} 1")) == Some(OK())).then_some(()))
+    };
     writes("the master is used");
     cluster.servers[0].kill();
     writes("its replica is used");
-    eventually("the map has changed", || (lockgate.wrote().matches("cluster masters").count() > 1).then_some(()));
+    eventually("the map has changed", || (lockgate.output().matches("cluster masters").count() > 1).then_some(()));
     cluster.servers[0].restart();
     eventually("it is a replica", || {
         cluster.servers[0].side_wire().run("INFO replication").text().contains("master_link_status:up").then_some(())
@@ -391,14 +393,14 @@ fn masters_that_hand_over_to_their_replicas_under_load_go_unnoticed() {
     let lockgate = cluster.lockgate();
     // Put all keys on the master that fails over, so that the writers have requests in flight there.
     let keys: Vec<String> = (0..32).map(|key| cluster.key_on(0, &format!("count{key}"))).collect();
-    counts_through(&lockgate, &keys, || {
+    assert_no_lost_increment(&lockgate, &keys, || {
         // Fail over, and then back.
-        for heir in [3, 0] {
-            promote(&cluster.servers[heir]);
+        for replica in [3, 0] {
+            promote(&cluster.servers[replica]);
             assert_eq!(lockgate.wire().run("SET after 1"), OK());
         }
     });
-    assert!(!lockgate.wrote().contains("panicked"), "{}", lockgate.wrote());
+    assert!(!lockgate.output().contains("panicked"), "{}", lockgate.output());
 }
 
 #[test]

@@ -12,19 +12,19 @@ fn run(command: &mut Command) -> String {
     said
 }
 
-fn stay_with(lockgate: &Lockgate) {
+fn assert_clients_stay_with(lockgate: &Lockgate) {
     let (port, scripts) = (lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
     for library in ["ioredis5", "ioredis6", "redis"] {
-        let said = run(Command::new("node").arg(scripts.join("node/cluster.mjs")).args([&*port, library]));
-        assert!(said.contains("holds it"), "{said}");
+        let output = run(Command::new("node").arg(scripts.join("node/cluster.mjs")).args([&*port, library]));
+        assert!(output.contains("holds it"), "{output}");
     }
     let python = tools::target_dir().join("test-venv/bin/python");
     for protocol in ["2", "3"] {
-        let said = run(Command::new(&python).arg(scripts.join("python/cluster.py")).args([&*port, protocol]));
-        assert!(said.contains("holds it"), "{said}");
+        let output = run(Command::new(&python).arg(scripts.join("python/cluster.py")).args([&*port, protocol]));
+        assert!(output.contains("holds it"), "{output}");
     }
-    let said = run(Command::new("redis-cli").args(["-c", "-p", &port, "SET", "k", "v"]));
-    assert_eq!(said.trim(), "OK");
+    let output = run(Command::new("redis-cli").args(["-c", "-p", &port, "SET", "k", "v"]));
+    assert_eq!(output.trim(), "OK");
     let client = redis::cluster::ClusterClient::new([format!("redis://{}", lockgate.addr())]).unwrap();
     let mut connection = client.get_connection().unwrap();
     for key in ["rs:a", "rs:b", "rs:c"] {
@@ -36,9 +36,9 @@ fn stay_with(lockgate: &Lockgate) {
 
 #[test]
 fn cluster_clients_stay_with_lockgate_before_a_cluster_and_before_one_server() {
-    stay_with(&Cluster::with(ServerKind::Redis70, 3, false, &[]).lockgate());
+    assert_clients_stay_with(&Cluster::with(ServerKind::Redis70, 3, false, &[]).lockgate());
     let server = RedisServer::start();
-    stay_with(&Lockgate::before(&server));
+    assert_clients_stay_with(&Lockgate::for_server(&server));
 }
 
 #[test]
@@ -47,10 +47,10 @@ fn redis_benchmark_uses_two_nodes_and_a_lost_node_is_left_out() {
     let (a, mut b) = (cluster.lockgate(), cluster.lockgate());
     eventually("both are told", || (a.wire().run("CLUSTER SLOTS").items().len() == 2).then_some(()));
     let port = a.port().to_string();
-    let words = ["--cluster", "-p", &port, "-t", "set,get,mset", "-n", "300", "-c", "4", "-P", "4", "-q"];
-    let said = run(Command::new("redis-benchmark").args(words));
-    assert!(said.contains("Cluster has 2 master nodes") && said.contains("MSET (10 keys)"), "{said}");
-    assert!(said.contains(&b.port().to_string()), "{said}");
+    let args = ["--cluster", "-p", &port, "-t", "set,get,mset", "-n", "300", "-c", "4", "-P", "4", "-q"];
+    let output = run(Command::new("redis-benchmark").args(args));
+    assert!(output.contains("Cluster has 2 master nodes") && output.contains("MSET (10 keys)"), "{output}");
+    assert!(output.contains(&b.port().to_string()), "{output}");
     b.kill();
     eventually("one node has all slots", || (a.wire().run("CLUSTER SLOTS").items().len() == 1).then_some(()));
 }
@@ -58,7 +58,7 @@ fn redis_benchmark_uses_two_nodes_and_a_lost_node_is_left_out() {
 #[test]
 fn a_client_that_looks_for_clusters_by_their_nodes_finds_a_single_server() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     let mut wire = lockgate.wire();
     assert_eq!(wire.run("CLUSTER NODES"), Reply::Error("ERR This instance has cluster support disabled".into()));
     assert!(wire.run("CLUSTER INFO").text().starts_with("cluster_state:ok"));
@@ -70,20 +70,20 @@ fn what_is_asked_behind_a_command_that_takes_a_link_tells_no_address_either() {
     let server = RedisServer::start();
     let replica =
         RedisServer::start_with(ServerKind::Redis70, &["--replicaof", "127.0.0.1", &server.port().to_string()]);
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     eventually("the replica is there", || {
         server.side_wire().run("INFO replication").text().contains("state=online").then_some(())
     });
     let mut wire = lockgate.wire3();
     wire.send(b"CLIENT TRACKING ON\r\nROLE\r\nINFO replication\r\n");
     assert_eq!(wire.reply(), Reply::Simple("OK".into()));
-    let told = format!("{:?} {:?}", wire.reply(), wire.reply());
-    assert!(told.contains("master") && !told.contains(&replica.port().to_string()), "{told}");
+    let reported = format!("{:?} {:?}", wire.reply(), wire.reply());
+    assert!(reported.contains("master") && !reported.contains(&replica.port().to_string()), "{reported}");
 }
 
-fn lockgate(url: &str, words: &[&str], input: &[u8]) -> Output {
+fn lockgate(url: &str, args: &[&str], input: &[u8]) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_lockgate"))
-        .args(words)
+        .args(args)
         .args(["--upstream", url])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -95,7 +95,7 @@ fn lockgate(url: &str, words: &[&str], input: &[u8]) -> Output {
 }
 
 #[track_caller]
-fn told(output: &Output) -> String {
+fn stdout_of(output: &Output) -> String {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout.clone()).unwrap()
 }
@@ -108,16 +108,16 @@ fn the_command_line_sees_the_locks_of_all_masters() {
     let keys: Vec<String> = (0..3).map(|at| cluster.key_on(at, "job")).collect();
     let fences: Vec<i64> =
         keys.iter().map(|key| wire.run(&format!("LOCK.ACQUIRE {key} ann TTL 600000")).int()).collect();
-    let report = told(&lockgate(&url, &["check"], b""));
+    let report = stdout_of(&lockgate(&url, &["check"], b""));
     assert!(report.contains("cluster: 3 masters serve all slots"), "{report}");
     assert_eq!(report.matches("ok        scripts: allowed").count(), 3, "{report}");
-    assert_eq!(told(&lockgate(&url, &["locks", "list"], b"")).lines().count(), 4);
+    assert_eq!(stdout_of(&lockgate(&url, &["locks", "list"], b"")).lines().count(), 4);
     let exported = lockgate(&url, &["locks", "export"], b"");
-    assert_eq!(told(&exported).lines().count(), 3);
-    let freed = told(&lockgate(&url, &["locks", "force", &keys[1], &keys[2]], b""));
+    assert_eq!(stdout_of(&exported).lines().count(), 3);
+    let freed = stdout_of(&lockgate(&url, &["locks", "force", &keys[1], &keys[2]], b""));
     assert_eq!(freed.matches("freed; ann held it").count(), 2, "{freed}");
     assert_eq!(wire.run("FLUSHALL"), Reply::Simple("OK".into()));
-    told(&lockgate(&url, &["locks", "import"], &exported.stdout));
+    stdout_of(&lockgate(&url, &["locks", "import"], &exported.stdout));
     for (key, fence) in keys.iter().zip(fences) {
         assert_eq!(wire.run(&format!("LOCK.RELEASE {key} ann FENCE {fence}")), Reply::Int(1));
     }
@@ -126,13 +126,13 @@ fn the_command_line_sees_the_locks_of_all_masters() {
 #[test]
 fn the_command_line_lists_what_is_held_on_most_masters_of_a_quorum() {
     let mut quorum = Quorum::start();
-    let places: Vec<String> = quorum.masters.iter().map(|master| master.addr().to_string()).collect();
-    let url = format!("redis-quorum://{}", places.join(","));
+    let addresses: Vec<String> = quorum.masters.iter().map(|master| master.addr().to_string()).collect();
+    let url = format!("redis-quorum://{}", addresses.join(","));
     assert!(quorum.lockgate.wire().run("LOCK.ACQUIRE job ann TTL 600000").int() > 0);
     // A lock on only one master is not listed.
     quorum.masters[0].side_wire().run("SET lock:stray w PX 600000");
     for _ in 0..2 {
-        let list = told(&lockgate(&url, &["locks", "list"], b""));
+        let list = stdout_of(&lockgate(&url, &["locks", "list"], b""));
         assert!(list.lines().count() == 2 && list.contains("ann"), "{list}");
         quorum.masters[0].kill();
     }

@@ -2,10 +2,10 @@
 
 mod commands;
 mod health;
+mod known_bugs;
 mod objections;
-mod traps;
 
-use lockgate_testkit::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, tools, within};
+use lockgate_testkit::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, poll_until, tools};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn everywhere(who: Option<&str>) -> Vec<Option<String>> {
 }
 
 #[test]
-fn a_lock_stands_on_every_master_and_goes_from_all_of_them() {
+fn a_lock_is_written_to_and_released_from_every_master() {
     for kind in ServerKind::ALL {
         let quorum = Quorum::with(kind, "", "");
         let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
@@ -49,10 +49,10 @@ fn waiters_get_it_in_order_and_by_priority() {
     holder.acquires("job", "holder");
     let mut look = quorum.lockgate.wire();
     let mut waiters: Vec<Wire> = Vec::new();
-    for (place, (name, level)) in [("a", "normal"), ("b", "normal"), ("c", "high")].into_iter().enumerate() {
+    for (position, (name, level)) in [("a", "normal"), ("b", "normal"), ("c", "high")].into_iter().enumerate() {
         let mut wire = quorum.lockgate.wire();
         wire.ask_line(&format!("LOCK.ACQUIRE job {name} PRIORITY {level} WAIT 60000"));
-        eventually("it waits", || (look.run("LOCK.QUEUE job").items().len() == place + 1).then_some(()));
+        eventually("it waits", || (look.run("LOCK.QUEUE job").items().len() == position + 1).then_some(()));
         waiters.push(wire);
     }
     let mut fence = 0;
@@ -67,7 +67,7 @@ fn waiters_get_it_in_order_and_by_priority() {
 }
 
 #[test]
-fn one_of_three_may_be_killed() {
+fn one_of_three_masters_may_fail() {
     for dead in 0..3 {
         let mut quorum = Quorum::start();
         let mut ann = quorum.lockgate.wire();
@@ -97,12 +97,12 @@ fn one_that_stands_still_holds_up_nobody() {
     ann.acquires("warm", "ann");
     for frozen in 0..3 {
         quorum.masters[frozen].freeze();
-        let begun = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         for round in 0..50 {
             ann.acquires("job", &format!("w{round}"));
             ann.releases("job", &format!("w{round}"));
         }
-        println!("100 steps without master {frozen}: {:?}", begun.elapsed());
+        println!("100 steps without master {frozen}: {:?}", started_at.elapsed());
         quorum.masters[frozen].thaw();
         // The requests that the resumed master runs late leave no lock behind.
         eventually("nothing is left there", || (quorum.holders("job") == everywhere(None)).then_some(()));
@@ -146,7 +146,7 @@ fn writes_to_lock_keys_reach_every_master_and_others_the_first() {
 }
 
 #[test]
-fn who_writes_the_same_value_frees_nobodys_lock() {
+fn writing_the_same_value_frees_no_other_clients_lock() {
     let quorum = Quorum::start();
     let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
     assert_eq!(ann.run("SET lock:1 1 NX PX 60000"), OK());
@@ -159,7 +159,7 @@ fn who_writes_the_same_value_frees_nobodys_lock() {
 }
 
 #[test]
-fn who_does_not_answer_grants_nothing() {
+fn a_silent_master_does_not_vote() {
     let mut quorum = Quorum::start();
     let acquire = "if redis.call('exists',KEYS[1]) == 0 then return redis.call('set',KEYS[1],ARGV[1],'PX',60000) end";
     let take = |wire: &mut Wire, who: &str| Reply::parse(&wire.call(&["EVAL", acquire, "1", "lock:1", who]));
@@ -201,8 +201,8 @@ fn clients_that_come_while_the_first_master_is_away_are_served() {
             .enumerate()
     {
         let mut wire = quorum.lockgate.wire();
-        let said = wire.run(line);
-        assert!(!said.is_error(""), "{line}: {said:?}");
+        let output = wire.run(line);
+        assert!(!output.is_error(""), "{line}: {output:?}");
         assert_eq!(wire.run(&format!("SET lock:new{number} a NX PX 60000")), OK(), "{line}");
     }
 }
@@ -224,7 +224,7 @@ fn a_shutdown_while_the_first_master_is_away_stops_no_other_master() {
 
 /// Runs a script from `tests/clients`, and asserts that it counts to 96 without losing an update.
 #[track_caller]
-fn counts(command: &mut Command) {
+fn assert_counts_correctly(command: &mut Command) {
     let output = command.output().unwrap();
     let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
     assert!(output.status.success() && said.contains("counted to 96"), "{command:?}:\n{said}");
@@ -235,14 +235,18 @@ fn lock_libraries_lose_no_update() {
     let quorum = Quorum::start();
     let (port, scripts) = (quorum.lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
     let python = tools::target_dir().join("test-venv/bin/python");
-    counts(Command::new(python).arg(scripts.join("python/redis_py_lock.py")).args([&*port, "py", "2"]));
-    counts(Command::new("node").arg(scripts.join("node/redlock.mjs")).args([&*port, "node", "ioredis5"]));
+    assert_counts_correctly(
+        Command::new(python).arg(scripts.join("python/redis_py_lock.py")).args([&*port, "py", "2"]),
+    );
+    assert_counts_correctly(
+        Command::new("node").arg(scripts.join("node/redlock.mjs")).args([&*port, "node", "ioredis5"]),
+    );
 }
 
 #[test]
 fn twenty_clients_of_two_nodes_never_hold_it_together() {
     let quorum = Quorum::start();
-    let other = quorum.another("");
+    let other = quorum.start_another_node("");
     let (inside, rounds) = (AtomicUsize::new(0), 10);
     std::thread::scope(|scope| {
         for number in 0..20 {
@@ -286,22 +290,22 @@ fn locks_are_listed_once_each() {
 }
 
 /// Starts a quorum and grants a first lock, so that all masters may vote.
-fn founded() -> Quorum {
+fn start_initialized_quorum() -> Quorum {
     let quorum = Quorum::start();
-    holds_everywhere(&quorum, "first", "first");
+    acquire_on_all_masters(&quorum, "first", "first");
     quorum
 }
 
 /// Takes a lock that every master stores with its final fence. A grant needs only a majority: a master whose link is still connecting can
 /// get the second round before the first, and then lacks the lock.
-fn holds_everywhere(quorum: &Quorum, key: &str, owner: &str) -> i64 {
+fn acquire_on_all_masters(quorum: &Quorum, key: &str, owner: &str) -> i64 {
     let mut wire = quorum.lockgate.wire();
     eventually("all have it", || {
         let fence = wire.acquires(key, owner);
         let has_it = |master: &RedisServer| {
             format!("{:?}", master.side_wire().run(&format!("GET {key}"))).contains(&fence.to_string())
         };
-        let held = within(Duration::from_secs(3), || quorum.masters.iter().all(has_it).then_some(fence));
+        let held = poll_until(Duration::from_secs(3), || quorum.masters.iter().all(has_it).then_some(fence));
         if held.is_none() {
             wire.releases(key, owner);
         }
@@ -317,10 +321,10 @@ fn await_holder(quorum: &Quorum, key: &str, owner: Option<&str>) {
 }
 
 /// Counts the commands on the key `job` that `server` receives while the closure runs, excluding those inside scripts.
-fn requests_about_job(server: &RedisServer, acts: impl FnOnce()) -> usize {
+fn requests_about_job(server: &RedisServer, action: impl FnOnce()) -> usize {
     let mut monitor = server.side_wire();
     monitor.run("MONITOR");
-    acts();
+    action();
     server.side_wire().run("ECHO counted");
     let lines = std::iter::repeat_with(|| monitor.reply().text()).take_while(|line| !line.ends_with("\"counted\""));
     lines.filter(|line| line.contains("\"job\"") && !line.contains(" lua] ")).count()
@@ -335,12 +339,12 @@ fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
         ]
     };
     let server = RedisServer::start();
-    let single = lockgate_testkit::Lockgate::before(&server);
+    let single = lockgate_testkit::Lockgate::for_server(&server);
     let mut wire = single.wire();
     // The first call also loads its script.
     costs(&server, &mut wire);
     assert_eq!(costs(&server, &mut wire), [1, 1]);
-    let mut quorum = founded();
+    let mut quorum = start_initialized_quorum();
     // Now every round needs the second master, so its requests are the rounds. That the masters are asked at the same time is shown by
     // `one_that_stands_still_holds_up_nobody`.
     quorum.masters[2].kill();
@@ -382,9 +386,9 @@ fn writes_reach_all_masters(kind: ServerKind, delete_if_equal: &str) {
 
 #[test]
 fn a_deadlock_needs_each_of_its_locks_on_a_majority() {
-    let mut quorum = founded();
+    let mut quorum = start_initialized_quorum();
     let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
-    holds_everywhere(&quorum, "job", "ann");
+    acquire_on_all_masters(&quorum, "job", "ann");
     assert_eq!(bob.run("SET lock:1 v1 NX PX 60000"), OK());
     await_holder(&quorum, "lock:1", Some("v1"));
     assert_eq!(bob.run("DEL lock:1"), Reply::Int(1));
@@ -392,10 +396,10 @@ fn a_deadlock_needs_each_of_its_locks_on_a_majority() {
     // One master has missed the release, and another that got it is down.
     quorum.masters[0].side_wire().run("SET lock:1 v1 PX 60000");
     quorum.masters[2].kill();
-    bob.waits_for("job", "bob");
+    bob.send_waiting_acquire("job", "bob");
     eventually("bob waits", || (ann.run("LOCK.QUEUE job").items().len() == 1).then_some(()));
     assert_eq!(ann.run("LOCK.ACQUIRE lock:1 ann WAIT 1000"), Reply::Nil);
-    bob.still_waits();
+    bob.assert_waiting();
     // On two masters, the value counts as a hold.
     quorum.masters[1].side_wire().run("SET lock:1 v1 PX 60000");
     let reply = ann.run("LOCK.ACQUIRE lock:1 ann WAIT 60000");
@@ -405,11 +409,11 @@ fn a_deadlock_needs_each_of_its_locks_on_a_majority() {
 #[test]
 fn five_masters_bear_the_loss_of_two_and_persistent_ones_count_at_once() {
     let start = |_| RedisServer::start_with(ServerKind::Redis70, &["--appendonly", "yes"]);
-    let mut quorum = Quorum::of((0..5).map(start).collect(), "persistent=1", "");
-    let first = holds_everywhere(&quorum, "job", "ann");
+    let mut quorum = Quorum::from_masters((0..5).map(start).collect(), "persistent=1", "");
+    let first = acquire_on_all_masters(&quorum, "job", "ann");
     quorum.masters[3..].iter_mut().for_each(RedisServer::kill);
     // Release through a different node than the one that granted the lock.
-    quorum.another("").wire().releases("job", "ann");
+    quorum.start_another_node("").wire().releases("job", "ann");
     quorum.masters[2].shut_down();
     quorum.masters[2].restart();
     assert!(quorum.lockgate.wire().run("LOCK.ACQUIRE job bob WAIT 15000").int() > first);

@@ -15,11 +15,12 @@ fn run(command: &mut Command) -> String {
 #[test]
 fn unmodified_clients_stay_with_lockgate() {
     let server = RedisServer::start();
-    let lockgate = Lockgate::before(&server);
+    let lockgate = Lockgate::for_server(&server);
     let (port, scripts) = (lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
     for library in ["ioredis5", "ioredis6", "redis"] {
-        let said = run(Command::new("node").arg(scripts.join("node/sentinels.mjs")).args([&*port, "orders", library]));
-        assert!(said.contains("holds it"), "{said}");
+        let output =
+            run(Command::new("node").arg(scripts.join("node/sentinels.mjs")).args([&*port, "orders", library]));
+        assert!(output.contains("holds it"), "{output}");
     }
     let python = tools::target_dir().join("test-venv/bin/python");
     for protocol in ["2", "3"] {
@@ -31,7 +32,7 @@ fn unmodified_clients_stay_with_lockgate() {
 #[test]
 fn other_nodes_are_the_other_sentinels() {
     let server = RedisServer::start();
-    let (a, b) = (Lockgate::before(&server), Lockgate::before(&server));
+    let (a, b) = (Lockgate::for_server(&server), Lockgate::for_server(&server));
     let mut wire = a.wire();
     let port = b.port().to_string();
     eventually("the other node is told", || {
@@ -45,22 +46,22 @@ fn other_nodes_are_the_other_sentinels() {
 }
 
 #[test]
-fn no_address_of_the_upstream_is_told() {
+fn no_upstream_address_is_revealed() {
     for kind in ServerKind::ALL {
         let server = RedisServer::start_with(kind, &[]);
         let replica = RedisServer::start_with(kind, &["--replicaof", "127.0.0.1", &server.port().to_string()]);
-        let lockgate = Lockgate::before_with(&server, "nodes.announce = 'locks.example:7000'");
+        let lockgate = Lockgate::for_server_with(&server, "nodes.announce = 'locks.example:7000'");
         eventually("the replica is there", || {
             let info = server.side_wire().run("INFO replication").text().to_owned();
             info.contains("state=online").then_some(())
         });
         for mut wire in [lockgate.wire(), lockgate.wire3()] {
             let info = wire.run("INFO replication");
-            let told = info.text();
-            assert!(told.contains("slave0:ip=locks.example,port=7000,state=online"), "{kind:?}: {told}");
+            let reported = info.text();
+            assert!(reported.contains("slave0:ip=locks.example,port=7000,state=online"), "{kind:?}: {reported}");
             let role = wire.run("ROLE");
             let port = replica.port().to_string();
-            assert!(!told.contains(&port) && !format!("{role:?}").contains(&port), "{kind:?}: {role:?}");
+            assert!(!reported.contains(&port) && !format!("{role:?}").contains(&port), "{kind:?}: {role:?}");
             wire.send(
                 &[&["MULTI"][..], &["ROLE"], &["INFO"], &["INFO", "all", "lockgate"], &["EXEC"]]
                     .map(lockgate_testkit::command)
@@ -72,8 +73,8 @@ fn no_address_of_the_upstream_is_told() {
             for info in [queued.items()[1].text(), queued.items()[2].text(), wire.run("INFO all lockgate").text()] {
                 assert!(info.contains("tcp_port:7000") && !info.contains("=127.0.0.1"), "{kind:?}: {info}");
             }
-            let told = wire.run("SENTINEL get-master-addr-by-name mymaster");
-            assert_eq!(told.items(), [Reply::bulk("locks.example"), Reply::bulk("7000")]);
+            let reported = wire.run("SENTINEL get-master-addr-by-name mymaster");
+            assert_eq!(reported.items(), [Reply::bulk("locks.example"), Reply::bulk("7000")]);
         }
     }
 }

@@ -3,8 +3,10 @@
 
 mod refused_writes;
 
-use lockgate_testkit::network::{HERE, THERE, on_the_other_machine, plug_in, plug_in_again, pull_out, with_a_network};
-use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, Reply, ServerKind, eventually};
+use lockgate_testkit::network::{
+    LOCAL_IP, REMOTE_IP, bring_link_up, restore_link, run_in_namespace, spawn_on_remote_host, take_link_down,
+};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, eventually};
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::channel;
@@ -12,22 +14,22 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 /// A relay that acts as a virtual IP address for the current master.
-struct Place {
+struct VirtualAddress {
     addr: SocketAddr,
     master: Arc<Mutex<SocketAddr>>,
     open: Arc<Mutex<Vec<TcpStream>>>,
 }
 
-impl Place {
+impl VirtualAddress {
     fn of(master: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let (addr, master, open) =
             (listener.local_addr().expect("it has one"), Arc::new(Mutex::new(master)), Arc::default());
-        let place = Place { addr, master: Arc::clone(&master), open: Arc::clone(&open) };
+        let position = VirtualAddress { addr, master: Arc::clone(&master), open: Arc::clone(&open) };
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 let to = *master.lock().expect("not poisoned");
-                let Ok(server) = TcpStream::connect_timeout(&to, PATIENCE) else { continue };
+                let Ok(server) = TcpStream::connect_timeout(&to, TIMEOUT) else { continue };
                 for (mut from, mut to) in [(&client, &server), (&server, &client)]
                     .map(|(a, b)| (a.try_clone().expect("a handle"), b.try_clone().expect("a handle")))
                 {
@@ -39,10 +41,10 @@ impl Place {
                 open.lock().expect("not poisoned").extend([client, server]);
             }
         });
-        place
+        position
     }
 
-    fn leads_to(&self, master: SocketAddr) {
+    fn switch_to(&self, master: SocketAddr) {
         *self.master.lock().expect("not poisoned") = master;
         for stream in self.open.lock().expect("not poisoned").drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
@@ -62,26 +64,26 @@ enum Step {
 
 #[test]
 fn two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences() {
-    with_a_network("two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences", || {
-        let ((tell, told), (is_at, at), (step, steps)) = (channel::<u16>(), channel::<i64>(), channel::<Step>());
-        let other = on_the_other_machine(move || {
-            let of_master = format!("{HERE} {}", told.recv().unwrap());
+    run_in_namespace("two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences", || {
+        let ((tell, reported), (is_at, at), (step, steps)) = (channel::<u16>(), channel::<i64>(), channel::<Step>());
+        let other = spawn_on_remote_host(move || {
+            let of_master = format!("{LOCAL_IP} {}", reported.recv().unwrap());
             let replica = RedisServer::start_with(
                 ServerKind::Redis70,
-                &["--bind", &format!("127.0.0.1 {THERE}"), "--protected-mode", "no", "--replicaof", &of_master],
+                &["--bind", &format!("127.0.0.1 {REMOTE_IP}"), "--protected-mode", "no", "--replicaof", &of_master],
             );
             eventually("the replica follows", || {
                 let info = replica.wire().call(&["INFO", "replication"]);
                 String::from_utf8_lossy(&info).contains("master_link_status:up").then_some(())
             });
-            let place = Place::of(of_master.replace(' ', ":").parse().unwrap());
-            let south = Lockgate::serve(&["--upstream", &format!("redis://{}", place.addr)], None);
+            let position = VirtualAddress::of(of_master.replace(' ', ":").parse().unwrap());
+            let south = Lockgate::serve(&["--upstream", &format!("redis://{}", position.addr)], None);
             let mut bob = south.wire();
             is_at.send(i64::from(replica.port())).unwrap();
             while let Ok(step) = steps.recv() {
                 match step {
                     Step::Waits => {
-                        bob.waits_for("orders:1", "bob");
+                        bob.send_waiting_acquire("orders:1", "bob");
                         let mut look = south.wire();
                         eventually("bob waits", || {
                             (look.run("LOCK.POSITION orders:1 bob") == Reply::Int(1)).then_some(())
@@ -90,7 +92,7 @@ fn two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences() {
                     }
                     Step::Promoted => {
                         replica.wire().run("REPLICAOF NO ONE");
-                        place.leads_to(replica.addr());
+                        position.switch_to(replica.addr());
                         is_at.send(bob.is_granted()).unwrap();
                     }
                     Step::Healed(old) => {
@@ -104,31 +106,31 @@ fn two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences() {
                 }
             }
         });
-        plug_in();
-        let bind = format!("127.0.0.1 {HERE}");
+        bring_link_up();
+        let bind = format!("127.0.0.1 {LOCAL_IP}");
         let master = RedisServer::start_with(
             ServerKind::Redis70,
             &["--bind", &bind, "--protected-mode", "no", "--repl-diskless-sync-delay", "0"],
         );
-        let north = Lockgate::before(&master);
+        let north = Lockgate::for_server(&master);
         tell.send(master.port()).unwrap();
         let replica = at.recv().unwrap();
         let mut ann = north.wire3();
         let old = ann.run("LOCK.ACQUIRE orders:1 ann TTL 3000 KEEPALIVE").int();
         step.send(Step::Waits).unwrap();
         at.recv().unwrap();
-        eventually("the nodes know one another", || north.wrote().contains("discovered another node").then_some(()));
+        eventually("the nodes know one another", || north.output().contains("discovered another node").then_some(()));
 
-        pull_out();
+        take_link_down();
         step.send(Step::Promoted).unwrap();
-        let new = at.recv_timeout(PATIENCE * 2).expect("bob gets the lock on his side, once ann's lease is over there");
+        let new = at.recv_timeout(TIMEOUT * 2).expect("bob gets the lock on his side, once ann's lease is over there");
         assert_eq!(ann.run("LOCK.EXTEND orders:1 ann 3000"), Reply::Int(1), "on her side ann holds it still");
         assert!(new > old, "{new} comes after {old}: what bob has written ann cannot overwrite");
 
-        plug_in_again();
-        assert_eq!(master.wire().run(&format!("REPLICAOF {THERE} {replica}")), Reply::Simple("OK".into()));
+        restore_link();
+        assert_eq!(master.wire().run(&format!("REPLICAOF {REMOTE_IP} {replica}")), Reply::Simple("OK".into()));
         step.send(Step::Healed(old)).unwrap();
-        at.recv_timeout(PATIENCE).expect("ann's fence is of the past");
+        at.recv_timeout(TIMEOUT).expect("ann's fence is of the past");
         let lost = String::from_utf8(ann.frame()).unwrap();
         assert!(lost.contains("lock.lost") && lost.contains("orders:1"), "ann is told: {lost}");
         drop(step);

@@ -7,13 +7,13 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// An HTTP response. `head` holds the status line and the headers, in lower case.
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub head: String,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.body))
@@ -26,7 +26,7 @@ pub struct Admin(pub SocketAddr);
 impl Admin {
     pub fn of(lockgate: &Lockgate) -> Self {
         let address = eventually("the admin server listens", || {
-            let wrote = lockgate.wrote();
+            let wrote = lockgate.output();
             let line = wrote.lines().find(|line| line.contains("the admin server is listening"))?;
             line.rsplit("address=").next()?.trim().parse().ok()
         });
@@ -48,22 +48,22 @@ impl Admin {
         BufReader::new(stream)
     }
 
-    pub fn ask_with(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    pub fn ask_with(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
         let mut text = String::new();
         self.open(method, path, headers, body).read_to_string(&mut text).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        Answer { status, head: head.to_ascii_lowercase(), body: body.to_owned() }
+        HttpResponse { status, head: head.to_ascii_lowercase(), body: body.to_owned() }
     }
 
-    pub fn ask(&self, method: &str, path: &str) -> Answer {
+    pub fn ask(&self, method: &str, path: &str) -> HttpResponse {
         self.ask_with(method, path, &[], "")
     }
 
     #[track_caller]
     pub fn get(&self, path: &str) -> Value {
-        let answer = self.ask("GET", path);
-        assert_eq!(answer.status, 200, "{path}: {}", answer.body);
-        answer.json()
+        let response = self.ask("GET", path);
+        assert_eq!(response.status, 200, "{path}: {}", response.body);
+        response.json()
     }
 }

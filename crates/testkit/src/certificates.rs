@@ -2,7 +2,7 @@
 
 use super::reply::frame_len;
 use super::tools;
-use super::wait::PATIENCE;
+use super::wait::TIMEOUT;
 use super::wire::command;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -21,13 +21,13 @@ pub struct Certificates {
 impl Certificates {
     /// Generates a server certificate for localhost and a client certificate for each of `users`.
     pub fn make(users: &[&str]) -> Self {
-        let made = Self { folder: tempfile::Builder::new().prefix("lockgate-test-").tempdir().unwrap() };
-        made.make_again(users);
-        made
+        let certificates = Self { folder: tempfile::Builder::new().prefix("lockgate-test-").tempdir().unwrap() };
+        certificates.reissue(users);
+        certificates
     }
 
     /// Issues new certificates from the same CA.
-    pub fn make_again(&self, users: &[&str]) {
+    pub fn reissue(&self, users: &[&str]) {
         let mut script = Command::new(tools::source_dir().join("configs/make-certs.sh"));
         script.arg(self.folder.path());
         for user in users {
@@ -55,7 +55,7 @@ impl Certificates {
     }
 
     /// Returns the TLS configuration for a mock server.
-    pub fn server(&self) -> Arc<rustls::ServerConfig> {
+    pub fn server_config(&self) -> Arc<rustls::ServerConfig> {
         let chain = CertificateDer::pem_file_iter(self.path("server.crt")).unwrap().map(Result::unwrap).collect();
         let key = PrivateKeyDer::from_pem_file(self.path("server.key")).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -65,11 +65,15 @@ impl Certificates {
     }
 
     /// Returns a TLS client configuration that trusts this CA and presents the certificate of `user`, if given.
-    pub fn client(&self, user: Option<&str>) -> Arc<ClientConfig> {
-        self.client_of(user, rustls::ALL_VERSIONS)
+    pub fn client_config(&self, user: Option<&str>) -> Arc<ClientConfig> {
+        self.client_config_with_versions(user, rustls::ALL_VERSIONS)
     }
 
-    pub fn client_of(&self, user: Option<&str>, versions: &[&'static SupportedProtocolVersion]) -> Arc<ClientConfig> {
+    pub fn client_config_with_versions(
+        &self,
+        user: Option<&str>,
+        versions: &[&'static SupportedProtocolVersion],
+    ) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.path("ca.crt")).unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -87,23 +91,27 @@ impl Certificates {
 }
 
 /// A raw RESP connection over TLS.
-pub struct TlsWire {
+pub struct TlsConnection {
     stream: StreamOwned<ClientConnection, TcpStream>,
-    came: Vec<u8>,
+    received: Vec<u8>,
 }
 
-impl TlsWire {
+impl TlsConnection {
     /// Connects and completes the handshake.
-    pub fn connect(addr: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<TlsWire> {
-        Self::connect_behind(addr, config, b"")
+    pub fn connect(addr: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<TlsConnection> {
+        Self::connect_with_prefix(addr, config, b"")
     }
 
     /// Sends `first` in plain text, such as a PROXY header, and then completes the handshake.
-    pub fn connect_behind(addr: SocketAddr, config: &Arc<ClientConfig>, first: &[u8]) -> io::Result<TlsWire> {
-        let mut socket = TcpStream::connect_timeout(&addr, PATIENCE)?;
+    pub fn connect_with_prefix(
+        addr: SocketAddr,
+        config: &Arc<ClientConfig>,
+        first: &[u8],
+    ) -> io::Result<TlsConnection> {
+        let mut socket = TcpStream::connect_timeout(&addr, TIMEOUT)?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
-        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        socket.set_write_timeout(Some(TIMEOUT))?;
         socket.write_all(first)?;
         let name = ServerName::try_from("localhost").unwrap();
         let connection = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
@@ -111,7 +119,7 @@ impl TlsWire {
         while stream.conn.is_handshaking() {
             stream.conn.complete_io(&mut stream.sock)?;
         }
-        Ok(TlsWire { stream, came: Vec::new() })
+        Ok(TlsConnection { stream, received: Vec::new() })
     }
 
     pub fn is_resumed(&self) -> bool {
@@ -135,19 +143,19 @@ impl TlsWire {
     /// Reads the next complete RESP frame.
     pub fn frame(&mut self) -> io::Result<Vec<u8>> {
         loop {
-            if let Some(len) = frame_len(&self.came) {
-                return Ok(self.came.drain(..len).collect());
+            if let Some(len) = frame_len(&self.received) {
+                return Ok(self.received.drain(..len).collect());
             }
             let mut chunk = [0; 16 << 10];
             match self.stream.read(&mut chunk)? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                n => self.came.extend_from_slice(&chunk[..n]),
+                n => self.received.extend_from_slice(&chunk[..n]),
             }
         }
     }
 
-    pub fn call(&mut self, words: &[&str]) -> io::Result<Vec<u8>> {
-        self.send(&command(words))?;
+    pub fn call(&mut self, args: &[&str]) -> io::Result<Vec<u8>> {
+        self.send(&command(args))?;
         self.frame()
     }
 
@@ -157,7 +165,7 @@ impl TlsWire {
     }
 
     /// Reads until EOF. Returns true if the peer closed cleanly, with `close_notify`.
-    pub fn ends_in_order(&mut self) -> bool {
+    pub fn read_to_clean_close(&mut self) -> bool {
         let mut rest = Vec::new();
         self.stream.read_to_end(&mut rest).is_ok()
     }

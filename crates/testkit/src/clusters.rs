@@ -1,7 +1,7 @@
 //! Real Redis Cluster deployments on free ports, with helpers to move slots.
 
 use super::server::{RedisServer, ServerKind, free_port};
-use super::wait::{eventually, within};
+use super::wait::{eventually, poll_until};
 use super::wire::Wire;
 use super::{Lockgate, Reply};
 
@@ -51,7 +51,7 @@ impl Cluster {
         eventually("all nodes know one another", || {
             self.servers
                 .iter()
-                .all(|server| self.info(server, &format!("cluster_known_nodes:{}", self.servers.len())))
+                .all(|server| self.info_contains(server, &format!("cluster_known_nodes:{}", self.servers.len())))
                 .then_some(())
         });
         for (at, replica) in self.servers.iter().enumerate().skip(self.masters) {
@@ -61,7 +61,7 @@ impl Cluster {
             });
         }
         eventually("the cluster is whole", || {
-            let is_up = |server: &RedisServer| self.info(server, "cluster_state:ok");
+            let is_up = |server: &RedisServer| self.info_contains(server, "cluster_state:ok");
             self.servers.iter().all(is_up).then_some(())
         });
         eventually("the replicas have their data", || {
@@ -92,13 +92,16 @@ impl Cluster {
         self.introduce(at);
         let id = self.id(at);
         eventually("it is part of the cluster", || {
-            let knows = |server: &RedisServer| server.side_wire().run("CLUSTER NODES").text().contains(&id);
-            self.servers.iter().all(|server| knows(server) && self.info(server, "cluster_state:ok")).then_some(at)
+            let knows_new_node = |server: &RedisServer| server.side_wire().run("CLUSTER NODES").text().contains(&id);
+            self.servers
+                .iter()
+                .all(|server| knows_new_node(server) && self.info_contains(server, "cluster_state:ok"))
+                .then_some(at)
         })
     }
 
     /// Sums the number that follows `field` in `INFO` over all servers.
-    pub fn count(&self, field: &str) -> u64 {
+    pub fn sum_info_field(&self, field: &str) -> u64 {
         let count = |server: &RedisServer| {
             let info = server.side_wire().run("INFO everything").text();
             info.split_once(field)?.1.split([',', '\r']).next()?.parse::<u64>().ok()
@@ -106,7 +109,7 @@ impl Cluster {
         self.servers.iter().filter_map(count).sum()
     }
 
-    fn info(&self, server: &RedisServer, line: &str) -> bool {
+    fn info_contains(&self, server: &RedisServer, line: &str) -> bool {
         String::from_utf8_lossy(&server.side_wire().call(&["CLUSTER", "INFO"])).contains(line)
     }
 
@@ -116,8 +119,9 @@ impl Cluster {
     }
 
     pub fn url(&self) -> String {
-        let places: Vec<String> = self.servers[..self.masters].iter().map(|server| server.addr().to_string()).collect();
-        format!("redis-cluster://{}", places.join(","))
+        let addresses: Vec<String> =
+            self.servers[..self.masters].iter().map(|server| server.addr().to_string()).collect();
+        format!("redis-cluster://{}", addresses.join(","))
     }
 
     #[track_caller]
@@ -138,11 +142,11 @@ impl Cluster {
     /// Returns the index of the server that currently serves the slot of `key`.
     #[track_caller]
     pub fn master_of(&self, key: &str) -> usize {
-        let found = within(super::PATIENCE, || {
+        let found = poll_until(super::TIMEOUT, || {
             (0..self.servers.len()).find(|at| {
                 let Some(mut wire) = Wire::try_connect_unix(&self.servers[*at].socket()) else { return false };
                 wire.ask(&["EXISTS", key]);
-                wire.try_frame(super::PATIENCE).is_ok_and(|reply| reply.starts_with(b":"))
+                wire.try_frame(super::TIMEOUT).is_ok_and(|reply| reply.starts_with(b":"))
             })
         });
         found.expect("somebody serves the key")
@@ -154,7 +158,7 @@ impl Cluster {
             let nodes = server.side_wire().run("CLUSTER NODES");
             let replication = server.side_wire().run("INFO replication");
             let replication = replication.text();
-            self.info(server, "cluster_state:ok")
+            self.info_contains(server, "cluster_state:ok")
                 && !nodes.text().contains("fail")
                 && (replication.contains("master_link_status:up") || replication.contains("state=online"))
         })
@@ -180,37 +184,37 @@ impl Cluster {
     }
 
     /// Starts migrating the slot of `key`. The source then answers `ASK` for keys that it does not have.
-    pub fn begins_to_move(&self, key: &str, to: usize) -> Move<'_> {
+    pub fn begin_migration(&self, key: &str, to: usize) -> SlotMigration<'_> {
         let (slot, from) = (self.slot(key), self.master_of(key));
         let (from_id, to_id) = (self.id(from), self.id(to));
         let mut target = self.servers[to].side_wire();
         assert_eq!(target.run(&format!("CLUSTER SETSLOT {slot} IMPORTING {from_id}")).text(), "OK");
         let mut source = self.servers[from].side_wire();
         assert_eq!(source.run(&format!("CLUSTER SETSLOT {slot} MIGRATING {to_id}")).text(), "OK");
-        Move { cluster: self, key: key.to_owned(), slot, from, to, to_id }
+        SlotMigration { cluster: self, migrate_key: key.to_owned(), slot, from, to, to_id }
     }
 
     /// Migrates the slot of `key` to server `to`, with all its keys.
-    pub fn moves(&self, key: &str, to: usize) {
-        let moving = self.begins_to_move(key, to);
-        moving.keys();
-        moving.ends();
+    pub fn migrate_slot(&self, key: &str, to: usize) {
+        let migration = self.begin_migration(key, to);
+        migration.migrate_keys();
+        migration.finish();
     }
 }
 
 /// A slot migration in progress.
-pub struct Move<'a> {
+pub struct SlotMigration<'a> {
     cluster: &'a Cluster,
-    key: String,
+    migrate_key: String,
     pub slot: u16,
     from: usize,
     to: usize,
     to_id: String,
 }
 
-impl Move<'_> {
+impl SlotMigration<'_> {
     /// Migrates all keys that the source still has in the slot.
-    pub fn keys(&self) {
+    pub fn migrate_keys(&self) {
         let mut source = self.cluster.servers[self.from].side_wire();
         loop {
             let Reply::Array(keys) = source.run(&format!("CLUSTER GETKEYSINSLOT {} 100", self.slot)) else { panic!() };
@@ -219,21 +223,21 @@ impl Move<'_> {
             }
             for key in keys {
                 let Reply::Bulk(key) = key else { panic!("{key:?}") };
-                self.key(&key);
+                self.migrate_key(&key);
             }
         }
     }
 
     /// Migrates one key.
-    pub fn key(&self, key: &[u8]) {
+    pub fn migrate_key(&self, key: &[u8]) {
         let port = self.cluster.servers[self.to].port().to_string();
-        let words: [&[u8]; 6] = [b"MIGRATE", b"127.0.0.1", port.as_bytes(), key, b"0", b"5000"];
-        let reply = self.cluster.servers[self.from].side_wire().call(&words);
+        let args: [&[u8]; 6] = [b"MIGRATE", b"127.0.0.1", port.as_bytes(), key, b"0", b"5000"];
+        let reply = self.cluster.servers[self.from].side_wire().call(&args);
         assert!(reply.starts_with(b"+"), "{}", reply.escape_ascii());
     }
 
     /// Assigns the slot to the target, and waits until all masters agree.
-    pub fn ends(self) {
+    pub fn finish(self) {
         // Notify every master, as `redis-cli --cluster reshard` does. One that learns of the move late can take the slot from the target
         // again, which leaves it unserved.
         let others = (0..self.cluster.masters).filter(|at| ![self.to, self.from].contains(at));
@@ -242,15 +246,15 @@ impl Move<'_> {
             assert_eq!(wire.run(&format!("CLUSTER SETSLOT {} NODE {}", self.slot, self.to_id)).text(), "OK");
         }
         let port = self.cluster.servers[self.to].port();
-        let says = |at: usize| self.cluster.servers[at].side_wire().call(&["EXISTS", &self.key]);
+        let probe = |at: usize| self.cluster.servers[at].side_wire().call(&["EXISTS", &self.migrate_key]);
         eventually("all masters say that the target serves the slot", || {
-            if !says(self.to).starts_with(b":") {
+            if !probe(self.to).starts_with(b":") {
                 let mut target = self.cluster.servers[self.to].side_wire();
                 target.run(&format!("CLUSTER SETSLOT {} NODE {}", self.slot, self.to_id));
             }
-            let is_known = |at: usize| match says(at) {
-                said if at == self.to => said.starts_with(b":"),
-                said => said.starts_with(b"-MOVED") && said.ends_with(format!(":{port}\r\n").as_bytes()),
+            let is_known = |at: usize| match probe(at) {
+                output if at == self.to => output.starts_with(b":"),
+                output => output.starts_with(b"-MOVED") && output.ends_with(format!(":{port}\r\n").as_bytes()),
             };
             ((0..self.cluster.masters).all(is_known) && self.cluster.agree_on_epochs()).then_some(())
         });

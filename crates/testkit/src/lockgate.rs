@@ -2,7 +2,7 @@
 
 use super::server::RedisServer;
 use super::tools;
-use super::wait::{PATIENCE, eventually, within};
+use super::wait::{TIMEOUT, eventually, poll_until};
 use super::wire::Wire;
 use nix::sys::signal::Signal;
 use std::io::{BufRead, BufReader, Read};
@@ -16,20 +16,20 @@ use std::time::Duration;
 pub struct Lockgate {
     child: Child,
     addr: SocketAddr,
-    wrote: Arc<Mutex<String>>,
+    output: Arc<Mutex<String>>,
     _config: Option<tempfile::NamedTempFile>,
 }
 
 impl Lockgate {
     /// Starts Lockgate in front of `server` with the default configuration.
     #[track_caller]
-    pub fn before(server: &RedisServer) -> Self {
+    pub fn for_server(server: &RedisServer) -> Self {
         Self::serve(&["--upstream", &server.url()], None)
     }
 
     /// Starts Lockgate in front of `server` with `config` as its configuration file.
     #[track_caller]
-    pub fn before_with(server: &RedisServer, config: &str) -> Self {
+    pub fn for_server_with(server: &RedisServer, config: &str) -> Self {
         Self::serve(&["--upstream", &server.url()], Some(config))
     }
 
@@ -42,12 +42,12 @@ impl Lockgate {
     /// Like [`Self::serve`], but listens on `listen`.
     #[track_caller]
     pub fn serve_at(listen: &str, arguments: &[&str], config: Option<&str>) -> Self {
-        Self::serve_as(listen, arguments, config, &[])
+        Self::serve_with_env(listen, arguments, config, &[])
     }
 
     /// Like [`Self::serve_at`], with additional environment variables.
     #[track_caller]
-    pub fn serve_as(listen: &str, arguments: &[&str], config: Option<&str>, variables: &[(&str, &str)]) -> Self {
+    pub fn serve_with_env(listen: &str, arguments: &[&str], config: Option<&str>, variables: &[(&str, &str)]) -> Self {
         // `LOCKGATE_BINARY` selects another build, such as a release.
         let binary = tools::binary();
         Self::serve_binary(binary.as_ref(), listen, arguments, config, variables)
@@ -86,20 +86,20 @@ impl Lockgate {
             .stderr(Stdio::piped())
             .spawn()
             .expect("the binary is built");
-        let wrote = Arc::new(Mutex::new(String::new()));
-        collect(child.stdout.take().unwrap(), &wrote);
-        collect(child.stderr.take().unwrap(), &wrote);
-        let addr = within(PATIENCE, || {
-            let said = wrote.lock().unwrap().clone();
-            listening_on(&said).map(Ok).or_else(|| child.try_wait().unwrap().map(Err))
+        let output = Arc::new(Mutex::new(String::new()));
+        collect_output(child.stdout.take().unwrap(), &output);
+        collect_output(child.stderr.take().unwrap(), &output);
+        let addr = poll_until(TIMEOUT, || {
+            let log = output.lock().unwrap().clone();
+            parse_listen_address(&log).map(Ok).or_else(|| child.try_wait().unwrap().map(Err))
         });
         match addr {
-            Some(Ok(addr)) => Self { child, addr, wrote, _config: config },
+            Some(Ok(addr)) => Self { child, addr, output, _config: config },
             other => {
                 let _ = child.kill();
                 let _ = child.wait();
-                let said = wrote.lock().unwrap().clone();
-                panic!("lockgate did not start listening ({other:?}); it wrote:\n{said}");
+                let log = output.lock().unwrap().clone();
+                panic!("lockgate did not start listening ({other:?}); it wrote:\n{log}");
             }
         }
     }
@@ -116,8 +116,8 @@ impl Lockgate {
     #[track_caller]
     pub fn tls_addr(&self) -> SocketAddr {
         eventually("lockgate says where TLS clients connect", || {
-            let said = self.wrote();
-            let after = said[..said.rfind('\n')?].split("listening for TLS clients on ").nth(1)?.to_owned();
+            let log = self.output();
+            let after = log[..log.rfind('\n')?].split("listening for TLS clients on ").nth(1)?.to_owned();
             after.split_whitespace().next()?.parse().ok()
         })
     }
@@ -140,15 +140,15 @@ impl Lockgate {
     }
 
     /// Returns the process's output so far, stdout and stderr combined.
-    pub fn wrote(&self) -> String {
-        self.wrote.lock().unwrap().clone()
+    pub fn output(&self) -> String {
+        self.output.lock().unwrap().clone()
     }
 
     /// Waits until the log contains `text`, and returns how often it does. A separate thread writes the log, so a line can appear after its effect.
     #[track_caller]
     pub fn await_log(&self, text: &str) -> usize {
         eventually(&format!("the log says {text:?}"), || {
-            Some(self.wrote().matches(text).count()).filter(|count| *count > 0)
+            Some(self.output().matches(text).count()).filter(|count| *count > 0)
         })
     }
 
@@ -162,7 +162,7 @@ impl Lockgate {
         eventually("lockgate ends", || self.child.try_wait().unwrap())
     }
 
-    pub fn lives(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }
 
@@ -174,9 +174,9 @@ impl Lockgate {
 
     /// Waits until resident memory falls below `limit_bytes`, and panics if it does not within the default timeout.
     #[track_caller]
-    pub fn assert_settles_below(&self, limit_bytes: u64) {
+    pub fn assert_memory_settles_below(&self, limit_bytes: u64) {
         let mut last = 0;
-        let settled = within(PATIENCE, || {
+        let settled = poll_until(TIMEOUT, || {
             last = tools::resident_bytes(self.pid());
             (last < limit_bytes).then_some(())
         });
@@ -186,28 +186,28 @@ impl Lockgate {
 
 impl Drop for Lockgate {
     fn drop(&mut self) {
-        let alive = self.lives();
+        let alive = self.is_running();
         self.kill();
         if std::thread::panicking() {
             // Give the reader threads time to collect the last lines.
             std::thread::sleep(Duration::from_millis(20));
-            eprintln!("lockgate (alive at the end: {alive}) wrote:\n{}", self.wrote());
+            eprintln!("lockgate (alive at the end: {alive}) wrote:\n{}", self.output());
         }
     }
 }
 
 /// Parses the address from the log line `… listening on 127.0.0.1:54321 …`.
-fn listening_on(said: &str) -> Option<SocketAddr> {
-    let complete = &said[..said.rfind('\n')?];
+fn parse_listen_address(log: &str) -> Option<SocketAddr> {
+    let complete = &log[..log.rfind('\n')?];
     complete.lines().find_map(|line| {
         let after = line.split("listening on ").nth(1)?;
-        let word = after.split(|c: char| c.is_whitespace() || c == ',').next()?;
-        word.trim_end_matches('.').parse().ok()
+        let arg = after.split(|c: char| c.is_whitespace() || c == ',').next()?;
+        arg.trim_end_matches('.').parse().ok()
     })
 }
 
 /// Drains `pipe` on a background thread, so that the process never blocks on its output.
-fn collect(pipe: impl Read + Send + 'static, into: &Arc<Mutex<String>>) {
+fn collect_output(pipe: impl Read + Send + 'static, into: &Arc<Mutex<String>>) {
     let into = Arc::clone(into);
     std::thread::spawn(move || {
         let mut lines = BufReader::new(pipe);

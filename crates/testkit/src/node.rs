@@ -2,7 +2,7 @@
 //! clients. It can be made never to look at a key by itself, stopped in its tracks, or dropped as by a crash.
 
 use super::server::RedisServer;
-use super::wait::PATIENCE;
+use super::wait::TIMEOUT;
 use lockgate_acl::Authorizer;
 use lockgate_config::url::Upstream;
 use lockgate_engine::signing::SigningKey;
@@ -28,16 +28,16 @@ pub struct Node {
 }
 
 /// A command under way.
-pub struct Call(Receiver<LockReply>);
+pub struct PendingCall(Receiver<LockReply>);
 
-impl Call {
+impl PendingCall {
     #[track_caller]
     pub fn reply(&self) -> LockReply {
-        self.0.recv_timeout(PATIENCE).expect("a reply was expected")
+        self.0.recv_timeout(TIMEOUT).expect("a reply was expected")
     }
 
     #[track_caller]
-    pub fn is_granted(&self) -> i64 {
+    pub fn expect_grant(&self) -> i64 {
         match self.reply() {
             LockReply::Integer(fence) if fence > 0 => fence,
             other => panic!("a grant was expected, not {other:?}"),
@@ -45,39 +45,39 @@ impl Call {
     }
 
     #[track_caller]
-    pub fn still_waits(&self) {
-        let came = self.0.recv_timeout(Duration::from_millis(30));
-        assert_eq!(came, Err(RecvTimeoutError::Timeout), "it no longer waits");
+    pub fn assert_waiting(&self) {
+        let received = self.0.recv_timeout(Duration::from_millis(30));
+        assert_eq!(received, Err(RecvTimeoutError::Timeout), "it no longer waits");
     }
 }
 
 /// Settings of a node of that name, which never looks at a key by itself.
-pub fn never_looking(name: &str) -> LockSettings {
+pub fn settings_without_polling(name: &str) -> LockSettings {
     LockSettings { node: name.into(), poll_interval_ms: 0, ..LockSettings::default() }
 }
 
 impl Node {
-    pub fn before(server: &RedisServer, settings: LockSettings) -> Self {
-        Self::at(&server.url(), settings)
+    pub fn for_server(server: &RedisServer, settings: LockSettings) -> Self {
+        Self::for_url(&server.url(), settings)
     }
 
-    pub fn at(url: &str, settings: LockSettings) -> Self {
+    pub fn for_url(url: &str, settings: LockSettings) -> Self {
         let Ok(Upstream::Standalone(endpoint)) = Upstream::parse(url) else { panic!("no upstream: {url}") };
-        let seal = endpoint
+        let signing_key = endpoint
             .password
             .as_ref()
             .map_or_else(SigningKey::default, |password| SigningKey::from_secret(password.as_bytes()));
-        let settings = LockSettings { signing_key: seal, ..settings };
-        let (jobs, mut todo) = unbounded_channel::<Job>();
+        let settings = LockSettings { signing_key: signing_key, ..settings };
+        let (jobs, mut job_rx) = unbounded_channel::<Job>();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let tasks = tokio::task::LocalSet::new();
             tasks.block_on(&runtime, async move {
                 let router = Router::for_single_server(RouterContext::for_single_server(endpoint, link_settings()));
-                let coordinator = LockService::new(settings);
-                tokio::task::spawn_local(coordinator.clone().run_watch(router.clone()));
-                while let Some(job) = todo.recv().await {
-                    tokio::task::spawn_local(job(coordinator.clone(), router.clone()));
+                let lock_service = LockService::new(settings);
+                tokio::task::spawn_local(lock_service.clone().run_watch(router.clone()));
+                while let Some(job) = job_rx.recv().await {
+                    tokio::task::spawn_local(job(lock_service.clone(), router.clone()));
                 }
             });
         });
@@ -85,22 +85,22 @@ impl Node {
     }
 
     /// Asks `LOCK.*` on a connection of its own in database `db`; the reply comes later.
-    pub fn ask_in(&self, db: u32, line: &str) -> Call {
-        let words: Vec<Vec<u8>> = line.split(' ').map(|word| word.as_bytes().to_vec()).collect();
-        self.job(async move |coordinator, router| {
-            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            let command = LockCommand::parse(&words).expect("a LOCK command");
-            coordinator.run_command(&asker(&router, db), command, &|| true).await
+    pub fn send_in_db(&self, db: u32, line: &str) -> PendingCall {
+        let args: Vec<Vec<u8>> = line.split(' ').map(|arg| arg.as_bytes().to_vec()).collect();
+        self.job(async move |lock_service, router| {
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            let command = LockCommand::parse(&args).expect("a LOCK command");
+            lock_service.run_command(&request_context(&router, db), command, &|| true).await
         })
     }
 
-    pub fn ask(&self, line: &str) -> Call {
-        self.ask_in(0, line)
+    pub fn send(&self, line: &str) -> PendingCall {
+        self.send_in_db(0, line)
     }
 
     #[track_caller]
     pub fn run(&self, line: &str) -> LockReply {
-        self.ask(line).reply()
+        self.send(line).reply()
     }
 
     #[track_caller]
@@ -110,8 +110,8 @@ impl Node {
 
     /// How often its watch link has looked at a key, ever.
     #[track_caller]
-    pub fn looks(&self) -> i64 {
-        match self.job(async move |coordinator, _| LockReply::Integer(coordinator.key_read_count() as i64)).reply() {
+    pub fn key_read_count(&self) -> i64 {
+        match self.job(async move |lock_service, _| LockReply::Integer(lock_service.key_read_count() as i64)).reply() {
             LockReply::Integer(looks) => looks,
             other => panic!("a number was expected, not {other:?}"),
         }
@@ -126,8 +126,8 @@ impl Node {
     pub fn queue(&self, key: &str, count: Option<u64>) -> Vec<LockReply> {
         let command = LockCommand::Queue { key: key.as_bytes().into(), count };
         items(
-            self.job(async move |coordinator, router| {
-                coordinator.run_command(&asker(&router, 0), command, &|| true).await
+            self.job(async move |lock_service, router| {
+                lock_service.run_command(&request_context(&router, 0), command, &|| true).await
             })
             .reply(),
         )
@@ -140,18 +140,18 @@ impl Node {
 
     /// Stands still, as a process that is stopped, until the sender is dropped.
     pub fn freeze(&self) -> Sender<()> {
-        let (thaws, thawed) = channel::<()>();
-        let (stands, standing) = channel();
+        let (resume_tx, resume_rx) = channel::<()>();
+        let (frozen_tx, frozen_rx) = channel();
         let jobs = self.jobs.as_ref().unwrap();
-        let stand = move |_, _| -> Work {
+        let freeze_job = move |_, _| -> Work {
             Box::pin(async move {
-                stands.send(()).unwrap();
-                let _ = thawed.recv();
+                frozen_tx.send(()).unwrap();
+                let _ = resume_rx.recv();
             })
         };
-        jobs.send(Box::new(stand)).expect("the node lives");
-        standing.recv_timeout(PATIENCE).expect("it comes to a stand");
-        thaws
+        jobs.send(Box::new(freeze_job)).expect("the node lives");
+        frozen_rx.recv_timeout(TIMEOUT).expect("it comes to a stand");
+        resume_tx
     }
 
     /// Ends it as a crash would: nothing more is said to anybody.
@@ -159,17 +159,17 @@ impl Node {
         self.stop();
     }
 
-    fn job<F>(&self, work: impl FnOnce(Arc<LockService>, Rc<Router>) -> F + Send + 'static) -> Call
+    fn job<F>(&self, work: impl FnOnce(Arc<LockService>, Rc<Router>) -> F + Send + 'static) -> PendingCall
     where
         F: Future<Output = LockReply> + 'static,
     {
         let (reply, call) = channel();
-        let job = move |coordinator, router| -> Work {
-            let work = work(coordinator, router);
+        let job = move |lock_service, router| -> Work {
+            let work = work(lock_service, router);
             Box::pin(async move { drop(reply.send(work.await)) })
         };
         self.jobs.as_ref().unwrap().send(Box::new(job)).expect("the node lives");
-        Call(call)
+        PendingCall(call)
     }
 
     fn stop(&mut self) {
@@ -211,7 +211,7 @@ fn items(reply: LockReply) -> Vec<LockReply> {
     }
 }
 
-fn asker(router: &Rc<Router>, db: u32) -> RequestContext<LinkCaller> {
+fn request_context(router: &Rc<Router>, db: u32) -> RequestContext<LinkCaller> {
     let caller = router.service_caller(db);
     RequestContext {
         db,

@@ -18,17 +18,17 @@ impl Quorum {
 
     /// Starts three masters of this kind. `options` is the upstream URL's query string, and `config` is Lockgate's configuration.
     pub fn with(kind: ServerKind, options: &str, config: &str) -> Self {
-        Self::of((0..3).map(|_| RedisServer::start_with(kind, &[])).collect(), options, config)
+        Self::from_masters((0..3).map(|_| RedisServer::start_with(kind, &[])).collect(), options, config)
     }
 
     /// Starts a Lockgate in front of the given masters.
-    pub fn of(masters: Vec<RedisServer>, options: &str, config: &str) -> Self {
+    pub fn from_masters(masters: Vec<RedisServer>, options: &str, config: &str) -> Self {
         let lockgate = Lockgate::serve(&["--upstream", &url(&masters, options)], Some(config));
         Self { lockgate, masters, options: options.to_owned() }
     }
 
     /// Starts another Lockgate in front of the same masters.
-    pub fn another(&self, config: &str) -> Lockgate {
+    pub fn start_another_node(&self, config: &str) -> Lockgate {
         Lockgate::serve(&["--upstream", &url(&self.masters, &self.options)], Some(config))
     }
 
@@ -43,6 +43,6 @@ impl Quorum {
 }
 
 fn url(masters: &[RedisServer], options: &str) -> String {
-    let places: Vec<String> = masters.iter().map(|master| master.addr().to_string()).collect();
-    format!("redis-quorum://{}{}{options}", places.join(","), if options.is_empty() { "" } else { "?" })
+    let addresses: Vec<String> = masters.iter().map(|master| master.addr().to_string()).collect();
+    format!("redis-quorum://{}{}{options}", addresses.join(","), if options.is_empty() { "" } else { "?" })
 }

@@ -112,12 +112,12 @@ impl fmt::Debug for Reply {
 pub fn frame_len(input: &[u8]) -> Option<usize> {
     let mut at = 0;
     // The number of frames left to skip. An aggregate adds its elements to it, so nesting needs no recursion.
-    let mut owed: u64 = 1;
-    while owed > 0 {
+    let mut remaining: u64 = 1;
+    while remaining > 0 {
         let line_end = at + find_crlf(input.get(at..)?)?;
         let (kind, rest) = input[at..line_end].split_first()?;
         at = line_end + 2;
-        owed -= 1;
+        remaining -= 1;
         match kind {
             b'$' | b'=' | b'!' => {
                 let len = number(rest);
@@ -125,10 +125,10 @@ pub fn frame_len(input: &[u8]) -> Option<usize> {
                     at += usize::try_from(len).ok()? + 2;
                 }
             }
-            b'*' | b'~' | b'>' => owed += u64::try_from(number(rest)).unwrap_or(0),
-            b'%' => owed += 2 * u64::try_from(number(rest)).unwrap_or(0),
+            b'*' | b'~' | b'>' => remaining += u64::try_from(number(rest)).unwrap_or(0),
+            b'%' => remaining += 2 * u64::try_from(number(rest)).unwrap_or(0),
             // An attribute precedes the frame that it describes.
-            b'|' => owed += 2 * u64::try_from(number(rest)).unwrap_or(0) + 1,
+            b'|' => remaining += 2 * u64::try_from(number(rest)).unwrap_or(0) + 1,
             _ => {}
         }
     }
@@ -168,18 +168,18 @@ fn parse_at(input: &[u8], at: &mut usize) -> Reply {
         b'$' => Reply::Bulk(body(number(line))),
         b'=' => Reply::Verbatim(body(number(line))),
         b'!' => Reply::Error(String::from_utf8_lossy(&body(number(line))).into_owned()),
-        b'*' => Reply::Array(many(input, at, number(line))),
-        b'~' => Reply::Set(many(input, at, number(line))),
-        b'>' => Reply::Push(many(input, at, number(line))),
+        b'*' => Reply::Array(parse_elements(input, at, number(line))),
+        b'~' => Reply::Set(parse_elements(input, at, number(line))),
+        b'>' => Reply::Push(parse_elements(input, at, number(line))),
         b'%' => Reply::Map((0..number(line)).map(|_| (parse_at(input, at), parse_at(input, at))).collect()),
         b'|' => {
-            many(input, at, 2 * number(line));
+            parse_elements(input, at, 2 * number(line));
             parse_at(input, at)
         }
         other => panic!("an unknown kind of frame: {:?}", other as char),
     }
 }
 
-fn many(input: &[u8], at: &mut usize, count: i64) -> Vec<Reply> {
+fn parse_elements(input: &[u8], at: &mut usize, count: i64) -> Vec<Reply> {
     (0..count).map(|_| parse_at(input, at)).collect()
 }

@@ -1,14 +1,14 @@
 //! Real Sentinel deployments on free ports: a master, its replicas and the Sentinels that monitor them.
 
 use super::server::{RedisServer, ServerKind, free_port};
-use super::wait::{eventually, within};
+use super::wait::{eventually, poll_until};
 use super::wire::Wire;
 use std::fs::File;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// The master's name in the Sentinel configuration.
-pub const NAME: &str = "main";
+pub const MASTER_NAME: &str = "main";
 /// The Sentinels' `down-after-milliseconds`.
 pub const DOWN_AFTER_MS: u64 = 1000;
 
@@ -23,20 +23,24 @@ pub struct Sentinel {
 
 impl Sentinel {
     /// Starts a single Sentinel, which has no quorum and so never starts a failover. `more` is appended to its configuration.
-    pub fn alone(master: u16, more: &str) -> Self {
+    pub fn start_alone(master: u16, more: &str) -> Self {
         Self::start(ServerKind::Redis70, master, &Passwords::default(), more)
     }
 
     /// Starts a single Sentinel, without a quorum, on the given port.
-    pub fn alone_at(port: u16, master: u16, more: &str) -> Self {
+    pub fn start_alone_at(port: u16, master: u16, more: &str) -> Self {
         Self::start_on([port], ServerKind::Redis70, master, &Passwords::default(), more)
     }
 
     /// Makes the Sentinel report `master` as the master, whatever its real role is.
-    pub fn names(&self, master: &RedisServer) {
+    pub fn report_as_master(&self, master: &RedisServer) {
         let mut wire = self.wire();
         wire.send(
-            format!("SENTINEL REMOVE {NAME}\r\nSENTINEL MONITOR {NAME} 127.0.0.1 {} 2\r\n", master.port()).as_bytes(),
+            format!(
+                "SENTINEL REMOVE {MASTER_NAME}\r\nSENTINEL MONITOR {MASTER_NAME} 127.0.0.1 {} 2\r\n",
+                master.port()
+            )
+            .as_bytes(),
         );
         assert_eq!(wire.frames(2), b"+OK\r\n+OK\r\n");
     }
@@ -55,13 +59,13 @@ impl Sentinel {
         let folder = tempfile::Builder::new().prefix("lockgate-test-").tempdir().unwrap();
         for port in ports {
             let mut config = format!(
-                "port {port}\nbind 127.0.0.1\ndir {}\nsentinel monitor {NAME} 127.0.0.1 {master} 2\n\
-                 sentinel down-after-milliseconds {NAME} {DOWN_AFTER_MS}\nsentinel failover-timeout {NAME} 3000\n\
-                 sentinel parallel-syncs {NAME} 2\n{more}",
+                "port {port}\nbind 127.0.0.1\ndir {}\nsentinel monitor {MASTER_NAME} 127.0.0.1 {master} 2\n\
+                 sentinel down-after-milliseconds {MASTER_NAME} {DOWN_AFTER_MS}\nsentinel failover-timeout {MASTER_NAME} 3000\n\
+                 sentinel parallel-syncs {MASTER_NAME} 2\n{more}",
                 folder.path().display()
             );
             if let Some(password) = &passwords.servers {
-                config += &format!("sentinel auth-pass {NAME} {password}\n");
+                config += &format!("sentinel auth-pass {MASTER_NAME} {password}\n");
             }
             if let Some(password) = &passwords.sentinels {
                 config += &format!("requirepass {password}\nsentinel sentinel-pass {password}\n");
@@ -88,11 +92,11 @@ impl Sentinel {
 
     /// Returns a field of the `SENTINEL MASTER` reply, or an empty string.
     pub fn field(&self, name: &str) -> String {
-        let reply = self.wire().call(&["SENTINEL", "MASTER", NAME]);
+        let reply = self.wire().call(&["SENTINEL", "MASTER", MASTER_NAME]);
         let text = String::from_utf8_lossy(&reply).into_owned();
-        let words: Vec<&str> = text.split("\r\n").filter(|line| !line.starts_with(['*', '$'])).collect();
-        let at = words.iter().step_by(2).position(|word| *word == name);
-        at.and_then(|at| words.get(2 * at + 1)).unwrap_or(&"").to_string()
+        let args: Vec<&str> = text.split("\r\n").filter(|line| !line.starts_with(['*', '$'])).collect();
+        let at = args.iter().step_by(2).position(|arg| *arg == name);
+        at.and_then(|at| args.get(2 * at + 1)).unwrap_or(&"").to_string()
     }
 
     pub fn kill(&mut self) {
@@ -123,7 +127,7 @@ fn launch(kind: ServerKind, folder: &std::path::Path, port: u16) -> Option<Child
         .stderr(log)
         .spawn()
         .unwrap();
-    let up = within(Duration::from_secs(10), || {
+    let up = poll_until(Duration::from_secs(10), || {
         if child.try_wait().unwrap().is_some() {
             return Some(false);
         }
@@ -145,13 +149,13 @@ pub struct Passwords {
 }
 
 /// A master, two replicas and three Sentinels. The first server is the initial master.
-pub struct Watched {
+pub struct SentinelDeployment {
     pub servers: Vec<RedisServer>,
     pub sentinels: Vec<Sentinel>,
     passwords: Passwords,
 }
 
-impl Watched {
+impl SentinelDeployment {
     /// Only the first replica can be promoted. On a busy machine the Sentinels may otherwise fail over twice, which loses writes.
     pub fn start(kind: ServerKind) -> Self {
         Self::start_with(kind, Passwords::default())
@@ -175,9 +179,9 @@ impl Watched {
         let of_master = format!("127.0.0.1 {}", master.port());
         let servers: Vec<RedisServer> = std::iter::once(master)
             .chain(priorities[1..].iter().map(|priority| {
-                let mut words = common.clone();
-                words.extend(["--replicaof", &of_master, "--replica-priority", priority]);
-                RedisServer::start_with(kind, &words)
+                let mut args = common.clone();
+                args.extend(["--replicaof", &of_master, "--replica-priority", priority]);
+                RedisServer::start_with(kind, &args)
             }))
             .collect();
         for replica in &servers[1..] {
@@ -197,17 +201,17 @@ impl Watched {
                 (sentinel.field("num-slaves") == "2" && sentinel.field("num-other-sentinels") == "2").then_some(())
             });
         }
-        Watched { servers, sentinels, passwords }
+        SentinelDeployment { servers, sentinels, passwords }
     }
 
     /// Returns the upstream URL for Lockgate.
     pub fn url(&self) -> String {
-        let places: Vec<String> =
+        let addresses: Vec<String> =
             self.sentinels.iter().map(|sentinel| format!("127.0.0.1:{}", sentinel.port())).collect();
-        self.url_of(&places.join(","))
+        self.url_of(&addresses.join(","))
     }
 
-    pub fn url_of(&self, places: &str) -> String {
+    pub fn url_of(&self, addresses: &str) -> String {
         let servers = self.passwords.servers.as_ref().map(|password| format!(":{password}@")).unwrap_or_default();
         let sentinels = self
             .passwords
@@ -215,19 +219,19 @@ impl Watched {
             .as_ref()
             .map(|password| format!("?sentinel_password={password}"))
             .unwrap_or_default();
-        format!("redis-sentinel://{servers}{places}/{NAME}{sentinels}")
+        format!("redis-sentinel://{servers}{addresses}/{MASTER_NAME}{sentinels}")
     }
 
     /// Returns the index of the server that a majority of the Sentinels report as the master.
     pub fn master(&self) -> Option<usize> {
-        let said: Vec<u16> = self.sentinels.iter().filter_map(|sentinel| sentinel.try_master()).collect();
-        self.servers.iter().position(|server| 2 * said.iter().filter(|port| **port == server.port()).count() > 3)
+        let output: Vec<u16> = self.sentinels.iter().filter_map(|sentinel| sentinel.try_master()).collect();
+        self.servers.iter().position(|server| 2 * output.iter().filter(|port| **port == server.port()).count() > 3)
     }
 
     /// Waits until a server other than `before` reports the master role, and returns its index.
     #[track_caller]
-    pub fn await_other_than(&self, before: usize) -> usize {
-        let promoted = within(super::wait::PATIENCE, || {
+    pub fn await_new_master(&self, before: usize) -> usize {
+        let promoted = poll_until(super::wait::TIMEOUT, || {
             (0..self.servers.len()).filter(|at| *at != before).find(|at| self.is_promoted(*at))
         });
         promoted.unwrap_or_else(|| {
@@ -245,21 +249,21 @@ impl Watched {
             let mut wire = Wire::try_connect_unix(&self.servers[at].socket())?;
             if let Some(password) = &self.passwords.servers {
                 wire.ask(&["AUTH", password]);
-                wire.try_frame(super::wait::PATIENCE).ok()?;
+                wire.try_frame(super::wait::TIMEOUT).ok()?;
             }
             wire.ask(&["ROLE"]);
-            wire.try_frame(super::wait::PATIENCE).ok()
+            wire.try_frame(super::wait::TIMEOUT).ok()
         };
         let role = ask().or_else(ask);
-        role.is_some_and(|role| role.windows(6).any(|word| word == b"master"))
+        role.is_some_and(|role| role.windows(6).any(|arg| arg == b"master"))
     }
 
     /// Requests a manual failover from the first Sentinel, and returns the new master's index once there is one. Call it repeatedly: the
     /// Sentinel aborts the failover if a server stalls.
-    pub fn planned_failover(&self) -> Option<usize> {
+    pub fn try_planned_failover(&self) -> Option<usize> {
         let first = &self.sentinels[0];
         if first.try_master() == Some(self.servers[0].port()) {
-            let reply = first.wire().call(&["SENTINEL", "FAILOVER", NAME]);
+            let reply = first.wire().call(&["SENTINEL", "FAILOVER", MASTER_NAME]);
             let known = [b"+OK".as_slice(), b"-INPROG", b"-NOGOODSLAVE"].iter().any(|begin| reply.starts_with(begin));
             assert!(known, "{}", String::from_utf8_lossy(&reply));
         }
@@ -273,7 +277,7 @@ impl Sentinel {
         if let Some(password) = &self.password {
             wire.call(&["AUTH", password]);
         }
-        let reply = wire.call(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", NAME]);
+        let reply = wire.call(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER_NAME]);
         String::from_utf8_lossy(&reply).split("\r\n").nth(4)?.parse().ok()
     }
 }

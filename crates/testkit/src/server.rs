@@ -1,6 +1,6 @@
 //! Real Redis and Valkey servers, each with its own port and temporary directory.
 
-use super::wait::{eventually, within};
+use super::wait::{eventually, poll_until};
 use super::wire::Wire;
 use std::ffi::OsString;
 use std::fs::File;
@@ -71,7 +71,7 @@ impl RedisServer {
     /// Starts a server of this kind with `extra` command-line arguments.
     pub fn start_with(kind: ServerKind, extra: &[&str]) -> Self {
         let folder = tempfile::Builder::new().prefix("lockgate-test-").tempdir().unwrap();
-        let extra: Vec<String> = extra.iter().map(|word| word.to_string()).collect();
+        let extra: Vec<String> = extra.iter().map(|arg| arg.to_string()).collect();
         // Another process can take the port before the server binds it, so retry with a new one.
         for _ in 0..20 {
             let port = free_port();
@@ -96,8 +96,8 @@ impl RedisServer {
     }
 
     /// Returns the value of a command-line option that the server was started with.
-    pub fn argument(&self, word: &str) -> &str {
-        let at = self.extra.iter().position(|other| other == word).expect("it was given");
+    pub fn argument(&self, arg: &str) -> &str {
+        let at = self.extra.iter().position(|other| other == arg).expect("it was given");
         &self.extra[at + 1]
     }
 
@@ -122,7 +122,7 @@ impl RedisServer {
     /// Opens an authenticated connection on the unix socket, to inspect the server without adding a TCP client.
     pub fn side_wire(&self) -> Wire {
         let mut wire = Wire::connect_unix(&self.socket());
-        if let Some(at) = self.extra.iter().position(|word| word == "--requirepass") {
+        if let Some(at) = self.extra.iter().position(|arg| arg == "--requirepass") {
             assert_eq!(wire.call(&["AUTH", &self.extra[at + 1]]), b"+OK\r\n");
         }
         wire
@@ -161,7 +161,7 @@ impl RedisServer {
 
     /// Like [`Self::restart`], with additional arguments for this run only.
     pub fn restart_with(&mut self, more: &[&str]) {
-        let extra: Vec<String> = self.extra.iter().cloned().chain(more.iter().map(|word| word.to_string())).collect();
+        let extra: Vec<String> = self.extra.iter().cloned().chain(more.iter().map(|arg| arg.to_string())).collect();
         self.kill();
         let _ = std::fs::remove_file(self.socket());
         self.child = eventually("the server starts again on its port", || {
@@ -173,7 +173,7 @@ impl RedisServer {
     pub fn shut_down(&mut self) {
         if let Some(mut wire) = Wire::try_connect_unix(&self.socket()) {
             wire.ask(&["SHUTDOWN", "SAVE"]);
-            within(super::wait::PATIENCE, || self.child.try_wait().unwrap());
+            poll_until(super::wait::TIMEOUT, || self.child.try_wait().unwrap());
         }
         self.kill();
     }
@@ -237,14 +237,14 @@ fn launch(kind: ServerKind, folder: &Path, port: u16, extra: &[String]) -> Optio
         .stderr(log)
         .spawn()
         .unwrap_or_else(|error| panic!("cannot run {:?}: {error}", kind.program()));
-    let up = within(Duration::from_secs(10), || {
+    let up = poll_until(Duration::from_secs(10), || {
         if child.try_wait().unwrap().is_some() {
             return Some(false);
         }
         let mut wire = Wire::try_connect_unix(&folder.join("s"))?;
         // Any reply but `-LOADING`, including `-NOAUTH`, shows that the server is ready.
         wire.ask(&["PING"]);
-        (!wire.try_frame(super::wait::PATIENCE).ok()?.starts_with(b"-LOADING")).then_some(true)
+        (!wire.try_frame(super::wait::TIMEOUT).ok()?.starts_with(b"-LOADING")).then_some(true)
     });
     if up == Some(true) {
         return Some(child);

@@ -1,7 +1,7 @@
 //! A raw RESP connection that returns frames byte for byte. It does not use Lockgate's scanner, so that a bug there cannot hide itself.
 
 use super::reply::{Reply, frame_len};
-use super::wait::PATIENCE;
+use super::wait::TIMEOUT;
 use std::cell::RefCell;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -18,27 +18,27 @@ enum Stream {
 pub struct Wire {
     stream: Stream,
     /// Received bytes, starting with those that were already returned to the caller.
-    came: Vec<u8>,
-    seen: usize,
-    ended: bool,
+    received: Vec<u8>,
+    consumed: usize,
+    is_closed: bool,
 }
 
 /// Why reading a frame failed.
 #[derive(Debug)]
-pub enum Silence {
+pub enum ReadError {
     /// The read timed out. Contains the bytes of the incomplete frame.
-    TooLong(Vec<u8>),
+    TimedOut(Vec<u8>),
     /// The peer closed the connection. Contains the bytes of the incomplete frame.
     Closed(Vec<u8>),
 }
 
 /// Encodes a command as an array of bulk strings.
-pub fn command<W: AsRef<[u8]>>(words: &[W]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        let word = word.as_ref();
-        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        out.extend_from_slice(word);
+pub fn command<W: AsRef<[u8]>>(args: &[W]) -> Vec<u8> {
+    let mut out = format!("*{}\r\n", args.len()).into_bytes();
+    for arg in args {
+        let arg = arg.as_ref();
+        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
+        out.extend_from_slice(arg);
         out.extend_from_slice(b"\r\n");
     }
     out
@@ -46,11 +46,11 @@ pub fn command<W: AsRef<[u8]>>(words: &[W]) -> Vec<u8> {
 
 /// Reads once, appends the bytes to the vector and returns their count. The read buffer is thread-local, because tests read millions of
 /// short replies.
-pub fn read_some(stream: &mut impl Read, came: &mut Vec<u8>) -> io::Result<usize> {
+pub fn read_some(stream: &mut impl Read, received: &mut Vec<u8>) -> io::Result<usize> {
     thread_local!(static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 * 1024]));
     BUFFER.with_borrow_mut(|buffer| {
         let count = stream.read(buffer)?;
-        came.extend_from_slice(&buffer[..count]);
+        received.extend_from_slice(&buffer[..count]);
         Ok(count)
     })
 }
@@ -58,21 +58,21 @@ pub fn read_some(stream: &mut impl Read, came: &mut Vec<u8>) -> io::Result<usize
 impl Wire {
     #[track_caller]
     pub fn connect(addr: SocketAddr) -> Self {
-        let stream = TcpStream::connect_timeout(&addr, PATIENCE)
+        let stream = TcpStream::connect_timeout(&addr, TIMEOUT)
             .unwrap_or_else(|error| panic!("cannot connect to {addr}: {error}"));
         // Disable Nagle's algorithm, so that a request that the test splits is sent in separate packets.
         stream.set_nodelay(true).unwrap();
         // If the peer stops reading, let the test continue and fail on the missing reply instead of hanging.
-        stream.set_write_timeout(Some(PATIENCE)).unwrap();
-        Self::over(Stream::Tcp(stream))
+        stream.set_write_timeout(Some(TIMEOUT)).unwrap();
+        Self::from_stream(Stream::Tcp(stream))
     }
 
     /// Like [`Self::connect`], but returns `None` if connecting fails.
     pub fn try_connect(addr: SocketAddr) -> Option<Self> {
-        let stream = TcpStream::connect_timeout(&addr, PATIENCE).ok()?;
+        let stream = TcpStream::connect_timeout(&addr, TIMEOUT).ok()?;
         stream.set_nodelay(true).unwrap();
-        stream.set_write_timeout(Some(PATIENCE)).unwrap();
-        Some(Self::over(Stream::Tcp(stream)))
+        stream.set_write_timeout(Some(TIMEOUT)).unwrap();
+        Some(Self::from_stream(Stream::Tcp(stream)))
     }
 
     pub fn connect_unix(path: &Path) -> Self {
@@ -80,11 +80,11 @@ impl Wire {
     }
 
     pub fn try_connect_unix(path: &Path) -> Option<Self> {
-        UnixStream::connect(path).ok().map(|stream| Self::over(Stream::Unix(stream)))
+        UnixStream::connect(path).ok().map(|stream| Self::from_stream(Stream::Unix(stream)))
     }
 
-    fn over(stream: Stream) -> Self {
-        Self { stream, came: Vec::new(), seen: 0, ended: false }
+    fn from_stream(stream: Stream) -> Self {
+        Self { stream, received: Vec::new(), consumed: 0, is_closed: false }
     }
 
     /// Returns the local address, which identifies this connection in `CLIENT LIST`.
@@ -108,9 +108,9 @@ impl Wire {
     }
 
     /// Sends until a write blocks for the given time, and returns the number of bytes sent.
-    pub fn send_for(&mut self, bytes: &[u8], patience: Duration) -> usize {
+    pub fn send_for(&mut self, bytes: &[u8], timeout: Duration) -> usize {
         let Stream::Tcp(stream) = &mut self.stream else { panic!("only over TCP") };
-        stream.set_write_timeout(Some(patience)).unwrap();
+        stream.set_write_timeout(Some(timeout)).unwrap();
         let mut sent = 0;
         while sent < bytes.len() {
             match stream.write(&bytes[sent..]) {
@@ -118,7 +118,7 @@ impl Wire {
                 Ok(n) => sent += n,
             }
         }
-        stream.set_write_timeout(Some(PATIENCE)).unwrap();
+        stream.set_write_timeout(Some(TIMEOUT)).unwrap();
         sent
     }
 
@@ -131,14 +131,14 @@ impl Wire {
     }
 
     /// Sends a command without waiting for its reply.
-    pub fn ask<W: AsRef<[u8]>>(&mut self, words: &[W]) {
-        self.send(&command(words));
+    pub fn ask<W: AsRef<[u8]>>(&mut self, args: &[W]) {
+        self.send(&command(args));
     }
 
     /// Sends a command and returns its raw reply.
     #[track_caller]
-    pub fn call<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Vec<u8> {
-        self.ask(words);
+    pub fn call<W: AsRef<[u8]>>(&mut self, args: &[W]) -> Vec<u8> {
+        self.ask(args);
         self.frame()
     }
 
@@ -157,9 +157,9 @@ impl Wire {
     /// Reads the next raw frame. Panics on timeout or EOF.
     #[track_caller]
     pub fn frame(&mut self) -> Vec<u8> {
-        match self.try_frame(PATIENCE) {
+        match self.try_frame(TIMEOUT) {
             Ok(frame) => frame,
-            Err(silence) => panic!("a frame was expected: {}", silence.describe()),
+            Err(error) => panic!("a frame was expected: {}", error.describe()),
         }
     }
 
@@ -177,45 +177,45 @@ impl Wire {
         all
     }
 
-    pub fn try_frame(&mut self, patience: Duration) -> Result<Vec<u8>, Silence> {
-        let end = Instant::now() + patience;
+    pub fn try_frame(&mut self, timeout: Duration) -> Result<Vec<u8>, ReadError> {
+        let end = Instant::now() + timeout;
         loop {
-            if let Some(len) = frame_len(&self.came[self.seen..]) {
-                let frame = self.came[self.seen..self.seen + len].to_vec();
-                self.hand_out(len);
+            if let Some(len) = frame_len(&self.received[self.consumed..]) {
+                let frame = self.received[self.consumed..self.consumed + len].to_vec();
+                self.consume(len);
                 return Ok(frame);
             }
-            if self.ended {
-                return Err(Silence::Closed(self.rest()));
+            if self.is_closed {
+                return Err(ReadError::Closed(self.take_unread()));
             }
-            if !self.read_more(end) && !self.ended {
-                return Err(Silence::TooLong(self.came[self.seen..].to_vec()));
+            if !self.read_more(end) && !self.is_closed {
+                return Err(ReadError::TimedOut(self.received[self.consumed..].to_vec()));
             }
         }
     }
 
     /// Reads until the peer closes the connection. On timeout, the error contains the bytes received so far.
-    pub fn until_closed(&mut self, patience: Duration) -> Result<Vec<u8>, Vec<u8>> {
-        let end = Instant::now() + patience;
-        while !self.ended {
-            if !self.read_more(end) && !self.ended {
-                return Err(self.rest());
+    pub fn read_until_closed(&mut self, timeout: Duration) -> Result<Vec<u8>, Vec<u8>> {
+        let end = Instant::now() + timeout;
+        while !self.is_closed {
+            if !self.read_more(end) && !self.is_closed {
+                return Err(self.take_unread());
             }
         }
-        Ok(self.rest())
+        Ok(self.take_unread())
     }
 
     /// Reads and discards exactly `count` bytes, passing each chunk and its offset to `check`. For values that are too large to buffer.
     #[track_caller]
-    pub fn swallow(&mut self, count: u64, mut check: impl FnMut(u64, &[u8])) {
+    pub fn discard_bytes(&mut self, count: u64, mut check: impl FnMut(u64, &[u8])) {
         let mut done = 0;
         while done < count {
-            if self.seen == self.came.len() {
-                assert!(self.read_more(Instant::now() + PATIENCE), "the value stopped after {done} of {count} bytes");
+            if self.consumed == self.received.len() {
+                assert!(self.read_more(Instant::now() + TIMEOUT), "the value stopped after {done} of {count} bytes");
             }
-            let here = usize::try_from(count - done).unwrap_or(usize::MAX).min(self.came.len() - self.seen);
-            check(done, &self.came[self.seen..self.seen + here]);
-            self.hand_out(here);
+            let here = usize::try_from(count - done).unwrap_or(usize::MAX).min(self.received.len() - self.consumed);
+            check(done, &self.received[self.consumed..self.consumed + here]);
+            self.consume(here);
             done += here as u64;
         }
     }
@@ -223,17 +223,17 @@ impl Wire {
     /// Reads exactly `count` bytes, ignoring frame boundaries.
     #[track_caller]
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
-        let end = Instant::now() + PATIENCE;
-        while self.came.len() - self.seen < count {
-            assert!(self.read_more(end), "only {:?} came", String::from_utf8_lossy(&self.came[self.seen..]));
+        let end = Instant::now() + TIMEOUT;
+        while self.received.len() - self.consumed < count {
+            assert!(self.read_more(end), "only {:?} came", String::from_utf8_lossy(&self.received[self.consumed..]));
         }
-        let bytes = self.came[self.seen..self.seen + count].to_vec();
-        self.hand_out(count);
+        let bytes = self.received[self.consumed..self.consumed + count].to_vec();
+        self.consume(count);
         bytes
     }
 
     /// Shuts down the write half of the connection. Reading is still possible.
-    pub fn finish(&mut self) {
+    pub fn shutdown_write(&mut self) {
         let _ = match &self.stream {
             Stream::Tcp(stream) => stream.shutdown(Shutdown::Write),
             Stream::Unix(stream) => stream.shutdown(Shutdown::Write),
@@ -242,28 +242,28 @@ impl Wire {
 
     /// Asserts that no unread reply is pending: the next frame must be the reply to a new `PING`.
     #[track_caller]
-    pub fn assert_nothing_waits(&mut self) {
+    pub fn assert_no_pending_reply(&mut self) {
         let marker = format!("nothing-waits-{:?}", Instant::now());
         let reply = self.call(&["PING", &marker]);
         let text = String::from_utf8_lossy(&reply).into_owned();
         assert!(text.contains(&marker), "an unread reply was pending: {text:?}");
     }
 
-    fn hand_out(&mut self, len: usize) {
-        self.seen += len;
-        if self.seen == self.came.len() {
-            self.came.clear();
-            self.seen = 0;
-        } else if self.seen > 1 << 20 {
-            self.came.drain(..self.seen);
-            self.seen = 0;
+    fn consume(&mut self, len: usize) {
+        self.consumed += len;
+        if self.consumed == self.received.len() {
+            self.received.clear();
+            self.consumed = 0;
+        } else if self.consumed > 1 << 20 {
+            self.received.drain(..self.consumed);
+            self.consumed = 0;
         }
     }
 
-    fn rest(&mut self) -> Vec<u8> {
-        let rest = self.came[self.seen..].to_vec();
-        self.came.clear();
-        self.seen = 0;
+    fn take_unread(&mut self) -> Vec<u8> {
+        let rest = self.received[self.consumed..].to_vec();
+        self.received.clear();
+        self.consumed = 0;
         rest
     }
 
@@ -273,14 +273,14 @@ impl Wire {
         if left.is_zero() {
             return false;
         }
-        let came = &mut self.came;
+        let received = &mut self.received;
         let read = match &mut self.stream {
-            Stream::Tcp(stream) => stream.set_read_timeout(Some(left)).and_then(|()| read_some(stream, came)),
-            Stream::Unix(stream) => stream.set_read_timeout(Some(left)).and_then(|()| read_some(stream, came)),
+            Stream::Tcp(stream) => stream.set_read_timeout(Some(left)).and_then(|()| read_some(stream, received)),
+            Stream::Unix(stream) => stream.set_read_timeout(Some(left)).and_then(|()| read_some(stream, received)),
         };
         match read {
             Ok(0) => {
-                self.ended = true;
+                self.is_closed = true;
                 false
             }
             Ok(_) => true,
@@ -288,17 +288,17 @@ impl Wire {
             Err(error) if error.kind() == ErrorKind::Interrupted => true,
             // A peer that closes with unread data causes a reset, so treat errors as EOF.
             Err(_) => {
-                self.ended = true;
+                self.is_closed = true;
                 false
             }
         }
     }
 }
 
-impl Silence {
+impl ReadError {
     pub fn describe(&self) -> String {
         match self {
-            Self::TooLong(part) => format!("timed out after receiving only {:?}", String::from_utf8_lossy(part)),
+            Self::TimedOut(part) => format!("timed out after receiving only {:?}", String::from_utf8_lossy(part)),
             Self::Closed(part) => format!("the connection was closed after {:?}", String::from_utf8_lossy(part)),
         }
     }

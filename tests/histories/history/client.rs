@@ -1,7 +1,7 @@
 //! A client that records its calls. It has one connection at a time, to any of the nodes.
 
-use super::record::{Bond, Call, Closed, Op, Outcome, Record, Recorder, Stray};
-use lockgate_testkit::wire::Silence;
+use super::record::{Call, Closed, Op, Outcome, Record, Recorder, Renewal, Stray};
+use lockgate_testkit::wire::ReadError;
 use lockgate_testkit::{Reply, Wire};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ const COMPARE_AND_DELETE: &str =
     "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
 /// The minimum timeout of a call, even near the end of the run, because the machine may stall.
-const ALWAYS: Duration = Duration::from_secs(30);
+const MIN_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Client {
     recorder: Arc<Recorder>,
@@ -20,21 +20,21 @@ pub struct Client {
     node: usize,
     link: Option<(u64, Wire)>,
     /// The deadline after which a reply counts as missing.
-    gives_up: Instant,
+    deadline: Instant,
 }
 
 impl Client {
-    pub fn new(recorder: &Arc<Recorder>, nodes: &[SocketAddr], node: usize, gives_up: Instant) -> Self {
-        Self { recorder: Arc::clone(recorder), nodes: nodes.to_vec(), node, link: None, gives_up }
+    pub fn new(recorder: &Arc<Recorder>, nodes: &[SocketAddr], node: usize, deadline: Instant) -> Self {
+        Self { recorder: Arc::clone(recorder), nodes: nodes.to_vec(), node, link: None, deadline }
     }
 
     /// Returns a second client for the same node, with its own connection.
-    pub fn beside(&self) -> Self {
+    pub fn second_connection(&self) -> Self {
         Self { recorder: Arc::clone(&self.recorder), nodes: self.nodes.clone(), link: None, ..*self }
     }
 
     /// Switches to another node.
-    pub fn go_to(&mut self, node: usize) {
+    pub fn switch_node(&mut self, node: usize) {
         if node != self.node {
             self.close();
             self.node = node;
@@ -45,90 +45,90 @@ impl Client {
     pub fn close(&mut self) {
         let Some((conn, mut wire)) = self.link.take() else { return };
         let from_us = self.recorder.now_us();
-        self.recorder.note(Record::Closed(Closed { conn, from_us }));
+        self.recorder.record(Record::Closed(Closed { conn, from_us }));
         if let Ok(frame) = wire.try_frame(Duration::from_micros(100)) {
             let frame = String::from_utf8_lossy(&frame).into_owned();
-            self.recorder.note(Record::Stray(Stray { conn, at_us: from_us, frame }));
+            self.recorder.record(Record::Stray(Stray { conn, at_us: from_us, frame }));
         }
     }
 
     /// Sends a command, waits for its reply and records the call.
     pub fn call(&mut self, key: &str, owner: &str, op: Op) -> Outcome {
-        self.call_for(key, owner, op, None)
+        self.call_with_timeout(key, owner, op, None)
     }
 
     /// Like `call`, but disconnects if no reply arrives within the given time.
-    pub fn call_for(&mut self, key: &str, owner: &str, op: Op, patience: Option<Duration>) -> Outcome {
-        let talk = self.talks(&words(key, owner, &op), patience);
-        let outcome = talk.said.as_ref().map_or_else(Clone::clone, outcome);
-        self.note(&talk, key, owner, op, outcome.clone());
+    pub fn call_with_timeout(&mut self, key: &str, owner: &str, op: Op, timeout: Option<Duration>) -> Outcome {
+        let exchange = self.exchange(&command_args(key, owner, &op), timeout);
+        let outcome = exchange.result.as_ref().map_or_else(Clone::clone, outcome);
+        self.record_call(&exchange, key, owner, op, outcome.clone());
         outcome
     }
 
     /// Like `call`, for a multi-key command. Returns one outcome per key.
-    pub fn call_for_all(&mut self, keys: &[String], owner: &str, op: &Op, patience: Option<Duration>) -> Vec<Outcome> {
-        let talk = self.talks(&words(&keys.join(" "), owner, op), patience);
-        let outcomes: Vec<Outcome> = match &talk.said {
+    pub fn call_multi_key(&mut self, keys: &[String], owner: &str, op: &Op, timeout: Option<Duration>) -> Vec<Outcome> {
+        let exchange = self.exchange(&command_args(&keys.join(" "), owner, op), timeout);
+        let outcomes: Vec<Outcome> = match &exchange.result {
             Ok(Reply::Array(items)) if items.len() == keys.len() => items.iter().map(outcome).collect(),
-            said => vec![said.as_ref().map_or_else(Clone::clone, outcome); keys.len()],
+            result => vec![result.as_ref().map_or_else(Clone::clone, outcome); keys.len()],
         };
         for (key, outcome) in keys.iter().zip(&outcomes) {
-            self.note(&talk, key, owner, op.clone(), outcome.clone());
+            self.record_call(&exchange, key, owner, op.clone(), outcome.clone());
         }
         outcomes
     }
 
-    fn note(&self, talk: &Talk, key: &str, owner: &str, op: Op, outcome: Outcome) {
-        self.recorder.note(Record::Call(Call {
-            id: talk.id,
-            conn: talk.conn,
+    fn record_call(&self, exchange: &Exchange, key: &str, owner: &str, op: Op, outcome: Outcome) {
+        self.recorder.record(Record::Call(Call {
+            id: exchange.id,
+            conn: exchange.conn,
             node: Some(self.node),
             key: key.into(),
             owner: owner.into(),
             op,
-            from_us: talk.from_us,
-            until_us: talk.until_us,
+            from_us: exchange.from_us,
+            until_us: exchange.until_us,
             outcome,
         }));
     }
 
-    fn talks(&mut self, words: &[String], patience: Option<Duration>) -> Talk {
+    fn exchange(&mut self, args: &[String], timeout: Option<Duration>) -> Exchange {
         let (conn, mut wire) = match self.link.take() {
             Some(link) => link,
             None => (self.recorder.next_id(), Wire::connect(self.nodes[self.node])),
         };
         let id = self.recorder.next_id();
         let from_us = self.recorder.now_us();
-        wire.ask(words);
-        let gives_up =
-            patience.map_or(self.gives_up.max(Instant::now() + ALWAYS), |patience| Instant::now() + patience);
-        let came = wire.try_frame(gives_up.saturating_duration_since(Instant::now()));
+        wire.ask(args);
+        let deadline =
+            timeout.map_or(self.deadline.max(Instant::now() + MIN_CALL_TIMEOUT), |timeout| Instant::now() + timeout);
+        let received = wire.try_frame(deadline.saturating_duration_since(Instant::now()));
         let mut until_us = self.recorder.now_us();
-        let said = match came {
+        let result = match received {
             Ok(frame) => {
                 self.link = Some((conn, wire));
                 Ok(Reply::parse(&frame))
             }
-            Err(Silence::Closed(_)) => Err(Outcome::Unknown),
-            Err(Silence::TooLong(_)) => {
+            Err(ReadError::Closed(_)) => Err(Outcome::Unknown),
+            Err(ReadError::TimedOut(_)) => {
                 // Record the close before dropping `wire`, so that its time is a lower bound.
-                self.recorder.note(Record::Closed(Closed { conn, from_us: until_us }));
+                self.recorder.record(Record::Closed(Closed { conn, from_us: until_us }));
                 drop(wire);
                 until_us = self.recorder.now_us();
-                Err(if patience.is_some() { Outcome::Unknown } else { Outcome::Missing })
+                Err(if timeout.is_some() { Outcome::Unknown } else { Outcome::Missing })
             }
         };
-        Talk { id, conn, from_us, until_us, said }
+        Exchange { id, conn, from_us, until_us, result }
     }
 }
 
 /// A request with its timing and its result.
-struct Talk {
+struct Exchange {
     id: u64,
     conn: u64,
     from_us: u64,
     until_us: u64,
-    said: Result<Reply, Outcome>,
+    result: Result<Reply, Outcome>,
 }
 
 impl Drop for Client {
@@ -138,14 +138,14 @@ impl Drop for Client {
 }
 
 /// Returns the command's arguments.
-fn words(key: &str, owner: &str, op: &Op) -> Vec<String> {
-    let mut words: Vec<String> = match op {
+fn command_args(key: &str, owner: &str, op: &Op) -> Vec<String> {
+    let mut args: Vec<String> = match op {
         Op::Acquire { ttl_ms, wait_ms, level, bond } => {
             let line = format!("LOCK.ACQUIRE {key} {owner} TTL {ttl_ms} WAIT {wait_ms} PRIORITY {level}");
             let bond = match bond {
-                Bond::None => "",
-                Bond::Keepalive => " KEEPALIVE",
-                Bond::Ephemeral => " EPHEMERAL",
+                Renewal::None => "",
+                Renewal::Keepalive => " KEEPALIVE",
+                Renewal::Ephemeral => " EPHEMERAL",
             };
             return (line + bond).split(' ').map(str::to_owned).collect();
         }
@@ -164,9 +164,9 @@ fn words(key: &str, owner: &str, op: &Op) -> Vec<String> {
             return line.split(' ').map(str::to_owned).collect();
         }
         Op::Guard { fence, command } => {
-            let mut words = vec!["LOCK.GUARD".into(), key.into(), fence.to_string()];
-            words.extend(command.iter().cloned());
-            words
+            let mut args = vec!["LOCK.GUARD".into(), key.into(), fence.to_string()];
+            args.extend(command.iter().cloned());
+            args
         }
         Op::Cancel => vec!["LOCK.CANCEL".into(), key.into(), owner.into()],
         Op::Position => vec!["LOCK.POSITION".into(), key.into(), owner.into()],
@@ -180,9 +180,9 @@ fn words(key: &str, owner: &str, op: &Op) -> Vec<String> {
     | Op::Extend { fence: Some(fence), .. }
     | Op::Transfer { fence: Some(fence), .. } = op
     {
-        words.extend(["FENCE".into(), fence.to_string()]);
+        args.extend(["FENCE".into(), fence.to_string()]);
     }
-    words
+    args
 }
 
 /// Converts a reply to a recorded outcome.

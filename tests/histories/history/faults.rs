@@ -1,8 +1,8 @@
 //! Injects faults, chosen by the seed, one at a time. Each is recorded with an interval that covers it completely.
 
-use super::gate::{Flow, Gate, Way};
+use super::faulty_relay::{Direction, FaultyRelay, Flow};
 use super::record::{Fault, Loss, Record, Recorder};
-use super::servers::{Keeps, Servers, Side};
+use super::servers::{DirectClient, Persistence, Servers};
 use fastrand::Rng;
 use lockgate_testkit::{Lockgate, Reply, tools};
 use nix::sys::signal::Signal;
@@ -10,34 +10,34 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The components of a run into which faults can be injected.
-pub struct Parts {
+pub struct FaultTargets {
     pub recorder: Arc<Recorder>,
-    pub nodes: Vec<NodeParts>,
+    pub nodes: Vec<NodeHandle>,
     /// The relays between each node and the single server. Multi-server upstreams have their own.
-    pub upstreams: Vec<Gate>,
+    pub upstreams: Vec<FaultyRelay>,
     pub servers: Arc<Servers>,
     /// A direct connection to the server.
-    pub side: Mutex<Side>,
-    pub mishaps: Mishaps,
+    pub side: Mutex<DirectClient>,
+    pub server_faults: ServerFaults,
     /// The nodes reach the server at separate addresses, in a network namespace that can drop packets.
     pub in_namespace: bool,
 }
 
 /// A Lockgate node and the relay in front of it.
-pub struct NodeParts {
+pub struct NodeHandle {
     pub lockgate: Mutex<Option<Lockgate>>,
     /// Starts a new process with the given node ID.
-    pub starts: Box<dyn Fn(&str) -> Lockgate + Send + Sync>,
+    pub start_process: Box<dyn Fn(&str) -> Lockgate + Send + Sync>,
     pub name: String,
     /// The relay between the clients and the node.
-    pub door: Gate,
+    pub client_relay: FaultyRelay,
     /// The output of the node's previous processes.
-    pub wrote: Mutex<String>,
+    pub earlier_output: Mutex<String>,
 }
 
 /// Which faults hit the server itself, in addition to link and node faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mishaps {
+pub enum ServerFaults {
     /// The server is only suspended.
     Stops,
     /// The server restarts, with or without its data.
@@ -47,7 +47,7 @@ pub enum Mishaps {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Broken {
+enum FaultKind {
     Killed {
         same_name: bool,
     },
@@ -60,159 +60,159 @@ enum Broken {
     /// Replication was interrupted for this long before the replica took over.
     FailedOver(Duration),
     UpstreamCut,
-    UpstreamHeld(Way),
-    UpstreamLost(Way),
+    UpstreamHeld(Direction),
+    UpstreamLost(Direction),
     UpstreamDropped,
-    DoorCut,
-    DoorHeld(Way),
-    DoorLost(Way),
+    ClientRelayCut,
+    ClientRelayBuffering(Direction),
+    ClientRelayDropping(Direction),
     ScriptsFlushed,
     LinksKilled,
     /// Packets between the node and the server are dropped silently.
-    PacketsLost(Way),
+    PacketsLost(Direction),
 }
 
-impl Parts {
+impl FaultTargets {
     /// Injects faults until `until`, and repairs each before the next.
-    pub fn break_things(&self, mut rng: Rng, until: Instant) {
+    pub fn inject_faults(&self, mut rng: Rng, until: Instant) {
         let mut renamed = 0;
         while Instant::now() < until {
             std::thread::sleep(Duration::from_millis(rng.u64(100..900)));
             let node = rng.usize(..self.nodes.len());
-            let broken = self.draws(&mut rng);
-            let lasts = Duration::from_millis(rng.u64(50..1800));
+            let fault = self.choose_fault(&mut rng);
+            let duration = Duration::from_millis(rng.u64(50..1800));
             let from_us = self.recorder.now_us();
-            let of = if broken.is_the_servers() { None } else { Some(node) };
-            if !self.begins(broken, node, lasts) {
+            let of = if fault.affects_all_nodes() { None } else { Some(node) };
+            if !self.inject(fault, node, duration) {
                 continue;
             }
-            if broken.lasts() {
-                std::thread::sleep(lasts);
+            if fault.needs_repair() {
+                std::thread::sleep(duration);
             }
             renamed += 1;
-            self.ends(broken, node, renamed);
+            self.repair(fault, node, renamed);
             let until_us = self.recorder.now_us();
-            let (what, loses) = (format!("{broken:?}"), broken.loses());
-            self.recorder.note(Record::Fault(Fault { what, node: of, from_us, until_us, loses }));
-            if matches!(broken, Broken::FailedOver(_)) {
-                self.servers.follows_again();
+            let (what, loses) = (format!("{fault:?}"), fault.data_loss());
+            self.recorder.record(Record::Fault(Fault { what, node: of, from_us, until_us, loses }));
+            if matches!(fault, FaultKind::FailedOver(_)) {
+                self.servers.ensure_replica();
             }
         }
     }
 
     /// Kills a random node with `SIGKILL`, and restarts it after the given time.
-    pub fn kill_a_node(&self, lasts: Duration, rng: &mut Rng) {
-        let (killed, node) = (Broken::Killed { same_name: rng.bool() }, rng.usize(..self.nodes.len()));
-        self.begins(killed, node, lasts);
-        std::thread::sleep(lasts);
-        self.ends(killed, node, 1);
+    pub fn kill_a_node(&self, duration: Duration, rng: &mut Rng) {
+        let (killed, node) = (FaultKind::Killed { same_name: rng.bool() }, rng.usize(..self.nodes.len()));
+        self.inject(killed, node, duration);
+        std::thread::sleep(duration);
+        self.repair(killed, node, 1);
     }
 
-    fn draws(&self, rng: &mut Rng) -> Broken {
-        let way = [Way::There, Way::Back, Way::Both][rng.usize(..3)];
+    fn choose_fault(&self, rng: &mut Rng) -> FaultKind {
+        let direction = [Direction::ToTarget, Direction::FromTarget, Direction::Both][rng.usize(..3)];
         if self.in_namespace && rng.u32(..10) < 6 {
-            return Broken::PacketsLost(way);
+            return FaultKind::PacketsLost(direction);
         }
         // Choose a server fault, or fall through to the link and node faults.
-        match (self.mishaps, rng.u32(..10)) {
-            (Mishaps::Restarts, 0..4) if self.servers.keeps == Keeps::Log => {
-                return if rng.bool() { Broken::ServerCrashed } else { Broken::ServerShutDown };
+        match (self.server_faults, rng.u32(..10)) {
+            (ServerFaults::Restarts, 0..4) if self.servers.persistence == Persistence::AppendOnly => {
+                return if rng.bool() { FaultKind::ServerCrashed } else { FaultKind::ServerShutDown };
             }
-            (Mishaps::Restarts, 0..4) => return Broken::ServerShutDown,
-            (Mishaps::Restarts, 4..6) => return Broken::ServerEmptied,
-            (Mishaps::Restarts, 6) => return Broken::ServerFlushed,
-            (Mishaps::Failovers, 0..6) => {
+            (ServerFaults::Restarts, 0..4) => return FaultKind::ServerShutDown,
+            (ServerFaults::Restarts, 4..6) => return FaultKind::ServerEmptied,
+            (ServerFaults::Restarts, 6) => return FaultKind::ServerFlushed,
+            (ServerFaults::Failovers, 0..6) => {
                 // Some failovers lose no writes.
-                let unheard_ms = if rng.u32(..4) == 0 { 0 } else { rng.u64(5..600) };
-                return Broken::FailedOver(Duration::from_millis(unheard_ms));
+                let replication_gap_ms = if rng.u32(..4) == 0 { 0 } else { rng.u64(5..600) };
+                return FaultKind::FailedOver(Duration::from_millis(replication_gap_ms));
             }
             _ => {}
         }
         match rng.u32(..14) {
-            0 | 1 => Broken::Killed { same_name: rng.bool() },
-            2 => Broken::Stopped,
-            3 => Broken::ServerStopped,
-            4 => Broken::UpstreamCut,
-            5 => Broken::UpstreamHeld(way),
-            6 | 7 => Broken::UpstreamLost(way),
-            8 => Broken::UpstreamDropped,
-            9 => Broken::DoorCut,
-            10 => Broken::DoorHeld(way),
-            11 => Broken::DoorLost(way),
-            12 => Broken::ScriptsFlushed,
-            _ => Broken::LinksKilled,
+            0 | 1 => FaultKind::Killed { same_name: rng.bool() },
+            2 => FaultKind::Stopped,
+            3 => FaultKind::ServerStopped,
+            4 => FaultKind::UpstreamCut,
+            5 => FaultKind::UpstreamHeld(direction),
+            6 | 7 => FaultKind::UpstreamLost(direction),
+            8 => FaultKind::UpstreamDropped,
+            9 => FaultKind::ClientRelayCut,
+            10 => FaultKind::ClientRelayBuffering(direction),
+            11 => FaultKind::ClientRelayDropping(direction),
+            12 => FaultKind::ScriptsFlushed,
+            _ => FaultKind::LinksKilled,
         }
     }
 
     /// Starts the fault. Returns false if it could not be injected.
-    fn begins(&self, broken: Broken, node: usize, lasts: Duration) -> bool {
+    fn inject(&self, fault: FaultKind, node: usize, duration: Duration) -> bool {
         let parts = &self.nodes[node];
-        match broken {
-            Broken::Killed { .. } => {
+        match fault {
+            FaultKind::Killed { .. } => {
                 if let Some(mut lockgate) = parts.lockgate.lock().unwrap().take() {
                     lockgate.kill();
-                    parts.wrote.lock().unwrap().push_str(&lockgate.wrote());
+                    parts.earlier_output.lock().unwrap().push_str(&lockgate.output());
                 }
             }
-            Broken::Stopped => self.signal(node, Signal::SIGSTOP),
-            Broken::ServerStopped => tools::signal(self.servers.pid(), Signal::SIGSTOP),
-            Broken::ServerCrashed => self.servers.crashes(lasts / 4),
-            Broken::ServerShutDown => self.servers.is_shut_down(lasts / 4),
-            Broken::ServerEmptied => self.servers.is_emptied(lasts / 4),
-            Broken::ServerFlushed => drop(self.side.lock().unwrap().call(&["FLUSHALL"])),
-            Broken::FailedOver(unheard) => {
-                return self.servers.fails_over(unheard, |master| {
+            FaultKind::Stopped => self.signal(node, Signal::SIGSTOP),
+            FaultKind::ServerStopped => tools::signal(self.servers.pid(), Signal::SIGSTOP),
+            FaultKind::ServerCrashed => self.servers.crash_and_restart(duration / 4),
+            FaultKind::ServerShutDown => self.servers.shut_down_and_restart(duration / 4),
+            FaultKind::ServerEmptied => self.servers.restart_empty(duration / 4),
+            FaultKind::ServerFlushed => drop(self.side.lock().unwrap().call(&["FLUSHALL"])),
+            FaultKind::FailedOver(replication_gap) => {
+                return self.servers.fail_over(replication_gap, |master| {
                     for upstream in &self.upstreams {
-                        upstream.lead_to(master.addr());
+                        upstream.set_target(master.addr());
                         upstream.drop_links();
                     }
                 });
             }
-            Broken::UpstreamCut => self.upstreams[node].cut(),
-            Broken::UpstreamHeld(way) => self.upstreams[node].set(way, Flow::Held),
-            Broken::UpstreamLost(way) => self.upstreams[node].set(way, Flow::Lost),
-            Broken::UpstreamDropped => self.upstreams[node].drop_links(),
-            Broken::DoorCut => parts.door.cut(),
-            Broken::DoorHeld(way) => parts.door.set(way, Flow::Held),
-            Broken::DoorLost(way) => parts.door.set(way, Flow::Lost),
-            Broken::ScriptsFlushed => drop(self.side.lock().unwrap().call(&["SCRIPT", "FLUSH"])),
-            Broken::LinksKilled => self.kill_links(),
-            Broken::PacketsLost(way) => super::namespace::lose_packets(node, way),
+            FaultKind::UpstreamCut => self.upstreams[node].cut(),
+            FaultKind::UpstreamHeld(direction) => self.upstreams[node].set(direction, Flow::Buffer),
+            FaultKind::UpstreamLost(direction) => self.upstreams[node].set(direction, Flow::Discard),
+            FaultKind::UpstreamDropped => self.upstreams[node].drop_links(),
+            FaultKind::ClientRelayCut => parts.client_relay.cut(),
+            FaultKind::ClientRelayBuffering(direction) => parts.client_relay.set(direction, Flow::Buffer),
+            FaultKind::ClientRelayDropping(direction) => parts.client_relay.set(direction, Flow::Discard),
+            FaultKind::ScriptsFlushed => drop(self.side.lock().unwrap().call(&["SCRIPT", "FLUSH"])),
+            FaultKind::LinksKilled => self.kill_links(),
+            FaultKind::PacketsLost(direction) => super::namespace::drop_packets(node, direction),
         }
         true
     }
 
-    fn ends(&self, broken: Broken, node: usize, number: usize) {
+    fn repair(&self, fault: FaultKind, node: usize, number: usize) {
         let parts = &self.nodes[node];
-        match broken {
-            Broken::Killed { same_name } => {
+        match fault {
+            FaultKind::Killed { same_name } => {
                 let name = if same_name { parts.name.clone() } else { format!("{}{number}", parts.name) };
-                let lockgate = (parts.starts)(&name);
-                parts.door.lead_to(lockgate.addr());
+                let lockgate = (parts.start_process)(&name);
+                parts.client_relay.set_target(lockgate.addr());
                 *parts.lockgate.lock().unwrap() = Some(lockgate);
             }
-            Broken::Stopped => self.signal(node, Signal::SIGCONT),
-            Broken::ServerStopped => tools::signal(self.servers.pid(), Signal::SIGCONT),
-            Broken::UpstreamCut | Broken::UpstreamHeld(_) => self.upstreams[node].heal(),
-            Broken::DoorCut | Broken::DoorHeld(_) => parts.door.heal(),
+            FaultKind::Stopped => self.signal(node, Signal::SIGCONT),
+            FaultKind::ServerStopped => tools::signal(self.servers.pid(), Signal::SIGCONT),
+            FaultKind::UpstreamCut | FaultKind::UpstreamHeld(_) => self.upstreams[node].heal(),
+            FaultKind::ClientRelayCut | FaultKind::ClientRelayBuffering(_) => parts.client_relay.heal(),
             // A TCP stream with missing bytes is unusable, so close the links.
-            Broken::UpstreamLost(_) => {
+            FaultKind::UpstreamLost(_) => {
                 self.upstreams[node].cut();
                 self.upstreams[node].heal();
             }
-            Broken::DoorLost(_) => {
-                parts.door.cut();
-                parts.door.heal();
+            FaultKind::ClientRelayDropping(_) => {
+                parts.client_relay.cut();
+                parts.client_relay.heal();
             }
-            Broken::PacketsLost(_) => super::namespace::find_packets(node),
-            Broken::UpstreamDropped
-            | Broken::ScriptsFlushed
-            | Broken::LinksKilled
-            | Broken::ServerCrashed
-            | Broken::ServerShutDown
-            | Broken::ServerEmptied
-            | Broken::ServerFlushed
-            | Broken::FailedOver(_) => {}
+            FaultKind::PacketsLost(_) => super::namespace::restore_packets(node),
+            FaultKind::UpstreamDropped
+            | FaultKind::ScriptsFlushed
+            | FaultKind::LinksKilled
+            | FaultKind::ServerCrashed
+            | FaultKind::ServerShutDown
+            | FaultKind::ServerEmptied
+            | FaultKind::ServerFlushed
+            | FaultKind::FailedOver(_) => {}
         }
     }
 
@@ -236,9 +236,9 @@ impl Parts {
     }
 }
 
-impl Broken {
+impl FaultKind {
     /// Returns true if the fault affects all nodes.
-    fn is_the_servers(self) -> bool {
+    fn affects_all_nodes(self) -> bool {
         match self {
             Self::ServerStopped
             | Self::ServerCrashed
@@ -254,15 +254,15 @@ impl Broken {
             | Self::UpstreamHeld(_)
             | Self::UpstreamLost(_)
             | Self::UpstreamDropped
-            | Self::DoorCut
-            | Self::DoorHeld(_)
-            | Self::DoorLost(_)
+            | Self::ClientRelayCut
+            | Self::ClientRelayBuffering(_)
+            | Self::ClientRelayDropping(_)
             | Self::PacketsLost(_) => false,
         }
     }
 
     /// Returns true if the fault lasts until it is repaired.
-    fn lasts(self) -> bool {
+    fn needs_repair(self) -> bool {
         match self {
             Self::ServerCrashed
             | Self::ServerShutDown
@@ -278,14 +278,14 @@ impl Broken {
             | Self::UpstreamCut
             | Self::UpstreamHeld(_)
             | Self::UpstreamLost(_)
-            | Self::DoorCut
-            | Self::DoorHeld(_)
-            | Self::DoorLost(_)
+            | Self::ClientRelayCut
+            | Self::ClientRelayBuffering(_)
+            | Self::ClientRelayDropping(_)
             | Self::PacketsLost(_) => true,
         }
     }
 
-    fn loses(self) -> Option<Loss> {
+    fn data_loss(self) -> Option<Loss> {
         match self {
             Self::ServerEmptied | Self::ServerFlushed => Some(Loss::Everything),
             Self::FailedOver(_) => Some(Loss::Newest),

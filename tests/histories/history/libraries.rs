@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Parses a call that a client process printed, makes its times relative to the run, and makes its connection ID unique.
-fn taken_down(line: &str, recorder: &Recorder, offset: u64, id: u64) -> Option<Call> {
+fn parse_call(line: &str, recorder: &Recorder, offset: u64, id: u64) -> Option<Call> {
     let mut call: Call = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line:?}"));
     call.from_us = call.from_us.checked_sub(recorder.origin_us())?;
     call.until_us = call.until_us.checked_sub(recorder.origin_us())?;
@@ -20,19 +20,25 @@ fn taken_down(line: &str, recorder: &Recorder, offset: u64, id: u64) -> Option<C
 }
 
 /// Runs both client processes for the given time and records their calls.
-pub fn take_part(recorder: &Arc<Recorder>, seed: u64, doors: &[SocketAddr], keys: &[String], lasts: Duration) {
+pub fn run_library_clients(
+    recorder: &Arc<Recorder>,
+    seed: u64,
+    node_addrs: &[SocketAddr],
+    keys: &[String],
+    duration: Duration,
+) {
     let scripts = tools::source_dir().join("tests/clients");
     let mut python = Command::new(tools::target_dir().join("test-venv/bin/python"));
     python.arg(scripts.join("python/history.py"));
     let mut node = Command::new("node");
     node.arg(scripts.join("node/history.mjs"));
     let children = [python, node].into_iter().enumerate().map(|(number, mut command)| {
-        command.args([seed.to_string(), lasts.as_millis().to_string()]);
-        command.args(doors.iter().map(|door| door.port().to_string())).args(keys);
+        command.args([seed.to_string(), duration.as_millis().to_string()]);
+        command.args(node_addrs.iter().map(|door| door.port().to_string())).args(keys);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
         let child = command.spawn().expect("scripts/setup-tests.sh has run");
         let recorder = Arc::clone(recorder);
-        std::thread::spawn(move || reads(child, &recorder, (number as u64 + 1) * 1_000_000))
+        std::thread::spawn(move || record_output(child, &recorder, (number as u64 + 1) * 1_000_000))
     });
     let children: Vec<_> = children.collect();
     for child in children {
@@ -40,12 +46,12 @@ pub fn take_part(recorder: &Arc<Recorder>, seed: u64, doors: &[SocketAddr], keys
     }
 }
 
-fn reads(mut child: Child, recorder: &Recorder, offset: u64) {
+fn record_output(mut child: Child, recorder: &Recorder, offset: u64) {
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     for line in lines.map_while(Result::ok).filter(|line| line.starts_with('{')) {
         let id = recorder.next_id();
-        if let Some(call) = taken_down(&line, recorder, offset, id) {
-            recorder.note(Record::Call(call));
+        if let Some(call) = parse_call(&line, recorder, offset, id) {
+            recorder.record(Record::Call(call));
         }
     }
     let status = child.wait().unwrap();

@@ -1,7 +1,7 @@
 //! A network namespace in which packets between a node and the server can be dropped silently. Each node reaches the server at a separate
 //! loopback address, and blackhole routing rules drop the traffic of that address.
 
-use super::gate::Way;
+use super::faulty_relay::Direction;
 use nix::sched::{CloneFlags, unshare};
 use std::process::{Command, Stdio};
 
@@ -20,28 +20,28 @@ pub fn enter() -> Result<(), String> {
     ip("rule del pref 0")
 }
 
-pub fn lose_packets(node: usize, way: Way) {
+pub fn drop_packets(node: usize, way: Direction) {
     let address = server_address(node);
-    if way != Way::Back {
+    if way != Direction::FromTarget {
         ip(&format!("rule add pref 10 to {address} blackhole")).expect("it worked before");
     }
-    if way != Way::There {
+    if way != Direction::ToTarget {
         ip(&format!("rule add pref 11 from {address} blackhole")).expect("it worked before");
     }
 }
 
-pub fn find_packets(node: usize) {
+pub fn restore_packets(node: usize) {
     let address = server_address(node);
     // Only one of the two rules may exist.
     let _ = (ip(&format!("rule del to {address} blackhole")), ip(&format!("rule del from {address} blackhole")));
 }
 
-fn ip(words: &str) -> Result<(), String> {
+fn ip(args: &str) -> Result<(), String> {
     let mut command = Command::new("ip");
-    command.args(words.split(' ')).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.args(args.split(' ')).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     match command.status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("ip {words}: {status}")),
+        Ok(status) => Err(format!("ip {args}: {status}")),
         Err(error) => Err(format!("ip: {error}")),
     }
 }

@@ -82,7 +82,7 @@ pub enum Op {
         ttl_ms: u64,
         wait_ms: u64,
         level: u8,
-        bond: Bond,
+        bond: Renewal,
     },
     Release {
         fence: Option<i64>,
@@ -132,7 +132,7 @@ pub enum Op {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Bond {
+pub enum Renewal {
     None,
     Keepalive,
     Ephemeral,
@@ -265,11 +265,11 @@ impl Recorder {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub fn note(&self, record: Record) {
+    pub fn record(&self, record: Record) {
         self.records.lock().unwrap().push(record);
     }
 
-    pub fn all(&self) -> Vec<Record> {
+    pub fn records_snapshot(&self) -> Vec<Record> {
         self.records.lock().unwrap().clone()
     }
 }

@@ -3,19 +3,21 @@
 
 use super::check;
 use super::client::Client;
-use super::faults::{Mishaps, NodeParts, Parts};
-use super::fleet::{Fleet, Looker};
-use super::foreign;
-use super::gate::Gate;
+use super::faults::{FaultTargets, NodeHandle, ServerFaults};
+use super::faulty_relay::FaultyRelay;
 use super::libraries;
+use super::linearizability;
+use super::multi_server::{KeyReader, MultiServerUpstream};
 use super::namespace;
-use super::people::WireExt;
-use super::people::{Manner, Person, SET_NX_WAIT_MS, TICKET_KEY, TICKET_MS, World, data_key, guarded_key};
+use super::observers;
 use super::record::{self, End, Record, Recorder, Setup, Topology};
-use super::servers::{Keeps, Servers, Side};
-use super::watchers;
+use super::servers::{DirectClient, Persistence, Servers};
+use super::workload::WireExt;
+use super::workload::{
+    SET_NX_WAIT_MS, TICKET_KEY, TICKET_MS, Workload, WorkloadClient, WorkloadProfile, data_key, guarded_key,
+};
 use fastrand::Rng;
-use lockgate_testkit::{Lockgate, Reply, ServerKind, Wire, within};
+use lockgate_testkit::{Lockgate, Reply, ServerKind, Wire, poll_until};
 use std::net::SocketAddr;
 use std::panic::catch_unwind;
 use std::path::PathBuf;
@@ -25,48 +27,48 @@ use std::time::{Duration, Instant};
 
 /// The configuration of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Variant {
+pub struct RunConfig {
     pub name: &'static str,
     pub server: ServerKind,
-    pub manner: Manner,
+    pub profile: WorkloadProfile,
     /// Whether faults are injected.
     pub has_faults: bool,
     /// Whether locks are taken from their holders, by `LOCK.FORCE` and by `DEL` directly on the server.
-    pub is_rough: bool,
+    pub forces_locks: bool,
     /// Whether redis-py and ioredis run as additional clients.
     pub has_libraries: bool,
     /// Whether the run uses a network namespace, in which packets can be dropped.
     pub in_namespace: bool,
-    pub mishaps: Mishaps,
+    pub server_faults: ServerFaults,
     pub topology: Topology,
 }
 
-const CALM: Variant = Variant {
+const NO_FAULTS: RunConfig = RunConfig {
     name: "calm",
     server: ServerKind::Redis70,
-    manner: Manner::Busy,
+    profile: WorkloadProfile::Busy,
     has_faults: false,
-    is_rough: false,
+    forces_locks: false,
     has_libraries: false,
     in_namespace: false,
-    mishaps: Mishaps::Stops,
+    server_faults: ServerFaults::Stops,
     topology: Topology::Single,
 };
 
-impl Variant {
+impl RunConfig {
     pub const ALL: [Self; 12] = [
-        CALM,
-        Self { name: "stormy", has_faults: true, ..CALM },
-        Self { name: "stormy-8.2", has_faults: true, server: ServerKind::Redis82, ..CALM },
-        Self { name: "rough", is_rough: true, ..CALM },
-        Self { name: "stormy-valkey", has_faults: true, is_rough: true, server: ServerKind::Valkey91, ..CALM },
-        Self { name: "libraries", has_libraries: true, ..CALM },
-        Self { name: "libraries-stormy", has_libraries: true, has_faults: true, ..CALM },
-        Self { name: "namespace", has_faults: true, in_namespace: true, ..CALM },
-        Self { name: "quiet", manner: Manner::Quiet, ..CALM },
-        Self { name: "leaving", manner: Manner::Leaving, ..CALM },
-        Self { name: "restart", has_faults: true, mishaps: Mishaps::Restarts, ..CALM },
-        Self { name: "failover", has_faults: true, mishaps: Mishaps::Failovers, ..CALM },
+        NO_FAULTS,
+        Self { name: "stormy", has_faults: true, ..NO_FAULTS },
+        Self { name: "stormy-8.2", has_faults: true, server: ServerKind::Redis82, ..NO_FAULTS },
+        Self { name: "rough", forces_locks: true, ..NO_FAULTS },
+        Self { name: "stormy-valkey", has_faults: true, forces_locks: true, server: ServerKind::Valkey91, ..NO_FAULTS },
+        Self { name: "libraries", has_libraries: true, ..NO_FAULTS },
+        Self { name: "libraries-stormy", has_libraries: true, has_faults: true, ..NO_FAULTS },
+        Self { name: "namespace", has_faults: true, in_namespace: true, ..NO_FAULTS },
+        Self { name: "quiet", profile: WorkloadProfile::Quiet, ..NO_FAULTS },
+        Self { name: "leaving", profile: WorkloadProfile::Disconnecting, ..NO_FAULTS },
+        Self { name: "restart", has_faults: true, server_faults: ServerFaults::Restarts, ..NO_FAULTS },
+        Self { name: "failover", has_faults: true, server_faults: ServerFaults::Failovers, ..NO_FAULTS },
     ];
 
     pub fn of_seed(seed: u64, topology: Topology) -> Self {
@@ -77,7 +79,15 @@ impl Variant {
             Topology::Quorum => "quorum",
         };
         let server = ServerKind::ALL[usize::try_from(seed % 3).unwrap()];
-        Self { name, topology, server, manner: Manner::Paced, has_faults: true, is_rough: seed % 5 == 4, ..CALM }
+        Self {
+            name,
+            topology,
+            server,
+            profile: WorkloadProfile::Paced,
+            has_faults: true,
+            forces_locks: seed % 5 == 4,
+            ..NO_FAULTS
+        }
     }
 
     /// Returns the base name of the run's files.
@@ -88,35 +98,35 @@ impl Variant {
     fn of_one_server(seed: u64) -> Self {
         let all = Self::ALL.len() as u64;
         let variant = Self::ALL[usize::try_from(seed % all).unwrap()];
-        if variant.mishaps != Mishaps::Stops && seed / all % 2 == 1 {
+        if variant.server_faults != ServerFaults::Stops && seed / all % 2 == 1 {
             // Use the quiet workload, so that other traffic does not mask a wake-up that was lost with the server.
-            return Self { manner: Manner::Quiet, ..variant };
+            return Self { profile: WorkloadProfile::Quiet, ..variant };
         }
         variant
     }
 }
 
 const NODE_TIMEOUT_MS: u64 = 1000;
-const PLACE_KEPT_MS: u64 = 5000;
-const PEOPLE: usize = 10;
-const QUIET_PEOPLE: usize = 7;
+const POSITION_RESERVED_MS: u64 = 5000;
+const CLIENT_COUNT: usize = 10;
+const QUIET_CLIENT_COUNT: usize = 7;
 /// A reply counts as missing if it has not arrived this long after the end of the workload.
-const MENDED_FOR: Duration = Duration::from_secs(40);
+const MISSING_REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 /// All leases, reserved positions and registrations expire within this time.
-const ALL_GONE: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the workload for about the given time, plus the time of the faults on a multi-server upstream, and returns the recording.
-pub fn run(seed: u64, variant: Variant, lasts: Duration) -> Vec<Record> {
+pub fn run(seed: u64, variant: RunConfig, duration: Duration) -> Vec<Record> {
     if !variant.in_namespace {
-        return Run::new(seed, variant, lasts).goes();
+        return Run::new(seed, variant, duration).execute();
     }
     // A network namespace applies to one thread and its children, so use a new thread.
     std::thread::scope(|scope| {
         let in_network = scope.spawn(|| match namespace::enter() {
-            Ok(()) => Run::new(seed, variant, lasts).goes(),
+            Ok(()) => Run::new(seed, variant, duration).execute(),
             Err(why) => {
                 eprintln!("no network of our own here ({why}); the relays alone break links");
-                Run::new(seed, Variant { in_namespace: false, ..variant }, lasts).goes()
+                Run::new(seed, RunConfig { in_namespace: false, ..variant }, duration).execute()
             }
         });
         in_network.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -125,51 +135,51 @@ pub fn run(seed: u64, variant: Variant, lasts: Duration) -> Vec<Record> {
 
 struct Run {
     seed: u64,
-    variant: Variant,
-    lasts: Duration,
+    variant: RunConfig,
+    duration: Duration,
     /// The upstream. With a multi-server upstream, this server only stores the fence-checked counters.
     servers: Arc<Servers>,
-    fleet: Option<Fleet>,
+    fleet: Option<MultiServerUpstream>,
     recorder: Arc<Recorder>,
-    parts: Parts,
+    fault_targets: FaultTargets,
 }
 
 impl Run {
-    fn new(seed: u64, variant: Variant, lasts: Duration) -> Self {
+    fn new(seed: u64, variant: RunConfig, duration: Duration) -> Self {
         let bind = ["--bind", "127.0.0.1", "127.0.1.1", "127.0.1.2"];
-        let keeps = match variant.mishaps {
-            Mishaps::Restarts if Self::rng_of(seed, 2).bool() => Keeps::Log,
-            Mishaps::Restarts => Keeps::Snapshot,
-            Mishaps::Stops | Mishaps::Failovers => Keeps::Nothing,
+        let keeps = match variant.server_faults {
+            ServerFaults::Restarts if Self::rng_of(seed, 2).bool() => Persistence::AppendOnly,
+            ServerFaults::Restarts => Persistence::Snapshot,
+            ServerFaults::Stops | ServerFaults::Failovers => Persistence::Nothing,
         };
-        let has_replica = variant.mishaps == Mishaps::Failovers;
+        let has_replica = variant.server_faults == ServerFaults::Failovers;
         let extra: &[&str] = if variant.in_namespace { &bind } else { &[] };
         let servers = Arc::new(Servers::start(variant.server, keeps, has_replica, extra));
         let fleet = (variant.topology != Topology::Single)
-            .then(|| Fleet::start(variant.topology, variant.server, seed % 2 == 1));
+            .then(|| MultiServerUpstream::start(variant.topology, variant.server, seed % 2 == 1));
         let recorder = Arc::new(Recorder::new(Setup {
             seed,
             variant: variant.name.into(),
             server: variant.server.name().into(),
             node_timeout_ms: NODE_TIMEOUT_MS,
-            place_kept_ms: PLACE_KEPT_MS,
+            place_kept_ms: POSITION_RESERVED_MS,
             topology: variant.topology,
         }));
-        let upstreams: Vec<Gate> = (0..2).map(|number| upstream(number, variant, servers.port())).collect();
+        let upstreams: Vec<FaultyRelay> = (0..2).map(|number| upstream(number, variant, servers.port())).collect();
         let nodes = (0..2).map(|number| match &fleet {
             Some(fleet) => node(number, fleet.url(number), fleet.config()),
             None => node(number, format!("redis://{}", upstreams[number].addr()), String::new()),
         });
-        let parts = Parts {
+        let parts = FaultTargets {
             recorder: Arc::clone(&recorder),
             nodes: nodes.collect(),
             upstreams,
             servers: Arc::clone(&servers),
-            side: Mutex::new(Side::to(&servers)),
-            mishaps: variant.mishaps,
+            side: Mutex::new(DirectClient::new(&servers)),
+            server_faults: variant.server_faults,
             in_namespace: variant.in_namespace,
         };
-        Self { seed, variant, lasts, servers, fleet, recorder, parts }
+        Self { seed, variant, duration, servers, fleet, recorder, fault_targets: parts }
     }
 
     fn rng(&self, of: u64) -> Rng {
@@ -180,116 +190,126 @@ impl Run {
         Rng::with_seed(seed.wrapping_mul(1_000_003).wrapping_add(of))
     }
 
-    fn goes(self) -> Vec<Record> {
-        let doors: Vec<SocketAddr> = self.parts.nodes.iter().map(|node| node.door.addr()).collect();
-        let over_at = Instant::now() + self.lasts;
-        let gives_up = over_at + MENDED_FOR;
-        let all_over = AtomicBool::new(false);
+    fn execute(self) -> Vec<Record> {
+        let node_addrs: Vec<SocketAddr> =
+            self.fault_targets.nodes.iter().map(|node| node.client_relay.addr()).collect();
+        let end_at = Instant::now() + self.duration;
+        let deadline = end_at + MISSING_REPLY_TIMEOUT;
+        let stop_observers = AtomicBool::new(false);
         let keys: Vec<String> = (0..3).map(|number| format!("h:{number}")).collect();
         let all_keys: Vec<String> = keys.iter().cloned().chain([TICKET_KEY.to_owned()]).collect();
-        let mut look = Wire::connect(doors[0]);
-        let world = Arc::new(World {
+        let mut observer = Wire::connect(node_addrs[0]);
+        let world = Arc::new(Workload {
             recorder: Arc::clone(&self.recorder),
             keys: keys.clone(),
-            is_over: AtomicBool::new(false),
+            should_stop: AtomicBool::new(false),
             topology: self.variant.topology,
-            board: Mutex::default(),
-            manner: self.variant.manner,
-            is_rough: self.variant.is_rough,
-            has_family: !look.run("LOCK.FORCE").text().contains("unknown command"),
+            waiting_calls: Mutex::default(),
+            profile: self.variant.profile,
+            forces_locks: self.variant.forces_locks,
+            supports_transfer: !observer.run("LOCK.FORCE").text().contains("unknown command"),
         });
         std::thread::scope(|scope| {
-            let client = |node| Client::new(&self.recorder, &doors, node, gives_up);
-            scope.spawn(|| self.looks(&world, &all_keys, &all_over));
+            let client = |node| Client::new(&self.recorder, &node_addrs, node, deadline);
+            scope.spawn(|| self.observe_keys(&world, &all_keys, &stop_observers));
             for node in 0..2 {
                 let client = client(node);
-                let (world, all_over) = (&world, &all_over);
-                scope.spawn(move || watchers::ticks(world, client, node, all_over));
-                let (client, rng) = (Client::new(&self.recorder, &doors, node, gives_up), self.rng(50 + node as u64));
+                let (world, stop_observers) = (&world, &stop_observers);
+                scope.spawn(move || observers::run_ticks(world, client, node, stop_observers));
+                let (client, rng) =
+                    (Client::new(&self.recorder, &node_addrs, node, deadline), self.rng(50 + node as u64));
                 // `LOCK.POSITION` makes the node read the key, which would mask a lost wake-up.
-                if self.variant.manner != Manner::Quiet {
-                    scope.spawn(move || watchers::asks_places(world, client, rng, all_over));
+                if self.variant.profile != WorkloadProfile::Quiet {
+                    scope.spawn(move || observers::poll_positions(world, client, rng, stop_observers));
                 }
             }
-            let people =
-                if matches!(self.variant.manner, Manner::Quiet | Manner::Paced) { QUIET_PEOPLE } else { PEOPLE };
-            let people = (0..people).map(|number| {
-                let person = Person {
-                    world: Arc::clone(&world),
+            let clients = if matches!(self.variant.profile, WorkloadProfile::Quiet | WorkloadProfile::Paced) {
+                QUIET_CLIENT_COUNT
+            } else {
+                CLIENT_COUNT
+            };
+            let clients = (0..clients).map(|number| {
+                let workload_client = WorkloadClient {
+                    workload: Arc::clone(&world),
                     number,
                     rng: self.rng(100 + number as u64),
                     client: client(number % 2),
-                    side: Side::to(&self.servers),
+                    direct: DirectClient::new(&self.servers),
                     sessions: 0,
-                    unsure_of: None,
+                    in_flight_fence: None,
                 };
-                scope.spawn(|| person.lives())
+                scope.spawn(|| workload_client.run())
             });
-            let people: Vec<_> = people.collect();
-            let libraries = self
-                .variant
-                .has_libraries
-                .then(|| scope.spawn(|| libraries::take_part(&self.recorder, self.seed, &doors, &keys, self.lasts)));
-            let mut panics: Vec<_> = scope.spawn(|| self.storms(&keys, over_at)).join().err().into_iter().collect();
-            world.is_over.store(true, Ordering::SeqCst);
-            panics.extend(people.into_iter().chain(libraries).filter_map(|person| person.join().err()));
-            all_over.store(true, Ordering::SeqCst);
+            let clients: Vec<_> = clients.collect();
+            let libraries = self.variant.has_libraries.then(|| {
+                scope.spawn(|| {
+                    libraries::run_library_clients(&self.recorder, self.seed, &node_addrs, &keys, self.duration)
+                })
+            });
+            let mut panics: Vec<_> =
+                scope.spawn(|| self.inject_faults(&keys, end_at)).join().err().into_iter().collect();
+            world.should_stop.store(true, Ordering::SeqCst);
+            panics.extend(
+                clients.into_iter().chain(libraries).filter_map(|workload_client| workload_client.join().err()),
+            );
+            stop_observers.store(true, Ordering::SeqCst);
             if let Some(panic) = panics.pop() {
-                record::save(&self.recorder.all(), &recording(self.seed, self.variant));
-                self.keep_logs();
+                record::save(&self.recorder.records_snapshot(), &recording(self.seed, self.variant));
+                self.save_logs();
                 std::panic::resume_unwind(panic);
             }
         });
-        self.looks_back(&all_keys);
-        self.recorder.all()
+        self.record_final_state(&all_keys);
+        self.recorder.records_snapshot()
     }
 
     /// Injects faults, and returns when the clients should stop. The last part of the run has no faults, so that recovery can be checked.
-    fn storms(&self, keys: &[String], over_at: Instant) {
+    fn inject_faults(&self, keys: &[String], end_at: Instant) {
         if let Some(fleet) = &self.fleet {
-            std::thread::sleep(self.lasts / 4);
-            fleet.break_everything(&self.parts, keys, self.rng(1));
-            return std::thread::sleep(self.lasts * 3 / 4);
+            std::thread::sleep(self.duration / 4);
+            fleet.inject_all_faults(&self.fault_targets, keys, self.rng(1));
+            return std::thread::sleep(self.duration * 3 / 4);
         }
         if self.variant.has_faults {
-            self.parts.break_things(self.rng(1), over_at - self.lasts / 3);
+            self.fault_targets.inject_faults(self.rng(1), end_at - self.duration / 3);
         }
-        std::thread::sleep(over_at.saturating_duration_since(Instant::now()));
+        std::thread::sleep(end_at.saturating_duration_since(Instant::now()));
     }
 
-    fn looks(&self, world: &World, keys: &[String], is_over: &AtomicBool) {
-        let (mut side, mut looker) = (Side::to(&self.servers), self.fleet.as_ref().map(Looker::at));
+    fn observe_keys(&self, world: &Workload, keys: &[String], should_stop: &AtomicBool) {
+        let (mut side, mut reader) = (DirectClient::new(&self.servers), self.fleet.as_ref().map(KeyReader::new));
         let mget: Vec<&str> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
-        let reads = || match &mut looker {
-            Some(looker) => looker.values(keys),
+        let reads = || match &mut reader {
+            Some(reader) => reader.values(keys),
             None => Some(side.call(&mget)?.items().to_vec()),
         };
-        watchers::looks(world, keys, reads, is_over);
+        observers::observe_keys(world, keys, reads, should_stop);
     }
 
-    fn leftovers(&self, side: &mut Side) -> Vec<String> {
+    fn leftovers(&self, side: &mut DirectClient) -> Vec<String> {
         match &self.fleet {
             Some(fleet) => fleet.on_masters(leftovers),
-            None => leftovers(&mut |words| side.asks(words)),
+            None => leftovers(&mut |args| side.call_until_answered(args)),
         }
     }
 
     /// Waits for all lock state to be cleaned up, and records the final state.
-    fn looks_back(&self, keys: &[String]) {
-        let mut side = Side::to(&self.servers);
+    fn record_final_state(&self, keys: &[String]) {
+        let mut side = DirectClient::new(&self.servers);
         let mut end = End::default();
         let mut is_clean = || {
             end.left = self.leftovers(&mut side);
-            let told = self.waited_for(keys);
-            end.waited_for = told.clone().unwrap_or_default();
-            end.left.is_empty() && told.is_some_and(|waited_for| waited_for.is_empty())
+            let reported = self.keys_with_waiters(keys);
+            end.waited_for = reported.clone().unwrap_or_default();
+            end.left.is_empty() && reported.is_some_and(|waited_for| waited_for.is_empty())
         };
-        let went = within(ALL_GONE, || is_clean().then_some(()));
+        let went = poll_until(CLEANUP_TIMEOUT, || is_clean().then_some(()));
         let has_replicas = matches!(self.variant.topology, Topology::Sentinel | Topology::Cluster);
-        if went.is_none() && (has_replicas || self.variant.mishaps == Mishaps::Failovers) {
+        if went.is_none() && (has_replicas || self.variant.server_faults == ServerFaults::Failovers) {
             // A failover can bring back the registration of a waiter that has left, if its removal was not replicated.
-            let before = self.leftovers(&mut Side::to(&self.servers));
-            let cleaned = self.parts.nodes.iter().map(|node| Wire::connect(node.door.addr()).run("LOCK.CLEANUP"));
+            let before = self.leftovers(&mut DirectClient::new(&self.servers));
+            let cleaned =
+                self.fault_targets.nodes.iter().map(|node| Wire::connect(node.client_relay.addr()).run("LOCK.CLEANUP"));
             let cleaned: Vec<Reply> = cleaned.collect();
             if is_clean() {
                 eprintln!("seed {}: LOCK.CLEANUP removed {cleaned:?}, of {before:?}", self.seed);
@@ -301,24 +321,26 @@ impl Run {
             _ => None,
         };
         for key in keys {
-            end.data.extend(read(side.asks(&["HGET", &data_key(key), "number"])).map(|number| (key.clone(), number)));
+            end.data.extend(
+                read(side.call_until_answered(&["HGET", &data_key(key), "number"])).map(|number| (key.clone(), number)),
+            );
             let guarded = match &self.fleet {
                 Some(fleet) => fleet.get(&guarded_key(key)),
-                None => side.asks(&["GET", &guarded_key(key)]),
+                None => side.call_until_answered(&["GET", &guarded_key(key)]),
             };
             end.guarded.extend(read(guarded).map(|number| (key.clone(), number)));
         }
-        self.recorder.note(Record::End(end));
-        self.keep_logs();
+        self.recorder.record(Record::End(end));
+        self.save_logs();
     }
 
     /// Returns the keys for which a node reports waiters, or `None` if a node answered with an error.
-    fn waited_for(&self, keys: &[String]) -> Option<Vec<String>> {
+    fn keys_with_waiters(&self, keys: &[String]) -> Option<Vec<String>> {
         let mut waited_for = Vec::new();
-        for (number, node) in self.parts.nodes.iter().enumerate() {
-            let mut look = Wire::connect(node.door.addr());
+        for (number, node) in self.fault_targets.nodes.iter().enumerate() {
+            let mut observer = Wire::connect(node.client_relay.addr());
             for key in keys {
-                match look.call_reply(&["LOCK.INFO", key]) {
+                match observer.call_reply(&["LOCK.INFO", key]) {
                     Reply::Error(_) => return None,
                     info if info.field("waiters") == Reply::Int(0) => {}
                     info => waited_for.push(format!("node {number}: {info:?}")),
@@ -328,11 +350,11 @@ impl Run {
         Some(waited_for)
     }
 
-    fn keep_logs(&self) {
-        for node in &self.parts.nodes {
-            let mut wrote = node.wrote.lock().unwrap().clone();
+    fn save_logs(&self) {
+        for node in &self.fault_targets.nodes {
+            let mut wrote = node.earlier_output.lock().unwrap().clone();
             if let Some(lockgate) = node.lockgate.lock().unwrap().as_ref() {
-                wrote += &lockgate.wrote();
+                wrote += &lockgate.output();
             }
             let name = format!("{}.{}.log", self.variant.file_stem(self.seed), node.name);
             std::fs::write(record::folder().join(name), wrote).unwrap();
@@ -355,21 +377,21 @@ fn leftovers(asks: &mut dyn FnMut(&[&str]) -> Reply) -> Vec<String> {
     names.into_iter().map(tells).collect()
 }
 
-fn upstream(number: usize, variant: Variant, server_port: u16) -> Gate {
+fn upstream(number: usize, variant: RunConfig, server_port: u16) -> FaultyRelay {
     let host = if variant.in_namespace { namespace::server_address(number) } else { "127.0.0.1".into() };
-    Gate::before(format!("{host}:{server_port}").parse().unwrap())
+    FaultyRelay::new(format!("{host}:{server_port}").parse().unwrap())
 }
 
-fn node(number: usize, url: String, settings: String) -> NodeParts {
+fn node(number: usize, url: String, settings: String) -> NodeHandle {
     let starts = move |name: &str| Lockgate::serve(&["--upstream", &url], Some(&format!("{settings}{}", config(name))));
     let name = ["a", "b"][number].to_owned();
     let lockgate = starts(&name);
-    NodeParts {
-        door: Gate::before(lockgate.addr()),
+    NodeHandle {
+        client_relay: FaultyRelay::new(lockgate.addr()),
         lockgate: Mutex::new(Some(lockgate)),
-        starts: Box::new(starts),
+        start_process: Box::new(starts),
         name,
-        wrote: Mutex::default(),
+        earlier_output: Mutex::default(),
     }
 }
 
@@ -383,29 +405,34 @@ fn config(name: &str) -> String {
     )
 }
 
-fn recording(seed: u64, variant: Variant) -> PathBuf {
+fn recording(seed: u64, variant: RunConfig) -> PathBuf {
     record::folder().join(format!("{}.jsonl", variant.file_stem(seed)))
 }
 
 /// Runs and checks one history, and returns its statistics and the kind of each fault. The error says how to reproduce the failure.
-pub fn judge(seed: u64, variant: Variant, lasts: Duration) -> Result<(check::Count, Vec<String>), String> {
+pub fn run_and_check(
+    seed: u64,
+    variant: RunConfig,
+    duration: Duration,
+) -> Result<(check::RunStats, Vec<String>), String> {
     let test = match variant.topology {
         Topology::Single => "cargo test --test histories seeds".into(),
         _ => format!("LOCKGATE_HISTORY_TOPOLOGY={} cargo test --test histories all_topologies", variant.name),
     };
     let again = format!("the same draws again: LOCKGATE_HISTORY_SEED={seed} {test}");
-    let history = catch_unwind(|| run(seed, variant, lasts)).map_err(|panic| {
-        let said = panic.downcast_ref::<String>().cloned();
-        let said = said.or_else(|| panic.downcast_ref::<&str>().map(|said| said.to_string())).unwrap_or_default();
-        format!("seed {seed} ({}) did not come to its end: {said}\n{again}", variant.name)
+    let history = catch_unwind(|| run(seed, variant, duration)).map_err(|panic| {
+        let output = panic.downcast_ref::<String>().cloned();
+        let output =
+            output.or_else(|| panic.downcast_ref::<&str>().map(|output| output.to_string())).unwrap_or_default();
+        format!("seed {seed} ({}) did not come to its end: {output}\n{again}", variant.name)
     })?;
     let path = recording(seed, variant);
     record::save(&history, &path);
     let (mut found, mut count) = check::check(&history);
-    let (foreign, judged) = foreign::judge(&history);
+    let (foreign, checked_count) = linearizability::check_linearizability(&history);
     found.extend(foreign);
-    count.linearized += judged.operations;
-    count.undecided += judged.undecided;
+    count.linearized += checked_count.operations;
+    count.undecided += checked_count.undecided;
     if found.is_empty() {
         let kind = |record: &Record| match record {
             Record::Fault(fault) => fault.what.split([' ', '(']).next().map(str::to_owned),
@@ -425,7 +452,7 @@ pub fn judge(seed: u64, variant: Variant, lasts: Duration) -> Result<(check::Cou
 }
 
 /// Deletes the files of a run that passed.
-pub fn forget(seed: u64, variant: Variant) {
+pub fn delete_files(seed: u64, variant: RunConfig) {
     let Ok(folder) = std::fs::read_dir(record::folder()) else { return };
     let begins = format!("{}.", variant.file_stem(seed));
     for file in folder.flatten().filter(|file| file.file_name().to_string_lossy().starts_with(&begins)) {

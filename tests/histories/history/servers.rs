@@ -1,24 +1,24 @@
 //! The single upstream server, with restarts that keep or lose its data, and failovers to a replica.
 
-use super::gate::{Flow, Gate, Way};
-use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire, eventually, within};
+use super::faulty_relay::{Direction, FaultyRelay, Flow};
+use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire, eventually, poll_until};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The server's persistence mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keeps {
+pub enum Persistence {
     Nothing,
     /// An append-only file that is synced before each reply, so a crash loses nothing.
-    Log,
+    AppendOnly,
     /// A snapshot on clean shutdown, so a crash loses everything.
     Snapshot,
 }
 
 /// The current master, and its replica if it has one.
 pub struct Servers {
-    pub keeps: Keeps,
+    pub persistence: Persistence,
     kind: ServerKind,
     master: Mutex<RedisServer>,
     replica: Mutex<Option<Replica>>,
@@ -29,25 +29,25 @@ pub struct Servers {
 struct Replica {
     server: RedisServer,
     /// The relay between the replica and its master.
-    link: Gate,
+    link: FaultyRelay,
 }
 
 /// A replica that does not acknowledge a write within this time counts as out of sync.
-const FOLLOWS_WITHIN_MS: &str = "1000";
+const REPLICA_ACK_TIMEOUT_MS: &str = "1000";
 /// How long to wait for a replica's initial sync.
-const SYNC_PATIENCE: Duration = Duration::from_secs(10);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Servers {
-    pub fn start(kind: ServerKind, keeps: Keeps, has_replica: bool, extra: &[&str]) -> Self {
-        let mut words = extra.to_vec();
-        if keeps == Keeps::Log {
-            words.extend(["--appendonly", "yes", "--appendfsync", "always"]);
+    pub fn start(kind: ServerKind, persistence: Persistence, has_replica: bool, extra: &[&str]) -> Self {
+        let mut args = extra.to_vec();
+        if persistence == Persistence::AppendOnly {
+            args.extend(["--appendonly", "yes", "--appendfsync", "always"]);
         }
-        words.extend(["--repl-diskless-sync-delay", "0"]);
-        let master = RedisServer::start_with(kind, &words);
+        args.extend(["--repl-diskless-sync-delay", "0"]);
+        let master = RedisServer::start_with(kind, &args);
         let replica = has_replica.then(|| Replica::of(&master, kind));
         let socket = Mutex::new(master.socket());
-        Self { keeps, kind, master: Mutex::new(master), replica: Mutex::new(replica), socket }
+        Self { persistence, kind, master: Mutex::new(master), replica: Mutex::new(replica), socket }
     }
 
     pub fn port(&self) -> u16 {
@@ -59,51 +59,51 @@ impl Servers {
     }
 
     /// Kills the server with `SIGKILL`, and restarts it after the given time.
-    pub fn crashes(&self, is_down_for: Duration) {
+    pub fn crash_and_restart(&self, downtime: Duration) {
         let mut master = self.master.lock().unwrap();
         master.kill();
-        std::thread::sleep(is_down_for);
+        std::thread::sleep(downtime);
         master.restart();
     }
 
     /// Shuts the server down cleanly, and restarts it after the given time.
-    pub fn is_shut_down(&self, is_down_for: Duration) {
+    pub fn shut_down_and_restart(&self, downtime: Duration) {
         let mut master = self.master.lock().unwrap();
         master.shut_down();
-        std::thread::sleep(is_down_for);
+        std::thread::sleep(downtime);
         master.restart();
     }
 
     /// Kills the server with `SIGKILL`, and restarts it empty after the given time.
-    pub fn is_emptied(&self, is_down_for: Duration) {
+    pub fn restart_empty(&self, downtime: Duration) {
         let mut master = self.master.lock().unwrap();
         master.kill();
-        std::thread::sleep(is_down_for);
+        std::thread::sleep(downtime);
         master.restart_empty();
     }
 
     /// Interrupts replication for the given time, kills the master, promotes the replica and passes it to the callback. Writes made before
     /// this call survive, and those during it are lost. Returns false, without any change, if the replica is out of sync.
-    pub fn fails_over(&self, unheard: Duration, leads: impl FnOnce(&RedisServer)) -> bool {
+    pub fn fail_over(&self, replication_gap: Duration, on_promoted: impl FnOnce(&RedisServer)) -> bool {
         let (mut master, mut replica) = (self.master.lock().unwrap(), self.replica.lock().unwrap());
         let mut side = master.side_wire();
         // `WAIT` only covers its own connection's writes. This write makes it cover all earlier ones too.
         side.call(&["SET", "data:mark", "1"]);
-        let follows = side.call(&["WAIT", "1", FOLLOWS_WITHIN_MS]) == b":1\r\n";
+        let follows = side.call(&["WAIT", "1", REPLICA_ACK_TIMEOUT_MS]) == b":1\r\n";
         let Some(promoted) = replica.take_if(|_| follows) else { return false };
-        promoted.link.set(Way::Both, Flow::Lost);
-        std::thread::sleep(unheard);
+        promoted.link.set(Direction::Both, Flow::Discard);
+        std::thread::sleep(replication_gap);
         master.kill();
         let mut wire = promoted.server.side_wire();
         assert_eq!(wire.call(&["REPLICAOF", "NO", "ONE"]), b"+OK\r\n");
         *self.socket.lock().unwrap() = promoted.server.socket();
-        leads(&promoted.server);
+        on_promoted(&promoted.server);
         *master = promoted.server;
         true
     }
 
     /// Starts a new replica if there is none, and waits for its initial sync.
-    pub fn follows_again(&self) {
+    pub fn ensure_replica(&self) {
         let (master, mut replica) = (self.master.lock().unwrap(), self.replica.lock().unwrap());
         if replica.is_none() {
             *replica = Some(Replica::of(&master, self.kind));
@@ -113,13 +113,13 @@ impl Servers {
 
 impl Replica {
     fn of(master: &RedisServer, kind: ServerKind) -> Self {
-        let link = Gate::before(master.addr());
+        let link = FaultyRelay::new(master.addr());
         let port = link.addr().port().to_string();
         let server = RedisServer::start_with(kind, &["--repl-diskless-sync-delay", "0"]);
         let mut wire = server.side_wire();
         assert_eq!(wire.call(&["REPLICAOF", "127.0.0.1", &port]), b"+OK\r\n");
         // A timeout is not an error here, because a failover checks the replica again.
-        within(SYNC_PATIENCE, || {
+        poll_until(SYNC_TIMEOUT, || {
             let info = String::from_utf8_lossy(&wire.call(&["INFO", "replication"])).into_owned();
             info.contains("master_link_status:up").then_some(())
         });
@@ -128,19 +128,19 @@ impl Replica {
 }
 
 /// A direct connection to the current master, bypassing Lockgate.
-pub struct Side {
+pub struct DirectClient {
     servers: Arc<Servers>,
     wire: Option<Wire>,
 }
 
-impl Side {
-    pub fn to(servers: &Arc<Servers>) -> Self {
+impl DirectClient {
+    pub fn new(servers: &Arc<Servers>) -> Self {
         Self { servers: Arc::clone(servers), wire: None }
     }
 
     /// Sends a command once a server is available, and waits for its reply even while the server is suspended. Returns `None` if the
     /// connection breaks, in which case the command may or may not have run.
-    pub fn call<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Option<Reply> {
+    pub fn call<W: AsRef<[u8]>>(&mut self, args: &[W]) -> Option<Reply> {
         loop {
             let wire = self.wire.get_or_insert_with(|| {
                 eventually("there is a server", || {
@@ -148,7 +148,7 @@ impl Side {
                     Wire::try_connect_unix(&socket)
                 })
             });
-            wire.ask(words);
+            wire.ask(args);
             match wire.try_frame(Duration::from_secs(60)) {
                 Ok(frame) => match Reply::parse(&frame) {
                     // The server has just restarted and did not run the command, so retry.
@@ -164,9 +164,9 @@ impl Side {
     }
 
     /// Sends an idempotent command, retrying until it gets a reply.
-    pub fn asks<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Reply {
+    pub fn call_until_answered<W: AsRef<[u8]>>(&mut self, args: &[W]) -> Reply {
         loop {
-            if let Some(reply) = self.call(words) {
+            if let Some(reply) = self.call(args) {
                 return reply;
             }
         }

@@ -17,7 +17,7 @@ pub struct Tap {
 }
 
 impl Tap {
-    pub fn replace(&self, server_port: u16, relay_port: u16) {
+    pub fn map_port(&self, server_port: u16, relay_port: u16) {
         let [server, relay] = [server_port, relay_port].map(|port| port.to_string());
         assert!(server.len() == DIGITS && relay.len() == DIGITS, "ports {server} and {relay}");
         self.relays.lock().unwrap().insert(server, relay);
@@ -27,7 +27,7 @@ impl Tap {
         self.codes.lock().unwrap().get(code).copied().unwrap_or(0)
     }
 
-    pub fn pass(&self, bytes: &mut [u8]) {
+    pub fn inspect(&self, bytes: &mut [u8]) {
         let text = match std::str::from_utf8(bytes) {
             Ok(text) => text.to_owned(),
             Err(_) => bytes.iter().map(|byte| if byte.is_ascii() { char::from(*byte) } else { '?' }).collect(),

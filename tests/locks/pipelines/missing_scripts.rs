@@ -1,7 +1,7 @@
 //! Commands run in pipeline order even though the upstream can lose a cached script at any moment.
 
 use super::{await_batching, numbered, pipelined};
-use lockgate_testkit::{Cluster, Quorum, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::{Cluster, Fixture, Quorum, Reply, ServerKind, Wire, command, eventually};
 
 /// Evicts all cached scripts from a server that keeps only 500 `EVAL` scripts.
 pub fn evict_scripts(direct: &mut Wire) {
@@ -54,36 +54,36 @@ fn assert_in_order(client: &mut Wire, mut lose_scripts: impl FnMut()) {
 #[test]
 fn an_evicted_script_reorders_nothing() {
     for kind in [ServerKind::Redis82, ServerKind::Valkey91] {
-        let stage = Stage::on(kind);
-        assert_in_order(&mut stage.client(), || evict_scripts(&mut stage.bypass()));
+        let fixture = Fixture::on_server(kind);
+        assert_in_order(&mut fixture.client(), || evict_scripts(&mut fixture.direct_client()));
     }
 }
 
 #[test]
 fn a_flushed_script_reorders_nothing() {
     for kind in [ServerKind::Redis62, ServerKind::Redis70].into_iter().filter(|kind| kind.is_installed()) {
-        let stage = Stage::on(kind);
-        assert_in_order(&mut stage.client3(), || drop(stage.bypass().run("SCRIPT FLUSH")));
+        let fixture = Fixture::on_server(kind);
+        assert_in_order(&mut fixture.client3(), || drop(fixture.direct_client().run("SCRIPT FLUSH")));
         // Repeat as a user that may not run `SCRIPT` and whose calls are not batched.
-        stage.bypass().run("ACL SETUSER few on >pw ~lock:* ~lockgate:* +@all -script");
-        let mut client = stage.client();
+        fixture.direct_client().run("ACL SETUSER few on >pw ~lock:* ~lockgate:* +@all -script");
+        let mut client = fixture.client();
         client.run("AUTH few pw");
-        assert_in_order(&mut client, || drop(stage.bypass().run("SCRIPT FLUSH")));
+        assert_in_order(&mut client, || drop(fixture.direct_client().run("SCRIPT FLUSH")));
     }
 }
 
 #[test]
 fn a_user_without_eval_keeps_its_order() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     // Another user's calls load the scripts.
-    assert_in_order(&mut stage.client(), || ());
-    stage.bypass().run("ACL SETUSER digests on >pw ~lock:* ~lockgate:* +@all -eval -script");
-    let mut client = stage.client();
+    assert_in_order(&mut fixture.client(), || ());
+    fixture.direct_client().run("ACL SETUSER digests on >pw ~lock:* ~lockgate:* +@all -eval -script");
+    let mut client = fixture.client();
     client.run("AUTH digests pw");
-    stage.client().acquires("lock:b", "ann");
-    stage.client().releases("lock:b", "ann");
+    fixture.client().acquires("lock:b", "ann");
+    fixture.client().releases("lock:b", "ann");
     assert_in_order(&mut client, || ());
-    stage.bypass().run("SCRIPT FLUSH");
+    fixture.direct_client().run("SCRIPT FLUSH");
     let lines = ["SET lock:a t NX PX 600000", "GET lock:a", "DEL lock:a"].map(str::to_owned);
     assert_eq!(pipelined(&mut client, &lines).iter().map(shown).collect::<Vec<_>>(), ["OK", "t", "1"]);
 }
@@ -97,22 +97,22 @@ fn a_cluster_keeps_the_order_after_a_flush_and_after_a_slot_has_moved() {
     assert_in_order(&mut client, flush);
     assert_in_order(&mut client, || {
         flush();
-        cluster.moves("a", 1 - cluster.master_of("a"));
+        cluster.migrate_slot("a", 1 - cluster.master_of("a"));
     });
 }
 
 #[test]
 fn a_command_that_arrives_while_a_script_is_in_flight_runs_behind_it() {
-    let stage = Stage::new();
-    let (mut client, mut direct) = (stage.client(), stage.bypass());
+    let fixture = Fixture::new();
+    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
     assert_in_order(&mut client, || ());
     await_batching(&mut client, &mut direct);
     direct.run("SCRIPT FLUSH");
     direct.run("CLIENT PAUSE 600000 WRITE");
     client.ask_line("SET lock:a t NX PX 600000");
-    stage.server.await_blocked(1);
+    fixture.server.await_blocked(1);
     client.send(&[command(&["GET", "lock:a"]), command(&["DEL", "lock:a"])].concat());
-    client.still_waits();
+    client.assert_waiting();
     direct.run("CLIENT UNPAUSE");
     assert_eq!([client.reply(), client.reply(), client.reply()].each_ref().map(shown), ["OK", "t", "1"]);
 }
@@ -142,8 +142,8 @@ fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
 
 #[test]
 fn lock_commands_with_nothing_behind_them_go_by_digest() {
-    let stage = Stage::new();
-    let (mut client, mut direct) = (stage.client(), stage.bypass());
+    let fixture = Fixture::new();
+    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
     let mut lock_and_release = || {
         pipelined(&mut client, &numbered("LOCK.ACQUIRE lock:# ann", 16));
         pipelined(&mut client, &["LOCK.ACQUIRE a ann", "LOCK.RELEASE a ann"].map(str::to_owned));

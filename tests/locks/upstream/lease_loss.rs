@@ -1,7 +1,7 @@
 //! `lock.lost` is pushed even while the upstream is unresponsive. The process simulation checks its exact timing.
 
 use lockgate_testkit::{
-    Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, Stage, Watched, Wire, command, eventually,
+    Cluster, Fixture, Lockgate, Quorum, RedisServer, Reply, SentinelDeployment, ServerKind, Wire, command, eventually,
 };
 
 fn expired(key: &str) -> Reply {
@@ -9,15 +9,16 @@ fn expired(key: &str) -> Reply {
 }
 
 /// Returns a new connection that holds `key` with a short lease.
-fn holder(lockgate: &Lockgate, key: &str, bond: &str) -> Wire {
+fn holder(lockgate: &Lockgate, key: &str, renewal_option: &str) -> Wire {
     let mut ann = lockgate.wire3();
-    let acquire = format!("LOCK.ACQUIRE {key} ann TTL 3000 WAIT 10000 {bond}");
+    let acquire = format!("LOCK.ACQUIRE {key} ann TTL 3000 WAIT 10000 {renewal_option}");
     eventually("the lock is granted", || matches!(ann.run(&acquire), Reply::Int(_)).then_some(()));
     ann
 }
 
-fn assert_told_while_frozen(lockgate: &Lockgate, servers: &[RedisServer]) {
-    let holders = ["KEEPALIVE", "EPHEMERAL"].map(|bond| (holder(lockgate, bond, bond), bond));
+fn assert_lock_lost_while_frozen(lockgate: &Lockgate, servers: &[RedisServer]) {
+    let holders = ["KEEPALIVE", "EPHEMERAL"]
+        .map(|renewal_option| (holder(lockgate, renewal_option, renewal_option), renewal_option));
     servers.iter().for_each(RedisServer::freeze);
     for (mut ann, key) in holders {
         assert_eq!(ann.reply(), expired(key));
@@ -28,24 +29,24 @@ fn assert_told_while_frozen(lockgate: &Lockgate, servers: &[RedisServer]) {
 #[test]
 fn a_holder_is_told_while_a_quorum_is_silent() {
     let quorum = Quorum::start();
-    assert_told_while_frozen(&quorum.lockgate, &quorum.masters[1..]);
+    assert_lock_lost_while_frozen(&quorum.lockgate, &quorum.masters[1..]);
 }
 
 #[test]
 fn a_holder_is_told_while_a_cluster_is_silent() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
-    assert_told_while_frozen(&cluster.lockgate(), &cluster.servers);
+    assert_lock_lost_while_frozen(&cluster.lockgate(), &cluster.servers);
 }
 
 #[test]
 fn a_holder_is_told_while_the_servers_behind_sentinel_are_silent() {
-    let watched = Watched::start(ServerKind::Redis70);
-    assert_told_while_frozen(&Lockgate::serve(&["--upstream", &watched.url()], None), &watched.servers);
+    let watched = SentinelDeployment::start(ServerKind::Redis70);
+    assert_lock_lost_while_frozen(&Lockgate::serve(&["--upstream", &watched.url()], None), &watched.servers);
 }
 
 #[test]
 fn a_holder_is_told_ahead_of_the_replies_that_it_waits_for() {
-    let stage = Stage::with("[links]\nreply_timeout = \"60s\"\nconnect_timeout = \"60s\"");
+    let fixture = Fixture::with_config("[links]\nreply_timeout = \"60s\"\nconnect_timeout = \"60s\"");
     let requests = [
         "GET data",
         "LOCK.EXTEND other ann 3000",
@@ -56,53 +57,53 @@ fn a_holder_is_told_ahead_of_the_replies_that_it_waits_for() {
         "GET data\nLOCK.INFO other",
     ];
     let mut holders: Vec<Wire> =
-        (0..requests.len()).map(|n| holder(&stage.lockgate, &format!("k{n}"), "KEEPALIVE")).collect();
-    stage.server.freeze();
+        (0..requests.len()).map(|n| holder(&fixture.lockgate, &format!("k{n}"), "KEEPALIVE")).collect();
+    fixture.server.freeze();
     for (ann, request) in holders.iter_mut().zip(requests) {
         request.lines().for_each(|line| ann.ask_line(line));
     }
     for (n, ann) in holders.iter_mut().enumerate() {
         assert_eq!(ann.reply(), expired(&format!("k{n}")), "{}", requests[n]);
     }
-    stage.server.thaw();
+    fixture.server.thaw();
     assert_eq!((holders[0].reply(), holders[1].reply()), (Reply::Nil, Reply::Int(0)));
 }
 
 #[test]
 fn a_holder_is_told_before_the_lease_ends_and_the_lock_is_not_renewed_again() {
-    let stage = Stage::new();
-    let (mut ann, mut upstream) = (stage.client3(), stage.bypass());
+    let fixture = Fixture::new();
+    let (mut ann, mut upstream) = (fixture.client3(), fixture.direct_client());
     ann.run("LOCK.ACQUIRE k ann TTL 10000 KEEPALIVE").int();
     upstream.run("CONFIG SET min-replicas-to-write 1");
     let lease_end = upstream.run("PEXPIRETIME k");
     assert_eq!(ann.reply(), expired("k"));
     assert_eq!(upstream.run("PEXPIRETIME k"), lease_end, "the lease has not ended yet");
     upstream.run("CONFIG SET min-replicas-to-write 0");
-    stage.await_free("k");
+    fixture.await_free("k");
 }
 
 #[test]
 fn a_holder_of_thousands_of_locks_is_told_of_each() {
     const LOCKS: usize = 3000;
-    let mut stage = Stage::new();
-    let mut ann = stage.client3();
+    let mut fixture = Fixture::new();
+    let mut ann = fixture.client3();
     let acquire = |n| command(&["LOCK.ACQUIRE", &format!("k{n}"), "ann", "TTL", "8000", "KEEPALIVE"]);
     ann.send(&(0..LOCKS).flat_map(acquire).collect::<Vec<u8>>());
     assert!((0..LOCKS).all(|_| ann.reply().int() > 0));
-    stage.server.kill();
+    fixture.server.kill();
     // All deadlines pass while the node cannot push anything.
-    lockgate_testkit::tools::signal(stage.lockgate.pid(), nix::sys::signal::Signal::SIGSTOP);
+    lockgate_testkit::tools::signal(fixture.lockgate.pid(), nix::sys::signal::Signal::SIGSTOP);
     assert!(ann.try_frame(std::time::Duration::from_secs(8)).is_err());
-    lockgate_testkit::tools::signal(stage.lockgate.pid(), nix::sys::signal::Signal::SIGCONT);
+    lockgate_testkit::tools::signal(fixture.lockgate.pid(), nix::sys::signal::Signal::SIGCONT);
     let keys: std::collections::HashSet<String> = (0..LOCKS).map(|_| ann.reply().items()[1].text()).collect();
     assert_eq!(keys.len(), LOCKS);
 }
 
 #[test]
 fn a_holder_is_told_in_the_middle_of_a_stalled_pipeline() {
-    let stage = Stage::with("[links]\nreply_timeout = \"60s\"");
-    let mut ann = holder(&stage.lockgate, "k", "KEEPALIVE");
-    stage.bypass().run("CLIENT PAUSE 60000 WRITE");
+    let fixture = Fixture::with_config("[links]\nreply_timeout = \"60s\"");
+    let mut ann = holder(&fixture.lockgate, "k", "KEEPALIVE");
+    fixture.direct_client().run("CLIENT PAUSE 60000 WRITE");
     ann.send(&[command(&["GET", "data"]), command(&["SET", "data", "1"])].concat());
     assert_eq!((ann.reply(), ann.reply()), (Reply::Nil, expired("k")));
 }

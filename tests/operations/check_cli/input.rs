@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 
 use lockgate_testkit::sentinels::Sentinel;
 use lockgate_testkit::{
-    Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Stage, TlsWire, eventually, tools,
+    Admin, Certificates, Fixture, Lockgate, RedisServer, Reply, ServerKind, TlsConnection, eventually, tools,
 };
 
 /// Runs the binary in `folder`, and returns its exit code and its combined stdout and stderr.
@@ -58,14 +58,14 @@ fn an_unencoded_password_reaches_the_upstream_and_lockgate() {
     let password = "Zk9/x+Q=?#@:, ä%";
     let server = server_with_password(password);
     let config = format!("upstream = 'redis://:${{PASSWORD}}@{}'\ntrust_clients = true", server.addr());
-    let lockgate = Lockgate::serve_as("127.0.0.1:0", &[], Some(&config), &[("PASSWORD", password)]);
+    let lockgate = Lockgate::serve_with_env("127.0.0.1:0", &[], Some(&config), &[("PASSWORD", password)]);
     assert!(matches!(lockgate.wire().run("LOCK.ACQUIRE a ann TTL 600000"), Reply::Int(_)));
     for url in [format!("redis://:{password}@{}", lockgate.addr()), format!("{},password={password}", lockgate.addr())]
     {
         let (code, text) = run(&["top", "--connect", &url]);
         assert!(code == 0 && text.contains("ann"), "{text}");
     }
-    assert!(!lockgate.wrote().contains("Zk9"));
+    assert!(!lockgate.output().contains("Zk9"));
     let (code, text) = run(&["check", "--upstream", "redis://:Zk9", "x+Q=", "rest@127.0.0.1:1"]);
     assert!(code == 2 && text.contains("in quotes") && !text.contains("x+Q"), "{text}");
 }
@@ -81,7 +81,7 @@ fn a_rejected_password_that_was_decoded_says_so_everywhere() {
         admin.ask("GET", "/api/health").json().to_string().contains("percent-decoded").then_some(())
     });
     let master = RedisServer::start();
-    let sentinel = Sentinel::alone(master.port(), "");
+    let sentinel = Sentinel::start_alone(master.port(), "");
     assert_eq!(sentinel.wire().call(&["ACL", "SETUSER", "default", "resetpass", ">S3c%41ret"]), b"+OK\r\n");
     let sentinel_url = format!("redis+sentinel://127.0.0.1:{}/any?sentinel_password=S3c%41ret", sentinel.port());
     Lockgate::serve(&["--upstream", &sentinel_url], None).await_log("percent-decoded");
@@ -98,7 +98,7 @@ fn a_rejected_password_that_was_decoded_says_so_everywhere() {
 fn credentials_in_a_webhook_url_become_basic_authentication() {
     let (server, listener) = (RedisServer::start(), TcpListener::bind("127.0.0.1:0").unwrap());
     let config = format!("events.webhook = 'http://hook:Zk9/x%2BQ=@{}/in'", listener.local_addr().unwrap());
-    let lockgate = Lockgate::before_with(&server, &config);
+    let lockgate = Lockgate::for_server_with(&server, &config);
     lockgate.wire().run("LOCK.ACQUIRE a ann TTL 600000");
     listener.set_nonblocking(true).unwrap();
     let (mut stream, _) = eventually("the event is posted", || listener.accept().ok());
@@ -113,7 +113,7 @@ fn credentials_in_a_webhook_url_become_basic_authentication() {
 fn files_saved_on_windows_work_like_clean_ones() {
     let (server, certificates) = (server_with_password("pä ss"), Certificates::make(&["app"]));
     let folder = certificates.folder().display();
-    let client = certificates.client(Some("app"));
+    let client = certificates.client_config(Some("app"));
     let settings = format!(
         "upstream_password_file = '{folder}/password'\nacl.file = '{folder}/users.acl'\n{}",
         certificates.tls_table("client_ca = '{folder}/ca.crt'")
@@ -137,7 +137,7 @@ fn files_saved_on_windows_work_like_clean_ones() {
         }
         let lockgate =
             Lockgate::serve(&["--upstream", &server.url(), "--config", &format!("{folder}/lockgate.toml")], None);
-        let mut wire = TlsWire::connect(lockgate.tls_addr(), &client).unwrap();
+        let mut wire = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
         for command in [
             &["AUTH", "app", "pw"][..],
             &["SET", "a", "1"],
@@ -161,7 +161,7 @@ fn imports_and_audit_logs_saved_on_windows_are_read() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let log = folder.path().join("audit.jsonl");
     let config = format!("audit.file = '{}'", log.display());
-    let mut lockgate = Lockgate::before_with(&server, &config);
+    let mut lockgate = Lockgate::for_server_with(&server, &config);
     let mut client = lockgate.wire();
     for input in
         saved_on_windows("# from the old system\n  {\"key\": \"ä\", \"owner\": \"ann\", \"ttl_ms\": \"600000\"}")
@@ -285,9 +285,9 @@ fn assert_escaped(text: &str) {
 
 #[test]
 fn no_subcommand_echoes_control_characters() {
-    let (stage, folder) = (Stage::new(), tempfile::tempdir().unwrap());
-    let (url, node) = (stage.server.url(), format!("redis://{}", stage.lockgate.addr()));
-    let mut client = stage.client();
+    let (fixture, folder) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let (url, node) = (fixture.server.url(), format!("redis://{}", fixture.lockgate.addr()));
+    let mut client = fixture.client();
     client.call(&["LOCK.ACQUIRE", CONTROLS, CONTROLS, "TTL", "600000", "META", "\u{202e}"]);
     client.call(&["SET", &format!("data{CONTROLS}"), "1"]);
     let exported = run(&["locks", "export", "--upstream", &url]).1;
@@ -323,7 +323,7 @@ fn no_log_line_echoes_control_characters() {
         fs::write(&file, "mode = \"\\nforged line\"").unwrap();
         tools::signal(lockgate.pid(), Signal::SIGHUP);
         lockgate.await_log("forged line");
-        assert_escaped(&lockgate.wrote());
-        assert!(!lockgate.wrote().contains("\nforged"));
+        assert_escaped(&lockgate.output());
+        assert!(!lockgate.output().contains("\nforged"));
     }
 }

@@ -44,7 +44,7 @@ fn upstream_spellings_mean_the_same_as_the_documented_url() {
             assert_eq!(upstream(url).as_ref(), Ok(&wanted), "{url}");
         }
     }
-    let notes = file("upstream = 'redis://h?socket_timeout=5&decode_responses=True'").loads().warnings;
+    let notes = file("upstream = 'redis://h?socket_timeout=5&decode_responses=True'").load().warnings;
     assert!(notes[0].contains("ignoring these options of client libraries: socket_timeout, decode_responses"));
 }
 
@@ -122,7 +122,7 @@ fn passwords_need_no_percent_encoding() {
         for form in URL_FORMS {
             assert_eq!(read_with(form, password), (read_with(form, "x").0, Some(password.to_owned())), "{form}");
         }
-        let loaded = file("upstream = 'redis://:${PW}@h'").in_variable("PW", password).loads();
+        let loaded = file("upstream = 'redis://:${PW}@h'").with_env("PW", password).load();
         assert_eq!(loaded.config.upstream.password(), Some(password));
     }
 }
@@ -141,9 +141,9 @@ proptest! {
 #[test]
 fn durations_and_sizes_are_the_same_in_the_file_the_environment_and_lock_config() {
     let clean = file("max_wait = '90s'\ndefault_ttl = '1500ms'\ndrain_timeout = '0s'\nlimits.waiting_bytes = '96mb'");
-    let clean = clean.loads().config;
+    let clean = clean.load().config;
     let written = file("max_wait = '1m 30s'\ndefault_ttl = '1.5s'\ndrain_timeout = 0\nlimits.waiting_bytes = '96Mi'");
-    assert_eq!(written.loads().config, clean);
+    assert_eq!(written.load().config, clean);
     let pairs = [
         ("max_wait", "1.5 min"),
         ("default_ttl", "1.5 Seconds\r"),
@@ -151,8 +151,9 @@ fn durations_and_sizes_are_the_same_in_the_file_the_environment_and_lock_config(
         ("limits.waiting_bytes", "96 M"),
     ];
     let variable = |key: &str| format!("LOCKGATE_{}", key.replace('.', "__").to_uppercase());
-    let said = pairs.iter().fold(Said::nothing(), |said, (key, value)| said.in_variable(&variable(key), value));
-    assert_eq!(said.loads().config, clean);
+    let output =
+        pairs.iter().fold(SourcesBuilder::new(), |output, (key, value)| output.with_env(&variable(key), value));
+    assert_eq!(output.load().config, clean);
     let live = config::LiveConfig::new(Config::default());
     live.set(&pairs).expect("valid values");
     assert_eq!(live.read(Config::clone), clean);
@@ -172,16 +173,16 @@ fn durations_and_sizes_are_the_same_in_the_file_the_environment_and_lock_config(
 
 #[test]
 fn secrets_keep_their_bytes_unless_they_cannot_work() {
-    let said =
-        Said::nothing().in_variable("LOCKGATE_ADMIN_TOKEN", "token\r\n").in_variable("LOCKGATE_NODES__SECRET", "s\n");
-    let LoadedConfig { config, warnings: notes, .. } = said.loads();
+    let output =
+        SourcesBuilder::new().with_env("LOCKGATE_ADMIN_TOKEN", "token\r\n").with_env("LOCKGATE_NODES__SECRET", "s\n");
+    let LoadedConfig { config, warnings: notes, .. } = output.load();
     assert_eq!(
         (config.admin_token.expect("set").0, config.nodes.secret.expect("set").0),
         ("token".into(), "s\n".into())
     );
     assert!(notes[0].starts_with("nodes.secret: the secret begins or ends with whitespace"), "{notes:?}");
-    let cut_short = file("[acl]\nusers = ['user a on', \"user b on\\u0000\", 'user default off']").loads();
+    let cut_short = file("[acl]\nusers = ['user a on', \"user b on\\u0000\", 'user default off']").load();
     assert!(cut_short.warnings[0].starts_with("acl.users:2 has a zero byte"), "{:?}", cut_short.warnings);
-    let users = file("[acl]\nusers = ['# was S3cret', \"user\\tapp\\ton\\t>S3cret # or S3cret\"]").loads();
+    let users = file("[acl]\nusers = ['# was S3cret', \"user\\tapp\\ton\\t>S3cret # or S3cret\"]").load();
     assert!(config::dump(&users).contains("users = [\"user app on >***\"]"), "{}", config::dump(&users));
 }

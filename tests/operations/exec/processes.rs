@@ -6,12 +6,12 @@ use std::process::Command;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-use crate::exec::{JobFolder, binary, ends, exec, state};
-use lockgate_testkit::{Reply, Stage, eventually, tools};
+use crate::exec::{JobFolder, binary, exec, state, wait_for_exit};
+use lockgate_testkit::{Fixture, Reply, eventually, tools};
 
 const NAMES: [&str; 4] = ["child", "daemon", "stubborn", "stopped"];
 /// Starts one process for each of [`NAMES`], and exits with 7 once the file `finish` exists.
-const FAMILY: &str = "ulimit -c 0; sh work child & (setsid sh work daemon &); (setsid sh stubborn stubborn &); sh work stopped & \
+const PROCESS_TREE_SCRIPT: &str = "ulimit -c 0; sh work child & (setsid sh work daemon &); (setsid sh stubborn stubborn &); sh work stopped & \
                       while [ ! -e finish ]; do sleep 0.02; done; exit 7";
 
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +24,7 @@ enum Ending {
 
 #[test]
 fn the_next_holder_is_granted_only_when_the_last_process_is_gone() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let endings = [
         (Ending::Exit, Some(7)),
         (Ending::ToWrapper(Signal::SIGTERM), Some(143)),
@@ -36,12 +36,13 @@ fn the_next_holder_is_granted_only_when_the_last_process_is_gone() {
     ];
     for (ending, expected) in endings {
         let folder = JobFolder::new();
-        let wrapper = folder.spawn(exec(&stage, &["--grace", "200ms", "--ttl", "10m"], &["sh", "-c", FAMILY]));
+        let wrapper =
+            folder.spawn(exec(&fixture, &["--grace", "200ms", "--ttl", "10m"], &["sh", "-c", PROCESS_TREE_SCRIPT]));
         let pids = NAMES.map(|name| folder.pid(name));
         tools::signal(pids[3], Signal::SIGSTOP);
-        let mut next = stage.client();
-        next.waits_for("deploy", "next");
-        stage.await_waiters("deploy", 1);
+        let mut next = fixture.client();
+        next.send_waiting_acquire("deploy", "next");
+        fixture.await_waiters("deploy", 1);
         match ending {
             Ending::Exit => folder.touch("finish"),
             Ending::ToWrapper(signal) => tools::signal(wrapper.id(), signal),
@@ -50,7 +51,7 @@ fn the_next_holder_is_granted_only_when_the_last_process_is_gone() {
         }
         next.is_granted();
         assert_eq!(pids.map(state), [None; 4], "{ending:?}: {NAMES:?}");
-        let (code, wrote) = ends(wrapper);
+        let (code, wrote) = wait_for_exit(wrapper);
         assert_eq!(code, expected, "{ending:?}: {wrote}");
         next.releases("deploy", "next");
     }
@@ -63,70 +64,70 @@ fn parent(pid: u32) -> u32 {
 
 #[test]
 fn a_process_that_is_left_behind_can_clean_up_under_the_lock() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let folder = JobFolder::new();
     let script = "(trap 'sh work cleanup; exit' TERM; touch ready; while :; do sleep 0.02; done) & \
                   while [ ! -e ready ]; do sleep 0.02; done";
-    let wrapper = folder.spawn(exec(&stage, &["--grace", "10m"], &["sh", "-c", script]));
+    let wrapper = folder.spawn(exec(&fixture, &["--grace", "10m"], &["sh", "-c", script]));
     let cleanup = folder.pid("cleanup");
-    assert_eq!(stage.client().run("LOCK.ACQUIRE deploy next WAIT 300"), Reply::Nil);
+    assert_eq!(fixture.client().run("LOCK.ACQUIRE deploy next WAIT 300"), Reply::Nil);
     tools::signal(cleanup, Signal::SIGKILL);
-    assert_eq!(ends(wrapper).0, Some(0));
-    assert_eq!(stage.holder("deploy"), None);
+    assert_eq!(wait_for_exit(wrapper).0, Some(0));
+    assert_eq!(fixture.holder("deploy"), None);
 }
 
 #[test]
 fn the_job_is_supervised_while_exec_is_stopped() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let folder = JobFolder::new();
-    let wrapper = folder.spawn(exec(&stage, &[], &["sh", "work", "job"]));
+    let wrapper = folder.spawn(exec(&fixture, &[], &["sh", "work", "job"]));
     let job = folder.pid("job");
     tools::signal(wrapper.id(), Signal::SIGSTOP);
-    assert_eq!(stage.client().run("LOCK.FORCE deploy"), Reply::Int(1));
-    let stopped = crate::exec::within(lockgate_testkit::PATIENCE, || state(job).is_none().then_some(()));
+    assert_eq!(fixture.client().run("LOCK.FORCE deploy"), Reply::Int(1));
+    let stopped = crate::exec::poll_until(lockgate_testkit::TIMEOUT, || state(job).is_none().then_some(()));
     tools::signal(wrapper.id(), Signal::SIGCONT);
     assert!(stopped.is_some(), "the job runs without its lock");
-    assert_eq!(ends(wrapper).0, Some(143));
+    assert_eq!(wait_for_exit(wrapper).0, Some(143));
 }
 
 #[test]
 fn a_signal_ends_the_wait_and_leaves_no_waiter() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     ann.acquires("deploy", "ann");
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        let wrapper = exec(&stage, &[], &["echo", "ran"]).spawn().unwrap();
-        stage.await_waiters("deploy", 1);
+        let wrapper = exec(&fixture, &[], &["echo", "ran"]).spawn().unwrap();
+        fixture.await_waiters("deploy", 1);
         tools::signal(wrapper.id(), signal);
         let output = wrapper.wait_with_output().unwrap();
         assert_eq!((output.status.signal(), output.stdout.as_slice()), (Some(signal as i32), &b""[..]));
-        stage.await_waiters("deploy", 0);
+        fixture.await_waiters("deploy", 0);
     }
 }
 
 #[test]
 fn a_signal_at_any_moment_of_the_start_leaves_the_lock_free() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     for round in 0..40 {
-        let wrapper = exec(&stage, &["--ttl", "10m"], &["sleep", "600"]).spawn().unwrap();
+        let wrapper = exec(&fixture, &["--ttl", "10m"], &["sleep", "600"]).spawn().unwrap();
         // The sleep only varies the timing. The result must be the same for every delay.
         std::thread::sleep(std::time::Duration::from_millis(round));
         tools::signal(wrapper.id(), if round % 2 == 0 { Signal::SIGTERM } else { Signal::SIGKILL });
-        ends(wrapper);
-        stage.await_free("deploy");
+        wait_for_exit(wrapper);
+        fixture.await_free("deploy");
     }
 }
 
 #[test]
 fn ignored_signals_do_not_disturb_exec() {
-    let stage = Stage::new();
-    let mut ann = stage.client();
+    let fixture = Fixture::new();
+    let mut ann = fixture.client();
     ann.acquires("deploy", "ann");
     let mut nohup = Command::new("env");
     nohup.args(["--ignore-signal=HUP,CHLD", &binary(), "exec", "deploy", "--connect"]);
     let mut wrapper =
-        nohup.arg(format!("redis://{}", stage.lockgate.addr())).args(["--", "sh", "-c", "exit 7"]).spawn().unwrap();
-    stage.await_waiters("deploy", 1);
+        nohup.arg(format!("redis://{}", fixture.lockgate.addr())).args(["--", "sh", "-c", "exit 7"]).spawn().unwrap();
+    fixture.await_waiters("deploy", 1);
     tools::signal(wrapper.id(), Signal::SIGHUP);
     ann.releases("deploy", "ann");
     assert_eq!(eventually("it exits", || wrapper.try_wait().unwrap()).code(), Some(7));

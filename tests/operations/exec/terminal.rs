@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
 use crate::exec::{JobFolder, binary, state};
-use lockgate_testkit::{PATIENCE, Stage, eventually, within};
+use lockgate_testkit::{Fixture, TIMEOUT, eventually, poll_until};
 
 /// `bash -i` on a terminal. `$X` is `lockgate exec deploy --`.
 struct Terminal {
@@ -13,11 +13,11 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn new(stage: &Stage) -> Self {
+    fn new(fixture: &Fixture) -> Self {
         let folder = JobFolder::new();
         let mut script = Command::new("env");
         script.args(["--default-signal", "script", "-qefc", "exec bash --norc --noprofile --noediting -i", "screen"]);
-        script.env("LOCKGATE_CONNECT", format!("redis://{}", stage.lockgate.addr()));
+        script.env("LOCKGATE_CONNECT", format!("redis://{}", fixture.lockgate.addr()));
         script.env("X", format!("{} exec deploy --", binary())).env("HISTFILE", "");
         script.stdin(Stdio::piped()).stdout(Stdio::null());
         Terminal { script: folder.spawn(script), folder }
@@ -33,7 +33,7 @@ impl Terminal {
 
     #[track_caller]
     fn await_text(&self, text: &str) {
-        let found = within(PATIENCE, || self.screen().contains(text).then_some(()));
+        let found = poll_until(TIMEOUT, || self.screen().contains(text).then_some(()));
         assert!(found.is_some(), "no {text:?} in {:?}", self.screen());
     }
 }
@@ -47,19 +47,19 @@ impl Drop for Terminal {
 
 #[test]
 fn ctrl_c_stops_a_shell_loop_whether_exec_runs_or_waits() {
-    let stage = Stage::new();
-    let mut terminal = Terminal::new(&stage);
+    let fixture = Fixture::new();
+    let mut terminal = Terminal::new(&fixture);
     for (job, prefix) in [("plain", ""), ("own-group", "timeout 600")] {
         terminal.type_in(&format!("bash -c 'while :; do $X {prefix} sh work {job}; done'\n"));
         terminal.folder.pid(job);
         terminal.type_in("\x03");
         terminal.type_in(&format!("echo {job}=$?\n"));
         terminal.await_text(&format!("{job}=130"));
-        assert_eq!(stage.holder("deploy"), None);
+        assert_eq!(fixture.holder("deploy"), None);
     }
-    stage.client().acquires("deploy", "ann");
+    fixture.client().acquires("deploy", "ann");
     terminal.type_in("bash -c 'while :; do $X true; done'\n");
-    stage.await_waiters("deploy", 1);
+    fixture.await_waiters("deploy", 1);
     terminal.type_in("\x03");
     terminal.type_in("echo waiting=$?\n");
     terminal.await_text("waiting=130");
@@ -67,8 +67,8 @@ fn ctrl_c_stops_a_shell_loop_whether_exec_runs_or_waits() {
 
 #[test]
 fn a_job_reads_the_terminal_gets_ctrl_c_once_and_can_be_suspended() {
-    let stage = Stage::new();
-    let mut terminal = Terminal::new(&stage);
+    let fixture = Fixture::new();
+    let mut terminal = Terminal::new(&fixture);
     let job = "trap 'n=$((n + 1)); echo interrupt $n' INT; echo $$ > job.pid
                until read -r line; do :; done; echo \"read $line after $n\"; exit 5";
     std::fs::write(terminal.folder.0.path().join("job"), job).unwrap();
@@ -80,7 +80,7 @@ fn a_job_reads_the_terminal_gets_ctrl_c_once_and_can_be_suspended() {
     terminal.type_in("\x1a");
     terminal.await_text("Stopped");
     eventually("the job is stopped", || (state(job) == Some('T')).then_some(()));
-    assert!(stage.holder("deploy").is_some());
+    assert!(fixture.holder("deploy").is_some());
     terminal.type_in("fg; echo status=$?\n");
     eventually("the job continues", || (state(job) != Some('T')).then_some(()));
     terminal.type_in("hello\n");
@@ -92,11 +92,11 @@ fn a_job_reads_the_terminal_gets_ctrl_c_once_and_can_be_suspended() {
 
 #[test]
 fn a_hangup_reaches_the_job_if_exec_leads_the_session() {
-    let stage = Stage::new();
-    let mut terminal = Terminal::new(&stage);
+    let fixture = Fixture::new();
+    let mut terminal = Terminal::new(&fixture);
     terminal.type_in("exec $X sh work job\n");
     let job = terminal.folder.pid("job");
     terminal.script.kill().unwrap();
-    stage.await_free("deploy");
+    fixture.await_free("deploy");
     assert_eq!(state(job), None);
 }

@@ -1,6 +1,6 @@
 //! Certificates and revocation lists outside their validity period show in health until they are replaced.
 
-use super::{told as health, with_admin};
+use super::{detailed_health as health, with_admin};
 use lockgate_testkit::{Admin, Certificates, Lockgate, RedisServer, ServerKind, eventually, server::free_port};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,7 +1,7 @@
 //! What `lockgate ping` and the other subcommands report while the upstream is down.
 
 use lockgate_testkit::sentinels::Sentinel;
-use lockgate_testkit::{Cluster, Lockgate, PATIENCE, RedisServer, ServerKind, eventually, tools, within};
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, ServerKind, TIMEOUT, eventually, poll_until, tools};
 use nix::sys::signal::Signal;
 use std::process::Command;
 
@@ -24,7 +24,7 @@ fn run(line: &str) -> (Option<i32>, String) {
 #[track_caller]
 fn assert_blames_upstream(line: &str) {
     let mut last = (None, String::new());
-    let blamed = within(PATIENCE, || {
+    let blamed = poll_until(TIMEOUT, || {
         last = run(line);
         (last.0 == Some(1) && last.1.contains(UPSTREAM_DOWN)).then_some(())
     });
@@ -65,7 +65,7 @@ fn ping_blames_a_dead_or_frozen_server_and_not_the_node() {
 #[test]
 fn ping_blames_the_upstream_in_every_topology() {
     let master = RedisServer::start();
-    let sentinel = Sentinel::alone(master.port(), "");
+    let sentinel = Sentinel::start_alone(master.port(), "");
     check_outage(&format!("redis-sentinel://127.0.0.1:{}/main", sentinel.port()), "", || master.freeze());
 
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
@@ -81,7 +81,7 @@ fn ping_blames_the_upstream_in_every_topology() {
 fn the_liveness_check_needs_no_upstream_and_fails_for_a_frozen_node() {
     let server = RedisServer::start();
     // With these limits, a reply that waits for the frozen upstream never comes.
-    let lockgate = Lockgate::before_with(&server, "[links]\nconnect_timeout = '10m'\nreply_timeout = '10m'\n");
+    let lockgate = Lockgate::for_server_with(&server, "[links]\nconnect_timeout = '10m'\nreply_timeout = '10m'\n");
     lockgate.wire().run("PING");
     server.freeze();
     assert_eq!(run(&format!("ping --live --timeout 20s --listen {}", lockgate.addr())).0, Some(0));

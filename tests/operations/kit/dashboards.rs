@@ -100,7 +100,7 @@ fn run_load(nodes: &[Lockgate]) -> f64 {
     let (mut ann, mut bob) = (nodes[0].wire(), nodes[1].wire());
     let mut longest = Duration::ZERO;
     for round in 0..ROUNDS {
-        let began = Instant::now();
+        let started_at = Instant::now();
         ann.run("LOCK.ACQUIRE k ann TTL 600000").int();
         bob.ask_line("LOCK.ACQUIRE k bob TTL 600000 WAIT 600000");
         eventually("bob waits", || (ann.run("LOCK.POSITION k bob") == Reply::Int(1)).then_some(()));
@@ -112,7 +112,7 @@ fn run_load(nodes: &[Lockgate]) -> f64 {
         let released = Instant::now();
         ann.run("LOCK.RELEASE k ann");
         bob.reply().int();
-        longest = longest.max(began.elapsed());
+        longest = longest.max(started_at.elapsed());
         std::thread::sleep(HOLD);
         bob.run("LOCK.RELEASE k bob");
         longest = longest.max(released.elapsed());

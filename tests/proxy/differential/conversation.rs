@@ -14,19 +14,19 @@
 
 use std::fmt;
 
-use lockgate_testkit::words::{self, quoted};
+use lockgate_testkit::cli_syntax::{self, quoted};
 
 /// The name for steps that an administrator sends directly to the server.
-pub const BOSS: &str = "boss";
+pub const ADMIN: &str = "boss";
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct Step {
-    pub who: String,
-    pub act: Act,
+    pub session_name: String,
+    pub action: Action,
 }
 
 #[derive(Clone, PartialEq, Debug)]
-pub enum Act {
+pub enum Action {
     Commands(Vec<Command>),
     Raw(Vec<u8>),
     Close,
@@ -43,14 +43,14 @@ pub struct Conversation {
 }
 
 impl Step {
-    pub fn commands(who: &str, commands: Vec<Command>) -> Self {
-        Self { who: who.to_owned(), act: Act::Commands(commands) }
+    pub fn commands(session_name: &str, commands: Vec<Command>) -> Self {
+        Self { session_name: session_name.to_owned(), action: Action::Commands(commands) }
     }
 
     /// Returns the step's commands, if it has any.
     pub fn sent(&self) -> &[Command] {
-        match &self.act {
-            Act::Commands(commands) => commands,
+        match &self.action {
+            Action::Commands(commands) => commands,
             _ => &[],
         }
     }
@@ -78,29 +78,29 @@ impl Conversation {
 #[track_caller]
 fn step(line: &str) -> Step {
     if line == "reset" {
-        return Step { who: String::new(), act: Act::Reset };
+        return Step { session_name: String::new(), action: Action::Reset };
     }
     let end = line.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or_else(|| panic!("no step: {line}"));
-    let (who, rest) = line.split_at(end);
-    let act = match (rest.strip_prefix(": "), rest.strip_prefix("> ")) {
-        (Some(text), _) => Act::Commands(words::commands(text)),
-        (_, Some(text)) => Act::Raw(words::words(text).concat()),
-        _ if rest == ".close" => Act::Close,
+    let (session_name, rest) = line.split_at(end);
+    let action = match (rest.strip_prefix(": "), rest.strip_prefix("> ")) {
+        (Some(text), _) => Action::Commands(cli_syntax::split_commands(text)),
+        (_, Some(text)) => Action::Raw(cli_syntax::split_args(text).concat()),
+        _ if rest == ".close" => Action::Close,
         _ => panic!("no step: {line}"),
     };
-    Step { who: who.to_owned(), act }
+    Step { session_name: session_name.to_owned(), action }
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let who = &self.who;
-        match &self.act {
-            Act::Reset => write!(f, "reset"),
-            Act::Close => write!(f, "{who}.close"),
-            Act::Raw(bytes) => write!(f, "{who}> {}", quoted(bytes)),
-            Act::Commands(commands) => {
-                let line = |command: &Command| command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
-                write!(f, "{who}: {}", commands.iter().map(line).collect::<Vec<_>>().join(" ; "))
+        let session_name = &self.session_name;
+        match &self.action {
+            Action::Reset => write!(f, "reset"),
+            Action::Close => write!(f, "{session_name}.close"),
+            Action::Raw(bytes) => write!(f, "{session_name}> {}", quoted(bytes)),
+            Action::Commands(commands) => {
+                let line = |command: &Command| command.iter().map(|arg| quoted(arg)).collect::<Vec<_>>().join(" ");
+                write!(f, "{session_name}: {}", commands.iter().map(line).collect::<Vec<_>>().join(" ; "))
             }
         }
     }

@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet};
 
 use fastrand::Rng;
 
-use super::conversation::{Act, BOSS, Command, Conversation, Step};
+use super::conversation::{ADMIN, Action, Command, Conversation, Step};
 use super::vocabulary::{CHANNELS, DATABASES, KEYS, LISTS, LOCK_KEY_NAMES, NAMES, Topic, USERS};
-use lockgate_testkit::{ServerKind, words};
+use lockgate_testkit::{ServerKind, cli_syntax};
 
 const SESSIONS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
@@ -25,27 +25,27 @@ const RAW: [&str; 9] = [
 
 /// The generator's estimate of a session's state, used to produce mostly meaningful commands.
 #[derive(Clone, Copy, Default)]
-struct Mood {
+struct SessionState {
     is_queueing: bool,
     is_silent: bool,
     is_subscribed: bool,
     is_blocked: bool,
     /// The session has sent commands since it blocked, which run when it is unblocked.
-    has_more_to_say: bool,
+    has_pending_commands: bool,
     /// The session has sent commands since writes were paused. They may still be pending, because an `UNPAUSE` can be refused.
-    has_spoken_in_pause: bool,
+    has_sent_during_pause: bool,
 }
 
 struct Generator {
     rng: Rng,
     topics: Vec<(Topic, u32)>,
-    left_out: &'static [&'static str],
+    excluded: &'static [&'static str],
     kind: ServerKind,
     sessions: usize,
-    moods: [Mood; SESSIONS.len()],
+    session_states: [SessionState; SESSIONS.len()],
     is_paused: bool,
     /// The only session that may write lock keys during the current pause.
-    writes_locks: Option<usize>,
+    lock_writer: Option<usize>,
     /// Writes have been paused at some point. Permissions and transactions make it unknown whether the pause has ended.
     was_paused: bool,
     /// The conversation uses write pauses that last until `CLIENT UNPAUSE`. It then has no short `ALL` pauses, which would inherit that
@@ -55,57 +55,57 @@ struct Generator {
     /// sent in a separate write.
     has_broadcasts: bool,
     /// New connections must authenticate.
-    wants_password: bool,
+    requires_password: bool,
     steps: Vec<Step>,
 }
 
 /// Users that can always authenticate with their password.
-const SURE_USERS: [&str; 10] = ["u1", "u3", "u4", "u5", "u7", "u8", "u9", "ua", "uc", "default"];
+const VALID_USERS: [&str; 10] = ["u1", "u3", "u4", "u5", "u7", "u8", "u9", "ua", "uc", "default"];
 
 /// Generates the conversation of `seed` for this kind of server, excluding the topics in `without`.
 pub fn conversation(seed: u64, kind: ServerKind, without: Option<&[Topic]>) -> Conversation {
     let topics: Vec<_> =
         Topic::ALL.into_iter().filter(|(topic, _)| !without.is_some_and(|without| without.contains(topic))).collect();
-    let left_out = if without.is_some() { &[] } else { Topic::OPEN };
+    let excluded = if without.is_some() { &[] } else { Topic::KNOWN_DIFFERENCES };
     let mut rng = Rng::with_seed(seed);
     let sessions = rng.usize(1..=SESSIONS.len());
     let (has_long_pauses, has_broadcasts) = (rng.bool(), rng.u8(0..4) == 0);
     let begins_with_password = rng.u8(0..12) == 0;
-    let topics = if rng.u8(0..4) == 0 { some_of(topics, &mut rng) } else { topics };
+    let topics = if rng.u8(0..4) == 0 { pick_few_topics(topics, &mut rng) } else { topics };
     let mut generator = Generator {
         rng,
         topics,
-        left_out,
+        excluded,
         kind,
         sessions,
-        moods: Default::default(),
+        session_states: Default::default(),
         is_paused: false,
-        writes_locks: None,
+        lock_writer: None,
         was_paused: false,
         has_long_pauses,
         has_broadcasts,
-        wants_password: false,
+        requires_password: false,
         steps: prologue(),
     };
     if begins_with_password {
-        generator.changes_password();
+        generator.toggle_password();
     }
-    for who in 0..sessions {
-        generator.begins(who);
+    for session in 0..sessions {
+        generator.start_session(session);
     }
     for _ in 0..generator.rng.usize(5..25) {
-        generator.goes_on();
+        generator.add_random_step();
     }
-    let mut steps = without_order_in_transactions(ending_alone(generator.steps));
+    let mut steps = avoid_known_transaction_differences(isolate_disconnects(generator.steps));
     if kind == ServerKind::Redis82 {
-        steps.iter_mut().for_each(without_silent_refusals);
-        steps = without_errors_behind_a_wait(steps);
+        steps.iter_mut().for_each(remove_failing_auth);
+        steps = remove_raw_input_while_blocked(steps);
     }
     Conversation { only_on: Vec::new(), steps }
 }
 
 /// Picks a few topics with equal weights. Bugs that need several related commands in sequence are rarely hit when drawing from all topics.
-fn some_of(mut topics: Vec<(Topic, u32)>, rng: &mut Rng) -> Vec<(Topic, u32)> {
+fn pick_few_topics(mut topics: Vec<(Topic, u32)>, rng: &mut Rng) -> Vec<(Topic, u32)> {
     topics.retain(|(_, weight)| *weight > 0);
     rng.shuffle(&mut topics);
     topics.truncate(rng.usize(2..=4));
@@ -115,13 +115,13 @@ fn some_of(mut topics: Vec<(Topic, u32)>, rng: &mut Rng) -> Vec<(Topic, u32)> {
 
 /// Replaces each `AUTH` that may fail with `PING`. Redis 8.2 sends no reply to a failed `AUTH` in a pipeline or transaction, which
 /// misaligns the later replies.
-fn without_silent_refusals(step: &mut Step) {
-    let Act::Commands(commands) = &mut step.act else { return };
+fn remove_failing_auth(step: &mut Step) {
+    let Action::Commands(commands) = &mut step.action else { return };
     for command in commands {
-        let named = command.iter().position(|word| word.eq_ignore_ascii_case(b"auth")).map(|at| &command[at + 1..]);
+        let named = command.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth")).map(|at| &command[at + 1..]);
         let is_refused = match named {
             Some([user, password, ..]) => {
-                let is_sure = SURE_USERS.iter().any(|sure| sure.as_bytes() == user);
+                let is_sure = VALID_USERS.iter().any(|sure| sure.as_bytes() == user);
                 !is_sure || password != b"pw"
             }
             // The single-argument form authenticates the default user.
@@ -135,53 +135,60 @@ fn without_silent_refusals(step: &mut Step) {
 }
 
 /// Removes raw input from sessions that may be blocked. Redis 8.2 reports a protocol error in such input only when more bytes arrive.
-fn without_errors_behind_a_wait(steps: Vec<Step>) -> Vec<Step> {
+fn remove_raw_input_while_blocked(steps: Vec<Step>) -> Vec<Step> {
     const WAITS: [&str; 5] = ["blpop", "brpop", "blmove", "bzpopmin", "xread"];
     let waits = |command: &Command| {
         command.first().is_some_and(|name| WAITS.iter().any(|wait| name.eq_ignore_ascii_case(wait.as_bytes())))
     };
     let mut have_waited = HashSet::new();
-    let is_told = |step: &Step| {
-        match &step.act {
-            Act::Close => drop(have_waited.remove(&step.who)),
-            Act::Commands(commands) if commands.iter().any(waits) => drop(have_waited.insert(step.who.clone())),
+    let should_keep = |step: &Step| {
+        match &step.action {
+            Action::Close => {
+                have_waited.remove(&step.session_name);
+            }
+            Action::Commands(commands) if commands.iter().any(waits) => {
+                have_waited.insert(step.session_name.clone());
+            }
             _ => {}
         }
-        !matches!(step.act, Act::Raw(_)) || !have_waited.contains(&step.who)
+        !matches!(step.action, Action::Raw(_)) || !have_waited.contains(&step.session_name)
     };
-    steps.into_iter().filter(is_told).collect()
+    steps.into_iter().filter(should_keep).collect()
 }
 
 /// In conversations that use `CLIENT REPLY`, sends each `QUIT` and `CLIENT KILL` in a separate write. With replies off, a server closes a
 /// connection only if it has other output pending for it.
-fn ending_alone(steps: Vec<Step>) -> Vec<Step> {
-    let says = |command: &Command, at: usize, word: &str| {
-        command.get(at).is_some_and(|is| is.eq_ignore_ascii_case(word.as_bytes()))
+fn isolate_disconnects(steps: Vec<Step>) -> Vec<Step> {
+    let arg_is = |command: &Command, at: usize, arg: &str| {
+        command.get(at).is_some_and(|actual| actual.eq_ignore_ascii_case(arg.as_bytes()))
     };
-    let ends = |command: &Command| says(command, 0, "quit") || says(command, 1, "kill");
-    if !steps.iter().flat_map(Step::sent).any(|command| says(command, 1, "reply")) {
+    let ends = |command: &Command| arg_is(command, 0, "quit") || arg_is(command, 1, "kill");
+    if !steps.iter().flat_map(Step::sent).any(|command| arg_is(command, 1, "reply")) {
         return steps;
     }
     // A command in a transaction cannot be isolated in this way, so replace it.
-    let mut steps = without_in_transactions(steps, |command, _| is(command, 1, "kill"));
+    let mut steps = replace_in_transactions(steps, |command, _| arg_equals(command, 1, "kill"));
     // Also replace `MONITOR`, whose own line is suppressed along with its reply, and `ACL DELUSER`, because a client that deletes its own
     // user stays connected until it gets a reply.
     for step in &mut steps {
-        if let Act::Commands(commands) = &mut step.act {
+        if let Action::Commands(commands) = &mut step.action {
             commands
                 .iter_mut()
-                .filter(|command| says(command, 0, "monitor") || (says(command, 1, "deluser") && step.who != BOSS))
+                .filter(|command| {
+                    arg_is(command, 0, "monitor") || (arg_is(command, 1, "deluser") && step.session_name != ADMIN)
+                })
                 .for_each(|it| *it = vec![b"PING".to_vec()]);
         }
     }
     let mut alone = Vec::new();
     for step in steps {
-        match &step.act {
+        match &step.action {
             // Servers disagree on whether an empty line or a malformed command uses up `CLIENT REPLY SKIP`.
-            Act::Raw(bytes) if !bytes.ends_with(b"\n") || bytes.starts_with(b"\r\n") || bytes.starts_with(b"*0") => {}
-            Act::Commands(commands) if commands.iter().any(ends) => {
+            Action::Raw(bytes) if !bytes.ends_with(b"\n") || bytes.starts_with(b"\r\n") || bytes.starts_with(b"*0") => {
+            }
+            Action::Commands(commands) if commands.iter().any(ends) => {
                 let writes = commands.chunk_by(|one, next| !ends(one) && !ends(next));
-                alone.extend(writes.map(|commands| Step::commands(&step.who, commands.to_vec())));
+                alone.extend(writes.map(|commands| Step::commands(&step.session_name, commands.to_vec())));
             }
             _ => alone.push(step),
         }
@@ -191,20 +198,20 @@ fn ending_alone(steps: Vec<Step>) -> Vec<Step> {
 
 /// Replaces the commands in transactions that match the predicate with `PING`. The predicate's second argument says whether a `CLIENT KILL`
 /// precedes the command.
-fn without_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, bool) -> bool) -> Vec<Step> {
+fn replace_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, bool) -> bool) -> Vec<Step> {
     let mut have_killed = HashMap::new();
     for step in &mut steps {
-        let Act::Commands(commands) = &mut step.act else { continue };
+        let Action::Commands(commands) = &mut step.action else { continue };
         for command in commands {
-            if is(command, 0, "multi") {
-                have_killed.insert(step.who.clone(), false);
-            } else if is(command, 0, "exec") || is(command, 0, "discard") {
-                have_killed.remove(&step.who);
-            } else if let Some(has_killed) = have_killed.get_mut(&step.who) {
+            if arg_equals(command, 0, "multi") {
+                have_killed.insert(step.session_name.clone(), false);
+            } else if arg_equals(command, 0, "exec") || arg_equals(command, 0, "discard") {
+                have_killed.remove(&step.session_name);
+            } else if let Some(has_killed) = have_killed.get_mut(&step.session_name) {
                 if is_wrong(command, *has_killed) {
                     *command = vec![b"PING".to_vec()];
                 }
-                *has_killed |= is(command, 1, "kill");
+                *has_killed |= arg_equals(command, 1, "kill");
             }
         }
     }
@@ -213,15 +220,15 @@ fn without_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, boo
 
 /// Avoids a known difference: Lockgate runs a transaction's `CLIENT KILL` and `CLIENT LIST` after `EXEC`. A later `PUBSUB` would still
 /// count the killed client's channels, and the list would show watched keys as already changed.
-fn without_order_in_transactions(steps: Vec<Step>) -> Vec<Step> {
-    let somebody_watches = steps.iter().flat_map(Step::sent).any(|command| is(command, 0, "watch"));
-    without_in_transactions(steps, |command, has_killed| {
-        (has_killed && is(command, 0, "pubsub")) || (somebody_watches && is(command, 1, "list"))
+fn avoid_known_transaction_differences(steps: Vec<Step>) -> Vec<Step> {
+    let somebody_watches = steps.iter().flat_map(Step::sent).any(|command| arg_equals(command, 0, "watch"));
+    replace_in_transactions(steps, |command, has_killed| {
+        (has_killed && arg_equals(command, 0, "pubsub")) || (somebody_watches && arg_equals(command, 1, "list"))
     })
 }
 
-fn is(command: &Command, at: usize, word: &str) -> bool {
-    command.get(at).is_some_and(|is| is.eq_ignore_ascii_case(word.as_bytes()))
+fn arg_equals(command: &Command, at: usize, arg: &str) -> bool {
+    command.get(at).is_some_and(|actual| actual.eq_ignore_ascii_case(arg.as_bytes()))
 }
 
 /// Returns the setup steps, which create the users and store each database's number in its key `db`.
@@ -229,14 +236,14 @@ fn prologue() -> Vec<Step> {
     let marks = "EVAL \"for i = 0, 15 do redis.call('SELECT', i) redis.call('SET', 'db', i) end\" 0".to_owned();
     let users = USERS.iter().map(|(name, rights)| format!("ACL SETUSER {name} reset {rights}"));
     let lines = users.chain(["ACL DELUSER ub".to_owned(), marks]);
-    lines.map(|line| Step::commands(BOSS, words::commands(&line))).collect()
+    lines.map(|line| Step::commands(ADMIN, cli_syntax::split_commands(&line))).collect()
 }
 
 impl Generator {
     /// Resets the state of a newly connected session, and possibly adds a handshake.
-    fn begins(&mut self, who: usize) {
-        self.moods[who] = Mood::default();
-        if !self.talks_of(Topic::Connection) {
+    fn start_session(&mut self, session: usize) {
+        self.session_states[session] = SessionState::default();
+        if !self.has_topic(Topic::Connection) {
             return;
         }
         let lines: &[&str] = match self.rng.u32(0..10) {
@@ -249,100 +256,101 @@ impl Generator {
             6 => &["CLIENT SETNAME bob"],
             _ => return,
         };
-        let commands = lines.iter().map(|line| self.filled(line)).collect();
-        self.says(who, commands);
+        let commands = lines.iter().map(|line| self.expand_template(line)).collect();
+        self.add_commands(session, commands);
     }
 
-    fn talks_of(&self, topic: Topic) -> bool {
+    fn has_topic(&self, topic: Topic) -> bool {
         self.topics.iter().any(|(known, _)| *known == topic)
     }
 
-    fn goes_on(&mut self) {
-        let who = self.rng.usize(0..self.sessions);
+    fn add_random_step(&mut self) {
+        let session = self.rng.usize(0..self.sessions);
         match self.rng.u32(0..100) {
             0..=4 => {
-                self.steps.push(Step { who: SESSIONS[who].to_owned(), act: Act::Close });
-                self.begins(who);
+                self.steps.push(Step { session_name: SESSIONS[session].to_owned(), action: Action::Close });
+                self.start_session(session);
             }
-            5..=6 if self.talks_of(Topic::Half) && !self.has_broadcasts => {
+            5..=6 if self.has_topic(Topic::Half) && !self.has_broadcasts => {
                 let bytes = RAW[self.rng.usize(..RAW.len())].into();
-                self.steps.push(Step { who: SESSIONS[who].to_owned(), act: Act::Raw(bytes) });
+                self.steps.push(Step { session_name: SESSIONS[session].to_owned(), action: Action::Raw(bytes) });
             }
-            7..=23 if self.talks_of(Topic::Transaction) => self.transaction(who),
-            24 if self.talks_of(Topic::Pause) && !self.has_long_pauses => {
+            7..=23 if self.has_topic(Topic::Transaction) => self.add_transaction(session),
+            24 if self.has_topic(Topic::Pause) && !self.has_long_pauses => {
                 // Combine a write pause with a full pause, which blocks everything for the longer duration.
-                let pauses = ["CLIENT PAUSE 30 WRITE", "CLIENT PAUSE 3 ALL"].map(|line| self.filled(line));
-                self.says(who, pauses.into());
+                let pauses = ["CLIENT PAUSE 30 WRITE", "CLIENT PAUSE 3 ALL"].map(|line| self.expand_template(line));
+                self.add_commands(session, pauses.into());
             }
-            25..=31 if self.talks_of(Topic::Itself) => {
-                let probe = ["ACL WHOAMI", "CLIENT GETNAME", "GET db"].map(|line| self.filled(line));
-                self.says(who, probe.into());
+            25..=31 if self.has_topic(Topic::Itself) => {
+                let probe = ["ACL WHOAMI", "CLIENT GETNAME", "GET db"].map(|line| self.expand_template(line));
+                self.add_commands(session, probe.into());
             }
-            32..=41 if self.talks_of(Topic::Connection) => self.comes_back(who),
-            42 if self.talks_of(Topic::Connection) => self.changes_password(),
+            32..=41 if self.has_topic(Topic::Connection) => self.add_state_reset(session),
+            42 if self.has_topic(Topic::Connection) => self.toggle_password(),
             _ => {
                 let count = self.rng.usize(1..=8).min(self.rng.usize(1..=8)).min(self.rng.usize(1..=8));
-                let commands = (0..count).map(|_| self.command(who)).collect();
-                self.says(who, commands);
+                let commands = (0..count).map(|_| self.command(session)).collect();
+                self.add_commands(session, commands);
             }
         }
     }
 
     /// Disconnects all sessions and toggles `requirepass`.
-    fn changes_password(&mut self) {
-        for who in &SESSIONS[..self.sessions] {
-            self.steps.push(Step { who: (*who).to_owned(), act: Act::Close });
+    fn toggle_password(&mut self) {
+        for session in &SESSIONS[..self.sessions] {
+            self.steps.push(Step { session_name: (*session).to_owned(), action: Action::Close });
         }
-        self.moods = Default::default();
-        self.wants_password = !self.wants_password;
-        let password = if self.wants_password { "pw" } else { "\"\"" };
-        self.steps.push(Step::commands(BOSS, words::commands(&format!("CONFIG SET requirepass {password}"))));
+        self.session_states = Default::default();
+        self.requires_password = !self.requires_password;
+        let password = if self.requires_password { "pw" } else { "\"\"" };
+        self.steps
+            .push(Step::commands(ADMIN, cli_syntax::split_commands(&format!("CONFIG SET requirepass {password}"))));
     }
 
     /// Adds a transaction with random commands, in one write or in several.
-    fn transaction(&mut self, who: usize) {
-        let mut commands = vec![self.filled("MULTI")];
+    fn add_transaction(&mut self, session: usize) {
+        let mut commands = vec![self.expand_template("MULTI")];
         for _ in 0..self.rng.usize(1..=4) {
-            commands.push(self.command(who));
+            commands.push(self.command(session));
         }
         match self.rng.u32(0..8) {
             0 => {}
-            1 => commands.push(self.filled("DISCARD")),
-            _ => commands.push(self.filled("EXEC")),
+            1 => commands.push(self.expand_template("DISCARD")),
+            _ => commands.push(self.expand_template("EXEC")),
         }
         if self.rng.bool() {
-            return self.says(who, commands);
+            return self.add_commands(session, commands);
         }
         for command in commands {
-            self.says(who, vec![command]);
+            self.add_commands(session, vec![command]);
         }
     }
 
     /// Adds a command that ends the session's current state, so that its dedicated link is reused.
-    fn comes_back(&mut self, who: usize) {
-        let mood = self.moods[who];
+    fn add_state_reset(&mut self, session: usize) {
+        let state = self.session_states[session];
         let line = match self.rng.u32(0..4) {
-            _ if mood.is_silent => "CLIENT REPLY ON",
-            _ if mood.is_queueing => "EXEC",
-            _ if mood.is_subscribed => "UNSUBSCRIBE",
-            _ if mood.is_blocked => {
-                let other = (who + 1) % self.sessions;
+            _ if state.is_silent => "CLIENT REPLY ON",
+            _ if state.is_queueing => "EXEC",
+            _ if state.is_subscribed => "UNSUBSCRIBE",
+            _ if state.is_blocked => {
+                let other = (session + 1) % self.sessions;
                 let line = ["LPUSH q1 x", "LPUSH app:q x", "CLIENT UNBLOCK %b"][self.rng.usize(..3)];
-                let line = line.replace("%b", &format!("{{{}}}", SESSIONS[who]));
-                let command = self.filled(&line);
-                let command = if self.may_pause(&command) { command } else { self.filled("PING") };
-                return self.says(other, vec![command]);
+                let line = line.replace("%b", &format!("{{{}}}", SESSIONS[session]));
+                let command = self.expand_template(&line);
+                let command = if self.may_pause(&command) { command } else { self.expand_template("PING") };
+                return self.add_commands(other, vec![command]);
             }
             0 if self.is_paused => "CLIENT UNPAUSE",
             1 => "CLIENT TRACKING OFF",
             2 => "RESET",
             _ => "UNWATCH",
         };
-        let command = self.filled(line);
-        self.says(who, vec![command]);
+        let command = self.expand_template(line);
+        self.add_commands(session, vec![command]);
     }
 
-    fn command(&mut self, who: usize) -> Command {
+    fn command(&mut self, session: usize) -> Command {
         let total: u32 = self.topics.iter().map(|(_, weight)| weight).sum();
         let mut drawn = self.rng.u32(0..total);
         let topic = self.topics.iter().find(|(_, weight)| {
@@ -354,16 +362,16 @@ impl Generator {
         // The direct server has no `LOCK.*` commands, so the two sides would differ during a write pause and in the invalidations for lock
         // keys.
         if topic == Topic::Locks && (self.was_paused || self.has_broadcasts) {
-            return self.filled("PING");
+            return self.expand_template("PING");
         }
         let templates = topic.templates();
         let template = templates[self.rng.usize(..templates.len())];
-        let template = if self.left_out.contains(&template) { "PING" } else { template };
+        let template = if self.excluded.contains(&template) { "PING" } else { template };
         if template.contains("BCAST") && !self.has_broadcasts {
-            return self.filled("PING");
+            return self.expand_template("PING");
         }
         // Occasionally add or remove an argument.
-        let mut command = self.filled(template);
+        let mut command = self.expand_template(template);
         match self.rng.u32(0..60) {
             // Not for `HELLO`: Redis 7.0 applies the options before the bad one, which sets the name on the upstream connection.
             0 if command[0] != b"HELLO" => command.push(b"extra".to_vec()),
@@ -374,19 +382,19 @@ impl Generator {
             _ => {}
         }
         // A pause that is delayed by another pause would start at an unpredictable time.
-        let is_pause = command.get(1).is_some_and(|word| word.eq_ignore_ascii_case(b"pause"));
-        if !self.may_pause(&command) || (is_pause && self.moods[who].has_spoken_in_pause) {
-            return self.filled("PING");
+        let is_pause = command.get(1).is_some_and(|arg| arg.eq_ignore_ascii_case(b"pause"));
+        if !self.may_pause(&command) || (is_pause && self.session_states[session].has_sent_during_pause) {
+            return self.expand_template("PING");
         }
-        self.note(who, &command);
+        self.update_state(session, &command);
         command
     }
 
     /// Returns false for pause-related commands that this conversation must not contain.
     fn may_pause(&self, command: &Command) -> bool {
-        let words: Vec<_> = command.iter().map(|word| String::from_utf8_lossy(word)).collect();
-        let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
-        match words[..] {
+        let args: Vec<_> = command.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
+        let args: Vec<&str> = args.iter().map(AsRef::as_ref).collect();
+        match args[..] {
             // With an extra argument, Valkey ignores the mode and pauses everything.
             ["CLIENT", "PAUSE", _, _, _, ..] if self.kind == ServerKind::Valkey91 => false,
             // Redis 7.0 crashes when a paused client is unblocked.
@@ -398,39 +406,40 @@ impl Generator {
     }
 
     /// Updates the session's estimated state, assuming that the command succeeds.
-    fn note(&mut self, who: usize, command: &Command) {
-        let mood = &mut self.moods[who];
-        mood.has_more_to_say |= mood.is_blocked;
-        mood.has_spoken_in_pause |= self.was_paused;
+    fn update_state(&mut self, session: usize, command: &Command) {
+        let state = &mut self.session_states[session];
+        state.has_pending_commands |= state.is_blocked;
+        state.has_sent_during_pause |= self.was_paused;
         let text =
             command.iter().map(|w| String::from_utf8_lossy(w).to_ascii_uppercase()).collect::<Vec<_>>().join(" ");
         match text.split(' ').next().unwrap_or_default() {
-            "MULTI" => mood.is_queueing = true,
-            "EXEC" | "DISCARD" => mood.is_queueing = false,
-            "RESET" | "QUIT" => *mood = Mood::default(),
-            "SUBSCRIBE" | "PSUBSCRIBE" | "SSUBSCRIBE" => mood.is_subscribed = true,
-            "UNSUBSCRIBE" | "PUNSUBSCRIBE" => mood.is_subscribed = false,
-            "BLPOP" | "BLMOVE" | "XREAD" | "BZPOPMIN" => mood.is_blocked = true,
+            "MULTI" => state.is_queueing = true,
+            "EXEC" | "DISCARD" => state.is_queueing = false,
+            "RESET" | "QUIT" => *state = SessionState::default(),
+            "SUBSCRIBE" | "PSUBSCRIBE" | "SSUBSCRIBE" => state.is_subscribed = true,
+            "UNSUBSCRIBE" | "PUNSUBSCRIBE" => state.is_subscribed = false,
+            "BLPOP" | "BLMOVE" | "XREAD" | "BZPOPMIN" => state.is_blocked = true,
             _ => {}
         }
         match text.as_str() {
-            "CLIENT REPLY OFF" => mood.is_silent = true,
-            "CLIENT REPLY ON" => mood.is_silent = false,
+            "CLIENT REPLY OFF" => state.is_silent = true,
+            "CLIENT REPLY ON" => state.is_silent = false,
             "CLIENT PAUSE 100000 WRITE" => (self.is_paused, self.was_paused) = (true, true),
             "CLIENT UNPAUSE" => self.is_paused = false,
             _ => {}
         }
     }
 
-    fn says(&mut self, who: usize, mut commands: Vec<Command>) {
+    fn add_commands(&mut self, session: usize, mut commands: Vec<Command>) {
         // Avoid two blocked sessions with pending commands. If they wake each other, a server lets one finish first, which Lockgate cannot
         // guarantee.
-        let others_wait = self.moods.iter().enumerate().any(|(at, mood)| at != who && mood.has_more_to_say);
-        if self.moods[who].is_blocked && others_wait {
+        let others_wait =
+            self.session_states.iter().enumerate().any(|(at, state)| at != session && state.has_pending_commands);
+        if self.session_states[session].is_blocked && others_wait {
             return;
         }
         for command in &commands {
-            self.note(who, command);
+            self.update_state(session, command);
         }
         // A `SET NX` that Lockgate handles takes an extra round trip, in which an unblocked client's pending commands can run.
         let asks_for_lock = |command: &Command| {
@@ -440,49 +449,49 @@ impl Generator {
         if self.is_paused {
             let writes_lock = |command: &Command| {
                 command[0] != b"GET"
-                    && command[1..].iter().any(|word| LOCK_KEY_NAMES.iter().any(|name| word == name.as_bytes()))
+                    && command[1..].iter().any(|arg| LOCK_KEY_NAMES.iter().any(|name| arg == name.as_bytes()))
             };
-            if self.writes_locks.is_none() && commands.iter().any(writes_lock) {
-                self.writes_locks = Some(who);
+            if self.lock_writer.is_none() && commands.iter().any(writes_lock) {
+                self.lock_writer = Some(session);
             }
-            let writer = self.writes_locks.unwrap_or(who);
-            let wrong = commands.iter_mut().filter(|command| writer != who && writes_lock(command));
+            let writer = self.lock_writer.unwrap_or(session);
+            let wrong = commands.iter_mut().filter(|command| writer != session && writes_lock(command));
             wrong.for_each(|command| *command = vec![b"PING".to_vec()]);
         } else {
-            self.writes_locks = None;
+            self.lock_writer = None;
         }
-        let somebody_waits = self.is_paused || self.moods.iter().any(|mood| mood.is_blocked);
+        let somebody_waits = self.is_paused || self.session_states.iter().any(|state| state.is_blocked);
         // A server processes a whole write before it resumes the clients that the write unblocked.
-        let somebody_goes_on = self.moods.iter().any(|mood| mood.has_more_to_say);
+        let somebody_goes_on = self.session_states.iter().any(|state| state.has_pending_commands);
         // After `RESET` the limits for unauthenticated clients apply, even to pending output and to input that was read with it.
         let becomes_nobody =
-            self.wants_password && commands.iter().any(|command| command[0].eq_ignore_ascii_case(b"reset"));
+            self.requires_password && commands.iter().any(|command| command[0].eq_ignore_ascii_case(b"reset"));
         // Paused clients resume only after all commands that were sent together with the `UNPAUSE`.
-        let ends_pause = self.was_paused && commands.iter().any(|command| is(command, 1, "unpause"));
+        let ends_pause = self.was_paused && commands.iter().any(|command| arg_equals(command, 1, "unpause"));
         if self.has_broadcasts
             || somebody_goes_on
             || ends_pause
             || becomes_nobody
             || (somebody_waits && commands.iter().any(asks_for_lock))
         {
-            return self.steps.extend(commands.into_iter().map(|one| Step::commands(SESSIONS[who], vec![one])));
+            return self.steps.extend(commands.into_iter().map(|one| Step::commands(SESSIONS[session], vec![one])));
         }
-        self.steps.push(Step::commands(SESSIONS[who], commands));
+        self.steps.push(Step::commands(SESSIONS[session], commands));
     }
 
-    fn filled(&mut self, template: &str) -> Command {
+    fn expand_template(&mut self, template: &str) -> Command {
         let mut line = String::new();
         let mut letters = template.chars();
         while let Some(letter) = letters.next() {
             match (letter, letter == '%') {
-                (_, true) => line.push_str(&self.drawn(letters.next().unwrap_or('%'))),
+                (_, true) => line.push_str(&self.random_placeholder(letters.next().unwrap_or('%'))),
                 (other, false) => line.push(other),
             }
         }
-        words::words(&line)
+        cli_syntax::split_args(&line)
     }
 
-    fn drawn(&mut self, kind: char) -> String {
+    fn random_placeholder(&mut self, kind: char) -> String {
         let rng = &mut self.rng;
         let mut of = |list: &[&str]| list[rng.usize(..list.len())].to_owned();
         match kind {

@@ -14,12 +14,12 @@ pub struct Ids {
     labels: HashMap<i64, String>,
     /// Whether the order of `CLIENT LIST` is unpredictable. The server's cron rotates the list by five clients per run, which keeps the
     /// order only if there are at most five.
-    are_turned: bool,
+    is_list_rotated: bool,
 }
 
 impl Ids {
-    pub fn new(are_turned: bool) -> Self {
-        Self { are_turned, labels: HashMap::new() }
+    pub fn new(is_list_rotated: bool) -> Self {
+        Self { is_list_rotated, labels: HashMap::new() }
     }
 
     pub fn insert(&mut self, id: i64, label: String) {
@@ -50,15 +50,15 @@ pub fn masked(frame: &[u8], ids: &Ids) -> Option<Vec<u8>> {
     match monitor_line(frame) {
         Some(line) => line,
         None => {
-            let frame = in_any_order(frame);
-            let compared = all_commands(&frame).unwrap_or(frame.len());
+            let frame = mask_unordered(frame);
+            let compared = command_listing_offset(&frame).unwrap_or(frame.len());
             Some(rewritten(&frame[..compared], ids))
         }
     }
 }
 
 /// Returns the offset of a full `COMMAND` listing, which is not compared because it is in hash order and includes the `LOCK.*` commands.
-fn all_commands(frame: &[u8]) -> Option<usize> {
+fn command_listing_offset(frame: &[u8]) -> Option<usize> {
     const EACH: &[u8] = b"\r\n*10\r\n";
     let at = frame.windows(EACH.len()).position(|part| part == EACH)?;
     let head = frame[..at].iter().rposition(|byte| *byte == b'*')?;
@@ -69,7 +69,7 @@ fn all_commands(frame: &[u8]) -> Option<usize> {
 /// Masks differences that only come from a server's internal order. `UNSUBSCRIBE` without arguments replies in hash order, also inside
 /// `EXEC`. After a flush, a redirect target gets one invalidation per tracking client, with that client's kind of null, in client list
 /// order.
-fn in_any_order(frame: &[u8]) -> Cow<'_, [u8]> {
+fn mask_unordered(frame: &[u8]) -> Cow<'_, [u8]> {
     if frame == b">2\r\n$10\r\ninvalidate\r\n$-1\r\n" {
         return Cow::Borrowed(b">2\r\n$10\r\ninvalidate\r\n_\r\n");
     }
@@ -89,18 +89,19 @@ fn in_any_order(frame: &[u8]) -> Cow<'_, [u8]> {
 pub fn are_equal(direct: &[u8], through: &[u8]) -> bool {
     // A `LOCK.*` command has one reply on both sides, but the direct server rejects it, so only the part before that error is compared.
     // That part is not empty if the reply follows an incomplete `EXEC` reply.
-    direct == through || lock_command(direct).is_some_and(|before| through.starts_with(before) && through[0] != b'>')
+    direct == through
+        || before_unknown_lock_command(direct).is_some_and(|before| through.starts_with(before) && through[0] != b'>')
 }
 
 /// Returns the part of the frame before an "unknown command" error for a `LOCK.*` command.
-fn lock_command(frame: &[u8]) -> Option<&[u8]> {
+fn before_unknown_lock_command(frame: &[u8]) -> Option<&[u8]> {
     const UNKNOWN: &[u8] = b"-err unknown command 'lock.";
     let at = frame.to_ascii_lowercase().windows(UNKNOWN.len()).position(|part| part == UNKNOWN)?;
     Some(&frame[..at])
 }
 
 /// Returns true for out-of-band frames: pushes, pub/sub messages and `MONITOR` lines.
-pub fn is_aside(frame: &[u8]) -> bool {
+pub fn is_out_of_band(frame: &[u8]) -> bool {
     let is_message = [&b"*3\r\n$7\r\nmessage\r\n"[..], b"*4\r\n$8\r\npmessage\r\n", b"*3\r\n$8\r\nsmessage\r\n"];
     frame.starts_with(b">") || frame.starts_with(b"+monitor") || is_message.iter().any(|begin| frame.starts_with(begin))
 }
@@ -167,11 +168,11 @@ fn channels<'a>(head: &[u8], mut rest: &'a [u8]) -> Option<(Vec<u8>, &'a [u8])> 
 /// Masks the client IDs, addresses and bulk lengths that an error message quotes.
 fn quoted_ids(line: &[u8], ids: &Ids) -> String {
     let text = String::from_utf8_lossy(line).into_owned();
-    let shown = |word: &str| match word.parse().ok().and_then(|id: i64| ids.label(id)) {
+    let shown = |arg: &str| match arg.parse().ok().and_then(|id: i64| ids.label(id)) {
         Some(label) => format!("<{label}>"),
-        None if word.starts_with("127.0.0.1:") => "<address>".to_owned(),
-        None if matches!(word.as_bytes(), [b'$', b'1'..=b'9']) => "<length>".to_owned(),
-        None => word.to_owned(),
+        None if arg.starts_with("127.0.0.1:") => "<address>".to_owned(),
+        None if matches!(arg.as_bytes(), [b'$', b'1'..=b'9']) => "<length>".to_owned(),
+        None => arg.to_owned(),
     };
     text.split('\'').map(shown).collect::<Vec<_>>().join("'")
 }
@@ -185,7 +186,7 @@ fn clients(body: &[u8], ids: &Ids) -> Option<String> {
     }
     let mut listed: Vec<(i64, String)> =
         text.lines().filter_map(|line| Some((id_of(line)?, client(line, ids)?))).collect();
-    if ids.are_turned {
+    if ids.is_list_rotated {
         listed.sort();
     }
     let lines: Vec<String> = listed.into_iter().map(|(_, line)| line).collect();
@@ -200,8 +201,8 @@ fn client(line: &str, ids: &Ids) -> Option<String> {
     let label = |number: &str| number.parse().ok().and_then(|id: i64| ids.label(id)).cloned();
     let id = super::connection::field(line, "id")?;
     let is_queueing = super::connection::field(line, "flags").is_some_and(|flags| flags.contains('x'));
-    let fields = line.split(' ').filter_map(|word| {
-        let (name, value) = word.split_once('=')?;
+    let fields = line.split(' ').filter_map(|arg| {
+        let (name, value) = arg.split_once('=')?;
         let shown = match name {
             "id" => return label(id),
             // After a `WATCH`, Valkey reports `multi=0` even outside a transaction.

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::conversation::{Act, BOSS, Command, Conversation, Step};
+use super::conversation::{ADMIN, Action, Command, Conversation, Step};
 use super::vocabulary::USERS;
 
 /// Removes steps and commands for as long as `differs` still returns true, calling it at most `tries` times.
@@ -16,19 +16,19 @@ pub fn shortest(
     let mut ask = |steps: &[Step]| {
         left = left.saturating_sub(1);
         let candidate = Conversation { only_on: Vec::new(), steps: steps.to_vec() };
-        left > 0 && is_judgeable(&candidate) && differs(&candidate)
+        left > 0 && is_comparable(&candidate) && differs(&candidate)
     };
     loop {
         let before = best.steps.len() + commands(&best);
-        without_chunks(&mut best.steps, &mut ask);
+        remove_chunks(&mut best.steps, &mut ask);
         for at in 0..best.steps.len() {
-            let Act::Commands(mut all) = best.steps[at].act.clone() else { continue };
-            without_chunks(&mut all, &mut |fewer| {
+            let Action::Commands(mut all) = best.steps[at].action.clone() else { continue };
+            remove_chunks(&mut all, &mut |fewer| {
                 let mut steps = best.steps.clone();
-                steps[at].act = Act::Commands(fewer.to_vec());
+                steps[at].action = Action::Commands(fewer.to_vec());
                 !fewer.is_empty() && ask(&steps)
             });
-            best.steps[at].act = Act::Commands(all);
+            best.steps[at].action = Action::Commands(all);
         }
         if best.steps.len() + commands(&best) == before {
             return best;
@@ -37,7 +37,7 @@ pub fn shortest(
 }
 
 /// Tries to remove halves, then quarters, and finally single elements.
-fn without_chunks<T: Clone>(all: &mut Vec<T>, differs: &mut impl FnMut(&[T]) -> bool) {
+fn remove_chunks<T: Clone>(all: &mut Vec<T>, differs: &mut impl FnMut(&[T]) -> bool) {
     let mut chunk = all.len().div_ceil(2).max(1);
     loop {
         let mut at = all.len();
@@ -62,13 +62,13 @@ fn commands(conversation: &Conversation) -> usize {
 
 /// Returns false if minimization has produced a conversation whose sides may legitimately differ: one with `LOCK.*` during a write pause,
 /// `AUTH` as a user that is no longer created (Redis 8.2 may not reply), or a `requirepass` change while clients are connected.
-fn is_judgeable(conversation: &Conversation) -> bool {
+fn is_comparable(conversation: &Conversation) -> bool {
     let is_there = |name: &[u8]| {
         let made = |command: &Command| command.len() > 2 && command[1] == b"SETUSER" && command[2] == name;
-        conversation.steps.iter().any(|step| step.who == BOSS && step.sent().iter().any(made))
+        conversation.steps.iter().any(|step| step.session_name == ADMIN && step.sent().iter().any(made))
     };
     let is_wrong = |command: &Command| {
-        let at = command.iter().position(|word| word.eq_ignore_ascii_case(b"auth"));
+        let at = command.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth"));
         let named = at.and_then(|at| command.get(at + 1..));
         matches!(named, Some([user, _, ..]) if USERS.iter().any(|(name, _)| name.as_bytes() == user) && !is_there(user))
     };
@@ -77,12 +77,14 @@ fn is_judgeable(conversation: &Conversation) -> bool {
     }
     let (mut present, mut is_met) = (HashSet::new(), false);
     for step in &conversation.steps {
-        let asks_for_password = |command: &Command| command.get(2).is_some_and(|word| word == b"requirepass");
-        match &step.act {
-            Act::Reset => present.clear(),
-            Act::Close => drop(present.remove(&step.who)),
-            _ if step.who == BOSS => is_met |= !present.is_empty() && step.sent().iter().any(asks_for_password),
-            _ => drop(present.insert(&step.who)),
+        let asks_for_password = |command: &Command| command.get(2).is_some_and(|arg| arg == b"requirepass");
+        match &step.action {
+            Action::Reset => present.clear(),
+            Action::Close => drop(present.remove(&step.session_name)),
+            _ if step.session_name == ADMIN => {
+                is_met |= !present.is_empty() && step.sent().iter().any(asks_for_password)
+            }
+            _ => drop(present.insert(&step.session_name)),
         }
     }
     if is_met {

@@ -4,98 +4,98 @@ use std::net::SocketAddr;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::connection::{Control, NoAnswer, field};
+use super::connection::{ControlConnection, NoReply, field};
 use lockgate_testkit::wire::Wire;
-use lockgate_testkit::{Lockgate, PATIENCE, RedisServer, ServerKind, within};
+use lockgate_testkit::{Lockgate, RedisServer, ServerKind, TIMEOUT, poll_until};
 
 /// The credentials of the control connection and, below, of Lockgate's own upstream user.
-const BOSS: (&str, &str) = ("boss", "boss-password");
-const GATE: (&str, &str) = ("gate", "gate-password");
+const ADMIN_CREDENTIALS: (&str, &str) = ("boss", "boss-password");
+const LOCKGATE_CREDENTIALS: (&str, &str) = ("gate", "gate-password");
 
 /// One worker and one shared link, so that links are reused as often as possible.
 const CONFIG: &str = "workers = 1\n[links]\nshared = 1\n";
 
 /// How many `PING`s through Lockgate ensure that a command without a reply has taken effect upstream. Each is a full round trip behind all
 /// earlier commands, and no command needs more than this.
-const FENCES: usize = 12;
+const BARRIER_ROUND_TRIPS: usize = 12;
 
 pub struct Side {
     /// Lockgate and the control connection through it. Dropped before the server.
-    gate: Option<(Control, Lockgate)>,
+    proxy: Option<(ControlConnection, Lockgate)>,
     pub server: RedisServer,
-    pub control: Control,
+    pub control: ControlConnection,
 }
 
 impl Side {
     pub fn direct(kind: ServerKind) -> Self {
         let server = RedisServer::start_with(kind, &["--hz", "500", "--unixsocketperm", "700"]);
-        let mut boss = server.wire();
-        for (name, password) in [BOSS, GATE] {
+        let mut admin = server.wire();
+        for (name, password) in [ADMIN_CREDENTIALS, LOCKGATE_CREDENTIALS] {
             let reply =
-                boss.call(&["ACL", "SETUSER", name, "reset", "on", &format!(">{password}"), "~*", "&*", "+@all"]);
+                admin.call(&["ACL", "SETUSER", name, "reset", "on", &format!(">{password}"), "~*", "&*", "+@all"]);
             assert_eq!(reply, b"+OK\r\n");
         }
         // Disable reply buffer resizing, which is timer-driven: a server closes an unauthenticated client whose replies overflow the
         // buffer.
-        assert_eq!(boss.call(&["DEBUG", "REPLYBUFFER", "RESIZING", "0"]), b"+OK\r\n");
+        assert_eq!(admin.call(&["DEBUG", "REPLYBUFFER", "RESIZING", "0"]), b"+OK\r\n");
         raise_ids(server.addr());
-        let control = Control::new(server.addr(), BOSS);
-        Self { gate: None, server, control }
+        let control = ControlConnection::new(server.addr(), ADMIN_CREDENTIALS);
+        Self { proxy: None, server, control }
     }
 
     pub fn through(kind: ServerKind) -> Self {
         let mut side = Self::direct(kind);
-        side.begin_lockgate();
+        side.restart_lockgate();
         side
     }
 
     pub fn is_direct(&self) -> bool {
-        self.gate.is_none()
+        self.proxy.is_none()
     }
 
     /// Starts a fresh Lockgate, replacing the current one.
-    pub fn begin_lockgate(&mut self) {
-        self.gate = None;
-        let url = format!("redis://{}:{}@{}", GATE.0, GATE.1, self.server.addr());
+    pub fn restart_lockgate(&mut self) {
+        self.proxy = None;
+        let url = format!("redis://{}:{}@{}", LOCKGATE_CREDENTIALS.0, LOCKGATE_CREDENTIALS.1, self.server.addr());
         let lockgate = Lockgate::serve(&["--upstream", &url], Some(CONFIG));
         raise_ids(lockgate.addr());
-        self.gate = Some((Control::new(lockgate.addr(), BOSS), lockgate));
+        self.proxy = Some((ControlConnection::new(lockgate.addr(), ADMIN_CREDENTIALS), lockgate));
     }
 
     /// Returns Lockgate's log output.
-    pub fn wrote(&self) -> String {
-        self.gate.as_ref().map(|(_, lockgate)| lockgate.wrote()).unwrap_or_default()
+    pub fn lockgate_log(&self) -> String {
+        self.proxy.as_ref().map(|(_, lockgate)| lockgate.output()).unwrap_or_default()
     }
 
     /// Returns the address that sessions connect to.
     pub fn addr(&self) -> SocketAddr {
-        self.gate.as_ref().map_or(self.server.addr(), |(_, lockgate)| lockgate.addr())
+        self.proxy.as_ref().map_or(self.server.addr(), |(_, lockgate)| lockgate.addr())
     }
 
     /// Returns the control connection on the sessions' address: through Lockgate, if this side has one.
-    pub fn onlooker(&mut self) -> &mut Control {
-        match &mut self.gate {
+    pub fn front_control(&mut self) -> &mut ControlConnection {
+        match &mut self.proxy {
             Some((control, _)) => control,
             None => &mut self.control,
         }
     }
 
     /// Returns the client ID of the connection with this local address.
-    pub fn id_of(&mut self, local: &str) -> Result<i64, NoAnswer> {
+    pub fn id_of(&mut self, local: &str) -> Result<i64, NoReply> {
         for _ in 0..100 {
-            let clients = self.onlooker().clients()?;
+            let clients = self.front_control().clients()?;
             let line = clients.iter().find(|line| field(line, "addr") == Some(local));
             if let Some(id) = line.and_then(|line| field(line, "id")?.parse().ok()) {
                 return Ok(id);
             }
         }
-        Err(NoAnswer(format!("CLIENT LIST does not tell of {local}")))
+        Err(NoReply(format!("CLIENT LIST does not tell of {local}")))
     }
 
     /// Waits until all commands sent so far have run upstream.
-    pub fn fence(&mut self, is_silent: bool) -> Result<(), NoAnswer> {
-        if let Some((control, _)) = &mut self.gate {
-            for _ in 0..if is_silent { FENCES } else { 1 } {
+    pub fn barrier(&mut self, is_silent: bool) -> Result<(), NoReply> {
+        if let Some((control, _)) = &mut self.proxy {
+            for _ in 0..if is_silent { BARRIER_ROUND_TRIPS } else { 1 } {
                 control.call(&["PING"])?;
             }
         }
@@ -107,12 +107,12 @@ impl Side {
     }
 
     /// Waits until only the control connection is left. On timeout, returns the clients that are still listed.
-    pub fn is_left(&mut self) -> Result<Vec<String>, NoAnswer> {
+    pub fn await_disconnects(&mut self) -> Result<Vec<String>, NoReply> {
         let mut left = Vec::new();
-        let patience = Duration::from_secs(5);
+        let timeout = Duration::from_secs(5);
         // Unpause on every poll, because a paused command may itself be a pause.
-        let outcome = within(patience, || {
-            match self.onlooker().call(&["CLIENT", "UNPAUSE"]).and_then(|_| self.onlooker().clients()) {
+        let outcome = poll_until(timeout, || {
+            match self.front_control().call(&["CLIENT", "UNPAUSE"]).and_then(|_| self.front_control().clients()) {
                 Ok(clients) if clients.len() <= 1 => Some(Ok(())),
                 Ok(clients) => {
                     left = clients;
@@ -129,7 +129,7 @@ impl Side {
     }
 
     /// Restores the server's initial state and deletes `users`.
-    pub fn reset(&mut self, users: &[&str]) -> Result<(), NoAnswer> {
+    pub fn reset(&mut self, users: &[&str]) -> Result<(), NoReply> {
         for line in [
             "CLIENT UNPAUSE",
             "CONFIG SET requirepass \"\"",
@@ -142,14 +142,14 @@ impl Side {
         for user in users {
             self.control.call(&["ACL", "DELUSER", user])?;
         }
-        self.fence(true)
+        self.barrier(true)
     }
 }
 
 /// Opens throwaway connections, so that client IDs exceed any count in a conversation.
 fn raise_ids(addr: SocketAddr) {
     for _ in 0..super::mask::SMALLEST_ID {
-        drop(TcpStream::connect_timeout(&addr, PATIENCE).expect("it listens"));
+        drop(TcpStream::connect_timeout(&addr, TIMEOUT).expect("it listens"));
     }
     // A reply on a further connection shows that all earlier ones were accepted.
     let mut wire = Wire::connect(addr);

@@ -54,7 +54,7 @@ impl Topic {
     ];
 
     /// Templates with known differences, which are excluded unless `DIFF_WITHOUT` is set.
-    pub const OPEN: &[&str] = &["CLIENT TRACKING ON REDIRECT %s NOLOOP"];
+    pub const KNOWN_DIFFERENCES: &[&str] = &["CLIENT TRACKING ON REDIRECT %s NOLOOP"];
 
     pub fn templates(self) -> &'static [&'static str] {
         match self {

@@ -28,10 +28,10 @@ impl Mask {
 fn client_fields(frame: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(frame);
     let lines = text.split('\n').map(|line| {
-        let kept = line.split(' ').filter(|word| {
+        let kept = line.split(' ').filter(|arg| {
             // In a verbatim string, the first field directly follows the format prefix.
-            let word = word.strip_prefix("txt:").unwrap_or(word);
-            word.split_once('=').is_none_or(|(name, _)| name.len() < 2 || CLIENT_FIELDS.contains(&name))
+            let arg = arg.strip_prefix("txt:").unwrap_or(arg);
+            arg.split_once('=').is_none_or(|(name, _)| name.len() < 2 || CLIENT_FIELDS.contains(&name))
         });
         kept.collect::<Vec<_>>().join(" ")
     });
@@ -72,7 +72,7 @@ pub fn digits(frame: &[u8]) -> Vec<u8> {
 
 /// Returns true if `rest` contains only `MONITOR` lines for Lockgate's periodic `PING` and `TIME`, which appear when a conversation runs
 /// slowly.
-pub fn has_only_signs_of_life(rest: &[u8]) -> bool {
+pub fn has_only_heartbeats(rest: &[u8]) -> bool {
     let is_one = |line: &[u8]| {
         monitor_line(line).is_some_and(|line| line.ends_with(b"] \"PING\"") || line.ends_with(b"] \"TIME\""))
     };

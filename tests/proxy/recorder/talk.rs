@@ -27,99 +27,101 @@
 
 use super::mask::Mask;
 use lockgate_testkit::ServerKind;
-use lockgate_testkit::words::{commands, words};
+use lockgate_testkit::cli_syntax::{split_args, split_commands};
 
-pub struct Talk {
+pub struct Conversation {
     pub title: String,
     pub server_arguments: Vec<String>,
     pub lockgate_config: String,
     only_on: Vec<String>,
     /// The conversation must not run with split streams, because even a direct server's replies depend on the splits.
-    pub whole: bool,
+    pub needs_unsplit_streams: bool,
     pub steps: Vec<(String, Step)>,
 }
 
 pub enum Step {
     /// Sends commands in one write, then reads `frames` frames and applies `mask` to them.
     Call {
-        who: String,
+        client_name: String,
         commands: Vec<Vec<Vec<u8>>>,
         frames: usize,
         mask: Mask,
     },
     Raw {
-        who: String,
+        client_name: String,
         bytes: Vec<u8>,
     },
     Read {
-        who: String,
+        client_name: String,
         frames: usize,
         mask: Mask,
     },
     ReadUntil {
-        who: String,
+        client_name: String,
         text: String,
     },
     Keep {
-        who: String,
+        client_name: String,
         name: String,
         command: Vec<Vec<u8>>,
     },
     AskUntil {
-        who: String,
+        client_name: String,
         text: String,
         command: Vec<Vec<u8>>,
     },
     Finish {
-        who: String,
+        client_name: String,
     },
     Close {
-        who: String,
+        client_name: String,
     },
     Closed {
-        who: String,
+        client_name: String,
     },
     Blocked {
         clients: usize,
     },
 }
 
-impl Talk {
+impl Conversation {
     pub fn is_for(&self, kind: ServerKind) -> bool {
         self.only_on.is_empty() || self.only_on.iter().any(|name| name == kind.name())
     }
 }
 
 #[track_caller]
-pub fn parse(text: &str) -> Vec<Talk> {
-    let mut talks: Vec<Talk> = Vec::new();
+pub fn parse(text: &str) -> Vec<Conversation> {
+    let mut conversations: Vec<Conversation> = Vec::new();
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(title) = line.strip_prefix("== ") {
-            talks.push(Talk {
+            conversations.push(Conversation {
                 title: title.to_owned(),
                 server_arguments: Vec::new(),
                 lockgate_config: String::new(),
                 only_on: Vec::new(),
-                whole: false,
+                needs_unsplit_streams: false,
                 steps: Vec::new(),
             });
             continue;
         }
-        let talk = talks.last_mut().expect("a conversation begins with a title");
+        let conversation = conversations.last_mut().expect("a conversation begins with a title");
         if let Some(arguments) = line.strip_prefix("server: ") {
-            talk.server_arguments.extend(words(arguments).into_iter().map(|word| String::from_utf8(word).unwrap()));
+            conversation
+                .server_arguments
+                .extend(split_args(arguments).into_iter().map(|arg| String::from_utf8(arg).unwrap()));
         } else if let Some(setting) = line.strip_prefix("lockgate: ") {
-            talk.lockgate_config.push_str(setting);
-            talk.lockgate_config.push('\n');
+            conversation.lockgate_config.push_str(setting);
+            conversation.lockgate_config.push('\n');
         } else if let Some(names) = line.strip_prefix("only on: ") {
-            talk.only_on.extend(names.split_whitespace().map(str::to_owned));
+            conversation.only_on.extend(names.split_whitespace().map(str::to_owned));
         } else if line.starts_with("whole: ") {
-            talk.whole = true;
+            conversation.needs_unsplit_streams = true;
         } else {
-            talk.steps.push((line.to_owned(), step(line)));
+            conversation.steps.push((line.to_owned(), step(line)));
         }
     }
-    talks
+    conversations
 }
 
 fn step(line: &str) -> Step {
@@ -127,35 +129,35 @@ fn step(line: &str) -> Step {
         return Step::Blocked { clients: count.trim().parse().unwrap() };
     }
     let name_end = line.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or_else(|| panic!("no step: {line}"));
-    let who = line[..name_end].to_owned();
+    let client_name = line[..name_end].to_owned();
     let (sign, rest) = line[name_end..].split_at(1);
     match sign {
         ":" => {
             let (head, tail) = rest.split_once(' ').unwrap_or((rest, ""));
-            let commands = commands(tail);
+            let commands = split_commands(tail);
             let (frames, mask) = count(head, commands.len());
-            Step::Call { who, commands, frames, mask }
+            Step::Call { client_name, commands, frames, mask }
         }
-        ">" => Step::Raw { who, bytes: words(rest).concat() },
+        ">" => Step::Raw { client_name, bytes: split_args(rest).concat() },
         "<" => match rest.strip_prefix("until ") {
-            Some(text) => Step::ReadUntil { who, text: text.to_owned() },
+            Some(text) => Step::ReadUntil { client_name, text: text.to_owned() },
             None => {
                 let (frames, mask) = count(rest.trim(), 1);
-                Step::Read { who, frames, mask }
+                Step::Read { client_name, frames, mask }
             }
         },
         "=" => {
             let (name, command) = rest.split_once(' ').unwrap_or_else(|| panic!("no command: {line}"));
-            Step::Keep { who, name: name.to_owned(), command: words(command) }
+            Step::Keep { client_name, name: name.to_owned(), command: split_args(command) }
         }
         "?" => {
             let (text, command) = rest.split_once(" :: ").unwrap_or_else(|| panic!("no `::`: {line}"));
-            Step::AskUntil { who, text: text.trim().to_owned(), command: words(command) }
+            Step::AskUntil { client_name, text: text.trim().to_owned(), command: split_args(command) }
         }
         "." => match rest {
-            "finish" => Step::Finish { who },
-            "close" => Step::Close { who },
-            "closed" => Step::Closed { who },
+            "finish" => Step::Finish { client_name },
+            "close" => Step::Close { client_name },
+            "closed" => Step::Closed { client_name },
             _ => panic!("no step: {line}"),
         },
         _ => panic!("no step: {line}"),

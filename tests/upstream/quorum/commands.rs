@@ -68,7 +68,7 @@ fn a_script_with_a_lock_and_data_changes_the_data_once_and_the_lock_everywhere()
 
 #[test]
 fn commands_with_several_keys_keep_locks_everywhere_and_data_on_the_first_master() {
-    let quorum = founded();
+    let quorum = start_initialized_quorum();
     let mut wire = quorum.lockgate.wire();
     for (line, reply, lock, data) in [
         ("DEL data lock:a", Reply::Int(2), None, None),
@@ -92,7 +92,7 @@ fn commands_with_several_keys_keep_locks_everywhere_and_data_on_the_first_master
 
 #[test]
 fn a_transaction_takes_renews_and_releases_a_lock_on_every_master() {
-    let quorum = founded();
+    let quorum = start_initialized_quorum();
     for (mut ann, db) in [(quorum.lockgate.wire(), 0), (quorum.lockgate.wire3(), 3)] {
         let (mut bob, select) = (quorum.lockgate.wire(), format!("SELECT {db}"));
         ann.run(&select);
@@ -127,7 +127,7 @@ fn a_transaction_takes_renews_and_releases_a_lock_on_every_master() {
 
 #[test]
 fn a_lock_that_the_first_master_has_missed_is_read_and_respected() {
-    let quorum = founded();
+    let quorum = start_initialized_quorum();
     take(&quorum, "lock:a");
     let mut wire = quorum.lockgate.wire();
     for (lines, expected) in [
@@ -150,7 +150,7 @@ fn a_lock_that_the_first_master_has_missed_is_read_and_respected() {
 
 #[test]
 fn a_lock_that_only_the_first_master_still_has_is_lost() {
-    let quorum = founded();
+    let quorum = start_initialized_quorum();
     take(&quorum, "lock:a");
     for master in &quorum.masters[1..] {
         master.side_wire().run("DEL lock:a");
@@ -163,7 +163,7 @@ fn a_lock_that_only_the_first_master_still_has_is_lost() {
 
 #[test]
 fn restarted_masters_grant_nothing_to_a_script_or_a_transaction() {
-    let mut quorum = founded();
+    let mut quorum = start_initialized_quorum();
     take(&quorum, "lock:a");
     quorum.masters[..2].iter_mut().for_each(RedisServer::restart_empty);
     let mut bob = eventually("the guards are reported", || {
@@ -180,7 +180,7 @@ fn restarted_masters_grant_nothing_to_a_script_or_a_transaction() {
 
 #[test]
 fn data_whose_name_matches_a_rule_stays_on_the_first_master() {
-    let quorum = founded();
+    let quorum = start_initialized_quorum();
     let mut wire = quorum.lockgate.wire();
     wire.run("RPUSH jobs:lock a b c");
     assert_eq!(wire.run("SET jobs:lock x NX"), Reply::Nil);
@@ -201,7 +201,7 @@ fn data_whose_name_matches_a_rule_stays_on_the_first_master() {
 
 #[test]
 fn a_lock_in_a_hash_is_released_everywhere_by_a_script_with_other_keys() {
-    let quorum = founded();
+    let quorum = start_initialized_quorum();
     let mut wire = quorum.lockgate.wire();
     let count = "local n = redis.call('hincrby', KEYS[1], 'ann', ARGV[1]) if n == 0 then redis.call('del', KEYS[1]) end return n";
     assert_eq!(eval(&mut wire, count, "1 lock:a 2"), Reply::Int(2));
@@ -244,7 +244,7 @@ fn every_way_to_send_a_command_reaches_the_quorum() {
 
 #[test]
 fn without_the_first_master_libraries_work_and_commands_with_data_are_refused() {
-    let mut quorum = founded();
+    let mut quorum = start_initialized_quorum();
     take(&quorum, "lock:a");
     quorum.masters[0].kill();
     run_client(&quorum, tools::target_dir().join("test-venv/bin/python"), "python/locks_without_data.py", &[]);

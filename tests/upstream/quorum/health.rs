@@ -50,7 +50,7 @@ fn assert_down(quorum: &Quorum, cause: &str) {
 #[test]
 fn restart_guards_on_a_majority_make_health_down_for_a_stated_time() {
     let mut quorum = with_admin();
-    holds_everywhere(&quorum, "job", "ann");
+    acquire_on_all_masters(&quorum, "job", "ann");
     quorum.masters[1].restart_empty();
     eventually("one guard is no blocker", || check(&quorum).1.contains("2 of 3 masters can grant").then_some(()));
     quorum.masters[2].restart_empty();
@@ -74,7 +74,7 @@ fn a_new_quorum_is_down_until_it_has_every_master() {
 #[test]
 fn masters_that_answer_but_refuse_locks_do_not_count() {
     let quorum = with_admin();
-    holds_everywhere(&quorum, "job", "ann");
+    acquire_on_all_masters(&quorum, "job", "ann");
     let on_majority =
         |line| quorum.masters[1..].iter().for_each(|master| assert_eq!(master.side_wire().run(line), OK()));
     for (fault, cause, repair) in [

@@ -24,25 +24,25 @@ fn assert_fenced_off(stale: i64, fresh: i64) {
 }
 
 /// Simulates a forward clock jump as an early expiry. The quorum simulation tests real clock jumps.
-fn clock_jumps(master: &RedisServer) {
+fn simulate_clock_jump(master: &RedisServer) {
     assert_eq!(master.side_wire().run("PEXPIREAT job 1"), Reply::Int(1));
 }
 
 #[test]
 fn a_clock_jump_that_breaks_the_majority_makes_a_second_holder_with_a_higher_fence() {
-    let quorum = founded();
-    let other = quorum.another("");
+    let quorum = start_initialized_quorum();
+    let other = quorum.start_another_node("");
     let (mut ann, mut bob) = (quorum.lockgate.wire(), other.wire());
-    let stale = holds_everywhere(&quorum, "job", "ann");
-    clock_jumps(&quorum.masters[0]);
+    let stale = acquire_on_all_masters(&quorum, "job", "ann");
+    simulate_clock_jump(&quorum.masters[0]);
     assert_eq!(bob.run("LOCK.ACQUIRE job bob"), Reply::Nil, "two masters still have it");
-    clock_jumps(&quorum.masters[1]);
+    simulate_clock_jump(&quorum.masters[1]);
     assert_fenced_off(stale, bob.run("LOCK.ACQUIRE job bob WAIT 15000").int());
     assert_eq!(ann.run("LOCK.EXTEND job ann 60000"), Reply::Int(0));
 }
 
 /// Lets the first holder pause until its lease has expired and another client has the lock. Returns both fences.
-fn pauses(lockgate: &Lockgate) -> (i64, i64) {
+fn pause_past_lease(lockgate: &Lockgate) -> (i64, i64) {
     let mut ann = lockgate.wire();
     let stale = ann.run("LOCK.ACQUIRE job ann TTL 500 WAIT 15000").int();
     let fresh = lockgate.wire().run("LOCK.ACQUIRE job bob WAIT 15000").int();
@@ -53,15 +53,17 @@ fn pauses(lockgate: &Lockgate) -> (i64, i64) {
 
 #[test]
 fn a_holder_that_pauses_beyond_its_lease_is_fenced_off() {
-    let (stale, fresh) = pauses(&founded().lockgate);
+    let (stale, fresh) = pause_past_lease(&start_initialized_quorum().lockgate);
     assert_fenced_off(stale, fresh);
 }
 
 #[test]
 fn guard_refuses_a_paused_holder_before_the_next_one_has_written_but_needs_a_single_master() {
     let server = RedisServer::start();
-    for (lockgate, error) in [(&Lockgate::before(&server), "FENCED"), (&founded().lockgate, "ERR LOCK.GUARD")] {
-        let ((stale, _), mut ann) = (pauses(lockgate), lockgate.wire());
+    for (lockgate, error) in
+        [(&Lockgate::for_server(&server), "FENCED"), (&start_initialized_quorum().lockgate, "ERR LOCK.GUARD")]
+    {
+        let ((stale, _), mut ann) = (pause_past_lease(lockgate), lockgate.wire());
         let refused = ann.run(&format!("LOCK.GUARD job {stale} SET data ann"));
         assert!(refused.is_error(error), "{refused:?}");
         assert_eq!(ann.run("GET data"), Reply::Nil);
@@ -70,7 +72,7 @@ fn guard_refuses_a_paused_holder_before_the_next_one_has_written_but_needs_a_sin
 
 #[test]
 fn a_grant_that_is_delayed_on_its_way_to_the_client_has_the_lower_fence() {
-    let quorum = founded();
+    let quorum = start_initialized_quorum();
     let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
     ann.ask_line("LOCK.ACQUIRE job ann TTL 500 WAIT 15000");
     // The reply has left Lockgate and stays unread.

@@ -5,8 +5,8 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use lockgate_testkit::sentinels::{NAME, Sentinel};
-use lockgate_testkit::{Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, Stage, Wire, command, eventually};
+use lockgate_testkit::sentinels::{MASTER_NAME, Sentinel};
+use lockgate_testkit::{Cluster, Fixture, Lockgate, Quorum, RedisServer, Reply, ServerKind, Wire, command, eventually};
 
 /// The digest of the acquire script of npm's `redlock` 5.
 const REDLOCK: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
@@ -92,39 +92,39 @@ fn obeys_min_replicas(client: &mut Wire, servers: &[&RedisServer]) {
 #[test]
 fn a_master_without_enough_replicas_grants_nothing() {
     for kind in all_kinds() {
-        let stage = Stage::on(kind);
-        obeys_min_replicas(&mut stage.client(), &[&stage.server]);
-        obeys_min_replicas(&mut stage.client3(), &[&stage.server]);
+        let fixture = Fixture::on_server(kind);
+        obeys_min_replicas(&mut fixture.client(), &[&fixture.server]);
+        obeys_min_replicas(&mut fixture.client3(), &[&fixture.server]);
     }
 }
 
 #[test]
 fn min_replicas_holds_on_redis_62_for_users_without_transactions_or_info() {
-    let stage = Stage::on(ServerKind::Redis62);
+    let fixture = Fixture::on_server(ServerKind::Redis62);
     for (user, denied) in [("a", "-@transaction -info"), ("b", "-exec"), ("c", "-script -info")] {
-        stage.bypass().run(&format!("ACL SETUSER {user} on >pw ~* +@all {denied}"));
-        let mut client = stage.client();
+        fixture.direct_client().run(&format!("ACL SETUSER {user} on >pw ~* +@all {denied}"));
+        let mut client = fixture.client();
         assert_eq!(client.run(&format!("AUTH {user} pw")).text(), "OK");
-        obeys_min_replicas(&mut client, &[&stage.server]);
+        obeys_min_replicas(&mut client, &[&fixture.server]);
     }
 }
 
 #[test]
 fn min_replicas_holds_on_redis_62_behind_sentinel_and_in_a_cluster() {
     let master = RedisServer::start_with(ServerKind::Redis62, &[]);
-    let sentinel = Sentinel::alone(master.port(), "");
+    let sentinel = Sentinel::start_alone(master.port(), "");
     obeys_min_replicas(&mut behind(&sentinel).wire(), &[&master]);
 
     let cluster = Cluster::with(ServerKind::Redis62, 2, false, &[]);
     let (lockgate, at) = (cluster.lockgate(), cluster.master_of("a"));
     let mut client = lockgate.wire();
     obeys_min_replicas(&mut client, &[&cluster.servers[at], &cluster.servers[1 - at]]);
-    cluster.moves("a", 1 - at);
+    cluster.migrate_slot("a", 1 - at);
     obeys_min_replicas(&mut client, &[&cluster.servers[1 - at], &cluster.servers[at]]);
 }
 
 fn behind(sentinel: &Sentinel) -> Lockgate {
-    let url = format!("redis-sentinel://127.0.0.1:{}/{NAME}", sentinel.port());
+    let url = format!("redis-sentinel://127.0.0.1:{}/{MASTER_NAME}", sentinel.port());
     Lockgate::serve(&["--upstream", &url], Some("workers = 1\n[links]\nhold = '60s'\nreply_timeout = '60s'"))
 }
 
@@ -142,7 +142,7 @@ fn redis_62_masters_of_a_quorum_without_enough_replicas_do_not_vote() {
         // A SET NX without a majority may close its connection.
         let mut client = quorum.lockgate.wire();
         client.ask_line(line);
-        let reply = client.try_frame(lockgate_testkit::PATIENCE).ok();
+        let reply = client.try_frame(lockgate_testkit::TIMEOUT).ok();
         assert!(reply.as_ref().is_none_or(|reply| reply.starts_with(b"-")), "{line}: {reply:?}");
     }
     quorum.masters[1..].iter().for_each(assert_unchanged);
@@ -150,43 +150,43 @@ fn redis_62_masters_of_a_quorum_without_enough_replicas_do_not_vote() {
 
 #[test]
 fn a_script_that_is_already_sent_obeys_min_replicas_on_redis_62() {
-    let stage = Stage::on(ServerKind::Redis62);
-    let (mut client, mut direct) = (stage.client(), stage.bypass());
+    let fixture = Fixture::on_server(ServerKind::Redis62);
+    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
     hold(&mut client);
     direct.run("CLIENT PAUSE 600000 WRITE");
     client.ask_line("LOCK.ACQUIRE lock:{a}:free bob");
-    stage.server.await_blocked(1);
-    configure(&stage.server, "min-replicas-to-write 1");
+    fixture.server.await_blocked(1);
+    configure(&fixture.server, "min-replicas-to-write 1");
     direct.run("CLIENT UNPAUSE");
     assert!(client.reply().is_error("NOREPLICAS"));
-    assert_unchanged(&stage.server);
+    assert_unchanged(&fixture.server);
 }
 
 #[test]
 fn without_enough_replicas_redis_62_hands_over_renews_and_imports_nothing() {
-    let stage = Stage::on(ServerKind::Redis62);
-    let (mut ann, mut bob, mut keeper) = (stage.client(), stage.client(), stage.client3());
+    let fixture = Fixture::on_server(ServerKind::Redis62);
+    let (mut ann, mut bob, mut keeper) = (fixture.client(), fixture.client(), fixture.client3());
     hold(&mut ann);
-    bob.waits_for("lock:{a}:held", "bob");
-    stage.await_waiters("lock:{a}:held", 1);
+    bob.send_waiting_acquire("lock:{a}:held", "bob");
+    fixture.await_waiters("lock:{a}:held", 1);
     assert!(keeper.run("LOCK.ACQUIRE kept cat TTL 1500 KEEPALIVE").int() > 0);
-    configure(&stage.server, "min-replicas-to-write 1");
+    configure(&fixture.server, "min-replicas-to-write 1");
     assert!(ann.run("LOCK.RELEASE lock:{a}:held ann").is_error("NOREPLICAS"));
-    assert_unchanged(&stage.server);
+    assert_unchanged(&fixture.server);
     // As if the lease had ended: the server's own scripts can still write.
-    stage.bypass().call(&["EVAL", "redis.pcall('PEXPIRE', 'lock:{a}:held', 1)", "0"]);
-    stage.await_free("kept");
-    assert_ne!(stage.holder("lock:{a}:held").as_deref(), Some("bob"));
-    bob.still_waits();
+    fixture.direct_client().call(&["EVAL", "redis.pcall('PEXPIRE', 'lock:{a}:held', 1)", "0"]);
+    fixture.await_free("kept");
+    assert_ne!(fixture.holder("lock:{a}:held").as_deref(), Some("bob"));
+    bob.assert_waiting();
 
     let mut import = Command::new(env!("CARGO_BIN_EXE_lockgate"));
-    import.args(["locks", "--upstream", &stage.server.url(), "import"]);
+    import.args(["locks", "--upstream", &fixture.server.url(), "import"]);
     let mut import = import.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     import.stdin.take().unwrap().write_all(br#"{"key":"imported","owner":"dan","ttl_ms":600000}"#).unwrap();
     let errors = String::from_utf8(import.wait_with_output().unwrap().stderr).unwrap();
-    assert!(errors.contains("NOREPLICAS") && stage.holder("imported").is_none(), "{errors}");
+    assert!(errors.contains("NOREPLICAS") && fixture.holder("imported").is_none(), "{errors}");
 
-    configure(&stage.server, "min-replicas-to-write 0");
+    configure(&fixture.server, "min-replicas-to-write 0");
     ann.run("LOCK.RELEASE lock:{a}:held ann");
     bob.is_granted();
 }
@@ -194,18 +194,18 @@ fn without_enough_replicas_redis_62_hands_over_renews_and_imports_nothing() {
 #[test]
 fn without_memory_grants_get_the_plain_error_and_holders_can_let_go() {
     for kind in all_kinds() {
-        let stage = Stage::on(kind);
-        let mut client = stage.client();
+        let fixture = Fixture::on_server(kind);
+        let mut client = fixture.client();
         hold(&mut client);
         assert_eq!(client.run("SET lock:first x NX").text(), "OK");
         for number in 0..20 {
             client.acquires(&format!("lock:{number}"), "ann");
         }
-        configure(&stage.server, "maxmemory 1");
-        let plain = stage.bypass().run("SET k v");
+        configure(&fixture.server, "maxmemory 1");
+        let plain = fixture.direct_client().run("SET k v");
         assert!(plain.is_error("OOM"), "{plain:?}");
         assert_refused(&mut client, &grants(), |reply| *reply == plain);
-        assert_unchanged(&stage.server);
+        assert_unchanged(&fixture.server);
         // The server ignores `maxmemory` after a script's first write, such as a release in the same batch.
         for number in 0..20 {
             let release = command(&["LOCK.RELEASE", &format!("lock:{number}"), "ann"]);
@@ -223,10 +223,10 @@ fn without_memory_grants_get_the_plain_error_and_holders_can_let_go() {
 #[test]
 fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs() {
     for kind in all_kinds() {
-        let stage = Stage::on(kind);
-        let (mut client, mut direct) = (stage.client(), stage.bypass());
+        let fixture = Fixture::on_server(kind);
+        let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
         hold(&mut client);
-        std::fs::create_dir(stage.server.socket().with_file_name("dump.rdb")).unwrap();
+        std::fs::create_dir(fixture.server.socket().with_file_name("dump.rdb")).unwrap();
         direct.call(&["CONFIG", "SET", "save", "100000 1"]);
         direct.run("BGSAVE");
         let plain = eventually("the snapshot fails", || Some(direct.run("DEL k")).filter(|it| it.is_error("MISCONF")));
@@ -242,8 +242,8 @@ fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs() {
 #[test]
 fn a_demoted_redis_62_is_recognized() {
     let [old, new] = [0, 1].map(|_| RedisServer::start_with(ServerKind::Redis62, &[]));
-    let sentinel = Sentinel::alone(old.port(), "");
-    let (following, fixed) = (behind(&sentinel), Lockgate::before(&old));
+    let sentinel = Sentinel::start_alone(old.port(), "");
+    let (following, fixed) = (behind(&sentinel), Lockgate::for_server(&old));
     let (mut client, mut of_fixed) = (following.wire(), fixed.wire());
     hold(&mut client);
     hold(&mut of_fixed);
@@ -253,7 +253,7 @@ fn a_demoted_redis_62_is_recognized() {
     let refused = of_fixed.run("LOCK.EXTEND lock:{a}:held ann 900000");
     assert!(refused == old.side_wire().run("DEL k") || refused.is_error("UNAVAILABLE"), "{refused:?}");
     client.ask_line("SET lock:b bob NX PX 600000");
-    eventually("the role is noticed", || following.wrote().contains("is a replica").then_some(()));
-    sentinel.names(&new);
+    eventually("the role is noticed", || following.output().contains("is a replica").then_some(()));
+    sentinel.report_as_master(&new);
     assert_eq!((client.reply().text(), new.side_wire().run("GET lock:b")), ("OK".into(), Reply::bulk("bob")));
 }

@@ -1,13 +1,13 @@
 //! Checks that read-modify-write updates under a lock are not lost, as long as they finish within the lease.
 
-use super::{Grant, Tale, Violation};
+use super::{Grant, HistoryIndex, Violation};
 use crate::history::record::{Call, Op, Write};
 use std::collections::{BTreeMap, HashMap};
 
-pub fn check(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<Violation>) {
-    guarded(tale, found);
+pub fn check(history_index: &HistoryIndex, grants: &BTreeMap<&str, Vec<Grant>>, violations: &mut Vec<Violation>) {
+    check_guarded_writes(history_index, violations);
     let mut by_key: BTreeMap<&str, Vec<&Write>> = BTreeMap::new();
-    for write in tale.writes.iter().filter(|write| !write.is_guarded) {
+    for write in history_index.writes.iter().filter(|write| !write.is_guarded) {
         by_key.entry(&write.key).or_default().push(write);
     }
     for (key, writes) in by_key {
@@ -15,7 +15,7 @@ pub fn check(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<V
             .get(key)
             .into_iter()
             .flatten()
-            .filter_map(|grant| Some((grant.fence?, (grant.since_us.1, grant.ends_us))))
+            .filter_map(|grant| Some((grant.fence?, (grant.granted_between_us.1, grant.held_until_us))))
             .collect();
         let is_within = |write: &Write| {
             ends.get(&write.fence).is_some_and(|(from, until)| *from <= write.from_us && write.until_us < *until)
@@ -23,48 +23,52 @@ pub fn check(tale: &Tale, grants: &BTreeMap<&str, Vec<Grant>>, found: &mut Vec<V
         let mut wrote: HashMap<i64, &Write> = HashMap::new();
         for write in writes.iter().copied().filter(|write| is_within(write) && !write.is_unknown) {
             if !write.was_taken {
-                let story = format!("{write:?}: the data had seen a higher fence");
-                found.push(Violation { rule: "a holder was fenced off", story });
-            } else if tale.losses.stands_until((write.from_us, write.until_us)) < u64::MAX {
+                let description = format!("{write:?}: the data had seen a higher fence");
+                violations.push(Violation { rule: "a holder was fenced off", description });
+            } else if history_index.losses.survives_until((write.from_us, write.until_us)) < u64::MAX {
                 // The server may have lost this write in a fault.
             } else if let Some(other) = wrote.insert(write.wrote, write) {
-                found.push(Violation { rule: "a lost update", story: format!("{other:?}\n    and {write:?}") });
+                violations
+                    .push(Violation { rule: "a lost update", description: format!("{other:?}\n    and {write:?}") });
             }
         }
-        let all_within = writes.iter().all(|write| is_within(write) && write.was_taken) && tale.losses.is_empty();
-        let is_sum = |call: &&Call| matches!(call.op, Op::Force | Op::Del);
-        let was_meddled_with = tale.calls.get(key).is_some_and(|calls| calls.iter().any(is_sum));
-        let total = tale.end.and_then(|end| end.data.get(key)).copied();
-        if all_within && !was_meddled_with && total.is_some_and(|total| total != writes.len() as i64) {
-            let story = format!("'{key}': {} updates made {total:?}", writes.len());
-            found.push(Violation { rule: "a lost update", story });
+        let all_within =
+            writes.iter().all(|write| is_within(write) && write.was_taken) && history_index.losses.is_empty();
+        let is_force = |call: &&Call| matches!(call.op, Op::Force | Op::Del);
+        let was_forced = history_index.calls.get(key).is_some_and(|calls| calls.iter().any(is_force));
+        let total = history_index.end.and_then(|end| end.data.get(key)).copied();
+        if all_within && !was_forced && total.is_some_and(|total| total != writes.len() as i64) {
+            let description = format!("'{key}': {} updates made {total:?}", writes.len());
+            violations.push(Violation { rule: "a lost update", description });
         }
     }
 }
 
 /// Checks that no update is lost when both its read and its write run under `LOCK.GUARD` with one fence. This holds even with expired,
 /// forced or deleted locks, because the guards prove that the lock was held in between.
-fn guarded(tale: &Tale, found: &mut Vec<Violation>) {
+fn check_guarded_writes(history_index: &HistoryIndex, violations: &mut Vec<Violation>) {
     let mut by_key: BTreeMap<&str, Vec<&Write>> = BTreeMap::new();
-    for write in tale.writes.iter().filter(|write| write.is_guarded) {
+    for write in history_index.writes.iter().filter(|write| write.is_guarded) {
         by_key.entry(&write.key).or_default().push(write);
     }
     for (key, writes) in by_key {
         let taken = writes.iter().copied().filter(|write| write.was_taken);
         let mut wrote: HashMap<i64, &Write> = HashMap::new();
-        for write in taken.clone().filter(|write| tale.losses.stands_until((write.from_us, write.until_us)) == u64::MAX)
+        for write in taken
+            .clone()
+            .filter(|write| history_index.losses.survives_until((write.from_us, write.until_us)) == u64::MAX)
         {
             if let Some(other) = wrote.insert(write.wrote, write) {
-                let story = format!("{other:?}\n    and {write:?}");
-                found.push(Violation { rule: "a guarded update was lost", story });
+                let description = format!("{other:?}\n    and {write:?}");
+                violations.push(Violation { rule: "a guarded update was lost", description });
             }
         }
-        let Some(end) = tale.end.filter(|_| tale.losses.is_empty()) else { continue };
+        let Some(end) = history_index.end.filter(|_| history_index.losses.is_empty()) else { continue };
         let total = end.guarded.get(key).copied().unwrap_or(0);
         let (least, unknown) = (taken.count() as i64, writes.iter().filter(|write| write.is_unknown).count() as i64);
         if total < least || total > least + unknown {
-            let story = format!("'{key}': {least} updates, and {unknown} perhaps, made {total}");
-            found.push(Violation { rule: "a guarded update was lost", story });
+            let description = format!("'{key}': {least} updates, and {unknown} perhaps, made {total}");
+            violations.push(Violation { rule: "a guarded update was lost", description });
         }
     }
 }

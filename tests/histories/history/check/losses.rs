@@ -11,19 +11,19 @@
 use crate::history::record::{Loss, Record};
 
 /// The data losses in a history.
-pub struct Losses(Vec<Span>);
+pub struct Losses(Vec<LossInterval>);
 
-struct Span {
+struct LossInterval {
     from_us: u64,
     until_us: u64,
-    what: Loss,
+    kind: Loss,
 }
 
 impl Losses {
     pub fn of(history: &[Record]) -> Self {
         let span = |record: &Record| match record {
             Record::Fault(fault) => {
-                fault.loses.map(|what| Span { from_us: fault.from_us, until_us: fault.until_us, what })
+                fault.loses.map(|what| LossInterval { from_us: fault.from_us, until_us: fault.until_us, kind: what })
             }
             _ => None,
         };
@@ -35,19 +35,19 @@ impl Losses {
     }
 
     /// Returns until when a write made in this interval certainly survives.
-    pub fn stands_until(&self, written_us: (u64, u64)) -> u64 {
+    pub fn survives_until(&self, written_us: (u64, u64)) -> u64 {
         self.first_loss(written_us, false)
     }
 
     /// Returns until when a grant that was made in this interval, and that its client received, certainly survives.
-    pub fn grant_stands_until(&self, written_us: (u64, u64)) -> u64 {
+    pub fn grant_survives_until(&self, written_us: (u64, u64)) -> u64 {
         self.first_loss(written_us, true)
     }
 
     fn first_loss(&self, (from_us, until_us): (u64, u64), is_confirmed: bool) -> u64 {
-        let takes = |span: &&Span| {
+        let takes = |span: &&LossInterval| {
             from_us < span.until_us
-                && match span.what {
+                && match span.kind {
                     Loss::Everything => true,
                     Loss::Unconfirmed if is_confirmed => false,
                     Loss::Newest | Loss::Unconfirmed => until_us >= span.from_us,
@@ -58,7 +58,8 @@ impl Losses {
 
     /// Returns true if a failover may have rolled back an operation that ran in this interval.
     pub fn may_undo(&self, from_us: u64, until_us: u64) -> bool {
-        let undoes = |span: &Span| span.what != Loss::Everything && from_us < span.until_us && until_us >= span.from_us;
+        let undoes =
+            |span: &LossInterval| span.kind != Loss::Everything && from_us < span.until_us && until_us >= span.from_us;
         self.0.iter().any(undoes)
     }
 }

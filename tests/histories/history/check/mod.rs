@@ -11,12 +11,12 @@
 //!
 //! Only `losses` excuses anomalies that the server's data loss causes.
 
-mod answers;
-mod calm;
 mod data;
+mod fault_free;
 mod fences;
 mod grants;
 mod holds;
+mod liveness;
 mod losses;
 mod order;
 mod refusals;
@@ -25,7 +25,7 @@ mod tests;
 mod waiters;
 
 use super::record::{Call, Closed, End, Fault, Held, Op, Outcome, Record, Setup, Stray, Write};
-use calm::Calm;
+use fault_free::FaultFreePeriods;
 use grants::Grant;
 use losses::Losses;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -33,24 +33,24 @@ use std::fmt;
 
 /// The key prefix of tick locks, which are acquired periodically, each time by a new owner. They share a fence counter with the other
 /// locks, so their fences show when other fences were issued.
-pub const TICK: &str = "tick:";
+pub const TICK_KEY_PREFIX: &str = "tick:";
 
 /// A broken rule, with a description of the calls involved.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Violation {
     pub rule: &'static str,
-    pub story: String,
+    pub description: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.rule, self.story)
+        write!(f, "{}: {}", self.rule, self.description)
     }
 }
 
 /// Statistics of a checked run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct RunStats {
     pub calls: usize,
     pub grants: usize,
     /// Grants to calls that had to wait.
@@ -58,7 +58,7 @@ pub struct Count {
     pub faults: usize,
     pub writes: usize,
     /// Pairs of waiters whose order could be checked.
-    pub judged: usize,
+    pub ordered_pairs: usize,
     /// Faults in which the server lost data.
     pub losses: usize,
     /// `LOCK.GUARD` calls that were run or refused.
@@ -75,14 +75,14 @@ pub struct Count {
     pub undecided: usize,
 }
 
-impl std::ops::AddAssign for Count {
+impl std::ops::AddAssign for RunStats {
     fn add_assign(&mut self, other: Self) {
         self.calls += other.calls;
         self.grants += other.grants;
         self.waited += other.waited;
         self.faults += other.faults;
         self.writes += other.writes;
-        self.judged += other.judged;
+        self.ordered_pairs += other.ordered_pairs;
         self.losses += other.losses;
         self.guards += other.guards;
         self.sets += other.sets;
@@ -94,7 +94,7 @@ impl std::ops::AddAssign for Count {
 }
 
 /// A recording, indexed for lookups.
-struct Tale<'a> {
+struct HistoryIndex<'a> {
     setup: Setup,
     /// The calls on each key, in the order in which they were sent.
     calls: BTreeMap<&'a str, Vec<&'a Call>>,
@@ -102,46 +102,46 @@ struct Tale<'a> {
     closed: HashMap<u64, &'a Closed>,
     faults: Vec<&'a Fault>,
     losses: Losses,
-    held: BTreeMap<&'a str, Vec<&'a Held>>,
+    observed_values: BTreeMap<&'a str, Vec<&'a Held>>,
     writes: Vec<&'a Write>,
-    strays: Vec<&'a Stray>,
+    unsolicited_frames: Vec<&'a Stray>,
     end: Option<&'a End>,
 }
 
-impl<'a> Tale<'a> {
+impl<'a> HistoryIndex<'a> {
     fn of(history: &'a [Record]) -> Self {
-        let mut tale = Tale {
+        let mut history_index = HistoryIndex {
             setup: Setup::default(),
             calls: BTreeMap::new(),
             ticks: Vec::new(),
             closed: HashMap::new(),
             faults: Vec::new(),
             losses: Losses::of(history),
-            held: BTreeMap::new(),
+            observed_values: BTreeMap::new(),
             writes: Vec::new(),
-            strays: Vec::new(),
+            unsolicited_frames: Vec::new(),
             end: None,
         };
         for record in history {
             match record {
-                Record::Run(setup) => tale.setup = setup.clone(),
-                Record::Call(call) if call.key.starts_with(TICK) => tale.ticks.push(call),
-                Record::Call(call) => tale.calls.entry(&call.key).or_default().push(call),
-                Record::Closed(closed) => drop(tale.closed.insert(closed.conn, closed)),
-                Record::Fault(fault) => tale.faults.push(fault),
-                Record::Held(held) => tale.held.entry(&held.key).or_default().push(held),
-                Record::Write(write) => tale.writes.push(write),
-                Record::Stray(stray) => tale.strays.push(stray),
-                Record::End(end) => tale.end = Some(end),
+                Record::Run(setup) => history_index.setup = setup.clone(),
+                Record::Call(call) if call.key.starts_with(TICK_KEY_PREFIX) => history_index.ticks.push(call),
+                Record::Call(call) => history_index.calls.entry(&call.key).or_default().push(call),
+                Record::Closed(closed) => drop(history_index.closed.insert(closed.conn, closed)),
+                Record::Fault(fault) => history_index.faults.push(fault),
+                Record::Held(held) => history_index.observed_values.entry(&held.key).or_default().push(held),
+                Record::Write(write) => history_index.writes.push(write),
+                Record::Stray(stray) => history_index.unsolicited_frames.push(stray),
+                Record::End(end) => history_index.end = Some(end),
             }
         }
-        for calls in tale.calls.values_mut().chain([&mut tale.ticks]) {
+        for calls in history_index.calls.values_mut().chain([&mut history_index.ticks]) {
             calls.sort_by_key(|call| call.from_us);
         }
-        for held in tale.held.values_mut() {
+        for held in history_index.observed_values.values_mut() {
             held.sort_by_key(|held| held.first_us);
         }
-        tale
+        history_index
     }
 
     /// Returns when the client closed the connection, if that was recorded.
@@ -151,45 +151,45 @@ impl<'a> Tale<'a> {
 }
 
 /// Checks a history, and returns its violations and statistics.
-pub fn check(history: &[Record]) -> (Vec<Violation>, Count) {
-    let tale = Tale::of(history);
-    let mut found = Vec::new();
-    fences::check(&tale, &mut found);
-    let grants = grants::all(&tale);
-    holds::check(&tale, &grants, &mut found);
-    refusals::check(&tale, &grants, &mut found);
-    let judged = order::check(&tale, &grants, &mut found);
-    answers::check(&tale, &grants, &mut found);
-    data::check(&tale, &grants, &mut found);
-    (found, tale.amounts_to(&grants, judged))
+pub fn check(history: &[Record]) -> (Vec<Violation>, RunStats) {
+    let history_index = HistoryIndex::of(history);
+    let mut violations = Vec::new();
+    fences::check(&history_index, &mut violations);
+    let grants = grants::reconstruct(&history_index);
+    holds::check(&history_index, &grants, &mut violations);
+    refusals::check(&history_index, &grants, &mut violations);
+    let checked_count = order::check(&history_index, &grants, &mut violations);
+    liveness::check(&history_index, &grants, &mut violations);
+    data::check(&history_index, &grants, &mut violations);
+    (violations, history_index.stats(&grants, checked_count))
 }
 
-impl Tale<'_> {
-    fn amounts_to(&self, grants: &BTreeMap<&str, Vec<Grant>>, judged: usize) -> Count {
+impl HistoryIndex<'_> {
+    fn stats(&self, grants: &BTreeMap<&str, Vec<Grant>>, checked_count: usize) -> RunStats {
         let calls: Vec<&Call> = self.calls.values().flatten().copied().collect();
         // A multi-key call has one record per key, so count distinct IDs.
-        let many = |is_it: &dyn Fn(&Call) -> bool| {
-            calls.iter().filter(|call| is_it(call)).map(|call| call.id).collect::<HashSet<u64>>().len()
+        let count_calls = |predicate: &dyn Fn(&Call) -> bool| {
+            calls.iter().filter(|call| predicate(call)).map(|call| call.id).collect::<HashSet<u64>>().len()
         };
         let has_waited = |call: &Call| {
             let is_granted = matches!(call.outcome, Outcome::Int(_) | Outcome::Ok);
             is_granted && wait_us(&call.op) > 0 && call.until_us > call.from_us + 10_000
         };
         let is_answered = |call: &Call| !matches!(call.outcome, Outcome::Unknown | Outcome::Missing);
-        Count {
-            calls: self.ticks.len() + many(&|_| true),
+        RunStats {
+            calls: self.ticks.len() + count_calls(&|_| true),
             grants: grants.values().map(Vec::len).sum(),
-            waited: many(&has_waited),
+            waited: count_calls(&has_waited),
             faults: self.faults.len(),
             writes: self.writes.len(),
-            judged,
+            ordered_pairs: checked_count,
             losses: self.faults.iter().filter(|fault| fault.loses.is_some()).count(),
-            guards: many(&|call| matches!(call.op, Op::Guard { .. }) && is_answered(call)),
-            sets: many(&|call| {
+            guards: count_calls(&|call| matches!(call.op, Op::Guard { .. }) && is_answered(call)),
+            sets: count_calls(&|call| {
                 matches!(&call.op, Op::AcquireAll { keys, .. } if keys.len() > 1) && fence_of(call).is_some()
             }),
-            promoted: many(&|call| matches!((&call.op, &call.outcome), (Op::Promote { .. }, Outcome::Int(_)))),
-            tickets: many(&|call| {
+            promoted: count_calls(&|call| matches!((&call.op, &call.outcome), (Op::Promote { .. }, Outcome::Int(_)))),
+            tickets: count_calls(&|call| {
                 matches!((&call.op, &call.outcome), (Op::SetNx { ticket_ms: 1.., .. }, Outcome::Nil))
             }),
             linearized: 0,
@@ -207,7 +207,7 @@ fn wait_us(op: &Op) -> u64 {
 }
 
 /// Formats a call for a violation report.
-fn told(call: &Call) -> String {
+fn describe_call(call: &Call) -> String {
     let node = call.node.map_or("around".into(), |node| format!("node {node}"));
     let (from, until) = (call.from_us as f64 / 1000.0, call.until_us as f64 / 1000.0);
     format!(

@@ -1,0 +1,62 @@
+//! Slot migrations and planned failovers under load, in a cluster whose masters may have changed.
+
+use super::{MultiServerUpstream, wait_until};
+use fastrand::Rng;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+impl MultiServerUpstream {
+    /// Moves the slot of `key` to another master, with a pause after each key.
+    pub(super) fn reshard(&self, key: &str, from: usize, rng: &mut Rng) {
+        let mut others = self.masters();
+        others.retain(|master| *master != from);
+        let to = others.swap_remove(rng.usize(..others.len()));
+        let slot = self.run_ok(from, &format!("CLUSTER KEYSLOT {key}")).int();
+        let [from_id, to_id] = [from, to].map(|server| self.run_ok(server, "CLUSTER MYID").text());
+        let port = self.with_server(to, |server| server.port());
+        self.run_ok(to, &format!("CLUSTER SETSLOT {slot} IMPORTING {from_id}"));
+        self.run_ok(from, &format!("CLUSTER SETSLOT {slot} MIGRATING {to_id}"));
+        loop {
+            std::thread::sleep(Duration::from_millis(rng.u64(20..400)));
+            let keys = self.run_ok(from, &format!("CLUSTER GETKEYSINSLOT {slot} 100"));
+            let Some(key) = rng.choice(keys.items()) else { break };
+            self.run_ok(from, &format!("MIGRATE 127.0.0.1 {port} {} 0 20000", key.text()));
+        }
+        for master in [to, from].into_iter().chain(others) {
+            self.run_ok(master, &format!("CLUSTER SETSLOT {slot} NODE {to_id}"));
+        }
+        wait_until("the cluster agrees on the moved slot", || self.cluster_agrees().then_some(()));
+    }
+
+    /// Returns true if no node is flagged as failing and all see the same masters, epochs and slots.
+    pub(super) fn cluster_agrees(&self) -> bool {
+        let view = |server| {
+            let nodes = self.run_ok(server, "CLUSTER NODES").text();
+            let masters = nodes.lines().filter(|line| line.contains("master")).map(|line| {
+                let fields: Vec<&str> = line.split(' ').collect();
+                [&[fields[0], fields[6]], &fields[8..]].concat().join(" ")
+            });
+            let is_well = !nodes.contains("fail") && self.reply_contains(server, "CLUSTER INFO", "cluster_state:ok");
+            is_well.then(|| masters.collect::<BTreeSet<String>>())
+        };
+        let first = view(0);
+        first.is_some() && self.server_indexes().skip(1).all(|server| view(server) == first)
+    }
+
+    /// Runs a planned failover to the replica of `master`.
+    pub(super) fn swap_with_replica(&self, master: usize) {
+        let follows = format!("master_port:{}\r", self.with_server(master, |server| server.port()));
+        let replica = wait_until("it has a replica", || {
+            self.server_indexes().find(|server| self.reply_contains(*server, "INFO replication", &follows))
+        });
+        let mut polls = 0;
+        wait_until("the replica takes over", || {
+            // Repeat the request, because the cluster aborts a manual failover after five seconds.
+            if polls % 100 == 0 {
+                self.run(replica, &["CLUSTER FAILOVER"]);
+            }
+            polls += 1;
+            self.reply_contains(replica, "INFO replication", "role:master").then_some(())
+        });
+    }
+}
