@@ -1,7 +1,6 @@
 //! The binary: arguments in, exit code out.
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+use lockgate_allocator as _;
 
 fn main() -> std::process::ExitCode {
     lockgate::cli::run()

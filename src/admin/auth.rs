@@ -1,6 +1,7 @@
 //! Authorizes admin requests from their method, path and headers. No I/O.
 
 use axum::http::{HeaderMap, Method, StatusCode, header};
+use base64::Engine;
 use subtle::ConstantTimeEq;
 
 /// Health probe paths, which need no token.
@@ -9,7 +10,6 @@ const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 const METRICS_PATH: &str = "/metrics";
 
 /// The access rules of the admin server.
-#[derive(Clone, Debug)]
 pub(super) struct AdminAuth {
     /// The server listens on a loopback address.
     pub is_loopback: bool,
@@ -29,42 +29,27 @@ impl AdminAuth {
             return None;
         }
         let is_write = !matches!(*method, Method::GET | Method::HEAD);
-        if let Some(token) = self.token.as_ref().filter(|_| is_write || !self.is_loopback)
-            && !has_token(headers, token)
-        {
+        let has_token = self.token.as_ref().map(|token| has_token(headers, token));
+        if has_token == Some(false) && (is_write || !self.is_loopback) {
             return Some((StatusCode::UNAUTHORIZED, "missing or wrong admin_token; send Authorization: Bearer …"));
         }
+        // DNS rebinding protection: a site whose name resolves to this host could otherwise use a loopback listener.
+        let host = headers.get(header::HOST).map(|host| host.to_str().unwrap_or_default());
+        let is_host_allowed = !self.is_loopback || host.is_none_or(is_loopback_host);
         // CSRF protection: another site can make a browser send a write request, but cannot forge `Origin` or `Host`.
-        if is_write && !self.is_same_origin(headers) {
+        if is_write && !(is_host_allowed && is_same_origin(headers)) {
             return Some((StatusCode::FORBIDDEN, "cross-site request rejected: Origin or Host does not match"));
         }
-        // DNS rebinding protection: a site whose name resolves to this host could otherwise read the response.
-        let may_read =
-            || self.is_host_allowed(headers) || self.token.as_ref().is_some_and(|token| has_token(headers, token));
-        if !is_write && path != METRICS_PATH && !may_read() {
-            return Some((
-                StatusCode::FORBIDDEN,
-                "unexpected Host header; use localhost or 127.0.0.1, or send the admin_token",
-            ));
-        }
-        None
+        let may_read = is_host_allowed || path == METRICS_PATH || has_token == Some(true);
+        let message = "unexpected Host header; use localhost or 127.0.0.1, or send the admin_token";
+        (!may_read).then_some((StatusCode::FORBIDDEN, message))
     }
+}
 
-    fn is_same_origin(&self, headers: &HeaderMap) -> bool {
-        let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        let origin = headers.get(header::ORIGIN).map(|origin| origin.to_str().unwrap_or_default());
-        let same_origin = origin.is_none_or(|origin| {
-            let authority = origin.split_once("://").map(|(_, authority)| authority);
-            authority.is_some() && authority == host
-        });
-        same_origin && self.is_host_allowed(headers)
-    }
-
-    /// On a loopback listener, `Host` must be `localhost` or a loopback address. Any other name may be DNS rebinding.
-    fn is_host_allowed(&self, headers: &HeaderMap) -> bool {
-        let host = headers.get(header::HOST).map(|host| host.to_str().unwrap_or_default());
-        !self.is_loopback || host.is_none_or(is_loopback_host)
-    }
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    let Some(origin) = headers.get(header::ORIGIN) else { return true };
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    origin.to_str().unwrap_or_default().split_once("://").is_some_and(|(_, authority)| Some(authority) == host)
 }
 
 fn is_loopback_host(host: &str) -> bool {
@@ -78,7 +63,6 @@ fn is_loopback_host(host: &str) -> bool {
 fn has_token(headers: &HeaderMap, token: &str) -> bool {
     let provided = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let basic = || {
-        use base64::Engine;
         let encoded = provided.strip_prefix("Basic ")?;
         let bytes = base64::engine::general_purpose::STANDARD.decode(encoded.trim()).ok()?;
         // Terraform's HTTP backend supports only basic authentication, so its password is the token.

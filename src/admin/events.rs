@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
-use axum::response::{IntoResponse, Response};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::response::error_response;
+use super::response::{ApiResult, api_error};
 use super::state::{AdminJob, SharedState};
 use lockgate_engine::LockService;
 use lockgate_telemetry::events::{SubscriptionGuard, SystemEvent, system_event_json};
@@ -25,16 +25,14 @@ const MAX_STREAMS: usize = 64;
 /// Maximum buffered events per reader. Further events are dropped, and the reader is sent their count.
 const MAX_BUFFERED_EVENTS: usize = 1000;
 const EVENTS_CHANNEL: &[u8] = b"lockgate:events";
-
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 static STREAM_PERMITS: Semaphore = Semaphore::const_new(MAX_STREAMS);
 
 /// Replies once the subscription is in place, so the reader gets every later event of this node.
-pub(super) async fn stream(State(admin): State<SharedState>) -> Response {
-    let Ok(permit) = STREAM_PERMITS.try_acquire() else {
-        return error_response(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
-    };
+pub(super) async fn stream(State(admin): State<SharedState>) -> ApiResult<impl IntoResponse> {
+    let too_many = |_| api_error(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
+    let permit = STREAM_PERMITS.try_acquire().map_err(too_many)?;
     let (event_tx, event_rx) = mpsc::channel::<String>(MAX_BUFFERED_EVENTS);
     let mut subscriptions = SubscriptionGuard::new(admin.handle.lock_service().events());
     subscriptions.subscribe(EVENTS_CHANNEL, false);
@@ -57,14 +55,12 @@ pub(super) async fn stream(State(admin): State<SharedState>) -> Response {
             }
         })
     });
-    if admin.jobs.send(job).is_err() {
-        return error_response(StatusCode::SERVICE_UNAVAILABLE, "shutting down");
-    }
+    admin.jobs.send(job).map_err(|_| api_error(StatusCode::SERVICE_UNAVAILABLE, "shutting down"))?;
     if let Ok(Some(reason)) = subscribed_rx.await {
-        return error_response(StatusCode::SERVICE_UNAVAILABLE, &format!("could not subscribe to events: {reason}"));
+        return Err(api_error(StatusCode::SERVICE_UNAVAILABLE, &format!("could not subscribe to events: {reason}")));
     }
     let events = ReceiverStream::new(event_rx).map(|text| Ok::<_, Infallible>(Event::default().data(text)));
-    Sse::new(events).keep_alive(KeepAlive::default()).into_response()
+    Ok(Sse::new(events).keep_alive(KeepAlive::default()))
 }
 
 async fn subscribe(links: &Rc<Links>) -> Result<WatchLink<()>, String> {

@@ -1,6 +1,4 @@
-//! `/api/locks/…` and `/api/terraform/…`: operations on one lock, whose key is percent-encoded in the path.
-
-use std::time::Duration;
+//! `/api/locks` and `/api/terraform`: lists locks, and operates on one lock, whose key is percent-encoded in the path.
 
 use axum::Json;
 use axum::body::Bytes;
@@ -12,21 +10,56 @@ use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::query::Query;
-use super::response::{error_response, reply_json, reply_response};
+use super::response::{ApiResult, Query, api_error};
 use super::state::SharedState;
 use lockgate_config::units::parse_duration;
 use lockgate_core::domain::Db;
-use lockgate_engine::LockReply;
 
-const LOCKS_PREFIX: &str = "/api/locks/";
-const TERRAFORM_PREFIX: &str = "/api/terraform/";
+/// The page size if `count` is not given, and its upper bound.
+const DEFAULT_PAGE_SIZE: usize = 100;
+const MAX_PAGE_SIZE: usize = 1000;
+/// `LOCK.LIST` steps per request. One step covers part of one master and often finds nothing.
+const MAX_SCAN_STEPS: usize = 16;
 /// The default lease of a Terraform lock. Terraform never renews it.
-const TERRAFORM_TTL: Duration = Duration::from_secs(2 * 60 * 60);
+const TERRAFORM_TTL: &str = "2h";
+
+#[derive(Deserialize)]
+pub(super) struct ListQuery {
+    db: Option<Db>,
+    cursor: Option<String>,
+    #[serde(rename = "match")]
+    glob: Option<String>,
+    owner: Option<String>,
+    count: Option<usize>,
+}
+
+/// Scans until the page is full, the scan ends or the steps are used up.
+pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Query<ListQuery>) -> ApiResult {
+    let count = query.count.unwrap_or(DEFAULT_PAGE_SIZE).min(MAX_PAGE_SIZE);
+    let options = [("MATCH", query.glob), ("OWNER", query.owner), ("COUNT", Some(count.to_string()))];
+    let (mut cursor, mut locks) = (query.cursor.unwrap_or_else(|| "0".to_owned()), Vec::new());
+    for _ in 0..MAX_SCAN_STEPS {
+        let mut args = vec![b"LOCK.LIST", cursor.as_bytes()];
+        for (name, value) in &options {
+            args.extend(value.iter().flat_map(|value| [name.as_bytes(), value.as_bytes()]));
+        }
+        let mut page = match admin.run_lock_command(query.db, &args).await {
+            Ok(page) => page,
+            Err(error) if locks.is_empty() => return Err(error),
+            // The request for the next page reports the error.
+            Err(_) => break,
+        };
+        cursor = page[0].as_str().unwrap_or_default().to_owned();
+        locks.append(page[1].as_array_mut().unwrap_or(&mut Vec::new()));
+        if cursor == "0" || locks.len() >= count {
+            break;
+        }
+    }
+    Ok(Json(json!({ "cursor": cursor, "locks": locks })))
+}
 
 /// Query parameters of the single-lock endpoints.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 pub(super) struct LockQuery {
     db: Option<Db>,
     /// Replaces the key in the path. Browsers cannot send `.`, `..` or an empty key there.
@@ -37,141 +70,104 @@ pub(super) struct LockQuery {
     ttl: Option<String>,
 }
 
-fn key_from_request(query: &LockQuery, path: &str, prefix: &str, suffix: &str) -> Option<Vec<u8>> {
-    let key = path.strip_prefix(prefix)?.strip_suffix(suffix)?;
-    query.key.clone().map(String::into_bytes).or_else(|| (!key.is_empty()).then(|| percent_decode_str(key).collect()))
+impl LockQuery {
+    /// The key that the path has between `prefix` and `suffix`, or the one that replaces it.
+    fn key(&self, uri: &Uri, prefix: &str, suffix: &str) -> ApiResult<Vec<u8>> {
+        match (uri.path().strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)), &self.key) {
+            (Some(_), Some(key)) => Ok(key.clone().into_bytes()),
+            (Some(key), None) if !key.is_empty() => Ok(percent_decode_str(key).collect()),
+            _ => Err(api_error(StatusCode::NOT_FOUND, "no such path")),
+        }
+    }
 }
 
-/// Inspects a lock (`GET`), force-releases it (`DELETE`) or promotes a waiter (`POST …/promote`).
-pub(super) async fn handle_lock(
-    State(admin): State<SharedState>,
-    uri: Uri,
-    Query(query): Query<LockQuery>,
-    method: Method,
-) -> Response {
-    if method == Method::POST {
-        let Some(key) = key_from_request(&query, uri.path(), LOCKS_PREFIX, "/promote") else {
-            let message = "method not allowed; to promote a waiter, POST to …/promote";
-            return error_response(StatusCode::METHOD_NOT_ALLOWED, message);
-        };
-        let (Some(owner), Some(level)) = (&query.owner, &query.level) else {
-            let message = "missing owner or level; use ?owner=…&level=low|normal|high|critical";
-            return error_response(StatusCode::BAD_REQUEST, message);
-        };
-        let promoted =
-            admin.run_lock_command(query.db, &[b"LOCK.PROMOTE", &key, owner.as_bytes(), level.as_bytes()]).await;
-        return match promoted {
-            LockReply::Integer(position) => Json(json!({ "place": position })).into_response(),
-            LockReply::Nil => error_response(StatusCode::NOT_FOUND, "that owner is not waiting for this lock"),
-            other => reply_response(&other),
-        };
-    }
-    let Some(key) = key_from_request(&query, uri.path(), LOCKS_PREFIX, "") else {
-        return error_response(StatusCode::NOT_FOUND, "no such path");
-    };
-    if method == Method::DELETE {
-        return match admin.run_lock_command(query.db, &[b"LOCK.FORCE", &key]).await {
-            LockReply::Integer(1) => Json(json!({ "forced": true })).into_response(),
-            LockReply::Integer(_) => error_response(StatusCode::NOT_FOUND, "this lock is not held"),
-            other => reply_response(&other),
-        };
-    }
+/// A lock with its queue.
+pub(super) async fn inspect(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockQuery>) -> ApiResult {
+    let key = query.key(&uri, "/api/locks/", "")?;
     let info = admin.run_lock_command(query.db, &[b"LOCK.INFO", &key]).await;
     let queue = admin.run_lock_command(query.db, &[b"LOCK.QUEUE", &key]).await;
-    match (&info, &queue) {
-        (LockReply::Map(_), LockReply::Array(_)) => {
-            let mut body = reply_json(&info);
-            if let Value::Object(fields) = &mut body {
-                fields.insert("queue".to_owned(), reply_json(&queue));
-            }
-            Json(body).into_response()
-        }
-        (LockReply::Map(_), error) | (error, _) => reply_response(error),
+    let mut lock = info?;
+    lock["queue"] = queue?;
+    Ok(Json(lock))
+}
+
+/// Releases a lock regardless of its holder.
+pub(super) async fn force(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockQuery>) -> ApiResult {
+    let key = query.key(&uri, "/api/locks/", "")?;
+    if admin.run_lock_command(query.db, &[b"LOCK.FORCE", &key]).await? != 1 {
+        return Err(api_error(StatusCode::NOT_FOUND, "this lock is not held"));
+    }
+    Ok(Json(json!({ "forced": true })))
+}
+
+/// Changes the priority of a waiter.
+pub(super) async fn promote(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockQuery>) -> ApiResult {
+    let key = query.key(&uri, "/api/locks/", "/promote").map_err(|_| {
+        api_error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; to promote a waiter, POST to …/promote")
+    })?;
+    let (Some(owner), Some(level)) = (&query.owner, &query.level) else {
+        let message = "missing owner or level; use ?owner=…&level=low|normal|high|critical";
+        return Err(api_error(StatusCode::BAD_REQUEST, message));
+    };
+    match admin.run_lock_command(query.db, &[b"LOCK.PROMOTE", &key, owner.as_bytes(), level.as_bytes()]).await? {
+        Value::Null => Err(api_error(StatusCode::NOT_FOUND, "that owner is not waiting for this lock")),
+        position => Ok(Json(json!({ "place": position }))),
     }
 }
 
 /// The locking API of Terraform's and OpenTofu's HTTP backend: `LOCK` and `UNLOCK`, or `POST` and `DELETE`. The body is JSON lock info. Its
 /// `ID` becomes the owner, and the whole body is stored as the lock's meta.
-pub(super) async fn handle_terraform(
+pub(super) async fn terraform(
     State(admin): State<SharedState>,
     uri: Uri,
     Query(query): Query<LockQuery>,
     method: Method,
     body: Result<Bytes, BytesRejection>,
-) -> Response {
-    let body = match body {
-        Ok(body) => body,
-        Err(rejection) => return error_response(rejection.status(), &rejection.body_text()),
-    };
-    let Some(key) = key_from_request(&query, uri.path(), TERRAFORM_PREFIX, "") else {
-        return error_response(StatusCode::NOT_FOUND, "no such path");
-    };
-    let is_lock = match method.as_str() {
-        "LOCK" | "POST" => true,
-        "UNLOCK" | "DELETE" => false,
+) -> ApiResult<Response> {
+    let body = body.map_err(|rejection| api_error(rejection.status(), &rejection.body_text()))?;
+    let key = query.key(&uri, "/api/terraform/", "")?;
+    let info: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let bad_request = |message| Err(api_error(StatusCode::BAD_REQUEST, message));
+    match (method.as_str(), info["ID"].as_str()) {
+        ("LOCK" | "POST", None) => return bad_request("the body must be JSON lock info with an ID"),
+        ("LOCK" | "POST", Some(id)) => {
+            let ms =
+                |text: Option<&str>, default| Some(parse_duration(text.unwrap_or(default))?.as_millis().to_string());
+            let Some((ttl, wait)) = ms(query.ttl.as_deref(), TERRAFORM_TTL).zip(ms(query.wait.as_deref(), "0s")) else {
+                return bad_request("invalid wait or ttl; use a duration such as 60s");
+            };
+            let (id, ttl, wait) = (id.as_bytes(), ttl.as_bytes(), wait.as_bytes());
+            let acquire = [b"LOCK.ACQUIRE", &key[..], id, b"TTL", ttl, b"WAIT", wait, b"META", &body];
+            if admin.run_lock_command(query.db, &acquire).await?.is_null() {
+                return holder_response(&admin, &key, query.db, StatusCode::LOCKED).await;
+            }
+        }
+        ("UNLOCK" | "DELETE", Some(id)) => {
+            // -1 means that the lock was already free, which counts as success.
+            let released = admin.run_lock_command(query.db, &[b"LOCK.RELEASE", &key, id.as_bytes()]).await?;
+            if released != 1 && released != -1 {
+                return holder_response(&admin, &key, query.db, StatusCode::CONFLICT).await;
+            }
+        }
+        // `terraform force-unlock` sends no body.
+        ("UNLOCK" | "DELETE", None) if body.trim_ascii().is_empty() => {
+            admin.run_lock_command(query.db, &[b"LOCK.FORCE", &key]).await?;
+        }
+        ("UNLOCK" | "DELETE", None) => {
+            return bad_request("the body must be JSON lock info with an ID; send no body to force-unlock");
+        }
         _ => {
             let message = "method not allowed; use LOCK (or POST) or UNLOCK (or DELETE)";
-            return error_response(StatusCode::METHOD_NOT_ALLOWED, message);
+            return Err(api_error(StatusCode::METHOD_NOT_ALLOWED, message));
         }
-    };
-    let info: Option<Value> = serde_json::from_slice(&body).ok();
-    let id = info.as_ref().and_then(|info| info.get("ID")?.as_str());
-    if !is_lock && id.is_none() && !body.trim_ascii().is_empty() {
-        let message = "the body must be JSON lock info with an ID; send no body to force-unlock";
-        return error_response(StatusCode::BAD_REQUEST, message);
     }
-    if is_lock {
-        terraform_lock(&admin, &key, &query, id, &body).await
-    } else {
-        terraform_unlock(&admin, &key, &query, id).await
-    }
-}
-
-async fn terraform_lock(admin: &SharedState, key: &[u8], query: &LockQuery, id: Option<&str>, body: &[u8]) -> Response {
-    let Some(id) = id else {
-        return error_response(StatusCode::BAD_REQUEST, "the body must be JSON lock info with an ID");
-    };
-    let times =
-        (duration_arg_ms(query.ttl.as_deref(), TERRAFORM_TTL), duration_arg_ms(query.wait.as_deref(), Duration::ZERO));
-    let (Some(ttl), Some(wait)) = times else {
-        return error_response(StatusCode::BAD_REQUEST, "invalid wait or ttl; use a duration such as 60s");
-    };
-    let acquire =
-        [b"LOCK.ACQUIRE", key, id.as_bytes(), b"TTL", ttl.as_bytes(), b"WAIT", wait.as_bytes(), b"META", body];
-    match admin.run_lock_command(query.db, &acquire).await {
-        LockReply::Integer(_) => StatusCode::OK.into_response(),
-        LockReply::Nil => holder_response(admin, key, query.db, StatusCode::LOCKED).await,
-        other => reply_response(&other),
-    }
+    Ok(StatusCode::OK.into_response())
 }
 
 /// Responds with the holder's lock info as Terraform sent it. For any other holder, lock info is built from the owner name.
-async fn holder_response(admin: &SharedState, key: &[u8], db: Option<Db>, status: StatusCode) -> Response {
-    let reply = admin.run_lock_command(db, &[b"LOCK.INFO", key]).await;
-    let LockReply::Map(_) = reply else { return reply_response(&reply) };
-    let lock = reply_json(&reply);
+async fn holder_response(admin: &SharedState, key: &[u8], db: Option<Db>, status: StatusCode) -> ApiResult<Response> {
+    let lock = admin.run_lock_command(db, &[b"LOCK.INFO", key]).await?;
     let sent = lock["meta"].as_str().and_then(|meta| serde_json::from_str::<Value>(meta).ok());
     let built = || json!({ "ID": lock["owner"], "Info": "held by another client of Lockgate", "Who": lock["owner"] });
-    (status, sent.filter(|info| info.get("ID").is_some()).unwrap_or_else(built).to_string()).into_response()
-}
-
-async fn terraform_unlock(admin: &SharedState, key: &[u8], query: &LockQuery, id: Option<&str>) -> Response {
-    // `terraform force-unlock` sends no body.
-    let Some(id) = id else {
-        return match admin.run_lock_command(query.db, &[b"LOCK.FORCE", key]).await {
-            LockReply::Integer(_) => StatusCode::OK.into_response(),
-            other => reply_response(&other),
-        };
-    };
-    match admin.run_lock_command(query.db, &[b"LOCK.RELEASE", key, id.as_bytes()]).await {
-        // -1 means that the lock was already free, which counts as success.
-        LockReply::Integer(1 | -1) => StatusCode::OK.into_response(),
-        LockReply::Integer(_) => holder_response(admin, key, query.db, StatusCode::CONFLICT).await,
-        other => reply_response(&other),
-    }
-}
-
-fn duration_arg_ms(text: Option<&str>, default: Duration) -> Option<String> {
-    let duration = text.map_or(Some(default), parse_duration)?;
-    Some(duration.as_millis().to_string())
+    Ok((status, sent.filter(|info| info.get("ID").is_some()).unwrap_or_else(built).to_string()).into_response())
 }

@@ -1,50 +1,106 @@
 //! `/metrics` in the Prometheus text format. Labels never contain keys, owners or other client-supplied values.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::IntoResponse;
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet};
-use prometheus_client::metrics::MetricType;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet, text};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::Registry;
 
-use super::tls_metrics::TlsMetrics;
-use super::upstream_metrics::UpstreamMetrics;
+use super::response::{ApiResult, api_error};
+use super::state::SharedState;
 use lockgate_engine::{Buckets, Metrics};
-use lockgate_health::HealthReport;
+use lockgate_health::{HealthReport, HealthStatus, ServerInfo};
+use lockgate_tls::{TlsRole, ValidityPeriod, deciding_periods};
 use lockgate_upstream::servers::ServerStatus;
 use lockgate_upstream::servers::breaker::BreakerState;
 
+/// Name, help text, and how to read the value.
+type GaugeSpec<T, V> = (&'static str, &'static str, fn(&T) -> V);
+
+const REPORT_GAUGES: [GaugeSpec<HealthReport, Option<f64>>; 5] = [
+    ("upstream_up", "1 if the master can grant locks, else 0", |report| {
+        Some(f64::from(report.status != HealthStatus::Down))
+    }),
+    ("upstream_health_score", "Health of the master, from 0 to 100", |report| Some(f64::from(report.score))),
+    ("upstream_round_trip_seconds", "Latest round-trip time to the master", |report| {
+        Some(report.round_trip_ms? / 1000.0)
+    }),
+    ("upstream_slow_commands", "Slow log entries between the last two checks", |report| {
+        Some(report.slow_commands? as f64)
+    }),
+    ("upstream_replicas_most", "Highest replica count since Lockgate started", |report| {
+        report.details.as_ref().map(|_| report.max_replicas_seen as f64)
+    }),
+];
+
+const INFO_GAUGES: [GaugeSpec<ServerInfo, u64>; 7] = [
+    ("upstream_memory_used_bytes", "Memory used by the master", |info| info.memory_used_bytes),
+    ("upstream_memory_max_bytes", "The master's maxmemory; 0 means no limit", |info| info.memory_max_bytes),
+    ("upstream_clients_connected", "Clients connected to the master", |info| info.clients),
+    ("upstream_clients_max", "The master's maxclients", |info| info.max_clients),
+    ("upstream_replicas_connected", "Replicas connected to the master", |info| info.replicas),
+    ("upstream_append_only_file_ok", "0 if the last append-only file write failed", |info| info.aof_write_ok.into()),
+    ("upstream_snapshot_ok", "0 if the last snapshot failed", |info| info.snapshot_ok.into()),
+];
+
 /// The values reported by one scrape.
 #[derive(Debug)]
-pub(super) struct MetricsSnapshot {
-    pub stats: Metrics,
-    pub clients: u64,
-    pub dedicated_links: u64,
-    pub dedicated_links_by_reason: Vec<(&'static str, u64)>,
-    pub commands: [(&'static str, u64); 3],
-    pub wrong_passwords: u64,
-    pub tls: TlsMetrics,
-    pub is_ready: bool,
-    pub upstreams: Vec<ServerStatus>,
+struct Snapshot {
+    stats: Metrics,
+    clients: u64,
+    dedicated_links: u64,
+    dedicated_links_by_reason: Vec<(&'static str, u64)>,
+    commands: [(&'static str, u64); 3],
+    wrong_passwords: u64,
+    tls_periods: Vec<ValidityPeriod>,
+    /// Unix time in s.
+    now_s: i64,
+    is_ready: bool,
+    /// Each server that has been part of the topology.
+    servers: Vec<ServerStatus>,
+    report: HealthReport,
 }
 
-impl MetricsSnapshot {
-    /// Encodes these metrics and the upstream's health report as OpenMetrics text.
-    pub(super) fn into_openmetrics(self, upstream: HealthReport) -> Result<String, fmt::Error> {
-        let mut registry = Registry::with_prefix("lockgate");
-        registry.register_collector(Box::new(self));
-        registry.register_collector(Box::new(UpstreamMetrics(upstream)));
-        let mut out = String::new();
-        prometheus_client::encoding::text::encode(&mut out, &registry)?;
-        Ok(out)
-    }
+/// Responds in OpenMetrics if the `Accept` header asks for it, as Prometheus' does, and otherwise in the classic format.
+pub(super) async fn scrape(State(admin): State<SharedState>, headers: HeaderMap) -> ApiResult<impl IntoResponse> {
+    let (handle, lock_service) = (&admin.handle, admin.handle.lock_service());
+    let health = lock_service.upstream_health();
+    health.refresh_votes().await;
+    let report = health.upstream_report();
+    let snapshot = Snapshot {
+        stats: lock_service.metrics(),
+        clients: handle.client_count() as u64,
+        dedicated_links: handle.dedicated_links_in_use() as u64,
+        dedicated_links_by_reason: handle.dedicated_link_counts(),
+        commands: handle.command_counts(),
+        wrong_passwords: handle.auth_failure_count(),
+        tls_periods: health.health().validity_periods(),
+        now_s: (lock_service.unix_ms() / 1000).cast_signed(),
+        is_ready: admin.readiness().await.is_ok(),
+        servers: health.health_by_server(&report).into_iter().map(|(server, _)| server).collect(),
+        report,
+    };
+    let (mut registry, mut body) = (Registry::with_prefix("lockgate"), String::new());
+    registry.register_collector(Box::new(snapshot));
+    text::encode(&mut body, &registry)
+        .map_err(|_| api_error(StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics"))?;
+    let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+    Ok(if accept.contains("application/openmetrics-text") {
+        ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], body)
+    } else {
+        ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], to_prometheus_text(&body))
+    })
 }
 
 /// Converts OpenMetrics text to the classic Prometheus format: counter descriptors get the `_total` suffix, and `# EOF` is removed.
-pub(super) fn to_prometheus_text(openmetrics: &str) -> String {
+fn to_prometheus_text(openmetrics: &str) -> String {
     let counter_name = |line: &str| line.strip_prefix("# TYPE ")?.strip_suffix(" counter").map(str::to_owned);
     let counters: HashSet<String> = openmetrics.lines().filter_map(counter_name).collect();
     let mut output = String::with_capacity(openmetrics.len());
@@ -64,9 +120,9 @@ pub(super) fn to_prometheus_text(openmetrics: &str) -> String {
     output
 }
 
-impl Collector for MetricsSnapshot {
+impl Collector for Snapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let stats = &self.stats;
+        let (stats, encoder) = (&self.stats, &mut encoder);
         for (name, help, value) in [
             ("lock_requests", "Lock requests", stats.requests),
             ("locks_expired", "Leases detected as expired", stats.expired),
@@ -77,103 +133,135 @@ impl Collector for MetricsSnapshot {
             ("wrong_passwords", "Failed client authentications", self.wrong_passwords),
             ("calls_denied", "LOCK.* requests denied for missing permissions", stats.denied),
         ] {
-            let counter = ConstCounter::new(value);
-            counter.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
+            single(encoder, name, help, &ConstCounter::new(value))?;
         }
+        let lost_help = "Nodes that went silent without a shutdown in the last 30 minutes and are still gone";
+        let is_blocked = u64::from(stats.is_audit_blocked);
         for (name, help, value) in [
             ("lock_queue_depth", "Requests waiting for a lock", stats.queue_depth),
             ("locks_active", "Locks granted by this node and not known to have ended", stats.active_locks),
             ("locks_bound", "Locks that are renewed for a connection", stats.renewed_locks),
             ("nodes", "Live Lockgate nodes, including this one", stats.nodes),
-            (
-                "nodes_lost",
-                "Nodes that went silent without a shutdown in the last 30 minutes and are still gone",
-                stats.nodes_lost,
-            ),
+            ("nodes_lost", lost_help, stats.nodes_lost),
             ("mode", "Locking mode: 2 on, 1 shadow, 0 off", stats.mode.level()),
             ("health_score", "Health of the upstream and the certificates, from 0 to 100", stats.health_score),
             ("clients_connected", "Client connections", self.clients),
             ("redis_connections_active", "Upstream connections dedicated to one client", self.dedicated_links),
-            (
-                "audit_blocked",
-                "1 while locks are refused because the audit log cannot be written",
-                u64::from(stats.is_audit_blocked),
-            ),
+            ("audit_blocked", "1 while locks are refused because the audit log cannot be written", is_blocked),
             ("backend_health_status", "1 while the upstream can grant locks, else 0", u64::from(self.is_ready)),
         ] {
-            let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
-            gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+            single(encoder, name, help, &ConstGauge::new(value))?;
         }
-        let (name, help) = ("lock_longest_wait_seconds", "Longest current wait at the head of a queue");
         let longest = ConstGauge::new(stats.longest_wait_ms as f64 / 1000.0);
-        longest.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
-        self.tls.encode(&mut encoder)?;
-        let results = stats.outcomes.iter().map(|(result, count)| (*result, *count));
-        family(&mut encoder, "lock_results", "Lock requests by result", "result", results)?;
-        let help = "What queueing would have done to SET NX requests in shadow mode";
-        family(&mut encoder, "shadow", help, "what", stats.shadow.named_counts().into_iter())?;
-        let commands = self.commands.iter().copied();
-        family(&mut encoder, "commands", "Client commands by processing path", "path", commands)?;
-        let taken = self.dedicated_links_by_reason.iter().copied();
-        family(&mut encoder, "sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken)?;
-        self.encode_breakers(&mut encoder)?;
-        for (name, help, buckets) in [
+        single(encoder, "lock_longest_wait_seconds", "Longest current wait at the head of a queue", &longest)?;
+        self.encode_tls(encoder)?;
+        let (shadow, taken) = (stats.shadow.named_counts(), &self.dedicated_links_by_reason);
+        for (name, help, label, counts) in [
+            ("lock_results", "Lock requests by result", "result", &stats.outcomes[..]),
+            ("shadow", "What queueing would have done to SET NX requests in shadow mode", "what", &shadow),
+            ("commands", "Client commands by processing path", "path", &self.commands),
+            ("sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken),
+        ] {
+            family(encoder, name, help, label, counts.iter().map(|&(value, count)| (value, ConstCounter::new(count))))?;
+        }
+        self.encode_breakers(encoder)?;
+        for (name, help, Buckets { sum_seconds, count, buckets }) in [
             ("lock_acquisition_duration_seconds", "Time from request to grant", &stats.acquisition),
             ("lock_wait_seconds", "Wait time of requests that may wait, granted or not", &stats.wait),
             ("lock_hold_seconds", "Time from grant to release", &stats.hold),
             ("lock_hand_over_seconds", "Time from release to the next waiter's grant", &stats.hand_over),
         ] {
-            encode_histogram(encoder.encode_descriptor(name, help, None, MetricType::Histogram)?, buckets)?;
+            let mut histogram = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+            histogram.encode_histogram::<NoLabelSet>(*sum_seconds, *count, buckets, None)?;
+        }
+        for (name, help, read) in REPORT_GAUGES {
+            self.encode_master_gauge(encoder, name, help, &read)?;
+        }
+        for (name, help, read) in INFO_GAUGES {
+            self.encode_master_gauge(encoder, name, help, &|report| Some(read(&report.details.as_ref()?.1) as f64))?;
         }
         Ok(())
     }
 }
 
-impl MetricsSnapshot {
-    /// Encodes the circuit breaker metrics, with one series for each server that has been part of the topology.
+impl Snapshot {
+    /// The validity of certificates and revocation lists. A node without TLS files has none of these metrics.
+    fn encode_tls(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let listener = self.tls_periods.iter().filter(|period| period.role == TlsRole::Listener);
+        if let Some(at) = listener.map(|period| period.not_after).min() {
+            let help = "Expiry time of the TLS server certificate";
+            single(encoder, "certificate_end_timestamp_seconds", help, &ConstGauge::new(at))?;
+        }
+        let mut by_setting = BTreeMap::new();
+        for period in deciding_periods(&self.tls_periods, self.now_s) {
+            let (expires_at, is_valid) = by_setting.entry(period.setting).or_insert((i64::MAX, true));
+            *expires_at = period.not_after.min(*expires_at);
+            *is_valid &= period.is_valid_at(self.now_s);
+        }
+        if by_setting.is_empty() {
+            return Ok(());
+        }
+        let help = "Expiry time of the certificates or revocation lists that a setting names";
+        let expiries = by_setting.iter().map(|(setting, (expires_at, _))| (*setting, ConstGauge::new(*expires_at)));
+        family(encoder, "tls_expiry_timestamp_seconds", help, "setting", expiries)?;
+        let help = "0 if a file that the setting names has expired or is not yet valid, else 1";
+        let valid = by_setting.iter().map(|(setting, (_, is_valid))| (*setting, ConstGauge::new(i64::from(*is_valid))));
+        family(encoder, "tls_valid", help, "setting", valid)
+    }
+
     fn encode_breakers(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let label = |upstream: &ServerStatus| [("upstream", upstream.server.clone())];
-        let help = "Circuit breaker state: 0 closed, 1 half-open, 2 open";
-        let mut family = encoder.encode_descriptor("upstream_breaker", help, None, MetricType::Gauge)?;
-        for upstream in &self.upstreams {
-            let state: i64 = match upstream.state {
-                BreakerState::Closed => 0,
-                BreakerState::HalfOpen => 1,
-                BreakerState::Open => 2,
-            };
-            ConstGauge::new(state).encode(family.encode_family(&label(upstream))?)?;
-        }
+        let level = |state| match state {
+            BreakerState::Closed => 0_i64,
+            BreakerState::HalfOpen => 1,
+            BreakerState::Open => 2,
+        };
+        let states = self.servers.iter().map(|status| (&*status.server, ConstGauge::new(level(status.state))));
+        family(
+            encoder,
+            "upstream_breaker",
+            "Circuit breaker state: 0 closed, 1 half-open, 2 open",
+            "upstream",
+            states,
+        )?;
         let help = "Failed upstream connections and connection attempts";
-        let mut family = encoder.encode_descriptor("upstream_failures", help, None, MetricType::Counter)?;
-        for upstream in &self.upstreams {
-            ConstCounter::new(upstream.failures).encode(family.encode_family(&label(upstream))?)?;
+        let failures = self.servers.iter().map(|status| (&*status.server, ConstCounter::new(status.failures)));
+        family(encoder, "upstream_failures", help, "upstream", failures)?;
+        let openings = self.servers.iter().map(|status| (&*status.server, ConstCounter::new(status.openings)));
+        family(encoder, "upstream_breaker_openings", "Times the circuit breaker opened", "upstream", openings)
+    }
+
+    /// A measurement of the upstream, labelled by master if there are several. Unknown values are left out.
+    fn encode_master_gauge(
+        &self,
+        encoder: &mut DescriptorEncoder<'_>,
+        name: &str,
+        help: &str,
+        read: &dyn Fn(&HealthReport) -> Option<f64>,
+    ) -> fmt::Result {
+        if self.report.masters.is_empty() {
+            return read(&self.report).map_or(Ok(()), |value| single(encoder, name, help, &ConstGauge::new(value)));
         }
-        let help = "Times the circuit breaker opened";
-        let mut family = encoder.encode_descriptor("upstream_breaker_openings", help, None, MetricType::Counter)?;
-        for upstream in &self.upstreams {
-            ConstCounter::new(upstream.openings).encode(family.encode_family(&label(upstream))?)?;
-        }
-        Ok(())
+        let masters = self.report.masters.iter();
+        let values = masters.filter_map(|(address, report)| Some((address.as_str(), ConstGauge::new(read(report)?))));
+        family(encoder, name, help, "upstream", values)
     }
 }
 
-fn family(
+/// Encodes a metric without labels.
+fn single(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, metric: &dyn EncodeMetric) -> fmt::Result {
+    metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
+}
+
+/// Encodes a metric that has one series for each value of `label`.
+fn family<'a, M: EncodeMetric + TypedMetric>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
-    label: &'static str,
-    counts: impl Iterator<Item = (&'static str, u64)>,
+    label: &str,
+    mut series: impl Iterator<Item = (&'a str, M)>,
 ) -> fmt::Result {
-    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-    for (value, count) in counts {
-        ConstCounter::new(count).encode(family.encode_family(&[(label, value)])?)?;
-    }
-    Ok(())
-}
-
-fn encode_histogram(mut encoder: MetricEncoder<'_>, buckets: &Buckets) -> fmt::Result {
-    let Buckets { sum_seconds, count, buckets } = buckets;
-    encoder.encode_histogram::<NoLabelSet>(*sum_seconds, *count, buckets, None)
+    let mut family = encoder.encode_descriptor(name, help, None, M::TYPE)?;
+    series.try_for_each(|(value, metric)| metric.encode(family.encode_family(&[(label, value)])?))
 }
 
 #[cfg(test)]

@@ -1,27 +1,51 @@
-//! JSON responses for errors and `LOCK.*` replies.
+//! The conventions of the JSON API: error responses, query strings, and `LOCK.*` replies as JSON.
 
 use axum::Json;
+use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use lockgate_engine::LockReply;
 use lockgate_telemetry::events::bytes_to_json;
 
-/// The JSON error response that all endpoints use.
-pub(super) fn error_response(status: StatusCode, message: &str) -> Response {
-    (status, Json(json!({ "error": message }))).into_response()
+pub(super) type ApiResult<T = Json<Value>> = Result<T, ApiError>;
+
+/// The status and message of a failed request. It is sent as `{"error": message}`.
+pub(super) struct ApiError(StatusCode, String);
+
+pub(super) fn api_error(status: StatusCode, message: &str) -> ApiError {
+    ApiError(status, message.to_owned())
 }
 
-/// Converts a `LOCK.*` reply to a response, and maps errors to HTTP status codes.
-pub(super) fn reply_response(lock_reply: &LockReply) -> Response {
-    let LockReply::Error(line) = lock_reply else { return Json(reply_json(lock_reply)).into_response() };
+/// Maps the error line of a `LOCK.*` command to an HTTP status.
+pub(super) fn lock_error(line: &str) -> ApiError {
     let status = match line.split(' ').next().unwrap_or_default() {
         "ERR" | "WRONGTYPE" => StatusCode::BAD_REQUEST,
         "QUEUEFULL" | "LIMIT" => StatusCode::TOO_MANY_REQUESTS,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    error_response(status, line)
+    api_error(status, line)
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        (self.0, Json(json!({ "error": self.1 }))).into_response()
+    }
+}
+
+/// Like axum's `Query`, but rejects with an [`ApiError`].
+pub(super) struct Query<T>(pub T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> ApiResult<Self> {
+        let query = axum::extract::Query::try_from_uri(&parts.uri);
+        query.map(|query| Query(query.0)).map_err(|error| ApiError(StatusCode::BAD_REQUEST, error.body_text()))
+    }
 }
 
 pub(super) fn reply_json(reply: &LockReply) -> Value {

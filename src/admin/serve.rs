@@ -7,11 +7,12 @@ use axum::Router as Routes;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use super::state::CLIENT_ID;
 use lockgate_proxy::ProxyHandle;
+use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::transport::socket::keep_alive;
 
@@ -27,8 +28,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Accepts and serves connections until the future is dropped.
 pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: ProxyHandle) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    loop {
-        let Ok(permit) = permits.clone().acquire_owned().await else { return };
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
+    while let Ok(permit) = permits.clone().acquire_owned().await {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -40,19 +42,14 @@ pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: ProxyHa
                 continue;
             }
         };
-        let (routes, client) = (routes.clone(), handle.register_admin_client(peer.to_string()));
-        tokio::task::spawn_local(async move {
+        let client = handle.register_admin_client(peer.to_string());
+        // Best effort: the connection works without these options, but a dead peer goes unnoticed.
+        let _ = stream.set_nodelay(true).and_then(|()| keep_alive(&stream, DEAD_PEER_TIMEOUT));
+        let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes.clone()));
+        spawn_background(Box::pin(async move {
             let (_permit, client) = (permit, client);
-            CLIENT_ID.scope(client.id, serve_connection(stream, routes)).await;
-        });
+            // Connection errors are caused by the client, so they are not logged.
+            let _ = CLIENT_ID.scope(client.id, connection).await;
+        }));
     }
-}
-
-async fn serve_connection(stream: TcpStream, routes: Routes) {
-    // Best effort: the connection works without these options, but a dead peer goes unnoticed.
-    let _ = stream.set_nodelay(true).and_then(|()| keep_alive(&stream, DEAD_PEER_TIMEOUT));
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
-    // Connection errors are caused by the client, so they are not logged.
-    let _ = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes)).await;
 }

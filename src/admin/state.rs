@@ -1,13 +1,14 @@
 //! State shared by the HTTP handlers. Handlers must be `Send` but lock calls are not, so the calls run as jobs on the admin thread.
 
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use super::auth::AdminAuth;
+use super::response::{ApiResult, lock_error, reply_json};
 use lockgate_core::domain::Db;
 use lockgate_engine::LockReply;
 use lockgate_health::HealthStatus;
@@ -16,11 +17,10 @@ use lockgate_proxy::session::run_as_service;
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::protocol::unavailable;
 use lockgate_telemetry::events::{AuditEvent, EventClient};
+use lockgate_telemetry::panic_guard::BoxedTask;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::router::Router;
 
-/// The user name of admin requests, for logging and lock rules.
-const ADMIN_USER: &[u8] = b"(admin)";
 /// The upstream is not ready if a `PING` takes longer than this.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -29,7 +29,7 @@ tokio::task_local! {
     pub(super) static CLIENT_ID: u64;
 }
 
-pub(super) type AdminJob = Box<dyn FnOnce(Rc<Router>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
+pub(super) type AdminJob = Box<dyn FnOnce(Rc<Router>) -> BoxedTask<'static> + Send>;
 
 /// Gives the HTTP handlers access to the proxy and the lock service.
 pub(super) struct AdminState {
@@ -41,70 +41,69 @@ pub(super) struct AdminState {
 }
 
 impl AdminState {
-    /// Runs one `LOCK.*` command in `db` (default: the upstream URL's). Dropping the future cancels the call like a client disconnect.
-    pub async fn run_lock_command(&self, db: Option<Db>, args: &[&[u8]]) -> LockReply {
-        let command = match LockCommand::parse(args) {
-            Ok(command) => command,
-            Err(line) => return LockReply::Error(line),
-        };
-        let (db, lock_service) = (db.unwrap_or_else(|| self.handle.default_db()), self.handle.lock_service().clone());
-        let by = EventClient { session: CLIENT_ID.get(), user: ADMIN_USER.into() };
-        let pending = self.run_on_admin_thread(async move |router: Rc<Router>| {
-            run_as_service(lock_service, &router, db, by, command).await
-        });
-        pending.await.unwrap_or_else(|| LockReply::Error(unavailable::SHUTTING_DOWN.into()))
+    /// Runs one `LOCK.*` command in `db` (default: the upstream URL's), and returns its reply as JSON. Dropping the future cancels the call
+    /// like a client disconnect.
+    pub async fn run_lock_command(&self, db: Option<Db>, args: &[&[u8]]) -> ApiResult<Value> {
+        let command = LockCommand::parse(args).map_err(|line| lock_error(&line))?;
+        let (db, by) = (db.unwrap_or_else(|| self.handle.default_db()), current_client());
+        let lock_service = self.handle.lock_service().clone();
+        let run = async move |router: Rc<Router>| run_as_service(lock_service, &router, db, by, command).await;
+        match self.run_on_admin_thread(run).await {
+            Some(LockReply::Error(line)) => Err(lock_error(&line)),
+            Some(reply) => Ok(reply_json(&reply)),
+            None => Err(lock_error(unavailable::SHUTTING_DOWN)),
+        }
     }
 
     /// Writes a wrong `admin_token` to the audit log.
     pub fn audit_wrong_token(&self) {
-        let (lock_service, by) =
-            (self.handle.lock_service(), EventClient { session: CLIENT_ID.get(), user: ADMIN_USER.into() });
-        lock_service.events().emit_audit_event(&AuditEvent::AuthFailed, &by, lock_service.unix_ms());
+        let lock_service = self.handle.lock_service();
+        lock_service.events().emit_audit_event(&AuditEvent::AuthFailed, &current_client(), lock_service.unix_ms());
     }
 
     /// Whether the upstream can grant locks, or why not.
     pub async fn readiness(&self) -> Result<(), String> {
-        let lock_service = self.handle.lock_service();
-        if lock_service.upstream_health().has_several_masters() {
-            let report = lock_service.upstream_health().fresh_health_report().await;
+        let health = self.handle.lock_service().upstream_health();
+        if health.has_several_masters() {
+            let report = health.fresh_health_report().await;
             let cause = report.reasons.into_iter().next().filter(|_| report.status == HealthStatus::Down);
             return cause.map_or(Ok(()), |cause| Err(cause.message));
         }
-        let is_reachable = self.ping_upstream().await;
-        match lock_service.upstream_health().unusable_reason() {
+        let is_reachable = self.run_on_admin_thread(ping_upstream).await == Some(true);
+        match health.unusable_reason() {
             Some(reason) => Err(reason),
             None if is_reachable => Ok(()),
             None => Err("the upstream does not answer".to_owned()),
         }
     }
 
-    async fn ping_upstream(&self) -> bool {
-        let pending = self.run_on_admin_thread(async |router: Rc<Router>| {
-            let ping = router.service_caller(router.default_db()).call(b"*1\r\n$4\r\nPING\r\n".to_vec());
-            matches!(tokio::time::timeout(READINESS_TIMEOUT, ping).await, Ok(Ok(reply)) if reply == b"+PONG\r\n")
-        });
-        pending.await.unwrap_or(false)
-    }
-
-    async fn run_on_admin_thread<T: Send + 'static, F: Future<Output = T> + 'static>(
+    async fn run_on_admin_thread<T: Send + 'static>(
         &self,
-        work: impl FnOnce(Rc<Router>) -> F + Send + 'static,
+        work: impl AsyncFnOnce(Rc<Router>) -> T + Send + 'static,
     ) -> Option<T> {
         let (mut result_tx, result_rx) = oneshot::channel();
         let job: AdminJob = Box::new(move |router| {
             Box::pin(async move {
-                let result = tokio::select! {
+                tokio::select! {
                     biased;
-                    () = result_tx.closed() => return,
-                    result = work(router) => result,
-                };
-                // The caller may have been cancelled.
-                let _ = result_tx.send(result);
+                    () = result_tx.closed() => {}
+                    result = work(router) => drop(result_tx.send(result)),
+                }
             })
         });
         self.jobs.send(job).ok()?;
         result_rx.await.ok()
     }
+}
+
+/// The connection that this task serves, as events, the audit log and lock rules see it.
+fn current_client() -> EventClient {
+    EventClient { session: CLIENT_ID.get(), user: "(admin)".as_bytes().into() }
+}
+
+async fn ping_upstream(router: Rc<Router>) -> bool {
+    let ping = router.service_caller(router.default_db()).call(b"*1\r\n$4\r\nPING\r\n".to_vec());
+    matches!(tokio::time::timeout(READINESS_TIMEOUT, ping).await, Ok(Ok(reply)) if reply == b"+PONG\r\n")
 }
 
 /// The axum state of every route.

@@ -1,18 +1,13 @@
-//! Statistics endpoints: `/metrics`, `/api/latency`, `/api/queue-status`, `/api/pool-stats`.
+//! Statistics as JSON: `/api/cluster/status`, `/api/latency`, `/api/queue-status`, `/api/pool-stats`.
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::metrics;
-use super::query::Query;
-use super::response::{error_response, reply_json};
+use super::response::{ApiResult, Query};
 use super::state::SharedState;
-use super::tls_metrics::TlsMetrics;
-use lockgate_engine::{Buckets, LockReply};
+use lockgate_engine::Buckets;
 use lockgate_telemetry::events::bytes_to_json;
 
 /// Maximum queues in one response.
@@ -21,48 +16,26 @@ const MAX_QUEUES: usize = 10_000;
 const MAX_DETAILED_QUEUES: usize = 20;
 const MAX_NEXT_WAITERS: &[u8] = b"6";
 
-/// `/metrics`: the Prometheus scrape endpoint.
-pub(super) async fn scrape(State(admin): State<SharedState>, headers: HeaderMap) -> Response {
-    const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
-    let handle = &admin.handle;
-    handle.lock_service().upstream_health().refresh_votes().await;
-    let report = handle.lock_service().upstream_health().upstream_report();
-    let scrape = metrics::MetricsSnapshot {
-        stats: handle.lock_service().metrics(),
-        clients: handle.client_count() as u64,
-        dedicated_links: handle.dedicated_links_in_use() as u64,
-        dedicated_links_by_reason: handle.dedicated_link_counts(),
-        commands: handle.command_counts(),
-        wrong_passwords: handle.auth_failure_count(),
-        tls: TlsMetrics {
-            periods: handle.lock_service().upstream_health().health().validity_periods(),
-            now_s: (handle.lock_service().unix_ms() / 1000).cast_signed(),
-        },
-        is_ready: admin.readiness().await.is_ok(),
-        upstreams: handle
-            .lock_service()
-            .upstream_health()
-            .health_by_server(&report)
-            .into_iter()
-            .map(|(server, _)| server)
-            .collect(),
-    };
-    match scrape.into_openmetrics(report) {
-        Ok(text) if accepts_openmetrics(&headers) => ([(header::CONTENT_TYPE, OPENMETRICS)], text).into_response(),
-        Ok(text) => ([(header::CONTENT_TYPE, PROMETHEUS)], metrics::to_prometheus_text(&text)).into_response(),
-        Err(_) => error_response(StatusCode::INTERNAL_SERVER_ERROR, "could not encode the metrics"),
-    }
+/// Totals over all Lockgate nodes.
+pub(super) async fn cluster_status(State(admin): State<SharedState>) -> ApiResult {
+    let reply = admin.run_lock_command(None, &[b"LOCK.NODES"]).await?;
+    let (nodes, lock_service) = (reply.as_array().map_or(&[][..], Vec::as_slice), admin.handle.lock_service());
+    let report = lock_service.upstream_health().health_report();
+    let sum = |field: &str| nodes.iter().filter_map(|node| node[field].as_u64()).sum::<u64>();
+    Ok(Json(json!({
+        "node": lock_service.node(),
+        "nodes": nodes.len(),
+        "leader": nodes.iter().find(|node| node["is_leader"] == 1).map(|node| &node["id"]),
+        "waiters": sum("waiters"),
+        "renewed_locks": sum("locks"),
+        "mode": lock_service.mode().name(),
+        "status": report.status.name(),
+        "health_score": report.score,
+    })))
 }
 
-/// Whether the `Accept` header asks for OpenMetrics, as Prometheus' does.
-fn accepts_openmetrics(headers: &HeaderMap) -> bool {
-    let accept = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
-    accept.is_some_and(|accept| accept.contains("application/openmetrics-text"))
-}
-
-/// `/api/latency`: this node's latency histograms.
-pub(super) async fn latency(State(admin): State<SharedState>) -> Response {
+/// This node's latency histograms.
+pub(super) async fn latency(State(admin): State<SharedState>) -> Json<Value> {
     let stats = admin.handle.lock_service().metrics();
     Json(json!({
         "acquisition": histogram_json(&stats.acquisition),
@@ -70,51 +43,44 @@ pub(super) async fn latency(State(admin): State<SharedState>) -> Response {
         "hold": histogram_json(&stats.hold),
         "hand_over": histogram_json(&stats.hand_over),
     }))
-    .into_response()
 }
 
+/// JSON has no infinity, so the last bucket's bound becomes `null`.
 fn histogram_json(Buckets { sum_seconds, count, buckets }: &Buckets) -> Value {
-    let bounded = |up_to: f64| if up_to.is_infinite() { Value::Null } else { json!(up_to) };
-    let buckets: Vec<Value> =
-        buckets.iter().map(|(up_to, count)| json!({ "up_to": bounded(*up_to), "count": count })).collect();
+    let buckets: Value = buckets.iter().map(|(up_to, count)| json!({ "up_to": up_to, "count": count })).collect();
     json!({ "count": count, "sum_seconds": sum_seconds, "buckets": buckets })
 }
 
-/// Query parameters of `/api/queue-status`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 pub(super) struct QueueStatusQuery {
     /// Include the next waiters for this many of the longest queues.
+    #[serde(default)]
     show: usize,
 }
 
 /// The queues of all nodes.
-pub(super) async fn queues(State(admin): State<SharedState>, Query(query): Query<QueueStatusQuery>) -> Response {
+pub(super) async fn queues(State(admin): State<SharedState>, Query(query): Query<QueueStatusQuery>) -> Json<Value> {
     let listing = admin.handle.lock_service().queues(MAX_QUEUES).await;
     let mut entries = Vec::with_capacity(listing.queues.len());
     for (index, (key, waiting)) in listing.queues.iter().enumerate() {
         let mut queue = json!({ "db": key.db, "key": bytes_to_json(&key.name), "waiters": waiting });
-        if index < query.show.min(MAX_DETAILED_QUEUES) {
-            let args = [b"LOCK.QUEUE", &*key.name, b"COUNT", MAX_NEXT_WAITERS];
-            // If `LOCK.QUEUE` fails, the queue is listed without its waiters.
-            if let waiters @ LockReply::Array(_) = admin.run_lock_command(Some(key.db), &args).await {
-                queue["next"] = reply_json(&waiters);
-            }
+        let args = [b"LOCK.QUEUE", &*key.name, b"COUNT", MAX_NEXT_WAITERS];
+        // If `LOCK.QUEUE` fails, the queue is listed without its waiters.
+        if index < query.show.min(MAX_DETAILED_QUEUES)
+            && let Ok(waiters) = admin.run_lock_command(Some(key.db), &args).await
+        {
+            queue["next"] = waiters;
         }
         entries.push(queue);
     }
     let silent: Vec<&str> = listing.silent.iter().map(|node| &**node).collect();
-    Json(json!({ "queue_depth": listing.depth, "queues": entries, "silent_nodes": silent })).into_response()
+    Json(json!({ "queue_depth": listing.depth, "queues": entries, "silent_nodes": silent }))
 }
 
-/// `/api/pool-stats`: the number of clients and dedicated links.
-pub(super) async fn pool_stats(State(admin): State<SharedState>) -> Response {
-    Json(pool_stats_json(&admin)).into_response()
-}
-
-pub(super) fn pool_stats_json(admin: &SharedState) -> Value {
-    let handle = &admin.handle;
-    let taken: Map<_, _> =
-        handle.dedicated_link_counts().into_iter().map(|(reason, count)| (reason.to_owned(), json!(count))).collect();
-    json!({ "clients": handle.client_count(), "own_links": handle.dedicated_links_in_use(), "own_links_taken": taken })
+/// The number of clients and dedicated links.
+pub(super) async fn pool_stats(State(admin): State<SharedState>) -> Json<Value> {
+    let (handle, taken) = (&admin.handle, Value::from_iter(admin.handle.dedicated_link_counts()));
+    Json(
+        json!({ "clients": handle.client_count(), "own_links": handle.dedicated_links_in_use(), "own_links_taken": taken }),
+    )
 }

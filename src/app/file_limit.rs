@@ -19,10 +19,7 @@ pub(super) fn max_upstream_links(config: &Config) -> usize {
 pub(super) fn raise_open_file_limit(config: &Config) {
     let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok(limits) => limits,
-        Err(error) => {
-            tracing::warn!(%error, "cannot read the limit on open files");
-            return;
-        }
+        Err(error) => return tracing::warn!(%error, "cannot read the limit on open files"),
     };
     let mut limit = soft;
     if soft < hard {

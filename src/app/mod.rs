@@ -8,9 +8,8 @@ mod take_over;
 use std::io::{IsTerminal, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
-
-use thiserror::Error;
 
 use crate::admin::{self, AdminError, AdminServer};
 use lockgate_config as config;
@@ -21,7 +20,7 @@ use lockgate_proxy::{Inheritance, ProxyHandle, StartError};
 use lockgate_telemetry::log;
 use lockgate_upstream::embedded::{self, Embedded, EmbeddedError, EmbeddedOptions};
 use lockgate_upstream::topology::MasterSource;
-use signals::{OperatorEvent, SignalEvents};
+use signals::OperatorEvent;
 use take_over::{PendingTakeOver, SocketOffer};
 
 /// How long the embedded server may take to flush and exit. It normally needs milliseconds, but its disk may hang.
@@ -32,11 +31,10 @@ const NODE_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const SUCCESSOR_ID_SUFFIX: &str = ".2";
 
 /// Why Lockgate did not start.
-#[derive(Debug, Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("the configuration has {} problem(s)", .0.len())]
     Config(Vec<ConfigProblem>),
-    /// The embedded Redis server did not start.
     #[error(transparent)]
     Embedded(#[from] EmbeddedError),
     #[error(transparent)]
@@ -50,21 +48,11 @@ pub enum ServeError {
     Signals(std::io::Error),
 }
 
-/// The options of `lockgate serve`.
-pub struct ServeOptions {
-    /// The configuration sources, read at startup and on every SIGHUP.
-    pub sources: ConfigSources,
-    /// Print getting-started hints even if standard output is not a terminal.
-    pub show_hints: bool,
-    /// Take over from the Lockgate process on the same address, if there is one.
-    pub take_over: bool,
-}
-
-/// Runs until SIGTERM or SIGINT, drains, and returns.
-pub fn serve(options: &ServeOptions) -> Result<(), ServeError> {
-    let mut loaded = config::load(&options.sources).map_err(ServeError::Config)?;
+/// Runs until SIGTERM or SIGINT, drains, and returns. `sources` are read at startup and on every SIGHUP.
+pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) -> Result<(), ServeError> {
+    let mut loaded = config::load(sources).map_err(ServeError::Config)?;
     // Must run before any other thread starts, because threads inherit the signal mask.
-    let signals = SignalEvents::install().map_err(ServeError::Signals)?;
+    let (event_tx, events) = signals::install().map_err(ServeError::Signals)?;
     let log = Arc::new(log::start(&loaded.config.log));
     if let Some(file) = &loaded.file {
         tracing::info!(file = %file.display(), "loaded the configuration");
@@ -72,7 +60,7 @@ pub fn serve(options: &ServeOptions) -> Result<(), ServeError> {
     loaded.warnings.iter().for_each(|note| tracing::warn!("{note}"));
     file_limit::raise_open_file_limit(&loaded.config);
 
-    let (pending_take_over, mut inheritance) = inherit_sockets(options.take_over, &mut loaded.config)?;
+    let (pending_take_over, mut inheritance) = inherit_sockets(should_take_over, &mut loaded.config)?;
     let config = Arc::new(loaded.config.clone());
     let (embedded, master_source) = prepare_upstream(&config)?;
     let live = Arc::new(LiveConfig::new(loaded.config));
@@ -85,20 +73,25 @@ pub fn serve(options: &ServeOptions) -> Result<(), ServeError> {
         tracing::warn!("ignoring the inherited socket on {address}: it does not match listen, listen_tls or admin");
     }
     running.wait_for_master();
-    print_listening_message(&running.address(), &describe_upstream(&config, embedded.as_ref()), options.show_hints);
+    let upstream = match &embedded {
+        Some(embedded) => format!("embedded, data in {}", embedded.data_dir().display()),
+        None => config.upstream.to_string(),
+    };
+    print_listening_message(&running.address(), &upstream, show_hints);
     systemd::notify_ready();
-    if let Some(pending_take_over) = pending_take_over {
-        complete_take_over(pending_take_over, &running.handle());
+    if let Some(pending) = pending_take_over {
+        // The nodes must discover each other before the predecessor shuts down, so that its waiters keep their queue positions here.
+        wait_for_node(&running.handle(), &pending.node);
+        pending.confirm(running.handle().lock_service().node());
     }
     let mut sockets = running.take_listener_fds();
-    sockets.extend(admin.as_mut().and_then(admin::AdminServer::take_socket));
+    sockets.extend(admin.as_mut().and_then(|admin| admin.socket.take()));
     let offer = SocketOffer::new(running.handle().lock_service().node(), sockets);
-    let sender = signals.sender();
-    take_over::spawn_successor_listener(&running.address(), offer.clone(), move |name| {
-        let _ = sender.send(OperatorEvent::TakenOver(name));
+    take_over::spawn_successor_listener(&running.address(), offer.clone(), move |node| {
+        let _ = event_tx.send(OperatorEvent::TakenOver(node));
     });
 
-    let was_taken_over = wait_for_shutdown(&signals, &options.sources, &live, &running.handle());
+    let was_taken_over = wait_for_shutdown(&events, sources, &live, &running.handle());
     // After a take-over the service continues in the successor, so systemd must not be told that it is stopping.
     if !was_taken_over {
         systemd::notify_stopping();
@@ -126,9 +119,8 @@ fn inherit_sockets(
         return Ok((None, inheritance));
     }
     let address = proxy::canonical_address(&config.listen);
-    let Some((pending_take_over, sockets)) =
-        take_over::take_over(&address, || proxy::is_address_in_use(&config.listen)).map_err(ServeError::TakeOver)?
-    else {
+    let offered = take_over::take_over(&address, || proxy::is_address_in_use(&config.listen));
+    let Some((pending, sockets)) = offered.map_err(ServeError::TakeOver)? else {
         tracing::info!("no Lockgate listens on {address}: there is nothing to take over");
         return Ok((None, inheritance));
     };
@@ -136,18 +128,14 @@ fn inherit_sockets(
         let why = "the embedded server stops with it; give both processes an external upstream";
         return Err(ServeError::TakeOver(std::io::Error::other(why)));
     }
-    tracing::info!(
-        node = pending_take_over.node,
-        sockets = sockets.len(),
-        "taking over from the Lockgate on {address}"
-    );
+    tracing::info!(node = pending.node, sockets = sockets.len(), "taking over from the Lockgate on {address}");
     inheritance.inherited.extend(sockets);
     inheritance.has_predecessor = true;
     // Both processes run for a while, and node IDs must be unique.
-    if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == pending_take_over.node) {
+    if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == pending.node) {
         *id = format!("{id}{SUCCESSOR_ID_SUFFIX}");
     }
-    Ok((Some(pending_take_over), inheritance))
+    Ok((Some(pending), inheritance))
 }
 
 /// The sockets passed by systemd socket activation (`LISTEN_FDS`).
@@ -158,12 +146,6 @@ fn systemd_sockets() -> Vec<OwnedFd> {
         Err(_) => listen_fds.take_unix_listener(number).ok().flatten().map(OwnedFd::from),
     });
     sockets.collect()
-}
-
-/// Tells the predecessor to shut down. The nodes must discover each other first, so that its waiters keep their queue positions here.
-fn complete_take_over(pending_take_over: PendingTakeOver, handle: &ProxyHandle) {
-    wait_for_node(handle, &pending_take_over.node);
-    pending_take_over.confirm(handle.lock_service().node());
 }
 
 /// Blocks until this node has discovered `node`, or until the timeout.
@@ -181,11 +163,8 @@ fn prepare_upstream(config: &Config) -> Result<(Option<Embedded>, MasterSource),
         Upstream::Quorum(members) => Ok((None, MasterSource::Quorum(members.clone()))),
         Upstream::Cluster(seeds) => Ok((None, MasterSource::Cluster(seeds.clone()))),
         Upstream::Embedded => {
-            let options = EmbeddedOptions {
-                data_dir: config.data_dir.clone(),
-                connections_max: file_limit::max_upstream_links(config),
-            };
-            let embedded = embedded::start(&options)?;
+            let connections_max = file_limit::max_upstream_links(config);
+            let embedded = embedded::start(&EmbeddedOptions { data_dir: config.data_dir.clone(), connections_max })?;
             let endpoint = embedded.endpoint();
             Ok((Some(embedded), MasterSource::Single(endpoint)))
         }
@@ -211,13 +190,6 @@ fn start_admin(
             tracing::warn!("{error}");
             Ok(None)
         }
-    }
-}
-
-fn describe_upstream(config: &Config, embedded: Option<&Embedded>) -> String {
-    match embedded {
-        Some(embedded) => format!("embedded, data in {}", embedded.data_dir().display()),
-        None => config.upstream.to_string(),
     }
 }
 
@@ -253,14 +225,18 @@ fn redis_cli_command(address: &str) -> String {
 }
 
 /// Handles reloads until shutdown. Returns `true` if another process has taken over.
-fn wait_for_shutdown(signals: &SignalEvents, sources: &ConfigSources, live: &LiveConfig, handle: &ProxyHandle) -> bool {
-    loop {
-        match signals.recv() {
+fn wait_for_shutdown(
+    events: &Receiver<OperatorEvent>,
+    sources: &ConfigSources,
+    live: &LiveConfig,
+    handle: &ProxyHandle,
+) -> bool {
+    for event in events {
+        match event {
             OperatorEvent::Reload => reload(sources, live),
             OperatorEvent::Shutdown(name) => {
                 tracing::info!(
-                    "{name}: no new connections; running commands have {} to finish (a second signal stops \
-                     immediately)",
+                    "{name}: no new connections; running commands have {} to finish (a second signal stops immediately)",
                     config::units::format_duration(live.read(|config| config.drain_timeout))
                 );
                 return false;
@@ -272,6 +248,7 @@ fn wait_for_shutdown(signals: &SignalEvents, sources: &ConfigSources, live: &Liv
             }
         }
     }
+    false
 }
 
 /// Handles SIGHUP: applies the keys that can change at run time and logs those that need a restart. An invalid configuration is ignored.

@@ -15,36 +15,15 @@ pub(super) enum OperatorEvent {
     TakenOver(String),
 }
 
-/// Delivers signals as a sequence of [`OperatorEvent`]s.
-pub(super) struct SignalEvents {
-    events: Receiver<OperatorEvent>,
-    sender: Sender<OperatorEvent>,
-}
-
-impl SignalEvents {
-    /// Blocks the signals in this thread and in all threads that it starts, and waits for them on a dedicated thread. No code runs inside a
-    /// signal handler.
-    pub fn install() -> io::Result<Self> {
-        let watched = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
-        watched.thread_block()?;
-        let (sender, events) = mpsc::channel();
-        let thread_sender = sender.clone();
-        std::thread::Builder::new()
-            .name("signals".to_owned())
-            .spawn(move || forward_signals(watched, &thread_sender))?;
-        Ok(SignalEvents { events, sender })
-    }
-
-    /// A sender for events that are not signals.
-    pub fn sender(&self) -> Sender<OperatorEvent> {
-        self.sender.clone()
-    }
-
-    /// Blocks until the next event.
-    pub fn recv(&self) -> OperatorEvent {
-        // `recv` cannot fail, because `self` holds a sender.
-        self.events.recv().unwrap_or(OperatorEvent::Shutdown("the signal channel is closed"))
-    }
+/// Blocks the signals in this thread and in all threads that it starts, and waits for them on a dedicated thread. No code runs inside a
+/// signal handler. The sender is for events that are not signals.
+pub(super) fn install() -> io::Result<(Sender<OperatorEvent>, Receiver<OperatorEvent>)> {
+    let watched = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
+    watched.thread_block()?;
+    let (sender, events) = mpsc::channel();
+    let thread_sender = sender.clone();
+    std::thread::Builder::new().name("signals".to_owned()).spawn(move || forward_signals(watched, &thread_sender))?;
+    Ok((sender, events))
 }
 
 fn forward_signals(watched: SigSet, events: &Sender<OperatorEvent>) {

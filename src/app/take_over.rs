@@ -35,7 +35,7 @@ const PREDECESSOR_STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The listening sockets that a successor may take, until this process stops listening.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone)]
 pub(super) struct SocketOffer(Arc<Mutex<Option<OfferedSockets>>>);
 
 /// The node ID and the listening sockets.
@@ -85,9 +85,7 @@ fn wait_for_successor(address: &str, offer: &SocketOffer) -> io::Result<String> 
         let successor = accept_with(&listener, SocketFlags::CLOEXEC)?;
         match send_sockets(&successor, offer) {
             Ok(name) => return Ok(name),
-            Err(error) => {
-                tracing::warn!(%error, "the new Lockgate failed to take over; this one keeps serving")
-            }
+            Err(error) => tracing::warn!(%error, "the new Lockgate failed to take over; this one keeps serving"),
         }
     }
 }
@@ -118,7 +116,6 @@ fn send_sockets(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> 
 }
 
 /// A take-over in progress. The predecessor keeps serving until [`PendingTakeOver::confirm`].
-#[derive(Debug)]
 pub(super) struct PendingTakeOver {
     predecessor: OwnedFd,
     /// The predecessor's node ID.
@@ -191,11 +188,10 @@ fn receive(from: &OwnedFd) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received = recvmsg(from, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let mut fds = control.drain().filter_map(|message| match message {
+    let fd = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
         _ => None,
     });
-    let fd = fds.next();
     Ok((bytes[..received.bytes].to_vec(), fd))
 }
 

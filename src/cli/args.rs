@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use super::exec::TRAMPOLINE;
-use lockgate_config::{CliFlags, units};
+use lockgate_config::units;
 
 /// The `--version` text. `build.rs` supplies the commit.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"), ")");
+/// The hidden subcommand that unblocks signals and then runs the command of `exec`. Children inherit the supervisor's blocked signals, and
+/// only the child itself can unblock them.
+pub(super) const TRAMPOLINE: &str = "exec-command";
 
 /// A Redis-protocol lock proxy: queues, priorities and fencing for locks, everything else passes untouched.
 #[derive(Parser)]
@@ -17,24 +19,18 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"
 pub(super) struct Arguments {
     #[command(subcommand)]
     pub command: Option<CliCommand>,
-    #[command(flatten)]
-    pub sources: SourceFlags,
-}
-
-#[derive(Args)]
-pub(super) struct SourceFlags {
     /// The configuration file (TOML) [env: LOCKGATE_CONFIG]
     #[arg(long, global = true, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Where clients connect: host:port, or unix:///path [default: 127.0.0.1:7379]
     #[arg(long, global = true, value_name = "ADDR")]
-    listen: Option<String>,
+    pub listen: Option<String>,
     /// The admin HTTP server: host:port, or "off" [default: 127.0.0.1:7380]
     #[arg(long, global = true, value_name = "ADDR|off")]
-    admin: Option<String>,
+    pub admin: Option<String>,
     /// The upstream: redis://, rediss://, redis-sentinel://, redis-cluster://, redis-quorum://, unix:///path or embedded [default: embedded]
     #[arg(long, global = true, value_name = "URL")]
-    upstream: Option<String>,
+    pub upstream: Option<String>,
 }
 
 #[derive(Subcommand)]
@@ -58,27 +54,7 @@ pub(super) enum CliCommand {
     /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. The lock is
     /// held until the command and everything it started have exited. If it is lost or cannot be renewed, they get SIGTERM,
     /// then SIGKILL after the grace period.
-    Exec {
-        /// The lock
-        key: String,
-        /// How long to wait for the lock
-        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration_allow_zero)]
-        wait: Duration,
-        /// low, normal, high or critical
-        #[arg(long, value_name = "LEVEL")]
-        priority: Option<String>,
-        /// The lease, at least 1s; it is renewed while the command runs
-        #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
-        ttl: Duration,
-        /// Time between SIGTERM and SIGKILL; shortened if the lease would end first
-        #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration_allow_zero)]
-        grace: Duration,
-        #[command(flatten)]
-        connect: ConnectArgs,
-        /// The command and its arguments
-        #[arg(last = true, required = true, value_name = "COMMAND")]
-        command: Vec<std::ffi::OsString>,
-    },
+    Exec(ExecOptions),
     /// Check that the upstream's settings are safe for locks and suggest changes
     Check {
         /// Print the findings as JSON
@@ -143,7 +119,7 @@ pub(super) enum CliCommand {
     },
     /// Become the command; for `exec`
     #[command(name = TRAMPOLINE, hide = true)]
-    Become {
+    Trampoline {
         #[arg(last = true, required = true)]
         command: Vec<std::ffi::OsString>,
     },
@@ -168,8 +144,31 @@ pub(super) enum CliCommand {
     },
 }
 
+#[derive(Args, Clone)]
+pub(super) struct ExecOptions {
+    /// The lock
+    pub key: String,
+    /// How long to wait for the lock
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration_allow_zero)]
+    pub wait: Duration,
+    /// low, normal, high or critical
+    #[arg(long, value_name = "LEVEL")]
+    pub priority: Option<String>,
+    /// The lease, at least 1s; it is renewed while the command runs
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
+    pub ttl: Duration,
+    /// Time between SIGTERM and SIGKILL; shortened if the lease would end first
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration_allow_zero)]
+    pub grace: Duration,
+    #[command(flatten)]
+    pub connect: ConnectArgs,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub command: Vec<std::ffi::OsString>,
+}
+
 /// Which running Lockgate is asked.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(super) struct ConnectArgs {
     /// The Lockgate to connect to [env: LOCKGATE_CONNECT] [default: the listen address]
     #[arg(long, value_name = "URL")]
@@ -216,12 +215,6 @@ pub(super) struct LockFilter {
     pub owner: Option<String>,
 }
 
-impl Default for CliCommand {
-    fn default() -> Self {
-        CliCommand::Serve { hint: false, take_over: false }
-    }
-}
-
 #[derive(Subcommand)]
 pub(super) enum AuditCommand {
     /// Verify that no line between the first and the last was changed or removed
@@ -242,12 +235,6 @@ pub(super) enum ConfigCommand {
         #[arg(long)]
         defaults: bool,
     },
-}
-
-impl From<SourceFlags> for CliFlags {
-    fn from(flags: SourceFlags) -> Self {
-        CliFlags { config: flags.config, listen: flags.listen, admin: flags.admin, upstream: flags.upstream }
-    }
 }
 
 fn connections(text: &str) -> Result<usize, &'static str> {

@@ -6,24 +6,28 @@ use std::path::Path;
 use nix::unistd::{AccessFlags, access};
 
 use super::output::{Outcome, load_config, print, report_config_problems};
+use super::table::now_ms;
 use lockgate_config as config;
 use lockgate_config::url::Upstream;
 use lockgate_config::{ConfigProblem, ConfigSources, LoadedConfig};
-use lockgate_core::domain::WallClock;
 use lockgate_core::text::escape;
 use lockgate_telemetry::audit::check_writable;
 use lockgate_telemetry::log::print_error;
 use lockgate_tls::{TlsFindings, check_files};
 use lockgate_upstream::embedded;
 
-/// The file name that users may wrongly expect to be read without `--config`.
-const CONVENTIONAL_FILE_NAME: &str = "lockgate.toml";
-
 /// Loads everything that `serve` loads before it listens, and changes nothing.
 pub(super) fn check(sources: &ConfigSources) -> Outcome {
     let (mut loaded, mut problems) = config::load_partial(sources);
     check_resources(&mut loaded, &mut problems);
-    note_missing_file(&loaded);
+    if loaded.file.is_none() {
+        print_error(
+            "note: no configuration file was read; only the defaults, the environment and the flags were checked",
+        );
+        if Path::new("lockgate.toml").is_file() {
+            print_error("note: ./lockgate.toml is not read by default; add --config lockgate.toml");
+        }
+    }
     if !problems.is_empty() {
         let code = report_config_problems(&problems);
         if let Some(file) = &loaded.file {
@@ -42,22 +46,10 @@ pub(super) fn dump(sources: &ConfigSources, defaults: bool) -> Outcome {
     print(&if defaults { config::dump_defaults() } else { config::dump(&load_config(sources)?) })
 }
 
-fn note_missing_file(loaded: &LoadedConfig) {
-    if loaded.file.is_some() {
-        return;
-    }
-    print_error("note: no configuration file was read; only the defaults, the environment and the flags were checked");
-    if Path::new(CONVENTIONAL_FILE_NAME).is_file() {
-        print_error(format_args!(
-            "note: ./{CONVENTIONAL_FILE_NAME} is not read by default; add --config {CONVENTIONAL_FILE_NAME}"
-        ));
-    }
-}
-
 /// Checks the files and programs that the configuration names.
 fn check_resources(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigProblem>) {
     let config = &loaded.config;
-    let now_s = (WallClock::default().unix_us() / 1_000_000).cast_signed();
+    let now_s = (now_ms() / 1000).cast_signed();
     let TlsFindings { problems: mut resource_problems, mut notes } = check_files(config, now_s);
     if let Some(Err(error)) = config.audit.file.as_deref().map(check_writable) {
         resource_problems.push(("audit.file", error.to_string()));

@@ -6,7 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::client::{BlockingClient, ServerTarget, error_text};
+use lockgate_client::{BlockingClient, ServerTarget, error_text};
 use lockgate_core::domain::Db;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::companion;
@@ -22,11 +22,8 @@ pub(super) struct DirectConnection {
     pub db: Db,
 }
 
-pub(super) struct ScanPage {
-    /// The cursor of the next page; `None` after the last one.
-    pub next: Option<Vec<u8>>,
-    pub strings: Vec<ScannedString>,
-}
+/// One page of `SCAN`: its strings, and the cursor of the next page if there is one.
+type ScanPage = (Vec<ScannedString>, Option<Vec<u8>>);
 
 pub(super) struct ScannedString {
     pub key: Vec<u8>,
@@ -43,12 +40,9 @@ impl DirectConnection {
     }
 
     /// Pipelines the commands and returns their raw replies in order.
-    pub(super) fn pipeline<W: AsRef<[u8]>>(&self, commands: &[Vec<W>]) -> io::Result<Vec<Vec<u8>>> {
+    pub(super) fn pipeline(&self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Vec<u8>>> {
         let mut client = self.client.borrow_mut();
-        for args in commands {
-            let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
-            client.send(&args)?;
-        }
+        commands.iter().try_for_each(|args| client.send(args))?;
         commands.iter().map(|_| client.read_reply(Instant::now() + REPLY_TIMEOUT)).collect()
     }
 
@@ -67,7 +61,7 @@ impl DirectConnection {
     /// Sends one command and returns its raw reply.
     pub(super) fn query<W: AsRef<[u8]>>(&self, args: &[W]) -> io::Result<Vec<u8>> {
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
-        self.client.borrow_mut().call(&args, Instant::now() + REPLY_TIMEOUT)
+        self.client.borrow_mut().call_until(&args, Instant::now() + REPLY_TIMEOUT)
     }
 
     /// Reads one `SCAN` page of the strings that are not Lockgate's own, with the first `max_bytes` of each value. `options` are those of
@@ -89,17 +83,15 @@ impl DirectConnection {
         let end = (max_bytes - 1).to_string();
         let reads = keys.iter().flat_map(|&key| [vec![b"GETRANGE", key, b"0", end.as_bytes()], vec![b"PTTL", key]]);
         let replies = self.pipeline(&reads.collect::<Vec<Vec<&[u8]>>>())?;
-        let strings = keys.iter().zip(replies.chunks_exact(2)).filter_map(|(key, replies)| {
-            match (decode(&replies[0]).ok()?, decode(&replies[1]).ok()?) {
-                (Value::Bulk(value), Value::Integer(ttl_ms @ -1..)) => {
-                    Some(ScannedString { key: key.to_vec(), value: value.to_vec(), ttl_ms: u64::try_from(ttl_ms).ok() })
-                }
-                // The key was deleted or changed its type since the scan.
-                _ => None,
+        let mut strings = Vec::new();
+        for (key, replies) in keys.iter().zip(replies.chunks_exact(2)) {
+            // Otherwise the key was deleted or changed its type since the scan.
+            if let (Ok(Value::Bulk(value)), Ok(Value::Integer(ttl @ -1..))) = (decode(&replies[0]), decode(&replies[1]))
+            {
+                strings.push(ScannedString { key: key.to_vec(), value: value.to_vec(), ttl_ms: ttl.try_into().ok() });
             }
-        });
-        let next = next.as_bytes().filter(|next| *next != b"0").map(<[u8]>::to_vec);
-        Ok(Ok(ScanPage { next, strings: strings.collect() }))
+        }
+        Ok(Ok((strings, next.as_bytes().filter(|next| *next != b"0").map(<[u8]>::to_vec))))
     }
 }
 
@@ -107,11 +99,9 @@ impl DirectConnection {
 impl Caller for DirectConnection {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
         let mut client = self.client.borrow_mut();
-        ready(match client.send_raw(&request) {
-            Err(error) => Err(CallError::Unavailable(error.to_string())),
-            Ok(()) => {
-                client.read_reply(Instant::now() + REPLY_TIMEOUT).map_err(|error| CallError::Lost(error.to_string()))
-            }
-        })
+        let sent = client.send_raw(&request).map_err(|error| CallError::Unavailable(error.to_string()));
+        ready(sent.and_then(|()| {
+            client.read_reply(Instant::now() + REPLY_TIMEOUT).map_err(|error| CallError::Lost(error.to_string()))
+        }))
     }
 }

@@ -1,41 +1,39 @@
 //! The command line interface: parses the arguments, runs the subcommand and returns its exit code.
 
 mod args;
-mod audit;
 mod bench;
 mod check;
-mod client;
 mod config;
 mod direct;
 mod exec;
 mod learn;
 mod locks;
-mod outage;
 mod output;
 mod ping;
-mod shell;
 mod table;
 mod top;
 mod upstream;
 mod usage;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 
-use crate::app::{self, ServeError, ServeOptions};
-use args::{Arguments, AuditCommand, CliCommand, ConfigCommand, ConnectArgs, LocksCommand};
-use client::ServerTarget;
+use crate::app::{self, ServeError};
+use args::{Arguments, AuditCommand, CliCommand, ConfigCommand, ConnectArgs};
+use lockgate_client::ServerTarget;
+use lockgate_client::bench::Benchmark;
 use lockgate_config::url::{Endpoint, Upstream};
-use lockgate_config::{CONNECT_VARIABLE, Config, ConfigSources, UpstreamTlsConfig};
+use lockgate_config::{CONNECT_VARIABLE, CliFlags, Config, ConfigSources, UpstreamTlsConfig};
 use lockgate_engine::Rules;
-use lockgate_telemetry::log::print_error;
+use lockgate_telemetry::audit::{self, ChainStatus};
 use lockgate_tls::ClientTls;
-use output::{EXIT_USAGE, Outcome, fail, load_config, report_config_problems};
+use output::{EXIT_USAGE, Outcome, fail, load_config, print, report_config_problems, usage_error};
 
 /// Runs the subcommand that the arguments select. The exit code is 0 for success, 1 for a failure and 2 for a usage error.
 pub fn run() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
+    let Arguments { command, config, listen, admin, upstream } = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
             let raw_args: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
@@ -44,53 +42,70 @@ pub fn run() -> ExitCode {
             return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
         }
     };
-    let mut sources = ConfigSources::from_process(arguments.sources.into());
+    let mut sources = ConfigSources::from_process(CliFlags { config, listen, admin, upstream });
     // An empty `LOCKGATE_CONNECT` counts as unset, also in `${…}`.
     sources.environment.retain(|name, value| name != CONNECT_VARIABLE || !value.is_empty());
-    let resolve = |connect| resolve_lockgate(&sources, connect);
-    let outcome = match arguments.command.unwrap_or_default() {
-        CliCommand::Serve { hint, take_over } => serve(&ServeOptions { sources, show_hints: hint, take_over }),
-        CliCommand::Config { command: ConfigCommand::Check } => config::check(&sources),
-        CliCommand::Config { command: ConfigCommand::Dump { defaults } } => config::dump(&sources, defaults),
-        CliCommand::Check { json } => check::check(&sources, json),
-        CliCommand::Bench { duration, connections, rate, json, connect } => resolve(connect).and_then(|server| {
-            bench::bench(&bench::BenchOptions { server, duration, connections, rate, as_json: json })
-        }),
-        CliCommand::Learn { duration, json, connect } => {
-            // Falls back to the default lock rules if the configuration cannot be loaded.
-            let config = lockgate_config::load(&sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
-            resolve(connect).and_then(|server| learn::learn(&server, duration, &Rules::of(&config.lock_keys), json))
-        }
-        CliCommand::Top { every, json, connect } => resolve(connect).and_then(|server| top::top(&server, every, json)),
-        CliCommand::Locks { command } => match command {
-            LocksCommand::List { filter, json: false } => locks::list(&sources, &filter),
-            LocksCommand::List { filter, json: true } | LocksCommand::Export { filter } => {
-                locks::export(&sources, &filter)
-            }
-            LocksCommand::Import => locks::import(&sources),
-            LocksCommand::Force { keys } => locks::force(&sources, &keys),
-        },
-        CliCommand::Completions { shell } => shell::print_completions(shell),
-        CliCommand::Man { folder } => shell::write_man_pages(&folder),
-        CliCommand::Audit { command: AuditCommand::Verify { files } } => audit::verify(&files),
-        CliCommand::Ping { timeout, strict, live, connect } => match (live, strict) {
-            (true, _) => resolve(connect).and_then(|server| ping::ping_live(&server, timeout)),
-            (false, false) if connect_url(&sources, &connect).is_none() => ping::ping(&sources, timeout),
-            _ => resolve(connect).and_then(|server| ping::ping_server(&server, timeout, strict)),
-        },
-        CliCommand::Become { command } => return exec::run_trampoline(&command),
-        CliCommand::Exec { key, wait, priority, ttl, grace, connect, command } => {
-            return exec::exec(exec::ExecOptions { key, wait, ttl, grace, priority, command }, || resolve(connect));
-        }
-    };
-    outcome.err().unwrap_or(ExitCode::SUCCESS)
+    let command = command.unwrap_or(CliCommand::Serve { hint: false, take_over: false });
+    run_command(command, &sources).err().unwrap_or(ExitCode::SUCCESS)
 }
 
-fn serve(options: &ServeOptions) -> Outcome {
-    app::serve(options).map_err(|error| match error {
-        ServeError::Config(problems) => report_config_problems(&problems),
-        error => fail(error),
-    })
+fn run_command(command: CliCommand, sources: &ConfigSources) -> Outcome {
+    let resolve = |connect: &ConnectArgs| resolve_lockgate(sources, connect);
+    match command {
+        CliCommand::Serve { hint, take_over } => app::serve(sources, hint, take_over).map_err(|error| match error {
+            ServeError::Config(problems) => report_config_problems(&problems),
+            error => fail(error),
+        }),
+        CliCommand::Config { command: ConfigCommand::Check } => config::check(sources),
+        CliCommand::Config { command: ConfigCommand::Dump { defaults } } => config::dump(sources, defaults),
+        CliCommand::Check { json } => check::check(sources, json),
+        CliCommand::Bench { duration, connections, rate, json, connect } => {
+            bench::bench(&Benchmark { server: resolve(&connect)?, connections, rate }, duration, json)
+        }
+        CliCommand::Learn { duration, json, connect } => {
+            // Falls back to the default lock rules if the configuration cannot be loaded.
+            let config = lockgate_config::load(sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
+            learn::learn(&resolve(&connect)?, duration, &Rules::of(&config.lock_keys), json)
+        }
+        CliCommand::Top { every, json, connect } => top::top(&resolve(&connect)?, every, json),
+        CliCommand::Locks { command } => locks::run(sources, command),
+        CliCommand::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "lockgate", &mut script);
+            print(&String::from_utf8_lossy(&script))
+        }
+        CliCommand::Man { folder } => std::fs::create_dir_all(&folder)
+            .and_then(|()| clap_mangen::generate_to(Arguments::command(), &folder))
+            .map_err(|error| fail(format!("cannot write to {}: {error}", folder.display()))),
+        CliCommand::Audit { command: AuditCommand::Verify { files } } => verify_audit_log(&files),
+        CliCommand::Ping { timeout, strict, live, connect } => {
+            let reply = match (live, strict) {
+                (true, _) => ping::check_node(&resolve(&connect)?, timeout).map(|()| "+OK".to_owned()),
+                (false, false) if connect_url(sources, &connect).is_none() => {
+                    ping::ping_with_upstream(load_config(sources)?.config, timeout)
+                }
+                _ => ping::ping_server(&resolve(&connect)?, timeout, strict),
+            };
+            print(&(reply.map_err(fail)? + "\n"))
+        }
+        // These end with the exit code of the user's command, even if it is 0.
+        CliCommand::Trampoline { command } => Err(exec::run_trampoline(&command)),
+        CliCommand::Exec(options) => Err(exec::exec(options, &resolve)),
+    }
+}
+
+/// Checks the hash chain of an audit log.
+fn verify_audit_log(files: &[PathBuf]) -> Outcome {
+    match audit::verify(files) {
+        Ok(ChainStatus::Intact { lines, first_seq, last_hash }) => {
+            print(&format!("{lines} lines verified, starting at number {first_seq}; last hash: {last_hash}\n"))
+        }
+        Ok(ChainStatus::Empty) => print("no lines\n"),
+        Ok(ChainStatus::Broken { file, line, reason }) => Err(fail(format!("{}:{line}: {reason}", file.display()))),
+        Err((file, error)) => {
+            Err(fail(format!("cannot read {} ({error}); check the path and its permissions", file.display())))
+        }
+    }
 }
 
 fn connect_url<'a>(sources: &'a ConfigSources, connect: &'a ConnectArgs) -> Option<&'a str> {
@@ -99,12 +114,8 @@ fn connect_url<'a>(sources: &'a ConfigSources, connect: &'a ConnectArgs) -> Opti
 
 /// The Lockgate to connect to: `--connect`, else `LOCKGATE_CONNECT`, else the configured listen address. Its certificate is verified
 /// against `--connect-ca`, or else the system trust store.
-fn resolve_lockgate(sources: &ConfigSources, connect: ConnectArgs) -> Outcome<ServerTarget> {
-    let usage_error = |message: &str| {
-        print_error(message);
-        ExitCode::from(EXIT_USAGE)
-    };
-    let endpoint = match connect_url(sources, &connect).map(Upstream::parse) {
+fn resolve_lockgate(sources: &ConfigSources, connect: &ConnectArgs) -> Outcome<ServerTarget> {
+    let endpoint = match connect_url(sources, connect).map(Upstream::parse) {
         None => Endpoint::at(ping::connect_address(load_config(sources)?.config.listen)),
         Some(Ok(Upstream::Standalone(endpoint))) => endpoint,
         Some(Ok(_)) => {
@@ -113,7 +124,7 @@ fn resolve_lockgate(sources: &ConfigSources, connect: ConnectArgs) -> Outcome<Se
         }
         Some(Err(error)) => return Err(usage_error(&format!("the URL of --connect {error}"))),
     };
-    let settings = UpstreamTlsConfig { ca: connect.ca, ..UpstreamTlsConfig::default() };
+    let settings = UpstreamTlsConfig { ca: connect.ca.clone(), ..UpstreamTlsConfig::default() };
     let tls = endpoint.is_tls.then(|| ClientTls::load(&settings)).transpose().map_err(fail)?;
     Ok(ServerTarget { endpoint, tls })
 }

@@ -27,9 +27,9 @@ pub(super) fn print(text: &str) -> Outcome {
     }
 }
 
-/// Prints a JSON array on one line.
-pub(super) fn print_json_array(items: impl Iterator<Item = serde_json::Value>) -> Outcome {
-    print(&escape_json(&format!("{}\n", serde_json::Value::Array(items.collect()))))
+/// Prints JSON on one line.
+pub(super) fn print_json(value: serde_json::Value) -> Outcome {
+    print(&escape_json(&format!("{value}\n")))
 }
 
 /// Prints an error and returns the exit code for a failure.
@@ -38,15 +38,19 @@ pub(super) fn fail(message: impl Display) -> ExitCode {
     ExitCode::from(EXIT_FAILURE)
 }
 
+/// Prints an error and returns the exit code for an invalid command line.
+pub(super) fn usage_error(message: &str) -> ExitCode {
+    print_error(message);
+    ExitCode::from(EXIT_USAGE)
+}
+
 pub(super) fn load_config(sources: &ConfigSources) -> Outcome<LoadedConfig> {
     lockgate_config::load(sources).map_err(|problems| report_config_problems(&problems))
 }
 
 /// Prints each configuration problem on its own line. A problem in a flag is a usage error.
 pub(super) fn report_config_problems(problems: &[ConfigProblem]) -> ExitCode {
-    for problem in problems {
-        print_error(problem);
-    }
+    problems.iter().for_each(print_error);
     let is_usage = problems.iter().any(|problem| matches!(problem.origin, Origin::Flag(_)));
     ExitCode::from(if is_usage { EXIT_USAGE } else { EXIT_FAILURE })
 }

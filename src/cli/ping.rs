@@ -7,12 +7,10 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use super::client::ServerTarget;
-use super::outage::{UPSTREAM_DOWN_MESSAGE, is_unanswered};
-use super::output::{Outcome, fail, load_config, print};
-use lockgate_config::ConfigSources;
-use lockgate_config::url::ClusterSeeds;
-use lockgate_config::url::{Address, Endpoint, Upstream};
+use lockgate_client::outage::{UPSTREAM_DOWN_MESSAGE, is_unanswered};
+use lockgate_client::{ServerTarget, lossy_text};
+use lockgate_config::Config;
+use lockgate_config::url::{Address, ClusterSeeds, Endpoint, Upstream};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_tls::ClientTls;
 use lockgate_upstream::connect::Connector;
@@ -31,21 +29,20 @@ enum UpstreamCheck {
     Unusable(String),
 }
 
-/// Checks the node of this configuration and its upstream, within `timeout` in total.
-pub(super) fn ping(sources: &ConfigSources, timeout: Duration) -> Outcome {
-    let config = load_config(sources)?.config;
-    let connector = Connector::with_tls(ClientTls::for_upstream(&config).map_err(fail)?);
+/// Checks the node of this configuration and its upstream, within `timeout` in total. Returns the node's reply.
+pub(super) fn ping_with_upstream(config: Config, timeout: Duration) -> Result<String, String> {
+    let connector = Connector::with_tls(ClientTls::for_upstream(&config).map_err(|error| error.to_string())?);
     let server = ServerTarget { endpoint: Endpoint::at(connect_address(config.listen)), tls: None };
     let deadline = Instant::now() + timeout;
-    check_node(&server, timeout).map_err(fail)?;
+    check_node(&server, timeout)?;
     let (reply, upstream) = std::thread::scope(|scope| {
         let upstream = scope.spawn(|| check_upstream(&config.upstream, &connector, time_left(deadline)));
         let reply = server
             .connect_without_handshake(time_left(deadline))
-            .and_then(|mut client| client.call(&[b"PING"], deadline));
+            .and_then(|mut client| client.call_until(&[b"PING"], deadline));
         (reply.map(|reply| reply_text(&reply)), upstream.join().unwrap_or(UpstreamCheck::Passed))
     });
-    finish(match (reply, upstream) {
+    match (reply, upstream) {
         (_, UpstreamCheck::Unusable(reason)) => Err(format!("{server}: Lockgate answers, but {reason}")),
         (Ok(reply), _) if reply == "+PONG" => Ok(reply),
         (Ok(reply), _) if !reply.starts_with("-NOAUTH") && !reply.starts_with("-UNAVAILABLE") => {
@@ -56,34 +53,27 @@ pub(super) fn ping(sources: &ConfigSources, timeout: Duration) -> Outcome {
         (Ok(reply), UpstreamCheck::Passed) if reply.starts_with("-NOAUTH") => Ok(reply),
         (Ok(reply), UpstreamCheck::Passed) => Err(failure_message(&server, &io::Error::other(reply))),
         (Err(error), UpstreamCheck::Passed) => Err(failure_message(&server, &error)),
-    })
+    }
 }
 
 /// Pings the given Lockgate as an authenticated client. With `is_strict`, its upstream must also be healthy.
-pub(super) fn ping_server(server: &ServerTarget, timeout: Duration, is_strict: bool) -> Outcome {
+pub(super) fn ping_server(server: &ServerTarget, timeout: Duration, is_strict: bool) -> Result<String, String> {
     let deadline = Instant::now() + timeout;
     let exchange = || {
         let mut client = server.connect(time_left(deadline))?;
         // Health comes first: during an outage PING gets no reply that explains it.
-        if is_strict && let Some(problem) = health_problem(&client.call(&[b"LOCK.HEALTH"], deadline)?) {
+        if is_strict && let Some(problem) = health_problem(&client.call_until(&[b"LOCK.HEALTH"], deadline)?) {
             return Err(io::Error::other(problem));
         }
-        let reply = reply_text(&client.call(&[b"PING"], deadline)?);
+        let reply = reply_text(&client.call_until(&[b"PING"], deadline)?);
         if reply.starts_with('-') { Err(io::Error::other(reply)) } else { Ok(reply) }
     };
-    finish(check_node(server, timeout).and_then(|()| exchange().map_err(|error| failure_message(server, &error))))
+    check_node(server, timeout)?;
+    exchange().map_err(|error| failure_message(server, &error))
 }
 
-/// `--live`: checks only the node, for probes that restart it.
-pub(super) fn ping_live(server: &ServerTarget, timeout: Duration) -> Outcome {
-    finish(check_node(server, timeout).map(|()| "+OK".to_owned()))
-}
-
-fn finish(outcome: Result<String, String>) -> Outcome {
-    print(&format!("{}\n", outcome.map_err(fail)?))
-}
-
-fn check_node(server: &ServerTarget, timeout: Duration) -> Result<(), String> {
+/// Checks only the node, not its upstream.
+pub(super) fn check_node(server: &ServerTarget, timeout: Duration) -> Result<(), String> {
     server.check_alive(timeout).map_err(|error| format!("{server} does not answer: {error}"))
 }
 
@@ -105,7 +95,8 @@ fn failure_message(server: &ServerTarget, error: &io::Error) -> String {
 /// What `LOCK.HEALTH` reports, if a client without a password may run it.
 fn reason_from_node(server: &ServerTarget) -> Option<String> {
     let deadline = Instant::now() + HEALTH_QUERY_TIMEOUT;
-    let reply = server.connect_without_handshake(HEALTH_QUERY_TIMEOUT).ok()?.call(&[b"LOCK.HEALTH"], deadline).ok()?;
+    let reply =
+        server.connect_without_handshake(HEALTH_QUERY_TIMEOUT).ok()?.call_until(&[b"LOCK.HEALTH"], deadline).ok()?;
     health_problem(&reply).filter(|_| !reply.starts_with(b"-"))
 }
 
@@ -120,7 +111,7 @@ fn reply_text(reply: &[u8]) -> String {
 
 /// The problem that a `LOCK.HEALTH` reply reports, or `None` if the status is ok.
 pub(super) fn health_problem(reply: &[u8]) -> Option<String> {
-    let text = |value: &Value<'_>| value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned());
+    let text = |value: &Value<'_>| value.as_bytes().map(lossy_text);
     let Ok(health) = decode(reply) else { return Some("invalid reply to LOCK.HEALTH".to_owned()) };
     let Some(status) = health.get("status").and_then(text) else { return Some(reply_text(reply)) };
     if status == "ok" {
@@ -160,20 +151,17 @@ fn check_upstream(upstream: &Upstream, connector: &Connector, timeout: Duration)
 async fn check_quorum(masters: &[Endpoint], connector: &Connector, timeout: Duration) -> UpstreamCheck {
     let mut unreachable = Vec::new();
     for result in join_all(masters.iter().map(|master| check_compatibility(master, connector, timeout))).await {
-        match result {
-            Ok(None) => {}
-            Ok(Some(incompatibility)) => return UpstreamCheck::Unusable(incompatibility.to_string()),
-            Err(reason) => unreachable.push(reason),
+        match result.into() {
+            UpstreamCheck::Passed => {}
+            UpstreamCheck::Unreachable(reason) => unreachable.push(reason),
+            unusable => return unusable,
         }
     }
-    let (reachable_count, total) = (masters.len() - unreachable.len(), masters.len());
-    if reachable_count * 2 > total {
+    let (replies, total, reason) = (masters.len() - unreachable.len(), masters.len(), unreachable.join("; "));
+    if replies * 2 > total {
         return UpstreamCheck::Passed;
     }
-    let reason = unreachable.join("; ");
-    UpstreamCheck::Unusable(format!(
-        "its upstream does not: only {reachable_count} of {total} quorum masters reply ({reason})"
-    ))
+    UpstreamCheck::Unusable(format!("its upstream does not: only {replies} of {total} quorum masters reply ({reason})"))
 }
 
 /// The first node of the URL that replies decides.

@@ -1,24 +1,24 @@
-//! Formats tables, durations and untrusted text for a terminal.
+//! Formats tables, times and untrusted text for a terminal.
 
+use lockgate_core::domain::WallClock;
 use lockgate_core::text::escape;
 
 /// Formats a table whose columns fit their widest cell. The columns listed in `right_aligned` are aligned to the right.
 pub(super) fn format_table(headers: &[&str], right_aligned: &[usize], rows: &[Vec<String>]) -> String {
-    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(escape).collect()).collect();
-    let char_count = |output: &str| output.chars().count();
-    let widths: Vec<usize> = (0..headers.len())
-        .map(|column| {
-            rows.iter().map(|row| char_count(&row[column])).chain([char_count(headers[column])]).max().unwrap_or(0)
-        })
-        .collect();
-    let line = |cells: &[&str]| {
-        let padded = cells.iter().zip(&widths).enumerate().map(|(column, (cell, width))| {
-            if right_aligned.contains(&column) { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
-        });
-        padded.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
-    };
-    let body = rows.iter().map(|row| line(&row.iter().map(String::as_str).collect::<Vec<_>>()));
-    line(headers) + &body.collect::<String>()
+    let mut lines: Vec<Vec<String>> = vec![headers.iter().map(escape).collect()];
+    lines.extend(rows.iter().map(|row| row.iter().map(escape).collect()));
+    for column in 0..headers.len() {
+        let width = lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
+        for cell in lines.iter_mut().map(|line| &mut line[column]) {
+            *cell = if right_aligned.contains(&column) { format!("{cell:>width$}") } else { format!("{cell:<width$}") };
+        }
+    }
+    lines.iter().map(|line| line.join("  ").trim_end().to_owned() + "\n").collect()
+}
+
+/// The current Unix time in ms.
+pub(super) fn now_ms() -> u64 {
+    WallClock::default().unix_us() / 1000
 }
 
 /// Formats a duration with at most two units, such as `1m01s`.

@@ -1,17 +1,13 @@
 //! Finds and connects to the masters of the configured upstream, for subcommands that bypass Lockgate.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::client::ServerTarget;
 use super::direct::{DirectConnection, REPLY_TIMEOUT};
-use super::output::{Outcome, fail, load_config};
-use lockgate_config::url::ClusterSeeds;
-use lockgate_config::url::{Address, Endpoint, QuorumMembers, Upstream};
-use lockgate_config::{Config, ConfigSources};
+use lockgate_client::{ServerTarget, lossy_text};
+use lockgate_config::Config;
+use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Upstream};
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_store::companion::KeyLayout;
 use lockgate_tls::ClientTls;
 use lockgate_upstream::cluster::identity::ClusterIdentity;
 use lockgate_upstream::cluster::map::{ClusterView, SlotMap};
@@ -20,6 +16,9 @@ use lockgate_upstream::connect::Connector;
 use lockgate_upstream::embedded;
 use lockgate_upstream::topology::sentinel;
 
+/// The TLS settings for the upstream, or `None` if it does not use TLS.
+pub(super) type UpstreamTls = Option<Arc<ClientTls>>;
+
 /// One connection to each master that stores locks.
 pub(super) struct LockMasters {
     /// All masters of a cluster, the reachable masters of a quorum, or the single master.
@@ -27,19 +26,11 @@ pub(super) struct LockMasters {
     /// The number of masters that must have a lock for it to count as held.
     pub required_votes: usize,
     /// The slot map, if the upstream is a cluster.
-    slots: Option<SlotMap>,
+    pub slots: Option<SlotMap>,
 }
 
 impl LockMasters {
-    /// Loads the configuration and connects to its upstream. Prints any error to standard error.
-    pub(super) fn open(sources: &ConfigSources) -> Outcome<(Config, LockMasters)> {
-        let config = load_config(sources)?.config;
-        let masters =
-            LockMasters::connect(&config).map_err(|reason| fail(format!("could not query the upstream: {reason}")))?;
-        Ok((config, masters))
-    }
-
-    fn connect(config: &Config) -> Result<LockMasters, String> {
+    pub(super) fn connect(config: &Config) -> Result<LockMasters, String> {
         let connect_to = |server: &ServerTarget| {
             DirectConnection::connect(server, REPLY_TIMEOUT)
                 .map_err(|error| format!("could not connect to {server}: {error}"))
@@ -71,19 +62,10 @@ impl LockMasters {
         let index = self.slots.as_ref().and_then(|slots| slots.master_index(Slot::for_key(key)));
         &self.connections[index.unwrap_or(0)]
     }
-
-    /// The naming scheme of companion keys on this upstream.
-    pub(super) fn layout(&self) -> KeyLayout {
-        if self.slots.is_some() { KeyLayout::BySlot } else { KeyLayout::Plain }
-    }
 }
 
 /// Fetches the slot map of the cluster that most of the seed nodes belong to.
-pub(super) fn fetch_slot_map(
-    seeds: &ClusterSeeds,
-    tls: &Option<Arc<ClientTls>>,
-    timeout: Duration,
-) -> Result<SlotMap, String> {
+pub(super) fn fetch_slot_map(seeds: &ClusterSeeds, tls: &UpstreamTls, timeout: Duration) -> Result<SlotMap, String> {
     let mut identity = ClusterIdentity::new(&seeds.addresses);
     let (mut views, mut errors) = (Vec::new(), Vec::new());
     for address in &seeds.addresses {
@@ -94,7 +76,7 @@ pub(super) fn fetch_slot_map(
         let result =
             DirectConnection::connect(&server, timeout).and_then(|connection| connection.query(&["CLUSTER", "NODES"]));
         let view = result.map_err(|error| error.to_string()).and_then(|reply| match decode(&reply) {
-            Ok(Value::Error(line)) => Err(String::from_utf8_lossy(line).into_owned()),
+            Ok(Value::Error(line)) => Err(lossy_text(line)),
             Ok(value) => Ok(ClusterView::parse(value.as_str().unwrap_or_default(), address, seeds.template.is_tls)),
             Err(error) => Err(error.to_string()),
         });
@@ -115,34 +97,30 @@ pub(super) fn fetch_slot_map(
 }
 
 /// The masters of a cluster, in the order of `slots`.
-pub(super) fn cluster_masters(
-    seeds: &ClusterSeeds,
-    slots: &SlotMap,
-    tls: &Option<Arc<ClientTls>>,
-) -> Vec<ServerTarget> {
+pub(super) fn cluster_masters(seeds: &ClusterSeeds, slots: &SlotMap, tls: &UpstreamTls) -> Vec<ServerTarget> {
     slots.masters.iter().map(|master| cluster_node(seeds, &master.address, tls)).collect()
 }
 
-fn cluster_node(seeds: &ClusterSeeds, address: &Address, tls: &Option<Arc<ClientTls>>) -> ServerTarget {
+fn cluster_node(seeds: &ClusterSeeds, address: &Address, tls: &UpstreamTls) -> ServerTarget {
     ServerTarget { endpoint: Endpoint { address: address.clone(), ..seeds.template.clone() }, tls: tls.clone() }
 }
 
-pub(super) fn quorum_masters(members: &QuorumMembers, tls: &Option<Arc<ClientTls>>) -> Vec<ServerTarget> {
+pub(super) fn quorum_masters(members: &QuorumMembers, tls: &UpstreamTls) -> Vec<ServerTarget> {
     members.endpoints.iter().map(|endpoint| ServerTarget { endpoint: endpoint.clone(), tls: tls.clone() }).collect()
 }
 
-/// The TLS settings for the upstream, or `None` if it does not use TLS.
-pub(super) fn load_upstream_tls(config: &Config) -> Result<Option<Arc<ClientTls>>, String> {
+pub(super) fn load_upstream_tls(config: &Config) -> Result<UpstreamTls, String> {
     ClientTls::for_upstream(config).map_err(|error| error.to_string())
 }
 
 /// Runs a future to completion on a temporary single-threaded runtime.
-pub(super) fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
-    Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work))
+pub(super) fn block_on<T, E: ToString>(work: impl Future<Output = Result<T, E>>) -> Result<T, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| error.to_string())?.block_on(work).map_err(|error| error.to_string())
 }
 
 /// Resolves the master of an upstream that has only one.
-pub(super) fn resolve_master(config: &Config, tls: Option<Arc<ClientTls>>) -> Result<ServerTarget, String> {
+pub(super) fn resolve_master(config: &Config, tls: UpstreamTls) -> Result<ServerTarget, String> {
     let endpoint = match &config.upstream {
         Upstream::Standalone(endpoint) => endpoint.clone(),
         Upstream::Embedded => {
@@ -151,9 +129,7 @@ pub(super) fn resolve_master(config: &Config, tls: Option<Arc<ClientTls>>) -> Re
             Endpoint::at(Address::Unix(socket))
         }
         Upstream::Sentinel(sentinels) => {
-            let connector = Connector::with_tls(tls.clone());
-            block_on(sentinel::find_master(sentinels, &connector, REPLY_TIMEOUT))
-                .map_err(|error| error.to_string())??
+            block_on(sentinel::find_master(sentinels, &Connector::with_tls(tls.clone()), REPLY_TIMEOUT))?
         }
         Upstream::Quorum(_) | Upstream::Cluster(_) => return Err("the upstream has several masters".to_owned()),
     };

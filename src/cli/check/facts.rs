@@ -4,9 +4,9 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use super::findings::ServerFacts;
-use crate::cli::client::error_text;
 use crate::cli::direct::{DirectConnection, ScannedString};
 use crate::cli::table::escape_truncated;
+use lockgate_client::{error_text, lossy_text};
 use lockgate_core::domain::WallClock;
 use lockgate_core::value::LockValue;
 use lockgate_engine::Rules;
@@ -25,14 +25,13 @@ const MAX_SAMPLE_KEYS: usize = 3;
 /// Queries the server. Fails only on I/O errors; refused commands are recorded as facts.
 pub(super) fn gather(connection: &DirectConnection, rules: &Rules) -> io::Result<ServerFacts> {
     let mut facts = ServerFacts::default();
-    let info = connection.query(&["INFO", "everything"])?;
-    if let Ok(Value::Bulk(info)) = decode(&info) {
+    if let Ok(Value::Bulk(info)) = decode(&connection.query(&["INFO", "everything"])?) {
         apply_info(&mut facts, info);
     }
     read_config(&mut facts, connection)?;
     let sent_us = WallClock::default().unix_us();
     if let Ok(Value::Array(parts)) = decode(&connection.query(&["TIME"])?)
-        && let [Some(secs), Some(micros)] = [0, 1].map(|at| number(parts.get(at).and_then(Value::as_bytes)))
+        && let [Some(secs), Some(micros)] = [0, 1].map(|at| number::<u64>(parts.get(at).and_then(Value::as_bytes)))
     {
         let local_us = sent_us.midpoint(WallClock::default().unix_us());
         let server_us = secs.saturating_mul(1_000_000).saturating_add(micros);
@@ -65,54 +64,46 @@ fn apply_info(facts: &mut ServerFacts, info: &[u8]) {
     facts.is_valkey = field("valkey_version").is_some();
     facts.version = field("valkey_version").or_else(|| field("redis_version")).and_then(|version| {
         let mut parts = version.split(|byte| *byte == b'.').map(|part| number(Some(part)));
-        Some((u32::try_from(parts.next()??).ok()?, u32::try_from(parts.next()??).ok()?))
+        Some((parts.next()??, parts.next()??))
     });
     facts.is_replica = field("role") == Some(b"slave");
     facts.is_cluster = is_cluster(info);
-    let field_u32 = |name: &str| number(field(name)).and_then(|number| u32::try_from(number).ok());
     facts.used_memory = number(field("used_memory"));
     facts.maxmemory = number(field("maxmemory"));
-    facts.maxmemory_policy = field("maxmemory_policy").map(|policy| String::from_utf8_lossy(policy).into_owned());
-    facts.has_aof = number(field("aof_enabled")).map(|enabled| enabled != 0);
-    facts.replicas = field_u32("connected_slaves");
+    facts.maxmemory_policy = field("maxmemory_policy").map(lossy_text);
+    facts.has_aof = number(field("aof_enabled")).map(|enabled: u64| enabled != 0);
+    facts.replicas = number(field("connected_slaves"));
     facts.clients = number(field("connected_clients"));
     facts.max_clients = number(field("maxclients"));
 }
 
 fn read_config(facts: &mut ServerFacts, connection: &DirectConnection) -> io::Result<()> {
     let names = ["appendfsync", "save", "min-replicas-to-write", "timeout"];
-    let commands: Vec<Vec<&str>> = names.iter().map(|name| vec!["CONFIG", "GET", *name]).collect();
-    let mut values = Vec::new();
-    for reply in connection.pipeline(&commands)? {
-        facts.is_config_get_refused |= error_text(&reply).is_some();
-        values.push(match decode(&reply) {
-            Ok(Value::Map(pairs)) => {
-                let value = pairs.first().and_then(|(_, value)| value.as_bytes());
-                value.map(|value| String::from_utf8_lossy(value).into_owned())
-            }
-            _ => None,
-        });
-    }
-    let number = |at: usize| values[at].as_ref().and_then(|text| text.parse::<u64>().ok());
-    facts.min_replicas = number(2).and_then(|count| u32::try_from(count).ok());
-    facts.idle_timeout_s = number(3);
-    facts.has_rdb = values[1].as_ref().map(|save| !save.is_empty());
-    facts.fsync = values[0].clone();
+    let replies = connection.pipeline(&names.map(|name| vec![&b"CONFIG"[..], b"GET", name.as_bytes()]))?;
+    facts.is_config_get_refused = replies.iter().any(|reply| error_text(reply).is_some());
+    let [fsync, save, min_replicas, timeout] = std::array::from_fn(|at| match decode(&replies[at]) {
+        Ok(Value::Map(pairs)) => pairs.first()?.1.as_bytes(),
+        _ => None,
+    });
+    facts.fsync = fsync.map(lossy_text);
+    facts.has_rdb = save.map(|save| !save.is_empty());
+    facts.min_replicas = number(min_replicas);
+    facts.idle_timeout_s = number(timeout);
     Ok(())
 }
 
 /// Scans for locks without an expiry, up to the time limit.
 fn scan_locks_without_expiry(facts: &mut ServerFacts, connection: &DirectConnection, rules: &Rules) -> io::Result<()> {
     let (started_at, mut cursor) = (Instant::now(), b"0".to_vec());
-    while let Ok(page) = connection.scan_strings(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)? {
-        for ScannedString { key, value, .. } in page.strings.iter().filter(|string| string.ttl_ms.is_none()) {
+    while let Ok((strings, next)) = connection.scan_strings(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)? {
+        for ScannedString { key, value, .. } in strings.iter().filter(|string| string.ttl_ms.is_none()) {
             if LockValue::parse(value).is_some() || rules.find(key, b"").is_some() {
                 let (samples, count) = &mut facts.locks_without_expiry;
                 *count += 1;
                 samples.extend((samples.len() < MAX_SAMPLE_KEYS).then(|| escape_truncated(key, 60)));
             }
         }
-        let Some(next) = page.next else { break };
+        let Some(next) = next else { break };
         if started_at.elapsed() > SCAN_TIME_LIMIT {
             facts.is_scan_truncated = true;
             break;
@@ -122,6 +113,6 @@ fn scan_locks_without_expiry(facts: &mut ServerFacts, connection: &DirectConnect
     Ok(())
 }
 
-fn number(text: Option<&[u8]>) -> Option<u64> {
+fn number<T: std::str::FromStr>(text: Option<&[u8]>) -> Option<T> {
     std::str::from_utf8(text?).ok()?.parse().ok()
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// The severity of a finding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+use self::Severity::{Blocker, Note, Warning};
+
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Severity {
     /// No change is needed.
     Ok,
@@ -26,7 +27,7 @@ impl Severity {
 }
 
 /// One line of the report.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct Finding {
     pub severity: Severity,
     pub topic: &'static str,
@@ -36,7 +37,7 @@ pub(super) struct Finding {
 }
 
 /// The settings and measurements of one server. A field is `None` if the server does not report it.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Default)]
 pub(super) struct ServerFacts {
     pub is_valkey: bool,
     /// Major, minor.
@@ -78,9 +79,9 @@ const EXPECTED_CONNECTIONS: u64 = 50;
 
 /// Evaluates all rules for one server.
 pub(super) fn evaluate(facts: &ServerFacts) -> Vec<Finding> {
-    let mut all = vec![version(facts)];
+    let mut all = vec![check_version(facts)];
     all.extend(check_role(facts));
-    all.extend([check_memory(facts), check_persistence(facts), replicas(facts), check_scripts(facts)]);
+    all.extend([check_memory(facts), check_persistence(facts), check_replicas(facts), check_scripts(facts)]);
     all.extend(check_notifications(facts));
     all.extend(check_connections(facts));
     all.push(check_clock(facts));
@@ -88,73 +89,68 @@ pub(super) fn evaluate(facts: &ServerFacts) -> Vec<Finding> {
     all.extend(check_expiry(facts));
     if facts.is_config_get_refused {
         let advice = "appendfsync, save, min-replicas-to-write and timeout were not checked";
-        all.push(finding(Severity::Note, "settings", "CONFIG GET is refused", advice));
+        all.push(finding(Note, "settings", "CONFIG GET is refused", advice));
     }
     all
 }
 
-pub(super) fn finding(
-    severity: Severity,
-    topic: &'static str,
-    message: impl Into<String>,
-    advice: &'static str,
-) -> Finding {
-    Finding { severity, topic, message: message.into(), advice }
+pub(super) fn finding(severity: Severity, topic: &'static str, message: &str, advice: &'static str) -> Finding {
+    Finding { severity, topic, message: message.to_owned(), advice }
 }
 
-fn version(facts: &ServerFacts) -> Finding {
+/// A finding that needs no change.
+pub(super) fn passed(topic: &'static str, message: &str) -> Finding {
+    finding(Severity::Ok, topic, message, "")
+}
+
+fn check_version(facts: &ServerFacts) -> Finding {
     let name = if facts.is_valkey { "Valkey" } else { "Redis" };
     let min_version = if facts.is_valkey { (7, 2) } else { (6, 2) };
     match facts.version {
         None => {
             let advice = "Redis 6.2 and Valkey 7.2, and later, are supported";
-            finding(Severity::Note, "version", "not reported by the server", advice)
+            finding(Note, "version", "not reported by the server", advice)
         }
-        Some(version) if version < min_version => {
+        Some((major, minor)) if (major, minor) < min_version => {
             let advice = "use Redis 6.2 or Valkey 7.2, or later: the scripts need commands that this server lacks";
-            finding(Severity::Blocker, "version", format!("{name} {}.{}", version.0, version.1), advice)
+            finding(Blocker, "version", &format!("{name} {major}.{minor}"), advice)
         }
-        Some((major, minor)) => finding(Severity::Ok, "version", format!("{name} {major}.{minor}"), ""),
+        Some((major, minor)) => passed("version", &format!("{name} {major}.{minor}")),
     }
 }
 
 fn check_role(facts: &ServerFacts) -> Option<Finding> {
     if facts.is_replica {
         let advice = "use its master or Sentinels (redis-sentinel://): a replica accepts no writes";
-        return Some(finding(Severity::Blocker, "role", "a replica", advice));
+        return Some(finding(Blocker, "role", "a replica", advice));
     }
     let advice = "use redis-cluster:// instead of redis://, or keys on other nodes are unreachable";
-    facts.is_cluster.then(|| finding(Severity::Blocker, "role", "a node of a cluster", advice))
+    facts.is_cluster.then(|| finding(Blocker, "role", "a node of a cluster", advice))
 }
 
 fn check_memory(facts: &ServerFacts) -> Finding {
     const TOPIC: &str = "memory";
     let (Some(max_bytes), Some(policy)) = (facts.maxmemory, &facts.maxmemory_policy) else {
         let advice = "make sure it is noeviction: an evicted lock can be granted twice";
-        return finding(Severity::Note, TOPIC, "the server does not report its maxmemory-policy", advice);
+        return finding(Note, TOPIC, "the server does not report its maxmemory-policy", advice);
     };
     let evicts = policy != "noeviction";
     if evicts && max_bytes > 0 {
         let message = format!("maxmemory {max_bytes} with maxmemory-policy {policy}");
         let advice = "set maxmemory-policy noeviction, or give locks a server of their own: an evicted lock can be granted twice";
-        return finding(Severity::Blocker, TOPIC, message, advice);
+        return finding(Blocker, TOPIC, &message, advice);
     }
     if evicts {
         let message = format!("maxmemory-policy {policy}, without a maxmemory");
         let advice = "set noeviction before setting maxmemory: an evicted lock can be granted twice";
-        return finding(Severity::Note, TOPIC, message, advice);
+        return finding(Note, TOPIC, &message, advice);
     }
     match facts.used_memory {
         Some(used) if max_bytes > 0 && used > max_bytes / 5 * 4 => {
             let advice = "raise maxmemory, or delete data: a full server refuses locks";
-            finding(
-                Severity::Warning,
-                TOPIC,
-                format!("{} % of maxmemory is used", used.saturating_mul(100) / max_bytes),
-                advice,
-            )
+            finding(Warning, TOPIC, &format!("{} % of maxmemory is used", used.saturating_mul(100) / max_bytes), advice)
         }
-        _ => finding(Severity::Ok, TOPIC, "nothing is evicted", ""),
+        _ => passed(TOPIC, "nothing is evicted"),
     }
 }
 
@@ -163,57 +159,52 @@ fn check_persistence(facts: &ServerFacts) -> Finding {
     match (facts.has_aof, facts.has_rdb, facts.fsync.as_deref()) {
         (Some(true), _, Some("no")) => {
             let advice = "set appendfsync everysec: a power failure can lose the locks of the last 30 seconds";
-            finding(Severity::Warning, TOPIC, "appendonly yes, appendfsync no", advice)
+            finding(Warning, TOPIC, "appendonly yes, appendfsync no", advice)
         }
-        (Some(true), _, _) => finding(Severity::Ok, TOPIC, "appendonly yes", ""),
+        (Some(true), _, _) => passed(TOPIC, "appendonly yes"),
         (Some(false), Some(true), _) => {
             let advice = "set appendonly yes: a restart loses the locks granted since the last snapshot, so they can be granted twice";
-            finding(Severity::Warning, TOPIC, "snapshots only", advice)
+            finding(Warning, TOPIC, "snapshots only", advice)
         }
         (Some(false), Some(false), _) => {
             let advice = "set appendonly yes: a restart frees every lock while the holders keep working";
-            finding(Severity::Warning, TOPIC, "none", advice)
+            finding(Warning, TOPIC, "none", advice)
         }
-        _ => finding(Severity::Note, TOPIC, "not reported by the server", "make sure appendonly is yes"),
+        _ => finding(Note, TOPIC, "not reported by the server", "make sure appendonly is yes"),
     }
 }
 
-fn replicas(facts: &ServerFacts) -> Finding {
+fn check_replicas(facts: &ServerFacts) -> Finding {
     const TOPIC: &str = "replicas";
     match (facts.replicas, facts.min_replicas) {
-        (Some(0), _) => finding(Severity::Note, TOPIC, "none", "no other server can take over if this one fails"),
+        (Some(0), _) => finding(Note, TOPIC, "none", "no other server can take over if this one fails"),
         (Some(count), Some(0)) => {
             let advice = "set min-replicas-to-write 1 and min-replicas-max-lag 10: a partitioned master keeps granting locks that are lost in the failover";
-            finding(Severity::Warning, TOPIC, format!("{count}, with min-replicas-to-write 0"), advice)
+            finding(Warning, TOPIC, &format!("{count}, with min-replicas-to-write 0"), advice)
         }
-        (Some(count), _) => finding(Severity::Ok, TOPIC, count.to_string(), ""),
-        (None, _) => finding(Severity::Note, TOPIC, "not reported by the server", ""),
+        (Some(count), _) => passed(TOPIC, &count.to_string()),
+        (None, _) => finding(Note, TOPIC, "not reported by the server", ""),
     }
 }
 
 fn check_scripts(facts: &ServerFacts) -> Finding {
-    match &facts.script_error {
-        Some(line) => {
-            let advice =
-                "grant the URL's user the permissions listed in docs/operations.md: all lock operations are scripts";
-            finding(Severity::Blocker, "scripts", line.clone(), advice)
-        }
-        None => finding(Severity::Ok, "scripts", "allowed", ""),
-    }
+    let Some(line) = &facts.script_error else { return passed("scripts", "allowed") };
+    let advice = "grant the URL's user the permissions listed in docs/operations.md: all lock operations are scripts";
+    finding(Blocker, "scripts", line, advice)
 }
 
 fn check_notifications(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = Vec::new();
     if let Some(line) = &facts.tracking_error {
         let advice = "allow CLIENT TRACKING: without it a lock that is released directly on the upstream is detected up to 500 ms later";
-        all.push(finding(Severity::Warning, "tracking", line.clone(), advice));
+        all.push(finding(Warning, "tracking", line, advice));
     }
     if let Some(line) = &facts.subscribe_error {
         let advice = "allow SUBSCRIBE and PUBLISH on lockgate:*: without them nodes cannot communicate";
-        all.push(finding(Severity::Warning, "pub/sub", line.clone(), advice));
+        all.push(finding(Warning, "pub/sub", line, advice));
     }
     if all.is_empty() {
-        all.push(finding(Severity::Ok, "hints", "tracking and pub/sub are allowed", ""));
+        all.push(passed("hints", "tracking and pub/sub are allowed"));
     }
     all
 }
@@ -222,65 +213,52 @@ fn check_connections(facts: &ServerFacts) -> Option<Finding> {
     if let Some(seconds) = facts.idle_timeout_s.filter(|seconds| *seconds > 0) {
         let message = format!("timeout {seconds}");
         let advice = "set timeout 0: the server closes idle connections, which forces Lockgate to reconnect";
-        return Some(finding(Severity::Warning, "connections", message, advice));
+        return Some(finding(Warning, "connections", &message, advice));
     }
     let (max_clients, connected) = (facts.max_clients?, facts.clients?);
     let message = format!("{connected} of maxclients {max_clients}");
     Some(if max_clients.saturating_sub(connected) < EXPECTED_CONNECTIONS {
-        finding(Severity::Warning, "connections", message, "raise maxclients: Lockgate needs a few dozen connections")
+        finding(Warning, "connections", &message, "raise maxclients: Lockgate needs a few dozen connections")
     } else {
-        finding(Severity::Ok, "connections", message, "")
+        passed("connections", &message)
     })
 }
 
 fn check_clock(facts: &ServerFacts) -> Finding {
     match facts.clock_ahead_ms {
-        None => finding(Severity::Note, "clock", "not reported by the server", ""),
+        None => finding(Note, "clock", "not reported by the server", ""),
         Some(ahead) if ahead.abs() > 1000 => {
             let advice = "run NTP on both: the skew affects PXAT, EXAT and log times (but not TTL leases)";
-            finding(
-                Severity::Warning,
-                "clock",
-                format!("{} s {} this machine's", ahead.abs() / 1000, if ahead > 0 { "ahead of" } else { "behind" }),
-                advice,
-            )
+            let direction = if ahead > 0 { "ahead of" } else { "behind" };
+            finding(Warning, "clock", &format!("{} s {direction} this machine's", ahead.abs() / 1000), advice)
         }
-        Some(ahead) => {
-            finding(Severity::Ok, "clock", format!("within {} ms of this machine's", ahead.abs().max(1)), "")
-        }
+        Some(ahead) => passed("clock", &format!("within {} ms of this machine's", ahead.abs().max(1))),
     }
 }
 
 fn check_latency(facts: &ServerFacts) -> Option<Finding> {
     let (median, longest) = (facts.round_trips.get(facts.round_trips.len() / 2)?, facts.round_trips.last()?);
-    let message = format!(
-        "median {:.2} ms, longest of {} {:.2} ms",
-        to_millis(*median),
-        facts.round_trips.len(),
-        to_millis(*longest)
-    );
+    let [median_ms, longest_ms] = [median, longest].map(|time| time.as_secs_f64() * 1000.0);
+    let message = format!("median {median_ms:.2} ms, longest of {} {longest_ms:.2} ms", facts.round_trips.len());
     Some(if *median > Duration::from_millis(10) {
         let advice = "move Lockgate closer to its upstream: each lock takes at least one round trip";
-        finding(Severity::Warning, "latency", message, advice)
+        finding(Warning, "latency", &message, advice)
     } else {
-        finding(Severity::Ok, "latency", message, "")
+        passed("latency", &message)
     })
-}
-
-fn to_millis(time: Duration) -> f64 {
-    time.as_secs_f64() * 1000.0
 }
 
 fn check_expiry(facts: &ServerFacts) -> Option<Finding> {
     let (names, count) = &facts.locks_without_expiry;
     let partial_note = if facts.is_scan_truncated { " (partial scan)" } else { "" };
     if *count == 0 {
-        return (!partial_note.is_empty())
-            .then(|| finding(Severity::Note, "expiry", format!("no lock without an expiry{partial_note}"), ""));
+        return facts
+            .is_scan_truncated
+            .then(|| finding(Note, "expiry", "no lock without an expiry (partial scan)", ""));
     }
     let message = format!("{count} without expiry{partial_note}: {}", names.join(", "));
     let advice = "a crashed holder keeps such a lock forever: set default_ttl in its rule, and release it with 'lockgate locks force'";
-    Some(finding(Severity::Warning, "expiry", message, advice))
+    Some(finding(Warning, "expiry", &message, advice))
 }
 
 #[cfg(test)]

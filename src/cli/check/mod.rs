@@ -5,23 +5,23 @@ mod findings;
 mod quorum;
 
 use std::process::ExitCode;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::client::ServerTarget;
 use super::direct::DirectConnection;
-use super::output::{EXIT_FAILURE, Outcome, load_config, print, print_json_array};
-use super::upstream::{cluster_masters, fetch_slot_map, load_upstream_tls, quorum_masters, resolve_master};
-use findings::{Finding, Severity, evaluate, finding};
-use lockgate_config::url::ClusterSeeds;
-use lockgate_config::url::{Sentinels, Upstream};
+use super::output::{EXIT_FAILURE, Outcome, load_config, print, print_json};
+use super::upstream::{
+    UpstreamTls, cluster_masters, fetch_slot_map, load_upstream_tls, quorum_masters, resolve_master,
+};
+use findings::{Finding, Severity, evaluate, finding, passed};
+use lockgate_client::ServerTarget;
+use lockgate_config::url::{ClusterSeeds, Sentinels, Upstream};
 use lockgate_config::{Config, ConfigSources};
 use lockgate_core::text::escape;
 use lockgate_engine::Rules;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_tls::ClientTls;
 use lockgate_upstream::cluster::map::SlotMap;
 
 /// Timeout for connecting to a server or a Sentinel.
@@ -32,23 +32,18 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Checks the upstream and prints the findings as text or as a JSON array. Exits with 1 if there is a blocker.
 pub(super) fn check(sources: &ConfigSources, as_json: bool) -> Outcome {
     let config = load_config(sources)?.config;
-    let by_server = check_all_servers(&config, Instant::now() + CHECK_TIMEOUT);
-    let printed = if as_json {
-        let entries = by_server.iter().flat_map(|(server, all)| {
-            all.iter().map(move |Finding { severity, topic, message, advice }| {
-                let level = severity.name().to_lowercase();
-                json!({"level": level, "about": topic, "says": message, "advice": advice, "server": server})
-            })
-        });
-        print_json_array(entries)
-    } else {
-        let format_server = |(server, all): &ServerFindings| {
-            let heading = server.as_ref().map(|server| format!("\n{server}\n")).unwrap_or_default();
-            heading + &all.iter().map(format_finding).collect::<String>()
-        };
-        print(&format!("upstream: {}\n{}", config.upstream, by_server.iter().map(format_server).collect::<String>()))
-    };
-    let has_blocker = by_server.iter().flat_map(|(_, all)| all).any(|finding| finding.severity == Severity::Blocker);
+    let (mut text, mut objects, mut has_blocker) = (format!("upstream: {}\n", config.upstream), Vec::new(), false);
+    for (server, findings) in check_all_servers(&config, Instant::now() + CHECK_TIMEOUT) {
+        text.extend(server.as_ref().map(|server| format!("\n{server}\n")));
+        for Finding { severity, topic, message, advice } in findings {
+            has_blocker |= severity == Severity::Blocker;
+            text += &format!("{:<8}  {topic}: {}\n", severity.name(), escape(&message));
+            text.extend((!advice.is_empty()).then(|| format!("          {advice}\n")));
+            let level = severity.name().to_lowercase();
+            objects.push(json!({"level": level, "about": topic, "says": message, "advice": advice, "server": server}));
+        }
+    }
+    let printed = if as_json { print_json(objects.into()) } else { print(&text) };
     if has_blocker { Err(ExitCode::from(EXIT_FAILURE)) } else { printed }
 }
 
@@ -77,8 +72,7 @@ fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> 
             Ok(slots) => {
                 let mut all = check_in_parallel(cluster_masters(seeds, &slots, &tls), rules, deadline);
                 // The role finding flags cluster nodes, which are expected here.
-                all.iter_mut()
-                    .for_each(|(_, server_findings)| server_findings.retain(|finding| finding.topic != "role"));
+                all.iter_mut().for_each(|(_, findings)| findings.retain(|finding| finding.topic != "role"));
                 all.insert(0, (None, vec![slot_coverage_finding(&slots)]));
                 all
             }
@@ -98,28 +92,21 @@ fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> 
 fn slot_coverage_finding(slots: &SlotMap) -> Finding {
     let count = slots.masters.len();
     if slots.is_complete() {
-        return finding(Severity::Ok, "cluster", format!("{count} masters serve all slots"), "");
+        return passed("cluster", &format!("{count} masters serve all slots"));
     }
     let advice = "start the missing master, or run redis-cli --cluster fix: keys in these slots cannot be locked";
-    finding(Severity::Blocker, "cluster", format!("{count} masters, but some slots have no master"), advice)
+    finding(Severity::Blocker, "cluster", &format!("{count} masters, but some slots have no master"), advice)
 }
 
 /// Connects to one server and evaluates its settings.
-fn check_server(server: Result<ServerTarget, String>, rules: &Rules) -> Vec<Finding> {
-    let result = server.and_then(|server| {
-        let describe_error = |error: std::io::Error| format!("{server}: {error}");
-        let direct = DirectConnection::connect(&server, CONNECT_TIMEOUT).map_err(describe_error)?;
-        facts::gather(&direct, rules).map_err(describe_error)
-    });
-    match result {
-        Ok(facts) => evaluate(&facts),
-        Err(reason) => vec![unreachable_finding(&reason)],
-    }
+fn check_server(server: &ServerTarget, rules: &Rules) -> Result<Vec<Finding>, String> {
+    let facts = DirectConnection::connect(server, CONNECT_TIMEOUT).and_then(|direct| facts::gather(&direct, rules));
+    facts.map(|facts| evaluate(&facts)).map_err(|error| format!("{server}: {error}"))
 }
 
 fn unreachable_finding(reason: &str) -> Finding {
     let advice = "make sure it is running and that 'upstream' has the right address and password";
-    finding(Severity::Blocker, "upstream", format!("check failed: {reason}"), advice)
+    finding(Severity::Blocker, "upstream", &format!("check failed: {reason}"), advice)
 }
 
 /// Starts `work` on a thread; the returned function waits for its result until the deadline. A stuck thread ends with the process.
@@ -135,30 +122,23 @@ fn spawn_with_deadline<T: Send + 'static>(
 /// Starts to check the only master.
 fn spawn_master_check(config: &Config, rules: &Rules, deadline: Instant) -> impl FnOnce() -> Vec<Finding> {
     let (config, rules) = (config.clone(), rules.clone());
-    let result = spawn_with_deadline(deadline, move || {
-        check_server(load_upstream_tls(&config).and_then(|tls| resolve_master(&config, tls)), &rules)
-    });
-    || result().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])
+    let check = move || check_server(&resolve_master(&config, load_upstream_tls(&config)?)?, &rules);
+    let result = spawn_with_deadline(deadline, check);
+    || result().flatten().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])
 }
 
 fn check_in_parallel(servers: Vec<ServerTarget>, rules: &Rules, deadline: Instant) -> Vec<ServerFindings> {
     let start = |server: ServerTarget| {
-        let rules = rules.clone();
-        (server.to_string(), spawn_with_deadline(deadline, move || check_server(Ok(server), &rules)))
+        let (address, rules) = (server.to_string(), rules.clone());
+        let result = spawn_with_deadline(deadline, move || check_server(&server, &rules));
+        || (Some(address), result().flatten().unwrap_or_else(|reason| vec![unreachable_finding(&reason)]))
     };
     let started: Vec<_> = servers.into_iter().map(start).collect();
-    started
-        .into_iter()
-        .map(|(address, result)| (Some(address), result().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])))
-        .collect()
+    started.into_iter().map(|wait| wait()).collect()
 }
 
 /// Asks all seed nodes for the slot map in parallel.
-fn fetch_slots_from_any_seed(
-    seeds: &ClusterSeeds,
-    tls: &Option<Arc<ClientTls>>,
-    deadline: Instant,
-) -> Result<SlotMap, String> {
+fn fetch_slots_from_any_seed(seeds: &ClusterSeeds, tls: &UpstreamTls, deadline: Instant) -> Result<SlotMap, String> {
     let started = seeds.addresses.iter().map(|address| {
         let (seed, tls) = (ClusterSeeds { addresses: vec![address.clone()], ..seeds.clone() }, tls.clone());
         spawn_with_deadline(deadline, move || fetch_slot_map(&seed, &tls, CONNECT_TIMEOUT))
@@ -183,21 +163,13 @@ fn downgrade_unreachable_minority(all: &mut [ServerFindings]) {
     }
 }
 
-fn format_finding(finding: &Finding) -> String {
-    let Finding { severity, topic, message, advice } = finding;
-    let advice = if advice.is_empty() { String::new() } else { format!("\n          {advice}") };
-    format!("{:<8}  {topic}: {}{advice}\n", severity.name(), escape(message))
-}
-
 /// Reports how many Sentinels reply and know the master.
-fn check_sentinels(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>, deadline: Instant) -> Finding {
+fn check_sentinels(sentinels: &Sentinels, tls: &UpstreamTls, deadline: Instant) -> Finding {
     let query_sentinel = |address| {
-        let endpoint = sentinels.endpoint(address);
-        let (server, name) = (ServerTarget { endpoint, tls: tls.clone() }, sentinels.name.clone());
+        let server = ServerTarget { endpoint: sentinels.endpoint(address), tls: tls.clone() };
+        let name = sentinels.name.clone();
         spawn_with_deadline(deadline, move || {
-            let mut client = server.connect(CONNECT_TIMEOUT).ok()?;
-            let reply =
-                client.call(&[b"SENTINEL", b"MASTER", name.as_bytes()], Instant::now() + CONNECT_TIMEOUT).ok()?;
+            let reply = server.connect(CONNECT_TIMEOUT).ok()?.call(&[b"SENTINEL", b"MASTER", name.as_bytes()]).ok()?;
             matches!(decode(&reply), Ok(Value::Map(_) | Value::Array(_))).then_some(())
         })
     };
@@ -205,18 +177,14 @@ fn check_sentinels(sentinels: &Sentinels, tls: &Option<Arc<ClientTls>>, deadline
     let queries: Vec<_> = sentinels.addresses.iter().cloned().map(query_sentinel).collect();
     let reply_count = queries.into_iter().filter_map(|result| result().ok().flatten()).count();
     let message = format!("{reply_count} of {count} know the master '{}'", sentinels.name);
-    let (severity, advice) = match (reply_count, count) {
-        (0, _) => (
-            Severity::Blocker,
-            "make sure they are running and that 'upstream' has the right addresses and master name",
-        ),
-        (reply_count, count) if reply_count < count => {
-            (Severity::Warning, "start the others: a failover needs a majority of them")
-        }
-        (_, ..3) => {
-            (Severity::Note, "use at least three, on different machines: fewer cannot outvote one that is wrong")
-        }
-        _ => (Severity::Ok, ""),
+    let (severity, advice) = if reply_count == 0 {
+        (Severity::Blocker, "make sure they are running and that 'upstream' has the right addresses and master name")
+    } else if reply_count < count {
+        (Severity::Warning, "start the others: a failover needs a majority of them")
+    } else if count < 3 {
+        (Severity::Note, "use at least three, on different machines: fewer cannot outvote one that is wrong")
+    } else {
+        (Severity::Ok, "")
     };
     Finding { severity, topic: "sentinels", message, advice }
 }

@@ -3,15 +3,14 @@
 use std::io;
 use std::time::Duration;
 
-use super::findings::{Finding, Severity};
-use crate::cli::client::ServerTarget;
+use super::findings::{Finding, Severity, finding};
 use crate::cli::direct::DirectConnection;
-use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_client::{ServerTarget, error_text, lossy_text};
+use lockgate_resp::protocol::frame::decode;
 use lockgate_store::companion;
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
 
 /// The state of a quorum master that determines whether its vote counts.
-#[derive(Debug, Default)]
 pub(super) struct VoterState {
     /// Set if the master refuses writes or scripts.
     write_error: Option<String>,
@@ -41,23 +40,19 @@ impl VoterState {
 /// Reads the voting state of one master.
 pub(super) fn read_voter_state(server: &ServerTarget, connect_timeout: Duration) -> io::Result<VoterState> {
     let connection = DirectConnection::connect(server, connect_timeout)?;
-    let text = |value: &Value<'_>| value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned());
-    let call_for_text =
-        |args: &[&[u8]]| connection.query(args).map(|reply| decode(&reply).ok().as_ref().and_then(text));
-    let info = call_for_text(&[b"INFO", b"server"])?.unwrap_or_default();
+    let query_text = |args: &[&[u8]]| -> io::Result<String> {
+        let reply = connection.query(args)?;
+        Ok(decode(&reply).ok().and_then(|value| value.as_bytes()).map(lossy_text).unwrap_or_default())
+    };
+    let info = query_text(&[b"INFO", b"server"])?;
     let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap_or_default().to_owned();
-    let record = call_for_text(&[b"GET", companion::RUN_RECORD_KEY])?
-        .unwrap_or_default()
-        .split_whitespace()
-        .map(str::to_owned)
-        .collect();
+    let record = query_text(&[b"GET", companion::RUN_RECORD_KEY])?.split_whitespace().map(str::to_owned).collect();
     let time = connection.query(&["TIME"])?;
-    let seconds = decode(&time).ok().and_then(|time| text(time.as_array()?.first()?)?.parse::<u64>().ok());
+    let seconds = decode(&time).ok().and_then(|time| time.as_array()?.first()?.as_str()?.parse::<u64>().ok());
     // The key does not exist, so this only shows whether the server accepts writes.
-    let write = connection.query(&["SET", "lockgate:probe", "", "XX"])?;
-    let write_error = match decode(&write) {
-        Ok(Value::Error(line)) => Some(format!("refuses writes ({})", String::from_utf8_lossy(line))),
-        _ => Incompatibility::from_script_probe(&connection.query(&script_probe_command())?)
+    let write_error = match error_text(&connection.query(&["SET", "lockgate:probe", "", "XX"])?) {
+        Some(line) => Some(format!("refuses writes ({line})")),
+        None => Incompatibility::from_script_probe(&connection.query(&script_probe_command())?)
             .map(|_| "refuses scripts".to_owned()),
     };
     Ok(VoterState { write_error, run_id, restart_record: record, now_ms: seconds.unwrap_or(0).saturating_mul(1000) })
@@ -74,30 +69,22 @@ pub(super) fn majority_finding(masters: &[(String, Option<VoterState>)], guard: 
     let problem = |facts: &Option<VoterState>| {
         let Some(facts) = facts else { return Some("does not answer".to_owned()) };
         let seconds = facts.guard_left_ms(guard_ms).div_ceil(1000);
-        match () {
-            () if facts.write_error.is_some() => facts.write_error.clone(),
-            () if seconds == 0 || can_initialize || (facts.is_new() && was_initialized(&facts.run_id)) => None,
-            () if is_new => Some(format!("is new: the first lock needs every master, or up to {seconds} s")),
-            () => Some(format!("has restarted and is excluded for up to {seconds} s")),
+        match &facts.write_error {
+            Some(error) => Some(error.clone()),
+            None if seconds == 0 || can_initialize || (facts.is_new() && was_initialized(&facts.run_id)) => None,
+            None if is_new => Some(format!("is new: the first lock needs every master, or up to {seconds} s")),
+            None => Some(format!("has restarted and is excluded for up to {seconds} s")),
         }
     };
     let problems: Vec<String> =
         masters.iter().filter_map(|(address, facts)| Some(format!("; {address} {}", problem(facts)?))).collect();
     let (total, voting) = (masters.len(), masters.len() - problems.len());
-    let (severity, advice) = match voting {
-        _ if voting == total => (Severity::Ok, ""),
-        _ if voting > total / 2 => {
-            (Severity::Warning, "locks work, but tolerate fewer failures until these masters count")
-        }
-        _ => (
-            Severity::Blocker,
-            "no lock can be granted until a majority counts; see 'Master restarts' in docs/quorum.md",
-        ),
+    let (severity, advice) = if voting == total {
+        (Severity::Ok, "")
+    } else if voting > total / 2 {
+        (Severity::Warning, "locks work, but tolerate fewer failures until these masters count")
+    } else {
+        (Severity::Blocker, "no lock can be granted until a majority counts; see 'Master restarts' in docs/quorum.md")
     };
-    Finding {
-        severity,
-        topic: "quorum",
-        message: format!("{voting} of {total} masters can grant locks{}", problems.concat()),
-        advice,
-    }
+    finding(severity, "quorum", &format!("{voting} of {total} masters can grant locks{}", problems.concat()), advice)
 }

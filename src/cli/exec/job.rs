@@ -11,16 +11,13 @@ use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp, getpid, getppid, setsid};
 
 use super::lock::LockTarget;
-use super::messages::{print_diagnostic, report_failure};
-use super::process_tree;
+use super::process_tree::{self, send_sigkill};
 use super::signals::{ReceivedSignal, shell_status};
 use super::wrapper::Handoff;
-use crate::cli::output::EXIT_USAGE;
-use lockgate_core::text::escape;
+use crate::cli::args::TRAMPOLINE;
+use crate::cli::output::{EXIT_USAGE, fail};
+use lockgate_telemetry::log::print_error;
 
-/// The hidden subcommand that unblocks signals and then execs the user's command. Children inherit this process's blocked signals, and only
-/// the child itself can unblock them.
-pub(in crate::cli) const TRAMPOLINE: &str = "exec-command";
 /// Lets the trampoline run the command. The supervisor blocks it, so that the trampoline starts with it blocked.
 pub(super) const START_SIGNAL: Signal = Signal::SIGURG;
 /// Tells the trampoline the supervisor's process ID.
@@ -31,8 +28,8 @@ pub(super) struct SupervisedJob {
     command: Pid,
     /// The wrapper's process group, in which the command starts.
     group: Pid,
-    /// The command's exit status, once it has been reaped.
-    status: Option<u8>,
+    /// The command's exit status as a shell reports it, once it has been reaped. Its descendants may still run.
+    pub status: Option<u8>,
     /// The processes that have been sent SIGTERM.
     terminated: HashSet<Pid>,
 }
@@ -41,7 +38,7 @@ impl SupervisedJob {
     /// Spawns the trampoline, and moves this process to a new session. The command runs only after [`SupervisedJob::start`], when a signal
     /// to the wrapper's process group can no longer stop or kill the supervisor.
     pub fn spawn(target: &LockTarget, fence: i64) -> io::Result<SupervisedJob> {
-        process_tree::become_subreaper()?;
+        prctl::set_child_subreaper(true)?;
         let group = getpgrp();
         let child = Command::new("/proc/self/exe")
             .args([TRAMPOLINE, "--"])
@@ -59,11 +56,6 @@ impl SupervisedJob {
 
     pub fn start(&self) {
         let _ = kill(self.command, START_SIGNAL);
-    }
-
-    /// The command's exit status as a shell reports it. Its descendants may still run.
-    pub fn status(&self) -> Option<u8> {
-        self.status
     }
 
     /// Reaps exited processes, and returns whether any process is left.
@@ -95,8 +87,8 @@ impl SupervisedJob {
     /// missed a fork, but the children that a process starts in order to clean up are left alone.
     pub fn terminate(&mut self) {
         let (is_first, own_pid) = (self.terminated.is_empty(), getpid());
-        for process in process_tree::scan_descendants(&[]).filter(|process| is_first || process.parent == own_pid) {
-            if self.terminated.insert(process.pid) {
+        for process in process_tree::scan_descendants(&[]) {
+            if (is_first || process.parent == own_pid) && self.terminated.insert(process.pid) {
                 let _ = kill(process.pid, Signal::SIGTERM);
                 let _ = kill(process.pid, Signal::SIGCONT);
             }
@@ -108,7 +100,7 @@ impl SupervisedJob {
         // The scan takes a while on a busy host, so known processes come first.
         let command = self.status.is_none().then_some(self.command);
         command.into_iter().for_each(send_sigkill);
-        process_tree::scan_descendants(&[]).map(|process| process.pid).for_each(send_sigkill);
+        process_tree::scan_descendants(&[]).iter().map(|process| process.pid).for_each(send_sigkill);
     }
 }
 
@@ -122,23 +114,19 @@ impl Drop for SupervisedJob {
     }
 }
 
-fn send_sigkill(pid: Pid) {
-    let _ = kill(pid, Signal::SIGKILL);
-}
-
 /// The trampoline process: waits for the start signal, unblocks all signals and execs the command.
 pub(in crate::cli) fn run_trampoline(command: &[OsString]) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else { return ExitCode::from(EXIT_USAGE) };
     // The last resort if the wrapper and the supervisor are both killed.
     let _ = prctl::set_pdeathsig(Some(Signal::SIGKILL));
     if std::env::var(SUPERVISOR_VARIABLE) != Ok(getppid().to_string()) {
-        return report_failure("the supervisor is gone; the command was not started");
+        return fail("the supervisor is gone; the command was not started");
     }
     if let Err(error) = SigSet::from(START_SIGNAL).wait().and_then(|_| SigSet::all().thread_unblock()) {
-        return report_failure(&format!("cannot unblock signals: {error}"));
+        return fail(format!("cannot unblock signals: {error}"));
     }
     let error = Command::new(program).args(arguments).env_remove(SUPERVISOR_VARIABLE).exec();
-    print_diagnostic(&format!("cannot run {}: {error}", escape(&*program.to_string_lossy())));
+    print_error(format!("cannot run {}: {error}", program.to_string_lossy()));
     // The exit codes that a shell uses for "not found" and "cannot execute".
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
 }

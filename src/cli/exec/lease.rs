@@ -46,6 +46,10 @@ pub(super) enum LockLoss {
 }
 
 impl LockLoss {
+    pub fn revoked() -> LockLoss {
+        LockLoss::Revoked("it was taken or freed".to_owned())
+    }
+
     pub fn reason(&self) -> &str {
         let (LockLoss::Revoked(reason) | LockLoss::Expired(reason) | LockLoss::Unrenewed(reason)) = self;
         reason
@@ -61,27 +65,19 @@ pub(super) enum JobAction {
 }
 
 /// Decides when the job gets SIGTERM and SIGKILL.
-#[derive(Debug)]
 pub(super) struct StopSchedule {
     grace: Duration,
-    lease: ConfirmedLease,
+    /// The lease that was confirmed last.
+    pub lease: ConfirmedLease,
     /// When the grace period started.
     stopping_since: Option<Instant>,
     /// The first loss. It is final, even if the lease is confirmed again.
-    loss: Option<LockLoss>,
+    pub loss: Option<LockLoss>,
 }
 
 impl StopSchedule {
     pub fn new(lease: ConfirmedLease, grace: Duration) -> Self {
         StopSchedule { grace, lease, stopping_since: None, loss: None }
-    }
-
-    pub fn loss(&self) -> Option<&LockLoss> {
-        self.loss.as_ref()
-    }
-
-    pub fn confirm(&mut self, lease: ConfirmedLease) {
-        self.lease = lease;
     }
 
     /// Starts the grace period, unless it has started.
@@ -149,12 +145,12 @@ mod tests {
     #[test]
     fn a_renewal_moves_the_deadlines_but_does_not_undo_a_loss() {
         let (mut schedule, at) = schedule(10);
-        schedule.confirm(lease_until(at(50)));
+        schedule.lease = lease_until(at(50));
         assert_eq!(schedule.poll(at(40)), (JobAction::Run, Some(at(41))));
         assert_eq!(schedule.poll(at(41)), (JobAction::Terminate, Some(at(47))));
-        schedule.confirm(lease_until(at(72)));
+        schedule.lease = lease_until(at(72));
         assert_eq!(schedule.poll(at(47)), (JobAction::Terminate, Some(at(51))));
-        assert!(schedule.loss().is_some());
+        assert!(schedule.loss.is_some());
     }
 
     #[test]
@@ -177,6 +173,6 @@ mod tests {
         let (mut schedule, at) = schedule(10);
         schedule.begin_stopping(at(1));
         assert_eq!(schedule.poll(at(2)), (JobAction::Terminate, Some(at(11))));
-        assert_eq!((schedule.poll(at(11)).0, schedule.loss()), (JobAction::Kill, None));
+        assert_eq!((schedule.poll(at(11)).0, schedule.loss), (JobAction::Kill, None));
     }
 }

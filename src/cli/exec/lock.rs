@@ -1,21 +1,20 @@
 //! Acquires the lock for `lockgate exec`, keeps it while Lockgate nodes are replaced, and releases it.
 
-use std::ffi::OsString;
 use std::io::{self, IsTerminal, PipeReader, Write};
 use std::os::fd::{AsFd, AsRawFd};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::socket::{Shutdown, shutdown};
 use nix::unistd::gethostname;
 
-use crate::cli::client::{BlockingClient, ServerTarget, unexpected_reply};
-use crate::cli::table::{escape_truncated, format_duration_ms};
+use super::lease::LockLoss;
+use crate::cli::args::ExecOptions;
+use crate::cli::table::{escape_truncated, format_duration_ms, now_ms};
+use lockgate_client::{BlockingClient, ServerTarget, lossy_text, unexpected_reply};
 use lockgate_config::units::parse_duration;
 use lockgate_config::url::{Address, Endpoint};
-use lockgate_core::domain::WallClock;
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 
@@ -31,16 +30,6 @@ const POSITION_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long `exec` tries to reach a node again while the command runs.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
-#[derive(Clone)]
-pub(in crate::cli) struct ExecOptions {
-    pub key: String,
-    pub wait: Duration,
-    pub ttl: Duration,
-    pub grace: Duration,
-    pub priority: Option<String>,
-    pub command: Vec<OsString>,
-}
 
 /// Why the lock was not acquired.
 pub(super) enum AcquireError {
@@ -67,7 +56,6 @@ pub(super) struct ExecLock {
 }
 
 /// The result of [`LockTarget::release`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReleaseOutcome {
     Released,
     /// The lock had already been lost.
@@ -85,7 +73,7 @@ impl LockTarget {
         args.extend(fence.iter().flat_map(|fence| [b"FENCE", fence.as_bytes()]));
         let mut is_retry = false;
         loop {
-            let release = |mut client: BlockingClient| client.call(&args, deadline);
+            let release = |mut client: BlockingClient| client.call_until(&args, deadline);
             let reply = client.take().map_or_else(|| self.server.connect(RECONNECT_TIMEOUT), Ok).and_then(release);
             match reply.as_deref().map(decode) {
                 // An earlier attempt may have succeeded without a reply.
@@ -102,8 +90,7 @@ impl LockTarget {
     /// For a user who may not run `LOCK.RELEASE`: repeats the call as `EPHEMERAL`, and closes the connection.
     fn release_by_disconnect(&self) -> ReleaseOutcome {
         let args = [b"LOCK.ACQUIRE", self.options.key.as_bytes(), self.owner.as_bytes(), b"EPHEMERAL"];
-        let repeat = |mut client: BlockingClient| client.call(&args, Instant::now() + RECONNECT_TIMEOUT);
-        match self.server.connect(RECONNECT_TIMEOUT).and_then(repeat).as_deref().map(decode) {
+        match self.server.connect(RECONNECT_TIMEOUT).and_then(|mut client| client.call(&args)).as_deref().map(decode) {
             Ok(Ok(Value::Integer(_))) => ReleaseOutcome::Released,
             Ok(Ok(Value::Null)) => ReleaseOutcome::NotHeld,
             _ => ReleaseOutcome::Failed,
@@ -120,9 +107,8 @@ pub(super) fn owner() -> String {
 /// Waits until the lock is granted, the wait times out, or the other end of `cancel` is closed.
 pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLock, AcquireError> {
     let deadline = Instant::now() + target.options.wait;
-    let mut client = target.server.connect(REPLY_TIMEOUT).map_err(|error| {
-        AcquireError::Refused(format!("{}: {}", target.server, target.server.diagnose_error(error)))
-    })?;
+    let connect = || target.server.connect(REPLY_TIMEOUT);
+    let mut client = connect().map_err(|error| AcquireError::Refused(target.server.diagnose_error(&error)))?;
     loop {
         let sent_at = Instant::now();
         let remaining = deadline.saturating_duration_since(sent_at);
@@ -130,7 +116,7 @@ pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLo
             Err(AcquireError::Disconnected(reason)) => reason,
             Err(AcquireError::TimedOut) if Instant::now() < deadline => {
                 let waited = sent_at.elapsed();
-                client = target.server.connect(REPLY_TIMEOUT).map_err(|_| AcquireError::TimedOut)?;
+                client = connect().map_err(|_| AcquireError::TimedOut)?;
                 if !reached_max_wait(&mut client, waited) {
                     return Err(AcquireError::TimedOut);
                 }
@@ -143,7 +129,7 @@ pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLo
                 return Err(AcquireError::Refused(reason));
             }
             std::thread::sleep(RETRY_DELAY);
-            if let Ok(client) = target.server.connect(REPLY_TIMEOUT) {
+            if let Ok(client) = connect() {
                 break client;
             }
         };
@@ -152,9 +138,7 @@ pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLo
 
 /// Whether a call that returned nil after `waited` was cut short by the server's `max_wait`.
 fn reached_max_wait(client: &mut BlockingClient, waited: Duration) -> bool {
-    let Ok(reply) = client.call(&[b"LOCK.CONFIG", b"GET", b"max_wait"], Instant::now() + REPLY_TIMEOUT) else {
-        return false;
-    };
+    let Ok(reply) = client.call(&[b"LOCK.CONFIG", b"GET", b"max_wait"]) else { return false };
     let max_wait =
         decode(&reply).ok().and_then(|config| parse_duration(config.get("max_wait")?.as_str()?.trim_matches('"')));
     max_wait.is_some_and(|max_wait| waited + Duration::from_millis(1) >= max_wait)
@@ -180,20 +164,23 @@ fn request_lock(
         args.extend([b"PRIORITY", priority.as_bytes()]);
     }
     client.send(&args).map_err(disconnected)?;
-    let progress = (!wait.is_zero() && io::stderr().is_terminal()).then(|| PositionDisplay::start(target));
     let deadline = Instant::now() + wait + reply_timeout;
-    let reply = match cancel {
-        Some(cancel) => reply_unless_cancelled(&mut client, cancel, deadline)
-            .map_err(disconnected)?
-            .ok_or(AcquireError::Cancelled)?,
-        None => client.read_reply(deadline).map_err(disconnected)?,
-    };
-    drop(progress);
+    let reply = std::thread::scope(|scope| {
+        let (_waiting, wait_ended) = mpsc::channel();
+        if !wait.is_zero() && io::stderr().is_terminal() {
+            scope.spawn(move || show_position(target, &wait_ended));
+        }
+        match cancel {
+            Some(cancel) => reply_unless_cancelled(&mut client, cancel, deadline),
+            None => client.read_reply(deadline).map(Some),
+        }
+    });
+    let reply = reply.map_err(disconnected)?.ok_or(AcquireError::Cancelled)?;
     match decode(&reply) {
         Ok(Value::Integer(fence)) => Ok(ExecLock { client, fence }),
         Ok(Value::Null) => Err(AcquireError::TimedOut),
         Ok(Value::Error(line)) if line.starts_with(b"UNAVAILABLE shutting down") => {
-            Err(AcquireError::Disconnected(String::from_utf8_lossy(line).into_owned()))
+            Err(AcquireError::Disconnected(lossy_text(line)))
         }
         _ => Err(AcquireError::Refused(unexpected_reply(&reply).to_string())),
     }
@@ -228,75 +215,53 @@ pub(super) fn wait_for_input(client: &BlockingClient, cancel: &PipeReader, deadl
     fds[0].any() == Some(false)
 }
 
-/// Why a hold could not be continued on another connection.
-pub(super) enum ReconnectError {
-    NotHeld,
-    Unreachable,
-}
-
-impl ExecLock {
-    /// Continues the same hold on a new connection after the node has announced its shutdown or disconnected. Tries `replacement`
-    /// first, if the node named one.
-    pub(super) fn reconnect(&mut self, target: &LockTarget, replacement: Option<&str>) -> Result<(), ReconnectError> {
-        let deadline = Instant::now() + RECONNECT_TIMEOUT;
-        let replacement_server =
-            replacement.and_then(|replacement| replacement.rsplit_once(':')).and_then(|(host, port)| {
-                let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-                let address = Address::Tcp { host, port: port.parse().ok()? };
-                Some(ServerTarget {
-                    endpoint: Endpoint { address, ..target.server.endpoint.clone() },
-                    tls: target.server.tls.clone(),
-                })
-            });
-        let servers: Vec<&ServerTarget> = replacement_server.iter().chain([&target.server]).collect();
-        while Instant::now() < deadline {
-            for server in &servers {
-                let Ok(client) = server.connect(RECONNECT_TIMEOUT) else { continue };
-                match request_lock(target, client, Duration::ZERO, RECONNECT_TIMEOUT, None) {
-                    Ok(reacquired) if reacquired.fence == self.fence => {
-                        *self = reacquired;
-                        return Ok(());
-                    }
-                    // The lock was free or held by another owner in between. A new grant is released like the old one, after the job.
-                    Ok(_) | Err(AcquireError::TimedOut) => return Err(ReconnectError::NotHeld),
-                    Err(_) => {}
-                }
+/// Continues the hold with `fence` on a new connection after the node has announced its shutdown or disconnected. Tries `replacement`
+/// first, if the node named one. `cause` becomes the reason of the loss if no node can be reached.
+pub(super) fn reconnect(
+    target: &LockTarget,
+    fence: i64,
+    replacement: Option<&str>,
+    cause: String,
+) -> Result<ExecLock, LockLoss> {
+    let deadline = Instant::now() + RECONNECT_TIMEOUT;
+    let replacement = replacement.and_then(|replacement| {
+        let (host, port) = replacement.rsplit_once(':')?;
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let address = Address::Tcp { host, port: port.parse().ok()? };
+        Some(ServerTarget { endpoint: Endpoint { address, ..target.server.endpoint.clone() }, ..target.server.clone() })
+    });
+    while Instant::now() < deadline {
+        for server in replacement.iter().chain([&target.server]) {
+            let Ok(client) = server.connect(RECONNECT_TIMEOUT) else { continue };
+            match request_lock(target, client, Duration::ZERO, RECONNECT_TIMEOUT, None) {
+                Ok(lock) if lock.fence == fence => return Ok(lock),
+                // The lock was free or held by another owner in between. A new grant is released like the old one, after the job.
+                Ok(_) | Err(AcquireError::TimedOut) => return Err(LockLoss::revoked()),
+                Err(_) => {}
             }
-            std::thread::sleep(RETRY_DELAY.min(target.options.ttl / 8));
         }
-        Err(ReconnectError::Unreachable)
+        std::thread::sleep(RETRY_DELAY.min(target.options.ttl / 8));
     }
+    Err(LockLoss::Unrenewed(cause))
 }
 
-/// Shows the queue position on the terminal until it is dropped.
-struct PositionDisplay(Arc<AtomicBool>, Option<std::thread::JoinHandle<()>>);
-
-impl PositionDisplay {
-    fn start(target: &LockTarget) -> PositionDisplay {
-        let LockTarget { options: exec, owner, .. } = target;
-        let should_stop = Arc::new(AtomicBool::new(false));
-        let (stop_flag, server, key, owner) =
-            (should_stop.clone(), target.server.clone(), exec.key.clone(), owner.to_owned());
-        let thread = std::thread::spawn(move || {
-            let mut was_shown = false;
-            let Ok(mut client) = server.connect(REPLY_TIMEOUT) else { return };
-            while !stop_flag.load(Ordering::SeqCst) {
-                let mut call = |args: &[&[u8]]| client.call(args, Instant::now() + REPLY_TIMEOUT);
-                let Ok(reply) = call(&[b"LOCK.POSITION", key.as_bytes(), owner.as_bytes()]) else { break };
-                if let Ok(Value::Integer(position @ 1..)) = decode(&reply) {
-                    let Ok(info) = call(&[b"LOCK.INFO", key.as_bytes()]) else { break };
-                    let holder = describe_holder(&info, WallClock::default().unix_us() / 1000).unwrap_or_default();
-                    let line = format!("\r\x1b[Klockgate: waiting for '{}', position {position}{holder}", escape(&key));
-                    let _ = io::stderr().write_all(line.as_bytes());
-                    was_shown = true;
-                }
-                std::thread::park_timeout(POSITION_REFRESH_INTERVAL);
-            }
-            if was_shown {
-                let _ = io::stderr().write_all(b"\r\x1b[K");
-            }
-        });
-        PositionDisplay(should_stop, Some(thread))
+/// Shows the queue position on the terminal until the sender of `wait_ended` is dropped.
+fn show_position(target: &LockTarget, wait_ended: &Receiver<()>) {
+    let (key, mut was_shown) = (target.options.key.as_bytes(), false);
+    let Ok(mut client) = target.server.connect(REPLY_TIMEOUT) else { return };
+    while wait_ended.try_recv() == Err(TryRecvError::Empty) {
+        let Ok(reply) = client.call(&[b"LOCK.POSITION", key, target.owner.as_bytes()]) else { break };
+        if let Ok(Value::Integer(position @ 1..)) = decode(&reply) {
+            let Ok(info) = client.call(&[b"LOCK.INFO", key]) else { break };
+            let holder = describe_holder(&info, now_ms()).unwrap_or_default();
+            let line = format!("\r\x1b[Klockgate: waiting for '{}', position {position}{holder}", escape(key));
+            let _ = io::stderr().write_all(line.as_bytes());
+            was_shown = true;
+        }
+        let _ = wait_ended.recv_timeout(POSITION_REFRESH_INTERVAL);
+    }
+    if was_shown {
+        let _ = io::stderr().write_all(b"\r\x1b[K");
     }
 }
 
@@ -307,16 +272,6 @@ fn describe_holder(info: &[u8], now_ms: u64) -> Option<String> {
     let since_ms = info.get("acquired_at").and_then(Value::as_integer).and_then(|at| u64::try_from(at).ok());
     let held = since_ms.map(|at| format!(" for {}", format_duration_ms(now_ms.saturating_sub(at))));
     Some(format!("; held by {owner}{}", held.unwrap_or_default()))
-}
-
-impl Drop for PositionDisplay {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::SeqCst);
-        if let Some(thread) = self.1.take() {
-            thread.thread().unpark();
-            let _ = thread.join();
-        }
-    }
 }
 
 #[cfg(test)]

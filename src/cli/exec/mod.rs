@@ -8,11 +8,9 @@
 //! - The *job* is the command with all its descendants. It stays in the wrapper's process group, so the terminal and the shell's job
 //!   control treat it as if it had been started directly.
 
-mod event;
 mod job;
 mod lease;
 mod lock;
-mod messages;
 mod monitor;
 mod process_tree;
 mod signals;
@@ -22,28 +20,23 @@ mod wrapper;
 use std::process::ExitCode;
 use std::time::Duration;
 
-pub(super) use self::job::{TRAMPOLINE, run_trampoline};
-pub(super) use self::lock::ExecOptions;
-use self::messages::{print_diagnostic, report_failure};
-use super::client::ServerTarget;
-use super::output::EXIT_USAGE;
+pub(super) use self::job::run_trampoline;
+use super::args::{ConnectArgs, ExecOptions};
+use super::output::{Outcome, fail, usage_error};
+use lockgate_client::ServerTarget;
 
 /// With a shorter lease, an ordinary scheduling delay would be enough to stop the job.
 const MIN_TTL: Duration = Duration::from_secs(1);
 
-/// Runs as the wrapper or as the supervisor. `server` is evaluated late, because it may read files that can be read only once (pipes).
-pub(super) fn exec(exec: ExecOptions, server: impl FnOnce() -> Result<ServerTarget, ExitCode>) -> ExitCode {
-    if exec.key.is_empty() {
-        print_diagnostic("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
-        return ExitCode::from(EXIT_USAGE);
+/// Runs as the wrapper or as the supervisor. `resolve` is called late, because it may read files that can be read only once (pipes).
+pub(super) fn exec(options: ExecOptions, resolve: &dyn Fn(&ConnectArgs) -> Outcome<ServerTarget>) -> ExitCode {
+    if options.key.is_empty() {
+        return usage_error("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
     }
-    let exec = ExecOptions { ttl: exec.ttl.max(MIN_TTL), ..exec };
+    let options = ExecOptions { ttl: options.ttl.max(MIN_TTL), ..options };
     let outcome = match wrapper::Handoff::from_environment() {
-        None => wrapper::run(&exec, server),
-        Some(handoff) => match server() {
-            Ok(server) => supervisor::run(exec, server, &handoff),
-            Err(code) => Ok(code),
-        },
+        None => wrapper::run(&options, &|| resolve(&options.connect).ok()),
+        Some(handoff) => resolve(&options.connect).map_or_else(Ok, |server| supervisor::run(options, server, handoff)),
     };
-    outcome.unwrap_or_else(|error| report_failure(&format!("cannot start the command: {error}")))
+    outcome.unwrap_or_else(|error| fail(format!("cannot start the command: {error}")))
 }

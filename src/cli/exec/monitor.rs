@@ -6,9 +6,10 @@ use std::io::{self, PipeReader};
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use super::event::SupervisorEvent;
 use super::lease::{ConfirmedLease, LockLoss};
-use super::lock::{self, AcquireError, ExecLock, LockTarget, READ_TIMEOUT, REPLY_TIMEOUT, ReconnectError};
+use super::lock::{self, AcquireError, ExecLock, LockTarget, READ_TIMEOUT, REPLY_TIMEOUT, ReleaseOutcome};
+use super::signals::ReceivedSignal;
+use lockgate_client::lossy_text;
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Maximum interval between checks that the lock is still held. It bounds how long a command runs without the lock.
@@ -17,6 +18,18 @@ const HOLD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(5);
 /// The node renews at half of the lease. Extending this often leaves nearly a whole lease for any outage.
 const EXTENSIONS_PER_LEASE: u32 = 10;
+
+/// What this thread and the signal threads report to the supervisor's main thread.
+pub(super) enum SupervisorEvent {
+    Signal(ReceivedSignal),
+    ChildExited,
+    WrapperDied,
+    NotAcquired(AcquireError),
+    Acquired { fence: i64 },
+    Confirmed(ConfirmedLease),
+    Lost(LockLoss),
+    Released(ReleaseOutcome),
+}
 
 /// Acquires and monitors the lock, and releases it when the other end of `job_running` is closed.
 pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_running: &PipeReader) {
@@ -29,7 +42,9 @@ pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_run
         Err(reason) => return send(SupervisorEvent::NotAcquired(reason)),
     };
     send(SupervisorEvent::Acquired { fence: lock.fence });
-    let mut monitor = LeaseMonitor::new(target, lock);
+    let (pending, now) = (VecDeque::new(), Instant::now());
+    let mut monitor =
+        LeaseMonitor { target, lock, pending, lease_duration: None, next_request_at: now, next_extension_at: now };
     match monitor.watch(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
         Ok(()) => {
             let fence = monitor.lock.fence;
@@ -45,7 +60,7 @@ pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_run
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum LeaseRequest {
     /// `LOCK.POSITION`: whether the lock is still held.
     Position,
@@ -66,13 +81,7 @@ struct LeaseMonitor<'a> {
     next_extension_at: Instant,
 }
 
-impl<'a> LeaseMonitor<'a> {
-    fn new(target: &'a LockTarget, lock: ExecLock) -> Self {
-        let now = Instant::now();
-        let pending = VecDeque::new();
-        LeaseMonitor { target, lock, pending, lease_duration: None, next_request_at: now, next_extension_at: now }
-    }
-
+impl LeaseMonitor<'_> {
     /// Returns when the job has ended or the lock is lost.
     fn watch(&mut self, job_running: &PipeReader, confirm: impl Fn(ConfirmedLease)) -> Result<(), LockLoss> {
         loop {
@@ -82,18 +91,14 @@ impl<'a> LeaseMonitor<'a> {
             {
                 self.reconnect(error.to_string(), None)?;
             }
+            let request_due_at = self.pending.is_empty().then_some(self.next_request_at);
             match self.lock.client.read_frame(Instant::now() + READ_TIMEOUT) {
                 Ok(frame) => self.handle_frame(&frame)?.into_iter().for_each(&confirm),
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => self.reconnect(error.to_string(), None)?,
-                Err(_) if self.wait_for_input(job_running) => {}
+                Err(_) if lock::wait_for_input(&self.lock.client, job_running, request_due_at) => {}
                 Err(_) => return Ok(()),
             }
         }
-    }
-
-    /// Waits until there is input or a request is due. Returns `false` once the job has ended.
-    fn wait_for_input(&self, job_running: &PipeReader) -> bool {
-        lock::wait_for_input(&self.lock.client, job_running, self.pending.is_empty().then_some(self.next_request_at))
     }
 
     fn send_requests(&mut self) -> io::Result<()> {
@@ -123,7 +128,7 @@ impl<'a> LeaseMonitor<'a> {
         let Some((request, sent_at)) = self.pending.pop_front() else { return Ok(None) };
         let ttl = self.target.options.ttl;
         let remaining = match (request, &reply) {
-            (LeaseRequest::Position, Value::Null | Value::Integer(1..)) => return Err(revoked()),
+            (LeaseRequest::Position, Value::Null | Value::Integer(1..)) => return Err(LockLoss::revoked()),
             // The user may not read the lease. The node is alive, renews at half of it, and pushes `lock.lost` if it cannot.
             (LeaseRequest::Info, Value::Error(line)) if line.starts_with(b"NOPERM") => {
                 self.lease_duration = Some(ttl);
@@ -133,7 +138,7 @@ impl<'a> LeaseMonitor<'a> {
             (LeaseRequest::Position | LeaseRequest::Extend, _) | (_, Value::Error(_)) => return Ok(None),
             (LeaseRequest::Info, info) => {
                 if info.get("fence").and_then(Value::as_integer) != Some(self.lock.fence) {
-                    return Err(revoked());
+                    return Err(LockLoss::revoked());
                 }
                 // A lock without expiry has a `ttl` of -1.
                 let remaining_ms = info.get("ttl").and_then(Value::as_integer).unwrap_or(0);
@@ -150,11 +155,11 @@ impl<'a> LeaseMonitor<'a> {
     }
 
     fn handle_push(&mut self, parts: &[Value<'_>]) -> Result<(), LockLoss> {
-        let detail = parts.get(3).and_then(Value::as_bytes).map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+        let detail = parts.get(3).and_then(Value::as_bytes).map(lossy_text);
         match parts.first().and_then(Value::as_bytes) {
             Some(b"lock.lost") => Err(match detail {
                 Some(reason) if reason == "expired" || reason == "max_hold" => LockLoss::Expired(reason),
-                reason => reason.map_or_else(revoked, LockLoss::Revoked),
+                reason => reason.map_or_else(LockLoss::revoked, LockLoss::Revoked),
             }),
             Some(b"MOVING") => self.reconnect("Lockgate is shutting down".to_owned(), detail.as_deref()),
             _ => Ok(()),
@@ -162,10 +167,7 @@ impl<'a> LeaseMonitor<'a> {
     }
 
     fn reconnect(&mut self, cause: String, replacement: Option<&str>) -> Result<(), LockLoss> {
-        self.lock.reconnect(self.target, replacement).map_err(|error| match error {
-            ReconnectError::NotHeld => revoked(),
-            ReconnectError::Unreachable => LockLoss::Unrenewed(cause),
-        })?;
+        self.lock = lock::reconnect(self.target, self.lock.fence, replacement, cause)?;
         self.pending.clear();
         Ok(())
     }
@@ -174,8 +176,4 @@ impl<'a> LeaseMonitor<'a> {
         let deadline = Instant::now() + HOLD_CHECK_INTERVAL;
         self.pending.drain(..).try_for_each(|_| self.lock.client.read_reply(deadline).map(drop))
     }
-}
-
-fn revoked() -> LockLoss {
-    LockLoss::Revoked("it was taken or freed".to_owned())
 }

@@ -1,12 +1,11 @@
 //! Finds and reaps all descendants of the command, including orphans. A shell that exits leaves its children running, and they must not
-//! continue without the lock either.
+//! continue without the lock either. The calling process must be a subreaper, so that orphans become its children.
 
-use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use nix::sys::prctl;
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpid};
 use rustix::io::Errno;
 use rustix::process::{WaitId, WaitIdOptions, WaitOptions, wait, waitid};
@@ -15,7 +14,6 @@ use rustix::process::{WaitId, WaitIdOptions, WaitOptions, wait, waitid};
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A process as listed in `/proc`. Zombies are included, because their other threads may still run.
-#[derive(Clone, Copy)]
 pub(super) struct ProcessEntry {
     pub pid: Pid,
     pub parent: Pid,
@@ -29,9 +27,8 @@ pub(super) struct ReapResult {
     pub has_children: bool,
 }
 
-/// Makes this process a subreaper, so that orphaned descendants become its children.
-pub(super) fn become_subreaper() -> io::Result<()> {
-    Ok(prctl::set_child_subreaper(true)?)
+pub(super) fn send_sigkill(pid: Pid) {
+    let _ = kill(pid, Signal::SIGKILL);
 }
 
 /// Reaps every child that has exited, and keeps the status of `child`.
@@ -53,18 +50,15 @@ pub(super) fn children() -> Vec<Pid> {
     if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_err() {
         return Vec::new();
     }
-    scan_descendants(&[]).filter(|process| process.parent == getpid()).map(|child| child.pid).collect()
+    scan_descendants(&[]).iter().filter(|process| process.parent == getpid()).map(|child| child.pid).collect()
 }
 
 /// All descendants of this process, parents first, excluding `except` and their descendants.
-pub(super) fn scan_descendants(except: &[Pid]) -> impl Iterator<Item = ProcessEntry> {
+pub(super) fn scan_descendants(except: &[Pid]) -> Vec<ProcessEntry> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    descendants(pids.filter_map(read_process).filter(|process| !except.contains(&process.pid)).collect(), getpid())
-}
-
-fn read_process(pid: i32) -> Option<ProcessEntry> {
-    parse_stat(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?)
+    let processes = pids.filter_map(|pid| parse_stat(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?));
+    descendants(processes.filter(|process| !except.contains(&process.pid)).collect(), getpid())
 }
 
 /// Parses `/proc/PID/stat`. The process name may contain any byte, including spaces and `)`, so fields are counted from the last `)`.
@@ -73,14 +67,14 @@ fn parse_stat(pid: i32, stat: &[u8]) -> Option<ProcessEntry> {
     Some(ProcessEntry { pid: Pid::from_raw(pid), parent: Pid::from_raw(parent) })
 }
 
-fn descendants(mut others: Vec<ProcessEntry>, root: Pid) -> impl Iterator<Item = ProcessEntry> {
+fn descendants(mut others: Vec<ProcessEntry>, root: Pid) -> Vec<ProcessEntry> {
     let (mut found, mut next) = (Vec::new(), vec![root]);
     while let Some(parent) = next.pop() {
         let children: Vec<ProcessEntry> = others.extract_if(.., |other| other.parent == parent).collect();
         next.extend(children.iter().map(|child| child.pid));
         found.extend(children);
     }
-    found.into_iter()
+    found
 }
 
 #[cfg(test)]
@@ -92,7 +86,7 @@ mod tests {
         let all: [(i32, &[u8]); 5] =
             [(1, b"(init) S 0 1"), (5, b"(a) b) Z 9 1"), (7, b"(me) S 1 1"), (9, b"(\xff) S 7 1"), (10, b"(x) S 1 1")];
         let all: Vec<ProcessEntry> = all.iter().filter_map(|(pid, stat)| parse_stat(*pid, stat)).collect();
-        let found: Vec<i32> = descendants(all, Pid::from_raw(7)).map(|process| process.pid.as_raw()).collect();
+        let found: Vec<i32> = descendants(all, Pid::from_raw(7)).iter().map(|process| process.pid.as_raw()).collect();
         assert_eq!(found, [9, 5]);
     }
 }

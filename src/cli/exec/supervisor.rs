@@ -12,18 +12,18 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 
-use super::event::SupervisorEvent;
 use super::job::{START_SIGNAL, SupervisedJob};
 use super::lease::{ConfirmedLease, JobAction, LockLoss, StopSchedule};
-use super::lock::{AcquireError, ExecOptions, LockTarget, REPLY_TIMEOUT, ReleaseOutcome};
-use super::messages::{print_diagnostic, report_failure};
+use super::lock::{AcquireError, LockTarget, REPLY_TIMEOUT, ReleaseOutcome};
+use super::monitor::{self, SupervisorEvent};
+use super::process_tree;
 use super::signals::{self, ReceivedSignal, SignalReader};
 use super::wrapper::{Handoff, SUPERVISOR_NAME};
-use super::{monitor, process_tree};
-use crate::cli::client::ServerTarget;
-use crate::cli::output::EXIT_FAILURE;
+use crate::cli::args::ExecOptions;
+use crate::cli::output::{EXIT_FAILURE, fail};
+use lockgate_client::ServerTarget;
 use lockgate_config::units::format_duration;
-use lockgate_core::text::escape;
+use lockgate_telemetry::log::print_error;
 
 /// Exit code for a wait that timed out: `EX_TEMPFAIL` from `sysexits.h`.
 const EXIT_WAIT_TIMED_OUT: u8 = 75;
@@ -33,26 +33,26 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 struct JobSupervisor {
     target: Arc<LockTarget>,
     events: Receiver<SupervisorEvent>,
-    sender: Sender<SupervisorEvent>,
     /// Dropping it makes the connection thread release the lock.
     job_running: Option<PipeWriter>,
     /// The thread that reports a loss. Standard error may block.
     reporter: Option<JoinHandle<()>>,
 }
 
-pub(super) fn run(exec: ExecOptions, server: ServerTarget, handoff: &Handoff) -> io::Result<ExitCode> {
+pub(super) fn run(options: ExecOptions, server: ServerTarget, handoff: Handoff) -> io::Result<ExitCode> {
     let _ = prctl::set_name(SUPERVISOR_NAME);
     let reader = SignalReader::new()?;
     SigSet::from(START_SIGNAL).thread_block()?;
     // Reopened, because the job must not inherit it.
     let wrapper = File::open(format!("/proc/self/fd/{}", handoff.pipe))?;
     nix::unistd::close(handoff.pipe)?;
-    let target = Arc::new(LockTarget { options: exec, server, owner: handoff.owner.clone() });
+    let target = Arc::new(LockTarget { options, server, owner: handoff.owner });
     let ((sender, events), (job_ended, job_running)) = (mpsc::channel(), io::pipe()?);
-    let mut supervisor = JobSupervisor { target, events, sender, job_running: Some(job_running), reporter: None };
-    supervisor.spawn_thread(move |_, events| relay_own_signals(&reader, events))?;
-    supervisor.spawn_thread(move |_, events| relay_wrapper_signals(wrapper, events))?;
-    supervisor.spawn_thread(move |target, events| monitor::run(target, events, &job_ended))?;
+    let (own_signals, wrapper_signals, monitored) = (sender.clone(), sender.clone(), target.clone());
+    thread::Builder::new().spawn(move || relay_own_signals(&reader, &own_signals))?;
+    thread::Builder::new().spawn(move || relay_wrapper_signals(wrapper, &wrapper_signals))?;
+    thread::Builder::new().spawn(move || monitor::run(&monitored, &sender, &job_ended))?;
+    let mut supervisor = JobSupervisor { target, events, job_running: Some(job_running), reporter: None };
     match supervisor.await_lock() {
         Ok((fence, lease)) => supervisor.run_job(fence, lease),
         Err(code) => Ok(code),
@@ -77,24 +77,12 @@ fn relay_wrapper_signals(pipe: File, events: &Sender<SupervisorEvent>) {
 }
 
 impl JobSupervisor {
-    fn spawn_thread(
-        &self,
-        work: impl FnOnce(&LockTarget, &Sender<SupervisorEvent>) + Send + 'static,
-    ) -> io::Result<()> {
-        let (target, sender) = (self.target.clone(), self.sender.clone());
-        thread::Builder::new().spawn(move || work(&target, &sender)).map(drop)
-    }
-
     /// Waits for the next event. Returns `None` at the deadline.
     fn next_event(&self, deadline: Option<Instant>) -> Option<SupervisorEvent> {
         match deadline {
             Some(deadline) => self.events.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok(),
             None => self.events.recv().ok(),
         }
-    }
-
-    fn escaped_key(&self) -> String {
-        escape(&self.target.options.key)
     }
 
     /// Waits for the lock and for a confirmed lease that is long enough to start the job.
@@ -112,13 +100,11 @@ impl JobSupervisor {
                 Some(SupervisorEvent::NotAcquired(AcquireError::TimedOut)) => {
                     let within =
                         if wait.is_zero() { String::new() } else { format!(" within {}", format_duration(wait)) };
-                    print_diagnostic(&format!("'{}' was not free{within}", self.escaped_key()));
+                    print_error(format!("'{}' was not free{within}", self.target.options.key));
                     return Err(ExitCode::from(EXIT_WAIT_TIMED_OUT));
                 }
-                Some(SupervisorEvent::NotAcquired(
-                    AcquireError::Refused(reason) | AcquireError::Disconnected(reason),
-                )) => {
-                    return Err(report_failure(&escape(&reason)));
+                Some(SupervisorEvent::NotAcquired(AcquireError::Refused(why) | AcquireError::Disconnected(why))) => {
+                    return Err(fail(why));
                 }
                 Some(SupervisorEvent::Signal(ReceivedSignal { signal, .. })) if !signals::is_ignored(signal) => {
                     self.release(CLEANUP_TIMEOUT);
@@ -128,16 +114,13 @@ impl JobSupervisor {
                     self.release(CLEANUP_TIMEOUT);
                     return Err(ExitCode::from(EXIT_FAILURE));
                 }
-                Some(SupervisorEvent::Lost(loss)) => break escape(loss.reason()),
+                Some(SupervisorEvent::Lost(loss)) => break loss.reason().to_owned(),
                 None => break "its lease could not be confirmed in time; check Lockgate, or raise --ttl".to_owned(),
                 Some(_) => {}
             }
         };
         self.release(CLEANUP_TIMEOUT);
-        Err(report_failure(&format!(
-            "the lock '{}' is lost ({reason}); the command was not started",
-            self.escaped_key()
-        )))
+        Err(fail(format!("the lock '{}' is lost ({reason}); the command was not started", self.target.options.key)))
     }
 
     /// Releases the lock, or ends the wait for it.
@@ -157,17 +140,16 @@ impl JobSupervisor {
     fn run_job(&mut self, fence: i64, lease: ConfirmedLease) -> io::Result<ExitCode> {
         let mut schedule = StopSchedule::new(lease, self.target.options.grace);
         let status = SupervisedJob::spawn(&self.target, fence).map(|job| self.supervise(job, &mut schedule));
-        let mut is_lost = schedule.loss().is_some();
-        match self.release(if is_lost { CLEANUP_TIMEOUT } else { REPLY_TIMEOUT }) {
+        let mut is_lost = schedule.loss.is_some();
+        let released = self.release(if is_lost { CLEANUP_TIMEOUT } else { REPLY_TIMEOUT });
+        let key = &self.target.options.key;
+        match released {
             ReleaseOutcome::NotHeld if !is_lost => {
-                print_diagnostic(&format!("the lock '{}' was lost before the command ended", self.escaped_key()));
+                print_error(format!("the lock '{key}' was lost before the command ended"));
                 is_lost = true;
             }
             ReleaseOutcome::Failed if !is_lost => {
-                print_diagnostic(&format!(
-                    "could not release '{}'; it stays locked until its lease ends",
-                    self.escaped_key()
-                ));
+                print_error(format!("could not release '{key}'; it stays locked until its lease ends"));
             }
             _ => {}
         }
@@ -186,13 +168,11 @@ impl JobSupervisor {
         let (mut last_action, mut next_scan_at) = (JobAction::Run, Instant::now());
         while job.reap() {
             let now = Instant::now();
-            if job.status().is_some() {
+            if job.status.is_some() {
                 schedule.begin_stopping(now);
             }
             let (action, mut wake_at) = schedule.poll(now);
-            if let Some(loss) = schedule.loss() {
-                self.report_loss(loss);
-            }
+            self.report_loss(schedule);
             if action != JobAction::Run {
                 if action != last_action || next_scan_at <= now {
                     if action == JobAction::Kill {
@@ -208,23 +188,21 @@ impl JobSupervisor {
                 match event {
                     SupervisorEvent::Signal(received) => job.forward(received),
                     SupervisorEvent::WrapperDied => schedule.begin_stopping(Instant::now()),
-                    SupervisorEvent::Confirmed(lease) => schedule.confirm(lease),
+                    SupervisorEvent::Confirmed(lease) => schedule.lease = lease,
                     SupervisorEvent::Lost(loss) => schedule.record_loss(loss, Instant::now()),
                     _ => {}
                 }
             }
         }
-        if let Some(loss) = schedule.loss() {
-            self.report_loss(loss);
-        }
-        job.status().unwrap_or(EXIT_FAILURE)
+        self.report_loss(schedule);
+        job.status.unwrap_or(EXIT_FAILURE)
     }
 
-    fn report_loss(&mut self, loss: &LockLoss) {
-        if self.reporter.is_none() {
-            let message =
-                format!("the lock '{}' is lost ({}); stopping the command", self.escaped_key(), escape(loss.reason()));
-            self.reporter = thread::Builder::new().spawn(move || print_diagnostic(&message)).ok();
+    /// Reports the first loss, once.
+    fn report_loss(&mut self, schedule: &StopSchedule) {
+        if let (Some(reason), None) = (schedule.loss.as_ref().map(LockLoss::reason), &self.reporter) {
+            let message = format!("the lock '{}' is lost ({reason}); stopping the command", self.target.options.key);
+            self.reporter = thread::Builder::new().spawn(move || print_error(message)).ok();
         }
     }
 }

@@ -7,15 +7,16 @@ use std::process::{Command, ExitCode, ExitStatus};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpid, getsid};
 
-use super::lock::{self, ExecOptions, LockTarget};
-use super::messages::report_failure;
-use super::process_tree::{self, ProcessEntry};
+use super::lock::{self, LockTarget};
+use super::process_tree;
 use super::signals::{self, FORWARDED_SIGNALS, SignalReader};
-use crate::cli::client::ServerTarget;
-use lockgate_core::text::escape;
+use crate::cli::args::ExecOptions;
+use crate::cli::output::fail;
+use lockgate_client::ServerTarget;
 
 /// The supervisor's name in `ps`. It does not contain "lockgate", so killing `exec` by name leaves it to clean up.
 pub(super) const SUPERVISOR_NAME: &std::ffi::CStr = c"lock-supervisor";
@@ -41,12 +42,12 @@ impl Handoff {
     }
 }
 
-pub(super) fn run(exec: &ExecOptions, server: impl FnOnce() -> Result<ServerTarget, ExitCode>) -> io::Result<ExitCode> {
+pub(super) fn run(exec: &ExecOptions, server: &dyn Fn() -> Option<ServerTarget>) -> io::Result<ExitCode> {
     signals::stop_ignoring_sigchld()?;
     let (reader, owner) = (SignalReader::new()?, lock::owner());
     // A shell that replaced itself with this process may have left it children, such as the `tee` of a redirection.
     let inherited = process_tree::children();
-    process_tree::become_subreaper()?;
+    prctl::set_child_subreaper(true)?;
     let (supervisor, mut pipe) = spawn_supervisor(&owner)?;
     let (status, was_interrupted) = forward_signals(&reader, supervisor, &mut pipe);
     let signal = status.signal().and_then(|signal| Signal::try_from(signal).ok());
@@ -55,11 +56,11 @@ pub(super) fn run(exec: &ExecOptions, server: impl FnOnce() -> Result<ServerTarg
     }
     if status.signal().is_some() {
         kill_orphans(supervisor, &inherited);
-        if let Ok(server) = server() {
+        if let Some(server) = server() {
             let target = LockTarget { options: exec.clone(), server, owner };
             target.release(None, None, Instant::now() + RELEASE_TIMEOUT);
         }
-        return Ok(report_failure(&format!("the supervisor of '{}' died; the command was killed", escape(&exec.key))));
+        return Ok(fail(format!("the supervisor of '{}' died; the command was killed", exec.key)));
     }
     let code = signals::shell_status(status);
     // A shell continues its script or loop after Ctrl-C unless its child dies of SIGINT.
@@ -103,13 +104,11 @@ fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter
 /// Kills what a dead supervisor has left behind. Nothing renews the lock any more, so there is no grace period.
 fn kill_orphans(supervisor: Pid, inherited: &[Pid]) {
     while process_tree::reap(supervisor).has_children {
-        let orphans: Vec<ProcessEntry> = process_tree::scan_descendants(inherited).collect();
+        let orphans = process_tree::scan_descendants(inherited);
         if orphans.is_empty() && !inherited.is_empty() {
             return;
         }
-        for orphan in orphans {
-            let _ = kill(orphan.pid, Signal::SIGKILL);
-        }
+        orphans.iter().for_each(|orphan| process_tree::send_sigkill(orphan.pid));
         std::thread::sleep(process_tree::SCAN_INTERVAL);
     }
 }

@@ -7,20 +7,19 @@ use std::io::{self, BufRead, Write};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use super::args::LockFilter;
-use super::direct::DirectConnection;
-use super::output::{EXIT_FAILURE, Outcome, fail, print};
-use super::table::{escape_truncated, format_duration_ms, format_table};
+use super::args::{LockFilter, LocksCommand};
+use super::output::{EXIT_FAILURE, Outcome, fail, load_config, print};
+use super::table::{escape_truncated, format_duration_ms, format_table, now_ms};
 use super::upstream::{LockMasters, block_on};
-use lockgate_config::text_file;
 use lockgate_config::url::Upstream;
-use lockgate_config::{Config, ConfigSources};
+use lockgate_config::{ConfigSources, text_file};
 use lockgate_core::domain::{LockKey, OwnerId, WallClock};
 use lockgate_core::text::{self, escape, escape_json};
 use lockgate_engine::Rules;
 use lockgate_resp::commands::glob;
+use lockgate_store::companion::{self, KeyLayout};
 use lockgate_store::import::{ImportOutcome, ImportedLock};
-use lockgate_store::{HoldOutcome, ScriptContext, Store, companion};
+use lockgate_store::{HoldOutcome, ScriptContext, Store};
 use lockgate_telemetry::log::print_error;
 use record::{LockKind, LockRecord};
 
@@ -29,51 +28,59 @@ const MAX_VALUE_BYTES: usize = 64 << 10;
 /// Maximum characters in a table cell.
 const MAX_CELL_CHARS: usize = 60;
 
-/// `locks list`: prints a table.
-pub(super) fn list(sources: &ConfigSources, filter: &LockFilter) -> Outcome {
+pub(super) fn run(sources: &ConfigSources, command: LocksCommand) -> Outcome {
+    let config = load_config(sources)?.config;
+    let masters =
+        LockMasters::connect(&config).map_err(|reason| fail(format!("could not query the upstream: {reason}")))?;
+    let rules = Rules::of(&config.lock_keys);
+    match command {
+        LocksCommand::List { filter, json: false } => list(&masters, &rules, &filter),
+        LocksCommand::List { filter, .. } | LocksCommand::Export { filter } => export(&masters, &rules, &filter),
+        // A write to a single master does not make a lock.
+        _ if matches!(config.upstream, Upstream::Quorum(_)) => {
+            Err(fail("not supported on a quorum; send LOCK.FORCE or LOCK.ACQUIRE to a running Lockgate"))
+        }
+        LocksCommand::Import => import(&masters),
+        LocksCommand::Force { keys } => force(&masters, &rules, &keys),
+    }
+}
+
+fn cell(bytes: &[u8]) -> String {
+    escape_truncated(bytes, MAX_CELL_CHARS)
+}
+
+/// Prints a table.
+fn list(masters: &LockMasters, rules: &Rules, filter: &LockFilter) -> Outcome {
     let mut rows = Vec::new();
-    for_each_lock(sources, filter, |record, now_ms| {
-        let (fence, level, held, meta) = match &record.kind {
+    for_each_lock(masters, rules, filter, &mut |record, now_ms| {
+        let [fence, level, held, meta] = match &record.kind {
             LockKind::SetNx => Default::default(),
-            LockKind::Fenced { fence, level, acquired_at_ms, meta } => {
-                let held = acquired_at_ms.map(|at| format_duration_ms(now_ms.saturating_sub(at)));
-                let fence = fence.map(|fence| fence.0.to_string());
-                (
-                    fence.unwrap_or_default(),
-                    level.name(),
-                    held.unwrap_or_default(),
-                    escape_truncated(meta, MAX_CELL_CHARS),
-                )
-            }
+            LockKind::Fenced { fence, level, acquired_at_ms, meta } => [
+                fence.map(|fence| fence.0.to_string()).unwrap_or_default(),
+                level.name().to_owned(),
+                acquired_at_ms.map(|at| format_duration_ms(now_ms.saturating_sub(at))).unwrap_or_default(),
+                cell(meta),
+            ],
         };
         let expires = record.ttl_ms.map_or("never".to_owned(), format_duration_ms);
-        rows.push(vec![
-            escape_truncated(&record.key, MAX_CELL_CHARS),
-            escape_truncated(&record.owner, MAX_CELL_CHARS),
-            fence,
-            level.into(),
-            held,
-            expires,
-            meta,
-        ]);
+        rows.push(vec![cell(&record.key), cell(&record.owner), fence, level, held, expires, meta]);
         Ok(())
     })?;
     rows.sort();
     print(&format_table(&["KEY", "OWNER", "FENCE", "PRIORITY", "HELD", "EXPIRES", "META"], &[2], &rows))
 }
 
-/// `locks export`: prints one line of JSON per lock.
-pub(super) fn export(sources: &ConfigSources, filter: &LockFilter) -> Outcome {
+/// Prints one line of JSON per lock.
+fn export(masters: &LockMasters, rules: &Rules, filter: &LockFilter) -> Outcome {
     let mut out = io::BufWriter::new(io::stdout().lock());
-    let status =
-        for_each_lock(sources, filter, |record, _| writeln!(out, "{}", escape_json(&record.to_json().to_string())));
+    let mut write = |record: &LockRecord, _| writeln!(out, "{}", escape_json(&record.to_json().to_string()));
+    let status = for_each_lock(masters, rules, filter, &mut write);
     out.flush().map_or_else(|error| report_io_error(&error), |()| status)
 }
 
-/// `locks import`: reads the format that `export` writes. Existing keys are skipped.
-pub(super) fn import(sources: &ConfigSources) -> Outcome {
-    let (_, masters) = connect_for_writing(sources)?;
-    let store = store(&masters);
+/// Reads the format that [`export`] writes. Existing keys are skipped.
+fn import(masters: &LockMasters) -> Outcome {
+    let store = store(masters);
     let (mut written, mut skipped, mut failed_count) = (0, 0, 0);
     let input =
         text_file::decode(io::stdin().lock()).map_err(|error| fail(format!("cannot read standard input: {error}")))?;
@@ -85,19 +92,12 @@ pub(super) fn import(sources: &ConfigSources) -> Outcome {
         };
         let line = line
             .map_err(|_| "is not UTF-8; save the file as UTF-8, and write other bytes as {\"base64\": …}".to_owned());
-        let outcome = line.and_then(LockRecord::from_json).and_then(|record| {
-            let imported = import_record(&store, masters.master_for(&record.key), &record)?;
-            Ok((record, imported))
-        });
-        match outcome {
-            Ok((_, ImportOutcome::Written(_))) => written += 1,
-            Ok((record, ImportOutcome::KeyExists)) => {
+        let import = |record: LockRecord| Ok((import_record(&store, masters, &record)?, record.key));
+        match line.and_then(LockRecord::from_json).and_then(import) {
+            Ok((ImportOutcome::Written(_), _)) => written += 1,
+            Ok((ImportOutcome::KeyExists, key)) => {
                 skipped += 1;
-                print_error(format_args!(
-                    "line {}: '{}' already exists; skipped",
-                    at + 1,
-                    escape_truncated(&record.key, MAX_CELL_CHARS)
-                ));
+                print_error(format_args!("line {}: '{}' already exists; skipped", at + 1, cell(&key)));
             }
             Err(reason) => {
                 failed_count += 1;
@@ -109,7 +109,7 @@ pub(super) fn import(sources: &ConfigSources) -> Outcome {
     if skipped + failed_count == 0 { Ok(()) } else { Err(ExitCode::from(EXIT_FAILURE)) }
 }
 
-fn import_record(store: &Store, connection: &DirectConnection, record: &LockRecord) -> Result<ImportOutcome, String> {
+fn import_record(store: &Store, masters: &LockMasters, record: &LockRecord) -> Result<ImportOutcome, String> {
     if companion::is_reserved(&record.key) {
         return Err("has a key with the reserved prefix lockgate:".into());
     }
@@ -118,74 +118,52 @@ fn import_record(store: &Store, connection: &DirectConnection, record: &LockReco
         LockKind::SetNx => ImportedLock::Plain { value: owner, lease_ms: record.ttl_ms },
         LockKind::Fenced { fence, level, acquired_at_ms, meta } => {
             OwnerId::new(owner).ok_or("has an invalid owner: too long, or contains the byte 0x1F")?;
-            let acquired_at_ms = acquired_at_ms.unwrap_or_else(|| WallClock::default().unix_us() / 1000);
+            let acquired_at_ms = acquired_at_ms.unwrap_or_else(now_ms);
             let lease_ms = record.ttl_ms.unwrap_or_default();
             ImportedLock::Fenced { owner, fence: *fence, level: *level, acquired_at_ms, meta, lease_ms }
         }
     };
-    let key = LockKey::new(connection.db, &record.key);
-    block_on(store.import(connection, &key, &import))
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())
+    let connection = masters.master_for(&record.key);
+    block_on(store.import(connection, &LockKey::new(connection.db, &record.key), &import))
 }
 
-/// `locks force`: releases each lock regardless of its holder, and hands it over to the next waiter.
-pub(super) fn force(sources: &ConfigSources, keys: &[String]) -> Outcome {
-    let (config, masters) = connect_for_writing(sources)?;
-    let (rules, store) = (Rules::of(&config.lock_keys), store(&masters));
-    let mut all_succeeded = true;
+/// Releases each lock regardless of its holder, and hands it over to the next waiter.
+fn force(masters: &LockMasters, rules: &Rules, keys: &[String]) -> Outcome {
+    let (store, mut status) = (store(masters), Ok(()));
     for name in keys {
         let connection = masters.master_for(name.as_bytes());
         let key = LockKey::new(connection.db, name.as_bytes());
         let sent_us = WallClock::default().unix_us();
         let times = ScriptContext { sent_us, known_until_us: sent_us, stale_call: None, active_fence: None };
-        let is_rule_key = rules.find(name.as_bytes(), b"").is_some();
-        let freed = match block_on(store.release(connection, &key, None, None, &[], times, is_rule_key)) {
-            Ok(freed) => freed.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        match freed {
+        let is_rule_key = rules.find(&key.name, b"").is_some();
+        match block_on(store.release(connection, &key, None, None, &[], times, is_rule_key)) {
             Ok(freed) if freed.outcome == HoldOutcome::Applied => {
-                let owner = freed
-                    .forced_value
-                    .and_then(|value| Some(LockRecord::from_value(name.as_bytes(), &value, None)?.owner));
-                let owner = owner
-                    .map_or_else(|| "a pending grant".to_owned(), |owner| escape_truncated(&owner, MAX_CELL_CHARS));
+                let record = freed.forced_value.and_then(|value| LockRecord::from_value(&key.name, &value, None));
+                let owner = record.map_or_else(|| "a pending grant".to_owned(), |record| cell(&record.owner));
                 let next = if freed.hand_over.is_some() { "; the next waiter has it" } else { "" };
                 let _ = print(&format!("{}: freed; {owner} held it{next}\n", escape(name)));
             }
             Ok(_) => _ = print(&format!("{}: not held\n", escape(name))),
-            Err(reason) => {
-                all_succeeded = false;
-                print_error(format_args!("{name}: {reason}"));
-            }
+            Err(reason) => status = Err(fail(format!("{name}: {reason}"))),
         }
     }
-    if all_succeeded { Ok(()) } else { Err(ExitCode::from(EXIT_FAILURE)) }
-}
-
-/// Connects to the upstream for writing. Rejects a quorum, where a write to a single master does not make a lock.
-fn connect_for_writing(sources: &ConfigSources) -> Outcome<(Config, LockMasters)> {
-    let (config, masters) = LockMasters::open(sources)?;
-    if matches!(config.upstream, Upstream::Quorum(_)) {
-        return Err(fail("not supported on a quorum; send LOCK.FORCE or LOCK.ACQUIRE to a running Lockgate"));
-    }
-    Ok((config, masters))
+    status
 }
 
 /// A store that writes under a node ID that no running node uses.
 fn store(masters: &LockMasters) -> Store {
-    Store::new(Arc::from("lockgate-locks"), WallClock::default(), 60_000).with_layout(masters.layout())
+    let layout = if masters.slots.is_some() { KeyLayout::BySlot } else { KeyLayout::Plain };
+    Store::new(Arc::from("lockgate-locks"), WallClock::default(), 60_000).with_layout(layout)
 }
 
-/// Calls `visit` for every lock in the database: values in the `LOCK.*` format, and strings whose key matches a rule.
+/// Calls `visit` with the Unix time in ms for every lock in the database: values in the `LOCK.*` format, and strings whose key matches a
+/// rule.
 fn for_each_lock(
-    sources: &ConfigSources,
+    masters: &LockMasters,
+    rules: &Rules,
     filter: &LockFilter,
-    mut visit: impl FnMut(&LockRecord, u64) -> io::Result<()>,
+    visit: &mut dyn FnMut(&LockRecord, u64) -> io::Result<()>,
 ) -> Outcome {
-    let (config, masters) = LockMasters::open(sources)?;
-    let rules = Rules::of(&config.lock_keys);
     let is_selected = |record: &LockRecord| {
         (matches!(record.kind, LockKind::Fenced { .. }) || rules.find(&record.key, b"").is_some())
             && filter.owner.as_ref().is_none_or(|owner| owner.as_bytes() == record.owner)
@@ -198,12 +176,12 @@ fn for_each_lock(
     for (master, connection) in masters.connections.iter().enumerate() {
         let mut next = Some(b"0".to_vec());
         while let Some(cursor) = next {
-            let page = match connection.scan_strings(&cursor, &options, MAX_VALUE_BYTES) {
+            let (strings, next_cursor) = match connection.scan_strings(&cursor, &options, MAX_VALUE_BYTES) {
                 Ok(page) => page.map_err(fail)?,
                 Err(error) => return report_io_error(&error),
             };
-            let now_ms = WallClock::default().unix_us() / 1000;
-            let strings = page.strings.iter().filter(|string| string.value.len() < MAX_VALUE_BYTES);
+            let now_ms = now_ms();
+            let strings = strings.iter().filter(|string| string.value.len() < MAX_VALUE_BYTES);
             let records =
                 strings.filter_map(|string| LockRecord::from_value(&string.key, &string.value, string.ttl_ms));
             for record in records.filter(is_selected) {
@@ -217,7 +195,7 @@ fn for_each_lock(
                     return report_io_error(&error);
                 }
             }
-            next = page.next;
+            next = next_cursor;
         }
     }
     Ok(())

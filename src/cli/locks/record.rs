@@ -4,11 +4,11 @@ use base64::Engine;
 use serde_json::{Map, Value, json};
 
 use lockgate_core::domain::{Fence, PriorityLevel};
-use lockgate_core::value::LockValue;
+use lockgate_core::value::{LockValue, MAX_FENCE};
 use lockgate_telemetry::events::bytes_to_json;
 
 /// A lock that was read from the upstream or is to be imported.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, PartialEq)]
 pub(super) struct LockRecord {
     pub key: Vec<u8>,
     pub owner: Vec<u8>,
@@ -53,12 +53,10 @@ impl LockRecord {
 
     /// Parses one line. Without `fence` the lock gets a new one; with `"fence": null` it is a `SET NX` lock.
     pub(super) fn from_json(line: &str) -> Result<LockRecord, String> {
-        let object = match serde_json::from_str(line) {
-            Ok(Value::Object(object)) => object,
-            Ok(_) => return Err("is not a JSON object; `jq -c '.[]'` turns an array into one object per line".into()),
-            Err(error) => {
-                return Err(format!("is not valid JSON ({error}); write one object per line, as `jq -c` does"));
-            }
+        let value = serde_json::from_str(line)
+            .map_err(|error| format!("is not valid JSON ({error}); write one object per line, as `jq -c` does"))?;
+        let Value::Object(object) = value else {
+            return Err("is not a JSON object; `jq -c '.[]'` turns an array into one object per line".into());
         };
         const KNOWN_FIELDS: [&str; 7] = ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at"];
         if let Some(unknown) = object.keys().find(|name| !KNOWN_FIELDS.contains(&name.as_str())) {
@@ -73,31 +71,23 @@ impl LockRecord {
         if ttl_ms == Some(0) {
             return Err("has a ttl_ms of 0; leave such locks out".into());
         }
-        let kind = if is_set_nx {
-            LockKind::SetNx
-        } else {
-            let level = match object.get("priority") {
-                None | Some(Value::Null) => PriorityLevel::default(),
-                Some(Value::String(name)) => PriorityLevel::parse(name.trim().as_bytes())
-                    .ok_or_else(|| format!("has an unknown priority '{name}'; use low, normal, high or critical"))?,
-                Some(_) => return Err("has a priority that is not a string".into()),
-            };
-            if ttl_ms.is_none() {
-                return Err("has no ttl_ms, which is optional only for SET NX locks (\"fence\": null)".into());
-            }
-            let fence = number_field(&object, "fence")?;
-            if fence.is_some_and(|fence| !(1..=lockgate_core::value::MAX_FENCE).contains(&fence)) {
-                return Err("has a fence that is not between 1 and 2^53 - 1".into());
-            }
-            let meta = bytes_field(&object, "meta")?.unwrap_or_default();
-            LockKind::Fenced {
-                fence: fence.map(Fence),
-                level,
-                acquired_at_ms: number_field(&object, "acquired_at")?,
-                meta,
-            }
+        if is_set_nx {
+            return Ok(LockRecord { key, owner, ttl_ms, kind: LockKind::SetNx });
+        }
+        let level = match object.get("priority") {
+            None | Some(Value::Null) => PriorityLevel::default(),
+            Some(Value::String(name)) => PriorityLevel::parse(name.trim().as_bytes())
+                .ok_or_else(|| format!("has an unknown priority '{name}'; use low, normal, high or critical"))?,
+            Some(_) => return Err("has a priority that is not a string".into()),
         };
-        Ok(LockRecord { key, owner, ttl_ms, kind })
+        ttl_ms.ok_or("has no ttl_ms, which is optional only for SET NX locks (\"fence\": null)")?;
+        let fence = number_field(&object, "fence")?.map(Fence);
+        if fence.is_some_and(|fence| !(1..=MAX_FENCE).contains(&fence.0)) {
+            return Err("has a fence that is not between 1 and 2^53 - 1".into());
+        }
+        let meta = bytes_field(&object, "meta")?.unwrap_or_default();
+        let acquired_at_ms = number_field(&object, "acquired_at")?;
+        Ok(LockRecord { key, owner, ttl_ms, kind: LockKind::Fenced { fence, level, acquired_at_ms, meta } })
     }
 }
 
@@ -117,15 +107,11 @@ fn bytes_field(object: &Map<String, Value>, name: &str) -> Result<Option<Vec<u8>
 }
 
 fn number_field(object: &Map<String, Value>, name: &str) -> Result<Option<u64>, String> {
-    match object.get(name) {
-        None | Some(Value::Null) => Ok(None),
-        Some(value) => {
-            // Exports of SQL databases and spreadsheets quote large numbers, or write 60000.0.
-            let digits = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().to_owned());
-            let number = digits.strip_suffix(".0").unwrap_or(&digits).parse();
-            number.map(Some).map_err(|_| format!("has a {name} that is not a non-negative integer"))
-        }
-    }
+    let Some(value) = object.get(name).filter(|value| !value.is_null()) else { return Ok(None) };
+    // Exports of SQL databases and spreadsheets quote large numbers, or write 60000.0.
+    let digits = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().to_owned());
+    let number = digits.strip_suffix(".0").unwrap_or(&digits).parse();
+    number.map(Some).map_err(|_| format!("has a {name} that is not a non-negative integer"))
 }
 
 #[cfg(test)]

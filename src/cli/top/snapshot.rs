@@ -2,21 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::time::{Duration, Instant};
 
-use crate::cli::client::{BlockingClient, unexpected_reply};
 use crate::cli::ping::health_problem;
+use crate::cli::table::now_ms;
+use lockgate_client::{BlockingClient, lossy_text, unexpected_reply};
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 
-const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum locks listed.
 pub(super) const MAX_LOCKS: usize = 1000;
 /// Maximum locks with waiters that are added to a truncated list.
 const MAX_CONTENDED_LOCKS: usize = 100;
 
 /// One row of the lock table.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Default)]
 pub(super) struct LockRow {
     pub key: Vec<u8>,
     pub owner: Vec<u8>,
@@ -30,7 +29,7 @@ pub(super) struct LockRow {
 }
 
 /// One row of the selected lock's queue.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Default)]
 pub(super) struct WaiterRow {
     pub owner: Vec<u8>,
     pub priority: String,
@@ -41,7 +40,6 @@ pub(super) struct WaiterRow {
 }
 
 /// An edge of the wait-for graph: `waiter` waits for `resource`, which `holder` holds.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct WaitEdge {
     pub waiter: Vec<u8>,
     pub resource: Vec<u8>,
@@ -50,7 +48,7 @@ pub(super) struct WaitEdge {
 }
 
 /// The data shown by one refresh.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Default)]
 pub(super) struct Snapshot {
     pub locks: Vec<LockRow>,
     /// There are more locks than are shown.
@@ -68,30 +66,37 @@ pub(super) struct Snapshot {
     pub timeouts: u64,
     pub deadlocks: u64,
     pub waiting: u64,
-    /// Median hand-over time in ms, as the server formats it.
-    pub hand_over_p50: String,
-    pub hand_over_p99: String,
+    /// The median and the 99th percentile of the hand-over time in ms, as the server formats them.
+    pub hand_over_ms: [String; 2],
 }
 
-/// Fetches a snapshot, including the wait queue of `selected`. `now_ms` is Unix time.
-pub(super) fn fetch_snapshot(
-    client: &mut BlockingClient,
-    selected: Option<&[u8]>,
-    now_ms: u64,
-) -> io::Result<Snapshot> {
-    let mut snapshot = Snapshot::default();
-    apply_stats(&mut snapshot, &call(client, &[b"LOCK.STATS"])?)?;
-    snapshot.health_problem = health_problem(&call(client, &[b"LOCK.HEALTH"])?);
+/// Fetches a snapshot, including the wait queue of `selected`.
+pub(super) fn fetch_snapshot(client: &mut BlockingClient, selected: Option<&[u8]>) -> io::Result<Snapshot> {
+    let (now_ms, reply) = (now_ms(), client.call(&[b"LOCK.STATS"])?);
+    let Ok(stats @ Value::Map(_)) = decode(&reply) else { return Err(unexpected_reply(&reply)) };
+    let count = |name| number(&stats, name).unwrap_or(0);
+    let hand_over = stats.get("hand_over_ms").unwrap_or(&Value::Null);
+    let mut snapshot = Snapshot {
+        version: text_field(&stats, "version"),
+        uptime_s: count("uptime"),
+        granted: count("successful_acquires"),
+        timeouts: count("timeouts"),
+        deadlocks: count("deadlocks"),
+        waiting: count("queue_depth"),
+        hand_over_ms: ["p50", "p99"].map(|name| text_field(hand_over, name)),
+        health_problem: health_problem(&client.call(&[b"LOCK.HEALTH"])?),
+        ..Snapshot::default()
+    };
     fetch_locks(client, &mut snapshot, now_ms)?;
     // Errors are ignored, so that a user without permission for these commands still sees the rest.
-    if let Ok(Value::Array(edges)) = decode(&call(client, &[b"LOCK.GRAPH"])?) {
+    if let Ok(Value::Array(edges)) = decode(&client.call(&[b"LOCK.GRAPH"])?) {
         snapshot.edges = edges.iter().map(parse_edge).collect();
     }
     if snapshot.is_truncated {
         add_contended(client, &mut snapshot, now_ms)?;
     }
     if let Some(key) = selected
-        && let Ok(Value::Array(waiters)) = decode(&call(client, &[b"LOCK.QUEUE", key, b"COUNT", b"100"])?)
+        && let Ok(Value::Array(waiters)) = decode(&client.call(&[b"LOCK.QUEUE", key, b"COUNT", b"100"])?)
     {
         snapshot.queue = waiters.iter().filter_map(parse_waiter).collect();
     }
@@ -101,30 +106,27 @@ pub(super) fn fetch_snapshot(
 fn fetch_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now_ms: u64) -> io::Result<()> {
     let mut cursor = b"0".to_vec();
     loop {
-        let reply = call(client, &[b"LOCK.LIST", &cursor, b"COUNT", b"1000"])?;
+        let reply = client.call(&[b"LOCK.LIST", &cursor, b"COUNT", b"1000"])?;
         if reply.starts_with(b"-") {
             snapshot.is_truncated = true;
             snapshot.list_error = Some(unexpected_reply(&reply).to_string());
-            break;
+            return Ok(());
         }
-        let Value::Array(parts) = decode(&reply).map_err(io::Error::other)? else {
-            return Err(unexpected_reply(&reply));
-        };
-        let (Some(next), Some(Value::Array(locks))) = (parts.first().and_then(Value::as_bytes), parts.get(1)) else {
+        let page = decode(&reply).map_err(io::Error::other)?;
+        let Some([Value::Bulk(next) | Value::Simple(next), Value::Array(locks), ..]) = page.as_array() else {
             return Err(unexpected_reply(&reply));
         };
         snapshot.locks.extend(locks.iter().filter_map(|lock| parse_lock(lock, now_ms)));
-        if next == b"0" {
-            break;
+        if *next == b"0" {
+            return Ok(());
         }
         if snapshot.locks.len() >= MAX_LOCKS {
             snapshot.is_truncated = true;
             snapshot.locks.truncate(MAX_LOCKS);
-            break;
+            return Ok(());
         }
         cursor = next.to_vec();
     }
-    Ok(())
 }
 
 /// Adds the locks with waiters that an incomplete list left out: they matter most.
@@ -134,29 +136,9 @@ fn add_contended(client: &mut BlockingClient, snapshot: &mut Snapshot, now_ms: u
         missing.remove(&lock.key[..]);
     }
     for key in missing.into_iter().take(MAX_CONTENDED_LOCKS) {
-        let reply = call(client, &[b"LOCK.INFO", key])?;
+        let reply = client.call(&[b"LOCK.INFO", key])?;
         let info = decode(&reply).ok().filter(|info| number(info, "held") == Some(1));
         snapshot.locks.extend(info.and_then(|info| parse_lock(&info, now_ms)));
-    }
-    Ok(())
-}
-
-fn call(client: &mut BlockingClient, args: &[&[u8]]) -> io::Result<Vec<u8>> {
-    client.call(args, Instant::now() + REPLY_TIMEOUT)
-}
-
-fn apply_stats(snapshot: &mut Snapshot, reply: &[u8]) -> io::Result<()> {
-    let Ok(fields @ Value::Map(_)) = decode(reply) else { return Err(unexpected_reply(reply)) };
-    let count = |name: &str| number(&fields, name).unwrap_or(0);
-    snapshot.version = text_field(&fields, "version");
-    snapshot.uptime_s = count("uptime");
-    snapshot.granted = count("successful_acquires");
-    snapshot.timeouts = count("timeouts");
-    snapshot.deadlocks = count("deadlocks");
-    snapshot.waiting = count("queue_depth");
-    if let Some(times) = fields.get("hand_over_ms") {
-        snapshot.hand_over_p50 = text_field(times, "p50");
-        snapshot.hand_over_p99 = text_field(times, "p99");
     }
     Ok(())
 }
@@ -185,13 +167,9 @@ fn parse_waiter(value: &Value<'_>) -> Option<WaiterRow> {
 }
 
 fn parse_edge(value: &Value<'_>) -> WaitEdge {
-    let bytes_or_empty = |name| bytes_field(value, name).unwrap_or_default();
-    WaitEdge {
-        waiter: bytes_or_empty("waiter"),
-        resource: bytes_or_empty("resource"),
-        holder: bytes_or_empty("holder"),
-        waited_ms: number(value, "waited").unwrap_or(0),
-    }
+    let [waiter, resource, holder] =
+        ["waiter", "resource", "holder"].map(|name| bytes_field(value, name).unwrap_or_default());
+    WaitEdge { waiter, resource, holder, waited_ms: number(value, "waited").unwrap_or(0) }
 }
 
 fn bytes_field(map: &Value<'_>, name: &str) -> Option<Vec<u8>> {
@@ -200,7 +178,7 @@ fn bytes_field(map: &Value<'_>, name: &str) -> Option<Vec<u8>> {
 
 fn text_field(map: &Value<'_>, name: &str) -> String {
     match map.get(name) {
-        Some(Value::Double(digits)) => String::from_utf8_lossy(digits).into_owned(),
+        Some(Value::Double(digits)) => lossy_text(digits),
         Some(Value::Integer(number)) => number.to_string(),
         Some(value) => value.as_bytes().map(escape).unwrap_or_default(),
         None => String::new(),
@@ -210,6 +188,6 @@ fn text_field(map: &Value<'_>, name: &str) -> String {
 fn number(map: &Value<'_>, name: &str) -> Option<u64> {
     match map.get(name)? {
         Value::Integer(number) => u64::try_from(*number).ok(),
-        value => std::str::from_utf8(value.as_bytes()?).ok()?.parse().ok(),
+        value => value.as_str()?.parse().ok(),
     }
 }

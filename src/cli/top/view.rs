@@ -1,66 +1,41 @@
 //! The state, key handling and rendering of `lockgate top`. No terminal I/O.
 
+use std::cmp::Ordering;
+
 use ratatui::Frame;
-use ratatui::layout::{Constraint, Layout, Rect};
-use ratatui::style::{Modifier, Style};
+use ratatui::crossterm::event::KeyCode;
+use ratatui::layout::Constraint::{Fill, Length, Min};
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::{Style, Stylize};
 use ratatui::text::Line;
-use ratatui::widgets::{Block, Cell, Paragraph, Row, Table, TableState};
+use ratatui::widgets::{Block, Paragraph, Row, Table, TableState};
 
 use super::snapshot::{LockRow, Snapshot, WaitEdge};
 use crate::cli::table::{escape_truncated, format_duration_ms};
 use lockgate_core::text::escape;
 
-/// The sort order of the lock table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SortOrder {
-    Waiters,
-    Held,
-    Expires,
-    Key,
-}
+type LockOrder = fn(&LockRow, &LockRow) -> Ordering;
 
-impl SortOrder {
-    fn next(self) -> Self {
-        match self {
-            SortOrder::Waiters => SortOrder::Held,
-            SortOrder::Held => SortOrder::Expires,
-            SortOrder::Expires => SortOrder::Key,
-            SortOrder::Key => SortOrder::Waiters,
-        }
-    }
-
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            SortOrder::Waiters => "waiters",
-            SortOrder::Held => "held",
-            SortOrder::Expires => "expires",
-            SortOrder::Key => "key",
-        }
-    }
-}
-
-/// A key that was pressed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeyPress {
-    Char(char),
-    Enter,
-    Escape,
-    Backspace,
-    Up,
-    Down,
-}
+/// The sort orders of the lock table and their names, as the `s` key cycles through them. Ties are sorted by key.
+const SORT_ORDERS: [(&str, LockOrder); 4] = [
+    ("waiters", |one, other| other.waiters.cmp(&one.waiters)),
+    ("held", |one, other| other.held_ms.cmp(&one.held_ms)),
+    ("expires", |one, other| one.ttl_ms.unwrap_or(u64::MAX).cmp(&other.ttl_ms.unwrap_or(u64::MAX))),
+    ("key", |_, _| Ordering::Equal),
+];
 
 /// The state of the screen.
-#[derive(Debug)]
+#[derive(Default)]
 pub(super) struct TopView {
     pub snapshot: Snapshot,
     /// Grants per second since the previous refresh.
     pub grants_per_second: Option<f64>,
-    pub order: SortOrder,
-    pub filter: String,
+    /// An index into [`SORT_ORDERS`].
+    order: usize,
+    filter: String,
     is_editing_filter: bool,
     /// Show the wait-for graph instead of the lock table.
-    pub shows_graph: bool,
+    shows_graph: bool,
     selected: usize,
     /// The error of the last refresh, if it failed.
     pub refresh_error: Option<String>,
@@ -69,37 +44,24 @@ pub(super) struct TopView {
 
 impl TopView {
     pub(super) fn new(address: String) -> Self {
-        TopView {
-            snapshot: Snapshot::default(),
-            grants_per_second: None,
-            order: SortOrder::Waiters,
-            filter: String::new(),
-            is_editing_filter: false,
-            shows_graph: false,
-            selected: 0,
-            refresh_error: None,
-            address,
-        }
+        TopView { address, ..TopView::default() }
     }
 
     /// Handles a key press. Returns `true` to quit.
-    pub(super) fn handle_key(&mut self, press: KeyPress) -> bool {
-        match (self.is_editing_filter, press) {
-            (true, KeyPress::Char(letter)) => self.filter.push(letter),
-            (true, KeyPress::Backspace) => drop(self.filter.pop()),
-            (true, KeyPress::Enter) => self.is_editing_filter = false,
-            (_, KeyPress::Escape) => {
-                self.filter.clear();
-                self.is_editing_filter = false;
-            }
-            (false, KeyPress::Char('q')) => return true,
-            (false, KeyPress::Char('/')) => self.is_editing_filter = true,
-            (false, KeyPress::Char('s')) => self.order = self.order.next(),
-            (false, KeyPress::Char('b')) => self.shows_graph = !self.shows_graph,
-            (false, KeyPress::Down | KeyPress::Char('j')) => self.selected += 1,
-            (_, KeyPress::Up) | (false, KeyPress::Char('k')) => self.selected = self.selected.saturating_sub(1),
-            (true, KeyPress::Down) => self.selected += 1,
-            (false, _) => {}
+    pub(super) fn handle_key(&mut self, key: KeyCode) -> bool {
+        match key {
+            KeyCode::Char(letter) if self.is_editing_filter => self.filter.push(letter),
+            KeyCode::Backspace if self.is_editing_filter => drop(self.filter.pop()),
+            KeyCode::Enter => self.is_editing_filter = false,
+            KeyCode::Esc => (self.filter, self.is_editing_filter) = (String::new(), false),
+            KeyCode::Char('q') => return true,
+            KeyCode::Char('/') => self.is_editing_filter = true,
+            KeyCode::Char('s') => self.order = (self.order + 1) % SORT_ORDERS.len(),
+            KeyCode::Char('b') => self.shows_graph = !self.shows_graph,
+            KeyCode::Down | KeyCode::Char('j') => self.selected += 1,
+            KeyCode::Up | KeyCode::Char('k') => self.selected = self.selected.saturating_sub(1),
+            KeyCode::Char(_) | KeyCode::Backspace => {}
+            _ => return false,
         }
         self.selected = self.selected.min(self.visible_locks().len().saturating_sub(1));
         false
@@ -109,21 +71,10 @@ impl TopView {
     pub(super) fn visible_locks(&self) -> Vec<&LockRow> {
         let needle = self.filter.to_lowercase();
         let matches_filter = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_lowercase().contains(&needle);
-        let mut locks: Vec<&LockRow> = self
-            .snapshot
-            .locks
-            .iter()
-            .filter(|lock| matches_filter(&lock.key) || matches_filter(&lock.owner) || matches_filter(&lock.meta))
-            .collect();
-        locks.sort_by(|one, other| {
-            let by_order = match self.order {
-                SortOrder::Waiters => other.waiters.cmp(&one.waiters),
-                SortOrder::Held => other.held_ms.cmp(&one.held_ms),
-                SortOrder::Expires => one.ttl_ms.unwrap_or(u64::MAX).cmp(&other.ttl_ms.unwrap_or(u64::MAX)),
-                SortOrder::Key => std::cmp::Ordering::Equal,
-            };
-            by_order.then_with(|| one.key.cmp(&other.key))
-        });
+        let mut locks: Vec<&LockRow> = self.snapshot.locks.iter().collect();
+        locks.retain(|lock| matches_filter(&lock.key) || matches_filter(&lock.owner) || matches_filter(&lock.meta));
+        let (_, compare) = SORT_ORDERS[self.order];
+        locks.sort_by(|one, other| compare(one, other).then_with(|| one.key.cmp(&other.key)));
         locks
     }
 
@@ -133,13 +84,8 @@ impl TopView {
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
-        let [head, body, queue, footer] = Layout::vertical([
-            Constraint::Length(3),
-            Constraint::Min(5),
-            Constraint::Length(if self.shows_graph { 0 } else { 9 }),
-            Constraint::Length(1),
-        ])
-        .areas(frame.area());
+        let heights = [Length(3), Min(5), Length(if self.shows_graph { 0 } else { 9 }), Length(1)];
+        let [head, body, queue, footer] = Layout::vertical(heights).areas(frame.area());
         frame.render_widget(Paragraph::new(self.header_lines()), head);
         if self.shows_graph {
             self.draw_graph(frame, body);
@@ -152,11 +98,11 @@ impl TopView {
             (false, true) => "q quit   / filter   s sort   b who blocks whom   ↑↓ select".to_owned(),
             (false, false) => format!("filter: {}   Esc clears it   s sort   b who blocks whom   q quit", self.filter),
         };
-        frame.render_widget(Paragraph::new(keys).style(Style::new().add_modifier(Modifier::DIM)), footer);
+        frame.render_widget(Paragraph::new(keys).dim(), footer);
     }
 
     fn header_lines(&self) -> Vec<Line<'static>> {
-        let Snapshot { version, uptime_s, granted, timeouts, deadlocks, waiting, hand_over_p50, hand_over_p99, .. } =
+        let Snapshot { version, uptime_s, granted, timeouts, deadlocks, waiting, hand_over_ms: [p50, p99], .. } =
             &self.snapshot;
         let first = match &self.refresh_error {
             Some(reason) => format!("{}: {reason}", self.address),
@@ -164,40 +110,28 @@ impl TopView {
         };
         let rate = self.grants_per_second.map_or(String::new(), |rate| format!(" ({rate:.0}/s)"));
         let second = format!(
-            "locks {}{}   waiting {waiting}   granted {granted}{rate}   timed out {timeouts}   deadlocks {deadlocks}   hand-over {hand_over_p50} ms, p99 {hand_over_p99} ms",
+            "locks {}{}   waiting {waiting}   granted {granted}{rate}   timed out {timeouts}   deadlocks {deadlocks}   hand-over {p50} ms, p99 {p99} ms",
             self.snapshot.locks.len(),
             if self.snapshot.is_truncated { "+" } else { "" },
         );
         let health = match self.snapshot.health_problem.as_ref().or(self.snapshot.list_error.as_ref()) {
-            Some(problem) => Line::from(escape(problem)).style(Style::new().add_modifier(Modifier::REVERSED)),
+            Some(problem) => Line::from(escape(problem)).reversed(),
             None if self.refresh_error.is_some() => Line::default(),
             None => Line::from("the upstream is healthy"),
         };
-        vec![
-            Line::from(escape(first)).style(Style::new().add_modifier(Modifier::BOLD)),
-            Line::from(escape(second)),
-            health,
-        ]
+        vec![Line::from(escape(first)).bold(), Line::from(escape(second)), health]
     }
 
     fn draw_locks(&self, frame: &mut Frame<'_>, area: Rect) {
         let rows = self.visible_locks().into_iter().map(|lock| {
-            let row = Row::new(lock_cells(lock).map(Cell::from));
-            if lock.ttl_ms.is_none() { row.style(Style::new().add_modifier(Modifier::ITALIC)) } else { row }
+            let row = Row::new(lock_cells(lock));
+            if lock.ttl_ms.is_none() { row.italic() } else { row }
         });
-        let widths = [
-            Constraint::Fill(3),
-            Constraint::Fill(2),
-            Constraint::Length(7),
-            Constraint::Length(7),
-            Constraint::Length(7),
-            Constraint::Length(8),
-            Constraint::Length(17),
-        ];
+        let widths = [Fill(3), Fill(2), Length(7), Length(7), Length(7), Length(8), Length(17)];
         let table = Table::new(rows, widths)
-            .header(Row::new(LOCK_HEADERS).style(Style::new().add_modifier(Modifier::BOLD)))
-            .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED))
-            .block(Block::bordered().title(format!("locks, by {}", self.order.name())));
+            .header(Row::new(LOCK_HEADERS).bold())
+            .row_highlight_style(Style::new().reversed())
+            .block(Block::bordered().title(format!("locks, by {}", SORT_ORDERS[self.order].0)));
         frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(Some(self.selected)));
     }
 
@@ -212,18 +146,9 @@ impl TopView {
                 escape_truncated(&waiter.node, 40),
             ])
         });
-        let widths = [
-            Constraint::Length(4),
-            Constraint::Fill(2),
-            Constraint::Length(8),
-            Constraint::Length(7),
-            Constraint::Length(9),
-            Constraint::Fill(1),
-        ];
         let title_suffix = self.selected().map_or(String::new(), |key| format!(" for {}", escape_truncated(&key, 60)));
-        let head = Row::new(["", "WAITER", "PRIORITY", "WAITED", "TIMEOUT", "NODE"]);
-        let table = Table::new(rows, widths)
-            .header(head.style(Style::new().add_modifier(Modifier::BOLD)))
+        let table = Table::new(rows, [Length(4), Fill(2), Length(8), Length(7), Length(9), Fill(1)])
+            .header(Row::new(["", "WAITER", "PRIORITY", "WAITED", "TIMEOUT", "NODE"]).bold())
             .block(Block::bordered().title(format!("queue{title_suffix}")));
         frame.render_widget(table, area);
     }
@@ -241,7 +166,6 @@ impl TopView {
 pub(super) const LOCK_HEADERS: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
 
 pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
-    let fence = if lock.fence == 0 { String::new() } else { lock.fence.to_string() };
     [
         escape_truncated(&lock.key, 80),
         escape_truncated(&lock.owner, 60),
@@ -249,7 +173,7 @@ pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
         lock.held_ms.map_or(String::new(), format_duration_ms),
         lock.ttl_ms.map_or("never".to_owned(), format_duration_ms),
         lock.priority.clone(),
-        fence,
+        if lock.fence == 0 { String::new() } else { lock.fence.to_string() },
     ]
 }
 
@@ -283,18 +207,13 @@ fn push_waiters<'a>(
     lines: &mut Vec<String>,
 ) {
     for edge in edges.iter().filter(|edge| edge.holder == name) {
-        let WaitEdge { waiter, resource, waited_ms, .. } = edge;
-        let indent = "  ".repeat(depth);
-        lines.push(format!(
-            "{indent}└ {}: {} has waited {}",
-            escape_truncated(resource, 60),
-            escape_truncated(waiter, 60),
-            format_duration_ms(*waited_ms)
-        ));
+        let [resource, waiter] = [&edge.resource, &edge.waiter].map(|name| escape_truncated(name, 60));
+        let (indent, waited) = ("  ".repeat(depth), format_duration_ms(edge.waited_ms));
+        lines.push(format!("{indent}└ {resource}: {waiter} has waited {waited}"));
         // Each waiter's subtree is shown only once, even if several paths lead to it.
-        if !shown.contains(&&waiter[..]) {
-            shown.push(waiter);
-            push_waiters(edges, waiter, depth + 1, shown, lines);
+        if !shown.contains(&&edge.waiter[..]) {
+            shown.push(&edge.waiter);
+            push_waiters(edges, &edge.waiter, depth + 1, shown, lines);
         }
     }
 }
@@ -356,10 +275,10 @@ mod tests {
     fn the_sort_key_cycles_through_the_orders() {
         let mut view = view();
         assert_eq!(keys(&view), ["deploy", "orders:2", "orders:1"]);
-        view.handle_key(KeyPress::Char('s'));
+        view.handle_key(KeyCode::Char('s'));
         assert_eq!(keys(&view), ["orders:1", "deploy", "orders:2"], "held longest first");
         for _ in 0..2 {
-            view.handle_key(KeyPress::Char('s'));
+            view.handle_key(KeyCode::Char('s'));
         }
         assert_eq!(keys(&view), ["deploy", "orders:1", "orders:2"]);
     }
@@ -368,16 +287,16 @@ mod tests {
     fn the_filter_matches_keys_and_owners() {
         let mut view = view();
         for letter in "/ORD".chars() {
-            view.handle_key(KeyPress::Char(letter));
+            view.handle_key(KeyCode::Char(letter));
         }
         assert_eq!(keys(&view), ["orders:2", "orders:1"]);
-        view.handle_key(KeyPress::Enter);
-        assert!(!view.handle_key(KeyPress::Down) && view.selected() == Some(b"orders:1".to_vec()));
-        view.handle_key(KeyPress::Down);
+        view.handle_key(KeyCode::Enter);
+        assert!(!view.handle_key(KeyCode::Down) && view.selected() == Some(b"orders:1".to_vec()));
+        view.handle_key(KeyCode::Down);
         assert_eq!(view.selected(), Some(b"orders:1".to_vec()), "there is nothing below");
-        view.handle_key(KeyPress::Escape);
+        view.handle_key(KeyCode::Esc);
         assert_eq!(keys(&view).len(), 3);
-        assert!(view.handle_key(KeyPress::Char('q')));
+        assert!(view.handle_key(KeyCode::Char('q')));
     }
 
     #[test]
@@ -391,7 +310,7 @@ mod tests {
     #[test]
     fn the_b_key_shows_the_wait_for_graph() {
         let mut view = view();
-        view.handle_key(KeyPress::Char('b'));
+        view.handle_key(KeyCode::Char('b'));
         let rendered = screen(&view);
         for part in
             ["who blocks whom", "bob holds", "  └ deploy: dan has waited 2.0s", "    └ orders:2: eve has waited 2.0s"]

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::monitor_line::MonitorLine;
+use crate::monitor_line::MonitorLine;
 
 /// Maximum keys tracked. Further keys are ignored.
 const MAX_TRACKED_KEYS: usize = 200_000;
@@ -13,7 +13,7 @@ const MAX_OWNER_BYTES: usize = 256;
 const LOCK_NAME_HINTS: [&str; 5] = ["mutex", "semaphore", "leader", "lease", "exclusive"];
 
 /// The observed operations on one key.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct KeyStats {
     /// `SET NX` attempts, successful or not.
     attempts: u64,
@@ -24,11 +24,10 @@ struct KeyStats {
     releases: u64,
     /// Deletes that first compared the value.
     compare_and_deletes: u64,
-    /// Commands that used the key as data.
-    data_accesses: u64,
+    /// A command used the key as data, or set it to a value that is too long for an owner name.
+    is_data: bool,
     reads: u64,
     values: HashSet<Vec<u8>>,
-    has_long_values: bool,
     /// The estimated start and end of the current hold.
     current_hold: Option<HoldSpan>,
     /// The value written by the current holder.
@@ -39,15 +38,21 @@ struct KeyStats {
     is_watched: bool,
 }
 
-#[derive(Debug, Clone, Copy)]
+impl KeyStats {
+    fn is_held_at(&self, at_us: u64) -> bool {
+        self.current_hold.is_some_and(|held| held.until_us > at_us)
+    }
+}
+
+#[derive(Clone, Copy)]
 struct HoldSpan {
     since_us: u64,
     until_us: u64,
 }
 
 /// Accumulates per-key statistics from `MONITOR` lines.
-#[derive(Debug, Default)]
-pub(super) struct TrafficAnalysis {
+#[derive(Default)]
+pub struct TrafficAnalysis {
     keys: HashMap<Vec<u8>, KeyStats>,
     /// Keys that were passed to Lockgate's own scripts.
     queued_keys: HashSet<Vec<u8>>,
@@ -63,8 +68,8 @@ pub(super) struct TrafficAnalysis {
 }
 
 /// Keys whose names differ only in IDs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct KeyGroup {
+#[derive(Debug, Default)]
+pub struct KeyGroup {
     /// A glob that matches all keys of the group.
     pub pattern: String,
     /// One key of the group.
@@ -79,8 +84,10 @@ pub(super) struct KeyGroup {
 }
 
 impl TrafficAnalysis {
-    /// Updates the statistics with one `MONITOR` line.
-    pub(super) fn observe(&mut self, line: &MonitorLine) {
+    /// Updates the statistics with one frame of `MONITOR` output. Any other frame is ignored.
+    pub fn observe(&mut self, frame: &[u8]) {
+        let text = frame.strip_prefix(b"+").and_then(|text| text.strip_suffix(b"\r\n"));
+        let Some(line) = &text.and_then(MonitorLine::parse) else { return };
         self.command_count += 1;
         self.first_us.get_or_insert(line.at_us);
         self.last_us = self.last_us.max(line.at_us);
@@ -127,18 +134,14 @@ impl TrafficAnalysis {
             let at = options.iter().position(|option| option.eq_ignore_ascii_case(arg))?;
             std::str::from_utf8(options.get(at + 1)?).ok()?.parse::<u64>().ok()
         };
+        let lease_us = option_value(b"PX").map(|ms| ms.saturating_mul(1000));
         if has_option(b"NX") {
-            let lease_us = option_value(b"PX").map(|ms| ms.saturating_mul(1000));
             let lease_us = lease_us.or_else(|| option_value(b"EX").map(|s| s.saturating_mul(1_000_000)));
             self.record_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
-        } else if has_option(b"XX")
-            || has_option(b"IFEQ")
-            || self.try_record_renewal(line, name, value, option_value(b"PX"))
-        {
+        } else if has_option(b"XX") || has_option(b"IFEQ") || self.try_record_renewal(line, name, value, lease_us) {
             // A renewal: only the lease changes.
         } else if self.take_prior_check(name) {
-            let lease_us = option_value(b"PX").map_or(u64::MAX, |ms| ms.saturating_mul(1000));
-            self.record_attempt(line, name, value, lease_us);
+            self.record_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else {
             self.record_data_access(name);
         }
@@ -159,12 +162,12 @@ impl TrafficAnalysis {
     }
 
     /// If a script rewrites the holder's own value, extends the hold and returns `true`.
-    fn try_record_renewal(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_ms: Option<u64>) -> bool {
+    fn try_record_renewal(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_us: Option<u64>) -> bool {
         let Some(key) = self.keys.get_mut(name) else { return false };
         let Some(held) = key.current_hold.as_mut().filter(|_| line.is_from_script && key.holder == value) else {
             return false;
         };
-        held.until_us = lease_ms.map_or(u64::MAX, |ms| line.at_us.saturating_add(ms.saturating_mul(1000)));
+        held.until_us = line.at_us.saturating_add(lease_us.unwrap_or(u64::MAX));
         true
     }
 
@@ -172,9 +175,7 @@ impl TrafficAnalysis {
     fn finish_script(&mut self, line: &MonitorLine) {
         self.script_read_keys.clear();
         for name in std::mem::take(&mut self.script_exists_keys) {
-            if let Some(key) =
-                self.keys.get_mut(&name).filter(|key| key.current_hold.is_some_and(|held| held.until_us > line.at_us))
-            {
+            if let Some(key) = self.keys.get_mut(&name).filter(|key| key.is_held_at(line.at_us)) {
                 key.attempts += 1;
             }
         }
@@ -185,8 +186,8 @@ impl TrafficAnalysis {
         let Some(key) = self.key_stats(name) else { return };
         key.attempts += 1;
         key.was_read = false;
-        key.has_long_values |= value.len() > MAX_OWNER_BYTES;
-        if key.current_hold.is_some_and(|held| held.until_us > line.at_us) {
+        key.is_data |= value.len() > MAX_OWNER_BYTES;
+        if key.is_held_at(line.at_us) {
             // A numeric value is probably a rate limiter's timestamp rather than an owner name.
             key.contended_attempts += u64::from(key.holder != value && value.iter().any(u8::is_ascii_alphabetic));
             return;
@@ -230,39 +231,34 @@ impl TrafficAnalysis {
 
     fn record_data_access(&mut self, name: &[u8]) {
         if let Some(key) = self.key_stats(name) {
-            key.data_accesses += 1;
+            key.is_data = true;
         }
     }
 
     /// Time between the first and the last line, in µs.
-    pub(super) fn duration_us(&self) -> u64 {
+    pub fn duration_us(&self) -> u64 {
         self.first_us.map_or(0, |first| self.last_us - first)
     }
 
     /// The key groups that are locks, ordered by failed attempts, highest first.
-    pub(super) fn lock_groups(&self) -> Vec<KeyGroup> {
+    pub fn lock_groups(&self) -> Vec<KeyGroup> {
         let mut by_pattern: BTreeMap<String, Vec<(&Vec<u8>, &KeyStats)>> = BTreeMap::new();
         for (name, key) in &self.keys {
             by_pattern.entry(pattern(name)).or_default().push((name, key));
         }
-        let mut groups: Vec<KeyGroup> = by_pattern
-            .into_iter()
-            .filter(|(pattern, keys)| is_lock(pattern, keys))
-            .map(|(pattern, keys)| self.summarize_group(pattern, &keys))
-            .collect();
-        let mut queued: HashSet<String> = self.queued_keys.iter().map(|name| self::pattern(name)).collect();
-        queued.retain(|pattern| !groups.iter().any(|group| group.pattern == *pattern));
-        for pattern in queued {
-            let names: Vec<&Vec<u8>> = self.queued_keys.iter().filter(|name| self::pattern(name) == pattern).collect();
-            groups.push(KeyGroup {
-                example: names.iter().min().map(|name| (*name).clone()).unwrap_or_default(),
-                keys: names.len(),
-                pattern,
-                acquired: 0,
-                failed_attempts: 0,
-                median_hold_us: None,
-                is_queued: true,
-            });
+        by_pattern.retain(|pattern, keys| is_lock(pattern, keys));
+        let mut queued_by_pattern: BTreeMap<String, Vec<&Vec<u8>>> = BTreeMap::new();
+        for name in &self.queued_keys {
+            queued_by_pattern.entry(pattern(name)).or_default().push(name);
+        }
+        let mut groups = Vec::new();
+        for (pattern, keys) in by_pattern {
+            queued_by_pattern.remove(&pattern);
+            groups.push(self.summarize_group(pattern, &keys));
+        }
+        for (pattern, names) in queued_by_pattern {
+            let example = names.iter().copied().min().cloned().unwrap_or_default();
+            groups.push(KeyGroup { pattern, example, keys: names.len(), is_queued: true, ..KeyGroup::default() });
         }
         groups.sort_by_key(|group| (Reverse((group.failed_attempts, group.acquired)), group.pattern.clone()));
         groups
@@ -288,7 +284,7 @@ fn is_lock(pattern: &str, keys: &[(&Vec<u8>, &KeyStats)]) -> bool {
     let sum = |count: fn(&KeyStats) -> u64| keys.iter().map(|(_, key)| count(key)).sum::<u64>();
     let (attempts, acquired, releases) = (sum(|key| key.attempts), sum(|key| key.acquired), sum(|key| key.releases));
     let (reads, values) = (sum(|key| key.reads), sum(|key| key.values.len() as u64));
-    if attempts == 0 || keys.iter().any(|(_, key)| key.data_accesses > 0 || key.has_long_values) {
+    if attempts == 0 || keys.iter().any(|(_, key)| key.is_data) {
         return false;
     }
     if sum(|key| key.compare_and_deletes) > 0 {
@@ -332,10 +328,9 @@ fn pattern(name: &[u8]) -> String {
         if is_id(part) {
             out.push('*');
         } else {
-            // Escapes glob metacharacters.
-            out.extend(
-                part.chars().flat_map(|letter| "*?[]\\".contains(letter).then_some('\\').into_iter().chain([letter])),
-            );
+            // A glob metacharacter is always a part of its own.
+            out.extend(["*", "?", "[", "]", "\\"].contains(&part).then_some('\\'));
+            out.push_str(part);
         }
         rest = after;
     }
@@ -369,8 +364,9 @@ mod tests {
         for (at, line) in transcript.lines().map(str::trim).filter(|line| !line.is_empty()).enumerate() {
             let (from, args) = line.split_once(": ").expect("a line of the form `source: command`");
             let args: String = args.split(' ').map(|arg| format!(" \"{arg}\"")).collect();
-            let text = format!("{}.0 [0 {from}]{args}", at + 1);
-            analysis.observe(&MonitorLine::parse(text.as_bytes()).expect("a line"));
+            let text = format!("+{}.0 [0 {from}]{args}\r\n", at + 1);
+            analysis.observe(text.as_bytes());
+            assert_eq!(analysis.command_count, at as u64 + 1, "{text} is a valid line");
         }
         analysis
     }

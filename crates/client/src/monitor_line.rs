@@ -3,8 +3,8 @@
 use lockgate_resp::protocol::inline;
 
 /// A command that a client or a script ran.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MonitorLine {
+#[derive(Debug, PartialEq)]
+pub struct MonitorLine {
     /// Unix time in µs.
     pub at_us: u64,
     pub db: u32,
@@ -16,7 +16,7 @@ pub(super) struct MonitorLine {
 
 impl MonitorLine {
     /// Reads `1700000000.123456 [0 127.0.0.1:5000] "SET" "k" "v"`; `None` for anything else.
-    pub(super) fn parse(text: &[u8]) -> Option<MonitorLine> {
+    pub fn parse(text: &[u8]) -> Option<MonitorLine> {
         let space = memchr::memchr(b' ', text)?;
         let at_us = parse_timestamp_us(&text[..space])?;
         let rest = text.get(space + 1..)?.strip_prefix(b"[")?;

@@ -1,0 +1,211 @@
+//! The measurements of `lockgate bench`. Each connection runs on its own thread.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+
+use crate::connection::{BlockingClient, ServerTarget, unexpected_reply};
+use lockgate_resp::protocol::frame::{Value, decode};
+
+/// Timeout for connecting and for each reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The lease of every lock, in ms. It bounds how long the locks of a killed benchmark remain.
+const LEASE_MS: &str = "10000";
+/// Average delay between `SET NX` attempts, typical of lock libraries.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a contended lock is held. Each client also pauses this long after releasing it.
+pub const HOLD_TIME: Duration = Duration::from_millis(5);
+/// Compare-and-delete script that releases a `SET NX` lock.
+const RELEASE_SCRIPT: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+
+pub struct Benchmark {
+    pub server: ServerTarget,
+    pub connections: usize,
+    /// Total requests per second in the first phase (open loop). `None` sends each request after the previous reply (closed loop).
+    pub rate: Option<u32>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Phase {
+    /// Each connection locks its own key.
+    Uncontended,
+    /// All connections queue for one key.
+    Queued,
+    /// All connections poll one key with `SET NX`.
+    Polling,
+}
+
+/// Durations, recorded in µs.
+pub struct Latencies(Histogram<u64>);
+
+impl Default for Latencies {
+    fn default() -> Self {
+        // The upper bound, one minute, exceeds any wait in the benchmark.
+        Latencies(Histogram::new_with_bounds(1, 60_000_000, 3).expect("the bounds are in order"))
+    }
+}
+
+impl Latencies {
+    fn record(&mut self, time: Duration) {
+        self.0.saturating_record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX).max(1));
+    }
+
+    pub fn quantile_ms(&self, quantile: f64) -> f64 {
+        self.0.value_at_quantile(quantile) as f64 / 1000.0
+    }
+
+    pub fn max_ms(&self) -> f64 {
+        self.0.max() as f64 / 1000.0
+    }
+}
+
+/// The results of one phase, or of one connection in it.
+#[derive(Default)]
+pub struct PhaseResult {
+    /// Time from request to grant.
+    pub acquire: Latencies,
+    /// Time from a release to the next grant.
+    pub hand_over: Latencies,
+    pub locks: u64,
+    pub commands: u64,
+    pub elapsed: Duration,
+}
+
+/// State shared by the threads of one phase.
+pub struct PhaseState {
+    pub started_at: Instant,
+    pub should_stop: AtomicBool,
+    pub locks: AtomicU64,
+    /// Time of the last release, in ns since the phase started; 0 before the first release.
+    last_release_ns: AtomicU64,
+}
+
+impl Benchmark {
+    /// Runs `phase` while this thread runs `supervise`, which ends it by setting [`PhaseState::should_stop`].
+    pub fn run(&self, phase: Phase, supervise: &dyn Fn(&PhaseState)) -> io::Result<PhaseResult> {
+        let clients: io::Result<Vec<_>> = (0..self.connections).map(|_| self.server.connect(REPLY_TIMEOUT)).collect();
+        let (clients, started_at, process) = (clients?, Instant::now(), std::process::id());
+        let shared = &PhaseState { started_at, should_stop: false.into(), locks: 0.into(), last_release_ns: 0.into() };
+        let rate = self.rate.filter(|_| phase == Phase::Uncontended);
+        let pause = rate.map(|rate| Duration::from_secs(1).mul_f64(self.connections as f64 / f64::from(rate.max(1))));
+        let run_worker = &|number: usize, client| {
+            let key = match phase {
+                Phase::Uncontended => format!("lockgate-bench:{process}:{number}"),
+                Phase::Queued => format!("lockgate-bench:{process}:line"),
+                Phase::Polling => format!("lockgate-bench:{process}:polled"),
+            };
+            let (owner, result) = (format!("bench-{process}-{number}"), PhaseResult::default());
+            let mut worker = Worker { phase, shared, client, key, owner, result };
+            let outcome = worker.run(pause);
+            // An error in one thread stops the others.
+            shared.should_stop.fetch_or(outcome.is_err(), Ordering::SeqCst);
+            outcome.map(|()| worker.result)
+        };
+        let results: Vec<_> = std::thread::scope(|scope| {
+            let spawn = |(number, client)| scope.spawn(move || run_worker(number, client));
+            let threads: Vec<_> = clients.into_iter().enumerate().map(spawn).collect();
+            supervise(shared);
+            threads.into_iter().map(|thread| thread.join()).collect()
+        });
+        let mut total = PhaseResult { elapsed: started_at.elapsed(), ..PhaseResult::default() };
+        for result in results {
+            let result = result.map_err(|_| io::Error::other("a benchmark thread panicked"))??;
+            total.acquire.0.add(result.acquire.0).map_err(io::Error::other)?;
+            total.hand_over.0.add(result.hand_over.0).map_err(io::Error::other)?;
+            total.locks += result.locks;
+            total.commands += result.commands;
+        }
+        Ok(total)
+    }
+}
+
+/// The benchmark loop and measurements of one connection.
+struct Worker<'a> {
+    phase: Phase,
+    shared: &'a PhaseState,
+    client: BlockingClient,
+    key: String,
+    owner: String,
+    result: PhaseResult,
+}
+
+impl Worker<'_> {
+    /// With a `pause`, requests start at that interval.
+    fn run(&mut self, pause: Option<Duration>) -> io::Result<()> {
+        let mut due = Instant::now();
+        while !self.shared.should_stop.load(Ordering::Relaxed) {
+            let mut started_at = Instant::now();
+            if let Some(pause) = pause {
+                std::thread::sleep(due.saturating_duration_since(started_at));
+                // Latency is measured from the scheduled time, to avoid coordinated omission.
+                started_at = due;
+                due += pause;
+            }
+            let is_acquired = match self.phase {
+                Phase::Uncontended => self.acquire("0")?,
+                Phase::Queued => self.acquire("1000")?,
+                Phase::Polling => self.poll_set_nx()?,
+            };
+            if is_acquired {
+                self.hold_and_release(started_at)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records a grant, holds the lock briefly if it is contended, and releases it.
+    fn hold_and_release(&mut self, started_at: Instant) -> io::Result<()> {
+        let shared = self.shared;
+        self.result.acquire.record(started_at.elapsed());
+        self.result.locks += 1;
+        shared.locks.fetch_add(1, Ordering::Relaxed);
+        let release: &[&str] =
+            if self.phase == Phase::Polling { &["EVAL", RELEASE_SCRIPT, "1"] } else { &["LOCK.RELEASE"] };
+        if self.phase == Phase::Uncontended {
+            return self.call(release, &[]).map(drop);
+        }
+        let now_ns = || u64::try_from(shared.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let released_ns = shared.last_release_ns.load(Ordering::SeqCst);
+        if released_ns > 0 {
+            self.result.hand_over.record(Duration::from_nanos(now_ns().saturating_sub(released_ns)));
+        }
+        std::thread::sleep(HOLD_TIME);
+        shared.last_release_ns.store(now_ns(), Ordering::SeqCst);
+        self.call(release, &[])?;
+        std::thread::sleep(HOLD_TIME);
+        Ok(())
+    }
+
+    /// Sends the command that consists of `name`, this worker's key and owner, and `options`.
+    fn call(&mut self, name: &[&str], options: &[&str]) -> io::Result<Vec<u8>> {
+        self.result.commands += 1;
+        let args = [name, &[self.key.as_str(), self.owner.as_str()], options].concat();
+        self.client.call(&args.into_iter().map(str::as_bytes).collect::<Vec<_>>())
+    }
+
+    fn acquire(&mut self, wait_ms: &str) -> io::Result<bool> {
+        let reply = self.call(&["LOCK.ACQUIRE"], &["TTL", LEASE_MS, "WAIT", wait_ms])?;
+        match decode(&reply) {
+            Ok(Value::Integer(_)) => Ok(true),
+            Ok(Value::Null) => Ok(false),
+            _ => Err(unexpected_reply(&reply)),
+        }
+    }
+
+    /// Retries `SET NX` with pauses, as lock libraries do. Returns `false` if the phase ends first.
+    fn poll_set_nx(&mut self) -> io::Result<bool> {
+        while !self.shared.should_stop.load(Ordering::Relaxed) {
+            let reply = self.call(&["SET"], &["NX", "PX", LEASE_MS])?;
+            match decode(&reply) {
+                Ok(Value::Simple(_)) => return Ok(true),
+                Ok(Value::Error(_)) => return Err(unexpected_reply(&reply)),
+                // Jitter keeps the clients from retrying in lockstep.
+                _ => std::thread::sleep(POLL_INTERVAL.mul_f64(0.5 + fastrand::f64())),
+            }
+        }
+        Ok(false)
+    }
+}
