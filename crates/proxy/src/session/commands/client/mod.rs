@@ -103,7 +103,7 @@ async fn forward_setting(conn: &mut Connection, command: &[u8], args: &[&[u8]]) 
 /// Checks that this client may use `CLIENT TRACKING … REDIRECT id`, and waits for the target to acquire a dedicated link that the upstream
 /// can redirect to. Returns the upstream's reply if the command is rejected.
 pub async fn prepare_redirect(conn: &mut Connection, args: &[&[u8]]) -> StepResult<Option<Vec<u8>>> {
-    let Some(redirect) = Redirect::find(args) else { return Ok(None) };
+    let Some(redirect) = Redirect::find(args).filter(Redirect::is_canonical) else { return Ok(None) };
     let reply = run_stand_in(conn, redirect.with_unused_id()).await?;
     let is_permitted = error_text(&reply).is_some_and(|text| text.starts_with(UNKNOWN_REDIRECT_ERROR));
     let Some(target) = conn.worker().registry().find(redirect.id).filter(|_| is_permitted) else {

@@ -16,10 +16,15 @@ pub struct Redirect<'a> {
 }
 
 impl<'a> Redirect<'a> {
-    /// `None` without the option, or if the upstream will reject its value.
+    /// `None` without the option, or if its value is not a number. Spellings that Redis rejects, such as `+5` and `007`, count as numbers.
     pub fn find(args: &'a [&'a [u8]]) -> Option<Redirect<'a>> {
         let at = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"redirect"))? + 1;
-        Some(Redirect { args, at, id: parse_unsigned(args.get(at)?)? })
+        Some(Redirect { args, at, id: std::str::from_utf8(args.get(at)?).ok()?.parse().ok()? })
+    }
+
+    /// Whether the ID is spelled as Redis requires.
+    pub fn is_canonical(&self) -> bool {
+        parse_unsigned(self.args[self.at]).is_some()
     }
 
     /// The command with an ID that no server ever assigns, so that it fails.
@@ -51,14 +56,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_id_that_redis_accepts_is_translated() {
+    fn any_spelling_of_an_id_is_translated() {
         let with_id = |line: &str| {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             Redirect::find(&args).map(|redirect| (redirect.id, redirect.with_id(9)))
         };
         let expected = encoded(&[b"CLIENT", b"TRACKING", b"ON", b"redirect", b"9", b"NOLOOP"]);
-        assert_eq!(with_id("CLIENT TRACKING ON redirect 7 NOLOOP"), Some((7, expected)));
-        for options in ["NOLOOP", "REDIRECT", "REDIRECT 007", "REDIRECT +7", "REDIRECT -7", "REDIRECT x"] {
+        for id in ["7", "007", "+7"] {
+            assert_eq!(with_id(&format!("CLIENT TRACKING ON redirect {id} NOLOOP")), Some((7, expected.clone())));
+        }
+        for options in ["NOLOOP", "REDIRECT", "REDIRECT -7", "REDIRECT x"] {
             assert_eq!(with_id(&format!("CLIENT TRACKING ON {options}")), None, "{options}");
         }
     }
