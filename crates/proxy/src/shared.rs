@@ -15,6 +15,7 @@ use lockgate_config::{Config, LiveConfig, UnavailablePolicy};
 use lockgate_engine::{LockService, LockSettings};
 use lockgate_tls::ServerTls;
 use lockgate_upstream::links::LinkSettings;
+use lockgate_upstream::router::RouterContext;
 use lockgate_upstream::servers::Servers;
 use lockgate_upstream::servers::breaker::Thresholds;
 use lockgate_upstream::topology::{MasterSource, Topology};
@@ -51,6 +52,19 @@ pub struct SharedState {
     pub is_draining: AtomicBool,
     /// Set before `is_draining`.
     pub drain: OnceLock<Drain>,
+}
+
+impl SharedState {
+    /// The context for one thread's router, with callbacks that do nothing.
+    pub fn router_context(&self) -> RouterContext {
+        RouterContext {
+            dedicated_in_use: self.dedicated_in_use.clone(),
+            servers: self.servers.clone(),
+            other_masters: self.topology.other_masters().to_vec(),
+            cluster: self.topology.cluster().cloned(),
+            ..RouterContext::for_single_server(self.topology.endpoint().clone(), self.link_settings.clone())
+        }
+    }
 }
 
 pub fn build_shared_state(

@@ -1,5 +1,7 @@
 //! Helpers that build and inspect RESP frames.
 
+use lockgate_core::domain::Resp;
+use lockgate_resp::commands::{CommandEntry, ConnectionEffect, Handling, resolve};
 use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::number;
@@ -28,6 +30,14 @@ pub fn split_args(command: &[u8]) -> Vec<&[u8]> {
     args(command).collect()
 }
 
+/// The handling and effect of the command `argv`, whose table entry is `entry`.
+pub fn resolve_entry(entry: &CommandEntry, argv: &[&[u8]]) -> (Handling, ConnectionEffect) {
+    match entry.handling {
+        Handling::ByArgs(kind) if !argv.is_empty() => resolve(kind, argv),
+        handling => (handling, entry.effect),
+    }
+}
+
 pub fn as_slices(argv: &[impl AsRef<[u8]>]) -> Vec<&[u8]> {
     argv.iter().map(AsRef::as_ref).collect()
 }
@@ -49,6 +59,13 @@ pub fn build_frame(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 /// Encodes an error. `text` has no leading `-`.
 pub fn error_reply(text: impl AsRef<[u8]>) -> Vec<u8> {
     build_frame(|out| frame::error(text, out))
+}
+
+/// Begins a RESP3 push called `name`. The caller appends its `arg_count` further elements.
+pub fn start_push(name: &str, arg_count: usize) -> Vec<u8> {
+    let mut push = build_frame(|out| frame::push(Resp::V3, 1 + arg_count, out));
+    frame::bulk(name, &mut push);
+    push
 }
 
 pub fn integer_reply(value: i64) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! A worker is one thread with its own runtime, listeners, links and sessions. Workers share the client registry and the lock engine, but
 //! no state that a plain command touches.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,19 +11,21 @@ use crate::clients::{ClientInfo, Registry};
 use crate::shared::SharedState;
 use crate::wire::encoded;
 use lockgate_engine::{LockService, Rules};
+use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::links::Links;
-use lockgate_upstream::router::{READ_BUFFER_BYTES, Router, RouterContext, UpstreamInfoCallback};
+use lockgate_upstream::router::{Router, RouterContext, UpstreamInfoCallback};
 use lockgate_upstream::transport::budget::TaskBudget;
 use lockgate_upstream::transport::peers::PeerMonitor;
 
 /// The per-thread state that a worker's sessions share.
 pub struct Worker {
-    shared: Arc<SharedState>,
-    router: Rc<Router>,
+    pub shared: Arc<SharedState>,
+    pub router: Rc<Router>,
     /// Detects client hosts that have stopped responding.
-    peer_monitor: Rc<PeerMonitor>,
-    task_budget: TaskBudget,
+    pub peer_monitor: Rc<PeerMonitor>,
+    /// The running session's remaining budget before it must yield.
+    pub task_budget: TaskBudget,
     /// A cached copy of the lock key rules, with its version.
     rules: RefCell<(u64, Rc<Rules>)>,
 }
@@ -33,12 +35,6 @@ impl Worker {
     pub fn new(shared: Arc<SharedState>) -> Rc<Worker> {
         let (registry, lock_service, state) = (shared.registry.clone(), shared.lock_service.clone(), shared.clone());
         let context = RouterContext {
-            endpoint: shared.topology.endpoint().clone(),
-            other_masters: shared.topology.other_masters().to_vec(),
-            settings: shared.link_settings.clone(),
-            read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES].into_boxed_slice())),
-            dedicated_in_use: shared.dedicated_in_use.clone(),
-            servers: shared.servers.clone(),
             on_connected: Rc::new(move |time_us| lock_service.on_master_reconnected(time_us)),
             on_revoked: Rc::new(move |credentials, refused_at| registry.disconnect_revoked(credentials, refused_at)),
             on_master_suspect: Rc::new(move |()| {
@@ -48,7 +44,7 @@ impl Worker {
             on_upstream_info: shared.accounts.clone().map(|accounts| -> UpstreamInfoCallback {
                 Rc::new(move |server_info| accounts.apply_server_info(server_info))
             }),
-            cluster: shared.topology.cluster().cloned(),
+            ..shared.router_context()
         };
         let router = Router::new(context, shared.topology.master());
         let keys = shared.lock_service.lock_keys();
@@ -57,31 +53,14 @@ impl Worker {
         Rc::new(Worker { rules, shared, router, peer_monitor, task_budget: TaskBudget::default() })
     }
 
-    pub fn shared(&self) -> &Arc<SharedState> {
-        &self.shared
-    }
-
     /// Runs the watch link to the upstream and the other nodes until this node leaves. Only one worker runs it.
     pub fn run_watch_link(&self) -> impl Future<Output = ()> + 'static {
         self.lock_service().clone().run_watch(self.router.clone())
     }
 
-    pub fn router(&self) -> &Rc<Router> {
-        &self.router
-    }
-
     /// This worker's links to the current master.
     pub fn links(&self) -> Rc<Links> {
         self.router.master()
-    }
-
-    pub fn peer_monitor(&self) -> &PeerMonitor {
-        &self.peer_monitor
-    }
-
-    /// The running session's remaining budget before it must yield.
-    pub fn task_budget(&self) -> &TaskBudget {
-        &self.task_budget
     }
 
     pub fn registry(&self) -> &Arc<Registry> {
@@ -122,4 +101,12 @@ impl Worker {
         let links = self.links();
         links.caller(&links.service_pool(links.default_db())).call(encoded(argv)).await
     }
+}
+
+/// Spawns `work` now, without compiling another task type for it. The returned future yields `None` if the task panics or is cancelled.
+pub fn spawn_with_result<T: 'static>(work: impl Future<Output = T> + 'static) -> impl Future<Output = Option<T>> {
+    let result = Rc::new(Cell::new(None));
+    let slot = result.clone();
+    let task = spawn_background(Box::pin(async move { slot.set(Some(work.await)) }));
+    async move { task.await.ok().and(result.take()) }
 }

@@ -6,7 +6,7 @@ use super::info::ClientInfo;
 use super::list::{ListEntry, capabilities};
 use crate::wire::parse_unsigned;
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::protocol::number::parse as parse_integer;
+use lockgate_resp::protocol::number;
 
 /// The filters that [`Filters::parse`] supports, except `SKIPME`.
 const SUPPORTED_FILTERS: [&str; 14] = [
@@ -14,7 +14,7 @@ const SUPPORTED_FILTERS: [&str; 14] = [
 ];
 
 /// The filters of one `CLIENT LIST` or `CLIENT KILL`. A client must match all of them.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Filters {
     /// Keyed by filter name and whether it is negated (`NOT-…`). If a filter is repeated, the last one applies.
     conditions: HashMap<(&'static str, bool), Vec<Vec<u8>>>,
@@ -43,7 +43,7 @@ impl Filters {
             if !(name == "id" && collects_ids) {
                 values.clear();
             }
-            let more = rest.iter().take_while(|arg| name == "id" && parse_integer(arg).is_some()).count();
+            let more = rest.iter().take_while(|arg| name == "id" && number::parse(arg).is_some()).count();
             values.extend(std::iter::once(value).chain(&rest[..more]).map(|value| value.to_vec()));
             rest = &rest[more..];
         }
@@ -79,7 +79,7 @@ impl Filters {
     }
 
     pub fn matches(&self, client: &ListEntry) -> bool {
-        self.skipped_id != Some(client.client_info().id)
+        self.skipped_id != Some(client.client_info.id)
             && self.conditions.iter().all(|((name, is_negated), values)| {
                 values.iter().any(|value| matches_filter(client, name, value)) != *is_negated
             })
@@ -87,7 +87,7 @@ impl Filters {
 }
 
 fn matches_filter(client: &ListEntry, name: &str, value: &[u8]) -> bool {
-    let client_info = client.client_info();
+    let client_info = &client.client_info;
     let number = || parse_unsigned(value);
     // An unset field matches nothing, not even an empty value.
     let is_set_to = |set: &[u8]| !set.is_empty() && set == value;

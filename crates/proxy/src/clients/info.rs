@@ -24,7 +24,7 @@ pub enum ControlRequest {
 }
 
 /// Records that the upstream accepted a client's credentials.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct AuthRecord {
     /// Identifies the credentials; see [`Registry::hash_credentials`].
     pub credentials_hash: u64,
@@ -32,7 +32,7 @@ pub struct AuthRecord {
 }
 
 /// Client attributes that rarely change.
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub struct Profile {
     pub name: Vec<u8>,
     pub lib_name: Vec<u8>,
@@ -47,7 +47,7 @@ pub struct Profile {
     pub resp: Resp,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub struct ClientOrigin {
     /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
     pub peer: String,
@@ -60,7 +60,6 @@ pub struct ClientOrigin {
 }
 
 /// How a command is executed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandPath {
     /// Forwarded on a shared link.
     Shared,
@@ -286,14 +285,13 @@ impl ClientInfo {
         self.needs_dedicated_link.load(Ordering::SeqCst)
     }
 
-    /// Waits until the session has a dedicated link and returns its upstream client ID, or 0 if it cannot get one.
-    pub async fn wait_for_link(&self) -> u64 {
+    /// Waits until the session has a dedicated link or has failed to get one.
+    pub async fn wait_for_link(&self) {
         loop {
             let mut changed = std::pin::pin!(self.link_changed.notified());
             changed.as_mut().enable();
-            let upstream_id = self.upstream_id();
-            if upstream_id != 0 || !self.needs_dedicated_link() {
-                return upstream_id;
+            if self.upstream_id() != 0 || !self.needs_dedicated_link() {
+                return;
             }
             changed.await;
         }

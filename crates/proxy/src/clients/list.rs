@@ -21,9 +21,9 @@ pub fn parse_field_names(listed: &[u8]) -> Option<FieldNames> {
 
 /// One client in `CLIENT LIST`.
 pub struct ListEntry {
-    client_info: Arc<ClientInfo>,
+    pub client_info: Arc<ClientInfo>,
     /// The upstream's `CLIENT LIST` line for the client's dedicated link; `None` if there is no such link or line.
-    link_line: Option<Box<[u8]>>,
+    pub link_line: Option<Box<[u8]>>,
 }
 
 impl ListEntry {
@@ -44,11 +44,6 @@ impl ListEntry {
         clients.into_iter().map(with_link).collect()
     }
 
-    /// Replaces the link's line with one that was captured at the relevant moment.
-    pub fn set_link_line(&mut self, line: &[u8]) {
-        self.link_line = Some(line.into());
-    }
-
     /// Rewrites the link's line to show an open transaction with `queued` commands, including Lockgate's own. Used when no line was
     /// captured at that moment.
     pub fn set_queued_count(&mut self, queued: u64) {
@@ -59,10 +54,6 @@ impl ListEntry {
             _ => (name, value.to_vec()),
         });
         self.link_line = Some(join_fields(fields).into());
-    }
-
-    pub fn client_info(&self) -> &Arc<ClientInfo> {
-        &self.client_info
     }
 
     /// Appends the client's `CLIENT LIST` line with the upstream's fields. Unknown fields are shown as 0.
@@ -204,19 +195,22 @@ fn merge_flags(client_info: &ClientInfo, flags: &[u8]) -> Vec<u8> {
         (client_info.status.is_quitting.load(Ordering::Relaxed), b'c'),
         (client_info.origin.is_unix, b'U'),
     ];
-    let link_flags = flags.iter().copied().filter(|flag| *flag != b'U');
-    normalize_flags(
-        link_flags.chain(client_flags.iter().filter_map(|&(is_set, flag)| is_set.then_some(flag))).collect(),
-    )
+    let mut merged = set_flags(&client_flags);
+    merged.extend(flags.iter().filter(|flag| **flag != b'U'));
+    normalize_flags(merged)
+}
+
+fn set_flags(flags: &[(bool, u8)]) -> Vec<u8> {
+    flags.iter().filter_map(|&(is_set, flag)| is_set.then_some(flag)).collect()
 }
 
 /// Sorts flags in the upstream's order and removes duplicates; `N` if there are none.
-fn normalize_flags(mut flags: Vec<u8>) -> Vec<u8> {
+fn normalize_flags(flags: Vec<u8>) -> Vec<u8> {
     const ORDER: &[u8] = b"OSMPxbtRBdcuAUreTI";
-    flags.retain(|flag| *flag != b'N');
-    flags.sort_by_key(|flag| ORDER.iter().position(|known| known == flag).unwrap_or(ORDER.len()));
-    flags.dedup();
-    if flags.is_empty() { b"N".to_vec() } else { flags }
+    let mut sorted: Vec<u8> = ORDER.iter().copied().filter(|known| flags.contains(known)).collect();
+    sorted.extend(flags.iter().filter(|flag| **flag != b'N' && !ORDER.contains(flag)));
+    sorted.dedup();
+    if sorted.is_empty() { b"N".to_vec() } else { sorted }
 }
 
 /// The flags of a client for which the upstream has no line.
@@ -234,7 +228,7 @@ fn flags(client_info: &ClientInfo) -> Vec<u8> {
         (is_on(&status.is_tracking), b't'),
         (client_info.origin.is_unix, b'U'),
     ];
-    let set: Vec<u8> = all.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
+    let set = set_flags(&all);
     if set.is_empty() { b"N".to_vec() } else { set }
 }
 

@@ -17,7 +17,6 @@ const CHUNK_BYTES: usize = 256 << 10;
 ///
 /// A client may use as much as remains free. One client that does not read therefore takes at most half, two take a third each, and some
 /// room always remains for clients that are merely slow. There is no need to find the largest consumer.
-#[derive(Debug)]
 pub struct OutboxBudget {
     used_bytes: AtomicUsize,
     limit_bytes: usize,
@@ -36,7 +35,7 @@ pub struct Outbox {
     start: usize,
     rest: VecDeque<Vec<u8>>,
     rest_bytes: usize,
-    limit_bytes: usize,
+    pub limit_bytes: usize,
     budget: Arc<OutboxBudget>,
 }
 
@@ -57,10 +56,6 @@ impl Outbox {
 
     fn len(&self) -> usize {
         self.first.len() - self.start + self.rest_bytes
-    }
-
-    pub fn limit_bytes(&self) -> usize {
-        self.limit_bytes
     }
 
     /// Whether the buffered output is below the slow-client threshold.

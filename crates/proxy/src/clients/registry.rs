@@ -26,6 +26,7 @@ pub enum ConnectionLimitError {
 }
 
 /// All clients of the process, and the connection limits.
+#[derive(Default)]
 pub struct Registry {
     clients: DashMap<u64, Arc<ClientInfo>>,
     /// The addresses of connections to the admin server, by client id.
@@ -39,6 +40,7 @@ pub struct Registry {
     max_per_address: usize,
     dedicated_link_counters: [AtomicU64; DedicatedReason::ALL.len()],
     closed_command_counts: Mutex<[u64; CommandPath::NAMES.len()]>,
+    /// The field names last seen in the upstream's `CLIENT LIST`.
     list_fields: Mutex<Option<FieldNames>>,
     credentials_hasher: RandomState,
 }
@@ -46,20 +48,8 @@ pub struct Registry {
 impl Registry {
     /// Allows `max_clients` connections in total and `max_per_address` from one address. A `max_per_address` of 0 means no limit.
     pub fn new(max_clients: usize, max_per_address: usize) -> Arc<Registry> {
-        Arc::new(Registry {
-            clients: DashMap::new(),
-            admin_clients: DashMap::new(),
-            awaiting_proxy_header: AtomicUsize::new(0),
-            next_id: AtomicU64::new(1),
-            count: AtomicUsize::new(0),
-            max_clients: AtomicUsize::new(max_clients),
-            count_per_address: DashMap::new(),
-            max_per_address,
-            dedicated_link_counters: Default::default(),
-            closed_command_counts: Mutex::default(),
-            list_fields: Mutex::default(),
-            credentials_hasher: RandomState::new(),
-        })
+        let (next_id, max_clients) = (AtomicU64::new(1), AtomicUsize::new(max_clients));
+        Arc::new(Registry { next_id, max_clients, max_per_address, ..Registry::default() })
     }
 
     /// Changes the connection limit. Existing connections stay open.
@@ -110,9 +100,8 @@ impl Registry {
 
     /// The address of a Redis client or an admin client.
     pub fn address_of(&self, id: u64) -> Option<String> {
-        self.find(id)
-            .map(|client| client.origin.peer.clone())
-            .or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
+        let redis_client = self.find(id).map(|client| client.origin.peer.clone());
+        redis_client.or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
     }
 
     fn release_address_slot(&self, address: Option<IpAddr>) {
@@ -129,7 +118,7 @@ impl Registry {
     /// All clients, in the order in which they connected.
     pub fn all(&self) -> Vec<Arc<ClientInfo>> {
         let mut client_infos: Vec<_> = self.clients.iter().map(|entry| entry.value().clone()).collect();
-        client_infos.sort_by_key(|client| client.id);
+        client_infos.sort_unstable_by_key(|client| client.id);
         client_infos
     }
 
@@ -163,7 +152,6 @@ impl Registry {
         self.count.load(Ordering::Acquire)
     }
 
-    /// The field names last seen in the upstream's `CLIENT LIST`.
     pub fn list_fields(&self) -> Option<FieldNames> {
         self.list_fields.lock().clone()
     }

@@ -10,6 +10,7 @@ use crate::clients::{ClientInfo, ClientOrigin, ClientRegistration, ConnectionLim
 use crate::session::serve_session;
 use crate::worker::Worker;
 use lockgate_resp::protocol::proxy_header::{self, Header, Source};
+use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::transport::socket::Socket;
 
@@ -23,14 +24,14 @@ pub fn start_plain_session(worker: &Rc<Worker>, socket: Socket) {
 
 /// Starts the task that serves a newly accepted connection. `is_tls` means that the client connected to the TLS listener.
 pub fn handle_connection(worker: &Rc<Worker>, socket: Socket, is_tls: bool) {
-    let limits = &worker.shared().config.limits;
+    let limits = &worker.shared.config.limits;
     let is_trusted = || match socket.peer_address() {
         Some(address) => limits.proxy_trusted.contains(address),
         None => limits.proxy_trusted.includes_unix && matches!(socket, Socket::Unix(_)),
     };
     let is_proxied = limits.proxy_protocol && is_trusted();
     if is_tls || is_proxied {
-        tokio::task::spawn_local(handshake_and_serve(worker.clone(), socket, is_tls, is_proxied));
+        spawn_background(Box::pin(handshake_and_serve(worker.clone(), socket, is_tls, is_proxied)));
     } else {
         start_plain_session(worker, socket);
     }
@@ -72,7 +73,7 @@ async fn with_handshake_timeout<T>(
     worker: &Worker,
     operation: impl Future<Output = io::Result<T>>,
 ) -> Result<T, String> {
-    let limit = worker.shared().config.limits.handshake_timeout.unwrap_or_default();
+    let limit = worker.shared.config.limits.handshake_timeout.unwrap_or_default();
     let deadline = async { if limit.is_zero() { pending().await } else { tokio::time::sleep(limit).await } };
     tokio::select! {
         outcome = operation => outcome.map_err(|error| error.to_string()),
@@ -104,11 +105,11 @@ fn register_client(
     origin: ClientOrigin,
     can_reply: bool,
 ) -> Option<(Socket, ClientRegistration)> {
-    if let Err(error) = socket.set_tcp_options(worker.shared().config.client_timeout.unwrap_or_default()) {
+    if let Err(error) = socket.set_tcp_options(worker.shared.config.client_timeout.unwrap_or_default()) {
         tracing::debug!(%error, "a client disconnected immediately");
         return None;
     }
-    let profile = Profile { user: b"default".to_vec(), db: worker.router().default_db(), ..Profile::default() };
+    let profile = Profile { user: b"default".to_vec(), db: worker.router.default_db(), ..Profile::default() };
     let address = origin.address;
     match worker.registry().register(origin, profile) {
         Ok(registration) => Some((socket, registration)),
@@ -138,7 +139,7 @@ fn reject(socket: Socket, reason: ConnectionLimitError, address: Option<IpAddr>,
 
 /// Performs the TLS handshake. Returns the encrypted socket and the user named by the client's certificate.
 async fn run_tls_handshake(worker: &Worker, socket: Socket, info: &ClientInfo) -> Option<(Socket, Option<String>)> {
-    let (Socket::Tcp(stream), Some(tls)) = (socket, &worker.shared().tls) else { return None };
+    let (Socket::Tcp(stream), Some(tls)) = (socket, &worker.shared.tls) else { return None };
     let handshake = async {
         let (stream, session) = tls.start_handshake(stream).map_err(io::Error::other)?.complete().await?;
         let user = session.peer_certificate().and_then(|certificate| tls.user_name_source().user_name(&certificate));

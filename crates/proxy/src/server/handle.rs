@@ -8,8 +8,7 @@ use crate::clients::AdminClient;
 use crate::shared::SharedState;
 use lockgate_core::domain::Db;
 use lockgate_engine::LockService;
-use lockgate_upstream::links::LinkSettings;
-use lockgate_upstream::router::{Router, RouterContext};
+use lockgate_upstream::router::Router;
 
 /// A cheap handle that any thread can use.
 #[derive(Clone)]
@@ -63,14 +62,8 @@ impl ProxyHandle {
 
     /// Creates a router for the calling thread. Must be called inside a `LocalSet`.
     pub fn router(&self) -> Rc<Router> {
-        let common = RouterContext {
-            settings: LinkSettings { shared: 1, ..self.0.link_settings.clone() },
-            dedicated_in_use: self.0.dedicated_in_use.clone(),
-            servers: self.0.servers.clone(),
-            other_masters: self.0.topology.other_masters().to_vec(),
-            cluster: self.0.topology.cluster().cloned(),
-            ..RouterContext::for_single_server(self.0.topology.endpoint().clone(), self.0.link_settings.clone())
-        };
-        Router::new(common, self.0.topology.master())
+        let mut context = self.0.router_context();
+        context.settings.shared = 1;
+        Router::new(context, self.0.topology.master())
     }
 }

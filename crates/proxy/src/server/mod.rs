@@ -23,12 +23,10 @@ use self::worker_thread::{StopSignal, spawn_worker};
 use crate::drain::Drain;
 use crate::settings::{link_settings, lock_settings};
 use crate::shared::{SharedState, build_shared_state};
-use lockgate_config as config;
-use lockgate_config::{Config, LiveConfig};
+use lockgate_config::{Config, FileMode, LiveConfig};
 use lockgate_engine::LockService;
 use lockgate_telemetry::audit::{AuditError, AuditWriter};
-use lockgate_tls as tls;
-use lockgate_tls::{ClientTls, ServerTls, TlsConfigs, TlsError};
+use lockgate_tls::{ClientTls, ServerTls, TlsConfigs, TlsError, spawn_reload_thread};
 use lockgate_upstream::connect::Connector;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::topology::MasterSource;
@@ -80,17 +78,14 @@ pub fn start(
     authority: MasterSource,
     inheritance: &mut Inheritance,
 ) -> Result<RunningProxy, StartError> {
-    let worker_count = match config.workers {
-        0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
-        workers => workers,
-    };
+    let worker_count = config.worker_count();
     let tls = config.listen_tls.as_ref().map(|_| ServerTls::load(&config.tls)).transpose()?;
     let tls_in_use = TlsConfigs { listener: tls.clone(), upstream: ClientTls::for_upstream(&config)? };
     let connector = Connector::with_tls(tls_in_use.upstream.clone());
     let start_auditor = |file| AuditWriter::start(&config.audit, file, inheritance.has_predecessor);
     let auditor = config.audit.file.as_deref().map(start_auditor).transpose()?;
     let bound = bind(&config.listen, worker_count, &mut inheritance.inherited)?;
-    if let (Some(path), Some(config::FileMode(mode))) = (&bound.path, config.listen_mode) {
+    if let (Some(path), Some(FileMode(mode))) = (&bound.path, config.listen_mode) {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
             .map_err(|source| ListenError::Failed { address: config.listen.to_string(), source })?;
     }
@@ -102,7 +97,7 @@ pub fn start(
         tracing::info!("listening for TLS clients on {}", bound.address);
         let tls_to_reload = tls.clone();
         live.on_change(move |_| tls_to_reload.reload_if_changed());
-        tls::spawn_reload_thread(tls)?;
+        spawn_reload_thread(tls)?;
     }
     let (mut listener_fds, mut worker_sockets) = (Vec::new(), Vec::new());
     worker_sockets.resize_with(worker_count, Vec::new);

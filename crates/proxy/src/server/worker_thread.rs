@@ -90,7 +90,7 @@ async fn run(
             memory::release_freed_memory();
         }
     });
-    let router = worker.router().clone();
+    let router = worker.router.clone();
     spawn_restarting("warming up links", async move || {
         while let Some(reply_sender) = warmups.recv().await {
             // The requester may have stopped waiting.
@@ -99,8 +99,8 @@ async fn run(
     });
     let watch = is_primary.then(|| spawn_background(Box::pin(worker.run_watch_link())));
     if is_primary {
-        start_client_tasks(worker.shared());
-        start_monitoring(worker.shared(), worker.router());
+        start_client_tasks(&worker.shared);
+        start_monitoring(&worker.shared, &worker.router);
     }
     for (socket, is_tls) in sockets {
         let listener =
@@ -125,7 +125,7 @@ async fn accept_connections(
     is_tls: bool,
     mut stop: watch::Receiver<StopSignal>,
 ) {
-    worker.shared().open_listeners.fetch_add(1, Ordering::AcqRel);
+    worker.shared.open_listeners.fetch_add(1, Ordering::AcqRel);
     restart_on_panic("accepting clients", async || {
         loop {
             tokio::select! {
@@ -136,7 +136,7 @@ async fn accept_connections(
     })
     .await;
     drop(listener);
-    worker.shared().open_listeners.fetch_sub(1, Ordering::AcqRel);
+    worker.shared.open_listeners.fetch_sub(1, Ordering::AcqRel);
 }
 
 /// Starts the tasks that close idle clients and keep the node list for cluster clients current.

@@ -22,10 +22,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use self::auth::{Auth, check_admission, switch_to_dedicated, sync_upstream_identity};
-use self::backend::DedicatedBackend;
+use self::backend::{Backend, DedicatedBackend, SharedLinks};
 use self::client::{Client, ClientInput, ClientOutput};
 use self::connection::Connection;
-use self::error::{Disconnected, StepError};
+use self::error::{Disconnected, StepError, StepResult};
 use self::forward::{Forwarder, Pause, Stop};
 use self::locks::LockClient;
 use self::step::{refuse_protocol, run_step};
@@ -78,41 +78,42 @@ pub(crate) async fn serve_session(
     let mut session = {
         let (reader, writer) = socket.split();
         let client = Client::new(worker.clone(), registration, writer);
-        _close_guard = CloseGuard { output: client.output().clone(), client: client.info().id };
+        _close_guard = CloseGuard { output: client.output.clone(), client: client.info().id };
         let auth = Auth::new(worker.clone(), client.info().clone(), user);
-        let conn = Connection::new(client, ClientInput::new(reader), auth);
+        let backend = Backend::Shared(SharedLinks::new(&client, auth.key()));
+        let conn = Connection { client, input: ClientInput::new(reader), auth, backend };
         Session { conn, forwarder: Forwarder::default(), locks: LockClient::default() }
     };
     {
         let mut run = pin!(session.run());
         let _ = poll_fn(|cx| {
-            worker.task_budget().reset();
+            worker.task_budget.reset();
             run.as_mut().poll(cx)
         })
         .await;
     }
-    if worker.shared().link_settings.is_relay || session.conn.dedicated().is_some_and(DedicatedBackend::is_lost) {
+    if worker.shared.link_settings.is_relay || session.conn.dedicated().is_some_and(|dedicated| dedicated.is_lost) {
         // Deliver the upstream's final bytes, such as the reply to `QUIT` or the end of an RDB file.
-        let _ = session.conn.client().flush().await;
+        let _ = session.conn.client.flush().await;
     }
 }
 
 impl Session {
     async fn run(&mut self) -> Result<(), Disconnected> {
         poll_fn(|cx| {
-            self.conn.client().set_task(cx.waker());
+            self.conn.client.set_task(cx.waker());
             Poll::Ready(())
         })
         .await;
-        if let Err(error) = self.conn.auth_mut().acquire_permit(false) {
+        if let Err(error) = self.conn.auth.acquire_permit(false) {
             return Box::pin(self.conn.report(error)).await;
         }
-        if self.conn.worker().shared().link_settings.is_relay {
+        if self.conn.worker().shared.link_settings.is_relay {
             Box::pin(begin_relay(&mut self.conn)).await?;
         }
         loop {
             let pause = poll_fn(|cx| self.poll_io(cx)).await?;
-            let pipelined = self.locks.pipelined_calls();
+            let pipelined = self.locks.pipelined.clone();
             // Pauses are rare and their futures are large. Boxing them keeps idle connections small.
             let mut work = Box::pin(self.handle(pause));
             poll_fn(|cx| {
@@ -126,7 +127,7 @@ impl Session {
     async fn handle(&mut self, pause: Pause) -> Result<(), Disconnected> {
         let conn = &mut self.conn;
         let outcome = match pause {
-            Pause::Step(frame) => run_step(conn, &mut self.locks, frame).await,
+            Pause::Step(frame, parsed) => run_step(conn, &mut self.locks, frame, parsed).await,
             Pause::NeedsDedicatedLink(reason) => Box::pin(switch_to_dedicated(conn, reason)).await,
             Pause::BigRequest => {
                 // Without a link, disconnect: finding the next command would require reading all of this one.
@@ -135,14 +136,14 @@ impl Session {
             }
             Pause::ProtocolError(error) => return Box::pin(refuse_protocol(conn, error)).await,
             Pause::TooLong => {
-                Box::pin(conn.drain()).await?;
+                conn.drain().await?;
                 Err(StepError::Close(error_reply(format!(
                     "ERR this command is longer than {BUFFERED_REQUEST_MAX_BYTES} bytes, the most that Lockgate buffers; shorten its \
                      arguments"
                 ))))
             }
             Pause::LocalCommandDue => return Box::pin(conn.run_due_command()).await,
-            Pause::NeedsAdmission => Box::pin(check_admission(conn)).await,
+            Pause::NeedsAdmission => check_admission(conn).await,
         };
         match outcome {
             Ok(()) => Ok(()),
@@ -154,7 +155,7 @@ impl Session {
     fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<Pause, Disconnected>> {
         self.locks.poll(cx);
         let conn = &mut self.conn;
-        let output = conn.client().output();
+        let output = &conn.client.output;
         if !output.is_flushed() {
             output.poll_flush(cx);
         }
@@ -163,18 +164,18 @@ impl Session {
             && output.pending_replies() == 0
             && conn.dedicated().is_none_or(DedicatedBackend::is_between_frames)
         {
-            conn.client().push_moving();
+            conn.client.push_moving();
         }
         check_open(conn)?;
         conn.refresh_permissions()?;
-        if conn.client().output().is_closing() {
+        if conn.client.output.is_closing() {
             return Poll::Pending;
         }
         conn.poll_dedicated_replies(cx)?;
         match conn.dedicated() {
             // Writing replies can reveal that the client has disconnected, and no later event might wake this task.
-            _ if conn.client().output().is_broken() => return Poll::Ready(Err(Disconnected)),
-            Some(dedicated) if dedicated.state().due_command().is_some() => {
+            _ if conn.client.output.is_broken() => return Poll::Ready(Err(Disconnected)),
+            Some(dedicated) if dedicated.state.due_command.is_some() => {
                 return Poll::Ready(Ok(Pause::LocalCommandDue));
             }
             None if conn.info().needs_dedicated_link() => {
@@ -194,14 +195,14 @@ impl Session {
 fn check_open(conn: &mut Connection) -> Result<(), Disconnected> {
     let is_drained = conn.worker().is_draining()
         && conn.is_idle()
-        && conn.input().buffered().is_empty()
-        && conn.client().may_close_for_drain();
-    if is_drained || conn.client().is_disconnected() {
+        && conn.input.buffered().is_empty()
+        && conn.client.may_close_for_drain();
+    if is_drained || conn.client.is_disconnected() {
         return Err(Disconnected);
     }
-    let limit = conn.worker().shared().idle_timeout;
+    let limit = conn.worker().shared.idle_timeout;
     if !limit.is_zero() && conn.info().is_idle(limit) {
-        if conn.client().keepalives().is_empty() && conn.is_idle() {
+        if conn.client.keepalives.is_empty() && conn.is_idle() {
             return Err(Disconnected);
         }
         conn.info().mark_busy();

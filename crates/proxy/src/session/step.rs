@@ -7,17 +7,17 @@ use super::auth::{
     AccountOutcome, UNAUTHENTICATED_LIMITS, check_admission, handle_account_command, run_auth, run_hello, run_reset,
     run_select,
 };
-use super::backend::{Backend, is_write};
+use super::backend::is_write;
 use super::commands::{
     RESERVED_CHANNEL_ERROR, forward_step_on_dedicated, handle_address_command, reveals_addresses, run_client,
     run_command_introspection, run_deluser, run_info,
 };
-use super::connection::Connection;
-use super::error::{Disconnected, StepError, StepResult};
-use super::locks::{LockClient, Route, SetNxFilter, route_quorum_command, shadow_sink};
+use super::locks::{Route, SetNxFilter, route_quorum_command, shadow_sink};
+use super::{Backend, Connection, Disconnected, LockClient, StepError, StepResult};
 use crate::clients::CommandPath;
 use crate::wire::{OK, as_slices, build_frame, encoded, error_reply, normalized, parse_frame, split_args};
 use lockgate_acl::{Permitted, Refusal};
+use lockgate_resp::commands::lock_args::LockRequest;
 use lockgate_resp::commands::set_nx::SetNxForm;
 use lockgate_resp::commands::{ArgDependent, DedicatedReason, Handling, LocalCommand};
 use lockgate_resp::protocol::error::ProtocolError;
@@ -30,10 +30,15 @@ use lockgate_upstream::links::pools::Lane;
 #[cfg(feature = "testing")]
 pub const PANIC_TEST_COMMAND: &[u8] = b"fault.for.a.test";
 
-/// Runs the command at the front of the input.
-pub async fn run_step(conn: &mut Connection, locks: &mut LockClient, frame: RequestFrame) -> StepResult {
-    conn.worker().task_budget().requests.consume_step();
-    let bytes = conn.input().take_command(frame.len);
+/// Runs the command at the front of the input. `parsed` is set for a `LOCK.*` command that the fast path has parsed and could not pipeline.
+pub async fn run_step(
+    conn: &mut Connection,
+    locks: &mut LockClient,
+    frame: RequestFrame,
+    parsed: Option<Box<LockRequest>>,
+) -> StepResult {
+    conn.worker().task_budget.requests.consume_step();
+    let bytes = conn.input.take_command(frame.len);
     // The larger futures are boxed, so that a connection waiting for a lock does not reserve memory for them.
     let (mut command, frame) = match frame.is_multibulk {
         true => (Cow::Borrowed(&bytes[..]), frame),
@@ -48,11 +53,11 @@ pub async fn run_step(conn: &mut Connection, locks: &mut LockClient, frame: Requ
     #[cfg(feature = "testing")]
     assert!(command[frame.name.clone()] != *PANIC_TEST_COMMAND, "panic requested by a test");
     let db = conn.dedicated().map_or(conn.key().db, |dedicated| dedicated.effective_db(conn.key().db));
-    let mut frame = match conn.auth().authorizer().authorize(&command, frame, db) {
+    let mut frame = match conn.auth.authorizer().authorize(&command, frame, db) {
         Ok(frame) => frame,
         Err(refusal) => return Box::pin(reply_denied(conn, &refusal, &command)).await,
     };
-    if conn.auth().account().is_some() {
+    if conn.auth.account().is_some() {
         match Box::pin(handle_account_command(conn, &command, &command[frame.name.clone()])).await? {
             AccountOutcome::Handled => return Ok(()),
             AccountOutcome::NotHandled => {}
@@ -62,20 +67,23 @@ pub async fn run_step(conn: &mut Connection, locks: &mut LockClient, frame: Requ
             }
         }
     }
-    route(conn, locks, &command, &frame).await
+    match parsed {
+        Some(parsed) => Box::pin(run_local_command(conn, locks, LocalCommand::Lock, &command, Some(parsed))).await,
+        None => route(conn, locks, &command, &frame).await,
+    }
 }
 
 /// Offers an authorized command to each handler in turn.
 async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], frame: &Permitted) -> StepResult {
     let (name, upstream) = (&command[frame.name.clone()], conn.worker().links().upstream_info());
-    let filter = SetNxFilter::new(conn.worker(), conn.auth());
+    let filter = SetNxFilter::new(conn.worker(), &conn.auth);
     let mut sink = None;
     match &filter.find_set_nx(&upstream.table, command, frame) {
         Some(found) if found.is_shadow => {
-            Box::pin(conn.await_known_state()).await?;
+            conn.await_known_state().await?;
             // Replies on a dedicated link are not observed.
             sink =
-                conn.dedicated().is_none().then(|| shadow_sink(conn.client(), conn.key().db, found.rule, &found.args));
+                conn.dedicated().is_none().then(|| shadow_sink(&conn.client, conn.key().db, found.rule, &found.args));
         }
         Some(found) if Box::pin(locks.intercept(conn, command, found)).await? => return Ok(()),
         _ => {}
@@ -94,13 +102,13 @@ async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], fr
     };
     // A command that `CLIENT PAUSE` blocks would block every other session on a shared link.
     let is_paused =
-        conn.dedicated().is_none() && conn.worker().shared().pause.is_paused() && is_write(&upstream.table, name);
+        conn.dedicated().is_none() && conn.worker().shared.pause.is_paused() && is_write(&upstream.table, name);
     let reason = match handling {
         Handling::Disconnect => return Err(StepError::Disconnected),
         Handling::Local(local) if frame.has_non_crlf_ending => {
-            return Box::pin(run_local_command(conn, locks, local, &normalized(command))).await;
+            return Box::pin(run_local_command(conn, locks, local, &normalized(command), None)).await;
         }
-        Handling::Local(local) => return Box::pin(run_local_command(conn, locks, local, command)).await,
+        Handling::Local(local) => return Box::pin(run_local_command(conn, locks, local, command, None)).await,
         Handling::Dedicated(reason) => reason,
         _ if is_paused => DedicatedReason::Blocking,
         // An upstream that validates line ends closes the connection, so the command must not use a shared link.
@@ -118,7 +126,7 @@ async fn inline_to_multibulk(conn: &mut Connection, line: &[u8]) -> StepResult<O
         Err(error) => return Ok(refuse_protocol(conn, error).await.map(|()| None)?),
     };
     // Forward the line unchanged: as a multibulk it would exceed the unauthenticated limits and get a different error.
-    if conn.auth().is_unauthenticated_upstream() && exceeds_unauthenticated_limits(&argv) {
+    if conn.auth.is_unauthenticated_upstream() && exceeds_unauthenticated_limits(&argv) {
         return conn.forward_stateless(line, None).await.map(|()| None);
     }
     let command = encoded(&as_slices(&argv));
@@ -145,7 +153,7 @@ pub async fn refuse_protocol(conn: &mut Connection, error: ProtocolError) -> Res
 /// Replies to a denied command in pipeline order. An open transaction is aborted.
 async fn reply_denied(conn: &mut Connection, refusal: &Refusal, command: &[u8]) -> StepResult {
     conn.await_known_state().await?;
-    conn.auth().log_denial(refusal, conn.dedicated().is_some_and(|dedicated| dedicated.state().is_multi()), command);
+    conn.auth.log_denial(refusal, conn.dedicated().is_some_and(|dedicated| dedicated.state.is_multi), command);
     let Some(dedicated) = conn.dedicated_mut() else {
         conn.drain().await?;
         return Err(StepError::Reply(error_reply(&refusal.line)));
@@ -169,7 +177,7 @@ async fn run_on_shared(
         }
         Handling::Script => {
             conn.drain().await?;
-            if let (.., Backend::Shared(links)) = conn.split() {
+            if let Backend::Shared(links) = &mut conn.backend {
                 links.switch_lane(Lane::Scripts);
             }
         }
@@ -200,12 +208,13 @@ async fn run_local_command(
     locks: &mut LockClient,
     local: LocalCommand,
     command: &[u8],
+    parsed: Option<Box<LockRequest>>,
 ) -> StepResult {
     use LocalCommand::{Auth, Client, Command, DeleteUsers, Hello, Info, Lock, Quit, ReservedChannel, Reset, Select};
-    Box::pin(conn.drain()).await?;
+    conn.drain().await?;
     let args = split_args(command);
     if !matches!(local, Auth | Hello | Reset | Quit) {
-        Box::pin(check_admission(conn)).await?;
+        check_admission(conn).await?;
     }
     let outcome = match local {
         Quit => return Ok(Box::pin(conn.reply_and_close(OK)).await?),
@@ -217,10 +226,13 @@ async fn run_local_command(
         Command => Box::pin(run_command_introspection(conn, command, &args)).await,
         Info => Box::pin(run_info(conn, command)).await,
         DeleteUsers => Box::pin(run_deluser(conn, command, &args)).await,
-        Lock | ReservedChannel if conn.auth().must_authenticate() => {
+        Lock | ReservedChannel if conn.auth.must_authenticate() => {
             Err(StepError::reply("NOAUTH Authentication required."))
         }
-        Lock => Box::pin(locks.run_command(conn, command, &args)).await,
+        Lock => match parsed.map_or_else(|| LockRequest::parse(&args), |request| Ok(*request)) {
+            Ok(request) => Box::pin(locks.run_command(conn, command, args[0], request)).await,
+            Err(line) => Err(StepError::reply(line)),
+        },
         ReservedChannel => Err(StepError::reply(RESERVED_CHANNEL_ERROR)),
     };
     if let Some(dedicated) = conn.dedicated_mut() {

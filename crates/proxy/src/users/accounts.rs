@@ -34,7 +34,8 @@ pub struct Accounts {
     file: Option<PathBuf>,
     /// How error messages name the file or setting.
     source_name: String,
-    is_passthrough: bool,
+    /// Each user authenticates to the upstream with its own credentials.
+    pub is_passthrough: bool,
     /// Set once the rules have been resolved against the upstream's command table.
     pub command_table_loaded: SetOnce<()>,
     clock: WallClock,
@@ -105,11 +106,6 @@ impl Accounts {
     /// The upstream's number of databases.
     pub fn databases(&self) -> u32 {
         self.databases.load(Ordering::Relaxed)
-    }
-
-    /// Whether each user authenticates to the upstream with its own credentials.
-    pub fn is_passthrough(&self) -> bool {
-        self.is_passthrough
     }
 
     /// Applies the upstream's command table, version and database count, and resolves the ACL rules against them.

@@ -10,9 +10,10 @@ use lockgate_acl::{ClientPermissions, ScriptPolicy, User, Users, may_stay_subscr
 
 /// A client's cached view of its user.
 pub struct Account {
-    accounts: Arc<Accounts>,
-    users_version: u64,
-    pub(super) permissions: Rc<ClientPermissions>,
+    pub accounts: Arc<Accounts>,
+    /// The version of the user list that `permissions` is based on.
+    pub users_version: u64,
+    pub permissions: Rc<ClientPermissions>,
     /// The upstream identity matches the user, and the permissions are based on the upstream's command table.
     pub(super) is_identity_synced: bool,
 }
@@ -29,18 +30,6 @@ impl Account {
         let permissions = Rc::new(unsynced_permissions(accounts, users, user, is_authenticated));
         let accounts = accounts.clone();
         Box::new(Account { accounts, users_version, permissions, is_identity_synced: false })
-    }
-
-    pub fn accounts(&self) -> &Arc<Accounts> {
-        &self.accounts
-    }
-
-    pub fn permissions(&self) -> &Rc<ClientPermissions> {
-        &self.permissions
-    }
-
-    pub fn users_version(&self) -> u64 {
-        self.users_version
     }
 
     /// `user` must be one of `users`: its permissions are indexed by their command table.
@@ -66,7 +55,7 @@ impl Account {
             return true;
         }
         if let Some(recheck) = recheck {
-            recheck.set_users_version(version);
+            recheck.users_version = version;
             if !may_stay_subscribed(&previous_user, &user, recheck.channels(), recheck.patterns()) {
                 return false;
             }
@@ -88,7 +77,7 @@ fn unsynced_permissions(
     user: Arc<User>,
     is_authenticated: bool,
 ) -> ClientPermissions {
-    let scripts = match needs_mirror(&user, users.catalog()) && !accounts.is_passthrough() {
+    let scripts = match needs_mirror(&user, users.catalog()) && !accounts.is_passthrough {
         true => ScriptPolicy::Refused(
             "this user's permissions have changed; end the transaction or other connection state, and try again".into(),
         ),

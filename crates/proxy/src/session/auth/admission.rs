@@ -8,8 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::{Admission, UNAUTHENTICATED_LIMITS};
-use crate::session::connection::Connection;
-use crate::session::error::{Disconnected, StepError, StepResult};
+use crate::session::{Connection, Disconnected, StepError, StepResult};
 use crate::wire::{OK, error_reply};
 use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_mirror};
 use lockgate_resp::commands::DedicatedReason;
@@ -26,11 +25,15 @@ const COMMAND_TABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Asks the upstream whether this client has to authenticate, if that is not known yet. A dedicated link is used if there is one, because
 /// it dates from when the client connected. It must have no pending replies.
 pub async fn check_admission(conn: &mut Connection) -> StepResult {
-    if conn.auth().needs_identity_sync() {
+    if conn.auth.needs_admission_check() { Box::pin(run_admission_check(conn)).await } else { Ok(()) }
+}
+
+async fn run_admission_check(conn: &mut Connection) -> StepResult {
+    if conn.auth.needs_identity_sync() {
         conn.drain().await?;
         sync_upstream_identity(conn).await?;
     }
-    if !conn.auth().needs_admission_check() {
+    if !conn.auth.needs_admission_check() {
         return Ok(());
     }
     let access = match conn.dedicated() {
@@ -40,7 +43,7 @@ pub async fn check_admission(conn: &mut Connection) -> StepResult {
         Some(_) => return Ok(()),
         None => {
             conn.drain().await?;
-            conn.while_connected(conn.worker().router().clone().check_anonymous_access()).await?
+            conn.while_connected(conn.worker().router.clone().check_anonymous_access()).await?
         }
     };
     let (is_allowed, admission) = match access {
@@ -49,7 +52,7 @@ pub async fn check_admission(conn: &mut Connection) -> StepResult {
         // The upstream would also close the connection.
         AnonymousAccess::Rejected(line) => return Err(StepError::Close([&line[..], b"\r\n"].concat())),
     };
-    conn.auth_mut().admission = admission;
+    conn.auth.admission = admission;
     let identity = if is_allowed { Identity::Anonymous } else { Identity::Unauthenticated };
     if identity != conn.key().identity {
         conn.set_key(LinkKey { identity, ..conn.key().clone() });
@@ -66,7 +69,7 @@ pub async fn switch_to_dedicated(conn: &mut Connection, reason: DedicatedReason)
         tracing::debug!(client = conn.info().id, %error, why = reason.name(), "no dedicated link; waiting for the client");
         conn.use_shared_links();
         conn.info().mark_link_unavailable();
-        conn.client().flush().await?;
+        conn.client.flush().await?;
     }
     Ok(())
 }
@@ -77,21 +80,21 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> StepResult {
     if conn.dedicated().is_some_and(|dedicated| !dedicated.accepts_internal_commands()) {
         return Ok(());
     }
-    let Some(accounts) = conn.worker().shared().accounts.clone() else { return Ok(()) };
+    let Some(accounts) = conn.worker().shared.accounts.clone() else { return Ok(()) };
     if !accounts.command_table_loaded.initialized() && conn.worker().links().is_available() {
         let loaded = tokio::time::timeout(COMMAND_TABLE_TIMEOUT, accounts.command_table_loaded.wait());
         let _ = conn.while_connected(loaded).await?;
     }
     // Another worker may have loaded the command table in the meantime.
     conn.refresh_permissions()?;
-    let Some(account) = conn.auth_mut().account_mut() else { return Ok(()) };
+    let Some(account) = &mut conn.auth.account else { return Ok(()) };
     account.is_identity_synced = true;
-    if accounts.is_passthrough() {
+    if accounts.is_passthrough {
         return Ok(());
     }
-    let permissions = account.permissions().clone();
+    let permissions = account.permissions.clone();
     let (users, user) = (permissions.users(), permissions.user());
-    let upstream = |conn: &Connection| conn.worker().router().service_caller(conn.key().db);
+    let upstream = |conn: &Connection| conn.worker().router.service_caller(conn.key().db);
     let (mut identity, mut scripts) = (Identity::Service, ScriptPolicy::Allowed);
     if needs_mirror(user, users.catalog()) {
         let service = service_credentials(conn.worker().links().endpoint());
@@ -111,7 +114,7 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> StepResult {
     {
         scripts = report_mirror_failure(user, &refused);
     }
-    if let Some(account) = conn.auth_mut().account_mut() {
+    if let Some(account) = &mut conn.auth.account {
         account.permissions = Rc::new(ClientPermissions::clone(&permissions).with_scripts(scripts));
     }
     Ok(())
@@ -140,7 +143,7 @@ pub async fn switch_upstream_identity(conn: &mut Connection, identity: Identity)
         Some(dedicated) if dedicated.accepts_internal_commands() => conn.call_on_dedicated(&request).await?,
         Some(_) => error_reply("ERR a transaction is open"),
         None if matches!(key.identity, Identity::Named(_)) => {
-            match conn.while_connected(conn.auth().validate_upstream(request, &key)).await? {
+            match conn.while_connected(conn.auth.validate_upstream(request, &key)).await? {
                 Ok(reply) => reply,
                 Err(error) => return conn.report(error).await.and(Err(Disconnected)).map_err(StepError::from),
             }

@@ -5,8 +5,7 @@ use super::parse::{Hello, auth_credentials, parse_db_number, with_client_id};
 use super::{Auth, UNAUTHENTICATED_KEY, initial_key};
 use crate::session::backend::SessionChange;
 use crate::session::commands::queue_local_command;
-use crate::session::connection::Connection;
-use crate::session::error::{StepError, StepResult};
+use crate::session::{Connection, StepError, StepResult};
 use crate::wire::{build_frame, encoded, is_error};
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
@@ -29,11 +28,11 @@ pub async fn run_hello(conn: &mut Connection, command: &[u8], args: &[&[u8]]) ->
     let mut local_reply = None;
     match claimed {
         Some(claimed) => key.identity = claimed,
-        None => local_reply = conn.while_connected(hello_during_outage(conn.worker(), conn.auth(), key.resp)).await?,
+        None => local_reply = conn.while_connected(hello_during_outage(conn.worker(), &conn.auth, key.resp)).await?,
     }
     let reply = match local_reply {
         Some(reply) => reply,
-        None => conn.while_connected(conn.auth().validate_upstream(hello.request(command), &key)).await??,
+        None => conn.while_connected(conn.auth.validate_upstream(hello.request(command), &key)).await??,
     };
     set_key_if_accepted(conn, key, &reply)?;
     let sets_name_before_auth = || conn.worker().links().upstream_info().is_setname_applied_before_auth();
@@ -49,7 +48,7 @@ pub async fn run_hello(conn: &mut Connection, command: &[u8], args: &[&[u8]]) ->
 /// The reply to `HELLO` if the upstream stays unreachable for `links.hold`, so that RESP3 clients can still run `LOCK.HEALTH`. Passwords
 /// are never accepted this way: only the upstream can check them.
 async fn hello_during_outage(worker: &Worker, auth: &Auth, resp: Resp) -> Option<Vec<u8>> {
-    let links = worker.router().available_master();
+    let links = worker.router.available_master();
     if links.is_available() || auth.must_authenticate() {
         return None;
     }
@@ -75,10 +74,10 @@ async fn run_non_atomic_hello(conn: &mut Connection, command: &[u8], claimed: Op
     check_admission(conn).await?;
     conn.acquire_dedicated(DedicatedReason::Unknown).await??;
     if let Some(claimed) = &claimed {
-        conn.while_connected(conn.auth().throttle(claimed)).await?.map_err(StepError::Reply)?;
+        conn.while_connected(conn.auth.throttle(claimed)).await?.map_err(StepError::Reply)?;
     }
-    if let Some((client, dedicated)) = conn.client_and_dedicated() {
-        queue_local_command(client, dedicated, command);
+    if let Some(dedicated) = conn.backend.dedicated_mut() {
+        queue_local_command(&conn.client, dedicated, command);
     }
     conn.drain().await?;
     Ok(conn.verify_failed_hello().await?)
@@ -97,7 +96,7 @@ pub async fn run_select(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -
 }
 
 async fn validate_and_set_key(conn: &mut Connection, command: &[u8], key: LinkKey) -> StepResult {
-    let reply = conn.while_connected(conn.auth().validate_upstream(command.to_vec(), &key)).await??;
+    let reply = conn.while_connected(conn.auth.validate_upstream(command.to_vec(), &key)).await??;
     set_key_if_accepted(conn, key, &reply)?;
     conn.send_reply(&reply);
     Ok(())
@@ -108,7 +107,7 @@ fn set_key_if_accepted(conn: &mut Connection, key: LinkKey, reply: &[u8]) -> Ste
         return Ok(());
     }
     conn.set_key(key);
-    conn.auth_mut().acquire_permit(false)
+    conn.auth.acquire_permit(false)
 }
 
 /// `RESET`: restores the state of a new connection. No upstream requires a permission for it.
@@ -116,22 +115,22 @@ pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> StepResult {
     if args.len() != 1 {
         return Err(StepError::reply("ERR wrong number of arguments for 'reset' command"));
     }
-    let key = initial_key(conn.worker(), conn.auth().certificate_user.as_deref());
+    let key = initial_key(conn.worker(), conn.auth.certificate_user.as_deref());
     // The link is kept if another client's invalidations are redirected to it, or if it has a flag that `RESET` may not clear.
-    if let Some((client, dedicated)) = conn.client_and_dedicated()
-        && (client.info().needs_dedicated_link() || dedicated.modes().has_sticky_state())
+    if let Some(dedicated) = conn.backend.dedicated_mut()
+        && (conn.client.info().needs_dedicated_link() || dedicated.modes().has_sticky_state)
         && key == UNAUTHENTICATED_KEY
     {
         dedicated.forward_entry(&encoded(&[b"RESET"]), SessionChange::Reset.into());
         conn.drain().await?;
-        return conn.auth_mut().acquire_permit(true);
+        return conn.auth.acquire_permit(true);
     }
     // `RESET` ends `CLIENT REPLY OFF`, but `SKIP` still suppresses its reply.
     let is_skipped = conn.dedicated().is_some_and(|dedicated| dedicated.modes().skips_next_reply());
     conn.use_shared_links();
-    conn.auth_mut().reset();
+    conn.auth.reset();
     conn.set_key(key);
-    conn.auth_mut().acquire_permit(is_skipped)?;
+    conn.auth.acquire_permit(is_skipped)?;
     if !is_skipped {
         conn.send_reply(b"+RESET\r\n");
     }
@@ -144,7 +143,7 @@ pub async fn forward_isolated(conn: &mut Connection, command: &[u8]) -> StepResu
         return conn.forward_stateless(command, None).await;
     }
     check_admission(conn).await?;
-    let reply = conn.call_on_separate_link(Router::available_master, conn.auth().validation_key(), command).await?;
+    let reply = conn.call_on_separate_link(Router::available_master, conn.auth.validation_key(), command).await?;
     conn.send_reply(&reply);
     Ok(())
 }

@@ -1,13 +1,12 @@
 //! `AUTH`, `HELLO … AUTH` and `ACL …` for Lockgate's own users. They are answered locally.
 
-use super::account::{Account, client_info_line};
+use super::account::client_info_line;
 use super::admission::{switch_upstream_identity, sync_upstream_identity};
 use super::parse::{Hello, HelloOption, auth_credentials};
 use super::recheck::recheck_transaction;
 use super::upstream_user;
 use crate::session::commands::{LocalReply, execute_acl_command, not_in_multi_error, not_while_subscribed_error};
-use crate::session::connection::Connection;
-use crate::session::error::{Disconnected, StepError, StepResult};
+use crate::session::{Connection, Disconnected, StepError, StepResult};
 use crate::wire::{OK, encoded, split_args};
 use lockgate_acl::{AuthError, Context, Reason, execute_auth};
 use lockgate_upstream::call::Caller;
@@ -29,14 +28,14 @@ pub async fn handle_account_command(conn: &mut Connection, command: &[u8], name:
         b"exec" if recheck_transaction(conn).await? => return Ok(AccountOutcome::Handled),
         _ => return Ok(AccountOutcome::NotHandled),
     };
-    let is_authenticated = conn.auth().account().is_some_and(|account| account.permissions().is_authenticated());
+    let is_authenticated = conn.auth.account().is_some_and(|account| account.permissions.is_authenticated());
     if hello.as_ref().is_some_and(|hello| hello.auth().is_none() && (is_authenticated || !hello.is_fully_parsed)) {
         return Ok(AccountOutcome::NotHandled);
     }
     conn.drain().await?;
     match (conn.dedicated_mut(), hello) {
-        (Some(dedicated), _) if dedicated.state().is_multi() && name == b"acl" => dedicated.queue_acl(command),
-        (Some(dedicated), _) if dedicated.state().is_multi() => dedicated.reject(not_in_multi_error(&name)),
+        (Some(dedicated), _) if dedicated.state.is_multi && name == b"acl" => dedicated.queue_acl(command),
+        (Some(dedicated), _) if dedicated.state.is_multi => dedicated.reject(not_in_multi_error(&name)),
         (Some(dedicated), _) if dedicated.modes().is_pubsub_only() => {
             dedicated.reject(not_while_subscribed_error(&name))
         }
@@ -58,7 +57,7 @@ async fn log_in_with_hello(conn: &mut Connection, hello: &Hello) -> StepResult {
     for credentials in hello.options.iter().filter_map(HelloOption::credentials) {
         log_in(conn, &[b"AUTH", credentials.name(), &credentials.password]).await?;
     }
-    let permissions = conn.auth().account().map(Account::permissions);
+    let permissions = conn.auth.account().map(|account| &account.permissions);
     let Some(permissions) = permissions.filter(|permissions| !permissions.is_authenticated()) else { return Ok(()) };
     // Newer servers also mention the protocol argument.
     let proto = if permissions.users().dialect().errors_include_user_name { "<proto> " } else { "" };
@@ -72,41 +71,40 @@ async fn log_in_with_hello(conn: &mut Connection, hello: &Hello) -> StepResult {
 async fn log_in(conn: &mut Connection, argv: &[&[u8]]) -> StepResult {
     let claimed = auth_credentials(argv).map(|credentials| Identity::Named(credentials.into()));
     if let Some(claimed) = &claimed {
-        conn.while_connected(conn.auth().throttle(claimed)).await?.map_err(StepError::Reply)?;
+        conn.while_connected(conn.auth.throttle(claimed)).await?.map_err(StepError::Reply)?;
     }
-    let Some(accounts) = conn.worker().shared().accounts.clone() else { return Ok(()) };
+    let Some(accounts) = conn.worker().shared.accounts.clone() else { return Ok(()) };
     let users = accounts.snapshot().1;
     let user = execute_auth(argv, &users).cloned().map_err(|error| {
         if let (AuthError::WrongPassword, Some(claimed)) = (error, &claimed) {
             let client = client_info_line(conn.info());
             accounts.log_denial(Reason::Auth, Context::TopLevel, b"AUTH", upstream_user(claimed), &client);
-            conn.auth().record_wrong_password(claimed);
+            conn.auth.record_wrong_password(claimed);
         }
         StepError::reply(error)
     })?;
     if let Some(claimed) = claimed {
-        conn.worker().shared().auth_throttle.record_success(&claimed);
-        if accounts.is_passthrough()
+        conn.worker().shared.auth_throttle.record_success(&claimed);
+        if accounts.is_passthrough
             && let Some(refused) = switch_upstream_identity(conn, claimed).await?
         {
             return Err(StepError::Reply(refused));
         }
     }
-    if let Some(account) = conn.auth_mut().account_mut() {
+    if let Some(account) = &mut conn.auth.account {
         account.set_user(users, user);
     }
     sync_upstream_identity(conn).await?;
     conn.set_key(conn.key().clone());
-    conn.auth_mut().acquire_permit(false)
+    conn.auth.acquire_permit(false)
 }
 
 async fn run_acl(conn: &mut Connection, argv: &[&[u8]]) -> Result<(), Disconnected> {
-    let LocalReply { reply, closes_connection } = execute_acl_command(conn.info(), conn.auth(), argv);
+    let LocalReply { reply, closes_connection } = execute_acl_command(conn.info(), &conn.auth, argv);
     conn.send_reply(&reply);
-    if let Some(deluser) = conn.auth().account().and_then(|account| account.accounts().outdated_mirrors.take_deleted())
-    {
+    if let Some(deluser) = conn.auth.account().and_then(|account| account.accounts.outdated_mirrors.take_deleted()) {
         // Best-effort cleanup: no client can authenticate as a deleted user's mirror.
-        drop(conn.worker().router().service_caller(conn.key().db).call(deluser));
+        drop(conn.worker().router.service_caller(conn.key().db).call(deluser));
     }
     if closes_connection { conn.close().await } else { Ok(()) }
 }

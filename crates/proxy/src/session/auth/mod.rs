@@ -43,7 +43,7 @@ pub const UNAUTHENTICATED_LIMITS: RequestLimits =
 pub const UNAUTHENTICATED_KEY: LinkKey = LinkKey { identity: Identity::Unauthenticated, db: 0, resp: Resp::V2 };
 
 /// The state of the check whether the client has to authenticate.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq)]
 pub enum Admission {
     Unchecked,
     /// The upstream was unavailable during the check.
@@ -61,7 +61,7 @@ pub struct Auth {
     /// The user name in the client's TLS certificate. It applies until the client authenticates as another user, and again after `RESET`.
     certificate_user: Option<String>,
     /// The client's Lockgate user, if Lockgate manages users itself.
-    account: Option<Box<Account>>,
+    pub account: Option<Box<Account>>,
     admission: Admission,
     /// Counts this connection towards its user's connection limit.
     permit: Option<ConnectionPermit>,
@@ -71,7 +71,7 @@ impl Auth {
     pub fn new(worker: Rc<Worker>, info: Arc<ClientInfo>, certificate_user: Option<String>) -> Auth {
         let key = initial_key(&worker, certificate_user.as_deref());
         let account =
-            worker.shared().accounts.as_ref().map(|accounts| Account::new(accounts, certificate_user.as_deref()));
+            worker.shared.accounts.as_ref().map(|accounts| Account::new(accounts, certificate_user.as_deref()));
         if let Some(user) = &certificate_user {
             info.profile().user = user.clone().into_bytes();
         }
@@ -108,7 +108,7 @@ impl Auth {
         self.admission = Admission::Unchecked;
         self.info.profile().name.clear();
         if let Some(account) = &mut self.account {
-            *account = Account::new(account.accounts(), self.certificate_user.as_deref());
+            *account = Account::new(&account.accounts, self.certificate_user.as_deref());
         }
     }
 
@@ -139,17 +139,13 @@ impl Auth {
         self.account.as_deref()
     }
 
-    pub fn account_mut(&mut self) -> Option<&mut Account> {
-        self.account.as_deref_mut()
-    }
-
     pub fn user(&self) -> &[u8] {
-        self.account().map_or_else(|| upstream_user(&self.key.identity), |account| account.permissions().user().name())
+        self.account().map_or_else(|| upstream_user(&self.key.identity), |account| account.permissions.user().name())
     }
 
     /// Returns the authorizer for this client's commands. It is a snapshot, valid until the session's state changes.
     pub fn authorizer(&self) -> Authorizer {
-        self.account().map_or(Authorizer::Upstream, |account| Authorizer::Local(account.permissions().clone()))
+        self.account().map_or(Authorizer::Upstream, |account| Authorizer::Local(account.permissions.clone()))
     }
 
     /// Whether the session uses a mirror user that Lockgate created on the upstream.
@@ -159,7 +155,7 @@ impl Auth {
 
     /// Whether the client still has to authenticate, to the upstream or as a Lockgate user.
     pub fn must_authenticate(&self) -> bool {
-        if self.account.as_ref().is_some_and(|account| !account.permissions().is_authenticated()) {
+        if self.account.as_ref().is_some_and(|account| !account.permissions.is_authenticated()) {
             return true;
         }
         self.key.identity == Identity::Unauthenticated
@@ -199,7 +195,7 @@ impl Auth {
 
     /// Sends one stateless request with this client's identity, and returns the reply.
     pub async fn call_upstream(&self, request: Vec<u8>) -> Result<Vec<u8>, CallError> {
-        self.worker.router().clone().call(self.key.clone(), request).await
+        self.worker.router.clone().call(self.key.clone(), request).await
     }
 
     /// The settings of a link that can validate this client's commands. An unauthenticated client cannot set a protocol or database, and
@@ -211,7 +207,7 @@ impl Auth {
     /// Has the upstream validate a command that changes the link settings to `key`, and returns its reply. This uses an existing link with
     /// those settings, or a new link that is then kept for reuse.
     pub async fn validate_upstream(&self, request: Vec<u8>, key: &LinkKey) -> StepResult<Vec<u8>> {
-        let router = self.worker.router().clone();
+        let router = self.worker.router.clone();
         // The command changes nothing on a link that already has these settings, so any such link can validate it. Permissions are
         // respected: `AUTH` and `HELLO` need none, and `SELECT` runs as the client's user.
         if router.available_master().connected_pool(key).is_some() {
@@ -229,7 +225,7 @@ impl Auth {
         let reply = link.request(&request).await.map_err(StepError::link_lost)?;
         if !is_error(&reply) {
             if changes_identity {
-                self.worker.shared().auth_throttle.record_success(&key.identity);
+                self.worker.shared.auth_throttle.record_success(&key.identity);
             }
             link.set_key(key.clone());
             links.dedicated.reset_and_put_back(link);
@@ -242,7 +238,7 @@ impl Auth {
     /// Delays an authentication attempt if wrong passwords came from the client's address. Returns an error frame if too many attempts are
     /// waiting.
     pub async fn throttle(&self, claimed: &Identity) -> Result<(), Vec<u8>> {
-        let throttle = &self.worker.shared().auth_throttle;
+        let throttle = &self.worker.shared.auth_throttle;
         if throttle.was_accepted_before(claimed) {
             return Ok(());
         }
@@ -258,7 +254,7 @@ impl Auth {
 
     /// Records a wrong password in the authentication throttle and the audit log.
     pub fn record_wrong_password(&self, claimed: &Identity) {
-        self.worker.shared().auth_throttle.record_failure(self.info.origin.address, Instant::now());
+        self.worker.shared.auth_throttle.record_failure(self.info.origin.address, Instant::now());
         if let Identity::Named(credentials) = claimed {
             self.audit(&AuditEvent::AuthFailed, credentials.name());
         }
@@ -277,7 +273,7 @@ impl Auth {
     pub fn log_denial(&self, refusal: &Refusal, is_multi: bool, command: &[u8]) {
         let (Some(account), Some((reason, object))) = (self.account(), &refusal.log_entry) else { return };
         let context = if is_multi { Context::Multi } else { Context::TopLevel };
-        account.accounts().log_denial(*reason, context, object, self.user(), &client_info_line(&self.info));
+        account.accounts.log_denial(*reason, context, object, self.user(), &client_info_line(&self.info));
         let lock_service = self.worker.lock_service();
         if lock_service.events().audit().is_none() {
             return;
@@ -319,15 +315,15 @@ impl Auth {
 /// The link key of a new connection, before its first command and the upstream's admission check. If the client's certificate names a
 /// `user`, the client acts as that user, provided that the upstream accepts it without a password.
 fn initial_key(worker: &Worker, user: Option<&str>) -> LinkKey {
-    let shared = worker.shared();
+    let shared = &worker.shared;
     let identity = match user {
         // Lockgate authorizes the commands itself.
-        _ if shared.accounts.as_ref().is_some_and(|accounts| !accounts.is_passthrough()) => Identity::Service,
+        _ if shared.accounts.as_ref().is_some_and(|accounts| !accounts.is_passthrough) => Identity::Service,
         Some(user) => Identity::Named(Rc::new(Credentials { user: Some(user.into()), password: Vec::new() })),
         None if shared.config.trust_clients => Identity::Service,
         None => Identity::Unauthenticated,
     };
-    LinkKey { identity, db: worker.router().default_db(), resp: Resp::V2 }
+    LinkKey { identity, db: worker.router.default_db(), resp: Resp::V2 }
 }
 
 pub fn upstream_user(identity: &Identity) -> &[u8] {

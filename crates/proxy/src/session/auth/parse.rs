@@ -6,7 +6,8 @@ use lockgate_resp::commands::client::truncate_name;
 use lockgate_upstream::connect::Credentials;
 
 /// A `HELLO` command, parsed up to its first invalid argument.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Default)]
+#[cfg_attr(test, derive(Debug, PartialEq))]
 pub struct Hello {
     pub resp: Option<Resp>,
     pub options: Vec<HelloOption>,
@@ -14,17 +15,10 @@ pub struct Hello {
     pub is_fully_parsed: bool,
 }
 
-#[derive(Clone, PartialEq, Eq)]
+#[cfg_attr(test, derive(PartialEq))]
 pub enum HelloOption {
     Auth(Credentials),
     Name(Vec<u8>),
-}
-
-impl std::fmt::Debug for HelloOption {
-    /// Omits passwords.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.name().is_some() { "Name" } else { "Auth" })
-    }
 }
 
 impl HelloOption {
@@ -139,6 +133,13 @@ pub fn with_client_id(reply: Vec<u8>, id: u64) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl std::fmt::Debug for HelloOption {
+        /// Omits passwords.
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str(if self.name().is_some() { "Name" } else { "Auth" })
+        }
+    }
 
     #[test]
     fn hello_is_parsed_only_as_far_as_the_upstream_accepts_it() {

@@ -1,10 +1,9 @@
 //! Authorizes the commands of an open transaction again if permissions have changed since they were queued.
 
 use super::parse::selected_db;
-use crate::session::backend::{AclRecheckState, Backend, CommandEffect, DedicatedBackend, MARKER_COMMAND, ReplyMode};
+use crate::session::backend::{AclRecheckState, CommandEffect, MARKER_COMMAND, ReplyMode};
 use crate::session::commands::{forward_step_on_dedicated, queue_hiding_addresses};
-use crate::session::connection::Connection;
-use crate::session::error::StepResult;
+use crate::session::{Backend, Connection, DedicatedBackend, StepResult};
 use crate::wire::parse_frame;
 use lockgate_acl::{Permitted, Refusal};
 use lockgate_resp::protocol::args::args;
@@ -19,11 +18,11 @@ pub async fn recheck_transaction(conn: &mut Connection) -> StepResult<bool> {
         return Ok(false);
     }
     conn.drain().await?;
-    let (_, auth, _, Backend::Dedicated(dedicated)) = conn.split() else { return Ok(false) };
-    if !dedicated.state().is_multi() || dedicated.state().queue().is_aborted() {
+    let Connection { auth, backend: Backend::Dedicated(dedicated), .. } = conn else { return Ok(false) };
+    if !dedicated.state.is_multi || dedicated.state.queue.is_aborted {
         return Ok(false);
     }
-    let Some(queued) = dedicated.recheck_mut().and_then(AclRecheckState::take_queued) else {
+    let Some(queued) = dedicated.recheck.as_deref_mut().and_then(AclRecheckState::take_queued) else {
         return Ok(abort(dedicated, "permissions have changed and the transaction is too large to recheck"));
     };
     let authorizer = auth.authorizer();
@@ -31,8 +30,7 @@ pub async fn recheck_transaction(conn: &mut Connection) -> StepResult<bool> {
     if auth.is_mirrored() && queued.iter().any(|command| authorizer.is_checked_upstream(command)) {
         return Ok(abort(dedicated, "permissions have changed since a script was queued"));
     }
-    let (mut db, databases) =
-        (auth.key().db, auth.account().map_or(0, |account| account.permissions().database_count()));
+    let (mut db, databases) = (auth.key().db, auth.account().map_or(0, |account| account.permissions.database_count()));
     let mut authorize = |command: &[u8]| {
         let decision = authorizer.authorize(command, parse_frame(command)?, db);
         db = selected_db(&args(command).take(3).collect::<Vec<_>>(), databases).unwrap_or(db);
@@ -42,10 +40,10 @@ pub async fn recheck_transaction(conn: &mut Connection) -> StepResult<bool> {
     let Some(first) = decisions.iter().find_map(|(_, decision)| decision.as_ref().err()) else { return Ok(false) };
     // Requeuing would drop watched keys and lock key snapshots, and would turn replies back on for a client that has disabled them.
     let modes = dedicated.modes();
-    if modes.is_watching() || !modes.replies_enabled() || dedicated.state().queue().snapshots.is_some() {
+    if modes.is_watching || !modes.replies_enabled() || dedicated.state.queue.snapshots.is_some() {
         return Ok(abort(dedicated, &first.exec_error));
     }
-    dedicated.state_mut().modes_mut().set_reply_mode(ReplyMode::Off);
+    dedicated.state.modes.set_reply_mode(ReplyMode::Off);
     dedicated.restart_transaction();
     requeue(conn, decisions).await?;
     Ok(false)
@@ -60,7 +58,7 @@ fn abort(dedicated: &mut DedicatedBackend, reason: &str) -> bool {
 async fn requeue(conn: &mut Connection, decisions: AclDecisions<'_>) -> StepResult {
     conn.drain().await?;
     for (command, decision) in decisions {
-        let (client, auth, _, Backend::Dedicated(dedicated)) = conn.split() else { break };
+        let Connection { client, auth, backend: Backend::Dedicated(dedicated), .. } = conn else { break };
         match decision {
             Ok(frame) if command[frame.name.clone()].eq_ignore_ascii_case(b"acl") => dedicated.queue_acl(command),
             Ok(frame) if queue_hiding_addresses(client, dedicated, &command[frame.name.clone()], command) => {}
@@ -68,7 +66,7 @@ async fn requeue(conn: &mut Connection, decisions: AclDecisions<'_>) -> StepResu
                 forward_step_on_dedicated(conn, command, &frame).await?;
             }
             Err(refusal) => {
-                auth.log_denial(&refusal, dedicated.state().is_multi(), command);
+                auth.log_denial(&refusal, dedicated.state.is_multi, command);
                 let reply = format!("-{}\r\n", refusal.exec_error).into_bytes();
                 dedicated.forward_entry(MARKER_COMMAND, CommandEffect::Denied(reply.into()));
             }
@@ -76,7 +74,7 @@ async fn requeue(conn: &mut Connection, decisions: AclDecisions<'_>) -> StepResu
     }
     conn.drain().await?;
     if let Some(dedicated) = conn.dedicated_mut() {
-        dedicated.state_mut().modes_mut().set_reply_mode(ReplyMode::On);
+        dedicated.state.modes.set_reply_mode(ReplyMode::On);
     }
     Ok(())
 }

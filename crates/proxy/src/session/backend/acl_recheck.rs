@@ -13,7 +13,7 @@ const CHANNEL_NAMES_MAX_BYTES: usize = 64 << 10;
 #[derive(Default)]
 pub struct AclRecheckState {
     /// The latest known version of the user list.
-    users_version: u64,
+    pub users_version: u64,
     queued: Option<QueuedTransaction>,
     /// The subscribed names, by `SubscriptionKind`.
     names: [HashSet<Box<[u8]>>; 3],
@@ -34,10 +34,6 @@ struct QueuedTransaction {
 impl AclRecheckState {
     pub fn new(users_version: u64) -> Self {
         AclRecheckState { users_version, ..Default::default() }
-    }
-
-    pub fn set_users_version(&mut self, version: u64) {
-        self.users_version = version;
     }
 
     pub fn begin_transaction(&mut self) {
@@ -130,7 +126,7 @@ mod tests {
         recheck.begin_transaction();
         recheck.record_command(b"GET b");
         assert!(!recheck.is_stale());
-        recheck.set_users_version(2);
+        recheck.users_version = 2;
         assert!(recheck.is_stale());
         assert_eq!(recheck.take_queued(), Some(vec![b"GET b".to_vec()]));
         assert!(!recheck.is_stale());
@@ -139,7 +135,7 @@ mod tests {
         assert_eq!(recheck.take_queued(), None, "the transaction exceeded the size limit");
         recheck.begin_transaction();
         recheck.end_transaction();
-        recheck.set_users_version(3);
+        recheck.users_version = 3;
         assert!(!recheck.is_stale());
     }
 

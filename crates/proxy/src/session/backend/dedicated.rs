@@ -8,9 +8,7 @@ use super::replies::ReplyReader;
 use super::state::{
     ChannelCommand, CommandEffect, ConnectionState, ExpectedReply, LinkCleanup, Modes, StateChange, StoredArgs,
 };
-use crate::session::auth::Auth;
-use crate::session::client::Client;
-use crate::session::error::Disconnected;
+use crate::session::{Auth, Client, Disconnected};
 use crate::wire::{DISCARD, EXEC, MULTI, error_reply, split_args};
 use lockgate_acl::{Permitted, PermittedPrefix, Refusal};
 use lockgate_core::domain::Db;
@@ -29,12 +27,13 @@ pub const FAILING_COMMAND: &[u8] = b"*1\r\n$6\r\nCLIENT\r\n";
 pub const NOOP_WRITE: &[u8] = b"*3\r\n$7\r\nPUBLISH\r\n$13\r\nlockgate:wait\r\n$0\r\n\r\n";
 
 pub struct DedicatedBackend {
-    link: DedicatedLink,
-    state: ConnectionState,
-    reader: ReplyReader,
+    pub link: DedicatedLink,
+    pub state: ConnectionState,
+    pub reader: ReplyReader,
     /// The link belongs to this session for its whole lifetime. Commands that Lockgate emulates on shared links are forwarded unchanged.
-    is_relay: bool,
-    is_lost: bool,
+    pub is_relay: bool,
+    /// The upstream has closed the link, or reading from it has failed.
+    pub is_lost: bool,
     /// The client may have written on other links, which the next `WAIT` has to cover.
     has_writes_elsewhere: bool,
     /// `CLIENT CACHING` was sent, and applies to the next command.
@@ -42,9 +41,9 @@ pub struct DedicatedBackend {
     /// The client's subscriptions to Lockgate's event channels.
     event_subscriptions: SubscriptionGuard,
     /// The plan and permit of the big command that is being streamed. The plan is applied when the command is complete.
-    streaming: Option<(DedicatedPlan, PermittedPrefix)>,
+    pub streaming: Option<(DedicatedPlan, PermittedPrefix)>,
     /// Data for authorizing commands again when permissions change. Only for Lockgate's own users.
-    recheck: Option<Box<AclRecheckState>>,
+    pub recheck: Option<Box<AclRecheckState>>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -65,9 +64,9 @@ impl DedicatedBackend {
             is_lost: false,
             has_writes_elsewhere: !is_relay,
             is_caching_pending: false,
-            event_subscriptions: SubscriptionGuard::new(client.worker().lock_service().events()),
+            event_subscriptions: SubscriptionGuard::new(client.worker.lock_service().events()),
             streaming: None,
-            recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.users_version()))),
+            recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.users_version))),
         }
     }
 
@@ -78,7 +77,7 @@ impl DedicatedBackend {
         if !is_reusable || !self.state.has_no_pending() || !self.is_idle() {
             return;
         }
-        let links = client.worker().links();
+        let links = client.worker.links();
         match self.state.cleanup() {
             LinkCleanup::NotNeeded => links.dedicated.put_back(self.link),
             LinkCleanup::Reset if injected_bug("reuse-link-without-reset") => links.dedicated.put_back(self.link),
@@ -87,36 +86,8 @@ impl DedicatedBackend {
         }
     }
 
-    pub fn link(&self) -> &DedicatedLink {
-        &self.link
-    }
-
-    pub fn state(&self) -> &ConnectionState {
-        &self.state
-    }
-
-    pub fn state_mut(&mut self) -> &mut ConnectionState {
-        &mut self.state
-    }
-
     pub fn modes(&self) -> &Modes {
-        self.state.modes()
-    }
-
-    pub fn reader_mut(&mut self) -> &mut ReplyReader {
-        &mut self.reader
-    }
-
-    pub fn recheck_mut(&mut self) -> Option<&mut AclRecheckState> {
-        self.recheck.as_deref_mut()
-    }
-
-    pub fn is_relay(&self) -> bool {
-        self.is_relay
-    }
-
-    pub fn is_lost(&self) -> bool {
-        self.is_lost
+        &self.state.modes
     }
 
     /// Whether the session could continue on shared links.
@@ -149,32 +120,28 @@ impl DedicatedBackend {
 
     /// Whether Lockgate may answer a command instead of the upstream: the command would run immediately, and as a known user.
     pub fn may_intercept(&self) -> bool {
-        self.executes_immediately() && !self.state.changes().is_user_unknown()
+        self.executes_immediately() && !self.state.changes.is_user_unknown
     }
 
     /// Whether a command runs immediately and its reply is the next frame other than pub/sub messages.
     pub fn executes_immediately(&self) -> bool {
-        self.accepts_internal_commands() && !self.modes().is_monitor()
+        self.accepts_internal_commands() && !self.modes().is_monitor
     }
 
     /// Whether Lockgate can send its own commands, which excludes transactions and replication streams.
     pub fn accepts_internal_commands(&self) -> bool {
-        !self.state.is_multi() && !self.modes().is_opaque()
-    }
-
-    pub fn poll_flush(&mut self, cx: &mut Context<'_>) {
-        self.link.poll_flush(cx);
+        !self.state.is_multi && !self.modes().is_opaque
     }
 
     /// Passes the next bytes from the upstream on to the client. Returns `false` if none can be processed now.
     pub fn read_replies(&mut self, cx: &mut Context<'_>, client: &Client) -> Result<bool, Disconnected> {
-        let (output, budget) = (client.output(), &client.worker().task_budget().replies);
+        let (output, budget) = (&client.output, &client.worker.task_budget.replies);
         // Backpressure: a slow client's replies stay on the upstream. Flushing the client's output wakes this task.
-        if !output.is_keeping_up() || self.state.due_command().is_some() || budget.yield_if_exhausted(cx) {
+        if !output.is_keeping_up() || self.state.due_command.is_some() || budget.yield_if_exhausted(cx) {
             return Ok(false);
         }
-        let mut scratch = client.worker().router().read_buffer().borrow_mut();
-        let unread = self.reader.take_unread();
+        let mut scratch = client.worker.router.read_buffer().borrow_mut();
+        let unread = std::mem::take(&mut self.reader.unread);
         let mut bytes = &unread[..];
         if bytes.is_empty() {
             let Poll::Ready(read) = self.link.poll_read(cx, &mut scratch) else { return Ok(false) };
@@ -193,17 +160,12 @@ impl DedicatedBackend {
 
     /// Takes the arguments of the local command that is due in the `EXEC` reply, and the upstream's reply to its stand-in.
     pub fn take_due_command(&mut self) -> Option<(StoredArgs, Vec<u8>)> {
-        Some((self.state.due_command()?.clone(), self.reader.take_captured()))
+        Some((self.state.due_command.clone()?, self.reader.take_captured()))
     }
 
     pub fn send(&mut self, command: &[u8], expected: ExpectedReply) {
         self.link.push(command);
         self.state.expect(expected);
-    }
-
-    /// Sends part of a streamed command, or of a raw stream.
-    pub fn send_raw(&mut self, bytes: &[u8]) {
-        self.link.push(bytes);
     }
 
     /// Forwards a client command that has the effect `entry` if it succeeds.
@@ -259,8 +221,8 @@ impl DedicatedBackend {
 
     /// Records that the link's identity, database and protocol have changed to `key`.
     pub fn rekey(&mut self, key: LinkKey) {
-        self.state.modes_mut().set_protocol(key.resp);
-        self.state.modes_mut().require_cleanup(LinkCleanup::Reset);
+        self.state.modes.resp = key.resp;
+        self.state.modes.require_cleanup(LinkCleanup::Reset);
         self.link.set_key(key);
     }
 
@@ -280,14 +242,6 @@ impl DedicatedBackend {
     pub fn record_write_elsewhere(&mut self) {
         self.has_writes_elsewhere = true;
         self.consume_pending_caching();
-    }
-
-    pub fn is_streaming(&self) -> bool {
-        self.streaming.is_some()
-    }
-
-    pub fn start_streaming(&mut self, plan: DedicatedPlan, permit: PermittedPrefix) {
-        self.streaming = Some((plan, permit));
     }
 
     /// Sends the last part of the streamed command. Returns `false` if none is being streamed.
@@ -373,11 +327,11 @@ impl DedicatedBackend {
                     let is_pattern = kind == SubscriptionKind::Pattern;
                     args.iter().for_each(|name| self.event_subscriptions.subscribe(name, is_pattern));
                 }
-                CommandEffect::Channels(ChannelCommand::new(kind, args.len())).into()
+                CommandEffect::Channels(ChannelCommand { kind, name_count: args.len(), acks_received: 0 }).into()
             }
             // A monitor counts as a replica, and gets no reply to these commands unless they are rejected or queued.
             ConnectionEffect::Monitor | ConnectionEffect::Replication
-                if self.modes().is_monitor() && !self.state.is_multi() && !self.modes().is_pubsub_only() =>
+                if self.modes().is_monitor && !self.state.is_multi && !self.modes().is_pubsub_only() =>
             {
                 self.link.push(MARKER_COMMAND);
                 return self.state.expect_error_or_nothing();
@@ -385,12 +339,12 @@ impl DedicatedBackend {
             ConnectionEffect::Monitor => on_success(StateChange::Monitor),
             // The link cannot be reused after a command that gets no reply.
             ConnectionEffect::Replication if has_no_reply(args) => {
-                return self.state.modes_mut().apply(&StateChange::Unknown);
+                return self.state.modes.apply(&StateChange::Unknown);
             }
             ConnectionEffect::Replication => ExpectedReply::Raw,
-            ConnectionEffect::Wait if !self.state.is_multi() => {
+            ConnectionEffect::Wait if !self.state.is_multi => {
                 // `WAIT` refers to this connection's writes, so the client keeps the link.
-                self.state.modes_mut().apply(&StateChange::Flag);
+                self.state.modes.apply(&StateChange::Flag);
                 ExpectedReply::Plain(1)
             }
             ConnectionEffect::SetFlag => on_success(StateChange::Flag),

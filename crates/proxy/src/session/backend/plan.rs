@@ -1,6 +1,7 @@
 //! Decides how a command is handled on a dedicated link.
 
-use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling, resolve};
+use crate::wire::resolve_entry;
+use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling};
 
 #[derive(Clone, Copy)]
 pub enum DedicatedPlan {
@@ -22,10 +23,7 @@ pub fn plan_dedicated(table: &CommandTable, name: &[u8], argv: &[&[u8]]) -> Dedi
     let Some(entry) = table.find(name) else {
         return DedicatedPlan::Forward { effect: ConnectionEffect::None, is_blocking: false, is_known: false };
     };
-    let (handling, effect) = match entry.handling {
-        Handling::ByArgs(kind) if !argv.is_empty() => resolve(kind, argv),
-        handling => (handling, entry.effect),
-    };
+    let (handling, effect) = resolve_entry(entry, argv);
     // A command with the wrong arity is rejected and changes nothing, except that `EXEC` still ends the transaction.
     let has_effect = argv.is_empty() || entry.accepts_arg_count(argv.len()) || effect == ConnectionEffect::Exec;
     let effect = if has_effect { effect } else { ConnectionEffect::None };

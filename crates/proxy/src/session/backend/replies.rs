@@ -5,7 +5,7 @@ use super::state::{ConnectionState, FrameAction, FrameRoute};
 use crate::session::auth::with_client_id;
 use crate::session::client::{BIG_REPLY_BYTES, ClientOutput};
 use crate::session::error::Disconnected;
-use lockgate_core::domain::Resp;
+use crate::wire::start_push;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_upstream::link::dedicated::DedicatedLink;
@@ -25,7 +25,7 @@ pub struct ReplyReader {
     /// The reply to an internal command, or one that Lockgate rewrites.
     captured: Vec<u8>,
     /// Bytes that follow the position of a due local reply.
-    unread: Vec<u8>,
+    pub unread: Vec<u8>,
     /// The start of a frame that is still too short to be routed.
     unclassified: Vec<u8>,
     exec_header: Vec<u8>,
@@ -67,15 +67,9 @@ impl ReplyReader {
         std::mem::take(&mut self.captured)
     }
 
-    pub fn take_unread(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.unread)
-    }
-
     /// Hides the next invalidation of `key`, which Lockgate is about to write for this client on another link.
     pub fn suppress_invalidation(&mut self, key: &[u8]) {
-        let mut push = Vec::new();
-        frame::push(Resp::V3, 2, &mut push);
-        frame::bulk("invalidate", &mut push);
+        let mut push = start_push("invalidate", 1);
         frame::array(1, &mut push);
         frame::bulk(key, &mut push);
         self.hidden_push = Some(push.into());
@@ -116,8 +110,8 @@ impl ReplyReader {
         // `bytes[from..at]` is forwarded to the client in one piece.
         let (mut from, mut at) = (0, 0);
         let may_be_demoted = link.may_be_demoted(bytes);
-        while at < bytes.len() && state.due_command().is_none() {
-            if state.modes().is_opaque() {
+        while at < bytes.len() && state.due_command.is_none() {
+            if state.modes.is_opaque {
                 at = bytes.len();
                 break;
             }
@@ -174,7 +168,7 @@ impl ReplyReader {
         if ahead == 0 {
             return Ok(0);
         }
-        if state.is_multi() {
+        if state.is_multi {
             let whole = rest.chunks_exact(QUEUED.len()).take(ahead as usize);
             let queued = whole.take_while(|frame| *frame == QUEUED).count();
             // The cast is lossless: the count is at most `ahead`, a `u32`.
@@ -207,11 +201,11 @@ impl ReplyReader {
         }
         let count = head.get(1..head.len() - 2).and_then(|count| std::str::from_utf8(count).ok()?.parse::<i64>().ok());
         let count = count.ok_or(Disconnected)?;
-        let markers = state.queue().marker_count();
+        let markers = state.queue.marker_count;
         if markers > 0 && count > 0 {
             head = format!("*{}\r\n", count.saturating_sub_unsigned(markers)).into_bytes();
         }
-        if state.modes().replies_enabled() {
+        if state.modes.replies_enabled() {
             output.push(&head);
         }
         state.on_exec_header(u64::try_from(count).ok());
@@ -264,7 +258,7 @@ impl ReplyReader {
         self.record_frame_size(used, u32::from(head.is_some()));
         if let Some(head) = head {
             self.route = None;
-            let replies_enabled = state.modes().replies_enabled();
+            let replies_enabled = state.modes.replies_enabled();
             match (state.on_frame(&head), self.hello_id) {
                 (FrameAction::Nothing, _) => {}
                 (FrameAction::Send(text), _) => progress.replacement.extend_from_slice(&text),

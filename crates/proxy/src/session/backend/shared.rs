@@ -1,23 +1,19 @@
 //! Sends a session's commands on shared links. Commands wait while Lockgate reconnects. If that times out, the client is disconnected or
 //! gets an error, depending on `when_away`.
 
-use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use crate::session::auth::Auth;
-use crate::session::client::{Client, ClientOutput};
-use crate::session::error::Disconnected;
+use futures_util::future::LocalBoxFuture;
+
+use crate::session::{Auth, Client, ClientOutput, Disconnected};
 use crate::wire::error_reply;
 use crate::worker::Worker;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::link::{Link, Sink};
-use lockgate_upstream::links::Links;
 use lockgate_upstream::links::pools::{Lane, Pool};
-use lockgate_upstream::links::{LinkPick, NoLinkError};
-
-pub type PendingLink = Pin<Box<dyn Future<Output = Result<Rc<Link>, NoLinkError>>>>;
+use lockgate_upstream::links::{LinkPick, Links, NoLinkError};
 
 /// A session's choice among the shared links.
 pub struct SharedLinks {
@@ -25,29 +21,21 @@ pub struct SharedLinks {
     master: Rc<Links>,
     pool: Rc<Pool>,
     /// Changes only when no replies are pending.
-    lane: Lane,
+    pub lane: Lane,
     /// The link with pending replies. No other link is used until they have arrived.
-    link: Option<Rc<Link>>,
+    pub link: Option<Rc<Link>>,
     /// Set while commands are waiting for a link to connect.
-    pending_link: Option<PendingLink>,
+    pending_link: Option<LocalBoxFuture<'static, Result<Rc<Link>, NoLinkError>>>,
     sink: Rc<dyn Sink>,
     /// The session has to move to a dedicated link.
-    had_big_reply: bool,
+    pub had_big_reply: bool,
 }
 
 impl SharedLinks {
     pub fn new(client: &Client, key: &LinkKey) -> SharedLinks {
-        let master = client.worker().links();
-        let (pool, sink) = (master.pool(key.clone()), client.output().clone());
+        let master = client.worker.links();
+        let (pool, sink) = (master.pool(key.clone()), client.output.clone());
         SharedLinks { master, pool, lane: Lane::Data, link: None, pending_link: None, sink, had_big_reply: false }
-    }
-
-    pub fn link(&self) -> Option<&Rc<Link>> {
-        self.link.as_ref()
-    }
-
-    pub fn had_big_reply(&self) -> bool {
-        self.had_big_reply
     }
 
     /// Sends further commands with the settings `key`. No replies may be pending.
@@ -86,10 +74,6 @@ impl SharedLinks {
         (!output.is_keeping_up()).then_some(DedicatedReason::SlowReader)
     }
 
-    pub fn lane(&self) -> Lane {
-        self.lane
-    }
-
     /// Sends further commands on `lane`. No replies may be pending.
     pub fn switch_lane(&mut self, lane: Lane) {
         if self.lane != lane {
@@ -122,16 +106,15 @@ impl SharedLinks {
     }
 
     /// Returns an open link for a pipelined lock call, or `None` if none is available immediately.
-    pub fn open_link_for_lock_call(&mut self, output: &ClientOutput) -> Option<Rc<Link>> {
-        if let Some(link) = self.link.as_ref().filter(|_| output.pending_replies() > 0) {
-            return link.is_open().then(|| link.clone());
+    pub fn open_link_for_lock_call(&mut self, output: &ClientOutput) -> Option<&Rc<Link>> {
+        if self.link.is_some() && output.pending_replies() > 0 {
+            return self.link.as_ref().filter(|link| link.is_open());
         }
         // A `CLIENT PAUSE` that bypassed Lockgate blocks writes. On the lock lane it delays only the sessions that share that link.
         match self.master.shared.pick_open(&self.pool.lane(Lane::Locks)) {
             LinkPick::Open(link) if self.pending_link.is_none() => {
-                self.switch_lane(Lane::Locks);
-                self.link = Some(link.clone());
-                Some(link)
+                self.lane = Lane::Locks;
+                Some(self.link.insert(link))
             }
             _ => None,
         }
@@ -148,7 +131,7 @@ impl SharedLinks {
         count: u32,
         sink: Option<&Rc<dyn Sink>>,
     ) -> Poll<Result<(), Disconnected>> {
-        let output = client.output();
+        let output = &client.output;
         let next = match &self.link {
             Some(link) if link.is_usable() && output.pending_replies() > 0 => Ok(link.clone()),
             _ => ready!(self.poll_link(cx)),
@@ -160,14 +143,14 @@ impl SharedLinks {
                 self.link = Some(link);
                 return Poll::Ready(Ok(()));
             }
-            Err(NoLinkError::Unavailable(_)) if client.worker().close_when_unavailable() => {
+            Err(NoLinkError::Unavailable(_)) if client.worker.close_when_unavailable() => {
                 return Poll::Ready(Err(Disconnected));
             }
             Err(NoLinkError::Unavailable(unavailable)) => error_reply(unavailable.to_string()),
             Err(NoLinkError::Refused(line)) if !auth.needs_admission_check() => [&line, &b"\r\n"[..]].concat(),
             // There is a new master, or the upstream no longer requires a password and the admission check has to run again.
             Err(NoLinkError::FormerMaster | NoLinkError::Refused(_)) => {
-                self.select_pool(client.worker(), auth.key());
+                self.select_pool(&client.worker, auth.key());
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }

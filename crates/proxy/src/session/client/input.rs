@@ -20,8 +20,9 @@ pub struct ClientInput {
     reader: Reader,
     buffer: BytesMut,
     /// The progress of parsing the command at the front of the input.
-    scanner: RequestScanner,
-    is_closed: bool,
+    pub scanner: RequestScanner,
+    /// The client has closed its side.
+    pub is_closed: bool,
 }
 
 impl ClientInput {
@@ -31,14 +32,6 @@ impl ClientInput {
 
     pub fn buffered(&self) -> &[u8] {
         &self.buffer
-    }
-
-    pub fn scanner(&mut self) -> &mut RequestScanner {
-        &mut self.scanner
-    }
-
-    pub fn is_closed(&self) -> bool {
-        self.is_closed
     }
 
     pub fn append(&mut self, bytes: &[u8]) {
@@ -78,7 +71,7 @@ impl ClientInput {
         if self.is_closed || max_bytes == 0 {
             return Ok(false);
         }
-        let mut scratch = worker.router().read_buffer().borrow_mut();
+        let mut scratch = worker.router.read_buffer().borrow_mut();
         let max_bytes = scratch.len().min(max_bytes);
         let Poll::Ready(n) = self.poll_read(cx, &mut scratch[..max_bytes])? else { return Ok(false) };
         self.append(&scratch[..n]);
@@ -93,10 +86,10 @@ impl ClientInput {
 
     /// Discards input, and is ready when the client has closed. Unread input would hide the disconnect.
     pub fn poll_discard(&mut self, cx: &mut Context<'_>, worker: &Worker) -> Poll<()> {
-        let mut scratch = worker.router().read_buffer().borrow_mut();
-        while !worker.task_budget().requests.yield_if_exhausted(cx) {
+        let mut scratch = worker.router.read_buffer().borrow_mut();
+        while !worker.task_budget.requests.yield_if_exhausted(cx) {
             match ready!(self.reader.poll_read(cx, &mut scratch)) {
-                Ok(n @ 1..) => worker.task_budget().requests.consume(n),
+                Ok(n @ 1..) => worker.task_budget.requests.consume(n),
                 _ => return Poll::Ready(()),
             }
         }

@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use crate::clients::ClientInfo;
 use crate::drain::{MovingNotice, NEW_CONNECTION_GRACE};
-use crate::wire::build_frame;
+use crate::wire::start_push;
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub struct MaintNotifications {
     wants_address: bool,
     /// When the `MOVING` push was sent.
@@ -35,9 +35,8 @@ impl MaintNotifications {
             return None;
         }
         let MovingNotice { ttl_s, address } =
-            worker.shared().drain.get()?.moving_notice(&info.origin, self.wants_address)?;
-        let mut push = build_frame(|out| frame::push(Resp::V3, 4, out));
-        frame::bulk(b"MOVING", &mut push);
+            worker.shared.drain.get()?.moving_notice(&info.origin, self.wants_address)?;
+        let mut push = start_push("MOVING", 3);
         // A unique sequence number: clients treat pushes with the same number as duplicates.
         frame::integer(i64::try_from(worker.lock_service().unix_ms()).unwrap_or_default(), &mut push);
         frame::integer(ttl_s, &mut push);

@@ -17,7 +17,7 @@ pub use self::output::{BIG_REPLY_BYTES, ClientOutput};
 pub use self::reply_order::ReplySlot;
 use super::error::Disconnected;
 use crate::clients::{ClientInfo, ClientRegistration, Outbox};
-use crate::wire::build_frame;
+use crate::wire::start_push;
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
 use lockgate_engine::{Keepalives, LostLock};
@@ -27,37 +27,25 @@ use lockgate_upstream::transport::socket::Writer;
 
 /// A connected client, and everything that writes to it.
 pub struct Client {
-    worker: Rc<Worker>,
+    pub worker: Rc<Worker>,
     registration: ClientRegistration,
-    output: Rc<ClientOutput>,
+    pub output: Rc<ClientOutput>,
     /// The locks that Lockgate renews for this client, which is notified if one is lost.
-    keepalives: Keepalives,
+    pub keepalives: Keepalives,
     /// Set if the client asked to be notified before this process shuts down.
     maint_notifications: Cell<Option<MaintNotifications>>,
 }
 
 impl Client {
     pub fn new(worker: Rc<Worker>, registration: ClientRegistration, writer: Writer) -> Client {
-        worker.peer_monitor().add(&writer);
-        let outbox = Outbox::new(worker.shared().config.limits.output_buffer.0, &worker.shared().outboxes);
+        worker.peer_monitor.add(&writer);
+        let outbox = Outbox::new(worker.shared.config.limits.output_buffer.0, &worker.shared.outboxes);
         let output = Rc::new(ClientOutput::new(writer, outbox, worker.close_when_unavailable()));
         Client { worker, registration, output, keepalives: Keepalives::default(), maint_notifications: Cell::new(None) }
     }
 
-    pub fn worker(&self) -> &Rc<Worker> {
-        &self.worker
-    }
-
     pub fn info(&self) -> &Arc<ClientInfo> {
         &self.registration.client_info
-    }
-
-    pub fn output(&self) -> &Rc<ClientOutput> {
-        &self.output
-    }
-
-    pub fn keepalives(&self) -> &Keepalives {
-        &self.keepalives
     }
 
     pub fn set_task(&self, waker: &Waker) {
@@ -92,8 +80,8 @@ impl Client {
         }
         while let Some(LostLock { key, owner, reason }) = self.keepalives.take_lost() {
             if resp == Resp::V3 {
-                let mut push = build_frame(|out| frame::push(resp, 4, out));
-                for part in [b"lock.lost", &*key, owner.as_bytes(), reason.as_bytes()] {
+                let mut push = start_push("lock.lost", 3);
+                for part in [&*key, owner.as_bytes(), reason.as_bytes()] {
                     frame::bulk(part, &mut push);
                 }
                 self.output.push(&push);

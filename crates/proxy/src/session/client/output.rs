@@ -23,7 +23,7 @@ const REORDER_BUFFER_MAX_BYTES: usize = 256 << 10;
 /// Data of at least this size is written directly to the socket if the outbox is empty.
 const DIRECT_WRITE_MIN_BYTES: usize = 8 << 10;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq)]
 enum ClientState {
     Open,
     /// New output is dropped, but buffered output is still written.
@@ -34,7 +34,7 @@ enum ClientState {
 
 /// The client's output, shared by the session and the links that have replies pending for it.
 pub struct ClientOutput {
-    writer: Writer,
+    pub writer: Writer,
     outbox: RefCell<Outbox>,
     /// Orders upstream replies behind pending local replies.
     reply_order: RefCell<ReplyOrder>,
@@ -132,7 +132,7 @@ impl ClientOutput {
             return self.push(bytes);
         }
         reply_order.on_upstream_bytes(bytes, completed, |bytes| self.push(bytes));
-        if reply_order.buffered_bytes() > self.outbox.borrow().limit_bytes() {
+        if reply_order.buffered_bytes > self.outbox.borrow().limit_bytes {
             drop(reply_order);
             self.disconnect_slow_client();
         }
@@ -176,17 +176,7 @@ impl ClientOutput {
 
     /// Whether the client's buffered output is below the backpressure thresholds.
     pub fn is_keeping_up(&self) -> bool {
-        self.outbox.borrow().has_room() && self.reply_order.borrow().buffered_bytes() < REORDER_BUFFER_MAX_BYTES
-    }
-
-    /// Resolves when the client has closed its side, even if some of its input is unread.
-    pub async fn closed_by_peer(&self) {
-        self.writer.closed_by_peer().await;
-    }
-
-    /// Asks the kernel whether the client has closed its side.
-    pub fn peer_has_closed(&self) -> bool {
-        self.writer.peer_has_closed()
+        self.outbox.borrow().has_room() && self.reply_order.borrow().buffered_bytes < REORDER_BUFFER_MAX_BYTES
     }
 
     /// Closes the connection immediately, even if replies are pending.

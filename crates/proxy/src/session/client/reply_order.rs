@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 /// A queue with a larger capacity is freed once it is empty.
 const RETAINED_SEGMENTS_MAX: usize = 64;
 
-#[derive(Debug)]
 enum Segment {
     /// Consecutive upstream replies, and the bytes that arrived before this segment reached the front.
     Upstream { remaining: u64, buffered: Vec<u8> },
@@ -18,13 +17,13 @@ enum Segment {
 pub struct ReplySlot(u64);
 
 /// The pending replies of a client. Empty while all of them come from one link, in which case they bypass this queue.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct ReplyOrder {
     segments: VecDeque<Segment>,
     /// The sequence number of the front segment.
     first_index: u64,
     /// Upstream bytes that are buffered behind an unfilled slot.
-    buffered_bytes: usize,
+    pub buffered_bytes: usize,
 }
 
 impl ReplyOrder {
@@ -35,10 +34,6 @@ impl ReplyOrder {
     /// Whether an integer reply, which may be a fence, is buffered.
     pub fn has_buffered_fence(&self) -> bool {
         self.segments.iter().any(|segment| matches!(segment, Segment::Local(Some(answer)) if answer.starts_with(b":")))
-    }
-
-    pub fn buffered_bytes(&self) -> usize {
-        self.buffered_bytes
     }
 
     pub fn expect_upstream(&mut self, replies: u64) {
@@ -129,10 +124,10 @@ mod tests {
         reply_order.on_upstream_bytes(b"b", 1, |bytes| output.extend_from_slice(bytes));
         reply_order.on_upstream_bytes(b"c", 1, |bytes| output.extend_from_slice(bytes));
         reply_order.fill_slot(second, b"2", |bytes| output.extend_from_slice(bytes));
-        assert_eq!((output.as_slice(), reply_order.buffered_bytes()), (&b"ab"[..], 1));
+        assert_eq!((output.as_slice(), reply_order.buffered_bytes), (&b"ab"[..], 1));
         reply_order.fill_slot(first, b"1", |bytes| output.extend_from_slice(bytes));
         assert_eq!(output, b"ab1c2");
-        assert!(reply_order.is_empty() && reply_order.buffered_bytes() == 0);
+        assert!(reply_order.is_empty() && reply_order.buffered_bytes == 0);
     }
 
     #[test]

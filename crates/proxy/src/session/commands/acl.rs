@@ -1,9 +1,8 @@
 //! The effects of `ACL` commands, inside or outside a transaction.
 
-use super::reply::LocalReply;
+use super::LocalReply;
 use crate::clients::{ClientInfo, ControlRequest};
-use crate::session::auth::Auth;
-use crate::session::client::Client;
+use crate::session::{Auth, Client};
 use crate::users::AclOutcome;
 use lockgate_acl::AclCaller;
 use lockgate_telemetry::events::AuditEvent;
@@ -11,9 +10,9 @@ use lockgate_upstream::connect::LinkKey;
 
 pub fn execute_acl_command(info: &ClientInfo, auth: &Auth, argv: &[&[u8]]) -> LocalReply {
     let Some(account) = auth.account() else { return Vec::new().into() };
-    let (permissions, &LinkKey { db, resp, .. }) = (account.permissions(), auth.key());
+    let (permissions, &LinkKey { db, resp, .. }) = (&account.permissions, auth.key());
     let caller = AclCaller { user: permissions.user(), db, database_count: permissions.database_count(), resp };
-    let AclOutcome { reply, deleted_users } = account.accounts().run_acl_command(argv, caller, info.id);
+    let AclOutcome { reply, deleted_users } = account.accounts.run_acl_command(argv, caller, info.id);
     if !reply.starts_with(b"-") {
         audit_change(info, auth, argv);
     }
@@ -42,8 +41,8 @@ pub fn disconnect_deleted_users(client: &Client, args: &[&[u8]], reply: &[u8]) -
         return false;
     }
     let names = args.get(2..).unwrap_or_default();
-    client.worker().links().close_links_of(names);
-    let affected = client.worker().registry().authenticated_as(names);
+    client.worker.links().close_links_of(names);
+    let affected = client.worker.registry().authenticated_as(names);
     affected.iter().filter(|other| other.id != client.info().id).for_each(|other| other.signal(ControlRequest::Kill));
     affected.iter().any(|other| other.id == client.info().id)
 }

@@ -1,9 +1,7 @@
 //! Commands that reveal server addresses. Their replies name Lockgate instead of the upstream servers.
 
-use crate::session::backend::{CommandEffect, DedicatedBackend, FAILING_COMMAND};
-use crate::session::client::Client;
-use crate::session::connection::Connection;
-use crate::session::error::StepResult;
+use crate::session::backend::{CommandEffect, FAILING_COMMAND};
+use crate::session::{Client, Connection, DedicatedBackend, StepResult};
 use crate::wire::split_args;
 use crate::worker::Worker;
 use lockgate_config::url::{Address, Upstream};
@@ -31,23 +29,23 @@ pub fn reveals_addresses(name: &[u8]) -> bool {
 /// connection.
 pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command: &[u8]) -> StepResult<bool> {
     let (is_cluster, is_sentinel) = (name.eq_ignore_ascii_case(b"cluster"), name.eq_ignore_ascii_case(b"sentinel"));
-    let is_relay = conn.dedicated().is_some_and(DedicatedBackend::is_relay);
+    let is_relay = conn.dedicated().is_some_and(|dedicated| dedicated.is_relay);
     if is_relay || (is_cluster && !args(command).nth(1).is_some_and(is_emulated_for_single_server)) {
         return Ok(false);
     }
     conn.drain().await?;
-    if let Some((client, dedicated)) = conn.client_and_dedicated() {
-        if queue_hiding_addresses(client, dedicated, name, command) {
+    if let Some(dedicated) = conn.backend.dedicated_mut() {
+        if queue_hiding_addresses(&conn.client, dedicated, name, command) {
             return Ok(true);
         }
-        if !dedicated.may_intercept() || !dedicated.state().is_state_known() || dedicated.modes().is_pubsub_only() {
+        if !dedicated.may_intercept() || !dedicated.state.is_state_known() || dedicated.modes().is_pubsub_only() {
             return Ok(false);
         }
     }
     if is_info_or_role(name) && args(command).skip(1).any(|arg| arg.eq_ignore_ascii_case(b"lockgate")) {
         return Ok(false);
     }
-    let (address, resp) = (announced_address(conn.client()), conn.key().resp);
+    let (address, resp) = (announced_address(&conn.client), conn.key().resp);
     let reply = match is_sentinel {
         true => sentinel_reply(conn.worker(), address, command, resp),
         false => match conn.call_upstream(command.to_vec()).await? {
@@ -66,11 +64,11 @@ fn is_info_or_role(name: &[u8]) -> bool {
 
 /// Queues `INFO` or `ROLE` so that its `EXEC` element is rewritten. Returns `false` for other commands and outside a transaction.
 pub fn queue_hiding_addresses(client: &Client, dedicated: &mut DedicatedBackend, name: &[u8], command: &[u8]) -> bool {
-    if !is_info_or_role(name) || !dedicated.state().is_multi() || dedicated.is_relay() {
+    if !is_info_or_role(name) || !dedicated.state.is_multi || dedicated.is_relay {
         return false;
     }
-    let merge = CommandMerge::hiding_addresses(announced_address(client), dedicated.modes().resp());
-    match dedicated.state().queue().is_full() {
+    let merge = CommandMerge::hiding_addresses(announced_address(client), dedicated.modes().resp);
+    match dedicated.state.queue.is_full() {
         true => dedicated.forward_entry(FAILING_COMMAND, CommandEffect::Plain),
         false => dedicated.forward_entry(command, CommandEffect::Merge(merge)),
     }
@@ -80,7 +78,7 @@ pub fn queue_hiding_addresses(client: &Client, dedicated: &mut DedicatedBackend,
 
 /// The address that this client gets in place of a server's. A client on a Unix socket gets the TCP address.
 pub fn announced_address(client: &Client) -> AdvertisedAddress {
-    let shared = client.worker().shared();
+    let shared = &client.worker.shared;
     let node_address: &str = shared.lock_service.membership().me().address.as_ref();
     let candidates = [shared.config.nodes.announce.as_deref(), Some(&client.info().origin.local), Some(node_address)];
     let address = candidates.into_iter().flatten().find_map(parse_address);
@@ -94,7 +92,7 @@ fn parse_address(address: &str) -> Option<AdvertisedAddress> {
 
 /// Describes the Lockgate nodes as Sentinels.
 fn sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
-    let (lock_service, config) = (worker.lock_service(), &worker.shared().config);
+    let (lock_service, config) = (worker.lock_service(), &worker.shared.config);
     let others = lock_service.membership().other_nodes().into_iter();
     let view = SentinelView {
         master_name: match (&config.nodes.master_name, &config.upstream) {

@@ -4,8 +4,7 @@ use super::client::prepare_redirect;
 use super::stand_ins::queue_local_command;
 use crate::session::auth::{command_credentials, selected_db};
 use crate::session::backend::{ForwardOutcome, ReplyMode};
-use crate::session::connection::Connection;
-use crate::session::error::{StepError, StepResult};
+use crate::session::{Connection, StepError, StepResult};
 use crate::wire::split_args;
 use lockgate_acl::Permitted;
 use lockgate_upstream::connect::Identity;
@@ -13,52 +12,52 @@ use lockgate_upstream::connect::Identity;
 /// Sends one complete multibulk command on the dedicated link, first waiting for replies that determine its handling. Returns `false` if
 /// Lockgate has to execute it locally.
 pub async fn forward_step_on_dedicated(conn: &mut Connection, command: &[u8], frame: &Permitted) -> StepResult<bool> {
-    let (upstream, is_paused) = (conn.worker().links().upstream_info(), conn.worker().shared().pause.is_paused());
+    let (upstream, is_paused) = (conn.worker().links().upstream_info(), conn.worker().shared.pause.is_paused());
     for _ in 0..2 {
         let Some(dedicated) = conn.dedicated_mut() else { return Ok(false) };
         match dedicated.forward(&upstream.table, command, frame, is_paused) {
             ForwardOutcome::Sent => return Ok(true),
             // Redis reads this command only after an earlier blocking one ends, and then closes without writing the pending replies.
             ForwardOutcome::Disconnect => {
-                dedicated.state_mut().modes_mut().set_reply_mode(ReplyMode::Off);
+                dedicated.state.modes.set_reply_mode(ReplyMode::Off);
                 conn.drain().await?;
                 return Err(StepError::Disconnected);
             }
-            ForwardOutcome::NotSent if dedicated.state().has_no_pending() => break,
+            ForwardOutcome::NotSent if dedicated.state.has_no_pending() => break,
             ForwardOutcome::NotSent => conn.drain().await?,
         }
     }
     let argv = split_args(command);
     // A redirect target needs a dedicated link that the upstream can name. If the check is rejected, the real command will be too.
     if is_client_tracking(&argv)
-        && conn.dedicated().is_some_and(|dedicated| dedicated.state().is_multi() && !dedicated.is_relay())
+        && conn.dedicated().is_some_and(|dedicated| dedicated.state.is_multi && !dedicated.is_relay)
     {
         prepare_redirect(conn, &argv).await?;
     }
     let claimed = command_credentials(&argv).map(|credentials| Identity::Named(credentials.into()));
     let throttled = match &claimed {
-        Some(claimed) => conn.while_connected(conn.auth().throttle(claimed)).await?,
+        Some(claimed) => conn.while_connected(conn.auth.throttle(claimed)).await?,
         None => Ok(()),
     };
-    let databases = conn.auth().account().map_or(0, |account| account.permissions().database_count());
-    let Some((client, dedicated)) = conn.client_and_dedicated() else {
+    let databases = conn.auth.account().map_or(0, |account| account.permissions.database_count());
+    let Some(dedicated) = conn.backend.dedicated_mut() else {
         return throttled.map(|()| false).map_err(StepError::Reply);
     };
     if let Err(error) = throttled {
         dedicated.reject(error);
         return Ok(true);
     }
-    if !queue_local_command(client, dedicated, command) {
+    if !queue_local_command(&conn.client, dedicated, command) {
         return Ok(false);
     }
     dedicated.record_queued(command);
-    if let Some((recheck, db)) = dedicated.recheck_mut().zip(selected_db(&argv, databases)) {
+    if let Some((recheck, db)) = dedicated.recheck.as_mut().zip(selected_db(&argv, databases)) {
         recheck.record_select(db);
     }
     // Redis 8.2 omits the error of a `HELLO` if another command has already arrived after it.
     conn.await_known_state().await?;
     if claimed.is_some() {
-        conn.auth_mut().acquire_permit(true)?;
+        conn.auth.acquire_permit(true)?;
     }
     Ok(true)
 }

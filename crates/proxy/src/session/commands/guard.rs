@@ -5,16 +5,15 @@ use std::future::poll_fn;
 use std::io;
 use std::task::{Poll, ready};
 
-use crate::session::connection::Connection;
-use crate::session::error::{StepError, StepResult};
+use crate::session::{Connection, StepError, StepResult};
 use crate::wire::{
-    BUFFERED_REQUEST_MAX_BYTES, DISCARD, EXEC, MULTI, as_slices, encoded, error_reply, is_error, is_nil,
+    BUFFERED_REQUEST_MAX_BYTES, DISCARD, EXEC, MULTI, as_slices, encoded, error_reply, is_error, is_nil, resolve_entry,
 };
 use lockgate_core::domain::{Db, Fence, LockKey};
 use lockgate_core::value::LockValue;
 use lockgate_engine::{LockService, RESERVED_KEY_ERROR};
 use lockgate_resp::commands::lock_args::GuardArgs;
-use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling, resolve};
+use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling};
 use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_store::{StoreError, companion};
@@ -39,7 +38,7 @@ enum GuardError {
 }
 
 pub async fn run_guard(conn: &mut Connection, guard: GuardArgs) -> StepResult {
-    if conn.worker().router().is_quorum() {
+    if conn.worker().router.is_quorum() {
         return Err(StepError::reply(GUARD_ON_QUORUM_ERROR));
     }
     if companion::is_reserved(&guard.key) {
@@ -52,7 +51,7 @@ pub async fn run_guard(conn: &mut Connection, guard: GuardArgs) -> StepResult {
     let entry = guard.command.first().and_then(|name| table.find(name));
     let mut key = conn.key().clone();
     // The upstream authorizes a script's commands as the mirror user. Any other command was authorized locally.
-    if conn.auth().is_mirrored() && entry.is_none_or(|entry| entry.handling != Handling::Script) {
+    if conn.auth.is_mirrored() && entry.is_none_or(|entry| entry.handling != Handling::Script) {
         key.identity = Identity::Service;
     }
     let mut failure = "";
@@ -150,7 +149,7 @@ impl Attempt {
             if !self.unread.is_empty() {
                 let (used, head) = self.link.scanner.next(&self.unread).map_err(invalid_reply)?;
                 if replies_enabled {
-                    conn.client().output().send(&self.unread[..used]);
+                    conn.client.output.send(&self.unread[..used]);
                 }
                 has_begun = true;
                 self.unread.drain(..used);
@@ -189,12 +188,12 @@ impl Attempt {
             if !is_mid_reply {
                 conn.push_lost_locks();
             }
-            conn.client().try_flush(cx).map_err(|_| GuardError::Disconnected)?;
-            if !conn.client().output().is_keeping_up() {
+            conn.client.try_flush(cx).map_err(|_| GuardError::Disconnected)?;
+            if !conn.client.output.is_keeping_up() {
                 return Poll::Pending;
             }
             self.link.poll_flush(cx);
-            let mut scratch = conn.worker().router().read_buffer().borrow_mut();
+            let mut scratch = conn.worker().router.read_buffer().borrow_mut();
             let n = ready!(self.link.poll_read(cx, &mut scratch)).map_err(GuardError::Link)?;
             self.unread.extend_from_slice(&scratch[..n]);
             Poll::Ready(if n == 0 { Err(GuardError::Link(io::ErrorKind::UnexpectedEof.into())) } else { Ok(()) })
@@ -230,10 +229,7 @@ fn fence_error(lock_service: &LockService, db: Db, guard: &GuardArgs, value: &[u
 fn unguardable_error(table: &CommandTable, command: &[Vec<u8>]) -> Option<String> {
     let argv = as_slices(command);
     let entry = table.find(argv.first()?)?;
-    let (handling, effect) = match entry.handling {
-        Handling::ByArgs(kind) => resolve(kind, &argv),
-        handling => (handling, entry.effect),
-    };
+    let (handling, effect) = resolve_entry(entry, &argv);
     let is_stateless = matches!(handling, Handling::Shared | Handling::Script) && effect == ConnectionEffect::None;
     let is_guardable = is_stateless && !CONNECTION_COMMANDS.contains(&&*entry.name);
     let hint = "only non-blocking data commands can be guarded";

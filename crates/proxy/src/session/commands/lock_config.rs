@@ -1,14 +1,13 @@
 //! `LOCK.CONFIG`, which reads and changes the reloadable settings.
 
-use crate::session::auth::Auth;
-use crate::session::client::Client;
+use crate::session::connection::Connection;
 use lockgate_engine::LockReply;
 use lockgate_resp::commands::glob;
 use lockgate_resp::commands::lock_args::ConfigArgs;
 use lockgate_telemetry::events::AuditEvent;
 
-pub async fn lock_config_reply(client: &Client, auth: &Auth, request: ConfigArgs) -> LockReply {
-    let config = &client.worker().shared().live_config;
+pub async fn lock_config_reply(conn: &Connection, request: ConfigArgs) -> LockReply {
+    let config = &conn.worker().shared.live_config;
     let (pairs, is_for_all) = match request {
         ConfigArgs::Get(globs) => {
             let mut values = config.values();
@@ -22,13 +21,13 @@ pub async fn lock_config_reply(client: &Client, auth: &Auth, request: ConfigArgs
     if let Err(message) = config.set(&pairs) {
         return LockReply::Error(format!("ERR {message}"));
     }
-    let (info, user) = (client.info(), auth.user().escape_ascii());
+    let (info, user) = (conn.info(), conn.auth.user().escape_ascii());
     let command = if is_for_all { "LOCK.CONFIG SETALL" } else { "LOCK.CONFIG SET" };
     for (name, value) in &pairs {
         tracing::info!(name, value, %user, client = info.id, addr = info.origin.peer, "{command}");
-        auth.audit(&AuditEvent::Configured { name: name.clone(), value: value.clone() }, auth.user());
+        conn.auth.audit(&AuditEvent::Configured { name: name.clone(), value: value.clone() }, conn.auth.user());
     }
-    let peers = client.worker().lock_service().peer_config();
+    let peers = conn.worker().lock_service().peer_config();
     let missing = if is_for_all { peers.configure_peers(&pairs).await } else { Vec::new() };
     if missing.is_empty() {
         return LockReply::ok();

@@ -7,19 +7,30 @@ mod dedicated_step;
 mod guard;
 mod lock_config;
 mod lock_help;
-mod reply;
 mod server;
 mod stand_ins;
 
 pub use self::acl::{disconnect_deleted_users, execute_acl_command};
 pub use self::addresses::{handle_address_command, queue_hiding_addresses, reveals_addresses};
-pub use self::client::{ClientHandler, run_client};
+pub use self::client::{execute_subcommand, run_client};
 pub use self::dedicated_step::forward_step_on_dedicated;
 pub use self::guard::run_guard;
 pub use self::lock_config::lock_config_reply;
 pub use self::lock_help::lock_help_reply;
-pub use self::reply::LocalReply;
 pub use self::server::{run_command_introspection, run_deluser, run_info};
 pub use self::stand_ins::{
     RESERVED_CHANNEL_ERROR, not_in_multi_error, not_while_subscribed_error, queue_local_command,
 };
+
+/// The result of a command that Lockgate executes itself.
+pub struct LocalReply {
+    pub reply: Vec<u8>,
+    /// The command has ended its own client's connection, which is closed after the reply.
+    pub closes_connection: bool,
+}
+
+impl From<Vec<u8>> for LocalReply {
+    fn from(reply: Vec<u8>) -> Self {
+        LocalReply { reply, closes_connection: false }
+    }
+}

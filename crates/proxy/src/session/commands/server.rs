@@ -2,8 +2,7 @@
 
 use super::acl::disconnect_deleted_users;
 use super::addresses::announced_address;
-use crate::session::connection::Connection;
-use crate::session::error::StepResult;
+use crate::session::{Connection, StepResult};
 use crate::wire::bulk_text;
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::sentinel::hide_addresses;
@@ -14,10 +13,10 @@ use lockgate_resp::protocol::frame;
 /// Runs an `INFO` that requests the `lockgate` section. The upstream ignores that name. If it denies `INFO`, Lockgate's section is withheld
 /// too.
 pub async fn run_info(conn: &mut Connection, command: &[u8]) -> StepResult {
-    let (worker, auth) = (conn.worker(), conn.auth());
+    let (worker, auth) = (conn.worker(), &conn.auth);
     // During an outage the section alone is available to every client that may run LOCK.HEALTH.
     let reply = if let Some((_, could_run_info)) =
-        worker.router().available_master().offline_info_permission(&auth.key().identity)
+        worker.router.available_master().offline_info_permission(&auth.key().identity)
         && (could_run_info || auth.account().is_some())
         && !auth.must_authenticate()
         && args(command).count() == 2
@@ -25,7 +24,7 @@ pub async fn run_info(conn: &mut Connection, command: &[u8]) -> StepResult {
         frame::text(&worker.lock_service().info_section(), auth.key().resp)
     } else {
         let reply = conn.call_upstream(command.to_vec()).await?;
-        with_section(&hide_addresses(reply, &announced_address(conn.client())), &worker.lock_service().info_section())
+        with_section(&hide_addresses(reply, &announced_address(&conn.client)), &worker.lock_service().info_section())
     };
     conn.send_reply(&reply);
     Ok(())
@@ -52,11 +51,11 @@ pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], ar
 /// Runs `ACL DELUSER` for the upstream's users, outside a transaction.
 pub async fn run_deluser(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
     // In these cases only the client's current link has the right permissions.
-    if conn.auth().must_authenticate() || conn.is_user_unknown() {
+    if conn.auth.must_authenticate() || conn.is_user_unknown() {
         return conn.forward_stateless(command, None).await;
     }
     let reply = conn.run_admin_command(command).await?;
-    match disconnect_deleted_users(conn.client(), args, &reply) {
+    match disconnect_deleted_users(&conn.client, args, &reply) {
         true => conn.reply_and_close(&reply).await?,
         false => conn.send_reply(&reply),
     }

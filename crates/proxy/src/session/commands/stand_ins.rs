@@ -12,13 +12,11 @@ use crate::session::backend::{
     StateChange,
 };
 use crate::session::client::Client;
-use crate::wire::{as_slices, encoded, error_reply, split_args};
+use crate::wire::{as_slices, encoded, error_reply, resolve_entry, split_args};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::{ClientSubcommand, truncate_name};
-use lockgate_resp::commands::{
-    ConnectionEffect, Handling, IntrospectionPlan, LocalCommand, client_effect, plan, resolve,
-};
-use lockgate_resp::protocol::number::parse as parse_integer;
+use lockgate_resp::commands::{ConnectionEffect, Handling, IntrospectionPlan, LocalCommand, client_effect, plan};
+use lockgate_resp::protocol::number;
 
 pub const RESERVED_CHANNEL_ERROR: &str =
     "NOPERM channels that begin with 'lockgate:' are reserved for Lockgate; publish on another one";
@@ -34,14 +32,11 @@ type StandIn = (Vec<u8>, CommandEffect);
 pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, command: &[u8]) -> bool {
     let args = split_args(command);
     let name = args.first().copied().unwrap_or_default();
-    let handling = client.worker().links().upstream_info().table.find(name).map(|entry| match entry.handling {
-        Handling::ByArgs(kind) => resolve(kind, &args).0,
-        handling => handling,
-    });
-    let Some(Handling::Local(local)) = handling else { return false };
-    let (is_multi, is_pubsub_only) = (dedicated.state().is_multi(), dedicated.modes().is_pubsub_only());
-    if dedicated.is_relay()
-        && dedicated.recheck_mut().is_none()
+    let resolved = client.worker.links().upstream_info().table.find(name).map(|entry| resolve_entry(entry, &args));
+    let Some((Handling::Local(local), _)) = resolved else { return false };
+    let (is_multi, is_pubsub_only) = (dedicated.state.is_multi, dedicated.modes().is_pubsub_only());
+    if dedicated.is_relay
+        && dedicated.recheck.is_none()
         && (local != LocalCommand::Quit || dedicated.modes().replies_enabled())
         && let Some(effect) = relay_effect(local, &args)
     {
@@ -65,13 +60,13 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
         LocalCommand::ReservedChannel if is_multi => Err(error_reply(RESERVED_CHANNEL_ERROR)),
         LocalCommand::ReservedChannel => Err(not_while_subscribed_error(name)),
         _ if is_pubsub_only => unchanged(CommandEffect::Plain),
-        _ if dedicated.state().queue().is_full() => Ok((FAILING_COMMAND.to_vec(), CommandEffect::Plain)),
+        _ if dedicated.state.queue.is_full() => Ok((FAILING_COMMAND.to_vec(), CommandEffect::Plain)),
         LocalCommand::Client => client_stand_in(client, dedicated, command, &args),
         LocalCommand::Hello => {
             let hello = Hello::parse(&args);
             Ok((hello.request(command), hello.into()))
         }
-        LocalCommand::Command => Ok(match plan(&args, dedicated.modes().resp()) {
+        LocalCommand::Command => Ok(match plan(&args, dedicated.modes().resp) {
             IntrospectionPlan::Forward => (command.to_vec(), CommandEffect::Plain),
             IntrospectionPlan::Rewrite { request, merge } => (request, CommandEffect::Merge(merge)),
         }),
@@ -145,7 +140,7 @@ fn client_stand_in(
         let is_naming = matches!(call, ClientSubcommand::SetName(_) | ClientSubcommand::SetInfo(..));
         let to_stored_arg = |arg: &&[u8]| Box::from(if is_naming { truncate_name(arg) } else { arg });
         let request = match call {
-            ClientSubcommand::List(filters) => list_stand_in(dedicated.link().upstream_id(), args, filters),
+            ClientSubcommand::List(filters) => list_stand_in(dedicated.link.upstream_id(), args, filters),
             call => call.encode_probe(args),
         };
         return Ok((request, CommandEffect::Local(args.iter().map(to_stored_arg).collect())));
@@ -156,7 +151,7 @@ fn client_stand_in(
             None => (command.to_vec(), CommandEffect::Plain),
         },
         (b"tracking", _) => {
-            match Redirect::find(args).map(|redirect| (redirect.translate(client.worker().registry()), redirect)) {
+            match Redirect::find(args).map(|redirect| (redirect.translate(client.worker.registry()), redirect)) {
                 None => (command.to_vec(), setting_effect(args)),
                 Some((Ok(request), redirect)) if !is_killed_by_transaction(client, dedicated, redirect.id) => {
                     (request, setting_effect(args))
@@ -175,7 +170,7 @@ fn client_stand_in(
 /// its state afterwards.
 fn list_stand_in(link_id: u64, args: &[&[u8]], filters: &[&[u8]]) -> Vec<u8> {
     let id = link_id.to_string();
-    let is_id_list = |ids: &[&[u8]]| !ids.is_empty() && ids.iter().all(|id| parse_integer(id).is_some());
+    let is_id_list = |ids: &[&[u8]]| !ids.is_empty() && ids.iter().all(|id| number::parse(id).is_some());
     match filters {
         [] if link_id != 0 => encoded(&[args, &[b"ID", id.as_bytes()]].concat()),
         [filter, ids @ ..] if link_id != 0 && filter.eq_ignore_ascii_case(b"id") && is_id_list(ids) => {
@@ -188,12 +183,12 @@ fn list_stand_in(link_id: u64, args: &[&[u8]], filters: &[&[u8]]) -> Vec<u8> {
 /// Whether the open transaction has a `CLIENT KILL` for another client with this `id`. Lockgate executes it only after the upstream has run
 /// the whole transaction.
 fn is_killed_by_transaction(client: &Client, dedicated: &DedicatedBackend, id: u64) -> bool {
-    let Some(target) = client.worker().registry().find(id).map(ListEntry::without_link) else { return false };
+    let Some(target) = client.worker.registry().find(id).map(ListEntry::without_link) else { return false };
     let is_kill = |argv: &[Box<[u8]>]| match ClientSubcommand::parse(&as_slices(argv)) {
         Some(ClientSubcommand::Kill(filters)) => kill_filters(client, filters).is_ok_and(|kill| kill.matches(&target)),
         _ => false,
     };
-    id != client.info().id && dedicated.state().queue().local_commands().any(is_kill)
+    id != client.info().id && dedicated.state.queue.local_commands().any(is_kill)
 }
 
 pub fn parse_reply_mode(token: &[u8]) -> Option<ReplyMode> {

@@ -1,13 +1,12 @@
 //! Waits for a connection's pending replies, and produces the elements of an `EXEC` reply that belong to local commands.
 
 use std::future::poll_fn;
-use std::pin::pin;
 use std::task::Poll;
 
 use super::Connection;
 use crate::clients::field_value;
 use crate::session::backend::{DedicatedBackend, ExpectedReply};
-use crate::session::commands::{ClientHandler, LocalReply, disconnect_deleted_users, execute_acl_command};
+use crate::session::commands::{LocalReply, disconnect_deleted_users, execute_acl_command, execute_subcommand};
 use crate::session::error::Disconnected;
 use crate::wire::{as_slices, build_frame, bulk_text, encoded};
 use lockgate_resp::commands::client::ClientSubcommand;
@@ -23,18 +22,18 @@ impl Connection {
 
     /// Drains the pending replies if one of them could change how the next command is handled.
     pub async fn await_known_state(&mut self) -> Result<(), Disconnected> {
-        let is_known = self.dedicated().is_none_or(|dedicated| dedicated.state().is_state_known());
+        let is_known = self.dedicated().is_none_or(|dedicated| dedicated.state.is_state_known());
         if is_known { Ok(()) } else { self.drain().await }
     }
 
     /// Sends an internal command on the dedicated link and returns its reply. No replies may be pending.
     pub async fn call_on_dedicated(&mut self, request: &[u8]) -> Result<Vec<u8>, Disconnected> {
         if let Some(dedicated) = self.dedicated_mut() {
-            dedicated.reader_mut().take_captured();
+            dedicated.reader.take_captured();
             dedicated.send(request, ExpectedReply::Capture);
         }
         self.await_pending_replies().await?;
-        Ok(self.dedicated_mut().map(|dedicated| dedicated.reader_mut().take_captured()).unwrap_or_default())
+        Ok(self.dedicated_mut().map(|dedicated| dedicated.reader.take_captured()).unwrap_or_default())
     }
 
     /// Waits for all pending replies, without verifying a failed `HELLO`.
@@ -47,22 +46,25 @@ impl Connection {
 
     /// Waits for all pending replies. Returns `false` early if a local command in an `EXEC` reply is due.
     async fn poll_until_drained(&mut self) -> Result<bool, Disconnected> {
-        let output = self.client.output().clone();
-        let mut closed = pin!(output.closed_by_peer());
+        let output = self.client.output.clone();
+        // Boxed on demand, because this future is part of nearly every step's.
+        let mut closed = None;
         poll_fn(|cx| {
             self.client.try_flush(cx)?;
             self.poll_dedicated_replies(cx)?;
-            match self.backend.dedicated().map(|backend| (backend.state(), backend.link().scanner.is_at_boundary())) {
+            match self.backend.dedicated().map(|backend| (&backend.state, backend.link.scanner.is_at_boundary())) {
                 _ if output.is_broken() => return Poll::Ready(Err(Disconnected)),
                 _ if output.pending_replies() > 0 => output.wake_when_pending(0),
                 None => return Poll::Ready(Ok(true)),
-                Some((state, _)) if state.due_command().is_some() => return Poll::Ready(Ok(false)),
+                Some((state, _)) if state.due_command.is_some() => return Poll::Ready(Ok(false)),
                 Some((state, true)) if state.has_no_pending() => return Poll::Ready(Ok(true)),
                 Some((state, _)) if !state.is_blocking() => {}
-                _ if self.input.poll_closed(cx, self.client.worker())? || closed.as_mut().poll(cx).is_ready() => {
-                    return Poll::Ready(Err(Disconnected));
+                _ => {
+                    let closed = closed.get_or_insert_with(|| Box::pin(output.writer.closed_by_peer()));
+                    if self.input.poll_closed(cx, &self.client.worker)? || closed.as_mut().poll(cx).is_ready() {
+                        return Poll::Ready(Err(Disconnected));
+                    }
                 }
-                _ => {}
             }
             self.push_lost_locks();
             Poll::Pending
@@ -85,7 +87,7 @@ impl Connection {
             }
         };
         // Redis closes a connection after writing its pending output, such as the start of this reply. Without output it stays open.
-        if closes_connection && self.dedicated().is_none_or(|dedicated| !dedicated.state().is_receiving_replies()) {
+        if closes_connection && self.dedicated().is_none_or(|dedicated| !dedicated.state.is_receiving_replies()) {
             return self.wait_for_client_close().await;
         }
         self.send_reply(&reply);
@@ -93,7 +95,7 @@ impl Connection {
             return self.finish_transaction_silently().await;
         }
         if let Some(dedicated) = self.dedicated_mut() {
-            dedicated.state_mut().complete_due_command();
+            dedicated.state.complete_due_command();
         }
         self.apply_changes();
         if is_deleted {
@@ -109,23 +111,22 @@ impl Connection {
         call: ClientSubcommand<'_>,
         upstream_reply: Vec<u8>,
     ) -> Result<LocalReply, Disconnected> {
-        let handler = ClientHandler::new(&self.client, &self.auth, self.dedicated());
-        self.while_connected(Box::pin(handler.execute(call, upstream_reply))).await
+        self.while_connected(Box::pin(execute_subcommand(self, call, upstream_reply))).await
     }
 
     /// Finishes a transaction in which the client closed its own connection. The remaining local commands run, but nothing more is sent to
     /// the client.
     async fn finish_transaction_silently(&mut self) -> Result<(), Disconnected> {
         while let Some(dedicated) = self.dedicated_mut() {
-            dedicated.state_mut().modes_mut().mute();
-            dedicated.state_mut().complete_due_command();
+            dedicated.state.modes.mute();
+            dedicated.state.complete_due_command();
             let due = poll_fn(|cx| {
                 let is_open = self.client.try_flush(cx).is_ok() && self.poll_dedicated_replies(cx).is_ok();
                 match self.dedicated_mut().filter(|_| is_open) {
-                    Some(dedicated) if dedicated.state().due_command().is_some() => {
+                    Some(dedicated) if dedicated.state.due_command.is_some() => {
                         Poll::Ready(dedicated.take_due_command())
                     }
-                    Some(dedicated) if !dedicated.state().is_between_replies() => Poll::Pending,
+                    Some(dedicated) if !dedicated.state.is_between_replies() => Poll::Pending,
                     _ => Poll::Ready(None),
                 }
             });
@@ -142,7 +143,7 @@ impl Connection {
 
     /// Asks the upstream what a failed `HELLO` has changed, before anything depends on it.
     pub async fn verify_failed_hello(&mut self) -> Result<(), Disconnected> {
-        match self.dedicated().is_some_and(|dedicated| dedicated.state().changes().has_unverified()) {
+        match self.dedicated().is_some_and(|dedicated| dedicated.state.changes.has_unverified()) {
             true => Box::pin(self.query_user_and_name()).await,
             false => Ok(()),
         }
@@ -153,22 +154,20 @@ impl Connection {
         self.await_pending_replies().await?;
         let can_query =
             |dedicated: &&DedicatedBackend| dedicated.executes_immediately() && !dedicated.modes().is_pubsub_only();
-        let Some(changes) = self.dedicated().filter(can_query).map(|dedicated| dedicated.state().changes()) else {
+        let Some(changes) = self.dedicated().filter(can_query).map(|dedicated| &dedicated.state.changes) else {
             return Ok(());
         };
         let (must_check_user, must_check_name) = (changes.has_unverified_user(), changes.has_unverified_name());
         if must_check_user {
             let reply = self.query(&[b"ACL", b"WHOAMI"], b"-NOPERM", b"user").await?;
             if let Some(dedicated) = self.backend.dedicated_mut() {
-                dedicated.state_mut().verify_user(&reply, &self.auth.key().identity);
+                dedicated.state.verify_user(&reply, &self.auth.key().identity);
             }
         }
         if must_check_name {
             // An unauthenticated client cannot run `CLIENT GETNAME`.
             let reply = self.query(&[b"CLIENT", b"GETNAME"], b"-", b"name").await?;
-            if let Some(name) =
-                self.dedicated_mut().and_then(|dedicated| dedicated.state_mut().changes_mut().verify_name(&reply))
-            {
+            if let Some(name) = self.dedicated_mut().and_then(|dedicated| dedicated.state.changes.verify_name(&reply)) {
                 self.info().profile().name = name;
             }
         }
@@ -184,7 +183,7 @@ impl Connection {
         if !reply.starts_with(denial) {
             return Ok(reply);
         }
-        let id = self.dedicated().map_or(0, |dedicated| dedicated.link().upstream_id()).to_string();
+        let id = self.dedicated().map_or(0, |dedicated| dedicated.link.upstream_id()).to_string();
         let listed =
             self.while_connected(self.worker().call_as_service(&[b"CLIENT", b"LIST", b"ID", id.as_bytes()])).await?;
         let value = listed.as_deref().ok().and_then(|listed| field_value(bulk_text(listed)?, field));

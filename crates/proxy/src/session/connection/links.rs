@@ -1,8 +1,7 @@
 //! Takes dedicated links for a connection: to keep, or for a single command.
 
 use super::Connection;
-use crate::session::backend::{Backend, DedicatedBackend};
-use crate::session::error::{Disconnected, StepError, StepResult};
+use crate::session::{Backend, DedicatedBackend, Disconnected, StepError, StepResult};
 use crate::wire::is_error;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::connect::LinkKey;
@@ -20,7 +19,7 @@ impl Connection {
             return Ok(Ok(()));
         }
         self.drain().await?;
-        let taken = self.while_connected(self.worker().router().clone().take_dedicated(self.key())).await?;
+        let taken = self.while_connected(self.worker().router.clone().take_dedicated(self.key())).await?;
         Ok(taken.map(|link| {
             self.worker().registry().count_dedicated_link(reason);
             tracing::debug!(client = self.info().id, why = reason.name(), "taking a dedicated link");
@@ -35,14 +34,14 @@ impl Connection {
 
     /// Opens the link that a relay session keeps for its lifetime.
     pub async fn begin_relay(&mut self) -> StepResult {
-        let link = self.while_connected(self.worker().router().clone().open_relay_link(self.key())).await??;
+        let link = self.while_connected(self.worker().router.clone().open_relay_link(self.key())).await??;
         self.use_dedicated(link, true);
         Ok(())
     }
 
     /// `link` must be idle, and no replies may be pending.
     fn use_dedicated(&mut self, link: DedicatedLink, is_relay: bool) {
-        let had_big_reply = matches!(&self.backend, Backend::Shared(links) if links.had_big_reply());
+        let had_big_reply = matches!(&self.backend, Backend::Shared(links) if links.had_big_reply);
         let dedicated = DedicatedBackend::new(link, is_relay, had_big_reply, &self.client, &self.auth);
         self.backend = Backend::Dedicated(Box::new(dedicated));
     }
@@ -61,7 +60,7 @@ impl Connection {
     ) -> StepResult<Vec<u8>> {
         self.drain().await?;
         let (links, mut link) =
-            self.while_connected(self.worker().router().clone().take_dedicated_to(server, &key)).await??;
+            self.while_connected(self.worker().router.clone().take_dedicated_to(server, &key)).await??;
         let reply = self.while_connected(link.request(command)).await?.map_err(StepError::link_lost)?;
         if is_error(&reply) {
             links.dedicated.reset_and_put_back(link);

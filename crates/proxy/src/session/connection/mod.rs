@@ -11,52 +11,29 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
-use super::auth::Auth;
-use super::backend::{Backend, CommandEffect, DedicatedBackend, SharedLinks};
-use super::client::{Client, ClientInput};
-use super::error::{Disconnected, StepError, StepResult};
+use super::backend::CommandEffect;
+use super::{Auth, Backend, Client, ClientInput, DedicatedBackend, Disconnected, SharedLinks, StepError, StepResult};
 use crate::clients::{ClientInfo, ControlRequest};
 use crate::wire::error_reply;
-use crate::worker::Worker;
+use crate::worker::{Worker, spawn_with_result};
 use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::link::Sink;
 
 /// The I/O of a session, as its command handlers see it.
 pub struct Connection {
-    client: Client,
-    input: ClientInput,
-    auth: Auth,
-    backend: Backend,
+    pub client: Client,
+    pub input: ClientInput,
+    pub auth: Auth,
+    pub backend: Backend,
 }
 
 impl Connection {
-    pub fn new(client: Client, input: ClientInput, auth: Auth) -> Connection {
-        let backend = Backend::Shared(SharedLinks::new(&client, auth.key()));
-        Connection { client, input, auth, backend }
-    }
-
-    pub fn client(&self) -> &Client {
-        &self.client
-    }
-
     pub fn worker(&self) -> &Rc<Worker> {
-        self.client.worker()
+        &self.client.worker
     }
 
     pub fn info(&self) -> &Arc<ClientInfo> {
         self.client.info()
-    }
-
-    pub fn input(&mut self) -> &mut ClientInput {
-        &mut self.input
-    }
-
-    pub fn auth(&self) -> &Auth {
-        &self.auth
-    }
-
-    pub fn auth_mut(&mut self) -> &mut Auth {
-        &mut self.auth
     }
 
     pub fn key(&self) -> &LinkKey {
@@ -71,18 +48,10 @@ impl Connection {
         self.backend.dedicated_mut()
     }
 
-    pub fn client_and_dedicated(&mut self) -> Option<(&Client, &mut DedicatedBackend)> {
-        Some((&self.client, self.backend.dedicated_mut()?))
-    }
-
-    pub fn split(&mut self) -> (&Client, &Auth, &mut ClientInput, &mut Backend) {
-        (&self.client, &self.auth, &mut self.input, &mut self.backend)
-    }
-
     /// Switches the identity, database and protocol of further commands to `key`.
     pub fn set_key(&mut self, key: LinkKey) {
         if let Backend::Shared(links) = &mut self.backend {
-            links.set_key(self.client.worker(), &key);
+            links.set_key(&self.client.worker, &key);
         }
         self.auth.set_key(key);
     }
@@ -97,35 +66,35 @@ impl Connection {
 
     /// Applies changes to the user list. Fails if the connection must be closed as a result.
     pub fn refresh_permissions(&mut self) -> Result<(), Disconnected> {
-        let Some(account) = self.auth.account_mut() else { return Ok(()) };
-        let recheck = self.backend.dedicated_mut().and_then(DedicatedBackend::recheck_mut);
+        let Some(account) = &mut self.auth.account else { return Ok(()) };
+        let recheck = self.backend.dedicated_mut().and_then(|dedicated| dedicated.recheck.as_deref_mut());
         if account.refresh_user(recheck) { Ok(()) } else { Err(Disconnected) }
     }
 
     pub fn is_idle(&self) -> bool {
-        self.client.output().is_idle() && self.dedicated().is_none_or(|dedicated| dedicated.state().has_no_pending())
+        self.client.output.is_idle() && self.dedicated().is_none_or(|dedicated| dedicated.state.has_no_pending())
     }
 
     /// Whether a failed `HELLO` has left the user of the dedicated link unknown.
     pub fn is_user_unknown(&self) -> bool {
-        self.dedicated().is_some_and(|dedicated| dedicated.state().changes().is_user_unknown())
+        self.dedicated().is_some_and(|dedicated| dedicated.state.changes.is_user_unknown)
     }
 
     /// Returns whether `CLIENT REPLY` allows the current command's reply. Call it once per command, because it consumes a `SKIP`.
     pub fn take_reply_permission(&mut self) -> bool {
-        self.dedicated_mut().is_none_or(|dedicated| dedicated.state_mut().take_reply_permission())
+        self.dedicated_mut().is_none_or(|dedicated| dedicated.state.take_reply_permission())
     }
 
     /// Sends a local reply, unless `CLIENT REPLY` suppresses it. No replies may be pending.
     pub fn send_reply(&mut self, reply: &[u8]) {
         if self.take_reply_permission() {
-            self.client.output().send(reply);
+            self.client.output.send(reply);
         }
     }
 
     /// Pushes `lock.lost` for renewed locks that were lost, unless a frame is partly written.
     pub fn push_lost_locks(&self) {
-        if self.client.keepalives().has_lost() && self.dedicated().is_none_or(DedicatedBackend::is_between_frames) {
+        if self.client.keepalives.has_lost() && self.dedicated().is_none_or(DedicatedBackend::is_between_frames) {
             self.client.push_lost_locks(self.key().resp);
         }
     }
@@ -146,7 +115,7 @@ impl Connection {
         &self,
         work: impl Future<Output = T> + 'static,
     ) -> Result<T, Disconnected> {
-        self.while_connected(tokio::task::spawn_local(work)).await?.map_err(|_| Disconnected)
+        self.while_connected(spawn_with_result(work)).await?.ok_or(Disconnected)
     }
 
     /// Sends one stateless request with this client's identity, and returns the reply instead of forwarding it.
@@ -173,13 +142,13 @@ impl Connection {
     /// Forwards data from the dedicated link to the client, and releases the link when it is no longer needed.
     pub fn poll_dedicated_replies(&mut self, cx: &mut Context<'_>) -> Result<(), Disconnected> {
         let Some(dedicated) = self.dedicated_mut() else { return Ok(()) };
-        dedicated.poll_flush(cx);
+        dedicated.link.poll_flush(cx);
         while let Some(dedicated) = self.backend.dedicated_mut()
             && dedicated.read_replies(cx, &self.client)?
         {
             // Publish the state before flushing, so that other clients see it once this client has its reply.
             self.apply_changes();
-            self.client.output().poll_flush(cx);
+            self.client.output.poll_flush(cx);
         }
         self.apply_changes();
         self.release_dedicated_if_idle();
@@ -189,11 +158,11 @@ impl Connection {
     /// Applies and publishes the changes and authentication failures that replies on the dedicated link have shown.
     fn apply_changes(&mut self) {
         let Some(dedicated) = self.backend.dedicated_mut() else { return };
-        let changes = dedicated.state_mut().changes_mut();
-        for credentials in changes.take_wrong_credentials() {
+        let changes = &mut dedicated.state.changes;
+        for credentials in std::mem::take(&mut changes.wrong_credentials) {
             self.auth.record_wrong_password(&Identity::Named(credentials.into()));
         }
-        let accepted = changes.take_accepted();
+        let accepted = std::mem::take(&mut changes.accepted);
         let key = (!accepted.is_empty()).then(|| self.auth.apply_changes(accepted));
         if let Some(key) = key.filter(|key| key != self.key()) {
             self.rekey(key);
@@ -204,16 +173,16 @@ impl Connection {
         }
         // Published last: other threads trust the profile's user as soon as the status no longer says that it is unverified.
         if let Some(dedicated) = self.dedicated() {
-            dedicated.state().publish(&self.info().status);
+            dedicated.state.publish(&self.info().status);
         }
     }
 
     fn release_dedicated_if_idle(&mut self) {
         if self.dedicated().is_some_and(DedicatedBackend::is_releasable)
             && !self.info().needs_dedicated_link()
-            && self.client.output().is_keeping_up()
+            && self.client.output.is_keeping_up()
             // The link may have been acquired for a command that is still incomplete.
-            && self.input.scanner().is_at_start()
+            && self.input.scanner.is_at_start()
         {
             self.use_shared_links();
         }
@@ -261,13 +230,13 @@ impl Connection {
     async fn wait_for_client_close(&mut self) -> Result<(), Disconnected> {
         self.info().status.is_quitting.store(true, Ordering::Relaxed);
         if let Some(dedicated) = self.dedicated_mut() {
-            dedicated.state_mut().modes_mut().mute();
+            dedicated.state.modes.mute();
         }
         poll_fn(|cx| {
             self.client.try_flush(cx)?;
             if !self.worker().is_draining() {
                 self.poll_dedicated_replies(cx)?;
-                ready!(self.input.poll_discard(cx, self.client.worker()));
+                ready!(self.input.poll_discard(cx, &self.client.worker));
             }
             Poll::Ready(Err(Disconnected))
         })

@@ -27,25 +27,25 @@ impl DedicatedPass<'_> {
     pub fn run(mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Flow) {
         // An outdated upstream identity is switched as soon as the link allows.
         if self.context.auth.needs_identity_sync()
-            && self.dedicated.state().is_state_known()
+            && self.dedicated.state.is_state_known()
             && self.dedicated.accepts_internal_commands()
         {
             return (0, Err(Pause::NeedsAdmission.into()));
         }
         let mut rest = bytes;
         let flow = self.forward(&mut rest);
-        self.dedicated.poll_flush(cx);
+        self.dedicated.link.poll_flush(cx);
         (bytes.len() - rest.len(), flow)
     }
 
     /// Advances `rest` past what was consumed.
     fn forward(&mut self, rest: &mut &[u8]) -> Flow {
-        if self.dedicated.modes().is_opaque() {
-            self.dedicated.send_raw(std::mem::take(rest));
+        if self.dedicated.modes().is_opaque {
+            self.dedicated.link.push(std::mem::take(rest));
             return Ok(());
         }
         let limits = self.context.auth.request_limits();
-        while self.dedicated.link().backlog() <= BACKLOG_MAX_BYTES {
+        while self.dedicated.link.backlog() <= BACKLOG_MAX_BYTES {
             if rest.is_empty() {
                 return Ok(());
             }
@@ -61,18 +61,17 @@ impl DedicatedPass<'_> {
 
     /// Handles the incomplete command in `rest`, which is streamed if it is big.
     fn stream_partial_command(&mut self, rest: &mut &[u8]) -> Flow {
-        if !self.dedicated.is_streaming() && !self.big_request.is_denied() {
-            if rest.len() > BIG_REQUEST_BYTES {
-                self.try_start_streaming(rest);
-            }
-            if !self.dedicated.is_streaming() && !self.big_request.is_denied() {
-                return keep_buffering(rest);
-            }
+        let is_buffering = |pass: &Self| pass.dedicated.streaming.is_none() && !pass.big_request.is_denied();
+        if is_buffering(self) && rest.len() > BIG_REQUEST_BYTES {
+            self.try_start_streaming(rest);
+        }
+        if is_buffering(self) {
+            return keep_buffering(rest);
         }
         self.check_streamed_keys(rest)?;
         // A denied command is read and discarded.
         if !self.big_request.is_denied() {
-            self.dedicated.send_raw(rest);
+            self.dedicated.link.push(rest);
         }
         self.scanner.mark_forwarded(std::mem::take(rest).len());
         Ok(())
@@ -94,7 +93,7 @@ impl DedicatedPass<'_> {
         if !plan.must_be_buffered()
             && let Some(permit) = self.big_request.authorize(authorizer, bytes, count, db)
         {
-            self.dedicated.start_streaming(plan, permit);
+            self.dedicated.streaming = Some((plan, permit));
             *self.streamed_keys =
                 filter.quorum_rules().and_then(|_| StreamedKeyScanner::new(table, name)).map(Box::new);
         }
@@ -120,20 +119,20 @@ impl DedicatedPass<'_> {
             return Ok(());
         }
         if !frame.is_multibulk {
-            return Err(Pause::Step(frame).into());
+            return Err(Pause::Step(frame, None).into());
         }
         match authorizer.authorize(command, frame, self.dedicated.effective_db(auth.key().db)) {
             Ok(frame) => {
                 if self.needs_step(command, &frame)
                     || self.dedicated.forward(table, command, &frame, is_paused) != ForwardOutcome::Sent
                 {
-                    return Err(Pause::Step(frame.into_frame()).into());
+                    return Err(Pause::Step(frame.into_frame(), None).into());
                 }
                 client.info().record_command(&command[frame.name.clone()]);
                 client.info().count_commands(CommandPath::Dedicated, 1);
             }
             Err(refusal) => {
-                auth.log_denial(&refusal, self.dedicated.state().is_multi(), command);
+                auth.log_denial(&refusal, self.dedicated.state.is_multi, command);
                 self.dedicated.refuse(&refusal, command);
             }
         }
@@ -142,13 +141,13 @@ impl DedicatedPass<'_> {
 
     /// Whether Lockgate may answer the next command. While the state is unknown, a pending reply decides that.
     fn may_be_answered_locally(&self) -> bool {
-        self.dedicated.may_intercept() || !self.dedicated.state().is_state_known()
+        self.dedicated.may_intercept() || !self.dedicated.state.is_state_known()
     }
 
     /// Whether `command` must run as a step, because Lockgate may have to answer it.
     fn needs_step(&self, command: &[u8], frame: &Permitted) -> bool {
         let PassContext { table, filter, authorizer, .. } = self.context;
-        let (name, state) = (&command[frame.name.clone()], self.dedicated.state());
+        let (name, state) = (&command[frame.name.clone()], &self.dedicated.state);
         let needs_recheck = || name.eq_ignore_ascii_case(b"exec") && self.dedicated.has_stale_transaction();
         if authorizer.is_local() && (name.eq_ignore_ascii_case(b"acl") || needs_recheck()) {
             return true;
@@ -156,8 +155,8 @@ impl DedicatedPass<'_> {
         match filter.find_set_nx(table, command, frame) {
             Some(found) if !found.is_shadow && self.may_be_answered_locally() => true,
             Some(found) if found.is_shadow && !state.is_state_known() => true,
-            _ if self.dedicated.is_relay() => false,
-            _ if reveals_addresses(name) && (self.may_be_answered_locally() || state.is_multi()) => true,
+            _ if self.dedicated.is_relay => false,
+            _ if reveals_addresses(name) && (self.may_be_answered_locally() || state.is_multi) => true,
             _ => filter.needs_quorum(command) || ends_lock_transaction(state, command),
         }
     }

@@ -14,9 +14,8 @@ use self::pass::{Flow, PassContext, wait_for_replies};
 pub use self::pass::{Pause, Stop};
 use self::shared::{SharedPass, check_shared_capacity};
 use self::window::ReplyWindow;
-use super::backend::{Backend, DedicatedBackend};
-use super::connection::Connection;
-use super::locks::{LockClient, SetNxFilter, StreamedKeyScanner};
+use super::locks::{SetNxFilter, StreamedKeyScanner};
+use super::{Backend, Connection, LockClient};
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
 
 /// The flow control of one session's forwarded commands.
@@ -32,33 +31,31 @@ impl Forwarder {
     /// Reads and forwards commands until the client has no more or the task has to yield.
     pub fn forward_input(&mut self, cx: &mut Context<'_>, conn: &mut Connection, locks: &mut LockClient) -> Flow {
         let worker = conn.worker().clone();
-        while !worker.task_budget().requests.yield_if_exhausted(cx) {
+        while !worker.task_budget.requests.yield_if_exhausted(cx) {
             self.forward_buffered(cx, conn, locks)?;
-            if conn.input().is_closed() {
+            if conn.input.is_closed {
                 return finish_half_closed(conn);
             }
-            match conn.split() {
-                (client, auth, _, Backend::Shared(links)) => {
-                    check_shared_capacity(cx, client, auth, links, &mut self.window)?
-                }
-                (.., Backend::Dedicated(dedicated)) if dedicated.link().backlog() >= BACKLOG_MAX_BYTES => break,
+            match &conn.backend {
+                Backend::Shared(links) => check_shared_capacity(cx, &conn.client, &conn.auth, links, &mut self.window)?,
+                Backend::Dedicated(dedicated) if dedicated.link.backlog() >= BACKLOG_MAX_BYTES => break,
                 _ => {}
             }
-            let mut scratch = worker.router().read_buffer().borrow_mut();
-            let Poll::Ready(n) = conn.input().poll_read(cx, &mut scratch).map_err(|_| Stop::Close)? else { break };
+            let mut scratch = worker.router.read_buffer().borrow_mut();
+            let Poll::Ready(n) = conn.input.poll_read(cx, &mut scratch).map_err(|_| Stop::Close)? else { break };
             if n == 0 {
                 continue;
             }
-            worker.task_budget().requests.consume(n);
-            if conn.input().buffered().is_empty() {
+            worker.task_budget.requests.consume(n);
+            if conn.input.buffered().is_empty() {
                 // Forwarding straight from the read buffer saves a copy.
                 let (used, flow) = self.forward(cx, conn, locks, &scratch[..n]);
                 if used < n {
-                    conn.input().append(&scratch[used..n]);
+                    conn.input.append(&scratch[used..n]);
                 }
                 flow?;
             } else {
-                conn.input().append(&scratch[..n]);
+                conn.input.append(&scratch[..n]);
                 self.forward_buffered(cx, conn, locks)?;
             }
         }
@@ -66,12 +63,12 @@ impl Forwarder {
     }
 
     fn forward_buffered(&mut self, cx: &mut Context<'_>, conn: &mut Connection, locks: &mut LockClient) -> Flow {
-        if conn.input().buffered().is_empty() {
+        if conn.input.buffered().is_empty() {
             return Ok(());
         }
-        let buffer = conn.input().take_buffer();
+        let buffer = conn.input.take_buffer();
         let (used, flow) = self.forward(cx, conn, locks, &buffer);
-        conn.input().return_buffer(buffer, used);
+        conn.input.return_buffer(buffer, used);
         flow
     }
 
@@ -83,12 +80,11 @@ impl Forwarder {
         locks: &mut LockClient,
         bytes: &[u8],
     ) -> (usize, Flow) {
-        let (client, auth, input, backend) = conn.split();
+        let Connection { client, auth, input, backend } = conn;
         let Forwarder { window, big_request, streamed_keys } = self;
-        let (scanner, filter, authorizer) =
-            (input.scanner(), &SetNxFilter::new(client.worker(), auth), &auth.authorizer());
-        let (table, is_paused) =
-            (&client.worker().links().upstream_info().table, client.worker().shared().pause.is_paused());
+        let (worker, scanner) = (&client.worker, &mut input.scanner);
+        let (filter, authorizer) = (&SetNxFilter::new(worker, auth), &auth.authorizer());
+        let (table, is_paused) = (&worker.links().upstream_info().table, worker.shared.pause.is_paused());
         let context = PassContext { client, auth, table, filter, authorizer, is_paused };
         match backend {
             Backend::Shared(links) => SharedPass { context, scanner, links, locks, window, big_request }.run(cx, bytes),
@@ -101,8 +97,8 @@ impl Forwarder {
 
 /// Handles a client that has closed its side. Pending replies are still delivered, but blocking commands are not awaited.
 fn finish_half_closed(conn: &Connection) -> Flow {
-    let output = conn.client().output();
-    let state = conn.dedicated().map(DedicatedBackend::state);
+    let output = &conn.client.output;
+    let state = conn.dedicated().map(|dedicated| &dedicated.state);
     let has_pending = !output.is_idle() || state.is_some_and(|state| !state.has_no_pending() && !state.is_blocking());
     if has_pending && !output.is_broken() { wait_for_replies(output, 0) } else { Err(Stop::Close) }
 }

@@ -1,9 +1,9 @@
 //! What a pass over the client's input is given, and the reasons for which it stops.
 
-use crate::session::auth::Auth;
-use crate::session::client::{Client, ClientOutput};
 use crate::session::locks::SetNxFilter;
+use crate::session::{Auth, Client, ClientOutput};
 use lockgate_acl::Authorizer;
+use lockgate_resp::commands::lock_args::LockRequest;
 use lockgate_resp::commands::{CommandTable, DedicatedReason};
 use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::request::RequestFrame;
@@ -22,8 +22,8 @@ pub struct PassContext<'a> {
 
 /// Something that the session has to handle before it forwards more commands.
 pub enum Pause {
-    /// The next command runs as a step.
-    Step(RequestFrame),
+    /// The next command runs as a step. A `LOCK.*` command may have been parsed already.
+    Step(RequestFrame, Option<Box<LockRequest>>),
     /// The next command is incomplete and large enough to be streamed.
     BigRequest,
     /// The following commands need a dedicated link.

@@ -7,10 +7,9 @@ use super::big_request::{BIG_REQUEST_BYTES, BigRequestAuth, keep_buffering};
 use super::pass::{Flow, PassContext, Pause, Stop, wait_for_replies};
 use super::window::ReplyWindow;
 use crate::clients::CommandPath;
-use crate::session::auth::{Auth, skips_admission};
-use crate::session::backend::SharedLinks;
-use crate::session::client::Client;
-use crate::session::locks::{LockClient, PipelineOutcome, Route, SetNxMatch};
+use crate::session::auth::skips_admission;
+use crate::session::locks::{PipelineOutcome, Route, SetNxMatch};
+use crate::session::{Auth, Client, LockClient, SharedLinks};
 use crate::wire::error_reply;
 use lockgate_acl::{Permitted, Refusal};
 use lockgate_core::domain::Resp;
@@ -30,11 +29,7 @@ struct CommandRun<'a> {
     last_name: Range<usize>,
 }
 
-impl<'a> CommandRun<'a> {
-    fn new(bytes: &'a [u8]) -> Self {
-        CommandRun { bytes, start: 0, end: 0, count: 0, last_name: 0..0 }
-    }
-
+impl CommandRun<'_> {
     /// Extends the run by the next command.
     fn include(&mut self, frame: &Permitted) {
         self.last_name = self.end + frame.name.start..self.end + frame.name.end;
@@ -62,7 +57,7 @@ pub struct SharedPass<'a> {
 impl SharedPass<'_> {
     /// Also returns the number of bytes consumed.
     pub fn run(mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Flow) {
-        let mut run = CommandRun::new(bytes);
+        let mut run = CommandRun { bytes, start: 0, end: 0, count: 0, last_name: 0..0 };
         let flow = self.check_ready(cx, bytes).and_then(|()| self.forward(cx, &mut run));
         (run.start, flow)
     }
@@ -70,8 +65,8 @@ impl SharedPass<'_> {
     /// Stops if the commands in `bytes` cannot use a shared link yet, because they must wait or need a dedicated link.
     fn check_ready(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Flow {
         let PassContext { client, auth, .. } = self.context;
-        let output = client.output();
-        self.links.follow_master(client.worker(), auth.key());
+        let output = &client.output;
+        self.links.follow_master(&client.worker, auth.key());
         if auth.needs_admission_check() && !skips_admission(bytes) {
             return Err(Pause::NeedsAdmission.into());
         }
@@ -82,7 +77,7 @@ impl SharedPass<'_> {
         if output.pending_replies() == 0 {
             self.links.unbind();
         }
-        match (self.links.check_reply_load(output), self.links.link()) {
+        match (self.links.check_reply_load(output), &self.links.link) {
             (Some(_), _) if output.pending_replies() > 0 => wait_for_replies(output, 0),
             (Some(reason), _) => Err(Pause::NeedsDedicatedLink(reason).into()),
             // The link still has pending replies, which later commands must not overtake on another link.
@@ -92,7 +87,7 @@ impl SharedPass<'_> {
     }
 
     fn room(&self) -> u64 {
-        self.window.room(self.context.client.output().pending_replies())
+        self.window.room(self.context.client.output.pending_replies())
     }
 
     fn forward(&mut self, cx: &mut Context<'_>, run: &mut CommandRun<'_>) -> Flow {
@@ -114,7 +109,7 @@ impl SharedPass<'_> {
             let is_plain = frame.is_multibulk && !frame.has_non_crlf_ending && !is_paused;
             let frame = match self.authorize(command, frame) {
                 Ok(frame) => frame,
-                Err(NotForwarded::Step(frame)) => break Err(Pause::Step(frame).into()),
+                Err(NotForwarded::Step(frame)) => break Err(Pause::Step(frame, None).into()),
                 Err(NotForwarded::Skipped(refusal)) => {
                     self.send_run(cx, run)?;
                     if let Some(refusal) = refusal {
@@ -129,9 +124,9 @@ impl SharedPass<'_> {
                 Route::Other(Handling::Shared) if is_plain => run.include(&frame),
                 // A script waits for the replies to plain commands. Commands after it stay on its lane, which keeps their order.
                 Route::Other(Handling::Script) if is_plain => {
-                    if self.links.lane() != Lane::Scripts && (run.count > 0 || client.output().pending_replies() > 0) {
+                    if self.links.lane != Lane::Scripts && (run.count > 0 || client.output.pending_replies() > 0) {
                         *self.scanner = RequestScanner::new();
-                        break wait_for_replies(client.output(), 0);
+                        break wait_for_replies(&client.output, 0);
                     }
                     self.links.switch_lane(Lane::Scripts);
                     run.include(&frame);
@@ -141,7 +136,7 @@ impl SharedPass<'_> {
                     room = self.forward_lock_call(cx, run, frame, None)?;
                 }
                 Route::SetNx(ref found) if is_plain => room = self.forward_lock_call(cx, run, frame, Some(found))?,
-                _ => break Err(Pause::Step(frame.into_frame()).into()),
+                _ => break Err(Pause::Step(frame.into_frame(), None).into()),
             }
         };
         self.send_run(cx, run)?;
@@ -194,7 +189,7 @@ impl SharedPass<'_> {
 
     /// Queues the denial of `command` after the pending replies.
     fn deny(&mut self, cx: &mut Context<'_>, refusal: &Refusal, command: &[u8]) {
-        let output = self.context.client.output();
+        let output = &self.context.client.output;
         self.context.auth.log_denial(refusal, false, command);
         self.links.separate_replies(output);
         output.fill_reply(output.reserve_reply(), &error_reply(&refusal.line));
@@ -225,7 +220,9 @@ impl SharedPass<'_> {
         frame: Permitted,
         set_nx: Option<&SetNxMatch<'_>>,
     ) -> Flow<u64> {
-        self.send_run(cx, run)?;
+        if run.count > 0 {
+            self.send_run(cx, run)?;
+        }
         let PassContext { client, auth, .. } = self.context;
         let command = &run.bytes[run.end..run.end + frame.len];
         match self.locks.start_pipelined_call(cx, client, auth, self.links, command, set_nx) {
@@ -241,13 +238,13 @@ impl SharedPass<'_> {
                 *self.scanner = RequestScanner::new();
                 Err(Stop::Wait)
             }
-            PipelineOutcome::RunAsStep => Err(Pause::Step(frame.into_frame()).into()),
+            PipelineOutcome::RunAsStep(parsed) => Err(Pause::Step(frame.into_frame(), parsed).into()),
         }
     }
 
     /// Waits for room in the reply window. If the commands were already answered with errors, it only yields.
     fn wait_for_window(&mut self, cx: &mut Context<'_>) {
-        let (output, pending) = (self.context.client.output(), self.window.mark_full());
+        let (output, pending) = (&self.context.client.output, self.window.mark_full());
         if output.pending_replies() <= pending {
             yield_to_others(cx);
         } else {
@@ -271,15 +268,15 @@ pub fn check_shared_capacity(
     links: &SharedLinks,
     window: &mut ReplyWindow,
 ) -> Flow {
-    let output = client.output();
+    let output = &client.output;
     // A waiting `lock.lost` push goes out first.
-    if output.pending_replies() > 0 && client.keepalives().has_lost() && auth.key().resp == Resp::V3 {
+    if output.pending_replies() > 0 && client.keepalives.has_lost() && auth.key().resp == Resp::V3 {
         return wait_for_replies(output, 0);
     }
     if window.room(output.pending_replies()) == 0 {
         return wait_for_replies(output, window.mark_full());
     }
-    if let Some(link) = links.link().filter(|link| link.backlog() > BACKLOG_MAX_BYTES) {
+    if let Some(link) = links.link.as_ref().filter(|link| link.backlog() > BACKLOG_MAX_BYTES) {
         link.wake_when_room(cx.waker());
         return Err(Stop::Wait);
     }

@@ -8,101 +8,72 @@ use std::sync::Arc;
 use super::callers::LockCallers;
 use super::pipelined::{PipelinedCalls, Recipient};
 use lockgate_acl::Authorizer;
-use lockgate_engine::{Batch, BatchOutcome, BatchReplies, Call, LockService, Request};
+use lockgate_engine::{Batch, BatchOutcome, BatchReplies, LockService};
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::Link;
 use lockgate_upstream::link::deferred::{Batching, Deferred};
 use lockgate_upstream::link::scripts::PipelinePosition;
 
+/// Room for a typical pipeline's calls, so that a batch's recipients are allocated once.
+const INITIAL_RECIPIENTS: usize = 16;
+
 /// A batch that has not been sent yet.
-struct OpenBatch {
+pub struct OpenBatch {
     lock_service: Arc<LockService>,
     link: Rc<Link>,
     caller: LinkCaller,
-    position: Rc<PipelinePosition>,
-    batch: Batch,
-    recipients: Vec<Recipient>,
+    pub position: Rc<PipelinePosition>,
+    pub batch: Batch,
+    /// One for each call in `batch`.
+    pub recipients: Vec<Recipient>,
 }
 
-/// The session that offers a request to a batch.
-pub struct Sender<'a> {
-    pub pipelined: &'a PipelinedCalls,
-    pub callers: &'a LockCallers,
-    /// Another command is likely to follow the request.
-    pub is_followed: bool,
-}
-
-/// The result of offering a call to a batch.
-pub enum JoinOutcome {
-    Batched,
-    /// The call has to wait for the reply to the session's previous call.
-    Blocked,
-    /// The call cannot be batched and needs its own future.
-    Declined(Call<LinkCaller>),
-}
-
-/// Submits `request` and adds it to the open batch of `link`, or opens one. `begin` reserves the reply slot, given the script's position.
-pub fn join_batch(
-    lock_service: &Arc<LockService>,
-    link: &Rc<Link>,
-    Sender { pipelined, callers, is_followed }: Sender<'_>,
-    request: Request,
-    begin: impl FnOnce(&Rc<PipelinePosition>) -> Recipient,
-) -> JoinOutcome {
-    let open = take_open_batch(lock_service, link, pipelined, callers);
-    if !open.as_ref().is_some_and(|open| pipelined.is_newest_at(&open.position)) && pipelined.must_wait() {
-        if let Some(open) = open {
-            link.defer(open, false);
+impl OpenBatch {
+    /// Takes the open batch of `link` if it accepts another call, and otherwise opens one. Returns `None` if the session's next call has to
+    /// wait for the reply to its previous one.
+    pub fn for_next_call(
+        lock_service: &Arc<LockService>,
+        link: &Rc<Link>,
+        pipelined: &PipelinedCalls,
+        callers: &LockCallers,
+    ) -> Option<Box<OpenBatch>> {
+        let mut open = link.take_deferred::<OpenBatch>();
+        if let Some(complete) = open.take_if(|open| link.batching() != Batching::Allowed || open.batch.is_full()) {
+            pipelined.mark_followed();
+            complete.send();
+            if link.batching() == Batching::Unknown {
+                probe_batching_allowed(lock_service.clone(), link.clone(), &callers.client);
+            }
         }
-        pipelined.wake_on_reply();
-        return JoinOutcome::Blocked;
+        if !open.as_ref().is_some_and(|open| pipelined.is_newest_at(&open.position)) && pipelined.must_wait() {
+            if let Some(open) = open {
+                link.defer(open, false);
+            }
+            pipelined.had_to_wait.set(true);
+            return None;
+        }
+        open.or_else(|| {
+            // The batch may be sent while the router is switching masters, and must not query the router then.
+            let (caller, position) = callers.client.pin_to_current_master().pipelined_on(link);
+            let (batch, lock_service, link) = (lock_service.new_batch(), lock_service.clone(), link.clone());
+            let recipients = Vec::with_capacity(INITIAL_RECIPIENTS);
+            Some(Box::new(OpenBatch { lock_service, link, caller, position, batch, recipients }))
+        })
     }
-    let mut open = open.unwrap_or_else(|| new_batch(lock_service, link, callers));
-    let user = &callers.by.user;
-    if let Some(call) = lock_service.add_to_batch(&mut open.batch, user, lock_service.submit(user, request)) {
-        pipelined.mark_followed();
-        open.send();
-        return if pipelined.prepare_next_send(link) { JoinOutcome::Declined(call) } else { JoinOutcome::Blocked };
-    }
-    open.recipients.push(begin(&open.position));
-    // In a cluster the keys of a script have to share a slot, so each call is sent separately.
-    if link.stream().is_none() && link.is_master_identified() {
-        let is_new = open.recipients.len() == 1;
-        link.defer(open, is_new);
-        return JoinOutcome::Batched;
-    }
-    if is_followed {
-        open.position.mark_followed();
-    }
-    open.send();
-    JoinOutcome::Batched
-}
 
-/// Takes the open batch of `link` if it accepts another call. Otherwise sends it and returns `None`.
-fn take_open_batch(
-    lock_service: &Arc<LockService>,
-    link: &Rc<Link>,
-    pipelined: &PipelinedCalls,
-    callers: &LockCallers,
-) -> Option<Box<OpenBatch>> {
-    let open = link.take_deferred::<OpenBatch>()?;
-    if link.batching() == Batching::Allowed && !open.batch.is_full() {
-        return Some(open);
+    /// Leaves the batch open on its `link` if further calls can join it. `is_followed` means that another command is likely to follow.
+    pub fn defer_or_send(self: Box<Self>, link: &Link, is_followed: bool) {
+        // In a cluster the keys of a script have to share a slot, so each call is sent separately.
+        if link.stream().is_none() && link.is_master_identified() {
+            let is_new = self.recipients.len() == 1;
+            return link.defer(self, is_new);
+        }
+        if is_followed {
+            self.position.mark_followed();
+        }
+        self.send();
     }
-    pipelined.mark_followed();
-    open.send();
-    if link.batching() == Batching::Unknown {
-        probe_batching_allowed(lock_service.clone(), link.clone(), &callers.client);
-    }
-    None
-}
-
-fn new_batch(lock_service: &Arc<LockService>, link: &Rc<Link>, callers: &LockCallers) -> Box<OpenBatch> {
-    // The batch may be sent while the router is switching masters, and must not query the router then.
-    let (caller, position) = callers.client.pin_to_current_master().pipelined_on(link);
-    let (batch, lock_service, link) = (lock_service.new_batch(), lock_service.clone(), link.clone());
-    Box::new(OpenBatch { lock_service, link, caller, position, batch, recipients: Vec::new() })
 }
 
 /// Checks whether `link` may batch. Runs once per link, when two calls first coincide on it. Until the result arrives, each call is a
@@ -142,7 +113,7 @@ fn complete_batch(lock_service: &LockService, mut replies: BatchReplies, recipie
     let mut scratch = Vec::new();
     for session_recipients in recipients.chunk_by(|one, next| Rc::ptr_eq(&one.callers, &next.callers)) {
         let (pipelined, callers) = (session_recipients[0].pipelined.upgrade(), &session_recipients[0].callers);
-        let keepalives = pipelined.as_ref().map(|pipelined| pipelined.keepalives().clone()).unwrap_or_default();
+        let keepalives = pipelined.as_ref().map(|pipelined| pipelined.keepalives.clone()).unwrap_or_default();
         // The authorizer only filters listings, and these calls list nothing.
         let context = callers.request_context(keepalives, Authorizer::Upstream);
         for recipient in session_recipients {
@@ -158,7 +129,7 @@ fn complete_batch(lock_service: &LockService, mut replies: BatchReplies, recipie
             if let (Err(_), Some(pipelined)) = (result, &pipelined) {
                 let client = callers.by.session;
                 tracing::error!(client, "internal error; closing this connection. Please report the panic above");
-                pipelined.close_after_flush();
+                pipelined.output.close_after_flush();
             }
         }
         if let Some(pipelined) = pipelined {

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::session::auth::Auth;
-use crate::session::client::Client;
+use crate::session::{Auth, Client};
 use lockgate_acl::Authorizer;
 use lockgate_core::domain::{Db, Resp};
 use lockgate_engine::{Keepalives, LockReply, LockService, RequestContext};
@@ -30,8 +29,14 @@ pub struct LockCallers {
 }
 
 impl LockCallers {
-    pub fn new(client: &Client, auth: &Auth) -> LockCallers {
-        let (router, &LinkKey { db, resp, .. }) = (client.worker().router(), auth.key());
+    /// Returns the `cached` callers, after replacing them if they are missing or outdated.
+    pub fn current<'a>(cached: &'a mut Option<Rc<LockCallers>>, client: &Client, auth: &Auth) -> &'a Rc<LockCallers> {
+        cached.take_if(|callers| !callers.is_current(auth));
+        cached.get_or_insert_with(|| Rc::new(LockCallers::new(client, auth)))
+    }
+
+    fn new(client: &Client, auth: &Auth) -> LockCallers {
+        let (router, &LinkKey { db, resp, .. }) = (&client.worker.router, auth.key());
         // A Lockgate user was authorized locally, so Lockgate's identity replaces its mirror.
         let identity = if auth.is_mirrored() { Identity::Service } else { auth.key().identity.clone() };
         LockCallers {
@@ -53,20 +58,13 @@ impl LockCallers {
 
     pub fn request_context(&self, keepalives: Keepalives, authorizer: Authorizer) -> RequestContext<LinkCaller> {
         let EventClient { session, user } = self.by.clone();
-        RequestContext {
-            db: self.db,
-            session,
-            user,
-            caller: self.client.clone(),
-            service: self.service.clone(),
-            keepalives,
-            authorizer,
-        }
+        let (caller, service) = (self.client.clone(), self.service.clone());
+        RequestContext { db: self.db, session, user, caller, service, keepalives, authorizer }
     }
 }
 
 /// How the session's `SET NX` calls have been executed so far. They run as steps unless the lock script is known to work.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Default)]
 pub enum SetNxPath {
     /// No call has completed yet.
     #[default]

@@ -4,8 +4,7 @@ use super::LockClient;
 use super::permissions::check_lock_permission;
 use super::wait::run_as_step;
 use crate::session::commands::{lock_config_reply, lock_help_reply, run_guard};
-use crate::session::connection::Connection;
-use crate::session::error::{StepError, StepResult};
+use crate::session::{Connection, StepError, StepResult};
 use crate::wire::build_frame;
 use lockgate_engine::{Answer, LockReply, Request};
 use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
@@ -16,36 +15,39 @@ const UNKNOWN_USER_ERROR: &str = "NOPERM a failed HELLO may have changed this co
                             ACL WHOAMI and CLIENT LIST; authenticate again";
 
 impl LockClient {
-    /// The client must be authenticated, and have no pending replies.
-    pub async fn run_command(&mut self, conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
-        let request = LockRequest::parse(args).map_err(StepError::reply)?;
+    /// Runs `command`, which is called `name` and parsed as `request`. The client must be authenticated, and have no pending replies.
+    pub async fn run_command(
+        &mut self,
+        conn: &mut Connection,
+        command: &[u8],
+        name: &[u8],
+        request: LockRequest,
+    ) -> StepResult {
         if conn.is_user_unknown() {
             return Err(StepError::reply(UNKNOWN_USER_ERROR));
         }
-        if conn.auth().account().is_none()
+        if conn.auth.account().is_none()
             && let Some(needed) = required_permission(&request)
         {
-            conn.while_connected(Box::pin(check_lock_permission(conn.worker(), conn.auth(), args[0], needed)))
-                .await??;
+            conn.while_connected(Box::pin(check_lock_permission(conn, name, needed))).await??;
         }
         let answer = match request {
             LockRequest::Engine(call) => Box::pin(self.call_engine(conn, command, call)).await?,
             LockRequest::Guard(guard) => return Box::pin(run_guard(conn, guard)).await,
-            LockRequest::Config(request) => {
-                let reply = Box::pin(lock_config_reply(conn.client(), conn.auth(), request));
-                Answer::Reply(conn.while_connected(reply).await?)
+            LockRequest::Config(args) => {
+                Answer::Reply(conn.while_connected(Box::pin(lock_config_reply(conn, args))).await?)
             }
             LockRequest::Help => Answer::Reply(lock_help_reply()),
         };
-        let reply = build_frame(|out| answer.encode(conn.key().resp, out));
-        conn.send_reply(&reply);
+        conn.send_reply(&build_frame(|out| answer.encode(conn.key().resp, out)));
         Ok(())
     }
 
     async fn call_engine(&mut self, conn: &mut Connection, command: &[u8], call: LockCommand) -> StepResult<Answer> {
-        let (may_wait, output) = (call.may_wait(), conn.client().output().clone());
-        let context = self.request_context(conn.client(), conn.auth());
-        let is_connected = move || !(may_wait && output.peer_has_closed());
+        let (may_wait, output) = (call.may_wait(), conn.client.output.clone());
+        let context = self.request_context(conn);
+        // If the client has disconnected when the grant arrives, the lock goes to the next waiter.
+        let is_connected = move || !(may_wait && output.writer.peer_has_closed());
         let answer = run_as_step(conn, command, &context, Request::from_command(context.db, call), &is_connected, None);
         Ok(answer.await?.unwrap_or(Answer::Reply(LockReply::Nil)))
     }

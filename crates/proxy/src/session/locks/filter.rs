@@ -54,8 +54,8 @@ impl SetNxFilter {
         SetNxFilter {
             rules: (!auth.must_authenticate()).then(|| worker.rules()),
             identity: auth.key().identity.clone(),
-            permissions: auth.account().map(|account| account.permissions().clone()),
-            quorum_info: worker.router().is_quorum().then(|| worker.links().upstream_info()),
+            permissions: auth.account().map(|account| account.permissions.clone()),
+            quorum_info: worker.router.is_quorum().then(|| worker.links().upstream_info()),
         }
     }
 
@@ -147,11 +147,8 @@ impl SetNxFilter {
         let rules = self.rules.as_ref().filter(|_| has_valid_arity)?;
         // In a script call, the key follows the script and the key count.
         let key = args(command).nth(if set_kind == ArgDependent::LockScript { 3 } else { 1 })?;
-        let user = self
-            .permissions
-            .as_ref()
-            .map_or_else(|| upstream_user(&self.identity), |permissions| permissions.user().name());
-        let rule = rules.find(key, user)?;
+        let local_user = self.permissions.as_ref().map(|permissions| permissions.user().name());
+        let rule = rules.find(key, local_user.unwrap_or_else(|| upstream_user(&self.identity)))?;
         // On a quorum every rule is enforced, because no single master can decide a lock.
         if self.is_quorum() {
             return Some((rule, RuleEffect::Enforced));

@@ -22,7 +22,7 @@ use std::task::Context;
 
 use smallvec::SmallVec;
 
-use self::batch::{JoinOutcome, Sender, join_batch};
+use self::batch::OpenBatch;
 pub use self::callers::run_as_service;
 use self::callers::{LockCallers, SetNxPath};
 pub use self::filter::{Route, SetNxFilter, SetNxMatch};
@@ -30,19 +30,16 @@ use self::pipelined::PipelinedCalls;
 pub use self::quorum::{StreamedKeyScanner, ends_lock_transaction, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
 pub use self::shadow::shadow_sink;
-use super::auth::Auth;
-use super::backend::SharedLinks;
-use super::client::Client;
+use super::{Auth, Client, Connection, SharedLinks};
 use crate::clients::CommandPath;
-use crate::worker::Worker;
-use lockgate_core::domain::LockKey;
-use lockgate_engine::{Request, RequestContext, RuleCounts};
+use lockgate_engine::{LockService, Request, RequestContext, RuleCounts};
 use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
 use lockgate_resp::commands::set_nx::SetNxForm;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::quorum::MasterCallers;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::link::deferred::Deferred;
 use lockgate_upstream::link::scripts::PipelinePosition;
 
 /// The lock calls of one session.
@@ -50,28 +47,23 @@ use lockgate_upstream::link::scripts::PipelinePosition;
 pub struct LockClient {
     /// The locks that this connection acquired with `SET NX`.
     holds: SetNxHolds,
-    /// Created for the first pipelined call.
-    pipelined: Option<Rc<PipelinedCalls>>,
+    /// Created for the first pipelined call. The calls in flight have to be polled during a step too.
+    pub pipelined: Option<Rc<PipelinedCalls>>,
     /// Cached until the identity, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
 }
 
 /// The result of trying to pipeline a lock command.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PipelineOutcome {
     /// The call has started and has a reply slot.
     InFlight,
     /// The call has to wait. The session is woken to retry.
     Blocked,
-    RunAsStep,
+    /// Contains the `LOCK.*` command if it has been parsed.
+    RunAsStep(Option<Box<LockRequest>>),
 }
 
 impl LockClient {
-    /// The calls in flight, which have to be polled during a step too.
-    pub fn pipelined_calls(&self) -> Option<Rc<PipelinedCalls>> {
-        self.pipelined.clone()
-    }
-
     /// Polls the calls in flight and delivers their replies.
     pub fn poll(&mut self, cx: &mut Context<'_>) {
         if let Some(pipelined) = &self.pipelined {
@@ -82,19 +74,22 @@ impl LockClient {
 
     /// Records the holds that pipelined `SET NX` calls have acquired.
     fn collect_holds(&mut self) {
-        if let Some(pipelined) = &self.pipelined {
-            pipelined.take_new_holds().into_iter().for_each(|hold| self.holds.add(hold));
+        if let Some(pipelined) = self.pipelined.as_ref().filter(|pipelined| !pipelined.new_holds.borrow().is_empty()) {
+            pipelined.new_holds.take().into_iter().for_each(|hold| self.holds.add(hold));
         }
     }
 
     /// Whether the next command is known to wait for the newest call, so that the input need not be scanned again.
     pub fn is_blocked(&self) -> bool {
-        self.pipelined.as_ref().is_some_and(|pipelined| pipelined.had_to_wait() && pipelined.must_wait())
+        self.pipelined.as_ref().is_some_and(|pipelined| pipelined.had_to_wait.get() && pipelined.must_wait())
     }
 
     /// Prepares to send plain commands after the calls in flight; see [`PipelinedCalls::prepare_next_send`].
     pub fn prepare_next_send(&self, links: &SharedLinks) -> bool {
-        self.pipelined.as_ref().zip(links.link()).is_none_or(|(pipelined, link)| pipelined.prepare_next_send(link))
+        self.pipelined
+            .as_ref()
+            .zip(links.link.as_ref())
+            .is_none_or(|(pipelined, link)| pipelined.prepare_next_send(link))
     }
 
     /// Starts `command` as a pipelined lock call if possible. It is a `LOCK.*` command unless it has parsed as `set_nx`. All earlier commands
@@ -108,98 +103,100 @@ impl LockClient {
         command: &[u8],
         set_nx: Option<&SetNxMatch<'_>>,
     ) -> PipelineOutcome {
-        let Some(request) = self.build_request(client.worker(), auth, command, set_nx) else {
-            return PipelineOutcome::RunAsStep;
+        // Order can be kept on one master only, so on a quorum the call waits for all earlier replies. A mirror user may not run the lock
+        // scripts, so its calls run as steps on another link.
+        if client.worker.router.is_quorum() || auth.must_authenticate() || auth.is_mirrored() {
+            return PipelineOutcome::RunAsStep(None);
+        }
+        let (lock_service, db) = (client.worker.lock_service(), auth.key().db);
+        let request = match set_nx {
+            Some(found) if self.may_pipeline_set_nx(lock_service, auth, found) => {
+                lock_service.set_nx_request(db, found.rule, &found.args)
+            }
+            Some(_) => return PipelineOutcome::RunAsStep(None),
+            None => {
+                let mut argv = SmallVec::<[&[u8]; 8]>::new();
+                argv.extend(args(command));
+                match LockRequest::parse(&argv) {
+                    Ok(LockRequest::Engine(command)) if may_pipeline(&command) => Request::from_command(db, command),
+                    parsed => return PipelineOutcome::RunAsStep(parsed.ok().map(Box::new)),
+                }
+            }
         };
-        let Some(key_hash) = pipelined_key(&request).map(LockKey::cached_hash) else {
-            return PipelineOutcome::RunAsStep;
+        let key_hash = match &request {
+            Request::SetNx(key, set_nx) if set_nx.wait_ms == 0 => key.cached_hash(),
+            Request::Lock(Some(key), _) => key.cached_hash(),
+            _ => return PipelineOutcome::RunAsStep(None),
         };
-        let pipelined = self.pipelined.get_or_insert_with(|| Rc::new(PipelinedCalls::new(client))).clone();
+        let pipelined = &*self.pipelined.get_or_insert_with(|| Rc::new(PipelinedCalls::new(client)));
         if !pipelined.check_capacity(key_hash) {
             return PipelineOutcome::Blocked;
         }
-        let Some(link) = links.open_link_for_lock_call(client.output()) else { return PipelineOutcome::RunAsStep };
-        let callers = self.callers(client, auth).clone();
+        let Some(link) = links.open_link_for_lock_call(&client.output) else { return PipelineOutcome::RunAsStep(None) };
+        let callers = LockCallers::current(&mut self.callers, client, auth);
         // A script that is sent immediately cannot know what follows it. Assume that a pipelining client continues to pipeline.
-        let is_followed = client.output().pending_replies() > 0 || pipelined.had_to_wait();
-        let begin = |position: &Rc<PipelinePosition>| {
+        let is_followed = client.output.pending_replies() > 0 || pipelined.had_to_wait.get();
+        let begin_call = |position: &Rc<PipelinePosition>| {
             if let Some(found) = set_nx {
                 RuleCounts::increment(&found.rule.counts.intercepted);
             }
             client.info().count_commands(CommandPath::Single, 1);
-            pipelined.begin_call(&callers, key_hash, position)
+            pipelined.begin_call(callers, key_hash, position)
         };
-        let sender = Sender { pipelined: &pipelined, callers: &callers, is_followed };
-        let call = match join_batch(client.worker().lock_service(), &link, sender, request, begin) {
-            JoinOutcome::Blocked => return PipelineOutcome::Blocked,
-            JoinOutcome::Batched => return PipelineOutcome::InFlight,
-            JoinOutcome::Declined(call) => call,
+        let Some(mut open) = OpenBatch::for_next_call(lock_service, link, pipelined, callers) else {
+            return PipelineOutcome::Blocked;
         };
-        let context = self.request_context(client, auth);
-        let (caller, position) = context.caller.pipelined_on(&link);
+        let user = &callers.by.user;
+        let Some(call) = lock_service.add_to_batch(&mut open.batch, user, lock_service.submit(user, request)) else {
+            open.recipients.push(begin_call(&open.position));
+            open.defer_or_send(link, is_followed);
+            return PipelineOutcome::InFlight;
+        };
+        // The call cannot be batched, and needs its own future.
+        pipelined.mark_followed();
+        open.send();
+        if !pipelined.prepare_next_send(link) {
+            return PipelineOutcome::Blocked;
+        }
+        let context = callers.request_context(client.keepalives.clone(), auth.authorizer());
+        let (caller, position) = context.caller.pipelined_on(link);
         if is_followed {
             position.mark_followed();
         }
-        if !pipelined.send(begin(&position), RequestContext { caller, ..context }, call) {
-            client.output().poll_flush(cx);
+        if !pipelined.send(begin_call(&position), RequestContext { caller, ..context }, call) {
+            client.output.poll_flush(cx);
         }
         self.poll(cx);
         PipelineOutcome::InFlight
     }
 
-    /// Returns `None` if the command is invalid, or if the session's state requires a step.
-    fn build_request(
-        &self,
-        worker: &Worker,
-        auth: &Auth,
-        command: &[u8],
-        set_nx: Option<&SetNxMatch<'_>>,
-    ) -> Option<Request> {
-        // Order can be kept on one master only, so on a quorum the call waits for all earlier replies. A mirror user may not run the lock
-        // scripts, so its calls run as steps on another link.
-        if worker.router().is_quorum() || auth.must_authenticate() || auth.is_mirrored() {
-            return None;
-        }
-        let Some(found) = set_nx else {
-            let argv: SmallVec<[&[u8]; 8]> = args(command).collect();
-            let LockRequest::Engine(command) = LockRequest::parse(&argv).ok()? else { return None };
-            return Some(Request::from_command(auth.key().db, command));
-        };
-        let (callers, lock_service) = (self.callers.as_ref()?, worker.lock_service());
-        let uses_engine = callers.is_current(auth) && callers.set_nx_path.get() == SetNxPath::LockEngine;
+    /// Whether neither the command's form, its rule's tickets nor the session's state requires a step.
+    fn may_pipeline_set_nx(&self, lock_service: &LockService, auth: &Auth, found: &SetNxMatch<'_>) -> bool {
+        let uses_engine =
+            |callers: &LockCallers| callers.is_current(auth) && callers.set_nx_path.get() == SetNxPath::LockEngine;
+        let is_plain = !found.is_shadow && found.args.form == SetNxForm::Set && found.rule.ticket_ms == 0;
         let needs_hold_check = self.holds.is_full() && lock_service.lock_keys().have_waits();
-        (uses_engine && !found.is_shadow && !needs_hold_check)
-            .then(|| lock_service.set_nx_request(auth.key().db, found.rule, &found.args))
+        is_plain && !needs_hold_check && self.callers.as_deref().is_some_and(uses_engine)
     }
 
     /// The identity and upstream callers for this session's lock requests.
-    fn request_context(&mut self, client: &Client, auth: &Auth) -> RequestContext<LinkCaller> {
-        self.callers(client, auth).request_context(client.keepalives().clone(), auth.authorizer())
+    fn request_context(&mut self, conn: &Connection) -> RequestContext<LinkCaller> {
+        let callers = LockCallers::current(&mut self.callers, &conn.client, &conn.auth);
+        callers.request_context(conn.client.keepalives.clone(), conn.auth.authorizer())
     }
 
     /// The callers for each master of a quorum.
-    fn master_callers(&mut self, client: &Client, auth: &Auth) -> MasterCallers<LinkCaller> {
-        let context = self.request_context(client, auth);
+    fn master_callers(&mut self, conn: &Connection) -> MasterCallers<LinkCaller> {
+        let context = self.request_context(conn);
         let masters = |caller: &LinkCaller| caller.masters().unwrap_or_default().to_vec();
         MasterCallers { service: masters(&context.service), client: masters(&context.caller) }
     }
-
-    fn callers(&mut self, client: &Client, auth: &Auth) -> &Rc<LockCallers> {
-        self.callers.take_if(|callers| !callers.is_current(auth));
-        self.callers.get_or_insert_with(|| Rc::new(LockCallers::new(client, auth)))
-    }
 }
 
-/// The key of a request that can be pipelined, because it neither queues nor needs a round trip before its script.
-fn pipelined_key(request: &Request) -> Option<&LockKey> {
-    match request {
-        Request::Lock(key, LockCommand::Release { .. } | LockCommand::Extend { .. }) => key.as_ref(),
-        Request::Lock(key, LockCommand::Acquire(args)) if args.wait_ms == 0 => key.as_ref(),
-        Request::SetNx(key, set_nx)
-            if set_nx.form == SetNxForm::Set && set_nx.wait_ms == 0 && set_nx.ticket_ms == 0 =>
-        {
-            Some(key)
-        }
-        _ => None,
+/// Whether `command` neither queues nor needs a round trip before its script.
+fn may_pipeline(command: &LockCommand) -> bool {
+    match command {
+        LockCommand::Acquire(args) => args.wait_ms == 0,
+        other => matches!(other, LockCommand::Release { .. } | LockCommand::Extend { .. }),
     }
 }

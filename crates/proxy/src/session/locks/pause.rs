@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use crate::session::auth::{switch_to_dedicated, upstream_user};
 use crate::session::backend::NOOP_WRITE;
-use crate::session::connection::Connection;
-use crate::session::error::{StepError, StepResult};
+use crate::session::{Connection, StepError, StepResult};
 use crate::wire::{MULTI, OK, split_args};
 use crate::worker::Worker;
-use lockgate_core::domain::Resp;
 use lockgate_resp::commands::DedicatedReason;
+use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
-use lockgate_upstream::connect::{Identity, LinkKey};
+use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::links::pools::Lane;
 
 /// How often a call blocked by `CLIENT PAUSE` checks whether the pause has ended.
@@ -20,11 +19,8 @@ const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until the pause ends. For a client without permission for `command`, returns the upstream's error immediately, as Redis does.
 pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult<Option<Vec<u8>>> {
-    if !conn.worker().shared().pause.is_paused() {
-        return Ok(None);
-    }
     let worker = conn.worker().clone();
-    let pause = &worker.shared().pause;
+    let pause = &worker.shared.pause;
     let mut permission_check = pin!(check_permission(&worker, conn.key().clone(), command));
     // `CLIENT PAUSE … ALL` also blocks a new link, so the permission cannot be checked.
     let mut is_checked = pause.is_all_paused();
@@ -47,7 +43,7 @@ pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult
             Some(reply) if reply.starts_with(b"-NOPERM") => return Ok(Some(reply)),
             reply => is_checked |= reply.is_some(),
         }
-        if conn.client().output().peer_has_closed() {
+        if conn.client.output.writer.peer_has_closed() {
             return Err(StepError::Disconnected);
         }
     }
@@ -57,14 +53,13 @@ pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult
 /// Detects a pause that was ended directly on the upstream, by sending a no-op write that completes when the pause ends. Only other probes
 /// share its links.
 fn probe_pause_end(worker: &Worker, pause_count: u64) {
-    let (router, shared) = (worker.router(), worker.shared().clone());
-    let key = LinkKey { identity: Identity::Service, db: router.default_db(), resp: Resp::V2 };
-    let probe = router.caller(key, Lane::Scripts).call(NOOP_WRITE.to_vec());
-    tokio::task::spawn_local(async move {
+    let (router, shared) = (&worker.router, worker.shared.clone());
+    let probe = router.caller(LinkKey::service(router.default_db()), Lane::Scripts).call(NOOP_WRITE.to_vec());
+    spawn_background(Box::pin(async move {
         if probe.await.is_ok_and(|reply| reply.starts_with(b":")) {
             shared.pause.finish_probe(pause_count);
         }
-    });
+    }));
 }
 
 /// Sends a write during a pause, which gets an immediate reply only if it is denied. It is queued in a transaction that is never executed,

@@ -2,10 +2,8 @@
 
 use std::rc::Rc;
 
-use crate::session::auth::Auth;
-use crate::session::error::{StepError, StepResult};
+use crate::session::{Connection, StepError, StepResult};
 use crate::wire::{DISCARD, MULTI, as_slices, encoded, error_reply};
-use crate::worker::Worker;
 use lockgate_resp::commands::lock_permissions::RequiredPermission;
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_telemetry::events::AuditEvent;
@@ -15,15 +13,10 @@ use lockgate_upstream::links::{DedicatedLinkError, Links};
 
 /// Asks the upstream whether the client has the permission that the command `name` needs. During an outage the command gets an error, and
 /// keeps its connection.
-pub async fn check_lock_permission(
-    worker: &Worker,
-    auth: &Auth,
-    name: &[u8],
-    needed: RequiredPermission,
-) -> StepResult {
+pub async fn check_lock_permission(conn: &Connection, name: &[u8], needed: RequiredPermission) -> StepResult {
     let outage_error =
         |error: CallError| StepError::reply(unavailable::error_with_outcome(error, CommandOutcome::TryAgain));
-    let links = worker.router().available_master();
+    let (links, auth) = (conn.worker().router.available_master(), &conn.auth);
     match links.offline_info_permission(&auth.key().identity) {
         // Read-only status commands stay available during an outage, when they are needed most.
         Some((_, true)) if needed.is_info_permission() => return Ok(()),

@@ -46,28 +46,28 @@ pub struct Recipient {
 /// The pipelined lock calls that one session has in flight. Only the session holds a strong reference.
 pub struct PipelinedCalls {
     worker: Rc<Worker>,
-    output: Rc<ClientOutput>,
-    keepalives: Keepalives,
+    pub output: Rc<ClientOutput>,
+    pub keepalives: Keepalives,
     /// The calls that have their own future. Batches hold the others.
     calls: RefCell<FuturesUnordered<CallFuture>>,
     /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
     key_hashes: RefCell<FastSet<u64>>,
     /// The newest call, until it is answered. Each earlier call shares its script or will not be resent.
     newest: RefCell<Option<(ReplySlot, Rc<PipelinePosition>)>>,
-    /// A command had to wait for the newest call. Stays set after that call is answered.
-    had_to_wait: Cell<bool>,
+    /// A command had to wait for the newest call, whose reply therefore wakes the session. Stays set after that reply.
+    pub had_to_wait: Cell<bool>,
     /// The session has to be woken when a batch has been answered.
     needs_wake: Cell<bool>,
     /// Holds acquired by `SET NX` calls that the session has not collected yet.
-    new_holds: RefCell<Vec<SetNxHold>>,
+    pub new_holds: RefCell<Vec<SetNxHold>>,
 }
 
 impl PipelinedCalls {
     pub fn new(client: &Client) -> PipelinedCalls {
         PipelinedCalls {
-            worker: client.worker().clone(),
-            output: client.output().clone(),
-            keepalives: client.keepalives().clone(),
+            worker: client.worker.clone(),
+            output: client.output.clone(),
+            keepalives: client.keepalives.clone(),
             calls: RefCell::default(),
             key_hashes: RefCell::default(),
             newest: RefCell::default(),
@@ -75,18 +75,6 @@ impl PipelinedCalls {
             needs_wake: Cell::new(false),
             new_holds: RefCell::default(),
         }
-    }
-
-    pub fn keepalives(&self) -> &Keepalives {
-        &self.keepalives
-    }
-
-    pub fn had_to_wait(&self) -> bool {
-        self.had_to_wait.get()
-    }
-
-    pub fn take_new_holds(&self) -> Vec<SetNxHold> {
-        self.new_holds.take()
     }
 
     /// Polls the calls that have their own future, and delivers their replies.
@@ -107,7 +95,9 @@ impl PipelinedCalls {
         let keys = self.key_hashes.borrow();
         let has_room =
             keys.len() < CALLS_MAX && (!keys.contains(&key_hash) || injected_bug("pipeline-calls-on-same-key"));
-        self.needs_wake.set(self.needs_wake.get() || !has_room);
+        if !has_room {
+            self.needs_wake.set(true);
+        }
         has_room
     }
 
@@ -120,8 +110,10 @@ impl PipelinedCalls {
     ) -> Recipient {
         self.key_hashes.borrow_mut().insert(key_hash);
         let slot = self.output.reserve_reply();
-        if !injected_bug("overtake-unsent-lock-call") {
-            self.newest.replace(Some((slot, position.clone())));
+        match &mut *self.newest.borrow_mut() {
+            _ if injected_bug("overtake-unsent-lock-call") => {}
+            Some((newest_slot, newest)) if Rc::ptr_eq(newest, position) => *newest_slot = slot,
+            newest => *newest = Some((slot, position.clone())),
         }
         self.had_to_wait.set(false);
         Recipient { pipelined: Rc::downgrade(self), callers: callers.clone(), slot, key_hash }
@@ -142,11 +134,6 @@ impl PipelinedCalls {
         self.newest.borrow().as_ref().is_some_and(|(_, position)| !position.is_final())
     }
 
-    /// Wakes the session when the newest call is answered, because a command is waiting for it.
-    pub fn wake_on_reply(&self) {
-        self.had_to_wait.set(true);
-    }
-
     /// Sends the newest call if `link` is still deferring it. Returns `false` if the next command has to wait for that call's reply, which
     /// wakes the session.
     pub fn prepare_next_send(&self, link: &Link) -> bool {
@@ -156,7 +143,7 @@ impl PipelinedCalls {
         }
         let must_wait = self.must_wait();
         if must_wait {
-            self.wake_on_reply();
+            self.had_to_wait.set(true);
         }
         !must_wait
     }
@@ -188,17 +175,13 @@ impl PipelinedCalls {
                 self.new_holds.borrow_mut().extend(SetNxHold::from_answer(answer));
             }
             Answer::Error(error) if error.is_set_nx_outage() && self.worker.close_when_unavailable() => {
-                self.close_after_flush();
+                self.output.close_after_flush();
             }
             _ => {}
         }
         out.clear();
         answer.encode(recipient.callers.resp, out);
         self.output.fill_reply(recipient.slot, out);
-    }
-
-    pub fn close_after_flush(&self) {
-        self.output.close_after_flush();
     }
 
     /// Flushes the replies of a batch. If more may follow, the session is woken to flush instead, so that they leave in one write.

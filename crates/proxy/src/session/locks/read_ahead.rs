@@ -4,9 +4,7 @@
 use std::task::Context;
 use std::time::Duration;
 
-use crate::session::auth::Auth;
-use crate::session::client::{Client, ClientInput};
-use crate::session::error::Disconnected;
+use crate::session::{Auth, Client, ClientInput, Disconnected};
 use crate::wire::as_slices;
 use crate::worker::Worker;
 use lockgate_core::domain::{Db, LockKey};
@@ -34,7 +32,7 @@ pub struct ReadAhead {
 impl ReadAhead {
     /// Returns `None` if deadlock detection does not need read-ahead.
     pub fn start(client: &Client) -> Option<ReadAhead> {
-        let releases = client.worker().lock_service().track_pipelined_releases(client.info().id)?;
+        let releases = client.worker.lock_service().track_pipelined_releases(client.info().id)?;
         Some(ReadAhead { releases, scanner: RequestScanner::new(), offset: 0, is_done: false })
     }
 

@@ -41,7 +41,7 @@ impl<'a> SessionRequester<'a> {
 
 impl Requester for SessionRequester<'_> {
     fn is_connected(&self) -> bool {
-        !self.wait.is_some_and(|wait| wait.output.peer_has_closed())
+        !self.wait.is_some_and(|wait| wait.output.writer.peer_has_closed())
     }
 
     fn stop_waiting(&self) -> Option<&StopWaiting> {
@@ -54,11 +54,8 @@ impl Requester for SessionRequester<'_> {
     }
 
     fn wait_for_recovery(&self) -> LocalBoxFuture<'_, bool> {
-        Box::pin(
-            self.links
-                .reachability
-                .wait_for_recovery(sleep_until(self.started_at + self.links.settings().hold_timeout)),
-        )
+        let hold_timer = sleep_until(self.started_at + self.links.settings().hold_timeout);
+        Box::pin(self.links.reachability.wait_for_recovery(hold_timer))
     }
 
     fn on_script_rejected(&self) {

@@ -3,15 +3,14 @@
 use std::cell::RefCell;
 
 use super::LockClient;
-use super::callers::SetNxPath;
+use super::callers::{LockCallers, SetNxPath};
 use super::filter::SetNxMatch;
 use super::pause::wait_out_pause;
 use super::requester::{SessionRequester, SetNxWait};
 use super::set_nx_holds::{SetNxHold, check_holds};
 use super::wait::run_as_step;
 use crate::session::auth::check_admission;
-use crate::session::connection::Connection;
-use crate::session::error::{Disconnected, StepError, StepResult};
+use crate::session::{Connection, Disconnected, StepError, StepResult};
 use crate::wire::{build_frame, encoded};
 use lockgate_core::domain::LockKey;
 use lockgate_core::testing::injected_bug;
@@ -29,7 +28,7 @@ impl LockClient {
         command: &[u8],
         found: &SetNxMatch<'_>,
     ) -> StepResult<bool> {
-        if conn.dedicated().is_some_and(|dedicated| dedicated.state().is_state_known() && !dedicated.may_intercept()) {
+        if conn.dedicated().is_some_and(|dedicated| dedicated.state.is_state_known() && !dedicated.may_intercept()) {
             return Ok(false);
         }
         // A pending reply may open or close a transaction, or end a subscription.
@@ -37,8 +36,8 @@ impl LockClient {
         if conn.dedicated().is_some_and(|dedicated| !dedicated.may_intercept() || dedicated.modes().is_pubsub_only()) {
             return Ok(false);
         }
-        Box::pin(check_admission(conn)).await?;
-        if conn.auth().must_authenticate() {
+        check_admission(conn).await?;
+        if conn.auth.must_authenticate() {
             return Ok(false);
         }
         if let Some(token) = found.token
@@ -46,9 +45,10 @@ impl LockClient {
         {
             return Ok(false);
         }
-        let mut early_reply = Box::pin(wait_out_pause(conn, command)).await?;
+        let is_paused = conn.worker().shared.pause.is_paused();
+        let mut early_reply = if is_paused { Box::pin(wait_out_pause(conn, command)).await? } else { None };
         if early_reply.is_none()
-            && conn.worker().router().is_quorum()
+            && conn.worker().router.is_quorum()
             && Box::pin(self.check_taken_by_data(conn, &found.args)).await?
         {
             early_reply = Some(build_frame(|out| Answer::NotSet(found.args.form).encode(conn.key().resp, out)));
@@ -63,8 +63,8 @@ impl LockClient {
 
     /// Returns whether a lock script's `key` is already held under its `token`. Such a script lets its holder acquire again.
     async fn check_held_by_token(&mut self, conn: &Connection, key: &[u8], token: &[u8]) -> Result<bool, Disconnected> {
-        let context = self.request_context(conn.client(), conn.auth());
-        if conn.worker().router().is_quorum() {
+        let context = self.request_context(conn);
+        if conn.worker().router.is_quorum() {
             let key = LockKey::new(context.db, key);
             let held = conn.while_connected(conn.worker().lock_service().read_lock_value(&context, &key)).await?;
             return Ok(!token.is_empty() && held.is_some_and(|held| held.starts_with(token)));
@@ -78,7 +78,7 @@ impl LockClient {
 
     /// Returns whether the call finds data on the first master of a quorum, which a majority would overrule.
     async fn check_taken_by_data(&mut self, conn: &Connection, call: &SetNxArgs<'_>) -> Result<bool, Disconnected> {
-        let (masters, key) = (self.master_callers(conn.client(), conn.auth()), LockKey::new(conn.key().db, call.key));
+        let (masters, key) = (self.master_callers(conn), LockKey::new(conn.key().db, call.key));
         conn.while_connected(conn.worker().lock_service().quorum().prepare_set_nx(&masters, &key, call.value)).await
     }
 
@@ -86,16 +86,16 @@ impl LockClient {
         let SetNxMatch { rule, args, .. } = found;
         RuleCounts::increment(&rule.counts.intercepted);
         self.collect_holds();
-        let context = self.request_context(conn.client(), conn.auth());
+        let context = self.request_context(conn);
         let mut request = conn.worker().lock_service().set_nx_request(context.db, rule, args);
         // The connection may hold an untracked lock, whose release a wait would block.
-        if let (Request::SetNx(_, set_nx), true) = (&mut request, self.holds.has_overflowed()) {
+        if let (Request::SetNx(_, set_nx), true) = (&mut request, self.holds.has_overflowed) {
             set_nx.wait_ms = 0;
         }
         let wait = request.may_wait().then(|| self.prepare_wait(conn, found));
         // A waiting call may be granted by another client's script, which does not count as its own write for `NOLOOP`.
         let hides_invalidation = wait.is_none() && start_hiding_invalidation(conn, args.key);
-        let callers = self.callers(conn.client(), conn.auth()).clone();
+        let callers = LockCallers::current(&mut self.callers, &conn.client, &conn.auth).clone();
         let requester = SessionRequester::new(conn.worker(), &callers, wait.as_ref());
         let stop_waiting = wait.as_ref().filter(|_| rule.yields).map(|wait| &wait.stop);
         let outcome = run_as_step(conn, command, &context, request, &requester, stop_waiting).await;
@@ -131,7 +131,7 @@ impl LockClient {
             drop(links.caller(&links.pool(conn.key().clone())).call(blpop));
         }
         SetNxWait {
-            output: conn.client().output().clone(),
+            output: conn.client.output.clone(),
             identity: conn.key().identity.clone(),
             stop: StopWaiting::default(),
             own_holds: match found.rule.wait_while_holding {
@@ -157,10 +157,10 @@ impl LockClient {
 
 /// Hides the next invalidation of `key` if the client has `CLIENT TRACKING … NOLOOP` on. Returns whether it has.
 fn start_hiding_invalidation(conn: &mut Connection, key: &[u8]) -> bool {
-    let Some((client, dedicated)) = conn.client_and_dedicated() else { return false };
-    let is_noloop = dedicated.modes().suppresses_own_invalidations(client.info().id);
+    let Some(dedicated) = conn.backend.dedicated_mut() else { return false };
+    let is_noloop = dedicated.modes().suppresses_own_invalidations(conn.client.info().id);
     if is_noloop {
-        dedicated.reader_mut().suppress_invalidation(key);
+        dedicated.reader.suppress_invalidation(key);
     }
     is_noloop
 }
@@ -171,9 +171,9 @@ async fn finish_hiding_invalidation(conn: &mut Connection, was_written: bool) ->
         // The write's invalidation arrives before the reply to this `PING`.
         conn.call_on_dedicated(&encoded(&[b"PING"])).await?;
     }
-    let push = conn.dedicated_mut().and_then(|dedicated| dedicated.reader_mut().stop_suppressing());
+    let push = conn.dedicated_mut().and_then(|dedicated| dedicated.reader.stop_suppressing());
     if let Some(push) = push.filter(|_| !was_written) {
-        conn.client().output().push(&push);
+        conn.client.output.push(&push);
     }
     Ok(())
 }

@@ -61,11 +61,12 @@ fn value_hash(value: &[u8]) -> u64 {
 }
 
 /// The `SET NX` holds of one connection, oldest first.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct SetNxHolds {
     holds: Vec<SetNxHold>,
     key_bytes: usize,
-    overflowed: bool,
+    /// The connection may hold untracked locks. This never resets, because their end cannot be observed.
+    pub has_overflowed: bool,
 }
 
 impl SetNxHolds {
@@ -73,7 +74,7 @@ impl SetNxHolds {
     pub fn add(&mut self, hold: SetNxHold) {
         self.remove_where(|older| (older.db, &older.key) == (hold.db, &hold.key));
         if self.is_full() {
-            self.overflowed = true;
+            self.has_overflowed = true;
             return;
         }
         self.key_bytes += hold.key.len();
@@ -83,11 +84,6 @@ impl SetNxHolds {
     /// Whether ended holds must be removed before another one fits.
     pub fn is_full(&self) -> bool {
         self.holds.len() >= HOLDS_MAX || self.key_bytes >= HOLD_KEYS_MAX_BYTES
-    }
-
-    /// Whether the connection may hold untracked locks. This never resets, because their end cannot be observed.
-    pub fn has_overflowed(&self) -> bool {
-        self.overflowed
     }
 
     pub fn newest_first(&self) -> Vec<SetNxHold> {
@@ -180,15 +176,15 @@ mod tests {
         for number in 0..HOLDS_MAX {
             many.add(grant(0, &format!("k{number}"), ""));
         }
-        assert!(many.is_full() && !many.has_overflowed());
+        assert!(many.is_full() && !many.has_overflowed);
         many.add(grant(0, "k0", "again"));
-        assert!(!many.has_overflowed(), "a hold replaces the older hold of its key");
+        assert!(!many.has_overflowed, "a hold replaces the older hold of its key");
         many.add(grant(0, "one more", ""));
-        assert!(many.has_overflowed() && many.newest_first().len() == HOLDS_MAX);
+        assert!(many.has_overflowed && many.newest_first().len() == HOLDS_MAX);
         let mut long = SetNxHolds::default();
         for number in 0..100 {
             long.add(grant(0, &format!("{number}{}", "x".repeat(10_000)), ""));
         }
-        assert!(long.has_overflowed() && long.key_bytes < HOLD_KEYS_MAX_BYTES + 20_000);
+        assert!(long.has_overflowed && long.key_bytes < HOLD_KEYS_MAX_BYTES + 20_000);
     }
 }

@@ -15,10 +15,10 @@ const REPLY_PREFIX_MAX_BYTES: usize = 32;
 
 /// Creates a sink that forwards the reply to `call` to the client, and reports its outcome to the shadow statistics.
 pub fn shadow_sink(client: &Client, db: Db, rule: &Rule, call: &SetNxArgs<'_>) -> Rc<dyn Sink> {
-    let lock_service = client.worker().lock_service().clone();
+    let lock_service = client.worker.lock_service().clone();
     let attempt = Cell::new(Some(lock_service.shadow().begin_shadow_attempt(rule, call, db, client.info().id)));
     let (form, reply_prefix) = (call.form, RefCell::new(Vec::new()));
-    client.output().observed_sink(move |bytes, completed| {
+    client.output.observed_sink(move |bytes, completed| {
         let mut reply_prefix = reply_prefix.borrow_mut();
         let room = REPLY_PREFIX_MAX_BYTES.saturating_sub(reply_prefix.len());
         reply_prefix.extend_from_slice(&bytes[..bytes.len().min(room)]);

@@ -9,18 +9,10 @@ use futures_util::future::LocalBoxFuture;
 
 use super::read_ahead::{READ_AHEAD_DELAY, ReadAhead};
 use crate::clients::ControlRequest;
-use crate::session::connection::Connection;
-use crate::session::error::{StepError, StepResult};
+use crate::session::{Connection, StepError, StepResult};
 use crate::wire::{error_reply, parse_frame};
-use crate::worker::Worker;
 use lockgate_engine::{Answer, LockReply, Request, RequestContext, Requester, StopWaiting};
 use lockgate_upstream::call::caller::LinkCaller;
-
-/// Whether another process has taken over this address. A call whose wait was ended then gets no reply, so that its client reconnects,
-/// usually automatically, and keeps its queue position.
-fn has_successor(worker: &Worker) -> bool {
-    worker.shared().drain.get().is_some_and(|drain| drain.has_successor)
-}
 
 /// Submits `request`, and waits until it is answered, the client disconnects or the client is unblocked. Returns `None` if it was unblocked
 /// as if it had timed out.
@@ -51,7 +43,10 @@ pub async fn run_as_step(
     }
     conn.info().status.is_waiting_for_lock.store(false, Ordering::Release);
     conn.info().clear_control_request();
-    let is_moving = waiting_command.is_some() && has_successor(conn.worker());
+    // If another process has taken over this address, a call whose wait was ended gets no reply. Its client then reconnects, usually
+    // automatically, and keeps its queue position.
+    let is_moving =
+        waiting_command.is_some() && conn.worker().shared.drain.get().is_some_and(|drain| drain.has_successor);
     match outcome? {
         Some(Answer::Reply(LockReply::Nil) | Answer::NotSet(_)) if is_moving => Err(StepError::Disconnected),
         Some(Answer::Error(_)) if is_moving && !is_set_nx => Err(StepError::Disconnected),
@@ -67,9 +62,9 @@ async fn drive_call(
     waiting_command: Option<&[u8]>,
     stop_waiting: Option<&StopWaiting>,
 ) -> StepResult<Option<Answer>> {
-    let (may_wait, output) = (waiting_command.is_some(), conn.client().output().clone());
-    let mut closed = pin!(output.closed_by_peer());
-    let mut read_ahead = if may_wait && stop_waiting.is_none() { ReadAhead::start(conn.client()) } else { None };
+    let (may_wait, output) = (waiting_command.is_some(), conn.client.output.clone());
+    let mut closed = pin!(output.writer.closed_by_peer());
+    let mut read_ahead = if may_wait && stop_waiting.is_none() { ReadAhead::start(&conn.client) } else { None };
     let mut read_ahead_delay = pin!(tokio::time::sleep(READ_AHEAD_DELAY));
     poll_fn(|cx| {
         output.poll_flush(cx);
@@ -92,9 +87,9 @@ async fn drive_call(
         if output.is_broken() || (may_wait && closed.as_mut().poll(cx).is_ready()) {
             return Poll::Ready(Err(StepError::Disconnected));
         }
-        let (client, auth, input, _) = conn.split();
+        let Connection { client, auth, input, .. } = conn;
         if let Some(stop_waiting) = stop_waiting.filter(|stop_waiting| !stop_waiting.is_triggered())
-            && (!input.buffered().is_empty() || input.read_more(cx, client.worker(), usize::MAX)?)
+            && (!input.buffered().is_empty() || input.read_more(cx, &client.worker, usize::MAX)?)
         {
             stop_waiting.trigger();
             cx.waker().wake_by_ref();
@@ -102,7 +97,7 @@ async fn drive_call(
         if let Some(read_ahead) = &mut read_ahead
             && (read_ahead_delay.is_elapsed() || read_ahead_delay.as_mut().poll(cx).is_ready())
         {
-            read_ahead.poll(cx, client.worker(), auth, input)?;
+            read_ahead.poll(cx, &client.worker, auth, input)?;
         }
         Poll::Pending
     })
@@ -111,11 +106,11 @@ async fn drive_call(
 
 /// Authorizes the waiting `command` again if users have changed.
 fn recheck_permission(conn: &mut Connection, command: &[u8]) -> StepResult {
-    if conn.auth().account().is_none_or(|account| account.users_version() == account.accounts().version()) {
+    if conn.auth.account().is_none_or(|account| account.users_version == account.accounts.version()) {
         return Ok(());
     }
     conn.refresh_permissions()?;
     let refusal =
-        parse_frame(command).and_then(|frame| conn.auth().authorizer().authorize(command, frame, conn.key().db).err());
+        parse_frame(command).and_then(|frame| conn.auth.authorizer().authorize(command, frame, conn.key().db).err());
     refusal.map_or(Ok(()), |refusal| Err(StepError::Reply(error_reply(&refusal.line))))
 }

@@ -13,27 +13,15 @@ use lockgate_upstream::connect::{Credentials, Identity};
 /// The changes that the session has yet to apply or verify.
 #[derive(Default)]
 pub struct SessionChanges {
-    accepted: Vec<SessionChange>,
-    wrong_credentials: Vec<Credentials>,
+    pub accepted: Vec<SessionChange>,
+    pub wrong_credentials: Vec<Credentials>,
     /// The options of failed `HELLO` commands that may have been applied, in order. Complete only when no replies are pending.
     unverified: Vec<HelloOption>,
-    is_user_unknown: bool,
+    /// A failed `HELLO` may have changed the user, and the upstream did not reveal the current one.
+    pub is_user_unknown: bool,
 }
 
 impl SessionChanges {
-    pub fn take_accepted(&mut self) -> Vec<SessionChange> {
-        std::mem::take(&mut self.accepted)
-    }
-
-    pub fn take_wrong_credentials(&mut self) -> Vec<Credentials> {
-        std::mem::take(&mut self.wrong_credentials)
-    }
-
-    /// Whether a failed `HELLO` may have changed the user, and the upstream did not reveal the current one.
-    pub fn is_user_unknown(&self) -> bool {
-        self.is_user_unknown
-    }
-
     pub fn has_unverified(&self) -> bool {
         !self.unverified.is_empty()
     }

@@ -9,7 +9,7 @@ use lockgate_upstream::connect::Credentials;
 pub type StoredArgs = Box<[Box<[u8]>]>;
 
 /// The effect of a command once its reply shows that it ran, immediately or in `EXEC`.
-#[derive(Debug)]
+#[cfg_attr(test, derive(Debug))]
 pub enum CommandEffect {
     Plain,
     StateChange(StateChange),
@@ -76,7 +76,7 @@ impl From<Hello> for CommandEffect {
 }
 
 /// A change of connection state made by a successful command.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(Debug))]
 pub enum StateChange {
     Watch,
     Unwatch,
@@ -99,7 +99,7 @@ pub enum StateChange {
 }
 
 /// A change of session settings made by a successful command.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(PartialEq)]
 pub enum SessionChange {
     Db(Db),
     Identity(Credentials),
@@ -112,18 +112,6 @@ pub enum SessionChange {
     Reset,
 }
 
-impl std::fmt::Debug for SessionChange {
-    /// Omits passwords.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            SessionChange::Db(_) => "Db",
-            SessionChange::Identity(_) => "Identity",
-            SessionChange::Hello { .. } => "Hello",
-            SessionChange::Reset => "Reset",
-        })
-    }
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ReplyMode {
     #[default]
@@ -134,16 +122,10 @@ pub enum ReplyMode {
 }
 
 /// A command of the SUBSCRIBE family.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Debug)]
 pub struct ChannelCommand {
     pub kind: SubscriptionKind,
     /// The number of channels or patterns in the command.
     pub name_count: usize,
     pub acks_received: usize,
-}
-
-impl ChannelCommand {
-    pub fn new(kind: SubscriptionKind, names: usize) -> ChannelCommand {
-        ChannelCommand { kind, name_count: names, acks_received: 0 }
-    }
 }

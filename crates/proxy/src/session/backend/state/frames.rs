@@ -1,7 +1,6 @@
 //! Recognizes the kinds of frames that a dedicated link receives, by their type byte and first word.
 
-use crate::wire::is_error;
-use lockgate_core::domain::Resp;
+use crate::wire::{is_error, start_push};
 use lockgate_resp::commands::{CommandMerge, SubscriptionKind};
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::reply::{FrameHead, TextPrefix};
@@ -17,7 +16,6 @@ pub enum FrameRoute {
     Capture,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameClass {
     Reply,
     /// An expected subscribe or unsubscribe acknowledgement.
@@ -44,9 +42,7 @@ pub fn is_redirect_broken(first_word: &[u8]) -> bool {
 
 /// Encodes the `tracking-redir-broken` push with Lockgate's client ID `id`.
 pub fn redirect_broken(id: u64) -> Vec<u8> {
-    let mut push = Vec::new();
-    frame::push(Resp::V3, 2, &mut push);
-    frame::bulk(b"tracking-redir-broken", &mut push);
+    let mut push = start_push("tracking-redir-broken", 1);
     frame::integer(i64::try_from(id).unwrap_or(i64::MAX), &mut push);
     push
 }

@@ -28,12 +28,14 @@ use lockgate_upstream::connect::Identity;
 #[derive(Default)]
 pub struct ConnectionState {
     pending: PendingReplies,
-    modes: Modes,
-    changes: SessionChanges,
-    is_multi: bool,
-    queue: TransactionQueue,
+    pub modes: Modes,
+    pub changes: SessionChanges,
+    pub is_multi: bool,
+    /// The commands of the open transaction.
+    pub queue: TransactionQueue,
     exec: Option<ExecProgress>,
-    due_command: Option<StoredArgs>,
+    /// The arguments of the local command that must be answered before more is read.
+    pub due_command: Option<StoredArgs>,
     /// The next `MONITOR` line shows a marker, and must be hidden from the client.
     hide_next_monitor_line: bool,
 }
@@ -41,36 +43,8 @@ pub struct ConnectionState {
 impl ConnectionState {
     pub fn new(resp: Resp) -> ConnectionState {
         let mut state = ConnectionState::default();
-        state.modes.set_protocol(resp);
+        state.modes.resp = resp;
         state
-    }
-
-    pub fn modes(&self) -> &Modes {
-        &self.modes
-    }
-
-    pub fn modes_mut(&mut self) -> &mut Modes {
-        &mut self.modes
-    }
-
-    pub fn changes(&self) -> &SessionChanges {
-        &self.changes
-    }
-
-    pub fn changes_mut(&mut self) -> &mut SessionChanges {
-        &mut self.changes
-    }
-
-    pub fn queue(&self) -> &TransactionQueue {
-        &self.queue
-    }
-
-    pub fn snapshots_mut(&mut self) -> &mut Option<QueuedSnapshots> {
-        &mut self.queue.snapshots
-    }
-
-    pub fn is_multi(&self) -> bool {
-        self.is_multi
     }
 
     pub fn has_no_pending(&self) -> bool {
@@ -108,7 +82,7 @@ impl ConnectionState {
 
     /// Whether the link is outside an `EXEC` reply and a raw stream.
     pub fn is_between_replies(&self) -> bool {
-        self.exec.is_none() && !self.modes.is_opaque()
+        self.exec.is_none() && !self.modes.is_opaque
     }
 
     /// Returns whether the current command's local reply should be sent. Consumes a `CLIENT REPLY SKIP`.
@@ -120,23 +94,18 @@ impl ConnectionState {
         replies_enabled
     }
 
-    /// The arguments of the local command that must be answered before more is read.
-    pub fn due_command(&self) -> Option<&StoredArgs> {
-        self.due_command.as_ref()
-    }
-
     /// Copies the state to the registry, for `CLIENT LIST`.
     pub fn publish(&self, status: &ConnectionStatus) {
         let saturate = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let queued = if self.is_multi { i32::try_from(self.queue.len()).unwrap_or(i32::MAX) } else { -1 };
-        let redirect = self.modes.redirect().and_then(|id| i64::try_from(id).ok()).unwrap_or(0);
+        let queued = if self.is_multi { i32::try_from(self.queue.len).unwrap_or(i32::MAX) } else { -1 };
+        let redirect = self.modes.redirect.and_then(|id| i64::try_from(id).ok()).unwrap_or(0);
         status.queued_commands.store(queued, Ordering::Relaxed);
-        status.queued_markers.store(saturate(self.current_transaction().marker_count()), Ordering::Relaxed);
-        status.is_watching.store(self.modes.is_watching(), Ordering::Relaxed);
+        status.queued_markers.store(saturate(self.current_transaction().marker_count), Ordering::Relaxed);
+        status.is_watching.store(self.modes.is_watching, Ordering::Relaxed);
         status.is_blocked.store(self.is_blocking(), Ordering::Relaxed);
-        status.is_tracking.store(self.modes.is_tracking(), Ordering::Relaxed);
-        status.tracking_redirect.store(if self.modes.is_tracking() { redirect } else { -1 }, Ordering::Relaxed);
-        status.is_monitor.store(self.modes.is_monitor(), Ordering::Relaxed);
+        status.is_tracking.store(self.modes.is_tracking, Ordering::Relaxed);
+        status.tracking_redirect.store(if self.modes.is_tracking { redirect } else { -1 }, Ordering::Relaxed);
+        status.is_monitor.store(self.modes.is_monitor, Ordering::Relaxed);
         status.is_unverified.store(self.changes.has_unverified(), Ordering::Relaxed);
         for (counter, count) in status.subscriptions.iter().zip(self.modes.subscription_counts) {
             counter.store(saturate(count), Ordering::Relaxed);
@@ -146,7 +115,7 @@ impl ConnectionState {
     /// Adopts the user that the upstream names in `reply`. If the user is still unknown, the link is never reused.
     pub fn verify_user(&mut self, reply: &[u8], previous: &Identity) {
         self.changes.verify_user(reply, previous);
-        if self.changes.is_user_unknown() {
+        if self.changes.is_user_unknown {
             self.modes.apply(&StateChange::Unknown);
         }
     }

@@ -19,29 +19,28 @@ pub enum LinkCleanup {
 /// The modes of one connection. They reflect only the replies received so far.
 #[derive(Default)]
 pub struct Modes {
-    resp: Resp,
+    pub resp: Resp,
     pub(super) reply_mode: ReplyMode,
     /// Nothing more is sent to the client, not even pub/sub messages.
     pub(super) is_muted: bool,
-    pub(super) is_opaque: bool,
-    is_watching: bool,
-    is_monitor: bool,
-    is_tracking: bool,
+    /// The link carries a raw replication stream instead of RESP frames.
+    pub is_opaque: bool,
+    pub is_watching: bool,
+    pub is_monitor: bool,
+    pub is_tracking: bool,
     is_noloop: bool,
-    redirect: Option<u64>,
+    /// Lockgate's client ID of the `CLIENT TRACKING … REDIRECT` target.
+    pub redirect: Option<u64>,
     /// The link has state that ties it to this client until the client disconnects.
     is_pinned: bool,
-    has_sticky_state: bool,
+    /// The link has state that `RESET` may not clear.
+    pub has_sticky_state: bool,
     /// The numbers of subscribed channels, patterns and shard channels.
     pub(super) subscription_counts: [u64; 3],
     cleanup: LinkCleanup,
 }
 
 impl Modes {
-    pub fn resp(&self) -> Resp {
-        self.resp
-    }
-
     pub fn is_default(&self) -> bool {
         let has_mode = self.is_opaque || self.is_watching || self.is_tracking || self.is_monitor || self.is_pinned;
         !has_mode && self.replies_enabled() && !self.is_subscribed()
@@ -51,36 +50,9 @@ impl Modes {
         if self.is_watching { self.cleanup.max(LinkCleanup::Reset) } else { self.cleanup }
     }
 
-    pub fn is_watching(&self) -> bool {
-        self.is_watching
-    }
-
-    pub fn is_tracking(&self) -> bool {
-        self.is_tracking
-    }
-
-    pub fn is_monitor(&self) -> bool {
-        self.is_monitor
-    }
-
-    /// Whether the link carries a raw replication stream instead of RESP frames.
-    pub fn is_opaque(&self) -> bool {
-        self.is_opaque
-    }
-
-    /// Lockgate's client ID of the `CLIENT TRACKING … REDIRECT` target.
-    pub fn redirect(&self) -> Option<u64> {
-        self.redirect
-    }
-
     /// Whether `CLIENT TRACKING … NOLOOP` is on and invalidations go to this client, `client_id`, as pushes.
     pub fn suppresses_own_invalidations(&self, client_id: u64) -> bool {
         self.is_tracking && self.is_noloop && self.redirect.is_none_or(|to| to == client_id && !self.is_subscribed())
-    }
-
-    /// Whether the link has state that `RESET` may not clear.
-    pub fn has_sticky_state(&self) -> bool {
-        self.has_sticky_state
     }
 
     pub fn is_subscribed(&self) -> bool {
@@ -116,10 +88,6 @@ impl Modes {
     pub fn mute(&mut self) {
         self.is_muted = true;
         self.reply_mode = ReplyMode::Off;
-    }
-
-    pub fn set_protocol(&mut self, resp: Resp) {
-        self.resp = resp;
     }
 
     pub fn require_cleanup(&mut self, cleanup: LinkCleanup) {

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use super::effects::{ChannelCommand, CommandEffect};
 
-#[derive(Debug)]
 pub enum ExpectedReply {
     Plain(u64),
     Blocking,

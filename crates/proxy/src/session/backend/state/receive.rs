@@ -22,7 +22,7 @@ impl ConnectionState {
         let replies_enabled = self.modes.replies_enabled();
         match self.classify(kind, first_word) {
             FrameClass::Push | FrameClass::Ack if self.modes.is_muted => FrameRoute::Drop,
-            FrameClass::Push if is_redirect_broken(first_word) && self.modes.redirect().is_some() => FrameRoute::Drop,
+            FrameClass::Push if is_redirect_broken(first_word) && self.modes.redirect.is_some() => FrameRoute::Drop,
             FrameClass::Push | FrameClass::Ack => FrameRoute::Forward,
             FrameClass::MonitorLine if replies_enabled && !self.hide_next_monitor_line => FrameRoute::Forward,
             FrameClass::MonitorLine => FrameRoute::Drop,
@@ -41,11 +41,11 @@ impl ConnectionState {
             return false;
         }
         let depends = match kind {
-            b'*' => self.modes.resp() == Resp::V2 && (self.modes.is_subscribed() || self.awaits_acks()),
+            b'*' => self.modes.resp == Resp::V2 && (self.modes.is_subscribed() || self.awaits_acks()),
             // With a redirect, the push may be `tracking-redir-broken`, whose client ID has to be rewritten.
-            b'>' if self.modes.redirect().is_some() => return false,
+            b'>' if self.modes.redirect.is_some() => return false,
             b'>' => self.awaits_acks(),
-            b'+' => self.modes.is_monitor(),
+            b'+' => self.modes.is_monitor,
             _ => false,
         };
         !depends || (self.modes.replies_enabled() && self.route_reply(kind, b"") == FrameRoute::Forward)
@@ -92,7 +92,7 @@ impl ConnectionState {
             b'>' | b'*' if self.awaits_acks() && subscription_ack_kind(first_word).is_some() => FrameClass::Ack,
             b'>' => FrameClass::Push,
             b'*' if self.modes.is_pubsub_only() && is_message(first_word) => FrameClass::Push,
-            b'+' if self.modes.is_monitor() && is_monitor_line(first_word) => FrameClass::MonitorLine,
+            b'+' if self.modes.is_monitor && is_monitor_line(first_word) => FrameClass::MonitorLine,
             _ => FrameClass::Reply,
         }
     }
@@ -117,7 +117,7 @@ impl ConnectionState {
 
     /// The number of upcoming frames that can only be plain replies, and can be forwarded without inspection.
     pub fn plain_replies_ahead(&self) -> u32 {
-        let may_interleave = self.modes.resp() == Resp::V3 || self.modes.is_subscribed() || self.modes.is_monitor();
+        let may_interleave = self.modes.resp == Resp::V3 || self.modes.is_subscribed() || self.modes.is_monitor;
         match self.pending.front() {
             _ if may_interleave || !self.modes.replies_enabled() => 0,
             Some(ExpectedReply::Plain(n)) => u32::try_from(*n).unwrap_or(u32::MAX),
@@ -162,8 +162,7 @@ impl ConnectionState {
         let is_marker_expected = self.may_be_omitted()
             || self.may_be_unanswered()
             || matches!(self.next_effect(), Some(CommandEffect::Marker));
-        self.hide_next_monitor_line =
-            self.modes.is_monitor() && is_marker_expected && is_marker(head.kind, &head.prefix);
+        self.hide_next_monitor_line = self.modes.is_monitor && is_marker_expected && is_marker(head.kind, &head.prefix);
         match self.classify(head.kind, &head.prefix) {
             FrameClass::Reply if self.exec.is_some() => self.on_exec_element(head),
             FrameClass::Reply => self.on_reply(head),
@@ -174,7 +173,7 @@ impl ConnectionState {
             }
             FrameClass::Push => {
                 self.update_subscription_count(head);
-                match self.modes.redirect().filter(|_| is_redirect_broken(&head.prefix) && !self.modes.is_muted) {
+                match self.modes.redirect.filter(|_| is_redirect_broken(&head.prefix) && !self.modes.is_muted) {
                     Some(id) => FrameAction::Send(redirect_broken(id).into()),
                     None => FrameAction::Nothing,
                 }
@@ -263,7 +262,7 @@ impl ConnectionState {
     fn on_reply(&mut self, head: &FrameHead) -> FrameAction {
         let is_error = is_error(&[head.kind]);
         if self.is_multi && is_error && !keeps_transaction_valid(&head.prefix) {
-            self.queue.abort();
+            self.queue.is_aborted = true;
         }
         if self.may_be_unanswered() && is_marker(head.kind, &head.prefix) {
             self.pop_pending();

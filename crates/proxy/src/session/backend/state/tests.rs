@@ -1,5 +1,7 @@
 //! Tests that the connection state follows the replies, not the commands sent.
 
+use std::mem::take;
+
 use super::frames::{FrameAction, FrameRoute};
 use super::*;
 use lockgate_core::domain::Db;
@@ -12,6 +14,22 @@ impl PartialEq for FrameAction {
     fn eq(&self, other: &Self) -> bool {
         format!("{self:?}") == format!("{other:?}")
     }
+}
+
+impl std::fmt::Debug for SessionChange {
+    /// Omits passwords.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            SessionChange::Db(_) => "Db",
+            SessionChange::Identity(_) => "Identity",
+            SessionChange::Hello { .. } => "Hello",
+            SessionChange::Reset => "Reset",
+        })
+    }
+}
+
+fn channels(kind: SubscriptionKind, name_count: usize) -> ExpectedReply {
+    CommandEffect::Channels(ChannelCommand { kind, name_count, acks_received: 0 }).into()
 }
 
 fn head(frame: &str) -> FrameHead {
@@ -64,12 +82,12 @@ fn wrong_credentials_are_reported_inside_a_transaction() {
     assert_forwarded(&mut state, "-WRONGPASS invalid username-password pair|");
     state.expect(auth("bob").into());
     assert_forwarded(&mut state, "-ERR wrong number of arguments|");
-    assert_eq!(names(state.changes.take_wrong_credentials()), [b"ann"]);
+    assert_eq!(names(take(&mut state.changes.wrong_credentials)), [b"ann"]);
     let mut state = transaction(vec![auth("eve"), CommandEffect::Plain]);
     state.on_exec_header(Some(2));
     assert_forwarded(&mut state, "-WRONGPASS invalid username-password pair|");
     assert_forwarded(&mut state, "+OK|");
-    assert_eq!(names(state.changes.take_wrong_credentials()), [b"eve"]);
+    assert_eq!(names(take(&mut state.changes.wrong_credentials)), [b"eve"]);
 }
 
 #[test]
@@ -77,12 +95,12 @@ fn a_change_applies_only_after_a_successful_reply() {
     let mut state = ConnectionState::new(Resp::V2);
     state.expect(select(5).into());
     state.expect(auth("boss").into());
-    assert!(state.changes.take_accepted().is_empty() && !state.is_state_known(), "neither is known yet");
+    assert!(take(&mut state.changes.accepted).is_empty() && !state.is_state_known(), "neither is known yet");
     assert_forwarded(&mut state, "-ERR DB index is out of range|");
-    assert!(state.changes.take_accepted().is_empty(), "a rejected command changes nothing");
+    assert!(take(&mut state.changes.accepted).is_empty(), "a rejected command changes nothing");
     assert_forwarded(&mut state, "+OK|");
     assert!(
-        matches!(&state.changes.take_accepted()[..], [SessionChange::Identity(credentials)] if credentials.user.as_deref() == Some(b"boss"))
+        matches!(&take(&mut state.changes.accepted)[..], [SessionChange::Identity(credentials)] if credentials.user.as_deref() == Some(b"boss"))
     );
     assert!(state.is_state_known() && state.has_no_pending());
     assert_eq!(state.cleanup(), LinkCleanup::Reset);
@@ -91,17 +109,17 @@ fn a_change_applies_only_after_a_successful_reply() {
 #[test]
 fn a_queued_change_applies_with_its_exec_element() {
     let mut state = transaction(vec![CommandEffect::Plain, select(3), select(99), CommandEffect::Plain, select(4)]);
-    assert!(state.is_multi() && state.changes.take_accepted().is_empty());
-    assert_eq!((state.queue.len(), state.queue.tracked_count()), (5, 3));
+    assert!(state.is_multi && take(&mut state.changes.accepted).is_empty());
+    assert_eq!((state.queue.len, state.queue.tracked_count()), (5, 3));
     assert!(state.must_parse_exec_reply());
     state.on_exec_header(Some(5));
-    assert!(!state.is_multi() && !state.has_no_pending() && !state.is_between_replies());
+    assert!(!state.is_multi && !state.has_no_pending() && !state.is_between_replies());
     for element in [":1|", "+OK|", "-ERR DB index is out of range|", "$1|v|"] {
         assert_forwarded(&mut state, element);
     }
-    assert_eq!(state.changes.take_accepted(), [SessionChange::Db(3)]);
+    assert_eq!(take(&mut state.changes.accepted), [SessionChange::Db(3)]);
     assert_forwarded(&mut state, "+OK|");
-    assert_eq!(state.changes.take_accepted(), [SessionChange::Db(4)]);
+    assert_eq!(take(&mut state.changes.accepted), [SessionChange::Db(4)]);
     assert!(state.has_no_pending() && state.is_default());
 }
 
@@ -114,15 +132,15 @@ fn a_transaction_that_does_not_run_changes_nothing() {
         } else {
             assert_forwarded(&mut state, ends);
         }
-        assert!(state.changes.take_accepted().is_empty() && state.is_default(), "{ends}");
+        assert!(take(&mut state.changes.accepted).is_empty() && state.is_default(), "{ends}");
     }
     let mut state = transaction(vec![]);
     // An error other than `EXECABORT` leaves the transaction open.
     assert_forwarded(&mut state, "-ERR wrong number of arguments for 'exec' command|");
-    assert!(state.is_multi() && !state.is_default());
+    assert!(state.is_multi && !state.is_default());
     state.expect(ExpectedReply::Discard);
     assert_forwarded(&mut state, "+OK|");
-    assert!(!state.is_multi() && state.is_default());
+    assert!(!state.is_multi && state.is_default());
 }
 
 #[test]
@@ -131,7 +149,7 @@ fn a_watch_lasts_until_exec_discard_or_unwatch() {
         let mut state = ConnectionState::new(Resp::V2);
         state.expect(CommandEffect::StateChange(StateChange::Watch).into());
         assert_forwarded(&mut state, "+OK|");
-        assert!(state.modes.is_watching() && !state.is_default());
+        assert!(state.modes.is_watching && !state.is_default());
         state
     };
     let mut state = watches();
@@ -149,9 +167,9 @@ fn a_watch_lasts_until_exec_discard_or_unwatch() {
 #[test]
 fn channel_and_pattern_counts_are_derived_from_their_sum() {
     let mut state = ConnectionState::new(Resp::V2);
-    state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 3)).into());
-    state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Pattern, 2)).into());
-    state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Shard, 1)).into());
+    state.expect(channels(SubscriptionKind::Plain, 3));
+    state.expect(channels(SubscriptionKind::Pattern, 2));
+    state.expect(channels(SubscriptionKind::Shard, 1));
     // One of the channels was named twice, so the count repeats.
     for count in [1, 2, 2] {
         assert!(!state.is_default());
@@ -170,19 +188,19 @@ fn channel_and_pattern_counts_are_derived_from_their_sum() {
     assert_forwarded(&mut state, "*2|$4|pong|$0||");
     assert!(state.has_no_pending());
     // `UNSUBSCRIBE` without names gets one acknowledgement per subscribed channel.
-    state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 0)).into());
+    state.expect(channels(SubscriptionKind::Plain, 0));
     ack(&mut state, "unsubscribe", 3);
     assert!(!state.has_no_pending());
     ack(&mut state, "unsubscribe", 2);
     assert_eq!((state.modes.subscription_counts, state.has_no_pending()), ([0, 2, 1], true));
     // Without subscriptions there is still one acknowledgement.
-    state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 0)).into());
+    state.expect(channels(SubscriptionKind::Plain, 0));
     ack(&mut state, "unsubscribe", 2);
     assert!(state.has_no_pending());
     // The upstream ends a shard subscription by itself when its slot moves.
     unsolicited_ack(&mut state, "sunsubscribe", 0);
     assert_eq!(state.modes.subscription_counts, [0, 2, 0]);
-    state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Pattern, 2)).into());
+    state.expect(channels(SubscriptionKind::Pattern, 2));
     ack(&mut state, "punsubscribe", 1);
     ack(&mut state, "punsubscribe", 0);
     assert!(state.is_default());
@@ -190,15 +208,15 @@ fn channel_and_pattern_counts_are_derived_from_their_sum() {
 }
 
 fn unsolicited_ack(state: &mut ConnectionState, word: &str, count: u64) {
-    state.modes.set_protocol(Resp::V3);
+    state.modes.resp = Resp::V3;
     assert_forwarded(state, &format!(">3|${}|{word}|$1|c|:{count}|", word.len()));
-    state.modes.set_protocol(Resp::V2);
+    state.modes.resp = Resp::V2;
 }
 
 #[test]
 fn a_refused_subscription_is_one_error_and_no_channel() {
     let mut state = ConnectionState::new(Resp::V2);
-    state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 3)).into());
+    state.expect(channels(SubscriptionKind::Plain, 3));
     assert_forwarded(&mut state, "-NOPERM No permissions to access a channel|");
     assert!(state.is_default());
 }
@@ -230,9 +248,9 @@ fn plain_replies_skip_inspection_unless_pushes_can_interleave() {
     assert_eq!(state.plain_replies_ahead(), 5);
     state.on_plain_replies(3);
     assert_eq!(state.plain_replies_ahead(), 2);
-    state.modes.set_protocol(Resp::V3);
+    state.modes.resp = Resp::V3;
     assert_eq!(state.plain_replies_ahead(), 0, "a push may come between");
-    state.modes.set_protocol(Resp::V2);
+    state.modes.resp = Resp::V2;
     state.on_plain_replies(2);
     assert!(state.has_no_pending());
 }
@@ -254,16 +272,16 @@ fn an_unknown_command_prevents_link_reuse_unless_the_upstream_lacks_it() {
 #[test]
 fn reset_restores_the_default_state() {
     let mut state = ConnectionState::new(Resp::V2);
-    state.expect(CommandEffect::Channels(ChannelCommand::new(SubscriptionKind::Plain, 1)).into());
+    state.expect(channels(SubscriptionKind::Plain, 1));
     ack(&mut state, "subscribe", 1);
     state.expect(CommandEffect::StateChange(StateChange::Monitor).into());
     assert_forwarded(&mut state, "+OK|");
-    assert!(state.modes.is_monitor() && state.modes.is_subscribed());
+    assert!(state.modes.is_monitor && state.modes.is_subscribed());
     assert_forwarded(&mut state, "+1339518083.107412 [0 127.0.0.1:60866] \"GET\" \"k\"|");
     state.expect(CommandEffect::StateChange(StateChange::Session(SessionChange::Reset)).into());
     assert_forwarded(&mut state, "+RESET|");
     assert!(state.is_default());
-    assert_eq!(state.changes.take_accepted(), [SessionChange::Reset]);
+    assert_eq!(take(&mut state.changes.accepted), [SessionChange::Reset]);
     assert_eq!(state.cleanup(), LinkCleanup::Close, "RESET does not end a monitor of every server");
 }
 
@@ -296,14 +314,14 @@ fn a_link_that_used_tracking_is_never_reused() {
         let mut state = ConnectionState::new(Resp::V3);
         state.expect(CommandEffect::StateChange(StateChange::Tracking { redirect: Some(7), is_noloop: true }).into());
         assert_forwarded(&mut state, "-ERR no|");
-        assert!(state.is_default() && !state.modes.is_tracking());
+        assert!(state.is_default() && !state.modes.is_tracking);
         state.expect(CommandEffect::StateChange(StateChange::Tracking { redirect: Some(7), is_noloop: true }).into());
         assert_forwarded(&mut state, "+OK|");
-        assert!(state.modes.is_tracking() && state.modes.redirect() == Some(7));
+        assert!(state.modes.is_tracking && state.modes.redirect == Some(7));
         state.expect(CommandEffect::StateChange(end).into());
         assert_forwarded(&mut state, "+OK|");
-        assert!(!state.modes.is_tracking() && state.modes.redirect().is_none());
-        assert!(!state.is_default() && state.modes.has_sticky_state());
+        assert!(!state.modes.is_tracking && state.modes.redirect.is_none());
+        assert!(!state.is_default() && state.modes.has_sticky_state);
         assert_eq!(state.cleanup(), LinkCleanup::Close, "the upstream remembers tracked keys");
     }
 }
@@ -316,7 +334,7 @@ fn raw_mode_starts_only_if_the_command_succeeds() {
     assert_forwarded(&mut state, "-NOPERM no|");
     state.expect(ExpectedReply::Raw);
     state.expect(ExpectedReply::Plain(1));
-    assert!(state.try_enter_raw_mode(b'+') && state.modes.is_opaque());
+    assert!(state.try_enter_raw_mode(b'+') && state.modes.is_opaque);
     assert_eq!(state.cleanup(), LinkCleanup::Close);
 }
 

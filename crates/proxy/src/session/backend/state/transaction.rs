@@ -22,9 +22,12 @@ pub struct QueuedSnapshots {
 #[derive(Default)]
 pub struct TransactionQueue {
     elements: PendingReplies,
-    len: u32,
-    marker_count: u64,
-    is_aborted: bool,
+    /// The number of queued client commands, excluding markers.
+    pub len: u32,
+    /// The number of queued markers, which are hidden from the client.
+    pub marker_count: u64,
+    /// A command was rejected. `EXEC` will run nothing, and the upstream still replies `QUEUED` but stores no more commands.
+    pub is_aborted: bool,
     /// Only on a quorum, if the transaction writes lock keys.
     pub snapshots: Option<QueuedSnapshots>,
 }
@@ -38,25 +41,11 @@ impl TransactionQueue {
         self.elements.push(entry.into());
     }
 
-    /// Records a rejected command. `EXEC` will run nothing, and the upstream still replies `QUEUED` but stores no more commands.
-    pub fn abort(&mut self) {
-        self.is_aborted = true;
-    }
-
-    pub fn is_aborted(&self) -> bool {
-        self.is_aborted
-    }
-
     pub fn push_plain(&mut self, n: u64) {
         self.len = self.len.saturating_add(u32::try_from(n).unwrap_or(u32::MAX));
         if n > 0 {
             self.elements.push(ExpectedReply::Plain(n));
         }
-    }
-
-    /// The number of queued markers, which are hidden from the client.
-    pub fn marker_count(&self) -> u64 {
-        self.marker_count
     }
 
     pub fn is_front_followed_by_marker(&self) -> bool {
@@ -68,11 +57,6 @@ impl TransactionQueue {
             ExpectedReply::Entry(CommandEffect::Local(argv)) => Some(&**argv),
             _ => None,
         })
-    }
-
-    /// The number of queued client commands, excluding markers.
-    pub fn len(&self) -> u32 {
-        self.len
     }
 
     /// The number of entries whose `EXEC` elements need individual handling.

@@ -16,7 +16,7 @@ fn adjacent_plain_commands_are_merged_and_popped_singly() {
     queue.push_plain(1_000_000);
     queue.push(select(3));
     queue.push_plain(2);
-    assert_eq!((queue.len(), queue.tracked_count(), queue.elements.entries().len()), (1_000_004, 1, 3));
+    assert_eq!((queue.len, queue.tracked_count(), queue.elements.entries().len()), (1_000_004, 1, 3));
     for _ in 0..1_000_001 {
         assert!(matches!(queue.front(), CommandEffect::Plain));
         assert!(matches!(queue.pop(), CommandEffect::Plain));
@@ -36,7 +36,7 @@ fn a_marker_is_not_counted_and_is_visible_from_its_predecessor() {
     queue.push(select(3));
     queue.push(CommandEffect::Marker);
     queue.push(select(4));
-    assert_eq!((queue.len(), queue.marker_count()), (2, 1));
+    assert_eq!((queue.len, queue.marker_count), (2, 1));
     assert!(queue.is_front_followed_by_marker());
     queue.pop();
     queue.pop();

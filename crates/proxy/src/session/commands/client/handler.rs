@@ -3,210 +3,193 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::clients::{
-    ClientInfo, ControlRequest, Filters, ListEntry, Registry, find_line, merge_client_line, parse_field_names,
-};
-use crate::session::auth::Auth;
-use crate::session::backend::DedicatedBackend;
-use crate::session::client::Client;
-use crate::session::commands::reply::LocalReply;
+use crate::clients::{ClientInfo, ControlRequest, Filters, ListEntry, find_line, merge_client_line, parse_field_names};
+use crate::session::commands::LocalReply;
+use crate::session::{Client, Connection};
 use crate::wire::{OK, as_slices, build_frame, bulk_text, encoded, error_reply, integer_reply, replace_integer};
+use crate::worker::spawn_with_result;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::{ClientSubcommand, truncate_name};
-use lockgate_resp::protocol::frame;
-use lockgate_resp::protocol::unavailable;
+use lockgate_resp::protocol::{frame, unavailable};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 
 /// A longer pause overflows the server's clock when added to the current time, so it ends immediately.
 const PAUSE_MAX_MS: u64 = i64::MAX as u64 - (1 << 44);
 
-pub struct ClientHandler<'a> {
-    client: &'a Client,
-    auth: &'a Auth,
-    dedicated: Option<&'a DedicatedBackend>,
-    registry: &'a Registry,
+/// Executes `call` if `upstream_reply`, the reply to its stand-in, shows success. Otherwise returns that reply.
+pub async fn execute_subcommand(conn: &Connection, call: ClientSubcommand<'_>, upstream_reply: Vec<u8>) -> LocalReply {
+    let is_accepted = call.is_accepted(&upstream_reply)
+        || (injected_bug("apply-rejected-client-pause") && matches!(call, ClientSubcommand::Pause { .. }))
+        || (injected_bug("apply-rejected-client-kill") && matches!(call, ClientSubcommand::Kill(_)));
+    if !is_accepted {
+        return upstream_reply.into();
+    }
+    let (info, pause, resp) = (conn.info(), &conn.worker().shared.pause, conn.key().resp);
+    let mut reply = upstream_reply;
+    match call {
+        ClientSubcommand::Id => reply = integer_reply(info.id as i64),
+        ClientSubcommand::GetName => {
+            let name = &info.profile().name;
+            reply = build_frame(|out| if name.is_empty() { frame::null(resp, out) } else { frame::bulk(name, out) });
+        }
+        ClientSubcommand::SetName(name) => info.profile().name = truncate_name(name).to_vec(),
+        ClientSubcommand::SetInfo(field, value) => match field.to_ascii_lowercase().as_slice() {
+            b"lib-name" => info.profile().lib_name = truncate_name(value).to_vec(),
+            b"lib-ver" => info.profile().lib_ver = truncate_name(value).to_vec(),
+            // Ignore unknown fields: a newer upstream would store them on the link, where the next session would see them.
+            _ => {}
+        },
+        ClientSubcommand::Capa(argv) => {
+            info.profile().can_redirect |= argv.iter().any(|arg| arg.eq_ignore_ascii_case(b"redirect"))
+        }
+        ClientSubcommand::Info => {
+            if let Some(line) = bulk_text(&reply) {
+                reply = frame::text_bytes(&merge_client_line(info, line), resp);
+            }
+        }
+        ClientSubcommand::List(filters) => reply = list(conn, filters, &reply).await.unwrap_or_else(error_reply),
+        ClientSubcommand::GetRedir | ClientSubcommand::TrackingInfo => reply = rewrite_redirect_id(conn, reply),
+        ClientSubcommand::Kill(filters) => {
+            return kill(conn, filters).await.unwrap_or_else(|line| error_reply(line).into());
+        }
+        ClientSubcommand::Unblock { id, with_error } => reply = unblock(conn, id, with_error).await,
+        ClientSubcommand::Pause { ms, pauses_reads } if ms <= PAUSE_MAX_MS => pause.pause(ms, pauses_reads),
+        ClientSubcommand::Pause { .. } => {}
+        ClientSubcommand::Unpause => pause.unpause(),
+    }
+    reply.into()
 }
 
-impl<'a> ClientHandler<'a> {
-    pub fn new(client: &'a Client, auth: &'a Auth, dedicated: Option<&'a DedicatedBackend>) -> Self {
-        ClientHandler { client, auth, dedicated, registry: client.worker().registry() }
+/// Builds the reply to `CLIENT LIST`. `listed` is the upstream's reply to the stand-in.
+async fn list(conn: &Connection, filters: &[&[u8]], listed: &[u8]) -> Result<Vec<u8>, String> {
+    let registry = conn.worker().registry();
+    let mut names = bulk_text(listed).and_then(parse_field_names);
+    if names.is_none() && registry.list_fields().is_none() {
+        // The reply was empty, so list all clients to learn the field names. That needs no further permission.
+        let all = conn.auth.call_upstream(encoded(&[b"CLIENT", b"LIST"])).await.unwrap_or_default();
+        names = bulk_text(&all).and_then(parse_field_names);
     }
+    if let Some(names) = names {
+        registry.set_list_fields(names);
+    }
+    let fields = registry.list_fields();
+    let merges_id_filters = merges_id_filters(fields.as_deref());
+    let filters = Filters::parse(filters, conn.info().id, false, merges_id_filters)?;
+    let mut clients: Vec<_> = match filters.only_ids().filter(|_| !merges_id_filters) {
+        Some(ids) => ids.filter_map(|id| registry.find(id)).collect(),
+        None => registry.all(),
+    };
+    clients.retain(|client| !client.is_killed());
+    let mut entries = fetch_link_details(conn, clients).await;
+    adjust_listing_for_exec(conn, &mut entries, &filters, listed);
+    let mut lines = Vec::new();
+    entries.retain(|entry| filters.matches(entry));
+    entries.iter().for_each(|entry| entry.write_line(fields.as_deref(), &mut lines));
+    Ok(frame::text_bytes(&lines, conn.key().resp))
+}
 
-    /// Executes `call` if `upstream_reply`, the reply to its stand-in, shows success. Otherwise returns that reply.
-    pub async fn execute(&self, call: ClientSubcommand<'_>, upstream_reply: Vec<u8>) -> LocalReply {
-        let is_accepted = call.is_accepted(&upstream_reply)
-            || (injected_bug("apply-rejected-client-pause") && matches!(call, ClientSubcommand::Pause { .. }))
-            || (injected_bug("apply-rejected-client-kill") && matches!(call, ClientSubcommand::Kill(_)));
-        if !is_accepted {
-            return upstream_reply.into();
+/// Inside `EXEC`, shows this client's link as the upstream listed it when the command ran.
+fn adjust_listing_for_exec(conn: &Connection, entries: &mut Vec<ListEntry>, filters: &Filters, listed: &[u8]) {
+    let in_exec = conn.dedicated().filter(|dedicated| dedicated.state.due_command.is_some());
+    let Some((dedicated, lines)) = in_exec.zip(bulk_text(listed)) else { return };
+    let (line, transaction) = (find_line(lines, dedicated.link.upstream_id()), dedicated.state.current_transaction());
+    entries.retain_mut(|entry| {
+        match line {
+            _ if entry.client_info.id != conn.info().id => {}
+            Some(line) => entry.link_line = Some(line.into()),
+            // The upstream could evaluate all filters, and they excluded this link.
+            None if filters.depends_only_on_link() => return false,
+            // A filter on data that only Lockgate has, such as the name, kept the upstream from listing the link.
+            None => entry.set_queued_count(u64::from(transaction.len) + transaction.marker_count),
         }
-        let (info, pause, resp) = (self.client.info(), &self.client.worker().shared().pause, self.auth.key().resp);
-        let mut reply = upstream_reply;
-        match call {
-            ClientSubcommand::Id => reply = integer_reply(info.id as i64),
-            ClientSubcommand::GetName => {
-                let name = &info.profile().name;
-                reply =
-                    build_frame(|out| if name.is_empty() { frame::null(resp, out) } else { frame::bulk(name, out) });
-            }
-            ClientSubcommand::SetName(name) => info.profile().name = truncate_name(name).to_vec(),
-            ClientSubcommand::SetInfo(field, value) => match field.to_ascii_lowercase().as_slice() {
-                b"lib-name" => info.profile().lib_name = truncate_name(value).to_vec(),
-                b"lib-ver" => info.profile().lib_ver = truncate_name(value).to_vec(),
-                // Ignore unknown fields: a newer upstream would store them on the link, where the next session would see them.
-                _ => {}
-            },
-            ClientSubcommand::Capa(argv) => {
-                info.profile().can_redirect |= argv.iter().any(|arg| arg.eq_ignore_ascii_case(b"redirect"))
-            }
-            ClientSubcommand::Info => {
-                if let Some(line) = bulk_text(&reply) {
-                    reply = frame::text_bytes(&merge_client_line(info, line), resp);
-                }
-            }
-            ClientSubcommand::List(filters) => reply = self.list(filters, &reply).await.unwrap_or_else(error_reply),
-            ClientSubcommand::GetRedir | ClientSubcommand::TrackingInfo => reply = self.rewrite_redirect_id(reply),
-            ClientSubcommand::Kill(filters) => {
-                return self.kill(filters).await.unwrap_or_else(|line| error_reply(line).into());
-            }
-            ClientSubcommand::Unblock { id, with_error } => reply = self.unblock(id, with_error).await,
-            ClientSubcommand::Pause { ms, pauses_reads } if ms <= PAUSE_MAX_MS => pause.pause(ms, pauses_reads),
-            ClientSubcommand::Pause { .. } => {}
-            ClientSubcommand::Unpause => pause.unpause(),
-        }
-        reply.into()
-    }
+        true
+    });
+}
 
-    /// Builds the reply to `CLIENT LIST`. `listed` is the upstream's reply to the stand-in.
-    async fn list(&self, filters: &[&[u8]], listed: &[u8]) -> Result<Vec<u8>, String> {
-        let mut names = bulk_text(listed).and_then(parse_field_names);
-        if names.is_none() && self.registry.list_fields().is_none() {
-            // The reply was empty, so list all clients to learn the field names. That needs no further permission.
-            let all = self.auth.call_upstream(encoded(&[b"CLIENT", b"LIST"])).await.unwrap_or_default();
-            names = bulk_text(&all).and_then(parse_field_names);
-        }
-        if let Some(names) = names {
-            self.registry.set_list_fields(names);
-        }
-        let fields = self.registry.list_fields();
-        let merges_id_filters = merges_id_filters(fields.as_deref());
-        let filters = Filters::parse(filters, self.client.info().id, false, merges_id_filters)?;
-        let mut clients: Vec<_> = match filters.only_ids().filter(|_| !merges_id_filters) {
-            Some(ids) => ids.filter_map(|id| self.registry.find(id)).collect(),
-            None => self.registry.all(),
-        };
-        clients.retain(|client| !client.is_killed());
-        let mut entries = self.fetch_link_details(clients).await;
-        self.adjust_listing_for_exec(&mut entries, &filters, listed);
-        let mut lines = Vec::new();
-        entries.retain(|entry| filters.matches(entry));
-        entries.iter().for_each(|entry| entry.write_line(fields.as_deref(), &mut lines));
-        Ok(frame::text_bytes(&lines, self.auth.key().resp))
+/// Combines each client's record with the upstream's listing of its dedicated link. The caller has checked the permission.
+async fn fetch_link_details(conn: &Connection, clients: Vec<Arc<ClientInfo>>) -> Vec<ListEntry> {
+    let clients: Vec<_> = clients.iter().map(|client| (client.clone(), client.upstream_id())).collect();
+    let ids: Vec<String> = clients.iter().filter(|(_, id)| *id != 0).map(|(_, id)| id.to_string()).collect();
+    let mut listed = Vec::new();
+    if !ids.is_empty() {
+        let argv = [vec![&b"CLIENT"[..], b"LIST", b"ID"], as_slices(&ids)].concat();
+        listed = conn.worker().call_as_service(&argv).await.unwrap_or_default();
     }
+    // If Lockgate's account may not list clients, only local data is used.
+    ListEntry::with_links(clients, bulk_text(&listed).unwrap_or_default())
+}
 
-    /// Inside `EXEC`, shows this client's link as the upstream listed it when the command ran.
-    fn adjust_listing_for_exec(&self, entries: &mut Vec<ListEntry>, filters: &Filters, listed: &[u8]) {
-        let in_exec = self.dedicated.filter(|dedicated| dedicated.state().due_command().is_some());
-        let Some((dedicated, lines)) = in_exec.zip(bulk_text(listed)) else { return };
-        let (line, transaction) =
-            (find_line(lines, dedicated.link().upstream_id()), dedicated.state().current_transaction());
-        entries.retain_mut(|entry| {
-            match line {
-                _ if entry.client_info().id != self.client.info().id => {}
-                Some(line) => entry.set_link_line(line),
-                // The upstream could evaluate all filters, and they excluded this link.
-                None if filters.depends_only_on_link() => return false,
-                // A filter on data that only Lockgate has, such as the name, kept the upstream from listing the link.
-                None => entry.set_queued_count(u64::from(transaction.len()) + transaction.marker_count()),
-            }
-            true
-        });
-    }
+/// Replaces the upstream's client ID of the `REDIRECT` target in `reply` with Lockgate's.
+fn rewrite_redirect_id(conn: &Connection, reply: Vec<u8>) -> Vec<u8> {
+    let prefix: &[u8] = if reply.starts_with(b":") { b":" } else { b"redirect\r\n:" };
+    let requested_id = conn.dedicated().and_then(|dedicated| dedicated.modes().redirect);
+    let own_id = |link_id| requested_id.or_else(|| conn.worker().registry().find_by_link(link_id));
+    replace_integer(reply, prefix, |link_id| if link_id == 0 { None } else { own_id(link_id) })
+}
 
-    /// Combines each client's record with the upstream's listing of its dedicated link. The caller has checked the permission.
-    async fn fetch_link_details(&self, clients: Vec<Arc<ClientInfo>>) -> Vec<ListEntry> {
-        let clients: Vec<_> = clients.iter().map(|client| (client.clone(), client.upstream_id())).collect();
-        let ids: Vec<String> = clients.iter().filter(|(_, id)| *id != 0).map(|(_, id)| id.to_string()).collect();
-        let mut listed = Vec::new();
-        if !ids.is_empty() {
-            let argv = [vec![&b"CLIENT"[..], b"LIST", b"ID"], as_slices(&ids)].concat();
-            listed = self.client.worker().call_as_service(&argv).await.unwrap_or_default();
+async fn kill(conn: &Connection, argv: &[&[u8]]) -> Result<LocalReply, String> {
+    let (filters, own_id) = (kill_filters(&conn.client, argv)?, conn.info().id);
+    let clients = conn.worker().registry().all();
+    let mut victims = match filters.needs_link_lines() {
+        true => fetch_link_details(conn, clients).await,
+        false => clients.into_iter().map(ListEntry::without_link).collect(),
+    };
+    // Clients that are already being killed do not count.
+    victims.retain(|entry| !entry.client_info.is_killed() && filters.matches(entry));
+    let mut kill_calls = Vec::new();
+    for victim in victims.iter().map(|entry| &entry.client_info).filter(|victim| victim.id != own_id) {
+        victim.signal(ControlRequest::Kill);
+        // After the kill request, the victim's link is not reused by another session. It may close only later, so it is also killed on
+        // the upstream, which ends any blocking command before the caller gets its reply.
+        if let link_id @ 1.. = victim.upstream_id() {
+            let request = encoded(&[b"CLIENT", b"KILL", b"ID", link_id.to_string().as_bytes()]);
+            kill_calls.push(master_caller(conn).call(request));
         }
-        // If Lockgate's account may not list clients, only local data is used.
-        ListEntry::with_links(clients, bulk_text(&listed).unwrap_or_default())
     }
+    for kill_call in kill_calls {
+        let _ = kill_call.await;
+    }
+    let reply = match argv {
+        // The legacy form, with only an address, has other replies.
+        [_] if victims.is_empty() => error_reply("ERR No such client"),
+        [_] => OK.to_vec(),
+        _ => integer_reply(victims.len() as i64),
+    };
+    Ok(LocalReply { reply, closes_connection: victims.iter().any(|victim| victim.client_info.id == own_id) })
+}
 
-    /// Replaces the upstream's client ID of the `REDIRECT` target in `reply` with Lockgate's.
-    fn rewrite_redirect_id(&self, reply: Vec<u8>) -> Vec<u8> {
-        let prefix: &[u8] = if reply.starts_with(b":") { b":" } else { b"redirect\r\n:" };
-        let requested_id = self.dedicated.and_then(|dedicated| dedicated.modes().redirect());
-        let own_id = |link_id| requested_id.or_else(|| self.registry.find_by_link(link_id));
-        replace_integer(reply, prefix, |link_id| if link_id == 0 { None } else { own_id(link_id) })
+async fn unblock(conn: &Connection, id: i64, with_error: bool) -> Vec<u8> {
+    // The calling client is not blocked: any blocking command of its own comes after the current transaction.
+    let other_id = u64::try_from(id).ok().filter(|id| *id != conn.info().id);
+    let Some(target) = other_id.and_then(|id| conn.worker().registry().find(id)) else { return integer_reply(0) };
+    if target.status.is_waiting_for_lock.load(Ordering::Acquire) {
+        target.signal(if with_error { ControlRequest::UnblockError } else { ControlRequest::UnblockTimeout });
+        return integer_reply(1);
     }
+    let pin = target.pin();
+    if pin.upstream_id == 0 {
+        return integer_reply(0);
+    }
+    let mode: &[u8] = if with_error { b"ERROR" } else { b"TIMEOUT" };
+    let unblock_call =
+        master_caller(conn).call(encoded(&[b"CLIENT", b"UNBLOCK", pin.upstream_id.to_string().as_bytes(), mode]));
+    // The task keeps the link pinned until the command has run, even if the calling client disconnects.
+    let unblocked = spawn_with_result(async move {
+        let reply = unblock_call.await;
+        drop(pin);
+        reply
+    });
+    match unblocked.await {
+        Some(reply) => reply.unwrap_or_else(|error| error_reply(unavailable::error_line(error))),
+        None => error_reply(unavailable::error_line("Lockgate is shutting down")),
+    }
+}
 
-    async fn kill(&self, argv: &[&[u8]]) -> Result<LocalReply, String> {
-        let (filters, own_id) = (kill_filters(self.client, argv)?, self.client.info().id);
-        let mut victims = match filters.needs_link_lines() {
-            true => self.fetch_link_details(self.registry.all()).await,
-            false => self.registry.all().into_iter().map(ListEntry::without_link).collect(),
-        };
-        // Clients that are already being killed do not count.
-        victims.retain(|entry| !entry.client_info().is_killed() && filters.matches(entry));
-        let mut kill_calls = Vec::new();
-        for victim in victims.iter().map(ListEntry::client_info).filter(|victim| victim.id != own_id) {
-            victim.signal(ControlRequest::Kill);
-            // After the kill request, the victim's link is not reused by another session. It may close only later, so it is also killed on
-            // the upstream, which ends any blocking command before the caller gets its reply.
-            if let link_id @ 1.. = victim.upstream_id() {
-                let request = encoded(&[b"CLIENT", b"KILL", b"ID", link_id.to_string().as_bytes()]);
-                kill_calls.push(self.caller().call(request));
-            }
-        }
-        for kill_call in kill_calls {
-            let _ = kill_call.await;
-        }
-        let reply = match argv {
-            // The legacy form, with only an address, has other replies.
-            [_] if victims.is_empty() => error_reply("ERR No such client"),
-            [_] => OK.to_vec(),
-            _ => integer_reply(victims.len() as i64),
-        };
-        Ok(LocalReply { reply, closes_connection: victims.iter().any(|victim| victim.client_info().id == own_id) })
-    }
-
-    async fn unblock(&self, id: i64, with_error: bool) -> Vec<u8> {
-        // The calling client is not blocked: any blocking command of its own comes after the current transaction.
-        let other_id = u64::try_from(id).ok().filter(|id| *id != self.client.info().id);
-        let Some(target) = other_id.and_then(|id| self.registry.find(id)) else { return integer_reply(0) };
-        if target.status.is_waiting_for_lock.load(Ordering::Acquire) {
-            target.signal(if with_error { ControlRequest::UnblockError } else { ControlRequest::UnblockTimeout });
-            return integer_reply(1);
-        }
-        let pin = target.pin();
-        if pin.upstream_id == 0 {
-            return integer_reply(0);
-        }
-        let mode: &[u8] = if with_error { b"ERROR" } else { b"TIMEOUT" };
-        let unblock_call =
-            self.caller().call(encoded(&[b"CLIENT", b"UNBLOCK", pin.upstream_id.to_string().as_bytes(), mode]));
-        // The task keeps the link pinned until the command has run, even if the calling client disconnects.
-        let unblocked = tokio::task::spawn_local(async move {
-            let reply = unblock_call.await;
-            drop(pin);
-            reply
-        });
-        match unblocked.await {
-            Ok(reply) => reply.unwrap_or_else(|error| error_reply(unavailable::error_line(error))),
-            Err(_) => error_reply(unavailable::error_line("Lockgate is shutting down")),
-        }
-    }
-
-    /// A caller to the master with this client's identity.
-    fn caller(&self) -> LinkCaller {
-        let links = self.client.worker().links();
-        links.caller(&links.pool(self.auth.key().clone()))
-    }
+/// A caller to the master with this client's identity.
+fn master_caller(conn: &Connection) -> LinkCaller {
+    let links = conn.worker().links();
+    links.caller(&links.pool(conn.key().clone()))
 }
 
 /// Parses the filters of a `CLIENT KILL` that the upstream has accepted.
@@ -214,7 +197,7 @@ pub fn kill_filters(client: &Client, argv: &[&[u8]]) -> Result<Filters, String> 
     if let [addr] = argv {
         return Ok(Filters::for_address(addr));
     }
-    Filters::parse(argv, client.info().id, true, merges_id_filters(client.worker().registry().list_fields().as_deref()))
+    Filters::parse(argv, client.info().id, true, merges_id_filters(client.worker.registry().list_fields().as_deref()))
 }
 
 /// Whether the server combines several `ID` filters into one set. Servers that list the `capa` field do.

@@ -4,22 +4,21 @@
 mod handler;
 mod redirect;
 
-pub use self::handler::{ClientHandler, kill_filters};
+pub use self::handler::{execute_subcommand, kill_filters};
 pub use self::redirect::Redirect;
 use self::redirect::UNKNOWN_REDIRECT_ERROR;
-use super::reply::LocalReply;
+use super::LocalReply;
 use super::stand_ins::{REPLY_STAND_IN, parse_reply_mode, setting_effect, unknown_subcommand_error};
 use crate::session::auth::forward_isolated;
-use crate::session::backend::{DedicatedBackend, ReplyMode};
-use crate::session::connection::Connection;
-use crate::session::error::{StepError, StepResult};
+use crate::session::backend::ReplyMode;
+use crate::session::{Connection, DedicatedBackend, StepError, StepResult};
 use crate::wire::error_text;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::ClientSubcommand;
 use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, client_effect};
 
 pub async fn run_client(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
-    let Some(subcommand) = args.get(1).filter(|_| !conn.auth().must_authenticate()).map(|arg| arg.to_ascii_lowercase())
+    let Some(subcommand) = args.get(1).filter(|_| !conn.auth.must_authenticate()).map(|arg| arg.to_ascii_lowercase())
     else {
         return conn.forward_stateless(command, None).await;
     };
@@ -34,7 +33,7 @@ pub async fn run_client(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -
     }
     match subcommand.as_slice() {
         b"maint_notifications" => {
-            conn.client().set_maint_notifications(&args[2..]);
+            conn.client.set_maint_notifications(&args[2..]);
             // An upstream that accepted this would redirect clients past Lockgate.
             Err(StepError::Reply(unknown_subcommand_error(String::from_utf8_lossy(args[1]))))
         }
@@ -71,7 +70,7 @@ async fn set_reply_mode(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -
         conn.acquire_dedicated(DedicatedReason::ReplyMode).await??;
     }
     if let Some(dedicated) = conn.dedicated_mut() {
-        dedicated.state_mut().modes_mut().set_reply_mode(mode);
+        dedicated.state.modes.set_reply_mode(mode);
     }
     if mode == ReplyMode::On {
         conn.send_reply(&reply);

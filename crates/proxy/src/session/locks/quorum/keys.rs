@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::wire::split_args;
+use crate::wire::{resolve_entry, split_args};
 use lockgate_acl::{Categories, CommandLookup};
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_engine::Rules;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, is_script, is_signal_key};
-use lockgate_resp::commands::{CommandEntry, CommandFlags, CommandTable, DedicatedReason, Handling, resolve};
+use lockgate_resp::commands::{CommandEntry, CommandFlags, CommandTable, DedicatedReason, Handling};
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::links::upstream_info::UpstreamInfo;
 
@@ -36,7 +36,7 @@ pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &Rules, command: &[u8]) ->
     }
     let argv = split_args(command);
     let entry = upstream.table.find(argv[0]).filter(|entry| entry.accepts_arg_count(argv.len()))?;
-    let handling = if let Handling::ByArgs(kind) = entry.handling { resolve(kind, &argv).0 } else { entry.handling };
+    let (handling, _) = resolve_entry(entry, &argv);
     if matches!(handling, Handling::Local(_)) {
         return None;
     }
@@ -73,11 +73,8 @@ pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &Rules, command: &[u8]) ->
     locks.dedup();
     let needs_first_master = has_data || are_undeclared || is_watch || &*entry.name == "migrate";
     let usage = LockKeyUse { needs_first_master, has_signal_key: has_signal, ..LockKeyUse::lock_keys_only(access) };
-    (!locks.is_empty()).then(|| CommandLockKeys {
-        names: locks.into_iter().map(Arc::from).collect(),
-        usage,
-        are_undeclared,
-    })
+    let names: Vec<_> = locks.into_iter().map(Arc::from).collect();
+    (!names.is_empty()).then_some(CommandLockKeys { names, usage, are_undeclared })
 }
 
 /// The arguments of a command that can be keys.

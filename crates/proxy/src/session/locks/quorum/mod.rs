@@ -11,13 +11,13 @@ use self::transaction::{NO_SNAPSHOT_ERROR, ReplyOrError, exec_with_locks, queue_
 use super::LockClient;
 use super::filter::SetNxFilter;
 use crate::session::auth::check_admission;
-use crate::session::connection::Connection;
-use crate::session::error::{Disconnected, StepResult};
+use crate::session::{Connection, Disconnected, StepResult};
 use crate::wire::{EXEC, MULTI, error_reply, error_text, normalized};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::KeyAccess;
-use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
+use lockgate_resp::protocol::unavailable::{CommandOutcome, error_with_outcome};
 use lockgate_store::quorum::{CommandRoute, MasterCallers, snapshot_request, split_snapshots};
+use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::connect::LinkKey;
@@ -35,7 +35,7 @@ pub async fn route_quorum_command(
     filter: &SetNxFilter,
     command: &[u8],
 ) -> StepResult<bool> {
-    if conn.dedicated().is_some_and(|dedicated| ends_lock_transaction(dedicated.state(), command)) {
+    if conn.dedicated().is_some_and(|dedicated| ends_lock_transaction(&dedicated.state, command)) {
         return exec_with_locks(conn, locks).await;
     }
     if !filter.needs_quorum(command) {
@@ -45,27 +45,25 @@ pub async fn route_quorum_command(
     let lock_keys = filter.command_lock_keys(command);
     if let Some(dedicated) = conn.dedicated_mut() {
         // The server itself refuses keys to subscribers and monitors.
-        if dedicated.modes().is_pubsub_only() || dedicated.modes().is_monitor() || dedicated.modes().is_opaque() {
+        if dedicated.modes().is_pubsub_only() || dedicated.modes().is_monitor || dedicated.modes().is_opaque {
             return Ok(false);
         }
-        if dedicated.state().changes().is_user_unknown() {
+        if dedicated.state.changes.is_user_unknown {
             dedicated.reject(error_reply(UNKNOWN_USER_ERROR));
             return Ok(true);
         }
-        if dedicated.state().is_multi() {
+        if dedicated.state.is_multi {
             let Some(lock_keys) = lock_keys else { return Ok(false) };
             return queue_with_locks(conn, locks, lock_keys).await;
         }
     }
     check_admission(conn).await?;
-    if conn.auth().must_authenticate() {
+    if conn.auth.must_authenticate() {
         return Ok(false);
     }
     let request = normalized(command);
     let reply = match lock_keys {
-        Some(lock_keys) => {
-            run_on_quorum(conn, locks.master_callers(conn.client(), conn.auth()), lock_keys, request).await?
-        }
+        Some(lock_keys) => run_on_quorum(conn, locks.master_callers(conn), lock_keys, request).await?,
         None => Some(run_everywhere(conn, &[], &request, &[]).await?),
     };
     let Some(reply) = reply else { return Ok(false) };
@@ -87,7 +85,7 @@ async fn run_on_quorum(
     let CommandLockKeys { mut usage, are_undeclared, .. } = lock_keys;
     // Only the first master can send invalidations to this connection.
     let is_tracked =
-        !usage.access.is_write() && conn.dedicated().is_some_and(|dedicated| dedicated.modes().is_tracking());
+        !usage.access.is_write() && conn.dedicated().is_some_and(|dedicated| dedicated.modes().is_tracking);
     usage.needs_first_master |= is_tracked || lock_service.quorum().script_uses_undeclared_keys(&request);
     Ok(match conn.while_connected(lock_service.quorum().route(&masters, &keys, usage)).await? {
         Err(line) if are_undeclared && line.starts_with("NOPERM") => None,
@@ -97,12 +95,12 @@ async fn run_on_quorum(
             let caller = client_caller(conn);
             let reply =
                 conn.while_connected(caller.masters().map_or(&caller, |masters| &masters[at]).call(request)).await?;
-            Some(reply.map_err(|error| unavailable::error_with_outcome(error, CommandOutcome::TryAgain)))
+            Some(reply.map_err(|error| error_with_outcome(error, CommandOutcome::TryAgain)))
         }
         Ok(CommandRoute::AllMasters { ignored }) => {
             let reply = run_everywhere(conn, &keys, &request, &ignored).await?;
             if usage.access > KeyAccess::Update {
-                tokio::task::spawn_local(async move { lock_service.quorum().observe(&masters, &keys).await });
+                spawn_background(Box::pin(async move { _ = lock_service.quorum().observe(&masters, &keys).await }));
             }
             Some(reply)
         }
@@ -141,17 +139,14 @@ async fn run_everywhere(
 
 /// A caller with the client's identity and protocol, so that replies can be forwarded unchanged.
 fn client_caller(conn: &Connection) -> LinkCaller {
-    conn.worker().router().caller(conn.key().clone(), Lane::Locks)
+    conn.worker().router.caller(conn.key().clone(), Lane::Locks)
 }
 
 /// Runs `request` between two snapshots, in one transaction on the first master. Returns the reply to `EXEC`.
 async fn run_between_snapshots(links: &Rc<Links>, key: &LinkKey, request: &[u8], snapshot: &[u8]) -> ReplyOrError {
     let mut link = links.try_take_dedicated(key).await.map_err(|error| error.to_string())?;
     let reply = transact(&mut link, &[snapshot, request, snapshot]).await.map_err(|error| {
-        unavailable::error_with_outcome(
-            format_args!("the link to the first master broke: {error}"),
-            CommandOutcome::MaybeRun,
-        )
+        error_with_outcome(format_args!("the link to the first master broke: {error}"), CommandOutcome::MaybeRun)
     })?;
     if reply.is_ok() {
         links.dedicated.put_back(link);

@@ -3,9 +3,7 @@
 
 use super::keys::CommandLockKeys;
 use crate::session::backend::{ConnectionState, QueuedSnapshots};
-use crate::session::connection::Connection;
-use crate::session::error::{Disconnected, StepError, StepResult};
-use crate::session::locks::LockClient;
+use crate::session::{Connection, Disconnected, LockClient, StepError, StepResult};
 use crate::wire::{EXEC, error_reply, error_text};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
@@ -31,7 +29,7 @@ pub type ReplyOrError = Result<Vec<u8>, String>;
 /// Whether `command` is the `EXEC` of a transaction that writes lock keys.
 pub fn ends_lock_transaction(state: &ConnectionState, command: &[u8]) -> bool {
     let mut argv = args(command);
-    state.queue().snapshots.is_some()
+    state.queue.snapshots.is_some()
         && argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"))
         && argv.next().is_none()
 }
@@ -45,7 +43,7 @@ pub async fn queue_with_locks(
     let (keys, usage) = (lock_keys.in_db(conn.key().db), LockKeyUse { needs_first_master: true, ..lock_keys.usage });
     let mut access = Ok(usage.access);
     if !usage.access.writes_strings() {
-        let masters = locks.master_callers(conn.client(), conn.auth());
+        let masters = locks.master_callers(conn);
         let quorum = conn.worker().lock_service().quorum();
         access = match conn.while_connected(quorum.route(&masters, &keys, usage)).await? {
             Ok(CommandRoute::Replicated(_)) => Ok(KeyAccess::Update),
@@ -54,7 +52,7 @@ pub async fn queue_with_locks(
         };
     }
     let Some(dedicated) = conn.dedicated_mut() else { return Ok(false) };
-    match access.and_then(|access| add_snapshot(dedicated.state_mut(), keys, access)) {
+    match access.and_then(|access| add_snapshot(&mut dedicated.state, keys, access)) {
         Ok(new_keys) if new_keys.is_empty() => Ok(false),
         // If the server refuses the snapshot, it aborts the transaction.
         Ok(new_keys) => error_text(&conn.call_on_dedicated(&snapshot_request(&new_keys)).await?)
@@ -72,12 +70,12 @@ fn add_snapshot(
     mut keys: Vec<LockKey>,
     access: KeyAccess,
 ) -> Result<Vec<LockKey>, String> {
-    if state.queue().tracked_count() > 0 || state.modes().is_subscribed() {
+    if state.queue.tracked_count() > 0 || state.modes.is_subscribed() {
         return Err(format!("ERR {CONNECTION_COMMAND_ERROR}"));
     }
-    let position = state.queue().len() as usize;
+    let position = state.queue.len as usize;
     let snapshots =
-        state.snapshots_mut().get_or_insert(QueuedSnapshots { keys: Vec::new(), positions: Vec::new(), access });
+        state.queue.snapshots.get_or_insert(QueuedSnapshots { keys: Vec::new(), positions: Vec::new(), access });
     snapshots.access = snapshots.access.max(access);
     keys.retain(|key| !snapshots.keys.contains(key));
     if keys.is_empty() {
@@ -97,10 +95,10 @@ fn add_snapshot(
 /// Runs the `EXEC` of a transaction with snapshots; `false` if it is forwarded because nothing will run.
 pub async fn exec_with_locks(conn: &mut Connection, locks: &mut LockClient) -> StepResult<bool> {
     conn.drain().await?;
-    let queue = conn.dedicated().map(|dedicated| dedicated.state().queue());
-    let Some(queue) = queue.filter(|queue| !queue.is_aborted()) else { return Ok(false) };
+    let queue = conn.dedicated().map(|dedicated| &dedicated.state.queue);
+    let Some(queue) = queue.filter(|queue| !queue.is_aborted) else { return Ok(false) };
     let Some(QueuedSnapshots { keys, positions, access }) = queue.snapshots.clone() else { return Ok(false) };
-    let masters = locks.master_callers(conn.client(), conn.auth());
+    let masters = locks.master_callers(conn);
     let route = if queue.tracked_count() > 0 {
         Err(CONNECTION_COMMAND_ERROR.to_owned())
     } else {
