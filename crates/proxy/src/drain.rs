@@ -16,7 +16,6 @@ const REDIRECT_TTL_S: i64 = 30;
 const RECONNECT_TTL_S: i64 = 2;
 
 /// Where clients can go, determined when draining starts.
-#[derive(Debug)]
 pub struct Drain {
     /// Whether a successor process already serves the same address.
     pub has_successor: bool,
@@ -25,7 +24,7 @@ pub struct Drain {
     pub other_nodes: Vec<SocketAddr>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, PartialEq)]
 pub struct MovingNotice {
     pub ttl_s: i64,
     /// The address to reconnect to; `None` means the address that the client already uses.

@@ -4,13 +4,12 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockgate_config as config;
-use lockgate_config::Config;
 use lockgate_config::url::Upstream;
+use lockgate_config::{Config, DeadlockModeConfig, ScriptConfig, VictimConfig};
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_engine::signing::SigningKey;
 use lockgate_engine::{DeadlockMode, LockKeys, LockLimits, LockSettings, Masters, Rules, UserLimits};
-use lockgate_health as health;
+use lockgate_health::HealthLimits;
 use lockgate_resp::commands::lock_scripts::{LockScript, LockScriptReplies, LockScripts};
 use lockgate_store::KeyLayout;
 use lockgate_upstream::connect::Connector;
@@ -27,23 +26,23 @@ pub fn lock_rules(config: &Config) -> Rules {
 
 pub fn deadlock_mode(config: &Config) -> DeadlockMode {
     match config.deadlock.mode {
-        config::DeadlockModeConfig::Detect => DeadlockMode::Detect,
-        config::DeadlockModeConfig::Prevent => DeadlockMode::Prevent,
-        config::DeadlockModeConfig::Off => DeadlockMode::Off,
+        DeadlockModeConfig::Detect => DeadlockMode::Detect,
+        DeadlockModeConfig::Prevent => DeadlockMode::Prevent,
+        DeadlockModeConfig::Off => DeadlockMode::Off,
     }
 }
 
 pub fn victim_policy(config: &Config) -> VictimPolicy {
     match config.deadlock.victim {
-        config::VictimConfig::LowestPriority => VictimPolicy::LowestPriority,
-        config::VictimConfig::Youngest => VictimPolicy::Youngest,
-        config::VictimConfig::FewestLocks => VictimPolicy::FewestLocks,
-        config::VictimConfig::Requester => VictimPolicy::Requester,
+        VictimConfig::LowestPriority => VictimPolicy::LowestPriority,
+        VictimConfig::Youngest => VictimPolicy::Youngest,
+        VictimConfig::FewestLocks => VictimPolicy::FewestLocks,
+        VictimConfig::Requester => VictimPolicy::Requester,
     }
 }
 
-fn lock_script(script: &config::ScriptConfig) -> LockScript {
-    let config::ScriptConfig { sha1, arguments, value, ttl, granted, refused } = script;
+fn lock_script(script: &ScriptConfig) -> LockScript {
+    let ScriptConfig { sha1, arguments, value, ttl, granted, refused } = script;
     LockScript {
         sha1: sha1.0,
         arg_count: *arguments,
@@ -112,7 +111,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         heartbeat_ms: ms(config.nodes.heartbeat),
         node_timeout_ms: ms(config.nodes.timeout),
         events_buffer: config.events.buffer,
-        health: health::HealthLimits {
+        health: HealthLimits {
             check_interval_ms: ms(config.health.check_interval),
             timeout_threshold_ms: ms(config.health.timeout_threshold),
             memory_threshold: config.health.memory_threshold.0,

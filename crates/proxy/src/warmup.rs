@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 /// A warm-up request. The worker replies with the number of connection attempts that it started.
 pub type WarmupReply = mpsc::UnboundedSender<usize>;
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct WarmupChannels(Mutex<Vec<mpsc::UnboundedSender<WarmupReply>>>);
 
 impl WarmupChannels {

@@ -102,7 +102,7 @@ impl ConnectionStatus {
         self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// Whether the client is blocked, subscribed or monitoring, which exempts it from the idle timeout.
+    /// Whether the client is blocked, subscribed or monitoring.
     fn is_exempt_from_idle_timeout(&self) -> bool {
         let flags = [&self.is_waiting_for_lock, &self.is_blocked, &self.is_monitor];
         flags.iter().any(|flag| flag.load(Ordering::Relaxed)) || self.is_subscribed()

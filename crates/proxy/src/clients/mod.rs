@@ -10,6 +10,6 @@ mod registry;
 pub use self::filters::Filters;
 pub use self::info::{AuthRecord, ClientInfo, ClientOrigin, CommandPath, ConnectionStatus, ControlRequest, Profile};
 pub use self::list::{ListEntry, field_value, find_line, merge_client_line, parse_field_names};
-pub use self::outbox::{Outbox, OutboxBudget, OutboxFull};
+pub use self::outbox::{Outbox, OutboxBudget};
 pub use self::pause::ClientPause;
 pub use self::registry::{AdminClient, ClientRegistration, ConnectionLimitError, Registry};

@@ -17,7 +17,7 @@ use lockgate_upstream::connect::Credentials;
 /// The field names in the upstream's `CLIENT LIST`, in order.
 pub type FieldNames = Arc<[Box<[u8]>]>;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum ConnectionLimitError {
     #[error("max number of clients reached")]
     Total,
@@ -41,7 +41,7 @@ pub struct Registry {
     dedicated_link_counters: [AtomicU64; DedicatedReason::ALL.len()],
     closed_command_counts: Mutex<[u64; CommandPath::NAMES.len()]>,
     /// The field names last seen in the upstream's `CLIENT LIST`.
-    list_fields: Mutex<Option<FieldNames>>,
+    pub list_fields: Mutex<Option<FieldNames>>,
     credentials_hasher: RandomState,
 }
 
@@ -150,14 +150,6 @@ impl Registry {
 
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
-    }
-
-    pub fn list_fields(&self) -> Option<FieldNames> {
-        self.list_fields.lock().clone()
-    }
-
-    pub fn set_list_fields(&self, names: FieldNames) {
-        *self.list_fields.lock() = Some(names);
     }
 
     /// Returns the ID of the client whose dedicated link has this upstream client ID.

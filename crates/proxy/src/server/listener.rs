@@ -70,10 +70,9 @@ impl Listener {
 }
 
 /// Listening sockets inherited from systemd or from the Lockgate process that this one replaces.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct InheritedSockets(Vec<InheritedSocket>);
 
-#[derive(Debug)]
 struct InheritedSocket {
     socket: RawSocket,
     /// Set if systemd owns the socket, which then outlives this process.

@@ -64,7 +64,7 @@ pub struct RunningProxy {
 }
 
 /// State inherited from systemd or from a predecessor process.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Inheritance {
     pub inherited: InheritedSockets,
     /// Another Lockgate is serving this address, and exits once this process is serving.

@@ -11,7 +11,6 @@ use lockgate_upstream::connect;
 use lockgate_upstream::links::DedicatedLinkError;
 
 /// The client connection is closed or must be closed without further output.
-#[derive(Debug)]
 pub struct Disconnected;
 
 /// Why a step ends early. `Connection::report` turns it into what the client sees.

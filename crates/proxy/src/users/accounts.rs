@@ -13,7 +13,6 @@ use tokio::sync::SetOnce;
 use super::mirrors::{Mirror, OutdatedUsers};
 use crate::clients::{ControlRequest, Registry};
 use crate::wire::{OK, as_slices, encoded, error_reply};
-use lockgate_acl as access;
 use lockgate_acl::{
     AclCaller, AclCommandResult, AclLog, Catalog, Context, Dialect, PasswordHash, Product, Reason, User, Users,
 };
@@ -132,7 +131,7 @@ impl Accounts {
         let mut state = self.state.lock();
         let mut users = Users::clone(&state.users);
         let (reply, deleted_users) =
-            match access::execute_acl(args, caller, &mut users, &mut state.log, now_ms, fill_random) {
+            match lockgate_acl::execute_acl(args, caller, &mut users, &mut state.log, now_ms, fill_random) {
                 AclCommandResult::Reply(reply) => return AclOutcome { reply, deleted_users: Vec::new() },
                 AclCommandResult::UserChanged(_) => (OK.to_vec(), Vec::new()),
                 AclCommandResult::UsersDeleted(reply, deleted_users) => (reply, deleted_users),
@@ -195,7 +194,7 @@ impl Accounts {
         let path = self.file.as_ref().ok_or("no ACL file is configured; set acl.file")?;
         let reload_error = |why| format!("nothing was written because the file could not be loaded again: {why}");
         let text = self.snapshot().1.save().map_err(reload_error)?;
-        let text = access::merge_acl_comments(&read_acl_source(path).unwrap_or_default(), &text);
+        let text = lockgate_acl::merge_acl_comments(&read_acl_source(path).unwrap_or_default(), &text);
         write_atomically(path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 

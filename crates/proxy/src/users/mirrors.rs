@@ -7,7 +7,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::wire::{as_slices, encoded};
-use lockgate_acl as access;
 use lockgate_acl::{PasswordHash, User, Users};
 use lockgate_upstream::call::Caller;
 
@@ -27,7 +26,7 @@ pub struct Mirror {
 
 impl Mirror {
     pub fn for_user(user: &User, users: &Users) -> Mirror {
-        let rules = access::mirror_rules(user, users.catalog());
+        let rules = lockgate_acl::mirror_rules(user, users.catalog());
         let hash = PasswordHash::from_password(&rules.join(&b' ')).hex();
         Mirror { name: [PREFIX, user.name(), b":", &hash.as_bytes()[..NAME_HASH_LEN]].concat(), rules }
     }
@@ -53,7 +52,7 @@ impl OutdatedUsers {
     /// Records the mirrors that become outdated when `after` replaces `before`.
     pub fn record_change(&self, before: &Users, after: &Users) {
         let has_same_commands = std::sync::Arc::ptr_eq(before.catalog(), after.catalog());
-        for user in before.iter().filter(|user| access::needs_mirror(user, before.catalog())) {
+        for user in before.iter().filter(|user| lockgate_acl::needs_mirror(user, before.catalog())) {
             let current = after.get(user.name());
             if has_same_commands && current.is_some_and(|current| current == user) {
                 continue;

@@ -24,7 +24,7 @@ const ADDRESSES_MAX: usize = 10_000;
 const VALID_CREDENTIALS_MAX: usize = 4096;
 
 /// Authentication delays per source address, shared by all workers.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct AuthThrottle {
     /// Maximum delay between attempts; zero disables throttling.
     delay_max: Duration,
@@ -37,7 +37,6 @@ pub struct AuthThrottle {
     total_failures: AtomicU64,
 }
 
-#[derive(Debug)]
 struct AddressState {
     failures: u32,
     /// When the failure count last changed.
@@ -81,10 +80,8 @@ impl AuthThrottle {
 
     /// Reserves the next attempt slot for `address` and returns how long to wait for it.
     pub fn reserve_attempt(&self, address: Option<IpAddr>, now: Instant) -> Result<Duration, TooManyAttempts> {
-        let Some(address) = self.throttled_address(address).filter(|_| self.address_count.load(Ordering::Acquire) > 0)
-        else {
-            return Ok(Duration::ZERO);
-        };
+        let address = self.throttled_address(address).filter(|_| self.address_count.load(Ordering::Acquire) > 0);
+        let Some(address) = address else { return Ok(Duration::ZERO) };
         let mut addresses = self.addresses.lock();
         let Some(state) = addresses.get_mut(&address) else { return Ok(Duration::ZERO) };
         state.decay(now);

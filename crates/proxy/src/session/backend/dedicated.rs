@@ -92,7 +92,7 @@ impl DedicatedBackend {
 
     /// Whether the session could continue on shared links.
     pub fn is_releasable(&self) -> bool {
-        !self.is_relay && self.state.is_default() && self.is_idle() && !self.reader.had_recent_big_reply()
+        !self.is_relay && self.state.is_default() && self.is_idle() && self.reader.big_reply_countdown == 0
     }
 
     /// Whether no partial command or reply is in transit on the link.

@@ -39,7 +39,7 @@ pub struct ReplyReader {
     /// The client ID to show in `HELLO` replies; `None` keeps the upstream's.
     hello_id: Option<u64>,
     /// The number of further replies for which the session keeps the link after a big reply.
-    big_reply_countdown: u32,
+    pub big_reply_countdown: u32,
 }
 
 struct FrameProgress {
@@ -57,10 +57,6 @@ impl ReplyReader {
 
     pub fn is_empty(&self) -> bool {
         [&self.captured, &self.unread, &self.unclassified, &self.exec_header].iter().all(|bytes| bytes.is_empty())
-    }
-
-    pub fn had_recent_big_reply(&self) -> bool {
-        self.big_reply_countdown > 0
     }
 
     pub fn take_captured(&mut self) -> Vec<u8> {

@@ -76,7 +76,7 @@ impl Client {
     /// Only RESP3 supports pushes.
     pub fn push_lost_locks(&self, resp: Resp) {
         if !self.output.can_push_ahead() {
-            return self.output.wake_for_push();
+            return self.output.has_waiting_push.set(true);
         }
         while let Some(LostLock { key, owner, reason }) = self.keepalives.take_lost() {
             if resp == Resp::V3 {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use super::reply_order::{ReplyOrder, ReplySlot};
-use crate::clients::{Outbox, OutboxFull};
+use crate::clients::Outbox;
 use crate::wire::error_reply;
 use lockgate_resp::protocol::unavailable::{CommandOutcome, error_with_outcome};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
@@ -51,8 +51,8 @@ pub struct ClientOutput {
     frame_bytes: Cell<u64>,
     /// The last bytes from a shared link ended in the middle of a reply.
     is_mid_reply: Cell<bool>,
-    /// The session has a push to send once more replies have arrived.
-    has_waiting_push: Cell<bool>,
+    /// The session has a push to send, and is woken for it when more replies have arrived.
+    pub(super) has_waiting_push: Cell<bool>,
     had_big_reply: Cell<bool>,
     /// The number and total bytes of shared-link replies since the last `take_mean_reply_bytes`.
     reply_stats: Cell<(u64, u64)>,
@@ -101,11 +101,6 @@ impl ClientOutput {
     /// Whether `lock.lost` can go out ahead of the outstanding replies. It must neither split a reply nor overtake its own grant.
     pub fn can_push_ahead(&self) -> bool {
         self.pending_replies.get() == 0 || !(self.is_mid_reply.get() || self.reply_order.borrow().has_buffered_fence())
-    }
-
-    /// Requests a wakeup when more replies arrive, so that the session can send its push.
-    pub fn wake_for_push(&self) {
-        self.has_waiting_push.set(true);
     }
 
     pub fn expect_replies(&self, replies: u64) {
@@ -167,7 +162,7 @@ impl ClientOutput {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.pending_replies.get() == 0 && self.outbox.borrow().is_empty()
+        self.pending_replies.get() == 0 && self.is_flushed()
     }
 
     pub fn is_flushed(&self) -> bool {
@@ -204,7 +199,7 @@ impl ClientOutput {
                 return;
             }
         }
-        if let Err(OutboxFull) = outbox.push(bytes) {
+        if outbox.push(bytes).is_err() {
             self.disconnect_slow_client();
         }
     }

@@ -5,7 +5,6 @@ mod addresses;
 mod client;
 mod dedicated_step;
 mod guard;
-mod lock_config;
 mod lock_help;
 mod server;
 mod stand_ins;
@@ -15,7 +14,6 @@ pub use self::addresses::{handle_address_command, queue_hiding_addresses, reveal
 pub use self::client::{execute_subcommand, run_client};
 pub use self::dedicated_step::forward_step_on_dedicated;
 pub use self::guard::run_guard;
-pub use self::lock_config::lock_config_reply;
 pub use self::lock_help::lock_help_reply;
 pub use self::server::{run_command_introspection, run_deluser, run_info};
 pub use self::stand_ins::{

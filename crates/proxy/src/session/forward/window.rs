@@ -9,7 +9,6 @@ const MAX_SIZE: u64 = 4096;
 const EXPECTED_REPLY_BYTES_MAX: u64 = 4 << 20;
 
 /// The adaptive limit on one session's pending replies.
-#[derive(Debug)]
 pub struct ReplyWindow {
     size: u64,
     /// The window has blocked the session since the last resize.

@@ -4,9 +4,8 @@
 use std::task::Context;
 use std::time::Duration;
 
-use crate::session::{Auth, Client, ClientInput, Disconnected};
+use crate::session::{Client, Connection, Disconnected};
 use crate::wire::as_slices;
-use crate::worker::Worker;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_engine::PipelinedReleases;
 use lockgate_resp::commands::lock_args::LockCommand;
@@ -37,19 +36,12 @@ impl ReadAhead {
     }
 
     /// Buffers up to [`READ_AHEAD_MAX_BYTES`] after the waiting call, and reports the releases in it.
-    pub fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        worker: &Worker,
-        auth: &Auth,
-        input: &mut ClientInput,
-    ) -> Result<(), Disconnected> {
+    pub fn poll(&mut self, cx: &mut Context<'_>, conn: &mut Connection) -> Result<(), Disconnected> {
         while !self.is_done {
-            self.scan(input.buffered(), &auth.request_limits(), auth.key().db);
+            self.scan(conn.input.buffered(), &conn.auth.request_limits(), conn.key().db);
             self.releases.publish();
-            if self.is_done
-                || !input.read_more(cx, worker, READ_AHEAD_MAX_BYTES.saturating_sub(input.buffered().len()))?
-            {
+            let room = READ_AHEAD_MAX_BYTES.saturating_sub(conn.input.buffered().len());
+            if self.is_done || !conn.input.read_more(cx, &conn.client.worker, room)? {
                 break;
             }
         }

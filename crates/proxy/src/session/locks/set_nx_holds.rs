@@ -2,7 +2,7 @@
 //! a hold is verified upstream before a decision depends on it.
 
 use std::cell::RefCell;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -55,9 +55,7 @@ impl SetNxHold {
 
 fn value_hash(value: &[u8]) -> u64 {
     // An unkeyed hash is enough: a forged collision affects only the client's own connection.
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
 /// The `SET NX` holds of one connection, oldest first.

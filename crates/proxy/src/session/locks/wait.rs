@@ -87,7 +87,7 @@ async fn drive_call(
         if output.is_broken() || (may_wait && closed.as_mut().poll(cx).is_ready()) {
             return Poll::Ready(Err(StepError::Disconnected));
         }
-        let Connection { client, auth, input, .. } = conn;
+        let Connection { client, input, .. } = conn;
         if let Some(stop_waiting) = stop_waiting.filter(|stop_waiting| !stop_waiting.is_triggered())
             && (!input.buffered().is_empty() || input.read_more(cx, &client.worker, usize::MAX)?)
         {
@@ -97,7 +97,7 @@ async fn drive_call(
         if let Some(read_ahead) = &mut read_ahead
             && (read_ahead_delay.is_elapsed() || read_ahead_delay.as_mut().poll(cx).is_ready())
         {
-            read_ahead.poll(cx, &client.worker, auth, input)?;
+            read_ahead.poll(cx, conn)?;
         }
         Poll::Pending
     })

@@ -72,12 +72,12 @@ impl ConnectionState {
     }
 
     pub fn is_blocking(&self) -> bool {
-        self.pending.has_blocking() && !self.is_multi
+        self.pending.blocking_count > 0 && !self.is_multi
     }
 
     /// Whether all pending replies are plain, so that the state cannot change before the next command runs.
     pub fn is_state_known(&self) -> bool {
-        self.pending.non_plain_count() == 0
+        self.pending.non_plain_count == 0
     }
 
     /// Whether the link is outside an `EXEC` reply and a raw stream.

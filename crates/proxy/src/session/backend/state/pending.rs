@@ -34,25 +34,12 @@ impl From<CommandEffect> for ExpectedReply {
 /// The expected replies, in order. Adjacent plain replies are stored as one count.
 #[derive(Default)]
 pub struct PendingReplies {
-    queue: VecDeque<ExpectedReply>,
-    non_plain_count: usize,
-    blocking_count: usize,
+    pub(super) queue: VecDeque<ExpectedReply>,
+    pub(super) non_plain_count: usize,
+    pub(super) blocking_count: usize,
 }
 
 impl PendingReplies {
-    /// The entries, front first.
-    pub fn entries(&self) -> &VecDeque<ExpectedReply> {
-        &self.queue
-    }
-
-    pub fn non_plain_count(&self) -> usize {
-        self.non_plain_count
-    }
-
-    pub fn has_blocking(&self) -> bool {
-        self.blocking_count > 0
-    }
-
     pub fn front(&self) -> Option<&ExpectedReply> {
         self.queue.front()
     }

@@ -190,7 +190,7 @@ impl ConnectionState {
 
     fn on_subscription_ack(&mut self) {
         let channels = match &mut self.exec {
-            Some(exec) => exec.queue.front_channels(),
+            Some(exec) => exec.queue.elements.front_channels(),
             None => self.pending.front_channels(),
         };
         let Some(channels) = channels else { return };

@@ -1,6 +1,6 @@
 //! The commands queued in a transaction, and their mapping to the elements of the `EXEC` reply. No I/O.
 
-use super::effects::{ChannelCommand, CommandEffect};
+use super::effects::CommandEffect;
 use super::pending::{ExpectedReply, PendingReplies};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::KeyAccess;
@@ -21,7 +21,7 @@ pub struct QueuedSnapshots {
 /// The commands queued in a transaction, as the elements that they will have in the `EXEC` reply.
 #[derive(Default)]
 pub struct TransactionQueue {
-    elements: PendingReplies,
+    pub(super) elements: PendingReplies,
     /// The number of queued client commands, excluding markers.
     pub len: u32,
     /// The number of queued markers, which are hidden from the client.
@@ -49,11 +49,11 @@ impl TransactionQueue {
     }
 
     pub fn is_front_followed_by_marker(&self) -> bool {
-        matches!(self.elements.entries().get(1), Some(ExpectedReply::Entry(CommandEffect::Marker)))
+        matches!(self.elements.queue.get(1), Some(ExpectedReply::Entry(CommandEffect::Marker)))
     }
 
     pub fn local_commands(&self) -> impl Iterator<Item = &[Box<[u8]>]> {
-        self.elements.entries().iter().filter_map(|element| match element {
+        self.elements.queue.iter().filter_map(|element| match element {
             ExpectedReply::Entry(CommandEffect::Local(argv)) => Some(&**argv),
             _ => None,
         })
@@ -61,7 +61,7 @@ impl TransactionQueue {
 
     /// The number of entries whose `EXEC` elements need individual handling.
     pub fn tracked_count(&self) -> usize {
-        self.elements.non_plain_count()
+        self.elements.non_plain_count
     }
 
     /// Whether no further command can be tracked individually.
@@ -72,10 +72,6 @@ impl TransactionQueue {
     /// The entry that the next element of the reply belongs to.
     pub fn front(&self) -> &CommandEffect {
         if let Some(ExpectedReply::Entry(entry)) = self.elements.front() { entry } else { &CommandEffect::Plain }
-    }
-
-    pub fn front_channels(&mut self) -> Option<&mut ChannelCommand> {
-        self.elements.front_channels()
     }
 
     pub fn pop(&mut self) -> CommandEffect {

@@ -65,15 +65,15 @@ pub async fn execute_subcommand(conn: &Connection, call: ClientSubcommand<'_>, u
 async fn list(conn: &Connection, filters: &[&[u8]], listed: &[u8]) -> Result<Vec<u8>, String> {
     let registry = conn.worker().registry();
     let mut names = bulk_text(listed).and_then(parse_field_names);
-    if names.is_none() && registry.list_fields().is_none() {
+    if names.is_none() && registry.list_fields.lock().is_none() {
         // The reply was empty, so list all clients to learn the field names. That needs no further permission.
         let all = conn.auth.call_upstream(encoded(&[b"CLIENT", b"LIST"])).await.unwrap_or_default();
         names = bulk_text(&all).and_then(parse_field_names);
     }
-    if let Some(names) = names {
-        registry.set_list_fields(names);
+    if names.is_some() {
+        *registry.list_fields.lock() = names;
     }
-    let fields = registry.list_fields();
+    let fields = registry.list_fields.lock().clone();
     let merges_id_filters = merges_id_filters(fields.as_deref());
     let filters = Filters::parse(filters, conn.info().id, false, merges_id_filters)?;
     let mut clients: Vec<_> = match filters.only_ids().filter(|_| !merges_id_filters) {
@@ -197,7 +197,8 @@ pub fn kill_filters(client: &Client, argv: &[&[u8]]) -> Result<Filters, String> 
     if let [addr] = argv {
         return Ok(Filters::for_address(addr));
     }
-    Filters::parse(argv, client.info().id, true, merges_id_filters(client.worker.registry().list_fields().as_deref()))
+    let merges_ids = merges_id_filters(client.worker.registry().list_fields.lock().as_deref());
+    Filters::parse(argv, client.info().id, true, merges_ids)
 }
 
 /// Whether the server combines several `ID` filters into one set. Servers that list the `capa` field do.
