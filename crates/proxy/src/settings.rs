@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_config::url::Upstream;
-use lockgate_config::{Config, DeadlockModeConfig, ScriptConfig, VictimConfig};
-use lockgate_core::locks::victim::VictimPolicy;
+use lockgate_config::{Config, DeadlockModeConfig, ScriptConfig};
 use lockgate_engine::signing::SigningKey;
 use lockgate_engine::{DeadlockMode, LockKeys, LockLimits, LockSettings, Masters, Rules, UserLimits};
 use lockgate_health::HealthLimits;
@@ -29,15 +28,6 @@ pub fn deadlock_mode(config: &Config) -> DeadlockMode {
         DeadlockModeConfig::Detect => DeadlockMode::Detect,
         DeadlockModeConfig::Prevent => DeadlockMode::Prevent,
         DeadlockModeConfig::Off => DeadlockMode::Off,
-    }
-}
-
-pub fn victim_policy(config: &Config) -> VictimPolicy {
-    match config.deadlock.victim {
-        VictimConfig::LowestPriority => VictimPolicy::LowestPriority,
-        VictimConfig::Youngest => VictimPolicy::Youngest,
-        VictimConfig::FewestLocks => VictimPolicy::FewestLocks,
-        VictimConfig::Requester => VictimPolicy::Requester,
     }
 }
 
@@ -107,7 +97,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         },
         fallback: config.fallback,
         deadlock_mode: deadlock_mode(config),
-        victim: victim_policy(config),
+        victim: config.deadlock.victim,
         heartbeat_ms: ms(config.nodes.heartbeat),
         node_timeout_ms: ms(config.nodes.timeout),
         events_buffer: config.events.buffer,

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::clients::{ClientPause, OutboxBudget, Registry};
 use crate::drain::Drain;
-use crate::settings::{deadlock_mode, lock_limits, lock_rules, victim_policy};
+use crate::settings::{deadlock_mode, lock_limits, lock_rules};
 use crate::users::{Accounts, AuthThrottle};
 use crate::warmup::WarmupChannels;
 use lockgate_config::{Config, LiveConfig, UnavailablePolicy};
@@ -150,7 +150,7 @@ fn apply_config_changes(
             *rule_settings = new_settings;
         }
         lock_service.set_fallback_allowed(config.fallback);
-        lock_service.set_deadlock_policy(deadlock_mode(config), victim_policy(config));
+        lock_service.set_deadlock_policy(deadlock_mode(config), config.deadlock.victim);
         registry.set_max_clients(config.limits.connections);
         close_when_unavailable.store(config.when_away == UnavailablePolicy::Close, Ordering::Relaxed);
     });

@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use crate::session::{Auth, Client};
 use lockgate_acl::Authorizer;
 use lockgate_core::domain::{Db, Resp};
-use lockgate_engine::{Keepalives, LockReply, LockService, RequestContext};
+use lockgate_engine::{Keepalives, LockReply, LockService, Request, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -86,5 +86,8 @@ pub fn run_as_service(
 ) -> LocalBoxFuture<'static, LockReply> {
     let (service, keepalives, authorizer) = (router.service_caller(db), Keepalives::default(), Authorizer::Upstream);
     let context = RequestContext { db, session, user, caller: service.clone(), service, keepalives, authorizer };
-    Box::pin(async move { lock_service.run_command(&context, command, &|| true).await })
+    Box::pin(async move {
+        let call = lock_service.submit(&context.user, Request::from_command(db, command));
+        lock_service.run(&context, call, &|| true).await.into()
+    })
 }
