@@ -3,97 +3,31 @@
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
-use crate::cluster::state::ClusterState;
 use crate::connect::LinkKey;
 use crate::link::dedicated::DedicatedLink;
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::links::auth_check::AnonymousAccess;
-use crate::links::connector::ServerConnector;
-use crate::links::dedicated::DedicatedUse;
+use crate::links::dedicated::{DedicatedResult, DedicatedUse};
 use crate::links::liveness::call_on;
-use crate::links::settings::Callbacks;
-pub use crate::links::settings::{Callback, RevokedCallback, UpstreamInfoCallback};
+pub use crate::links::settings::{READ_BUFFER_BYTES, RouterContext, UpstreamInfoCallback};
 use crate::links::{DedicatedLinkError, LinkSettings, LinkTarget, Links};
-use crate::servers::Servers;
 use crate::topology::Master;
-use lockgate_config::url::{Address, Endpoint};
+use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Db;
-use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_telemetry::panic_guard::spawn_restarting;
 
-pub const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Former masters whose links are kept. One may become the master again, and still have lost links to kill.
 const FORMER_MASTERS_MAX: usize = 8;
-
-/// Settings, shared state and callbacks for a worker's links to all servers.
-pub struct RouterContext {
-    /// The credentials and database from the upstream URL, with the first master's address if it is known.
-    pub endpoint: Endpoint,
-    pub other_masters: Vec<Endpoint>,
-    pub settings: LinkSettings,
-    pub read_buffer: Rc<RefCell<Box<[u8]>>>,
-    /// The number of dedicated links in use in the whole process.
-    pub dedicated_in_use: Arc<AtomicUsize>,
-    pub servers: Servers,
-    /// Called with the server's time when a shared link has connected, before it sends anything. The server may have lost writes.
-    pub on_connected: Callback<Option<u64>>,
-    /// Called with credentials that the server has rejected. The user's other passwords may still be valid.
-    pub on_revoked: RevokedCallback,
-    /// Called with a server's raw `COMMAND` and `INFO server` replies.
-    pub on_upstream_info: Option<UpstreamInfoCallback>,
-    /// Called when the server may no longer be the master.
-    pub on_master_suspect: Callback<()>,
-    pub cluster: Option<Arc<ClusterState>>,
-}
 
 /// [`Router::master`] or [`Router::available_master`].
 pub type PickServer = fn(&Router) -> Rc<Links>;
 /// A dedicated link, and the [`Links`] that it must go back to.
 type TakenLink = Result<(Rc<Links>, DedicatedLink), DedicatedLinkError>;
-
-impl RouterContext {
-    /// A context for a single server, with callbacks that do nothing.
-    pub fn for_single_server(endpoint: Endpoint, settings: LinkSettings) -> RouterContext {
-        RouterContext {
-            endpoint,
-            other_masters: Vec::new(),
-            settings,
-            read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES].into_boxed_slice())),
-            dedicated_in_use: Arc::default(),
-            servers: Servers::default(),
-            on_connected: Rc::new(|_| {}),
-            on_revoked: Rc::new(|_, _| {}),
-            on_master_suspect: Rc::new(|()| {}),
-            on_upstream_info: None,
-            cluster: None,
-        }
-    }
-
-    fn callbacks(&self) -> Callbacks {
-        Callbacks {
-            on_connected: Some(self.on_connected.clone()),
-            on_revoked: Some(self.on_revoked.clone()),
-            on_upstream_info: self.on_upstream_info.clone(),
-            on_master_suspect: Some(self.on_master_suspect.clone()),
-        }
-    }
-
-    fn new_links(&self, endpoint: Endpoint, target: LinkTarget, callbacks: Callbacks) -> Rc<Links> {
-        let (server, cluster) = match &target {
-            // A cluster gets a separate breaker, so that one failing node does not mark the whole cluster as down.
-            LinkTarget::Cluster(cluster) => (self.servers.untracked(&endpoint.address), Some(cluster.clone() as _)),
-            LinkTarget::Server | LinkTarget::ClusterNode => (self.servers.get_or_insert(&endpoint.address), None),
-        };
-        let connector = ServerConnector::new(endpoint, self.settings.clone(), callbacks, server, cluster);
-        Links::new(connector, self.read_buffer.clone(), self.dedicated_in_use.clone(), target)
-    }
-}
 
 /// One worker's entry point to the upstream.
 pub struct Router {
@@ -108,13 +42,10 @@ impl Router {
     pub fn new(context: RouterContext, mut topology: watch::Receiver<Master>) -> Rc<Router> {
         let context = Rc::new(context);
         let first = master_links(&context, &topology.borrow_and_update());
-        let connect = |to: &Endpoint| context.new_links(to.clone(), LinkTarget::Server, Callbacks::default());
-        let other_masters = context.other_masters.iter().map(connect).collect();
+        let other_masters = context.other_masters.iter().map(|other| other_master_links(&context, other)).collect();
         let router = Rc::new(Router { context, master: first.into(), former: RefCell::default(), other_masters });
         let weak = Rc::downgrade(&router);
-        tokio::task::spawn_local(restart_on_panic("following the master", async move || {
-            follow_topology(&weak, &mut topology).await
-        }));
+        spawn_restarting("following the master", async move || follow_topology(&weak, &mut topology).await);
         router
     }
 
@@ -173,7 +104,7 @@ impl Router {
     }
 
     /// Takes a dedicated link to the master. Waits for up to `links.hold` if it is unavailable, and follows a failover.
-    pub async fn take_dedicated(self: Rc<Self>, key: &LinkKey) -> Result<DedicatedLink, DedicatedLinkError> {
+    pub async fn take_dedicated(self: Rc<Self>, key: &LinkKey) -> DedicatedResult {
         self.take_dedicated_to(Router::master, key).await.map(|(_, link)| link)
     }
 
@@ -183,7 +114,7 @@ impl Router {
     }
 
     /// Like [`Router::take_dedicated`], for a link that lasts as long as its session.
-    pub async fn open_relay_link(self: Rc<Self>, key: &LinkKey) -> Result<DedicatedLink, DedicatedLinkError> {
+    pub async fn open_relay_link(self: Rc<Self>, key: &LinkKey) -> DedicatedResult {
         self.take_link(Router::master, key, DedicatedUse::Relay).await.map(|(_, link)| link)
     }
 
@@ -232,15 +163,19 @@ impl Router {
 }
 
 fn master_links(context: &Rc<RouterContext>, master: &Master) -> Rc<Links> {
-    let target = context.cluster.clone().map_or(LinkTarget::Server, |state| {
-        let (node_context, settings) = (context.clone(), context.settings.clone());
-        let connect_node = move |address: &Address| {
-            let endpoint = Endpoint { address: address.clone(), ..node_context.endpoint.clone() };
-            node_context.new_links(endpoint, LinkTarget::ClusterNode, node_context.callbacks())
-        };
-        LinkTarget::Cluster(Cluster::new(state, settings, Box::new(connect_node)))
-    });
-    context.new_links(master.endpoint(&context.endpoint), target, context.callbacks())
+    let cluster = context.cluster.clone().map(|state| LinkTarget::Cluster(Cluster::new(context.clone(), state)));
+    Links::new(context.clone(), master.endpoint(&context.endpoint), cluster.unwrap_or(LinkTarget::Server))
+}
+
+/// The links to a master of a quorum other than the first. They report to no callbacks.
+fn other_master_links(context: &RouterContext, endpoint: &Endpoint) -> Rc<Links> {
+    let without_callbacks = RouterContext {
+        read_buffer: context.read_buffer.clone(),
+        dedicated_in_use: context.dedicated_in_use.clone(),
+        servers: context.servers.clone(),
+        ..RouterContext::for_single_server(endpoint.clone(), context.settings.clone())
+    };
+    Links::new(Rc::new(without_callbacks), endpoint.clone(), LinkTarget::Server)
 }
 
 async fn follow_topology(router: &Weak<Router>, topology: &mut watch::Receiver<Master>) {

@@ -1,10 +1,12 @@
 //! Builds Lockgate's own commands, and reads the replies that several modules have in common.
 
+use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::LazyLock;
 
 use memchr::memmem::Finder;
 
+use lockgate_core::domain::Db;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::encode_command;
 
@@ -14,6 +16,14 @@ pub(crate) fn encoded(args: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::new();
     encode_command(args, &mut out);
     out
+}
+
+pub(crate) fn select_command(db: Db) -> Vec<u8> {
+    encoded(&[b"SELECT", db.to_string().as_bytes()])
+}
+
+pub(crate) fn integer_reply(number: impl Display) -> Vec<u8> {
+    format!(":{number}\r\n").into_bytes()
 }
 
 pub(crate) fn parse_number<T: FromStr>(text: &[u8]) -> Option<T> {

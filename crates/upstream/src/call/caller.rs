@@ -117,7 +117,7 @@ impl LinkCaller {
 
     /// The pipelined link, if the first command is still unsent and the link is open.
     fn next_pipelined_link(&self) -> Option<&PipelinedLink> {
-        self.pipelined.as_ref().filter(|pipelined| !pipelined.position.is_sent() && pipelined.link.is_open())
+        self.pipelined.as_ref().filter(|pipelined| !pipelined.position.is_sent.get() && pipelined.link.is_open())
     }
 
     /// The link for the next command; it may still be connecting.
@@ -170,15 +170,15 @@ impl Caller for LinkCaller {
             for _ in 0..2 {
                 let link = links.shared.pick(&pool).map_err(|why| BindError::Unavailable(why.0.to_string()))?;
                 link.wait_for_connect().await;
-                if let Some(line) = link.refusal() {
-                    return Err(BindError::Refused([&line, &b"\r\n"[..]].concat()));
+                if let Some(line) = link.refusal.get() {
+                    return Err(BindError::Refused([line, &b"\r\n"[..]].concat()));
                 }
                 if !link.is_open() {
                     break;
                 }
                 link.retire_if_provisional();
                 if link.is_open() {
-                    let id = link.run_id();
+                    let id = link.run_id.borrow().clone();
                     let observed_for = id.as_deref().map(|id| links.server().observed_for(id)).unwrap_or_default();
                     let bound = LinkCaller { pinned_link: Some(link), is_first_master, ..links.caller(&pool) };
                     return Ok((bound, ServerRun { id, observed_for }));
@@ -199,7 +199,8 @@ impl Caller for LinkCaller {
 
     fn link_for(&self, key: &[u8]) -> Option<Rc<Link>> {
         if let Some(pipelined) = self.next_pipelined_link() {
-            return pipelined.link.link_for_key(key);
+            let Some(stream) = pipelined.link.stream() else { return Some(pipelined.link.clone()) };
+            return stream.route_key(key).map(|(link, _)| link);
         }
         let (links, pool) = self.target.resolve();
         match links.cluster() {
@@ -253,7 +254,7 @@ impl Caller for LinkCaller {
         let (links, pool) = self.target.resolve();
         let link = self.next_link(&links, &pool);
         if let Some(pipelined) = self.next_pipelined_link() {
-            pipelined.position.mark_sent();
+            pipelined.position.is_sent.set(true);
         }
         call_on(links, link, &request)
     }
@@ -294,7 +295,7 @@ fn identify(
         match links.cluster() {
             // The server is busy with a script; the next call retries the identification.
             _ if is_busy(&info) => {}
-            None => link.iter().for_each(|link| link.mark_master_identified()),
+            None => link.iter().for_each(|link| link.is_master_identified.set(true)),
             Some(cluster) => {
                 master.shared.mark_master_identified();
                 info = cluster.record_replication_info(&master.endpoint().address, &info);

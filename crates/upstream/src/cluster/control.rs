@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::wire::{encoded, parse_number};
+use crate::wire::{encoded, integer_reply, parse_number};
 
 /// A command, and the receiver of whether it had an effect.
 pub(super) type ControlRequest = (ClientControlCommand, oneshot::Sender<bool>);
@@ -36,20 +36,20 @@ impl ConnectionRegistry {
 
     /// Passes `command` to its connection, and returns the reply that Redis would give.
     pub(super) async fn execute(&self, command: ClientControlCommand) -> Vec<u8> {
-        let (ClientControlCommand::Kill(id) | ClientControlCommand::Unblock { number: id, .. }) = command;
+        let (ClientControlCommand::Kill(id) | ClientControlCommand::Unblock { id, .. }) = command;
         let (reply_tx, reply_rx) = oneshot::channel();
         let is_sent = self.inboxes.lock().get(&id).is_some_and(|inbox| inbox.send((command, reply_tx)).is_ok());
         // A connection that ends before it replies counts as killed.
         let is_done = is_sent && reply_rx.await.unwrap_or(command == ClientControlCommand::Kill(id));
-        format!(":{}\r\n", u8::from(is_done)).into_bytes()
+        integer_reply(u8::from(is_done))
     }
 }
 
-/// `CLIENT KILL ID number`, or `CLIENT UNBLOCK number`.
+/// `CLIENT KILL ID id`, or `CLIENT UNBLOCK id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClientControlCommand {
     Kill(u64),
-    Unblock { number: u64, with_error: bool },
+    Unblock { id: u64, with_error: bool },
 }
 
 impl ClientControlCommand {
@@ -60,7 +60,7 @@ impl ClientControlCommand {
             |at: usize| parse_number(argv.get(at)?).filter(|id| (FIRST_CONNECTION_ID..i64::MAX as u64).contains(id));
         match argv.len() {
             3 if is(0, "kill") && is(1, "id") => number(2).map(ClientControlCommand::Kill),
-            2 | 3 if is(0, "unblock") => Some(Self::Unblock { number: number(1)?, with_error: is(2, "error") }),
+            2 | 3 if is(0, "unblock") => Some(Self::Unblock { id: number(1)?, with_error: is(2, "error") }),
             _ => None,
         }
     }
@@ -89,11 +89,11 @@ mod tests {
         assert_eq!(read(&format!("kill ID {number}")), Some(ClientControlCommand::Kill(number)));
         assert_eq!(
             read(&format!("UNBLOCK {number} error")),
-            Some(ClientControlCommand::Unblock { number, with_error: true })
+            Some(ClientControlCommand::Unblock { id: number, with_error: true })
         );
         assert_eq!(
             read(&format!("UNBLOCK {number}")),
-            Some(ClientControlCommand::Unblock { number, with_error: false })
+            Some(ClientControlCommand::Unblock { id: number, with_error: false })
         );
         for other in ["KILL ID 5", "KILL 127.0.0.1:5", "UNBLOCK 5", "KILL ID 9223372036854775807", "UNBLOCK x"] {
             assert_eq!(read(other), None, "{other}");

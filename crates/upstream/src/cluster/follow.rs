@@ -1,12 +1,12 @@
 //! Refreshes the slot map with `CLUSTER NODES`: periodically, and immediately when it may be stale.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::identity::ClusterIdentity;
+use super::identity::{ClusterIdentity, distinct};
 use super::map::{ClusterView, SlotMap};
 use super::state::ClusterState;
 use crate::connect::{ConnectedLink, LinkKey};
@@ -35,7 +35,7 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
     loop {
         let is_fast_refresh = refresh_requested_at.is_some_and(|since| since.elapsed() < FAST_REFRESH_DURATION);
         let known = state.map().borrow().clone();
-        let refreshes = state.take_refreshes();
+        let refreshes = std::mem::take(&mut *state.refreshes.lock());
         let views = poller.poll_nodes(&known, is_fast_refresh || !known.is_complete() || !refreshes.is_empty()).await;
         if !views.is_empty() {
             state.update_map(SlotMap::from_views(&views));
@@ -45,17 +45,14 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
         }
         let is_settled = !is_fast_refresh && state.map().borrow().is_complete();
         let pause = if is_settled { REFRESH_INTERVAL } else { FAST_REFRESH_INTERVAL };
-        let next = tokio::time::sleep(pause);
         tokio::select! {
             biased;
-            () = state.map_suspect.notified() => {
-                refresh_requested_at = Some(Instant::now());
-                // Wait briefly, so that one refresh serves a burst of requests.
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            () = state.refresh_requested.notified() => tokio::time::sleep(Duration::from_millis(5)).await,
-            () = next => {}
+            () = state.map_suspect.notified() => refresh_requested_at = Some(Instant::now()),
+            () = state.refresh_requested.notified() => {}
+            () = tokio::time::sleep(pause) => continue,
         }
+        // Wait briefly, so that one refresh serves a burst of requests.
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
@@ -71,10 +68,8 @@ struct SlotMapPoller<'a> {
 impl SlotMapPoller<'_> {
     /// Collects the views of all known nodes, or of just one unless `query_all` is set.
     async fn poll_nodes(&mut self, known: &SlotMap, query_all: bool) -> Vec<ClusterView> {
-        let mut addresses: Vec<Address> = known.masters.iter().map(|master| master.address.clone()).collect();
-        addresses.extend(known.other_nodes.iter().chain(&self.seeds.addresses).cloned());
-        let mut seen = HashSet::new();
-        addresses.retain(|address| seen.insert(address.clone()));
+        let masters = known.masters.iter().map(|master| &master.address);
+        let mut addresses = distinct(masters.chain(&known.other_nodes).chain(&self.seeds.addresses));
         self.rotation = self.rotation.wrapping_add(1);
         let begin = self.rotation % addresses.len().max(1);
         addresses.rotate_left(begin);

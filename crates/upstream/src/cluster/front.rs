@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
 
-use super::connection::open;
+use super::connection;
 use super::nodes::{Cluster, NO_SLOT_MAP_REASON};
 use super::slot::Slot;
 use super::stream::ClusterStream;
@@ -13,7 +13,7 @@ use crate::link::{RetryPolicy, Stream};
 use crate::links::connector::ClusterTransport;
 use crate::links::pools::Lane;
 use crate::links::upstream_info::UpstreamInfo;
-use crate::links::{ClusterNodes, Links};
+use crate::links::{ClusterNodes, LinkSettings, Links};
 use lockgate_config::url::Address;
 
 impl ClusterTransport for Cluster {
@@ -23,7 +23,7 @@ impl ClusterTransport for Cluster {
         key: &'a LinkKey,
         retry_policy: RetryPolicy,
     ) -> LocalBoxFuture<'a, ConnectResult> {
-        Box::pin(self.open_connection(mode, key, retry_policy))
+        Box::pin(self.open(mode, key, retry_policy))
     }
 
     fn new_stream(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn Stream> {
@@ -65,17 +65,12 @@ impl ClusterNodes for Cluster {
 }
 
 impl Cluster {
-    async fn open_connection(
-        self: Rc<Self>,
-        mode: HandshakeMode<'_>,
-        key: &LinkKey,
-        retry: RetryPolicy,
-    ) -> ConnectResult {
+    async fn open(self: Rc<Self>, mode: HandshakeMode<'_>, key: &LinkKey, retry: RetryPolicy) -> ConnectResult {
         let no_map_error = || ConnectError::Unreachable(NO_SLOT_MAP_REASON.into());
-        let limit = self.settings.reply_timeout + self.settings.connect_timeout;
+        let LinkSettings { reply_timeout, connect_timeout, .. } = self.context.settings;
+        let limit = reply_timeout + connect_timeout;
         if self.known_masters().is_empty() {
-            let known = tokio::time::timeout(self.settings.connect_timeout, self.wait_until_known());
-            known.await.map_err(|_| no_map_error())?;
+            tokio::time::timeout(connect_timeout, self.wait_until_known()).await.map_err(|_| no_map_error())?;
         }
         // Any master can validate the handshake, so move on from one that is unreachable or silent.
         let mut others = self.known_masters().len().saturating_sub(1);
@@ -87,11 +82,11 @@ impl Cluster {
                 }
                 // An open link with the same key proves that the node accepts it.
                 if node.links.shared.has_open_link(key) {
-                    return Ok(open(&self, key.clone(), retry));
+                    return Ok(connection::open(&self, key.clone(), retry));
                 }
                 let ConnectedLink { needs_auth, is_busy, time_us, .. } =
                     Box::pin(node.links.reachability.connect_within(HandshakeMode::Full, key, limit)).await?;
-                Ok(ConnectedLink { needs_auth, is_busy, time_us, ..open(&self, key.clone(), retry) })
+                Ok(ConnectedLink { needs_auth, is_busy, time_us, ..connection::open(&self, key.clone(), retry) })
             };
             match self.unless_silent(&node, attempt).await {
                 Some(Err(ConnectError::Unreachable(_))) if others > 0 => {

@@ -1,5 +1,7 @@
 //! Remembers which cluster is in use, and filters out the views of nodes that belong to another.
 
+use std::collections::HashSet;
+
 use super::map::ClusterView;
 use crate::topology::deployment::{Reports, TopologyReport};
 use lockgate_config::url::Address;
@@ -15,9 +17,7 @@ pub struct ClusterIdentity {
 
 impl ClusterIdentity {
     pub fn new(addresses: &[Address]) -> Self {
-        let is_first = |(at, address): &(usize, &Address)| !addresses[..*at].contains(address);
-        let seeds = addresses.iter().enumerate().filter(is_first).map(|(_, address)| address.clone()).collect();
-        ClusterIdentity { seeds, current: None, foreign: Vec::new() }
+        ClusterIdentity { seeds: distinct(addresses.iter()), current: None, foreign: Vec::new() }
     }
 
     /// Whether more nodes must answer before `views` can be used.
@@ -67,6 +67,12 @@ impl ClusterIdentity {
         };
         Reports { listed: voters(true), discovered: voters(false), listed_total: self.seeds.len() }
     }
+}
+
+/// The first occurrence of each address.
+pub(super) fn distinct<'a>(addresses: impl Iterator<Item = &'a Address>) -> Vec<Address> {
+    let mut seen = HashSet::new();
+    addresses.filter(|address| seen.insert(*address)).cloned().collect()
 }
 
 #[cfg(test)]

@@ -24,7 +24,8 @@ pub struct SlotMap {
     pub other_nodes: Vec<Address>,
     /// For each slot, the index of its master in `masters`, or [`NO_MASTER`].
     by_slot: Box<[u16]>,
-    fingerprint: u8,
+    /// Changes when one slot moves, and with 250 of 251 other changes.
+    pub fingerprint: u8,
 }
 
 /// The largest prime that fits a fingerprint.
@@ -48,7 +49,7 @@ impl std::fmt::Debug for SlotMap {
 impl SlotMap {
     /// Merges `views`. Each slot goes to the node that claims it with the highest epoch.
     pub fn from_views(views: &[ClusterView]) -> SlotMap {
-        let mut claims: Vec<Option<(u64, &ReportedNode)>> = vec![None; SLOT_COUNT];
+        let mut claims: Vec<Option<&ReportedNode>> = vec![None; SLOT_COUNT];
         let mut known: HashMap<&str, &ReportedNode> = HashMap::new();
         for reported in views.iter().flat_map(|view| &view.nodes) {
             let newest = known.entry(&reported.id).or_insert(reported);
@@ -57,35 +58,28 @@ impl SlotMap {
             }
             for slot in reported.slots.iter().flat_map(|(first, last)| *first..=*last) {
                 let claim = &mut claims[usize::from(slot)];
-                if claim.is_none_or(|(epoch, _)| reported.epoch > epoch) {
-                    *claim = Some((reported.epoch, reported));
+                if claim.is_none_or(|claimant| reported.epoch > claimant.epoch) {
+                    *claim = Some(reported);
                 }
             }
         }
         let mut masters: Vec<SlotMaster> = Vec::new();
         for (slot, claim) in (0_u16..).zip(&claims) {
-            let (Some((_, reported)), Some(first_slot)) = (claim, Slot::from_number(slot)) else { continue };
-            if !masters.iter().any(|master| master.id == reported.id) {
-                masters.push(SlotMaster { id: reported.id.clone(), address: reported.address.clone(), first_slot });
+            let (Some(node), Some(first_slot)) = (claim, Slot::from_number(slot)) else { continue };
+            if let Err(at) = masters.binary_search_by(|master| master.id.cmp(&node.id)) {
+                masters.insert(at, SlotMaster { id: node.id.clone(), address: node.address.clone(), first_slot });
             }
         }
-        masters.sort_by(|a, b| a.id.cmp(&b.id));
         let index = |node: &ReportedNode| u16::try_from(masters.iter().position(|master| master.id == node.id)?).ok();
-        let by_slot: Box<[u16]> =
-            claims.iter().map(|claim| claim.and_then(|(_, reported)| index(reported)).unwrap_or(NO_MASTER)).collect();
+        let by_slot: Box<[u16]> = claims.iter().map(|claim| claim.and_then(index).unwrap_or(NO_MASTER)).collect();
         let others = known.values().filter(|node| index(node).is_none());
         let mut others: Vec<Address> = others.map(|node| node.address.clone()).collect();
-        others.sort_by_key(Address::to_string);
+        others.sort_unstable_by_key(Address::to_string);
         let ids = masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
         let weighted =
             by_slot.iter().copied().chain(ids).zip((1..PRIME).cycle()).map(|(part, weight)| u64::from(part) * weight);
         let fingerprint = (weighted.sum::<u64>() % PRIME) as u8;
         SlotMap { masters, other_nodes: others, by_slot, fingerprint }
-    }
-
-    /// Changes when one slot moves, and with 250 of 251 other changes.
-    pub fn fingerprint(&self) -> u8 {
-        self.fingerprint
     }
 
     /// The index in [`SlotMap::masters`] of the master of `slot`.
@@ -94,8 +88,7 @@ impl SlotMap {
     }
 
     pub fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
-        let is_owned = move |of: &u16| usize::from(*of) == index;
-        (0_u16..).zip(&self.by_slot).filter(move |(_, of)| is_owned(of)).filter_map(|(slot, _)| Slot::from_number(slot))
+        (0..).map_while(Slot::from_number).filter(move |slot| self.master_index(*slot) == Some(index))
     }
 
     /// Whether every slot has a master.

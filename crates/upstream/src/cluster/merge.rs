@@ -1,11 +1,9 @@
 //! Merges the replies of several nodes into one.
 
-use std::collections::BTreeMap;
-
 use super::announced::ClusterQuery;
 use super::scan::ScanPosition;
 use super::state::ClusterState;
-use crate::wire::{info_field, parse_number};
+use crate::wire::{info_field, integer_reply, parse_number};
 use lockgate_config::url::Address;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame::{self, decode};
@@ -63,67 +61,61 @@ impl MergeStrategy {
             return error.clone();
         }
         let mut replies: Vec<Vec<u8>> = parts.into_iter().map(|(_, reply)| reply).collect();
-        let mut out = Vec::new();
         match self {
-            MergeStrategy::SlowlogEntries(count) => return newest_entries(&replies, count),
+            MergeStrategy::SlowlogEntries(count) => newest_entries(&replies, count),
             MergeStrategy::Sum | MergeStrategy::SlowlogLen => {
-                let numbers = replies.iter().filter_map(|reply| decode(reply).ok()?.as_integer());
-                frame::integer(numbers.sum(), &mut out);
+                integer_reply(replies.iter().filter_map(|reply| decode(reply).ok()?.as_integer()).sum::<i64>())
             }
             MergeStrategy::ByPosition(positions) => {
-                let total = positions.iter().map(Vec::len).sum();
-                let mut all: Vec<&[u8]> = vec![b"$-1\r\n"; total];
+                let mut all: Vec<&[u8]> = vec![b"$-1\r\n"; positions.iter().map(Vec::len).sum()];
                 for (reply, positions) in replies.iter().zip(positions) {
-                    for (element, index) in elements(reply).into_iter().zip(positions) {
-                        all[index] = element;
-                    }
+                    elements(reply).into_iter().zip(positions).for_each(|(element, index)| all[index] = element);
                 }
-                return array_of(all);
+                array_of(all)
             }
-            MergeStrategy::Concat => return array_of(replies.iter().flat_map(|reply| elements(reply)).collect()),
+            MergeStrategy::Concat => array_of(replies.iter().flat_map(|reply| elements(reply)).collect()),
             MergeStrategy::LogicalAnd => {
-                let columns = columns(&replies);
-                frame::array(columns.len(), &mut out);
-                columns.for_each(|column| frame::integer(column.iter().all(|number| *number == 1).into(), &mut out));
+                let all_set = |column: Vec<i64>| integer_reply(u8::from(column.iter().all(|number| *number == 1)));
+                array_of(columns(&replies).map(all_set).collect())
             }
             MergeStrategy::SumByName => {
-                let names = replies.first().map(|reply| elements(reply)).unwrap_or_default();
-                frame::array(names.len(), &mut out);
-                for (index, (name, column)) in names.iter().zip(columns(&replies)).enumerate() {
-                    match index % 2 {
-                        0 => out.extend_from_slice(name),
-                        _ => frame::integer(column.iter().sum(), &mut out),
-                    }
-                }
+                let first = replies.first().map(|reply| elements(reply)).unwrap_or_default();
+                let merged = first.iter().zip(columns(&replies)).enumerate().map(|(index, (name, counts))| {
+                    if index % 2 == 0 { name.to_vec() } else { integer_reply(counts.iter().sum::<i64>()) }
+                });
+                array_of(merged.collect())
             }
             MergeStrategy::AnyNonNil => {
-                let some: Vec<&Vec<u8>> =
+                let non_nil: Vec<&Vec<u8>> =
                     replies.iter().filter(|reply| decode(reply).is_ok_and(|value| !value.is_null())).collect();
-                let one = some.get(fastrand::usize(..some.len().max(1))).copied().or(replies.first());
-                out.extend(one.into_iter().flatten());
+                fastrand::choice(non_nil).or(replies.first()).cloned().unwrap_or_default()
             }
-            MergeStrategy::Scan(position) => out = position.rewrite_cursor(replies.pop().unwrap_or_default()),
-            MergeStrategy::Announce(query) => return query.reply(&state.announced(), resp),
+            MergeStrategy::Scan(position) => position.rewrite_cursor(replies.pop().unwrap_or_default()),
+            MergeStrategy::Announce(query) => query.reply(&state.announced(), resp),
             MergeStrategy::FirstUnlessError | MergeStrategy::FirstSuccess | MergeStrategy::Info => {
-                out = replies.into_iter().next().unwrap_or_default()
+                replies.into_iter().next().unwrap_or_default()
             }
         }
-        out
     }
 }
 
-fn array_of(elements: Vec<&[u8]>) -> Vec<u8> {
+/// An array reply of encoded `elements`.
+pub(super) fn array_of(elements: Vec<impl AsRef<[u8]>>) -> Vec<u8> {
     let mut out = Vec::new();
     frame::array(elements.len(), &mut out);
-    elements.into_iter().for_each(|element| out.extend_from_slice(element));
+    elements.iter().for_each(|element| out.extend_from_slice(element.as_ref()));
     out
 }
 
 /// Merges slow log entries by time, which is in whole seconds. Within a second, each master's order is kept.
 fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
     let second = |entry: &[u8]| decode(entry).ok()?.as_array()?.get(1)?.as_integer();
-    let mut entries: Vec<_> = replies.iter().flat_map(|reply| elements(reply).into_iter().rev().enumerate()).collect();
-    entries.sort_by_cached_key(|(position, entry)| (second(entry), *position));
+    let mut entries = Vec::new();
+    for (master, reply) in replies.iter().enumerate() {
+        let oldest_first = elements(reply).into_iter().rev().enumerate();
+        entries.extend(oldest_first.map(|(position, entry)| ((second(entry), position, master), entry)));
+    }
+    entries.sort_unstable_by_key(|(order, _)| *order);
     array_of(entries.into_iter().rev().take(count).map(|(_, entry)| entry).collect())
 }
 
@@ -141,7 +133,7 @@ fn elements(reply: &[u8]) -> Vec<&[u8]> {
 }
 
 /// For each position, the integers of all array replies at that position. Other values count as 0.
-fn columns(replies: &[Vec<u8>]) -> impl ExactSizeIterator<Item = Vec<i64>> {
+fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
     let number = |element| decode(element).ok().and_then(|value| value.as_integer()).unwrap_or(0);
     let rows: Vec<Vec<i64>> = replies.iter().map(|reply| elements(reply).into_iter().map(number).collect()).collect();
     let width = rows.iter().map(Vec::len).max().unwrap_or(0);
@@ -188,9 +180,13 @@ fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) 
 fn info_text(first: &str, others: &[String]) -> String {
     let field = |text: &str, name: &str| parse_number::<u64>(info_field(text.as_bytes(), name)?);
     let texts = || std::iter::once(first).chain(others.iter().map(String::as_str));
-    let mut keyspaces: BTreeMap<String, [u64; 2]> = BTreeMap::new();
+    // Sorted by the name of the database.
+    let mut keyspaces: Vec<(&str, [u64; 2])> = Vec::new();
     for (db, counts) in texts().flat_map(str::lines).filter_map(keyspace) {
-        keyspaces.entry(db).or_default().iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+        match keyspaces.binary_search_by_key(&db, |(db, _)| db) {
+            Ok(at) => keyspaces[at].1.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count),
+            Err(at) => keyspaces.insert(at, (db, counts)),
+        }
     }
     let mut lines = Vec::new();
     for line in first.lines() {
@@ -217,12 +213,12 @@ fn info_text(first: &str, others: &[String]) -> String {
     lines.join("\r\n") + "\r\n"
 }
 
-/// `db0:keys=1,expires=0,…`
-fn keyspace(line: &str) -> Option<(String, [u64; 2])> {
+/// Parses `db0:keys=1,expires=0,…` into the database and its two counts.
+fn keyspace(line: &str) -> Option<(&str, [u64; 2])> {
     let (db, rest) = line.split_once(":keys=")?;
     let (keys, rest) = rest.split_once(",expires=")?;
     let expires = rest.split(',').next()?.trim_end();
-    Some((db.to_owned(), [keys.parse().ok()?, expires.parse().ok()?]))
+    Some((db, [keys.parse().ok()?, expires.parse().ok()?]))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! One worker's view of the cluster: which node serves each slot, the links to the nodes, and which of them hang.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,14 @@ use super::map::SlotMap;
 use super::slot::Slot;
 use super::state::ClusterState;
 use crate::connect::{ConnectError, HandshakeMode};
+use crate::links::settings::RouterContext;
 use crate::links::upstream_info::UpstreamInfo;
-use crate::links::{LinkSettings, Links};
-use lockgate_config::url::Address;
+use crate::links::{LinkTarget, Links};
+use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::testing::injected_bug;
+use lockgate_telemetry::panic_guard::spawn_background;
+
+pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";
 
 /// Former masters whose links are kept, because they may still have lost links to kill.
 const FORMER_MASTERS_MAX: usize = 8;
@@ -30,8 +34,6 @@ pub(super) const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// A node that does not complete a handshake in this time counts as silent.
 const SILENT_AFTER: Duration = Duration::from_millis(700);
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
-
-type NewLinks = Box<dyn Fn(&Address) -> Rc<Links>>;
 
 /// The links of one worker to a node.
 pub(super) struct Node {
@@ -53,8 +55,7 @@ impl Node {
 
 /// One worker's view of a cluster, with its links to the nodes.
 pub(crate) struct Cluster {
-    pub(super) settings: LinkSettings,
-    new_links: NewLinks,
+    pub(super) context: Rc<RouterContext>,
     pub(super) state: Arc<ClusterState>,
     map: RefCell<watch::Receiver<Arc<SlotMap>>>,
     nodes: RefCell<NodeTable>,
@@ -70,17 +71,17 @@ struct NodeTable {
     /// In the same order as the map's masters.
     masters: Vec<Rc<Node>>,
     /// Slots that `MOVED` has redirected since the last map update.
-    moved: HashMap<Slot, Rc<Node>>,
+    moved: BTreeMap<Slot, Rc<Node>>,
     former: Vec<Rc<Node>>,
 }
 
 impl Cluster {
-    pub(crate) fn new(state: Arc<ClusterState>, settings: LinkSettings, new_links: NewLinks) -> Rc<Cluster> {
+    pub(crate) fn new(context: Rc<RouterContext>, state: Arc<ClusterState>) -> Rc<Cluster> {
         let mut map = state.map();
         map.mark_changed();
         let (map, upstream_info) = (RefCell::new(map), RefCell::new(Rc::new(UpstreamInfo::builtin())));
         let (nodes, routes_version, flush_timer) = Default::default();
-        Rc::new(Cluster { state, settings, new_links, map, nodes, upstream_info, routes_version, flush_timer })
+        Rc::new(Cluster { context, state, map, nodes, upstream_info, routes_version, flush_timer })
     }
 
     /// The masters of the map that was last applied.
@@ -127,7 +128,8 @@ impl Cluster {
 
     fn new_node(&self, address: &Address) -> Rc<Node> {
         let (ask_redirected_at, is_silent, is_probed) = Default::default();
-        let links = (self.new_links)(address);
+        let endpoint = Endpoint { address: address.clone(), ..self.context.endpoint.clone() };
+        let links = Links::new(self.context.clone(), endpoint, LinkTarget::ClusterNode);
         Rc::new(Node { links, address: address.clone(), ask_redirected_at, is_silent, is_probed })
     }
 
@@ -194,21 +196,20 @@ impl Cluster {
         if nodes.moved.is_empty() {
             return nodes.map.masters.iter().map(|master| master.first_slot).collect();
         }
-        let mut moved: Vec<(&Slot, &Rc<Node>)> = nodes.moved.iter().collect();
-        moved.sort_by_key(|(slot, _)| slot.number());
-        let given_to = |node: &Rc<Node>| moved.iter().find(|(_, to)| Rc::ptr_eq(to, node)).map(|(slot, _)| **slot);
-        let of_map = nodes.masters.iter().enumerate().filter_map(|(index, node)| {
-            nodes.map.slots_of_master(index).find(|slot| !nodes.moved.contains_key(slot)).or_else(|| given_to(node))
-        });
-        let mut one_slot_per_master: Vec<Slot> = of_map.collect();
+        let moved_to = |node| nodes.moved.iter().find(|(_, to)| Rc::ptr_eq(to, node)).map(|(slot, _)| *slot);
+        let mut slots = Vec::new();
+        for (index, node) in nodes.masters.iter().enumerate() {
+            let kept = nodes.map.slots_of_master(index).find(|slot| !nodes.moved.contains_key(slot));
+            slots.extend(kept.or_else(|| moved_to(node)));
+        }
         let mut seen: Vec<&Rc<Node>> = nodes.masters.iter().collect();
-        for (slot, node) in &moved {
+        for (slot, node) in &nodes.moved {
             if !seen.iter().any(|other| Rc::ptr_eq(other, node)) {
                 seen.push(node);
-                one_slot_per_master.push(**slot);
+                slots.push(*slot);
             }
         }
-        one_slot_per_master
+        slots
     }
 
     pub(super) fn slot_map(&self) -> Arc<SlotMap> {
@@ -255,7 +256,7 @@ impl Cluster {
 
     /// How long a command that has not run is retried.
     pub(super) fn hold_timeout(&self) -> Duration {
-        self.settings.hold_timeout
+        self.context.settings.hold_timeout
     }
 
     /// Probes `node`, which has kept a request waiting, until it answers or is no longer a master.
@@ -264,7 +265,7 @@ impl Cluster {
             return;
         }
         let (cluster, node) = (self.clone(), node.clone());
-        tokio::task::spawn_local(async move {
+        spawn_background(Box::pin(async move {
             let key = node.links.connector.service_key();
             while !node.links.is_former() {
                 // A node that is already marked down is left to its own reconnect loop.
@@ -283,7 +284,7 @@ impl Cluster {
             }
             node.is_silent.set(false);
             node.is_probed.set(false);
-        });
+        }));
     }
 
     /// Whether `node` is silent while another master is not.
@@ -293,21 +294,20 @@ impl Cluster {
 
     /// Returns the result of `work`, or `None` once `node` is silent and another master should be used.
     pub(super) async fn unless_silent<T>(self: &Rc<Self>, node: &Rc<Node>, work: impl Future<Output = T>) -> Option<T> {
-        let is_avoided = async {
-            loop {
-                tokio::time::sleep(CHECK_EVERY).await;
-                self.probe(node);
-                if self.should_avoid(node) {
-                    break;
-                }
-            }
-        };
         tokio::select! {
             biased;
             outcome = work => Some(outcome),
-            () = is_avoided => None,
+            () = self.wait_until_avoided(node) => None,
+        }
+    }
+
+    async fn wait_until_avoided(self: &Rc<Self>, node: &Rc<Node>) {
+        loop {
+            tokio::time::sleep(CHECK_EVERY).await;
+            self.probe(node);
+            if self.should_avoid(node) {
+                return;
+            }
         }
     }
 }
-
-pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";

@@ -28,7 +28,7 @@ pub(super) fn next_request(argv: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u
     let cursor: u64 = parse_number(argv.get(1)?)?;
     let masters = map.masters.len() as u64;
     let (master_number, fingerprint) = match cursor {
-        0 => (1, map.fingerprint()),
+        0 => (1, map.fingerprint),
         _ => (cursor & ((1 << MASTER_BITS) - 1), (cursor >> MASTER_BITS) as u8),
     };
     let is_second_pass = (cursor >> (NODE_CURSOR_SHIFT - 1)) & 1 == 1;
@@ -54,7 +54,7 @@ impl ScanPosition {
     /// Returns the client's reply at the end of the first pass. Starts a second pass if keys may have moved. `map` must be freshly fetched.
     pub(super) fn end_first_pass(self, reply: Vec<u8>, map: &SlotMap, is_resharding: bool) -> Vec<u8> {
         let has_changed =
-            (is_resharding || map.fingerprint() != self.fingerprint) && !injected_bug("scan-skips-second-pass");
+            (is_resharding || map.fingerprint != self.fingerprint) && !injected_bug("scan-skips-second-pass");
         let second_pass = ScanPosition { master_number: 0, is_second_pass: true, ..self };
         if has_changed { second_pass.rewrite_cursor(reply) } else { reply }
     }

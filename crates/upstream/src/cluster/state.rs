@@ -19,9 +19,10 @@ pub struct ClusterState {
     map: watch::Sender<Arc<SlotMap>>,
     pub(super) map_suspect: Notify,
     /// Callers of [`ClusterState::refresh_now`]; each is told whether a slot is migrating.
-    refreshes: Mutex<Vec<oneshot::Sender<bool>>>,
+    pub(super) refreshes: Mutex<Vec<oneshot::Sender<bool>>>,
     pub(super) refresh_requested: Notify,
     histories: Mutex<ReplicationHistories>,
+    /// Sorted by ID.
     announced: Mutex<Vec<AnnouncedNode>>,
     pub(super) connections: ConnectionRegistry,
 }
@@ -48,15 +49,11 @@ impl ClusterState {
 
     /// Queries the nodes now. Returns the map, and whether a slot may be migrating.
     pub(super) async fn refresh_now(&self) -> (Arc<SlotMap>, bool) {
-        let (done, is_done) = oneshot::channel();
-        self.refreshes.lock().push(done);
+        let (is_resharding_tx, is_resharding_rx) = oneshot::channel();
+        self.refreshes.lock().push(is_resharding_tx);
         self.refresh_requested.notify_one();
-        let is_stable = matches!(tokio::time::timeout(REFRESH_TIMEOUT, is_done).await, Ok(Ok(false)));
+        let is_stable = matches!(tokio::time::timeout(REFRESH_TIMEOUT, is_resharding_rx).await, Ok(Ok(false)));
         (self.map.borrow().clone(), !is_stable)
-    }
-
-    pub(super) fn take_refreshes(&self) -> Vec<oneshot::Sender<bool>> {
-        std::mem::take(&mut self.refreshes.lock())
     }
 
     pub(super) fn update_map(&self, map: SlotMap) {

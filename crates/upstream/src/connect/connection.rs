@@ -2,9 +2,11 @@
 
 use std::io;
 use std::rc::Rc;
+use std::task::Poll;
 
 use super::kill::KillHandle;
 use crate::transport::socket::{Reader, Socket, Writer};
+use crate::transport::write_buffer::WriteBuffer;
 use crate::wire::is_connection_rejection;
 use lockgate_resp::protocol::reply::ReplyScanner;
 
@@ -51,20 +53,17 @@ impl ConnectedLink {
     }
 
     /// Sends complete commands and returns their raw replies. Only for use before the link is in service.
-    pub(crate) async fn request(&mut self, requests: &[u8], replies: usize) -> Result<Vec<Vec<u8>>, ConnectError> {
+    pub(crate) async fn request(&mut self, requests: &[u8], replies: usize) -> ConnectResult<Vec<Vec<u8>>> {
         let ConnectedLink { reader, writer, .. } = self;
         let broken = |error: io::Error| ConnectError::Unreachable(format!("the handshake failed: {error}").into());
-        let (mut written, mut write_result) = (0, Ok(()));
-        while written < requests.len() && write_result.is_ok() {
-            match writer.try_write(&requests[written..]) {
-                Ok(n) => written += n,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    std::future::poll_fn(|cx| writer.poll_writable(cx)).await.map_err(broken)?;
-                }
-                // Keep reading: the server may have sent an error before it closed the connection.
-                Err(error) => write_result = Err(broken(error)),
-            }
-        }
+        let mut out = WriteBuffer::default();
+        out.bytes.extend_from_slice(requests);
+        let write_all = std::future::poll_fn(|cx| match out.poll_flush(writer, cx) {
+            Ok(()) if out.len() > 0 => Poll::Pending,
+            outcome => Poll::Ready(outcome),
+        });
+        // Read even if this fails: the server may have sent an error before it closed the connection.
+        let write_result = write_all.await.map_err(broken);
         let (mut scanner, mut frames, mut frame) = (ReplyScanner::new(), Vec::with_capacity(replies), Vec::new());
         let invalid = |error| ConnectError::Unreachable(format!("invalid handshake reply: {error}").into());
         let mut chunk = vec![0u8; 4096];
@@ -94,17 +93,17 @@ impl ConnectedLink {
     }
 
     /// Sends one command and returns its raw reply.
-    pub(crate) async fn request_one(&mut self, request: &[u8]) -> Result<Vec<u8>, ConnectError> {
+    pub(crate) async fn request_one(&mut self, request: &[u8]) -> ConnectResult<Vec<u8>> {
         Ok(self.request(request, 1).await?.concat())
     }
 
     /// Sends one command, and fails if the reply is an error.
-    pub(super) async fn expect_ok(&mut self, request: &[u8]) -> Result<(), ConnectError> {
+    pub(super) async fn expect_ok(&mut self, request: &[u8]) -> ConnectResult<()> {
         require_success(&self.request_one(request).await?)
     }
 
     /// Sends one command, and returns whether it succeeded.
-    pub(super) async fn try_command(&mut self, request: &[u8]) -> Result<bool, ConnectError> {
+    pub(super) async fn try_command(&mut self, request: &[u8]) -> ConnectResult<bool> {
         Ok(!self.request_one(request).await?.starts_with(b"-"))
     }
 }
@@ -121,17 +120,7 @@ pub enum ConnectError {
     Refused(Rc<[u8]>),
 }
 
-impl ConnectError {
-    /// Whether the upstream rejected the user or password. Other rejections (client limit, invalid database) say nothing about the user.
-    pub fn is_auth_failure(&self) -> bool {
-        matches!(self, ConnectError::Refused(line) if line.starts_with(b"-WRONGPASS ") || line.starts_with(b"-NOAUTH "))
-    }
-}
-
-fn require_success(reply: &[u8]) -> Result<(), ConnectError> {
-    if reply.first() == Some(&b'-') {
-        let line = reply.strip_suffix(b"\r\n").unwrap_or(reply);
-        return Err(ConnectError::Refused(line.into()));
-    }
-    Ok(())
+fn require_success(reply: &[u8]) -> ConnectResult<()> {
+    let line = reply.strip_suffix(b"\r\n").unwrap_or(reply);
+    if line.starts_with(b"-") { Err(ConnectError::Refused(line.into())) } else { Ok(()) }
 }

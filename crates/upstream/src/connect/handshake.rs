@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use super::connection::{ConnectError, ConnectedLink};
+use super::connection::{ConnectError, ConnectResult, ConnectedLink};
 use super::key::{Credentials, Identity, LinkKey, service_credentials};
-use crate::wire::{encoded, info_field, is_busy, is_cluster, is_noauth, parse_number};
+use crate::wire::{encoded, info_field, is_busy, is_cluster, is_noauth, parse_number, select_command};
 use lockgate_config::url::Endpoint;
-use lockgate_core::domain::{Db, Resp};
+use lockgate_core::domain::Resp;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::decode;
 
@@ -14,7 +14,7 @@ const HELLO_3: &[u8] = b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HandshakeMode<'a> {
-    /// Like `Full`, and also sets this name for the upstream's `CLIENT LIST`.
+    /// Like `Full`, and also sets this name for the upstream's `CLIENT LIST`. If the upstream rejects it, the connection stays unnamed.
     Named(&'a str),
     /// Applies the link key, and queries the client ID and server information.
     Full,
@@ -30,42 +30,37 @@ pub fn auth_check_command() -> Vec<u8> {
     encoded(&[b"HELLO"])
 }
 
-pub(super) async fn run_handshake(
-    link: &mut ConnectedLink,
-    endpoint: &Endpoint,
-    key: &LinkKey,
-    mode: HandshakeMode<'_>,
-) -> Result<(), ConnectError> {
-    let name = if let HandshakeMode::Named(name) = mode { Some(name) } else { None };
-    let mut handshake = Handshake { link, endpoint, key, name };
-    match mode {
-        HandshakeMode::Full | HandshakeMode::Named(_) => handshake.full().await,
-        HandshakeMode::Minimal => handshake.minimal().await,
-        HandshakeMode::AuthCheck => handshake.auth_check().await,
-    }
-}
-
-/// Fails if `HELLO`, which needs no permission, reports a role other than master. A server that reports no role is accepted.
-pub(super) async fn require_master_role(connected: &mut ConnectedLink) -> Result<(), ConnectError> {
-    let reply = connected.request_one(&encoded(&[b"HELLO"])).await?;
-    match decode(&reply).ok().and_then(|hello| hello.get("role")?.as_bytes()) {
-        None | Some(b"master") => Ok(()),
-        Some(role) => {
-            Err(ConnectError::Unreachable(format!("the server is a {}, not a master", role.escape_ascii()).into()))
-        }
-    }
-}
-
-struct Handshake<'a> {
-    link: &'a mut ConnectedLink,
-    endpoint: &'a Endpoint,
-    key: &'a LinkKey,
-    /// The argument of `CLIENT SETNAME`. If the upstream rejects it, the connection stays unnamed.
-    name: Option<&'a str>,
+pub(super) struct Handshake<'a> {
+    pub link: &'a mut ConnectedLink,
+    pub endpoint: &'a Endpoint,
+    pub key: &'a LinkKey,
+    pub mode: HandshakeMode<'a>,
 }
 
 impl Handshake<'_> {
-    async fn minimal(&mut self) -> Result<(), ConnectError> {
+    /// With `masters_only`, a server that reports another role is rejected.
+    pub(super) async fn run(mut self, masters_only: bool) -> ConnectResult<()> {
+        match self.mode {
+            HandshakeMode::Full | HandshakeMode::Named(_) => self.full().await?,
+            HandshakeMode::Minimal => self.minimal().await?,
+            HandshakeMode::AuthCheck => return self.auth_check().await,
+        }
+        self.link.is_master_only = masters_only;
+        if masters_only && !injected_bug("master-role-not-checked") { self.require_master_role().await } else { Ok(()) }
+    }
+
+    /// Reads the role from `HELLO`, which needs no permission. A server that reports no role is accepted.
+    async fn require_master_role(&mut self) -> ConnectResult<()> {
+        let reply = self.link.request_one(&encoded(&[b"HELLO"])).await?;
+        match decode(&reply).ok().and_then(|hello| hello.get("role")?.as_bytes()) {
+            None | Some(b"master") => Ok(()),
+            Some(role) => {
+                Err(ConnectError::Unreachable(format!("the server is a {}, not a master", role.escape_ascii()).into()))
+            }
+        }
+    }
+
+    async fn minimal(&mut self) -> ConnectResult<()> {
         if matches!(self.key.identity, Identity::Mirrored(_))
             && let Some(service) = service_credentials(self.endpoint)
         {
@@ -76,19 +71,19 @@ impl Handshake<'_> {
             self.link.expect_ok(HELLO_3).await?;
         }
         if self.key.db != 0 {
-            self.link.expect_ok(&select(self.key.db)).await?;
+            self.link.expect_ok(&select_command(self.key.db)).await?;
         }
         Ok(())
     }
 
-    async fn auth_check(&mut self) -> Result<(), ConnectError> {
+    async fn auth_check(&mut self) -> ConnectResult<()> {
         let reply = self.link.request_one(&auth_check_command()).await?;
         // A server without HELLO reports the unknown command before it checks authentication, so fall back to PING.
         self.link.needs_auth = is_noauth(&reply) || (reply.starts_with(b"-") && self.check_auth_required().await?);
         Ok(())
     }
 
-    async fn full(&mut self) -> Result<(), ConnectError> {
+    async fn full(&mut self) -> ConnectResult<()> {
         let key = self.key;
         let (mut has_protocol, mut has_db, mut has_info) = (key.resp == Resp::V2, key.db == 0, false);
         if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) && !injected_bug("select-after-auth") {
@@ -97,7 +92,7 @@ impl Handshake<'_> {
             has_info = self.has_info();
             // Select before authenticating: a client that switched to a user without SELECT permission keeps its database.
             has_protocol = has_protocol || self.link.try_command(HELLO_3).await?;
-            has_db = has_db || self.link.try_command(&select(key.db)).await?;
+            has_db = has_db || self.link.try_command(&select_command(key.db)).await?;
         }
         if !self.authenticate().await? && self.check_auth_required().await? {
             has_info = self.query_info_and_reset().await?;
@@ -107,7 +102,7 @@ impl Handshake<'_> {
             self.link.expect_ok(HELLO_3).await?;
         }
         if !has_db && !self.link.needs_auth {
-            self.link.expect_ok(&select(key.db)).await?;
+            self.link.expect_ok(&select_command(key.db)).await?;
         }
         if !has_info && self.query_info(None).await?.starts_with(b"-NOPERM") {
             // HELLO also reports the client ID, needs no permission and changes nothing.
@@ -117,7 +112,7 @@ impl Handshake<'_> {
     }
 
     /// Creates the user if it is mirrored, and sends `AUTH`. Returns `false` if the key has no credentials.
-    async fn authenticate(&mut self) -> Result<bool, ConnectError> {
+    async fn authenticate(&mut self) -> ConnectResult<bool> {
         if let Identity::Mirrored(mirrored) = &self.key.identity {
             self.link.expect_ok(&mirrored.create_command).await?;
         }
@@ -125,12 +120,12 @@ impl Handshake<'_> {
         self.link.expect_ok(&credentials.auth_command()).await.map(|()| true)
     }
 
-    async fn check_auth_required(&mut self) -> Result<bool, ConnectError> {
+    async fn check_auth_required(&mut self) -> ConnectResult<bool> {
         Ok(is_noauth(&self.link.request_one(&encoded(&[b"PING"])).await?))
     }
 
     /// Authenticates briefly as Lockgate's own user for the queries, then logs out with `RESET`. Returns whether the result is complete.
-    async fn query_info_and_reset(&mut self) -> Result<bool, ConnectError> {
+    async fn query_info_and_reset(&mut self) -> ConnectResult<bool> {
         let (service, reset) = (service_credentials(self.endpoint), encoded(&[b"RESET"]));
         if service.is_none() || !self.link.try_command(&reset).await? {
             return Ok(false);
@@ -141,11 +136,13 @@ impl Handshake<'_> {
 
     /// Stores the client ID and server information in the link, and names it. If `credentials` are rejected, this runs as the default user.
     /// Returns the reply to `CLIENT ID`.
-    async fn query_info(&mut self, credentials: Option<Credentials>) -> Result<Vec<u8>, ConnectError> {
+    async fn query_info(&mut self, credentials: Option<Credentials>) -> ConnectResult<Vec<u8>> {
         let mut requests: Vec<_> = credentials.iter().map(Credentials::auth_command).collect();
         let first = requests.len();
         requests.extend([encoded(&[b"CLIENT", b"ID"]), encoded(&[b"INFO", b"server"])]);
-        requests.extend(self.name.map(|name| encoded(&[b"CLIENT", b"SETNAME", name.as_bytes()])));
+        if let HandshakeMode::Named(name) = self.mode {
+            requests.push(encoded(&[b"CLIENT", b"SETNAME", name.as_bytes()]));
+        }
         let replies = self.link.request(&requests.concat(), requests.len()).await?;
         let (link, id, info) = (&mut *self.link, &replies[first], &replies[first + 1]);
         link.upstream_id = decode(id).ok().and_then(|id| u64::try_from(id.as_integer()?).ok()).unwrap_or(0);
@@ -166,8 +163,4 @@ fn id_in_hello(reply: &[u8]) -> Option<u64> {
     const FIELD: &[u8] = b"$2\r\nid\r\n:";
     let number = &reply[memchr::memmem::find(reply, FIELD)? + FIELD.len()..];
     parse_number(number.split(|byte| *byte == b'\r').next()?)
-}
-
-fn select(db: Db) -> Vec<u8> {
-    encoded(&[b"SELECT", db.to_string().as_bytes()])
 }

@@ -73,7 +73,8 @@ pub(crate) type KillTarget = (Rc<KillHandle>, Option<Rc<dyn Suspect>>);
 pub(crate) struct KillQueue {
     lost: RefCell<VecDeque<Rc<KillHandle>>>,
     suspects: RefCell<Vec<SilentLink>>,
-    added: Notify,
+    /// Notified when a connection is lost or suspected.
+    pub added: Notify,
 }
 
 impl KillQueue {
@@ -89,10 +90,6 @@ impl KillQueue {
         let mut suspects = self.suspects.borrow_mut();
         suspects.retain(|suspect| suspect.if_still_silent().is_some());
         (!self.lost.borrow().is_empty() || !suspects.is_empty()) && !injected_bug("lost-link-not-killed")
-    }
-
-    pub(crate) async fn wait_for_new(&self) {
-        self.added.notified().await;
     }
 
     pub(crate) fn targets(&self) -> Vec<KillTarget> {

@@ -7,20 +7,19 @@ mod key;
 pub(crate) mod kill;
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{LocalBoxFuture, TryFutureExt};
 use tokio::net::{TcpStream, UnixStream};
 
 pub use self::connection::{ConnectError, ConnectResult, ConnectedLink};
+use self::handshake::Handshake;
 pub use self::handshake::{HandshakeMode, auth_check_command};
-use self::handshake::{require_master_role, run_handshake};
 pub use self::key::{Credentials, Identity, LinkKey, Mirrored, service_credentials};
 use crate::transport::socket::Socket;
 pub use crate::wire::{is_busy, is_max_clients_error, is_noauth};
 use lockgate_config::url::{Address, Endpoint};
-use lockgate_core::testing::injected_bug;
 use lockgate_tls::ClientTls;
 
 /// Opens sockets, through the operating system or through an injected function.
@@ -30,7 +29,7 @@ pub struct Connector {
     tls: Option<Arc<ClientTls>>,
 }
 
-type ConnectFn = dyn Fn(&Address) -> Pin<Box<dyn Future<Output = io::Result<Socket>>>> + Send + Sync;
+type ConnectFn = dyn Fn(&Address) -> LocalBoxFuture<'static, io::Result<Socket>> + Send + Sync;
 
 impl Connector {
     /// Uses `connect` instead of the operating system.
@@ -46,6 +45,23 @@ impl Connector {
         Connector { connect_fn: None, tls }
     }
 
+    /// The error reaches clients, so it names no address. The log adds it.
+    async fn open_socket(&self, endpoint: &Endpoint, limit: Duration, keepalive: Duration) -> Result<Socket, String> {
+        let connecting: LocalBoxFuture<'_, io::Result<Socket>> = match (&endpoint.address, &self.connect_fn) {
+            // Leave out the details in parentheses.
+            (Address::Unresolved(why), _) => return Err(why.split(" (").next().unwrap_or_default().to_owned()),
+            (address, Some(connect)) => connect(address),
+            (Address::Tcp { host, port }, None) => Box::pin(TcpStream::connect((&**host, *port)).map_ok(Socket::Tcp)),
+            (Address::Unix(path), None) => Box::pin(UnixStream::connect(path).map_ok(Socket::Unix)),
+        };
+        let connected = tokio::time::timeout(limit, connecting).await.map_err(|_| timeout_reason(limit))?;
+        let socket = connected.map_err(|error| format!("cannot connect to the server: {error}"))?;
+        // Ignore errors: a missing socket option only costs speed or delays the detection of a dead peer.
+        let _ = socket.set_tcp_options(keepalive);
+        let socket = if endpoint.is_tls { self.start_tls(socket, &endpoint.address).await } else { Ok(socket) };
+        socket.map_err(|why| format!("TLS handshake failed: {why}"))
+    }
+
     /// Runs the TLS handshake on a plain TCP connection.
     async fn start_tls(&self, socket: Socket, address: &Address) -> Result<Socket, String> {
         let (Socket::Tcp(stream), Address::Tcp { host, .. }) = (socket, address) else {
@@ -55,21 +71,6 @@ impl Connector {
         let handshake = tls.start_handshake(stream, host).map_err(|error| error.to_string())?;
         let (stream, secured) = handshake.complete().await.map_err(|error| error.to_string())?;
         Ok(Socket::Tls(stream, Box::new(secured)))
-    }
-
-    async fn connect(&self, address: &Address) -> io::Result<Socket> {
-        match (&self.connect_fn, address) {
-            (Some(connect), _) => connect(address).await,
-            (None, Address::Tcp { host, port }) => TcpStream::connect((host.as_str(), *port)).await.map(Socket::Tcp),
-            (None, Address::Unix(path)) => UnixStream::connect(path).await.map(Socket::Unix),
-            (None, Address::Unresolved(why)) => Err(io::Error::other(why.to_string())),
-        }
-    }
-}
-
-impl std::fmt::Debug for Connector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", if self.connect_fn.is_some() { "injected network" } else { "system network" })
     }
 }
 
@@ -90,42 +91,29 @@ impl ConnectOptions {
     }
 }
 
-pub async fn open_connection(
-    endpoint: &Endpoint,
-    key: &LinkKey,
-    handshake_mode: HandshakeMode<'_>,
-    connector: &Connector,
+/// Opens a socket and runs the handshake. The future is boxed, so that callers in other crates do not compile it again.
+pub fn open_connection<'a>(
+    endpoint: &'a Endpoint,
+    key: &'a LinkKey,
+    mode: HandshakeMode<'a>,
+    connector: &'a Connector,
     options: ConnectOptions,
     keepalive: Duration,
-) -> ConnectResult {
-    // These reasons reach clients, so they name no address. The log adds it.
-    let timeout_error =
-        |limit: Duration| ConnectError::Unreachable(format!("no answer from the server within {limit:?}").into());
-    let attempt = async {
-        if let Address::Unresolved(why) = &endpoint.address {
-            let without_details = why.split(" (").next().unwrap_or_default();
-            return Err(ConnectError::Unreachable(without_details.into()));
-        }
-        let connecting = tokio::time::timeout(options.connect_timeout, connector.connect(&endpoint.address));
-        let connected = connecting.await.map_err(|_| timeout_error(options.connect_timeout))?;
-        let socket = connected
-            .map_err(|error| ConnectError::Unreachable(format!("cannot connect to the server: {error}").into()))?;
-        // Ignore errors: a missing socket option only costs speed or delays the detection of a dead peer.
-        let _ = socket.set_tcp_options(keepalive);
-        let socket = if endpoint.is_tls { connector.start_tls(socket, &endpoint.address).await } else { Ok(socket) };
-        let socket = socket.map_err(|why| ConnectError::Unreachable(format!("TLS handshake failed: {why}").into()))?;
-        let mut link = ConnectedLink::new(socket);
-        run_handshake(&mut link, endpoint, key, handshake_mode).await?;
-        if options.masters_only && handshake_mode != HandshakeMode::AuthCheck {
-            if !injected_bug("master-role-not-checked") {
-                require_master_role(&mut link).await?;
-            }
-            link.is_master_only = true;
-        }
-        Ok(link)
+) -> LocalBoxFuture<'a, ConnectResult> {
+    let attempt = async move {
+        let socket = connector.open_socket(endpoint, options.connect_timeout, keepalive).await;
+        let mut link = ConnectedLink::new(socket.map_err(|why| ConnectError::Unreachable(why.into()))?);
+        let handshake = Handshake { link: &mut link, endpoint, key, mode }.run(options.masters_only).await;
+        handshake.map(|()| link).map_err(|error| with_rejection_hint(error, endpoint, key))
     };
-    let link = tokio::time::timeout(options.total_timeout, attempt).await;
-    link.map_err(|_| timeout_error(options.total_timeout))?.map_err(|error| with_rejection_hint(error, endpoint, key))
+    Box::pin(async move {
+        let outcome = tokio::time::timeout(options.total_timeout, attempt).await;
+        outcome.map_err(|_| ConnectError::Unreachable(timeout_reason(options.total_timeout).into()))?
+    })
+}
+
+fn timeout_reason(limit: Duration) -> String {
+    format!("no answer from the server within {limit:?}")
 }
 
 /// Adds the likely cause to a rejection of the URL's password, for every message that quotes it.

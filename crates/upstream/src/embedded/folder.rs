@@ -15,8 +15,10 @@ const PRIVATE_MODE: u32 = 0o700;
 
 /// An open data folder. Its lock is released when this value is dropped or the process exits for any reason.
 pub(super) struct DataFolder {
-    path: PathBuf,
-    socket: PathBuf,
+    /// The absolute path, with symlinks resolved.
+    pub path: PathBuf,
+    /// The server's socket: in the data folder, or in a private temporary folder if that path would be too long.
+    pub socket: PathBuf,
     _lock: File,
 }
 
@@ -29,16 +31,6 @@ impl DataFolder {
         let lock = take_lock(&path)?;
         let socket = socket_for(&path)?;
         Ok(DataFolder { path, socket, _lock: lock })
-    }
-
-    /// The folder's absolute path, with symlinks resolved.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// The server's socket: in the data folder, or in a private temporary folder if that path would be too long.
-    pub fn socket(&self) -> &Path {
-        &self.socket
     }
 }
 
@@ -136,9 +128,9 @@ mod tests {
     fn a_long_folder_gets_a_short_socket_always_the_same() {
         let temp_dir = tempfile::tempdir().expect("a temporary folder");
         let long = temp_dir.path().join("x".repeat(120));
-        let socket = DataFolder::open(Some(&long)).expect("opens").socket().to_owned();
+        let socket = DataFolder::open(Some(&long)).expect("opens").socket.clone();
         assert!(socket.as_os_str().len() <= SOCKET_PATH_MAX, "{socket:?}");
-        assert_eq!(DataFolder::open(Some(&long)).expect("opens again").socket(), socket);
+        assert_eq!(DataFolder::open(Some(&long)).expect("opens again").socket, socket);
         assert!(!socket.parent().expect("a folder").exists(), "the socket's own folder is left behind");
     }
 }

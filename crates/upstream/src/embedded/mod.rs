@@ -43,10 +43,11 @@ pub struct Embedded {
 pub fn start(options: &EmbeddedOptions) -> Result<Embedded, EmbeddedError> {
     let program = find_program()?;
     let folder = DataFolder::open(options.data_dir.as_deref())?;
-    let server = EmbeddedServer::new(program, &folder, options.connections_max);
+    let (socket, connections_max) = (folder.socket.clone(), options.connections_max);
+    let server = EmbeddedServer { program, folder: folder.path.clone(), socket, connections_max };
     let supervisor = Supervisor::start(server).map_err(EmbeddedError::Thread)?;
     if !supervisor.wait_until_responsive(STARTUP_TIMEOUT) {
-        tracing::warn!(folder = %folder.path().display(), "the embedded upstream has not answered yet; starting without it");
+        tracing::warn!(folder = %folder.path.display(), "the embedded upstream has not answered yet; starting without it");
     }
     Ok(Embedded { supervisor, folder })
 }
@@ -58,11 +59,11 @@ pub fn check_program() -> Result<(), EmbeddedError> {
 
 impl Embedded {
     pub fn endpoint(&self) -> Endpoint {
-        Endpoint::at(Address::Unix(self.folder.socket().to_owned()))
+        Endpoint::at(Address::Unix(self.folder.socket.clone()))
     }
 
     pub fn data_dir(&self) -> &std::path::Path {
-        self.folder.path()
+        &self.folder.path
     }
 
     /// Asks the server to flush its data and exit, and kills it after `limit`.

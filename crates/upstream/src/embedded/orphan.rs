@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use nix::unistd::Pid;
 
-/// Only these programs count as servers. `redis-cli` or `redis-check-aof` may also run in the data folder.
-const SERVER_PROCESS_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
+use super::program::PROGRAM_NAMES;
+
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The servers whose working directory is `folder`. Redis changes into its data folder, so this identifies the embedded server even if its
@@ -21,10 +21,9 @@ pub(super) fn servers_in(folder: &Path) -> Vec<Pid> {
 
 pub(super) fn is_server_in(pid: Pid, folder: &Path) -> bool {
     let process = Path::new("/proc").join(pid.to_string());
-    // A zombie has no working directory, so it does not count as alive.
+    // A zombie has no working directory, so it does not count as alive. `redis-cli` or `redis-check-aof` may also run in the folder.
     std::fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == folder)
-        && std::fs::read_to_string(process.join("comm"))
-            .is_ok_and(|name| SERVER_PROCESS_NAMES.contains(&name.trim_end()))
+        && std::fs::read_to_string(process.join("comm")).is_ok_and(|name| PROGRAM_NAMES.contains(&name.trim_end()))
 }
 
 /// Whether a server replies on `socket`. An error (loading, busy, unable to write) counts too: the server is alive, and clients get that

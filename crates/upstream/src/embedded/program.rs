@@ -11,22 +11,20 @@ use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
 
 use super::error::EmbeddedError;
-use super::folder::DataFolder;
 
 /// In order of preference.
-const PROGRAM_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
+pub(super) const PROGRAM_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
 /// Major and minor.
 const MIN_VERSION: (u32, u32) = (6, 2);
 /// The lowest `maxclients`, which leaves room for Lockgate's own links and for direct connections.
 const CONNECTIONS_MIN: usize = 10_000;
 
 /// Everything needed to start and restart the server.
-#[derive(Clone)]
 pub(super) struct EmbeddedServer {
-    program: PathBuf,
+    pub program: PathBuf,
     pub folder: PathBuf,
     pub socket: PathBuf,
-    connections_max: usize,
+    pub connections_max: usize,
 }
 
 /// Finds the first server program on the `PATH`, and checks its version.
@@ -41,24 +39,21 @@ pub(super) fn find_program() -> Result<PathBuf, EmbeddedError> {
     if !output.status.success() {
         return Err(broken(output.status.to_string()));
     }
-    let said = String::from_utf8_lossy(&output.stdout);
-    let version = said.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default().to_owned();
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default().to_owned();
     match version.split('.').map_while(|number| number.parse().ok()).collect::<Vec<u32>>()[..] {
         [major, minor, ..] if (major, minor) < MIN_VERSION => {
             return Err(EmbeddedError::OldProgram { program, version });
         }
         [_, _, ..] => {}
-        _ => tracing::warn!(program = %program.display(), said = said.trim(), "cannot determine the server's version"),
+        _ => {
+            tracing::warn!(program = %program.display(), said = text.trim(), "cannot determine the server's version")
+        }
     }
     Ok(program)
 }
 
 impl EmbeddedServer {
-    pub fn new(program: PathBuf, folder: &DataFolder, connections_max: usize) -> EmbeddedServer {
-        let (socket, connections_max) = (folder.socket().to_owned(), connections_max.max(CONNECTIONS_MIN));
-        EmbeddedServer { program, folder: folder.path().to_owned(), socket, connections_max }
-    }
-
     /// Starts the server. The calling thread must outlive it, because the kernel signals the child when the forking thread exits, not only
     /// when the process does.
     pub fn spawn(&self) -> io::Result<(Child, PipeReader)> {
@@ -73,7 +68,7 @@ impl EmbeddedServer {
     }
 
     fn arguments(&self) -> Vec<OsString> {
-        let connections_max = self.connections_max.to_string();
+        let connections_max = self.connections_max.max(CONNECTIONS_MIN).to_string();
         let plain = [
             ("--port", "0"),
             ("--unixsocketperm", "700"),

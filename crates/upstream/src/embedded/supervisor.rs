@@ -89,14 +89,10 @@ impl Supervisor {
         state.stopping = true;
         self.shared.changed.notify_all();
         signal(state.running, Signal::SIGTERM);
-        while !state.ended {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                tracing::warn!("the embedded upstream did not exit in time; killing it");
-                signal(state.running, Signal::SIGKILL);
-                break;
-            }
-            self.shared.changed.wait_for(&mut state, left);
+        self.shared.changed.wait_while_until(&mut state, |state| !state.ended, deadline);
+        if !state.ended {
+            tracing::warn!("the embedded upstream did not exit in time; killing it");
+            signal(state.running, Signal::SIGKILL);
         }
         drop(state);
         let _ = thread.join();
@@ -240,10 +236,9 @@ fn signal(pid: Option<Pid>, signal: Signal) {
 fn describe(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
-        (None, Some(number)) => match Signal::try_from(number) {
-            Ok(signal) => format!("by {signal}"),
-            Err(_) => format!("by signal {number}"),
-        },
+        (None, Some(number)) => {
+            Signal::try_from(number).map_or(format!("by signal {number}"), |name| format!("by {name}"))
+        }
         (None, None) => status.to_string(),
     }
 }

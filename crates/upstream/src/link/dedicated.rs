@@ -96,7 +96,7 @@ impl DedicatedLink {
 
     pub fn push(&mut self, bytes: &[u8]) {
         self.is_used = true;
-        self.out.bytes_mut().extend_from_slice(bytes);
+        self.out.bytes.extend_from_slice(bytes);
     }
 
     /// Requests that wait to be written, in bytes.
@@ -132,7 +132,7 @@ impl DedicatedLink {
     }
 
     /// Streams the next reply to `on_chunk`, whose flag marks the last chunk. An error reply is returned whole instead.
-    pub(crate) async fn relay_reply(&mut self, mut on_chunk: impl FnMut(&[u8], bool)) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) async fn relay_reply(&mut self, on_chunk: &mut dyn FnMut(&[u8], bool)) -> io::Result<Option<Vec<u8>>> {
         let mut error: Option<Vec<u8>> = None;
         let mut is_push = false;
         let mut chunk = std::mem::take(&mut self.read_ahead);

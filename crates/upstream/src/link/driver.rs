@@ -39,7 +39,6 @@ impl Link {
         let connected = connected.map_err(|error| self.fail_connect(error)).ok()?;
         self.stage.set(LinkStage::Open);
         self.connect_finished.notify_waiters();
-        self.needs_auth.set(connected.needs_auth);
         self.is_provisional.set(connected.is_busy);
         self.upstream_id.set(connected.upstream_id);
         self.run_id.replace(connected.run_id);
@@ -67,10 +66,17 @@ impl Link {
         Some(had_pending)
     }
 
+    /// Tells the push listener that the link has closed.
+    pub(crate) fn notify_closed(&self) {
+        if let Some(push_listener) = self.push_listener.as_ref().filter(|_| !self.is_detached.get()) {
+            push_listener.on_push(None);
+        }
+    }
+
     fn fail_connect(&self, error: ConnectError) {
         let loss = match error {
             ConnectError::Unreachable(why) => ReplyLoss::NotSent(why),
-            ConnectError::Refused(line) => ReplyLoss::Refused(self.refusal.borrow_mut().insert(line).clone()),
+            ConnectError::Refused(line) => ReplyLoss::Refused(self.refusal.get_or_init(|| line).clone()),
         };
         self.close(&loss, false);
         self.connect_finished.notify_waiters();
@@ -168,7 +174,7 @@ impl Link {
                 if let Some(push_listener) = &self.push_listener {
                     io.push.extend_from_slice(&bytes[..n]);
                     if head.is_some() {
-                        push_listener.on_push(std::mem::take(&mut io.push));
+                        push_listener.on_push(Some(std::mem::take(&mut io.push)));
                     }
                 }
                 bytes = &bytes[n..];

@@ -11,7 +11,7 @@ pub(crate) mod stuck;
 pub mod watch;
 
 use std::any::Any;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::Waker;
@@ -99,9 +99,8 @@ enum LinkStage {
 pub struct Link {
     stage: Cell<LinkStage>,
     retired: Cell<bool>,
-    needs_auth: Cell<bool>,
-    /// A `READONLY` error has arrived since the last `take_read_only`.
-    was_read_only: Cell<bool>,
+    /// A `READONLY` error has arrived, and has not been handled yet.
+    pub(crate) was_read_only: Cell<bool>,
     out: RefCell<WriteBuffer>,
     /// The request that follows `out`, while it can still grow.
     deferred: Cell<Option<Box<dyn Deferred>>>,
@@ -109,31 +108,37 @@ pub struct Link {
     pending: RefCell<VecDeque<PendingReplies>>,
     pending_replies: Cell<u64>,
     waker: RefCell<Option<Waker>>,
-    last_used: Cell<Option<Instant>>,
+    /// When a request was last written to the socket; `None` for a stream.
+    pub(crate) last_used: Cell<Option<Instant>>,
     /// The time of the last read, if that read ended in the middle of a reply.
     stalled_since: Cell<Option<Instant>>,
     abort_reason: Cell<Option<&'static str>>,
     /// When the upstream was last found to have paused this link's requests.
-    paused_at: Cell<Option<Instant>>,
+    pub(crate) paused_at: Cell<Option<Instant>>,
     stuck_monitor: Option<Rc<StuckMonitor>>,
     stuck_detector: StuckDetector,
-    is_stuck: Cell<bool>,
+    /// Replies are pending and none has arrived for a while. New requests prefer another link.
+    pub(crate) is_stuck: Cell<bool>,
     /// The link was opened while the upstream was busy, so the IDs needed to kill it are unknown.
     is_provisional: Cell<bool>,
-    is_master_identified: Cell<bool>,
+    pub(crate) is_master_identified: Cell<bool>,
     scripts: ScriptSupport,
     read_count: Cell<u64>,
     kill_handle: RefCell<Option<Rc<KillHandle>>>,
     connect_finished: Notify,
-    refusal: RefCell<Option<Rc<[u8]>>>,
+    /// The error line with which the upstream refused the link, if it did.
+    pub(crate) refusal: OnceCell<Rc<[u8]>>,
     /// Sessions that wait until the backlog is written.
     waiting_for_room: RefCell<Vec<Waker>>,
     /// Set if the link has no socket, and routes to the nodes of a cluster instead.
     stream: Option<PooledStream>,
     push_listener: Option<Rc<dyn PushListener>>,
+    /// The only user has disconnected, so the push listener is not told that the link has closed.
     is_detached: Cell<bool>,
-    upstream_id: Cell<u64>,
-    run_id: RefCell<Option<Rc<[u8]>>>,
+    /// The link's `CLIENT ID` on the upstream; 0 if unknown.
+    pub(crate) upstream_id: Cell<u64>,
+    /// The `run_id` that the server reported on this connection.
+    pub(crate) run_id: RefCell<Option<Rc<[u8]>>>,
 }
 
 impl Link {
@@ -151,21 +156,6 @@ impl Link {
     #[inline]
     pub fn stream(&self) -> Option<&dyn Stream> {
         self.stream.as_ref().map(|pooled| &*pooled.stream)
-    }
-
-    /// The receiver of pushes, unless the link is detached.
-    pub(crate) fn push_listener(&self) -> Option<&Rc<dyn PushListener>> {
-        self.push_listener.as_ref().filter(|_| !self.is_detached.get())
-    }
-
-    /// The link's `CLIENT ID` on the upstream; 0 if unknown.
-    pub fn upstream_id(&self) -> u64 {
-        self.upstream_id.get()
-    }
-
-    /// The `run_id` that the server reported on this connection.
-    pub fn run_id(&self) -> Option<Rc<[u8]>> {
-        self.run_id.borrow().clone()
     }
 
     /// Whether the link is connected and not retired.
@@ -188,31 +178,15 @@ impl Link {
         }
     }
 
-    /// The error line with which the upstream refused the link, if it did.
-    pub fn refusal(&self) -> Option<Rc<[u8]>> {
-        self.refusal.borrow().clone()
-    }
-
-    /// Whether the upstream requires authentication that this link does not have.
-    #[inline]
-    pub fn needs_auth(&self) -> bool {
-        self.needs_auth.get()
-    }
-
     /// Buffered request bytes. A partial write does not lower this at once, so that a link with a full socket stays busy.
     #[inline]
     pub fn backlog(&self) -> usize {
-        self.stream().map_or_else(|| self.out.borrow().held_bytes(), |stream| stream.backlog())
+        self.stream().map_or_else(|| self.out.borrow().bytes.len(), |stream| stream.backlog())
     }
 
     #[inline]
     pub fn pending_replies(&self) -> u64 {
         self.stream().map_or(self.pending_replies.get(), |stream| stream.pending_replies() as u64)
-    }
-
-    /// When a request was last written to the socket; `None` for a stream.
-    pub(crate) fn last_used(&self) -> Option<Instant> {
-        self.last_used.get()
     }
 
     /// Aborts the link if a reply has stalled midway for `limit`. A reply that has not started has no limit, because its command may be
@@ -229,19 +203,10 @@ impl Link {
         self.wake();
     }
 
-    /// The link that carries the next command on `key`: this one, or a link to a cluster node.
-    pub fn link_for_key(self: &Rc<Self>, key: &[u8]) -> Option<Rc<Link>> {
-        self.stream().map_or_else(|| Some(self.clone()), |stream| Some(stream.route_key(key)?.0))
-    }
-
     /// Whether `INFO replication` has identified the master behind this link.
     #[inline]
     pub fn is_master_identified(&self) -> bool {
         self.is_master_identified.get()
-    }
-
-    pub fn mark_master_identified(&self) {
-        self.is_master_identified.set(true);
     }
 
     #[inline]
@@ -253,11 +218,6 @@ impl Link {
     #[inline]
     pub fn read_count(&self) -> u64 {
         self.read_count.get()
-    }
-
-    /// Whether replies are pending and none has arrived for a while. New requests prefer another link.
-    pub fn is_stuck(&self) -> bool {
-        self.is_stuck.get()
     }
 
     /// Runs one periodic check of whether the link is stuck. Returns `true` if replies are pending.
@@ -282,11 +242,6 @@ impl Link {
         }
     }
 
-    /// Whether the upstream was found to have paused this link at or after `moment`.
-    pub(crate) fn was_paused_since(&self, moment: Instant) -> bool {
-        self.paused_at.get().is_some_and(|paused_at| paused_at >= moment)
-    }
-
     /// Reports an overdue reply to a request sent at `read_count`. If nothing has arrived since, the link is retired, because its requests
     /// may be lost or run late. A link that was only slow still delivers all replies.
     pub(crate) fn mark_suspect(self: &Rc<Self>, read_count: u64) {
@@ -307,7 +262,7 @@ impl Link {
         self.send_deferred();
         let mut out = self.out.borrow_mut();
         let was_empty = out.len() == 0;
-        out.bytes_mut().extend_from_slice(requests);
+        out.bytes.extend_from_slice(requests);
         drop(out);
         let mut pending = self.pending.borrow_mut();
         match pending.back_mut() {
@@ -320,14 +275,6 @@ impl Link {
         self.pending_replies.set(self.pending_replies.get() + u64::from(replies));
         if was_empty {
             self.wake();
-        }
-    }
-
-    /// Sends one of Lockgate's own commands. In a cluster, it fails immediately instead of waiting for an unavailable node.
-    pub(crate) fn send_fail_fast(&self, request: &[u8], sink: &Rc<dyn Sink>) {
-        match self.stream() {
-            Some(stream) => stream.send(request, sink, true),
-            None => self.send(request, sink, 1),
         }
     }
 
@@ -374,7 +321,7 @@ impl Link {
         self.waiting_for_room.borrow_mut().push(waker.clone());
     }
 
-    /// Closes the link because its only user has disconnected. The push listener is not notified.
+    /// Closes the link because its only user has disconnected.
     pub(crate) fn detach_and_abort(&self) {
         self.is_detached.set(true);
         self.abort("its connection has ended");
@@ -393,11 +340,6 @@ impl Link {
         if let Some(waker) = self.waker.borrow().as_ref() {
             waker.wake_by_ref();
         }
-    }
-
-    /// Whether a `READONLY` error has arrived since the last call.
-    pub(crate) fn take_read_only(&self) -> bool {
-        self.was_read_only.take()
     }
 }
 

@@ -71,8 +71,6 @@ impl Sink for ReplySlot {
         }
     }
 
-    fn flush(&self) {}
-
     fn on_reply_delayed(&self) {
         if !self.is_delayed.replace(true) {
             self.wake();

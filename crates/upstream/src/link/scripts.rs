@@ -27,7 +27,8 @@ pub struct ScriptSupport {
 #[derive(Debug, Default)]
 pub struct PipelinePosition {
     is_followed: Cell<bool>,
-    is_sent: Cell<bool>,
+    /// A request has taken this position.
+    pub(crate) is_sent: Cell<bool>,
     is_final: Cell<bool>,
 }
 
@@ -39,15 +40,6 @@ impl PipelinePosition {
 
     pub fn is_followed(&self) -> bool {
         self.is_followed.get()
-    }
-
-    /// A request has taken this position.
-    pub(crate) fn mark_sent(&self) {
-        self.is_sent.set(true);
-    }
-
-    pub(crate) fn is_sent(&self) -> bool {
-        self.is_sent.get()
     }
 
     /// The script is sent in a form that needs no retry, so later commands can be sent at once.

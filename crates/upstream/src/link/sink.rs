@@ -9,7 +9,7 @@ pub trait Sink {
     /// The bytes that were just delivered end within a reply.
     fn note_partial_reply(&self) {}
     /// Called after a series of deliveries, so that the sink can write them out.
-    fn flush(&self);
+    fn flush(&self) {}
     /// Whether the sink can accept more of a large reply.
     fn has_room(&self) -> bool {
         true
@@ -33,7 +33,6 @@ pub enum ReplyLoss {
 
 /// Receives the RESP3 pushes of a link that serves a single connection.
 pub trait PushListener {
-    /// Receives one complete push frame.
-    fn on_push(&self, push: Vec<u8>);
-    fn on_closed(&self);
+    /// Receives one complete push frame, or `None` when the link has closed.
+    fn on_push(&self, push: Option<Vec<u8>>);
 }

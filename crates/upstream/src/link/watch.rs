@@ -79,7 +79,7 @@ impl<T> WatchLink<T> {
     }
 
     fn push(&mut self, command: &[&[u8]], tag: T, acks: usize) {
-        encode_command(command, self.out.bytes_mut());
+        encode_command(command, &mut self.out.bytes);
         self.expected.push_back(ExpectedReply { tag, acks, sent: Instant::now() });
     }
 

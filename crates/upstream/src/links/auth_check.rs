@@ -6,11 +6,10 @@ use std::rc::Rc;
 
 use tokio::sync::Notify;
 
-use super::connector::ServerConnector;
 use super::reachability::Reachability;
 use crate::connect::{ConnectError, Identity, LinkKey};
 use lockgate_core::testing::injected_bug;
-use lockgate_telemetry::panic_guard::catch_panic;
+use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 
 /// Whether a client without credentials may run commands.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,7 +24,6 @@ pub enum AnonymousAccess {
 
 /// Tests on new connections whether the upstream accepts anonymous clients, and whether it still accepts a user.
 pub(crate) struct AuthCheck {
-    connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
     checks_started: Cell<u64>,
     checks_finished: Cell<u64>,
@@ -34,9 +32,9 @@ pub(crate) struct AuthCheck {
 }
 
 impl AuthCheck {
-    pub(super) fn new(connector: Rc<ServerConnector>, reachability: Rc<Reachability>) -> Rc<AuthCheck> {
+    pub(super) fn new(reachability: Rc<Reachability>) -> Rc<AuthCheck> {
         let (checks_started, checks_finished, last_error, check_finished) = Default::default();
-        Rc::new(AuthCheck { connector, reachability, checks_started, checks_finished, last_error, check_finished })
+        Rc::new(AuthCheck { reachability, checks_started, checks_finished, last_error, check_finished })
     }
 
     /// Checks whether a client that connects now may run commands without authenticating. Clients that arrive during a check share the next
@@ -51,7 +49,7 @@ impl AuthCheck {
             if self.checks_started.get() == self.checks_finished.get() {
                 self.checks_started.update(|count| count + 1);
                 // A separate task, so that a client that disconnects does not cancel the check for the others.
-                tokio::task::spawn_local(self.clone().run());
+                spawn_background(Box::pin(self.clone().run()));
             }
             finished.await;
         }
@@ -75,11 +73,14 @@ impl AuthCheck {
     /// Tests the credentials of `key` after one of its links closed, and reports a rejection. The upstream closes the links of a deleted
     /// user, and that user's sessions must be closed too.
     pub(super) async fn check_revoked(self: Rc<Self>, key: LinkKey) {
-        let (Identity::Named(credentials), false) = (&key.identity, self.connector.is_former()) else { return };
+        let connector = &self.reachability.connector;
+        let (Identity::Named(credentials), false) = (&key.identity, connector.is_former()) else { return };
         let requested_at = std::time::Instant::now();
-        let is_revoked = self.reachability.connect(&key).await.is_err_and(|error| error.is_auth_failure());
-        if is_revoked && let Some(callback) = &self.connector.callbacks.on_revoked {
-            callback(credentials, requested_at);
+        // Other rejections (client limit, invalid database) say nothing about the user.
+        if let Err(ConnectError::Refused(line)) = self.reachability.connect(&key).await
+            && (line.starts_with(b"-WRONGPASS ") || line.starts_with(b"-NOAUTH "))
+        {
+            (connector.context.on_revoked)(credentials, requested_at);
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -10,7 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::pools::Lane;
-use super::settings::{Callbacks, LinkSettings};
+use super::settings::{LinkSettings, RouterContext};
 use crate::connect::incompatibility::Incompatibility;
 use crate::connect::{ConnectError, ConnectOptions, ConnectResult, HandshakeMode, Identity, LinkKey, open_connection};
 use crate::link::{RetryPolicy, Stream};
@@ -18,6 +19,7 @@ use crate::servers::Server;
 use crate::transport::peers::PeerMonitor;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::testing::injected_bug;
+use lockgate_telemetry::panic_guard::spawn_background;
 
 pub const FORMER_MASTER_REASON: &str = "another server has become the master";
 /// Approximate round trips of a connect, including the handshake.
@@ -42,7 +44,7 @@ pub trait ClusterTransport {
 pub struct ServerConnector {
     pub endpoint: Endpoint,
     pub settings: LinkSettings,
-    pub(crate) callbacks: Callbacks,
+    pub(super) context: Rc<RouterContext>,
     /// The server's state that all threads share.
     pub server: Arc<Server>,
     /// Set if the "server" is a whole cluster.
@@ -54,15 +56,19 @@ pub struct ServerConnector {
 }
 
 impl ServerConnector {
-    pub(crate) fn new(
+    pub(super) fn new(
+        context: Rc<RouterContext>,
         endpoint: Endpoint,
-        settings: LinkSettings,
-        callbacks: Callbacks,
-        server: Arc<Server>,
         cluster: Option<Rc<dyn ClusterTransport>>,
-    ) -> ServerConnector {
-        let (peer_monitor, (is_former, demoted)) = (PeerMonitor::new(settings.keepalive), Default::default());
-        ServerConnector { endpoint, settings, callbacks, server, cluster, peer_monitor, is_former, demoted }
+    ) -> Self {
+        let server = match cluster {
+            // A cluster gets a separate breaker, so that one failing node does not mark the whole cluster as down.
+            Some(_) => Server::untracked(&endpoint.address),
+            None => context.servers.get_or_insert(&endpoint.address),
+        };
+        let (peer_monitor, (is_former, demoted)) = (PeerMonitor::new(context.settings.keepalive), Default::default());
+        let settings = context.settings.clone();
+        ServerConnector { endpoint, settings, context, server, cluster, peer_monitor, is_former, demoted }
     }
 
     pub(crate) async fn connect(&self, mode: HandshakeMode<'_>, key: &LinkKey, limit: Duration) -> ConnectResult {
@@ -79,8 +85,7 @@ impl ServerConnector {
         let connected = tokio::select! {
             biased;
             () = self.demoted(), if is_aborted_by_failover => return Err(ConnectError::Unreachable(FORMER_MASTER_REASON.into())),
-            // Boxed, because this large future would otherwise be embedded several times in every future that can connect.
-            connected = Box::pin(open_connection(&self.endpoint, key, mode, connector, options, *keepalive)) => connected?,
+            connected = open_connection(&self.endpoint, key, mode, connector, options, *keepalive) => connected?,
         };
         self.server.record_rtt(started_at.elapsed() / ROUND_TRIPS_PER_CONNECT);
         self.peer_monitor.add(&connected.writer);
@@ -90,8 +95,8 @@ impl ServerConnector {
             }
             if let Some(run_id) = &connected.run_id {
                 self.server.observe_run(run_id);
-                if self.server.take_restart() {
-                    self.report_master_suspect();
+                if self.server.has_restarted.swap(false, Ordering::Relaxed) {
+                    (self.context.on_master_suspect)(());
                 }
             }
         }
@@ -106,8 +111,10 @@ impl ServerConnector {
             Some(ConnectError::Refused(line)) => Incompatibility::from_handshake_error(&self.endpoint, line),
             Some(ConnectError::Unreachable(_)) | None => None,
         };
-        if self.server.set_rejection(rejection.map(|incompatibility| incompatibility.to_string())) {
-            tokio::task::spawn_local(retry_login(Rc::downgrade(self), key.clone()));
+        let reason = rejection.as_ref().map(Incompatibility::to_string);
+        let was_accepted = std::mem::replace(&mut *self.server.rejection.lock(), reason).is_none();
+        if was_accepted && rejection.is_some() {
+            spawn_background(Box::pin(retry_login(Rc::downgrade(self), key.clone())));
         }
     }
 
@@ -143,15 +150,9 @@ impl ServerConnector {
 
     pub fn set_former(&self, is_former: bool) {
         self.is_former.set(is_former);
-        self.server.set_former(is_former);
+        self.server.is_former.store(is_former, Ordering::Relaxed);
         if is_former {
             self.demoted.notify_waiters();
-        }
-    }
-
-    pub fn report_master_suspect(&self) {
-        if let Some(callback) = &self.callbacks.on_master_suspect {
-            callback(());
         }
     }
 
@@ -178,7 +179,7 @@ impl ServerConnector {
 async fn retry_login(connector: Weak<ServerConnector>, key: LinkKey) {
     loop {
         tokio::time::sleep(LOGIN_RETRY_INTERVAL).await;
-        let Some(this) = connector.upgrade().filter(|this| this.server.rejection().is_some()) else { return };
+        let Some(this) = connector.upgrade().filter(|this| this.server.rejection.lock().is_some()) else { return };
         let outcome = this.connect(HandshakeMode::Minimal, &key, this.silence_timeout()).await;
         this.record_login_result(&key, outcome.as_ref().err());
     }

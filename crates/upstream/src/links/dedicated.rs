@@ -2,8 +2,6 @@
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -15,9 +13,12 @@ use super::reachability::Reachability;
 use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey};
 use crate::link::dedicated::{DedicatedLink, DedicatedPermit, LinkOwner};
 use crate::servers::breaker::BreakerState;
+use lockgate_telemetry::panic_guard::spawn_background;
 
 /// Maximum concurrent connects for dedicated links, per worker, while the breaker is half-open.
 const HALF_OPEN_CONNECTS_MAX: usize = 8;
+
+pub(crate) type DedicatedResult = Result<DedicatedLink, DedicatedLinkError>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DedicatedUse {
@@ -29,41 +30,31 @@ pub(crate) enum DedicatedUse {
     ClusterNode,
 }
 
+/// One worker's dedicated links to one server.
 pub struct DedicatedLinks {
     connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
     owner: Weak<dyn LinkOwner>,
     idle: RefCell<IdleLinks>,
-    /// The number of links in use in the whole process.
-    in_use: Arc<AtomicUsize>,
     half_open_permits: Semaphore,
 }
 
 impl DedicatedLinks {
-    pub(super) fn new(
-        connector: Rc<ServerConnector>,
-        reachability: Rc<Reachability>,
-        owner: Weak<dyn LinkOwner>,
-        in_use: Arc<AtomicUsize>,
-    ) -> Rc<DedicatedLinks> {
-        let (idle, half_open_permits) = (RefCell::default(), Semaphore::new(HALF_OPEN_CONNECTS_MAX));
-        Rc::new(DedicatedLinks { connector, reachability, owner, idle, in_use, half_open_permits })
+    pub(super) fn new(reachability: Rc<Reachability>, owner: Weak<dyn LinkOwner>) -> Rc<DedicatedLinks> {
+        let (connector, half_open_permits) = (reachability.connector.clone(), Semaphore::new(HALF_OPEN_CONNECTS_MAX));
+        Rc::new(DedicatedLinks { connector, reachability, owner, idle: RefCell::default(), half_open_permits })
     }
 
     /// Like `try_take`, but waits for up to `links.hold` if the upstream is unavailable.
-    pub(crate) async fn take(&self, key: &LinkKey, usage: DedicatedUse) -> Result<DedicatedLink, DedicatedLinkError> {
+    pub(crate) async fn take(&self, key: &LinkKey, usage: DedicatedUse) -> DedicatedResult {
         let is_unavailable = |error: &_| matches!(error, DedicatedLinkError::Unavailable(_));
         self.reachability.retry_while_unavailable(is_unavailable, || self.try_take(key, usage)).await
     }
 
     /// Takes an idle link or opens a new one. Fails immediately if the upstream is unavailable.
-    pub(crate) async fn try_take(
-        &self,
-        key: &LinkKey,
-        usage: DedicatedUse,
-    ) -> Result<DedicatedLink, DedicatedLinkError> {
-        let max = self.connector.settings.dedicated_max;
-        let take_permit = || DedicatedPermit::take(&self.in_use, max).ok_or(DedicatedLinkError::Exhausted(max));
+    pub(crate) async fn try_take(&self, key: &LinkKey, usage: DedicatedUse) -> DedicatedResult {
+        let (in_use, max) = (&self.connector.context.dedicated_in_use, self.connector.settings.dedicated_max);
+        let take_permit = || DedicatedPermit::take(in_use, max).ok_or(DedicatedLinkError::Exhausted(max));
         let permit = (usage == DedicatedUse::Session).then(take_permit).transpose()?;
         if usage != DedicatedUse::Relay
             && let Some(mut link) = self.idle.borrow_mut().take(key)
@@ -117,16 +108,16 @@ impl DedicatedLinks {
         }
         link.permit = None;
         let (this, credentials) = (self.clone(), link.key().credentials(&self.connector.endpoint));
-        tokio::task::spawn_local(async move {
+        spawn_background(Box::pin(async move {
             let limit = this.connector.settings.connect_timeout;
             if let Ok(Some(link)) = tokio::time::timeout(limit, reset_link(link, credentials)).await {
                 this.put_back(link);
             }
-        });
+        }));
     }
 
-    pub(super) fn close_where(&self, matches: impl Fn(&LinkKey) -> bool) {
-        self.idle.borrow_mut().close_where(matches);
+    pub(super) fn close_where(&self, matches: &dyn Fn(&LinkKey) -> bool) {
+        self.idle.borrow_mut().links.retain(|(link, _)| !matches(link.key()));
     }
 
     /// Closes the links that have been idle for `idle_limit`. Returns the keys of those that the upstream had closed.

@@ -21,17 +21,13 @@ impl From<Unavailable> for CallError {
     }
 }
 
-fn exhausted_message(max: &usize) -> String {
-    unavailable::error_line(format_args!(
-        "all {max} dedicated upstream links are in use by subscribed, blocked or otherwise stateful connections; \
-         raise links.own_max"
-    ))
-}
-
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DedicatedLinkError {
     /// All `links.own_max` links are in use.
-    #[error("{}", exhausted_message(.0))]
+    #[error("{}", unavailable::error_line(format_args!(
+        "all {} dedicated upstream links are in use by subscribed, blocked or otherwise stateful connections; \
+         raise links.own_max", .0
+    )))]
     Exhausted(usize),
     #[error(transparent)]
     Unavailable(#[from] Unavailable),

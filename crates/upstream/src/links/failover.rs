@@ -3,8 +3,6 @@
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -15,7 +13,9 @@ use super::reachability::Reachability;
 use super::shared::SharedLinks;
 use crate::connect::LinkKey;
 use crate::link::dedicated::LinkOwner;
+use crate::transport::socket::TcpWriter;
 use lockgate_core::domain::Resp;
+use lockgate_telemetry::panic_guard::spawn_background;
 
 /// How long pending replies from the old server may still take.
 const GRACE: Duration = Duration::from_millis(500);
@@ -38,15 +38,11 @@ pub struct Failover {
 }
 
 impl Failover {
-    pub(super) fn new(
-        connector: Rc<ServerConnector>,
-        reachability: Rc<Reachability>,
-        shared: Rc<SharedLinks>,
-        in_use: Arc<AtomicUsize>,
-    ) -> Rc<Failover> {
+    pub(super) fn new(shared: Rc<SharedLinks>) -> Rc<Failover> {
         let (replacements_seen, checked_at, was_read_only) = Default::default();
+        let (connector, reachability) = (shared.connector.clone(), shared.reachability.clone());
         Rc::new_cyclic(|owner: &Weak<Failover>| {
-            let dedicated = DedicatedLinks::new(connector.clone(), reachability.clone(), owner.clone(), in_use);
+            let dedicated = DedicatedLinks::new(reachability.clone(), owner.clone());
             Failover { connector, reachability, shared, dedicated, replacements_seen, checked_at, was_read_only }
         })
     }
@@ -54,17 +50,17 @@ impl Failover {
     /// Stops using this server. Pending replies get a grace period, then all connections are closed: it may never notice its demotion.
     pub fn mark_former_master(&self) {
         self.connector.set_former(true);
-        self.dedicated.close_where(|_| true);
+        self.dedicated.close_where(&|_| true);
         let (connector, shared) = (self.connector.clone(), self.shared.clone());
-        tokio::task::spawn_local(async move {
+        spawn_background(Box::pin(async move {
             // Deferred to a task: the trigger may be a reply that one of these links is still delivering.
             shared.all_links().iter().for_each(|link| link.retire());
             tokio::time::sleep(GRACE).await;
             if connector.is_former() {
                 shared.all_links().iter().for_each(|link| link.abort(FORMER_MASTER_REASON));
-                connector.peer_monitor.close_all();
+                shut_down(&connector.peer_monitor.take_all());
             }
-        });
+        }));
     }
 
     /// Starts using this server as the master, possibly for a second time.
@@ -82,13 +78,13 @@ impl Failover {
         }
         self.checked_at.set(Some(Instant::now()));
         let (connector, reachability) = (self.connector.clone(), self.reachability.clone());
-        tokio::task::spawn_local(async move {
+        spawn_background(Box::pin(async move {
             let key = LinkKey { resp: Resp::V3, ..connector.service_key() };
             if reachability.connect(&key).await.is_ok_and(|new| new.run_id.is_some_and(|new| new != run_id)) {
                 tracing::warn!(upstream = %connector.endpoint.address, "this address now points to another server; closing the old links");
                 connector.server.mark_replaced();
             }
-        });
+        }));
     }
 
     /// Closes the old links if the server has been replaced since the last call.
@@ -99,17 +95,22 @@ impl Failover {
         }
         let old = self.connector.peer_monitor.take_all();
         self.retire_all();
-        tokio::task::spawn_local(async move {
+        spawn_background(Box::pin(async move {
             tokio::time::sleep(GRACE).await;
-            old.iter().filter_map(Weak::upgrade).for_each(|writer| writer.shut_down());
-        });
+            shut_down(&old);
+        }));
     }
 
     /// Retires all shared links and closes the idle dedicated ones.
     fn retire_all(&self) {
-        self.dedicated.close_where(|_| true);
+        self.dedicated.close_where(&|_| true);
         self.shared.all_links().iter().for_each(|link| link.retire());
     }
+}
+
+/// Closes connections, even those with data in flight.
+fn shut_down(writers: &[Weak<TcpWriter>]) {
+    writers.iter().filter_map(Weak::upgrade).for_each(|writer| writer.shut_down());
 }
 
 impl LinkOwner for Failover {
@@ -119,9 +120,9 @@ impl LinkOwner for Failover {
 
     fn handle_readonly_errors(&self) {
         let mut saw_readonly = self.was_read_only.take();
-        self.shared.all_links().iter().for_each(|link| saw_readonly |= link.take_read_only());
+        self.shared.all_links().iter().for_each(|link| saw_readonly |= link.was_read_only.take());
         if saw_readonly {
-            self.connector.report_master_suspect();
+            (self.connector.context.on_master_suspect)(());
             if self.connector.settings.follows_master {
                 self.retire_all();
             }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::connect::{Credentials, Identity, LinkKey};
 use crate::link::dedicated::DedicatedLink;
-use crate::wire::encoded;
+use crate::wire::{encoded, select_command};
 use lockgate_core::domain::Resp;
 
 /// Maximum idle dedicated links per link key and worker.
@@ -18,7 +18,7 @@ const IDLE_MAX: usize = 16;
 /// Idle dedicated links, oldest first. They do not count towards `links.own_max`.
 #[derive(Default)]
 pub(crate) struct IdleLinks {
-    links: Vec<(DedicatedLink, Instant)>,
+    pub links: Vec<(DedicatedLink, Instant)>,
 }
 
 impl IdleLinks {
@@ -49,10 +49,6 @@ impl IdleLinks {
         self.links.extract_if(.., |(link, _)| !link.check_reusable()).map(|(link, _)| link.key().clone()).collect()
     }
 
-    pub(crate) fn close_where(&mut self, matches: impl Fn(&LinkKey) -> bool) {
-        self.links.retain(|(link, _)| !matches(link.key()));
-    }
-
     pub(crate) fn close_older_than(&mut self, limit: Duration) {
         self.links.retain(|(_, since)| since.elapsed() < limit);
     }
@@ -69,7 +65,7 @@ pub(crate) async fn reset_link(mut link: DedicatedLink, credentials: Option<Cred
     }
     // SELECT also shows whether a connection without credentials still has permissions after RESET.
     if link.key().db != 0 || link.key().identity == Identity::Anonymous {
-        steps.push(encoded(&[b"SELECT", link.key().db.to_string().as_bytes()]));
+        steps.push(select_command(link.key().db));
     }
     // Not pipelined: Redis 8.2 sends no reply to a wrong password that follows another command in the same write.
     for step in steps {

@@ -5,19 +5,19 @@
 use std::rc::Rc;
 use std::task::Poll;
 
+use futures_util::future::LocalBoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::connector::ServerConnector;
 use super::error::PickedLink;
 use super::reachability::Reachability;
 use crate::connect::kill::Suspect;
 use crate::connect::{ConnectError, HandshakeMode};
 use crate::link::reply_slot::{CallError, CallResult, ReplySlot};
-use crate::link::{Link, Sink};
+use crate::link::{Link, Sink, Stream};
 use crate::wire::{is_busy, is_max_clients_error};
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 enum ProbeResult {
     /// The server is alive, but is running a script or is at its client limit. Requests already sent will be answered.
     Busy,
@@ -36,7 +36,12 @@ pub(crate) fn call_on(
 ) -> impl Future<Output = CallResult> + use<> {
     let slot = Rc::new(ReplySlot::default());
     let sent = link.map(|link| {
-        link.send_fail_fast(request, &(slot.clone() as Rc<dyn Sink>));
+        let sink: Rc<dyn Sink> = slot.clone();
+        match link.stream() {
+            // Fail immediately instead of waiting for an unavailable cluster node.
+            Some(stream) => stream.send(request, &sink, true),
+            None => link.send(request, &sink, 1),
+        }
         (link.read_count(), link)
     });
     async move {
@@ -59,24 +64,26 @@ pub(crate) fn call_on(
 
 /// Detects the loss of requests that were sent to one server.
 pub(crate) struct Liveness {
-    connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
     /// The time and result of the last probe. Concurrent callers share one probe.
     last_probe: Mutex<Option<(Instant, ProbeResult)>>,
 }
 
 impl Liveness {
-    pub(super) fn new(connector: Rc<ServerConnector>, reachability: Rc<Reachability>) -> Rc<Liveness> {
-        Rc::new(Liveness { connector, reachability, last_probe: Mutex::default() })
+    pub(super) fn new(reachability: Rc<Reachability>) -> Liveness {
+        Liveness { reachability, last_probe: Mutex::default() }
     }
 
     /// Resolves with the reason once a request sent on `link` at `read_count` is not expected to get a reply. Either the server has been
-    /// silent for [`ServerConnector::silence_timeout`], or it responds on other links and has not paused this one.
-    pub(crate) async fn wait_until_dead(&self, link: &Rc<Link>, mut read_count: u64) -> String {
-        if let Some(stream) = link.stream() {
-            return stream.wait_until_dead().await;
-        }
-        let timeout = self.connector.adaptive_reply_timeout();
+    /// silent for the silence timeout, or it responds on other links and has not paused this one.
+    pub(crate) fn wait_until_dead<'a>(&'a self, link: &'a Rc<Link>, read_count: u64) -> LocalBoxFuture<'a, String> {
+        // Boxed, because the future is large and rarely needed.
+        link.stream().map_or_else(|| Box::pin(self.watch_link(link, read_count)) as _, Stream::wait_until_dead)
+    }
+
+    async fn watch_link(&self, link: &Rc<Link>, mut read_count: u64) -> String {
+        let connector = &self.reachability.connector;
+        let timeout = connector.adaptive_reply_timeout();
         if timeout.is_zero() {
             return std::future::pending().await;
         }
@@ -89,16 +96,15 @@ impl Liveness {
                 suspected_since = None;
                 continue;
             }
-            suspected_since = suspected_since.filter(|since| !link.was_paused_since(*since));
+            suspected_since = suspected_since.filter(|since| link.paused_at.get().is_none_or(|at| at < *since));
             if let Some(since) = suspected_since {
                 // Allow time for the link to be killed upstream, or to be found paused.
-                if since.elapsed() < self.connector.silence_timeout() {
+                if since.elapsed() < connector.silence_timeout() {
                     continue;
                 }
                 return format!("the upstream did not answer on this link within {:?}", since.elapsed());
             }
-            // Boxed, because the future is large and rarely needed.
-            match Box::pin(self.probe_liveness()).await {
+            match self.probe_liveness().await {
                 ProbeResult::Busy => {}
                 // A suspect link is killed upstream so that its requests cannot run late, unless the server has paused it.
                 ProbeResult::Responsive => {
@@ -121,7 +127,8 @@ impl Liveness {
         {
             return result.clone();
         }
-        let (key, limit) = (self.connector.service_key(), self.connector.settings.connect_timeout);
+        let connector = &self.reachability.connector;
+        let (key, limit) = (connector.service_key(), connector.settings.connect_timeout);
         let result = match self.reachability.connect_within(HandshakeMode::Full, &key, limit).await {
             Ok(connected) if connected.is_busy => ProbeResult::Busy,
             Err(ConnectError::Refused(line)) if is_busy(&line) || is_max_clients_error(&line) => ProbeResult::Busy,

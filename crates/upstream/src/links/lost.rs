@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 
 use super::connector::ServerConnector;
 use crate::connect::kill::{KillHandle, KillQueue};
-use crate::connect::{ConnectError, ConnectedLink, HandshakeMode, LinkKey};
+use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, LinkKey};
 use crate::wire::{encoded, is_busy};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
@@ -29,7 +29,7 @@ impl LostLinks {
         &self,
         connected: &mut ConnectedLink,
         service: Option<&ServerConnector>,
-    ) -> Result<(), ConnectError> {
+    ) -> ConnectResult<()> {
         let _guard = self.kill_lock.lock().await;
         if !self.queue.prune_and_check_pending() {
             return Ok(());
@@ -50,7 +50,7 @@ impl LostLinks {
 
     /// Any reply, even an error, removes the links from the queue, because nothing more can be done. After `-BUSY` they stay for a later
     /// link.
-    async fn kill_through(&self, connected: &mut ConnectedLink) -> Result<(), ConnectError> {
+    async fn kill_through(&self, connected: &mut ConnectedLink) -> ConnectResult<()> {
         if connected.is_busy {
             return Ok(());
         }
@@ -104,7 +104,7 @@ impl LostLinks {
 }
 
 /// Returns those of `ids` that `CLIENT LIST` shows as blocked (`CLIENT PAUSE`). Their requests have arrived and will be answered.
-async fn find_blocked_ids(connected: &mut ConnectedLink, ids: Vec<String>) -> Result<Vec<u64>, ConnectError> {
+async fn find_blocked_ids(connected: &mut ConnectedLink, ids: Vec<String>) -> ConnectResult<Vec<u64>> {
     if ids.is_empty() {
         return Ok(Vec::new());
     }

@@ -18,7 +18,6 @@ pub mod upstream_info;
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -26,7 +25,7 @@ use futures_util::future::LocalBoxFuture;
 use self::auth_check::AuthCheck;
 pub use self::connector::FORMER_MASTER_REASON;
 use self::connector::{ClusterTransport, ServerConnector};
-use self::dedicated::{DedicatedLinks, DedicatedUse};
+use self::dedicated::{DedicatedLinks, DedicatedResult, DedicatedUse};
 pub use self::error::{DedicatedLinkError, NoLinkError, PickedLink, Unavailable};
 use self::failover::Failover;
 use self::liveness::{Liveness, call_on};
@@ -34,18 +33,19 @@ use self::pools::{Lane, Pool};
 use self::reachability::{RETRY_INTERVAL_MAX, Reachability};
 use self::replicas::ReplicaWaits;
 pub use self::settings::LinkSettings;
+use self::settings::RouterContext;
 pub use self::shared::LinkPick;
 use self::shared::SharedLinks;
 use self::upstream_info::UpstreamInfo;
 use crate::connect::{ConnectResult, HandshakeMode, Identity, LinkKey};
 use crate::link::RetryPolicy;
-use crate::link::dedicated::{DedicatedLink, LinkOwner};
+use crate::link::dedicated::LinkOwner;
 use crate::link::reply_slot::CallResult;
 use crate::servers::Server;
 use crate::wire::encoded;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::domain::{Db, Resp};
-use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_telemetry::panic_guard::{spawn_background, spawn_restarting};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
 /// Reply timeout for a cluster node on the watch link, which also carries the other nodes' notifications.
@@ -82,7 +82,6 @@ pub struct Links {
     target: LinkTarget,
     pub connector: Rc<ServerConnector>,
     pub reachability: Rc<Reachability>,
-    pub(crate) liveness: Rc<Liveness>,
     pub shared: Rc<SharedLinks>,
     pub dedicated: Rc<DedicatedLinks>,
     pub(crate) replica_waits: Rc<ReplicaWaits>,
@@ -93,48 +92,33 @@ pub struct Links {
 
 impl AsRef<Liveness> for Links {
     fn as_ref(&self) -> &Liveness {
-        &self.liveness
+        &self.shared.liveness
     }
 }
 
 impl Links {
-    /// `dedicated_in_use` is shared by all workers. Must run within a `LocalSet`.
-    pub(crate) fn new(
-        connector: ServerConnector,
-        read_buffer: Rc<RefCell<Box<[u8]>>>,
-        dedicated_in_use: Arc<AtomicUsize>,
-        target: LinkTarget,
-    ) -> Rc<Links> {
-        let (connector, is_node) = (Rc::new(connector), matches!(target, LinkTarget::ClusterNode));
+    /// Must run within a `LocalSet`.
+    pub(crate) fn new(context: Rc<RouterContext>, endpoint: Endpoint, target: LinkTarget) -> Rc<Links> {
+        let cluster = if let LinkTarget::Cluster(cluster) = &target { Some(cluster.clone() as _) } else { None };
+        let connector = Rc::new(ServerConnector::new(context, endpoint, cluster));
+        let is_node = matches!(target, LinkTarget::ClusterNode);
         let links = Rc::new_cyclic(|weak: &Weak<Links>| {
             let weak = weak.clone();
             let on_recovered = move || weak.upgrade().into_iter().for_each(Links::on_recovered);
             let reachability = Reachability::new(connector.clone(), Box::new(on_recovered));
-            let auth_check = AuthCheck::new(connector.clone(), reachability.clone());
-            let liveness = Liveness::new(connector.clone(), reachability.clone());
-            let shared = SharedLinks::new(connector.clone(), reachability.clone(), auth_check.clone(), read_buffer);
-            let failover = Failover::new(connector.clone(), reachability.clone(), shared.clone(), dedicated_in_use);
+            let auth_check = AuthCheck::new(reachability.clone());
+            let shared = SharedLinks::new(reachability.clone(), auth_check.clone());
+            let failover = Failover::new(shared.clone());
             let dedicated = failover.dedicated.clone();
-            let replica_waits = ReplicaWaits::new(shared.clone(), liveness.clone(), is_node);
+            let replica_waits = ReplicaWaits::new(shared.clone(), is_node);
             let info = RefCell::new(UpstreamInfo::builtin().adapted(connector.settings.passes_lock_commands));
-            Links {
-                target,
-                connector,
-                reachability,
-                liveness,
-                shared,
-                dedicated,
-                replica_waits,
-                auth_check,
-                failover,
-                info,
-            }
+            Links { target, connector, reachability, shared, dedicated, replica_waits, auth_check, failover, info }
         });
         if !links.connector.is_address_unknown() && !is_node {
             links.clone().spawn_fetch_upstream_info();
         }
         let weak = Rc::downgrade(&links);
-        tokio::task::spawn_local(restart_on_panic("closing idle links", async move || {
+        spawn_restarting("closing idle links", async move || {
             loop {
                 tokio::time::sleep(SWEEP_EVERY).await;
                 #[cfg(feature = "testing")]
@@ -142,7 +126,7 @@ impl Links {
                 let Some(links) = weak.upgrade() else { return };
                 links.sweep();
             }
-        }));
+        });
         links
     }
 
@@ -157,19 +141,17 @@ impl Links {
         self.shared.sweep(idle_limit);
         for key in self.dedicated.sweep(idle_limit) {
             // The closed link may have been this user's only one, and so the only sign of a revocation.
-            tokio::task::spawn_local(self.auth_check.clone().check_revoked(key));
+            spawn_background(Box::pin(self.auth_check.clone().check_revoked(key)));
         }
     }
 
     fn on_recovered(self: Rc<Self>) {
         self.clone().spawn_fetch_upstream_info();
-        tokio::task::spawn_local(async move { self.shared.reconnect_used_pools() });
+        spawn_background(Box::pin(async move { self.shared.reconnect_used_pools() }));
     }
 
     fn spawn_fetch_upstream_info(self: Rc<Self>) {
-        tokio::task::spawn_local(restart_on_panic("reading COMMAND from the upstream", async move || {
-            self.fetch_upstream_info().await
-        }));
+        spawn_restarting("reading COMMAND from the upstream", async move || self.fetch_upstream_info().await);
     }
 
     async fn fetch_upstream_info(self: &Rc<Self>) {
@@ -178,7 +160,7 @@ impl Links {
         }
         let call = |args: &[&[u8]]| self.call_as_service(self.default_db(), &encoded(args));
         loop {
-            match UpstreamInfo::fetch(call, self.connector.callbacks.on_upstream_info.as_deref()).await {
+            match UpstreamInfo::fetch(call, self.connector.context.on_upstream_info.as_deref()).await {
                 Ok(Some(upstream_info)) => {
                     self.info.replace(upstream_info.adapted(self.settings().passes_lock_commands));
                     if let Some(cluster) = self.cluster() {
@@ -288,7 +270,7 @@ impl Links {
     }
 
     /// Takes or opens a dedicated link. Fails immediately if the upstream is unavailable.
-    pub async fn try_take_dedicated(&self, key: &LinkKey) -> Result<DedicatedLink, DedicatedLinkError> {
+    pub async fn try_take_dedicated(&self, key: &LinkKey) -> DedicatedResult {
         self.dedicated.try_take(key, DedicatedUse::Session).await
     }
 
@@ -296,8 +278,8 @@ impl Links {
     pub fn close_links_of(&self, users: &[&[u8]]) {
         let is_theirs =
             |key: &LinkKey| matches!(&key.identity, Identity::Named(named) if users.contains(&named.name()));
-        self.dedicated.close_where(is_theirs);
-        self.shared.close_where(is_theirs);
+        self.dedicated.close_where(&is_theirs);
+        self.shared.close_where(&is_theirs);
     }
 
     /// Whether another server has become the master.

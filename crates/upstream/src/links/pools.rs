@@ -37,7 +37,7 @@ impl Lane {
 /// The shared links of one key in one lane.
 pub struct Pool {
     key: LinkKey,
-    lane: Lane,
+    pub(super) own_lane: Lane,
     pub(super) links: RefCell<Vec<Rc<Link>>>,
     /// Used in place of links where the upstream is a cluster.
     pub(super) streams: Rc<SpareStreams>,
@@ -46,17 +46,13 @@ pub struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(key: LinkKey, lane: Lane) -> Rc<Pool> {
-        Rc::new(Pool { key, lane, links: RefCell::default(), streams: Rc::default(), lanes: Default::default() })
+    pub(super) fn new(key: LinkKey, own_lane: Lane) -> Rc<Pool> {
+        Rc::new(Pool { key, own_lane, links: RefCell::default(), streams: Rc::default(), lanes: Default::default() })
     }
 
     #[inline]
     pub fn key(&self) -> &LinkKey {
         &self.key
-    }
-
-    pub fn current_lane(&self) -> Lane {
-        self.lane
     }
 
     pub fn is_open(&self) -> bool {
@@ -79,7 +75,7 @@ impl Pool {
     pub(super) fn close_idle(self: &Rc<Self>, limit: Duration) -> bool {
         self.streams.take();
         self.links.borrow_mut().retain(|link| {
-            let is_idle = link.pending_replies() == 0 && link.last_used().is_some_and(|at| at.elapsed() > limit);
+            let is_idle = link.pending_replies() == 0 && link.last_used.get().is_some_and(|at| at.elapsed() > limit);
             if is_idle {
                 link.retire();
             }
@@ -96,9 +92,9 @@ impl Pool {
         links.retain(|link| link.is_usable());
         let accepted = || links.iter().filter(|link| accepts(link));
         let is_free = |link: &&Rc<Link>| {
-            link.pending_replies() < BUSY_REPLIES && link.backlog() < BUSY_BACKLOG_BYTES && !link.is_stuck()
+            link.pending_replies() < BUSY_REPLIES && link.backlog() < BUSY_BACKLOG_BYTES && !link.is_stuck.get()
         };
-        let load = |link: &&Rc<Link>| (link.is_stuck(), link.backlog(), link.pending_replies());
+        let load = |link: &&Rc<Link>| (link.is_stuck.get(), link.backlog(), link.pending_replies());
         match accepted().find(is_free) {
             Some(link) => Some((link.clone(), true)),
             None => Some((accepted().min_by_key(load)?.clone(), false)),
@@ -107,7 +103,7 @@ impl Pool {
 
     pub(super) fn has_room(&self, shared: usize) -> bool {
         let links = self.links.borrow();
-        let spare = if links.iter().all(|link| link.is_stuck()) { EXTRA_LINKS_MAX } else { 0 };
+        let spare = if links.iter().all(|link| link.is_stuck.get()) { EXTRA_LINKS_MAX } else { 0 };
         links.len() < shared + spare
     }
 
@@ -119,6 +115,6 @@ impl Pool {
     /// Whether the pool has links and all of them are stuck. A connecting link is never stuck.
     pub(super) fn is_stuck(&self) -> bool {
         let links = self.links.borrow();
-        !links.is_empty() && links.iter().all(|link| link.is_stuck())
+        !links.is_empty() && links.iter().all(|link| link.is_stuck.get())
     }
 }

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
 
@@ -16,7 +17,7 @@ use crate::connect::kill::KillQueue;
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, Identity, LinkKey};
 use crate::servers::breaker::BreakerState;
 use lockgate_core::testing::injected_bug;
-use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_telemetry::panic_guard::spawn_restarting;
 
 pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Longest interval between attempts to connect to a former master in order to kill lost links.
@@ -29,7 +30,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// One worker's view of whether a server responds, based on the outcomes of its connection attempts.
 pub struct Reachability {
-    connector: Rc<ServerConnector>,
+    pub(super) connector: Rc<ServerConnector>,
     lost: LostLinks,
     /// Why the server is down, and its connect count when it was marked so.
     down: RefCell<Option<(Rc<str>, u64)>>,
@@ -45,15 +46,13 @@ impl Reachability {
         let (lost, down, is_reconnecting, auth_required, recovered) = Default::default();
         let this = Rc::new(Self { connector, lost, down, is_reconnecting, auth_required, recovered, on_recovered });
         let (weak, queue) = (Rc::downgrade(&this), this.lost.queue.clone());
-        tokio::task::spawn_local(restart_on_panic("killing lost links", async move || {
-            connect_to_kill_lost_links(&weak, &queue).await
-        }));
+        spawn_restarting("killing lost links", async move || connect_to_kill_lost_links(&weak, &queue).await);
         this
     }
 
-    /// Connects with the full handshake, and records the outcome.
-    pub async fn connect(self: &Rc<Self>, key: &LinkKey) -> ConnectResult {
-        self.connect_within(HandshakeMode::Full, key, self.connector.silence_timeout()).await
+    /// Connects with the full handshake, and records the outcome. Boxed, so that callers in other crates do not compile it again.
+    pub fn connect<'a>(self: &'a Rc<Self>, key: &'a LinkKey) -> LocalBoxFuture<'a, ConnectResult> {
+        Box::pin(self.connect_within(HandshakeMode::Full, key, self.connector.silence_timeout()))
     }
 
     /// Connects, kills lost links, and records the outcome.
@@ -85,7 +84,7 @@ impl Reachability {
     }
 
     /// Runs before a new connection sends anything else, and before the upstream is marked as available.
-    async fn kill_lost_links(&self, key: &LinkKey, connected: &mut ConnectedLink) -> Result<(), ConnectError> {
+    async fn kill_lost_links(&self, key: &LinkKey, connected: &mut ConnectedLink) -> ConnectResult<()> {
         if connected.needs_auth || !self.lost.queue.prune_and_check_pending() {
             return Ok(());
         }
@@ -98,7 +97,7 @@ impl Reachability {
     }
 
     /// Tests on a new connection whether the server requires authentication.
-    pub(super) async fn check_auth_required(self: &Rc<Self>) -> Result<(), ConnectError> {
+    pub(super) async fn check_auth_required(self: &Rc<Self>) -> ConnectResult<()> {
         let key = LinkKey { identity: Identity::Unauthenticated, ..self.connector.service_key() };
         let outcome = self.connector.connect(HandshakeMode::AuthCheck, &key, self.connector.silence_timeout()).await;
         self.record_outcome(outcome.as_ref().err());
@@ -161,7 +160,7 @@ impl Reachability {
     }
 
     fn mark_down(self: &Rc<Self>, why: &Rc<str>) {
-        self.connector.report_master_suspect();
+        (self.connector.context.on_master_suspect)(());
         let was_up = self.down.replace(Some((why.clone(), self.connector.server.connect_count()))).is_none();
         if was_up
             && !self.connector.is_address_unknown()
@@ -176,9 +175,10 @@ impl Reachability {
     async fn reconnect_loop(self: &Rc<Self>) {
         let down_since = Instant::now();
         let ServerConnector { server, settings, .. } = &*self.connector;
-        let mut pause = server.initial_backoff(settings.retry_base, self.max_reconnect_backoff(Duration::ZERO));
+        let first_pause_max = self.max_reconnect_backoff(Duration::ZERO);
+        let mut pause = server.breaker.lock().initial_backoff(settings.retry_base, first_pause_max);
         loop {
-            let reached = server.next_connect();
+            let reached = server.connected.notified();
             if self.connector.is_former() || self.unavailable_reason().is_none() {
                 break;
             }
@@ -190,7 +190,7 @@ impl Reachability {
             }
             #[cfg(feature = "testing")]
             lockgate_telemetry::panic_guard::failpoint::hit("reconnecting to the upstream");
-            if server.try_claim_probe(pause) {
+            if server.breaker.lock().try_claim_probe(Instant::now(), pause) {
                 let _ = self.connect(&self.connector.service_key()).await;
             }
             pause = (pause * 2).min(self.max_reconnect_backoff(down_since.elapsed()));
@@ -213,9 +213,7 @@ impl Reachability {
     pub(super) fn reconnect_if_down(self: &Rc<Self>) {
         if self.down.borrow().is_some() && !self.is_reconnecting.replace(true) {
             let this = self.clone();
-            tokio::task::spawn_local(restart_on_panic("reconnecting to the upstream", async move || {
-                this.reconnect_loop().await
-            }));
+            spawn_restarting("reconnecting to the upstream", async move || this.reconnect_loop().await);
         }
     }
 
@@ -258,7 +256,7 @@ impl Reachability {
 /// Connects in order to kill lost links, in case no other connection attempt does so.
 async fn connect_to_kill_lost_links(reachability: &Weak<Reachability>, queue: &KillQueue) {
     loop {
-        queue.wait_for_new().await;
+        queue.added.notified().await;
         let mut pause = Duration::ZERO;
         loop {
             tokio::time::sleep(pause).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::liveness::{Liveness, call_on};
+use super::liveness::call_on;
 use super::pools::Lane;
 use super::shared::SharedLinks;
 use crate::cluster::slot::Slot;
@@ -22,7 +22,7 @@ use crate::wire::{encoded, info_field, parse_number};
 use lockgate_core::domain::{Db, FastMap, ReplicaRequirement};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_telemetry::panic_guard::catch_panic;
+use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 
 /// The timeout argument of `WAIT`.
 const WAIT_TIMEOUT_MS: &str = "1000";
@@ -32,6 +32,8 @@ const REPLICA_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 const FENCE_COUNTER_KEY: &str = "lockgate:fence";
 
 type ReplicaOutcome = Result<ReplicationStatus, CallError>;
+/// One outcome per call; `None` if the fence counter is not a string.
+type BatchResult = Result<Option<Vec<ReplicaOutcome>>, CallError>;
 
 struct ReplicaWait {
     key: Vec<u8>,
@@ -52,23 +54,16 @@ pub struct ReplicationStatus {
 /// The calls that wait for one server's replicas, by database.
 pub(crate) struct ReplicaWaits {
     shared: Rc<SharedLinks>,
-    liveness: Rc<Liveness>,
     /// The server is a cluster node, which has one fence counter per slot.
     is_cluster_node: bool,
     by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
     counted_at: Cell<Option<Instant>>,
 }
 
-impl AsRef<Liveness> for ReplicaWaits {
-    fn as_ref(&self) -> &Liveness {
-        &self.liveness
-    }
-}
-
 impl ReplicaWaits {
-    pub(super) fn new(shared: Rc<SharedLinks>, liveness: Rc<Liveness>, is_cluster_node: bool) -> Rc<Self> {
+    pub(super) fn new(shared: Rc<SharedLinks>, is_cluster_node: bool) -> Rc<Self> {
         let (by_db, counted_at) = Default::default();
-        Rc::new(ReplicaWaits { shared, liveness, is_cluster_node, by_db, counted_at })
+        Rc::new(ReplicaWaits { shared, is_cluster_node, by_db, counted_at })
     }
 
     pub fn wait(
@@ -81,11 +76,11 @@ impl ReplicaWaits {
         let mut by_db = self.by_db.borrow_mut();
         if !by_db.contains_key(&db) {
             let this = self.clone();
-            tokio::task::spawn_local(async move {
+            spawn_background(Box::pin(async move {
                 // After a panic, the waiting calls fail, and the next call starts a new task.
                 let _ = catch_panic(this.serve_waits(db)).await;
                 this.by_db.borrow_mut().remove(&db);
-            });
+            }));
         }
         by_db.entry(db).or_default().push(ReplicaWait { key: key.to_vec(), replicas, reply_tx });
         async move {
@@ -94,7 +89,7 @@ impl ReplicaWaits {
     }
 
     /// Serves one batch after another until no calls are waiting.
-    async fn serve_waits(self: &Rc<Self>, db: Db) {
+    async fn serve_waits(&self, db: Db) {
         loop {
             let batch = match self.by_db.borrow_mut().get_mut(&db) {
                 Some(wait) if !wait.is_empty() => std::mem::take(wait),
@@ -107,7 +102,7 @@ impl ReplicaWaits {
         }
     }
 
-    async fn wait_for_batch(self: &Rc<Self>, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaOutcome>, CallError> {
+    async fn wait_for_batch(&self, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaOutcome>, CallError> {
         let pool = self.shared.pool(LinkKey::service(db)).lane(Lane::Replicas);
         let link = self.shared.pick(&pool)?;
         let counter = match batch.first().filter(|_| self.is_cluster_node) {
@@ -118,20 +113,14 @@ impl ReplicaWaits {
             return Ok(outcomes);
         }
         // A client has overwritten the counter with another type. The key is reserved for Lockgate, so delete it.
-        call_on(self.clone(), Ok(link.clone()), &encoded(&[b"DEL", counter.as_bytes()])).await?;
+        call_on(self.shared.clone(), Ok(link.clone()), &encoded(&[b"DEL", counter.as_bytes()])).await?;
         let outcomes = self.wait_on_link(&link, batch, &counter).await?;
         outcomes.ok_or_else(|| CallError::Unavailable(format!("'{counter}' is not a string")))
     }
 
-    /// Returns `None` if the key `counter` is not a string.
-    async fn wait_on_link(
-        self: &Rc<Self>,
-        link: &Rc<Link>,
-        batch: &[ReplicaWait],
-        counter: &str,
-    ) -> Result<Option<Vec<ReplicaOutcome>>, CallError> {
-        let send = |args: &[&[u8]]| call_on(self.clone(), Ok(link.clone()), &encoded(args));
-        let max_seen = &self.shared.settings().max_replicas_seen;
+    async fn wait_on_link(&self, link: &Rc<Link>, batch: &[ReplicaWait], counter: &str) -> BatchResult {
+        let send = |args: &[&[u8]]| call_on(self.shared.clone(), Ok(link.clone()), &encoded(args));
+        let max_seen = &self.shared.connector.settings.max_replicas_seen;
         let replicas = batch.first().map(|wait| wait.replicas).unwrap_or_default();
         if replicas == ReplicaRequirement::Majority
             && self.counted_at.get().is_none_or(|at| at.elapsed() >= REPLICA_COUNT_INTERVAL)
@@ -143,11 +132,8 @@ impl ReplicaWaits {
         }
         let replicas_needed = replicas.required_acks(max_seen.load(Ordering::Relaxed));
         // APPEND, WAIT and the GETs are pipelined in one write.
-        let written = if injected_bug("wait-without-write") {
-            send(&[b"TOUCH", counter.as_bytes()])
-        } else {
-            send(&[b"APPEND", counter.as_bytes(), b""])
-        };
+        let (counter, skips_write) = (counter.as_bytes(), injected_bug("wait-without-write"));
+        let written = if skips_write { send(&[b"TOUCH", counter]) } else { send(&[b"APPEND", counter, b""]) };
         let waited = send(&[b"WAIT", replicas_needed.to_string().as_bytes(), WAIT_TIMEOUT_MS.as_bytes()]);
         let values: Vec<_> = batch.iter().map(|wait| send(&[b"GET", &wait.key])).collect();
         let written = written.await?;

@@ -1,16 +1,21 @@
-//! The settings and callbacks of a set of links.
+//! The settings, shared state and callbacks of a worker's links.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use super::upstream_info::RawUpstreamInfo;
+use crate::cluster::state::ClusterState;
 use crate::connect::{ConnectOptions, ConnectResult, Connector, Credentials, HandshakeMode, LinkKey, open_connection};
+use crate::servers::Servers;
 use lockgate_config::url::Endpoint;
 
+pub const READ_BUFFER_BYTES: usize = 64 << 10;
+
 /// Link settings, mostly from the `[links]` section of the configuration.
-#[derive(Clone, Debug)]
+#[derive(Clone, Default)]
 pub struct LinkSettings {
     /// Shared links per worker and pool.
     pub shared: usize,
@@ -48,20 +53,13 @@ impl LinkSettings {
     pub fn for_one_off_requests(limit: Duration) -> LinkSettings {
         LinkSettings {
             shared: 1,
-            is_relay: false,
             dedicated_max: 1,
             connect_timeout: limit,
             reply_timeout: limit,
-            idle_timeout: Duration::ZERO,
-            keepalive: Duration::ZERO,
-            hold_timeout: Duration::ZERO,
             retry_base: Duration::from_millis(50),
             retry_max: Duration::from_millis(500),
-            follows_master: false,
-            max_replicas_seen: Arc::default(),
-            passes_lock_commands: false,
             name: "lockgate".into(),
-            connector: Connector::default(),
+            ..LinkSettings::default()
         }
     }
 
@@ -72,16 +70,46 @@ impl LinkSettings {
     }
 }
 
-pub type Callback<T> = Rc<dyn Fn(T)>;
 pub type UpstreamInfoCallback = Rc<dyn Fn(&RawUpstreamInfo<'_>)>;
 /// Receives rejected credentials and the time at which they were tried.
 pub type RevokedCallback = Rc<dyn Fn(&Credentials, std::time::Instant)>;
 
-/// How links report events to higher layers; see [`crate::router::RouterContext`].
-#[derive(Clone, Default)]
-pub(crate) struct Callbacks {
-    pub on_connected: Option<Callback<Option<u64>>>,
-    pub on_revoked: Option<RevokedCallback>,
+/// What a worker's links to all servers have in common.
+pub struct RouterContext {
+    /// The credentials and database from the upstream URL, with the first master's address if it is known.
+    pub endpoint: Endpoint,
+    pub other_masters: Vec<Endpoint>,
+    pub settings: LinkSettings,
+    pub read_buffer: Rc<RefCell<Box<[u8]>>>,
+    /// The number of dedicated links in use in the whole process.
+    pub dedicated_in_use: Arc<AtomicUsize>,
+    pub servers: Servers,
+    /// Called with the server's time when a shared link has connected, before it sends anything. The server may have lost writes.
+    pub on_connected: Rc<dyn Fn(Option<u64>)>,
+    /// Called with credentials that the server has rejected. The user's other passwords may still be valid.
+    pub on_revoked: RevokedCallback,
+    /// Called with a server's raw `COMMAND` and `INFO server` replies.
     pub on_upstream_info: Option<UpstreamInfoCallback>,
-    pub on_master_suspect: Option<Callback<()>>,
+    /// Called when the server may no longer be the master.
+    pub on_master_suspect: Rc<dyn Fn(())>,
+    pub cluster: Option<Arc<ClusterState>>,
+}
+
+impl RouterContext {
+    /// A context for a single server, with callbacks that do nothing.
+    pub fn for_single_server(endpoint: Endpoint, settings: LinkSettings) -> RouterContext {
+        RouterContext {
+            endpoint,
+            other_masters: Vec::new(),
+            settings,
+            read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES].into_boxed_slice())),
+            dedicated_in_use: Arc::default(),
+            servers: Servers::default(),
+            on_connected: Rc::new(|_| {}),
+            on_revoked: Rc::new(|_, _| {}),
+            on_master_suspect: Rc::new(|()| {}),
+            on_upstream_info: None,
+            cluster: None,
+        }
+    }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use super::auth_check::AuthCheck;
 use super::connector::{ClusterTransport, ServerConnector};
 use super::error::{NoLinkError, PickedLink, Unavailable};
+use super::liveness::Liveness;
 use super::pools::{Lane, Pool};
 use super::reachability::Reachability;
-use super::settings::LinkSettings;
 use crate::connect::{ConnectResult, HandshakeMode, LinkKey};
 use crate::link::stuck::StuckMonitor;
 use crate::link::{Link, PooledStream, PushListener, RetryPolicy};
 use lockgate_core::domain::FastMap;
-use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_telemetry::panic_guard::spawn_restarting;
 
 /// Shared links per worker above which each new link closes the longest-idle one. Every user has separate links, so they would otherwise
 /// accumulate.
@@ -33,10 +33,10 @@ pub enum LinkPick {
 }
 
 pub struct SharedLinks {
-    connector: Rc<ServerConnector>,
-    reachability: Rc<Reachability>,
+    pub(super) connector: Rc<ServerConnector>,
+    pub(super) reachability: Rc<Reachability>,
     auth_check: Rc<AuthCheck>,
-    read_buffer: Rc<RefCell<Box<[u8]>>>,
+    pub(crate) liveness: Liveness,
     pools: RefCell<FastMap<LinkKey, Rc<Pool>>>,
     stuck_monitor: Rc<StuckMonitor>,
     /// Whether a cluster node's master has been identified since the last new link, which could lead to a restarted server. `None` before
@@ -44,25 +44,22 @@ pub struct SharedLinks {
     is_identified: Cell<Option<bool>>,
 }
 
-impl SharedLinks {
-    pub(super) fn new(
-        connector: Rc<ServerConnector>,
-        reachability: Rc<Reachability>,
-        auth_check: Rc<AuthCheck>,
-        read_buffer: Rc<RefCell<Box<[u8]>>>,
-    ) -> Rc<SharedLinks> {
-        let (pools, stuck_monitor, is_identified) = Default::default();
-        let this = Self { connector, reachability, auth_check, read_buffer, pools, stuck_monitor, is_identified };
-        let this = Rc::new(this);
-        let (weak, monitor) = (Rc::downgrade(&this), this.stuck_monitor.clone());
-        tokio::task::spawn_local(restart_on_panic("detecting stuck links", async move || {
-            monitor.run(|| Some(weak.upgrade()?.bypass_stuck_links())).await
-        }));
-        this
+impl AsRef<Liveness> for SharedLinks {
+    fn as_ref(&self) -> &Liveness {
+        &self.liveness
     }
+}
 
-    pub(super) fn settings(&self) -> &LinkSettings {
-        &self.connector.settings
+impl SharedLinks {
+    pub(super) fn new(reachability: Rc<Reachability>, auth_check: Rc<AuthCheck>) -> Rc<SharedLinks> {
+        let (pools, stuck_monitor, is_identified) = Default::default();
+        let (connector, liveness) = (reachability.connector.clone(), Liveness::new(reachability.clone()));
+        let this = Rc::new(Self { connector, reachability, auth_check, liveness, pools, stuck_monitor, is_identified });
+        let (weak, monitor) = (Rc::downgrade(&this), this.stuck_monitor.clone());
+        spawn_restarting("detecting stuck links", async move || {
+            monitor.run(|| Some(weak.upgrade()?.bypass_stuck_links())).await
+        });
+        this
     }
 
     /// The pool for `key` in [`Lane::Data`].
@@ -76,7 +73,7 @@ impl SharedLinks {
 
     /// The pool with the same key and lane as `other`, which may belong to another server.
     pub fn pool_like(&self, other: &Pool) -> Rc<Pool> {
-        self.pool(other.key().clone()).lane(other.current_lane())
+        self.pool(other.key().clone()).lane(other.own_lane)
     }
 
     pub fn has_open_link(&self, key: &LinkKey) -> bool {
@@ -93,7 +90,7 @@ impl SharedLinks {
             least_busy => least_busy.map(|(link, _)| link),
         };
         match (least_busy, self.reachability.require_available()) {
-            (Some(link), available) if available.is_err() || !pool.has_room(self.settings().shared) => Ok(link),
+            (Some(link), available) if available.is_err() || !pool.has_room(self.connector.settings.shared) => Ok(link),
             (_, available) => available.map(|()| self.add_link(pool)),
         }
     }
@@ -111,7 +108,7 @@ impl SharedLinks {
         let connecting = pool.links.borrow().iter().find(|link| !link.is_open()).cloned();
         match (least_busy, connecting, available) {
             (Some(least_busy), connecting, available) => {
-                if connecting.is_none() && available.is_ok() && pool.has_room(self.settings().shared) {
+                if connecting.is_none() && available.is_ok() && pool.has_room(self.connector.settings.shared) {
                     self.add_link(pool);
                 }
                 LinkPick::Open(least_busy)
@@ -124,7 +121,7 @@ impl SharedLinks {
 
     fn stream_link(&self, cluster: &Rc<dyn ClusterTransport>, pool: &Pool, retry_policy: RetryPolicy) -> Rc<Link> {
         let spare = pool.streams.borrow_mut().pop();
-        let stream = spare.unwrap_or_else(|| cluster.clone().new_stream(pool.key(), pool.current_lane()));
+        let stream = spare.unwrap_or_else(|| cluster.clone().new_stream(pool.key(), pool.own_lane));
         stream.set_retry_policy(retry_policy);
         Link::for_stream(PooledStream { stream, spares: pool.streams.clone() })
     }
@@ -140,8 +137,8 @@ impl SharedLinks {
                 LinkPick::Open(link) => return Ok(link),
                 LinkPick::Connecting(link) => {
                     link.wait_for_connect().await;
-                    if let Some(line) = link.refusal() {
-                        return Err(NoLinkError::Refused(line));
+                    if let Some(line) = link.refusal.get() {
+                        return Err(NoLinkError::Refused(line.clone()));
                     }
                 }
                 LinkPick::Unavailable(unavailable) => {
@@ -167,18 +164,17 @@ impl SharedLinks {
 
     fn spawn_link(self: &Rc<Self>, key: LinkKey, push_listener: Option<Rc<dyn PushListener>>) -> Rc<Link> {
         let link = Link::connecting(&self.stuck_monitor, push_listener);
+        // Not boxed: this task is polled for every batch of requests.
         tokio::task::spawn_local(self.clone().run_link(link.clone(), key));
         link
     }
 
     /// Holds `self` only while connecting, so that an open link does not keep the pools alive.
     async fn run_link(self: Rc<Self>, link: Rc<Link>, key: LinkKey) {
-        let (weak, read_buffer) = (Rc::downgrade(&self), self.read_buffer.clone());
+        let (weak, read_buffer) = (Rc::downgrade(&self), self.connector.context.read_buffer.clone());
         let openings = self.connector.server.openings();
         let ended = link.clone().drive(self.connect(&key), read_buffer).await;
-        if let Some(push_listener) = link.push_listener() {
-            push_listener.on_closed();
-        }
+        link.notify_closed();
         let (Some(this), Some(is_broken)) = (weak.upgrade(), ended) else { return };
         let connector = &this.connector;
         // Neither a link from before the breaker last opened nor a link to a whole cluster shows a server's current health.
@@ -194,9 +190,7 @@ impl SharedLinks {
         let mode = HandshakeMode::Named(&self.connector.settings.name);
         let connected = self.reachability.connect_within(mode, key, self.connector.silence_timeout()).await?;
         self.is_identified.set(Some(false));
-        if let Some(callback) = &self.connector.callbacks.on_connected {
-            callback(connected.time_us);
-        }
+        (self.connector.context.on_connected)(connected.time_us);
         Ok(connected)
     }
 
@@ -213,7 +207,7 @@ impl SharedLinks {
         let usable: Vec<_> = self.all_links().into_iter().filter(|link| link.is_usable()).collect();
         let idle = usable.iter().filter(|link| link.is_open() && link.pending_replies() == 0 && link.backlog() == 0);
         if usable.len() >= SHARED_LINKS_MAX
-            && let Some(link) = idle.min_by_key(|link| link.last_used())
+            && let Some(link) = idle.min_by_key(|link| link.last_used.get())
         {
             link.retire();
         }
@@ -224,7 +218,7 @@ impl SharedLinks {
         let mut has_pending = false;
         for pool in self.all_pools() {
             pool.links.borrow().iter().for_each(|link| has_pending |= link.update_stuck_state());
-            let has_room = pool.has_room(self.settings().shared);
+            let has_room = pool.has_room(self.connector.settings.shared);
             if pool.is_stuck() && has_room && self.reachability.require_available().is_ok() {
                 self.add_link(&pool);
             }
@@ -236,7 +230,9 @@ impl SharedLinks {
     pub(super) fn warm_up(self: &Rc<Self>) -> usize {
         let (pool, mut opened) = (self.pool(self.connector.service_key()), 0);
         for pool in [Lane::Data, Lane::Locks].map(|lane| pool.lane(lane)) {
-            while self.reachability.require_available().is_ok() && pool.links.borrow().len() < self.settings().shared {
+            while self.reachability.require_available().is_ok()
+                && pool.links.borrow().len() < self.connector.settings.shared
+            {
                 self.add_link(&pool);
                 opened += 1;
             }
@@ -256,7 +252,7 @@ impl SharedLinks {
         }
     }
 
-    pub(super) fn close_where(&self, matches: impl Fn(&LinkKey) -> bool) {
+    pub(super) fn close_where(&self, matches: &dyn Fn(&LinkKey) -> bool) {
         for pool in self.all_pools().iter().filter(|pool| matches(pool.key())) {
             pool.links.take().iter().for_each(|link| link.retire());
         }

@@ -4,7 +4,6 @@ pub mod breaker;
 mod info_permissions;
 mod rtt;
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -53,7 +52,8 @@ impl std::fmt::Debug for Servers {
 #[derive(Default)]
 struct ServerRegistry {
     thresholds: Thresholds,
-    all: Mutex<HashMap<Address, Arc<Server>>>,
+    /// Sorted by the text of the address.
+    all: Mutex<Vec<(Address, Arc<Server>)>>,
     on_change: OnceLock<ChangeCallback>,
 }
 
@@ -70,13 +70,13 @@ impl Servers {
     /// The server at `address`, which is registered on first use.
     pub fn get_or_insert(&self, address: &Address) -> Arc<Server> {
         let mut all = self.0.all.lock();
-        let server = || Arc::new(Server::new(address.to_string(), self.0.clone()));
-        all.entry(address.clone()).or_insert_with(server).clone()
-    }
-
-    /// Creates an unregistered server, to represent a whole cluster. Its state changes are not reported.
-    pub fn untracked(&self, address: &Address) -> Arc<Server> {
-        Arc::new(Server::new(address.to_string(), Arc::default()))
+        if let Some((_, server)) = all.iter().find(|(known, _)| known == address) {
+            return server.clone();
+        }
+        let server = Server::new(address, self.0.clone());
+        let at = all.partition_point(|(_, other)| other.address < server.address);
+        all.insert(at, (address.clone(), server.clone()));
+        server
     }
 
     /// The status of the servers in use, sorted by address. Former masters are omitted.
@@ -84,9 +84,7 @@ impl Servers {
         let all = self.0.all.lock();
         let resolved = all.iter().filter(|(address, _)| !matches!(address, Address::Unresolved(_)));
         let known = resolved.filter(|(_, server)| !server.is_former.load(Ordering::Relaxed));
-        let mut statuses: Vec<_> = known.map(|(_, server)| server.status()).collect();
-        statuses.sort_by(|a, b| a.server.cmp(&b.server));
-        statuses
+        known.map(|(_, server)| server.status()).collect()
     }
 }
 
@@ -95,33 +93,41 @@ impl Servers {
 pub struct Server {
     address: String,
     registry: Arc<ServerRegistry>,
-    breaker: Mutex<Breaker>,
+    /// Its state must only change through `update_breaker`.
+    pub(crate) breaker: Mutex<Breaker>,
     /// A copy of the breaker's state that can be read without the lock.
     state: AtomicU8,
     rtt: Mutex<RttEstimator>,
     last_failure: Mutex<Arc<str>>,
-    rejection: Mutex<Option<String>>,
+    /// Why the server rejects Lockgate's own new connections, if it does.
+    pub(crate) rejection: Mutex<Option<String>>,
     failures: AtomicU64,
     openings: AtomicU64,
     connect_count: AtomicU64,
     /// Notified whenever a connection attempt reaches the server.
-    connected: Notify,
+    pub(crate) connected: Notify,
     log_limiter: LogRateLimiter,
     is_down_logged: AtomicBool,
     /// Another server has replaced this one as the master.
-    is_former: AtomicBool,
+    pub(crate) is_former: AtomicBool,
     replacement_count: AtomicU64,
     /// The newest `run_id` that a link or a probe has read, and when it was first read.
     observed_run: Mutex<Option<(Box<[u8]>, Instant)>>,
-    /// The `run_id` has changed since the last call of `take_restart`.
-    has_restarted: AtomicBool,
+    /// The `run_id` has changed, and no worker has reported that yet.
+    pub(crate) has_restarted: AtomicBool,
     /// The users that the server allowed to run `INFO`.
     pub(crate) info_permissions: InfoPermissions,
 }
 
 impl Server {
-    fn new(address: String, registry: Arc<ServerRegistry>) -> Server {
-        Server { address, breaker: Mutex::new(Breaker::new(registry.thresholds)), registry, ..Server::default() }
+    fn new(address: &Address, registry: Arc<ServerRegistry>) -> Arc<Server> {
+        let breaker = Mutex::new(Breaker::new(registry.thresholds));
+        Arc::new(Server { address: address.to_string(), breaker, registry, ..Server::default() })
+    }
+
+    /// Creates a server outside the registry, whose state changes are not reported.
+    pub(crate) fn untracked(address: &Address) -> Arc<Server> {
+        Server::new(address, Arc::default())
     }
 
     pub fn state(&self) -> BreakerState {
@@ -155,22 +161,6 @@ impl Server {
         self.connect_count.load(Ordering::Acquire)
     }
 
-    /// Resolves when a connection attempt reaches the server after this call.
-    pub fn next_connect(&self) -> impl Future<Output = ()> + '_ {
-        self.connected.notified()
-    }
-
-    /// Why the server rejects Lockgate's own new connections, if it does.
-    pub(crate) fn rejection(&self) -> Option<String> {
-        self.rejection.lock().clone()
-    }
-
-    /// Sets or clears the rejection reason. Returns whether the server has just started to reject connections.
-    pub(crate) fn set_rejection(&self, why: Option<String>) -> bool {
-        let mut rejection = self.rejection.lock();
-        std::mem::replace(&mut *rejection, why).is_none() && rejection.is_some()
-    }
-
     pub fn last_failure(&self) -> Arc<str> {
         self.last_failure.lock().clone()
     }
@@ -187,10 +177,6 @@ impl Server {
         self.is_down_logged.swap(false, Ordering::AcqRel)
     }
 
-    pub(crate) fn set_former(&self, is_former: bool) {
-        self.is_former.store(is_former, Ordering::Relaxed);
-    }
-
     pub fn mark_replaced(&self) {
         self.replacement_count.fetch_add(1, Ordering::AcqRel);
     }
@@ -202,11 +188,6 @@ impl Server {
             let previous = observed.replace((run_id.into(), Instant::now()));
             self.has_restarted.fetch_or(previous.is_some(), Ordering::Relaxed);
         }
-    }
-
-    /// Whether the `run_id` has changed since the last call.
-    pub(crate) fn take_restart(&self) -> bool {
-        self.has_restarted.swap(false, Ordering::Relaxed)
     }
 
     /// How long this run is known to have been at the address.
@@ -221,14 +202,6 @@ impl Server {
 
     pub fn openings(&self) -> u64 {
         self.openings.load(Ordering::Acquire)
-    }
-
-    pub fn try_claim_probe(&self, pause: Duration) -> bool {
-        self.breaker.lock().try_claim_probe(Instant::now(), pause)
-    }
-
-    pub fn initial_backoff(&self, base: Duration, max_backoff: Duration) -> Duration {
-        self.breaker.lock().initial_backoff(base, max_backoff)
     }
 
     pub fn record_rtt(&self, rtt: Duration) {
@@ -246,7 +219,7 @@ impl Server {
             state: self.state(),
             failures: self.failures.load(Ordering::Relaxed),
             openings: self.openings(),
-            rejection: self.rejection(),
+            rejection: self.rejection.lock().clone(),
         }
     }
 

@@ -11,7 +11,7 @@ use nix::sys::socket::getsockopt;
 use tokio::time::Instant;
 
 use super::socket::{TcpWriter, UnackedData, Writer};
-use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_telemetry::panic_guard::spawn_restarting;
 
 #[derive(Clone, Copy, Debug)]
 struct TcpInfo;
@@ -49,20 +49,20 @@ impl PeerMonitor {
         let peers = Rc::new(PeerMonitor { writers: RefCell::default(), silence_timeout });
         if !silence_timeout.is_zero() {
             let (weak, pause) = (Rc::downgrade(&peers), (silence_timeout / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN));
-            tokio::task::spawn_local(restart_on_panic("detecting dead peers", async move || {
+            spawn_restarting("detecting dead peers", async move || {
                 loop {
                     tokio::time::sleep(pause).await;
                     let Some(peers) = weak.upgrade() else { return };
                     peers.close_dead_peers(Instant::now());
                 }
-            }));
+            });
         }
         peers
     }
 
     /// Monitors the peer of `writer` until the writer is dropped.
     pub fn add(&self, writer: &Writer) {
-        let Some(writer) = writer.tcp() else { return };
+        let (Writer::Tcp(writer) | Writer::Tls(writer, _)) = writer else { return };
         let mut writers = self.writers.borrow_mut();
         if writers.len() == writers.capacity() {
             writers.retain(|writer| writer.strong_count() > 0);
@@ -73,11 +73,6 @@ impl PeerMonitor {
     /// Stops monitoring all connections and returns them.
     pub fn take_all(&self) -> Vec<Weak<TcpWriter>> {
         self.writers.take()
-    }
-
-    /// Closes all connections, even those with data in flight.
-    pub fn close_all(&self) {
-        self.take_all().iter().filter_map(Weak::upgrade).for_each(|writer| writer.shut_down());
     }
 
     fn close_dead_peers(&self, now: Instant) {
@@ -105,7 +100,7 @@ fn check_peer_dead(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
         return false;
     }
     let Ok(info) = getsockopt(writer, TcpInfo) else { return false };
-    if is_fully_acked(&info) {
+    if info.tcpi_unacked == 0 && info.tcpi_probes == 0 && info.tcpi_notsent_bytes == 0 {
         writer.is_fully_acked.set(true);
         writer.unacked.set(None);
         return false;
@@ -140,8 +135,4 @@ fn is_unanswered(info: &libc::tcp_info) -> bool {
 /// The counts of retransmitted segments and of retransmission timeouts. With the cable unplugged, only the second grows.
 fn retransmit_counts(info: &libc::tcp_info) -> [u32; 2] {
     [info.tcpi_total_retrans, info.tcpi_retransmits.into()]
-}
-
-fn is_fully_acked(info: &libc::tcp_info) -> bool {
-    info.tcpi_unacked == 0 && info.tcpi_probes == 0 && info.tcpi_notsent_bytes == 0
 }

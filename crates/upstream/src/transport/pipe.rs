@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Bytes that one direction buffers before its writer has to wait.
 const CAPACITY_BYTES: usize = 1 << 20;
@@ -36,13 +36,19 @@ pub fn pipe() -> (PipeEnd, PipeEnd) {
 }
 
 impl PipeChannel {
-    /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
-    pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    /// Ready with the locked state once the channel has data or is closed.
+    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<MutexGuard<'_, ChannelState>> {
         let mut state = self.0.lock();
         if state.bytes.is_empty() && !state.is_closed {
             state.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }
+        Poll::Ready(state)
+    }
+
+    /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
+    pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        let mut state = ready!(self.poll_readable(cx));
         let n = buffer.len().min(state.bytes.len());
         state.bytes.read_exact(&mut buffer[..n])?;
         wake(&mut state.writer);
@@ -101,17 +107,9 @@ impl PipeChannel {
 
     /// Waits for data and returns all buffered bytes; `None` at the end of the stream.
     pub async fn read_available(&self) -> Option<Vec<u8>> {
-        std::future::poll_fn(|cx| {
-            let mut state = self.0.lock();
-            if state.bytes.is_empty() && !state.is_closed {
-                state.reader = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            wake(&mut state.writer);
-            let bytes: Vec<u8> = state.bytes.drain(..).collect();
-            Poll::Ready((!bytes.is_empty()).then_some(bytes))
-        })
-        .await
+        let mut state = std::future::poll_fn(|cx| self.poll_readable(cx)).await;
+        wake(&mut state.writer);
+        (!state.bytes.is_empty()).then(|| state.bytes.drain(..).collect())
     }
 }
 

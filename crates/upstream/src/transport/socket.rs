@@ -39,9 +39,20 @@ pub enum Reader {
 pub enum Writer {
     /// Reference-counted, so that [`super::peers::PeerMonitor`] can monitor it.
     Tcp(Rc<TcpWriter>),
-    Tls(TlsWriter),
+    Tls(Rc<TcpWriter>, Rc<TlsSession>),
     Unix(unix::OwnedWriteHalf),
-    Pipe(PipeWriter),
+    /// Also keeps the incoming direction, to detect that the peer has closed.
+    Pipe(pipe::PipeEnd),
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        match self {
+            Writer::Tls(tcp, session) => session.send_close_notify(tcp.half.as_ref()),
+            Writer::Pipe(end) => end.outgoing.close(),
+            Writer::Tcp(_) | Writer::Unix(_) => {}
+        }
+    }
 }
 
 /// The write half of a TCP connection, with the peer's acknowledgement state.
@@ -77,29 +88,6 @@ impl TcpWriter {
 impl AsFd for TcpWriter {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.half.as_ref().as_fd()
-    }
-}
-
-/// Encrypts data before writing it. Dropping it sends the TLS `close_notify` alert.
-#[derive(Debug)]
-pub struct TlsWriter {
-    tcp: Rc<TcpWriter>,
-    session: Rc<TlsSession>,
-}
-
-impl Drop for TlsWriter {
-    fn drop(&mut self) {
-        self.session.send_close_notify(self.tcp.half.as_ref());
-    }
-}
-
-/// The write half of a pipe. It also keeps the incoming direction, to detect that the peer has closed.
-#[derive(Debug)]
-pub struct PipeWriter(pipe::PipeEnd);
-
-impl Drop for PipeWriter {
-    fn drop(&mut self) {
-        self.0.outgoing.close();
     }
 }
 
@@ -178,14 +166,13 @@ impl Socket {
             }
             Socket::Tls(stream, session) => {
                 let ((r, w), session) = (stream.into_split(), Rc::from(session));
-                let writer = TlsWriter { tcp: TcpWriter::new(w), session: Rc::clone(&session) };
-                (Reader::Tls(r, session), Writer::Tls(writer))
+                (Reader::Tls(r, Rc::clone(&session)), Writer::Tls(TcpWriter::new(w), session))
             }
             Socket::Unix(stream) => {
                 let (r, w) = stream.into_split();
                 (Reader::Unix(r), Writer::Unix(w))
             }
-            Socket::Pipe(end) => (Reader::Pipe(end.incoming.clone()), Writer::Pipe(PipeWriter(end))),
+            Socket::Pipe(end) => (Reader::Pipe(end.incoming.clone()), Writer::Pipe(end)),
         }
     }
 }
@@ -209,9 +196,9 @@ impl Writer {
     pub async fn closed_by_peer(&self) {
         // The PRIORITY mask includes "read closed" but not "readable", so unread data does not end the wait.
         let _ = match self {
-            Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => tcp.half.ready(Interest::PRIORITY).await,
+            Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.half.ready(Interest::PRIORITY).await,
             Writer::Unix(half) => half.ready(Interest::PRIORITY).await,
-            Writer::Pipe(writer) => return writer.0.incoming.closed().await,
+            Writer::Pipe(end) => return end.incoming.closed().await,
         };
     }
 
@@ -222,12 +209,12 @@ impl Writer {
                 writer.is_fully_acked.set(false);
                 writer.half.try_write(bytes)
             }
-            Writer::Tls(TlsWriter { tcp, session }) => {
+            Writer::Tls(tcp, session) => {
                 tcp.is_fully_acked.set(false);
                 session.try_write(tcp.half.as_ref(), bytes)
             }
             Writer::Unix(half) => half.try_write(bytes),
-            Writer::Pipe(writer) => writer.0.outgoing.try_write(bytes),
+            Writer::Pipe(end) => end.outgoing.try_write(bytes),
         }
     }
 
@@ -235,44 +222,34 @@ impl Writer {
     pub fn peer_has_closed(&self) -> bool {
         use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
         let fd = match self {
-            Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => tcp.as_fd(),
+            Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.as_fd(),
             Writer::Unix(half) => half.as_ref().as_fd(),
-            Writer::Pipe(writer) => return writer.0.incoming.is_closed(),
+            Writer::Pipe(end) => return end.incoming.is_closed(),
         };
         // The kernel also reports a hang-up or an error without being asked.
         let read_closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
         poll(&mut [PollFd::new(fd, read_closed)], PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
     }
 
-    /// The underlying TCP writer, if any, for [`super::peers::PeerMonitor`].
-    pub fn tcp(&self) -> Option<&Rc<TcpWriter>> {
-        match self {
-            Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => Some(tcp),
-            Writer::Unix(_) | Writer::Pipe(_) => None,
-        }
-    }
-
     /// Closes both directions, also while the other half is still in use.
     pub fn shut_down(&self) {
         match self {
             Writer::Tcp(writer) => writer.shut_down(),
-            Writer::Tls(writer) => {
-                writer.session.send_close_notify(writer.tcp.half.as_ref());
-                writer.tcp.shut_down();
+            Writer::Tls(tcp, session) => {
+                session.send_close_notify(tcp.half.as_ref());
+                tcp.shut_down();
             }
-            Writer::Unix(half) => {
-                let _ = socket2::SockRef::from(half.as_ref()).shutdown(std::net::Shutdown::Both);
-            }
-            Writer::Pipe(writer) => writer.0.close(),
+            Writer::Unix(half) => _ = socket2::SockRef::from(half.as_ref()).shutdown(std::net::Shutdown::Both),
+            Writer::Pipe(end) => end.close(),
         }
     }
 
     /// Wakes the task once there is room to write.
     pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
-            Writer::Tcp(tcp) | Writer::Tls(TlsWriter { tcp, .. }) => tcp.half.as_ref().poll_write_ready(cx),
+            Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.half.as_ref().poll_write_ready(cx),
             Writer::Unix(half) => half.as_ref().poll_write_ready(cx),
-            Writer::Pipe(writer) => writer.0.outgoing.poll_writable(cx),
+            Writer::Pipe(end) => end.outgoing.poll_writable(cx),
         }
     }
 }

@@ -11,25 +11,16 @@ const RETAINED_BUFFER_BYTES: usize = 64 << 10;
 /// Request bytes that are not yet written to the socket.
 #[derive(Default)]
 pub struct WriteBuffer {
-    bytes: Vec<u8>,
+    /// Callers append here. It also holds the bytes of a partial write that are not yet discarded.
+    pub bytes: Vec<u8>,
     written: usize,
 }
 
 impl WriteBuffer {
-    pub fn bytes_mut(&mut self) -> &mut Vec<u8> {
-        &mut self.bytes
-    }
-
     /// The number of unwritten bytes.
     #[inline]
     pub fn len(&self) -> usize {
         self.bytes.len() - self.written
-    }
-
-    /// The bytes held, including those of a partial write that are not yet discarded.
-    #[inline]
-    pub fn held_bytes(&self) -> usize {
-        self.bytes.len()
     }
 
     /// Writes as much as `writer` accepts, and wakes the task when it becomes writable again.

@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
 use self::commands::{key_after, rejection_for};
-use self::output::{ConnectionClosed, ConnectionOutput, DiscardSink, NodePushListener, UnlessClosed};
+use self::output::{CommandError, CommandResult, ConnectionOutput, DiscardSink, NodePushListener, error_reply};
 use self::replicas::{minimum_reply, wait_on};
 use self::subscriptions::Subscriptions;
 use self::transaction::{Transaction, TransactionRunner};
@@ -27,19 +27,19 @@ use super::nodes::{Cluster, Node};
 use super::stream::ClusterStream;
 use crate::connect::{ConnectedLink, Identity, LinkKey};
 use crate::link::dedicated::DedicatedLink;
-use crate::link::{RetryPolicy, Sink};
+use crate::link::{RetryPolicy, Sink, Stream};
 use crate::links::DedicatedLinkError;
 use crate::links::dedicated::DedicatedUse;
 use crate::links::pools::Lane;
 use crate::transport::pipe::{PipeChannel, pipe};
 use crate::transport::socket::Socket;
-use crate::wire::encoded;
+use crate::wire::{encoded, integer_reply};
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, Handling, resolve};
 use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
 use lockgate_resp::protocol::{frame, inline};
-use lockgate_telemetry::panic_guard::catch_panic;
+use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 
 /// Pending replies above which the connection stops reading commands.
 const PENDING_REPLIES_MAX: usize = 1024;
@@ -66,7 +66,6 @@ pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolic
         key,
         retry_policy,
         incoming: theirs.incoming.clone(),
-        sink: out.clone(),
         out,
         input: BytesMut::new(),
         scanner: RequestScanner::new(),
@@ -78,10 +77,10 @@ pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolic
         control_inbox,
         id,
     };
-    tokio::task::spawn_local(async move {
+    spawn_background(Box::pin(async move {
         let _ = catch_panic(connection.serve()).await;
         theirs.close();
-    });
+    }));
     ConnectedLink { upstream_id: id, ..ConnectedLink::new(Socket::Pipe(ours)) }
 }
 
@@ -91,7 +90,6 @@ struct Connection {
     retry_policy: RetryPolicy,
     incoming: PipeChannel,
     out: Rc<ConnectionOutput>,
-    sink: Rc<dyn Sink>,
     input: BytesMut,
     scanner: RequestScanner,
     /// For commands that neither block nor leave state on a link.
@@ -119,17 +117,20 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    async fn serve(mut self) -> UnlessClosed {
+    async fn serve(mut self) -> CommandResult {
         loop {
             while let Some(command) = self.next_command().await? {
-                self.dispatch(command).await?;
+                match self.dispatch(command).await {
+                    Err(CommandError::Rejected(line)) => self.out.send_reply(&line),
+                    outcome => outcome?,
+                }
             }
             self.read_input().await?;
         }
     }
 
     /// Takes the next complete command from the input buffer, converted to multibulk form.
-    async fn next_command(&mut self) -> UnlessClosed<Option<Vec<u8>>> {
+    async fn next_command(&mut self) -> CommandResult<Option<Vec<u8>>> {
         const LIMITS: RequestLimits =
             RequestLimits { args_max: i32::MAX as u64, bulk_max: BULK_MAX_BYTES as u64, unauthenticated: false };
         loop {
@@ -139,7 +140,7 @@ impl Connection {
                 Err(error) => {
                     let mut line = Vec::new();
                     error.encode(&mut line);
-                    return self.reply(&line).await.and(Err(ConnectionClosed));
+                    return self.reply(&line).await.and(Err(CommandError::Closed));
                 }
             };
             let command = self.input.split_to(frame.len);
@@ -156,27 +157,27 @@ impl Connection {
     }
 
     /// Waits for more input or handles one control request.
-    async fn read_input(&mut self) -> UnlessClosed {
+    async fn read_input(&mut self) -> CommandResult {
         tokio::select! {
             biased;
             Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await,
-            () = self.out.broken() => Err(ConnectionClosed),
+            () = self.out.broken() => Err(CommandError::Closed),
             received = self.incoming.read_available() => {
-                self.input.extend_from_slice(&received.ok_or(ConnectionClosed)?);
+                self.input.extend_from_slice(&received.ok_or(CommandError::Closed)?);
                 Ok(())
             }
         }
     }
 
     /// Waits until all pending replies have arrived, and handles control requests meanwhile.
-    async fn wait_for_pending_replies(&mut self) -> UnlessClosed {
+    async fn wait_for_pending_replies(&mut self) -> CommandResult {
         while self.pending_replies() > 0 {
             tokio::select! {
                 biased;
-                () = self.out.reply_arrived() => {}
-                () = self.out.broken() => return Err(ConnectionClosed),
+                () = self.out.reply_arrived.notified() => {}
+                () = self.out.broken() => return Err(CommandError::Closed),
                 Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await?,
-                () = self.incoming.closed() => return Err(ConnectionClosed),
+                () = self.incoming.closed() => return Err(CommandError::Closed),
             }
         }
         Ok(())
@@ -187,7 +188,7 @@ impl Connection {
     }
 
     /// Executes a `CLIENT KILL` or `CLIENT UNBLOCK` that addresses this connection.
-    async fn handle_control_request(&mut self, (command, reply_tx): ControlRequest) -> UnlessClosed {
+    async fn handle_control_request(&mut self, (command, reply_tx): ControlRequest) -> CommandResult {
         let is_kill = matches!(command, ClientControlCommand::Kill(_));
         let dedicated = if is_kill { self.dedicated.take() } else { self.dedicated.clone() };
         let is_done = match dedicated {
@@ -195,11 +196,11 @@ impl Connection {
             None => false,
         };
         let _ = reply_tx.send(is_kill || is_done);
-        if is_kill { Err(ConnectionClosed) } else { Ok(()) }
+        if is_kill { Err(CommandError::Closed) } else { Ok(()) }
     }
 
-    async fn dispatch(&mut self, command: Vec<u8>) -> UnlessClosed {
-        if self.transaction.as_ref().is_some_and(Transaction::is_open) {
+    async fn dispatch(&mut self, command: Vec<u8>) -> CommandResult {
+        if self.transaction.as_ref().is_some_and(|transaction| transaction.is_open) {
             return self.run_transaction_commands(command).await;
         }
         let upstream_info = self.cluster.upstream_info();
@@ -209,7 +210,7 @@ impl Connection {
         };
         let is_resp2_subscriber = self.key.resp == Resp::V2 && self.subscriptions.is_subscribed();
         if let Some(refusal) = rejection_for(&entry.name, is_resp2_subscriber) {
-            return self.reject(&refusal).await;
+            return self.reply(&error_reply(&refusal)).await;
         }
         let (handling, effect) = match entry.handling {
             Handling::ByArgs(rule) => resolve(rule, &argv),
@@ -225,7 +226,7 @@ impl Connection {
             ("multi" | "watch" | "unwatch" | "exec" | "discard", _) if has_valid_arity => {
                 self.run_transaction_commands(command).await
             }
-            ("quit", _) => self.reply(b"+OK\r\n").await.and(Err(ConnectionClosed)),
+            ("quit", _) => self.reply(b"+OK\r\n").await.and(Err(CommandError::Closed)),
             ("reset", _) if has_valid_arity => self.reset().await,
             ("auth" | "hello" | "select", _) => self.change_connection_settings(&command).await,
             ("client", _) => self.handle_client_command(&command).await,
@@ -234,8 +235,10 @@ impl Connection {
                 self.change_subscriptions(effect, &argv[1..]).await
             }
             (_, ConnectionEffect::Unsubscribe(_)) => self.change_subscriptions(effect, &argv[1..]).await,
-            (_, ConnectionEffect::Replication) => self.reject(NO_DEBUGGER).await,
-            ("cluster", _) if matches!(handling, Handling::Dedicated(_)) => self.reject(NO_NODE_MANAGEMENT).await,
+            (_, ConnectionEffect::Replication) => self.reply(&error_reply(NO_DEBUGGER)).await,
+            ("cluster", _) if matches!(handling, Handling::Dedicated(_)) => {
+                self.reply(&error_reply(NO_NODE_MANAGEMENT)).await
+            }
             ("readonly" | "asking", _) if handling == Handling::Dedicated(DedicatedReason::ClientFlags) => {
                 self.send_stateless(&command).await
             }
@@ -245,43 +248,26 @@ impl Connection {
     }
 
     /// Sends `reply` after all earlier ones.
-    async fn reply(&mut self, reply: &[u8]) -> UnlessClosed {
+    async fn reply(&mut self, reply: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await.map(|()| self.out.send_reply(reply))
     }
 
-    async fn reject(&mut self, text: &str) -> UnlessClosed {
-        self.wait_for_pending_replies().await.map(|()| self.out.send_error(text))
-    }
-
     /// Runs `work`, which may take long, and cancels it if the client disconnects.
-    async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> UnlessClosed<T> {
+    async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> CommandResult<T> {
         tokio::select! {
             biased;
             outcome = work => Ok(outcome),
-            () = self.incoming.closed() => Err(ConnectionClosed),
+            () = self.incoming.closed() => Err(CommandError::Closed),
         }
     }
 
-    async fn change_subscriptions(&mut self, effect: ConnectionEffect, names: &[&[u8]]) -> UnlessClosed {
+    async fn change_subscriptions(&mut self, effect: ConnectionEffect, names: &[&[u8]]) -> CommandResult {
         self.wait_for_pending_replies().await?;
-        let names: Vec<Vec<u8>> = names.iter().map(|name| name.to_vec()).collect();
-        let change = async {
-            match effect {
-                ConnectionEffect::Subscribe(kind) => self.subscriptions.subscribe(&self.key, kind, &names).await,
-                ConnectionEffect::Unsubscribe(kind) => self.subscriptions.unsubscribe(&self.key, kind, names).await,
-                _ => self.subscriptions.monitor(&self.key).await,
-            }
-        };
-        match self.unless_closed(change).await? {
-            Ok(()) => {}
-            Err(line) if line.is_empty() => return Err(ConnectionClosed),
-            Err(line) => self.out.send_reply(&line),
-        }
-        Ok(())
+        self.unless_closed(self.subscriptions.run(&self.key, effect, names)).await?
     }
 
     /// Runs `command`, together with any buffered commands of the same transaction.
-    async fn run_transaction_commands(&mut self, command: Vec<u8>) -> UnlessClosed {
+    async fn run_transaction_commands(&mut self, command: Vec<u8>) -> CommandResult {
         self.wait_for_pending_replies().await?;
         let mut transaction = self.transaction.take().unwrap_or_default();
         let mut steps = vec![transaction.prepare_step(&self.cluster, command)];
@@ -297,7 +283,7 @@ impl Connection {
     }
 
     /// Sends a command that neither blocks nor leaves state. Later commands do not wait for its reply.
-    async fn send_stateless(&mut self, command: &[u8]) -> UnlessClosed {
+    async fn send_stateless(&mut self, command: &[u8]) -> CommandResult {
         if self.preamble.is_some() {
             // Keys read on a shared link would not be tracked.
             return self.send_dedicated(command).await;
@@ -308,32 +294,36 @@ impl Connection {
         {
             self.wait_for_pending_replies().await?;
         }
-        self.shared.send(command, &self.sink, false);
+        self.shared.send(command, &(self.out.clone() as Rc<dyn Sink>), false);
         Ok(())
     }
 
     /// Sends a command that may block or leave state on a dedicated link, and waits for its reply.
-    async fn run_alone(&mut self, command: &[u8]) -> UnlessClosed {
+    async fn run_alone(&mut self, command: &[u8]) -> CommandResult {
         self.send_dedicated(command).await?;
         self.wait_for_pending_replies().await
     }
 
-    async fn send_dedicated(&mut self, command: &[u8]) -> UnlessClosed {
+    async fn send_dedicated(&mut self, command: &[u8]) -> CommandResult {
         if self.shared.pending_replies() > 0 || self.pending_replies() > PENDING_REPLIES_MAX || self.out.is_full() {
             self.wait_for_pending_replies().await?;
         }
-        let dedicated = self.dedicated.get_or_insert_with(|| {
+        let sink: Rc<dyn Sink> = self.out.clone();
+        self.dedicated_stream().send(command, &sink, false);
+        Ok(())
+    }
+
+    fn dedicated_stream(&mut self) -> &Rc<ClusterStream> {
+        self.dedicated.get_or_insert_with(|| {
             let is_tracking = self.preamble.is_some() && self.key.resp == Resp::V3;
             let listener = Rc::new(NodePushListener { out: self.out.clone(), is_tracking });
             ClusterStream::new(self.cluster.clone(), self.key.clone(), Lane::Data, self.retry_policy)
                 .with_dedicated_links(self.preamble.clone(), listener)
-        });
-        dedicated.send(command, &self.sink, false);
-        Ok(())
+        })
     }
 
     /// Handles `RESET`: restores the state of a new connection.
-    async fn reset(&mut self) -> UnlessClosed {
+    async fn reset(&mut self) -> CommandResult {
         self.wait_for_pending_replies().await?;
         self.transaction = None;
         self.subscriptions.close();
@@ -359,9 +349,9 @@ impl Connection {
     }
 
     /// Handles `AUTH`, `HELLO` or `SELECT`. A node validates the command on a dedicated link before the new settings apply.
-    async fn change_connection_settings(&mut self, command: &[u8]) -> UnlessClosed {
+    async fn change_connection_settings(&mut self, command: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await?;
-        let Some((node, mut link, reply)) = self.request_from_any(command).await? else { return Ok(()) };
+        let (node, mut link, reply) = self.request_from_any(command).await?;
         if !matches!(reply.first(), None | Some(b'-' | b'!')) {
             let key = key_after(&self.key, &args(command).collect::<Vec<_>>());
             link.set_key(key.clone());
@@ -372,14 +362,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends `command` to any responsive master on a dedicated link. `None` if the link was rejected; the client has received that error.
-    async fn request_from_any(&self, command: &[u8]) -> UnlessClosed<Option<(Rc<Node>, DedicatedLink, Vec<u8>)>> {
+    /// Sends `command` to any responsive master on a dedicated link.
+    async fn request_from_any(&self, command: &[u8]) -> CommandResult<(Rc<Node>, DedicatedLink, Vec<u8>)> {
         loop {
-            let node = self.cluster.default_node().ok_or(ConnectionClosed)?;
+            let node = self.cluster.default_node().ok_or(CommandError::Closed)?;
             let attempt = async {
-                let Some(mut link) = self.take_node_link(&node).await? else { return Ok(None) };
+                let mut link = self.take_node_link(&node).await?;
                 let reply = link.request(command).await?;
-                Ok(Some((node.clone(), link, reply)))
+                Ok((node.clone(), link, reply))
             };
             if let Some(outcome) = self.cluster.unless_silent(&node, attempt).await {
                 return outcome;
@@ -387,55 +377,47 @@ impl Connection {
         }
     }
 
-    /// Takes a dedicated link to `node`. `None` if it was rejected; the client has received that error.
-    async fn take_node_link(&self, node: &Node) -> UnlessClosed<Option<DedicatedLink>> {
-        match node.links.dedicated.take(&self.key, DedicatedUse::ClusterNode).await {
-            Ok(link) => Ok(Some(link)),
-            Err(DedicatedLinkError::Refused(line)) => {
-                self.out.send_error(&String::from_utf8_lossy(&line));
-                Ok(None)
-            }
-            Err(_) => Err(ConnectionClosed),
-        }
+    async fn take_node_link(&self, node: &Node) -> CommandResult<DedicatedLink> {
+        node.links.dedicated.take(&self.key, DedicatedUse::ClusterNode).await.map_err(|error| match error {
+            DedicatedLinkError::Refused(line) => CommandError::Rejected(error_reply(&String::from_utf8_lossy(&line))),
+            _ => CommandError::Closed,
+        })
     }
 
     /// Handles `CLIENT`. Sessions answer most subcommands themselves, and send them here only as a permission check.
-    async fn handle_client_command(&mut self, command: &[u8]) -> UnlessClosed {
+    async fn handle_client_command(&mut self, command: &[u8]) -> CommandResult {
         let argv: Vec<&[u8]> = args(command).collect();
         let arg = argv.get(1).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
         match arg.as_slice() {
             b"tracking" => self.handle_client_tracking(command, &argv).await,
-            b"caching" => self.reject(NO_CACHING).await,
+            b"caching" => self.reply(&error_reply(NO_CACHING)).await,
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
                 // Validated but not applied, because this connection keeps no link to a node for long.
                 self.wait_for_pending_replies().await?;
-                let Some((_, _, reply)) = self.request_from_any(command).await? else { return Ok(()) };
+                let (_, _, reply) = self.request_from_any(command).await?;
                 self.out.send_reply(&reply);
                 Ok(())
             }
-            b"id" if argv.len() == 2 => self.reply(format!(":{}\r\n", self.id).as_bytes()).await,
+            b"id" if argv.len() == 2 => self.reply(&integer_reply(self.id)).await,
             _ => self.send_stateless(command).await,
         }
     }
 
     /// Handles `CLIENT TRACKING`: every master sends invalidations for the keys that are read afterwards.
-    async fn handle_client_tracking(&mut self, command: &[u8], argv: &[&[u8]]) -> UnlessClosed {
+    async fn handle_client_tracking(&mut self, command: &[u8], argv: &[&[u8]]) -> CommandResult {
         self.wait_for_pending_replies().await?;
         let has = |option: &str| argv.iter().any(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
         if has("redirect") || has("optin") || has("optout") {
-            return self.reject(NO_TRACKING_OPTIONS).await;
+            return self.reply(&error_reply(NO_TRACKING_OPTIONS)).await;
         }
-        let Some((_, _, reply)) = self.request_from_any(command).await? else { return Ok(()) };
+        let (_, _, reply) = self.request_from_any(command).await?;
         if reply == b"+OK\r\n" {
             self.preamble = argv.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
             (self.dedicated, self.parked) = (None, Vec::new());
             if has("bcast") {
                 // BCAST covers keys that were never read, so open a link to every master with a command that goes to all of them.
                 let ignored: Rc<dyn Sink> = Rc::new(DiscardSink(self.out.clone()));
-                let sink = std::mem::replace(&mut self.sink, ignored);
-                let sent = self.send_dedicated(&encoded(&[b"DBSIZE"])).await;
-                self.sink = sink;
-                sent?;
+                self.dedicated_stream().send(&encoded(&[b"DBSIZE"]), &ignored, false);
                 self.wait_for_pending_replies().await?;
             }
         }
@@ -444,16 +426,16 @@ impl Connection {
     }
 
     /// Runs `WAIT` or `WAITAOF` on every master, each after a dummy write, and replies with the minimum.
-    async fn wait_for_replicas(&mut self, command: &[u8]) -> UnlessClosed {
+    async fn wait_for_replicas(&mut self, command: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await?;
         let mut waits = Vec::new();
         for slot in self.cluster.one_slot_per_master() {
-            let node = self.cluster.master_of(slot).ok_or(ConnectionClosed)?;
-            let Some(link) = self.take_node_link(&node).await? else { return Ok(()) };
+            let node = self.cluster.master_of(slot).ok_or(CommandError::Closed)?;
+            let link = self.take_node_link(&node).await?;
             waits.push(wait_on(node, link, slot, command));
         }
         let replies = self.unless_closed(join_all(waits)).await?;
-        self.out.send_reply(&minimum_reply(replies).ok_or(ConnectionClosed)?);
+        self.out.send_reply(&minimum_reply(replies).ok_or(CommandError::Closed)?);
         Ok(())
     }
 }

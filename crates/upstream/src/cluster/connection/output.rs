@@ -9,13 +9,20 @@ use tokio::sync::Notify;
 use crate::link::{PushListener, ReplyLoss, Sink};
 use crate::transport::pipe::PipeChannel;
 use lockgate_resp::protocol::frame;
+use lockgate_telemetry::panic_guard::spawn_background;
 
 /// Overflow size above which links stop reading from the nodes.
 const BUFFER_MAX_BYTES: usize = 1 << 20;
 
-pub(super) struct ConnectionClosed;
+/// Why a command has ended early.
+pub(super) enum CommandError {
+    /// The connection has closed, or must close.
+    Closed,
+    /// The client gets this error reply, and the connection stays open.
+    Rejected(Vec<u8>),
+}
 
-pub(super) type UnlessClosed<T = ()> = Result<T, ConnectionClosed>;
+pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
 
 #[derive(Default)]
 pub(super) struct ConnectionOutput {
@@ -27,9 +34,11 @@ pub(super) struct ConnectionOutput {
     /// A reply is partly written, so pushes must wait.
     is_mid_reply: Cell<bool>,
     queued_pushes: RefCell<Vec<Vec<u8>>>,
-    reply_arrived: Notify,
-    broken: Cell<bool>,
-    lost: Notify,
+    /// Notified for each complete reply.
+    pub reply_arrived: Notify,
+    is_broken: Cell<bool>,
+    on_broken: Notify,
+    /// Links that wait for the overflow to shrink.
     stalled: RefCell<Vec<Waker>>,
 }
 
@@ -38,21 +47,16 @@ impl ConnectionOutput {
         Rc::new_cyclic(|weak_self| ConnectionOutput { weak_self: weak_self.clone(), outgoing, ..Self::default() })
     }
 
-    /// Resolves when a reply has arrived since the previous call.
-    pub(super) async fn reply_arrived(&self) {
-        self.reply_arrived.notified().await;
-    }
-
     pub(super) async fn broken(&self) {
-        if !self.broken.get() {
-            self.lost.notified().await;
+        if !self.is_broken.get() {
+            self.on_broken.notified().await;
         }
     }
 
     /// Marks the connection as broken, which ends its task.
     pub(super) fn mark_broken(&self) {
-        self.broken.set(true);
-        self.lost.notify_one();
+        self.is_broken.set(true);
+        self.on_broken.notify_one();
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -75,14 +79,15 @@ impl ConnectionOutput {
             && !self.is_writing.replace(true)
             && let Some(out) = self.weak_self.upgrade()
         {
-            tokio::task::spawn_local(out.write_overflow());
+            spawn_background(Box::pin(out.write_overflow()));
         }
     }
 
     /// Writes the overflow as the pipe drains.
     async fn write_overflow(self: Rc<Self>) {
         loop {
-            let is_closed = std::future::poll_fn(|cx| self.outgoing.poll_writable(cx)).await.is_err();
+            // A closed pipe counts as writable, and fails the write.
+            let _ = std::future::poll_fn(|cx| self.outgoing.poll_writable(cx)).await;
             let mut overflow = self.overflow.borrow_mut();
             match self.outgoing.try_write(&overflow) {
                 Ok(n) => drop(overflow.drain(..n)),
@@ -92,7 +97,7 @@ impl ConnectionOutput {
             if overflow.len() < BUFFER_MAX_BYTES / 2 {
                 self.stalled.take().iter().for_each(Waker::wake_by_ref);
             }
-            if is_closed || overflow.is_empty() {
+            if overflow.is_empty() {
                 return self.is_writing.set(false);
             }
         }
@@ -100,12 +105,6 @@ impl ConnectionOutput {
 
     pub(super) fn send_reply(&self, reply: &[u8]) {
         self.deliver(reply, 1);
-    }
-
-    pub(super) fn send_error(&self, text: &str) {
-        let mut line = Vec::new();
-        frame::error(text, &mut line);
-        self.send_reply(&line);
     }
 
     /// Tells a tracking client that any key may have changed.
@@ -132,8 +131,6 @@ impl Sink for ConnectionOutput {
             self.reply_arrived.notify_one();
         }
     }
-
-    fn flush(&self) {}
 
     fn has_room(&self) -> bool {
         !self.is_full()
@@ -163,18 +160,17 @@ pub(super) struct NodePushListener {
 }
 
 impl PushListener for NodePushListener {
-    fn on_push(&self, push: Vec<u8>) {
-        self.out.send_push(push);
-    }
-
-    fn on_closed(&self) {
-        if self.is_tracking {
+    fn on_push(&self, push: Option<Vec<u8>>) {
+        match push {
+            Some(push) => self.out.send_push(push),
             // Keys read on the closed link are no longer tracked.
-            self.out.push_invalidate_all();
+            None if self.is_tracking => self.out.push_invalidate_all(),
+            None => {}
         }
     }
 }
 
+/// Drops the replies to a command that the client did not send.
 pub(super) struct DiscardSink(pub Rc<ConnectionOutput>);
 
 impl Sink for DiscardSink {
@@ -185,8 +181,14 @@ impl Sink for DiscardSink {
     fn on_lost(&self, _replies: u32, _is_partial: bool, _why: &ReplyLoss) {}
 }
 
-impl From<std::io::Error> for ConnectionClosed {
-    fn from(_: std::io::Error) -> ConnectionClosed {
-        ConnectionClosed
+pub(super) fn error_reply(text: &str) -> Vec<u8> {
+    let mut line = Vec::new();
+    frame::error(text, &mut line);
+    line
+}
+
+impl From<std::io::Error> for CommandError {
+    fn from(_: std::io::Error) -> CommandError {
+        CommandError::Closed
     }
 }

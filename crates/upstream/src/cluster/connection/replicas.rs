@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
+use crate::cluster::merge::array_of;
 use crate::cluster::nodes::Node;
 use crate::cluster::slot::Slot;
 use crate::link::dedicated::DedicatedLink;
-use crate::wire::encoded;
-use lockgate_resp::protocol::frame::{self, Value, decode};
+use crate::wire::{encoded, integer_reply};
+use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Writes a key in `slot` that expires at once, then sends `command` and returns its reply.
 pub(super) async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: Slot, command: &[u8]) -> Option<Vec<u8>> {
@@ -31,10 +32,29 @@ pub(super) fn minimum_reply(replies: Vec<Option<Vec<u8>>>) -> Option<Vec<u8>> {
         });
     }
     let minimum = counts.into_iter().reduce(|a, b| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect());
-    let (minimum, mut reply) = (minimum.unwrap_or_default(), Vec::new());
-    if minimum.len() > 1 {
-        frame::array(minimum.len(), &mut reply);
+    let minimum: Vec<Vec<u8>> = minimum.unwrap_or_default().into_iter().map(integer_reply).collect();
+    Some(if minimum.len() > 1 { array_of(minimum) } else { minimum.concat() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `None` stands for a master whose link broke.
+    fn merged(replies: &[Option<&str>]) -> Option<String> {
+        let replies = replies.iter().map(|reply| reply.map(|reply| reply.as_bytes().to_vec())).collect();
+        minimum_reply(replies).map(|reply| String::from_utf8(reply).unwrap())
     }
-    minimum.iter().for_each(|number| frame::integer(*number, &mut reply));
-    Some(reply)
+
+    #[test]
+    fn wait_and_waitaof_report_the_smallest_counts() {
+        assert_eq!(merged(&[Some(":2\r\n"), Some(":1\r\n")]).unwrap(), ":1\r\n");
+        assert_eq!(merged(&[Some("*2\r\n:0\r\n:2\r\n"), Some("*2\r\n:1\r\n:1\r\n")]).unwrap(), "*2\r\n:0\r\n:1\r\n");
+    }
+
+    #[test]
+    fn an_earlier_masters_error_is_returned_even_if_a_later_link_broke() {
+        assert_eq!(merged(&[Some(":1\r\n"), Some("-NOPERM no\r\n"), None]).unwrap(), "-NOPERM no\r\n");
+        assert_eq!(merged(&[None, Some("-NOPERM no\r\n")]), None, "an earlier broken link closes the connection");
+    }
 }

@@ -22,11 +22,13 @@ pub(super) enum LinkPurpose {
 pub(super) struct SubscriptionLink {
     pub purpose: LinkPurpose,
     pub node: Rc<Node>,
+    /// Commands that the listening task has yet to write.
     pub out: RefCell<Vec<u8>>,
     pub waker: RefCell<Option<Waker>>,
     pub pending_acks: Cell<usize>,
     /// The pending acknowledgements are not forwarded to the client.
     pub suppress_acks: Cell<bool>,
+    /// The error reply to the last command.
     pub refusal: RefCell<Option<Vec<u8>>>,
     pub changed: Notify,
     pub is_closed: Cell<bool>,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use super::output::ConnectionOutput;
+use super::output::{CommandError, CommandResult, ConnectionOutput, error_reply};
 use super::subscription_link::{LinkPurpose, SubscriptionLink};
 use crate::cluster::nodes::{Cluster, Node};
 use crate::cluster::redirect::Redirect;
@@ -21,8 +21,9 @@ use crate::links::DedicatedLinkError;
 use crate::links::dedicated::DedicatedUse;
 use lockgate_core::domain::Resp;
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::commands::SubscriptionKind;
+use lockgate_resp::commands::{ConnectionEffect, SubscriptionKind};
 use lockgate_resp::protocol::frame::{self, Value, decode};
+use lockgate_telemetry::panic_guard::spawn_background;
 
 /// Maximum attempts to subscribe, for example while a sharded channel's slot is moving.
 const ATTEMPTS_MAX: u32 = 100;
@@ -30,9 +31,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// How often the subscriptions are compared with the list of masters.
 const MAINTAIN_EVERY: Duration = Duration::from_millis(500);
 const KEYSPACE_PREFIX: &[u8] = b"__key";
-
-/// The error is the reply for the client, or empty if the connection must close.
-type Outcome<T = ()> = Result<T, Vec<u8>>;
 
 pub(super) struct Subscriptions {
     cluster: Rc<Cluster>,
@@ -59,38 +57,39 @@ impl Subscriptions {
     }
 
     pub(super) fn close(&self) {
-        self.close_links_where(|_| true);
+        self.close_links_where(&|_| true);
         self.names.take();
         self.is_monitor.set(false);
     }
 
-    pub(super) async fn subscribe(
-        self: &Rc<Self>,
-        key: &LinkKey,
-        kind: SubscriptionKind,
-        names: &[Vec<u8>],
-    ) -> Outcome {
+    /// Runs a command that subscribes, unsubscribes or starts `MONITOR`, on a connection with the settings `key`.
+    pub(super) async fn run(self: &Rc<Self>, key: &LinkKey, effect: ConnectionEffect, args: &[&[u8]]) -> CommandResult {
+        let names: Vec<Vec<u8>> = args.iter().map(|name| name.to_vec()).collect();
+        if let ConnectionEffect::Unsubscribe(kind) = effect {
+            self.unsubscribe(kind, names, key.resp).await;
+            return Ok(());
+        }
         self.key.replace(Some(key.clone()));
+        let ConnectionEffect::Subscribe(kind) = effect else { return self.monitor().await };
         let _guard = self.update_lock.lock().await;
-        self.subscribe_routed(kind, names, false).await
+        self.subscribe(kind, &names, false).await
     }
 
-    pub(super) async fn unsubscribe(&self, key: &LinkKey, kind: SubscriptionKind, names: Vec<Vec<u8>>) -> Outcome {
+    async fn unsubscribe(&self, kind: SubscriptionKind, names: Vec<Vec<u8>>, resp: Resp) {
         let _guard = self.update_lock.lock().await;
         let names = if names.is_empty() { self.names_of(kind).iter().cloned().collect() } else { names };
         if names.is_empty() {
-            self.acknowledge(kind, false, None, key.resp);
+            self.acknowledge(kind, false, None, resp);
         }
         for name in names {
             if self.names.borrow_mut()[kind as usize].remove(&name) {
                 self.send_unsubscribe(kind, &name);
             }
-            self.acknowledge(kind, false, Some(&name), key.resp);
+            self.acknowledge(kind, false, Some(&name), resp);
         }
         if !self.is_subscribed() {
             self.close();
         }
-        Ok(())
     }
 
     fn names_of(&self, kind: SubscriptionKind) -> Ref<'_, BTreeSet<Vec<u8>>> {
@@ -103,19 +102,18 @@ impl Subscriptions {
         self.links.borrow().iter().find(|link| link.purpose == purpose && leads_there(&link.node)).cloned()
     }
 
-    pub(super) async fn monitor(self: &Rc<Self>, key: &LinkKey) -> Outcome {
-        let slots = self.cluster.one_slot_per_master();
-        self.key.replace(Some(key.clone()));
-        for slot in slots {
-            let node = self.cluster.master_of(slot).ok_or_else(Vec::new)?;
-            let subscription = self.clone().get_or_open_link(LinkPurpose::Monitor, node).await?;
+    async fn monitor(self: &Rc<Self>) -> CommandResult {
+        for slot in self.cluster.one_slot_per_master() {
+            let node = self.cluster.master_of(slot).ok_or(CommandError::Closed)?;
+            let subscription = self.clone().ensure_link(LinkPurpose::Monitor, node).await?;
             subscription.pending_acks.set(1);
             subscription.send(&[b"MONITOR"]);
             while subscription.pending_acks.get() > 0 && !subscription.is_closed.get() {
                 if let Some(line) = subscription.refusal.take() {
                     subscription.close();
                     // If the client already got +OK, a later node's rejection can only close the connection.
-                    return Err(if self.is_monitor.get() { Vec::new() } else { line });
+                    let has_replied = self.is_monitor.get();
+                    return Err(if has_replied { CommandError::Closed } else { CommandError::Rejected(line) });
                 }
                 subscription.changed.notified().await;
             }
@@ -124,32 +122,30 @@ impl Subscriptions {
     }
 
     /// Returns the link to `node` for `purpose`, and opens it if necessary.
-    async fn get_or_open_link(self: Rc<Self>, purpose: LinkPurpose, node: Rc<Node>) -> Outcome<Rc<SubscriptionLink>> {
+    async fn ensure_link(self: Rc<Self>, purpose: LinkPurpose, node: Rc<Node>) -> CommandResult<Rc<SubscriptionLink>> {
         if let Some(subscription) = self.find_link(purpose, Some(&node)) {
             return Ok(subscription);
         }
-        let key = LinkKey { resp: Resp::V3, ..self.key.borrow().clone().ok_or_else(Vec::new)? };
+        let key = LinkKey { resp: Resp::V3, ..self.key.borrow().clone().ok_or(CommandError::Closed)? };
         let link = node.links.dedicated.take(&key, DedicatedUse::ClusterNode).await.map_err(|error| match error {
-            DedicatedLinkError::Refused(line) => [b"-", &*line, b"\r\n"].concat(),
-            _ => Vec::new(),
+            DedicatedLinkError::Refused(line) => CommandError::Rejected([b"-", &*line, b"\r\n"].concat()),
+            _ => CommandError::Closed,
         })?;
         let subscription = SubscriptionLink::new(purpose, node);
         self.links.borrow_mut().push(subscription.clone());
-        tokio::task::spawn_local(self.listen(subscription.clone(), link));
+        spawn_background(Box::pin(self.listen(subscription.clone(), link)));
         Ok(subscription)
     }
 
     /// Subscribes to `names` on the responsible node, following redirects. With `is_quiet`, the client gets no acknowledgements.
-    async fn subscribe_routed(self: &Rc<Self>, kind: SubscriptionKind, names: &[Vec<u8>], is_quiet: bool) -> Outcome {
+    async fn subscribe(self: &Rc<Self>, kind: SubscriptionKind, names: &[Vec<u8>], is_quiet: bool) -> CommandResult {
+        let purpose = if kind == SubscriptionKind::Shard { LinkPurpose::Shard } else { LinkPurpose::Plain };
+        let slot = names.first().map(|name| Slot::for_key(name));
         for _ in 0..ATTEMPTS_MAX {
-            let (purpose, is_any_node, node) = match (kind, self.find_link(LinkPurpose::Plain, None)) {
-                (SubscriptionKind::Shard, _) => (
-                    LinkPurpose::Shard,
-                    false,
-                    names.first().and_then(|name| self.cluster.master_of(Slot::for_key(name))),
-                ),
-                (_, Some(plain)) => (LinkPurpose::Plain, false, Some(plain.node.clone())),
-                (_, None) => (LinkPurpose::Plain, true, self.cluster.default_node()),
+            let (is_any_node, node) = match (purpose, self.find_link(LinkPurpose::Plain, None)) {
+                (LinkPurpose::Shard, _) => (false, slot.and_then(|slot| self.cluster.master_of(slot))),
+                (_, Some(plain)) => (false, Some(plain.node.clone())),
+                (_, None) => (true, self.cluster.default_node()),
             };
             let Some(node) = node else {
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -162,21 +158,21 @@ impl Subscriptions {
             let outcome =
                 if is_any_node { self.cluster.unless_silent(&node, attempt).await } else { Some(attempt.await) };
             match outcome {
-                Some(Ok(())) => return Ok(()),
-                Some(Err(refusal)) => match Redirect::parse(&refusal, &node.address) {
+                Some(Err(CommandError::Rejected(line))) => match Redirect::parse(&line, &node.address) {
                     Some(Redirect::Moved(slot, address)) => self.cluster.record_moved(slot, &address),
                     Some(_) => tokio::time::sleep(RETRY_PAUSE).await,
-                    None => return Err(refusal),
+                    None => return Err(CommandError::Rejected(line)),
                 },
+                Some(outcome) => return outcome,
                 None => {
-                    self.close_links_where(|link| matches!(link.purpose, LinkPurpose::Plain | LinkPurpose::Keyspace))
+                    self.close_links_where(&|link| matches!(link.purpose, LinkPurpose::Plain | LinkPurpose::Keyspace))
                 }
             }
         }
-        Err(b"-CLUSTERDOWN no node serves the slot of this channel; try again\r\n".to_vec())
+        Err(CommandError::Rejected(error_reply("CLUSTERDOWN no node serves the slot of this channel; try again")))
     }
 
-    /// Subscribes on `node` and waits for its acknowledgements. The error is the node's, or empty if the link broke.
+    /// Subscribes on `node` and waits for its acknowledgements.
     async fn subscribe_on(
         self: &Rc<Self>,
         purpose: LinkPurpose,
@@ -184,25 +180,26 @@ impl Subscriptions {
         kind: SubscriptionKind,
         names: &[Vec<u8>],
         suppress_acks: bool,
-    ) -> Outcome {
+    ) -> CommandResult {
         let command = command_name(kind, true).to_ascii_uppercase();
-        let subscription = self.clone().get_or_open_link(purpose, node.clone()).await?;
+        let subscription = self.clone().ensure_link(purpose, node.clone()).await?;
         subscription.refusal.take();
         subscription.pending_acks.set(names.len());
         subscription.suppress_acks.set(suppress_acks);
         subscription
             .send(&std::iter::once(command.as_bytes()).chain(names.iter().map(Vec::as_slice)).collect::<Vec<_>>());
         while subscription.pending_acks.get() > 0 {
-            if let Some(line) = subscription.refusal.take().or_else(|| subscription.is_closed.get().then(Vec::new)) {
+            let refusal = subscription.refusal.take();
+            if refusal.is_some() || subscription.is_closed.get() {
                 subscription.pending_acks.set(0);
-                return Err(line);
+                return Err(refusal.map_or(CommandError::Closed, CommandError::Rejected));
             }
             subscription.changed.notified().await;
         }
         Ok(())
     }
 
-    fn close_links_where(&self, predicate: impl Fn(&SubscriptionLink) -> bool) {
+    fn close_links_where(&self, predicate: &dyn Fn(&SubscriptionLink) -> bool) {
         self.links.borrow_mut().extract_if(.., |link| predicate(link)).for_each(|link| link.close());
     }
 
@@ -221,7 +218,7 @@ impl Subscriptions {
             for (kind, names) in missing.iter().chain([&new]).filter(|(_, names)| !names.is_empty()) {
                 let attempt = self.subscribe_on(LinkPurpose::Keyspace, node, *kind, names, true);
                 if !node.is_responsive() || self.cluster.unless_silent(node, attempt).await.is_none() {
-                    self.close_links_where(|link| {
+                    self.close_links_where(&|link| {
                         link.purpose == LinkPurpose::Keyspace && Rc::ptr_eq(&link.node, node)
                     });
                     break;
@@ -358,7 +355,7 @@ impl Subscriptions {
                     b"ssubscribe" => SubscriptionKind::Shard,
                     // The client did not unsubscribe, so the channel's slot has moved to another node.
                     b"sunsubscribe" if self.names_of(SubscriptionKind::Shard).contains(name) => {
-                        tokio::task::spawn_local(self.clone().resubscribe_shard_channel(name.to_vec()));
+                        spawn_background(Box::pin(self.clone().resubscribe_shard_channel(name.to_vec())));
                         return;
                     }
                     b"unsubscribe" | b"punsubscribe" | b"sunsubscribe" => return,
@@ -392,11 +389,11 @@ impl Subscriptions {
             let is_wanted = self.names_of(SubscriptionKind::Shard).contains(&channel);
             if !is_wanted
                 || injected_bug("shard-channel-not-resubscribed")
-                || self.subscribe_routed(SubscriptionKind::Shard, std::slice::from_ref(&channel), true).await.is_ok()
+                || self.subscribe(SubscriptionKind::Shard, std::slice::from_ref(&channel), true).await.is_ok()
             {
                 // The client may have unsubscribed or disconnected meanwhile.
                 let is_unused = self.names_of(SubscriptionKind::Shard).is_empty();
-                return self.close_links_where(|link| link.purpose == LinkPurpose::Shard && is_unused);
+                return self.close_links_where(&|link| link.purpose == LinkPurpose::Shard && is_unused);
             }
             drop(guard);
             tokio::time::sleep(RETRY_PAUSE).await;

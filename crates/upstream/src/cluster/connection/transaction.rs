@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::output::{ConnectionClosed, ConnectionOutput, UnlessClosed};
+use super::output::{CommandError, CommandResult, ConnectionOutput, error_reply};
 use crate::cluster::merge::MergeStrategy;
 use crate::cluster::nodes::{Cluster, Node};
 use crate::cluster::redirect::Redirect;
@@ -42,8 +42,8 @@ pub(super) struct Transaction {
     node_link: Option<(Rc<Node>, DedicatedLink)>,
     /// The node that an `ASK` has named.
     importing_node: Option<Rc<Node>>,
-    /// `MULTI` was accepted.
-    is_open: bool,
+    /// `MULTI` has been accepted, and `EXEC` or `DISCARD` has not.
+    pub is_open: bool,
     /// The commands queued since `MULTI`.
     queued: Vec<Vec<u8>>,
     is_watching: bool,
@@ -74,10 +74,10 @@ pub(super) struct TransactionRunner<'a> {
 
 impl TransactionRunner<'_> {
     /// Runs and answers `steps`, following redirects.
-    pub(super) async fn run(mut self, mut steps: &mut [TransactionStep]) -> UnlessClosed {
+    pub(super) async fn run(mut self, mut steps: &mut [TransactionStep]) -> CommandResult {
         let until = Instant::now() + self.cluster.hold_timeout();
         while !steps.is_empty() {
-            let node = self.node().ok_or(ConnectionClosed)?;
+            let node = self.node().ok_or(CommandError::Closed)?;
             let is_keyless = self.state.slot.is_none() && !steps.iter().any(|step| step.name == b"exec");
             let (cluster, mut done) = (self.cluster, 0);
             let attempt = self.run_on(&node, steps, &mut done);
@@ -108,7 +108,7 @@ impl TransactionRunner<'_> {
     /// Rejects the first of `steps`, which aborts the transaction, and returns the others.
     fn abort_first_step<'a>(&mut self, steps: &'a mut [TransactionStep]) -> &'a mut [TransactionStep] {
         let Some((first, rest)) = steps.split_first_mut() else { return &mut [] };
-        self.out.send_error(SLOT_MOVING_ERROR);
+        self.out.send_reply(&error_reply(SLOT_MOVING_ERROR));
         self.state.queued.clear();
         match &*first.name {
             b"exec" | b"discard" => self.state.reset(),
@@ -126,7 +126,7 @@ impl TransactionRunner<'_> {
         node: &Rc<Node>,
         steps: &[TransactionStep],
         done: &mut usize,
-    ) -> UnlessClosed<Option<Redirect>> {
+    ) -> CommandResult<Option<Redirect>> {
         if self.state.importing_node.is_some() && self.state.is_watching && !self.check_keys_migrated(node, steps).await
         {
             return Ok(Some(Redirect::TryAgain));
@@ -151,19 +151,19 @@ impl TransactionRunner<'_> {
         }
         for step in steps {
             let mut first = None;
-            let relayed = node_link.relay_reply(|piece, is_complete| {
+            let mut forward = |piece: &[u8], is_complete| {
                 first.get_or_insert_with(|| piece[..piece.len().min(REPLY_PREFIX_BYTES)].to_vec());
                 if !is_cancelled_exec(step) {
                     self.out.deliver(piece, u32::from(is_complete));
                 }
-            });
-            let error = relayed.await?;
+            };
+            let error = node_link.relay_reply(&mut forward).await?;
             let redirect = error.as_ref().and_then(|line| Redirect::parse(line, &node.address));
             if redirect.is_some() && !injected_bug("transaction-redirect-reaches-client") {
                 return Ok(redirect);
             }
             match (&error, &step.refusal) {
-                (Some(_), Some(refusal)) => self.out.send_error(refusal),
+                (Some(_), Some(refusal)) => self.out.send_reply(&error_reply(refusal)),
                 (Some(line), None) => self.out.send_reply(line),
                 (None, _) if is_cancelled_exec(step) => self.out.send_reply(nil),
                 (None, _) => {}
@@ -196,7 +196,7 @@ impl TransactionRunner<'_> {
     }
 
     /// Returns a link to `node` on which all commands so far are queued. Replays them if the link is new.
-    async fn prepare_link_on(&mut self, node: &Rc<Node>) -> UnlessClosed<Result<DedicatedLink, Redirect>> {
+    async fn prepare_link_on(&mut self, node: &Rc<Node>) -> CommandResult<Result<DedicatedLink, Redirect>> {
         match self.state.node_link.take() {
             Some((old, node_link)) if Rc::ptr_eq(&old, node) => return Ok(Ok(node_link)),
             Some((old, node_link)) if !self.state.needs_reset => old.links.dedicated.reset_and_put_back(node_link),
@@ -208,7 +208,7 @@ impl TransactionRunner<'_> {
             Ok(node_link) => node_link,
             Err(_) if node.links.is_former() => return Ok(Err(Redirect::NotMaster)),
             // Close the connection: pipelined commands must not run outside their transaction.
-            Err(_) => return Err(ConnectionClosed),
+            Err(_) => return Err(CommandError::Closed),
         };
         if !self.state.is_open {
             return Ok(Ok(node_link));
@@ -218,11 +218,11 @@ impl TransactionRunner<'_> {
             node_link.request(ASKING).await?;
         }
         if node_link.request(MULTI).await?.starts_with(b"-") {
-            return Err(ConnectionClosed);
+            return Err(CommandError::Closed);
         }
         self.state.queued.iter().for_each(|command| node_link.push(command));
         for _ in 0..self.state.queued.len() {
-            let error = node_link.relay_reply(|_, _| ()).await?;
+            let error = node_link.relay_reply(&mut |_, _| ()).await?;
             if let Some(redirect) = error.and_then(|line| Redirect::parse(&line, &node.address)) {
                 return Ok(Err(redirect));
             }
@@ -235,11 +235,6 @@ impl TransactionRunner<'_> {
 }
 
 impl Transaction {
-    /// Whether `MULTI` has been accepted, and `EXEC` or `DISCARD` has not.
-    pub(super) fn is_open(&self) -> bool {
-        self.is_open
-    }
-
     pub(super) fn is_open_after(&self, steps: &[TransactionStep]) -> bool {
         steps.iter().fold(self.is_open, |is_open, step| match &*step.name {
             b"multi" => true,

@@ -2,8 +2,6 @@
 
 use std::rc::Rc;
 
-use tokio::time::Instant;
-
 use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PartId, ReplyState, StreamEntry};
 use super::silence::SILENT_NODE_REASON;
@@ -14,29 +12,15 @@ use crate::cluster::nodes::{NO_SLOT_MAP_REASON, Node};
 use crate::cluster::route::{Route, has_one_leading_key, route, scan_frame};
 use crate::cluster::scan::next_request;
 use crate::cluster::slot::Slot;
-use crate::link::{ReplyLoss, RetryPolicy, Sink};
+use crate::link::{ReplyLoss, RetryPolicy};
 use crate::wire::ASKING;
 use lockgate_config::url::Address;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::{args, peek_command};
 
 impl ClusterStream {
-    /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
-    pub fn send(self: &Rc<Self>, requests: &[u8], sink: &Rc<dyn Sink>, fail_fast: bool) {
-        self.update(|state| {
-            self.update_routes(state);
-            let deadline = match self.retry_policy.get() {
-                RetryPolicy::Deadline(limit) => Some(Instant::now() + limit),
-                RetryPolicy::Hold | RetryPolicy::FailFast => None,
-            };
-            let start = state.queue.end();
-            state.queue.begin_batch(requests, sink, fail_fast, deadline);
-            self.dispatch(state, requests, deadline.is_some());
-            state.queue.end_batch(start);
-        });
-    }
-
-    fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], has_deadline: bool) {
+    /// Queues and stages each command of the batch `requests`.
+    pub(super) fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], has_deadline: bool) {
         let known = self.cluster.upstream_info();
         // Pipelines tend to repeat a command, so cache the last single-key command name.
         let mut keyed_name = None;

@@ -1,25 +1,47 @@
-//! A cluster stream in the role of a shared link.
+//! The interface of a cluster stream, through which it takes the place of a shared link.
 
 use std::rc::Rc;
 use std::task::Waker;
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use tokio::time::Instant;
 
 use super::ClusterStream;
 use super::node_pipeline::NodePipeline;
+use crate::cluster::nodes::CHECK_EVERY;
 use crate::cluster::slot::Slot;
 use crate::link::{Link, RetryPolicy, Sink, Stream};
+use crate::links::Links;
 
 impl ClusterStream {
     fn with_fullest_link<T>(&self, act: impl FnOnce(&Rc<Link>) -> T) -> Option<T> {
         let state = self.state.borrow();
         state.pipelines.iter().filter_map(NodePipeline::busy_link).max_by_key(|link| link.backlog()).map(act)
     }
+
+    /// The link that carries the oldest pending reply.
+    fn front_link(&self) -> Option<(Rc<Links>, Rc<Link>)> {
+        let state = self.state.borrow();
+        let oldest = state.pipelines.iter().filter_map(|pipeline| Some((pipeline.parts_in_flight().min()?, pipeline)));
+        let (_, pipeline) = oldest.min_by_key(|(part_id, _)| *part_id)?;
+        Some((pipeline.node.links.clone(), pipeline.busy_link()?.clone()))
+    }
 }
 
 impl Stream for Rc<ClusterStream> {
     fn send(&self, requests: &[u8], sink: &Rc<dyn Sink>, fail_fast: bool) {
-        ClusterStream::send(self, requests, sink, fail_fast);
+        self.update(|state| {
+            self.update_routes(state);
+            let deadline = match self.retry_policy.get() {
+                RetryPolicy::Deadline(limit) => Some(Instant::now() + limit),
+                RetryPolicy::Hold | RetryPolicy::FailFast => None,
+            };
+            let start = state.queue.end();
+            state.queue.begin_batch(requests, sink.clone(), fail_fast, deadline);
+            self.dispatch(state, requests, deadline.is_some());
+            state.queue.end_batch(start);
+        });
     }
 
     fn set_retry_policy(&self, retry_policy: RetryPolicy) {
@@ -27,7 +49,7 @@ impl Stream for Rc<ClusterStream> {
     }
 
     fn pending_replies(&self) -> usize {
-        ClusterStream::pending_replies(self)
+        self.state.borrow().queue.len()
     }
 
     fn backlog(&self) -> usize {
@@ -47,7 +69,24 @@ impl Stream for Rc<ClusterStream> {
     }
 
     fn wait_until_dead(&self) -> LocalBoxFuture<'_, String> {
-        Box::pin(ClusterStream::wait_until_dead(self))
+        Box::pin(async move {
+            loop {
+                let Some((links, link)) = self.front_link() else {
+                    tokio::time::sleep(CHECK_EVERY).await;
+                    continue;
+                };
+                let link_changed = async {
+                    while matches!(self.front_link(), Some((_, now)) if Rc::ptr_eq(&now, &link)) {
+                        tokio::time::sleep(Duration::from_secs(1)).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    why = links.shared.liveness.wait_until_dead(&link, link.read_count()) => return why,
+                    () = link_changed => {}
+                }
+            }
+        })
     }
 
     fn route_key(&self, key: &[u8]) -> Option<(Rc<Link>, bool)> {

@@ -9,8 +9,8 @@ mod link;
 mod node_pipeline;
 mod pushes;
 mod queue;
-mod retries;
 mod retry;
+mod retry_schedule;
 mod silence;
 mod sinks;
 
@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use self::node_pipeline::{DedicatedSettings, NodePipeline};
 use self::pushes::RepeatedPushes;
 use self::queue::{PartId, ReplyQueue, ReplyState};
-use self::retries::Retries;
+use self::retry_schedule::Retries;
 use super::control::ClientControlCommand;
 use super::flush::DeferredFlush;
 use super::map::SlotMap;
@@ -33,6 +33,7 @@ use crate::connect::LinkKey;
 use crate::link::{ReplyLoss, RetryPolicy};
 use crate::links::pools::Lane;
 use lockgate_config::url::Address;
+use lockgate_telemetry::panic_guard::spawn_background;
 
 /// Routes one connection's commands to the cluster nodes, and returns the replies in order.
 pub(super) struct ClusterStream {
@@ -78,11 +79,6 @@ impl ClusterStream {
         ClusterStream { cluster, key, lane, retry_policy: Cell::new(retry_policy), dedicated, state, retry_wakeup }
     }
 
-    /// The number of commands without a reply.
-    pub fn pending_replies(&self) -> usize {
-        self.state.borrow().queue.len()
-    }
-
     /// Runs `change`, writes the commands that it staged, and passes on the replies that are due. Not for use within `Sink::deliver`.
     fn update<T>(self: &Rc<Self>, change: impl FnOnce(&mut StreamState) -> T) -> T {
         let mut state = self.state.borrow_mut();
@@ -98,7 +94,7 @@ impl ClusterStream {
     fn finish_update(self: &Rc<Self>, state: &mut StreamState) {
         state.queue.deliver_due();
         if let Some(dedicated) = &self.dedicated {
-            state.pushes.deliver_due(state.queue.first(), &*dedicated.listener);
+            state.pushes.deliver_due(state.queue.first, &*dedicated.listener);
         }
         if state.queue.len() == 0 {
             state.keep_alive = None;
@@ -156,15 +152,15 @@ impl ClusterStream {
     /// Answers `command` with the outcome of `reply`.
     fn spawn_reply_task(self: &Rc<Self>, command: u64, reply: impl Future<Output = Vec<u8>> + 'static) {
         let stream = self.clone();
-        tokio::task::spawn_local(async move {
+        spawn_background(Box::pin(async move {
             let reply = reply.await;
             stream.update(|state| state.queue.set(command, ReplyState::Complete(reply)));
-        });
+        }));
     }
 
     /// Applies `command` to the links with pending replies, on their nodes. Returns whether that affected any.
     pub(super) async fn control_busy_links(&self, command: ClientControlCommand) -> bool {
-        let client_id = |pipeline: &NodePipeline| Some((pipeline.node.clone(), pipeline.busy_link()?.upstream_id()));
+        let client_id = |busy: &NodePipeline| Some((busy.node.clone(), busy.busy_link()?.upstream_id.get()));
         let busy: Vec<_> = self.state.borrow().pipelines.iter().filter_map(client_id).collect();
         let mut is_done = false;
         for (node, id) in busy.into_iter().filter(|(_, id)| *id > 0) {

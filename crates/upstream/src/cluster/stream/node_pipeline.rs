@@ -52,10 +52,6 @@ impl NodePipeline {
         self.in_flight.iter().flatten().copied()
     }
 
-    pub(super) fn has_in_flight(&self, command: u64) -> bool {
-        self.parts_in_flight().any(|part_id| part_id.command == command)
-    }
-
     /// Drops a lost link, with the reply that it had begun.
     pub(super) fn forget_link(&mut self) {
         (self.link, self.scanner, self.error) = Default::default();

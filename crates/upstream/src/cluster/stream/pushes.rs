@@ -24,13 +24,6 @@ impl RepeatedPushes {
     /// Forwards the pushes that follow the replies to commands below `first`.
     pub(super) fn deliver_due(&mut self, first: u64, listener: &dyn PushListener) {
         let due = self.0.iter().take_while(|(after_command, _)| *after_command < first).count();
-        self.0.drain(..due).for_each(|(_, push)| forward(push, listener));
-    }
-}
-
-pub(super) fn forward(push: Option<Vec<u8>>, listener: &dyn PushListener) {
-    match push {
-        Some(push) => listener.on_push(push),
-        None => listener.on_closed(),
+        self.0.drain(..due).for_each(|(_, push)| listener.on_push(push));
     }
 }

@@ -27,8 +27,8 @@ pub(super) const RETAINED_ENTRIES: usize = 128;
 #[derive(Default)]
 pub(super) struct ReplyQueue {
     entries: VecDeque<StreamEntry>,
-    /// The number of the first entry.
-    first: u64,
+    /// The number of the first entry, whose reply is delivered next.
+    pub first: u64,
     batches: VecDeque<RequestBatch>,
     /// The buffers of the last finished batch.
     spare: (Vec<u8>, Vec<u8>),
@@ -85,7 +85,7 @@ pub(super) enum ReplyState {
 }
 
 /// The number of a command, and which part of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct PartId {
     pub command: u64,
     pub part: usize,
@@ -168,11 +168,6 @@ impl ReplyQueue {
         self.entries.len()
     }
 
-    /// The number of the command whose reply is delivered next.
-    pub(super) fn first(&self) -> u64 {
-        self.first
-    }
-
     /// The number that the next command gets.
     pub(super) fn end(&self) -> u64 {
         self.first + self.entries.len() as u64
@@ -186,16 +181,9 @@ impl ReplyQueue {
     }
 
     /// Starts a batch. Its commands are pushed, then [`ReplyQueue::end_batch`] is called.
-    pub(super) fn begin_batch(
-        &mut self,
-        bytes: &[u8],
-        sink: &Rc<dyn Sink>,
-        fail_fast: bool,
-        deadline: Option<Instant>,
-    ) {
+    pub(super) fn begin_batch(&mut self, bytes: &[u8], sink: Rc<dyn Sink>, fail_fast: bool, deadline: Option<Instant>) {
         let (mut requests, replies) = std::mem::take(&mut self.spare);
         requests.extend_from_slice(bytes);
-        let sink = sink.clone();
         self.batches.push_back(RequestBatch { sink, fail_fast, deadline, end: u64::MAX, requests, replies });
     }
 
@@ -373,9 +361,7 @@ impl ReplyQueue {
     pub(super) fn rewind(&mut self, part_id: PartId) -> bool {
         match self.reply_state(part_id.command) {
             Some(ReplyState::Parts(split)) => split.parts[part_id.part].reply.clear(),
-            Some(ReplyState::Pending | ReplyState::Buffering(_)) => {
-                drop(self.set(part_id.command, ReplyState::Pending))
-            }
+            Some(ReplyState::Pending | ReplyState::Buffering(_)) => _ = self.set(part_id.command, ReplyState::Pending),
             _ => return false,
         }
         true

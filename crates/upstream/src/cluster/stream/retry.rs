@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PartId, ReplyQueue};
-use super::retries::{Retries, RetryMode};
+use super::retry_schedule::{Retries, RetryMode};
 use super::{ClusterStream, StreamState};
 use crate::cluster::redirect::Redirect;
 use crate::cluster::route::{can_run_on_any_node, split_per_key};
@@ -13,6 +13,7 @@ use crate::link::{ReplyLoss, RetryPolicy};
 use lockgate_config::url::Address;
 use lockgate_resp::commands::lock_writes::is_script;
 use lockgate_resp::protocol::args::args;
+use lockgate_telemetry::panic_guard::spawn_background;
 
 /// How long a request follows redirects.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +25,7 @@ impl StreamState {
     /// Whether no request is in flight whose reply is still needed.
     fn is_drained(&self) -> bool {
         let mut in_flight = self.pipelines.iter().flat_map(NodePipeline::parts_in_flight);
-        in_flight.all(|part_id| part_id.command < self.queue.first())
+        in_flight.all(|part_id| part_id.command < self.queue.first)
     }
 }
 
@@ -101,7 +102,7 @@ impl ClusterStream {
             return;
         }
         if !std::mem::replace(&mut state.retries.has_task, true) {
-            tokio::task::spawn_local(self.clone().retry());
+            spawn_background(Box::pin(self.clone().retry()));
         } else if !state.retries.due.is_empty() || state.is_drained() {
             self.retry_wakeup.notify_one();
         }

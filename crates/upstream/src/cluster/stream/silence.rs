@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::queue::Destination;
-use super::retries::RetryMode;
+use super::retry_schedule::RetryMode;
 use super::{ClusterStream, StreamState};
 use crate::cluster::nodes::CHECK_EVERY;
 use crate::cluster::route::can_run_on_any_node;
-use crate::link::{Link, ReplyLoss};
-use crate::links::Links;
+use crate::link::ReplyLoss;
 use lockgate_resp::protocol::args::args;
+use lockgate_telemetry::panic_guard::spawn_background;
 
 /// The reason reported for a request that was abandoned on a silent node.
 pub(super) const SILENT_NODE_REASON: &str = "a node of the cluster does not answer";
@@ -24,7 +24,7 @@ impl ClusterStream {
             return;
         }
         let (stream, mut overdue_below) = (Rc::downgrade(self), state.queue.end());
-        tokio::task::spawn_local(async move {
+        spawn_background(Box::pin(async move {
             let mut is_busy = true;
             while is_busy {
                 tokio::time::sleep(CHECK_EVERY).await;
@@ -35,7 +35,7 @@ impl ClusterStream {
                     state.is_watched = is_busy;
                 });
             }
-        });
+        }));
     }
 
     /// Fails or reroutes the requests that need not wait for their node. Only commands numbered below `overdue_below` have waited long
@@ -64,33 +64,5 @@ impl ClusterStream {
                 }
             }
         }
-    }
-
-    /// Resolves with the reason once the next reply is no longer expected to arrive.
-    pub async fn wait_until_dead(&self) -> String {
-        loop {
-            let Some((links, link)) = self.front_link() else {
-                tokio::time::sleep(CHECK_EVERY).await;
-                continue;
-            };
-            let link_changed = async {
-                while matches!(self.front_link(), Some((_, now)) if Rc::ptr_eq(&now, &link)) {
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                }
-            };
-            tokio::select! {
-                biased;
-                why = links.liveness.wait_until_dead(&link, link.read_count()) => return why,
-                () = link_changed => {}
-            }
-        }
-    }
-
-    /// The link that carries the oldest pending reply.
-    fn front_link(&self) -> Option<(Rc<Links>, Rc<Link>)> {
-        let state = self.state.borrow();
-        let oldest = state.pipelines.iter().filter_map(|pipeline| Some((pipeline.parts_in_flight().min()?, pipeline)));
-        let (_, pipeline) = oldest.min_by_key(|(part_id, _)| *part_id)?;
-        Some((pipeline.node.links.clone(), pipeline.busy_link()?.clone()))
     }
 }

@@ -5,7 +5,6 @@ use std::rc::{Rc, Weak};
 use std::task::Waker;
 
 use super::node_pipeline::{DedicatedSettings, NodePipeline};
-use super::pushes::forward;
 use super::queue::RETAINED_ENTRIES;
 use super::{ClusterStream, StreamState};
 use crate::cluster::nodes::Node;
@@ -25,6 +24,13 @@ impl ClusterStream {
     pub(super) fn new_pipeline(self: &Rc<Self>, node: Rc<Node>) -> NodePipeline {
         let pool = node.links.pool(self.key.clone()).lane(self.lane);
         NodePipeline::new(Rc::new(NodeSink { stream: Rc::downgrade(self), node: node.clone() }), pool, node)
+    }
+}
+
+impl StreamState {
+    /// Whether the pipeline at this index waits for the reply that is delivered next.
+    fn carries_next_reply(&self, at: usize) -> bool {
+        self.pipelines[at].parts_in_flight().any(|part_id| part_id.command == self.queue.first)
     }
 }
 
@@ -82,14 +88,11 @@ impl Sink for NodeSink {
     }
 
     fn has_room(&self) -> bool {
-        self.with_state(|_, state, at| state.queue.has_room(state.pipelines[at].has_in_flight(state.queue.first())))
-            .unwrap_or(true)
+        self.with_state(|_, state, at| state.queue.has_room(state.carries_next_reply(at))).unwrap_or(true)
     }
 
     fn wake_when_room(&self, waker: &Waker) {
-        self.with_state(|_, state, at| {
-            state.queue.wake_when_room(state.pipelines[at].has_in_flight(state.queue.first()), waker)
-        });
+        self.with_state(|_, state, at| state.queue.wake_when_room(state.carries_next_reply(at), waker));
     }
 
     fn on_reply_delayed(&self) {
@@ -118,8 +121,8 @@ struct OrderedPushes {
     listener: Rc<dyn PushListener>,
 }
 
-impl OrderedPushes {
-    fn handle_push(&self, push: Option<Vec<u8>>) {
+impl PushListener for OrderedPushes {
+    fn on_push(&self, push: Option<Vec<u8>>) {
         if let Some(stream) = self.stream.upgrade() {
             let state = &mut *stream.state.borrow_mut();
             stream.finish_update(state);
@@ -128,16 +131,6 @@ impl OrderedPushes {
                 state.pushes.add(after_command, push.clone());
             }
         }
-        forward(push, &*self.listener);
-    }
-}
-
-impl PushListener for OrderedPushes {
-    fn on_push(&self, push: Vec<u8>) {
-        self.handle_push(Some(push));
-    }
-
-    fn on_closed(&self) {
-        self.handle_push(None);
+        self.listener.on_push(push);
     }
 }

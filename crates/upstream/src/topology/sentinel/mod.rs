@@ -8,7 +8,8 @@ mod vote;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
+use tokio::sync::watch::{self, Sender};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -20,7 +21,7 @@ use crate::link::watch::{WatchEvent, WatchLink};
 use crate::links::LinkSettings;
 use lockgate_config::url::{Address, Endpoint, Sentinels};
 use lockgate_core::domain::Resp;
-use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_telemetry::panic_guard::{BoxedTask, restarting};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The polling interval while the master may have changed.
@@ -37,22 +38,24 @@ const QUERIES: [&[u8]; 4] = [b"GET-MASTER-ADDR-BY-NAME", b"MASTER", b"REPLICAS",
 /// A reply is tagged with its index in [`QUERIES`].
 type SentinelLink = WatchLink<Option<usize>>;
 
-/// Publishes the reported master on `master` until the future is dropped. `refresh` is notified when links suspect that the
-/// master has changed. Must run within a `LocalSet`.
-pub async fn follow(sentinels: Sentinels, settings: LinkSettings, master: watch::Sender<Master>, refresh: &Notify) {
-    let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
-    let mut pollers = JoinSet::new();
-    loop {
-        while let Some(address) = sentinel_set.take_new_sentinel() {
-            let (sentinel_set, settings) = (sentinel_set.clone(), settings.clone());
-            let poll = async move || poll_sentinel(&sentinel_set, &address, &settings).await;
-            pollers.spawn_local(restart_on_panic("talking to a Sentinel", poll));
+/// Publishes the reported master on `master` until the future is dropped. `refresh` is notified when links suspect that the master has
+/// changed. Must run within a `LocalSet`. Boxed, so that callers in other crates do not compile it again.
+pub fn follow(sentinels: Sentinels, settings: LinkSettings, master: Sender<Master>, refresh: &Notify) -> BoxedTask<'_> {
+    Box::pin(async move {
+        let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
+        let mut pollers = JoinSet::new();
+        loop {
+            for address in sentinel_set.unpolled.take().into_iter().rev() {
+                let (sentinel_set, settings) = (sentinel_set.clone(), settings.clone());
+                let poll = async move || poll_sentinel(&sentinel_set, &address, &settings).await;
+                pollers.spawn_local(restarting("talking to a Sentinel", Box::new(poll)));
+            }
+            tokio::select! {
+                () = refresh.notified() => sentinel_set.mark_master_suspect(),
+                () = sentinel_set.sentinel_added.notified() => {}
+            }
         }
-        tokio::select! {
-            () = refresh.notified() => sentinel_set.mark_master_suspect(),
-            () = sentinel_set.wait_for_new_sentinel() => {}
-        }
-    }
+    })
 }
 
 /// Asks the Sentinels for the master once, within `limit`. The error lists what each of them replied.
@@ -71,7 +74,7 @@ pub async fn find_master(sentinels: &Sentinels, connector: &Connector, limit: Du
 }
 
 async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settings: &LinkSettings) {
-    let endpoint = sentinel_set.sentinels().endpoint(address.clone());
+    let endpoint = sentinel_set.sentinels.endpoint(address.clone());
     let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
     let (key, limit) = (LinkKey { identity, db: 0, resp: Resp::V3 }, settings.connect_timeout.min(REPLY_TIMEOUT));
     let mut pause = settings.retry_base;
@@ -96,7 +99,7 @@ async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settin
 
 /// Polls the Sentinel on `link` until the link is lost, and returns the reason.
 async fn poll_until_lost(sentinel_set: &SentinelSet, address: &Address, mut link: SentinelLink) -> String {
-    let name = sentinel_set.sentinels().name.clone();
+    let name = sentinel_set.sentinels.name.clone();
     link.subscribe(&CHANNELS, None);
     loop {
         let polled_at = Instant::now();
@@ -114,7 +117,7 @@ async fn poll_until_lost(sentinel_set: &SentinelSet, address: &Address, mut link
                     Err(why) => return why,
                 },
                 () = tokio::time::sleep_until(polled_at + every) => break,
-                () = sentinel_set.wait_until_suspect() => {}
+                () = sentinel_set.master_suspect.notified() => {}
             }
         }
     }

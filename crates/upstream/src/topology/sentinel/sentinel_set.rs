@@ -42,25 +42,26 @@ impl KnownSentinel {
 
 /// All known Sentinels with their latest reports.
 pub(super) struct SentinelSet {
-    sentinels: Sentinels,
+    pub sentinels: Sentinels,
     known_sentinels: RefCell<Vec<KnownSentinel>>,
     /// Sentinels that have no polling task yet.
-    new: RefCell<Vec<Address>>,
-    sentinel_added: Notify,
+    pub unpolled: RefCell<Vec<Address>>,
+    pub sentinel_added: Notify,
     /// The latest report that named the master in use. It also identifies the deployment.
     accepted_report: RefCell<Option<SentinelReport>>,
     /// No Sentinel replies, and this has been logged.
     is_all_unreachable: Cell<bool>,
     master: watch::Sender<Master>,
     suspected_at: Cell<Option<Instant>>,
-    master_suspect: Notify,
+    /// Notified when fast polling starts.
+    pub master_suspect: Notify,
 }
 
 impl SentinelSet {
     pub(super) fn new(sentinels: Sentinels, master: watch::Sender<Master>) -> SentinelSet {
         let sentinel_set = SentinelSet {
             known_sentinels: RefCell::default(),
-            new: RefCell::default(),
+            unpolled: RefCell::default(),
             sentinel_added: Notify::new(),
             accepted_report: RefCell::default(),
             is_all_unreachable: Cell::new(false),
@@ -74,27 +75,14 @@ impl SentinelSet {
         sentinel_set
     }
 
-    pub(super) fn sentinels(&self) -> &Sentinels {
-        &self.sentinels
-    }
-
     fn add_sentinel(&self, address: &Address) {
         let mut known_sentinels = self.known_sentinels.borrow_mut();
         if known_sentinels.len() >= SENTINELS_MAX || known_sentinels.iter().any(|known| known.address == *address) {
             return;
         }
         known_sentinels.push(KnownSentinel { address: address.clone(), last_report: None, is_foreign: false });
-        self.new.borrow_mut().push(address.clone());
+        self.unpolled.borrow_mut().push(address.clone());
         self.sentinel_added.notify_one();
-    }
-
-    pub(super) fn take_new_sentinel(&self) -> Option<Address> {
-        self.new.borrow_mut().pop()
-    }
-
-    /// Resolves when a Sentinel without a polling task is added.
-    pub(super) async fn wait_for_new_sentinel(&self) {
-        self.sentinel_added.notified().await;
     }
 
     /// Starts or extends fast polling, because the master may have changed.
@@ -109,10 +97,6 @@ impl SentinelSet {
     /// Whether there was a recent sign that the master may have changed.
     pub(super) fn is_master_suspect(&self) -> bool {
         self.suspected_at.get().is_some_and(|since| since.elapsed() < FAST_POLL_DURATION)
-    }
-
-    pub(super) async fn wait_until_suspect(&self) {
-        self.master_suspect.notified().await;
     }
 
     pub(super) fn record_report(&self, address: &Address, report: SentinelReport) {

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::queue::{PartId, ReplyQueue};
 use lockgate_config::url::Address;
+use lockgate_core::domain::FastMap;
 use lockgate_core::testing::injected_bug;
 
 /// A failure this long after the last one starts a new series: the request was blocked on its node in between.
@@ -22,7 +23,7 @@ const SPLIT_AFTER: Duration = Duration::from_millis(50);
 pub(super) struct Retries {
     pub due: BTreeMap<PartId, RetryMode>,
     /// When each request failed first and last.
-    failures: BTreeMap<PartId, (Instant, Instant)>,
+    failures: FastMap<PartId, (Instant, Instant)>,
     /// Commands from this number on are not sent yet.
     pub held_from: Option<u64>,
     pub has_task: bool,
