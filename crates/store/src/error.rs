@@ -1,11 +1,16 @@
 //! Why a lock transition failed. An error line of the upstream is classified once, here.
 
+use futures_util::future::LocalBoxFuture;
+
 use lockgate_core::domain::LockKey;
 use lockgate_resp::protocol::unavailable;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::is_max_clients_error;
 
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
+
+/// The result of an async function that is compiled once, in this crate. An unboxed future is compiled in each crate that awaits it.
+pub(crate) type BoxedResult<'a, T> = LocalBoxFuture<'a, Result<T>>;
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {

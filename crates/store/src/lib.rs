@@ -1,6 +1,7 @@
 //! Lock storage on the upstream. [`Store`] runs each lock transition on the kind of upstream that a caller reaches: as one Lua script on a
 //! master (`scripted`), or by majority vote on a quorum (`quorum`). The layers above decide which transition to run and when.
 
+mod any_caller;
 pub mod companion;
 mod error;
 mod fences;
@@ -24,7 +25,7 @@ pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 pub use scan::LockPage;
 #[cfg(feature = "testing")]
 pub use script::inspect::{is_renewal, is_transfer, releases_of};
-pub use scripted::MAX_BATCH_CALLS;
+pub use scripted::store::MAX_BATCH_CALLS;
 pub use store::Store;
 pub use transition::{
     AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, AcquiredLock, ArrivalUs, BatchOperation, BatchScriptCall,

@@ -8,31 +8,25 @@ use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::HandOverTask;
 
 /// The locks on one upstream, as one user sees them. The methods of [`Store`](crate::Store) choose the implementation and document each
-/// transition.
-pub(crate) trait LockStore {
-    async fn acquire(&self, input: &GrantInput<'_>, attempt: &AcquireAttempt) -> Result<AcquireScriptReply>;
+/// transition. All borrows share the lifetime `'a`, so that an implementation can box its futures.
+pub(crate) trait LockStore<'a> {
+    async fn acquire(self, input: &'a GrantInput<'a>, attempt: &'a AcquireAttempt) -> Result<AcquireScriptReply>;
 
-    async fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply>;
+    async fn hand_over(self, input: &'a GrantInput<'a>, task: &'a HandOverTask) -> Result<HandOverScriptReply>;
 
-    async fn release(&self, input: &GrantInput<'_>, hold: HoldFilter<'_>) -> Result<ReleaseScriptReply>;
+    async fn release(self, input: &'a GrantInput<'a>, hold: HoldFilter<'a>) -> Result<ReleaseScriptReply>;
 
-    async fn run_batch(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> Result<BatchReplies>;
+    async fn run_batch(self, calls: &'a [BatchScriptCall<'a>], context: ScriptContext) -> Result<BatchReplies>;
 
-    async fn acquire_all(&self, input: &AcquireAllInput<'_>) -> Result<AcquireAllReply>;
+    async fn acquire_all(self, input: &'a AcquireAllInput<'a>) -> Result<AcquireAllReply>;
 
-    async fn extend(&self, key: &LockKey, hold: OwnedHold<'_>, lease_ms: u64, is_rule_key: bool)
-    -> Result<HoldOutcome>;
+    async fn extend(self, input: ExtendInput<'a>) -> Result<HoldOutcome>;
 
-    async fn renew(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool>;
+    async fn renew(self, key: &'a LockKey, value: &'a [u8], lease_ms: u64) -> Result<bool>;
 
-    async fn transfer(
-        &self,
-        key: &LockKey,
-        request: &TransferRequest<'_>,
-        is_rule_key: bool,
-    ) -> Result<Option<TransferredLock>>;
+    async fn transfer(self, input: TransferInput<'a>) -> Result<Option<TransferredLock>>;
 
-    async fn list_locks(&self, request: &ScanRequest<'_>) -> Result<LockPage>;
+    async fn list_locks(self, request: &'a ScanRequest<'a>) -> Result<LockPage>;
 
-    async fn read_holder(&self, key: &LockKey, mode: ReadMode, is_rule_key: bool) -> Result<Option<HeldLock>>;
+    async fn read_holder(self, key: &'a LockKey, mode: ReadMode, is_rule_key: bool) -> Result<Option<HeldLock>>;
 }

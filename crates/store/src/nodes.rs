@@ -2,7 +2,8 @@
 
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::reply::send;
-use crate::scripted::Runner;
+use crate::script::ScriptArgs;
+use crate::scripted::runner::Runner;
 use crate::{companion, script};
 use lockgate_core::domain::{CallId, Db, FIELD_SEPARATOR};
 use lockgate_resp::protocol::frame::{Value, decode};
@@ -33,9 +34,8 @@ pub struct NodeStore<'a>(pub(crate) &'a Runner);
 impl NodeStore<'_> {
     /// Acquires or renews the leader lease for `node`, or gives it up if `lease_ms` is 0. Returns whether `node` is the leader.
     pub async fn update_leader_lease(&self, caller: &impl Caller, node: &str, lease_ms: u64) -> Result<bool> {
-        let lease = lease_ms.to_string();
-        let args = [node.as_bytes(), lease.as_bytes()];
-        Ok(self.0.run(&script::LEAD, caller, &[companion::LEADER_KEY], &args).await?.integer()? == 1)
+        let args = ScriptArgs::new(&[companion::LEADER_KEY], &[node.as_bytes(), lease_ms.to_string().as_bytes()]);
+        Ok(self.0.run(&script::LEAD, caller, &args).await?.integer()? == 1)
     }
 
     /// Lists the databases that are not empty.
@@ -67,8 +67,11 @@ impl NodeStore<'_> {
 
     /// Removes the given registrations if they are unchanged, and returns how many were removed.
     pub async fn remove_registrations(&self, caller: &impl Caller, key: &[u8], stale: &[Registration]) -> Result<u64> {
-        let args: Vec<&[u8]> = stale.iter().flat_map(|(node, registration)| [&node[..], registration]).collect();
-        let removed = self.0.run(&script::CLEAN, caller, &[key], &args).await?.integer()?;
+        let mut args = ScriptArgs::new(&[key], &[]);
+        for (node, registration) in stale {
+            args.push(node).push(registration);
+        }
+        let removed = self.0.run(&script::CLEAN, caller, &args).await?.integer()?;
         Ok(u64::try_from(removed).unwrap_or(0))
     }
 }
@@ -95,9 +98,9 @@ mod tests {
         let owner = OwnerId::new(b"ann").expect("a valid owner");
         let form = ValueSpec::Lock { owner, lease_ms: 1000, meta: b"x"[..].into() };
         let offer = OfferedWaiter { call, rank, level: PriorityLevel::High, value_spec: form, claim_ms: 1000 };
-        let mut written = crate::scripted::ArgBuffer::new();
-        written.push_offers(&[offer]);
-        assert_eq!(registered_call(written.to_slices()[0]), Some(call));
+        let mut written = ScriptArgs::with_capacity(1, 0);
+        crate::scripted::encode::push_offers(&mut written, &[offer]);
+        assert_eq!(registered_call(written.first_key()), Some(call));
         assert_eq!(registered_call(b"of another form"), None);
     }
 }

@@ -1,9 +1,9 @@
 //! The client's own `SET … NX` or `SETNX`, for a user that may not run the lock scripts.
 
+use crate::reply::{encoded, send};
 use lockgate_core::domain::SetNxExpiry;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxForm};
-use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::{CallError, Caller};
 
@@ -26,7 +26,7 @@ pub enum PlainError {
 /// checked: on a quorum, on Redis 6.2, and for a user that may not run scripts.
 pub async fn may_setnx<C: Caller>(client: &C, key: &[u8]) -> bool {
     client.masters().is_some()
-        || !client.call(encoded(&[b"EVAL", MAY_SETNX, b"1", key])).await.is_ok_and(|reply| reply == b":0\r\n")
+        || !send(client, &[b"EVAL", MAY_SETNX, b"1", key]).await.is_ok_and(|reply| reply == b":0\r\n")
 }
 
 /// Sends the command with the client's identity. Returns whether it set the key.
@@ -56,7 +56,7 @@ async fn add_lease<C: Caller>(client: &C, service: &C, key: &[u8], ms: u64) {
     let argv: [&[u8]; 4] = [b"PEXPIRE", key, ms.as_bytes(), b"NX"];
     // Redis 6.2 has no `PEXPIRE … NX`.
     for (caller, count) in [(client, 4), (service, 4), (service, 3)] {
-        if caller.call(encoded(&argv[..count])).await.is_ok_and(|reply| reply.starts_with(b":")) {
+        if send(caller, &argv[..count]).await.is_ok_and(|reply| reply.starts_with(b":")) {
             return;
         }
     }
@@ -71,12 +71,6 @@ fn plain_command(&SetNxArgs { key, value, lease, form }: &SetNxArgs<'_>) -> Vec<
         SetNxExpiry::AfterMs(ms) => encoded(&[b"SET", key, value, b"NX", b"PX", ms.to_string().as_bytes()]),
         SetNxExpiry::AtUnixMs(at) => encoded(&[b"SET", key, value, b"NX", b"PXAT", at.to_string().as_bytes()]),
     }
-}
-
-fn encoded(argv: &[&[u8]]) -> Vec<u8> {
-    let mut out = Vec::new();
-    encode_command(argv, &mut out);
-    out
 }
 
 #[cfg(test)]

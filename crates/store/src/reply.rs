@@ -43,9 +43,13 @@ pub(crate) fn send<'a, C: Caller>(
     caller: &'a C,
     command: &[&[u8]],
 ) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<'a, C> {
+    caller.call(encoded(command))
+}
+
+pub(crate) fn encoded(command: &[&[u8]]) -> Vec<u8> {
     let mut request = Vec::new();
     encode_command(command, &mut request);
-    caller.call(request)
+    request
 }
 
 /// Parses the two elements of `TIME` into Unix µs.
@@ -79,7 +83,11 @@ fn parse_next(rest: &mut &[u8], depth: usize) -> Option<Reply> {
         }
         b'*' if depth > 0 => {
             let len = usize::try_from(parse_integer(text)?).ok().filter(|len| *len <= rest.len())?;
-            (0..len).map(|_| parse_next(rest, depth - 1)).collect::<Option<_>>().map(Reply::Array)
+            let mut elements = Vec::with_capacity(len);
+            for _ in 0..len {
+                elements.push(parse_next(rest, depth - 1)?);
+            }
+            Some(Reply::Array(elements))
         }
         _ => None,
     }

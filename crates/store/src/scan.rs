@@ -1,14 +1,14 @@
 //! Finds locks on one master with `SCAN`.
 
+use crate::any_caller::AnyCaller;
 use crate::companion;
-use crate::error::{ErrorKind, Result, StoreError};
+use crate::error::{BoxedResult, ErrorKind, Result, StoreError};
 use crate::reply::send;
 use crate::transition::HeldLock;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::value::LockValue;
 use lockgate_resp::commands::lock_args::ListArgs;
 use lockgate_resp::protocol::frame::{self, Value};
-use lockgate_upstream::call::Caller;
 
 /// The default `COUNT`: roughly how many keys one page examines.
 const DEFAULT_COUNT: u64 = 100;
@@ -29,7 +29,7 @@ pub(crate) struct ScanRequest<'a> {
 
 impl ScanRequest<'_> {
     /// Returns the next cursor and the string keys that are not reserved.
-    pub async fn scan_keys(&self, caller: &impl Caller, cursor: u64) -> Result<(Vec<u8>, Vec<LockKey>)> {
+    pub async fn scan_keys(&self, caller: &AnyCaller, cursor: u64) -> Result<(Vec<u8>, Vec<LockKey>)> {
         let (cursor, count) = (cursor.to_string(), self.args.count.unwrap_or(DEFAULT_COUNT).min(MAX_COUNT).to_string());
         let mut command: Vec<&[u8]> = vec![b"SCAN", cursor.as_bytes()];
         if let Some(pattern) = &self.args.pattern {
@@ -51,27 +51,34 @@ impl ScanRequest<'_> {
     }
 
     /// Reads one page from a single master.
-    pub async fn scan_locks(&self, caller: &impl Caller) -> Result<LockPage> {
-        let (cursor, keys) = self.scan_keys(caller, self.args.cursor).await?;
-        let end = (MAX_VALUE_BYTES - 1).to_string();
-        // Pipeline all reads before awaiting the first reply.
-        let read = |key: LockKey| {
-            (send(caller, &[b"GETRANGE", &key.name, b"0", end.as_bytes()]), send(caller, &[b"PTTL", &key.name]), key)
-        };
-        let mut locks = Vec::new();
-        for (value, pttl, key) in keys.into_iter().map(read).collect::<Vec<_>>() {
-            let (value, pttl) = (value.await?, pttl.await?);
-            let held = match (frame::decode(&value), frame::decode(&pttl)) {
-                // A `PTTL` of -2 means that the key was deleted after the scan.
-                (Ok(Value::Bulk(value)), Ok(Value::Integer(ms))) if ms != -2 => Ok(Some(HeldLock::new(value, ms))),
-                (Ok(Value::Error(line)), _) | (_, Ok(Value::Error(line))) => {
-                    Err(StoreError::refused(String::from_utf8_lossy(line)))
-                }
-                _ => Ok(None),
+    pub fn scan_locks(&self, caller: AnyCaller) -> BoxedResult<'_, LockPage> {
+        Box::pin(async move {
+            let caller = &caller;
+            let (cursor, keys) = self.scan_keys(caller, self.args.cursor).await?;
+            let end = (MAX_VALUE_BYTES - 1).to_string();
+            // Pipeline all reads before awaiting the first reply.
+            let read = |key: LockKey| {
+                (
+                    send(caller, &[b"GETRANGE", &key.name, b"0", end.as_bytes()]),
+                    send(caller, &[b"PTTL", &key.name]),
+                    key,
+                )
             };
-            locks.extend(self.select(key, held)?);
-        }
-        Ok((cursor, locks))
+            let mut locks = Vec::new();
+            for (value, pttl, key) in keys.into_iter().map(read).collect::<Vec<_>>() {
+                let (value, pttl) = (value.await?, pttl.await?);
+                let held = match (frame::decode(&value), frame::decode(&pttl)) {
+                    // A `PTTL` of -2 means that the key was deleted after the scan.
+                    (Ok(Value::Bulk(value)), Ok(Value::Integer(ms))) if ms != -2 => Ok(Some(HeldLock::new(value, ms))),
+                    (Ok(Value::Error(line)), _) | (_, Ok(Value::Error(line))) => {
+                        Err(StoreError::refused(String::from_utf8_lossy(line)))
+                    }
+                    _ => Ok(None),
+                };
+                locks.extend(self.select(key, held)?);
+            }
+            Ok((cursor, locks))
+        })
     }
 
     /// Returns the entry for a key that was read. Skips data, claims, keys that the user may not read and keys whose type has changed.

@@ -1,19 +1,25 @@
 //! The entry point: runs each transition on the [`LockStore`] that fits the caller's upstream.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
 use crate::companion::KeyLayout;
-use crate::error::{Result, unexpected_reply};
+use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::import::{ImportOutcome, ImportedLock};
 use crate::lock_store::LockStore;
 use crate::nodes::NodeStore;
-use crate::quorum::round::Quorum;
-use crate::quorum::{ClientKeys, QuorumStore};
+use crate::quorum::ClientKeys;
+use crate::quorum::round::{Quorum, QuorumCaller};
+use crate::reply::Reply;
 use crate::scan::{LockPage, ScanRequest};
-use crate::scripted::{Decoder, Encoder, Runner, ScriptedStore};
+use crate::script::{self, ScriptArgs};
+use crate::scripted::decode::{Decoder, parse_import_outcome};
+use crate::scripted::encode::Encoder;
+use crate::scripted::runner::Runner;
+use crate::scripted::store::ScriptedStore;
 use crate::transition::*;
 use lockgate_core::domain::{Db, Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
@@ -22,20 +28,18 @@ use lockgate_resp::commands::lock_args::ListArgs;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::cluster::slot::Slot;
 
-/// Awaits a [`LockStore`] method on the implementation for `$caller`. A quorum's futures are large, so they are boxed to keep the scripted
-/// ones small.
+/// Awaits a [`LockStore`] method on the implementation for `$caller`.
 macro_rules! dispatch {
     ($store:ident, $caller:ident, $method:ident($($arg:expr),*)) => {
         match $caller.masters() {
             None => $store.scripted($caller).$method($($arg),*).await,
-            Some(masters) => Box::pin(QuorumStore { quorum: &$store.quorum, masters }.$method($($arg),*)).await,
+            Some(masters) => QuorumCaller::new(&$store.quorum, masters).$method($($arg),*).await,
         }
     };
 }
 
 /// One node's access to the locks on its upstream. In every method, `is_rule_key` says whether the key matches a lock rule.
 pub struct Store {
-    layout: KeyLayout,
     encoder: Encoder,
     decoder: Decoder,
     runner: Runner,
@@ -48,32 +52,28 @@ impl Store {
     pub fn new(node: Arc<str>, clock: WallClock, queue_ttl_ms: u64) -> Self {
         let fences = Arc::new(FenceAllocator::new(clock));
         let quorum = Arc::new(Quorum::new(node.clone(), fences.clone()));
-        Store {
-            layout: KeyLayout::Plain,
-            encoder: Encoder::new(node.clone(), fences.clone(), queue_ttl_ms),
-            decoder: Decoder::new(node, fences.clone()),
-            runner: Runner::new(fences),
-            client_keys: ClientKeys::new(quorum.clone()),
-            quorum,
-        }
+        let decoder = Decoder { node: node.clone(), fences: fences.clone() };
+        let runner = Runner { fences: fences.clone(), recheck_master: Notify::new() };
+        let encoder = Encoder { node, fences, layout: KeyLayout::Plain, queue_ttl_ms: queue_ttl_ms.into() };
+        Store { encoder, decoder, runner, client_keys: ClientKeys::new(quorum.clone()), quorum }
     }
 
     pub fn with_layout(self, layout: KeyLayout) -> Self {
-        Store { layout, ..self }
+        Store { encoder: Encoder { layout, ..self.encoder }, ..self }
     }
 
     pub fn layout(&self) -> KeyLayout {
-        self.layout
+        self.encoder.layout
     }
 
     /// This node's name as it appears in lock values.
     pub fn node(&self) -> &str {
-        self.encoder.node()
+        &self.encoder.node
     }
 
     #[inline]
     pub fn fences(&self) -> &FenceAllocator {
-        self.runner.fences()
+        &self.runner.fences
     }
 
     pub fn nodes(&self) -> NodeStore<'_> {
@@ -86,17 +86,17 @@ impl Store {
 
     /// Notified when the upstream replies `-READONLY`, so that the master is identified again.
     pub fn recheck_master(&self) -> &Notify {
-        self.runner.recheck_master()
+        &self.runner.recheck_master
     }
 
     /// Raises the lifetime of queue keys to at least `queue_ttl_ms`, so that they outlive the longest wait.
     pub fn raise_queue_ttl(&self, queue_ttl_ms: u64) {
-        self.encoder.raise_queue_ttl(queue_ttl_ms);
+        self.encoder.queue_ttl_ms.fetch_max(queue_ttl_ms, Ordering::Relaxed);
     }
 
     #[cfg(feature = "testing")]
     pub fn queue_ttl_ms(&self) -> u64 {
-        self.encoder.queue_ttl_ms()
+        self.encoder.queue_ttl_ms.load(Ordering::Relaxed)
     }
 
     #[cfg(feature = "testing")]
@@ -106,7 +106,7 @@ impl Store {
 
     /// Sets how long a quorum ignores the votes of a restarted master. This must cover the longest lease that the master may have lost.
     pub fn set_restart_guard_ms(&self, guard_ms: u64) {
-        self.quorum.restart_guard.set_ms(guard_ms);
+        self.quorum.restart_guard.guard_ms.store(guard_ms, Ordering::Relaxed);
     }
 
     /// Returns the call that the lock value names if it belongs to this node. Also records the value's fence if that is plausibly ahead of
@@ -117,7 +117,7 @@ impl Store {
 
     /// Groups the indices of `keys` by cluster slot, in order of first appearance. Outside a cluster there is one group.
     pub fn group_by_slot(&self, keys: &[LockKey]) -> Vec<Vec<usize>> {
-        if self.layout == KeyLayout::Plain {
+        if self.layout() == KeyLayout::Plain {
             return vec![(0..keys.len()).collect()];
         }
         let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
@@ -132,8 +132,7 @@ impl Store {
     }
 
     fn scripted<'a, C>(&'a self, caller: &'a C) -> ScriptedStore<'a, C> {
-        let Store { layout, encoder, decoder, runner, .. } = self;
-        ScriptedStore { layout: *layout, encoder, decoder, runner, caller }
+        ScriptedStore { encoder: &self.encoder, decoder: &self.decoder, runner: &self.runner, caller }
     }
 
     /// Attempts to acquire `key`. A free lock goes to the best-ranked among the caller, this node's `others` and the waiters that other
@@ -184,7 +183,13 @@ impl Store {
 
     /// Checks whether the user of `caller` may run a batch on arbitrary keys. Returns `None` if the upstream could not answer.
     pub async fn probe_batch_permission(&self, caller: &impl Caller) -> Option<bool> {
-        self.scripted(caller).probe_batch_permission().await
+        match self.runner.run(&script::MAY_BATCH, caller, &ScriptArgs::new(&[], &[])).await {
+            Ok(reply) => Some(reply == Reply::Integer(1)),
+            Err(StoreError::Refused(error)) => {
+                (error.kind().is_noperm() || error.line().starts_with("ERR")).then_some(false)
+            }
+            Err(_) => None,
+        }
     }
 
     /// Runs `calls` in order and returns one reply per call. In a cluster, a batch must have only one call. A quorum runs them one by one.
@@ -243,7 +248,7 @@ impl Store {
         request: &AcquireAllAttempt<'_>,
         is_rule_key: impl Fn(&LockKey) -> bool,
     ) -> Result<AcquireAllReply> {
-        let input = request.on(keys, self.node(), keys.iter().map(is_rule_key).collect());
+        let input = request.to_input(keys, self.node(), keys.iter().map(is_rule_key).collect());
         dispatch!(self, caller, acquire_all(&input))
     }
 
@@ -256,7 +261,7 @@ impl Store {
         request: &AcquireAllAttempt<'_>,
         is_rule_key: impl Fn(&LockKey) -> bool,
     ) -> Result<AcquireAllReply> {
-        let input = request.on(keys, self.node(), keys.iter().map(is_rule_key).collect());
+        let input = request.to_input(keys, self.node(), keys.iter().map(is_rule_key).collect());
         self.scripted(caller).acquire_all(&AcquireAllInput { value: input.value.provisional(), ..input }).await
     }
 
@@ -270,7 +275,7 @@ impl Store {
         lease_ms: u64,
         is_rule_key: bool,
     ) -> Result<HoldOutcome> {
-        dispatch!(self, caller, extend(key, (owner, fence), lease_ms, is_rule_key))
+        dispatch!(self, caller, extend(ExtendInput { key, is_rule_key, owner, fence, lease_ms }))
     }
 
     /// Renews the lease of the grant that wrote `value`. Returns `false` if the key no longer has that value.
@@ -286,7 +291,7 @@ impl Store {
         request: &TransferRequest<'_>,
         is_rule_key: bool,
     ) -> Result<Option<TransferredLock>> {
-        dispatch!(self, caller, transfer(key, request, is_rule_key))
+        dispatch!(self, caller, transfer(TransferInput { key, is_rule_key, request }))
     }
 
     /// Reads the holder of `key`, or `None` if the lock is free.
@@ -340,11 +345,13 @@ impl Store {
         value: &[u8],
         left_max_ms: Option<u64>,
     ) -> Result<bool> {
-        self.scripted(caller).undo(key, value, left_max_ms).await
+        let mut args = ScriptArgs::new(&[&key.name], &[value]);
+        Ok(self.runner.run(&script::UNDO, caller, args.push_optional(left_max_ms)).await?.integer()? == 1)
     }
 
     /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
     pub async fn import(&self, caller: &impl Caller, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome> {
-        self.scripted(caller).import(key, lock).await
+        let caller = &self.runner.bind_to_master(caller, &key.name).await?;
+        parse_import_outcome(&self.runner.run(&script::IMPORT, caller, &self.encoder.import(key, lock)).await?)
     }
 }

@@ -31,8 +31,22 @@ impl GrantInput<'_> {
 /// The owner and fence that a hold must have; `None` matches any.
 pub(crate) type HoldFilter<'a> = (Option<&'a [u8]>, Option<Fence>);
 
-/// An owner, and the fence that its hold must have if one is given.
-pub(crate) type OwnedHold<'a> = (&'a [u8], Option<Fence>);
+#[derive(Clone, Copy)]
+pub(crate) struct ExtendInput<'a> {
+    pub key: &'a LockKey,
+    pub is_rule_key: bool,
+    pub owner: &'a [u8],
+    /// The fence that the hold must have; `None` accepts any.
+    pub fence: Option<Fence>,
+    pub lease_ms: u64,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct TransferInput<'a> {
+    pub key: &'a LockKey,
+    pub is_rule_key: bool,
+    pub request: &'a TransferRequest<'a>,
+}
 
 /// One reply for each call of a batch.
 pub type BatchReplies = Vec<Result<ScriptReply>>;
@@ -184,7 +198,7 @@ pub(crate) struct AcquireAllInput<'a> {
 }
 
 impl<'a> AcquireAllAttempt<'a> {
-    pub(crate) fn on(self, keys: &'a [LockKey], node: &'a str, is_rule_key: Vec<bool>) -> AcquireAllInput<'a> {
+    pub(crate) fn to_input(self, keys: &'a [LockKey], node: &'a str, is_rule_key: Vec<bool>) -> AcquireAllInput<'a> {
         let value = NewValue::new(self.owner, self.level, self.now_ms, node, self.call);
         AcquireAllInput { keys, is_rule_key, value, lease_ms: self.lease_ms }
     }
@@ -215,6 +229,12 @@ pub struct BatchScriptCall<'a> {
     /// Whether the key matches a lock rule.
     pub is_rule_key: bool,
     pub operation: BatchOperation<'a>,
+}
+
+impl<'a> BatchScriptCall<'a> {
+    pub(crate) fn to_input(self, context: ScriptContext) -> GrantInput<'a> {
+        GrantInput { key: self.key, is_rule_key: self.is_rule_key, offers: &[], context }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]

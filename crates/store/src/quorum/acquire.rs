@@ -13,7 +13,6 @@ use lockgate_core::grant::{AcquireAttempt, Candidates, NodeWaiter};
 use lockgate_core::locks::{Grant, HandOverTask, OfferedWaiter, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{GrantKind, LockValue, NewValue};
-use lockgate_upstream::call::Caller;
 
 /// Maximum number of retries after concurrent attempts by several nodes have split the vote.
 const MAX_RETRIES: u32 = 6;
@@ -32,7 +31,7 @@ fn with_early_recheck(held: HeldLock) -> HeldLock {
     HeldLock { left_ms: Some(held.left_ms.map_or(SPLIT_RECHECK_MS, |left| left.min(SPLIT_RECHECK_MS))), ..held }
 }
 
-impl<'a, C: Caller> LockedKey<'a, C> {
+impl<'a> LockedKey<'a> {
     pub async fn acquire(&mut self, input: &GrantInput<'_>, attempt: &'a AcquireAttempt) -> Result<AcquireScriptReply> {
         let GrantInput { key, offers, context, .. } = *input;
         let (is_set_nx, may_queue) = (attempt.form.is_set_nx(), attempt.rank_input.may_queue);
@@ -136,7 +135,7 @@ impl<'a, C: Caller> LockedKey<'a, C> {
         // A value on a minority is not a hold, and repeating it could give one hold two values. An undelivered value that is waiting to be
         // undone is not a hold either.
         let lacks_majority = !refused.votes.has_majority_holder() && !injected_bug("repeat-minority-value");
-        if lacks_majority || self.quorum.is_undelivered(&self.guard.key, &holder.value) {
+        if lacks_majority || self.quorum.shared.undelivered.values(&self.guard.key).contains(&holder.value) {
             return Err(refused.to_error(&self.guard.key));
         }
         // Only a provisional request skips the write. Other calls rewrite even an unchanged value, because its lease may have expired since
@@ -196,7 +195,7 @@ impl<'a, C: Caller> LockedKey<'a, C> {
         successor: Option<&NodeWaiter>,
     ) -> Result<Option<HandOverScriptReply>> {
         let lease = Lease::of(&offer.value_spec);
-        if lease.has_passed(self.quorum.fences.upstream_now_us() / 1000) {
+        if lease.has_passed(self.quorum.shared.fences.upstream_now_us() / 1000) {
             return Ok(Some(HandOverScriptReply::Expired(self.guard.register(successor))));
         }
         let grant = offer.value_spec.confirm_claim(claim).ok_or_else(unexpected_reply)?;

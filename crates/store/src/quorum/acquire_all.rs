@@ -9,7 +9,6 @@ use crate::lease::Lease;
 use crate::transition::{AcquireAllInput, AcquireAllReply, AcquiredLock, HeldLock};
 use lockgate_core::locks::Grant;
 use lockgate_core::value::{GrantKind, LockValue, NewValue};
-use lockgate_upstream::call::Caller;
 
 enum KeyOutcome {
     Acquired(AcquiredKey),
@@ -23,10 +22,7 @@ struct AcquiredKey {
     left_ms: Option<u64>,
 }
 
-pub async fn acquire_all<C: Caller>(
-    keys: &mut [LockedKey<'_, C>],
-    input: &AcquireAllInput<'_>,
-) -> Result<AcquireAllReply> {
+pub async fn acquire_all(keys: &mut [LockedKey<'_>], input: &AcquireAllInput<'_>) -> Result<AcquireAllReply> {
     let mut acquired = Vec::with_capacity(keys.len());
     let refusal = 'steps: {
         for (key_index, key) in keys.iter_mut().enumerate() {
@@ -52,7 +48,7 @@ pub async fn acquire_all<C: Caller>(
     refusal
 }
 
-impl<C: Caller> LockedKey<'_, C> {
+impl LockedKey<'_> {
     /// Acquires the lock if it is free, and leaves it unchanged otherwise.
     async fn acquire_if_free(&mut self, input: &AcquireAllInput<'_>, is_rule_key: bool) -> Result<KeyOutcome> {
         let next = Write::Fenced(input.value, Lease::LockMs(input.lease_ms));
@@ -104,7 +100,7 @@ impl<C: Caller> LockedKey<'_, C> {
             None => Step::delete(value),
         };
         self.guard.state().current_value.clone_from(&lock.previous_value);
-        let (_, late) = self.quorum.run_ballot((self.masters, ALL_MASTERS), &self.guard.key, step).await;
-        self.quorum.process_late_replies(&mut self.guard, self.masters, late, previous.unwrap_or_default());
+        let (_, late) = self.quorum.run_ballot(ALL_MASTERS, &self.guard.key, step).await;
+        self.quorum.process_late_replies(&mut self.guard, late, previous.unwrap_or_default());
     }
 }

@@ -1,15 +1,19 @@
 //! Sends a request to several masters concurrently, and collects their replies.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
+use crate::any_caller::{AnyCaller, RawReply};
 use crate::reply::Reply;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
 
 /// How long a step waits for the masters' replies.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -18,38 +22,80 @@ const MAX_IN_FLIGHT: usize = 4096;
 /// The number of masters in the largest supported quorum.
 pub const MAX_MASTERS: usize = 5;
 
-/// The masters in URL order, and the indices of those that a request goes to.
-pub type Targets<'a, C> = (&'a [C], &'a [usize]);
+/// The indices of all masters, as the targets of a request.
 pub const ALL_MASTERS: &[usize] = &[0, 1, 2, 3, 4];
 
-/// A master's index and its raw reply.
-pub type IndexedReply = (usize, Result<Vec<u8>, CallError>);
+/// A master's index and its reply.
+pub type IndexedReply = (usize, RawReply);
 /// Requests that masters have not answered yet.
-pub type PendingReplies = FuturesUnordered<Pin<Box<dyn Future<Output = IndexedReply>>>>;
+pub type PendingReplies = FuturesUnordered<LocalBoxFuture<'static, IndexedReply>>;
+/// Counts the requests in flight on each master: every such request holds a clone of its master's token.
+pub(super) type InFlightTokens = [Arc<()>; MAX_MASTERS];
 
-/// Limits the requests in flight on each master. Every such request holds a clone of its master's token.
-#[derive(Default)]
-pub struct FanOut([Arc<()>; MAX_MASTERS]);
+/// One user's callers for the masters.
+#[derive(Clone)]
+pub(crate) struct Masters {
+    /// In the order of the URL.
+    pub(super) callers: Rc<[AnyCaller]>,
+    pub(super) tokens: Arc<InFlightTokens>,
+}
 
-impl FanOut {
-    /// Calls `send` with the index and caller of each target master. A stalled master fails immediately instead.
-    pub fn send<C: Caller, F>(&self, (masters, targets): Targets<'_, C>, send: impl Fn(usize, C) -> F) -> PendingReplies
-    where
-        F: Future<Output = Result<Vec<u8>, CallError>> + 'static,
-    {
-        let members = masters.iter().enumerate().filter(|(index, _)| targets.contains(index));
-        let pending = members.map(|(index, master)| -> Pin<Box<dyn Future<Output = IndexedReply>>> {
-            let Some(token) = self.0.get(index).filter(|token| Arc::strong_count(token) <= MAX_IN_FLIGHT).cloned()
-            else {
-                return Box::pin(async move { (index, Err(CallError::Unavailable("no reply".into()))) });
+impl Masters {
+    pub fn count(&self) -> usize {
+        self.callers.len()
+    }
+
+    /// Runs `request` with the index and caller of each target master. A stalled master fails immediately instead.
+    pub fn send(
+        &self,
+        targets: &[usize],
+        request: impl AsyncFn(usize, AnyCaller) -> RawReply + 'static,
+    ) -> PendingReplies {
+        let (request, pending) = (Rc::new(request), PendingReplies::new());
+        for index in (0..self.count()).filter(|index| targets.contains(index)) {
+            let token = self.tokens.get(index).filter(|token| Arc::strong_count(token) <= MAX_IN_FLIGHT).cloned();
+            let (request, master) = (request.clone(), self.callers[index].clone());
+            pending.push(Box::pin(async move {
+                let Some(_token) = token else { return (index, Err(CallError::Unavailable("no reply".into()))) };
+                (index, request(index, master).await)
+            }));
+        }
+        pending
+    }
+
+    /// Like [`Masters::send`], with callers that are bound to the current run of their master (the time between two restarts). A run ID
+    /// from an earlier connection would make the master look restarted, and arm its guard again.
+    pub fn send_on_current_run(
+        &self,
+        targets: &[usize],
+        request: impl AsyncFn(usize, AnyCaller, ServerRun) -> RawReply + 'static,
+    ) -> PendingReplies {
+        let request = Rc::new(request);
+        self.send(targets, async move |index, master| {
+            let request = request.clone();
+            let send = async move |bound| match bound {
+                Ok((master, run)) => request(index, master, run).await,
+                Err(BindError::Refused(reply)) => Ok(reply),
+                Err(BindError::Unavailable(reason)) => Err(CallError::Unavailable(reason)),
             };
-            let pending = send(index, master.clone());
-            Box::pin(async move {
-                let _token = token;
-                (index, pending.await)
-            })
-        });
-        pending.collect()
+            let mut binding = master.bind_to_run();
+            if let Some(bound) = (&mut binding).now_or_never() {
+                return send(bound).await;
+            }
+            // The link is still connecting. A spawned task sends the request even if the other masters decide the step first.
+            let task = tokio::task::spawn_local(async move { send(binding.await).await });
+            task.await.unwrap_or_else(|error| Err(CallError::Lost(error.to_string())))
+        })
+    }
+
+    /// Waits for all replies until the timeout, and returns them indexed by master.
+    pub async fn collect_replies(&self, mut pending: PendingReplies) -> Vec<Option<Reply>> {
+        let mut replies = vec![None; self.count()];
+        let record = |replies: &mut Vec<_>, (index, reply): IndexedReply| {
+            replies[index] = reply.ok().and_then(|raw| Reply::parse(&raw))
+        };
+        collect_until(&mut pending, &mut replies, record, |_| false).await;
+        replies
     }
 }
 
@@ -73,14 +119,4 @@ pub async fn collect_until<S>(
         if is_decided(state) { Poll::Ready(()) } else { deadline.as_mut().poll(cx) }
     })
     .await;
-}
-
-/// Waits for all replies until the timeout, and returns them indexed by master.
-pub async fn collect_replies(mut pending: PendingReplies, masters: usize) -> Vec<Option<Reply>> {
-    let mut replies = vec![None; masters];
-    let record = |replies: &mut Vec<_>, (index, reply): IndexedReply| {
-        replies[index] = reply.ok().and_then(|raw| Reply::parse(&raw))
-    };
-    collect_until(&mut pending, &mut replies, record, |_| false).await;
-    replies
 }

@@ -14,7 +14,7 @@ use lockgate_core::locks::RegisteredCall;
 pub type SharedKeyState = Arc<tokio::sync::Mutex<KeyStepState>>;
 
 /// Per-key state, kept while a step is in flight or the key has a waiter.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct KeyStepState {
     /// This node's best waiter.
     pub registered: Option<NodeWaiter>,

@@ -22,4 +22,3 @@ pub use client_keys::{
     ClientKeys, CommandRoute, Eligibility, KeyChange, MasterCallers, PendingReplication, snapshot_request,
     split_snapshots,
 };
-pub(crate) use store::QuorumStore;

@@ -8,9 +8,8 @@ use crate::transition::{GrantInput, HoldFilter, HoldOutcome, ReleaseScriptReply}
 use lockgate_core::domain::Fence;
 use lockgate_core::grant::Candidates;
 use lockgate_core::value::LockValue;
-use lockgate_upstream::call::Caller;
 
-impl<C: Caller> LockedKey<'_, C> {
+impl LockedKey<'_> {
     pub async fn release(
         &mut self,
         input: &GrantInput<'_>,
@@ -19,7 +18,7 @@ impl<C: Caller> LockedKey<'_, C> {
         let GrantInput { key, is_rule_key, offers, context } = *input;
         let mut waiters = Candidates::new(offers, self.guard.state().registered.as_ref(), context);
         let next = waiters.best().map(|best| Write::for_waiter(best, self.node(), context.sent_us / 1000));
-        let quorum = self.quorum;
+        let quorum = &self.quorum.shared;
         let target = |fence| {
             let sender = (&*quorum.node, quorum.fences.max_fence());
             StepTarget::Hold(HoldSelector { owner, fence, sender })

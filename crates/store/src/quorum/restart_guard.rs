@@ -6,22 +6,20 @@
 //!
 //! Masters that have all restarted empty also look new. A node that has seen them in use keeps their guards in force.
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::fan_out::{ALL_MASTERS, FanOut, collect_replies};
-use super::runs::{RunIds, RunsInUse, UNKNOWN_RUN_ID, guard_left_ms, on_current_run, run_id};
+use super::fan_out::{ALL_MASTERS, Masters};
+use super::runs::{RunIds, RunsInUse, UNKNOWN_RUN_ID, guard_left_ms, run_id};
 use super::votes::Votes;
-use crate::companion;
+use crate::companion::RUN_RECORD_KEY;
 use crate::reply::{Reply, send};
 use crate::script::FOUND;
 use lockgate_core::domain::Db;
 use lockgate_core::testing::injected_bug;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::CallError;
 
 /// A master's `lockgate:life` record, as written by `lua/ballot.lua` and `lua/found.lua`.
-#[derive(Debug, Clone, PartialEq, Eq)]
 struct RunRecord {
     run_id: String,
     is_new: bool,
@@ -76,34 +74,22 @@ fn infer_history(new_runs: &[Option<Arc<str>>], records: &[Option<RunRecord>]) -
     run_ids.map_or(QuorumHistory::Unknown, QuorumHistory::Bootstrapped)
 }
 
-pub struct RestartGuard {
+#[derive(Default)]
+pub(crate) struct RestartGuard {
     /// How long the votes of a restarted master are ignored.
-    guard_ms: AtomicU64,
-    runs_in_use: Arc<RunsInUse>,
-    fan_out: Arc<FanOut>,
+    pub guard_ms: AtomicU64,
+    pub runs_in_use: Arc<RunsInUse>,
 }
 
 impl RestartGuard {
-    pub fn new(fan_out: Arc<FanOut>, runs_in_use: Arc<RunsInUse>) -> RestartGuard {
-        RestartGuard { guard_ms: AtomicU64::new(0), runs_in_use, fan_out }
-    }
-
-    pub fn ms(&self) -> u64 {
-        self.guard_ms.load(Ordering::Relaxed)
-    }
-
-    pub fn set_ms(&self, guard_ms: u64) {
-        self.guard_ms.store(guard_ms, Ordering::Relaxed);
-    }
-
     /// Initializes new masters: lifts the guard of founders, keeps it for the others, and updates `votes` accordingly.
-    pub async fn bootstrap(&self, masters: &[impl Caller], db: Db, votes: &mut Votes) {
+    pub async fn bootstrap(&self, masters: &Masters, db: Db, votes: &mut Votes) {
         let new_runs = votes.new_run_ids();
         let mut targets: Vec<usize> = (0..new_runs.len()).filter(|index| new_runs[*index].is_some()).collect();
         // This must precede reading the records. Otherwise a run that comes into use in between would look as if its record had been
         // deleted.
-        let seen = self.fetch_runs_in_use((masters, &targets), db).await;
-        let records = self.read_records(masters).await;
+        let seen = self.fetch_runs_in_use(masters, &targets, db).await;
+        let records = read_records(masters).await;
         let has_founders = records.iter().flatten().any(|record| !record.founder_run_ids.is_empty());
         let detects_restart = !has_founders && !injected_bug("empty-restart-treated-as-new-quorum");
         let founder_run_ids = match infer_history(&new_runs, &records) {
@@ -119,55 +105,46 @@ impl RestartGuard {
             };
             !was_reset(*index, &seen, &new_runs) || new_runs[*index].as_deref().is_some_and(is_exempt)
         });
-        let (list, guard_ms) = (Rc::<str>::from(founder_run_ids.join(" ")), self.ms());
-        let pending = self.fan_out.send((masters, &targets), |index, master| {
-            let (list, seen, voted_in) = (list.clone(), self.runs_in_use.clone(), new_runs[index].clone());
-            on_current_run(master, move |master, run| async move {
-                if voted_in.is_none_or(|voted_run| voted_run.as_bytes() != run_id(&run)) {
-                    return Err(CallError::Unavailable("the master has restarted".into()));
-                }
-                let guard_left = guard_left_ms(guard_ms, &run).to_string();
-                let reply =
-                    FOUND.run(&master, &[companion::RUN_RECORD_KEY], &[list.as_bytes(), guard_left.as_bytes()]).await?;
-                if matches!(Reply::parse(&reply), Some(Reply::Integer(0..))) {
-                    seen.publish((db, index), &master, &run);
-                }
-                Ok(reply)
-            })
+        let (list, guard_ms) = (founder_run_ids.join(" "), self.guard_ms.load(Ordering::Relaxed));
+        let runs_in_use = self.runs_in_use.clone();
+        let pending = masters.send_on_current_run(&targets, async move |index, master, run| {
+            if new_runs[index].as_ref().is_none_or(|voted_run| voted_run.as_bytes() != run_id(&run)) {
+                return Err(CallError::Unavailable("the master has restarted".into()));
+            }
+            let guard_left = guard_left_ms(guard_ms, &run).to_string();
+            let reply = FOUND.run(&master, &[RUN_RECORD_KEY], &[list.as_bytes(), guard_left.as_bytes()]).await?;
+            if matches!(Reply::parse(&reply), Some(Reply::Integer(0..))) {
+                runs_in_use.publish(db, index, &master, &run);
+            }
+            Ok(reply)
         });
-        for (index, master_reply) in collect_replies(pending, masters.len()).await.into_iter().enumerate() {
+        for (index, master_reply) in masters.collect_replies(pending).await.into_iter().enumerate() {
             if let Some(Reply::Integer(left_ms @ 0..)) = master_reply {
                 votes.set_guard(index, left_ms.unsigned_abs());
             }
         }
     }
 
-    /// Whether masters that all report themselves as new in `new_runs` were in use before they restarted.
-    pub async fn was_in_use(&self, masters: &[impl Caller], db: Db, new_runs: &[Option<Arc<str>>]) -> bool {
-        have_restarted(&self.fetch_runs_in_use((masters, ALL_MASTERS), db).await, new_runs)
+    /// Asks the masters, which all report themselves as new in `new_runs`, and returns whether they were in use before they restarted.
+    pub async fn check_previous_use(&self, masters: &Masters, db: Db, new_runs: &[Option<Arc<str>>]) -> bool {
+        have_restarted(&self.fetch_runs_in_use(masters, ALL_MASTERS, db).await, new_runs)
     }
 
     /// Returns the runs that this node has seen in use, after asking `targets` for the markers that other nodes have left.
-    async fn fetch_runs_in_use(&self, (masters, targets): (&[impl Caller], &[usize]), db: Db) -> RunIds {
-        let pending = self.fan_out.send((masters, targets), |index, master| {
-            let seen = self.runs_in_use.clone();
-            on_current_run(master, move |master, run| async move {
-                seen.refresh((db, index), &master, &run).await.map(|()| Vec::new())
-            })
+    async fn fetch_runs_in_use(&self, masters: &Masters, targets: &[usize], db: Db) -> RunIds {
+        let runs_in_use = self.runs_in_use.clone();
+        let pending = masters.send_on_current_run(targets, async move |index, master, run| {
+            runs_in_use.refresh(db, index, &master, &run).await.map(|()| Vec::new())
         });
-        collect_replies(pending, masters.len()).await;
+        masters.collect_replies(pending).await;
         self.runs_in_use.runs(db)
     }
+}
 
-    async fn read_records<C: Caller>(&self, masters: &[C]) -> Vec<Option<RunRecord>> {
-        let get = |_, master: C| async move { send(&master, &[b"GET", companion::RUN_RECORD_KEY]).await };
-        let pending = self.fan_out.send((masters, ALL_MASTERS), get);
-        let parse = |master_reply| match master_reply {
-            Some(Reply::Text(text)) => RunRecord::parse(&text),
-            _ => None,
-        };
-        collect_replies(pending, masters.len()).await.into_iter().map(parse).collect()
-    }
+async fn read_records(masters: &Masters) -> Vec<Option<RunRecord>> {
+    let pending = masters.send(ALL_MASTERS, async |_, master| send(&master, &[b"GET", RUN_RECORD_KEY]).await);
+    let parse = |reply| if let Some(Reply::Text(text)) = reply { RunRecord::parse(&text) } else { None };
+    masters.collect_replies(pending).await.into_iter().map(parse).collect()
 }
 
 #[cfg(test)]

@@ -1,43 +1,19 @@
-//! Binds requests to one run of a master (the time between two restarts), and tracks which runs have taken part in the quorum.
+//! Tracks which runs of the masters have taken part in the quorum. A run is the time between two restarts.
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use super::fan_out::MAX_MASTERS;
-use crate::reply::send;
+use crate::any_caller::AnyCaller;
+use crate::reply::{encoded, send};
 use crate::script::source::digest;
 use lockgate_core::domain::{Db, FastMap};
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::protocol::args::encode_command;
-use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
+use lockgate_upstream::call::{CallError, Caller, ServerRun};
 
 /// Placeholder for a server that reports no run ID. It is the same in every run.
 pub const UNKNOWN_RUN_ID: &str = "-";
-
-/// Calls `request` with a caller that is bound to the current run of `master`. A run ID from an earlier connection would make the master
-/// look restarted, and arm its guard again.
-pub async fn on_current_run<C: Caller, F>(
-    master: C,
-    request: impl FnOnce(C, ServerRun) -> F + 'static,
-) -> Result<Vec<u8>, CallError>
-where
-    F: Future<Output = Result<Vec<u8>, CallError>> + 'static,
-{
-    let send = async move |bound| match bound {
-        Ok((master, run)) => request(master, run).await,
-        Err(BindError::Refused(reply)) => Ok(reply),
-        Err(BindError::Unavailable(reason)) => Err(CallError::Unavailable(reason)),
-    };
-    let mut binding = Box::pin(master.bind_to_run());
-    if let Some(bound) = (&mut binding).now_or_never() {
-        return send(bound).await;
-    }
-    // The link is still connecting. A spawned task sends the request even if the other masters decide the step first.
-    let task = tokio::task::spawn_local(async move { send(binding.await).await });
-    task.await.unwrap_or_else(|error| Err(CallError::Lost(error.to_string())))
-}
 
 /// The run ID as it is stored in `lockgate:life`.
 pub fn run_id(run: &ServerRun) -> &[u8] {
@@ -62,7 +38,7 @@ pub type RunIds = [Option<Arc<[u8]>>; MAX_MASTERS];
 /// A master that is new again in such a run has had its record deleted; in another run it has restarted empty. An idle node misses runs,
 /// so nodes share what they see through a marker in the master's script cache. Unlike a key, the marker survives `DEL` and never survives
 /// a restart. Losing it only keeps a guard in force.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct RunsInUse(Mutex<FastMap<Db, RunIds>>);
 
 impl RunsInUse {
@@ -71,35 +47,28 @@ impl RunsInUse {
     }
 
     /// Whether the master was seen in use in this run.
-    pub fn contains(&self, (db, index): (Db, usize), run: &ServerRun) -> bool {
+    pub fn contains(&self, db: Db, index: usize, run: &ServerRun) -> bool {
         self.0.lock().get(&db).is_some_and(|runs| runs[index].as_deref() == Some(run_id(run)))
     }
 
-    fn insert(&self, (db, index): (Db, usize), run: &ServerRun) {
+    fn insert(&self, db: Db, index: usize, run: &ServerRun) {
         self.0.lock().entry(db).or_default()[index] = Some(run_id(run).into());
     }
 
     /// Records that `master` is in use in this run, and leaves the marker for other nodes.
-    pub fn publish(&self, (db, index): (Db, usize), master: &impl Caller, run: &ServerRun) {
-        self.insert((db, index), run);
-        let mut command = Vec::new();
-        encode_command(&[b"EVAL", &marker(db, run)[..], b"0"], &mut command);
-        tokio::task::spawn_local(master.call(command));
+    pub fn publish(&self, db: Db, index: usize, master: &AnyCaller, run: &ServerRun) {
+        self.insert(db, index, run);
+        tokio::task::spawn_local(master.call(encoded(&[b"EVAL", &marker(db, run), b"0"])));
     }
 
     /// Learns whether another node has seen `master` in use in this run.
-    pub async fn refresh(
-        &self,
-        (db, index): (Db, usize),
-        master: &impl Caller,
-        run: &ServerRun,
-    ) -> Result<(), CallError> {
-        if self.contains((db, index), run) {
+    pub async fn refresh(&self, db: Db, index: usize, master: &AnyCaller, run: &ServerRun) -> Result<(), CallError> {
+        if self.contains(db, index, run) {
             return Ok(());
         }
-        let reply = send(master, &[b"EVALSHA", digest(marker(db, run)).as_bytes(), b"0"]).await?;
+        let reply = send(master, &[b"EVALSHA", digest(&marker(db, run)).as_bytes(), b"0"]).await?;
         if reply == b":1\r\n" && !injected_bug("ignore-in-use-marker") {
-            self.insert((db, index), run);
+            self.insert(db, index, run);
         }
         Ok(())
     }

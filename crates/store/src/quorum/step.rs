@@ -1,19 +1,16 @@
 //! One lock transition as the masters receive it: the arguments and the reply of `lua/ballot.lua`. No I/O.
 
 use super::votes::{MasterResponse, TargetState, Vote, Votes};
+use crate::any_caller::RawReply;
+use crate::companion;
 use crate::lease::Lease;
 use crate::reply::Reply::{self, Integer, Text};
-use crate::scripted::ArgBuffer;
+use crate::script::ScriptArgs;
 use crate::transition::HeldLock;
-use lockgate_core::domain::Fence;
-use lockgate_upstream::call::CallError;
-
-/// Indices of the two arguments that differ per master: the run ID and the remaining restart guard.
-pub const RUN_ID_ARG_INDEX: usize = 7;
-pub const GUARD_LEFT_ARG_INDEX: usize = 12;
+use lockgate_core::domain::{Fence, LockKey};
 
 /// The hold that a step ends.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub enum StepTarget<'a> {
     /// None: the step only takes a free key.
     FreeKey,
@@ -26,7 +23,7 @@ pub enum StepTarget<'a> {
 }
 
 /// Selects the hold that a release ends.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub struct HoldSelector<'a> {
     /// `None` matches any owner.
     pub owner: Option<&'a [u8]>,
@@ -38,7 +35,7 @@ pub struct HoldSelector<'a> {
 }
 
 /// One lock transition, as it is sent to every master.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub struct Step<'a> {
     pub target: StepTarget<'a>,
     pub is_rule_key: bool,
@@ -79,38 +76,45 @@ impl<'a> Step<'a> {
         is_done || votes.has_majority_holder()
     }
 
-    /// Encodes the arguments. Those that differ per master are left empty.
-    pub fn encode(&self, restart_guard_ms: u64) -> ArgBuffer {
+    pub fn encode(&self, key: &LockKey, restart_guard_ms: u64) -> EncodedStep {
         let (kind, target, fence, (node, known_fence)) = match self.target {
             StepTarget::FreeKey => ("", &b""[..], None, ("", 0)),
             StepTarget::Hold(HoldSelector { owner: Some(owner), fence, sender }) => ("owner", owner, fence, sender),
             StepTarget::Hold(HoldSelector { owner: None, fence, sender }) => ("anybody", &b""[..], fence, sender),
             StepTarget::Value(value) | StepTarget::LowFence(value) => ("value", value, None, ("", 0)),
         };
-        let mut args = ArgBuffer::new();
-        args.push_arg(kind.as_bytes());
-        args.push_arg(target);
-        args.append_optional(fence.map(|fence| fence.0)).end_arg();
-        args.append_flag(self.is_rule_key).end_arg();
-        if let Some((value, lease, fence)) = self.new_value {
-            args.push_arg(value);
-            args.append_lease(lease).end_arg();
-            args.append_number(fence.0).end_arg();
-        } else {
-            ["", "", "0"].iter().for_each(|arg| args.push_arg(arg.as_bytes()));
-        }
-        args.end_arg();
-        args.append_number(restart_guard_ms).end_arg();
-        args.push_arg(node.as_bytes());
-        args.append_number(known_fence).end_arg();
-        args.append_flag(matches!(self.target, StepTarget::LowFence(_))).end_arg();
-        args.end_arg();
-        args.append_flag(self.replaces).end_arg();
-        args
+        let (counter, low_fence) = (companion::quorum_counter_key(key), companion::low_fence_key(key));
+        let mut args = ScriptArgs::new(&[&key.name, &counter, companion::RUN_RECORD_KEY, &low_fence], &[]);
+        args.push(kind.as_bytes()).push(target).push_optional(fence.map(|fence| fence.0)).push_flag(self.is_rule_key);
+        match self.new_value {
+            Some((value, lease, fence)) => args.push(value).push_with(|out| lease.write(out)).push_number(fence.0),
+            None => args.push_all(&[b"", b"", b"0"]),
+        };
+        let run_id_at = args.offset();
+        args.push_number(restart_guard_ms).push(node.as_bytes()).push_number(known_fence);
+        args.push_flag(matches!(self.target, StepTarget::LowFence(_)));
+        let guard_left_at = args.offset();
+        args.push_flag(self.replaces);
+        EncodedStep { args, run_id_at, guard_left_at }
     }
 }
 
-pub fn parse_ballot_reply(response: Result<Vec<u8>, CallError>) -> MasterResponse {
+/// The arguments of a step that all masters share, and the offsets of the two that differ.
+pub struct EncodedStep {
+    args: ScriptArgs,
+    run_id_at: usize,
+    guard_left_at: usize,
+}
+
+impl EncodedStep {
+    pub fn for_master(&self, run_id: &[u8], guard_left_ms: u64) -> ScriptArgs {
+        let mut digits = itoa::Buffer::new();
+        let guard_left = digits.format(guard_left_ms).as_bytes();
+        self.args.with_inserted(&[(self.run_id_at, run_id), (self.guard_left_at, guard_left)])
+    }
+}
+
+pub fn parse_ballot_reply(response: RawReply) -> MasterResponse {
     MasterResponse::parse(response, |reply: &Reply| {
         let [Integer(code), Text(value), Integer(pttl), rest @ ..] = reply.elements().ok()? else { return None };
         let [Integer(is_written), Integer(max_fence), Integer(guard_left_ms), Text(run)] = rest else { return None };

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
+use crate::any_caller::RawReply;
 use crate::error::{ErrorKind, Refusal, Result, StoreError};
 use crate::reply::Reply;
 use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
 use lockgate_core::value::owner_of;
-use lockgate_upstream::call::CallError;
 
 /// Owner names in error messages are truncated to this length.
 const MAX_OWNER_BYTES: usize = 64;
 
 /// What a master found in place of the hold that a step was meant to end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TargetState {
     /// The hold was there, and was deleted or replaced by a new value.
     Matched,
@@ -36,7 +36,7 @@ impl TargetState {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct Vote {
     pub target_state: TargetState,
     /// The key's value and lease before the step.
@@ -69,7 +69,7 @@ impl Vote {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub enum MasterResponse {
     Vote(Vote),
     Refused(Refusal),
@@ -83,7 +83,7 @@ impl MasterResponse {
     }
 
     /// Parses a script's reply. A transient error, such as from a loading, busy or demoted master, counts as no reply.
-    pub fn parse(response: Result<Vec<u8>, CallError>, to_vote: impl FnOnce(&Reply) -> Option<Vote>) -> MasterResponse {
+    pub fn parse(response: RawReply, to_vote: fn(&Reply) -> Option<Vote>) -> MasterResponse {
         const UNEXPECTED: &str = "ERR unexpected reply to a lock script; is every master a Redis or Valkey?";
         let Ok(raw) = response else { return MasterResponse::Silent };
         let refusal = match Reply::parse(&raw) {
@@ -101,11 +101,11 @@ impl MasterResponse {
 }
 
 /// The response of each master; `None` while it is outstanding.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct Votes(pub Vec<Option<MasterResponse>>);
 
 /// The result of a step that tried to write a value.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub enum VoteOutcome {
     /// A majority of the masters has the new value.
     Won,
@@ -160,9 +160,8 @@ impl Votes {
     }
 
     fn refusals(&self) -> impl Iterator<Item = &Refusal> {
-        self.0
-            .iter()
-            .filter_map(|response| if let Some(MasterResponse::Refused(line)) = response { Some(line) } else { None })
+        let responses = self.0.iter().flatten();
+        responses.filter_map(|response| if let MasterResponse::Refused(line) = response { Some(line) } else { None })
     }
 
     pub fn count(&self, predicate: impl Fn(&Vote) -> bool) -> usize {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::fan_out::ALL_MASTERS;
 use super::key_guards::StepGuard;
-use super::round::Quorum;
+use super::round::QuorumCaller;
 use super::step::{Step, StepTarget};
 use super::votes::{TargetState, Votes};
 use crate::error::StoreError;
@@ -17,7 +17,6 @@ use lockgate_core::grant::NodeWaiter;
 use lockgate_core::locks::Grant;
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue};
-use lockgate_upstream::call::Caller;
 
 /// The value that a step writes, and its lease.
 pub enum Write<'a> {
@@ -59,19 +58,18 @@ impl StepResult {
 }
 
 /// A key on which this node runs no other step for as long as the value exists.
-pub struct LockedKey<'a, C> {
-    pub quorum: &'a Arc<Quorum>,
-    pub masters: &'a [C],
+pub struct LockedKey<'a> {
+    pub quorum: &'a QuorumCaller,
     pub guard: StepGuard,
 }
 
-impl<'a, C: Caller> LockedKey<'a, C> {
-    pub async fn new(quorum: &'a Arc<Quorum>, masters: &'a [C], key: &LockKey) -> Result<Self, StoreError> {
-        Ok(LockedKey { quorum, masters, guard: quorum.keys.lock(key).await? })
+impl<'a> LockedKey<'a> {
+    pub async fn new(quorum: &'a QuorumCaller, key: &LockKey) -> Result<Self, StoreError> {
+        Ok(LockedKey { quorum, guard: quorum.shared.keys.lock(key).await? })
     }
 
     pub fn node(&self) -> &'a str {
-        &self.quorum.node
+        &self.quorum.shared.node
     }
 
     /// Ends the hold selected by `target`, and writes `next` on the masters where the key is then free.
@@ -80,12 +78,12 @@ impl<'a, C: Caller> LockedKey<'a, C> {
         if let Some(next) = next {
             return self.write(step, next).await;
         }
-        let (quorum, masters, guard) = (self.quorum, self.masters, &mut self.guard);
-        let (votes, late) = quorum.run_ballot((masters, ALL_MASTERS), &guard.key, step).await;
+        let (quorum, guard) = (self.quorum, &mut self.guard);
+        let (votes, late) = quorum.run_ballot(ALL_MASTERS, &guard.key, step).await;
         if votes.count_in(TargetState::Matched) > 0 {
             guard.state().current_value = None;
         }
-        quorum.process_late_replies(guard, masters, late, b"");
+        quorum.process_late_replies(guard, late, b"");
         StepResult { votes, grant: None, lease_expired: false }
     }
 
@@ -97,50 +95,50 @@ impl<'a, C: Caller> LockedKey<'a, C> {
 
     /// Runs `step` with `next` as its new value. A write that reaches no majority is undone.
     async fn write(&mut self, step: Step<'_>, next: &Write<'_>) -> StepResult {
-        let (quorum, masters) = (self.quorum, self.masters);
+        let (quorum, fences) = (self.quorum, &self.quorum.shared.fences);
         let (started_at, key, lease, replaces) = (Instant::now(), self.guard.key.clone(), next.lease(), step.replaces);
-        quorum.undo_undelivered(masters, &key).await;
+        quorum.undo_undelivered(&key).await;
         let mut grant = match next {
-            Write::Fenced(value, _) => value.to_grant(quorum.fences.issue()),
+            Write::Fenced(value, _) => value.to_grant(fences.issue()),
             Write::Literal(value, _) => Grant { fence: Fence(0), value: value.clone() },
         };
         let first_round = Step { new_value: Some((&grant.value, lease, grant.fence)), ..step };
-        let (mut votes, late) = quorum.run_ballot((masters, ALL_MASTERS), &key, first_round).await;
+        let (mut votes, late) = quorum.run_ballot(ALL_MASTERS, &key, first_round).await;
         let has_majority =
             |votes: &Votes| if replaces { votes.has_replace_majority() } else { votes.has_write_majority() };
         if votes.can_bootstrap() && !has_majority(&votes) {
-            quorum.restart_guard.bootstrap(masters, key.db, &mut votes).await;
+            quorum.shared.restart_guard.bootstrap(&quorum.masters, key.db, &mut votes).await;
         } else if votes.can_bootstrap() {
-            let (quorum, masters, db, mut votes) = (quorum.clone(), masters.to_vec(), key.db, votes.clone());
-            tokio::task::spawn_local(async move { quorum.restart_guard.bootstrap(&masters, db, &mut votes).await });
+            let (QuorumCaller { shared, masters }, db, mut votes) = (quorum.clone(), key.db, votes.clone());
+            tokio::task::spawn_local(async move { shared.restart_guard.bootstrap(&masters, db, &mut votes).await });
         }
         let (mut has_won, mut is_undone) = (has_majority(&votes), true);
         let mut late = vec![(late, grant.value.clone())];
         if let Write::Fenced(value, _) = next
             && let Some(max_known_fence) = votes.conflicting_fence(grant.fence.0).filter(|_| has_won)
         {
-            quorum.fences.raise_max_fence(max_known_fence);
-            let higher = value.to_grant(quorum.fences.issue());
+            fences.raise_max_fence(max_known_fence);
+            let higher = value.to_grant(fences.issue());
             let (target, new_value) = (StepTarget::LowFence(&grant.value), Some((&*higher.value, lease, higher.fence)));
             let raise_round = Step { target, new_value, replaces: true, ..step };
-            let (raised, others) = quorum.run_ballot((masters, ALL_MASTERS), &key, raise_round).await;
+            let (raised, others) = quorum.run_ballot(ALL_MASTERS, &key, raise_round).await;
             has_won = raised.has_replace_majority();
             late.push((others, higher.value.clone()));
             if !has_won {
-                is_undone = quorum.undo_write((masters, &votes.written_masters()), &key, &grant.value).await;
+                is_undone = quorum.undo_write(&votes.written_masters(), &key, &grant.value).await;
             }
             grant = higher;
         }
         let elapsed = if injected_bug("lease-starts-after-majority") { Duration::ZERO } else { started_at.elapsed() };
         // Use the first round's votes, because a lease that expires before the second round makes that round fail.
-        let lease_expired = has_majority(&votes) && !lease.is_valid(elapsed, quorum.fences.upstream_now_us() / 1000);
+        let lease_expired = has_majority(&votes) && !lease.is_valid(elapsed, fences.upstream_now_us() / 1000);
         let is_committed = has_won && !lease_expired;
         if !is_committed {
             is_undone &= self.roll_back(&votes.written_masters(), step, (&grant.value, lease)).await;
             // Do not track a replacement value, which belongs to an existing hold, or a `SET NX` value, which the real holder may have
             // written too.
             if !replaces && LockValue::parse(&grant.value).is_some() && (votes.silent_count() > 0 || !is_undone) {
-                late.iter().for_each(|(_, value)| quorum.track_undelivered(masters, &key, value.clone(), lease.ms()));
+                late.iter().for_each(|(_, value)| quorum.track_undelivered(&key, value.clone(), lease.ms()));
             }
         }
         // A refused step leaves the key's current value unchanged.
@@ -148,7 +146,7 @@ impl<'a, C: Caller> LockedKey<'a, C> {
             self.guard.state().current_value = is_committed.then(|| grant.value.clone());
         }
         for (late, value) in late {
-            quorum.process_late_replies(&mut self.guard, masters, late, &value);
+            quorum.process_late_replies(&mut self.guard, late, &value);
         }
         StepResult { votes, grant: is_committed.then_some(grant), lease_expired }
     }
@@ -156,14 +154,14 @@ impl<'a, C: Caller> LockedKey<'a, C> {
     /// Undoes a write that reached no majority. If it replaced a value of the same hold, that value is restored. Returns `false` if the
     /// write may remain on some master.
     async fn roll_back(&self, written: &[usize], step: Step<'_>, (value, lease): (&[u8], Lease)) -> bool {
-        let (quorum, masters, key) = (self.quorum, self.masters, &self.guard.key);
+        let (quorum, key) = (self.quorum, &self.guard.key);
         match step.target {
             _ if written.is_empty() => true,
             StepTarget::Value(before) if step.replaces => {
-                drop(quorum.run_ballot((masters, written), key, Step::restore(value, before, lease)).await);
+                drop(quorum.run_ballot(written, key, Step::restore(value, before, lease)).await);
                 true
             }
-            _ => quorum.undo_write((masters, written), key, value).await,
+            _ => quorum.undo_write(written, key, value).await,
         }
     }
 }

@@ -4,7 +4,8 @@
 //! no transaction is possible (no permission, no memory, a slot that moves), such a write is sent before and after the script instead, and
 //! the script's reply counts only if both were accepted.
 
-use super::source::{Invocation, ScriptSource};
+use super::args::ScriptArgs;
+use super::source::ScriptSource;
 use crate::companion;
 use crate::error::ErrorKind;
 use crate::reply::send;
@@ -38,10 +39,10 @@ impl From<CallError> for TransactionError {
 pub(super) async fn run(
     source: &ScriptSource,
     caller: &impl Caller,
-    call: Invocation<'_>,
+    args: &ScriptArgs,
     only_grants: bool,
 ) -> Result<Vec<u8>, CallError> {
-    let key = call.key();
+    let key = args.first_key();
     let connection = || caller.pin_to_link_for(key).and_then(|bound| Some((bound.link_for(key)?, bound)));
     let mut bound = connection().filter(|(link, _)| link.scripts().multi.get() == Permission::Allowed);
     let is_multi_allowed = bound.is_some();
@@ -55,7 +56,7 @@ pub(super) async fn run(
     if let Some((link, bound)) = bound {
         let position = bound.position();
         let send = async |script| in_transaction(&bound, &link, key, script).await;
-        match source.run(call, Some(link.scripts()), position.as_deref(), is_multi_allowed && only_grants, send).await {
+        match source.run(args, Some(link.scripts()), position.as_deref(), is_multi_allowed && only_grants, send).await {
             Ok(reply) => return Ok(reply),
             Err(TransactionError::Call(error)) => return Err(error),
             Err(TransactionError::Impossible(reply)) if position.is_some_and(|at| at.is_final()) => return Ok(reply),
@@ -65,7 +66,7 @@ pub(super) async fn run(
             return Ok(refusal);
         }
     }
-    let reply = source.run(call, None, None, false, async |script| caller.call(script).await).await?;
+    let reply = source.run(args, None, None, false, async |script| caller.call(script).await).await?;
     check_after(caller, key, reply).await
 }
 

@@ -1,5 +1,6 @@
 //! The Lua scripts, and how they are assembled and sent.
 
+mod args;
 #[cfg(feature = "testing")]
 pub(crate) mod inspect;
 pub(crate) mod loader;
@@ -8,9 +9,10 @@ pub(crate) mod source;
 
 use std::sync::LazyLock;
 
+pub(crate) use args::{Fields, ScriptArgs};
 use lockgate_upstream::call::{CallError, Caller};
 use min_replicas::{OLD_SERVER_REPLY, VERSION_CHECK};
-use source::{Invocation, ScriptSource};
+use source::ScriptSource;
 
 /// A Lua script that performs one lock transition.
 pub struct Script {
@@ -34,23 +36,26 @@ impl Script {
     fn new(file: &str, effect: ScriptEffect) -> Self {
         let text = loader::load(file);
         let check = if effect == ScriptEffect::Reads { "" } else { VERSION_CHECK };
-        Script { source: ScriptSource::new(format!("{check}{text}")), unchecked: ScriptSource::new(text), effect }
+        Script { source: ScriptSource::new(&format!("{check}{text}")), unchecked: ScriptSource::new(&text), effect }
     }
 
     /// Runs the script and returns its raw reply.
     pub async fn run(&self, caller: &impl Caller, keys: &[&[u8]], args: &[&[u8]]) -> Result<Vec<u8>, CallError> {
-        let call = Invocation { keys, args };
-        let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for(call.key())).flatten();
+        self.run_encoded(caller, &ScriptArgs::new(keys, args)).await
+    }
+
+    pub(crate) async fn run_encoded(&self, caller: &impl Caller, args: &ScriptArgs) -> Result<Vec<u8>, CallError> {
+        let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for(args.first_key())).flatten();
         let support = link.as_ref().map(|link| link.scripts());
         if !support.is_some_and(|support| support.is_redis_6.get()) {
             let send = async |request| caller.call(request).await;
-            let reply = self.source.run(call, support, caller.position().as_deref(), true, send).await?;
+            let reply = self.source.run(args, support, caller.position().as_deref(), true, send).await?;
             if reply != OLD_SERVER_REPLY {
                 return Ok(reply);
             }
             support.inspect(|support| support.is_redis_6.set(true));
         }
-        Box::pin(min_replicas::run(&self.unchecked, caller, call, self.effect == ScriptEffect::Grants)).await
+        Box::pin(min_replicas::run(&self.unchecked, caller, args, self.effect == ScriptEffect::Grants)).await
     }
 }
 

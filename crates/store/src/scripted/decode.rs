@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
+use crate::import::ImportOutcome;
 use crate::reply::Reply::{self, Integer, Text};
 use crate::reply::parse_time_us;
 use crate::transition::*;
@@ -13,15 +14,11 @@ use lockgate_core::locks::{Grant, GrantRecipient, LocalCallRef, RegisteredCall, 
 use lockgate_core::value::{LockValue, MAX_FENCE, NewValue};
 
 pub(crate) struct Decoder {
-    node: Arc<str>,
-    fences: Arc<FenceAllocator>,
+    pub node: Arc<str>,
+    pub fences: Arc<FenceAllocator>,
 }
 
 impl Decoder {
-    pub fn new(node: Arc<str>, fences: Arc<FenceAllocator>) -> Decoder {
-        Decoder { node, fences }
-    }
-
     pub fn resolve_local_call(&self, value: &[u8]) -> Option<LocalCallRef> {
         let fields = LockValue::parse(value)?;
         self.fences.observe_stored_fence(fields.fence);
@@ -187,6 +184,17 @@ pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>> {
     match reply.elements()? {
         [Text(status)] if status == b"free" => Ok(None),
         [Text(status), Text(value), Integer(pttl)] if status == b"held" => Ok(Some(HeldLock::new(value, *pttl))),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+/// Parses the reply of `lua/import.lua`.
+pub fn parse_import_outcome(reply: &Reply) -> Result<ImportOutcome> {
+    const TOO_FAR_AHEAD: &str = "ERR the fence is too far ahead of the upstream's clock; omit it to get a new one";
+    match reply.integer()? {
+        fence @ 0.. => Ok(ImportOutcome::Written(Fence(fence.unsigned_abs()))),
+        -1 => Ok(ImportOutcome::KeyExists),
+        -2 => Err(StoreError::refused(TOO_FAR_AHEAD)),
         _ => Err(unexpected_reply()),
     }
 }

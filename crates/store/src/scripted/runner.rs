@@ -7,61 +7,67 @@ use tokio::sync::Notify;
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::fences::{FenceAllocator, replication_id};
 use crate::reply::Reply;
-use crate::script::Script;
+use crate::script::{Script, ScriptArgs};
+use crate::transition::{BatchReplies, ScriptReply};
 use lockgate_upstream::call::{CallError, Caller};
 
 pub struct Runner {
-    fences: Arc<FenceAllocator>,
+    pub fences: Arc<FenceAllocator>,
     /// Notified when the upstream replies `-READONLY`.
-    recheck_master: Notify,
+    pub recheck_master: Notify,
 }
 
 impl Runner {
-    pub fn new(fences: Arc<FenceAllocator>) -> Runner {
-        Runner { fences, recheck_master: Notify::new() }
-    }
-
-    pub fn recheck_master(&self) -> &Notify {
-        &self.recheck_master
-    }
-
-    pub fn fences(&self) -> &FenceAllocator {
-        &self.fences
-    }
-
     /// Returns `caller` bound to a link whose master has been identified. A script that can issue a fence must compute its floor afterwards
     /// and run on that link.
     pub async fn bind_to_master<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C> {
         let caller = caller.pin_to_link();
         if let Some(info) = caller.identify_master(key).await? {
-            if ErrorKind::of_reply(&info) == Some(ErrorKind::Busy) {
-                return Err(StoreError::from_raw_reply(&info));
-            }
-            self.fences.observe_replication_id(replication_id(&info), self.fences.upstream_now_us());
+            self.observe_replication_info(&info)?;
         }
         Ok(caller)
     }
 
+    fn observe_replication_info(&self, info: &[u8]) -> Result<()> {
+        if ErrorKind::of_reply(info) == Some(ErrorKind::Busy) {
+            return Err(StoreError::from_raw_reply(info));
+        }
+        self.fences.observe_replication_id(replication_id(info), self.fences.upstream_now_us());
+        Ok(())
+    }
+
     /// Runs `script`. An error reply becomes an error.
-    pub async fn run(&self, script: &Script, caller: &impl Caller, keys: &[&[u8]], args: &[&[u8]]) -> Result<Reply> {
+    pub async fn run(&self, script: &Script, caller: &impl Caller, args: &ScriptArgs) -> Result<Reply> {
         let failover_floor = self.fences.failover_floor();
         // The link closed before the script was fully sent, for example after a long pause. The floor in `args` is still valid unless a
         // failover has happened since they were encoded.
         let retry_on_another_link = async || -> Result<Vec<u8>> {
-            let caller = self.bind_to_master(caller, keys.first().copied().unwrap_or_default()).await?;
+            let caller = self.bind_to_master(caller, args.first_key()).await?;
             if self.fences.failover_floor() != failover_floor {
                 return Err(CallError::Unavailable("another master has taken over".into()).into());
             }
-            Ok(script.run(&caller, keys, args).await?)
+            Ok(script.run_encoded(&caller, args).await?)
         };
-        let raw = match script.run(caller, keys, args).await {
+        let raw = match script.run_encoded(caller, args).await {
             Err(CallError::Unavailable(_)) if caller.has_lost_link() => Box::pin(retry_on_another_link()).await?,
             outcome => outcome?,
         };
         self.check_error_reply(Reply::parse(&raw).ok_or_else(unexpected_reply)?)
     }
 
-    pub fn check_error_reply(&self, reply: Reply) -> Result<Reply> {
+    /// Splits the result of a batch into one for each of its `count` calls. A single call has run its own script, so any error is its own.
+    pub fn split_batch_reply(&self, result: Result<Reply>, count: usize) -> Result<BatchReplies> {
+        if count == 1 {
+            return Ok(vec![result.map(ScriptReply::Raw)]);
+        }
+        let check = |reply| self.check_error_reply(reply).map(ScriptReply::Raw);
+        match result? {
+            Reply::Array(replies) if replies.len() == count => Ok(replies.into_iter().map(check).collect()),
+            _ => Err(unexpected_reply()),
+        }
+    }
+
+    fn check_error_reply(&self, reply: Reply) -> Result<Reply> {
         let Reply::Error(line) = reply else { return Ok(reply) };
         let error = StoreError::refused(line);
         if error.kind() == Some(ErrorKind::ReadOnly) {

@@ -1,73 +1,59 @@
 //! Broadcasts a client's own write to lock keys to every master, and returns the majority's reply.
 
-use std::sync::Arc;
-
 use futures_util::stream::StreamExt;
 
-use super::locate::ClientKeys;
-use crate::error::{Result, StoreError};
+use super::script_cache::ScriptCache;
+use crate::error::{BoxedResult, StoreError};
 use crate::quorum::fan_out::{ALL_MASTERS, collect_until};
+use crate::quorum::round::QuorumCaller;
 use lockgate_core::domain::LockKey;
-use lockgate_resp::commands::lock_writes::uses_undeclared_keys;
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::{CallError, Caller};
 
-impl ClientKeys {
-    /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
-    pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
-        let eval_request = self.scripts.cache_or_expand(command);
-        let mut argv = args(eval_request.as_deref().unwrap_or(command));
-        argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"eval"))
-            && argv.next().is_some_and(uses_undeclared_keys)
-    }
-
-    /// Runs `command`, which writes only to `keys`, on every master and returns the majority's raw reply. Masters in `ignored` get no vote.
-    pub async fn broadcast(
-        &self,
-        caller: &impl Caller,
-        keys: &[LockKey],
-        command: &[u8],
-        ignored: &[usize],
-    ) -> Result<Vec<u8>> {
-        let Some(masters) = caller.masters() else { return Ok(caller.call(command.to_vec()).await?) };
-        let mut guards = self.quorum.keys.lock_all(keys).await?;
-        let eval_request = self.scripts.cache_or_expand(command);
-        let command: Arc<[u8]> = command.into();
-        let mut pending = self.quorum.fan_out.send((masters, ALL_MASTERS), |index, master| {
-            let (command, eval_request, is_ignored) = (command.clone(), eval_request.clone(), ignored.contains(&index));
-            async move {
-                // On a pipelined link the client's next command could overtake a retry, so send the script's text from the start.
-                let text_first = eval_request.as_ref().filter(|_| master.position().is_some());
-                let mut reply = master.call(text_first.unwrap_or(&command).to_vec()).await?;
-                if text_first.is_some() && reply.starts_with(b"-NOPERM") {
-                    reply = master.call(command.to_vec()).await?;
-                }
-                if let Some(eval_request) = eval_request.filter(|_| reply.starts_with(b"-NOSCRIPT")) {
-                    reply = master.call(eval_request.to_vec()).await?;
-                }
-                if is_ignored { Err(CallError::Unavailable("its vote does not count".into())) } else { Ok(reply) }
+/// See [`ClientKeys::broadcast`](super::ClientKeys::broadcast).
+pub(super) fn run<'a>(
+    quorum: QuorumCaller,
+    scripts: &'a ScriptCache,
+    keys: &'a [LockKey],
+    command: &'a [u8],
+    ignored: &'a [usize],
+) -> BoxedResult<'a, Vec<u8>> {
+    Box::pin(async move {
+        let mut guards = quorum.shared.keys.lock_all(keys).await?;
+        let (total, only_deletes) = (quorum.masters.count(), is_delete(command));
+        let (eval_request, command, ignored) = (scripts.cache_or_expand(command), command.to_vec(), ignored.to_vec());
+        let mut pending = quorum.masters.send(ALL_MASTERS, async move |index, master| {
+            // On a pipelined link the client's next command could overtake a retry, so send the script's text from the start.
+            let text_first = eval_request.as_ref().filter(|_| master.position().is_some());
+            let mut reply = master.call(text_first.unwrap_or(&command).clone()).await?;
+            if text_first.is_some() && reply.starts_with(b"-NOPERM") {
+                reply = master.call(command.clone()).await?;
             }
+            if let Some(eval_request) = eval_request.as_ref().filter(|_| reply.starts_with(b"-NOSCRIPT")) {
+                reply = master.call(eval_request.clone()).await?;
+            }
+            let is_ignored = ignored.contains(&index);
+            if is_ignored { Err(CallError::Unavailable("its vote does not count".into())) } else { Ok(reply) }
         });
         let mut replies: Vec<Vec<u8>> = Vec::new();
-        let majority = masters.len() / 2 + 1;
-        let only_deletes = is_delete(&command);
+        let majority = total / 2 + 1;
         let has_majority = |replies: &Vec<Vec<u8>>| {
             replies.iter().any(|reply| replies.iter().filter(|other| *other == reply).count() >= majority)
         };
         collect_until(&mut pending, &mut replies, |replies, (_, reply)| replies.extend(reply), has_majority).await;
-        let outcome = majority_reply(&replies, masters.len(), only_deletes);
+        let outcome = majority_reply(&replies, total, only_deletes);
         // The client's command may have replaced this node's value.
         guards.iter_mut().for_each(|guard| guard.state().current_value = None);
         match (&outcome, guards.first_mut()) {
             (Some(outcome), Some(guard)) if !only_deletes && keys.len() == 1 => {
                 let (key, differs) = (guard.key.clone(), replies.iter().any(|reply| reply != outcome));
-                self.quorum.repair_if_inconsistent(masters, key, pending, (outcome.clone(), differs));
+                quorum.repair_if_inconsistent(key, pending, outcome.clone(), differs);
             }
-            (_, Some(guard)) => self.quorum.process_late_replies(guard, masters, pending, b""),
+            (_, Some(guard)) => quorum.process_late_replies(guard, pending, b""),
             (_, None) => drop(tokio::task::spawn_local(async move { while pending.next().await.is_some() {} })),
         }
         outcome.ok_or_else(|| {
-            let (total, silent) = (masters.len(), masters.len() - replies.len());
+            let silent = total - replies.len();
             StoreError::NoMajority(match replies.len() < majority {
                 true => format!(
                     "{silent} of {total} masters of the quorum do not answer; the command may have run on the others"
@@ -75,7 +61,7 @@ impl ClientKeys {
                 false => "the masters of the quorum disagree; check the key and try again".to_owned(),
             })
         })
-    }
+    })
 }
 
 /// Whether `command` only deletes keys. Such a command cannot grant a lock, so a master that does not reply may be counted as having had

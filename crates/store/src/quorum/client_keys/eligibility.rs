@@ -4,15 +4,18 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::locate::{ClientKeys, MasterCallers, is_denied};
+use futures_util::future::LocalBoxFuture;
+
+use super::locate::{KeyRouter, is_denied};
+use crate::any_caller::RawReply;
 use crate::error::{Result, StoreError};
 use crate::lease::Lease;
 use crate::quorum::fan_out::ALL_MASTERS;
+use crate::quorum::round::QuorumCaller;
 use crate::quorum::step::{Step, StepTarget};
 use crate::quorum::write::{LockedKey, Write};
 use crate::reply::Reply;
 use lockgate_core::domain::{Db, LockKey, SetNxExpiry};
-use lockgate_upstream::call::{CallError, Caller};
 
 const PROBE_KEY: &[u8] = b"lockgate:probe";
 /// An absolute expiry in 1970.
@@ -33,7 +36,7 @@ pub enum Eligibility {
 }
 
 impl Eligibility {
-    fn from_reply(reply: Option<Result<Vec<u8>, CallError>>) -> Eligibility {
+    fn from_reply(reply: Option<RawReply>) -> Eligibility {
         match reply.and_then(Result::ok).as_deref().and_then(Reply::parse) {
             Some(Reply::Error(line)) => Eligibility::Refusing(line),
             Some(Reply::Array(vote)) => match vote.get(5..7) {
@@ -69,31 +72,29 @@ impl fmt::Display for Eligibility {
     }
 }
 
-impl ClientKeys {
-    /// Returns whether each master could vote for a grant in `db`. Like a lock request, this arms the guard of a restarted master. A new
-    /// quorum is not bootstrapped until its first lock.
-    pub async fn eligibility(&self, masters: &[impl Caller], db: Db) -> Vec<Eligibility> {
-        let key = LockKey::new(db, PROBE_KEY);
-        let (votes, _) = self.probe(masters, &key).await;
-        let new_runs: Vec<_> = votes.iter().map(Eligibility::new_run).collect();
-        if new_runs.iter().all(Option::is_some) && !self.quorum.restart_guard.was_in_use(masters, db, &new_runs).await {
-            return vec![Eligibility::Eligible; votes.len()];
-        }
-        self.initialize_new_masters(masters, &key, votes).await
+impl KeyRouter<'_> {
+    pub fn eligibility(&self, db: Db) -> LocalBoxFuture<'_, Vec<Eligibility>> {
+        Box::pin(async move {
+            let (key, QuorumCaller { shared, masters }) = (LockKey::new(db, PROBE_KEY), &self.service);
+            let (votes, _) = self.probe(&self.service, &key).await;
+            let new_runs: Vec<_> = votes.iter().map(Eligibility::new_run).collect();
+            if new_runs.iter().all(Option::is_some)
+                && !shared.restart_guard.check_previous_use(masters, db, &new_runs).await
+            {
+                return vec![Eligibility::Eligible; votes.len()];
+            }
+            self.initialize_new_masters(&self.service, &key, votes).await
+        })
     }
 
     /// Returns the masters that cannot vote for a new holder of `lock`. Fails if the others are not a majority.
-    pub(super) async fn ineligible_masters<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
-        lock: &LockKey,
-    ) -> Result<Vec<usize>> {
+    pub(super) async fn ineligible_masters(&self, lock: &LockKey) -> Result<Vec<usize>> {
         let key = LockKey::new(lock.db, PROBE_KEY);
-        let (votes, callers) = match self.probe(&masters.service, &key).await {
-            (_, true) => (self.probe(&masters.client, &key).await.0, &masters.client),
-            (votes, false) => (votes, &masters.service),
+        let (votes, quorum) = match self.probe(&self.service, &key).await {
+            (_, true) => (self.probe(&self.client, &key).await.0, &self.client),
+            (votes, false) => (votes, &self.service),
         };
-        let votes = self.initialize_new_masters(callers, &key, votes).await;
+        let votes = self.initialize_new_masters(quorum, &key, votes).await;
         let ignored: Vec<usize> = (0..votes.len()).filter(|index| votes[*index] != Eligibility::Eligible).collect();
         if ignored.len() <= (votes.len() - 1) / 2 {
             return Ok(ignored);
@@ -106,7 +107,7 @@ impl ClientKeys {
     /// Runs a full step to initialize any new masters, and returns the votes after it.
     async fn initialize_new_masters(
         &self,
-        masters: &[impl Caller],
+        quorum: &QuorumCaller,
         key: &LockKey,
         votes: Vec<Eligibility>,
     ) -> Vec<Eligibility> {
@@ -116,17 +117,17 @@ impl ClientKeys {
         if new == 0 || (new < votes.len() && !votes.iter().any(is_established)) {
             return votes;
         }
-        let Ok(mut locked) = LockedKey::new(&self.quorum, masters, key).await else { return votes };
+        let Ok(mut locked) = LockedKey::new(quorum, key).await else { return votes };
         let probe = Write::Literal(b"probe"[..].into(), EXPIRED_LEASE);
         locked.run_step(StepTarget::FreeKey, true, Some(&probe)).await;
         drop(locked);
-        self.probe(masters, key).await.0
+        self.probe(quorum, key).await.0
     }
 
     /// Returns each master's eligibility, and whether any master denied the caller's user.
-    async fn probe(&self, masters: &[impl Caller], key: &LockKey) -> (Vec<Eligibility>, bool) {
-        let pending = self.quorum.send_step((masters, ALL_MASTERS), key, Step::copy(b"probe", EXPIRED_LEASE));
-        let replies = self.collect_until_settled(pending, masters.len(), false, |_| false).await;
+    async fn probe(&self, quorum: &QuorumCaller, key: &LockKey) -> (Vec<Eligibility>, bool) {
+        let pending = quorum.send_step(ALL_MASTERS, key, Step::copy(b"probe", EXPIRED_LEASE));
+        let replies = self.collect_all(pending).await;
         let was_denied = replies.iter().flatten().flatten().any(|reply| is_denied(reply));
         (replies.into_iter().map(Eligibility::from_reply).collect(), was_denied)
     }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 const GENERATION_SIZE: usize = 100_000;
 
 /// Hashes of values that were on several masters, and of keys that were data.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct KeyHistory {
     hasher: RandomState,
     replicated: Mutex<RecentHashes>,
@@ -41,7 +41,7 @@ impl KeyHistory {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct RecentHashes {
     current: HashSet<u64>,
     previous: HashSet<u64>,

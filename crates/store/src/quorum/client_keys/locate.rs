@@ -10,15 +10,15 @@ use tokio::time::{Instant, timeout_at};
 
 use super::history::KeyHistory;
 use super::plan::{KeyHints, KeyLocation, Placement};
-use super::script_cache::ScriptCache;
-use super::state::{KEY_STATE, KeyState};
-use crate::error::{Result, StoreError};
+use super::state::{KEY_STATE, KeyState, key_state_args};
+use crate::any_caller::{AnyCaller, RawReply};
+use crate::error::{BoxedResult, StoreError};
 use crate::quorum::fan_out::{ALL_MASTERS, MAX_MASTERS, PendingReplies};
-use crate::quorum::round::Quorum;
-use crate::script::source::Invocation;
+use crate::quorum::round::QuorumCaller;
+use crate::script::ScriptArgs;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::Caller;
 
 /// How long a request waits for a majority, and for the first master if that is required.
 const REQUIRED_WAIT: Duration = Duration::from_secs(3);
@@ -26,10 +26,10 @@ const REQUIRED_WAIT: Duration = Duration::from_secs(3);
 const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The masters that exceeded [`OPTIONAL_WAIT`] and have not answered since. Requests do not wait for them again.
-type StalledMasters = [AtomicBool; MAX_MASTERS];
+pub type StalledMasters = [AtomicBool; MAX_MASTERS];
 
 /// Each master's reply; `None` while it is outstanding.
-pub type MasterReplies = Vec<Option<Result<Vec<u8>, CallError>>>;
+pub type MasterReplies = Vec<Option<RawReply>>;
 
 /// Whether the reply is an authentication or permission error.
 pub fn is_denied(reply: &[u8]) -> bool {
@@ -38,67 +38,47 @@ pub fn is_denied(reply: &[u8]) -> bool {
         && (has(b"NOPERM") || has(b"NOAUTH") || has(b"ACL failure") || has(b"user executing the script"))
 }
 
-async fn run_key_script_on(master: &impl Caller, keys: &[LockKey], args: &[Vec<u8>]) -> Result<Vec<u8>, CallError> {
-    let keys: Vec<&[u8]> = keys.iter().map(|key| &*key.name).collect();
-    let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-    KEY_STATE
-        .run(Invocation { keys: &keys, args: &args }, None, None, false, async |call| master.call(call).await)
-        .await
+async fn run_key_script_on(master: &AnyCaller, args: &ScriptArgs) -> RawReply {
+    KEY_STATE.run(args, None, None, false, async |request| master.call(request).await).await
 }
 
-/// Callers for all masters, under the two identities that may be permitted to run Lockgate's own requests.
-#[derive(Clone)]
-pub struct MasterCallers<C> {
-    /// Authenticated as Lockgate's own user, which is tried first.
-    pub service: Vec<C>,
-    /// Authenticated as the client's user.
-    pub client: Vec<C>,
+/// Routes one client's command. Its own requests run as Lockgate's user or, if that is denied, as the client's.
+pub struct KeyRouter<'a> {
+    pub service: QuorumCaller,
+    pub client: QuorumCaller,
+    pub history: &'a KeyHistory,
+    pub stalled: &'a Arc<StalledMasters>,
 }
 
-/// Runs clients' own commands on the lock keys of a quorum.
-pub struct ClientKeys {
-    pub(super) quorum: Arc<Quorum>,
-    pub(super) history: KeyHistory,
-    pub(super) scripts: ScriptCache,
-    stalled: Arc<StalledMasters>,
-}
-
-impl ClientKeys {
-    pub(crate) fn new(quorum: Arc<Quorum>) -> ClientKeys {
-        ClientKeys { quorum, history: KeyHistory::default(), scripts: ScriptCache::default(), stalled: Arc::default() }
-    }
-
-    /// Finds out which masters store each of `keys`.
-    pub(super) async fn locate<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
-        keys: &[LockKey],
-        usage: LockKeyUse,
-    ) -> Result<Vec<KeyLocation>> {
-        let pending = self.run_key_script((masters, ALL_MASTERS), keys, vec![b"describe".to_vec()]);
-        let is_collection = matches!(usage.access, KeyAccess::Collection { .. } | KeyAccess::Blocking);
-        let waits_for_first = usage.needs_first_master && !is_collection;
-        let is_settled = |replies: &MasterReplies| {
-            (replies[0].is_some() || !(usage.needs_first_master || usage.has_signal_key))
-                && self.parse_locations(replies, keys, usage).iter().all(KeyLocation::is_settled)
-        };
-        let replies = self.collect_until_settled(pending, masters.service.len(), waits_for_first, is_settled).await;
-        let errors: Vec<&Vec<u8>> =
-            replies.iter().flatten().flatten().filter(|reply| reply.starts_with(b"-")).collect();
-        if !is_collection && errors.len() > replies.len() / 2 {
-            return Err(StoreError::from_raw_reply(errors[0]));
-        }
-        let locations = self.parse_locations(&replies, keys, usage);
-        for (key, location) in keys.iter().zip(&locations) {
-            self.record_location(key, location, usage.access);
-        }
-        Ok(locations)
+impl KeyRouter<'_> {
+    /// Finds out which masters store each of `keys`, and records that in the key history.
+    pub fn locate<'a>(&'a self, keys: &'a [LockKey], usage: LockKeyUse) -> BoxedResult<'a, Vec<KeyLocation>> {
+        Box::pin(async move {
+            let pending = self.run_key_script(ALL_MASTERS, key_state_args(keys, b"describe"));
+            let is_collection = matches!(usage.access, KeyAccess::Collection { .. } | KeyAccess::Blocking);
+            let waits_for_first = usage.needs_first_master && !is_collection;
+            let is_settled = |replies: &MasterReplies| {
+                (replies[0].is_some() || !(usage.needs_first_master || usage.has_signal_key))
+                    && self.parse_locations(replies, keys, usage).iter().all(KeyLocation::is_settled)
+            };
+            let replies = self.collect_until_settled(pending, waits_for_first, &is_settled).await;
+            let errors: Vec<&Vec<u8>> =
+                replies.iter().flatten().flatten().filter(|reply| reply.starts_with(b"-")).collect();
+            if !is_collection && errors.len() > replies.len() / 2 {
+                return Err(StoreError::from_raw_reply(errors[0]));
+            }
+            let locations = self.parse_locations(&replies, keys, usage);
+            for (key, location) in keys.iter().zip(&locations) {
+                self.record_location(key, location, usage.access);
+            }
+            Ok(locations)
+        })
     }
 
     fn parse_locations(&self, replies: &MasterReplies, keys: &[LockKey], usage: LockKeyUse) -> Vec<KeyLocation> {
-        let read = |reply: &Option<Result<Vec<u8>, CallError>>| KeyState::parse_all(reply.as_ref()?.as_ref().ok()?);
+        let read = |reply: &Option<RawReply>| KeyState::parse_all(reply.as_ref()?.as_ref().ok()?);
         let mut by_master: Vec<_> = replies.iter().map(|reply| read(reply).unwrap_or_default().into_iter()).collect();
-        let history = &self.history;
+        let history = self.history;
         let locate = |key: &LockKey| {
             let states: Vec<Option<KeyState>> = by_master.iter_mut().map(Iterator::next).collect();
             let first = states[0].as_ref().filter(|first| first.is_copyable());
@@ -109,7 +89,7 @@ impl ClientKeys {
     }
 
     fn record_location(&self, key: &LockKey, location: &KeyLocation, access: KeyAccess) {
-        let history = &self.history;
+        let history = self.history;
         match &location.placement {
             Placement::Data => history.set_data(key, true),
             Placement::Quorum(state) if location.is_held() => {
@@ -122,35 +102,31 @@ impl ClientKeys {
         }
     }
 
-    /// Runs `lua/key_state.lua` on the target masters, as Lockgate's user or, if that is denied, as the client's.
-    pub(super) fn run_key_script<C: Caller>(
-        &self,
-        (masters, targets): (&MasterCallers<C>, &[usize]),
-        keys: &[LockKey],
-        args: Vec<Vec<u8>>,
-    ) -> PendingReplies {
-        let request = Arc::new((keys.to_vec(), args));
-        self.quorum.fan_out.send((&masters.service, targets), |index, service| {
-            let (request, client) = (request.clone(), masters.client.get(index).cloned());
-            async move {
-                let reply = run_key_script_on(&service, &request.0, &request.1).await?;
-                match client {
-                    Some(client) if is_denied(&reply) => run_key_script_on(&client, &request.0, &request.1).await,
-                    _ => Ok(reply),
-                }
+    /// Runs `lua/key_state.lua` on the target masters.
+    pub fn run_key_script(&self, targets: &[usize], args: ScriptArgs) -> PendingReplies {
+        let clients = self.client.masters.callers.clone();
+        self.service.masters.send(targets, async move |index, service| {
+            let reply = run_key_script_on(&service, &args).await?;
+            match clients.get(index) {
+                Some(client) if is_denied(&reply) => run_key_script_on(client, &args).await,
+                _ => Ok(reply),
             }
         })
     }
 
-    /// Collects the replies of `count` masters until `is_settled` is true, a timeout expires or only stalled masters are outstanding.
-    pub(super) async fn collect_until_settled(
+    /// Collects replies until a timeout expires or only stalled masters are outstanding.
+    pub async fn collect_all(&self, pending: PendingReplies) -> MasterReplies {
+        self.collect_until_settled(pending, false, &|_| false).await
+    }
+
+    /// Like [`KeyRouter::collect_all`], but also stops once `is_settled` is true.
+    async fn collect_until_settled(
         &self,
-        mut asked: PendingReplies,
-        count: usize,
+        mut pending: PendingReplies,
         waits_for_first: bool,
-        is_settled: impl Fn(&MasterReplies) -> bool,
+        is_settled: &dyn Fn(&MasterReplies) -> bool,
     ) -> MasterReplies {
-        let stalled = self.stalled.clone();
+        let (stalled, count) = (self.stalled.clone(), self.service.masters.count());
         let mut replies: MasterReplies = vec![None; count];
         let (mut deadline, mut has_required) = (Instant::now() + REQUIRED_WAIT, false);
         loop {
@@ -158,13 +134,13 @@ impl ClientKeys {
             if has_required && outstanding().all(|index| stalled[index].load(Ordering::Relaxed)) {
                 break;
             }
-            let Ok(next) = timeout_at(deadline, asked.next()).await else {
+            let Ok(next) = timeout_at(deadline, pending.next()).await else {
                 outstanding().for_each(|index| stalled[index].store(true, Ordering::Relaxed));
                 break;
             };
             let Some(next) = next else { break };
             // Polling until nothing is ready also sends every request before a decision is made.
-            for (index, reply) in std::iter::once(next).chain(std::iter::from_fn(|| asked.next().now_or_never()?)) {
+            for (index, reply) in std::iter::once(next).chain(std::iter::from_fn(|| pending.next().now_or_never()?)) {
                 stalled[index].store(false, Ordering::Relaxed);
                 replies[index] = Some(reply);
             }
@@ -176,9 +152,9 @@ impl ClientKeys {
                 (deadline, has_required) = (Instant::now() + OPTIONAL_WAIT, true);
             }
         }
-        if !asked.is_empty() {
+        if !pending.is_empty() {
             tokio::task::spawn_local(async move {
-                while let Some((index, _)) = asked.next().await {
+                while let Some((index, _)) = pending.next().await {
                     stalled[index].store(false, Ordering::Relaxed);
                 }
             });

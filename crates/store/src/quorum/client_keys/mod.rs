@@ -15,7 +15,114 @@ mod script_cache;
 mod state;
 
 pub use eligibility::Eligibility;
-pub use locate::{ClientKeys, MasterCallers};
 pub use replicate::PendingReplication;
 pub use route::CommandRoute;
 pub use state::{KeyChange, snapshot_request, split_snapshots};
+
+use std::sync::Arc;
+
+use super::round::{Quorum, QuorumCaller};
+use crate::error::Result;
+use crate::script::source::digest;
+use history::KeyHistory;
+use locate::{KeyRouter, StalledMasters};
+use lockgate_core::domain::{Db, LockKey};
+use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, uses_undeclared_keys};
+use lockgate_resp::protocol::args::args;
+use lockgate_upstream::call::Caller;
+use plan::KeyLocation;
+use script_cache::ScriptCache;
+
+/// Callers for all masters, under the two identities that may be permitted to run Lockgate's own requests.
+#[derive(Clone)]
+pub struct MasterCallers<C> {
+    /// Authenticated as Lockgate's own user, which is tried first.
+    pub service: Vec<C>,
+    /// Authenticated as the client's user.
+    pub client: Vec<C>,
+}
+
+/// Runs clients' own commands on the lock keys of a quorum.
+pub struct ClientKeys {
+    quorum: Arc<Quorum>,
+    history: KeyHistory,
+    scripts: ScriptCache,
+    stalled: Arc<StalledMasters>,
+}
+
+impl ClientKeys {
+    pub(crate) fn new(quorum: Arc<Quorum>) -> ClientKeys {
+        ClientKeys { quorum, history: KeyHistory::default(), scripts: ScriptCache::default(), stalled: Arc::default() }
+    }
+
+    fn router<C: Caller>(&self, service: &[C], client: &[C]) -> KeyRouter<'_> {
+        let [service, client] = [service, client].map(|masters| QuorumCaller::new(&self.quorum, masters));
+        KeyRouter { service, client, history: &self.history, stalled: &self.stalled }
+    }
+
+    /// Chooses where a command on `keys` runs. Fails if the masters' replies allow no safe choice.
+    pub async fn route<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        keys: &[LockKey],
+        usage: LockKeyUse,
+    ) -> Result<CommandRoute> {
+        self.router(&masters.service, &masters.client).route(keys, usage).await
+    }
+
+    /// Runs `command`, which writes only to `keys`, on every master and returns the majority's raw reply. Masters in `ignored` get no vote.
+    pub async fn broadcast(
+        &self,
+        caller: &impl Caller,
+        keys: &[LockKey],
+        command: &[u8],
+        ignored: &[usize],
+    ) -> Result<Vec<u8>> {
+        let Some(masters) = caller.masters() else { return Ok(caller.call(command.to_vec()).await?) };
+        broadcast::run(QuorumCaller::new(&self.quorum, masters), &self.scripts, keys, command, ignored).await
+    }
+
+    /// Copies `changes`, one per key, to the other masters. An error means that the command has run, but no majority has confirmed its
+    /// effect on a lock.
+    pub async fn replicate<C: Caller>(
+        &self,
+        masters: &MasterCallers<C>,
+        pending: PendingReplication,
+        changes: Vec<KeyChange>,
+    ) -> Result<()> {
+        self.router(&masters.service, &masters.client).replicate(pending, changes).await
+    }
+
+    /// Records the value of a `SET NX`. Returns `true` if the key exists as data on the first master, which a majority vote would miss.
+    pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
+        let is_data = self.history.is_data(key) && {
+            let router = self.router(&masters.service, &masters.client);
+            let located = router.locate(std::slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
+            located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_data))
+        };
+        if !is_data {
+            self.history.record_replicated(key, digest(value).as_bytes());
+        }
+        is_data
+    }
+
+    /// Updates the key history with the values that a write has left on several masters. A failure leaves the history unchanged.
+    pub async fn record_key_history<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
+        let router = self.router(&masters.service, &masters.client);
+        let _ = router.locate(keys, LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
+    }
+
+    /// Returns whether each master could vote for a grant in `db`. Like a lock request, this arms the guard of a restarted master. A new
+    /// quorum is not bootstrapped until its first lock.
+    pub async fn eligibility(&self, masters: &[impl Caller], db: Db) -> Vec<Eligibility> {
+        self.router(masters, &[]).eligibility(db).await
+    }
+
+    /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
+    pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
+        let eval_request = self.scripts.cache_or_expand(command);
+        let mut argv = args(eval_request.as_deref().unwrap_or(command));
+        argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"eval"))
+            && argv.next().is_some_and(uses_undeclared_keys)
+    }
+}

@@ -6,7 +6,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 
 /// Which masters store a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 pub enum Placement {
     /// Only the first master has the key.
     Data,
@@ -19,7 +19,7 @@ pub enum Placement {
 }
 
 /// What this node's key history records about a key.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Clone, Copy, Default)]
 pub struct KeyHints {
     /// The first master's value has been seen on other masters too.
     pub was_replicated: bool,
@@ -28,7 +28,6 @@ pub struct KeyHints {
 }
 
 /// The state of a key on each master, and the resulting placement.
-#[derive(Debug, Clone)]
 pub struct KeyLocation {
     /// In the order of the URL; `None` for a master that has not answered.
     pub states: Vec<Option<KeyState>>,
@@ -39,20 +38,20 @@ pub struct KeyLocation {
 impl KeyLocation {
     pub fn new(states: Vec<Option<KeyState>>, hints: KeyHints, usage: LockKeyUse) -> KeyLocation {
         let mut location = KeyLocation { states, placement: Placement::Unknown, hints };
-        location.placement = location.compute_placement(hints, usage);
+        location.placement = location.compute_placement(usage);
         location
     }
 
-    fn compute_placement(&self, hints: KeyHints, usage: LockKeyUse) -> Placement {
+    fn compute_placement(&self, usage: LockKeyUse) -> Placement {
         let silent = self.states.len() - self.replied_states().count();
         let has_majority = self.replied_states().count() >= self.majority();
         let may_be_held = |state: &&KeyState| state.exists() && self.copy_count(state) + silent >= self.majority();
         if let Some(first) = self.first_master_state().filter(|first| first.exists() && self.copy_count(first) == 1) {
-            let is_leftover = hints.was_replicated || first.is_lockgate_value();
+            let is_leftover = self.hints.was_replicated || first.is_lockgate_value();
             let has_rival = self.replied_states().filter(may_be_held).any(|state| state != first);
             // A master that has not answered may have the string too. Other data in the command suggests that it does not.
             let is_unambiguous = !first.is_string()
-                || hints.was_data
+                || self.hints.was_data
                 || !may_be_held(&first)
                 || (usage.needs_first_master && has_majority);
             if is_unambiguous && !is_leftover && !has_rival {
@@ -67,7 +66,7 @@ impl KeyLocation {
         let candidates = self.replied_states().filter(may_be_held);
         match candidates.max_by_key(|state| (self.copy_count(state), exact_copies(state))) {
             Some(state) => Placement::Quorum(state.clone()),
-            None if hints.was_data && self.first_master_state().is_none() && usage.access != KeyAccess::Script => {
+            None if self.hints.was_data && self.first_master_state().is_none() && usage.access != KeyAccess::Script => {
                 Placement::Unknown
             }
             None => Placement::Absent,

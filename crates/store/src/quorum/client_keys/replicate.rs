@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::locate::{ClientKeys, MasterCallers, MasterReplies};
+use super::locate::{KeyRouter, MasterReplies};
 use super::plan::{KeyLocation, Placement};
 use super::state::{KeyChange, KeyState};
-use crate::error::{Result, StoreError};
+use crate::error::{BoxedResult, Result, StoreError};
 use crate::quorum::fan_out::ALL_MASTERS;
 use crate::quorum::key_guards::StepGuard;
+use crate::script::ScriptArgs;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
-use lockgate_upstream::call::Caller;
 
 /// How long a command may block this node's other requests on its keys, in case the first master is frozen.
 const EXCLUSIVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,15 +67,12 @@ fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -
     Some(KeyChange { before, after: if after.is_copyable() { after } else { KeyState::absent() } })
 }
 
-impl ClientKeys {
-    /// Copies `changes`, one per key, to the other masters. An error means that the command has run, but no majority has confirmed its
-    /// effect on a lock.
-    pub async fn replicate<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
-        pending: PendingReplication,
-        changes: Vec<KeyChange>,
-    ) -> Result<()> {
+impl KeyRouter<'_> {
+    pub fn replicate(&self, pending: PendingReplication, changes: Vec<KeyChange>) -> BoxedResult<'_, ()> {
+        Box::pin(self.copy_changes(pending, changes))
+    }
+
+    async fn copy_changes(&self, pending: PendingReplication, changes: Vec<KeyChange>) -> Result<()> {
         let PendingReplication { keys, locations, usage, mut guards } = pending;
         let mut copies = Vec::new();
         for ((key, location), change) in keys.iter().zip(&locations).zip(changes) {
@@ -92,7 +89,7 @@ impl ClientKeys {
         }
         let created = copies.iter().find(|(_, change)| !change.before.exists());
         let (ignored, cause) = match created.filter(|_| usage.access != KeyAccess::Overwrite) {
-            Some((key, _)) => match self.ineligible_masters(masters, key).await {
+            Some((key, _)) => match self.ineligible_masters(key).await {
                 Ok(ignored) => (ignored, None),
                 Err(StoreError::NoMajority(reason)) => (ALL_MASTERS.to_vec(), Some(reason)),
                 Err(other) => (ALL_MASTERS.to_vec(), Some(other.to_string())),
@@ -101,8 +98,7 @@ impl ClientKeys {
         };
         let mut unconfirmed = None;
         for batch in copies.chunks(MAX_CONCURRENT_COPIES) {
-            let confirmed =
-                join_all(batch.iter().map(|(key, change)| self.copy_change(masters, key, change, &ignored))).await;
+            let confirmed = join_all(batch.iter().map(|(key, change)| self.copy_change(key, change, &ignored))).await;
             unconfirmed =
                 unconfirmed.or(confirmed.iter().position(|is_confirmed| !is_confirmed).map(|index| batch[index].0));
         }
@@ -114,19 +110,13 @@ impl ClientKeys {
     }
 
     /// Copies one change and returns whether a majority has it. A key that was created on too few masters is deleted again.
-    async fn copy_change<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
-        key: &LockKey,
-        change: &KeyChange,
-        ignored: &[usize],
-    ) -> bool {
-        let (KeyChange { before, after }, count) = (change, masters.service.len());
+    async fn copy_change(&self, key: &LockKey, change: &KeyChange, ignored: &[usize]) -> bool {
+        let (KeyChange { before, after }, count) = (change, self.service.masters.count());
         if after.exists() {
             self.history.record_replicated(key, &after.digest);
             self.history.set_data(key, false);
         }
-        let mut replies = self.compare_and_set((masters, &ALL_MASTERS[1..]), key, before, after).await;
+        let mut replies = self.compare_and_set(&ALL_MASTERS[1..], key, before, after).await;
         replies[0] = Some(Ok(b":1\r\n".to_vec()));
         let reply = |index: usize| replies[index].as_ref().and_then(|reply| reply.as_deref().ok());
         let confirms = |index: &usize| match reply(*index) {
@@ -138,18 +128,13 @@ impl ClientKeys {
         let is_confirmed = (0..count).filter(confirms).count() > count / 2;
         if !is_confirmed && !before.exists() {
             let written: Vec<usize> = (0..count).filter(|index| reply(*index) != Some(b":0\r\n")).collect();
-            self.compare_and_set((masters, &written), key, after, before).await;
+            self.compare_and_set(&written, key, after, before).await;
         }
         is_confirmed
     }
 
     /// Copies keys that a majority has to the first master if it lacks them. Returns whether any key was copied.
-    pub(super) async fn restore_on_first<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
-        keys: &[LockKey],
-        locations: &[KeyLocation],
-    ) -> bool {
+    pub(super) async fn restore_on_first(&self, keys: &[LockKey], locations: &[KeyLocation]) -> bool {
         let mut has_copied = false;
         for (key, location) in keys.iter().zip(locations) {
             let is_missing = location.is_held() && location.first_master_state().is_some_and(|first| !first.exists());
@@ -157,36 +142,30 @@ impl ClientKeys {
             else {
                 continue;
             };
-            let pending =
-                self.run_key_script((masters, &[source]), std::slice::from_ref(key), vec![b"snapshot".to_vec()]);
-            let reply =
-                self.collect_until_settled(pending, location.states.len(), false, |_| false).await.swap_remove(source);
+            let pending = self.run_key_script(&[source], ScriptArgs::new(&[&key.name], &[b"snapshot"]));
+            let reply = self.collect_all(pending).await.swap_remove(source);
             let snapshot = reply.and_then(|reply| KeyState::parse_all(&reply.ok()?)?.pop());
             let is_held =
                 |state: &KeyState| state.is_copyable() && location.copy_count(state) > location.states.len() / 2;
             if let Some(state) = snapshot.filter(is_held) {
-                let replies = self.compare_and_set((masters, &[0]), key, &KeyState::absent(), &state).await;
+                let replies = self.compare_and_set(&[0], key, &KeyState::absent(), &state).await;
                 has_copied |= matches!(&replies[0], Some(Ok(reply)) if reply == b":1\r\n");
             }
         }
         has_copied
     }
 
-    async fn compare_and_set<C: Caller>(
-        &self,
-        (masters, targets): (&MasterCallers<C>, &[usize]),
-        key: &LockKey,
-        expected: &KeyState,
-        new: &KeyState,
-    ) -> MasterReplies {
-        let (kind, digest, pttl) = (expected.kind.clone(), expected.digest.clone(), new.pttl.to_string().into_bytes());
-        let mut args = vec![b"replace".to_vec(), kind, digest, new.kind.clone(), pttl];
-        args.extend(new.elements.iter().cloned());
-        let pending = self.run_key_script((masters, targets), std::slice::from_ref(key), args);
-        // The first master has run the command, so it counts towards the majority that `collect_until_settled` waits for.
+    async fn compare_and_set(&self, targets: &[usize], key: &LockKey, old: &KeyState, new: &KeyState) -> MasterReplies {
+        let pttl = new.pttl.to_string();
+        let mut args = ScriptArgs::new(&[&key.name], &[b"replace", &old.kind, &old.digest, &new.kind, pttl.as_bytes()]);
+        for element in &new.elements {
+            args.push(element);
+        }
+        let pending = self.run_key_script(targets, args);
+        // The first master has run the command, so it counts towards the majority that `collect_all` waits for.
         if !targets.contains(&0) {
             pending.push(Box::pin(std::future::ready((0, Ok(Vec::new())))));
         }
-        self.collect_until_settled(pending, masters.service.len(), false, |_| false).await
+        self.collect_all(pending).await
     }
 }

@@ -1,16 +1,13 @@
 //! Chooses where a client's command on lock keys runs.
 
-use std::slice;
 use std::time::Duration;
 
-use super::locate::{ClientKeys, MasterCallers};
+use super::locate::KeyRouter;
 use super::plan::{self, KeyLocation, RoutePlan};
 use super::replicate::PendingReplication;
-use crate::error::{Result, StoreError};
-use crate::script::source::digest;
+use crate::error::{BoxedResult, Result, StoreError};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
-use lockgate_upstream::call::Caller;
 
 /// Maximum number of attempts to locate the keys while the masters disagree, as they can while another node's request is in flight.
 const MAX_ATTEMPTS: u32 = 5;
@@ -28,37 +25,35 @@ pub enum CommandRoute {
     Replicated(PendingReplication),
 }
 
-impl ClientKeys {
-    /// Chooses where a command on `keys` runs. Fails if the masters' replies allow no safe choice.
-    pub async fn route<C: Caller>(
-        &self,
-        masters: &MasterCallers<C>,
-        keys: &[LockKey],
-        usage: LockKeyUse,
-    ) -> Result<CommandRoute> {
+impl KeyRouter<'_> {
+    pub fn route<'a>(&'a self, keys: &'a [LockKey], usage: LockKeyUse) -> BoxedResult<'a, CommandRoute> {
+        Box::pin(self.locate_and_route(keys, usage))
+    }
+
+    async fn locate_and_route(&self, keys: &[LockKey], usage: LockKeyUse) -> Result<CommandRoute> {
         let mut guards = Vec::new();
         if usage.needs_first_master && usage.access.writes_strings() {
-            guards = self.quorum.keys.lock_all(keys).await?;
+            guards = self.service.shared.keys.lock_all(keys).await?;
         }
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let locations = self.locate(masters, keys, usage).await?;
+            let locations = self.locate(keys, usage).await?;
             let index = match plan::choose_route(usage, &locations) {
                 RoutePlan::FirstMaster => return Ok(CommandRoute::FirstMaster),
                 RoutePlan::Master(index) => return Ok(CommandRoute::Master(index)),
                 RoutePlan::AllMasters => {
-                    let ignored = self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
+                    let ignored = self.masters_to_ignore(keys, usage.access, &locations).await?;
                     return Ok(CommandRoute::AllMasters { ignored });
                 }
                 RoutePlan::Replicated => {
                     // A script may only be checking that the lock is free, so the restart guard is applied to scripts after their effect is
                     // known.
                     if usage.access == KeyAccess::Create {
-                        self.masters_to_ignore(masters, keys, usage.access, &locations).await?;
+                        self.masters_to_ignore(keys, usage.access, &locations).await?;
                     }
                     if guards.is_empty() {
-                        guards = self.quorum.keys.lock_all(keys).await?;
+                        guards = self.service.shared.keys.lock_all(keys).await?;
                     }
                     let keys = keys.to_vec();
                     return Ok(CommandRoute::Replicated(PendingReplication { keys, locations, usage, guards }));
@@ -72,41 +67,22 @@ impl ClientKeys {
                     keys[index]
                 )));
             }
-            if !self.restore_on_first(masters, keys, &locations).await {
+            if !self.restore_on_first(keys, &locations).await {
                 tokio::time::sleep(RETRY_PAUSE * (1 << (attempt - 1))).await;
             }
         }
     }
 
-    /// Records the value of a `SET NX`. Returns `true` if the key exists as data on the first master, which a majority vote would miss.
-    pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
-        let is_data = self.history.is_data(key) && {
-            let located = self.locate(masters, slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
-            located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_data))
-        };
-        if !is_data {
-            self.history.record_replicated(key, digest(value).as_bytes());
-        }
-        is_data
-    }
-
-    /// Updates the key history with the values that a write has left on several masters.
-    pub async fn record_key_history<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
-        // This is called only to update the history, which a failure leaves unchanged.
-        let _ = self.locate(masters, keys, LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
-    }
-
     /// Returns the masters whose report of a free lock does not count. Fails if the others are not a majority.
-    async fn masters_to_ignore<C: Caller>(
+    async fn masters_to_ignore(
         &self,
-        masters: &MasterCallers<C>,
         keys: &[LockKey],
         access: KeyAccess,
         locations: &[KeyLocation],
     ) -> Result<Vec<usize>> {
         let may_be_free = locations.iter().position(|location| !location.is_data() && !location.is_held());
         match may_be_free.filter(|_| access.may_acquire()) {
-            Some(index) => self.ineligible_masters(masters, &keys[index]).await,
+            Some(index) => self.ineligible_masters(&keys[index]).await,
             None => Ok(Vec::new()),
         }
     }

@@ -3,12 +3,12 @@
 use std::sync::LazyLock;
 
 use crate::reply::Reply;
-use crate::script::loader;
-use crate::script::source::{Invocation, ScriptSource};
+use crate::script::source::ScriptSource;
+use crate::script::{ScriptArgs, loader};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::cursor::{Cursor, Token};
 
-pub static KEY_STATE: LazyLock<ScriptSource> = LazyLock::new(|| ScriptSource::new(loader::load("key_state.lua")));
+pub static KEY_STATE: LazyLock<ScriptSource> = LazyLock::new(|| ScriptSource::new(&loader::load("key_state.lua")));
 /// The `PTTL`s of two snapshots in one transaction can differ by this much even if the expiry is unchanged.
 const CLOCK_TICK_MS: i64 = 2;
 
@@ -68,7 +68,6 @@ impl KeyState {
 }
 
 /// A key on the first master before and after a command.
-#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyChange {
     pub(super) before: KeyState,
     pub(super) after: KeyState,
@@ -86,8 +85,12 @@ impl KeyChange {
 
 /// Encodes the command that takes a snapshot of `keys`. It uses `EVAL`, because a transaction cannot retry after `NOSCRIPT`.
 pub fn snapshot_request(keys: &[LockKey]) -> Vec<u8> {
+    KEY_STATE.eval_request(&key_state_args(keys, b"snapshot"))
+}
+
+pub fn key_state_args(keys: &[LockKey], operation: &[u8]) -> ScriptArgs {
     let names: Vec<&[u8]> = keys.iter().map(|key| &*key.name).collect();
-    KEY_STATE.eval_request(Invocation { keys: &names, args: &[b"snapshot"] })
+    ScriptArgs::new(&names, &[operation])
 }
 
 /// Splits an `EXEC` reply into the client's replies and the key changes. The elements at `positions` are snapshots taken before the first

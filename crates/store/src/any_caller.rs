@@ -1,0 +1,81 @@
+//! A caller without a type parameter. Generic async code is compiled again in every crate that uses it, so the quorum and `SCAN` are
+//! written against this one type, and return boxed futures.
+
+use std::rc::Rc;
+
+use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
+
+use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
+use lockgate_upstream::link::Link;
+use lockgate_upstream::link::scripts::PipelinePosition;
+
+/// A complete reply as the server sent it.
+pub type RawReply = Result<Vec<u8>, CallError>;
+
+type Binding = LocalBoxFuture<'static, Result<(AnyCaller, ServerRun), BindError>>;
+
+/// Forwards what plain commands and [`Script::run`](crate::script::Script::run) need. It cannot identify a master or wait for replicas.
+#[derive(Clone)]
+pub struct AnyCaller(Rc<dyn DynCaller>);
+
+impl AnyCaller {
+    pub fn new(caller: impl Caller) -> AnyCaller {
+        AnyCaller(Rc::new(caller))
+    }
+}
+
+/// The forwarded methods of [`Caller`], in a form that allows a trait object.
+trait DynCaller {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, RawReply>;
+    fn bind_to_run(&self) -> Binding;
+    fn position(&self) -> Option<Rc<PipelinePosition>>;
+    fn link_for(&self, key: &[u8]) -> Option<Rc<Link>>;
+    fn pin_to_link_for(&self, key: &[u8]) -> Option<AnyCaller>;
+}
+
+impl<C: Caller> DynCaller for C {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, RawReply> {
+        Box::pin(Caller::call(self, request))
+    }
+
+    fn bind_to_run(&self) -> Binding {
+        let binding = Caller::bind_to_run(self);
+        Box::pin(binding.map(|bound| bound.map(|(caller, run)| (AnyCaller::new(caller), run))))
+    }
+
+    fn position(&self) -> Option<Rc<PipelinePosition>> {
+        Caller::position(self)
+    }
+
+    fn link_for(&self, key: &[u8]) -> Option<Rc<Link>> {
+        Caller::link_for(self, key)
+    }
+
+    fn pin_to_link_for(&self, key: &[u8]) -> Option<AnyCaller> {
+        Caller::pin_to_link_for(self, key).map(AnyCaller::new)
+    }
+}
+
+#[allow(refining_impl_trait, reason = "the futures are boxed already, which spares their users a second box")]
+impl Caller for AnyCaller {
+    fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, RawReply> {
+        self.0.call(request)
+    }
+
+    fn bind_to_run(&self) -> Binding {
+        self.0.bind_to_run()
+    }
+
+    fn position(&self) -> Option<Rc<PipelinePosition>> {
+        self.0.position()
+    }
+
+    fn link_for(&self, key: &[u8]) -> Option<Rc<Link>> {
+        self.0.link_for(key)
+    }
+
+    fn pin_to_link_for(&self, key: &[u8]) -> Option<AnyCaller> {
+        self.0.pin_to_link_for(key)
+    }
+}

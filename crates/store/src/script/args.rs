@@ -1,0 +1,215 @@
+//! Encodes a script's `KEYS` and `ARGV` as RESP while they are built, so that a request needs only one more copy.
+
+use lockgate_core::domain::{CallId, FIELD_SEPARATOR};
+use lockgate_resp::protocol::number;
+
+/// Initial buffer size, enough for the keys and arguments of most scripts.
+const TYPICAL_BYTES: usize = 512;
+/// Room for the RESP headers that a request adds to its arguments.
+const HEADER_BYTES: usize = 48;
+/// The header of an argument whose length is not known yet. Most lengths have two digits, which then replace the zeros in place.
+const OPEN_HEADER: &[u8] = b"$00\r\n";
+
+/// The keys of one script call, followed by its arguments.
+pub struct ScriptArgs {
+    /// One bulk string for each key and argument.
+    bytes: Vec<u8>,
+    count: usize,
+    key_count: usize,
+}
+
+impl ScriptArgs {
+    /// Creates a list to which further arguments can be pushed.
+    pub fn new(keys: &[&[u8]], args: &[&[u8]]) -> ScriptArgs {
+        let mut encoded = ScriptArgs::with_capacity(keys.len(), TYPICAL_BYTES);
+        encoded.push_all(keys).push_all(args);
+        encoded
+    }
+
+    /// Creates an empty list. The first `key_count` strings that are pushed are its keys.
+    pub fn with_capacity(key_count: usize, bytes: usize) -> ScriptArgs {
+        ScriptArgs { bytes: Vec::with_capacity(bytes), count: 0, key_count }
+    }
+
+    pub fn push(&mut self, arg: &[u8]) -> &mut ScriptArgs {
+        push_bulk_string(&mut self.bytes, arg);
+        self.count += 1;
+        self
+    }
+
+    pub fn push_all(&mut self, args: &[&[u8]]) -> &mut ScriptArgs {
+        for arg in args {
+            self.push(arg);
+        }
+        self
+    }
+
+    pub fn push_number(&mut self, number: u64) -> &mut ScriptArgs {
+        self.push(itoa::Buffer::new().format(number).as_bytes())
+    }
+
+    /// Pushes a decimal number, or an empty string for `None`.
+    pub fn push_optional(&mut self, number: Option<u64>) -> &mut ScriptArgs {
+        if let Some(number) = number { self.push_number(number) } else { self.push(b"") }
+    }
+
+    pub fn push_flag(&mut self, is_set: bool) -> &mut ScriptArgs {
+        self.push(if is_set { b"1" } else { b"0" })
+    }
+
+    /// Pushes the bytes that `write` appends to the buffer as one argument.
+    pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> &mut ScriptArgs {
+        let header_at = self.bytes.len();
+        self.bytes.extend_from_slice(OPEN_HEADER);
+        write(&mut self.bytes);
+        self.close_arg(header_at)
+    }
+
+    fn close_arg(&mut self, header_at: usize) -> &mut ScriptArgs {
+        let (length, digits) = (self.bytes.len() - header_at - OPEN_HEADER.len(), header_at + 1..header_at + 3);
+        if let Ok(length @ ..100) = u8::try_from(length) {
+            self.bytes[digits].copy_from_slice(&[b'0' + length / 10, b'0' + length % 10]);
+            if length < 10 {
+                // RESP allows no leading zero.
+                self.bytes.remove(header_at + 1);
+            }
+        } else {
+            self.bytes.splice(digits, itoa::Buffer::new().format(length).bytes());
+        }
+        self.bytes.extend_from_slice(b"\r\n");
+        self.count += 1;
+        self
+    }
+
+    /// The offset at which the next argument starts, for [`ScriptArgs::with_inserted`].
+    pub fn offset(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns a copy that has each of `inserted` as an argument at its offset. The offsets must be in ascending order.
+    pub fn with_inserted(&self, inserted: &[(usize, &[u8])]) -> ScriptArgs {
+        let (mut copy, mut start) = (ScriptArgs { bytes: Vec::with_capacity(TYPICAL_BYTES), ..*self }, 0);
+        for &(offset, arg) in inserted {
+            copy.bytes.extend_from_slice(&self.bytes[start..offset]);
+            copy.push(arg);
+            start = offset;
+        }
+        copy.bytes.extend_from_slice(&self.bytes[start..]);
+        copy
+    }
+
+    /// The key that selects the node in a cluster. Empty if the script has no keys.
+    pub fn first_key(&self) -> &[u8] {
+        let header = number::parse_length_line(&self.bytes).filter(|_| self.key_count > 0);
+        header.map_or(&[], |(length, start)| &self.bytes[start..start + length as usize])
+    }
+
+    /// Encodes the full request. `prefix` is the command and its script or digest, as two bulk strings.
+    pub fn to_request(&self, prefix: &[u8]) -> Vec<u8> {
+        let mut out = Vec::with_capacity(prefix.len() + self.bytes.len() + HEADER_BYTES);
+        push_length(&mut out, b'*', 3 + self.count);
+        out.extend_from_slice(prefix);
+        push_bulk_string(&mut out, itoa::Buffer::new().format(self.key_count).as_bytes());
+        out.extend_from_slice(&self.bytes);
+        out
+    }
+}
+
+/// Writes an argument that consists of several fields.
+pub struct Fields<'a>(pub &'a mut Vec<u8>);
+
+impl Fields<'_> {
+    pub fn append(&mut self, bytes: &[u8]) -> &mut Self {
+        self.0.extend_from_slice(bytes);
+        self
+    }
+
+    pub fn append_number(&mut self, number: u64) -> &mut Self {
+        self.append_padded(number, 1)
+    }
+
+    /// Appends a decimal number, zero-padded to at least `digits` digits.
+    pub fn append_padded(&mut self, number: u64, digits: usize) -> &mut Self {
+        number::push_unsigned(number, digits, self.0);
+        self
+    }
+
+    /// Appends a decimal number, or nothing for `None`.
+    pub fn append_optional(&mut self, number: Option<u64>) -> &mut Self {
+        if let Some(number) = number { self.append_number(number) } else { self }
+    }
+
+    pub fn append_call_id(&mut self, call: CallId) -> &mut Self {
+        call.push(self.0);
+        self
+    }
+
+    pub fn end_field(&mut self) -> &mut Self {
+        self.0.push(FIELD_SEPARATOR);
+        self
+    }
+}
+
+fn push_bulk_string(out: &mut Vec<u8>, arg: &[u8]) {
+    push_length(out, b'$', arg.len());
+    out.extend_from_slice(arg);
+    out.extend_from_slice(b"\r\n");
+}
+
+#[inline]
+fn push_length(out: &mut Vec<u8>, kind: u8, length: usize) {
+    // Fast path: nearly all lengths have one or two digits.
+    if let Ok(length @ ..100) = u8::try_from(length) {
+        let (tens, ones) = (b'0' + length / 10, b'0' + length % 10);
+        return match length {
+            ..10 => out.extend_from_slice(&[kind, ones, b'\r', b'\n']),
+            _ => out.extend_from_slice(&[kind, tens, ones, b'\r', b'\n']),
+        };
+    }
+    out.push(kind);
+    number::push(length as i64, out);
+    out.extend_from_slice(b"\r\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lockgate_resp::protocol::args::encode_command;
+
+    fn assert_encodes(args: &ScriptArgs, expected: &[&[u8]]) {
+        let mut command = Vec::new();
+        encode_command(&[&[&b"EVAL"[..], b"s"], expected].concat(), &mut command);
+        let request = args.to_request(b"$4\r\nEVAL\r\n$1\r\ns\r\n");
+        assert_eq!(request.escape_ascii().to_string(), command.escape_ascii().to_string());
+    }
+
+    #[test]
+    fn args_are_built_from_fields() {
+        let mut args = ScriptArgs::new(&[], &[b""]);
+        args.push_with(|out| {
+            Fields(out).append_number(0).end_field().append_padded(7, 3).end_field().append_call_id(CallId(36));
+        });
+        args.push(b"a\0b").push_optional(None).push_optional(Some(12)).push_flag(true);
+        assert_encodes(&args, &[b"0", b"", b"0\x1f007\x1f10", b"a\0b", b"", b"12", b"1"]);
+    }
+
+    #[test]
+    fn an_argument_of_any_length_gets_a_canonical_header() {
+        for length in [0, 1, 9, 10, 99, 100, 255, 256, 1000] {
+            let arg = vec![b'x'; length];
+            let mut args = ScriptArgs::new(&[&arg], &[]);
+            args.push_with(|out| out.extend_from_slice(&arg)).push(b"last");
+            assert_encodes(&args, &[b"1", &arg, &arg, b"last"]);
+            assert_eq!(args.first_key(), arg);
+        }
+        assert_eq!(ScriptArgs::new(&[], &[b"no key"]).first_key(), b"");
+    }
+
+    #[test]
+    fn arguments_are_inserted_at_their_offsets() {
+        let mut args = ScriptArgs::new(&[b"k"], &[]);
+        let (first, second) = (args.offset(), args.push(b"b").offset());
+        args.push(b"d");
+        assert_encodes(&args.with_inserted(&[(first, b"a"), (second, b"c")]), &[b"1", b"k", b"a", b"b", b"c", b"d"]);
+    }
+}
