@@ -32,7 +32,7 @@ impl WaitQueue {
     }
 
     fn send_attempt(&mut self, id: CallId, now: MonotonicTime) {
-        if !self.calls.begin_attempt(id, self.key.free_count(), now) {
+        if !self.calls.begin_attempt(id, self.key.free_count, now) {
             return;
         }
         let call = &self.calls[id];
@@ -134,7 +134,7 @@ impl WaitQueue {
         }
         // No client knows of this grant. It goes to the owner's newer call if there is one, otherwise to the next waiter.
         match self.calls.find(&call.request.actor, Call::is_attempting) {
-            Some(newer) => self.calls[newer].unreported.inherit(grant),
+            Some(newer) => self.calls[newer].unreported.inherited = Some(grant.value),
             None => self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now),
         }
     }
@@ -142,7 +142,8 @@ impl WaitQueue {
     fn on_attempt_refused(&mut self, id: CallId, arrival_us: u64, free_count_at_send: u64, now: MonotonicTime) {
         // The call has been removed if it was queued and the same reply showed its grant.
         let Some(call) = self.calls.get_mut(id) else { return };
-        call.unreported.clear_on_refusal();
+        // A refusal proves that the owner does not hold the key.
+        call.unreported.take_pending();
         let was_released = call.arrival.record_refusal(arrival_us);
         let own_position = call.request.position.unwrap_or(QueuePosition { arrival_us, first_call: id });
         match &mut call.stage {
@@ -190,7 +191,7 @@ impl WaitQueue {
             self.calls[id].stage =
                 Stage::Waiting(QueuedState { position, state: WaitState::Blocked, must_repeat: false });
             self.enqueue(id);
-            if free_count_at_send != self.key.free_count() {
+            if free_count_at_send != self.key.free_count {
                 self.pacing.request_check();
             }
             match reserved {
@@ -215,9 +216,7 @@ impl WaitQueue {
     /// only to learn the outcome of a lost attempt.
     fn on_attempt_failed(&mut self, id: CallId, was_lost: bool, reason: Arc<str>, now: MonotonicTime) {
         let call = &mut self.calls[id];
-        if was_lost {
-            call.unreported.mark_reply_lost();
-        }
+        call.unreported.is_reply_lost |= was_lost;
         match call.stage {
             Stage::Granted(_) | Stage::Ended { .. } => self.clean_up_after(id, now),
             Stage::Waiting(_) => {
@@ -230,10 +229,10 @@ impl WaitQueue {
                 // The value of a SET NX does not name its call, so a retry cannot reveal the outcome.
                 let is_unknowable = was_lost && call.is_set_nx();
                 let wants_retry =
-                    call.request.may_wait || (call.unreported.is_reply_lost() && attempts < MAX_LOST_ATTEMPTS);
+                    call.request.may_wait || (call.unreported.is_reply_lost && attempts < MAX_LOST_ATTEMPTS);
                 if wants_retry && !is_unknowable {
-                    self.actions
-                        .push(Action::RetryLater { call: id, after_ms: backoff_ms(&self.settings, attempts, id.0) });
+                    let after_ms = backoff_ms(&self.settings, attempts, id.0);
+                    self.actions.push(Action::RetryLater { call: id, after_ms });
                 } else {
                     let answer = call.no_reply_result(reason);
                     self.reject(id, answer, now);

@@ -51,10 +51,13 @@ impl WaitQueue {
         let call = &mut self.calls[id];
         if was_lost {
             match (call.is_set_nx(), call.is_pending()) {
-                (true, true) => return self.lost_replies.add_unconfirmed(id),
+                (true, true) => {
+                    self.unconfirmed.insert(id);
+                    return;
+                }
                 // The value cannot be attributed to the call, so it is left to expire.
                 (true, false) => return,
-                (false, true) => call.unreported.mark_reply_lost(),
+                (false, true) => call.unreported.is_reply_lost = true,
                 (false, false) => return self.mark_unverified(id, now),
             }
         }
@@ -67,7 +70,7 @@ impl WaitQueue {
 
     /// Resolves the `SET NX` calls whose confirmation reply was lost, given the key's current value.
     pub(super) fn resolve_unconfirmed(&mut self, value: Option<&[u8]>, now: MonotonicTime) {
-        for id in self.lost_replies.take_unconfirmed() {
+        for id in std::mem::take(&mut self.unconfirmed) {
             if value == Some(self.calls[id].request.value_spec.display_owner()) {
                 let reason =
                     "the reply to its grant was lost, and others may have written the same value since; ask GET".into();
@@ -80,6 +83,6 @@ impl WaitQueue {
 
     /// Whether the call has a confirmation whose outcome is not known yet.
     pub(super) fn awaits_confirmation(&self, id: CallId) -> bool {
-        self.jobs.is_confirming(id) || self.lost_replies.is_unconfirmed(id)
+        self.jobs.is_confirming(id) || self.unconfirmed.contains(&id)
     }
 }

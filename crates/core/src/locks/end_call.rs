@@ -128,7 +128,7 @@ impl WaitQueue {
     /// Moves a pending call to its final stage.
     pub(super) fn end_call(&mut self, id: CallId, stage: Stage, now: MonotonicTime) {
         self.dequeue(id);
-        self.lost_replies.remove_unconfirmed(id);
+        self.unconfirmed.remove(&id);
         let call = &mut self.calls[id];
         if let Some(reserved) = call.take_reserved_claim() {
             self.jobs.schedule_undo(reserved, call.claim_ms(&self.settings), now);

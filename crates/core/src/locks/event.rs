@@ -25,19 +25,24 @@ pub enum Actor {
     Poller(Arc<[u8]>),
 }
 
+impl Actor {
+    /// The length of the actor's name in bytes.
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            Actor::Owner(owner) => owner.as_bytes().len(),
+            Actor::Call(_) => 0,
+            Actor::Poller(value) => value.len(),
+        }
+    }
+}
+
 /// What a grant writes to the key.
 #[derive(Debug, Clone)]
 pub enum ValueSpec {
-    Lock {
-        owner: OwnerId,
-        lease_ms: u64,
-        meta: Arc<[u8]>,
-    },
+    /// A `LOCK.*` value, which gets a fence when it is written.
+    Lock { owner: OwnerId, lease_ms: u64, meta: Arc<[u8]> },
     /// The unmodified value and expiry of a `SET NX`.
-    SetNx {
-        value: Arc<[u8]>,
-        lease: SetNxExpiry,
-    },
+    SetNx { value: Arc<[u8]>, lease: SetNxExpiry },
 }
 
 impl ValueSpec {
@@ -93,17 +98,6 @@ impl AcquireRequest {
     /// The size of the owner, metadata or value in bytes. Excludes the key.
     pub fn size_bytes(&self) -> usize {
         self.value_spec.display_owner().len() + self.value_spec.display_meta().len()
-    }
-}
-
-impl Actor {
-    /// The length of the actor's name in bytes.
-    pub fn size_bytes(&self) -> usize {
-        match self {
-            Actor::Owner(owner) => owner.as_bytes().len(),
-            Actor::Call(_) => 0,
-            Actor::Poller(value) => value.len(),
-        }
     }
 }
 
@@ -271,68 +265,43 @@ pub enum HandOverOutcome {
 /// An input to [`WaitQueue::step`](super::WaitQueue::step).
 #[derive(Debug, Clone)]
 pub enum Event {
+    /// A call arrives.
     Acquire(AcquireRequest),
     /// A call retries after [`Action::RetryLater`] or [`Action::ResumeAttempt`].
     Retry(CallId),
-    AttemptReply {
-        call: CallId,
-        sent: SentScript,
-        outcome: AttemptOutcome,
-    },
+    /// The script of an [`Action::SendAttempt`] has returned or failed.
+    AttemptReply { call: CallId, sent: SentScript, outcome: AttemptOutcome },
     /// The client has disconnected or stopped waiting.
     Disconnect(CallId),
     /// The call's deadline has passed, or the call blocks later commands. A poller keeps its position with a ticket.
     Timeout(CallId),
     /// The call is the victim of a deadlock. A `SET NX` gets nil instead of `error`.
-    Abort {
-        call: CallId,
-        error: Arc<str>,
-    },
+    Abort { call: CallId, error: Arc<str> },
     /// A client cancels this owner's wait.
     Cancel(Arc<[u8]>),
     /// The level of the waiter that listings show as `owner` changes; its arrival time stays.
-    Promote {
-        owner: Arc<[u8]>,
-        level: PriorityLevel,
-    },
+    Promote { owner: Arc<[u8]>, level: PriorityLevel },
     /// A RELEASE is about to be sent. A forced one has no owner.
-    Release {
-        owner: Option<OwnerId>,
-    },
+    Release { owner: Option<OwnerId> },
     /// `ends_calls_of` is the owner whose pending calls end; `None` if the release failed or named a stale fence.
-    ReleaseReply {
-        ends_calls_of: Option<OwnerId>,
-        sent: SentScript,
-        outcome: ReleaseScriptOutcome,
-    },
+    ReleaseReply { ends_calls_of: Option<OwnerId>, sent: SentScript, outcome: ReleaseScriptOutcome },
     /// The owner released the key through another node, which ends its calls up to `at_us` (Unix time by the upstream's clock).
-    ReleasedElsewhere {
-        owner: OwnerId,
-        at_us: u64,
-    },
+    ReleasedElsewhere { owner: OwnerId, at_us: u64 },
     /// A grant must be undone, because no client received it or because its connection has closed. After `lease_ms` it has expired.
-    UndoGrant {
-        value: Arc<[u8]>,
-        lease_ms: u64,
-    },
+    UndoGrant { value: Arc<[u8]>, lease_ms: u64 },
     /// The holder set a new lease, counted from now.
-    Extended {
-        lease_ms: u64,
-    },
-    HandOverReply {
-        sent: SentScript,
-        outcome: HandOverOutcome,
-    },
+    Extended { lease_ms: u64 },
+    /// The script of an [`Action::SendHandOver`] has returned or failed.
+    HandOverReply { sent: SentScript, outcome: HandOverOutcome },
     /// The watch link has read the key and will report its next change. `observed_lock` is `None` if the key is free.
-    Observed {
-        observed_lock: Option<ObservedLock>,
-        registered: RegisteredCall,
-    },
+    Observed { observed_lock: Option<ObservedLock>, registered: RegisteredCall },
     /// The watch link was already tracking the key before this queue existed.
     Watched,
     /// Change notifications have stopped.
     Unwatched,
+    /// The key may have changed, and its new value is unknown.
     KeyChanged,
+    /// The time that [`WaitQueue::wake_at`](super::WaitQueue::wake_at) returned has come.
     Tick,
     /// All waits end: the node is shutting down, or queues were disabled.
     Shutdown,
@@ -367,14 +336,11 @@ impl Event {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AcquireResult {
     /// `is_new` is `false` if the owner had received this fence before, in which case the hold must outlive this call.
-    Granted {
-        grant: Grant,
-        is_new: bool,
-    },
+    Granted { grant: Grant, is_new: bool },
+    /// The client gets nil.
     NotGranted,
-    QueueFull {
-        waiting: usize,
-    },
+    /// The key already has the maximum number of waiters.
+    QueueFull { waiting: usize },
     /// The upstream's error line.
     Failed(Arc<str>),
     /// The upstream was not reached, so no script of the call has run.
@@ -400,25 +366,15 @@ pub enum HandOverTask {
 #[derive(Debug, Clone)]
 pub enum Action {
     /// Send the call's attempt on its client's link. A free key may go to a waiter in `grant_step` instead of the caller.
-    SendAttempt {
-        call: CallId,
-        rank_input: RankInput,
-        grant_step: GrantStep,
-    },
-    RetryLater {
-        call: CallId,
-        after_ms: u64,
-    },
+    SendAttempt { call: CallId, rank_input: RankInput, grant_step: GrantStep },
+    /// Pass [`Event::Retry`] to the queue after a pause.
+    RetryLater { call: CallId, after_ms: u64 },
     /// Retry the call immediately: its owner's older attempt has returned, or its owner got the lock through another call.
     ResumeAttempt(CallId),
-    Reply {
-        call: CallId,
-        answer: AcquireResult,
-    },
+    /// Answer the call's client. Each call is answered at most once.
+    Reply { call: CallId, answer: AcquireResult },
+    /// Send the release that [`Event::Release`] announced.
     SendRelease(GrantStep),
     /// Send the hand-over script under Lockgate's own identity. A queue has at most one in flight.
-    SendHandOver {
-        task: HandOverTask,
-        grant_step: GrantStep,
-    },
+    SendHandOver { task: HandOverTask, grant_step: GrantStep },
 }

@@ -21,7 +21,7 @@ impl WaitQueue {
         self.pacing.on_job_sent();
         self.lost_replies.begin_check();
         let (job, task) = self.next_job(now);
-        self.jobs.begin(job, self.key.lease_version());
+        self.jobs.begin(job, self.key.lease_version);
         let grant_step = self.grant_step_excluding(None, now);
         self.actions.push(Action::SendHandOver { task, grant_step });
     }
@@ -30,12 +30,12 @@ impl WaitQueue {
         let has_waiters = !self.ranked_waiters.is_empty();
         let needs_verification = self.lost_replies.needs_check()
             || self.registration.is_stale(self.best_waiter())
-            || (self.pacing.needs_check() && has_waiters);
+            || (self.pacing.needs_check && has_waiters);
         let backlog_at = self.jobs.has_backlog().then(MonotonicTime::default);
-        let verify_at = needs_verification.then(|| self.pacing.earliest_recheck_at());
+        let verify_at = needs_verification.then_some(self.pacing.no_progress_backoff.not_before);
         let check_at = self.key.next_check_at(self.settings.poll_interval_ms).filter(|_| has_waiters);
         let at = backlog_at.into_iter().chain(verify_at).chain(check_at).min()?;
-        Some(at.max(self.pacing.earliest_job_at()))
+        Some(at.max(self.pacing.failure_backoff.not_before))
     }
 
     fn next_job(&mut self, now: MonotonicTime) -> (QueueJob, HandOverTask) {
@@ -114,7 +114,7 @@ impl WaitQueue {
         if let QueueJob::Undo(undo) = job
             && let Some(newer) = observed_lock.local_call.and_then(|local_call| self.calls.get_mut(local_call.call))
         {
-            newer.unreported.record_replaced(undo.value.clone());
+            newer.unreported.replaced = Some(undo.value.clone());
         }
         // The order matters: the value may name a call that stays in the table only until it is verified.
         self.record_holder(observed_lock, now);
@@ -123,7 +123,7 @@ impl WaitQueue {
 
     fn on_job_succeeded(&mut self, now: MonotonicTime) {
         self.pacing.on_job_succeeded();
-        self.key.record_check(now);
+        self.key.checked_at = now;
         self.calls.unpin(self.lost_replies.take_checked());
     }
 
@@ -146,7 +146,7 @@ impl WaitQueue {
             // An undo compares the full value, so it is safe to repeat even if it has run.
             _ => self.jobs.retry(job),
         }
-        self.pacing.on_job_failed(&self.settings, self.key.checked_at().0, now);
+        self.pacing.on_job_failed(&self.settings, self.key.checked_at.0, now);
         self.lost_replies.on_check_failed();
         if matches!(failure, HandOverOutcome::ReplyLost) {
             self.record_lost_reply(sent, now);

@@ -108,17 +108,13 @@ fn build_cycle(start: &WaitReport, last: (&WaitReport, DependencyKind), visited:
         (at, dependency) = *visited.get(&at.wait.id)?;
     }
     steps.reverse();
-    Some(Cycle::new(steps))
+    // Start at the lowest ID, so that the cycle is the same wherever the search started.
+    let first = (0..steps.len()).min_by_key(|index| &steps[*index].wait.id)?;
+    steps.rotate_left(first);
+    Some(Cycle { steps })
 }
 
 impl Cycle {
-    /// Normalizes the cycle, so that its starting point does not matter.
-    fn new(mut steps: Vec<CycleStep>) -> Self {
-        let first = steps.iter().enumerate().min_by_key(|(_, step)| step.wait.id.clone()).map_or(0, |(index, _)| index);
-        steps.rotate_left(first);
-        Cycle { steps }
-    }
-
     pub fn steps(&self) -> &[CycleStep] {
         &self.steps
     }
@@ -146,7 +142,7 @@ impl Cycle {
     pub fn describe(&self, first: &WaitId) -> String {
         let at = self.steps.iter().position(|step| step.wait.id == *first).unwrap_or(0);
         let (until, from) = self.steps.split_at(at);
-        let mut parts: Vec<Arc<str>> = Vec::new();
+        let mut parts = Vec::new();
         let steps: Vec<&CycleStep> = from.iter().chain(until).collect();
         for (index, step) in steps.iter().enumerate().take(MAX_LISTED_PARTIES) {
             let next = &steps[(index + 1) % steps.len()].wait;
@@ -156,20 +152,20 @@ impl Cycle {
             parts.push(display_name(&step.wait.key.name));
             parts.push(display_name(step.holder.display_name()));
             if step.dependency != DependencyKind::OwnerWaits {
-                parts.push(format!("connection {} of {}", next.connection, next.id.node).into());
+                parts.push(format!("connection {} of {}", next.connection, next.id.node));
                 parts.push(display_name(&next.display_name));
             }
         }
         if steps.len() > MAX_LISTED_PARTIES {
-            parts.push(format!("({} more)", steps.len() - MAX_LISTED_PARTIES).into());
+            parts.push(format!("({} more)", steps.len() - MAX_LISTED_PARTIES));
             parts.push(display_name(&steps[0].wait.display_name));
         }
         parts.join(" -> ")
     }
 }
 
-fn display_name(bytes: &[u8]) -> Arc<str> {
+fn display_name(bytes: &[u8]) -> String {
     let truncated = &bytes[..bytes.len().min(MAX_NAME_BYTES)];
     let ellipsis = if truncated.len() < bytes.len() { "…" } else { "" };
-    format!("{}{ellipsis}", escape(truncated)).into()
+    format!("{}{ellipsis}", escape(truncated))
 }

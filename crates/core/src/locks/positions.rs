@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::event::{AcquireResult, Action, Actor, GrantStep, ValueSpec};
+use super::event::{AcquireResult, Action, Actor, GrantStep};
 use super::rank::QueuePosition;
 use super::state::Call;
 use super::wait_queue::WaitQueue;
@@ -18,12 +18,9 @@ const TICKET_EXTENSION_MS: u64 = 100;
 impl WaitQueue {
     /// The names and positions of the waiters that another node could recognize.
     pub fn named_positions(&self) -> Vec<(Arc<[u8]>, QueuePosition)> {
-        let position = |call: &Call| match &call.request.value_spec {
-            ValueSpec::Lock { owner, .. } => Some((owner.as_bytes().into(), call.position()?)),
-            ValueSpec::SetNx { value, .. } if value.len() >= MIN_UNIQUE_VALUE_BYTES => {
-                Some((value.clone(), call.position()?))
-            }
-            ValueSpec::SetNx { .. } => None,
+        let position = |call: &Call| {
+            let (name, position) = (call.request.value_spec.display_owner(), call.position()?);
+            (!call.is_set_nx() || name.len() >= MIN_UNIQUE_VALUE_BYTES).then(|| (name.into(), position))
         };
         self.calls.iter().filter_map(position).collect()
     }

@@ -46,7 +46,7 @@ impl WaitQueue {
 
     /// The number of calls and reserved positions, and their size in bytes without the key.
     pub fn memory_usage(&self) -> (usize, usize) {
-        (self.calls.count() + self.reserved_positions.count(), self.calls.bytes() + self.reserved_positions.bytes())
+        (self.calls.count() + self.reserved_positions.count(), self.calls.bytes + self.reserved_positions.bytes)
     }
 
     /// The queued call with this owner or `SET NX` value; the best-ranked one if several `SET NX` calls write the same value.
@@ -82,11 +82,6 @@ impl WaitQueue {
         self.ranked_waiters.count_before(rank)
     }
 
-    /// The owner's position among this node's waiters, from 1.
-    pub fn position(&self, owner: &[u8]) -> Option<usize> {
-        Some(self.ranked_waiters.count_before(self.rank_of(owner)?) + 1)
-    }
-
     /// The level of a waiting call, and how long it has waited in ms.
     pub fn level_and_wait_ms(&self, id: CallId, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
         let call = self.calls.get(id).filter(|_| self.is_waiting(id))?;
@@ -115,11 +110,11 @@ impl WaitQueue {
 
     /// Whether the watch link reports changes of the key, so that the queue need not poll.
     pub fn is_watched(&self) -> bool {
-        self.key.is_watched()
+        self.key.is_watched
     }
 
     pub fn last_observed(&self) -> Option<&Arc<[u8]>> {
-        self.key.last_observed()
+        self.key.last_observed.as_ref()
     }
 }
 

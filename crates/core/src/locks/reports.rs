@@ -30,7 +30,7 @@ impl WaitQueue {
     }
 
     pub(super) fn on_observed(&mut self, holder: Option<ObservedLock>, registered: RegisteredCall, now: MonotonicTime) {
-        self.key.record_observed_value(holder.as_ref().map(|lock| lock.value.clone()));
+        (self.key.is_watched, self.key.last_observed) = (true, holder.as_ref().map(|lock| lock.value.clone()));
         self.registration.on_watch_report(registered, &self.calls);
         match &holder {
             None if injected_bug("ignore-observed-free-key") => {}

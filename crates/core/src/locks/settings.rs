@@ -1,6 +1,6 @@
 //! The limits and timings of a wait queue.
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct QueueSettings {
     /// The waiting time that is worth one priority level, in µs; 0 for strict levels.
     pub promote_after_us: u64,

@@ -7,6 +7,13 @@ use super::rank::{QueuePosition, Rank};
 use super::*;
 use crate::domain::{CallId, Fence, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
 
+impl WaitQueue {
+    /// The owner's position among this node's waiters, from 1.
+    fn position(&self, owner: &[u8]) -> Option<usize> {
+        Some(self.count_before(self.rank_of(owner)?) + 1)
+    }
+}
+
 const LEASE_MS: u64 = 10_000;
 const SETTINGS: QueueSettings = QueueSettings {
     promote_after_us: 0,

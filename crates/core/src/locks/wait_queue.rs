@@ -1,15 +1,17 @@
 //! The wait queue of one lock: the only place that decides between grant, timeout, cancellation and disconnect. A queue exists while there
 //! is a waiter, a reserved position or a script in flight. A lock that is only held needs none.
 
+use std::collections::BTreeSet;
+
 use super::event::{Action, Actor, Event};
 use super::rank_tree::RankTree;
 use super::settings::QueueSettings;
 use super::state::{CallTable, CheckPacing, KeyView, LostReplies, NodeRegistration, QueueJobs, ReservedPositions};
-use crate::domain::MonotonicTime;
+use crate::domain::{CallId, MonotonicTime};
 use crate::testing::injected_bug;
 
 /// The state machine for the calls on one lock key. It does no I/O; see [`WaitQueue::step`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct WaitQueue {
     pub(super) settings: QueueSettings,
     pub(super) id: u64,
@@ -20,6 +22,8 @@ pub struct WaitQueue {
     pub(super) key: KeyView,
     pub(super) registration: NodeRegistration,
     pub(super) lost_replies: LostReplies,
+    /// Queued `SET NX` calls whose confirmation was lost. Their value does not name the call, so it cannot prove a grant.
+    pub(super) unconfirmed: BTreeSet<CallId>,
     pub(super) jobs: QueueJobs,
     pub(super) pacing: CheckPacing,
     /// The actions of the current step. Empty between steps.
@@ -33,19 +37,9 @@ impl WaitQueue {
 
     /// Creates an empty queue whose `id` distinguishes it from earlier queues of the same key.
     pub fn with_id(settings: QueueSettings, id: u64, now: MonotonicTime) -> Self {
-        WaitQueue {
-            settings,
-            id,
-            calls: CallTable::default(),
-            ranked_waiters: RankTree::default(),
-            reserved_positions: ReservedPositions::default(),
-            key: KeyView::new(now),
-            registration: NodeRegistration::default(),
-            lost_replies: LostReplies::default(),
-            jobs: QueueJobs::default(),
-            pacing: CheckPacing::default(),
-            actions: Vec::new(),
-        }
+        let mut queue = WaitQueue { settings, id, ..WaitQueue::default() };
+        queue.key.checked_at = now;
+        queue
     }
 
     pub fn id(&self) -> u64 {
@@ -85,10 +79,10 @@ impl WaitQueue {
             Event::Extended { lease_ms } => self.key.record_extension(lease_ms, now),
             Event::HandOverReply { sent, outcome } => self.on_job_reply(sent, outcome, now),
             Event::Observed { observed_lock, registered } => self.on_observed(observed_lock, registered, now),
-            Event::Watched => self.key.watch(),
+            Event::Watched => self.key.is_watched = true,
             Event::Unwatched if injected_bug("ignore-lost-watch-link") => {}
             Event::Unwatched => {
-                self.key.unwatch();
+                (self.key.is_watched, self.key.last_observed) = (false, None);
                 self.pacing.request_check();
             }
             Event::KeyChanged => self.pacing.request_check(),
@@ -147,7 +141,7 @@ impl WaitQueue {
             self.ranked_waiters.is_empty()
                 || self.jobs.is_in_flight()
                 || self.wake_at().is_some()
-                || self.key.is_watched()
+                || self.key.is_watched
                 || self.settings.poll_interval_ms == 0,
             "a call is waiting and nothing will wake it"
         );

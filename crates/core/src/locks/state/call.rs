@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::domain::{Fence, MonotonicTime};
-use crate::locks::event::{AcquireRequest, AcquireResult, Grant, OfferedWaiter};
+use crate::locks::event::{AcquireRequest, AcquireResult, OfferedWaiter};
 use crate::locks::rank::{QueuePosition, Rank};
 use crate::locks::settings::QueueSettings;
 use crate::testing::injected_bug;
@@ -111,36 +111,15 @@ impl CallArrival {
 /// Evidence that the key may hold a grant for this call that no client knows about. Such a grant must be reported or undone.
 #[derive(Debug, Default)]
 pub struct UnreportedGrant {
-    is_reply_lost: bool,
+    /// The reply to an attempt or confirmation was lost.
+    pub is_reply_lost: bool,
     /// The value granted to an older call of the same owner, whose client had disconnected. This call must repeat or undo that grant.
-    inherited: Option<Arc<[u8]>>,
+    pub inherited: Option<Arc<[u8]>>,
     /// A value that the queue failed to undo, because this call's repeat had just replaced it.
-    replaced: Option<Arc<[u8]>>,
+    pub replaced: Option<Arc<[u8]>>,
 }
 
 impl UnreportedGrant {
-    /// Records that the reply to an attempt or confirmation was lost.
-    pub fn mark_reply_lost(&mut self) {
-        self.is_reply_lost = true;
-    }
-
-    pub fn is_reply_lost(&self) -> bool {
-        self.is_reply_lost
-    }
-
-    pub fn inherit(&mut self, grant: Grant) {
-        self.inherited = Some(grant.value);
-    }
-
-    pub fn record_replaced(&mut self, value: Arc<[u8]>) {
-        self.replaced = Some(value);
-    }
-
-    /// Clears the evidence after a refusal, which proves that the owner does not hold the key.
-    pub fn clear_on_refusal(&mut self) {
-        (self.is_reply_lost, self.inherited) = (false, None);
-    }
-
     /// Clears and returns the inherited value and whether a reply was lost.
     pub fn take_pending(&mut self) -> (Option<Arc<[u8]>>, bool) {
         (self.inherited.take(), std::mem::take(&mut self.is_reply_lost))

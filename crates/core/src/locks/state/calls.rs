@@ -23,7 +23,8 @@ pub struct CallTable {
     by_id: FastMap<CallId, Call>,
     by_actor: FastMap<Actor, ActorCalls>,
     tickets: BTreeSet<(MonotonicTime, CallId)>,
-    bytes: usize,
+    /// The total size of all owners, values and metadata.
+    pub bytes: usize,
 }
 
 const CALL_MISSING: &str = "a call is kept while a script in flight may refer to it";
@@ -95,9 +96,8 @@ impl CallTable {
     /// Gives a queued call a ticket, or extends the one it has.
     pub fn set_ticket(&mut self, id: CallId, until: MonotonicTime) {
         self.unindex_ticket(id);
-        let reserved = self[id].take_reserved_claim();
-        self[id].in_queue_mut().expect("only a queued call has a ticket").state =
-            WaitState::Ticket { until, reserved_claim: reserved };
+        let ticket = WaitState::Ticket { until, reserved_claim: self[id].take_reserved_claim() };
+        self[id].in_queue_mut().expect("only a queued call has a ticket").state = ticket;
         self.tickets.insert((until, id));
     }
 
@@ -160,11 +160,6 @@ impl CallTable {
 
     pub fn count(&self) -> usize {
         self.by_id.len()
-    }
-
-    /// The total size of all owners, values and metadata, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes
     }
 
     /// Checks the indexes against the calls.

@@ -1,6 +1,6 @@
 //! Calls that may have been granted by a script whose reply was lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::undo_deadline;
 use crate::domain::{CallId, MonotonicTime};
@@ -13,8 +13,6 @@ pub struct LostReplies {
     unverified: BTreeMap<CallId, MonotonicTime>,
     /// Calls that the job in flight verifies. Disjoint from `unverified`.
     checking: BTreeMap<CallId, MonotonicTime>,
-    /// Queued `SET NX` calls whose confirmation was lost. Their value does not name the call, so it cannot prove a grant.
-    unconfirmed: BTreeSet<CallId>,
 }
 
 impl LostReplies {
@@ -49,21 +47,5 @@ impl LostReplies {
             self.unverified.iter().filter(|(_, until)| **until <= now).map(|(id, _)| *id).collect();
         self.unverified.retain(|_, until| *until > now);
         expired
-    }
-
-    pub fn add_unconfirmed(&mut self, id: CallId) {
-        self.unconfirmed.insert(id);
-    }
-
-    pub fn remove_unconfirmed(&mut self, id: CallId) {
-        self.unconfirmed.remove(&id);
-    }
-
-    pub fn is_unconfirmed(&self, id: CallId) -> bool {
-        self.unconfirmed.contains(&id)
-    }
-
-    pub fn take_unconfirmed(&mut self) -> BTreeSet<CallId> {
-        std::mem::take(&mut self.unconfirmed)
     }
 }

@@ -8,11 +8,11 @@ use crate::testing::injected_bug;
 const MAX_CHECKS_WITHOUT_PROGRESS: u32 = 3;
 
 /// Backoff state for a series of consecutive bad outcomes.
-#[derive(Debug, Default, Clone, Copy)]
-struct Backoff {
+#[derive(Debug, Default)]
+pub struct Backoff {
     length: u32,
     /// The next job has to wait until then. The default means no pause.
-    not_before: MonotonicTime,
+    pub not_before: MonotonicTime,
 }
 
 impl Backoff {
@@ -29,22 +29,18 @@ impl Backoff {
 /// Whether the key needs a check, and the earliest time at which a job may be sent.
 #[derive(Debug, Default)]
 pub struct CheckPacing {
-    needs_check: bool,
+    pub needs_check: bool,
     /// Delays every job.
-    failure_backoff: Backoff,
+    pub failure_backoff: Backoff,
     /// Delays only checks that are caused by unverified state. That state can persist, for example if another process uses this node's
     /// name.
-    no_progress_backoff: Backoff,
+    pub no_progress_backoff: Backoff,
 }
 
 impl CheckPacing {
     /// Requests a check because the key may be free.
     pub fn request_check(&mut self) {
         self.needs_check = true;
-    }
-
-    pub fn needs_check(&self) -> bool {
-        self.needs_check
     }
 
     pub fn on_job_sent(&mut self) {
@@ -74,14 +70,6 @@ impl CheckPacing {
 
     pub fn is_failing(&self) -> bool {
         self.failure_backoff.length > 0
-    }
-
-    pub fn earliest_job_at(&self) -> MonotonicTime {
-        self.failure_backoff.not_before
-    }
-
-    pub fn earliest_recheck_at(&self) -> MonotonicTime {
-        self.no_progress_backoff.not_before
     }
 }
 

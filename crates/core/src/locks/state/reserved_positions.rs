@@ -13,7 +13,8 @@ pub struct ReservedPositions {
     by_actor: FastMap<Actor, (QueuePosition, MonotonicTime)>,
     /// May contain entries whose position has since been taken or replaced.
     by_expiry: VecDeque<(MonotonicTime, Actor)>,
-    bytes: usize,
+    /// The total size of the actors' names.
+    pub bytes: usize,
 }
 
 impl ReservedPositions {
@@ -71,11 +72,6 @@ impl ReservedPositions {
 
     pub fn count(&self) -> usize {
         self.by_actor.len()
-    }
-
-    /// The total size of the actors' names, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes
     }
 
     pub fn assert_invariants(&self) {

@@ -1,6 +1,24 @@
-//! Makes untrusted text safe for a terminal or a log.
+//! Cleans up text that people write, and makes untrusted text safe for a terminal or a log.
 
 use std::fmt::Write;
+
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+
+/// Strips leading byte-order marks from `line`. Concatenated files can have one on any line.
+pub fn strip_bom(mut line: &[u8]) -> &[u8] {
+    while let Some(rest) = line.strip_prefix(UTF8_BOM) {
+        line = rest;
+    }
+    line
+}
+
+/// Converts bare CR line endings to LF. Text that already contains an LF is returned unchanged.
+pub fn convert_cr_line_endings(mut text: Vec<u8>) -> Vec<u8> {
+    if !text.contains(&b'\n') {
+        text.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+    }
+    text
+}
 
 /// Whether a terminal or viewer acts on `c` instead of showing it: C0, DEL, C1, bidirectional controls, line separators and the byte-order mark.
 fn is_unsafe(c: char) -> bool {
