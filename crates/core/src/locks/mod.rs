@@ -13,7 +13,6 @@ pub mod rank;
 mod rank_tree;
 mod reports;
 mod settings;
-mod slab;
 mod state;
 pub mod victim;
 pub mod wait;

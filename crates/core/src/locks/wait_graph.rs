@@ -11,9 +11,10 @@
 //! is outside it: the holder releases, the queue moves, and the edge then leads to a holder. No call is aborted because of an order that
 //! could still change.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use super::slab::Slab;
+use slab::Slab;
+
 use super::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitReport};
 use crate::domain::{CallId, LockKey, OwnerId};
 use crate::testing::injected_bug;
@@ -78,9 +79,10 @@ pub struct WaitGraph {
     by_key: HashMap<LockKey, usize>,
     by_party: HashMap<Party, usize>,
     /// Releases pipelined behind a blocked call, by connection.
-    hold_dependencies: HashMap<u64, Vec<(LockKey, OwnerId)>>,
+    releases_by_connection: HashMap<u64, Vec<(LockKey, OwnerId)>>,
     release_connection_by_hold: HashMap<(LockKey, OwnerId), u64>,
     search_id: u32,
+    /// The waits that a search has yet to visit. Kept between searches to save an allocation.
     stack: Vec<usize>,
 }
 
@@ -94,34 +96,30 @@ impl WaitGraph {
             let key = wait.key.clone();
             self.keys.insert(AwaitedKey { key, held_by: None, parties: [None; 3], wait_count: 0, report_count: 0 })
         });
-        let awaited = self.keys.get_mut(key);
-        awaited.wait_count += 1;
-        awaited.report_count = 0;
+        self.keys[key].wait_count += 1;
+        self.keys[key].report_count = 0;
         let owner = wait.owner.clone().filter(|_| !injected_bug("wait-graph-omits-owners"));
         let owner = owner.map(|owner| self.intern_party(Party::Owner(owner)));
         let connection = self.intern_party(Party::Connection(wait.connection));
         let call = wait.id.call;
         let entry = self.waits.insert(WaitEntry { wait, key, owner, connection, last_visit: (0, 0) });
         for party in owner.into_iter().chain([connection]) {
-            self.parties.get_mut(party).waits.push(entry);
+            self.parties[party].waits.push(entry);
         }
         self.by_call.insert(call, entry);
     }
 
     pub fn remove_wait(&mut self, call: CallId) {
         let Some(index) = self.by_call.remove(&call) else { return };
-        let Some(WaitEntry { key, owner, connection, .. }) = self.waits.remove(index) else { return };
+        let WaitEntry { key, owner, connection, .. } = remove_and_shrink(&mut self.waits, index);
         for party in owner.into_iter().chain([connection]) {
-            self.parties.get_mut(party).waits.retain(|wait| *wait != index);
+            self.parties[party].waits.retain(|wait| *wait != index);
             self.remove_party_if_unused(party);
         }
-        let awaited = self.keys.get_mut(key);
-        awaited.wait_count -= 1;
-        if awaited.wait_count == 0 {
+        self.keys[key].wait_count -= 1;
+        if self.keys[key].wait_count == 0 {
             self.replace_holder_parties(key, [None; 3]);
-            if let Some(awaited) = self.keys.remove(key) {
-                self.by_key.remove(&awaited.key);
-            }
+            self.by_key.remove(&remove_and_shrink(&mut self.keys, key).key);
         }
     }
 
@@ -138,15 +136,14 @@ impl WaitGraph {
             Some(HeldBy::SetNx { .. }) => [taken_by, None, None],
             None => [None, None, None],
         };
-        let awaited = self.keys.get(index);
-        let name = |party: Option<usize>| party.map(|party| &self.parties.get(party).name);
+        let awaited = &self.keys[index];
+        let name = |party: Option<usize>| party.map(|party| &self.parties[party].name);
         if awaited.held_by == held_by && awaited.parties.map(name) == named.each_ref().map(Option::as_ref) {
             return false;
         }
         let parties = named.map(|party| party.map(|party| self.intern_party(party)));
-        let awaited = self.keys.get_mut(index);
-        awaited.held_by = held_by;
-        awaited.report_count = 0;
+        self.keys[index].held_by = held_by;
+        self.keys[index].report_count = 0;
         if !injected_bug("ignore-holder-change") {
             self.replace_holder_parties(index, parties);
         }
@@ -156,7 +153,7 @@ impl WaitGraph {
     /// Records the releases pipelined behind the call that blocks `connection`; empty once it is unblocked.
     pub fn set_pipelined_releases(&mut self, connection: u64, mut releases: Vec<(LockKey, OwnerId)>) {
         releases.truncate(MAX_PIPELINED_RELEASES);
-        let previous = self.hold_dependencies.remove(&connection).unwrap_or_default();
+        let previous = self.releases_by_connection.remove(&connection).unwrap_or_default();
         for hold in &previous {
             if self.release_connection_by_hold.get(hold) == Some(&connection) {
                 self.release_connection_by_hold.remove(hold);
@@ -167,8 +164,8 @@ impl WaitGraph {
         }
         for (key, _) in previous.iter().chain(&releases) {
             let Some(index) = self.by_key.get(key) else { continue };
-            let awaited = self.keys.get(*index);
-            let party = awaited.parties[GRANT_CONNECTION_INDEX].map(|party| &self.parties.get(party).name);
+            let awaited = &self.keys[*index];
+            let party = awaited.parties[GRANT_CONNECTION_INDEX].map(|party| &self.parties[party].name);
             let grant_connection = if let Some(Party::Connection(number)) = party { Some(*number) } else { None };
             let held_by = awaited.held_by.clone();
             if matches!(held_by, Some(HeldBy::Owner { .. })) {
@@ -176,15 +173,15 @@ impl WaitGraph {
             }
         }
         if !releases.is_empty() {
-            self.hold_dependencies.insert(connection, releases);
+            self.releases_by_connection.insert(connection, releases);
         }
     }
 
     /// Whether a call on this node waits for a lock held by this call's owner or connection. If not, the call closes no local cycle.
     pub fn is_awaited(&self, call: CallId) -> bool {
         let Some(index) = self.by_call.get(&call) else { return false };
-        let entry = self.waits.get(*index);
-        entry.owner.into_iter().chain([entry.connection]).any(|party| self.parties.get(party).hold_count > 0)
+        let entry = &self.waits[*index];
+        entry.owner.into_iter().chain([entry.connection]).any(|party| self.parties[party].hold_count > 0)
     }
 
     /// The calls on a cycle through the wait of `call`, starting with `call`.
@@ -192,26 +189,25 @@ impl WaitGraph {
         let start = *self.by_call.get(&call)?;
         self.search_id = self.search_id.wrapping_add(1).max(1);
         let search_id = self.search_id;
-        let mut stack = std::mem::take(&mut self.stack);
+        let stack = &mut self.stack;
         stack.clear();
         stack.push(start);
         let mut last = None;
         'search: while let Some(at) = stack.pop() {
-            let entry = self.waits.get(at);
-            let mut parties = self.keys.get(entry.key).parties;
+            let entry = &self.waits[at];
+            let mut parties = self.keys[entry.key].parties;
             // An owner does not wait for itself: its next call repeats the hold.
             parties[0].take_if(|holder| entry.owner == Some(*holder));
             for (kind, party) in parties.into_iter().enumerate().filter_map(|(kind, party)| Some((kind, party?))) {
-                for next in 0..self.parties.get(party).waits.len() {
-                    let next = self.parties.get(party).waits[next];
-                    if kind == GRANT_CONNECTION_INDEX && self.waits.get(next).owner.is_some() {
+                for &next in &self.parties[party].waits {
+                    if kind == GRANT_CONNECTION_INDEX && self.waits[next].owner.is_some() {
                         continue;
                     }
                     if next == start || (next > start + 50 && injected_bug("long-chain-is-deadlock")) {
                         last = Some(at);
                         break 'search;
                     }
-                    let last_visit = &mut self.waits.get_mut(next).last_visit;
+                    let last_visit = &mut self.waits[next].last_visit;
                     if last_visit.0 != search_id {
                         *last_visit = (search_id, at);
                         stack.push(next);
@@ -219,12 +215,11 @@ impl WaitGraph {
                 }
             }
         }
-        self.stack = stack;
         let mut path = vec![last?];
         while path[path.len() - 1] != start {
-            path.push(self.waits.get(path[path.len() - 1]).last_visit.1);
+            path.push(self.waits[path[path.len() - 1]].last_visit.1);
         }
-        Some(path.iter().rev().map(|index| self.waits.get(*index).wait.id.call).collect())
+        Some(path.iter().rev().map(|index| self.waits[*index].wait.id.call).collect())
     }
 
     /// The wait of `call` and the holder of the awaited key.
@@ -239,31 +234,29 @@ impl WaitGraph {
     /// The waiting calls of the holder of `key`.
     pub fn calls_of_holder(&self, key: &LockKey) -> Vec<CallId> {
         let Some(index) = self.by_key.get(key) else { return Vec::new() };
-        let parties = self.keys.get(*index).parties.into_iter().flatten();
-        let waits = parties.flat_map(|party| &self.parties.get(party).waits);
-        waits.map(|wait| self.waits.get(*wait).wait.id.call).collect()
+        let parties = self.keys[*index].parties.into_iter().flatten();
+        let waits = parties.flat_map(|party| &self.parties[party].waits);
+        waits.map(|wait| self.waits[*wait].wait.id.call).collect()
     }
 
     /// The call that blocks `connection`.
     pub fn blocking_call(&self, connection: u64) -> Option<CallId> {
         let party = self.by_party.get(&Party::Connection(connection))?;
-        self.parties.get(*party).waits.first().map(|wait| self.waits.get(*wait).wait.id.call)
+        self.parties[*party].waits.first().map(|wait| self.waits[*wait].wait.id.call)
     }
 
     /// The holder of `key`, if the key has waiters.
     pub fn holder(&self, key: &LockKey) -> Option<&HeldBy> {
-        self.keys.get(*self.by_key.get(key)?).held_by.as_ref()
+        self.keys[*self.by_key.get(key)?].held_by.as_ref()
     }
 
     /// Returns the waits whose last change was reported fewer than `REPORTS_PER_CHANGE` times (every wait if `all`), and counts one report.
     pub fn take_changed_waits(&mut self, all: bool) -> Vec<CallId> {
-        let is_changed = |entry: &&WaitEntry| all || self.keys.get(entry.key).report_count < REPORTS_PER_CHANGE;
+        let is_changed = |entry: &&WaitEntry| all || self.keys[entry.key].report_count < REPORTS_PER_CHANGE;
         let changed = self.waits.iter().map(|(_, entry)| entry).filter(is_changed);
         let changed = changed.map(|entry| entry.wait.id.call).collect();
-        let indexes: Vec<usize> = self.keys.iter().map(|(index, _)| index).collect();
-        for index in indexes {
-            let report_count = &mut self.keys.get_mut(index).report_count;
-            *report_count = report_count.saturating_add(1);
+        for (_, awaited) in &mut self.keys {
+            awaited.report_count = awaited.report_count.saturating_add(1);
         }
         changed
     }
@@ -271,8 +264,7 @@ impl WaitGraph {
     /// Marks the wait of `call` to be reported again.
     pub fn mark_changed(&mut self, call: CallId) {
         if let Some(index) = self.by_call.get(&call) {
-            let key = self.waits.get(*index).key;
-            self.keys.get_mut(key).report_count = 0;
+            self.keys[self.waits[*index].key].report_count = 0;
         }
     }
 
@@ -284,7 +276,7 @@ impl WaitGraph {
     /// `taking_connection` returns the connection of this node that took a lock.
     pub fn hold_dependencies(&self, holds: &[Hold], taking_connection: impl Fn(&Hold) -> Option<u64>) -> Vec<WaitEdge> {
         let mut edges = Vec::new();
-        let mut visited: std::collections::HashSet<Hold> = holds.iter().cloned().collect();
+        let mut visited: HashSet<Hold> = holds.iter().cloned().collect();
         let mut pending: Vec<Hold> = holds.to_vec();
         while let Some(hold) = pending.pop() {
             let taken_by = taking_connection(&hold).map(Party::Connection);
@@ -301,8 +293,8 @@ impl WaitGraph {
             };
             for (dependency, party) in parties {
                 let Some(party) = party.and_then(|party| self.by_party.get(&party)) else { continue };
-                for wait in &self.parties.get(*party).waits {
-                    if dependency == DependencyKind::GrantConnection && self.waits.get(*wait).owner.is_some() {
+                for wait in &self.parties[*party].waits {
+                    if dependency == DependencyKind::GrantConnection && self.waits[*wait].owner.is_some() {
                         continue;
                     }
                     if edges.len() >= MAX_EDGES {
@@ -322,8 +314,8 @@ impl WaitGraph {
     }
 
     fn report_at(&self, index: usize) -> WaitReport {
-        let entry = self.waits.get(index);
-        WaitReport { wait: entry.wait.clone(), holder: self.keys.get(entry.key).held_by.clone() }
+        let entry = &self.waits[index];
+        WaitReport { wait: entry.wait.clone(), holder: self.keys[entry.key].held_by.clone() }
     }
 
     fn intern_party(&mut self, name: Party) -> usize {
@@ -336,23 +328,28 @@ impl WaitGraph {
     }
 
     fn replace_holder_parties(&mut self, key: usize, parties: [Option<usize>; 3]) {
-        let before = std::mem::replace(&mut self.keys.get_mut(key).parties, parties);
+        let before = std::mem::replace(&mut self.keys[key].parties, parties);
         for party in parties.into_iter().flatten() {
-            self.parties.get_mut(party).hold_count += 1;
+            self.parties[party].hold_count += 1;
         }
         for party in before.into_iter().flatten() {
-            self.parties.get_mut(party).hold_count -= 1;
+            self.parties[party].hold_count -= 1;
             self.remove_party_if_unused(party);
         }
     }
 
     fn remove_party_if_unused(&mut self, party: usize) {
-        let known = self.parties.get(party);
-        if known.waits.is_empty()
-            && known.hold_count == 0
-            && let Some(known) = self.parties.remove(party)
-        {
-            self.by_party.remove(&known.name);
+        if self.parties[party].waits.is_empty() && self.parties[party].hold_count == 0 {
+            self.by_party.remove(&remove_and_shrink(&mut self.parties, party).name);
         }
     }
+}
+
+/// Removes an entry, and frees the slab's memory if that was the last one.
+fn remove_and_shrink<T>(slab: &mut Slab<T>, index: usize) -> T {
+    let entry = slab.remove(index);
+    if slab.is_empty() {
+        *slab = Slab::new();
+    }
+    entry
 }
