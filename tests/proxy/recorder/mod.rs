@@ -10,7 +10,7 @@ pub mod talk;
 
 use lockgate_testkit::{Lockgate, RedisServer, ServerKind};
 use play::Transcript;
-use splitting_relay::{Chunking, SplittingRelay};
+use splitting_relay::{Chunking, STARTUP_REQUESTS, SplittingRelay};
 use talk::Conversation;
 
 /// How the clients of a conversation reach the server.
@@ -30,15 +30,20 @@ pub fn compare(kind: ServerKind, conversations: &str, left: Path, right: Path) {
     let only = std::env::var("TALK").ok();
     let mut differences = Vec::new();
     let mut played = 0;
+    let mut has_started_on_default_server = false;
     for conversation in talk::parse(conversations) {
         let cut = matches!(right, Path::Split(_) | Path::SplitLockgate(_));
         let chosen = only.as_ref().is_none_or(|part| conversation.title.contains(part.as_str()));
         if !conversation.is_for(kind) || (cut && conversation.needs_unsplit_streams) || !chosen {
             continue;
         }
+        // Lockgate starts in the same way for every conversation on a default server, so its long startup replies are split only once.
+        let is_default_server = conversation.server_arguments.is_empty();
+        let unsplit = if is_default_server && has_started_on_default_server { STARTUP_REQUESTS } else { &[] };
+        has_started_on_default_server |= is_default_server;
         let (expected, got) = std::thread::scope(|scope| {
-            let expected = scope.spawn(|| play_on_path(kind, &conversation, left));
-            let got = play_on_path(kind, &conversation, right);
+            let expected = scope.spawn(|| play_on_path(kind, &conversation, left, unsplit));
+            let got = play_on_path(kind, &conversation, right, unsplit);
             (expected.join().expect("the conversation works without Lockgate"), got)
         });
         if let Some(error) = &expected.abort_reason {
@@ -71,7 +76,13 @@ fn await_announcement(server: &RedisServer, conversation: &Conversation) {
     }
 }
 
-fn play_on_path(kind: ServerKind, conversation: &Conversation, path: Path) -> Transcript {
+/// `unsplit` lists the requests from Lockgate whose replies are not split.
+fn play_on_path(
+    kind: ServerKind,
+    conversation: &Conversation,
+    path: Path,
+    unsplit: &'static [&'static [u8]],
+) -> Transcript {
     let extra: Vec<&str> = conversation.server_arguments.iter().map(String::as_str).collect();
     let server = RedisServer::start_with(kind, &extra);
     match path {
@@ -86,7 +97,7 @@ fn play_on_path(kind: ServerKind, conversation: &Conversation, path: Path) -> Tr
             play::play(conversation, &server, lockgate.addr())
         }
         Path::SplitLockgate(chunking) => {
-            let inner = SplittingRelay::start(server.addr(), chunking);
+            let inner = SplittingRelay::start_except(server.addr(), chunking, unsplit);
             let url = format!("redis://{}", inner.addr());
             let lockgate = Lockgate::serve(&["--upstream", &url], Some(&conversation.lockgate_config));
             await_announcement(&server, conversation);

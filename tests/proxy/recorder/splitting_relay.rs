@@ -22,8 +22,20 @@ pub struct SplittingRelay {
     accept_thread: Option<JoinHandle<()>>,
 }
 
+/// How the requests with long replies begin that Lockgate sends when it starts or opens a link.
+pub const STARTUP_REQUESTS: &[&[u8]] = &[
+    b"*1\r\n$7\r\nCOMMAND\r\n",
+    b"*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n",
+    b"*2\r\n$6\r\nCLIENT\r\n$2\r\nID\r\n*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n",
+];
+
 impl SplittingRelay {
     pub fn start(target: SocketAddr, chunking: Chunking) -> Self {
+        Self::start_except(target, chunking, &[])
+    }
+
+    /// Like [`Self::start`], but after a read that begins with one of `exempt`, replies pass unsplit until the next request.
+    pub fn start_except(target: SocketAddr, chunking: Chunking, exempt: &'static [&'static [u8]]) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let addr = listener.local_addr().unwrap();
         let should_stop = Arc::new(AtomicBool::new(false));
@@ -37,8 +49,15 @@ impl SplittingRelay {
                     }
                     let (Ok(client), Ok(server)) = (client, TcpStream::connect(target)) else { continue };
                     let number = streams.fetch_add(2, Ordering::SeqCst);
-                    relay(&client, &server, ChunkRng::new(chunking, number));
-                    relay(&server, &client, ChunkRng::new(chunking, number + 1));
+                    let is_exempt = Arc::new(AtomicBool::new(false));
+                    let is_reply_exempt = Arc::clone(&is_exempt);
+                    relay(&client, &server, ChunkRng::new(chunking, number), move |request| {
+                        is_exempt.store(exempt.iter().any(|prefix| request.starts_with(prefix)), Ordering::SeqCst);
+                        true
+                    });
+                    relay(&server, &client, ChunkRng::new(chunking, number + 1), move |_| {
+                        !is_reply_exempt.load(Ordering::SeqCst)
+                    });
                 }
             }
         });
@@ -61,8 +80,8 @@ impl Drop for SplittingRelay {
     }
 }
 
-/// Forwards one direction on a new thread. EOF is forwarded as a half-close.
-fn relay(from: &TcpStream, to: &TcpStream, mut rng: ChunkRng) {
+/// Forwards one direction on a new thread. `on_read` returns whether the bytes are to be split. EOF is forwarded as a half-close.
+fn relay(from: &TcpStream, to: &TcpStream, mut rng: ChunkRng, on_read: impl Fn(&[u8]) -> bool + Send + 'static) {
     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
     to.set_nodelay(true).unwrap();
     std::thread::spawn(move || {
@@ -73,9 +92,11 @@ fn relay(from: &TcpStream, to: &TcpStream, mut rng: ChunkRng) {
                 Ok(n) => n,
             };
             let mut rest = &buffer[..read];
+            let should_split = on_read(rest);
             while !rest.is_empty() {
-                let (piece, more) = rest.split_at(rng.next_chunk_len(read - rest.len()).min(rest.len()));
-                if to.write_all(piece).is_err() {
+                let len = if should_split { rng.next_chunk_len(read - rest.len()) } else { read };
+                let (chunk, more) = rest.split_at(len.min(rest.len()));
+                if to.write_all(chunk).is_err() {
                     // The receiver has closed. Keep draining the sender, because closing now would discard the data still in flight in the
                     // other direction.
                     while from.read(&mut buffer).is_ok_and(|n| n > 0) {}
