@@ -2,7 +2,7 @@
 //! no update is lost, and no keys are left behind.
 
 use lockgate_testkit::delaying_relay::{DelayingRelay, Intercept};
-use lockgate_testkit::{MultiNodeFixture, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually};
+use lockgate_testkit::{MultiNodeFixture, RedisServer, Reply, ServerKind, SetOnDrop, TIMEOUT, Wire, eventually};
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -480,7 +480,7 @@ fn node_faults_preserve_exclusion_and_increasing_fences() {
                 scope.spawn(move || worker.run_increments(holds, should_stop))
             })
             .collect();
-        let _over = StopOnDrop(&should_stop);
+        let _over = SetOnDrop(&should_stop);
         let (mut rng, end) = (SeededRng(seed), Instant::now() + Duration::from_secs(seconds));
         while Instant::now() < end {
             let node = rng.below(3) as usize;
@@ -512,13 +512,4 @@ fn node_faults_preserve_exclusion_and_increasing_fences() {
     assert_eq!(fixture.server.wire().run("GET counter"), Reply::bulk(total.to_string()));
     assert_eq!(fixture.holder(KEY), None);
     fixture.assert_no_leftover_keys();
-}
-
-/// Sets a stop flag on drop, so that background threads end even if the test panics.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::SeqCst);
-    }
 }

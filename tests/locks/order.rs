@@ -1,7 +1,7 @@
 //! The grant order across nodes is priority, then arrival. The release hands the lock over atomically, whichever nodes the holder and the
 //! waiter use.
 
-use lockgate_testkit::{MultiNodeFixture, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{MultiNodeFixture, Reply, ServerKind, SetOnDrop, Wire, eventually};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -35,15 +35,6 @@ impl KeyspaceSubscriber {
                 _ => {}
             }
         }
-    }
-}
-
-/// Sets a stop flag on drop, so that background threads end even if the test panics.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::SeqCst);
     }
 }
 
@@ -125,7 +116,7 @@ fn no_reader_ever_finds_the_key_free_while_it_goes_from_node_to_node() {
     fixture.client(0).acquires(KEY, "ann");
     let mut watcher = KeyspaceSubscriber::of(&fixture, KEY);
     std::thread::scope(|scope| {
-        let over = StopOnDrop(&should_stop);
+        let over = SetOnDrop(&should_stop);
         let reader = scope.spawn(|| {
             let (mut direct, mut looks) = (fixture.server.wire(), 0);
             while !should_stop.load(Ordering::SeqCst) {
@@ -323,7 +314,7 @@ fn a_node_with_another_format_is_reported_and_order_is_kept() {
     let fixture = MultiNodeFixture::start(2);
     let should_stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _over = StopOnDrop(&should_stop);
+        let _over = SetOnDrop(&should_stop);
         scope.spawn(|| {
             let mut new = lockgate_testkit::FakeNode::new(&fixture.server, "new", 2);
             while !should_stop.load(Ordering::SeqCst) {

@@ -53,11 +53,10 @@ fn run_pairs(fixture: &MultiNodeFixture, first: u64, count: u64) {
         for _ in 0..8 {
             let some = PIPELINE.min(count - done);
             let steps: Vec<_> = (first + done..first + done + some).flat_map(pair).collect();
-            client.send(&steps.iter().flat_map(|(request, _)| request.clone()).collect::<Vec<u8>>());
+            client.send(&steps.iter().map(|(request, _)| request.as_slice()).collect::<Vec<_>>().concat());
             for (request, expected) in &steps {
                 let reply = client.frame();
-                let (asked, reported) = (String::from_utf8_lossy(request), String::from_utf8_lossy(&reply));
-                assert!(reply.starts_with(expected), "{reported:?} to {asked:?}");
+                assert!(reply.starts_with(expected), "{} to {}", reply.escape_ascii(), request.escape_ascii());
             }
             done += some;
         }

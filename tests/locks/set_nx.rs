@@ -2,6 +2,7 @@
 
 use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually, tools};
 use nix::sys::signal::Signal;
+use std::collections::BTreeSet;
 
 /// A rule with a visible effect: a `SET NX` that it matches gets a default TTL of one minute.
 const DEFAULT_TTL_RULE: &str = "[[lock_keys]]\nmatch = 'lock:*'\ndefault_ttl = '60s'\n";
@@ -66,34 +67,47 @@ fn sequences(length: usize) -> Vec<Vec<&'static str>> {
 /// two expiry options.
 const MAX_TTL_DIFFERENCE_MS: u64 = 15_000;
 
+/// Returns each form of the command, with the command that prepares the key for it. `SETNX` takes no options, so one surplus argument is
+/// enough to test it.
+fn forms(length: usize) -> BTreeSet<(&'static str, Vec<&'static str>)> {
+    let mut forms = BTreeSet::new();
+    for options in sequences(length) {
+        let options: Vec<&str> = options.iter().flat_map(|option| option.split(' ')).collect();
+        let set = [&["SET", "lock:1", "new"], &options[..]].concat();
+        let setnx = ["SETNX", "lock:1", "new"].into_iter().chain(options.first().copied()).collect();
+        forms.extend([("DEL lock:1", set.clone()), ("SET lock:1 old PX 50000", set), ("DEL lock:1", setnx)]);
+    }
+    forms
+}
+
 #[track_caller]
 fn assert_all_forms_match_direct(kind: ServerKind, length: usize) {
     let (alone, server) = (RedisServer::start_with(kind, &[]), RedisServer::start_with(kind, &[]));
     let lockgate = Lockgate::for_server(&server);
+    let forms = forms(length);
+    let read_key = ["GET lock:1", "PTTL lock:1"].map(line).concat();
     for resp in ["2", "3"] {
-        let mut wires = [alone.wire(), lockgate.wire()];
-        for wire in &mut wires {
+        let (mut direct, mut through) = (alone.wire(), lockgate.wire());
+        for wire in [&mut direct, &mut through] {
             wire.call(&["HELLO", resp]);
         }
-        for options in sequences(length) {
-            let set: Vec<&str> = ["SET", "lock:1", "new"]
-                .into_iter()
-                .chain(options.iter().flat_map(|option| option.split(' ')))
-                .collect();
-            let setnx: Vec<&str> =
-                ["SETNX", "lock:1", "new"].into_iter().chain(set[3..].iter().copied().take(1)).collect();
-            for (before, form) in [("DEL lock:1", &set), ("SET lock:1 old PX 50000", &set), ("DEL lock:1", &setnx)] {
-                let [direct, through] = wires.each_mut().map(|wire| {
-                    wire.run(before);
-                    let seen = [wire.call(form), wire.call(&["GET", "lock:1"])];
-                    (seen, wire.remaining_ttl_ms("lock:1"))
-                });
-                assert_eq!(direct.0, through.0, "RESP{resp}: {before}; {form:?}");
-                // The TTLs are read at different times. A negative one means no expiry or no key.
-                let is_same = direct.1 == through.1
-                    || direct.1.min(through.1) >= 0 && direct.1.abs_diff(through.1) < MAX_TTL_DIFFERENCE_MS;
-                assert!(is_same, "RESP{resp}: {before}; {form:?}: {} ms directly, {} ms through", direct.1, through.1);
-            }
+        for (before, form) in &forms {
+            let (prepare, request) = (line(before), command(form));
+            direct.send(&[&prepare[..], &request, &read_key].concat());
+            direct.frame();
+            let (expected, direct_ttl) = (direct.frames(2), direct.reply().int());
+            // Lockgate gets the form on its own, because a pipelined command can take another path.
+            through.send(&prepare);
+            through.frame();
+            through.send(&request);
+            let reply = through.frame();
+            through.send(&read_key);
+            let (actual, through_ttl) = ([reply, through.frame()].concat(), through.reply().int());
+            assert_eq!(expected, actual, "RESP{resp}: {before}; {form:?}");
+            // The TTLs are read at different times. A negative one means no expiry or no key.
+            let is_same = direct_ttl == through_ttl
+                || direct_ttl.min(through_ttl) >= 0 && direct_ttl.abs_diff(through_ttl) < MAX_TTL_DIFFERENCE_MS;
+            assert!(is_same, "RESP{resp}: {before}; {form:?}: {direct_ttl} ms directly, {through_ttl} ms through");
         }
     }
 }

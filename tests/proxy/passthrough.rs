@@ -1,7 +1,7 @@
 //! Forwarding under load: long pipelines, large values, many connections and broken links.
 
 use lockgate_testkit::{
-    Fixture, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually, poll_until, tools,
+    Fixture, Lockgate, RedisServer, Reply, ServerKind, SetOnDrop, TIMEOUT, Wire, command, eventually, tools,
 };
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,15 +37,9 @@ fn with_an_undisturbed_neighbour<T>(fixture: &Fixture, pause_max: Duration, duri
         let watch = scope.spawn(|| longest_wait(clients, "neighbour"));
         let direct = scope.spawn(|| longest_wait(bypasses, "direct"));
         // Set the stop flag even if `during` panics, or the scope would never end.
-        struct StopOnDrop<'a>(&'a AtomicBool);
-        impl Drop for StopOnDrop<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, Ordering::SeqCst);
-            }
-        }
-        let reported = StopOnDrop(&over);
+        let stop = SetOnDrop(&over);
         let result = during();
-        drop(reported);
+        drop(stop);
         let longest = watch.join().expect("the neighbour was served rightly");
         let direct = direct.join().expect("the server answered");
         println!("a neighbour waited {longest:?}, and {direct:?} directly");
@@ -307,8 +301,10 @@ fn values_of_every_size_around_a_buffers_end_come_back_whole() {
         .into_iter()
         .flat_map(|kib: usize| (kib * 1024 - 40..kib * 1024 + 40).step_by(7).chain([kib * 1024]))
         .collect::<Vec<_>>();
+    let period: Vec<u8> = (0..251).collect();
     for size in sizes {
-        let value: Vec<u8> = (0..size).map(|i| (i % 251) as u8).collect();
+        let mut value = period.repeat(size.div_ceil(period.len()));
+        value.truncate(size);
         client.send(&[command(&[&b"SET"[..], b"k", &value]), command(&["GET", "k"]), command(&["ECHO", "x"])].concat());
         assert_eq!(client.frame(), b"+OK\r\n");
         assert_eq!(client.reply(), Reply::Bulk(value));
@@ -489,11 +485,9 @@ fn a_client_that_reads_slowly_slows_itself_and_nobody_else() {
         // Request hundreds of megabytes of replies without reading them.
         let requests = command(&["GET", "big"]).repeat(400);
         let sent = client.send_for(&requests, Duration::from_millis(300));
-        let mut peak = 0;
-        poll_until(Duration::from_millis(1500), || {
-            peak = peak.max(tools::resident_bytes(fixture.lockgate.pid()));
-            None::<()>
-        });
+        // The client stays idle for long enough that an unbounded buffer would fill.
+        std::thread::sleep(Duration::from_millis(1500));
+        let peak = tools::peak_resident_bytes(fixture.lockgate.pid());
         assert!(peak < 200 << 20, "{peak} bytes resident for one client that does not read");
         // When the client finally reads, it gets all replies unchanged.
         let rest = requests[sent..].to_vec();
@@ -501,7 +495,7 @@ fn a_client_that_reads_slowly_slows_itself_and_nobody_else() {
         let feeder = std::thread::spawn(move || writer.write_all(&rest).is_ok());
         for number in 0..400 {
             assert_eq!(client.bytes(10), b"$1048576\r\n", "{number}");
-            client.discard_bytes(1 << 20, |_, bytes| assert!(bytes.iter().all(|byte| *byte == b'v')));
+            client.discard_bytes(1 << 20, |_, bytes| assert!(value.as_bytes().starts_with(bytes)));
             assert_eq!(client.bytes(2), b"\r\n");
         }
         assert!(feeder.join().unwrap());
@@ -531,7 +525,8 @@ fn a_subscriber_that_never_reads_costs_bounded_memory() {
 #[test]
 fn what_was_said_before_the_upstream_closed_reaches_a_slow_reader() {
     let server = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync", "no"]);
-    let value: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(8 << 20).collect();
+    let mut value = vec![0; 8 << 20];
+    fastrand::fill(&mut value);
     assert_eq!(server.wire().call(&[&b"SET"[..], b"k", &value]), b"+OK\r\n");
     let lockgate = Lockgate::for_server(&server);
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();

@@ -1,4 +1,4 @@
-//! //! A minimal HTTP client for Lockgate's admin server.
+//! A minimal HTTP client for Lockgate's admin server.
 
 use super::{Lockgate, eventually};
 use serde_json::Value;

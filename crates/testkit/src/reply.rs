@@ -63,23 +63,20 @@ impl Reply {
     /// Returns the value of `name` in a RESP3 map or in its flat RESP2 array form.
     #[track_caller]
     pub fn field(&self, name: &str) -> Reply {
-        let pairs: Vec<(Reply, Reply)> = match self {
-            Self::Map(pairs) => pairs.clone(),
-            Self::Array(items) => items.chunks(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect(),
-            other => panic!("a map was expected, not {other:?}"),
-        };
-        let found = pairs.into_iter().find(|(key, _)| key.text() == name);
-        found.unwrap_or_else(|| panic!("no field {name} in {self:?}")).1
+        assert!(matches!(self, Self::Map(_) | Self::Array(_)), "a map was expected, not {self:?}");
+        self.maybe_field(name).unwrap_or_else(|| panic!("no field {name} in {self:?}"))
     }
 
     /// Like [`Self::field`], but returns `None` if the field is missing.
     pub fn maybe_field(&self, name: &str) -> Option<Reply> {
-        let has = match self {
-            Self::Map(pairs) => pairs.iter().any(|(key, _)| key.text() == name),
-            Self::Array(items) => items.chunks(2).any(|pair| pair[0].text() == name),
-            _ => false,
-        };
-        has.then(|| self.field(name))
+        match self {
+            Self::Map(pairs) => pairs.iter().find(|(key, _)| key.text() == name).map(|(_, value)| value.clone()),
+            Self::Array(items) => items.chunks(2).find(|pair| pair[0].text() == name).map(|pair| {
+                assert!(items.len().is_multiple_of(2), "a map was expected, not {self:?}");
+                pair[1].clone()
+            }),
+            _ => None,
+        }
     }
 
     pub fn is_error(&self, prefix: &str) -> bool {
@@ -136,13 +133,23 @@ pub fn frame_len(input: &[u8]) -> Option<usize> {
 }
 
 fn find_crlf(input: &[u8]) -> Option<usize> {
-    input.windows(2).position(|pair| pair == b"\r\n")
+    // Tests are built without optimization, where a plain loop is several times faster than an iterator chain.
+    let mut at = 1;
+    while at < input.len() {
+        if input[at] == b'\n' && input[at - 1] == b'\r' {
+            return Some(at - 1);
+        }
+        at += 1;
+    }
+    None
 }
 
 #[track_caller]
 fn number(digits: &[u8]) -> i64 {
-    let text = String::from_utf8_lossy(digits);
-    text.parse().unwrap_or_else(|_| panic!("no number in a frame's head: {text:?}"))
+    match str::from_utf8(digits).map(str::parse) {
+        Ok(Ok(number)) => number,
+        _ => panic!("no number in a frame's head: \"{}\"", digits.escape_ascii()),
+    }
 }
 
 fn parse_at(input: &[u8], at: &mut usize) -> Reply {

@@ -26,15 +26,20 @@ impl Drop for SetOnDrop<'_> {
 
 /// Polls until the closure returns `Some`. Returns `None` on timeout.
 pub fn poll_until<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
-    let end = Instant::now() + timeout;
+    let started_at = Instant::now();
     loop {
         if let Some(found) = poll() {
             return Some(found);
         }
-        if Instant::now() >= end {
+        let waited = started_at.elapsed();
+        if waited >= timeout {
             return None;
         }
-        // Sleep briefly to leave the CPU to the processes under test.
-        std::thread::sleep(Duration::from_millis(2));
+        std::thread::sleep(poll_interval(waited));
     }
+}
+
+/// Long waits poll less often, which leaves the CPU to the processes under test and prolongs a wait by at most 4%.
+fn poll_interval(waited: Duration) -> Duration {
+    (waited / 25).clamp(Duration::from_millis(2), Duration::from_millis(15))
 }

@@ -144,7 +144,7 @@ impl<'a> Player<'a> {
                 }
             }
             Action::Commands(commands) => {
-                let bytes: Vec<u8> = commands.iter().flat_map(|args| command(&self.filled_in(args))).collect();
+                let bytes = commands.iter().map(|args| command(&self.filled_in(args))).collect::<Vec<_>>().concat();
                 self.session(&step.session_name)?.send(&bytes);
             }
             Action::Raw(bytes) => self.session(&step.session_name)?.send(bytes),

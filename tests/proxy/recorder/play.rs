@@ -54,7 +54,7 @@ impl Player<'_> {
     fn run_step(&mut self, step: &Step) -> Result<(), String> {
         match step {
             Step::Call { client_name, commands, frames, mask } => {
-                let bytes: Vec<u8> = commands.iter().flat_map(|args| command(&self.fill_in(args))).collect();
+                let bytes = commands.iter().map(|args| command(&self.fill_in(args))).collect::<Vec<_>>().concat();
                 self.client(client_name).send(&bytes);
                 self.read(client_name, *frames, *mask)
             }
