@@ -2,7 +2,8 @@
 //! as usual. The client scripts are in `tests/clients/`.
 
 use lockgate_testkit::relay::Relay;
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, poll_until, tools};
+use lockgate_testkit::tools::client_script;
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, poll_until};
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -49,18 +50,6 @@ impl Nodes {
     }
 }
 
-fn script(name: &str) -> Command {
-    let scripts = tools::source_dir().join("tests/clients");
-    if name.ends_with(".mjs") {
-        let mut node = Command::new("node");
-        node.arg(scripts.join("node").join(name));
-        return node;
-    }
-    let mut python = Command::new(tools::target_dir().join("test-venv/bin/python"));
-    python.arg(scripts.join("python").join(name));
-    python
-}
-
 /// Waits up to a minute for the process to exit successfully, and returns its output.
 #[track_caller]
 fn expect_success(mut child: Child) -> String {
@@ -99,7 +88,7 @@ fn assert_arrival_order_without_polling(name: &str, library: &str, key: &str) {
     let nodes = Nodes::with(ServerKind::Redis70, QUEUEING_RULES);
     let mut holder = nodes.nodes[0].wire();
     assert_eq!(holder.call(&["SET", key, "holder", "NX", "PX", "120000"]), b"+OK\r\n");
-    let mut child = start(script(name).args([nodes.port().as_str(), library, &QUEUED_WORKERS.to_string()]));
+    let mut child = start(client_script(name).args([nodes.port().as_str(), library, &QUEUED_WORKERS.to_string()]));
     for number in 0..QUEUED_WORKERS {
         child.stdin.as_mut().unwrap().write_all(b"next\n").unwrap();
         nodes.await_waiters(key, number + 1);
@@ -116,7 +105,7 @@ fn assert_arrival_order_without_polling(name: &str, library: &str, key: &str) {
 #[track_caller]
 fn count_lock_attempts(kind: ServerKind, config: &str, name: &str, variant: &str) -> usize {
     let nodes = Nodes::with(kind, config);
-    let written = expect_success(start(script(name).args([nodes.port().as_str(), "counter", variant])));
+    let written = expect_success(start(client_script(name).args([nodes.port().as_str(), "counter", variant])));
     assert!(written.contains("counted to 96"), "{written}");
     nodes.relay.lock_attempts()
 }
@@ -168,7 +157,7 @@ fn ioredis_shared_by_a_whole_program_is_not_held_up_by_a_wait() {
         let mut holder = lockgate.wire();
         assert_eq!(holder.call(&["SET", "lock:queued", "holder", "NX", "PX", "120000"]), b"+OK\r\n");
         assert_eq!(holder.call(&["SET", "work", "0"]), b"+OK\r\n");
-        let child = start(script("queued-lock.mjs").args([&lockgate.port().to_string(), library, "shared"]));
+        let child = start(client_script("queued-lock.mjs").args([&lockgate.port().to_string(), library, "shared"]));
         eventually("the program goes on beside the call", || {
             let done = holder.run("GET work").text().parse::<u32>().unwrap();
             (done > 100).then_some(())
@@ -191,7 +180,7 @@ fn waiting_libraries_get_the_lock_from_another_node_after_a_shutdown() {
         let mut nodes = Nodes::with(ServerKind::Redis70, config);
         let mut holder = nodes.server.wire();
         assert_eq!(holder.call(&["SET", "lock:queued", "holder", "PX", "120000"]), b"+OK\r\n");
-        let child = start(script(name).arg(nodes.port()).args(args));
+        let child = start(client_script(name).arg(nodes.port()).args(args));
         eventually("it waits at the first node", || {
             let mut observer = nodes.nodes[0].wire();
             (observer.run("LOCK.INFO lock:queued").field("waiters") == Reply::Int(1)).then_some(())

@@ -57,10 +57,8 @@ fn start_learn(addr: SocketAddr, direct: &mut lockgate_testkit::wire::Wire, argu
 }
 
 /// Runs a script from `tests/clients`, asserts that it succeeds, and returns its stdout.
-fn client(program: &std::path::Path, script: &str, arguments: &[&str]) -> String {
-    let output =
-        Command::new(program).arg(tools::source_dir().join("tests/clients").join(script)).args(arguments).output();
-    let output = output.expect("run scripts/setup-tests.sh first");
+fn client(script: &str, arguments: &[&str]) -> String {
+    let output = tools::client_script(script).args(arguments).output().unwrap();
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
@@ -73,11 +71,9 @@ fn learn_tells_the_locks_of_all_libraries_from_a_cache_and_other_data() {
     let child = lockgate(&["learn", "--duration", "1m", "--json", "--connect", &url]).spawn().unwrap();
     eventually("it watches", || direct.run("CLIENT LIST").text().contains("cmd=monitor").then_some(()));
     let port = server.port().to_string();
-    let python = tools::target_dir().join("test-venv/bin/python");
-    let reported = client(&python, "python/locks_and_data.py", &[&port]);
-    let node = std::path::Path::new("node");
-    client(node, "node/redlock.mjs", &[&port, "counter:a", "ioredis6"]);
-    client(node, "node/redis-semaphore.mjs", &[&port, "counter:b", "ioredis6"]);
+    let reported = client("locks_and_data.py", &[&port]);
+    client("redlock.mjs", &[&port, "counter:a", "ioredis6"]);
+    client("redis-semaphore.mjs", &[&port, "counter:b", "ioredis6"]);
     let locks: BTreeSet<&str> = reported.lines().chain(["lock:redlock", "mutex:semaphore:lock"]).collect();
     // `lockgate learn` prints its results on `SIGINT`.
     tools::signal(child.id(), nix::sys::signal::Signal::SIGINT);

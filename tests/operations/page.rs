@@ -7,8 +7,6 @@ use std::time::Duration;
 /// Runs one scenario and asserts that it succeeds.
 #[track_caller]
 fn run_scenario(scenario: &str) {
-    let folder = tools::source_dir().join("tests/clients/node");
-    assert!(folder.join("node_modules").exists(), "run scripts/setup-tests.sh first (or npm ci in {folder:?})");
     assert!(
         Command::new("chromium").arg("--version").output().is_ok(),
         "run scripts/setup-tests.sh first: no chromium"
@@ -17,8 +15,7 @@ fn run_scenario(scenario: &str) {
     let lockgate =
         Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some("admin_token = 's3cret'\n"));
     let admin = Admin::of(&lockgate).0.to_string();
-    let mut child = Command::new("node")
-        .arg(folder.join("page.mjs"))
+    let mut child = tools::client_script("page.mjs")
         .args([&lockgate.port().to_string(), scenario, &admin, "s3cret", &server.pid().to_string()])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

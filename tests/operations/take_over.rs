@@ -62,10 +62,10 @@ fn client_libraries_do_not_notice_that_both_nodes_are_replaced_in_turn() {
     let mut nodes = [Lockgate::for_server(&server), Lockgate::for_server(&server)];
     let ports = nodes.each_ref().map(|node| node.port().to_string());
     let programs = [
-        ClientScript::python("roll.py", &[&ports[0], "py2", "2"]),
-        ClientScript::python("roll.py", &[&ports[1], "py3", "3"]),
-        ClientScript::node("roll.mjs", &[&ports[0], "ioredis", "ioredis6"]),
-        ClientScript::node("roll.mjs", &[&ports[1], "node-redis", "redis"]),
+        ClientScript::start("roll.py", &[&ports[0], "py2", "2"]),
+        ClientScript::start("roll.py", &[&ports[1], "py3", "3"]),
+        ClientScript::start("roll.mjs", &[&ports[0], "ioredis", "ioredis6"]),
+        ClientScript::start("roll.mjs", &[&ports[1], "node-redis", "redis"]),
     ];
     programs.iter().for_each(ClientScript::assert_progress);
     for _ in 0..rolls() {

@@ -4,55 +4,24 @@
 use lockgate_testkit::{Lockgate, RedisServer, ServerKind, eventually, tools};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-/// A script in `tests/clients`, and its arguments after the port and the counter's name.
-enum Client {
-    Node(&'static str, &'static str),
-    Python(&'static str, &'static str),
+/// Returns a command that runs a counting script from `tests/clients`. `variant` selects its library or RESP version.
+fn counting_script(file: &str, variant: &str, addr: SocketAddr) -> Command {
+    let mut command = tools::client_script(file);
+    command.args([&addr.port().to_string(), "counter", variant]);
+    command
 }
 
-impl Client {
-    fn command(&self, addr: SocketAddr) -> Command {
-        let scripts = tools::source_dir().join("tests/clients");
-        let (mut command, variant) = match self {
-            Self::Node(script, variant) => {
-                let folder = scripts.join("node");
-                assert!(
-                    folder.join("node_modules").exists(),
-                    "run scripts/setup-tests.sh first (or npm ci in {folder:?})"
-                );
-                let mut node = Command::new("node");
-                node.arg(folder.join(script));
-                (node, variant)
-            }
-            Self::Python(script, variant) => {
-                let mut python = Command::new(python());
-                python.arg(scripts.join("python").join(script));
-                (python, variant)
-            }
-        };
-        command.args([&addr.port().to_string(), "counter", variant]);
-        command
-    }
-
-    /// Runs the script's eight workers, which verify the counter themselves.
-    #[track_caller]
-    fn assert_no_lost_update(&self, kind: ServerKind) {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        let output = run(self.command(lockgate.addr()));
-        assert!(output.contains("counted to 96"), "{output}");
-        lockgate.wire().assert_no_pending_reply();
-    }
-}
-
-fn python() -> PathBuf {
-    let python = tools::target_dir().join("test-venv/bin/python");
-    assert!(python.exists(), "{} is missing: run scripts/setup-tests.sh first", python.display());
-    python
+/// Runs the script's eight workers, which verify the counter themselves.
+#[track_caller]
+fn assert_no_lost_update(kind: ServerKind, file: &str, variant: &str) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    let output = run(counting_script(file, variant, lockgate.addr()));
+    assert!(output.contains("counted to 96"), "{output}");
+    lockgate.wire().assert_no_pending_reply();
 }
 
 /// Runs the command, asserts that it succeeds, and returns its output.
@@ -124,59 +93,59 @@ macro_rules! on_every_server {
 
 on_every_server! {
     ioredis_5_queues_with_lock_acquire(kind) {
-        Client::Node("ioredis.mjs", "ioredis5").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "ioredis.mjs", "ioredis5");
     }
 
     ioredis_6_queues_with_lock_acquire(kind) {
-        Client::Node("ioredis.mjs", "ioredis6").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "ioredis.mjs", "ioredis6");
     }
 
     node_redis_queues_with_lock_acquire_in_resp2(kind) {
-        Client::Node("node-redis.mjs", "2").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "node-redis.mjs", "2");
     }
 
     node_redis_queues_with_lock_acquire_in_resp3(kind) {
-        Client::Node("node-redis.mjs", "3").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "node-redis.mjs", "3");
     }
 
     redlock_over_ioredis_5_excludes(kind) {
-        Client::Node("redlock.mjs", "ioredis5").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "redlock.mjs", "ioredis5");
     }
 
     redlock_over_ioredis_6_excludes(kind) {
-        Client::Node("redlock.mjs", "ioredis6").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "redlock.mjs", "ioredis6");
     }
 
     redis_semaphore_over_ioredis_5_excludes(kind) {
-        Client::Node("redis-semaphore.mjs", "ioredis5").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "redis-semaphore.mjs", "ioredis5");
     }
 
     redis_semaphore_over_ioredis_6_excludes(kind) {
-        Client::Node("redis-semaphore.mjs", "ioredis6").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "redis-semaphore.mjs", "ioredis6");
     }
 
     redis_py_queues_with_lock_acquire_in_resp2(kind) {
-        Client::Python("redis_py_queue.py", "2").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "redis_py_queue.py", "2");
     }
 
     redis_py_queues_with_lock_acquire_in_resp3(kind) {
-        Client::Python("redis_py_queue.py", "3").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "redis_py_queue.py", "3");
     }
 
     redis_pys_own_lock_excludes_in_resp2(kind) {
-        Client::Python("redis_py_lock.py", "2").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "redis_py_lock.py", "2");
     }
 
     redis_pys_own_lock_excludes_in_resp3(kind) {
-        Client::Python("redis_py_lock.py", "3").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "redis_py_lock.py", "3");
     }
 
     python_redis_lock_excludes(kind) {
-        Client::Python("python_redis_lock.py", "").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "python_redis_lock.py", "");
     }
 
     pottery_excludes(kind) {
-        Client::Python("pottery_redlock.py", "").assert_no_lost_update(kind);
+        assert_no_lost_update(kind, "pottery_redlock.py", "");
     }
 
     redis_cli_talks_as_ever(kind) {
@@ -218,8 +187,7 @@ on_every_server! {
     redis_cli_shows_hints_for_lock_commands(kind) {
         let server = RedisServer::start_with(kind, &[]);
         let lockgate = Lockgate::for_server(&server);
-        let mut hints = Command::new(python());
-        hints.arg(tools::source_dir().join("tests/clients/python/redis_cli_hints.py"));
+        let mut hints = tools::client_script("redis_cli_hints.py");
         hints.arg(lockgate.port().to_string());
         hints.args(["SET ", "key value ["]);
         // Run the line to clear it. Its result does not matter.
@@ -294,6 +262,6 @@ fn benchmark(lockgate: &Lockgate, arguments: &[&str]) -> String {
 #[test]
 fn the_counter_notices_when_there_is_no_lock() {
     let server = RedisServer::start();
-    let (output, written) = finish(Client::Node("unlocked.mjs", "ioredis6").command(server.addr()), b"");
+    let (output, written) = finish(counting_script("unlocked.mjs", "ioredis6", server.addr()), b"");
     assert!(!output.status.success() && written.contains("updates were lost"), "{written}");
 }

@@ -42,13 +42,10 @@ fn redis_cli_redis_py_and_ioredis_work_over_tls() {
         assert_eq!(run(cli.args(["SET", "greeting", "hello"])), "OK");
         // The plain listener still works.
         assert_eq!(lockgate.wire().call(&["GET", "greeting"]), b"$5\r\nhello\r\n");
-        let scripts = tools::source_dir().join("tests/clients");
-        let mut python = Command::new(tools::target_dir().join("test-venv/bin/python"));
-        python.arg(scripts.join("python/tls.py")).arg(&port).arg(certificates.folder()).arg(user);
-        assert_eq!(run(&mut python), "all of it works");
-        let mut node = Command::new("node");
-        node.arg(scripts.join("node/tls.mjs")).arg(&port).arg(certificates.folder()).arg(user);
-        assert_eq!(run(&mut node), "all of it works");
+        for script in ["tls.py", "tls.mjs"] {
+            let output = run(tools::client_script(script).arg(&port).arg(certificates.folder()).arg(user));
+            assert_eq!(output, "all of it works", "{script}");
+        }
     }
 }
 

@@ -13,14 +13,13 @@ fn run(command: &mut Command) -> String {
 }
 
 fn assert_clients_stay_with(lockgate: &Lockgate) {
-    let (port, scripts) = (lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
+    let port = lockgate.port().to_string();
     for library in ["ioredis5", "ioredis6", "redis"] {
-        let output = run(Command::new("node").arg(scripts.join("node/cluster.mjs")).args([&*port, library]));
+        let output = run(tools::client_script("cluster.mjs").args([&*port, library]));
         assert!(output.contains("holds it"), "{output}");
     }
-    let python = tools::target_dir().join("test-venv/bin/python");
     for protocol in ["2", "3"] {
-        let output = run(Command::new(&python).arg(scripts.join("python/cluster.py")).args([&*port, protocol]));
+        let output = run(tools::client_script("cluster.py").args([&*port, protocol]));
         assert!(output.contains("holds it"), "{output}");
     }
     let output = run(Command::new("redis-cli").args(["-c", "-p", &port, "SET", "k", "v"]));

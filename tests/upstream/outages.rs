@@ -235,13 +235,13 @@ fn assert_survives_restart(program: impl Fn(&str) -> ClientScript) {
 
 #[test]
 fn redis_py_rides_out_a_restart() {
-    assert_survives_restart(|port| ClientScript::python("ride_out.py", &[port]));
+    assert_survives_restart(|port| ClientScript::start("ride_out.py", &[port]));
 }
 
 #[test]
 fn ioredis_rides_out_a_restart() {
     for library in ["ioredis5", "ioredis6"] {
-        assert_survives_restart(|port| ClientScript::node("ride-out.mjs", &[port, library]));
+        assert_survives_restart(|port| ClientScript::start("ride-out.mjs", &[port, library]));
     }
 }
 

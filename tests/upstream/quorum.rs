@@ -233,14 +233,9 @@ fn assert_counts_correctly(command: &mut Command) {
 #[test]
 fn lock_libraries_lose_no_update() {
     let quorum = Quorum::start();
-    let (port, scripts) = (quorum.lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
-    let python = tools::target_dir().join("test-venv/bin/python");
-    assert_counts_correctly(
-        Command::new(python).arg(scripts.join("python/redis_py_lock.py")).args([&*port, "py", "2"]),
-    );
-    assert_counts_correctly(
-        Command::new("node").arg(scripts.join("node/redlock.mjs")).args([&*port, "node", "ioredis5"]),
-    );
+    let port = quorum.lockgate.port().to_string();
+    assert_counts_correctly(tools::client_script("redis_py_lock.py").args([&*port, "py", "2"]));
+    assert_counts_correctly(tools::client_script("redlock.mjs").args([&*port, "node", "ioredis5"]));
 }
 
 #[test]

@@ -16,16 +16,13 @@ fn run(command: &mut Command) -> String {
 fn unmodified_clients_stay_with_lockgate() {
     let server = RedisServer::start();
     let lockgate = Lockgate::for_server(&server);
-    let (port, scripts) = (lockgate.port().to_string(), tools::source_dir().join("tests/clients"));
+    let port = lockgate.port().to_string();
     for library in ["ioredis5", "ioredis6", "redis"] {
-        let output =
-            run(Command::new("node").arg(scripts.join("node/sentinels.mjs")).args([&*port, "orders", library]));
+        let output = run(tools::client_script("sentinels.mjs").args([&*port, "orders", library]));
         assert!(output.contains("holds it"), "{output}");
     }
-    let python = tools::target_dir().join("test-venv/bin/python");
     for protocol in ["2", "3"] {
-        let script = scripts.join("python/sentinels.py");
-        assert!(run(Command::new(&python).arg(script).args([&*port, "mymaster", protocol])).contains("holds it"));
+        assert!(run(tools::client_script("sentinels.py").args([&*port, "mymaster", protocol])).contains("holds it"));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::{TIMEOUT, poll_until, tools};
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -16,7 +16,10 @@ pub struct ClientScript {
 }
 
 impl ClientScript {
-    pub fn start(command: &mut Command) -> Self {
+    /// Runs a script from `tests/clients`.
+    pub fn start(file: &str, arguments: &[&str]) -> Self {
+        let mut command = tools::client_script(file);
+        command.args(arguments);
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit());
         let mut child = command.spawn().expect("scripts/setup-tests.sh has run");
         let out = BufReader::new(child.stdout.take().unwrap());
@@ -27,18 +30,6 @@ impl ClientScript {
             }
         });
         Self { child, steps }
-    }
-
-    /// Runs a script from `tests/clients/python`.
-    pub fn python(file: &str, arguments: &[&str]) -> Self {
-        let mut python = Command::new(tools::target_dir().join("test-venv/bin/python"));
-        Self::start(python.arg(tools::source_dir().join("tests/clients/python").join(file)).args(arguments))
-    }
-
-    /// Runs a script from `tests/clients/node`.
-    pub fn node(file: &str, arguments: &[&str]) -> Self {
-        let mut node = Command::new("node");
-        Self::start(node.arg(tools::source_dir().join("tests/clients/node").join(file)).args(arguments))
     }
 
     #[track_caller]

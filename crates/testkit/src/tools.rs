@@ -1,8 +1,9 @@
-//! Helpers for build paths, process memory and signals.
+//! Helpers for build paths, client scripts, process memory and signals.
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use std::path::PathBuf;
+use std::process::Command;
 
 /// Returns the output directory of the cargo profile that built the running test.
 fn profile_dir() -> PathBuf {
@@ -22,6 +23,25 @@ pub fn binary() -> PathBuf {
 /// Returns the root directory of the repository.
 pub fn source_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
+}
+
+/// Returns a command that runs a script from `tests/clients`: a `.py` file with the tests' Python, and any other with Node.js.
+#[track_caller]
+pub fn client_script(file: &str) -> Command {
+    let scripts = source_dir().join("tests/clients");
+    if file.ends_with(".py") {
+        let python = target_dir().join("test-venv/bin/python");
+        assert!(python.exists(), "{} is missing: run scripts/setup-tests.sh first", python.display());
+        let mut python = Command::new(python);
+        python.arg(scripts.join("python").join(file));
+        return python;
+    }
+    let folder = scripts.join("node");
+    assert!(folder.join("node_modules").exists(), "run scripts/setup-tests.sh first (or npm ci in {folder:?})");
+    let mut node = Command::new("node");
+    // The scripts end too soon to gain from the optimizing compiler. They need no CA of the host, whose bundle Node.js would parse at startup.
+    node.arg("--no-opt").env_remove("NODE_EXTRA_CA_CERTS").arg(folder.join(file));
+    node
 }
 
 /// Returns a process's current resident set size.

@@ -5,7 +5,7 @@ use super::record::{Call, Record, Recorder};
 use lockgate_testkit::tools;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,14 +27,10 @@ pub fn run_library_clients(
     keys: &[String],
     duration: Duration,
 ) {
-    let scripts = tools::source_dir().join("tests/clients");
-    let mut python = Command::new(tools::target_dir().join("test-venv/bin/python"));
-    python.arg(scripts.join("python/history.py"));
-    let mut node = Command::new("node");
-    node.arg(scripts.join("node/history.mjs"));
-    let children = [python, node].into_iter().enumerate().map(|(number, mut command)| {
+    let children = ["history.py", "history.mjs"].into_iter().enumerate().map(|(number, script)| {
+        let mut command = tools::client_script(script);
         command.args([seed.to_string(), duration.as_millis().to_string()]);
-        command.args(node_addrs.iter().map(|door| door.port().to_string())).args(keys);
+        command.args(node_addrs.iter().map(|addr| addr.port().to_string())).args(keys);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
         let child = command.spawn().expect("scripts/setup-tests.sh has run");
         let recorder = Arc::clone(recorder);

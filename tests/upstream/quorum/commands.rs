@@ -26,9 +26,8 @@ fn key_counts(quorum: &Quorum, key: &str) -> Vec<i64> {
 
 /// Runs a file of `tests/clients` against the quorum's node, and requires success.
 #[track_caller]
-fn run_client(quorum: &Quorum, interpreter: impl AsRef<std::ffi::OsStr>, file: &str, arguments: &[&str]) {
-    let (file, port) = (tools::source_dir().join("tests/clients").join(file), quorum.lockgate.port().to_string());
-    let output = Command::new(interpreter).arg(file).arg(port).args(arguments).output().unwrap();
+fn run_client(quorum: &Quorum, file: &str, arguments: &[&str]) {
+    let output = tools::client_script(file).arg(quorum.lockgate.port().to_string()).args(arguments).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -247,7 +246,7 @@ fn without_the_first_master_libraries_work_and_commands_with_data_are_refused() 
     let mut quorum = start_initialized_quorum();
     take(&quorum, "lock:a");
     quorum.masters[0].kill();
-    run_client(&quorum, tools::target_dir().join("test-venv/bin/python"), "python/locks_without_data.py", &[]);
+    run_client(&quorum, "locks_without_data.py", &[]);
     let mut wire = quorum.lockgate.wire();
     assert!(eval(&mut wire, "return redis.call('decrby', KEYS[2], 10)", "2 lock:a balance").is_error("UNAVAILABLE"));
     assert_eq!(quorum.masters[1].side_wire().run("GET balance"), Reply::Nil);
@@ -259,7 +258,7 @@ fn without_the_first_master_libraries_work_and_commands_with_data_are_refused() 
 fn bull_and_bullmq_renew_their_locks_and_run_a_job_once() {
     let quorum = Quorum::start();
     for library in ["bull", "bullmq"] {
-        run_client(&quorum, "node", "node/bull.mjs", &[library]);
+        run_client(&quorum, "bull.mjs", &[library]);
     }
 }
 
