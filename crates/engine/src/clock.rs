@@ -41,6 +41,11 @@ impl Clock {
         self.unix_us_at(at) / 1000
     }
 
+    /// The current Unix time in ms, unaffected by changes of the system clock.
+    pub fn steady_unix_ms(&self) -> u64 {
+        self.unix_ms_at(self.now())
+    }
+
     /// The times of `grant_step` as a script needs them.
     pub fn script_context(&self, grant_step: &GrantStep) -> ScriptContext {
         ScriptContext {

@@ -119,6 +119,10 @@ impl LockError {
         LockError::Unavailable { reason: reason.to_string(), outcome }
     }
 
+    pub(crate) fn not_replicated(key: &LockKey, why: String, consequence: &'static str) -> Self {
+        LockError::GrantNotReplicated { key: key.clone().into(), why: why.into(), consequence }
+    }
+
     /// The error of a failed script. `outcome` applies if the upstream did not reply.
     pub fn from_store(error: StoreError, outcome: CommandOutcome) -> Self {
         match error {

@@ -5,7 +5,8 @@
 //! moment and means that the client disconnected. The task that feeds an event to a queue executes the effects on its own links. A call on
 //! another worker is notified through its slot.
 //!
-//! [`LockService`] builds the components and dispatches to them. Each component owns its state and holds only the components that it uses.
+//! [`LockService`] builds the components and dispatches to them. `Shared` has the services that all of them use. A component adds its own
+//! state and the few components that it calls. A command without state is a function.
 
 mod call;
 mod clock;

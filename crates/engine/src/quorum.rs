@@ -4,26 +4,21 @@ use std::sync::Arc;
 
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::LockKeyUse;
+use lockgate_store::StoreError;
 use lockgate_store::quorum::{CommandRoute, KeyChange, MasterCallers, PendingReplication};
-use lockgate_store::{Store, StoreError};
 use lockgate_upstream::call::Caller;
 
-use crate::call::{Admission, QueueDriver};
+use crate::call::QueueDriver;
 use crate::error::LockError;
 use crate::shared::Shared;
 
 /// Keeps a client's own writes to lock keys consistent across the masters.
 pub struct QuorumWrites {
-    store: Arc<Store>,
-    queues: Arc<QueueDriver>,
-    admission: Arc<Admission>,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) queues: Arc<QueueDriver>,
 }
 
 impl QuorumWrites {
-    pub(crate) fn new(shared: &Shared, queues: Arc<QueueDriver>, admission: Arc<Admission>) -> Arc<Self> {
-        Arc::new(QuorumWrites { store: shared.store.clone(), queues, admission })
-    }
-
     /// Where a command on the lock keys `keys` runs, or the error line for its client.
     pub async fn route<C: Caller>(
         &self,
@@ -31,8 +26,8 @@ impl QuorumWrites {
         keys: &[LockKey],
         usage: LockKeyUse,
     ) -> Result<CommandRoute, String> {
-        match self.store.client_keys().route(masters, keys, usage).await.map_err(error_reply)? {
-            CommandRoute::Replicated(pending) if self.admission.is_audit_blocked() && !pending.is_data_only() => {
+        match self.shared.store.client_keys().route(masters, keys, usage).await.map_err(error_reply)? {
+            CommandRoute::Replicated(pending) if self.shared.is_audit_blocked() && !pending.is_data_only() => {
                 Err(LockError::AuditBlocked.to_string())
             }
             route => Ok(route),
@@ -47,10 +42,10 @@ impl QuorumWrites {
         command: &[u8],
         ignored: &[usize],
     ) -> Result<Vec<u8>, String> {
-        if self.admission.is_audit_blocked() {
+        if self.shared.is_audit_blocked() {
             return Err(LockError::AuditBlocked.to_string());
         }
-        let reply = self.store.client_keys().broadcast(caller, keys, command, ignored).await;
+        let reply = self.shared.store.client_keys().broadcast(caller, keys, command, ignored).await;
         // Waiters need not wait for a change notification.
         keys.iter().for_each(|key| self.queues.recheck_key(key));
         reply.map_err(error_reply)
@@ -64,24 +59,24 @@ impl QuorumWrites {
         changes: Vec<KeyChange>,
     ) -> Result<(), String> {
         let keys = pending.keys().to_vec();
-        let outcome = self.store.client_keys().replicate(masters, pending, changes).await;
+        let outcome = self.shared.store.client_keys().replicate(masters, pending, changes).await;
         keys.iter().for_each(|key| self.queues.recheck_key(key));
         outcome.map_err(error_reply)
     }
 
     /// Updates the key history with the values that a write has left on several masters.
     pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
-        self.store.client_keys().record_key_history(masters, keys).await;
+        self.shared.store.client_keys().record_key_history(masters, keys).await;
     }
 
     /// See [`ClientKeys::prepare_set_nx`](lockgate_store::quorum::ClientKeys::prepare_set_nx).
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
-        self.store.client_keys().prepare_set_nx(masters, key, value).await
+        self.shared.store.client_keys().prepare_set_nx(masters, key, value).await
     }
 
     /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
     pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
-        self.store.client_keys().script_uses_undeclared_keys(command)
+        self.shared.store.client_keys().script_uses_undeclared_keys(command)
     }
 }
 

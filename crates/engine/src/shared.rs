@@ -1,44 +1,45 @@
-//! The state from which the components of a node are built.
+//! The state and services that all components of a node have in common.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use lockgate_core::domain::MonotonicTime;
+use lockgate_core::domain::{CallId, MonotonicTime};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
 
-use crate::call::{CallIds, Shards};
+use crate::call::Shards;
 use crate::clock::Clock;
 use crate::health::Compatibility;
 use crate::holds::Holds;
-use crate::peers::{LocalNode, Membership, PeerRpc};
+use crate::peers::{InheritedPositions, Load, LocalNode, Membership, PeerRpc};
 use crate::renewal::KeepaliveRegistry;
-use crate::settings::{LockLimits, LockSettings, Rules};
+use crate::settings::{LockSettings, Rules};
 use crate::stats::Stats;
 use crate::tasks::BackgroundTasks;
 
 /// Renewed locks may use this multiple of the memory limit for waiting calls.
-const RENEWAL_MEMORY_FACTOR: u64 = 16;
+pub const RENEWAL_MEMORY_FACTOR: u64 = 16;
 
-/// The parts that most components depend on. It serves only for wiring: a constructor clones the parts that its component needs.
-#[derive(Clone)]
+/// The bottom layer of a node. None of its parts refers to a component that holds it.
 pub struct Shared {
     pub clock: Clock,
     pub settings: Arc<LockSettings>,
-    pub store: Arc<Store>,
-    pub shards: Arc<Shards>,
-    pub call_ids: Arc<CallIds>,
+    pub store: Store,
+    pub shards: Shards,
+    pub call_ids: CallIds,
     pub tasks: Arc<BackgroundTasks>,
-    pub compatibility: Arc<Compatibility>,
+    pub compatibility: Compatibility,
     pub events: Arc<EventHub>,
-    pub keepalives: Arc<KeepaliveRegistry>,
+    pub keepalives: KeepaliveRegistry,
     pub membership: Arc<Membership>,
-    pub rpc: Arc<PeerRpc>,
+    pub rpc: PeerRpc,
+    pub inherited_positions: InheritedPositions,
     pub holds: Arc<Holds>,
-    pub stats: Arc<Stats>,
+    pub stats: Stats,
 }
 
 impl Shared {
-    pub fn new(settings: LockSettings) -> Self {
+    pub fn new(settings: LockSettings) -> Arc<Self> {
         let (clock, settings) = (Clock::start(settings.clock.clone()), Arc::new(settings));
         let now_us = clock.unix_us_at(MonotonicTime::default());
         // A control character in the node name could end its field in a lock value.
@@ -59,35 +60,48 @@ impl Shared {
         };
         let membership = Arc::new(Membership::new(me, settings.signing_key.clone()));
         let holds = Arc::new(Holds::new(clock.clone(), settings.clone()));
-        Shared {
-            store: Arc::new(store),
-            shards: Arc::new(shards),
-            call_ids: Arc::new(CallIds::starting_after(now_us)),
+        Arc::new(Shared {
+            store,
+            shards,
+            call_ids: CallIds(AtomicU64::new(now_us)),
             tasks: Arc::default(),
-            compatibility: Arc::default(),
-            keepalives: Arc::new(KeepaliveRegistry::new(settings.waiting_bytes.saturating_mul(RENEWAL_MEMORY_FACTOR))),
-            rpc: Arc::new(PeerRpc::new(clock.clone(), membership.clone())),
-            stats: Arc::new(Stats::new(clock.clone(), settings.clone(), events.clone(), holds.clone())),
+            compatibility: Compatibility::default(),
+            keepalives: KeepaliveRegistry::new(settings.waiting_bytes.saturating_mul(RENEWAL_MEMORY_FACTOR)),
+            rpc: PeerRpc::new(clock.clone(), membership.clone()),
+            inherited_positions: InheritedPositions::default(),
+            stats: Stats::new(clock.clone(), events.clone(), holds.clone()),
             clock,
             settings,
             events,
             membership,
             holds,
-        }
+        })
     }
 
-    /// Applies `limits` to new calls. Existing queues also get the new `max_queue`.
-    pub fn set_limits(&self, limits: &LockLimits) {
-        self.settings.default_ttl_ms.set(limits.default_ttl_ms);
-        self.settings.max_ttl_ms.set(limits.max_ttl_ms);
-        self.store.set_restart_guard_ms(self.settings.restart_guard_ms());
-        self.settings.max_wait_ms.set(limits.max_wait_ms);
-        self.settings.owner_max.set(limits.owner_max);
-        self.settings.meta_max.set(limits.meta_max);
-        // Upstream queues must outlive the longest wait that may have started.
-        self.store.raise_queue_ttl(self.settings.queue_ttl_ms());
-        let waiting_max = usize::try_from(limits.max_queue).unwrap_or(usize::MAX);
-        self.keepalives.set_bytes_max(limits.waiting_bytes.saturating_mul(RENEWAL_MEMORY_FACTOR));
-        self.shards.set_rules(waiting_max, limits.waiting_bytes, limits.promote_after_ms.saturating_mul(1000));
+    pub fn now(&self) -> MonotonicTime {
+        self.clock.now()
+    }
+
+    /// Whether the audit log is full or broken, and configured to block lock changes.
+    pub fn is_audit_blocked(&self) -> bool {
+        self.events.audit().is_some_and(|audit| audit.should_refuse())
+    }
+
+    /// The figures that this node announces to its peers.
+    pub fn load(&self) -> Load {
+        let (fence_offset_us, fence) = (self.store.fences().ahead_us(), self.store.fences().max_fence());
+        let (waiters, locks) = (self.shards.waiting(), self.keepalives.count() as u64);
+        Load { waiters, locks, fence_offset_us, fence, event_mask: self.events.local_mask() }
+    }
+}
+
+/// Issues IDs that are unique across restarts, because they start at the clock's time in µs. All workers write the counter, so it has a
+/// cache line of its own.
+#[repr(align(64))]
+pub struct CallIds(AtomicU64);
+
+impl CallIds {
+    pub fn next(&self) -> CallId {
+        CallId(self.0.fetch_add(1, Ordering::Relaxed) + 1)
     }
 }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
 use lockgate_core::testing::injected_bug;
+use lockgate_telemetry::panic_guard::BoxedTask;
 use tokio::sync::Notify;
 
 /// A future that continues as a background task if it is dropped. A sent script may grant a lock, so its reply must always be processed. No
@@ -42,7 +43,7 @@ impl<T: 'static> Future for Detached<T> {
 impl<T: 'static> Drop for Detached<T> {
     fn drop(&mut self) {
         if let Some(work) = self.work.take().filter(|_| !injected_bug("drop-script-in-flight")) {
-            self.tasks.spawn(work);
+            self.tasks.spawn(Box::pin(work.map(drop)));
         }
     }
 }
@@ -60,10 +61,9 @@ pub struct BackgroundTaskGuard(Arc<BackgroundTasks>);
 
 impl BackgroundTasks {
     /// Runs `work` on the current `LocalSet`. It counts from now, not from its first poll.
-    pub fn spawn(self: &Arc<Self>, work: impl Future + 'static) {
+    pub fn spawn(self: &Arc<Self>, work: BoxedTask<'static>) {
         let task_guard = self.begin();
-        // An async block would store `work` twice.
-        tokio::task::spawn_local(work.map(move |_| drop(task_guard)));
+        tokio::task::spawn_local(work.map(move |()| drop(task_guard)));
     }
 
     pub fn begin(self: &Arc<Self>) -> BackgroundTaskGuard {

@@ -10,220 +10,113 @@ use lockgate_resp::commands::lock_args::{AcquireArgs, ConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_upstream::call::Caller;
 
-use super::admission::Admission;
-use super::grants::Grants;
-use super::ids::CallIds;
 use super::pending::Stage;
-use super::request::Answer;
 use super::requester::Requester;
-use super::waiter::{Waiters, lease_ms_or_zero};
-use crate::clock::Clock;
+use super::waiter::{WaitContext, lease_ms_or_zero, wait_in_queue};
+use super::{LockPath, admission};
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::holds::Holds;
-use crate::peers::InheritedPositions;
-use crate::renewal::{FirstLease, KeepaliveRegistry, RenewableGrant, Renewals};
+use crate::renewal::{FirstLease, RenewableGrant, set_lease};
 use crate::reply::{CallResult, LockReply, integer};
-use crate::settings::LockSettings;
+use crate::settings::Rule;
 use crate::shared::Shared;
-use crate::stats::Stats;
+use crate::stats::TrackedRequest;
 use crate::value::fence_of;
 
-/// Runs `LOCK.ACQUIRE`.
-pub struct Acquires {
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    call_ids: Arc<CallIds>,
-    keepalives: Arc<KeepaliveRegistry>,
-    holds: Arc<Holds>,
-    stats: Arc<Stats>,
-    inherited_positions: Arc<InheritedPositions>,
-    renewals: Arc<Renewals>,
-    admission: Arc<Admission>,
-    grants: Arc<Grants>,
-    waiters: Arc<Waiters>,
+/// One `LOCK.ACQUIRE`.
+pub struct AcquireCall<'a, C> {
+    pub path: &'a Arc<LockPath>,
+    pub ctx: &'a RequestContext<C>,
+    pub key: &'a LockKey,
+    pub args: &'a AcquireArgs,
 }
 
-impl Acquires {
-    pub fn new(
-        shared: &Shared,
-        inherited_positions: Arc<InheritedPositions>,
-        renewals: Arc<Renewals>,
-        admission: Arc<Admission>,
-        grants: Arc<Grants>,
-        waiters: Arc<Waiters>,
-    ) -> Arc<Self> {
-        let Shared { clock, settings, call_ids, keepalives, holds, stats, .. } = shared.clone();
-        Arc::new(Acquires {
-            clock,
-            settings,
-            call_ids,
-            keepalives,
-            holds,
-            stats,
-            inherited_positions,
-            renewals,
-            admission,
-            grants,
-            waiters,
-        })
-    }
-
-    /// Runs a call from `stage` to its answer.
-    pub async fn run<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: LockKey,
-        args: AcquireArgs,
-        stage: Stage<C>,
-        requester: &dyn Requester,
-    ) -> Answer {
+impl<C: Caller> AcquireCall<'_, C> {
+    /// Runs the call from `stage` to its reply.
+    pub async fn run(&self, stage: Stage<C>, requester: &dyn Requester) -> CallResult {
         let result = match stage {
             // The statistics count a refused call as a request only if it was refused for lack of room.
             Stage::Refused(error) if !matches!(*error, LockError::RenewalMemoryFull) => Err(*error),
             stage => {
-                let call = pin!(self.acquire(ctx, &key, &args, stage, requester));
-                self.admission.unless_upstream_fails(args.wait_ms > 0, call).await
+                let call = pin!(self.run_tracked(stage, requester));
+                admission::unless_upstream_fails(&self.path.shared, self.args.wait_ms > 0, call).await
             }
         };
-        self.admission.record_denial(ctx, Some(&key), &result);
-        result.into()
-    }
-
-    async fn acquire<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: &LockKey,
-        args: &AcquireArgs,
-        stage: Stage<C>,
-        requester: &dyn Requester,
-    ) -> CallResult {
-        let (keys, by, started_at) = (slice::from_ref(key), ctx.client_identity(), stage.started_at(&self.clock));
-        let tracker = self.stats.track_request(keys, args.owner.as_bytes(), &by, args.wait_ms, started_at);
-        let mut lease = FirstLease::new(0, args.binding, started_at);
-        let result = async {
-            let _limit_guard;
-            let answer = match stage {
-                Stage::Refused(error) => return Err(*error),
-                Stage::Admitted => {
-                    let request = self.build_acquire_request(args, key, &ctx.user);
-                    _limit_guard = self.admission.reserve_locks(ctx, keys).await?;
-                    lease = FirstLease::new(lease_ms_or_zero(&request.value_spec), args.binding, self.clock.now());
-                    self.waiters.wait_in_queue(ctx, key, request, None, Some(&lease), requester).await?
-                }
-                Stage::Attempted(resumed) => {
-                    lease.lease_ms = resumed.lease_ms();
-                    resumed.wait_for_answer(ctx, Some(&lease), requester).await?
-                }
-            };
-            let Some(answer) = answer else { return Ok(LockReply::Nil) };
-            if let AcquireResult::Granted { grant, is_new: false } = &answer {
-                Box::pin(self.enforce_max_hold(ctx, key, &args.owner, lease.lease_ms, &grant.value)).await;
-            }
-            self.acquire_reply(ctx, key, args, &lease, answer, self.clock.now())
-        }
-        .await;
-        tracker.finish(&result, lease.lease_ms);
+        admission::record_denial(&self.path.shared, self.ctx, Some(self.key), &result);
         result
     }
 
-    /// Answers a call whose attempt in a batch got the final `answer` at `now`.
-    pub fn answer_batched<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: &LockKey,
-        args: &AcquireArgs,
-        lease: &FirstLease,
-        answer: AcquireResult,
-        now: MonotonicTime,
-    ) -> Answer {
-        let (result, by) = (self.acquire_reply(ctx, key, args, lease, answer, now), ctx.client_identity());
-        let tracker = self.stats.track_request(slice::from_ref(key), args.owner.as_bytes(), &by, 0, lease.start());
-        tracker.finish_at(&result, lease.lease_ms, now);
-        result.into()
+    async fn run_tracked(&self, stage: Stage<C>, requester: &dyn Requester) -> CallResult {
+        let AcquireCall { path, ctx, key, args } = *self;
+        let Shared { clock, settings, stats, .. } = &*path.shared;
+        let (keys, owner, by) = (slice::from_ref(key), args.owner.as_bytes(), ctx.client_identity());
+        let (since, wait_ms) = (stage.started_at(clock), settings.cap_wait_ms(args.wait_ms));
+        let rule = settings.lock_keys.rule_for(&key.name, &ctx.user);
+        let tracker = stats.track(TrackedRequest { keys, owner, by, rule, wait_ms, since, is_batched: false });
+        let mut lease = FirstLease::new(0, args.binding, since);
+        let result = self.acquire(stage, &mut lease, requester).await;
+        tracker.finish(&result, lease.lease_ms, clock.now());
+        result
     }
 
-    /// Shortens the fresh lease of a repeated grant, so that it does not exceed `max_hold`.
-    pub async fn enforce_max_hold<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: &LockKey,
-        owner: &OwnerId,
-        lease_ms: u64,
-        value: &[u8],
-    ) {
-        let Some(left_ms) = self.holds.remaining_hold_ms(key, &ctx.user, value) else { return };
-        let fence = fence_of(value);
-        if left_ms < lease_ms {
-            let extended =
-                self.renewals.set_lease(&ctx.service, key, owner.as_bytes(), fence, left_ms.max(1), true).await;
-            if let Err(error) = extended {
-                tracing::warn!(%key, %error, "a lock may exceed max_hold until its lease expires");
+    /// Sets `lease` once it is known.
+    async fn acquire(&self, stage: Stage<C>, lease: &mut FirstLease, requester: &dyn Requester) -> CallResult {
+        let AcquireCall { path, ctx, key, args } = *self;
+        let shared = &*path.shared;
+        let _limit_guard;
+        let answer = match stage {
+            Stage::Refused(error) => return Err(*error),
+            Stage::Admitted => {
+                let request = self.build_request();
+                _limit_guard = admission::reserve_locks(shared, ctx, slice::from_ref(key)).await?;
+                *lease = FirstLease::new(lease_ms_or_zero(&request.value_spec), args.binding, shared.now());
+                let wait = WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None };
+                wait_in_queue(path, key, request, &wait).await?
             }
+            Stage::Attempted(suspended) => {
+                lease.lease_ms = suspended.lease_ms;
+                (suspended.resume)(WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None }).await?
+            }
+        };
+        let Some(answer) = answer else { return Ok(LockReply::Nil) };
+        if let AcquireResult::Granted { grant, is_new: false } = &answer {
+            Box::pin(enforce_max_hold(shared, ctx, key, &args.owner, lease.lease_ms, &grant.value)).await;
         }
+        self.reply(lease, answer, shared.now())
     }
 
-    /// Builds the queue's request from the arguments, the matching rule and the user's limits.
-    pub fn build_acquire_request(&self, args: &AcquireArgs, key: &LockKey, user: &[u8]) -> AcquireRequest {
-        let wait_ms = args.wait_ms.min(self.settings.max_wait_ms.get());
-        let deadline = (wait_ms > 0).then(|| self.clock.now().plus_ms(wait_ms));
-        let (level, lease_ms, queue_max) = self.settings.lock_keys.read(|rules| {
-            let rule = rules.find_enforced(&key.name, user);
-            let level = args.level.or(rule.and_then(|rule| rule.level)).unwrap_or_default();
-            (level, self.settings.lease_ms_for_rule(rule, args.ttl_ms), rule.and_then(|rule| rule.queue_max))
-        });
-        let lease_ms = self.settings.users.cap_lease_ms(user, lease_ms);
-        let level = self.settings.users.limits(user).level_max.map_or(level, |max| level.min(max));
-        AcquireRequest {
-            call: self.call_ids.next(),
-            actor: Actor::Owner(args.owner.clone()),
-            value_spec: ValueSpec::Lock { owner: args.owner.clone(), lease_ms, meta: args.meta.clone() },
-            level,
-            may_wait: wait_ms > 0,
-            ticket_ms: 0,
-            max_waiters_override: queue_max,
-            position: deadline
-                .and_then(|_| self.inherited_positions.take(key, args.owner.as_bytes(), self.clock.now())),
-            deadline,
-        }
+    pub fn build_request(&self) -> AcquireRequest {
+        let AcquireCall { path, ctx, key, args } = *self;
+        let (shared, user) = (&*path.shared, &*ctx.user);
+        shared.settings.lock_keys.read(|rules| build_request(shared, args, key, user, rules.find(&key.name, user)))
     }
 
     /// Records a grant, and converts the queue's answer.
-    pub fn acquire_reply<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: &LockKey,
-        args: &AcquireArgs,
-        lease: &FirstLease,
-        answer: AcquireResult,
-        now: MonotonicTime,
-    ) -> CallResult {
+    pub fn reply(&self, lease: &FirstLease, answer: AcquireResult, now: MonotonicTime) -> CallResult {
+        let AcquireCall { path, ctx, key, args } = *self;
+        let shared = &path.shared;
         match answer {
             AcquireResult::Granted { grant, .. } => {
                 let (lease_ms, start) = (lease.lease_ms, lease.start());
-                self.grants.record_grant(ctx, key, (&args.owner, grant.fence), lease_ms, now);
+                path.grants.record_grant(ctx, key, (&args.owner, grant.fence), lease_ms, now);
                 let reply = integer(grant.fence.0);
                 if args.binding == ConnectionBinding::None {
-                    ctx.keepalives.stop_renewing(&self.renewals, key, &args.owner);
+                    ctx.keepalives.stop_renewing(shared, key, &args.owner);
                     // Another connection of the owner may still renew the lock.
-                    self.keepalives.request_recheck(key, args.owner.as_bytes());
+                    shared.keepalives.request_recheck(key, args.owner.as_bytes());
                 } else {
                     let (key, owner, service) = (key.clone(), args.owner.clone(), ctx.service.clone());
-                    let left_ms = self.holds.remaining_hold_ms(&key, &ctx.user, &grant.value);
-                    let hold_deadline = left_ms.map(|left_ms| self.clock.now().plus_ms(left_ms));
+                    let left_ms = shared.holds.remaining_hold_ms(&key, &ctx.user, &grant.value);
+                    let hold_deadline = left_ms.map(|left_ms| shared.now().plus_ms(left_ms));
                     let (value, binding) = (grant.value, args.binding);
-                    ctx.keepalives.start_renewing(
-                        &self.renewals,
-                        RenewableGrant { key, owner, value, lease_ms, start, binding, hold_deadline, service },
-                    );
+                    let grant = RenewableGrant { key, owner, value, lease_ms, start, binding, hold_deadline, service };
+                    ctx.keepalives.start_renewing(shared, &path.queues, grant);
                 }
                 Ok(reply)
             }
             // Shutdown prevented the call from waiting.
-            AcquireResult::NotGranted if args.wait_ms > 0 && self.admission.is_draining() => {
-                Err(LockError::ShuttingDown)
-            }
-            AcquireResult::ShuttingDown if self.admission.is_draining() => Err(LockError::ShuttingDown),
+            AcquireResult::NotGranted if args.wait_ms > 0 && shared.shards.is_closing() => Err(LockError::ShuttingDown),
+            AcquireResult::ShuttingDown if shared.shards.is_closing() => Err(LockError::ShuttingDown),
             // A mode change that disables waiting counts as a timeout.
             AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(LockReply::Nil),
             AcquireResult::QueueFull { waiting } => Err(LockError::QueueFull { key: key.clone(), waiting }),
@@ -232,5 +125,49 @@ impl Acquires {
                 Err(LockError::unavailable(why, CommandOutcome::NotGranted))
             }
         }
+    }
+}
+
+/// Builds the queue's request from the arguments, the matching `rule` and the user's limits.
+pub fn build_request(
+    shared: &Shared,
+    args: &AcquireArgs,
+    key: &LockKey,
+    user: &[u8],
+    rule: Option<&Rule>,
+) -> AcquireRequest {
+    let Shared { clock, settings, call_ids, inherited_positions, .. } = shared;
+    let (rule, limits) = (rule.filter(|rule| rule.is_enforced(&key.name)), settings.users.limits(user));
+    let wait_ms = settings.cap_wait_ms(args.wait_ms);
+    let deadline = (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms));
+    let lease_ms = settings.lease_ms_for_rule(rule, args.ttl_ms).min(limits.lease_max_ms());
+    let level = args.level.or(rule.and_then(|rule| rule.level)).unwrap_or_default();
+    AcquireRequest {
+        call: call_ids.next(),
+        actor: Actor::Owner(args.owner.clone()),
+        value_spec: ValueSpec::Lock { owner: args.owner.clone(), lease_ms, meta: args.meta.clone() },
+        level: limits.level_max.map_or(level, |max| level.min(max)),
+        may_wait: wait_ms > 0,
+        ticket_ms: 0,
+        max_waiters_override: rule.and_then(|rule| rule.queue_max),
+        position: deadline.and_then(|_| inherited_positions.take(key, args.owner.as_bytes(), clock.now())),
+        deadline,
+    }
+}
+
+/// Shortens the fresh lease of a repeated grant, so that it does not exceed `max_hold`.
+pub async fn enforce_max_hold<C: Caller>(
+    shared: &Shared,
+    ctx: &RequestContext<C>,
+    key: &LockKey,
+    owner: &OwnerId,
+    lease_ms: u64,
+    value: &[u8],
+) {
+    if let Some(left_ms) = shared.holds.remaining_hold_ms(key, &ctx.user, value)
+        && left_ms < lease_ms
+        && let Err(error) = set_lease(shared, &ctx.service, key, owner, fence_of(value), left_ms.max(1), true).await
+    {
+        tracing::warn!(%key, %error, "a lock may exceed max_hold until its lease expires");
     }
 }

@@ -2,38 +2,36 @@
 //! they share one script and have no future of their own. They finish through the same functions as other calls. Only a call that its reply
 //! does not settle continues as a future.
 
-use std::iter::Zip;
 use std::sync::Arc;
 use std::{slice, vec};
 
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, OwnerId};
-use lockgate_core::locks::{AcquireRequest, AcquireResult};
+use lockgate_core::locks::{AcquireRequest, AcquireResult, Actor};
 use lockgate_resp::commands::lock_args::{AcquireArgs, LockCommand};
 use lockgate_store::{
-    AcquireAttempt, BatchOperation, BatchScriptCall, MAX_BATCH_CALLS, ScriptReply, Store, StoreError,
+    AcquireAttempt, BatchOperation, BatchScriptCall, MAX_BATCH_CALLS, ScriptContext, ScriptReply, StoreError,
 };
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{CallError, Caller};
 
-use super::acquire::Acquires;
-use super::admission::Admission;
+use super::acquire::{self, AcquireCall};
 use super::pending::{Call, Stage};
 use super::queue_driver::{PanicGuard, grant_step_without_waiters};
-use super::release::{ReleaseRequest, Releases};
+use super::release::{Release, release_reply};
 use super::request::{Answer, Request, SetNx};
-use super::set_nx::SetNxCalls;
-use super::shards::Shards;
+use super::set_nx::{self, SetNxCall};
 use super::shards::entry::NextAction;
-use super::waiter::{ResumedCall, WaiterGuard, Waiters, lease_ms_or_zero};
-use crate::clock::Clock;
+use super::waiter::{WaiterGuard, current_hold_fence, lease_ms_or_zero, on_attempt_result};
+use super::{LockPath, admission};
 use crate::context::RequestContext;
-use crate::holds::Holds;
-use crate::peers::InheritedPositions;
-use crate::renewal::{FirstLease, KeepaliveRegistry};
-use crate::settings::LockSettings;
+use crate::renewal::FirstLease;
 use crate::shared::Shared;
-use crate::stats::Stats;
-use crate::tasks::{BackgroundTaskGuard, BackgroundTasks};
+use crate::stats::{RequestTracker, TrackedRequest};
+use crate::tasks::BackgroundTaskGuard;
+
+/// Calls are large, so a batch starts with room for a typical pipeline and seldom has to move them.
+const INITIAL_CAPACITY: usize = 16;
 
 /// Calls that share one script, master, database and upstream identity. A batch must be sent, and each of its calls finished.
 pub struct Batch {
@@ -49,14 +47,14 @@ struct BatchedCall {
 }
 
 enum BatchedCommand {
-    Acquire(AcquireArgs, FirstAttempt),
+    /// With the pattern of the matching rule.
+    Acquire(AcquireArgs, Option<Arc<str>>, FirstAttempt),
     SetNx(SetNx, FirstAttempt),
     Release(OwnerId, Option<Fence>),
 }
 
 /// The attempt of a fast-path call.
 struct FirstAttempt {
-    request: AcquireRequest,
     script_args: AcquireAttempt,
     /// The ID of the queue that is created if another call arrives for the key.
     queue_id: u64,
@@ -66,7 +64,8 @@ type BatchReply = Result<ScriptReply, StoreError>;
 
 /// The unfinished calls of a batch, with their replies.
 pub struct BatchReplies {
-    calls: Zip<vec::IntoIter<BatchedCall>, vec::IntoIter<BatchReply>>,
+    calls: vec::IntoIter<BatchedCall>,
+    replies: vec::IntoIter<BatchReply>,
     started_at: MonotonicTime,
     replied_at: MonotonicTime,
     /// The upstream's ACL refused the batch, and its calls were sent again one by one.
@@ -84,14 +83,11 @@ pub enum BatchOutcome<C: Caller> {
     Abandoned,
 }
 
-/// Like [`BatchOutcome`], before the queue's answer is converted.
-enum AfterAttempt<C: Caller> {
-    Answered(AcquireResult),
-    Continues(Stage<C>),
-    Abandoned,
-}
-
 impl Batch {
+    pub(crate) fn new(started_at: MonotonicTime) -> Self {
+        Batch { started_at, calls: Vec::new() }
+    }
+
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.calls.is_empty()
@@ -101,132 +97,73 @@ impl Batch {
     pub fn is_full(&self) -> bool {
         self.calls.len() >= MAX_BATCH_CALLS
     }
-}
 
-impl BatchedCall {
-    #[inline]
-    fn script_call(&self) -> BatchScriptCall<'_> {
-        let operation = match &self.command {
-            BatchedCommand::Acquire(_, first) | BatchedCommand::SetNx(_, first) => {
-                BatchOperation::Acquire(&first.script_args)
+    /// Adds an admitted `request`. Returns it if it must run alone.
+    pub(crate) fn add(&mut self, shared: &Shared, user: &[u8], request: Request) -> Option<Request> {
+        let (key, is_rule_key, command) = match request {
+            Request::SetNx(key, set_nx) if !shared.inherited_positions.has_entries() => {
+                match self.enter_fast_path(shared, user, &key, set_nx::build_request(shared, &key, &set_nx, true)) {
+                    Some(first) => (key, true, BatchedCommand::SetNx(set_nx, first)),
+                    None => return Some(Request::SetNx(key, set_nx)),
+                }
             }
-            BatchedCommand::Release(owner, fence) => BatchOperation::Release(owner.as_bytes(), *fence),
-        };
-        BatchScriptCall { key: &self.key, is_rule_key: self.is_rule_key, operation }
-    }
-}
-
-/// Fills, sends and finishes batches.
-pub struct Batches {
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    store: Arc<Store>,
-    shards: Arc<Shards>,
-    tasks: Arc<BackgroundTasks>,
-    keepalives: Arc<KeepaliveRegistry>,
-    holds: Arc<Holds>,
-    stats: Arc<Stats>,
-    inherited_positions: Arc<InheritedPositions>,
-    admission: Arc<Admission>,
-    waiters: Arc<Waiters>,
-    acquires: Arc<Acquires>,
-    set_nx_calls: Arc<SetNxCalls>,
-    releases: Arc<Releases>,
-}
-
-impl Batches {
-    pub fn new(
-        shared: &Shared,
-        inherited_positions: Arc<InheritedPositions>,
-        admission: Arc<Admission>,
-        waiters: Arc<Waiters>,
-        acquires: Arc<Acquires>,
-        set_nx_calls: Arc<SetNxCalls>,
-        releases: Arc<Releases>,
-    ) -> Arc<Self> {
-        let Shared { clock, settings, store, shards, tasks, keepalives, holds, stats, .. } = shared.clone();
-        Arc::new(Batches {
-            clock,
-            settings,
-            store,
-            shards,
-            tasks,
-            keepalives,
-            holds,
-            stats,
-            inherited_positions,
-            admission,
-            waiters,
-            acquires,
-            set_nx_calls,
-            releases,
-        })
-    }
-
-    pub fn new_batch(&self) -> Batch {
-        Batch { started_at: self.clock.now(), calls: Vec::new() }
-    }
-
-    /// Adds an admitted `request` to `batch`. Returns it if it must run alone.
-    pub fn add(&self, batch: &mut Batch, user: &[u8], request: Request) -> Option<Request> {
-        let first = self.prepare_first_attempt(batch, user, &request);
-        let (key, command) = match (request, first) {
-            (Request::SetNx(key, set_nx), Some(first)) => (key, BatchedCommand::SetNx(set_nx, first)),
-            (Request::Lock(Some(key), LockCommand::Acquire(args)), Some(first)) => {
-                (key, BatchedCommand::Acquire(args, first))
-            }
-            (Request::Lock(Some(key), LockCommand::Release { owner, fence, .. }), _)
-                if self.shards.is_key_idle(&key) =>
+            // Repeating a renewed lock moves its deadline, which only an unbatched call does.
+            Request::Lock(Some(key), LockCommand::Acquire(args))
+                if args.wait_ms == 0 && !shared.keepalives.is_renewed(&key, args.owner.as_bytes()) =>
             {
-                (key, BatchedCommand::Release(owner, fence))
+                let (request, rule, is_rule_key) = shared.settings.lock_keys.read(|rules| {
+                    let rule = rules.find(&key.name, user);
+                    let request = acquire::build_request(shared, &args, &key, user, rule);
+                    (request, rule.map(|rule| rule.name.clone()), rule.is_some() || rules.matches(&key.name))
+                });
+                match self.enter_fast_path(shared, user, &key, request) {
+                    Some(first) => (key, is_rule_key, BatchedCommand::Acquire(args, rule, first)),
+                    None => return Some(Request::Lock(Some(key), LockCommand::Acquire(args))),
+                }
             }
-            (request, _) => return Some(request),
+            Request::Lock(Some(key), LockCommand::Release { owner, fence, .. }) if shared.shards.is_key_idle(&key) => {
+                let is_rule_key = shared.settings.is_rule_key(&key);
+                (key, is_rule_key, BatchedCommand::Release(owner, fence))
+            }
+            request => return Some(request),
         };
-        let is_rule_key = matches!(command, BatchedCommand::SetNx(..)) || self.settings.is_rule_key(&key);
-        batch.calls.push(BatchedCall { key, is_rule_key, command });
+        if self.calls.is_empty() {
+            self.calls.reserve(INITIAL_CAPACITY);
+        }
+        self.calls.push(BatchedCall { key, is_rule_key, command });
         None
     }
 
-    /// Puts an acquire on the fast path. Returns `None` if it needs a queue, its user's lock count from other nodes, or its own script
-    /// context.
-    fn prepare_first_attempt(&self, batch: &Batch, user: &[u8], request: &Request) -> Option<FirstAttempt> {
-        let (key, request) = match request {
-            // Repeating a renewed lock moves its deadline, which only an unbatched call does.
-            Request::Lock(Some(key), LockCommand::Acquire(args))
-                if args.wait_ms == 0 && !self.keepalives.is_renewed(key, args.owner.as_bytes()) =>
-            {
-                (key, self.acquires.build_acquire_request(args, key, user))
-            }
-            Request::SetNx(key, set_nx) if !self.inherited_positions.has_entries() => {
-                (key, self.set_nx_calls.build_set_nx_request(key, set_nx, true))
-            }
-            _ => return None,
-        };
-        let needs_context = self.store.fences().has_seen_failover() && self.waiters.current_hold_fence(key).is_some();
-        if needs_context || self.admission.has_lock_limit(user) {
+    /// Returns `None` if the call needs a queue, its user's lock count from other nodes, or its own script context.
+    #[inline]
+    fn enter_fast_path(
+        &self,
+        shared: &Shared,
+        user: &[u8],
+        key: &LockKey,
+        new: AcquireRequest,
+    ) -> Option<FirstAttempt> {
+        let needs_context = shared.store.fences().has_seen_failover() && current_hold_fence(shared, key).is_some();
+        if needs_context || shared.settings.users.has_lock_limit(user) {
             return None;
         }
-        let (rank_input, grant_step) = self.shards.try_fast_path(key, &request, batch.started_at)?;
-        let script_args =
-            AcquireAttempt { call: request.call, form: request.value_spec.clone(), level: request.level, rank_input };
-        Some(FirstAttempt { request, script_args, queue_id: grant_step.queue_id })
+        let (rank_input, grant_step) = shared.shards.try_fast_path(key, &new, self.started_at)?;
+        let script_args = AcquireAttempt { call: new.call, form: new.value_spec, level: new.level, rank_input };
+        Some(FirstAttempt { script_args, queue_id: grant_step.queue_id })
     }
 
     /// Must be polled to completion.
-    pub async fn run<C: Caller>(self: Arc<Self>, caller: C, batch: Batch) -> BatchReplies {
-        let (_task_guard, mut times) =
-            (self.tasks.begin(), self.clock.script_context(&grant_step_without_waiters(batch.started_at, 0)));
+    pub(crate) async fn run(self, path: Arc<LockPath>, caller: LinkCaller) -> BatchReplies {
+        let (Batch { started_at, calls }, Shared { clock, store, tasks, holds, .. }) = (self, &*path.shared);
+        let _task_guard = tasks.begin();
         // Only a single call can be sent on a link whose master is still unidentified, and so may have changed.
-        if let [call] = &batch.calls[..] {
-            times.active_fence = self.holds.by_key.fence(&call.key, batch.started_at);
-        }
-        let run = async |steps: &[BatchScriptCall<'_>]| match catch_panic(self.store.run_batch(&caller, steps, times))
-            .await
-        {
-            Ok(replies) => replies,
-            Err(Panicked) => Err(CallError::Lost("internal error in Lockgate".into()).into()),
+        let active_fence = if let [call] = &calls[..] { holds.by_key.fence(&call.key, started_at) } else { None };
+        let times = ScriptContext { active_fence, ..clock.script_context(&grant_step_without_waiters(started_at, 0)) };
+        let run = async |steps: &[BatchScriptCall<'_>]| {
+            let replies = catch_panic(store.run_batch(&caller, steps, times)).await;
+            replies.unwrap_or_else(|Panicked| Err(CallError::Lost("internal error in Lockgate".into()).into()))
         };
-        let steps: Vec<BatchScriptCall<'_>> = batch.calls.iter().map(BatchedCall::script_call).collect();
+        let steps: Vec<BatchScriptCall<'_>> = calls.iter().map(BatchedCall::script_call).collect();
         let (replies, was_refused) = match run(&steps).await {
             Ok(replies) => (replies, false),
             // The user's permissions have changed since `may_batch`. Nothing has run, so each call is resent alone.
@@ -239,105 +176,147 @@ impl Batches {
             }
             Err(error) => (steps.iter().map(|_| Err(error.clone())).collect(), false),
         };
-        let (started_at, replied_at) = (batch.started_at, self.clock.now());
-        BatchReplies { calls: batch.calls.into_iter().zip(replies), started_at, replied_at, was_refused, _task_guard }
+        let (calls, replies) = (calls.into_iter(), replies.into_iter());
+        BatchReplies { calls, replies, started_at, replied_at: clock.now(), was_refused, _task_guard }
     }
+}
 
-    /// Handles the reply to the next call in `replies`, which the client of `ctx` made.
-    pub fn finish_next<C: Caller>(
-        &self,
-        replies: &mut BatchReplies,
-        ctx: &RequestContext<C>,
+impl BatchedCall {
+    fn script_call(&self) -> BatchScriptCall<'_> {
+        let operation = match &self.command {
+            BatchedCommand::Acquire(_, _, first) | BatchedCommand::SetNx(_, first) => {
+                BatchOperation::Acquire(&first.script_args)
+            }
+            BatchedCommand::Release(owner, fence) => BatchOperation::Release(owner.as_bytes(), *fence),
+        };
+        BatchScriptCall { key: &self.key, is_rule_key: self.is_rule_key, operation }
+    }
+}
+
+impl BatchReplies {
+    /// Handles the reply to the next call, which the client of `ctx` made.
+    pub(crate) fn finish_next(
+        &mut self,
+        path: &Arc<LockPath>,
+        ctx: &RequestContext<LinkCaller>,
         is_connected: bool,
-    ) -> BatchOutcome<C> {
-        let Some((call, reply)) = replies.calls.next() else { return BatchOutcome::Abandoned };
-        let (BatchedCall { key, is_rule_key, command }, started_at, now) =
-            (call, replies.started_at, replies.replied_at);
-        let attempt = AttemptContext { ctx, key: &key, is_rule_key, started_at, is_connected };
-        BatchOutcome::Answered(match command {
-            BatchedCommand::Acquire(args, first) => {
-                let lease = FirstLease::new(lease_ms_or_zero(&first.request.value_spec), args.binding, started_at);
-                match self.finish_attempt(attempt, first, Some(&lease), reply) {
-                    AfterAttempt::Answered(answer) => {
-                        self.acquires.answer_batched(ctx, &key, &args, &lease, answer, now)
+    ) -> BatchOutcome<LinkCaller> {
+        let Some(BatchedCall { key, is_rule_key, command }) = self.calls.next() else { return BatchOutcome::Abandoned };
+        let Some(reply) = self.replies.next() else { return BatchOutcome::Abandoned };
+        let (started_at, now) = (self.started_at, self.replied_at);
+        let call = RepliedCall { path, ctx, key: &key, is_rule_key, started_at };
+        let (stage, request) = match command {
+            BatchedCommand::Release(owner, fence) => return BatchOutcome::Answered(call.release(&owner, fence, reply)),
+            BatchedCommand::Acquire(_, rule, first) if !is_connected => return call.abandon(&first, rule, reply),
+            BatchedCommand::SetNx(set_nx, first) if !is_connected => {
+                return call.abandon(&first, Some(set_nx.rule), reply);
+            }
+            BatchedCommand::Acquire(args, rule, first) => {
+                let lease = FirstLease::new(lease_ms_or_zero(&first.script_args.form), args.binding, started_at);
+                match call.settle(&first, Some(&lease), reply) {
+                    Ok(answer) => {
+                        let result = AcquireCall { path, ctx, key: &key, args: &args }.reply(&lease, answer, now);
+                        call.track(&first, rule).finish(&result, lease.lease_ms, now);
+                        return BatchOutcome::Answered(result.into());
                     }
-                    AfterAttempt::Continues(stage) => {
-                        let request = Request::Lock(Some(key), LockCommand::Acquire(args));
-                        return BatchOutcome::Continues(Call { request, stage });
-                    }
-                    AfterAttempt::Abandoned => return BatchOutcome::Abandoned,
+                    Err(stage) => (stage, Request::Lock(Some(key), LockCommand::Acquire(args))),
                 }
             }
-            BatchedCommand::SetNx(set_nx, first) => match self.finish_attempt(attempt, first, None, reply) {
-                AfterAttempt::Answered(answer) => {
-                    self.set_nx_calls.answer_batched(ctx, key, set_nx, answer, (started_at, now))
+            BatchedCommand::SetNx(set_nx, first) => match call.settle(&first, None, reply) {
+                Ok(answer) => {
+                    let result = SetNxCall { path, ctx, key: &key, set_nx: &set_nx }.result(Ok(Some(answer)), now);
+                    call.track(&first, Some(set_nx.rule.clone())).finish_set_nx(&result, set_nx.lease, now);
+                    return BatchOutcome::Answered(Answer::from_set_nx(key, set_nx, result));
                 }
-                AfterAttempt::Continues(stage) => {
-                    return BatchOutcome::Continues(Call { request: Request::SetNx(key, set_nx), stage });
-                }
-                AfterAttempt::Abandoned => return BatchOutcome::Abandoned,
+                Err(stage) => (stage, Request::SetNx(key, set_nx)),
             },
-            BatchedCommand::Release(owner, fence) => self.finish_release(attempt, &owner, fence, reply),
-        })
-    }
-
-    fn finish_attempt<C: Caller>(
-        &self,
-        AttemptContext { ctx, key, is_rule_key, started_at, is_connected }: AttemptContext<'_, C>,
-        FirstAttempt { request, script_args, queue_id }: FirstAttempt,
-        lease: Option<&FirstLease>,
-        reply: BatchReply,
-    ) -> AfterAttempt<C> {
-        let _panic_guard = PanicGuard::new(&self.shards, key, queue_id);
-        let grant_step = grant_step_without_waiters(started_at, queue_id);
-        let times = self.clock.script_context(&grant_step);
-        let acquired =
-            reply.and_then(|reply| self.store.parse_acquire_reply(reply, key, &script_args, &[], times, is_rule_key));
-        let waiter = |request| WaiterGuard::for_fast_path(&self.waiters, key, request, &ctx.service);
-        let report = || self.waiters.on_attempt_result(key, script_args.call, &grant_step, acquired, &ctx.service).next;
-        if !is_connected {
-            // Leave before the queue sees the reply, so that the queue undoes a grant.
-            drop(waiter(request));
-            report();
-            // An unfinished tracker counts the request as cancelled.
-            let (owner, by) = (script_args.form.display_owner(), ctx.client_identity());
-            drop(self.stats.track_request(slice::from_ref(key), owner, &by, 0, started_at));
-            return AfterAttempt::Abandoned;
-        }
-        match report() {
-            Some(NextAction::Answer(answer)) if self.waiters.is_answer_final(&answer, lease) => {
-                AfterAttempt::Answered(answer)
-            }
-            next => {
-                let resumed = ResumedCall { waiter: waiter(request), next, started_at };
-                AfterAttempt::Continues(Stage::Attempted(Box::new(resumed)))
-            }
-        }
-    }
-
-    fn finish_release<C: Caller>(
-        &self,
-        AttemptContext { ctx, key, started_at, .. }: AttemptContext<'_, C>,
-        owner: &OwnerId,
-        fence: Option<Fence>,
-        reply: BatchReply,
-    ) -> Answer {
-        let (grant_step, by) = (grant_step_without_waiters(started_at, 0), ctx.client_identity());
-        let times = self.clock.script_context(&grant_step);
-        let freed = reply.and_then(|reply| self.store.parse_release_reply(reply, key, false, &[], times));
-        let release = ReleaseRequest { by: &by, key, owner: Some(owner), fence, grant_step: &grant_step };
-        let ended = self.releases.on_release_result(&release, freed, &ctx.service);
-        let result = self.releases.release_reply(ctx, key, owner, ended);
-        self.admission.record_denial(ctx, Some(key), &result);
-        result.into()
+        };
+        BatchOutcome::Continues(Call { request, stage })
     }
 }
 
 /// What is known about a batched call besides its command.
-struct AttemptContext<'a, C> {
-    ctx: &'a RequestContext<C>,
+struct RepliedCall<'a> {
+    path: &'a Arc<LockPath>,
+    ctx: &'a RequestContext<LinkCaller>,
     key: &'a LockKey,
     is_rule_key: bool,
     started_at: MonotonicTime,
-    is_connected: bool,
+}
+
+impl RepliedCall<'_> {
+    /// Returns the queue's answer if it can be reported at once, or else the stage from which the call continues.
+    fn settle(
+        &self,
+        first: &FirstAttempt,
+        lease: Option<&FirstLease>,
+        reply: BatchReply,
+    ) -> Result<AcquireResult, Stage<LinkCaller>> {
+        let LockPath { shared, grants, .. } = &**self.path;
+        let _panic_guard = PanicGuard::new(&shared.shards, self.key, first.queue_id);
+        match self.report_attempt(first, reply) {
+            Some(NextAction::Answer(AcquireResult::NotGranted)) => Ok(AcquireResult::NotGranted),
+            Some(NextAction::Answer(answer @ AcquireResult::Granted { is_new: true, .. }))
+                if !grants.needs_grant_confirmation() && !lease.is_some_and(|lease| lease.needs_renewal(shared)) =>
+            {
+                Ok(answer)
+            }
+            next => Err(Stage::Attempted(self.waiter(first).suspend(next, self.started_at))),
+        }
+    }
+
+    /// Ends the call of a client that has disconnected.
+    fn abandon(&self, first: &FirstAttempt, rule: Option<Arc<str>>, reply: BatchReply) -> BatchOutcome<LinkCaller> {
+        let _panic_guard = PanicGuard::new(&self.path.shared.shards, self.key, first.queue_id);
+        // Leave before the queue sees the reply, so that the queue undoes a grant.
+        drop(self.waiter(first));
+        self.report_attempt(first, reply);
+        // An unfinished tracker counts the request as cancelled.
+        drop(self.track(first, rule));
+        BatchOutcome::Abandoned
+    }
+
+    /// Passes the reply to the call's queue, and returns the call's next action.
+    fn report_attempt(&self, first: &FirstAttempt, reply: BatchReply) -> Option<NextAction> {
+        let RepliedCall { path, ctx, key, is_rule_key, started_at } = *self;
+        let attempt = &first.script_args;
+        let grant_step = grant_step_without_waiters(started_at, first.queue_id);
+        let (store, times) = (&path.shared.store, path.shared.clock.script_context(&grant_step));
+        let acquired = reply.and_then(|reply| store.parse_acquire_reply(reply, key, attempt, &[], times, is_rule_key));
+        on_attempt_result(path, key, attempt.call, &grant_step, acquired, &ctx.service).next
+    }
+
+    /// Few calls need a guard, so a batch does not keep their requests. Only the queue reads the actor and the limit, and has its own copy.
+    fn waiter(&self, FirstAttempt { script_args, .. }: &FirstAttempt) -> WaiterGuard<LinkCaller> {
+        let request = AcquireRequest {
+            call: script_args.call,
+            actor: Actor::Call(script_args.call),
+            value_spec: script_args.form.clone(),
+            level: script_args.level,
+            may_wait: false,
+            ticket_ms: 0,
+            max_waiters_override: None,
+            position: None,
+            deadline: None,
+        };
+        WaiterGuard::new(self.path, self.key, request, &self.ctx.service)
+    }
+
+    fn track<'a>(&'a self, first: &'a FirstAttempt, rule: Option<Arc<str>>) -> RequestTracker<'a> {
+        let (keys, owner) = (slice::from_ref(self.key), first.script_args.form.display_owner());
+        let (by, since) = (self.ctx.client_identity(), self.started_at);
+        self.path.shared.stats.track(TrackedRequest { keys, owner, by, rule, wait_ms: 0, since, is_batched: true })
+    }
+
+    fn release(&self, owner: &OwnerId, fence: Option<Fence>, reply: BatchReply) -> Answer {
+        let RepliedCall { path, ctx, key, started_at, .. } = *self;
+        let shared = &*path.shared;
+        let (grant_step, by) = (&grant_step_without_waiters(started_at, 0), &ctx.client_identity());
+        let times = shared.clock.script_context(grant_step);
+        let freed = reply.and_then(|reply| shared.store.parse_release_reply(reply, key, false, &[], times));
+        let ended = Release { path, by, key, owner: Some(owner), fence, grant_step }.on_result(freed, &ctx.service);
+        let result = release_reply(shared, ctx, key, owner, ended);
+        admission::record_denial(shared, ctx, Some(key), &result);
+        result.into()
+    }
 }

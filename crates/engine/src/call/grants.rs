@@ -10,21 +10,17 @@ use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::is_same_hold;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_store::Store;
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
 use super::queue_driver::QueueDriver;
 use super::request::set_nx_lease_ms;
-use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::deadlock::Deadlocks;
 use crate::error::LockError;
-use crate::holds::{HoldId, Holds};
-use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request, number_arg};
-use crate::settings::LockSettings;
+use crate::holds::HoldId;
+use crate::peers::{Args, Request, number_arg};
 use crate::shared::Shared;
-use crate::tasks::BackgroundTasks;
 use crate::value::held_by;
 
 /// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
@@ -84,16 +80,39 @@ impl<C: Caller> PendingGrant<'_, C> {
 
 impl<C: Caller> Drop for PendingGrant<'_, C> {
     fn drop(&mut self) {
-        if !self.is_unreported {
-            return;
-        }
-        let (grants, key, grant) = (self.grants, self.key, self.grant);
-        if let ValueSpec::SetNx { value, lease } = self.form {
-            grants.undo_set_nx(key, value.clone(), *lease, self.since, self.service);
+        let PendingGrant { grants, key, grant, form, service, since, is_unreported: true } = *self else { return };
+        if let ValueSpec::SetNx { value, lease } = form {
+            let undo = undo_set_nx(grants.clone(), key.clone(), value.clone(), *lease, since, service.clone());
+            grants.shared.tasks.spawn(Box::pin(undo));
         } else if grants.unreported_fences.finish(key, grant.fence, false) && !injected_bug("keep-unreplicated-grant") {
-            let lease_ms = self.form.lease_ms().unwrap_or(UNDO_TIMEOUT_MS);
-            grants.queues.undo_grant(key, grant.value.clone(), lease_ms, self.service);
+            grants.queues.undo_grant(key, grant.value.clone(), form.lease_ms().unwrap_or(UNDO_TIMEOUT_MS), service);
         }
+    }
+}
+
+/// Undoes a `SET NX`. Its value does not identify the call, so the key is deleted only if its lease is also no longer than what remains of
+/// this call's. That excludes all later writes except those within the same round trip.
+async fn undo_set_nx(
+    grants: Arc<Grants>,
+    key: LockKey,
+    value: Arc<[u8]>,
+    lease: SetNxExpiry,
+    since: MonotonicTime,
+    service: impl Caller,
+) {
+    let Shared { clock, settings, store, .. } = &*grants.shared;
+    let (until, mut failures) = (clock.now().plus_ms(UNDO_TIMEOUT_MS), 0);
+    while clock.now() < until {
+        let remaining_max_ms = match lease {
+            SetNxExpiry::Never => None,
+            SetNxExpiry::AfterMs(ms) => Some(ms.saturating_sub(clock.now().since_us(since) / 1000)),
+            SetNxExpiry::AtUnixMs(_) => Some(u64::MAX >> 12),
+        };
+        if store.undo(&service, &key, &value, remaining_max_ms).await.is_ok() {
+            return grants.queues.recheck_key(&key);
+        }
+        failures += 1;
+        clock.sleep_ms(settings.retry_delay_ms(failures), Some(until)).await;
     }
 }
 
@@ -102,33 +121,15 @@ pub struct Grants {
     unreported_fences: UnreportedFences,
     /// The fence offset (lead over the upstream's clock, in µs) that the other nodes are known to have received.
     announced_fence_offset_us: AtomicU64,
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    store: Arc<Store>,
-    tasks: Arc<BackgroundTasks>,
-    membership: Arc<Membership>,
-    rpc: Arc<PeerRpc>,
-    holds: Arc<Holds>,
+    shared: Arc<Shared>,
     deadlocks: Arc<Deadlocks>,
     queues: Arc<QueueDriver>,
 }
 
 impl Grants {
-    pub fn new(shared: &Shared, deadlocks: Arc<Deadlocks>, queues: Arc<QueueDriver>) -> Arc<Self> {
-        let Shared { clock, settings, store, tasks, membership, rpc, holds, .. } = shared.clone();
-        Arc::new(Grants {
-            unreported_fences: UnreportedFences::default(),
-            announced_fence_offset_us: AtomicU64::new(0),
-            clock,
-            settings,
-            store,
-            tasks,
-            membership,
-            rpc,
-            holds,
-            deadlocks,
-            queues,
-        })
+    pub fn new(shared: Arc<Shared>, deadlocks: Arc<Deadlocks>, queues: Arc<QueueDriver>) -> Arc<Self> {
+        let (unreported_fences, announced_fence_offset_us) = Default::default();
+        Arc::new(Grants { unreported_fences, announced_fence_offset_us, shared, deadlocks, queues })
     }
 
     /// Waits until the peers know the fence offset and enough replicas have `grant`. On failure, undoes the
@@ -145,55 +146,46 @@ impl Grants {
         }
         let is_plain = matches!(form, ValueSpec::SetNx { .. });
         let is_unreported = is_plain || self.unreported_fences.begin(key, grant.fence, is_new);
-        let pending = PendingGrant { grants: self, key, grant, form, service, since: self.clock.now(), is_unreported };
+        let pending = PendingGrant { grants: self, key, grant, form, service, since: self.shared.now(), is_unreported };
         if !injected_bug("skip-fence-offset-announcement") {
             self.announce_fence_offset().await;
         }
-        match self.wait_for_replicas(key, &grant.value, service).await {
-            Ok(()) => {
-                pending.commit();
-                Ok(())
-            }
-            Err(why) => {
-                let consequence = if is_unreported { "the grant was undone" } else { "the existing hold is unchanged" };
-                Err(LockError::GrantNotReplicated { key: key.clone().into(), why: why.into(), consequence })
-            }
-        }
+        let consequence = if is_unreported { "the grant was undone" } else { "the existing hold is unchanged" };
+        let replicated = self.wait_for_replicas(key, &grant.value, service).await;
+        replicated.map(|()| pending.commit()).map_err(|why| LockError::not_replicated(key, why, consequence))
     }
 
     /// Whether a grant must wait for replicas or peers before it is reported.
     pub fn needs_grant_confirmation(&self) -> bool {
-        self.settings.replicas != ReplicaRequirement::NotRequired || self.has_unannounced_fence_offset()
+        self.shared.settings.replicas != ReplicaRequirement::NotRequired || self.has_unannounced_fence_offset()
     }
 
     /// Whether fences lead the upstream's clock by more than the peers know, as after a failover that this node noticed first.
     fn has_unannounced_fence_offset(&self) -> bool {
-        self.store.fences().ahead_us() > self.announced_fence_offset_us.load(Ordering::Relaxed)
-            && !self.membership.is_alone()
+        self.shared.store.fences().ahead_us() > self.announced_fence_offset_us.load(Ordering::Relaxed)
+            && !self.shared.membership.is_alone()
     }
 
     /// Sends a new fence offset to the peers before a client receives such a fence. Otherwise, losing the counter would let them issue
     /// lower fences. A silent peer learns it from the next heartbeat.
     pub async fn announce_fence_offset(&self) {
         if self.has_unannounced_fence_offset() {
-            let ahead_us = self.store.fences().ahead_us();
-            self.rpc.query(Request::new(FENCES, [ahead_us, self.store.fences().max_fence()].map(number_arg))).await;
+            let fences = self.shared.store.fences();
+            let ahead_us = fences.ahead_us();
+            self.shared.rpc.query(Request::new(FENCES, [ahead_us, fences.max_fence()].map(number_arg))).await;
             self.announced_fence_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
         }
     }
 
     /// Waits until enough replicas have `value`. The error gives the reason for the failure.
     pub async fn wait_for_replicas<C: Caller>(&self, key: &LockKey, value: &[u8], service: &C) -> Result<(), String> {
-        if self.settings.replicas == ReplicaRequirement::NotRequired {
+        if self.shared.settings.replicas == ReplicaRequirement::NotRequired {
             return Ok(());
         }
-        let replicated = match service.wait_for_replicas(&key.name, self.settings.replicas).await {
-            Ok(Some(replicated)) => replicated,
-            Ok(None) => return Ok(()),
-            Err(error) => return Err(error.to_string()),
-        };
-        if replicated.replicas_acked < replicated.replicas_needed {
-            let (acked, needed) = (replicated.replicas_acked, replicated.replicas_needed);
+        let replicated = service.wait_for_replicas(&key.name, self.shared.settings.replicas).await;
+        let Some(replicated) = replicated.map_err(|error| error.to_string())? else { return Ok(()) };
+        let (acked, needed) = (replicated.replicas_acked, replicated.replicas_needed);
+        if acked < needed {
             return Err(format!("{acked} of {needed} replicas had it within a second"));
         }
         match decode(&replicated.value) {
@@ -202,37 +194,6 @@ impl Grants {
             Ok(_) => Err("the key no longer has this grant".into()),
             Err(_) => Err("invalid reply from the upstream".into()),
         }
-    }
-
-    /// Undoes a `SET NX` in the background. Its value does not identify the call, so the key is deleted only if its lease is also no longer
-    /// than what remains of this call's. That excludes all later writes except those within the same round trip.
-    fn undo_set_nx<C: Caller>(
-        self: &Arc<Self>,
-        key: &LockKey,
-        value: Arc<[u8]>,
-        lease: SetNxExpiry,
-        since: MonotonicTime,
-        service: &C,
-    ) {
-        let (grants, key, service) = (self.clone(), key.clone(), service.clone());
-        self.tasks.spawn(async move {
-            let until = grants.clock.now().plus_ms(UNDO_TIMEOUT_MS);
-            let mut failures = 0;
-            while grants.clock.now() < until {
-                let elapsed_ms = grants.clock.now().since_us(since) / 1000;
-                let remaining_max_ms = match lease {
-                    SetNxExpiry::Never => None,
-                    SetNxExpiry::AfterMs(ms) => Some(ms.saturating_sub(elapsed_ms)),
-                    SetNxExpiry::AtUnixMs(_) => Some(u64::MAX >> 12),
-                };
-                if grants.store.undo(&service, &key, &value, remaining_max_ms).await.is_ok() {
-                    grants.queues.recheck_key(&key);
-                    return;
-                }
-                failures += 1;
-                grants.clock.sleep_ms(grants.settings.retry_delay_ms(failures), Some(until)).await;
-            }
-        });
     }
 
     /// Records a `LOCK.*` grant, new or repeated. Call it before dropping the guard from `reserve_locks`.
@@ -245,14 +206,14 @@ impl Grants {
         now: MonotonicTime,
     ) {
         // Only a waiting SET NX can block the owner's release on this connection.
-        let connection = self.settings.lock_keys.have_waits().then_some(ctx.session);
+        let connection = self.shared.settings.lock_keys.have_waits().then_some(ctx.session);
         self.record_hold(key, HoldId::fenced(fence), connection, Some(lease_ms), now);
         self.index_hold(&ctx.user, key, (owner, fence), Some(lease_ms), now);
     }
 
     /// Records the hold that a transfer begins. It counts against the limit of `user`, who made the transfer.
     pub fn record_transfer(&self, user: &Arc<[u8]>, key: &LockKey, to: (&OwnerId, Fence), left_ms: Option<u64>) {
-        let now = self.clock.now();
+        let now = self.shared.now();
         self.record_hold(key, HoldId::fenced(to.1), None, left_ms, now);
         self.index_hold(user, key, to, left_ms, now);
     }
@@ -266,25 +227,19 @@ impl Grants {
         lease: SetNxExpiry,
         now: MonotonicTime,
     ) {
-        let lease_ms = set_nx_lease_ms(lease, self.clock.unix_ms_at(now));
+        let lease_ms = set_nx_lease_ms(lease, self.shared.clock.unix_ms_at(now));
         self.record_hold(key, HoldId::plain(value), Some(ctx.session), lease_ms, now);
-        if self.settings.users.limits(&ctx.user).locks_max.is_some()
+        if self.shared.settings.users.has_lock_limit(&ctx.user)
             && let Some(by) = held_by(value)
         {
-            self.holds.by_user.insert(&ctx.user, key, by, None, now);
+            self.shared.holds.by_user.insert(&ctx.user, key, by, None, now);
         }
     }
 
-    fn record_hold(
-        &self,
-        key: &LockKey,
-        id: HoldId,
-        connection: Option<u64>,
-        lease_ms: Option<u64>,
-        now: MonotonicTime,
-    ) {
-        let connection = connection.filter(|_| !self.deadlocks.is_off());
-        self.holds.record_begin(key, id, connection, lease_ms, now);
+    /// `client` is the connection that took the lock.
+    fn record_hold(&self, key: &LockKey, id: HoldId, client: Option<u64>, lease_ms: Option<u64>, now: MonotonicTime) {
+        let connection = client.filter(|_| !self.deadlocks.is_off());
+        self.shared.holds.record_begin(key, id, connection, lease_ms, now);
         if let Some(connection) = connection {
             self.deadlocks.record_hold_connection(key, id, connection);
         }
@@ -298,24 +253,22 @@ impl Grants {
         lease_ms: Option<u64>,
         now: MonotonicTime,
     ) {
-        let by = || HeldBy::Owner { owner: owner.clone(), fence, since_ms: self.clock.unix_ms_at(now) };
+        let by = || HeldBy::Owner { owner: owner.clone(), fence, since_ms: self.shared.clock.unix_ms_at(now) };
         if let Some(lease_ms) = lease_ms.filter(|_| self.deadlocks.counts_locks()) {
-            self.holds.by_owner.insert(owner, key, by(), Some(now.plus_ms(lease_ms)), now);
+            self.shared.holds.by_owner.insert(owner, key, by(), Some(now.plus_ms(lease_ms)), now);
         }
-        if self.settings.users.limits(user).locks_max.is_some() {
-            self.holds.by_user.insert(user, key, by(), None, now);
+        if self.shared.settings.users.has_lock_limit(user) {
+            self.shared.holds.by_user.insert(user, key, by(), None, now);
         }
     }
-}
 
-impl PeerHandler for Grants {
-    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
+    pub(crate) fn answer_peer(&self, request: &Request) -> Option<Args> {
         if request.method != FENCES {
             return None;
         }
-        let (offset_us, fence) = (request.number(0)?, request.number(1)?);
-        self.store.fences().observe_fence_offset(offset_us, self.store.fences().upstream_now_us());
-        self.store.fences().observe_fence(fence, self.store.fences().upstream_now_us());
+        let (offset_us, fence, fences) = (request.number(0)?, request.number(1)?, self.shared.store.fences());
+        fences.observe_fence_offset(offset_us, fences.upstream_now_us());
+        fences.observe_fence(fence, fences.upstream_now_us());
         Some(vec![number_arg(1)])
     }
 }

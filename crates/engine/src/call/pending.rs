@@ -7,7 +7,7 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_upstream::call::Caller;
 
 use super::request::Request;
-use super::waiter::ResumedCall;
+use super::waiter::SuspendedCall;
 use crate::clock::Clock;
 use crate::error::LockError;
 
@@ -24,14 +24,14 @@ pub enum Stage<C: Caller> {
     Refused(Box<LockError>),
     Admitted,
     /// Its first attempt was part of a batch, and did not settle it.
-    Attempted(Box<ResumedCall<C>>),
+    Attempted(Box<SuspendedCall<C>>),
 }
 
 impl<C: Caller> Stage<C> {
     /// When the call arrived.
     pub fn started_at(&self, clock: &Clock) -> MonotonicTime {
         match self {
-            Stage::Attempted(resumed) => resumed.started_at,
+            Stage::Attempted(suspended) => suspended.started_at,
             Stage::Refused(_) | Stage::Admitted => clock.now(),
         }
     }

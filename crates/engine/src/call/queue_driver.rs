@@ -12,48 +12,26 @@ use tokio::sync::Notify;
 
 use super::shards::Shards;
 use super::shards::entry::{Effects, HandOver};
-use crate::clock::Clock;
 use crate::deadlock::Deadlocks;
-use crate::health::Compatibility;
-use crate::settings::LockSettings;
 use crate::shared::Shared;
-use crate::stats::Stats;
-use crate::tasks::BackgroundTasks;
 use crate::value::to_observation;
 use crate::watch::WatchedKeys;
 
 /// Feeds events to the queues and starts the work that they ask for.
 pub struct QueueDriver {
-    watched_keys: WatchedKeys,
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    store: Arc<Store>,
-    shards: Arc<Shards>,
-    tasks: Arc<BackgroundTasks>,
-    compatibility: Arc<Compatibility>,
-    stats: Arc<Stats>,
+    pub watched_keys: WatchedKeys,
+    shared: Arc<Shared>,
     deadlocks: Arc<Deadlocks>,
 }
 
 impl QueueDriver {
-    pub fn new(shared: &Shared, deadlocks: Arc<Deadlocks>) -> Arc<Self> {
-        let Shared { clock, settings, store, shards, tasks, compatibility, stats, .. } = shared.clone();
-        Arc::new(QueueDriver {
-            watched_keys: WatchedKeys::new(),
-            clock,
-            settings,
-            store,
-            shards,
-            tasks,
-            compatibility,
-            stats,
-            deadlocks,
-        })
+    pub fn new(shared: Arc<Shared>, deadlocks: Arc<Deadlocks>) -> Arc<Self> {
+        Arc::new(QueueDriver { watched_keys: WatchedKeys::default(), shared, deadlocks })
     }
 
     /// Feeds an event to the queue of `key`, if there is one, and executes the effects.
     pub fn apply_event<C: Caller>(self: &Arc<Self>, key: &LockKey, event: Event, service: &C) {
-        if let Some(effects) = self.shards.feed(key, event, None, self.clock.now()) {
+        if let Some(effects) = self.shared.shards.feed(key, event, None, self.shared.now()) {
             self.execute_effects(effects, key, service);
         }
     }
@@ -70,47 +48,36 @@ impl QueueDriver {
             }));
         }
         if let Some(hand_over) = effects.hand_over {
-            self.tasks.spawn(run_hand_overs(self.clone(), key.clone(), hand_over, service.clone()));
+            self.shared.tasks.spawn(Box::pin(run_hand_overs(self.clone(), key.clone(), hand_over, service.clone())));
         }
     }
 
     /// Undoes a grant by its full value, and hands the key to the next waiter.
     pub fn undo_grant<C: Caller>(self: &Arc<Self>, key: &LockKey, value: Arc<[u8]>, lease_ms: u64, service: &C) {
-        let effects = self.shards.feed_or_create(key, Event::UndoGrant { value, lease_ms }, self.clock.now());
+        let effects = self.shared.shards.feed_or_create(key, Event::UndoGrant { value, lease_ms }, self.shared.now());
         self.execute_effects(effects, key, service);
     }
 
     /// Reports that the key may have changed. If it has waiters, it is read immediately.
     pub fn recheck_key(&self, key: &LockKey) {
-        self.shards.feed_deferred(key, Event::KeyChanged, self.clock.now());
+        self.shared.shards.feed_deferred(key, Event::KeyChanged, self.shared.now());
     }
 
     /// Starts watching `key`, which has gained its first waiter. Unless the watched master `sees_all_changes`, the queue keeps polling.
     fn watch_key(&self, key: &LockKey, sees_all_changes: bool) {
-        self.watched_keys.add_key(
-            key,
-            |key| self.has_waiters(key),
-            |is_watched| match is_watched {
-                true if !sees_all_changes => {}
-                true => self.shards.feed_deferred(key, Event::Watched, self.clock.now()),
-                false => self.mark_unwatched(key),
-            },
-        );
+        let report = |is_watched| match is_watched {
+            true if !sees_all_changes => {}
+            true => self.shared.shards.feed_deferred(key, Event::Watched, self.shared.now()),
+            false => self.mark_unwatched(key),
+        };
+        self.watched_keys.add_key(key, |key| self.shared.shards.waiter_count(key) > 0, report);
     }
 
     /// Switches a watched queue to polling. An unwatched queue is skipped, because the event would trigger an immediate read.
     pub fn mark_unwatched(&self, key: &LockKey) {
-        if self.shards.read(key, |queue| queue.is_watched()).unwrap_or(false) {
-            self.shards.feed_deferred(key, Event::Unwatched, self.clock.now());
+        if self.shared.shards.read(key, |queue| queue.is_watched()).unwrap_or(false) {
+            self.shared.shards.feed_deferred(key, Event::Unwatched, self.shared.now());
         }
-    }
-
-    pub fn has_waiters(&self, key: &LockKey) -> bool {
-        self.shards.read(key, |queue| queue.waiter_count() > 0).unwrap_or(false)
-    }
-
-    pub fn watched_keys(&self) -> &WatchedKeys {
-        &self.watched_keys
     }
 
     /// Reads a lock with the client's identity. A free key with waiters is handed over immediately.
@@ -120,10 +87,10 @@ impl QueueDriver {
         key: &LockKey,
         access: Access,
     ) -> Result<Option<HeldLock>, StoreError> {
-        let is_rule_key = self.settings.is_rule_key(key);
+        let is_rule_key = self.shared.settings.is_rule_key(key);
         let held = match access {
-            Access::Read => self.store.read_holder(caller, key, is_rule_key).await?,
-            Access::Update => self.store.read_holder_for_update(caller, key, is_rule_key).await?,
+            Access::Read => self.shared.store.read_holder(caller, key, is_rule_key).await?,
+            Access::Update => self.shared.store.read_holder_for_update(caller, key, is_rule_key).await?,
         };
         if held.is_none() {
             self.recheck_key(key);
@@ -149,14 +116,12 @@ pub struct PanicGuard<'a> {
 
 impl<'a> PanicGuard<'a> {
     /// Keep the guard until the queue has received the result.
-    #[inline]
     pub fn new(shards: &'a Shards, key: &'a LockKey, queue_id: u64) -> Self {
         PanicGuard { shards, key, queue_id }
     }
 }
 
 impl Drop for PanicGuard<'_> {
-    #[inline]
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.shards.abort_queue_by_id(self.key, self.queue_id);
@@ -166,14 +131,14 @@ impl Drop for PanicGuard<'_> {
 
 /// Runs one queue's timer until the queue stops needing it.
 async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, notify: &Arc<Notify>, service: &C) {
-    while let Some(at) = driver.shards.timer_at(key, notify) {
+    while let Some(at) = driver.shared.shards.timer_at(key, notify) {
         #[cfg(feature = "testing")]
         lockgate_telemetry::panic_guard::failpoint::hit("queue timer");
         match at {
             Some(at) => tokio::select! {
                 biased;
                 () = notify.notified() => continue,
-                () = driver.clock.sleep_until(at) => driver.apply_event(key, Event::Tick, service),
+                () = driver.shared.clock.sleep_until(at) => driver.apply_event(key, Event::Tick, service),
             },
             None => notify.notified().await,
         }
@@ -182,30 +147,26 @@ async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, no
 
 /// Runs the hand-over `first` and any that follow from it.
 async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first: HandOver, service: C) {
+    let Shared { clock, settings, store, shards, compatibility, stats, .. } = &*driver.shared;
     let mut next = Some(first);
     while let Some(HandOver { task, grant_step }) = next {
-        let store = &driver.store;
-        let _panic_guard = PanicGuard::new(&driver.shards, &key, grant_step.queue_id);
-        let (sent, times, offers) =
-            (grant_step.sent_script(), driver.clock.script_context(&grant_step), grant_step.offers);
-        let is_rule_key = driver.settings.is_rule_key(&key);
-        let since = driver.clock.now();
-        let handed = store.hand_over(&service, &key, &task, &offers, times, is_rule_key).await;
-        match &handed {
-            Ok(HandOverScriptReply::HandedToWaiter(handed, _)) => driver.stats.record_hand_over(&key, handed, since),
-            Ok(HandOverScriptReply::Confirmed(..)) => driver.stats.record_claim_confirmed(&key, since),
-            // The watch link, if available, also reports this holder.
-            Ok(HandOverScriptReply::StillHeld(held, _)) => driver.deadlocks.on_holder_observed(&key, Some(&held.value)),
-            _ => {}
-        }
-        let outcome = match handed {
-            Ok(HandOverScriptReply::HandedToWaiter(handed, registered)) => {
-                HandOverOutcome::HandedOver { recipient: handed, registered }
+        let _panic_guard = PanicGuard::new(shards, &key, grant_step.queue_id);
+        let (sent, times) = (grant_step.sent_script(), clock.script_context(&grant_step));
+        let (is_rule_key, since) = (settings.is_rule_key(&key), clock.now());
+        let outcome = match store.hand_over(&service, &key, &task, &grant_step.offers, times, is_rule_key).await {
+            Ok(HandOverScriptReply::HandedToWaiter(recipient, registered)) => {
+                stats.record_hand_over(&key, &recipient, since);
+                HandOverOutcome::HandedOver { recipient, registered }
             }
-            Ok(HandOverScriptReply::Confirmed(grant, registered)) => HandOverOutcome::Confirmed { grant, registered },
+            Ok(HandOverScriptReply::Confirmed(grant, registered)) => {
+                stats.record_claim_confirmed(&key, since);
+                HandOverOutcome::Confirmed { grant, registered }
+            }
             Ok(HandOverScriptReply::Free(registered)) => HandOverOutcome::Free { registered },
             Ok(HandOverScriptReply::Expired(registered)) => HandOverOutcome::ExpiryPassed { registered },
             Ok(HandOverScriptReply::StillHeld(held, registered)) => {
+                // The watch link, if available, also reports this holder.
+                driver.deadlocks.on_holder_observed(&key, Some(&held.value));
                 HandOverOutcome::Held { observed_lock: to_observation(store, held), registered }
             }
             Err(StoreError::Call(CallError::Unavailable(_))) => HandOverOutcome::NotSent,
@@ -213,7 +174,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
             Err(error) => {
                 let is_final = matches!(&error, StoreError::NotALock(_)) || error.is_wrong_type();
                 static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-                if driver.compatibility.is_compatible()
+                if compatibility.is_compatible()
                     && let Some(times) = LOG_LIMITER.record()
                 {
                     tracing::warn!(%key, %error, is_final, times, "the upstream refused to hand a lock over");
@@ -222,7 +183,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
             }
         };
         let event = Event::HandOverReply { sent, outcome };
-        let Some(mut effects) = driver.shards.feed(&key, event, None, driver.clock.now()) else {
+        let Some(mut effects) = shards.feed(&key, event, None, clock.now()) else {
             // A panic has aborted the queue meanwhile.
             return;
         };
@@ -232,7 +193,6 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
 }
 
 /// The script input for a key that has no waiters on this node.
-#[inline]
 pub fn grant_step_without_waiters(at: MonotonicTime, queue_id: u64) -> GrantStep {
     GrantStep { sent_at: at, attempts_known_until: at, queue_id, ..GrantStep::default() }
 }

@@ -1,34 +1,30 @@
-//! `SET … NX`, `SETNX` and known lock scripts on lock keys: the rule's terms, the wait queue, and what follows if queueing fails.
+//! `SET … NX`, `SETNX` and known lock scripts on lock keys: the rule's terms, the wait queue, and the plain command if queueing fails.
 
 use std::future::pending;
 use std::slice;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
-use lockgate_core::domain::{LockKey, MonotonicTime, SetNxExpiry};
-use lockgate_core::locks::{AcquireRequest, AcquireResult, Actor, ValueSpec};
+use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
+use lockgate_core::locks::{AcquireRequest, AcquireResult, Actor, Grant, MIN_UNIQUE_VALUE_BYTES, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxForm};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::plain::may_setnx;
+use lockgate_store::plain;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::is_max_clients_error;
 
-use super::admission::Admission;
-use super::grants::Grants;
-use super::ids::CallIds;
 use super::pending::Stage;
-use super::plain::PlainSetNx;
-use super::request::{Answer, SetNx, SetNxResult};
+use super::request::{SetNx, SetNxResult};
 use super::requester::{Requester, StopWaiting};
-use super::waiter::{WaitResult, Waiters};
-use crate::clock::Clock;
+use super::waiter::{WaitContext, WaitResult, wait_in_queue};
+use super::{LockPath, admission};
 use crate::context::RequestContext;
 use crate::error::{LockError, is_permission_error};
-use crate::peers::InheritedPositions;
-use crate::settings::{LockSettings, Rule};
+use crate::settings::Rule;
 use crate::shared::Shared;
-use crate::stats::Stats;
+use crate::stats::TrackedRequest;
 
 impl Rule {
     /// The effective lease of a `SET NX`: the rule's `default_ttl` if it has none, capped at `max_ttl`. The global settings apply only to
@@ -50,128 +46,149 @@ impl Rule {
     }
 }
 
-pub struct SetNxCalls {
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    call_ids: Arc<CallIds>,
-    stats: Arc<Stats>,
-    inherited_positions: Arc<InheritedPositions>,
-    admission: Arc<Admission>,
-    grants: Arc<Grants>,
-    waiters: Arc<Waiters>,
-    plain: Arc<PlainSetNx>,
+pub fn apply_rule(Shared { clock, settings, .. }: &Shared, rule: &Rule, args: &SetNxArgs<'_>) -> SetNx {
+    let wait_ms = settings.cap_wait_ms(rule.wait_ms);
+    // Only an absolute expiry needs the clock.
+    let is_absolute = matches!(args.lease, SetNxExpiry::AtUnixMs(_));
+    let latest_ms = if is_absolute { clock.unix_ms().saturating_add(wait_ms) } else { 0 };
+    // A restarted master votes again after the guard time, so no lease may be longer.
+    let lease = match (settings.restart_guard_ms(), rule.plain_lease(args.lease, latest_ms)) {
+        (0, lease) => lease,
+        (guard_ms, SetNxExpiry::AfterMs(ms)) => SetNxExpiry::AfterMs(ms.min(guard_ms)),
+        (guard_ms, lease @ SetNxExpiry::AtUnixMs(until)) if until <= latest_ms.saturating_add(guard_ms) => lease,
+        (guard_ms, _) => SetNxExpiry::AfterMs(guard_ms),
+    };
+    let (level, ticket_ms, max_queue) = (rule.level.unwrap_or_default(), rule.ticket_ms, rule.queue_max);
+    let (value, form, rule) = (args.value.into(), args.form, rule.name.clone());
+    SetNx { value, lease, form, rule, wait_ms, level, ticket_ms, max_queue }
 }
 
-impl SetNxCalls {
-    pub fn new(
-        shared: &Shared,
-        inherited_positions: Arc<InheritedPositions>,
-        admission: Arc<Admission>,
-        grants: Arc<Grants>,
-        waiters: Arc<Waiters>,
-        plain: Arc<PlainSetNx>,
-    ) -> Arc<Self> {
-        let Shared { clock, settings, call_ids, stats, .. } = shared.clone();
-        Arc::new(SetNxCalls {
-            clock,
-            settings,
-            call_ids,
-            stats,
-            inherited_positions,
-            admission,
-            grants,
-            waiters,
-            plain,
-        })
+/// Builds the queue's request. Unless it `may_queue`, it neither waits nor reserves a position.
+pub fn build_request(shared: &Shared, key: &LockKey, set_nx: &SetNx, may_queue: bool) -> AcquireRequest {
+    let Shared { clock, call_ids, inherited_positions, .. } = shared;
+    let (call, value, lease) = (call_ids.next(), &set_nx.value, set_nx.lease);
+    let (wait_ms, ticket_ms) = if may_queue { (set_nx.wait_ms, set_nx.ticket_ms) } else { (0, 0) };
+    // Do not wait beyond an absolute expiry time.
+    let useful_ms = match lease {
+        SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(clock.unix_ms()),
+        _ => u64::MAX,
+    };
+    // A short value does not identify its caller.
+    let may_inherit = inherited_positions.has_entries() && value.len() >= MIN_UNIQUE_VALUE_BYTES;
+    AcquireRequest {
+        call,
+        actor: if ticket_ms > 0 { Actor::Poller(value.clone()) } else { Actor::Call(call) },
+        value_spec: ValueSpec::SetNx { value: value.clone(), lease },
+        level: set_nx.level,
+        may_wait: wait_ms > 0,
+        ticket_ms,
+        max_waiters_override: set_nx.max_queue,
+        position: if may_inherit { inherited_positions.take(key, value, clock.now()) } else { None },
+        deadline: (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms.min(useful_ms))),
+    }
+}
+
+/// One `SET NX`.
+pub struct SetNxCall<'a, C> {
+    pub path: &'a Arc<LockPath>,
+    pub ctx: &'a RequestContext<C>,
+    pub key: &'a LockKey,
+    pub set_nx: &'a SetNx,
+}
+
+impl<C: Caller> SetNxCall<'_, C> {
+    /// Runs the call from `stage` to its result.
+    pub async fn run(&self, stage: Stage<C>, requester: &dyn Requester) -> SetNxResult {
+        let (Shared { clock, stats, .. }, set_nx) = (&*self.path.shared, self.set_nx);
+        let (keys, owner, by) = (slice::from_ref(self.key), &*set_nx.value, self.ctx.client_identity());
+        let (rule, wait_ms, since) = (Some(set_nx.rule.clone()), set_nx.wait_ms, stage.started_at(clock));
+        let tracker = stats.track(TrackedRequest { keys, owner, by, rule, wait_ms, since, is_batched: false });
+        let result = self.run_with_retries(stage, requester).await;
+        tracker.finish_set_nx(&result, set_nx.lease, clock.now());
+        result
     }
 
-    pub fn apply_rule(&self, rule: &Rule, args: &SetNxArgs<'_>) -> SetNx {
-        let wait_ms = rule.wait_ms.min(self.settings.max_wait_ms.get());
-        // Only an absolute expiry needs the clock.
-        let is_absolute = matches!(args.lease, SetNxExpiry::AtUnixMs(_));
-        let latest_ms = if is_absolute { self.clock.unix_ms().saturating_add(wait_ms) } else { 0 };
-        // A restarted master votes again after the guard time, so no lease may be longer.
-        let lease = match (self.settings.restart_guard_ms(), rule.plain_lease(args.lease, latest_ms)) {
-            (0, lease) => lease,
-            (guard_ms, SetNxExpiry::AfterMs(ms)) => SetNxExpiry::AfterMs(ms.min(guard_ms)),
-            (guard_ms, lease @ SetNxExpiry::AtUnixMs(until)) if until <= latest_ms.saturating_add(guard_ms) => lease,
-            (guard_ms, _) => SetNxExpiry::AfterMs(guard_ms),
+    /// A call that cannot be queued falls back to the plain command. One that never reached the upstream is retried when that is back.
+    async fn run_with_retries(&self, stage: Stage<C>, requester: &dyn Requester) -> SetNxResult {
+        let mut result = match stage {
+            Stage::Refused(error) => return Err(*error),
+            // The client gets the upstream's own error.
+            Stage::Admitted if self.lacks_setnx_permission().await => return Box::pin(self.send_plain()).await,
+            Stage::Admitted => self.queue(requester, requester.check_own_holds()).await,
+            Stage::Attempted(suspended) => {
+                let wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
+                self.result((suspended.resume)(wait).await, self.path.shared.now())
+            }
         };
-        SetNx {
-            value: args.value.into(),
-            lease,
-            form: args.form,
-            rule: rule.name.clone(),
-            wait_ms,
-            level: rule.level.unwrap_or_default(),
-            ticket_ms: rule.ticket_ms,
-            max_queue: rule.queue_max,
+        // The queue has retried a waiting call until its deadline.
+        if self.set_nx.wait_ms > 0 && is_unsent(&result) {
+            return result;
+        }
+        loop {
+            if matches!(result, Err(LockError::CannotQueue(_))) {
+                requester.on_script_rejected();
+                if self.path.is_fallback_allowed.load(Ordering::Relaxed) {
+                    record_fallback(&self.path.shared, self.key);
+                    result = Box::pin(self.send_plain()).await;
+                }
+            }
+            if !is_unsent(&result) || !requester.wait_for_recovery().await {
+                return result;
+            }
+            admission::check_audit_log(&self.path.shared)?;
+            result = self.queue(requester, None).await;
         }
     }
 
-    /// Runs a call from `stage` to its answer.
-    pub async fn run<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: LockKey,
-        set_nx: SetNx,
-        stage: Stage<C>,
-        requester: &dyn Requester,
-    ) -> Answer {
-        let by = ctx.client_identity();
-        let tracker = self.stats.track_set_nx(&key, &set_nx, &by, stage.started_at(&self.clock));
-        let result = SetNxCall { calls: self, ctx, key: &key, set_nx: &set_nx, requester }.run(stage).await;
-        tracker.finish_set_nx(&result, set_nx.lease, self.clock.now());
-        Answer::from_set_nx(key, set_nx, result)
+    /// The lock script runs `SET`, so the upstream would not check the permission for `SETNX`.
+    async fn lacks_setnx_permission(&self) -> bool {
+        self.set_nx.form == SetNxForm::SetNx
+            && !self.ctx.authorizer.is_local()
+            && !injected_bug("skip-setnx-permission-check")
+            && !Box::pin(plain::may_setnx(&self.ctx.caller, &self.key.name)).await
     }
 
-    /// Answers a call whose attempt in a batch got the final `answer` at `now`.
-    pub fn answer_batched<C>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: LockKey,
-        set_nx: SetNx,
-        answer: AcquireResult,
-        (started_at, now): (MonotonicTime, MonotonicTime),
-    ) -> Answer {
-        let result = self.set_nx_result(ctx, &key, &set_nx, Ok(Some(answer)), now);
-        let by = ctx.client_identity();
-        self.stats.track_set_nx(&key, &set_nx, &by, started_at).finish_set_nx(&result, set_nx.lease, now);
-        Answer::from_set_nx(key, set_nx, result)
-    }
-
-    /// Builds the queue's request. Unless it `may_queue`, it neither waits nor reserves a position.
-    pub fn build_set_nx_request(&self, key: &LockKey, set_nx: &SetNx, may_queue: bool) -> AcquireRequest {
-        let (call, value, lease) = (self.call_ids.next(), &set_nx.value, set_nx.lease);
-        let (wait_ms, ticket_ms) = if may_queue { (set_nx.wait_ms, set_nx.ticket_ms) } else { (0, 0) };
-        // Do not wait beyond an absolute expiry time.
-        let useful_ms = match lease {
-            SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(self.clock.unix_ms()),
-            _ => u64::MAX,
-        };
-        let positions = Some(&self.inherited_positions).filter(|positions| positions.has_entries());
-        AcquireRequest {
-            call,
-            actor: if ticket_ms > 0 { Actor::Poller(value.clone()) } else { Actor::Call(call) },
-            value_spec: ValueSpec::SetNx { value: value.clone(), lease },
-            level: set_nx.level,
-            may_wait: wait_ms > 0,
-            ticket_ms,
-            max_waiters_override: set_nx.max_queue,
-            position: positions.and_then(|positions| positions.take_inherited_position(key, value)),
-            deadline: (wait_ms > 0).then(|| self.clock.now().plus_ms(wait_ms.min(useful_ms))),
+    /// Takes the call through its queue. It stops waiting if `own_holds` finds a lock of its own connection.
+    async fn queue(&self, requester: &dyn Requester, own_holds: Option<LocalBoxFuture<'_, bool>>) -> SetNxResult {
+        let mut wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
+        if self.set_nx.wait_ms == 0 {
+            return self.enter_queue(true, &wait).await;
         }
+        // A free lock needs no check of the connection's holds, most of which have long ended.
+        if own_holds.is_some() && self.enter_queue(false, &wait).await? {
+            return Ok(true);
+        }
+        let default_stop = StopWaiting::default();
+        let stop_waiting = requester.stop_waiting().unwrap_or(&default_stop);
+        wait.stop_waiting = Some(stop_waiting);
+        // The hold found may be this call's own grant, whose reply is on another link. So the call is told to stop, and ends with the
+        // result of its attempt; it is never dropped with a grant in flight.
+        let stop_if_pointless = async {
+            tokio::select! {
+                biased;
+                _ = self.path.shared.compatibility.wait_until_incompatible() => {}
+                Some(true) = OptionFuture::from(own_holds) => {}
+            }
+            stop_waiting.trigger();
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            result = self.enter_queue(true, &wait) => result,
+            never = stop_if_pointless => never,
+        }
+    }
+
+    async fn enter_queue(&self, may_queue: bool, wait: &WaitContext<'_, C>) -> SetNxResult {
+        let SetNxCall { path, ctx, key, set_nx } = *self;
+        let _limit_guard = admission::reserve_locks(&path.shared, ctx, slice::from_ref(key)).await?;
+        let answer = wait_in_queue(path, key, build_request(&path.shared, key, set_nx, may_queue), wait).await;
+        self.result(answer, path.shared.now())
     }
 
     /// Records a grant, and converts the queue's answer.
-    fn set_nx_result<C>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: &LockKey,
-        set_nx: &SetNx,
-        answer: WaitResult,
-        now: MonotonicTime,
-    ) -> SetNxResult {
+    pub fn result(&self, answer: WaitResult, now: MonotonicTime) -> SetNxResult {
+        let SetNxCall { path, ctx, key, set_nx } = *self;
         let answer = match answer {
             Ok(Some(answer)) => answer,
             // A user with too many waiters gets nil, so that the client polls again.
@@ -180,7 +197,7 @@ impl SetNxCalls {
         };
         match answer {
             AcquireResult::Granted { .. } => {
-                self.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
+                path.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
                 Ok(true)
             }
             // Also at shutdown, because a refused client retries on another node.
@@ -196,93 +213,30 @@ impl SetNxCalls {
             AcquireResult::Unavailable(why) => Err(LockError::unavailable(why, CommandOutcome::MaybeSet)),
         }
     }
+
+    /// Sends the plain command, and confirms and records its grant like any other.
+    async fn send_plain(&self) -> SetNxResult {
+        let SetNxCall { path, ctx, key, set_nx: &SetNx { ref value, lease, form, .. } } = *self;
+        // The call may have waited since its admission.
+        admission::check_audit_log(&path.shared)?;
+        if !plain::set_nx(&ctx.caller, &ctx.service, &SetNxArgs { key: &key.name, value, lease, form }).await? {
+            return Ok(false);
+        }
+        let grant = Grant { fence: Fence(0), value: value.clone() };
+        let spec = ValueSpec::SetNx { value: value.clone(), lease };
+        path.grants.confirm_grant(key, (&grant, true), &spec, &ctx.service).await?;
+        path.grants.record_set_nx(ctx, key, value, lease, path.shared.now());
+        Ok(true)
+    }
 }
 
-/// One `SET NX` that runs alone.
-struct SetNxCall<'a, C> {
-    calls: &'a SetNxCalls,
-    ctx: &'a RequestContext<C>,
-    key: &'a LockKey,
-    set_nx: &'a SetNx,
-    requester: &'a dyn Requester,
-}
-
-impl<C: Caller> SetNxCall<'_, C> {
-    /// A call that cannot be queued falls back to the plain command. One that never reached the upstream is retried when that is back.
-    async fn run(&self, stage: Stage<C>) -> SetNxResult {
-        let SetNxCall { calls, ctx, key, set_nx, requester } = *self;
-        let mut result = match stage {
-            Stage::Refused(error) => return Err(*error),
-            // The client gets the upstream's own error.
-            Stage::Admitted if self.lacks_setnx_permission().await => {
-                return Box::pin(calls.plain.send(ctx, key, set_nx)).await;
-            }
-            Stage::Admitted => self.queue(requester.check_own_holds()).await,
-            Stage::Attempted(resumed) => {
-                let answer = resumed.wait_for_answer(ctx, None, requester).await;
-                calls.set_nx_result(ctx, key, set_nx, answer, calls.clock.now())
-            }
-        };
-        // The queue has retried a waiting call until its deadline.
-        if set_nx.wait_ms > 0 && is_unsent(&result) {
-            return result;
-        }
-        loop {
-            if matches!(result, Err(LockError::CannotQueue(_))) {
-                requester.on_script_rejected();
-                result = Box::pin(calls.plain.fall_back(ctx, key, set_nx)).await;
-            }
-            if !is_unsent(&result) || !requester.wait_for_recovery().await {
-                return result;
-            }
-            calls.admission.check_audit_log()?;
-            result = self.queue(None).await;
-        }
-    }
-
-    /// The lock script runs `SET`, so the upstream would not check the permission for `SETNX`.
-    async fn lacks_setnx_permission(&self) -> bool {
-        self.set_nx.form == SetNxForm::SetNx
-            && !self.ctx.authorizer.is_local()
-            && !injected_bug("skip-setnx-permission-check")
-            && !Box::pin(may_setnx(&self.ctx.caller, &self.key.name)).await
-    }
-
-    /// Takes the call through its queue. It stops waiting if `own_holds` finds a lock of its own connection.
-    async fn queue(&self, own_holds: Option<LocalBoxFuture<'_, bool>>) -> SetNxResult {
-        if self.set_nx.wait_ms == 0 {
-            return self.enter_queue(true, None).await;
-        }
-        // A free lock needs no check of the connection's holds, most of which have long ended.
-        if own_holds.is_some() && self.enter_queue(false, None).await? {
-            return Ok(true);
-        }
-        let default_stop = StopWaiting::default();
-        let stop_waiting = self.requester.stop_waiting().unwrap_or(&default_stop);
-        // The hold found may be this call's own grant, whose reply is on another link. So the call is told to stop, and ends with the
-        // result of its attempt; it is never dropped with a grant in flight.
-        let stop_if_pointless = async {
-            tokio::select! {
-                biased;
-                _ = self.calls.admission.upstream_failure() => {}
-                Some(true) = OptionFuture::from(own_holds) => {}
-            }
-            stop_waiting.trigger();
-            pending().await
-        };
-        tokio::select! {
-            biased;
-            result = self.enter_queue(true, Some(stop_waiting)) => result,
-            never = stop_if_pointless => never,
-        }
-    }
-
-    async fn enter_queue(&self, may_queue: bool, stop_waiting: Option<&StopWaiting>) -> SetNxResult {
-        let SetNxCall { calls, ctx, key, set_nx, requester } = *self;
-        let _limit_guard = calls.admission.reserve_locks(ctx, slice::from_ref(key)).await?;
-        let request = calls.build_set_nx_request(key, set_nx, may_queue);
-        let answer = calls.waiters.wait_in_queue(ctx, key, request, stop_waiting, None, requester).await;
-        calls.set_nx_result(ctx, key, set_nx, answer, calls.clock.now())
+fn record_fallback(shared: &Shared, key: &LockKey) {
+    if let Some(calls) = shared.stats.fallbacks.record() {
+        tracing::warn!(
+            %key, db = key.db, calls,
+            "could not queue SET NX; forwarding it as a plain command, without waiting or ordering; set fallback \
+             = false to reject such calls instead"
+        );
     }
 }
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use lockgate_core::locks::merged_graph::Cycle;
 use lockgate_core::locks::wait::Wait;
@@ -12,12 +12,10 @@ use parking_lot::Mutex;
 
 use super::Deadlocks;
 use super::codec::WAIT_EDGES;
-use crate::clock::Clock;
-use crate::peers::{Args, Origin, PeerHandler, PeerRpc, Request, number_arg, parse_number};
+use crate::peers::{Args, Request, number_arg, parse_number};
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::settings::DeadlockMode;
 use crate::shared::Shared;
-use crate::stats::Stats;
 
 const HISTORY_MAX: usize = 100;
 /// RPC arguments per deadlock (time, cycle, victim, policy), and per edge.
@@ -30,37 +28,27 @@ const HISTORY: &str = "deadlocks";
 pub struct DeadlockHistory {
     /// Newest first, each as its RPC arguments.
     history: Mutex<VecDeque<[Vec<u8>; ARGS_PER_ROW]>>,
-    broken_count: AtomicU64,
-    clock: Clock,
-    rpc: Arc<PeerRpc>,
-    stats: Arc<Stats>,
+    shared: Arc<Shared>,
     deadlocks: Arc<Deadlocks>,
 }
 
 impl DeadlockHistory {
-    pub fn new(shared: &Shared, deadlocks: Arc<Deadlocks>) -> Arc<Self> {
-        let Shared { clock, rpc, stats, .. } = shared.clone();
-        let (history, broken_count) = Default::default();
-        Arc::new(DeadlockHistory { history, broken_count, clock, rpc, stats, deadlocks })
-    }
-
-    /// The number of deadlocks whose victim was on this node.
-    pub fn broken_count(&self) -> u64 {
-        self.broken_count.load(Ordering::Relaxed)
+    pub fn new(shared: Arc<Shared>, deadlocks: Arc<Deadlocks>) -> Self {
+        DeadlockHistory { history: Mutex::default(), shared, deadlocks }
     }
 
     /// Logs, counts and publishes a deadlock whose victim was on this node.
     pub fn record_deadlock(&self, cycle: &Cycle, victim: &Wait, line: &str) {
         let (mode, policy) = *self.deadlocks.policy.lock();
-        self.broken_count.fetch_add(1, Ordering::Relaxed);
+        self.shared.stats.deadlock_count.fetch_add(1, Ordering::Relaxed);
         let policy = if mode == DeadlockMode::Prevent { "prevent" } else { policy.name() };
-        let at_ms = self.clock.unix_ms_at(self.clock.now());
+        let at_ms = self.shared.clock.steady_unix_ms();
         tracing::warn!(
             cycle = line, victim = %victim.display_name.escape_ascii(), policy, parties = cycle.steps().len(),
             "deadlock detected; aborted one of its calls"
         );
         let what = LockEventKind::Deadlock { cycle: line, policy };
-        self.stats.emit_event(what, &victim.key, &victim.display_name, None);
+        self.shared.stats.emit_event(what, &victim.key, &victim.display_name, None);
         let mut history = self.history.lock();
         history.truncate(HISTORY_MAX - 1);
         history.push_front([number_arg(at_ms), line.into(), victim.display_name.to_vec(), policy.into()]);
@@ -92,7 +80,7 @@ impl DeadlockHistory {
         sort_column: usize,
         max: usize,
     ) -> LockReply {
-        let responses = self.rpc.query(request).await;
+        let responses = self.shared.rpc.query(request).await;
         let all = std::iter::once(&local).chain(responses.received.iter().map(|(_, fields)| fields));
         let rows = all.flat_map(|fields| fields.chunks_exact(ARGS_PER_ROW));
         let mut rows: Vec<(u64, _)> = rows.filter_map(|row| Some((parse_number(&row[sort_column])?, row))).collect();
@@ -102,10 +90,8 @@ impl DeadlockHistory {
             LockReply::Map((0..ARGS_PER_ROW).map(field).collect())
         }))
     }
-}
 
-impl PeerHandler for DeadlockHistory {
-    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
+    pub(crate) fn answer_peer(&self, request: &Request) -> Option<Args> {
         (request.method == HISTORY).then(|| request.number(0)).flatten().map(|max| self.encode_history(max))
     }
 }

@@ -24,10 +24,8 @@ use lockgate_core::testing::injected_bug;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::call::Shards;
-use crate::clock::Clock;
-use crate::holds::{HoldId, Holds};
-use crate::peers::{Args, Membership, Origin, PeerHandler, Request, number_arg};
+use crate::holds::HoldId;
+use crate::peers::{Args, Request, number_arg};
 use crate::settings::DeadlockMode;
 use crate::shared::Shared;
 use crate::value::held_by;
@@ -52,29 +50,13 @@ pub struct Deadlocks {
     suspects: Mutex<FastSet<CallId>>,
     /// Wakes the search task.
     notify: Notify,
-    clock: Clock,
-    shards: Arc<Shards>,
-    membership: Arc<Membership>,
-    holds: Arc<Holds>,
+    shared: Arc<Shared>,
 }
 
 impl Deadlocks {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        let Shared { clock, shards, membership, holds, .. } = shared.clone();
+    pub fn new(shared: Arc<Shared>) -> Arc<Self> {
         let (policy, is_off, counts_locks, graph, wait_count, suspects, notify) = Default::default();
-        Arc::new(Self {
-            policy,
-            is_off,
-            counts_locks,
-            graph,
-            wait_count,
-            suspects,
-            notify,
-            clock,
-            shards,
-            membership,
-            holds,
-        })
+        Arc::new(Deadlocks { policy, is_off, counts_locks, graph, wait_count, suspects, notify, shared })
     }
 
     pub fn configure(&self, mode: DeadlockMode, policy: VictimPolicy) {
@@ -88,7 +70,7 @@ impl Deadlocks {
         self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
         self.counts_locks.store(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off, Ordering::Relaxed);
         if !self.counts_locks() {
-            self.holds.by_owner.clear();
+            self.shared.holds.by_owner.clear();
         }
     }
 
@@ -120,13 +102,8 @@ impl Deadlocks {
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
     pub fn track_pipelined_releases(self: &Arc<Self>, connection: u64) -> Option<PipelinedReleases> {
-        let releases = Vec::new();
-        (!self.is_off()).then(|| PipelinedReleases {
-            deadlocks: self.clone(),
-            connection,
-            releases,
-            published_count: 0,
-        })
+        let (releases, published_count) = Default::default();
+        (!self.is_off()).then(|| PipelinedReleases { deadlocks: self.clone(), connection, releases, published_count })
     }
 
     /// Adds a wait to the graph. The call's attempt found `value` in the key at `arrival_us` (upstream clock).
@@ -145,7 +122,7 @@ impl Deadlocks {
             ValueSpec::Lock { owner, .. } => Some(owner.clone()),
             ValueSpec::SetNx { .. } => None,
         };
-        let id = WaitId { node: self.membership.me().id.clone(), call: request.call };
+        let id = WaitId { node: self.shared.membership.me().id.clone(), call: request.call };
         let (display_name, level) = (request.value_spec.display_owner().into(), request.level);
         let wait = Wait { id, connection, owner, display_name, key: key.clone(), level, since_us: arrival_us };
         self.wait_count.fetch_add(1, Ordering::SeqCst);
@@ -184,25 +161,25 @@ impl Deadlocks {
         let observed = self.last_observed(key);
         let observed = observed.as_deref().filter(|_| value.is_none() || !injected_bug("prefer-stale-script-holder"));
         let by = observed.or(value).and_then(held_by);
-        let taken_by = by.as_ref().and_then(|by| self.holds.by_key.connection(key, by));
+        let taken_by = by.as_ref().and_then(|by| self.shared.holds.by_key.connection(key, by));
         graph.set_holder(key, by, taken_by)
     }
 
     /// The key's value as the watch link last saw it, if the key is watched.
     fn last_observed(&self, key: &LockKey) -> Option<Arc<[u8]>> {
-        self.shards.read(key, |queue| queue.last_observed().cloned()).flatten()
+        self.shared.shards.read(key, |queue| queue.last_observed().cloned()).flatten()
     }
 
     /// The keys that `owner` may hold through this node.
     pub fn keys_held_by(&self, owner: &OwnerId) -> Vec<LockKey> {
-        self.holds.by_owner.list(owner, COUNTED_LOCKS_MAX).into_iter().map(|hold| hold.key).collect()
+        self.shared.holds.by_owner.list(owner, COUNTED_LOCKS_MAX).into_iter().map(|hold| hold.key).collect()
     }
 
     /// Schedules a search from waits that may have closed a cycle. A call that no local call waits for is skipped: any cycle through it is
     /// found by the nodes that wait for it.
     fn schedule_deadlock_search(&self, calls: impl IntoIterator<Item = CallId>) {
         let mut graph = self.graph.lock();
-        let is_alone = self.membership.is_alone();
+        let is_alone = self.shared.membership.is_alone();
         let mut has_new = false;
         for call in calls {
             if !graph.is_awaited(call) || (is_alone && graph.find_cycle(call).is_none()) {
@@ -230,7 +207,7 @@ impl Deadlocks {
 
     /// The local waits that block the release of `holds`, and the local connections that took them.
     pub fn waits_blocking(&self, holds: &[Hold]) -> BlockingWaits {
-        let connection = |hold: &Hold| self.holds.by_key.connection(&hold.key, &hold.holder);
+        let connection = |hold: &Hold| self.shared.holds.by_key.connection(&hold.key, &hold.holder);
         let links = self.graph.lock().hold_dependencies(holds, connection);
         let links = links.into_iter().filter(|link| !self.is_being_undone(&link.hold));
         let links = links.filter_map(|link| Some(WaitEdge { to: self.refresh_wait(link.to)?, ..link }));
@@ -241,33 +218,31 @@ impl Deadlocks {
     /// Updates the wait's priority. Returns `None` if its call has been answered, since the graph keeps a wait until the client gets the
     /// reply.
     pub fn refresh_wait(&self, mut report: WaitReport) -> Option<WaitReport> {
-        report.wait.level = self.level_and_wait_ms(&report.wait, self.clock.now())?.0;
+        report.wait.level = self.level_and_wait_ms(&report.wait, self.shared.now())?.0;
         Some(report)
     }
 
     fn level_and_wait_ms(&self, wait: &Wait, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
-        self.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, now)).flatten()
+        self.shared.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, now)).flatten()
     }
 
     /// Whether this node is about to undo the hold.
     fn is_being_undone(&self, hold: &Hold) -> bool {
         let predicate = |value: &[u8]| held_by(value).as_ref() == Some(&hold.holder);
-        self.shards.read(&hold.key, |queue| queue.is_undoing_matching(predicate)).unwrap_or(false)
+        self.shared.shards.read(&hold.key, |queue| queue.is_undoing_matching(predicate)).unwrap_or(false)
     }
 
     fn local_edges(&self) -> Vec<Edge> {
         let waits: Vec<WaitReport> = self.graph.lock().all_waits().take(REPORTED_WAITS_MAX).collect();
-        let now = self.clock.now();
+        let now = self.shared.now();
         let edges = waits.into_iter().filter_map(|WaitReport { wait, holder }| {
             let waited_ms = number_arg(self.level_and_wait_ms(&wait, now)?.1);
             Some([wait.display_name.to_vec(), wait.key.name.to_vec(), holder?.display_name().to_vec(), waited_ms])
         });
         edges.collect()
     }
-}
 
-impl PeerHandler for Deadlocks {
-    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
+    pub(crate) fn answer_peer(&self, request: &Request) -> Option<Args> {
         Some(match &*request.method {
             codec::BLOCKING_WAITS => self.waits_blocking(&read_holds(request.args.iter().map(Vec::as_slice))?).encode(),
             codec::LOCKS_OF_OWNER => write_keys(&self.keys_held_by(&OwnerId::new(request.arg(0)?)?)),
@@ -344,7 +319,7 @@ mod tests {
     #[test]
     fn a_late_script_reply_does_not_overwrite_a_newer_holder() {
         let shared = Shared::new(Default::default());
-        let deadlocks = Deadlocks::new(&shared);
+        let deadlocks = Deadlocks::new(shared.clone());
         let (key, now) = (LockKey::new(0, b"k"), shared.clock.now());
         // Any event that keeps a queue alive will do.
         shared.shards.feed_or_create(&key, Event::UndoGrant { value: (*b"x").into(), lease_ms: 60_000 }, now);

@@ -16,17 +16,14 @@ use lockgate_core::locks::merged_graph::{Cycle, MergedWaitGraph};
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{HeldBy, Hold, Wait, WaitReport};
 use lockgate_core::testing::injected_bug;
-use lockgate_store::Store;
 use lockgate_upstream::router::Router;
 
 use super::Deadlocks;
 use super::codec::{self, BlockingWaits, count_fitting_request, read_keys, write_holds};
 use super::history::DeadlockHistory;
-use crate::call::{QueueDriver, Shards};
-use crate::clock::Clock;
+use crate::call::QueueDriver;
 use crate::error::LockError;
-use crate::holds::Holds;
-use crate::peers::{Membership, PeerRpc, RESPONSE_TIMEOUT, Request, number_arg};
+use crate::peers::{RESPONSE_TIMEOUT, Request, number_arg};
 use crate::shared::Shared;
 use crate::value::held_by;
 
@@ -49,53 +46,39 @@ struct SearchPass {
     is_partial: bool,
 }
 
-pub struct DeadlockSearch {
-    clock: Clock,
-    store: Arc<Store>,
-    shards: Arc<Shards>,
-    membership: Arc<Membership>,
-    rpc: Arc<PeerRpc>,
-    holds: Arc<Holds>,
-    deadlocks: Arc<Deadlocks>,
-    history: Arc<DeadlockHistory>,
-    queues: Arc<QueueDriver>,
+pub struct DeadlockSearch<'a> {
+    pub shared: &'a Shared,
+    pub deadlocks: &'a Deadlocks,
+    pub history: &'a DeadlockHistory,
+    pub queues: &'a Arc<QueueDriver>,
+    pub router: &'a Rc<Router>,
 }
 
-impl DeadlockSearch {
-    pub fn new(
-        shared: &Shared,
-        deadlocks: Arc<Deadlocks>,
-        history: Arc<DeadlockHistory>,
-        queues: Arc<QueueDriver>,
-    ) -> Self {
-        let Shared { clock, store, shards, membership, rpc, holds, .. } = shared.clone();
-        DeadlockSearch { clock, store, shards, membership, rpc, holds, deadlocks, history, queues }
-    }
-
+impl DeadlockSearch<'_> {
     /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker, and idles while detection is off.
-    pub async fn search_for_deadlocks(&self, router: &Rc<Router>) {
-        let (mut next_round, mut rounds) = (self.clock.now(), 0u64);
+    pub async fn run(self) {
+        let (mut next_round, mut rounds) = (self.shared.now(), 0u64);
         loop {
             let is_empty = self.deadlocks.graph.lock().is_empty();
             tokio::select! {
                 biased;
                 () = self.deadlocks.notify.notified() => {}
-                () = self.clock.sleep_until(next_round), if !is_empty => {}
+                () = self.shared.clock.sleep_until(next_round), if !is_empty => {}
             }
             let mut starts = std::mem::take(&mut *self.deadlocks.suspects.lock());
-            if self.clock.now() >= next_round {
-                next_round = self.clock.now().plus_ms(SEARCH_INTERVAL_MS);
+            if self.shared.now() >= next_round {
+                next_round = self.shared.now().plus_ms(SEARCH_INTERVAL_MS);
                 rounds += 1;
                 starts.extend(self.deadlocks.graph.lock().take_changed_waits(rounds.is_multiple_of(FULL_SEARCH_EVERY)));
             }
             if !starts.is_empty() {
-                self.search(router, &starts).await;
+                self.search(&starts).await;
             }
         }
     }
 
-    async fn search(&self, router: &Rc<Router>, starts: &FastSet<CallId>) {
-        let first = self.run_search_pass(router, starts).await;
+    async fn search(&self, starts: &FastSet<CallId>) {
+        let first = self.run_search_pass(starts).await;
         if first.is_partial {
             self.reschedule_search(starts);
         }
@@ -105,13 +88,13 @@ impl DeadlockSearch {
         tokio::time::sleep(std::time::Duration::from_millis(CONFIRM_AFTER_MS)).await;
         let local_calls = |cycle: &Cycle| self.local_waits(cycle).map(|wait| wait.id.call).collect::<Vec<_>>();
         let starts: FastSet<CallId> = first.cycles.iter().flat_map(local_calls).collect();
-        let second = self.run_search_pass(router, &starts).await;
+        let second = self.run_search_pass(&starts).await;
         let mut aborted: FastSet<CallId> = FastSet::default();
         for cycle in &first.cycles {
             let is_confirmed = second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation");
             // One victim may break several cycles.
             if is_confirmed && !local_calls(cycle).iter().any(|call| aborted.contains(call)) {
-                aborted.extend(self.abort_victim(router, cycle).await);
+                aborted.extend(self.abort_victim(cycle).await);
             }
         }
         self.reschedule_search(&starts);
@@ -124,8 +107,8 @@ impl DeadlockSearch {
     }
 
     /// Finds the cycles through the local waits `starts`, from freshly queried state.
-    async fn run_search_pass(&self, router: &Rc<Router>, starts: &FastSet<CallId>) -> SearchPass {
-        let is_alone = self.membership.is_alone();
+    async fn run_search_pass(&self, starts: &FastSet<CallId>) -> SearchPass {
+        let is_alone = self.shared.membership.is_alone();
         let starts: Vec<WaitReport> = {
             let mut graph = self.deadlocks.graph.lock();
             let mut may_be_in_cycle =
@@ -149,7 +132,7 @@ impl DeadlockSearch {
                 break;
             }
         }
-        let read = self.read_cycle_holders(router, &cycles).await;
+        let read = self.read_cycle_holders(&cycles).await;
         let is_intact = |cycle: &Cycle| {
             cycle.steps().iter().all(|step| read.get(&step.wait.key) == Some(&step.holder))
                 && self.local_waits(cycle).all(|wait| self.is_waiting(wait))
@@ -165,9 +148,12 @@ impl DeadlockSearch {
         let mut todo: FastSet<Hold> = starts.iter().filter_map(WaitReport::awaited_hold).collect();
         for _ in 0..ROUNDS_MAX {
             let holds: Vec<Hold> = todo.drain().collect();
-            merge(&mut merged, &self.membership.me().id, self.deadlocks.waits_blocking(&holds));
+            merge(&mut merged, &self.shared.membership.me().id, self.deadlocks.waits_blocking(&holds));
             let mut rest = &holds[..];
-            while !rest.is_empty() && !self.membership.is_alone() && !injected_bug("deadlock-search-ignores-peers") {
+            while !rest.is_empty()
+                && !self.shared.membership.is_alone()
+                && !injected_bug("deadlock-search-ignores-peers")
+            {
                 let fit = count_fitting_request(rest);
                 let chunk = &rest[..fit];
                 // A hold whose names exceed the request size limit is skipped.
@@ -175,8 +161,8 @@ impl DeadlockSearch {
                 if chunk.is_empty() {
                     continue;
                 }
-                let responses =
-                    self.rpc.query_except(Request::new(codec::BLOCKING_WAITS, write_holds(chunk)), &silent).await;
+                let request = Request::new(codec::BLOCKING_WAITS, write_holds(chunk));
+                let responses = self.shared.rpc.query_except(request, &silent).await;
                 silent.extend(responses.silent);
                 for (node, args) in responses.received {
                     merge(&mut merged, &node, BlockingWaits::decode(&args));
@@ -192,22 +178,21 @@ impl DeadlockSearch {
     }
 
     fn is_waiting(&self, wait: &Wait) -> bool {
-        self.shards.read(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
+        self.shared.shards.read(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
     }
 
     fn local_waits<'a>(&'a self, cycle: &'a Cycle) -> impl Iterator<Item = &'a Wait> {
-        cycle.steps().iter().map(|step| &step.wait).filter(|wait| wait.id.node == self.membership.me().id)
+        cycle.steps().iter().map(|step| &step.wait).filter(|wait| wait.id.node == self.shared.membership.me().id)
     }
 
     /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
-    async fn read_cycle_holders(&self, router: &Rc<Router>, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
+    async fn read_cycle_holders(&self, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
         let keys: FastSet<&LockKey> = cycles.iter().flat_map(Cycle::steps).map(|step| &step.wait.key).collect();
         let keys: Vec<&LockKey> = keys.into_iter().collect();
+        let (store, service) = (&self.shared.store, |key: &LockKey| self.router.service_caller(key.db));
         let mut read = FastMap::default();
         for chunk in keys.chunks(READ_BATCH_SIZE) {
-            let reads = chunk
-                .iter()
-                .map(async |key| self.store.read_confirmed_holder(&router.service_caller(key.db), key).await);
+            let reads = chunk.iter().map(async |key| store.read_confirmed_holder(&service(key), key).await);
             for (key, held) in chunk.iter().zip(join_all(reads).await) {
                 let Ok(held) = held else { continue };
                 let value = held.as_ref().map(|held| &*held.value);
@@ -219,39 +204,40 @@ impl DeadlockSearch {
     }
 
     /// Aborts the victim if it is local, and returns its call. Otherwise asks the victim's node to verify the cycle.
-    async fn abort_victim(&self, router: &Rc<Router>, cycle: &Cycle) -> Option<CallId> {
+    async fn abort_victim(&self, cycle: &Cycle) -> Option<CallId> {
         let (_, policy) = *self.deadlocks.policy.lock();
         let locks = match policy {
-            VictimPolicy::FewestLocks => self.count_locks(router, cycle).await?,
+            VictimPolicy::FewestLocks => self.count_locks(cycle).await?,
             _ => FastMap::default(),
         };
         let count = |wait: &Wait| wait.owner.as_ref().and_then(|owner| locks.get(owner)).copied().unwrap_or(0);
         let victim = cycle.victim(policy, count)?;
         let call = victim.id.call;
-        if victim.id.node != self.membership.me().id {
+        if victim.id.node != self.shared.membership.me().id {
             let request = Request::new(codec::SUSPECT, [number_arg(call.0)]);
-            self.rpc.call(RESPONSE_TIMEOUT, vec![victim.id.node.clone()], &request).await;
+            self.shared.rpc.call(RESPONSE_TIMEOUT, vec![victim.id.node.clone()], &request).await;
             return None;
         }
         let line = cycle.describe(&victim.id);
         let event = Event::Abort { call, error: LockError::Deadlock(line.clone()).to_string().into() };
-        let effects = self.shards.feed(&victim.key, event, None, self.clock.now())?;
+        let effects = self.shared.shards.feed(&victim.key, event, None, self.shared.now())?;
         let has_ended = effects.answered_count > 0;
         if has_ended {
             self.history.record_deadlock(cycle, victim, &line);
         }
-        self.queues.execute_effects(effects, &victim.key, &router.service_caller(victim.key.db));
+        self.queues.execute_effects(effects, &victim.key, &self.router.service_caller(victim.key.db));
         has_ended.then_some(call)
     }
 
     /// Counts the locks of each owner in `cycle` on all nodes, verifying each upstream. Returns `None` if a node did not respond, because
     /// nodes that did reach it would choose another victim. Later searches retry until it responds or is declared dead.
-    async fn count_locks(&self, router: &Rc<Router>, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
-        let mut locks = FastMap::default();
+    async fn count_locks(&self, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
+        let Shared { store, rpc, holds, .. } = self.shared;
+        let (service, mut locks) = (|key: &LockKey| self.router.service_caller(key.db), FastMap::default());
         for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
             let mut keys: FastSet<LockKey> = self.deadlocks.keys_held_by(owner).into_iter().collect();
-            let responses = self.rpc.query(Request::new(codec::LOCKS_OF_OWNER, [owner.as_bytes().to_vec()])).await;
-            let reachable = self.rpc.partition_peers(&[]).0;
+            let responses = rpc.query(Request::new(codec::LOCKS_OF_OWNER, [owner.as_bytes().to_vec()])).await;
+            let reachable = rpc.partition_peers(&[]).0;
             let is_incomplete = responses.silent.iter().any(|node| reachable.contains(node));
             if is_incomplete && !injected_bug("count-locks-without-silent-node") {
                 return None;
@@ -263,14 +249,12 @@ impl DeadlockSearch {
             let keys: Vec<LockKey> = keys.into_iter().collect();
             let mut held = 0;
             for chunk in keys.chunks(READ_BATCH_SIZE) {
-                let reads = chunk
-                    .iter()
-                    .map(async |key| self.store.read_holder(&router.service_caller(key.db), key, true).await);
+                let reads = chunk.iter().map(async |key| store.read_holder(&service(key), key, true).await);
                 for (key, value) in chunk.iter().zip(join_all(reads).await) {
                     let Ok(value) = value else { continue };
                     match value.as_ref().and_then(|held| held_by(&held.value)) {
                         Some(HeldBy::Owner { owner: holder, .. }) if holder == *owner => held += 1,
-                        _ => self.holds.by_owner.remove_if(owner, key, |_| true),
+                        _ => holds.by_owner.remove_if(owner, key, |_| true),
                     }
                 }
             }

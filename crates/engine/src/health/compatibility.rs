@@ -55,9 +55,7 @@ impl Compatibility {
                 return found.clone();
             }
             // `self` owns the sender, so the channel cannot close during this await.
-            if found.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
+            let _ = found.changed().await;
         }
     }
 }

@@ -5,7 +5,7 @@ mod webhook;
 mod webhook_client;
 
 pub use compatibility::{Compatibility, CompatibilityCheck};
-pub use webhook::Webhooks;
+pub use webhook::{post_events, run_health_alerts};
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,36 +15,29 @@ use lockgate_core::domain::Db;
 use lockgate_health::{
     Health, HealthReason, HealthReport, LockDistribution, ProbedMasters, Prober, VoteProblem, combine_reports,
 };
+use lockgate_store::ErrorKind;
 use lockgate_store::quorum::Eligibility;
-use lockgate_store::{ErrorKind, Store};
-use lockgate_telemetry::events::{EventHub, SystemEvent};
+use lockgate_telemetry::events::SystemEvent;
 use lockgate_tls::deciding_periods;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
-use crate::clock::Clock;
 use crate::reply::{LockReply, array, bulk, integer};
-use crate::settings::LockSettings;
 use crate::shared::Shared;
 
 /// Combines the probes of the upstream's servers into health reports.
 pub struct UpstreamHealth {
     health: Health,
     probed_masters: ProbedMasters,
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    store: Arc<Store>,
-    compatibility: Arc<Compatibility>,
-    events: Arc<EventHub>,
+    shared: Arc<Shared>,
 }
 
 impl UpstreamHealth {
-    pub(crate) fn new(shared: &Shared) -> Arc<Self> {
-        let Shared { clock, settings, store, compatibility, events, .. } = shared.clone();
-        let (health, probed_masters) = (Health::new(settings.health.clone()), ProbedMasters::default());
-        Arc::new(UpstreamHealth { health, probed_masters, clock, settings, store, compatibility, events })
+    pub(crate) fn new(shared: Arc<Shared>) -> Arc<Self> {
+        let (health, probed_masters) = (Health::new(shared.settings.health.clone()), ProbedMasters::default());
+        Arc::new(UpstreamHealth { health, probed_masters, shared })
     }
 
     pub fn health(&self) -> &Health {
@@ -53,13 +46,13 @@ impl UpstreamHealth {
 
     /// The health of the upstream and of this node's certificates.
     pub fn health_report(&self) -> HealthReport {
-        let now_s = (self.clock.unix_ms() / 1000).cast_signed();
+        let now_s = (self.shared.clock.unix_ms() / 1000).cast_signed();
         self.upstream_report().with_certificates(&deciding_periods(&self.health.validity_periods(), now_s), now_s)
     }
 
     /// The upstream's health from cached data. Also keeps the server's details refreshed for the next minute.
     pub fn upstream_report(&self) -> HealthReport {
-        let now = self.clock.now();
+        let now = self.shared.now();
         let Some(list) = self.probed_masters.get() else {
             self.health.request_details(now);
             return self.health.report(self.unusable_reason(), now);
@@ -88,7 +81,7 @@ impl UpstreamHealth {
 
     /// Probes the masters of a cluster or a quorum until dropped.
     pub async fn probe_masters(&self, topology: &Topology, settings: LinkSettings, servers: Servers) {
-        let (limits, clock) = (self.health.limits().clone(), self.clock.clone());
+        let (limits, clock) = (self.health.limits().clone(), self.shared.clock.clone());
         let prober = Prober { limits, settings, servers, now: Box::new(move || clock.now()) };
         Rc::new(prober).run(topology, &self.probed_masters).await;
     }
@@ -103,10 +96,10 @@ impl UpstreamHealth {
     pub async fn fresh_health_report(&self) -> HealthReport {
         match self.probed_masters.get() {
             Some(list) => {
-                let details = join_all(list.masters.iter().map(|(_, health)| health.refresh_details(self.clock.now())));
-                tokio::join!(details, self.refresh_votes());
+                let details = list.masters.iter().map(|(_, health)| health.refresh_details(self.shared.now()));
+                tokio::join!(join_all(details), self.refresh_votes());
             }
-            None => self.health.refresh_details(self.clock.now()).await,
+            None => self.health.refresh_details(self.shared.now()).await,
         }
         self.health_report()
     }
@@ -114,7 +107,7 @@ impl UpstreamHealth {
     /// On a quorum, checks which masters can vote, so that the next report is current.
     pub async fn refresh_votes(&self) {
         if self.probed_masters.get().is_some_and(|list| list.distribution == LockDistribution::Quorum) {
-            self.probed_masters.votes().refresh(self.clock.now()).await;
+            self.probed_masters.votes().refresh(self.shared.now()).await;
         }
     }
 
@@ -123,23 +116,23 @@ impl UpstreamHealth {
         let BreakerChange { server, state, last_failure: why } = change;
         let state = state.name();
         tracing::info!(upstream = %server, state, %why, "the circuit breaker changed state");
-        let at_ms = self.clock.unix_ms_at(self.clock.now());
-        self.events.emit_system_event(&SystemEvent::Breaker { upstream: server, state, reason: why }, at_ms);
+        let at_ms = self.shared.clock.steady_unix_ms();
+        self.shared.events.emit_system_event(&SystemEvent::Breaker { upstream: server, state, reason: why }, at_ms);
     }
 
     /// `LOCK.HEALTH`
     pub(crate) async fn health_reply(&self) -> LockReply {
         let report = self.fresh_health_report().await;
         let mut fields = score_fields(&report);
-        let (mode, servers) = (self.settings.lock_keys.general_mode(), self.health_by_server(&report));
-        fields.extend([("mode", bulk(mode.name())), ("node", bulk(self.store.node()))]);
+        let (mode, servers) = (self.shared.settings.lock_keys.general_mode(), self.health_by_server(&report));
+        fields.extend([("mode", bulk(mode.name())), ("node", bulk(self.shared.store.node()))]);
         fields.extend(measurement_fields(&report));
         fields.push(("upstreams", array(servers.iter().map(|(server, report)| server_reply(server, report)))));
         LockReply::Map(fields)
     }
 
     fn incompatibility_reason(&self) -> Option<String> {
-        self.compatibility.incompatibility().map(|incompatibility| incompatibility.to_string())
+        self.shared.compatibility.incompatibility().map(|incompatibility| incompatibility.to_string())
     }
 
     /// Checks the votes of `masters` whenever health is requested, until dropped. `addresses` are in the same order.
@@ -147,8 +140,8 @@ impl UpstreamHealth {
         let checks = self.probed_masters.votes();
         loop {
             checks.requested().await;
-            let started = self.clock.now();
-            let votes = self.store.client_keys().eligibility(masters, db).await;
+            let started = self.shared.now();
+            let votes = self.shared.store.client_keys().eligibility(masters, db).await;
             let problems =
                 addresses.iter().zip(votes).filter_map(|(address, vote)| Some((address.clone(), problem(vote)?)));
             checks.publish(problems.collect(), started);

@@ -2,22 +2,17 @@
 //! is not released, renewed or waited for. Each node tracks its own grants, and the leader tracks those of dead or unknown nodes.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::ListArgs;
 use lockgate_store::{HeldLock, Store};
-use lockgate_telemetry::events::{EventHub, LockEventKind};
+use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::router::Router;
 
-use super::Holds;
 use super::leases::{Lease, LeaseCheck};
-use crate::clock::Clock;
-use crate::peers::{Membership, parse_number};
-use crate::settings::LockSettings;
+use crate::peers::parse_number;
 use crate::shared::Shared;
-use crate::stats::Stats;
 use crate::value::fence_of;
 
 /// Least time between scans for locks that predate a subscriber, in ms. Every dashboard reload is a new subscriber.
@@ -28,62 +23,52 @@ const SCAN_COUNT: u64 = 1000;
 const SCAN_PAUSE_FACTOR: u32 = 4;
 
 /// Reads locks around the end of their leases, and reports those that expire.
-pub struct ExpiryWatcher {
-    clock: Clock,
-    store: Arc<Store>,
-    events: Arc<EventHub>,
-    membership: Arc<Membership>,
-    holds: Arc<Holds>,
-    stats: Arc<Stats>,
-    settings: Arc<LockSettings>,
+pub struct ExpiryWatcher<'a> {
+    pub shared: &'a Shared,
+    pub router: &'a Rc<Router>,
 }
 
-impl ExpiryWatcher {
-    pub fn new(shared: &Shared) -> Self {
-        let Shared { clock, settings, store, events, membership, holds, stats, .. } = shared.clone();
-        ExpiryWatcher { clock, store, events, membership, holds, stats, settings }
-    }
-
+impl ExpiryWatcher<'_> {
     /// Emits expiry events until dropped.
-    pub async fn run_expiry_events(&self, router: &Rc<Router>) {
-        tokio::join!(self.check_due_leases(router), self.scan_on_new_subscribers(router));
+    pub async fn run(self) {
+        tokio::join!(self.check_due_leases(), self.scan_on_new_subscribers());
     }
 
-    async fn check_due_leases(&self, router: &Rc<Router>) {
+    async fn check_due_leases(&self) {
         loop {
-            let (leases, due) = (&self.holds.by_expiry, self.holds.by_expiry.next_due());
+            let (leases, due) = (&self.shared.holds.by_expiry, self.shared.holds.by_expiry.next_due());
             tokio::select! {
                 biased;
                 () = leases.earliest_changed.notified() => {}
-                () = self.clock.sleep_until(due.unwrap_or_default()), if due.is_some() => {}
+                () = self.shared.clock.sleep_until(due.unwrap_or_default()), if due.is_some() => {}
             }
-            if !self.events.has_consumers() {
+            if !self.shared.events.has_consumers() {
                 leases.clear();
             }
-            while let Some(lease) = leases.first_due(self.clock.now()) {
-                self.check_lease(router, lease).await;
+            while let Some(lease) = leases.first_due(self.shared.now()) {
+                self.check_lease(lease).await;
             }
         }
     }
 
     /// Starts tracking the existing locks whenever events gain a subscriber.
-    async fn scan_on_new_subscribers(&self, router: &Rc<Router>) {
+    async fn scan_on_new_subscribers(&self) {
         loop {
-            self.events.consumer_added.notified().await;
-            let again_at = self.clock.now().plus_ms(SCAN_INTERVAL_MIN_MS);
-            self.track_existing_locks(router).await;
-            self.clock.sleep_until(again_at).await;
+            self.shared.events.consumer_added.notified().await;
+            let again_at = self.shared.now().plus_ms(SCAN_INTERVAL_MIN_MS);
+            self.track_existing_locks().await;
+            self.shared.clock.sleep_until(again_at).await;
         }
     }
 
     /// Several masters are not scanned.
-    async fn track_existing_locks(&self, router: &Rc<Router>) {
-        let db = router.default_db();
-        let service = router.service_caller(db);
+    async fn track_existing_locks(&self) {
+        let (Shared { store, settings, .. }, db) = (self.shared, self.router.default_db());
+        let service = self.router.service_caller(db);
         let mut args = ListArgs { cursor: 0, pattern: None, count: Some(SCAN_COUNT), owner: None };
-        while self.events.has_consumers() && Store::has_single_master(&service) {
-            let (begun, sent_at) = (tokio::time::Instant::now(), self.clock.now());
-            let page = self.store.list_locks(&service, db, &args, |key| self.settings.is_rule_key(key)).await;
+        while self.shared.events.has_consumers() && Store::has_single_master(&service) {
+            let (begun, sent_at) = (tokio::time::Instant::now(), self.shared.now());
+            let page = store.list_locks(&service, db, &args, |key| settings.is_rule_key(key)).await;
             let Ok((next, locks)) = page else { return };
             locks.into_iter().for_each(|(key, held)| self.track(&key, &held, sent_at));
             args.cursor = parse_number(&next).unwrap_or(0);
@@ -97,33 +82,33 @@ impl ExpiryWatcher {
     fn track(&self, key: &LockKey, HeldLock { value, left_ms }: &HeldLock, read_at: MonotonicTime) {
         let Some(left_ms) = left_ms else { return };
         // An existing entry is newer than the scan.
-        if !self.holds.by_expiry.contains(key) && self.should_report_expiry(LockValue::parse(value).as_ref()) {
-            self.holds.by_expiry.insert(key, owner_of(value), fence_of(value), read_at.plus_ms(*left_ms));
+        if !self.shared.holds.by_expiry.contains(key) && self.should_report_expiry(LockValue::parse(value).as_ref()) {
+            self.shared.holds.by_expiry.insert(key, owner_of(value), fence_of(value), read_at.plus_ms(*left_ms));
         }
     }
 
     /// Whether this node reports the lock's expiry. The granting node does, or the leader if that node is dead or unknown.
     fn should_report_expiry(&self, fields: Option<&LockValue<'_>>) -> bool {
-        let me = &self.membership.me().id;
+        let (membership, me) = (&self.shared.membership, &self.shared.membership.me().id);
         let granted_by = fields.map(|fields| fields.node);
         if granted_by == Some(me.as_bytes()) {
             return true;
         }
-        let is_granter_alive = granted_by.is_some_and(|node| self.membership.roster().is_alive(node));
-        !is_granter_alive && self.membership.roster().leader(self.clock.now()).is_some_and(|leader| leader == *me)
+        let is_granter_alive = granted_by.is_some_and(|node| membership.roster().is_alive(node));
+        !is_granter_alive && membership.roster().leader(self.shared.now()).is_some_and(|leader| leader == *me)
     }
 
     /// Reads a lock whose check is due, and either schedules the next check or reports the expiry.
-    async fn check_lease(&self, router: &Rc<Router>, lease: Lease) {
-        let Lease { key, owner, fence, .. } = &lease;
+    async fn check_lease(&self, lease: Lease) {
+        let (Lease { key, owner, fence, .. }, store) = (&lease, &self.shared.store);
         // Count the lease from the request. Counted from a slow reply, the next check would miss the lock and assume a release.
-        let sent_at = self.clock.now();
-        let Ok(held) = self.store.read_holder(&router.service_caller(key.db), key, true).await else {
-            self.holds.by_expiry.replace(&lease, None);
+        let sent_at = self.shared.now();
+        let Ok(held) = store.read_holder(&self.router.service_caller(key.db), key, true).await else {
+            self.shared.holds.by_expiry.replace(&lease, None);
             return;
         };
         // A read that may have run after the lease ended cannot distinguish expiry from deletion, and reports an expiry.
-        let is_late = lease.expires_at <= self.clock.now();
+        let is_late = lease.expires_at <= self.shared.now();
         let is_same_hold =
             held.as_ref().is_some_and(|held| owner_of(&held.value) == &**owner && fence_of(&held.value) == *fence);
         match held {
@@ -136,7 +121,7 @@ impl ExpiryWatcher {
                     next_check: LeaseCheck::for_remaining(left_ms, *fence),
                     ..lease.clone()
                 });
-                self.holds.by_expiry.replace(&lease, next);
+                self.shared.holds.by_expiry.replace(&lease, next);
             }
             _ => {
                 let has_expired = match lease.next_check {
@@ -144,8 +129,8 @@ impl ExpiryWatcher {
                     LeaseCheck::JustBeforeExpiry => is_late,
                     LeaseCheck::AfterExpiry => true,
                 };
-                if self.holds.by_expiry.replace(&lease, None) && has_expired {
-                    self.stats.emit_event(LockEventKind::Expired, key, owner, *fence);
+                if self.shared.holds.by_expiry.replace(&lease, None) && has_expired {
+                    self.shared.stats.emit_event(LockEventKind::Expired, key, owner, *fence);
                 }
             }
         }

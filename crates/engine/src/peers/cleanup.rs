@@ -6,19 +6,15 @@ use std::time::Duration;
 
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::{Store, StoreError};
-use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
+use lockgate_store::StoreError;
+use lockgate_telemetry::panic_guard::{Panicked, catch_panic, spawn_background};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::router::Router;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::membership::Membership;
-use crate::call::Shards;
-use crate::clock::Clock;
 use crate::error::LockError;
-use crate::health::Compatibility;
 use crate::reply::{CallResult, integer};
 use crate::shared::Shared;
 
@@ -41,35 +37,29 @@ struct PendingCleanup {
 
 pub struct QueueCleanup {
     pending: Mutex<PendingCleanup>,
-    clock: Clock,
-    store: Arc<Store>,
-    shards: Arc<Shards>,
-    compatibility: Arc<Compatibility>,
-    membership: Arc<Membership>,
+    shared: Arc<Shared>,
 }
 
 impl QueueCleanup {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        let Shared { clock, store, shards, compatibility, membership, .. } = shared.clone();
-        Arc::new(QueueCleanup { pending: Mutex::default(), clock, store, shards, compatibility, membership })
+    pub fn new(shared: Arc<Shared>) -> Arc<Self> {
+        Arc::new(QueueCleanup { pending: Mutex::default(), shared })
     }
 
     /// Starts a cleanup if one was requested, or if one is due and this node is responsible.
     pub fn start_if_due(self: &Arc<Self>, router: &Rc<Router>) {
-        let (now, mut pending) = (self.clock.now(), self.pending.lock());
-        let status = self.membership.leadership_status(now);
-        pending.is_due |= self.membership.roster().take_orphans();
+        let (membership, now, mut pending) = (&self.shared.membership, self.shared.now(), self.pending.lock());
+        let status = membership.leadership_status(now);
+        pending.is_due |= membership.roster().take_orphans();
         if status.peer_is_leader && !status.is_leader {
             // The leader has seen the same failures and cleans up after them.
             (pending.is_due, pending.is_initial_done) = (false, true);
         }
-        let is_due = pending.is_due || (!pending.is_initial_done && (status.has_peers || self.membership.is_in_use()));
+        let is_due = pending.is_due || (!pending.is_initial_done && (status.has_peers || membership.is_in_use()));
         let is_responsible = status.is_leader || !status.has_peers;
-        if (is_due && is_responsible && self.membership.roster().knows_all_peers(now)) || !pending.requesters.is_empty()
-        {
+        if (is_due && is_responsible && membership.roster().knows_all_peers(now)) || !pending.requesters.is_empty() {
             (pending.is_due, pending.is_initial_done) = (false, true);
             // A separate task, so that the leader lease is still renewed.
-            tokio::task::spawn_local(self.clone().clean(router.clone(), std::mem::take(&mut pending.requesters)));
+            spawn_background(Box::pin(self.clone().clean(router.clone(), std::mem::take(&mut pending.requesters))));
         }
     }
 
@@ -81,7 +71,7 @@ impl QueueCleanup {
             Ok(removed) => tracing::info!(removed, "removed queue entries left by dead nodes"),
             Err(error) => {
                 static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-                if self.compatibility.is_compatible()
+                if self.shared.compatibility.is_compatible()
                     && let Some(times) = LOG_LIMITER.record()
                 {
                     tracing::warn!(%error, times, "could not remove queue entries left by dead nodes");
@@ -102,10 +92,10 @@ impl QueueCleanup {
     /// Removes from all queues the registrations of dead nodes, and this node's own that have no waiter.
     async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
         let mut removed = 0;
-        for db in self.store.nodes().databases(&router.service_caller(router.default_db())).await? {
+        for db in self.shared.store.nodes().databases(&router.service_caller(router.default_db())).await? {
             let (service, mut cursor) = (router.service_caller(db), b"0".to_vec());
             loop {
-                let scanned = self.store.nodes().scan_queues(&service, &cursor).await?;
+                let scanned = self.shared.store.nodes().scan_queues(&service, &cursor).await?;
                 for queue in scanned.queues {
                     removed += self.clean_queue(&service, db, &queue).await?;
                 }
@@ -118,30 +108,30 @@ impl QueueCleanup {
     }
 
     async fn clean_queue<C: Caller>(&self, service: &C, db: Db, queue: &[u8]) -> Result<u64, StoreError> {
-        let Some(name) = self.store.layout().lock_name_of_queue(queue) else { return Ok(0) };
+        let Some(name) = self.shared.store.layout().lock_name_of_queue(queue) else { return Ok(0) };
         let key = LockKey::new(db, name);
-        let mut stale = self.store.nodes().registrations(service, queue).await?;
-        stale.retain(|(node, _)| match **node == *self.membership.me().id.as_bytes() {
-            true => self.shards.read(&key, |queue| queue.waiter_count()).unwrap_or(0) == 0,
-            false => !self.membership.roster().is_alive(node),
+        let mut stale = self.shared.store.nodes().registrations(service, queue).await?;
+        stale.retain(|(node, _)| match **node == *self.shared.membership.me().id.as_bytes() {
+            true => self.shared.shards.waiter_count(&key) == 0,
+            false => !self.shared.membership.roster().is_alive(node),
         });
         if stale.is_empty() {
             return Ok(0);
         }
-        self.store.nodes().remove_registrations(service, queue, &stale).await
+        self.shared.store.nodes().remove_registrations(service, queue, &stale).await
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.
     pub async fn run_command<C: Caller>(&self, caller: &C) -> CallResult {
         // The cleanup uses Lockgate's own links, so first check that the upstream's ACL lets the client scan queues.
-        self.store.nodes().scan_queues(caller, b"0").await?;
+        self.shared.store.nodes().scan_queues(caller, b"0").await?;
         if !self.discover_peers().await {
             let reason = "this node is not receiving node messages, so it cannot detect dead nodes; see its log";
             return Err(LockError::unavailable(reason, CommandOutcome::TryAgain));
         }
         let (requester, removed) = oneshot::channel();
         self.pending.lock().requesters.push(requester);
-        self.membership.wake_housekeeping.notify_one();
+        self.shared.membership.wake_housekeeping.notify_one();
         let incomplete =
             |why| LockError::unavailable(format!("{why}; cleanup is incomplete"), CommandOutcome::TryAgain);
         removed.await.map_err(|_| LockError::ShuttingDown)?.map(integer).map_err(incomplete)
@@ -150,15 +140,15 @@ impl QueueCleanup {
     /// Waits until this node knows all its peers, which takes one node timeout after the watch link has subscribed. A link that is
     /// still connecting, or reconnects meanwhile, gets one more. Returns whether the peers are known.
     async fn discover_peers(&self) -> bool {
-        let timeout_ms = self.membership.me().timeout_ms;
-        let deadline = self.clock.now().plus_ms(timeout_ms.saturating_mul(2));
+        let timeout_ms = self.shared.membership.me().timeout_ms;
+        let deadline = self.shared.now().plus_ms(timeout_ms.saturating_mul(2));
         loop {
-            let (known_at, now) = (self.membership.roster().discovery_complete_at(), self.clock.now());
+            let (known_at, now) = (self.shared.membership.roster().discovery_complete_at(), self.shared.now());
             let earliest = known_at.unwrap_or(now.plus_ms(timeout_ms));
             if earliest <= now || earliest > deadline {
-                return self.membership.roster().knows_all_peers(now);
+                return self.shared.membership.roster().knows_all_peers(now);
             }
-            self.clock.sleep_until(known_at.unwrap_or(now.plus_ms(SUBSCRIPTION_POLL_MS))).await;
+            self.shared.clock.sleep_until(known_at.unwrap_or(now.plus_ms(SUBSCRIPTION_POLL_MS))).await;
         }
     }
 }

@@ -3,11 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use lockgate_telemetry::events::{AuditEvent, EventClient, EventHub};
+use lockgate_telemetry::events::{AuditEvent, EventClient};
 
-use super::rpc::PeerRpc;
-use super::wire::{Args, Origin, PeerHandler, Request};
-use crate::clock::Clock;
+use super::wire::{Args, Origin, Request};
 use crate::shared::Shared;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,15 +22,12 @@ type ApplyConfigFn = Box<dyn Fn(&ConfigPairs) -> Result<(), String> + Send + Syn
 
 pub struct PeerConfig {
     apply: OnceLock<ApplyConfigFn>,
-    clock: Clock,
-    events: Arc<EventHub>,
-    rpc: Arc<PeerRpc>,
+    shared: Arc<Shared>,
 }
 
 impl PeerConfig {
-    pub(crate) fn new(shared: &Shared) -> Arc<Self> {
-        let Shared { clock, events, rpc, .. } = shared.clone();
-        Arc::new(PeerConfig { apply: OnceLock::new(), clock, events, rpc })
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        PeerConfig { apply: OnceLock::new(), shared }
     }
 
     /// Registers the callback that applies settings received from peers.
@@ -42,13 +37,13 @@ impl PeerConfig {
 
     /// Sets `pairs` on all peers. Returns the peers that failed, with their reasons.
     pub async fn configure_peers(&self, pairs: &ConfigPairs) -> Vec<(Arc<str>, String)> {
-        let (reachable, unreachable) = self.rpc.partition_peers(&[]);
+        let (reachable, unreachable) = self.shared.rpc.partition_peers(&[]);
         if reachable.is_empty() && unreachable.is_empty() {
             return Vec::new();
         }
         let args = pairs.iter().flat_map(|(name, value)| [name, value]);
         let request = Request::new(CONFIGURE, args.map(|arg| arg.clone().into_bytes()).collect::<Args>());
-        let responses = self.rpc.call(RESPONSE_TIMEOUT, reachable, &request).await;
+        let responses = self.shared.rpc.call(RESPONSE_TIMEOUT, reachable, &request).await;
         let refused = responses.received.into_iter().filter_map(|(node, args)| match args.first() {
             Some(status) if status == OK_RESPONSE => None,
             Some(why) => Some((node, String::from_utf8_lossy(why).into_owned())),
@@ -57,10 +52,8 @@ impl PeerConfig {
         let silent = responses.silent.into_iter().chain(unreachable).map(|node| (node, "no reply".to_owned()));
         refused.chain(silent).collect()
     }
-}
 
-impl PeerHandler for PeerConfig {
-    fn answer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
+    pub(crate) fn answer_peer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
         if request.method != CONFIGURE {
             return None;
         }
@@ -74,7 +67,7 @@ impl PeerHandler for PeerConfig {
         let author = EventClient { session: 0, user: format!("(node {})", origin.node).as_bytes().into() };
         for (name, value) in &pairs {
             let audit_event = AuditEvent::Configured { name: name.clone(), value: value.clone() };
-            self.events.emit_audit_event(&audit_event, &author, self.clock.unix_ms());
+            self.shared.events.emit_audit_event(&audit_event, &author, self.shared.clock.unix_ms());
             tracing::info!(name, value, node = origin.node, "LOCK.CONFIG SETALL on another node");
         }
         Some(vec![OK_RESPONSE.to_vec()])

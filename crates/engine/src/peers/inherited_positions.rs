@@ -4,17 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use lockgate_core::domain::{CallId, FastMap, LockKey, MonotonicTime};
-use lockgate_core::locks::MIN_UNIQUE_VALUE_BYTES;
 use lockgate_core::locks::rank::QueuePosition;
 use parking_lot::Mutex;
 
-use super::membership::Membership;
 use super::rpc::PeerRpc;
-use super::wire::{Args, Origin, PeerHandler, Request, number_arg, parse_number};
-use crate::call::{Shards, WaiterPosition};
-use crate::clock::Clock;
-use crate::settings::LockSettings;
-use crate::shared::Shared;
+use super::wire::{Args, Request, number_arg, parse_number};
+use crate::call::WaiterPosition;
 
 /// Most positions sent to peers, and most stored from them.
 const POSITIONS_MAX: usize = 10_000;
@@ -27,24 +22,14 @@ const INHERIT: &str = "stood";
 type PositionMap = FastMap<(LockKey, Arc<[u8]>), (QueuePosition, MonotonicTime)>;
 
 /// Positions received from nodes that have shut down.
+#[derive(Default)]
 pub struct InheritedPositions {
     positions: Mutex<PositionMap>,
     /// Lets lookups skip the mutex while the map is empty.
     has_entries: AtomicBool,
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    shards: Arc<Shards>,
-    membership: Arc<Membership>,
-    rpc: Arc<PeerRpc>,
 }
 
 impl InheritedPositions {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        let Shared { clock, settings, shards, membership, rpc, .. } = shared.clone();
-        let (positions, has_entries) = Default::default();
-        Arc::new(InheritedPositions { positions, has_entries, clock, settings, shards, membership, rpc })
-    }
-
     fn insert_all(&self, waiters: &[WaiterPosition], until: MonotonicTime, now: MonotonicTime) {
         let mut positions = self.positions.lock();
         positions.retain(|_, (_, until)| now < *until);
@@ -70,31 +55,21 @@ impl InheritedPositions {
         self.has_entries.load(Ordering::Relaxed)
     }
 
-    /// Sends the positions of the local waiters to the peers before shutdown. Resolves when they respond or time out.
-    pub async fn send_positions_to_peers(&self) {
-        if self.membership.is_alone() {
-            return;
-        }
-        let waiters: Vec<WaiterPosition> = self.shards.waiter_positions(POSITIONS_MAX);
-        if !waiters.is_empty() {
-            self.rpc.query(Request::new(INHERIT, encode(&waiters))).await;
-        }
-    }
-
-    /// Takes the inherited position of a `SET NX`, if its `value` is long enough to identify the caller.
-    pub fn take_inherited_position(&self, key: &LockKey, value: &[u8]) -> Option<QueuePosition> {
-        if value.len() < MIN_UNIQUE_VALUE_BYTES { None } else { self.take(key, value, self.clock.now()) }
-    }
-}
-
-impl PeerHandler for InheritedPositions {
-    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
+    /// Stores the positions that a peer has sent, for `reserved_ms`.
+    pub fn answer_peer(&self, request: &Request, reserved_ms: u64, now: MonotonicTime) -> Option<Args> {
         if request.method != INHERIT {
             return None;
         }
-        let now = self.clock.now();
-        self.insert_all(&decode(&request.args)?, now.plus_ms(self.settings.position_reserved_ms), now);
+        self.insert_all(&decode(&request.args)?, now.plus_ms(reserved_ms), now);
         Some(Vec::new())
+    }
+}
+
+/// Sends the positions of the local `waiters` to the peers. Resolves when they respond or time out.
+pub async fn send_positions(rpc: &PeerRpc, mut waiters: Vec<WaiterPosition>) {
+    waiters.truncate(POSITIONS_MAX);
+    if !waiters.is_empty() {
+        rpc.query(Request::new(INHERIT, encode(&waiters))).await;
     }
 }
 
@@ -127,7 +102,7 @@ mod tests {
 
     #[test]
     fn an_inherited_position_expires_and_can_be_taken_once() {
-        let (inherited, key) = (InheritedPositions::new(&Shared::new(Default::default())), LockKey::new(0, b"k"));
+        let (inherited, key) = (InheritedPositions::default(), LockKey::new(0, b"k"));
         assert_eq!(inherited.take(&key, b"ann", MonotonicTime(0)), None);
         inherited.insert_all(&[waiters("ann", 5), waiters("bob", 6)], MonotonicTime(100), MonotonicTime(0));
         assert_eq!(inherited.take(&key, b"ann", MonotonicTime(1)).map(|position| position.arrival_us), Some(5));

@@ -6,14 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_store::{Store, StoreError};
+use lockgate_store::StoreError;
 use lockgate_upstream::router::Router;
 
 use super::cleanup::QueueCleanup;
-use super::membership::Membership;
-use super::rpc::PeerRpc;
-use super::wire::{Args, Origin, PeerHandler, Request, number_arg};
-use crate::clock::Clock;
+use super::wire::{Args, Request, number_arg};
 use crate::shared::Shared;
 
 /// How often a forced election checks for a new leader.
@@ -24,42 +21,38 @@ const RESIGN: &str = "cede";
 
 pub struct Leadership {
     must_resign: AtomicBool,
-    clock: Clock,
-    store: Arc<Store>,
-    membership: Arc<Membership>,
-    rpc: Arc<PeerRpc>,
+    shared: Arc<Shared>,
     cleanup: Arc<QueueCleanup>,
 }
 
 impl Leadership {
-    pub fn new(shared: &Shared, cleanup: Arc<QueueCleanup>) -> Arc<Self> {
-        let Shared { clock, store, membership, rpc, .. } = shared.clone();
-        Arc::new(Leadership { must_resign: AtomicBool::new(false), clock, store, membership, rpc, cleanup })
+    pub fn new(shared: Arc<Shared>, cleanup: Arc<QueueCleanup>) -> Self {
+        Leadership { must_resign: AtomicBool::new(false), shared, cleanup }
     }
 
     /// Competes for leadership and runs cleanups until dropped.
     pub async fn run_housekeeping(&self, router: &Rc<Router>) {
         // A node that has resigned does not compete again until this time.
-        let mut abstains_until = self.clock.now();
+        let mut abstains_until = self.shared.now();
         loop {
-            let next_heartbeat = self.clock.now().plus_ms(self.membership.me().heartbeat_ms);
+            let next_heartbeat = self.shared.now().plus_ms(self.shared.membership.me().heartbeat_ms);
             // The first cleanup is due as soon as peer discovery completes.
-            let discovery_complete_at = self.membership.roster().discovery_complete_at();
+            let discovery_complete_at = self.shared.membership.roster().discovery_complete_at();
             let deadlines = [discovery_complete_at, Some(abstains_until)].into_iter().flatten();
-            let wake_at = deadlines.filter(|at| *at > self.clock.now()).fold(next_heartbeat, MonotonicTime::min);
+            let wake_at = deadlines.filter(|at| *at > self.shared.now()).fold(next_heartbeat, MonotonicTime::min);
             tokio::select! {
                 biased;
-                () = self.membership.wake_housekeeping.notified() => {}
-                () = self.clock.sleep_until(wake_at) => {}
+                () = self.shared.membership.wake_housekeeping.notified() => {}
+                () = self.shared.clock.sleep_until(wake_at) => {}
             }
             #[cfg(feature = "testing")]
             lockgate_telemetry::panic_guard::failpoint::hit("node housekeeping");
             if self.must_resign.swap(false, Ordering::SeqCst) {
                 self.resign_leadership(router).await;
-                abstains_until = self.clock.now().plus_ms(self.membership.me().timeout_ms);
-                self.membership.request_heartbeat();
+                abstains_until = self.shared.now().plus_ms(self.shared.membership.me().timeout_ms);
+                self.shared.membership.request_heartbeat();
             }
-            if abstains_until <= self.clock.now() {
+            if abstains_until <= self.shared.now() {
                 self.update_leadership(router).await;
             }
             self.cleanup.start_if_due(router);
@@ -68,43 +61,43 @@ impl Leadership {
 
     /// Acquires, renews or releases the leader lock. A lone node leads without it.
     async fn update_leadership(&self, router: &Rc<Router>) {
-        let begun = self.clock.now();
-        let status = self.membership.leadership_status(begun);
+        let begun = self.shared.now();
+        let status = self.shared.membership.leadership_status(begun);
         if status.is_leader && !status.has_peers {
             return self.resign_leadership(router).await;
         }
         let is_candidate = status.has_peers && (status.is_leader || !status.peer_is_leader);
-        if !is_candidate || !self.membership.roster().can_reach_peers(begun) {
+        if !is_candidate || !self.shared.membership.roster().can_reach_peers(begun) {
             return;
         }
-        let lease_ms = self.membership.me().timeout_ms;
+        let lease_ms = self.shared.membership.me().timeout_ms;
         let until = match self.set_leader_lease(router, lease_ms).await {
             // Counted from before the request, so that this node never leads beyond the upstream's lease.
             Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
             Err(error) => return tracing::debug!(%error, "could not determine whether this node is the leader"),
         };
-        if self.membership.roster().set_leader_until(until, self.clock.now()) {
+        if self.shared.membership.roster().set_leader_until(until, self.shared.now()) {
             match until {
                 Some(_) => tracing::info!("this node is now the leader"),
                 None => tracing::info!("this node is no longer the leader"),
             }
-            self.membership.request_heartbeat();
+            self.shared.membership.request_heartbeat();
         }
     }
 
     /// Asks the leader to resign. Returns the old and the current leader once they differ, or after two node timeouts.
     pub async fn force_election(&self) -> (Option<Arc<str>>, Option<Arc<str>>) {
-        let before = self.membership.roster().leader(self.clock.now());
-        if self.membership.is_alone() {
+        let before = self.shared.membership.roster().leader(self.shared.now());
+        if self.shared.membership.is_alone() {
             return (before.clone(), before);
         }
         if !self.request_resignation() {
-            self.rpc.query(Request::new(RESIGN, [])).await;
+            self.shared.rpc.query(Request::new(RESIGN, [])).await;
         }
-        let until = self.clock.now().plus_ms(self.membership.me().timeout_ms.saturating_mul(2));
+        let until = self.shared.now().plus_ms(self.shared.membership.me().timeout_ms.saturating_mul(2));
         loop {
-            let leader = self.membership.roster().leader(self.clock.now());
-            if (leader.is_some() && leader != before) || self.clock.now() >= until {
+            let leader = self.shared.membership.roster().leader(self.shared.now());
+            if (leader.is_some() && leader != before) || self.shared.now() >= until {
                 return (before, leader);
             }
             tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
@@ -113,8 +106,8 @@ impl Leadership {
 
     /// Releases the leader lock, so that the peers need not wait for it to expire.
     pub async fn resign_leadership(&self, router: &Rc<Router>) {
-        if self.membership.leadership_status(self.clock.now()).is_leader {
-            self.membership.roster().set_leader_until(None, self.clock.now());
+        if self.shared.membership.leadership_status(self.shared.now()).is_leader {
+            self.shared.membership.roster().set_leader_until(None, self.shared.now());
             if let Err(error) = self.set_leader_lease(router, 0).await {
                 tracing::debug!(%error, "could not step down as leader; the leader lease will expire");
             }
@@ -122,23 +115,21 @@ impl Leadership {
     }
 
     async fn set_leader_lease(&self, router: &Rc<Router>, lease_ms: u64) -> Result<bool, StoreError> {
-        let value = format!("{}:{}", self.membership.me().id, self.membership.me().run_id);
-        self.store.nodes().update_leader_lease(&router.service_caller(router.default_db()), &value, lease_ms).await
+        let (me, service) = (self.shared.membership.me(), router.service_caller(router.default_db()));
+        self.shared.store.nodes().update_leader_lease(&service, &format!("{}:{}", me.id, me.run_id), lease_ms).await
     }
 
     /// Makes this node resign if it is the leader, and returns whether it is.
     fn request_resignation(&self) -> bool {
-        let is_leader = self.membership.leadership_status(self.clock.now()).is_leader;
+        let is_leader = self.shared.membership.leadership_status(self.shared.now()).is_leader;
         if is_leader {
             self.must_resign.store(true, Ordering::SeqCst);
-            self.membership.wake_housekeeping.notify_one();
+            self.shared.membership.wake_housekeeping.notify_one();
         }
         is_leader
     }
-}
 
-impl PeerHandler for Leadership {
-    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
+    pub(crate) fn answer_peer(&self, request: &Request) -> Option<Args> {
         (request.method == RESIGN).then(|| vec![number_arg(u8::from(self.request_resignation()))])
     }
 }

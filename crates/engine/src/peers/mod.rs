@@ -13,7 +13,7 @@ mod wire;
 
 pub use cleanup::QueueCleanup;
 pub use configure::PeerConfig;
-pub use inherited_positions::InheritedPositions;
+pub use inherited_positions::{InheritedPositions, send_positions};
 pub use leadership::Leadership;
 pub use membership::Membership;
 pub use presence::{FORMAT, Load, LocalNode, Peer};

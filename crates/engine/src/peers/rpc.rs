@@ -161,8 +161,7 @@ mod tests {
     use tokio::time::Instant;
 
     fn endpoint() -> PeerRpc {
-        let rpc = crate::shared::Shared::new(Default::default()).rpc;
-        Arc::into_inner(rpc).expect("nothing else refers to it")
+        Arc::into_inner(crate::shared::Shared::new(Default::default())).expect("nothing else refers to it").rpc
     }
 
     #[tokio::test]

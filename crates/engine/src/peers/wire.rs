@@ -110,7 +110,5 @@ pub struct Origin<'a> {
     pub router: &'a Rc<Router>,
 }
 
-pub trait PeerHandler {
-    /// Returns the response. `None` for another component's method, a malformed request or a one-way request.
-    fn answer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args>;
-}
+/// Returns the response to a request. `None` if the request is unknown, malformed or one-way.
+pub type PeerHandler = Box<dyn Fn(&Request, &Origin<'_>) -> Option<Args>>;

@@ -1,52 +1,36 @@
 //! `LOCK.INFO` and `LOCK.LIST`. Reads use the client's identity, and lists are filtered by its Lockgate ACL, so a client sees only keys
 //! that it may read.
 
-use std::sync::Arc;
-
 use lockgate_core::domain::LockKey;
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::ListArgs;
-use lockgate_store::{HeldLock, Store};
+use lockgate_store::HeldLock;
 use lockgate_upstream::call::Caller;
 
-use super::queue_lengths::QueueLengths;
-use crate::call::{Access, QueueDriver};
+use super::queue_lengths::{count_waiters, count_waiters_on_peers};
+use crate::call::{Access, LockPath};
 use crate::context::RequestContext;
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
-use crate::settings::LockSettings;
 use crate::shared::Shared;
 
-pub struct LockListing {
-    settings: Arc<LockSettings>,
-    store: Arc<Store>,
-    queues: Arc<QueueDriver>,
-    queue_lengths: Arc<QueueLengths>,
+/// `LOCK.INFO`
+pub async fn info<C: Caller>(LockPath { shared, queues, .. }: &LockPath, caller: &C, key: LockKey) -> CallResult {
+    let held = queues.read_lock(caller, &key, Access::Read).await?;
+    Ok(lock_info_reply(&key, held.as_ref(), count_waiters(shared, &key).await))
 }
 
-impl LockListing {
-    pub fn new(shared: &Shared, queues: Arc<QueueDriver>, queue_lengths: Arc<QueueLengths>) -> Arc<Self> {
-        let Shared { settings, store, .. } = shared.clone();
-        Arc::new(LockListing { settings, store, queues, queue_lengths })
-    }
-
-    /// `LOCK.INFO`
-    pub async fn info<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey) -> CallResult {
-        let held = self.queues.read_lock(&ctx.caller, &key, Access::Read).await?;
-        Ok(lock_info_reply(&key, held.as_ref(), self.queue_lengths.count_waiters(&key).await))
-    }
-
-    /// `LOCK.LIST`
-    pub async fn list<C: Caller>(&self, ctx: &RequestContext<C>, args: ListArgs) -> CallResult {
-        let (cursor, found) =
-            self.store.list_locks(&ctx.caller, ctx.db, &args, |key| self.settings.is_rule_key(key)).await?;
-        let waiting = self.queue_lengths.wait_counts().await;
-        let locks = found
-            .iter()
-            .filter(|(key, _)| ctx.authorizer.can_read_key(&key.name, ctx.db))
-            .filter(|(_, held)| args.owner.as_ref().is_none_or(|owner| owner_of(&held.value) == &**owner))
-            .map(|(key, held)| lock_info_reply(key, Some(held), waiting(key)));
-        Ok(array([LockReply::Bulk(cursor), array(locks)]))
-    }
+/// `LOCK.LIST`
+pub async fn list<C: Caller>(shared: &Shared, ctx: &RequestContext<C>, args: ListArgs) -> CallResult {
+    let Shared { store, settings, shards, .. } = shared;
+    let (cursor, found) = store.list_locks(&ctx.caller, ctx.db, &args, |key| settings.is_rule_key(key)).await?;
+    let on_peers = count_waiters_on_peers(shared).await;
+    let waiting = |key| on_peers.get(key).unwrap_or(&0).saturating_add(shards.waiter_count(key) as u64);
+    let locks = found
+        .iter()
+        .filter(|(key, _)| ctx.authorizer.can_read_key(&key.name, ctx.db))
+        .filter(|(_, held)| args.owner.as_ref().is_none_or(|owner| owner_of(&held.value) == &**owner))
+        .map(|(key, held)| lock_info_reply(key, Some(held), waiting(key)));
+    Ok(array([LockReply::Bulk(cursor), array(locks)]))
 }
 
 /// Builds the reply map for one key, with nil for unknown fields. A claim does not count as held.

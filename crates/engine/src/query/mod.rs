@@ -1,9 +1,8 @@
 //! Commands that inspect locks and their queues, on all nodes.
 
-mod listing;
-mod queue_lengths;
+pub mod listing;
+pub mod queue_lengths;
 mod waiters;
 
-pub use listing::LockListing;
-pub use queue_lengths::{QueueLengths, Queues};
+pub use queue_lengths::Queues;
 pub use waiters::QueueQueries;

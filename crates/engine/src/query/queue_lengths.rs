@@ -5,9 +5,8 @@ use std::sync::Arc;
 use lockgate_core::domain::{FastMap, LockKey};
 
 use super::waiters::LISTED_MAX;
-use crate::call::Shards;
-use crate::peers::{Args, Origin, PeerHandler, PeerRpc, Request, RpcResponses};
-use crate::peers::{RESPONSE_BYTES_MAX, number_arg, parse_number, take_bytes};
+use crate::call::shards::longest_queues;
+use crate::peers::{Args, RESPONSE_BYTES_MAX, Request, RpcResponses, number_arg, parse_number, take_bytes};
 use crate::shared::Shared;
 
 /// RPC: returns the number of waiters.
@@ -27,57 +26,34 @@ pub struct Queues {
     pub silent: Vec<Arc<str>>,
 }
 
-pub struct QueueLengths {
-    shards: Arc<Shards>,
-    rpc: Arc<PeerRpc>,
+/// Up to `max` keys that have waiters on any node.
+pub async fn list_queues(shared: &Shared, max: usize) -> Queues {
+    let local = shared.shards.queues(max).into_iter().collect();
+    let responses = shared.rpc.query(Request::new(QUEUES, [number_arg(max)])).await;
+    let queues: Vec<_> = merge_counts(local, &responses).into_iter().collect();
+    let depth = queues.iter().fold(0, |sum: u64, (_, count)| sum.saturating_add(*count));
+    Queues { queues: longest_queues(queues, max), depth, silent: responses.silent }
 }
 
-impl QueueLengths {
-    pub fn new(shared: &Shared) -> Arc<Self> {
-        Arc::new(QueueLengths { shards: shared.shards.clone(), rpc: shared.rpc.clone() })
-    }
-
-    /// Up to `max` keys that have waiters on any node.
-    pub async fn queues(&self, max: usize) -> Queues {
-        let local = self.shards.queues(max).into_iter().map(|(key, waiting)| (key, waiting as u64)).collect();
-        let responses = self.rpc.query(Request::new(QUEUES, [number_arg(max)])).await;
-        let mut queues: Vec<_> = merge_counts(local, &responses).into_iter().collect();
-        let depth = queues.iter().fold(0, |sum: u64, (_, count)| sum.saturating_add(*count));
-        queues.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));
-        queues.truncate(max);
-        Queues { queues, depth, silent: responses.silent }
-    }
-
-    fn encode_queues(&self, max: usize) -> Args {
-        let queues = take_bytes(self.shards.queues(max), RESPONSE_BYTES_MAX, |(key, _)| key.name.len());
-        queues.flat_map(|(key, waiting)| [number_arg(key.db), key.name.to_vec(), number_arg(waiting)]).collect()
-    }
-
-    fn local_waiter_count(&self, key: &LockKey) -> u64 {
-        self.shards.read(key, |queue| queue.waiter_count()).unwrap_or(0) as u64
-    }
-
-    /// The number of waiters for `key` on all nodes that respond.
-    pub async fn count_waiters(&self, key: &LockKey) -> u64 {
-        self.local_waiter_count(key) + self.rpc.query(Request::for_key(COUNT_WAITERS, key, [])).await.sum()
-    }
-
-    /// Returns a counter of a key's waiters: live for this node, and a snapshot for its peers.
-    pub async fn wait_counts(&self) -> impl Fn(&LockKey) -> u64 {
-        let responses = self.rpc.query(Request::new(QUEUES, [number_arg(LISTED_MAX)])).await;
-        let remote = merge_counts(FastMap::default(), &responses);
-        move |key: &LockKey| self.local_waiter_count(key).saturating_add(remote.get(key).copied().unwrap_or(0))
-    }
+/// The number of waiters for `key` on all nodes that respond.
+pub async fn count_waiters(shared: &Shared, key: &LockKey) -> u64 {
+    shared.shards.waiter_count(key) as u64 + shared.rpc.query(Request::for_key(COUNT_WAITERS, key, [])).await.sum()
 }
 
-impl PeerHandler for QueueLengths {
-    fn answer(&self, request: &Request, _: &Origin<'_>) -> Option<Args> {
-        match &*request.method {
-            COUNT_WAITERS => Some(vec![number_arg(self.local_waiter_count(&request.key))]),
-            QUEUES => Some(self.encode_queues(LISTED_MAX.min(request.number(0)?))),
-            _ => None,
+pub async fn count_waiters_on_peers(shared: &Shared) -> FastMap<LockKey, u64> {
+    merge_counts(FastMap::default(), &shared.rpc.query(Request::new(QUEUES, [number_arg(LISTED_MAX)])).await)
+}
+
+pub fn answer_peer(Shared { shards, .. }: &Shared, request: &Request) -> Option<Args> {
+    Some(match &*request.method {
+        COUNT_WAITERS => vec![number_arg(shards.waiter_count(&request.key))],
+        QUEUES => {
+            let queues = shards.queues(LISTED_MAX.min(request.number(0)?));
+            let queues = take_bytes(queues, RESPONSE_BYTES_MAX, |(key, _)| key.name.len());
+            queues.flat_map(|(key, waiting)| [number_arg(key.db), key.name.to_vec(), number_arg(waiting)]).collect()
         }
-    }
+        _ => return None,
+    })
 }
 
 /// Adds the waiter counts that the peers have sent to `waiting`.

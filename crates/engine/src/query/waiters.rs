@@ -11,12 +11,10 @@ use lockgate_core::value::owner_of;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
-use crate::call::{Access, QueueDriver, Shards};
-use crate::clock::Clock;
+use crate::call::{Access, QueueDriver};
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::peers::{Args, Membership, Origin, PeerHandler, PeerRpc, Request, RpcResponses};
-use crate::peers::{RESPONSE_BYTES_MAX, number_arg, parse_number};
+use crate::peers::{Args, Origin, RESPONSE_BYTES_MAX, Request, RpcResponses, number_arg, parse_number};
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
 use crate::shared::Shared;
 
@@ -38,19 +36,11 @@ const ARGS_PER_WAITER: usize = 6;
 
 /// Finds, lists, cancels and promotes the waiters of one key.
 pub struct QueueQueries {
-    clock: Clock,
-    shards: Arc<Shards>,
-    membership: Arc<Membership>,
-    rpc: Arc<PeerRpc>,
-    queues: Arc<QueueDriver>,
+    pub shared: Arc<Shared>,
+    pub queues: Arc<QueueDriver>,
 }
 
 impl QueueQueries {
-    pub fn new(shared: &Shared, queues: Arc<QueueDriver>) -> Arc<Self> {
-        let Shared { clock, shards, membership, rpc, .. } = shared.clone();
-        Arc::new(QueueQueries { clock, shards, membership, rpc, queues })
-    }
-
     /// `LOCK.POSITION`: 0 for the holder, the 1-based position for a waiter, or nil.
     pub async fn position<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, owner: OwnerId) -> CallResult {
         if self.is_held_by(&ctx.caller, &key, &owner).await? {
@@ -58,7 +48,7 @@ impl QueueQueries {
         }
         let (mut rank, mut silent) = (self.local_rank(&key, owner.as_bytes()), Vec::new());
         if rank.is_none() {
-            let responses = self.rpc.query(Request::for_key(RANK_OF, &key, [owner.as_bytes().to_vec()])).await;
+            let responses = self.shared.rpc.query(Request::for_key(RANK_OF, &key, [owner.as_bytes().to_vec()])).await;
             rank = best_rank(&responses);
             silent = responses.silent;
         }
@@ -80,7 +70,7 @@ impl QueueQueries {
         self.queues.read_lock(&ctx.caller, &key, Access::Update).await?;
         let mut was_waiting = self.cancel_local_waiter(&key, owner.as_bytes(), || ctx.service.clone());
         // The owner may also be waiting on another node.
-        let responses = self.rpc.query(Request::for_key(CANCEL, &key, [owner.as_bytes().to_vec()])).await;
+        let responses = self.shared.rpc.query(Request::for_key(CANCEL, &key, [owner.as_bytes().to_vec()])).await;
         was_waiting |= responses.received.iter().any(|(_, args)| args.first().is_some_and(|arg| arg == b"1"));
         match responses.silent.first() {
             Some(node) if !was_waiting => {
@@ -101,7 +91,7 @@ impl QueueQueries {
         self.queues.read_lock(&ctx.caller, &key, Access::Update).await?;
         let mut rank = self.promote_local_waiter(&key, owner.as_bytes(), level, || ctx.service.clone());
         let request = Request::for_key(PROMOTE, &key, [owner.as_bytes().to_vec(), number_arg(level.number())]);
-        let responses = self.rpc.query(request).await;
+        let responses = self.shared.rpc.query(request).await;
         rank = [rank, best_rank(&responses)].into_iter().flatten().min();
         match (rank, responses.silent.first()) {
             (Some(rank), _) => Ok(integer(self.global_position(&key, rank, &responses.silent).await)),
@@ -114,11 +104,11 @@ impl QueueQueries {
     pub async fn queue<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, count: Option<u64>) -> CallResult {
         self.queues.read_lock(&ctx.caller, &key, Access::Read).await?;
         let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX));
-        let me = &self.membership.me().id;
+        let me = &self.shared.membership.me().id;
         let mut listed: Vec<_> =
             self.local_waiters(&key, count).into_iter().map(|waiter| (waiter, me.clone())).collect();
         let request = Request::for_key(LIST_WAITERS, &key, [number_arg(count)]);
-        let RpcResponses { received, mut silent } = self.rpc.query(request).await;
+        let RpcResponses { received, mut silent } = self.shared.rpc.query(request).await;
         let mut last_known_rank: Option<Rank> = None;
         for (node, args) in received {
             let Some((waiters, is_truncated)) = decode_waiters(&args) else {
@@ -147,26 +137,26 @@ impl QueueQueries {
             return 1 + local;
         }
         let request = Request::for_key(COUNT_BEFORE, key, [rank.encode().into_bytes()]);
-        1 + local + self.rpc.query_except(request, silent).await.sum()
+        1 + local + self.shared.rpc.query_except(request, silent).await.sum()
     }
 
     fn local_rank(&self, key: &LockKey, owner: &[u8]) -> Option<Rank> {
-        self.shards.read(key, |queue| queue.rank_of(owner)).flatten()
+        self.shared.shards.read(key, |queue| queue.rank_of(owner)).flatten()
     }
 
     fn local_count_before(&self, key: &LockKey, rank: Rank) -> u64 {
-        self.shards.read(key, |queue| queue.count_before(rank)).unwrap_or(0) as u64
+        self.shared.shards.read(key, |queue| queue.count_before(rank)).unwrap_or(0) as u64
     }
 
     fn local_waiters(&self, key: &LockKey, count: usize) -> Vec<Waiter> {
-        self.shards.read(key, |queue| queue.waiters(count, self.clock.now())).unwrap_or_default()
+        self.shared.shards.read(key, |queue| queue.waiters(count, self.shared.now())).unwrap_or_default()
     }
 
     /// Returns whether the owner was waiting. Creates a link only in that case.
     fn cancel_local_waiter<C: Caller>(&self, key: &LockKey, owner: &[u8], service: impl FnOnce() -> C) -> bool {
         // Check and cancel atomically: a waiter that another worker has just granted was not cancelled.
-        let event = Event::Cancel(owner.into());
-        let effects = self.shards.feed_if(key, |queue| queue.has_cancellable_wait(owner), event, self.clock.now());
+        let (Shared { shards, clock, .. }, event) = (&*self.shared, Event::Cancel(owner.into()));
+        let effects = shards.feed_if(key, |queue| queue.has_cancellable_wait(owner), event, clock.now());
         effects.map(|effects| self.queues.execute_effects(effects, key, &service())).is_some()
     }
 
@@ -181,10 +171,8 @@ impl QueueQueries {
         self.queues.apply_event(key, Event::Promote { owner: owner.into(), level }, &service());
         self.local_rank(key, owner)
     }
-}
 
-impl PeerHandler for QueueQueries {
-    fn answer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
+    pub(crate) fn answer_peer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
         let service = || origin.router.service_caller(request.key.db);
         let (key, arg) = (&request.key, request.arg(0)?);
         let rank = |rank: Option<Rank>| rank.map(|rank| rank.encode().into_bytes()).into_iter().collect();

@@ -12,9 +12,9 @@ use lockgate_core::value::owner_of;
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
-use super::Renewals;
 use super::registry::RenewalSignal;
 use super::renewed::{RenewedLock, RenewedLocks};
+use crate::shared::Shared;
 use crate::tasks::BackgroundTasks;
 use crate::value::fence_of;
 
@@ -45,8 +45,8 @@ pub struct KeepaliveConnection {
 
 impl KeepaliveConnection {
     /// Starts the renewals that are due, and returns the time of the next one.
-    fn start_due_renewals(self: &Rc<Self>, renewals: &Renewals) -> Option<MonotonicTime> {
-        let now = renewals.clock.now();
+    fn start_due_renewals(self: &Rc<Self>, shared: &Shared) -> Option<MonotonicTime> {
+        let now = shared.now();
         for key in self.signal.get().map(|signal| signal.take_rechecks()).unwrap_or_default() {
             self.renewed.borrow_mut().reschedule(&key, now);
         }
@@ -73,10 +73,10 @@ impl KeepaliveConnection {
     }
 
     /// Schedules the next renewal after `pause_ms`, or sooner if the lock's deadline is near.
-    pub fn schedule_renewal(self: &Rc<Self>, renewals: &Arc<Renewals>, key: &LockKey, pause_ms: u64) {
-        let (now, mut renewed) = (renewals.clock.now(), self.renewed.borrow_mut());
+    pub fn schedule_renewal(self: &Rc<Self>, shared: &Arc<Shared>, key: &LockKey, pause_ms: u64) {
+        let (now, mut renewed) = (shared.now(), self.renewed.borrow_mut());
         let Some(lock) = renewed.get_mut(key) else { return };
-        let deadline = renewals.keepalives.check_deadline(key, owner_of(&lock.value), now);
+        let deadline = shared.keepalives.check_deadline(key, owner_of(&lock.value), now);
         let mut due = now.plus_ms(pause_ms);
         if deadline < lock.hold_deadline {
             let left_ms = deadline.since_us(now) / 1000;
@@ -84,11 +84,11 @@ impl KeepaliveConnection {
         }
         let is_earliest = renewed.reschedule(key, due);
         drop(renewed);
-        self.ensure_timer_task(renewals, is_earliest);
+        self.ensure_timer_task(shared, is_earliest);
     }
 
     /// Spawns the timer task if there is none. Wakes an existing one if the new renewal `is_earliest`.
-    pub fn ensure_timer_task(self: &Rc<Self>, renewals: &Arc<Renewals>, is_earliest: bool) {
+    pub fn ensure_timer_task(self: &Rc<Self>, shared: &Arc<Shared>, is_earliest: bool) {
         let signal = self.signal();
         if self.has_timer_task.replace(true) {
             if is_earliest {
@@ -96,35 +96,34 @@ impl KeepaliveConnection {
             }
             return;
         }
-        let (renewals, connection, signal) = (renewals.clone(), Rc::downgrade(self), signal.clone());
+        let (shared, connection, signal) = (shared.clone(), Rc::downgrade(self), signal.clone());
         tokio::task::spawn_local(restart_on_panic("lock renewal", async move || {
             // Ends when the connection closes or has no renewal scheduled.
-            while let Some(next) = connection.upgrade().and_then(|connection| connection.start_due_renewals(&renewals))
-            {
+            while let Some(next) = connection.upgrade().and_then(|connection| connection.start_due_renewals(&shared)) {
                 tokio::select! {
                     biased;
                     () = signal.wake.notified() => {}
-                    () = renewals.clock.sleep_until(next) => {}
+                    () = shared.clock.sleep_until(next) => {}
                 }
             }
         }));
     }
 
     /// Unregisters a lock that was taken out of `renewed`, and reports its `loss` unless the owner has released it on another connection.
-    pub fn unregister(&self, renewals: &Renewals, key: &LockKey, lock: &RenewedLock, loss: Option<&'static str>) {
-        let was_released = renewals.keepalives.was_released(key, owner_of(&lock.value));
-        renewals.keepalives.unregister(key, owner_of(&lock.value), self.signal());
+    pub fn unregister(&self, shared: &Shared, key: &LockKey, lock: &RenewedLock, loss: Option<&'static str>) {
+        let was_released = shared.keepalives.was_released(key, owner_of(&lock.value));
+        shared.keepalives.unregister(key, owner_of(&lock.value), self.signal());
         if let (false, Some(reason)) = (was_released, loss) {
-            self.report_loss(renewals, key, lock, reason);
+            self.report_loss(shared, key, lock, reason);
         }
     }
 
     /// Records the loss of a renewed lock and queues the notification for the client.
-    pub fn report_loss(&self, renewals: &Renewals, key: &LockKey, lock: &RenewedLock, reason: &'static str) {
+    pub fn report_loss(&self, shared: &Shared, key: &LockKey, lock: &RenewedLock, reason: &'static str) {
         let Some(owner) = OwnerId::new(owner_of(&lock.value)) else { return };
-        renewals.holds.by_key.record_end(key, renewals.clock.now());
+        shared.holds.by_key.record_end(key, shared.now());
         let fence = fence_of(&lock.value);
-        renewals.stats.emit_event(LockEventKind::Lost { reason }, key, owner.as_bytes(), fence);
+        shared.stats.emit_event(LockEventKind::Lost { reason }, key, owner.as_bytes(), fence);
         let fence = fence.map_or(0, |fence| fence.0);
         tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
         if !injected_bug("skip-lost-lock-notification") {
@@ -141,7 +140,7 @@ impl Drop for KeepaliveConnection {
         let (locks, renewers) = (self.renewed.take().into_locks(), self.renewers.take());
         let Some((_, renewer)) = renewers.first().filter(|_| !locks.is_empty()) else { return };
         let signal = self.signal().clone();
-        renewer.tasks().spawn(async move {
+        renewer.tasks().spawn(Box::pin(async move {
             for (at, (key, lock)) in locks.into_iter().enumerate() {
                 if let Some((_, renewer)) = renewers.iter().find(|(db, _)| *db == key.db) {
                     renewer.on_connection_closed(&key, &lock, &signal);
@@ -150,7 +149,7 @@ impl Drop for KeepaliveConnection {
                     tokio::task::yield_now().await;
                 }
             }
-        });
+        }));
     }
 }
 

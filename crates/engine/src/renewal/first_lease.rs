@@ -11,7 +11,8 @@ use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
 use super::deadline::deadline_of;
-use super::{FINAL_LEASE_MARGIN_MS, Renewals, retry_pause_ms};
+use super::{FINAL_LEASE_MARGIN_MS, retry_pause_ms};
+use crate::shared::Shared;
 
 /// The renewal may take this long even if the call's `WAIT` is over, in ms.
 const TIMEOUT_MIN_MS: u64 = 1000;
@@ -35,51 +36,51 @@ impl FirstLease {
     }
 
     /// Whether the lock is to be renewed and more than a quarter of its lease may have elapsed.
-    pub fn needs_renewal(&self, renewals: &Renewals) -> bool {
-        self.is_renewed && renewals.clock.now() > self.start().plus_ms(self.lease_ms / 4)
+    pub fn needs_renewal(&self, shared: &Shared) -> bool {
+        self.is_renewed && shared.now() > self.start().plus_ms(self.lease_ms / 4)
     }
 
     /// Renews the grant `value`, and retries until the call's deadline. Returns `false` if the upstream does not answer and the lease may
     /// be over. A grant that is gone is not an error here: it is answered, and then reported as lost.
     pub async fn renew<C: Caller>(
         &self,
-        renewals: &Renewals,
+        shared: &Shared,
         (service, user): (&C, &[u8]),
         (key, value): (&LockKey, &Arc<[u8]>),
         call_deadline: Option<MonotonicTime>,
     ) -> bool {
-        let now = renewals.clock.now();
+        let now = shared.now();
         let timeout_at = now.plus_ms(TIMEOUT_MIN_MS).max(call_deadline.unwrap_or(now));
         let attempts = async {
-            while self.renew_once(renewals, (service, user), key, value).await.is_err() {
-                if renewals.clock.now() > now.plus_ms(self.lease_ms) || renewals.shards.is_closing() {
+            while self.renew_once(shared, (service, user), key, value).await.is_err() {
+                if shared.now() > now.plus_ms(self.lease_ms) || shared.shards.is_closing() {
                     return false;
                 }
-                renewals.clock.sleep_ms(retry_pause_ms(self.lease_ms), None).await;
+                shared.clock.sleep_ms(retry_pause_ms(self.lease_ms), None).await;
             }
             true
         };
         let is_answered = tokio::select! {
             biased;
             is_answered = attempts => is_answered,
-            () = renewals.clock.sleep_until(timeout_at) => false,
+            () = shared.clock.sleep_until(timeout_at) => false,
         };
-        is_answered || renewals.clock.now() < deadline_of(self.start(), self.lease_ms)
+        is_answered || shared.now() < deadline_of(self.start(), self.lease_ms)
     }
 
     async fn renew_once<C: Caller>(
         &self,
-        renewals: &Renewals,
+        shared: &Shared,
         (service, user): (&C, &[u8]),
         key: &LockKey,
         value: &Arc<[u8]>,
     ) -> Result<(), StoreError> {
         let mut value = value.clone();
         loop {
-            let left_ms = renewals.holds.remaining_hold_ms(key, user, &value).unwrap_or(u64::MAX);
+            let left_ms = shared.holds.remaining_hold_ms(key, user, &value).unwrap_or(u64::MAX);
             let lease_ms = self.lease_ms.min(left_ms.saturating_add(FINAL_LEASE_MARGIN_MS));
-            let sent_at = renewals.clock.now();
-            match renewals.store.renew(service, key, &value, lease_ms).await {
+            let sent_at = shared.now();
+            match shared.store.renew(service, key, &value, lease_ms).await {
                 Ok(true) => {
                     self.start.set(sent_at);
                     return Ok(());
@@ -89,7 +90,7 @@ impl FirstLease {
                 Err(error) => return Err(error),
             }
             // Another call of the owner may have repeated the grant.
-            match renewals.store.read_holder(service, key, true).await? {
+            match shared.store.read_holder(service, key, true).await? {
                 Some(held) if held.value != value && is_same_hold(&held.value, &value) => value = held.value,
                 _ => return Ok(()),
             }

@@ -9,11 +9,13 @@ use lockgate_core::value::owner_of;
 use lockgate_resp::commands::lock_args::ConnectionBinding;
 use lockgate_upstream::call::Caller;
 
+use super::EXPIRED_REASON;
 use super::connection::{KeepaliveConnection, LostLock};
 use super::deadline::deadline_of;
 use super::renewed::RenewedLock;
 use super::renewer::LinkRenewer;
-use super::{EXPIRED_REASON, Renewals};
+use crate::call::QueueDriver;
+use crate::shared::Shared;
 use crate::value::fence_of;
 
 /// The locks renewed for one connection. The session gives a clone to each command. Dropping the last clone stops the renewals and releases
@@ -55,11 +57,11 @@ impl Keepalives {
     }
 
     /// Stops renewing the owner's lock on `key`. Returns `false` if it was not being renewed.
-    pub(crate) fn stop_renewing(&self, renewals: &Renewals, key: &LockKey, owner: &OwnerId) -> bool {
+    pub(crate) fn stop_renewing(&self, shared: &Shared, key: &LockKey, owner: &OwnerId) -> bool {
         let is_owners = |lock: &RenewedLock| owner_of(&lock.value) == owner.as_bytes();
         let has_ended = self.0.renewed.borrow_mut().take(key, is_owners).is_some();
         if has_ended {
-            renewals.keepalives.unregister(key, owner.as_bytes(), self.0.signal());
+            shared.keepalives.unregister(key, owner.as_bytes(), self.0.signal());
         }
         has_ended
     }
@@ -75,28 +77,34 @@ impl Keepalives {
         }
     }
 
-    pub(crate) fn start_renewing<C: Caller>(&self, renewals: &Arc<Renewals>, granted: RenewableGrant<C>) {
+    pub(crate) fn start_renewing<C: Caller>(
+        &self,
+        shared: &Arc<Shared>,
+        queues: &Arc<QueueDriver>,
+        granted: RenewableGrant<C>,
+    ) {
         let RenewableGrant { key, owner, value, lease_ms, start, binding, hold_deadline, service } = granted;
-        let (now, hold_deadline) = (renewals.clock.now(), hold_deadline.unwrap_or(MonotonicTime(u64::MAX)));
+        let (now, hold_deadline) = (shared.now(), hold_deadline.unwrap_or(MonotonicTime(u64::MAX)));
         let first_lease_ms = lease_ms.min(hold_deadline.since_us(start) / 1000);
         let lock = RenewedLock { value, lease_ms, binding, hold_deadline, due: start.plus_ms(first_lease_ms / 2) };
-        renewals.keepalives.register(&key, owner.as_bytes(), self.0.signal(), deadline_of(start, first_lease_ms));
+        shared.keepalives.register(&key, owner.as_bytes(), self.0.signal(), deadline_of(start, first_lease_ms));
         let (before, is_earliest) = self.0.renewed.borrow_mut().insert(&key, lock);
         if let Some(before) = before {
             let older = owner_of(&before.value);
             // The key has a new owner, so the previous one has lost it, unless it was released on another connection.
-            if older != owner.as_bytes() && !renewals.keepalives.was_released(&key, older) {
-                let is_expired = renewals.keepalives.check_deadline(&key, older, now) <= now;
+            if older != owner.as_bytes() && !shared.keepalives.was_released(&key, older) {
+                let is_expired = shared.keepalives.check_deadline(&key, older, now) <= now;
                 let reason = if is_expired { EXPIRED_REASON } else { "taken" };
-                self.0.report_loss(renewals, &key, &before, reason);
+                self.0.report_loss(shared, &key, &before, reason);
             }
-            renewals.keepalives.unregister(&key, older, self.0.signal());
+            shared.keepalives.unregister(&key, older, self.0.signal());
         }
         let mut renewers = self.0.renewers.borrow_mut();
         if !renewers.iter().any(|(db, _)| *db == key.db) {
-            renewers.push((key.db, Rc::new(LinkRenewer { renewals: renewals.clone(), caller: service })));
+            let renewer = LinkRenewer { shared: shared.clone(), queues: queues.clone(), caller: service };
+            renewers.push((key.db, Rc::new(renewer)));
         }
         drop(renewers);
-        self.0.ensure_timer_task(renewals, is_earliest);
+        self.0.ensure_timer_task(shared, is_earliest);
     }
 }

@@ -15,14 +15,17 @@ use super::connection::{KeepaliveConnection, Renewer};
 use super::deadline::{LeaseOutcome, deadline_of};
 use super::registry::RenewalSignal;
 use super::renewed::RenewedLock;
-use super::{EXPIRED_REASON, FINAL_LEASE_MARGIN_MS, Renewals, retry_pause_ms};
+use super::{EXPIRED_REASON, FINAL_LEASE_MARGIN_MS, retry_pause_ms};
+use crate::call::QueueDriver;
 use crate::holds::HoldEnd;
+use crate::shared::Shared;
 use crate::tasks::BackgroundTasks;
 use crate::value::fence_of;
 
 /// A [`Renewer`] that uses Lockgate's own link to one database.
 pub struct LinkRenewer<C> {
-    pub renewals: Arc<Renewals>,
+    pub shared: Arc<Shared>,
+    pub queues: Arc<QueueDriver>,
     pub caller: C,
 }
 
@@ -31,24 +34,24 @@ impl<C: Caller> Renewer for LinkRenewer<C> {
         tokio::task::spawn_local(async move {
             let pause_ms = catch_panic(self.renew_before_deadline(&key, &connection)).await.unwrap_or(Some(1));
             if let (Some(connection), Some(pause_ms)) = (connection.upgrade(), pause_ms) {
-                connection.schedule_renewal(&self.renewals, &key, pause_ms);
+                connection.schedule_renewal(&self.shared, &key, pause_ms);
             }
         });
     }
 
     fn on_connection_closed(&self, key: &LockKey, lock: &RenewedLock, signal: &Arc<RenewalSignal>) {
-        let (renewals, owner) = (&self.renewals, owner_of(&lock.value));
-        renewals.keepalives.unregister(key, owner, signal);
+        let (shared, owner) = (&self.shared, owner_of(&lock.value));
+        shared.keepalives.unregister(key, owner, signal);
         if lock.binding != ConnectionBinding::Ephemeral {
             return;
         }
-        let held_us = renewals.holds.record_hold_end(key, HoldEnd::Unconfirmed);
-        renewals.stats.emit_event(LockEventKind::Released { held_us }, key, owner, fence_of(&lock.value));
-        renewals.queues.undo_grant(key, lock.value.clone(), lock.lease_ms, &self.caller);
+        let held_us = shared.holds.record_hold_end(key, HoldEnd::Unconfirmed);
+        shared.stats.emit_event(LockEventKind::Released { held_us }, key, owner, fence_of(&lock.value));
+        self.queues.undo_grant(key, lock.value.clone(), lock.lease_ms, &self.caller);
     }
 
     fn tasks(&self) -> Arc<BackgroundTasks> {
-        self.renewals.tasks.clone()
+        self.shared.tasks.clone()
     }
 }
 
@@ -61,17 +64,17 @@ impl<C: Caller> LinkRenewer<C> {
             tokio::select! {
                 biased;
                 pause_ms = &mut renewal => return pause_ms,
-                () = self.renewals.clock.sleep_until(deadline) => {}
+                () = self.shared.clock.sleep_until(deadline) => {}
             }
         }
     }
 
     /// Returns the lock's deadline. If it has passed, stops renewing the lock, notifies the holder and returns `None`.
     fn enforce_deadline(&self, key: &LockKey, weak: &Weak<KeepaliveConnection>) -> Option<MonotonicTime> {
-        let (renewals, connection, now) = (&self.renewals, weak.upgrade()?, self.renewals.clock.now());
+        let (shared, connection, now) = (&self.shared, weak.upgrade()?, self.shared.now());
         let (value, hold_deadline) =
             connection.renewed.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.hold_deadline))?;
-        let deadline = renewals.keepalives.check_deadline(key, owner_of(&value), now).min(hold_deadline);
+        let deadline = shared.keepalives.check_deadline(key, owner_of(&value), now).min(hold_deadline);
         if now < deadline {
             return Some(deadline);
         }
@@ -81,7 +84,7 @@ impl<C: Caller> LinkRenewer<C> {
         }
         // The key is left to expire, so that the holder has the margin to stop.
         let lock = connection.renewed.borrow_mut().take(key, |_| true)?;
-        connection.unregister(renewals, key, &lock, Some(EXPIRED_REASON));
+        connection.unregister(shared, key, &lock, Some(EXPIRED_REASON));
         None
     }
 
@@ -89,7 +92,7 @@ impl<C: Caller> LinkRenewer<C> {
     async fn renew_once(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
         let read = |lock: &mut RenewedLock| (lock.value.clone(), lock.hold_deadline, lock.lease_ms);
         let (value, hold_deadline, lease_ms) = connection.upgrade()?.renewed.borrow_mut().get_mut(key).map(read)?;
-        let (renewals, sent_at) = (&self.renewals, self.renewals.clock.now());
+        let (shared, sent_at) = (&self.shared, self.shared.now());
         let left_ms = hold_deadline.since_us(sent_at) / 1000;
         if left_ms == 0 {
             self.end_at_max_hold(key, &value, connection);
@@ -99,14 +102,14 @@ impl<C: Caller> LinkRenewer<C> {
         let last_ms = left_ms.saturating_add(FINAL_LEASE_MARGIN_MS + left_ms / 100);
         let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);
         let deadline_on_success = if is_last { hold_deadline } else { deadline_of(sent_at, lease_ms) };
-        let ticket = renewals.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
-        let renewed = renewals.store.renew(&self.caller, key, &value, lease_ms).await;
-        ticket.finish(if matches!(renewed, Ok(true)) { LeaseOutcome::Applied } else { LeaseOutcome::NotApplied });
+        let renewal = shared.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
+        let renewed = shared.store.renew(&self.caller, key, &value, lease_ms).await;
+        renewal.finish(if matches!(renewed, Ok(true)) { LeaseOutcome::Applied } else { LeaseOutcome::NotApplied });
         match renewed {
             Ok(true) => {
-                let now = renewals.clock.now();
-                renewals.holds.by_key.record_extension(key, lease_ms, now);
-                renewals.queues.apply_event(key, Event::Extended { lease_ms }, &self.caller);
+                let now = shared.now();
+                shared.holds.by_key.record_extension(key, lease_ms, now);
+                self.queues.apply_event(key, Event::Extended { lease_ms }, &self.caller);
                 let pause_ms = if is_last { lease_ms } else { lease_ms / 2 };
                 Some(pause_ms.saturating_sub(now.since_us(sent_at) / 1000).max(1))
             }
@@ -121,14 +124,14 @@ impl<C: Caller> LinkRenewer<C> {
 
     /// Ends a hold that has reached `max_hold`: notifies the holder and hands the lock over.
     fn end_at_max_hold(&self, key: &LockKey, value: &Arc<[u8]>, connection: &Weak<KeepaliveConnection>) {
-        let renewals = &self.renewals;
+        let shared = &self.shared;
         let Some(connection) = connection.upgrade() else { return };
         let lock = connection.renewed.borrow_mut().take(key, |lock| Arc::ptr_eq(&lock.value, value));
         let Some(lock) = lock else { return };
-        renewals.keepalives.unregister(key, owner_of(value), connection.signal());
-        renewals.holds.unindex(key, None);
-        connection.report_loss(renewals, key, &lock, "max_hold");
-        renewals.queues.undo_grant(key, value.clone(), lock.lease_ms, &self.caller);
+        shared.keepalives.unregister(key, owner_of(value), connection.signal());
+        shared.holds.unindex(key, None);
+        connection.report_loss(shared, key, &lock, "max_hold");
+        self.queues.undo_grant(key, value.clone(), lock.lease_ms, &self.caller);
     }
 
     /// Handles a renewal that did not find `value` in the key. Returns the delay in ms if renewal continues.
@@ -138,7 +141,7 @@ impl<C: Caller> LinkRenewer<C> {
         value: &Arc<[u8]>,
         connection: &Weak<KeepaliveConnection>,
     ) -> Option<u64> {
-        let (renewals, owner) = (&self.renewals, owner_of(value));
+        let (shared, owner) = (&self.shared, owner_of(value));
         // The entry may have been updated or replaced on this connection while the renewal was in flight.
         let is_same_grant = |lock: &RenewedLock| Arc::ptr_eq(&lock.value, value);
         let lease_ms = match connection.upgrade()?.renewed.borrow_mut().get_mut(key)? {
@@ -146,8 +149,8 @@ impl<C: Caller> LinkRenewer<C> {
             _ => return Some(1),
         };
         let (mut repeated, mut loss) = (None, None);
-        if !renewals.keepalives.was_released(key, owner) {
-            match renewals.store.read_holder(&self.caller, key, true).await {
+        if !shared.keepalives.was_released(key, owner) {
+            match shared.store.read_holder(&self.caller, key, true).await {
                 Ok(Some(held)) if is_same_hold(&held.value, value) => repeated = Some(held.value),
                 // The owner holds the lock under a new grant.
                 Ok(Some(held)) if owner_of(&held.value) == owner => {}
@@ -169,7 +172,7 @@ impl<C: Caller> LinkRenewer<C> {
         }
         let lock = locks.take(key, is_same_grant)?;
         drop(locks);
-        connection.unregister(renewals, key, &lock, loss);
+        connection.unregister(shared, key, &lock, loss);
         None
     }
 }

@@ -1,5 +1,7 @@
 //! The entry points of the lock path. [`LockService::submit`] admits a request and returns a call. The session then runs the call as a
 //! step, sends it in its pipeline, or adds it to a batch. All futures must be polled inside a `LocalSet`.
+//!
+//! The entry points take a [`LinkCaller`] and box their futures, so that the lock path is compiled and optimized once, in this crate.
 
 use std::sync::Arc;
 
@@ -9,11 +11,17 @@ use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 use super::LockService;
+use crate::call::acquire::AcquireCall;
+use crate::call::acquire_all::acquire_all;
+use crate::call::set_nx::{self, SetNxCall};
 use crate::call::{Answer, Batch, BatchOutcome, BatchReplies, Call, Request, Requester, Sent, Stage};
+use crate::call::{admission, release, update};
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
+use crate::query::listing;
 use crate::reply::{CallResult, LockReply};
 use crate::settings::Rule;
 
@@ -21,13 +29,13 @@ impl LockService {
     /// The request for a `SET NX` whose key `rule` identifies as a lock.
     #[inline]
     pub fn set_nx_request(&self, db: Db, rule: &Rule, args: &SetNxArgs<'_>) -> Request {
-        Request::SetNx(LockKey::new(db, args.key), self.calls.set_nx_calls.apply_rule(rule, args))
+        Request::SetNx(LockKey::new(db, args.key), set_nx::apply_rule(&self.shared, rule, args))
     }
 
     /// Admits or refuses a request of `user`. A refusal is answered, counted and audited when the call runs.
     #[inline]
     pub fn submit<C: Caller>(&self, user: &[u8], mut request: Request) -> Call<C> {
-        let stage = match self.calls.admission.admit(user, &mut request) {
+        let stage = match admission::admit(&self.shared, user, &mut request) {
             Ok(()) => Stage::Admitted,
             Err(error) => Stage::Refused(Box::new(error)),
         };
@@ -35,45 +43,38 @@ impl LockService {
     }
 
     /// Runs `call` alone. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
-    pub fn run<'a, C: Caller>(
+    pub fn run<'a>(
         &'a self,
-        ctx: &'a RequestContext<C>,
-        Call { request, stage }: Call<C>,
+        ctx: &'a RequestContext<LinkCaller>,
+        call: Call<LinkCaller>,
         requester: &'a dyn Requester,
     ) -> LocalBoxFuture<'a, Answer> {
-        // Each kind has a box of its own size, so that a waiting call keeps no room for the others.
-        match request {
-            Request::SetNx(key, set_nx) => Box::pin(self.calls.set_nx_calls.run(ctx, key, set_nx, stage, requester)),
-            Request::Lock(Some(key), LockCommand::Acquire(args)) => {
-                Box::pin(self.calls.acquires.run(ctx, key, args, stage, requester))
-            }
-            Request::Lock(key, command) => Box::pin(self.run_other(ctx, key, command, stage, requester)),
-        }
+        self.run_call(ctx, call, requester)
     }
 
     /// Like [`Self::run`], but the call's script is on the link when this returns, so that later commands can follow it. See [`Sent`].
-    pub fn send<C: Caller>(
+    pub fn send(
         self: &Arc<Self>,
-        ctx: RequestContext<C>,
-        call: Call<C>,
+        ctx: RequestContext<LinkCaller>,
+        call: Call<LinkCaller>,
         requester: impl Requester + 'static,
     ) -> Sent<Answer> {
         let service = self.clone();
         Sent::start(Box::pin(async move { service.run(&ctx, call, &requester).await }))
     }
 
-    /// Submits and runs a `LOCK.*` command, for a caller that is not a client session.
+    /// Submits and runs a `LOCK.*` command over any kind of link. For tests: its caller compiles the whole lock path again.
     pub async fn run_command<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         command: LockCommand,
         requester: &dyn Requester,
     ) -> LockReply {
-        self.run(ctx, self.submit(&ctx.user, Request::from_command(ctx.db, command)), requester).await.into()
+        self.run_call(ctx, self.submit(&ctx.user, Request::from_command(ctx.db, command)), requester).await.into()
     }
 
     pub fn new_batch(&self) -> Batch {
-        self.calls.batches.new_batch()
+        Batch::new(self.shared.now())
     }
 
     /// Whether calls over `caller` may share a script; `None` if the upstream could not be asked.
@@ -85,42 +86,53 @@ impl LockService {
     #[inline]
     pub fn add_to_batch<C: Caller>(&self, batch: &mut Batch, user: &[u8], call: Call<C>) -> Option<Call<C>> {
         let Call { request, stage: Stage::Admitted } = call else { return Some(call) };
-        self.calls.batches.add(batch, user, request).map(|request| Call { request, stage: Stage::Admitted })
+        batch.add(&self.shared, user, request).map(|request| Call { request, stage: Stage::Admitted })
     }
 
     /// Like [`Self::send`], for a batch. Its replies must be awaited even if all its clients have disconnected.
-    pub fn send_batch<C: Caller>(&self, caller: C, batch: Batch) -> Sent<BatchReplies> {
-        Sent::start(Box::pin(self.calls.batches.clone().run(caller, batch)))
+    pub fn send_batch(&self, caller: LinkCaller, batch: Batch) -> Sent<BatchReplies> {
+        Sent::start(Box::pin(batch.run(self.path.clone(), caller)))
     }
 
     /// Handles the reply to the next call in `replies`, which the client of `ctx` made.
-    pub fn finish_batched_call<C: Caller>(
+    pub fn finish_batched_call(
         &self,
         replies: &mut BatchReplies,
-        ctx: &RequestContext<C>,
+        ctx: &RequestContext<LinkCaller>,
         is_connected: bool,
-    ) -> BatchOutcome<C> {
-        self.calls.batches.finish_next(replies, ctx, is_connected)
+    ) -> BatchOutcome<LinkCaller> {
+        replies.finish_next(&self.path, ctx, is_connected)
     }
 
-    async fn run_other<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: Option<LockKey>,
-        command: LockCommand,
-        stage: Stage<C>,
-        requester: &dyn Requester,
-    ) -> Answer {
-        let audited = command.affects_other_clients().then(|| command.clone());
-        let result = match stage {
-            Stage::Refused(error) => Err(*error),
-            Stage::Admitted | Stage::Attempted(_) => self.dispatch(ctx, command, requester).await,
-        };
-        self.calls.admission.record_denial(ctx, key.as_ref(), &result);
-        if let (Some(command), Ok(reply)) = (audited, &result) {
-            self.calls.admission.audit(ctx, command, reply);
+    fn run_call<'a, C: Caller>(
+        &'a self,
+        ctx: &'a RequestContext<C>,
+        Call { request, stage }: Call<C>,
+        requester: &'a dyn Requester,
+    ) -> LocalBoxFuture<'a, Answer> {
+        let LockService { shared, path, .. } = self;
+        // Each kind has a box of its own size, so that a waiting call keeps no room for the others.
+        match request {
+            Request::SetNx(key, set_nx) => Box::pin(async move {
+                let result = SetNxCall { path, ctx, key: &key, set_nx: &set_nx }.run(stage, requester).await;
+                Answer::from_set_nx(key, set_nx, result)
+            }),
+            Request::Lock(Some(key), LockCommand::Acquire(args)) => Box::pin(async move {
+                Answer::from(AcquireCall { path, ctx, key: &key, args: &args }.run(stage, requester).await)
+            }),
+            Request::Lock(key, command) => Box::pin(async move {
+                let audited = command.affects_other_clients().then(|| command.clone());
+                let result = match stage {
+                    Stage::Refused(error) => Err(*error),
+                    Stage::Admitted | Stage::Attempted(_) => self.dispatch(ctx, command, requester).await,
+                };
+                admission::record_denial(shared, ctx, key.as_ref(), &result);
+                if let (Some(command), Ok(reply)) = (audited, &result) {
+                    admission::audit(shared, ctx, command, reply);
+                }
+                Answer::from(result)
+            }),
         }
-        result.into()
     }
 
     async fn dispatch<C: Caller>(
@@ -129,36 +141,33 @@ impl LockService {
         command: LockCommand,
         requester: &dyn Requester,
     ) -> CallResult {
+        let LockService { shared, path, queue_queries: queries, .. } = self;
         let at = |name| LockKey::from_shared_name(ctx.db, name);
         match command {
-            LockCommand::Acquire(_) => unreachable!("`run` dispatches acquires"),
-            LockCommand::Release { key, owner, fence } => self.calls.releases.release(ctx, at(key), owner, fence).await,
+            LockCommand::Acquire(_) => unreachable!("`run_call` dispatches acquires"),
+            LockCommand::Release { key, owner, fence } => release::release(path, ctx, at(key), owner, fence).await,
             LockCommand::Extend { key, owner, ttl_ms, fence } => {
-                self.calls.updates.extend(ctx, at(key), owner, ttl_ms, fence).await
+                update::extend(path, ctx, at(key), owner, ttl_ms, fence).await
             }
             // Boxed, to keep the future small for the frequent commands above.
-            LockCommand::Transfer(args) => Box::pin(self.calls.updates.transfer(ctx, at(args.key.clone()), args)).await,
-            LockCommand::Info { key } => Box::pin(self.listing.info(ctx, at(key))).await,
-            LockCommand::Position { key, owner } => Box::pin(self.queue_queries.position(ctx, at(key), owner)).await,
-            LockCommand::Cancel { key, owner } => Box::pin(self.queue_queries.cancel(ctx, at(key), owner)).await,
-            LockCommand::Promote { key, owner, level } => {
-                Box::pin(self.queue_queries.promote(ctx, at(key), owner, level)).await
-            }
-            LockCommand::Queue { key, count } => Box::pin(self.queue_queries.queue(ctx, at(key), count)).await,
-            LockCommand::List(args) => Box::pin(self.listing.list(ctx, args)).await,
-            LockCommand::Force { key } => Box::pin(self.calls.releases.force(ctx, at(key))).await,
+            LockCommand::Transfer(args) => Box::pin(update::transfer(path, ctx, args)).await,
+            LockCommand::Info { key } => Box::pin(listing::info(path, &ctx.caller, at(key))).await,
+            LockCommand::Position { key, owner } => Box::pin(queries.position(ctx, at(key), owner)).await,
+            LockCommand::Cancel { key, owner } => Box::pin(queries.cancel(ctx, at(key), owner)).await,
+            LockCommand::Promote { key, owner, level } => Box::pin(queries.promote(ctx, at(key), owner, level)).await,
+            LockCommand::Queue { key, count } => Box::pin(queries.queue(ctx, at(key), count)).await,
+            LockCommand::List(args) => Box::pin(listing::list(shared, ctx, args)).await,
+            LockCommand::Force { key } => Box::pin(release::force(path, ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {
-                let keys = args.keys.iter().cloned().map(at).collect();
-                let may_wait = args.wait_ms > 0;
-                let mut call = Box::pin(self.calls.acquire_all.run(ctx, keys, args, requester));
-                self.calls.admission.unless_upstream_fails(may_wait, call.as_mut()).await
+                let (may_wait, mut call) = (args.wait_ms > 0, Box::pin(acquire_all(path, ctx, args, requester)));
+                admission::unless_upstream_fails(shared, may_wait, call.as_mut()).await
             }
             LockCommand::ReleaseAll { keys, owner } => {
-                Box::pin(self.calls.releases.release_all(ctx, keys.into_iter().map(at).collect(), owner)).await
+                Box::pin(release::release_all(path, ctx, keys.into_iter().map(at).collect(), owner)).await
             }
-            LockCommand::SlowLog(args) => Ok(self.shared.stats.slow_log(args)),
-            LockCommand::Stats => Ok(self.reports.stats_reply()),
-            LockCommand::Nodes => Ok(self.reports.nodes_reply()),
+            LockCommand::SlowLog(args) => Ok(shared.stats.slow_log.reply(args)),
+            LockCommand::Stats => Ok(self.reports().stats_reply()),
+            LockCommand::Nodes => Ok(self.reports().nodes_reply()),
             LockCommand::Health => Ok(Box::pin(self.upstream_health.health_reply()).await),
             LockCommand::Cleanup => Box::pin(self.cleanup.run_command(&ctx.caller)).await,
             LockCommand::Graph => Ok(Box::pin(self.deadlock_history.graph_reply()).await),
@@ -168,7 +177,7 @@ impl LockService {
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
     pub fn track_pipelined_releases(&self, connection: u64) -> Option<PipelinedReleases> {
-        self.deadlocks.track_pipelined_releases(connection)
+        self.path.deadlocks.track_pipelined_releases(connection)
     }
 
     /// Emits the event for a command on the lock `name` that the ACL denied.

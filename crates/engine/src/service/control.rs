@@ -1,6 +1,7 @@
 //! Live settings, shutdown, and access to the components that the proxy and the admin server use.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lockgate_config::Mode;
@@ -8,30 +9,43 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_health::webhook::Webhook;
 use lockgate_telemetry::events::EventHub;
+use lockgate_telemetry::panic_guard::BoxedTask;
 use lockgate_upstream::call::Caller;
 
 use super::LockService;
 use crate::context::RequestContext;
-use crate::health::UpstreamHealth;
-use crate::peers::{Membership, PeerConfig};
-use crate::query::Queues;
+use crate::health::{UpstreamHealth, post_events};
+use crate::peers::{Membership, PeerConfig, send_positions};
+use crate::query::queue_lengths::{Queues, list_queues};
 use crate::quorum::QuorumWrites;
 use crate::settings::{DeadlockMode, LockKeys, LockLimits, Rules, UserLimits};
+use crate::shared::{RENEWAL_MEMORY_FACTOR, Shared};
 use crate::stats::{Metrics, Shadow};
 
 impl LockService {
     pub fn set_deadlock_policy(&self, mode: DeadlockMode, victim: VictimPolicy) {
-        self.deadlocks.configure(mode, victim);
+        self.path.deadlocks.configure(mode, victim);
     }
 
     /// Applies `limits` to new calls. Existing queues also get the new `max_queue`.
     pub fn set_limits(&self, limits: &LockLimits) {
-        self.shared.set_limits(limits)
+        let Shared { settings, store, shards, keepalives, .. } = &*self.shared;
+        settings.default_ttl_ms.set(limits.default_ttl_ms);
+        settings.max_ttl_ms.set(limits.max_ttl_ms);
+        store.set_restart_guard_ms(settings.restart_guard_ms());
+        settings.max_wait_ms.set(limits.max_wait_ms);
+        settings.owner_max.set(limits.owner_max);
+        settings.meta_max.set(limits.meta_max);
+        // Upstream queues must outlive the longest wait that may have started.
+        store.raise_queue_ttl(settings.queue_ttl_ms());
+        let waiting_max = usize::try_from(limits.max_queue).unwrap_or(usize::MAX);
+        keepalives.set_bytes_max(limits.waiting_bytes.saturating_mul(RENEWAL_MEMORY_FACTOR));
+        shards.set_rules(waiting_max, limits.waiting_bytes, limits.promote_after_ms.saturating_mul(1000));
     }
 
     /// Sets whether a `SET NX` that cannot be queued is forwarded as the plain command.
     pub fn set_fallback_allowed(&self, is_allowed: bool) {
-        self.calls.plain.set_fallback_allowed(is_allowed)
+        self.path.is_fallback_allowed.store(is_allowed, Ordering::Relaxed);
     }
 
     /// Applies new rules and mode to new calls. If waiting is disabled, current waiters get nil. Held locks are still renewed and released.
@@ -39,7 +53,7 @@ impl LockService {
         let (before, now, may_wait) = (self.mode(), rules.general_mode(), rules.allows_waiting());
         self.shared.settings.lock_keys.replace(rules);
         let waiting = self.shared.shards.waiting();
-        self.shared.shards.set_waiting_allowed(may_wait, self.shared.clock.now());
+        self.shared.shards.set_waiting_allowed(may_wait, self.shared.now());
         if before != now {
             let (before, mode) = (before.name(), now.name());
             tracing::warn!(mode, before, waiting, "the mode has changed");
@@ -95,7 +109,7 @@ impl LockService {
 
     /// Refuses new waits, and answers every waiting call with `-UNAVAILABLE shutting down`.
     pub fn shut_down(&self) {
-        self.shared.shards.close(self.shared.clock.now());
+        self.shared.shards.close(self.shared.now());
     }
 
     /// Resolves when all background work has finished, such as releasing ephemeral locks and undoing undelivered grants. The workers'
@@ -122,7 +136,7 @@ impl LockService {
         let counts = [
             ("queues", self.shared.shards.len()),
             ("waiters", usize::try_from(self.shared.shards.waiting()).unwrap_or(usize::MAX)),
-            ("waits in the graph", self.deadlocks.wait_count()),
+            ("waits in the graph", self.path.deadlocks.wait_count()),
             ("renewed locks", self.shared.keepalives.count()),
             ("background tasks", self.shared.tasks.count()),
             ("bytes of waiting calls", usize::try_from(self.shared.shards.bytes()).unwrap_or(usize::MAX)),
@@ -132,7 +146,7 @@ impl LockService {
 
     /// Reports that the key may have changed. If it has waiters, it is read immediately.
     pub fn recheck_key(&self, key: &LockKey) {
-        self.queues.recheck_key(key)
+        self.path.queues.recheck_key(key)
     }
 
     /// Unix time in ms, from the injected clock.
@@ -142,7 +156,7 @@ impl LockService {
 
     /// Up to `max` keys that have waiters on any node.
     pub fn queues(&self, max: usize) -> impl Future<Output = Queues> {
-        self.queue_lengths.queues(max)
+        list_queues(&self.shared, max)
     }
 
     /// Asks the leader to resign. Returns the old and the current leader once they differ, or after two node timeouts.
@@ -151,27 +165,29 @@ impl LockService {
     }
 
     /// Sends the positions of the local waiters to the peers before shutdown. Resolves when they respond or time out.
-    pub fn send_positions_to_peers(&self) -> impl Future<Output = ()> {
-        self.calls.inherited_positions.send_positions_to_peers()
+    pub async fn send_positions_to_peers(&self) {
+        if !self.shared.membership.is_alone() {
+            send_positions(&self.shared.rpc, self.shared.shards.waiter_positions()).await;
+        }
     }
 
     /// Posts events until dropped.
-    pub fn post_events(&self, webhook: &Webhook) -> impl Future<Output = ()> {
-        self.webhooks.post_events(webhook)
+    pub fn post_events<'a>(&'a self, webhook: &'a Webhook) -> BoxedTask<'a> {
+        Box::pin(post_events(&self.shared, webhook))
     }
 
     pub fn metrics(&self) -> Metrics {
-        self.reports.metrics()
+        self.reports().metrics()
     }
 
     /// Renders the section, including its title.
     pub fn info_section(&self) -> String {
-        self.reports.info_section()
+        self.reports().info_section()
     }
 
     /// The total number of key reads that the watch link has completed.
     pub fn key_read_count(&self) -> u64 {
-        self.queues.watched_keys().read_count()
+        self.path.queues.watched_keys.read_count()
     }
 
     pub fn membership(&self) -> &Membership {

@@ -6,154 +6,108 @@ mod control;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use lockgate_telemetry::panic_guard::restart_on_panic;
+use lockgate_telemetry::panic_guard::{BoxedTask, restart_on_panic, restarting};
 use lockgate_upstream::router::Router;
 use tokio::task::JoinSet;
 
-use crate::call::{LockCalls, QueueDriver};
-use crate::deadlock::{DeadlockHistory, DeadlockSearch, Deadlocks};
-use crate::health::{UpstreamHealth, Webhooks};
+use crate::call::{LockPath, admission, release};
+use crate::deadlock::{DeadlockHistory, DeadlockSearch};
+use crate::health::{UpstreamHealth, run_health_alerts};
 use crate::holds::ExpiryWatcher;
-use crate::peers::{Leadership, PeerConfig, PeerHandler, QueueCleanup};
-use crate::query::{LockListing, QueueLengths, QueueQueries};
+use crate::peers::{Args, Leadership, Origin, PeerConfig, PeerHandler, QueueCleanup, Request};
+use crate::query::{QueueQueries, queue_lengths};
 use crate::quorum::QuorumWrites;
-
 use crate::settings::LockSettings;
 use crate::shared::Shared;
 use crate::stats::{Reports, Shadow};
-use crate::watch::{
-    EventPublisher, HealthProbes, Heartbeats, KeyTracking, MasterDetection, PeerCalls, WatchDriver, WatchJobs, Watcher,
-};
+use crate::watch::{WatchDriver, watch_upstream};
 
 /// The lock engine of one process. `Send + Sync`; its futures run in the `LocalSet` of a worker.
 pub struct LockService {
-    shared: Shared,
-    deadlocks: Arc<Deadlocks>,
-    queues: Arc<QueueDriver>,
-    calls: LockCalls,
-    queue_lengths: Arc<QueueLengths>,
-    queue_queries: Arc<QueueQueries>,
-    listing: Arc<LockListing>,
-    deadlock_history: Arc<DeadlockHistory>,
+    shared: Arc<Shared>,
+    path: Arc<LockPath>,
+    queue_queries: QueueQueries,
+    deadlock_history: DeadlockHistory,
     cleanup: Arc<QueueCleanup>,
-    leadership: Arc<Leadership>,
-    peer_config: Arc<PeerConfig>,
+    leadership: Leadership,
+    peer_config: PeerConfig,
     upstream_health: Arc<UpstreamHealth>,
-    webhooks: Arc<Webhooks>,
-    shadow: Arc<Shadow>,
-    reports: Arc<Reports>,
-    quorum: Arc<QuorumWrites>,
+    shadow: Shadow,
+    quorum: QuorumWrites,
 }
+
+/// Starts one run of a task that is restarted after a panic.
+type StartTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
+
+/// The tasks that run beside the watch link, with their names in the log.
+const TASKS: [(&str, StartTask); 4] = [
+    ("node housekeeping", |node, router| Box::pin(node.leadership.run_housekeeping(router))),
+    ("deadlock detection", |node, router| {
+        let (LockPath { shared, deadlocks, queues, .. }, history) = (&*node.path, &node.deadlock_history);
+        Box::pin(DeadlockSearch { shared, deadlocks, history, queues, router }.run())
+    }),
+    ("expiry events", |node, router| Box::pin(ExpiryWatcher { shared: &node.shared, router }.run())),
+    ("health alerts", |node, _| Box::pin(run_health_alerts(&node.shared, &node.upstream_health))),
+];
 
 impl LockService {
     pub fn new(settings: LockSettings) -> Arc<Self> {
         let shared = Shared::new(settings);
-        let deadlocks = Deadlocks::new(&shared);
-        let queues = QueueDriver::new(&shared, deadlocks.clone());
-        let calls = LockCalls::new(&shared, &deadlocks, &queues);
-        let queue_lengths = QueueLengths::new(&shared);
-        let queue_queries = QueueQueries::new(&shared, queues.clone());
-        let listing = LockListing::new(&shared, queues.clone(), queue_lengths.clone());
-        let deadlock_history = DeadlockHistory::new(&shared, deadlocks.clone());
-        let cleanup = QueueCleanup::new(&shared);
-        let leadership = Leadership::new(&shared, cleanup.clone());
-        let peer_config = PeerConfig::new(&shared);
-        let upstream_health = UpstreamHealth::new(&shared);
-        let webhooks = Webhooks::new(&shared, upstream_health.clone());
-        let shadow = Shadow::new(&shared);
-        let reports = Reports::new(
-            &shared,
-            shadow.clone(),
-            deadlock_history.clone(),
-            upstream_health.clone(),
-            calls.admission.clone(),
-            calls.plain.clone(),
-        );
-        let quorum = QuorumWrites::new(&shared, queues.clone(), calls.admission.clone());
-        deadlocks.configure(shared.settings.deadlock_mode, shared.settings.victim);
+        let (path, cleanup) = (LockPath::new(shared.clone()), QueueCleanup::new(shared.clone()));
+        path.deadlocks.configure(shared.settings.deadlock_mode, shared.settings.victim);
         Arc::new(LockService {
+            queue_queries: QueueQueries { shared: shared.clone(), queues: path.queues.clone() },
+            deadlock_history: DeadlockHistory::new(shared.clone(), path.deadlocks.clone()),
+            leadership: Leadership::new(shared.clone(), cleanup.clone()),
+            peer_config: PeerConfig::new(shared.clone()),
+            upstream_health: UpstreamHealth::new(shared.clone()),
+            shadow: Shadow::new(shared.clone()),
+            quorum: QuorumWrites { shared: shared.clone(), queues: path.queues.clone() },
             shared,
-            deadlocks,
-            queues,
-            calls,
-            queue_lengths,
-            queue_queries,
-            listing,
-            deadlock_history,
+            path,
             cleanup,
-            leadership,
-            peer_config,
-            upstream_health,
-            webhooks,
-            shadow,
-            reports,
-            quorum,
         })
     }
 
-    /// Runs the watch link and the node's periodic tasks until [`Membership::announce_shutdown`]. Runs in one worker's `LocalSet` and ends
-    /// with it.
-    pub async fn run_watch(self: Arc<Self>, router: Rc<Router>) {
-        let LockService { shared, deadlocks, queues, upstream_health, .. } = &*self;
-        let search = DeadlockSearch::new(shared, deadlocks.clone(), self.deadlock_history.clone(), queues.clone());
-        let expiry = ExpiryWatcher::new(shared);
-        let (housekeeper, alerts) = (self.leadership.clone(), self.webhooks.clone());
-        // Dropping the set aborts its tasks.
-        let mut tasks = JoinSet::new();
-        spawn_restarting(&mut tasks, "node housekeeping", &router, async move |router| {
-            housekeeper.run_housekeeping(router).await
-        });
-        spawn_restarting(&mut tasks, "deadlock detection", &router, async move |router| {
-            search.search_for_deadlocks(router).await
-        });
-        spawn_restarting(&mut tasks, "expiry events", &router, async move |router| {
-            expiry.run_expiry_events(router).await
-        });
-        if let Some(webhook) = shared.settings.webhook.clone() {
-            spawn_restarting(&mut tasks, "health alerts", &router, async move |_| {
-                alerts.run_health_alerts(&webhook).await
-            });
-        }
-        let (watcher, mut driver) = (Watcher::new(shared, upstream_health.clone()), self.new_watch_driver());
-        restart_on_panic("upstream watch", async || watcher.watch_upstream(&router, &mut driver).await).await;
-        drop(tasks);
-        self.cleanup.fail_requests();
-        self.leadership.resign_leadership(&router).await;
+    /// Runs the watch link and the node's periodic tasks until [`announce_shutdown`](crate::Membership::announce_shutdown). Runs in one
+    /// worker's `LocalSet` and ends with it.
+    pub fn run_watch(self: Arc<Self>, router: Rc<Router>) -> BoxedTask<'static> {
+        // Boxed, so that it is compiled in this crate, which has most of the code that it uses.
+        Box::pin(async move {
+            // Dropping the set aborts its tasks.
+            let mut tasks = JoinSet::new();
+            for (name, start) in TASKS {
+                let (node, router) = (self.clone(), router.clone());
+                tasks.spawn_local(restarting(name, Box::new(async move || start(&node, &router).await)));
+            }
+            let node = self.clone();
+            let handler: PeerHandler = Box::new(move |request, origin| node.answer_peer(request, origin));
+            let mut driver = WatchDriver::new(&self.path, self.upstream_health.clone(), handler);
+            let watch =
+                async || watch_upstream(&self.shared, self.upstream_health.health(), &router, &mut driver).await;
+            restart_on_panic("upstream watch", watch).await;
+            drop(tasks);
+            self.cleanup.fail_requests();
+            self.leadership.resign_leadership(&router).await;
+        })
     }
 
-    fn new_watch_driver(&self) -> WatchDriver {
-        let LockService { shared, deadlocks, queues, upstream_health, reports, .. } = self;
-        let handlers: Vec<Arc<dyn PeerHandler>> = vec![
-            self.calls.releases.clone(),
-            self.queue_queries.clone(),
-            self.queue_lengths.clone(),
-            self.deadlocks.clone(),
-            self.deadlock_history.clone(),
-            self.calls.admission.clone(),
-            self.calls.grants.clone(),
-            self.leadership.clone(),
-            self.calls.inherited_positions.clone(),
-            self.peer_config.clone(),
-        ];
-        let jobs = WatchJobs {
-            tracking: KeyTracking::new(shared, deadlocks.clone(), queues.clone()),
-            heartbeats: Heartbeats::new(shared, reports.clone()),
-            peer_calls: PeerCalls::new(shared, handlers),
-            publisher: EventPublisher::new(shared),
-            probes: HealthProbes::new(shared, upstream_health.clone()),
-            master: MasterDetection::new(shared, upstream_health.clone()),
-        };
-        WatchDriver::new(shared, jobs, upstream_health.clone(), queues.clone())
+    /// Offers a peer's request to each feature. Only the one that knows its method responds.
+    fn answer_peer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
+        let (LockService { shared, path, .. }, reserved_ms) = (self, self.shared.settings.position_reserved_ms);
+        release::on_peer_release(path, request, origin);
+        admission::answer_peer(shared, request)
+            .or_else(|| queue_lengths::answer_peer(shared, request))
+            .or_else(|| shared.inherited_positions.answer_peer(request, reserved_ms, shared.now()))
+            .or_else(|| path.deadlocks.answer_peer(request))
+            .or_else(|| path.grants.answer_peer(request))
+            .or_else(|| self.queue_queries.answer_peer(request, origin))
+            .or_else(|| self.deadlock_history.answer_peer(request))
+            .or_else(|| self.leadership.answer_peer(request))
+            .or_else(|| self.peer_config.answer_peer(request, origin))
     }
-}
 
-/// Runs `task` in `tasks`, and again whenever it panics.
-fn spawn_restarting(
-    tasks: &mut JoinSet<()>,
-    name: &'static str,
-    router: &Rc<Router>,
-    task: impl AsyncFn(&Rc<Router>) + 'static,
-) {
-    let router = router.clone();
-    tasks.spawn_local(restart_on_panic(name, async move || task(&router).await));
+    fn reports(&self) -> Reports<'_> {
+        Reports { shared: &self.shared, shadow: &self.shadow, upstream_health: &self.upstream_health }
+    }
 }

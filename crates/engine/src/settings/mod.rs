@@ -39,7 +39,6 @@ pub enum Masters {
     /// A single master per key.
     #[default]
     One,
-    /// A majority of several independent masters.
     /// A majority of several independent masters. Persistent ones keep their locks across restarts.
     Quorum { are_persistent: bool },
 }
@@ -164,9 +163,8 @@ impl Clone for LiveSetting {
 }
 
 impl LockSettings {
-    /// The effective lease for `ttl_ms` under the global settings.
-    pub fn lease_ms(&self, ttl_ms: Option<u64>) -> u64 {
-        self.lease_ms_for_rule(None, ttl_ms)
+    pub(crate) fn cap_wait_ms(&self, wait_ms: u64) -> u64 {
+        wait_ms.min(self.max_wait_ms.get())
     }
 
     /// The effective lease for `ttl_ms` under the key's rule and the user's limits.
@@ -176,7 +174,7 @@ impl LockSettings {
         self.users.cap_lease_ms(user, lease_ms)
     }
 
-    /// Like [`LockSettings::lease_ms`], but `rule` overrides the global settings.
+    /// The effective lease for `ttl_ms` under `rule`, or else under the global settings.
     pub fn lease_ms_for_rule(&self, rule: Option<&Rule>, ttl_ms: Option<u64>) -> u64 {
         let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or_else(|| self.default_ttl_ms.get());
         let max_ms = rule.and_then(|rule| rule.max_ttl_ms).unwrap_or_else(|| self.max_ttl_ms.get());

@@ -120,7 +120,7 @@ impl Rules {
 
     /// Like [`Rules::find`], but only if the rule is enforced for `LOCK.*` on that key.
     pub fn find_enforced(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
-        self.find(name, user).filter(|rule| rule.effect_in_mode(rule.mode, name) == RuleEffect::Enforced)
+        self.find(name, user).filter(|rule| rule.is_enforced(name))
     }
 
     /// Whether any rule matches the key, regardless of its mode and users.
@@ -165,6 +165,11 @@ impl Rule {
     /// The rule's effect on a `SET NX` or a known lock script for the matching key `name`.
     pub fn effect(&self, name: &[u8]) -> RuleEffect {
         self.effect_in_mode(self.set_nx_mode, name)
+    }
+
+    /// Whether the rule applies to `LOCK.*` commands on the matching key `name`.
+    pub(crate) fn is_enforced(&self, name: &[u8]) -> bool {
+        self.effect_in_mode(self.mode, name) == RuleEffect::Enforced
     }
 
     fn effect_in_mode(&self, mode: Mode, name: &[u8]) -> RuleEffect {

@@ -41,7 +41,7 @@ impl Limits {
         }
     }
 
-    fn lease_max_ms(&self) -> u64 {
+    pub(crate) fn lease_max_ms(&self) -> u64 {
         self.ttl_max_ms.unwrap_or(u64::MAX).min(self.hold_max_ms.unwrap_or(u64::MAX)).max(1)
     }
 }
@@ -140,14 +140,19 @@ impl UserLimits {
     }
 
     fn find(&self, user: &[u8]) -> Option<LimitedUser> {
-        if !self.has_limits() {
-            return None;
-        }
-        self.0.users.read().get(user).cloned()
+        if self.has_limits() { self.0.users.read().get(user).cloned() } else { None }
     }
 
+    #[inline]
     pub fn limits(&self, user: &[u8]) -> Limits {
-        self.find(user).map(|limited| limited.limits).unwrap_or_default()
+        // Checked here too, so that lock calls skip `find` while no user has limits.
+        self.has_limits().then(|| self.find(user)).flatten().map(|limited| limited.limits).unwrap_or_default()
+    }
+
+    /// Whether the user has `max_locks`, which takes a query of the peers to enforce.
+    #[inline]
+    pub(crate) fn has_lock_limit(&self, user: &[u8]) -> bool {
+        self.limits(user).locks_max.is_some()
     }
 
     pub fn cap_lease_ms(&self, user: &[u8], lease_ms: u64) -> u64 {

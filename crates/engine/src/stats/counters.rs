@@ -142,6 +142,16 @@ impl Counts {
         self.record_duration(Timing::Acquisition, took_us);
     }
 
+    /// [`Self::record_request`] and [`Self::record_outcome`] with one lookup of the rule.
+    pub fn record_ended_request(&mut self, rule: Option<&str>, role: Option<&[u8]>, end: CallEnd, took_us: u64) {
+        self.requests += 1;
+        if let Some(rule) = rule {
+            let granted = u64::from(end == CallEnd::Granted);
+            count(&mut self.rules, rule.as_bytes(), GrantCounts { requests: 1, granted });
+        }
+        self.record_outcome(None, role, end, took_us);
+    }
+
     pub fn record_duration(&mut self, span: Timing, us: u64) {
         record(&mut self.spans[span as usize], us);
         self.totals_us[span as usize] = self.totals_us[span as usize].saturating_add(us);

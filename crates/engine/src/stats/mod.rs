@@ -10,20 +10,20 @@ mod tracker;
 pub use counters::Buckets;
 pub use report::{Metrics, Reports};
 pub use shadow::{Shadow, ShadowAttempt, ShadowCounts};
+pub use tracker::{RequestTracker, TrackedRequest};
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime};
 use lockgate_core::locks::GrantRecipient;
-use lockgate_resp::commands::lock_args::SlowLogArgs;
 use lockgate_telemetry::events::{EventClient, EventHub, LockEvent, LockEventKind};
+use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::Mutex;
 
 use crate::clock::Clock;
 use crate::holds::{Holds, Lease};
-use crate::reply::LockReply;
-use crate::settings::LockSettings;
 use counters::{Counters, Timing};
 use slow_log::{SlowKind, SlowLog};
 
@@ -56,18 +56,24 @@ impl PendingClaims {
 /// Logs, counts and publishes lock events.
 pub struct Stats {
     counters: Counters,
-    slow_log: SlowLog,
+    /// Calls refused for lack of permissions.
+    pub denied_count: AtomicU64,
+    /// Deadlocks whose victim was on this node.
+    pub deadlock_count: AtomicU64,
+    /// Counts the `SET NX` calls that could not be queued, and limits their log lines.
+    pub fallbacks: LogRateLimiter,
+    pub slow_log: SlowLog,
     pending_claims: Mutex<PendingClaims>,
     clock: Clock,
-    settings: Arc<LockSettings>,
     events: Arc<EventHub>,
     holds: Arc<Holds>,
 }
 
 impl Stats {
-    pub fn new(clock: Clock, settings: Arc<LockSettings>, events: Arc<EventHub>, holds: Arc<Holds>) -> Self {
-        let (counters, slow_log, pending_claims) = Default::default();
-        Stats { counters, slow_log, pending_claims, clock, settings, events, holds }
+    pub fn new(clock: Clock, events: Arc<EventHub>, holds: Arc<Holds>) -> Self {
+        let (counters, denied_count, deadlock_count, slow_log, pending_claims) = Default::default();
+        let fallbacks = LogRateLimiter::new();
+        Stats { counters, denied_count, deadlock_count, fallbacks, slow_log, pending_claims, clock, events, holds }
     }
 
     /// Emits an event that happens now and that no client caused.
@@ -118,17 +124,13 @@ impl Stats {
         self.events.emit_lock_event(&event);
     }
 
-    /// Updates the counters and the slow log for one event.
+    /// Updates the counters and the slow log for one event. Requests and their outcomes are counted by their tracker.
     fn record(&self, event: &LockEvent<'_>) {
-        let LockEvent { kind, key, owner, at_ms, client, .. } = *event;
+        let LockEvent { kind, key, owner, at_ms, .. } = *event;
         match kind {
-            LockEventKind::Requested { rule } => self.counters.local().record_request(rule),
-            LockEventKind::Ended { outcome, elapsed_us, may_wait, rule } => {
-                self.counters.local().record_outcome(rule, client.map(|by| &*by.user), outcome, elapsed_us);
-                if may_wait {
-                    self.counters.local().record_duration(Timing::Wait, elapsed_us);
-                    self.slow_log.record(SlowKind::Wait, elapsed_us / 1000, key, owner, at_ms);
-                }
+            LockEventKind::Ended { elapsed_us, may_wait: true, .. } => {
+                self.counters.local().record_duration(Timing::Wait, elapsed_us);
+                self.slow_log.record(SlowKind::Wait, elapsed_us / 1000, key, owner, at_ms);
             }
             LockEventKind::HandedOver { elapsed_us } => {
                 self.counters.local().record_duration(Timing::HandOver, elapsed_us)
@@ -170,11 +172,6 @@ impl Stats {
         let now = self.clock.now();
         let known = self.pending_claims.lock().take(key, now);
         self.emit_hand_over(key, known.unwrap_or(since), now);
-    }
-
-    /// `LOCK.SLOWLOG`
-    pub fn slow_log(&self, args: SlowLogArgs) -> LockReply {
-        self.slow_log.reply(args)
     }
 
     fn emit_hand_over(&self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {

@@ -2,16 +2,15 @@
 
 use std::fmt::Write;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use lockgate_config::Mode;
 use lockgate_telemetry::events::CallEnd;
 
 use super::counters::{Buckets, GrantCounts, GrantCountsByName, LatencySummary, Timing};
 use super::shadow::{Shadow, ShadowCounts};
-use crate::call::{Admission, PlainSetNx};
-use crate::deadlock::DeadlockHistory;
 use crate::health::UpstreamHealth;
-use crate::peers::{FORMAT, Load, Peer};
+use crate::peers::{FORMAT, Peer};
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::shared::Shared;
 
@@ -58,29 +57,15 @@ pub struct Metrics {
 }
 
 /// Reads the figures of all other components.
-pub struct Reports {
-    shared: Shared,
-    shadow: Arc<Shadow>,
-    deadlock_history: Arc<DeadlockHistory>,
-    upstream_health: Arc<UpstreamHealth>,
-    admission: Arc<Admission>,
-    plain: Arc<PlainSetNx>,
+pub struct Reports<'a> {
+    pub shared: &'a Shared,
+    pub shadow: &'a Shadow,
+    pub upstream_health: &'a UpstreamHealth,
 }
 
-impl Reports {
-    pub fn new(
-        shared: &Shared,
-        shadow: Arc<Shadow>,
-        deadlock_history: Arc<DeadlockHistory>,
-        upstream_health: Arc<UpstreamHealth>,
-        admission: Arc<Admission>,
-        plain: Arc<PlainSetNx>,
-    ) -> Arc<Self> {
-        Arc::new(Reports { shared: shared.clone(), shadow, deadlock_history, upstream_health, admission, plain })
-    }
-
+impl Reports<'_> {
     pub fn metrics(&self) -> Metrics {
-        let Shared { clock, settings, shards, events, keepalives, membership, holds, stats, .. } = &self.shared;
+        let Shared { clock, settings, shards, events, keepalives, membership, holds, stats, .. } = self.shared;
         let (counts, now) = (stats.counters.sum(), clock.now());
         let ends = |end: CallEnd| counts.outcomes[end as usize];
         let peers = membership.roster().peers().len();
@@ -96,8 +81,8 @@ impl Reports {
             ],
             expired: counts.expired,
             released: holds.released_count(),
-            fallbacks: self.plain.fallback_count(),
-            deadlocks: self.deadlock_history.broken_count(),
+            fallbacks: stats.fallbacks.count(),
+            deadlocks: stats.deadlock_count.load(Ordering::Relaxed),
             queue_depth: shards.waiting(),
             longest_wait_ms: shards.longest_wait_ms(now),
             active_locks: holds.by_key.count(now) as u64,
@@ -107,8 +92,8 @@ impl Reports {
             mode: settings.lock_keys.general_mode(),
             shadow: ShadowCounts::sum(self.shadow.shadow_stats().0.values()),
             events_dropped: events.dropped_count(),
-            denied: self.admission.denied_count(),
-            is_audit_blocked: self.admission.is_audit_blocked(),
+            denied: stats.denied_count.load(Ordering::Relaxed),
+            is_audit_blocked: self.shared.is_audit_blocked(),
             health_score: u64::from(self.upstream_health.health_report().score),
             acquisition: counts.buckets(Timing::Acquisition),
             wait: counts.buckets(Timing::Wait),
@@ -119,7 +104,7 @@ impl Reports {
 
     /// `LOCK.STATS`
     pub fn stats_reply(&self) -> LockReply {
-        let Shared { clock, settings, store, shards, keepalives, holds, stats, .. } = &self.shared;
+        let Shared { clock, settings, store, shards, keepalives, holds, stats, .. } = self.shared;
         let counts = stats.counters.sum();
         let mut rules = sorted(&counts.rules);
         // Also list rules that no call has matched, since their pattern may be wrong.
@@ -147,8 +132,8 @@ impl Reports {
             ("expired", integer(counts.expired)),
             ("holds", integer(holds.begun_count())),
             ("released", integer(holds.released_count())),
-            ("fallbacks", integer(self.plain.fallback_count())),
-            ("deadlocks", integer(self.deadlock_history.broken_count())),
+            ("fallbacks", integer(stats.fallbacks.count())),
+            ("deadlocks", integer(stats.deadlock_count.load(Ordering::Relaxed))),
             ("health_score", integer(u64::from(self.upstream_health.health_report().score))),
             ("queue_depth", integer(shards.waiting())),
             ("bound_locks", integer(keepalives.count() as u64)),
@@ -183,7 +168,7 @@ impl Reports {
         line("version", &VERSION);
         line("node", &self.shared.store.node());
         line("mode", &metrics.mode.name());
-        line("uptime_in_seconds", &(self.shared.clock.now().0 / 1_000_000));
+        line("uptime_in_seconds", &(self.shared.now().0 / 1_000_000));
         line("health", &health.status.name());
         line("health_score", &health.score);
         for (number, (server, report)) in self.upstream_health.health_by_server(&health).iter().enumerate() {
@@ -204,19 +189,12 @@ impl Reports {
         section
     }
 
-    pub fn load(&self) -> Load {
-        let Shared { store, shards, events, keepalives, .. } = &self.shared;
-        let (fence_offset_us, fence) = (store.fences().ahead_us(), store.fences().max_fence());
-        let (waiters, locks) = (shards.waiting(), keepalives.count() as u64);
-        Load { waiters, locks, fence_offset_us, fence, event_mask: events.local_mask() }
-    }
-
     /// `LOCK.NODES`: one entry per live node, including this one.
     pub fn nodes_reply(&self) -> LockReply {
-        let (membership, now) = (&self.shared.membership, self.shared.clock.now());
+        let (membership, now) = (&self.shared.membership, self.shared.now());
         let (me, leader) = (membership.me(), membership.roster().leader(now));
         let (address, version, started_at_ms, load) =
-            (me.address.clone(), VERSION.into(), me.started_at_ms, self.load());
+            (me.address.clone(), VERSION.into(), me.started_at_ms, self.shared.load());
         let this = Peer { address, version, format: FORMAT, started_at_ms, last_seen: now, load, ..Peer::default() };
         let mut nodes = membership.peers();
         nodes.insert(nodes.partition_point(|(id, _)| *id < me.id), (me.id.clone(), this));

@@ -13,8 +13,6 @@ use lockgate_resp::commands::set_nx::SetNxArgs;
 use parking_lot::Mutex;
 
 use super::counters::{LatencySummary, record, summarize};
-use crate::call::Shards;
-use crate::clock::Clock;
 use crate::settings::Rule;
 use crate::shared::Shared;
 
@@ -208,32 +206,31 @@ impl ShadowState {
 
 pub struct Shadow {
     state: Mutex<ShadowState>,
-    clock: Clock,
-    shards: Arc<Shards>,
+    shared: Arc<Shared>,
 }
 
 impl Shadow {
-    pub(crate) fn new(shared: &Shared) -> Arc<Self> {
-        Arc::new(Shadow { state: Mutex::default(), clock: shared.clock.clone(), shards: shared.shards.clone() })
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Shadow { state: Mutex::default(), shared }
     }
 
     /// Describes a `SET NX` or known lock script that is forwarded under the shadow rule `rule`.
     pub fn begin_shadow_attempt(&self, rule: &Rule, call: &SetNxArgs<'_>, db: Db, connection: u64) -> ShadowAttempt {
         let name = (call.value.len() >= MIN_UNIQUE_VALUE_BYTES).then(|| call.value.into());
-        let queue_max = rule.queue_max.map_or_else(|| self.shards.waiting_max(), |max| max as usize);
+        let queue_max = rule.queue_max.map_or_else(|| self.shared.shards.waiting_max(), |max| max as usize);
         let (key, by) = (LockKey::from_shared_name(db, call.key.into()), PollingCaller { connection, name });
         ShadowAttempt { key, by, lease: call.lease, rule: rule.name.clone(), queue_max }
     }
 
     /// Records the upstream's answer to `attempt`.
     pub fn record_shadow_attempt(&self, attempt: ShadowAttempt, is_granted: bool) {
-        self.state.lock().record_attempt(attempt, is_granted, self.clock.now());
+        self.state.lock().record_attempt(attempt, is_granted, self.shared.now());
     }
 
     /// The counts for each rule, and the time that successful pollers took to get their locks.
     pub(crate) fn shadow_stats(&self) -> (BTreeMap<Arc<str>, ShadowCounts>, LatencySummary) {
         let mut state = self.state.lock();
-        state.sweep(self.clock.now());
+        state.sweep(self.shared.now());
         (state.counts.clone(), state.waited.as_deref().map(summarize).unwrap_or_default())
     }
 }

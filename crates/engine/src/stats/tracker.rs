@@ -1,151 +1,122 @@
 //! Follows one lock request from its arrival to its outcome, for statistics and events.
 
+use std::slice;
 use std::sync::Arc;
 
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_telemetry::events::{CallEnd, EventClient, LockEventKind};
 
 use super::Stats;
-use crate::call::{SetNx, SetNxResult, set_nx_lease_ms};
-use crate::error::ErrorKind;
+use crate::call::{SetNxResult, set_nx_lease_ms};
+use crate::error::{ErrorKind, LockError};
 use crate::reply::{CallResult, LockReply};
 
-/// Tracks one lock request for statistics and events. Dropping it unfinished counts the request as cancelled.
+/// A lock request, as statistics and events describe it.
+pub struct TrackedRequest<'a> {
+    /// A request for several keys is counted under the first.
+    pub keys: &'a [LockKey],
+    pub owner: &'a [u8],
+    pub by: EventClient,
+    /// The pattern of the matching rule.
+    pub rule: Option<Arc<str>>,
+    pub wait_ms: u64,
+    /// When the request arrived.
+    pub since: MonotonicTime,
+    /// The request is tracked only after its reply, so it is counted together with its outcome.
+    pub is_batched: bool,
+}
+
+/// Tracks one lock request. Dropping it unfinished counts the request as cancelled.
 pub struct RequestTracker<'a> {
     stats: &'a Stats,
-    keys: &'a [LockKey],
-    owner: &'a [u8],
-    by: &'a EventClient,
-    /// The pattern of the matching rule.
-    rule: Option<Arc<str>>,
-    wait_ms: u64,
-    since: MonotonicTime,
-    is_answered: bool,
+    request: TrackedRequest<'a>,
     has_ended: bool,
 }
 
-impl RequestTracker<'_> {
-    /// Records the reply to a `LOCK.*` request.
-    pub(crate) fn finish(self, reply: &CallResult, lease_ms: u64) {
-        let now = self.stats.clock.now();
-        self.finish_at(reply, lease_ms, now);
-    }
-
-    pub(crate) fn finish_at(mut self, reply: &CallResult, lease_ms: u64, now: MonotonicTime) {
-        self.is_answered = true;
-        match reply {
-            Ok(LockReply::Integer(fence)) => self.record_granted(&[*fence], lease_ms, now),
-            Ok(LockReply::Array(fences)) => {
-                let fences: Vec<i64> = fences.iter().filter_map(LockReply::as_integer).collect();
-                self.record_granted(&fences, lease_ms, now);
-            }
-            Ok(LockReply::Nil) => self.record_not_granted(now),
-            Err(error) => self.record_error(error.kind(), now),
-            _ => self.record_outcome(CallEnd::Failed, now),
+impl Stats {
+    #[inline]
+    pub fn track<'a>(&'a self, request: TrackedRequest<'a>) -> RequestTracker<'a> {
+        let rule = request.rule.as_deref();
+        if !request.is_batched {
+            self.counters.local().record_request(rule);
         }
+        if let Some(key) = request.keys.first().filter(|_| self.events.has_consumers()) {
+            // The audit log names this client if its wait ends in a deadlock.
+            let by = (request.wait_ms > 0).then_some(&request.by);
+            self.emit_client_event(by, LockEventKind::Requested { rule }, key, request.owner, None, request.since);
+        }
+        RequestTracker { stats: self, request, has_ended: false }
+    }
+}
+
+impl RequestTracker<'_> {
+    /// Records the reply to a `LOCK.*` request: nil, or a fence for each key.
+    pub fn finish(mut self, reply: &CallResult, lease_ms: u64, now: MonotonicTime) {
+        let fences = match reply {
+            Ok(LockReply::Array(fences)) => &fences[..],
+            Ok(fence) => slice::from_ref(fence),
+            Err(_) => &[],
+        };
+        for (key, fence) in self.request.keys.iter().zip(fences.iter().filter_map(LockReply::as_integer)) {
+            self.emit_grant(key, Some(Fence(u64::try_from(fence).unwrap_or_default())), Some(lease_ms), now);
+        }
+        self.record_answer(reply.as_ref().map(|reply| !matches!(reply, LockReply::Nil)), now);
     }
 
     /// Records the answer to a `SET NX`.
-    pub(crate) fn finish_set_nx(mut self, result: &SetNxResult, lease: SetNxExpiry, now: MonotonicTime) {
-        self.is_answered = true;
-        match (result, self.keys) {
+    pub fn finish_set_nx(mut self, result: &SetNxResult, lease: SetNxExpiry, now: MonotonicTime) {
+        match (result, self.request.keys) {
             (Ok(true), [key]) => {
-                let lease_ms = set_nx_lease_ms(lease, self.stats.clock.unix_ms_at(now));
-                let kind = LockEventKind::Acquired { waited_us: self.waited_us(now), lease_ms };
-                self.stats.emit_client_event(Some(self.by), kind, key, self.owner, None, now);
+                self.emit_grant(key, None, set_nx_lease_ms(lease, self.stats.clock.unix_ms_at(now)), now)
             }
-            (Err(error), [key]) if error.kind().is_denial() => self.stats.emit_denial(self.by, key, &error.to_string()),
+            (Err(error), [key]) if error.kind().is_denial() => {
+                self.stats.emit_denial(&self.request.by, key, &error.to_string());
+            }
             _ => {}
         }
-        match result {
-            Ok(true) => self.record_outcome(CallEnd::Granted, now),
-            Ok(false) => self.record_not_granted(now),
-            Err(error) => self.record_error(error.kind(), now),
-        }
+        self.record_answer(result.as_ref().copied(), now);
     }
 
-    fn record_not_granted(&mut self, now: MonotonicTime) {
-        let end = match self.wait_ms {
-            0 => CallEnd::Refused,
-            wait_ms if now.since_us(self.since) >= wait_ms.saturating_mul(1000) => CallEnd::TimedOut,
-            _ => CallEnd::Cancelled,
+    fn emit_grant(&self, key: &LockKey, fence: Option<Fence>, lease_ms: Option<u64>, now: MonotonicTime) {
+        let TrackedRequest { owner, ref by, wait_ms, since, .. } = self.request;
+        let kind = LockEventKind::Acquired { waited_us: (wait_ms > 0).then(|| now.since_us(since)), lease_ms };
+        self.stats.emit_client_event(Some(by), kind, key, owner, fence, now);
+    }
+
+    fn record_answer(&mut self, is_granted: Result<bool, &LockError>, now: MonotonicTime) {
+        let TrackedRequest { wait_ms, since, .. } = self.request;
+        let outcome = match is_granted {
+            Ok(true) => CallEnd::Granted,
+            Ok(false) if wait_ms == 0 => CallEnd::Refused,
+            Ok(false) if now.since_us(since) >= wait_ms.saturating_mul(1000) => CallEnd::TimedOut,
+            Ok(false) => CallEnd::Cancelled,
+            Err(error) if error.kind() == ErrorKind::QueueFull => CallEnd::Refused,
+            Err(_) => CallEnd::Failed,
         };
-        self.record_outcome(end, now);
+        self.record_outcome(outcome, true, now);
     }
 
-    fn record_error(&mut self, kind: ErrorKind, now: MonotonicTime) {
-        self.record_outcome(if kind == ErrorKind::QueueFull { CallEnd::Refused } else { CallEnd::Failed }, now);
-    }
-
-    fn record_granted(&mut self, fences: &[i64], lease_ms: u64, now: MonotonicTime) {
-        for (key, fence) in self.keys.iter().zip(fences) {
-            let fence = Fence(u64::try_from(*fence).unwrap_or_default());
-            let kind = LockEventKind::Acquired { waited_us: self.waited_us(now), lease_ms: Some(lease_ms) };
-            self.stats.emit_client_event(Some(self.by), kind, key, self.owner, Some(fence), now);
-        }
-        self.record_outcome(CallEnd::Granted, now);
-    }
-
-    fn waited_us(&self, now: MonotonicTime) -> Option<u64> {
-        (self.wait_ms > 0).then(|| now.since_us(self.since))
-    }
-
-    fn record_outcome(&mut self, outcome: CallEnd, now: MonotonicTime) {
+    fn record_outcome(&mut self, outcome: CallEnd, is_answered: bool, now: MonotonicTime) {
         self.has_ended = true;
-        let Some(key) = self.keys.first() else { return };
-        let (elapsed_us, may_wait) = (now.since_us(self.since), self.wait_ms > 0);
-        let kind = LockEventKind::Ended { outcome, elapsed_us, may_wait, rule: self.rule.as_deref() };
-        self.stats.emit_client_event(self.is_answered.then_some(self.by), kind, key, self.owner, None, now);
+        let TrackedRequest { keys, owner, ref by, ref rule, wait_ms, since, is_batched } = self.request;
+        let (by, rule) = (is_answered.then_some(by), rule.as_deref());
+        let (user, elapsed_us, may_wait) = (by.map(|by| &*by.user), now.since_us(since), wait_ms > 0);
+        match is_batched {
+            true => self.stats.counters.local().record_ended_request(rule, user, outcome, elapsed_us),
+            false => self.stats.counters.local().record_outcome(rule, user, outcome, elapsed_us),
+        }
+        // The end of a call that cannot wait is neither logged nor timed.
+        if let Some(key) = keys.first().filter(|_| may_wait || self.stats.events.has_consumers()) {
+            let kind = LockEventKind::Ended { outcome, elapsed_us, may_wait, rule };
+            self.stats.emit_client_event(by, kind, key, owner, None, now);
+        }
     }
 }
 
 impl Drop for RequestTracker<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.record_outcome(CallEnd::Cancelled, self.stats.clock.now());
+            self.record_outcome(CallEnd::Cancelled, false, self.stats.clock.now());
         }
-    }
-}
-
-impl Stats {
-    /// Starts tracking a `LOCK.*` request that arrived at `since`. A request for several keys is counted under the first.
-    pub fn track_request<'a>(
-        &'a self,
-        keys: &'a [LockKey],
-        owner: &'a [u8],
-        by: &'a EventClient,
-        wait_ms: u64,
-        since: MonotonicTime,
-    ) -> RequestTracker<'a> {
-        let rule = keys.first().and_then(|key| self.settings.lock_keys.rule_for(&key.name, &by.user));
-        self.track(keys, owner, by, rule, wait_ms.min(self.settings.max_wait_ms.get()), since)
-    }
-
-    /// Like [`Self::track_request`], for a `SET NX`, whose rule is already known.
-    pub fn track_set_nx<'a>(
-        &'a self,
-        key: &'a LockKey,
-        set_nx: &'a SetNx,
-        by: &'a EventClient,
-        since: MonotonicTime,
-    ) -> RequestTracker<'a> {
-        self.track(std::slice::from_ref(key), &set_nx.value, by, Some(set_nx.rule.clone()), set_nx.wait_ms, since)
-    }
-
-    fn track<'a>(
-        &'a self,
-        keys: &'a [LockKey],
-        owner: &'a [u8],
-        by: &'a EventClient,
-        rule: Option<Arc<str>>,
-        wait_ms: u64,
-        since: MonotonicTime,
-    ) -> RequestTracker<'a> {
-        if let Some(key) = keys.first() {
-            // The audit log names this client if its wait ends in a deadlock.
-            let kind = LockEventKind::Requested { rule: rule.as_deref() };
-            self.emit_client_event((wait_ms > 0).then_some(by), kind, key, owner, None, since);
-        }
-        RequestTracker { stats: self, keys, owner, by, rule, wait_ms, since, is_answered: false, has_ended: false }
     }
 }

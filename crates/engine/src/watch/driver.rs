@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_store::Store;
-use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::connect::{ConnectedLink, is_busy};
 use lockgate_upstream::link::watch::WatchEvent;
 use lockgate_upstream::links::Links;
@@ -16,13 +14,12 @@ use lockgate_upstream::servers::breaker::BreakerState;
 
 use super::events::EventPublisher;
 use super::link::{Link, ReplyKind, retry_time};
-use super::node_messages::{Heartbeats, PeerCalls};
-use super::probes::{HealthProbes, MasterDetection};
+use super::node_messages::NodeMessages;
+use super::probes::ServerProbes;
 use super::tracking::KeyTracking;
-use crate::call::{QueueDriver, Shards};
-use crate::clock::Clock;
-use crate::health::{Compatibility, UpstreamHealth};
-use crate::peers::{Membership, MessageAction, PeerRpc};
+use crate::call::{LockPath, QueueDriver};
+use crate::health::UpstreamHealth;
+use crate::peers::{MessageAction, PeerHandler};
 use crate::shared::Shared;
 
 /// Most buffered replies and pushes handled before other work runs.
@@ -42,16 +39,6 @@ pub enum LinkEnd {
     Left,
 }
 
-/// The jobs that share the watch link. They outlive its connections, so that they do not repeat warnings and events.
-pub struct WatchJobs {
-    pub tracking: KeyTracking,
-    pub heartbeats: Heartbeats,
-    pub peer_calls: PeerCalls,
-    pub publisher: EventPublisher,
-    pub probes: HealthProbes,
-    pub master: MasterDetection,
-}
-
 struct Connection<'a> {
     link: Link,
     links: &'a Rc<Links>,
@@ -62,42 +49,42 @@ struct Connection<'a> {
     is_upstream_busy: bool,
 }
 
-/// Decides when each job sends, and passes each reply to the job that asked for it.
+/// Decides when each job sends, and passes each reply to the job that asked for it. The jobs outlive the connections, so that they
+/// do not repeat warnings and events.
 pub struct WatchDriver {
-    pub(super) jobs: WatchJobs,
-    clock: Clock,
-    store: Arc<Store>,
-    shards: Arc<Shards>,
-    compatibility: Arc<Compatibility>,
-    events: Arc<EventHub>,
-    membership: Arc<Membership>,
-    rpc: Arc<PeerRpc>,
+    pub(super) tracking: KeyTracking,
+    messages: NodeMessages,
+    publisher: EventPublisher,
+    probes: ServerProbes,
+    shared: Arc<Shared>,
     upstream: Arc<UpstreamHealth>,
     queues: Arc<QueueDriver>,
 }
 
 impl WatchDriver {
-    pub fn new(shared: &Shared, jobs: WatchJobs, upstream: Arc<UpstreamHealth>, queues: Arc<QueueDriver>) -> Self {
-        let Shared { clock, store, shards, compatibility, events, membership, rpc, .. } = shared.clone();
-        WatchDriver { jobs, clock, store, shards, compatibility, events, membership, rpc, upstream, queues }
+    pub fn new(path: &LockPath, upstream: Arc<UpstreamHealth>, handler: PeerHandler) -> Self {
+        let (shared, queues, tracking) = (path.shared.clone(), path.queues.clone(), KeyTracking::new(path));
+        let (messages, publisher) = (NodeMessages::new(shared.clone(), handler), EventPublisher::new(shared.clone()));
+        let probes = ServerProbes::new(shared.clone(), upstream.clone());
+        WatchDriver { tracking, messages, publisher, probes, shared, upstream, queues }
     }
 
     pub async fn run(&mut self, connection: ConnectedLink, links: &Rc<Links>, router: &Rc<Router>) -> LinkEnd {
         let run_id = connection.run_id.clone();
         let mut link = Link::new(connection);
-        let WatchJobs { tracking, heartbeats, publisher, probes, master, .. } = &mut self.jobs;
+        let WatchDriver { tracking, messages, publisher, probes, .. } = self;
         link.send(&[b"CLIENT", b"SETNAME", b"lockgate-watch"], ReplyKind::Ignored);
         tracking.on_connected(links.default_db());
         publisher.on_connected();
-        heartbeats.on_connected();
-        master.on_connected(&mut link, run_id);
-        heartbeats.subscribe(&mut link);
-        master.check(&mut link);
+        messages.on_connected();
+        probes.on_connected(&mut link, run_id);
+        messages.subscribe(&mut link);
+        probes.check_master(&mut link);
         probes.probe_scripts(&mut link);
         let mut connection = Connection { link, links, router, retry_at: None, is_upstream_busy: false };
         // The guard also covers a panic and the shutdown of this worker's runtime.
         let guard = LinkLossGuard(self);
-        while !guard.0.membership.is_leaving() {
+        while !guard.0.shared.membership.is_leaving() {
             if let Err(end) = guard.0.step(&mut connection).await {
                 return end;
             }
@@ -111,100 +98,99 @@ impl WatchDriver {
             return Err(LinkEnd::Busy);
         }
         let now = self.send_pending(connection);
-        let next_heartbeat = self.jobs.heartbeats.last_at().plus_ms(self.heartbeat_interval_ms(connection.links));
+        let next_heartbeat = self.messages.last_heartbeat_at.plus_ms(self.heartbeat_interval_ms(connection.links));
         if next_heartbeat <= now {
             self.send_heartbeat(&mut connection.link);
             return Ok(());
         }
         // Skip the peer timeout if the request that decides it is already in flight.
-        let peer_timeout_at = self.membership.roster().next_peer_timeout();
-        let peer_timeout_at = peer_timeout_at.filter(|at| self.jobs.master.checked_at() < *at);
+        let peer_timeout_at = self.shared.membership.roster().next_peer_timeout();
+        let peer_timeout_at = peer_timeout_at.filter(|at| self.probes.checked_at() < *at);
         let wake_at = peer_timeout_at.map_or(next_heartbeat, |at| at.min(next_heartbeat));
         tokio::select! {
             biased;
             first = connection.link.recv() => self.handle_batch(connection, first).map_err(LinkEnd::Lost)?,
-            () = self.clock.sleep_until(wake_at) => {
+            () = self.shared.clock.sleep_until(wake_at) => {
                 // Checked only when nothing is left to read, because this process may itself have been paused.
                 if self.is_silent(connection) {
                     return Err(LinkEnd::Lost("the upstream is silent".into()));
                 }
                 if wake_at < next_heartbeat {
                     // A peer may be dead. The reply to this request proves that all its earlier messages have been read.
-                    self.jobs.master.check(&mut connection.link);
+                    self.probes.check_master(&mut connection.link);
                 }
             }
             () = connection.links.connector.demoted() => return Err(LinkEnd::Lost("another server has become the master".into())),
-            () = self.queues.watched_keys().key_added.notified() => {}
-            () = self.rpc.message_queued.notified() => {}
-            () = self.membership.wake_watch.notified() => {}
-            () = self.jobs.publisher.ready(now) => {}
-            () = self.events.subscriptions_changed.notified() => self.membership.request_heartbeat(),
-            () = self.membership.leaving.notified() => {}
+            () = self.queues.watched_keys.key_added.notified() => {}
+            () = self.shared.rpc.message_queued.notified() => {}
+            () = self.shared.membership.wake_watch.notified() => {}
+            () = self.publisher.ready(now) => {}
+            () = self.shared.events.subscriptions_changed.notified() => self.shared.membership.request_heartbeat(),
+            () = self.shared.membership.leaving.notified() => {}
             () = self.upstream.health().details_requested() => {}
-            () = self.store.recheck_master().notified() => self.jobs.master.identify(&mut connection.link),
+            () = self.shared.store.recheck_master().notified() => self.probes.identify_master(&mut connection.link),
         }
         Ok(())
     }
 
     /// Lets every job send what it has, and returns the time.
     fn send_pending(&mut self, Connection { link, retry_at, .. }: &mut Connection<'_>) -> MonotonicTime {
-        let jobs = &mut self.jobs;
         // Tracking starts only once locks are in use. An earlier change of the master would have gone unnoticed.
-        if self.membership.is_in_use() && jobs.tracking.enable(link) {
-            jobs.master.check(link);
+        if self.shared.membership.is_in_use() && self.tracking.enable(link) {
+            self.probes.check_master(link);
         }
-        jobs.tracking.send_key_reads(link);
+        self.tracking.send_key_reads(link);
         #[cfg(feature = "testing")]
         lockgate_telemetry::panic_guard::failpoint::hit("upstream watch");
-        jobs.peer_calls.send_queued(link);
-        jobs.heartbeats.send_if_requested(link);
-        let now = self.clock.now();
-        jobs.publisher.send_events(link, now);
-        jobs.probes.send_health_queries(link, now);
+        self.messages.send_rpc_messages(link);
+        self.messages.send_requested_heartbeat(link);
+        let now = self.shared.now();
+        self.publisher.send_events(link, now);
+        self.probes.send_health_queries(link, now);
         if retry_at.take_if(|at| *at <= now).is_some() {
-            jobs.tracking.allow_retry();
-            jobs.heartbeats.subscribe(link);
+            self.tracking.allow_retry();
+            self.messages.subscribe(link);
         }
         now
     }
 
     fn is_silent(&self, Connection { link, links, .. }: &Connection<'_>) -> bool {
         let reply_timeout = links.connector.adaptive_reply_timeout();
-        let timeout = Duration::from_millis(self.membership.me().timeout_ms);
+        let timeout = Duration::from_millis(self.shared.membership.me().timeout_ms);
         let limit = if reply_timeout.is_zero() { timeout } else { timeout.min(reply_timeout) };
         link.oldest_pending_since().is_some_and(|since| since.elapsed() > limit)
     }
 
     /// The heartbeat interval, which is longer for a lone node without waiters.
     fn heartbeat_interval_ms(&self, links: &Links) -> u64 {
-        let heartbeat_ms = self.membership.me().heartbeat_ms;
+        let heartbeat_ms = self.shared.membership.me().heartbeat_ms;
         if links.server().state() == BreakerState::HalfOpen {
             return heartbeat_ms.min(HALF_OPEN_PING_MS);
         }
-        let is_settled = !self.jobs.master.is_unverified() && self.compatibility.is_compatible();
-        let is_quiet = !self.jobs.heartbeats.is_needed() && is_settled && self.shards.waiting() == 0;
+        let is_settled = !self.probes.is_unverified() && self.shared.compatibility.is_compatible();
+        let is_quiet = !self.messages.needs_heartbeats() && is_settled && self.shared.shards.waiting() == 0;
         if is_quiet { heartbeat_ms.max(IDLE_PING_MS) } else { heartbeat_ms }
     }
 
     /// Sends a heartbeat to the peers and pings the upstream. With peers or waiters, the ping is `INFO replication`: a failover could lose
     /// the peers' fences, and waiters must notice promptly if the server has become a replica.
     fn send_heartbeat(&mut self, link: &mut Link) {
-        let WatchJobs { heartbeats, probes, master, .. } = &mut self.jobs;
-        heartbeats.beat(link);
-        if !self.compatibility.is_compatible() {
+        let WatchDriver { messages, probes, shared, .. } = self;
+        messages.send_heartbeat(link);
+        if !shared.compatibility.is_compatible() {
             probes.probe_scripts(link);
         }
-        if self.membership.is_alone() && !master.is_unverified() && self.shards.waiting() == 0 {
-            probes.ping(link, heartbeats.last_at());
+        if shared.membership.is_alone() && !probes.is_unverified() && shared.shards.waiting() == 0 {
+            probes.ping(link, messages.last_heartbeat_at);
         } else {
-            master.check(link);
+            probes.check_master(link);
         }
-        self.queues.watched_keys().on_heartbeat();
+        self.queues.watched_keys.on_heartbeat();
     }
 
     async fn leave(&mut self, link: &mut Link) -> LinkEnd {
-        self.jobs.publisher.flush(link);
-        self.jobs.heartbeats.say_goodbye(link);
+        self.publisher.flush(link);
+        self.messages.say_goodbye(link);
         // Wait for all replies, so that the goodbye is known to be published.
         while link.oldest_pending_since().is_some() {
             if let Err(why) = link.recv().await {
@@ -229,30 +215,30 @@ impl WatchDriver {
                 let reply = raw.as_deref().and_then(|raw| decode(raw).ok());
                 self.on_reply(connection, kind, reply.as_ref());
             }
-            WatchEvent::KeysChanged(names) => names.iter().for_each(|name| self.jobs.tracking.on_key_changed(name)),
+            WatchEvent::KeysChanged(names) => names.iter().for_each(|name| self.tracking.on_key_changed(name)),
             WatchEvent::AllKeysChanged => {
-                self.queues.watched_keys().all_changed();
+                self.queues.watched_keys.all_changed();
                 // Caused by a flush, or by a full sync from another master.
-                self.jobs.master.check(&mut connection.link);
+                self.probes.check_master(&mut connection.link);
             }
             WatchEvent::Message { payload, .. } => self.on_node_message(connection, &payload),
         }
     }
 
     fn on_node_message(&mut self, Connection { link, router, .. }: &mut Connection<'_>, message: &[u8]) {
-        match self.membership.on_message(message, self.clock.now()) {
+        match self.shared.membership.on_message(message, self.shared.now()) {
             MessageAction::None => {}
-            MessageAction::Introduce(recipient) => self.jobs.heartbeats.introduce(link, &recipient),
-            MessageAction::Rpc { from, body } => return self.jobs.peer_calls.on_rpc_message(from, body, router),
+            MessageAction::Introduce(recipient) => self.messages.introduce(link, &recipient),
+            MessageAction::Rpc { from, body } => return self.messages.on_rpc_message(from, body, router),
         }
-        self.jobs.publisher.report_membership_changes();
-        self.jobs.master.adopt_peer_fences();
+        self.publisher.report_membership_changes();
+        self.probes.adopt_peer_fences();
     }
 
     fn on_reply(&mut self, connection: &mut Connection<'_>, kind: ReplyKind, reply: Option<&Value<'_>>) {
         let Connection { link, links, retry_at, is_upstream_busy, .. } = connection;
-        let WatchJobs { tracking, heartbeats, publisher, probes, master, .. } = &mut self.jobs;
-        let (now, refusal) = (self.clock.now(), reply.and_then(Value::as_error));
+        let WatchDriver { tracking, messages, publisher, probes, shared, .. } = self;
+        let (now, refusal) = (shared.now(), reply.and_then(Value::as_error));
         let was_busy = refusal.is_some_and(is_busy);
         if let (ReplyKind::Tracking | ReplyKind::Subscription, Some(line)) = (&kind, refusal) {
             *retry_at = retry_at.iter().copied().chain([retry_time(line, now)]).min();
@@ -264,13 +250,13 @@ impl WatchDriver {
             }
             ReplyKind::Replication(sent_at) if was_busy => {
                 probes.record_round_trip(links, sent_at, now);
-                master.mark_unverified();
+                probes.mark_unverified();
             }
             ReplyKind::ScriptProbe | ReplyKind::Info | ReplyKind::SlowLog if was_busy => {}
             ReplyKind::Ignored => {}
             ReplyKind::Event => publisher.on_published(),
-            ReplyKind::Subscription => heartbeats.on_subscription_reply(refusal, now),
-            ReplyKind::Published => heartbeats.on_publish_reply(refusal, now),
+            ReplyKind::Subscription => messages.on_subscription_reply(refusal, now),
+            ReplyKind::Published => messages.on_publish_reply(refusal, now),
             ReplyKind::Tracking => tracking.on_tracking_reply(refusal),
             ReplyKind::Database(db) => tracking.on_select_reply(db, refusal),
             ReplyKind::Value(key) => tracking.on_value_reply(key, reply),
@@ -278,13 +264,12 @@ impl WatchDriver {
             ReplyKind::Registration => tracking.on_registration_reply(reply),
             ReplyKind::ScriptProbe | ReplyKind::Info | ReplyKind::SlowLog => probes.on_reply(&kind, reply, now),
             ReplyKind::Ping(sent_at) => probes.record_round_trip(links, sent_at, now),
-            ReplyKind::Counter => master.on_counter_reply(reply),
-            ReplyKind::Time(replication_id) => master.on_time_reply(reply, replication_id.as_deref()),
+            ReplyKind::Counter | ReplyKind::Time(_) => probes.on_reply(&kind, reply, now),
             ReplyKind::Replication(sent_at) => {
                 probes.record_round_trip(links, sent_at, now);
-                heartbeats.remove_dead_peers(link, sent_at);
+                messages.remove_dead_peers(link, sent_at);
                 publisher.report_membership_changes();
-                master.on_replication_info(link, links, reply);
+                probes.on_replication_info(link, links, reply);
             }
         }
     }
@@ -295,8 +280,8 @@ struct LinkLossGuard<'a>(&'a mut WatchDriver);
 
 impl Drop for LinkLossGuard<'_> {
     fn drop(&mut self) {
-        self.0.membership.roster().on_subscription_lost();
-        self.0.rpc.clear_outbox();
-        self.0.jobs.tracking.on_link_lost();
+        self.0.shared.membership.roster().on_subscription_lost();
+        self.0.shared.rpc.clear_outbox();
+        self.0.tracking.on_link_lost();
     }
 }

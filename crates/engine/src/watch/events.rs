@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_telemetry::events::{EventHub, SystemEvent};
+use lockgate_telemetry::events::SystemEvent;
 
 use super::link::{Link, ReplyKind};
-use crate::clock::Clock;
-use crate::peers::Membership;
 use crate::shared::Shared;
 
 /// Most unacknowledged event publications.
@@ -25,16 +23,13 @@ pub struct EventPublisher {
     known_nodes: BTreeSet<Arc<str>>,
     /// The peers for which a `NodeDown` event was published.
     nodes_down: BTreeSet<Arc<str>>,
-    clock: Clock,
-    events: Arc<EventHub>,
-    membership: Arc<Membership>,
+    shared: Arc<Shared>,
 }
 
 impl EventPublisher {
-    pub fn new(shared: &Shared) -> Self {
-        let Shared { clock, events, membership, .. } = shared.clone();
-        let (known_nodes, nodes_down, next_batch_at) = Default::default();
-        EventPublisher { in_flight: 0, next_batch_at, known_nodes, nodes_down, clock, events, membership }
+    pub fn new(shared: Arc<Shared>) -> Self {
+        let (in_flight, next_batch_at, known_nodes, nodes_down) = Default::default();
+        EventPublisher { in_flight, next_batch_at, known_nodes, nodes_down, shared }
     }
 
     pub fn on_connected(&mut self) {
@@ -44,19 +39,19 @@ impl EventPublisher {
     /// Resolves when there may be events to send.
     pub async fn ready(&mut self, now: MonotonicTime) {
         if self.next_batch_at <= now {
-            return self.events.event_ready.notified().await;
+            return self.shared.events.event_ready.notified().await;
         }
         tokio::select! {
             biased;
-            () = self.events.buffer_filling.notified() => self.next_batch_at = now,
-            () = self.clock.sleep_until(self.next_batch_at) => {}
+            () = self.shared.events.buffer_filling.notified() => self.next_batch_at = now,
+            () = self.shared.clock.sleep_until(self.next_batch_at) => {}
         }
     }
 
     /// Like [`Self::send_events`], without waiting for the next batch.
     pub fn flush(&mut self, link: &mut Link) {
         self.next_batch_at = MonotonicTime::default();
-        self.send_events(link, self.clock.now());
+        self.send_events(link, self.shared.now());
     }
 
     pub fn on_published(&mut self) {
@@ -68,7 +63,7 @@ impl EventPublisher {
         if now < self.next_batch_at {
             return;
         }
-        let (events, now_ms) = (&self.events, self.clock.unix_ms());
+        let (events, now_ms) = (&self.shared.events, self.shared.clock.unix_ms());
         while self.in_flight < EVENTS_IN_FLIGHT_MAX
             && let Some(event) = events.take_next(now_ms)
         {
@@ -82,18 +77,18 @@ impl EventPublisher {
 
     /// Updates the peers' event subscriptions, and emits events for peers that joined or left.
     pub fn report_membership_changes(&mut self) {
-        let mask = self.membership.roster().combined_load().event_mask;
-        self.events.set_remote_mask(mask);
-        let names: BTreeSet<Arc<str>> = self.membership.roster().peers().keys().cloned().collect();
-        let at_ms = self.clock.unix_ms_at(self.clock.now());
+        let mask = self.shared.membership.roster().combined_load().event_mask;
+        self.shared.events.set_remote_mask(mask);
+        let names: BTreeSet<Arc<str>> = self.shared.membership.roster().peers().keys().cloned().collect();
+        let at_ms = self.shared.clock.steady_unix_ms();
         for peer in names.difference(&self.known_nodes) {
             // Peers that were running before this node started have not joined.
-            if self.nodes_down.remove(peer) || self.membership.roster().started_after_this_node(peer) {
-                self.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
+            if self.nodes_down.remove(peer) || self.shared.membership.roster().started_after_this_node(peer) {
+                self.shared.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
             }
         }
         for peer in self.known_nodes.difference(&names) {
-            self.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
+            self.shared.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
             if self.nodes_down.len() < NODES_DOWN_MAX {
                 self.nodes_down.insert(peer.clone());
             }

@@ -9,109 +9,87 @@ mod probes;
 mod tracking;
 mod watched_keys;
 
-pub use driver::{WatchDriver, WatchJobs};
-pub use events::EventPublisher;
-pub use node_messages::{Heartbeats, PeerCalls};
-pub use probes::{HealthProbes, MasterDetection};
-pub use tracking::KeyTracking;
+pub use driver::WatchDriver;
 pub use watched_keys::WatchedKeys;
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
+use lockgate_health::Health;
 use lockgate_upstream::connect::incompatibility::Incompatibility;
 use lockgate_upstream::connect::{ConnectError, is_busy};
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::Router;
 
-use crate::call::Shards;
-use crate::clock::Clock;
-use crate::health::{Compatibility, CompatibilityCheck, UpstreamHealth};
-use crate::peers::Membership;
+use crate::health::CompatibilityCheck;
 use crate::shared::Shared;
 use driver::LinkEnd;
 
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-pub struct Watcher {
-    clock: Clock,
-    shards: Arc<Shards>,
-    compatibility: Arc<Compatibility>,
-    membership: Arc<Membership>,
-    upstream: Arc<UpstreamHealth>,
+/// Connects and reconnects the watch link until the node shuts down.
+pub async fn watch_upstream(shared: &Shared, health: &Health, router: &Rc<Router>, driver: &mut WatchDriver) {
+    let mut pause = Duration::ZERO;
+    while !shared.membership.is_leaving() {
+        let links = &router.master();
+        match links.connect_watch_link().await {
+            // The server is alive, but would answer every command with -BUSY.
+            Ok(connection) if connection.is_busy => health.mark_connected(),
+            Err(ConnectError::Refused(line)) if is_busy(&line) => health.mark_connected(),
+            Ok(connection) => {
+                let incompatibility = connection.is_cluster.then_some(Incompatibility::UnexpectedCluster);
+                shared.compatibility.record(CompatibilityCheck::Handshake, incompatibility);
+                health.mark_connected();
+                let begun = shared.now();
+                match driver.run(connection, links, router).await {
+                    LinkEnd::Left => break,
+                    LinkEnd::Busy => health.mark_connected(),
+                    LinkEnd::Lost(why) => {
+                        tracing::debug!(%why, "the watch link was lost");
+                        if !links.is_former() {
+                            health.record_failure(&why, shared.now());
+                        }
+                        if shared.now().since_us(begun) > 1_000_000 {
+                            pause = Duration::ZERO;
+                        }
+                        pause = pause.max(min_reconnect_pause(shared, links.settings()));
+                    }
+                }
+            }
+            Err(why) => {
+                health.record_failure(&why.to_string(), shared.now());
+                match &why {
+                    // The shared links already log this failure.
+                    ConnectError::Unreachable(_) => tracing::debug!(%why, "no watch link"),
+                    ConnectError::Refused(line) => {
+                        match Incompatibility::from_handshake_error(links.endpoint(), line) {
+                            None => driver.tracking.warn_unavailable(&why),
+                            found => shared.compatibility.record(CompatibilityCheck::Handshake, found),
+                        }
+                    }
+                }
+            }
+        }
+        // Jitter between half and the full pause, so that nodes do not reconnect simultaneously.
+        let sleep = tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
+        tokio::select! {
+            biased;
+            () = sleep => {}
+            () = shared.membership.leaving.notified() => {}
+            () = links.connector.demoted() => {}
+        }
+        if links.is_former() {
+            pause = Duration::ZERO;
+            continue;
+        }
+        let settings = links.settings();
+        pause = (pause * 2).min(settings.retry_max).max(settings.retry_base).min(RECONNECT_PAUSE_MAX);
+    }
 }
 
-impl Watcher {
-    pub fn new(shared: &Shared, upstream: Arc<UpstreamHealth>) -> Self {
-        let Shared { clock, shards, compatibility, membership, .. } = shared.clone();
-        Watcher { clock, shards, compatibility, membership, upstream }
-    }
-
-    /// Connects and reconnects the watch link until the node shuts down.
-    pub async fn watch_upstream(&self, router: &Rc<Router>, driver: &mut WatchDriver) {
-        let (health, mut pause) = (self.upstream.health(), Duration::ZERO);
-        while !self.membership.is_leaving() {
-            let links = &router.master();
-            match links.connect_watch_link().await {
-                // The server is alive, but would answer every command with -BUSY.
-                Ok(connection) if connection.is_busy => health.mark_connected(),
-                Err(ConnectError::Refused(line)) if is_busy(&line) => health.mark_connected(),
-                Ok(connection) => {
-                    let incompatibility = connection.is_cluster.then_some(Incompatibility::UnexpectedCluster);
-                    self.compatibility.record(CompatibilityCheck::Handshake, incompatibility);
-                    health.mark_connected();
-                    let begun = self.clock.now();
-                    match driver.run(connection, links, router).await {
-                        LinkEnd::Left => break,
-                        LinkEnd::Busy => health.mark_connected(),
-                        LinkEnd::Lost(why) => {
-                            tracing::debug!(%why, "the watch link was lost");
-                            if !links.is_former() {
-                                health.record_failure(&why, self.clock.now());
-                            }
-                            if self.clock.now().since_us(begun) > 1_000_000 {
-                                pause = Duration::ZERO;
-                            }
-                            pause = pause.max(self.min_reconnect_pause(links.settings()));
-                        }
-                    }
-                }
-                Err(why) => {
-                    health.record_failure(&why.to_string(), self.clock.now());
-                    match &why {
-                        // The shared links already log this failure.
-                        ConnectError::Unreachable(_) => tracing::debug!(%why, "no watch link"),
-                        ConnectError::Refused(line) => {
-                            match Incompatibility::from_handshake_error(links.endpoint(), line) {
-                                None => driver.jobs.tracking.warn_unavailable(&why),
-                                found => self.compatibility.record(CompatibilityCheck::Handshake, found),
-                            }
-                        }
-                    }
-                }
-            }
-            // Jitter between half and the full pause, so that nodes do not reconnect simultaneously.
-            let sleep = tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
-            tokio::select! {
-                biased;
-                () = sleep => {}
-                () = self.membership.leaving.notified() => {}
-                () = links.connector.demoted() => {}
-            }
-            if links.is_former() {
-                pause = Duration::ZERO;
-                continue;
-            }
-            let settings = links.settings();
-            pause = (pause * 2).min(settings.retry_max).max(settings.retry_base).min(RECONNECT_PAUSE_MAX);
-        }
-    }
-
-    /// The shortest pause before a lost watch link reconnects. An idle relay waits briefly, so that a client that has just killed all
-    /// connections finds none, as it would without Lockgate.
-    fn min_reconnect_pause(&self, settings: &LinkSettings) -> Duration {
-        let is_idle_relay = settings.is_relay && self.membership.is_alone() && self.shards.waiting() == 0;
-        if is_idle_relay { settings.retry_base.min(RECONNECT_PAUSE_MAX) } else { Duration::ZERO }
-    }
+/// The shortest pause before a lost watch link reconnects. An idle relay waits briefly, so that a client that has just killed all
+/// connections finds none, as it would without Lockgate.
+fn min_reconnect_pause(shared: &Shared, settings: &LinkSettings) -> Duration {
+    let is_idle_relay = settings.is_relay && shared.membership.is_alone() && shared.shards.waiting() == 0;
+    if is_idle_relay { settings.retry_base.min(RECONNECT_PAUSE_MAX) } else { Duration::ZERO }
 }

@@ -8,10 +8,8 @@ use lockgate_core::testing::injected_bug;
 use lockgate_upstream::router::Router;
 
 use super::link::{Link, ReplyKind, retry_time};
-use crate::clock::Clock;
-use crate::peers::{Introduction, Membership, Origin, PeerHandler, PeerRpc, RpcMessage};
+use crate::peers::{Introduction, Origin, PeerHandler, RpcMessage};
 use crate::shared::Shared;
-use crate::stats::Reports;
 
 /// The channel for announcements and heartbeats.
 const CHANNEL: &[u8] = b"lockgate:nodes";
@@ -21,96 +19,91 @@ fn channel_of(node: &str) -> Vec<u8> {
     format!("lockgate:node:{node}").into_bytes()
 }
 
-/// Keeps this node known to its peers.
-pub struct Heartbeats {
+/// Keeps this node known to its peers, and sends and receives their RPC messages.
+pub struct NodeMessages {
     /// The upstream has confirmed the subscription to the node channels.
     is_subscribed: bool,
     /// A node that is alone does not repeat its announcement before then.
     announce_from: MonotonicTime,
-    last_at: MonotonicTime,
+    pub last_heartbeat_at: MonotonicTime,
     has_warned: bool,
-    clock: Clock,
-    membership: Arc<Membership>,
-    reports: Arc<Reports>,
+    shared: Arc<Shared>,
+    handler: PeerHandler,
 }
 
-impl Heartbeats {
-    pub fn new(shared: &Shared, reports: Arc<Reports>) -> Self {
-        let Shared { clock, membership, .. } = shared.clone();
-        let (announce_from, last_at) = Default::default();
-        Heartbeats { is_subscribed: false, announce_from, last_at, has_warned: false, clock, membership, reports }
+impl NodeMessages {
+    pub fn new(shared: Arc<Shared>, handler: PeerHandler) -> Self {
+        let (is_subscribed, announce_from, last_heartbeat_at, has_warned) = Default::default();
+        NodeMessages { is_subscribed, announce_from, last_heartbeat_at, has_warned, shared, handler }
     }
 
     pub fn on_connected(&mut self) {
-        (self.is_subscribed, self.announce_from, self.last_at) = (false, MonotonicTime::default(), self.clock.now());
+        (self.is_subscribed, self.announce_from) = (false, MonotonicTime::default());
+        self.last_heartbeat_at = self.shared.now();
     }
 
     /// Subscribes to the node channels and announces this node, unless already subscribed.
     pub fn subscribe(&self, link: &mut Link) {
         if !self.is_subscribed {
-            self.membership.roster().begin_subscription(self.clock.unix_us());
-            link.subscribe(&[CHANNEL, &channel_of(&self.membership.me().id)], ReplyKind::Subscription);
+            self.shared.membership.roster().begin_subscription(self.shared.clock.unix_us());
+            link.subscribe(&[CHANNEL, &channel_of(&self.shared.membership.me().id)], ReplyKind::Subscription);
             self.publish_presence(link, "alive");
         }
-    }
-
-    pub fn last_at(&self) -> MonotonicTime {
-        self.last_at
     }
 
     /// Whether there are peers, or may be some that missed this node's announcement.
-    pub fn is_needed(&self) -> bool {
-        !self.membership.is_alone()
+    pub fn needs_heartbeats(&self) -> bool {
+        !self.shared.membership.is_alone()
             || (!injected_bug("skip-reannouncement")
                 && self.is_subscribed
-                && self.announce_from <= self.last_at
-                && self.membership.roster().must_announce())
+                && self.announce_from <= self.last_heartbeat_at
+                && self.shared.membership.roster().must_announce())
     }
 
     /// Starts the next interval, with a heartbeat if one is needed.
-    pub fn beat(&mut self, link: &mut Link) {
-        self.last_at = self.clock.now();
-        if self.is_needed() {
+    pub fn send_heartbeat(&mut self, link: &mut Link) {
+        self.last_heartbeat_at = self.shared.now();
+        if self.needs_heartbeats() {
             self.publish_presence(link, "alive");
         }
     }
 
-    pub fn send_if_requested(&self, link: &mut Link) {
-        if self.membership.take_heartbeat_request() && !self.membership.is_alone() {
+    pub fn send_requested_heartbeat(&self, link: &mut Link) {
+        if self.shared.membership.take_heartbeat_request() && !self.shared.membership.is_alone() {
             self.publish_presence(link, "alive");
         }
     }
 
     /// Declares dead the peers that had timed out at `sent_at`, when a request was sent that has now been answered.
     pub fn remove_dead_peers(&self, link: &mut Link, sent_at: MonotonicTime) {
-        let has_removed = self.membership.roster().remove_dead_peers(sent_at);
-        if has_removed && self.membership.is_alone() {
+        let has_removed = self.shared.membership.roster().remove_dead_peers(sent_at);
+        if has_removed && self.shared.membership.is_alone() {
             // Announce once more before going quiet. A peer that was only paused, and also declared this node dead, will reply.
             self.publish_presence(link, "alive");
         }
     }
 
     pub fn say_goodbye(&self, link: &mut Link) {
-        let may_be_known = self.membership.roster().may_be_known();
-        if may_be_known && !(injected_bug("skip-goodbye-without-peers") && self.membership.is_alone()) {
+        let may_be_known = self.shared.membership.roster().may_be_known();
+        if may_be_known && !(injected_bug("skip-goodbye-without-peers") && self.shared.membership.is_alone()) {
             self.publish_presence(link, "bye");
         }
     }
 
     pub fn introduce(&self, link: &mut Link, recipient: &Introduction) {
-        let message = self.membership.introduction_message(recipient, self.reports.load(), self.clock.now());
+        let message = self.shared.membership.introduction_message(recipient, self.shared.load(), self.shared.now());
         link.send(&[b"PUBLISH", &channel_of(&recipient.to), &message], ReplyKind::Published);
     }
 
     fn publish_presence(&self, link: &mut Link, kind: &str) {
-        let message = self.membership.presence_message(kind, self.reports.load(), self.clock.now());
+        let message = self.shared.membership.presence_message(kind, self.shared.load(), self.shared.now());
         link.send(&[b"PUBLISH", CHANNEL, &message], ReplyKind::Published);
     }
 
     pub fn on_subscription_reply(&mut self, refusal: Option<&[u8]>, now: MonotonicTime) {
         self.is_subscribed = refusal.is_none();
         match refusal {
-            None => self.membership.roster().on_subscribed(now),
+            None => self.shared.membership.roster().on_subscribed(now),
             Some(line) => self.warn_pubsub_denied(line),
         }
     }
@@ -118,7 +111,7 @@ impl Heartbeats {
     pub fn on_publish_reply(&mut self, refusal: Option<&[u8]>, now: MonotonicTime) {
         let Some(line) = refusal else { return };
         self.warn_pubsub_denied(line);
-        if !self.membership.roster().may_be_known() {
+        if !self.shared.membership.roster().may_be_known() {
             self.announce_from = retry_time(line, now);
         }
     }
@@ -132,23 +125,10 @@ impl Heartbeats {
             );
         }
     }
-}
 
-/// The transport of [`PeerRpc`]. It passes each request to the component that knows its method.
-pub struct PeerCalls {
-    handlers: Vec<Arc<dyn PeerHandler>>,
-    membership: Arc<Membership>,
-    rpc: Arc<PeerRpc>,
-}
-
-impl PeerCalls {
-    pub fn new(shared: &Shared, handlers: Vec<Arc<dyn PeerHandler>>) -> Self {
-        PeerCalls { handlers, membership: shared.membership.clone(), rpc: shared.rpc.clone() }
-    }
-
-    pub fn send_queued(&self, link: &mut Link) {
-        while let Some((to, body)) = self.rpc.take_outgoing() {
-            if let Some(message) = self.membership.rpc_message(&to, &body) {
+    pub fn send_rpc_messages(&self, link: &mut Link) {
+        while let Some((to, body)) = self.shared.rpc.take_outgoing() {
+            if let Some(message) = self.shared.membership.rpc_message(&to, &body) {
                 link.send(&[b"PUBLISH", &channel_of(&to), &message], ReplyKind::Published);
             }
         }
@@ -157,11 +137,10 @@ impl PeerCalls {
     /// Handles a message from the live peer `from`. A request that is malformed or unknown to this version gets no response.
     pub fn on_rpc_message(&self, from: &str, body: &[u8], router: &Rc<Router>) {
         match RpcMessage::decode(body) {
-            Some(RpcMessage::Response { id, fields }) => self.rpc.on_response(from, id, fields),
+            Some(RpcMessage::Response { id, fields }) => self.shared.rpc.on_response(from, id, fields),
             Some(RpcMessage::Request { id, request }) => {
-                let origin = Origin { node: from, router };
-                if let Some(fields) = self.handlers.iter().find_map(|handler| handler.answer(&request, &origin)) {
-                    self.rpc.respond(from, id, &fields);
+                if let Some(fields) = (self.handler)(&request, &Origin { node: from, router }) {
+                    self.shared.rpc.respond(from, id, &fields);
                 }
             }
             None => {}

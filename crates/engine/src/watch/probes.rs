@@ -8,14 +8,13 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_core::testing::injected_bug;
 use lockgate_health::newest_slow_log_id;
 use lockgate_resp::protocol::frame::Value;
-use lockgate_store::{ErrorKind, Store, companion, replication_id};
+use lockgate_store::{ErrorKind, companion, replication_id};
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
 use lockgate_upstream::links::Links;
 
 use super::link::{Link, ReplyKind};
-use crate::clock::Clock;
-use crate::health::{Compatibility, CompatibilityCheck, UpstreamHealth};
-use crate::peers::{Membership, parse_number};
+use crate::health::{CompatibilityCheck, UpstreamHealth};
+use crate::peers::parse_number;
 use crate::shared::Shared;
 
 /// What is known about the connected server.
@@ -28,22 +27,17 @@ struct Server {
     is_verified: bool,
 }
 
-/// Detects that the master has changed, and keeps fences above all that were issued before.
-pub struct MasterDetection {
+/// Detects that the master has changed, keeps fences above all that were issued before, and feeds the health reports.
+pub struct ServerProbes {
     server: Server,
     has_warned: bool,
-    clock: Clock,
-    store: Arc<Store>,
-    compatibility: Arc<Compatibility>,
-    membership: Arc<Membership>,
+    shared: Arc<Shared>,
     upstream: Arc<UpstreamHealth>,
 }
 
-impl MasterDetection {
-    pub fn new(shared: &Shared, upstream: Arc<UpstreamHealth>) -> Self {
-        let Shared { clock, store, compatibility, membership, .. } = shared.clone();
-        let server = Server::default();
-        MasterDetection { server, has_warned: false, clock, store, compatibility, membership, upstream }
+impl ServerProbes {
+    pub fn new(shared: Arc<Shared>, upstream: Arc<UpstreamHealth>) -> Self {
+        ServerProbes { server: Server::default(), has_warned: false, shared, upstream }
     }
 
     pub fn on_connected(&mut self, link: &mut Link, run_id: Option<Rc<[u8]>>) {
@@ -53,16 +47,16 @@ impl MasterDetection {
     }
 
     /// Sends `INFO replication`. The reply also serves as a ping, and proves that all earlier node messages have been read.
-    pub fn check(&mut self, link: &mut Link) {
-        self.server.checked_at = self.clock.now();
+    pub fn check_master(&mut self, link: &mut Link) {
+        self.server.checked_at = self.shared.now();
         self.upstream.health().record_probe_sent(self.server.checked_at);
         link.send(&[b"INFO", b"replication"], ReplyKind::Replication(self.server.checked_at));
     }
 
-    /// Like [`Self::check`], and reads the server's clock even if its replication history is known.
-    pub fn identify(&mut self, link: &mut Link) {
+    /// Like [`Self::check_master`], and reads the server's clock even if its replication history is known.
+    pub fn identify_master(&mut self, link: &mut Link) {
         self.server.is_identified = false;
-        self.check(link);
+        self.check_master(link);
     }
 
     pub fn checked_at(&self) -> MonotonicTime {
@@ -93,55 +87,23 @@ impl MasterDetection {
             if incompatibility.is_some() {
                 links.on_replica_role(self.server.run_id.clone());
             }
-            self.compatibility.record(CompatibilityCheck::Role, incompatibility);
+            self.shared.compatibility.record(CompatibilityCheck::Role, incompatibility);
         }
         self.server.is_verified = is_master || refusal.is_some_and(|line| ErrorKind::of(line).is_noperm());
         let replication_history = text.and_then(replication_id);
-        if !self.server.is_identified || !self.store.fences().is_known_replication_id(replication_history) {
+        if !self.server.is_identified || !self.shared.store.fences().is_known_replication_id(replication_history) {
             self.server.is_identified = true;
             link.send(&[b"TIME"], ReplyKind::Time(replication_history.map(<[u8]>::to_vec)));
         }
     }
 
-    pub fn on_time_reply(&self, reply: Option<&Value<'_>>, replication_history: Option<&[u8]>) {
-        if let Some(time_us) = reply.and_then(time_us) {
-            self.store.fences().observe_upstream_time(time_us);
-        }
-        self.store.fences().observe_replication_id(replication_history, self.store.fences().upstream_now_us());
-    }
-
-    pub fn on_counter_reply(&self, reply: Option<&Value<'_>>) {
-        if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {
-            self.store.fences().observe_fence(fence, self.store.fences().upstream_now_us());
-        }
-    }
-
     /// Continues above the peers' fences, in case this node started after a failover or noticed it later.
     pub fn adopt_peer_fences(&self) {
-        let (peers, fences) = (self.membership.roster().combined_load(), self.store.fences());
+        let (peers, fences) = (self.shared.membership.roster().combined_load(), self.shared.store.fences());
         fences.observe_fence_offset(peers.fence_offset_us, fences.upstream_now_us());
         if !injected_bug("ignore-peer-fences") {
             fences.observe_fence(peers.fence, fences.upstream_now_us());
         }
-    }
-}
-
-/// Parses a `TIME` reply as Unix time in µs.
-fn time_us(reply: &Value<'_>) -> Option<u64> {
-    let [seconds, micros] = reply.as_array()? else { return None };
-    let [seconds, micros] = [seconds, micros].map(|part| u64::try_from(part.as_integer()?).ok());
-    seconds?.checked_mul(1_000_000)?.checked_add(micros?)
-}
-
-/// Sends the requests that health reports are based on.
-pub struct HealthProbes {
-    compatibility: Arc<Compatibility>,
-    upstream: Arc<UpstreamHealth>,
-}
-
-impl HealthProbes {
-    pub fn new(shared: &Shared, upstream: Arc<UpstreamHealth>) -> Self {
-        HealthProbes { compatibility: shared.compatibility.clone(), upstream }
     }
 
     /// Checks whether Lockgate's user may run scripts.
@@ -173,11 +135,22 @@ impl HealthProbes {
     }
 
     pub fn on_reply(&self, kind: &ReplyKind, reply: Option<&Value<'_>>, now: MonotonicTime) {
-        let health = self.upstream.health();
+        let (health, fences) = (self.upstream.health(), self.shared.store.fences());
         match kind {
+            ReplyKind::Counter => {
+                if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {
+                    fences.observe_fence(fence, fences.upstream_now_us());
+                }
+            }
+            ReplyKind::Time(replication_id) => {
+                if let Some(time_us) = reply.and_then(time_us) {
+                    fences.observe_upstream_time(time_us);
+                }
+                fences.observe_replication_id(replication_id.as_deref(), fences.upstream_now_us());
+            }
             ReplyKind::ScriptProbe => {
                 let found = reply.and_then(Value::as_error).and_then(Incompatibility::from_script_probe);
-                self.compatibility.record(CompatibilityCheck::Scripts, found);
+                self.shared.compatibility.record(CompatibilityCheck::Scripts, found);
             }
             ReplyKind::Info => {
                 health.record_info(reply.and_then(Value::as_bytes).map(String::from_utf8_lossy).as_deref(), now)
@@ -186,4 +159,11 @@ impl HealthProbes {
             _ => {}
         }
     }
+}
+
+/// Parses a `TIME` reply as Unix time in µs.
+fn time_us(reply: &Value<'_>) -> Option<u64> {
+    let [seconds, micros] = reply.as_array()? else { return None };
+    let [seconds, micros] = [seconds, micros].map(|part| u64::try_from(part.as_integer()?).ok());
+    seconds?.checked_mul(1_000_000)?.checked_add(micros?)
 }

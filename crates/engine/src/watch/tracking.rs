@@ -10,14 +10,13 @@ use lockgate_core::locks::Event;
 use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::frame::Value;
 use lockgate_store::nodes::registered_call;
-use lockgate_store::{ErrorKind, HeldLock, Store};
+use lockgate_store::{ErrorKind, HeldLock};
 use lockgate_upstream::connect::ConnectError;
 
 use super::link::{Link, ReplyKind, is_transient_error};
-use crate::call::{QueueDriver, Shards};
-use crate::clock::Clock;
+use crate::call::{LockPath, QueueDriver};
 use crate::deadlock::Deadlocks;
-use crate::settings::{LockSettings, Masters};
+use crate::settings::Masters;
 use crate::shared::Shared;
 use crate::value::to_observation;
 
@@ -54,30 +53,16 @@ pub struct KeyTracking {
     has_warned_link: bool,
     has_warned_tracking: bool,
     has_warned_read: bool,
-    clock: Clock,
-    settings: Arc<LockSettings>,
-    store: Arc<Store>,
-    shards: Arc<Shards>,
+    shared: Arc<Shared>,
     deadlocks: Arc<Deadlocks>,
     queues: Arc<QueueDriver>,
 }
 
 impl KeyTracking {
-    pub fn new(shared: &Shared, deadlocks: Arc<Deadlocks>, queues: Arc<QueueDriver>) -> Self {
-        let Shared { clock, settings, store, shards, .. } = shared.clone();
+    pub fn new(path: &LockPath) -> Self {
+        let (shared, deadlocks, queues) = (path.shared.clone(), path.deadlocks.clone(), path.queues.clone());
         let (link, has_warned_link, has_warned_tracking, has_warned_read) = Default::default();
-        Self {
-            link,
-            has_warned_link,
-            has_warned_tracking,
-            has_warned_read,
-            clock,
-            settings,
-            store,
-            shards,
-            deadlocks,
-            queues,
-        }
+        KeyTracking { link, has_warned_link, has_warned_tracking, has_warned_read, shared, deadlocks, queues }
     }
 
     /// Starts over on a new link, whose database is `db`.
@@ -87,7 +72,7 @@ impl KeyTracking {
 
     /// Switches all queues to polling.
     pub fn on_link_lost(&self) {
-        self.queues.watched_keys().on_link_lost(|key| self.queues.mark_unwatched(key));
+        self.queues.watched_keys.on_link_lost(|key| self.queues.mark_unwatched(key));
     }
 
     /// Requests `CLIENT TRACKING` unless that has been done. Returns whether it sent the request.
@@ -105,9 +90,9 @@ impl KeyTracking {
     }
 
     pub fn on_key_changed(&self, name: &[u8]) {
-        match self.store.layout().lock_name_of_queue(name) {
-            Some(lock) => self.queues.watched_keys().queue_changed(lock),
-            None => self.queues.watched_keys().lock_changed(name),
+        match self.shared.store.layout().lock_name_of_queue(name) {
+            Some(lock) => self.queues.watched_keys.queue_changed(lock),
+            None => self.queues.watched_keys.lock_changed(name),
         }
     }
 
@@ -145,23 +130,23 @@ impl KeyTracking {
             return;
         }
         while self.link.reads_in_flight < READS_IN_FLIGHT_MAX
-            && let Some(key) = self.queues.watched_keys().take_next(|key| self.queues.has_waiters(key))
+            && let Some(key) = self.queues.watched_keys.take_next(|key| self.shared.shards.waiter_count(key) > 0)
         {
             if self.link.db != Some(key.db) {
                 link.send(&[b"SELECT", key.db.to_string().as_bytes()], ReplyKind::Database(key.db));
                 self.link.db = Some(key.db);
             }
-            let queue = self.store.layout().queue_key(&key);
+            let queue = self.shared.store.layout().queue_key(&key);
             link.send(&[b"GET", &key.name], ReplyKind::Value(key.clone()));
             link.send(&[b"PTTL", &key.name], ReplyKind::Lease);
-            link.send(&[b"HGET", &queue, self.store.node().as_bytes()], ReplyKind::Registration);
+            link.send(&[b"HGET", &queue, self.shared.store.node().as_bytes()], ReplyKind::Registration);
             self.link.reads_in_flight += 1;
         }
     }
 
     /// Handles the first reply of a key read.
     pub fn on_value_reply(&mut self, key: LockKey, reply: Option<&Value<'_>>) {
-        self.queues.watched_keys().mark_armed(&key);
+        self.queues.watched_keys.mark_armed(&key);
         let is_in_wrong_db = self.link.answered_db != Some(key.db);
         let read = KeyRead { key, value: None, is_other_type: false, left_ms: None, failure: None };
         let read = self.link.current_read.insert(read);
@@ -197,10 +182,10 @@ impl KeyTracking {
         self.link.reads_in_flight = self.link.reads_in_flight.saturating_sub(1);
         let Some(read) = self.link.current_read.take() else { return };
         if let Some(is_transient) = read.failure {
-            self.queues.watched_keys().on_read_failed(&read.key, is_transient);
+            self.queues.watched_keys.on_read_failed(&read.key, is_transient);
             return self.queues.mark_unwatched(&read.key);
         }
-        self.queues.watched_keys().on_read_complete(&read.key);
+        self.queues.watched_keys.on_read_complete(&read.key);
         self.on_key_observed(&read, registration);
     }
 
@@ -223,7 +208,7 @@ impl KeyTracking {
     /// Passes a read to the key's queue. Tracking is armed for the next change.
     fn on_key_observed(&self, read: &KeyRead, registration: Option<&[u8]>) {
         let KeyRead { key, value, left_ms, .. } = read;
-        if self.settings.masters != Masters::One {
+        if self.shared.settings.masters != Masters::One {
             // One master is not authoritative on a quorum, so a free key only triggers a recheck.
             if value.is_none() {
                 self.queues.recheck_key(key);
@@ -232,11 +217,11 @@ impl KeyTracking {
         }
         let is_bare = left_ms.is_none() && value.as_ref().is_some_and(|value| LockValue::parse(value).is_none());
         let observed_lock =
-            value.clone().map(|value| to_observation(&self.store, HeldLock { value, left_ms: *left_ms }));
+            value.clone().map(|value| to_observation(&self.shared.store, HeldLock { value, left_ms: *left_ms }));
         let registered = registration.and_then(registered_call);
-        self.shards.feed_deferred(key, Event::Observed { observed_lock, registered }, self.clock.now());
+        self.shared.shards.feed_deferred(key, Event::Observed { observed_lock, registered }, self.shared.now());
         self.deadlocks.on_holder_observed(key, value.as_deref());
-        if read.is_other_type || (is_bare && !self.settings.is_rule_key(key)) {
+        if read.is_other_type || (is_bare && !self.shared.settings.is_rule_key(key)) {
             // The recheck script fails the waiters, because the key is not a lock.
             self.queues.recheck_key(key);
         }

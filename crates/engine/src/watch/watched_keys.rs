@@ -68,10 +68,6 @@ enum WatchStage {
 }
 
 impl WatchedKeys {
-    pub fn new() -> Self {
-        WatchedKeys::default()
-    }
-
     /// Adds `key`, and calls `report` once with whether tracking is already armed for it.
     ///
     /// Both closures run under this mutex, so that the report cannot be reordered with the loss of the link. They may lock a shard.
@@ -315,7 +311,7 @@ mod tests {
 
     #[test]
     fn a_key_is_read_once_and_then_watched() {
-        let keys = WatchedKeys::new();
+        let keys = WatchedKeys::default();
         let k = key(0, "k");
         assert!(!add_key(&keys, &k) && !add_key(&keys, &k));
         assert_eq!(next(&keys), Some(k.clone()));
@@ -329,7 +325,7 @@ mod tests {
 
     #[test]
     fn a_change_is_read_in_every_database_with_waiters() {
-        let keys = WatchedKeys::new();
+        let keys = WatchedKeys::default();
         let (here, there) = (key(0, "k"), key(3, "k"));
         watch_and_read(&keys, &here);
         watch_and_read(&keys, &there);
@@ -342,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_change_during_a_read_repeats_it_only_if_it_could_be_missed() {
-        let keys = WatchedKeys::new();
+        let keys = WatchedKeys::default();
         let k = key(0, "k");
         add_key(&keys, &k);
         next(&keys);
@@ -371,7 +367,7 @@ mod tests {
 
     #[test]
     fn all_keys_are_read_again_after_link_loss() {
-        let keys = WatchedKeys::new();
+        let keys = WatchedKeys::default();
         let names = [key(0, "a"), key(0, "b"), key(0, "c")];
         watch_and_read(&keys, &names[0]);
         add_key(&keys, &names[1]);
@@ -388,7 +384,7 @@ mod tests {
 
     #[test]
     fn a_failed_read_is_retried_if_transient() {
-        let keys = WatchedKeys::new();
+        let keys = WatchedKeys::default();
         let (transient, refused) = (key(0, "a"), key(0, "b"));
         for (key, try_again) in [(&transient, true), (&refused, false)] {
             add_key(&keys, key);
@@ -404,7 +400,7 @@ mod tests {
 
     #[test]
     fn keys_without_waiters_are_dropped() {
-        let keys = WatchedKeys::new();
+        let keys = WatchedKeys::default();
         for number in 0..10 * SWEEP_THRESHOLD {
             let key = key(0, &number.to_string());
             keys.add_key(&key, |awaited| *awaited == key, |_| {});
@@ -420,7 +416,7 @@ mod tests {
 
     #[test]
     fn a_name_is_kept_for_each_database_that_waits_for_it() {
-        let keys = WatchedKeys::new();
+        let keys = WatchedKeys::default();
         for db in 0..3 {
             add_key(&keys, &key(db, "k"));
         }

@@ -107,6 +107,11 @@ impl Totals {
 }
 
 impl QueueEntry {
+    pub fn new(queue: WaitQueue, key: &LockKey, totals: &Arc<Totals>) -> Self {
+        let (slots, deliveries, timer, timer_at) = Default::default();
+        QueueEntry { queue, slots, deliveries, timer, timer_at, totals: totals.clone(), key_bytes: key.name.len() }
+    }
+
     pub fn is_idle(&self) -> bool {
         self.timer.is_none() && self.slots.is_empty() && self.deliveries.is_empty() && self.queue.is_idle()
     }
@@ -179,11 +184,7 @@ impl QueueEntry {
                 effects.start_timer = Some(notify);
             }
             Some(notify) => {
-                let is_late = match (self.queue.wake_at(), self.timer_at) {
-                    (Some(due), Some(set)) => due < set,
-                    (Some(_), None) => true,
-                    (None, _) => false,
-                };
+                let is_late = self.queue.wake_at().is_some_and(|due| self.timer_at.is_none_or(|set| due < set));
                 if is_late || !is_needed {
                     notify.notify_one();
                 }

@@ -20,7 +20,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::error::LockError;
-use deliveries::Deliveries;
 use entry::{CallNotification, CallSlot, Effects, NextAction, QueueEntry, Totals};
 
 /// Enough shards that workers rarely contend.
@@ -101,8 +100,7 @@ impl Shards {
         self.waiting_max.store(waiting_max, Ordering::Relaxed);
         self.promote_after_us.store(promote_after_us, Ordering::Relaxed);
         for shard in &self.shards {
-            let mut shard = shard.lock();
-            shard.entries.values_mut().for_each(|entry| entry.queue.set_max_waiters(waiting_max));
+            shard.lock().entries.values_mut().for_each(|entry| entry.queue.set_max_waiters(waiting_max));
         }
     }
 
@@ -125,11 +123,8 @@ impl Shards {
         let notify = Arc::new(Notify::new());
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
         let is_over_memory_limit = (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request);
-        if is_over_memory_limit {
-            (request.may_wait, request.ticket_ms) = (false, 0);
-        }
-        // Checked under the shard's mutex: either `end_waits` has yet to reach this shard, or its flag is visible here.
-        if self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
+        // The flags are checked under the shard's mutex: either `end_waits` has yet to reach this shard, or its flag is visible here.
+        if is_over_memory_limit || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
             (request.may_wait, request.ticket_ms) = (false, 0);
         }
         let call = request.call;
@@ -182,12 +177,13 @@ impl Shards {
             return Err(outcome);
         }
         let mut shard = self.lock(key);
-        if shard.fast_path.get(key).is_none_or(|fast_path| fast_path.call() != call) {
-            return Err(outcome);
+        // Most calls end here, so the entry is looked up once, and put back in the other cases.
+        let Some((key, fast_path)) = shard.fast_path.remove_entry(key) else { return Err(outcome) };
+        let answer = if fast_path.call() == call { outcome.into_fast_path_result() } else { Err(outcome) };
+        if answer.is_err() {
+            shard.fast_path.insert(key, fast_path);
         }
-        let answer = outcome.into_fast_path_result()?;
-        shard.fast_path.remove(key);
-        Ok(answer)
+        answer
     }
 
     /// The `Notify` that wakes `call`.
@@ -250,11 +246,8 @@ impl Shards {
         now: MonotonicTime,
     ) -> Option<Effects> {
         let grant = event.grant().cloned();
-        let entry = shard.entries.get_mut(key);
-        let entry = match event.sender_queue_id() {
-            Some(queue_id) => entry.filter(|entry| entry.queue.id() == queue_id),
-            None => entry,
-        };
+        let queue_id = event.sender_queue_id();
+        let entry = shard.entries.get_mut(key).filter(|entry| queue_id.is_none_or(|id| entry.queue.id() == id));
         let Some(entry) = entry else { return self.undo_orphaned_grant(shard, key, grant, can_send, now) };
         let counted = entry.counts();
         // A panic may leave the step half done, so the queue is discarded afterwards.
@@ -296,11 +289,9 @@ impl Shards {
         );
         self.totals.update(counted, (0, 0));
         for (call, slot) in entry.slots.into_iter().filter(|(call, _)| Some(*call) != caller) {
-            let notification =
-                slot.notification.filter(|notification| matches!(notification, CallNotification::Answer(_)));
-            shard
-                .orphaned_notifications
-                .insert(call, notification.unwrap_or_else(|| CallNotification::Answer(internal_error(key))));
+            let answer = slot.notification.filter(|notification| matches!(notification, CallNotification::Answer(_)));
+            let answer = answer.unwrap_or_else(|| CallNotification::Answer(internal_error(key)));
+            shard.orphaned_notifications.insert(call, answer);
             slot.notify.notify_one();
         }
         if let Some(timer) = entry.timer {
@@ -311,9 +302,8 @@ impl Shards {
     /// Aborts the queue with the ID `queue_id`, after a panic in work whose result it awaits.
     pub fn abort_queue_by_id(&self, key: &LockKey, queue_id: u64) {
         let mut shard = self.shard(key);
-        if let Some(counted) =
-            shard.entries.get(key).filter(|entry| entry.queue.id() == queue_id).map(QueueEntry::counts)
-        {
+        let entry = shard.entries.get(key).filter(|entry| entry.queue.id() == queue_id);
+        if let Some(counted) = entry.map(QueueEntry::counts) {
             self.abort_queue(&mut shard, key, None, counted);
         }
     }
@@ -362,6 +352,10 @@ impl Shards {
     /// Calls `read` with the queue of `key`, if there is one.
     pub fn read<T>(&self, key: &LockKey, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
         self.shard(key).entries.get(key).map(|entry| read(&entry.queue))
+    }
+
+    pub fn waiter_count(&self, key: &LockKey) -> usize {
+        self.read(key, WaitQueue::waiter_count).unwrap_or(0)
     }
 
     /// The next tick of the timer that `notify` identifies. `None` means that the timer must stop, and detaches it from the queue.
@@ -424,60 +418,46 @@ impl Shards {
     }
 
     /// Up to `max` keys with their waiter counts, longest queue first.
-    pub fn queues(&self, max: usize) -> Vec<(LockKey, usize)> {
+    pub fn queues(&self, max: usize) -> Vec<(LockKey, u64)> {
         let mut queues = Vec::new();
-        for shard in &self.shards {
-            let shard = shard.lock();
-            let waiting = shard.entries.iter().map(|(key, entry)| (key.clone(), entry.queue.waiter_count()));
-            queues.extend(waiting.filter(|(_, waiting)| *waiting > 0));
-        }
-        queues.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));
-        queues.truncate(max);
-        queues
+        self.for_each_queue(&mut |key, queue| queues.push((key.clone(), queue.waiter_count() as u64)));
+        queues.retain(|(_, waiting)| *waiting > 0);
+        longest_queues(queues, max)
     }
 
     /// The longest wait of any queue's first waiter, in ms.
     pub fn longest_wait_ms(&self, now: MonotonicTime) -> u64 {
-        let of_shard = |shard: &Mutex<Shard>| {
-            let shard = shard.lock();
-            shard.entries.values().filter_map(|entry| Some(entry.queue.waiters(1, now).first()?.waited_ms)).max()
-        };
-        self.shards.iter().filter_map(of_shard).max().unwrap_or(0)
+        let mut longest_ms = 0;
+        self.for_each_queue(&mut |_, queue| {
+            longest_ms = longest_ms.max(queue.waiters(1, now).first().map_or(0, |first| first.waited_ms));
+        });
+        longest_ms
     }
 
-    /// The positions of up to `max` waiters.
-    pub fn waiter_positions(&self, max: usize) -> Vec<WaiterPosition> {
+    pub fn waiter_positions(&self) -> Vec<WaiterPosition> {
         let mut all = Vec::new();
-        for shard in &self.shards {
-            let shard = shard.lock();
-            for (key, entry) in &shard.entries {
-                let waiter_positions = entry.queue.named_positions().into_iter();
-                all.extend(waiter_positions.map(|(owner, position)| WaiterPosition {
-                    key: key.clone(),
-                    owner,
-                    position,
-                }));
+        self.for_each_queue(&mut |key, queue| {
+            for (owner, position) in queue.named_positions() {
+                all.push(WaiterPosition { key: key.clone(), owner, position });
             }
-        }
-        all.truncate(max);
+        });
         all
     }
 
     /// Whether any queue has a script to send immediately.
     pub fn has_urgent_work(&self) -> bool {
-        self.shards.iter().any(|shard| {
-            let shard = shard.lock();
-            shard.entries.values().any(|entry| entry.queue.has_urgent_work())
-        })
+        self.shards.iter().any(|shard| shard.lock().entries.values().any(|entry| entry.queue.has_urgent_work()))
+    }
+
+    fn for_each_queue(&self, visit: &mut dyn FnMut(&LockKey, &WaitQueue)) {
+        for shard in &self.shards {
+            shard.lock().entries.iter().for_each(|(key, entry)| visit(key, &entry.queue));
+        }
     }
 
     /// The number of keys with a queue or a fast-path call.
     pub fn len(&self) -> usize {
-        let keys_of = |shard: &Mutex<Shard>| {
-            let shard = shard.lock();
-            shard.entries.len() + shard.fast_path.len()
-        };
-        self.shards.iter().map(keys_of).sum()
+        self.shards.iter().map(Mutex::lock).map(|shard| shard.entries.len() + shard.fast_path.len()).sum()
     }
 
     /// Locks the shard of `key`, and upgrades a fast-path call on that key to a queue.
@@ -493,8 +473,9 @@ impl Shards {
             return;
         }
         let Some(fast_path) = shard.fast_path.remove(key) else { return };
-        let slot = (fast_path.call(), CallSlot { notification: None, notify: Arc::default(), may_wait: false });
-        let entry = self.build_entry(fast_path.into_queue(self.rules()), key, [slot]);
+        let call = fast_path.call();
+        let mut entry = QueueEntry::new(fast_path.into_queue(self.rules()), key, &self.totals);
+        entry.slots.insert(call, CallSlot { notification: None, notify: Arc::default(), may_wait: false });
         self.totals.update((0, 0), entry.counts());
         shard.entries.insert(key.clone(), entry);
     }
@@ -506,28 +487,8 @@ impl Shards {
     }
 
     fn new_entry(&self, key: &LockKey, now: MonotonicTime) -> QueueEntry {
-        self.build_entry(
-            WaitQueue::with_id(self.rules(), self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1, now),
-            key,
-            [],
-        )
-    }
-
-    fn build_entry(
-        &self,
-        queue: WaitQueue,
-        key: &LockKey,
-        slots: impl IntoIterator<Item = (CallId, CallSlot)>,
-    ) -> QueueEntry {
-        QueueEntry {
-            queue,
-            slots: slots.into_iter().collect(),
-            deliveries: Deliveries::default(),
-            timer: None,
-            timer_at: None,
-            totals: self.totals.clone(),
-            key_bytes: key.name.len(),
-        }
+        let queue_id = self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1;
+        QueueEntry::new(WaitQueue::with_id(self.rules(), queue_id, now), key, &self.totals)
     }
 
     fn remove_if_idle(shard: &mut Shard, key: &LockKey) {
@@ -535,6 +496,13 @@ impl Shards {
             shard.entries.remove(key);
         }
     }
+}
+
+/// The `max` keys with the most waiters, longest queue first.
+pub fn longest_queues(mut queues: Vec<(LockKey, u64)>, max: usize) -> Vec<(LockKey, u64)> {
+    queues.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));
+    queues.truncate(max);
+    queues
 }
 
 /// The answer for calls whose queue was aborted.
