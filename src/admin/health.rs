@@ -32,7 +32,7 @@ pub(super) async fn detailed_health(State(admin): State<SharedState>) -> (Status
         json!({
             "upstream": server.server, "breaker": server.state.name(), "failures": server.failures, "openings": server.openings,
             "status": report.status.name(), "health_score": report.score,
-            "reasons": report.reasons.iter().map(reason).collect::<Value>(), "details": upstream_json(&report),
+            "reasons": report.reasons.iter().map(reason).collect::<Value>(), "details": upstream_json(report),
         })
     });
     body["upstreams"] = servers.collect();

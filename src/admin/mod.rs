@@ -46,7 +46,7 @@ pub struct AdminError {
 pub struct AdminServer {
     address: SocketAddr,
     /// A duplicate of the listening socket, to pass to a successor process.
-    pub socket: Option<OwnedFd>,
+    pub(crate) socket: Option<OwnedFd>,
     _stop: oneshot::Sender<()>,
 }
 

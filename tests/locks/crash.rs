@@ -20,14 +20,14 @@ fn warm_up(fixture: &MultiNodeFixture) {
     fixture.client(0).acquires("warm:1", "ann");
     let mut bob = fixture.enqueue(1, "warm:1", "bob", "");
     fixture.client(0).releases("warm:1", "ann");
-    bob.is_granted();
+    bob.expect_grant();
     bob.releases("warm:1", "bob");
 }
 
 /// Asserts that the grant arrives within the node timeout after `since`, and returns the fence.
 #[track_caller]
 fn assert_granted_soon(client: &mut Wire, since: Instant) -> i64 {
-    let fence = client.is_granted();
+    let fence = client.expect_grant();
     assert!(since.elapsed() < NODE_TIMEOUT + SLACK, "granted only after {:?}", since.elapsed());
     fence
 }
@@ -181,17 +181,17 @@ fn a_lost_confirmation_whose_node_lives_is_found_again() {
         holder.set_intercept(Intercept::Forward);
         if hold == Intercept::DropRequest {
             // The confirmation never arrives, so the lock passes to the next waiter. Bob keeps the first position.
-            cat.is_granted();
+            cat.expect_grant();
             holder.close_connections();
             bob.assert_waiting();
             fixture.client(0).releases(KEY, "cat");
-            bob.is_granted();
+            bob.expect_grant();
         } else {
             holder.close_connections();
-            bob.is_granted();
+            bob.expect_grant();
             cat.assert_waiting();
             fixture.client(0).releases(KEY, "bob");
-            cat.is_granted();
+            cat.expect_grant();
             cat.releases(KEY, "cat");
         }
         fixture.server.wire().run(&format!("DEL {KEY}"));
@@ -215,7 +215,7 @@ fn a_node_restarted_with_the_same_id_queues_normally() {
     assert_granted_soon(&mut cat, released);
     dan.assert_waiting();
     fixture.client(1).releases(KEY, "cat");
-    dan.is_granted();
+    dan.expect_grant();
     // Repeat with the stale registration at the head of the queue, and no waiter on the restarted node.
     let _lost = fixture.enqueue(1, KEY, "eve", "PRIORITY high");
     let mut fay = fixture.enqueue(0, KEY, "fay", "");
@@ -257,11 +257,11 @@ fn a_suspended_node_resumes_with_its_waiters() {
     let mut fay = fixture.enqueue(0, KEY, "fay", "");
     for (holder, next, name) in [("cat", &mut bob, "bob"), ("bob", &mut dan, "dan"), ("dan", &mut fay, "fay")] {
         fixture.client(0).releases(KEY, holder);
-        next.is_granted();
+        next.expect_grant();
         assert_eq!(fixture.holder(KEY).as_deref(), Some(name));
     }
     elsewhere.releases("orders:2", "ann");
-    eve.is_granted();
+    eve.expect_grant();
     fay.releases(KEY, "fay");
     eve.releases("orders:2", "eve");
     fixture.assert_no_leftover_keys();

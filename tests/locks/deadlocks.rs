@@ -108,14 +108,14 @@ fn a_two_owner_cycle_fails_one_call_and_grants_the_other() {
     assert_eq!(fixture.holder("orders:2").as_deref(), Some("a"));
     b.assert_waiting();
     a.releases("orders:2", "a");
-    b.is_granted();
+    b.expect_grant();
     let found = history(&fixture.lockgate, "");
     assert_eq!(found.len(), 1);
     assert_eq!(found[0], (line.strip_prefix("DEADLOCK ").unwrap().into(), "a".into(), "lowest_priority".into()));
     assert_eq!(fixture.client().run("LOCK.STATS").field("deadlocks"), Reply::Int(1));
     // The same two owners can keep locking afterwards.
     b.send_waiting_acquire("orders:3", "b");
-    b.is_granted();
+    b.expect_grant();
     a.send_waiting_acquire("orders:2", "a");
     fixture.await_waiters("orders:2", 1);
     a.assert_waiting();
@@ -135,7 +135,7 @@ fn five_parties_in_a_ring_lose_one_call_and_no_more() {
     // The others are granted in turn as each one releases.
     ring[4].releases("k4", "o4");
     for who in (0..4).rev() {
-        ring[who].is_granted();
+        ring[who].expect_grant();
         ring[who].releases(&format!("k{who}"), &format!("o{who}"));
     }
     assert_eq!(history(&fixture.lockgate, "").len(), 1);
@@ -158,7 +158,7 @@ fn a_cycle_over_two_nodes_is_found_within_a_second() {
         assert!(took < Duration::from_secs(1), "found after {took:?}");
         assert_eq!((victim, line), (1, format!("DEADLOCK b -> {k1} -> a -> {k2} -> b")));
         b.releases(&k2, "b");
-        a.is_granted();
+        a.expect_grant();
         assert_eq!(history(&x, "").len(), round + 1, "each node tells what any of them has found");
         assert_eq!(history(&x, ""), history(&y, ""));
     }
@@ -212,7 +212,7 @@ fn a_ring_over_three_nodes_loses_one_call() {
     assert!(line.starts_with("DEADLOCK o5 -> k0 -> o0 -> k1 -> o1") && line.ends_with("-> k5 -> o5"), "{line}");
     ring[5].releases("k5", "o5");
     for who in (0..5).rev() {
-        ring[who].is_granted();
+        ring[who].expect_grant();
         ring[who].releases(&format!("k{who}"), &format!("o{who}"));
     }
     assert_eq!(history(&nodes[1], "").len(), 1);
@@ -233,7 +233,7 @@ fn a_connection_that_took_a_lock_by_set_nx_and_waits_as_an_owner_is_found() {
     assert!(is_it, "{line}");
     x.assert_waiting();
     a.releases("orders:1", "a");
-    x.is_granted();
+    x.expect_grant();
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn unrelated_releases_form_no_cycle() {
     shared.ask_line("LOCK.RELEASE k c");
     assert_no_deadlock(&fixture.lockgate, &mut [&mut shared]);
     other.releases("k", "a");
-    shared.is_granted();
+    shared.expect_grant();
     assert_eq!((shared.reply(), shared.reply()), (Reply::Int(1), Reply::Int(0)));
 }
 
@@ -328,7 +328,7 @@ fn through_connections_that_several_owners_share_a_longer_cycle_is_found() {
     let line = reply_text(&two.reply());
     assert!(line.starts_with("DEADLOCK d -> k1 -> a -> connection ") && line.ends_with(" of n1 -> d"), "{line}");
     assert_eq!(two.reply(), Reply::Int(1));
-    one.is_granted();
+    one.expect_grant();
     assert_eq!(one.reply(), Reply::Int(1));
 }
 
@@ -344,7 +344,7 @@ fn acquireall_waits_as_any_other_call_and_holds_nothing_meanwhile() {
     assert_eq!((victim, line.as_str()), (0, "DEADLOCK a -> k2 -> b -> k1 -> a"));
     assert_eq!(fixture.holder("k3"), None);
     a.releases("k1", "a");
-    b.is_granted();
+    b.expect_grant();
     // `LOCK.ACQUIREALL` calls never deadlock with each other, whatever their key order.
     let (mut c, mut d) = (fixture.client(), fixture.client());
     for _ in 0..20 {
@@ -377,11 +377,11 @@ fn a_waiter_behind_a_higher_one_is_not_deadlocked_until_that_one_holds_the_lock(
     // a is queued behind c, and c waits for a. This is no deadlock yet, because h holds the lock and a could still get it first.
     assert_no_deadlock(on, &mut [&mut a, &mut c, &mut c_too]);
     h.releases("k", "h");
-    c.is_granted();
+    c.expect_grant();
     let (victim, line) = await_first_reply(&mut [&mut a, &mut c_too]);
     assert_eq!((victim, line.as_str()), (0, "DEADLOCK a -> k -> c -> k2 -> a"), "the lowest");
     a.releases("k2", "a");
-    c_too.is_granted();
+    c_too.expect_grant();
 }
 
 /// Creates a deadlock of two owners and returns its victim under `policy`. a acquired first and holds three locks, b started waiting first,
@@ -453,7 +453,7 @@ fn prevention_refuses_the_call_that_would_close_a_cycle() {
         let found = eventually("it is told of", || history(one, " COUNT 1").into_iter().next());
         assert_eq!(found.2, "prevent");
         b.releases("k2", "b");
-        a.is_granted();
+        a.expect_grant();
         a.releases("k1", "a");
         a.releases("k2", "a");
     }
@@ -551,9 +551,9 @@ fn waits_that_end_in_time_are_no_deadlock() {
         a.send_waiting_acquire("k2", "a");
         b.send_waiting_acquire("k1", "b");
         free.releases("k1", "a");
-        b.is_granted();
+        b.expect_grant();
         free.releases("k2", "b");
-        a.is_granted();
+        a.expect_grant();
         assert_eq!(free.run("LOCK.RELEASEALL 2 k1 k2 a"), Reply::Int(1));
         assert_eq!(free.run("LOCK.RELEASEALL 2 k1 k2 b"), Reply::Int(1));
         a.acquires("k1", "a");
@@ -586,12 +586,12 @@ fn a_cycle_that_dissolves_before_it_was_seen_twice_costs_nobody_his_call() {
             // The machine stalled, so the cycle may have lasted long enough to count.
             continue;
         }
-        a.is_granted();
+        a.expect_grant();
         if let Ok(frame) = b.try_frame(Duration::from_millis(80)) {
             panic!("round {round}: {:?}", Reply::parse(&frame));
         }
         a.releases(&k1, &ann);
-        b.is_granted();
+        b.expect_grant();
         counted += 1;
         if counted == 20 {
             break;

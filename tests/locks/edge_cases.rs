@@ -199,7 +199,7 @@ fn a_lock_that_somebody_waits_for_is_never_free_in_between() {
             eventually("he waits", || (observer.run("LOCK.POSITION k bob") == Reply::Int(1)).then_some(()));
             keyspace_events(&fixture, &mut subscriber);
             ends_it(&mut ann);
-            bob.is_granted();
+            bob.expect_grant();
             let events = keyspace_events(&fixture, &mut subscriber);
             assert!(!events.iter().any(|event| event == "del" || event == "expired"), "{takes}: {events:?}");
             bob.releases("k", "bob");
@@ -283,7 +283,7 @@ fn an_owner_who_waits_on_several_nodes_is_told_on_all_of_them() {
             true => drop(bob.run("DEL k")),
             false => through.releases("k", "bob"),
         }
-        let fences: Vec<i64> = calls.iter_mut().map(Wire::is_granted).collect();
+        let fences: Vec<i64> = calls.iter_mut().map(Wire::expect_grant).collect();
         assert!(fences.iter().all(|fence| *fence == fences[0]), "{fences:?}");
         let mut observer = nodes.wire(1);
         assert_eq!(observer.run("LOCK.INFO k").field("fence"), Reply::Int(fences[0]));
@@ -335,7 +335,7 @@ fn an_owner_who_comes_to_hold_the_key_by_a_transfer_waits_no_more() {
         ann.send_waiting_acquire("k", "ann");
         nodes.await_waiters(1);
         let fence = bob.run("LOCK.TRANSFER k bob ann").int();
-        assert_eq!(ann.is_granted(), fence);
+        assert_eq!(ann.expect_grant(), fence);
         ann.releases("k", "ann");
     }
 }
@@ -351,7 +351,7 @@ fn a_call_for_several_keys_takes_what_its_owner_came_to_hold_elsewhere() {
     all.ask_line("LOCK.ACQUIREALL 2 j k ann WAIT 60000 TTL 60000");
     nodes.await_waiters(2);
     bob.releases("k", "bob");
-    let fence = one.is_granted();
+    let fence = one.expect_grant();
     let fences = all.reply();
     assert_eq!(fences.items()[1], Reply::Int(fence), "{fences:?}");
     let reported = one.run("LOCK.INFO k");
@@ -371,8 +371,8 @@ fn what_one_connection_keeps_alive_stays_so_when_the_owners_other_call_is_told()
     other.ask_line("LOCK.ACQUIRE k ann WAIT 60000 TTL 1000");
     nodes.await_waiters(2);
     bob.releases("k", "bob");
-    let fence = kept.is_granted();
-    assert_eq!(other.is_granted(), fence);
+    let fence = kept.expect_grant();
+    assert_eq!(other.expect_grant(), fence);
     let mut observer = nodes.wire(0);
     let started_at = std::time::Instant::now();
     eventually("several leases have passed", || {

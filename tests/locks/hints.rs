@@ -343,6 +343,6 @@ fn a_lock_that_the_watch_link_cannot_read_is_polled() {
     bob.send_waiting_acquire("k", "bob");
     eventually("it says so", || lockgate.output().contains("cannot be watched").then_some(()));
     server.wire().run("DEL k");
-    bob.is_granted();
+    bob.expect_grant();
     assert_eq!(lockgate.await_log("cannot be watched"), 1, "once");
 }

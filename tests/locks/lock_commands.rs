@@ -240,7 +240,7 @@ fn a_transfer_bypasses_the_queue_and_a_release_does_not() {
     let second = ann.run("LOCK.TRANSFER orders:1 ann bob TTL 60000").int();
     waiter.assert_waiting();
     ann.releases("orders:1", "bob");
-    assert!(waiter.is_granted() > second && second > first);
+    assert!(waiter.expect_grant() > second && second > first);
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn the_queue_is_listed_in_grant_order_and_a_promotion_changes_it() {
     assert!(!first.field("node").text().is_empty());
     ann.releases("orders:1", "ann");
     for (index, owner) in [(1, "cat"), (0, "bob"), (2, "dan")] {
-        waiters[index].is_granted();
+        waiters[index].expect_grant();
         waiters[index].releases("orders:1", owner);
     }
     assert_eq!(observer.run("LOCK.QUEUE orders:1"), Reply::Array(vec![]));
@@ -334,7 +334,7 @@ fn a_forced_lock_goes_to_the_next_in_line_and_its_holder_is_told() {
     waiter.send_waiting_acquire("orders:1", "eve");
     fixture.await_waiters("orders:1", 1);
     assert_eq!(admin.run("LOCK.FORCE orders:1"), Reply::Int(1));
-    assert!(waiter.is_granted() > fence);
+    assert!(waiter.expect_grant() > fence);
     assert_eq!(read_lock_lost(&mut ann), ("orders:1".into(), "ann".into(), "taken".into()));
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(0));
     waiter.releases("orders:1", "eve");
@@ -602,7 +602,7 @@ fn crowds_that_want_overlapping_keys_all_get_their_turn() {
                 let key = ["a", "b", "d"][worker];
                 for _ in 0..30 {
                     client.send_waiting_acquire(key, &format!("single-{worker}"));
-                    client.is_granted();
+                    client.expect_grant();
                     client.releases(key, &format!("single-{worker}"));
                 }
             });
@@ -622,8 +622,8 @@ fn releaseall_hands_each_lock_to_the_next_in_its_line() {
     fixture.await_waiters("a", 1);
     fixture.await_waiters("b", 1);
     assert_eq!(ann.run("LOCK.RELEASEALL 2 a b ann"), Reply::Int(2));
-    bob.is_granted();
-    cat.is_granted();
+    bob.expect_grant();
+    cat.expect_grant();
 }
 
 #[test]
@@ -709,7 +709,7 @@ fn the_statistics_count_what_happened() {
     let now = three.run("LOCK.STATS");
     assert_eq!((now.field("active_locks"), now.field("queue_depth")), (Reply::Int(3), Reply::Int(1)));
     ann.releases("lock:1", "ann");
-    bob.is_granted();
+    bob.expect_grant();
     bob.releases("lock:1", "bob");
     ann.run("LOCK.RELEASEALL 2 a b ann");
     assert_eq!(ann.run("LOCK.RELEASE a ann"), Reply::Int(-1));
@@ -1081,5 +1081,5 @@ fn lock_lost_reaches_subscribers_waiters_and_transactions() {
     }
     assert_eq!(transaction.run("EXEC"), Reply::Array(vec![Reply::Simple("OK".into())]));
     fixture.client().releases("c", "bob");
-    waiter.is_granted();
+    waiter.expect_grant();
 }

@@ -47,7 +47,7 @@ fn mode_off_ends_waits_and_keeps_holds() {
     bob.send_waiting_acquire("lock:1", "bob");
     fixture.await_waiters("lock:1", 1);
     ann.releases("lock:1", "ann");
-    assert!(bob.is_granted() > fence);
+    assert!(bob.expect_grant() > fence);
     fixture.lockgate.await_log("the mode has changed");
 }
 
@@ -164,7 +164,7 @@ fn the_shadow_changes_no_answer_and_counts_what_queues_would_have_changed() {
     bob.send_waiting_acquire("orders:1", "bob");
     fixture.await_waiters("orders:1", 1);
     ann.releases("orders:1", "ann");
-    assert!(bob.is_granted() > fence);
+    assert!(bob.expect_grant() > fence);
 }
 
 /// Repeatedly increments a counter non-atomically under the lock until the stop flag is set. Returns the number of increments.

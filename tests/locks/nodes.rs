@@ -651,7 +651,7 @@ fn where_pub_sub_is_refused_a_node_is_on_its_own_and_says_so() {
     assert_eq!(leaders(&a), Vec::<String>::new(), "whether others are there is not known");
     assert!(matches!(a.cleanup(), LockReply::Error(line) if line.starts_with("UNAVAILABLE")));
     server.wire().run("DEL k");
-    bob.is_granted();
+    bob.expect_grant();
     assert_eq!(b.await_log("node messages are unavailable"), 1);
 }
 

@@ -59,7 +59,7 @@ fn assert_granted_in_order(fixture: &MultiNodeFixture, queue: &mut [(usize, &str
         let releasing = fixture.nodes.len() - 1 - number % fixture.nodes.len();
         fixture.client(releasing).releases(KEY, &holder);
         let (_, _, client) = queue.iter_mut().find(|(_, name, _)| name == owner).unwrap();
-        client.is_granted();
+        client.expect_grant();
         assert_eq!(fixture.holder(KEY).as_deref(), Some(*owner));
         holder = owner.to_string();
     }
@@ -141,7 +141,7 @@ fn no_reader_ever_finds_the_key_free_while_it_goes_from_node_to_node() {
             } else {
                 fixture.client(on).releases(KEY, &holder);
             }
-            next.is_granted();
+            next.expect_grant();
             (holder, on) = (format!("w{}", round - 1), round / 2 % 2);
             next = after;
         }
@@ -166,11 +166,11 @@ fn set_nx_and_lock_waiters_of_several_nodes_share_one_queue() {
     assert_eq!(fixture.server.wire().run(&format!("GET {KEY}")), Reply::bulk("bob"));
     // This client frees the lock with a plain `DEL`, which bypasses the queue.
     assert_eq!(bob.run(&format!("DEL {KEY}")), Reply::Int(1));
-    cat.is_granted();
+    cat.expect_grant();
     fixture.client(1).releases(KEY, "cat");
     assert_eq!(dan.reply(), Reply::Simple("OK".into()));
     assert_eq!(fixture.client(1).run(&format!("LOCK.FORCE {KEY}")), Reply::Int(1));
-    eve.is_granted();
+    eve.expect_grant();
     eve.releases(KEY, "eve");
     fixture.assert_no_leftover_keys();
 }
@@ -227,7 +227,7 @@ fn a_newcomer_passes_no_waiter_of_another_node() {
                 let other = if first == 0 { &mut new } else { &mut bob };
                 other.reply();
             } else {
-                bob.is_granted();
+                bob.expect_grant();
             }
         }
     }
@@ -270,11 +270,11 @@ fn the_best_waiter_who_leaves_in_any_way_holds_nobody_up() {
         }
         let started_at = Instant::now();
         fixture.client(0).releases(KEY, "ann");
-        cat.is_granted();
+        cat.expect_grant();
         assert!(started_at.elapsed() < Duration::from_secs(3), "{way}: {:?}", started_at.elapsed());
         dan.assert_waiting();
         fixture.client(0).releases(KEY, "cat");
-        dan.is_granted();
+        dan.expect_grant();
         dan.releases(KEY, "dan");
         fixture.assert_no_leftover_keys();
     }

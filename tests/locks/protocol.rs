@@ -315,7 +315,7 @@ fn a_subscriber_in_resp2_may_not_lock_and_one_in_resp3_may() {
     fixture.client().run("PUBLISH ch hello");
     assert_eq!(three.reply().items()[2], Reply::bulk("hello"), "a push does not wait for the lock");
     fixture.client().releases("orders:1", "ann");
-    three.is_granted();
+    three.expect_grant();
 }
 
 #[test]

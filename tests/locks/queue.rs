@@ -24,7 +24,7 @@ fn a_waiter_is_granted_the_lock_when_it_is_released() {
     let mut queue = enqueue_all(&fixture, "orders:1", &["bob"]);
     queue[0].assert_waiting();
     ann.releases("orders:1", "ann");
-    assert!(queue[0].is_granted() > first);
+    assert!(queue[0].expect_grant() > first);
     assert_eq!(fixture.holder("orders:1").as_deref(), Some("bob"));
     queue[0].releases("orders:1", "bob");
     assert_eq!(fixture.holder("orders:1"), None);
@@ -40,7 +40,7 @@ fn who_comes_first_is_served_first_over_many_connections() {
     let mut queue = enqueue_all(&fixture, "orders:1", &names);
     ann.releases("orders:1", "ann");
     for (number, name) in names.iter().enumerate() {
-        let fence = queue[number].is_granted();
+        let fence = queue[number].expect_grant();
         assert!(fence > last);
         last = fence;
         if let Some(next) = queue.get_mut(number + 1) {
@@ -80,7 +80,7 @@ fn priority_goes_before_order_of_arrival() {
         holder.1.releases("orders:1", holder.0);
         let at = clients.iter().position(|(who, _)| *who == name).unwrap();
         holder = clients.remove(at);
-        holder.1.is_granted();
+        holder.1.expect_grant();
     }
 }
 
@@ -136,7 +136,7 @@ fn a_waiter_whose_client_has_left_is_skipped() {
     drop(queue.remove(0));
     fixture.await_waiters("orders:1", 2);
     ann.releases("orders:1", "ann");
-    queue[0].is_granted();
+    queue[0].expect_grant();
     drop(dan);
     queue[0].releases("orders:1", "cat");
     // The lock ends up free whether dan's disconnect is noticed before or after the release. His call is `EPHEMERAL`, because on a busy
@@ -159,10 +159,10 @@ fn a_waiter_that_reconnects_soon_keeps_its_position() {
     fixture.await_waiters("orders:1", 2);
     assert_eq!(fixture.client().run("LOCK.POSITION orders:1 bob"), Reply::Int(1));
     ann.releases("orders:1", "ann");
-    bob.is_granted();
+    bob.expect_grant();
     queue[0].assert_waiting();
     bob.releases("orders:1", "bob");
-    queue[0].is_granted();
+    queue[0].expect_grant();
 }
 
 #[test]
@@ -179,9 +179,9 @@ fn the_newer_call_takes_over_and_the_older_one_gets_nil() {
     drop(queue.remove(0));
     assert_eq!(fixture.client().run("LOCK.POSITION orders:1 bob"), Reply::Int(1));
     ann.releases("orders:1", "ann");
-    newer.is_granted();
+    newer.expect_grant();
     newer.releases("orders:1", "bob");
-    queue[0].is_granted();
+    queue[0].expect_grant();
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn a_lease_that_ends_hands_the_lock_to_the_next_waiter() {
     let first = ann.run("LOCK.ACQUIRE orders:1 ann TTL 2000").int();
     let mut queue = enqueue_all(&fixture, "orders:1", &["bob", "cat"]);
     let started_at = Instant::now();
-    assert!(queue[0].is_granted() > first);
+    assert!(queue[0].expect_grant() > first);
     assert!(started_at.elapsed() < Duration::from_secs(3), "promptly, not after {:?}", started_at.elapsed());
     queue[1].assert_waiting();
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(0));
@@ -205,7 +205,7 @@ fn a_lease_that_was_lengthened_is_waited_out() {
     let mut queue = enqueue_all(&fixture, "orders:1", &["bob"]);
     let started_at = Instant::now();
     assert_eq!(ann.run("LOCK.EXTEND orders:1 ann 2500"), Reply::Int(1));
-    queue[0].is_granted();
+    queue[0].expect_grant();
     assert!(started_at.elapsed() > Duration::from_millis(2400), "{:?}", started_at.elapsed());
 }
 
@@ -215,7 +215,7 @@ fn a_lock_of_set_nx_that_expires_is_handed_to_the_waiter() {
     let mut direct = fixture.direct_client();
     direct.run("SET lock:1 ann NX PX 2000");
     let mut queue = enqueue_all(&fixture, "lock:1", &["bob"]);
-    queue[0].is_granted();
+    queue[0].expect_grant();
     assert_eq!(direct.run("SET lock:1 ann NX PX 400"), Reply::Nil);
 }
 
@@ -230,7 +230,7 @@ fn waiters_of_different_locks_do_not_delay_one_another() {
     let mut waiting: Vec<Wire> = keys.iter().map(|key| enqueue_all(&fixture, key, &["bob"]).remove(0)).collect();
     for (number, key) in keys.iter().enumerate().rev() {
         ann.releases(key, "ann");
-        waiting[number].is_granted();
+        waiting[number].expect_grant();
     }
 }
 
@@ -252,10 +252,10 @@ fn the_same_key_in_two_databases_has_two_queues() {
         (observer.run("LOCK.POSITION orders:1 dan") == Reply::Int(1)).then_some(())
     });
     bob.releases("orders:1", "bob");
-    dan.is_granted();
+    dan.expect_grant();
     cat.assert_waiting();
     ann.releases("orders:1", "ann");
-    cat.is_granted();
+    cat.expect_grant();
 }
 
 #[test]
@@ -329,7 +329,7 @@ fn a_cancelled_call_gets_nil_and_loses_its_position() {
     assert_eq!(ann.run("LOCK.POSITION orders:1 bob"), Reply::Nil);
     assert_eq!(ann.run("LOCK.POSITION orders:1 cat"), Reply::Int(1));
     ann.releases("orders:1", "ann");
-    queue[1].is_granted();
+    queue[1].expect_grant();
 }
 
 #[test]
@@ -399,7 +399,7 @@ fn a_wait_blocks_its_own_connection_and_no_other() {
         assert_eq!(ann.run("EXISTS before after"), Reply::Int(1));
     }
     ann.releases("orders:1", "ann");
-    bob.is_granted();
+    bob.expect_grant();
     assert_eq!(bob.reply(), Reply::Simple("OK".into()));
     assert_eq!(bob.reply(), Reply::bulk("1"));
 }
@@ -415,7 +415,7 @@ fn successive_releases_serve_every_waiter() {
                 let owner = format!("worker-{number}");
                 for _ in 0..25 {
                     client.send_waiting_acquire("orders:1", &owner);
-                    client.is_granted();
+                    client.expect_grant();
                     let before = match client.run("GET counter") {
                         Reply::Nil => 0,
                         count => count.text().parse::<i64>().unwrap(),
@@ -474,7 +474,7 @@ fn clients_that_come_and_go_in_all_ways_never_lose_the_lock() {
                         }
                         _ => {
                             client.send_waiting_acquire("orders:1", &owner);
-                            client.is_granted();
+                            client.expect_grant();
                             assert_eq!(fixture.holder("orders:1").as_deref(), Some(owner.as_str()));
                             client.releases("orders:1", &owner);
                         }

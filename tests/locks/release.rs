@@ -111,7 +111,7 @@ fn a_release_hands_the_lock_on_in_the_same_step() {
     );
     assert_eq!(ann.reply(), Reply::Int(1));
     assert!(ann.reply().text().starts_with("bob\x1f"));
-    assert!(bob.is_granted() > first);
+    assert!(bob.expect_grant() > first);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_release_by_the_new_holders_predecessor_hits_nobody() {
     bob.send_waiting_acquire("orders:1", "bob");
     fixture.await_waiters("orders:1", 1);
     ann.releases("orders:1", "ann");
-    bob.is_granted();
+    bob.expect_grant();
     assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(0));
     assert_eq!(ann.run(&format!("LOCK.RELEASE orders:1 ann FENCE {fence}")), Reply::Int(0));
     assert_eq!(fixture.holder("orders:1").as_deref(), Some("bob"));

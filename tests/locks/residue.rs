@@ -80,7 +80,7 @@ fn run_waits(fixture: &MultiNodeFixture, keys: &str, rounds: u64) {
                 direct.run(&format!("LOCK.CANCEL {key} cat"));
                 assert_eq!(cat.reply(), Reply::Nil);
                 ann.releases(key, "ann");
-                bob.is_granted();
+                bob.expect_grant();
                 bob.releases(key, "bob");
                 continue;
             }
@@ -88,15 +88,15 @@ fn run_waits(fixture: &MultiNodeFixture, keys: &str, rounds: u64) {
             3 => {
                 cat = fixture.client(0);
                 ann.releases(key, "ann");
-                bob.is_granted();
+                bob.expect_grant();
                 bob.releases(key, "bob");
                 continue;
             }
             _ => drop(ann.run(&format!("LOCK.EXTEND {key} ann 1"))),
         }
-        cat.is_granted();
+        cat.expect_grant();
         cat.releases(key, "cat");
-        bob.is_granted();
+        bob.expect_grant();
         bob.releases(key, "bob");
     }
 }

@@ -242,7 +242,7 @@ fn set_nx_and_lock_clients_share_one_queue() {
     assert_eq!((info.field("owner"), info.field("fence")), (Reply::bulk("bob"), Reply::Nil));
     assert_eq!(info.field("waiters"), Reply::Int(2));
     bob.run("DEL lock:1");
-    cat.is_granted();
+    cat.expect_grant();
     cat.releases("lock:1", "cat");
     dan.expect_ok();
     assert_eq!(fixture.direct_client().run("GET lock:1"), Reply::bulk("dan"));
@@ -261,12 +261,12 @@ fn a_higher_level_goes_first() {
     critical.ask_line("LOCK.ACQUIRE lock:1 critical WAIT 60000 PRIORITY critical");
     fixture.await_waiters("lock:1", 3);
     ann.releases("lock:1", "ann");
-    critical.is_granted();
+    critical.expect_grant();
     critical.releases("lock:1", "critical");
     plain.expect_ok();
     low.assert_waiting();
     plain.run("DEL lock:1");
-    low.is_granted();
+    low.expect_grant();
 }
 
 #[test]

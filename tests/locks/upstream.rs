@@ -104,7 +104,7 @@ fn while_the_upstream_is_away_calls_end_quickly_and_waiting_ones_go_on() {
     bob.assert_waiting();
     // The server restarts empty, so the lock is lost and the waiter gets it.
     fixture.server.restart();
-    bob.is_granted();
+    bob.expect_grant();
     assert_eq!(fixture.holder("orders:1").as_deref(), Some("bob"));
 }
 
@@ -155,7 +155,7 @@ fn a_broken_link_loses_no_waiter() {
         cat.try_reply("LOCK.RELEASE orders:1 ann").filter(|reply| !reply.is_error("UNAVAILABLE"))
     });
     assert!(matches!(released, Reply::Int(-1..=1)), "{released:?}");
-    bob.is_granted();
+    bob.expect_grant();
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn ephemeral_frees_the_lock_as_soon_as_the_connection_closes() {
     fixture.await_waiters("orders:1", 1);
     let started_at = Instant::now();
     drop(ann);
-    bob.is_granted();
+    bob.expect_grant();
     eventually("the other lock is free too", || fixture.holder("orders:2").is_none().then_some(()));
     assert!(started_at.elapsed() < Duration::from_secs(2), "{:?}", started_at.elapsed());
 }
@@ -265,7 +265,7 @@ fn ephemeral_holds_for_a_waiter_that_was_granted_later() {
     bob.ask_line("LOCK.ACQUIRE orders:1 bob TTL 60000 WAIT 60000 EPHEMERAL");
     fixture.await_waiters("orders:1", 1);
     ann.releases("orders:1", "ann");
-    bob.is_granted();
+    bob.expect_grant();
     drop(bob);
     eventually("the lock is free", || fixture.holder("orders:1").is_none().then_some(()));
 }

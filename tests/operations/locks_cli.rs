@@ -94,7 +94,7 @@ fn force_gives_the_lock_to_the_next_waiter() {
     fixture.await_waiters("orders:1", 1);
     let freed = stdout_of(&locks(&fixture, &["force", "orders:1", "orders:2"], b""));
     assert_eq!(freed, "orders:1: freed; ann held it; the next waiter has it\norders:2: not held\n");
-    bob.is_granted();
+    bob.expect_grant();
     ann.run("SET data 1");
     let refused = locks(&fixture, &["force", "data"], b"");
     assert_eq!(refused.status.code(), Some(1));

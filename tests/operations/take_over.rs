@@ -154,7 +154,7 @@ fn waiters_keep_their_positions_in_the_successor() {
     let (mut cat, mut bob) = (asks("cat"), asks("bob"));
     assert_eq!(new.wire().run("LOCK.POSITION orders:1 bob"), Reply::Int(1));
     assert_eq!(ann.run("DEL orders:1"), Reply::Int(1));
-    assert!(bob.is_granted() > fence);
+    assert!(bob.expect_grant() > fence);
     cat.assert_waiting();
 }
 
@@ -206,7 +206,7 @@ fn waiters_of_a_stopped_node_keep_their_positions_on_another() {
     let mut cat = fixture.enqueue(1, "orders:1", "cat", "");
     let mut bob = fixture.enqueue(1, "orders:1", "bob", "");
     ann.releases("orders:1", "ann");
-    bob.is_granted();
+    bob.expect_grant();
     cat.assert_waiting();
 }
 

@@ -74,9 +74,9 @@ fn share_a_queue(a: &Lockgate, b: &Lockgate) {
         a.wire().run(&format!("HGET {key} b")).text().contains("dan").then_some(())
     });
     a.wire().releases("lock:1", "ann");
-    let second = dan.is_granted();
+    let second = dan.expect_grant();
     a.wire().releases("lock:1", "dan");
-    let third = bob.is_granted();
+    let third = bob.expect_grant();
     assert!(first < second && second < third);
     b.wire().releases("lock:1", "bob");
     assert_eq!(cat.reply().text(), "OK");
@@ -92,7 +92,7 @@ fn break_a_deadlock(a: &Lockgate, b: &Lockgate) {
     assert!(bob.reply().is_error("DEADLOCK bob -> left -> ann -> right -> bob"));
     await_reply(a, "LOCK.DEADLOCKS", |found| found.items().len() == 1);
     bob.releases("right", "bob");
-    ann.is_granted();
+    ann.expect_grant();
 }
 
 fn administer(a: &Lockgate, b: &Lockgate) {

@@ -372,7 +372,7 @@ fn what_is_learned_is_the_same_in_both_protocols() {
         wire.call(&["HELLO", "3"]);
         let newer = Catalog::upstream_only(&wire.call(&["COMMAND"])).expect("a real server's reply");
         let older = pair.users.catalog();
-        assert_eq!(newer.len(), older.len());
+        assert_eq!(newer.command_count(), older.command_count());
         for (_, command) in older.iter() {
             let id = newer.find_by_name(command.name.as_bytes()).expect("the same commands");
             assert_eq!(newer.command(id).categories, command.categories, "{}", command.name);

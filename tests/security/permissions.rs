@@ -223,7 +223,7 @@ fn a_refused_unblock_leaves_the_waiter_where_it_is() {
         holder.run("RPUSH list x");
         assert_eq!(blocked.reply().items().len(), 2);
         holder.releases("lock:1", "holder");
-        waiter.is_granted();
+        waiter.expect_grant();
     }
 }
 

@@ -258,10 +258,10 @@ fn while_writes_are_paused_reads_go_on_and_locks_wait_for_the_end() {
     }
     asked.iter_mut().for_each(Wire::assert_waiting);
     assert_eq!(direct.run("CLIENT UNPAUSE"), ok());
-    assert!(asked[0].is_granted() > 0);
+    assert!(asked[0].expect_grant() > 0);
     assert_eq!(asked[1].reply(), Reply::Int(1));
     assert_eq!(asked[2].reply(), ok());
-    bob.is_granted();
+    bob.expect_grant();
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn acquire() -> Vec<u8> {
 
 /// Asserts that the call is granted through a retry on another link, and releases the lock.
 fn expect_grant_and_release(client: &mut Wire) {
-    client.is_granted();
+    client.expect_grant();
     client.releases(DELAYED_KEY, "ann");
 }
 

@@ -132,7 +132,7 @@ fn a_lock_command_that_need_not_wait_is_told_at_once_and_a_waiting_one_waits() {
     }
     bob.assert_waiting();
     fixture.server.restart();
-    bob.is_granted();
+    bob.expect_grant();
     eventually("and the others too", || matches!(ann.run("LOCK.ACQUIRE orders:1 ann"), Reply::Int(1..)).then_some(()));
 }
 

@@ -59,7 +59,7 @@ fn waiters_get_it_in_order_and_by_priority() {
     let mut last = "holder";
     for (number, name) in [(2, "c"), (0, "a"), (1, "b")] {
         holder.releases("job", last);
-        let granted = waiters[number].is_granted();
+        let granted = waiters[number].expect_grant();
         assert!(granted > fence, "fences grow");
         (fence, last) = (granted, name);
     }

@@ -93,7 +93,7 @@ fn two_holders_on_the_two_sides_of_a_cut_are_told_apart_by_their_fences() {
                     Step::Promoted => {
                         replica.wire().run("REPLICAOF NO ONE");
                         position.switch_to(replica.addr());
-                        is_at.send(bob.is_granted()).unwrap();
+                        is_at.send(bob.expect_grant()).unwrap();
                     }
                     Step::Healed(old) => {
                         let mut late = south.wire();

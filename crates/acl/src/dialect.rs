@@ -9,7 +9,7 @@ pub enum Product {
 
 /// How a server stores the `sanitize-payload` flag, which makes `RESTORE` validate payloads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SanitizePayloadMode {
+pub(crate) enum SanitizePayloadMode {
     /// The flag is listed only after a rule has set it.
     ListedWhenSet,
     /// Every new user has `sanitize-payload`.
@@ -22,16 +22,16 @@ pub enum SanitizePayloadMode {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dialect {
     /// Whether command rules are listed as given, minus overridden ones. Otherwise they are recomputed from the allowed commands.
-    pub lists_rules_verbatim: bool,
+    pub(crate) lists_rules_verbatim: bool,
     pub errors_include_user_name: bool,
     pub supports_db_rules: bool,
     /// Whether category rules skip module commands.
-    pub categories_skip_modules: bool,
+    pub(crate) categories_skip_modules: bool,
     /// Whether a `(` inside an open selector starts a new selector and discards the open one.
-    pub nested_paren_restarts_selector: bool,
-    pub sanitize_payload: SanitizePayloadMode,
+    pub(crate) nested_paren_restarts_selector: bool,
+    pub(crate) sanitize_payload: SanitizePayloadMode,
     /// Whether an unauthenticated client gets `NOAUTH` even for unknown commands, so that it cannot discover which commands exist.
-    pub hides_commands_before_auth: bool,
+    pub(crate) hides_commands_before_auth: bool,
 }
 
 impl Dialect {

@@ -17,19 +17,19 @@ mod tests;
 mod users;
 
 pub use checks::authorizer::{Authorizer, Permitted, PermittedPrefix, PrefixDecision};
-pub use checks::decision::{Denial, DenialKind, Request, authorize, is_unrestricted};
+pub use checks::decision::{Denial, Request, authorize};
 pub use checks::permissions::{ClientPermissions, Refusal, ScriptPolicy};
 pub use checks::subscriptions::may_stay_subscribed;
 pub use command::{AclCaller, AclCommandResult, AuthError, execute_acl, execute_auth};
 pub use commands::catalog::{Catalog, Command, CommandId, CommandLookup};
 pub use commands::category::{Categories, CategoryNames};
 pub use commands::key_refs::{KeyPermission, KeyRef, KeyRefs};
-pub use dialect::{Dialect, Product, SanitizePayloadMode};
+pub use dialect::{Dialect, Product};
 pub use log::{AclLog, Context, LogEntry, Reason};
 pub use rules::describe::SelectorText;
 pub use rules::file_format::{merge_acl_comments, normalize_acl};
 pub use rules::mirror::{mirror_rules, needs_mirror};
-pub use rules::password::{GENPASS_BITS_MAX, PasswordHash, genpass};
-pub use rules::rule::RuleError;
+pub use rules::password::PasswordHash;
+
 pub use rules::user::User;
 pub use users::Users;

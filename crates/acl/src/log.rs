@@ -128,7 +128,7 @@ impl AclLog {
     }
 
     /// Removes all entries. Entry IDs keep increasing.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.entries.clear();
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
+use super::checks::decision::{DenialKind, is_unrestricted};
 use super::*;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::args::encode_command;
@@ -309,7 +310,7 @@ proptest! {
         let mut users = Users::new(Arc::clone(&catalog), dialect);
         let _ = users.set(&name, &rules.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let _ = Users::load(&rules.join(&b' '), "file", Arc::clone(&catalog), dialect);
-        let (id, command) = catalog.iter().nth(at % catalog.len()).expect("index in range");
+        let (id, command) = catalog.iter().nth(at % catalog.command_count()).expect("index in range");
         let words = command.name.split('|').map(|word| word.as_bytes().to_vec());
         let args: Vec<Vec<u8>> = words.chain(arguments).collect();
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();

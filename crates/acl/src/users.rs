@@ -66,7 +66,7 @@ impl Users {
     }
 
     /// Returns the user `name` if it is enabled and accepts `password`.
-    pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
+    pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<&Arc<User>> {
         self.get(name).filter(|user| user.accepts_password(password))
     }
 
@@ -99,7 +99,7 @@ impl Users {
     }
 
     /// Implements `ACL DELUSER`. Returns the number of users deleted, or the error text.
-    pub fn delete(&mut self, names: &[&[u8]]) -> Result<usize, &'static str> {
+    pub(crate) fn delete(&mut self, names: &[&[u8]]) -> Result<usize, &'static str> {
         if names.iter().any(|name| truncate_at_nul(name) == DEFAULT_USER) {
             return Err("The 'default' user cannot be removed");
         }

@@ -106,4 +106,5 @@ macro_rules! define_table {
     };
 }
 
-pub(crate) use {define_table, settings};
+pub(crate) use define_table;
+pub(crate) use settings;

@@ -13,14 +13,14 @@ mod settings;
 mod suggest;
 mod syntax;
 pub mod text_file;
-pub mod tree;
+mod tree;
 pub mod units;
 pub mod url;
 mod values;
 
 pub use dump::{dump, dump_defaults};
 pub use files::{read_acl, read_acl_source};
-pub use keys::{Applies, Key};
+pub(crate) use keys::{Applies, Key};
 pub use live::{ConfigChanges, LiveConfig, changes};
 pub use load::sources::{CONNECT_VARIABLE, CliFlags, ConfigSources};
 pub use load::{LoadedConfig, load, load_partial};
@@ -30,9 +30,9 @@ pub use settings::{
     AclConfig, AuditConfig, Config, HealthConfig, KEYS, LimitsConfig, LinksConfig, ListenerTlsConfig, LogConfig,
     NodesConfig, RULE_KEYS, RuleConfig, ScriptConfig, UpstreamTlsConfig, UserLimitsConfig,
 };
+
 pub use tree::{ConfigProblem, Origin};
 pub use units::{ByteSize, Percent};
-pub use url::Secret;
 pub use values::{
     AclLines, AuditFailurePolicy, ClientAuth, ClientUserField, DeadlockModeConfig, FileMode, LogFormat, LogLevel, Mode,
     UnavailablePolicy, UpstreamAuth,

@@ -42,12 +42,12 @@ pub fn read(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError> {
 }
 
 /// [`read`] for formats that require Unicode.
-pub fn read_utf8(path: &Path, max_mb: u64) -> Result<String, TextFileError> {
+pub(crate) fn read_utf8(path: &Path, max_mb: u64) -> Result<String, TextFileError> {
     to_utf8(path, read(path, max_mb)?)
 }
 
 /// Converts the content of the file `path` to a string. The error names the first invalid line.
-pub fn to_utf8(path: &Path, bytes: Vec<u8>) -> Result<String, TextFileError> {
+pub(crate) fn to_utf8(path: &Path, bytes: Vec<u8>) -> Result<String, TextFileError> {
     String::from_utf8(bytes).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         TextFileError::NotUtf8(path.to_owned(), valid.split(|byte| *byte == b'\n').count())

@@ -88,7 +88,7 @@ pub struct ConfigProblem {
     /// The dotted key name, such as "links.shared", if it is known.
     pub key: Option<String>,
     /// What is wrong and what to write instead.
-    pub message: String,
+    pub(crate) message: String,
 }
 
 impl ConfigProblem {

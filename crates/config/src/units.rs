@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The maximum duration of any setting. It is small enough that adding it to a clock cannot overflow.
-pub const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 const TIME_UNITS: [(&str, u128); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
@@ -116,7 +116,7 @@ pub fn format_duration(duration: Duration) -> String {
 const SIZE_UNITS: [(&str, u128); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)];
 
 /// Reads "256mb", "64Mi", "64 MiB", "1.5G" or a plain number of bytes. All units are powers of 1024, in any case.
-pub fn parse_size(text: &str) -> Result<u64, UnitError> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, UnitError> {
     /// More digits can overflow inside parse-size.
     const MAX_DIGITS: usize = 19;
     let (number, unit) = split_number(without_sign(text)?);
@@ -137,7 +137,7 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
 }
 
 /// Formats a size in the largest unit that is exact. [`parse_size`] can parse the result.
-pub fn format_size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     if bytes == 0 { "0b".to_owned() } else { in_largest_unit(bytes.into(), &SIZE_UNITS) }
 }
 

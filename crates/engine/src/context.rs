@@ -28,7 +28,7 @@ pub struct RequestContext<C> {
 
 impl<C> RequestContext<C> {
     /// The client's identity for events and the audit log.
-    pub fn client_identity(&self) -> EventClient {
+    pub(crate) fn client_identity(&self) -> EventClient {
         EventClient { session: self.session, user: self.user.clone() }
     }
 }

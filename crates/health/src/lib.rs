@@ -18,11 +18,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub use alerts::{Alert, AlertTracker};
+pub(crate) use alerts::Alert;
+pub use alerts::AlertTracker;
 pub use masters::{LockDistribution, MasterList, ProbedMasters, combine_reports};
-pub use measurements::{HealthLimits, PoolUsage, UpstreamMeasurements};
+pub use measurements::HealthLimits;
+pub(crate) use measurements::{PoolUsage, UpstreamMeasurements};
 pub use probe::Prober;
-pub use score::{HealthReason, HealthReport, HealthStatus, compute_report};
+pub(crate) use score::compute_report;
+pub use score::{HealthReason, HealthReport, HealthStatus};
 pub use server_info::ServerInfo;
 pub use votes::{VoteChecks, VoteProblem};
 

@@ -16,14 +16,14 @@ pub struct ServerInfo {
     pub role: String,
     pub replicas: u64,
     /// Connected replicas that are lagging or still synchronizing.
-    pub replicas_behind: u64,
+    pub(crate) replicas_behind: u64,
     /// The server is still loading its data.
-    pub loading: bool,
+    pub(crate) loading: bool,
     /// The last snapshot succeeded, or none was attempted.
     pub snapshot_ok: bool,
     /// Changes since the last snapshot.
     pub unsaved_changes: u64,
-    pub aof_enabled: bool,
+    pub(crate) aof_enabled: bool,
     /// The last write to the append-only file succeeded.
     pub aof_write_ok: bool,
     pub clients: u64,
@@ -32,7 +32,7 @@ pub struct ServerInfo {
 }
 
 impl ServerInfo {
-    pub fn parse(info: &str) -> Self {
+    pub(crate) fn parse(info: &str) -> Self {
         let mut parsed = ServerInfo { snapshot_ok: true, aof_write_ok: true, ..ServerInfo::default() };
         let (mut product, mut version, mut backups) = ("Redis", "", 0);
         for (name, value) in info.lines().filter_map(|line| line.trim_end().split_once(':')) {

@@ -11,10 +11,9 @@ mod warmup;
 mod wire;
 pub mod worker;
 
-pub use self::clients::AdminClient;
 pub use self::server::{
-    Inheritance, InheritedSockets, ProxyHandle, RunningProxy, StartError, accept, canonical_address, is_address_in_use,
-    start,
+    Inheritance, ProxyHandle, RunningProxy, StartError, accept, canonical_address, is_address_in_use, start,
 };
+
 pub use self::settings::{link_settings, lock_settings};
 pub use self::shared::build_shared_state;

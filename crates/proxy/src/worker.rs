@@ -20,12 +20,12 @@ use lockgate_upstream::transport::peers::PeerMonitor;
 
 /// The per-thread state that a worker's sessions share.
 pub struct Worker {
-    pub shared: Arc<SharedState>,
-    pub router: Rc<Router>,
+    pub(crate) shared: Arc<SharedState>,
+    pub(crate) router: Rc<Router>,
     /// Detects client hosts that have stopped responding.
-    pub peer_monitor: Rc<PeerMonitor>,
+    pub(crate) peer_monitor: Rc<PeerMonitor>,
     /// The running session's remaining budget before it must yield.
-    pub task_budget: TaskBudget,
+    pub(crate) task_budget: TaskBudget,
     /// A cached copy of the lock key rules, with its version.
     rules: RefCell<(u64, Rc<Rules>)>,
 }
@@ -59,7 +59,7 @@ impl Worker {
     }
 
     /// This worker's links to the current master.
-    pub fn links(&self) -> Rc<Links> {
+    pub(crate) fn links(&self) -> Rc<Links> {
         self.router.master()
     }
 
@@ -72,7 +72,7 @@ impl Worker {
     }
 
     /// This thread's copy of the lock key rules, refreshed if they have changed.
-    pub fn rules(&self) -> Rc<Rules> {
+    pub(crate) fn rules(&self) -> Rc<Rules> {
         let keys = self.shared.lock_service.lock_keys();
         let version = keys.version();
         let mut copy = self.rules.borrow_mut();
@@ -83,28 +83,30 @@ impl Worker {
     }
 
     /// Whether client connections are closed, instead of getting errors, while the upstream is unavailable.
-    pub fn close_when_unavailable(&self) -> bool {
+    pub(crate) fn close_when_unavailable(&self) -> bool {
         self.shared.close_when_unavailable.load(Ordering::Relaxed)
     }
 
-    pub fn is_draining(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         self.shared.is_draining.load(Ordering::Acquire)
     }
 
     /// Whether an idle client has had enough time to move during shutdown. `notified_at` is when it was sent `MOVING`.
-    pub fn may_close_for_drain(&self, info: &ClientInfo, notified_at: Option<Instant>) -> bool {
+    pub(crate) fn may_close_for_drain(&self, info: &ClientInfo, notified_at: Option<Instant>) -> bool {
         self.shared.drain.get().is_none_or(|drain| drain.may_close(info.connected_at.elapsed(), notified_at))
     }
 
     /// Sends one request to the master with Lockgate's identity.
-    pub async fn call_as_service(&self, argv: &[&[u8]]) -> Result<Vec<u8>, CallError> {
+    pub(crate) async fn call_as_service(&self, argv: &[&[u8]]) -> Result<Vec<u8>, CallError> {
         let links = self.links();
         links.caller(&links.service_pool(links.default_db())).call(encoded(argv)).await
     }
 }
 
 /// Spawns `work` now, without compiling another task type for it. The returned future yields `None` if the task panics or is cancelled.
-pub fn spawn_with_result<T: 'static>(work: impl Future<Output = T> + 'static) -> impl Future<Output = Option<T>> {
+pub(crate) fn spawn_with_result<T: 'static>(
+    work: impl Future<Output = T> + 'static,
+) -> impl Future<Output = Option<T>> {
     let result = Rc::new(Cell::new(None));
     let slot = result.clone();
     let task = spawn_background(Box::pin(async move { slot.set(Some(work.await)) }));

@@ -2,6 +2,8 @@
 
 #![cfg(test)]
 
+use lockgate_allocator as _;
+
 mod check_counts;
 mod conformance;
 mod links;

@@ -7,13 +7,13 @@ use lockgate_core::testing::injected_bug;
 use lockgate_upstream::cluster::slot::Slot;
 
 /// Keys under this prefix are reserved and cannot be locks.
-pub const RESERVED_PREFIX: &[u8] = b"lockgate:";
+pub(crate) const RESERVED_PREFIX: &[u8] = b"lockgate:";
 
 /// The key of the fence counter outside a cluster.
 pub const FENCE_COUNTER_KEY: &[u8] = b"lockgate:fence";
 
 /// The prefix of the keys that hold waiter registrations.
-pub const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
+pub(crate) const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
 
 /// The key of the leader lease, in the database of the upstream URL.
 pub const LEADER_KEY: &[u8] = b"lockgate:leader";
@@ -30,7 +30,7 @@ pub enum KeyLayout {
 
 impl KeyLayout {
     #[inline]
-    pub fn fence_counter_key(self, key: &LockKey) -> Cow<'static, [u8]> {
+    pub(crate) fn fence_counter_key(self, key: &LockKey) -> Cow<'static, [u8]> {
         match self {
             KeyLayout::Plain => Cow::Borrowed(FENCE_COUNTER_KEY),
             KeyLayout::BySlot => {
@@ -70,12 +70,12 @@ impl KeyLayout {
 const QUORUM_COUNTERS: u32 = 16;
 
 /// Returns a key in the slot of `key` that is never created, for writes that must have no effect.
-pub fn absent_key(key: &[u8]) -> Vec<u8> {
+pub(crate) fn absent_key(key: &[u8]) -> Vec<u8> {
     [b"lockgate:absent:{", Slot::for_key(key).tag().as_bytes(), b"}"].concat()
 }
 
 /// Returns the key with which a quorum master marks that the fence in `key` did not exceed its counter. The marker ends with the lock.
-pub fn low_fence_key(key: &LockKey) -> Vec<u8> {
+pub(crate) fn low_fence_key(key: &LockKey) -> Vec<u8> {
     [b"lockgate:low:", &key.name[..]].concat()
 }
 

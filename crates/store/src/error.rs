@@ -29,7 +29,7 @@ pub enum StoreError {
 
 impl StoreError {
     /// The kind of the error reply, if there was one.
-    pub fn kind(&self) -> Option<ErrorKind> {
+    pub(crate) fn kind(&self) -> Option<ErrorKind> {
         if let StoreError::Refused(refusal) = self { Some(refusal.kind) } else { None }
     }
 
@@ -53,7 +53,7 @@ impl StoreError {
     }
 
     /// Creates the error for an error line without the leading `-`.
-    pub fn refused(line: impl Into<String>) -> StoreError {
+    pub(crate) fn refused(line: impl Into<String>) -> StoreError {
         StoreError::Refused(Refusal::new(line))
     }
 
@@ -138,12 +138,12 @@ impl ErrorKind {
     }
 
     /// Classifies a raw reply. Returns `None` if it is not an error.
-    pub fn of_reply(reply: &[u8]) -> Option<ErrorKind> {
+    pub(crate) fn of_reply(reply: &[u8]) -> Option<ErrorKind> {
         reply.strip_prefix(b"-").map(ErrorKind::of)
     }
 
     /// Whether a retry may succeed soon.
-    pub fn is_transient(self) -> bool {
+    pub(crate) fn is_transient(self) -> bool {
         matches!(self, ErrorKind::ReadOnly | ErrorKind::Busy | ErrorKind::Unavailable | ErrorKind::TryAgain)
     }
 

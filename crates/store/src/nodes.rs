@@ -18,7 +18,7 @@ pub fn registered_call(registration: &[u8]) -> Option<CallId> {
 }
 
 /// A node's name and its entry in a queue key.
-pub type Registration = (Vec<u8>, Vec<u8>);
+pub(crate) type Registration = (Vec<u8>, Vec<u8>);
 
 /// One page of a `SCAN` for queue keys.
 #[derive(Debug, Default)]

@@ -99,7 +99,7 @@ impl Wire {
 
     /// Reads the reply to a waiting call, asserts that it is a grant, and returns the fence.
     #[track_caller]
-    pub fn is_granted(&mut self) -> i64 {
+    pub fn expect_grant(&mut self) -> i64 {
         let fence = self.reply().int();
         assert!(fence > 0, "a fence is a positive number, not {fence}");
         fence

@@ -67,7 +67,7 @@ impl Node {
             .password
             .as_ref()
             .map_or_else(SigningKey::default, |password| SigningKey::from_secret(password.as_bytes()));
-        let settings = LockSettings { signing_key: signing_key, ..settings };
+        let settings = LockSettings { signing_key, ..settings };
         let (jobs, mut job_rx) = unbounded_channel::<Job>();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

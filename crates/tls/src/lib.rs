@@ -17,7 +17,8 @@ pub use check::{TlsFindings, check_files};
 pub use client::ClientTls;
 pub use error::TlsError;
 pub use server::{ServerTls, spawn_reload_thread};
-pub use stream::{Handshake, TlsSession};
+pub(crate) use stream::Handshake;
+pub use stream::TlsSession;
 pub use validity::{TlsRole, ValidityPeriod, deciding_periods};
 
 use std::sync::Arc;

@@ -14,8 +14,8 @@ use crate::link::reply_slot::{CallError, CallResult};
 use crate::links::auth_check::AnonymousAccess;
 use crate::links::dedicated::{DedicatedResult, DedicatedUse};
 use crate::links::liveness::call_on;
-pub use crate::links::settings::{READ_BUFFER_BYTES, RouterContext, UpstreamInfoCallback};
-use crate::links::{DedicatedLinkError, LinkSettings, LinkTarget, Links};
+pub use crate::links::settings::{RouterContext, UpstreamInfoCallback};
+use crate::links::{DedicatedLinkError, LinkTarget, Links};
 use crate::topology::Master;
 use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Db;
@@ -67,7 +67,7 @@ impl Router {
     }
 
     /// The links to the other masters of a quorum; empty for other topologies.
-    pub fn other_masters(&self) -> &[Rc<Links>] {
+    pub(crate) fn other_masters(&self) -> &[Rc<Links>] {
         &self.other_masters
     }
 
@@ -93,10 +93,6 @@ impl Router {
     /// The database that a new connection starts in.
     pub fn default_db(&self) -> Db {
         self.context.endpoint.db
-    }
-
-    pub fn settings(&self) -> &LinkSettings {
-        &self.context.settings
     }
 
     pub fn read_buffer(&self) -> &Rc<RefCell<Box<[u8]>>> {

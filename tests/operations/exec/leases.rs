@@ -15,7 +15,7 @@ fn assert_killed_before_the_next_grant(url: impl FnOnce(&Fixture) -> String, fau
     let mut next = other.wire();
     next.send_waiting_acquire("deploy", "next");
     fault(&fixture);
-    next.is_granted();
+    next.expect_grant();
     assert_eq!(state(job), None, "two jobs run at once");
     let (code, wrote) = wait_for_exit(wrapper);
     assert_eq!(code, Some(128 + 9), "{wrote}");

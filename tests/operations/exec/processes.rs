@@ -49,7 +49,7 @@ fn the_next_holder_is_granted_only_when_the_last_process_is_gone() {
             Ending::ToGroup(signal) => killpg(Pid::from_raw(wrapper.id().cast_signed()), signal).unwrap(),
             Ending::SupervisorKilled => tools::signal(parent(parent(pids[0])), Signal::SIGKILL),
         }
-        next.is_granted();
+        next.expect_grant();
         assert_eq!(pids.map(state), [None; 4], "{ending:?}: {NAMES:?}");
         let (code, wrote) = wait_for_exit(wrapper);
         assert_eq!(code, expected, "{ending:?}: {wrote}");

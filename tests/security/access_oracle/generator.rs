@@ -171,7 +171,7 @@ impl AclGenerator {
     }
 
     fn command<'c>(&mut self, catalog: &'c Catalog) -> &'c str {
-        let at = self.below(catalog.len());
+        let at = self.below(catalog.command_count());
         let (_, command) = catalog.iter().nth(at).expect("there are so many");
         &command.name
     }

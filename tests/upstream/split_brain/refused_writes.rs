@@ -188,7 +188,7 @@ fn without_enough_replicas_redis_62_hands_over_renews_and_imports_nothing() {
 
     configure(&fixture.server, "min-replicas-to-write 0");
     ann.run("LOCK.RELEASE lock:{a}:held ann");
-    bob.is_granted();
+    bob.expect_grant();
 }
 
 #[test]

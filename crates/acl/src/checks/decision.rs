@@ -24,7 +24,7 @@ pub struct Request<'a> {
 
 /// The kind of permission that is missing. If selectors deny a command for different reasons, the greatest variant is reported.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum DenialKind {
+pub(crate) enum DenialKind {
     Database,
     Command,
     Key,
@@ -34,13 +34,13 @@ pub enum DenialKind {
 /// The details of a denied command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Denial {
-    pub kind: DenialKind,
+    pub(crate) kind: DenialKind,
     /// The denied command. For `LOCK.GUARD`, this can be the guarded command.
-    pub command: CommandId,
+    pub(crate) command: CommandId,
     /// The argument index of the denied key, channel, database or command name.
-    pub arg_index: usize,
+    pub(crate) arg_index: usize,
     /// The argument index at which the denied command starts; nonzero for a guarded command.
-    pub command_start: usize,
+    pub(crate) command_start: usize,
 }
 
 /// Checks whether `user` may run `request`. A single selector must allow the command with all its keys, channels and databases.

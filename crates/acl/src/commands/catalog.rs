@@ -2,14 +2,13 @@
 
 use foldhash::HashMap;
 
-use super::builtin;
 use super::category::{Categories, CategoryNames};
 use super::channels::ChannelUsage;
 use super::command_info::{self, CommandInfo};
-use super::command_reply;
 use super::databases::DatabaseScope;
 use super::key_refs::KeyRefs;
 use super::keys::KeyFinder;
+use super::{builtin, command_reply};
 use lockgate_resp::commands::CommandTableError;
 use lockgate_resp::commands::errors::arity_allows;
 use lockgate_resp::protocol::args::{is_one_of, to_lowercase_in};
@@ -33,7 +32,7 @@ pub struct Command {
     pub arity: i32,
     pub categories: Categories,
     /// Whether the command needs no permission and is allowed before `AUTH`.
-    pub is_no_auth: bool,
+    pub(crate) is_no_auth: bool,
     pub(crate) is_module: bool,
     /// Whether only the command's module can locate its keys.
     pub(crate) has_opaque_keys: bool,
@@ -197,12 +196,8 @@ impl Catalog {
         self.iter().filter(move |(_, command)| command.categories.intersects(category))
     }
 
-    pub fn len(&self) -> usize {
+    pub fn command_count(&self) -> usize {
         self.commands.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.commands.is_empty()
     }
 
     /// Whether a rule may use this unknown name, because it could belong to a module of an upstream that has not been queried yet.

@@ -5,10 +5,10 @@
 pub struct Categories(u64);
 
 impl Categories {
-    pub const NONE: Categories = Categories(0);
+    pub(crate) const NONE: Categories = Categories(0);
     pub const KEYSPACE: Categories = Categories(1);
-    pub const READ: Categories = Categories(1 << 1);
-    pub const WRITE: Categories = Categories(1 << 2);
+    pub(crate) const READ: Categories = Categories(1 << 1);
+    pub(crate) const WRITE: Categories = Categories(1 << 2);
 
     /// Whether the two sets have a category in common.
     pub const fn intersects(self, others: Categories) -> bool {

@@ -88,13 +88,19 @@ fn parse_key_spec(encoded: &[u8]) -> Option<KeySpec> {
                     spec.apply_flag(flag.as_bytes()?);
                 }
             }
-            b"begin_search" | b"find_keys" if !is_map(value) => return None,
+            b"begin_search" | b"find_keys" if !is_search(value) => return None,
             b"begin_search" => spec.begin = parse_begin_search(value),
             b"find_keys" => spec.find = parse_find_keys(value),
             _ => {}
         }
     }
     Some(spec)
+}
+
+fn is_search(value: &Value<'_>) -> bool {
+    is_map(value)
+        && value.get("type").is_none_or(|kind| kind.as_bytes().is_some())
+        && value.get("spec").is_none_or(is_map)
 }
 
 /// RESP2 sends a map as a flat array.

@@ -13,10 +13,10 @@ impl KeyPermission {
     pub const READ: KeyPermission = KeyPermission(1);
     /// The command modifies the key's data.
     pub const WRITE: KeyPermission = KeyPermission(1 << 1);
-    pub const READ_WRITE: KeyPermission = KeyPermission(3);
+    pub(crate) const READ_WRITE: KeyPermission = KeyPermission(3);
 
     /// Whether this set includes all permissions in `other`.
-    pub const fn contains(self, other: KeyPermission) -> bool {
+    pub(crate) const fn contains(self, other: KeyPermission) -> bool {
         self.0 & other.0 == other.0
     }
 

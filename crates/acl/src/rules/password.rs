@@ -18,7 +18,7 @@ impl PasswordHash {
     }
 
     /// Parses 64 lowercase hex digits.
-    pub fn parse(text: &[u8]) -> Result<Self, RuleError> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, RuleError> {
         let hash = parse_hex(text).filter(|_| !text.iter().any(u8::is_ascii_uppercase));
         hash.map(PasswordHash).ok_or(RuleError::BadHash)
     }

@@ -2,7 +2,7 @@
 
 /// The reason why an ACL rule was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum RuleError {
+pub(crate) enum RuleError {
     #[error("Unknown command or category name in ACL")]
     Unknown,
     #[error("Syntax error")]

@@ -32,7 +32,12 @@ pub(crate) struct AllowedCommands {
 impl AllowedCommands {
     /// The result of `+@all` if `all` is set, and of `-@all` otherwise.
     pub fn new(all: bool, catalog: &Catalog) -> Self {
-        AllowedCommands { all, allows_future_commands: all, by_id: vec![all; catalog.len()], ..Self::default() }
+        AllowedCommands {
+            all,
+            allows_future_commands: all,
+            by_id: vec![all; catalog.command_count()],
+            ..Self::default()
+        }
     }
 
     /// Whether the command is allowed whatever its arguments are.

@@ -48,7 +48,7 @@ impl User {
     }
 
     /// Whether the user is enabled and `password` is valid.
-    pub fn accepts_password(&self, password: &[u8]) -> bool {
+    pub(crate) fn accepts_password(&self, password: &[u8]) -> bool {
         self.is_enabled && (self.is_nopass || matches_any_hash(password, &self.passwords))
     }
 
@@ -83,7 +83,7 @@ impl User {
     }
 
     /// The rules that recreate this user, as `ACL LIST` shows them after the name.
-    pub fn describe(&self, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
+    pub(crate) fn describe(&self, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
         let mut tokens: Vec<Vec<u8>> = self.flags().into_iter().map(Vec::from).collect();
         tokens.extend(self.passwords().map(|hash| format!("#{hash}").into_bytes()));
         tokens.push(describe::rules(&self.selectors[0], catalog, dialect));

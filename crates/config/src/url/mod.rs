@@ -10,11 +10,13 @@ mod scheme;
 mod upstream;
 pub mod webhook;
 
-pub use self::address::{Address, AddressError, SOCKET_PATH_MAX};
-pub use self::credentials::secret_warning;
-pub use self::endpoint::{Endpoint, Secret};
-pub use self::error::UrlError;
-pub use self::parse::{DEFAULT_PORT, DEFAULT_SENTINEL_PORT};
+pub(crate) use self::address::AddressError;
+pub use self::address::{Address, SOCKET_PATH_MAX};
+pub(crate) use self::credentials::secret_warning;
+pub use self::endpoint::Endpoint;
+pub(crate) use self::endpoint::Secret;
+pub(crate) use self::error::UrlError;
+
 pub use self::upstream::{ClusterSeeds, QuorumMembers, Sentinels, Upstream};
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ impl Upstream {
     }
 
     /// The options in `url` that only tune a client library, and have no effect here.
-    pub fn ignored_options(url: &str) -> Vec<&'static str> {
+    pub(crate) fn ignored_options(url: &str) -> Vec<&'static str> {
         parse(url).map(|(_, ignored)| ignored).unwrap_or_default()
     }
 }

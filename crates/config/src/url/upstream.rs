@@ -24,11 +24,11 @@ pub struct Sentinels {
     /// The master's name in the Sentinel configuration.
     pub name: String,
     /// This and the next three fields are for connections to the Sentinels.
-    pub user: Option<String>,
+    pub(crate) user: Option<String>,
     pub password: Option<Secret>,
     /// Percent-decoding changed `password`.
-    pub is_password_decoded: bool,
-    pub is_tls: bool,
+    pub(crate) is_password_decoded: bool,
+    pub(crate) is_tls: bool,
     /// The credentials, database and TLS flag for the master. Its address comes from the Sentinels.
     pub master: Endpoint,
 }

@@ -27,7 +27,7 @@ pub enum Actor {
 
 impl Actor {
     /// The length of the actor's name in bytes.
-    pub fn size_bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         match self {
             Actor::Owner(owner) => owner.as_bytes().len(),
             Actor::Call(_) => 0,
@@ -143,11 +143,11 @@ impl GrantStep {
 #[derive(Debug, Clone, Default)]
 pub struct SentScript {
     /// The waiters that the script may grant to.
-    pub offered: Vec<CallId>,
+    pub(crate) offered: Vec<CallId>,
     /// The registration epoch when the script was sent. Detects replies that were reordered between links.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
     /// The ID of the queue that sent the script; 0 for none. A queue that replaces a failed one does not know its predecessor's scripts.
-    pub queue_id: u64,
+    pub(crate) queue_id: u64,
 }
 
 /// The values from which the acquire script computes the caller's rank.

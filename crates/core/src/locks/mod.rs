@@ -3,7 +3,7 @@
 mod attempt;
 mod claim;
 mod end_call;
-pub mod event;
+pub(crate) mod event;
 mod fast_path;
 mod hand_over;
 pub mod merged_graph;
@@ -17,7 +17,7 @@ mod state;
 pub mod victim;
 pub mod wait;
 pub mod wait_graph;
-pub mod wait_queue;
+pub(crate) mod wait_queue;
 
 pub use event::{
     AcquireRequest, AcquireResult, Action, Actor, AttemptOutcome, Event, Grant, GrantRecipient, GrantStep,

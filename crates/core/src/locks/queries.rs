@@ -50,7 +50,7 @@ impl WaitQueue {
     }
 
     /// The queued call with this owner or `SET NX` value; the best-ranked one if several `SET NX` calls write the same value.
-    pub fn find_waiter(&self, owner: &[u8]) -> Option<CallId> {
+    pub(crate) fn find_waiter(&self, owner: &[u8]) -> Option<CallId> {
         OwnerId::new(owner).and_then(|owner| self.calls.queued(&Actor::Owner(owner))).or_else(|| {
             let calls =
                 self.calls.iter().filter(|call| call.is_set_nx() && call.request.value_spec.display_owner() == owner);

@@ -31,7 +31,7 @@ impl VictimPolicy {
 
 /// A waiter on a cycle that could be chosen as the victim.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VictimCandidate {
+pub(crate) struct VictimCandidate {
     pub id: WaitId,
     /// The call is a `SET NX`, for which an early nil is harmless.
     pub is_set_nx: bool,
@@ -46,7 +46,7 @@ pub struct VictimCandidate {
 
 /// Returns the index of the victim in `cycle`. A waiting `SET NX` is always preferred. Ties under `policy` are broken by lowest level, then
 /// most recent wait, then ID.
-pub fn choose_victim(cycle: &[VictimCandidate], policy: VictimPolicy) -> Option<usize> {
+pub(crate) fn choose_victim(cycle: &[VictimCandidate], policy: VictimPolicy) -> Option<usize> {
     let has_set_nx = cycle.iter().any(|party| party.is_set_nx);
     let parties = cycle.iter().enumerate().filter(|(_, party)| party.is_set_nx == has_set_nx);
     let rank = |party: &VictimCandidate| {

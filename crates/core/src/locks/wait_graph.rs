@@ -26,7 +26,7 @@ const REPORTS_PER_CHANGE: u8 = 2;
 /// Index of the granting connection in [`AwaitedKey::parties`].
 const GRANT_CONNECTION_INDEX: usize = 2;
 /// Maximum number of edges returned for one query.
-pub const MAX_EDGES: usize = 4096;
+pub(crate) const MAX_EDGES: usize = 4096;
 
 /// An owner or connection that can hold locks and wait for them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -65,7 +65,9 @@ async fn exchange(transport: &mut Transport, request: hyper::Request<String>) ->
 
 fn build_request(webhook: &Webhook, body: &str) -> hyper::http::Result<hyper::Request<String>> {
     // The configuration accepts these characters in a path, but `Uri` does not.
-    let path = webhook.path.replace('<', "%3C").replace('>', "%3E").replace('`', "%60").replace('"', "%22");
+    let escapes = [('<', "%3C"), ('>', "%3E"), ('`', "%60"), ('"', "%22"), ('#', "%23")];
+    let path =
+        escapes.iter().fold(webhook.path.to_string(), |path, (character, escape)| path.replace(*character, escape));
     let mut request = hyper::Request::post(path)
         .header(header::HOST, &webhook.authority)
         .header(header::CONTENT_TYPE, "application/json")

@@ -125,8 +125,8 @@ impl ExpiryWatcher<'_> {
             }
             _ => {
                 let has_expired = match lease.next_check {
-                    LeaseCheck::LongBeforeExpiry => is_late && fence.is_some(),
-                    LeaseCheck::JustBeforeExpiry => is_late,
+                    LeaseCheck::Early => is_late && fence.is_some(),
+                    LeaseCheck::NearExpiry => is_late,
                     LeaseCheck::AfterExpiry => true,
                 };
                 if self.shared.holds.by_expiry.replace(&lease, None) && has_expired {

@@ -29,8 +29,8 @@ pub struct Lease {
 /// When a lease is next read, relative to its expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseCheck {
-    LongBeforeExpiry,
-    JustBeforeExpiry,
+    Early,
+    NearExpiry,
     AfterExpiry,
 }
 
@@ -39,10 +39,8 @@ impl LeaseCheck {
     pub fn for_remaining(left_ms: u64, fence: Option<Fence>) -> LeaseCheck {
         match left_ms {
             0..=FINAL_READ_LEAD_MS => LeaseCheck::AfterExpiry,
-            left_ms if fence.is_some() || left_ms <= EARLY_READ_LEAD_MS + FINAL_READ_LEAD_MS => {
-                LeaseCheck::JustBeforeExpiry
-            }
-            _ => LeaseCheck::LongBeforeExpiry,
+            left_ms if fence.is_some() || left_ms <= EARLY_READ_LEAD_MS + FINAL_READ_LEAD_MS => LeaseCheck::NearExpiry,
+            _ => LeaseCheck::Early,
         }
     }
 }
@@ -51,8 +49,8 @@ impl Lease {
     fn due(&self) -> MonotonicTime {
         let before = |ms: u64| MonotonicTime(self.expires_at.0.saturating_sub(ms * 1000));
         match self.next_check {
-            LeaseCheck::LongBeforeExpiry => before(EARLY_READ_LEAD_MS),
-            LeaseCheck::JustBeforeExpiry => before(FINAL_READ_LEAD_MS),
+            LeaseCheck::Early => before(EARLY_READ_LEAD_MS),
+            LeaseCheck::NearExpiry => before(FINAL_READ_LEAD_MS),
             LeaseCheck::AfterExpiry => self.expires_at.plus_ms(EXPIRY_DELAY_MS),
         }
     }
@@ -81,7 +79,7 @@ pub struct Leases {
 impl Leases {
     /// Tracks a grant, and returns the key's previous lease.
     pub fn insert(&self, key: &LockKey, owner: &[u8], fence: Option<Fence>, until: MonotonicTime) -> Option<Lease> {
-        let (key, owner, next_check) = (key.clone(), owner.into(), LeaseCheck::LongBeforeExpiry);
+        let (key, owner, next_check) = (key.clone(), owner.into(), LeaseCheck::Early);
         self.insert_into(&mut self.schedule.lock(), Lease { key, owner, fence, expires_at: until, next_check })
     }
 
@@ -95,7 +93,7 @@ impl Leases {
         let mut schedule = self.schedule.lock();
         let Some(mut lease) = schedule.remove(key) else { return };
         if until < lease.expires_at {
-            lease = Lease { expires_at: until, next_check: LeaseCheck::LongBeforeExpiry, ..lease };
+            lease = Lease { expires_at: until, next_check: LeaseCheck::Early, ..lease };
         }
         self.insert_into(&mut schedule, lease);
     }

@@ -43,7 +43,7 @@ pub struct QueueQueries {
 impl QueueQueries {
     /// `LOCK.POSITION`: 0 for the holder, the 1-based position for a waiter, or nil.
     pub async fn position<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, owner: OwnerId) -> CallResult {
-        if self.is_held_by(&ctx.caller, &key, &owner).await? {
+        if self.check_holder(&ctx.caller, &key, &owner).await? {
             return Ok(LockReply::Integer(0));
         }
         let (mut rank, mut silent) = (self.local_rank(&key, owner.as_bytes()), Vec::new());
@@ -56,11 +56,11 @@ impl QueueQueries {
             return Ok(integer(self.global_position(&key, rank, &silent).await));
         }
         // The owner may have been granted the lock between the two checks.
-        Ok(if self.is_held_by(&ctx.caller, &key, &owner).await? { LockReply::Integer(0) } else { LockReply::Nil })
+        Ok(if self.check_holder(&ctx.caller, &key, &owner).await? { LockReply::Integer(0) } else { LockReply::Nil })
     }
 
     /// A claim does not count as held.
-    async fn is_held_by<C: Caller>(&self, caller: &C, key: &LockKey, owner: &OwnerId) -> Result<bool, StoreError> {
+    async fn check_holder<C: Caller>(&self, caller: &C, key: &LockKey, owner: &OwnerId) -> Result<bool, StoreError> {
         let held = self.queues.read_lock(caller, key, Access::Read).await?;
         Ok(held.is_some_and(|held| !held.is_claim() && owner_of(&held.value) == owner.as_bytes()))
     }

@@ -17,8 +17,9 @@ use super::LockService;
 use crate::call::acquire::AcquireCall;
 use crate::call::acquire_all::acquire_all;
 use crate::call::set_nx::{self, SetNxCall};
-use crate::call::{Answer, Batch, BatchOutcome, BatchReplies, Call, Request, Requester, Sent, Stage};
-use crate::call::{admission, release, update};
+use crate::call::{
+    Answer, Batch, BatchOutcome, BatchReplies, Call, Request, Requester, Sent, Stage, admission, release, update,
+};
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
 use crate::query::listing;

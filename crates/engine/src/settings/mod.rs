@@ -168,14 +168,14 @@ impl LockSettings {
     }
 
     /// The effective lease for `ttl_ms` under the key's rule and the user's limits.
-    pub fn lease_ms_for_key(&self, key: &LockKey, user: &[u8], ttl_ms: Option<u64>) -> u64 {
+    pub(crate) fn lease_ms_for_key(&self, key: &LockKey, user: &[u8], ttl_ms: Option<u64>) -> u64 {
         let lease_ms =
             self.lock_keys.read(|rules| self.lease_ms_for_rule(rules.find_enforced(&key.name, user), ttl_ms));
         self.users.cap_lease_ms(user, lease_ms)
     }
 
     /// The effective lease for `ttl_ms` under `rule`, or else under the global settings.
-    pub fn lease_ms_for_rule(&self, rule: Option<&Rule>, ttl_ms: Option<u64>) -> u64 {
+    pub(crate) fn lease_ms_for_rule(&self, rule: Option<&Rule>, ttl_ms: Option<u64>) -> u64 {
         let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or_else(|| self.default_ttl_ms.get());
         let max_ms = rule.and_then(|rule| rule.max_ttl_ms).unwrap_or_else(|| self.max_ttl_ms.get());
         let max_ms = rule.and_then(|rule| rule.max_hold_ms).map_or(max_ms, |hold_ms| hold_ms.min(max_ms));
@@ -183,7 +183,7 @@ impl LockSettings {
     }
 
     /// The longest that `user` may hold `key`, including renewals.
-    pub fn hold_max_ms(&self, key: &LockKey, user: &[u8]) -> Option<u64> {
+    pub(crate) fn hold_max_ms(&self, key: &LockKey, user: &[u8]) -> Option<u64> {
         let of_rule =
             self.lock_keys.read(|rules| rules.find_enforced(&key.name, user).and_then(|rule| rule.max_hold_ms));
         [of_rule, self.users.limits(user).hold_max_ms].into_iter().flatten().min()

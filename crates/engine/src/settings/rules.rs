@@ -42,9 +42,9 @@ pub struct Rule {
     set_nx_mode: Mode,
     percent: u64,
     /// How long a refused `SET NX` queues.
-    pub wait_ms: u64,
+    pub(crate) wait_ms: u64,
     /// The default priority.
-    pub level: Option<PriorityLevel>,
+    pub(crate) level: Option<PriorityLevel>,
     /// How long a refused poller's position is reserved.
     pub ticket_ms: u64,
     /// A connection that holds a lock may wait for another.
@@ -53,13 +53,13 @@ pub struct Rule {
     pub barge: bool,
     /// A waiting `SET NX` ends when another command arrives on its connection.
     pub yields: bool,
-    pub max_ttl_ms: Option<u64>,
+    pub(crate) max_ttl_ms: Option<u64>,
     /// The lease for calls that specify none.
-    pub default_ttl_ms: Option<u64>,
+    pub(crate) default_ttl_ms: Option<u64>,
     /// Most waiters of one key on this node.
-    pub queue_max: Option<u64>,
+    pub(crate) queue_max: Option<u64>,
     /// The cap on a hold's total duration, including renewals.
-    pub max_hold_ms: Option<u64>,
+    pub(crate) max_hold_ms: Option<u64>,
     pub counts: Arc<RuleCounts>,
 }
 
@@ -102,11 +102,11 @@ impl Rules {
         &self.scripts
     }
 
-    pub fn general_mode(&self) -> Mode {
+    pub(crate) fn general_mode(&self) -> Mode {
         self.global_mode
     }
 
-    pub fn allows_waiting(&self) -> bool {
+    pub(crate) fn allows_waiting(&self) -> bool {
         self.global_mode != Mode::Off
     }
 
@@ -119,7 +119,7 @@ impl Rules {
     }
 
     /// Like [`Rules::find`], but only if the rule is enforced for `LOCK.*` on that key.
-    pub fn find_enforced(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
+    pub(crate) fn find_enforced(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
         self.find(name, user).filter(|rule| rule.is_enforced(name))
     }
 
@@ -128,12 +128,12 @@ impl Rules {
         self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_reserved(name)
     }
 
-    pub fn all(&self) -> &[Rule] {
+    pub(crate) fn all(&self) -> &[Rule] {
         &self.rules
     }
 
     /// Whether any rule lets a `SET NX` wait.
-    pub fn have_waits(&self) -> bool {
+    pub(crate) fn have_waits(&self) -> bool {
         self.rules.iter().any(|rule| rule.wait_ms > 0)
     }
 }
@@ -220,27 +220,21 @@ impl Default for LockKeys {
 }
 
 impl LockKeys {
-    /// Creates one default rule per glob.
-    pub fn new<T: AsRef<str>>(globs: impl IntoIterator<Item = T>) -> Self {
-        let rules: Vec<_> = globs.into_iter().map(|glob| config::RuleConfig::matching(glob.as_ref())).collect();
-        LockKeys::of(Rules::of(&rules))
-    }
-
     pub fn of(rules: Rules) -> Self {
         let have_waits = AtomicBool::new(rules.have_waits());
         LockKeys(Arc::new(ActiveRules { have_waits, rules: RwLock::new(rules), version: AtomicU64::new(0) }))
     }
 
-    pub fn matches(&self, name: &[u8]) -> bool {
+    pub(crate) fn matches(&self, name: &[u8]) -> bool {
         self.read(|rules| rules.matches(name))
     }
 
     /// The pattern of the rule that applies to the key `name` and the upstream `user`.
-    pub fn rule_for(&self, name: &[u8], user: &[u8]) -> Option<Arc<str>> {
+    pub(crate) fn rule_for(&self, name: &[u8], user: &[u8]) -> Option<Arc<str>> {
         self.read(|rules| rules.find(name, user).map(|rule| rule.name.clone()))
     }
 
-    pub fn general_mode(&self) -> Mode {
+    pub(crate) fn general_mode(&self) -> Mode {
         self.read(Rules::general_mode)
     }
 
@@ -254,7 +248,7 @@ impl LockKeys {
         read(&self.0.rules.read())
     }
 
-    pub fn replace(&self, rules: Rules) {
+    pub(crate) fn replace(&self, rules: Rules) {
         let mut current = self.0.rules.write();
         self.0.have_waits.store(rules.have_waits(), Ordering::Relaxed);
         *current = rules;
@@ -356,7 +350,8 @@ mod tests {
 
     #[test]
     fn every_handle_sees_new_rules_at_once() {
-        let (keys, other) = (LockKeys::new(["a"]), LockKeys::new(["b"]));
+        let matching = |glob| LockKeys::of(Rules::of(&[config::RuleConfig::matching(glob)]));
+        let (keys, other) = (matching("a"), matching("b"));
         let handle = keys.clone();
         let before = handle.version();
         keys.replace(other.read(Rules::clone));

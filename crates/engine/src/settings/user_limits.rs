@@ -144,7 +144,7 @@ impl UserLimits {
     }
 
     #[inline]
-    pub fn limits(&self, user: &[u8]) -> Limits {
+    pub(crate) fn limits(&self, user: &[u8]) -> Limits {
         // Checked here too, so that lock calls skip `find` while no user has limits.
         self.has_limits().then(|| self.find(user)).flatten().map(|limited| limited.limits).unwrap_or_default()
     }
@@ -155,12 +155,12 @@ impl UserLimits {
         self.limits(user).locks_max.is_some()
     }
 
-    pub fn cap_lease_ms(&self, user: &[u8], lease_ms: u64) -> u64 {
+    pub(crate) fn cap_lease_ms(&self, user: &[u8], lease_ms: u64) -> u64 {
         lease_ms.min(self.limits(user).lease_max_ms())
     }
 
     /// Caps the lease of a `SET NX`, which may be absent or absolute. `now_ms` is Unix time.
-    pub fn cap_set_nx_lease(&self, user: &[u8], lease: SetNxExpiry, now_ms: u64) -> SetNxExpiry {
+    pub(crate) fn cap_set_nx_lease(&self, user: &[u8], lease: SetNxExpiry, now_ms: u64) -> SetNxExpiry {
         let max = self.limits(user).lease_max_ms();
         match lease {
             _ if max == u64::MAX => lease,

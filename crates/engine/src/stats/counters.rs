@@ -268,6 +268,6 @@ mod tests {
         }
         let sum = counters.sum();
         assert_eq!(sum.roles.len(), NAMES_MAX + 1);
-        assert_eq!(sum.roles.iter().map(|(_, share)| share.requests).sum::<u64>(), NAMES_MAX as u64 * 3);
+        assert_eq!(sum.roles.values().map(|share| share.requests).sum::<u64>(), NAMES_MAX as u64 * 3);
     }
 }

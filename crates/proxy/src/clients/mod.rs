@@ -7,9 +7,11 @@ mod outbox;
 mod pause;
 mod registry;
 
-pub use self::filters::Filters;
-pub use self::info::{AuthRecord, ClientInfo, ClientOrigin, CommandPath, ConnectionStatus, ControlRequest, Profile};
-pub use self::list::{ListEntry, field_value, find_line, merge_client_line, parse_field_names};
-pub use self::outbox::{Outbox, OutboxBudget};
-pub use self::pause::ClientPause;
-pub use self::registry::{AdminClient, ClientRegistration, ConnectionLimitError, Registry};
+pub(crate) use self::filters::Filters;
+pub(crate) use self::info::{
+    AuthRecord, ClientInfo, ClientOrigin, CommandPath, ConnectionStatus, ControlRequest, Profile,
+};
+pub(crate) use self::list::{ListEntry, field_value, find_line, merge_client_line, parse_field_names};
+pub(crate) use self::outbox::{Outbox, OutboxBudget};
+pub(crate) use self::pause::ClientPause;
+pub(crate) use self::registry::{AdminClient, ClientRegistration, ConnectionLimitError, Registry};

@@ -23,7 +23,7 @@ pub fn start_plain_session(worker: &Rc<Worker>, socket: Socket) {
 }
 
 /// Starts the task that serves a newly accepted connection. `is_tls` means that the client connected to the TLS listener.
-pub fn handle_connection(worker: &Rc<Worker>, socket: Socket, is_tls: bool) {
+pub(crate) fn handle_connection(worker: &Rc<Worker>, socket: Socket, is_tls: bool) {
     let limits = &worker.shared.config.limits;
     let is_trusted = || match socket.peer_address() {
         Some(address) => limits.proxy_trusted.contains(address),

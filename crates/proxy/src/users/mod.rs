@@ -4,5 +4,5 @@ mod accounts;
 mod mirrors;
 mod throttle;
 
-pub use self::accounts::{Accounts, AclOutcome};
-pub use self::throttle::AuthThrottle;
+pub(crate) use self::accounts::{Accounts, AclOutcome};
+pub(crate) use self::throttle::AuthThrottle;

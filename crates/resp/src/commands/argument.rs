@@ -4,7 +4,7 @@
 #[derive(Debug)]
 pub struct Argument {
     /// Unique within the command.
-    pub name: &'static str,
+    pub(crate) name: &'static str,
     /// The placeholder shown in redis-cli hints.
     pub display: &'static str,
     pub kind: ArgumentKind,

@@ -132,7 +132,7 @@ pub fn truncate_name(name: &[u8]) -> &[u8] {
 }
 
 /// Whether servers accept this client name or attribute value: printable ASCII without spaces, possibly empty.
-pub fn is_valid_client_name(arg: &[u8]) -> bool {
+pub(crate) fn is_valid_client_name(arg: &[u8]) -> bool {
     arg.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 

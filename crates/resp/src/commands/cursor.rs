@@ -139,7 +139,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    pub fn read_int(&mut self) -> Result<i64, MalformedReply> {
+    pub(crate) fn read_int(&mut self) -> Result<i64, MalformedReply> {
         match self.next()? {
             Token::Int(number) => Ok(number),
             _ => Err(self.malformed()),

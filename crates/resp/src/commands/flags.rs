@@ -5,28 +5,28 @@
 pub struct CommandFlags(u16);
 
 impl CommandFlags {
-    pub const NONE: CommandFlags = CommandFlags(0);
+    pub(crate) const NONE: CommandFlags = CommandFlags(0);
     /// The command may modify data.
-    pub const WRITE: CommandFlags = CommandFlags(1);
+    pub(crate) const WRITE: CommandFlags = CommandFlags(1);
     /// The command only reads data.
-    pub const READONLY: CommandFlags = CommandFlags(1 << 1);
+    pub(crate) const READONLY: CommandFlags = CommandFlags(1 << 1);
     /// The key positions depend on other arguments; `COMMAND GETKEYS` finds them.
     pub const MOVABLE_KEYS: CommandFlags = CommandFlags(1 << 2);
-    pub const BLOCKING: CommandFlags = CommandFlags(1 << 3);
-    pub const PUBSUB: CommandFlags = CommandFlags(1 << 4);
+    pub(crate) const BLOCKING: CommandFlags = CommandFlags(1 << 3);
+    pub(crate) const PUBSUB: CommandFlags = CommandFlags(1 << 4);
     /// Not allowed in scripts.
-    pub const NO_SCRIPT: CommandFlags = CommandFlags(1 << 5);
-    pub const ADMIN: CommandFlags = CommandFlags(1 << 6);
+    pub(crate) const NO_SCRIPT: CommandFlags = CommandFlags(1 << 5);
+    pub(crate) const ADMIN: CommandFlags = CommandFlags(1 << 6);
     /// Not allowed in transactions.
-    pub const NO_MULTI: CommandFlags = CommandFlags(1 << 7);
+    pub(crate) const NO_MULTI: CommandFlags = CommandFlags(1 << 7);
     /// Allowed before `AUTH`.
     pub const NO_AUTH: CommandFlags = CommandFlags(1 << 8);
     /// The command is provided by a module.
     pub const MODULE: CommandFlags = CommandFlags(1 << 9);
     /// The command runs in constant or logarithmic time.
-    pub const FAST: CommandFlags = CommandFlags(1 << 10);
+    pub(crate) const FAST: CommandFlags = CommandFlags(1 << 10);
     /// A read that may be propagated to replicas, so `CLIENT PAUSE … WRITE` blocks it. `COMMAND` does not report this flag.
-    pub const MAY_REPLICATE: CommandFlags = CommandFlags(1 << 11);
+    pub(crate) const MAY_REPLICATE: CommandFlags = CommandFlags(1 << 11);
 
     /// Whether all flags in `other` are set.
     pub const fn contains(self, other: CommandFlags) -> bool {
@@ -34,12 +34,12 @@ impl CommandFlags {
     }
 
     /// Whether any flag in `other` is set.
-    pub const fn intersects(self, other: CommandFlags) -> bool {
+    pub(crate) const fn intersects(self, other: CommandFlags) -> bool {
         self.0 & other.0 != 0
     }
 
     #[must_use]
-    pub const fn intersection(self, others: CommandFlags) -> CommandFlags {
+    pub(crate) const fn intersection(self, others: CommandFlags) -> CommandFlags {
         CommandFlags(self.0 & others.0)
     }
 

@@ -6,7 +6,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
 }
 
 /// Like [`matches`], but ignores ASCII case.
-pub fn matches_ignore_case(pattern: &[u8], text: &[u8]) -> bool {
+pub(crate) fn matches_ignore_case(pattern: &[u8], text: &[u8]) -> bool {
     matches_folded(pattern, text, |byte| byte.to_ascii_lowercase())
 }
 

@@ -7,7 +7,7 @@ use super::lock_args::{ConfigArgs, LockCommand, LockRequest, SlowLogArgs};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequiredPermission {
     /// The command name as written in an ACL rule.
-    pub permission: &'static str,
+    pub(crate) permission: &'static str,
     /// The command sent upstream to test the permission.
     pub probe: &'static [&'static str],
     /// Whether the probe has a side effect, so that it must only be queued in a transaction that is then discarded.

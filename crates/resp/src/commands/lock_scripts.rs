@@ -31,7 +31,7 @@ const ONE_OR_ZERO: LockScriptReplies =
     LockScriptReplies { granted: LockScriptReply::Integer(1), refused: LockScriptReply::Integer(0) };
 
 /// The built-in scripts: npm `redlock` 2 to 5, and bsm/redislock for Go 0.9.4 and later.
-pub const BUILTIN_SCRIPTS: [(&str, LockScript); 8] = [
+pub(crate) const BUILTIN_SCRIPTS: [(&str, LockScript); 8] = [
     ("862f31bf38e9b63ce28d6e9e5143551bb34ef981", redlock(OK_OR_NIL)),
     ("d01fb69e6ecc8bad3ca9bacba9f4f9e96862313f", redlock(ONE_OR_ZERO)),
     ("e5a322e2634ef59a516e8ea150cb085afafee684", redlock(ONE_OR_ZERO)),

@@ -12,16 +12,16 @@ pub struct LockSpec {
     /// The number of arguments, including the name. A negative value means at least that many.
     pub arity: i32,
     /// The flags reported by `COMMAND`.
-    pub flags: &'static [&'static str],
+    pub(crate) flags: &'static [&'static str],
     /// ACL categories, including the `@` prefix.
     pub categories: &'static [&'static str],
     pub keys: KeyLayout,
     /// A one-sentence description.
     pub summary: &'static str,
     /// The Lockgate version that introduced the command.
-    pub since: &'static str,
+    pub(crate) since: &'static str,
     /// The time complexity, as shown by `COMMAND DOCS`.
-    pub complexity: &'static str,
+    pub(crate) complexity: &'static str,
     pub arguments: &'static [Argument],
 }
 
@@ -38,7 +38,7 @@ pub enum KeyLayout {
 }
 
 /// The command group, as in redis-cli's `HELP @lock`.
-pub const GROUP: &str = "lock";
+pub(crate) const GROUP: &str = "lock";
 
 const KEY: Argument = required("key", ArgumentKind::Key);
 const OWNER: Argument = required("owner", ArgumentKind::String);
@@ -319,7 +319,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
 ];
 
 /// Looks up a `LOCK.*` command by name, ignoring case.
-pub fn lock_command(name: &[u8]) -> Option<&'static LockSpec> {
+pub(crate) fn lock_command(name: &[u8]) -> Option<&'static LockSpec> {
     LOCK_COMMANDS.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
@@ -335,7 +335,7 @@ impl KeyLayout {
 
 impl LockSpec {
     /// Whether the command accepts `args` arguments, including its name.
-    pub fn accepts_arg_count(&self, args: usize) -> bool {
+    pub(crate) fn accepts_arg_count(&self, args: usize) -> bool {
         super::errors::arity_allows(self.arity, args)
     }
 }

@@ -36,7 +36,7 @@ pub enum ProtocolError {
 
 impl ProtocolError {
     /// The exact bytes that Redis writes after `-ERR Protocol error: `. They can include a byte from the client, so they may not be UTF-8.
-    pub fn message(&self) -> Vec<u8> {
+    pub(crate) fn message(&self) -> Vec<u8> {
         match *self {
             // A line break would end the reply early.
             ProtocolError::ExpectedBulk(b'\r' | b'\n') => b"expected '$', got ' '".to_vec(),

@@ -67,7 +67,7 @@ pub fn map(resp: Resp, pairs: usize, out: &mut Vec<u8>) {
 }
 
 /// Appends a set header (an array in RESP2). The caller must append `len` elements.
-pub fn set(resp: Resp, len: usize, out: &mut Vec<u8>) {
+pub(crate) fn set(resp: Resp, len: usize, out: &mut Vec<u8>) {
     push_length_line(if resp == Resp::V3 { b'~' } else { b'*' }, len, out);
 }
 

@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use super::error::ProtocolError;
-use super::inline;
-use super::number;
+use super::{inline, number};
 
 /// Maximum line length in bytes, excluding the line ending. Redis checks this only after each read, so it may accept a longer line that
 /// arrives at once. Here the limit does not depend on how the stream is split.

@@ -16,14 +16,14 @@ use crate::reply::Reply;
 use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
 
 /// How long a step waits for the masters' replies.
-pub const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A master with this many requests in flight is considered stalled, and gets no more.
 const MAX_IN_FLIGHT: usize = 4096;
 /// The number of masters in the largest supported quorum.
-pub const MAX_MASTERS: usize = 5;
+pub(crate) const MAX_MASTERS: usize = 5;
 
 /// The indices of all masters, as the targets of a request.
-pub const ALL_MASTERS: &[usize] = &[0, 1, 2, 3, 4];
+pub(crate) const ALL_MASTERS: &[usize] = &[0, 1, 2, 3, 4];
 
 /// A master's index and its reply.
 pub type IndexedReply = (usize, RawReply);
@@ -100,7 +100,7 @@ impl Masters {
 }
 
 /// Records replies in `state` until `is_decided` is true, all masters have replied or the timeout expires.
-pub async fn collect_until<S>(
+pub(crate) async fn collect_until<S>(
     pending: &mut PendingReplies,
     state: &mut S,
     record: impl Fn(&mut S, IndexedReply),

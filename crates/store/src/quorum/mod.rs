@@ -18,7 +18,7 @@ mod undelivered;
 mod votes;
 mod write;
 
+pub(crate) use client_keys::ClientKeys;
 pub use client_keys::{
-    ClientKeys, CommandRoute, Eligibility, KeyChange, MasterCallers, PendingReplication, snapshot_request,
-    split_snapshots,
+    CommandRoute, Eligibility, KeyChange, MasterCallers, PendingReplication, snapshot_request, split_snapshots,
 };

@@ -23,7 +23,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_upstream::call::Caller;
 
 /// The votes so far, and the requests that are still outstanding.
-pub type Tally = (Votes, PendingReplies);
+pub(crate) type Tally = (Votes, PendingReplies);
 
 /// What all workers and users of this node share about the quorum.
 pub struct Quorum {

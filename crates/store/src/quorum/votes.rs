@@ -14,7 +14,7 @@ const MAX_OWNER_BYTES: usize = 64;
 
 /// What a master found in place of the hold that a step was meant to end.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum TargetState {
+pub(crate) enum TargetState {
     /// The hold was there, and was deleted or replaced by a new value.
     Matched,
     /// The key has another hold.
@@ -37,7 +37,7 @@ impl TargetState {
 }
 
 #[derive(Clone)]
-pub struct Vote {
+pub(crate) struct Vote {
     pub target_state: TargetState,
     /// The key's value and lease before the step.
     pub previous: Option<HeldLock>,
@@ -70,7 +70,7 @@ impl Vote {
 }
 
 #[derive(Clone)]
-pub enum MasterResponse {
+pub(crate) enum MasterResponse {
     Vote(Vote),
     Refused(Refusal),
     /// The master is unavailable or too slow.
@@ -102,11 +102,11 @@ impl MasterResponse {
 
 /// The response of each master; `None` while it is outstanding.
 #[derive(Clone)]
-pub struct Votes(pub Vec<Option<MasterResponse>>);
+pub(crate) struct Votes(pub Vec<Option<MasterResponse>>);
 
 /// The result of a step that tried to write a value.
 #[derive(Debug, PartialEq, Eq)]
-pub enum VoteOutcome {
+pub(crate) enum VoteOutcome {
     /// A majority of the masters has the new value.
     Won,
     /// Another owner holds the lock, or may hold it.

@@ -107,7 +107,7 @@ impl EventHub {
     }
 
     /// Whether any node has a subscriber.
-    pub fn has_subscribers(&self) -> bool {
+    pub(crate) fn has_subscribers(&self) -> bool {
         self.has_subscribers.load(Ordering::Relaxed)
     }
 

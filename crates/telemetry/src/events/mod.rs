@@ -10,7 +10,8 @@ mod outbox;
 pub use audit_event::AuditEvent;
 pub use hub::{ChannelKind, EventHub, OutgoingEvent, SubscriptionGuard};
 pub use json::{bytes_to_json, system_event_json};
-pub use outbox::{WebhookBatch, WebhookOutbox};
+pub use outbox::WebhookBatch;
+pub(crate) use outbox::WebhookOutbox;
 
 use std::sync::Arc;
 
@@ -71,7 +72,7 @@ impl LockEventKind<'_> {
     }
 
     /// The event's published name; `None` if it is only counted in statistics.
-    pub fn name(&self) -> Option<&'static str> {
+    pub(crate) fn name(&self) -> Option<&'static str> {
         Some(match self {
             LockEventKind::Queued { .. } => "queued",
             LockEventKind::Acquired { .. } => "acquired",

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::link::Link;
 pub use crate::link::reply_slot::CallError;
 use crate::link::scripts::PipelinePosition;
-pub use crate::links::replicas::ReplicationStatus;
+pub(crate) use crate::links::replicas::ReplicationStatus;
 use lockgate_core::domain::ReplicaRequirement;
 
 /// One run of a server process, from start to exit.

@@ -9,10 +9,10 @@ use lockgate_resp::protocol::frame;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AnnouncedNode {
     /// 40 hexadecimal digits, like a Redis node ID.
-    pub id: String,
-    pub host: String,
-    pub port: u16,
-    pub is_self: bool,
+    pub(crate) id: String,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) is_self: bool,
 }
 
 impl AnnouncedNode {

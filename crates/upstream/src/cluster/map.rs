@@ -21,11 +21,11 @@ pub struct SlotMap {
     /// Sorted by ID.
     pub masters: Vec<SlotMaster>,
     /// Nodes without slots, which can also be queried for the topology.
-    pub other_nodes: Vec<Address>,
+    pub(crate) other_nodes: Vec<Address>,
     /// For each slot, the index of its master in `masters`, or [`NO_MASTER`].
     by_slot: Box<[u16]>,
     /// Changes when one slot moves, and with 250 of 251 other changes.
-    pub fingerprint: u8,
+    pub(crate) fingerprint: u8,
 }
 
 /// The largest prime that fits a fingerprint.
@@ -87,7 +87,7 @@ impl SlotMap {
         Some(self.by_slot[slot.index()]).filter(|index| *index != NO_MASTER).map(usize::from)
     }
 
-    pub fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
+    pub(crate) fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
         (0..).map_while(Slot::from_number).filter(move |slot| self.master_index(*slot) == Some(index))
     }
 
@@ -112,7 +112,7 @@ struct ReportedNode {
 pub struct ClusterView {
     nodes: Vec<ReportedNode>,
     /// The node is moving a slot key by key.
-    pub is_resharding: bool,
+    pub(crate) is_resharding: bool,
 }
 
 impl ClusterView {
@@ -122,7 +122,7 @@ impl ClusterView {
         ClusterView { nodes, is_resharding: text.contains("->-") }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
@@ -200,7 +200,7 @@ mod tests {
         assert!(map.is_complete());
         assert_eq!([0, 5460, 5461, 16383].map(|slot| master_of(&map, slot)), [1, 1, 2, 3].map(|port| Some(at(port))));
         assert_eq!((map.masters.len(), map.other_nodes.clone()), (3, vec![at(4)]));
-        assert_eq!(map.masters[1].first_slot.number(), 5461);
+        assert_eq!(map.masters[1].first_slot.index(), 5461);
         let named = SlotMap::from_views(&[ClusterView::parse(STABLE_CLUSTER, &at(1), true)]);
         assert_eq!(master_of(&named, 16383), Some(Address::Tcp { host: "host.example".into(), port: 3 }));
     }

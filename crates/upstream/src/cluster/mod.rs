@@ -15,7 +15,7 @@ mod redirect;
 mod route;
 mod scan;
 pub mod slot;
-pub mod state;
+pub(crate) mod state;
 mod stream;
 
 pub(crate) use self::nodes::{Cluster, NO_SLOT_MAP_REASON};

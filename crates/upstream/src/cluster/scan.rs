@@ -106,7 +106,7 @@ mod tests {
         let merged = position.rewrite_cursor(reply(node_cursor, "k\r\n"));
         let merged = decode(&merged).expect("a frame");
         assert_eq!(merged.as_array().unwrap()[1].as_array().unwrap()[0].as_bytes(), Some(&b"k\r\n"[..]));
-        (slot.number(), sent, merged.as_array().unwrap()[0].as_str().unwrap().to_owned())
+        (slot.index() as u16, sent, merged.as_array().unwrap()[0].as_str().unwrap().to_owned())
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-pub const SLOT_COUNT: usize = 16_384;
+pub(crate) const SLOT_COUNT: usize = 16_384;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(u16);
@@ -14,15 +14,11 @@ impl Slot {
     }
 
     /// `None` if `number` is out of range.
-    pub fn from_number(number: u16) -> Option<Slot> {
+    pub(crate) fn from_number(number: u16) -> Option<Slot> {
         (usize::from(number) < SLOT_COUNT).then_some(Slot(number))
     }
 
-    pub fn number(self) -> u16 {
-        self.0
-    }
-
-    pub fn index(self) -> usize {
+    pub(crate) fn index(self) -> usize {
         usize::from(self.0)
     }
 
@@ -112,7 +108,7 @@ mod tests {
             ("foo{bar}{zap}", 5061),
             ("bar", 5061),
         ] {
-            assert_eq!(Slot::for_key(key.as_bytes()).number(), slot, "{key}");
+            assert_eq!(Slot::for_key(key.as_bytes()).0, slot, "{key}");
         }
     }
 

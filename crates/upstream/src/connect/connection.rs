@@ -14,24 +14,24 @@ use lockgate_resp::protocol::reply::ReplyScanner;
 const HANDSHAKE_MAX_BYTES: usize = 1 << 20;
 
 pub struct ConnectedLink {
-    pub reader: Reader,
-    pub writer: Writer,
+    pub(crate) reader: Reader,
+    pub(crate) writer: Writer,
     /// The connection's `CLIENT ID` on the upstream; 0 if unknown.
-    pub upstream_id: u64,
+    pub(crate) upstream_id: u64,
     /// The server's `run_id`; `None` if it was not reported.
     pub run_id: Option<Rc<[u8]>>,
     /// The upstream's Unix time in µs; `None` if it was not reported.
-    pub time_us: Option<u64>,
+    pub(crate) time_us: Option<u64>,
     /// The upstream requires authentication, and this link is not authenticated.
-    pub needs_auth: bool,
+    pub(crate) needs_auth: bool,
     /// The upstream replied `-BUSY` because a script is running, so the client ID and run ID are unknown.
     pub is_busy: bool,
     /// The server is a cluster node; `false` if the handshake did not check.
     pub is_cluster: bool,
     /// Sentinels name the master, so a `READONLY` error means a failover and is not passed to clients.
-    pub is_master_only: bool,
+    pub(crate) is_master_only: bool,
     /// Allows killing the connection upstream if it is lost with pending replies.
-    pub kill_handle: Option<Rc<KillHandle>>,
+    pub(crate) kill_handle: Option<Rc<KillHandle>>,
 }
 
 impl ConnectedLink {

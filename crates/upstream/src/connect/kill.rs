@@ -21,7 +21,7 @@ pub(crate) trait Suspect {
 }
 
 /// Identifies a connection for `CLIENT KILL`. A client ID is valid only within one run of one server.
-pub struct KillHandle {
+pub(crate) struct KillHandle {
     pub(crate) upstream_id: u64,
     pub(crate) run_id: Rc<[u8]>,
     /// The connection has been killed upstream, or cannot be killed.

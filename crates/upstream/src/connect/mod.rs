@@ -13,7 +13,8 @@ use std::time::Duration;
 use futures_util::future::{LocalBoxFuture, TryFutureExt};
 use tokio::net::{TcpStream, UnixStream};
 
-pub use self::connection::{ConnectError, ConnectResult, ConnectedLink};
+pub(crate) use self::connection::ConnectResult;
+pub use self::connection::{ConnectError, ConnectedLink};
 use self::handshake::Handshake;
 pub use self::handshake::{HandshakeMode, auth_check_command};
 pub use self::key::{Credentials, Identity, LinkKey, Mirrored, service_credentials};

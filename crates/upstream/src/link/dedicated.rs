@@ -68,7 +68,7 @@ impl DedicatedLink {
         true
     }
 
-    pub fn key(&self) -> &LinkKey {
+    pub(crate) fn key(&self) -> &LinkKey {
         &self.key
     }
 
@@ -78,7 +78,7 @@ impl DedicatedLink {
     }
 
     /// Releases the permit of a link that has no session and no pending replies.
-    pub fn mark_idle(&mut self) {
+    pub(crate) fn mark_idle(&mut self) {
         self.is_used = false;
         self.permit = None;
     }
@@ -89,7 +89,7 @@ impl DedicatedLink {
     }
 
     /// Whether the link is still connected and has no unread data. May consume a byte, so discard the link on `false`.
-    pub fn check_reusable(&mut self) -> bool {
+    pub(crate) fn check_reusable(&mut self) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
         self.read_ahead.is_empty() && self.connected.reader.poll_read(cx, &mut [0]).is_pending()
     }

@@ -23,7 +23,8 @@ use tokio::time::Instant;
 
 use self::deferred::{Batching, Deferred};
 use self::scripts::ScriptSupport;
-pub use self::sink::{PushListener, ReplyLoss, Sink};
+pub(crate) use self::sink::PushListener;
+pub use self::sink::{ReplyLoss, Sink};
 use self::stuck::{StuckDetector, StuckMonitor};
 use crate::connect::kill::{KillHandle, Suspect};
 use crate::transport::write_buffer::WriteBuffer;
@@ -171,7 +172,7 @@ impl Link {
     }
 
     /// Resolves once the connection attempt has succeeded or failed.
-    pub async fn wait_for_connect(&self) {
+    pub(crate) async fn wait_for_connect(&self) {
         let connect_finished = self.connect_finished.notified();
         if self.stage.get() == LinkStage::Connecting {
             connect_finished.await;
@@ -185,7 +186,7 @@ impl Link {
     }
 
     #[inline]
-    pub fn pending_replies(&self) -> u64 {
+    pub(crate) fn pending_replies(&self) -> u64 {
         self.stream().map_or(self.pending_replies.get(), |stream| stream.pending_replies() as u64)
     }
 
@@ -216,7 +217,7 @@ impl Link {
 
     /// The number of socket reads. If it is unchanged, nothing has arrived.
     #[inline]
-    pub fn read_count(&self) -> u64 {
+    pub(crate) fn read_count(&self) -> u64 {
         self.read_count.get()
     }
 
@@ -328,7 +329,7 @@ impl Link {
     }
 
     /// Stops accepting requests. Pending replies are still delivered, and then the link closes.
-    pub fn retire(&self) {
+    pub(crate) fn retire(&self) {
         self.send_deferred();
         self.retired.set(true);
         // Stuck-link detection skips retired links, so sinks must start their own failure detection.

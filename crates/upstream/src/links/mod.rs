@@ -26,7 +26,8 @@ use self::auth_check::AuthCheck;
 pub use self::connector::FORMER_MASTER_REASON;
 use self::connector::{ClusterTransport, ServerConnector};
 use self::dedicated::{DedicatedLinks, DedicatedResult, DedicatedUse};
-pub use self::error::{DedicatedLinkError, NoLinkError, PickedLink, Unavailable};
+pub use self::error::{DedicatedLinkError, NoLinkError};
+pub(crate) use self::error::{PickedLink, Unavailable};
 use self::failover::Failover;
 use self::liveness::{Liveness, call_on};
 use self::pools::{Lane, Pool};
@@ -68,7 +69,7 @@ pub trait ClusterNodes: ClusterTransport {
     fn record_replication_info(&self, master: &Address, reply: &[u8]) -> Vec<u8>;
 }
 
-pub enum LinkTarget {
+pub(crate) enum LinkTarget {
     /// A standalone server, or one master of a quorum.
     Server,
     /// One node of a cluster. Its command table is fetched for the cluster as a whole.

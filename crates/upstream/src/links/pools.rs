@@ -51,11 +51,11 @@ impl Pool {
     }
 
     #[inline]
-    pub fn key(&self) -> &LinkKey {
+    pub(crate) fn key(&self) -> &LinkKey {
         &self.key
     }
 
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.links.borrow().iter().any(|link| link.is_open())
     }
 

@@ -32,7 +32,7 @@ pub struct UpstreamInfo {
     /// The upstream's `proto-max-bulk-len`.
     pub bulk_max_bytes: u64,
     /// Major and minor version from `redis_version`; 0.0 if unknown.
-    pub version: (u32, u32),
+    pub(crate) version: (u32, u32),
     /// The server name and full version, as `HELLO` reports them.
     pub product: Option<(&'static str, String)>,
 }

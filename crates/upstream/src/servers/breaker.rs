@@ -48,7 +48,7 @@ impl Default for Thresholds {
 }
 
 #[derive(Debug, Default)]
-pub struct Breaker {
+pub(crate) struct Breaker {
     thresholds: Thresholds,
     state: BreakerState,
     /// Consecutive failures while closed, or consecutive successes while half-open.

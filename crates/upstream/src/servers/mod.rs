@@ -151,33 +151,33 @@ impl Server {
     }
 
     /// Records that a connection attempt reached the server. This also ends the other workers' backoff.
-    pub fn record_connect(&self) {
+    pub(crate) fn record_connect(&self) {
         self.record_success();
         self.connect_count.fetch_add(1, Ordering::AcqRel);
         self.connected.notify_waiters();
     }
 
-    pub fn connect_count(&self) -> u64 {
+    pub(crate) fn connect_count(&self) -> u64 {
         self.connect_count.load(Ordering::Acquire)
     }
 
-    pub fn last_failure(&self) -> Arc<str> {
+    pub(crate) fn last_failure(&self) -> Arc<str> {
         self.last_failure.lock().clone()
     }
 
     /// Returns the number of outages to report if this one should be logged. Rate-limited, so that a flapping server does not flood the
     /// log.
-    pub fn mark_down_for_log(&self) -> Option<u64> {
+    pub(crate) fn mark_down_for_log(&self) -> Option<u64> {
         let times = (!self.is_down_logged.load(Ordering::Acquire)).then(|| self.log_limiter.record()).flatten();
         times.inspect(|_| self.is_down_logged.store(true, Ordering::Release))
     }
 
     /// Returns `true` if the outage was logged and the recovery has not been logged yet.
-    pub fn mark_up_for_log(&self) -> bool {
+    pub(crate) fn mark_up_for_log(&self) -> bool {
         self.is_down_logged.swap(false, Ordering::AcqRel)
     }
 
-    pub fn mark_replaced(&self) {
+    pub(crate) fn mark_replaced(&self) {
         self.replacement_count.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -191,16 +191,16 @@ impl Server {
     }
 
     /// How long this run is known to have been at the address.
-    pub fn observed_for(&self, run_id: &[u8]) -> Duration {
+    pub(crate) fn observed_for(&self, run_id: &[u8]) -> Duration {
         let observed = self.observed_run.lock();
         observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    pub fn replacement_count(&self) -> u64 {
+    pub(crate) fn replacement_count(&self) -> u64 {
         self.replacement_count.load(Ordering::Acquire)
     }
 
-    pub fn openings(&self) -> u64 {
+    pub(crate) fn openings(&self) -> u64 {
         self.openings.load(Ordering::Acquire)
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 
-pub use self::master::Master;
+pub(crate) use self::master::Master;
 use crate::cluster::follow::follow_slot_map;
 use crate::cluster::state::ClusterState;
 use crate::links::LinkSettings;

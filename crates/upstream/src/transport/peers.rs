@@ -71,7 +71,7 @@ impl PeerMonitor {
     }
 
     /// Stops monitoring all connections and returns them.
-    pub fn take_all(&self) -> Vec<Weak<TcpWriter>> {
+    pub(crate) fn take_all(&self) -> Vec<Weak<TcpWriter>> {
         self.writers.take()
     }
 

@@ -66,7 +66,7 @@ pub struct TcpWriter {
 
 /// Sent data to which the peer has not responded.
 #[derive(Clone, Copy, Debug)]
-pub struct UnackedData {
+pub(crate) struct UnackedData {
     /// When the missing response was first observed.
     pub since: Instant,
     /// The kernel's counts of retransmitted segments and of retransmission timeouts at that time.

@@ -15,12 +15,12 @@ pub fn arm(predicate: EventFilter) {
     ARMED.set(Some(predicate));
 }
 
-pub fn is_armed() -> bool {
+pub(crate) fn is_armed() -> bool {
     ARMED.get().is_some()
 }
 
 /// Called at the beginning of each step.
-pub fn pass(event: &Event) {
+pub(crate) fn pass(event: &Event) {
     if ARMED.get().is_some_and(|predicate| predicate(event)) {
         ARMED.set(None);
         panic!("step failed by a test failpoint");

@@ -31,7 +31,7 @@ use std::slice;
 use std::sync::Arc;
 
 pub use acquire::{AcquireArgs, ConnectionBinding, TransferArgs};
-pub use multi_key::{AcquireAllArgs, KEYS_MAX};
+pub use multi_key::AcquireAllArgs;
 pub use operator::{ConfigArgs, ListArgs, SlowLogArgs};
 
 use super::errors::wrong_arity_error;

@@ -253,8 +253,9 @@ impl ReplyQueue {
     }
 
     /// Whether the command can be answered without this part.
-    pub(super) fn is_optional(&mut self, part_id: PartId) -> bool {
-        matches!(self.reply_state(part_id.command), Some(ReplyState::Parts(split)) if split.merge.tolerates_missing_nodes())
+    pub(super) fn is_optional(&self, part_id: PartId) -> bool {
+        let state = self.entries.get(self.index_of(part_id.command)).map(|entry| &entry.reply_state);
+        matches!(state, Some(ReplyState::Parts(split)) if split.merge.tolerates_missing_nodes())
     }
 
     /// Sets the slot of a request to the one that a redirect has named.

@@ -40,7 +40,12 @@ type SentinelLink = WatchLink<Option<usize>>;
 
 /// Publishes the reported master on `master` until the future is dropped. `refresh` is notified when links suspect that the master has
 /// changed. Must run within a `LocalSet`. Boxed, so that callers in other crates do not compile it again.
-pub fn follow(sentinels: Sentinels, settings: LinkSettings, master: Sender<Master>, refresh: &Notify) -> BoxedTask<'_> {
+pub(crate) fn follow(
+    sentinels: Sentinels,
+    settings: LinkSettings,
+    master: Sender<Master>,
+    refresh: &Notify,
+) -> BoxedTask<'_> {
     Box::pin(async move {
         let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
         let mut pollers = JoinSet::new();
@@ -144,6 +149,6 @@ fn mentions_master(payload: &[u8], name: &str) -> bool {
 }
 
 /// The state before any Sentinel has replied.
-pub fn unknown_master(sentinels: &Sentinels) -> Master {
+pub(crate) fn unknown_master(sentinels: &Sentinels) -> Master {
     Master::Unknown(format!("no Sentinel has reported the master '{}' yet", sentinels.name).into())
 }

@@ -6,8 +6,7 @@ use super::frames::{FrameAction, FrameRoute};
 use super::*;
 use lockgate_core::domain::Db;
 use lockgate_resp::commands::SubscriptionKind;
-use lockgate_resp::protocol::reply::FrameHead;
-use lockgate_resp::protocol::reply::ReplyScanner;
+use lockgate_resp::protocol::reply::{FrameHead, ReplyScanner};
 use lockgate_upstream::connect::Credentials;
 
 impl PartialEq for FrameAction {
