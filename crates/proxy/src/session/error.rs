@@ -13,7 +13,7 @@ use lockgate_upstream::links::DedicatedLinkError;
 /// The client connection is closed or must be closed without further output.
 pub struct Disconnected;
 
-/// Why a step ends early. `Connection::report` turns it into what the client sees.
+/// Why a serial command (one that runs alone, after all earlier replies) failed. The variant decides what the client sees.
 pub enum StepError {
     Disconnected,
     /// The client gets this error frame, and the connection stays open.
@@ -36,8 +36,8 @@ impl StepError {
         StepError::Unavailable(unavailable::error_line(format_args!("lost the connection to the upstream: {error}")))
     }
 
-    /// The error for a command that needed a dedicated link for `reason`. While a script keeps the server busy, a new link cannot select
-    /// its database. If the server would reject the command itself with the same error, the connection stays open.
+    /// The error for a command that could not get a dedicated link. It normally closes the connection. The exception is `BUSY` (a script is
+    /// running), if the server would reject the command itself with the same error.
     pub fn no_link_for(reason: DedicatedReason, error: DedicatedLinkError) -> StepError {
         use DedicatedReason::{Replication, Transaction, Unknown, Watch};
         let is_busy = matches!(&error, DedicatedLinkError::Refused(line) if connect::is_busy(line));
@@ -61,7 +61,7 @@ impl From<CallError> for StepError {
     }
 }
 
-/// If the upstream is reachable, the connection is closed: later commands depend on the failed one, and could otherwise run outside their
+/// Closes the connection unless the upstream is unavailable. Later commands depend on the failed one, and could otherwise run outside their
 /// transaction or in the wrong database.
 impl From<DedicatedLinkError> for StepError {
     fn from(error: DedicatedLinkError) -> Self {

@@ -1,7 +1,7 @@
 //! A client session: the task that serves one connection.
 //!
-//! Runs of stateless commands are forwarded unchanged on a shared link, and their replies return through the [`client`]'s output. Lock commands that
-//! do not wait are pipelined among them ([`locks`]). Any other command is a *step*: it waits until no replies are pending and
+//! Stateless commands are forwarded unchanged on a shared upstream link, and their replies return through the [`client`]'s output. Lock
+//! commands that do not wait are pipelined among them ([`locks`]). Any other command is *serial*: it waits until no replies are pending and
 //! then runs alone. While the connection has state, all its commands use a dedicated link.
 //!
 //! A *local* command or reply is one that Lockgate executes or generates itself.
@@ -47,7 +47,7 @@ struct Session {
     locks: LockClient,
 }
 
-/// Closes the client connection on drop. It is declared before the session, so it is dropped after it.
+/// Closes the client connection on drop. Declare the guard before the session, so that the session is dropped first.
 struct CloseGuard {
     output: Rc<ClientOutput>,
     client: u64,
@@ -114,7 +114,7 @@ impl Session {
         loop {
             let pause = poll_fn(|cx| self.poll_io(cx)).await?;
             let pipelined = self.locks.pipelined.clone();
-            // Pauses are rare and their futures are large. Boxing them keeps idle connections small.
+            // Interruptions are rare and their futures are large. Boxing them keeps idle connections small.
             let mut work = Box::pin(self.handle(pause));
             poll_fn(|cx| {
                 pipelined.as_ref().inspect(|calls| calls.poll(cx));
@@ -130,7 +130,7 @@ impl Session {
             Pause::Step(frame, parsed) => run_step(conn, &mut self.locks, frame, parsed).await,
             Pause::NeedsDedicatedLink(reason) => Box::pin(switch_to_dedicated(conn, reason)).await,
             Pause::BigRequest => {
-                // Without a link, disconnect: finding the next command would require reading all of this one.
+                // If no link is available, disconnect: skipping this big command would require reading all of it.
                 let acquired = Box::pin(conn.acquire_dedicated(DedicatedReason::BigRequest)).await?;
                 acquired.map_err(|error| StepError::Close(error_reply(error.to_string())))
             }
@@ -210,7 +210,7 @@ fn check_open(conn: &mut Connection) -> Result<(), Disconnected> {
     Ok(())
 }
 
-/// Connects a relay session. On failure, reports the error and disconnects.
+/// Opens the upstream link of a session in relay mode. On failure, reports the error and disconnects.
 async fn begin_relay(conn: &mut Connection) -> Result<(), Disconnected> {
     let connect = async {
         sync_upstream_identity(conn).await?;

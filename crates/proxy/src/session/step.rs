@@ -1,4 +1,4 @@
-//! Steps: commands that run alone, because Lockgate answers them itself or they need a dedicated link first.
+//! Serial commands: those that run alone, because Lockgate answers them itself or they need a dedicated link first.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -73,7 +73,7 @@ pub async fn run_step(
     }
 }
 
-/// Offers an authorized command to each handler in turn.
+/// Runs an authorized command with the first handler that takes it: locks, address hiding, quorum, or plain forwarding.
 async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], frame: &Permitted) -> StepResult {
     let (name, upstream) = (&command[frame.name.clone()], conn.worker().links().upstream_info());
     let filter = SetNxFilter::new(conn.worker(), &conn.auth);
@@ -81,7 +81,7 @@ async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], fr
     match &filter.find_set_nx(&upstream.table, command, frame) {
         Some(found) if found.is_shadow => {
             conn.await_known_state().await?;
-            // Replies on a dedicated link are not observed.
+            // Shadow mode observes replies only on shared links.
             sink =
                 conn.dedicated().is_none().then(|| shadow_sink(&conn.client, conn.key().db, found.rule, &found.args));
         }
@@ -94,7 +94,7 @@ async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], fr
     {
         return Ok(());
     }
-    // Neither the lock client nor a quorum has taken the command.
+    // The command needs no lock or quorum handling, so forward it like any other.
     let handling = match filter.route(&upstream.table, command, frame) {
         Route::SetNx(found) if matches!(found.args.form, SetNxForm::Script(_)) => Handling::Script,
         Route::SetNx(_) => Handling::Shared,
@@ -111,7 +111,7 @@ async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], fr
         Handling::Local(local) => return Box::pin(run_local_command(conn, locks, local, command, None)).await,
         Handling::Dedicated(reason) => reason,
         _ if is_paused => DedicatedReason::Blocking,
-        // An upstream that validates line ends closes the connection, so the command must not use a shared link.
+        // The upstream may close the connection for a line end other than CR LF, so the command must not use a shared link.
         _ if frame.has_non_crlf_ending => DedicatedReason::Unknown,
         _ => return Box::pin(run_on_shared(conn, handling, command, sink)).await,
     };
@@ -192,7 +192,7 @@ async fn run_on_dedicated(
     command: &[u8],
     frame: &Permitted,
 ) -> StepResult {
-    // These commands must bypass whatever keeps the server busy, and need no database.
+    // Commands such as `SCRIPT KILL` use a separate link without `SELECT`, which a busy server would reject.
     if reason == DedicatedReason::Kill {
         conn.worker().registry().count_dedicated_link(reason);
         let reply = conn.run_admin_command(command).await?;

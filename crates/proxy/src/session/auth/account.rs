@@ -8,13 +8,12 @@ use crate::session::backend::AclRecheckState;
 use crate::users::Accounts;
 use lockgate_acl::{ClientPermissions, ScriptPolicy, User, Users, may_stay_subscribed, needs_mirror};
 
-/// A client's cached view of its user.
+/// A client's cached copy of its Lockgate user and that user's permissions.
 pub struct Account {
     pub accounts: Arc<Accounts>,
-    /// The version of the user list that `permissions` is based on.
     pub users_version: u64,
     pub permissions: Rc<ClientPermissions>,
-    /// The upstream identity matches the user, and the permissions are based on the upstream's command table.
+    /// The client's upstream identity matches its current user, and `permissions` are based on the upstream's command table.
     pub(super) is_identity_synced: bool,
 }
 
@@ -24,7 +23,7 @@ impl Account {
         let (users_version, users) = accounts.snapshot();
         let certified = certificate_user.and_then(|name| users.get(name.as_bytes())).filter(|user| user.is_enabled());
         let is_authenticated = default_user_needs_no_password(&users) || certified.is_some();
-        // The default user always exists. The fallback has no permissions.
+        // The default user always exists. Should it be missing, the client gets a user without permissions.
         let user = certified.or_else(|| users.get(b"default")).cloned();
         let user = user.unwrap_or_else(|| Arc::new(User::without_permissions(&users)));
         let permissions = Rc::new(unsynced_permissions(accounts, users, user, is_authenticated));
@@ -32,7 +31,7 @@ impl Account {
         Box::new(Account { accounts, users_version, permissions, is_identity_synced: false })
     }
 
-    /// `user` must be one of `users`: its permissions are indexed by their command table.
+    /// Logs the client in as `user`, which must come from `users` because its permissions refer to that list's command table.
     pub fn set_user(&mut self, users: Arc<Users>, user: Arc<User>) {
         self.permissions = Rc::new(unsynced_permissions(&self.accounts, users, user, true));
         self.is_identity_synced = false;
@@ -70,7 +69,7 @@ fn default_user_needs_no_password(users: &Users) -> bool {
     users.get(b"default").is_some_and(|user| user.is_enabled() && user.is_nopass())
 }
 
-/// Permissions for a client whose upstream identity is not synced yet. Scripts that need a mirror user are denied until it is.
+/// The permissions until the client's upstream identity is updated. They deny scripts that need a mirror (an upstream copy of the user).
 fn unsynced_permissions(
     accounts: &Accounts,
     users: Arc<Users>,

@@ -1,8 +1,8 @@
 //! Chooses the identity with which a client's commands reach the upstream.
 //!
-//! Before an unauthenticated client's first command, the *admission check* asks the upstream whether it requires a password. For a Lockgate
-//! user, the upstream sees Lockgate's identity, the user's (`upstream_auth = "passthrough"`), or a mirror user with the same permissions if
-//! it has to authorize scripts.
+//! Before an unauthenticated client's first command, Lockgate asks the upstream whether it requires a password. A Lockgate user's commands
+//! run as Lockgate, as that user (`upstream_auth = "passthrough"`), or as a *mirror user*: an upstream user with the same permissions,
+//! which lets the upstream authorize scripts.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey, auth_check_command, is_noauth, service_credentials};
 use lockgate_upstream::links::auth_check::AnonymousAccess;
 
-/// How long the first client waits for a reachable upstream's command table before it is authorized without it.
+/// How long the first client waits for the upstream's command table. After that, Lockgate authorizes commands without the table.
 const COMMAND_TABLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks the upstream whether this client has to authenticate, if that is not known yet. A dedicated link is used if there is one, because
-/// it dates from when the client connected. It must have no pending replies.
+/// Asks the upstream whether this client has to authenticate, unless that is known. The check prefers the client's dedicated link, which
+/// shows the rule that applied when the client connected. That link must have no pending replies.
 pub async fn check_admission(conn: &mut Connection) -> StepResult {
     if conn.auth.needs_admission_check() { Box::pin(run_admission_check(conn)).await } else { Ok(()) }
 }
@@ -49,7 +49,7 @@ async fn run_admission_check(conn: &mut Connection) -> StepResult {
     let (is_allowed, admission) = match access {
         AnonymousAccess::Confirmed(is_allowed) => (is_allowed, Admission::Checked),
         AnonymousAccess::Assumed(is_allowed) => (is_allowed, Admission::Inconclusive),
-        // The upstream would also close the connection.
+        // After this error, the upstream would close a direct connection too.
         AnonymousAccess::Rejected(line) => return Err(StepError::Close([&line[..], b"\r\n"].concat())),
     };
     conn.auth.admission = admission;
@@ -60,10 +60,10 @@ async fn run_admission_check(conn: &mut Connection) -> StepResult {
     Ok(())
 }
 
-/// Moves the session to a dedicated link, for example so that a slow reader does not delay a shared one. If none is available, waits for
-/// the client to read its output.
+/// Moves the session to a dedicated link, for example so that a slow reader does not delay a shared link. If no link is available, waits
+/// for the client to read its output.
 pub async fn switch_to_dedicated(conn: &mut Connection, reason: DedicatedReason) -> StepResult {
-    // Another client's `REDIRECT` can require a link for a client that has not sent a command yet.
+    // Another client's `CLIENT TRACKING … REDIRECT` can force this switch before this client has sent any command.
     check_admission(conn).await?;
     if let Err(error) = conn.acquire_dedicated(reason).await? {
         tracing::debug!(client = conn.info().id, %error, why = reason.name(), "no dedicated link; waiting for the client");
@@ -134,7 +134,7 @@ pub async fn switch_upstream_identity(conn: &mut Connection, identity: Identity)
     let request = match &key.identity {
         Identity::Named(credentials) => credentials.auth_command(),
         Identity::Mirrored(mirrored) => mirrored.credentials.auth_command(),
-        // Without credentials Lockgate is the default user, which then accepts any password.
+        // Without credentials, Lockgate is the upstream's default user. That user has no password, so `AUTH` accepts any.
         _ => service_credentials(conn.worker().links().endpoint())
             .unwrap_or_else(|| Credentials { user: Some(b"default".to_vec()), password: b"any".to_vec() })
             .auth_command(),

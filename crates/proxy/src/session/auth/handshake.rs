@@ -69,7 +69,7 @@ async fn hello_during_outage(worker: &Worker, auth: &Auth, resp: Resp) -> Option
     Some(build_frame(|out| LockReply::Map(fields).encode(resp, out)))
 }
 
-/// Runs a `HELLO` that may be partly applied on failure. It uses a dedicated link, whose state is verified afterwards.
+/// Runs a `HELLO` that can fail after applying some options. It runs on a dedicated link, and Lockgate then checks what it changed.
 async fn run_non_atomic_hello(conn: &mut Connection, command: &[u8], claimed: Option<Identity>) -> StepResult {
     check_admission(conn).await?;
     conn.acquire_dedicated(DedicatedReason::Unknown).await??;
@@ -116,7 +116,7 @@ pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> StepResult {
         return Err(StepError::reply("ERR wrong number of arguments for 'reset' command"));
     }
     let key = initial_key(conn.worker(), conn.auth.certificate_user.as_deref());
-    // The link is kept if another client's invalidations are redirected to it, or if it has a flag that `RESET` may not clear.
+    // Keep the dedicated link if it receives another client's invalidations, or has a flag that `RESET` may not clear.
     if let Some(dedicated) = conn.backend.dedicated_mut()
         && (conn.client.info().needs_dedicated_link() || dedicated.modes().has_sticky_state)
         && key == UNAUTHENTICATED_KEY
@@ -125,7 +125,7 @@ pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> StepResult {
         conn.drain().await?;
         return conn.auth.acquire_permit(true);
     }
-    // `RESET` ends `CLIENT REPLY OFF`, but `SKIP` still suppresses its reply.
+    // `RESET` ends `CLIENT REPLY OFF`, but an earlier `CLIENT REPLY SKIP` still suppresses the reply to `RESET`.
     let is_skipped = conn.dedicated().is_some_and(|dedicated| dedicated.modes().skips_next_reply());
     conn.use_shared_links();
     conn.auth.reset();
@@ -137,7 +137,7 @@ pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> StepResult {
     Ok(())
 }
 
-/// Forwards a command that the upstream is expected to reject. If it succeeds anyway, no shared link is affected.
+/// Forwards a command that the upstream should reject. It avoids shared links, whose state would change if the command succeeded.
 pub async fn forward_isolated(conn: &mut Connection, command: &[u8]) -> StepResult {
     if conn.dedicated().is_some() {
         return conn.forward_stateless(command, None).await;

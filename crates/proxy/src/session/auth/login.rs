@@ -15,7 +15,7 @@ use lockgate_upstream::connect::Identity;
 pub enum AccountOutcome {
     Handled,
     NotHandled,
-    /// This command replaces the original one.
+    /// The caller runs this rewritten command instead of the client's.
     Rewritten(Vec<u8>),
 }
 
@@ -59,7 +59,7 @@ async fn log_in_with_hello(conn: &mut Connection, hello: &Hello) -> StepResult {
     }
     let permissions = conn.auth.account().map(|account| &account.permissions);
     let Some(permissions) = permissions.filter(|permissions| !permissions.is_authenticated()) else { return Ok(()) };
-    // Newer servers also mention the protocol argument.
+    // Newer servers include `<proto>` in this error text.
     let proto = if permissions.users().dialect().errors_include_user_name { "<proto> " } else { "" };
     Err(StepError::reply(format!(
         "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO {proto}AUTH <user> <pass> option can be used to \
@@ -67,7 +67,7 @@ async fn log_in_with_hello(conn: &mut Connection, hello: &Hello) -> StepResult {
     )))
 }
 
-/// Runs `AUTH`, without sending the reply to a success.
+/// Runs `AUTH` for a Lockgate user. On success, the caller sends the reply.
 async fn log_in(conn: &mut Connection, argv: &[&[u8]]) -> StepResult {
     let claimed = auth_credentials(argv).map(|credentials| Identity::Named(credentials.into()));
     if let Some(claimed) = &claimed {
@@ -103,7 +103,7 @@ async fn run_acl(conn: &mut Connection, argv: &[&[u8]]) -> Result<(), Disconnect
     let LocalReply { reply, closes_connection } = execute_acl_command(conn.info(), &conn.auth, argv);
     conn.send_reply(&reply);
     if let Some(deluser) = conn.auth.account().and_then(|account| account.accounts.outdated_mirrors.take_deleted()) {
-        // Best-effort cleanup: no client can authenticate as a deleted user's mirror.
+        // Delete the upstream copies of deleted users. A failure is harmless, because no client can log in as such a copy.
         drop(conn.worker().router.service_caller(conn.key().db).call(deluser));
     }
     if closes_connection { conn.close().await } else { Ok(()) }

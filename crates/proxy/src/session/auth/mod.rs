@@ -39,10 +39,10 @@ use lockgate_upstream::router::Router;
 pub const UNAUTHENTICATED_LIMITS: RequestLimits =
     RequestLimits { args_max: 10, bulk_max: 16 << 10, unauthenticated: true };
 
-/// The settings of a new server connection.
+/// The identity, database and protocol of a new Redis connection.
 pub const UNAUTHENTICATED_KEY: LinkKey = LinkKey { identity: Identity::Unauthenticated, db: 0, resp: Resp::V2 };
 
-/// The state of the check whether the client has to authenticate.
+/// Whether Lockgate has asked the upstream if this client must authenticate.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Admission {
     Unchecked,
@@ -56,7 +56,7 @@ pub struct Auth {
     info: Arc<ClientInfo>,
     /// The identity, database and protocol of the client's commands.
     key: LinkKey,
-    /// Changes whenever `key` is set, which invalidates what was derived from it.
+    /// Incremented whenever the link key is set, so that values cached for the old key are detected as stale.
     key_version: u64,
     /// The user name in the client's TLS certificate. It applies until the client authenticates as another user, and again after `RESET`.
     certificate_user: Option<String>,
@@ -87,7 +87,7 @@ impl Auth {
         self.key_version
     }
 
-    /// Sets the identity, database and protocol, and shows them in the registry.
+    /// Sets the identity, database and protocol, and copies them to the client's `CLIENT LIST` entry.
     pub fn set_key(&mut self, key: LinkKey) {
         let previous = std::mem::replace(&mut self.key, key);
         self.key_version += 1;
@@ -103,7 +103,7 @@ impl Auth {
         };
     }
 
-    /// Restores the name, user and admission state of a new connection.
+    /// Resets the client name, the user and the authentication check, as for a new connection.
     pub fn reset(&mut self) {
         self.admission = Admission::Unchecked;
         self.info.profile().name.clear();
@@ -148,7 +148,7 @@ impl Auth {
         self.account().map_or(Authorizer::Upstream, |account| Authorizer::Local(account.permissions.clone()))
     }
 
-    /// Whether the session uses a mirror user that Lockgate created on the upstream.
+    /// Whether the session's commands run as a mirror user: a copy of its Lockgate user that Lockgate created on the upstream.
     pub fn is_mirrored(&self) -> bool {
         matches!(self.key.identity, Identity::Mirrored(_))
     }
@@ -171,7 +171,7 @@ impl Auth {
         self.account().is_some_and(|account| !account.is_identity_synced)
     }
 
-    /// Whether the admission check or an identity sync must run before the next command is sent.
+    /// Whether Lockgate must check for a required password, or update the upstream identity, before it sends the next command.
     pub fn needs_admission_check(&self) -> bool {
         if self.needs_identity_sync() {
             return true;
@@ -198,14 +198,14 @@ impl Auth {
         self.worker.router.clone().call(self.key.clone(), request).await
     }
 
-    /// The settings of a link that can validate this client's commands. An unauthenticated client cannot set a protocol or database, and
-    /// neither affects the reply.
+    /// The link settings for validating this client's commands upstream. An unauthenticated client gets the defaults: it cannot set a
+    /// protocol or database, and neither affects the reply.
     pub fn validation_key(&self) -> LinkKey {
         if self.is_unauthenticated_upstream() { UNAUTHENTICATED_KEY } else { self.key.clone() }
     }
 
-    /// Has the upstream validate a command that changes the link settings to `key`, and returns its reply. This uses an existing link with
-    /// those settings, or a new link that is then kept for reuse.
+    /// Sends an `AUTH`, `HELLO` or `SELECT` that changes the link settings to `key`, and returns the upstream's reply. It runs on an
+    /// existing link with those settings, or on a new link that is then kept for reuse.
     pub async fn validate_upstream(&self, request: Vec<u8>, key: &LinkKey) -> StepResult<Vec<u8>> {
         let router = self.worker.router.clone();
         // The command changes nothing on a link that already has these settings, so any such link can validate it. Permissions are
@@ -312,8 +312,8 @@ impl Auth {
     }
 }
 
-/// The link key of a new connection, before its first command and the upstream's admission check. If the client's certificate names a
-/// `user`, the client acts as that user, provided that the upstream accepts it without a password.
+/// The link settings of a new connection. If the client's TLS certificate names a `user`, the client acts as that user, provided that the
+/// upstream accepts the user without a password.
 fn initial_key(worker: &Worker, user: Option<&str>) -> LinkKey {
     let shared = &worker.shared;
     let identity = match user {

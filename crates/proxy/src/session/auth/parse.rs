@@ -59,8 +59,8 @@ impl Hello {
         hello
     }
 
-    /// Whether every server applies this `HELLO` completely or not at all. That holds if only the password can fail and no option precedes
-    /// it.
+    /// Whether every server applies this `HELLO` completely or not at all. This is so if all options are valid and `AUTH`, which alone can
+    /// still fail, appears only as the first option.
     pub fn is_atomic(&self) -> bool {
         self.is_fully_parsed && !self.options.iter().skip(1).any(|option| matches!(option, HelloOption::Auth(_)))
     }
@@ -73,7 +73,7 @@ impl Hello {
         self.options.iter().rev().find_map(HelloOption::name)
     }
 
-    /// The request to send upstream. The name is stored locally, so it is removed if that cannot change the reply.
+    /// The `HELLO` to send upstream. Lockgate stores the client name itself, so it omits `SETNAME` if that cannot change the reply.
     pub fn request(&self, command: &[u8]) -> Vec<u8> {
         if !self.is_atomic() {
             return command.to_vec();

@@ -11,8 +11,8 @@ use lockgate_resp::protocol::args::args;
 /// The commands of a transaction, each with its ACL decision under the current permissions.
 type AclDecisions<'a> = Vec<(&'a Vec<u8>, Result<Permitted, Box<Refusal>>)>;
 
-/// Runs before `EXEC`. A command that is denied gets an error as its element, and the others run. Returns `true` if the transaction was
-/// aborted instead, which answers the `EXEC`.
+/// Authorizes the queued commands again before `EXEC`. A denied command gets an error in the `EXEC` reply, and the others run. Returns
+/// `true` if the whole transaction was aborted instead, in which case `EXEC` is already answered.
 pub async fn recheck_transaction(conn: &mut Connection) -> StepResult<bool> {
     if !conn.dedicated().is_some_and(DedicatedBackend::has_stale_transaction) {
         return Ok(false);
@@ -38,7 +38,7 @@ pub async fn recheck_transaction(conn: &mut Connection) -> StepResult<bool> {
     };
     let decisions: Vec<_> = queued.iter().filter_map(|command| Some((command, authorize(command)?))).collect();
     let Some(first) = decisions.iter().find_map(|(_, decision)| decision.as_ref().err()) else { return Ok(false) };
-    // Requeuing would drop watched keys and lock key snapshots, and would turn replies back on for a client that has disabled them.
+    // Queuing the commands again would lose watched keys and lock key snapshots, and would re-enable replies that the client turned off.
     let modes = dedicated.modes();
     if modes.is_watching || !modes.replies_enabled() || dedicated.state.queue.snapshots.is_some() {
         return Ok(abort(dedicated, &first.exec_error));

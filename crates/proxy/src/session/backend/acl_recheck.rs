@@ -12,10 +12,9 @@ const CHANNEL_NAMES_MAX_BYTES: usize = 64 << 10;
 /// The open transaction and the subscriptions of one dedicated link.
 #[derive(Default)]
 pub struct AclRecheckState {
-    /// The latest known version of the user list.
     pub users_version: u64,
     queued: Option<QueuedTransaction>,
-    /// The subscribed names, by `SubscriptionKind`.
+    /// The subscribed channels and patterns, indexed by `SubscriptionKind`.
     names: [HashSet<Box<[u8]>>; 3],
     name_bytes: usize,
     has_overflowed: bool,
@@ -105,7 +104,7 @@ impl AclRecheckState {
         self.names_of(SubscriptionKind::Plain).chain(self.names_of(SubscriptionKind::Shard))
     }
 
-    /// The subscribed patterns. After an overflow, also yields a pattern that no rule allows.
+    /// The subscribed patterns. If some subscriptions did not fit in the record, adds a pattern that fails the ACL check.
     pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
         self.names_of(SubscriptionKind::Pattern).chain(self.has_overflowed.then_some(&b"\0"[..]))
     }

@@ -19,7 +19,7 @@ use lockgate_telemetry::events::SubscriptionGuard;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 
-/// A command that every server queues, that needs no permission, and that fails with a syntax error when it runs.
+/// Marks a position in an `EXEC` reply. Every server queues this command without a permission, and fails it with a syntax error.
 pub const MARKER_COMMAND: &[u8] = b"*4\r\n$4\r\nAUTH\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\n";
 /// A command that every server rejects, without side effects.
 pub const FAILING_COMMAND: &[u8] = b"*1\r\n$6\r\nCLIENT\r\n";
@@ -30,17 +30,17 @@ pub struct DedicatedBackend {
     pub link: DedicatedLink,
     pub state: ConnectionState,
     pub reader: ReplyReader,
-    /// The link belongs to this session for its whole lifetime. Commands that Lockgate emulates on shared links are forwarded unchanged.
+    /// Relay mode: the session keeps this link for life, and forwards unchanged the commands that Lockgate emulates on shared links.
     pub is_relay: bool,
     /// The upstream has closed the link, or reading from it has failed.
     pub is_lost: bool,
-    /// The client may have written on other links, which the next `WAIT` has to cover.
+    /// The client may have written through other upstream links. Its next `WAIT` must also wait for those writes.
     has_writes_elsewhere: bool,
     /// `CLIENT CACHING` was sent, and applies to the next command.
     is_caching_pending: bool,
     /// The client's subscriptions to Lockgate's event channels.
     event_subscriptions: SubscriptionGuard,
-    /// The plan and permit of the big command that is being streamed. The plan is applied when the command is complete.
+    /// Set while a big command is forwarded in parts: how to handle its reply once it is complete, and its ACL approval.
     pub streaming: Option<(DedicatedPlan, PermittedPrefix)>,
     /// Data for authorizing commands again when permissions change. Only for Lockgate's own users.
     pub recheck: Option<Box<AclRecheckState>>,
@@ -49,7 +49,7 @@ pub struct DedicatedBackend {
 #[derive(PartialEq, Eq)]
 pub enum ForwardOutcome {
     Sent,
-    /// The command is local, or its handling depends on a pending reply.
+    /// Lockgate executes the command itself, or needs a pending reply to decide how to handle it.
     NotSent,
     Disconnect,
 }
@@ -70,7 +70,7 @@ impl DedicatedBackend {
         }
     }
 
-    /// Gives up the link, which is reused, reset or closed depending on its state.
+    /// Returns the upstream link to the pool, after a `RESET` if needed, or closes it if it cannot be reused.
     pub fn release(self, client: &Client) {
         let is_reusable = client.info().detach_link();
         ConnectionState::default().publish(&client.info().status);
@@ -118,22 +118,22 @@ impl DedicatedBackend {
         self.recheck.as_ref().map_or(db, |recheck| recheck.effective_db(db))
     }
 
-    /// Whether Lockgate may answer a command instead of the upstream: the command would run immediately, and as a known user.
+    /// Whether Lockgate may answer the next command itself. This requires a known user, and no transaction, `MONITOR` or replication.
     pub fn may_intercept(&self) -> bool {
         self.executes_immediately() && !self.state.changes.is_user_unknown
     }
 
-    /// Whether a command runs immediately and its reply is the next frame other than pub/sub messages.
+    /// Whether the upstream runs a command at once (no `MULTI`), and sends nothing but pub/sub messages before its reply.
     pub fn executes_immediately(&self) -> bool {
         self.accepts_internal_commands() && !self.modes().is_monitor
     }
 
-    /// Whether Lockgate can send its own commands, which excludes transactions and replication streams.
+    /// Whether Lockgate can send its own commands on the link. It cannot inside a transaction or a replication stream.
     pub fn accepts_internal_commands(&self) -> bool {
         !self.state.is_multi && !self.modes().is_opaque
     }
 
-    /// Passes the next bytes from the upstream on to the client. Returns `false` if none can be processed now.
+    /// Forwards the next bytes from the upstream to the client. Returns `false` if none can be processed now.
     pub fn read_replies(&mut self, cx: &mut Context<'_>, client: &Client) -> Result<bool, Disconnected> {
         let (output, budget) = (&client.output, &client.worker.task_budget.replies);
         // Backpressure: a slow client's replies stay on the upstream. Flushing the client's output wakes this task.
@@ -158,7 +158,7 @@ impl DedicatedBackend {
         Ok(true)
     }
 
-    /// Takes the arguments of the local command that is due in the `EXEC` reply, and the upstream's reply to its stand-in.
+    /// Takes the queued command that Lockgate must now execute for the `EXEC` reply, and the upstream's reply to its placeholder.
     pub fn take_due_command(&mut self) -> Option<(StoredArgs, Vec<u8>)> {
         Some((self.state.due_command.clone()?, self.reader.take_captured()))
     }
@@ -168,7 +168,7 @@ impl DedicatedBackend {
         self.state.expect(expected);
     }
 
-    /// Forwards a client command that has the effect `entry` if it succeeds.
+    /// Forwards a client command, and records the effect to apply if it succeeds.
     pub fn forward_entry(&mut self, command: &[u8], entry: CommandEffect) {
         self.send(command, entry.into());
     }
@@ -179,7 +179,7 @@ impl DedicatedBackend {
         self.send(FAILING_COMMAND, ExpectedReply::Replace(error.into()));
     }
 
-    /// Denies `command` with the same effect as an upstream denial.
+    /// Answers `command` with its ACL denial, which affects an open transaction as the upstream's own denial would.
     pub fn refuse(&mut self, refusal: &Refusal, command: &[u8]) {
         // A denied `EXEC` ends the transaction.
         match args(command).next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) {
@@ -188,14 +188,14 @@ impl DedicatedBackend {
         }
     }
 
-    /// Records a client command that was queued through a stand-in, in case permissions change.
+    /// Records a client command of the open transaction, so that it can be authorized again if permissions change.
     pub fn record_queued(&mut self, command: &[u8]) {
         if let Some(recheck) = &mut self.recheck {
             recheck.record_command(command);
         }
     }
 
-    /// Queues a stand-in for an `ACL` command in a transaction. Lockgate executes the real command during `EXEC`.
+    /// Queues a placeholder for an `ACL` command in a transaction. Lockgate executes the real command during `EXEC`.
     pub fn queue_acl(&mut self, command: &[u8]) {
         self.record_queued(command);
         self.forward_entry(MARKER_COMMAND, CommandEffect::Local(args(command).map(Box::from).collect()));
@@ -231,7 +231,7 @@ impl DedicatedBackend {
         self.send(command, ExpectedReply::Plain(1));
     }
 
-    /// Consumes a pending `CLIENT CACHING` when the current command runs elsewhere, so that it does not apply to the next one.
+    /// Uses up a pending `CLIENT CACHING` when the current command bypasses this link. Otherwise it would apply to the next command.
     pub fn consume_pending_caching(&mut self) {
         if std::mem::take(&mut self.is_caching_pending) {
             self.send(MARKER_COMMAND, ExpectedReply::Ignore);
@@ -255,7 +255,7 @@ impl DedicatedBackend {
         true
     }
 
-    /// Sends `command` if it needs no further handling. `is_paused` means that `CLIENT PAUSE` is blocking writes.
+    /// Sends `command`, unless Lockgate must handle it or await a reply first. `is_paused` means that `CLIENT PAUSE` is blocking writes.
     pub fn forward(
         &mut self,
         table: &CommandTable,
@@ -274,8 +274,8 @@ impl DedicatedBackend {
         if matches!(effect, Wait | Monitor | Replication) && !self.state.is_state_known() {
             return ForwardOutcome::NotSent;
         }
-        // `WAIT` covers only its own connection's writes, but earlier ones used a shared link. The no-op write is replicated after all of
-        // them. A `WAIT` for zero replicas returns immediately, so it must not follow a write that the pause would block.
+        // `WAIT` covers only its own connection's writes, and earlier writes used a shared link. So send a no-op write, which replicates
+        // after them. Skip it for `WAIT 0` during `CLIENT PAUSE`: the write would block, but that `WAIT` must return immediately.
         if effect == Wait
             && !(is_paused && waits_for_zero_replicas(&argv))
             && self.may_intercept()
@@ -295,7 +295,7 @@ impl DedicatedBackend {
         ForwardOutcome::Sent
     }
 
-    /// Records transactions and subscriptions, in case permissions change.
+    /// Records transactions and subscriptions, so that they can be authorized again if permissions change.
     fn record_for_recheck(&mut self, effect: ConnectionEffect, command: &[u8], args: &[&[u8]]) {
         let Some(recheck) = &mut self.recheck else { return };
         match effect {
@@ -329,7 +329,7 @@ impl DedicatedBackend {
                 }
                 CommandEffect::Channels(ChannelCommand { kind, name_count: args.len(), acks_received: 0 }).into()
             }
-            // A monitor counts as a replica, and gets no reply to these commands unless they are rejected or queued.
+            // Redis treats a `MONITOR` client as a replica, and answers its `MONITOR` or `SYNC` only to reject or queue it.
             ConnectionEffect::Monitor | ConnectionEffect::Replication
                 if self.modes().is_monitor && !self.state.is_multi && !self.modes().is_pubsub_only() =>
             {
@@ -349,7 +349,7 @@ impl DedicatedBackend {
             }
             ConnectionEffect::SetFlag => on_success(StateChange::Flag),
             ConnectionEffect::PermanentState => on_success(StateChange::StickyFlag),
-            // Only `CLIENT` has these effects, and it does not take this path.
+            // Only `CLIENT` subcommands have these effects, and they never reach this function.
             ReplyOn | ReplyOff | ReplySkip | TrackingOn | TrackingOff => on_success(StateChange::Unknown),
             ConnectionEffect::None | ConnectionEffect::Wait => ExpectedReply::Plain(1),
         };

@@ -18,7 +18,7 @@ impl DedicatedPlan {
     }
 }
 
-/// `argv` holds the arguments that have arrived.
+/// Decides how a dedicated link handles the command `name`. `argv` holds the arguments that have arrived so far.
 pub fn plan_dedicated(table: &CommandTable, name: &[u8], argv: &[&[u8]]) -> DedicatedPlan {
     let Some(entry) = table.find(name) else {
         return DedicatedPlan::Forward { effect: ConnectionEffect::None, is_blocking: false, is_known: false };

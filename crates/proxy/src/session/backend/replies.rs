@@ -10,23 +10,23 @@ use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 
-/// After a big reply, the session stays on its dedicated link for this many further replies.
+/// After a big reply, the session keeps its dedicated link until this many small replies have followed.
 const REPLIES_AFTER_BIG_REPLY: u32 = 16;
 
-/// Size limit of a captured reply. `COMMAND DOCS` is the longest one in practice.
+/// Size limit of a reply that Lockgate buffers to read or rewrite it. `COMMAND DOCS` is the longest one in practice.
 const CAPTURE_MAX_BYTES: usize = 16 << 20;
 
 /// Size limit of an array header, including a sign, 19 digits and CR LF.
 const ARRAY_HEADER_MAX_BYTES: usize = 24;
 
-/// Splits the bytes from a dedicated link into frames, and routes each one as the connection state says.
+/// Splits the bytes from a dedicated link into RESP frames, and forwards, drops or buffers each frame.
 #[derive(Default)]
 pub struct ReplyReader {
-    /// The reply to an internal command, or one that Lockgate rewrites.
+    /// The buffered reply to one of Lockgate's own commands, or a reply that Lockgate rewrites.
     captured: Vec<u8>,
-    /// Bytes that follow the position of a due local reply.
+    /// Upstream bytes that wait until Lockgate has inserted a reply of its own before them.
     pub unread: Vec<u8>,
-    /// The start of a frame that is still too short to be routed.
+    /// The start of a frame that is still too short to decide whether to forward it.
     unclassified: Vec<u8>,
     exec_header: Vec<u8>,
     route: Option<FrameRoute>,
@@ -34,18 +34,17 @@ pub struct ReplyReader {
     frame_bytes: u64,
     /// The invalidation push to hide from a `NOLOOP` client, because Lockgate writes the key on that client's behalf.
     hidden_push: Option<Box<[u8]>>,
-    /// That push has arrived and was hidden.
     was_suppressed: bool,
     /// The client ID to show in `HELLO` replies; `None` keeps the upstream's.
     hello_id: Option<u64>,
-    /// The number of further replies for which the session keeps the link after a big reply.
+    /// How many more small replies must arrive after a big one before the session may leave its dedicated link.
     pub big_reply_countdown: u32,
 }
 
 struct FrameProgress {
     consumed: usize,
     is_forwarded: bool,
-    /// Bytes to send to the client after everything forwarded so far.
+    /// Bytes that the client gets instead of, or after, the upstream's frame.
     replacement: Vec<u8>,
 }
 
@@ -95,7 +94,7 @@ impl ReplyReader {
         }
     }
 
-    /// Processes `bytes` up to the first due local reply, and buffers the rest.
+    /// Forwards `bytes` until Lockgate must insert a reply of its own, and buffers the rest.
     pub fn process(
         &mut self,
         bytes: &[u8],
@@ -152,7 +151,7 @@ impl ReplyReader {
         Ok(())
     }
 
-    /// Consumes leading frames that can only be plain replies. Returns the number of bytes consumed.
+    /// Consumes the leading replies that need no inspection. Returns the number of bytes consumed.
     fn consume_plain_replies(
         &mut self,
         rest: &[u8],

@@ -15,19 +15,18 @@ use lockgate_upstream::link::{Link, Sink};
 use lockgate_upstream::links::pools::{Lane, Pool};
 use lockgate_upstream::links::{LinkPick, Links, NoLinkError};
 
-/// A session's choice among the shared links.
+/// Tracks which of the shared upstream links carries a session's commands.
 pub struct SharedLinks {
-    /// The links to the master that receives the session's commands.
     master: Rc<Links>,
     pool: Rc<Pool>,
-    /// Changes only when no replies are pending.
+    /// The group of links in use (for data, scripts or locks). It changes only when no replies are pending.
     pub lane: Lane,
-    /// The link with pending replies. No other link is used until they have arrived.
+    /// The link that owes this session replies. The session uses no other link until they have arrived.
     pub link: Option<Rc<Link>>,
     /// Set while commands are waiting for a link to connect.
     pending_link: Option<LocalBoxFuture<'static, Result<Rc<Link>, NoLinkError>>>,
     sink: Rc<dyn Sink>,
-    /// The session has to move to a dedicated link.
+    /// A big reply arrived, so the session has to move to a dedicated link.
     pub had_big_reply: bool,
 }
 
@@ -38,7 +37,7 @@ impl SharedLinks {
         SharedLinks { master, pool, lane: Lane::Data, link: None, pending_link: None, sink, had_big_reply: false }
     }
 
-    /// Sends further commands with the settings `key`. No replies may be pending.
+    /// Sends further commands with the identity, database and protocol in `key`. No replies may be pending.
     pub fn set_key(&mut self, worker: &Worker, key: &LinkKey) {
         self.link = None;
         self.select_pool(worker, key);
@@ -65,7 +64,7 @@ impl SharedLinks {
         }
     }
 
-    /// Returns why the session has to leave the shared links, if it has to.
+    /// Returns why the session needs a dedicated link (a big reply or a slow reader), or `None` if it does not.
     pub fn check_reply_load(&mut self, output: &ClientOutput) -> Option<DedicatedReason> {
         self.had_big_reply |= output.take_big_reply();
         if self.had_big_reply {
@@ -74,15 +73,15 @@ impl SharedLinks {
         (!output.is_keeping_up()).then_some(DedicatedReason::SlowReader)
     }
 
-    /// Sends further commands on `lane`. No replies may be pending.
+    /// Sends further commands on the group of links `lane`. No replies may be pending.
     pub fn switch_lane(&mut self, lane: Lane) {
         if self.lane != lane {
             (self.lane, self.link, self.pending_link) = (lane, None, None);
         }
     }
 
-    /// Called before a local reply. A link merges adjacent requests of one sink, so a new sink makes it report where the earlier replies
-    /// end.
+    /// Prepares for a reply that Lockgate generates between upstream replies. A link merges adjacent requests that share a reply sink, so
+    /// this switches to a new sink, which makes the link report where the earlier replies end.
     pub fn separate_replies(&mut self, output: &Rc<ClientOutput>) {
         if output.pending_replies() > 0 {
             self.sink = output.observed_sink(|_, _| {});
@@ -110,7 +109,7 @@ impl SharedLinks {
         if self.link.is_some() && output.pending_replies() > 0 {
             return self.link.as_ref().filter(|link| link.is_open());
         }
-        // A `CLIENT PAUSE` that bypassed Lockgate blocks writes. On the lock lane it delays only the sessions that share that link.
+        // A `CLIENT PAUSE` sent directly upstream blocks writes. Using a link reserved for locks delays only that link's sessions.
         match self.master.shared.pick_open(&self.pool.lane(Lane::Locks)) {
             LinkPick::Open(link) if self.pending_link.is_none() => {
                 self.lane = Lane::Locks;
@@ -148,7 +147,7 @@ impl SharedLinks {
             }
             Err(NoLinkError::Unavailable(unavailable)) => error_reply(unavailable.to_string()),
             Err(NoLinkError::Refused(line)) if !auth.needs_admission_check() => [&line, &b"\r\n"[..]].concat(),
-            // There is a new master, or the upstream no longer requires a password and the admission check has to run again.
+            // The master has changed, or the upstream has stopped requiring a password. Retry with the current pool.
             Err(NoLinkError::FormerMaster | NoLinkError::Refused(_)) => {
                 self.select_pool(&client.worker, auth.key());
                 cx.waker().wake_by_ref();

@@ -38,7 +38,7 @@ impl ClientInput {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Lends out the buffer until [`ClientInput::return_buffer`].
+    /// Takes the input buffer out. The caller must give it back with [`ClientInput::return_buffer`].
     pub fn take_buffer(&mut self) -> BytesMut {
         std::mem::take(&mut self.buffer)
     }
@@ -59,7 +59,7 @@ impl ClientInput {
         command
     }
 
-    /// Reads into `scratch`, bypassing the buffer. 0 means that the client has closed its side.
+    /// Reads into `scratch`, bypassing the buffer. Returns 0 if the client has closed its side.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, scratch: &mut [u8]) -> Poll<Result<usize, Disconnected>> {
         let n = ready!(self.reader.poll_read(cx, scratch)).map_err(|_| Disconnected)?;
         self.is_closed |= n == 0;
@@ -84,7 +84,7 @@ impl ClientInput {
         Ok(self.is_closed)
     }
 
-    /// Discards input, and is ready when the client has closed. Unread input would hide the disconnect.
+    /// Reads and discards input until the client closes the connection. Unread input would hide the disconnect.
     pub fn poll_discard(&mut self, cx: &mut Context<'_>, worker: &Worker) -> Poll<()> {
         let mut scratch = worker.router.read_buffer().borrow_mut();
         while !worker.task_budget.requests.yield_if_exhausted(cx) {

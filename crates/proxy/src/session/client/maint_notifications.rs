@@ -28,8 +28,8 @@ impl MaintNotifications {
         is_on.then_some(MaintNotifications { wants_address: !wants_none, notified_at: None })
     }
 
-    /// Returns the `MOVING` push once. A very new connection is skipped, because its client library may not yet have handed it to the
-    /// component that handles the push.
+    /// Returns the `MOVING` push (a shutdown warning), at most once. A very new connection does not get it yet, because its client library
+    /// may not be ready to handle pushes.
     pub fn take_push(&mut self, worker: &Worker, info: &ClientInfo) -> Option<Vec<u8>> {
         if self.notified_at.is_some() || info.connected_at.elapsed() < NEW_CONNECTION_GRACE {
             return None;

@@ -25,7 +25,7 @@ use lockgate_resp::protocol::frame;
 use lockgate_upstream::link::Sink;
 use lockgate_upstream::transport::socket::Writer;
 
-/// A connected client, and everything that writes to it.
+/// A connected client: its registry entry, its output, and the notifications that Lockgate sends to it.
 pub struct Client {
     pub worker: Rc<Worker>,
     registration: ClientRegistration,
@@ -72,8 +72,8 @@ impl Client {
         .await
     }
 
-    /// Pushes `lock.lost` for renewed locks that were lost. It does not wait for outstanding replies, which a silent upstream never sends.
-    /// Only RESP3 supports pushes.
+    /// Sends a `lock.lost` push (RESP3 only) for each auto-renewed lock that was lost. The push does not wait for pending replies, because
+    /// a hanging upstream would never send them.
     pub fn push_lost_locks(&self, resp: Resp) {
         if !self.output.can_push_ahead() {
             return self.output.has_waiting_push.set(true);
@@ -94,7 +94,7 @@ impl Client {
         self.maint_notifications.set(MaintNotifications::parse(options));
     }
 
-    /// Sends the `MOVING` push if it is due. No frame may be partly written.
+    /// Sends the `MOVING` push, which warns of a shutdown, if it is due. No frame may be partly written.
     pub fn push_moving(&self) {
         if let Some(mut notifications) = self.maint_notifications.get()
             && let Some(push) = notifications.take_push(&self.worker, self.info())
@@ -104,7 +104,7 @@ impl Client {
         }
     }
 
-    /// Whether the client has had enough time to move during shutdown.
+    /// Whether the client has had enough time to reconnect elsewhere during shutdown.
     pub fn may_close_for_drain(&self) -> bool {
         let notified_at = self.maint_notifications.get().and_then(|notifications| notifications.notified_at);
         self.worker.may_close_for_drain(self.info(), notified_at)

@@ -17,7 +17,7 @@ use lockgate_upstream::transport::socket::Writer;
 /// A reply larger than this moves the session to a dedicated link.
 pub const BIG_REPLY_BYTES: u64 = 256 << 10;
 
-/// Sending pauses when this many bytes are buffered behind a pending local reply.
+/// The session stops sending commands when this many reply bytes wait behind a reply that Lockgate has yet to generate.
 const REORDER_BUFFER_MAX_BYTES: usize = 256 << 10;
 
 /// Data of at least this size is written directly to the socket if the outbox is empty.
@@ -36,22 +36,21 @@ enum ClientState {
 pub struct ClientOutput {
     pub writer: Writer,
     outbox: RefCell<Outbox>,
-    /// Orders upstream replies behind pending local replies.
+    /// Holds back upstream replies until the earlier replies that Lockgate generates are ready.
     reply_order: RefCell<ReplyOrder>,
-    /// The number of outstanding replies, from shared links and from reserved local slots.
+    /// The number of replies that the client still expects, from shared links or from Lockgate itself.
     pending_replies: Cell<u64>,
     /// The session is woken when at most this many replies are pending.
     wake_at_pending: Cell<Option<u64>>,
     state: Cell<ClientState>,
-    /// A lost reply closes the connection instead of producing an error reply.
+    /// If an upstream reply is lost, the client is disconnected instead of getting an error reply.
     disconnect_on_outage: bool,
     task: RefCell<Option<Waker>>,
     link_waiting_for_room: RefCell<Option<Waker>>,
-    /// Bytes received so far of the current reply from a shared link.
     frame_bytes: Cell<u64>,
     /// The last bytes from a shared link ended in the middle of a reply.
     is_mid_reply: Cell<bool>,
-    /// The session has a push to send, and is woken for it when more replies have arrived.
+    /// A `lock.lost` push could not be sent yet. The session is woken to retry when more replies have arrived.
     pub(super) has_waiting_push: Cell<bool>,
     had_big_reply: Cell<bool>,
     /// The number and total bytes of shared-link replies since the last `take_mean_reply_bytes`.
@@ -98,7 +97,7 @@ impl ClientOutput {
         self.pending_replies.get()
     }
 
-    /// Whether `lock.lost` can go out ahead of the outstanding replies. It must neither split a reply nor overtake its own grant.
+    /// Whether a `lock.lost` push can be sent before the pending replies. It must not split a reply, or overtake the grant of its lock.
     pub fn can_push_ahead(&self) -> bool {
         self.pending_replies.get() == 0 || !(self.is_mid_reply.get() || self.reply_order.borrow().has_buffered_fence())
     }
@@ -108,7 +107,7 @@ impl ClientOutput {
         self.pending_replies.set(self.pending_replies.get() + replies);
     }
 
-    /// Reserves a slot for a local reply after all pending replies.
+    /// Reserves a place, after all pending replies, for a reply that Lockgate will generate.
     pub fn reserve_reply(&self) -> ReplySlot {
         let slot = self.reply_order.borrow_mut().reserve_slot(self.pending_replies.get());
         self.pending_replies.set(self.pending_replies.get() + 1);
@@ -210,7 +209,7 @@ impl ClientOutput {
         self.flush();
     }
 
-    /// Creates another sink for this client. `observe` sees each delivery and the number of replies that it completes.
+    /// Creates a reply sink that writes to this client, and then calls `observe` with the bytes and the number of completed replies.
     pub fn observed_sink(self: &Rc<Self>, observe: impl Fn(&[u8], u32) + 'static) -> Rc<dyn Sink> {
         Rc::new(ObservedSink(self.clone(), observe))
     }
@@ -275,7 +274,7 @@ impl Sink for ClientOutput {
         if is_awaited {
             self.wake_at_pending.set(None);
         }
-        // The session's task waits for the socket to become writable, and closes a broken connection.
+        // Wake the session's task if it has work: a push to send, a socket to wait for, awaited replies, or a connection to close.
         if self.has_waiting_push.take() || !is_done || is_awaited || self.state.get() != ClientState::Open {
             self.wake();
         }
@@ -307,7 +306,7 @@ impl Sink for ClientOutput {
     }
 }
 
-/// Passes replies on to the client, and then to an observer.
+/// A reply sink that writes replies to the client, and then shows them to a callback.
 struct ObservedSink<F>(Rc<ClientOutput>, F);
 
 impl<F: Fn(&[u8], u32)> Sink for ObservedSink<F> {

@@ -3,26 +3,25 @@
 
 use std::collections::VecDeque;
 
-/// A queue with a larger capacity is freed once it is empty.
+/// An empty reply queue frees its memory if its capacity is larger than this.
 const RETAINED_SEGMENTS_MAX: usize = 64;
 
 enum Segment {
-    /// Consecutive upstream replies, and the bytes that arrived before this segment reached the front.
+    /// Consecutive upstream replies: how many are incomplete, and the bytes that must wait for earlier replies.
     Upstream { remaining: u64, buffered: Vec<u8> },
-    /// A local reply; `None` until it is known.
+    /// A reply that Lockgate generates; `None` until it is ready.
     Local(Option<Vec<u8>>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplySlot(u64);
 
-/// The pending replies of a client. Empty while all of them come from one link, in which case they bypass this queue.
+/// Puts a client's pending replies in request order. The queue stays empty, and is bypassed, while all replies come from one link.
 #[derive(Default)]
 pub struct ReplyOrder {
     segments: VecDeque<Segment>,
-    /// The sequence number of the front segment.
     first_index: u64,
-    /// Upstream bytes that are buffered behind an unfilled slot.
+    /// The size of the upstream replies that wait for an earlier reply from Lockgate.
     pub buffered_bytes: usize,
 }
 
@@ -31,7 +30,7 @@ impl ReplyOrder {
         self.segments.is_empty()
     }
 
-    /// Whether an integer reply, which may be a fence, is buffered.
+    /// Whether a buffered reply from Lockgate is an integer, and so may be the fencing token of a granted lock.
     pub fn has_buffered_fence(&self) -> bool {
         self.segments.iter().any(|segment| matches!(segment, Segment::Local(Some(answer)) if answer.starts_with(b":")))
     }

@@ -34,8 +34,8 @@ fn audit_change(info: &ClientInfo, auth: &Auth, argv: &[&[u8]]) {
     auth.audit(&AuditEvent::UsersChanged { command, users }, auth.user());
 }
 
-/// Disconnects the other clients of the upstream users that `ACL DELUSER` names in `args`, if `reply` shows that it succeeded. A server does
-/// that itself, but behind Lockgate it can close only links. Returns whether this client's user is among them.
+/// Disconnects the other clients of the users that a successful `ACL DELUSER` deleted upstream. The upstream cannot do that, because it
+/// sees only Lockgate's links. Returns whether this client's own user was deleted.
 pub fn disconnect_deleted_users(client: &Client, args: &[&[u8]], reply: &[u8]) -> bool {
     if !reply.starts_with(b":") {
         return false;

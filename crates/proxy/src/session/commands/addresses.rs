@@ -62,7 +62,7 @@ fn is_info_or_role(name: &[u8]) -> bool {
     name.len() == 4 && reveals_addresses(name)
 }
 
-/// Queues `INFO` or `ROLE` so that its `EXEC` element is rewritten. Returns `false` for other commands and outside a transaction.
+/// Queues `INFO` or `ROLE` in a transaction, so that its reply will hide server addresses. Returns `false` if it queued nothing.
 pub fn queue_hiding_addresses(client: &Client, dedicated: &mut DedicatedBackend, name: &[u8], command: &[u8]) -> bool {
     if !is_info_or_role(name) || !dedicated.state.is_multi || dedicated.is_relay {
         return false;
@@ -76,7 +76,7 @@ pub fn queue_hiding_addresses(client: &Client, dedicated: &mut DedicatedBackend,
     true
 }
 
-/// The address that this client gets in place of a server's. A client on a Unix socket gets the TCP address.
+/// The Lockgate address that replies show in place of an upstream server's. A client on a Unix socket gets the TCP address.
 pub fn announced_address(client: &Client) -> AdvertisedAddress {
     let shared = &client.worker.shared;
     let node_address: &str = shared.lock_service.membership().me().address.as_ref();
@@ -90,7 +90,7 @@ fn parse_address(address: &str) -> Option<AdvertisedAddress> {
     Some(AdvertisedAddress { host, port })
 }
 
-/// Describes the Lockgate nodes as Sentinels.
+/// Answers a `SENTINEL` command, presenting the Lockgate nodes as Sentinels.
 fn sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
     let (lock_service, config) = (worker.lock_service(), &worker.shared.config);
     let others = lock_service.membership().other_nodes().into_iter();
@@ -108,7 +108,7 @@ fn sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8
     view.reply(&split_args(command), resp)
 }
 
-/// Describes the Lockgate nodes as a Redis cluster, for cluster-aware clients.
+/// Answers a `CLUSTER` command, presenting the Lockgate nodes as a Redis cluster.
 fn cluster_reply(worker: &Worker, own: &AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
     let addresses = worker.lock_service().membership().node_addresses();
     let nodes = addresses.iter().filter_map(|(name, address, is_self)| {

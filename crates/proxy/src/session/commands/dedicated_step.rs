@@ -1,4 +1,4 @@
-//! Runs a step on the session's dedicated link.
+//! Runs a serial command on the session's dedicated link.
 
 use super::client::prepare_redirect;
 use super::stand_ins::queue_local_command;
@@ -17,7 +17,7 @@ pub async fn forward_step_on_dedicated(conn: &mut Connection, command: &[u8], fr
         let Some(dedicated) = conn.dedicated_mut() else { return Ok(false) };
         match dedicated.forward(&upstream.table, command, frame, is_paused) {
             ForwardOutcome::Sent => return Ok(true),
-            // Redis reads this command only after an earlier blocking one ends, and then closes without writing the pending replies.
+            // Redis would finish an earlier blocking command first, and then close without writing the pending replies. Do the same.
             ForwardOutcome::Disconnect => {
                 dedicated.state.modes.set_reply_mode(ReplyMode::Off);
                 conn.drain().await?;
@@ -28,7 +28,7 @@ pub async fn forward_step_on_dedicated(conn: &mut Connection, command: &[u8], fr
         }
     }
     let argv = split_args(command);
-    // A redirect target needs a dedicated link that the upstream can name. If the check is rejected, the real command will be too.
+    // Give the `REDIRECT` target a dedicated link first. A rejection is ignored, because the real command will be rejected too.
     if is_client_tracking(&argv)
         && conn.dedicated().is_some_and(|dedicated| dedicated.state.is_multi && !dedicated.is_relay)
     {
@@ -54,7 +54,7 @@ pub async fn forward_step_on_dedicated(conn: &mut Connection, command: &[u8], fr
     if let Some((recheck, db)) = dedicated.recheck.as_mut().zip(selected_db(&argv, databases)) {
         recheck.record_select(db);
     }
-    // Redis 8.2 omits the error of a `HELLO` if another command has already arrived after it.
+    // Wait for the reply before sending more: Redis 8.2 omits the error of a `HELLO` if another command has already arrived.
     conn.await_known_state().await?;
     if claimed.is_some() {
         conn.auth.acquire_permit(true)?;

@@ -20,7 +20,8 @@ use lockgate_store::{StoreError, companion};
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 
-/// Maximum attempts. A command is retried if the lock changes (for example, by a renewal) or the link breaks before it ran.
+/// Maximum attempts of a `LOCK.GUARD`. It retries if the lock changes (for example, by a renewal) or the link breaks before the command
+/// ran.
 const ATTEMPTS_MAX: u32 = 8;
 
 /// Connection commands that change no state, but still cannot be guarded.
@@ -50,7 +51,7 @@ pub async fn run_guard(conn: &mut Connection, guard: GuardArgs) -> StepResult {
     }
     let entry = guard.command.first().and_then(|name| table.find(name));
     let mut key = conn.key().clone();
-    // The upstream authorizes a script's commands as the mirror user. Any other command was authorized locally.
+    // Only a script needs the mirror user (the upstream copy of the client's user). Lockgate has already authorized other commands.
     if conn.auth.is_mirrored() && entry.is_none_or(|entry| entry.handling != Handling::Script) {
         key.identity = Identity::Service;
     }
@@ -90,7 +91,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Succeeds once the client has its reply. A command that is not `is_known` may leave state on the link.
+    /// Runs the guarded command and replies to the client. After an unknown command, which may leave state, the link is not reused.
     async fn run(&mut self, conn: &mut Connection, guard: &GuardArgs, is_known: bool) -> Result<(), GuardError> {
         // Read enough for any owner name but no more, because the key may be a large data value.
         let end = BUFFERED_REQUEST_MAX_BYTES.to_string();
@@ -206,7 +207,7 @@ fn invalid_reply(error: impl std::error::Error + Send + Sync + 'static) -> Guard
     GuardError::Link(io::Error::other(error))
 }
 
-/// The error line if the lock is not held under the given fence.
+/// The error line if the lock is not held with the fencing token that `guard` names.
 fn fence_error(lock_service: &LockService, db: Db, guard: &GuardArgs, value: &[u8], pttl: &[u8]) -> Option<String> {
     let GuardArgs { key, fence: Fence(expected_fence), .. } = guard;
     let key = LockKey::from_shared_name(db, key.clone());
@@ -217,7 +218,7 @@ fn fence_error(lock_service: &LockService, db: Db, guard: &GuardArgs, value: &[u
         return Some(format!("FENCED stale token {expected_fence}: '{key}' is not held"));
     }
     match LockValue::parse(value) {
-        // An unconfirmed claim does not count as a hold.
+        // A claim (a short, unconfirmed reservation of the lock) does not count as a hold.
         Some(fields) if fields.fence.0 == *expected_fence && !fields.is_claim => None,
         Some(_) => Some(format!("FENCED invalid token {expected_fence}: '{key}' is not held under it")),
         None if pttl == -1 && !lock_service.is_lock_key(&key) => Some(StoreError::NotALock(key).to_string()),

@@ -23,7 +23,7 @@ pub use self::stand_ins::{
 /// The result of a command that Lockgate executes itself.
 pub struct LocalReply {
     pub reply: Vec<u8>,
-    /// The command has ended its own client's connection, which is closed after the reply.
+    /// The command has killed its own client, so the connection is closed after the reply.
     pub closes_connection: bool,
 }
 

@@ -10,11 +10,11 @@ use lockgate_resp::commands::{IntrospectionPlan, plan};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
 
-/// Runs an `INFO` that requests the `lockgate` section. The upstream ignores that name. If it denies `INFO`, Lockgate's section is withheld
-/// too.
+/// Runs an `INFO` that requests the `lockgate` section, which Lockgate appends to the upstream's reply. If the upstream denies `INFO`, the
+/// client does not get the section either.
 pub async fn run_info(conn: &mut Connection, command: &[u8]) -> StepResult {
     let (worker, auth) = (conn.worker(), &conn.auth);
-    // During an outage the section alone is available to every client that may run LOCK.HEALTH.
+    // During an outage, every client that may run `LOCK.HEALTH` can still get `INFO lockgate`.
     let reply = if let Some((_, could_run_info)) =
         worker.router.available_master().offline_info_permission(&auth.key().identity)
         && (could_run_info || auth.account().is_some())
@@ -50,7 +50,7 @@ pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], ar
 
 /// Runs `ACL DELUSER` for the upstream's users, outside a transaction.
 pub async fn run_deluser(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
-    // In these cases only the client's current link has the right permissions.
+    // If the client is unauthenticated or its user is unknown, only its current link has the right permissions.
     if conn.auth.must_authenticate() || conn.is_user_unknown() {
         return conn.forward_stateless(command, None).await;
     }

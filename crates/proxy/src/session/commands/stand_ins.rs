@@ -1,6 +1,6 @@
-//! Local commands on a dedicated link. `HELLO`, `AUTH` and `SELECT` are forwarded, and take effect when the upstream accepts them. Inside
-//! `MULTI`, other local commands are replaced by a *stand-in*: a harmless command with the same permissions, arity and errors. When the
-//! `EXEC` reply shows that the stand-in ran, Lockgate applies the real effect or substitutes its own reply.
+//! Commands that Lockgate handles itself, on a dedicated link. `HELLO`, `AUTH` and `SELECT` are forwarded, and take effect when the
+//! upstream accepts them. Inside `MULTI`, the others are replaced by a harmless placeholder with the same permissions, arity and errors.
+//! When the `EXEC` reply shows that the placeholder ran, Lockgate applies the real effect or substitutes its own reply.
 
 use std::fmt::Display;
 
@@ -24,11 +24,11 @@ pub const RESERVED_CHANNEL_ERROR: &str =
 /// A `CLIENT REPLY` that changes nothing, used as a permission check.
 pub const REPLY_STAND_IN: &[u8] = b"*3\r\n$6\r\nCLIENT\r\n$5\r\nREPLY\r\n$2\r\nON\r\n";
 
-/// The request that is sent upstream for a command, and its effect on success.
+/// The request that is sent upstream in place of a client's command, and the effect to apply if it succeeds.
 type StandIn = (Vec<u8>, CommandEffect);
 
-/// Sends a local command or its stand-in on the dedicated link, if the upstream has to apply it, queue it (`MULTI`) or reject it (RESP2
-/// subscriber). Returns `false` if Lockgate has to answer it instead. No replies may be pending.
+/// Sends a command that Lockgate normally handles, or its placeholder, on the dedicated link, if the upstream has to apply, queue (`MULTI`)
+/// or reject it (RESP2 subscriber). Returns `false` if Lockgate has to answer it instead. No replies may be pending.
 pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, command: &[u8]) -> bool {
     let args = split_args(command);
     let name = args.first().copied().unwrap_or_default();
@@ -87,8 +87,8 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
     true
 }
 
-/// The effect of a local command on a relay link, where it is forwarded unchanged. Returns `None` if Lockgate still handles it. That
-/// includes `CLIENT REPLY`, because state tracking needs every reply.
+/// The effect of a command that relay mode forwards unchanged instead of emulating it. Returns `None` if Lockgate handles the command even
+/// in relay mode, such as `CLIENT REPLY`: Lockgate needs every reply to track the connection state.
 fn relay_effect(local: LocalCommand, args: &[&[u8]]) -> Option<CommandEffect> {
     let is_subcommand = |name: &[u8]| args.get(1).is_some_and(|subcommand| subcommand.eq_ignore_ascii_case(name));
     match local {
@@ -99,7 +99,7 @@ fn relay_effect(local: LocalCommand, args: &[&[u8]]) -> Option<CommandEffect> {
     }
 }
 
-/// The effect of a local command that is forwarded unchanged.
+/// The effect that a forwarded `HELLO`, `SELECT`, `AUTH` or `RESET` has on the session.
 fn session_effect(local: LocalCommand, args: &[&[u8]]) -> CommandEffect {
     let change = match (local, args) {
         (LocalCommand::Hello, _) => return Hello::parse(args).into(),
@@ -125,7 +125,7 @@ pub fn setting_effect(args: &[&[u8]]) -> CommandEffect {
     }
 }
 
-/// The stand-in for a `CLIENT` command in a transaction, or the error that rejects it.
+/// The request to queue upstream for a `CLIENT` command in a transaction, or the error that rejects the command.
 fn client_stand_in(
     client: &Client,
     dedicated: &DedicatedBackend,
@@ -136,7 +136,7 @@ fn client_stand_in(
     if let Some(call) = ClientSubcommand::parse(args)
         && !(injected_bug("forward-queued-client-id") && call == ClientSubcommand::Id)
     {
-        // Truncate names: they are not sent upstream, so nothing else limits the memory that they use here.
+        // Truncate client names: they are stored here until `EXEC` and never sent upstream, so nothing else limits their size.
         let is_naming = matches!(call, ClientSubcommand::SetName(_) | ClientSubcommand::SetInfo(..));
         let to_stored_arg = |arg: &&[u8]| Box::from(if is_naming { truncate_name(arg) } else { arg });
         let request = match call {
@@ -160,14 +160,14 @@ fn client_stand_in(
                 Some((_, redirect)) => (redirect.with_unused_id(), CommandEffect::Plain),
             }
         }
-        // An upstream that accepted this would redirect clients past Lockgate.
+        // If the upstream accepted this subcommand, its notifications would send clients directly to upstream servers.
         (b"maint_notifications", _) => return Err(unknown_subcommand_error(subcommand.escape_ascii())),
         _ => (command.to_vec(), setting_effect(args)),
     })
 }
 
-/// The stand-in for `CLIENT LIST`. It includes this client's link if the filters allow, because the link's state during `EXEC` differs from
-/// its state afterwards.
+/// The request to queue upstream for `CLIENT LIST`. It also lists this client's own link if the filters allow, because the link's state
+/// during `EXEC` cannot be queried afterwards.
 fn list_stand_in(link_id: u64, args: &[&[u8]], filters: &[&[u8]]) -> Vec<u8> {
     let id = link_id.to_string();
     let is_id_list = |ids: &[&[u8]]| !ids.is_empty() && ids.iter().all(|id| number::parse(id).is_some());

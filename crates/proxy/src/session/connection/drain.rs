@@ -1,4 +1,4 @@
-//! Waits for a connection's pending replies, and produces the elements of an `EXEC` reply that belong to local commands.
+//! Waits for a connection's pending replies, and fills in the `EXEC` elements of the commands that Lockgate executes itself.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -20,7 +20,7 @@ impl Connection {
         self.verify_failed_hello().await
     }
 
-    /// Drains the pending replies if one of them could change how the next command is handled.
+    /// Waits for the pending replies if one of them could change how the next command is handled.
     pub async fn await_known_state(&mut self) -> Result<(), Disconnected> {
         let is_known = self.dedicated().is_none_or(|dedicated| dedicated.state.is_state_known());
         if is_known { Ok(()) } else { self.drain().await }
@@ -44,10 +44,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Waits for all pending replies. Returns `false` early if a local command in an `EXEC` reply is due.
+    /// Waits for all pending replies. Returns `false` early if Lockgate must execute a queued command to continue an `EXEC` reply.
     async fn poll_until_drained(&mut self) -> Result<bool, Disconnected> {
         let output = self.client.output.clone();
-        // Boxed on demand, because this future is part of nearly every step's.
+        // Boxed on demand to keep this future small, because nearly every command handler embeds it.
         let mut closed = None;
         poll_fn(|cx| {
             self.client.try_flush(cx)?;
@@ -72,7 +72,7 @@ impl Connection {
         .await
     }
 
-    /// Runs the local command whose stand-in was reached in the `EXEC` reply, and sends its reply as that element.
+    /// Executes the queued command whose placeholder is next in the `EXEC` reply, and sends the result in its place.
     pub async fn run_due_command(&mut self) -> Result<(), Disconnected> {
         let Some((argv, upstream_reply)) = self.dedicated_mut().and_then(DedicatedBackend::take_due_command) else {
             return Ok(());
@@ -86,7 +86,7 @@ impl Connection {
                 upstream_reply.into()
             }
         };
-        // Redis closes a connection after writing its pending output, such as the start of this reply. Without output it stays open.
+        // Redis closes a self-killed client only after writing output to it. With replies off, the connection therefore stays open.
         if closes_connection && self.dedicated().is_none_or(|dedicated| !dedicated.state.is_receiving_replies()) {
             return self.wait_for_client_close().await;
         }
@@ -99,7 +99,7 @@ impl Connection {
         }
         self.apply_changes();
         if is_deleted {
-            // The upstream finishes the transaction, and runs nothing after it.
+            // The client has deleted its own user. As in Redis, the transaction finishes, and then the connection is closed.
             Box::pin(self.await_pending_replies()).await?;
             return self.close().await;
         }
@@ -114,8 +114,8 @@ impl Connection {
         self.while_connected(Box::pin(execute_subcommand(self, call, upstream_reply))).await
     }
 
-    /// Finishes a transaction in which the client closed its own connection. The remaining local commands run, but nothing more is sent to
-    /// the client.
+    /// Finishes a transaction in which the client killed its own connection. Lockgate still executes the remaining queued commands, but
+    /// sends nothing more to the client.
     async fn finish_transaction_silently(&mut self) -> Result<(), Disconnected> {
         while let Some(dedicated) = self.dedicated_mut() {
             dedicated.state.modes.mute();
@@ -141,7 +141,7 @@ impl Connection {
         self.close().await
     }
 
-    /// Asks the upstream what a failed `HELLO` has changed, before anything depends on it.
+    /// Asks the upstream whether a failed `HELLO` has changed the user or client name, before a later command depends on them.
     pub async fn verify_failed_hello(&mut self) -> Result<(), Disconnected> {
         match self.dedicated().is_some_and(|dedicated| dedicated.state.changes.has_unverified()) {
             true => Box::pin(self.query_user_and_name()).await,
@@ -149,7 +149,7 @@ impl Connection {
         }
     }
 
-    /// Does nothing inside a transaction, where all commands go to the dedicated link anyway.
+    /// Reads the link's user and client name from the upstream. Skipped inside a transaction, whose commands use this link anyway.
     async fn query_user_and_name(&mut self) -> Result<(), Disconnected> {
         self.await_pending_replies().await?;
         let can_query =

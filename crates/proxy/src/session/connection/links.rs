@@ -32,26 +32,26 @@ impl Connection {
         self.acquire_dedicated(reason).await?.map_err(|error| StepError::no_link_for(reason, error))
     }
 
-    /// Opens the link that a relay session keeps for its lifetime.
+    /// Opens the upstream link that a session in relay mode keeps for its whole lifetime.
     pub async fn begin_relay(&mut self) -> StepResult {
         let link = self.while_connected(self.worker().router.clone().open_relay_link(self.key())).await??;
         self.use_dedicated(link, true);
         Ok(())
     }
 
-    /// `link` must be idle, and no replies may be pending.
+    /// Makes `link` the session's dedicated link. It must be idle, and no replies may be pending.
     fn use_dedicated(&mut self, link: DedicatedLink, is_relay: bool) {
         let had_big_reply = matches!(&self.backend, Backend::Shared(links) if links.had_big_reply);
         let dedicated = DedicatedBackend::new(link, is_relay, had_big_reply, &self.client, &self.auth);
         self.backend = Backend::Dedicated(Box::new(dedicated));
     }
 
-    /// Runs an administrative command on the master, apart from the links that it could stall or close. It needs no database.
+    /// Runs an administrative command on a separate link to the master, in database 0, because it could stall or close links in use.
     pub async fn run_admin_command(&mut self, command: &[u8]) -> StepResult<Vec<u8>> {
         self.call_on_separate_link(Router::master, LinkKey { db: 0, ..self.key().clone() }, command).await
     }
 
-    /// Runs a command on a separate link with the settings `key`, which is reused only if the command fails.
+    /// Runs a command on a separate link with the settings `key`. The link is reused only if the command fails, and so changed nothing.
     pub async fn call_on_separate_link(
         &mut self,
         server: PickServer,

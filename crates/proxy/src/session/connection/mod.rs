@@ -19,7 +19,7 @@ use crate::worker::{Worker, spawn_with_result};
 use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::link::Sink;
 
-/// The I/O of a session, as its command handlers see it.
+/// A client's socket, authentication state and upstream links, as command handlers use them.
 pub struct Connection {
     pub client: Client,
     pub input: ClientInput,
@@ -56,7 +56,7 @@ impl Connection {
         self.auth.set_key(key);
     }
 
-    /// Like [`Connection::set_key`], after the dedicated link, if any, has also been switched to `key`.
+    /// Records that the upstream has switched the dedicated link, if any, to `key`, and uses `key` for further commands.
     pub fn rekey(&mut self, key: LinkKey) {
         if let Some(dedicated) = self.dedicated_mut() {
             dedicated.rekey(key.clone());
@@ -85,7 +85,7 @@ impl Connection {
         self.dedicated_mut().is_none_or(|dedicated| dedicated.state.take_reply_permission())
     }
 
-    /// Sends a local reply, unless `CLIENT REPLY` suppresses it. No replies may be pending.
+    /// Sends a reply that Lockgate generated, unless `CLIENT REPLY` suppresses it. No replies may be pending.
     pub fn send_reply(&mut self, reply: &[u8]) {
         if self.take_reply_permission() {
             self.client.output.send(reply);
@@ -166,12 +166,12 @@ impl Connection {
         let key = (!accepted.is_empty()).then(|| self.auth.apply_changes(accepted));
         if let Some(key) = key.filter(|key| key != self.key()) {
             self.rekey(key);
-            // The client already has its reply, as for an `AUTH` inside a transaction.
+            // The reply to the login is already sent, so a client over its user's connection limit is closed without an error.
             if self.auth.acquire_permit(true).is_err() {
                 self.info().signal(ControlRequest::Kill);
             }
         }
-        // Published last: other threads trust the profile's user as soon as the status no longer says that it is unverified.
+        // Publish the status last: once it shows the user as verified, other threads trust the user name in the client's profile.
         if let Some(dedicated) = self.dedicated() {
             dedicated.state.publish(&self.info().status);
         }
@@ -188,7 +188,7 @@ impl Connection {
         }
     }
 
-    /// Starts over on shared links, and gives up any dedicated link. No replies may be pending.
+    /// Switches the session to shared links, and releases its dedicated link if it has one. No replies may be pending.
     pub fn use_shared_links(&mut self) {
         let shared = Backend::Shared(SharedLinks::new(&self.client, self.auth.key()));
         if let Backend::Dedicated(dedicated) = std::mem::replace(&mut self.backend, shared) {
@@ -196,7 +196,7 @@ impl Connection {
         }
     }
 
-    /// Tells the client why a step ended early. Fails if the connection has to be closed.
+    /// Tells the client why its command failed. Returns an error if the connection has to be closed.
     pub async fn report(&mut self, error: StepError) -> Result<(), Disconnected> {
         match error {
             StepError::Disconnected => return Err(Disconnected),

@@ -1,4 +1,4 @@
-//! Decides about a command that is too big to wait for its end.
+//! Authorizes a command that is too big to buffer, from its first bytes.
 
 use super::pass::{Flow, Pause};
 use crate::wire::BUFFERED_REQUEST_MAX_BYTES;
@@ -8,7 +8,7 @@ use lockgate_core::domain::Db;
 /// A command that is still incomplete after this many bytes is streamed over a dedicated link.
 pub const BIG_REQUEST_BYTES: usize = 64 << 10;
 
-/// The authorization state of an incomplete big command of a Lockgate user.
+/// The ACL decision for a big command of a Lockgate user that has not fully arrived.
 #[derive(Default)]
 pub enum BigRequestAuth {
     #[default]
@@ -39,13 +39,13 @@ impl BigRequestAuth {
         None
     }
 
-    /// Ends the command. Returns its denial, if it was denied.
+    /// Resets the decision once the command has fully arrived. Returns the denial, if there was one.
     pub fn finish(&mut self) -> Option<Box<Refusal>> {
         if let BigRequestAuth::Denied(refusal) = std::mem::take(self) { Some(refusal) } else { None }
     }
 }
 
-/// Waits for more of the command that starts with `bytes`, unless it is too long to buffer.
+/// Fails if the incomplete command in `bytes` is too long to buffer.
 pub fn keep_buffering(bytes: &[u8]) -> Flow {
     if bytes.len() > BUFFERED_REQUEST_MAX_BYTES { Err(Pause::TooLong.into()) } else { Ok(()) }
 }

@@ -13,7 +13,7 @@ use lockgate_acl::Permitted;
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
 
-/// One pass over the client's input.
+/// Forwards one chunk of a client's input on its dedicated link.
 pub struct DedicatedPass<'a> {
     pub context: PassContext<'a>,
     pub scanner: &'a mut RequestScanner,
@@ -23,9 +23,9 @@ pub struct DedicatedPass<'a> {
 }
 
 impl DedicatedPass<'_> {
-    /// Also returns the number of bytes consumed.
+    /// Forwards the commands in `bytes`. Returns the number of bytes consumed, and why forwarding stopped.
     pub fn run(mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Flow) {
-        // An outdated upstream identity is switched as soon as the link allows.
+        // If the client's permissions need another upstream identity, switch it as soon as the link can take an `AUTH`.
         if self.context.auth.needs_identity_sync()
             && self.dedicated.state.is_state_known()
             && self.dedicated.accepts_internal_commands()
@@ -38,7 +38,7 @@ impl DedicatedPass<'_> {
         (bytes.len() - rest.len(), flow)
     }
 
-    /// Advances `rest` past what was consumed.
+    /// Forwards the commands in `rest`, and advances `rest` past them.
     fn forward(&mut self, rest: &mut &[u8]) -> Flow {
         if self.dedicated.modes().is_opaque {
             self.dedicated.link.push(std::mem::take(rest));
@@ -77,13 +77,13 @@ impl DedicatedPass<'_> {
         Ok(())
     }
 
-    /// Starts to stream the big command that begins with `bytes`, or denies it, unless all of it is needed first.
+    /// Starts to stream the big command that begins with `bytes`, or denies it. Does nothing if the decision needs the whole command.
     fn try_start_streaming(&mut self, bytes: &[u8]) {
         let PassContext { auth, table, filter, authorizer, .. } = self.context;
         let name = self.scanner.pending_name().and_then(|range| bytes.get(range)).unwrap_or_default();
         let count = self.scanner.pending_args();
         let may_be_intercepted = self.may_be_answered_locally() && filter.may_intercept(table, name, count, bytes);
-        // `NX` can only appear after the value.
+        // Keep buffering a possible lock command: the `NX` of a `SET` arrives only after the value.
         if bytes.len() <= BUFFERED_REQUEST_MAX_BYTES
             && (may_be_intercepted || filter.may_need_quorum(table, name, bytes))
         {
@@ -99,8 +99,8 @@ impl DedicatedPass<'_> {
         }
     }
 
-    /// Stops if the next part of a streamed command names a lock key of a quorum. Such a command must stay incomplete, because it would run
-    /// on one master.
+    /// Fails if the next part of a streamed command names a lock key of a quorum. The command must never be completed, because it would run
+    /// on only one master.
     fn check_streamed_keys(&mut self, part: &[u8]) -> Flow {
         let scanner = self.streamed_keys.as_mut().zip(self.context.filter.quorum_rules());
         if scanner.is_some_and(|(keys, rules)| keys.scan(part, rules)) { Err(Pause::TooLong.into()) } else { Ok(()) }
@@ -139,12 +139,12 @@ impl DedicatedPass<'_> {
         Ok(())
     }
 
-    /// Whether Lockgate may answer the next command. While the state is unknown, a pending reply decides that.
+    /// Whether Lockgate may answer the next command itself. Also true while a pending reply could still change the connection state.
     fn may_be_answered_locally(&self) -> bool {
         self.dedicated.may_intercept() || !self.dedicated.state.is_state_known()
     }
 
-    /// Whether `command` must run as a step, because Lockgate may have to answer it.
+    /// Whether `command` must run alone, after all earlier replies, because Lockgate may have to answer it.
     fn needs_step(&self, command: &[u8], frame: &Permitted) -> bool {
         let PassContext { table, filter, authorizer, .. } = self.context;
         let (name, state) = (&command[frame.name.clone()], &self.dedicated.state);

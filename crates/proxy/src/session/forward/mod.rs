@@ -18,7 +18,7 @@ use super::locks::{SetNxFilter, StreamedKeyScanner};
 use super::{Backend, Connection, LockClient};
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
 
-/// The flow control of one session's forwarded commands.
+/// Forwards one session's commands, and keeps the flow-control state between reads.
 #[derive(Default)]
 pub struct Forwarder {
     window: ReplyWindow,
@@ -72,7 +72,7 @@ impl Forwarder {
         flow
     }
 
-    /// Forwards the complete commands in `bytes`. Also returns the number of bytes consumed.
+    /// Forwards the complete commands in `bytes`. Returns the number of bytes consumed, and why forwarding stopped.
     fn forward(
         &mut self,
         cx: &mut Context<'_>,

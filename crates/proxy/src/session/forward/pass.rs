@@ -1,4 +1,4 @@
-//! What a pass over the client's input is given, and the reasons for which it stops.
+//! The inputs that both forwarders need, and the reasons for which forwarding stops.
 
 use crate::session::locks::SetNxFilter;
 use crate::session::{Auth, Client, ClientOutput};
@@ -8,7 +8,7 @@ use lockgate_resp::commands::{CommandTable, DedicatedReason};
 use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::request::RequestFrame;
 
-/// The settings that hold for one pass over the client's input.
+/// The session state that stays fixed while one chunk of client input is forwarded.
 #[derive(Clone, Copy)]
 pub struct PassContext<'a> {
     pub client: &'a Client,
@@ -22,7 +22,7 @@ pub struct PassContext<'a> {
 
 /// Something that the session has to handle before it forwards more commands.
 pub enum Pause {
-    /// The next command runs as a step. A `LOCK.*` command may have been parsed already.
+    /// The next command must run alone, after all earlier replies. A `LOCK.*` command may come with its parsed form.
     Step(RequestFrame, Option<Box<LockRequest>>),
     /// The next command is incomplete and large enough to be streamed.
     BigRequest,
@@ -31,9 +31,9 @@ pub enum Pause {
     ProtocolError(ProtocolError),
     /// A command that must be buffered is too long.
     TooLong,
-    /// The next element of an `EXEC` reply has to be produced locally.
+    /// Lockgate must execute a queued command itself to produce the next element of an `EXEC` reply.
     LocalCommandDue,
-    /// The admission check or an identity sync has to run first.
+    /// Lockgate must first check whether the upstream requires a password, or update the client's upstream identity.
     NeedsAdmission,
 }
 
@@ -53,7 +53,7 @@ impl From<Pause> for Stop {
     }
 }
 
-/// Stops until at most `pending` replies are outstanding.
+/// Stops forwarding until at most `pending` replies are outstanding.
 pub fn wait_for_replies(output: &ClientOutput, pending: u64) -> Flow {
     output.wake_when_pending(pending);
     Err(Stop::Wait)

@@ -1,4 +1,4 @@
-//! Forwards runs of stateless commands unchanged on a shared link, with pipelined lock calls and denials in between.
+//! Forwards stateless commands unchanged on a shared link, and handles the lock calls and denied commands between them.
 
 use std::ops::Range;
 use std::task::{Context, Poll};
@@ -25,26 +25,25 @@ struct CommandRun<'a> {
     start: usize,
     end: usize,
     count: u32,
-    /// The position of the last command's name in `bytes`.
+    /// The range of the last command's name in `bytes`.
     last_name: Range<usize>,
 }
 
 impl CommandRun<'_> {
-    /// Extends the run by the next command.
     fn include(&mut self, frame: &Permitted) {
         self.last_name = self.end + frame.name.start..self.end + frame.name.end;
         self.end += frame.len;
         self.count += 1;
     }
 
-    /// Skips the next `len` bytes and starts a new run after them.
+    /// Skips the next `len` bytes and starts a new span after them.
     fn skip(&mut self, len: usize) {
         self.end += len;
         self.start = self.end;
     }
 }
 
-/// One pass over the client's input.
+/// Forwards one chunk of a client's input on a shared link.
 pub struct SharedPass<'a> {
     pub context: PassContext<'a>,
     pub scanner: &'a mut RequestScanner,
@@ -55,7 +54,7 @@ pub struct SharedPass<'a> {
 }
 
 impl SharedPass<'_> {
-    /// Also returns the number of bytes consumed.
+    /// Forwards the commands in `bytes`. Returns the number of bytes consumed, and why forwarding stopped.
     pub fn run(mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, Flow) {
         let mut run = CommandRun { bytes, start: 0, end: 0, count: 0, last_name: 0..0 };
         let flow = self.check_ready(cx, bytes).and_then(|()| self.forward(cx, &mut run));
@@ -80,7 +79,7 @@ impl SharedPass<'_> {
         match (self.links.check_reply_load(output), &self.links.link) {
             (Some(_), _) if output.pending_replies() > 0 => wait_for_replies(output, 0),
             (Some(reason), _) => Err(Pause::NeedsDedicatedLink(reason).into()),
-            // The link still has pending replies, which later commands must not overtake on another link.
+            // The current link takes no more commands but still owes replies. Wait, or commands on another link could overtake them.
             (None, Some(link)) if !link.is_usable() => wait_for_replies(output, 0),
             (None, _) => check_shared_capacity(cx, client, auth, self.links, self.window),
         }
@@ -122,7 +121,7 @@ impl SharedPass<'_> {
             };
             match filter.route(table, command, &frame) {
                 Route::Other(Handling::Shared) if is_plain => run.include(&frame),
-                // A script waits for the replies to plain commands. Commands after it stay on its lane, which keeps their order.
+                // Scripts use separate links, so a script first waits for earlier replies. Later commands follow on its link, in order.
                 Route::Other(Handling::Script) if is_plain => {
                     if self.links.lane != Lane::Scripts && (run.count > 0 || client.output.pending_replies() > 0) {
                         *self.scanner = RequestScanner::new();
@@ -168,7 +167,7 @@ impl SharedPass<'_> {
         }
     }
 
-    /// Sends the commands in `run`. If that is not possible yet, resets the scanner so that they are parsed again.
+    /// Sends the collected commands. If that is not possible yet, resets the scanner so that they are parsed again.
     fn send_run(&mut self, cx: &mut Context<'_>, run: &mut CommandRun<'_>) -> Flow {
         if run.count > 0 {
             let PassContext { client, auth, .. } = self.context;
@@ -196,7 +195,7 @@ impl SharedPass<'_> {
         output.poll_flush(cx);
     }
 
-    /// Handles an incomplete big command that follows `run`.
+    /// Authorizes a big command that has not fully arrived, and then streams, buffers or discards it.
     fn on_incomplete_big_request(&mut self, cx: &mut Context<'_>, run: &mut CommandRun<'_>) -> Flow {
         let (rest, db) = (&run.bytes[run.end..], self.context.auth.key().db);
         if self.big_request.authorize(self.context.authorizer, rest, self.scanner.pending_args(), db).is_some() {
@@ -212,7 +211,7 @@ impl SharedPass<'_> {
         Ok(())
     }
 
-    /// Sends `run`, and starts the command after it as a pipelined lock call. Returns the room that is left in the reply window.
+    /// Sends the collected commands, and starts the next one as a pipelined lock call. Returns how many more commands may be sent.
     fn forward_lock_call(
         &mut self,
         cx: &mut Context<'_>,
@@ -242,7 +241,7 @@ impl SharedPass<'_> {
         }
     }
 
-    /// Waits for room in the reply window. If the commands were already answered with errors, it only yields.
+    /// Waits until enough replies have arrived to send more. Only yields if Lockgate has already answered the commands with errors.
     fn wait_for_window(&mut self, cx: &mut Context<'_>) {
         let (output, pending) = (&self.context.client.output, self.window.mark_full());
         if output.pending_replies() <= pending {
@@ -253,7 +252,7 @@ impl SharedPass<'_> {
     }
 }
 
-/// Why a command is not added to the current run.
+/// Why a command is not forwarded together with the commands before it.
 enum NotForwarded {
     Step(RequestFrame),
     /// The command is empty, or was denied.
@@ -269,7 +268,7 @@ pub fn check_shared_capacity(
     window: &mut ReplyWindow,
 ) -> Flow {
     let output = &client.output;
-    // A waiting `lock.lost` push goes out first.
+    // Stop sending until the pending replies have arrived, so that a waiting `lock.lost` push can go out.
     if output.pending_replies() > 0 && client.keepalives.has_lost() && auth.key().resp == Resp::V3 {
         return wait_for_replies(output, 0);
     }

@@ -1,17 +1,17 @@
 //! Limits a session's pending replies on shared links. Reply sizes are unknown in advance, and unread replies must be buffered because the
 //! link keeps serving others. The window therefore starts small, and grows for a client that fills it and gets short replies.
 
-/// The initial and minimum window, in replies. Most pipelines are shorter.
+/// The initial and minimum limit on a session's pending replies. Most pipelines are shorter.
 const INITIAL_SIZE: u64 = 64;
-/// The maximum window, in replies.
+/// The largest limit on a session's pending replies.
 const MAX_SIZE: u64 = 4096;
-/// Limit on the window size multiplied by the recent mean reply size.
+/// Limit on the expected bytes of a session's pending replies: their number times the recent mean reply size.
 const EXPECTED_REPLY_BYTES_MAX: u64 = 4 << 20;
 
 /// The adaptive limit on one session's pending replies.
 pub struct ReplyWindow {
     size: u64,
-    /// The window has blocked the session since the last resize.
+    /// The session has reached its limit of pending replies since the last resize.
     was_full: bool,
 }
 
@@ -33,7 +33,7 @@ impl ReplyWindow {
         self.size / 2
     }
 
-    /// If the window was full, doubles it, capped according to the mean size of the recent replies.
+    /// Doubles the window if it was full. Large recent replies cap the new size, and can shrink it.
     pub fn resize(&mut self, mean_reply_bytes: impl FnOnce() -> Option<u64>) {
         if !std::mem::take(&mut self.was_full) {
             return;

@@ -1,5 +1,5 @@
-//! Lock commands that follow one another on a shared link, from one session or from many, leave as one script. The link holds the open
-//! batch until it writes or is given another request, so batching adds no delay and keeps the order of all requests.
+//! Combines consecutive lock commands on a shared link, from one session or many, into one script. The link holds the batch only until its
+//! next write or its next other request, so batching adds no delay and keeps the order of all requests.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
@@ -15,17 +15,16 @@ use lockgate_upstream::link::Link;
 use lockgate_upstream::link::deferred::{Batching, Deferred};
 use lockgate_upstream::link::scripts::PipelinePosition;
 
-/// Room for a typical pipeline's calls, so that a batch's recipients are allocated once.
+/// Initial capacity of a batch, in lock calls. It fits a typical pipeline without reallocation.
 const INITIAL_RECIPIENTS: usize = 16;
 
-/// A batch that has not been sent yet.
 pub struct OpenBatch {
     lock_service: Arc<LockService>,
     link: Rc<Link>,
     caller: LinkCaller,
     pub position: Rc<PipelinePosition>,
     pub batch: Batch,
-    /// One for each call in `batch`.
+    /// Where to send the reply to each lock call in `batch`, in order.
     pub recipients: Vec<Recipient>,
 }
 
@@ -54,7 +53,7 @@ impl OpenBatch {
             return None;
         }
         open.or_else(|| {
-            // The batch may be sent while the router is switching masters, and must not query the router then.
+            // Fix the master now: the batch may be sent during a failover, when the router must not be queried.
             let (caller, position) = callers.client.pin_to_current_master().pipelined_on(link);
             let (batch, lock_service, link) = (lock_service.new_batch(), lock_service.clone(), link.clone());
             let recipients = Vec::with_capacity(INITIAL_RECIPIENTS);
@@ -62,7 +61,8 @@ impl OpenBatch {
         })
     }
 
-    /// Leaves the batch open on its `link` if further calls can join it. `is_followed` means that another command is likely to follow.
+    /// Leaves the batch on `link` if more calls can join it, or else sends it. `is_followed` means that another command is likely to
+    /// follow.
     pub fn defer_or_send(self: Box<Self>, link: &Link, is_followed: bool) {
         // In a cluster the keys of a script have to share a slot, so each call is sent separately.
         if link.stream().is_none() && link.is_master_identified() {
@@ -76,8 +76,8 @@ impl OpenBatch {
     }
 }
 
-/// Checks whether `link` may batch. Runs once per link, when two calls first coincide on it. Until the result arrives, each call is a
-/// separate script.
+/// Asks the upstream whether `link` may run batched lock scripts. Runs once per link, when two lock calls could first be combined. Until
+/// the result arrives, each call is a separate script.
 fn probe_batching_allowed(lock_service: Arc<LockService>, link: Rc<Link>, caller: &LinkCaller) {
     link.set_batching(Batching::Off);
     let (caller, _) = caller.clone().pipelined_on(&link);
@@ -114,7 +114,7 @@ fn complete_batch(lock_service: &LockService, mut replies: BatchReplies, recipie
     for session_recipients in recipients.chunk_by(|one, next| Rc::ptr_eq(&one.callers, &next.callers)) {
         let (pipelined, callers) = (session_recipients[0].pipelined.upgrade(), &session_recipients[0].callers);
         let keepalives = pipelined.as_ref().map(|pipelined| pipelined.keepalives.clone()).unwrap_or_default();
-        // The authorizer only filters listings, and these calls list nothing.
+        // The authorizer is used only to filter lists of locks, which batched calls never return.
         let context = callers.request_context(keepalives, Authorizer::Upstream);
         for recipient in session_recipients {
             let result = catch_unwind(AssertUnwindSafe(|| {

@@ -1,4 +1,4 @@
-//! The upstream callers with which a session's lock scripts are sent.
+//! The handles through which a session sends its lock scripts upstream.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::links::pools::Lane;
 use lockgate_upstream::router::Router;
 
-/// One caller with the client's identity and one with Lockgate's.
+/// A session's two handles for sending lock scripts upstream: one with the client's identity and one with Lockgate's.
 pub struct LockCallers {
     pub client: LinkCaller,
     service: LinkCaller,
@@ -37,7 +37,7 @@ impl LockCallers {
 
     fn new(client: &Client, auth: &Auth) -> LockCallers {
         let (router, &LinkKey { db, resp, .. }) = (&client.worker.router, auth.key());
-        // A Lockgate user was authorized locally, so Lockgate's identity replaces its mirror.
+        // Lockgate has already authorized its own user, so the script runs as Lockgate instead of as the user's upstream copy.
         let identity = if auth.is_mirrored() { Identity::Service } else { auth.key().identity.clone() };
         LockCallers {
             // Lockgate parses the script replies itself, so RESP2 works for any client protocol.
@@ -51,7 +51,7 @@ impl LockCallers {
         }
     }
 
-    /// Whether the client's identity, database and protocol are still those of these callers.
+    /// Whether the client's identity, database and protocol are unchanged since these handles were created.
     pub fn is_current(&self, auth: &Auth) -> bool {
         self.key_version == auth.key_version()
     }
@@ -63,20 +63,20 @@ impl LockCallers {
     }
 }
 
-/// How the session's `SET NX` calls have been executed so far. They run as steps unless the lock script is known to work.
+/// How the session's `SET NX` commands have been executed so far. They are pipelined only once the lock script is known to work.
 #[derive(Clone, Copy, PartialEq, Default)]
 pub enum SetNxPath {
     /// No call has completed yet.
     #[default]
     Unknown,
     LockEngine,
-    /// The upstream rejected the lock script, so the plain command was sent. In a pipeline, that fallback would run after later commands
-    /// unless they wait.
+    /// The upstream rejected the lock script, so Lockgate sent the original `SET NX`. If pipelined, later commands could overtake that
+    /// retry.
     PlainCommand,
 }
 
-/// Runs a `LOCK.*` command with Lockgate's own identity, for the admin server. The future is boxed here, because a crate that names its
-/// type would compile the whole lock path again. Dropping it cancels the call.
+/// Runs a `LOCK.*` command with Lockgate's own identity, for the admin server. Dropping the future cancels the command. The future is
+/// boxed, so that calling crates do not compile the whole lock code again.
 pub fn run_as_service(
     lock_service: Arc<LockService>,
     router: &Rc<Router>,

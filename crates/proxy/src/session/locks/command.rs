@@ -1,4 +1,4 @@
-//! Runs a `LOCK.*` command as a step. A waiting call blocks only its own connection, like `BLPOP`.
+//! Runs a `LOCK.*` command alone, after all earlier replies. A waiting call blocks only its own connection, like `BLPOP`.
 
 use super::LockClient;
 use super::permissions::check_lock_permission;
@@ -17,7 +17,7 @@ const UNKNOWN_USER_ERROR: &str = "NOPERM a failed HELLO may have changed this co
                             ACL WHOAMI and CLIENT LIST; authenticate again";
 
 impl LockClient {
-    /// Runs `command`, which is called `name` and parsed as `request`. The client must be authenticated, and have no pending replies.
+    /// Runs the `LOCK.*` command that was parsed as `request`. The client must be authenticated, and have no pending replies.
     pub async fn run_command(
         &mut self,
         conn: &mut Connection,

@@ -19,20 +19,20 @@ use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::links::upstream_info::UpstreamInfo;
 
-/// How a session in its default state handles a command.
+/// How a session on shared links handles a command.
 pub enum Route<'a> {
     /// The lock client intercepts the command, or observes it in shadow mode.
     SetNx(SetNxMatch<'a>),
-    /// A quorum chooses the masters. The handling applies if it leaves the command to the first one.
+    /// The command may need several masters of a quorum. If the data master alone is enough, this handling applies.
     Quorum(Handling),
     Other(Handling),
 }
 
-/// A parsed `SET NX`, `SETNX` or lock script, whose key `rule` identifies as a lock.
+/// A parsed `SET NX`, `SETNX` or lock script whose key matches a lock rule.
 pub struct SetNxMatch<'a> {
     pub rule: &'a Rule,
     pub args: SetNxArgs<'a>,
-    /// See [`ScriptCall::token`].
+    /// The owner token, if the command is a lock script that lets its holder acquire again.
     pub token: Option<&'a [u8]>,
     /// The rule is in shadow mode, so the command is forwarded and observed.
     pub is_shadow: bool,
@@ -45,7 +45,7 @@ pub struct SetNxFilter {
     identity: Identity,
     /// The client's permissions, if it is a Lockgate user.
     permissions: Option<Rc<ClientPermissions>>,
-    /// The key positions of commands. Only set on a quorum.
+    /// The upstream's command table, used to find the keys of a command. Set only if the upstream is a quorum.
     quorum_info: Option<Rc<UpstreamInfo>>,
 }
 
@@ -64,7 +64,7 @@ impl SetNxFilter {
         self.quorum_info.is_some()
     }
 
-    /// Routes the complete `command`.
+    /// Decides how the complete `command` is handled.
     pub fn route<'a>(&'a self, table: &CommandTable, command: &'a [u8], frame: &RequestFrame) -> Route<'a> {
         let name = &command[frame.name.clone()];
         let Some(entry) = table.find(name) else { return Route::Other(Handling::Dedicated(DedicatedReason::Unknown)) };
@@ -81,7 +81,7 @@ impl SetNxFilter {
                     None => Handling::Script,
                 }
             }
-            // These run as a step, which hides the upstream's addresses.
+            // These commands bypass the fast path, so that Lockgate can hide the upstream's addresses in their replies.
             Handling::ByArgs(ArgDependent::HideAddresses) => entry.handling,
             Handling::ByArgs(kind @ (ArgDependent::Info | ArgDependent::Cluster)) => {
                 match resolve(kind, &split_args(command)).0 {
@@ -119,7 +119,7 @@ impl SetNxFilter {
         self.parse_set_nx(set_kind(table, &command[frame.name.clone()])?, command, frame.args)
     }
 
-    /// Most commands are ruled out by their argument count or key, before their options are parsed.
+    /// Parses `command` if it acquires a lock key. The argument count and key are checked first, which rules out most commands cheaply.
     fn parse_set_nx<'a>(&'a self, set_kind: ArgDependent, command: &'a [u8], arg_count: u32) -> Option<SetNxMatch<'a>> {
         let (rule, effect) = self.matching_rule(set_kind, arg_count, command)?;
         let ScriptCall { call, token } = match set_kind {
@@ -130,13 +130,13 @@ impl SetNxFilter {
         Some(SetNxMatch { rule, args: call, token, is_shadow: effect == RuleEffect::Shadow })
     }
 
-    /// Whether the incomplete command that starts with `bytes` could be intercepted.
+    /// Whether the incomplete command that starts with `bytes` could be a lock acquisition that Lockgate executes itself.
     pub fn may_intercept(&self, table: &CommandTable, name: &[u8], arg_count: u32, bytes: &[u8]) -> bool {
         let rule = set_kind(table, name).and_then(|set_kind| self.matching_rule(set_kind, arg_count, bytes));
         rule.is_some_and(|(_, effect)| effect == RuleEffect::Enforced)
     }
 
-    /// The rule that matches the command's key and its effect, unless it is disabled for that key.
+    /// The lock rule that matches the command's key, and its effect. `None` if no rule matches or the rule is disabled for that key.
     fn matching_rule(&self, set_kind: ArgDependent, arg_count: u32, command: &[u8]) -> Option<(&Rule, RuleEffect)> {
         // Rule out a `SET` without options first: it is the most common write, and cannot have `NX`.
         let has_valid_arity = match set_kind {
@@ -156,17 +156,17 @@ impl SetNxFilter {
         Some((rule, rule.effect(key))).filter(|(_, effect)| !rule.barge && *effect != RuleEffect::Disabled)
     }
 
-    /// The rules, if a quorum decides about their keys. It does so for every user, because any of them can name another's lock.
+    /// The lock rules, if the upstream is a quorum. They then apply to every user, because any user can write another user's lock key.
     pub fn quorum_rules(&self) -> Option<&Rules> {
         self.rules.as_deref().filter(|_| self.is_quorum())
     }
 
-    /// Whether a quorum has to route `command`.
+    /// Whether `command` may have to run on several masters of a quorum, because it names a lock key or manages scripts.
     pub fn needs_quorum(&self, command: &[u8]) -> bool {
         self.is_quorum() && (is_script_management(command) || self.command_lock_keys(command).is_some())
     }
 
-    /// Whether a quorum may have to route the incomplete command that starts with `bytes`.
+    /// Whether the incomplete command that starts with `bytes` could turn out to need several masters of a quorum.
     pub fn may_need_quorum(&self, table: &CommandTable, name: &[u8], bytes: &[u8]) -> bool {
         self.quorum_rules().is_some_and(|rules| may_name_locks(table, rules, name, bytes))
     }
@@ -176,7 +176,7 @@ impl SetNxFilter {
     }
 }
 
-/// The kind of lock call that a command of this name can be.
+/// Whether the command `name` is `SET`, `SETNX` or a script call, any of which can acquire a lock.
 fn set_kind(table: &CommandTable, name: &[u8]) -> Option<ArgDependent> {
     if matches!(name.len(), 4 | 7) {
         return is_eval_command(name).then_some(ArgDependent::LockScript);

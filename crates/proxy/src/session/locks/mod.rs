@@ -1,6 +1,6 @@
-//! The lock client: turns a session's `LOCK.*` commands, its `SET NX` on lock keys, and on a quorum all its writes to lock keys, into calls
-//! to the lock service. Each becomes one `Request`. It runs as a step ([`wait`], with [`command`] or [`set_nx`] around it), or is
-//! [`pipelined`] and perhaps part of a [`batch`]. Other writes go through [`quorum`].
+//! Turns a session's `LOCK.*` commands and its `SET NX` on lock keys into requests to the lock service. A request either runs alone, after
+//! all earlier replies ([`wait`], called by [`command`] and [`set_nx`]), or is [`pipelined`], possibly in a [`batch`]. On a quorum, other
+//! writes to lock keys go through [`quorum`].
 
 mod batch;
 mod callers;
@@ -42,12 +42,12 @@ use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::deferred::Deferred;
 use lockgate_upstream::link::scripts::PipelinePosition;
 
-/// The lock calls of one session.
+/// Runs the lock commands of one session.
 #[derive(Default)]
 pub struct LockClient {
     /// The locks that this connection acquired with `SET NX`.
     holds: SetNxHolds,
-    /// Created for the first pipelined call. The calls in flight have to be polled during a step too.
+    /// The pipelined lock calls in flight, created on first use. They must also be polled while the session runs another command.
     pub pipelined: Option<Rc<PipelinedCalls>>,
     /// Cached until the identity, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
@@ -55,11 +55,11 @@ pub struct LockClient {
 
 /// The result of trying to pipeline a lock command.
 pub enum PipelineOutcome {
-    /// The call has started and has a reply slot.
+    /// The lock call has started, and its place in the reply order is reserved.
     InFlight,
-    /// The call has to wait. The session is woken to retry.
+    /// The lock call must wait for an earlier one. The session is woken to retry.
     Blocked,
-    /// Contains the `LOCK.*` command if it has been parsed.
+    /// The command must run alone, after all earlier replies. Contains the `LOCK.*` command if it has been parsed.
     RunAsStep(Option<Box<LockRequest>>),
 }
 
@@ -79,12 +79,12 @@ impl LockClient {
         }
     }
 
-    /// Whether the next command is known to wait for the newest call, so that the input need not be scanned again.
+    /// Whether the next command is still waiting for the latest lock call's reply, so that the input need not be scanned again.
     pub fn is_blocked(&self) -> bool {
         self.pipelined.as_ref().is_some_and(|pipelined| pipelined.had_to_wait.get() && pipelined.must_wait())
     }
 
-    /// Prepares to send plain commands after the calls in flight; see [`PipelinedCalls::prepare_next_send`].
+    /// Returns whether other commands can be sent now without overtaking a pipelined lock call. Sends a deferred lock call first.
     pub fn prepare_next_send(&self, links: &SharedLinks) -> bool {
         self.pipelined
             .as_ref()
@@ -92,8 +92,8 @@ impl LockClient {
             .is_none_or(|(pipelined, link)| pipelined.prepare_next_send(link))
     }
 
-    /// Starts `command` as a pipelined lock call if possible. It is a `LOCK.*` command unless it has parsed as `set_nx`. All earlier commands
-    /// must have been sent.
+    /// Starts `command` as a pipelined lock call if possible. It is a `SET NX` if `set_nx` is given, and otherwise a `LOCK.*` command. All
+    /// earlier commands must have been sent.
     pub fn start_pipelined_call(
         &mut self,
         cx: &mut Context<'_>,
@@ -103,8 +103,8 @@ impl LockClient {
         command: &[u8],
         set_nx: Option<&SetNxMatch<'_>>,
     ) -> PipelineOutcome {
-        // Order can be kept on one master only, so on a quorum the call waits for all earlier replies. A mirror user may not run the lock
-        // scripts, so its calls run as steps on another link.
+        // Do not pipeline on a quorum, because order cannot be kept across masters. Nor for a mirror user (an upstream copy of a Lockgate
+        // user): it may not run the lock scripts, so they use another link.
         if client.worker.router.is_quorum() || auth.must_authenticate() || auth.is_mirrored() {
             return PipelineOutcome::RunAsStep(None);
         }
@@ -134,7 +134,7 @@ impl LockClient {
         }
         let Some(link) = links.open_link_for_lock_call(&client.output) else { return PipelineOutcome::RunAsStep(None) };
         let callers = LockCallers::current(&mut self.callers, client, auth);
-        // A script that is sent immediately cannot know what follows it. Assume that a pipelining client continues to pipeline.
+        // The next command may not have been read yet. Assume that one follows if the client has been pipelining.
         let is_followed = client.output.pending_replies() > 0 || pipelined.had_to_wait.get();
         let begin_call = |position: &Rc<PipelinePosition>| {
             if let Some(found) = set_nx {
@@ -170,7 +170,8 @@ impl LockClient {
         PipelineOutcome::InFlight
     }
 
-    /// Whether neither the command's form, its rule's tickets nor the session's state requires a step.
+    /// Whether a `SET NX` can be pipelined: it is a plain `SET`, needs no ticket or check of held locks, and the lock script is known to
+    /// work.
     fn may_pipeline_set_nx(&self, lock_service: &LockService, auth: &Auth, found: &SetNxMatch<'_>) -> bool {
         let uses_engine =
             |callers: &LockCallers| callers.is_current(auth) && callers.set_nx_path.get() == SetNxPath::LockEngine;
@@ -185,7 +186,7 @@ impl LockClient {
         callers.request_context(conn.client.keepalives.clone(), conn.auth.authorizer())
     }
 
-    /// The callers for each master of a quorum.
+    /// The handles for sending commands to each master of a quorum.
     fn master_callers(&mut self, conn: &Connection) -> MasterCallers<LinkCaller> {
         let context = self.request_context(conn);
         let masters = |caller: &LinkCaller| caller.masters().unwrap_or_default().to_vec();
@@ -193,7 +194,7 @@ impl LockClient {
     }
 }
 
-/// Whether `command` neither queues nor needs a round trip before its script.
+/// Whether `command` can be pipelined: it never waits for a lock, and needs no round trip before its script.
 fn may_pipeline(command: &LockCommand) -> bool {
     match command {
         LockCommand::Acquire(args) => args.wait_ms == 0,

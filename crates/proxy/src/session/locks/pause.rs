@@ -28,7 +28,7 @@ pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult
         if let Some(pause_count) = pause.start_probe() {
             probe_pause_end(&worker, pause_count);
         }
-        // Another client is waiting to redirect its invalidations here.
+        // Another client is waiting to redirect its invalidations to this one, which needs a dedicated link for that.
         if conn.dedicated().is_none() && conn.info().needs_dedicated_link() {
             Box::pin(switch_to_dedicated(conn, DedicatedReason::Tracking)).await?;
         }
@@ -50,8 +50,8 @@ pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult
     Ok(None)
 }
 
-/// Detects a pause that was ended directly on the upstream, by sending a no-op write that completes when the pause ends. Only other probes
-/// share its links.
+/// Detects a `CLIENT PAUSE` that was ended directly on the upstream: a no-op write completes when the pause ends. The write uses a link
+/// that only such probes share.
 fn probe_pause_end(worker: &Worker, pause_count: u64) {
     let (router, shared) = (&worker.router, worker.shared.clone());
     let probe = router.caller(LinkKey::service(router.default_db()), Lane::Scripts).call(NOOP_WRITE.to_vec());
@@ -62,8 +62,8 @@ fn probe_pause_end(worker: &Worker, pause_count: u64) {
     }));
 }
 
-/// Sends a write during a pause, which gets an immediate reply only if it is denied. It is queued in a transaction that is never executed,
-/// in case the pause ends. If the client may not run `MULTI`, it is sent only after `ACL DRYRUN` shows a denial.
+/// Checks the permission for `command` during `CLIENT PAUSE`, when only a denied write gets a reply. The command must never run, so it is
+/// queued in a transaction without `EXEC`. If `MULTI` is denied, it is sent only if `ACL DRYRUN` predicts a denial.
 async fn check_permission(worker: &Worker, key: LinkKey, command: &[u8]) -> Vec<u8> {
     if let Ok(mut link) = worker.links().try_take_dedicated(&key).await {
         let dry_run = [vec![b"ACL", &b"DRYRUN"[..], upstream_user(&key.identity)], split_args(command)].concat();

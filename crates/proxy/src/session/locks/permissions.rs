@@ -11,8 +11,8 @@ use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::links::{DedicatedLinkError, Links};
 
-/// Asks the upstream whether the client has the permission that the command `name` needs. During an outage the command gets an error, and
-/// keeps its connection.
+/// Asks the upstream whether the client has the permission that the command `name` needs. During an outage the client gets an error, but
+/// stays connected.
 pub async fn check_lock_permission(conn: &Connection, name: &[u8], needed: RequiredPermission) -> StepResult {
     let outage_error =
         |error: CallError| StepError::reply(unavailable::error_with_outcome(error, CommandOutcome::TryAgain));

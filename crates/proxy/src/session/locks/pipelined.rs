@@ -33,7 +33,7 @@ const CALLS_MAX: usize = 256;
 
 type CallFuture = Join<Ready<Recipient>, LocalBoxFuture<'static, Answer>>;
 
-/// The destination of a call's reply.
+/// Where the reply to a pipelined lock call goes.
 #[derive(Clone)]
 pub struct Recipient {
     /// Weak, so that a batch does not keep a closed session's state alive.
@@ -48,13 +48,13 @@ pub struct PipelinedCalls {
     worker: Rc<Worker>,
     pub output: Rc<ClientOutput>,
     pub keepalives: Keepalives,
-    /// The calls that have their own future. Batches hold the others.
+    /// The lock calls that were sent individually. Batched calls are stored in their batch.
     calls: RefCell<FuturesUnordered<CallFuture>>,
     /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
     key_hashes: RefCell<FastSet<u64>>,
-    /// The newest call, until it is answered. Each earlier call shares its script or will not be resent.
+    /// The latest lock call, until it is answered. Only its script can still be resent, so later commands need to wait only for it.
     newest: RefCell<Option<(ReplySlot, Rc<PipelinePosition>)>>,
-    /// A command had to wait for the newest call, whose reply therefore wakes the session. Stays set after that reply.
+    /// A command had to wait for the latest lock call, so that call's reply wakes the session. Stays set after the reply.
     pub had_to_wait: Cell<bool>,
     /// The session has to be woken when a batch has been answered.
     needs_wake: Cell<bool>,
@@ -90,7 +90,7 @@ impl PipelinedCalls {
         }
     }
 
-    /// Returns whether a call on the key may start. If not, the session is woken when a call ends.
+    /// Returns whether a lock call on this key may start now. If not, the session is woken when a call in flight ends.
     pub fn check_capacity(&self, key_hash: u64) -> bool {
         let keys = self.key_hashes.borrow();
         let has_room =
@@ -101,7 +101,7 @@ impl PipelinedCalls {
         has_room
     }
 
-    /// Reserves the reply slot for a call whose script is at `position`.
+    /// Registers a lock call whose script is at `position` in the pipeline, and reserves the place of its reply.
     pub fn begin_call(
         self: &Rc<Self>,
         callers: &Rc<LockCallers>,
@@ -119,23 +119,23 @@ impl PipelinedCalls {
         Recipient { pipelined: Rc::downgrade(self), callers: callers.clone(), slot, key_hash }
     }
 
-    /// Whether the newest call is part of the script at `position`.
+    /// Whether the latest lock call is part of the script at `position`.
     pub fn is_newest_at(&self, position: &Rc<PipelinePosition>) -> bool {
         self.newest.borrow().as_ref().is_some_and(|(_, newest)| Rc::ptr_eq(newest, position))
     }
 
-    /// Records that another command is about to follow the newest call.
+    /// Records that another command will follow the latest lock call, whose script must therefore be sent as text instead of by SHA.
     pub fn mark_followed(&self) {
         self.newest.borrow().as_ref().inspect(|(_, position)| position.mark_followed());
     }
 
-    /// Whether a command that is sent now could run before the newest call.
+    /// Whether a command sent now could overtake the latest lock call, whose script is unsent or may have to be resent.
     pub fn must_wait(&self) -> bool {
         self.newest.borrow().as_ref().is_some_and(|(_, position)| !position.is_final())
     }
 
-    /// Sends the newest call if `link` is still deferring it. Returns `false` if the next command has to wait for that call's reply, which
-    /// wakes the session.
+    /// Sends the latest lock call if `link` still holds it back for batching. Returns `false` if the next command has to wait for that
+    /// call's reply, which wakes the session.
     pub fn prepare_next_send(&self, link: &Link) -> bool {
         if self.must_wait() {
             self.mark_followed();
@@ -148,7 +148,7 @@ impl PipelinedCalls {
         !must_wait
     }
 
-    /// Sends `call` on its own, and leaves its reply to [`Self::poll`]. Returns `false` if it has been answered already.
+    /// Sends `call` outside a batch; [`Self::poll`] delivers its reply later. Returns `false` if the call was answered immediately.
     pub fn send(&self, recipient: Recipient, context: RequestContext<LinkCaller>, call: Call<LinkCaller>) -> bool {
         let requester = SessionRequester::new(&self.worker, &recipient.callers, None);
         match self.worker.lock_service().send(context, call, requester) {
@@ -164,7 +164,7 @@ impl PipelinedCalls {
         }
     }
 
-    /// Encodes `answer` into its slot. `out` is a scratch buffer.
+    /// Writes `answer` to its reserved place in the client's output. `out` is a scratch buffer.
     pub fn deliver(&self, recipient: &Recipient, answer: &Answer, out: &mut Vec<u8>) {
         self.key_hashes.borrow_mut().remove(&recipient.key_hash);
         if self.newest.borrow_mut().take_if(|(slot, _)| *slot == recipient.slot).is_some() && self.had_to_wait.get() {
@@ -184,7 +184,7 @@ impl PipelinedCalls {
         self.output.fill_reply(recipient.slot, out);
     }
 
-    /// Flushes the replies of a batch. If more may follow, the session is woken to flush instead, so that they leave in one write.
+    /// Writes a batch's replies to the client. If more replies may follow, wakes the session instead, which writes them all at once.
     pub fn flush(&self) {
         if self.needs_wake.take() || !self.key_hashes.borrow().is_empty() || self.worker.is_draining() {
             self.output.wake();

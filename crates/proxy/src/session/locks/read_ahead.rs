@@ -13,13 +13,13 @@ use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
-/// Maximum input inspected after a waiting call.
+/// Maximum client input that is searched for lock releases while a lock call waits.
 const READ_AHEAD_MAX_BYTES: usize = 64 << 10;
 
 /// Read-ahead starts after a call has waited this long. Most calls end sooner, so a long pipeline is not scanned once per call.
 pub const READ_AHEAD_DELAY: Duration = Duration::from_millis(20);
 
-/// The progress of scanning the input after a waiting call.
+/// Searches the commands pipelined after a waiting lock call for lock releases, for deadlock detection.
 pub struct ReadAhead {
     releases: PipelinedReleases,
     scanner: RequestScanner,
@@ -35,7 +35,7 @@ impl ReadAhead {
         Some(ReadAhead { releases, scanner: RequestScanner::new(), offset: 0, is_done: false })
     }
 
-    /// Buffers up to [`READ_AHEAD_MAX_BYTES`] after the waiting call, and reports the releases in it.
+    /// Buffers up to [`READ_AHEAD_MAX_BYTES`] of client input, and reports the lock releases in it to deadlock detection.
     pub fn poll(&mut self, cx: &mut Context<'_>, conn: &mut Connection) -> Result<(), Disconnected> {
         while !self.is_done {
             self.scan(conn.input.buffered(), &conn.auth.request_limits(), conn.key().db);

@@ -1,4 +1,4 @@
-//! What a running `SET NX` or pipelined call can ask of its session.
+//! Gives the lock engine access to the session of a running `SET NX` or pipelined lock call.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -17,19 +17,19 @@ use lockgate_upstream::links::Links;
 pub struct SessionRequester<'a> {
     callers: Rc<LockCallers>,
     links: Rc<Links>,
-    /// `links.hold` counts from here.
+    /// When the lock call started. During an outage, the call waits at most `links.hold` from this time.
     started_at: Instant,
     wait: Option<&'a SetNxWait>,
 }
 
-/// The session's side of a `SET NX` that may wait.
+/// The session state that a `SET NX` needs while it waits for a lock.
 pub struct SetNxWait {
     pub output: Rc<ClientOutput>,
     pub identity: Identity,
     pub stop: StopWaiting,
-    /// The locks of this connection whose release the wait would block.
+    /// The locks that this connection holds, and could not release while it waits.
     pub own_holds: Vec<SetNxHold>,
-    /// Those of them that were found to have ended.
+    /// The entries of `own_holds` that turned out to be released or expired.
     pub ended_holds: RefCell<Vec<SetNxHold>>,
 }
 

@@ -1,4 +1,4 @@
-//! Runs an intercepted `SET NX`, `SETNX` or lock script as a step.
+//! Runs an intercepted `SET NX`, `SETNX` or lock script alone, after all earlier replies.
 
 use std::cell::RefCell;
 
@@ -20,8 +20,8 @@ use lockgate_resp::protocol::frame;
 use lockgate_upstream::call::Caller;
 
 impl LockClient {
-    /// Waits for pending replies, then runs `command`, which parsed as `found`. Returns `false` if it must be forwarded unchanged, for
-    /// example inside a transaction.
+    /// Waits for pending replies, then runs the `SET NX` through the lock service. Returns `false` if the command must be forwarded
+    /// unchanged instead, for example inside a transaction.
     pub async fn intercept(
         &mut self,
         conn: &mut Connection,
@@ -61,7 +61,7 @@ impl LockClient {
         Ok(true)
     }
 
-    /// Returns whether a lock script's `key` is already held under its `token`. Such a script lets its holder acquire again.
+    /// Returns whether `key` is already held with the owner `token`. The client's lock script then reacquires it, and runs unchanged.
     async fn check_held_by_token(&mut self, conn: &Connection, key: &[u8], token: &[u8]) -> Result<bool, Disconnected> {
         let context = self.request_context(conn);
         if conn.worker().router.is_quorum() {
@@ -76,7 +76,7 @@ impl LockClient {
             && reply.is_ok_and(|reply| frame::decode(&reply).is_ok_and(|held| held.as_bytes() == Some(token))))
     }
 
-    /// Returns whether the call finds data on the first master of a quorum, which a majority would overrule.
+    /// Returns whether the key holds ordinary data on a quorum's data master. The other masters lack the key, and would grant the lock.
     async fn check_taken_by_data(&mut self, conn: &Connection, call: &SetNxArgs<'_>) -> Result<bool, Disconnected> {
         let (masters, key) = (self.master_callers(conn), LockKey::new(conn.key().db, call.key));
         conn.while_connected(conn.worker().lock_service().quorum().prepare_set_nx(&masters, &key, call.value)).await
@@ -88,12 +88,12 @@ impl LockClient {
         self.collect_holds();
         let context = self.request_context(conn);
         let mut request = conn.worker().lock_service().set_nx_request(context.db, rule, args);
-        // The connection may hold an untracked lock, whose release a wait would block.
+        // Do not wait if the connection may hold locks that are not tracked: it could not release them while waiting.
         if let (Request::SetNx(_, set_nx), true) = (&mut request, self.holds.has_overflowed) {
             set_nx.wait_ms = 0;
         }
         let wait = request.may_wait().then(|| self.prepare_wait(conn, found));
-        // A waiting call may be granted by another client's script, which does not count as its own write for `NOLOOP`.
+        // `NOLOOP` hides only a client's own writes. A waiting call may be granted by another client's script, so hide nothing then.
         let hides_invalidation = wait.is_none() && start_hiding_invalidation(conn, args.key);
         let callers = LockCallers::current(&mut self.callers, &conn.client, &conn.auth).clone();
         let requester = SessionRequester::new(conn.worker(), &callers, wait.as_ref());
@@ -145,7 +145,7 @@ impl LockClient {
 
     async fn record_hold(&mut self, conn: &Connection, hold: SetNxHold) -> Result<(), Disconnected> {
         if self.holds.is_full() {
-            // Most tracked holds have ended unobserved, by a script or by expiry.
+            // Make room: most recorded locks were released by a script or have expired without Lockgate noticing.
             let (links, all, ended) = (conn.worker().links(), self.holds.newest_first(), RefCell::default());
             conn.while_connected(Box::pin(check_holds(&links, &conn.key().identity, &all, &ended, false))).await?;
             self.holds.forget(&ended.into_inner());
@@ -155,7 +155,7 @@ impl LockClient {
     }
 }
 
-/// Hides the next invalidation of `key` if the client has `CLIENT TRACKING … NOLOOP` on. Returns whether it has.
+/// Hides the next invalidation of `key` if the client has `CLIENT TRACKING … NOLOOP` on. Returns whether hiding has started.
 fn start_hiding_invalidation(conn: &mut Connection, key: &[u8]) -> bool {
     let Some(dedicated) = conn.backend.dedicated_mut() else { return false };
     let is_noloop = dedicated.modes().suppresses_own_invalidations(conn.client.info().id);
@@ -165,7 +165,7 @@ fn start_hiding_invalidation(conn: &mut Connection, key: &[u8]) -> bool {
     is_noloop
 }
 
-/// If this client did not write the key, a hidden push is delivered after all.
+/// Stops hiding the invalidation. If this client did not write the key, an invalidation that was hidden is sent now.
 async fn finish_hiding_invalidation(conn: &mut Connection, was_written: bool) -> Result<(), Disconnected> {
     if was_written {
         // The write's invalidation arrives before the reply to this `PING`.

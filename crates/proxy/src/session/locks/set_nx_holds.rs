@@ -1,5 +1,5 @@
-//! The locks that a connection acquired with `SET NX`. Lockgate rarely sees them end (by a script, by expiry or on another connection), so
-//! a hold is verified upstream before a decision depends on it.
+//! The locks that a connection acquired with `SET NX`. Lockgate rarely notices their release or expiry, so it checks upstream that a lock
+//! is still held before a decision depends on it.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -14,11 +14,11 @@ use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::links::Links;
 
-/// Maximum number of holds tracked per connection.
+/// Maximum number of `SET NX` locks recorded per connection.
 const HOLDS_MAX: usize = 256;
-/// Maximum total size of the tracked keys.
+/// Maximum total size of the keys of those `SET NX` locks that one connection records.
 const HOLD_KEYS_MAX_BYTES: usize = 64 << 10;
-/// Number of holds verified in one round trip.
+/// Number of locks that one round trip checks for being still held.
 const HOLD_CHECK_BATCH_SIZE: usize = 16;
 
 /// A lock acquired with `SET NX`.
@@ -31,7 +31,7 @@ pub struct SetNxHold {
 }
 
 impl SetNxHold {
-    /// The lock that `answer` grants.
+    /// The lock that `answer` grants, or `None` if it is not a successful `SET NX`.
     pub fn from_answer(answer: &Answer) -> Option<Self> {
         let Answer::Set { key, value, .. } = answer else { return None };
         Some(SetNxHold::new(key.db, &key.name, value))
@@ -63,7 +63,7 @@ fn value_hash(value: &[u8]) -> u64 {
 pub struct SetNxHolds {
     holds: Vec<SetNxHold>,
     key_bytes: usize,
-    /// The connection may hold untracked locks. This never resets, because their end cannot be observed.
+    /// The connection acquired more locks than fit in the list. The flag never resets, because their release cannot be observed.
     pub has_overflowed: bool,
 }
 
@@ -79,7 +79,7 @@ impl SetNxHolds {
         self.holds.push(hold);
     }
 
-    /// Whether ended holds must be removed before another one fits.
+    /// Whether the list is at its limit, so that released or expired locks must be removed before another one fits.
     pub fn is_full(&self) -> bool {
         self.holds.len() >= HOLDS_MAX || self.key_bytes >= HOLD_KEYS_MAX_BYTES
     }
@@ -92,7 +92,6 @@ impl SetNxHolds {
         self.holds.iter().filter(|hold| hold.db == db && *hold.key == *key).cloned().collect()
     }
 
-    /// Removes holds that have ended.
     pub fn forget(&mut self, ended: &[SetNxHold]) {
         if !ended.is_empty() {
             self.remove_where(|hold| ended.contains(hold));
@@ -109,8 +108,8 @@ impl SetNxHolds {
     }
 }
 
-/// Verifies `holds` upstream, a batch per round trip, and adds the ended ones to `ended`. With `stop_if_held`, returns `true` as soon as
-/// one is, or may be, still held.
+/// Checks upstream which `holds` still exist, and adds the others to `ended`. With `stop_if_held`, returns `true` as soon as one is, or may
+/// be, still held.
 pub async fn check_holds(
     links: &Rc<Links>,
     identity: &Identity,

@@ -10,7 +10,7 @@ use lockgate_engine::Rule;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxForm};
 use lockgate_upstream::link::Sink;
 
-/// Only this much of a reply is kept. Every grant or refusal is shorter.
+/// Shadow mode inspects only this many bytes of a `SET NX` reply. Every grant or refusal is shorter.
 const REPLY_PREFIX_MAX_BYTES: usize = 32;
 
 /// Creates a sink that forwards the reply to `call` to the client, and reports its outcome to the shadow statistics.
@@ -31,7 +31,7 @@ pub fn shadow_sink(client: &Client, db: Db, rule: &Rule, call: &SetNxArgs<'_>) -
     })
 }
 
-/// Whether `reply` is a grant or a refusal; `None` if it is neither.
+/// `Some(true)` if `reply` grants the lock, `Some(false)` if it refuses the lock, and `None` for any other reply.
 fn parse_grant(form: SetNxForm, reply: &[u8]) -> Option<bool> {
     let reply = if is_nil(reply) { b"_\r\n" } else { reply };
     [true, false].into_iter().find(|is_set| build_frame(|out| form.reply(*is_set).encode(Resp::V3, out)) == reply)

@@ -1,4 +1,4 @@
-//! Runs a lock call as a step, while watching the client's connection.
+//! Runs a lock call alone, after all earlier replies, and cancels it if the client disconnects.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -14,8 +14,7 @@ use crate::wire::{error_reply, parse_frame};
 use lockgate_engine::{Answer, LockReply, Request, RequestContext, Requester, StopWaiting};
 use lockgate_upstream::call::caller::LinkCaller;
 
-/// Submits `request`, and waits until it is answered, the client disconnects or the client is unblocked. Returns `None` if it was unblocked
-/// as if it had timed out.
+/// Submits `request`, and waits for its answer, a disconnect or `CLIENT UNBLOCK`. Returns `None` after `CLIENT UNBLOCK … TIMEOUT`.
 ///
 /// While the call waits, the client's `command` is authorized again whenever permissions change, and `stop_waiting` is triggered when the
 /// client sends more input.
@@ -43,8 +42,8 @@ pub async fn run_as_step(
     }
     conn.info().status.is_waiting_for_lock.store(false, Ordering::Release);
     conn.info().clear_control_request();
-    // If another process has taken over this address, a call whose wait was ended gets no reply. Its client then reconnects, usually
-    // automatically, and keeps its queue position.
+    // If a new Lockgate process has taken over this address, disconnect an interrupted waiter instead of replying. Its client then
+    // reconnects, usually automatically, and keeps its queue position.
     let is_moving =
         waiting_command.is_some() && conn.worker().shared.drain.get().is_some_and(|drain| drain.has_successor);
     match outcome? {
@@ -55,7 +54,7 @@ pub async fn run_as_step(
     }
 }
 
-/// Dropping `call` on return cancels it.
+/// Polls the lock `call` while watching for a disconnect or `CLIENT UNBLOCK`. Returning early drops the call, which cancels it.
 async fn drive_call(
     conn: &mut Connection,
     mut call: LocalBoxFuture<'_, Answer>,

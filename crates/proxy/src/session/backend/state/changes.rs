@@ -10,7 +10,7 @@ use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::truncate_name;
 use lockgate_upstream::connect::{Credentials, Identity};
 
-/// The changes that the session has yet to apply or verify.
+/// Changes of user, name, database or protocol that upstream replies have shown, and that the session must still apply or verify.
 #[derive(Default)]
 pub struct SessionChanges {
     pub accepted: Vec<SessionChange>,
@@ -57,7 +57,7 @@ impl SessionChanges {
         self.unverified.extend(options);
     }
 
-    /// Adopts the user that the upstream names in `reply`. `previous` is the identity before the failed `HELLO`.
+    /// Records the user from an `ACL WHOAMI` `reply` after a failed `HELLO`. `previous` is the identity before that `HELLO`.
     pub fn verify_user(&mut self, reply: &[u8], previous: &Identity) {
         let options = self.unverified.extract_if(.., |option| option.credentials().is_some()).collect::<Vec<_>>();
         let Some(user) = bulk_text(reply) else {

@@ -5,7 +5,6 @@ use lockgate_core::domain::{Db, Resp};
 use lockgate_resp::commands::{CommandMerge, SubscriptionKind};
 use lockgate_upstream::connect::Credentials;
 
-/// The arguments of a command that Lockgate executes later.
 pub type StoredArgs = Box<[Box<[u8]>]>;
 
 /// The effect of a command once its reply shows that it ran, immediately or in `EXEC`.
@@ -23,18 +22,18 @@ pub enum CommandEffect {
     },
     /// The reply is rewritten, for example to add `LOCK.*` to `COMMAND`.
     Merge(CommandMerge),
-    /// The arguments of a local command. Lockgate executes it if the reply to its stand-in allows.
+    /// A queued command that Lockgate executes itself, if the upstream accepts the placeholder that was queued for it.
     Local(StoredArgs),
-    /// Replaces a queued command whose permission was revoked. The client gets this text.
+    /// A queued command whose permission was revoked before `EXEC`. The client gets this error in its place.
     Denied(Box<[u8]>),
-    /// An internal command that always fails, queued after a command whose element may be missing. Its error shows where the next element
-    /// starts, and is hidden from the client.
+    /// A command that always fails, queued after one whose reply may be missing from `EXEC`. Its error shows where the next reply starts,
+    /// and is hidden from the client.
     Marker,
 }
 
 impl CommandEffect {
-    /// Whether the command's `EXEC` element can be missing. Redis 8.2 omits it for a wrong password, so the array is shorter than its
-    /// header says.
+    /// Whether the command's reply can be missing from the `EXEC` array. Redis 8.2 omits it for a wrong password, so the array is shorter
+    /// than its header says.
     pub fn may_omit_reply(&self) -> bool {
         matches!(self, Self::Hello { .. } | Self::StateChange(StateChange::Session(SessionChange::Identity(_))))
     }
@@ -90,7 +89,7 @@ pub enum StateChange {
     Flag,
     /// A client flag that `RESET` does not clear on every server.
     StickyFlag,
-    /// Any change that an unknown command may have made.
+    /// A command that Lockgate does not know has run, and may have changed any state.
     Unknown,
     /// A `CLIENT REPLY` mode, which is emulated and not sent upstream.
     ReplyMode(ReplyMode),

@@ -5,7 +5,7 @@ use lockgate_resp::commands::{CommandMerge, SubscriptionKind};
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::reply::{FrameHead, TextPrefix};
 
-/// The start of a marker's error reply. No command that a marker follows can return this error.
+/// The start of the error that the `EXEC` marker command returns. No command queued directly before a marker can return this error.
 const MARKER_ERROR: &[u8] = b"ERR syntax error";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,14 +25,14 @@ pub enum FrameClass {
     MonitorLine,
 }
 
-/// The action to take once a frame is complete.
+/// What Lockgate sends to the client once an upstream frame is complete.
 #[derive(Debug)]
 pub enum FrameAction {
     Nothing,
     Send(Box<[u8]>),
     /// Send the captured `HELLO` reply with Lockgate's client ID.
     RewriteHello,
-    /// Send the captured reply, merged with Lockgate's data.
+    /// Send the buffered reply after adding Lockgate's data, such as the `LOCK.*` entries of `COMMAND`.
     Merge(CommandMerge),
 }
 

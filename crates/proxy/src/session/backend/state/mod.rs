@@ -34,9 +34,9 @@ pub struct ConnectionState {
     /// The commands of the open transaction.
     pub queue: TransactionQueue,
     exec: Option<ExecProgress>,
-    /// The arguments of the local command that must be answered before more is read.
+    /// A queued command that Lockgate must execute itself before it reads more of the `EXEC` reply.
     pub due_command: Option<StoredArgs>,
-    /// The next `MONITOR` line shows a marker, and must be hidden from the client.
+    /// The next `MONITOR` line shows Lockgate's own marker command, and must be hidden from the client.
     hide_next_monitor_line: bool,
 }
 
@@ -51,7 +51,7 @@ impl ConnectionState {
         self.pending.front().is_none() && self.due_command.is_none()
     }
 
-    /// Whether the connection is in its default state, so that the session no longer needs a dedicated link.
+    /// Whether the connection has no pending replies and no state, so that the session no longer needs a dedicated link.
     pub fn is_default(&self) -> bool {
         self.has_no_pending() && !self.is_multi && !self.changes.has_unverified() && self.modes.is_default()
     }
@@ -75,17 +75,17 @@ impl ConnectionState {
         self.pending.blocking_count > 0 && !self.is_multi
     }
 
-    /// Whether all pending replies are plain, so that the state cannot change before the next command runs.
+    /// Whether no pending reply can change the connection state, so that the state for the next command is already known.
     pub fn is_state_known(&self) -> bool {
         self.pending.non_plain_count == 0
     }
 
-    /// Whether the link is outside an `EXEC` reply and a raw stream.
+    /// Whether the link is neither in the middle of an `EXEC` reply nor in a replication stream.
     pub fn is_between_replies(&self) -> bool {
         self.exec.is_none() && !self.modes.is_opaque
     }
 
-    /// Returns whether the current command's local reply should be sent. Consumes a `CLIENT REPLY SKIP`.
+    /// Returns whether `CLIENT REPLY` allows a reply to the current command. Consumes a `CLIENT REPLY SKIP`.
     pub fn take_reply_permission(&mut self) -> bool {
         let replies_enabled = self.modes.replies_enabled();
         if self.exec.is_none() {
@@ -94,7 +94,7 @@ impl ConnectionState {
         replies_enabled
     }
 
-    /// Copies the state to the registry, for `CLIENT LIST`.
+    /// Copies the connection state to `status`, where `CLIENT LIST` reads it.
     pub fn publish(&self, status: &ConnectionStatus) {
         let saturate = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let queued = if self.is_multi { i32::try_from(self.queue.len).unwrap_or(i32::MAX) } else { -1 };
@@ -112,7 +112,7 @@ impl ConnectionState {
         }
     }
 
-    /// Adopts the user that the upstream names in `reply`. If the user is still unknown, the link is never reused.
+    /// Records the user from an `ACL WHOAMI` `reply`. If the user is still unknown, the link is never reused.
     pub fn verify_user(&mut self, reply: &[u8], previous: &Identity) {
         self.changes.verify_user(reply, previous);
         if self.changes.is_user_unknown {
@@ -129,7 +129,7 @@ impl ConnectionState {
         self.pending.push(expected);
     }
 
-    /// Records a command that gets a reply only on error, and the marker that follows it. The link cannot be reused afterwards.
+    /// Expects a command that replies only on error, followed by a marker command that always fails. The link cannot be reused afterwards.
     pub fn expect_error_or_nothing(&mut self) {
         self.modes.apply(&StateChange::Unknown);
         self.expect(ExpectedReply::ErrorOrNothing);

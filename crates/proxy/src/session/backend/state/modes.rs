@@ -16,24 +16,22 @@ pub enum LinkCleanup {
     Close,
 }
 
-/// The modes of one connection. They reflect only the replies received so far.
+/// The modes of one connection (`WATCH`, `MONITOR`, tracking and so on), as confirmed by the replies received so far.
 #[derive(Default)]
 pub struct Modes {
     pub resp: Resp,
     pub(super) reply_mode: ReplyMode,
     /// Nothing more is sent to the client, not even pub/sub messages.
     pub(super) is_muted: bool,
-    /// The link carries a raw replication stream instead of RESP frames.
     pub is_opaque: bool,
     pub is_watching: bool,
     pub is_monitor: bool,
     pub is_tracking: bool,
     is_noloop: bool,
-    /// Lockgate's client ID of the `CLIENT TRACKING … REDIRECT` target.
+    /// The client that receives this connection's invalidations (`CLIENT TRACKING … REDIRECT`), by its Lockgate client ID.
     pub redirect: Option<u64>,
     /// The link has state that ties it to this client until the client disconnects.
     is_pinned: bool,
-    /// The link has state that `RESET` may not clear.
     pub has_sticky_state: bool,
     /// The numbers of subscribed channels, patterns and shard channels.
     pub(super) subscription_counts: [u64; 3],
@@ -94,7 +92,7 @@ impl Modes {
         self.cleanup = self.cleanup.max(cleanup);
     }
 
-    /// Applies the count in an acknowledgement. Redis reports the sum of channels and patterns, so the change is attributed to `kind`.
+    /// Applies the count from a subscribe or unsubscribe reply. Redis adds up channels and patterns, so this subtracts the other kind.
     pub fn set_subscription_count(&mut self, kind: SubscriptionKind, total: u64) {
         let other = match kind {
             SubscriptionKind::Plain => self.subscription_counts[SubscriptionKind::Pattern as usize],
@@ -119,7 +117,7 @@ impl Modes {
             StateChange::Flag => self.is_pinned = true,
             StateChange::StickyFlag => (self.is_pinned, self.has_sticky_state) = (true, true),
             StateChange::Unknown => (self.is_pinned, self.cleanup) = (true, LinkCleanup::Close),
-            // `SKIP` takes effect after the `EXEC` reply. A client that has closed its own connection stays muted.
+            // A queued `CLIENT REPLY SKIP` applies only after the `EXEC` reply. A client that has killed itself stays muted.
             StateChange::ReplyMode(mode) if mode != ReplyMode::Skip && !self.is_muted => self.reply_mode = mode,
             StateChange::Session(SessionChange::Hello { resp: Some(resp), .. }) => self.resp = resp,
             StateChange::Session(SessionChange::Reset) => {

@@ -17,11 +17,11 @@ pub enum ExpectedReply {
     Capture,
     /// The reply to an internal command, which is dropped.
     Ignore,
-    /// The error of a command that was sent in order to fail. The client gets this text instead.
+    /// The error reply to a command that Lockgate sent to fail on purpose. The client gets this text instead.
     Replace(Box<[u8]>),
     /// The reply to an internal `DISCARD`. The transaction ends, and the client gets this text instead.
     Discarded(Box<[u8]>),
-    /// An error or no reply at all. The marker that follows shows which.
+    /// The command replies only on error. Lockgate sends a failing marker command after it, to detect that there was no reply.
     ErrorOrNothing,
 }
 
@@ -31,7 +31,7 @@ impl From<CommandEffect> for ExpectedReply {
     }
 }
 
-/// The expected replies, in order. Adjacent plain replies are stored as one count.
+/// The expected replies, in order. Adjacent plain replies (those that need no handling) are stored as one count.
 #[derive(Default)]
 pub struct PendingReplies {
     pub(super) queue: VecDeque<ExpectedReply>,
@@ -71,7 +71,7 @@ impl PendingReplies {
         Some(expected)
     }
 
-    /// Removes `n` replies from the run of plain ones at the front.
+    /// Removes `n` replies from the plain replies at the front of the queue.
     pub fn pop_plain(&mut self, n: u64) {
         if let Some(ExpectedReply::Plain(left)) = self.queue.front_mut() {
             *left -= n;

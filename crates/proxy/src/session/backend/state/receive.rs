@@ -17,7 +17,7 @@ impl ConnectionState {
     /// After this many bytes of a frame, its first word is known.
     pub const ROUTING_PREFIX_BYTES: u64 = 48;
 
-    /// Routes the next frame by its RESP type byte `kind` and its first word.
+    /// Decides whether the next frame is forwarded, dropped or buffered, from its RESP type byte `kind` and its first word.
     pub fn route(&self, kind: u8, first_word: &[u8]) -> FrameRoute {
         let replies_enabled = self.modes.replies_enabled();
         match self.classify(kind, first_word) {
@@ -75,7 +75,7 @@ impl ConnectionState {
         }
     }
 
-    /// Whether the next reply may belong to the marker after a command that got no reply.
+    /// Whether the oldest pending command may get no reply, in which case the next frame is the error of the marker command after it.
     fn may_be_unanswered(&self) -> bool {
         self.exec.is_none() && matches!(self.pending.front(), Some(ExpectedReply::ErrorOrNothing))
     }
@@ -97,7 +97,7 @@ impl ConnectionState {
         }
     }
 
-    /// The effect of the command that the next reply or `EXEC` element belongs to, unless it is untracked.
+    /// The effect of the command that the next reply or `EXEC` element answers. `None` if no effect was recorded.
     fn next_effect(&self) -> Option<&CommandEffect> {
         match (&self.exec, self.pending.front()) {
             (Some(exec), _) => Some(exec.queue.front()),
@@ -110,7 +110,7 @@ impl ConnectionState {
         matches!(self.next_effect(), Some(CommandEffect::Channels(_)))
     }
 
-    /// Whether the next `EXEC` element can be missing, in which case the next frame is the marker's error.
+    /// Whether the next `EXEC` element can be missing, in which case the next frame is the error of the marker command after it.
     fn may_be_omitted(&self) -> bool {
         self.exec.as_ref().is_some_and(|exec| exec.queue.is_front_followed_by_marker())
     }
@@ -125,7 +125,7 @@ impl ConnectionState {
         }
     }
 
-    /// Records `n` of the [`ConnectionState::plain_replies_ahead`]. In a transaction, all of them must be `+QUEUED`.
+    /// Records that `n` replies were forwarded without inspection. In a transaction, all of them must be `+QUEUED`.
     pub fn on_plain_replies(&mut self, n: u32) {
         self.pending.pop_plain(n.into());
         if self.is_multi {
@@ -133,7 +133,7 @@ impl ConnectionState {
         }
     }
 
-    /// Switches to raw mode if a raw stream is expected and its `first` byte does not start an error. Returns whether it did.
+    /// Starts to forward raw bytes if a replication stream is expected and its `first` byte is not an error. Returns whether it did.
     pub fn try_enter_raw_mode(&mut self, first: u8) -> bool {
         if self.is_multi || is_error(&[first]) || !matches!(self.pending.front(), Some(ExpectedReply::Raw)) {
             return false;
@@ -210,14 +210,14 @@ impl ConnectionState {
     fn on_exec_element(&mut self, head: &FrameHead) -> FrameAction {
         let Some(exec) = &mut self.exec else { return FrameAction::Nothing };
         if let CommandEffect::Local(argv) = exec.queue.front() {
-            // The captured frame is the reply to a stand-in. Reading stops until the real command has run.
+            // The upstream has answered a placeholder. Reading stops until Lockgate has executed the real command.
             self.due_command = Some(argv.clone());
             return FrameAction::Nothing;
         }
         let is_element_missing = is_marker(head.kind, &head.prefix) && exec.queue.is_front_followed_by_marker();
         let entry = exec.queue.pop();
         if is_element_missing {
-            // The upstream omitted the element for a wrong password, so this element is the marker's.
+            // The upstream omitted the reply to a wrong password, so this error belongs to the marker command that follows.
             self.changes.record_auth_failure(entry, b"WRONGPASS");
             self.finish_exec_element();
             self.skip_exec_element();
@@ -231,7 +231,7 @@ impl ConnectionState {
         after
     }
 
-    /// Advances past [`ConnectionState::due_command`] once its reply has been sent.
+    /// Moves to the next `EXEC` element after Lockgate has executed a queued command itself and sent its reply.
     pub fn complete_due_command(&mut self) {
         if self.due_command.take().is_some() {
             self.skip_exec_element();
@@ -309,7 +309,7 @@ impl ConnectionState {
             ExpectedReply::Entry(entry) if entry.may_omit_reply() && !self.is_multi => {
                 self.changes.record_auth_failure(entry, first_word)
             }
-            // The upstream knows the command, so it may have changed state despite the error.
+            // Lockgate does not know this command but the upstream does, so it may have changed state despite the error.
             ExpectedReply::Entry(CommandEffect::StateChange(StateChange::Unknown))
                 if !first_word.starts_with(b"ERR unknown comm") =>
             {
@@ -355,7 +355,6 @@ impl ConnectionState {
         action
     }
 
-    /// Removes the front pending entry, whose reply is complete.
     fn pop_pending(&mut self) -> Option<ExpectedReply> {
         use ExpectedReply::{Capture, Entry, Ignore};
         let expected = self.pending.pop()?;

@@ -5,14 +5,14 @@ use super::pending::{ExpectedReply, PendingReplies};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::KeyAccess;
 
-/// Maximum number of individually tracked commands per transaction. Plain commands are only counted.
+/// Maximum number of commands per transaction whose replies need individual handling. Other commands are only counted.
 const TRACKED_COMMANDS_MAX: usize = 16 << 10;
 
-/// The snapshots of lock keys that are queued in a transaction on a quorum.
+/// The reads of lock keys that Lockgate adds to a transaction, in order to copy its changes to the other masters of a quorum.
 #[derive(Clone)]
 pub struct QueuedSnapshots {
     pub keys: Vec<LockKey>,
-    /// The positions of the snapshots in the reply to `EXEC`.
+    /// The index of each snapshot in the `EXEC` reply.
     pub positions: Vec<usize>,
     /// The strongest access to the keys by any queued command.
     pub access: KeyAccess,
@@ -22,13 +22,13 @@ pub struct QueuedSnapshots {
 #[derive(Default)]
 pub struct TransactionQueue {
     pub(super) elements: PendingReplies,
-    /// The number of queued client commands, excluding markers.
+    /// The number of commands that the client has queued.
     pub len: u32,
-    /// The number of queued markers, which are hidden from the client.
+    /// The number of failing marker commands that Lockgate has queued. The client never sees their replies.
     pub marker_count: u64,
     /// A command was rejected. `EXEC` will run nothing, and the upstream still replies `QUEUED` but stores no more commands.
     pub is_aborted: bool,
-    /// Only on a quorum, if the transaction writes lock keys.
+    /// Set only if the upstream is a quorum and the transaction writes lock keys.
     pub snapshots: Option<QueuedSnapshots>,
 }
 
@@ -59,17 +59,17 @@ impl TransactionQueue {
         })
     }
 
-    /// The number of entries whose `EXEC` elements need individual handling.
+    /// The number of queued commands whose `EXEC` elements need individual handling.
     pub fn tracked_count(&self) -> usize {
         self.elements.non_plain_count
     }
 
-    /// Whether no further command can be tracked individually.
+    /// Whether the transaction has reached the limit of commands whose replies need individual handling.
     pub fn is_full(&self) -> bool {
         self.tracked_count() >= TRACKED_COMMANDS_MAX
     }
 
-    /// The entry that the next element of the reply belongs to.
+    /// The effect of the command that the next `EXEC` element answers.
     pub fn front(&self) -> &CommandEffect {
         if let Some(ExpectedReply::Entry(entry)) = self.elements.front() { entry } else { &CommandEffect::Plain }
     }

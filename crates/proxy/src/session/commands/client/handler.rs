@@ -1,4 +1,4 @@
-//! Executes the `CLIENT` subcommands that concern Lockgate's clients, once the upstream has accepted their stand-in.
+//! Executes the `CLIENT` subcommands that concern Lockgate's clients, once the upstream has accepted a harmless permission probe.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,10 +14,10 @@ use lockgate_resp::protocol::{frame, unavailable};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 
-/// A longer pause overflows the server's clock when added to the current time, so it ends immediately.
+/// A longer `CLIENT PAUSE` overflows the server's clock arithmetic, so the server ends it immediately.
 const PAUSE_MAX_MS: u64 = i64::MAX as u64 - (1 << 44);
 
-/// Executes `call` if `upstream_reply`, the reply to its stand-in, shows success. Otherwise returns that reply.
+/// Executes a `CLIENT` subcommand if the upstream accepted its permission probe. Otherwise returns the upstream's reply.
 pub async fn execute_subcommand(conn: &Connection, call: ClientSubcommand<'_>, upstream_reply: Vec<u8>) -> LocalReply {
     let is_accepted = call.is_accepted(&upstream_reply)
         || (injected_bug("apply-rejected-client-pause") && matches!(call, ClientSubcommand::Pause { .. }))
@@ -61,7 +61,7 @@ pub async fn execute_subcommand(conn: &Connection, call: ClientSubcommand<'_>, u
     reply.into()
 }
 
-/// Builds the reply to `CLIENT LIST`. `listed` is the upstream's reply to the stand-in.
+/// Builds the reply to `CLIENT LIST`. `listed` is the upstream's reply to the permission probe.
 async fn list(conn: &Connection, filters: &[&[u8]], listed: &[u8]) -> Result<Vec<u8>, String> {
     let registry = conn.worker().registry();
     let mut names = bulk_text(listed).and_then(parse_field_names);
@@ -89,7 +89,7 @@ async fn list(conn: &Connection, filters: &[&[u8]], listed: &[u8]) -> Result<Vec
     Ok(frame::text_bytes(&lines, conn.key().resp))
 }
 
-/// Inside `EXEC`, shows this client's link as the upstream listed it when the command ran.
+/// For a `CLIENT LIST` inside a transaction, makes the caller's own entry show its state during `EXEC`.
 fn adjust_listing_for_exec(conn: &Connection, entries: &mut Vec<ListEntry>, filters: &Filters, listed: &[u8]) {
     let in_exec = conn.dedicated().filter(|dedicated| dedicated.state.due_command.is_some());
     let Some((dedicated, lines)) = in_exec.zip(bulk_text(listed)) else { return };
@@ -100,7 +100,7 @@ fn adjust_listing_for_exec(conn: &Connection, entries: &mut Vec<ListEntry>, filt
             Some(line) => entry.link_line = Some(line.into()),
             // The upstream could evaluate all filters, and they excluded this link.
             None if filters.depends_only_on_link() => return false,
-            // A filter on data that only Lockgate has, such as the name, kept the upstream from listing the link.
+            // The upstream omitted the link because of a filter that only Lockgate can evaluate, such as the client name.
             None => entry.set_queued_count(u64::from(transaction.len) + transaction.marker_count),
         }
         true
@@ -120,7 +120,7 @@ async fn fetch_link_details(conn: &Connection, clients: Vec<Arc<ClientInfo>>) ->
     ListEntry::with_links(clients, bulk_text(&listed).unwrap_or_default())
 }
 
-/// Replaces the upstream's client ID of the `REDIRECT` target in `reply` with Lockgate's.
+/// Replaces the upstream's client ID for the tracking `REDIRECT` target in `reply` with Lockgate's ID for that client.
 fn rewrite_redirect_id(conn: &Connection, reply: Vec<u8>) -> Vec<u8> {
     let prefix: &[u8] = if reply.starts_with(b":") { b":" } else { b"redirect\r\n:" };
     let requested_id = conn.dedicated().and_then(|dedicated| dedicated.modes().redirect);
@@ -140,8 +140,8 @@ async fn kill(conn: &Connection, argv: &[&[u8]]) -> Result<LocalReply, String> {
     let mut kill_calls = Vec::new();
     for victim in victims.iter().map(|entry| &entry.client_info).filter(|victim| victim.id != own_id) {
         victim.signal(ControlRequest::Kill);
-        // After the kill request, the victim's link is not reused by another session. It may close only later, so it is also killed on
-        // the upstream, which ends any blocking command before the caller gets its reply.
+        // The victim's session may close its link only later. So kill the link upstream too, which ends any blocking command before the
+        // caller gets its reply. This is safe, because a killed client's link is never reused.
         if let link_id @ 1.. = victim.upstream_id() {
             let request = encoded(&[b"CLIENT", b"KILL", b"ID", link_id.to_string().as_bytes()]);
             kill_calls.push(master_caller(conn).call(request));
@@ -151,7 +151,7 @@ async fn kill(conn: &Connection, argv: &[&[u8]]) -> Result<LocalReply, String> {
         let _ = kill_call.await;
     }
     let reply = match argv {
-        // The legacy form, with only an address, has other replies.
+        // The legacy form `CLIENT KILL addr` replies with `OK` or an error instead of a count.
         [_] if victims.is_empty() => error_reply("ERR No such client"),
         [_] => OK.to_vec(),
         _ => integer_reply(victims.len() as i64),
@@ -160,7 +160,7 @@ async fn kill(conn: &Connection, argv: &[&[u8]]) -> Result<LocalReply, String> {
 }
 
 async fn unblock(conn: &Connection, id: i64, with_error: bool) -> Vec<u8> {
-    // The calling client is not blocked: any blocking command of its own comes after the current transaction.
+    // A client cannot unblock itself: it is running this command, so it is not blocked.
     let other_id = u64::try_from(id).ok().filter(|id| *id != conn.info().id);
     let Some(target) = other_id.and_then(|id| conn.worker().registry().find(id)) else { return integer_reply(0) };
     if target.status.is_waiting_for_lock.load(Ordering::Acquire) {
@@ -174,7 +174,7 @@ async fn unblock(conn: &Connection, id: i64, with_error: bool) -> Vec<u8> {
     let mode: &[u8] = if with_error { b"ERROR" } else { b"TIMEOUT" };
     let unblock_call =
         master_caller(conn).call(encoded(&[b"CLIENT", b"UNBLOCK", pin.upstream_id.to_string().as_bytes(), mode]));
-    // The task keeps the link pinned until the command has run, even if the calling client disconnects.
+    // The task keeps the target's link from being reused until `CLIENT UNBLOCK` has run, even if the caller disconnects.
     let unblocked = spawn_with_result(async move {
         let reply = unblock_call.await;
         drop(pin);
@@ -186,7 +186,7 @@ async fn unblock(conn: &Connection, id: i64, with_error: bool) -> Vec<u8> {
     }
 }
 
-/// A caller to the master with this client's identity.
+/// A handle that sends commands to the master with this client's identity.
 fn master_caller(conn: &Connection) -> LinkCaller {
     let links = conn.worker().links();
     links.caller(&links.pool(conn.key().clone()))

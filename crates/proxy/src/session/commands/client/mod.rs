@@ -1,4 +1,4 @@
-//! The `CLIENT` command. Subcommands about clients are answered from Lockgate's registry once the upstream has accepted a stand-in. Those
+//! The `CLIENT` command. Lockgate answers subcommands about clients from its registry, after checking the permission upstream. Subcommands
 //! that change connection state use a dedicated link. The rest are forwarded.
 
 mod handler;
@@ -34,7 +34,7 @@ pub async fn run_client(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -
     match subcommand.as_slice() {
         b"maint_notifications" => {
             conn.client.set_maint_notifications(&args[2..]);
-            // An upstream that accepted this would redirect clients past Lockgate.
+            // If the upstream accepted this subcommand, its notifications would send clients directly to upstream servers.
             Err(StepError::Reply(unknown_subcommand_error(String::from_utf8_lossy(args[1]))))
         }
         b"reply" => set_reply_mode(conn, command, args).await,
@@ -45,7 +45,7 @@ pub async fn run_client(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -
     }
 }
 
-/// Sends a stand-in on the link that the real command would use, and returns the reply.
+/// Sends a harmless `request` that tests a permission, on the link that the real command would use. Returns the reply.
 async fn run_stand_in(conn: &mut Connection, request: Vec<u8>) -> StepResult<Vec<u8>> {
     match conn.dedicated().is_some_and(DedicatedBackend::accepts_internal_commands) {
         true => Ok(conn.call_on_dedicated(&request).await?),
@@ -53,8 +53,7 @@ async fn run_stand_in(conn: &mut Connection, request: Vec<u8>) -> StepResult<Vec
     }
 }
 
-/// Emulates `CLIENT REPLY`. The upstream only checks the permission with `CLIENT REPLY ON` and keeps replying, and Lockgate drops the
-/// suppressed replies.
+/// Emulates `CLIENT REPLY`. Lockgate sends `CLIENT REPLY ON` upstream to check the permission, and drops suppressed replies itself.
 async fn set_reply_mode(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
     let mode = match args {
         [_, _, mode] => parse_reply_mode(mode),
@@ -111,7 +110,7 @@ pub async fn prepare_redirect(conn: &mut Connection, args: &[&[u8]]) -> StepResu
     if target.id != conn.info().id || conn.acquire_dedicated(DedicatedReason::Tracking).await?.is_ok() {
         target.require_dedicated_link();
         let limit = conn.worker().links().settings().connect_timeout;
-        // After a timeout, `Redirect::translate` reports the missing link.
+        // A timeout is ignored here. The command fails later if the target still has no link.
         let _ = conn.while_connected(tokio::time::timeout(limit, target.wait_for_link())).await?;
     }
     Ok(None)

@@ -9,14 +9,13 @@ pub const UNKNOWN_REDIRECT_ERROR: &str = "ERR The client ID you want redirect to
 
 pub struct Redirect<'a> {
     args: &'a [&'a [u8]],
-    /// The position of the ID in `args`.
     at: usize,
     /// Lockgate's ID of the target client.
     pub id: u64,
 }
 
 impl<'a> Redirect<'a> {
-    /// `None` without the option, or if its value is not a number. Spellings that Redis rejects, such as `+5` and `007`, count as numbers.
+    /// Finds `REDIRECT id` in `args`; `None` if it is absent or not a number. Accepts spellings that Redis rejects, such as `+5` and `007`.
     pub fn find(args: &'a [&'a [u8]]) -> Option<Redirect<'a>> {
         let at = args.iter().position(|arg| arg.eq_ignore_ascii_case(b"redirect"))? + 1;
         Some(Redirect { args, at, id: std::str::from_utf8(args.get(at)?).ok()?.parse().ok()? })
@@ -27,12 +26,12 @@ impl<'a> Redirect<'a> {
         parse_unsigned(self.args[self.at]).is_some()
     }
 
-    /// The command with an ID that no server ever assigns, so that it fails.
+    /// Encodes the command with a client ID that no server ever assigns, so that the upstream rejects it.
     pub fn with_unused_id(&self) -> Vec<u8> {
         self.with_id(i64::MAX as u64)
     }
 
-    /// The command with the upstream's ID of the target, or the error for the client.
+    /// Encodes the command with the upstream's ID for the target client. Fails if the target is unknown or has no dedicated link.
     pub fn translate(&self, registry: &Registry) -> StepResult<Vec<u8>> {
         let target = registry.find(self.id).ok_or_else(|| StepError::reply(UNKNOWN_REDIRECT_ERROR))?;
         if target.upstream_id() != 0 {

@@ -11,7 +11,7 @@ use lockgate_resp::commands::{CommandEntry, CommandFlags, CommandTable, Dedicate
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::links::upstream_info::UpstreamInfo;
 
-/// The longest argument of a streamed command that is compared with the rules, in bytes.
+/// In a command that is too big to buffer, a longer argument is never treated as a lock key.
 const STREAMED_KEY_MAX_BYTES: usize = 64 << 10;
 
 /// The lock keys of a command, and how it uses them.
@@ -19,7 +19,7 @@ pub struct CommandLockKeys {
     /// The key names, sorted and distinct.
     pub names: Vec<Arc<[u8]>>,
     pub usage: LockKeyUse,
-    /// The names are only script arguments, and may not be keys at all.
+    /// The names appear only as script arguments (`ARGV`), so the script may not use them as keys.
     pub are_undeclared: bool,
 }
 
@@ -29,7 +29,7 @@ impl CommandLockKeys {
     }
 }
 
-/// `None` if `command` names no key that matches a rule, or if the server will reject it anyway.
+/// Finds the lock keys in `command`. Returns `None` if no key matches a lock rule, or if the server will reject the command anyway.
 pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &Rules, command: &[u8]) -> Option<CommandLockKeys> {
     if !args(command).skip(1).any(|arg| rules.matches(arg)) {
         return None;
@@ -114,23 +114,23 @@ pub fn may_name_locks(table: &CommandTable, rules: &Rules, name: &[u8], bytes: &
 /// Looks for lock keys in a command that is too long to be buffered.
 pub struct StreamedKeyScanner {
     positions: KeyPositions,
-    /// Length lines seen so far. The first is that of the array.
+    /// The number of RESP length headers read so far: one for the array, then one per argument.
     length_lines: usize,
-    /// Bytes left of the current argument, including its line end; 0 within a length line.
+    /// Bytes left of the current argument, including its CR LF; 0 while a length header is being read.
     remaining_bytes: usize,
-    /// The current length line, or the current argument if it can be a key.
+    /// The bytes read so far of the current length header, or of the current argument if it can be a key.
     buffer: Vec<u8>,
     is_key: bool,
 }
 
 impl StreamedKeyScanner {
-    /// `None` for a command without keys.
+    /// Creates a scanner for the command `name`. Returns `None` if that command has no keys.
     pub fn new(table: &CommandTable, name: &[u8]) -> Option<StreamedKeyScanner> {
         let positions = table.find(name).and_then(KeyPositions::of)?;
         Some(StreamedKeyScanner { positions, length_lines: 0, remaining_bytes: 0, buffer: Vec::new(), is_key: false })
     }
 
-    /// Reads the next bytes, which the request scanner has validated. Returns whether they complete a lock key.
+    /// Reads the next bytes of the command, which must be valid RESP. Returns whether a lock key ends within them.
     pub fn scan(&mut self, mut bytes: &[u8], rules: &Rules) -> bool {
         while !bytes.is_empty() {
             if self.remaining_bytes == 0 {

@@ -1,4 +1,4 @@
-//! Runs a client's commands on lock keys where a quorum decides about locks. The store chooses the masters.
+//! Runs a client's commands on lock keys when the upstream is a quorum of masters. The store chooses which masters run each command.
 
 mod keys;
 mod transaction;
@@ -28,7 +28,7 @@ use lockgate_upstream::links::pools::Lane;
 const UNKNOWN_USER_ERROR: &str = "ERR a command on a lock key must run on every master of the quorum, but a failed HELLO left \
                             this connection's user unknown; send AUTH or reconnect";
 
-/// Runs or refuses `command` if the first master cannot decide it alone; `false` if it can.
+/// Runs or refuses a command that needs several masters of the quorum. Returns `false` if the data master alone can handle it.
 pub async fn route_quorum_command(
     conn: &mut Connection,
     locks: &mut LockClient,
@@ -44,7 +44,7 @@ pub async fn route_quorum_command(
     conn.drain().await?;
     let lock_keys = filter.command_lock_keys(command);
     if let Some(dedicated) = conn.dedicated_mut() {
-        // The server itself refuses keys to subscribers and monitors.
+        // Forward the command as usual: the server itself rejects key commands from subscribers and monitors.
         if dedicated.modes().is_pubsub_only() || dedicated.modes().is_monitor || dedicated.modes().is_opaque {
             return Ok(false);
         }
@@ -74,7 +74,7 @@ pub async fn route_quorum_command(
     Ok(true)
 }
 
-/// `None` if the command is forwarded to the first master like any other.
+/// Runs a command on the masters that its lock keys require. Returns `None` if it should be forwarded to the data master as usual.
 async fn run_on_quorum(
     conn: &Connection,
     masters: MasterCallers<LinkCaller>,
@@ -83,7 +83,7 @@ async fn run_on_quorum(
 ) -> Result<Option<ReplyOrError>, Disconnected> {
     let (keys, lock_service) = (lock_keys.in_db(conn.key().db), conn.worker().lock_service().clone());
     let CommandLockKeys { mut usage, are_undeclared, .. } = lock_keys;
-    // Only the first master can send invalidations to this connection.
+    // A tracking client must read from the data master, because no other master can send it invalidations.
     let is_tracked =
         !usage.access.is_write() && conn.dedicated().is_some_and(|dedicated| dedicated.modes().is_tracking);
     usage.needs_first_master |= is_tracked || lock_service.quorum().script_uses_undeclared_keys(&request);
@@ -106,12 +106,12 @@ async fn run_on_quorum(
         }
         Ok(CommandRoute::Replicated(mut pending)) => {
             let (links, key) = (conn.worker().links(), conn.key().clone());
-            // A change that has reached the first master must reach the others.
+            // Finish even if the client disconnects: a change on the data master must also reach the other masters.
             conn.run_to_completion(async move {
                 let snapshot = snapshot_request(pending.keys());
                 let reply = match pending.run(run_between_snapshots(&links, &key, &request, &snapshot)).await {
                     Ok(reply) => reply,
-                    // The user lacks a permission that only the snapshots need, and no quorum lock is at stake.
+                    // The user may not read the lock keys, but no quorum lock is affected. Forward the command as usual.
                     Err(line) if line.starts_with("NOPERM") && (are_undeclared || pending.is_data_only()) => {
                         return None;
                     }
@@ -137,12 +137,12 @@ async fn run_everywhere(
     conn.while_connected(quorum.write_everywhere(&client_caller(conn), keys, request, ignored)).await
 }
 
-/// A caller with the client's identity and protocol, so that replies can be forwarded unchanged.
+/// A handle that sends commands with the client's identity and protocol, so that replies can be forwarded unchanged.
 fn client_caller(conn: &Connection) -> LinkCaller {
     conn.worker().router.caller(conn.key().clone(), Lane::Locks)
 }
 
-/// Runs `request` between two snapshots, in one transaction on the first master. Returns the reply to `EXEC`.
+/// Runs `request` in a transaction on the data master, reading its lock keys before and after. Returns the reply to `EXEC`.
 async fn run_between_snapshots(links: &Rc<Links>, key: &LinkKey, request: &[u8], snapshot: &[u8]) -> ReplyOrError {
     let mut link = links.try_take_dedicated(key).await.map_err(|error| error.to_string())?;
     let reply = transact(&mut link, &[snapshot, request, snapshot]).await.map_err(|error| {

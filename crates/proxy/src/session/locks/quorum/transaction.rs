@@ -1,5 +1,5 @@
-//! A client's transaction that writes lock keys of a quorum. It runs on the first master. Lockgate queues a snapshot before the first
-//! write of each key and another one at the end, removes them from the reply, and copies the difference to the other masters.
+//! A client's transaction that writes lock keys of a quorum. It runs on the data master. Lockgate queues a snapshot (a read of the keys)
+//! before each key's first write and at the end, hides the snapshots from the client, and copies the changes to the other masters.
 
 use super::keys::CommandLockKeys;
 use crate::session::backend::{ConnectionState, QueuedSnapshots};
@@ -14,7 +14,7 @@ use lockgate_upstream::call::caller::LinkCaller;
 /// Maximum number of lock keys that one transaction may write.
 const KEYS_MAX: usize = 1024;
 
-/// Maximum total size of those key names.
+/// Maximum total size of the lock key names that one transaction may write.
 const NAME_BYTES_MAX: usize = 1 << 20;
 
 const CONNECTION_COMMAND_ERROR: &str = "on a quorum, a transaction that writes lock keys cannot contain connection commands \
@@ -34,7 +34,7 @@ pub fn ends_lock_transaction(state: &ConnectionState, command: &[u8]) -> bool {
         && argv.next().is_none()
 }
 
-/// Prepares the open transaction for a command on `lock_keys`. Returns whether the command was refused.
+/// Queues a read of `lock_keys` in the open transaction, before a command writes them. Returns whether the command was refused.
 pub async fn queue_with_locks(
     conn: &mut Connection,
     locks: &mut LockClient,
@@ -64,7 +64,7 @@ pub async fn queue_with_locks(
     }
 }
 
-/// Records a snapshot of those `keys` that the transaction has not written yet, and returns them.
+/// Returns those `keys` that the transaction has not written yet, and records where their snapshot will be in the `EXEC` reply.
 fn add_snapshot(
     state: &mut ConnectionState,
     mut keys: Vec<LockKey>,
@@ -92,7 +92,7 @@ fn add_snapshot(
     Ok(keys)
 }
 
-/// Runs the `EXEC` of a transaction with snapshots; `false` if it is forwarded because nothing will run.
+/// Runs the `EXEC` of a transaction that writes lock keys. Returns `false` if the transaction is aborted, so `EXEC` can be forwarded.
 pub async fn exec_with_locks(conn: &mut Connection, locks: &mut LockClient) -> StepResult<bool> {
     conn.drain().await?;
     let queue = conn.dedicated().map(|dedicated| &dedicated.state.queue);
@@ -135,7 +135,7 @@ async fn exec_and_replicate(
     if let Some(dedicated) = conn.dedicated_mut() {
         dedicated.record_internal_exec();
     }
-    // An error, or nil because a watched key has changed.
+    // The transaction did not run: the reply is an error, or nil because a watched key has changed.
     if !reply.starts_with(b"*") || reply.starts_with(b"*-1") {
         return Ok(Ok(reply));
     }
@@ -144,7 +144,7 @@ async fn exec_and_replicate(
     };
     let reply = [format!("*{}\r\n", elements.len()).as_bytes(), &elements.concat()].concat();
     let lock_service = conn.worker().lock_service().clone();
-    // A change that has reached the first master must reach the others.
+    // Finish even if the client disconnects: a change on the data master must also reach the other masters.
     let replication = async move { lock_service.quorum().replicate(&masters, pending, changes).await.map(|()| reply) };
     conn.run_to_completion(replication).await
 }
