@@ -10,17 +10,17 @@ use crate::clients::ClientOrigin;
 pub const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(500);
 /// Time that a client gets to reconnect after a `MOVING` notification.
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
-/// How long a client keeps using the address it was redirected to, in seconds. Longer than a node takes to restart.
+/// How long a client keeps using the other node's address from a `MOVING` notification, in seconds. Longer than a node takes to restart.
 const REDIRECT_TTL_S: i64 = 30;
-/// TTL of a notification without a change of node, in seconds. A client that gets no address reconnects to its old one after half of this.
+/// The TTL in `MOVING` when a new process takes over this address, in seconds. A client given no address reconnects after half the TTL.
 const RECONNECT_TTL_S: i64 = 2;
 
-/// Where clients can go, determined when draining starts.
+/// The addresses to which clients can reconnect while this process shuts down.
 pub struct Drain {
-    /// Whether a successor process already serves the same address.
+    /// Whether a new Lockgate process already listens on this process's address.
     pub has_successor: bool,
     pub announced_address: Option<String>,
-    /// The client addresses of the other nodes.
+    /// The addresses at which the other Lockgate nodes accept clients.
     pub other_nodes: Vec<SocketAddr>,
 }
 
@@ -37,17 +37,17 @@ impl Drain {
         age >= NEW_CONNECTION_GRACE && notified_at.is_none_or(|notified_at| notified_at.elapsed() >= RECONNECT_GRACE)
     }
 
-    /// Returns the notification for a client; `None` if no address is known to be reachable for it.
+    /// Builds the `MOVING` notification for a client; `None` if Lockgate knows no address that the client can reach.
     pub fn moving_notice(&self, client: &ClientOrigin, wants_address: bool) -> Option<MovingNotice> {
         if self.has_successor && !wants_address {
             return Some(MovingNotice { ttl_s: RECONNECT_TTL_S, address: None });
         }
         let (peer, local) = (client.peer.parse::<SocketAddr>().ok()?, client.local.parse::<SocketAddr>().ok()?);
-        // With containers or NAT, the local address may be unreachable for the client, unless it runs on the same host.
+        // Behind NAT or in a container, this socket's local address may be reachable only for a client on the same host.
         let is_same_host = peer.ip() == local.ip();
         let target = match self.has_successor {
             true => self.announced_address.clone().or_else(|| is_same_host.then(|| local.to_string())),
-            // Some clients ignore the port in a notification and keep their current one.
+            // Choose a node with the same port, because some clients ignore the port in a `MOVING` notification.
             false => {
                 let is_reachable = |ip: IpAddr| !ip.is_unspecified() && (!ip.is_loopback() || peer.ip().is_loopback());
                 let other =
@@ -55,7 +55,7 @@ impl Drain {
                 other.map(SocketAddr::to_string)
             }
         };
-        // Some clients cannot exit until the TTL has passed.
+        // Keep the TTL short where possible, because some client libraries cannot exit until it has passed.
         let ttl_s = if self.has_successor { RECONNECT_TTL_S } else { REDIRECT_TTL_S };
         target.map(|target| MovingNotice { ttl_s, address: Some(target) })
     }

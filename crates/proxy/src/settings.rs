@@ -1,4 +1,4 @@
-//! Converts the configuration into the settings of the lock service and the links.
+//! Converts the configuration into the settings of the lock service and of the upstream connections.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ fn lock_script(script: &ScriptConfig) -> LockScript {
 
 pub fn link_settings(config: &Config) -> LinkSettings {
     LinkSettings {
-        // Lockgate's own requests need a shared link even in relay mode.
+        // Lockgate's own requests need one shared upstream connection, even if `links.shared` is 0.
         shared: config.links.shared.max(1),
         is_relay: config.links.shared == 0,
         dedicated_max: config.links.own_max,
@@ -122,7 +122,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
     }
 }
 
-/// The secret shared by the nodes of one upstream: `nodes.secret`, or else the upstream's password.
+/// The secret with which Lockgate nodes sign their messages to each other: `nodes.secret`, or else the upstream's password.
 fn node_secret(config: &Config) -> Option<&str> {
     let password = config.upstream.password();
     config.nodes.secret.as_ref().map(|secret| secret.0.as_str()).or(password).filter(|secret| !secret.is_empty())

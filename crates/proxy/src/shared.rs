@@ -1,4 +1,4 @@
-//! The state that all workers share.
+//! The state that all worker threads share.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,7 +24,7 @@ use lockgate_upstream::topology::{MasterSource, Topology};
 const TOTAL_OUTPUT_FACTOR: usize = 4;
 
 pub struct SharedState {
-    /// The configuration at startup. Read only settings that need a restart from it; the others are in `live_config`.
+    /// The configuration as it was at startup. Settings that can be reloaded must be read from `live_config` instead.
     pub config: Config,
     pub topology: Topology,
     pub live_config: Arc<LiveConfig>,
@@ -41,7 +41,7 @@ pub struct SharedState {
     pub close_when_unavailable: Arc<AtomicBool>,
     /// Tracks and limits the buffered replies of all clients together.
     pub outboxes: Arc<OutboxBudget>,
-    /// `None` if there is no TLS listener.
+    /// The TLS configuration for client connections; `None` if there is no TLS listener.
     pub tls: Option<Arc<ServerTls>>,
     /// A client that sends no command for this long is disconnected; zero disables the timeout.
     pub idle_timeout: Duration,
@@ -50,12 +50,12 @@ pub struct SharedState {
     pub open_listeners: AtomicUsize,
     /// Set at shutdown, after the listeners have closed. Idle sessions then end.
     pub is_draining: AtomicBool,
-    /// Set before `is_draining`.
+    /// Where clients can reconnect during shutdown. It is set before `is_draining` becomes true.
     pub drain: OnceLock<Drain>,
 }
 
 impl SharedState {
-    /// The context for one thread's router, with callbacks that do nothing.
+    /// Builds the settings and shared handles for one thread's upstream router. The callbacks in the result do nothing.
     pub fn router_context(&self) -> RouterContext {
         RouterContext {
             dedicated_in_use: self.dedicated_in_use.clone(),
@@ -87,7 +87,7 @@ pub fn build_shared_state(
     let health = &config.health;
     let servers = Servers::new(Thresholds { failures: health.error_threshold, successes: health.recovery_threshold });
     lock_service.upstream_health().health().set_servers(servers.clone());
-    // Weak, because the lock service holds `servers`.
+    // The callback holds a weak reference to avoid a cycle: the lock service owns `servers`, which owns the callback.
     let weak_service = Arc::downgrade(&lock_service);
     servers.on_change(move |change| {
         if let Some(lock_service) = weak_service.upgrade() {
@@ -102,7 +102,7 @@ pub fn build_shared_state(
         None => Err("this node is shutting down".to_owned()),
     });
     if config.events.webhook.is_some() {
-        // Create the outbox before any worker can grant a lock.
+        // Create the webhook's event queue before the workers start, so that it misses no event.
         lock_service.events().webhook_outbox();
     }
     let links = LinkSettings { name: shared_link_name(lock_service.node()), ..links };
@@ -129,7 +129,7 @@ pub fn build_shared_state(
     })
 }
 
-/// Applies the reloadable settings whenever the configuration changes.
+/// Registers a callback that applies the reloadable settings whenever the configuration changes.
 fn apply_config_changes(
     config: &Config,
     live: &LiveConfig,
@@ -143,7 +143,7 @@ fn apply_config_changes(
         lock_service.set_limits(&lock_limits(config));
         lock_service.user_limits().replace(&config.acl.limits);
         let mut rule_settings = rule_settings.lock();
-        // Replace the rules only if they changed, so that they keep their counters.
+        // Replacing the lock key rules resets their counters, so do it only if their settings changed.
         let new_settings = rule_settings_of(config);
         if *rule_settings != new_settings {
             lock_service.set_rules(lock_rules(config));
@@ -156,7 +156,7 @@ fn apply_config_changes(
     });
 }
 
-/// The name of shared links in the upstream's `CLIENT LIST`. Client names must be ASCII without spaces.
+/// The client name that this node's shared connections have in the upstream's `CLIENT LIST`. It must be ASCII without spaces.
 fn shared_link_name(node: &str) -> Arc<str> {
     let sanitized = node.chars().map(|letter| if letter.is_ascii_graphic() { letter } else { '_' });
     "lockgate:".chars().chain(sanitized).collect::<String>().into()

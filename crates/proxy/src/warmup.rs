@@ -1,23 +1,23 @@
-//! Makes all workers open their shared links before clients need them.
+//! Makes all workers open their shared upstream connections before clients need them.
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-/// A warm-up request. The worker replies with the number of connection attempts that it started.
+/// Sent to a worker to make it open its upstream connections. The worker replies on it with the number of connections being opened.
 pub type WarmupReply = mpsc::UnboundedSender<usize>;
 
 #[derive(Default)]
 pub struct WarmupChannels(Mutex<Vec<mpsc::UnboundedSender<WarmupReply>>>);
 
 impl WarmupChannels {
-    /// Adds a worker and returns its receiver. Requests sent before the worker starts are queued.
+    /// Registers a worker and returns its receiver for warm-up requests. Requests sent before the worker starts are queued.
     pub fn add_worker(&self) -> mpsc::UnboundedReceiver<WarmupReply> {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.0.lock().push(sender);
         receiver
     }
 
-    /// Sends a request to every worker and returns the total number of connection attempts started.
+    /// Asks every worker to open its shared upstream connections. Returns the total number of connection attempts started.
     pub async fn warm_up_all(&self) -> usize {
         let (reply_sender, mut replies) = mpsc::unbounded_channel();
         // A worker that is shutting down drops its request.

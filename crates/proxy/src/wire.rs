@@ -21,7 +21,7 @@ pub fn encoded(argv: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// Encodes a multibulk command again, with CR LF line ends. Redis ignores those bytes, but a server that checks them would close the link.
+/// Re-encodes a multibulk command with proper CRLF line endings. Redis tolerates other bytes there, but Valkey closes the connection.
 pub fn normalized(command: &[u8]) -> Vec<u8> {
     encoded(&split_args(command))
 }
@@ -30,7 +30,7 @@ pub fn split_args(command: &[u8]) -> Vec<&[u8]> {
     args(command).collect()
 }
 
-/// The handling and effect of the command `argv`, whose table entry is `entry`.
+/// Returns how to handle the command `argv` and how it changes connection state. `entry` is its entry in the command table.
 pub fn resolve_entry(entry: &CommandEntry, argv: &[&[u8]]) -> (Handling, ConnectionEffect) {
     match entry.handling {
         Handling::ByArgs(kind) if !argv.is_empty() => resolve(kind, argv),
@@ -42,14 +42,14 @@ pub fn as_slices(argv: &[impl AsRef<[u8]>]) -> Vec<&[u8]> {
     argv.iter().map(AsRef::as_ref).collect()
 }
 
-/// Parses the frame of a command that Lockgate encoded itself.
+/// Finds the length, name and argument count of a command that Lockgate encoded itself.
 pub fn parse_frame(command: &[u8]) -> Option<RequestFrame> {
     let bulk_max = BUFFERED_REQUEST_MAX_BYTES as u64;
     let limits = RequestLimits { args_max: i32::MAX as u64, bulk_max, unauthenticated: false };
     RequestScanner::new().advance(command, &limits).ok().flatten()
 }
 
-/// Returns the bytes that `encode` appends.
+/// Runs `encode` on an empty buffer and returns the buffer.
 pub fn build_frame(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::new();
     encode(&mut out);
@@ -96,7 +96,7 @@ pub fn error_text(reply: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(reply.strip_prefix(b"-")?.trim_ascii_end()).into_owned())
 }
 
-/// Whether `reply` starts with the type byte of an error. An empty reply counts as one.
+/// Whether `reply` is a RESP error. An empty `reply` also counts as an error.
 pub fn is_error(reply: &[u8]) -> bool {
     reply.first().is_none_or(|kind| matches!(kind, b'-' | b'!'))
 }

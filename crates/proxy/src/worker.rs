@@ -1,5 +1,5 @@
-//! A worker is one thread with its own runtime, listeners, links and sessions. Workers share the client registry and the lock engine, but
-//! no state that a plain command touches.
+//! A worker is one thread with its own runtime, listeners, upstream connections and sessions. Workers share the client registry and the
+//! lock engine. Forwarding an ordinary Redis command touches no shared state.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -24,9 +24,9 @@ pub struct Worker {
     pub(crate) router: Rc<Router>,
     /// Detects client hosts that have stopped responding.
     pub(crate) peer_monitor: Rc<PeerMonitor>,
-    /// The running session's remaining budget before it must yield.
+    /// How much more work the running session may do before it must yield to the other tasks on this thread.
     pub(crate) task_budget: TaskBudget,
-    /// A cached copy of the lock key rules, with its version.
+    /// This thread's copy of the rules that decide which keys are locks, with the version number of that copy.
     rules: RefCell<(u64, Rc<Rules>)>,
 }
 
@@ -53,12 +53,13 @@ impl Worker {
         Rc::new(Worker { rules, shared, router, peer_monitor, task_budget: TaskBudget::default() })
     }
 
-    /// Runs the watch link to the upstream and the other nodes until this node leaves. Only one worker runs it.
+    /// Runs the connection on which this node receives lock notifications and messages from other nodes, until shutdown. One worker runs
+    /// it.
     pub fn run_watch_link(&self) -> impl Future<Output = ()> + 'static {
         self.lock_service().clone().run_watch(self.router.clone())
     }
 
-    /// This worker's links to the current master.
+    /// This worker's connections to the current master.
     pub(crate) fn links(&self) -> Rc<Links> {
         self.router.master()
     }
@@ -71,7 +72,7 @@ impl Worker {
         &self.shared.lock_service
     }
 
-    /// This thread's copy of the lock key rules, refreshed if they have changed.
+    /// Returns this thread's copy of the rules that decide which keys are locks. Refreshes the copy if the rules have changed.
     pub(crate) fn rules(&self) -> Rc<Rules> {
         let keys = self.shared.lock_service.lock_keys();
         let version = keys.version();
@@ -91,19 +92,19 @@ impl Worker {
         self.shared.is_draining.load(Ordering::Acquire)
     }
 
-    /// Whether an idle client has had enough time to move during shutdown. `notified_at` is when it was sent `MOVING`.
+    /// Whether shutdown may close this idle client, which first gets time to reconnect. `notified_at` is when it was sent `MOVING`.
     pub(crate) fn may_close_for_drain(&self, info: &ClientInfo, notified_at: Option<Instant>) -> bool {
         self.shared.drain.get().is_none_or(|drain| drain.may_close(info.connected_at.elapsed(), notified_at))
     }
 
-    /// Sends one request to the master with Lockgate's identity.
+    /// Sends one command to the master, authenticated as Lockgate itself rather than as a client.
     pub(crate) async fn call_as_service(&self, argv: &[&[u8]]) -> Result<Vec<u8>, CallError> {
         let links = self.links();
         links.caller(&links.service_pool(links.default_db())).call(encoded(argv)).await
     }
 }
 
-/// Spawns `work` now, without compiling another task type for it. The returned future yields `None` if the task panics or is cancelled.
+/// Spawns `work` as a boxed task, which limits code size. The returned future yields its result, or `None` after a panic or cancellation.
 pub(crate) fn spawn_with_result<T: 'static>(
     work: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = Option<T>> {

@@ -8,7 +8,6 @@ use crate::wire::parse_unsigned;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::number;
 
-/// The filters that [`Filters::parse`] supports, except `SKIPME`.
 const SUPPORTED_FILTERS: [&str; 14] = [
     "id", "type", "addr", "laddr", "user", "maxage", "idle", "flags", "name", "lib-name", "lib-ver", "db", "capa", "ip",
 ];
@@ -22,8 +21,8 @@ pub struct Filters {
 }
 
 impl Filters {
-    /// Parses filters that the upstream has accepted. `caller_id` is the calling client, which `KILL` skips unless `SKIPME no` is given.
-    /// `collects_ids` is set if the upstream combines repeated `ID` filters. Fails with an error line for a filter that Lockgate lacks.
+    /// Parses filters that the upstream has accepted. `CLIENT KILL` skips the client `caller_id` unless `SKIPME no` is given.
+    /// `collects_ids` means that repeated `ID` filters add up. Returns an error message for a filter that Lockgate does not support.
     pub fn parse(args: &[&[u8]], caller_id: u64, is_kill: bool, collects_ids: bool) -> Result<Self, String> {
         let mut filters = Filters { skipped_id: is_kill.then_some(caller_id), ..Filters::default() };
         let mut rest = args;
@@ -56,24 +55,24 @@ impl Filters {
         Ok(filters)
     }
 
-    /// The legacy form, `CLIENT KILL addr`.
+    /// The filter for the legacy form `CLIENT KILL addr`.
     pub fn for_address(addr: &[u8]) -> Self {
         Filters { conditions: HashMap::from([(("addr", false), vec![addr.to_vec()])]), skipped_id: None }
     }
 
-    /// Returns the IDs if they are the only filter. Redis lists those clients in the given order, including duplicates.
+    /// Returns the client IDs if `ID` is the only filter. Redis lists those clients in the given order, including duplicates.
     pub fn only_ids(&self) -> Option<impl Iterator<Item = u64>> {
         let ids =
             self.conditions.get(&("id", false)).filter(|_| self.conditions.len() == 1 && self.skipped_id.is_none())?;
         Some(ids.iter().filter_map(|id| parse_unsigned(id)))
     }
 
-    /// Whether matching needs the upstream's lines for dedicated links.
+    /// Whether a filter needs the upstream's own `CLIENT LIST` output about the clients' dedicated connections.
     pub fn needs_link_lines(&self) -> bool {
         self.conditions.keys().any(|(name, _)| matches!(*name, "flags" | "type" | "user"))
     }
 
-    /// Whether matching depends only on the upstream's line for a link.
+    /// Whether the upstream's own `CLIENT LIST` output is enough to evaluate all filters.
     pub fn depends_only_on_link(&self) -> bool {
         self.skipped_id.is_none() && self.conditions.keys().all(|(name, _)| matches!(*name, "flags" | "type" | "db"))
     }
@@ -100,7 +99,7 @@ fn matches_filter(client: &ListEntry, name: &str, value: &[u8]) -> bool {
                 b"normal" => !is_replica && !is_subscriber,
                 b"pubsub" => !is_replica && is_subscriber,
                 b"replica" | b"slave" => is_replica,
-                // Masters never connect to Lockgate.
+                // The type `master` matches no client, because a Redis master never connects to Lockgate.
                 _ => false,
             }
         }

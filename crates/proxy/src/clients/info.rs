@@ -11,22 +11,21 @@ use tokio::sync::Notify;
 
 use lockgate_core::domain::{Db, Resp};
 
-/// A request to a session from another client or from the process.
+/// A request to kill or unblock a client's session, sent by another client or by Lockgate itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum ControlRequest {
     None = 0,
     Kill,
-    /// End the wait as if it had timed out.
+    /// `CLIENT UNBLOCK … TIMEOUT`: the blocked command ends as if it had timed out.
     UnblockTimeout,
-    /// End the wait with `-UNBLOCKED`.
+    /// `CLIENT UNBLOCK … ERROR`: the blocked command fails with `-UNBLOCKED`.
     UnblockError,
 }
 
 /// Records that the upstream accepted a client's credentials.
 #[derive(Clone, Copy)]
 pub struct AuthRecord {
-    /// Identifies the credentials; see [`Registry::hash_credentials`].
     pub credentials_hash: u64,
     pub accepted_at: Instant,
 }
@@ -59,13 +58,13 @@ pub struct ClientOrigin {
     pub is_unix: bool,
 }
 
-/// How a command is executed.
+/// The way in which a client's command is executed.
 pub enum CommandPath {
-    /// Forwarded on a shared link.
+    /// Forwarded on an upstream connection that many clients share.
     Shared,
-    /// Pipelined on the client's dedicated link.
+    /// Pipelined on an upstream connection that only this client uses.
     Dedicated,
-    /// Run alone, because Lockgate answers the command or inspects its reply.
+    /// Run serially, after all earlier replies, because Lockgate answers the command itself or inspects its reply.
     Single,
 }
 
@@ -74,24 +73,24 @@ impl CommandPath {
     pub const NAMES: [&str; 3] = ["shared", "own", "single"];
 }
 
-/// The connection state that a session publishes for `CLIENT LIST` and the idle scan.
+/// The connection state that a session publishes for `CLIENT LIST` and for the idle timeout check.
 #[derive(Default)]
 pub struct ConnectionStatus {
     pub is_waiting_for_lock: AtomicBool,
     /// The client sent `QUIT` with replies turned off. No more input is read, and the client is expected to close the connection.
     pub is_quitting: AtomicBool,
-    /// A blocking command is running on the dedicated link.
+    /// The client is waiting in a blocking command, such as `BLPOP`, on the upstream.
     pub is_blocked: AtomicBool,
     /// The numbers of subscribed channels, patterns and shard channels.
     pub subscriptions: [AtomicU32; 3],
     /// The number of commands queued in `MULTI`; -1 outside a transaction.
     pub queued_commands: AtomicI32,
-    /// The number of marker commands that Lockgate added to the transaction.
+    /// The number of placeholder commands that Lockgate itself has queued in the client's open transaction.
     pub queued_markers: AtomicU32,
     pub is_watching: AtomicBool,
     pub is_monitor: AtomicBool,
     pub is_tracking: AtomicBool,
-    /// A refused `HELLO` may have changed the user or name, and the upstream has not been queried yet.
+    /// A failed `HELLO` may still have changed the client's user or name, and Lockgate has not yet asked the upstream for them.
     pub is_unverified: AtomicBool,
     /// The ID of the client that receives this client's invalidations: 0 for itself, -1 if tracking is off.
     pub tracking_redirect: AtomicI64,
@@ -102,14 +101,13 @@ impl ConnectionStatus {
         self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// Whether the client is blocked, subscribed or monitoring.
     fn is_exempt_from_idle_timeout(&self) -> bool {
         let flags = [&self.is_waiting_for_lock, &self.is_blocked, &self.is_monitor];
         flags.iter().any(|flag| flag.load(Ordering::Relaxed)) || self.is_subscribed()
     }
 }
 
-/// A client's entry in the registry.
+/// One client's entry in the process-wide client registry.
 pub struct ClientInfo {
     /// Lockgate's client ID, never reused within a process.
     pub id: u64,
@@ -120,20 +118,19 @@ pub struct ClientInfo {
     last_command_ms: AtomicU64,
     /// When the client was last seen in a long-running operation, in ms after `connected_at`.
     last_busy_ms: AtomicU64,
-    /// Set by the idle scan. The session makes the final decision to close the connection.
+    /// The periodic idle check found the client neither blocked nor subscribed. Only the session decides to close the connection.
     is_idle_candidate: AtomicBool,
     last_command: [AtomicU64; 2],
-    /// The number of commands sent, by [`CommandPath`].
     command_counts: [AtomicU64; CommandPath::NAMES.len()],
-    signal: AtomicU8,
+    control_request: AtomicU8,
     waker: Mutex<Option<Waker>>,
-    /// The upstream's client ID for the dedicated link; 0 if there is none.
+    /// The `CLIENT ID` of this client's dedicated upstream connection; 0 if there is none.
     upstream_id: AtomicU64,
-    /// The number of operations by other clients that are addressing the dedicated link by its upstream ID.
+    /// The number of running commands of other clients, such as `CLIENT UNBLOCK`, that refer to `upstream_id`.
     pin_count: AtomicU32,
-    /// Another client redirects its invalidations here, so the session must take a dedicated link and keep it.
+    /// Another client redirects its tracking invalidations to this client, so this client must keep a dedicated upstream link.
     needs_dedicated_link: AtomicBool,
-    /// Notified when the session gets a dedicated link or fails to get one.
+    /// Notified when the session gets a dedicated upstream link or fails to get one.
     link_changed: Notify,
     pub status: ConnectionStatus,
 }
@@ -152,7 +149,7 @@ impl ClientInfo {
             is_idle_candidate: AtomicBool::new(false),
             last_command: Default::default(),
             command_counts: Default::default(),
-            signal: AtomicU8::new(0),
+            control_request: AtomicU8::new(0),
             waker: Mutex::new(None),
             upstream_id: AtomicU64::new(0),
             pin_count: AtomicU32::new(0),
@@ -181,7 +178,7 @@ impl ClientInfo {
         self.last_command_ms.store(self.age_ms(), Ordering::Relaxed);
     }
 
-    /// Adds to the command counter for `path`. Only the client's own session writes it, so no atomic add is needed.
+    /// Adds `count` to the command counter for `path`. Only the client's own session writes the counter, so no atomic add is needed.
     pub fn count_commands(&self, path: CommandPath, count: u64) {
         let commands = &self.command_counts[path as usize];
         commands.store(commands.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
@@ -235,19 +232,19 @@ impl ClientInfo {
 
     fn store_control_request(&self, request: ControlRequest) {
         let change = |present| (present != ControlRequest::Kill as u8).then_some(request as u8);
-        let _ = self.signal.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change);
+        let _ = self.control_request.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change);
     }
 
-    /// Wakes the session's task so that it rechecks its state.
+    /// Wakes the client's session task, which then checks for control requests, shutdown and the idle timeout.
     pub fn wake(&self) {
         if let Some(waker) = self.waker.lock().as_ref() {
             waker.wake_by_ref();
         }
     }
 
-    /// The pending control request. The session clears it with [`ClientInfo::clear_control_request`].
+    /// Returns the kill or unblock request that the session has not handled yet, without clearing it.
     pub fn pending_control_request(&self) -> ControlRequest {
-        match self.signal.load(Ordering::Acquire) {
+        match self.control_request.load(Ordering::Acquire) {
             1 => ControlRequest::Kill,
             2 => ControlRequest::UnblockTimeout,
             3 => ControlRequest::UnblockError,
@@ -264,7 +261,7 @@ impl ClientInfo {
         self.store_control_request(ControlRequest::None);
     }
 
-    /// Records the upstream client ID of the dedicated link that the session has taken.
+    /// Records the `CLIENT ID` of the dedicated upstream connection that the session has just taken.
     pub fn attach_link(&self, upstream_id: u64) {
         self.upstream_id.store(upstream_id, Ordering::SeqCst);
         self.link_changed.notify_waiters();
@@ -275,7 +272,7 @@ impl ClientInfo {
         self.link_changed.notify_waiters();
     }
 
-    /// Makes the session keep a dedicated link until it ends, so that no other session reads the invalidations redirected to it.
+    /// Makes the session keep a dedicated upstream link for life, so that invalidations redirected to this client reach no other.
     pub fn require_dedicated_link(&self) {
         self.needs_dedicated_link.store(true, Ordering::SeqCst);
         self.wake();
@@ -297,23 +294,24 @@ impl ClientInfo {
         }
     }
 
-    /// Detaches the dedicated link and returns whether it can be reused. If `false`, the link must be closed: a command addressed to its
-    /// upstream ID may be in flight and must not affect the next session.
+    /// Detaches the client's dedicated upstream link and returns whether another session may reuse it. If not, the link must be closed,
+    /// because a `CLIENT KILL` or `CLIENT UNBLOCK` for it may still be in flight.
     #[must_use]
     pub fn detach_link(&self) -> bool {
-        // Pinning and killing both set their flag before reading the ID, so at least one side sees the other's write.
+        // A task that pins or kills this client sets its flag and then reads the ID. This method clears the ID and then reads the flags, so
+        // at least one side sees the other's write.
         self.upstream_id.store(0, Ordering::SeqCst);
         self.pin_count.load(Ordering::SeqCst) == 0
             && !self.needs_dedicated_link()
-            && self.signal.load(Ordering::SeqCst) != ControlRequest::Kill as u8
+            && self.control_request.load(Ordering::SeqCst) != ControlRequest::Kill as u8
     }
 
-    /// The upstream client ID of the dedicated link; 0 if there is none. To act on the link, use [`ClientInfo::pin`] instead.
+    /// The `CLIENT ID` of the client's dedicated upstream connection, or 0. To use the ID in a command, call [`ClientInfo::pin_link`].
     pub fn upstream_id(&self) -> u64 {
         self.upstream_id.load(Ordering::SeqCst)
     }
 
-    /// Prevents another session from reusing the dedicated link while a command addresses it by its upstream ID.
+    /// Keeps other sessions from reusing this client's dedicated upstream connection while a command refers to its `CLIENT ID`.
     pub fn pin(self: &Arc<Self>) -> LinkPin {
         self.pin_count.fetch_add(1, Ordering::SeqCst);
         LinkPin { upstream_id: self.upstream_id(), client_info: self.clone() }
@@ -324,10 +322,10 @@ impl ClientInfo {
     }
 }
 
-/// A guard that prevents reuse of a dedicated link; see [`ClientInfo::pin`].
+/// While this guard lives, a client's dedicated upstream connection is not reused for another client.
 pub struct LinkPin {
     client_info: Arc<ClientInfo>,
-    /// The link's upstream client ID; 0 if there is no link.
+    /// The `CLIENT ID` of the pinned upstream connection; 0 if the client has none.
     pub upstream_id: u64,
 }
 

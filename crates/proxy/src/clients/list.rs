@@ -1,4 +1,4 @@
-//! Formats `CLIENT LIST` and `CLIENT INFO` lines with the upstream's fields.
+//! Formats the lines of `CLIENT LIST` and `CLIENT INFO`, with the same fields as the upstream server.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,10 +19,9 @@ pub fn parse_field_names(listed: &[u8]) -> Option<FieldNames> {
     Some(split_fields(line).map(|(name, _)| name.into()).collect())
 }
 
-/// One client in `CLIENT LIST`.
 pub struct ListEntry {
     pub client_info: Arc<ClientInfo>,
-    /// The upstream's `CLIENT LIST` line for the client's dedicated link; `None` if there is no such link or line.
+    /// The line about this client's dedicated connection in the upstream's own `CLIENT LIST`, if there is one.
     pub link_line: Option<Box<[u8]>>,
 }
 
@@ -31,21 +30,21 @@ impl ListEntry {
         ListEntry { client_info, link_line: None }
     }
 
-    /// Pairs each client with its link's line in the upstream's `CLIENT LIST` reply. Each client comes with the upstream ID that its link
-    /// had when the request was sent.
+    /// Builds an entry for each client from `listed`, the upstream's `CLIENT LIST` reply. `clients` pairs each client with the `CLIENT ID`
+    /// that its dedicated upstream connection had when that command was sent.
     pub fn with_links(clients: Vec<(Arc<ClientInfo>, u64)>, listed: &[u8]) -> Vec<ListEntry> {
         let lines: HashMap<u64, &[u8]> =
             listed.split(|byte| *byte == b'\n').filter_map(|line| Some((parse_client_id(line)?, line))).collect();
         let with_link = |(client_info, link): (Arc<ClientInfo>, u64)| {
-            // A link that was returned to the pool meanwhile no longer belongs to this client.
+            // Ignore the line if the client has returned its upstream connection to the pool since `CLIENT LIST` was sent.
             let line = lines.get(&link).filter(|_| client_info.upstream_id() == link);
             ListEntry { client_info, link_line: line.map(|line| Box::from(*line)) }
         };
         clients.into_iter().map(with_link).collect()
     }
 
-    /// Rewrites the link's line to show an open transaction with `queued` commands, including Lockgate's own. Used when no line was
-    /// captured at that moment.
+    /// Edits the upstream's `CLIENT LIST` line to show an open transaction with `queued` commands, including those that Lockgate added.
+    /// Needed when the line was not read while the transaction was open.
     pub fn set_queued_count(&mut self, queued: u64) {
         let Some(link) = &self.link_line else { return };
         let fields = split_fields(link.trim_ascii_end()).map(|(name, value)| match name {
@@ -56,7 +55,7 @@ impl ListEntry {
         self.link_line = Some(join_fields(fields).into());
     }
 
-    /// Appends the client's `CLIENT LIST` line with the upstream's fields. Unknown fields are shown as 0.
+    /// Appends the client's `CLIENT LIST` line, with the same fields as the upstream prints. Unknown fields are shown as 0.
     pub fn write_line(&self, fields: Option<&[Box<[u8]>]>, out: &mut Vec<u8>) {
         if let Some(link) = &self.link_line {
             return out.extend(merge_client_line(&self.client_info, link));
@@ -77,7 +76,7 @@ impl ListEntry {
         }
     }
 
-    /// After a refused `HELLO`, only the upstream may know the client's user.
+    /// Whether the client's user is `name`. After a failed `HELLO` only the upstream knows the user, so its `CLIENT LIST` line decides.
     pub fn is_user(&self, name: &[u8]) -> bool {
         let link = self.link_line.as_deref().filter(|_| self.client_info.status.is_unverified.load(Ordering::Relaxed));
         link.and_then(|link| field_value(link, b"user"))
@@ -85,10 +84,10 @@ impl ListEntry {
     }
 }
 
-/// Merges the upstream's line for a link with Lockgate's data about the client's connection. Used for `CLIENT INFO`, and for clients with a
-/// dedicated link in `CLIENT LIST`.
+/// Takes a `CLIENT LIST` or `CLIENT INFO` line from the upstream, which describes Lockgate's connection, and replaces its fields so that it
+/// describes the client's connection.
 pub fn merge_client_line(client_info: &ClientInfo, upstream: &[u8]) -> Vec<u8> {
-    // While the identity is unverified, only the upstream's values for the user and name are reliable.
+    // After a failed `HELLO`, only the upstream knows the client's user and name.
     let is_unverified = client_info.status.is_unverified.load(Ordering::Relaxed);
     let mut line = join_fields(split_fields(upstream.trim_ascii_end()).map(|(name, value)| {
         let override_value = match name {
@@ -105,14 +104,14 @@ pub fn merge_client_line(client_info: &ClientInfo, upstream: &[u8]) -> Vec<u8> {
     line
 }
 
-/// Returns the number of queued commands without Lockgate's markers; `None` if there are no markers.
+/// Subtracts the commands that Lockgate itself queued from the `multi` field of `CLIENT LIST`; `None` if Lockgate queued none.
 fn without_markers(client_info: &ClientInfo, queued: &[u8]) -> Option<Vec<u8>> {
     let markers = u64::from(client_info.status.queued_markers.load(Ordering::Relaxed));
     let queued = parse_unsigned(queued).filter(|queued| markers > 0 && *queued >= markers)?;
     Some((queued - markers).to_string().into_bytes())
 }
 
-/// Finds the line with this upstream client ID.
+/// Finds the line with the client ID `id` in the upstream's `CLIENT LIST` reply.
 pub fn find_line(listed: &[u8], id: u64) -> Option<&[u8]> {
     listed.split(|byte| *byte == b'\n').find(|line| parse_client_id(line) == Some(id))
 }
@@ -125,18 +124,18 @@ pub fn field_value<'a>(line: &'a [u8], wanted: &[u8]) -> Option<&'a [u8]> {
     split_fields(line.trim_ascii_end()).find(|(name, _)| *name == wanted).map(|(_, value)| value)
 }
 
-/// Formats a line without its line break.
+/// Joins `name=value` fields into a `CLIENT LIST` line, without the line break.
 fn join_fields<'a>(fields: impl Iterator<Item = (&'a [u8], Vec<u8>)>) -> Vec<u8> {
     fields.map(|(name, value)| [name, b"=", &value].concat()).collect::<Vec<_>>().join(&b' ')
 }
 
-/// Splits a line into names and values. A value that is a path may contain spaces.
+/// Splits a `CLIENT LIST` line into field names and values. A value that is a path may contain spaces.
 fn split_fields(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut rest = line;
     std::iter::from_fn(move || {
         let equals = memchr::memchr(b'=', rest)?;
         let (name, remainder) = (&rest[..equals], &rest[equals + 1..]);
-        // The next name starts after the last space before the next `=`.
+        // A value may contain spaces, so it ends at the last space before the next `=`.
         let end = memchr::memchr(b'=', remainder).and_then(|next| memchr::memrchr(b' ', &remainder[..next]));
         let value = &remainder[..end.unwrap_or(remainder.len())];
         rest = end.map_or(&[][..], |end| &remainder[end + 1..]);
@@ -144,7 +143,7 @@ fn split_fields(line: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// Returns a field that only Lockgate knows, such as the client's ID or address.
+/// Returns the value of a `CLIENT LIST` field that only Lockgate knows, such as the client's ID or address.
 fn client_field(client_info: &ClientInfo, name: &[u8]) -> Option<Vec<u8>> {
     let text = |shown: &dyn std::fmt::Display| Some(shown.to_string().into_bytes());
     match name {
@@ -164,7 +163,7 @@ fn client_field(client_info: &ClientInfo, name: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Returns a connection state field from Lockgate's own tracking. The upstream has the same fields for a link.
+/// Returns the value of a `CLIENT LIST` field about connection state, such as `db` or `sub`, as Lockgate has tracked it.
 fn connection_field(client_info: &ClientInfo, name: &[u8]) -> Option<Vec<u8>> {
     let text = |shown: &dyn std::fmt::Display| Some(shown.to_string().into_bytes());
     let count = |n: &AtomicU32| text(&n.load(Ordering::Relaxed));
@@ -187,8 +186,8 @@ pub fn capabilities(client_info: &ClientInfo) -> &'static str {
     if client_info.profile().can_redirect { "r" } else { "" }
 }
 
-/// Converts a link's flags to the client's flags: `U` describes the client's own socket, waiting for a lock sets `b`, and quitting sets
-/// `c`.
+/// Converts the `CLIENT LIST` flags of an upstream connection into those of its client. Sets `b` if the client waits for a lock, `c` if it
+/// is quitting, and `U` only if the client itself uses a unix socket.
 fn merge_flags(client_info: &ClientInfo, flags: &[u8]) -> Vec<u8> {
     let client_flags = [
         (client_info.status.is_waiting_for_lock.load(Ordering::Relaxed), b'b'),
@@ -204,7 +203,7 @@ fn set_flags(flags: &[(bool, u8)]) -> Vec<u8> {
     flags.iter().filter_map(|&(is_set, flag)| is_set.then_some(flag)).collect()
 }
 
-/// Sorts flags in the upstream's order and removes duplicates; `N` if there are none.
+/// Sorts `CLIENT LIST` flags in Redis' order and removes duplicates. Returns `N` if there are no flags.
 fn normalize_flags(flags: Vec<u8>) -> Vec<u8> {
     const ORDER: &[u8] = b"OSMPxbtRBdcuAUreTI";
     let mut sorted: Vec<u8> = ORDER.iter().copied().filter(|known| flags.contains(known)).collect();
@@ -213,7 +212,7 @@ fn normalize_flags(flags: Vec<u8>) -> Vec<u8> {
     if sorted.is_empty() { b"N".to_vec() } else { sorted }
 }
 
-/// The flags of a client for which the upstream has no line.
+/// Builds a client's `CLIENT LIST` flags from the state that Lockgate tracks, without asking the upstream.
 fn flags(client_info: &ClientInfo) -> Vec<u8> {
     let (status, is_on) = (&client_info.status, |flag: &AtomicBool| flag.load(Ordering::Relaxed));
     // After these commands the connection carries a replication stream.

@@ -1,4 +1,4 @@
-//! The process-wide view of all clients: the registry, `CLIENT LIST`, `CLIENT PAUSE` and the output budget.
+//! The process-wide view of all clients: the registry, `CLIENT LIST`, `CLIENT PAUSE` and the limit on buffered output.
 
 mod filters;
 mod info;

@@ -1,5 +1,5 @@
-//! The bounded output buffer of a client. A client that exceeds the limit is disconnected, as in Redis, so a shared link never has to wait
-//! for it.
+//! The bounded output buffer of a client. As in Redis, a client that exceeds the limit is disconnected. A slow client therefore never
+//! stalls an upstream connection that it shares with others.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,8 +15,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// The process-wide limit on buffered output, not counting each client's first chunk.
 ///
-/// A client may use as much as remains free. One client that does not read therefore takes at most half, two take a third each, and some
-/// room always remains for clients that are merely slow. There is no need to find the largest consumer.
+/// A client may buffer only as many bytes as are still free in the budget. So one stalled client takes at most half of the budget, two take
+/// a third each, and some room always remains for the other clients.
 pub struct OutboxBudget {
     used_bytes: AtomicUsize,
     limit_bytes: usize,
@@ -30,7 +30,7 @@ impl OutboxBudget {
 
 /// A FIFO byte buffer of one client's unwritten output.
 pub struct Outbox {
-    /// The chunk being written. Bytes before `start` have been sent.
+    /// The oldest chunk, which is being written to the socket. Its first `front_offset` bytes have been sent.
     first: Vec<u8>,
     start: usize,
     rest: VecDeque<Vec<u8>>,
@@ -44,7 +44,6 @@ pub struct Outbox {
 pub struct OutboxFull;
 
 impl Outbox {
-    /// Creates an empty outbox that holds at most `limit_bytes`, within the shared `budget`.
     pub fn new(limit_bytes: usize, budget: &Arc<OutboxBudget>) -> Outbox {
         let budget = budget.clone();
         Outbox { first: Vec::new(), start: 0, rest: VecDeque::new(), rest_bytes: 0, limit_bytes, budget }
@@ -58,7 +57,6 @@ impl Outbox {
         self.first.len() - self.start + self.rest_bytes
     }
 
-    /// Whether the buffered output is below the slow-client threshold.
     pub fn has_room(&self) -> bool {
         self.len() < SLOW_CLIENT_BYTES
     }

@@ -1,23 +1,23 @@
-//! Tracks the `CLIENT PAUSE` commands sent through this process, so that a paused write does not block a shared link.
+//! Tracks the `CLIENT PAUSE` commands sent through this process, so that a paused write does not block a shared upstream connection.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// The pause that is known to be in effect on the upstream. Times are in ms after `created_at`.
+/// The `CLIENT PAUSE` that is known to be in effect on the upstream. Times are in ms after `created_at`.
 pub struct ClientPause {
     created_at: Instant,
-    /// When writes stop being blocked; 0 if there is no pause.
+    /// When the `CLIENT PAUSE` stops blocking writes, in ms after `created_at`; 0 if there is no pause.
     paused_until_ms: AtomicU64,
     state: Mutex<PauseState>,
 }
 
 #[derive(Default)]
 struct PauseState {
-    /// The number of pauses requested through this process.
+    /// The number of `CLIENT PAUSE` commands sent through this process.
     count: u64,
-    /// The value of `count` when the upstream was last probed for the end of the pause.
+    /// The value of `pause_count` when Lockgate last sent the upstream a command to test whether the pause has ended.
     probed_count: u64,
     all_paused_until_ms: u64,
 }
@@ -52,8 +52,8 @@ impl ClientPause {
         self.now_ms() < self.state.lock().all_paused_until_ms
     }
 
-    /// Decides whether the caller should probe for the end of the pause, by sending a command that a pause blocks. Returns the pause count
-    /// to pass to [`ClientPause::finish_probe`]. Returns `None` if the latest pause was already probed, or during `CLIENT PAUSE ALL`.
+    /// Starts a probe: the caller sends a command that `CLIENT PAUSE` blocks, to learn when the pause ends. Returns the count to pass to
+    /// `finish_unpause_probe`, or `None` if the latest pause already has a probe or is a `CLIENT PAUSE ALL`.
     pub fn start_probe(&self) -> Option<u64> {
         let mut pauses = self.state.lock();
         if pauses.probed_count == pauses.count || self.now_ms() < pauses.all_paused_until_ms {
@@ -63,8 +63,7 @@ impl ClientPause {
         Some(pauses.count)
     }
 
-    /// Ends the pause after a probe got through, unless another pause began since the probe was sent. `count` is the pause count at that
-    /// time.
+    /// Ends the pause because the upstream answered the probe command, unless a new pause has begun. `count` comes from `start_unpause_probe`.
     pub fn finish_probe(&self, count: u64) {
         let mut pauses = self.state.lock();
         if pauses.count == count {

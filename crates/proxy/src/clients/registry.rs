@@ -84,21 +84,21 @@ impl Registry {
         Ok(ClientRegistration { registry: self.clone(), client_info })
     }
 
-    /// Counts a connection towards the limit while its PROXY header is awaited.
+    /// Counts a new connection towards the connection limit while Lockgate waits for its PROXY protocol header.
     pub fn reserve(&self) -> Result<ReservedConnection<'_>, ConnectionLimitError> {
         let others = self.awaiting_proxy_header.fetch_add(1, Ordering::AcqRel) + self.count();
         let reserved = ReservedConnection(self);
         if others < self.max_clients.load(Ordering::Relaxed) { Ok(reserved) } else { Err(ConnectionLimitError::Total) }
     }
 
-    /// Registers a connection to the admin server, which has a limit of its own.
+    /// Registers a connection to the admin HTTP server. Such connections do not count towards the limit on Redis clients.
     pub fn register_admin_client(self: &Arc<Self>, peer: String) -> AdminClient {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.admin_clients.insert(id, peer);
         AdminClient { registry: self.clone(), id }
     }
 
-    /// The address of a Redis client or an admin client.
+    /// The peer address of the Redis client or admin HTTP client with this ID.
     pub fn address_of(&self, id: u64) -> Option<String> {
         let redis_client = self.find(id).map(|client| client.origin.peer.clone());
         redis_client.or_else(|| self.admin_clients.get(&id).map(|peer| peer.clone()))
@@ -131,8 +131,8 @@ impl Registry {
         self.credentials_hasher.hash_one((credentials.name(), &credentials.password))
     }
 
-    /// Closes the connections that authenticated with these credentials before the upstream refused them at `refused_at`. Other connections
-    /// of the same user stay, because they may use a newer password.
+    /// Disconnects the clients that authenticated with `credentials` before `refused_at`, when the upstream rejected those credentials.
+    /// Other clients of the same user stay connected, because they may use a newer password.
     pub fn disconnect_revoked(&self, credentials: &Credentials, refused_at: Instant) {
         let (credentials_hash, user) = (self.hash_credentials(credentials), credentials.name().escape_ascii());
         let is_match = |auth: AuthRecord| auth.credentials_hash == credentials_hash && auth.accepted_at <= refused_at;
@@ -152,7 +152,7 @@ impl Registry {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Returns the ID of the client whose dedicated link has this upstream client ID.
+    /// Returns Lockgate's ID for the client whose dedicated upstream connection has the `CLIENT ID` `upstream_id`.
     pub fn find_by_link(&self, upstream_id: u64) -> Option<u64> {
         self.clients.iter().find(|client| client.upstream_id() == upstream_id).map(|client| client.id)
     }
@@ -161,7 +161,7 @@ impl Registry {
         self.dedicated_link_counters[reason.index()].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The total number of commands since startup, by path.
+    /// The number of client commands since startup, for each way of executing them (shared, dedicated, serial).
     pub fn command_counts(&self) -> [(&'static str, u64); CommandPath::NAMES.len()] {
         let before = self.closed_command_counts.lock();
         let mut sums = *before;
@@ -169,14 +169,14 @@ impl Registry {
         std::array::from_fn(|path| (CommandPath::NAMES[path], sums[path]))
     }
 
-    /// How many dedicated links have been taken since startup, by reason.
+    /// How many times clients have taken a dedicated upstream link since startup, by reason.
     pub fn dedicated_link_counts(&self) -> impl Iterator<Item = (DedicatedReason, u64)> + '_ {
         let counts = self.dedicated_link_counters.iter().map(|count| count.load(Ordering::Relaxed));
         DedicatedReason::ALL.iter().copied().zip(counts)
     }
 }
 
-/// A client's registration. Dropping it removes the client from the registry.
+/// Keeps a client in the registry until dropped.
 pub struct ClientRegistration {
     registry: Arc<Registry>,
     pub client_info: Arc<ClientInfo>,
@@ -184,7 +184,7 @@ pub struct ClientRegistration {
 
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
-        // Hold the lock across both steps, so that readers count this client's commands exactly once.
+        // Hold the mutex until the client is removed, so that `command_counts` does not count its commands both as closed and as live.
         let mut before = self.registry.closed_command_counts.lock();
         self.client_info.add_command_counts(&mut before);
         self.registry.clients.remove(&self.client_info.id);
@@ -194,7 +194,7 @@ impl Drop for ClientRegistration {
     }
 }
 
-/// Counts as one connection until dropped.
+/// Counts a connection that has not sent its PROXY header yet towards the connection limit, until dropped.
 pub struct ReservedConnection<'a>(&'a Registry);
 
 impl Drop for ReservedConnection<'_> {

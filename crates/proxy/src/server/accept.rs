@@ -81,7 +81,7 @@ async fn with_handshake_timeout<T>(
     }
 }
 
-/// Reads the PROXY header and returns the source that it names. Reads nothing past the header.
+/// Reads the PROXY protocol header, and no byte after it. Returns the client's address as given in the header.
 async fn read_proxy_header(socket: &Socket) -> io::Result<Source> {
     let mut header = Vec::new();
     loop {
@@ -98,7 +98,7 @@ async fn read_proxy_header(socket: &Socket) -> io::Result<Source> {
     }
 }
 
-/// Adds the client to the registry. If a limit is reached, closes the connection, with an error reply if `can_reply` is set.
+/// Adds the client to the registry. If a connection limit is reached, closes the connection, with an error reply if `can_reply` is set.
 fn register_client(
     worker: &Rc<Worker>,
     socket: Socket,
@@ -132,7 +132,7 @@ fn reject(socket: Socket, reason: ConnectionLimitError, address: Option<IpAddr>,
     }
     if can_reply {
         let (_, writer) = socket.split();
-        // A line this short always fits in a new socket's buffer, so the write fails only if the peer has disconnected.
+        // The error message fits in a new socket's send buffer, so the write fails only if the client has disconnected.
         let _ = writer.try_write(format!("-ERR {reason}\r\n").as_bytes());
     }
 }

@@ -1,4 +1,4 @@
-//! The admin server's view of the running proxy.
+//! The handle through which the admin HTTP server accesses the running proxy.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use lockgate_core::domain::Db;
 use lockgate_engine::LockService;
 use lockgate_upstream::router::Router;
 
-/// A cheap handle that any thread can use.
+/// A handle to the running proxy. It is cheap to clone, and any thread can use it.
 #[derive(Clone)]
 pub struct ProxyHandle(pub(super) Arc<SharedState>);
 
@@ -37,12 +37,12 @@ impl ProxyHandle {
         self.0.dedicated_in_use.load(Ordering::Relaxed)
     }
 
-    /// How many dedicated links have been taken, by reason.
+    /// How many times clients have taken a dedicated upstream link since startup, by reason.
     pub fn dedicated_link_counts(&self) -> Vec<(&'static str, u64)> {
         self.0.registry.dedicated_link_counts().map(|(why, count)| (why.name(), count)).collect()
     }
 
-    /// How many commands clients have sent, by path.
+    /// The number of client commands since startup, for each way of executing them (shared, dedicated, serial).
     pub fn command_counts(&self) -> [(&'static str, u64); 3] {
         self.0.registry.command_counts()
     }
@@ -51,7 +51,7 @@ impl ProxyHandle {
         self.0.auth_throttle.total_failures()
     }
 
-    /// Makes all workers open their shared links. Returns the number of connection attempts started.
+    /// Makes all workers open their shared upstream connections now. Returns the number of connection attempts started.
     pub async fn warm_up(&self) -> usize {
         self.0.warmups.warm_up_all().await
     }

@@ -35,7 +35,6 @@ pub enum Listener {
 }
 
 impl Listener {
-    /// Registers a bound socket with this thread's runtime.
     pub fn register(socket: RawSocket) -> io::Result<Listener> {
         socket.set_nonblocking(true)?;
         match socket.local_addr()?.is_unix() {
@@ -91,12 +90,11 @@ impl InheritedSockets {
         self.0.extract_if(.., is_match).collect()
     }
 
-    /// Removes the sockets bound to `address` and returns the first.
+    /// Removes all inherited sockets that are bound to `address`, and returns the first of them.
     pub fn take_tcp(&mut self, address: &Address) -> Option<std::net::TcpListener> {
         self.take(address).into_iter().next().map(|open| open.socket.into())
     }
 
-    /// Adds sockets from systemd, which outlive this process.
     pub fn add_systemd_sockets(&mut self, sockets: Vec<OwnedFd>) {
         self.0.extend(sockets.into_iter().map(|fd| InheritedSocket { socket: fd.into(), is_systemd_owned: true }));
     }
@@ -117,7 +115,6 @@ impl Extend<OwnedFd> for InheritedSockets {
     }
 }
 
-/// Resolves a TCP address to its first socket address.
 fn tcp_address(address: &Address) -> Option<SocketAddr> {
     let Address::Tcp { host, port } = address else { return None };
     (host.as_str(), *port).to_socket_addrs().ok()?.next()
@@ -132,15 +129,15 @@ pub fn is_address_in_use(address: &Address) -> bool {
     }
 }
 
-/// Formats `address` as [`BoundSockets::address`] does. A successor uses this to find the process that it replaces.
+/// Formats `address` in the same way as [`BoundSockets::address`], so that a new process can find the running one that it replaces.
 pub fn canonical_address(address: &Address) -> String {
     tcp_address(address).map_or_else(|| address.to_string(), |address| address.to_string())
 }
 
 pub struct BoundSockets {
-    /// The address in the form that clients use.
+    /// The listening address as clients write it, such as `127.0.0.1:6379`.
     pub address: String,
-    /// At least one per worker. Each must be served, because the kernel routes connections to all of them.
+    /// At least one socket per worker. Every socket needs an accept loop, because the kernel spreads connections over all of them.
     pub sockets: Vec<RawSocket>,
     /// The unix socket file to remove at shutdown; `None` for TCP, or if systemd owns the file.
     pub path: Option<PathBuf>,
@@ -171,9 +168,9 @@ pub fn bind(address: &Address, workers: usize, inherited: &mut InheritedSockets)
     Ok(BoundSockets { address, sockets, path })
 }
 
-/// Also returns the bound address, which differs from `wanted` if that has port 0.
+/// Binds one `SO_REUSEPORT` socket per worker. Also returns the bound address, which differs from `wanted` if its port is 0.
 fn bind_tcp_per_worker(wanted: SocketAddr, workers: usize) -> io::Result<(String, Vec<RawSocket>)> {
-    // `SO_REUSEPORT` would also share the port with another Lockgate run by the same user, so first check that the port is free.
+    // Check that the port is free. Otherwise `SO_REUSEPORT` would silently share it with another Lockgate process of the same user.
     drop(bind_tcp(wanted, false)?);
     let mut sockets = vec![bind_tcp(wanted, true)?];
     let bound = sockets[0].local_addr()?.as_socket().unwrap_or(wanted);

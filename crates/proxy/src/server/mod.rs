@@ -36,7 +36,7 @@ const MASTER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long draining waits for the workers to stop accepting. Only a hung worker takes that long.
+/// How long shutdown waits for the workers to close their listeners. Only a hung worker takes that long.
 const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -57,17 +57,17 @@ pub struct RunningProxy {
     stop: watch::Sender<StopSignal>,
     workers: Vec<JoinHandle<()>>,
     socket_path: Option<PathBuf>,
-    /// Dropped last, so that events caused by the shutdown are still logged.
+    /// The audit log writer. It is dropped last, so that events caused by the shutdown are still logged.
     auditor: Option<AuditWriter>,
     /// Duplicates of the listening sockets' file descriptors.
     listener_fds: Vec<OwnedFd>,
 }
 
-/// State inherited from systemd or from a predecessor process.
+/// What this process inherits at startup from systemd, or from the Lockgate process that it replaces.
 #[derive(Default)]
 pub struct Inheritance {
     pub inherited: InheritedSockets,
-    /// Another Lockgate is serving this address, and exits once this process is serving.
+    /// Whether an older Lockgate process still serves this address. That process exits once this one is ready.
     pub has_predecessor: bool,
 }
 
@@ -122,7 +122,7 @@ pub fn start(
 }
 
 impl RunningProxy {
-    /// The listening address in the form that clients use.
+    /// The listening address as clients write it, such as `127.0.0.1:6379`.
     pub fn address(&self) -> String {
         self.address.clone()
     }
@@ -131,19 +131,18 @@ impl RunningProxy {
         ProxyHandle(self.shared.clone())
     }
 
-    /// Waits briefly until the master is known, and returns whether it is. Otherwise the first clients would get errors only because
-    /// discovery had not finished.
+    /// Waits briefly for the master's address to be discovered, so that the first clients get no errors. Returns whether it is known.
     pub fn wait_for_master(&self) -> bool {
         self.shared.topology.wait_until_known(MASTER_DISCOVERY_TIMEOUT)
     }
 
-    /// Takes the listening sockets' file descriptors, for a successor process. The kernel queues connections on a socket as long as any of
-    /// its descriptors is open.
+    /// Takes the listening sockets' file descriptors, to pass them to the process that replaces this one. While they are open, the kernel
+    /// keeps queueing new connections.
     pub fn take_listener_fds(&mut self) -> Vec<OwnedFd> {
         std::mem::take(&mut self.listener_fds)
     }
 
-    /// Shuts down gracefully: stops accepting, closes idle connections, lets running commands finish and answers waiting calls. Returns
+    /// Shuts down gracefully: stops accepting, closes idle connections, lets running commands finish and replies to lock waiters. Returns
     /// when all clients have disconnected, or after `limit`. `has_successor` is set if another process serves this address.
     pub fn drain(self, limit: Duration, has_successor: bool) {
         drop(self.listener_fds);

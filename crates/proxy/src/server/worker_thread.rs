@@ -25,7 +25,7 @@ use lockgate_upstream::router::Router;
 /// The number of tasks that the runtime runs between polls for I/O. A high value batches more requests into each upstream write.
 const TASKS_PER_IO_POLL: u32 = 256;
 
-/// How often the list of nodes announced to cluster clients is refreshed.
+/// How often Lockgate refreshes the list of its nodes that it reports to Redis Cluster clients.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
 
 const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(3);
@@ -41,16 +41,16 @@ const SHUTDOWN_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StopSignal {
     No,
-    /// Stop accepting connections.
+    /// Stop accepting connections, but keep serving the existing clients.
     Drain,
-    /// Exit the thread.
+    /// End the worker thread.
     Now,
 }
 
-/// The bound sockets of one worker, and for each whether it is for TLS clients.
+/// The listening sockets of one worker. The `bool` is `true` for a TLS listener.
 type WorkerSockets = Vec<(socket2::Socket, bool)>;
 
-/// Starts a worker that runs until `stop` is [`StopSignal::Now`]. Worker 0 also runs the watch link and the process-wide background tasks.
+/// Starts a worker thread, which runs until `stop` tells it to exit. Worker 0 also runs the process-wide background tasks.
 pub fn spawn_worker(
     number: usize,
     shared: Arc<SharedState>,
@@ -68,7 +68,7 @@ pub fn spawn_worker(
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "a worker ended"),
             Err(_) => {
-                // Without the worker, its clients would hang, and so would new connections to its listening socket.
+                // Abort the process: with this worker dead, its clients would hang, and so would new connections to its listening socket.
                 eprintln!("lockgate: internal error in a worker thread; exiting so that the process can be restarted");
                 std::process::abort();
             }
@@ -93,7 +93,7 @@ async fn run(
     let router = worker.router.clone();
     spawn_restarting("warming up links", async move || {
         while let Some(reply_sender) = warmups.recv().await {
-            // The requester may have stopped waiting.
+            // Ignore a failed send: the task that requested the warm-up may have stopped waiting.
             let _ = reply_sender.send(router.master().warm_up());
         }
     });
@@ -105,11 +105,11 @@ async fn run(
     for (socket, is_tls) in sockets {
         let listener =
             Listener::register(socket).inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
-        // Accept in separate tasks, because a `LocalSet` polls its main future whenever any task has run.
+        // Accept in a spawned task, not in this future: a `LocalSet` polls its main future again whenever any task has run.
         spawn_background(Box::pin(accept_connections(worker.clone(), listener, is_tls, stop.clone())));
     }
     let _ = stop.wait_for(|stop| *stop == StopSignal::Now).await;
-    // Before exiting, release the ephemeral locks and undelivered grants of the clients that just disconnected.
+    // Before exiting, wait for the release of the disconnected clients' `EPHEMERAL` locks, and of locks granted too late to reach them.
     let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, worker.lock_service().wait_until_idle()).await;
     if let Some(watch) = watch {
         worker.lock_service().membership().announce_shutdown();
@@ -139,7 +139,7 @@ async fn accept_connections(
     worker.shared.open_listeners.fetch_sub(1, Ordering::AcqRel);
 }
 
-/// Starts the tasks that close idle clients and keep the node list for cluster clients current.
+/// Starts two background tasks: one closes idle clients, and one refreshes the node list reported to Redis Cluster clients.
 fn start_client_tasks(shared: &SharedState) {
     let (registry, idle_timeout) = (shared.registry.clone(), shared.idle_timeout);
     if !idle_timeout.is_zero() {
@@ -163,7 +163,7 @@ fn start_client_tasks(shared: &SharedState) {
     }
 }
 
-/// Starts the tasks that probe the masters, post events and follow the topology.
+/// Starts the background tasks that check the masters' health, post events to the webhook and follow failovers.
 fn start_monitoring(shared: &Arc<SharedState>, router: &Rc<Router>) {
     if router.is_quorum() {
         let (state, db, caller) = (shared.clone(), router.default_db(), router.service_caller(router.default_db()));

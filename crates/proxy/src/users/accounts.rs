@@ -21,7 +21,6 @@ use lockgate_core::domain::WallClock;
 use lockgate_upstream::connect::{Credentials, Mirrored};
 use lockgate_upstream::links::upstream_info::RawUpstreamInfo;
 
-/// Redis's default number of databases.
 const DEFAULT_DATABASE_COUNT: u32 = 16;
 
 /// The ACL users of the process and the `ACL LOG`.
@@ -29,24 +28,24 @@ pub struct Accounts {
     state: Mutex<AccountsState>,
     version: AtomicU64,
     databases: AtomicU32,
-    /// `None` if the users come from the `acl.users` setting.
+    /// The path of the ACL file; `None` if the users come from the `acl.users` setting.
     file: Option<PathBuf>,
-    /// How error messages name the file or setting.
+    /// The ACL file's path or `acl.users`, for error messages.
     source_name: String,
-    /// Each user authenticates to the upstream with its own credentials.
+    /// Whether Lockgate authenticates to the upstream with each client's own credentials instead of its service credentials.
     pub is_passthrough: bool,
-    /// Set once the rules have been resolved against the upstream's command table.
+    /// Set once the ACL rules have been resolved against the upstream's command table.
     pub command_table_loaded: SetOnce<()>,
     clock: WallClock,
     registry: Arc<Registry>,
-    /// Mirror users on the upstream whose rules no Lockgate user has any more.
+    /// The ACL users that Lockgate created on the upstream for rules that have since changed. They await deletion.
     pub outdated_mirrors: OutdatedUsers,
 }
 
 struct AccountsState {
     users: Arc<Users>,
     log: AclLog,
-    /// The source text of `users`; `None` after `ACL SETUSER` or `ACL DELUSER`.
+    /// The ACL text from which `users` was loaded; `None` once `ACL SETUSER` or `ACL DELUSER` has changed them.
     source_text: Option<Vec<u8>>,
     /// The last value of `acl.users` that was read.
     inline_users: String,
@@ -58,7 +57,7 @@ pub struct AclOutcome {
 }
 
 impl Accounts {
-    /// Loads the configured users; `None` if there are none. If loading fails, all clients are rejected.
+    /// Loads the configured ACL users; `None` if there are none. If loading fails, Lockgate rejects all clients.
     pub fn from_config(config: &Config, clock: WallClock, registry: &Arc<Registry>) -> Option<Arc<Accounts>> {
         let acl = &config.acl;
         if !acl.has_users() {
@@ -91,23 +90,22 @@ impl Accounts {
         }))
     }
 
-    /// Increases with every change. A cached copy of the users is valid while the version is unchanged.
+    /// A counter that increases whenever the ACL users change. A cached copy of the users is valid while the counter is unchanged.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// The users and their version, read together so that no change falls between the two.
+    /// Returns the ACL users and their version number, read atomically.
     pub fn snapshot(&self) -> (u64, Arc<Users>) {
         let state = self.state.lock();
         (self.version(), state.users.clone())
     }
 
-    /// The upstream's number of databases.
     pub fn databases(&self) -> u32 {
         self.databases.load(Ordering::Relaxed)
     }
 
-    /// Applies the upstream's command table, version and database count, and resolves the ACL rules against them.
+    /// Records the upstream's command table, version and database count, and resolves the ACL rules against them.
     pub fn apply_server_info(&self, server_info: &RawUpstreamInfo<'_>) {
         self.databases.store(server_info.databases, Ordering::Relaxed);
         let dialect = detect_dialect(server_info.server);
@@ -203,12 +201,12 @@ impl Accounts {
         self.state.lock().log.add(now_ms, reason, context, object, user, client);
     }
 
-    /// Builds the mirror of `user`, with which the upstream authorizes the commands in the user's scripts. `service` is Lockgate's own
-    /// upstream credentials.
+    /// Builds the credentials and the `ACL SETUSER` command for the mirror of `user`: an upstream user with the same rules, so that the
+    /// upstream can authorize the commands inside scripts. `service` holds Lockgate's own upstream credentials.
     pub fn mirror_credentials(&self, users: &Users, user: &User, service: Option<&Credentials>) -> Mirrored {
         let Mirror { name, rules } = Mirror::for_user(user, users);
         self.outdated_mirrors.cancel_deletion(&name);
-        // The password is the same on all nodes with the same users, and cannot be guessed by clients.
+        // Derive the password from existing secrets, so that all nodes compute the same one and clients cannot guess it.
         let mut secret = name.clone();
         secret.extend(service.map(|service| service.password.as_slice()).unwrap_or_default());
         user.passwords().for_each(|hash| secret.extend(hash.into_bytes()));
@@ -219,7 +217,7 @@ impl Accounts {
         Mirrored { credentials: Credentials { user: Some(name), password }, create_command: encoded(&as_slices(&args)) }
     }
 
-    /// Increments the version and wakes all sessions so that they reload the users. `before` is the previous set.
+    /// Increments the version and wakes all sessions, so that they reload the ACL users. `before` holds the users before the change.
     fn publish_change(&self, state: MutexGuard<'_, AccountsState>, before: &Users) {
         if !self.is_passthrough {
             self.outdated_mirrors.record_change(before, &state.users);
@@ -242,7 +240,7 @@ impl Accounts {
 }
 
 impl AccountsState {
-    /// Resolves the users' rules against another command table.
+    /// Resolves the users' ACL rules against `catalog`, a new command table.
     fn apply_catalog(&mut self, catalog: Arc<Catalog>, dialect: Dialect, name: &str) {
         match self.source_text.as_ref().map(|text| Users::load(text, name, catalog.clone(), dialect)) {
             Some(Ok(users)) => return self.users = Arc::new(users),

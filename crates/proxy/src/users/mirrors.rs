@@ -1,5 +1,6 @@
-//! Naming and cleanup of mirror users, which Lockgate creates on the upstream because only the server can authorize the commands in a
-//! script. A mirror's name includes a hash of its rules, so nodes with different rules for one user do not share a mirror.
+//! Naming and cleanup of mirror users. A mirror is an upstream ACL user with the rules of a Lockgate user. Mirrors exist because only the
+//! upstream can authorize the commands inside a script. A mirror's name includes a hash of its rules, so nodes whose rules differ use
+//! different mirrors.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,14 +12,14 @@ use lockgate_acl::{PasswordHash, User, Users};
 use lockgate_upstream::call::Caller;
 
 const PREFIX: &[u8] = b"lockgate:";
-/// Number of hex digits of the rules' hash in the name.
+/// How many hex digits of the hash of its ACL rules a mirror user's name contains.
 const NAME_HASH_LEN: usize = 16;
-/// Maximum number of tracked outdated mirrors. Beyond it, the oldest stay on the upstream until it restarts.
+/// Maximum number of mirror users that await deletion. Beyond this, the oldest are forgotten and stay on the upstream until it restarts.
 const OUTDATED_MAX: usize = 1024;
-/// How often to check whether outdated mirrors still have connections.
+/// How often Lockgate checks whether the mirror users that await deletion still have upstream connections.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The name and ACL rules of a user's mirror on the upstream.
+/// The name and rules of the upstream ACL user that mirrors a Lockgate user.
 pub struct Mirror {
     pub name: Vec<u8>,
     pub rules: Vec<Vec<u8>>,
@@ -32,16 +33,16 @@ impl Mirror {
     }
 }
 
-/// A mirror whose rules no Lockgate user has any more.
+/// An ACL user that Lockgate created on the upstream, and whose rules no longer match any Lockgate user.
 struct OutdatedUser {
     name: Vec<u8>,
-    /// The Lockgate user was deleted, so the mirror is deleted without waiting for its connections to close.
+    /// The mirrored Lockgate user was deleted, so this upstream user is deleted without waiting for its connections to close.
     is_deleted: bool,
-    /// The mirror had no connections at the last check. One check is not enough, because a connection may be opening.
+    /// This upstream user had no connections at the last check. Deletion takes two such checks, because a connection may be opening.
     was_unused: bool,
 }
 
-/// Mirror users to delete from the upstream.
+/// The ACL users that Lockgate created on the upstream and no longer needs.
 #[derive(Default)]
 pub struct OutdatedUsers {
     users: Mutex<Vec<OutdatedUser>>,
@@ -49,7 +50,7 @@ pub struct OutdatedUsers {
 }
 
 impl OutdatedUsers {
-    /// Records the mirrors that become outdated when `after` replaces `before`.
+    /// Schedules the deletion of the mirror users that become outdated when the ACL users change from `before` to `after`.
     pub fn record_change(&self, before: &Users, after: &Users) {
         let has_same_commands = std::sync::Arc::ptr_eq(before.catalog(), after.catalog());
         for user in before.iter().filter(|user| lockgate_acl::needs_mirror(user, before.catalog())) {
@@ -73,19 +74,19 @@ impl OutdatedUsers {
         users.push(user);
     }
 
-    /// Cancels the deletion of a mirror that is needed again.
+    /// Cancels the deletion of the upstream user `name`, because a Lockgate user has its rules again.
     pub fn cancel_deletion(&self, name: &[u8]) {
         self.users.lock().retain(|known| known.name != name);
     }
 
-    /// Removes the mirrors of deleted users and returns their `ACL DELUSER` command; `None` if there are none.
+    /// Takes the mirrors of deleted Lockgate users off the list. Returns the `ACL DELUSER` command for them, if there are any.
     pub fn take_deleted(&self) -> Option<Vec<u8>> {
         let deleted = self.users.lock().extract_if(.., |user| user.is_deleted).map(|user| user.name).collect();
         deluser_command(deleted)
     }
 
-    /// Removes the mirrors that had no connections in two consecutive checks and returns their `ACL DELUSER` command. `clients` is the
-    /// reply to `CLIENT LIST`.
+    /// Takes the mirror users that had no connections in two consecutive checks off the list, and returns the `ACL DELUSER` command for
+    /// them. `clients` is the upstream's reply to `CLIENT LIST`.
     fn take_unused(&self, clients: &[u8]) -> Option<Vec<u8>> {
         let is_used = |name: &[u8]| memchr::memmem::find(clients, &[b" user=", name, b" "].concat()).is_some();
         let mut users = self.users.lock();
@@ -96,12 +97,12 @@ impl OutdatedUsers {
         deluser_command(unused.map(|user| user.name).collect())
     }
 
-    /// Returns `true` if there are outdated mirrors and no cleanup is running. The caller must then run [`OutdatedUsers::run_cleanup`].
+    /// Returns `true` if mirror users await deletion and no cleanup is running. The caller must then call `run_cleanup`.
     pub fn try_start_cleanup(&self) -> bool {
         !self.users.lock().is_empty() && !self.is_cleanup_running.swap(true, Ordering::AcqRel)
     }
 
-    /// Deletes outdated mirrors as they become unused. Returns when none are left or the upstream refuses `CLIENT LIST`.
+    /// Deletes each outdated mirror user once it has no connections. Returns when none are left or the upstream refuses `CLIENT LIST`.
     pub async fn run_cleanup<C: Caller>(&self, upstream: C) {
         while !self.users.lock().is_empty() {
             tokio::time::sleep(CLEANUP_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! The process-wide state of authentication: Lockgate's own users, their mirrors on the upstream, and the password throttle.
+//! Process-wide authentication state: Lockgate's own ACL users, their copies on the upstream, and the throttle for wrong passwords.
 
 mod accounts;
 mod mirrors;

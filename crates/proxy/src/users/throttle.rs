@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 
 /// Number of wrong passwords per address that cause no delay, to allow for typos.
 const FREE_FAILURES: u32 = 3;
-/// The delay after the first failure beyond `FREE_FAILURES`. It doubles with each further failure.
+/// The first delay imposed once an address has exceeded its allowance of wrong passwords. It doubles with each further failure.
 const FIRST_DELAY: Duration = Duration::from_millis(50);
-/// An attempt is rejected if it would wait longer than this multiple of the maximum delay behind other attempts from its address.
+/// A login attempt is rejected if it would have to wait longer than this many times the maximum delay.
 const MAX_WAIT_FACTOR: u32 = 5;
-/// An address's failure count decreases by one per this interval.
+/// An IP address's count of failed logins drops by one each time this interval passes.
 const FAILURE_DECAY_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of tracked addresses. The one with the oldest failure is evicted.
+/// Maximum number of IP addresses whose failed logins are tracked. The address with the oldest failure is evicted first.
 const ADDRESSES_MAX: usize = 10_000;
 
 /// Maximum number of remembered valid credentials. The set is cleared when it is full.
@@ -26,7 +26,7 @@ const VALID_CREDENTIALS_MAX: usize = 4096;
 /// Authentication delays per source address, shared by all workers.
 #[derive(Default)]
 pub struct AuthThrottle {
-    /// Maximum delay between attempts; zero disables throttling.
+    /// Maximum delay between login attempts from one address; zero disables throttling.
     delay_max: Duration,
     /// The size of `addresses`, so that the mutex can be skipped while the map is empty.
     address_count: AtomicUsize,
@@ -41,11 +41,11 @@ struct AddressState {
     failures: u32,
     /// When the failure count last changed.
     updated_at: Instant,
-    /// The earliest time at which the next attempt is checked.
+    /// The earliest time at which the next password from this address may be checked.
     next_attempt_at: Instant,
 }
 
-/// Too many attempts from this address are already waiting.
+/// The login attempt is rejected, because too many attempts from the same address are already waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooManyAttempts {
     pub retry_after: Duration,
@@ -56,8 +56,8 @@ impl AuthThrottle {
         AuthThrottle { delay_max, ..AuthThrottle::default() }
     }
 
-    /// Returns the address if it is subject to throttling. Loopback is exempt: local processes are trusted, and all clients of a local
-    /// relay would share one address.
+    /// Returns `address` if its logins are throttled. Loopback is exempt: local processes are trusted, and all clients behind a local proxy
+    /// would share that one address.
     fn throttled_address(&self, address: Option<IpAddr>) -> Option<IpAddr> {
         address.filter(|address| !address.is_loopback() && !self.delay_max.is_zero())
     }
@@ -71,14 +71,14 @@ impl AuthThrottle {
         valid_credentials.insert(self.hasher.hash_one(credentials));
     }
 
-    /// Whether these credentials were accepted before. They must still be checked.
+    /// Whether these credentials were accepted before. Such a login skips the delay, but its password must still be checked.
     pub fn was_accepted_before(&self, credentials: &impl Hash) -> bool {
-        // The result is irrelevant while no address is throttled.
+        // Skip the mutex while no address has failed logins, because then no login is delayed anyway.
         self.address_count.load(Ordering::Acquire) > 0
             && self.valid_credentials.lock().contains(&self.hasher.hash_one(credentials))
     }
 
-    /// Reserves the next attempt slot for `address` and returns how long to wait for it.
+    /// Reserves the next time at which `address` may try a password, and returns how long the client must wait until then.
     pub fn reserve_attempt(&self, address: Option<IpAddr>, now: Instant) -> Result<Duration, TooManyAttempts> {
         let address = self.throttled_address(address).filter(|_| self.address_count.load(Ordering::Acquire) > 0);
         let Some(address) = address else { return Ok(Duration::ZERO) };

@@ -1,12 +1,12 @@
-//! Resolves the handling of commands for which it depends on the arguments.
+//! Decides how to handle commands such as `XREAD` and `SCRIPT`, whose handling depends on their arguments.
 
 use super::handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand};
 use crate::protocol::args::is_one_of;
 
 const RESERVED_CHANNEL_PREFIX: &[u8] = b"lockgate:";
 
-/// Determines the handling and effect of a command from its complete arguments, including the name. In case of doubt it chooses a dedicated
-/// link, which is slower but always correct.
+/// Decides how to handle a command and how it changes connection state. `args` includes the command name. In doubt, the command gets a
+/// dedicated upstream connection, which is slower but always correct.
 pub fn resolve(family: ArgDependent, args: &[&[u8]]) -> (Handling, ConnectionEffect) {
     let subcommand_is = |names: &[&str]| arg_is(args, 1, names);
     let raw_stream = |reason| (Handling::Dedicated(reason), ConnectionEffect::Replication);
@@ -33,9 +33,9 @@ pub fn resolve(family: ArgDependent, args: &[&[u8]]) -> (Handling, ConnectionEff
         ArgDependent::Info if args.iter().skip(1).any(|section| is_one_of(section, &["lockgate"])) => {
             Handling::Local(LocalCommand::Info)
         }
-        // A lock script that is not intercepted runs like any other script.
+        // The session did not treat this script as a lock acquisition, so it runs like any other script.
         ArgDependent::LockScript => Handling::Script,
-        // The fallback when no lock or routing rule applies. Sessions check those rules first.
+        // The session has already checked the lock and routing rules for these commands, and none applied.
         ArgDependent::Set | ArgDependent::SetNx | ArgDependent::AnyMaster | ArgDependent::HideAddresses => {
             Handling::Shared
         }
@@ -50,7 +50,7 @@ pub fn is_reserved_channel(channel: &[u8]) -> bool {
     channel.starts_with(RESERVED_CHANNEL_PREFIX)
 }
 
-/// The effect of a `CLIENT` command that a session forwards on a dedicated link.
+/// How a `CLIENT` subcommand changes the state of the upstream connection on which it runs.
 pub fn client_effect(args: &[&[u8]]) -> ConnectionEffect {
     let lowercase = |at: usize| args.get(at).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
     match (lowercase(1).as_slice(), lowercase(2).as_slice()) {
@@ -65,24 +65,11 @@ pub fn client_effect(args: &[&[u8]]) -> ConnectionEffect {
     }
 }
 
-/// The read-only `CLUSTER` subcommands. Some others wait for replicas (`SETSLOT` on Valkey) or start a replication stream (`SYNCSLOTS`).
+/// The read-only `CLUSTER` subcommands, which can share a connection. Others may block (`SETSLOT` on Valkey) or stream (`SYNCSLOTS`).
+#[rustfmt::skip]
 const READ_ONLY_CLUSTER_SUBCOMMANDS: [&str; 16] = [
-    "count-failure-reports",
-    "countkeysinslot",
-    "getkeysinslot",
-    "getslotmigrations",
-    "help",
-    "info",
-    "keyslot",
-    "links",
-    "myid",
-    "myshardid",
-    "nodes",
-    "replicas",
-    "shards",
-    "slaves",
-    "slot-stats",
-    "slots",
+    "count-failure-reports", "countkeysinslot", "getkeysinslot", "getslotmigrations", "help", "info", "keyslot",
+    "links", "myid", "myshardid", "nodes", "replicas", "shards", "slaves", "slot-stats", "slots",
 ];
 
 fn arg_is(args: &[&[u8]], at: usize, keywords: &[&str]) -> bool {

@@ -1,9 +1,8 @@
 //! Describes the arguments of a command, as `COMMAND DOCS` reports them.
 
-/// An argument description for `COMMAND DOCS`.
 #[derive(Debug)]
 pub struct Argument {
-    /// Unique within the command.
+    /// The argument's name in `COMMAND DOCS`, unique within its command.
     pub(crate) name: &'static str,
     /// The placeholder shown in redis-cli hints.
     pub display: &'static str,

@@ -4,7 +4,7 @@
 use super::flags::CommandFlags;
 use super::handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand, SubscriptionKind};
 
-/// Commands that have the same definition. The upstream's arity, key positions and flags take precedence once they are known.
+/// Commands with the same handling, flags, key positions and arity. The upstream's `COMMAND` reply later overrides all but the handling.
 #[derive(Clone, Copy)]
 pub(super) struct CommandGroup {
     pub handling: Handling,
@@ -12,7 +12,7 @@ pub(super) struct CommandGroup {
     pub flags: CommandFlags,
     pub keys: KeyRange,
     pub arity: i32,
-    /// Separated by spaces.
+    /// The command names, separated by spaces.
     pub names: &'static str,
 }
 
@@ -73,6 +73,7 @@ impl CommandGroup {
 }
 
 /// Each row ends with the flags, the key positions, the arity and the names of the commands that it defines.
+#[rustfmt::skip]
 pub(super) const BUILTIN_COMMANDS: &[CommandGroup] = &[
     // Commands that concern the connection itself.
     local(LocalCommand::Auth, -2, "auth"),
@@ -83,12 +84,12 @@ pub(super) const BUILTIN_COMMANDS: &[CommandGroup] = &[
     local(LocalCommand::Reset, 1, "reset"),
     local(LocalCommand::Select, 2, "select"),
     CommandGroup { handling: Handling::Disconnect, ..shared(NONE, NO_KEYS, -1, "host: post") },
-    // No-ops in the default connection state (no `MULTI`, `WATCH` or `READONLY`), where they can use a shared link.
+    // These commands change nothing on a connection without `MULTI`, `WATCH` or `READONLY`, so there they can use a shared connection.
     shared(NONE, NO_KEYS, 1, "discard").with_effect(ConnectionEffect::Discard),
     shared(NONE, NO_KEYS, 1, "exec").with_effect(ConnectionEffect::Exec),
     shared(NONE, NO_KEYS, 1, "unwatch").with_effect(ConnectionEffect::Unwatch),
     shared(NONE, NO_KEYS, 1, "readwrite"),
-    // Commands that need a dedicated link.
+    // Commands that need a dedicated upstream connection.
     dedicated(DedicatedReason::Admin, NONE, NO_KEYS, -2, "debug"),
     dedicated(DedicatedReason::Admin, NONE, NO_KEYS, -1, "failover"),
     dedicated(DedicatedReason::Admin, NONE, NO_KEYS, -2, "hotkeys").with_effect(ConnectionEffect::PermanentState),
@@ -135,14 +136,14 @@ pub(super) const BUILTIN_COMMANDS: &[CommandGroup] = &[
     by_args(ArgDependent::SetNx, WRITE, ONE_KEY, 3, "setnx"),
     by_args(ArgDependent::StreamRead, READ_MOVABLE, NO_KEYS, -4, "xread"),
     by_args(ArgDependent::StreamRead, WRITE_MOVABLE, NO_KEYS, -7, "xreadgroup"),
-    // The rest are stateless and non-blocking, and have exactly one reply.
+    // The remaining commands are stateless and non-blocking, and have exactly one reply.
     script(NONE, "eval evalsha fcall"),
     script(READ, "eval_ro evalsha_ro fcall_ro"),
     shared(NONE, NO_KEYS, 1, "bgrewriteaof lastsave time"),
     shared(NONE, NO_KEYS, 2, "echo"),
     shared(NONE, NO_KEYS, -1, "bgsave ping"),
     shared(NONE, NO_KEYS, -2, "commandlog config latency memory object pubsub slowlog xgroup xinfo"),
-    // Reads.
+    // Read-only commands.
     shared(READ, NO_KEYS, 1, "dbsize randomkey"),
     shared(READ, NO_KEYS, 2, "keys"),
     shared(READ, NO_KEYS, -1, "lolwut"),
@@ -164,7 +165,7 @@ pub(super) const BUILTIN_COMMANDS: &[CommandGroup] = &[
     shared(READ_MOVABLE, NO_KEYS, -3, "sintercard zdiff zinter zintercard zunion"),
     shared(READ_MOVABLE, ONE_KEY, -2, "sort_ro"),
     shared(READ.union(CommandFlags::MAY_REPLICATE), ALL_KEYS, -2, "pfcount"),
-    // Writes.
+    // Write commands.
     shared(WRITE, NO_KEYS, 3, "swapdb"),
     shared(WRITE, ONE_KEY, 2, "decr getdel incr persist"),
     shared(WRITE, ONE_KEY, 3, "append decrby delifeq getset incrby incrbyfloat move"),

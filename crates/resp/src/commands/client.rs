@@ -12,7 +12,7 @@ const UNUSED_CLIENT_ID: &[u8] = b"9223372036854775807";
 /// An address that no client can have.
 const UNUSED_ADDRESS: &[u8] = b"255.255.255.255:0";
 
-/// A `CLIENT` command that Lockgate executes once the upstream has accepted its probe.
+/// A `CLIENT` subcommand that Lockgate executes itself, after the upstream has checked its syntax and the client's permission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientSubcommand<'a> {
     Id,
@@ -44,8 +44,8 @@ pub enum ClientSubcommand<'a> {
 }
 
 impl<'a> ClientSubcommand<'a> {
-    /// Parses a command, including its name. Returns `None` if it should be forwarded unchanged: the subcommand is not handled locally, or
-    /// is malformed and will be rejected by the upstream.
+    /// Parses a `CLIENT` command, including its name. Returns `None` if the command should be forwarded unchanged, because Lockgate does
+    /// not handle the subcommand or because it is malformed.
     pub fn parse(args: &'a [&'a [u8]]) -> Option<Self> {
         let [name, subcommand, rest @ ..] = args else { return None };
         if !name.eq_ignore_ascii_case(b"client") {
@@ -76,21 +76,22 @@ impl<'a> ClientSubcommand<'a> {
         })
     }
 
-    /// Encodes the probe that is sent upstream in place of the command `args`.
+    /// Encodes the probe: a harmless variant of the command `args`, with which the upstream checks syntax and permissions.
     pub fn encode_probe(&self, args: &[&[u8]]) -> Vec<u8> {
         let mut probe_args = args.to_vec();
         match self {
-            // These are sent unchanged, because they are read-only or must also take effect upstream.
+            // These subcommands are sent unchanged, because they are read-only or must also take effect upstream.
             ClientSubcommand::Id | ClientSubcommand::GetName | ClientSubcommand::Info | ClientSubcommand::GetRedir => {}
             ClientSubcommand::TrackingInfo | ClientSubcommand::Pause { .. } | ClientSubcommand::Unpause => {}
             ClientSubcommand::List([]) => probe_args.extend([&b"ID"[..], UNUSED_CLIENT_ID]),
             ClientSubcommand::List(_) => {}
             ClientSubcommand::SetName(_) => probe_args[2] = b"",
             ClientSubcommand::SetInfo(..) => probe_args[3] = b"",
-            // The upstream accepts and ignores unknown capabilities.
+            // Send a made-up capability, which the upstream accepts and ignores.
             ClientSubcommand::Capa(_) => probe_args.splice(2.., [&b"lockgate"[..]]).for_each(drop),
             ClientSubcommand::Kill([_]) => probe_args[2] = UNUSED_ADDRESS,
-            // The `LADDR` filter goes last so that it overrides the client's, unless the last filter lacks a value and would consume it.
+            // A `LADDR` filter that matches no client makes the `KILL` harmless. It normally goes last, to override the client's own
+            // `LADDR`. Here it goes first, because the client's last filter lacks a value and would consume it.
             ClientSubcommand::Kill(filters) if last_filter_lacks_value(filters) => {
                 probe_args.splice(2..2, [&b"LADDR"[..], UNUSED_ADDRESS]).for_each(drop);
             }
@@ -102,17 +103,17 @@ impl<'a> ClientSubcommand<'a> {
         out
     }
 
-    /// Whether the upstream's `reply` to the probe allows the command to run. If not, `reply` is returned to the client.
+    /// Whether the upstream's `reply` to the harmless test command allows the real one to run. If not, the client gets `reply`.
     pub fn is_accepted(&self, reply: &[u8]) -> bool {
         match self {
-            // The probe's address matches no client, so this error means that the command was permitted.
+            // The test command names an address that no client has, so "No such client" means that `CLIENT KILL` is permitted.
             ClientSubcommand::Kill([_]) => reply.starts_with(b"-ERR No such client"),
             _ => !matches!(reply.first(), None | Some(b'-' | b'!')),
         }
     }
 }
 
-/// Whether the last filter lacks its value. `ID` and `NOT-ID` can take several values.
+/// Whether the last `CLIENT KILL` filter lacks its value. `ID` and `NOT-ID` can take several values.
 fn last_filter_lacks_value(filters: &[&[u8]]) -> bool {
     let mut rest = filters;
     while let [arg, _, after @ ..] = rest {
@@ -126,7 +127,6 @@ fn last_filter_lacks_value(filters: &[&[u8]]) -> bool {
 /// Client names and attribute values are truncated to this many bytes.
 const NAME_MAX_BYTES: usize = 4 << 10;
 
-/// Truncates a client name or attribute value to the stored length.
 pub fn truncate_name(name: &[u8]) -> &[u8] {
     &name[..name.len().min(NAME_MAX_BYTES)]
 }

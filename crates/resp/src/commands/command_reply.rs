@@ -1,4 +1,4 @@
-//! The start of a `COMMAND` reply and of its entries, which the command table and the ACL catalog both read.
+//! Parses the header of a `COMMAND` reply and the first fields of each entry. The command table and the ACL code both use this.
 
 use super::cursor::{Cursor, MalformedReply, Token};
 use super::flags::CommandFlags;
@@ -22,7 +22,7 @@ pub fn read_entry_count(cursor: &mut Cursor<'_>) -> Result<usize, CommandTableEr
     }
 }
 
-/// The fields that an entry has in every server version.
+/// The leading fields of an entry in a `COMMAND` reply, which every server version sends.
 pub struct EntryHeader<'a> {
     pub name: &'a [u8],
     pub arity: i32,

@@ -1,7 +1,6 @@
 //! A zero-copy token reader for `COMMAND` replies. They are large and mostly forwarded unchanged, so decoding them into a
 //! [`Value`](crate::protocol::frame::Value) would be wasted work.
 
-/// A reply could not be parsed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed reply at byte {offset}")]
 pub struct MalformedReply {
@@ -38,7 +37,7 @@ impl<'a> Cursor<'a> {
         Cursor { input, offset: 0 }
     }
 
-    /// Bytes read so far.
+    /// The number of bytes read so far.
     pub fn position(&self) -> usize {
         self.offset
     }
@@ -61,7 +60,8 @@ impl<'a> Cursor<'a> {
         std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(self.malformed())
     }
 
-    /// Parses a length; `None` is the -1 of a RESP2 null. A length larger than the input is rejected, so that callers can allocate by it.
+    /// Parses a length; returns `None` for -1, the RESP2 null. Rejects a length larger than the input, so callers can safely allocate that
+    /// much.
     fn parse_length(&self, text: &[u8]) -> Result<Option<usize>, MalformedReply> {
         match self.parse_number(text)? {
             -1 => Ok(None),

@@ -23,7 +23,8 @@ impl EntryFormat {
         EntryFormat { resp, field_count: 10, has_subcommand_set: true, has_display_text: true }
     }
 
-    /// Detects the format from up to `count` entries, stopping at the first command without subcommands, which shows the empty list's type.
+    /// Detects the server's format from up to `count` `COMMAND INFO` entries. Stops at the first command without subcommands, whose entry
+    /// shows whether the server encodes an empty list as a set or as an array.
     pub fn from_info_entries(resp: Resp, entries: &[u8], count: usize) -> Result<EntryFormat, MalformedReply> {
         let mut cursor = Cursor::new(entries);
         let mut format = EntryFormat::newest(resp);
@@ -52,7 +53,7 @@ impl EntryFormat {
 /// Encodes one `COMMAND INFO` entry.
 pub(super) fn info_entry(spec: &LockSpec, format: EntryFormat) -> Vec<u8> {
     let mut fields = vec![Value::bulk(spec.name), Value::Integer(spec.arity.into()), flag_set(spec.flags)];
-    // First key, last key and key step.
+    // `COMMAND` reports first key, last key and key step. All three are 1 for a command with one fixed key, and otherwise 0.
     fields.extend([spec.keys.fixed_key_index().into(); 3].map(Value::Integer));
     let tips = Value::Set(Vec::new());
     let subcommands = if format.has_subcommand_set { Value::Set(Vec::new()) } else { Value::Array(Vec::new()) };

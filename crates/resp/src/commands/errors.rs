@@ -1,8 +1,8 @@
-//! The checks that Redis makes before it runs any command, with its wording. Error texts have no leading `-`.
+//! Redis' arity check, and its error messages for a wrong arity and an unknown command. The messages have no leading `-`.
 
 use std::fmt::Display;
 
-/// Redis quotes at most this many bytes of a name or of the arguments.
+/// Redis' error messages quote at most this many bytes of a command's name or arguments.
 pub const PREVIEW_MAX_BYTES: usize = 128;
 
 /// Whether a command with this arity accepts `args` arguments, including its name.
@@ -17,7 +17,7 @@ pub fn wrong_arity_error(name: impl Display) -> String {
     format!("ERR wrong number of arguments for '{name}' command")
 }
 
-/// `preview` returns the text to quote for at most the given number of bytes of an argument.
+/// Builds Redis' "unknown command" error. `preview(arg, n)` returns the text to quote for `arg`, from at most `n` of its bytes.
 pub fn unknown_command_error(args: &[&[u8]], preview: fn(&[u8], usize) -> Vec<u8>) -> Vec<u8> {
     let name = preview(args.first().copied().unwrap_or_default(), PREVIEW_MAX_BYTES);
     let mut quoted = Vec::new();

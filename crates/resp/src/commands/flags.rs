@@ -6,9 +6,7 @@ pub struct CommandFlags(u16);
 
 impl CommandFlags {
     pub(crate) const NONE: CommandFlags = CommandFlags(0);
-    /// The command may modify data.
     pub(crate) const WRITE: CommandFlags = CommandFlags(1);
-    /// The command only reads data.
     pub(crate) const READONLY: CommandFlags = CommandFlags(1 << 1);
     /// The key positions depend on other arguments; `COMMAND GETKEYS` finds them.
     pub const MOVABLE_KEYS: CommandFlags = CommandFlags(1 << 2);

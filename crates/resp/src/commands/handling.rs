@@ -3,13 +3,13 @@
 /// How a session handles a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Handling {
-    /// Stateless and non-blocking, with exactly one reply. Uses a shared, pipelined link.
+    /// The command is stateless and non-blocking, with exactly one reply. It is pipelined on an upstream connection that clients share.
     Shared,
-    /// Like [`Handling::Shared`], but on links reserved for scripts, because a runaway script blocks everything pipelined after it.
+    /// Like `Shared`, but on upstream connections reserved for scripts, because a runaway script blocks everything pipelined after it.
     Script,
     /// The handling depends on the arguments; see [`resolve`](super::resolve).
     ByArgs(ArgDependent),
-    /// Needs a dedicated link for the given reason.
+    /// The command needs an upstream connection that no other client uses, for the given reason.
     Dedicated(DedicatedReason),
     /// Executed by Lockgate itself.
     Local(LocalCommand),
@@ -17,7 +17,7 @@ pub enum Handling {
     Disconnect,
 }
 
-/// The reason why a session uses a dedicated link. Also the label of the metric `sessions_own_link`.
+/// Why a client needs an upstream connection of its own (a dedicated link). Also the label of the metric `sessions_own_link`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum DedicatedReason {
     /// Between `MULTI` and `EXEC` or `DISCARD`.
@@ -34,13 +34,13 @@ pub enum DedicatedReason {
     Tracking,
     /// `CLIENT REPLY OFF` or `SKIP`: replies no longer match commands.
     ReplyMode,
-    /// A flag of the connection that shared links do not have: `CLIENT NO-EVICT`, `READONLY`, `ASKING`, `SCRIPT DEBUG`.
+    /// The client set a connection flag that must not affect other clients: `CLIENT NO-EVICT`, `READONLY`, `ASKING`, `SCRIPT DEBUG`.
     ClientFlags,
     /// `WAIT` applies to the earlier writes of the same connection.
     Wait,
     /// `SYNC`, `PSYNC`, `REPLCONF`: the connection becomes a replication stream.
     Replication,
-    /// `SCRIPT KILL`, `FUNCTION KILL` and `SHUTDOWN` must bypass the link that the running script blocks.
+    /// `SCRIPT KILL`, `FUNCTION KILL` and `SHUTDOWN` must not queue behind a running script on a shared connection.
     Kill,
     /// The command closes connections, stalls the server or waits for replicas.
     Admin,
@@ -125,7 +125,7 @@ pub enum LocalCommand {
     Info,
     /// `PUBLISH` or `SPUBLISH` to a channel reserved for Lockgate, which is rejected.
     ReservedChannel,
-    /// `ACL DELUSER` for the upstream's users: the upstream runs it, and Lockgate disconnects their clients.
+    /// `ACL DELUSER` for users defined on the upstream. The upstream runs the command, and Lockgate disconnects those users' clients.
     DeleteUsers,
 }
 
@@ -134,7 +134,7 @@ pub enum LocalCommand {
 pub enum ArgDependent {
     /// `ACL`: `DELUSER` disconnects clients.
     Acl,
-    /// `XREAD` and `XREADGROUP`: blocking with `BLOCK`.
+    /// `XREAD` and `XREADGROUP`: they block only if they have the `BLOCK` option.
     StreamRead,
     /// `SCRIPT`: `KILL` and `DEBUG` need a dedicated link.
     Script,
@@ -146,17 +146,17 @@ pub enum ArgDependent {
     Cluster,
     /// `MODULE`: only read-only subcommands use a shared link.
     Module,
-    /// `SET`: with `NX` on a lock key, the call joins the wait queue.
+    /// `SET`: with `NX` on a lock key, the client joins the lock's wait queue.
     Set,
-    /// `SETNX`: on a lock key, the call joins the wait queue.
+    /// `SETNX`: on a lock key, the client joins the lock's wait queue.
     SetNx,
     /// `PUBLISH` and `SPUBLISH`: clients may not publish to Lockgate's reserved channels.
     Publish,
     /// `INFO`: Lockgate serves the `lockgate` section.
     Info,
-    /// `EVAL` and `EVALSHA`: a lock library's acquire script on a lock key joins the wait queue.
+    /// `EVAL` and `EVALSHA`: if the script is a known lock library's acquire script, the client joins the lock's wait queue.
     LockScript,
-    /// `PING` and `ECHO`: on a quorum, any available master may reply.
+    /// `PING` and `ECHO`: if the upstream is a quorum of masters, any available master may reply.
     AnyMaster,
     /// `INFO` and `ROLE`: the addresses of upstream servers are hidden.
     HideAddresses,
@@ -188,9 +188,9 @@ pub enum ConnectionEffect {
     Replication,
     /// Waits for the replication of this connection's earlier writes.
     Wait,
-    /// Sets a connection flag that lasts until `RESET`. The session keeps its dedicated link.
+    /// Sets a connection flag that lasts until `RESET`, so the client keeps its dedicated upstream connection.
     SetFlag,
-    /// Leaves unknown state, or state that `RESET` does not clear. The session keeps its dedicated link, and the link is never reused.
+    /// Leaves connection state that is unknown or survives `RESET`. The client keeps its upstream connection, which is never reused.
     PermanentState,
     /// `CLIENT REPLY ON`: replies resume, starting with this command's.
     ReplyOn,

@@ -15,7 +15,7 @@ use lockgate_core::domain::Resp;
 pub enum IntrospectionPlan {
     /// The request does not involve `LOCK.*` and is forwarded unchanged.
     Forward,
-    /// Send `request` instead of the client's request, and pass the reply through `merge`.
+    /// Send `request` upstream instead of the client's request, and let `merge` turn the upstream's reply into the client's.
     Rewrite { request: Vec<u8>, merge: CommandMerge },
 }
 
@@ -28,24 +28,24 @@ pub struct CommandMerge {
 
 #[derive(Debug)]
 enum MergeKind {
-    /// Replaces the server addresses in an `INFO` or `ROLE` reply with this one.
+    /// Replaces the server addresses in an `INFO` or `ROLE` reply with the given address of Lockgate.
     HideAddresses(AdvertisedAddress),
-    /// Adds the number of `LOCK.*` commands to the upstream's count.
+    /// Adds the number of `LOCK.*` commands to the upstream's `COMMAND COUNT` reply.
     Count,
-    /// Appends the `LOCK.*` entries to those of `COMMAND` or `COMMAND INFO`.
+    /// Appends the `LOCK.*` entries to the reply of `COMMAND` or `COMMAND INFO`.
     AllInfo,
-    /// Appends the `LOCK.*` entries to those of `COMMAND DOCS`.
+    /// Appends the `LOCK.*` entries to the reply of `COMMAND DOCS`.
     AllDocs,
-    /// Appends the names of these commands to those of `COMMAND LIST`.
+    /// Appends the names of the given `LOCK.*` commands to the reply of `COMMAND LIST`.
     List(Vec<&'static LockSpec>),
-    /// The commands that the client requested, in order. The upstream is queried for its own commands plus [`SAMPLE_COMMAND`].
+    /// For `COMMAND INFO name…`: combines the `LOCK.*` entries with the upstream's entries, in the order that the client requested.
     NamedInfo(Vec<RequestedCommand>),
     /// Like `NamedInfo`, for `COMMAND DOCS`.
     NamedDocs(Vec<RequestedCommand>),
-    /// Returns this reply if the upstream accepts an equivalent request for one of its own commands.
+    /// Replaces the upstream's reply with the given bytes, unless the upstream replied with an error.
     Replace(Vec<u8>),
-    /// For `LOCK.GUARD`: prepends the encoded `lock` key to the guarded command's keys. `is_padded` means that a dummy argument was added,
-    /// because the upstream rejects `GETKEYS` for a command without arguments.
+    /// For `COMMAND GETKEYS LOCK.GUARD …`: prepends the encoded `lock` key to the keys of the guarded command. `is_padded` means that
+    /// Lockgate added a dummy argument, because the upstream rejects `GETKEYS` for a command without arguments.
     GuardKeys { lock: Vec<u8>, is_padded: bool },
 }
 
@@ -104,13 +104,13 @@ fn plan_for_list(args: &[&[u8]], resp: Resp) -> IntrospectionPlan {
     if listed.is_empty() { IntrospectionPlan::Forward } else { rewrite_plan(args, resp, MergeKind::List(listed)) }
 }
 
-/// Whether `COMMAND LIST` with these arguments includes the command.
+/// Whether `COMMAND LIST` with the arguments `filter` lists the command `spec`.
 fn matches_list_filter(spec: &LockSpec, filter: &[&[u8]]) -> bool {
     let [keyword, kind, value] = filter else { return filter.is_empty() };
     match (keyword.to_ascii_lowercase().as_slice(), kind.to_ascii_lowercase().as_slice()) {
         (b"filterby", b"pattern") => glob::matches_ignore_case(value, spec.name.as_bytes()),
         (b"filterby", b"aclcat") => spec.categories.iter().any(|name| name.as_bytes()[1..].eq_ignore_ascii_case(value)),
-        // `LOCK.*` commands do not belong to a module.
+        // `FILTERBY MODULE` never matches, because `LOCK.*` commands do not belong to a module.
         _ => false,
     }
 }
@@ -135,7 +135,7 @@ fn plan_for_keys(args: &[&[u8]], spec: &LockSpec, inner: &[&[u8]], resp: Resp) -
             None => b"-ERR Invalid arguments specified for command\r\n".to_vec(),
         },
         KeyLayout::FirstAndInner(flags) => {
-            // The upstream finds the keys of the guarded command, which follows the key and the fence.
+            // Ask the upstream for the keys of the guarded command, which starts after the lock key and the fencing token.
             let mut request = [&args[..2], &inner[2..]].concat();
             let is_padded = inner.len() == 3;
             if is_padded {
@@ -154,7 +154,7 @@ fn counted_keys<'a, 'b>(args: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
 }
 
 impl CommandMerge {
-    /// For `INFO` and `ROLE` in a transaction: replaces the server addresses in the reply with `own`.
+    /// Creates a rewriter that replaces the server addresses in an `INFO` or `ROLE` reply with `own`. Used inside transactions.
     pub fn hiding_addresses(own: AdvertisedAddress, resp: Resp) -> CommandMerge {
         CommandMerge { resp, kind: MergeKind::HideAddresses(own) }
     }
@@ -236,7 +236,7 @@ fn merge_named_info(upstream: &[u8], requested: &[RequestedCommand], resp: Resp)
     let mut from_upstream = split_elements(upstream)?;
     let expected = requested.iter().filter(|command| matches!(command, RequestedCommand::Upstream(_))).count();
     let sample = from_upstream.pop().filter(|_| from_upstream.len() == expected).ok_or(MalformedReply { offset: 0 })?;
-    // The sample's entry is nil if that command was renamed or disabled.
+    // The extra entry that was requested to detect the format is nil if the server has renamed or disabled `GET`.
     let format = EntryFormat::from_info_entries(resp, &sample, 1).unwrap_or(EntryFormat::newest(resp));
     let mut from_upstream = from_upstream.into_iter();
     let entries = requested.iter().map(|command| match command {
@@ -269,7 +269,7 @@ fn merge_named_docs(upstream: &[u8], requested: &[RequestedCommand], resp: Resp)
             }
         }
     }
-    // A renamed command is listed under its original name, so it matched no requested name. Append such entries.
+    // Append the remaining entries. They belong to renamed commands, which the upstream lists under their original names.
     entries.extend(from_upstream.map(|(_, entry)| entry.to_vec()));
     let mut header = Vec::new();
     frame::map(resp, entries.len(), &mut header);

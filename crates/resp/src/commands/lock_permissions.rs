@@ -10,7 +10,7 @@ pub struct RequiredPermission {
     pub(crate) permission: &'static str,
     /// The command sent upstream to test the permission.
     pub probe: &'static [&'static str],
-    /// Whether the probe has a side effect, so that it must only be queued in a transaction that is then discarded.
+    /// Whether the test command has a side effect. If so, Lockgate only queues it in a `MULTI`, which checks the ACL, and then discards it.
     pub has_effect: bool,
 }
 
@@ -24,10 +24,10 @@ const SLOWLOG_LEN: RequiredPermission = permission_with_probe("slowlog|len", &["
 const SLOWLOG_RESET: RequiredPermission =
     RequiredPermission { has_effect: true, ..permission_with_probe("slowlog|reset", &["SLOWLOG", "RESET"]) };
 const CONFIG_GET: RequiredPermission = permission_with_probe("config|get", &["CONFIG", "GET", "lockgate"]);
-// No server has a `lockgate` parameter, so this probe changes nothing.
+// No server has a `lockgate` parameter, so this `CONFIG SET` tests the permission without changing anything.
 const CONFIG_SET: RequiredPermission = permission_with_probe("config|set", &["CONFIG", "SET", "lockgate", ""]);
 
-/// The upstream permission that `request` needs. `None` if the upstream already checks its keys, or it reveals nothing.
+/// The upstream permission that `request` needs. `None` if the upstream's key permissions already cover the request, or if it is harmless.
 pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> {
     let command = match request {
         LockRequest::Config(ConfigArgs::Get(_)) => return Some(CONFIG_GET),
@@ -63,8 +63,7 @@ impl RequiredPermission {
         self.permission == INFO.permission
     }
 
-    /// Interprets the upstream's reply to the probe. Returns the error text for the client, without `-`, or `None` if the command is
-    /// permitted.
+    /// Interprets the upstream's reply to the permission test. Returns the client's error message, without `-`, or `None` if permitted.
     pub fn denial_error(&self, name: &[u8], probe_reply: &[u8]) -> Option<Vec<u8>> {
         let line = probe_reply.strip_prefix(b"-")?;
         if line.starts_with(b"NOPERM") {
@@ -75,7 +74,7 @@ impl RequiredPermission {
             );
             return Some(message.into_bytes());
         }
-        // `ERR` counts as permitted: the probe's parameter is unknown, or the command is disabled for everyone and so has no ACL to apply.
+        // Treat `ERR` as permitted. It means that the made-up parameter is unknown, or that the command is disabled and so has no ACL rule.
         (!line.starts_with(b"ERR ")).then(|| line.trim_ascii_end().to_vec())
     }
 }

@@ -1,5 +1,5 @@
-//! Recognizes the acquire scripts of lock libraries by SHA1. For a single lock key, each is equivalent to `SET … NX PX` and is queued like
-//! one. The client still gets the reply that the script would return.
+//! Recognizes the acquire scripts of lock libraries by their SHA1. With one lock key, such a script is equivalent to `SET … NX PX`, so its
+//! caller joins the wait queue. The caller still gets the reply that the script would return.
 
 use sha1_smol::Sha1;
 
@@ -18,15 +18,15 @@ pub struct LockScript {
     pub value_index: usize,
     /// The 1-based `ARGV` index of the lease in ms.
     pub ttl_index: usize,
-    /// The 1-based `ARGV` index of the token length. That many leading bytes of the value identify the holder, which may reacquire the
-    /// lock.
+    /// The 1-based index of the `ARGV` entry that gives the length of the holder's token, which is a prefix of the lock's value. A client
+    /// with the same token may reacquire the lock.
     pub token_length_index: Option<usize>,
     pub replies: LockScriptReplies,
 }
 
-/// Replies `OK` or nil, like `SET NX`.
+/// The replies of a script that returns `OK` if it acquired the lock and nil otherwise, like `SET NX`.
 const OK_OR_NIL: LockScriptReplies = LockScriptReplies { granted: LockScriptReply::Ok, refused: LockScriptReply::Nil };
-/// Replies with the number of keys acquired.
+/// The replies of a script that returns 1 if it acquired the lock and 0 otherwise.
 const ONE_OR_ZERO: LockScriptReplies =
     LockScriptReplies { granted: LockScriptReply::Integer(1), refused: LockScriptReply::Integer(0) };
 
@@ -49,21 +49,21 @@ const fn redlock(replies: LockScriptReplies) -> LockScript {
 const REDISLOCK: LockScript =
     LockScript { arg_count: 3, ttl_index: 3, token_length_index: Some(2), ..redlock(OK_OR_NIL) };
 
-/// The scripts that are treated as `SET NX`.
+/// The known acquire scripts of lock libraries, which Lockgate treats as `SET NX`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockScripts(Vec<LockScript>);
 
 /// A parsed call of a recognized lock script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScriptCall<'a> {
-    /// The equivalent `SET NX`.
+    /// The arguments of the `SET NX` command that is equivalent to this script call.
     pub call: SetNxArgs<'a>,
     /// The prefix of the value that identifies the holder, if the script lets a holder reacquire its lock.
     pub token: Option<&'a [u8]>,
 }
 
 impl LockScripts {
-    /// Combines the built-in scripts with `extra`, which takes precedence.
+    /// Combines the built-in scripts with the configured scripts in `extra`, which take precedence.
     pub fn with_extra(extra: impl IntoIterator<Item = LockScript>) -> LockScripts {
         let known = BUILTIN_SCRIPTS
             .iter()

@@ -66,13 +66,13 @@ const SETTINGS: &[Argument] = &[repeated(
     ArgumentKind::Block(&[required("name", ArgumentKind::String), required("value", ArgumentKind::String)]),
 )];
 
-/// The defaults for commands with these flags and categories: no arguments, no keys, and constant time.
+/// A template for `LOCK.*` commands with these flags and ACL categories. It has no arguments, no keys and O(1) complexity.
 const fn defaults(flags: &'static [&'static str], categories: &'static [&'static str]) -> LockSpec {
     let (name, summary, keys) = ("", "", KeyLayout::None);
     LockSpec { name, arity: 1, flags, categories, keys, summary, since: "0.1.0", complexity: "O(1)", arguments: &[] }
 }
 
-// All are `noscript` and `no_multi`: Lockgate executes these commands, so they cannot run in an upstream script or transaction.
+// Every `LOCK.*` command is `noscript` and `no_multi`: Lockgate executes it, so it cannot run in an upstream script or transaction.
 const BLOCKING: LockSpec =
     defaults(&["write", "denyoom", "noscript", "blocking", "no_multi"], &["@write", "@slow", "@blocking", "@lock"]);
 const FAST_WRITE: LockSpec = defaults(&["write", "noscript", "fast", "no_multi"], &["@write", "@fast", "@lock"]);
@@ -80,7 +80,7 @@ const MULTI_KEY_WRITE: LockSpec =
     defaults(&["write", "noscript", "movablekeys", "no_multi"], &["@write", "@slow", "@lock"]);
 const FAST_READ: LockSpec = defaults(&["readonly", "noscript", "fast", "no_multi"], &["@read", "@fast", "@lock"]);
 const SLOW_READ: LockSpec = defaults(&["readonly", "noscript", "no_multi"], &["@read", "@slow", "@lock"]);
-// Administrative commands must not be granted by `+@lock` or `+@write`.
+// Administrative commands are not in `@lock` or `@write`, so that an ACL rule for those categories does not allow them.
 const ADMIN_WRITE: LockSpec = defaults(&["write", "admin", "noscript", "no_multi"], &["@admin", "@dangerous"]);
 // Commands that reveal other clients' activity have the same categories as `INFO` or `SLOWLOG`.
 const LIKE_INFO: LockSpec = defaults(&["readonly", "noscript", "fast", "no_multi"], &["@slow", "@dangerous"]);
@@ -324,7 +324,7 @@ pub(crate) fn lock_command(name: &[u8]) -> Option<&'static LockSpec> {
 }
 
 impl KeyLayout {
-    /// The index of the command's fixed key, or 0 if it has none. `COMMAND` reports this value as first key, last key and step.
+    /// 1 if the first argument is a key, otherwise 0. `COMMAND` reports this value as first key, last key and key step.
     pub(super) fn fixed_key_index(self) -> i32 {
         match self {
             KeyLayout::First(_) | KeyLayout::FirstAndInner(_) => 1,

@@ -1,8 +1,8 @@
-//! Classifies how a command can affect lock keys. A quorum uses this to decide on which masters the command runs.
+//! Classifies how a command can affect lock keys. With a quorum of masters, the class decides on which masters the command runs.
 
 use crate::protocol::args::{is_one_of, to_lowercase_in};
 
-/// How a command accesses its keys. The order matters: string writes, `Update` to `Create`, go from weakest to strongest.
+/// How a command accesses its keys. The variant order matters: `Update` to `Create` are the string writes, by increasing precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeyAccess {
     /// Reads strings, or keys of any type.
@@ -13,7 +13,7 @@ pub enum KeyAccess {
     Overwrite,
     /// Runs a script or a function.
     Script,
-    /// Can create a string, and its reply shows whether the key was free.
+    /// Can create a string, and its reply shows whether the key existed, as with `SET NX`.
     Create,
     /// Works on a hash, a list or another type that plain locks do not use.
     Collection { is_write: bool },
@@ -22,7 +22,7 @@ pub enum KeyAccess {
 }
 
 impl KeyAccess {
-    /// Classifies a command that writes strings or keys of any type.
+    /// Classifies a write command that works on strings (`SET`) or on keys of any type (`DEL`).
     pub fn classify_write(args: &[&[u8]]) -> KeyAccess {
         const CONDITIONS: [&str; 6] = ["nx", "get", "ifeq", "ifne", "ifdeq", "ifdne"];
         let name = args.first().copied().unwrap_or_default();
@@ -55,9 +55,9 @@ impl KeyAccess {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LockKeyUse {
     pub access: KeyAccess,
-    /// Whether the command must run on the first master, because it uses data keys or connection state.
+    /// Whether the command uses data keys or connection state, and so must run on the quorum's first master, which holds the data.
     pub needs_first_master: bool,
-    /// Whether the command also names a [signal key](is_signal_key).
+    /// Whether the command also names a `lock-signal:` list, with which python-redis-lock wakes its waiters.
     pub has_signal_key: bool,
     /// Whether the command is the `EXEC` of a transaction that writes lock keys.
     pub is_exec: bool,
@@ -81,13 +81,13 @@ pub fn manages_scripts(name: &[u8], subcommand: &[u8]) -> bool {
         || (is_one_of(name, &["function"]) && is_one_of(subcommand, &["load", "delete", "flush", "restore"]))
 }
 
-/// Whether the key is the short-lived list with which python-redis-lock wakes its waiters. It is not data, so a release that names it
-/// does not depend on the first master.
+/// Whether the key is the short-lived list with which python-redis-lock wakes its waiters. Such a list is not application data, so a
+/// release that uses it can succeed while the quorum's data master is down.
 pub fn is_signal_key(key: &[u8]) -> bool {
     key.starts_with(b"lock-signal:")
 }
 
-/// Whether a script visibly passes a key to Redis that is not one of its `KEYS`: a literal, an argument, or a name built from a key.
+/// Whether the script's source passes Redis a key that is not in `KEYS`: a string literal, an `ARGV` entry or a concatenated name.
 pub fn uses_undeclared_keys(script: &[u8]) -> bool {
     const KEYLESS: [&str; 5] = ["publish", "spublish", "info", "echo", "pubsub"];
     let is_undeclared = |call: &[u8]| {

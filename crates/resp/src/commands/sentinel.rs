@@ -96,7 +96,7 @@ impl SentinelView<'_> {
         self.describe_instance(&run_id(&peer.id), &peer.address, &peer.id, "sentinel", &fields, resp)
     }
 
-    /// Encodes a map of the fields that every instance has, followed by `role_fields`.
+    /// Encodes one master or Sentinel for a `SENTINEL` reply: a map of the fields common to both roles, followed by `role_fields`.
     fn describe_instance(
         &self,
         name: &str,

@@ -38,7 +38,7 @@ pub struct LockScriptReplies {
     pub refused: LockScriptReply,
 }
 
-/// The command that a `SET NX` call came from, which determines its reply format.
+/// Which command the client used to set a key only if it is absent. Each of these commands has its own reply format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SetNxForm {
     /// `SET … NX`, which replies `+OK` or nil.
@@ -50,7 +50,7 @@ pub enum SetNxForm {
 }
 
 impl SetNxForm {
-    /// How the command reports whether it set the key.
+    /// The reply that this command gives when it did (`is_set`) or did not set the key.
     #[inline]
     pub fn reply(self, is_set: bool) -> LockScriptReply {
         match self {

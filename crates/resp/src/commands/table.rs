@@ -16,7 +16,7 @@ use crate::protocol::args::to_lowercase_in;
 pub struct CommandEntry {
     /// The lowercase command name.
     pub name: Box<str>,
-    /// How a session in the default connection state handles the command.
+    /// How the command is handled on a connection without special state, such as a transaction or a subscription.
     pub handling: Handling,
     /// The effect on connection state. For [`Handling::ByArgs`], [`resolve`](super::resolve) determines the effect instead.
     pub effect: ConnectionEffect,
@@ -32,7 +32,6 @@ pub struct CommandEntry {
 }
 
 impl CommandEntry {
-    /// Whether the command may modify data.
     pub fn is_write(&self) -> bool {
         self.flags.contains(CommandFlags::WRITE)
     }
@@ -52,7 +51,7 @@ impl CommandEntry {
 #[derive(Clone, Debug)]
 pub struct CommandTable {
     entries: Vec<CommandEntry>,
-    /// The packed name of each entry; zero for names that are too long to pack.
+    /// Each entry's name as two `u64`s, in the order of `entries`; zero for a name longer than 16 bytes.
     packed_names: Vec<PackedName>,
     /// An open-addressing hash table over the packed names. 0 marks a free slot; any other value is the entry's index plus one.
     slots: Vec<u16>,
@@ -65,10 +64,10 @@ type PackedName = [u64; 2];
 
 const PACKED_MAX_BYTES: usize = 16;
 
-/// Longer names are treated as unknown without a lookup.
+/// A command name longer than this is treated as unknown without a lookup.
 const NAME_MAX_BYTES: usize = 128;
 
-/// Bounds the memory that a faulty upstream can make the table use. Real modules add a few hundred commands.
+/// Maximum number of commands in the table, which bounds memory use if the upstream is faulty. Real modules add a few hundred commands.
 const ENTRIES_MAX: usize = 16_384;
 
 impl CommandTable {
@@ -103,7 +102,7 @@ impl CommandTable {
         Ok(CommandTable::from_entries(entries.into_values().collect()))
     }
 
-    /// Removes `LOCK.*` for a proxy that serves no locks. `COMMAND` is then forwarded unchanged.
+    /// Removes the `LOCK.*` commands, for a proxy that serves no locks. `COMMAND` is then forwarded unchanged.
     #[must_use]
     pub fn without_lock_commands(self) -> CommandTable {
         let mut entries = self.entries;
@@ -114,8 +113,8 @@ impl CommandTable {
         CommandTable::from_entries(entries)
     }
 
-    /// Looks up a command by name, ignoring case. On `None` the caller uses a dedicated link, because the upstream may still accept the
-    /// command, for example after loading a module.
+    /// Looks up a command by name, ignoring case. An unknown command must still be forwarded, on a dedicated connection, because the
+    /// upstream may know it, for example from a newly loaded module.
     pub fn find(&self, name: &[u8]) -> Option<&CommandEntry> {
         if name.len() > PACKED_MAX_BYTES {
             return self.find_long(name);
@@ -184,8 +183,8 @@ fn exists_without_listing(entry: &CommandEntry) -> bool {
     matches!(entry.handling, Handling::Disconnect | Handling::Local(LocalCommand::Lock | LocalCommand::Quit))
 }
 
-/// Parses one entry of a `COMMAND` reply, with the handling of an unknown command. Returns `None` if its name is empty, too long or not
-/// UTF-8.
+/// Parses one entry of a `COMMAND` reply, and sets its handling as for an unknown command. Returns `None` if the command's name is empty,
+/// too long or not UTF-8.
 fn read_entry(cursor: &mut Cursor<'_>) -> Result<Option<CommandEntry>, MalformedReply> {
     let EntryHeader { name, arity, flags, keys, mut remaining_fields } = EntryHeader::read(cursor)?;
     remaining_fields.try_for_each(|_| cursor.skip())?;
@@ -256,7 +255,7 @@ fn lowercase_packed(word: u64) -> u64 {
     word | (from_a & !past_z & ascii) >> 2
 }
 
-/// Multiplicative hash. Returns the product's top 20 bits, which depend on the whole name and cover the largest table.
+/// Hashes a command name by multiplication. Returns the product's top 20 bits, which depend on every byte and can index the largest table.
 fn hash([low, high]: PackedName) -> usize {
     ((low ^ high.rotate_left(29)).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 44) as usize
 }

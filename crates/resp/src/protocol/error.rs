@@ -38,7 +38,7 @@ impl ProtocolError {
     /// The exact bytes that Redis writes after `-ERR Protocol error: `. They can include a byte from the client, so they may not be UTF-8.
     pub(crate) fn message(&self) -> Vec<u8> {
         match *self {
-            // A line break would end the reply early.
+            // Replace a CR or LF with a space, because it would end the error reply early.
             ProtocolError::ExpectedBulk(b'\r' | b'\n') => b"expected '$', got ' '".to_vec(),
             ProtocolError::ExpectedBulk(got) => [b"expected '$', got '".as_slice(), &[got, b'\'']].concat(),
             _ => self.to_string().into_bytes(),
@@ -53,7 +53,7 @@ impl ProtocolError {
     }
 }
 
-/// A malformed upstream reply. The link is out of sync and must be closed.
+/// A malformed upstream reply. The upstream connection is out of sync and must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ReplyError {
     #[error("a reply begins with the unknown type byte '{}'", .0.escape_ascii())]
@@ -68,13 +68,13 @@ pub enum ReplyError {
     BadEnd(u8),
     #[error("a reply's element count is too large")]
     TooMany,
-    /// Only from decoding: the nesting exceeds that of any reply that Lockgate reads.
+    /// The reply is nested deeper than Lockgate accepts. Only the decoder returns this error, not the scanner.
     #[error("a reply is nested deeper than {max} levels")]
     TooDeep { max: usize },
-    /// Only from decoding: the input ends in the middle of a frame.
+    /// The input ends in the middle of a frame. Only the decoder returns this error, not the scanner.
     #[error("a reply ends early")]
     Incomplete,
-    /// Only from decoding: extra bytes follow the frame.
+    /// This many extra bytes follow the frame. Only the decoder returns this error, not the scanner.
     #[error("{0} bytes follow a reply")]
     Trailing(usize),
 }

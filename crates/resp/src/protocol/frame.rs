@@ -27,7 +27,6 @@ pub fn integer(value: i64, out: &mut Vec<u8>) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends a bulk string.
 pub fn bulk(bytes: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     let bytes = bytes.as_ref();
     push_length_line(b'$', bytes.len(), out);
@@ -90,7 +89,7 @@ fn push_text(kind: u8, text: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// A reply that borrows its strings, either decoded or to be encoded.
+/// A RESP value that borrows its strings. It is the result of decoding a reply, or the input for encoding one.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value<'a> {
     /// A simple string (`+`).
@@ -124,7 +123,7 @@ impl<'a> Value<'a> {
         Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
     }
 
-    /// Encodes the value. In RESP2, types that only RESP3 has are replaced as Redis replaces them.
+    /// Encodes the value. For RESP2, maps and sets become arrays, and the other RESP3 types are converted as in Redis.
     pub fn encode(&self, resp: Resp) -> Vec<u8> {
         let mut out = Vec::new();
         self.append_to(resp, &mut out);
@@ -312,8 +311,8 @@ impl<'a> Decoder<'a> {
         Ok(entries)
     }
 
-    /// The capacity to reserve for `len` declared elements. The count is untrusted, so it is limited by the remaining input (an element has
-    /// at least 3 bytes) and by a constant, which keeps false counts on many nesting levels cheap.
+    /// The capacity to reserve for an aggregate that declares `len` elements. `len` is untrusted, so the capacity is limited to what the
+    /// remaining input can hold (3 bytes per element). The limit of 64 keeps a deeply nested reply from allocating much on every level.
     fn bounded_capacity(&self, len: usize) -> usize {
         len.min(self.rest.len() / 3).min(64)
     }

@@ -21,7 +21,7 @@ pub fn parse(text: &[u8]) -> Option<i64> {
     if is_negative { Some(value) } else { value.checked_neg() }
 }
 
-/// Durations and fences stay below 2^53, so that Lua and clients with floating-point numbers represent them exactly.
+/// The largest duration or fencing token, 2^53 - 1. Lua and clients that use floating-point numbers represent it exactly.
 pub(crate) const NUMBER_MAX: u64 = (1 << 53) - 1;
 
 /// Parses an integer from `min` to [`NUMBER_MAX`].
@@ -50,11 +50,11 @@ pub fn parse_hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-/// Most digits that the fast path accepts. Enough for any real length, and adding 2 for the CRLF cannot overflow.
+/// Maximum number of digits in a length on the fast path. Any real length fits, and adding 2 for the CRLF cannot overflow.
 const FAST_PATH_DIGITS_MAX: usize = 18;
 
-/// Fast path for a length line at the start of `input`: a type byte, digits, CR and one more byte. The first and last bytes are not
-/// checked. Returns the number and the line's length, or `None` if the line is incomplete or in any other form.
+/// Quickly parses a length line such as `$5\r\n` at the start of `input`, without checking the type byte or the LF. Returns the number and
+/// the line's size in bytes, or `None` if the line is incomplete or not in canonical form.
 #[inline]
 pub fn parse_length_line(input: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0u64;

@@ -9,7 +9,7 @@ use super::number;
 /// remaining elements covers all nesting levels, so depth needs no memory. After an error, the link must be closed.
 #[derive(Debug, Default)]
 pub struct ReplyScanner {
-    /// Unfinished elements of the frame, including the current one; 0 between frames.
+    /// The number of unfinished elements in the current reply, at all nesting levels, including the current element; 0 between replies.
     open_elements: u64,
     /// Payload bytes left in the current element, including the trailing CRLF; 0 outside a payload.
     payload_left: u64,
@@ -17,13 +17,13 @@ pub struct ReplyScanner {
     kind: u8,
     /// The part of the current element's line that has been read.
     line: ReplyLine,
-    /// Bytes of the current frame consumed by earlier calls.
+    /// How many bytes of the current reply were consumed by earlier calls to the scanner.
     frame_bytes_seen: u64,
     /// Whether the current element is the top-level value rather than a nested one.
     is_top_level: bool,
     /// Whether the next element is the first child of the top-level aggregate.
     is_first_child: bool,
-    /// Whether the current element's bytes are captured as the frame's [`TextPrefix`].
+    /// Whether the current element's first bytes are copied into the reply's summary, as its [`TextPrefix`].
     captures_prefix: bool,
     /// The summary of the current frame so far. Its `kind` is 0 until the type byte has been read.
     head: FrameHead,
@@ -43,10 +43,10 @@ pub struct ScanProgress {
 pub struct FrameHead {
     /// The frame's type byte. If the frame starts with a RESP3 attribute, this is the type of the value after it.
     pub kind: u8,
-    /// The first bytes of a simple string, error or bulk string. For an aggregate, those of its first element if that is a simple or bulk
-    /// string. Otherwise empty.
+    /// The first bytes of the reply, if it is a simple string, an error or a bulk string. For an aggregate, the first bytes of its first
+    /// element, if that element is a simple or bulk string. Otherwise empty.
     pub prefix: TextPrefix,
-    /// The value of the last integer in the frame, at any depth (the number of subscriptions in an acknowledgement).
+    /// The last integer in the reply, at any depth. In a `SUBSCRIBE` acknowledgement, this is the number of subscriptions.
     pub last_integer: Option<i64>,
     /// The frame is `$-1`, `*-1` or `_`.
     pub is_nil: bool,
@@ -94,8 +94,7 @@ impl ReplyScanner {
         Self::default()
     }
 
-    /// Scans until `frames_max` top-level frames have ended or the input is exhausted. `consumed` is then the end of the last counted frame
-    /// or the whole input, respectively.
+    /// Scans until `frames_max` top-level frames have ended or the input is exhausted. Consumes no byte after the last of those frames.
     pub fn scan(&mut self, input: &[u8], frames_max: u32) -> Result<ScanProgress, ReplyError> {
         let (mut consumed, mut frames) = (0, 0);
         while frames < frames_max && consumed < input.len() {
@@ -150,7 +149,7 @@ impl ReplyScanner {
         (self.open_elements > 0 && self.head.kind != 0).then_some(self.head.kind)
     }
 
-    /// The text prefix of the unfinished frame, as far as it has been read.
+    /// The first bytes of the unfinished reply's text, such as its error code or push type, as far as they have been read.
     pub fn pending_prefix(&self) -> TextPrefix {
         self.head.prefix
     }
@@ -174,7 +173,7 @@ impl ReplyScanner {
             } else {
                 let (used, has_ended) = self.read_line(&input[at..])?;
                 at += used;
-                // An element with a payload does not end at its length line.
+                // A bulk string does not end with its length line, because its payload follows.
                 has_ended && self.payload_left == 0
             };
             if has_ended {
@@ -263,19 +262,14 @@ impl ReplyScanner {
 
     /// Starts a new element with the type byte `kind`.
     fn begin_element(&mut self, kind: u8) -> Result<(), ReplyError> {
-        if !matches!(
-            kind,
-            b'+' | b'-' | b':' | b'$' | b'*' | b'_' | b',' | b'#' | b'!' | b'=' | b'(' | b'%' | b'~' | b'>' | b'|'
-        ) {
-            return Err(if matches!(kind, b'.' | b';') {
-                ReplyError::Streamed(kind)
-            } else {
-                ReplyError::UnknownKind(kind)
-            });
+        match kind {
+            b'+' | b'-' | b':' | b'$' | b'*' | b'_' | b',' | b'#' | b'!' | b'=' | b'(' | b'%' | b'~' | b'>' | b'|' => {}
+            b'.' | b';' => return Err(ReplyError::Streamed(kind)),
+            _ => return Err(ReplyError::UnknownKind(kind)),
         }
         self.kind = kind;
         self.line = ReplyLine::default();
-        // An attribute is not the top-level value: that value follows the attribute's elements.
+        // A RESP3 attribute (`|`) is not the reply's top-level value; that value comes after the attribute's elements.
         self.is_top_level = self.head.kind == 0 && self.open_elements == 1 && kind != b'|';
         self.captures_prefix = match kind {
             b'+' | b'$' => self.is_top_level || self.is_first_child,
@@ -309,13 +303,13 @@ impl ReplyScanner {
     fn push_prefix(&mut self, piece: &[u8], has_ended: bool) {
         self.head.prefix.push(piece);
         if has_ended {
-            // The CRLF may be split across reads, so it is trimmed only once the line's length is known.
+            // Trim the CRLF from the captured text only now that the line has ended, because the CRLF may be split across reads.
             let len = usize::from(self.head.prefix.len).min(self.line.len);
             self.head.prefix.len = len as u8;
         }
     }
 
-    /// Applies the number in an element's line: an integer value, a payload length, or an aggregate's element count.
+    /// Updates the scanner with the number in an element's first line: an integer value, a payload length or an element count.
     fn apply_number(&mut self, number: i64) -> Result<(), ReplyError> {
         if self.kind == b':' {
             self.head.last_integer = Some(number);
@@ -382,7 +376,7 @@ struct ReplyLine {
 
 impl ReplyLine {
     /// Reads up to the next CRLF. Returns the number of bytes consumed and whether the line ended. A text line may contain a lone CR or LF.
-    /// A number line returns `None` if it is too long or its first CR is not followed by LF.
+    /// If `is_number` is set, returns `None` for a line that is too long or contains a CR without an LF.
     fn read(&mut self, input: &[u8], is_number: bool) -> Option<(usize, bool)> {
         let mut at = 0;
         while at < input.len() {

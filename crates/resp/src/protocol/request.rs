@@ -5,14 +5,14 @@ use std::ops::Range;
 use super::error::ProtocolError;
 use super::{inline, number};
 
-/// Maximum line length in bytes, excluding the line ending. Redis checks this only after each read, so it may accept a longer line that
-/// arrives at once. Here the limit does not depend on how the stream is split.
+/// Maximum length of a request line in bytes, excluding the line ending. Redis may accept a longer line if it arrives in one read; Lockgate
+/// always rejects it.
 const LINE_MAX_BYTES: usize = 64 * 1024;
 
 /// Hard limit on the number of arguments in a command.
 const ARGS_LIMIT: u64 = i32::MAX as u64;
 
-/// Redis' default `proto-max-bulk-len`. Above it, an unauthenticated client gets the same error as an authenticated one.
+/// Redis' default `proto-max-bulk-len`. A longer argument gets the error "invalid bulk length" even before `AUTH`.
 const BULK_MAX_DEFAULT: u64 = 512 * 1024 * 1024;
 
 /// Request size limits. Redis applies lower ones before `AUTH`.
@@ -22,7 +22,7 @@ pub struct RequestLimits {
     pub args_max: u64,
     /// Maximum length of an argument, in bytes.
     pub bulk_max: u64,
-    /// Whether the client still has to authenticate. Selects the error messages.
+    /// Whether the client still has to authenticate. Redis uses different error messages for such a client's oversized requests.
     pub unauthenticated: bool,
 }
 
@@ -31,12 +31,12 @@ pub struct RequestLimits {
 pub struct RequestFrame {
     /// The command's length in bytes, from the start of the input.
     pub len: usize,
-    /// The byte range of the command name in the input. Empty if the name is unknown: it is quoted in an inline command, or has already
-    /// been forwarded.
+    /// The byte range of the command name in the input. Empty if an inline command quotes its name, or if the name's bytes have already
+    /// been forwarded and removed from the input.
     pub name: Range<usize>,
     /// The number of arguments, including the name. 0 for an empty command, which gets no reply. Always 1 for a non-empty inline command.
     pub args: u32,
-    /// `false` for an inline command.
+    /// Whether the command is a RESP array; `false` for an inline command.
     pub is_multibulk: bool,
     /// Whether an argument or a length line does not end in CRLF. Redis accepts that; Valkey rejects it and closes the connection.
     pub has_non_crlf_ending: bool,
@@ -57,8 +57,8 @@ pub struct RequestScanner {
     args: u32,
     /// The number of arguments that are not complete yet.
     args_left: u32,
-    /// The byte range of the command name, which may extend past the input. For an inline command only the start is set. `None` if the name
-    /// is not known yet or has been forwarded.
+    /// The byte range of the command name, which may extend past the input received so far. For an inline command only the start is valid.
+    /// `None` if the name has not been reached yet, or has been forwarded and removed from the input.
     name: Option<Range<usize>>,
     /// Whether the inline command contains anything but whitespace.
     has_inline_content: bool,
@@ -84,11 +84,8 @@ impl RequestScanner {
         Self::default()
     }
 
-    /// Continues scanning. `input` must start at the current command, minus any bytes reported to `mark_forwarded`. `Ok(None)` means that
-    /// more bytes are needed. After `Ok(Some(frame))`, the next command starts at `input[frame.len..]`.
-    ///
-    /// # Errors
-    /// The protocol error that Redis would return before closing the connection.
+    /// Scans for the end of the current command. `input` must start with that command, without the bytes reported to `mark_forwarded`.
+    /// Returns `Ok(None)` if more bytes are needed, and on invalid input the protocol error that Redis would send.
     #[inline]
     pub fn advance(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
         if self.stage == ScanStage::Start {
@@ -102,29 +99,20 @@ impl RequestScanner {
         self.resume(input, limits)
     }
 
-    /// The general path of `advance`, which also handles incomplete, inline, non-canonical and invalid commands.
+    /// The slow path of command scanning, which also handles incomplete, inline, non-canonical and invalid commands.
     fn resume(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
         debug_assert!(self.offset <= input.len(), "scanned bytes are missing from the input");
-        let is_complete = match self.stage {
-            ScanStage::Start => match input.first() {
-                None => false,
-                Some(b'*') => {
-                    self.stage = ScanStage::Count;
-                    self.scan_multibulk(input, limits)?
-                }
-                Some(_) => {
-                    self.stage = ScanStage::Inline;
-                    self.scan_inline(input)?
-                }
-            },
-            ScanStage::Inline => self.scan_inline(input)?,
-            ScanStage::Count | ScanStage::Length | ScanStage::Argument => self.scan_multibulk(input, limits)?,
-        };
+        if self.stage == ScanStage::Start {
+            let Some(&first) = input.first() else { return Ok(None) };
+            self.stage = if first == b'*' { ScanStage::Count } else { ScanStage::Inline };
+        }
+        let is_inline = self.stage == ScanStage::Inline;
+        let is_complete = if is_inline { self.scan_inline(input)? } else { self.scan_multibulk(input, limits)? };
         Ok(is_complete.then(|| self.finish(input)))
     }
 
-    /// Records that the first `n` scanned bytes of the unfinished command were forwarded and removed from the input, as happens when a
-    /// large command is streamed. The `len` of the returned frame then excludes them.
+    /// Records that the caller has forwarded the first `n` scanned bytes of a large, unfinished command and removed them from the input.
+    /// The command's final `len` excludes those bytes.
     pub fn mark_forwarded(&mut self, n: usize) {
         debug_assert!(n <= self.offset, "unscanned bytes were forwarded");
         let n = n.min(self.offset);
@@ -151,7 +139,7 @@ impl RequestScanner {
     pub fn bytes_needed(&self) -> usize {
         match self.stage {
             ScanStage::Start | ScanStage::Inline => 1,
-            // The line still needs its CR and the byte after it.
+            // A `*` or `$` line needs at least its two-byte line ending, or one byte if the CR has been read.
             ScanStage::Count | ScanStage::Length => 2 - usize::from(self.line.has_cr),
             ScanStage::Argument => self.payload_left.max(1),
         }
@@ -304,10 +292,7 @@ fn parse_number_line(input: &[u8], kind: u8) -> Option<(u64, &[u8])> {
 }
 
 fn checked_count(number: Option<i64>, limits: &RequestLimits) -> Result<u32, ProtocolError> {
-    let count = match number {
-        None => return Err(ProtocolError::InvalidCount),
-        Some(count) => u64::try_from(count).unwrap_or(0),
-    };
+    let count = u64::try_from(number.ok_or(ProtocolError::InvalidCount)?).unwrap_or(0);
     match count {
         _ if count > ARGS_LIMIT => Err(ProtocolError::InvalidCount),
         _ if count <= limits.args_max => Ok(count as u32),
@@ -353,13 +338,12 @@ struct PartialLine {
     buffer: [u8; NUMBER_LINE_MAX_BYTES],
     /// Whether the CR has been read, so that the next byte ends the line.
     has_cr: bool,
-    /// Whether the line contains a NUL. Redis searches for the line ending with a C string function, so it finds none after a NUL.
+    /// Whether the line contains a NUL. Such a line never ends, as in Redis, whose search for the line ending stops at a NUL.
     has_nul: bool,
 }
 
 impl PartialLine {
-    /// Reads up to the terminator `end`. Returns the number of bytes consumed and whether the line is complete, or `None` if it is too
-    /// long.
+    /// Reads up to the terminator `end`. Returns the bytes consumed and whether the line is complete, or `None` if the line is too long.
     fn read(&mut self, input: &[u8], end: u8) -> Option<(usize, bool)> {
         if self.has_cr {
             return Some((input.len().min(1), !input.is_empty()));
@@ -395,7 +379,7 @@ impl PartialLine {
     fn number_line(&self) -> NumberLine {
         match self.buffer.get(..self.len) {
             Some([first, number @ ..]) => NumberLine { first: *first, number: number::parse(number) },
-            // The line is empty, so its CR is the byte found in place of `$`.
+            // The line is empty. Report its CR as the first byte, as Redis does in the error "expected '$', got …".
             Some([]) => NumberLine { first: b'\r', number: None },
             None => NumberLine { first: self.buffer[0], number: None },
         }

@@ -53,7 +53,7 @@ pub fn error_line(message: impl Display) -> String {
     format!("UNAVAILABLE {}", strip_error_code(&message.to_string()))
 }
 
-/// Removes a leading `UNAVAILABLE`. A cause can already be a complete error line, such as the last failure of a waiting call.
+/// Removes a leading `UNAVAILABLE`, so that the code does not appear twice when one such error is the cause of another.
 pub fn strip_error_code(text: &str) -> &str {
     text.strip_prefix("UNAVAILABLE ").unwrap_or(text)
 }

@@ -29,7 +29,6 @@ pub struct AcquireArgs {
     pub ttl_ms: Option<u64>,
     /// The maximum wait; 0 means do not wait.
     pub wait_ms: u64,
-    /// The priority level, if the client specified one.
     pub level: Option<PriorityLevel>,
     /// Free-form metadata, visible to every client that can read the key.
     pub meta: Arc<[u8]>,
@@ -37,8 +36,7 @@ pub struct AcquireArgs {
 }
 
 impl AcquireArgs {
-    /// Parses the key, owner and options. `positional_level` is the level argument of `LOCK.PRIORITY`, which excludes the `PRIORITY`
-    /// option.
+    /// Parses the key, owner and options. `positional_level` is the priority given to `LOCK.PRIORITY`, which has no `PRIORITY` option.
     pub(super) fn parse(
         key: &[u8],
         owner: &[u8],
@@ -76,13 +74,11 @@ impl AcquireArgs {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransferArgs {
     pub key: Arc<[u8]>,
-    /// The current owner.
     pub from: OwnerId,
-    /// The new owner.
     pub to: OwnerId,
     /// The new owner's lease duration; `None` keeps the remaining lease.
     pub ttl_ms: Option<u64>,
-    /// If set, the transfer happens only if `from` holds the lock with this fence.
+    /// If set, the transfer happens only if the current owner holds the lock with this fencing token.
     pub fence: Option<Fence>,
 }
 

@@ -47,7 +47,7 @@ use values::{
 pub enum LockRequest {
     /// Executed by the lock engine.
     Engine(LockCommand),
-    /// `LOCK.GUARD`, which the session executes on a dedicated link.
+    /// `LOCK.GUARD`, which the client's session executes on a dedicated upstream connection.
     Guard(GuardArgs),
     /// `LOCK.CONFIG`, which applies to the whole process.
     Config(ConfigArgs),
@@ -82,7 +82,7 @@ impl LockRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GuardArgs {
     pub key: Arc<[u8]>,
-    /// The fence with which the lock must be held.
+    /// The guarded command runs only if the lock is held with this fencing token.
     pub fence: Fence,
     /// The guarded command, starting with its name.
     pub command: Vec<Vec<u8>>,
@@ -183,7 +183,6 @@ impl LockCommand {
         }
     }
 
-    /// The priority level specified in the command, if any.
     #[inline]
     pub fn level(&self) -> Option<PriorityLevel> {
         match self {
@@ -194,7 +193,7 @@ impl LockCommand {
         }
     }
 
-    /// Whether the command can grant, extend, transfer or revoke a hold. An owner's own release does not count.
+    /// Whether the command can grant, extend, transfer or force-release a lock. An owner's own release does not count.
     #[inline]
     pub fn changes_hold(&self) -> bool {
         matches!(
@@ -218,7 +217,7 @@ impl LockCommand {
         )
     }
 
-    /// Whether Lockgate continues the command later on its own upstream links, because the call waits or its lease is renewed.
+    /// Whether Lockgate must keep working on the command in the background, because the client may wait or the lease is renewed for it.
     #[inline]
     pub fn needs_background_link(&self) -> bool {
         self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.binding != ConnectionBinding::None)
@@ -251,8 +250,8 @@ impl LockCommand {
         }
     }
 
-    /// Returns the error text if an owner or `META` exceeds `limits`. Both are copied into the lock's value, the waiter's registration and
-    /// every script that may grant to the waiter.
+    /// Returns an error message if an owner or `META` is longer than `limits` allows. The limits exist because both are copied into the
+    /// lock's value, the wait queue entry and every script that may grant the lock.
     pub fn length_error(&self, limits: &LockArgLimits) -> Option<String> {
         let check = |label: &str, len: usize, limit: u64, setting: &str| {
             (len as u64 > limit).then(|| {

@@ -7,20 +7,19 @@ use super::values::{parse_level, parse_owner, parse_ttl, parse_wait, set_once, s
 use crate::protocol::number::parse_bounded;
 use lockgate_core::domain::{OwnerId, PriorityLevel};
 
-/// Maximum number of keys per command. They are acquired in one script, which blocks the upstream while it runs.
+/// Maximum number of keys in `LOCK.ACQUIREALL` or `LOCK.RELEASEALL`. One script handles all keys, and blocks the upstream while it runs.
 pub const KEYS_MAX: usize = 1024;
 
 /// The arguments of `LOCK.ACQUIREALL`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AcquireAllArgs {
-    /// Contains no duplicates.
+    /// The lock keys, without duplicates.
     pub keys: Vec<Arc<[u8]>>,
     pub owner: OwnerId,
     /// The lease duration; `None` selects the default.
     pub ttl_ms: Option<u64>,
     /// The maximum wait; 0 means do not wait.
     pub wait_ms: u64,
-    /// The priority level, if the client specified one.
     pub level: Option<PriorityLevel>,
 }
 

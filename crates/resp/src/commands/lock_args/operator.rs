@@ -51,7 +51,6 @@ pub enum SlowLogArgs {
 const SLOWLOG_DEFAULT_COUNT: u64 = 10;
 
 impl SlowLogArgs {
-    /// Parses the subcommand and its arguments.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         match (args[0].to_ascii_lowercase().as_slice(), &args[1..]) {
             (b"get", []) => Ok(SlowLogArgs::Get(Some(SLOWLOG_DEFAULT_COUNT))),
@@ -82,7 +81,6 @@ pub enum ConfigArgs {
 }
 
 impl ConfigArgs {
-    /// Parses the subcommand and its arguments.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         match (args[0].to_ascii_lowercase().as_slice(), &args[1..]) {
             (b"get", globs) if !globs.is_empty() => {

@@ -5,8 +5,8 @@ use crate::protocol::inline::truncate_at_nul;
 use crate::protocol::number::{NUMBER_MAX, parse_bounded};
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
 
-/// Parses an owner: any bytes except 0x1F. An empty owner is rejected because it usually comes from an unset variable, and two such clients
-/// would share their locks.
+/// Parses a lock owner, which may contain any byte except 0x1F. Rejects an empty owner: it usually comes from an unset variable, and two
+/// clients with that mistake would share their locks.
 pub(super) fn parse_owner(text: &[u8]) -> Result<OwnerId, String> {
     if text.is_empty() {
         return Err("ERR the owner is empty, perhaps from an unset variable; use a unique name for each client".into());
@@ -23,8 +23,7 @@ pub(super) fn parse_wait(text: &[u8]) -> Result<u64, String> {
 }
 
 pub(super) fn parse_fence(text: &[u8]) -> Result<Fence, String> {
-    let value = parse_bounded(text, 1).map(Fence);
-    value.ok_or_else(|| format!("ERR FENCE must be an integer from 1 to {NUMBER_MAX}"))
+    parse_bounded(text, 1).map(Fence).ok_or_else(|| format!("ERR FENCE must be an integer from 1 to {NUMBER_MAX}"))
 }
 
 pub(super) fn parse_count(text: &[u8]) -> Result<u64, String> {
