@@ -15,7 +15,7 @@ pub type Db = u32;
 pub type FastHasher = foldhash::quality::RandomState;
 #[cfg(feature = "testing")]
 pub type FastHasher = foldhash::quality::FixedState;
-/// A map for hot paths, or for cases where iteration order affects behaviour.
+/// A hash map for hot paths, and for code that must iterate in a reproducible order in tests.
 pub type FastMap<K, V> = HashMap<K, V, FastHasher>;
 pub type FastSet<K> = HashSet<K, FastHasher>;
 
@@ -24,7 +24,7 @@ pub type FastSet<K> = HashSet<K, FastHasher>;
 pub struct LockKey {
     pub db: Db,
     pub name: Arc<[u8]>,
-    /// Cached, because one lock command looks the key up in about a dozen maps.
+    /// The hash of `db` and `name`. It is cached because one lock command looks the key up in about a dozen maps.
     hash: u64,
 }
 
@@ -42,7 +42,6 @@ impl LockKey {
         LockKey { db, name, hash }
     }
 
-    /// The hash computed when the key was made. It differs between processes.
     pub fn cached_hash(&self) -> u64 {
         self.hash
     }
@@ -71,7 +70,6 @@ impl fmt::Display for LockKey {
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct OwnerId(Arc<[u8]>);
 
-/// The byte between the fields of a lock's value.
 pub const FIELD_SEPARATOR: u8 = 0x1F;
 
 impl OwnerId {
@@ -110,8 +108,8 @@ pub enum ReplicaRequirement {
 }
 
 impl ReplicaRequirement {
-    /// The number of acknowledgements required. `max_replicas_seen` is the most replicas that the master has had, so a lost replica does
-    /// not shrink the majority.
+    /// The number of replicas that must acknowledge a grant. `max_replicas_seen` is the most replicas that the master has ever had, so that
+    /// losing a replica does not shrink the majority.
     pub fn required_acks(self, max_replicas_seen: u64) -> u64 {
         match self {
             ReplicaRequirement::NotRequired => 0,
@@ -134,7 +132,7 @@ pub enum SetNxExpiry {
     Never,
 }
 
-/// The priority of a lock request. Higher levels are granted first.
+/// The priority of a lock request. Requests with a higher priority are granted first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
 pub enum PriorityLevel {
     Low,
@@ -152,7 +150,7 @@ impl PriorityLevel {
         levels.find(|level| text == [b'0' + level.number()] || text.eq_ignore_ascii_case(level.name().as_bytes()))
     }
 
-    /// The numeric level (0 to 3), as stored in a lock's value.
+    /// The priority as a number from 0 to 3, as stored in a lock's value.
     pub fn number(self) -> u8 {
         self as u8
     }
@@ -167,7 +165,7 @@ impl PriorityLevel {
     }
 }
 
-/// The RESP protocol version of a session or link.
+/// The RESP version of a client session or an upstream connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Resp {
     #[default]
@@ -229,7 +227,6 @@ impl CallId {
         is_canonical.then_some(CallId(number))
     }
 
-    /// Appends the base-36 form used in a lock's value.
     #[inline]
     pub fn push(self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.to_base36(&mut [0; 13]));

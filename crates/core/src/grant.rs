@@ -1,29 +1,26 @@
-//! The grant rule for waiters that exist only in this process, as on a quorum. It matches `lua/turn.lua`, so a wait queue gets the same
-//! results from either kind of upstream.
+//! Chooses the waiter that gets a free lock when waiters exist only in this process, as in quorum mode. The rule matches `lua/turn.lua`, so
+//! a wait queue behaves the same with either kind of upstream.
 
 use crate::domain::{CallId, Fence, PriorityLevel};
 use crate::locks::rank::{QueuePosition, Rank};
 use crate::locks::{Grant, GrantRecipient, OfferedWaiter, RankInput, ValueSpec};
 use crate::value::{GrantKind, NewValue};
 
-/// The sending node's state at the time it sent a script. Times are Unix µs and never decrease.
+/// What a node knew when it sent a lock script. Times are Unix µs and never decrease.
 #[derive(Debug, Clone, Copy)]
 pub struct ScriptContext {
-    /// When the script was sent.
     pub sent_us: u64,
-    /// The node knew the outcome of all attempts that it had sent up to this time.
+    /// The node knew the outcome of every acquire attempt that it had sent up to this time.
     pub known_until_us: u64,
-    /// A call that is registered under this node's name but does not belong to this process.
+    /// A waiter that is registered upstream under this node's name, but that this process did not create.
     pub stale_call: Option<CallId>,
-    /// The fence of a hold that this node granted and has not seen end. Such a hold cannot be one that a failover restored.
+    /// The fence of a hold that this node granted and has not seen end. It tells that hold apart from an old one that a failover restored.
     pub active_fence: Option<Fence>,
 }
 
-/// One attempt to acquire a lock.
 #[derive(Debug, Clone)]
 pub struct AcquireAttempt {
     pub call: CallId,
-    /// The value and lease to write.
     pub form: ValueSpec,
     pub level: PriorityLevel,
     /// Determines the caller's rank among the waiters if it has to wait.
@@ -31,14 +28,14 @@ pub struct AcquireAttempt {
 }
 
 impl AcquireAttempt {
-    /// The value that `node` writes for a `LOCK.*` attempt. `at_ms` is Unix time.
+    /// The lock value that `node` writes if this `LOCK.*` attempt succeeds. `at_ms` is Unix time.
     #[inline]
     pub fn new_value<'a>(&'a self, node: &'a str, at_ms: u64) -> NewValue<'a> {
         NewValue::new(self.form.display_owner(), self.level, at_ms, node, self.call).with_meta(self.form.display_meta())
     }
 }
 
-/// A waiter of this node: the in-memory equivalent of a registration upstream.
+/// A waiter that is stored in this process instead of in the upstream's queue key.
 #[derive(Debug, Clone)]
 pub struct NodeWaiter {
     pub offer: OfferedWaiter,
@@ -47,7 +44,7 @@ pub struct NodeWaiter {
 }
 
 impl NodeWaiter {
-    /// Creates the waiter for an attempt, in case it has to wait.
+    /// Builds the waiter that is queued if `attempt` is refused.
     pub fn from_attempt(attempt: &AcquireAttempt, context: ScriptContext) -> NodeWaiter {
         let AcquireAttempt { call, level, rank_input, .. } = *attempt;
         let RankInput { first_call, arrival_us, promote_after_us, claim_ms, .. } = rank_input;
@@ -57,13 +54,13 @@ impl NodeWaiter {
         NodeWaiter { offer, sent_us: context.sent_us }
     }
 
-    /// Whether the waiter must get a claim first, because its wait queue does not know it yet or its `SET NX` value does not identify the
-    /// call.
+    /// Whether the waiter must first get a claim (a short reservation of the lock). That applies if its wait queue does not know it yet,
+    /// and to a `SET NX`, whose value does not identify the call.
     pub fn needs_claim(&self) -> bool {
         self.sent_us != 0 || self.offer.value_spec.is_set_nx()
     }
 
-    /// The grant or claim to write for this waiter of `node`. `at_ms` is Unix time. The claim for a `SET NX` has no owner.
+    /// The lock value to write when this waiter of `node` gets the lock. `at_ms` is Unix time. A reservation for a `SET NX` has no owner.
     pub fn new_value<'a>(&'a self, node: &'a str, at_ms: u64) -> NewValue<'a> {
         let OfferedWaiter { call, level, value_spec, .. } = &self.offer;
         let owner = if value_spec.is_set_nx() { b"" } else { value_spec.display_owner() };
@@ -72,12 +69,12 @@ impl NodeWaiter {
     }
 }
 
-/// This node's two best waiters: the one that gets a free lock, and the one that is registered afterwards.
+/// This node's two best-ranked waiters. The first gets a free lock, and the second is then registered as next in the queue.
 #[derive(Debug)]
 pub struct Candidates(Vec<NodeWaiter>);
 
 impl Candidates {
-    /// Chooses among `offers` and the registered waiter. The latter counts only if its attempt finished after the wait queue chose `offers`.
+    /// Picks the two best waiters from `offers` and `registered`. `registered` counts only if it is too new for `offers` to include it.
     pub fn new(offers: &[OfferedWaiter], registered: Option<&NodeWaiter>, context: ScriptContext) -> Candidates {
         let mut candidates =
             Candidates(offers.iter().map(|offer| NodeWaiter { offer: offer.clone(), sent_us: 0 }).collect());
@@ -95,12 +92,12 @@ impl Candidates {
         self.0.first()
     }
 
-    /// The best waiter other than `call`, if that is the best one.
+    /// The second-best waiter if `call` is the best one, and otherwise the best waiter.
     pub fn best_after(&self, call: CallId) -> Option<&NodeWaiter> {
         self.0.get(usize::from(self.best().is_some_and(|best| best.offer.call == call)))
     }
 
-    /// The waiter that gets a free lock instead of `requester`.
+    /// The best waiter, if it ranks ahead of `requester` and so gets a free lock first.
     pub fn ahead_of(&self, requester: &NodeWaiter) -> Option<&NodeWaiter> {
         self.best().filter(|best| best.offer.rank < requester.offer.rank)
     }
@@ -112,7 +109,7 @@ impl Candidates {
         self.0.truncate(2);
     }
 
-    /// Removes the best waiter, which must exist and for which `grant` was written.
+    /// Removes the best waiter and returns it as the recipient of `grant`. Panics if there is no waiter.
     pub fn grant_to_best(&mut self, grant: Grant) -> GrantRecipient {
         let best = self.0.remove(0);
         match best.needs_claim() {

@@ -8,7 +8,6 @@ pub fn injected_bug(name: &str) -> bool {
     active_bug() == Some(name)
 }
 
-/// The name of the injected bug, if any.
 #[inline(always)]
 pub fn active_bug() -> Option<&'static str> {
     static ACTIVE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("INJECTED_BUG").ok());

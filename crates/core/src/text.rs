@@ -1,4 +1,4 @@
-//! Cleans up text that people write, and makes untrusted text safe for a terminal or a log.
+//! Normalizes the text of hand-edited files, and makes untrusted text safe for a terminal or a log.
 
 use std::fmt::Write;
 
@@ -43,7 +43,7 @@ pub fn escape(bytes: impl AsRef<[u8]>) -> String {
     out
 }
 
-/// [`escape`] for output that is already laid out: line feeds and tabs stay.
+/// Like [`escape`], but keeps line feeds and tabs.
 pub fn escape_lines(text: &str) -> String {
     let escape_piece = |piece: &str| {
         let content = piece.trim_end_matches(['\n', '\t']);
@@ -52,7 +52,7 @@ pub fn escape_lines(text: &str) -> String {
     text.split_inclusive(['\n', '\t']).map(escape_piece).collect()
 }
 
-/// [`escape`] for serialized JSON, whose values stay the same. Serializers escape only the C0 controls.
+/// Escapes the terminal control characters that JSON serializers leave in their output. The JSON still decodes to the same values.
 pub fn escape_json(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {

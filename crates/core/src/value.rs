@@ -6,18 +6,18 @@ use std::sync::Arc;
 use crate::domain::{CallId, FIELD_SEPARATOR, Fence, OwnerId, PriorityLevel};
 use crate::locks::{Grant, LocalCallRef, ValueSpec};
 
-/// The meta field of a provisional hold: a short hold that `LOCK.ACQUIREALL` keeps until it attempts all of its keys.
+/// The metadata that marks a provisional hold: a short hold on one key while `LOCK.ACQUIREALL` tries to get all of its keys.
 const PROVISIONAL_META: &[u8] = b"lockgate:bridge";
-/// Suffixes of the `node:call` field.
+/// The suffixes that mark a lock value's `node:call` field as a reservation or as a reacquisition.
 const CLAIM_MARKER: &[u8] = b"?";
 const REPEAT_MARKER: &[u8] = b"+";
-/// Room for the numbers, separators and marker of a value.
+/// Upper bound on the bytes that the numbers, separators and marker add to a lock value.
 const MAX_FIXED_BYTES: usize = 64;
 
 /// The highest fence. Every fence fits exactly in a double, which some clients use for all numbers.
 pub const MAX_FENCE: u64 = (1 << 53) - 1;
 
-/// The parsed value of a `LOCK.*` lock or a claim.
+/// The parsed value of a lock that is held or reserved through `LOCK.*`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LockValue<'a> {
     pub owner: &'a [u8],
@@ -30,9 +30,9 @@ pub struct LockValue<'a> {
     pub node: &'a [u8],
     /// The ID of the granted call on that node, in base 36.
     pub call: &'a [u8],
-    /// Whether an earlier call of the same owner was granted this fence.
+    /// Whether the owner reacquired the lock, so that an earlier call was the first to get this fence.
     pub is_repeat: bool,
-    /// Whether this is an unconfirmed claim, in which case the lock has no holder.
+    /// Whether the value is only a claim (a short reservation for a waiter), in which case nobody holds the lock yet.
     pub is_claim: bool,
     /// Client-supplied metadata. It extends to the end of the value and may contain separators.
     pub meta: &'a [u8],
@@ -63,7 +63,7 @@ impl<'a> LockValue<'a> {
         if self.node == node.as_bytes() { CallId::parse(self.call) } else { None }
     }
 
-    /// Returns the call that this value names if `node` granted it.
+    /// Returns the call that the lock was granted to, if it was granted by `node`.
     pub fn local_call(&self, node: &str) -> Option<LocalCallRef> {
         let LockValue { fence, is_repeat, is_claim, .. } = *self;
         Some(LocalCallRef { call: self.call_id_on_node(node)?, fence, is_repeat, is_claim })
@@ -74,25 +74,25 @@ impl<'a> LockValue<'a> {
         self.call_id_on_node(node) == Some(call) && !self.is_repeat
     }
 
-    /// Whether `LOCK.ACQUIREALL` keeps this hold only until it attempts all of its keys. No client knows of it.
+    /// Whether this is a short internal hold that `LOCK.ACQUIREALL` keeps while it tries to get its other keys. No client knows of it.
     #[inline]
     pub fn is_provisional(&self) -> bool {
         self.meta == PROVISIONAL_META
     }
 }
 
-/// What a value means for the call that it names.
+/// How the call that a lock value names got the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GrantKind {
     /// The call acquired the lock.
     First,
-    /// An earlier call of the same owner was granted this fence.
+    /// The call reacquired a lock that its owner already held, and kept the fence.
     Repeat,
-    /// The lock is reserved for the call until its node confirms the claim.
+    /// The lock is only reserved for the call, until the call's node confirms the grant.
     Claim,
 }
 
-/// A value to write, without its fence: that is issued last, often by a script.
+/// All fields of a lock value that is about to be written, except the fence. The fence is assigned last, often by a script.
 #[derive(Debug, Clone, Copy)]
 pub struct NewValue<'a> {
     pub owner: &'a [u8],
@@ -106,7 +106,7 @@ pub struct NewValue<'a> {
 }
 
 impl<'a> NewValue<'a> {
-    /// Creates a first grant without metadata.
+    /// Creates the value for a newly acquired lock, without metadata.
     #[inline]
     pub fn new(owner: &'a [u8], level: PriorityLevel, acquired_at_ms: u64, node: &'a str, call: CallId) -> Self {
         NewValue { owner, level, acquired_at_ms, node, call, kind: GrantKind::First, meta: b"" }
@@ -117,12 +117,12 @@ impl<'a> NewValue<'a> {
         NewValue { meta, ..self }
     }
 
-    /// Marks the hold as provisional, in place of any metadata.
+    /// Replaces the metadata with the marker of a provisional `LOCK.ACQUIREALL` hold.
     pub fn provisional(self) -> Self {
         self.with_meta(PROVISIONAL_META)
     }
 
-    /// Appends the part that follows the fence, including its leading separator.
+    /// Appends the fields that follow the fence in a lock value, starting with a separator.
     #[inline]
     pub fn write_suffix(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&[FIELD_SEPARATOR, b'0' + self.level.number(), FIELD_SEPARATOR]);
@@ -138,7 +138,7 @@ impl<'a> NewValue<'a> {
         out.extend_from_slice(self.meta);
     }
 
-    /// Returns the full value under `fence`.
+    /// Encodes the complete lock value with `fence`, and returns it as a grant.
     pub fn to_grant(&self, fence: Fence) -> Grant {
         let mut value = Vec::with_capacity(self.owner.len() + self.node.len() + self.meta.len() + MAX_FIXED_BYTES);
         value.extend_from_slice(self.owner);
@@ -149,7 +149,6 @@ impl<'a> NewValue<'a> {
     }
 }
 
-/// Appends the `node:call` field.
 #[inline]
 pub fn write_grantor(node: &str, call: CallId, out: &mut Vec<u8>) {
     out.extend_from_slice(node.as_bytes());
@@ -172,7 +171,7 @@ impl ValueSpec {
         matches!(self, ValueSpec::SetNx { .. })
     }
 
-    /// Returns the grant that replaces `claim` when it is confirmed, or `None` if `claim` is not a claim.
+    /// Converts the value of a claim (a short reservation of the lock) into the final grant. `None` if a `LOCK.*` value is not a claim.
     pub fn confirm_claim(&self, claim: &[u8]) -> Option<Grant> {
         let value: Arc<[u8]> = match self {
             ValueSpec::SetNx { value, .. } => value.clone(),
@@ -196,7 +195,7 @@ fn parse_decimal(text: &[u8]) -> Option<u64> {
     if is_plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }
 
-/// Whether two values belong to the same hold. A repeat changes the call ID in the value, but keeps the owner and fence.
+/// Whether two lock values belong to the same hold. A reacquisition changes the call ID in the value, but keeps the owner and fence.
 pub fn is_same_hold(current: &[u8], granted: &[u8]) -> bool {
     let is_repeat = |(current, granted): (LockValue<'_>, LockValue<'_>)| {
         (current.owner, current.fence) == (granted.owner, granted.fence) && !current.is_claim

@@ -1,4 +1,4 @@
-//! Sends a call's attempt (its acquire script) and handles the reply, which grants, queues or ends the call.
+//! Sends a lock call's acquire script, and handles the reply by granting, queueing or ending the call.
 
 use std::sync::Arc;
 
@@ -11,11 +11,12 @@ use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
 use crate::testing::injected_bug;
 
-/// Maximum attempts of a non-waiting call whose replies are lost. Each attempt can take the whole reply timeout.
+/// How often a non-waiting call sends its acquire script if the replies are lost. Each attempt can take the whole reply timeout.
 pub(super) const MAX_LOST_ATTEMPTS: u32 = 2;
 
 impl WaitQueue {
-    /// A new call replaces the actor's older ones only after its attempt has returned, because its client may lack access to the key.
+    /// Adds a call and sends its acquire script. The caller's older calls stay until the reply, because the new client may lack access to
+    /// the key.
     pub(super) fn on_acquire(&mut self, request: AcquireRequest, now: MonotonicTime) {
         let id = request.call;
         self.calls.insert(request, now);
@@ -37,7 +38,7 @@ impl WaitQueue {
         }
         let call = &self.calls[id];
         let actor = call.request.actor.clone();
-        // If there is no position to inherit, the script takes the arrival time from the upstream's clock.
+        // If the call inherits no queue position, the script takes the arrival time from the upstream's clock.
         let position =
             self.queued_position(&actor).or_else(|| self.reserved_positions.get(&actor, now)).or(call.request.position);
         let rank_input = RankInput {
@@ -65,12 +66,12 @@ impl WaitQueue {
                 }
                 self.on_attempt_granted(id, grant, true, now);
             }
-            // This call's client has disconnected, and the call repeated a grant to the owner's older call, which is still waiting for the
-            // reply that reports it. The new value belongs to that older call.
+            // This call's client has disconnected. Its script reacquired a lock that was granted to an older call of the same owner. The
+            // older call is still unanswered, so it receives the new value.
             AttemptOutcome::Repeated { grant, local_call: Some(local_call), .. }
                 if !self.calls[id].is_pending() && local_call.call != id && self.is_blocked(local_call.call) =>
             {
-                // The value names this call, so mark the call as granted for the value to count as reported.
+                // The lock value names this call. Marking the call as granted keeps the queue from undoing that value.
                 self.calls[id].stage = Stage::Granted(grant.fence);
                 self.grant_to_waiter(local_call.call, grant, !local_call.is_repeat, now);
             }
@@ -87,7 +88,7 @@ impl WaitQueue {
                 self.on_attempt_refused(id, arrival_us, free_count_at_send, now);
             }
             AttemptOutcome::Refused { observed_lock, registered, arrival_us } => {
-                // A refused attempt registers only its own call. Another call's entry, and its rank, is reported by that call's script.
+                // A refused script registers only its own call. If the reply names another call, wait for that call's own reply.
                 let is_other_call = |call: CallId| call != id && self.calls.get(call).is_some();
                 if let Some(registered) = registered.filter(|registered| !registered.is_some_and(is_other_call)) {
                     self.record_registration(registered, &sent);
@@ -103,7 +104,7 @@ impl WaitQueue {
             AttemptOutcome::Failed { error, .. } => self.reject(id, AcquireResult::Failed(error), now),
             AttemptOutcome::NotSent(reason) => self.on_attempt_failed(id, false, reason, now),
             AttemptOutcome::ReplyLost(reason) => {
-                // The call may have timed out since, so use the flag from when the attempt was sent.
+                // `would_register` dates from when the script was sent. The call's current state may differ, because it may have timed out.
                 if would_register {
                     self.registration.invalidate();
                 }
@@ -116,7 +117,7 @@ impl WaitQueue {
         self.calls.remove_if_finished(id);
     }
 
-    /// Handles an attempt that found the key free, or held by the same owner.
+    /// Handles an acquire script that got the lock, because the key was free or already held by the same owner.
     fn on_attempt_granted(&mut self, id: CallId, grant: Grant, is_new: bool, now: MonotonicTime) {
         self.calls[id].unreported.take_pending();
         let call = &self.calls[id];
@@ -127,7 +128,7 @@ impl WaitQueue {
             self.actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
             return;
         }
-        // A check of the key may have answered a queued call while its attempt was in flight.
+        // The queue may have read the key and reported this grant while the acquire script was still in flight.
         let is_reported = matches!(call.stage, Stage::Granted(fence) if fence == grant.fence);
         if !is_new || is_reported || call.is_set_nx() {
             return;
@@ -140,7 +141,7 @@ impl WaitQueue {
     }
 
     fn on_attempt_refused(&mut self, id: CallId, arrival_us: u64, free_count_at_send: u64, now: MonotonicTime) {
-        // The call has been removed if it was queued and the same reply showed its grant.
+        // The call is already gone if this same reply handed the lock to it.
         let Some(call) = self.calls.get_mut(id) else { return };
         // A refusal proves that the owner does not hold the key.
         call.unreported.take_pending();
@@ -158,7 +159,7 @@ impl WaitQueue {
                 self.join_queue(id, own_position, free_count_at_send, now)
             }
             Stage::Ended { .. } | Stage::Granted(_) => {}
-            // The hold that the call tried to repeat has ended. The call keeps its position.
+            // The call tried to reacquire its owner's lock, but that hold has ended. The call keeps its queue position.
             Stage::Waiting(_) => self.end_wait_if_overdue(id, now),
             Stage::Attempting { .. } if was_released => self.reject(id, AcquireResult::NotGranted, now),
             Stage::Attempting { owner_was_granted, .. } if *owner_was_granted => {
@@ -169,7 +170,7 @@ impl WaitQueue {
         }
     }
 
-    /// Queues a refused call if it may wait and there is room; otherwise answers it.
+    /// Queues a refused call if it may wait and the queue has room. Otherwise rejects the call.
     fn join_queue(&mut self, id: CallId, own_position: QueuePosition, free_count_at_send: u64, now: MonotonicTime) {
         let AcquireRequest { may_wait, max_waiters_override, .. } = self.calls[id].request;
         let actor = self.calls[id].request.actor.clone();
@@ -180,7 +181,7 @@ impl WaitQueue {
         if !self.calls[id].may_queue() {
             self.reject(id, AcquireResult::NotGranted, now);
             if let Some(position) = inherited {
-                // A call without a wait does not cost the owner its position.
+                // The owner keeps its earlier queue position even though this call does not wait.
                 self.reserved_positions.reserve(actor, position, &self.settings, now);
             }
         } else if waiting >= max_waiters.unwrap_or(self.settings.max_waiters) {
@@ -202,7 +203,7 @@ impl WaitQueue {
         }
     }
 
-    /// Answers the actor's older calls with nil and returns their queue position.
+    /// Answers the same caller's older calls with nil, and returns the queue position that they had.
     fn supersede_older(&mut self, id: CallId, now: MonotonicTime) -> Option<QueuePosition> {
         let actor = &self.calls[id].request.actor;
         let position = self.queued_position(actor);
@@ -212,21 +213,21 @@ impl WaitQueue {
         position
     }
 
-    /// Handles an attempt that was neither granted nor refused. A call that may wait retries until its deadline. Any other call retries
-    /// only to learn the outcome of a lost attempt.
+    /// Handles an acquire script that failed without a grant or refusal. A call that may wait retries until its deadline. A non-waiting
+    /// call retries only after a lost reply, to learn whether it got the lock.
     fn on_attempt_failed(&mut self, id: CallId, was_lost: bool, reason: Arc<str>, now: MonotonicTime) {
         let call = &mut self.calls[id];
         call.unreported.is_reply_lost |= was_lost;
         match call.stage {
             Stage::Granted(_) | Stage::Ended { .. } => self.clean_up_after(id, now),
             Stage::Waiting(_) => {
-                // The call stays queued. A check will show whether it has repeated its owner's hold.
+                // The call stays queued. The next read of the key shows whether the call reacquired its owner's lock.
                 self.pacing.request_check();
                 self.end_wait_if_overdue(id, now);
             }
             Stage::Attempting { attempts, ref mut last_error, .. } => {
                 *last_error = Some(reason.clone());
-                // The value of a SET NX does not name its call, so a retry cannot reveal the outcome.
+                // A SET NX value does not identify its call, so a retry cannot show whether the lost attempt set the key.
                 let is_unknowable = was_lost && call.is_set_nx();
                 let wants_retry =
                     call.request.may_wait || (call.unreported.is_reply_lost && attempts < MAX_LOST_ATTEMPTS);
@@ -245,7 +246,7 @@ impl WaitQueue {
         self.calls[self.calls.queued(actor)?].position()
     }
 
-    /// Whether no client has received the fence of the value that names this call.
+    /// Whether the lock value that names this call has a fence that no client has received yet.
     fn is_unreported(&self, named: LocalCallRef) -> bool {
         let call = self.calls.get(named.call);
         !named.is_repeat

@@ -1,5 +1,5 @@
-//! Claims. A script that cannot answer the next waiter itself writes a claim with a short lease. The waiter's node confirms the claim
-//! before it answers the client.
+//! A claim is a short reservation of a lock for the next waiter. A script writes one if it cannot grant the lock to that waiter directly.
+//! The waiter's node then confirms the claim, which turns it into a hold, and answers the client.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::domain::{CallId, MonotonicTime};
 use crate::testing::injected_bug;
 
 impl WaitQueue {
-    /// Handles a claim for a call of this node that was found in the key.
+    /// Handles a key that holds a claim (a short reservation of the lock) for this node's call `id`.
     pub(super) fn record_claim(&mut self, id: CallId, value: Arc<[u8]>, now: MonotonicTime) {
         if self.jobs.claim_in_flight().is_some_and(|claim| claim.value == value) {
             return;
@@ -24,7 +24,7 @@ impl WaitQueue {
                 *reserved = Some(value)
             }
             Stage::Waiting(_) => self.jobs.schedule_confirmation(id, value),
-            // The call's attempt has registered it, and the refusal is still in flight.
+            // The call's acquire script has queued it upstream, but that script's reply has not arrived yet.
             Stage::Attempting { .. } => self.key.invalidate_refusals(),
             Stage::Granted(_) | Stage::Ended { .. } => {
                 self.jobs.schedule_undo(value, call.claim_ms(&self.settings), now)
@@ -35,7 +35,7 @@ impl WaitQueue {
     pub(super) fn on_claim_confirmed(&mut self, id: CallId, grant: Grant, now: MonotonicTime) {
         let call = &self.calls[id];
         if matches!(call.stage, Stage::Ended { .. }) && call.is_set_nx() {
-            // Other clients may write the same value, so removing it could free their lock. The key stays until it expires, as it does on
+            // Other clients may write the same SET NX value, so deleting it could free their lock. The key is left to expire, as on plain
             // Redis when a client dies after its SET NX.
             if injected_bug("undo-set-nx-by-value") {
                 return self.jobs.schedule_undo(grant.value, 1000, now);
@@ -46,7 +46,7 @@ impl WaitQueue {
         }
     }
 
-    /// Runs after every confirmation, and answers a call that was only waiting for its outcome.
+    /// Runs after each script that tried to turn a reservation into a hold. Answers the call if it timed out while the script ran.
     pub(super) fn on_confirmation_ended(&mut self, id: CallId, was_lost: bool, now: MonotonicTime) {
         let call = &mut self.calls[id];
         if was_lost {
@@ -55,7 +55,7 @@ impl WaitQueue {
                     self.unconfirmed.insert(id);
                     return;
                 }
-                // The value cannot be attributed to the call, so it is left to expire.
+                // A SET NX value does not identify its call, so the key is left to expire.
                 (true, false) => return,
                 (false, true) => call.unreported.is_reply_lost = true,
                 (false, false) => return self.mark_unverified(id, now),
@@ -68,7 +68,7 @@ impl WaitQueue {
         }
     }
 
-    /// Resolves the `SET NX` calls whose confirmation reply was lost, given the key's current value.
+    /// Uses the key's current value to settle the `SET NX` calls that may have been granted by a script whose reply was lost.
     pub(super) fn resolve_unconfirmed(&mut self, value: Option<&[u8]>, now: MonotonicTime) {
         for id in std::mem::take(&mut self.unconfirmed) {
             if value == Some(self.calls[id].request.value_spec.display_owner()) {
@@ -81,7 +81,7 @@ impl WaitQueue {
         }
     }
 
-    /// Whether the call has a confirmation whose outcome is not known yet.
+    /// Whether a claim (a short reservation of the lock) for this call is being confirmed, with the outcome still unknown.
     pub(super) fn awaits_confirmation(&self, id: CallId) -> bool {
         self.jobs.is_confirming(id) || self.unconfirmed.contains(&id)
     }

@@ -1,4 +1,4 @@
-//! The ways in which a call ends without the lock, and the cleanup after any call.
+//! Ends lock calls that time out, disconnect or are cancelled, and cleans up after every call.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::domain::{CallId, MonotonicTime, OwnerId};
 use crate::testing::injected_bug;
 
 impl WaitQueue {
-    /// If a script is in flight for the call, its reply decides the result. A wait shorter than a round trip therefore acts like no wait.
+    /// Handles a call's deadline. If a script that may grant the lock to the call is in flight, the answer waits for its reply.
     pub(super) fn on_timeout(&mut self, id: CallId, now: MonotonicTime) {
         let awaits_confirmation = self.awaits_confirmation(id);
         let Some(call) = self.calls.get_mut(id) else { return };
@@ -30,7 +30,7 @@ impl WaitQueue {
         }
     }
 
-    /// Answers nil to a call whose wait is over. A queued poller keeps its position with a ticket.
+    /// Answers nil to a call whose wait is over. A polling `SET NX` client keeps its queue position for its next poll.
     fn end_wait(&mut self, id: CallId, now: MonotonicTime) {
         if self.is_blocked(id) && self.calls[id].request.ticket_ms > 0 {
             self.calls[id].request.may_wait = false;
@@ -40,7 +40,7 @@ impl WaitQueue {
         }
     }
 
-    /// Answers a queued call that was only waiting for the outcome of a script, unless another confirmation is pending for it.
+    /// Answers nil to a queued call that is past its deadline, unless its reservation of the lock is still being confirmed.
     pub(super) fn end_wait_if_overdue(&mut self, id: CallId, now: MonotonicTime) {
         let call = &self.calls[id];
         if self.is_blocked(id) && (call.is_overdue() || !call.request.may_wait) && !self.jobs.is_confirming(id) {
@@ -56,8 +56,8 @@ impl WaitQueue {
         self.end_call(id, Stage::Ended { reserves_position: true }, now);
     }
 
-    /// Aborts a deadlock victim, unless it is about to get the lock. A `SET NX` only ends its wait early, because a ticket blocks no
-    /// client.
+    /// Aborts a deadlock victim, unless it is about to get the lock. A `SET NX` gets nil instead of the error, and may keep its queue
+    /// position, because a position blocks no client.
     pub(super) fn on_abort(&mut self, id: CallId, error: Arc<str>, now: MonotonicTime) {
         if !self.is_waiting(id) {
             return;
@@ -73,13 +73,13 @@ impl WaitQueue {
         if let Some(actor) = OwnerId::new(owner).map(Actor::Owner).filter(|actor| self.calls.has_actor(actor)) {
             return self.end_calls_of(&actor, now);
         }
-        // The confirmation of a SET NX cannot be undone.
+        // A SET NX that is being granted cannot be cancelled, because its write cannot be undone.
         if let Some(id) = self.find_waiter(owner).filter(|id| !self.jobs.is_confirming(*id)) {
             self.reject(id, AcquireResult::NotGranted, now);
         }
     }
 
-    /// Ends the owner's calls that arrived before the release, by the upstream's clock.
+    /// Handles a release by `owner` through another node: ends the owner's calls that arrived up to `at_us`, by the upstream's clock.
     pub(super) fn on_release_elsewhere(&mut self, owner: OwnerId, at_us: u64, now: MonotonicTime) {
         let actor = Actor::Owner(owner);
         self.reserved_positions.remove_up_to(&actor, at_us);
@@ -118,14 +118,14 @@ impl WaitQueue {
     /// Ends a pending call without the lock. Does nothing if the call has already ended.
     pub(super) fn reject(&mut self, id: CallId, answer: AcquireResult, now: MonotonicTime) {
         let Some(call) = self.calls.get(id).filter(|call| call.is_pending()) else { return };
-        // A poller was answered when it got its ticket.
+        // A polling client that only keeps its queue position has already been answered.
         if !call.has_ticket() || injected_bug("answer-poller-twice") {
             self.actions.push(Action::Reply { call: id, answer });
         }
         self.end_call(id, Stage::Ended { reserves_position: false }, now);
     }
 
-    /// Moves a pending call to its final stage.
+    /// Removes a pending call from the queue and marks it as granted or ended.
     pub(super) fn end_call(&mut self, id: CallId, stage: Stage, now: MonotonicTime) {
         self.dequeue(id);
         self.unconfirmed.remove(&id);
@@ -140,7 +140,7 @@ impl WaitQueue {
         self.calls.remove_if_finished(id);
     }
 
-    /// Undoes a grant that the call inherited, and schedules a check if one of its replies was lost.
+    /// Undoes a grant that the call took over from an older call. If a reply for the call was lost, schedules a read of the key.
     pub(super) fn clean_up_after(&mut self, id: CallId, now: MonotonicTime) {
         let call = &mut self.calls[id];
         let (inherited, is_reply_lost) = call.unreported.take_pending();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::rank::{QueuePosition, Rank};
 use crate::domain::{CallId, Fence, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
 
-/// A granted lock. Renewing or undoing a grant always compares the full value.
-/// Repeated calls of an owner share the fence and the owner, so matching on those could free a lock that a client was just granted.
+/// A granted lock. Renewing or undoing a grant compares the full value, not just owner and fence. A reacquisition has the same owner and
+/// fence, so comparing only those could free a lock that a client has just been granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
     /// The fencing token; 0 for a `SET NX`, which has none.
@@ -14,19 +14,19 @@ pub struct Grant {
     pub value: Arc<[u8]>,
 }
 
-/// The identity behind a call. An actor's newer call replaces its older one.
+/// Identifies who is behind a lock call. A newer call with the same identity replaces the older one in the queue.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Actor {
     /// The owner that a `LOCK.*` call names.
     Owner(OwnerId),
-    /// A `SET NX` call. Many clients write the same value, so each call is its own actor.
+    /// A `SET NX` call. Many clients may write the same value, so each call counts as a separate caller.
     Call(CallId),
-    /// A polling `SET NX` client with a ticket, identified by its value on any connection.
+    /// A `SET NX` client that keeps its queue position between polls. Its value identifies it on any connection.
     Poller(Arc<[u8]>),
 }
 
 impl Actor {
-    /// The length of the actor's name in bytes.
+    /// The length of the owner ID or `SET NX` value, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         match self {
             Actor::Owner(owner) => owner.as_bytes().len(),
@@ -46,7 +46,7 @@ pub enum ValueSpec {
 }
 
 impl ValueSpec {
-    /// The owner shown in listings.
+    /// The owner that commands such as `LOCK.QUEUE` show. For a `SET NX`, this is its value.
     #[inline]
     pub fn display_owner(&self) -> &[u8] {
         match self {
@@ -84,13 +84,13 @@ pub struct AcquireRequest {
     pub level: PriorityLevel,
     /// If `false`, a refused attempt is answered immediately instead of queued.
     pub may_wait: bool,
-    /// How long a refused poller keeps its queue position, in ms; 0 disables tickets.
+    /// How long a refused `SET NX` client keeps its queue position for its next poll, in ms; 0 for not at all.
     pub ticket_ms: u64,
-    /// The queue limit of this key, if a rule overrides the default.
+    /// The maximum number of waiters on this key, if a `[[lock_keys]]` rule overrides the default.
     pub max_waiters_override: Option<u64>,
-    /// A queue position carried over from elsewhere; `None` for a new arrival.
+    /// The queue position that the caller had on a node that has shut down; `None` for a new arrival.
     pub position: Option<QueuePosition>,
-    /// The deadline, for listings only. The call's own timer enforces it.
+    /// When the wait times out. The queue only displays this time; the call's own timer enforces it.
     pub deadline: Option<MonotonicTime>,
 }
 
@@ -108,25 +108,25 @@ pub struct OfferedWaiter {
     pub rank: Rank,
     pub level: PriorityLevel,
     pub value_spec: ValueSpec,
-    /// The lease of an unconfirmed claim for this waiter, in ms.
+    /// How long the lock stays reserved for this waiter until its node confirms the grant, in ms.
     pub claim_ms: u64,
 }
 
-/// Input to a script's grant step: the waiters that it may grant to, and what the node knew when it sent the script.
+/// What a script needs to grant a free lock: the candidate waiters, and what the node knew when it sent the script.
 #[derive(Debug, Clone, Default)]
 pub struct GrantStep {
-    /// This node's best waiters, best first. The script registers the best one that it does not grant to.
+    /// This node's best-ranked waiters, best first. The script records the first one that it does not grant to in the upstream queue.
     pub offers: Vec<OfferedWaiter>,
     /// When the script was sent, by the node's clock.
     pub sent_at: MonotonicTime,
-    /// Attempts sent after this time may still be in flight, so the script keeps their registrations.
+    /// Acquire scripts sent after this time may still be in flight, so the script must leave their waiters in the upstream queue.
     pub attempts_known_until: MonotonicTime,
-    /// See [`SentScript::epoch`].
+    /// The version of this node's upstream queue entry when the script was sent.
     pub epoch: u64,
-    /// A call registered under this node's name but unknown here. An earlier run of the node left it, possibly with a
-    /// different clock.
+    /// A waiter that is queued upstream under this node's name but is unknown here. It dates from before a restart of the node, so its
+    /// timestamp may come from a different clock.
     pub stale_call: Option<CallId>,
-    /// See [`SentScript::queue_id`].
+    /// The ID of the wait queue that sends the script; 0 for none.
     pub queue_id: u64,
 }
 
@@ -144,48 +144,47 @@ impl GrantStep {
 pub struct SentScript {
     /// The waiters that the script may grant to.
     pub(crate) offered: Vec<CallId>,
-    /// The registration epoch when the script was sent. Detects replies that were reordered between links.
+    /// The version of this node's upstream queue entry when the script was sent. It detects replies that arrive out of order.
     pub(crate) epoch: u64,
-    /// The ID of the queue that sent the script; 0 for none. A queue that replaces a failed one does not know its predecessor's scripts.
+    /// The ID of the wait queue that sent the script; 0 for none. A queue that was recreated after a panic ignores older replies.
     pub(crate) queue_id: u64,
 }
 
 /// The values from which the acquire script computes the caller's rank.
 #[derive(Debug, Clone, Copy)]
 pub struct RankInput {
-    /// The actor's first call, which breaks ties.
+    /// The ID of the caller's first lock call, which breaks ties between equal arrival times.
     pub first_call: CallId,
     /// The arrival time by the upstream's clock, Unix time in µs; `None` uses the time at which the script runs.
     pub arrival_us: Option<u64>,
-    /// The waiting time that is worth one priority level, in µs; 0 for strict levels.
+    /// A waiter gains one priority level for each such period that it waits, in µs; 0 disables this aging.
     pub promote_after_us: u64,
-    /// Whether a refusal registers the call upstream if it is the node's best waiter.
+    /// Whether the script adds a refused call to the upstream queue, provided that it is this node's best waiter.
     pub may_queue: bool,
-    /// The lease of an unconfirmed claim for this call, in ms.
+    /// How long the lock stays reserved for this call until its node confirms the grant, in ms.
     pub claim_ms: u64,
 }
 
-/// A held lock, as read by a script or the watch link.
+/// A held lock, as read by a script or by the connection that watches keys for changes.
 #[derive(Debug, Clone)]
 pub struct ObservedLock {
-    /// The key's full value.
     pub value: Arc<[u8]>,
     /// The remaining lease in ms; `None` if the key has no expiry.
     pub remaining_ms: Option<u64>,
-    /// The call of this node that the value names.
+    /// The call that the lock was granted to, if that call was made on this node.
     pub local_call: Option<LocalCallRef>,
-    /// The owner of a `LOCK.*` hold; `None` for a claim or a `SET NX` value.
+    /// The owner of a `LOCK.*` hold; `None` if the key holds a reservation or a `SET NX` value.
     pub owner: Option<OwnerId>,
 }
 
-/// A call of this node that is named in a lock's value.
+/// The call on this node that a lock was granted to, according to the lock's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalCallRef {
     pub call: CallId,
     pub fence: Fence,
-    /// The call repeated an existing hold: an older call of the same owner was granted this fence.
+    /// The call reacquired the lock: an older call of the same owner was granted this fence first.
     pub is_repeat: bool,
-    /// The value is a claim, which has no holder until it is confirmed.
+    /// The value is only a claim (a short reservation of the lock). Nobody holds the lock until the claim is confirmed.
     pub is_claim: bool,
 }
 
@@ -194,32 +193,32 @@ pub struct LocalCallRef {
 pub enum GrantRecipient {
     /// A waiter of this node was granted the lock.
     LocalWaiter { call: CallId, grant: Grant },
-    /// The script wrote a claim, which the waiter's node must confirm. `call` is `None` if that is another node.
+    /// The script reserved the lock for a waiter, whose node must confirm the grant. `call` is `None` for another node's waiter.
     Claimed { call: Option<CallId>, value: Arc<[u8]> },
 }
 
-/// The call of this node that is registered upstream after a script.
+/// The waiter that represents this node in the key's upstream queue, as reported by a script.
 pub type RegisteredCall = Option<CallId>;
 
-/// The result of a call's attempt, that is, of its acquire script. `arrival_us` is Unix time by the upstream's clock.
+/// The result of a call's acquire script. `arrival_us` is Unix time by the upstream's clock.
 #[derive(Debug, Clone)]
 pub enum AttemptOutcome {
     /// The key was free and was granted to the caller. `registered` is reported only if the key has waiters on some node.
     Granted { grant: Grant, registered: Option<RegisteredCall> },
     /// The owner already held the lock.
     Repeated {
-        /// The existing fence with the caller's value.
+        /// The grant, which keeps the existing fence and has the caller's new value.
         grant: Grant,
         /// The full value that the script replaced.
         previous_value: Arc<[u8]>,
-        /// The replaced value was a claim, so no client had received its fence.
+        /// The replaced value was only a reservation, so no client had received its fence.
         was_claim: bool,
-        /// The call of this node that the replaced value named.
+        /// The call on this node that the replaced value was granted to.
         local_call: Option<LocalCallRef>,
     },
     /// The key was free and went to a waiter that ranks ahead of the caller.
     HandedOver { recipient: GrantRecipient, registered: RegisteredCall, arrival_us: u64 },
-    /// Another owner holds the lock. `registered` is `None` if the script did not read the registration.
+    /// Another owner holds the lock. `registered` is `None` if the script did not read this node's upstream queue entry.
     Refused { observed_lock: ObservedLock, registered: Option<RegisteredCall>, arrival_us: u64 },
     /// A `SET NX` that does not wait was refused. The script reports nothing else.
     NotSet,
@@ -245,16 +244,15 @@ pub enum ReleaseScriptOutcome {
 pub enum HandOverOutcome {
     /// The key was free and went to a waiter.
     HandedOver { recipient: GrantRecipient, registered: RegisteredCall },
-    /// The claim was converted into a hold.
+    /// The waiter's reservation of the lock was turned into a hold.
     Confirmed { grant: Grant, registered: RegisteredCall },
     /// The key is free and has no waiters.
     Free { registered: RegisteredCall },
-    /// The absolute expiry that the call asked for has passed by the upstream's clock, so the call ends. Its claim
-    /// is still in the key.
+    /// The `SET NX` asked for an absolute expiry that has already passed upstream, so the call ends. The key still holds its reservation.
     ExpiryPassed { registered: RegisteredCall },
-    /// The key still has a holder or a claim.
+    /// The lock is still held or reserved.
     Held { observed_lock: ObservedLock, registered: RegisteredCall },
-    /// An error reply. It is final if the key is not a lock, so that waiting is pointless.
+    /// An error reply. `is_final` means that the key is not a lock, so that waiting is pointless.
     Failed { error: Arc<str>, is_final: bool },
     /// The upstream is unreachable and the script was not sent.
     NotSent,
@@ -265,7 +263,7 @@ pub enum HandOverOutcome {
 /// An input to [`WaitQueue::step`](super::WaitQueue::step).
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// A call arrives.
+    /// A client requests the lock.
     Acquire(AcquireRequest),
     /// A call retries after [`Action::RetryLater`] or [`Action::ResumeAttempt`].
     Retry(CallId),
@@ -273,29 +271,29 @@ pub enum Event {
     AttemptReply { call: CallId, sent: SentScript, outcome: AttemptOutcome },
     /// The client has disconnected or stopped waiting.
     Disconnect(CallId),
-    /// The call's deadline has passed, or the call blocks later commands. A poller keeps its position with a ticket.
+    /// The call's deadline has passed, or the call must stop blocking later commands. A polling client keeps its queue position.
     Timeout(CallId),
     /// The call is the victim of a deadlock. A `SET NX` gets nil instead of `error`.
     Abort { call: CallId, error: Arc<str> },
     /// A client cancels this owner's wait.
     Cancel(Arc<[u8]>),
-    /// The level of the waiter that listings show as `owner` changes; its arrival time stays.
+    /// Changes the priority of the waiter with this owner or `SET NX` value. Its arrival time stays the same.
     Promote { owner: Arc<[u8]>, level: PriorityLevel },
-    /// A RELEASE is about to be sent. A forced one has no owner.
+    /// A release script is about to be sent. `owner` is `None` for `LOCK.FORCE`.
     Release { owner: Option<OwnerId> },
-    /// `ends_calls_of` is the owner whose pending calls end; `None` if the release failed or named a stale fence.
+    /// A release script has returned. It ends the pending calls of `ends_calls_of`, which is `None` if it failed or had a stale fence.
     ReleaseReply { ends_calls_of: Option<OwnerId>, sent: SentScript, outcome: ReleaseScriptOutcome },
     /// The owner released the key through another node, which ends its calls up to `at_us` (Unix time by the upstream's clock).
     ReleasedElsewhere { owner: OwnerId, at_us: u64 },
-    /// A grant must be undone, because no client received it or because its connection has closed. After `lease_ms` it has expired.
+    /// A grant must be undone, because no client received it or its connection has closed. It expires by itself after `lease_ms`.
     UndoGrant { value: Arc<[u8]>, lease_ms: u64 },
     /// The holder set a new lease, counted from now.
     Extended { lease_ms: u64 },
     /// The script of an [`Action::SendHandOver`] has returned or failed.
     HandOverReply { sent: SentScript, outcome: HandOverOutcome },
-    /// The watch link has read the key and will report its next change. `observed_lock` is `None` if the key is free.
+    /// The key was read and is now watched for changes. `observed_lock` is `None` if the key is free.
     Observed { observed_lock: Option<ObservedLock>, registered: RegisteredCall },
-    /// The watch link was already tracking the key before this queue existed.
+    /// The key was already being watched for changes before this queue was created.
     Watched,
     /// Change notifications have stopped.
     Unwatched,
@@ -303,7 +301,7 @@ pub enum Event {
     KeyChanged,
     /// The time that [`WaitQueue::wake_at`](super::WaitQueue::wake_at) returned has come.
     Tick,
-    /// All waits end: the node is shutting down, or queues were disabled.
+    /// All waits must end, because the node is shutting down or waiting was disabled.
     Shutdown,
 }
 
@@ -335,7 +333,7 @@ impl Event {
 /// The final result of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AcquireResult {
-    /// `is_new` is `false` if the owner had received this fence before, in which case the hold must outlive this call.
+    /// `is_new` is `false` if the owner already held the lock with this fence. Such a grant must not be undone if the client has gone.
     Granted { grant: Grant, is_new: bool },
     /// The client gets nil.
     NotGranted,
@@ -358,23 +356,23 @@ pub enum HandOverTask {
     Check,
     /// Remove the key if it has exactly this value.
     Undo(Arc<[u8]>),
-    /// Convert a claim into a hold of its waiter.
+    /// Turn a waiter's claim (a short reservation of the lock) into a hold.
     Confirm { claim: Arc<[u8]>, offer: OfferedWaiter },
 }
 
 /// An effect that the caller of `WaitQueue::step` must carry out.
 #[derive(Debug, Clone)]
 pub enum Action {
-    /// Send the call's attempt on its client's link. A free key may go to a waiter in `grant_step` instead of the caller.
+    /// Send the call's acquire script on its client's upstream link. The script may give a free lock to a better-ranked waiter.
     SendAttempt { call: CallId, rank_input: RankInput, grant_step: GrantStep },
     /// Pass [`Event::Retry`] to the queue after a pause.
     RetryLater { call: CallId, after_ms: u64 },
-    /// Retry the call immediately: its owner's older attempt has returned, or its owner got the lock through another call.
+    /// Retry the call now, because its owner's older acquire script has returned or its owner got the lock through another call.
     ResumeAttempt(CallId),
     /// Answer the call's client. Each call is answered at most once.
     Reply { call: CallId, answer: AcquireResult },
     /// Send the release that [`Event::Release`] announced.
     SendRelease(GrantStep),
-    /// Send the hand-over script under Lockgate's own identity. A queue has at most one in flight.
+    /// Send the hand-over script as Lockgate's own upstream user. A queue has at most one such script in flight.
     SendHandOver { task: HandOverTask, grant_step: GrantStep },
 }

@@ -1,17 +1,17 @@
-//! The fast path for a non-waiting call on a key that has no other calls on this node. The call's attempt decides the result, and no
-//! `WaitQueue` is created. As soon as another call is involved, the state is converted into an equivalent queue.
+//! The fast path serves a non-waiting call on a key that has no other calls on this node. The acquire script alone decides the result, so
+//! no `WaitQueue` is needed. If a second call arrives, the first one is moved into a new queue.
 
 use super::event::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantStep, RankInput};
 use super::settings::QueueSettings;
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
 
-/// A fast-path call whose attempt is in flight.
+/// A non-waiting lock call that has no wait queue, and whose acquire script is in flight.
 #[derive(Debug)]
 pub struct FastPathCall {
     request: AcquireRequest,
     started_at: MonotonicTime,
-    /// The ID that the queue gets if the call is converted into one.
+    /// The ID reserved for the wait queue that is created if another call arrives for the key.
     queue_id: u64,
 }
 
@@ -27,7 +27,6 @@ impl FastPathCall {
         self.request.call
     }
 
-    /// The arguments for the call's acquire script.
     #[inline]
     pub fn attempt_args(&self, settings: &QueueSettings) -> (RankInput, GrantStep) {
         let (QueueSettings { promote_after_us, claim_ms, .. }, first_call) = (*settings, self.request.call);
@@ -36,7 +35,7 @@ impl FastPathCall {
         (rank_input, GrantStep { sent_at, attempts_known_until: sent_at, queue_id, ..GrantStep::default() })
     }
 
-    /// Converts the call into a queue in which its attempt is in flight. Used when another call touches the key.
+    /// Creates a wait queue that contains this call, with its acquire script in flight. Used when another call touches the key.
     pub fn into_queue(self, settings: QueueSettings) -> WaitQueue {
         let mut queue = WaitQueue::with_id(settings, self.queue_id, self.started_at);
         queue.step(Event::Acquire(self.request), self.started_at);

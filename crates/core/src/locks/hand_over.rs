@@ -1,5 +1,5 @@
-//! Runs the queue's own jobs, one at a time: confirm a claim, undo a grant, or check the key. Each job also hands a free key to the best
-//! waiter and updates this node's registration.
+//! Sends a wait queue's hand-over scripts, one at a time. Each script confirms a reservation, undoes a grant or only reads the key. It then
+//! gives a free lock to the best waiter, and updates this node's entry in the upstream queue.
 
 use super::event::{AcquireResult, Action, HandOverOutcome, HandOverTask, ObservedLock, SentScript};
 use super::state::{Claim, QueueJob};
@@ -47,7 +47,7 @@ impl WaitQueue {
                 QueueJob::Confirm(Claim { call, value }) => {
                     match self.calls.get_mut(call).and_then(|call| call.pin_and_offer(&self.settings)) {
                         Some(offer) => return (job, HandOverTask::Confirm { claim: value, offer }),
-                        // The claim's waiter has left the queue.
+                        // The waiter that the lock is reserved for has left the queue.
                         None => self.jobs.schedule_undo(value, self.settings.claim_ms, now),
                     }
                 }
@@ -110,13 +110,13 @@ impl WaitQueue {
     }
 
     fn on_job_found_holder(&mut self, job: &QueueJob, observed_lock: &ObservedLock, now: MonotonicTime) {
-        // A newer call of the owner may have repeated the grant first. If its client disconnects too, that call must undo the grant.
+        // The undo may have missed because a newer call of the owner reacquired the lock. That call must undo it if its client leaves too.
         if let QueueJob::Undo(undo) = job
             && let Some(newer) = observed_lock.local_call.and_then(|local_call| self.calls.get_mut(local_call.call))
         {
             newer.unreported.replaced = Some(undo.value.clone());
         }
-        // The order matters: the value may name a call that stays in the table only until it is verified.
+        // Record the holder first: the value may name a call that the next line removes from the call table.
         self.record_holder(observed_lock, now);
         self.on_job_succeeded(now);
     }
@@ -141,9 +141,9 @@ impl WaitQueue {
                 }
                 self.registration.on_script_failed(!sent.offered.is_empty());
             }
-            // The confirmation may have run; the next check will show.
+            // The lost script may have confirmed the grant. The next read of the key will show whether it did.
             (HandOverOutcome::ReplyLost, QueueJob::Confirm(_)) => {}
-            // An undo compares the full value, so it is safe to repeat even if it has run.
+            // An undo compares the full lock value, so it is safe to resend even if it has already run.
             _ => self.jobs.retry(job),
         }
         self.pacing.on_job_failed(&self.settings, self.key.checked_at.0, now);

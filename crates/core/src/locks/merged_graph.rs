@@ -9,10 +9,9 @@ use crate::text::escape;
 
 /// Names in a cycle's description are truncated to this many bytes.
 const MAX_NAME_BYTES: usize = 128;
-/// Maximum number of parties listed in a cycle's description.
 const MAX_LISTED_PARTIES: usize = 64;
 
-/// One step of a cycle: a wait, the hold that it waits for, and how that hold depends on the next wait.
+/// One edge of a deadlock cycle: a waiting call, the holder that it waits for, and why that holder depends on the next call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CycleStep {
     pub wait: Wait,
@@ -31,12 +30,12 @@ pub struct Cycle {
 #[derive(Debug, Default)]
 pub struct MergedWaitGraph {
     edges: FastMap<Hold, Vec<WaitEdge>>,
-    /// For each hold, the `(node, connection)` pairs that report having taken it.
+    /// For each held lock, the `(node, connection)` pairs that report having acquired it.
     taking_connections: FastMap<Hold, FastSet<(Arc<str>, u64)>>,
 }
 
 impl MergedWaitGraph {
-    /// Adds a node's report. If a wait is reported twice, the first report counts.
+    /// Adds the edges that one node reported. Duplicates of known edges are ignored.
     pub fn add_edges(&mut self, edges: Vec<WaitEdge>) {
         for edge in edges {
             let known = self.edges.entry(edge.hold.clone()).or_default();
@@ -46,7 +45,7 @@ impl MergedWaitGraph {
         }
     }
 
-    /// Records that `connection` of `node` took a lock with the value of `hold` at some time.
+    /// Records that `connection` on `node` acquired a lock with the value of `hold`, now or in the past.
     pub fn record_taking_connection(&mut self, hold: Hold, node: Arc<str>, connection: u64) {
         self.taking_connections.entry(hold).or_default().insert((node, connection));
     }
@@ -56,18 +55,18 @@ impl MergedWaitGraph {
         self.edges.values().flatten().filter_map(|edge| edge.to.awaited_hold()).collect()
     }
 
-    /// The waits that some hold depends on. No other wait can be on a cycle.
+    /// The waiting calls that keep some lock from being released. Only these can be part of a deadlock.
     pub fn waits(&self) -> FastSet<&WaitId> {
         self.edges.values().flatten().map(|edge| &edge.to.wait.id).collect()
     }
 
-    /// The edges from `hold` to the waits that it depends on. If connections on several nodes have written the same value, the current
-    /// holder is unknown and none of them counts.
+    /// The edges from `hold` to the waiting calls that block its release. If several connections wrote the same lock value, the holder's
+    /// connection is unknown, so edges through those connections are skipped.
     fn edges_from<'a>(&'a self, hold: &Hold, waiter: &'a Wait) -> impl Iterator<Item = &'a WaitEdge> {
         let edges = self.edges.get(hold).map(Vec::as_slice).unwrap_or_default();
         let taker_count = self.taking_connections.get(hold).map_or(0, FastSet::len);
         edges.iter().filter(move |edge| match edge.dependency {
-            // An owner does not wait for itself: its next call repeats the hold.
+            // An owner never waits for itself, because its call reacquires the lock.
             DependencyKind::OwnerWaits => waiter.owner.is_none() || waiter.owner != edge.to.wait.owner,
             DependencyKind::SetNxConnection | DependencyKind::GrantConnection => taker_count == 1,
             DependencyKind::PipelinedRelease => true,
@@ -93,10 +92,10 @@ impl MergedWaitGraph {
     }
 }
 
-/// For each visited wait, the wait from which a search reached it, and over which kind of edge.
+/// Maps each wait that the cycle search has visited to the previous wait on the search path, and the kind of edge between them.
 type Predecessors<'a> = FastMap<&'a WaitId, (&'a WaitReport, DependencyKind)>;
 
-/// Builds the cycle from the search path between `start` and `last`, whose awaited hold depends on `start`.
+/// Builds the cycle by following the search path backwards from `last` to `start`.
 fn build_cycle(start: &WaitReport, last: (&WaitReport, DependencyKind), visited: &Predecessors<'_>) -> Option<Cycle> {
     let (mut at, mut dependency) = last;
     let mut steps = Vec::new();
@@ -119,7 +118,7 @@ impl Cycle {
         &self.steps
     }
 
-    /// The wait to abort. `locks` returns how many locks a party holds.
+    /// Chooses the waiting call to abort. `locks` returns how many locks the client behind a wait holds.
     pub fn victim(&self, policy: VictimPolicy, locks: impl Fn(&Wait) -> u64) -> Option<&Wait> {
         let before = self.steps.iter().cycle().skip(self.steps.len().saturating_sub(1));
         let candidates = self.steps.iter().zip(before).map(|(step, before)| VictimCandidate {
@@ -137,8 +136,8 @@ impl Cycle {
         choose_victim(&candidates, policy).map(|index| &self.steps[index].wait)
     }
 
-    /// Describes the cycle, starting at the wait `first`: `a -> orders:1 -> b -> orders:2 -> a`. A connection is listed if a hold cannot
-    /// end because of the call that blocks that connection.
+    /// Describes the cycle, starting at the wait `first`: `a -> orders:1 -> b -> orders:2 -> a`. The text also names a connection if a call
+    /// that blocks it keeps a lock from being released.
     pub fn describe(&self, first: &WaitId) -> String {
         let at = self.steps.iter().position(|step| step.wait.id == *first).unwrap_or(0);
         let (until, from) = self.steps.split_at(at);

@@ -1,4 +1,4 @@
-//! Queue positions: enqueueing, dequeueing, promotion, poll tickets, and the waiters that are offered to scripts.
+//! Manages queue positions: adds, removes and promotes waiters, keeps positions for polling clients, and picks candidates for a grant.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use crate::testing::injected_bug;
 /// Minimum length at which a `SET NX` value identifies its client on any connection. Many clients may share a shorter one ("1", "locked").
 pub const MIN_UNIQUE_VALUE_BYTES: usize = 16;
 
-/// An expiring ticket is extended by this much while its next poll is in flight, in ms.
+/// How much longer a polling client keeps its expiring queue position while its next poll is in flight, in ms.
 const TICKET_EXTENSION_MS: u64 = 100;
 
 impl WaitQueue {
-    /// The names and positions of the waiters that another node could recognize.
+    /// The owner and queue position of each waiter. Skips `SET NX` values that are too short to identify a client on another node.
     pub fn named_positions(&self) -> Vec<(Arc<[u8]>, QueuePosition)> {
         let position = |call: &Call| {
             let (name, position) = (call.request.value_spec.display_owner(), call.position()?);
@@ -29,7 +29,7 @@ impl WaitQueue {
         self.ranked_waiters.nth(0).map(|(_, id)| id)
     }
 
-    /// Offers a script the two best waiters other than `actor`. They stay pinned until its reply.
+    /// Builds a script's input from the two best waiters other than `actor`. Their calls stay in the table until the script replies.
     pub(super) fn grant_step_excluding(&mut self, actor: Option<&Actor>, now: MonotonicTime) -> GrantStep {
         let offers = (0..).map_while(|before| self.ranked_waiters.nth(before)).filter_map(|(_, id)| {
             let call = &mut self.calls[id];
@@ -44,7 +44,7 @@ impl WaitQueue {
         self.ranked_waiters.insert(rank, id);
     }
 
-    /// Does nothing if the call is not queued.
+    /// Removes the call from the ranked waiters, if it is among them.
     pub(super) fn dequeue(&mut self, id: CallId) {
         if let Some(rank) = self.calls[id].rank(self.settings.promote_after_us) {
             self.registration.on_queue_changed();
@@ -58,14 +58,14 @@ impl WaitQueue {
         self.dequeue(id);
         self.calls[id].request.level = level;
         self.enqueue(id);
-        // The upstream registration may name the right call with its old rank.
+        // This node's upstream queue entry may still have the promoted call's old rank.
         if !injected_bug("promotion-keeps-old-registration") {
             self.registration.invalidate();
         }
         self.calls[id].rank_epoch = self.registration.epoch();
     }
 
-    /// Refuses a queued poller and reserves its position for the next poll.
+    /// Answers nil to a queued polling client, and keeps its queue position for its next poll.
     pub(super) fn issue_ticket(&mut self, id: CallId, now: MonotonicTime) {
         self.calls.set_ticket(id, now.plus_ms(self.calls[id].request.ticket_ms));
         self.actions.push(Action::Reply { call: id, answer: AcquireResult::NotGranted });

@@ -7,7 +7,7 @@ use super::rank::Rank;
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel};
 
-/// A waiter as listings show it.
+/// A waiter as `LOCK.QUEUE` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiter {
     /// The rank among the waiters of all nodes.
@@ -77,23 +77,21 @@ impl WaitQueue {
         self.calls[self.find_waiter(owner)?].rank(self.settings.promote_after_us)
     }
 
-    /// How many of this node's waiters are ahead of `rank`.
     pub fn count_before(&self, rank: Rank) -> usize {
         self.ranked_waiters.count_before(rank)
     }
 
-    /// The level of a waiting call, and how long it has waited in ms.
     pub fn level_and_wait_ms(&self, id: CallId, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
         let call = self.calls.get(id).filter(|_| self.is_waiting(id))?;
         Some((call.request.level, now.since_us(call.requested_at) / 1000))
     }
 
-    /// Whether a matching value is about to be removed from the key.
+    /// Whether the queue is about to undo a grant whose lock value satisfies `matches_value`.
     pub fn is_undoing_matching(&self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
         self.jobs.is_undoing(matches_value)
     }
 
-    /// Whether exactly this value is about to be removed from the key.
+    /// Whether the queue is about to undo the grant with exactly this lock value.
     pub fn is_undoing(&self, value: &[u8]) -> bool {
         self.is_undoing_matching(|other| other == value)
     }
@@ -108,7 +106,7 @@ impl WaitQueue {
         self.calls.get(id).is_some_and(|call| call.in_queue().is_some() && !call.has_ticket())
     }
 
-    /// Whether the watch link reports changes of the key, so that the queue need not poll.
+    /// Whether the queue is notified when the key changes, so that it need not poll.
     pub fn is_watched(&self) -> bool {
         self.key.is_watched
     }

@@ -1,4 +1,4 @@
-//! The order of waiters.
+//! Ranks a lock's waiters by priority and arrival time.
 
 use crate::domain::{CallId, PriorityLevel};
 use crate::testing::injected_bug;
@@ -6,9 +6,9 @@ use crate::testing::injected_bug;
 /// A waiter's position in arrival order. It is preserved when the waiter retries, at any priority level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueuePosition {
-    /// The upstream's clock when it refused the waiter's first attempt, Unix time in µs.
+    /// When the upstream first refused the waiter, as Unix time in µs by the upstream's clock.
     pub arrival_us: u64,
-    /// The waiter's first call, which breaks ties within a microsecond.
+    /// The ID of the waiter's first lock call, which breaks ties within a microsecond.
     pub first_call: CallId,
 }
 
@@ -22,8 +22,8 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// Levels are strict if `promote_after_us` is 0. Otherwise each level counts as arriving `promote_after_us` earlier, so a waiter beats
-    /// one of the next higher level that arrived more than that much later.
+    /// If `promote_after_us` is 0, a higher priority always ranks first. Otherwise each priority level counts as arriving
+    /// `promote_after_us` earlier, so a waiter that has waited long enough beats newer waiters of higher priority.
     pub fn new(level: PriorityLevel, position: QueuePosition, promote_after_us: u64) -> Self {
         let RankParts { tier, bonus_us, below_critical } = rank_parts(level, promote_after_us);
         let bonus_us = saturating_i64(bonus_us);
@@ -37,7 +37,7 @@ impl Rank {
         Rank { tier, score, below_critical, first_call: position.first_call }
     }
 
-    /// Encodes the rank as 42 decimal digits that sort in rank order, also across nodes: tier, score, levels below critical, first call.
+    /// Encodes the rank as 42 decimal digits, so that comparing the strings compares the ranks, also across nodes.
     pub fn encode(&self) -> String {
         format!("{}{:020}{}{:020}", self.tier, self.score, self.below_critical, self.first_call.0)
     }
@@ -62,7 +62,7 @@ pub struct RankParts {
     pub tier: u8,
     /// The priority bonus that is subtracted from the arrival time, in µs.
     pub bonus_us: u64,
-    /// The number of levels below critical. In the encoded rank it precedes the [`CALL_DIGITS`] digits of the first call.
+    /// How many priority levels the waiter is below `critical`. In the encoded rank, this digit comes just before the call ID.
     pub below_critical: u8,
 }
 
@@ -74,10 +74,9 @@ pub fn rank_parts(level: PriorityLevel, promote_after_us: u64) -> RankParts {
     RankParts { tier, bonus_us: bonus_us.unsigned_abs(), below_critical }
 }
 
-/// The number of digits of the first call in [`Rank::encode`].
+/// The number of digits that the call ID takes up in [`Rank::encode`].
 pub const CALL_DIGITS: usize = 20;
 
-/// The length of the output of [`Rank::encode`].
 pub const RANK_DIGITS: usize = 42;
 
 fn saturating_i64(us: u64) -> i64 {

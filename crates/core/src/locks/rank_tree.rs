@@ -6,14 +6,13 @@ use std::cmp::Ordering;
 use super::rank::Rank;
 use crate::domain::CallId;
 
-/// The index that stands for a missing node.
 const NIL: u32 = u32::MAX;
 
 #[derive(Debug)]
 struct RankNode {
     rank: Rank,
     call: CallId,
-    /// The treap priority: pseudo-random to keep the tree balanced, and the same in every run.
+    /// Pseudo-random, to keep the treap balanced. The sequence is deterministic.
     weight: u64,
     count: u32,
     left: u32,
@@ -67,7 +66,7 @@ impl RankTree {
         was_present
     }
 
-    /// The waiter that has `before` others ahead of it.
+    /// The waiter at the zero-based index `before` in rank order.
     pub fn nth(&self, before: usize) -> Option<(Rank, CallId)> {
         let (mut at, mut before) = (self.node(self.root)?, before);
         loop {
@@ -83,7 +82,6 @@ impl RankTree {
         }
     }
 
-    /// How many waiters are ahead of `rank`.
     pub fn count_before(&self, rank: Rank) -> usize {
         let (mut at, mut before) = (self.root, 0);
         while let Some(node) = self.node(at) {
@@ -116,7 +114,7 @@ impl RankTree {
     }
 
     fn new_node(&mut self, rank: Rank, call: CallId) -> u32 {
-        // splitmix64
+        // Generate the node's treap priority with the splitmix64 algorithm.
         self.seed = self.seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut weight = self.seed;
         weight = (weight ^ (weight >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

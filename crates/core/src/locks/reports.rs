@@ -1,4 +1,4 @@
-//! Applies what scripts and the watch link report about the key: its holder, a hand-over, and this node's registration.
+//! Updates a wait queue from script replies and key reads: the lock's holder, hand-overs, and this node's entry in the upstream queue.
 
 use super::event::{
     AcquireResult, Action, Actor, Grant, GrantRecipient, ObservedLock, RegisteredCall, ReleaseScriptOutcome, SentScript,
@@ -51,7 +51,7 @@ impl WaitQueue {
         }
     }
 
-    /// Handles a lost script reply. The script may have granted the lock to any waiter that it was offered.
+    /// Handles a lost script reply. The script may have granted the lock to any of the candidate waiters that were sent with it.
     pub(super) fn record_lost_reply(&mut self, sent: &SentScript, now: MonotonicTime) {
         for offered in &sent.offered {
             self.mark_unverified(*offered, now);
@@ -59,7 +59,7 @@ impl WaitQueue {
         self.registration.on_reply_lost(!sent.offered.is_empty());
     }
 
-    /// Keeps the call in the table until a check has shown whether it was granted.
+    /// Keeps the call in the table until a read of the key shows whether the call was granted the lock.
     pub(super) fn mark_unverified(&mut self, id: CallId, now: MonotonicTime) {
         if let Some(call) = self.calls.get_mut(id)
             && self.lost_replies.mark_unverified(id, call.undo_window_ms(&self.settings), now)
@@ -82,7 +82,7 @@ impl WaitQueue {
         }
     }
 
-    /// Handles a grant that was made by a script other than the call's own attempt.
+    /// Answers a waiter that was granted the lock by another script, such as a release. Undoes the grant if the waiter has left.
     pub(super) fn grant_to_waiter(&mut self, id: CallId, grant: Grant, is_new: bool, now: MonotonicTime) {
         let call = &self.calls[id];
         let lease_ms = call.request.value_spec.lease_ms();
@@ -99,7 +99,7 @@ impl WaitQueue {
                 self.actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
             }
             Stage::Attempting { .. } => unreachable!("a call is offered only after its own attempt has returned"),
-            // A second report of the same grant.
+            // This grant has already been reported to the client.
             Stage::Granted(fence) if fence == grant.fence => return,
             // The client has disconnected, or has already had the lock and released it.
             Stage::Granted(_) | Stage::Ended { .. } if injected_bug("keep-undelivered-grant") => {}
@@ -110,7 +110,7 @@ impl WaitQueue {
         self.key.record_grant(lease_ms, now);
     }
 
-    /// Records that the key was found held. If the value names a pending call, the reply with its grant is lost or still in flight.
+    /// Records the lock's current holder. If that is a pending call of this node, the reply with its grant is lost or still in flight.
     pub(super) fn record_holder(&mut self, observed_lock: &ObservedLock, now: MonotonicTime) {
         self.resolve_unconfirmed(Some(&observed_lock.value), now);
         let Some(named) = observed_lock.local_call else {
@@ -119,14 +119,14 @@ impl WaitQueue {
         if named.is_claim && !injected_bug("grant-unconfirmed-claim") {
             return self.record_claim(named.call, observed_lock.value.clone(), now);
         }
-        // A call that the queue does not know may be a LOCK.TRANSFER.
+        // The value can name a call that was never queued here, such as a LOCK.TRANSFER.
         let Some(call) = self.calls.get(named.call) else {
             return self.repeat_hold_of(observed_lock.owner.as_ref());
         };
         let grant = Grant { fence: named.fence, value: observed_lock.value.clone() };
         let is_new = !named.is_repeat;
         match call.stage {
-            // Only the reply to the call's attempt shows whose grant it repeated.
+            // The call reacquired the lock. Wait for its script's reply, which alone shows whose grant it replaced.
             Stage::Waiting(_)
                 if named.is_repeat && call.has_attempt_in_flight() && !injected_bug("report-repeat-early") => {}
             Stage::Waiting(_) => {
@@ -136,17 +136,17 @@ impl WaitQueue {
             Stage::Ended { .. } if is_new && !call.has_attempt_in_flight() => {
                 self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
-            // A script that was still offering the call has granted it again, after the hold that its client knows had ended.
+            // The call's earlier hold has ended, and a late script granted it the lock a second time. No client knows of this grant.
             Stage::Granted(fence) if is_new && fence != named.fence && !call.has_attempt_in_flight() => {
                 self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
-            // Either the call's own attempt decides, or the owner already knows of the hold.
+            // Nothing to do: either the reply to the call's acquire script will handle the grant, or the owner already knows of it.
             Stage::Ended { .. } | Stage::Attempting { .. } | Stage::Granted(_) => {}
         }
     }
 
-    /// Makes the owner's queued call repeat a hold that the owner was granted elsewhere. An owner is one actor on all nodes, so the call
-    /// gets the same fence.
+    /// If `owner` got the lock through another call, possibly on another node, makes its queued call reacquire the lock with the same
+    /// fence.
     fn repeat_hold_of(&mut self, owner: Option<&OwnerId>) {
         let Some(id) = owner.and_then(|owner| self.calls.queued(&Actor::Owner(owner.clone()))) else { return };
         if self.calls[id].has_attempt_in_flight() || self.jobs.is_confirming(id) {

@@ -10,10 +10,10 @@ use crate::testing::injected_bug;
 pub enum VictimPolicy {
     #[default]
     LowestPriority,
-    /// The party that took its lock last, and so loses the least work.
+    /// Abort the client that acquired its lock most recently, and so loses the least work.
     Youngest,
     FewestLocks,
-    /// The most recent waiter, which closed the cycle.
+    /// Abort the most recent waiter, whose request completed the deadlock.
     Requester,
 }
 
@@ -38,14 +38,13 @@ pub(crate) struct VictimCandidate {
     pub level: PriorityLevel,
     /// When the wait started, Unix time in µs.
     pub since_us: u64,
-    /// When the party acquired the lock that its predecessor in the cycle waits for, Unix time in ms; `None` if the value does not record
-    /// it.
+    /// When this client acquired the lock that the previous waiter in the cycle wants, as Unix ms; `None` if unknown.
     pub holds_since_ms: Option<u64>,
     pub lock_count: u64,
 }
 
-/// Returns the index of the victim in `cycle`. A waiting `SET NX` is always preferred. Ties under `policy` are broken by lowest level, then
-/// most recent wait, then ID.
+/// Returns the index of the victim in `cycle`. A waiting `SET NX` is always preferred. Ties under `policy` are broken by lowest priority,
+/// then most recent wait, then ID.
 pub(crate) fn choose_victim(cycle: &[VictimCandidate], policy: VictimPolicy) -> Option<usize> {
     let has_set_nx = cycle.iter().any(|party| party.is_set_nx);
     let parties = cycle.iter().enumerate().filter(|(_, party)| party.is_set_nx == has_set_nx);

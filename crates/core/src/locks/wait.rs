@@ -14,9 +14,9 @@ pub struct WaitId {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wait {
     pub id: WaitId,
-    /// The ID, on its node, of the connection that the call blocks.
+    /// The client connection that this call blocks. The ID is unique only within its node.
     pub connection: u64,
-    /// The waiting owner; `None` for a `SET NX`, which is its own actor.
+    /// The waiting owner; `None` for a `SET NX`, which has no owner ID.
     pub owner: Option<OwnerId>,
     /// The owner as shown in listings and error messages.
     pub display_name: Arc<[u8]>,
@@ -29,9 +29,9 @@ pub struct Wait {
 /// The holder of a lock, according to the key's value.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum HeldBy {
-    /// An owner, with the fence that identifies this hold and its start in Unix time.
+    /// A `LOCK.*` owner. `fence` identifies this hold, and `since_ms` is its start in Unix time.
     Owner { owner: OwnerId, fence: Fence, since_ms: u64 },
-    /// The client that wrote a value with `SET NX`: the value truncated to `DISPLAY_MAX_BYTES`, and a hash of all of it.
+    /// A `SET NX` client. `display_name` is the start of its value, and `fingerprint` is a hash of the whole value.
     SetNx { display_name: Arc<[u8]>, fingerprint: u64 },
 }
 
@@ -75,12 +75,12 @@ pub struct Hold {
     pub holder: HeldBy,
 }
 
-/// Why a hold cannot end before a wait does.
+/// Why a lock cannot be released until a certain waiting call has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum DependencyKind {
     /// The holder itself is waiting, on any connection or node.
     OwnerWaits,
-    /// The connection that took the lock is blocked by the waiting call.
+    /// The waiting call blocks the connection that acquired the lock with `SET NX`.
     SetNxConnection,
     /// A `SET NX` blocks the connection on which the owner got the lock, so the owner cannot release the lock there.
     GrantConnection,
@@ -88,7 +88,7 @@ pub enum DependencyKind {
     PipelinedRelease,
 }
 
-/// A wait and the holder of the awaited key, as known to the wait's node.
+/// A waiting call and the holder of the lock that it waits for, as the call's node knows them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitReport {
     pub wait: Wait,
@@ -103,11 +103,10 @@ impl WaitReport {
     }
 }
 
-/// A wait-for edge: `hold` cannot end before `to` does.
+/// An edge of the wait-for graph: the lock `hold` cannot be released until a certain waiting call has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitEdge {
     pub hold: Hold,
     pub dependency: DependencyKind,
-    /// The wait that has to end first.
     pub to: WaitReport,
 }

@@ -19,13 +19,12 @@ use super::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitReport};
 use crate::domain::{CallId, LockKey, OwnerId};
 use crate::testing::injected_bug;
 
-/// Maximum number of releases tracked behind one blocked call.
+/// Maximum number of releases that are tracked in the pipeline behind one blocked call.
 pub const MAX_PIPELINED_RELEASES: usize = 256;
-/// How many times a change is reported. Other nodes may learn their part of a cycle only after the first report.
+/// How many times a changed wait is reported for deadlock detection. One report may come before other nodes know their part of a cycle.
 const REPORTS_PER_CHANGE: u8 = 2;
-/// Index of the granting connection in [`AwaitedKey::parties`].
+/// The index in [`AwaitedKey::parties`] of the connection on which the owner was granted the lock.
 const GRANT_CONNECTION_INDEX: usize = 2;
-/// Maximum number of edges returned for one query.
 pub(crate) const MAX_EDGES: usize = 4096;
 
 /// An owner or connection that can hold locks and wait for them.
@@ -35,28 +34,27 @@ enum Party {
     Connection(u64),
 }
 
-/// A party that waits or is waited for.
+/// An owner or connection that waits for a lock, or holds a lock that others wait for.
 #[derive(Debug)]
 struct PartyEntry {
     name: Party,
-    /// Indexes of the party's waits. A connection has at most one.
+    /// The indexes of this owner's or connection's waiting calls. A connection has at most one.
     waits: Vec<usize>,
-    /// How many awaited keys the party holds.
+    /// How many locks with waiters this owner or connection holds.
     hold_count: usize,
 }
 
-/// A key that has waiters.
 #[derive(Debug)]
 struct AwaitedKey {
     key: LockKey,
     held_by: Option<HeldBy>,
-    /// The parties that the hold depends on:
+    /// The owner and connections that must be unblocked before the lock can be released:
     /// 0. the owner, or the connection that took the lock with `SET NX`;
     /// 1. the connection on which the holder's release is pipelined behind a blocked call;
     /// 2. the connection on which the owner was granted the lock.
     parties: [Option<usize>; 3],
     wait_count: usize,
-    /// How many times the key's waits were reported since the last change.
+    /// How many times this key's waiters were reported for deadlock detection since they or the holder last changed.
     report_count: u8,
 }
 
@@ -66,7 +64,7 @@ struct WaitEntry {
     key: usize,
     owner: Option<usize>,
     connection: usize,
-    /// The last search that visited this wait, and the index of its predecessor in that search.
+    /// The ID of the last cycle search that visited this wait, and the index of the wait that the search came from.
     last_visit: (u32, usize),
 }
 
@@ -177,14 +175,14 @@ impl WaitGraph {
         }
     }
 
-    /// Whether a call on this node waits for a lock held by this call's owner or connection. If not, the call closes no local cycle.
+    /// Whether any local call waits for a lock that this call's owner or connection holds. If not, the call is in no local deadlock.
     pub fn is_awaited(&self, call: CallId) -> bool {
         let Some(index) = self.by_call.get(&call) else { return false };
         let entry = &self.waits[*index];
         entry.owner.into_iter().chain([entry.connection]).any(|party| self.parties[party].hold_count > 0)
     }
 
-    /// The calls on a cycle through the wait of `call`, starting with `call`.
+    /// Finds a deadlock cycle that includes `call`, and returns its calls, starting with `call`.
     pub fn find_cycle(&mut self, call: CallId) -> Option<Vec<CallId>> {
         let start = *self.by_call.get(&call)?;
         self.search_id = self.search_id.wrapping_add(1).max(1);
@@ -196,7 +194,7 @@ impl WaitGraph {
         'search: while let Some(at) = stack.pop() {
             let entry = &self.waits[at];
             let mut parties = self.keys[entry.key].parties;
-            // An owner does not wait for itself: its next call repeats the hold.
+            // An owner never waits for itself, because its call reacquires the lock.
             parties[0].take_if(|holder| entry.owner == Some(*holder));
             for (kind, party) in parties.into_iter().enumerate().filter_map(|(kind, party)| Some((kind, party?))) {
                 for &next in &self.parties[party].waits {
@@ -222,7 +220,6 @@ impl WaitGraph {
         Some(path.iter().rev().map(|index| self.waits[*index].wait.id.call).collect())
     }
 
-    /// The wait of `call` and the holder of the awaited key.
     pub fn wait_report(&self, call: CallId) -> Option<WaitReport> {
         self.by_call.get(&call).map(|index| self.report_at(*index))
     }
@@ -231,7 +228,7 @@ impl WaitGraph {
         self.waits.iter().map(|(index, _)| self.report_at(index))
     }
 
-    /// The waiting calls of the holder of `key`.
+    /// The waiting calls that keep the holder of `key` from releasing it.
     pub fn calls_of_holder(&self, key: &LockKey) -> Vec<CallId> {
         let Some(index) = self.by_key.get(key) else { return Vec::new() };
         let parties = self.keys[*index].parties.into_iter().flatten();
@@ -250,7 +247,7 @@ impl WaitGraph {
         self.keys[*self.by_key.get(key)?].held_by.as_ref()
     }
 
-    /// Returns the waits whose last change was reported fewer than `REPORTS_PER_CHANGE` times (every wait if `all`), and counts one report.
+    /// Returns the waiting calls that changed recently and must be reported (all calls if `all`), and counts them as reported once more.
     pub fn take_changed_waits(&mut self, all: bool) -> Vec<CallId> {
         let is_changed = |entry: &&WaitEntry| all || self.keys[entry.key].report_count < REPORTS_PER_CHANGE;
         let changed = self.waits.iter().map(|(_, entry)| entry).filter(is_changed);
@@ -272,8 +269,8 @@ impl WaitGraph {
         self.by_call.is_empty()
     }
 
-    /// The edges from `holds` to the waits of this node that they depend on, followed transitively as far as this node can.
-    /// `taking_connection` returns the connection of this node that took a lock.
+    /// Follows the graph from `holds` to the local waiting calls that block their release, and on from there. Returns all edges found.
+    /// `taking_connection` returns the local connection that acquired a lock.
     pub fn hold_dependencies(&self, holds: &[Hold], taking_connection: impl Fn(&Hold) -> Option<u64>) -> Vec<WaitEdge> {
         let mut edges = Vec::new();
         let mut visited: HashSet<Hold> = holds.iter().cloned().collect();

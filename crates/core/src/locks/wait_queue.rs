@@ -16,17 +16,17 @@ pub struct WaitQueue {
     pub(super) settings: QueueSettings,
     pub(super) id: u64,
     pub(super) calls: CallTable,
-    /// Exactly the calls whose stage is `Waiting`.
+    /// The queued calls in rank order: exactly those whose stage is `Waiting`.
     pub(super) ranked_waiters: RankTree,
     pub(super) reserved_positions: ReservedPositions,
     pub(super) key: KeyView,
     pub(super) registration: NodeRegistration,
     pub(super) lost_replies: LostReplies,
-    /// Queued `SET NX` calls whose confirmation was lost. Their value does not name the call, so it cannot prove a grant.
+    /// Queued `SET NX` calls that may have been granted by a script whose reply was lost. Their value cannot prove who wrote it.
     pub(super) unconfirmed: BTreeSet<CallId>,
     pub(super) jobs: QueueJobs,
     pub(super) pacing: CheckPacing,
-    /// The actions of the current step. Empty between steps.
+    /// The actions collected while handling the current event. Empty between events.
     pub(super) actions: Vec<Action>,
 }
 
@@ -48,8 +48,8 @@ impl WaitQueue {
 
     /// Applies `event` and returns what the caller must do.
     ///
-    /// Change notifications, other watch link events and [`Event::Shutdown`] send no script, because their caller may have no link.
-    /// [`WaitQueue::wake_at`] then requests an immediate tick, which sends it.
+    /// Events from the key watcher and [`Event::Shutdown`] never send a script, because their caller may have no upstream link.
+    /// [`WaitQueue::wake_at`] then requests an immediate tick, which sends the script.
     pub fn step(&mut self, event: Event, now: MonotonicTime) -> Vec<Action> {
         let may_send = may_send_after(&event);
         if is_progress(&event) {
@@ -99,7 +99,7 @@ impl WaitQueue {
         std::mem::take(&mut self.actions)
     }
 
-    /// Changes the queue limit. Current waiters stay.
+    /// Changes the maximum number of waiters. Current waiters stay queued even if they exceed it.
     pub fn set_max_waiters(&mut self, max_waiters: usize) {
         self.settings.max_waiters = max_waiters;
     }
@@ -112,7 +112,6 @@ impl WaitQueue {
             && !self.has_pending_writes()
     }
 
-    /// Whether the queue needs a timer; see [`WaitQueue::wake_at`].
     pub fn needs_timer(&self) -> bool {
         !self.ranked_waiters.is_empty()
             || self.reserved_positions.count() > 0
@@ -127,7 +126,7 @@ impl WaitQueue {
         self.reserved_positions.next_expiry().into_iter().chain(job_at).chain(ticket_at).min()
     }
 
-    /// Whether an undo, confirmation or registration is pending and the last job did not fail.
+    /// Whether the queue has a write to send upstream right now, such as an undo. `false` while its scripts are failing.
     pub fn has_urgent_work(&self) -> bool {
         self.has_pending_writes() && !self.pacing.is_failing()
     }
@@ -155,7 +154,7 @@ impl WaitQueue {
     }
 }
 
-/// Whether the event gives a new reason to check the key. The queue's own jobs cannot cause such an event.
+/// Whether the event is a new reason to read the key. Events caused by the queue's own scripts never count.
 fn is_progress(event: &Event) -> bool {
     match event {
         Event::HandOverReply { .. } | Event::KeyChanged | Event::Watched | Event::Unwatched | Event::Tick => false,

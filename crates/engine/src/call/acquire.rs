@@ -23,7 +23,6 @@ use crate::shared::Shared;
 use crate::stats::TrackedRequest;
 use crate::value::fence_of;
 
-/// One `LOCK.ACQUIRE`.
 pub struct AcquireCall<'a, C> {
     pub path: &'a Arc<LockPath>,
     pub ctx: &'a RequestContext<C>,
@@ -32,10 +31,10 @@ pub struct AcquireCall<'a, C> {
 }
 
 impl<C: Caller> AcquireCall<'_, C> {
-    /// Runs the call from `stage` to its reply.
+    /// Runs the `LOCK.ACQUIRE` to completion, continuing from `stage`.
     pub async fn run(&self, stage: Stage<C>, requester: &dyn Requester) -> CallResult {
         let result = match stage {
-            // The statistics count a refused call as a request only if it was refused for lack of room.
+            // A call that failed admission is not counted as a request, unless it failed because renewals have reached their memory limit.
             Stage::Refused(error) if !matches!(*error, LockError::RenewalMemoryFull) => Err(*error),
             stage => {
                 let call = pin!(self.run_tracked(stage, requester));
@@ -59,7 +58,7 @@ impl<C: Caller> AcquireCall<'_, C> {
         result
     }
 
-    /// Sets `lease` once it is known.
+    /// Acquires the lock, waiting if allowed. Stores the lease in `lease` as soon as its length is known.
     async fn acquire(&self, stage: Stage<C>, lease: &mut FirstLease, requester: &dyn Requester) -> CallResult {
         let AcquireCall { path, ctx, key, args } = *self;
         let shared = &*path.shared;
@@ -91,7 +90,7 @@ impl<C: Caller> AcquireCall<'_, C> {
         shared.settings.lock_keys.read(|rules| build_request(shared, args, key, user, rules.find(&key.name, user)))
     }
 
-    /// Records a grant, and converts the queue's answer.
+    /// Converts the wait queue's answer into the client's reply. For a grant, also records the hold and starts or stops its renewal.
     pub fn reply(&self, lease: &FirstLease, answer: AcquireResult, now: MonotonicTime) -> CallResult {
         let AcquireCall { path, ctx, key, args } = *self;
         let shared = &path.shared;
@@ -114,10 +113,10 @@ impl<C: Caller> AcquireCall<'_, C> {
                 }
                 Ok(reply)
             }
-            // Shutdown prevented the call from waiting.
+            // The call wanted to wait, but could not because the node is shutting down.
             AcquireResult::NotGranted if args.wait_ms > 0 && shared.shards.is_closing() => Err(LockError::ShuttingDown),
             AcquireResult::ShuttingDown if shared.shards.is_closing() => Err(LockError::ShuttingDown),
-            // A mode change that disables waiting counts as a timeout.
+            // Without a shutdown, `ShuttingDown` means that a mode change disabled waiting. The client gets nil, as for a timeout.
             AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(LockReply::Nil),
             AcquireResult::QueueFull { waiting } => Err(LockError::QueueFull { key: key.clone(), waiting }),
             AcquireResult::Failed(line) => Err(LockError::Relayed(line.to_string())),
@@ -155,7 +154,7 @@ pub fn build_request(
     }
 }
 
-/// Shortens the fresh lease of a repeated grant, so that it does not exceed `max_hold`.
+/// Shortens the new lease of a reacquired lock, so that the total hold time does not exceed `max_hold`.
 pub async fn enforce_max_hold<C: Caller>(
     shared: &Shared,
     ctx: &RequestContext<C>,

@@ -31,13 +31,13 @@ use crate::shared::Shared;
 use crate::stats::TrackedRequest;
 use crate::tasks::Detached;
 
-/// The lease of a provisional hold, in ms.
+/// The lease of the short hold that a call keeps on one key while it tries to get the others, in ms.
 const PROVISIONAL_LEASE_MS: u64 = 2000;
-/// How long a call keeps its provisional hold while waiting for other calls to yield, in ms.
+/// How long a call keeps one key while it waits for a competing `LOCK.ACQUIREALL` to give up another, in ms.
 const CONFLICT_RETRY_MS: u64 = 1000;
-/// The longest pause between attempts during such a conflict, in ms.
+/// The longest pause between attempts while two `LOCK.ACQUIREALL` calls block each other, in ms.
 const CONFLICT_PAUSE_MAX_MS: u64 = 16;
-/// Most attempts, including the first, of a non-waiting call whose replies are lost.
+/// How often a non-waiting call sends its script if the replies are lost, including the first time.
 const LOST_REPLY_ATTEMPTS_MAX: u32 = 2;
 
 type AttemptResult = Result<AcquireAllReply, StoreError>;
@@ -65,7 +65,7 @@ pub async fn acquire_all<C: Caller>(
     reply
 }
 
-/// A call as its session awaits it. Dropping it undoes any grants whose reply was lost.
+/// A `LOCK.ACQUIREALL` in progress. Dropping it undoes any grants whose reply was lost.
 struct RunningCall<'a, C: Caller> {
     ctx: &'a RequestContext<C>,
     requester: &'a dyn Requester,
@@ -112,7 +112,7 @@ impl<'a, C: Caller> RunningCall<'a, C> {
         loop {
             match Detached::new(tasks, attempts.clone().send(self.ctx.caller.clone(), self.id)).await {
                 Ok(AcquireAllReply::Granted(taken)) => {
-                    // The script has replaced the provisional value, so there is nothing to undo.
+                    // The script has overwritten the provisional hold with the real one, so there is nothing to undo.
                     if let Some(provisional) = &mut provisional {
                         provisional.is_kept = true;
                     }
@@ -134,7 +134,7 @@ impl<'a, C: Caller> RunningCall<'a, C> {
                         continue;
                     }
                     pauses = 0;
-                    // Release the provisional hold before waiting, so that it does not block its own queue.
+                    // Release the provisional hold before waiting. Otherwise the call could queue behind its own hold.
                     match &mut provisional {
                         Some(provisional) if injected_bug("keep-provisional-hold") => provisional.is_kept = true,
                         _ => drop(provisional.take()),
@@ -161,8 +161,8 @@ impl<'a, C: Caller> RunningCall<'a, C> {
         }
     }
 
-    /// Called after a failed attempt. Across several slots, its grants may still be being undone by value. The next attempt gets a new call
-    /// ID, so that it cannot write the same values and lose them to a late undo.
+    /// If the keys span several cluster slots, gives the next attempt a new call ID. The failed attempt's grants may still be being undone,
+    /// and a late undo would delete new grants that had the same values.
     fn prepare_next_attempt(&mut self) {
         if self.attempts.path.shared.store.group_by_slot(&self.attempts.keys).len() > 1 {
             self.undo_lost_attempt();
@@ -200,8 +200,8 @@ impl<'a, C: Caller> RunningCall<'a, C> {
         Ok(LockReply::Array(fences))
     }
 
-    /// Queues for a provisional hold on the blocking key. Returns `Ok(None)` if the owner already holds it through another call. The error
-    /// is the call's final reply.
+    /// Waits in the queue of `key` for a short, provisional hold on it. Returns `Ok(None)` if the owner already holds the key through
+    /// another call. `Err` carries the final reply of the whole `LOCK.ACQUIREALL`.
     async fn acquire_provisional(&self, key: &LockKey, wait_ms: u64) -> Result<Option<ProvisionalHold<C>>, CallResult> {
         let (Attempts { path, args: all, .. }, ctx) = (&*self.attempts, self.ctx);
         let (owner, ttl_ms, binding) = (all.owner.clone(), Some(PROVISIONAL_LEASE_MS), ConnectionBinding::None);
@@ -224,7 +224,7 @@ impl<'a, C: Caller> RunningCall<'a, C> {
     }
 }
 
-/// A short grant of the key that blocked the call. Dropping it hands the key to the next waiter.
+/// A short hold on the key that blocked a `LOCK.ACQUIREALL`. Dropping it hands the key to the next waiter.
 struct ProvisionalHold<C: Caller> {
     attempts: Rc<Attempts<C>>,
     key: LockKey,
@@ -242,7 +242,7 @@ impl<C: Caller> Drop for ProvisionalHold<C> {
     }
 }
 
-/// The latest provisional value of each key. These do not count as holds from before the call.
+/// The last lock value that this call wrote provisionally to each key. Finding one does not mean that the owner already held the key.
 #[derive(Default)]
 struct ProvisionalValues(RefCell<Vec<(LockKey, Arc<[u8]>)>>);
 
@@ -258,12 +258,12 @@ impl ProvisionalValues {
     }
 }
 
-/// Sends and undoes the attempts of one call. They can outlive the call.
+/// Sends the scripts of one `LOCK.ACQUIREALL` and undoes their grants. It is shared with tasks that can outlive the call.
 struct Attempts<C> {
     path: Arc<LockPath>,
     service: C,
     args: AcquireAllArgs,
-    /// Sorted by name, so that all calls take them in the same order.
+    /// The keys, sorted by name so that all calls acquire them in the same order.
     keys: Vec<LockKey>,
     lease_ms: u64,
     /// The call was dropped, so an attempt in flight must undo its grants.
@@ -272,7 +272,7 @@ struct Attempts<C> {
 }
 
 impl<C: Caller> Attempts<C> {
-    /// Sends one attempt. The future must run to completion even if the call is dropped, and then undoes its grants.
+    /// Sends one acquire attempt. The future must run to completion: if the call is dropped meanwhile, it undoes the grants.
     async fn send(self: Rc<Self>, caller: C, call: CallId) -> AttemptResult {
         let (owner, level, lease_ms) = (self.args.owner.as_bytes(), self.args.level.unwrap_or_default(), self.lease_ms);
         let now_ms = self.path.shared.clock.steady_unix_ms();
@@ -295,8 +295,8 @@ impl<C: Caller> Attempts<C> {
         result
     }
 
-    /// Takes all keys or none. Keys in several cluster slots cannot share a script, so a first pass takes them slot by slot in the global
-    /// order, as provisional holds. A second pass turns those into real holds.
+    /// Acquires all keys or none. Keys in different cluster slots cannot share a script, so they take two rounds. The first round gets
+    /// short provisional holds, slot by slot in key order. The second turns those into real holds.
     async fn take_in_order(&self, caller: &C, attempt: &AcquireAllAttempt<'_>) -> AttemptResult {
         let (Shared { settings, store, .. }, keys) = (&*self.path.shared, &self.keys);
         let mut groups = store.group_by_slot(keys);
@@ -305,7 +305,7 @@ impl<C: Caller> Attempts<C> {
         }
         let mut all: Vec<Option<AcquiredLock>> = vec![None; keys.len()];
         for is_last_pass in [false, true] {
-            // A change to a lock that the owner already holds cannot be undone, so those slots come last.
+            // Slots with a lock that the owner already holds go last, because reacquiring a lock cannot be undone.
             let was_held = |at: &usize| all[*at].as_ref().is_some_and(|taken| self.was_held(&keys[*at], taken));
             groups.sort_by_cached_key(|indexes| indexes.iter().any(was_held));
             for indexes in &groups {
@@ -319,7 +319,8 @@ impl<C: Caller> Attempts<C> {
                 let failure = match outcome {
                     Ok(AcquireAllReply::Granted(taken)) => {
                         for (index, mut taken) in indexes.iter().zip(taken) {
-                            // The first pass leaves a queued grant to its `ProvisionalHold`; the last pass takes it over.
+                            // A key won in the wait queue is undone by its `ProvisionalHold` at first. From the last round on, it is undone
+                            // here.
                             taken.is_new |= is_last_pass && !self.was_held(&keys[*index], &taken);
                             all[*index] = Some(taken);
                         }
@@ -343,7 +344,7 @@ impl<C: Caller> Attempts<C> {
         Ok(AcquireAllReply::Granted(all.into_iter().flatten().collect()))
     }
 
-    /// Takes the keys of one slot. Those that the owner holds get a new lease, which moves the deadline of a renewed lock.
+    /// Acquires the keys of one cluster slot. Keys that the owner already holds get a new lease, so their renewal is rescheduled.
     async fn take_group(&self, caller: &C, keys: &[LockKey], attempt: &AcquireAllAttempt<'_>) -> AttemptResult {
         let Shared { clock, settings, store, keepalives, .. } = &*self.path.shared;
         let renewed = keys.iter().filter(|key| keepalives.is_renewed(key, attempt.owner));
@@ -363,7 +364,7 @@ impl<C: Caller> Attempts<C> {
         !is_provisional && !self.path.shared.shards.read(key, |queue| queue.is_undoing(before)).unwrap_or(false)
     }
 
-    /// Waits until the peers know the fence offset and enough replicas have all grants of one attempt.
+    /// Waits until it is safe to report the grants: enough replicas have them, and the other nodes will issue only higher fences.
     async fn confirm_grants(&self, taken: &[AcquiredLock]) -> Result<(), LockError> {
         self.path.grants.announce_fence_offset().await;
         if self.path.shared.settings.replicas == ReplicaRequirement::NotRequired {

@@ -22,10 +22,10 @@ use crate::settings::LimitGuard;
 use crate::shared::Shared;
 use crate::value::held_by;
 
-/// RPC: returns the locks that a Lockgate user took on the peer.
+/// The RPC that asks another node which locks a given user has acquired through it.
 const LOCKS_OF_USER: &str = "heldby";
 
-/// The locks that count against a user's limit until their call ends. `None` for a user without a limit.
+/// Counts the requested locks against the user's `max_locks` until the call ends. `None` for a user without a limit.
 type Reservation = Result<Option<LimitGuard>, LockError>;
 
 /// Makes every check that needs no I/O, and caps a `SET NX` at its user's limits. Nothing is counted or reserved before the call runs.
@@ -85,8 +85,8 @@ pub fn check_audit_log(shared: &Shared) -> Result<(), LockError> {
     if shared.is_audit_blocked() { Err(LockError::AuditBlocked) } else { Ok(()) }
 }
 
-/// Runs a `LOCK.*` call. One that may wait ends when the upstream turns out never to report a key as free, and must then be dropped like a
-/// disconnected client's.
+/// Runs a `LOCK.*` call. A waiting call fails as soon as the upstream is found to be incompatible with waiting. The caller must then drop
+/// `call`, which removes it from its queue.
 pub async fn unless_upstream_fails(
     shared: &Shared,
     may_wait: bool,
@@ -104,14 +104,14 @@ pub async fn unless_upstream_fails(
 
 /// Counts `keys` against the user's `max_locks` across all nodes.
 pub async fn reserve_locks<C: Caller>(shared: &Shared, ctx: &RequestContext<C>, keys: &[LockKey]) -> Reservation {
-    // Boxed, because few users have the limit and every waiting call would keep room for the future.
+    // Boxed, because few users have a lock limit, and this future would otherwise enlarge every waiting call.
     match shared.settings.users.has_lock_limit(&ctx.user) {
         true => Box::pin(reserve_within_quota(shared, ctx, keys)).await,
         false => Ok(None),
     }
 }
 
-/// Before refusing, reads all recorded locks, because most end without this node noticing.
+/// Reserves `keys` within the user's `max_locks`. At the limit, first re-reads the user's locks, because many may have ended unnoticed.
 async fn reserve_within_quota<C: Caller>(shared: &Shared, ctx: &RequestContext<C>, keys: &[LockKey]) -> Reservation {
     let (index, user) = (&shared.holds.by_user, &ctx.user);
     let Some((max, usage)) = shared.settings.users.lock_quota(user) else { return Ok(None) };
@@ -124,7 +124,7 @@ async fn reserve_within_quota<C: Caller>(shared: &Shared, ctx: &RequestContext<C
         return Ok(Some(guard));
     }
     for hold in find_ended_holds(&shared.store, ctx, index.list(user, usize::MAX)).await {
-        // Another grant of the key may have come meanwhile.
+        // Compare the holder, because the key may have been granted again during the read.
         index.remove_if(user, &hold.key, |by| *by == hold.holder);
     }
     let elsewhere = elsewhere.len() - find_ended_holds(&shared.store, ctx, elsewhere).await.len();
@@ -137,7 +137,7 @@ pub fn answer_peer(shared: &Shared, request: &peers::Request) -> Option<Args> {
     Some(write_holds(&shared.holds.by_user.list(&user.into(), usize::MAX)))
 }
 
-/// Counts and audits `result` if it denies the user a command on `key`.
+/// Updates the denial counter and emits an audit event if `result` says that the user was denied a command.
 pub fn record_denial<C>(shared: &Shared, ctx: &RequestContext<C>, key: Option<&LockKey>, result: &CallResult) {
     let Err(error) = result else { return };
     shared.stats.denied_count.fetch_add(u64::from(error.kind() == ErrorKind::Permission), Ordering::Relaxed);
@@ -146,7 +146,7 @@ pub fn record_denial<C>(shared: &Shared, ctx: &RequestContext<C>, key: Option<&L
     }
 }
 
-/// Audits `command` if it has changed something for other clients.
+/// Emits an audit event if `command` changed something that affects other clients.
 pub fn audit<C>(shared: &Shared, ctx: &RequestContext<C>, command: LockCommand, reply: &LockReply) {
     if let Some(event) = audit_event(ctx.db, command, reply) {
         shared.events.emit_audit_event(&event, &ctx.client_identity(), shared.clock.unix_ms());

@@ -1,6 +1,6 @@
-//! Batches non-waiting calls on keys that have no other call on this node. Such calls need no decisions while their script is in flight, so
-//! they share one script and have no future of their own. They finish through the same functions as other calls. Only a call that its reply
-//! does not settle continues as a future.
+//! Sends several non-waiting lock calls in one script. A call qualifies if its key has no other call on this node. Batched calls have no
+//! future of their own, and their replies go through the same functions as those of other calls. A call gets a future only if it has more
+//! to do after the reply.
 
 use std::sync::Arc;
 use std::{slice, vec};
@@ -30,12 +30,12 @@ use crate::shared::Shared;
 use crate::stats::{RequestTracker, TrackedRequest};
 use crate::tasks::BackgroundTaskGuard;
 
-/// Calls are large, so a batch starts with room for a typical pipeline and seldom has to move them.
+/// Room for a typical pipeline. A batched call is a large struct, so growing the vector is costly.
 const INITIAL_CAPACITY: usize = 16;
 
-/// Calls that share one script, master, database and upstream identity. A batch must be sent, and each of its calls finished.
+/// Lock calls that are sent in one script, to one master and database, as one user. A batch must be sent and each reply handled.
 pub struct Batch {
-    /// The arrival of the first call. The others arrive in the same worker iteration and share this time.
+    /// When the first call arrived. The other calls arrive in the same event loop iteration, so they share this time.
     started_at: MonotonicTime,
     calls: Vec<BatchedCall>,
 }
@@ -47,13 +47,13 @@ struct BatchedCall {
 }
 
 enum BatchedCommand {
-    /// With the pattern of the matching rule.
+    /// A `LOCK.ACQUIRE`, with the pattern of the `[[lock_keys]]` rule that matches its key.
     Acquire(AcquireArgs, Option<Arc<str>>, FirstAttempt),
     SetNx(SetNx, FirstAttempt),
     Release(OwnerId, Option<Fence>),
 }
 
-/// The attempt of a fast-path call.
+/// The acquire attempt of a batched call, which has no wait queue.
 struct FirstAttempt {
     script_args: AcquireAttempt,
     /// The ID of the queue that is created if another call arrives for the key.
@@ -70,14 +70,14 @@ pub struct BatchReplies {
     replied_at: MonotonicTime,
     /// The upstream's ACL refused the batch, and its calls were sent again one by one.
     pub was_refused: bool,
-    /// Shutdown waits until this is dropped.
+    /// Keeps shutdown waiting until all replies of the batch have been handled.
     _task_guard: BackgroundTaskGuard,
 }
 
 /// The state of a batched call after its reply.
 pub enum BatchOutcome<C: Caller> {
     Answered(Answer),
-    /// The call must be sent on its own at once, because it may hold a grant that only running it can undo.
+    /// The call is not finished. It must be run at once, because it may hold a grant that is otherwise neither reported nor undone.
     Continues(Call<C>),
     /// The client disconnected. Any grant is being undone.
     Abandoned,
@@ -98,7 +98,7 @@ impl Batch {
         self.calls.len() >= MAX_BATCH_CALLS
     }
 
-    /// Adds an admitted `request`. Returns it if it must run alone.
+    /// Adds an admitted request to the batch. Returns the request if it cannot be batched.
     pub(crate) fn add(&mut self, shared: &Shared, user: &[u8], request: Request) -> Option<Request> {
         let (key, is_rule_key, command) = match request {
             Request::SetNx(key, set_nx) if !shared.inherited_positions.has_entries() => {
@@ -107,7 +107,7 @@ impl Batch {
                     None => return Some(Request::SetNx(key, set_nx)),
                 }
             }
-            // Repeating a renewed lock moves its deadline, which only an unbatched call does.
+            // Reacquiring an auto-renewed lock must reschedule its renewal, which batched calls cannot do.
             Request::Lock(Some(key), LockCommand::Acquire(args))
                 if args.wait_ms == 0 && !shared.keepalives.is_renewed(&key, args.owner.as_bytes()) =>
             {
@@ -134,7 +134,7 @@ impl Batch {
         None
     }
 
-    /// Returns `None` if the call needs a queue, its user's lock count from other nodes, or its own script context.
+    /// Registers the call without a wait queue. Returns `None` if it needs a queue, a `max_locks` check or a fence check after a failover.
     #[inline]
     fn enter_fast_path(
         &self,
@@ -152,11 +152,11 @@ impl Batch {
         Some(FirstAttempt { script_args, queue_id: grant_step.queue_id })
     }
 
-    /// Must be polled to completion.
+    /// Sends the batch and collects its replies. The future must be polled to completion.
     pub(crate) async fn run(self, path: Arc<LockPath>, caller: LinkCaller) -> BatchReplies {
         let (Batch { started_at, calls }, Shared { clock, store, tasks, holds, .. }) = (self, &*path.shared);
         let _task_guard = tasks.begin();
-        // Only a single call can be sent on a link whose master is still unidentified, and so may have changed.
+        // The current fence matters only if the master may have changed. On such a link, a batch has just one call.
         let active_fence = if let [call] = &calls[..] { holds.by_key.fence(&call.key, started_at) } else { None };
         let times = ScriptContext { active_fence, ..clock.script_context(&grant_step_without_waiters(started_at, 0)) };
         let run = async |steps: &[BatchScriptCall<'_>]| {
@@ -235,7 +235,6 @@ impl BatchReplies {
     }
 }
 
-/// What is known about a batched call besides its command.
 struct RepliedCall<'a> {
     path: &'a Arc<LockPath>,
     ctx: &'a RequestContext<LinkCaller>,
@@ -245,7 +244,7 @@ struct RepliedCall<'a> {
 }
 
 impl RepliedCall<'_> {
-    /// Returns the queue's answer if it can be reported at once, or else the stage from which the call continues.
+    /// Returns the call's answer if the client can have it at once. Otherwise returns the stage from which the call must continue.
     fn settle(
         &self,
         first: &FirstAttempt,
@@ -268,10 +267,10 @@ impl RepliedCall<'_> {
     /// Ends the call of a client that has disconnected.
     fn abandon(&self, first: &FirstAttempt, rule: Option<Arc<str>>, reply: BatchReply) -> BatchOutcome<LinkCaller> {
         let _panic_guard = PanicGuard::new(&self.path.shared.shards, self.key, first.queue_id);
-        // Leave before the queue sees the reply, so that the queue undoes a grant.
+        // Remove the call from its queue before passing on the reply, so that the queue undoes any grant.
         drop(self.waiter(first));
         self.report_attempt(first, reply);
-        // An unfinished tracker counts the request as cancelled.
+        // Dropping the tracker without finishing it counts the request as cancelled.
         drop(self.track(first, rule));
         BatchOutcome::Abandoned
     }
@@ -286,7 +285,7 @@ impl RepliedCall<'_> {
         on_attempt_result(path, key, attempt.call, &grant_step, acquired, &ctx.service).next
     }
 
-    /// Few calls need a guard, so a batch does not keep their requests. Only the queue reads the actor and the limit, and has its own copy.
+    /// Builds the call's guard from a rebuilt request, since a batch keeps none. The guard never reads `actor` or the waiter limit.
     fn waiter(&self, FirstAttempt { script_args, .. }: &FirstAttempt) -> WaiterGuard<LinkCaller> {
         let request = AcquireRequest {
             call: script_args.call,

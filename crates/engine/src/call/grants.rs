@@ -1,5 +1,5 @@
-//! Confirms a grant before it is reported to the client: the peers must know the fence offset and, with `wait_replicas`, replicas must have
-//! the grant. A grant that is not replicated in time is undone by its full value.
+//! Makes a grant safe before the client hears of it. Other nodes must know how far fences have run ahead of the clock and, with
+//! `wait_replicas`, replicas must have the grant. A grant that is not replicated in time is undone.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,10 +26,10 @@ use crate::value::held_by;
 /// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
 const UNDO_TIMEOUT_MS: u64 = 60_000;
 
-/// RPC: announces the fence offset in µs and the highest fence seen. Returns 1 once the peer's fences continue above them.
+/// The RPC that announces the highest fence and how far fences lead the clock, in µs. The peer returns 1 once it has adopted both.
 const FENCES: &str = "fences";
 
-/// Fences that no client has received yet, each with the number of calls awaiting its confirmation.
+/// For each key, a granted fence that no client has received yet, and the number of calls that are waiting to report it.
 #[derive(Debug, Default)]
 struct UnreportedFences(Mutex<FastMap<LockKey, (Fence, usize)>>);
 
@@ -58,7 +58,7 @@ impl UnreportedFences {
     }
 }
 
-/// A grant awaiting confirmation. Dropping it undoes the grant, unless a client has already received its fence.
+/// A grant that is waiting for replicas or peers. Dropping it undoes the grant, unless a client has already received its fence.
 struct PendingGrant<'a, C: Caller> {
     grants: &'a Arc<Grants>,
     key: &'a LockKey,
@@ -90,8 +90,8 @@ impl<C: Caller> Drop for PendingGrant<'_, C> {
     }
 }
 
-/// Undoes a `SET NX`. Its value does not identify the call, so the key is deleted only if its lease is also no longer than what remains of
-/// this call's. That excludes all later writes except those within the same round trip.
+/// Undoes a `SET NX`. Another client may since have written the same value, so the key is deleted only if its TTL is no longer than what
+/// remains of this call's lease. That protects all later writes except those within the same round trip.
 async fn undo_set_nx(
     grants: Arc<Grants>,
     key: LockKey,
@@ -116,10 +116,10 @@ async fn undo_set_nx(
     }
 }
 
-/// Confirms grants, and records them in the registry of holds.
+/// Waits until grants are safe to report to the client, and records them as holds of this node.
 pub struct Grants {
     unreported_fences: UnreportedFences,
-    /// The fence offset (lead over the upstream's clock, in µs) that the other nodes are known to have received.
+    /// The largest lead of fences over the upstream's clock that this node has announced to the other nodes, in µs.
     announced_fence_offset_us: AtomicU64,
     shared: Arc<Shared>,
     deadlocks: Arc<Deadlocks>,
@@ -132,8 +132,8 @@ impl Grants {
         Arc::new(Grants { unreported_fences, announced_fence_offset_us, shared, deadlocks, queues })
     }
 
-    /// Waits until the peers know the fence offset and enough replicas have `grant`. On failure, undoes the
-    /// grant, unless its owner already held it.
+    /// Waits until enough replicas have `grant` and the other nodes know how far fences lead the clock. On failure, undoes the grant,
+    /// unless its owner already held the lock.
     pub async fn confirm_grant<C: Caller>(
         self: &Arc<Self>,
         key: &LockKey,
@@ -160,14 +160,14 @@ impl Grants {
         self.shared.settings.replicas != ReplicaRequirement::NotRequired || self.has_unannounced_fence_offset()
     }
 
-    /// Whether fences lead the upstream's clock by more than the peers know, as after a failover that this node noticed first.
+    /// Whether fences lead the upstream's clock by more than the other nodes have been told, as can happen after a failover.
     fn has_unannounced_fence_offset(&self) -> bool {
         self.shared.store.fences().ahead_us() > self.announced_fence_offset_us.load(Ordering::Relaxed)
             && !self.shared.membership.is_alone()
     }
 
-    /// Sends a new fence offset to the peers before a client receives such a fence. Otherwise, losing the counter would let them issue
-    /// lower fences. A silent peer learns it from the next heartbeat.
+    /// Tells the other nodes if fences now lead the clock by more than they know. Otherwise they could issue lower fences after the
+    /// upstream loses its fence counter. A node that does not respond learns it from the next heartbeat.
     pub async fn announce_fence_offset(&self) {
         if self.has_unannounced_fence_offset() {
             let fences = self.shared.store.fences();
@@ -196,7 +196,7 @@ impl Grants {
         }
     }
 
-    /// Records a `LOCK.*` grant, new or repeated. Call it before dropping the guard from `reserve_locks`.
+    /// Records a `LOCK.*` grant or reacquisition. Call it before dropping the guard from `reserve_locks`.
     pub fn record_grant<C>(
         &self,
         ctx: &RequestContext<C>,
@@ -205,7 +205,7 @@ impl Grants {
         lease_ms: u64,
         now: MonotonicTime,
     ) {
-        // Only a waiting SET NX can block the owner's release on this connection.
+        // Deadlock detection needs the connection only if SET NX can wait, since only that can block the owner's release on it.
         let connection = self.shared.settings.lock_keys.have_waits().then_some(ctx.session);
         self.record_hold(key, HoldId::fenced(fence), connection, Some(lease_ms), now);
         self.index_hold(&ctx.user, key, (owner, fence), Some(lease_ms), now);
@@ -236,7 +236,7 @@ impl Grants {
         }
     }
 
-    /// `client` is the connection that took the lock.
+    /// Records the start of a hold. `client` is the connection that acquired the lock.
     fn record_hold(&self, key: &LockKey, id: HoldId, client: Option<u64>, lease_ms: Option<u64>, now: MonotonicTime) {
         let connection = client.filter(|_| !self.deadlocks.is_off());
         self.shared.holds.record_begin(key, id, connection, lease_ms, now);

@@ -31,7 +31,7 @@ use crate::deadlock::Deadlocks;
 use crate::shared::Shared;
 use grants::Grants;
 
-/// The components that a lock call passes through. The commands have no state of their own beyond a call.
+/// The node-wide components that every lock call uses.
 pub struct LockPath {
     pub shared: Arc<Shared>,
     pub deadlocks: Arc<Deadlocks>,

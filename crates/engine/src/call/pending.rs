@@ -11,19 +11,19 @@ use super::waiter::SuspendedCall;
 use crate::clock::Clock;
 use crate::error::LockError;
 
-/// A submitted request that is not running. One that comes from `submit` has had no effect yet, not even on statistics, so a session that
-/// cannot start it may drop it and submit the command again later.
+/// A lock request that was submitted but is not running. Submitting has no effect, not even on statistics, so a session may drop a newly
+/// submitted call and submit the command again later.
 #[must_use]
 pub struct Call<C: Caller> {
     pub(crate) request: Request,
     pub(crate) stage: Stage<C>,
 }
 
-/// How far a [`Call`] has come.
+/// How far a submitted lock call has progressed.
 pub enum Stage<C: Caller> {
     Refused(Box<LockError>),
     Admitted,
-    /// Its first attempt was part of a batch, and did not settle it.
+    /// The call's first acquire attempt was sent in a batch, and the call has more to do.
     Attempted(Box<SuspendedCall<C>>),
 }
 
@@ -37,18 +37,18 @@ impl<C: Caller> Stage<C> {
     }
 }
 
-/// Work whose first request is on its link, unless something must precede that request: the identification of the master, or an earlier
-/// call of the same owner. The request's `PipelinePosition` is then not final, which holds back the client's later commands.
+/// A lock call or batch whose first request has been queued on its upstream link. The request may instead be waiting for the master's
+/// identification or an earlier call of the same owner. Its `PipelinePosition` then holds back the client's later commands.
 #[must_use]
 pub enum Sent<T> {
-    /// The work needed no reply from the upstream.
+    /// The call finished at once, without a reply from the upstream.
     Done(T),
-    /// Must be polled for the reply.
+    /// The call is waiting for the upstream. Poll the future to get its result.
     InFlight(LocalBoxFuture<'static, T>),
 }
 
 impl<T> Sent<T> {
-    /// Runs `work` until it has to wait. [`Caller::call`] queues its request before it returns, so all that can be sent has been by then.
+    /// Polls `work` once. That is enough to queue its first request, because [`Caller::call`] queues synchronously.
     pub(crate) fn start(mut work: LocalBoxFuture<'static, T>) -> Self {
         match work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => Sent::Done(result),

@@ -1,4 +1,4 @@
-//! Executes the effects of wait queues: watching their keys, their timers and their hand-overs.
+//! Does the I/O for wait queues: watches their keys, runs their timers and sends their hand-over scripts.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::shared::Shared;
 use crate::value::to_observation;
 use crate::watch::WatchedKeys;
 
-/// Feeds events to the queues and starts the work that they ask for.
+/// Passes events to the wait queues, and starts the timers and scripts that they ask for.
 pub struct QueueDriver {
     pub watched_keys: WatchedKeys,
     shared: Arc<Shared>,
@@ -63,7 +63,7 @@ impl QueueDriver {
         self.shared.shards.feed_deferred(key, Event::KeyChanged, self.shared.now());
     }
 
-    /// Starts watching `key`, which has gained its first waiter. Unless the watched master `sees_all_changes`, the queue keeps polling.
+    /// Starts watching `key`, which has gained its first waiter. If `sees_all_changes` is false, the queue also keeps polling the key.
     fn watch_key(&self, key: &LockKey, sees_all_changes: bool) {
         let report = |is_watched| match is_watched {
             true if !sees_all_changes => {}
@@ -73,14 +73,14 @@ impl QueueDriver {
         self.watched_keys.add_key(key, |key| self.shared.shards.waiter_count(key) > 0, report);
     }
 
-    /// Switches a watched queue to polling. An unwatched queue is skipped, because the event would trigger an immediate read.
+    /// Switches the key's queue from change notifications to polling. Skips a queue that already polls, to avoid a needless read.
     pub fn mark_unwatched(&self, key: &LockKey) {
         if self.shared.shards.read(key, |queue| queue.is_watched()).unwrap_or(false) {
             self.shared.shards.feed_deferred(key, Event::Unwatched, self.shared.now());
         }
     }
 
-    /// Reads a lock with the client's identity. A free key with waiters is handed over immediately.
+    /// Reads a lock as the client's upstream user. If the lock is free and has waiters, triggers a hand-over.
     pub async fn read_lock<C: Caller>(
         &self,
         caller: &C,
@@ -99,15 +99,15 @@ impl QueueDriver {
     }
 }
 
-/// What the upstream's ACL must allow a client that reads a lock.
+/// The permission that the upstream's ACL must give a client for a read of a lock to succeed.
 #[derive(Clone, Copy)]
 pub enum Access {
     Read,
-    /// Modifying the key's queue.
+    /// Write permission, for commands that modify the key's queue.
     Update,
 }
 
-/// Aborts a queue if the work whose result it awaits panics.
+/// Aborts a wait queue if a task panics while the queue is waiting for that task's script result.
 pub struct PanicGuard<'a> {
     shards: &'a Shards,
     key: &'a LockKey,
@@ -145,7 +145,7 @@ async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, no
     }
 }
 
-/// Runs the hand-over `first` and any that follow from it.
+/// Sends the hand-over script `first`, and then each further one that the queue requests in response.
 async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first: HandOver, service: C) {
     let Shared { clock, settings, store, shards, compatibility, stats, .. } = &*driver.shared;
     let mut next = Some(first);
@@ -165,7 +165,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
             Ok(HandOverScriptReply::Free(registered)) => HandOverOutcome::Free { registered },
             Ok(HandOverScriptReply::Expired(registered)) => HandOverOutcome::ExpiryPassed { registered },
             Ok(HandOverScriptReply::StillHeld(held, registered)) => {
-                // The watch link, if available, also reports this holder.
+                // Tell deadlock detection about the holder here, in case the key is not being watched.
                 driver.deadlocks.on_holder_observed(&key, Some(&held.value));
                 HandOverOutcome::Held { observed_lock: to_observation(store, held), registered }
             }

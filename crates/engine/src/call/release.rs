@@ -22,12 +22,12 @@ use crate::shared::Shared;
 use crate::tasks::Detached;
 use crate::value::fence_of;
 
-/// One-way RPC: the owner released the key at this upstream time (Unix µs), which ends its earlier calls.
+/// The one-way RPC that reports an owner's release and its upstream time (Unix µs). Peers end that owner's earlier calls on the key.
 const RELEASED: &str = "released";
-/// One-way RPC: the key was taken from this owner, so its renewing connection must recheck it.
+/// The one-way RPC that reports a `LOCK.FORCE`, so that the connection that renews the former owner's lock rechecks it.
 const FORCED: &str = "taken";
 
-/// The outcome of a release and the value that `LOCK.FORCE` took.
+/// The outcome of a release and, for `LOCK.FORCE`, the lock value that it removed.
 type ReleaseResult = Result<(HoldOutcome, Option<Arc<[u8]>>), LockError>;
 
 pub async fn release<C: Caller>(
@@ -88,7 +88,7 @@ pub async fn force<C: Caller>(path: &Arc<LockPath>, ctx: &RequestContext<C>, key
     Ok(LockReply::Integer(i64::from(outcome == HoldOutcome::Applied)))
 }
 
-/// Makes the connection that renews a forced lock recheck it, on any node, so that the holder learns of the loss promptly.
+/// After a `LOCK.FORCE`, tells all nodes to recheck their renewal of the lock, so that the holder learns of the loss promptly.
 fn broadcast_forced_release(shared: &Shared, key: &LockKey, value: &[u8]) {
     let Some(owner) = OwnerId::new(owner_of(value)) else { return };
     shared.keepalives.request_recheck(key, owner.as_bytes());
@@ -97,7 +97,7 @@ fn broadcast_forced_release(shared: &Shared, key: &LockKey, value: &[u8]) {
     }
 }
 
-/// Ends the hold of `owner`. With `None`, ends any hold and returns its value.
+/// Releases the lock if `owner` holds it. If `owner` is `None`, releases it whoever holds it, and returns the removed value.
 fn end_hold<C: Caller>(
     path: &Arc<LockPath>,
     ctx: &RequestContext<C>,
@@ -123,7 +123,7 @@ fn end_hold<C: Caller>(
     })
 }
 
-/// A release as it was sent.
+/// The arguments of a release script that was sent, kept for handling its reply.
 pub struct Release<'a> {
     pub path: &'a LockPath,
     pub by: &'a EventClient,
@@ -165,7 +165,7 @@ impl Release<'_> {
         Ok((freed.outcome, freed.forced_value))
     }
 
-    /// Updates the hold registry, statistics and events.
+    /// Records the release in this node's list of holds and its statistics, and emits the lock event.
     fn record(&self, freed: &ReleaseScriptReply) {
         let Release { path, by, key, owner, fence, grant_step } = *self;
         let Shared { clock, holds, stats, .. } = &*path.shared;

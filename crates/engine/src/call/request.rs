@@ -10,7 +10,6 @@ use lockgate_resp::protocol::frame;
 use crate::error::LockError;
 use crate::reply::{CallResult, LockReply};
 
-/// A parsed lock command.
 #[derive(Debug)]
 pub enum Request {
     /// A `LOCK.*` command, with its first key.
@@ -34,7 +33,7 @@ impl Request {
     }
 }
 
-/// The arguments of a `SET NX`, and the settings of its rule.
+/// The arguments of a `SET NX`, and the settings from the `[[lock_keys]]` rule that matches its key.
 #[derive(Debug)]
 pub struct SetNx {
     /// The value to write, which is also shown as the owner. May contain any bytes.
@@ -42,12 +41,12 @@ pub struct SetNx {
     /// The lease, counted from the grant.
     pub lease: SetNxExpiry,
     pub form: SetNxForm,
-    /// The rule's pattern, under which the call is counted.
+    /// The key pattern of the matching rule, which labels the call in statistics.
     pub rule: Arc<str>,
     /// How long the call may wait; 0 for no waiting.
     pub wait_ms: u64,
     pub level: PriorityLevel,
-    /// How long a refused call's position is reserved; 0 for not at all.
+    /// How long a refused client keeps its queue position for its next poll, in ms; 0 for not at all.
     pub ticket_ms: u64,
     /// Overrides the global limit on the key's waiters on this node.
     pub max_queue: Option<u64>,
@@ -66,7 +65,6 @@ pub fn set_nx_lease_ms(lease: SetNxExpiry, now_ms: u64) -> Option<u64> {
     }
 }
 
-/// The answer to a [`Request`].
 #[derive(Debug)]
 pub enum Answer {
     /// The reply to a `LOCK.*` command.
@@ -77,7 +75,7 @@ pub enum Answer {
         key: LockKey,
         value: Arc<[u8]>,
     },
-    /// The key of a `SET NX` was held until its wait ended.
+    /// A `SET NX` did not get the lock, because the key stayed held for as long as the call could wait.
     NotSet(SetNxForm),
     Error(LockError),
 }
@@ -110,7 +108,7 @@ impl From<CallResult> for Answer {
     }
 }
 
-/// For callers that do not speak RESP, such as the admin server.
+/// Converts an answer for callers that do not speak RESP, such as the admin server.
 impl From<Answer> for LockReply {
     fn from(answer: Answer) -> Self {
         let reply = match answer {

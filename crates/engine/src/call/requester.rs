@@ -6,10 +6,10 @@ use std::future::ready;
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::Notify;
 
-/// The session behind a call. Only a `SET NX` uses more than `is_connected`, so a closure can stand for the session of a `LOCK.*` command.
+/// The client session that made a lock call. `LOCK.*` commands need only `is_connected`, so a closure can serve for them.
 pub trait Requester {
-    /// Checked just before a grant is reported. If the client has gone, the grant is undone by its full value. Owner and fence would not
-    /// do, because the owner's call on a new connection may share them.
+    /// Whether the client is still connected, checked just before a grant is reported. If not, the grant is undone by its full value,
+    /// because a call on the owner's new connection may have the same owner and fence.
     fn is_connected(&self) -> bool;
 
     /// The signal with which the session can end the wait early.
@@ -17,7 +17,7 @@ pub trait Requester {
         None
     }
 
-    /// Finds out whether the connection still holds a lock whose release the wait would block. `None` if it has taken no such lock.
+    /// Checks whether this connection still holds a lock that it could not release while waiting. `None` if it acquired no such lock.
     fn check_own_holds(&self) -> Option<LocalBoxFuture<'_, bool>> {
         None
     }
@@ -27,7 +27,7 @@ pub trait Requester {
         Box::pin(ready(false))
     }
 
-    /// The upstream has rejected the lock script, so the plain command may follow.
+    /// Notifies the session that the upstream rejected the lock script, so that a plain `SET NX` may be sent instead.
     fn on_script_rejected(&self) {}
 }
 
@@ -37,7 +37,7 @@ impl<F: Fn() -> bool> Requester for F {
     }
 }
 
-/// A one-shot signal that stays set once triggered.
+/// Tells a waiting lock call to stop waiting. Once triggered, the signal stays set.
 #[derive(Debug, Default)]
 pub struct StopWaiting {
     is_triggered: Cell<bool>,
@@ -54,7 +54,6 @@ impl StopWaiting {
         self.is_triggered.get()
     }
 
-    /// Resolves once the signal has been triggered.
     pub(crate) async fn triggered(&self) {
         let notify = self.notify.notified();
         if !self.is_triggered.get() {

@@ -1,4 +1,4 @@
-//! `SET … NX`, `SETNX` and known lock scripts on lock keys: the rule's terms, the wait queue, and the plain command if queueing fails.
+//! Runs `SET … NX`, `SETNX` and known lock scripts on lock keys through the wait queue. Falls back to the plain command if queueing fails.
 
 use std::future::pending;
 use std::slice;
@@ -27,11 +27,11 @@ use crate::shared::Shared;
 use crate::stats::TrackedRequest;
 
 impl Rule {
-    /// The effective lease of a `SET NX`: the rule's `default_ttl` if it has none, capped at `max_ttl`. The global settings apply only to
-    /// `LOCK.*`, so existing clients keep their leases unless a rule says otherwise.
+    /// The lease of a `SET NX` under this rule: `default_ttl` if the command has no expiry, capped at `max_ttl`. The global TTL settings
+    /// apply only to `LOCK.*`.
     ///
-    /// `at_ms` is the latest Unix time of the grant. An absolute expiry is capped only if it is too long even then, so it can exceed
-    /// `max_ttl` by less than the wait.
+    /// `at_ms` is the latest Unix time at which the lock can be granted. An absolute expiry is capped only if it is too far away even then,
+    /// so an earlier grant can exceed `max_ttl` by up to the wait time.
     fn plain_lease(&self, requested: SetNxExpiry, at_ms: u64) -> SetNxExpiry {
         let max_ms = [self.max_ttl_ms, self.max_hold_ms].into_iter().flatten().min();
         let cap = |ms: u64| max_ms.map_or(ms, |max| ms.min(max)).max(1);
@@ -51,7 +51,7 @@ pub fn apply_rule(Shared { clock, settings, .. }: &Shared, rule: &Rule, args: &S
     // Only an absolute expiry needs the clock.
     let is_absolute = matches!(args.lease, SetNxExpiry::AtUnixMs(_));
     let latest_ms = if is_absolute { clock.unix_ms().saturating_add(wait_ms) } else { 0 };
-    // A restarted master votes again after the guard time, so no lease may be longer.
+    // In quorum mode, a restarted master abstains for `restart_guard_ms`. Every lease that it forgot must expire within that time.
     let lease = match (settings.restart_guard_ms(), rule.plain_lease(args.lease, latest_ms)) {
         (0, lease) => lease,
         (guard_ms, SetNxExpiry::AfterMs(ms)) => SetNxExpiry::AfterMs(ms.min(guard_ms)),
@@ -63,7 +63,7 @@ pub fn apply_rule(Shared { clock, settings, .. }: &Shared, rule: &Rule, args: &S
     SetNx { value, lease, form, rule, wait_ms, level, ticket_ms, max_queue }
 }
 
-/// Builds the queue's request. Unless it `may_queue`, it neither waits nor reserves a position.
+/// Builds the wait queue's request for a `SET NX`. If `may_queue` is false, the request neither waits nor keeps a queue position.
 pub fn build_request(shared: &Shared, key: &LockKey, set_nx: &SetNx, may_queue: bool) -> AcquireRequest {
     let Shared { clock, call_ids, inherited_positions, .. } = shared;
     let (call, value, lease) = (call_ids.next(), &set_nx.value, set_nx.lease);
@@ -73,7 +73,7 @@ pub fn build_request(shared: &Shared, key: &LockKey, set_nx: &SetNx, may_queue: 
         SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(clock.unix_ms()),
         _ => u64::MAX,
     };
-    // A short value does not identify its caller.
+    // A client can take over its queue position from another node only if its value is long enough to identify it.
     let may_inherit = inherited_positions.has_entries() && value.len() >= MIN_UNIQUE_VALUE_BYTES;
     AcquireRequest {
         call,
@@ -88,7 +88,6 @@ pub fn build_request(shared: &Shared, key: &LockKey, set_nx: &SetNx, may_queue: 
     }
 }
 
-/// One `SET NX`.
 pub struct SetNxCall<'a, C> {
     pub path: &'a Arc<LockPath>,
     pub ctx: &'a RequestContext<C>,
@@ -97,7 +96,7 @@ pub struct SetNxCall<'a, C> {
 }
 
 impl<C: Caller> SetNxCall<'_, C> {
-    /// Runs the call from `stage` to its result.
+    /// Runs the `SET NX` to completion, continuing from `stage`.
     pub async fn run(&self, stage: Stage<C>, requester: &dyn Requester) -> SetNxResult {
         let (Shared { clock, stats, .. }, set_nx) = (&*self.path.shared, self.set_nx);
         let (keys, owner, by) = (slice::from_ref(self.key), &*set_nx.value, self.ctx.client_identity());
@@ -108,11 +107,11 @@ impl<C: Caller> SetNxCall<'_, C> {
         result
     }
 
-    /// A call that cannot be queued falls back to the plain command. One that never reached the upstream is retried when that is back.
+    /// Runs the call, and falls back to a plain `SET NX` if it cannot be queued. If the upstream was unreachable, retries once it recovers.
     async fn run_with_retries(&self, stage: Stage<C>, requester: &dyn Requester) -> SetNxResult {
         let mut result = match stage {
             Stage::Refused(error) => return Err(*error),
-            // The client gets the upstream's own error.
+            // Send the plain SETNX, so that the client gets the upstream's own permission error.
             Stage::Admitted if self.lacks_setnx_permission().await => return Box::pin(self.send_plain()).await,
             Stage::Admitted => self.queue(requester, requester.check_own_holds()).await,
             Stage::Attempted(suspended) => {
@@ -120,7 +119,7 @@ impl<C: Caller> SetNxCall<'_, C> {
                 self.result((suspended.resume)(wait).await, self.path.shared.now())
             }
         };
-        // The queue has retried a waiting call until its deadline.
+        // A call that may wait has already been retried by its queue until its deadline, so it is not retried here.
         if self.set_nx.wait_ms > 0 && is_unsent(&result) {
             return result;
         }
@@ -140,7 +139,7 @@ impl<C: Caller> SetNxCall<'_, C> {
         }
     }
 
-    /// The lock script runs `SET`, so the upstream would not check the permission for `SETNX`.
+    /// Whether the upstream's ACL denies this client `SETNX`. The lock script runs `SET` instead, so it would bypass that check.
     async fn lacks_setnx_permission(&self) -> bool {
         self.set_nx.form == SetNxForm::SetNx
             && !self.ctx.authorizer.is_local()
@@ -148,21 +147,21 @@ impl<C: Caller> SetNxCall<'_, C> {
             && !Box::pin(plain::may_setnx(&self.ctx.caller, &self.key.name)).await
     }
 
-    /// Takes the call through its queue. It stops waiting if `own_holds` finds a lock of its own connection.
+    /// Acquires the lock, waiting if allowed. Stops waiting if `own_holds` reports a lock that the waiting connection itself holds.
     async fn queue(&self, requester: &dyn Requester, own_holds: Option<LocalBoxFuture<'_, bool>>) -> SetNxResult {
         let mut wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
         if self.set_nx.wait_ms == 0 {
             return self.enter_queue(true, &wait).await;
         }
-        // A free lock needs no check of the connection's holds, most of which have long ended.
+        // Try once without waiting. If the lock is free, that saves checking the connection's other locks.
         if own_holds.is_some() && self.enter_queue(false, &wait).await? {
             return Ok(true);
         }
         let default_stop = StopWaiting::default();
         let stop_waiting = requester.stop_waiting().unwrap_or(&default_stop);
         wait.stop_waiting = Some(stop_waiting);
-        // The hold found may be this call's own grant, whose reply is on another link. So the call is told to stop, and ends with the
-        // result of its attempt; it is never dropped with a grant in flight.
+        // Signal the call to stop instead of dropping it. The lock that `own_holds` found may be this call's own grant, whose reply is
+        // still in flight on another link.
         let stop_if_pointless = async {
             tokio::select! {
                 biased;
@@ -186,7 +185,7 @@ impl<C: Caller> SetNxCall<'_, C> {
         self.result(answer, path.shared.now())
     }
 
-    /// Records a grant, and converts the queue's answer.
+    /// Converts the wait queue's answer into the result of the `SET NX`, and records the hold if it was granted.
     pub fn result(&self, answer: WaitResult, now: MonotonicTime) -> SetNxResult {
         let SetNxCall { path, ctx, key, set_nx } = *self;
         let answer = match answer {
@@ -200,7 +199,7 @@ impl<C: Caller> SetNxCall<'_, C> {
                 path.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
                 Ok(true)
             }
-            // Also at shutdown, because a refused client retries on another node.
+            // Shutdown also gives nil, because a lock library then retries, and reaches another node.
             AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(false),
             AcquireResult::QueueFull { waiting } => Err(LockError::QueueFull { key: key.clone(), waiting }),
             // The plain command may still work if the client may not run the script or access the companion keys, or if the upstream has no
@@ -214,10 +213,10 @@ impl<C: Caller> SetNxCall<'_, C> {
         }
     }
 
-    /// Sends the plain command, and confirms and records its grant like any other.
+    /// Sends the client's `SET NX` as it is, without the lock script. A grant is still replicated and recorded like any other.
     async fn send_plain(&self) -> SetNxResult {
         let SetNxCall { path, ctx, key, set_nx: &SetNx { ref value, lease, form, .. } } = *self;
-        // The call may have waited since its admission.
+        // Check the audit log again, because it may have become blocked while the call waited.
         admission::check_audit_log(&path.shared)?;
         if !plain::set_nx(&ctx.caller, &ctx.service, &SetNxArgs { key: &key.name, value, lease, form }).await? {
             return Ok(false);

@@ -21,7 +21,7 @@ use crate::shared::Shared;
 use crate::tasks::Detached;
 use crate::value::fence_of;
 
-/// EXTEND compares before it writes, so it can be retried after a lost reply. Each attempt can take the full reply timeout.
+/// How often `LOCK.EXTEND` is sent if replies are lost. Resending is safe, but each attempt can take the full reply timeout.
 const EXTEND_ATTEMPTS_MAX: u32 = 2;
 
 pub async fn extend<C: Caller>(
@@ -42,7 +42,7 @@ pub async fn extend<C: Caller>(
         if left_ms == 0 {
             return Ok(LockReply::Integer(0));
         }
-        // Pin the fence, because the remaining time was computed for this hold only.
+        // Require the current fence, because the remaining hold time was computed for this hold only.
         (lease_ms, fence) = (lease_ms.min(left_ms), fence.or(fence_of(&held.value)));
     }
     let (path, caller, service) = (path.clone(), ctx.caller.clone(), ctx.service.clone());
@@ -62,7 +62,7 @@ pub async fn extend<C: Caller>(
                 if shared.events.has_consumers() {
                     shared.holds.by_expiry.on_extended(&key, shared.now().plus_ms(lease_ms));
                 }
-                // The renewal timer was scheduled for the previous lease.
+                // Reschedule the lock's automatic renewal, whose timer was set for the previous lease.
                 shared.keepalives.request_recheck(&key, owner.as_bytes());
                 queues.apply_event(&key, Event::Extended { lease_ms }, &service);
             }
@@ -128,7 +128,7 @@ fn send_transfer<C: Caller>(
     })
 }
 
-/// After a lost reply, returns the transfer if the key's value names `call`. Any other value leaves the outcome unknown.
+/// After a lost reply, reads the key to see whether the transfer `call` took effect. `None` means that the outcome is unknown.
 async fn find_transfer<C: Caller>(store: &Store, caller: &C, key: &LockKey, call: CallId) -> Option<TransferredLock> {
     let held = store.read_holder(caller, key, true).await.ok()??;
     let fields = LockValue::parse(&held.value).filter(|fields| fields.call_id_on_node(store.node()) == Some(call))?;

@@ -38,7 +38,7 @@ pub struct WaitContext<'a, C> {
     pub stop_waiting: Option<&'a StopWaiting>,
 }
 
-/// Runs a call through its queue to its answer.
+/// Adds a lock call to the wait queue of `key`, and runs it until it is answered.
 pub async fn wait_in_queue<C: Caller>(
     path: &Arc<LockPath>,
     key: &LockKey,
@@ -71,14 +71,14 @@ pub async fn wait_in_queue<C: Caller>(
     }
 }
 
-/// A call that continues alone after its attempt in a batch.
+/// A lock call whose batched acquire attempt did not finish it, and which will continue as a future of its own.
 pub struct SuspendedCall<C> {
     pub started_at: MonotonicTime,
     pub lease_ms: u64,
     pub resume: Resume<C>,
 }
 
-/// Owns the call's [`WaiterGuard`]. Its type is erased, so that a crate that can drop a call does not compile the hand-over code again.
+/// Resumes a suspended call, and owns its [`WaiterGuard`]. Boxing keeps dependent crates from compiling the guard's drop code again.
 type Resume<C> = Box<dyn for<'a> FnOnce(WaitContext<'a, C>) -> LocalBoxFuture<'a, WaitResult>>;
 
 /// A call's membership in a wait queue. Dropping the guard removes the call, so a disconnected client blocks no other waiter.
@@ -89,10 +89,10 @@ pub struct WaiterGuard<C: Caller> {
     service: C,
     /// What the queue has told the call to do.
     next: Option<NextAction>,
-    /// `None` while the call is on the fast path.
+    /// Wakes the call when its queue has a notification for it. `None` while the call has no queue.
     notify: Option<Arc<Notify>>,
     is_answered: bool,
-    /// A new grant to undo if the call ends before its first lease is renewed.
+    /// The lock value of a new grant that must be undone if the call is dropped while its lease is still being renewed.
     undelivered: Option<Arc<[u8]>>,
     /// The call's entry in the wait-for graph, while it waits.
     wait_registration: Option<WaitRegistration>,
@@ -100,7 +100,7 @@ pub struct WaiterGuard<C: Caller> {
 
 impl<C: Caller> Drop for WaiterGuard<C> {
     fn drop(&mut self) {
-        // The order matters: the queue must see the undo before it sees a deferred repeat.
+        // The order matters: the queue must see the undo before `end_delivery` passes it a held-back reacquisition reply.
         if self.is_answered == injected_bug("keep-disconnected-waiter") {
             let (shared, lease_ms) = (&self.path.shared, lease_ms_or_zero(&self.request.value_spec));
             self.apply_effects(shared.shards.leave(&self.key, self.request.call, lease_ms, shared.now()));
@@ -116,14 +116,14 @@ impl<C: Caller> Drop for WaiterGuard<C> {
 }
 
 impl<C: Caller> WaiterGuard<C> {
-    /// Guards a call that has entered its queue or the fast path.
+    /// Creates the guard for a call that has already been added to its wait queue or the fast path.
     pub fn new(path: &Arc<LockPath>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
         let (path, key, service) = (path.clone(), key.clone(), service.clone());
         let (next, notify, is_answered, undelivered, wait_registration) = Default::default();
         WaiterGuard { path, key, request, service, next, notify, is_answered, undelivered, wait_registration }
     }
 
-    /// Keeps the call until it can run on its own, starting with `next`.
+    /// Packages the call so that it can be resumed later, starting with the action `next`.
     pub fn suspend(mut self, next: Option<NextAction>, started_at: MonotonicTime) -> Box<SuspendedCall<C>> {
         self.next = next;
         let lease_ms = lease_ms_or_zero(&self.request.value_spec);
@@ -135,7 +135,6 @@ impl<C: Caller> WaiterGuard<C> {
         self.path.queues.undo_grant(&self.key, value, lease_ms_or_zero(&self.request.value_spec), &self.service);
     }
 
-    /// Feeds an event of this call to its queue.
     fn feed_event(&mut self, event: Event) {
         let shared = &self.path.shared;
         self.apply_effects(shared.shards.feed(&self.key, event, Some(self.request.call), shared.now()));
@@ -148,7 +147,7 @@ impl<C: Caller> WaiterGuard<C> {
         }
     }
 
-    /// Handles an attempt that failed and left the call waiting.
+    /// Handles a refused acquire attempt of a waiting call: reports the wait and the lock's holder to deadlock detection.
     fn on_refused(&mut self, connection: u64, AttemptRefusal { value, arrival_us }: AttemptRefusal) {
         let (LockPath { shared, deadlocks, .. }, request, key) = (&*self.path, &self.request, &self.key);
         if self.wait_registration.is_some() {
@@ -170,7 +169,7 @@ impl<C: Caller> WaiterGuard<C> {
         }
     }
 
-    /// Runs the call to its answer, and confirms a grant.
+    /// Runs the call until it is answered. For a grant, also renews the lease and waits for replicas if necessary.
     async fn wait_for_answer(&mut self, wait: &WaitContext<'_, C>) -> WaitResult {
         let answer = self.run_attempts(wait.ctx, wait.stop_waiting).await;
         self.is_answered = true;
@@ -209,7 +208,7 @@ impl<C: Caller> WaiterGuard<C> {
                 None => {}
             }
             if self.notify.is_none() && attempt.is_none() {
-                // The fast-path attempt did not settle the call, so it has moved to a queue.
+                // The call started without a queue, but its acquire attempt did not finish it, so it is now in one.
                 self.notify = Some(self.path.shared.shards.call_notify(&self.key, call));
             }
             let wake_at = retry_at.into_iter().chain(deadline).min();
@@ -243,7 +242,7 @@ impl<C: Caller> WaiterGuard<C> {
         }
     }
 
-    /// Sends one attempt and reports its outcome to the call's queue.
+    /// Sends the acquire script once, and reports its outcome to the call's queue.
     fn send_attempt(&self, ctx: &RequestContext<C>, rank_input: RankInput, step: GrantStep) -> Detached<AttemptResult> {
         let (path, key, caller, service) =
             (self.path.clone(), self.key.clone(), ctx.caller.clone(), ctx.service.clone());
@@ -254,7 +253,7 @@ impl<C: Caller> WaiterGuard<C> {
             let _panic_guard = PanicGuard::new(shards, &key, step.queue_id);
             let active_fence = current_hold_fence(&path.shared, &key);
             let times = ScriptContext { active_fence, ..clock.script_context(&step) };
-            // If the owner holds the lock, this replaces its lease.
+            // If the owner already holds the lock, the script replaces the lease, so automatic renewal must be told.
             let extension = match &attempt.form {
                 ValueSpec::Lock { owner, lease_ms, .. } => {
                     Some(keepalives.begin_extension(&key, owner.as_bytes(), *lease_ms, || clock.now()))
@@ -264,7 +263,7 @@ impl<C: Caller> WaiterGuard<C> {
             let reply = store.acquire(&caller, &key, &attempt, &step.offers, times, settings.is_rule_key(&key)).await;
             if let Some(extension) = extension {
                 extension.finish(match &reply {
-                    // The script leaves the lease unchanged for `ACQUIREALL`, but sets it for a resent call.
+                    // An unchanged value is ambiguous: the script keeps the lease for `ACQUIREALL`, but sets it for a resent call.
                     Ok(AcquireScriptReply::Repeated(grant, before)) if grant.value == *before => LeaseOutcome::Unknown,
                     reply => LeaseOutcome::of(reply, |reply| matches!(reply, AcquireScriptReply::Repeated(..))),
                 });
@@ -274,14 +273,13 @@ impl<C: Caller> WaiterGuard<C> {
     }
 }
 
-/// The result of one acquire attempt.
 pub struct AttemptResult {
     pub next: Option<NextAction>,
     /// Set if the attempt did not get the lock.
     refusal: Option<AttemptRefusal>,
 }
 
-/// The holder and time that a failed attempt saw.
+/// What a refused acquire attempt saw: the lock's value and the upstream's time.
 struct AttemptRefusal {
     /// The key's value. `None` if the script handed the lock to another waiter.
     value: Option<Arc<[u8]>>,
@@ -289,7 +287,7 @@ struct AttemptRefusal {
     arrival_us: u64,
 }
 
-/// Handles the reply to the attempt that `call` sent with `grant_step`.
+/// Passes the reply of a call's acquire script to its wait queue, and returns what the call must do next.
 pub fn on_attempt_result<C: Caller>(
     LockPath { shared, queues, .. }: &LockPath,
     key: &LockKey,
@@ -341,13 +339,13 @@ fn to_outcome(store: &Store, reply: Result<AcquireScriptReply, StoreError>) -> A
     }
 }
 
-/// See [`ScriptContext::active_fence`]. Needed even if no failover is known yet, because sending the script may reveal one.
+/// The fence of this node's current hold on `key`. Scripts always need it, because sending one may reveal a failover.
 pub fn current_hold_fence(shared: &Shared, key: &LockKey) -> Option<Fence> {
     let fence = shared.holds.by_key.fence(key, shared.now());
     fence.filter(|_| !injected_bug("new-fence-on-repeat-after-failover") || shared.store.fences().has_seen_failover())
 }
 
-/// The lease of a grant of this form in ms, or 0 if it is unknown.
+/// The lease that a grant would get, in ms; 0 if it has no expiry or an absolute one.
 pub fn lease_ms_or_zero(form: &ValueSpec) -> u64 {
     form.lease_ms().unwrap_or(0)
 }

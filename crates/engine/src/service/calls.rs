@@ -1,7 +1,7 @@
-//! The entry points of the lock path. [`LockService::submit`] admits a request and returns a call. The session then runs the call as a
-//! step, sends it in its pipeline, or adds it to a batch. All futures must be polled inside a `LocalSet`.
+//! The entry points for lock calls. [`LockService::submit`] admits a request and returns a call. The session then runs the call serially,
+//! sends it in its pipeline, or adds it to a batch. All futures must be polled inside a `LocalSet`.
 //!
-//! The entry points take a [`LinkCaller`] and box their futures, so that the lock path is compiled and optimized once, in this crate.
+//! The entry points take a [`LinkCaller`] and box their futures, so that the lock code is compiled and optimized once, in this crate.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::reply::{CallResult, LockReply};
 use crate::settings::Rule;
 
 impl LockService {
-    /// The request for a `SET NX` whose key `rule` identifies as a lock.
+    /// Builds the lock request for a `SET NX` on a key that matches the `[[lock_keys]]` rule `rule`.
     #[inline]
     pub fn set_nx_request(&self, db: Db, rule: &Rule, args: &SetNxArgs<'_>) -> Request {
         Request::SetNx(LockKey::new(db, args.key), set_nx::apply_rule(&self.shared, rule, args))
@@ -43,7 +43,7 @@ impl LockService {
         Call { request, stage }
     }
 
-    /// Runs `call` alone. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
+    /// Runs `call` outside any batch. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
     pub fn run<'a>(
         &'a self,
         ctx: &'a RequestContext<LinkCaller>,
@@ -53,7 +53,7 @@ impl LockService {
         self.run_call(ctx, call, requester)
     }
 
-    /// Like [`Self::run`], but the call's script is on the link when this returns, so that later commands can follow it. See [`Sent`].
+    /// Like [`Self::run`], but queues the call's script on the upstream link before returning, so that later commands can be pipelined.
     pub fn send(
         self: &Arc<Self>,
         ctx: RequestContext<LinkCaller>,
@@ -64,7 +64,7 @@ impl LockService {
         Sent::start(Box::pin(async move { service.run(&ctx, call, &requester).await }))
     }
 
-    /// Submits and runs a `LOCK.*` command over any kind of link. For tests: its caller compiles the whole lock path again.
+    /// Submits and runs a `LOCK.*` command. Meant for tests: it is generic, so each calling crate compiles all lock code again.
     pub async fn run_command<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
@@ -78,12 +78,12 @@ impl LockService {
         Batch::new(self.shared.now())
     }
 
-    /// Whether calls over `caller` may share a script; `None` if the upstream could not be asked.
+    /// Whether the upstream's ACL lets `caller` run the batch script; `None` if the upstream could not be asked.
     pub fn may_batch<C: Caller>(&self, caller: &C) -> impl Future<Output = Option<bool>> {
         self.shared.store.probe_batch_permission(caller)
     }
 
-    /// Adds a call of `user` to `batch`. Returns the call if it must run alone.
+    /// Adds a call of `user` to `batch`. Returns the call if it cannot be batched.
     #[inline]
     pub fn add_to_batch<C: Caller>(&self, batch: &mut Batch, user: &[u8], call: Call<C>) -> Option<Call<C>> {
         let Call { request, stage: Stage::Admitted } = call else { return Some(call) };
@@ -112,7 +112,7 @@ impl LockService {
         requester: &'a dyn Requester,
     ) -> LocalBoxFuture<'a, Answer> {
         let LockService { shared, path, .. } = self;
-        // Each kind has a box of its own size, so that a waiting call keeps no room for the others.
+        // Each kind of request gets its own boxed future, so that a waiting call is not as large as the largest kind.
         match request {
             Request::SetNx(key, set_nx) => Box::pin(async move {
                 let result = SetNxCall { path, ctx, key: &key, set_nx: &set_nx }.run(stage, requester).await;

@@ -69,12 +69,10 @@ impl LockService {
         &self.shared.events
     }
 
-    /// This node's ID.
     pub fn node(&self) -> &str {
         self.shared.store.node()
     }
 
-    /// The `[[lock_keys]]` rules.
     pub fn lock_keys(&self) -> &LockKeys {
         &self.shared.settings.lock_keys
     }
@@ -83,7 +81,7 @@ impl LockService {
         &self.shared.settings.users
     }
 
-    /// Whether a rule matches the key's name.
+    /// Whether any `[[lock_keys]]` rule matches the key's name.
     pub fn is_lock_key(&self, key: &LockKey) -> bool {
         self.shared.settings.is_rule_key(key)
     }
@@ -93,8 +91,8 @@ impl LockService {
         self.shared.store.read_holder(&ctx.caller, key, true).await.ok()?.map(|held| held.value)
     }
 
-    /// Handles a new connection to the master, whose clock showed `time_us` (Unix time in µs). The server may have restarted, so fences
-    /// continue above that time and above all that this node has seen.
+    /// Handles a new connection to the master, whose clock showed `time_us` (Unix µs). The server may have restarted and lost its fence
+    /// counter, so new fences must exceed both that time and every fence that this node has seen.
     pub fn on_master_reconnected(&self, time_us: Option<u64>) {
         if let Some(time_us) = time_us {
             self.shared.store.fences().observe_upstream_time(time_us);
@@ -102,7 +100,7 @@ impl LockService {
         self.shared.store.fences().observe_master(self.shared.store.fences().upstream_now_us(), false);
     }
 
-    /// Makes the watch link check whether the master has changed.
+    /// Asks the connection that watches lock keys to check whether the master has changed.
     pub fn request_master_check(&self) {
         self.shared.store.recheck_master().notify_one();
     }
@@ -144,7 +142,7 @@ impl LockService {
         counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}")).collect()
     }
 
-    /// Reports that the key may have changed. If it has waiters, it is read immediately.
+    /// Tells the key's wait queue that the key may have changed. If there are waiters, the key is read immediately.
     pub fn recheck_key(&self, key: &LockKey) {
         self.path.queues.recheck_key(key)
     }
@@ -164,14 +162,14 @@ impl LockService {
         self.leadership.force_election()
     }
 
-    /// Sends the positions of the local waiters to the peers before shutdown. Resolves when they respond or time out.
+    /// Before shutdown, sends this node's waiters' queue positions to the other nodes. Resolves when they respond or time out.
     pub async fn send_positions_to_peers(&self) {
         if !self.shared.membership.is_alone() {
             send_positions(&self.shared.rpc, self.shared.shards.waiter_positions()).await;
         }
     }
 
-    /// Posts events until dropped.
+    /// Posts lock events to `webhook` until the returned task is dropped.
     pub fn post_events<'a>(&'a self, webhook: &'a Webhook) -> BoxedTask<'a> {
         Box::pin(post_events(&self.shared, webhook))
     }
@@ -180,12 +178,12 @@ impl LockService {
         self.reports().metrics()
     }
 
-    /// Renders the section, including its title.
+    /// Renders the lock section of the `INFO` reply, including its title.
     pub fn info_section(&self) -> String {
         self.reports().info_section()
     }
 
-    /// The total number of key reads that the watch link has completed.
+    /// How many reads of watched lock keys this node has completed.
     pub fn key_read_count(&self) -> u64 {
         self.path.queues.watched_keys.read_count()
     }

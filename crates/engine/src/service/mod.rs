@@ -36,10 +36,10 @@ pub struct LockService {
     quorum: QuorumWrites,
 }
 
-/// Starts one run of a task that is restarted after a panic.
+/// Starts a background task. It is called again whenever the task panics.
 type StartTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
 
-/// The tasks that run beside the watch link, with their names in the log.
+/// The node's background tasks other than the key watcher, with the names that they have in the log.
 const TASKS: [(&str, StartTask); 4] = [
     ("node housekeeping", |node, router| Box::pin(node.leadership.run_housekeeping(router))),
     ("deadlock detection", |node, router| {
@@ -69,10 +69,10 @@ impl LockService {
         })
     }
 
-    /// Runs the watch link and the node's periodic tasks until [`announce_shutdown`](crate::Membership::announce_shutdown). Runs in one
-    /// worker's `LocalSet` and ends with it.
+    /// Watches lock keys and runs the node's periodic tasks until [`announce_shutdown`](crate::Membership::announce_shutdown). Must run in
+    /// one worker's `LocalSet`, and stops when that set is dropped.
     pub fn run_watch(self: Arc<Self>, router: Rc<Router>) -> BoxedTask<'static> {
-        // Boxed, so that it is compiled in this crate, which has most of the code that it uses.
+        // Boxed, so that the future is compiled in this crate and not in the caller's.
         Box::pin(async move {
             // Dropping the set aborts its tasks.
             let mut tasks = JoinSet::new();
@@ -92,7 +92,7 @@ impl LockService {
         })
     }
 
-    /// Offers a peer's request to each feature. Only the one that knows its method responds.
+    /// Answers an RPC from another node by trying each component in turn. Only the one that knows the RPC's method responds.
     fn answer_peer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
         let (LockService { shared, path, .. }, reserved_ms) = (self, self.shared.settings.position_reserved_ms);
         release::on_peer_release(path, request, origin);

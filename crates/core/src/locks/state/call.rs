@@ -8,7 +8,7 @@ use crate::locks::rank::{QueuePosition, Rank};
 use crate::locks::settings::QueueSettings;
 use crate::testing::injected_bug;
 
-/// One call. `stage` is what the client sees. The other fields can outlive the answer, because scripts may still be in flight.
+/// The state of one lock call in a wait queue. It is kept after the client is answered, while scripts in flight may still refer to it.
 #[derive(Debug)]
 pub struct Call {
     pub request: AcquireRequest,
@@ -16,28 +16,28 @@ pub struct Call {
     pub stage: Stage,
     pub arrival: CallArrival,
     pub unreported: UnreportedGrant,
-    /// The registration epoch of the call's last promotion. Scripts sent earlier register its old rank.
+    /// The version of this node's upstream queue entry at the call's last priority change. Scripts sent before then store the old rank.
     pub rank_epoch: u64,
     pub(super) attempt_state: AttemptState,
-    /// The number of scripts in flight that may grant to this call, plus one while a script whose reply was lost may have done so.
+    /// How many scripts may still grant the lock to this call: those in flight, plus one if a script's reply was lost.
     pub(super) pins: u32,
 }
 
 #[derive(Debug)]
 pub enum Stage {
-    /// Not queued yet. No other script of this node grants to the call: only its own attempt proves that the client may access the key.
+    /// Not queued yet. No other script may grant the lock to this call, because only its own acquire script checks the client's ACL.
     Attempting {
         attempts: u32,
         /// Why the last attempt failed.
         last_error: Option<Arc<str>>,
-        /// An older call of the same owner was granted during this attempt, so a refusal is out of date.
+        /// An older call of the same owner got the lock while this acquire script was in flight, so a refusal is out of date.
         owner_was_granted: bool,
     },
-    /// Refused once, and queued.
+    /// The call's acquire script was refused, and the call is in the queue.
     Waiting(QueuedState),
-    /// Answered with this fence.
+    /// The client was granted the lock with this fence.
     Granted(Fence),
-    /// Ended without reporting a grant. A client that disconnected may return to its reserved position.
+    /// The call ended without the lock. `reserves_position` is set if the client disconnected and may return to its queue position.
     Ended { reserves_position: bool },
 }
 
@@ -45,7 +45,7 @@ pub enum Stage {
 pub struct QueuedState {
     pub position: QueuePosition,
     pub state: WaitState,
-    /// The owner got the lock through another call, so this call must send an attempt to repeat that hold.
+    /// The owner got the lock through another call, so this call must send its acquire script again to reacquire it.
     pub must_repeat: bool,
 }
 
@@ -54,37 +54,37 @@ pub struct QueuedState {
 pub enum WaitState {
     /// The client is waiting for the answer.
     Blocked,
-    /// The deadline has passed; the attempt or confirmation in flight decides the answer.
+    /// The deadline has passed, but a script in flight may still grant the lock, so the answer waits for its reply.
     Overdue,
-    /// The client was refused and will poll again. The call only reserves its queue position, and any claim, for the next poll.
+    /// The client got nil and will poll again. The call keeps its queue position, and any reservation of the lock, for that poll.
     Ticket { until: MonotonicTime, reserved_claim: Option<Arc<[u8]>> },
 }
 
 /// The state of the call's own acquire script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttemptState {
-    /// No attempt is in flight.
+    /// No acquire script of this call is in flight.
     Idle,
-    /// The attempt waits for that of an older call of the same actor. Two attempts on different links could be reordered, and the older
-    /// call would overwrite the newer one's value.
+    /// The script is held back until the same caller's older script returns. On different links the two could be reordered, and the older
+    /// call would overwrite the newer one's lock value.
     Deferred,
-    /// `free_count_at_send` is the `KeyView::free_count` at `sent_at`.
+    /// The script was sent at `sent_at`. `free_count_at_send` is how often the key had been seen to become free by then.
     InFlight { sent_at: MonotonicTime, free_count_at_send: u64 },
 }
 
-/// Orders a call against releases by its owner through other nodes. Times are the upstream's Unix time in µs.
+/// Decides whether a call arrived before or after its owner released the lock through another node. Times are upstream Unix µs.
 #[derive(Debug, Clone, Copy)]
 pub enum CallArrival {
-    /// No refusal has arrived yet.
+    /// The call's arrival time is unknown until the upstream refuses it.
     Unknown,
-    /// No refusal has arrived yet, and the owner's latest release was at this time.
+    /// The call's arrival time is still unknown, and its owner last released the lock at this time.
     RacesRelease(u64),
-    /// The time of the call's first refusal. Its queue position may be older, inherited from another call.
+    /// When the upstream first refused the call. An inherited queue position may be older than this.
     At(u64),
 }
 
 impl CallArrival {
-    /// Records a refusal. Returns whether a later release has already ended the call.
+    /// Records when the upstream refused the call. Returns `true` if the owner released the lock after that, which ends the call.
     pub fn record_refusal(&mut self, at_us: u64) -> bool {
         let was_released = match *self {
             CallArrival::At(_) => return false,
@@ -95,7 +95,7 @@ impl CallArrival {
         was_released
     }
 
-    /// Records a release. Returns whether it is known to end the call.
+    /// Records a release by the call's owner. Returns `true` if the call is known to have arrived before it, which ends the call.
     pub fn record_release(&mut self, at_us: u64) -> bool {
         *self = match *self {
             CallArrival::At(arrived_us) => {
@@ -111,11 +111,11 @@ impl CallArrival {
 /// Evidence that the key may hold a grant for this call that no client knows about. Such a grant must be reported or undone.
 #[derive(Debug, Default)]
 pub struct UnreportedGrant {
-    /// The reply to an attempt or confirmation was lost.
+    /// The reply to a script that may have granted the lock to this call was lost.
     pub is_reply_lost: bool,
-    /// The value granted to an older call of the same owner, whose client had disconnected. This call must repeat or undo that grant.
+    /// The lock value granted to an older, disconnected call of the same owner. This call must reacquire or undo that grant.
     pub inherited: Option<Arc<[u8]>>,
-    /// A value that the queue failed to undo, because this call's repeat had just replaced it.
+    /// A lock value that the queue failed to undo, because this call had just overwritten it by reacquiring the lock.
     pub replaced: Option<Arc<[u8]>>,
 }
 
@@ -125,8 +125,8 @@ impl UnreportedGrant {
         (self.inherited.take(), std::mem::take(&mut self.is_reply_lost))
     }
 
-    /// Whether the value `before`, which this call's repeat replaced, was unreported. The full value must match: the fence alone proves
-    /// nothing, because the owner may have learned it from a repeat through another node.
+    /// Whether `before`, the value that this call's reacquisition overwrote, is a grant that no client received. Comparing only fences
+    /// would be wrong, because the owner may have learned the fence by reacquiring through another node.
     pub fn matches_value(&self, before: &Arc<[u8]>) -> bool {
         self.inherited.as_ref().is_some_and(|value| value == before || injected_bug("undo-grant-reported-elsewhere"))
             || self.replaced.as_ref() == Some(before)
@@ -147,7 +147,7 @@ impl Call {
         }
     }
 
-    /// The result for a call that the upstream never replied to.
+    /// The error for a call that got no reply from the upstream. It tells whether the call's script may have run.
     pub fn no_reply_result(&self, reason: Arc<str>) -> AcquireResult {
         if self.unreported.is_reply_lost { AcquireResult::Unavailable(reason) } else { AcquireResult::NotSent(reason) }
     }
@@ -164,7 +164,7 @@ impl Call {
         self.request.value_spec.is_set_nx()
     }
 
-    /// Whether a refusal queues the call, blocked or with a ticket.
+    /// Whether a refused call gets a queue position, either to block there or to keep it for the next poll.
     pub fn may_queue(&self) -> bool {
         self.request.may_wait || self.request.ticket_ms > 0
     }
@@ -185,7 +185,7 @@ impl Call {
         self.ticket_expiry().is_some()
     }
 
-    /// Takes the claim that is reserved for the call's next poll.
+    /// Takes the claim (a short reservation of the lock) that is being kept for the client's next poll.
     pub fn take_reserved_claim(&mut self) -> Option<Arc<[u8]>> {
         let WaitState::Ticket { reserved_claim, .. } = &mut self.in_queue_mut()?.state else { return None };
         reserved_claim.take()
@@ -208,32 +208,30 @@ impl Call {
         !self.is_pending() && !self.has_attempt_in_flight() && self.pins == 0
     }
 
-    /// The call's position; `None` unless it is queued.
     pub fn position(&self) -> Option<QueuePosition> {
         self.in_queue().map(|in_queue| in_queue.position)
     }
 
-    /// The call's rank; `None` unless it is queued.
     pub fn rank(&self, promote_after_us: u64) -> Option<Rank> {
         Some(Rank::new(self.request.level, self.position()?, promote_after_us))
     }
 
-    /// The lease of an unconfirmed claim for this call, in ms.
+    /// How long the lock stays reserved for this call until the grant is confirmed, in ms.
     pub fn claim_ms(&self, settings: &QueueSettings) -> u64 {
         self.request.ticket_ms.max(settings.claim_ms)
     }
 
-    /// How long an unreported grant to this call can exist and is therefore worth undoing, in ms.
+    /// How long an undelivered grant to this call is worth undoing, in ms. After that it has expired anyway.
     pub fn undo_window_ms(&self, settings: &QueueSettings) -> u64 {
         self.request.value_spec.lease_ms().unwrap_or(settings.claim_ms)
     }
 
-    /// Keeps the call in its table until the matching `unpin`.
+    /// Keeps the call from being removed from the call table until the matching `unpin`.
     pub fn pin(&mut self) {
         self.pins += 1;
     }
 
-    /// Pins a queued call and describes it for a script that may grant to it.
+    /// Returns a queued call as a candidate for a script's grant, and keeps it in the call table until the matching `unpin`.
     pub fn pin_and_offer(&mut self, settings: &QueueSettings) -> Option<OfferedWaiter> {
         let rank = self.rank(settings.promote_after_us)?;
         self.pin();

@@ -1,4 +1,4 @@
-//! The calls of one wait queue, indexed by ID, by actor and by ticket expiry.
+//! The lock calls of one wait queue, indexed by ID, by caller, and by when a polling client's queue position expires.
 
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
@@ -7,17 +7,17 @@ use super::{AttemptState, Call, Stage, WaitState};
 use crate::domain::{CallId, FastMap, MonotonicTime};
 use crate::locks::event::{AcquireRequest, Actor};
 
-/// One actor's calls on the key.
+/// The lock calls that one caller, such as an owner, has on the key.
 #[derive(Debug, Default)]
 struct ActorCalls {
-    /// Oldest first. At most one of them is queued.
+    /// The calls that have not ended, oldest first. At most one of them is queued.
     pending: Vec<CallId>,
     has_attempt_in_flight: bool,
-    /// The number of the actor's calls in the table, including ended ones.
+    /// The number of this caller's calls in the table, including ended ones.
     count: usize,
 }
 
-/// Keeps each call for as long as a reply may refer to it, and allows each actor one attempt at a time.
+/// Stores each lock call for as long as a script reply may refer to it. Allows each caller one acquire script in flight.
 #[derive(Debug, Default)]
 pub struct CallTable {
     by_id: FastMap<CallId, Call>,
@@ -44,7 +44,7 @@ impl IndexMut<CallId> for CallTable {
 }
 
 impl CallTable {
-    /// Adds a call. Its attempt is deferred if an older call of the same actor has one in flight or deferred.
+    /// Adds a call. Its acquire script is deferred if an older call of the same caller has one in flight or deferred.
     pub fn insert(&mut self, request: AcquireRequest, now: MonotonicTime) {
         let actor_calls = self.by_actor.entry(request.actor.clone()).or_default();
         let is_deferred =
@@ -57,7 +57,7 @@ impl CallTable {
         assert!(before.is_none(), "a call id was used twice");
     }
 
-    /// Marks the call's attempt as sent. Defers it and returns `false` if the actor has another attempt in flight.
+    /// Marks the call's acquire script as sent. If the same caller already has one in flight, defers it and returns `false`.
     pub fn begin_attempt(&mut self, id: CallId, free_count_at_send: u64, now: MonotonicTime) -> bool {
         let (call, actor_calls) = self.call_and_actor_mut(id);
         if std::mem::replace(&mut actor_calls.has_attempt_in_flight, true) {
@@ -73,7 +73,7 @@ impl CallTable {
         true
     }
 
-    /// Marks the attempt as completed. Returns when it was sent, and the key's free count at that time.
+    /// Marks the call's acquire script as returned. Returns when it was sent, and how often the key had become free by then.
     pub fn end_attempt(&mut self, id: CallId) -> (MonotonicTime, u64) {
         let (call, actor_calls) = self.call_and_actor_mut(id);
         let AttemptState::InFlight { sent_at, free_count_at_send } =
@@ -85,7 +85,6 @@ impl CallTable {
         (sent_at, free_count_at_send)
     }
 
-    /// Moves a pending call to its final stage.
     pub fn end(&mut self, id: CallId, stage: Stage) {
         self.unindex_ticket(id);
         let (call, actor_calls) = self.call_and_actor_mut(id);
@@ -93,7 +92,7 @@ impl CallTable {
         actor_calls.pending.retain(|pending| *pending != id);
     }
 
-    /// Gives a queued call a ticket, or extends the one it has.
+    /// Keeps a polling client's queue position until `until`.
     pub fn set_ticket(&mut self, id: CallId, until: MonotonicTime) {
         self.unindex_ticket(id);
         let ticket = WaitState::Ticket { until, reserved_claim: self[id].take_reserved_claim() };
@@ -101,7 +100,7 @@ impl CallTable {
         self.tickets.insert((until, id));
     }
 
-    /// The ticket that expires first.
+    /// The polling client's call whose queue position expires first, with that expiry time.
     pub fn next_ticket(&self) -> Option<(MonotonicTime, CallId)> {
         self.tickets.first().copied()
     }
@@ -140,12 +139,12 @@ impl CallTable {
         self.by_id.values()
     }
 
-    /// The actor's pending calls, oldest first.
+    /// The caller's calls that have not ended, oldest first.
     pub fn pending(&self, actor: &Actor) -> Vec<CallId> {
         self.by_actor.get(actor).map_or_else(Vec::new, |actor_calls| actor_calls.pending.clone())
     }
 
-    /// The actor's oldest pending call that satisfies `predicate`.
+    /// The caller's oldest pending call that satisfies `predicate`.
     pub fn find(&self, actor: &Actor, predicate: impl Fn(&Call) -> bool) -> Option<CallId> {
         self.by_actor.get(actor)?.pending.iter().copied().find(|id| predicate(&self[*id]))
     }
@@ -162,7 +161,7 @@ impl CallTable {
         self.by_id.len()
     }
 
-    /// Checks the indexes against the calls.
+    /// Panics if an index or the byte count disagrees with the stored calls.
     pub fn assert_invariants(&self) {
         let bytes: usize = self.iter().map(|call| call.request.size_bytes()).sum();
         assert_eq!(self.bytes, bytes, "the byte count is wrong");

@@ -1,4 +1,4 @@
-//! The jobs of a wait queue: scripts that the queue sends itself, not on behalf of a client.
+//! The scripts that a wait queue sends on its own behalf, not for a client.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 use super::undo_deadline;
 use crate::domain::{CallId, MonotonicTime};
 
-/// A claim for a call of this node.
+/// A claim: a short reservation of the lock for one of this node's calls.
 #[derive(Debug, Clone)]
 pub struct Claim {
     pub call: CallId,
     pub value: Arc<[u8]>,
 }
 
-/// A grant to undo. `until` is when it has expired and no longer needs undoing.
+/// A grant that must be undone. After `until`, it has expired by itself.
 #[derive(Debug, Clone)]
 pub struct PendingUndo {
     pub value: Arc<[u8]>,
@@ -28,12 +28,12 @@ pub enum QueueJob {
     Confirm(Claim),
 }
 
-/// The job in flight and the backlog.
+/// A wait queue's own scripts: the one in flight, and those that are yet to be sent.
 #[derive(Debug, Default)]
 pub struct QueueJobs {
-    /// The job that was sent, and the key's lease version at that time.
+    /// The script in flight, and the key's `lease_version` when it was sent.
     in_flight: Option<(QueueJob, u64)>,
-    /// A key holds one claim at a time, so a newer one replaces this.
+    /// The reservation to turn into a hold. A key has only one at a time, so a newer one replaces it.
     to_confirm: Option<Claim>,
     undos: VecDeque<PendingUndo>,
 }
@@ -53,7 +53,7 @@ impl QueueJobs {
         self.undos.retain(|undo| undo.until > now);
     }
 
-    /// Takes the most urgent job from the backlog, or returns a plain check if the backlog is empty.
+    /// Takes the most urgent unsent script. If there is none, returns a script that only checks the key.
     pub fn pop(&mut self) -> QueueJob {
         match self.to_confirm.take() {
             Some(claim) => QueueJob::Confirm(claim),
@@ -66,12 +66,12 @@ impl QueueJobs {
         self.in_flight = Some((job, lease_version));
     }
 
-    /// Marks the job as completed, and returns what was passed to [`QueueJobs::begin`].
+    /// Takes the script in flight, with the lease version that was passed to [`QueueJobs::begin`].
     pub fn finish(&mut self) -> (QueueJob, u64) {
         self.in_flight.take().expect("a hand-over returns only after it was sent")
     }
 
-    /// Puts a failed job back in the backlog.
+    /// Schedules a failed script to be sent again.
     pub fn retry(&mut self, job: &QueueJob) {
         match job.clone() {
             QueueJob::Undo(undo) => self.undos.push_back(undo),
@@ -92,12 +92,12 @@ impl QueueJobs {
         if let Some((QueueJob::Confirm(claim), _)) = &self.in_flight { Some(claim) } else { None }
     }
 
-    /// Whether a confirmation for the call is in flight or in the backlog.
+    /// Whether a script that confirms this call's reservation of the lock is in flight or yet to be sent.
     pub fn is_confirming(&self, id: CallId) -> bool {
         self.claim_in_flight().into_iter().chain(&self.to_confirm).any(|claim| claim.call == id)
     }
 
-    /// Whether an undo of a matching value is in flight or in the backlog.
+    /// Whether a script that undoes a matching lock value is in flight or yet to be sent.
     pub fn is_undoing(&self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
         matches!(&self.in_flight, Some((QueueJob::Undo(sent), _)) if matches_value(&sent.value))
             || self.undos.iter().any(|undo| matches_value(&undo.value))

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use crate::domain::MonotonicTime;
 use crate::testing::injected_bug;
 
-/// The last known state of the key. Replies on different links can be reordered, so each script records a counter when it is sent, to
-/// detect that its reply is out of date.
+/// The last known state of a lock key. Replies can arrive out of order, so each script notes a counter from here when it is sent. If the
+/// counter has changed by the time of the reply, the reply may be out of date.
 #[derive(Debug, Default)]
 pub struct KeyView {
-    /// Whether the watch link reports changes made by other nodes or clients. Otherwise the queue polls.
+    /// Whether the queue is notified when other nodes or clients change the key. If not, the queue polls.
     pub is_watched: bool,
-    /// The last value that the watch link read. Script replies may be older.
+    /// The last value read by the connection that watches the key. Script replies may report older values.
     pub last_observed: Option<Arc<[u8]>>,
     expires_at: Option<MonotonicTime>,
     /// When the key's holder was last read.
@@ -23,7 +23,7 @@ pub struct KeyView {
 }
 
 impl KeyView {
-    /// Records that the key has a new holder or claim.
+    /// Records that the lock has just been granted or reserved.
     pub fn record_grant(&mut self, lease_ms: Option<u64>, now: MonotonicTime) {
         self.lease_version += 1;
         self.checked_at = now;
@@ -42,7 +42,7 @@ impl KeyView {
         self.expires_at = None;
     }
 
-    /// Makes the queue check the key again if an attempt that is currently in flight is refused.
+    /// Records that the key may have become free, so that a refusal that is still in flight triggers another read of the key.
     pub fn invalidate_refusals(&mut self) {
         self.free_count += 1;
     }
@@ -57,19 +57,19 @@ impl KeyView {
         self.checked_at = now;
     }
 
-    /// Records the remaining lease that a job sent at `lease_version` reported.
+    /// Records the remaining lease that a hand-over script reported. `lease_version` dates from when the script was sent.
     pub fn record_lease_from_job(&mut self, remaining_ms: Option<u64>, lease_version: u64, now: MonotonicTime) {
         self.set_earlier_expiry(self.expires_at.filter(|_| self.lease_version != lease_version), remaining_ms, now);
     }
 
-    /// If two reports are in unknown order, the earlier expiry is the safe one: at worst it costs one more check.
+    /// Keeps the earlier of two reported expiry times. That is safe if their order is unknown: at worst the key is read once more.
     fn set_earlier_expiry(&mut self, known: Option<MonotonicTime>, remaining_ms: Option<u64>, now: MonotonicTime) {
         self.expires_at = known.into_iter().chain(remaining_ms.map(|remaining_ms| now.plus_ms(remaining_ms))).min();
     }
 
     /// When the lease expires or the next poll is due, whichever is earlier.
     pub fn next_check_at(&self, poll_interval_ms: u64) -> Option<MonotonicTime> {
-        // A lease includes its last millisecond.
+        // Redis expires a key only after the last millisecond of its TTL has passed.
         let expired_at = self.expires_at.map(|expires_at| expires_at.plus_ms(1));
         let is_polled = poll_interval_ms > 0 && (!self.is_watched || injected_bug("poll-watched-key"));
         expired_at.into_iter().chain(is_polled.then(|| self.checked_at.plus_ms(poll_interval_ms))).min()

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use super::undo_deadline;
 use crate::domain::{CallId, MonotonicTime};
 
-/// The calls whose outcome is unverified. A call is verified by the reply to a job that was sent after the loss, or dropped when its
-/// possible grant has expired.
+/// The calls that may hold the lock because a script reply was lost. A call stays here until a later hand-over script has read the key, or
+/// until its possible grant has expired.
 #[derive(Debug, Default)]
 pub struct LostReplies {
-    /// Calls that the next job will verify, with the expiry of their possible grant.
+    /// The calls that the next hand-over script will verify, each with the expiry of its possible grant.
     unverified: BTreeMap<CallId, MonotonicTime>,
-    /// Calls that the job in flight verifies. Disjoint from `unverified`.
+    /// The calls that the hand-over script in flight is verifying. No call is in both maps.
     checking: BTreeMap<CallId, MonotonicTime>,
 }
 
 impl LostReplies {
-    /// Marks the call as unverified. Returns `true` if it was not marked before.
+    /// Records that the call may have been granted the lock. Returns `true` if that was not recorded before.
     pub fn mark_unverified(&mut self, id: CallId, lease_ms: u64, now: MonotonicTime) -> bool {
-        // The job in flight may have run before the script whose reply was just lost, so it cannot verify this call.
+        // The check in flight may have run before the script whose reply was just lost, so it cannot verify this call.
         let is_new = self.checking.remove(&id).is_none() && !self.unverified.contains_key(&id);
         self.unverified.entry(id).or_insert(undo_deadline(lease_ms, now));
         is_new
@@ -36,7 +36,7 @@ impl LostReplies {
         self.unverified.append(&mut self.checking);
     }
 
-    /// Removes and returns the calls that the completed job has verified.
+    /// Removes and returns the calls that the completed hand-over script has verified.
     pub fn take_checked(&mut self) -> impl Iterator<Item = CallId> {
         std::mem::take(&mut self.checking).into_keys()
     }

@@ -1,22 +1,22 @@
-//! Backoff that keeps a wait queue from flooding the upstream when its jobs fail or change nothing.
+//! Backoff that keeps a wait queue from flooding the upstream when its scripts fail or change nothing.
 
 use crate::domain::MonotonicTime;
 use crate::locks::settings::QueueSettings;
 use crate::testing::injected_bug;
 
-/// How many consecutive checks may make no progress before the backoff starts.
+/// How many consecutive reads of the key may change nothing before the backoff starts.
 const MAX_CHECKS_WITHOUT_PROGRESS: u32 = 3;
 
 /// Backoff state for a series of consecutive bad outcomes.
 #[derive(Debug, Default)]
 pub struct Backoff {
     length: u32,
-    /// The next job has to wait until then. The default means no pause.
+    /// The earliest time for the next script. The default value means no pause.
     pub not_before: MonotonicTime,
 }
 
 impl Backoff {
-    /// Records a bad outcome. The first `tolerated` ones cause no pause.
+    /// Counts a failed or useless script and extends the pause. The first `tolerated` ones in a row cause no pause.
     fn record_bad_outcome(&mut self, tolerated: u32, settings: &QueueSettings, jitter: u64, now: MonotonicTime) {
         self.length = self.length.saturating_add(1);
         self.not_before = match self.length.saturating_sub(tolerated) {
@@ -26,14 +26,14 @@ impl Backoff {
     }
 }
 
-/// Whether the key needs a check, and the earliest time at which a job may be sent.
+/// Whether the lock key must be read again, and the earliest time at which the queue may send a script.
 #[derive(Debug, Default)]
 pub struct CheckPacing {
     pub needs_check: bool,
-    /// Delays every job.
+    /// Delays all of the queue's own scripts after one has failed.
     pub failure_backoff: Backoff,
-    /// Delays only checks that are caused by unverified state. That state can persist, for example if another process uses this node's
-    /// name.
+    /// Delays the reads that try to resolve an uncertain queue state, if they keep changing nothing. That can go on forever, for example if
+    /// another process uses this node's name.
     pub no_progress_backoff: Backoff,
 }
 
@@ -73,7 +73,7 @@ impl CheckPacing {
     }
 }
 
-/// Exponential backoff in ms, plus up to a quarter derived from `jitter`, so that many waiters do not retry together.
+/// The exponential backoff in ms. Up to 25% is added, based on `jitter`, so that many waiters do not retry together.
 pub fn backoff_ms(settings: &QueueSettings, attempts: u32, jitter: u64) -> u64 {
     let factor = 1 << attempts.saturating_sub(1).min(20);
     let pause = settings.retry_base_ms.saturating_mul(factor).min(settings.retry_max_ms).max(1);

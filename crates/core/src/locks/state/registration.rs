@@ -1,4 +1,4 @@
-//! This node's entry in the key's queue upstream. It should name the node's best waiter.
+//! Each node has one entry in a lock's upstream queue, which should name the node's best waiter. This module tracks that entry.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +7,12 @@ use crate::domain::{CallId, MonotonicTime};
 use crate::locks::event::{GrantStep, OfferedWaiter, RegisteredCall};
 use crate::testing::injected_bug;
 
-/// The call that the upstream entry is known to name.
+/// What this node knows about its entry in the upstream queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RegistrationState {
-    /// The entry names this call, or does not exist.
+    /// The entry names this call; `None` if there is no entry.
     Known(RegisteredCall),
-    /// Replies were reordered or lost.
+    /// The entry's content is unknown, because replies were reordered or lost.
     Unknown,
 }
 
@@ -22,25 +22,25 @@ impl Default for RegistrationState {
     }
 }
 
-/// What the queue knows about the entry, from replies that may arrive in any order.
+/// Tracks this node's entry in a lock's upstream queue, from script replies that may arrive in any order.
 #[derive(Debug, Default)]
 pub struct NodeRegistration {
     entry: RegistrationState,
-    /// Incremented with each report. A reply is trusted only if no other report arrived while it was in flight.
+    /// Counts the reports about the entry. A script's reply is trusted only if no other report arrived while it was in flight.
     epoch: u64,
-    /// Attempts in flight that register their call if refused, ordered by the time they were sent.
+    /// The acquire scripts in flight that will queue their call upstream if refused, ordered by send time.
     attempts: BTreeSet<(MonotonicTime, CallId)>,
-    /// The entry seems wrong, but one of `attempts` may explain it.
+    /// The entry does not name the best waiter, but an acquire script in flight may be the reason, so the repair waits for its reply.
     awaits_attempt: bool,
-    /// Since when the entry has existed without a local waiter.
+    /// The time since which the upstream entry has existed although this node has no waiter.
     orphaned_since: Option<MonotonicTime>,
-    /// A registered call that is unknown here. An earlier run of this node may have left it with a timestamp in the future, which scripts
-    /// would otherwise mistake for an attempt in flight.
+    /// A call that the upstream entry names but this process does not know. It may date from before a restart and have a timestamp in the
+    /// future. Scripts must be told, or they would take it for an acquire attempt in flight.
     stale_call: Option<CallId>,
 }
 
 impl NodeRegistration {
-    /// Applies the entry reported by a script that was sent at `sent_epoch`. `best` is the call that should be registered.
+    /// Records which call a script found in this node's upstream queue entry. `best` is the call that the entry should name.
     pub fn on_script_report(
         &mut self,
         registered: RegisteredCall,
@@ -60,7 +60,7 @@ impl NodeRegistration {
         self.awaits_attempt = !self.attempts.is_empty() && self.entry != RegistrationState::Known(best);
     }
 
-    /// Applies the entry read by the watch link. That read may be older than a script's reply, so it can only invalidate what is known.
+    /// Handles a read of the entry by the key watcher. That read may be older than a script's reply, so a mismatch only marks it unknown.
     pub fn on_watch_report(&mut self, registered: RegisteredCall, calls: &CallTable) {
         if self.entry != RegistrationState::Known(registered) {
             self.record_stale_call(registered, calls);
@@ -68,20 +68,20 @@ impl NodeRegistration {
         }
     }
 
-    /// Records that the entry may have changed in an unknown way.
+    /// Records that this node's upstream queue entry may have changed in an unknown way.
     pub fn invalidate(&mut self) {
         self.entry = RegistrationState::Unknown;
         self.epoch += 1;
     }
 
-    /// A script whose reply was lost may have registered one of its offers, or removed the entry.
+    /// Marks the upstream queue entry as unknown if the script whose reply was lost could have written or removed it.
     pub fn on_reply_lost(&mut self, had_offers: bool) {
         if had_offers || !self.attempts.is_empty() || self.entry != RegistrationState::Known(None) {
             self.invalidate();
         }
     }
 
-    /// A script that found the key unusable has still registered its best offer.
+    /// Handles a script that failed because the key is not a lock. It has still queued its best candidate upstream, if it had one.
     pub fn on_script_failed(&mut self, had_offers: bool) {
         self.entry = if had_offers { RegistrationState::Unknown } else { RegistrationState::Known(None) };
     }
@@ -90,7 +90,7 @@ impl NodeRegistration {
         self.attempts.insert((now, id));
     }
 
-    /// Marks the attempt as completed. Returns whether it was one that registers its call.
+    /// Records that an acquire script has returned. Returns whether that script was allowed to queue its call upstream.
     pub fn on_attempt_returned(&mut self, id: CallId, sent_at: MonotonicTime) -> bool {
         self.awaits_attempt = false;
         self.attempts.remove(&(sent_at, id))
@@ -100,7 +100,7 @@ impl NodeRegistration {
         self.awaits_attempt = false;
     }
 
-    /// Whether the entry must be rewritten to name `best`.
+    /// Whether this node's upstream queue entry must be rewritten to name the waiter `best`.
     pub fn is_stale(&self, best: RegisteredCall) -> bool {
         if best.is_none() && injected_bug("keep-orphaned-registration") {
             return false;
@@ -108,7 +108,7 @@ impl NodeRegistration {
         !self.awaits_attempt && self.entry != RegistrationState::Known(best)
     }
 
-    /// Stops trying to remove an orphaned entry after `ttl_ms`, by which time the upstream has expired it.
+    /// Stops trying to remove an upstream queue entry that has had no local waiter for `ttl_ms`. The upstream has expired it by then.
     pub fn expire_orphan(&mut self, best: RegisteredCall, ttl_ms: u64, now: MonotonicTime) {
         if best.is_some() || !self.is_stale(best) {
             self.orphaned_since = None;
@@ -121,7 +121,7 @@ impl NodeRegistration {
         self.epoch
     }
 
-    /// Builds the input that a script needs to grant the lock and update the entry.
+    /// Builds the input that a script needs to grant the lock and to update this node's upstream queue entry.
     pub fn grant_step(&self, offers: Vec<OfferedWaiter>, queue_id: u64, now: MonotonicTime) -> GrantStep {
         let attempts_known_until =
             self.attempts.first().map_or(now, |(sent_at, _)| MonotonicTime(sent_at.0.saturating_sub(1)).min(now));

@@ -7,19 +7,19 @@ use crate::locks::event::Actor;
 use crate::locks::rank::QueuePosition;
 use crate::locks::settings::QueueSettings;
 
-/// Holds at most one position per actor, and no more positions than the queue limit.
+/// The queue positions kept for disconnected waiters: at most one per caller, and at most `max_waiters` in all.
 #[derive(Debug, Default)]
 pub struct ReservedPositions {
     by_actor: FastMap<Actor, (QueuePosition, MonotonicTime)>,
-    /// May contain entries whose position has since been taken or replaced.
+    /// The reservations in order of expiry. May include ones that have since been used or replaced.
     by_expiry: VecDeque<(MonotonicTime, Actor)>,
-    /// The total size of the actors' names.
+    /// The total size of the stored owner IDs and `SET NX` values.
     pub bytes: usize,
 }
 
 impl ReservedPositions {
     pub fn reserve(&mut self, actor: Actor, position: QueuePosition, settings: &QueueSettings, now: MonotonicTime) {
-        // An anonymous call cannot be recognized when its client retries.
+        // A one-off SET NX has no identity by which its retry could be recognized.
         if matches!(actor, Actor::Call(_)) {
             return;
         }
@@ -49,7 +49,7 @@ impl ReservedPositions {
         }
     }
 
-    /// Removes the actor's position if it dates from `at_us` or earlier, by the upstream's clock.
+    /// Removes the caller's queue position if its arrival time is `at_us` or earlier, by the upstream's clock.
     pub fn remove_up_to(&mut self, actor: &Actor, at_us: u64) {
         if self.by_actor.get(actor).is_some_and(|(position, _)| position.arrival_us <= at_us) {
             self.remove(actor);

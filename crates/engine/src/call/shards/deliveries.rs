@@ -1,8 +1,8 @@
-//! Tracks new grants from the queue's answer until the session has checked that its client is still connected.
+//! Tracks each new grant during its delivery: from the queue's answer until the session has checked that its client is still connected.
 //!
-//! The queue assumes that the owner knows an answered grant. If another call of that owner repeats it in between, and both clients
-//! disconnect, neither undoes the lock: the first has an outdated value, and the second leaves a known hold alone. So the reply to such a
-//! repeat is deferred until the delivery has ended. The queue sees it as a late reply.
+//! Suppose another call of the same owner reacquires the lock during the delivery, and both clients disconnect. Neither call would undo the
+//! lock: the first has an outdated value, and the second believes that the owner already held it. To prevent that, the reply to the
+//! reacquisition is held back until the delivery has ended.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use lockgate_core::domain::CallId;
 use lockgate_core::locks::{AcquireResult, AttemptOutcome, Event};
 use lockgate_core::testing::injected_bug;
 
-/// The open deliveries of one key: at most one for each call in progress.
+/// The grants on one key that are on their way to their clients, at most one per call.
 #[derive(Debug, Default)]
 pub struct Deliveries(Vec<Delivery>);
 
@@ -18,7 +18,7 @@ pub struct Deliveries(Vec<Delivery>);
 struct Delivery {
     call: CallId,
     value: Arc<[u8]>,
-    /// The reply to the attempt that replaced `value`.
+    /// The held-back reply of a call that reacquired the lock and so overwrote `value`.
     deferred_repeat: Option<Box<Event>>,
 }
 
@@ -27,7 +27,7 @@ impl Deliveries {
         self.0.is_empty()
     }
 
-    /// Opens a delivery if `answer` is a grant that would be undone for a disconnected client.
+    /// Starts tracking `answer` if it is a new `LOCK.*` grant, which must be undone if its client has disconnected.
     pub fn begin(&mut self, call: CallId, answer: &AcquireResult) {
         if let AcquireResult::Granted { grant, is_new: true } = answer
             && grant.fence.0 > 0
@@ -36,7 +36,7 @@ impl Deliveries {
         }
     }
 
-    /// Returns `event`, or keeps it if it reports the repeat of a grant that is being delivered.
+    /// Holds back `event` if it reports the reacquisition of a grant that is still being delivered. Otherwise returns it.
     pub fn pass_or_defer(&mut self, event: Event) -> Option<Event> {
         let Event::AttemptReply { outcome: AttemptOutcome::Repeated { previous_value: before, .. }, .. } = &event
         else {
@@ -51,7 +51,7 @@ impl Deliveries {
         None
     }
 
-    /// Closes the delivery to `call`, if there is one, and returns the event that was held back for it.
+    /// Stops tracking the grant to `call`, and returns the event that was held back for it, if any.
     pub fn end(&mut self, call: CallId) -> Option<Event> {
         let index = self.0.iter().position(|open| open.call == call)?;
         self.0.swap_remove(index).deferred_repeat.map(|event| *event)

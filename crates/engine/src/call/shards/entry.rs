@@ -1,4 +1,4 @@
-//! One wait queue with the mailboxes of its calls, and the effects of feeding it an event.
+//! Wraps one wait queue with the mailboxes of its calls, and turns the queue's actions into work for the worker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use super::deliveries::Deliveries;
 /// A notification from a queue to one of its calls.
 #[derive(Debug)]
 pub enum CallNotification {
-    /// The call may send its attempt.
+    /// The call may now send its acquire script.
     Proceed,
     /// The call ends with this answer.
     Answer(AcquireResult),
@@ -23,14 +23,14 @@ pub enum CallNotification {
 /// The mailbox through which any worker can notify a call.
 #[derive(Debug)]
 pub struct CallSlot {
-    /// An answer overwrites any earlier notification.
+    /// The unread notification. A final answer overwrites any earlier one.
     pub notification: Option<CallNotification>,
     pub notify: Arc<Notify>,
-    /// The session checks for its client before it reports a grant, and then calls [`Shards::end_delivery`].
+    /// Whether the call can block. A grant to such a call is tracked until the session calls [`Shards::end_delivery`].
     pub may_wait: bool,
 }
 
-/// A wait queue with its calls' slots and its timer.
+/// A wait queue, with the mailboxes of its calls and the handle of its timer task.
 #[derive(Debug)]
 pub struct QueueEntry {
     pub queue: WaitQueue,
@@ -40,32 +40,31 @@ pub struct QueueEntry {
     pub timer: Option<Arc<Notify>>,
     /// When the timer task will next wake by itself.
     pub timer_at: Option<MonotonicTime>,
-    /// Shared by all queues.
+    /// The node-wide counts of waiters and bytes, shared by all queues.
     pub totals: Arc<Totals>,
     pub key_bytes: usize,
 }
 
-/// Totals over all queues.
+/// The number of waiters and their memory use, summed over all wait queues.
 #[derive(Debug, Default)]
 pub struct Totals {
-    /// The number of waiters.
     pub waiting: AtomicU64,
     /// Bytes held for calls and reserved positions, including their keys.
     pub bytes: AtomicU64,
     pub bytes_max: AtomicU64,
 }
 
-/// The next action of the call that fed an event.
+/// What a lock call must do next, after it has passed an event to its wait queue.
 #[derive(Debug)]
 pub enum NextAction {
-    /// Send an attempt. The script may give a free key to a higher-ranked waiter.
+    /// Send the acquire script. It may give a free lock to a higher-ranked waiter instead.
     Attempt(RankInput, GrantStep),
     RetryAfterMs(u64),
-    /// End with this answer.
+    /// The call ends with this answer.
     Answer(AcquireResult),
 }
 
-/// A hand-over that is to be sent.
+/// A hand-over script that a wait queue wants sent.
 #[derive(Debug)]
 pub struct HandOver {
     pub task: HandOverTask,
@@ -73,20 +72,18 @@ pub struct HandOver {
     pub grant_step: GrantStep,
 }
 
-/// The work that a step leaves to the worker that fed the event.
+/// The work that a worker must do after it has passed an event to a wait queue.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// The next action of the call that fed the event.
+    /// What the call that caused the event must do next.
     pub next: Option<NextAction>,
-    /// The best waiters, to send with a RELEASE.
+    /// The best waiters, to send with a release script so that it can hand the lock over.
     pub release_step: Option<GrantStep>,
-    /// A script to send.
     pub hand_over: Option<HandOver>,
     /// Start a timer task that waits on this `Notify`.
     pub start_timer: Option<Arc<Notify>>,
-    /// The queue has just gained its first waiter.
     pub has_first_waiter: bool,
-    /// The number of other calls that were answered.
+    /// How many calls were answered, not counting the call that caused the event.
     pub answered_count: usize,
 }
 
@@ -97,7 +94,7 @@ impl Totals {
         self.bytes.load(Ordering::Relaxed).saturating_add(more) <= self.bytes_max.load(Ordering::Relaxed)
     }
 
-    /// Applies the change in one queue's counts. A decrease is added as a wrapped difference.
+    /// Updates the totals after one queue's `(waiters, bytes)` changed. Wrapping arithmetic makes the addition work for decreases too.
     pub fn update(&self, before: (u64, u64), after: (u64, u64)) {
         self.waiting.fetch_add(after.0.wrapping_sub(before.0), Ordering::Relaxed);
         if after.1 != before.1 {

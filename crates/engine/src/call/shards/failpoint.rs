@@ -1,4 +1,4 @@
-//! Lets tests make a queue step panic.
+//! Lets tests make a wait queue panic while it handles an event.
 
 use std::cell::Cell;
 
@@ -10,7 +10,7 @@ thread_local! {
     static ARMED: Cell<Option<EventFilter>> = const { Cell::new(None) };
 }
 
-/// Makes the next step on this thread panic whose event satisfies `predicate`.
+/// Makes a wait queue on this thread panic at the next event that satisfies `predicate`.
 pub fn arm(predicate: EventFilter) {
     ARMED.set(Some(predicate));
 }
@@ -19,7 +19,7 @@ pub(crate) fn is_armed() -> bool {
     ARMED.get().is_some()
 }
 
-/// Called at the beginning of each step.
+/// Panics if a test has asked for a panic at this event. Called before a wait queue handles each event.
 pub(crate) fn pass(event: &Event) {
     if ARMED.get().is_some_and(|predicate| predicate(event)) {
         ARMED.set(None);

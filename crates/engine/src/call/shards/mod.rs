@@ -1,4 +1,4 @@
-//! The sharded map of wait queues that all workers share. A shard's mutex is held for one step of one queue, never across an await.
+//! The sharded map of wait queues that all workers share. A shard's mutex is held while one queue handles one event, never across an await.
 
 mod deliveries;
 pub mod entry;
@@ -24,20 +24,18 @@ use entry::{CallNotification, CallSlot, Effects, NextAction, QueueEntry, Totals}
 
 /// Enough shards that workers rarely contend.
 const SHARDS: usize = 64;
-/// How long to keep trying to undo an orphaned grant while the upstream is unavailable, in ms. After that it is left to expire.
+/// How long to keep trying to undo a grant whose queue was aborted, in ms. After that, the grant is left to expire.
 const UNDO_TIMEOUT_MS: u64 = 60_000;
 
-/// The result of adding a call to its queue.
 #[derive(Debug)]
 pub struct EnqueueResult {
-    /// Wakes the call when it has a notification. `None` on the fast path (see [`FastPathCall`]), where only its own attempt can answer it.
+    /// Wakes the call when its queue has a notification for it. `None` for a [`FastPathCall`], which has no queue.
     pub notify: Option<Arc<Notify>>,
     pub effects: Effects,
     /// The memory limit for waiting calls is reached, so this call makes one attempt and does not wait.
     pub is_over_memory_limit: bool,
 }
 
-/// A waiter's position in the queue of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaiterPosition {
     pub key: LockKey,
@@ -62,13 +60,12 @@ impl Shard {
     }
 }
 
-/// The wait queues of all keys.
 #[derive(Debug)]
 pub struct Shards {
     shards: Vec<Mutex<Shard>>,
     last_queue_id: AtomicU64,
     rules: QueueSettings,
-    /// This field and the next override `rules`, because they can change at run time.
+    /// The current waiter limit. This field and `promote_after_us` override the initial settings, because a reload can change them.
     waiting_max: AtomicUsize,
     promote_after_us: AtomicU64,
     is_closing: AtomicBool,
@@ -123,7 +120,7 @@ impl Shards {
         let notify = Arc::new(Notify::new());
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
         let is_over_memory_limit = (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request);
-        // The flags are checked under the shard's mutex: either `end_waits` has yet to reach this shard, or its flag is visible here.
+        // Check the flags under the shard's mutex. A concurrent `end_waits` then either sees this call, or has already set its flag.
         if is_over_memory_limit || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
             (request.may_wait, request.ticket_ms) = (false, 0);
         }
@@ -133,7 +130,7 @@ impl Shards {
         EnqueueResult { notify: Some(notify), effects, is_over_memory_limit }
     }
 
-    /// Puts a call on the fast path if possible, and returns the input for its attempt. Otherwise changes nothing.
+    /// Registers a non-waiting call on an idle key without creating a queue, and returns its script input. `None` if it needs a queue.
     pub fn try_fast_path(
         &self,
         key: &LockKey,
@@ -177,7 +174,7 @@ impl Shards {
             return Err(outcome);
         }
         let mut shard = self.lock(key);
-        // Most calls end here, so the entry is looked up once, and put back in the other cases.
+        // Remove the entry right away and put it back if needed. Most calls finish here, so this saves a second lookup.
         let Some((key, fast_path)) = shard.fast_path.remove_entry(key) else { return Err(outcome) };
         let answer = if fast_path.call() == call { outcome.into_fast_path_result() } else { Err(outcome) };
         if answer.is_err() {
@@ -186,11 +183,10 @@ impl Shards {
         answer
     }
 
-    /// The `Notify` that wakes `call`.
     pub fn call_notify(&self, key: &LockKey, call: CallId) -> Arc<Notify> {
         let shard = self.shard(key);
         let slot = shard.entries.get(key).and_then(|entry| entry.slots.get(&call));
-        // A call without a slot already has its final answer.
+        // A call without a mailbox already has its final answer, so it needs no wake-up.
         slot.map(|slot| slot.notify.clone()).unwrap_or_default()
     }
 
@@ -212,7 +208,7 @@ impl Shards {
         self.step(&mut shard, key, event, None, true, now)
     }
 
-    /// Like [`Shards::feed`], for a caller without a link. The queue's timer sends any resulting script.
+    /// Like [`Shards::feed`], for a caller that has no upstream link. The queue's timer task sends any resulting script.
     pub fn feed_deferred(&self, key: &LockKey, event: Event, now: MonotonicTime) {
         self.step(&mut self.shard(key), key, event, None, false, now);
     }
@@ -234,8 +230,8 @@ impl Shards {
         self.step(shard, key, event, None, can_send, now).unwrap_or_default()
     }
 
-    /// Runs one step of the queue of `key`. A panic aborts only that queue: its calls get an error, a grant in the event is undone, and the
-    /// next call creates a new queue.
+    /// Passes one event to the queue of `key`. A panic aborts only that queue: its calls get an error, a grant in the event is undone, and
+    /// the next call creates a new queue.
     fn step(
         &self,
         shard: &mut Shard,
@@ -250,7 +246,7 @@ impl Shards {
         let entry = shard.entries.get_mut(key).filter(|entry| queue_id.is_none_or(|id| entry.queue.id() == id));
         let Some(entry) = entry else { return self.undo_orphaned_grant(shard, key, grant, can_send, now) };
         let counted = entry.counts();
-        // A panic may leave the step half done, so the queue is discarded afterwards.
+        // A panic may leave the queue inconsistent, so the queue is discarded after one.
         match catch_unwind(AssertUnwindSafe(|| entry.feed(event, caller, can_send, now))) {
             Ok(effects) => {
                 Self::remove_if_idle(shard, key);
@@ -279,7 +275,7 @@ impl Shards {
         Some(self.step_or_create(shard, key, event, can_send, now))
     }
 
-    /// Removes the queue of `key` and fails its calls. `counted` is its share of the totals.
+    /// Removes the queue of `key` and fails its calls. `counted` is the `(waiters, bytes)` that the queue has added to the totals.
     fn abort_queue(&self, shard: &mut Shard, key: &LockKey, caller: Option<CallId>, counted: (u64, u64)) {
         let Some(entry) = shard.entries.remove(key) else { return };
         tracing::error!(
@@ -299,7 +295,7 @@ impl Shards {
         }
     }
 
-    /// Aborts the queue with the ID `queue_id`, after a panic in work whose result it awaits.
+    /// Aborts the queue of `key` if its ID is `queue_id`. Called when a task panics while that queue is waiting for its result.
     pub fn abort_queue_by_id(&self, key: &LockKey, queue_id: u64) {
         let mut shard = self.shard(key);
         let entry = shard.entries.get(key).filter(|entry| entry.queue.id() == queue_id);
@@ -308,7 +304,6 @@ impl Shards {
         }
     }
 
-    /// Takes the pending notification of `call`, if there is one.
     pub fn take_notification(&self, key: &LockKey, call: CallId) -> Option<CallNotification> {
         let mut shard = self.shard(key);
         let Some(slot) = shard.entries.get_mut(key).and_then(|entry| entry.slots.get_mut(&call)) else {
@@ -339,7 +334,7 @@ impl Shards {
         }
     }
 
-    /// Ends the delivery of a blocking call, whose new grant, if any, has been reported or is being undone. Feeds the deferred repeat.
+    /// Records that the grant to `call` was reported or is being undone. Passes the queue any reacquisition reply that was held back.
     pub fn end_delivery(&self, key: &LockKey, call: CallId, now: MonotonicTime) -> Option<Effects> {
         let mut shard = self.lock(key);
         let Some(repeat) = shard.entries.get_mut(key)?.deliveries.end(call) else {
@@ -349,7 +344,6 @@ impl Shards {
         self.step(&mut shard, key, repeat, None, true, now)
     }
 
-    /// Calls `read` with the queue of `key`, if there is one.
     pub fn read<T>(&self, key: &LockKey, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
         self.shard(key).entries.get(key).map(|entry| read(&entry.queue))
     }
@@ -358,8 +352,8 @@ impl Shards {
         self.read(key, WaitQueue::waiter_count).unwrap_or(0)
     }
 
-    /// The next tick of the timer that `notify` identifies. `None` means that the timer must stop, and detaches it from the queue.
-    /// `Some(None)` means that it sleeps until notified.
+    /// When the timer task that owns `notify` must next wake the queue. `Some(None)` means only when notified. `None` means that the task
+    /// must exit, and it is detached from the queue.
     pub fn timer_at(&self, key: &LockKey, notify: &Arc<Notify>) -> Option<Option<MonotonicTime>> {
         let mut shard = self.shard(key);
         let owns_timer = |entry: &&mut QueueEntry| entry.timer.as_ref().is_some_and(|timer| Arc::ptr_eq(timer, notify));
@@ -401,12 +395,10 @@ impl Shards {
         self.is_closing.load(Ordering::SeqCst)
     }
 
-    /// The limit on waiters per key.
     pub fn waiting_max(&self) -> usize {
         self.waiting_max.load(Ordering::Relaxed)
     }
 
-    /// The number of waiters on all keys.
     pub fn waiting(&self) -> u64 {
         self.totals.waiting.load(Ordering::Relaxed)
     }
@@ -460,7 +452,7 @@ impl Shards {
         self.shards.iter().map(Mutex::lock).map(|shard| shard.entries.len() + shard.fast_path.len()).sum()
     }
 
-    /// Locks the shard of `key`, and upgrades a fast-path call on that key to a queue.
+    /// Locks the shard of `key`. If the key has a call without a queue (a fast-path call), first moves that call into a new queue.
     fn shard(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
         let mut shard = self.lock(key);
         self.upgrade_fast_path(&mut shard, key);
@@ -482,7 +474,7 @@ impl Shards {
 
     fn lock(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
         let index = key.cached_hash() as usize % SHARDS;
-        // `step` catches its panics, and no other code under this mutex modifies a queue.
+        // A panic cannot leave a queue half updated here: the only code that modifies queues catches its panics.
         self.shards[index].lock()
     }
 
@@ -505,7 +497,6 @@ pub fn longest_queues(mut queues: Vec<(LockKey, u64)>, max: usize) -> Vec<(LockK
     queues
 }
 
-/// The answer for calls whose queue was aborted.
 fn internal_error(key: &LockKey) -> AcquireResult {
     AcquireResult::Failed(LockError::QueueAborted(key.clone()).to_string().into())
 }
