@@ -32,7 +32,7 @@ impl Clock {
         self.wall.unix_us() / 1000
     }
 
-    /// Converts `at` to Unix time. Monotonic even if the system clock changes.
+    /// Converts `at` to Unix time. The result never goes backwards, even if the system clock does.
     pub fn unix_us_at(&self, at: MonotonicTime) -> u64 {
         self.started_at_unix_us.saturating_add(at.0)
     }
@@ -46,7 +46,7 @@ impl Clock {
         self.unix_ms_at(self.now())
     }
 
-    /// The times of `grant_step` as a script needs them.
+    /// Converts the monotonic times of `grant_step` to the Unix times that the lock scripts expect.
     pub fn script_context(&self, grant_step: &GrantStep) -> ScriptContext {
         ScriptContext {
             sent_us: self.unix_us_at(grant_step.sent_at),

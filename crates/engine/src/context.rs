@@ -12,13 +12,13 @@ use crate::renewal::Keepalives;
 #[derive(Clone)]
 pub struct RequestContext<C> {
     pub db: Db,
-    /// Lockgate's client ID.
+    /// The ID that Lockgate gave the client's connection.
     pub session: u64,
     /// The upstream user name, for per-user rules and limits.
     pub user: Arc<[u8]>,
-    /// The link with the client's identity and database, so the upstream's ACL applies.
+    /// The upstream link that is authenticated as the client, so the upstream's ACL applies.
     pub caller: C,
-    /// The link with Lockgate's own identity, in the same database.
+    /// The upstream link that is authenticated as Lockgate's own user, in the client's database.
     pub service: C,
     /// The locks renewed for this connection.
     pub keepalives: Keepalives,

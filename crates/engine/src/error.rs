@@ -10,18 +10,17 @@ use lockgate_store::plain::PlainError;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::incompatibility::Incompatibility;
 
-/// The error reply for a key with the reserved prefix.
 pub const RESERVED_KEY_ERROR: &str = "ERR keys that begin with 'lockgate:' are reserved and cannot be locks";
 
 /// The failure of a lock call. It displays as the error reply, without the leading `-`.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LockError {
-    /// A complete error line from the upstream, or one that a wait queue has relayed.
+    /// A complete error line from the upstream or from a wait queue, passed to the client unchanged.
     #[error("{0}")]
     Relayed(String),
     #[error("{RESERVED_KEY_ERROR}")]
     ReservedKey,
-    /// The owner or META exceeds its limit, as the command's parser words it.
+    /// The owner or META argument is too long. Contains the command parser's error text.
     #[error("{0}")]
     TooLong(String),
 
@@ -33,7 +32,7 @@ pub enum LockError {
     QueueAborted(LockKey),
     #[error("DEADLOCK {0}")]
     Deadlock(String),
-    /// A plain `SET NX` would lock only one master.
+    /// The user may not run scripts, and a plain `SET NX` would lock only one master of the quorum.
     #[error(
         "NOPERM quorum locks need scripts, which this user may not run on every master; see 'Upstream permissions' in \
              docs/operations.md"
@@ -67,7 +66,7 @@ pub enum LockError {
 
     #[error("NOREPLICAS '{key}' is not granted: {why}; {consequence}, check INFO replication and wait_replicas")]
     GrantNotReplicated { key: Box<LockKey>, why: Box<str>, consequence: &'static str },
-    /// A transfer cannot be undone without lowering the fence, so it has taken effect.
+    /// Too few replicas confirmed a transfer. The transfer stays in effect, because undoing it would lower the fence.
     #[error(
         "NOREPLICAS '{key}' was transferred, but {why}: a failover would undo it; check LOCK.INFO, INFO replication and \
              wait_replicas"
@@ -82,7 +81,7 @@ pub enum LockError {
     ShuttingDown,
     #[error("{}", unavailable::AUDIT_UNAVAILABLE)]
     AuditBlocked,
-    /// The call is not retried, because the lock may have returned to the same owner in between.
+    /// The script's reply was lost. A retry is unsafe, because the same owner may have acquired the lock again in the meantime.
     #[error(
         "UNAVAILABLE the link to the upstream was lost before the reply: {why}; the lock may or may not have been \
              {action}, check LOCK.INFO"
@@ -90,7 +89,7 @@ pub enum LockError {
     ReplyLost { why: String, action: &'static str },
     #[error("UNAVAILABLE node '{node}' did not answer in time; it is unknown whether {effect} there, check LOCK.QUEUE")]
     PeerSilent { node: Arc<str>, effect: &'static str },
-    /// A `SET NX` cannot use the lock script. Its client sees this only if the plain command is forbidden too.
+    /// A `SET NX` could not be queued. The client sees this error only if `fallback = false` forbids forwarding the plain command.
     #[error(
         "UNAVAILABLE could not queue for '{0}', and fallback = false forbids the plain SET NX; try again, check \
              Lockgate's log, or set fallback = true"
@@ -123,7 +122,7 @@ impl LockError {
         LockError::GrantNotReplicated { key: key.clone().into(), why: why.into(), consequence }
     }
 
-    /// The error of a failed script. `outcome` applies if the upstream did not reply.
+    /// Converts the error of a failed script. If the upstream did not reply, the client is told that the result is `outcome`.
     pub fn from_store(error: StoreError, outcome: CommandOutcome) -> Self {
         match error {
             StoreError::Call(error) => LockError::unavailable(error, outcome),
@@ -131,7 +130,7 @@ impl LockError {
         }
     }
 
-    /// The error of a script that is never retried. `action` is what it may have done to the lock.
+    /// Converts the error of a script that is never retried. `action` says what the script may have done to the lock, such as "released".
     pub fn from_store_once(error: StoreError, action: &'static str) -> Self {
         match error {
             StoreError::Call(CallError::Lost(why)) => LockError::ReplyLost { why, action },
@@ -139,7 +138,7 @@ impl LockError {
         }
     }
 
-    /// Whether a `SET NX` found the upstream unavailable. As for a forwarded command, `when_away` decides whether its client gets the error.
+    /// Whether a `SET NX` found the upstream unavailable. The `when_away` setting then decides whether the client gets this error.
     pub fn is_set_nx_outage(&self) -> bool {
         matches!(self, LockError::Unavailable { outcome: CommandOutcome::NotSet | CommandOutcome::MaybeSet, .. })
     }

@@ -1,12 +1,10 @@
 //! The lock service: executes the decisions of the wait queues, and connects them to the clock, the scripts and the clients. One instance
 //! serves all workers.
 //!
-//! A held lock without waiters costs only one statistics record. A call is a future that its session awaits. Dropping it is safe at any
-//! moment and means that the client disconnected. The task that feeds an event to a queue executes the effects on its own links. A call on
-//! another worker is notified through its slot.
+//! A lock call is a future that its session awaits. Dropping the future is always safe and means that the client disconnected. The task
+//! that feeds an event to a queue also executes the resulting effects, and wakes calls on other workers.
 //!
-//! [`LockService`] builds the components and dispatches to them. `Shared` has the services that all of them use. A component adds its own
-//! state and the few components that it calls. A command without state is a function.
+//! [`LockService`] builds the components and dispatches commands to them. `Shared` has the services that all components use.
 
 mod call;
 mod clock;

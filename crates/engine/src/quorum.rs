@@ -1,4 +1,4 @@
-//! What only a quorum needs: routing a client's own commands on lock keys.
+//! Routes and replicates a client's ordinary Redis commands on lock keys when the upstream is a quorum of masters.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub struct QuorumWrites {
 }
 
 impl QuorumWrites {
-    /// Where a command on the lock keys `keys` runs, or the error line for its client.
+    /// Decides on which masters a command on the lock keys `keys` runs. The error is the reply line for the client.
     pub async fn route<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
@@ -46,12 +46,12 @@ impl QuorumWrites {
             return Err(LockError::AuditBlocked.to_string());
         }
         let reply = self.shared.store.client_keys().broadcast(caller, keys, command, ignored).await;
-        // Waiters need not wait for a change notification.
+        // Recheck the keys now, so that their waiters need not wait for a change notification.
         keys.iter().for_each(|key| self.queues.recheck_key(key));
         reply.map_err(error_reply)
     }
 
-    /// Copies the effect of a command that ran on the first master to the others.
+    /// Copies the effect of a command from the master that holds the quorum's data to the other masters.
     pub async fn replicate<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
@@ -64,7 +64,7 @@ impl QuorumWrites {
         outcome.map_err(error_reply)
     }
 
-    /// Updates the key history with the values that a write has left on several masters.
+    /// Records the values that a client's write has left in `keys` on the masters, for later quorum decisions.
     pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
         self.shared.store.client_keys().record_key_history(masters, keys).await;
     }

@@ -20,7 +20,7 @@ use crate::tasks::BackgroundTasks;
 /// Renewed locks may use this multiple of the memory limit for waiting calls.
 pub const RENEWAL_MEMORY_FACTOR: u64 = 16;
 
-/// The bottom layer of a node. None of its parts refers to a component that holds it.
+/// The services that all components of a node share. No service refers back to a component.
 pub struct Shared {
     pub clock: Clock,
     pub settings: Arc<LockSettings>,
@@ -87,7 +87,7 @@ impl Shared {
         self.events.audit().is_some_and(|audit| audit.should_refuse())
     }
 
-    /// The figures that this node announces to its peers.
+    /// The statistics and fence state that this node sends in its heartbeats.
     pub fn load(&self) -> Load {
         let (fence_offset_us, fence) = (self.store.fences().ahead_us(), self.store.fences().max_fence());
         let (waiters, locks) = (self.shards.waiting(), self.keepalives.count() as u64);

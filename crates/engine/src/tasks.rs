@@ -10,10 +10,8 @@ use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::BoxedTask;
 use tokio::sync::Notify;
 
-/// A future that continues as a background task if it is dropped. A sent script may grant a lock, so its reply must always be processed. No
-/// task is spawned while the caller awaits it.
-///
-/// Must be polled and dropped inside a `LocalSet`.
+/// A future that continues as a background task if it is dropped before it completes. Used for scripts that may grant a lock, whose reply
+/// must be processed even if the client is gone. Must be polled and dropped inside a `LocalSet`.
 pub struct Detached<T: 'static> {
     work: Option<Pin<Box<dyn Future<Output = T>>>>,
     tasks: Arc<BackgroundTasks>,
@@ -30,7 +28,7 @@ impl<T: 'static> Future for Detached<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        // Taken out during the poll, so that a future that panics is not resumed in the background.
+        // Take the future out while polling it, so that `drop` does not resume it in the background after a panic.
         let Some(mut work) = self.work.take() else { return Poll::Pending };
         let ready = work.as_mut().poll(cx);
         if ready.is_pending() {
@@ -60,7 +58,7 @@ pub struct BackgroundTasks {
 pub struct BackgroundTaskGuard(Arc<BackgroundTasks>);
 
 impl BackgroundTasks {
-    /// Runs `work` on the current `LocalSet`. It counts from now, not from its first poll.
+    /// Spawns `work` on the current `LocalSet`. The task counts as running immediately, even before its first poll.
     pub fn spawn(self: &Arc<Self>, work: BoxedTask<'static>) {
         let task_guard = self.begin();
         tokio::task::spawn_local(work.map(move |()| drop(task_guard)));

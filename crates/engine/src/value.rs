@@ -13,8 +13,8 @@ pub fn to_observation(store: &Store, held: HeldLock) -> ObservedLock {
     ObservedLock { local_call, owner, value: held.value, remaining_ms: held.left_ms }
 }
 
-/// The holder named in a lock value. `None` for an unconfirmed claim, and for a provisional hold of ACQUIREALL, which is undone before its
-/// owner waits again.
+/// The holder named in a lock value. `None` if the lock is only reserved for a waiter. Also `None` for a provisional hold of
+/// `LOCK.ACQUIREALL`, which cannot cause a deadlock because it is released before its owner waits again.
 pub fn held_by(value: &[u8]) -> Option<HeldBy> {
     match LockValue::parse(value) {
         Some(fields) if fields.is_claim || fields.is_provisional() => None,

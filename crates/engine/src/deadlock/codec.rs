@@ -1,4 +1,4 @@
-//! Encodes waits, holds and edges as the argument lists of peer RPCs.
+//! Encodes the parts of the wait-for graph as arguments of RPCs between nodes.
 
 use std::sync::Arc;
 
@@ -7,33 +7,32 @@ use lockgate_core::locks::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, W
 
 use crate::peers::{Args, RESPONSE_BYTES_MAX, number_arg, parse_number, take_bytes};
 
-/// RPC: returns the waits that block the release of some holds.
+/// Asks a peer which of its waiting calls keep the given locks from being released.
 pub const BLOCKING_WAITS: &str = "holds";
-/// RPC: returns the keys that an owner may hold.
+/// Asks a peer for the keys that an owner may hold.
 pub const LOCKS_OF_OWNER: &str = "locks";
-/// RPC: asks the peer to verify that a wait is a deadlock victim. Returns 1, or 0 if the wait has ended.
+/// Asks a peer to verify that one of its waiting calls is a deadlock victim. The response is 1, or 0 if the call no longer waits.
 pub const SUSPECT: &str = "suspect";
-/// RPC: returns the edges of the peer's wait-for graph.
+/// Asks a peer for the edges of its wait-for graph.
 pub const WAIT_EDGES: &str = "waits";
 
-/// Most holds in one request.
 pub const HOLDS_MAX: usize = 1024;
-/// Most bytes of names in one request.
+/// Limit on the total size of the key names and holder names in one RPC request.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
 
-/// A node's response to a query about holds.
+/// A node's answer to "which of your waiting calls keep these locks from being released?"
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct BlockingWaits {
     /// The waits that block the release of the holds, and their transitive dependencies.
     pub links: Vec<WaitEdge>,
-    /// The node's connections that took the holds, whether blocked or not.
+    /// Each queried hold that was acquired through the responding node, with the ID of the acquiring connection.
     pub claims: Vec<(Hold, u64)>,
 }
 
 /// One edge of `LOCK.GRAPH`: the waiter, the key, its holder and the wait in ms.
 pub type Edge = [Vec<u8>; 4];
 
-/// The tag of each kind of entry in [`BlockingWaits::links`].
+/// The wire tag for each kind of edge in the wait-for graph.
 const DEPENDENCY_TAGS: [(DependencyKind, &[u8]); 4] = [
     (DependencyKind::OwnerWaits, b"owner"),
     (DependencyKind::SetNxConnection, b"took"),
@@ -75,7 +74,7 @@ fn read_key<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<LockKey> {
     Some(LockKey::from_shared_name(parse_number(args.next()?)?, args.next()?.into()))
 }
 
-/// The outer `None` means malformed input.
+/// Returns `None` for malformed input, and `Some(None)` if the holder is unknown.
 fn read_holder<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option<HeldBy>> {
     let (kind, name) = (args.next()?, args.next()?);
     let (first, second) = (number(args)?, number(args)?);

@@ -18,15 +18,15 @@ use crate::settings::DeadlockMode;
 use crate::shared::Shared;
 
 const HISTORY_MAX: usize = 100;
-/// RPC arguments per deadlock (time, cycle, victim, policy), and per edge.
+/// A deadlock has four fields (time, cycle, victim, policy), and so has an edge of the wait-for graph.
 const ARGS_PER_ROW: usize = 4;
 
-/// RPC: returns up to this many recent deadlocks.
+/// Asks a peer for its most recent deadlocks. The argument limits their number.
 const HISTORY: &str = "deadlocks";
 
-/// The deadlocks that were broken on this node, and the reports that merge those of all nodes.
+/// Remembers this node's recent deadlocks, and builds the `LOCK.DEADLOCKS` and `LOCK.GRAPH` replies for all nodes.
 pub struct DeadlockHistory {
-    /// Newest first, each as its RPC arguments.
+    /// Recent deadlocks, newest first, already encoded as RPC fields.
     history: Mutex<VecDeque<[Vec<u8>; ARGS_PER_ROW]>>,
     shared: Arc<Shared>,
     deadlocks: Arc<Deadlocks>,
@@ -64,14 +64,14 @@ impl DeadlockHistory {
         self.merge_rows(local, request, ["waiter", "resource", "holder", "waited"], 3, usize::MAX).await
     }
 
-    /// `LOCK.DEADLOCKS`: the newest first.
+    /// Builds the `LOCK.DEADLOCKS` reply, newest deadlock first.
     pub async fn history_reply(&self, count: Option<u64>) -> LockReply {
         let max = count.map_or(HISTORY_MAX, |count| usize::try_from(count).unwrap_or(HISTORY_MAX)).min(HISTORY_MAX);
         let (local, request) = (self.encode_history(max), Request::new(HISTORY, [number_arg(max)]));
         self.merge_rows(local, request, ["when", "cycle", "victim", "policy"], 0, max).await
     }
 
-    /// Up to `max` of the `local` rows and those that the peers return, in descending order of the number in `sort_column`.
+    /// Merges the `local` rows with the peers' rows, sorts them by `sort_column` in descending order, and returns the first `max`.
     async fn merge_rows(
         &self,
         local: Args,

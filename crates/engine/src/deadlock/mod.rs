@@ -1,8 +1,8 @@
-//! Deadlock state: this node's waits, the holders that they wait for, and the history. `search` finds cycles across nodes and aborts one
-//! call in each.
+//! This node's wait-for graph: its waiting calls and the holders that they wait for. `search` finds cycles across nodes and aborts one call
+//! in each.
 //!
-//! Calls register their own waits, and holders come from the values that attempts and the watch link see. Both are only hints. Before a
-//! call is aborted, every wait is verified on its node and every key is read, twice.
+//! The graph is only a hint, because its holders come from earlier reads of the keys. Before a call is aborted, every wait in the cycle is
+//! verified on its node and every key is read, twice.
 
 mod codec;
 mod history;
@@ -31,24 +31,23 @@ use crate::shared::Shared;
 use crate::value::held_by;
 use codec::{BlockingWaits, Edge, write_edges, write_keys};
 
-/// Most calls queued for a search. Further ones are covered by the next periodic search.
+/// Limit on the calls queued for an immediate deadlock search. The next periodic search covers the rest.
 const SUSPECTS_MAX: usize = 4096;
-/// Most locks of one owner that a node reports for the `fewest_locks` policy.
+/// A node reports at most this many locks of one owner for the `fewest_locks` victim policy.
 const COUNTED_LOCKS_MAX: usize = 128;
-/// Most waits that one node reports.
+/// A node contributes at most this many waits to `LOCK.GRAPH`.
 const REPORTED_WAITS_MAX: usize = 10_000;
 
-/// This node's wait-for graph, and the waits from which a search must start.
+/// This node's wait-for graph, and the waiting calls that are queued for a deadlock search.
 pub struct Deadlocks {
     policy: Mutex<(DeadlockMode, VictimPolicy)>,
-    /// Whether the mode is `Off`, readable without the mutex.
+    /// Whether deadlock detection is off. Readable without locking `policy`.
     is_off: AtomicBool,
     counts_locks: AtomicBool,
     graph: Mutex<WaitGraph>,
     /// The number of waits in `graph`. Lets uncontended grants skip its mutex.
     wait_count: AtomicUsize,
     suspects: Mutex<FastSet<CallId>>,
-    /// Wakes the search task.
     notify: Notify,
     shared: Arc<Shared>,
 }
@@ -88,7 +87,8 @@ impl Deadlocks {
         self.counts_locks.load(Ordering::Relaxed)
     }
 
-    /// The hold `id` was taken over `connection` and is already in the registry, where later waiters look it up.
+    /// Records in the wait-for graph that `connection` acquired the hold `id`. The hold must already be in the hold registry, where later
+    /// waiters look it up.
     pub fn record_hold_connection(&self, key: &LockKey, id: HoldId, connection: u64) {
         if self.wait_count.load(Ordering::SeqCst) == 0 {
             return;
@@ -106,7 +106,7 @@ impl Deadlocks {
         (!self.is_off()).then(|| PipelinedReleases { deadlocks: self.clone(), connection, releases, published_count })
     }
 
-    /// Adds a wait to the graph. The call's attempt found `value` in the key at `arrival_us` (upstream clock).
+    /// Adds a waiting call to the graph. Its acquire attempt found `value` in the key at `arrival_us`, by the upstream's clock.
     pub fn register_wait(
         self: &Arc<Self>,
         request: &AcquireRequest,
@@ -152,11 +152,11 @@ impl Deadlocks {
         }
     }
 
-    /// Records who holds `key`; `true` if that is a change. The watch link's value wins over `value`, because a script's reply can be older
-    /// and every later change will be reported.
+    /// Records who holds `key`, and returns whether the holder changed. The value that the watch link last saw overrides `value`: a
+    /// script's reply can be older, and the watch link reports every later change.
     ///
-    /// Both that value and the holder's connection are read under the graph's lock. Otherwise another worker could record newer ones in
-    /// between, and nothing would correct the overwritten edge while the lock stays held.
+    /// The watched value and the holder's connection are read while the graph is locked. Otherwise this call could overwrite another
+    /// worker's newer edge, and nothing would correct the edge until the lock is released.
     fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
         let observed = self.last_observed(key);
         let observed = observed.as_deref().filter(|_| value.is_none() || !injected_bug("prefer-stale-script-holder"));
@@ -175,8 +175,8 @@ impl Deadlocks {
         self.shared.holds.by_owner.list(owner, COUNTED_LOCKS_MAX).into_iter().map(|hold| hold.key).collect()
     }
 
-    /// Schedules a search from waits that may have closed a cycle. A call that no local call waits for is skipped: any cycle through it is
-    /// found by the nodes that wait for it.
+    /// Schedules a deadlock search from each of `calls`. Skips a call that no other local call waits for: if it is in a cycle, the node
+    /// that waits for it finds that cycle.
     fn schedule_deadlock_search(&self, calls: impl IntoIterator<Item = CallId>) {
         let mut graph = self.graph.lock();
         let is_alone = self.shared.membership.is_alone();
@@ -205,7 +205,7 @@ impl Deadlocks {
         waits
     }
 
-    /// The local waits that block the release of `holds`, and the local connections that took them.
+    /// Finds the local waiting calls that keep `holds` from being released, and the local connections that acquired `holds`.
     pub fn waits_blocking(&self, holds: &[Hold]) -> BlockingWaits {
         let connection = |hold: &Hold| self.shared.holds.by_key.connection(&hold.key, &hold.holder);
         let links = self.graph.lock().hold_dependencies(holds, connection);
@@ -215,8 +215,8 @@ impl Deadlocks {
         BlockingWaits { links: links.collect(), claims: claims.collect() }
     }
 
-    /// Updates the wait's priority. Returns `None` if its call has been answered, since the graph keeps a wait until the client gets the
-    /// reply.
+    /// Returns `report` with the waiter's current priority, or `None` if the call no longer waits. The graph lags behind the queue: it
+    /// keeps a wait until the client gets its reply.
     pub fn refresh_wait(&self, mut report: WaitReport) -> Option<WaitReport> {
         report.wait.level = self.level_and_wait_ms(&report.wait, self.shared.now())?.0;
         Some(report)
@@ -226,7 +226,7 @@ impl Deadlocks {
         self.shared.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, now)).flatten()
     }
 
-    /// Whether this node is about to undo the hold.
+    /// Whether this node is about to release `hold` to undo its grant.
     fn is_being_undone(&self, hold: &Hold) -> bool {
         let predicate = |value: &[u8]| held_by(value).as_ref() == Some(&hold.holder);
         self.shared.shards.read(&hold.key, |queue| queue.is_undoing_matching(predicate)).unwrap_or(false)
@@ -271,12 +271,11 @@ pub struct PipelinedReleases {
     deadlocks: Arc<Deadlocks>,
     connection: u64,
     releases: Vec<(LockKey, OwnerId)>,
-    /// How many of `releases` are in the graph.
     published_count: usize,
 }
 
 impl PipelinedReleases {
-    /// Adds a release, which takes effect at the next [`Self::publish`].
+    /// Buffers a release. The wait-for graph gets it at the next [`Self::add_to_wait_graph`].
     pub fn add(&mut self, key: LockKey, owner: OwnerId) {
         self.releases.push((key, owner));
     }

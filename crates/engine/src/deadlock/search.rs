@@ -1,10 +1,10 @@
 //! Finds wait cycles across nodes and aborts one call in each.
 //!
-//! A search starts from a wait that may have closed a cycle, and queries the nodes in rounds. Each node reports the waits that block a
-//! hold's release, as far as it can follow them locally, so a cycle takes one round per node crossing. Only waits of lock holders are
-//! reported. Then every key of the cycle is read. The whole pass runs twice: if both passes agree, all edges existed together between them.
+//! A search starts from a waiting call and queries the nodes in rounds. Each node reports its waiting calls that keep a given lock from
+//! being released, so a cycle takes one round each time it crosses nodes. Then every key of the cycle is read. The search runs twice: if
+//! both runs find the cycle, all its edges existed at the same time.
 //!
-//! The victim is a function of the cycle. Only its own node aborts it; other nodes ask that node to verify the cycle.
+//! All nodes choose the same victim for a cycle. Only the victim's node aborts it; other nodes ask that node to verify the cycle.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,15 +27,15 @@ use crate::peers::{RESPONSE_TIMEOUT, Request, number_arg};
 use crate::shared::Shared;
 use crate::value::held_by;
 
-/// The interval between periodic searches from new waits, in ms. They find cycles whose parts are on different nodes.
+/// How often a deadlock search starts from the new waits. These periodic searches find cycles that span nodes.
 const SEARCH_INTERVAL_MS: u64 = 200;
-/// Every nth periodic search starts from all waits.
+/// One in this many periodic deadlock searches starts from all waits, not only from the new ones.
 const FULL_SEARCH_EVERY: u64 = 25;
-/// The pause between the two passes, in ms, which lets an imminent release complete.
+/// The pause between finding a cycle and confirming it, which lets an imminent release complete.
 const CONFIRM_AFTER_MS: u64 = 40;
-/// Most RPC rounds per pass. A cycle that crosses nodes more often is not found.
+/// Limit on the RPC rounds of one deadlock search. A cycle that crosses nodes more often is not found.
 const ROUNDS_MAX: usize = 64;
-/// Most cycles per pass. The rest are left to the next search.
+/// One deadlock search finds at most this many cycles, and leaves the rest to the next search.
 const CYCLES_MAX: usize = 64;
 const READ_BATCH_SIZE: usize = 64;
 
@@ -106,7 +106,7 @@ impl DeadlockSearch<'_> {
         starts.iter().for_each(|call| graph.mark_changed(*call));
     }
 
-    /// Finds the cycles through the local waits `starts`, from freshly queried state.
+    /// Queries all nodes afresh, and finds the cycles that contain one of the local calls in `starts`.
     async fn run_search_pass(&self, starts: &FastSet<CallId>) -> SearchPass {
         let is_alone = self.shared.membership.is_alone();
         let starts: Vec<WaitReport> = {
@@ -141,7 +141,7 @@ impl DeadlockSearch<'_> {
         SearchPass { cycles, is_partial }
     }
 
-    /// Collects everything that `starts` depend on, directly or indirectly. The flag is `true` if a node did not respond.
+    /// Builds the part of the cross-node wait-for graph that is reachable from `starts`. Also returns whether a node failed to respond.
     async fn collect_wait_graph(&self, starts: &[WaitReport]) -> (MergedWaitGraph, bool) {
         let mut merged = MergedWaitGraph::default();
         let (mut queried, mut silent) = (FastSet::default(), Vec::new());
@@ -229,8 +229,8 @@ impl DeadlockSearch<'_> {
         has_ended.then_some(call)
     }
 
-    /// Counts the locks of each owner in `cycle` on all nodes, verifying each upstream. Returns `None` if a node did not respond, because
-    /// nodes that did reach it would choose another victim. Later searches retry until it responds or is declared dead.
+    /// Counts the locks of each owner in `cycle` on all nodes, and verifies each lock upstream. Returns `None` if a peer did not respond:
+    /// with incomplete counts, nodes could choose different victims. Later searches retry until the peer responds or is declared dead.
     async fn count_locks(&self, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
         let Shared { store, rpc, holds, .. } = self.shared;
         let (service, mut locks) = (|key: &LockKey| self.router.service_caller(key.db), FastMap::default());

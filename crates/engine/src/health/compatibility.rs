@@ -1,5 +1,4 @@
-//! Tracks whether the upstream can support locks, as seen by the watch link. If it cannot, calls that need Lockgate's own links fail
-//! immediately instead of waiting.
+//! Tracks whether the upstream can support locks, as seen by the watch link. If it cannot, lock calls fail immediately instead of waiting.
 
 use lockgate_upstream::connect::incompatibility::Incompatibility;
 use tokio::sync::watch;
@@ -26,7 +25,7 @@ impl Compatibility {
         worst(&self.0.borrow()).cloned()
     }
 
-    /// Whether no incompatibility is known. Individual failures are logged only then.
+    /// Whether no incompatibility is known. While one is known, callers do not log the individual failures that it causes.
     pub fn is_compatible(&self) -> bool {
         worst(&self.0.borrow()).is_none()
     }

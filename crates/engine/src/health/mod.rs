@@ -50,7 +50,7 @@ impl UpstreamHealth {
         self.upstream_report().with_certificates(&deciding_periods(&self.health.validity_periods(), now_s), now_s)
     }
 
-    /// The upstream's health from cached data. Also keeps the server's details refreshed for the next minute.
+    /// Reports the upstream's health from cached data. Also keeps the cached `INFO` data refreshed for the next minute.
     pub fn upstream_report(&self) -> HealthReport {
         let now = self.shared.now();
         let Some(list) = self.probed_masters.get() else {
@@ -69,7 +69,7 @@ impl UpstreamHealth {
         combine_reports(list.distribution, masters, &problems, self.incompatibility_reason(), self.health.pool())
     }
 
-    /// Why a single master cannot grant locks although it replies.
+    /// Why the upstream cannot grant locks although it replies. Applies to an upstream with a single master.
     pub fn unusable_reason(&self) -> Option<String> {
         self.incompatibility_reason().or_else(|| self.health.servers().into_iter().find_map(|server| server.rejection))
     }
@@ -86,7 +86,7 @@ impl UpstreamHealth {
         Rc::new(prober).run(topology, &self.probed_masters).await;
     }
 
-    /// Each server's circuit breaker, with its part of `report`.
+    /// Pairs each server's circuit breaker status with that server's part of `report`.
     pub fn health_by_server<'a>(&self, report: &'a HealthReport) -> Vec<(ServerStatus, &'a HealthReport)> {
         let servers = self.health.servers().into_iter();
         servers.filter_map(|server| report.for_server(&server.server).map(|report| (server, report))).collect()
@@ -120,7 +120,7 @@ impl UpstreamHealth {
         self.shared.events.emit_system_event(&SystemEvent::Breaker { upstream: server, state, reason: why }, at_ms);
     }
 
-    /// `LOCK.HEALTH`
+    /// Builds the `LOCK.HEALTH` reply.
     pub(crate) async fn health_reply(&self) -> LockReply {
         let report = self.fresh_health_report().await;
         let mut fields = score_fields(&report);
@@ -135,7 +135,7 @@ impl UpstreamHealth {
         self.shared.compatibility.incompatibility().map(|incompatibility| incompatibility.to_string())
     }
 
-    /// Checks the votes of `masters` whenever health is requested, until dropped. `addresses` are in the same order.
+    /// Checks which quorum `masters` can vote, each time a health report asks. Runs until dropped. `addresses[i]` belongs to `masters[i]`.
     pub async fn check_votes<C: Caller>(&self, masters: &[C], addresses: &[String], db: Db) {
         let checks = self.probed_masters.votes();
         loop {
@@ -193,7 +193,7 @@ fn measurement_fields(report: &HealthReport) -> Vec<(&'static str, LockReply)> {
 fn problem(vote: Eligibility) -> Option<VoteProblem> {
     match vote {
         Eligibility::Guarded { left_ms, new_run } => Some(VoteProblem::Guarded { left_ms, is_new: new_run.is_some() }),
-        // Without credentials in the URL, locks are taken as the clients' users.
+        // Not a problem: if the upstream URL has no credentials, locks are acquired with the clients' credentials.
         Eligibility::Refusing(line) if ErrorKind::of(line.as_bytes()) == ErrorKind::Unauthenticated => None,
         Eligibility::Refusing(line) => Some(VoteProblem::Refusing(line)),
         // The health probe of each master reports whether it answers.

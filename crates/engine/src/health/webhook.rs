@@ -11,11 +11,11 @@ use super::UpstreamHealth;
 use super::webhook_client::post;
 use crate::shared::Shared;
 
-/// The pause after a request, during which the next batch builds up. It doubles after each failure.
+/// The pause after each webhook request, during which the next batch builds up. It doubles after each failure.
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Posts events until dropped.
+/// Posts lock and system events to `webhook` in batches, until the future is dropped.
 pub async fn post_events(shared: &Shared, webhook: &Webhook) {
     static FAILED: LogRateLimiter = LogRateLimiter::new();
     let outbox = shared.events.webhook_outbox();

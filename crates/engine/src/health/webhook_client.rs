@@ -21,7 +21,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(5);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of `HTTP/1.1 200`.
 const STATUS_PREFIX_BYTES: usize = 12;
-/// A silent server is logged like a socket whose read timeout has passed.
+/// The OS error code that is logged when a webhook times out. A socket read timeout gives the same code.
 const EAGAIN: i32 = if cfg!(target_os = "linux") { 11 } else { 35 };
 
 /// Posts `body` to `webhook`. The error describes the failure.
@@ -36,7 +36,7 @@ pub async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the HTTP status code. It counts even if the rest of the response is malformed or missing.
+/// Returns the HTTP status code, even if the rest of the response is malformed or missing.
 async fn send_request(webhook: &Webhook, body: &str) -> io::Result<u16> {
     let request = build_request(webhook, body).map_err(io::Error::other)?;
     let mut transport = connect(webhook).await?;
@@ -81,7 +81,7 @@ fn build_request(webhook: &Webhook, body: &str) -> hyper::http::Result<hyper::Re
 async fn connect(webhook: &Webhook) -> io::Result<Transport> {
     let (host, port, is_tls) = (webhook.host.clone(), webhook.port, webhook.is_tls);
     let (sender, receiver) = oneshot::channel();
-    // Resolving the name and reloading the system's CA certificates block. Shutdown would wait for the runtime's blocking pool.
+    // DNS lookup and loading CA certificates block. They get their own thread, because shutdown would wait for `spawn_blocking`.
     std::thread::Builder::new().name("webhook".to_owned()).spawn(move || {
         let tls = is_tls.then(|| ClientTls::load(&UpstreamTlsConfig::default()).map_err(io::Error::other));
         drop(sender.send(((host, port).to_socket_addrs(), tls)));

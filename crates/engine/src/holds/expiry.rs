@@ -15,11 +15,11 @@ use crate::peers::parse_number;
 use crate::shared::Shared;
 use crate::value::fence_of;
 
-/// Least time between scans for locks that predate a subscriber, in ms. Every dashboard reload is a new subscriber.
+/// Minimum time between scans for existing locks. Each new event subscriber triggers a scan, and so does every dashboard reload.
 const SCAN_INTERVAL_MIN_MS: u64 = 30_000;
-/// Roughly how many keys one scan step examines.
+/// The `COUNT` argument of each `SCAN` for existing locks.
 const SCAN_COUNT: u64 = 1000;
-/// Each scan step is followed by a pause of this multiple of its duration.
+/// After each `SCAN` request, the scan pauses this many times as long as the request took.
 const SCAN_PAUSE_FACTOR: u32 = 4;
 
 /// Reads locks around the end of their leases, and reports those that expire.
@@ -61,7 +61,7 @@ impl ExpiryWatcher<'_> {
         }
     }
 
-    /// Several masters are not scanned.
+    /// Scans the upstream for held locks and tracks their leases. Does nothing on a cluster or a quorum.
     async fn track_existing_locks(&self) {
         let (Shared { store, settings, .. }, db) = (self.shared, self.router.default_db());
         let service = self.router.service_caller(db);
@@ -81,7 +81,7 @@ impl ExpiryWatcher<'_> {
 
     fn track(&self, key: &LockKey, HeldLock { value, left_ms }: &HeldLock, read_at: MonotonicTime) {
         let Some(left_ms) = left_ms else { return };
-        // An existing entry is newer than the scan.
+        // A lease that is already tracked is more recent than the scan's result, so keep it.
         if !self.shared.holds.by_expiry.contains(key) && self.should_report_expiry(LockValue::parse(value).as_ref()) {
             self.shared.holds.by_expiry.insert(key, owner_of(value), fence_of(value), read_at.plus_ms(*left_ms));
         }
@@ -101,7 +101,8 @@ impl ExpiryWatcher<'_> {
     /// Reads a lock whose check is due, and either schedules the next check or reports the expiry.
     async fn check_lease(&self, lease: Lease) {
         let (Lease { key, owner, fence, .. }, store) = (&lease, &self.shared.store);
-        // Count the lease from the request. Counted from a slow reply, the next check would miss the lock and assume a release.
+        // Measure the remaining lease from the send time. If it were measured from a slow reply, the next check would come after the expiry
+        // and mistake it for a release.
         let sent_at = self.shared.now();
         let Ok(held) = store.read_holder(&self.router.service_caller(key.db), key, true).await else {
             self.shared.holds.by_expiry.replace(&lease, None);
@@ -114,7 +115,7 @@ impl ExpiryWatcher<'_> {
         match held {
             Some(HeldLock { left_ms, value }) if is_same_hold => {
                 let fields = LockValue::parse(&value);
-                // The holder may have repeated the call on another node, which then tracks the lease.
+                // The holder may have reacquired the lock through another node, which then tracks the lease.
                 let is_ours = fields.is_none() || self.should_report_expiry(fields.as_ref());
                 let next = left_ms.filter(|_| is_ours).map(|left_ms| Lease {
                     expires_at: sent_at.plus_ms(left_ms.max(1)),

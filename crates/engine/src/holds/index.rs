@@ -1,4 +1,4 @@
-//! Holds grouped by who they count for: an owner or a user.
+//! Indexes held locks by their owner or by their user.
 
 use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,9 +7,9 @@ use lockgate_core::domain::{FastMap, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::{HeldBy, Hold};
 use parking_lot::{Mutex, MutexGuard};
 
-/// An index of this size accepts no more evictable entries.
+/// An index with this many holds rejects new ones that have an eviction time.
 const ENTRIES_MAX: usize = 200_000;
-/// Least time between two sweeps of a full index, in ms.
+/// Minimum time between two sweeps of a full index for evictable holds.
 const SWEEP_EVERY_MS: u64 = 1000;
 
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl<N> Default for HolderIndex<N> {
 }
 
 impl<N: Clone + Eq + Hash> HolderIndex<N> {
-    /// Adds a hold. Without `evict_after` it is always accepted and stays until removed, so the caller must bound such entries.
+    /// Adds a hold. A hold without `evict_after` is always accepted and never evicted, so the caller must limit their number.
     pub fn insert(&self, name: &N, key: &LockKey, by: HeldBy, evict_after: Option<MonotonicTime>, now: MonotonicTime) {
         let mut groups = self.groups.lock();
         if evict_after.is_some() && !groups.make_room(now) {
@@ -101,7 +101,8 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
         holds.map(|(key, hold)| Hold { key: key.clone(), holder: hold.by.clone() }).collect()
     }
 
-    /// Calls `read` with the number of holds of `name` and a membership test, both from the same instant.
+    /// Calls `read` with the number of locks that `name` holds, and a function that tests whether `name` holds a key. Both see one
+    /// snapshot.
     pub fn read<T>(&self, name: &N, read: impl FnOnce(usize, &dyn Fn(&LockKey) -> bool) -> T) -> T {
         let groups = self.groups.lock();
         let holds = groups.by_name.get(name);

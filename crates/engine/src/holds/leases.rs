@@ -7,14 +7,14 @@ use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Most tracked leases. Further ones produce no expiry event.
+/// Leases beyond this number are not tracked and produce no expiry event.
 const LEASES_MAX: usize = 65_536;
-/// The longest delay between a key's expiry and its removal upstream, in ms.
+/// The longest that the upstream is assumed to keep a key after its TTL ends.
 const EXPIRY_DELAY_MS: u64 = 5;
-/// A lock that is still held this many ms before its end counts as expiring. One that is gone by then was released.
+/// A lock is read this long before its lease ends. If it is still held, it is about to expire. If it is gone, it was released.
 const FINAL_READ_LEAD_MS: u64 = 25;
-/// How long before its estimated expiry a lock is first read, in ms. This corrects the estimate after a slow grant, and drops most `SET NX`
-/// locks that `DEL` or a script has freed.
+/// A lock is first read this long before its estimated expiry. The read corrects the estimate, and weeds out most `SET NX` locks that were
+/// already deleted.
 const EARLY_READ_LEAD_MS: u64 = 2000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Lease {
     pub next_check: LeaseCheck,
 }
 
-/// When a lease is next read, relative to its expiry.
+/// When a tracked lock is next read from the upstream, relative to its expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseCheck {
     Early,
@@ -72,7 +72,7 @@ impl DueLeases {
 #[derive(Debug, Default)]
 pub struct Leases {
     schedule: Mutex<DueLeases>,
-    /// Notified when a lease becomes the first one due.
+    /// Notified when a lease moves to the front of the schedule.
     pub(super) earliest_changed: Notify,
 }
 
@@ -88,7 +88,7 @@ impl Leases {
         self.schedule.lock().remove(key)
     }
 
-    /// Moves the expiry to `until` if that is earlier. A later expiry is found when the lock is next read.
+    /// Records an extension that shortens the lease to `until`. A longer lease is noticed when the lock is next read.
     pub fn on_extended(&self, key: &LockKey, until: MonotonicTime) {
         let mut schedule = self.schedule.lock();
         let Some(mut lease) = schedule.remove(key) else { return };

@@ -29,15 +29,15 @@ use table::{HoldTable, RecordedHold};
 
 pub struct Holds {
     pub by_key: HoldTable,
-    /// Filled while the deadlock victim policy is `fewest_locks`.
+    /// Holds by owner. Filled only while the deadlock victim policy is `fewest_locks`.
     pub by_owner: HolderIndex<OwnerId>,
-    /// Filled for users that have `max_locks`, which also bounds it.
+    /// Holds by user. Filled only for users that have a `max_locks` limit, which bounds the index's size.
     pub by_user: HolderIndex<Arc<[u8]>>,
-    /// Filled while events have a subscriber or an audit log.
+    /// Leases to check for expiry. Filled only while events have a subscriber or an audit log.
     pub by_expiry: Leases,
     /// Holds that began on this node, plus holds that began elsewhere and ended here.
     begun: AtomicU64,
-    /// How many of those were released or transferred.
+    /// The number of holds that were released or transferred through this node.
     released: AtomicU64,
     clock: Clock,
     settings: Arc<LockSettings>,
@@ -48,7 +48,7 @@ pub struct Holds {
 pub enum HoldEnd {
     /// The hold may have ended earlier.
     Unconfirmed,
-    /// The upstream confirms that it was held until now. `since_ms` is its start as Unix time, if the value says.
+    /// The upstream confirms that the lock was held until now. `since_ms` is the Unix time of the grant, if the lock value contains it.
     Confirmed { since_ms: Option<u64> },
 }
 
@@ -66,7 +66,7 @@ impl Holds {
         self.released.load(Ordering::Relaxed)
     }
 
-    /// Records a grant, new or repeated.
+    /// Records a new grant or a reacquisition by the holder.
     pub fn record_begin(
         &self,
         key: &LockKey,
@@ -80,8 +80,8 @@ impl Holds {
         }
     }
 
-    /// Records a release and returns how long the lock was held in µs, if known. A hold that began elsewhere is counted as begun
-    /// now, so that releases never outnumber holds.
+    /// Records a release and returns how long the lock was held in µs, if known. A hold that another node granted is also counted as
+    /// started, so that releases never outnumber holds.
     pub fn record_hold_end(&self, key: &LockKey, ended: HoldEnd) -> Option<u64> {
         let now = self.clock.now();
         let us = match (self.by_key.record_end(key, now), ended) {
@@ -99,7 +99,7 @@ impl Holds {
         us
     }
 
-    /// The hold is known to be over, so it stops counting for any user, and for `owner`.
+    /// Removes an ended hold from the per-user index, and from the index of `owner`.
     pub fn unindex(&self, key: &LockKey, owner: Option<&OwnerId>) {
         self.by_user.remove_key(key);
         if let Some(owner) = owner {
@@ -111,7 +111,7 @@ impl Holds {
     pub fn remaining_hold_ms(&self, key: &LockKey, user: &[u8], value: &[u8]) -> Option<u64> {
         let max_hold_ms = self.settings.hold_max_ms(key, user)?;
         let now = self.clock.now();
-        // A `SET NX` value has no timestamp, so only the granting node knows its start.
+        // A `SET NX` value has no timestamp, so only the granting node knows when the hold began.
         let since_ms = match LockValue::parse(value) {
             Some(fields) => fields.acquired_at_ms,
             None => self.clock.unix_ms_at(self.by_key.since(key, now)?),

@@ -9,13 +9,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// Enough shards that workers rarely contend.
 const SHARDS: usize = 32;
-/// Most records in one shard; 43 MB in all. Further grants are not recorded.
+/// A full shard records no further grants. All shards together use at most 43 MB.
 const HOLDS_MAX: usize = 28_672;
-/// Most records in one shard that a sweep keeps only for their connection.
+/// Limit on the ended holds that a shard keeps only to remember which connection acquired them.
 const LINGERING_MAX: usize = 2048;
-/// Least time between two sweeps of a full shard, in ms.
+/// Minimum time between two sweeps of a full shard for expired holds.
 const SWEEP_EVERY_MS: u64 = 1000;
-/// From this size on, a shard is swept whenever it has doubled.
+/// A shard with at least this many records is swept for expired holds whenever it has doubled in size.
 const SWEEP_THRESHOLD: usize = 64;
 
 /// Distinguishes the holds of one key: the fence, or a hash of the value of a `SET NX`.
@@ -23,20 +23,18 @@ const SWEEP_THRESHOLD: usize = 64;
 pub struct HoldId(u64);
 
 impl HoldId {
-    /// Fences are below 2^53, so they never have this bit.
+    /// Marks the ID of a `SET NX` hold. Fences are below 2^53, so they never have this bit.
     const PLAIN: u64 = 1 << 63;
 
-    /// A hold granted by `LOCK.*`.
+    /// The ID of a hold that a `LOCK.*` command acquired.
     pub fn fenced(fence: Fence) -> Self {
         HoldId(fence.0)
     }
 
-    /// A hold taken by `SET NX`.
     pub fn plain(value: &[u8]) -> Self {
         HoldId(fingerprint(value) | Self::PLAIN)
     }
 
-    /// The hold that a key's value describes.
     pub fn of(by: &HeldBy) -> Self {
         match by {
             HeldBy::Owner { fence, .. } => HoldId::fenced(*fence),
@@ -53,10 +51,10 @@ impl HoldId {
 struct HoldRecord {
     id: HoldId,
     since: MonotonicTime,
-    /// The end of the lease, as a [`MonotonicTime`]. `None` after a release, and for a lock without a lease, whose end is seldom seen.
+    /// The end of the lease, as a [`MonotonicTime`]. `None` after a release, or if the lock has no lease.
     until: Option<NonZeroU64>,
-    /// The connection that took the lock, plus one. Such a record lingers after `until`: a library may have extended the lease
-    /// unseen, and one worker may record a release after another has recorded the next grant.
+    /// The ID of the acquiring connection, plus one. A record with a connection is kept after its hold seems to end: a client library may
+    /// have extended the lease unseen, or a late release may be recorded after the next grant.
     connection: Option<NonZeroU64>,
 }
 
@@ -68,10 +66,10 @@ impl HoldRecord {
 
 #[derive(Debug, Default)]
 struct HoldShard {
-    /// By the key's hash. If two keys collide, the later grant wins.
+    /// Keyed by the hash of the lock key. If two keys collide, the later grant wins.
     held: FastMap<u64, HoldRecord>,
     sweep_at: usize,
-    /// A full shard is not swept before then.
+    /// The earliest time at which a full shard is swept again.
     next_sweep: MonotonicTime,
 }
 
@@ -119,7 +117,7 @@ pub struct HoldTable {
 }
 
 impl HoldTable {
-    /// Records a grant. Returns `false` if it repeats the recorded hold, which a `SET NX` never does.
+    /// Records a grant. Returns `false` if the holder merely reacquired the recorded hold. A `SET NX` is always a new hold.
     pub fn record_grant(
         &self,
         key: &LockKey,
@@ -133,7 +131,7 @@ impl HoldTable {
         let record = HoldRecord { id, since: now, until, connection };
         let (hash, mut shard) = self.shard(key);
         if let Some(hold) = shard.held.get_mut(&hash) {
-            // A grant can be recorded after the next one, if its reply took longer.
+            // A slow reply can deliver an older grant after a newer one. Keep the one with the higher fence.
             if hold.is_live(now) && id.fence().zip(hold.id.fence()).is_some_and(|(late, known)| late.0 < known.0) {
                 return true;
             }
@@ -177,7 +175,7 @@ impl HoldTable {
         self.get(key).filter(|hold| hold.is_live(now)).map(|hold| hold.since)
     }
 
-    /// The connection of this node that took the hold `by`.
+    /// The ID of the local connection through which the holder `by` acquired `key`.
     pub fn connection(&self, key: &LockKey, by: &HeldBy) -> Option<u64> {
         Some(self.get(key).filter(|hold| hold.id == HoldId::of(by))?.connection?.get() - 1)
     }

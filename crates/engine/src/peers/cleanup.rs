@@ -18,19 +18,19 @@ use crate::error::LockError;
 use crate::reply::{CallResult, integer};
 use crate::shared::Shared;
 
-/// The pause after each cleanup scan step, which limits the load on a large database.
+/// The pause after each `SCAN` request of a cleanup, which limits the load on a large database.
 const SCAN_PAUSE: Duration = Duration::from_millis(2);
-/// How often `LOCK.CLEANUP` checks whether the watch link has subscribed, in milliseconds.
+/// How often `LOCK.CLEANUP` checks whether this node has subscribed to node messages.
 const SUBSCRIPTION_POLL_MS: u64 = 20;
 
-/// Receives the number of registrations removed, or the error.
+/// Sends a `LOCK.CLEANUP` call its result: the number of queue registrations removed, or an error.
 type Requester = oneshot::Sender<Result<u64, String>>;
 
 #[derive(Default)]
 struct PendingCleanup {
     /// A dead node may have left registrations behind, or the last cleanup failed.
     is_due: bool,
-    /// The cleanup after startup is done or unnecessary. It waits until there are peers or locks are used.
+    /// The one-time cleanup after startup is done or unnecessary. That cleanup is deferred until this node has peers or serves a lock.
     is_initial_done: bool,
     requesters: Vec<Requester>,
 }
@@ -45,7 +45,7 @@ impl QueueCleanup {
         Arc::new(QueueCleanup { pending: Mutex::default(), shared })
     }
 
-    /// Starts a cleanup if one was requested, or if one is due and this node is responsible.
+    /// Starts a cleanup if `LOCK.CLEANUP` asked for one. Also starts a due cleanup if this node is the leader or has no peers.
     pub fn start_if_due(self: &Arc<Self>, router: &Rc<Router>) {
         let (membership, now, mut pending) = (&self.shared.membership, self.shared.now(), self.pending.lock());
         let status = membership.leadership_status(now);
@@ -58,7 +58,7 @@ impl QueueCleanup {
         let is_responsible = status.is_leader || !status.has_peers;
         if (is_due && is_responsible && membership.roster().knows_all_peers(now)) || !pending.requesters.is_empty() {
             (pending.is_due, pending.is_initial_done) = (false, true);
-            // A separate task, so that the leader lease is still renewed.
+            // Clean up in a separate task, so that the calling task keeps renewing the leader lease.
             spawn_background(Box::pin(self.clone().clean(router.clone(), std::mem::take(&mut pending.requesters))));
         }
     }
@@ -89,7 +89,7 @@ impl QueueCleanup {
         self.pending.lock().requesters.clear();
     }
 
-    /// Removes from all queues the registrations of dead nodes, and this node's own that have no waiter.
+    /// Removes stale registrations from all upstream queues: those of dead nodes, and this node's own for keys without a local waiter.
     async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
         let mut removed = 0;
         for db in self.shared.store.nodes().databases(&router.service_caller(router.default_db())).await? {
@@ -137,8 +137,8 @@ impl QueueCleanup {
         removed.await.map_err(|_| LockError::ShuttingDown)?.map(integer).map_err(incomplete)
     }
 
-    /// Waits until this node knows all its peers, which takes one node timeout after the watch link has subscribed. A link that is
-    /// still connecting, or reconnects meanwhile, gets one more. Returns whether the peers are known.
+    /// Waits until this node knows all its peers, which is one node timeout after it subscribed to node messages. Gives up after two node
+    /// timeouts. Returns whether the peers are known.
     async fn discover_peers(&self) -> bool {
         let timeout_ms = self.shared.membership.me().timeout_ms;
         let deadline = self.shared.now().plus_ms(timeout_ms.saturating_mul(2));

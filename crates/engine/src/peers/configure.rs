@@ -11,7 +11,7 @@ use crate::shared::Shared;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const OK_RESPONSE: &[u8] = b"OK";
 
-/// RPC: applies setting names and values. Returns `OK` or the reason for refusing them.
+/// Asks a peer to apply settings, given as names and values. The response is `OK` or the reason for refusing them.
 const CONFIGURE: &str = "configure";
 
 /// Setting names and values.

@@ -11,17 +11,17 @@ use super::rpc::PeerRpc;
 use super::wire::{Args, Request, number_arg, parse_number};
 use crate::call::WaiterPosition;
 
-/// Most positions sent to peers, and most stored from them.
+/// A node sends at most this many queue positions to its peers, and stores at most this many from them.
 const POSITIONS_MAX: usize = 10_000;
 /// RPC arguments per position: database, key, owner, arrival, first call.
 const ARGS_PER_POSITION: usize = 5;
 
-/// RPC: passes on the queue positions of a node that is shutting down. The response is empty.
+/// Gives a peer the queue positions of the waiters on a node that is shutting down. The response is empty.
 const INHERIT: &str = "stood";
 
 type PositionMap = FastMap<(LockKey, Arc<[u8]>), (QueuePosition, MonotonicTime)>;
 
-/// Positions received from nodes that have shut down.
+/// The queue positions of clients that were waiting on a peer when it shut down.
 #[derive(Default)]
 pub struct InheritedPositions {
     positions: Mutex<PositionMap>,
@@ -55,7 +55,7 @@ impl InheritedPositions {
         self.has_entries.load(Ordering::Relaxed)
     }
 
-    /// Stores the positions that a peer has sent, for `reserved_ms`.
+    /// Stores the queue positions that a peer sent at its shutdown, and keeps them for `reserved_ms`.
     pub fn answer_peer(&self, request: &Request, reserved_ms: u64, now: MonotonicTime) -> Option<Args> {
         if request.method != INHERIT {
             return None;

@@ -16,7 +16,7 @@ use crate::shared::Shared;
 /// How often a forced election checks for a new leader.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// RPC: asks the leader to resign. Returns 1, or 0 if the peer is not the leader.
+/// Asks the leader to resign. The response is 1, or 0 if the peer is not the leader.
 const RESIGN: &str = "cede";
 
 pub struct Leadership {
@@ -36,7 +36,7 @@ impl Leadership {
         let mut abstains_until = self.shared.now();
         loop {
             let next_heartbeat = self.shared.now().plus_ms(self.shared.membership.me().heartbeat_ms);
-            // The first cleanup is due as soon as peer discovery completes.
+            // Also wake up when peer discovery completes, because the first dead-node cleanup is due then.
             let discovery_complete_at = self.shared.membership.roster().discovery_complete_at();
             let deadlines = [discovery_complete_at, Some(abstains_until)].into_iter().flatten();
             let wake_at = deadlines.filter(|at| *at > self.shared.now()).fold(next_heartbeat, MonotonicTime::min);
@@ -59,7 +59,7 @@ impl Leadership {
         }
     }
 
-    /// Acquires, renews or releases the leader lock. A lone node leads without it.
+    /// Acquires, renews or releases the leader lock. A node without peers is the leader without holding the lock.
     async fn update_leadership(&self, router: &Rc<Router>) {
         let begun = self.shared.now();
         let status = self.shared.membership.leadership_status(begun);
@@ -85,7 +85,7 @@ impl Leadership {
         }
     }
 
-    /// Asks the leader to resign. Returns the old and the current leader once they differ, or after two node timeouts.
+    /// Asks the leader to resign, and waits up to two node timeouts for a new one. Returns the previous and the current leader.
     pub async fn force_election(&self) -> (Option<Arc<str>>, Option<Arc<str>>) {
         let before = self.shared.membership.roster().leader(self.shared.now());
         if self.shared.membership.is_alone() {
@@ -119,7 +119,7 @@ impl Leadership {
         self.shared.store.nodes().update_leader_lease(&service, &format!("{}:{}", me.id, me.run_id), lease_ms).await
     }
 
-    /// Makes this node resign if it is the leader, and returns whether it is.
+    /// Asks the housekeeping task to give up leadership. Returns `false`, and does nothing, if this node is not the leader.
     fn request_resignation(&self) -> bool {
         let is_leader = self.shared.membership.leadership_status(self.shared.now()).is_leader;
         if is_leader {

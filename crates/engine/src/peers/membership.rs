@@ -11,7 +11,7 @@ use super::presence::{Load, LocalNode, NodeMessage, Peer, encode_presence};
 use super::roster::{Introduction, MessageAction, Roster};
 use super::signing::{Envelope, Recipient, SigningKey, VerifyError};
 
-/// The input for the housekeeping task's decisions.
+/// A snapshot of who leads, which decides whether this node runs for leader or cleans up after dead nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeadershipStatus {
     pub has_peers: bool,
@@ -26,9 +26,9 @@ pub struct Membership {
     roster: Mutex<Roster>,
     signing_key: SigningKey,
     last_sequence: AtomicU64,
-    /// Notified when leadership or cleanup may need attention.
+    /// Wakes the task that runs leader election and dead-node cleanup.
     pub(super) wake_housekeeping: Arc<Notify>,
-    /// Notified when a heartbeat is requested, or locks come into use.
+    /// Wakes the watch link's task when a heartbeat is requested, or when this node serves its first lock.
     pub(crate) wake_watch: Notify,
     pub(crate) leaving: Notify,
     is_leaving: AtomicBool,
@@ -47,7 +47,7 @@ impl Membership {
         &self.me
     }
 
-    /// Locks the roster. No other method may be called while the guard is alive.
+    /// Locks the roster. Calling another `Membership` method while the guard is alive can deadlock.
     pub(crate) fn roster(&self) -> MutexGuard<'_, Roster> {
         self.roster.lock()
     }
@@ -104,7 +104,7 @@ impl Membership {
         self.signing_key.sign(&Envelope { from, run_id: *run_id, subscription_id, sequence, to, body })
     }
 
-    /// Records that locks are used through this node, which enables the initial cleanup and change tracking.
+    /// Records that this node has served a lock. The first call enables the startup cleanup and `CLIENT TRACKING`.
     pub(crate) fn mark_in_use(&self) {
         if !self.is_in_use.load(Ordering::Relaxed) {
             self.is_in_use.store(true, Ordering::Relaxed);
@@ -133,7 +133,7 @@ impl Membership {
 
     /// Verifies and handles a message from one of the node channels.
     pub(crate) fn on_message<'a>(&self, message: &'a [u8], now: MonotonicTime) -> MessageAction<'a> {
-        // Decoded before the roster is locked: a response can be large, and lock calls read the roster.
+        // Decode before locking the roster: an RPC response can be large, and would delay the lock calls that read the roster.
         let why = match self.signing_key.verify(message).map(NodeMessage::decode) {
             Ok(message) => return self.roster().on_message(&message, now),
             Err(why) => why,
@@ -163,7 +163,7 @@ impl Membership {
         }
     }
 
-    /// Makes the watch link notify the peers of the shutdown and end.
+    /// Tells the watch link to announce the shutdown to the peers and then close.
     pub fn announce_shutdown(&self) {
         self.is_leaving.store(true, Ordering::SeqCst);
         self.leaving.notify_one();

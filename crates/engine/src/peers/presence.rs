@@ -21,7 +21,7 @@ const TEXT_BYTES_MAX: usize = 256;
 #[derive(Debug, Clone, Default)]
 pub struct LocalNode {
     pub id: Arc<str>,
-    /// Distinguishes restarts under the same ID. Increases with each restart.
+    /// Distinguishes restarts of a node with the same ID. Increases with each restart.
     pub run_id: u64,
     pub started_at_ms: u64,
     /// The address that clients connect to.
@@ -31,15 +31,13 @@ pub struct LocalNode {
     pub timeout_ms: u64,
 }
 
-/// The current figures that a node includes in each announcement.
+/// The statistics and fence state that a node sends its peers in each heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Load {
     pub waiters: u64,
-    /// Renewed (KEEPALIVE and EPHEMERAL) locks.
     pub locks: u64,
-    /// The lead of the node's fences over the upstream's clock, in µs.
+    /// How far the node's fences, which are timestamps, are ahead of the upstream's clock.
     pub fence_offset_us: u64,
-    /// The highest fence that the node has seen.
     pub fence: u64,
     /// The bit mask of event kinds that the node's clients subscribe to.
     pub event_mask: u8,
@@ -48,10 +46,10 @@ pub struct Load {
 #[derive(Debug, Clone, Default)]
 pub struct Peer {
     pub run_id: u64,
-    /// The peer's current subscription, which messages to it must quote.
+    /// The ID of the peer's current pub/sub subscription. Messages to the peer must include it, which prevents replays.
     pub subscription_id: u64,
     pub last_sequence: u64,
-    /// The peer has addressed this node's current subscription, so its later messages cannot be replays.
+    /// The peer has sent a message with this node's current subscription ID, which proves that the peer is alive and not a replay.
     pub is_introduced: bool,
     pub version: Arc<str>,
     pub format: u64,
@@ -61,12 +59,12 @@ pub struct Peer {
     /// When this node first saw the peer claim leadership.
     pub leader_since: Option<MonotonicTime>,
     pub last_seen: MonotonicTime,
-    /// Each of the two nodes can read the other's format.
+    /// This node and the peer can read each other's data format.
     pub is_compatible: bool,
 }
 
 impl Peer {
-    /// Whether the message is from the peer's known run, and newer than all received so far.
+    /// Whether the message has the peer's current run ID and a higher sequence number than any received so far.
     pub fn is_fresh_message(&self, message: &Envelope<'_>) -> bool {
         self.is_introduced && self.run_id == message.run_id && self.last_sequence < message.sequence
     }
@@ -87,7 +85,7 @@ pub fn encode_presence(me: &LocalNode, kind: &str, load: Load, is_leader: bool, 
     encode_fields(&fields)
 }
 
-/// A verified message. An announcement consists of its kind and name-value pairs. Unknown names are from newer versions and are ignored.
+/// A message from another node, with a verified signature. An announcement has a kind and name-value pairs; unknown names are ignored.
 pub struct NodeMessage<'a> {
     pub envelope: Envelope<'a>,
     pub kind: &'a [u8],
@@ -115,7 +113,7 @@ impl<'a> NodeMessage<'a> {
         self.values.get(name.as_bytes()).and_then(|text| parse_number(text)).unwrap_or(0)
     }
 
-    /// Builds the sender's peer record. `before` is the previous record of the same run.
+    /// Builds the sender's peer record. `before` is its previous record, unless the sender has restarted since.
     pub fn to_peer(&self, now: MonotonicTime, before: Option<&Peer>) -> Peer {
         let (message, format, is_leader) = (&self.envelope, self.number("format"), self.number("leads") == 1);
         Peer {

@@ -14,13 +14,12 @@ use tokio::sync::Notify;
 use super::presence::{Load, LocalNode, NodeMessage, Peer};
 use super::signing::Envelope;
 
-/// Most peers. Further nodes are ignored.
+/// Nodes beyond this number of peers are ignored.
 pub const NODES_MAX: usize = 256;
-/// The longest valid node ID, in bytes.
 const NAME_MAX: usize = 256;
 /// Least time between log lines about messages with an invalid MAC, in ms.
 const AUTH_FAILURE_LOG_INTERVAL_MS: u64 = 60_000;
-/// How long a dead node counts for the metric `lockgate_nodes_lost`. A replacement usually has another ID, so most never return.
+/// How long a dead peer counts in the metric `lockgate_nodes_lost`. A limit is needed because a replacement usually has another ID.
 const LOST_FOR_MS: u64 = 30 * 60 * 1000;
 
 /// This node's view of its peers and of the leader.
@@ -35,23 +34,23 @@ pub struct Roster {
     departed: FastMap<(Arc<str>, u64), u64>,
     /// The peers that were declared dead, and when. Oldest first, and at most `NODES_MAX`.
     lost: VecDeque<(Arc<str>, MonotonicTime)>,
-    /// Identifies the current subscription, and only increases. An introduction must quote it.
+    /// Identifies this node's current pub/sub subscription, and only increases. A peer must include it in its introduction.
     subscription_id: u64,
-    /// The start of the current uninterrupted subscription.
+    /// When this node's current pub/sub subscription was confirmed. `None` while it has none.
     subscribed_since: Option<MonotonicTime>,
     /// The start of the current rate-limit window, and the number of introductions in it.
     introduction_window: (MonotonicTime, usize),
     /// When a message last failed verification, and when that was last logged.
     last_auth_failure: Option<(MonotonicTime, MonotonicTime)>,
-    /// When this node last received its own message.
+    /// When this node last received one of its own broadcasts, which proves that pub/sub works.
     last_echo: Option<MonotonicTime>,
-    /// This node has not received its own message since it subscribed or declared a peer dead.
+    /// Set when this node subscribes or declares a peer dead. Cleared when it receives its own announcement back.
     must_announce: bool,
-    /// The end and the start of this node's leadership.
+    /// While this node is the leader: when its lease ends, and when it became the leader.
     leadership: Option<(MonotonicTime, MonotonicTime)>,
     /// A departed peer may have left registrations in the upstream's queues.
     has_orphans: bool,
-    /// The run ID of the last node that was logged for having this node's ID.
+    /// The run ID of the last node that was logged for using this node's ID, so that each duplicate is logged once.
     reported_duplicate_run_id: u64,
 }
 
@@ -63,7 +62,7 @@ pub enum MessageAction<'a> {
     Rpc { from: &'a str, body: &'a [u8] },
 }
 
-/// The recipient of an introduction.
+/// A request to send a peer an introduction: a direct message that proves that this node is alive.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Introduction {
     pub to: Arc<str>,
@@ -86,7 +85,7 @@ impl Roster {
         self.subscription_id
     }
 
-    /// Whether a peer that may have left registrations behind has departed since the last call.
+    /// Returns and clears the flag that a departed peer may have left registrations in the upstream's queues.
     pub fn take_orphans(&mut self) -> bool {
         std::mem::take(&mut self.has_orphans)
     }
@@ -140,14 +139,14 @@ impl Roster {
         }
     }
 
-    /// If the introduction addresses the current subscription, its sender counts as alive.
+    /// Handles a peer's introduction. The peer counts as alive if the message includes this node's current subscription ID.
     fn on_introduction(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<Introduction> {
         let (envelope, is_full) = (&message.envelope, self.peers.len() >= NODES_MAX);
         if self.is_replay(envelope) {
             return None;
         }
         match self.peers.get_mut(envelope.from) {
-            // The message is from an earlier run of the peer, or a replay.
+            // The message is a replay, or was sent before the peer restarted.
             Some(known) if (envelope.run_id, envelope.sequence) <= (known.run_id, known.last_sequence) => return None,
             Some(known) => *known = message.to_peer(now, Some(&*known).filter(|peer| peer.run_id == envelope.run_id)),
             None if is_full => return None,
@@ -171,7 +170,8 @@ impl Roster {
             return None;
         }
         if message.kind != b"meet" || self.is_replay(envelope) {
-            // Challenge the sender: a live node with the same ID will reply, but a replay of an earlier run will not.
+            // The message is from another node with this ID, or is a replay from before a restart. Send a challenge: only a live node
+            // replies.
             return Some(introduce(envelope, false));
         }
         if std::mem::replace(&mut self.reported_duplicate_run_id, envelope.run_id) != envelope.run_id {
@@ -199,8 +199,8 @@ impl Roster {
         self.peers.values_mut().for_each(|peer| peer.is_introduced = false);
     }
 
-    /// Declares dead the peers that had been silent for the node timeout at `sent_at`, and returns whether there were any. `sent_at` is the
-    /// send time of a request that the upstream has answered, so all earlier messages have been read, even if this node was paused.
+    /// Removes the peers that had timed out at `sent_at`, and returns whether there were any. `sent_at` must be the send time of a request
+    /// that the upstream has answered. That reply proves that all earlier heartbeats have been read, even if this process was paused.
     pub fn remove_dead_peers(&mut self, sent_at: MonotonicTime) -> bool {
         let is_dead = |(_, peer): &(_, &Peer)| self.timeout_of(peer).is_some_and(|at| at <= sent_at);
         let dead: Vec<Arc<str>> = self.peers.iter().filter(is_dead).map(|(id, _)| Arc::clone(id)).collect();
@@ -226,7 +226,7 @@ impl Roster {
         self.peers.values().filter_map(|peer| self.timeout_of(peer)).min()
     }
 
-    /// The current leader. If two nodes briefly both claim leadership, the later one wins. A lone node leads without the lock.
+    /// The current leader. If two nodes briefly both claim leadership, the later claim wins. A node without peers is its own leader.
     pub fn leader(&self, now: MonotonicTime) -> Option<Arc<str>> {
         let mine = self.leadership.filter(|_| self.is_leader(now)).map(|(_, since)| (since, &self.me.id));
         let theirs = self.peers.iter().filter_map(|(id, peer)| Some((peer.leader_since?, id)));
@@ -273,13 +273,13 @@ impl Roster {
         self.peers.get(id).is_some_and(|peer| peer.started_at_ms >= self.me.started_at_ms)
     }
 
-    /// Whether this node must announce itself even if it is alone. After lost messages, two nodes may have declared each other dead, and
-    /// would both stay silent.
+    /// Whether this node must announce itself even without peers. Otherwise two nodes that wrongly declared each other dead would both stay
+    /// silent forever.
     pub fn must_announce(&self) -> bool {
         self.must_announce
     }
 
-    /// Whether a peer may consider this node alive. True from its first introduction, even while it knows no peers.
+    /// Whether a peer may consider this node alive. True once this node has sent an introduction, even if it knows no peers yet.
     pub fn may_be_known(&self) -> bool {
         self.introduction_window.1 > 0
     }
@@ -296,7 +296,7 @@ impl Roster {
         self.discovery_complete_at().is_some_and(|at| at <= now) && self.can_reach_peers(now) && !has_auth_failures
     }
 
-    /// When the subscription will have lasted a full node timeout.
+    /// When peer discovery ends: one node timeout after this node subscribed to node messages.
     pub fn discovery_complete_at(&self) -> Option<MonotonicTime> {
         Some(self.subscribed_since?.plus_ms(self.me.timeout_ms))
     }
@@ -305,7 +305,8 @@ impl Roster {
         self.leadership.is_some_and(|(until, _)| now < until)
     }
 
-    /// A lone node sends no heartbeats, so its last echo stays valid. With peers, the echo must be recent.
+    /// Whether pub/sub works, which this node knows from receiving its own messages. With peers, it must have received one within the node
+    /// timeout. Without peers it sends no heartbeats, so an older one suffices.
     pub fn can_reach_peers(&self, now: MonotonicTime) -> bool {
         let is_current = |echo: MonotonicTime| self.peers.is_empty() || now < echo.plus_ms(self.me.timeout_ms);
         self.subscribed_since.is_some() && self.last_echo.is_some_and(is_current)
@@ -322,14 +323,14 @@ impl Roster {
         self.changed.notify_one();
     }
 
-    /// Whether the message addresses another subscription, or predates its sender's departure.
+    /// Whether the message lacks this node's current subscription ID, or was sent before its sender departed.
     fn is_replay(&self, envelope: &Envelope<'_>) -> bool {
         let last = self.departed.get(&(envelope.from.into(), envelope.run_id));
         envelope.to.is_none_or(|to| to.subscription_id != self.subscription_id)
             || last.is_some_and(|last| envelope.sequence <= *last)
     }
 
-    /// Returns whether the limit of `NODES_MAX` introductions per heartbeat allows this one.
+    /// Counts an outgoing introduction. Returns `false` if it exceeds the rate limit of `PEERS_MAX` per heartbeat interval.
     fn count_introduction(&mut self, now: MonotonicTime) -> bool {
         if self.introduction_window.0.plus_ms(self.me.heartbeat_ms) <= now {
             self.introduction_window = (now, 0);

@@ -15,9 +15,9 @@ use crate::clock::Clock;
 /// The default time to wait for responses.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Most requests in flight. Further ones are not sent, and all their peers count as silent.
+/// Limit on RPCs in flight. A further request is not sent, and is treated as if no peer had responded.
 const PENDING_REQUESTS_MAX: usize = 1024;
-/// Most queued outgoing messages. Further ones are dropped.
+/// Limit on queued outgoing messages. Further messages are dropped.
 const OUTBOX_MAX: usize = 8192;
 
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub struct RpcResponses {
 }
 
 impl RpcResponses {
-    /// The sum of responses that are each one number.
+    /// Adds up the responses, each of which is a single number.
     pub fn sum(&self) -> u64 {
         self.received.iter().filter_map(|(_, fields)| parse_number::<u64>(fields.first()?)).sum()
     }
@@ -41,7 +41,7 @@ pub struct PeerRpc {
     membership: Arc<Membership>,
     /// Unsigned messages and their recipients.
     outbox: Mutex<VecDeque<(Arc<str>, Vec<u8>)>>,
-    /// The responses so far by request ID, and the caller to notify after the last one.
+    /// For each request ID: the responses received so far, and a `Notify` that wakes the caller after the last response.
     pending: Mutex<HashMap<u64, (RpcResponses, Arc<Notify>)>>,
     pub message_queued: Notify,
     last_request_id: AtomicU64,
@@ -61,7 +61,7 @@ impl Drop for PendingRequestGuard<'_> {
 
 impl PeerRpc {
     pub fn new(clock: Clock, membership: Arc<Membership>) -> Self {
-        // IDs start at the run ID, so that a response to an earlier run of this node matches no request.
+        // Request IDs start at the run ID, so that a response meant for this node before a restart matches no request.
         let last_request_id = AtomicU64::new(membership.me().run_id);
         let (outbox, pending, message_queued) = Default::default();
         PeerRpc { clock, membership, outbox, pending, message_queued, last_request_id }
@@ -121,7 +121,7 @@ impl PeerRpc {
         self.send(vec![to.into()], encode_response(request_id, fields));
     }
 
-    /// Queues `body` for all of `nodes`, or for none if the outbox has no room. Returns whether it had.
+    /// Queues `body` for each of `nodes`. Returns `false`, and queues nothing, if the outbox has too little room.
     fn send(&self, nodes: Vec<Arc<str>>, body: Vec<u8>) -> bool {
         let (count, mut outbox) = (nodes.len(), self.outbox.lock());
         if outbox.len() + count > OUTBOX_MAX {

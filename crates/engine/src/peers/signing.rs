@@ -11,7 +11,6 @@ use ring::{hmac, pbkdf2};
 
 use super::wire::{encode_fields, number_arg, parse_number};
 
-/// The message format that this release writes.
 const FORMAT: u64 = 1;
 /// The newest format that this release reads. A new format is read for one release before it is written.
 const READABLE_FORMAT_MAX: u64 = 1;
@@ -30,7 +29,7 @@ impl fmt::Debug for SigningKey {
 }
 
 impl Default for SigningKey {
-    /// No secret: the MAC is only a checksum.
+    /// The all-zero key, used when no secret is configured. The MAC is then only a checksum.
     fn default() -> Self {
         SigningKey([0; 64])
     }
@@ -49,7 +48,7 @@ pub struct Envelope<'a> {
     pub from: &'a str,
     pub run_id: u64,
     pub subscription_id: u64,
-    /// Increases with every message of the sender's run.
+    /// Increases with every message that the sender has sent since it started.
     pub sequence: u64,
     /// `None` for a broadcast.
     pub to: Option<Recipient<'a>>,
@@ -60,7 +59,7 @@ pub struct Envelope<'a> {
 pub enum VerifyError {
     /// The MAC does not match, or the message is malformed.
     InvalidMac,
-    /// The message is authentic, but has this newer format.
+    /// The message is authentic, but its format version, given here, is too new to read.
     UnsupportedFormat(u64),
 }
 

@@ -11,7 +11,7 @@ use lockgate_upstream::router::Router;
 /// The arguments of a request, or the fields of a response.
 pub type Args = Vec<Vec<u8>>;
 
-/// Most bytes of keys, owners and meta in one response.
+/// Limit on the total size of the keys, owners and META in one RPC response.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub fn parse_number<T: FromStr>(text: &[u8]) -> Option<T> {
@@ -38,7 +38,7 @@ pub fn take_bytes<T>(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     pub method: Cow<'static, str>,
-    /// Empty for methods that concern no key.
+    /// The lock key that the request is about. Empty if the method needs no key.
     pub key: LockKey,
     pub args: Args,
 }
@@ -79,7 +79,7 @@ pub fn encode_fields(fields: &[impl AsRef<[u8]>]) -> Vec<u8> {
     body
 }
 
-/// A message from this node's channel. A response repeats the ID of its request.
+/// An RPC request or response from a peer. A response carries the ID of its request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RpcMessage {
     Request { id: u64, request: Request },
@@ -104,7 +104,7 @@ impl RpcMessage {
     }
 }
 
-/// The sender of a request, and the links on which a handler can act on it.
+/// The node that sent an RPC request, and the upstream router that the request's handler may use.
 pub struct Origin<'a> {
     pub node: &'a str,
     pub router: &'a Rc<Router>,

@@ -13,13 +13,11 @@ use crate::context::RequestContext;
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
 use crate::shared::Shared;
 
-/// `LOCK.INFO`
 pub async fn info<C: Caller>(LockPath { shared, queues, .. }: &LockPath, caller: &C, key: LockKey) -> CallResult {
     let held = queues.read_lock(caller, &key, Access::Read).await?;
     Ok(lock_info_reply(&key, held.as_ref(), count_waiters(shared, &key).await))
 }
 
-/// `LOCK.LIST`
 pub async fn list<C: Caller>(shared: &Shared, ctx: &RequestContext<C>, args: ListArgs) -> CallResult {
     let Shared { store, settings, shards, .. } = shared;
     let (cursor, found) = store.list_locks(&ctx.caller, ctx.db, &args, |key| settings.is_rule_key(key)).await?;
@@ -33,7 +31,7 @@ pub async fn list<C: Caller>(shared: &Shared, ctx: &RequestContext<C>, args: Lis
     Ok(array([LockReply::Bulk(cursor), array(locks)]))
 }
 
-/// Builds the reply map for one key, with nil for unknown fields. A claim does not count as held.
+/// Builds the reply map for one key, with nil for unknown fields. A key that is only reserved for a waiter is reported as not held.
 fn lock_info_reply(key: &LockKey, held: Option<&HeldLock>, waiters: u64) -> LockReply {
     let held = held.filter(|held| !held.is_claim());
     let value = held.map(|held| &*held.value);

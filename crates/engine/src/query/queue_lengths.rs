@@ -9,9 +9,9 @@ use crate::call::shards::longest_queues;
 use crate::peers::{Args, RESPONSE_BYTES_MAX, Request, RpcResponses, number_arg, parse_number, take_bytes};
 use crate::shared::Shared;
 
-/// RPC: returns the number of waiters.
+/// Asks a peer how many of its calls wait for a key.
 const COUNT_WAITERS: &str = "waiters";
-/// RPC: returns up to a number of keys that have waiters, with their counts.
+/// Asks a peer for the keys that have waiters, with their waiter counts. The argument limits the number of keys.
 const QUEUES: &str = "queues";
 /// RPC arguments per queue: database, key, waiter count.
 const ARGS_PER_QUEUE: usize = 3;
@@ -20,9 +20,8 @@ const ARGS_PER_QUEUE: usize = 3;
 pub struct Queues {
     /// Keys and their waiter counts, longest queue first.
     pub queues: Vec<(LockKey, u64)>,
-    /// The total number of waiters.
     pub depth: u64,
-    /// Nodes that did not answer: their waiters are missing.
+    /// The peers that did not answer. Their waiters are not counted.
     pub silent: Vec<Arc<str>>,
 }
 

@@ -1,5 +1,5 @@
-//! Queue commands across nodes: POSITION, QUEUE, CANCEL and PROMOTE. Each node knows only its own waiters and queries its
-//! peers. A silent peer is left out, and named if the reply is a list.
+//! `LOCK.POSITION`, `LOCK.QUEUE`, `LOCK.CANCEL` and `LOCK.PROMOTE`. Each node knows only its own waiters, so these commands query the
+//! peers. The waiters of a peer that does not respond are left out.
 
 use std::sync::Arc;
 
@@ -18,20 +18,20 @@ use crate::peers::{Args, Origin, RESPONSE_BYTES_MAX, Request, RpcResponses, numb
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
 use crate::shared::Shared;
 
-/// RPC: returns the rank of an owner's waiter, or nothing.
+/// Asks a peer for the rank (the sort key in the queue) of an owner's waiter. The response is empty if there is no such waiter.
 const RANK_OF: &str = "place";
-/// RPC: returns the number of waiters ahead of a rank.
+/// Asks a peer how many of its waiters are ahead of a given rank in the queue.
 const COUNT_BEFORE: &str = "before";
-/// RPC: returns up to a number of waiters.
+/// Asks a peer for its waiters on a key. The argument limits their number.
 const LIST_WAITERS: &str = "queue";
-/// RPC: cancels an owner's waiter. Returns 1, or 0 if there is none.
+/// Asks a peer to cancel an owner's waiter. The response is 1, or 0 if there is no such waiter.
 const CANCEL: &str = "cancel";
-/// RPC: sets the priority of an owner's waiter. Returns the new rank, or nothing.
+/// Asks a peer to set the priority of an owner's waiter. The response is the new rank, or empty if there is no such waiter.
 const PROMOTE: &str = "promote";
 
 /// Most waiters or queues in one RPC response.
 pub const LISTED_MAX: usize = 10_000;
-/// RPC arguments per waiter: rank, owner, level, time waited, time left, meta.
+/// RPC fields per waiter: rank, owner, priority, time waited, time left, META.
 const ARGS_PER_WAITER: usize = 6;
 
 /// Finds, lists, cancels and promotes the waiters of one key.
@@ -59,7 +59,7 @@ impl QueueQueries {
         Ok(if self.check_holder(&ctx.caller, &key, &owner).await? { LockReply::Integer(0) } else { LockReply::Nil })
     }
 
-    /// A claim does not count as held.
+    /// Whether `owner` holds the lock. A claim (a short reservation for a waiter) does not count.
     async fn check_holder<C: Caller>(&self, caller: &C, key: &LockKey, owner: &OwnerId) -> Result<bool, StoreError> {
         let held = self.queues.read_lock(caller, key, Access::Read).await?;
         Ok(held.is_some_and(|held| !held.is_claim() && owner_of(&held.value) == owner.as_bytes()))
@@ -123,14 +123,14 @@ impl QueueQueries {
         if !injected_bug("skip-queue-merge-sort") {
             listed.sort_by(|a, b| (a.0.rank, &a.1).cmp(&(b.0.rank, &b.1)));
         }
-        // Positions after the end of a truncated list are unknown.
+        // If a peer truncated its list, the queue positions after its last waiter are unknown, so drop those waiters.
         listed.retain(|(waiter, _)| last_known_rank.is_none_or(|end| waiter.rank <= end));
         silent.sort();
         let waiters = listed.iter().take(count).map(|(waiter, node)| entry(Some(waiter), node));
         Ok(array(waiters.chain(silent.iter().map(|node| entry(None, node)))))
     }
 
-    /// The 1-based position of `rank` across all nodes except the `silent` ones.
+    /// The 1-based queue position of the waiter with `rank`, counting the waiters on all nodes except the `silent` ones.
     async fn global_position(&self, key: &LockKey, rank: Rank, silent: &[Arc<str>]) -> u64 {
         let local = self.local_count_before(key, rank);
         if injected_bug("position-ignores-peers") {
@@ -152,9 +152,9 @@ impl QueueQueries {
         self.shared.shards.read(key, |queue| queue.waiters(count, self.shared.now())).unwrap_or_default()
     }
 
-    /// Returns whether the owner was waiting. Creates a link only in that case.
+    /// Cancels the owner's wait on this node, and returns whether there was one. Calls `service` for an upstream link only if there was.
     fn cancel_local_waiter<C: Caller>(&self, key: &LockKey, owner: &[u8], service: impl FnOnce() -> C) -> bool {
-        // Check and cancel atomically: a waiter that another worker has just granted was not cancelled.
+        // Check and cancel atomically, so that a waiter that another worker has just granted is not reported as cancelled.
         let (Shared { shards, clock, .. }, event) = (&*self.shared, Event::Cancel(owner.into()));
         let effects = shards.feed_if(key, |queue| queue.has_cancellable_wait(owner), event, clock.now());
         effects.map(|effects| self.queues.execute_effects(effects, key, &service())).is_some()

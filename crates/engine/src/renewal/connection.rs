@@ -20,12 +20,12 @@ use crate::value::fence_of;
 
 /// When a connection closes, its ephemeral locks are released in batches of this size, yielding in between.
 const RELEASE_BATCH_SIZE: usize = 64;
-/// The shortest pause between renewals shortly before the deadline, in ms.
+/// The shortest pause between renewal attempts when a lease is about to end.
 const RETRY_PAUSE_MIN_MS: u64 = 20;
 
-/// Renews and releases the locks of one database. Erases the type of the link.
+/// Renews and releases the locks of one database. The trait hides the upstream link's type from the connection.
 pub trait Renewer {
-    /// Spawns one renewal of `key`, which schedules the next on `connection`.
+    /// Spawns a task that renews `key` once and then schedules the next renewal on `connection`.
     fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>);
     /// Unregisters the lock, and releases it if it is ephemeral.
     fn on_connection_closed(&self, key: &LockKey, lock: &RenewedLock, signal: &Arc<RenewalSignal>);
@@ -109,7 +109,8 @@ impl KeepaliveConnection {
         }));
     }
 
-    /// Unregisters a lock that was taken out of `renewed`, and reports its `loss` unless the owner has released it on another connection.
+    /// Removes a lock that is no longer renewed from the process-wide registry. Reports `loss` to the client, unless the owner released the
+    /// lock on another connection.
     pub fn unregister(&self, shared: &Shared, key: &LockKey, lock: &RenewedLock, loss: Option<&'static str>) {
         let was_released = shared.keepalives.was_released(key, owner_of(&lock.value));
         shared.keepalives.unregister(key, owner_of(&lock.value), self.signal());
@@ -153,7 +154,7 @@ impl Drop for KeepaliveConnection {
     }
 }
 
-/// Most pending notifications, in addition to one per lock that the connection held. Beyond that the oldest are dropped.
+/// A connection buffers this many lost-lock notifications, plus one per lock that it held. Beyond that the oldest are dropped.
 const PENDING_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -165,14 +166,14 @@ pub struct LostLock {
     pub reason: &'static str,
 }
 
-/// The losses that a session has yet to push to its client.
+/// The lost locks that a session has yet to report to its client.
 #[derive(Default)]
 pub struct LostLockQueue {
     lost: RefCell<VecDeque<LostLock>>,
     pub has_pending: Cell<bool>,
     /// The most locks that the connection has held since the queue was last empty.
     held_max: Cell<usize>,
-    /// The session, which is woken by each loss.
+    /// Wakes the session's task whenever a lock is lost.
     pub task: RefCell<Option<Waker>>,
 }
 
@@ -188,7 +189,8 @@ impl LostLockQueue {
         next
     }
 
-    /// Leaves room for the `held` other locks: an outage loses them all before the session can push any notification.
+    /// Queues a notification. The queue's limit grows by `held`, the number of locks still held, because an outage can lose them all at
+    /// once.
     fn add(&self, lost: LostLock, held: usize) {
         self.held_max.set(self.held_max.get().max(held));
         let mut all = self.lost.borrow_mut();

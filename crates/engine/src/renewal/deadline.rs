@@ -1,16 +1,16 @@
-//! Until when the holder of a renewed lock can rely on it, by this node's clock. Pure: the time comes from outside.
+//! Computes how long the holder of a renewed lock can rely on it, by this node's clock. The caller passes in the time.
 //!
-//! A lease starts no earlier than its request was sent, so every deadline is counted from then. Renewals only lengthen a lease. An
-//! extension or a repeat can also shorten it, even if its reply never arrives, and requests on different links can run in any order.
+//! A lease starts no earlier than its request was sent, so every deadline is counted from the send time. Renewals only lengthen a lease. An
+//! extension or a reacquisition can also shorten it, even if the reply is lost. Requests on different links can run in any order.
 
 use lockgate_core::domain::MonotonicTime;
 
-/// The holder is notified this fraction of the lease before its end, to allow for clock drift and for delivering the push.
+/// A lock is reported as lost `lease / LEASE_MARGIN_DIVISOR` before its lease ends, to allow for clock drift and for notifying the holder.
 const MARGIN_DIVISOR: u64 = 10;
-/// A request for a very short lease gets this long to be answered before it counts. It may come from a user who is about to be refused.
+/// An unanswered request for a very short lease cannot make the lock count as lost sooner than this, because the upstream may refuse it.
 const REPLY_ALLOWANCE_US: u64 = 200_000;
 
-/// The deadline of a lease that was requested at `sent_at`.
+/// The time until which a holder can rely on a lease that was requested at `sent_at`.
 pub fn deadline_of(sent_at: MonotonicTime, lease_ms: u64) -> MonotonicTime {
     let lease_us = lease_ms.saturating_mul(1000);
     MonotonicTime(sent_at.0.saturating_add(lease_us - lease_us / MARGIN_DIVISOR))
@@ -28,12 +28,11 @@ struct LeaseInFlight {
     id: u64,
     sent_at: MonotonicTime,
     deadline_on_success: MonotonicTime,
-    /// For a request that can shorten the lease: the earliest time at which it can have taken effect, and the time from then to the
-    /// deadline.
+    /// Set if the request can shorten the lease: the earliest time at which the new lease can start, and its safe duration in µs.
     shortens: Option<(MonotonicTime, u64)>,
 }
 
-/// Boxed in [`HoldDeadline`], because few locks have any at a time.
+/// The unanswered requests that set one lock's lease. Boxed in [`HoldDeadline`], because most locks have none.
 #[derive(Debug, Default)]
 struct LeasesInFlight(Vec<LeaseInFlight>);
 
@@ -81,14 +80,14 @@ impl HoldDeadline {
             return;
         }
         self.confirmed = self.confirmed.max(request.deadline_on_success);
-        // Each other request has either been overridden by this one, or runs after it.
+        // Another pending request matters only if it runs after the one just applied, so its lease can be assumed to start later.
         for (from, span_us) in self.requests().filter_map(|other| other.shortens.as_mut()) {
             let latest = MonotonicTime(request.deadline_on_success.0.saturating_sub(*span_us));
             *from = (*from).max(request.sent_at.min(latest));
         }
     }
 
-    /// The requests in flight may have run before the one that shortened the lease, so they prove no more than it does.
+    /// Caps the deadline, and also the deadlines that pending requests would confirm: they may have run before the lease was shortened.
     fn shorten(&mut self, deadline: MonotonicTime) {
         self.confirmed = self.confirmed.min(deadline);
         for request in self.requests() {

@@ -1,5 +1,5 @@
-//! The lease that a renewed lock starts with. A waiter is granted by a script that another call has sent, and the reply to that may be late
-//! or lost. All that is certain is that the lease began after the call did, so a call that has taken long renews it before it is answered.
+//! The first lease of a renewed lock. A waiter does not know exactly when it was granted the lock, only that this was after its call began.
+//! So a call that took long renews the lease before it replies to the client.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -14,19 +14,18 @@ use super::deadline::deadline_of;
 use super::{FINAL_LEASE_MARGIN_MS, retry_pause_ms};
 use crate::shared::Shared;
 
-/// The renewal may take this long even if the call's `WAIT` is over, in ms.
+/// The renewal before the reply to the client may take this long, even if the call's `WAIT` time is over.
 const TIMEOUT_MIN_MS: u64 = 1000;
 
-/// What is known about the lease that a call will be granted.
+/// The duration and the earliest possible start of the lease that an acquire call will be granted.
 pub struct FirstLease {
     pub lease_ms: u64,
     is_renewed: bool,
-    /// The lease starts no earlier than this.
     start: Cell<MonotonicTime>,
 }
 
 impl FirstLease {
-    /// For a call that begins at `start`.
+    /// `start` is the time at which the acquire call began.
     pub fn new(lease_ms: u64, binding: ConnectionBinding, start: MonotonicTime) -> Self {
         FirstLease { lease_ms, is_renewed: binding != ConnectionBinding::None, start: Cell::new(start) }
     }
@@ -40,8 +39,8 @@ impl FirstLease {
         self.is_renewed && shared.now() > self.start().plus_ms(self.lease_ms / 4)
     }
 
-    /// Renews the grant `value`, and retries until the call's deadline. Returns `false` if the upstream does not answer and the lease may
-    /// be over. A grant that is gone is not an error here: it is answered, and then reported as lost.
+    /// Renews the newly granted lock, with retries until the call's deadline. Returns `false` if the upstream does not answer and the lease
+    /// may be over. Returns `true` even if the lock is gone: the client then gets the grant, followed by a loss notification.
     pub async fn renew<C: Caller>(
         &self,
         shared: &Shared,
@@ -89,7 +88,7 @@ impl FirstLease {
                 Err(error) if error.is_wrong_type() => return Ok(()),
                 Err(error) => return Err(error),
             }
-            // Another call of the owner may have repeated the grant.
+            // The owner may have reacquired the lock in another call, which changes the stored value.
             match shared.store.read_holder(service, key, true).await? {
                 Some(held) if held.value != value && is_same_hold(&held.value, &value) => value = held.value,
                 _ => return Ok(()),

@@ -28,7 +28,6 @@ pub struct RenewableGrant<C> {
     pub owner: OwnerId,
     pub value: Arc<[u8]>,
     pub lease_ms: u64,
-    /// The lease began no earlier than this.
     pub start: MonotonicTime,
     pub binding: ConnectionBinding,
     /// When the hold reaches `max_hold`.
@@ -46,12 +45,11 @@ impl Keepalives {
         *self.0.lost_locks.task.borrow_mut() = Some(task.clone());
     }
 
-    /// Whether [`Self::take_lost`] would return a lock.
     pub fn has_lost(&self) -> bool {
         self.0.lost_locks.has_pending.get()
     }
 
-    /// Takes the oldest unreported loss.
+    /// Removes and returns the oldest lost lock that the client has not been told about.
     pub fn take_lost(&self) -> Option<LostLock> {
         self.0.lost_locks.take()
     }
@@ -66,8 +64,7 @@ impl Keepalives {
         has_ended
     }
 
-    /// Updates the value of a renewed lock after a call rewrote it without changing its renewal. An entry for an older hold (another fence)
-    /// is left alone.
+    /// Stores the new value of a renewed lock after a call has rewritten the key. Does nothing if the owner or the fence differs.
     pub(crate) fn update_value(&self, key: &LockKey, owner: &OwnerId, value: &Arc<[u8]>) {
         if let Some(lock) = self.0.renewed.borrow_mut().get_mut(key)
             && owner_of(&lock.value) == owner.as_bytes()

@@ -21,7 +21,7 @@ use lockgate_upstream::call::{CallError, Caller};
 
 use crate::shared::Shared;
 
-/// The final lease outlasts `max_hold` by this many ms, plus 1 % for clock drift.
+/// The last lease of a hold outlasts `max_hold` by this margin, plus 1 % for clock drift.
 const FINAL_LEASE_MARGIN_MS: u64 = 50;
 /// The loss reason when the deadline passed before a renewal was confirmed.
 const EXPIRED_REASON: &str = "expired";

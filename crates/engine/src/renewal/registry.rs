@@ -43,13 +43,13 @@ impl RenewalSignal {
 struct RenewalEntry {
     /// One for each connection that renews this owner's lock, the newest last.
     signals: Box<[Arc<RenewalSignal>]>,
-    /// The owner has released the lock since the latest grant.
+    /// The owner has released the lock since it was last granted.
     was_released: bool,
     deadline: HoldDeadline,
 }
 
 impl RenewalEntry {
-    /// If the deadline moves closer, every connection renews at once, which also restarts its timer.
+    /// Applies `change` to the deadline. If the deadline becomes earlier, every connection that renews the lock renews it at once.
     fn change_deadline(&mut self, key: &LockKey, change: impl FnOnce(&mut HoldDeadline)) {
         let before = self.deadline.get();
         change(&mut self.deadline);
@@ -59,7 +59,7 @@ impl RenewalEntry {
     }
 }
 
-/// A request in flight that sets the lease of a lock. It does nothing unless the lock is renewed. If it is dropped, its outcome is unknown.
+/// Tracks a request in flight that sets the lease of a renewed lock. Dropping the guard without `finish` records an unknown outcome.
 pub struct LeaseRequestGuard<'a> {
     all: &'a KeepaliveRegistry,
     key: &'a LockKey,
@@ -91,7 +91,7 @@ pub struct KeepaliveRegistry {
     hasher: FastHasher,
     count: AtomicUsize,
     bytes: AtomicU64,
-    /// At this size, no further locks are accepted for renewal.
+    /// The memory limit. Once it is reached, no further locks are accepted for renewal.
     bytes_max: AtomicU64,
     next_request_id: AtomicU64,
 }
@@ -112,7 +112,7 @@ impl KeepaliveRegistry {
         bytes <= self.bytes_max.load(Ordering::Relaxed) || self.is_renewed(key, owner)
     }
 
-    /// Registers a grant that is renewed by the connection with this `signal`.
+    /// Registers a renewed lock. `signal` wakes the timer of the connection that renews it.
     pub fn register(&self, key: &LockKey, owner: &[u8], signal: &Arc<RenewalSignal>, deadline: MonotonicTime) {
         self.count.fetch_add(1, Ordering::SeqCst);
         self.bytes.fetch_add(entry_bytes(key, owner), Ordering::Relaxed);
@@ -122,7 +122,7 @@ impl KeepaliveRegistry {
         let older = lock.signals.last().filter(|older| !Arc::ptr_eq(older, signal)).cloned();
         lock.signals = lock.signals.iter().chain([signal]).cloned().collect();
         drop(lock);
-        // The lock has a new value, and perhaps a shorter lease than the other connection assumes.
+        // Alert the connection that renewed the lock so far: the lock has a new value, and perhaps a shorter lease.
         if let Some(older) = older {
             older.request_recheck(key);
         }
@@ -141,7 +141,7 @@ impl KeepaliveRegistry {
         self.bytes.fetch_sub(entry_bytes(key, owner), Ordering::Relaxed);
     }
 
-    /// Returns the time at which the lock must be reported as lost. Once it has passed, no reply can change it.
+    /// Returns the time at which the lock must be reported as lost. If that time has passed, the loss becomes final.
     pub fn check_deadline(&self, key: &LockKey, owner: &[u8], now: MonotonicTime) -> MonotonicTime {
         let Some(mut lock) = self.locks.get_mut(&self.entry_hash(key, owner)) else { return now };
         let deadline = lock.deadline.get();
@@ -151,7 +151,7 @@ impl KeepaliveRegistry {
         deadline
     }
 
-    /// To be called before an extension or a repeat is sent, which replaces the lease with `lease_ms`.
+    /// Call before sending an extension or a reacquisition. Both replace the lease with `lease_ms`, and so can shorten it.
     pub(crate) fn begin_extension<'a>(
         &'a self,
         key: &'a LockKey,
@@ -197,7 +197,7 @@ impl KeepaliveRegistry {
         }
     }
 
-    /// Makes the renewing connection check the lock immediately, because it was forced or its lease was changed.
+    /// Makes the renewing connection check the lock immediately, after a forced release or a change of its lease.
     pub fn request_recheck(&self, key: &LockKey, owner: &[u8]) {
         if let Some(signal) = self.entry(key, owner).and_then(|lock| lock.signals.last().cloned()) {
             signal.request_recheck(key);
@@ -217,7 +217,7 @@ impl KeepaliveRegistry {
         self.count.load(Ordering::SeqCst)
     }
 
-    /// Skips the hash while no lock is renewed.
+    /// The registry entry of the owner's lock. Skips hashing while the registry is empty.
     #[inline]
     fn entry(&self, key: &LockKey, owner: &[u8]) -> Option<RefMut<'_, u64, RenewalEntry>> {
         if self.count() == 0 { None } else { self.locks.get_mut(&self.entry_hash(key, owner)) }

@@ -6,26 +6,26 @@ use hashbrown::HashTable;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_resp::commands::lock_args::ConnectionBinding;
 
-/// A lock that is being renewed. Its value names the owner.
+/// A lock that is being renewed. The owner is part of `value`.
 #[derive(Debug)]
 pub struct RenewedLock {
-    /// The key's full value.
+    /// The complete value that is stored in the lock's key.
     pub value: Arc<[u8]>,
     pub lease_ms: u64,
     pub binding: ConnectionBinding,
     /// When the hold reaches `max_hold`.
     pub hold_deadline: MonotonicTime,
-    /// The time of the next renewal or of the hold's end. [`IN_FLIGHT`] during a renewal.
+    /// When the lock is next renewed, or reaches `max_hold` if that is sooner. [`RENEWAL_IN_FLIGHT`] during a renewal.
     pub due: MonotonicTime,
 }
 
-/// Sorts after every scheduled renewal.
+/// The due time of a lock whose renewal is in flight. It sorts after every scheduled renewal.
 const IN_FLIGHT: MonotonicTime = MonotonicTime(u64::MAX);
 
-/// A connection may have 100,000 renewed locks, so each is stored once and indexed by a four-byte position.
+/// A connection's renewed locks, ordered by next renewal. There can be 100,000, so each is stored once and found by a `u32` heap index.
 #[derive(Debug, Default)]
 pub struct RenewedLocks {
-    /// A binary min-heap by `due`.
+    /// A binary min-heap, ordered by the time of the next renewal.
     heap: Vec<(LockKey, RenewedLock)>,
     /// Where each key is in `heap`. The limit on renewed locks keeps their number far below 2^32.
     positions: HashTable<u32>,
@@ -64,12 +64,13 @@ impl RenewedLocks {
         Some(lock)
     }
 
-    /// Callers must not change `due`; use [`Self::reschedule`].
+    /// Callers must not change the renewal time, which orders the heap; use [`Self::reschedule`].
     pub fn get_mut(&mut self, key: &LockKey) -> Option<&mut RenewedLock> {
         self.position_of(key).map(|at| &mut self.heap[at].1)
     }
 
-    /// Schedules the renewal for `due`, or for the hold's end if that is earlier. Returns whether the lock is due first.
+    /// Schedules the renewal for `due`, or for the `max_hold` deadline if that is earlier. Returns whether this lock is now the next one
+    /// due.
     pub fn reschedule(&mut self, key: &LockKey, due: MonotonicTime) -> bool {
         let Some(at) = self.position_of(key) else { return false };
         let lock = &mut self.heap[at].1;

@@ -82,13 +82,13 @@ impl<C: Caller> LinkRenewer<C> {
             self.end_at_max_hold(key, &value, weak);
             return None;
         }
-        // The key is left to expire, so that the holder has the margin to stop.
+        // Let the key expire instead of deleting it, so that the holder has the rest of the lease to stop its work.
         let lock = connection.renewed.borrow_mut().take(key, |_| true)?;
         connection.unregister(shared, key, &lock, Some(EXPIRED_REASON));
         None
     }
 
-    /// Returns the delay until the next renewal in ms, or `None` if renewal has ended.
+    /// Renews the lock. Returns the delay until the next renewal in ms, or `None` if the lock is no longer renewed.
     async fn renew_once(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
         let read = |lock: &mut RenewedLock| (lock.value.clone(), lock.hold_deadline, lock.lease_ms);
         let (value, hold_deadline, lease_ms) = connection.upgrade()?.renewed.borrow_mut().get_mut(key).map(read)?;
@@ -166,7 +166,7 @@ impl<C: Caller> LinkRenewer<C> {
             return Some(1);
         }
         if let Some(value) = repeated {
-            // Another call of the owner repeated this hold. Renewal continues, but closing this connection must not release it.
+            // The owner reacquired the lock in another call. Keep renewing it, but do not release it when this connection closes.
             (lock.value, lock.binding) = (value, ConnectionBinding::KeepAlive);
             return Some(1);
         }

@@ -33,13 +33,13 @@ pub enum DeadlockMode {
     Off,
 }
 
-/// Which upstream servers decide on grants.
+/// Whether one master or a quorum of masters decides on grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Masters {
     /// A single master per key.
     #[default]
     One,
-    /// A majority of several independent masters. Persistent ones keep their locks across restarts.
+    /// A majority of several independent masters. `are_persistent` means that they keep their locks across restarts.
     Quorum { are_persistent: bool },
 }
 
@@ -52,13 +52,11 @@ pub struct LockSettings {
     pub max_wait_ms: LiveSetting,
     /// Most waiters of one key on this node.
     pub max_queue: u64,
-    /// Most bytes of keys, owners and meta held by all waiting calls on this node.
+    /// Limit on the total size of the keys, owners and META of all waiting calls on this node.
     pub waiting_bytes: u64,
-    /// Longest owner, in bytes.
     pub owner_max: LiveSetting,
-    /// Longest META, in bytes.
     pub meta_max: LiveSetting,
-    /// A waiter outranks one of the next higher priority that arrived more than this much later. 0 keeps priorities strict.
+    /// Priority aging: waiting this long makes up for one step of priority. 0 keeps priorities strict.
     pub promote_after_ms: u64,
     /// How long a disconnected client's queue position is reserved.
     pub position_reserved_ms: u64,
@@ -66,10 +64,9 @@ pub struct LockSettings {
     pub poll_interval_ms: u64,
     /// The first retry delay, which doubles after each failure.
     pub retry_base_ms: u64,
-    /// The longest retry delay. It bounds how late a waiter notices a new master. While the upstream is down, the breaker stops the
-    /// retries.
+    /// The longest retry delay, which bounds how late a waiter notices a new master.
     pub retry_max_ms: u64,
-    /// How long a node has to confirm a claim. A dead node delays other waiters by this much.
+    /// How long a free lock stays reserved for a waiter until the waiter's node confirms. A dead node delays other waiters by this much.
     pub claim_ms: u64,
     pub lock_keys: LockKeys,
     pub users: UserLimits,
@@ -81,7 +78,7 @@ pub struct LockSettings {
     pub address: String,
     /// Authenticates messages between nodes.
     pub signing_key: SigningKey,
-    /// Most unsent events. Beyond that the oldest are dropped.
+    /// Limit on unsent events. Beyond it, the oldest are dropped.
     pub events_buffer: usize,
     /// How many replicas must have a grant before it is reported.
     pub replicas: ReplicaRequirement,
@@ -94,7 +91,7 @@ pub struct LockSettings {
     pub victim: VictimPolicy,
     /// This node's ID, which is stored in every lock value, so a short one saves upstream memory. Control characters are removed.
     pub node: String,
-    /// The naming scheme of companion keys.
+    /// How the auxiliary keys of a lock, such as its queue, are named.
     pub layout: KeyLayout,
     pub clock: WallClock,
 }
@@ -205,7 +202,7 @@ impl LockSettings {
         self.max_wait_ms.get().saturating_add(QUEUE_TTL_MARGIN_MS)
     }
 
-    /// How long a restarted quorum master abstains from voting: the longest lease that it may have forgotten.
+    /// How long a restarted quorum master may not vote. This is the longest lease that the master may have forgotten.
     pub(crate) fn restart_guard_ms(&self) -> u64 {
         match self.masters {
             Masters::Quorum { are_persistent: false } => self.max_ttl_ms.get(),
@@ -238,6 +235,6 @@ pub struct LockLimits {
     pub waiting_bytes: u64,
     pub owner_max: u64,
     pub meta_max: u64,
-    /// Existing queues keep the old value, because their order depends on it.
+    /// A change applies only to new queues, because the order of an existing queue depends on this value.
     pub promote_after_ms: u64,
 }

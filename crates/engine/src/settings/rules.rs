@@ -21,7 +21,7 @@ use parking_lot::RwLock;
 
 use super::pattern::Pattern;
 
-/// The rules in order; the first match applies. Clones share the counters.
+/// The `[[lock_keys]]` rules in order; the first match applies. Clones share the rules' counters.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
     global_mode: Mode,
@@ -29,7 +29,7 @@ pub struct Rules {
     scripts: Arc<LockScripts>,
 }
 
-/// One `[[lock_keys]]`. Times are in milliseconds; 0 is none.
+/// One `[[lock_keys]]` entry of the configuration. Times are in milliseconds, and 0 turns a feature off.
 #[derive(Debug, Clone)]
 pub struct Rule {
     /// The `match` pattern as configured.
@@ -38,14 +38,13 @@ pub struct Rule {
     /// The users that the rule applies to. Empty means all.
     users: Vec<Box<[u8]>>,
     mode: Mode,
-    /// The less active of the rule's mode and the global mode.
+    /// The mode for `SET NX`: the rule's mode or the global mode, whichever does less (`off` < `shadow` < `on`).
     set_nx_mode: Mode,
     percent: u64,
-    /// How long a refused `SET NX` queues.
+    /// How long a `SET NX` waits in the queue if the lock is held.
     pub(crate) wait_ms: u64,
-    /// The default priority.
     pub(crate) level: Option<PriorityLevel>,
-    /// How long a refused poller's position is reserved.
+    /// How long a client that polls with `SET NX` keeps its queue position between polls.
     pub ticket_ms: u64,
     /// A connection that holds a lock may wait for another.
     pub wait_while_holding: bool,
@@ -67,16 +66,15 @@ pub struct Rule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuleEffect {
     Enforced,
-    /// Calls are only counted.
+    /// `SET NX` is forwarded unchanged, and only counted for the shadow mode estimates.
     Shadow,
-    /// The rule is off, or the key is outside its `percent`.
+    /// The rule is off, or the key is not among the `percent` of keys that the rule covers.
     Disabled,
 }
 
 /// A rule's counters since it was loaded.
 #[derive(Debug, Default)]
 pub struct RuleCounts {
-    /// Intercepted `SET NX` calls.
     pub intercepted: AtomicU64,
 }
 
@@ -97,7 +95,7 @@ impl Rules {
         Rules { scripts: Arc::new(scripts), ..self }
     }
 
-    /// The lock library scripts that are treated as a `SET NX`.
+    /// The known scripts of lock libraries, which are treated like a `SET NX`.
     pub fn scripts(&self) -> &LockScripts {
         &self.scripts
     }

@@ -50,7 +50,7 @@ impl Limits {
 pub struct UserUsage {
     waiting: AtomicU64,
     connections: AtomicU64,
-    /// The number of calls in flight for each key. Granted locks are in the registry of holds.
+    /// The number of the user's acquire calls in flight, by key. Granted locks are counted in the hold registry instead.
     requested: Mutex<HashMap<LockKey, usize>>,
 }
 
@@ -70,7 +70,7 @@ struct LimitedUsers {
     has_limits: AtomicBool,
 }
 
-/// Counts a wait, or requested locks, against a user's limits until dropped.
+/// Counts a waiting call, or the keys of an acquire call, against a user's limits until dropped.
 #[derive(Debug)]
 pub struct LimitGuard {
     usage: Arc<UserUsage>,
@@ -149,7 +149,7 @@ impl UserLimits {
         self.has_limits().then(|| self.find(user)).flatten().map(|limited| limited.limits).unwrap_or_default()
     }
 
-    /// Whether the user has `max_locks`, which takes a query of the peers to enforce.
+    /// Whether the user has a `max_locks` limit. Enforcing it requires a query to the peers.
     #[inline]
     pub(crate) fn has_lock_limit(&self, user: &[u8]) -> bool {
         self.limits(user).locks_max.is_some()
@@ -202,7 +202,8 @@ impl UserLimits {
 }
 
 impl UserUsage {
-    /// Reserves `keys`, unless the user's locks would exceed `max`, including `elsewhere` locks on other nodes.
+    /// Reserves `keys` against the user's lock limit `max`. Returns `None` if that would exceed it. The user holds `elsewhere` locks on
+    /// peers.
     pub fn reserve_locks(
         self: &Arc<Self>,
         (index, user): (&HolderIndex<Arc<[u8]>>, &Arc<[u8]>),
@@ -219,7 +220,7 @@ impl UserUsage {
         if is_too_many {
             return None;
         }
-        // Held keys are counted too: the hold may end now, and this call may take the key again.
+        // Also reserve keys that the user already holds: such a hold may end now, and this call may acquire the key again.
         keys.iter().for_each(|key| *requested.entry(key.clone()).or_default() += 1);
         Some(LimitGuard { usage: self.clone(), locks: keys.to_vec(), is_wait: false })
     }

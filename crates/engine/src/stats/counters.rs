@@ -9,13 +9,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// Workers beyond this number share shards.
 const SHARDS: usize = 64;
-/// Most rules and users counted by name, which bounds memory. The rest are counted together.
+/// Limit on the rules, and on the users, that get counters of their own. The rest share one counter, which bounds memory.
 const NAMES_MAX: usize = 1000;
-/// The label for names beyond `NAMES_MAX`.
+/// The label of the counter that the rules or users beyond `COUNTER_LABELS_MAX` share.
 const OTHERS: &[u8] = b"(others)";
 /// Durations are capped at two hours, the default maximum lease.
 const HISTOGRAM_MAX_US: u64 = 2 * 60 * 60 * 1_000_000;
-/// Significant digits of the histograms. Two cost 24 KB per histogram.
+/// A precision of two digits costs 24 KB per histogram.
 const HISTOGRAM_DIGITS: u8 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,11 +73,10 @@ pub struct Counts {
     pub requests: u64,
     /// Finished requests, indexed by [`CallEnd`].
     pub outcomes: [u64; 5],
-    /// Leases that were found expired.
     pub expired: u64,
     pub rules: GrantCountsByName,
     pub roles: GrantCountsByName,
-    /// Allocated on first use.
+    /// One histogram per kind of duration, allocated on first use.
     spans: [Option<Box<Histogram<u64>>>; TIMINGS],
     /// Exact totals in µs. The histograms round, and cap at `HISTOGRAM_MAX_US`.
     totals_us: [u64; TIMINGS],
@@ -118,7 +117,7 @@ impl Counters {
 }
 
 impl Counts {
-    /// `rule` is the pattern that the request's key matches.
+    /// Counts a lock request. `rule` is the pattern of the rule that matches its key.
     pub fn record_request(&mut self, rule: Option<&str>) {
         self.requests += 1;
         if let Some(rule) = rule {
@@ -126,7 +125,7 @@ impl Counts {
         }
     }
 
-    /// `role` is the request's user, if it was answered.
+    /// Counts the outcome of a lock request. `role` is the requesting user, or `None` if the client disconnected before the reply.
     pub fn record_outcome(&mut self, rule: Option<&str>, role: Option<&[u8]>, end: CallEnd, took_us: u64) {
         self.outcomes[end as usize] += 1;
         let granted = u64::from(end == CallEnd::Granted);

@@ -27,19 +27,19 @@ use crate::holds::{Holds, Lease};
 use counters::{Counters, Timing};
 use slow_log::{SlowKind, SlowLog};
 
-/// Most claims whose hand-over is timed at once. Further ones are not measured.
+/// Limit on the hand-overs that are timed at once. Further hand-overs are not measured.
 const PENDING_CLAIMS_MAX: usize = 1024;
-/// A claim older than this, in µs, is assumed never to be confirmed.
+/// A hand-over that has not been confirmed after this long is assumed to have failed.
 const CLAIM_AGE_MAX_US: u64 = 10_000_000;
 
-/// The start time of the hand-over for each unconfirmed claim of this node.
+/// When each unconfirmed hand-over began. A hand-over is unconfirmed while the lock is only reserved for the next waiter.
 #[derive(Debug, Default)]
 struct PendingClaims(HashMap<LockKey, MonotonicTime>);
 
 impl PendingClaims {
     fn insert(&mut self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
         if self.0.len() >= PENDING_CLAIMS_MAX {
-            // Claims that were declined or expired are never confirmed.
+            // Drop old entries: a reservation that was declined or has expired is never confirmed.
             self.0.retain(|_, since| now.since_us(*since) < CLAIM_AGE_MAX_US);
         }
         if self.0.len() < PENDING_CLAIMS_MAX {
@@ -47,7 +47,7 @@ impl PendingClaims {
         }
     }
 
-    /// Removes a confirmed claim and returns the start of its hand-over, if known.
+    /// Removes the entry of a confirmed hand-over, and returns its start time unless the entry is too old.
     fn take(&mut self, key: &LockKey, now: MonotonicTime) -> Option<MonotonicTime> {
         self.0.remove(key).filter(|known| now.since_us(*known) < CLAIM_AGE_MAX_US)
     }
@@ -124,7 +124,7 @@ impl Stats {
         self.events.emit_lock_event(&event);
     }
 
-    /// Updates the counters and the slow log for one event. Requests and their outcomes are counted by their tracker.
+    /// Updates the counters and the slow log for one event. [`RequestTracker`] counts requests and their outcomes.
     fn record(&self, event: &LockEvent<'_>) {
         let LockEvent { kind, key, owner, at_ms, .. } = *event;
         match kind {
@@ -162,12 +162,13 @@ impl Stats {
         match handed {
             GrantRecipient::LocalWaiter { .. } => self.emit_hand_over(key, since, now),
             GrantRecipient::Claimed { call: Some(_), .. } => self.pending_claims.lock().insert(key, since, now),
-            // The claiming node measures this hand-over.
+            // The lock is reserved for a waiter on another node, and that node measures the hand-over.
             GrantRecipient::Claimed { call: None, .. } => {}
         }
     }
 
-    /// Measures the hand-over to a confirmed claim. If another node wrote the claim, it counts from `since`, when this node first saw it.
+    /// Records the duration of a hand-over when the waiter's reservation becomes a grant. If another node wrote the reservation, the
+    /// duration counts from `since`, when this node first saw the reservation.
     pub fn record_claim_confirmed(&self, key: &LockKey, since: MonotonicTime) {
         let now = self.clock.now();
         let known = self.pending_claims.lock().take(key, now);

@@ -16,7 +16,7 @@ use crate::shared::Shared;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// A snapshot of this node's metrics. Counters run from its start.
+/// A snapshot of this node's metrics. Counters are totals since the node started.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Metrics {
     pub requests: u64,
@@ -32,7 +32,7 @@ pub struct Metrics {
     pub longest_wait_ms: u64,
     /// Locks granted by this node that are still held, as far as it knows.
     pub active_locks: u64,
-    /// KEEPALIVE and EPHEMERAL locks.
+    /// The number of KEEPALIVE and EPHEMERAL locks that this node renews.
     pub renewed_locks: u64,
     /// Live nodes, including this one.
     pub nodes: u64,
@@ -56,7 +56,7 @@ pub struct Metrics {
     pub hand_over: Buckets,
 }
 
-/// Reads the figures of all other components.
+/// Builds metrics and status replies from the statistics of all components.
 pub struct Reports<'a> {
     pub shared: &'a Shared,
     pub shadow: &'a Shadow,
@@ -102,7 +102,7 @@ impl Reports<'_> {
         }
     }
 
-    /// `LOCK.STATS`
+    /// Builds the `LOCK.STATS` reply.
     pub fn stats_reply(&self) -> LockReply {
         let Shared { clock, settings, store, shards, keepalives, holds, stats, .. } = self.shared;
         let counts = stats.counters.sum();

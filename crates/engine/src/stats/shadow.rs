@@ -16,27 +16,27 @@ use super::counters::{LatencySummary, record, summarize};
 use crate::settings::Rule;
 use crate::shared::Shared;
 
-/// A poller that is idle for this many ms has given up.
+/// A client that has not retried its `SET NX` for this long is assumed to have given up.
 const POLLER_TIMEOUT_MS: u64 = 10_000;
-/// Most tracked pollers, and most tracked holders. Further calls are only counted.
+/// Shadow mode tracks at most this many polling clients, and this many holders. Further calls are only counted.
 const TRACKED_MAX: usize = 10_000;
 const SWEEP_EVERY_MS: u64 = 1000;
-/// Most rules counted by name. The rest are counted together.
+/// Limit on the rules that get counters of their own. The rest share one set of counters.
 const RULES_MAX: usize = 1000;
-/// The name for the rules beyond `RULES_MAX`.
+/// The label of the counters that the rules beyond `SHADOW_RULE_LABELS_MAX` share.
 const OTHERS: &str = "(others)";
 const CYCLE_MAX: usize = 32;
 
-/// Estimates of what queuing would have done.
+/// Shadow mode's estimates of what would have happened if the forwarded `SET NX` calls had been queued.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShadowCounts {
-    /// Attempts, granted or not.
+    /// All forwarded `SET NX` calls, granted or not.
     pub calls: u64,
     /// Callers that would have queued. All polls of one caller count once.
     pub would_wait: u64,
     /// Polls that queuing would have made unnecessary.
     pub polls_saved: u64,
-    /// Grants that overtook an earlier poller.
+    /// Grants to a client while another client had been polling for the lock longer.
     pub overtaken: u64,
     /// Callers that would have found the queue full (`max_queue`).
     pub refused: u64,
@@ -56,12 +56,12 @@ pub struct ShadowAttempt {
     queue_max: usize,
 }
 
-/// Identifies a caller across its polls.
+/// Identifies a client across its retries of `SET NX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PollingCaller {
     /// The connection of the latest poll.
     connection: u64,
-    /// The value, if it is long enough to identify the caller.
+    /// The `SET NX` value, if it is long enough to identify the client.
     name: Option<Arc<[u8]>>,
 }
 
@@ -98,7 +98,7 @@ struct ShadowState {
     holders: HashMap<LockKey, Holder>,
     /// The key that each connection last polled for.
     awaited_keys: HashMap<u64, LockKey>,
-    /// Connections whose cycle has already been counted.
+    /// Connections that are in a deadlock that has already been counted.
     deadlocked: HashSet<u64>,
     last_sweep: MonotonicTime,
 }
@@ -177,7 +177,7 @@ impl ShadowState {
             cycle.push(waiting);
             next = self.awaited_keys.get(&waiting).and_then(holder);
         }
-        // Polling for a connection's own lock is not a deadlock.
+        // A connection that polls for a lock that it holds itself is not counted as a deadlock.
         let is_closed = cycle.len() > 1 && next == Some(connection);
         if is_closed { cycle } else { Vec::new() }
     }
@@ -214,7 +214,7 @@ impl Shadow {
         Shadow { state: Mutex::default(), shared }
     }
 
-    /// Describes a `SET NX` or known lock script that is forwarded under the shadow rule `rule`.
+    /// Captures a `SET NX` or known lock script before it is forwarded, so that its reply can be counted under the shadow-mode `rule`.
     pub fn begin_shadow_attempt(&self, rule: &Rule, call: &SetNxArgs<'_>, db: Db, connection: u64) -> ShadowAttempt {
         let name = (call.value.len() >= MIN_UNIQUE_VALUE_BYTES).then(|| call.value.into());
         let queue_max = rule.queue_max.map_or_else(|| self.shared.shards.waiting_max(), |max| max as usize);

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::reply::{LockReply, array, bulk, integer};
 
-/// Most entries per kind. Holds last longer than waits and would displace them in a shared list.
+/// The slow log keeps this many waits and this many holds. In a shared list, the much longer holds would displace the waits.
 const ENTRIES_MAX: usize = 64;
 /// Keys and owners are truncated to this many bytes.
 const NAME_MAX: usize = 1024;
@@ -37,7 +37,7 @@ struct SlowEntry {
 struct LongestEntries {
     /// Longest first.
     entries: Mutex<Vec<SlowEntry>>,
-    /// Durations up to this are not logged. Lets the many short ones skip the mutex.
+    /// Durations up to this threshold are not logged, so most calls skip the mutex.
     threshold_ms: AtomicU64,
 }
 

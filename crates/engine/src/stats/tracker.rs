@@ -13,16 +13,14 @@ use crate::reply::{CallResult, LockReply};
 
 /// A lock request, as statistics and events describe it.
 pub struct TrackedRequest<'a> {
-    /// A request for several keys is counted under the first.
+    /// A request for several keys is counted under its first key.
     pub keys: &'a [LockKey],
     pub owner: &'a [u8],
     pub by: EventClient,
-    /// The pattern of the matching rule.
     pub rule: Option<Arc<str>>,
     pub wait_ms: u64,
-    /// When the request arrived.
     pub since: MonotonicTime,
-    /// The request is tracked only after its reply, so it is counted together with its outcome.
+    /// Tracking starts only after the reply, so the request and its outcome are counted in one update.
     pub is_batched: bool,
 }
 

@@ -22,7 +22,7 @@ use crate::health::UpstreamHealth;
 use crate::peers::{MessageAction, PeerHandler};
 use crate::shared::Shared;
 
-/// Most buffered replies and pushes handled before other work runs.
+/// At most this many buffered replies and pushes are handled before other work runs.
 const RECEIVE_BATCH_SIZE: usize = 1024;
 /// The ping interval while this node has no peers and no waiters, in ms.
 const IDLE_PING_MS: u64 = 3000;
@@ -33,9 +33,9 @@ type Received = WatchEvent<ReplyKind>;
 
 pub enum LinkEnd {
     Lost(String),
-    /// A script keeps the server busy, so this node can neither reach its peers nor receive notifications. A new link starts over.
+    /// The server answers -BUSY because a script is running, so node messages and notifications are blocked. The link is reconnected.
     Busy,
-    /// The node is shutting down and has announced it.
+    /// This node is shutting down and has told its peers.
     Left,
 }
 
@@ -45,12 +45,12 @@ struct Connection<'a> {
     router: &'a Rc<Router>,
     /// When to retry a refused `CLIENT TRACKING` or `SUBSCRIBE`.
     retry_at: Option<MonotonicTime>,
-    /// The link ends with [`LinkEnd::Busy`].
+    /// The server has answered -BUSY, so this connection must be closed.
     is_upstream_busy: bool,
 }
 
-/// Decides when each job sends, and passes each reply to the job that asked for it. The jobs outlive the connections, so that they
-/// do not repeat warnings and events.
+/// Runs the users of the watch link: key tracking, node messages, event publishing and server probes. Passes each reply to the one that
+/// sent the request. They outlive a reconnect, so that warnings and events are not repeated.
 pub struct WatchDriver {
     pub(super) tracking: KeyTracking,
     messages: NodeMessages,
@@ -82,7 +82,7 @@ impl WatchDriver {
         probes.check_master(&mut link);
         probes.probe_scripts(&mut link);
         let mut connection = Connection { link, links, router, retry_at: None, is_upstream_busy: false };
-        // The guard also covers a panic and the shutdown of this worker's runtime.
+        // The guard handles the loss of the link even after a panic, or when this worker's runtime shuts down.
         let guard = LinkLossGuard(self);
         while !guard.0.shared.membership.is_leaving() {
             if let Err(end) = guard.0.step(&mut connection).await {
@@ -92,7 +92,7 @@ impl WatchDriver {
         guard.0.leave(&mut connection.link).await
     }
 
-    /// Sends what is due, and handles whatever happens next.
+    /// Sends the pending requests, then waits for one reply, timer or wake-up and handles it.
     async fn step(&mut self, connection: &mut Connection<'_>) -> Result<(), LinkEnd> {
         if connection.is_upstream_busy {
             return Err(LinkEnd::Busy);
@@ -103,7 +103,7 @@ impl WatchDriver {
             self.send_heartbeat(&mut connection.link);
             return Ok(());
         }
-        // Skip the peer timeout if the request that decides it is already in flight.
+        // Ignore a peer's timeout if a probe has been sent since then. The probe's reply decides whether the peer is dead.
         let peer_timeout_at = self.shared.membership.roster().next_peer_timeout();
         let peer_timeout_at = peer_timeout_at.filter(|at| self.probes.checked_at() < *at);
         let wake_at = peer_timeout_at.map_or(next_heartbeat, |at| at.min(next_heartbeat));
@@ -111,12 +111,13 @@ impl WatchDriver {
             biased;
             first = connection.link.recv() => self.handle_batch(connection, first).map_err(LinkEnd::Lost)?,
             () = self.shared.clock.sleep_until(wake_at) => {
-                // Checked only when nothing is left to read, because this process may itself have been paused.
+                // Check for a timeout only after all replies have been read, because this process may itself have been paused.
                 if self.is_silent(connection) {
                     return Err(LinkEnd::Lost("the upstream is silent".into()));
                 }
                 if wake_at < next_heartbeat {
-                    // A peer may be dead. The reply to this request proves that all its earlier messages have been read.
+                    // A peer has timed out. Before declaring it dead, send a probe: the reply proves that all earlier heartbeats have been
+                    // read.
                     self.probes.check_master(&mut connection.link);
                 }
             }
@@ -133,9 +134,9 @@ impl WatchDriver {
         Ok(())
     }
 
-    /// Lets every job send what it has, and returns the time.
+    /// Sends all pending key reads, node messages, events and health queries. Returns the current time.
     fn send_pending(&mut self, Connection { link, retry_at, .. }: &mut Connection<'_>) -> MonotonicTime {
-        // Tracking starts only once locks are in use. An earlier change of the master would have gone unnoticed.
+        // `CLIENT TRACKING` starts with the first lock call. Check the master then, because an idle node may have missed a failover.
         if self.shared.membership.is_in_use() && self.tracking.enable(link) {
             self.probes.check_master(link);
         }
@@ -218,7 +219,7 @@ impl WatchDriver {
             WatchEvent::KeysChanged(names) => names.iter().for_each(|name| self.tracking.on_key_changed(name)),
             WatchEvent::AllKeysChanged => {
                 self.queues.watched_keys.all_changed();
-                // Caused by a flush, or by a full sync from another master.
+                // All keys are invalidated by a flush or by a full sync from another master, so check for a failover.
                 self.probes.check_master(&mut connection.link);
             }
             WatchEvent::Message { payload, .. } => self.on_node_message(connection, &payload),
@@ -244,7 +245,7 @@ impl WatchDriver {
             *retry_at = retry_at.iter().copied().chain([retry_time(line, now)]).min();
         }
         match kind {
-            // -BUSY says nothing about permissions, and peers that could not publish are not dead.
+            // Reconnect after -BUSY. It is not a permission error, and peers must not be declared dead while they cannot publish.
             ReplyKind::Subscription | ReplyKind::Tracking | ReplyKind::Published if was_busy => {
                 *is_upstream_busy = true
             }

@@ -9,11 +9,11 @@ use lockgate_telemetry::events::SystemEvent;
 use super::link::{Link, ReplyKind};
 use crate::shared::Shared;
 
-/// Most unacknowledged event publications.
+/// Limit on the event `PUBLISH` commands that await a reply.
 const EVENTS_IN_FLIGHT_MAX: usize = 1024;
 /// How long events are batched, in ms. The first event after a pause is sent immediately.
 const EVENTS_EVERY_MS: u64 = 5;
-/// Most departed nodes remembered for `NodeUp` events.
+/// Limit on the departed peers that are remembered in order to emit `NodeUp` when they return.
 const NODES_DOWN_MAX: usize = 256;
 
 pub struct EventPublisher {
@@ -82,7 +82,7 @@ impl EventPublisher {
         let names: BTreeSet<Arc<str>> = self.shared.membership.roster().peers().keys().cloned().collect();
         let at_ms = self.shared.clock.steady_unix_ms();
         for peer in names.difference(&self.known_nodes) {
-            // Peers that were running before this node started have not joined.
+            // Emit no `NodeUp` for a peer that was already running when this node started.
             if self.nodes_down.remove(peer) || self.shared.membership.roster().started_after_this_node(peer) {
                 self.shared.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
             }

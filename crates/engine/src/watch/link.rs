@@ -1,11 +1,10 @@
-//! What the jobs on the watch link have in common.
+//! The reply tags and retry delays that all users of the watch link share.
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
 use lockgate_upstream::link::watch::WatchLink;
 
 /// The delay before retrying a denied CLIENT TRACKING or SUBSCRIBE, in ms. The ACL may have changed by then.
 const DENIED_RETRY_MS: u64 = 60_000;
-/// The retry delay after a transient error, in ms.
 const TRANSIENT_RETRY_MS: u64 = 500;
 
 pub type Link = WatchLink<ReplyKind>;
@@ -19,10 +18,10 @@ pub enum ReplyKind {
     Value(LockKey),
     Lease,
     Registration,
-    /// `INFO replication`, and when it was sent.
+    /// The reply to `INFO replication`, with the time at which the request was sent.
     Replication(MonotonicTime),
     Counter,
-    /// `TIME`, and the replication ID that the server reported before.
+    /// The reply to `TIME`, with the replication ID from the preceding `INFO replication`.
     Time(Option<Vec<u8>>),
     Published,
     Event,
@@ -37,7 +36,7 @@ pub fn is_transient_error(refusal: &[u8]) -> bool {
     ["LOADING", "MASTERDOWN", "BUSY", "CLUSTERDOWN", "TRYAGAIN"].iter().any(|code| refusal.starts_with(code.as_bytes()))
 }
 
-/// When a command that got `refusal` is sent again.
+/// When to retry a command that the upstream answered with the error `refusal`.
 pub fn retry_time(refusal: &[u8], now: MonotonicTime) -> MonotonicTime {
     now.plus_ms(if is_transient_error(refusal) { TRANSIENT_RETRY_MS } else { DENIED_RETRY_MS })
 }

@@ -1,5 +1,5 @@
-//! The watch link: one connection to the master that reads keys with waiters, receives their invalidations and carries node messages.
-//! This file keeps it connected, and `driver` runs the jobs on one connection.
+//! The watch link: one connection to the master that reads keys with waiters, receives their invalidations and carries node messages. This
+//! file reconnects the link, and `driver` has its event loop.
 
 mod driver;
 mod events;
@@ -59,7 +59,7 @@ pub async fn watch_upstream(shared: &Shared, health: &Health, router: &Rc<Router
             Err(why) => {
                 health.record_failure(&why.to_string(), shared.now());
                 match &why {
-                    // The shared links already log this failure.
+                    // Log only at `debug`, because the links that carry client commands already log an unreachable upstream.
                     ConnectError::Unreachable(_) => tracing::debug!(%why, "no watch link"),
                     ConnectError::Refused(line) => {
                         match Incompatibility::from_handshake_error(links.endpoint(), line) {
@@ -87,8 +87,8 @@ pub async fn watch_upstream(shared: &Shared, health: &Health, router: &Rc<Router
     }
 }
 
-/// The shortest pause before a lost watch link reconnects. An idle relay waits briefly, so that a client that has just killed all
-/// connections finds none, as it would without Lockgate.
+/// The shortest pause before a lost watch link reconnects. An idle node in relay mode waits briefly. A client that has just run `CLIENT
+/// KILL` on all connections then sees none left, as it would without Lockgate.
 fn min_reconnect_pause(shared: &Shared, settings: &LinkSettings) -> Duration {
     let is_idle_relay = settings.is_relay && shared.membership.is_alone() && shared.shards.waiting() == 0;
     if is_idle_relay { settings.retry_base.min(RECONNECT_PAUSE_MAX) } else { Duration::ZERO }

@@ -23,7 +23,7 @@ fn channel_of(node: &str) -> Vec<u8> {
 pub struct NodeMessages {
     /// The upstream has confirmed the subscription to the node channels.
     is_subscribed: bool,
-    /// A node that is alone does not repeat its announcement before then.
+    /// The earliest time at which a node without peers repeats its announcement.
     announce_from: MonotonicTime,
     pub last_heartbeat_at: MonotonicTime,
     has_warned: bool,
@@ -51,7 +51,7 @@ impl NodeMessages {
         }
     }
 
-    /// Whether there are peers, or may be some that missed this node's announcement.
+    /// Whether this node has peers, or an undiscovered peer may have missed this node's announcement.
     pub fn needs_heartbeats(&self) -> bool {
         !self.shared.membership.is_alone()
             || (!injected_bug("skip-reannouncement")
@@ -60,7 +60,7 @@ impl NodeMessages {
                 && self.shared.membership.roster().must_announce())
     }
 
-    /// Starts the next interval, with a heartbeat if one is needed.
+    /// Publishes a heartbeat if one is needed, and restarts the heartbeat interval either way.
     pub fn send_heartbeat(&mut self, link: &mut Link) {
         self.last_heartbeat_at = self.shared.now();
         if self.needs_heartbeats() {
@@ -74,7 +74,7 @@ impl NodeMessages {
         }
     }
 
-    /// Declares dead the peers that had timed out at `sent_at`, when a request was sent that has now been answered.
+    /// Removes the peers that had timed out at `sent_at`, the send time of a request that the upstream has now answered.
     pub fn remove_dead_peers(&self, link: &mut Link, sent_at: MonotonicTime) {
         let has_removed = self.shared.membership.roster().remove_dead_peers(sent_at);
         if has_removed && self.shared.membership.is_alone() {

@@ -23,11 +23,11 @@ struct Server {
     run_id: Option<Rc<[u8]>>,
     checked_at: MonotonicTime,
     is_identified: bool,
-    /// Until then the master could change unnoticed, so every heartbeat checks it.
+    /// The server is a master, or denies `INFO`. While this is `false`, every heartbeat checks the server's role.
     is_verified: bool,
 }
 
-/// Detects that the master has changed, keeps fences above all that were issued before, and feeds the health reports.
+/// Probes the watch link's server to detect failovers, to keep fences increasing across them, and to measure its health.
 pub struct ServerProbes {
     server: Server,
     has_warned: bool,
@@ -42,7 +42,7 @@ impl ServerProbes {
 
     pub fn on_connected(&mut self, link: &mut Link, run_id: Option<Rc<[u8]>>) {
         self.server = Server { run_id, ..Server::default() };
-        // Fences may be ahead of the clock, and must continue above those that other nodes issued.
+        // Read the fence counter: other nodes may have issued fences ahead of the clock, and new fences must exceed those.
         link.send(&[b"GET", companion::FENCE_COUNTER_KEY], ReplyKind::Counter);
     }
 
@@ -53,7 +53,7 @@ impl ServerProbes {
         link.send(&[b"INFO", b"replication"], ReplyKind::Replication(self.server.checked_at));
     }
 
-    /// Like [`Self::check_master`], and reads the server's clock even if its replication history is known.
+    /// Sends `INFO replication`, followed by `TIME` even if the server's replication ID is already known.
     pub fn identify_master(&mut self, link: &mut Link) {
         self.server.is_identified = false;
         self.check_master(link);
@@ -79,7 +79,7 @@ impl ServerProbes {
                 "INFO replication was refused; a failover is detected only when the link to the old master breaks"
             );
         }
-        // A replica can be promoted while the link stays open. A server that denies `INFO` is not checked repeatedly.
+        // A replica can be promoted while the link stays open, so keep checking until the server is a master or denies `INFO`.
         let is_master =
             text.is_some_and(|text| text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"role:master")));
         if let Some(text) = text {
@@ -97,7 +97,7 @@ impl ServerProbes {
         }
     }
 
-    /// Continues above the peers' fences, in case this node started after a failover or noticed it later.
+    /// Raises this node's fences above its peers' fences, in case this node missed a failover or noticed it late.
     pub fn adopt_peer_fences(&self) {
         let (peers, fences) = (self.shared.membership.roster().combined_load(), self.shared.store.fences());
         fences.observe_fence_offset(peers.fence_offset_us, fences.upstream_now_us());

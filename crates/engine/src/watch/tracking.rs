@@ -22,10 +22,10 @@ use crate::value::to_observation;
 
 const READS_IN_FLIGHT_MAX: usize = 512;
 
-/// A key read whose first reply has arrived.
+/// The partial result of the pipelined `GET`, `PTTL` and `HGET` that read one watched key.
 struct KeyRead {
     key: LockKey,
-    /// The whole value; `None` where the key is free, or holds no string.
+    /// The key's value. `None` if the key does not exist or is not a string.
     value: Option<Arc<[u8]>>,
     /// The key has a non-string type, so it is not a lock.
     is_other_type: bool,
@@ -39,9 +39,8 @@ struct KeyRead {
 struct TrackedLink {
     /// The database in which the next request will run.
     db: Option<Db>,
-    /// The database in which the request of the next reply ran.
+    /// The database that was selected when the oldest unanswered request ran.
     answered_db: Option<Db>,
-    /// The upstream has confirmed `CLIENT TRACKING`.
     is_tracking: bool,
     is_requested: bool,
     reads_in_flight: usize,
@@ -65,7 +64,7 @@ impl KeyTracking {
         KeyTracking { link, has_warned_link, has_warned_tracking, has_warned_read, shared, deadlocks, queues }
     }
 
-    /// Starts over on a new link, whose database is `db`.
+    /// Resets the tracking state for a new connection, on which `db` is selected.
     pub fn on_connected(&mut self, db: Db) {
         self.link = TrackedLink { db: Some(db), answered_db: Some(db), ..TrackedLink::default() };
     }
@@ -104,7 +103,7 @@ impl KeyTracking {
         }
     }
 
-    /// Logs that the upstream refused the link, once until tracking works again.
+    /// Warns that the upstream refused the watch link. The warning is not repeated until tracking has worked again.
     pub fn warn_unavailable(&mut self, why: &ConnectError) {
         if !std::mem::replace(&mut self.has_warned_link, true) {
             tracing::warn!(%why, "no change notifications from the upstream ({why}); polling waited-for locks every 500 ms");
@@ -151,7 +150,7 @@ impl KeyTracking {
         let read = KeyRead { key, value: None, is_other_type: false, left_ms: None, failure: None };
         let read = self.link.current_read.insert(read);
         match reply {
-            // `SELECT` has failed.
+            // The preceding `SELECT` failed, so the `GET` read another database.
             _ if is_in_wrong_db => read.failure = Some(false),
             Some(Value::Null) => {}
             Some(Value::Bulk(value)) => read.value = Some((*value).into()),
@@ -162,7 +161,7 @@ impl KeyTracking {
 
     pub fn on_pttl_reply(&mut self, reply: Option<&Value<'_>>) {
         match (reply, &mut self.link.current_read) {
-            // The key was deleted between the two commands.
+            // The key was deleted between `GET` and `PTTL`.
             (Some(Value::Integer(-2)), Some(read)) => read.value = None,
             (Some(Value::Integer(left)), Some(read)) => read.left_ms = u64::try_from(*left).ok(),
             _ => self.fail_read(reply),
@@ -205,7 +204,7 @@ impl KeyTracking {
         }
     }
 
-    /// Passes a read to the key's queue. Tracking is armed for the next change.
+    /// Passes the result of a successful read to the key's wait queue and to deadlock detection.
     fn on_key_observed(&self, read: &KeyRead, registration: Option<&[u8]>) {
         let KeyRead { key, value, left_ms, .. } = read;
         if self.shared.settings.masters != Masters::One {
@@ -222,7 +221,7 @@ impl KeyTracking {
         self.shared.shards.feed_deferred(key, Event::Observed { observed_lock, registered }, self.shared.now());
         self.deadlocks.on_holder_observed(key, value.as_deref());
         if read.is_other_type || (is_bare && !self.shared.settings.is_rule_key(key)) {
-            // The recheck script fails the waiters, because the key is not a lock.
+            // The key is not a lock. The recheck script detects that and fails the key's waiters with an error.
             self.queues.recheck_key(key);
         }
     }

@@ -1,7 +1,6 @@
-//! Tracks which keys the watch link must read, and which have tracking armed.
+//! Tracks which keys the watch link must read, and for which keys the upstream will send an invalidation ("tracking is armed").
 //!
-//! A key is added when it gets its first waiter, and removed once it is found to have none. All workers add keys, and the watch link's task
-//! consumes them.
+//! A key is added when it gets its first waiter, and removed once it has none. All workers add keys, and the watch link's task reads them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use lockgate_core::domain::{Db, FastMap, LockKey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Below this many keys, those without waiters are not swept.
+/// Keys without waiters are swept out only when at least this many keys are watched.
 const SWEEP_THRESHOLD: usize = 256;
 
 #[derive(Debug, Default)]
@@ -27,7 +26,7 @@ struct WatchTable {
     /// Keyed by name, because invalidations do not include the database.
     by_name: EntriesByName,
     count: usize,
-    /// The keys to read, in order. An item is stale unless its entry is still `Pending`.
+    /// The keys to read, in order. A key whose stage is no longer `Pending` is skipped.
     to_read: VecDeque<LockKey>,
     /// The keys to revisit at the next heartbeat.
     deferred: Vec<LockKey>,
@@ -42,14 +41,14 @@ struct WatchEntry {
     queue: QueueChanges,
 }
 
-/// The changes to a key's upstream queue since the last heartbeat.
+/// Limits the reads that changes to a key's upstream queue trigger: one immediately, and one more at the next heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QueueChanges {
-    /// No change yet, so the next one triggers an immediate read.
+    /// The queue has not changed since the last heartbeat, so the next change triggers an immediate read.
     None,
-    /// One change has triggered a read.
+    /// The queue has changed once since the last heartbeat, which triggered a read.
     Checked,
-    /// A further change waits for the next heartbeat.
+    /// The queue has changed again, and is read at the next heartbeat.
     Deferred,
 }
 
@@ -59,18 +58,18 @@ enum WatchStage {
     Reading {
         /// The `GET` has been answered, so later changes produce an invalidation.
         is_armed: bool,
-        /// The key has changed since that `GET`.
+        /// The key has changed since the `GET` was answered, so it must be read again.
         has_changed: bool,
     },
-    /// The key has been read, and tracking is armed.
+    /// The key has been read, and the upstream will send an invalidation when it changes.
     Watched,
     Deferred,
 }
 
 impl WatchedKeys {
-    /// Adds `key`, and calls `report` once with whether tracking is already armed for it.
+    /// Starts watching `key`, and calls `report` once with whether the upstream already tracks it.
     ///
-    /// Both closures run under this mutex, so that the report cannot be reordered with the loss of the link. They may lock a shard.
+    /// Both closures run under the table's mutex, so that the report cannot race with the loss of the link. They may lock a shard.
     pub fn add_key(&self, key: &LockKey, has_waiters: impl Fn(&LockKey) -> bool, report: impl FnOnce(bool)) {
         let mut table = self.table.lock();
         if table.count >= table.sweep_at.max(SWEEP_THRESHOLD) {
@@ -122,7 +121,7 @@ impl WatchedKeys {
         }
     }
 
-    /// Marks `key` as watched, or queues another read if it changed during this one.
+    /// Marks `key` as watched, or queues another read if the key changed while it was being read.
     pub fn on_read_complete(&self, key: &LockKey) {
         self.read_count.fetch_add(1, Ordering::Relaxed);
         let mut table = self.table.lock();
@@ -136,7 +135,7 @@ impl WatchedKeys {
         }
     }
 
-    /// Defers `key` until it next gains a first waiter or, with `try_again`, until the next heartbeat.
+    /// Postpones the next read of `key` until its queue is empty and gains a waiter again. With `try_again`, retries at the next heartbeat.
     pub fn on_read_failed(&self, key: &LockKey, try_again: bool) {
         let mut table = self.table.lock();
         if let Some(stage @ WatchStage::Reading { .. }) = table.stage_mut(key) {
@@ -167,8 +166,8 @@ impl WatchedKeys {
     }
 
     /// Handles a change to the upstream queue of the lock `name`. The first change per heartbeat triggers an immediate read, because the
-    /// queue may have been deleted. Most changes come from the nodes' own scripts, so further ones wait for the next heartbeat, which also
-    /// keeps disagreeing nodes from looping. A read in flight needs no repeat, because it reads the queue last.
+    /// queue may have been deleted. Further changes wait for the next heartbeat: most come from the nodes' own scripts, and immediate reads
+    /// could make two nodes trigger each other forever. A read in flight is not repeated, because it reads the queue last.
     pub fn queue_changed(&self, name: &[u8]) {
         let mut table = self.table.lock();
         let WatchTable { by_name, deferred, to_read, .. } = &mut *table;
@@ -195,7 +194,7 @@ impl WatchedKeys {
         }
     }
 
-    /// Queues all keys for reading on the next link, and calls `report` for each under the mutex.
+    /// Queues all keys to be read again after the reconnect, and calls `report` for each key while the table is locked.
     pub fn on_link_lost(&self, mut report: impl FnMut(&LockKey)) {
         let mut table = self.table.lock();
         let WatchTable { by_name, to_read, deferred, .. } = &mut *table;
@@ -219,7 +218,7 @@ impl WatchedKeys {
 
 type EntriesByName = FastMap<Arc<[u8]>, Vec<WatchEntry>>;
 
-/// The shared copy of `name`, and its entries.
+/// The entries for `name`, one per database, and the table's own `Arc` of the name.
 fn entries_named<'a>(by_name: &'a mut EntriesByName, name: &[u8]) -> Option<(Arc<[u8]>, &'a mut Vec<WatchEntry>)> {
     Some((by_name.get_key_value(name)?.0.clone(), by_name.get_mut(name)?))
 }
@@ -251,7 +250,7 @@ impl WatchTable {
                     *stage = WatchStage::Pending;
                     self.to_read.push_back(LockKey::from_shared_name(entry.db, name.clone()));
                 }
-                // A change before the `GET` was answered is seen by the read itself.
+                // Only a change after the `GET` was answered needs another read. The `GET` itself sees earlier changes.
                 WatchStage::Reading { is_armed: true, has_changed } => *has_changed = true,
                 WatchStage::Reading { .. } | WatchStage::Pending | WatchStage::Deferred => {}
             }
