@@ -1,4 +1,4 @@
-//! Reports all problems with the TLS files of a configuration, unlike loading, which stops at the first error.
+//! Reports all problems with the configured TLS files at once. Normal loading stops at the first error.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use super::files::{PemReader, add_key, read_private_key};
 use super::{ClientTls, ServerTls, TlsError, TlsRole, ValidityPeriod, deciding_periods};
 use lockgate_config::Config;
 
-/// Messages, each with the setting that it is about.
+/// The messages from checking the TLS files, each paired with the name of the setting that it is about.
 #[derive(Debug, Default)]
 pub struct TlsFindings {
     /// Problems that prevent startup or make every handshake fail.
@@ -29,7 +29,7 @@ impl TlsFindings {
     }
 }
 
-/// Checks the files that `config` uses, at `now_s` (Unix time).
+/// Checks the TLS files that `config` names, including whether they are valid at `now_s` (Unix time).
 pub fn check_files(config: &Config, now_s: i64) -> TlsFindings {
     let mut checker = TlsChecker::default();
     let Config { tls, upstream_tls, .. } = config;
@@ -43,7 +43,7 @@ pub fn check_files(config: &Config, now_s: i64) -> TlsFindings {
         if let (Some(_), Some(path)) = (&tls.client_ca, &tls.client_crl) {
             checker.findings.record("tls.client_crl", checker.reader.revocation_lists(path));
         }
-        // A missing setting is reported with the configuration.
+        // Skip the trial load if `cert` or `key` is unset, because the configuration check already reports that.
         if tls.cert.is_some() && tls.key.is_some() {
             checker.findings.record("listen_tls", ServerTls::load(tls));
         }
@@ -63,7 +63,6 @@ pub fn check_files(config: &Config, now_s: i64) -> TlsFindings {
     findings
 }
 
-/// A setting and the path that it names.
 type FileSetting<'a> = (&'static str, Option<&'a Path>);
 
 #[derive(Default)]

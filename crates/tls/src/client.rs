@@ -49,7 +49,7 @@ impl ClientTls {
     }
 
     pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
-        // Reloads changed files, so that health recovers without waiting for a new link.
+        // Reload changed files first, so that the health check sees a renewed certificate before the next link opens.
         self.config();
         self.current.periods()
     }

@@ -20,7 +20,7 @@ pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Reads PEM files, and collects the validity periods of what they contain. `setting` is always the key that names the file.
+/// Reads PEM files, and collects the validity periods of their contents. Each `setting` parameter is the config key that names the file.
 #[derive(Default)]
 pub(super) struct PemReader {
     pub periods: Vec<ValidityPeriod>,
@@ -46,7 +46,7 @@ impl PemReader {
         Ok(lists)
     }
 
-    /// Reads a file of trusted CA certificates. An invalid file adds no periods.
+    /// Reads a file of trusted CA certificates. Their validity periods are recorded only if the whole file is valid.
     pub fn root_store(&mut self, setting: &'static str, path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
         let (mut roots, mut reader) = (RootCertStore::empty(), PemReader::default());
         for certificate in reader.certificates(TlsRole::Authority, setting, path)? {
@@ -68,7 +68,7 @@ pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Tl
     read_pem_items(path, PemKind::PrivateKey).map(|mut keys| keys.swap_remove(0))
 }
 
-/// Pairs `chain`, which was read from `cert`, with the private key in `key`. Both paths may name the same file.
+/// Pairs the certificate `chain` from the file `cert` with the private key in the file `key`. Both paths may name the same file.
 pub(super) fn add_key(chain: Vec<CertificateDer<'static>>, cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
     CertifiedKey::from_der(chain, read_private_key(key)?, &crypto_provider()).map_err(|error| {
         let (cert_file, key_file) = (cert.display(), key.display());

@@ -23,7 +23,7 @@ pub use validity::{TlsRole, ValidityPeriod, deciding_periods};
 
 use std::sync::Arc;
 
-/// The TLS configurations of a node.
+/// The TLS configurations of a Lockgate process: one for client connections and one for upstream connections.
 #[derive(Default)]
 pub struct TlsConfigs {
     pub listener: Option<Arc<ServerTls>>,
@@ -31,7 +31,7 @@ pub struct TlsConfigs {
 }
 
 impl TlsConfigs {
-    /// The periods of everything that is loaded, file by file. The system's CAs are left out.
+    /// The validity periods of all loaded certificates and revocation lists, grouped by file. The system's CAs are left out.
     pub fn periods(&self) -> Vec<ValidityPeriod> {
         let listener = self.listener.iter().flat_map(|tls| tls.periods());
         listener.chain(self.upstream.iter().flat_map(|tls| tls.periods())).collect()

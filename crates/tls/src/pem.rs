@@ -8,7 +8,7 @@ use lockgate_core::text::strip_bom;
 
 const DASHES: &str = "-----";
 
-/// What a file should contain.
+/// The kind of item that a PEM file is expected to contain.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PemKind {
     Certificate,
@@ -26,10 +26,10 @@ impl PemKind {
     }
 }
 
-/// The items of type `T` in `content`, at least one. The error gives the cause and the fix, and quotes nothing of the content.
+/// Parses the PEM items of type `T` in `content`, and fails if there are none. The error gives cause and fix, but never quotes the content.
 pub(super) fn parse<T: PemObject>(content: &[u8], kind: PemKind, path: &Path) -> Result<Vec<T>, String> {
     let text = normalize(content);
-    // Only the first key is used, so what follows it does not matter.
+    // Only the first private key is used, so ignore anything after it.
     let limit = if kind == PemKind::PrivateKey { 1 } else { usize::MAX };
     let items: Result<Vec<T>, pem::Error> = T::pem_slice_iter(text.as_bytes()).take(limit).collect();
     let file = path.display().to_string();
@@ -48,15 +48,14 @@ pub(super) fn parse<T: PemObject>(content: &[u8], kind: PemKind, path: &Path) ->
     }
 }
 
-/// Removes indentation, byte-order marks and comments, and puts each BEGIN and END marker on a line of its own. A certificate that is
-/// commented out stays so.
+/// Removes indentation, byte-order marks and `#` comment lines, and puts each BEGIN and END marker on a line of its own.
 fn normalize(content: &[u8]) -> String {
     let mut text = String::new();
     for line in content.split(|byte| matches!(byte, b'\n' | b'\r')) {
         let line = String::from_utf8_lossy(strip_bom(line));
         let line = line.trim().trim_matches(['"', '\'']);
         if line.starts_with(DASHES) {
-            // Files joined without a final newline, or PEM that an environment variable has put on one line.
+            // Markers can share a line if files were joined without a newline, or if the PEM text came from an environment variable.
             for piece in line.replace("\\r", " ").replace("\\n", " ").replace('\u{feff}', "").split(DASHES) {
                 let dashes = if piece.starts_with("BEGIN ") || piece.starts_with("END ") { DASHES } else { "" };
                 text.extend([dashes, piece.trim(), dashes, "\n"]);
@@ -114,7 +113,7 @@ fn explain_text(text: &str, kind: PemKind, file: &str) -> String {
         _ if has("CERTIFICATE") => "it holds a certificate; check the path".into(),
         _ if has("X509 CRL") => "it holds a revocation list; check the path".into(),
         _ if text.trim().is_empty() => "it is empty; configs/make-certs.sh creates a working set".into(),
-        // "-----BEGIN" in base64, as in a Kubernetes secret.
+        // This prefix is "-----BEGIN" in base64, as found in a Kubernetes secret.
         _ if text.trim_start().starts_with("LS0tLS1CRUdJT") => {
             format!("it is PEM that was base64-encoded again; decode it with `base64 -d {file}`")
         }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::{TlsError, ValidityPeriod};
 
-/// A rustls configuration, and the validity periods of what it was built from.
+/// A rustls configuration, and the validity periods of its certificates and revocation lists.
 pub(super) type Built<C> = (Arc<C>, Vec<ValidityPeriod>);
 
 /// The modification time, size and inode of each file.
@@ -16,7 +16,7 @@ type FileStamps = Vec<Option<[i64; 4]>>;
 
 pub(super) struct Reloadable<C> {
     files: Vec<PathBuf>,
-    /// The stamps are those of the last build, whether or not it succeeded.
+    /// The file stamps at the last build attempt, even a failed one, and the last configuration that was built successfully.
     current: Mutex<(FileStamps, Built<C>)>,
 }
 
@@ -27,7 +27,8 @@ impl<C> Reloadable<C> {
         Ok(Reloadable { files, current: Mutex::new((stamps, build()?)) })
     }
 
-    /// Returns whether the files have changed. An error is returned only once, and the previous configuration stays in use.
+    /// Rebuilds the configuration and returns `true` if the files have changed. A failure is reported once, and the old configuration
+    /// stays.
     pub fn reload(&self, build: impl FnOnce() -> Result<Built<C>, TlsError>) -> Result<bool, TlsError> {
         let latest = stat(&self.files);
         let (stamps, built) = &mut *self.current.lock();
@@ -50,7 +51,7 @@ impl<C> Reloadable<C> {
     }
 }
 
-/// Follows symlinks, so that swapping a directory through a symlink counts as a change.
+/// Reads the metadata of each file. Follows symlinks, so that pointing a symlink at a new directory counts as a change.
 fn stat(files: &[PathBuf]) -> FileStamps {
     let stamps = files.iter().map(|path| {
         let meta = path.metadata().ok()?;

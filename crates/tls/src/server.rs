@@ -14,7 +14,7 @@ use super::sni::SniResolver;
 use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
 use lockgate_config::{ClientAuth, ListenerTlsConfig};
 
-/// How often the files are checked for changes.
+/// How often the certificate and key files are checked for changes.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The TLS server configuration, shared by all workers.

@@ -10,7 +10,7 @@ use super::certificate::dns_names;
 /// The certificates that the listener can present.
 #[derive(Debug)]
 pub(super) struct SniResolver {
-    /// Presented if no other certificate matches.
+    /// The certificate to present if no other one matches the requested name.
     default: Arc<CertifiedKey>,
     /// DNS names with their certificates. The first match is presented.
     by_name: Vec<(String, Arc<CertifiedKey>)>,
@@ -21,7 +21,7 @@ impl SniResolver {
         SniResolver { default: Arc::new(default), by_name: Vec::new() }
     }
 
-    /// Adds a certificate for the DNS names of its leaf.
+    /// Adds a certificate chain, to be presented for each DNS name in its leaf certificate.
     pub fn add(&mut self, certified: CertifiedKey) {
         let certified = Arc::new(certified);
         let names = certified.cert.first().map(|leaf| dns_names(leaf)).unwrap_or_default();

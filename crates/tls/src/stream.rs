@@ -15,7 +15,6 @@ thread_local! {
     static READ_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_CHUNK_BYTES].into_boxed_slice());
 }
 
-/// A connection whose handshake is in progress.
 pub struct Handshake {
     stream: TcpStream,
     connection: Connection,
@@ -59,13 +58,13 @@ impl Handshake {
     }
 }
 
-/// The TLS state of an established connection. Every call must pass the same socket.
+/// The TLS state of an established connection. Every method call must be given the same TCP socket.
 #[derive(Debug)]
 pub struct TlsSession {
     connection: RefCell<Connection>,
-    /// Encrypted bytes that were received but not processed, because earlier plaintext had not been read yet.
+    /// Received bytes that are not decrypted yet, because the plaintext buffer was full.
     pending_ciphertext: RefCell<Vec<u8>>,
-    /// The first byte of the next write is already encrypted; see [`TlsSession::try_write`].
+    /// The first byte of the next write is already encrypted and queued, so that write must skip it; see [`TlsSession::try_write`].
     skip_next_byte: Cell<bool>,
 }
 
@@ -138,10 +137,10 @@ impl TlsSession {
         Ok(())
     }
 
-    /// Writes as much as fits without blocking; `WouldBlock` if nothing does.
+    /// Writes as much as the socket accepts without blocking; `WouldBlock` if it accepts nothing.
     ///
-    /// Encrypted bytes must all be sent, even if the socket accepts only some. To make the caller retry in that case, the last byte is
-    /// reported as unwritten, and is skipped when the caller passes it again.
+    /// If encrypted bytes remain unsent, the caller must call again to flush them. To force that call, the last plaintext byte is reported
+    /// as unwritten. The next call skips that byte.
     pub fn try_write(&self, stream: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
         let mut connection = self.connection.borrow_mut();
         if !try_flush(&mut connection, stream)? {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
-/// What a file is used for, which determines the effect of being outside its validity period.
+/// What a certificate or revocation list is used for. The use determines what breaks when it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsRole {
     /// A certificate presented to clients, or an intermediate in its chain.
@@ -23,16 +23,15 @@ pub struct ValidityPeriod {
     /// The setting that names the file.
     pub setting: &'static str,
     pub path: PathBuf,
-    /// The subject of a certificate, or the issuer of a revocation list.
     pub name: String,
-    /// Unix time in s.
+    /// The start of the validity period, as Unix time in seconds.
     pub not_before: i64,
-    /// Unix time in s; for a revocation list, when its next update is due.
+    /// The end of the validity period, as Unix time in seconds. For a revocation list, the time when its next update is due.
     pub not_after: i64,
 }
 
 impl ValidityPeriod {
-    /// `None` if `der` is invalid, or a revocation list without a next update.
+    /// Reads the validity period from `der`. Returns `None` if `der` is invalid, or is a revocation list without a next update.
     pub(super) fn parse(role: TlsRole, setting: &'static str, path: &Path, der: &[u8]) -> Option<Self> {
         let (name, not_before, not_after) = if role == TlsRole::RevocationList {
             let (_, list) = CertificateRevocationList::from_der(der).ok()?;
@@ -52,8 +51,8 @@ impl ValidityPeriod {
     }
 }
 
-/// For each file, the period that decides whether it works at `now_s`. A chain needs all its certificates, so its worst one decides.
-/// A CA bundle keeps retired CAs beside their successors, so its best one decides.
+/// Returns one validity period per file. For a chain it is the worst one at `now_s`, because a chain needs all its certificates. For a CA
+/// bundle it is the best one, because a bundle keeps expired CAs beside their successors.
 pub fn deciding_periods(periods: &[ValidityPeriod], now_s: i64) -> Vec<ValidityPeriod> {
     let rank = |period: &&ValidityPeriod| (period.is_valid_at(now_s), period.not_after);
     let files = periods.chunk_by(|a, b| (a.setting, &a.path) == (b.setting, &b.path));

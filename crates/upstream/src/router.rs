@@ -1,5 +1,4 @@
-//! Routes a worker's commands to the current master, and switches when the topology changes. Higher layers do not know the type of
-//! upstream.
+//! Routes a worker's commands to the current master and follows failovers. Higher layers do not know the type of the upstream.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -21,12 +20,12 @@ use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Db;
 use lockgate_telemetry::panic_guard::spawn_restarting;
 
-/// Former masters whose links are kept. One may become the master again, and still have lost links to kill.
+/// Maximum number of former masters whose links are kept. Such a server may be promoted again, or have lost connections left to kill.
 const FORMER_MASTERS_MAX: usize = 8;
 
-/// [`Router::master`] or [`Router::available_master`].
+/// Selects the server to connect to: [`Router::master`] or [`Router::available_master`].
 pub type PickServer = fn(&Router) -> Rc<Links>;
-/// A dedicated link, and the [`Links`] that it must go back to.
+/// A dedicated link, and the [`Links`] to which the caller must return it.
 type TakenLink = Result<(Rc<Links>, DedicatedLink), DedicatedLinkError>;
 
 /// One worker's entry point to the upstream.
@@ -34,7 +33,8 @@ pub struct Router {
     context: Rc<RouterContext>,
     master: RefCell<Rc<Links>>,
     former: RefCell<Vec<Rc<Links>>>,
-    other_masters: Vec<Rc<Links>>,
+    /// The links to each master of a quorum except the one that holds the data; empty for other topologies.
+    pub(crate) other_masters: Vec<Rc<Links>>,
 }
 
 impl Router {
@@ -59,24 +59,19 @@ impl Router {
         self.master.borrow().clone()
     }
 
-    /// The links for requests that any master can answer: the first master, or another master of a quorum if the first is unavailable.
+    /// The links to the master. If that master is unavailable and the upstream is a quorum, the links to another available master.
     pub fn available_master(&self) -> Rc<Links> {
         let first = self.master();
         let other = self.other_masters.iter().find(|other| !first.is_available() && other.is_available());
         other.cloned().unwrap_or(first)
     }
 
-    /// The links to the other masters of a quorum; empty for other topologies.
-    pub(crate) fn other_masters(&self) -> &[Rc<Links>] {
-        &self.other_masters
-    }
-
-    /// Whether a majority of several masters decides about locks.
+    /// Whether the upstream is a quorum: several independent masters, of which a majority must grant each lock.
     pub fn is_quorum(&self) -> bool {
         !self.other_masters.is_empty()
     }
 
-    /// Checks whether a client that connects now may run commands without authenticating. In a quorum, the first confirmed result decides.
+    /// Checks whether a new client may run commands without authenticating. In a quorum, the first master that confirms a result decides.
     pub async fn check_anonymous_access(self: Rc<Self>) -> AnonymousAccess {
         let check = |links: Rc<Links>| links.auth_check.clone().anonymous_access();
         let masters = std::iter::once(self.master()).chain(self.other_masters.iter().cloned());
@@ -90,7 +85,7 @@ impl Router {
         result
     }
 
-    /// The database that a new connection starts in.
+    /// The database that a new client connection starts in.
     pub fn default_db(&self) -> Db {
         self.context.endpoint.db
     }
@@ -99,17 +94,17 @@ impl Router {
         &self.context.read_buffer
     }
 
-    /// Takes a dedicated link to the master. Waits for up to `links.hold` if it is unavailable, and follows a failover.
+    /// Takes a dedicated link to the master. If the master is unavailable, waits for up to `links.hold` for a recovery or a failover.
     pub async fn take_dedicated(self: Rc<Self>, key: &LinkKey) -> DedicatedResult {
         self.take_dedicated_to(Router::master, key).await.map(|(_, link)| link)
     }
 
-    /// Like [`Router::take_dedicated`], for the server that `server` picks.
+    /// Like [`Router::take_dedicated`], but the `server` function selects the server.
     pub async fn take_dedicated_to(self: Rc<Self>, server: PickServer, key: &LinkKey) -> TakenLink {
         self.take_link(server, key, DedicatedUse::Session).await
     }
 
-    /// Like [`Router::take_dedicated`], for a link that lasts as long as its session.
+    /// Like [`Router::take_dedicated`], but the client keeps the link until it disconnects.
     pub async fn open_relay_link(self: Rc<Self>, key: &LinkKey) -> DedicatedResult {
         self.take_link(Router::master, key, DedicatedUse::Relay).await.map(|(_, link)| link)
     }
@@ -163,7 +158,7 @@ fn master_links(context: &Rc<RouterContext>, master: &Master) -> Rc<Links> {
     Links::new(context.clone(), master.endpoint(&context.endpoint), cluster.unwrap_or(LinkTarget::Server))
 }
 
-/// The links to a master of a quorum other than the first. They report to no callbacks.
+/// Creates the links to a quorum master that does not hold the data. These links invoke none of the callbacks in `context`.
 fn other_master_links(context: &RouterContext, endpoint: &Endpoint) -> Rc<Links> {
     let without_callbacks = RouterContext {
         read_buffer: context.read_buffer.clone(),
@@ -180,7 +175,7 @@ async fn follow_topology(router: &Weak<Router>, topology: &mut watch::Receiver<M
         let master = topology.borrow_and_update().clone();
         current.switch_master(&master);
         drop(current);
-        // The sender is dropped if the master can never change.
+        // The sender is dropped if the master can never change. There is then nothing left to follow.
         if topology.changed().await.is_err() {
             return std::future::pending().await;
         }

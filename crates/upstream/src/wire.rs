@@ -1,4 +1,4 @@
-//! Builds Lockgate's own commands, and reads the replies that several modules have in common.
+//! Helpers that encode Lockgate's own Redis commands and recognize common replies.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -42,13 +42,11 @@ pub fn is_cluster(info: &[u8]) -> bool {
     ["redis_mode", "server_mode"].iter().any(|name| info_field(info, name) == Some(b"cluster"))
 }
 
-/// Whether the upstream rejected a command because authentication is required.
 pub fn is_noauth(reply: &[u8]) -> bool {
     reply.starts_with(b"-NOAUTH")
 }
 
-/// Whether `reply` is the error that a server sends before it closes a connection that it does not accept: the client limit is reached, or
-/// protected mode is on.
+/// Whether `reply` rejects the whole connection, because the server's client limit is reached or protected mode is on.
 pub(crate) fn is_connection_rejection(reply: &[u8]) -> bool {
     is_max_clients_error(reply) || reply.starts_with(b"-DENIED ")
 }

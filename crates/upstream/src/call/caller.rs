@@ -21,21 +21,20 @@ use lockgate_core::domain::{Db, ReplicaRequirement};
 #[derive(Clone)]
 pub struct LinkCaller {
     target: Target,
-    /// The link for the first command, which keeps its position among the other commands pipelined there.
+    /// The link on which the first command is sent, so that it stays in order with the client's other pipelined commands.
     pipelined: Option<PipelinedLink>,
     /// If set, every command uses this link; see [`Caller::pin_to_link`].
     pinned_link: Option<Rc<Link>>,
-    /// One caller for each master of a quorum.
     masters: Option<Rc<[LinkCaller]>>,
-    /// The target is the first master of a quorum. A majority can answer a lock call without that master, and the client's next command
-    /// runs there, so every script counts as followed.
+    /// The target is the quorum master that holds the data. The other masters can grant a lock before this one replies, so the client's
+    /// next command may be pipelined behind any script sent here.
     is_first_master: bool,
 }
 
 #[derive(Clone)]
 enum Target {
     Fixed(Rc<Links>, Rc<Pool>),
-    /// The master, resolved again for each command.
+    /// Whichever server is the master when a command is sent.
     CurrentMaster(Rc<MasterTracker>),
 }
 
@@ -77,11 +76,11 @@ impl Links {
 }
 
 impl Router {
-    /// A caller for `key` and `lane` that resolves the current master on every call.
+    /// Creates a caller that looks up the current master for every command, and uses that master's link pool for `key` and `lane`.
     pub fn caller(self: &Rc<Self>, key: LinkKey, lane: Lane) -> LinkCaller {
         let master = self.master();
         let pool_on = |links: &Links| links.pool(key.clone()).lane(lane);
-        let others: Vec<_> = self.other_masters().iter().map(|links| links.caller(&pool_on(links))).collect();
+        let others: Vec<_> = self.other_masters.iter().map(|links| links.caller(&pool_on(links))).collect();
         let pool = pool_on(&master);
         let tracker = MasterTracker { router: self.clone(), key, lane, last: RefCell::new((master, pool)) };
         let mut first = LinkCaller::new(Target::CurrentMaster(Rc::new(tracker)));
@@ -108,19 +107,19 @@ impl LinkCaller {
         LinkCaller::new(Target::Fixed(links, pool))
     }
 
-    /// Returns a caller whose first command is pipelined on `link`, and that command's position.
+    /// Returns a caller that pipelines its first command on `link`, and the pipeline state of that command.
     pub fn pipelined_on(self, link: &Rc<Link>) -> (LinkCaller, Rc<PipelinePosition>) {
         let position = Rc::<PipelinePosition>::default();
         let pipelined = Some(PipelinedLink { link: link.clone(), position: position.clone() });
         (LinkCaller { pipelined, ..self }, position)
     }
 
-    /// The pipelined link, if the first command is still unsent and the link is open.
+    /// The link reserved for this caller's first command, if that command is still unsent and the link is open.
     fn next_pipelined_link(&self) -> Option<&PipelinedLink> {
         self.pipelined.as_ref().filter(|pipelined| !pipelined.position.is_sent.get() && pipelined.link.is_open())
     }
 
-    /// The link for the next command; it may still be connecting.
+    /// The link that the next command will use. The link may still be connecting.
     fn next_link(&self, links: &Rc<Links>, pool: &Rc<Pool>) -> PickedLink {
         match (self.next_pipelined_link(), &self.pinned_link) {
             (Some(pipelined), _) => Ok(pipelined.link.clone()),
@@ -130,13 +129,13 @@ impl LinkCaller {
         }
     }
 
-    /// The master that the next command on `key` would reach, and the link to it, unless that master is already identified.
+    /// The master for `key` and a link to it, if that master's replication ID still has to be queried.
     fn unidentified_master(&self, links: &Rc<Links>, pool: &Rc<Pool>, key: &[u8]) -> Option<(Rc<Links>, PickedLink)> {
         let Some(cluster) = links.cluster() else {
             let link = self.next_link(links, pool);
             return (!link.as_ref().is_ok_and(|link| link.is_master_identified())).then(|| (links.clone(), link));
         };
-        // A link that is still connecting may find that the node has restarted.
+        // Query again if the link is still connecting, because the node may have restarted.
         if let Some(stream) = self.next_pipelined_link().and_then(|pipelined| pipelined.link.stream()) {
             let (link, _) =
                 stream.route_key(key).filter(|(link, is_identified)| !(*is_identified && link.is_open()))?;
@@ -149,7 +148,7 @@ impl LinkCaller {
     }
 }
 
-/// The node that has `key`, and its counterpart of `pool`.
+/// The cluster node that serves `key`, and that node's pool with the same link key and lane as `pool`.
 fn node_for(cluster: &dyn ClusterNodes, pool: &Pool, key: &[u8]) -> Option<(Rc<Links>, Rc<Pool>)> {
     cluster.apply_latest_map();
     let node = cluster.known_master_for(key)?;
@@ -166,7 +165,7 @@ impl Caller for LinkCaller {
         let (links, pool) = self.target.resolve();
         let is_first_master = self.is_first_master;
         async move {
-            // A link that was opened while the server was busy has no run ID, and is replaced once.
+            // Try twice: a link that was opened while the server was busy has no run ID, and has to be replaced.
             for _ in 0..2 {
                 let link = links.shared.pick(&pool).map_err(|why| BindError::Unavailable(why.0.to_string()))?;
                 link.wait_for_connect().await;
@@ -274,11 +273,11 @@ impl Caller for LinkCaller {
     }
 }
 
-/// The reply contains the master's replication ID.
+/// The command that reads the master's replication ID.
 const INFO_REPLICATION: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 
-/// Sends `INFO replication` on `link`, which has the identity of `key`, and marks `master` as identified: once per link, or once per node
-/// if `links` lead to a cluster. Falls back to Lockgate's own user on `NOPERM`.
+/// Sends `INFO replication` on `link`, and records that `master` is identified: on the link, or on the node if the upstream is a cluster.
+/// If the user of `key` gets `NOPERM`, the command is repeated as Lockgate's own user.
 fn identify(
     links: Rc<Links>,
     master: Rc<Links>,
@@ -293,7 +292,7 @@ fn identify(
             info = master.call_as_service(db, INFO_REPLICATION).await.unwrap_or(info);
         }
         match links.cluster() {
-            // The server is busy with a script; the next call retries the identification.
+            // The server is busy with a script. Record nothing, so that the next call asks again.
             _ if is_busy(&info) => {}
             None => link.iter().for_each(|link| link.is_master_identified.set(true)),
             Some(cluster) => {

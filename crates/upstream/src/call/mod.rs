@@ -16,7 +16,7 @@ use lockgate_core::domain::ReplicaRequirement;
 pub struct ServerRun {
     /// The server's `run_id`; `None` if `INFO` is denied.
     pub id: Option<Rc<[u8]>>,
-    /// How long ago this process first found the run at the server's address.
+    /// How long ago Lockgate first saw this run ID at the server's address.
     pub observed_for: Duration,
 }
 
@@ -28,18 +28,17 @@ pub enum BindError {
     Refused(Vec<u8>),
 }
 
-/// Sends commands to the upstream under one identity and in one database. Cheap to clone, and bound to its worker thread.
+/// Sends commands to the upstream as one user and in one database. Cheap to clone, and bound to its worker thread.
 ///
-/// Commands run in the order of the calls to [`call`](Caller::call): a command is sent when `call` is called, not when its future is first
-/// polled. Dropping the future does not cancel the command.
+/// [`call`](Caller::call) sends its command immediately, not when its future is first polled, so commands run in the order of the calls.
+/// Dropping the future does not cancel the command.
 pub trait Caller: Clone + 'static {
-    /// One caller per master if the upstream is a quorum, where a majority decides about locks. Commands sent through `self` go to the
-    /// first master.
+    /// One caller per master if the upstream is a quorum of independent masters. `self` sends to the first master, which holds the data.
     fn masters(&self) -> Option<&[Self]> {
         None
     }
 
-    /// Waits for an open connection. Resolves to a caller that uses only this connection, and to the run of the server that it reaches.
+    /// Waits for an open connection. Resolves to a caller that uses only that connection, and to the server's run ID and observed uptime.
     fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
         std::future::ready(Ok((self.clone(), ServerRun::default())))
     }
@@ -47,7 +46,7 @@ pub trait Caller: Clone + 'static {
     /// Sends `request`, one complete RESP command, and resolves to its complete reply.
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static;
 
-    /// The position of the next command, if commands of clients may be sent behind it before its reply.
+    /// The pipeline state of the next command; `None` unless client commands may be sent behind it before its reply arrives.
     fn position(&self) -> Option<Rc<PipelinePosition>> {
         None
     }
@@ -57,14 +56,14 @@ pub trait Caller: Clone + 'static {
         None
     }
 
-    /// A caller that sends every command over that connection and follows no redirects, as a transaction needs. `None` if there is no
-    /// connection, or if its commands could overtake earlier ones.
+    /// Returns a caller that uses only the connection for `key` and follows no cluster redirects, as a transaction requires. Returns `None`
+    /// if there is no connection, or if the new caller's commands could overtake earlier ones.
     fn pin_to_link_for(&self, _key: &[u8]) -> Option<Self> {
         None
     }
 
     /// Returns a caller bound to the link that the next command would use. Once that link is lost or retired, calls fail with
-    /// [`CallError::Unavailable`], because another link may lead to another master. Cluster commands still follow redirects.
+    /// [`CallError::Unavailable`], because a new link might lead to a different master. Cluster commands still follow redirects.
     fn pin_to_link(&self) -> Self {
         self.clone()
     }
@@ -74,14 +73,14 @@ pub trait Caller: Clone + 'static {
         false
     }
 
-    /// Resolves to the raw `INFO replication` of the master that the next command on `key` would reach, or to `None` if that master is
-    /// already identified. An open link is not enough: another command may have opened it, to a different master.
+    /// Resolves to the raw `INFO replication` of the master for `key`, or to `None` if that reply was already read on the current link.
+    /// Even an open link may need the query, because another command may have opened it to a new master.
     fn identify_master(&self, _key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
         std::future::ready(Ok(None))
     }
 
-    /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so the value comes from the same
-    /// server run. Concurrent callers share one `WAIT`. `None` if this caller does not support it.
+    /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so no restart can come in between.
+    /// Concurrent calls share one `WAIT`. Resolves to `None` if this caller cannot wait for replicas.
     fn wait_for_replicas(
         &self,
         _key: &[u8],

@@ -1,4 +1,4 @@
-//! A new upstream connection, and the requests that it sends before it is in service.
+//! A new upstream connection, and the handshake requests that it sends before it carries client commands.
 
 use std::io;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use crate::transport::write_buffer::WriteBuffer;
 use crate::wire::is_connection_rejection;
 use lockgate_resp::protocol::reply::ReplyScanner;
 
-/// Size limit of a handshake reply; `HELLO` lists every loaded module.
+/// Size limit of a handshake reply. It is generous because `HELLO` lists every loaded module.
 const HANDSHAKE_MAX_BYTES: usize = 1 << 20;
 
 pub struct ConnectedLink {
@@ -28,14 +28,14 @@ pub struct ConnectedLink {
     pub is_busy: bool,
     /// The server is a cluster node; `false` if the handshake did not check.
     pub is_cluster: bool,
-    /// Sentinels name the master, so a `READONLY` error means a failover and is not passed to clients.
+    /// The server must be the master that the Sentinels name. A `READONLY` error then means a failover, and is not passed to clients.
     pub(crate) is_master_only: bool,
-    /// Allows killing the connection upstream if it is lost with pending replies.
+    /// Schedules `CLIENT KILL` for this connection if it is lost with pending replies.
     pub(crate) kill_handle: Option<Rc<KillHandle>>,
 }
 
 impl ConnectedLink {
-    /// Wraps a connection for which no server information was queried.
+    /// Wraps a socket on which no handshake has run yet.
     pub(crate) fn new(socket: Socket) -> ConnectedLink {
         let (reader, writer) = socket.split();
         ConnectedLink {
@@ -52,7 +52,7 @@ impl ConnectedLink {
         }
     }
 
-    /// Sends complete commands and returns their raw replies. Only for use before the link is in service.
+    /// Sends complete commands and returns their raw replies. Must only be used before the link carries client commands.
     pub(crate) async fn request(&mut self, requests: &[u8], replies: usize) -> ConnectResult<Vec<Vec<u8>>> {
         let ConnectedLink { reader, writer, .. } = self;
         let broken = |error: io::Error| ConnectError::Unreachable(format!("the handshake failed: {error}").into());
@@ -62,7 +62,7 @@ impl ConnectedLink {
             Ok(()) if out.len() > 0 => Poll::Pending,
             outcome => Poll::Ready(outcome),
         });
-        // Read even if this fails: the server may have sent an error before it closed the connection.
+        // Go on to read even if the write fails: the server may have sent an error before it closed the connection.
         let write_result = write_all.await.map_err(broken);
         let (mut scanner, mut frames, mut frame) = (ReplyScanner::new(), Vec::with_capacity(replies), Vec::new());
         let invalid = |error| ConnectError::Unreachable(format!("invalid handshake reply: {error}").into());

@@ -1,4 +1,4 @@
-//! The commands that set the user, protocol and database of a new connection, and that identify it and its server.
+//! The handshake of a new upstream connection: sets its user, protocol and database, and queries its client ID and the server's run ID.
 
 use std::rc::Rc;
 
@@ -14,11 +14,11 @@ const HELLO_3: &[u8] = b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HandshakeMode<'a> {
-    /// Like `Full`, and also sets this name for the upstream's `CLIENT LIST`. If the upstream rejects it, the connection stays unnamed.
+    /// Like `Full`, and also sends `CLIENT SETNAME` with this name. If the upstream rejects the name, the connection stays unnamed.
     Named(&'a str),
-    /// Applies the link key, and queries the client ID and server information.
+    /// Sets the user, protocol and database, and queries the client ID and server information.
     Full,
-    /// Only applies the link key. Sends nothing for a RESP2 client without credentials in database 0.
+    /// Only sets the user, protocol and database. Sends nothing for a RESP2 client without credentials in database 0.
     Minimal,
     /// Only checks whether a new connection has to authenticate.
     AuthCheck,
@@ -38,7 +38,7 @@ pub(super) struct Handshake<'a> {
 }
 
 impl Handshake<'_> {
-    /// With `masters_only`, a server that reports another role is rejected.
+    /// Runs the handshake. With `masters_only`, it fails if the server reports that it is not a master.
     pub(super) async fn run(mut self, masters_only: bool) -> ConnectResult<()> {
         match self.mode {
             HandshakeMode::Full | HandshakeMode::Named(_) => self.full().await?,
@@ -87,10 +87,10 @@ impl Handshake<'_> {
         let key = self.key;
         let (mut has_protocol, mut has_db, mut has_info) = (key.resp == Resp::V2, key.db == 0, false);
         if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) && !injected_bug("select-after-auth") {
-            // The client's user may lack the permissions for these queries.
+            // Query the IDs with Lockgate's own credentials, because the client's user may not be allowed to.
             self.query_info(service_credentials(self.endpoint)).await?;
             has_info = self.has_info();
-            // Select before authenticating: a client that switched to a user without SELECT permission keeps its database.
+            // Select the database before `AUTH`: the client's user may lack the SELECT permission, having selected it as another user.
             has_protocol = has_protocol || self.link.try_command(HELLO_3).await?;
             has_db = has_db || self.link.try_command(&select_command(key.db)).await?;
         }
@@ -105,13 +105,13 @@ impl Handshake<'_> {
             self.link.expect_ok(&select_command(key.db)).await?;
         }
         if !has_info && self.query_info(None).await?.starts_with(b"-NOPERM") {
-            // HELLO also reports the client ID, needs no permission and changes nothing.
+            // `CLIENT ID` was denied. `HELLO` also reports the client ID, needs no permission and changes nothing.
             self.link.upstream_id = id_in_hello(&self.link.request_one(&auth_check_command()).await?).unwrap_or(0);
         }
         Ok(())
     }
 
-    /// Creates the user if it is mirrored, and sends `AUTH`. Returns `false` if the key has no credentials.
+    /// Sends `AUTH`, after creating the upstream user if Lockgate defines that user. Returns `false` if there are no credentials.
     async fn authenticate(&mut self) -> ConnectResult<bool> {
         if let Identity::Mirrored(mirrored) = &self.key.identity {
             self.link.expect_ok(&mirrored.create_command).await?;
@@ -124,7 +124,7 @@ impl Handshake<'_> {
         Ok(is_noauth(&self.link.request_one(&encoded(&[b"PING"])).await?))
     }
 
-    /// Authenticates briefly as Lockgate's own user for the queries, then logs out with `RESET`. Returns whether the result is complete.
+    /// Logs in as Lockgate's own user, queries the client ID and run ID, and logs out with `RESET`. Returns whether the query is done.
     async fn query_info_and_reset(&mut self) -> ConnectResult<bool> {
         let (service, reset) = (service_credentials(self.endpoint), encoded(&[b"RESET"]));
         if service.is_none() || !self.link.try_command(&reset).await? {
@@ -134,8 +134,8 @@ impl Handshake<'_> {
         self.link.expect_ok(&reset).await.map(|()| self.has_info())
     }
 
-    /// Stores the client ID and server information in the link, and names it. If `credentials` are rejected, this runs as the default user.
-    /// Returns the reply to `CLIENT ID`.
+    /// Queries the client ID and server information, stores them in the link, and sets the connection's name. The queries run as the
+    /// default user if `credentials` are rejected. Returns the reply to `CLIENT ID`.
     async fn query_info(&mut self, credentials: Option<Credentials>) -> ConnectResult<Vec<u8>> {
         let mut requests: Vec<_> = credentials.iter().map(Credentials::auth_command).collect();
         let first = requests.len();
@@ -153,7 +153,7 @@ impl Handshake<'_> {
         Ok(id.clone())
     }
 
-    /// Whether repeating the queries as another user could not add anything.
+    /// Whether the client ID and run ID are known, or the server is too busy to report them. Asking again as another user is then useless.
     fn has_info(&self) -> bool {
         self.link.is_busy || (self.link.upstream_id > 0 && self.link.run_id.is_some())
     }

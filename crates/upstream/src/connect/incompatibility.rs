@@ -38,10 +38,10 @@ pub enum Incompatibility {
         "the upstream is a replica and rejects writes; set 'upstream' to its master or to redis-sentinel://sentinel:26379/name, or promote it (REPLICAOF NO ONE)"
     )]
     Replica,
-    /// No Sentinel reports a master. Holds the reasons.
+    /// No Sentinel reports a master. The string says what each Sentinel answered.
     #[error("{0}; correct 'upstream', or start the Sentinels")]
     NoMaster(String),
-    /// The URL's user may not run scripts. Holds the upstream's error line.
+    /// The user in the upstream URL may not run scripts. The string is the upstream's error line.
     #[error(
         "the upstream does not let the URL's user run scripts ({0}); see 'Upstream permissions' in docs/operations.md"
     )]
@@ -74,7 +74,7 @@ impl Incompatibility {
         is_denied.then(|| Incompatibility::ScriptsDenied(display_error(reply)))
     }
 
-    /// Whether the problem can resolve itself, as in a failover. Existing waiters then keep waiting.
+    /// Whether the incompatibility can end by itself, as in a failover. Clients that wait for a lock then keep waiting.
     pub fn is_transient(&self) -> bool {
         *self == Incompatibility::Replica
     }
@@ -84,10 +84,10 @@ fn display_error(line: &[u8]) -> String {
     line.strip_prefix(b"-").unwrap_or(line).trim_ascii().escape_ascii().to_string()
 }
 
-/// `None` if the upstream is compatible or its replies are inconclusive. The error has the address and why it did not reply.
+/// `Ok(None)` if the upstream is compatible or its replies are inconclusive. `Err` has the address of an unreachable server and the cause.
 type CheckResult = Result<Option<Incompatibility>, String>;
 
-/// Checks the upstream on a new connection.
+/// Opens a new connection and checks that Lockgate can use the upstream.
 pub async fn check_compatibility(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> CheckResult {
     let timeout_error = || ConnectError::Unreachable("no answer from the server in time".into());
     let result = tokio::time::timeout(limit, run_checks(endpoint, connector)).await;
@@ -110,7 +110,7 @@ fn classify(endpoint: &Endpoint, error: &ConnectError) -> CheckResult {
     }
 }
 
-/// Has no timeout; the caller must apply one.
+/// Connects and runs the compatibility checks. The caller must apply a timeout.
 async fn run_checks(endpoint: &Endpoint, connector: &Connector) -> Result<Option<Incompatibility>, ConnectError> {
     let identity = if service_credentials(endpoint).is_some() { Identity::Service } else { Identity::Anonymous };
     let key = LinkKey { identity, db: endpoint.db, resp: Resp::V2 };
@@ -124,7 +124,7 @@ async fn run_checks(endpoint: &Endpoint, connector: &Connector) -> Result<Option
     Ok(Incompatibility::from_replication_info(&replies[0]).or_else(|| Incompatibility::from_script_probe(&replies[1])))
 }
 
-/// An `EVALSHA` of an unknown script on one of Lockgate's keys. Its error shows whether the user may run scripts.
+/// An `EVALSHA` of an unknown script on one of Lockgate's keys. The error reply shows whether the user may run scripts.
 pub fn script_probe_command() -> [&'static [u8]; 4] {
     [b"EVALSHA", UNKNOWN_SCRIPT_SHA, b"1", b"lockgate:fence"]
 }

@@ -1,4 +1,4 @@
-//! What makes links interchangeable: their user, database and protocol.
+//! The link key: the user, database and protocol of an upstream connection. Links with equal keys are interchangeable.
 
 use std::rc::Rc;
 
@@ -11,36 +11,34 @@ use lockgate_core::domain::{Db, Resp};
 pub enum Identity {
     /// A client that runs as the upstream's default user, because no password was required when the client connected.
     Anonymous,
-    /// A client that has yet to authenticate. Such a link never has more permissions than a new connection, even if the upstream's
-    /// configuration has changed since the link was opened.
+    /// A client that has not authenticated yet. Its link never has more permissions than a new connection would have, even if the
+    /// upstream's configuration has changed since the link was opened.
     Unauthenticated,
-    /// Lockgate itself, with the credentials of the upstream's URL.
+    /// The service user: Lockgate itself, with the credentials from the upstream URL.
     Service,
     /// A client that authenticated with these credentials.
     Named(Rc<Credentials>),
-    /// A Lockgate user, represented by an upstream user that Lockgate creates with the same permissions.
+    /// A user defined in Lockgate. Lockgate creates an upstream user with the same permissions, and the link acts as that user.
     Mirrored(Rc<Mirrored>),
 }
 
 /// An upstream user that Lockgate creates. Every new link creates it again, because a new or restarted master may not have it.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Mirrored {
-    /// The credentials that the user's links authenticate with.
     pub credentials: Credentials,
-    /// The encoded command that creates the user. It runs under Lockgate's own identity.
+    /// The encoded command that creates the user on the upstream. Lockgate sends it with its own credentials.
     pub create_command: Vec<u8>,
 }
 
 /// The arguments of `AUTH`.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Credentials {
-    /// `None` for `AUTH password`.
+    /// The user name; `None` for the one-argument form `AUTH password`.
     pub user: Option<Vec<u8>>,
     pub password: Vec<u8>,
 }
 
 impl Credentials {
-    /// The user name; `default` if none was given.
     pub fn name(&self) -> &[u8] {
         self.user.as_deref().unwrap_or(b"default")
     }
@@ -61,14 +59,14 @@ pub struct LinkKey {
     pub resp: Resp,
 }
 
-/// The credentials of the upstream's URL.
+/// The credentials in the upstream URL, which Lockgate uses for its own commands.
 pub fn service_credentials(endpoint: &Endpoint) -> Option<Credentials> {
     let password = endpoint.password.clone()?.into_bytes();
     Some(Credentials { user: endpoint.user.clone().map(String::into_bytes), password })
 }
 
 impl LinkKey {
-    /// The key of Lockgate's own RESP2 links in `db`.
+    /// The key of the RESP2 links on which Lockgate sends its own commands to `db`.
     pub fn service(db: Db) -> LinkKey {
         LinkKey { identity: Identity::Service, db, resp: Resp::V2 }
     }

@@ -1,4 +1,5 @@
-//! The connections that have to be killed upstream, because they were abandoned with pending replies.
+//! Tracks upstream connections that Lockgate abandoned with pending replies. They get `CLIENT KILL`, so that their requests cannot run
+//! late.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -8,14 +9,14 @@ use tokio::sync::Notify;
 
 use lockgate_core::testing::injected_bug;
 
-/// Maximum lost connections remembered per worker. The oldest are dropped first.
+/// Maximum number of lost connections that a worker remembers for `CLIENT KILL`. The oldest are forgotten first.
 const LOST_LINKS_MAX: usize = 1024;
 
-/// A link that is still open, but may be lost.
+/// An upstream link that is still open, but has been silent for so long that its connection may be dead.
 pub(crate) trait Suspect {
-    /// Whether the link is connected and has read nothing since `read_count`.
+    /// Whether the link is connected and its number of socket reads still equals `read_count`.
     fn is_silent_since(&self, read_count: u64) -> bool;
-    /// Records that the upstream has paused the link's requests (`CLIENT PAUSE`), so it is not lost.
+    /// Records that the link is silent only because the upstream has paused its requests (`CLIENT PAUSE`).
     fn on_paused(&self);
     fn on_killed(&self);
 }
@@ -41,8 +42,8 @@ impl KillHandle {
         queue.added.notify_one();
     }
 
-    /// Records that `link` has been silent for too long since `read_count`. It is killed once another link shows that the upstream
-    /// responds.
+    /// Queues `link` for a kill, because it has read nothing for too long. `read_count` is its current number of socket reads. The kill is
+    /// sent once another link shows that the upstream responds.
     pub(crate) fn mark_suspect(self: &Rc<Self>, link: Weak<dyn Suspect>, read_count: u64) {
         let Some(queue) = self.queue.upgrade() else { return };
         let mut suspects = queue.suspects.borrow_mut();
@@ -65,15 +66,15 @@ impl SilentLink {
     }
 }
 
-/// A connection to kill, with its link if that is still open.
+/// A connection to kill on the upstream, and its local link if that link is still open.
 pub(crate) type KillTarget = (Rc<KillHandle>, Option<Rc<dyn Suspect>>);
 
-/// One worker's lost and suspect connections to one server.
+/// The connections from one worker to one server that are lost or silent, and wait for `CLIENT KILL`.
 #[derive(Default)]
 pub(crate) struct KillQueue {
     lost: RefCell<VecDeque<Rc<KillHandle>>>,
     suspects: RefCell<Vec<SilentLink>>,
-    /// Notified when a connection is lost or suspected.
+    /// Notified when a lost or silent connection is added to the queue.
     pub added: Notify,
 }
 
@@ -85,7 +86,7 @@ impl KillQueue {
         (upstream_id > 0).then(|| Rc::new(handle))
     }
 
-    /// Drops suspects that have received data again, and returns whether any connection remains to be killed.
+    /// Removes the silent links that have received data again, and returns whether any connection remains to be killed.
     pub(crate) fn prune_and_check_pending(&self) -> bool {
         let mut suspects = self.suspects.borrow_mut();
         suspects.retain(|suspect| suspect.if_still_silent().is_some());
@@ -99,7 +100,8 @@ impl KillQueue {
         lost.iter().map(|handle| (handle.clone(), None)).chain(silent).collect()
     }
 
-    /// Removes `targets` after an attempt to kill them. Those with a `paused` ID were spared, and can be lost or suspected again.
+    /// Removes `targets` from the queue after the kills were sent. Connections whose ID is in `paused` were spared, and can be queued
+    /// again.
     pub(crate) fn resolve(&self, targets: &[KillTarget], paused: &[u64]) {
         let is_paused = |handle: &KillHandle| paused.contains(&handle.upstream_id);
         targets.iter().filter(|(handle, _)| !is_paused(handle)).for_each(|(handle, _)| handle.is_resolved.set(true));

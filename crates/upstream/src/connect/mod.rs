@@ -33,7 +33,7 @@ pub struct Connector {
 type ConnectFn = dyn Fn(&Address) -> LocalBoxFuture<'static, io::Result<Socket>> + Send + Sync;
 
 impl Connector {
-    /// Uses `connect` instead of the operating system.
+    /// Creates a connector that opens sockets with `connect` instead of the operating system.
     pub fn new<F>(connect: impl Fn(&Address) -> F + Send + Sync + 'static) -> Connector
     where
         F: Future<Output = io::Result<Socket>> + 'static,
@@ -41,15 +41,15 @@ impl Connector {
         Connector { connect_fn: Some(Arc::new(move |address| Box::pin(connect(address)))), tls: None }
     }
 
-    /// Uses the operating system, with `tls` for endpoints that require TLS.
+    /// Creates a connector that opens real sockets, and uses `tls` for endpoints that require TLS.
     pub fn with_tls(tls: Option<Arc<ClientTls>>) -> Connector {
         Connector { connect_fn: None, tls }
     }
 
-    /// The error reaches clients, so it names no address. The log adds it.
+    /// Opens a socket. Clients see the error message, so it contains no server address.
     async fn open_socket(&self, endpoint: &Endpoint, limit: Duration, keepalive: Duration) -> Result<Socket, String> {
         let connecting: LocalBoxFuture<'_, io::Result<Socket>> = match (&endpoint.address, &self.connect_fn) {
-            // Leave out the details in parentheses.
+            // No master is known. Return the reason without its details in parentheses.
             (Address::Unresolved(why), _) => return Err(why.split(" (").next().unwrap_or_default().to_owned()),
             (address, Some(connect)) => connect(address),
             (Address::Tcp { host, port }, None) => Box::pin(TcpStream::connect((&**host, *port)).map_ok(Socket::Tcp)),
@@ -63,7 +63,6 @@ impl Connector {
         socket.map_err(|why| format!("TLS handshake failed: {why}"))
     }
 
-    /// Runs the TLS handshake on a plain TCP connection.
     async fn start_tls(&self, socket: Socket, address: &Address) -> Result<Socket, String> {
         let (Socket::Tcp(stream), Address::Tcp { host, .. }) = (socket, address) else {
             return Err("TLS requires TCP".to_owned());
@@ -77,16 +76,16 @@ impl Connector {
 
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectOptions {
-    /// Limit for establishing the socket.
+    /// Time limit for opening the socket.
     pub connect_timeout: Duration,
-    /// Limit for the socket and the handshake together.
+    /// Time limit for opening the socket and running the handshake together.
     pub total_timeout: Duration,
     /// Rejects a server that reports the replica role, such as a demoted master.
     pub masters_only: bool,
 }
 
 impl ConnectOptions {
-    /// One limit for the whole attempt, to a server of any role.
+    /// Options that limit the whole connection attempt to `limit`, and accept both masters and replicas.
     pub(crate) fn within(limit: Duration) -> ConnectOptions {
         ConnectOptions { connect_timeout: limit, total_timeout: limit, masters_only: false }
     }
@@ -117,7 +116,7 @@ fn timeout_reason(limit: Duration) -> String {
     format!("no answer from the server within {limit:?}")
 }
 
-/// Adds the likely cause to a rejection of the URL's password, for every message that quotes it.
+/// If the upstream rejected the password from its URL, appends the likely cause to the error line.
 fn with_rejection_hint(error: ConnectError, endpoint: &Endpoint, key: &LinkKey) -> ConnectError {
     let (ConnectError::Refused(line), Identity::Service) = (&error, &key.identity) else { return error };
     let Some(hint) = endpoint.rejection_hint(line) else { return error };

@@ -5,19 +5,18 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::error::EmbeddedError;
+use super::EmbeddedError;
 use lockgate_config::url::SOCKET_PATH_MAX;
 
 const LOCK_FILE: &str = "lockgate.lock";
 const SOCKET_FILE: &str = "redis.sock";
-/// Access for the owner only.
 const PRIVATE_MODE: u32 = 0o700;
 
 /// An open data folder. Its lock is released when this value is dropped or the process exits for any reason.
 pub(super) struct DataFolder {
     /// The absolute path, with symlinks resolved.
     pub path: PathBuf,
-    /// The server's socket: in the data folder, or in a private temporary folder if that path would be too long.
+    /// The server's Unix socket. It is in the data folder, or in a private temporary folder if the path would otherwise be too long.
     pub socket: PathBuf,
     _lock: File,
 }
@@ -36,14 +35,14 @@ impl DataFolder {
 
 impl Drop for DataFolder {
     fn drop(&mut self) {
-        // Remove a folder that was created only for the socket, unless it still contains files.
+        // If the socket has a temporary folder of its own, remove that folder. A folder that still contains files stays.
         if let Some(folder) = self.socket.parent().filter(|folder| *folder != self.path) {
             let _ = std::fs::remove_dir(folder);
         }
     }
 }
 
-/// The socket of the embedded server that a running Lockgate has in this folder, if there is one.
+/// The socket path of the embedded server that a running Lockgate keeps in the `configured` data folder; `None` if there is no socket.
 pub fn running_socket(configured: Option<&Path>) -> Option<PathBuf> {
     let folder = configured.map(Path::to_owned).or_else(default_folder)?.canonicalize().ok()?;
     socket_for(&folder).ok().filter(|socket| socket.exists())
@@ -63,7 +62,7 @@ fn create(path: &Path) -> Result<(), EmbeddedError> {
 
 fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
     let path = folder.join(LOCK_FILE);
-    // Do not truncate on open: until the lock is taken, the file holds another process's ID.
+    // Do not truncate on open: the file may contain the process ID of another Lockgate that holds the lock.
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let mut file = options.open(&path).map_err(folder_error("open", &path))?;
@@ -87,12 +86,12 @@ fn socket_for(folder: &Path) -> Result<PathBuf, EmbeddedError> {
     if inside.as_os_str().len() <= SOCKET_PATH_MAX {
         return Ok(inside);
     }
-    // The name depends only on the user and folder, so that the next Lockgate finds a leftover server's socket.
+    // Derive the name only from the user and the data folder, so that a later Lockgate finds the socket of a leftover server.
     let name = format!("lockgate-{}-{:016x}", nix::unistd::getuid(), fnv1a(folder.as_os_str().as_encoded_bytes()));
     let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|path| path.is_dir());
     let private = runtime.unwrap_or_else(|| PathBuf::from("/tmp")).join(name);
     create(&private)?;
-    // Another user may have created this name in /tmp first, as a symlink or as their own folder.
+    // Check the owner: another user may have created this path in /tmp first, as a symlink or as their own folder.
     let metadata = private.symlink_metadata().map_err(folder_error("open", &private))?;
     let is_ours = metadata.is_dir() && metadata.uid() == nix::unistd::getuid().as_raw() && metadata.mode() & 0o077 == 0;
     let socket = private.join(SOCKET_FILE);
@@ -100,7 +99,7 @@ fn socket_for(folder: &Path) -> Result<PathBuf, EmbeddedError> {
     if is_usable { Ok(socket) } else { Err(EmbeddedError::SocketFolder { path: private }) }
 }
 
-/// A stable hash, unlike the standard library's.
+/// A hash that stays the same across builds, unlike the standard library's hasher.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }

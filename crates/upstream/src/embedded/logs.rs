@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Longer lines are split.
+/// The server's log lines are split at this length.
 const LINE_MAX_BYTES: u64 = 4096;
-/// How many lines are kept to explain why the server exited.
+/// How many of the server's last log lines are kept to explain why it exited.
 const RECENT_LINES_MAX: usize = 3;
 
 #[derive(Clone, Default)]
@@ -28,7 +28,7 @@ impl RecentLines {
     }
 }
 
-/// Logs the server's output until it is closed. Runs on a separate thread.
+/// Logs the server's output until the server closes the pipe. Runs on a separate thread.
 pub(super) fn forward(output: PipeReader, recent_lines: &RecentLines) {
     let mut reader = BufReader::new(output);
     let mut line = Vec::new();
@@ -45,7 +45,7 @@ fn log_line(line: &str, recent_lines: &RecentLines) {
     let (level_mark, text) = split(line).unwrap_or(('#', line));
     recent_lines.push(text);
     let lower = text.to_ascii_lowercase();
-    // Redis marks warnings with '#', but also its startup and shutdown messages.
+    // Redis uses the '#' mark for warnings but also for normal startup and shutdown messages, so look for alarming words too.
     let is_bad =
         ["warning", "error", "fatal", "crash", "can't", "bad ", "fail"].iter().any(|word| lower.contains(word));
     if level_mark == '#' && is_bad {

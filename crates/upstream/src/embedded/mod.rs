@@ -4,7 +4,6 @@
 //! if it dies. It is stopped cleanly when Lockgate exits, and signalled by the kernel if Lockgate is killed. A server that survives anyway
 //! is found by its working directory and adopted.
 
-mod error;
 mod folder;
 mod logs;
 mod orphan;
@@ -14,14 +13,13 @@ mod supervisor;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use self::error::EmbeddedError;
 use self::folder::DataFolder;
 pub use self::folder::running_socket;
 use self::program::{EmbeddedServer, find_program};
 use self::supervisor::Supervisor;
 use lockgate_config::url::{Address, Endpoint};
 
-/// How long startup waits for the server's first reply before it continues.
+/// How long startup waits for the embedded server's first reply. After that, startup continues without the reply.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default)]
@@ -32,14 +30,14 @@ pub struct EmbeddedOptions {
     pub connections_max: usize,
 }
 
-/// The running server. Stopped by [`Embedded::stop`] or on drop.
+/// The running embedded server. It is stopped by [`Embedded::stop`] or on drop.
 pub struct Embedded {
     supervisor: Supervisor,
     folder: DataFolder,
 }
 
-/// Locks the folder, starts or adopts the server, and waits for its first reply. If that takes too long, as with gigabytes to load, it
-/// returns anyway and the proxy reports the state to clients.
+/// Locks the data folder, starts or adopts the server, and waits for its first reply. If the server is slow to start, for example with
+/// gigabytes to load, this still succeeds and clients see the server's errors.
 pub fn start(options: &EmbeddedOptions) -> Result<Embedded, EmbeddedError> {
     let program = find_program()?;
     let folder = DataFolder::open(options.data_dir.as_deref())?;
@@ -70,4 +68,32 @@ impl Embedded {
     pub fn stop(mut self, limit: Duration) {
         self.supervisor.stop(limit);
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum EmbeddedError {
+    #[error(
+        "the embedded upstream needs redis-server (or valkey-server) on the PATH; install it with `apt-get install \
+         redis-server`, or set upstream to a running Redis"
+    )]
+    NoProgram,
+    #[error("{program} --version failed: {error}; reinstall it, or set upstream to a running Redis")]
+    BrokenProgram { program: PathBuf, error: String },
+    #[error("{program} is version {version}; Lockgate needs Redis 6.2 or Valkey 7.2 or later")]
+    OldProgram { program: PathBuf, version: String },
+    #[error("there is no home directory for the embedded upstream's data; set data_dir")]
+    NoHome,
+    #[error(
+        "the data folder {folder} is in use by another Lockgate (process {owner}); stop that one, or set another data_dir"
+    )]
+    InUse { folder: PathBuf, owner: String },
+    #[error("cannot {action} {path}: {error}; check its permissions, or set another data_dir")]
+    Folder { action: &'static str, path: PathBuf, error: std::io::Error },
+    #[error(
+        "cannot put the embedded upstream's socket in {path}: other users own it or can access it; remove it, or set \
+         a data_dir with a shorter path"
+    )]
+    SocketFolder { path: PathBuf },
+    #[error("cannot start the supervisor thread for the embedded upstream: {0}")]
+    Thread(std::io::Error),
 }

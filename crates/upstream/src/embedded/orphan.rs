@@ -1,4 +1,4 @@
-//! Finds a server that outlived its Lockgate, and checks whether it responds.
+//! Finds an embedded server that outlived the Lockgate process that started it, and checks whether that server responds.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -11,8 +11,8 @@ use super::program::PROGRAM_NAMES;
 
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The servers whose working directory is `folder`. Redis changes into its data folder, so this identifies the embedded server even if its
-/// process ID was reused.
+/// The Redis processes whose working directory is `folder`. Redis changes into its data folder, so the directory identifies the embedded
+/// server. A saved process ID would not, because IDs are reused.
 pub(super) fn servers_in(folder: &Path) -> Vec<Pid> {
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
     let ids = processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw);
@@ -21,18 +21,17 @@ pub(super) fn servers_in(folder: &Path) -> Vec<Pid> {
 
 pub(super) fn is_server_in(pid: Pid, folder: &Path) -> bool {
     let process = Path::new("/proc").join(pid.to_string());
-    // A zombie has no working directory, so it does not count as alive. `redis-cli` or `redis-check-aof` may also run in the folder.
+    // A zombie has no working directory, so it does not match. The name check excludes `redis-cli` and `redis-check-aof`.
     std::fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == folder)
         && std::fs::read_to_string(process.join("comm")).is_ok_and(|name| PROGRAM_NAMES.contains(&name.trim_end()))
 }
 
-/// Whether a server replies on `socket`. An error (loading, busy, unable to write) counts too: the server is alive, and clients get that
-/// error.
+/// Whether a server answers `PING` on `socket`. An error reply (loading, busy, unable to write) also shows that the server is alive.
 pub(super) fn responds_to_ping(socket: &Path) -> bool {
     matches!(ping(socket), Ok(Some(b'+' | b'-')))
 }
 
-/// Returns the first byte of the reply.
+/// Sends `PING` and returns the first byte of the reply.
 fn ping(socket: &Path) -> std::io::Result<Option<u8>> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(PING_TIMEOUT))?;

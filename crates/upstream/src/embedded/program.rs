@@ -10,13 +10,12 @@ use std::process::{Child, Command, Stdio};
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
 
-use super::error::EmbeddedError;
+use super::EmbeddedError;
 
-/// In order of preference.
+/// The server programs to look for, in order of preference.
 pub(super) const PROGRAM_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
-/// Major and minor.
 const MIN_VERSION: (u32, u32) = (6, 2);
-/// The lowest `maxclients`, which leaves room for Lockgate's own links and for direct connections.
+/// The lowest `maxclients` given to the embedded server. It leaves room for Lockgate's own links and for direct connections.
 const CONNECTIONS_MIN: usize = 10_000;
 
 /// Everything needed to start and restart the server.
@@ -54,14 +53,14 @@ pub(super) fn find_program() -> Result<PathBuf, EmbeddedError> {
 }
 
 impl EmbeddedServer {
-    /// Starts the server. The calling thread must outlive it, because the kernel signals the child when the forking thread exits, not only
-    /// when the process does.
+    /// Starts the server. The calling thread must outlive the server, because the kernel sends the parent-death signal when that thread
+    /// exits.
     pub fn spawn(&self) -> io::Result<(Child, PipeReader)> {
         let (lines, output) = io::pipe()?;
         let mut command = Command::new(&self.program);
         command.args(self.arguments()).current_dir(&self.folder);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        // Use a separate process group: Ctrl-C in a terminal signals the whole group, and the server must outlive the drain.
+        // Ctrl-C signals the whole process group. Give the server its own group, so that it keeps running while Lockgate shuts down.
         command.process_group(0);
         terminate_with_parent(&mut command);
         Ok((command.spawn()?, lines))

@@ -16,18 +16,18 @@ use super::logs::{self, RecentLines};
 use super::orphan;
 use super::program::EmbeddedServer;
 
-/// The first pause before a restart; it doubles up to the maximum.
+/// The first delay before the server is restarted. The delay doubles up to the maximum.
 const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(50);
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The restart backoff is reset if the server ran for this long.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
-/// How long an orphan may take to reply before it gets SIGTERM.
+/// How long a server left over from an earlier Lockgate may take to answer `PING` before it gets SIGTERM.
 const ORPHAN_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an orphan may take to exit before it gets SIGKILL.
+/// How long a server left over from an earlier Lockgate may take to exit after SIGTERM before it gets SIGKILL.
 const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Polling interval for conditions that have no notification.
+/// How often the supervisor polls while it waits for a server process to respond or to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Polling interval for an adopted server, which is not a child process and cannot be waited for.
+/// How often the supervisor checks that an adopted server still runs. That server is not a child process, so `waitid` cannot be used.
 const ADOPTED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the server may take to exit when the supervisor is dropped without `stop`.
 const DROP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,9 +45,9 @@ struct Supervised {
 
 #[derive(Default)]
 struct SupervisorState {
-    /// Set once and never cleared: no more servers are started.
+    /// A stop was requested, so no more servers are started. Never cleared.
     stopping: bool,
-    /// The running server. A child is only reaped under this lock, so its process ID cannot have been reused.
+    /// The process ID of the running server. A child is reaped only while this state is locked, so the ID cannot have been reused.
     running: Option<Pid>,
     /// A server has exited, or could not be started.
     failed: bool,
@@ -56,7 +56,7 @@ struct SupervisorState {
 }
 
 impl Supervisor {
-    /// Starts the thread, which starts the server.
+    /// Starts the supervisor thread, which starts the server.
     pub fn start(server: EmbeddedServer) -> io::Result<Self> {
         let shared = Arc::new(Supervised { server, state: Mutex::default(), changed: Condvar::new() });
         let thread_shared = Arc::clone(&shared);
@@ -65,11 +65,11 @@ impl Supervisor {
         Ok(Supervisor { shared, thread: Some(thread) })
     }
 
-    /// Waits up to `limit` for the server to reply. Returns `false` immediately if it fails to start.
+    /// Waits up to `limit` for the server to answer `PING`. Returns `false` immediately if the server fails to start.
     pub fn wait_until_responsive(&self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
         loop {
-            // Check `running` first: replies from an orphan that has not been adopted do not count.
+            // Require a registered process ID: a leftover server that has not been adopted could also answer the `PING`.
             let SupervisorState { running, failed, .. } = *self.shared.state.lock();
             if running.is_some() && orphan::responds_to_ping(&self.shared.server.socket) {
                 return true;
@@ -130,7 +130,7 @@ impl Supervised {
         self.changed.notify_all();
     }
 
-    /// Returns a responsive server that is already running in the data folder. An unresponsive one is terminated, because two servers would
+    /// Returns a responsive server that already runs in the data folder. Terminates an unresponsive server, because two servers would
     /// corrupt the append-only file.
     fn find_orphan(&self) -> Option<Pid> {
         let deadline = Instant::now() + ORPHAN_REPLY_TIMEOUT;
@@ -183,7 +183,7 @@ impl Supervised {
             tracing::warn!(%error, "cannot read the embedded upstream's log");
         }
         let status = self.wait_for(child, pid);
-        // Wait briefly for the last lines instead of joining: a forked child of the server may keep the output open.
+        // Wait briefly for the log thread instead of joining it: a forked child of the server may keep the output pipe open.
         if let Ok(listener) = listener {
             let deadline = Instant::now() + Duration::from_millis(200);
             while !listener.is_finished() && Instant::now() < deadline {
@@ -196,7 +196,7 @@ impl Supervised {
         }
     }
 
-    /// Waits without reaping, then reaps under the lock, so that no signal can go to a reused process ID.
+    /// Waits for the child to exit, and reaps it only while the state is locked. Thus no signal can go to a reused process ID.
     fn wait_for(&self, mut child: Child, pid: Pid) -> io::Result<ExitStatus> {
         while let Err(nix::errno::Errno::EINTR) = waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) {}
         let mut state = self.state.lock();
@@ -205,14 +205,13 @@ impl Supervised {
         status
     }
 
-    /// Records the running server, and terminates it if a stop was requested during its startup.
+    /// Records the server's process ID. Terminates the server if a stop was requested while it was starting.
     fn register_running(&self, pid: Pid) {
         let mut state = self.state.lock();
         state.running = Some(pid);
         signal(state.running.filter(|_| state.stopping), Signal::SIGTERM);
     }
 
-    /// Sleeps for `pause`, or until a stop is requested.
     fn sleep_unless_stopping(&self, pause: Duration) {
         let mut state = self.state.lock();
         if state.stopping {

@@ -1,4 +1,4 @@
-//! A dedicated upstream link, which one session uses exclusively while its connection has state.
+//! A dedicated link: an upstream connection that one client session uses exclusively, for example while it is subscribed or blocked.
 
 use std::io;
 use std::rc::Weak;
@@ -16,17 +16,17 @@ use lockgate_resp::protocol::script_error::is_read_only_error;
 const FRAME_MAX_BYTES: usize = 16 << 20;
 const READ_MAX_BYTES: usize = 4096;
 
-/// The links of the server that a dedicated link connects to.
+/// Reacts to `READONLY` errors on dedicated links. Such an error shows that the server is no longer the master.
 pub(crate) trait LinkOwner {
     /// Remembers a `READONLY` error until the next call of `handle_readonly_errors`.
     fn record_readonly_error(&self);
-    /// Requests a topology refresh if any link has received `READONLY`. With Sentinel, also retires all links.
+    /// Requests a topology refresh if any link has received `READONLY`. With Sentinel, also stops using all links to the server.
     fn handle_readonly_errors(&self);
 }
 
 /// A connection that one session uses exclusively. The session keeps track of pending replies.
 pub struct DedicatedLink {
-    owner: Weak<dyn LinkOwner>,
+    pub(crate) owner: Weak<dyn LinkOwner>,
     key: LinkKey,
     connected: ConnectedLink,
     out: WriteBuffer,
@@ -36,7 +36,7 @@ pub struct DedicatedLink {
     is_broken: bool,
     /// Bytes that were read beyond the last returned frame.
     read_ahead: Vec<u8>,
-    /// `None` while the link is idle, and for links that do not count towards `links.own_max`.
+    /// The link's share of the `links.own_max` limit; `None` if the link is idle or exempt from that limit.
     pub(crate) permit: Option<DedicatedPermit>,
 }
 
@@ -51,16 +51,12 @@ impl DedicatedLink {
         DedicatedLink { owner, key, connected, out, scanner, is_used, is_broken, read_ahead, permit }
     }
 
-    pub(crate) fn is_owned_by(&self, owner: &Weak<dyn LinkOwner>) -> bool {
-        self.owner.ptr_eq(owner)
-    }
-
-    /// Whether `replies` may show that Sentinel's master has become a replica.
+    /// Whether `replies` may contain a `READONLY` error, which shows that the master named by the Sentinels has become a replica.
     pub fn may_be_demoted(&self, replies: &[u8]) -> bool {
         self.connected.is_master_only && may_contain_readonly_error(replies)
     }
 
-    /// Returns whether `reply` is a `READONLY` error. If so, all links to that server are retired.
+    /// If `reply` is a `READONLY` error, stops using all links to this server and returns `true`.
     pub fn handle_demotion(&self, reply: &[u8]) -> bool {
         let Some(owner) = self.owner.upgrade().filter(|_| is_read_only_error(reply)) else { return false };
         owner.record_readonly_error();
@@ -72,23 +68,22 @@ impl DedicatedLink {
         &self.key
     }
 
-    /// Records the link's new state after `AUTH`, `SELECT` or `HELLO`.
+    /// Records the link's new user, database and protocol after `AUTH`, `SELECT` or `HELLO`.
     pub fn set_key(&mut self, key: LinkKey) {
         self.key = key;
     }
 
-    /// Releases the permit of a link that has no session and no pending replies.
+    /// Releases the link's permit. The link must have no session and no pending replies.
     pub(crate) fn mark_idle(&mut self) {
         self.is_used = false;
         self.permit = None;
     }
 
-    /// The link's `CLIENT ID` on the upstream.
     pub fn upstream_id(&self) -> u64 {
         self.connected.upstream_id
     }
 
-    /// Whether the link is still connected and has no unread data. May consume a byte, so discard the link on `false`.
+    /// Whether the link is still connected and has no unread data. The check may consume a byte, so discard the link on `false`.
     pub(crate) fn check_reusable(&mut self) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
         self.read_ahead.is_empty() && self.connected.reader.poll_read(cx, &mut [0]).is_pending()
@@ -99,13 +94,12 @@ impl DedicatedLink {
         self.out.bytes.extend_from_slice(bytes);
     }
 
-    /// Requests that wait to be written, in bytes.
     pub fn backlog(&self) -> usize {
         self.out.len()
     }
 
-    /// Writes as much as the socket accepts, and wakes the task when it becomes writable again. A write error is not returned: the reader
-    /// reports the close, after any data that the upstream sent first.
+    /// Writes as much as the socket accepts, and wakes the task when the socket is writable again. A write error is not returned:
+    /// `poll_read` first delivers any data that the upstream sent, and then reports the close.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) {
         if self.out.poll_flush(&self.connected.writer, cx).is_err() {
             self.is_broken = true;
@@ -131,7 +125,7 @@ impl DedicatedLink {
         self.read_frame().await
     }
 
-    /// Streams the next reply to `on_chunk`, whose flag marks the last chunk. An error reply is returned whole instead.
+    /// Passes the next reply to `on_chunk` in pieces, with `true` for the last piece. An error reply is instead returned as a whole.
     pub(crate) async fn relay_reply(&mut self, on_chunk: &mut dyn FnMut(&[u8], bool)) -> io::Result<Option<Vec<u8>>> {
         let mut error: Option<Vec<u8>> = None;
         let mut is_push = false;
@@ -146,7 +140,7 @@ impl DedicatedLink {
                 let (piece, is_complete) = (std::mem::replace(&mut chunk, rest), scan.frames == 1);
                 match &mut error {
                     Some(line) => line.extend_from_slice(&piece),
-                    // Pushes are caused by other connections, and have no receiver here.
+                    // Drop pushes: other connections caused them, and nobody receives them here.
                     None if is_push => {}
                     None => on_chunk(&piece, is_complete),
                 }
@@ -193,7 +187,7 @@ impl DedicatedLink {
 }
 
 impl Drop for DedicatedLink {
-    /// Schedules a kill only if the link broke. Requests of a client that merely disconnected may still run, as on a direct connection.
+    /// Schedules `CLIENT KILL` only if the link broke. If the client merely disconnected, its requests may still run, as with plain Redis.
     fn drop(&mut self) {
         if let Some(kill_handle) = self.connected.kill_handle.take().filter(|_| self.is_broken && self.is_used) {
             kill_handle.mark_lost();
@@ -201,7 +195,7 @@ impl Drop for DedicatedLink {
     }
 }
 
-/// One of the process's `links.own_max` permits for a dedicated link. Released on drop.
+/// Permission to use one dedicated link. The process has `links.own_max` permits. Released on drop.
 #[derive(Debug)]
 pub(crate) struct DedicatedPermit(Arc<AtomicUsize>);
 

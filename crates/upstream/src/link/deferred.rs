@@ -1,14 +1,14 @@
-//! A request that is still being built, but already has its position on a shared link.
+//! A request that can still be extended, although its place in the send order of a shared link is already fixed.
 
 use std::any::Any;
 
-/// The link calls [`Deferred::send`] before it writes, takes another request, or is retired.
+/// A request that is sent as late as possible: just before its link writes to the socket, accepts another request, or is retired.
 pub trait Deferred: Any {
     /// Sends the request on the link immediately.
     fn send(self: Box<Self>);
 }
 
-/// Whether several lock calls may share one script on a link.
+/// Whether several lock commands on a link may be combined into one script call. That depends on the key permissions of the link's user.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Batching {
     /// The user's key permissions have not been checked yet.
@@ -16,6 +16,6 @@ pub enum Batching {
     Unknown,
     /// The link's user may access any key.
     Allowed,
-    /// The user has key restrictions, or the check is still in flight.
+    /// The link's user may access only some keys, or the permission check has not finished.
     Off,
 }

@@ -1,4 +1,4 @@
-//! The task of a shared link: writes its requests, and splits the incoming bytes among their senders.
+//! The task of a shared link: writes the requests, and delivers each reply to the sender of its request.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,18 +17,16 @@ use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_resp::protocol::script_error::is_read_only_error;
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
 
-/// A link that carries a reply larger than this accepts no new requests.
+/// A link that receives a reply larger than this stops accepting new requests.
 const LARGE_REPLY_BYTES: u64 = 1 << 20;
-/// The reason reported for pending replies after a panic in the link's task.
 const PANIC_REASON: &str = "an internal error closed the link to the upstream";
-/// Maximum reads before the link yields, so that one busy link cannot starve the others.
+/// Maximum socket reads before the link's task yields, so that one busy link cannot starve the others.
 const READS_PER_POLL: usize = 4;
-/// The reason reported for a write that a demoted master rejected.
 const DEMOTED_REASON: &str = "the master has become a replica";
 
 impl Link {
-    /// Runs the link from the connection attempt until it closes. Returns whether it broke with pending replies; `None` if it never
-    /// connected. `scratch` is the worker's read buffer.
+    /// Connects and runs the link until it closes. Returns whether the link broke with pending replies, or `None` if it never connected.
+    /// `scratch` is the worker's read buffer.
     pub(crate) async fn drive(
         self: Rc<Self>,
         connected: impl Future<Output = ConnectResult>,
@@ -58,7 +56,7 @@ impl Link {
                     "internal error closed a shared upstream link; other links are unaffected; please report this \
                      with the panic above"
                 );
-                // After a panic, it is unknown how much of the first reply was delivered.
+                // The panic may have interrupted a reply, so report the first pending reply as partly delivered.
                 self.close(&ReplyLoss::Unknown(PANIC_REASON.into()), true);
                 return Some(false);
             }
@@ -66,7 +64,6 @@ impl Link {
         Some(had_pending)
     }
 
-    /// Tells the push listener that the link has closed.
     pub(crate) fn notify_closed(&self) {
         if let Some(push_listener) = self.push_listener.as_ref().filter(|_| !self.is_detached.get()) {
             push_listener.on_push(None);
@@ -83,7 +80,7 @@ impl Link {
     }
 
     fn poll(&self, cx: &mut Context<'_>, io: &mut LinkIo, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
-        // Remove the waker while sending the deferred request: it is written below and needs no further poll.
+        // Sending the deferred request would wake this task needlessly, as the request is written below. Remove the waker meanwhile.
         let waker = self.waker.take().filter(|waker| waker.will_wake(cx.waker()));
         self.send_deferred();
         self.waker.replace(waker.or_else(|| Some(cx.waker().clone())));
@@ -124,7 +121,7 @@ impl Link {
         Poll::Pending
     }
 
-    /// Writes as much of the backlog as the socket accepts.
+    /// Writes as many buffered request bytes as the socket accepts.
     fn write(&self, cx: &mut Context<'_>, io: &LinkIo) -> std::io::Result<()> {
         let mut out = self.out.borrow_mut();
         let had_backlog = out.len() > 0;
@@ -140,8 +137,8 @@ impl Link {
         Ok(())
     }
 
-    /// Retires a link that carries a large reply. Returns `true` if reading should pause, because the reply's sink is full and no other
-    /// sink waits behind it.
+    /// Stops new requests on a link that is receiving a large reply. Returns `true` if reading should pause, because the receiver of that
+    /// reply is full and no other receiver has a reply pending.
     fn apply_backpressure(&self, cx: &mut Context<'_>, io: &LinkIo) -> bool {
         if io.scanner.is_at_boundary() {
             return false;
@@ -170,7 +167,7 @@ impl Link {
             if io.is_in_push {
                 let (n, head) = io.scanner.next(bytes).map_err(|error| Rc::from(error.to_string()))?;
                 io.is_in_push = head.is_none();
-                // Clients neither subscribe nor track keys on a shared link, so a push without a listener is dropped.
+                // Drop the push if the link has no listener: clients neither subscribe nor track keys on a shared link.
                 if let Some(push_listener) = &self.push_listener {
                     io.push.extend_from_slice(&bytes[..n]);
                     if head.is_some() {
@@ -183,7 +180,7 @@ impl Link {
             let Some(front) = pending.front_mut() else {
                 return Err("the upstream sent an unexpected reply".into());
             };
-            // With a listener, scan one reply at a time, because a push may arrive between two replies.
+            // With a push listener, scan one reply at a time, because a push may arrive between two replies.
             let is_refused = may_be_demoted && io.scanner.is_at_boundary() && is_read_only_error(bytes);
             let max_replies = if self.push_listener.is_some() || may_be_demoted { 1 } else { front.replies };
             let invalid = |error| Rc::from(format!("invalid reply from the upstream: {error}"));
@@ -195,7 +192,7 @@ impl Link {
                 self.was_read_only.set(true);
             }
             if is_refused && scan.frames == 1 {
-                // The next link asks the server for its role, and requests are held until there is a master.
+                // The demoted master rejected the write. Report it as unsent, so that it is retried once a new link finds a master.
                 front.sink.on_lost(1, false, &ReplyLoss::NotSent(DEMOTED_REASON.into()));
                 self.retired.set(true);
             } else {
@@ -219,7 +216,7 @@ impl Link {
         Ok(())
     }
 
-    /// Reports all pending replies as lost. `is_partial` means that the first was partly delivered.
+    /// Closes the link and reports all pending replies as lost. `is_partial` means that the first of them was partly delivered.
     fn close(&self, why: &ReplyLoss, mut is_partial: bool) {
         self.stage.set(LinkStage::Closed);
         self.out.take();
@@ -241,9 +238,8 @@ struct LinkIo {
     writer: Writer,
     scanner: ReplyScanner,
     sinks_to_flush: Vec<Rc<dyn Sink>>,
-    /// A push frame is being read. It is dropped unless the link has a listener.
+    /// A RESP3 push frame is being read. The frame is dropped unless the link has a push listener.
     is_in_push: bool,
     push: Vec<u8>,
-    /// See [`ConnectedLink::is_master_only`].
     is_master_only: bool,
 }

@@ -29,45 +29,45 @@ use self::stuck::{StuckDetector, StuckMonitor};
 use crate::connect::kill::{KillHandle, Suspect};
 use crate::transport::write_buffer::WriteBuffer;
 
-/// Unwritten request bytes at which sessions stop adding to a link.
+/// Sessions stop sending on a link once it has this many unwritten request bytes.
 pub const BACKLOG_MAX_BYTES: usize = 1 << 20;
 
-/// Maximum idle streams per pool.
+/// Maximum number of idle cluster routers that a link pool keeps for reuse.
 const SPARE_STREAMS_MAX: usize = 256;
 
-/// How long a stream waits for an unavailable node.
+/// How long a command waits for an unavailable cluster node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryPolicy {
-    /// A command that has not run is retried for `links.hold`.
+    /// A command that has not run is retried for up to the time configured in `links.hold`.
     Hold,
     /// A command that cannot be sent fails immediately.
     FailFast,
-    /// Like `FailFast`, and a command without a reply after this time gets an error.
+    /// Like `FailFast`. In addition, a sent command fails if it has no reply within this time.
     Deadline(Duration),
 }
 
-/// What a link to a whole cluster has in place of a socket: it routes commands to the nodes, and returns their replies in order.
+/// Routes one connection's commands to the nodes of a cluster, and returns their replies in order. A `Link` uses it in place of a socket.
 pub trait Stream {
     /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
     fn send(&self, requests: &[u8], sink: &Rc<dyn Sink>, fail_fast: bool);
     fn set_retry_policy(&self, retry_policy: RetryPolicy);
     fn pending_replies(&self) -> usize;
-    /// Unwritten bytes on the fullest link in use.
+    /// The largest number of unwritten bytes on any node link that this router uses.
     fn backlog(&self) -> usize;
-    /// Wakes `waker` once the fullest link has room.
+    /// Wakes `waker` once the node link with the most unwritten bytes accepts requests again.
     fn wake_when_room(&self, waker: &Waker);
-    /// Whether another connection can take the stream over.
+    /// Whether another client connection can reuse this router.
     fn is_idle(&self) -> bool;
-    /// Resolves with the reason once the next reply is no longer expected to arrive.
+    /// Resolves with an error message once the next pending reply is considered lost.
     fn wait_until_dead(&self) -> LocalBoxFuture<'_, String>;
-    /// The link that the next command on `key` will use, and whether the master of its node is identified.
+    /// The node link that the next command on `key` will use, and whether `INFO replication` has identified that node's master.
     fn route_key(&self, key: &[u8]) -> Option<(Rc<Link>, bool)>;
 }
 
-/// The idle streams of a pool. They keep their buffers and routes, because a client without a pipeline takes a stream for every command.
+/// A pool's idle cluster routers. Reuse keeps their buffers and routes, which matters because an unpipelined client takes one per command.
 pub(crate) type SpareStreams = RefCell<Vec<Rc<dyn Stream>>>;
 
-/// A stream in use. It becomes a spare again if it is idle when dropped.
+/// A cluster router borrowed from a pool. On drop, it returns to the pool if it is idle.
 pub(crate) struct PooledStream {
     pub stream: Rc<dyn Stream>,
     pub spares: Rc<SpareStreams>,
@@ -95,7 +95,7 @@ enum LinkStage {
     Closed,
 }
 
-/// One shared upstream connection. A lost link never reconnects; `Links` opens a new one.
+/// One upstream connection that many sessions share. A lost link never reconnects; `Links` opens a new one.
 #[derive(Default)]
 pub struct Link {
     stage: Cell<LinkStage>,
@@ -103,53 +103,52 @@ pub struct Link {
     /// A `READONLY` error has arrived, and has not been handled yet.
     pub(crate) was_read_only: Cell<bool>,
     out: RefCell<WriteBuffer>,
-    /// The request that follows `out`, while it can still grow.
+    /// A request that can still be extended. It is sent right after the bytes that are already in the write buffer.
     deferred: Cell<Option<Box<dyn Deferred>>>,
     batching: Cell<Batching>,
     pending: RefCell<VecDeque<PendingReplies>>,
     pending_replies: Cell<u64>,
     waker: RefCell<Option<Waker>>,
-    /// When a request was last written to the socket; `None` for a stream.
+    /// When a request was last written to the socket; `None` for a link to a whole cluster.
     pub(crate) last_used: Cell<Option<Instant>>,
     /// The time of the last read, if that read ended in the middle of a reply.
     stalled_since: Cell<Option<Instant>>,
     abort_reason: Cell<Option<&'static str>>,
-    /// When the upstream was last found to have paused this link's requests.
+    /// When Lockgate last saw that `CLIENT PAUSE` was blocking this link's requests.
     pub(crate) paused_at: Cell<Option<Instant>>,
     stuck_monitor: Option<Rc<StuckMonitor>>,
     stuck_detector: StuckDetector,
     /// Replies are pending and none has arrived for a while. New requests prefer another link.
     pub(crate) is_stuck: Cell<bool>,
-    /// The link was opened while the upstream was busy, so the IDs needed to kill it are unknown.
+    /// The upstream was busy with a script during the handshake, so the IDs needed for `CLIENT KILL` are unknown.
     is_provisional: Cell<bool>,
     pub(crate) is_master_identified: Cell<bool>,
     scripts: ScriptSupport,
     read_count: Cell<u64>,
     kill_handle: RefCell<Option<Rc<KillHandle>>>,
     connect_finished: Notify,
-    /// The error line with which the upstream refused the link, if it did.
+    /// The error line with which the upstream rejected the handshake, if any.
     pub(crate) refusal: OnceCell<Rc<[u8]>>,
-    /// Sessions that wait until the backlog is written.
+    /// The sessions that wait for the write buffer to drain before they send more.
     waiting_for_room: RefCell<Vec<Waker>>,
-    /// Set if the link has no socket, and routes to the nodes of a cluster instead.
+    /// Set if this link represents a whole cluster. It then has no socket, and this router sends its commands to the nodes.
     stream: Option<PooledStream>,
     push_listener: Option<Rc<dyn PushListener>>,
-    /// The only user has disconnected, so the push listener is not told that the link has closed.
+    /// The link's only client has disconnected, so the push listener is not notified when the link closes.
     is_detached: Cell<bool>,
     /// The link's `CLIENT ID` on the upstream; 0 if unknown.
     pub(crate) upstream_id: Cell<u64>,
-    /// The `run_id` that the server reported on this connection.
     pub(crate) run_id: RefCell<Option<Rc<[u8]>>>,
 }
 
 impl Link {
-    /// Creates a link that buffers requests until it is connected. With a `push_listener`, it serves a single connection.
+    /// Creates a link that buffers requests until it is connected. A link with a `push_listener` serves a single client connection.
     pub(crate) fn connecting(monitor: &Rc<StuckMonitor>, push_listener: Option<Rc<dyn PushListener>>) -> Rc<Link> {
         let last_used = Cell::new(Some(Instant::now()));
         Rc::new(Link { stuck_monitor: Some(monitor.clone()), push_listener, last_used, ..Link::default() })
     }
 
-    /// Creates a link that routes to all nodes of a cluster through `stream`.
+    /// Creates a link that represents a whole cluster. `stream` routes its commands to the nodes.
     pub(crate) fn for_stream(stream: PooledStream) -> Rc<Link> {
         Rc::new(Link { stage: Cell::new(LinkStage::Open), stream: Some(stream), ..Link::default() })
     }
@@ -159,19 +158,18 @@ impl Link {
         self.stream.as_ref().map(|pooled| &*pooled.stream)
     }
 
-    /// Whether the link is connected and not retired.
+    /// Whether the link is connected and accepts new requests.
     #[inline]
     pub fn is_open(&self) -> bool {
         self.stage.get() == LinkStage::Open && !self.retired.get()
     }
 
-    /// Whether the link accepts requests: it is connected or connecting, and not retired.
+    /// Whether the link accepts new requests, even if it is still connecting.
     #[inline]
     pub fn is_usable(&self) -> bool {
         self.stage.get() != LinkStage::Closed && !self.retired.get()
     }
 
-    /// Resolves once the connection attempt has succeeded or failed.
     pub(crate) async fn wait_for_connect(&self) {
         let connect_finished = self.connect_finished.notified();
         if self.stage.get() == LinkStage::Connecting {
@@ -179,7 +177,7 @@ impl Link {
         }
     }
 
-    /// Buffered request bytes. A partial write does not lower this at once, so that a link with a full socket stays busy.
+    /// The size of the write buffer in bytes. It includes written bytes not yet discarded, so that a link with a full socket looks busy.
     #[inline]
     pub fn backlog(&self) -> usize {
         self.stream().map_or_else(|| self.out.borrow().bytes.len(), |stream| stream.backlog())
@@ -190,8 +188,7 @@ impl Link {
         self.stream().map_or(self.pending_replies.get(), |stream| stream.pending_replies() as u64)
     }
 
-    /// Aborts the link if a reply has stalled midway for `limit`. A reply that has not started has no limit, because its command may be
-    /// slow.
+    /// Aborts the link if a partly received reply has made no progress for `limit`. A reply that has not begun may take any time.
     pub(crate) fn abort_if_stalled(&self, limit: Duration) {
         if self.stalled_since.get().is_some_and(|since| since.elapsed() > limit) {
             self.abort("the upstream stopped in the middle of a reply");
@@ -204,7 +201,7 @@ impl Link {
         self.wake();
     }
 
-    /// Whether `INFO replication` has identified the master behind this link.
+    /// Whether Lockgate has read the master's replication ID (`INFO replication`) over this link.
     #[inline]
     pub fn is_master_identified(&self) -> bool {
         self.is_master_identified.get()
@@ -215,7 +212,7 @@ impl Link {
         &self.scripts
     }
 
-    /// The number of socket reads. If it is unchanged, nothing has arrived.
+    /// The number of socket reads so far. Callers compare two values to see whether any data has arrived.
     #[inline]
     pub(crate) fn read_count(&self) -> u64 {
         self.read_count.get()
@@ -236,15 +233,15 @@ impl Link {
         self.pending.borrow().iter().for_each(|pending| pending.sink.on_reply_delayed());
     }
 
-    /// Retires a link that was opened while the upstream was busy, so that its replacement can learn the client ID and run ID.
+    /// Retires the link if the upstream was busy during its handshake. A new link can then learn the client ID and run ID.
     pub(crate) fn retire_if_provisional(&self) {
         if self.is_provisional.take() {
             self.retire();
         }
     }
 
-    /// Reports an overdue reply to a request sent at `read_count`. If nothing has arrived since, the link is retired, because its requests
-    /// may be lost or run late. A link that was only slow still delivers all replies.
+    /// Handles an overdue reply. If the link's number of reads still equals `read_count`, it stops accepting requests and is queued for
+    /// `CLIENT KILL`, so that its requests cannot run late. A link that was only slow still delivers all replies.
     pub(crate) fn mark_suspect(self: &Rc<Self>, read_count: u64) {
         if self.is_silent_since(read_count)
             && let Some(kill_handle) = self.kill_handle.borrow().as_ref()
@@ -279,7 +276,7 @@ impl Link {
         }
     }
 
-    /// Reserves the next position for `request`, which either `is_new` or was just taken by [`Link::take_deferred`].
+    /// Makes `request` the link's next request, to be sent later. `is_new` is `false` if it just came from [`Link::take_deferred`].
     pub fn defer(&self, request: Box<dyn Deferred>, is_new: bool) {
         debug_assert!(self.is_open() && self.stream.is_none(), "no task would send the request");
         self.send_deferred();
@@ -289,7 +286,7 @@ impl Link {
         }
     }
 
-    /// Takes the deferred request if it is a `T`. The caller sends it, or defers it again.
+    /// Takes the deferred request if it is a `T`; the caller must send it or defer it again. A request of another type is sent now.
     pub fn take_deferred<T: Deferred>(&self) -> Option<Box<T>> {
         let request = self.deferred.take()?;
         if !(&*request as &dyn Any).is::<T>() {
@@ -322,7 +319,6 @@ impl Link {
         self.waiting_for_room.borrow_mut().push(waker.clone());
     }
 
-    /// Closes the link because its only user has disconnected.
     pub(crate) fn detach_and_abort(&self) {
         self.is_detached.set(true);
         self.abort("its connection has ended");
@@ -332,7 +328,7 @@ impl Link {
     pub(crate) fn retire(&self) {
         self.send_deferred();
         self.retired.set(true);
-        // Stuck-link detection skips retired links, so sinks must start their own failure detection.
+        // The check for stuck links skips retired links, so tell the receivers of pending replies to start their own timeouts.
         self.notify_reply_delayed();
         self.wake();
     }

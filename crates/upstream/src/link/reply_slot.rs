@@ -26,7 +26,7 @@ pub(crate) struct ReplySlot {
     bytes: RefCell<Vec<u8>>,
     is_too_long: Cell<bool>,
     outcome: Cell<Option<CallResult>>,
-    /// The link has reported a delay.
+    /// The link has reported that this reply is late.
     pub is_delayed: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }

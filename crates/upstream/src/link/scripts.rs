@@ -1,4 +1,4 @@
-//! What decides how a lock script is sent: the link's knowledge of its server and user, and the script's position in a pipeline.
+//! The facts that decide how a lock script is sent: what the link's server and user support, and whether commands are pipelined behind it.
 
 use std::cell::Cell;
 
@@ -11,29 +11,29 @@ pub enum Permission {
     Denied,
 }
 
-/// What the replies to lock scripts have shown about one link. It holds no list of cached scripts: the server may drop them at any time.
+/// Which ways of running a script the link's server and user support. Cached scripts are not tracked: the server may drop them at any time.
 #[derive(Debug, Default)]
 pub struct ScriptSupport {
-    /// `EVAL`, which a user with `EVALSHA` may lack. Once it is allowed, `is_redis_6` is known as well.
+    /// Whether the user may run `EVAL`, which ACLs can deny while allowing `EVALSHA`. Once this is `Allowed`, `is_redis_6` is known too.
     pub eval: Cell<Permission>,
-    /// `MULTI` and `EXEC`, which only Redis 6 needs.
+    /// Whether the user may run `MULTI` and `EXEC`. Lock scripts need them only on Redis 6.
     pub multi: Cell<Permission>,
-    /// Scripts may ignore `min-replicas-to-write` on this server.
+    /// The server is Redis 6, where scripts may ignore `min-replicas-to-write`.
     pub is_redis_6: Cell<bool>,
 }
 
-/// The position of a lock script among the commands of its clients. A script that may have to be sent again must be the last of them
-/// until it has its reply.
+/// Tracks whether client commands are pipelined behind a lock script. If the script may need a retry, later commands must wait for its
+/// reply, or they would overtake the retry.
 #[derive(Debug, Default)]
 pub struct PipelinePosition {
     is_followed: Cell<bool>,
-    /// A request has taken this position.
+    /// The script has been sent.
     pub(crate) is_sent: Cell<bool>,
     is_final: Cell<bool>,
 }
 
 impl PipelinePosition {
-    /// A client has a command to send behind the script. This has an effect only before the script is sent.
+    /// Records that a client wants to pipeline a command behind the script. This has no effect once the script is sent.
     pub fn mark_followed(&self) {
         self.is_followed.set(true);
     }
@@ -42,7 +42,7 @@ impl PipelinePosition {
         self.is_followed.get()
     }
 
-    /// The script is sent in a form that needs no retry, so later commands can be sent at once.
+    /// Records that the script was sent in a form that needs no retry, so later commands can be sent at once.
     pub fn mark_final(&self) {
         self.is_final.set(true);
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-/// How often links with pending replies are checked. A link is stuck after two silent intervals.
+/// How often links with pending replies are checked. A link counts as stuck if it reads nothing for two intervals.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Wakes the detection task when a link starts to wait for a reply.
+/// Runs the periodic check for stuck links, and suspends that check while no link waits for a reply.
 #[derive(Default)]
 pub struct StuckMonitor {
     is_watching: Cell<bool>,
@@ -17,7 +17,7 @@ pub struct StuckMonitor {
 }
 
 impl StuckMonitor {
-    /// Calls `check` periodically for as long as it reports pending replies. Ends when it returns `None`.
+    /// Calls `check` periodically. Sleeps until the next request if `check` returns `Some(false)` (no pending replies), and ends on `None`.
     pub(crate) async fn run(&self, check: impl Fn() -> Option<bool>) {
         loop {
             self.is_watching.set(true);
@@ -40,10 +40,9 @@ impl StuckMonitor {
     }
 }
 
-/// Counts the consecutive checks in which one link was silent.
+/// Decides whether one link is stuck, by counting the consecutive checks in which it read nothing.
 #[derive(Default)]
 pub struct StuckDetector {
-    /// The link's read count at the previous check.
     read_count: Cell<u64>,
     silent_checks: Cell<u32>,
 }

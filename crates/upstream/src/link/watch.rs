@@ -21,7 +21,7 @@ const READ_BUFFER_BYTES: usize = 16 << 10;
 pub enum WatchEvent<T> {
     /// The raw reply to the command with this tag; `None` if it was too long to buffer.
     Reply(T, Option<Vec<u8>>),
-    /// Keys with these names have changed, in any database. The upstream sends one invalidation per read of a key.
+    /// Keys with these names have changed, in any database. The upstream reports a key only once, until the key is read again.
     KeysChanged(Vec<Vec<u8>>),
     /// Any key may have changed.
     AllKeysChanged,
@@ -33,20 +33,20 @@ pub enum WatchEvent<T> {
 
 struct ExpectedReply<T> {
     tag: T,
-    /// Outstanding acknowledgements of a SUBSCRIBE. RESP3 sends one push per channel and no reply.
+    /// The number of `SUBSCRIBE` acknowledgements still expected. RESP3 sends one push per channel and no regular reply.
     acks: usize,
     sent: Instant,
 }
 
-/// A connected watch link. `T` is the tag that matches replies to commands.
+/// The upstream connection that receives key invalidations and pub/sub messages. Each command has a tag `T`, which its reply carries back.
 pub struct WatchLink<T> {
     connected: ConnectedLink,
     out: WriteBuffer,
     input: Box<[u8]>,
-    /// The range of `input` that has been read but not scanned.
+    /// The part of the read buffer that holds received bytes that are not parsed yet.
     unread: Range<usize>,
     scanner: ReplyScanner,
-    /// The bytes of the current frame so far, unless it is too long.
+    /// The bytes received so far of the current frame; empty if the frame exceeds the size limit.
     frame: Vec<u8>,
     is_too_long: bool,
     expected: VecDeque<ExpectedReply<T>>,
@@ -72,7 +72,7 @@ impl<T> WatchLink<T> {
         self.push(command, tag, 0);
     }
 
-    /// Subscribes to `channels`, at least one. The reply is the last acknowledgement, or an error.
+    /// Subscribes to `channels`, which must not be empty. The reply for `tag` is the last acknowledgement, or an error.
     pub fn subscribe(&mut self, channels: &[&[u8]], tag: T) {
         let command: Vec<&[u8]> = std::iter::once(&b"SUBSCRIBE"[..]).chain(channels.iter().copied()).collect();
         self.push(&command, tag, channels.len());

@@ -16,7 +16,7 @@ use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 pub enum AnonymousAccess {
     /// The result of a fresh check; `true` if the client needs no authentication.
     Confirmed(bool),
-    /// The upstream did not reply; this is the previous result.
+    /// The upstream did not reply, so the flag is the result of the previous check.
     Assumed(bool),
     /// The upstream rejects all new connections with this error line (`-…` without CRLF).
     Rejected(Rc<[u8]>),
@@ -37,8 +37,7 @@ impl AuthCheck {
         Rc::new(AuthCheck { reachability, checks_started, checks_finished, last_error, check_finished })
     }
 
-    /// Checks whether a client that connects now may run commands without authenticating. Clients that arrive during a check share the next
-    /// one.
+    /// Checks whether a new client may run commands without authenticating. Clients that arrive during a check all wait for the next check.
     pub(crate) async fn anonymous_access(self: Rc<Self>) -> AnonymousAccess {
         let started_before = if injected_bug("auth-check-cached-forever") { 0 } else { self.checks_started.get() };
         while self.checks_finished.get() <= started_before {
@@ -48,7 +47,7 @@ impl AuthCheck {
             let finished = self.check_finished.notified();
             if self.checks_started.get() == self.checks_finished.get() {
                 self.checks_started.update(|count| count + 1);
-                // A separate task, so that a client that disconnects does not cancel the check for the others.
+                // Run the check in its own task, so that one client's disconnect does not cancel it for the other clients.
                 spawn_background(Box::pin(self.clone().run()));
             }
             finished.await;
@@ -61,7 +60,7 @@ impl AuthCheck {
         }
     }
 
-    /// Finishes the check even after a panic.
+    /// Runs one check and wakes the waiting clients, even if the check panics.
     async fn run(self: Rc<Self>) {
         if let Ok(outcome) = catch_panic(self.reachability.check_auth_required()).await {
             self.last_error.replace(outcome.err());
@@ -70,13 +69,13 @@ impl AuthCheck {
         self.check_finished.notify_waiters();
     }
 
-    /// Tests the credentials of `key` after one of its links closed, and reports a rejection. The upstream closes the links of a deleted
-    /// user, and that user's sessions must be closed too.
+    /// Tests the credentials of `key` after one of its links closed, and reports a rejection. The link may have closed because its user was
+    /// deleted, in which case Lockgate must close that user's sessions too.
     pub(super) async fn check_revoked(self: Rc<Self>, key: LinkKey) {
         let connector = &self.reachability.connector;
         let (Identity::Named(credentials), false) = (&key.identity, connector.is_former()) else { return };
         let requested_at = std::time::Instant::now();
-        // Other rejections (client limit, invalid database) say nothing about the user.
+        // Only these two errors show a revoked user. Other rejections (client limit, invalid database) do not.
         if let Err(ConnectError::Refused(line)) = self.reachability.connect(&key).await
             && (line.starts_with(b"-WRONGPASS ") || line.starts_with(b"-NOAUTH "))
         {

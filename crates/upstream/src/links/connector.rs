@@ -27,27 +27,27 @@ const ROUND_TRIPS_PER_CONNECT: u32 = 3;
 /// How often rejected credentials are tried again.
 const LOGIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A cluster, as it appears to links that treat it as one server.
+/// Lets links connect to a whole cluster as if it were one server.
 pub trait ClusterTransport {
-    /// Opens a stateful connection to the whole cluster.
+    /// Opens a virtual connection to the whole cluster, for a client that needs connection state.
     fn connect<'a>(
         self: Rc<Self>,
         mode: HandshakeMode<'a>,
         key: &'a LinkKey,
         retry_policy: RetryPolicy,
     ) -> LocalBoxFuture<'a, ConnectResult>;
-    /// Creates a stream that sends one connection's commands over the shared links of the nodes.
+    /// Creates a router that sends one client's commands over the shared links of the cluster nodes.
     fn new_stream(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn Stream>;
 }
 
-/// Connects to one server. It records what a connection shows about the server, but not whether the attempt succeeded.
+/// Opens connections to one server, and records its round-trip time and run ID. `Reachability` tracks whether the attempts succeed.
 pub struct ServerConnector {
     pub endpoint: Endpoint,
     pub settings: LinkSettings,
     pub(super) context: Rc<RouterContext>,
-    /// The server's state that all threads share.
+    /// The server's circuit breaker and statistics, shared by all threads.
     pub server: Arc<Server>,
-    /// Set if the "server" is a whole cluster.
+    /// Set if this connector leads to a whole cluster instead of a single server.
     pub cluster: Option<Rc<dyn ClusterTransport>>,
     pub peer_monitor: Rc<PeerMonitor>,
     /// Another server has become the master, so no more requests are sent to this one.
@@ -103,8 +103,8 @@ impl ServerConnector {
         Ok(connected)
     }
 
-    /// Records whether the server accepted Lockgate's own credentials, for readiness and health. Open links outlive a password change, so
-    /// only a new connection shows it.
+    /// Records whether the server accepted Lockgate's own credentials, for readiness and health. Only a new connection can show a
+    /// rejection, because open links stay authenticated after a password change.
     pub(super) fn record_login_result(self: &Rc<Self>, key: &LinkKey, error: Option<&ConnectError>) {
         let rejection = match error {
             _ if key.identity != Identity::Service => return,
@@ -118,7 +118,7 @@ impl ServerConnector {
         }
     }
 
-    /// Whether discovery has not found a master. The placeholder address holds the reason.
+    /// Whether the master has not been discovered yet. The address is then a placeholder that contains the reason.
     pub fn is_address_unknown(&self) -> bool {
         matches!(self.endpoint.address, Address::Unresolved(_))
     }
@@ -128,13 +128,12 @@ impl ServerConnector {
         self.server.adaptive_timeout(self.settings.reply_timeout)
     }
 
-    /// The upstream counts as down after this long without a response on existing or new links. Must exceed `busy-reply-threshold` (5 s),
-    /// for which a script can keep a server silent.
+    /// How long the upstream may be silent on old and new links before it counts as down. Must exceed Redis' `busy-reply-threshold` (5 s),
+    /// because a script can keep a healthy server silent for that long.
     pub fn silence_timeout(&self) -> Duration {
         self.adaptive_reply_timeout() + self.settings.connect_timeout
     }
 
-    /// Whether another server has become the master.
     #[inline]
     pub fn is_former(&self) -> bool {
         self.is_former.get()
@@ -156,12 +155,12 @@ impl ServerConnector {
         }
     }
 
-    /// Whether the URL has credentials. Without them, Lockgate runs as the default user.
+    /// Whether the upstream URL has credentials. Without them, Lockgate runs as the default user.
     pub fn has_credentials(&self) -> bool {
         self.endpoint.password.is_some()
     }
 
-    /// Replaces `Service` by `Anonymous` if both mean the same user, so that they share links.
+    /// Replaces the identity `Service` with `Anonymous` if the URL has no credentials. Both are then the default user, and can share links.
     pub fn normalize(&self, mut key: LinkKey) -> LinkKey {
         if key.identity == Identity::Service && !self.has_credentials() {
             key.identity = Identity::Anonymous;
@@ -169,13 +168,13 @@ impl ServerConnector {
         key
     }
 
-    /// The key of Lockgate's own links in the default database.
+    /// The link key for Lockgate's own commands in the default database.
     pub fn service_key(&self) -> LinkKey {
         self.normalize(LinkKey::service(self.endpoint.db))
     }
 }
 
-/// A node that is not ready gets no clients, so nothing else would connect again.
+/// Retries rejected credentials until the server accepts them. Meanwhile Lockgate is not ready, so no client would trigger a new login.
 async fn retry_login(connector: Weak<ServerConnector>, key: LinkKey) {
     loop {
         tokio::time::sleep(LOGIN_RETRY_INTERVAL).await;

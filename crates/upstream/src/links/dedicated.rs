@@ -15,18 +15,18 @@ use crate::link::dedicated::{DedicatedLink, DedicatedPermit, LinkOwner};
 use crate::servers::breaker::BreakerState;
 use lockgate_telemetry::panic_guard::spawn_background;
 
-/// Maximum concurrent connects for dedicated links, per worker, while the breaker is half-open.
+/// Maximum dedicated links that a worker opens concurrently while the circuit breaker is half-open.
 const HALF_OPEN_CONNECTS_MAX: usize = 8;
 
 pub(crate) type DedicatedResult = Result<DedicatedLink, DedicatedLinkError>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DedicatedUse {
-    /// A session, while its connection has state. Counts towards `links.own_max`.
+    /// A client session borrows the link while it needs connection state. The link counts towards `links.own_max`.
     Session,
-    /// A session's whole lifetime, with a minimal handshake. Only the client limit bounds these links.
+    /// A client keeps the link until it disconnects. The handshake is minimal, and only the client limit bounds the number of such links.
     Relay,
-    /// One node's share of a cluster connection, which already counts towards `links.own_max`.
+    /// The link is one node's part of a dedicated cluster connection. Only that connection as a whole counts towards `links.own_max`.
     ClusterNode,
 }
 
@@ -64,7 +64,7 @@ impl DedicatedLinks {
         }
         self.reachability.require_available()?;
         let mut _connect_permit = None;
-        // All sessions reconnect at once after an outage.
+        // Limit concurrent connects while the server recovers, because all sessions reconnect at once after an outage.
         if usage == DedicatedUse::Session && self.connector.server.state() == BreakerState::HalfOpen {
             _connect_permit = self.half_open_permits.acquire().await.ok();
             self.reachability.require_available()?;
@@ -76,7 +76,7 @@ impl DedicatedLinks {
         Ok(DedicatedLink::new(key.clone(), connected, permit, self.owner.clone()))
     }
 
-    /// Records only failures: an open socket does not prove that the upstream responds.
+    /// Connects with the minimal handshake. Only a failure is recorded, because an open socket does not prove that the upstream responds.
     async fn connect_relay(&self, key: &LinkKey) -> ConnectResult {
         let outcome = self.connector.connect(HandshakeMode::Minimal, key, self.connector.silence_timeout()).await;
         if let Err(error @ ConnectError::Unreachable(_)) = &outcome {
@@ -89,11 +89,11 @@ impl DedicatedLinks {
     fn is_reusable(&self, link: &DedicatedLink) -> bool {
         link.key().identity != Identity::Unauthenticated
             && !self.connector.is_former()
-            && link.is_owned_by(&self.owner)
+            && link.owner.ptr_eq(&self.owner)
             && self.connector.cluster.is_none()
     }
 
-    /// Adds a link to the idle ones. It must match its key and have no pending replies.
+    /// Returns a link to the idle pool. The link must have no session state and no pending replies.
     pub fn put_back(&self, mut link: DedicatedLink) {
         if self.is_reusable(&link) {
             link.mark_idle();
@@ -101,7 +101,7 @@ impl DedicatedLinks {
         }
     }
 
-    /// Like `put_back` for a link in any state, which is first reset in the background.
+    /// Resets a link in the background, and then returns it to the idle pool. The link may be in any state.
     pub fn reset_and_put_back(self: &Rc<Self>, mut link: DedicatedLink) {
         if !self.is_reusable(&link) {
             return;
@@ -120,7 +120,7 @@ impl DedicatedLinks {
         self.idle.borrow_mut().links.retain(|(link, _)| !matches(link.key()));
     }
 
-    /// Closes the links that have been idle for `idle_limit`. Returns the keys of those that the upstream had closed.
+    /// Closes the links that have been idle for `idle_limit`. Returns the link keys of any idle links that the upstream had closed.
     pub(super) fn sweep(&self, idle_limit: Duration) -> Vec<LinkKey> {
         let closed = self.idle.borrow_mut().drop_closed();
         self.idle.borrow_mut().close_older_than(idle_limit);

@@ -7,7 +7,7 @@ use crate::link::Link;
 use crate::link::reply_slot::CallError;
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 
-/// The upstream is unavailable. Holds the reason.
+/// The upstream is unavailable. The string gives the reason.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}", unavailable::error_with_outcome(.0, CommandOutcome::Reconnecting))]
 pub struct Unavailable(pub Rc<str>);
@@ -23,7 +23,7 @@ impl From<Unavailable> for CallError {
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DedicatedLinkError {
-    /// All `links.own_max` links are in use.
+    /// All dedicated links that the `links.own_max` setting allows are in use.
     #[error("{}", unavailable::error_line(format_args!(
         "all {} dedicated upstream links are in use by subscribed, blocked or otherwise stateful connections; \
          raise links.own_max", .0
@@ -31,7 +31,7 @@ pub enum DedicatedLinkError {
     Exhausted(usize),
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
-    /// The upstream refused the handshake; its error line without the leading `-`.
+    /// The upstream rejected the handshake with this error line, which lacks the leading `-`.
     #[error("{}", String::from_utf8_lossy(.0))]
     Refused(Rc<[u8]>),
 }
@@ -47,7 +47,7 @@ impl From<ConnectError> for DedicatedLinkError {
 
 #[derive(Clone, Debug)]
 pub enum NoLinkError {
-    /// The upstream stayed unavailable for the whole hold timeout.
+    /// The upstream stayed unavailable for as long as a request may wait (`links.hold`).
     Unavailable(Unavailable),
     /// The upstream rejected the link with this error line (`-…` without CRLF).
     Refused(Rc<[u8]>),

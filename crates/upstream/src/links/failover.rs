@@ -1,5 +1,6 @@
-//! Leaves a server that is no longer the master. Discovery may say so, or a `READONLY` error. Behind a DNS name, Kubernetes Service or
-//! proxy there is no discovery: when a link reports the replica role, a new connection checks whether the address leads to another server.
+//! Closes the links to a server that is no longer the master, as shown by discovery or by a `READONLY` error. A DNS name, Kubernetes
+//! Service or proxy has no discovery. There, a replica role triggers a new connection, which checks whether the address leads to a new
+//! server.
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
@@ -17,9 +18,9 @@ use crate::transport::socket::TcpWriter;
 use lockgate_core::domain::Resp;
 use lockgate_telemetry::panic_guard::spawn_background;
 
-/// How long pending replies from the old server may still take.
+/// How long the links to a former master stay open for their pending replies.
 const GRACE: Duration = Duration::from_millis(500);
-/// Minimum interval between two checks for a replacement server.
+/// Minimum interval between two checks of whether the address now leads to another server.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Closes one worker's links to a server that was demoted or replaced.
@@ -27,11 +28,10 @@ pub struct Failover {
     connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
     shared: Rc<SharedLinks>,
-    /// Created here, because its links report their `READONLY` errors to this component.
+    /// The dedicated links. This type creates them, because they report their `READONLY` errors to it.
     pub dedicated: Rc<DedicatedLinks>,
-    /// The server's replacement count when this worker last checked it.
+    /// How often the server at this address had been replaced when this worker last looked.
     replacements_seen: Cell<u64>,
-    /// When a connection last checked for a replacement.
     checked_at: Cell<Option<Instant>>,
     /// A dedicated link has received a `READONLY` error.
     was_read_only: Cell<bool>,
@@ -47,13 +47,13 @@ impl Failover {
         })
     }
 
-    /// Stops using this server. Pending replies get a grace period, then all connections are closed: it may never notice its demotion.
+    /// Stops using this server. All its connections are closed after a grace period, because the server may never notice its demotion.
     pub fn mark_former_master(&self) {
         self.connector.set_former(true);
         self.dedicated.close_where(&|_| true);
         let (connector, shared) = (self.connector.clone(), self.shared.clone());
         spawn_background(Box::pin(async move {
-            // Deferred to a task: the trigger may be a reply that one of these links is still delivering.
+            // Retire the links in a separate task, because the caller may be running inside a reply delivery of one of them.
             shared.all_links().iter().for_each(|link| link.retire());
             tokio::time::sleep(GRACE).await;
             if connector.is_former() {
@@ -63,15 +63,15 @@ impl Failover {
         }));
     }
 
-    /// Starts using this server as the master, possibly for a second time.
+    /// Starts using this server as the master. The server may have been the master before.
     pub fn mark_current_master(&self) {
         self.connector.set_former(false);
         self.shared.forget_pools();
-        // A former master is not probed, and nothing else connects to a server that is marked down.
+        // Restart the reconnect loop. It stopped when the server was demoted, and nothing else connects to a server that is marked down.
         self.reachability.reconnect_if_down();
     }
 
-    /// Tells all workers to close their links if a new connection reaches another server than the one with `run_id`.
+    /// Opens a new connection. If the server's run ID differs from `run_id`, tells all workers to close their old links.
     pub(super) fn check_replaced(&self, run_id: Rc<[u8]>) {
         if self.checked_at.get().is_some_and(|at| at.elapsed() < RECHECK_INTERVAL) {
             return;
@@ -87,7 +87,7 @@ impl Failover {
         }));
     }
 
-    /// Closes the old links if the server has been replaced since the last call.
+    /// Closes this worker's links if a different server has taken over the address since the last call.
     pub(super) fn close_links_if_replaced(&self) {
         let times = self.connector.server.replacement_count();
         if self.replacements_seen.replace(times) == times {
@@ -108,7 +108,7 @@ impl Failover {
     }
 }
 
-/// Closes connections, even those with data in flight.
+/// Shuts down the sockets, even those with data in flight.
 fn shut_down(writers: &[Weak<TcpWriter>]) {
     writers.iter().filter_map(Weak::upgrade).for_each(|writer| writer.shut_down());
 }

@@ -10,7 +10,7 @@ use crate::link::dedicated::DedicatedLink;
 use crate::wire::{encoded, select_command};
 use lockgate_core::domain::Resp;
 
-/// Maximum idle dedicated links per link key and worker.
+/// Maximum idle dedicated links that a worker keeps for one combination of user, database and protocol.
 const IDLE_PER_KEY_MAX: usize = 4;
 /// Maximum idle dedicated links per worker.
 const IDLE_MAX: usize = 16;
@@ -22,7 +22,7 @@ pub(crate) struct IdleLinks {
 }
 
 impl IdleLinks {
-    /// Stores a link that matches its key and has no pending replies. Evicts the oldest link if the pool is full.
+    /// Stores a link for reuse, evicting the oldest link if the pool is full. The link must have no session state or pending replies.
     pub(crate) fn put(&mut self, link: DedicatedLink) {
         if self.links.iter().filter(|(other, _)| other.key() == link.key()).count() >= IDLE_PER_KEY_MAX {
             return;
@@ -44,7 +44,7 @@ impl IdleLinks {
         }
     }
 
-    /// Drops the links that the upstream has closed, and returns their keys.
+    /// Drops the links that the upstream has closed, and returns their link keys.
     pub(crate) fn drop_closed(&mut self) -> Vec<LinkKey> {
         self.links.extract_if(.., |(link, _)| !link.check_reusable()).map(|(link, _)| link.key().clone()).collect()
     }
@@ -54,7 +54,7 @@ impl IdleLinks {
     }
 }
 
-/// Resets a link without pending replies to the state of its key; `None` if any command fails. `credentials` belong to the key's identity.
+/// Sends `RESET`, then restores the link's user (with `credentials`), protocol and database. Returns `None` if any command fails.
 pub(crate) async fn reset_link(mut link: DedicatedLink, credentials: Option<Credentials>) -> Option<DedicatedLink> {
     link.push(&encoded(&[b"RESET"]));
     // Discard messages and invalidations that were in flight before RESET.
@@ -63,7 +63,7 @@ pub(crate) async fn reset_link(mut link: DedicatedLink, credentials: Option<Cred
     if link.key().resp == Resp::V3 {
         steps.push(encoded(&[b"HELLO", b"3"]));
     }
-    // SELECT also shows whether a connection without credentials still has permissions after RESET.
+    // Anonymous links always send SELECT: it fails if the upstream has begun to require a password.
     if link.key().db != 0 || link.key().identity == Identity::Anonymous {
         steps.push(select_command(link.key().db));
     }

@@ -1,6 +1,5 @@
-//! Decides whether a silent link is dead. A sent command waits for its reply while its link is open, so the test is whether the server
-//! responds on a new connection. A script can block the server for five seconds, after which it replies `-BUSY`; neither counts as a
-//! failure.
+//! Decides whether a silent link is dead, by testing whether the server responds on a new connection. A script can keep the server silent
+//! for five seconds, and then the server replies `-BUSY`. Neither that silence nor that error counts as a failure.
 
 use std::rc::Rc;
 use std::task::Poll;
@@ -27,8 +26,8 @@ enum ProbeResult {
     Unreachable(Rc<str>),
 }
 
-/// Sends one command on `link` before returning. The future resolves to the complete reply. It keeps `owner` alive, and with it the
-/// detection of stuck links, which reports a delay.
+/// Sends one command on `link` immediately, and returns a future for the complete reply. The future keeps `owner` alive, because the
+/// owner's check for stuck links is what reports a late reply.
 pub(crate) fn call_on(
     owner: Rc<dyn AsRef<Liveness>>,
     link: PickedLink,
@@ -62,7 +61,6 @@ pub(crate) fn call_on(
     }
 }
 
-/// Detects the loss of requests that were sent to one server.
 pub(crate) struct Liveness {
     reachability: Rc<Reachability>,
     /// The time and result of the last probe. Concurrent callers share one probe.
@@ -74,8 +72,8 @@ impl Liveness {
         Liveness { reachability, last_probe: Mutex::default() }
     }
 
-    /// Resolves with the reason once a request sent on `link` at `read_count` is not expected to get a reply. Either the server has been
-    /// silent for the silence timeout, or it responds on other links and has not paused this one.
+    /// Resolves with an error message once a request on `link` is considered lost. `read_count` is the link's number of reads at send time.
+    /// A request is lost if the server stays silent, or if it answers other links but neither answers nor pauses this one.
     pub(crate) fn wait_until_dead<'a>(&'a self, link: &'a Rc<Link>, read_count: u64) -> LocalBoxFuture<'a, String> {
         // Boxed, because the future is large and rarely needed.
         link.stream().map_or_else(|| Box::pin(self.watch_link(link, read_count)) as _, Stream::wait_until_dead)
@@ -98,7 +96,7 @@ impl Liveness {
             }
             suspected_since = suspected_since.filter(|since| link.paused_at.get().is_none_or(|at| at < *since));
             if let Some(since) = suspected_since {
-                // Allow time for the link to be killed upstream, or to be found paused.
+                // The link is already queued for `CLIENT KILL`. Allow time for the kill, or for finding that the server has paused it.
                 if since.elapsed() < connector.silence_timeout() {
                     continue;
                 }
@@ -106,7 +104,7 @@ impl Liveness {
             }
             match self.probe_liveness().await {
                 ProbeResult::Busy => {}
-                // A suspect link is killed upstream so that its requests cannot run late, unless the server has paused it.
+                // The server answers, but not on this link. Queue the link for `CLIENT KILL`, so that its requests cannot run late.
                 ProbeResult::Responsive => {
                     link.mark_suspect(read_count);
                     suspected_since = Some(Instant::now());

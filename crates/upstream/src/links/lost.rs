@@ -14,17 +14,17 @@ use crate::wire::{encoded, is_busy};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
 
-/// Kills one worker's lost and suspect links to one server.
+/// Sends `CLIENT KILL` for one worker's lost or silent connections to one server.
 #[derive(Default)]
 pub(super) struct LostLinks {
     pub queue: Rc<KillQueue>,
-    /// Lets one link at a time send the kills. Other new links wait for it.
+    /// Lets only one new link at a time send the `CLIENT KILL` commands. Other new links wait until it has finished.
     kill_lock: Mutex<()>,
     has_warned: Cell<bool>,
 }
 
 impl LostLinks {
-    /// Kills all lost links. `connected` is new and unused, and sends the kills unless `service` opens a link with more permissions.
+    /// Kills all lost links. The kills are sent on the new link `connected` or, if `service` is set, on a link with Lockgate's credentials.
     pub(super) async fn kill_all(
         &self,
         connected: &mut ConnectedLink,
@@ -48,15 +48,15 @@ impl LostLinks {
         }
     }
 
-    /// Any reply, even an error, removes the links from the queue, because nothing more can be done. After `-BUSY` they stay for a later
-    /// link.
+    /// Sends `CLIENT KILL` on `connected` for each queued link. After `-BUSY` the links stay queued for a retry. Any other reply, even an
+    /// error, removes them, because nothing more can be done.
     async fn kill_through(&self, connected: &mut ConnectedLink) -> ConnectResult<()> {
         if connected.is_busy {
             return Ok(());
         }
-        // Collect the suspects as late as possible, so that links that were only slow have received their replies.
+        // Read the queue as late as possible, so that links that were only slow have received their replies and are spared.
         let (targets, run_id) = (self.queue.targets(), connected.run_id.clone());
-        // Client IDs are per server, and start over with each server run.
+        // Kill only connections to this run of the server: after a restart, the same client ID belongs to another connection.
         let is_same_run = |handle: &KillHandle| run_id.as_ref() == Some(&handle.run_id);
         let silent = targets.iter().filter(|(handle, link)| link.is_some() && is_same_run(handle));
         let silent_ids = silent.map(|(handle, _)| handle.upstream_id.to_string()).collect();
@@ -103,7 +103,7 @@ impl LostLinks {
     }
 }
 
-/// Returns those of `ids` that `CLIENT LIST` shows as blocked (`CLIENT PAUSE`). Their requests have arrived and will be answered.
+/// Returns the client IDs in `ids` that `CLIENT PAUSE` is blocking. The requests of those clients have arrived and will be answered.
 async fn find_blocked_ids(connected: &mut ConnectedLink, ids: Vec<String>) -> ConnectResult<Vec<u64>> {
     if ids.is_empty() {
         return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! One worker's links to one server, or to a cluster as a whole. [`Links`] connects the components in this folder.
+//! One worker's links to one server, or to a cluster as a whole. [`Links`] ties the components in this folder together.
 
 pub mod auth_check;
 pub(crate) mod connector;
@@ -49,23 +49,22 @@ use lockgate_core::domain::{Db, Resp};
 use lockgate_telemetry::panic_guard::{spawn_background, spawn_restarting};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
-/// Reply timeout for a cluster node on the watch link, which also carries the other nodes' notifications.
+/// How long the key-invalidation link waits for one cluster node. It is short because the other nodes' notifications wait meanwhile.
 const WATCH_NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// The nodes behind links to a whole cluster.
+/// Gives access to the individual nodes when the upstream is a cluster.
 pub trait ClusterNodes: ClusterTransport {
-    /// Applies a newer slot map, if there is one.
     fn apply_latest_map(&self);
     /// Resolves once the slot map has at least one master.
     fn wait_until_known(&self) -> LocalBoxFuture<'_, ()>;
     fn masters(&self) -> Vec<Rc<Links>>;
     /// The master for commands without keys.
     fn default_master(&self) -> Option<Rc<Links>>;
-    /// The master of `key` in the map that was last applied.
+    /// The master that serves `key`, according to the slot map that this worker last applied.
     fn known_master_for(&self, key: &[u8]) -> Option<Rc<Links>>;
     fn set_upstream_info(&self, upstream_info: Rc<UpstreamInfo>);
-    /// Records a master's reply to `INFO replication`, and returns its text with the cluster-wide replication ID.
+    /// Records a master's reply to `INFO replication`. Returns the reply with its replication ID replaced by one for the whole cluster.
     fn record_replication_info(&self, master: &Address, reply: &[u8]) -> Vec<u8>;
 }
 
@@ -98,7 +97,7 @@ impl AsRef<Liveness> for Links {
 }
 
 impl Links {
-    /// Must run within a `LocalSet`.
+    /// Creates the links and starts their background tasks. Must run within a `LocalSet`.
     pub(crate) fn new(context: Rc<RouterContext>, endpoint: Endpoint, target: LinkTarget) -> Rc<Links> {
         let cluster = if let LinkTarget::Cluster(cluster) = &target { Some(cluster.clone() as _) } else { None };
         let connector = Rc::new(ServerConnector::new(context, endpoint, cluster));
@@ -133,7 +132,7 @@ impl Links {
 
     fn sweep(&self) {
         if let Some(cluster) = self.cluster() {
-            // A worker with only blocked or subscribed clients must leave a former master, too.
+            // Apply the slot map here too: blocked or subscribed clients send no command that would trigger it after a failover.
             cluster.apply_latest_map();
         }
         self.failover.close_links_if_replaced();
@@ -141,7 +140,7 @@ impl Links {
         let idle_limit = Some(self.settings().idle_timeout).filter(|limit| !limit.is_zero()).unwrap_or(Duration::MAX);
         self.shared.sweep(idle_limit);
         for key in self.dedicated.sweep(idle_limit) {
-            // The closed link may have been this user's only one, and so the only sign of a revocation.
+            // The upstream may have closed the link because its user was deleted, and that user may have had no other link.
             spawn_background(Box::pin(self.auth_check.clone().check_revoked(key)));
         }
     }
@@ -203,7 +202,7 @@ impl Links {
         &self.connector.endpoint
     }
 
-    /// The database that a new connection starts in.
+    /// The database that a new client connection starts in.
     pub fn default_db(&self) -> Db {
         self.connector.endpoint.db
     }
@@ -230,12 +229,12 @@ impl Links {
         Some((why, permissions.was_allowed(user) || (is_as_service && permissions.was_allowed(&Identity::Service))))
     }
 
-    /// The pool for `key`. If the URL has no credentials, `Service` and `Anonymous` share a pool.
+    /// The link pool for `key`. If the upstream URL has no credentials, Lockgate and anonymous clients share a pool.
     pub fn pool(&self, key: LinkKey) -> Rc<Pool> {
         self.shared.pool(key)
     }
 
-    /// Lockgate's own pool in `db`.
+    /// The link pool for Lockgate's own commands in `db`.
     pub fn service_pool(&self, db: Db) -> Rc<Pool> {
         self.pool(LinkKey::service(db)).lane(Lane::Locks)
     }
@@ -249,7 +248,8 @@ impl Links {
         is_connected.then(|| self.pool(key.clone()))
     }
 
-    /// Opens Lockgate's own shared links before they are needed, and returns how many. Without authentication, clients use the same links.
+    /// Opens Lockgate's own shared links in advance, and returns their number. Anonymous clients use them too if the URL has no
+    /// credentials.
     pub fn warm_up(&self) -> usize {
         match self.cluster() {
             Some(cluster) => cluster.masters().iter().map(|master| master.warm_up()).sum(),
@@ -262,11 +262,11 @@ impl Links {
         call_on(self.clone(), self.shared.pick(&self.service_pool(db)), request)
     }
 
-    /// Connects a RESP3 link for [`crate::link::watch::WatchLink`], under Lockgate's own identity.
+    /// Opens the RESP3 connection for a [`crate::link::watch::WatchLink`], as Lockgate's own user.
     pub async fn connect_watch_link(&self) -> ConnectResult {
         let key = LinkKey { resp: Resp::V3, ..self.connector.service_key() };
         let Some(cluster) = self.cluster() else { return self.reachability.connect(&key).await };
-        // One silent node must not block notifications from the others.
+        // Limit the wait for each node, so that one silent node cannot block notifications from the others.
         cluster.clone().connect(HandshakeMode::Full, &key, RetryPolicy::Deadline(WATCH_NODE_TIMEOUT)).await
     }
 
@@ -283,13 +283,13 @@ impl Links {
         self.shared.close_where(&is_theirs);
     }
 
-    /// Whether another server has become the master.
     #[inline]
     pub fn is_former(&self) -> bool {
         self.connector.is_former()
     }
 
-    /// Handles the server with `run_id` reporting the replica role. Without discovery, the address may now lead to another server.
+    /// Called when the server with `run_id` reports that it is a replica. For a fixed address, checks whether a new server now answers
+    /// there.
     pub fn on_replica_role(&self, run_id: Option<Rc<[u8]>>) {
         if let (LinkTarget::Server, false, Some(run_id)) = (&self.target, self.settings().follows_master, run_id) {
             self.failover.check_replaced(run_id);

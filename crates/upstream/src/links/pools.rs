@@ -7,11 +7,11 @@ use std::time::Duration;
 use crate::connect::LinkKey;
 use crate::link::{BACKLOG_MAX_BYTES, Link, SpareStreams};
 
-/// Pending replies at which another link is preferred or opened.
+/// A link with this many pending replies counts as busy, so another link is preferred or opened.
 const BUSY_REPLIES: u64 = 1024;
-/// Unwritten request bytes at which another link is preferred or opened.
+/// A link with this many unwritten request bytes counts as busy, so another link is preferred or opened.
 const BUSY_BACKLOG_BYTES: usize = 16 << 10;
-/// Links beyond `links.shared` that a pool may open while all its links are stuck.
+/// How many links a pool may open beyond the `links.shared` setting while none of its links delivers replies.
 const EXTRA_LINKS_MAX: usize = 2;
 
 const _: () = assert!(BUSY_BACKLOG_BYTES < BACKLOG_MAX_BYTES);
@@ -34,14 +34,14 @@ impl Lane {
     pub const COUNT: usize = 4;
 }
 
-/// The shared links of one key in one lane.
+/// The shared links for one link key (user, database and protocol) and one class of traffic.
 pub struct Pool {
     key: LinkKey,
     pub(super) own_lane: Lane,
     pub(super) links: RefCell<Vec<Rc<Link>>>,
-    /// Used in place of links where the upstream is a cluster.
+    /// Idle cluster routers. If the upstream is a cluster, the pool uses these instead of links.
     pub(super) streams: Rc<SpareStreams>,
-    /// The pools with the same key, by lane. Only a pool in [`Lane::Data`] has them.
+    /// The pools for the same link key and the other classes of traffic. Only the [`Lane::Data`] pool fills this array.
     lanes: [OnceCell<Rc<Pool>>; Lane::COUNT],
 }
 
@@ -59,7 +59,7 @@ impl Pool {
         self.links.borrow().iter().any(|link| link.is_open())
     }
 
-    /// The pool with the same key in `lane`. `self` must be in [`Lane::Data`].
+    /// The pool with the same link key for the traffic class `lane`. `self` must be the [`Lane::Data`] pool.
     pub fn lane(self: &Rc<Self>, lane: Lane) -> Rc<Pool> {
         match lane {
             Lane::Data => self.clone(),
@@ -82,11 +82,11 @@ impl Pool {
             link.is_usable()
         });
         let is_other_lane_needed = self.other_lanes().filter(|pool| pool.close_idle(limit)).count() > 0;
-        // Keep a pool that a session still references, or the session would use a pool that is missing from the table.
+        // Keep a pool that a session still references. Otherwise the session would open links that are missing from the pool table.
         is_other_lane_needed || Rc::strong_count(self) > 1 || !self.links.borrow().is_empty()
     }
 
-    /// The first accepted link that is not busy, with `true`; otherwise the least busy one, with `false`.
+    /// Among the links that pass `accepts`, returns the first that is not busy and `true`, or else the least busy link and `false`.
     pub(super) fn least_busy(&self, accepts: impl Fn(&Link) -> bool) -> Option<(Rc<Link>, bool)> {
         let mut links = self.links.borrow_mut();
         links.retain(|link| link.is_usable());
@@ -107,12 +107,12 @@ impl Pool {
         links.len() < shared + spare
     }
 
-    /// Whether a session or caller references the pool, besides the pool table and the code that calls this.
+    /// Whether anything references the pool, apart from the pool table and the caller of this method.
     pub(super) fn is_used(self: &Rc<Self>) -> bool {
         Rc::strong_count(self) > 2
     }
 
-    /// Whether the pool has links and all of them are stuck. A connecting link is never stuck.
+    /// Whether the pool has links and all of them are stuck (waiting for replies without receiving any). A connecting link is never stuck.
     pub(super) fn is_stuck(&self) -> bool {
         let links = self.links.borrow();
         !links.is_empty() && links.iter().all(|link| link.is_stuck.get())

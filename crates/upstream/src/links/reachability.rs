@@ -20,22 +20,22 @@ use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::spawn_restarting;
 
 pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Longest interval between attempts to connect to a former master in order to kill lost links.
+/// Longest pause between attempts to reach a former master, where lost connections still need `CLIENT KILL`.
 const FORMER_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const NOAUTH: &[u8] = b"-NOAUTH Authentication required.";
-/// Reconnect attempts within one `links.hold` period, so that held requests are sent soon after a recovery.
+/// Reconnect attempts within the time that requests wait for a recovery (`links.hold`), so that they notice a recovery early.
 const RECONNECTS_PER_HOLD: u32 = 10;
-/// Between retries of a held command when these links cannot tell when it could succeed, as after a failover.
+/// The pause before a waiting command is retried when no recovery notification can be expected, as after a failover.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// One worker's view of whether a server responds, based on the outcomes of its connection attempts.
 pub struct Reachability {
     pub(super) connector: Rc<ServerConnector>,
     lost: LostLinks,
-    /// Why the server is down, and its connect count when it was marked so.
+    /// Set while the server is down: the reason, and the server's count of successful connects when the outage began.
     down: RefCell<Option<(Rc<str>, u64)>>,
     is_reconnecting: Cell<bool>,
-    /// The last connection without credentials had to authenticate.
+    /// The server required authentication from the last connection that had no credentials.
     auth_required: Cell<bool>,
     recovered: Notify,
     on_recovered: Box<dyn Fn()>,
@@ -50,12 +50,12 @@ impl Reachability {
         this
     }
 
-    /// Connects with the full handshake, and records the outcome. Boxed, so that callers in other crates do not compile it again.
+    /// Connects with the full handshake, and records the result. The future is boxed, so that other crates do not compile it again.
     pub fn connect<'a>(self: &'a Rc<Self>, key: &'a LinkKey) -> LocalBoxFuture<'a, ConnectResult> {
         Box::pin(self.connect_within(HandshakeMode::Full, key, self.connector.silence_timeout()))
     }
 
-    /// Connects, kills lost links, and records the outcome.
+    /// Connects, sends `CLIENT KILL` for any lost links, and records whether the server was reachable.
     pub async fn connect_within(
         self: &Rc<Self>,
         mode: HandshakeMode<'_>,
@@ -73,7 +73,7 @@ impl Reachability {
                 && !connected.needs_auth
                 && !injected_bug("unauthenticated-link-keeps-permissions")
             {
-                // Discard the link: it would keep its permissions if a password were set again.
+                // The server needs no password now. Discard the link, because it would keep full access if a password were set later.
                 outcome = Err(ConnectError::Refused(NOAUTH.into()));
             } else if let Err(why) = self.kill_lost_links(key, connected).await {
                 outcome = Err(why);
@@ -83,7 +83,7 @@ impl Reachability {
         outcome
     }
 
-    /// Runs before a new connection sends anything else, and before the upstream is marked as available.
+    /// Kills lost links. Must run before the new connection sends any request, and before the upstream is marked as available.
     async fn kill_lost_links(&self, key: &LinkKey, connected: &mut ConnectedLink) -> ConnectResult<()> {
         if connected.needs_auth || !self.lost.queue.prune_and_check_pending() {
             return Ok(());
@@ -104,7 +104,6 @@ impl Reachability {
         outcome.map(|connected| self.auth_required.set(connected.needs_auth))
     }
 
-    /// Whether the upstream required authentication at the last check.
     #[inline]
     pub fn auth_required(&self) -> bool {
         self.auth_required.get()
@@ -117,7 +116,7 @@ impl Reachability {
                 self.connector.server.record_connect();
                 self.mark_up();
             }
-            // A failover aborts the connects to the old master, which says nothing about its health.
+            // A failover aborts connection attempts to the old master, so this error says nothing about that server's health.
             Some(_) if self.connector.is_former() => {}
             Some(ConnectError::Unreachable(why)) => {
                 if !self.connector.is_address_unknown() {
@@ -128,7 +127,7 @@ impl Reachability {
         }
     }
 
-    /// Why the upstream is unavailable, or `None` if it is available. Adopts state changes that other workers have detected.
+    /// Why the upstream is unavailable, or `None` if it is available. Also applies outages and recoveries that other workers detected.
     pub(crate) fn unavailable_reason(self: &Rc<Self>) -> Option<Rc<str>> {
         if self.connector.is_former() {
             return Some(FORMER_MASTER_REASON.into());
@@ -140,7 +139,7 @@ impl Reachability {
                 None
             }
             None if self.connector.server.state() == BreakerState::Open && !self.connector.is_address_unknown() => {
-                // Other workers have opened the breaker.
+                // Failures on other workers have opened the circuit breaker.
                 let why = self.connector.server.last_failure().as_ref().into();
                 self.mark_down(&why);
                 Some(why)
@@ -182,7 +181,7 @@ impl Reachability {
             if self.connector.is_former() || self.unavailable_reason().is_none() {
                 break;
             }
-            // Jitter the backoff between 50 and 100 %, so that Lockgate nodes do not reconnect in step.
+            // Wait a random 50 to 100 % of the backoff, so that Lockgate nodes do not all reconnect at once.
             tokio::select! {
                 biased;
                 () = reached => continue,
@@ -205,7 +204,6 @@ impl Reachability {
         if down_for <= hold { longest.min((hold / RECONNECTS_PER_HOLD).max(retry_base)) } else { longest }
     }
 
-    /// Fails if the upstream is believed to be unavailable.
     pub(super) fn require_available(self: &Rc<Self>) -> Result<(), Unavailable> {
         self.unavailable_reason().map_or(Ok(()), |why| Err(Unavailable(why)))
     }
@@ -217,13 +215,13 @@ impl Reachability {
         }
     }
 
-    /// A timer that expires after `links.hold`.
+    /// A timer for how long a request may wait for an unavailable upstream (the `links.hold` setting).
     pub fn hold_timer(&self) -> Sleep {
         tokio::time::sleep(self.connector.settings.hold_timeout)
     }
 
-    /// Returns `true` once a retry is worthwhile, because the server has recovered or the master has changed; `false` if `hold` expires
-    /// first. Always suspends before it returns `true`, so a retry loop around it cannot block the worker.
+    /// Returns `true` once the server has recovered or the master has changed, or `false` if the timer `hold` expires first. It always
+    /// yields before it returns `true`, so a retry loop around it cannot block the worker.
     pub async fn wait_for_recovery(self: &Rc<Self>, hold: impl Future<Output = ()>) -> bool {
         let recovered = self.recovered.notified();
         let must_poll = self.connector.is_former() || self.unavailable_reason().is_none();
@@ -236,7 +234,7 @@ impl Reachability {
         }
     }
 
-    /// Repeats `attempt` for up to `links.hold` while `is_unavailable` says that it could not reach the upstream. Stops after a failover.
+    /// Retries `attempt` for up to `links.hold` while it fails with an error that matches `is_unavailable`. Stops after a failover.
     pub(crate) async fn retry_while_unavailable<T, E, F: Future<Output = Result<T, E>>>(
         self: &Rc<Self>,
         is_unavailable: fn(&E) -> bool,
@@ -253,7 +251,7 @@ impl Reachability {
     }
 }
 
-/// Connects in order to kill lost links, in case no other connection attempt does so.
+/// Opens a connection whenever a lost link is queued, so that `CLIENT KILL` is sent even if nothing else connects.
 async fn connect_to_kill_lost_links(reachability: &Weak<Reachability>, queue: &KillQueue) {
     loop {
         queue.added.notified().await;
@@ -261,13 +259,13 @@ async fn connect_to_kill_lost_links(reachability: &Weak<Reachability>, queue: &K
         loop {
             tokio::time::sleep(pause).await;
             let Some(this) = reachability.upgrade() else { return };
-            // If Lockgate's own link is not authenticated, a client's link has to send the kill.
+            // Stop if Lockgate has no valid credentials. An authenticated client's next link then has to send `CLIENT KILL`.
             if !queue.prune_and_check_pending()
                 || this.connect(&this.connector.service_key()).await.is_ok_and(|link| link.needs_auth)
             {
                 break;
             }
-            // A former master may never return, and no request waits for it.
+            // Retry a former master less often: it may never return, and no request waits for it.
             let max_pause = if this.connector.is_former() { FORMER_RETRY_INTERVAL_MAX } else { RETRY_INTERVAL_MAX };
             pause = (pause * 2).max(this.connector.settings.retry_base).min(max_pause);
         }

@@ -1,7 +1,7 @@
 //! Waits until replicas acknowledge earlier writes. Concurrent callers share one `WAIT`.
 //!
-//! `WAIT` covers only the writes of its own connection, but replication offsets are server-wide. A small write just before it therefore
-//! makes it cover all earlier writes of all connections. Without that write it would cover nothing.
+//! `WAIT` covers only the replication stream up to the last write of its own connection. Lockgate therefore sends a no-op write just before
+//! `WAIT`, which makes it cover all earlier writes of all connections.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -24,15 +24,13 @@ use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 
-/// The timeout argument of `WAIT`.
 const WAIT_TIMEOUT_MS: &str = "1000";
-/// How often a master's replica count is refreshed.
 const REPLICA_COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// The target of the no-op write. The fence counter exists wherever a lock was granted, and appending nothing leaves it unchanged.
+/// The key for the no-op write before `WAIT`. This counter exists wherever a lock was granted, and an empty `APPEND` leaves it unchanged.
 const FENCE_COUNTER_KEY: &str = "lockgate:fence";
 
 type ReplicaOutcome = Result<ReplicationStatus, CallError>;
-/// One outcome per call; `None` if the fence counter is not a string.
+/// One result per wait in the batch; `None` if a client has overwritten the fencing token counter with a non-string type.
 type BatchResult = Result<Option<Vec<ReplicaOutcome>>, CallError>;
 
 struct ReplicaWait {
@@ -45,16 +43,16 @@ struct ReplicaWait {
 pub struct ReplicationStatus {
     /// The number of replicas that acknowledged all earlier writes.
     pub replicas_acked: u64,
-    /// The number of replicas that had to acknowledge them.
+    /// The number of replicas that were required to acknowledge the writes.
     pub replicas_needed: u64,
     /// The raw reply to a `GET` of the key, sent after `WAIT`.
     pub value: Vec<u8>,
 }
 
-/// The calls that wait for one server's replicas, by database.
+/// Collects the requests to wait for one server's replicas, and serves them with one `WAIT` per batch and database.
 pub(crate) struct ReplicaWaits {
     shared: Rc<SharedLinks>,
-    /// The server is a cluster node, which has one fence counter per slot.
+    /// The server is a cluster node, so it has one fencing token counter per slot.
     is_cluster_node: bool,
     by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
     counted_at: Cell<Option<Instant>>,
@@ -77,7 +75,7 @@ impl ReplicaWaits {
         if !by_db.contains_key(&db) {
             let this = self.clone();
             spawn_background(Box::pin(async move {
-                // After a panic, the waiting calls fail, and the next call starts a new task.
+                // Catch a panic, so that the pending waits fail and the next wait starts a new task.
                 let _ = catch_panic(this.serve_waits(db)).await;
                 this.by_db.borrow_mut().remove(&db);
             }));
@@ -88,7 +86,7 @@ impl ReplicaWaits {
         }
     }
 
-    /// Serves one batch after another until no calls are waiting.
+    /// Sends one `WAIT` for all queued waits of `db`, and repeats until none are queued.
     async fn serve_waits(&self, db: Db) {
         loop {
             let batch = match self.by_db.borrow_mut().get_mut(&db) {

@@ -17,19 +17,19 @@ pub const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Link settings, mostly from the `[links]` section of the configuration.
 #[derive(Clone, Default)]
 pub struct LinkSettings {
-    /// Shared links per worker and pool.
+    /// The number of shared links that each worker opens per link pool.
     pub shared: usize,
     /// Every client has a dedicated link (`links.shared = 0`); only lock commands share links.
     pub is_relay: bool,
     /// Maximum dedicated links in the whole process.
     pub dedicated_max: usize,
-    /// Limit for opening a socket. Its sum with `reply_timeout` limits the handshake.
+    /// Time limit for opening a socket. The handshake may take this long plus `reply_timeout`.
     pub connect_timeout: Duration,
     /// After this long without a reply, Lockgate probes the upstream.
     pub reply_timeout: Duration,
     /// A link that is unused for this long is closed.
     pub idle_timeout: Duration,
-    /// TCP keepalive towards the upstream.
+    /// How long an upstream TCP connection may go unanswered before it is closed; zero disables the check.
     pub keepalive: Duration,
     /// How long unsent requests wait while the upstream is unavailable.
     pub hold_timeout: Duration,
@@ -39,17 +39,17 @@ pub struct LinkSettings {
     pub retry_max: Duration,
     /// The master can change, so every new link verifies that its server is a master.
     pub follows_master: bool,
-    /// The highest replica count observed on any master of this process.
+    /// The highest number of replicas that this process has seen on any master.
     pub max_replicas_seen: Arc<AtomicU64>,
     /// Lockgate does not handle `LOCK.*` commands, and forwards them to the upstream.
     pub passes_lock_commands: bool,
-    /// The `CLIENT SETNAME` of shared links.
+    /// The name that shared links set with `CLIENT SETNAME`.
     pub name: Arc<str>,
     pub connector: Connector,
 }
 
 impl LinkSettings {
-    /// Settings for a few one-off requests with the timeout `limit`.
+    /// Settings for a tool that sends only a few requests. `limit` is both the connect timeout and the reply timeout.
     pub fn for_one_off_requests(limit: Duration) -> LinkSettings {
         LinkSettings {
             shared: 1,
@@ -74,9 +74,9 @@ pub type UpstreamInfoCallback = Rc<dyn Fn(&RawUpstreamInfo<'_>)>;
 /// Receives rejected credentials and the time at which they were tried.
 pub type RevokedCallback = Rc<dyn Fn(&Credentials, std::time::Instant)>;
 
-/// What a worker's links to all servers have in common.
+/// The settings, shared state and callbacks that one worker uses for its links to every server.
 pub struct RouterContext {
-    /// The credentials and database from the upstream URL, with the first master's address if it is known.
+    /// The credentials and database from the upstream URL, with the initial master's address if it is known.
     pub endpoint: Endpoint,
     pub other_masters: Vec<Endpoint>,
     pub settings: LinkSettings,
@@ -84,13 +84,12 @@ pub struct RouterContext {
     /// The number of dedicated links in use in the whole process.
     pub dedicated_in_use: Arc<AtomicUsize>,
     pub servers: Servers,
-    /// Called with the server's time when a shared link has connected, before it sends anything. The server may have lost writes.
+    /// Called with the server's Unix time in µs when a shared link connects, before any request. A reconnect may mean lost writes.
     pub on_connected: Rc<dyn Fn(Option<u64>)>,
     /// Called with credentials that the server has rejected. The user's other passwords may still be valid.
     pub on_revoked: RevokedCallback,
     /// Called with a server's raw `COMMAND` and `INFO server` replies.
     pub on_upstream_info: Option<UpstreamInfoCallback>,
-    /// Called when the server may no longer be the master.
     pub on_master_suspect: Rc<dyn Fn(())>,
     pub cluster: Option<Arc<ClusterState>>,
 }

@@ -17,10 +17,9 @@ use crate::link::{Link, PooledStream, PushListener, RetryPolicy};
 use lockgate_core::domain::FastMap;
 use lockgate_telemetry::panic_guard::spawn_restarting;
 
-/// Shared links per worker above which each new link closes the longest-idle one. Every user has separate links, so they would otherwise
-/// accumulate.
+/// Once a worker has this many shared links, opening another closes the longest-idle one. The limit is needed because links are per user.
 const SHARED_LINKS_MAX: usize = 500;
-/// Pools per worker above which unused pools are dropped without waiting for the next sweep.
+/// Once a worker has this many link pools, it drops unused pools at once instead of at the next periodic cleanup.
 const POOLS_MAX: usize = 1024;
 /// Maximum pools that reconnect immediately when the upstream recovers. The others reconnect on demand.
 const RECONNECTED_POOLS_MAX: usize = 32;
@@ -39,8 +38,8 @@ pub struct SharedLinks {
     pub(crate) liveness: Liveness,
     pools: RefCell<FastMap<LinkKey, Rc<Pool>>>,
     stuck_monitor: Rc<StuckMonitor>,
-    /// Whether a cluster node's master has been identified since the last new link, which could lead to a restarted server. `None` before
-    /// the first link.
+    /// Whether this cluster node's replication ID has been read since the last link opened; `None` before the first link. Each new link
+    /// resets it, because the server may have restarted.
     is_identified: Cell<Option<bool>>,
 }
 
@@ -62,7 +61,7 @@ impl SharedLinks {
         this
     }
 
-    /// The pool for `key` in [`Lane::Data`].
+    /// The link pool for plain client commands with the link key `key`.
     pub fn pool(&self, key: LinkKey) -> Rc<Pool> {
         let (key, mut pools) = (self.connector.normalize(key), self.pools.borrow_mut());
         if pools.len() >= POOLS_MAX && !pools.contains_key(&key) {
@@ -71,7 +70,7 @@ impl SharedLinks {
         pools.entry(key.clone()).or_insert_with(|| Pool::new(key, Lane::Data)).clone()
     }
 
-    /// The pool with the same key and lane as `other`, which may belong to another server.
+    /// This server's pool with the same link key and traffic class as `other`, which may belong to another server.
     pub fn pool_like(&self, other: &Pool) -> Rc<Pool> {
         self.pool(other.key().clone()).lane(other.own_lane)
     }
@@ -95,7 +94,8 @@ impl SharedLinks {
         }
     }
 
-    /// Like `pick`, but reports a connecting link separately. The caller can wait for it, and loses no request if connecting fails.
+    /// Like `pick`, but reports a link that is still connecting separately. A caller that waits for it loses no request if connecting
+    /// fails.
     pub fn pick_open(self: &Rc<Self>, pool: &Rc<Pool>) -> LinkPick {
         if let Some(cluster) = &self.connector.cluster {
             return LinkPick::Open(self.stream_link(cluster, pool, RetryPolicy::Hold));
@@ -157,19 +157,19 @@ impl SharedLinks {
         link
     }
 
-    /// Opens a link outside the pools for a single connection, whose pushes go to `push_listener`.
+    /// Opens a link outside the pools, for a single client. The link's RESP3 pushes go to `push_listener`.
     pub fn open_exclusive(self: &Rc<Self>, key: LinkKey, push_listener: Rc<dyn PushListener>) -> PickedLink {
         self.reachability.require_available().map(|()| self.spawn_link(key, Some(push_listener)))
     }
 
     fn spawn_link(self: &Rc<Self>, key: LinkKey, push_listener: Option<Rc<dyn PushListener>>) -> Rc<Link> {
         let link = Link::connecting(&self.stuck_monitor, push_listener);
-        // Not boxed: this task is polled for every batch of requests.
+        // Spawn the future unboxed, because this task is polled for every batch of requests.
         tokio::task::spawn_local(self.clone().run_link(link.clone(), key));
         link
     }
 
-    /// Holds `self` only while connecting, so that an open link does not keep the pools alive.
+    /// Runs `link` until it closes. Holds `self` only while connecting, so that an open link does not keep the pools alive.
     async fn run_link(self: Rc<Self>, link: Rc<Link>, key: LinkKey) {
         let (weak, read_buffer) = (Rc::downgrade(&self), self.connector.context.read_buffer.clone());
         let openings = self.connector.server.openings();
@@ -177,7 +177,7 @@ impl SharedLinks {
         link.notify_closed();
         let (Some(this), Some(is_broken)) = (weak.upgrade(), ended) else { return };
         let connector = &this.connector;
-        // Neither a link from before the breaker last opened nor a link to a whole cluster shows a server's current health.
+        // Count a broken link as a server failure only if it leads to a single server and is newer than the breaker's last opening.
         let is_relevant =
             !connector.is_former() && connector.cluster.is_none() && connector.server.openings() == openings;
         if is_relevant && is_broken {
@@ -202,7 +202,7 @@ impl SharedLinks {
         self.is_identified.update(|is_identified| is_identified.map(|_| true));
     }
 
-    /// At the link limit, retires the longest-idle shared link. If none is idle, the limit is exceeded.
+    /// If the worker has too many shared links, retires the longest-idle one. If no link is idle, the limit is exceeded.
     fn evict_idle_link_if_full(&self) {
         let usable: Vec<_> = self.all_links().into_iter().filter(|link| link.is_usable()).collect();
         let idle = usable.iter().filter(|link| link.is_open() && link.pending_replies() == 0 && link.backlog() == 0);
@@ -226,7 +226,7 @@ impl SharedLinks {
         has_pending
     }
 
-    /// Fills the data and lock lanes of Lockgate's own identity up to `links.shared` links, and returns how many it opened.
+    /// Opens `links.shared` links each for data commands and lock scripts, as Lockgate's own user. Returns how many links it opened.
     pub(super) fn warm_up(self: &Rc<Self>) -> usize {
         let (pool, mut opened) = (self.pool(self.connector.service_key()), 0);
         for pool in [Lane::Data, Lane::Locks].map(|lane| pool.lane(lane)) {
@@ -258,9 +258,9 @@ impl SharedLinks {
         }
     }
 
-    /// Closes the links that have stalled, are provisional, or have been idle for `idle_limit`.
+    /// Closes links that stalled in mid-reply, were opened while the server was busy, or have been idle for `idle_limit`.
     pub(super) fn sweep(&self, idle_limit: Duration) {
-        // A script can block the server for the whole silence timeout.
+        // Allow a stalled reply the whole silence timeout, because a script can block a healthy server for that long.
         let has_stall_limit = !self.connector.adaptive_reply_timeout().is_zero();
         let stall_limit = if has_stall_limit { self.connector.silence_timeout() } else { Duration::MAX };
         for link in self.all_links() {

@@ -14,11 +14,9 @@ const DEFAULT_BULK_MAX_BYTES: u64 = 512 << 20;
 /// Redis' default for `databases`.
 const DEFAULT_DATABASES: u32 = 16;
 
-/// The raw replies behind [`UpstreamInfo`], for callers that need further details.
+/// The raw replies from which [`UpstreamInfo`] is built, for callers that need further details.
 pub struct RawUpstreamInfo<'a> {
-    /// The reply to `COMMAND`.
     pub commands: &'a [u8],
-    /// The reply to `INFO server`.
     pub server: &'a [u8],
     pub databases: u32,
 }
@@ -76,7 +74,7 @@ impl UpstreamInfo {
         Ok(Some(UpstreamInfo { table, catalog, bulk_max_bytes, version, product: product(&server) }))
     }
 
-    /// Removes the `LOCK.*` commands from the table if they are passed through to the upstream.
+    /// Removes the `LOCK.*` commands from the command table if Lockgate is configured to forward them instead of handling them.
     pub(super) fn adapted(self, passes_lock_commands: bool) -> Rc<UpstreamInfo> {
         let table = if passes_lock_commands { self.table.without_lock_commands() } else { self.table };
         Rc::new(UpstreamInfo { table, ..self })

@@ -32,7 +32,6 @@ impl BreakerState {
     }
 }
 
-/// The counts at which a breaker changes state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Thresholds {
     /// Consecutive failures that open the breaker.
@@ -105,7 +104,7 @@ impl Breaker {
         }
     }
 
-    /// Claims the next reconnect attempt. Succeeds at most once per half `pause`, so that only one of many callers connects.
+    /// Returns whether the caller may attempt a reconnect now. Only one caller per half `pause` may, so that workers do not all connect.
     pub fn try_claim_probe(&mut self, now: Instant, pause: Duration) -> bool {
         let is_allowed = self.tried_at.is_none_or(|at| now.saturating_duration_since(at) >= pause / 2);
         if is_allowed {

@@ -27,7 +27,7 @@ impl InfoPermissions {
         }
     }
 
-    /// Whether the last link of `user` could run `INFO`.
+    /// Whether the server allowed `INFO` on the last link that was opened for `user`.
     pub fn was_allowed(&self, user: &Identity) -> bool {
         self.users.lock().contains(&self.hasher.hash_one(user))
     }

@@ -30,7 +30,7 @@ pub struct BreakerChange {
 pub struct ServerStatus {
     pub server: String,
     pub state: BreakerState,
-    /// Failures since this process started.
+    /// Failed connects and broken links since this process started.
     pub failures: u64,
     pub openings: u64,
     /// Why the server rejects Lockgate's own new connections, if it does.
@@ -39,7 +39,7 @@ pub struct ServerStatus {
 
 type ChangeCallback = Box<dyn Fn(&BreakerChange) + Send + Sync>;
 
-/// All servers of the process, by their addresses.
+/// The health of all upstream servers that the process knows, by address.
 #[derive(Clone, Default)]
 pub struct Servers(Arc<ServerRegistry>);
 
@@ -52,7 +52,7 @@ impl std::fmt::Debug for Servers {
 #[derive(Default)]
 struct ServerRegistry {
     thresholds: Thresholds,
-    /// Sorted by the text of the address.
+    /// The servers, sorted by their address as a string.
     all: Mutex<Vec<(Address, Arc<Server>)>>,
     on_change: OnceLock<ChangeCallback>,
 }
@@ -88,12 +88,12 @@ impl Servers {
     }
 }
 
-/// The state of one server that all threads share.
+/// The health of one upstream server: its circuit breaker, round-trip time and run ID. Shared by all threads.
 #[derive(Default)]
 pub struct Server {
     address: String,
     registry: Arc<ServerRegistry>,
-    /// Its state must only change through `update_breaker`.
+    /// Change the breaker's state only through `update_breaker`, which also publishes the change.
     pub(crate) breaker: Mutex<Breaker>,
     /// A copy of the breaker's state that can be read without the lock.
     state: AtomicU8,
@@ -108,12 +108,11 @@ pub struct Server {
     pub(crate) connected: Notify,
     log_limiter: LogRateLimiter,
     is_down_logged: AtomicBool,
-    /// Another server has replaced this one as the master.
     pub(crate) is_former: AtomicBool,
     replacement_count: AtomicU64,
-    /// The newest `run_id` that a link or a probe has read, and when it was first read.
+    /// The newest `run_id` that the server has reported, and when Lockgate first read it.
     observed_run: Mutex<Option<(Box<[u8]>, Instant)>>,
-    /// The `run_id` has changed, and no worker has reported that yet.
+    /// The server's `run_id` has changed, and no worker has requested a topology refresh for that restart yet.
     pub(crate) has_restarted: AtomicBool,
     /// The users that the server allowed to run `INFO`.
     pub(crate) info_permissions: InfoPermissions,
@@ -125,7 +124,7 @@ impl Server {
         Arc::new(Server { address: address.to_string(), breaker, registry, ..Server::default() })
     }
 
-    /// Creates a server outside the registry, whose state changes are not reported.
+    /// Creates a health record outside the registry. Its breaker changes are not reported.
     pub(crate) fn untracked(address: &Address) -> Arc<Server> {
         Server::new(address, Arc::default())
     }
@@ -145,7 +144,6 @@ impl Server {
         self.update_breaker(Breaker::record_failure);
     }
 
-    /// Records a response from the server in its breaker.
     pub fn record_success(&self) {
         self.update_breaker(Breaker::record_success);
     }
@@ -165,14 +163,14 @@ impl Server {
         self.last_failure.lock().clone()
     }
 
-    /// Returns the number of outages to report if this one should be logged. Rate-limited, so that a flapping server does not flood the
-    /// log.
+    /// If this outage should be logged, returns the number of outages since the last log line. A rate limit stops a flapping server from
+    /// flooding the log.
     pub(crate) fn mark_down_for_log(&self) -> Option<u64> {
         let times = (!self.is_down_logged.load(Ordering::Acquire)).then(|| self.log_limiter.record()).flatten();
         times.inspect(|_| self.is_down_logged.store(true, Ordering::Release))
     }
 
-    /// Returns `true` if the outage was logged and the recovery has not been logged yet.
+    /// Returns whether the caller should log the recovery: `true` once after each logged outage.
     pub(crate) fn mark_up_for_log(&self) -> bool {
         self.is_down_logged.swap(false, Ordering::AcqRel)
     }
@@ -181,7 +179,7 @@ impl Server {
         self.replacement_count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Records that this run is at the address now.
+    /// Records the run ID that the server has just reported. A change of the ID counts as a restart.
     pub fn observe_run(&self, run_id: &[u8]) {
         let mut observed = self.observed_run.lock();
         if observed.as_ref().is_none_or(|(known, _)| **known != *run_id) {
@@ -190,7 +188,7 @@ impl Server {
         }
     }
 
-    /// How long this run is known to have been at the address.
+    /// How long ago the server first reported `run_id`; zero if that is not its latest run ID.
     pub(crate) fn observed_for(&self, run_id: &[u8]) -> Duration {
         let observed = self.observed_run.lock();
         observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
@@ -208,7 +206,7 @@ impl Server {
         self.rtt.lock().record(rtt);
     }
 
-    /// See [`RttEstimator::timeout`]. A zero timeout stays zero.
+    /// The reply timeout for this server: `base_timeout`, extended if round trips are slow. A zero timeout stays zero.
     pub fn adaptive_timeout(&self, base_timeout: Duration) -> Duration {
         self.rtt.lock().timeout(base_timeout)
     }
@@ -223,7 +221,7 @@ impl Server {
         }
     }
 
-    /// Passes an event to the breaker, and publishes a change of its state.
+    /// Applies `record` to the circuit breaker. If the breaker's state changes, publishes the new state.
     fn update_breaker(&self, record: fn(&mut Breaker, Instant) -> Option<BreakerState>) {
         let mut breaker = self.breaker.lock();
         let Some(state) = record(&mut breaker, Instant::now()) else { return };

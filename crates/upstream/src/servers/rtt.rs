@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The timeout never exceeds this multiple of the configured one.
+/// The adaptive reply timeout never exceeds this multiple of the configured timeout.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
 
 /// The smoothed round-trip time and its deviation, computed as in TCP.
@@ -23,7 +23,7 @@ impl RttEstimator {
         self.average_us += (us - self.average_us) / 8.0;
     }
 
-    /// Twice the usual upper bound of a round trip, clamped to between one and four times `base_timeout`.
+    /// The reply timeout: twice the estimated worst round trip, but at least `base_timeout` and at most four times `base_timeout`.
     pub fn timeout(&self, base_timeout: Duration) -> Duration {
         let upper_bound = Duration::from_secs_f64((self.average_us + 4.0 * self.deviation_us) / 1e6);
         (upper_bound * 2).clamp(base_timeout, base_timeout.saturating_mul(TIMEOUT_FACTOR_MAX))

@@ -1,29 +1,28 @@
-//! Decides which deployment the addresses in a Sentinel or cluster URL stand for.
+//! Decides which deployment (one set of Redis servers) the addresses in a Sentinel or cluster URL belong to.
 //!
-//! Addresses get reused, so a listed address can lead to a Sentinel or cluster node of another deployment. Epochs are comparable only
-//! within one deployment. Its reports must therefore be selected before the newest configuration is.
+//! Addresses get reused, so an address in the URL can lead to another deployment. Epochs are comparable only within one deployment, so the
+//! deployment must be chosen before the newest epoch is.
 
 pub trait TopologyReport {
     /// Whether both reports describe the same deployment, perhaps at different times.
     fn is_same_deployment(&self, other: &Self) -> bool;
 }
 
-/// The reports of the members that currently respond.
+/// The topology reports of the Sentinels or cluster nodes that currently respond.
 pub struct Reports<'a, R> {
-    /// Reports from the addresses in the URL.
     pub listed: Vec<&'a R>,
-    /// Reports from addresses that the current deployment has announced.
+    /// Reports from addresses that are not in the URL, but that members of the current deployment have announced.
     pub discovered: Vec<&'a R>,
     pub listed_total: usize,
 }
 
 impl<'a, R: TopologyReport> Reports<'a, R> {
-    /// The deployment that more than half of the listed addresses belong to.
+    /// A report of the deployment that more than half of the URL's addresses belong to.
     pub fn majority(&self) -> Option<&'a R> {
         self.listed.iter().copied().find(|report| 2 * votes(&self.listed, report) > self.listed_total)
     }
 
-    /// The deployment that more listed addresses belong to than to any other. For the first choice, once no more answers are expected.
+    /// A report of the deployment with the most addresses in the URL; `None` on a tie. Used at startup, once no more answers are expected.
     pub fn plurality(&self) -> Option<&'a R> {
         let count = |report: &R| votes(&self.listed, report);
         let best = self.listed.iter().copied().max_by_key(|report| count(report))?;
@@ -31,8 +30,8 @@ impl<'a, R: TopologyReport> Reports<'a, R> {
         (!is_tied).then_some(best)
     }
 
-    /// The deployment that has replaced `current`: it has a majority of the listed addresses, and more responding members. It is not enough
-    /// that `current` is silent, because its clients may still hold locks.
+    /// A report of the deployment that replaces `current`. It needs a majority of the URL's addresses, and more responding members than
+    /// `current`. Silence of `current` alone is not enough, because its clients may still hold locks.
     pub fn replacement(&self, current: &R) -> Option<&'a R> {
         let members = |report: &R| votes(&self.listed, report) + votes(&self.discovered, report);
         self.majority().filter(|other| !current.is_same_deployment(other) && members(other) > members(current))

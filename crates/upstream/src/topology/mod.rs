@@ -1,7 +1,6 @@
 //! Publishes the current master to all workers. The upstream types differ only in how the master is discovered.
 
 pub(crate) mod deployment;
-mod master;
 pub mod sentinel;
 
 use std::sync::Arc;
@@ -9,13 +8,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 
-pub(crate) use self::master::Master;
 use crate::cluster::follow::follow_slot_map;
 use crate::cluster::state::ClusterState;
 use crate::links::LinkSettings;
-use lockgate_config::url::{ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
+use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
 
-/// How often `wait_until_known` checks for the first result.
+/// How often startup checks whether a master has been discovered.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug)]
@@ -23,10 +21,28 @@ pub enum MasterSource {
     Single(Endpoint),
     /// The master that these Sentinels report.
     Sentinels(Sentinels),
-    /// The first server handles data, and a majority of all servers decides about locks.
+    /// Independent masters. The first one holds the data, and a majority of all of them must grant each lock.
     Quorum(QuorumMembers),
     /// A cluster, in which each node is the master of its slots.
     Cluster(ClusterSeeds),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Master {
+    At(Address),
+    /// No master is known. The string gives the reason.
+    Unknown(Arc<str>),
+}
+
+impl Master {
+    /// The master's endpoint, with the credentials and database of `template`.
+    pub fn endpoint(&self, template: &Endpoint) -> Endpoint {
+        let address = match self {
+            Master::At(address) => address.clone(),
+            Master::Unknown(why) => Address::Unresolved(why.clone()),
+        };
+        Endpoint { address, ..template.clone() }
+    }
 }
 
 /// The process-wide view of the current master.
@@ -51,7 +67,7 @@ impl Topology {
         Topology { source, master_tx: watch::Sender::new(first), refresh_requested: Notify::new(), cluster }
     }
 
-    /// Credentials and database of the upstream's URL.
+    /// The endpoint from the upstream URL, which supplies the credentials and database for every server.
     pub fn endpoint(&self) -> &Endpoint {
         match &self.source {
             MasterSource::Single(endpoint) => endpoint,
@@ -61,7 +77,7 @@ impl Topology {
         }
     }
 
-    /// The other masters of a quorum; empty for other topologies.
+    /// The masters of a quorum except the first, which holds the data; empty for other topologies.
     pub fn other_masters(&self) -> &[Endpoint] {
         if let MasterSource::Quorum(members) = &self.source { &members.endpoints[1..] } else { &[] }
     }
@@ -74,7 +90,7 @@ impl Topology {
         self.master_tx.subscribe()
     }
 
-    /// Blocks the thread for up to `limit` until a master is known, and returns whether one is.
+    /// Blocks the thread until a master is known or `limit` has passed. Returns whether a master is known.
     pub fn wait_until_known(&self, limit: Duration) -> bool {
         let until = Instant::now() + limit;
         let is_known = || match &self.cluster {

@@ -11,15 +11,14 @@ use lockgate_core::testing::injected_bug;
 
 /// Bytes that a connection's task handles before it yields: one full buffer, or a fraction of a millisecond of work.
 const BUDGET_BYTES: usize = 64 << 10;
-/// The extra cost charged for a command that runs alone. Many short commands are more work than a few long ones.
+/// The extra budget charged for a serial command (one that runs alone, after all earlier replies). Such a command costs more than its size.
 const STEP_COST_BYTES: usize = 4096;
 
-/// The budget of the running task. A worker runs one task at a time, so it needs only one.
+/// How much more work the running task may do before it yields. A worker runs one task at a time, so its tasks share one instance.
 #[derive(Default)]
 pub struct TaskBudget {
-    /// The budget for the client's requests.
     pub requests: ByteBudget,
-    /// A separate budget for replies, so that a flood of messages cannot block the client's requests.
+    /// Replies have a separate budget, so that a flood of pub/sub messages cannot block the client's requests.
     pub replies: ByteBudget,
 }
 
@@ -41,7 +40,6 @@ impl ByteBudget {
         self.remaining_bytes.set(self.remaining_bytes.get().saturating_sub(bytes));
     }
 
-    /// Charges the budget for a command that runs alone.
     pub fn consume_step(&self) {
         self.consume(STEP_COST_BYTES);
     }

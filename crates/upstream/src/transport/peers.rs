@@ -31,7 +31,7 @@ mod option {
 
 /// Minimum unanswered retransmissions or probes before a peer counts as dead.
 const RETRANSMITS_MIN: u32 = 2;
-/// Tolerance when comparing two kernel timestamps.
+/// Tolerance when comparing two kernel timestamps, in ms.
 const TICK_MS: u32 = 10;
 const CHECKS_PER_TIMEOUT: u32 = 4;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -43,8 +43,8 @@ pub struct PeerMonitor {
 }
 
 impl PeerMonitor {
-    /// Closes connections whose peer acknowledges nothing for `silence_timeout` while data is in flight; zero disables this. Must run
-    /// within a `LocalSet`.
+    /// Starts a monitor that closes a connection if its peer acknowledges no sent data for `silence_timeout`. Zero disables the monitor.
+    /// Must run within a `LocalSet`.
     pub fn new(silence_timeout: Duration) -> Rc<PeerMonitor> {
         let peers = Rc::new(PeerMonitor { writers: RefCell::default(), silence_timeout });
         if !silence_timeout.is_zero() {
@@ -111,7 +111,7 @@ fn check_peer_dead(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
         Some(UnackedData { since, retransmit_counts: repeats })
             if is_unanswered && since_last_ack >= now.saturating_duration_since(since) =>
         {
-            // One missing answer proves nothing: the peer's kernel rate-limits its zero-window replies.
+            // Require several unanswered retries: a live peer's kernel may skip one, because it rate-limits zero-window replies.
             let [sent, tried] = retransmit_counts(&info);
             let retries = sent.saturating_sub(repeats[0]).max(tried.saturating_sub(repeats[1]));
             let retries = retries.max(info.tcpi_probes.into());
@@ -125,14 +125,14 @@ fn check_peer_dead(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
     }
 }
 
-/// Whether data or a probe was sent after the peer's last acknowledgement. Unacknowledged data alone is not enough: a peer that does not
-/// read still answers every probe and retransmission, and those are eventually minutes apart.
+/// Whether data or a probe was sent after the peer's last acknowledgement. Unacknowledged data alone proves nothing: a live peer that does
+/// not read leaves data unacknowledged, but still answers each probe, even minutes apart.
 fn is_unanswered(info: &libc::tcp_info) -> bool {
     let was_sent_since = info.tcpi_last_data_sent.saturating_add(TICK_MS) < info.tcpi_last_ack_recv;
     info.tcpi_probes > 0 || (info.tcpi_unacked > 0 && was_sent_since)
 }
 
-/// The counts of retransmitted segments and of retransmission timeouts. With the cable unplugged, only the second grows.
+/// The counts of retransmitted segments and of retransmission timeouts. If the local network is down, only the timeouts increase.
 fn retransmit_counts(info: &libc::tcp_info) -> [u32; 2] {
     [info.tcpi_total_retrans, info.tcpi_retransmits.into()]
 }

@@ -1,5 +1,4 @@
-//! An in-memory duplex connection. It presents a cluster as one server, and replaces sockets in simulations. It adds no delay; the code
-//! that moves the bytes models time.
+//! An in-memory duplex connection without any delay. It connects a session to the cluster router, and replaces sockets in simulations.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -46,7 +45,6 @@ impl PipeChannel {
         Poll::Ready(state)
     }
 
-    /// Reads into `buffer` and returns the byte count; 0 at the end of the stream.
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut state = ready!(self.poll_readable(cx));
         let n = buffer.len().min(state.bytes.len());

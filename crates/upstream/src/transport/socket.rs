@@ -37,11 +37,11 @@ pub enum Reader {
 /// The write half of a socket. Dropping it closes that direction.
 #[derive(Debug)]
 pub enum Writer {
-    /// Reference-counted, so that [`super::peers::PeerMonitor`] can monitor it.
+    /// Reference-counted, so that [`super::peers::PeerMonitor`] can keep a weak reference to the socket.
     Tcp(Rc<TcpWriter>),
     Tls(Rc<TcpWriter>, Rc<TlsSession>),
     Unix(unix::OwnedWriteHalf),
-    /// Also keeps the incoming direction, to detect that the peer has closed.
+    /// Holds both directions of the pipe. The incoming one shows when the peer has closed.
     Pipe(pipe::PipeEnd),
 }
 
@@ -64,12 +64,12 @@ pub struct TcpWriter {
     pub(super) unacked: Cell<Option<UnackedData>>,
 }
 
-/// Sent data to which the peer has not responded.
+/// Describes sent data that the TCP peer has not acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnackedData {
-    /// When the missing response was first observed.
+    /// When the missing acknowledgement was first observed.
     pub since: Instant,
-    /// The kernel's counts of retransmitted segments and of retransmission timeouts at that time.
+    /// The kernel's counts of retransmitted segments and of retransmission timeouts, as of `since`.
     pub retransmit_counts: [u32; 2],
 }
 
@@ -78,7 +78,7 @@ impl TcpWriter {
         Rc::new(TcpWriter { half, is_fully_acked: Cell::new(true), unacked: Cell::new(None) })
     }
 
-    /// Closes both directions, also while the other half is still in use.
+    /// Shuts down both directions of the socket, even while the read half is in use.
     pub fn shut_down(&self) {
         // Ignore errors: the peer may have closed the connection already.
         let _ = socket2::SockRef::from(self.half.as_ref()).shutdown(std::net::Shutdown::Both);
@@ -128,7 +128,7 @@ impl Socket {
         }
     }
 
-    /// Reads at least one raw byte, or returns 0 at the end of the stream. Bypasses TLS, so it must not run during a handshake.
+    /// Reads at least one raw byte, or returns 0 at the end of the stream. This bypasses TLS, so it must not run during a TLS handshake.
     pub async fn read_some(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let outcome = match self {
@@ -194,7 +194,7 @@ impl Reader {
 impl Writer {
     /// Resolves when the peer has closed its side, even if unread data remains.
     pub async fn closed_by_peer(&self) {
-        // The PRIORITY mask includes "read closed" but not "readable", so unread data does not end the wait.
+        // `Interest::PRIORITY` wakes on "read closed" but not on "readable", so unread data does not end the wait.
         let _ = match self {
             Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.half.ready(Interest::PRIORITY).await,
             Writer::Unix(half) => half.ready(Interest::PRIORITY).await,
@@ -226,12 +226,12 @@ impl Writer {
             Writer::Unix(half) => half.as_ref().as_fd(),
             Writer::Pipe(end) => return end.incoming.is_closed(),
         };
-        // The kernel also reports a hang-up or an error without being asked.
+        // `poll` always reports a hang-up or an error, so only `POLLRDHUP` has to be requested.
         let read_closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
         poll(&mut [PollFd::new(fd, read_closed)], PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
     }
 
-    /// Closes both directions, also while the other half is still in use.
+    /// Shuts down both directions of the socket, even while the read half is in use.
     pub fn shut_down(&self) {
         match self {
             Writer::Tcp(writer) => writer.shut_down(),
@@ -244,7 +244,6 @@ impl Writer {
         }
     }
 
-    /// Wakes the task once there is room to write.
     pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.half.as_ref().poll_write_ready(cx),

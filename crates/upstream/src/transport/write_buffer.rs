@@ -11,7 +11,7 @@ const RETAINED_BUFFER_BYTES: usize = 64 << 10;
 /// Request bytes that are not yet written to the socket.
 #[derive(Default)]
 pub struct WriteBuffer {
-    /// Callers append here. It also holds the bytes of a partial write that are not yet discarded.
+    /// Callers append their requests here. The first bytes may already have been written to the socket.
     pub bytes: Vec<u8>,
     written: usize,
 }

@@ -1,5 +1,5 @@
 //! Follows the master that the Sentinels report. One worker polls each Sentinel: periodically, immediately after a failover event, and ten
-//! times a second while the master is suspect. Changes of the combined result are published to all workers.
+//! times a second while a failover is suspected. Each change of the master is published to all workers.
 
 mod report;
 mod sentinel_set;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use self::report::SentinelReport;
 use self::sentinel_set::SentinelSet;
-use super::master::Master;
+use super::Master;
 use crate::connect::{Connector, Identity, LinkKey};
 use crate::link::watch::{WatchEvent, WatchLink};
 use crate::links::LinkSettings;
@@ -24,7 +24,7 @@ use lockgate_core::domain::Resp;
 use lockgate_telemetry::panic_guard::{BoxedTask, restarting};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The polling interval while the master may have changed.
+/// How often each Sentinel is polled while a failover is suspected.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A Sentinel that has not replied within this time counts as unreachable.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,11 +35,11 @@ const CHANNELS: [&[u8]; 3] = [b"+switch-master", b"+selected-slave", b"+promoted
 /// The `SENTINEL` subcommands of one poll, in the order that [`report::parse`] expects.
 const QUERIES: [&[u8]; 4] = [b"GET-MASTER-ADDR-BY-NAME", b"MASTER", b"REPLICAS", b"SENTINELS"];
 
-/// A reply is tagged with its index in [`QUERIES`].
+/// A connection to a Sentinel. Each reply is tagged with the index of its command in [`QUERIES`].
 type SentinelLink = WatchLink<Option<usize>>;
 
-/// Publishes the reported master on `master` until the future is dropped. `refresh` is notified when links suspect that the master has
-/// changed. Must run within a `LocalSet`. Boxed, so that callers in other crates do not compile it again.
+/// Polls the Sentinels and publishes their master on `master` until the future is dropped. Notifying `refresh` starts fast polling. Must
+/// run within a `LocalSet`. The future is boxed, so that callers in other crates do not compile it again.
 pub(crate) fn follow(
     sentinels: Sentinels,
     settings: LinkSettings,
@@ -134,7 +134,7 @@ async fn request_report(link: &mut SentinelLink, name: &str) -> Result<SentinelR
     }
     let mut replies: [Vec<u8>; QUERIES.len()] = Default::default();
     loop {
-        // Events need no handling here, because a poll is already in progress.
+        // Ignore failover events here: they only trigger a poll, and one is already in progress.
         let WatchEvent::Reply(Some(index), reply) = link.recv().await? else { continue };
         replies[index] = reply.unwrap_or_default();
         if index + 1 == QUERIES.len() {
@@ -143,12 +143,12 @@ async fn request_report(link: &mut SentinelLink, name: &str) -> Result<SentinelR
     }
 }
 
-/// `+switch-master` starts with the master's name; the other events contain it as `@ name ip port`.
+/// Whether a Sentinel event is about the master `name`. `+switch-master` starts with the name; other events contain `@ name ip port`.
 fn mentions_master(payload: &[u8], name: &str) -> bool {
     payload.split(|byte| *byte == b' ').any(|word| word == name.as_bytes())
 }
 
-/// The state before any Sentinel has replied.
+/// The value to publish as the master until a Sentinel has replied.
 pub(crate) fn unknown_master(sentinels: &Sentinels) -> Master {
     Master::Unknown(format!("no Sentinel has reported the master '{}' yet", sentinels.name).into())
 }

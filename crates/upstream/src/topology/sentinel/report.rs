@@ -28,7 +28,7 @@ impl SentinelReport {
 }
 
 impl TopologyReport for SentinelReport {
-    /// A failover promotes a known replica. Sentinel IDs prove nothing, because some charts derive them from the pod's name.
+    /// Compares the servers that both reports know. Sentinel IDs are no proof, because some Helm charts derive them from the pod's name.
     fn is_same_deployment(&self, other: &Self) -> bool {
         let lacks_replicas = self.replicas.is_none() || other.replicas.is_none();
         self.knows_server(&other.vote.master)
@@ -62,7 +62,7 @@ fn addresses(reply: &[u8]) -> Option<Vec<Address>> {
     Some(decode_non_error(reply).ok()?.as_array()?.iter().filter_map(address_from_fields).collect())
 }
 
-/// A manual failover does not count: its master is healthy, and stays in use until the switch.
+/// Whether the Sentinel is promoting a replica. A manual failover does not count, because its old master is healthy until the switch.
 fn is_promoting(state: &Value<'_>) -> bool {
     let text = |name| state.get(name).and_then(Value::as_str).unwrap_or_default();
     matches!(text("failover-state"), "send_slaveof_noone" | "wait_promotion")

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::report::SentinelReport;
 use super::vote::{MasterVote, choose_master};
+use crate::topology::Master;
 use crate::topology::deployment::{Reports, TopologyReport};
-use crate::topology::master::Master;
 use lockgate_config::url::{Address, Sentinels};
 
 /// Maximum Sentinels to poll; a typical deployment has three or five.
@@ -19,9 +19,9 @@ const FAST_POLL_DURATION: Duration = Duration::from_secs(10);
 
 struct KnownSentinel {
     address: Address,
-    /// The last report, or the reason for having none; `None` before the first poll.
+    /// The Sentinel's last report, or the error of its last poll; `None` before the first poll.
     last_report: Option<Result<SentinelReport, String>>,
-    /// The report is about a different deployment than the one in use.
+    /// The Sentinel monitors a different set of Redis servers than the one that Lockgate uses.
     is_foreign: bool,
 }
 
@@ -30,7 +30,7 @@ impl KnownSentinel {
         self.last_report.as_ref()?.as_ref().ok()
     }
 
-    /// The last report, if it is about the deployment in use.
+    /// The Sentinel's last report, if it is about the Redis servers that Lockgate uses.
     fn trusted_report(&self) -> Option<&SentinelReport> {
         self.report().filter(|_| !self.is_foreign)
     }
@@ -40,20 +40,18 @@ impl KnownSentinel {
     }
 }
 
-/// All known Sentinels with their latest reports.
 pub(super) struct SentinelSet {
     pub sentinels: Sentinels,
     known_sentinels: RefCell<Vec<KnownSentinel>>,
     /// Sentinels that have no polling task yet.
     pub unpolled: RefCell<Vec<Address>>,
     pub sentinel_added: Notify,
-    /// The latest report that named the master in use. It also identifies the deployment.
+    /// The latest report that named the current master. Other reports are compared with it to detect Sentinels of other deployments.
     accepted_report: RefCell<Option<SentinelReport>>,
     /// No Sentinel replies, and this has been logged.
     is_all_unreachable: Cell<bool>,
     master: watch::Sender<Master>,
     suspected_at: Cell<Option<Instant>>,
-    /// Notified when fast polling starts.
     pub master_suspect: Notify,
 }
 
@@ -103,8 +101,8 @@ impl SentinelSet {
         self.record_result(address, Ok(report));
     }
 
-    /// Removes a silent Sentinel that is neither in the URL nor listed by any responding peer, and returns whether it did. Otherwise
-    /// Sentinels recreated at new addresses could never reach a majority.
+    /// Removes an unresponsive Sentinel that neither the URL nor a responding peer lists, and returns whether it did. If such Sentinels
+    /// kept counting, their replacements at new addresses could never form a majority.
     pub(super) fn remove_if_obsolete(&self, address: &Address) -> bool {
         let mut known_sentinels = self.known_sentinels.borrow_mut();
         let reports = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
@@ -134,7 +132,7 @@ impl SentinelSet {
         self.publish();
     }
 
-    /// A report that identifies the deployment to follow. Forgets the master if the deployment has changed.
+    /// Returns a report from the deployment (set of Redis servers) to follow. If that deployment is new, the known master is forgotten.
     fn select_deployment(&self) -> Option<SentinelReport> {
         let (known_sentinels, mut accepted_report) = (self.known_sentinels.borrow(), self.accepted_report.borrow_mut());
         let (listed, discovered): (Vec<_>, Vec<_>) =
@@ -185,13 +183,13 @@ impl SentinelSet {
         let members = known_sentinels.iter().filter(|known| !known.is_foreign).count();
         let master = choose_master(&all, members, accepted_report.as_ref().map(|report| &report.vote));
         let matching = reports().filter(|report| Some(&report.vote) == master.as_ref());
-        // If no Sentinel names the master now, the last known one is still the best guess.
+        // Keep the previous report if no Sentinel names the chosen master now. That master is still the best guess.
         if let Some(report) = matching.max_by_key(|report| report.replicas.as_ref().map(Vec::len)) {
             *accepted_report = Some(report.clone());
         }
     }
 
-    /// Adds the peers that trusted Sentinels report. The peers of a foreign Sentinel are never polled.
+    /// Starts tracking the peers that the Sentinels report. Peers reported by a Sentinel of another deployment are ignored.
     fn discover_peers(&self) {
         let known_sentinels = self.known_sentinels.borrow();
         let reports = known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
@@ -203,12 +201,12 @@ impl SentinelSet {
     fn publish(&self) {
         let known_sentinels = self.known_sentinels.borrow();
         let now = match self.accepted_report.borrow().as_ref().map(|report| &report.vote) {
-            // A failed master that returns now, perhaps empty, still reports the master role. Writes sent to it would be lost.
+            // Publish no master during a promotion. If the failed master returned now, it would accept writes that are then lost.
             Some(vote) if known_sentinels.iter().any(|known| known.is_replacing(vote)) => {
                 Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.sentinels.name).into())
             }
             Some(vote) => Master::At(vote.master.clone()),
-            // Some Sentinels have not replied yet.
+            // Publish nothing yet, because some Sentinels have not replied.
             None if known_sentinels.iter().any(|known| known.last_report.is_none()) => return,
             None => Master::Unknown(self.no_master_reason(&known_sentinels).into()),
         };
