@@ -14,7 +14,6 @@ use lockgate_core::domain::Resp;
 use lockgate_resp::commands::errors::{PREVIEW_MAX_BYTES, wrong_arity_error};
 use lockgate_resp::protocol::frame::Value;
 
-/// The connection that runs an `ACL` command.
 #[derive(Clone, Copy, Debug)]
 pub struct AclCaller<'a> {
     pub user: &'a User,
@@ -30,13 +29,13 @@ pub struct AclCaller<'a> {
 pub enum AclCommandResult {
     /// An encoded reply; nothing else is needed.
     Reply(Vec<u8>),
-    /// This user was created or modified. The caller replies `+OK` and rechecks the user's connections.
+    /// The named user was created or modified. The caller replies `+OK` and rechecks that user's connections.
     UserChanged(Box<[u8]>),
     /// The encoded reply and the deleted users, whose connections the caller closes.
     UsersDeleted(Vec<u8>, Vec<Box<[u8]>>),
-    /// The caller must read the ACL file and pass it to [`Users::load`].
+    /// The caller must read the ACL file and pass it to [`Users::from_acl_file`].
     Load,
-    /// The caller must write the output of [`Users::save`] to the ACL file.
+    /// The caller must write the output of [`Users::to_acl_file`] to the ACL file.
     Save,
 }
 
@@ -147,7 +146,6 @@ fn generate_password(bits: &[u8], fill_random: impl FnOnce(&mut [u8]), resp: Res
     }
 }
 
-/// The reason why `AUTH` failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AuthError {
     #[error("ERR wrong number of arguments for 'auth' command")]

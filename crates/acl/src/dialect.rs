@@ -1,6 +1,5 @@
 //! ACL behaviour that differs between server products and versions. Lockgate imitates its upstream.
 
-/// The upstream's server product.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Product {
     Redis,
@@ -10,18 +9,19 @@ pub enum Product {
 /// How a server stores the `sanitize-payload` flag, which makes `RESTORE` validate payloads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SanitizePayloadMode {
-    /// The flag is listed only after a rule has set it.
+    /// `ACL LIST` shows `sanitize-payload` only after a rule has set it.
     ListedWhenSet,
     /// Every new user has `sanitize-payload`.
     OnByDefault,
-    /// The rules are accepted and ignored.
+    /// The server accepts the `sanitize-payload` rules but ignores them.
     Ignored,
 }
 
 /// How a server version parses, lists and enforces ACL rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dialect {
-    /// Whether command rules are listed as given, minus overridden ones. Otherwise they are recomputed from the allowed commands.
+    /// Whether `ACL LIST` shows command rules as they were given, minus overridden ones. Otherwise it derives them from the allowed
+    /// commands.
     pub(crate) lists_rules_verbatim: bool,
     pub errors_include_user_name: bool,
     pub supports_db_rules: bool,
@@ -35,7 +35,7 @@ pub struct Dialect {
 }
 
 impl Dialect {
-    /// Redis 7.0 and before.
+    /// The ACL behaviour of Redis 7.0 and earlier.
     pub const REDIS_7_0: Dialect = Dialect {
         lists_rules_verbatim: false,
         errors_include_user_name: false,
@@ -45,7 +45,7 @@ impl Dialect {
         sanitize_payload: SanitizePayloadMode::ListedWhenSet,
         hides_commands_before_auth: false,
     };
-    /// Redis from 7.2, and Valkey before 9.1.
+    /// The ACL behaviour of Redis 7.2 and later, and of Valkey before 9.1.
     pub const REDIS_7_2: Dialect = Dialect {
         lists_rules_verbatim: true,
         errors_include_user_name: true,
@@ -55,7 +55,7 @@ impl Dialect {
         sanitize_payload: SanitizePayloadMode::OnByDefault,
         hides_commands_before_auth: false,
     };
-    /// Valkey from 9.1.
+    /// The ACL behaviour of Valkey 9.1 and later.
     pub const VALKEY_9_1: Dialect = Dialect {
         supports_db_rules: true,
         sanitize_payload: SanitizePayloadMode::Ignored,

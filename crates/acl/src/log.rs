@@ -14,7 +14,6 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// The name used in `ACL LOG` replies.
     pub const fn name(self) -> &'static str {
         match self {
             Reason::Command => "command",
@@ -36,7 +35,6 @@ pub enum Context {
 }
 
 impl Context {
-    /// The name used in `ACL LOG` replies.
     pub const fn name(self) -> &'static str {
         match self {
             Context::TopLevel => "toplevel",
@@ -58,9 +56,9 @@ pub struct LogEntry {
     pub client_info: Box<[u8]>,
     /// An ID that increases with every new entry.
     pub id: u64,
-    /// The Unix time of the first occurrence.
+    /// When this denial first occurred, in Unix milliseconds.
     pub created_ms: u64,
-    /// The Unix time of the latest occurrence.
+    /// When this denial last occurred, in Unix milliseconds.
     pub updated_ms: u64,
 }
 
@@ -72,7 +70,7 @@ impl LogEntry {
 }
 
 const MERGE_WINDOW_MS: u64 = 60_000;
-/// How many of the newest entries are searched for one to merge with.
+/// A new denial is compared with this many of the newest `ACL LOG` entries to find a duplicate.
 const MERGE_SEARCH_DEPTH: usize = 10;
 
 /// A bounded log of ACL denials.

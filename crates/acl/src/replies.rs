@@ -7,7 +7,6 @@ use crate::users::Users;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame::{self, Value};
 
-/// The reply to `ACL GETUSER`.
 pub(super) fn user(users: &Users, name: &[u8], resp: Resp) -> Vec<u8> {
     let Some(user) = users.get(name) else { return Value::Null.encode(resp) };
     let (passwords, selectors) = (Vec::from_iter(user.passwords()), user.selectors(users.catalog(), users.dialect()));
@@ -82,7 +81,6 @@ const HELP: &[&str] = &[
     "    Print this help.",
 ];
 
-/// The reply to `ACL HELP`.
 pub(super) fn help(resp: Resp) -> Vec<u8> {
     Value::Array(HELP.iter().map(|line| Value::Simple(line.as_bytes())).collect()).encode(resp)
 }

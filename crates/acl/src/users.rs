@@ -34,7 +34,7 @@ impl Users {
     /// Adds an unrestricted default user if there is no default user yet.
     fn with_default_user(mut self) -> Users {
         if self.get(DEFAULT_USER).is_none() {
-            // These rules are valid in every dialect.
+            // Cannot fail: every server version accepts these rules.
             let _ = self.set(DEFAULT_USER, &[b"+@all", b"~*", b"&*", b"on", b"nopass"]);
         }
         self
@@ -114,8 +114,8 @@ impl Users {
         self.iter().map(line).collect()
     }
 
-    /// Serializes the users for `ACL SAVE`. Fails if the result would not load back identically, for example if a pattern in a selector
-    /// ends with `)`. Redis writes such a file and then fails to start.
+    /// Serializes the users for `ACL SAVE`. Fails if loading the text would give different users, for example if a selector's pattern ends
+    /// with `)`. Redis would write such a file and then fail to start.
     pub fn save(&self) -> Result<Vec<u8>, String> {
         let text: Vec<u8> = self.list().into_iter().flat_map(|line| [line.as_slice(), b"\n"].concat()).collect();
         match Users::load(&text, "line", self.catalog.clone(), self.dialect) {
@@ -125,7 +125,7 @@ impl Users {
         }
     }
 
-    /// Reapplies all rules to a new catalog and dialect. Rules for commands that the catalog lacks are kept but inactive.
+    /// Reapplies all users' rules to a new command catalog and server dialect. Rules for unknown commands are kept but have no effect.
     pub fn set_catalog(&mut self, catalog: Arc<Catalog>, dialect: Dialect) {
         for user in self.by_name.values_mut() {
             Arc::make_mut(user).set_catalog(&catalog, dialect);

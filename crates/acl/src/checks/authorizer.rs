@@ -21,7 +21,7 @@ impl Deref for Permitted {
 }
 
 impl Permitted {
-    /// Transfers the authorization to a re-encoded form of the same command.
+    /// Keeps the authorization but replaces the frame. `frame` must describe the same command, re-encoded.
     #[must_use]
     pub fn with_frame(&self, frame: RequestFrame) -> Permitted {
         Permitted(frame)
@@ -33,11 +33,10 @@ impl Permitted {
     }
 }
 
-/// Like [`Permitted`], for a partially received command.
+/// Proof that a partially received command was authorized.
 #[derive(Debug)]
 pub struct PermittedPrefix(());
 
-/// The authorization decision for a partially received command.
 #[derive(Debug)]
 pub enum PrefixDecision {
     /// The command is permitted, whatever its remaining arguments are.
@@ -50,9 +49,9 @@ pub enum PrefixDecision {
 /// Decides which commands a client may run.
 #[derive(Clone)]
 pub enum Authorizer {
-    /// The upstream's ACL decides, under the client's own identity.
+    /// The upstream server checks permissions, because commands reach it under the client's own credentials.
     Upstream,
-    /// Lockgate's own users decide.
+    /// Lockgate checks permissions against its own ACL users.
     Local(Rc<ClientPermissions>),
 }
 
@@ -76,8 +75,7 @@ impl Authorizer {
         }
     }
 
-    /// Whether the client may read `key` in the database `db`. Always `true` for `Upstream`, which checks reads under the client's
-    /// identity.
+    /// Whether the client may read `key` in database `db`. Always `true` if the upstream server checks permissions instead of Lockgate.
     pub fn can_read_key(&self, key: &[u8], db: Db) -> bool {
         match self {
             Authorizer::Upstream => true,
@@ -85,7 +83,7 @@ impl Authorizer {
         }
     }
 
-    /// Whether the upstream checks this command's accesses, under the client's upstream identity.
+    /// Whether the upstream server checks the permissions for `command`. With Lockgate's own ACL users, it does so only for scripts.
     pub fn is_checked_upstream(&self, command: &[u8]) -> bool {
         match self {
             Authorizer::Upstream => true,
@@ -93,7 +91,6 @@ impl Authorizer {
         }
     }
 
-    /// Whether Lockgate's own users are in effect.
     pub fn is_local(&self) -> bool {
         matches!(self, Authorizer::Local(_))
     }

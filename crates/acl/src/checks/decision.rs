@@ -22,7 +22,7 @@ pub struct Request<'a> {
     pub database_count: u32,
 }
 
-/// The kind of permission that is missing. If selectors deny a command for different reasons, the greatest variant is reported.
+/// The kind of permission that is missing. If a user's selectors deny a command for different reasons, the variant declared last wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum DenialKind {
     Database,
@@ -31,15 +31,14 @@ pub(crate) enum DenialKind {
     Channel,
 }
 
-/// The details of a denied command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Denial {
     pub(crate) kind: DenialKind,
-    /// The denied command. For `LOCK.GUARD`, this can be the guarded command.
+    /// The denied command. For `LOCK.GUARD`, which wraps another command, this can be the wrapped command.
     pub(crate) command: CommandId,
     /// The argument index of the denied key, channel, database or command name.
     pub(crate) arg_index: usize,
-    /// The argument index at which the denied command starts; nonzero for a guarded command.
+    /// The argument index of the denied command's name: 0, unless the command is wrapped in `LOCK.GUARD`.
     pub(crate) command_start: usize,
 }
 
@@ -54,20 +53,20 @@ pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result
         let denied = Denial { kind: DenialKind::Command, command: request.command, arg_index: 0, command_start: 0 };
         return if is_unrestricted(user) { Ok(()) } else { Err(in_guard(denied)) };
     };
-    // A nested `LOCK.GUARD` is rejected later as invalid, not as a permission error.
+    // A `LOCK.GUARD` inside another `LOCK.GUARD` passes here. The command parser rejects it later as invalid.
     if catalog.command(command).nested_command_index.is_some() {
         return Ok(());
     }
     authorize_with_keys(user, catalog, Request { command, args, ..request }, None).map_err(in_guard)
 }
 
-/// Whether one of the user's selectors allows everything. Only such a user may run commands that are missing from the catalog: the upstream
-/// may have gained them since, and their keys are unknown.
+/// Whether one of the user's selectors allows everything. Only such a user may run commands that the catalog lacks, because their keys
+/// cannot be checked.
 pub fn is_unrestricted(user: &User) -> bool {
     user.selectors.iter().any(|selector| selector.commands.all && selector.allows_all_resources())
 }
 
-/// Authorizes one command, ignoring any nested command. `keys` holds its keys if they are already known.
+/// Authorizes one command, but not a command wrapped inside it. The caller passes `keys` if it has already found them.
 pub(crate) fn authorize_with_keys(
     user: &User,
     catalog: &Catalog,
@@ -86,8 +85,7 @@ pub(crate) fn authorize_with_keys(
     Err(Denial { kind, command: request.command, arg_index, command_start: 0 })
 }
 
-/// Returns the kind and argument index of the first thing that `selector` denies, if any. `keys` caches the command's keys across
-/// selectors.
+/// Returns the kind and argument index of the first access that `selector` denies. `keys` caches the command's keys across selectors.
 fn first_denial(
     selector: &Selector,
     command: &Command,

@@ -35,16 +35,15 @@ pub struct ClientPermissions {
     scripts: ScriptPolicy,
 }
 
-/// Whether a connection may run scripts, whose commands Lockgate cannot check.
+/// Whether a connection may run scripts. Lockgate cannot check the commands that a script calls.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ScriptPolicy {
-    /// Scripts need no check, or the upstream checks them under the connection's upstream identity.
+    /// Scripts may run: either the user is unrestricted, or the upstream server enforces the user's ACL inside scripts.
     Allowed,
-    /// Scripts cannot be checked, so they are rejected with this reason.
+    /// Scripts are rejected with this message, because nothing would enforce the user's ACL inside them.
     Refused(Arc<str>),
 }
 
-/// The reason why a command is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
     /// The error text for the client, without the leading `-`.
@@ -60,7 +59,7 @@ fn refusal(line: impl Into<Vec<u8>>) -> Box<Refusal> {
 }
 
 impl ClientPermissions {
-    /// `is_authenticated` is also `true` for a connection that does not need to authenticate.
+    /// Pass `is_authenticated = true` also for a connection that does not need to authenticate.
     pub fn new(users: Arc<Users>, user: Arc<User>, is_authenticated: bool, database_count: u32) -> ClientPermissions {
         let allows_everything = is_authenticated && is_unrestricted(&user);
         let scripts = ScriptPolicy::Allowed;
@@ -81,7 +80,6 @@ impl ClientPermissions {
         &self.users
     }
 
-    /// The number of databases on the upstream.
     pub fn database_count(&self) -> u32 {
         self.database_count
     }
@@ -132,7 +130,6 @@ impl ClientPermissions {
         matches!(catalog.find(&argv), CommandLookup::Command(id) if catalog.command(id).implicit_access == ImplicitAccess::Script)
     }
 
-    /// Checks the arity, then that the connection is authenticated if the command requires it.
     fn check_arity_and_auth(&self, command: &Command, arg_count: usize) -> Result<(), Box<Refusal>> {
         if !command.accepts_arg_count(arg_count) {
             return Err(refusal(wrong_arity_error(&command.name)));
@@ -166,7 +163,7 @@ impl ClientPermissions {
         }
     }
 
-    /// Authorizes the first `bytes` of a command with `count` arguments. Returns `None` if the decision depends on the rest.
+    /// Authorizes a command with `count` arguments, of which only `bytes` have arrived. `None` if the missing arguments matter.
     pub(crate) fn authorize_prefix(&self, bytes: &[u8], count: usize, db: Db) -> Option<Result<(), Box<Refusal>>> {
         if self.allows_everything {
             return Some(Ok(()));

@@ -6,8 +6,7 @@ use crate::commands::catalog::Catalog;
 use crate::commands::channels::ChannelUsage;
 use crate::rules::user::User;
 
-/// Like [`crate::authorize`], where `request.args` holds only the first of `count` arguments. Returns `None` if the decision depends on the
-/// rest.
+/// Authorizes a command with `count` arguments, of which only `request.args` have arrived. `None` if the missing arguments matter.
 pub(crate) fn authorize_prefix(
     user: &User,
     catalog: &Catalog,
@@ -27,12 +26,12 @@ pub(crate) fn authorize_prefix(
     if user.selectors.iter().any(|selector| !selector.all_databases) && command.database_scope.depends_on_args() {
         return None;
     }
-    // Only the channel of a `PUBLISH` is known before the last argument.
+    // Subscribe commands need all their arguments checked. Only `PUBLISH` can be decided early, once its channel has arrived.
     if command.channels.is_some_and(|usage| usage != ChannelUsage::Published || request.args.len() < 2) {
         return None;
     }
     let (keys, is_worst_case) = command.keys.find_in_prefix(request.args, count)?;
     let decision = authorize_with_keys(user, catalog, request, Some(keys));
-    // The key permissions were a worst-case assumption, so a denial is not final.
+    // If the check assumed the strictest key permissions, a denial is not final: the missing arguments may need less.
     if is_worst_case && decision.is_err() { None } else { Some(decision) }
 }

@@ -34,16 +34,16 @@ pub struct Command {
     /// Whether the command needs no permission and is allowed before `AUTH`.
     pub(crate) is_no_auth: bool,
     pub(crate) is_module: bool,
-    /// Whether only the command's module can locate its keys.
+    /// Whether this is a module command whose key positions only the module knows.
     pub(crate) has_opaque_keys: bool,
     pub(crate) parent: Option<CommandId>,
     pub(crate) subcommands: Vec<CommandId>,
-    /// Lockgate commands that a rule for this command also allows or denies.
+    /// Lockgate commands that share this command's ACL rules, as `LOCK.STATS` shares those of `INFO`.
     pub(crate) inheriting_commands: Vec<CommandId>,
     pub(crate) keys: KeyFinder,
     pub(crate) channels: Option<ChannelUsage>,
     pub(crate) database_scope: DatabaseScope,
-    /// The argument index of a nested command (`LOCK.GUARD`), which is authorized as well.
+    /// For `LOCK.GUARD`, the argument index of the command that it wraps. The wrapped command is authorized too.
     pub(crate) nested_command_index: Option<usize>,
     pub(crate) implicit_access: ImplicitAccess,
 }
@@ -59,7 +59,6 @@ pub(crate) enum ImplicitAccess {
 }
 
 impl ImplicitAccess {
-    /// Classifies a lowercase command name.
     fn for_command(name: &str) -> ImplicitAccess {
         match name {
             "sort" | "sort_ro" => ImplicitAccess::KeysByPattern,
@@ -125,7 +124,8 @@ impl Catalog {
         Ok(Catalog::from_infos(command_reply::parse_commands(reply)?))
     }
 
-    /// Also makes some Lockgate commands inherit the categories and rules of an upstream command, as `LOCK.STATS` does from `INFO`.
+    /// Builds a catalog of `infos` plus Lockgate's commands. Some of the latter copy an upstream command's ACL, as `LOCK.STATS` copies
+    /// `INFO`.
     fn with_lockgate_commands(mut infos: Vec<CommandInfo>) -> Catalog {
         infos.extend(command_info::lockgate_commands());
         let mut catalog = Catalog::from_infos(infos);
@@ -191,7 +191,6 @@ impl Catalog {
         (0..).map(CommandId).zip(&self.commands)
     }
 
-    /// Iterates over the commands in `category`.
     pub(crate) fn members(&self, category: Categories) -> impl Iterator<Item = (CommandId, &Command)> {
         self.iter().filter(move |(_, command)| command.categories.intersects(category))
     }
@@ -200,7 +199,7 @@ impl Catalog {
         self.commands.len()
     }
 
-    /// Whether a rule may use this unknown name, because it could belong to a module of an upstream that has not been queried yet.
+    /// Whether the unknown command or category `name` could come from a module. Only true until the upstream's command list is loaded.
     pub(crate) fn may_belong_to_module(&self, name: &[u8]) -> bool {
         self.is_builtin
             && match name.strip_prefix(b"@") {

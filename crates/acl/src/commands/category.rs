@@ -1,6 +1,6 @@
 //! ACL command categories, stored as a bit set.
 
-/// A set of categories.
+/// A bit set of ACL command categories, such as `@read`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Categories(u64);
 
@@ -10,7 +10,6 @@ impl Categories {
     pub(crate) const READ: Categories = Categories(1 << 1);
     pub(crate) const WRITE: Categories = Categories(1 << 2);
 
-    /// Whether the two sets have a category in common.
     pub const fn intersects(self, others: Categories) -> bool {
         self.0 & others.0 != 0
     }
@@ -44,7 +43,7 @@ const BUILTIN_CATEGORIES: [&str; 22] = [
     "connection",
     "transaction",
     "scripting",
-    // Added by Lockgate.
+    // Lockgate's own category, for the `LOCK.*` commands.
     "lock",
 ];
 

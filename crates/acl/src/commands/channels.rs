@@ -12,7 +12,6 @@ pub(crate) enum ChannelUsage {
 }
 
 impl ChannelUsage {
-    /// Returns the channel usage for a lowercase command name, if any.
     pub fn for_command(name: &str) -> Option<ChannelUsage> {
         match name {
             "publish" | "spublish" => Some(ChannelUsage::Published),

@@ -12,7 +12,7 @@ pub(crate) struct CommandInfo {
     pub categories: Vec<String>,
     pub is_no_auth: bool,
     pub is_module: bool,
-    /// Whether only the command's module can locate its keys.
+    /// Whether this is a module command whose key positions only the module knows.
     pub has_opaque_keys: bool,
     pub specs: Vec<KeySpec>,
     pub subcommands: Vec<CommandInfo>,
@@ -32,10 +32,10 @@ pub(crate) const INHERITED_PERMISSIONS: [(&str, &str); 9] = [
     ("slowlog|get", "lock.deadlocks"),
 ];
 
-/// Lockgate serves `SENTINEL` for discovery only, which reveals nothing but addresses to connect to.
+/// Lockgate answers `SENTINEL` itself, but only the discovery subcommands, which reveal nothing except addresses.
 const SENTINEL: &str = "sentinel";
 
-/// Whether Lockgate provides this command, so that the upstream need not know it.
+/// Whether Lockgate implements this command itself, rather than the upstream server.
 pub(crate) fn is_lockgate_command(name: &str) -> bool {
     name.starts_with("lock.") || name == SENTINEL
 }
@@ -68,7 +68,7 @@ fn describe_lock_command(spec: &LockSpec) -> CommandInfo {
 fn key_specs(spec: &LockSpec) -> Vec<KeySpec> {
     let (flags, find) = match spec.keys {
         KeyLayout::None => return Vec::new(),
-        // The keys of a guarded command are checked when that command is authorized.
+        // Only the lock key is listed. The command that `LOCK.GUARD` wraps is authorized separately, with its own keys.
         KeyLayout::First(flags) | KeyLayout::FirstAndInner(flags) => {
             (flags, FindKeys::Range { last: 0, step: 1, limit: 0 })
         }

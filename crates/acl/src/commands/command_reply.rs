@@ -11,7 +11,7 @@ use lockgate_resp::protocol::frame::{self, Value};
 /// Limit on the number of commands, and of subcommands per command. No real server comes close.
 const COMMANDS_MAX: usize = 10_000;
 
-/// Parses a RESP2 or RESP3 `COMMAND` reply. The result is sorted by name, because a server's hash table order can change while it runs.
+/// Parses a RESP2 or RESP3 `COMMAND` reply. Sorts the commands by name, because the server's order can change between calls.
 pub(crate) fn parse_commands(reply: &[u8]) -> Result<Vec<CommandInfo>, CommandTableError> {
     let mut cursor = Cursor::new(reply);
     let mut all = Vec::new();
@@ -108,7 +108,7 @@ fn is_map(value: &Value<'_>) -> bool {
     matches!(value, Value::Map(_) | Value::Array(_))
 }
 
-/// A number in the `spec` of a `begin_search` or `find_keys` map; 0 if it is missing.
+/// Reads the integer field `name` from the `spec` of a `begin_search` or `find_keys` map; 0 if it is missing.
 fn search_number(search: &Value<'_>, name: &str) -> i64 {
     search.get("spec").and_then(|spec| spec.get(name)?.as_integer()).unwrap_or_default()
 }

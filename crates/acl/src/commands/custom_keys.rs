@@ -39,7 +39,8 @@ impl CustomKeyFinder {
         })
     }
 
-    /// See `KeyFinder::find_in_prefix`.
+    /// Finds the keys when only `seen` of `count` arguments have arrived. The returned flag says that the strictest permissions were
+    /// assumed.
     pub fn find_in_prefix(self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
         let (permission, is_worst_case) = match self {
             Self::Set if count <= 3 => (KeyPermission::WRITE, false),

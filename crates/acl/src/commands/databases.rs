@@ -40,8 +40,8 @@ impl DatabaseScope {
         matches!(self, DatabaseScope::FromArgs | DatabaseScope::CurrentAndSecondArg | DatabaseScope::CurrentAndDbOption)
     }
 
-    /// Returns the index of the first argument that names a database which is not `allowed`, or 0 if an implicitly used database is denied.
-    /// `db` is the selected database, and `db_count` is the number of databases.
+    /// Returns the index of the first argument that names a forbidden database. Returns 0 if the command uses a forbidden database without
+    /// naming it. `db` is the selected database.
     pub fn first_denied(self, args: &[&[u8]], db: u32, db_count: u32, allowed: impl Fn(u32) -> bool) -> Option<usize> {
         let number = |arg: &&[u8]| u32::try_from(parse_integer(arg)?).ok().filter(|number| *number < db_count);
         // If any database number is invalid, the command fails anyway, so nothing is denied.

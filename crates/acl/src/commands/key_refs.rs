@@ -15,7 +15,6 @@ impl KeyPermission {
     pub const WRITE: KeyPermission = KeyPermission(1 << 1);
     pub(crate) const READ_WRITE: KeyPermission = KeyPermission(3);
 
-    /// Whether this set includes all permissions in `other`.
     pub(crate) const fn contains(self, other: KeyPermission) -> bool {
         self.0 & other.0 == other.0
     }
@@ -26,7 +25,6 @@ impl KeyPermission {
     }
 }
 
-/// A key argument of a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct KeyRef {
     /// The argument index; the command name has index 0.

@@ -7,9 +7,9 @@ use crate::arguments::parse_integer;
 /// The `begin_search` step of a key specification: where the search for keys starts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) enum BeginSearch {
-    /// At a fixed argument index.
+    /// The keys start at this argument index.
     Index(i64),
-    /// After a keyword, which is searched for starting at `from`. A negative `from` counts from the end and searches backwards.
+    /// The keys start after `keyword`. The search for it begins at index `from`; a negative `from` searches backwards from the end.
     Keyword { keyword: Box<[u8]>, from: i64 },
     #[default]
     Unknown,
@@ -18,8 +18,8 @@ pub(crate) enum BeginSearch {
 /// The `find_keys` step of a key specification: which arguments after the start are keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum FindKeys {
-    /// Keys run to `last`, which is relative to the first key or, if negative, to the end. A nonzero `limit` restricts them to 1/`limit` of
-    /// the remaining arguments.
+    /// The keys end at index `last`, counted from the first key, or from the end if negative. With a nonzero `limit`, only the first
+    /// 1/`limit` of the remaining arguments are keys.
     Range { last: i64, step: i64, limit: i64 },
     /// The argument at offset `index` is the number of keys, and the keys start at offset `first`.
     Count { index: i64, first: i64, step: i64 },
@@ -41,7 +41,7 @@ pub(crate) struct KeySpec {
     pub find: FindKeys,
 }
 
-/// A key specification cannot determine the keys of the given arguments.
+/// Error: a `COMMAND` key specification cannot find all keys in the given arguments.
 struct SpecMismatch;
 
 impl KeySpec {
@@ -57,7 +57,7 @@ impl KeySpec {
         }
     }
 
-    fn find(&self, args: &[&[u8]], keys: &mut KeyRefs) -> Result<(), SpecMismatch> {
+    fn collect_keys(&self, args: &[&[u8]], keys: &mut KeyRefs) -> Result<(), SpecMismatch> {
         let Some(first) = self.start_index(args)? else { return Ok(()) };
         let count = i64::try_from(args.len()).map_err(|_| SpecMismatch)?;
         let (first, last, step) = match self.find {
@@ -111,7 +111,7 @@ impl KeySpec {
 pub(crate) struct KeyFinder {
     specs: Box<[KeySpec]>,
     custom_finder: Option<CustomKeyFinder>,
-    /// Whether the specifications are tried first. If not, only the custom finder is used.
+    /// Whether the `COMMAND` key specifications are tried before the command-specific finder.
     prefers_specs: bool,
 }
 
@@ -119,7 +119,8 @@ impl KeyFinder {
     pub fn new(name: &str, specs: Vec<KeySpec>) -> Self {
         let custom_finder = CustomKeyFinder::for_command(name);
         let has_spec = specs.iter().any(|spec| !spec.is_not_key);
-        // Variable flags do not change key positions, so the specifications also work for a command without a custom finder, such as `DELEX`.
+        // `variable_flags` affects permissions, not key positions. So a command with that flag but no custom finder (`DELEX`) can use its
+        // specs.
         let prefers_specs = has_spec && (custom_finder.is_none() || !specs.iter().any(|spec| spec.has_variable_flags));
         KeyFinder { specs: specs.into(), custom_finder, prefers_specs }
     }
@@ -129,8 +130,8 @@ impl KeyFinder {
         self.prefers_specs || self.custom_finder.is_some()
     }
 
-    /// Finds the keys of a command when only `seen` of its `count` arguments have arrived. Returns `None` if more keys may follow. The flag
-    /// is `true` if the permissions are a worst-case assumption.
+    /// Finds the keys of a command with `count` arguments, of which only `seen` have arrived. `None` if more keys may follow. The returned
+    /// flag is `true` if the strictest permissions were assumed.
     pub fn find_in_prefix(&self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
         if !self.has_keys() {
             return Some((KeyRefs::default(), false));
@@ -158,7 +159,7 @@ impl KeyFinder {
         let mut keys = KeyRefs::default();
         if self.prefers_specs {
             let mut specs = self.specs.iter().filter(|spec| !spec.is_not_key);
-            if specs.all(|spec| spec.find(args, &mut keys).is_ok()) {
+            if specs.all(|spec| spec.collect_keys(args, &mut keys).is_ok()) {
                 return keys;
             }
             keys = KeyRefs::default();

@@ -14,7 +14,7 @@ pub struct SelectorText {
     pub commands: Vec<u8>,
     pub keys: Vec<u8>,
     pub channels: Vec<u8>,
-    /// `None` if the dialect has no `db=` rules.
+    /// The selector's `db=` rule; `None` if the server version has no per-database permissions.
     pub databases: Option<Vec<u8>>,
 }
 
@@ -36,7 +36,6 @@ pub(crate) fn rules(selector: &Selector, catalog: &Catalog, dialect: Dialect) ->
     tokens.join(&b' ')
 }
 
-/// The key, channel and database rules of `selector`.
 pub(crate) fn resource_rules(selector: &Selector) -> Vec<Vec<u8>> {
     let mut tokens = key_rules(selector);
     if !selector.all_channels {
@@ -82,8 +81,8 @@ pub(crate) fn signed_rule(allows: bool, name: &[u8]) -> Vec<u8> {
     [if allows { b"+" } else { b"-" }, name].concat()
 }
 
-/// Reconstructs command rules as Redis 7.0 does, since it does not store them. Greedily adds the best category while one fixes more
-/// commands than it breaks, then corrects the remaining commands individually.
+/// Derives command rules from the set of allowed commands, as Redis 7.0 does. Greedily adds category rules while they match more commands
+/// than they mismatch, then adds a rule for each command that still differs.
 fn reconstruct_rules(commands: &AllowedCommands, catalog: &Catalog, dialect: Dialect, tokens: &mut Vec<Vec<u8>>) {
     let adds = !commands.allows_future_commands;
     let mut reconstructed = AllowedCommands::new(commands.allows_future_commands, catalog);
@@ -112,8 +111,8 @@ pub(crate) fn first_arg_rules(commands: &AllowedCommands, id: CommandId, name: &
     commands.first_args(id).iter().map(|arg| [b"+", name.as_bytes(), b"|", arg].concat()).collect()
 }
 
-/// Picks the category with the fewest mismatched commands, among those with more matches than mismatches. Ties go to the one with more
-/// matches, then to the first.
+/// Picks the next category rule: the one that gets the fewest commands wrong, provided it gets more right than wrong. Ties go to the
+/// category with more correct commands, then to the first.
 fn best_category<'c>(
     remaining: &AllowedCommands,
     used_categories: Categories,

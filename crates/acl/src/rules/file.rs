@@ -11,7 +11,7 @@ use crate::dialect::Dialect;
 
 pub(crate) type UsersByName = BTreeMap<Box<[u8]>, Arc<User>>;
 
-/// Parses `text`. `source` identifies it in the error, which is Redis' text.
+/// Parses an ACL file. Errors use Redis' wording, with `source` as the file name.
 pub(crate) fn parse(text: &[u8], source: &str, catalog: &Catalog, dialect: Dialect) -> Result<UsersByName, Vec<u8>> {
     let (mut users, mut errors) = (UsersByName::new(), Vec::new());
     for (number, line) in (1..).zip(truncate_at_nul(text).split(|byte| *byte == b'\n')) {
@@ -53,10 +53,10 @@ fn apply_rules(user: &mut User, rules: &[&[u8]], location: &[u8], catalog: &Cata
         let Err(error) = user.apply(rule, catalog, dialect) else { continue };
         let message = format!(": {error}. ");
         if error == RuleError::Unknown {
-            // A rule with an unknown command or category contains no secret, so it is quoted.
+            // Quoting the rule is safe here: a rule that names an unknown command or category contains no password.
             errors.extend([location, b": Error in applying operation '", rule, b"'", message.as_bytes()].concat());
         } else if !has_invalid_rule {
-            // Report only the first such error, because it may have caused the later ones.
+            // Report only the line's first invalid rule, because it may have caused the later errors.
             errors.extend([location, message.as_bytes()].concat());
             has_invalid_rule = true;
         }

@@ -3,7 +3,6 @@
 
 use lockgate_core::text::{convert_cr_line_endings, strip_bom};
 
-/// The length of a password hash in hexadecimal digits.
 const HASH_LENGTH: usize = 64;
 
 /// Converts `text` to Redis' ACL syntax, preserving line numbers. A line that Redis accepts keeps its meaning.
@@ -13,8 +12,8 @@ pub fn normalize_acl(text: &[u8]) -> Vec<u8> {
     lines.collect::<Vec<_>>().join(&b'\n')
 }
 
-/// Merges the `saved` users into the `previous` file for `ACL SAVE`, if that file has comments. Each user's line is replaced in place,
-/// deleted users are removed, and new users are appended.
+/// Builds the file for `ACL SAVE` from the `saved` users, keeping the comments of the `previous` file. Each user's line is replaced in
+/// place, deleted users are removed, and new users are appended.
 pub fn merge_acl_comments(previous: &[u8], saved: &[u8]) -> Vec<u8> {
     let previous = convert_cr_line_endings(previous.to_vec());
     let lines: Vec<_> = previous.trim_ascii_end().split(|byte| *byte == b'\n').map(split_comment).collect();
@@ -49,8 +48,8 @@ fn trim(text: &[u8]) -> &[u8] {
     crate::arguments::trim(text, b" \t\r")
 }
 
-/// Splits a line into rules and comment. `#<hash>` is a rule, so a trailing comment needs a space after its `#`. A hash that is separated
-/// from its `#` or is on its own line is kept, so that it causes an error instead of being dropped.
+/// Splits a line into rules and comment. A trailing comment needs a space after its `#`, because `#<hash>` is a password rule. A misplaced
+/// password hash is never taken for a comment, so it causes an error instead of being dropped silently.
 fn split_comment(line: &[u8]) -> (&[u8], &[u8]) {
     let line = trim(strip_bom(line));
     let is_hash = |token: &[u8]| token.len() == HASH_LENGTH && token.iter().all(u8::is_ascii_hexdigit);
@@ -63,14 +62,14 @@ fn split_comment(line: &[u8]) -> (&[u8], &[u8]) {
         line[*at] == b'#'
             && before.last().is_some_and(is_blank)
             && after.first().is_none_or(|next| is_blank(next) || *next == b'#')
-            // A user may be called "#".
+            // A `#` right after `user` is a user name, not a comment.
             && trim(before).iter().any(is_blank)
             && !starts_with_hash(trim(after))
     };
     (0..line.len()).find(starts_comment).map_or((line, b""), |at| (trim(&line[..at]), &line[at..]))
 }
 
-/// Joins the tokens with single spaces, unless the line is already valid Redis syntax, in which a tab may be part of a password.
+/// Separates the line's tokens with single spaces. A line that Redis already accepts stays unchanged, because a password may contain a tab.
 fn normalize_rules(line: &[u8]) -> Vec<u8> {
     let tokens: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let is_redis_syntax = match &tokens[..] {

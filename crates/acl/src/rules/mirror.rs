@@ -1,5 +1,5 @@
-//! Translates a Lockgate user into rules for a *mirror* user on the upstream. Only the server sees the commands in a script, and it checks
-//! them against the connection's user. A restricted user that may run scripts therefore connects as a mirror with the same permissions.
+//! Builds a mirror user: a copy of a Lockgate ACL user on the upstream server. Only the server sees the commands that a script calls. So a
+//! restricted user who may run scripts connects as the mirror user, and the server enforces the same permissions.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::checks::decision::is_unrestricted;
 use crate::commands::catalog::{Catalog, ImplicitAccess};
 use crate::commands::command_info::is_lockgate_command;
 
-/// Commands that Lockgate itself sends on a client's links. Allowing them gives scripts no access to data.
+/// Allows the commands that Lockgate itself sends on a client's upstream connections. They give scripts no access to data.
 const LINK_MANAGEMENT_RULES: [&[u8]; 7] =
     [b"+multi", b"+exec", b"+discard", b"+watch", b"+unwatch", b"+ping", b"+client"];
 
@@ -21,7 +21,7 @@ pub fn needs_mirror(user: &User, catalog: &Catalog) -> bool {
         && scripts.any(|(id, _)| user.selectors.iter().any(|selector| selector.commands.allows_with_some_args(id)))
 }
 
-/// The `ACL SETUSER` rules that create the mirror of `user`, excluding its password.
+/// The `ACL SETUSER` rules that create a copy of `user` on the upstream server, without a password.
 pub fn mirror_rules(user: &User, catalog: &Arc<Catalog>) -> Vec<Vec<u8>> {
     let mut rules = vec![b"reset".to_vec(), b"on".to_vec()];
     rules.extend(selector_rules(&user.selectors[0], catalog));
@@ -32,7 +32,8 @@ pub fn mirror_rules(user: &User, catalog: &Arc<Catalog>) -> Vec<Vec<u8>> {
     rules
 }
 
-/// Lists allowed commands individually, because categories differ between servers and include Lockgate's own commands.
+/// Formats `selector` for the upstream server. Names each command, because categories differ between servers and include Lockgate's
+/// commands.
 fn selector_rules(selector: &Selector, catalog: &Catalog) -> Vec<Vec<u8>> {
     let (commands, mut rules) = (&selector.commands, resource_rules(selector));
     rules.push(signed_rule(commands.all, b"@all"));
@@ -41,7 +42,7 @@ fn selector_rules(selector: &Selector, catalog: &Catalog) -> Vec<Vec<u8>> {
     }
     for (id, command) in catalog.iter().filter(|(_, command)| !is_lockgate_command(&command.name)) {
         let is_allowed = commands.contains(id);
-        // A rule for a command also covers its subcommands.
+        // A subcommand needs its own rule only if it differs from its parent command.
         if is_allowed != command.parent.is_some_and(|parent| commands.contains(parent)) {
             rules.push(signed_rule(is_allowed, command.name.as_bytes()));
         }

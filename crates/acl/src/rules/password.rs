@@ -40,7 +40,6 @@ pub(crate) fn matches_any_hash(password: &[u8], hashes: &[PasswordHash]) -> bool
     hashes.iter().fold(Choice::from(0), |found, hash| found | hash.0.ct_eq(&given.0)).into()
 }
 
-/// The maximum number of bits for `ACL GENPASS`.
 pub const GENPASS_BITS_MAX: i64 = 4096;
 
 /// Generates a hex password for `ACL GENPASS bits`, using `fill` for random bytes. Returns `None` if `bits` is out of range.

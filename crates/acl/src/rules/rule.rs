@@ -1,6 +1,5 @@
 //! Errors for invalid ACL rules, with Redis' wording.
 
-/// The reason why an ACL rule was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum RuleError {
     #[error("Unknown command or category name in ACL")]

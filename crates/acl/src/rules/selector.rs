@@ -18,7 +18,7 @@ pub(crate) struct CommandRule {
 /// The commands that a selector allows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct AllowedCommands {
-    /// Whether all commands are allowed, so that `by_id` need not be checked.
+    /// Whether every command is allowed, which skips the per-command lookup.
     pub all: bool,
     /// Whether the rules start with `+@all`, which also allows commands that the upstream adds later.
     pub allows_future_commands: bool,
@@ -30,7 +30,7 @@ pub(crate) struct AllowedCommands {
 }
 
 impl AllowedCommands {
-    /// The result of `+@all` if `all` is set, and of `-@all` otherwise.
+    /// Creates the set that `+@all` gives if `all` is true, or that `-@all` gives otherwise.
     pub fn new(all: bool, catalog: &Catalog) -> Self {
         AllowedCommands {
             all,
@@ -50,7 +50,7 @@ impl AllowedCommands {
         self.first_args.iter().find(|(command, _)| *command == id).map_or(&[], |(_, args)| args)
     }
 
-    /// Allows or denies a command, its subcommands, and the Lockgate commands that inherit from them.
+    /// Allows or denies a command and its subcommands. Lockgate commands that share their permissions (`LOCK.STATS` with `INFO`) follow.
     pub fn set(&mut self, id: CommandId, allows: bool, catalog: &Catalog) {
         self.all &= allows;
         self.first_args.retain(|(command, _)| *command != id);
@@ -96,7 +96,7 @@ impl AllowedCommands {
     /// Applies `+name` or `-name`, where `name` is a command or a category other than `@all`.
     pub fn apply(&mut self, allows: bool, name: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         match self.apply_known(allows, name, catalog, dialect) {
-            // The rule stays inactive until the upstream's commands are known.
+            // The name may be a module's command. Keep the rule, without effect, until the upstream's command list is known.
             Err(RuleError::Unknown) if catalog.may_belong_to_module(name) => {
                 self.record_rule(allows, name);
                 Ok(())
@@ -178,7 +178,7 @@ pub(crate) struct Selector {
     pub all_channels: bool,
     pub channels: Vec<AclPattern>,
     pub all_databases: bool,
-    /// Sorted, for binary search.
+    /// The allowed database numbers, sorted for binary search.
     pub databases: Vec<u32>,
 }
 
@@ -187,7 +187,6 @@ impl Selector {
         Selector { commands: AllowedCommands::new(false, catalog), all_databases: true, ..Selector::default() }
     }
 
-    /// Applies one rule.
     pub fn apply(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         let token = truncate_at_nul(rule);
         match token.to_ascii_lowercase().as_slice() {

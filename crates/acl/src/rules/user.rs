@@ -15,7 +15,7 @@ pub struct User {
     name: Box<[u8]>,
     is_enabled: bool,
     is_nopass: bool,
-    /// The `sanitize-payload` flag; `None` if it is not listed.
+    /// `true` for `sanitize-payload`, `false` for `skip-sanitize-payload`, `None` if `ACL LIST` shows neither.
     sanitize_payload: Option<bool>,
     passwords: Vec<PasswordHash>,
     /// The root selector, followed by the parenthesized ones.

@@ -16,7 +16,7 @@ pub struct AnnouncedNode {
 }
 
 impl AnnouncedNode {
-    /// Describes the node `name` at `address`; `None` if the address is not `host:port`.
+    /// Builds the entry for the Lockgate node `name`. `None` if `address` is not `host:port`.
     pub fn parse(name: &str, address: &str, is_self: bool) -> Option<AnnouncedNode> {
         let (host, port) = address.rsplit_once(':')?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -31,7 +31,7 @@ pub fn is_emulated_for_single_server(subcommand: &[u8]) -> bool {
     [&b"slots"[..], b"shards", b"info"].iter().any(|known| subcommand.eq_ignore_ascii_case(known))
 }
 
-/// The reply to a subcommand for which [`is_emulated_for_single_server`] is true.
+/// Answers `CLUSTER SLOTS`, `SHARDS` or `INFO` when the upstream is a standalone server.
 pub fn single_server_reply(subcommand: &[u8], nodes: &mut [AnnouncedNode], resp: Resp) -> Vec<u8> {
     nodes.sort();
     match &*subcommand.to_ascii_lowercase() {
@@ -54,7 +54,7 @@ pub(super) enum ClusterQuery {
     Shards,
     Nodes,
     MyId,
-    /// `REPLICAS`, `SLAVES` or `LINKS`, of which Lockgate reports none.
+    /// `CLUSTER REPLICAS`, `SLAVES` or `LINKS`, which Lockgate answers with an empty list.
     EmptyList,
 }
 

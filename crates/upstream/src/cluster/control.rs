@@ -8,10 +8,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::wire::{encoded, integer_reply, parse_number};
 
-/// A command, and the receiver of whether it had an effect.
+/// A `CLIENT KILL` or `CLIENT UNBLOCK`, and a channel to report whether it had an effect.
 pub(super) type ControlRequest = (ClientControlCommand, oneshot::Sender<bool>);
 
-/// Cluster connections get IDs above this value, which no server's client IDs reach.
+/// Lockgate's virtual cluster connections get client IDs above this value, so they never collide with a real server's IDs.
 const FIRST_CONNECTION_ID: u64 = 1 << 52;
 
 /// The cluster connections of all workers, by ID.
@@ -22,7 +22,7 @@ pub(super) struct ConnectionRegistry {
 }
 
 impl ConnectionRegistry {
-    /// Returns the ID and the inbox of a new connection.
+    /// Registers a connection. Returns its client ID and the receiver for its kill and unblock requests.
     pub(super) fn register(&self) -> (u64, mpsc::UnboundedReceiver<ControlRequest>) {
         let id = FIRST_CONNECTION_ID + self.count.fetch_add(1, Ordering::Relaxed) + 1;
         let (sender, inbox) = mpsc::unbounded_channel();
@@ -34,7 +34,7 @@ impl ConnectionRegistry {
         self.inboxes.lock().remove(&id);
     }
 
-    /// Passes `command` to its connection, and returns the reply that Redis would give.
+    /// Sends `command` to the connection that it targets, and returns the reply that Redis would give.
     pub(super) async fn execute(&self, command: ClientControlCommand) -> Vec<u8> {
         let (ClientControlCommand::Kill(id) | ClientControlCommand::Unblock { id, .. }) = command;
         let (reply_tx, reply_rx) = oneshot::channel();
@@ -53,7 +53,7 @@ pub(super) enum ClientControlCommand {
 }
 
 impl ClientControlCommand {
-    /// Parses the arguments after `CLIENT`; `None` unless they address a cluster connection.
+    /// Parses the arguments after `CLIENT`. `None` unless they kill or unblock one of Lockgate's virtual cluster connections.
     pub(super) fn parse(argv: &[Vec<u8>]) -> Option<ClientControlCommand> {
         let is = |at: usize, arg: &str| argv.get(at).is_some_and(|found| found.eq_ignore_ascii_case(arg.as_bytes()));
         let number =
@@ -65,7 +65,7 @@ impl ClientControlCommand {
         }
     }
 
-    /// The same command for the connection with `id` on a node.
+    /// Encodes this command for a Redis node, with that node's client `id` as the target.
     pub(super) fn encode_for(self, id: u64) -> Vec<u8> {
         let id = id.to_string();
         match self {

@@ -1,5 +1,5 @@
-//! Decides when replies are written to the client. A pipeline's replies come from several nodes, and a write costs more than routing dozens
-//! of commands. The first replies of a pipeline therefore wait briefly for the rest.
+//! Delays flushes to the client briefly, so that a pipeline's replies from several nodes share one write. A write costs more than routing
+//! dozens of commands.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -14,7 +14,7 @@ pub(super) trait DeferredFlush {
     fn on_flush_due(&self);
 }
 
-/// One timer for all streams of a worker.
+/// Triggers the delayed reply flushes of all cluster clients on one worker thread.
 #[derive(Default)]
 pub(super) struct FlushTimer(RefCell<Vec<Weak<dyn DeferredFlush>>>);
 

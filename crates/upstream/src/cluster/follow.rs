@@ -21,13 +21,13 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const FAST_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long fast refreshes continue after the last sign of a stale map.
 const FAST_REFRESH_DURATION: Duration = Duration::from_secs(2);
-/// How long the other nodes may take after the first has replied.
+/// After the first node has answered `CLUSTER NODES`, how long to wait for the other nodes.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(100);
-/// Replaces `OTHER_NODES_TIMEOUT` while more replies are needed to choose between clusters.
+/// How long to wait for more nodes while the replies so far do not settle which cluster to use.
 const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
 const QUERIED_NODES_MAX: usize = 16;
 
-/// Keeps `state` up to date until the future is dropped.
+/// Keeps the slot map in `state` up to date until the future is dropped.
 pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, state: &ClusterState) {
     let identity = ClusterIdentity::new(&seeds.addresses);
     let mut poller = SlotMapPoller { seeds, settings, identity, links: HashMap::new(), rotation: 0 };
@@ -51,7 +51,7 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
             () = state.refresh_requested.notified() => {}
             () = tokio::time::sleep(pause) => continue,
         }
-        // Wait briefly, so that one refresh serves a burst of requests.
+        // Wait briefly, so that a burst of refresh requests causes only one refresh.
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -66,7 +66,7 @@ struct SlotMapPoller<'a> {
 }
 
 impl SlotMapPoller<'_> {
-    /// Collects the views of all known nodes, or of just one unless `query_all` is set.
+    /// Fetches `CLUSTER NODES` from one node, or from all known nodes if `query_all` is set.
     async fn poll_nodes(&mut self, known: &SlotMap, query_all: bool) -> Vec<ClusterView> {
         let masters = known.masters.iter().map(|master| &master.address);
         let mut addresses = distinct(masters.chain(&known.other_nodes).chain(&self.seeds.addresses));

@@ -1,4 +1,4 @@
-//! The cluster as the links above it see it: one server that accepts connections and streams of commands.
+//! Implements the traits through which the rest of this crate uses a cluster as if it were one server.
 
 use std::rc::Rc;
 
@@ -37,7 +37,7 @@ impl ClusterNodes for Cluster {
     }
 
     fn wait_until_known(&self) -> LocalBoxFuture<'_, ()> {
-        // The sender is part of `state`, so waiting cannot fail.
+        // `self.state` owns the channel's sender, so the channel cannot close.
         Box::pin(async { drop(self.state.map().wait_for(|map| !map.masters.is_empty()).await) })
     }
 
@@ -72,7 +72,7 @@ impl Cluster {
         if self.known_masters().is_empty() {
             tokio::time::timeout(connect_timeout, self.wait_until_known()).await.map_err(|_| no_map_error())?;
         }
-        // Any master can validate the handshake, so move on from one that is unreachable or silent.
+        // Any master can validate the handshake, so try the next master if one does not answer.
         let mut others = self.known_masters().len().saturating_sub(1);
         loop {
             let node = self.default_node().ok_or_else(no_map_error)?;
@@ -80,7 +80,8 @@ impl Cluster {
                 if mode == HandshakeMode::AuthCheck {
                     return Box::pin(node.links.connector.connect(mode, key, limit)).await;
                 }
-                // An open link with the same key proves that the node accepts it.
+                // Skip the handshake: an open connection with the same credentials, database and protocol proves that the node accepts
+                // them.
                 if node.links.shared.has_open_link(key) {
                     return Ok(connection::open(&self, key.clone(), retry));
                 }

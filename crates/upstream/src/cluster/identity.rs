@@ -1,4 +1,4 @@
-//! Remembers which cluster is in use, and filters out the views of nodes that belong to another.
+//! Chooses one Redis Cluster, and ignores the `CLUSTER NODES` replies (views) of nodes that belong to a different cluster.
 
 use std::collections::HashSet;
 
@@ -7,11 +7,11 @@ use crate::topology::deployment::{Reports, TopologyReport};
 use lockgate_config::url::Address;
 
 pub struct ClusterIdentity {
-    /// The addresses in the URL, each once.
+    /// The distinct node addresses in the upstream URL.
     seeds: Vec<Address>,
-    /// A recent view of the cluster; `None` until one has been chosen.
+    /// A recent topology of the chosen cluster; `None` until a cluster is chosen.
     current: Option<ClusterView>,
-    /// The addresses that have been logged as foreign.
+    /// Nodes of other clusters, remembered so that each is logged only once.
     foreign: Vec<Address>,
 }
 
@@ -20,7 +20,7 @@ impl ClusterIdentity {
         ClusterIdentity { seeds: distinct(addresses.iter()), current: None, foreign: Vec::new() }
     }
 
-    /// Whether more nodes must answer before `views` can be used.
+    /// Whether more nodes must report their topology before a cluster can be chosen.
     pub fn needs_vote(&self, views: &[(Address, ClusterView)]) -> bool {
         let reports = self.reports(views);
         match &self.current {
@@ -32,7 +32,7 @@ impl ClusterIdentity {
         }
     }
 
-    /// The views of the cluster in use, which is chosen first if necessary. No more answers are expected.
+    /// Keeps only the `views` from the chosen cluster, and chooses a cluster first if necessary. Call it when no more nodes will answer.
     pub fn select(&mut self, views: Vec<(Address, ClusterView)>) -> Vec<ClusterView> {
         let reports = self.reports(&views);
         let chosen = match &self.current {
@@ -58,7 +58,7 @@ impl ClusterIdentity {
         members
     }
 
-    /// A node without slots in its view has not joined a cluster, and has no vote.
+    /// Groups `views` into votes of seed nodes and of discovered nodes. A node that knows no slots is in no cluster, so it has no vote.
     fn reports<'a>(&self, views: &'a [(Address, ClusterView)]) -> Reports<'a, ClusterView> {
         let voters = |is_listed: bool| {
             let views =
@@ -69,7 +69,6 @@ impl ClusterIdentity {
     }
 }
 
-/// The first occurrence of each address.
 pub(super) fn distinct<'a>(addresses: impl Iterator<Item = &'a Address>) -> Vec<Address> {
     let mut seen = HashSet::new();
     addresses.filter(|address| seen.insert(*address)).cloned().collect()

@@ -12,23 +12,23 @@ pub struct SlotMaster {
     /// The node ID, which is stable while the node is part of the cluster.
     pub id: Box<str>,
     pub address: Address,
-    /// The master's lowest slot, used to address it when a command goes to all masters.
+    /// The master's lowest slot. Broadcast commands reach this master by routing to this slot.
     pub first_slot: Slot,
 }
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct SlotMap {
-    /// Sorted by ID.
+    /// The masters that serve slots, sorted by node ID.
     pub masters: Vec<SlotMaster>,
     /// Nodes without slots, which can also be queried for the topology.
     pub(crate) other_nodes: Vec<Address>,
     /// For each slot, the index of its master in `masters`, or [`NO_MASTER`].
     by_slot: Box<[u16]>,
-    /// Changes when one slot moves, and with 250 of 251 other changes.
+    /// A checksum of the slot assignment. It always changes when a single slot moves; other changes collide 1 time in 251.
     pub(crate) fingerprint: u8,
 }
 
-/// The largest prime that fits a fingerprint.
+/// The largest prime that fits in a `u8`.
 const PRIME: u64 = 251;
 const NO_MASTER: u16 = u16::MAX;
 
@@ -47,7 +47,7 @@ impl std::fmt::Debug for SlotMap {
 }
 
 impl SlotMap {
-    /// Merges `views`. Each slot goes to the node that claims it with the highest epoch.
+    /// Merges the topologies that several nodes report. Each slot goes to the claiming node with the highest config epoch.
     pub fn from_views(views: &[ClusterView]) -> SlotMap {
         let mut claims: Vec<Option<&ReportedNode>> = vec![None; SLOT_COUNT];
         let mut known: HashMap<&str, &ReportedNode> = HashMap::new();
@@ -97,7 +97,6 @@ impl SlotMap {
     }
 }
 
-/// One node, as described by a line of `CLUSTER NODES`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ReportedNode {
     id: Box<str>,
@@ -111,7 +110,7 @@ struct ReportedNode {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterView {
     nodes: Vec<ReportedNode>,
-    /// The node is moving a slot key by key.
+    /// The reporting node is migrating a slot to another node.
     pub(crate) is_resharding: bool,
 }
 
@@ -133,13 +132,13 @@ impl ClusterView {
 }
 
 impl TopologyReport for ClusterView {
-    /// Node IDs are random, and a node keeps its ID for as long as it is part of the cluster.
+    /// Two views describe the same cluster if they share a node ID, because node IDs are random and stable.
     fn is_same_deployment(&self, other: &Self) -> bool {
         self.nodes.iter().any(|node| other.nodes.iter().any(|theirs| theirs.id == node.id))
     }
 }
 
-/// `id ip:port@cport[,name[,…]] flags master ping pong epoch link slot slot …`
+/// Parses one `CLUSTER NODES` line: `id ip:port@cport[,name[,…]] flags master ping pong epoch link slot slot …`.
 fn parse_line(line: &str, queried: &Address, prefers_names: bool) -> Option<ReportedNode> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let [id, endpoint, flags, _master, _ping, _pong, epoch, _link, slots @ ..] = fields.as_slice() else { return None };

@@ -12,13 +12,13 @@ use lockgate_resp::protocol::reply::ReplyScanner;
 /// Replies, each with the node that sent it.
 pub(super) type NodeReplies = Vec<(Option<Address>, Vec<u8>)>;
 
-/// How the replies to the parts of a command are combined.
+/// How the replies from several nodes are combined into one reply for the client.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum MergeStrategy {
     /// All replies are equal: returns the first, or the first error.
     FirstUnlessError,
     Sum,
-    /// Puts the elements of each reply at these positions of one array.
+    /// Rebuilds one array in the original key order, as for `MGET`. Holds the target indices of each reply's elements.
     ByPosition(Vec<Vec<usize>>),
     Concat,
     /// Arrays of 0 and 1: an element is 1 only if it is 1 in every reply.
@@ -29,12 +29,12 @@ pub(super) enum MergeStrategy {
     FirstSuccess,
     /// `INFO`: the first node's text, with keyspaces and counters summed over all nodes.
     Info,
-    /// `SLOWLOG GET`: this many of the newest entries.
+    /// `SLOWLOG GET`: keeps the given number of newest entries across all nodes.
     SlowlogEntries(usize),
     SlowlogLen,
     /// Replaces the reply with Lockgate's own topology, unless the node rejected the command.
     Announce(ClusterQuery),
-    /// `SCAN`: the single reply, with its cursor rewritten.
+    /// `SCAN`: replaces the node's cursor in the reply with a cluster-wide cursor.
     Scan(ScanPosition),
 }
 
@@ -99,7 +99,6 @@ impl MergeStrategy {
     }
 }
 
-/// An array reply of encoded `elements`.
 pub(super) fn array_of(elements: Vec<impl AsRef<[u8]>>) -> Vec<u8> {
     let mut out = Vec::new();
     frame::array(elements.len(), &mut out);
@@ -107,7 +106,7 @@ pub(super) fn array_of(elements: Vec<impl AsRef<[u8]>>) -> Vec<u8> {
     out
 }
 
-/// Merges slow log entries by time, which is in whole seconds. Within a second, each master's order is kept.
+/// Merges the masters' slow logs by timestamp. Entries from the same second keep their order within each master.
 fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
     let second = |entry: &[u8]| decode(entry).ok()?.as_array()?.get(1)?.as_integer();
     let mut entries = Vec::new();
@@ -132,7 +131,7 @@ fn elements(reply: &[u8]) -> Vec<&[u8]> {
     elements
 }
 
-/// For each position, the integers of all array replies at that position. Other values count as 0.
+/// Transposes array replies: item `i` holds element `i` of every reply. Non-integers count as 0.
 fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
     let number = |element| decode(element).ok().and_then(|value| value.as_integer()).unwrap_or(0);
     let rows: Vec<Vec<i64>> = replies.iter().map(|reply| elements(reply).into_iter().map(number).collect()).collect();
@@ -140,7 +139,7 @@ fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
     (0..width).map(move |position| rows.iter().map(|row| row.get(position).copied().unwrap_or(0)).collect())
 }
 
-/// Fields of `INFO` that are 1 while they are on any master, since `BGSAVE` and `BGREWRITEAOF` run on all of them.
+/// `INFO` flags that are reported as 1 if any master reports 1, because `BGSAVE` and `BGREWRITEAOF` run on every master.
 const BUSY_FLAGS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
 
 const SUMMED_FIELDS: [&str; 16] = [
@@ -168,7 +167,7 @@ fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) 
         let text = from.as_ref().map_or_else(|| text.to_vec(), |from| state.record_replication_info(from, text));
         Some(String::from_utf8_lossy(&text).into_owned())
     };
-    // Two passes, so that every text includes the possible write losses that the other nodes' replies reveal.
+    // Record all nodes' replication IDs first, so that the texts built below carry the final cluster-wide ID.
     parts.iter().filter_map(record).for_each(drop);
     let texts: Vec<String> = parts.iter().filter_map(record).collect();
     let Some((first, others)) = texts.split_first() else {

@@ -23,37 +23,36 @@ use lockgate_telemetry::panic_guard::spawn_background;
 
 pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";
 
-/// Former masters whose links are kept, because they may still have lost links to kill.
+/// How many former masters are remembered. Their broken connections may still need a `CLIENT KILL`.
 const FORMER_MASTERS_MAX: usize = 8;
 
-/// For this long after an `ASK` has named it, a master without slots gets the commands that go to all masters.
+/// A master without slots gets broadcast commands for this long after an `ASK` redirect to it.
 const IMPORTING_DURATION: Duration = Duration::from_secs(10);
 
-/// A request that has waited this long starts a probe, and checks its outcome at this interval.
+/// A request that waits this long triggers a health probe of its node. The result is polled at the same interval.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// A node that does not complete a handshake in this time counts as silent.
+/// A node is unresponsive if a probe's handshake takes longer than this.
 const SILENT_AFTER: Duration = Duration::from_millis(700);
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 
-/// The links of one worker to a node.
+/// A Redis Cluster node, and one worker's upstream connections to it.
 pub(super) struct Node {
     pub links: Rc<Links>,
     pub address: Address,
-    /// When an `ASK` last named it.
+    /// When an `ASK` last redirected a command to this node.
     ask_redirected_at: Cell<Option<Instant>>,
-    /// The node did not answer the last probe.
+    /// The node did not answer the last health probe.
     pub is_silent: Cell<bool>,
     is_probed: Cell<bool>,
 }
 
 impl Node {
-    /// Whether the node is neither marked down nor silent.
+    /// Whether the node is not marked down and answered its last health probe.
     pub(super) fn is_responsive(&self) -> bool {
         !self.is_silent.get() && self.links.is_available()
     }
 }
 
-/// One worker's view of a cluster, with its links to the nodes.
 pub(crate) struct Cluster {
     pub(super) context: Rc<RouterContext>,
     pub(super) state: Arc<ClusterState>,
@@ -70,7 +69,7 @@ struct NodeTable {
     map: Arc<SlotMap>,
     /// In the same order as the map's masters.
     masters: Vec<Rc<Node>>,
-    /// Slots that `MOVED` has redirected since the last map update.
+    /// The new master of each slot that got a `MOVED` since the last slot map update.
     moved: BTreeMap<Slot, Rc<Node>>,
     former: Vec<Rc<Node>>,
 }
@@ -84,7 +83,7 @@ impl Cluster {
         Rc::new(Cluster { context, state, map, nodes, upstream_info, routes_version, flush_timer })
     }
 
-    /// The masters of the map that was last applied.
+    /// The masters in this worker's current slot map. Does not check for a newer map.
     pub(super) fn known_masters(&self) -> Vec<Rc<Node>> {
         self.nodes.borrow().masters.clone()
     }
@@ -150,7 +149,7 @@ impl Cluster {
         nodes.masters.get(nodes.map.master_index(slot)?).cloned()
     }
 
-    /// The master for commands without keys: the first responsive one, if there is any.
+    /// The master for commands without keys. Prefers a responsive one.
     pub(super) fn default_node(&self) -> Option<Rc<Node>> {
         self.apply_latest_map();
         let nodes = self.nodes.borrow();
@@ -163,13 +162,13 @@ impl Cluster {
         self.routes_version.get()
     }
 
-    /// The map, unless a redirect contradicts it.
+    /// The slot map, or `None` if a `MOVED` reply has shown it to be out of date.
     pub(super) fn undisputed_map(&self) -> Option<Arc<SlotMap>> {
         let nodes = self.nodes.borrow();
         nodes.moved.is_empty().then(|| nodes.map.clone())
     }
 
-    /// Returns the node that an `ASK` has named, and records that it is importing a slot.
+    /// Returns the target node of an `ASK` redirect, and records that the node is importing a slot.
     pub(super) fn mark_importing(&self, address: &Address) -> Rc<Node> {
         let node = self.node_at(address);
         if !injected_bug("broadcast-skips-importing-node") {
@@ -178,7 +177,7 @@ impl Cluster {
         node
     }
 
-    /// Masters that have keys but no slot yet.
+    /// Masters that are importing their first slot: they already store keys, but own no slot yet.
     pub(super) fn importing_nodes(&self) -> Vec<Address> {
         let nodes = self.nodes.borrow();
         let imports = |node: &&Rc<Node>| {
@@ -217,7 +216,7 @@ impl Cluster {
         self.nodes.borrow().map.clone()
     }
 
-    /// The node at an address from a redirect. Created if it is unknown.
+    /// Returns the node at a redirect's target address, and adds the node if it is unknown.
     pub(super) fn node_at(&self, address: &Address) -> Rc<Node> {
         self.apply_latest_map();
         let mut nodes = self.nodes.borrow_mut();
@@ -250,16 +249,16 @@ impl Cluster {
     /// Resolves when there is a newer map than the one last applied.
     pub(super) async fn wait_for_map_change(&self) {
         let mut map = self.map.borrow().clone();
-        // The sender is part of `state`, so waiting cannot fail.
+        // `self.state` owns the channel's sender, so the channel cannot close.
         let _ = map.changed().await;
     }
 
-    /// How long a command that has not run is retried.
+    /// How long a command is retried while the cluster refuses to run it.
     pub(super) fn hold_timeout(&self) -> Duration {
         self.context.settings.hold_timeout
     }
 
-    /// Probes `node`, which has kept a request waiting, until it answers or is no longer a master.
+    /// Starts a task that health-checks `node` until it answers or stops being a master.
     pub(super) fn probe(self: &Rc<Self>, node: &Rc<Node>) {
         if node.is_probed.replace(true) {
             return;
@@ -268,7 +267,7 @@ impl Cluster {
         spawn_background(Box::pin(async move {
             let key = node.links.connector.service_key();
             while !node.links.is_former() {
-                // A node that is already marked down is left to its own reconnect loop.
+                // Do not probe a node that is marked down: its reconnect loop already checks it.
                 let is_silent = !node.links.is_available() || {
                     let handshake = node.links.connector.connect(HandshakeMode::AuthCheck, &key, SILENT_AFTER);
                     let outcome = tokio::time::timeout(SILENT_AFTER, handshake).await;
@@ -287,12 +286,12 @@ impl Cluster {
         }));
     }
 
-    /// Whether `node` is silent while another master is not.
+    /// Whether `node` is unresponsive and a responsive master is available instead.
     pub(super) fn should_avoid(&self, node: &Node) -> bool {
         node.is_silent.get() && self.nodes.borrow().masters.iter().any(|master| master.is_responsive())
     }
 
-    /// Returns the result of `work`, or `None` once `node` is silent and another master should be used.
+    /// Awaits `work`. Gives up with `None` if `node` becomes unresponsive while another master is responsive.
     pub(super) async fn unless_silent<T>(self: &Rc<Self>, node: &Rc<Node>, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;

@@ -37,8 +37,8 @@ impl Redirect {
         }
     }
 
-    /// Like `parse`, for a script, which can return any error text. Accepts only the server's exact messages and redirects to another node.
-    /// Otherwise a script could be rerun indefinitely.
+    /// Parses the error reply of a script. A script can return any text, and a fake redirect would rerun it forever. So only the server's
+    /// exact messages and redirects to another node count.
     pub(super) fn parse_from_script(line: &[u8], sender: &Address, slot: Option<Slot>) -> Option<Redirect> {
         const SERVER_ERRORS: [&[u8]; 6] = [
             b"-TRYAGAIN Multiple keys request during rehashing of slot\r\n",

@@ -19,19 +19,19 @@ pub(super) type SlotParts = Vec<(Slot, Vec<u8>)>;
 #[derive(Debug, PartialEq)]
 pub(super) enum Route {
     Slot(Slot),
-    /// To the default node, because the command has no keys.
+    /// The command has no keys, so one arbitrary master runs it.
     DefaultNode,
-    /// Unchanged to every master.
+    /// Every master runs the command, and the replies are merged.
     AllMasters(MergeStrategy),
-    /// As one sub-command per slot, because the keys span several slots.
+    /// The keys span several slots, so the command is split into one command per slot.
     Split(SlotParts, MergeStrategy),
-    /// To the default node as a permission check. Lockgate then builds the reply.
+    /// One master runs the command only to check permissions. Lockgate then builds the reply itself.
     AuthorizeAndReply(MergeStrategy),
-    /// To one master after another, according to the cursor.
+    /// `SCAN` visits the masters one after another; the cursor selects the master.
     Scan,
-    /// To a cluster connection by its ID. Holds the arguments after `CLIENT`.
+    /// `CLIENT KILL` or `CLIENT UNBLOCK`, with the arguments after `CLIENT`.
     ClientControl(Vec<Vec<u8>>),
-    /// Nowhere: Lockgate sends this reply itself.
+    /// No node is involved: Lockgate sends this reply itself.
     LocalReply(&'static [u8]),
 }
 
@@ -49,7 +49,7 @@ pub(super) fn has_one_leading_key(table: &CommandTable, name: &[u8]) -> bool {
     })
 }
 
-/// Whether a command for the default node may be retried on another node.
+/// Whether the keyless command `name` is safe to retry on a different node.
 pub(super) fn can_run_on_any_node(name: &[u8]) -> bool {
     ["ping", "echo", "time", "hello", "select", "client", "command", "cluster", "config", "role"]
         .iter()
@@ -83,7 +83,7 @@ pub(super) fn route(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) 
     }
 }
 
-/// The first key of a script, or the only key of a command that may have several. Every lock operation is routed by this.
+/// Fast path that all lock operations take: finds a script's first key, or the key of an `MGET`, `DEL` or the like with just one key.
 fn routing_key<'a>(name: &str, command: &'a [u8], count: u32) -> Option<&'a [u8]> {
     let mut argv = args(command);
     match name {
@@ -93,7 +93,7 @@ fn routing_key<'a>(name: &str, command: &'a [u8], count: u32) -> Option<&'a [u8]
     }
 }
 
-/// All keys of a command, as far as `catalog` knows it.
+/// The keys in `argv`; empty if `catalog` does not know the command.
 pub(super) fn keys_of<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Vec<&'a [u8]> {
     let CommandLookup::Command(id) = catalog.find(argv) else { return Vec::new() };
     catalog.command(id).keys(argv).as_slice().iter().filter_map(|key| argv.get(key.arg_index).copied()).collect()
@@ -106,7 +106,7 @@ fn first_key<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Option<&'a [u8]> {
     argv.get(keys.as_slice().first()?.arg_index).copied()
 }
 
-/// Makes the merge strategy from the key positions of each part.
+/// Builds the merge strategy for a split command, given the original key indices of each sub-command.
 type MergeFor = fn(Vec<Vec<usize>>) -> MergeStrategy;
 
 /// For a multi-key command that can be split: its arguments per key, and how the replies are merged.
@@ -168,7 +168,7 @@ fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
         ("info", _) => Route::AllMasters(MergeStrategy::Info),
         ("slowlog", "len") => Route::AllMasters(MergeStrategy::SlowlogLen),
         ("slowlog", "get") => {
-            // Ten by default, all for -1. The masters reject other counts that are not numbers.
+            // `SLOWLOG GET` returns 10 entries by default and all for -1. The masters reject invalid counts.
             let count = argv.get(2).map_or(Some(10), |arg| parse_number(arg));
             Route::AllMasters(MergeStrategy::SlowlogEntries(count.unwrap_or(usize::MAX)))
         }
@@ -189,7 +189,7 @@ fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
         }
         ("cluster", _) => ClusterQuery::parse(&subcommand)
             .map_or(Route::DefaultNode, |query| Route::AuthorizeAndReply(MergeStrategy::Announce(query))),
-        // Every command goes to a master, even if a replica could answer it.
+        // `READONLY` and the like are no-ops, because Lockgate sends every command to a master.
         ("readonly" | "readwrite" | "asking", _) if argv.len() == 1 => Route::LocalReply(b"+OK\r\n"),
         _ => Route::DefaultNode,
     }

@@ -6,24 +6,24 @@ use crate::wire::{encoded, parse_number};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame;
 
-/// Cursor bits for the 1-based number of the master.
+/// How many low bits of the client's `SCAN` cursor hold the 1-based number of the master being scanned.
 const MASTER_BITS: u32 = 10;
 const FINGERPRINT_BITS: u32 = u8::BITS;
-/// Bit offset of the master's own cursor. The bit below it marks the second pass.
+/// Bit offset of the master's own cursor within the client's `SCAN` cursor. The next lower bit is the rescan flag.
 const NODE_CURSOR_SHIFT: u32 = MASTER_BITS + FINGERPRINT_BITS + 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ScanPosition {
-    /// 1-based.
+    /// Which master is being scanned, counted from 1.
     master_number: u64,
-    /// The fingerprint of the map when the scan began.
+    /// The slot map's checksum when the `SCAN` began, to detect slot moves.
     fingerprint: u8,
-    /// This is the second pass. Slots moved during the first, so keys may have reached a master that was already scanned.
+    /// All masters are being scanned a second time, because a slot move may have put keys on a master that was already scanned.
     is_second_pass: bool,
     master_count: u64,
 }
 
-/// Translates `SCAN cursor …` into the request for one master, with a slot of that master. `None` if the cursor is invalid.
+/// Translates a client's `SCAN` into a request to one master. Also returns a slot that routes to this master. `None` for a bad cursor.
 pub(super) fn next_request(argv: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u8>, ScanPosition)> {
     let cursor: u64 = parse_number(argv.get(1)?)?;
     let masters = map.masters.len() as u64;
@@ -32,7 +32,7 @@ pub(super) fn next_request(argv: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u
         _ => (cursor & ((1 << MASTER_BITS) - 1), (cursor >> MASTER_BITS) as u8),
     };
     let is_second_pass = (cursor >> (NODE_CURSOR_SHIFT - 1)) & 1 == 1;
-    // Masters may have left since the cursor was made.
+    // Clamp the master's number: masters may have left the cluster since the cursor was issued.
     let position =
         ScanPosition { master_number: master_number.min(masters), fingerprint, is_second_pass, master_count: masters };
     let master = map.masters.get(usize::try_from(position.master_number).ok()?.checked_sub(1)?)?;
@@ -42,16 +42,17 @@ pub(super) fn next_request(argv: &[&[u8]], map: &SlotMap) -> Option<(Slot, Vec<u
     Some((master.first_slot, encoded(&argv), position))
 }
 
-/// The start of a master's final reply, which has cursor 0.
+/// How a `SCAN` reply starts when its cursor is 0, which means that the master is fully scanned.
 const FINAL_REPLY_PREFIX: &[u8] = b"*2\r\n$1\r\n0\r\n";
 
 impl ScanPosition {
-    /// Whether `reply` is the last one of the first pass.
+    /// Whether `reply` completes the first scan of the last master.
     pub(super) fn ends_first_pass(self, reply: &[u8]) -> bool {
         !self.is_second_pass && self.master_number == self.master_count && reply.starts_with(FINAL_REPLY_PREFIX)
     }
 
-    /// Returns the client's reply at the end of the first pass. Starts a second pass if keys may have moved. `map` must be freshly fetched.
+    /// Builds the client's reply once every master has been scanned. If slots may have moved, its cursor starts a rescan. `map` must be
+    /// fresh.
     pub(super) fn end_first_pass(self, reply: Vec<u8>, map: &SlotMap, is_resharding: bool) -> Vec<u8> {
         let has_changed =
             (is_resharding || map.fingerprint != self.fingerprint) && !injected_bug("scan-skips-second-pass");

@@ -13,7 +13,6 @@ impl Slot {
         Slot(crc16(hashed_part(key)) % SLOT_COUNT as u16)
     }
 
-    /// `None` if `number` is out of range.
     pub(crate) fn from_number(number: u16) -> Option<Slot> {
         (usize::from(number) < SLOT_COUNT).then_some(Slot(number))
     }
@@ -22,7 +21,7 @@ impl Slot {
         usize::from(self.0)
     }
 
-    /// A short hash tag that maps to this slot. In braces, it puts any key into the slot.
+    /// A short hash tag for this slot: any key that contains `{tag}` hashes to the slot.
     pub fn tag(self) -> &'static str {
         &TAGS[self.index()]
     }
@@ -38,10 +37,10 @@ fn hashed_part(key: &[u8]) -> &[u8] {
     }
 }
 
-/// CRC-16 with the polynomial of XMODEM.
+/// The CRC-16/XMODEM polynomial, which Redis Cluster uses.
 const POLYNOMIAL: u16 = 0x1021;
 
-/// `TABLES[n][byte]` is the checksum of `byte` followed by `n` zero bytes, so that eight bytes are taken in one step.
+/// Slicing-by-8 lookup tables: entry `[n][byte]` is the CRC of `byte` followed by `n` zero bytes.
 static TABLES: [[u16; 256]; 8] = {
     let mut tables = [[0; 256]; 8];
     let mut byte = 0;

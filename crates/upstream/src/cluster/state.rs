@@ -18,18 +18,18 @@ use lockgate_config::url::Address;
 pub struct ClusterState {
     map: watch::Sender<Arc<SlotMap>>,
     pub(super) map_suspect: Notify,
-    /// Callers of [`ClusterState::refresh_now`]; each is told whether a slot is migrating.
+    /// Tasks that wait for the next slot map refresh. Each receives whether a slot is migrating.
     pub(super) refreshes: Mutex<Vec<oneshot::Sender<bool>>>,
     pub(super) refresh_requested: Notify,
     histories: Mutex<ReplicationHistories>,
-    /// Sorted by ID.
+    /// The Lockgate nodes that `CLUSTER` replies show to clients, sorted by node ID.
     announced: Mutex<Vec<AnnouncedNode>>,
     pub(super) connections: ConnectionRegistry,
 }
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The replication IDs of the masters identified so far.
+/// The last seen `master_replid` of each master, used to detect failovers and restarts.
 #[derive(Default)]
 struct ReplicationHistories {
     by_master: HashMap<Address, Vec<u8>>,
@@ -47,7 +47,7 @@ impl ClusterState {
         self.map_suspect.notify_one();
     }
 
-    /// Queries the nodes now. Returns the map, and whether a slot may be migrating.
+    /// Refreshes the slot map now. Returns the new map, and whether a slot may be migrating.
     pub(super) async fn refresh_now(&self) -> (Arc<SlotMap>, bool) {
         let (is_resharding_tx, is_resharding_rx) = oneshot::channel();
         self.refreshes.lock().push(is_resharding_tx);
@@ -75,8 +75,8 @@ impl ClusterState {
         });
     }
 
-    /// Records a master's `INFO replication`, and returns it with a cluster-wide `master_replid`. That ID changes whenever any master may
-    /// have lost writes, so that new fences stay above all earlier ones.
+    /// Records a master's `INFO replication` text, and returns the text with `master_replid` replaced by one ID for the whole cluster. The
+    /// ID changes whenever any master may have lost writes, which tells Lockgate to keep new fencing tokens above the old ones.
     pub(super) fn record_replication_info(&self, master: &Address, info: &[u8]) -> Vec<u8> {
         const ID: &[u8] = b"master_replid:";
         let field = |name| info_field(info, name).map(<[u8]>::to_vec);
@@ -103,7 +103,7 @@ impl ClusterState {
         lines.join(&b"\r\n"[..])
     }
 
-    /// Sets the Lockgate nodes that clients are shown, including this one.
+    /// Sets the Lockgate nodes that `CLUSTER` replies show to clients. `nodes` includes this node.
     pub fn set_announced_nodes(&self, mut nodes: Vec<AnnouncedNode>) {
         nodes.sort();
         *self.announced.lock() = nodes;

@@ -13,7 +13,7 @@ pub(super) fn rejection_for(name: &str, is_resp2_subscriber: bool) -> Option<Str
             "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
         ));
     }
-    // These cannot apply to several servers at once.
+    // These commands address one specific server, so they make no sense for a whole cluster.
     let advice = match name {
         "sync" | "psync" | "replconf" => "a cluster has no single replication stream",
         "failover" | "replicaof" | "slaveof" => "connect to the node directly",
@@ -25,7 +25,7 @@ pub(super) fn rejection_for(name: &str, is_resp2_subscriber: bool) -> Option<Str
     Some(format!("ERR '{name}' is not available through Lockgate on a cluster; {advice}"))
 }
 
-/// The link key after a successful `AUTH`, `SELECT` or `HELLO` with these arguments.
+/// Returns the connection settings (identity, database, protocol) that result from a successful `AUTH`, `SELECT` or `HELLO`.
 pub(super) fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
     let named = |user: Option<&[u8]>, password: &[u8]| {
         Identity::Named(Rc::new(Credentials { user: user.map(<[u8]>::to_vec), password: password.to_vec() }))

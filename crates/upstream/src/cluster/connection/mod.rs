@@ -1,8 +1,8 @@
-//! A stateful connection to the whole cluster, used as a session's dedicated link or as the watch link. It is a task on the same worker
-//! that acts as a server at the other end of an in-memory pipe.
+//! A virtual connection to the whole cluster: a task that acts as one Redis server behind an in-memory pipe. It serves clients that need
+//! connection state, and Lockgate's own subscriber.
 //!
-//! Stateless commands use shared links. Commands that can block or leave state on a link use links dedicated to this connection.
-//! Transactions and subscriptions each use one node (`transaction`, `subscriptions`).
+//! Stateless commands use shared upstream links. Commands that block or change connection state use dedicated links. Transactions and
+//! subscriptions each use one node (`transaction`, `subscriptions`).
 
 mod commands;
 mod output;
@@ -41,11 +41,11 @@ use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
 use lockgate_resp::protocol::{frame, inline};
 use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 
-/// Pending replies above which the connection stops reading commands.
+/// The connection stops reading commands while more than this many replies are pending.
 const PENDING_REPLIES_MAX: usize = 1024;
 /// Size limit of one argument. Commands are buffered completely before they are routed.
 const BULK_MAX_BYTES: usize = 512 << 20;
-/// Maximum databases, other than the current one, in which keys stay tracked.
+/// `CLIENT TRACKING` stays active for at most this many earlier `SELECT` or `AUTH` settings of a connection.
 const PARKED_STREAMS_MAX: usize = 16;
 
 const NO_DEBUGGER: &str = "ERR the script debugger is not available through Lockgate on a cluster; connect to a node";
@@ -92,13 +92,14 @@ struct Connection {
     out: Rc<ConnectionOutput>,
     input: BytesMut,
     scanner: RequestScanner,
-    /// For commands that neither block nor leave state on a link.
+    /// Carries the commands that neither block nor change connection state, over shared upstream links.
     shared: Rc<ClusterStream>,
-    /// For all other commands.
+    /// Carries the commands that block or change connection state, over this client's own upstream links.
     dedicated: Option<Rc<ClusterStream>>,
-    /// The streams from before a `SELECT` or `AUTH`. They stay open, because nodes send invalidations on the links that read the keys.
+    /// Upstream connections from before a `SELECT` or `AUTH`. They stay open, because a node sends an invalidation to the connection that
+    /// read the key.
     parked: Vec<(LinkKey, Rc<ClusterStream>)>,
-    /// The `CLIENT TRACKING` command that starts each dedicated link. While it is set, all commands use dedicated links.
+    /// The client's `CLIENT TRACKING ON` command, replayed on each new dedicated link. While tracking is on, no command uses a shared link.
     preamble: Option<Vec<u8>>,
     transaction: Option<Transaction>,
     subscriptions: Rc<Subscriptions>,
@@ -156,7 +157,7 @@ impl Connection {
         }
     }
 
-    /// Waits for more input or handles one control request.
+    /// Waits for more input from the client, or handles one `CLIENT KILL` or `CLIENT UNBLOCK`.
     async fn read_input(&mut self) -> CommandResult {
         tokio::select! {
             biased;
@@ -169,7 +170,7 @@ impl Connection {
         }
     }
 
-    /// Waits until all pending replies have arrived, and handles control requests meanwhile.
+    /// Waits for all pending replies. Handles `CLIENT KILL` and `CLIENT UNBLOCK` meanwhile.
     async fn wait_for_pending_replies(&mut self) -> CommandResult {
         while self.pending_replies() > 0 {
             tokio::select! {
@@ -247,7 +248,7 @@ impl Connection {
         }
     }
 
-    /// Sends `reply` after all earlier ones.
+    /// Sends `reply` to the client after the replies to all earlier commands.
     async fn reply(&mut self, reply: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await.map(|()| self.out.send_reply(reply))
     }
@@ -270,22 +271,23 @@ impl Connection {
     async fn run_transaction_commands(&mut self, command: Vec<u8>) -> CommandResult {
         self.wait_for_pending_replies().await?;
         let mut transaction = self.transaction.take().unwrap_or_default();
-        let mut steps = vec![transaction.prepare_step(&self.cluster, command)];
-        while transaction.is_open_after(&steps)
+        let mut commands = vec![transaction.prepare_step(&self.cluster, command)];
+        while transaction.is_open_after(&commands)
             && let Some(command) = self.next_command().await?
         {
-            steps.push(transaction.prepare_step(&self.cluster, command));
+            commands.push(transaction.prepare_step(&self.cluster, command));
         }
         let (cluster, key, out) = (&self.cluster, &self.key, &*self.out);
-        self.unless_closed(TransactionRunner { cluster, key, out, state: &mut transaction }.run(&mut steps)).await??;
+        self.unless_closed(TransactionRunner { cluster, key, out, state: &mut transaction }.run(&mut commands))
+            .await??;
         self.transaction = transaction.finish_if_inactive();
         Ok(())
     }
 
-    /// Sends a command that neither blocks nor leaves state. Later commands do not wait for its reply.
+    /// Pipelines a command that neither blocks nor changes connection state.
     async fn send_stateless(&mut self, command: &[u8]) -> CommandResult {
         if self.preamble.is_some() {
-            // Keys read on a shared link would not be tracked.
+            // `CLIENT TRACKING` is on, and it does not cover reads on shared upstream connections.
             return self.send_dedicated(command).await;
         }
         if self.dedicated.as_ref().is_some_and(|dedicated| dedicated.pending_replies() > 0)
@@ -298,7 +300,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends a command that may block or leave state on a dedicated link, and waits for its reply.
+    /// Runs a command that may block or change connection state. Uses a dedicated upstream link, and waits for the reply.
     async fn run_alone(&mut self, command: &[u8]) -> CommandResult {
         self.send_dedicated(command).await?;
         self.wait_for_pending_replies().await
@@ -309,11 +311,11 @@ impl Connection {
             self.wait_for_pending_replies().await?;
         }
         let sink: Rc<dyn Sink> = self.out.clone();
-        self.dedicated_stream().send(command, &sink, false);
+        self.ensure_dedicated_stream().send(command, &sink, false);
         Ok(())
     }
 
-    fn dedicated_stream(&mut self) -> &Rc<ClusterStream> {
+    fn ensure_dedicated_stream(&mut self) -> &Rc<ClusterStream> {
         self.dedicated.get_or_insert_with(|| {
             let is_tracking = self.preamble.is_some() && self.key.resp == Resp::V3;
             let listener = Rc::new(NodePushListener { out: self.out.clone(), is_tracking });
@@ -384,7 +386,7 @@ impl Connection {
         })
     }
 
-    /// Handles `CLIENT`. Sessions answer most subcommands themselves, and send them here only as a permission check.
+    /// Handles `CLIENT`. The proxy's session layer answers most subcommands itself, and forwards them only to check permissions.
     async fn handle_client_command(&mut self, command: &[u8]) -> CommandResult {
         let argv: Vec<&[u8]> = args(command).collect();
         let arg = argv.get(1).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
@@ -392,7 +394,8 @@ impl Connection {
             b"tracking" => self.handle_client_tracking(command, &argv).await,
             b"caching" => self.reply(&error_reply(NO_CACHING)).await,
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
-                // Validated but not applied, because this connection keeps no link to a node for long.
+                // A node validates these flags, but they have no lasting effect, because the client has no permanent connection to any
+                // node.
                 self.wait_for_pending_replies().await?;
                 let (_, _, reply) = self.request_from_any(command).await?;
                 self.out.send_reply(&reply);
@@ -415,9 +418,9 @@ impl Connection {
             self.preamble = argv.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
             (self.dedicated, self.parked) = (None, Vec::new());
             if has("bcast") {
-                // BCAST covers keys that were never read, so open a link to every master with a command that goes to all of them.
+                // `BCAST` needs invalidations from every master. Send `DBSIZE`, which goes to all masters, just to open those connections.
                 let ignored: Rc<dyn Sink> = Rc::new(DiscardSink(self.out.clone()));
-                self.dedicated_stream().send(&encoded(&[b"DBSIZE"]), &ignored, false);
+                self.ensure_dedicated_stream().send(&encoded(&[b"DBSIZE"]), &ignored, false);
                 self.wait_for_pending_replies().await?;
             }
         }

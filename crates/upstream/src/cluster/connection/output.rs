@@ -11,7 +11,7 @@ use crate::transport::pipe::PipeChannel;
 use lockgate_resp::protocol::frame;
 use lockgate_telemetry::panic_guard::spawn_background;
 
-/// Overflow size above which links stop reading from the nodes.
+/// When more than this many bytes wait for a slow client, Lockgate stops reading from the nodes.
 const BUFFER_MAX_BYTES: usize = 1 << 20;
 
 /// Why a command has ended early.
@@ -28,7 +28,7 @@ pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
 pub(super) struct ConnectionOutput {
     weak_self: Weak<ConnectionOutput>,
     outgoing: PipeChannel,
-    /// Bytes that did not fit into the pipe.
+    /// Output that waits for room in the pipe to the client's session.
     overflow: RefCell<Vec<u8>>,
     is_writing: Cell<bool>,
     /// A reply is partly written, so pushes must wait.
@@ -38,7 +38,7 @@ pub(super) struct ConnectionOutput {
     pub reply_arrived: Notify,
     is_broken: Cell<bool>,
     on_broken: Notify,
-    /// Links that wait for the overflow to shrink.
+    /// Wakers of the upstream connections that stopped reading because the overflow buffer is full.
     stalled: RefCell<Vec<Waker>>,
 }
 
@@ -83,10 +83,10 @@ impl ConnectionOutput {
         }
     }
 
-    /// Writes the overflow as the pipe drains.
+    /// Writes the buffered output to the pipe whenever the pipe has room.
     async fn write_overflow(self: Rc<Self>) {
         loop {
-            // A closed pipe counts as writable, and fails the write.
+            // Ignore the result: if the pipe is closed, the write below fails too.
             let _ = std::future::poll_fn(|cx| self.outgoing.poll_writable(cx)).await;
             let mut overflow = self.overflow.borrow_mut();
             match self.outgoing.try_write(&overflow) {
@@ -107,7 +107,7 @@ impl ConnectionOutput {
         self.deliver(reply, 1);
     }
 
-    /// Tells a tracking client that any key may have changed.
+    /// Tells a `CLIENT TRACKING` client to invalidate its whole cache.
     pub(super) fn push_invalidate_all(&self) {
         self.send_push(b">2\r\n$10\r\ninvalidate\r\n_\r\n".to_vec());
     }
@@ -152,10 +152,10 @@ impl Sink for ConnectionOutput {
     }
 }
 
-/// Forwards the pushes from a cluster connection's dedicated links.
+/// Forwards RESP3 push messages from the cluster nodes to the client.
 pub(super) struct NodePushListener {
     pub out: Rc<ConnectionOutput>,
-    /// `CLIENT TRACKING` is enabled on the links.
+    /// The client has enabled `CLIENT TRACKING`.
     pub is_tracking: bool,
 }
 
@@ -163,7 +163,7 @@ impl PushListener for NodePushListener {
     fn on_push(&self, push: Option<Vec<u8>>) {
         match push {
             Some(push) => self.out.send_push(push),
-            // Keys read on the closed link are no longer tracked.
+            // The connection to a node closed, so that node no longer tracks the keys that the client has cached.
             None if self.is_tracking => self.out.push_invalidate_all(),
             None => {}
         }

@@ -9,17 +9,17 @@ use crate::link::dedicated::DedicatedLink;
 use crate::wire::{encoded, integer_reply};
 use lockgate_resp::protocol::frame::{Value, decode};
 
-/// Writes a key in `slot` that expires at once, then sends `command` and returns its reply.
+/// Runs `WAIT` or `WAITAOF` on one master. Writes a dummy key first, because `WAIT` only covers its own connection's last write.
 pub(super) async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: Slot, command: &[u8]) -> Option<Vec<u8>> {
     let key = format!("lockgate:wait:{{{}}}", slot.tag());
     let written = link.request(&encoded(&[b"SET", key.as_bytes(), b"", b"PX", b"1"])).await.ok()?;
     let reply = link.request(command).await.ok()?;
     node.links.dedicated.put_back(link);
-    // If the write failed, WAIT reports success regardless of other connections' writes, so report zero replicas.
+    // Without the dummy write, `WAIT` succeeds without covering other connections' writes. Report zero replicas in that case.
     Some(if written.starts_with(b"-") && reply.starts_with(b":") { b":0\r\n".to_vec() } else { reply })
 }
 
-/// The smallest counts in the masters' replies, or the first error. `None` if a reply before that is missing or malformed.
+/// Merges the masters' `WAIT` or `WAITAOF` replies into the minimum counts, or the first error. `None` if a reply is missing or malformed.
 pub(super) fn minimum_reply(replies: Vec<Option<Vec<u8>>>) -> Option<Vec<u8>> {
     let mut counts: Vec<Vec<i64>> = Vec::new();
     for reply in &replies {

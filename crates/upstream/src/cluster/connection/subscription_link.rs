@@ -11,10 +11,10 @@ use lockgate_resp::protocol::args::encode_command;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LinkPurpose {
-    /// Channels and patterns.
+    /// Ordinary (not sharded) channels and patterns.
     Plain,
     Shard,
-    /// Keyspace notifications from a master other than the one that `Plain` uses.
+    /// Keyspace notifications from one of the masters that do not serve the ordinary channels.
     Keyspace,
     Monitor,
 }
@@ -22,7 +22,7 @@ pub(super) enum LinkPurpose {
 pub(super) struct SubscriptionLink {
     pub purpose: LinkPurpose,
     pub node: Rc<Node>,
-    /// Commands that the listening task has yet to write.
+    /// Encoded commands that are not yet written to the node.
     pub out: RefCell<Vec<u8>>,
     pub waker: RefCell<Option<Waker>>,
     pub pending_acks: Cell<usize>,

@@ -28,7 +28,7 @@ use lockgate_telemetry::panic_guard::spawn_background;
 /// Maximum attempts to subscribe, for example while a sharded channel's slot is moving.
 const ATTEMPTS_MAX: u32 = 100;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// How often the subscriptions are compared with the list of masters.
+/// How often keyspace notification subscriptions are extended to new masters.
 const MAINTAIN_EVERY: Duration = Duration::from_millis(500);
 const KEYSPACE_PREFIX: &[u8] = b"__key";
 
@@ -37,11 +37,11 @@ pub(super) struct Subscriptions {
     out: Rc<ConnectionOutput>,
     key: RefCell<Option<LinkKey>>,
     links: RefCell<Vec<Rc<SubscriptionLink>>>,
-    /// Channels, patterns and sharded channels.
+    /// The subscribed channels, patterns and sharded channels, indexed by `SubscriptionKind`.
     names: RefCell<[BTreeSet<Vec<u8>>; 3]>,
-    /// `MONITOR` was accepted.
+    /// The client is in `MONITOR` mode.
     is_monitor: Cell<bool>,
-    /// Held while subscriptions change, so that an acknowledgement or error belongs to one request.
+    /// Serializes subscription changes, so that each acknowledgement or error can be matched to its request.
     update_lock: Mutex<()>,
     retry_policy: RetryPolicy,
 }
@@ -62,7 +62,7 @@ impl Subscriptions {
         self.is_monitor.set(false);
     }
 
-    /// Runs a command that subscribes, unsubscribes or starts `MONITOR`, on a connection with the settings `key`.
+    /// Runs a subscribe, unsubscribe or `MONITOR` command. `key` holds the client's identity, database and protocol.
     pub(super) async fn run(self: &Rc<Self>, key: &LinkKey, effect: ConnectionEffect, args: &[&[u8]]) -> CommandResult {
         let names: Vec<Vec<u8>> = args.iter().map(|name| name.to_vec()).collect();
         if let ConnectionEffect::Unsubscribe(kind) = effect {
@@ -96,7 +96,7 @@ impl Subscriptions {
         Ref::map(self.names.borrow(), |names| &names[kind as usize])
     }
 
-    /// The link for `purpose` to `node`. There is only one plain link, so it may lead to any node.
+    /// Finds the open upstream link to `node` for `purpose`. Ordinary channels share a single link, so `node` is ignored for them.
     fn find_link(&self, purpose: LinkPurpose, node: Option<&Rc<Node>>) -> Option<Rc<SubscriptionLink>> {
         let leads_there = |to: &_| purpose == LinkPurpose::Plain || node.is_some_and(|node| Rc::ptr_eq(to, node));
         self.links.borrow().iter().find(|link| link.purpose == purpose && leads_there(&link.node)).cloned()
@@ -203,8 +203,8 @@ impl Subscriptions {
         self.links.borrow_mut().extract_if(.., |link| predicate(link)).for_each(|link| link.close());
     }
 
-    /// Keyspace notifications stay on the node of their key, so every master other than `plain` is subscribed to them too. `new` names are
-    /// added on all of them; a master without a link also gets the earlier names.
+    /// Subscribes to keyspace notifications on every master except `plain`, because a node publishes them only for its own keys. Each
+    /// master gets the `new` channels. A master that is not connected yet also gets the existing channels.
     async fn subscribe_keyspace(self: &Rc<Self>, plain: &Rc<Node>, new_kind: SubscriptionKind, new: &[Vec<u8>]) {
         let is_keyspace = |name: &&Vec<u8>| name.starts_with(KEYSPACE_PREFIX);
         let known = [SubscriptionKind::Plain, SubscriptionKind::Pattern].map(|kind| {
@@ -227,10 +227,10 @@ impl Subscriptions {
         }
     }
 
-    /// Keeps the keyspace subscriptions in step with the masters. Returns when the link to `plain` should be abandoned.
+    /// Periodically subscribes new masters to keyspace notifications. Returns when the subscriber should move away from the node `plain`.
     async fn maintain(self: &Rc<Self>, plain: &Rc<Node>) {
-        // Only the watch link leaves a silent node, because Lockgate nodes must keep receiving each other's messages. A client would lose
-        // messages because of a mere slow script.
+        // Only Lockgate's own subscriber leaves an unresponsive node, because Lockgate nodes must keep receiving each other's messages.
+        // Client subscribers stay: otherwise a slow script on the node would make them lose messages.
         while !(matches!(self.retry_policy, RetryPolicy::Deadline(_)) && self.cluster.should_avoid(plain)) {
             tokio::time::sleep(MAINTAIN_EVERY).await;
             let _guard = self.update_lock.lock().await;
@@ -391,7 +391,7 @@ impl Subscriptions {
                 || injected_bug("shard-channel-not-resubscribed")
                 || self.subscribe(SubscriptionKind::Shard, std::slice::from_ref(&channel), true).await.is_ok()
             {
-                // The client may have unsubscribed or disconnected meanwhile.
+                // Close unused links: the client may have unsubscribed or disconnected during the resubscription.
                 let is_unused = self.names_of(SubscriptionKind::Shard).is_empty();
                 return self.close_links_where(&|link| link.purpose == LinkPurpose::Shard && is_unused);
             }
@@ -402,7 +402,7 @@ impl Subscriptions {
     }
 }
 
-/// The command that subscribes or unsubscribes, which is also the type of its acknowledgement.
+/// The name of the subscribe (`is_new`) or unsubscribe command for `kind`. Its acknowledgement carries the same name.
 fn command_name(kind: SubscriptionKind, is_new: bool) -> &'static str {
     match (kind, is_new) {
         (SubscriptionKind::Plain, true) => "subscribe",

@@ -24,47 +24,45 @@ use lockgate_resp::protocol::args::args;
 
 /// Pause before a retry after `TRYAGAIN` or `CLUSTERDOWN`.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// The error for a key in a different slot than the rest of the transaction.
 const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
-/// The error when no node has taken the transaction within `links.hold`.
+/// The error when no node accepts the transaction before the retry timeout (the `links.hold` setting).
 const SLOT_MOVING_ERROR: &str = "TRYAGAIN the keys of this transaction are moving to another node; try again";
 /// A `GET` without a key. The server rejects it, which makes `EXEC` abort the transaction.
 const INVALID_COMMAND: &[u8] = b"*1\r\n$3\r\nGET\r\n";
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 const DISCARD: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
-/// Enough of a reply to tell its kind.
+/// How many leading bytes of a reply are kept to recognize `+QUEUED` and the like.
 const REPLY_PREFIX_BYTES: usize = 32;
 
 #[derive(Default)]
 pub(super) struct Transaction {
-    /// The slot of the first key.
+    /// The slot of the transaction's first key. All other keys must be in the same slot.
     slot: Option<Slot>,
     node_link: Option<(Rc<Node>, DedicatedLink)>,
-    /// The node that an `ASK` has named.
+    /// The node to which an `ASK` has redirected the transaction.
     importing_node: Option<Rc<Node>>,
-    /// `MULTI` has been accepted, and `EXEC` or `DISCARD` has not.
+    /// The client is between `MULTI` and `EXEC` or `DISCARD`.
     pub is_open: bool,
-    /// The commands queued since `MULTI`.
     queued: Vec<Vec<u8>>,
     is_watching: bool,
-    /// The link that held the watches was replaced, so a watched key may have changed unnoticed.
+    /// The upstream connection that ran `WATCH` was replaced, so a watched key may have changed unnoticed.
     is_watch_lost: bool,
     /// A command was rejected while being queued, so `EXEC` runs nothing.
     is_aborted: bool,
-    /// A command leaves state on the link, which must be reset before reuse.
+    /// A command in the transaction changes connection state, so the upstream connection must be reset before reuse.
     needs_reset: bool,
 }
 
 pub(super) struct TransactionStep {
     name: Vec<u8>,
     command: Vec<u8>,
-    /// The slot of its keys.
+    /// The hash slot of the command's keys, if it has any.
     slot: Option<Slot>,
     /// If set, the client gets this error and the transaction aborts.
     refusal: Option<String>,
 }
 
-/// Runs the steps of a transaction for a connection with the settings `key`, and writes their replies to `out`.
+/// Runs a client's transaction commands on the right node, and writes the replies to the client.
 pub(super) struct TransactionRunner<'a> {
     pub cluster: &'a Rc<Cluster>,
     pub key: &'a LinkKey,
@@ -73,21 +71,21 @@ pub(super) struct TransactionRunner<'a> {
 }
 
 impl TransactionRunner<'_> {
-    /// Runs and answers `steps`, following redirects.
-    pub(super) async fn run(mut self, mut steps: &mut [TransactionStep]) -> CommandResult {
+    /// Runs the commands and replies to the client, following redirects.
+    pub(super) async fn run(mut self, mut commands: &mut [TransactionStep]) -> CommandResult {
         let until = Instant::now() + self.cluster.hold_timeout();
-        while !steps.is_empty() {
+        while !commands.is_empty() {
             let node = self.node().ok_or(CommandError::Closed)?;
-            let is_keyless = self.state.slot.is_none() && !steps.iter().any(|step| step.name == b"exec");
+            let is_keyless = self.state.slot.is_none() && !commands.iter().any(|command| command.name == b"exec");
             let (cluster, mut done) = (self.cluster, 0);
-            let attempt = self.run_on(&node, steps, &mut done);
+            let attempt = self.run_on(&node, commands, &mut done);
             let outcome = if is_keyless { cluster.unless_silent(&node, attempt).await } else { Some(attempt.await) };
-            steps = &mut steps[done..];
+            commands = &mut commands[done..];
             let Some(redirect) = outcome.transpose()?.flatten() else { continue };
-            // Nothing has run: the link was closed together with its queued commands.
+            // A retry is safe: closing the redirected connection discarded its queued commands, so none has run.
             self.state.importing_node = None;
             match redirect {
-                _ if Instant::now() > until => steps = self.abort_first_step(steps),
+                _ if Instant::now() > until => commands = self.abort_first_step(commands),
                 Redirect::Moved(slot, address) => self.cluster.record_moved(slot, &address),
                 Redirect::Ask(address) => self.state.importing_node = Some(self.cluster.mark_importing(&address)),
                 Redirect::TryAgain => tokio::time::sleep(RETRY_PAUSE).await,
@@ -105,29 +103,31 @@ impl TransactionRunner<'_> {
         master.or_else(|| Some(self.state.node_link.as_ref()?.0.clone())).or_else(|| self.cluster.default_node())
     }
 
-    /// Rejects the first of `steps`, which aborts the transaction, and returns the others.
-    fn abort_first_step<'a>(&mut self, steps: &'a mut [TransactionStep]) -> &'a mut [TransactionStep] {
-        let Some((first, rest)) = steps.split_first_mut() else { return &mut [] };
+    /// Rejects the first command with `TRYAGAIN`, which aborts the transaction. Returns the remaining commands.
+    fn abort_first_step<'a>(&mut self, commands: &'a mut [TransactionStep]) -> &'a mut [TransactionStep] {
+        let Some((first, rest)) = commands.split_first_mut() else { return &mut [] };
         self.out.send_reply(&error_reply(SLOT_MOVING_ERROR));
         self.state.queued.clear();
         match &*first.name {
             b"exec" | b"discard" => self.state.reset(),
             _ => self.state.is_aborted = self.state.is_open,
         }
-        for step in rest.iter_mut().filter(|step| !matches!(&*step.name, b"exec" | b"discard")) {
-            step.refusal = Some(SLOT_MOVING_ERROR.to_owned());
+        for command in rest.iter_mut().filter(|command| !matches!(&*command.name, b"exec" | b"discard")) {
+            command.refusal = Some(SLOT_MOVING_ERROR.to_owned());
         }
         rest
     }
 
-    /// Sends `steps` to `node` and answers them up to the first redirect. `done` counts the answers.
+    /// Sends the commands to `node` and forwards the replies until one is a redirect. `done` counts the forwarded replies.
     async fn run_on(
         &mut self,
         node: &Rc<Node>,
-        steps: &[TransactionStep],
+        commands: &[TransactionStep],
         done: &mut usize,
     ) -> CommandResult<Option<Redirect>> {
-        if self.state.importing_node.is_some() && self.state.is_watching && !self.check_keys_migrated(node, steps).await
+        if self.state.importing_node.is_some()
+            && self.state.is_watching
+            && !self.check_keys_migrated(node, commands).await
         {
             return Ok(Some(Redirect::TryAgain));
         }
@@ -138,22 +138,22 @@ impl TransactionRunner<'_> {
         if self.state.importing_node.is_some() && !self.state.is_open {
             node_link.request(ASKING).await?;
         }
-        let is_watch_lost = self.state.is_watch_lost && (self.state.is_open || steps.len() > 1);
+        let is_watch_lost = self.state.is_watch_lost && (self.state.is_open || commands.len() > 1);
         // The reply of `EXEC` when a watched key has changed.
         let nil: &[u8] = if self.key.resp == Resp::V3 { b"_\r\n" } else { b"*-1\r\n" };
-        let is_cancelled_exec = |step: &TransactionStep| is_watch_lost && step.name == b"exec";
-        for step in steps {
-            node_link.push(match step {
-                step if step.refusal.is_some() => INVALID_COMMAND,
-                step if is_cancelled_exec(step) => DISCARD,
-                step => &step.command,
+        let is_cancelled_exec = |command: &TransactionStep| is_watch_lost && command.name == b"exec";
+        for command in commands {
+            node_link.push(match command {
+                command if command.refusal.is_some() => INVALID_COMMAND,
+                command if is_cancelled_exec(command) => DISCARD,
+                command => &command.command,
             });
         }
-        for step in steps {
+        for command in commands {
             let mut first = None;
             let mut forward = |piece: &[u8], is_complete| {
                 first.get_or_insert_with(|| piece[..piece.len().min(REPLY_PREFIX_BYTES)].to_vec());
-                if !is_cancelled_exec(step) {
+                if !is_cancelled_exec(command) {
                     self.out.deliver(piece, u32::from(is_complete));
                 }
             };
@@ -162,28 +162,27 @@ impl TransactionRunner<'_> {
             if redirect.is_some() && !injected_bug("transaction-redirect-reaches-client") {
                 return Ok(redirect);
             }
-            match (&error, &step.refusal) {
+            match (&error, &command.refusal) {
                 (Some(_), Some(refusal)) => self.out.send_reply(&error_reply(refusal)),
                 (Some(line), None) => self.out.send_reply(line),
-                (None, _) if is_cancelled_exec(step) => self.out.send_reply(nil),
+                (None, _) if is_cancelled_exec(command) => self.out.send_reply(nil),
                 (None, _) => {}
             }
             *done += 1;
-            self.state.record_reply(step, error.as_deref().or(first.as_deref()).unwrap_or_default());
+            self.state.record_reply(command, error.as_deref().or(first.as_deref()).unwrap_or_default());
         }
         self.state.node_link = Some((node.clone(), node_link));
         Ok(None)
     }
 
-    /// Whether the slot's master would redirect every key of `steps` too. An `ASK` for a watched key says nothing about other keys. The
-    /// importing node ignores watched keys when it checks that a transaction's keys have arrived, so it could create a second copy of a
-    /// key.
-    async fn check_keys_migrated(&self, importing_node: &Rc<Node>, steps: &[TransactionStep]) -> bool {
+    /// Whether all keys of these commands have left the slot's old master. An `ASK` for a watched key proves nothing about the other keys.
+    /// The importing node does not catch this case, because its own check ignores watched keys, so it could create a second copy of a key.
+    async fn check_keys_migrated(&self, importing_node: &Rc<Node>, commands: &[TransactionStep]) -> bool {
         let Some(source) = self.state.slot.and_then(|slot| self.cluster.master_of(slot)) else { return false };
         let mut argv: Vec<&[u8]> = vec![b"EXISTS"];
-        for step in steps.iter().filter(|step| step.refusal.is_none()) {
-            let keys = keys_of(&self.cluster.upstream_info().catalog, &args(&step.command).collect::<Vec<_>>());
-            if keys.is_empty() && step.slot.is_some() {
+        for command in commands.iter().filter(|command| command.refusal.is_none()) {
+            let keys = keys_of(&self.cluster.upstream_info().catalog, &args(&command.command).collect::<Vec<_>>());
+            if keys.is_empty() && command.slot.is_some() {
                 return false;
             }
             argv.extend(keys);
@@ -195,14 +194,14 @@ impl TransactionRunner<'_> {
         matches!(Redirect::parse(&reply, &source.address), Some(Redirect::Ask(_) | Redirect::Moved(..)))
     }
 
-    /// Returns a link to `node` on which all commands so far are queued. Replays them if the link is new.
+    /// Returns a connection to `node` that has the transaction's earlier commands queued. On a new connection, replays those commands.
     async fn prepare_link_on(&mut self, node: &Rc<Node>) -> CommandResult<Result<DedicatedLink, Redirect>> {
         match self.state.node_link.take() {
             Some((old, node_link)) if Rc::ptr_eq(&old, node) => return Ok(Ok(node_link)),
             Some((old, node_link)) if !self.state.needs_reset => old.links.dedicated.reset_and_put_back(node_link),
             _ => {}
         }
-        // The watches ended with the old link.
+        // Any `WATCH` was lost with the previous upstream connection.
         self.state.is_watch_lost |= self.state.is_watching;
         let mut node_link = match node.links.dedicated.take(self.key, DedicatedUse::ClusterNode).await {
             Ok(node_link) => node_link,
@@ -235,8 +234,8 @@ impl TransactionRunner<'_> {
 }
 
 impl Transaction {
-    pub(super) fn is_open_after(&self, steps: &[TransactionStep]) -> bool {
-        steps.iter().fold(self.is_open, |is_open, step| match &*step.name {
+    pub(super) fn is_open_after(&self, commands: &[TransactionStep]) -> bool {
+        commands.iter().fold(self.is_open, |is_open, command| match &*command.name {
             b"multi" => true,
             b"exec" | b"discard" => false,
             _ => is_open,
@@ -267,7 +266,7 @@ impl Transaction {
         TransactionStep { name, command, slot, refusal }
     }
 
-    /// Gives the link back and returns `None` if neither a transaction nor a watch remains.
+    /// If neither `MULTI` nor `WATCH` is active, returns the upstream connection to its pool and yields `None`.
     pub(super) fn finish_if_inactive(self) -> Option<Transaction> {
         match self.node_link {
             _ if self.is_open || self.is_watching => return Some(self),
@@ -283,17 +282,17 @@ impl Transaction {
             Transaction { node_link: self.node_link.take(), needs_reset: self.needs_reset, ..Transaction::default() };
     }
 
-    /// Updates the state after the node has answered `step`. `reply` may be only the start of the frame.
-    fn record_reply(&mut self, step: &TransactionStep, reply: &[u8]) {
+    /// Updates the transaction from the node's reply to one command. `reply` may be only the first bytes.
+    fn record_reply(&mut self, command: &TransactionStep, reply: &[u8]) {
         let is_refused = reply.first() == Some(&b'-');
-        match &*step.name {
+        match &*command.name {
             b"multi" if !is_refused => self.is_open = true,
             b"exec" if !is_refused || reply.starts_with(b"-EXECABORT") => self.reset(),
             b"discard" if !is_refused => self.reset(),
             b"watch" if !is_refused && !self.is_open => self.is_watching = true,
             b"unwatch" if !is_refused && !self.is_open => (self.is_watching, self.is_watch_lost) = (false, false),
-            _ if self.is_open && reply.starts_with(b"+QUEUED") => self.queued.push(step.command.clone()),
-            // Redis rejects these inside MULTI without aborting the transaction.
+            _ if self.is_open && reply.starts_with(b"+QUEUED") => self.queued.push(command.command.clone()),
+            // Redis rejects a nested `MULTI` or `WATCH` without aborting the transaction.
             b"multi" | b"watch" => {}
             _ => self.is_aborted |= self.is_open && is_refused,
         }
@@ -303,7 +302,7 @@ impl Transaction {
 fn spans_nodes(name: &[u8], route: Option<&Route>) -> bool {
     match route {
         _ if matches!(name, b"auth" | b"hello" | b"select" | b"cluster" | b"monitor") => true,
-        // Any one master's reply is acceptable.
+        // For `INFO` and `RANDOMKEY`, the reply of a single master is good enough.
         Some(Route::AllMasters(MergeStrategy::Info | MergeStrategy::AnyNonNil)) => false,
         Some(Route::AllMasters(_) | Route::Scan) => true,
         _ => name.ends_with(b"subscribe"),

@@ -19,10 +19,10 @@ use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::{args, peek_command};
 
 impl ClusterStream {
-    /// Queues and stages each command of the batch `requests`.
+    /// Adds each command in `requests` to the reply queue, and buffers it for sending to its node.
     pub(super) fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], has_deadline: bool) {
         let known = self.cluster.upstream_info();
-        // Pipelines tend to repeat a command, so cache the last single-key command name.
+        // Pipelines tend to repeat a command, so remember the last single-key command's name to skip its table lookup.
         let mut keyed_name = None;
         let mut at = 0;
         while at < requests.len() {
@@ -59,7 +59,7 @@ impl ClusterStream {
         }
     }
 
-    /// Returns the slot of a command and the initial state of its reply.
+    /// Turns a routing decision into the command's slot, if it has just one, and its initial reply state.
     fn plan(self: &Rc<Self>, route: Route, request: &[u8], command: u64) -> (Option<Slot>, ReplyState) {
         let reply_state = match route {
             Route::Slot(slot) => return (Some(slot), ReplyState::Pending),
@@ -92,14 +92,14 @@ impl ClusterStream {
         (None, reply_state.unwrap_or(ReplyState::Pending))
     }
 
-    /// Stages all parts of a command.
+    /// Buffers all node requests of `command` for sending.
     pub(super) fn send_command(self: &Rc<Self>, state: &mut StreamState, command: u64) {
         for part in 0..state.queue.parts(command) {
             self.send_part(state, PartId { command, part }, None);
         }
     }
 
-    /// Stages one request. `ask_target` is the node that an `ASK` has named.
+    /// Buffers one request for sending to its node, or to `ask_target` after an `ASK` redirect.
     pub(super) fn send_part(self: &Rc<Self>, state: &mut StreamState, part_id: PartId, ask_target: Option<&Address>) {
         let Some((to, _)) = state.queue.request(part_id) else { return };
         if injected_bug("redirect-resends-next-command")
@@ -134,7 +134,8 @@ impl ClusterStream {
         }
     }
 
-    /// Applies changed routes. If a request in flight is about to be redirected, new ones are held, because they would overtake it.
+    /// Applies slot map changes. If a request in flight went to a slot's old master, pauses new commands, so that they cannot overtake its
+    /// retry.
     pub(super) fn update_routes(&self, state: &mut StreamState) {
         let version = self.cluster.routes_version();
         if state.routes.version == version {

@@ -1,4 +1,4 @@
-//! The interface of a cluster stream, through which it takes the place of a shared link.
+//! Implements `Stream` for `ClusterStream`, so that a session can use a whole cluster like one upstream connection.
 
 use std::rc::Rc;
 use std::task::Waker;
@@ -20,7 +20,6 @@ impl ClusterStream {
         state.pipelines.iter().filter_map(NodePipeline::busy_link).max_by_key(|link| link.backlog()).map(act)
     }
 
-    /// The link that carries the oldest pending reply.
     fn front_link(&self) -> Option<(Rc<Links>, Rc<Link>)> {
         let state = self.state.borrow();
         let oldest = state.pipelines.iter().filter_map(|pipeline| Some((pipeline.parts_in_flight().min()?, pipeline)));

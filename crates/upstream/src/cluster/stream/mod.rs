@@ -1,8 +1,7 @@
-//! The commands of one connection over all nodes of a cluster. Each goes out at once to the node that serves it, over shared links, and the
-//! replies are passed on in the order of the commands.
+//! Sends one client's commands to the cluster nodes that serve them, and returns the replies in command order.
 //!
-//! A command that a node redirects (`MOVED`, `ASK`), postpones (`TRYAGAIN`, `CLUSTERDOWN`) or never got is sent again, so its bytes are
-//! kept until it has a reply. New commands are then held until all replies in flight are in, so that they cannot overtake it.
+//! A command is resent if a node redirects it (`MOVED`, `ASK`), postpones it (`TRYAGAIN`, `CLUSTERDOWN`) or never got it. New commands then
+//! pause until all pending replies have arrived, so that they cannot overtake the resent command.
 
 mod dispatch;
 mod link;
@@ -41,19 +40,19 @@ pub(super) struct ClusterStream {
     key: LinkKey,
     lane: Lane,
     retry_policy: Cell<RetryPolicy>,
-    /// Set if the stream uses dedicated links.
+    /// `None` if this stream shares its upstream connections with other clients.
     dedicated: Option<DedicatedSettings>,
     state: RefCell<StreamState>,
     retry_wakeup: Notify,
 }
 
-/// Maps slots to node pipelines. Valid for one version of the cluster's routes.
+/// Caches which node pipeline serves each slot. It is rebuilt whenever a slot changes its master.
 #[derive(Default)]
 struct RouteCache {
     version: u64,
-    /// `None` while redirects overrule the map.
+    /// `None` while a `MOVED` reply has shown the slot map to be out of date.
     map: Option<Arc<SlotMap>>,
-    /// For each master in the map, the index of its pipeline once it has been used.
+    /// For each master in the slot map, an index into `StreamState::pipelines`; `None` until first use.
     pipelines: Vec<Option<usize>>,
 }
 
@@ -66,20 +65,20 @@ struct StreamState {
     pushes: RepeatedPushes,
     /// A self-reference while replies are pending, so that a redirected command still runs after its client has disconnected.
     keep_alive: Option<Rc<ClusterStream>>,
-    /// A task checks for silent nodes.
+    /// A task that checks for unresponsive nodes is running.
     is_watched: bool,
-    /// The stream waits for the flush timer.
+    /// A flush to the client is scheduled on the worker's flush timer.
     is_deferred: bool,
 }
 
 impl ClusterStream {
-    /// Creates a stream that uses shared links.
+    /// Creates a stream that shares its upstream connections with other clients.
     pub(super) fn new(cluster: Rc<Cluster>, key: LinkKey, lane: Lane, retry_policy: RetryPolicy) -> ClusterStream {
         let (dedicated, state, retry_wakeup) = Default::default();
         ClusterStream { cluster, key, lane, retry_policy: Cell::new(retry_policy), dedicated, state, retry_wakeup }
     }
 
-    /// Runs `change`, writes the commands that it staged, and passes on the replies that are due. Not for use within `Sink::deliver`.
+    /// Runs `change`, then sends the buffered commands and delivers the ready replies. Must not be called from `Sink::deliver`.
     fn update<T>(self: &Rc<Self>, change: impl FnOnce(&mut StreamState) -> T) -> T {
         let mut state = self.state.borrow_mut();
         let outcome = change(&mut state);
@@ -90,7 +89,7 @@ impl ClusterStream {
         outcome
     }
 
-    /// Delivers due replies and pushes, and schedules retries. Must follow every change of the state.
+    /// Delivers the ready replies and invalidations, and schedules retries. Call it after every change to `StreamState`.
     fn finish_update(self: &Rc<Self>, state: &mut StreamState) {
         state.queue.deliver_due();
         if let Some(dedicated) = &self.dedicated {
@@ -104,7 +103,7 @@ impl ClusterStream {
         self.schedule_retries(state);
     }
 
-    /// Flushes the sinks that got replies, now or soon.
+    /// Flushes the delivered replies to the client, either now or after a short delay that batches more replies.
     fn flush(self: &Rc<Self>) {
         if !self.state.borrow().queue.may_defer_flush() {
             self.flush_now();
@@ -117,7 +116,6 @@ impl ClusterStream {
         std::iter::from_fn(|| self.state.borrow_mut().queue.pop_sink_to_flush()).for_each(|sink| sink.flush());
     }
 
-    /// Handles a reply, or a chunk of one.
     #[inline]
     fn on_reply(self: &Rc<Self>, queue: &mut ReplyQueue, id: PartId, piece: &[u8], is_last: bool, from: &Address) {
         if !(is_last && queue.store_short(id.command, piece)) && queue.receive(id, piece, is_last, from) {
@@ -125,7 +123,6 @@ impl ClusterStream {
         }
     }
 
-    /// Handles a request that will get no reply.
     fn fail_part(self: &Rc<Self>, queue: &mut ReplyQueue, part_id: PartId, loss: ReplyLoss) {
         let must_answer = matches!(self.retry_policy.get(), RetryPolicy::Deadline(_));
         if queue.fail_part(part_id, loss, must_answer) {
@@ -149,7 +146,7 @@ impl ClusterStream {
         queue.set(command, ReplyState::Complete(merge.merge_replies(replies, resp, shared)));
     }
 
-    /// Answers `command` with the outcome of `reply`.
+    /// Awaits `reply` in a background task, and uses its output as the reply to `command`.
     fn spawn_reply_task(self: &Rc<Self>, command: u64, reply: impl Future<Output = Vec<u8>> + 'static) {
         let stream = self.clone();
         spawn_background(Box::pin(async move {
@@ -158,7 +155,7 @@ impl ClusterStream {
         }));
     }
 
-    /// Applies `command` to the links with pending replies, on their nodes. Returns whether that affected any.
+    /// Runs `CLIENT KILL` or `CLIENT UNBLOCK` against each upstream connection with pending replies. Returns whether any was affected.
     pub(super) async fn control_busy_links(&self, command: ClientControlCommand) -> bool {
         let client_id = |busy: &NodePipeline| Some((busy.node.clone(), busy.busy_link()?.upstream_id.get()));
         let busy: Vec<_> = self.state.borrow().pipelines.iter().filter_map(client_id).collect();

@@ -1,4 +1,4 @@
-//! One node's share of a stream: the link in use, the requests staged for it, and its pending replies.
+//! One client's pipeline to one cluster node: the upstream link, the unsent requests and the pending replies.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -10,14 +10,13 @@ use crate::links::pools::Pool;
 use lockgate_resp::protocol::reply::ReplyScanner;
 
 pub(super) struct DedicatedSettings {
-    /// The command that starts every link to a node.
+    /// The command to send first on each new connection to a node, such as `CLIENT TRACKING ON`.
     pub preamble: Option<Vec<u8>>,
-    /// Receives the pushes of the links, and orders them for `listener`.
+    /// Receives the nodes' push messages, and forwards them to the client's listener in a safe order relative to the replies.
     pub push_listener: Rc<dyn PushListener>,
     pub listener: Rc<dyn PushListener>,
 }
 
-/// The requests of one stream to one node.
 pub(super) struct NodePipeline {
     pub node: Rc<Node>,
     /// The requests with pending replies, in order; `None` for a reply that is discarded.
@@ -25,7 +24,7 @@ pub(super) struct NodePipeline {
     sink: Rc<dyn Sink>,
     pool: Rc<Pool>,
     link: Option<Rc<Link>>,
-    /// Requests that go to the link in one piece, and their number.
+    /// The encoded requests that wait to be written together, and how many they are.
     staged: (Vec<u8>, u32),
     pub scanner: ReplyScanner,
     /// The start of an error reply. It may be a redirect, so it is buffered until it is complete.
@@ -38,12 +37,11 @@ impl NodePipeline {
         NodePipeline { node, in_flight, sink, pool, link, staged, scanner, error }
     }
 
-    /// A node that becomes a master again starts with new pools.
+    /// Looks up the node's connection pool again, because a node that regains the master role gets new pools.
     pub(super) fn renew_pool(&mut self) {
         self.pool = self.node.links.shared.pool_like(&self.pool);
     }
 
-    /// The link, if it has pending replies.
     pub(super) fn busy_link(&self) -> Option<&Rc<Link>> {
         self.link.as_ref().filter(|_| !self.in_flight.is_empty())
     }
@@ -52,24 +50,24 @@ impl NodePipeline {
         self.in_flight.iter().flatten().copied()
     }
 
-    /// Drops a lost link, with the reply that it had begun.
+    /// Forgets a broken upstream link, and discards any partly received reply.
     pub(super) fn forget_link(&mut self) {
         (self.link, self.scanner, self.error) = Default::default();
     }
 
-    /// Closes a link that is not shared.
+    /// Closes the upstream link. Call it only if the link is dedicated to this client.
     pub(super) fn close(self) {
         if let Some(link) = self.link {
             link.detach_and_abort();
         }
     }
 
-    /// The link for the next request.
+    /// Returns the upstream link for the next request, and picks or opens one if necessary.
     pub(super) fn open(&mut self, dedicated: Option<&DedicatedSettings>) -> Result<&Rc<Link>, Rc<str>> {
         let (shared, has_pending) = (&self.node.links.shared, !self.in_flight.is_empty());
         let link = match (&self.link, dedicated) {
             (Some(link), _) if link.is_usable() && (has_pending || dedicated.is_some()) => link.clone(),
-            // A request on another link could overtake those on this one.
+            // Do not switch links while replies are pending: a request on the new link could overtake the earlier ones.
             _ if has_pending => return Err("the link to the node is being replaced".into()),
             (_, None) => shared.pick(&self.pool).map_err(|why| why.0)?,
             (_, Some(DedicatedSettings { preamble, push_listener, .. })) => {
@@ -85,7 +83,7 @@ impl NodePipeline {
         Ok(self.link.insert(link))
     }
 
-    /// Adds a request to those that [`NodePipeline::commit`] sends.
+    /// Buffers a request until [`NodePipeline::send_buffered`] is called.
     #[inline]
     pub(super) fn stage(
         &mut self,

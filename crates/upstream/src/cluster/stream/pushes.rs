@@ -1,14 +1,14 @@
-//! Invalidations that nodes push on a stream's dedicated links. A reply can wait in the queue for another node's, and an invalidation that
-//! overtook it would leave its reader with a stale value that is no longer tracked. Such an invalidation is repeated behind the reply.
+//! Resends `CLIENT TRACKING` invalidations that overtook a buffered reply. Otherwise the client would get the invalidation first and the
+//! value second, and would cache a stale value that is no longer tracked.
 
 use std::collections::VecDeque;
 
 use crate::link::PushListener;
 
-/// Maximum invalidations that wait to be repeated. Beyond that, they collapse into one for all keys.
+/// When more invalidations than this wait to be resent, a single "invalidate all keys" replaces them.
 const REPEATED_PUSHES_MAX: usize = 1024;
 
-/// Invalidations to repeat, each with the number of the command whose reply it follows. `None` invalidates all keys.
+/// Invalidations to resend, each with the sequence number of the reply that it must follow. `None` invalidates all keys.
 #[derive(Default)]
 pub(super) struct RepeatedPushes(VecDeque<(u64, Option<Vec<u8>>)>);
 
@@ -21,7 +21,7 @@ impl RepeatedPushes {
         self.0.push_back((after_command, push));
     }
 
-    /// Forwards the pushes that follow the replies to commands below `first`.
+    /// Resends the invalidations whose preceding replies are delivered. `first` is the sequence number of the oldest undelivered reply.
     pub(super) fn deliver_due(&mut self, first: u64, listener: &dyn PushListener) {
         let due = self.0.iter().take_while(|(after_command, _)| *after_command < first).count();
         self.0.drain(..due).for_each(|(_, push)| listener.on_push(push));

@@ -1,4 +1,4 @@
-//! The commands of a stream that wait for their replies. Replies arrive in any order and are delivered in command order. No I/O.
+//! Reorders replies: they arrive from the nodes in any order, and go to the client in command order. No I/O.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -14,44 +14,44 @@ use crate::cluster::slot::Slot;
 use crate::link::{ReplyLoss, Sink};
 use lockgate_config::url::Address;
 
-/// Buffered out-of-order reply bytes at which links stop reading large replies.
+/// When this many bytes of out-of-order replies are buffered, reading large replies from the nodes pauses.
 const EARLY_MAX_BYTES: usize = 4 << 20;
-/// Longest reply that is stored in its batch's buffer, in bytes. A longer one is freed as soon as it is delivered.
+/// Replies up to this size share one buffer per batch of commands. A longer reply gets its own buffer, which is freed on delivery.
 const SHORT_REPLY_MAX_BYTES: usize = 512;
 /// Largest buffer that is kept for reuse, in bytes.
 const RETAINED_BUFFER_BYTES: usize = 8 << 10;
-/// Room for this many commands is kept for reuse.
+/// An emptied queue keeps its allocation only if its capacity is at most this many commands.
 pub(super) const RETAINED_ENTRIES: usize = 128;
 
-/// Restores the order of replies. Commands are numbered from 0 over the lifetime of the stream.
+/// Restores the order of replies. Each command has a sequence number, counted from 0.
 #[derive(Default)]
 pub(super) struct ReplyQueue {
     entries: VecDeque<StreamEntry>,
-    /// The number of the first entry, whose reply is delivered next.
+    /// The sequence number of the oldest command, whose reply is delivered next.
     pub first: u64,
     batches: VecDeque<RequestBatch>,
-    /// The buffers of the last finished batch.
+    /// The request and reply buffers of the last finished batch, kept for reuse.
     spare: (Vec<u8>, Vec<u8>),
-    /// Short replies that are joined for one delivery.
+    /// Scratch buffer that joins consecutive short replies into one write.
     joined: Vec<u8>,
-    /// Bytes of long replies that wait for earlier ones.
+    /// Total size of the long replies that are buffered behind an earlier, missing reply.
     early_bytes: usize,
-    /// Links that wait for `early_bytes` to fall.
+    /// Wakers of the upstream links that stopped reading because too many out-of-order bytes are buffered.
     stalled: Vec<Waker>,
     /// Sinks that have received data since the last flush.
     sinks_to_flush: SmallVec<[Rc<dyn Sink>; 2]>,
-    /// More than the first short replies of a batch was delivered, so the flush cannot be deferred.
+    /// The flush must not be delayed, because a batch has finished or a long reply or a failure was delivered.
     must_flush: bool,
 }
 
-/// Commands that were sent in one call.
+/// Pipelined commands that were submitted together and whose replies go to the same sink.
 pub(super) struct RequestBatch {
     pub sink: Rc<dyn Sink>,
-    /// The caller prefers an early failure to a wait.
+    /// Fail these commands at once if their node is down, instead of waiting for it.
     pub fail_fast: bool,
-    /// When missing replies become errors, if ever.
+    /// Commands that are still unanswered at this time fail with an error.
     pub deadline: Option<Instant>,
-    /// One past the number of the batch's last command.
+    /// The sequence number that follows the batch's last command.
     end: u64,
     requests: Vec<u8>,
     replies: Vec<u8>,
@@ -60,13 +60,13 @@ pub(super) struct RequestBatch {
 pub(super) struct StreamEntry {
     /// The command's range in the batch's request buffer.
     pub request: Range<usize>,
-    /// `None` for the default node.
+    /// The hash slot that routes the command; `None` if it has no keys or is split.
     pub slot: Option<Slot>,
     pub reply_state: ReplyState,
 }
 
 pub(super) enum ReplyState {
-    /// Nothing has arrived.
+    /// No byte of the reply has arrived yet.
     Pending,
     /// Part of the reply has been delivered to the sink.
     Streaming,
@@ -74,9 +74,9 @@ pub(super) enum ReplyState {
     Buffering(Vec<u8>),
     /// The complete reply is at this range of the batch's reply buffer.
     Short(Range<usize>),
-    /// The complete reply, in a separate buffer.
+    /// The reply is complete, and has its own buffer.
     Complete(Vec<u8>),
-    /// A task will provide the reply.
+    /// A background task is computing the reply.
     Computing,
     /// No reply will arrive; `true` if part of it was already delivered.
     Lost(Box<ReplyLoss>, bool),
@@ -84,7 +84,7 @@ pub(super) enum ReplyState {
     Parts(Box<SplitCommand>),
 }
 
-/// The number of a command, and which part of it.
+/// Identifies one request to a node: the command's sequence number, and the request's index if the command was split.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct PartId {
     pub command: u64,
@@ -95,17 +95,17 @@ pub(super) struct PartId {
 pub(super) enum Destination {
     Slot(Slot),
     DefaultNode,
-    /// A master that imports its first slot.
+    /// A specific master that owns no slot yet, because it is still importing its first one.
     Node(Address),
 }
 
 /// A command that is sent as several requests.
 pub(super) struct SplitCommand {
     parts: Vec<CommandPart>,
-    /// Parts without a reply.
+    /// How many parts still wait for their replies.
     remaining: usize,
     merge: MergeStrategy,
-    /// Parts that were split again: the part, where its pieces start in `parts`, and how they are merged.
+    /// Parts that were split again during a slot migration: (index of the part, index of its first piece in `parts`, merge strategy).
     nested: Vec<(usize, usize, MergeStrategy)>,
 }
 
@@ -141,7 +141,7 @@ impl SplitCommand {
         self.remaining += 1;
     }
 
-    /// The replies to the original parts. `merged` joins those of a part that was split again.
+    /// Returns the merge strategy and one reply per original part. If a part was split again, `merged` combines its pieces' replies.
     pub(super) fn into_replies(
         self,
         merged: impl Fn(MergeStrategy, NodeReplies) -> Vec<u8>,
@@ -168,19 +168,19 @@ impl ReplyQueue {
         self.entries.len()
     }
 
-    /// The number that the next command gets.
+    /// The sequence number that the next pushed command gets.
     pub(super) fn end(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
 
-    /// The last command whose reply may have arrived, at least in part, and is not delivered yet.
+    /// The sequence number of the newest command that may have undelivered reply bytes in this queue.
     pub(super) fn last_arrived(&self) -> Option<u64> {
         let has_arrived =
             |entry: &StreamEntry| !matches!(entry.reply_state, ReplyState::Pending | ReplyState::Streaming);
         self.entries.iter().rposition(has_arrived).map(|at| self.first + at as u64)
     }
 
-    /// Starts a batch. Its commands are pushed, then [`ReplyQueue::end_batch`] is called.
+    /// Starts a batch of commands. The caller then pushes each command and calls [`ReplyQueue::end_batch`].
     pub(super) fn begin_batch(&mut self, bytes: &[u8], sink: Rc<dyn Sink>, fail_fast: bool, deadline: Option<Instant>) {
         let (mut requests, replies) = std::mem::take(&mut self.spare);
         requests.extend_from_slice(bytes);
@@ -193,7 +193,7 @@ impl ReplyQueue {
         self.entries.push_back(entry);
     }
 
-    /// Ends the batch whose first command has the number `start`.
+    /// Ends the current batch, or drops it if it is empty. `start` is the sequence number at which it began.
     pub(super) fn end_batch(&mut self, start: u64) {
         let end = self.end();
         match self.batches.back_mut() {
@@ -207,7 +207,7 @@ impl ReplyQueue {
         *self = ReplyQueue { first: self.end(), ..ReplyQueue::default() };
     }
 
-    /// The index of `command` in `entries`; out of range once it has been removed.
+    /// Converts a sequence number to an index into `entries`. The index is out of range if the command has left the queue.
     fn index_of(&self, command: u64) -> usize {
         usize::try_from(command.wrapping_sub(self.first)).unwrap_or(usize::MAX)
     }
@@ -221,7 +221,6 @@ impl ReplyQueue {
         if self.batches.len() == 1 { 0 } else { self.batches.partition_point(|batch| batch.end <= command) }
     }
 
-    /// The batch of a command that is in the queue.
     pub(super) fn batch(&self, command: u64) -> Option<&RequestBatch> {
         self.batches.get(self.batch_index(command))
     }
@@ -230,7 +229,7 @@ impl ReplyQueue {
         self.batches.iter().map(|batch| &batch.sink)
     }
 
-    /// How many requests make up an unsent command.
+    /// How many node requests must be sent for `command`: one, several if it is split, or none if Lockgate answers it.
     pub(super) fn parts(&mut self, command: u64) -> usize {
         match self.reply_state(command) {
             Some(ReplyState::Pending) => 1,
@@ -252,13 +251,13 @@ impl ReplyQueue {
         }
     }
 
-    /// Whether the command can be answered without this part.
+    /// Whether the client's command can be answered even if this request's node never replies, as `INFO` can.
     pub(super) fn is_optional(&self, part_id: PartId) -> bool {
         let state = self.entries.get(self.index_of(part_id.command)).map(|entry| &entry.reply_state);
         matches!(state, Some(ReplyState::Parts(split)) if split.merge.tolerates_missing_nodes())
     }
 
-    /// Sets the slot of a request to the one that a redirect has named.
+    /// Reroutes a request to the slot that a `MOVED` reply reported.
     pub(super) fn correct_slot(&mut self, part_id: PartId, slot: Slot) {
         let Some(entry) = self.entries.get_mut(self.index_of(part_id.command)) else { return };
         match &mut entry.reply_state {
@@ -267,7 +266,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Replaces a request by `pieces`, and returns their part numbers.
+    /// Replaces one request with the smaller requests `pieces`, and returns their indices within the command.
     pub(super) fn split(&mut self, part_id: PartId, pieces: SlotParts, merge: MergeStrategy) -> Range<usize> {
         let count = pieces.len();
         let Some(ReplyState::Parts(split)) = self.reply_state(part_id.command) else {
@@ -281,7 +280,6 @@ impl ReplyQueue {
         start..start + count
     }
 
-    /// Replaces the state of a reply, and returns the old one.
     pub(super) fn set(&mut self, command: u64, reply_state: ReplyState) -> Option<ReplyState> {
         let added = reply_state.early_bytes();
         let old = std::mem::replace(self.reply_state(command)?, reply_state);
@@ -289,7 +287,7 @@ impl ReplyQueue {
         Some(old)
     }
 
-    /// The usual case, without an allocation: a short reply that arrived in one piece. `false` if it needs [`ReplyQueue::receive`].
+    /// Fast path: stores a short, complete reply without allocating. If this returns `false`, call [`ReplyQueue::receive_chunk`].
     #[inline]
     pub(super) fn store_short(&mut self, command: u64, reply: &[u8]) -> bool {
         let (entry, batch) = (self.index_of(command), self.batch_index(command));
@@ -305,7 +303,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Stores or delivers a chunk of a reply. Returns `true` if that completes the parts of a split command.
+    /// Buffers or delivers a chunk of a reply. Returns `true` if a split command now has all its replies.
     pub(super) fn receive(&mut self, part_id: PartId, piece: &[u8], is_complete: bool, sender: &Address) -> bool {
         let is_front = part_id.command == self.first;
         let Some(reply_state) = self.reply_state(part_id.command) else { return false };
@@ -334,8 +332,8 @@ impl ReplyQueue {
         false
     }
 
-    /// Records that a request will get no reply. Returns `true` if that completes the parts of a split command. With `must_answer`, the
-    /// sink gets an error reply instead of a loss.
+    /// Records that a request will get no reply. Returns `true` if a split command is now ready to merge. With `must_answer`, the caller
+    /// gets a `TRYAGAIN` error instead of a lost-reply notification.
     pub(super) fn fail_part(&mut self, part_id: PartId, loss: ReplyLoss, must_answer: bool) -> bool {
         const SILENT: &[u8] = b"-TRYAGAIN a node of the cluster does not answer\r\n";
         let lost = match (self.reply_state(part_id.command), loss) {
@@ -348,7 +346,7 @@ impl ReplyQueue {
             (Some(ReplyState::Short(_) | ReplyState::Complete(_) | ReplyState::Computing), _) => return false,
             (Some(ReplyState::Lost(..)) | None, _) => return false,
             _ if must_answer => ReplyState::Complete(SILENT.to_vec()),
-            // Other parts may have run.
+            // This request was never sent, but the command's other requests may have run, so its outcome is unknown.
             (Some(ReplyState::Parts(split)), ReplyLoss::NotSent(why)) if split.parts.len() > 1 => {
                 ReplyState::Lost(ReplyLoss::Unknown(why).into(), false)
             }
@@ -368,7 +366,7 @@ impl ReplyQueue {
         true
     }
 
-    /// Delivers all replies that no earlier reply is blocking.
+    /// Delivers the replies at the front of the queue, up to the first one that has not arrived.
     pub(super) fn deliver_due(&mut self) {
         while let Some(front) = self.entries.front() {
             match front.reply_state {
@@ -391,7 +389,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Delivers the short replies at the front of the first batch in one piece.
+    /// Joins the consecutive short replies at the front of the queue, and delivers them in one write.
     fn deliver_short(&mut self) {
         let batch = &self.batches[0];
         let mut count = 0_u32;
@@ -431,7 +429,7 @@ impl ReplyQueue {
         }
     }
 
-    /// Whether the flush may wait, which is only the case for the first short replies of a batch.
+    /// Whether the flush to the client may be delayed: true while only short replies of an unfinished batch are unflushed.
     pub(super) fn may_defer_flush(&self) -> bool {
         !self.must_flush && !self.sinks_to_flush.is_empty()
     }
@@ -441,7 +439,7 @@ impl ReplyQueue {
         self.sinks_to_flush.pop()
     }
 
-    /// Whether a link may read more of a large reply. `carries_next_reply` is set if the link carries the reply that is delivered next.
+    /// Whether an upstream link may read more of a large reply. `carries_next_reply` says that the client needs this link's reply next.
     pub(super) fn has_room(&self, carries_next_reply: bool) -> bool {
         match self.batches.front() {
             Some(batch) if carries_next_reply => batch.sink.has_room(),

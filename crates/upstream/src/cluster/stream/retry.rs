@@ -1,4 +1,4 @@
-//! Requests that are sent again, and the new commands that are held behind them.
+//! Resends redirected or lost requests, and pauses new commands until the retries finish.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,14 +15,13 @@ use lockgate_resp::commands::lock_writes::is_script;
 use lockgate_resp::protocol::args::args;
 use lockgate_telemetry::panic_guard::spawn_background;
 
-/// How long a request follows redirects.
+/// A request fails if it is still being redirected after this long.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The reply if the redirects do not end.
 const REDIRECT_LOOP_ERROR: &[u8] =
     b"-CLUSTERDOWN the cluster nodes disagree on which one serves this key; try again\r\n";
 
 impl StreamState {
-    /// Whether no request is in flight whose reply is still needed.
+    /// Whether every request still in flight belongs to a command that the client already has an answer to.
     fn is_drained(&self) -> bool {
         let mut in_flight = self.pipelines.iter().flat_map(NodePipeline::parts_in_flight);
         in_flight.all(|part_id| part_id.command < self.queue.first)
@@ -96,7 +95,7 @@ impl ClusterStream {
         if is_held { self.cluster.hold_timeout() } else { Duration::ZERO }
     }
 
-    /// Starts or wakes the task that retries, if it has work.
+    /// Starts or wakes the retry task if requests wait to be resent or commands are paused.
     pub(super) fn schedule_retries(self: &Rc<Self>, state: &mut StreamState) {
         if !state.retries.is_holding() {
             return;
@@ -122,7 +121,7 @@ impl ClusterStream {
         }
     }
 
-    /// Sends the held commands once all earlier ones have replies; `false` if the task has no work left.
+    /// Sends the paused commands once all earlier commands have replies. Returns `false` when the retry task can exit.
     fn release_held(self: &Rc<Self>, state: &mut StreamState) -> bool {
         if !state.retries.due.is_empty() || !state.is_drained() {
             return true;

@@ -10,21 +10,21 @@ use lockgate_config::url::Address;
 use lockgate_core::domain::FastMap;
 use lockgate_core::testing::injected_bug;
 
-/// A failure this long after the last one starts a new series: the request was blocked on its node in between.
+/// A request's retry timeout restarts if two failures are this far apart, because the request was blocking on its node in between.
 const FAILURE_SERIES_GAP: Duration = Duration::from_secs(1);
-/// The first pause before a retry; it doubles.
+/// The initial retry backoff, which doubles with each retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// How long a command whose keys are on two nodes waits for the migration before it is split into single keys.
 const SPLIT_AFTER: Duration = Duration::from_millis(50);
 
-/// The scheduled retries of a stream, and the point from which new commands are held.
+/// The requests that wait to be resent. While any do, new commands are paused, so that they keep their order.
 #[derive(Default)]
 pub(super) struct Retries {
     pub due: BTreeMap<PartId, RetryMode>,
-    /// When each request failed first and last.
+    /// The times of each request's first and latest failure.
     failures: FastMap<PartId, (Instant, Instant)>,
-    /// Commands from this number on are not sent yet.
+    /// Commands with this sequence number or a higher one are not sent until the retries finish.
     pub held_from: Option<u64>,
     pub has_task: bool,
     backoff_count: u32,
@@ -32,13 +32,13 @@ pub(super) struct Retries {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RetryMode {
-    /// Immediately, using the current routes.
+    /// Retry at once, on the slot's current master.
     Reroute,
-    /// Immediately to this node, after `ASKING`.
+    /// Retry at once on this node, preceded by `ASKING`.
     Asking(Address),
-    /// After a pause.
+    /// Retry after a backoff.
     Later,
-    /// After a pause, and key by key if the migration takes long.
+    /// Retry after a backoff. If the slot migration takes long, split the command into one per key.
     Migrating,
 }
 

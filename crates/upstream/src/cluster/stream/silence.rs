@@ -14,11 +14,10 @@ use crate::link::ReplyLoss;
 use lockgate_resp::protocol::args::args;
 use lockgate_telemetry::panic_guard::spawn_background;
 
-/// The reason reported for a request that was abandoned on a silent node.
 pub(super) const SILENT_NODE_REASON: &str = "a node of the cluster does not answer";
 
 impl ClusterStream {
-    /// Checks for silent nodes until the stream is idle.
+    /// Starts a task that checks for unresponsive nodes for as long as replies are pending.
     pub(super) fn watch_for_silence(self: &Rc<Self>, state: &mut StreamState) {
         if std::mem::replace(&mut state.is_watched, true) {
             return;
@@ -38,8 +37,8 @@ impl ClusterStream {
         }));
     }
 
-    /// Fails or reroutes the requests that need not wait for their node. Only commands numbered below `overdue_below` have waited long
-    /// enough.
+    /// Fails or reroutes requests that are stuck on an unresponsive node or past their deadline. Skips recent commands, whose sequence
+    /// numbers are `overdue_below` or higher.
     fn abandon_silent_nodes(self: &Rc<Self>, state: &mut StreamState, overdue_below: u64) {
         let StreamState { queue, pipelines, retries, .. } = state;
         let now = Instant::now();

@@ -1,4 +1,4 @@
-//! Receives the replies and pushes of a stream's links.
+//! Receives replies and push messages from the cluster nodes on behalf of a `ClusterStream`.
 
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
@@ -12,7 +12,7 @@ use crate::link::{PushListener, ReplyLoss, Sink};
 use lockgate_core::testing::injected_bug;
 
 impl ClusterStream {
-    /// Switches to dedicated links. Each starts with the command `preamble`; `listener` gets their pushes.
+    /// Makes this stream use its own upstream connections. Each connection first sends `preamble`; push messages go to `listener`.
     pub fn with_dedicated_links(mut self, preamble: Option<Vec<u8>>, listener: Rc<dyn PushListener>) -> Rc<Self> {
         Rc::new_cyclic(|stream| {
             let push_listener = Rc::new(OrderedPushes { stream: stream.clone(), listener: listener.clone() });
@@ -28,20 +28,20 @@ impl ClusterStream {
 }
 
 impl StreamState {
-    /// Whether the pipeline at this index waits for the reply that is delivered next.
+    /// Whether the node pipeline at index `at` owes the reply that the client needs next.
     fn carries_next_reply(&self, at: usize) -> bool {
         self.pipelines[at].parts_in_flight().any(|part_id| part_id.command == self.queue.first)
     }
 }
 
-/// Receives one node's replies for a stream.
+/// Receives one node's replies and passes them to the client's `ClusterStream`.
 struct NodeSink {
     stream: Weak<ClusterStream>,
     node: Rc<Node>,
 }
 
 impl NodeSink {
-    /// Calls `act` with the stream, its state and the index of this pipeline, unless the stream has ended.
+    /// Calls `act` with the stream, the stream's state and the index of this node's pipeline. `None` if the stream is gone.
     fn with_state<T>(&self, act: impl FnOnce(&Rc<ClusterStream>, &mut StreamState, usize) -> T) -> Option<T> {
         let stream = self.stream.upgrade()?;
         let mut state = stream.state.borrow_mut();
@@ -57,7 +57,7 @@ impl Sink for NodeSink {
             while let (Some(kind), Some(&part_id)) = (bytes.first(), pipeline.in_flight.front()) {
                 let is_error =
                     if pipeline.scanner.is_at_boundary() { *kind == b'-' } else { !pipeline.error.is_empty() };
-                // The link has scanned the same bytes without an error.
+                // Cannot fail: the upstream link has already parsed these bytes.
                 let Ok((length, is_complete)) = pipeline.scanner.scan_one(bytes) else { break };
                 let piece;
                 (piece, bytes) = bytes.split_at(length);
@@ -115,7 +115,7 @@ impl Sink for NodeSink {
     }
 }
 
-/// Receives the pushes of a stream's links, and repeats those that overtake a reply.
+/// Forwards invalidations to the client. One that overtakes a buffered reply is sent again after that reply.
 struct OrderedPushes {
     stream: Weak<ClusterStream>,
     listener: Rc<dyn PushListener>,
