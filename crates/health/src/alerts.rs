@@ -2,14 +2,14 @@
 
 use super::{HealthLimits, HealthReport, HealthStatus};
 
-/// A change of health status to report.
+/// A change of health status that is reported to the alert webhook.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Alert {
     pub previous_status: HealthStatus,
     pub report: HealthReport,
 }
 
-/// The last alerted status, and for how many consecutive checks the status has differed from it.
+/// Remembers the status of the last alert, and counts the consecutive health checks that found another status.
 #[derive(Debug, Default)]
 pub struct AlertTracker {
     alerted_status: HealthStatus,
@@ -17,8 +17,7 @@ pub struct AlertTracker {
 }
 
 impl AlertTracker {
-    /// Records a health check, and returns an alert if the status has differed for enough consecutive checks. A flapping status causes
-    /// none.
+    /// Records a health check. Returns an alert once enough consecutive checks found a changed status, so flapping causes no alert.
     pub fn record_check(&mut self, report: &HealthReport, limits: &HealthLimits) -> Option<Alert> {
         let status = report.status;
         if status == self.alerted_status {
@@ -26,7 +25,7 @@ impl AlertTracker {
             return None;
         }
         let check_count = match self.pending_change {
-            // Keep counting while the status stays on the same side of the alerted one, for example from degraded to down.
+            // Keep counting while the status stays worse (or stays better) than that of the last alert, as from degraded to down.
             Some((before, count)) if (before > self.alerted_status) == (status > self.alerted_status) => count + 1,
             _ => 1,
         };

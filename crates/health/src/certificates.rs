@@ -4,18 +4,18 @@ use super::{HealthReason, HealthReport};
 use lockgate_tls::{TlsRole, ValidityPeriod};
 
 const DAY_S: i64 = 86_400;
-/// How long before expiry to warn. Matches the alert `LockgateCertificateEnds`.
+/// How long before a certificate expires the health report warns, in seconds. Matches the alert `LockgateCertificateEnds`.
 const EXPIRY_WARNING_S: i64 = 14 * DAY_S;
-/// The penalty for failing handshakes. Open connections and the plain listener still work, so the status is not `down`.
+/// Points off the health score if TLS handshakes fail. Open connections and the plain listener still work, so the status is not `down`.
 const HANDSHAKE_FAILURE_PENALTY: u8 = 50;
-/// The penalty for an outdated file that Lockgate continues to use.
+/// Points off the health score for a CA certificate or revocation list that is outside its validity period but still in use.
 const OUTDATED_PENALTY: u8 = 25;
-/// The penalty for an approaching expiry, which leaves the status `ok`.
+/// Points off the health score for a certificate that expires soon. The status stays `ok`.
 const EXPIRES_SOON_PENALTY: u8 = 10;
 
 impl HealthReport {
-    /// Adds a reason for each of `periods` that needs attention at `now_s` (Unix time). Only the worst one costs points, because one
-    /// expired intermediate is often in several files.
+    /// Adds a reason for each certificate that is invalid or about to expire at `now_s` (Unix time). Only the worst certificate lowers the
+    /// score, because one expired intermediate is often in several files.
     pub fn with_certificates(self, periods: &[ValidityPeriod], now_s: i64) -> HealthReport {
         let mut added: Vec<_> = periods.iter().filter_map(|period| reason(period, now_s)).collect();
         added.sort_by_key(|reason| std::cmp::Reverse(reason.penalty));
@@ -43,7 +43,7 @@ fn reason(period: &ValidityPeriod, now_s: i64) -> Option<HealthReason> {
         let problem = format!("is not yet valid, for another {wait}: {effect}; check the clock, or replace the file");
         ("certificate_not_yet_valid", penalty, problem)
     } else if not_after - now_s < EXPIRY_WARNING_S && *role != TlsRole::RevocationList {
-        // Revocation lists are left out: they are normally issued for a few days.
+        // Revocation lists get no early warning, because they are normally valid for only a few days.
         let problem = format!("expires in {}; replace the file", format_duration(not_after - now_s));
         ("certificate_expiring", EXPIRES_SOON_PENALTY, problem)
     } else {

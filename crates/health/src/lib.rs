@@ -34,15 +34,14 @@ use lockgate_resp::protocol::frame::Value;
 use lockgate_tls::{TlsConfigs, ValidityPeriod};
 use lockgate_upstream::servers::{ServerStatus, Servers};
 
-/// How many round-trip times are recorded. The score uses their median.
+/// How many recent round-trip times are kept. The health score uses their median.
 const MAX_ROUND_TRIPS: usize = 3;
-/// How many connection failures are recorded.
 const MAX_FAILURES: usize = 100;
-/// `INFO` is polled for this long after a client last requested health details, in ms.
+/// The upstream's `INFO` is polled until no client has asked for a health report for this long.
 const DEMAND_WINDOW_MS: u64 = 60_000;
 /// How long a health request waits for a fresh `INFO` reply.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a denied command is not sent again, in ms. Each denial adds an entry to the upstream's ACL LOG.
+/// After the upstream's ACL denies a health command, that command pauses for this long, because each denial adds to the ACL LOG.
 const DENIED_BACKOFF_MS: u64 = 600_000;
 
 /// The health record of one upstream, shared by all threads.
@@ -51,7 +50,7 @@ pub struct Health {
     limits: HealthLimits,
     measurements: Mutex<UpstreamMeasurements>,
     poll_state: Mutex<PollState>,
-    /// This and the next two fields are set once, at startup.
+    /// The number of dedicated upstream connections in use, and their limit. Set once at startup, like `servers` and `tls_configs`.
     pool: OnceLock<(Arc<AtomicUsize>, usize)>,
     servers: OnceLock<Servers>,
     tls: OnceLock<TlsConfigs>,
@@ -59,12 +58,12 @@ pub struct Health {
     details_received: Notify,
 }
 
-/// Tracks the demand for health details, and when the upstream was last polled for them.
+/// The timestamps that decide when the upstream is next polled with `INFO` and `SLOWLOG`.
 #[derive(Default)]
 struct PollState {
-    /// When a client last requested details.
+    /// When a client last asked for a health report that needs `INFO`.
     requested_at: Option<MonotonicTime>,
-    /// Details are polled even if no client requests them.
+    /// Whether `INFO` is polled even while no client asks for a health report.
     always_poll: bool,
     polled_at: Option<MonotonicTime>,
     info_denied_at: Option<MonotonicTime>,
@@ -75,7 +74,7 @@ struct PollState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HealthQueries {
     pub info: bool,
-    /// `SLOWLOG GET 1`
+    /// Whether to send `SLOWLOG GET 1`.
     pub slow_log: bool,
 }
 
@@ -88,7 +87,7 @@ impl Health {
         &self.limits
     }
 
-    /// Sets the counter of dedicated links in use, and their limit.
+    /// Sets the counter of dedicated upstream connections in use, and their limit.
     pub fn set_pool(&self, used: Arc<AtomicUsize>, max: usize) {
         let _ = self.pool.set((used, max));
     }
@@ -108,12 +107,12 @@ impl Health {
         self.tls.get().map(TlsConfigs::periods).unwrap_or_default()
     }
 
-    /// The upstream's servers, in the order of their addresses.
+    /// The status of each upstream server, sorted by address.
     pub fn servers(&self) -> Vec<ServerStatus> {
         self.servers.get().map(Servers::statuses).unwrap_or_default()
     }
 
-    /// Records that the watch link or probe is connected.
+    /// Records that the connection that monitors this upstream is established.
     pub fn mark_connected(&self) {
         let mut measurements = self.measurements.lock();
         (measurements.unavailable_reason, measurements.was_connected, measurements.probe_sent_at) = (None, true, None);
@@ -123,7 +122,7 @@ impl Health {
         self.measurements.lock().unusable_reason = reason;
     }
 
-    /// Records that the connection was lost or could not be established.
+    /// Records that the monitoring connection to the upstream was lost or could not be established.
     pub fn record_failure(&self, reason: &str, now: MonotonicTime) {
         let mut measurements = self.measurements.lock();
         (measurements.unavailable_reason, measurements.probe_sent_at) = (Some(reason.to_owned()), None);
@@ -185,18 +184,19 @@ impl Health {
         measurements.last_slow_log_id = Some(newest);
     }
 
-    /// Keeps polling for details even if no client requests them.
+    /// Keeps polling `INFO` even while no client asks for a health report.
     pub fn enable_constant_polling(&self) {
         self.poll_state.lock().always_poll = true;
     }
 
-    /// Records a request for details, which starts polling and keeps it going for later requests.
+    /// Records that a client wants the upstream's `INFO` figures. Polling starts, and continues for a while to serve later requests.
     pub fn request_details(&self, now: MonotonicTime) {
         self.poll_state.lock().requested_at = Some(now);
         self.details_requested.notify_one();
     }
 
-    /// Requests details, and waits up to half a second for them unless they are fresh or unobtainable.
+    /// Requests an `INFO` poll and waits up to 500 ms for the reply. Does not wait if the last reply is recent, the upstream is unreachable
+    /// or `INFO` is denied.
     pub async fn refresh_details(&self, now: MonotonicTime) {
         let details_received = self.details_received.notified();
         self.request_details(now);
@@ -205,12 +205,12 @@ impl Health {
             && self.measurements.lock().unavailable_reason.is_none()
             && self.poll_state.lock().info_denied_at.is_none()
         {
-            // On a timeout, the report uses the details that are already known.
+            // On a timeout, the health report uses the previous `INFO` reply.
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, details_received).await;
         }
     }
 
-    /// Resolves when details are requested, so that a poll may be due.
+    /// Resolves when a client asks for `INFO` figures, which may make a poll due.
     pub async fn details_requested(&self) {
         self.details_requested.notified().await;
     }
@@ -219,7 +219,7 @@ impl Health {
         compute_report(&self.measurements.lock(), incompatibility.as_deref(), self.pool(), &self.limits, now)
     }
 
-    /// The use of dedicated upstream connections.
+    /// How many dedicated upstream connections are in use, and their limit.
     pub fn pool(&self) -> PoolUsage {
         let Some((used, max)) = self.pool.get() else { return PoolUsage::default() };
         PoolUsage { used: used.load(Ordering::Relaxed) as u64, max: *max as u64 }

@@ -9,23 +9,24 @@ use super::score::{DOWN_PENALTY, pool_reason};
 use super::votes::{VoteChecks, VoteProblem};
 use super::{Health, HealthReason, HealthReport, HealthStatus, PoolUsage};
 
-/// The penalty for losing masters while locks are still granted. It always makes the upstream degraded.
+/// Points off the health score if a master is down while the others still grant locks. Always makes the status `degraded`.
 const MASTER_DOWN_PENALTY: u8 = 30;
-/// The penalty for a restart guard while the other masters can grant locks. The guard ends by itself, so the status stays `ok`.
+/// Points off the health score while a restarted master may not vote but the others grant locks. This is temporary, so the status stays
+/// `ok`.
 const RESTART_GUARD_PENALTY: u8 = 15;
-/// The penalty for cluster slots without a master.
+/// Points off the health score if some cluster slots have no master.
 const UNSERVED_SLOTS_PENALTY: u8 = 40;
 
-/// How the masters share the locks.
+/// How locks are spread over an upstream with several masters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockDistribution {
     /// Every lock needs a majority of the masters.
     Quorum,
-    /// Every lock is on one master.
+    /// Each lock is stored on the one master that serves its slot.
     Cluster { serves_all_slots: bool },
 }
 
-/// The masters at one point in time.
+/// The upstream's current masters, with the health record of each.
 pub struct MasterList {
     pub distribution: LockDistribution,
     /// Each master's address and health record, sorted by address.
@@ -40,12 +41,12 @@ pub struct ProbedMasters {
 }
 
 impl ProbedMasters {
-    /// The current list; `None` if the upstream has a single master.
+    /// The masters and their health records; `None` if the upstream has a single master.
     pub fn get(&self) -> Option<Arc<MasterList>> {
         self.list.lock().clone()
     }
 
-    /// Which masters of a quorum can vote for a new holder.
+    /// The check that finds which masters of a quorum cannot vote to grant a lock.
     pub fn votes(&self) -> &VoteChecks {
         &self.votes
     }
@@ -110,7 +111,8 @@ fn vote_reason(problem: &VoteProblem) -> HealthReason {
     }
 }
 
-/// `excluded` has the cause for each master whose vote does not count, and the ms left if that is its restart guard.
+/// Returns a reason if too few masters can vote. `excluded` lists each master that cannot: the cause, and for a restarted master the ms
+/// until it may vote again.
 fn missing_majority(excluded: &[(String, Option<u64>)], all: usize) -> Option<HealthReason> {
     let (available, needed) = (all - excluded.len(), all / 2 + 1);
     let missing = needed.checked_sub(available).filter(|missing| *missing > 0)?;

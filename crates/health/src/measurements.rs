@@ -8,9 +8,9 @@ use lockgate_core::domain::MonotonicTime;
 /// The thresholds for lowering the health score and for sending alerts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthLimits {
-    /// How often `INFO` is polled while health details are in demand, in ms.
+    /// How often `INFO` is polled while clients ask for health reports, in ms.
     pub check_interval_ms: u64,
-    /// A longer round trip lowers the score, in ms.
+    /// A round trip that takes longer than this lowers the health score.
     pub timeout_threshold_ms: u64,
     /// Memory use of at least this percentage of `maxmemory` lowers the score.
     pub memory_threshold: u8,
@@ -38,30 +38,29 @@ impl Default for HealthLimits {
 /// The measurements of one upstream server from which its score is computed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UpstreamMeasurements {
-    /// Why the server is unreachable; `None` while the watch link is connected.
+    /// Why the server is unreachable; `None` while the monitoring connection is up.
     pub unavailable_reason: Option<String>,
-    /// Why the server cannot grant locks although it replies, as found by its probe.
+    /// Why a reachable server cannot grant locks, for example because it is a replica.
     pub unusable_reason: Option<&'static str>,
     pub was_connected: bool,
     /// The latest round-trip times in µs, oldest first.
     pub round_trips_us: VecDeque<u64>,
     /// When the oldest unanswered probe was sent.
     pub probe_sent_at: Option<MonotonicTime>,
-    /// The times at which links or connection attempts failed.
+    /// When upstream connections were lost or could not be established.
     pub failures: VecDeque<MonotonicTime>,
     /// The latest `INFO` reply and when it arrived.
     pub details: Option<(MonotonicTime, ServerInfo)>,
     pub max_replicas_seen: u64,
-    /// The ID of the newest slow log entry.
     pub last_slow_log_id: Option<i64>,
     /// The number of slow commands between the last two checks.
     pub slow_commands: Option<u64>,
 }
 
-/// The number of dedicated links in use, and their limit.
+/// The number of dedicated upstream connections in use, and their limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PoolUsage {
     pub used: u64,
-    /// The limit; 0 if unknown.
+    /// The maximum number of dedicated connections; 0 if unknown.
     pub max: u64,
 }

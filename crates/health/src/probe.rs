@@ -1,4 +1,5 @@
-//! Probes each master of a cluster or a quorum over a dedicated connection. A single master needs no probe: the watch link covers it.
+//! Probes each master of a cluster or a quorum over a dedicated connection. A single master needs no probe, because the node's monitoring
+//! connection already measures it.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -28,20 +29,19 @@ use lockgate_upstream::topology::Topology;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The shortest time between two probes, however often health is requested.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest pause before a reconnect.
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// What the probes of all masters share.
+/// Runs one health probe per master, and holds the settings that the probes share.
 pub struct Prober {
     pub limits: HealthLimits,
     pub settings: LinkSettings,
-    /// The circuit breakers, which the probes feed.
+    /// The upstream servers. Each probe reports its successes and failures to its server's circuit breaker.
     pub servers: Servers,
-    /// The clock that reports use.
+    /// Returns the current time on the same clock that health reports use.
     pub now: Box<dyn Fn() -> MonotonicTime>,
 }
 
-/// The record of each master and the task that fills it. Dropping the `JoinSet` stops the task.
+/// Each master's health record and probe task, by address. Dropping the `JoinSet` stops the task.
 type RunningProbes = HashMap<Address, (Arc<Health>, JoinSet<()>)>;
 
 impl Prober {
@@ -67,7 +67,7 @@ impl Prober {
         std::future::pending().await
     }
 
-    /// Starts probes for new masters and stops those of former ones.
+    /// Starts a probe for each new master, and stops the probes of servers that are no longer masters.
     fn sync_probes(
         self: &Rc<Self>,
         running: &mut RunningProbes,
@@ -127,7 +127,7 @@ impl MasterProbe {
             let mut problem = role_problem(&self.round_trip(&mut link).await?);
             if reads_cluster_state {
                 let state = self.call(&mut link, &[b"CLUSTER", b"INFO"]).await?;
-                // Every denial adds to the server's ACL LOG.
+                // Stop sending `CLUSTER INFO` once it is denied, because every denial adds to the server's ACL LOG.
                 reads_cluster_state = !state.starts_with(b"-NOPERM");
                 problem = problem.or_else(|| cluster_problem(&state));
             }
@@ -139,13 +139,14 @@ impl MasterProbe {
                 biased;
                 () = sleep(self.interval().saturating_sub(MIN_PROBE_INTERVAL)) => {}
                 () = self.health.details_requested() => {}
-                // Detects a closed connection at once.
+                // Reading while idle detects a closed connection at once.
                 received = link.recv() => drop(received?),
             }
         }
     }
 
-    /// Lets a quorum's restart guard count from now, even if no lock is requested for a long time.
+    /// Records the master's run ID. A quorum ignores a restarted master's votes for a period that starts when its run ID is first seen, so
+    /// reading the ID here starts that period even if no lock is requested.
     async fn record_run_id(&self, link: &mut WatchLink<()>) -> Result<(), String> {
         let info = self.call(link, &[b"INFO", b"server"]).await?;
         if let Some(run_id) = info.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"run_id:")) {

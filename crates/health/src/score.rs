@@ -31,11 +31,11 @@ impl HealthStatus {
 /// One problem that lowers the health score.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthReason {
-    /// A machine-readable identifier.
+    /// A machine-readable name of the problem, such as `memory`.
     pub code: &'static str,
     /// The points subtracted from the score.
     pub penalty: u8,
-    /// What is wrong and what to check.
+    /// Tells the operator what is wrong and what to check.
     pub message: String,
 }
 
@@ -43,12 +43,12 @@ pub struct HealthReason {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HealthReport {
     pub status: HealthStatus,
-    /// From 0 to 100.
+    /// From 0 (down) to 100 (no problems).
     pub score: u8,
-    /// Sorted by penalty, highest first.
+    /// The problems that lower the score, highest penalty first.
     pub reasons: Vec<HealthReason>,
     pub round_trip_ms: Option<f64>,
-    /// The age in ms and the content of the latest `INFO` reply.
+    /// The latest `INFO` reply: its age in ms, and its parsed fields.
     pub details: Option<(u64, ServerInfo)>,
     pub max_replicas_seen: u64,
     /// The number of slow commands between the last two checks.
@@ -58,7 +58,7 @@ pub struct HealthReport {
 }
 
 impl HealthReport {
-    /// Replaces the reasons, and sets the score and status that they add up to.
+    /// Replaces the reasons, and recomputes the score and status from their penalties.
     pub(super) fn with_reasons(self, mut reasons: Vec<HealthReason>) -> HealthReport {
         reasons.sort_by_key(|reason| std::cmp::Reverse(reason.penalty));
         let score = reasons.iter().fold(100u8, |score, reason| score.saturating_sub(reason.penalty));
@@ -70,7 +70,7 @@ impl HealthReport {
         HealthReport { status, score, reasons, ..self }
     }
 
-    /// The report for the server at `address`: its own if there are several masters, otherwise this one.
+    /// Returns the report of the master at `address`. An upstream with a single master has only one report, so `self` is returned.
     pub fn for_server(&self, address: &str) -> Option<&HealthReport> {
         if self.masters.is_empty() {
             return Some(self);
@@ -79,9 +79,9 @@ impl HealthReport {
     }
 }
 
-/// The penalty for a problem that stops all grants.
+/// Points off the health score for a problem that prevents granting any lock.
 pub(super) const DOWN_PENALTY: u8 = 100;
-/// A lower score makes the status `degraded`.
+/// A health score below this value makes the status `degraded`.
 const MIN_OK_SCORE: u8 = 80;
 
 /// Scores the measurements. `incompatibility` is the reason why the upstream cannot be used for locks, if there is one.

@@ -6,7 +6,7 @@ const LAG_MAX_S: u64 = 10;
 /// The `INFO` fields that affect the health score.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServerInfo {
-    /// The server's product name and version.
+    /// For example `Valkey 9.1.0`.
     pub server: String,
     pub memory_used_bytes: u64,
     /// `maxmemory` in bytes; 0 means no limit.
@@ -17,11 +17,10 @@ pub struct ServerInfo {
     pub replicas: u64,
     /// Connected replicas that are lagging or still synchronizing.
     pub(crate) replicas_behind: u64,
-    /// The server is still loading its data.
     pub(crate) loading: bool,
     /// The last snapshot succeeded, or none was attempted.
     pub snapshot_ok: bool,
-    /// Changes since the last snapshot.
+    /// The number of writes since the last RDB snapshot.
     pub unsaved_changes: u64,
     pub(crate) aof_enabled: bool,
     /// The last write to the append-only file succeeded.
@@ -84,7 +83,8 @@ impl ServerInfo {
     }
 }
 
-/// The server lists `redis-cli --rdb` as a replica with port 0. Counting it would report a lost replica after every backup.
+/// Whether an `INFO` line describes `redis-cli --rdb`, which the server lists as a replica with port 0. Counting that client would report a
+/// lost replica after every backup.
 fn is_backup(name: &str, value: &str) -> bool {
     name.starts_with("slave") && value.split(',').any(|field| field == "port=0")
 }

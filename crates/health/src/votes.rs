@@ -1,4 +1,4 @@
-//! The latest check of which masters of a quorum can vote for a new holder. A check runs only when health is requested.
+//! Keeps the latest check of which quorum masters can vote to grant a lock. A check runs only when a client asks for a health report.
 
 use std::time::Duration;
 
@@ -7,24 +7,25 @@ use tokio::sync::Notify;
 
 use lockgate_core::domain::MonotonicTime;
 
-/// A check that started this recently is fresh, in ms.
+/// A health report reuses the last check of the masters' votes if that check started at most this long ago.
 const FRESH_MS: u64 = 200;
-/// How long a health request waits for a fresh check.
+/// How long a health request waits for a new check of which masters can vote.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Why a reachable master's vote does not count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VoteProblem {
-    /// The restart guard excludes the master for `left_ms`. With `is_new`, its vote has never counted, so the quorum may be new.
+    /// The master has restarted, so its vote is ignored for another `left_ms`. `is_new` means that its vote has never counted, as in a
+    /// newly set up quorum.
     Guarded { left_ms: u64, is_new: bool },
     /// The master refuses lock scripts with this error.
     Refusing(String),
 }
 
-/// The masters with a problem, by address.
+/// The address of each master that cannot vote, and the reason.
 pub type VoteProblems = Vec<(String, VoteProblem)>;
 
-/// Shared between the task that runs the check and the tasks that report health.
+/// Passes requests and results between the tasks that report health and the task that checks which masters can vote.
 #[derive(Default)]
 pub struct VoteChecks {
     latest: Mutex<Option<(MonotonicTime, VoteProblems)>>,
@@ -33,7 +34,7 @@ pub struct VoteChecks {
 }
 
 impl VoteChecks {
-    /// Resolves when a check is wanted.
+    /// Resolves when a health report needs a new check of the masters.
     pub async fn requested(&self) {
         self.requests.notified().await;
     }
@@ -44,16 +45,16 @@ impl VoteChecks {
         self.results.notify_waiters();
     }
 
-    /// Requests a check unless the latest is fresh, and waits briefly for it.
+    /// Requests a new check of the masters unless the last one is recent, and waits briefly for the result.
     pub async fn refresh(&self, now: MonotonicTime) {
         let result = self.results.notified();
         if self.request_if_older(FRESH_MS, now) {
-            // A late result serves the next request.
+            // If the check times out, the next health request uses its result.
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, result).await;
         }
     }
 
-    /// Requests a check if the latest is older than `age_ms`, and returns whether it did.
+    /// Requests a new check of the masters if the last one is older than `age_ms`. Returns whether a check was requested.
     pub fn request_if_older(&self, age_ms: u64, now: MonotonicTime) -> bool {
         let is_old = self.latest.lock().as_ref().is_none_or(|(at, _)| now.since_us(*at) / 1000 >= age_ms);
         if is_old {
@@ -62,7 +63,7 @@ impl VoteChecks {
         is_old
     }
 
-    /// The latest problems, with the guards counted down to `now`.
+    /// The problems that the last check found. A restarted master's remaining exclusion time is updated to `now`.
     pub fn problems(&self, now: MonotonicTime) -> VoteProblems {
         let Some((at, mut problems)) = self.latest.lock().clone() else { return Vec::new() };
         problems.retain_mut(|(_, problem)| match problem {

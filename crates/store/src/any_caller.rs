@@ -1,5 +1,5 @@
-//! A caller without a type parameter. Generic async code is compiled again in every crate that uses it, so the quorum and `SCAN` are
-//! written against this one type, and return boxed futures.
+//! A type-erased [`Caller`]. Generic async code is compiled again in every crate that uses it. To avoid that, the quorum and `SCAN` code
+//! use this one type and return boxed futures.
 
 use std::rc::Rc;
 
@@ -15,7 +15,7 @@ pub type RawReply = Result<Vec<u8>, CallError>;
 
 type Binding = LocalBoxFuture<'static, Result<(AnyCaller, ServerRun), BindError>>;
 
-/// Forwards what plain commands and [`Script::run`](crate::script::Script::run) need. It cannot identify a master or wait for replicas.
+/// A [`Caller`] behind a trait object. It can send commands and run scripts, but cannot identify a master or wait for replicas.
 #[derive(Clone)]
 pub struct AnyCaller(Rc<dyn DynCaller>);
 
@@ -25,7 +25,7 @@ impl AnyCaller {
     }
 }
 
-/// The forwarded methods of [`Caller`], in a form that allows a trait object.
+/// The object-safe subset of [`Caller`].
 trait DynCaller {
     fn call(&self, request: Vec<u8>) -> LocalBoxFuture<'static, RawReply>;
     fn bind_to_run(&self) -> Binding;

@@ -1,4 +1,4 @@
-//! Names of the companion keys that Lockgate stores next to locks. They all start with `lockgate:`.
+//! Names of the bookkeeping keys that Lockgate stores next to locks, such as fence counters and wait queues. All start with `lockgate:`.
 
 use std::borrow::Cow;
 
@@ -12,19 +12,19 @@ pub(crate) const RESERVED_PREFIX: &[u8] = b"lockgate:";
 /// The key of the fence counter outside a cluster.
 pub const FENCE_COUNTER_KEY: &[u8] = b"lockgate:fence";
 
-/// The prefix of the keys that hold waiter registrations.
+/// The prefix of wait queue keys, in which nodes register their waiters.
 pub(crate) const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
 
-/// The key of the leader lease, in the database of the upstream URL.
+/// The key of the lease that makes one Lockgate node the leader. It is in the database that the upstream URL selects.
 pub const LEADER_KEY: &[u8] = b"lockgate:leader";
 
-/// The naming scheme for companion keys.
+/// How the keys of fence counters and wait queues are named.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum KeyLayout {
     /// Outside a cluster: one fence counter serves all locks of a database.
     #[default]
     Plain,
-    /// In a cluster: a hash tag puts each companion key in its lock's slot, even if the lock's name contains braces.
+    /// In a cluster: a hash tag puts the counter and the queue in their lock's slot, even if the lock's name contains braces.
     BySlot,
 }
 
@@ -40,7 +40,8 @@ impl KeyLayout {
         }
     }
 
-    /// Returns the name of the hash in which each node registers its best waiter for `key`. The hash exists only while there are waiters.
+    /// Returns the name of the Redis hash in which each node registers its next waiter for `key`. The hash exists only while there are
+    /// waiters.
     pub fn queue_key(self, key: &LockKey) -> Vec<u8> {
         match self {
             KeyLayout::Plain => queue_key(key),
@@ -65,8 +66,8 @@ impl KeyLayout {
     }
 }
 
-/// The number of fence counters on each master of a quorum. Calls on different keys reach the masters in different orders, and a fence that
-/// arrives after a higher one on the same counter costs a second round trip. More counters make that rarer.
+/// The number of fence counters on each quorum master. Requests for different keys can arrive out of fence order, and a fence that is lower
+/// than its counter costs a second round trip. Spreading keys over more counters makes that rarer.
 const QUORUM_COUNTERS: u32 = 16;
 
 /// Returns a key in the slot of `key` that is never created, for writes that must have no effect.
@@ -74,7 +75,8 @@ pub(crate) fn absent_key(key: &[u8]) -> Vec<u8> {
     [b"lockgate:absent:{", Slot::for_key(key).tag().as_bytes(), b"}"].concat()
 }
 
-/// Returns the key with which a quorum master marks that the fence in `key` did not exceed its counter. The marker ends with the lock.
+/// Returns the name of a marker key. A quorum master sets the marker if the lock's fence was not above the master's fence counter. The
+/// marker lives as long as the lock.
 pub(crate) fn low_fence_key(key: &LockKey) -> Vec<u8> {
     [b"lockgate:low:", &key.name[..]].concat()
 }
@@ -85,7 +87,7 @@ pub fn quorum_counter_key(key: &LockKey) -> Vec<u8> {
     [FENCE_COUNTER_KEY, b":", itoa::Buffer::new().format((hash >> 16) % QUORUM_COUNTERS).as_bytes()].concat()
 }
 
-/// The key in which a quorum master records its run ID and restart guard, in each database with locks.
+/// The key in which a quorum master stores its run ID and how long its votes are ignored after a restart. Each database with locks has one.
 pub const RUN_RECORD_KEY: &[u8] = b"lockgate:life";
 
 /// Shorthand for [`KeyLayout::queue_key`] outside a cluster.

@@ -1,4 +1,4 @@
-//! Why a lock transition failed. An error line of the upstream is classified once, here.
+//! The errors of lock operations, and the classification of the upstream's error replies.
 
 use futures_util::future::LocalBoxFuture;
 
@@ -9,7 +9,7 @@ use lockgate_upstream::connect::is_max_clients_error;
 
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
-/// The result of an async function that is compiled once, in this crate. An unboxed future is compiled in each crate that awaits it.
+/// A boxed future, so that the async function is compiled once, in this crate, and not again in each crate that awaits it.
 pub(crate) type BoxedResult<'a, T> = LocalBoxFuture<'a, Result<T>>;
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -28,7 +28,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// The kind of the error reply, if there was one.
+    /// The kind of the upstream's error reply; `None` if this error is not an error reply.
     pub(crate) fn kind(&self) -> Option<ErrorKind> {
         if let StoreError::Refused(refusal) = self { Some(refusal.kind) } else { None }
     }
@@ -42,7 +42,7 @@ impl StoreError {
         self.kind() == Some(ErrorKind::WrongType)
     }
 
-    /// See [`ErrorKind::is_denied`].
+    /// Whether the upstream's ACL denied the command or script, or the command is disabled.
     pub fn is_denied(&self) -> bool {
         self.kind().is_some_and(ErrorKind::is_denied)
     }
@@ -52,7 +52,7 @@ impl StoreError {
         matches!(self, StoreError::Call(CallError::Lost(_)))
     }
 
-    /// Creates the error for an error line without the leading `-`.
+    /// Wraps the text of an error reply, given without the leading `-`.
     pub(crate) fn refused(line: impl Into<String>) -> StoreError {
         StoreError::Refused(Refusal::new(line))
     }
@@ -66,7 +66,7 @@ pub(crate) fn unexpected_reply() -> StoreError {
     StoreError::refused("ERR unexpected reply to a lock script; is the upstream a Redis or Valkey?")
 }
 
-/// An error reply. It displays as its line, without the leading `-`.
+/// An error reply from the upstream. `Display` prints its text without the leading `-`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{line}")]
 pub struct Refusal {
@@ -89,16 +89,16 @@ impl Refusal {
     }
 }
 
-/// What an error line of the upstream means.
+/// The category of an error reply from the upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The key is not a string.
     WrongType,
-    /// `NOAUTH`.
+    /// The upstream replied `NOAUTH`.
     Unauthenticated,
-    /// `NOPERM` for a key.
+    /// The upstream replied `NOPERM`, because the user may not access a key.
     KeyDenied,
-    /// Any other `NOPERM`.
+    /// The upstream replied `NOPERM` for a reason other than a key.
     CommandDenied,
     /// The user may run the script, but not a command in it.
     DeniedInScript,

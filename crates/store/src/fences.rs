@@ -10,38 +10,37 @@ use lockgate_core::locks::HandOverTask;
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, MAX_FENCE};
 
-/// Largest lead of a fence over the clock that is attributed to clock skew, in µs.
+/// A fence that is ahead of the clock by up to this many µs is explained by clock skew, not by a failover.
 const MAX_CLOCK_SKEW_US: u64 = 60_000_000;
 
-/// The lowest possible fence (September 2001 in Unix µs). A lower counter must have been flushed.
+/// The lowest possible fence (September 2001 in Unix µs). A fence counter below this value must have been flushed.
 const MIN_FENCE: u64 = 1_000_000_000_000_000;
 
-/// A fence further ahead of the clock than this cannot have been issued; see `lua/lib/fence.lua`.
+/// No valid fence is this far ahead of the clock, so such a fence is ignored; see `lua/lib/fence.lua`.
 const MAX_FENCE_LEAD_US: u64 = 1 << 52;
 
 /// How far fences jump when a master with another replication ID takes over. Covers an hour of clock skew.
 const FAILOVER_FENCE_JUMP_US: u64 = 1 << 32;
 
-/// What one node knows about fences. It gives scripts their floor, and issues the fences of a quorum itself.
+/// Tracks the fences that this node has seen. It tells lock scripts the lowest fence that they may issue, and issues fences for a quorum.
 pub struct FenceAllocator {
     clock: WallClock,
-    /// The last measured lead of the upstream's clock over this node's. Basing fences on the upstream's clock alone keeps them increasing
-    /// even if the counter is flushed right after this node raised it.
+    /// How far the upstream's clock is ahead of this node's, as last measured. Fences follow only the upstream's clock, so they keep
+    /// increasing even if the fence counter is flushed right after this node raised it.
     clock_ahead_us: AtomicI64,
     /// The lowest fence that may be issued.
     floor: AtomicU64,
-    /// The highest fence that this node has seen.
     max_fence: AtomicU64,
     /// The replication ID of the most recently seen master.
     replication_id: Mutex<Option<Vec<u8>>>,
     /// How far failovers have moved fences ahead of the upstream's clock.
     ahead_us: AtomicU64,
-    /// Holds with a lower fence predate the last failover, which may have restored them after they ended. 0 if there was no failover.
+    /// The fence floor at the last failover, or 0. A lock with a lower fence may have been released and then restored by the failover.
     failover_floor: AtomicU64,
 }
 
 impl FenceAllocator {
-    /// If the counter was flushed while no node was running, fences resume at the upstream's time.
+    /// Creates an allocator that has seen no fence. If the fence counter was flushed meanwhile, fences resume at the upstream's time.
     pub fn new(clock: WallClock) -> Self {
         FenceAllocator {
             clock,
@@ -54,8 +53,8 @@ impl FenceAllocator {
         }
     }
 
-    /// Records a connection to a master that may have lost counter updates, and raises the floor above every fence that this node has seen.
-    /// With `is_failover` (the replication ID changed), it also jumps above the fences that other nodes may have seen.
+    /// Raises the fence floor above every fence that this node has seen, because a newly connected master may have lost counter updates.
+    /// With `is_failover` (the replication ID changed), the floor also jumps above the fences that other nodes may have seen.
     pub fn observe_master(&self, time_us: u64, is_failover: bool) {
         let gap = if is_failover { FAILOVER_FENCE_JUMP_US } else { 0 };
         let ahead_us = self.ahead_us.fetch_add(gap, Ordering::Relaxed) + gap;
@@ -89,7 +88,7 @@ impl FenceAllocator {
         if let Some(id) = id {
             *known = Some(id.to_vec());
         }
-        // The mutex is still held, so two links that reconnect at the same time count as one failover.
+        // The mutex is still held, so two connections that reconnect at the same time count as one failover.
         self.observe_master(time_us, is_failover);
     }
 
@@ -99,7 +98,7 @@ impl FenceAllocator {
         id.is_none() || known.as_deref() == id
     }
 
-    /// How far this node's fences are ahead of the upstream's clock.
+    /// The offset that this node adds to the upstream's time to form a fence. It grows with every failover.
     #[inline]
     pub fn ahead_us(&self) -> u64 {
         self.ahead_us.load(Ordering::Relaxed)
@@ -118,8 +117,8 @@ impl FenceAllocator {
         }
     }
 
-    /// Records a fence issued by any node, and adopts its lead over the clock. Any client can overwrite the counter, so implausibly high
-    /// fences are ignored.
+    /// Records a fence issued by any node. If the fence is well ahead of the clock, the difference becomes this node's failover offset.
+    /// Implausibly high fences are ignored, because any client can overwrite the fence counter.
     pub fn observe_fence(&self, fence: u64, now_us: u64) {
         if fence >= now_us.saturating_add(MAX_FENCE_LEAD_US) {
             return;
@@ -131,8 +130,8 @@ impl FenceAllocator {
         }
     }
 
-    /// Records a fence from a lock's value if it is plausibly ahead of the clock. Other nodes may have seen more failovers than this one,
-    /// but any client can write a value, so only a lead that two further failovers would explain is trusted.
+    /// Records a fence read from a lock value, if the fence shows that another node has seen more failovers. Any client can write a lock
+    /// value, so the fence is ignored if it is further ahead of the clock than two more failovers would explain.
     pub(crate) fn observe_stored_fence(&self, Fence(fence): Fence) {
         let max_lead_us = self.ahead_us() + 2 * FAILOVER_FENCE_JUMP_US + MAX_CLOCK_SKEW_US;
         let now_us = self.upstream_now_us();
@@ -145,7 +144,7 @@ impl FenceAllocator {
         self.max_fence.fetch_max(fence, Ordering::Relaxed);
     }
 
-    /// The lowest fence that may be issued. It covers all databases, so that `SWAPDB` cannot make fences go backwards.
+    /// The lowest fence that may be issued. One floor covers all databases, so that `SWAPDB` cannot make fences go backwards.
     pub fn floor(&self) -> u64 {
         self.floor.load(Ordering::Relaxed).max(self.max_fence() + 1)
     }
@@ -155,7 +154,7 @@ impl FenceAllocator {
         self.floor.store(floor, Ordering::Relaxed);
     }
 
-    /// Holds with a lower fence predate the last failover. 0 if there was none.
+    /// The fence floor at the last failover, or 0 if there was none. A lock with a lower fence was granted before that failover.
     #[inline]
     pub fn failover_floor(&self) -> u64 {
         self.failover_floor.load(Ordering::Relaxed)
@@ -175,8 +174,8 @@ impl FenceAllocator {
         Fence(floor.max(last.unwrap_or_default() + 1))
     }
 
-    /// If `task` confirms a claim from before the current master was seen, returns a task that undoes the claim instead. A failover may
-    /// have restored the claim after higher fences were issued. Its waiter keeps its position.
+    /// Returns an undo task if `task` would confirm a claim (a short reservation of the lock) that predates the current master. A failover
+    /// may have restored that claim after higher fences were issued. The waiter keeps its queue position.
     pub fn replace_stale_confirm(&self, task: &HandOverTask) -> Option<HandOverTask> {
         let HandOverTask::Confirm { claim, .. } = task else { return None };
         let fence = LockValue::parse(claim)?.fence.0;

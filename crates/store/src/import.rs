@@ -6,13 +6,13 @@ use lockgate_core::domain::{Fence, PriorityLevel};
 pub enum ImportedLock<'a> {
     /// A `SET NX` lock and its remaining lease, which is `None` for no expiry.
     Plain { value: &'a [u8], lease_ms: Option<u64> },
-    /// A `LOCK.*` lock.
+    /// A lock acquired with a `LOCK.*` command, which has an owner and a fence.
     Fenced {
         owner: &'a [u8],
-        /// The fence that the holder was given; `None` issues a new one.
+        /// The fence that the holder was given. With `None`, the import issues a new fence.
         fence: Option<Fence>,
         level: PriorityLevel,
-        /// Start of the hold, in Unix ms.
+        /// When the lock was acquired, in Unix ms.
         acquired_at_ms: u64,
         meta: &'a [u8],
         /// The remaining lease.

@@ -1,4 +1,4 @@
-//! A lease as the scripts take it: `L` and ms for `LOCK.*`; for `SET NX`, `P` and ms, `A` and Unix ms, or `N` for none.
+//! Encodes a lease as a script argument. A `LOCK.*` lease is `L<ms>`. A `SET NX` lease is `P<ms>`, `A<Unix ms>`, or `N` for no expiry.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl Lease {
         }
     }
 
-    /// The lease that continues one with `left_ms` remaining, or one without expiry.
+    /// Creates a lease of `left_ms` (at least 1 ms), or a lease without expiry for `None`.
     pub fn remaining(left_ms: Option<u64>) -> Lease {
         left_ms.map_or(Lease::SetNx(SetNxExpiry::Never), |ms| Lease::LockMs(ms.max(1)))
     }
@@ -39,7 +39,7 @@ impl Lease {
         number::push_unsigned(ms, 1, out);
     }
 
-    /// The length in ms; `None` if there is no expiry or an absolute one.
+    /// The duration of the lease in ms; `None` if the lease never expires or ends at an absolute time.
     pub fn ms(self) -> Option<u64> {
         match self {
             Lease::LockMs(ms) | Lease::SetNx(SetNxExpiry::AfterMs(ms)) => Some(ms),
@@ -52,7 +52,7 @@ impl Lease {
         matches!(self, Lease::SetNx(SetNxExpiry::AtUnixMs(at)) if at <= now_ms)
     }
 
-    /// Whether a lease requested `elapsed` before `now_ms` has time left after the allowance for clock drift.
+    /// Whether the lease still has time left at `now_ms`, `elapsed` after it was requested. A margin for clock drift is deducted.
     pub fn is_valid(self, elapsed: Duration, now_ms: u64) -> bool {
         let elapsed_ms = u64::try_from(elapsed.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
         let lease_ms = match self {

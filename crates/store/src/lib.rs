@@ -1,5 +1,5 @@
-//! Lock storage on the upstream. [`Store`] runs each lock transition on the kind of upstream that a caller reaches: as one Lua script on a
-//! master (`scripted`), or by majority vote on a quorum (`quorum`). The layers above decide which transition to run and when.
+//! Lock storage on the upstream. [`Store`] runs each lock operation either as one Lua script on a master (`scripted`), or by majority vote
+//! on a quorum of masters (`quorum`). The crates above decide which operation to run and when.
 
 mod any_caller;
 pub mod companion;

@@ -1,4 +1,4 @@
-//! The transitions that every kind of upstream supports.
+//! The lock operations that every kind of upstream supports.
 
 use crate::error::Result;
 use crate::scan::{LockPage, ScanRequest};
@@ -7,8 +7,8 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::HandOverTask;
 
-/// The locks on one upstream, as one user sees them. The methods of [`Store`](crate::Store) choose the implementation and document each
-/// transition. All borrows share the lifetime `'a`, so that an implementation can box its futures.
+/// The lock operations on one upstream, run as one upstream user. [`Store`](crate::Store) chooses the implementation and documents each
+/// operation. All borrows share the lifetime `'a`, so that an implementation can box its futures.
 pub(crate) trait LockStore<'a> {
     async fn acquire(self, input: &'a GrantInput<'a>, attempt: &'a AcquireAttempt) -> Result<AcquireScriptReply>;
 

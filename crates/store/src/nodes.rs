@@ -1,4 +1,4 @@
-//! Upstream operations that coordinate nodes: the leader lease, and cleanup of the registrations that dead nodes leave behind.
+//! Upstream operations that coordinate Lockgate nodes: leader election, and removing the waiters of dead nodes from wait queues.
 
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::reply::send;
@@ -11,13 +11,13 @@ use lockgate_upstream::call::Caller;
 
 const SCAN_COUNT: &[u8] = b"500";
 
-/// Returns the call ID in a registration, or `None` if the format is unknown.
+/// Returns the ID of the lock call in a wait queue entry, or `None` if the entry's format is unknown.
 pub fn registered_call(registration: &[u8]) -> Option<CallId> {
-    // The fields are rank, send time, claim lease, lease, level and call; see lua/turn.lua.
+    // The call ID is the sixth field, after rank, send time, reservation lease, lease and priority; see lua/turn.lua.
     CallId::parse(registration.split(|byte| *byte == FIELD_SEPARATOR).nth(5)?)
 }
 
-/// A node's name and its entry in a queue key.
+/// One entry of a wait queue hash: a node's name, and the encoded waiter that the node has registered.
 pub(crate) type Registration = (Vec<u8>, Vec<u8>);
 
 /// One page of a `SCAN` for queue keys.
@@ -28,7 +28,7 @@ pub struct QueueScanPage {
     pub queues: Vec<Vec<u8>>,
 }
 
-/// The keys that nodes share: the leader lease and the queues.
+/// Access to the upstream keys that all Lockgate nodes share: the leader lease and the wait queues.
 pub struct NodeStore<'a>(pub(crate) &'a Runner);
 
 impl NodeStore<'_> {
@@ -65,7 +65,7 @@ impl NodeStore<'_> {
         Ok(pairs.map(|(node, registration)| (node.to_vec(), registration.to_vec())).collect())
     }
 
-    /// Removes the given registrations if they are unchanged, and returns how many were removed.
+    /// Removes the `stale` waiters from the wait queue `key`, except those whose entry has changed. Returns how many were removed.
     pub async fn remove_registrations(&self, caller: &impl Caller, key: &[u8], stale: &[Registration]) -> Result<u64> {
         let mut args = ScriptArgs::new(&[key], &[]);
         for (node, registration) in stale {

@@ -1,4 +1,4 @@
-//! The client's own `SET … NX` or `SETNX`, for a user that may not run the lock scripts.
+//! Sends a client's `SET … NX` or `SETNX` as a native command, for a user that may not run the lock scripts.
 
 use crate::reply::{encoded, send};
 use lockgate_core::domain::SetNxExpiry;
@@ -7,17 +7,17 @@ use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxForm};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::{CallError, Caller};
 
-/// KEYS: the key. Returns: 1, or 0 where the user may not run SETNX on it.
+/// A Lua script that returns 0 if the user may not run `SETNX` on `KEYS[1]`, and 1 otherwise.
 const MAY_SETNX: &[u8] =
     b"if redis.acl_check_cmd and not redis.acl_check_cmd('SETNX', KEYS[1], '') then return 0 end return 1";
 
-/// Why a plain command has no result.
+/// Why a native `SET … NX` or `SETNX` failed.
 #[derive(Debug)]
 pub enum PlainError {
     /// The upstream is a quorum, where the command would lock only one master.
     NeedsScripts,
     Call(CallError),
-    /// The upstream's error line.
+    /// The upstream replied with this error.
     Refused(String),
     InvalidReply,
 }
@@ -29,7 +29,7 @@ pub async fn may_setnx<C: Caller>(client: &C, key: &[u8]) -> bool {
         || !send(client, &[b"EVAL", MAY_SETNX, b"1", key]).await.is_ok_and(|reply| reply == b":0\r\n")
 }
 
-/// Sends the command with the client's identity. Returns whether it set the key.
+/// Sends `SET … NX` or `SETNX` as the client's user. Returns whether the key was set.
 pub async fn set_nx<C: Caller>(client: &C, service: &C, args: &SetNxArgs<'_>) -> Result<bool, PlainError> {
     if client.masters().is_some() {
         return Err(PlainError::NeedsScripts);
@@ -49,8 +49,8 @@ pub async fn set_nx<C: Caller>(client: &C, service: &C, args: &SetNxArgs<'_>) ->
     Ok(true)
 }
 
-/// Sets a rule's lease after `SETNX`, which has no expiry option. `NX` protects a key that another client has locked meanwhile. Uses
-/// Lockgate's identity if the client may not run `PEXPIRE`.
+/// Sets the lease that a lock rule prescribes after `SETNX`, which has no expiry option. `PEXPIRE … NX` keeps the expiry of a client that
+/// has locked the key meanwhile. Falls back to Lockgate's own user if the client may not run `PEXPIRE`.
 async fn add_lease<C: Caller>(client: &C, service: &C, key: &[u8], ms: u64) {
     let ms = ms.to_string();
     let argv: [&[u8]; 4] = [b"PEXPIRE", key, ms.as_bytes(), b"NX"];
@@ -63,7 +63,7 @@ async fn add_lease<C: Caller>(client: &C, service: &C, key: &[u8], ms: u64) {
     tracing::warn!(key = %key.escape_ascii(), ms, "could not set a lease on a forwarded SETNX: PEXPIRE was refused; the lock stays until it is released");
 }
 
-/// Encodes the command in the client's form, because a user that may run `SETNX` may lack permission for `SET`.
+/// Encodes the same command that the client sent, because a user that may run `SETNX` may lack permission for `SET`.
 fn plain_command(&SetNxArgs { key, value, lease, form }: &SetNxArgs<'_>) -> Vec<u8> {
     match lease {
         _ if form == SetNxForm::SetNx => encoded(&[b"SETNX", key, value]),

@@ -11,10 +11,10 @@ pub enum Reply {
     Integer(i64),
     /// A bulk string or simple string.
     Text(Vec<u8>),
-    /// The error without its leading `-`, worded as the failed command would report it outside a script.
+    /// An error reply without its leading `-`. An error from inside a script is reworded as the failed command itself would report it.
     Error(String),
     Array(Vec<Reply>),
-    /// `$-1`, `*-1` or `_`.
+    /// A null reply: `$-1`, `*-1` or `_`.
     Nil,
 }
 

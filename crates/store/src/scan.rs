@@ -14,10 +14,10 @@ use lockgate_resp::protocol::frame::{self, Value};
 const DEFAULT_COUNT: u64 = 100;
 /// The largest `COUNT`, so that one page does not stall other clients.
 const MAX_COUNT: u64 = 1000;
-/// Most bytes read from a value, because any string may be large data. A longer lock value has its owner and meta truncated.
+/// The scan reads at most this much of each value, because a string may be large. A longer lock value has its owner and metadata truncated.
 const MAX_VALUE_BYTES: usize = 4096;
 
-/// The cursor for the next page (`0` at the end), and the locks on this one.
+/// The cursor for the next page (`0` at the end), and the locks on this page.
 pub type LockPage = (Vec<u8>, Vec<(LockKey, HeldLock)>);
 
 /// A request for one page of locks.
@@ -28,7 +28,7 @@ pub(crate) struct ScanRequest<'a> {
 }
 
 impl ScanRequest<'_> {
-    /// Returns the next cursor and the string keys that are not reserved.
+    /// Runs one `SCAN`. Returns the next cursor and the string keys found, except Lockgate's own `lockgate:` keys.
     pub async fn scan_keys(&self, caller: &AnyCaller, cursor: u64) -> Result<(Vec<u8>, Vec<LockKey>)> {
         let (cursor, count) = (cursor.to_string(), self.args.count.unwrap_or(DEFAULT_COUNT).min(MAX_COUNT).to_string());
         let mut command: Vec<&[u8]> = vec![b"SCAN", cursor.as_bytes()];
@@ -50,7 +50,7 @@ impl ScanRequest<'_> {
         Ok((next.as_bytes().unwrap_or(b"0").to_vec(), keys.collect()))
     }
 
-    /// Reads one page from a single master.
+    /// Reads one page of locks from a single master.
     pub fn scan_locks(&self, caller: AnyCaller) -> BoxedResult<'_, LockPage> {
         Box::pin(async move {
             let caller = &caller;
@@ -58,11 +58,8 @@ impl ScanRequest<'_> {
             let end = (MAX_VALUE_BYTES - 1).to_string();
             // Pipeline all reads before awaiting the first reply.
             let read = |key: LockKey| {
-                (
-                    send(caller, &[b"GETRANGE", &key.name, b"0", end.as_bytes()]),
-                    send(caller, &[b"PTTL", &key.name]),
-                    key,
-                )
+                let value = send(caller, &[b"GETRANGE", &key.name, b"0", end.as_bytes()]);
+                (value, send(caller, &[b"PTTL", &key.name]), key)
             };
             let mut locks = Vec::new();
             for (value, pttl, key) in keys.into_iter().map(read).collect::<Vec<_>>() {
@@ -81,7 +78,8 @@ impl ScanRequest<'_> {
         })
     }
 
-    /// Returns the entry for a key that was read. Skips data, claims, keys that the user may not read and keys whose type has changed.
+    /// Returns the key and its holder if the key is a held lock. Skips ordinary data, reservations, keys that the user may not read and
+    /// keys whose type has changed.
     pub fn select(&self, key: LockKey, read: Result<Option<HeldLock>>) -> Result<Option<(LockKey, HeldLock)>> {
         let is_lock = |held: &HeldLock| LockValue::parse(&held.value).is_some() || (self.is_rule_key)(&key);
         match read {

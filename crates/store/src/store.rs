@@ -1,4 +1,4 @@
-//! The entry point: runs each transition on the [`LockStore`] that fits the caller's upstream.
+//! The crate's entry point: runs each lock operation on the [`LockStore`] that fits the caller's upstream.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,11 +28,11 @@ use lockgate_resp::commands::lock_args::ListArgs;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::cluster::slot::Slot;
 
-/// Awaits a [`LockStore`] method on the implementation for `$caller`.
+/// Calls and awaits a [`LockStore`] method: on the quorum if `$caller` has several masters, and otherwise as a single script.
 macro_rules! dispatch {
     ($store:ident, $caller:ident, $method:ident($($arg:expr),*)) => {
         match $caller.masters() {
-            None => $store.scripted($caller).$method($($arg),*).await,
+            None => $store.scripted_store($caller).$method($($arg),*).await,
             Some(masters) => QuorumCaller::new(&$store.quorum, masters).$method($($arg),*).await,
         }
     };
@@ -48,7 +48,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Creates the store of `node`. `queue_ttl_ms` is how long a queue key lives after its last change.
+    /// Creates the store for the Lockgate node named `node`. A wait queue key expires `queue_ttl_ms` after its last change.
     pub fn new(node: Arc<str>, clock: WallClock, queue_ttl_ms: u64) -> Self {
         let fences = Arc::new(FenceAllocator::new(clock));
         let quorum = Arc::new(Quorum::new(node.clone(), fences.clone()));
@@ -109,8 +109,8 @@ impl Store {
         self.quorum.restart_guard.guard_ms.store(guard_ms, Ordering::Relaxed);
     }
 
-    /// Returns the call that the lock value names if it belongs to this node. Also records the value's fence if that is plausibly ahead of
-    /// the clock.
+    /// Returns the lock call that wrote the lock `value`, if this node made that call. Also passes the value's fence to the fence
+    /// allocator.
     pub fn resolve_local_call(&self, value: &[u8]) -> Option<LocalCallRef> {
         self.decoder.resolve_local_call(value)
     }
@@ -131,12 +131,12 @@ impl Store {
         groups.into_iter().map(|(_, indices)| indices).collect()
     }
 
-    fn scripted<'a, C>(&'a self, caller: &'a C) -> ScriptedStore<'a, C> {
+    fn scripted_store<'a, C>(&'a self, caller: &'a C) -> ScriptedStore<'a, C> {
         ScriptedStore { encoder: &self.encoder, decoder: &self.decoder, runner: &self.runner, caller }
     }
 
-    /// Attempts to acquire `key`. A free lock goes to the best-ranked among the caller, this node's `others` and the waiters that other
-    /// nodes have registered.
+    /// Tries to acquire `key`. A free lock goes to whoever ranks first among the caller, this node's other waiters (`others`) and the
+    /// waiters that other nodes have registered.
     pub async fn acquire(
         &self,
         caller: &impl Caller,
@@ -150,7 +150,8 @@ impl Store {
         dispatch!(self, caller, acquire(&input, attempt))
     }
 
-    /// Runs `task` on `key`. A free lock goes to the best-ranked among `offers` and the waiters that other nodes have registered.
+    /// Checks the lock, confirms a reservation or undoes a grant, as `task` says. If the lock is then free, it goes to whoever ranks first
+    /// among this node's waiters (`offers`) and the waiters that other nodes have registered.
     pub async fn hand_over(
         &self,
         caller: &impl Caller,
@@ -181,7 +182,7 @@ impl Store {
         dispatch!(self, caller, release(&input, (owner, fence)))
     }
 
-    /// Checks whether the user of `caller` may run a batch on arbitrary keys. Returns `None` if the upstream could not answer.
+    /// Checks whether the user of `caller` may run the batch script on any key. Returns `None` if the upstream could not answer.
     pub async fn probe_batch_permission(&self, caller: &impl Caller) -> Option<bool> {
         match self.runner.run(&script::MAY_BATCH, caller, &ScriptArgs::new(&[], &[])).await {
             Ok(reply) => Some(reply == Reply::Integer(1)),
@@ -203,7 +204,7 @@ impl Store {
         dispatch!(self, caller, run_batch(calls, context))
     }
 
-    /// Parses the reply to a batched acquire that was sent with these arguments.
+    /// Parses the reply to one acquire of a batch. The other arguments must be those with which the acquire was sent.
     #[inline]
     pub fn parse_acquire_reply(
         &self,
@@ -222,7 +223,7 @@ impl Store {
         }
     }
 
-    /// Parses the reply to a batched release that was sent with these arguments.
+    /// Parses the reply to one release of a batch. The other arguments must be those with which the release was sent.
     #[inline]
     pub fn parse_release_reply(
         &self,
@@ -252,8 +253,8 @@ impl Store {
         dispatch!(self, caller, acquire_all(&input))
     }
 
-    /// Takes provisional holds on all free keys or on none, and leaves keys that the owner holds unchanged. `acquire_all` makes the holds
-    /// permanent. Only a cluster needs this, for keys in several slots.
+    /// Locks all free `keys` provisionally, or none of them, and leaves keys that the owner holds unchanged. `acquire_all` later makes the
+    /// locks permanent. Only a cluster needs these two phases, for keys in several slots.
     pub async fn acquire_provisionally(
         &self,
         caller: &impl Caller,
@@ -262,7 +263,7 @@ impl Store {
         is_rule_key: impl Fn(&LockKey) -> bool,
     ) -> Result<AcquireAllReply> {
         let input = request.to_input(keys, self.node(), keys.iter().map(is_rule_key).collect());
-        self.scripted(caller).acquire_all(&AcquireAllInput { value: input.value.provisional(), ..input }).await
+        self.scripted_store(caller).acquire_all(&AcquireAllInput { value: input.value.provisional(), ..input }).await
     }
 
     /// Sets the lease of `owner` on `key` to `lease_ms` from now.
@@ -283,7 +284,7 @@ impl Store {
         dispatch!(self, caller, renew(key, value, lease_ms))
     }
 
-    /// Transfers the lock. Returns `None` if `request.from` does not hold it.
+    /// Transfers the lock to another owner. Returns `None` if the transferring owner does not hold the lock.
     pub async fn transfer(
         &self,
         caller: &impl Caller,
@@ -320,7 +321,7 @@ impl Store {
         dispatch!(self, caller, read_holder(key, ReadMode::ForUpdate, is_rule_key))
     }
 
-    /// Returns one page of the held locks in `db`. The owner filter in `args` is left to the caller.
+    /// Returns one page of the held locks in `db`. The caller must apply the owner filter in `args` itself.
     pub async fn list_locks(
         &self,
         caller: &impl Caller,
@@ -331,13 +332,13 @@ impl Store {
         dispatch!(self, caller, list_locks(&ScanRequest { db, args, is_rule_key: &is_rule_key }))
     }
 
-    /// Whether one master decides about each lock, so that a plain `SET NX` or `EVAL` can take it.
+    /// Whether each lock is stored on one master and not on a quorum, so that a native `SET NX` or `EVAL` can acquire it.
     pub fn has_single_master(caller: &impl Caller) -> bool {
         caller.masters().is_none()
     }
 
-    /// Deletes the `value` that a `SET NX` has just written. A key with more than `left_max_ms` of its lease left belongs to another client
-    /// and is kept. Pass `None` for a value without expiry.
+    /// Deletes the `value` that a `SET NX` has just written. If more than `left_max_ms` of the key's lease is left, another client wrote
+    /// the key, and it is kept. Pass `None` for a value without expiry.
     pub async fn undo(
         &self,
         caller: &impl Caller,

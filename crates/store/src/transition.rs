@@ -1,4 +1,4 @@
-//! The arguments and results of lock transitions. They are the same for every kind of upstream.
+//! The arguments and results of lock operations. They are the same for every kind of upstream.
 
 use std::sync::Arc;
 
@@ -10,19 +10,18 @@ use lockgate_core::locks::{Grant, GrantRecipient, OfferedWaiter, RegisteredCall}
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue};
 
-/// The input of every transition that can grant a lock to a waiter.
+/// The input that acquire, release and hand-over share, because each of them can grant the lock to a waiter.
 #[derive(Clone, Copy)]
 pub(crate) struct GrantInput<'a> {
     pub key: &'a LockKey,
-    /// Whether the key matches a lock rule.
     pub is_rule_key: bool,
-    /// This node's best waiters, best first.
+    /// The waiters on this node that are next in line for the lock, in grant order.
     pub offers: &'a [OfferedWaiter],
     pub context: ScriptContext,
 }
 
 impl GrantInput<'_> {
-    /// Whether any string in the key counts as a lock: a rule says so, or a `SET NX` waits for it.
+    /// Whether any string in the key counts as a lock, because the key matches a lock rule or a `SET NX` is waiting for the key.
     pub fn accepts_any_value(&self) -> bool {
         self.is_rule_key || self.offers.iter().any(|offer| offer.value_spec.is_set_nx())
     }
@@ -61,10 +60,10 @@ pub(crate) enum ReadMode {
     ForUpdate,
 }
 
-/// A lock that is held, or reserved for a waiter by a claim.
+/// A lock that is held, or briefly reserved for a waiter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldLock {
-    /// The key's full value.
+    /// The complete string that is stored in the lock key.
     pub value: Arc<[u8]>,
     /// The remaining lease; `None` for no expiry.
     pub left_ms: Option<u64>,
@@ -76,13 +75,13 @@ impl HeldLock {
         HeldLock { value: value.into(), left_ms: u64::try_from(pttl).ok() }
     }
 
-    /// Fails if the value is data and not a lock.
+    /// Fails if the key holds ordinary data: a value that has no expiry, is not in the lock format and matches no lock rule.
     pub(crate) fn ensure_lock(self, key: &LockKey, is_rule_key: bool) -> Result<HeldLock> {
         let is_lock = self.left_ms.is_some() || is_rule_key || LockValue::parse(&self.value).is_some();
         if is_lock { Ok(self) } else { Err(StoreError::NotALock(key.clone())) }
     }
 
-    /// Whether the value is a claim that the waiter's node has not confirmed yet. A claimed lock has no holder.
+    /// Whether the lock is only reserved for a waiter whose node has not confirmed the reservation yet. A reserved lock has no holder.
     pub fn is_claim(&self) -> bool {
         LockValue::parse(&self.value).is_some_and(|fields| fields.is_claim) && !injected_bug("report-claim-as-hold")
     }
@@ -97,13 +96,13 @@ pub enum AcquireScriptReply {
     Repeated(Grant, Arc<[u8]>),
     /// The lock was free and went to a waiter that ranks ahead of the caller.
     HandedToWaiter(GrantRecipient, RegisteredCall, ArrivalUs),
-    /// Another owner holds the lock. The registered call is reported only if the caller waits.
+    /// Another owner holds the lock. If the caller waits, the second field is the waiter that this node has in the wait queue.
     Refused(HeldLock, Option<RegisteredCall>, ArrivalUs),
     /// A `SET NX` failed, and the reply has no details about the holder.
     NotSet,
 }
 
-/// The arrival time of a refused call, in Unix µs on the upstream's clock.
+/// When a lock call that was not granted reached the upstream, in Unix µs on the upstream's clock.
 pub type ArrivalUs = u64;
 
 /// The result of a release or extension, which only the holder may perform.
@@ -119,11 +118,11 @@ pub enum HoldOutcome {
 #[derive(Debug, Clone)]
 pub struct ReleaseScriptReply {
     pub outcome: HoldOutcome,
-    /// The hand-over to the next waiter, if there was one.
+    /// The waiter that got the lock after the release, if any.
     pub hand_over: Option<GrantRecipient>,
-    /// This node's registered call; `None` if no node has waiters.
+    /// The waiter that this node has in the wait queue after the release; `None` if no node has waiters.
     pub registered: Option<RegisteredCall>,
-    /// Start of the released hold according to its value, in Unix ms.
+    /// When the released lock was acquired, in Unix ms, as recorded in its value.
     pub acquired_at_ms: Option<u64>,
     /// The full value that a forced release removed.
     pub forced_value: Option<Arc<[u8]>>,
@@ -132,7 +131,7 @@ pub struct ReleaseScriptReply {
 }
 
 impl ReleaseScriptReply {
-    /// Creates the result of a release that met no waiter.
+    /// Creates the result of a release that found no waiters.
     pub(crate) fn new(outcome: HoldOutcome, acquired_at_ms: Option<u64>) -> ReleaseScriptReply {
         Self { outcome, acquired_at_ms, hand_over: None, registered: None, forced_value: None, released_at_us: None }
     }
@@ -142,11 +141,11 @@ impl ReleaseScriptReply {
 pub enum HandOverScriptReply {
     /// The lock was free and went to a waiter.
     HandedToWaiter(GrantRecipient, RegisteredCall),
-    /// The claim was confirmed, and its waiter holds the lock.
+    /// The waiter's reservation of the lock was confirmed, so the waiter now holds the lock.
     Confirmed(Grant, RegisteredCall),
     /// The lock is free and has no waiters.
     Free(RegisteredCall),
-    /// The call's absolute expiry has passed on the upstream's clock, so its claim was not confirmed. The claim remains.
+    /// The waiter asked for an absolute expiry that has already passed, so its reservation was not confirmed. The reservation remains.
     Expired(RegisteredCall),
     StillHeld(HeldLock, RegisteredCall),
 }
@@ -159,7 +158,7 @@ pub struct TransferRequest<'a> {
     pub to: &'a [u8],
     /// The new holder's lease; `None` keeps the remaining lease.
     pub lease_ms: Option<u64>,
-    /// The call ID for the new value, which distinguishes it from the old grant.
+    /// The call ID to write into the new lock value, so that the new grant differs from the old one.
     pub call: CallId,
     /// Unix time in ms.
     pub now_ms: u64,
@@ -171,7 +170,7 @@ pub struct TransferredLock {
     pub grant: Grant,
     /// The remaining lease; `None` for no expiry.
     pub left_ms: Option<u64>,
-    /// Start of the previous hold in Unix ms, if known.
+    /// When the previous holder acquired the lock, in Unix ms, if known.
     pub previous_acquired_at_ms: Option<u64>,
 }
 
@@ -187,12 +186,12 @@ pub struct AcquireAllAttempt<'a> {
     pub now_ms: u64,
 }
 
-/// An [`AcquireAllAttempt`] on particular keys.
+/// The input of an all-or-none acquire of several locks.
 pub(crate) struct AcquireAllInput<'a> {
     pub keys: &'a [LockKey],
-    /// Whether each key matches a lock rule.
+    /// For each of `keys`, whether it matches a lock rule.
     pub is_rule_key: Vec<bool>,
-    /// The value for each free key.
+    /// The lock value to write to each key that is free.
     pub value: NewValue<'a>,
     pub lease_ms: u64,
 }
@@ -204,7 +203,7 @@ impl<'a> AcquireAllAttempt<'a> {
     }
 }
 
-/// One lock of a successful [`AcquireAllAttempt`].
+/// One of the locks that a multi-key acquire was granted.
 #[derive(Debug, Clone)]
 pub struct AcquiredLock {
     pub grant: Grant,
@@ -218,15 +217,15 @@ pub struct AcquiredLock {
 pub enum AcquireAllReply {
     /// All locks were granted. They are listed in key order.
     Granted(Vec<AcquiredLock>),
-    /// No lock was granted. `key_index` is the first key that has a waiter or another holder, perhaps a provisional one.
+    /// No lock was granted. The key at `key_index` has a waiter or another holder. `is_provisional` means that this holder is an unfinished
+    /// multi-key acquire.
     Blocked { key_index: usize, is_provisional: bool },
 }
 
-/// One call in a batch. This node must have no waiter for its key.
+/// One acquire or release in a batch script. This node must have no waiter for the key.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchScriptCall<'a> {
     pub key: &'a LockKey,
-    /// Whether the key matches a lock rule.
     pub is_rule_key: bool,
     pub operation: BatchOperation<'a>,
 }
@@ -248,9 +247,9 @@ pub enum BatchOperation<'a> {
 /// The reply to one call of a batch, for `Store::parse_acquire_reply` or `Store::parse_release_reply`.
 #[derive(Debug)]
 pub enum ScriptReply {
-    /// A script's reply.
+    /// The reply of a lock script, not yet decoded.
     Raw(Reply),
-    /// The results of a quorum, which are boxed to keep the other variant small.
+    /// The decoded result of an acquire on a quorum. Boxed to keep the enum small.
     Acquire(Box<AcquireScriptReply>),
     Release(Box<ReleaseScriptReply>),
 }

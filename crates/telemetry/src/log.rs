@@ -75,7 +75,8 @@ impl Drop for LogHandle {
     }
 }
 
-/// The message and fields of a text line, escaped so that no key, path or server reply can control a terminal or forge a line.
+/// Formats the message and fields of a text log line. It escapes them, so that no key, path or reply can control a terminal or forge a
+/// line.
 struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
@@ -123,7 +124,7 @@ struct LineWriter {
 }
 
 impl Write for &LineWriter {
-    /// `tracing` passes one complete line per call.
+    /// Queues `line` for the log thread, or drops it if the queue is full. `tracing` passes one complete line per call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.lines.try_send(LogMessage::Line(line.to_vec())).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -136,7 +137,7 @@ impl Write for &LineWriter {
     }
 }
 
-/// Writes `message`, escaped, as one line to standard error. Unlike `eprintln!`, does not panic if that is closed.
+/// Writes `message`, escaped, as one line to standard error. Unlike `eprintln!`, does not panic if standard error is closed.
 pub fn print_error(message: impl Display) {
     let _ = io::stderr().write_all(format!("lockgate: {}\n", escape(message.to_string())).as_bytes());
 }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// The pause before the first restart; it doubles with each panic.
+/// The delay before a panicked task is first restarted. The delay doubles with each further panic.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// The longest pause. A task that ran for longer than this restarts after `PAUSE_MIN` again.
+/// The longest delay before a restart. If a task ran for longer than this before it panicked, the delay is reset to the minimum.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The future panicked. State that only the future owned is not used afterwards.
+/// The error for a future that panicked. The future is dropped, so its possibly inconsistent state is never used again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Panicked;
 
@@ -50,8 +50,8 @@ pub async fn restart_on_panic(what: &'static str, mut work: impl AsyncFnMut()) {
     }
 }
 
-/// A task with its type erased. Each future type given to `spawn_local` compiles tokio's task code again, so all background tasks share
-/// this one. It costs an allocation: spawn per-connection and per-request tasks directly.
+/// A type-erased task. Background tasks share this type, because tokio's task code is compiled again for each spawned future type. Boxing
+/// costs an allocation, so spawn per-connection and per-request tasks directly.
 pub type BoxedTask<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
 /// Spawns a background task on this thread.
@@ -65,14 +65,13 @@ pub fn spawn_restarting(what: &'static str, work: impl AsyncFnMut() + 'static) {
     spawn_background(restarting(what, Box::new(work)));
 }
 
-/// [`restart_on_panic`] as a boxed task, for a `JoinSet`.
+/// Returns a boxed task that restarts `work` after a panic, for spawning in a `JoinSet`.
 pub fn restarting(what: &'static str, mut work: Box<dyn Restartable>) -> BoxedTask<'static> {
     Box::pin(restart_on_panic(what, async move || work.start().await))
 }
 
-/// `AsyncFnMut()` in a form that can be a trait object.
+/// An object-safe form of `AsyncFnMut()`, for a task that is started again after a panic.
 pub trait Restartable {
-    /// Starts one run.
     fn start(&mut self) -> BoxedTask<'_>;
 }
 

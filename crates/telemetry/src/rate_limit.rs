@@ -26,7 +26,6 @@ impl LogRateLimiter {
         self.record_at(Instant::now())
     }
 
-    /// The total number of occurrences.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }

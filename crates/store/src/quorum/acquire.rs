@@ -1,4 +1,4 @@
-//! Acquire and hand-over on a quorum.
+//! Acquires a lock, or hands it over to a waiter, on a quorum of masters.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use lockgate_core::value::{GrantKind, LockValue, NewValue};
 
 /// Maximum number of retries after concurrent attempts by several nodes have split the vote.
 const MAX_RETRIES: u32 = 6;
-/// Upper bound of the first backoff. It doubles with each retry.
+/// The longest random delay before the first retry after a split vote. The limit doubles with each retry.
 const INITIAL_BACKOFF_MS: u64 = 4;
-/// How soon a key is checked again if no value has a majority.
+/// How soon a lock is checked again after a split vote, in which no value reached a majority of the masters.
 const SPLIT_RECHECK_MS: u64 = 50;
 
 /// Sleeps for a random, exponentially growing time, so that competing nodes do not retry simultaneously.
@@ -97,7 +97,7 @@ impl<'a> LockedKey<'a> {
         }
     }
 
-    /// Returns the value to write for the caller if the key is free.
+    /// Returns the lock value and lease to write for `attempt` if the key is free.
     fn write_for_attempt(&self, attempt: &'a AcquireAttempt, at_ms: u64) -> Write<'a> {
         let lease = Lease::of(&attempt.form);
         match &attempt.form {
@@ -113,11 +113,11 @@ impl<'a> LockedKey<'a> {
         if fields.owner != value.owner || (fields.owner.is_empty() && fields.fence == Fence(0)) {
             return None;
         }
-        // A claim's fence was never returned to a client, so it is replaced by a new one.
+        // The stored value is only a reservation. No client has seen its fence, so the grant gets a new fence.
         if fields.is_claim {
             return Some(Write::Fenced(value, lease));
         }
-        // A provisional request only checks the holder. The final `acquire_all` step takes over holds from the owner's other calls.
+        // A provisional hold (the first phase of a multi-key acquire) keeps the stored value. `acquire_all` rewrites it at the end.
         if attempt.form.is_provisional() {
             return Some(Write::Literal(holder.value.clone(), lease));
         }
@@ -125,21 +125,21 @@ impl<'a> LockedKey<'a> {
         Some(Write::Literal(NewValue { kind, ..value }.to_grant(fields.fence).value, lease))
     }
 
-    /// Repeats a grant for its holder, with the same fence and a new lease. Returns `None` if the lock has changed in the meantime.
+    /// Grants the lock again to its holder, with the same fence and a new lease. Returns `None` if the lock has changed meanwhile.
     async fn repeat_grant(
         &mut self,
         attempt: &AcquireAttempt,
         (holder, repeat): (&HeldLock, Write<'_>),
         refused: &StepResult,
     ) -> Result<Option<AcquireScriptReply>> {
-        // A value on a minority is not a hold, and repeating it could give one hold two values. An undelivered value that is waiting to be
-        // undone is not a hold either.
+        // Refuse a value that only a minority of the masters has: reacquiring it could give one hold two different values. Also refuse a
+        // value that a failed write left behind and that is about to be undone.
         let lacks_majority = !refused.votes.has_majority_holder() && !injected_bug("repeat-minority-value");
         if lacks_majority || self.quorum.shared.undelivered.values(&self.guard.key).contains(&holder.value) {
             return Err(refused.to_error(&self.guard.key));
         }
-        // Only a provisional request skips the write. Other calls rewrite even an unchanged value, because its lease may have expired since
-        // the votes were cast.
+        // Rewrite the value even if it is unchanged, because its lease may have expired since the masters voted. Only the first phase of a
+        // multi-key acquire skips the write.
         let is_unchanged = matches!(&repeat, Write::Literal(value, _) if *value == holder.value);
         let value = if is_unchanged && (attempt.form.is_provisional() || injected_bug("repeat-trusts-stale-votes")) {
             holder.value.clone()
@@ -168,7 +168,7 @@ impl<'a> LockedKey<'a> {
         let mut result = self.run_step(target, is_lock, next.as_ref()).await;
         if result.grant.is_none() && matches!(task, HandOverTask::Undo(_)) && result.votes.most_common_hold().is_none()
         {
-            // The value to undo was already gone, so try the free key.
+            // The value to undo was already gone, so try to grant the free lock to the next waiter.
             result = self.run_step(StepTarget::FreeKey, is_lock, next.as_ref()).await;
         }
         if let Some(grant) = result.grant {
@@ -176,7 +176,7 @@ impl<'a> LockedKey<'a> {
             return Ok(HandOverScriptReply::HandedToWaiter(recipient, self.guard.register(waiters.best())));
         }
         let holder = match (next, result.votes.outcome()) {
-            // There was no value to write, so only the current holder matters.
+            // There is no waiter to grant the lock to, so only report the current holder.
             (None, _) => result.votes.current_holder(key)?,
             (Some(_), VoteOutcome::Held(holder)) => Some(holder),
             (Some(_), VoteOutcome::Split(holder)) => Some(with_early_recheck(holder)),
@@ -187,7 +187,8 @@ impl<'a> LockedKey<'a> {
         Ok(HandOverScriptReply::StillHeld(holder.ensure_lock(key, is_lock)?, registered))
     }
 
-    /// Turns a claim into a grant for its waiter, and registers `successor`. Returns `None` if the claim no longer exists.
+    /// Turns a claim (a short reservation of the lock) into a grant, and registers `successor` as this node's next waiter. Returns `None`
+    /// if the claim no longer exists.
     async fn confirm_claim(
         &mut self,
         claim: &[u8],

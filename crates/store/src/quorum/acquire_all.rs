@@ -18,7 +18,7 @@ enum KeyOutcome {
 /// A lock that was free or that the owner already held.
 struct AcquiredKey {
     lock: AcquiredLock,
-    /// The owner's remaining lease before this call.
+    /// The lease that the owner had left on this lock before the multi-key acquire.
     left_ms: Option<u64>,
 }
 
@@ -34,7 +34,7 @@ pub async fn acquire_all(keys: &mut [LockedKey<'_>], input: &AcquireAllInput<'_>
                 Err(error) => break 'steps Err(error),
             }
         }
-        // Locks that the owner already holds are rewritten only once no key is blocked.
+        // No key is blocked, so it is now safe to rewrite the locks that the owner already held.
         for (key, part) in keys.iter_mut().zip(&mut acquired) {
             if let Err(error) = key.refresh_hold(input, &mut part.lock).await {
                 break 'steps Err(error);
@@ -52,7 +52,7 @@ impl LockedKey<'_> {
     /// Acquires the lock if it is free, and leaves it unchanged otherwise.
     async fn acquire_if_free(&mut self, input: &AcquireAllInput<'_>, is_rule_key: bool) -> Result<KeyOutcome> {
         let next = Write::Fenced(input.value, Lease::LockMs(input.lease_ms));
-        // A registered waiter has priority, so only read the key if there is one.
+        // If a waiter is queued for the key, that waiter goes first, so read the key without writing.
         let next = self.guard.state().registered.is_none().then_some(&next);
         let result = self.run_step(StepTarget::FreeKey, is_rule_key, next).await;
         if let Some(grant) = result.grant {
@@ -76,11 +76,11 @@ impl LockedKey<'_> {
         Ok(KeyOutcome::Acquired(AcquiredKey { lock, left_ms }))
     }
 
-    /// Rewrites a lock that the owner already holds with this call's ID and lease.
+    /// If the owner already held the lock, rewrites its value with the call ID and lease of `input`.
     async fn refresh_hold(&mut self, input: &AcquireAllInput<'_>, lock: &mut AcquiredLock) -> Result<()> {
         let Some(fields) = lock.previous_value.as_deref().and_then(LockValue::parse) else { return Ok(()) };
         let mut value = NewValue { level: fields.level, acquired_at_ms: fields.acquired_at_ms, ..input.value };
-        // No client knows of a provisional hold, so replacing one is not a repeat.
+        // No client knows of a provisional hold, so replacing one does not count as a reacquisition.
         if !fields.is_provisional() {
             (value.kind, value.meta) = (if lock.is_new { GrantKind::First } else { GrantKind::Repeat }, fields.meta);
         }

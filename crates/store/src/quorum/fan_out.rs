@@ -15,27 +15,26 @@ use crate::any_caller::{AnyCaller, RawReply};
 use crate::reply::Reply;
 use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
 
-/// How long a step waits for the masters' replies.
+/// How long a quorum request waits for the masters' replies.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A master with this many requests in flight is considered stalled, and gets no more.
 const MAX_IN_FLIGHT: usize = 4096;
 /// The number of masters in the largest supported quorum.
 pub(crate) const MAX_MASTERS: usize = 5;
 
-/// The indices of all masters, as the targets of a request.
+/// The indices of all masters, for sending a request to every master.
 pub(crate) const ALL_MASTERS: &[usize] = &[0, 1, 2, 3, 4];
 
-/// A master's index and its reply.
 pub type IndexedReply = (usize, RawReply);
 /// Requests that masters have not answered yet.
 pub type PendingReplies = FuturesUnordered<LocalBoxFuture<'static, IndexedReply>>;
-/// Counts the requests in flight on each master: every such request holds a clone of its master's token.
+/// One `Arc` per master. Each request in flight holds a clone, so the reference count is the number of requests in flight.
 pub(super) type InFlightTokens = [Arc<()>; MAX_MASTERS];
 
-/// One user's callers for the masters.
+/// Connections to all masters of a quorum, authenticated as one user.
 #[derive(Clone)]
 pub(crate) struct Masters {
-    /// In the order of the URL.
+    /// One caller per master, in the order of the upstream URL.
     pub(super) callers: Rc<[AnyCaller]>,
     pub(super) tokens: Arc<InFlightTokens>,
 }
@@ -63,8 +62,8 @@ impl Masters {
         pending
     }
 
-    /// Like [`Masters::send`], with callers that are bound to the current run of their master (the time between two restarts). A run ID
-    /// from an earlier connection would make the master look restarted, and arm its guard again.
+    /// Like [`Masters::send`], but `request` also gets the run ID of the server that its connection reaches. A stale run ID from an earlier
+    /// connection would make the master look restarted, and its votes would be ignored again.
     pub fn send_on_current_run(
         &self,
         targets: &[usize],
@@ -82,7 +81,7 @@ impl Masters {
             if let Some(bound) = (&mut binding).now_or_never() {
                 return send(bound).await;
             }
-            // The link is still connecting. A spawned task sends the request even if the other masters decide the step first.
+            // The connection is not established yet. Spawn a task, so that the request is sent even if the other masters decide first.
             let task = tokio::task::spawn_local(async move { send(binding.await).await });
             task.await.unwrap_or_else(|error| Err(CallError::Lost(error.to_string())))
         })
@@ -108,7 +107,7 @@ pub(crate) async fn collect_until<S>(
 ) {
     let mut deadline = pin!(tokio::time::sleep(REPLY_TIMEOUT));
     poll_fn(|cx| {
-        // Drain all ready replies first. This polls, and therefore sends, every request before a decision is made.
+        // Drain all ready replies. This polls every lazy request future, so all requests are sent before `is_decided` is checked.
         loop {
             match pending.poll_next_unpin(cx) {
                 Poll::Ready(Some(reply)) => record(state, reply),

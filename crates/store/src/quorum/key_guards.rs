@@ -1,4 +1,4 @@
-//! Lets a node run only one step at a time on each key.
+//! Per-key mutexes that let this node run only one quorum operation at a time on each key.
 
 use std::sync::Arc;
 
@@ -13,19 +13,19 @@ use lockgate_core::locks::RegisteredCall;
 
 pub type SharedKeyState = Arc<tokio::sync::Mutex<KeyStepState>>;
 
-/// Per-key state, kept while a step is in flight or the key has a waiter.
+/// This node's state for one key. It is kept while a quorum request on the key is in flight or the key has a waiter.
 #[derive(Default)]
 pub struct KeyStepState {
-    /// This node's best waiter.
+    /// The waiter on this node that is next in line for the lock.
     pub registered: Option<NodeWaiter>,
-    /// The value that the last step left in the key; `None` if the key has no value from this node.
+    /// The lock value that this node last wrote to the key; `None` if the key has no value from this node.
     pub current_value: Option<Arc<[u8]>>,
-    /// One receiver for each step that a majority has not answered, and that may therefore still run. It turns `true` once enough masters
-    /// have replied.
+    /// One receiver for each earlier request that a majority of the masters has not answered, and that may therefore still run. The
+    /// received value turns `true` once enough masters have replied.
     pub pending_steps: Vec<watch::Receiver<bool>>,
 }
 
-/// The exclusive right to run a step on a key from this node. Dropping the guard lets the next step proceed.
+/// The exclusive right, within this node, to run a quorum operation on a key. Dropping the guard lets the next operation proceed.
 pub struct StepGuard {
     guards: Arc<KeyGuards>,
     pub key: LockKey,
@@ -37,7 +37,7 @@ impl StepGuard {
         self.state.as_mut().expect("the state is taken only on drop")
     }
 
-    /// Registers `best` as this node's waiter, and returns its call.
+    /// Records `best` as the waiter on this node that is next in line, and returns the ID of its lock call.
     pub fn register(&mut self, best: Option<&NodeWaiter>) -> RegisteredCall {
         self.state().registered = best.cloned();
         best.map(|best| best.offer.call)
@@ -55,13 +55,13 @@ impl Drop for StepGuard {
 pub struct KeyGuards(Mutex<FastMap<LockKey, SharedKeyState>>);
 
 impl KeyGuards {
-    /// Waits until this node has no other step in flight on `key`.
+    /// Waits until this node has no other quorum operation in flight on `key`.
     pub async fn lock(self: &Arc<Self>, key: &LockKey) -> Result<StepGuard> {
         let state = self.0.lock().entry(key.clone()).or_default().clone();
         let acquire_state = async {
             let mut state = state.lock_owned().await;
             for pending_step in &mut state.pending_steps {
-                // A dropped sender also means that the step has finished.
+                // A dropped sender also means that the earlier request has finished.
                 let _ = pending_step.wait_for(|is_settled| *is_settled).await;
             }
             state.pending_steps.clear();
@@ -87,7 +87,7 @@ impl KeyGuards {
         Ok(guards)
     }
 
-    /// Returns the state of `key`, which stays in the map for as long as it is shared.
+    /// Returns a handle to the state of `key`. The state stays in the table for as long as the handle exists.
     pub fn share(&self, key: &LockKey) -> Option<SharedKeyState> {
         self.0.lock().get(key).cloned()
     }

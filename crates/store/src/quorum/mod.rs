@@ -1,6 +1,6 @@
-//! Locks that are held on a majority of independent masters. Each lock transition is a step that is sent to all masters (`round.rs`), whose
-//! votes are then counted (`votes.rs`). Waiters are known only to this process. The results have the same form as a single master's, so the
-//! layers above the store need no special case.
+//! Locks that are held on a majority of independent masters. Each lock operation is sent to all masters (`round.rs`), and their votes are
+//! counted (`votes.rs`). Waiters are known only to this process. The results have the same form as those of a single master, so the crates
+//! above the store need no special case.
 
 mod acquire;
 mod acquire_all;

@@ -1,4 +1,4 @@
-//! Release on a quorum.
+//! Releases a lock on a quorum of masters.
 
 use super::step::{HoldSelector, StepTarget};
 use super::votes::TargetState;
@@ -56,8 +56,8 @@ impl LockedKey<'_> {
     }
 }
 
-/// Returns the fence of a hold that a release targeted but left in place. Masters end a grant that the releasing node does not know only if
-/// the release names its fence, because they cannot tell whether the release is older than the grant.
+/// Returns the fence of a lock that the masters refused to release, so that the release can be retried with that fence. Masters refuse a
+/// release without a fence if the lock is newer than any that the sender knows, because the release may be a delayed one.
 fn unreleased_fence(result: &StepResult, owner: Option<&[u8]>) -> Option<Fence> {
     let votes = &result.votes;
     if result.grant.is_some() || votes.has_majority_in(TargetState::Matched) {

@@ -12,8 +12,8 @@ use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
 
 impl QuorumCaller {
-    /// Copies the majority's lock, with its remaining lease, to the masters where the key is free. Those are a minority, so the copy cannot
-    /// revive a lock that is released concurrently.
+    /// Copies the majority's lock, with its remaining lease, to the masters where the key is free. Those masters are a minority, so the
+    /// copy cannot revive a lock that is released concurrently.
     async fn repair_lock(&self, key: &LockKey) {
         let Ok(mut guard) = self.shared.keys.lock(key).await else { return };
         let is_decided = |votes: &Votes| votes.has_majority_holder() || votes.has_majority_in(TargetState::Free);
@@ -26,12 +26,12 @@ impl QuorumCaller {
         let missing: Vec<usize> = (0..self.masters.count()).filter(|index| value_on(*index) != Some(&value)).collect();
         let step = Step::copy(&value, Lease::remaining(left_ms));
         guard.state().current_value = Some(value.clone());
-        // The next step on the lock does not wait for a slow master.
+        // Handle the replies in the background, so that a slow master does not delay the next operation on the lock.
         self.process_late_replies(&mut guard, self.send_step(&missing, key, step), &value);
     }
 
-    /// After a renewal or write for which the majority returned `reply`, copies the lock in the background to masters that lack
-    /// it. The repair runs if `has_mismatch` is set or a late reply differs, since that master may have restarted.
+    /// Copies the lock, in the background, to masters that may have lost it in a restart. Does so only if `has_mismatch` is set or a `late`
+    /// reply differs from the majority's `reply`.
     pub fn repair_if_inconsistent(&self, key: LockKey, mut late: PendingReplies, reply: Vec<u8>, has_mismatch: bool) {
         let (quorum, mut differs) = (self.clone(), has_mismatch);
         tokio::task::spawn_local(async move {

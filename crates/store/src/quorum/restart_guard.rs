@@ -1,8 +1,8 @@
-//! Ignores the votes of a master that may have lost locks, and bootstraps a new quorum at its first lock.
+//! The restart guard: for a while, a quorum ignores the votes of a restarted master, because that master may have lost locks.
 //!
-//! An empty master cannot tell whether it has lost locks. Only if all masters were new at the same moment did no lock exist. Several nodes
-//! can detect this concurrently, and their writes can be lost. So every master stores the run IDs of that moment (the founders), and any
-//! node that finds a founder still under its guard lifts the guard.
+//! A newly set up quorum must not wait, but an empty master cannot tell whether it has lost locks. No lock can exist if all masters were
+//! new at the same moment. Several nodes can detect that moment concurrently, and their writes can be lost. So every master stores the run
+//! IDs of that moment (the founders), and any node that finds a founder still guarded lifts the guard.
 //!
 //! Masters that have all restarted empty also look new. A node that has seen them in use keeps their guards in force.
 
@@ -19,11 +19,11 @@ use lockgate_core::domain::Db;
 use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::CallError;
 
-/// A master's `lockgate:life` record, as written by `lua/ballot.lua` and `lua/found.lua`.
+/// The value of a master's `lockgate:life` key, from which restarts are detected. Written by `lua/ballot.lua` and `lua/found.lua`.
 struct RunRecord {
     run_id: String,
     is_new: bool,
-    /// The run IDs of all masters at the first lock.
+    /// The run IDs that all masters had when the quorum granted its first lock.
     founder_run_ids: Vec<String>,
 }
 
@@ -36,28 +36,28 @@ impl RunRecord {
     }
 }
 
-/// Whether the master is new in a run in which it was seen in use, which means that its record was deleted or flushed.
+/// Whether the master's restart record was deleted or flushed: the master reports itself as new, but has voted under the same run ID.
 fn was_reset(index: usize, seen: &RunIds, new_runs: &[Option<Arc<str>>]) -> bool {
     matches!((&seen[index], &new_runs[index]), (Some(seen_run), Some(current_run)) if **seen_run == *current_run.as_bytes())
 }
 
-/// Whether some masters were seen in use and all of those have restarted since.
+/// Whether at least one master has voted before, and every master that has voted has restarted since.
 fn have_restarted(seen: &RunIds, new_runs: &[Option<Arc<str>>]) -> bool {
     seen.iter().any(Option::is_some) && !(0..new_runs.len()).any(|index| was_reset(index, seen, new_runs))
 }
 
-/// What the masters' records show about the quorum's history.
+/// Whether the quorum is newly set up or has held locks, according to the masters' restart records.
 #[derive(Debug, PartialEq, Eq)]
 enum QuorumHistory {
     /// Too few masters replied to decide.
     Unknown,
-    /// All masters were new at the same moment, in these runs.
+    /// All masters were new at the same moment, when they had these run IDs.
     Bootstrapped(Vec<String>),
     /// The quorum has been in use, so a new master may have lost locks.
     PreviouslyUsed,
 }
 
-/// Derives the quorum's history from `new_runs`, the runs in which masters voted as new, and `records`, which were read afterwards.
+/// Decides whether the quorum is newly set up. `new_runs` has the run ID of each master that voted as new. `records` were read later.
 fn infer_history(new_runs: &[Option<Arc<str>>], records: &[Option<RunRecord>]) -> QuorumHistory {
     let known = || records.iter().flatten();
     if let Some(record) = known().find(|record| !record.founder_run_ids.is_empty()) {
@@ -66,7 +66,7 @@ fn infer_history(new_runs: &[Option<Arc<str>>], records: &[Option<RunRecord>]) -
     if known().any(|record| !record.is_new) {
         return QuorumHistory::PreviouslyUsed;
     }
-    // If every master was new in the same run in both rounds, all of them were new at once between the rounds.
+    // If every master was new, with the same run ID, both when it voted and when its record was read, all were new at the same moment.
     let unchanged = |(voted_run, record): (&Option<Arc<str>>, &Option<RunRecord>)| {
         Some(record.as_ref()?.run_id.clone()).filter(|current_run| Some(&**current_run) == voted_run.as_deref())
     };
@@ -82,12 +82,12 @@ pub(crate) struct RestartGuard {
 }
 
 impl RestartGuard {
-    /// Initializes new masters: lifts the guard of founders, keeps it for the others, and updates `votes` accordingly.
+    /// Initializes the masters that have never voted. In a newly set up quorum they may vote at once; otherwise their votes stay ignored
+    /// until the restart guard ends. Updates `votes` to match.
     pub async fn bootstrap(&self, masters: &Masters, db: Db, votes: &mut Votes) {
         let new_runs = votes.new_run_ids();
         let mut targets: Vec<usize> = (0..new_runs.len()).filter(|index| new_runs[*index].is_some()).collect();
-        // This must precede reading the records. Otherwise a run that comes into use in between would look as if its record had been
-        // deleted.
+        // Fetch the used run IDs before the records. Otherwise a master that first votes in between would seem to have lost its record.
         let seen = self.fetch_runs_in_use(masters, &targets, db).await;
         let records = read_records(masters).await;
         let has_founders = records.iter().flatten().any(|record| !record.founder_run_ids.is_empty());
@@ -98,7 +98,7 @@ impl RestartGuard {
             QuorumHistory::Bootstrapped(run_ids) => run_ids,
             QuorumHistory::PreviouslyUsed => Vec::new(),
         };
-        // An operator deletes the records one by one, perhaps under load. Each master stays new and guarded until all are deleted.
+        // An operator resets a quorum by deleting the records one by one, perhaps under load. Skip such masters until all are reset.
         targets.retain(|index| {
             let is_exempt = |voted_run: &str| {
                 voted_run == UNKNOWN_RUN_ID || founder_run_ids.iter().any(|founder| founder == voted_run)
@@ -125,12 +125,12 @@ impl RestartGuard {
         }
     }
 
-    /// Asks the masters, which all report themselves as new in `new_runs`, and returns whether they were in use before they restarted.
+    /// Returns whether the masters, which all report themselves as new, have in fact voted before and then restarted.
     pub async fn check_previous_use(&self, masters: &Masters, db: Db, new_runs: &[Option<Arc<str>>]) -> bool {
         have_restarted(&self.fetch_runs_in_use(masters, ALL_MASTERS, db).await, new_runs)
     }
 
-    /// Returns the runs that this node has seen in use, after asking `targets` for the markers that other nodes have left.
+    /// Returns the run ID under which each master is known to have voted. First asks the `targets` for the markers that other nodes left.
     async fn fetch_runs_in_use(&self, masters: &Masters, targets: &[usize], db: Db) -> RunIds {
         let runs_in_use = self.runs_in_use.clone();
         let pending = masters.send_on_current_run(targets, async move |index, master, run| {

@@ -1,5 +1,5 @@
-//! Sends a step to all masters concurrently, and finishes as soon as enough of them have replied. Late replies are still processed, and
-//! late writes that belong to no grant are undone.
+//! Sends a vote request to all masters concurrently, and finishes as soon as enough of them have replied. Late replies are still processed,
+//! and late writes that belong to no grant are undone.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,7 +25,7 @@ use lockgate_upstream::call::Caller;
 /// The votes so far, and the requests that are still outstanding.
 pub(crate) type Tally = (Votes, PendingReplies);
 
-/// What all workers and users of this node share about the quorum.
+/// This node's state for the quorum, shared by all worker threads and upstream users.
 pub struct Quorum {
     pub(super) node: Arc<str>,
     pub(super) fences: Arc<FenceAllocator>,
@@ -46,7 +46,7 @@ impl Quorum {
         self.restart_guard.runs_in_use.runs(db).iter().any(Option::is_some)
     }
 
-    /// See [`QuorumCaller::process_late_replies`].
+    /// Lets a test call [`QuorumCaller::process_late_replies`].
     #[cfg(feature = "testing")]
     pub fn process_late_replies(
         self: &Arc<Self>,
@@ -59,7 +59,7 @@ impl Quorum {
     }
 }
 
-/// Runs steps on the masters under one user's identity.
+/// Sends lock operations to the masters of a quorum as one upstream user.
 #[derive(Clone)]
 pub(crate) struct QuorumCaller {
     pub shared: Arc<Quorum>,
@@ -72,10 +72,11 @@ impl QuorumCaller {
         QuorumCaller { shared: shared.clone(), masters: Masters { callers, tokens: shared.tokens.clone() } }
     }
 
-    /// Runs a single-master script, whose reply is a result code or the holder, on all masters until `is_decided` is true.
+    /// Runs an ordinary lock script on all masters, and counts the replies as votes until `is_decided` is true. The script must return a
+    /// result code or the lock's holder.
     pub async fn run_script(&self, script: &'static Script, args: ScriptArgs, is_decided: fn(&Votes) -> bool) -> Tally {
         let run = async move |_, master: AnyCaller, _| script.run_encoded(&master, &args).await;
-        // Wait for the link in the same way as a step, so that scripts and steps stay in order.
+        // Wait for the connection in the same way as vote requests do, so that scripts and vote requests reach a master in order.
         let mut pending = self.masters.send_on_current_run(ALL_MASTERS, run);
         let mut votes = Votes::new(self.masters.count(), ALL_MASTERS);
         let record = |votes: &mut Votes, (index, reply): IndexedReply| {
@@ -85,7 +86,7 @@ impl QuorumCaller {
         (votes, pending)
     }
 
-    /// Sends one step on `key` to each target master.
+    /// Sends a vote request for `key` to each master in `targets`.
     pub fn send_step(&self, targets: &[usize], key: &LockKey, step: Step<'_>) -> PendingReplies {
         let RestartGuard { guard_ms, runs_in_use } = &self.shared.restart_guard;
         let (guard_ms, runs_in_use) = (guard_ms.load(Ordering::Relaxed), runs_in_use.clone());
@@ -102,7 +103,7 @@ impl QuorumCaller {
         })
     }
 
-    /// Runs one step until the votes decide it.
+    /// Sends a vote request, and collects the masters' votes until the result is certain.
     pub async fn run_ballot(&self, targets: &[usize], key: &LockKey, step: Step<'_>) -> Tally {
         let (mut pending, mut votes) = (self.send_step(targets, key, step), Votes::new(self.masters.count(), targets));
         let record = |votes: &mut Votes, (index, reply): IndexedReply| votes.0[index] = Some(parse_ballot_reply(reply));
@@ -111,7 +112,7 @@ impl QuorumCaller {
     }
 
     /// Processes outstanding replies in the background, and undoes late writes of `value` unless it is still the key's current value. While
-    /// a majority is outstanding, the next step on the key waits, because their late writes could undo it.
+    /// a majority has not replied, the next operation on the key waits, because late writes could overwrite that operation's result.
     pub fn process_late_replies(&self, guard: &mut StepGuard, mut pending: PendingReplies, value: &[u8]) {
         let max_minority = (self.masters.count() - 1) / 2;
         if pending.is_empty() {
@@ -150,15 +151,15 @@ impl QuorumCaller {
         });
     }
 
-    /// Records the `value` of a failed step, which masters may have written without confirming it, and starts to undo it in the background.
+    /// Remembers the `value` of a failed write, which some masters may have stored without replying, and deletes it in the background.
     pub fn track_undelivered(&self, key: &LockKey, value: Arc<[u8]>, lease_ms: Option<u64>) {
         self.shared.undelivered.insert(key, value.clone(), lease_ms);
         let (quorum, key) = (self.clone(), key.clone());
         tokio::task::spawn_local(async move { quorum.undo_write(ALL_MASTERS, &key, &value).await });
     }
 
-    /// Deletes this node's undelivered values for `key`. The next step would otherwise mistake one for a hold, although its fence may be
-    /// lower than fences already returned to clients.
+    /// Deletes the values that this node's failed writes may have left in `key`. The next operation would otherwise mistake such a value
+    /// for a held lock, although its fence may be lower than fences that clients already have.
     pub async fn undo_undelivered(&self, key: &LockKey) {
         for value in self.shared.undelivered.values(key) {
             let (votes, _) = self.run_ballot(ALL_MASTERS, key, Step::delete(&value)).await;
@@ -168,15 +169,15 @@ impl QuorumCaller {
         }
     }
 
-    /// Deletes `value` on each target master that still has it. Returns whether all of them confirmed that it is gone. Once a majority of
-    /// all masters has confirmed, the other targets have been sent the request, but are not waited for and count as unconfirmed.
+    /// Deletes `value` on each master in `targets`, and returns whether all of them confirmed. Stops waiting once a majority of the quorum
+    /// has confirmed; the remaining targets still get the request, but count as unconfirmed.
     pub async fn undo_write(&self, targets: &[usize], key: &LockKey, value: &[u8]) -> bool {
         let (votes, _) = self.run_ballot(targets, key, Step::delete(value)).await;
         votes.count(|vote| vote.confirms_deletion(value)) == targets.len().min(self.masters.count())
     }
 }
 
-/// Converts the reply of a single-master script into a vote.
+/// Converts a master's reply to an ordinary lock script into a vote.
 fn to_vote(reply: &Reply) -> Option<Vote> {
     Some(match (reply, parse_holder(reply)) {
         (Reply::Integer(code), _) => Vote::read_only(TargetState::from_code(*code), None),

@@ -1,4 +1,4 @@
-//! Tracks which runs of the masters have taken part in the quorum. A run is the time between two restarts.
+//! Tracks the run IDs under which the masters have voted in the quorum. A master's run ID changes when it restarts.
 
 use std::sync::Arc;
 
@@ -12,16 +12,16 @@ use lockgate_core::domain::{Db, FastMap};
 use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::{CallError, Caller, ServerRun};
 
-/// Placeholder for a server that reports no run ID. It is the same in every run.
+/// Stands in for the run ID of a server that reports none. It does not change when the server restarts.
 pub const UNKNOWN_RUN_ID: &str = "-";
 
-/// The run ID as it is stored in `lockgate:life`.
+/// The server's run ID as it is stored in the key `lockgate:life`, or `-` if the server reports none.
 pub fn run_id(run: &ServerRun) -> &[u8] {
     run.id.as_deref().unwrap_or(UNKNOWN_RUN_ID.as_bytes())
 }
 
-/// Returns the remaining restart guard for `run`. Every lease that the master lost began before the run was first seen, so the guard counts
-/// from then.
+/// Returns how much longer the votes of a restarted master are ignored. The period starts when this node first saw the run ID, because
+/// every lease that the master lost began before then.
 ///
 /// The server's uptime is not usable, because a replica or another server can take over a master's address long after it started.
 pub fn guard_left_ms(guard_ms: u64, run: &ServerRun) -> u64 {
@@ -30,14 +30,14 @@ pub fn guard_left_ms(guard_ms: u64, run: &ServerRun) -> u64 {
     guard_ms.saturating_sub(observed_ms - observed_ms.div_ceil(100))
 }
 
-/// A run ID for each master, in the order of the URL.
+/// A run ID for each master, in the order of the upstream URL.
 pub type RunIds = [Option<Arc<[u8]>>; MAX_MASTERS];
 
-/// The run in which each master was last seen in use, for each database. A master is in use once its record says that it is not new.
+/// For each database, the run ID under which each master was last seen in use, which means initialized for voting.
 ///
-/// A master that is new again in such a run has had its record deleted; in another run it has restarted empty. An idle node misses runs,
-/// so nodes share what they see through a marker in the master's script cache. Unlike a key, the marker survives `DEL` and never survives
-/// a restart. Losing it only keeps a guard in force.
+/// If a master reports itself as new under that run ID, its restart record was deleted. Under another run ID, it has restarted empty. An
+/// idle node can miss a run ID, so nodes share what they see through a marker in the master's script cache. Unlike a key, the marker
+/// survives `DEL` and never survives a restart. A lost marker only means that the master's votes are ignored for longer.
 #[derive(Default)]
 pub struct RunsInUse(Mutex<FastMap<Db, RunIds>>);
 
@@ -46,7 +46,7 @@ impl RunsInUse {
         self.0.lock().get(&db).cloned().unwrap_or_default()
     }
 
-    /// Whether the master was seen in use in this run.
+    /// Whether the master at `index` has been seen to vote under the run ID of `run`.
     pub fn contains(&self, db: Db, index: usize, run: &ServerRun) -> bool {
         self.0.lock().get(&db).is_some_and(|runs| runs[index].as_deref() == Some(run_id(run)))
     }
@@ -55,13 +55,13 @@ impl RunsInUse {
         self.0.lock().entry(db).or_default()[index] = Some(run_id(run).into());
     }
 
-    /// Records that `master` is in use in this run, and leaves the marker for other nodes.
+    /// Records that `master` votes under the run ID of `run`, and tells other nodes through a marker in the master's script cache.
     pub fn publish(&self, db: Db, index: usize, master: &AnyCaller, run: &ServerRun) {
         self.insert(db, index, run);
         tokio::task::spawn_local(master.call(encoded(&[b"EVAL", &marker(db, run), b"0"])));
     }
 
-    /// Learns whether another node has seen `master` in use in this run.
+    /// Checks the master's script cache for the marker with which another node recorded that `master` votes under this run ID.
     pub async fn refresh(&self, db: Db, index: usize, master: &AnyCaller, run: &ServerRun) -> Result<(), CallError> {
         if self.contains(db, index, run) {
             return Ok(());

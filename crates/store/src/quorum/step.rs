@@ -1,4 +1,4 @@
-//! One lock transition as the masters receive it: the arguments and the reply of `lua/ballot.lua`. No I/O.
+//! Encodes the request on which each quorum master votes, and parses the vote: the arguments and reply of `lua/ballot.lua`. No I/O.
 
 use super::votes::{MasterResponse, TargetState, Vote, Votes};
 use crate::any_caller::RawReply;
@@ -9,16 +9,16 @@ use crate::script::ScriptArgs;
 use crate::transition::HeldLock;
 use lockgate_core::domain::{Fence, LockKey};
 
-/// The hold that a step ends.
+/// The existing hold that a vote request removes or replaces.
 #[derive(Clone, Copy)]
 pub enum StepTarget<'a> {
-    /// None: the step only takes a free key.
+    /// No hold is removed: the request writes only if the key is free.
     FreeKey,
     /// The hold of a given owner, or of any owner.
     Hold(HoldSelector<'a>),
     /// The hold with exactly this value.
     Value(&'a [u8]),
-    /// The hold with exactly this value, whose fence was too low. The new fence is above every fence that a majority knew.
+    /// The hold with exactly this value, whose fence was too low. The request replaces the fence with one above all that a majority knew.
     LowFence(&'a [u8]),
 }
 
@@ -27,26 +27,26 @@ pub enum StepTarget<'a> {
 pub struct HoldSelector<'a> {
     /// `None` matches any owner.
     pub owner: Option<&'a [u8]>,
-    /// `None` if the release names no fence.
+    /// The fence that the hold must have; `None` if the release names no fence.
     pub fence: Option<Fence>,
-    /// This node's name and the highest fence it knows. A master that receives the release late keeps any grant that the node has made
-    /// since.
+    /// The releasing node's name and the highest fence that it knows. With these, a master that receives the release late can keep a newer
+    /// grant by the same node.
     pub sender: (&'a str, u64),
 }
 
-/// One lock transition, as it is sent to every master.
+/// One lock operation on which every master votes: it can remove an existing hold, write a new value, or both.
 #[derive(Clone, Copy)]
 pub struct Step<'a> {
     pub target: StepTarget<'a>,
     pub is_rule_key: bool,
     /// The full value to write, its lease, and its new fence (0 for none).
     pub new_value: Option<(&'a [u8], Lease, Fence)>,
-    /// Whether the hold to end must exist. If so, a free key is not a vote for the new value.
+    /// Whether the targeted hold must exist. If so, a master on which the key is free does not vote for the new value.
     pub replaces: bool,
 }
 
 impl<'a> Step<'a> {
-    /// Creates a step that ends a hold and writes nothing.
+    /// Creates a request that removes the `target` hold and writes nothing.
     pub fn without_write(target: StepTarget<'a>, is_rule_key: bool) -> Step<'a> {
         Step { target, is_rule_key, new_value: None, replaces: false }
     }
@@ -55,17 +55,17 @@ impl<'a> Step<'a> {
         Step::without_write(StepTarget::Value(value), true)
     }
 
-    /// Creates a step that writes `value`, without a new fence, where the key is free.
+    /// Creates a request that writes `value`, without a new fence, on the masters where the key is free.
     pub fn copy(value: &'a [u8], lease: Lease) -> Step<'a> {
         Step { new_value: Some((value, lease, Fence(0))), ..Step::without_write(StepTarget::FreeKey, true) }
     }
 
-    /// Creates a step that puts `previous` back in the place of `current`.
+    /// Creates a request that replaces the value `current` with `previous`.
     pub fn restore(current: &'a [u8], previous: &'a [u8], lease: Lease) -> Step<'a> {
         Step { target: StepTarget::Value(current), replaces: true, ..Step::copy(previous, lease) }
     }
 
-    /// Whether further votes can no longer change the step's result.
+    /// Whether further votes can no longer change the result of this request.
     pub fn is_decided(&self, votes: &Votes) -> bool {
         let is_free = votes.has_majority_in(TargetState::Free);
         let is_done = match (self.new_value, self.replaces) {
@@ -99,7 +99,7 @@ impl<'a> Step<'a> {
     }
 }
 
-/// The arguments of a step that all masters share, and the offsets of the two that differ.
+/// The script arguments that are the same for all masters, and the byte offsets at which the two per-master arguments are inserted.
 pub struct EncodedStep {
     args: ScriptArgs,
     run_id_at: usize,

@@ -1,4 +1,4 @@
-//! The [`LockStore`] of a quorum. The transitions that need several steps have files of their own.
+//! Implements [`LockStore`] for a quorum of masters. Operations that need several rounds of voting have files of their own.
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -121,14 +121,15 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
         })
     }
 
-    /// The masters are scanned in order, with the index encoded in the cursor. Each lock is listed with the first master that has it.
+    /// Scans the masters one after another; the cursor encodes the current master's index. A lock is listed only for the earliest master
+    /// that has it.
     fn list_locks(self, request: &'a ScanRequest<'a>) -> BoxedResult<'a, LockPage> {
         Box::pin(async move {
             let count = self.masters.count() as u64;
             let (index, cursor) = (request.args.cursor % count, request.args.cursor / count);
             let (earlier, rest) = self.masters.callers.split_at(usize::try_from(index).unwrap_or_default());
             let (cursor, keys) = match request.scan_keys(&rest[0], cursor).await {
-                // Skip an unreachable master: a lock with a majority is also on another one.
+                // Skip an unreachable master: any lock that a majority has is also on another master.
                 Err(StoreError::Call(_)) => Default::default(),
                 page => page?,
             };
@@ -167,7 +168,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
 }
 
 impl LockedKey<'_> {
-    /// Runs a script that sets the lease of a hold. Fails if it is unknown whether a majority did so in time.
+    /// Runs a script that sets a lock's lease on all masters. Fails unless it is certain whether a majority set the lease in time.
     async fn set_lease(&mut self, script: &'static Script, args: ScriptArgs, lease_ms: u64) -> Result<HoldOutcome> {
         let (started_at, key) = (Instant::now(), &self.guard.key.clone());
         let (votes, pending) = self.quorum.run_script(script, args, majority_agrees).await;
@@ -195,7 +196,7 @@ impl LockedKey<'_> {
     }
 }
 
-/// Whether a majority gave the same reply to a single-master script.
+/// Whether a majority of the masters gave the same reply to a lock script.
 fn majority_agrees(votes: &Votes) -> bool {
     votes.count(|vote| vote.target_state == TargetState::OtherHold && vote.previous.is_none()) >= votes.majority()
         || votes.has_majority_in(TargetState::Matched)

@@ -1,4 +1,4 @@
-//! Values from failed steps that may remain on masters whose replies were lost. No client was granted them.
+//! Lock values of failed writes, which may remain on masters whose replies were lost. No client was granted these locks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,13 +8,12 @@ use tokio::time::Instant;
 
 use lockgate_core::domain::{FastMap, LockKey};
 
-/// Maximum number of keys with tracked values. Beyond that, such values are left to expire.
+/// Maximum number of keys whose failed writes are tracked. The values of further failed writes are left to expire.
 const MAX_KEYS: usize = 4096;
 
-/// A value, and its expiry if it has one.
 type Entry = (Arc<[u8]>, Option<Instant>);
 
-/// Tracks each value until it is known to be deleted or its lease ends.
+/// Tracks the value of each failed write until the value is known to be deleted or its lease ends.
 #[derive(Default)]
 pub struct UndeliveredValues(Mutex<FastMap<LockKey, Vec<Entry>>>);
 

@@ -1,4 +1,4 @@
-//! Counts the masters' votes on one quorum step and derives the result. No I/O.
+//! Counts the masters' votes on one request and derives the result. No I/O.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use lockgate_core::value::owner_of;
 /// Owner names in error messages are truncated to this length.
 const MAX_OWNER_BYTES: usize = 64;
 
-/// What a master found in place of the hold that a step was meant to end.
+/// What a master found in the key, compared with the hold that the request targeted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TargetState {
-    /// The hold was there, and was deleted or replaced by a new value.
+    /// The key had the targeted hold, and the master applied the request to it.
     Matched,
-    /// The key has another hold.
+    /// The key is held, but not by the targeted hold.
     OtherHold,
     Free,
     /// The key holds data, not a lock.
@@ -39,31 +39,30 @@ impl TargetState {
 #[derive(Clone)]
 pub(crate) struct Vote {
     pub target_state: TargetState,
-    /// The key's value and lease before the step.
+    /// The key's value and lease before the master ran the request.
     pub previous: Option<HeldLock>,
-    /// Whether the master wrote the new value.
     pub is_written: bool,
-    /// The highest fence that the master knew before the step.
+    /// The highest fence that the master knew before the request.
     pub max_fence: u64,
-    /// Remaining restart guard. Until it ends, the master may have lost locks, so its report of a free key does not count.
+    /// How much longer this restarted master's report of a free key is ignored, because the master may have lost locks.
     pub guard_left_ms: u64,
-    /// The master's run ID if it is new, meaning that its vote has never counted. `None` otherwise, and for steps that write no value.
+    /// The master's run ID if its vote has never counted before. `None` otherwise, and for requests that write no value.
     pub new_run_id: Option<Arc<str>>,
 }
 
 impl Vote {
-    /// Creates a vote that reports only the state of the hold.
+    /// Creates the vote of a master that wrote nothing and only reported the state of the key.
     pub fn read_only(target_state: TargetState, previous: Option<HeldLock>) -> Vote {
         Vote { target_state, previous, is_written: false, max_fence: 0, guard_left_ms: 0, new_run_id: None }
     }
 
-    /// Whether the master is known not to have `value` after a step that deleted it.
+    /// Whether this vote on a delete request proves that the master no longer has `value`.
     pub fn confirms_deletion(&self, value: &[u8]) -> bool {
         self.target_state == TargetState::Matched || self.previous.as_ref().is_none_or(|held| *held.value != *value)
     }
 
-    /// Whether this vote supports the new value: the key was free or had the hold that the step ended. A restarted master's vote never
-    /// does, because its value may be left over from a failed round, in place of a lock that it lost.
+    /// Whether the master wrote the new value and its vote counts. A recently restarted master's vote never counts: the master may have
+    /// lost a lock, and what it has instead may be left over from a failed write.
     fn is_in_favor(&self) -> bool {
         self.is_written && self.guard_left_ms == 0
     }
@@ -104,7 +103,7 @@ impl MasterResponse {
 #[derive(Clone)]
 pub(crate) struct Votes(pub Vec<Option<MasterResponse>>);
 
-/// The result of a step that tried to write a value.
+/// The result of the masters' vote on writing a lock value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum VoteOutcome {
     /// A majority of the masters has the new value.
@@ -124,18 +123,18 @@ impl Votes {
         Votes((0..count).map(|index| (!targets.contains(&index)).then_some(MasterResponse::Silent)).collect())
     }
 
-    /// The run IDs of the new masters, indexed by master.
+    /// For each master, its run ID if its vote has never counted before, and otherwise `None`.
     pub fn new_run_ids(&self) -> Vec<Option<Arc<str>>> {
         (0..self.0.len()).map(|index| self.vote(index)?.new_run_id.clone()).collect()
     }
 
-    /// Whether some master is new and there are enough other votes to try to bootstrap it.
+    /// Whether some masters are new (their votes have never counted), and either all masters are new or an established one has voted too.
     pub fn can_bootstrap(&self) -> bool {
         let new = self.count(|vote| vote.new_run_id.is_some());
         new > 0 && (new == self.0.len() || new < self.votes().count())
     }
 
-    /// Marks a master as no longer new, with `left_ms` of its restart guard remaining.
+    /// Marks a master as initialized. Its votes are ignored for another `left_ms`.
     pub fn set_guard(&mut self, index: usize, left_ms: u64) {
         if let Some(MasterResponse::Vote(vote)) = &mut self.0[index] {
             (vote.guard_left_ms, vote.new_run_id) = (left_ms, None);
@@ -176,12 +175,11 @@ impl Votes {
         self.count_in(state) >= self.majority()
     }
 
-    /// Whether a majority of the masters has voted.
     pub fn has_enough_votes(&self) -> bool {
         self.votes().count() >= self.majority()
     }
 
-    /// Whether `count` masters form a majority together with those that have not replied.
+    /// Whether `count` masters would be a majority if all masters that have not replied agreed with them.
     pub fn may_be_majority(&self, count: usize) -> bool {
         count + self.silent_count() >= self.majority()
     }
@@ -196,7 +194,7 @@ impl Votes {
         self.count(Vote::is_in_favor) >= self.majority()
     }
 
-    /// Whether a majority replaced the expected value, and a majority of masters without a restart guard knows of no other holder.
+    /// Whether a majority replaced the expected value, and a majority that has not recently restarted knows of no other holder.
     pub fn has_replace_majority(&self) -> bool {
         let knows_no_other = |vote: &Vote| {
             vote.guard_left_ms == 0 && matches!(vote.target_state, TargetState::Matched | TargetState::Free)
@@ -205,15 +203,15 @@ impl Votes {
             && self.count(knows_no_other) >= self.majority()
     }
 
-    /// Returns the highest fence that the masters knew, or `None` if `fence` is high enough because a majority knew only lower ones. Every
-    /// earlier fence is known to a majority, and any two majorities overlap.
+    /// Returns `None` if `fence` is high enough, and otherwise the highest fence that the masters knew. `fence` is high enough if a
+    /// majority knew only lower fences, because every earlier fence is known to a majority and any two majorities overlap.
     pub fn conflicting_fence(&self, fence: u64) -> Option<u64> {
         let below = self.count(|vote| vote.is_in_favor() && vote.max_fence < fence);
         (below < self.majority()).then(|| self.votes().map(|vote| vote.max_fence).max().unwrap_or(0))
     }
 
-    /// Returns the most common hold among those that the step left unchanged, and how many masters have it. Its remaining lease is the time
-    /// until fewer than a majority have it.
+    /// Returns the most common hold that the request left unchanged, and how many masters have it. The returned lease is the time until
+    /// fewer than a majority of the masters have that hold.
     pub fn most_common_hold(&self) -> Option<(HeldLock, usize)> {
         let left = |vote: &&Vote| !vote.is_written && vote.target_state != TargetState::Matched;
         let holds: Vec<&HeldLock> = self.votes().filter(left).filter_map(|vote| vote.previous.as_ref()).collect();
@@ -228,7 +226,7 @@ impl Votes {
         Some((HeldLock { value: value.clone(), left_ms }, count))
     }
 
-    /// Whether a majority of the masters has another hold.
+    /// Whether a majority of the masters has the same hold, and the request left that hold unchanged.
     pub fn has_majority_holder(&self) -> bool {
         self.most_common_hold().is_some_and(|(_, count)| count >= self.majority())
     }
@@ -237,7 +235,7 @@ impl Votes {
         if self.has_write_majority() {
             return VoteOutcome::Won;
         }
-        // A restarted master may have had this hold too.
+        // A recently restarted master may have lost the competing hold, so count such masters as possibly having it.
         let guarded_writes = self.count(|vote| vote.is_written && !vote.is_in_favor());
         match self.most_common_hold() {
             Some((held, count)) if self.may_be_majority(count + guarded_writes) => VoteOutcome::Held(held),
@@ -254,7 +252,7 @@ impl Votes {
         Ok(self.most_common_hold().filter(|(_, count)| self.may_be_majority(*count)).map(|(held, _)| held))
     }
 
-    /// Builds the error for a step that failed for a reason other than a competing holder.
+    /// Builds the error for a request that failed for a reason other than a competing holder.
     pub fn to_error(&self, key: &LockKey, lease_expired: bool) -> StoreError {
         match self.outcome() {
             VoteOutcome::Refused(refusal) => StoreError::Refused(refusal),

@@ -18,16 +18,16 @@ use lockgate_core::locks::Grant;
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue};
 
-/// The value that a step writes, and its lease.
+/// A lock value to write on the masters, and its lease.
 pub enum Write<'a> {
-    /// A value that needs a new fence.
+    /// A value that still needs a fence, which is issued just before the write.
     Fenced(NewValue<'a>, Lease),
-    /// A complete value.
+    /// A value that is written exactly as given.
     Literal(Arc<[u8]>, Lease),
 }
 
 impl<'a> Write<'a> {
-    /// Creates the grant or claim for a waiter of `node`. `at_ms` is Unix time.
+    /// Creates the value that grants the lock to a waiter of `node`, or reserves the lock for that waiter. `at_ms` is Unix time.
     pub fn for_waiter(waiter: &'a NodeWaiter, node: &'a str, at_ms: u64) -> Write<'a> {
         let (value, offer) = (waiter.new_value(node, at_ms), &waiter.offer);
         let lease = if waiter.needs_claim() { Lease::LockMs(offer.claim_ms) } else { Lease::of(&offer.value_spec) };
@@ -45,7 +45,7 @@ impl<'a> Write<'a> {
 
 pub struct StepResult {
     pub votes: Votes,
-    /// The new value, if a majority wrote it in time. Its fence is 0 unless the step issued one.
+    /// The new lock value, if a majority wrote it in time. Its fence is 0 unless this write issued a fence.
     pub grant: Option<Grant>,
     /// A majority wrote the value, but too little of its lease was left by then.
     lease_expired: bool,
@@ -57,7 +57,7 @@ impl StepResult {
     }
 }
 
-/// A key on which this node runs no other step for as long as the value exists.
+/// Exclusive access to one lock key on a quorum. While this guard exists, this node runs no other operation on the key.
 pub struct LockedKey<'a> {
     pub quorum: &'a QuorumCaller,
     pub guard: StepGuard,
@@ -93,7 +93,7 @@ impl<'a> LockedKey<'a> {
         self.write(step, next).await
     }
 
-    /// Runs `step` with `next` as its new value. A write that reaches no majority is undone.
+    /// Sends the vote request with `next` as the value to write. A write that reaches no majority is undone.
     async fn write(&mut self, step: Step<'_>, next: &Write<'_>) -> StepResult {
         let (quorum, fences) = (self.quorum, &self.quorum.shared.fences);
         let (started_at, key, lease, replaces) = (Instant::now(), self.guard.key.clone(), next.lease(), step.replaces);
@@ -130,18 +130,18 @@ impl<'a> LockedKey<'a> {
             grant = higher;
         }
         let elapsed = if injected_bug("lease-starts-after-majority") { Duration::ZERO } else { started_at.elapsed() };
-        // Use the first round's votes, because a lease that expires before the second round makes that round fail.
+        // Judge by the first vote, not by the retry with a higher fence: a lease that expires in between makes the retry fail.
         let lease_expired = has_majority(&votes) && !lease.is_valid(elapsed, fences.upstream_now_us() / 1000);
         let is_committed = has_won && !lease_expired;
         if !is_committed {
             is_undone &= self.roll_back(&votes.written_masters(), step, (&grant.value, lease)).await;
-            // Do not track a replacement value, which belongs to an existing hold, or a `SET NX` value, which the real holder may have
-            // written too.
+            // Remember the failed write, to delete it later. Skip a value that replaced an existing hold, and a `SET NX` value, because the
+            // real holder may have the same value.
             if !replaces && LockValue::parse(&grant.value).is_some() && (votes.silent_count() > 0 || !is_undone) {
                 late.iter().for_each(|(_, value)| quorum.track_undelivered(&key, value.clone(), lease.ms()));
             }
         }
-        // A refused step leaves the key's current value unchanged.
+        // If the masters refused the request, the value that this node last wrote is still in the key.
         if is_committed || (!replaces && votes.count_in(TargetState::Matched) > 0) {
             self.guard.state().current_value = is_committed.then(|| grant.value.clone());
         }

@@ -7,19 +7,19 @@ use lockgate_resp::protocol::number;
 const TYPICAL_BYTES: usize = 512;
 /// Room for the RESP headers that a request adds to its arguments.
 const HEADER_BYTES: usize = 48;
-/// The header of an argument whose length is not known yet. Most lengths have two digits, which then replace the zeros in place.
+/// The RESP header of an argument whose length is not known yet. Most lengths have two digits, which overwrite the zeros in place.
 const OPEN_HEADER: &[u8] = b"$00\r\n";
 
 /// The keys of one script call, followed by its arguments.
 pub struct ScriptArgs {
-    /// One bulk string for each key and argument.
+    /// The RESP encoding of the keys and arguments, one bulk string each.
     bytes: Vec<u8>,
     count: usize,
     key_count: usize,
 }
 
 impl ScriptArgs {
-    /// Creates a list to which further arguments can be pushed.
+    /// Encodes `keys` and `args`. Further arguments can be pushed afterwards.
     pub fn new(keys: &[&[u8]], args: &[&[u8]]) -> ScriptArgs {
         let mut encoded = ScriptArgs::with_capacity(keys.len(), TYPICAL_BYTES);
         encoded.push_all(keys).push_all(args);
@@ -86,7 +86,7 @@ impl ScriptArgs {
         self.bytes.len()
     }
 
-    /// Returns a copy that has each of `inserted` as an argument at its offset. The offsets must be in ascending order.
+    /// Returns a copy with extra arguments. `inserted` lists the byte offset and content of each, in ascending order of offset.
     pub fn with_inserted(&self, inserted: &[(usize, &[u8])]) -> ScriptArgs {
         let (mut copy, mut start) = (ScriptArgs { bytes: Vec::with_capacity(TYPICAL_BYTES), ..*self }, 0);
         for &(offset, arg) in inserted {
@@ -98,7 +98,7 @@ impl ScriptArgs {
         copy
     }
 
-    /// The key that selects the node in a cluster. Empty if the script has no keys.
+    /// The script's first key, which selects the master in a cluster. Empty if the script has no keys.
     pub fn first_key(&self) -> &[u8] {
         let header = number::parse_length_line(&self.bytes).filter(|_| self.key_count > 0);
         header.map_or(&[], |(length, start)| &self.bytes[start..start + length as usize])
@@ -115,7 +115,7 @@ impl ScriptArgs {
     }
 }
 
-/// Writes an argument that consists of several fields.
+/// Writes one script argument that consists of several fields, separated by `FIELD_SEPARATOR`.
 pub struct Fields<'a>(pub &'a mut Vec<u8>);
 
 impl Fields<'_> {

@@ -13,10 +13,7 @@ pub fn releases_of<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, 
     if !runs_script(&BATCH) {
         return runs_script(&RELEASE).then(|| release(8)).into_iter().collect();
     }
-    let args_start = 3 + std::str::from_utf8(argv[2])
-        .expect("a well-formed script call")
-        .parse::<usize>()
-        .expect("a well-formed script call");
+    let args_start = 3 + String::from_utf8_lossy(argv[2]).parse::<usize>().expect("a well-formed script call");
     let (mut index, mut releases) = (args_start + 4, Vec::new());
     for (kind, lock) in argv[args_start + 2].iter().zip(&argv[3..]) {
         releases.extend((*kind == b'R' && *lock == key).then(|| release(index)));
@@ -25,12 +22,10 @@ pub fn releases_of<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, 
     releases
 }
 
-/// Whether the command runs the renew script.
 pub fn is_renewal(argv: &[&[u8]]) -> bool {
     argv.get(1).is_some_and(|script| RENEW.source.matches_arg(script))
 }
 
-/// Whether the command runs the transfer script.
 pub fn is_transfer(argv: &[&[u8]]) -> bool {
     argv.get(1).is_some_and(|script| TRANSFER.source.matches_arg(script))
 }

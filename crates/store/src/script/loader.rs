@@ -24,7 +24,7 @@ const CODEC_PREFIX: &str = "Value.";
 /// Returns the script in `file` as it is sent to the upstream.
 pub fn load(file: &str) -> String {
     let (mut text, codec) = (expand(&read(file), active_bug()), expand(&read("lib/value.lua"), active_bug()));
-    // The last call has no other call among its arguments.
+    // Inline the `Value.` calls from last to first, so that a nested call is inlined before the call that contains it.
     while let Some(start) = text.rfind(CODEC_PREFIX) {
         let inlined = inline_call(&text[start..], &codec).expect("lib/value.lua defines the function");
         text.replace_range(start.., &inlined);
@@ -33,7 +33,7 @@ pub fn load(file: &str) -> String {
 }
 
 fn read(file: &str) -> String {
-    // A folder in `LOCKGATE_LUA` takes the place of `lua/`, so that one build can test many mutated scripts.
+    // The environment variable `LOCKGATE_LUA` names a folder to read instead of `lua/`, so that one build can test many mutated scripts.
     #[cfg(feature = "testing")]
     if let Some(folder) = std::env::var_os("LOCKGATE_LUA") {
         return std::fs::read_to_string(std::path::Path::new(&folder).join(file)).expect("LOCKGATE_LUA has every file");
@@ -41,7 +41,7 @@ fn read(file: &str) -> String {
     FILES.iter().find(|(name, _)| *name == file).expect("FILES lists every file").1.to_owned()
 }
 
-/// Resolves includes and bug markers, and empties comment lines.
+/// Expands `-- include` lines, applies the `-- bug` lines of the injected `bug`, and blanks comment lines.
 fn expand(source: &str, bug: Option<&str>) -> String {
     let (mut text, mut replacement) = (String::new(), None);
     for line in source.lines().map(str::trim) {
@@ -56,7 +56,7 @@ fn expand(source: &str, bug: Option<&str>) -> String {
     text
 }
 
-/// Replaces the call at the start of `text` with the expression that its function in `codec` returns.
+/// Inlines the Lua call at the start of `text`. The Lua source `codec` defines the called function as a single `return` expression.
 fn inline_call(text: &str, codec: &str) -> Option<String> {
     let (name, rest) = text.split_at(text.find('(')? + 1);
     let definition = codec.lines().find_map(|line| line.strip_prefix("function ")?.strip_prefix(name))?;
@@ -77,8 +77,7 @@ fn inline_call(text: &str, codec: &str) -> Option<String> {
     Some(inlined + rest)
 }
 
-/// Splits the text after a call's opening parenthesis into the arguments and what follows the call. An argument with an operator is put in
-/// parentheses.
+/// Splits the text after a Lua call's opening parenthesis into the arguments and the remaining text. Parenthesizes compound arguments.
 fn split_arguments(text: &str) -> Option<(Vec<String>, &str)> {
     let (mut arguments, mut start, mut depth) = (Vec::new(), 0, 0);
     let (mut is_in_string, mut has_operator) = (false, false);

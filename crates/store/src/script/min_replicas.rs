@@ -1,8 +1,8 @@
-//! Makes scripts obey `min-replicas-to-write` on Redis 6.2, which up to 6.2.6 applies it only to plain commands.
+//! Makes scripts obey `min-replicas-to-write` on Redis 6.2. Up to 6.2.6, Redis applies that setting only to plain commands.
 //!
-//! A script runs in a transaction with a plain write that changes nothing, so the server checks at `EXEC` and runs both or neither. Where
-//! no transaction is possible (no permission, no memory, a slot that moves), such a write is sent before and after the script instead, and
-//! the script's reply counts only if both were accepted.
+//! A script runs in a transaction together with a no-op write, so the server checks the setting at `EXEC` and runs both or neither. A
+//! transaction may be impossible (no permission, no memory, a migrating slot). Then the no-op write is sent before and after the script,
+//! and the script's reply counts only if both writes were accepted.
 
 use super::args::ScriptArgs;
 use super::source::ScriptSource;
@@ -13,9 +13,9 @@ use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::Link;
 use lockgate_upstream::link::scripts::Permission;
 
-/// Prepended to every script that writes. On servers older than Redis 7 it ends the script before any effect.
+/// Lua code that is prepended to every script that writes. On servers older than Redis 7, it returns before the script has any effect.
 pub(super) const VERSION_CHECK: &str = "if not redis.acl_check_cmd then return {ok='REDIS6'} end ";
-/// The reply of a script that [`VERSION_CHECK`] has ended.
+/// The reply of a script that stopped early because the server is older than Redis 7.
 pub(super) const OLD_SERVER_REPLY: &[u8] = b"+REDIS6\r\n";
 
 /// Errors that abort a transaction, although the script may succeed without one.
@@ -34,8 +34,8 @@ impl From<CallError> for TransactionError {
     }
 }
 
-/// Runs `source`, which has no [`VERSION_CHECK`], if the server accepts plain writes. Otherwise returns the error that a plain write gets.
-/// `only_grants` means that the script is useless on a server that is out of memory.
+/// Runs the script `source` if the server accepts plain writes, and otherwise returns the error that a plain write gets. `source` must not
+/// contain the Redis version check. `only_grants` means that the script only acquires locks, so it cannot succeed without free memory.
 pub(super) async fn run(
     source: &ScriptSource,
     caller: &impl Caller,
@@ -134,9 +134,9 @@ async fn check_after(caller: &impl Caller, key: &[u8], reply: Vec<u8>) -> Result
     }
 }
 
-/// Sends a no-op write, using the first command that the user may run, and returns the error if the server refuses writes. The server
-/// checks that before it parses the arguments. The first command names the lock key itself, so it reaches the lock's node even during a
-/// slot migration.
+/// Sends a no-op write, and returns the error if the server refuses writes. Tries several commands until the user may run one. Their
+/// arguments can be invalid, because the server refuses writes before it parses arguments. The first command names the lock key, so it
+/// reaches the lock's master even during a slot migration.
 async fn probe_write_refusal(caller: &impl Caller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     const BAD_ARGUMENTS: [&[u8]; 2] = [b"-ERR value is not an integer", b"-ERR syntax error"];
     let writes: [&[&[u8]]; 3] =

@@ -14,11 +14,11 @@ use lockgate_upstream::call::{CallError, Caller};
 use min_replicas::{OLD_SERVER_REPLY, VERSION_CHECK};
 use source::ScriptSource;
 
-/// A Lua script that performs one lock transition.
+/// A Lua script that performs one lock operation.
 pub struct Script {
-    /// The source, prefixed with [`VERSION_CHECK`] unless the script is read-only.
+    /// The script's text. If the script writes, the text starts with a check that stops it on servers older than Redis 7.
     source: ScriptSource,
-    /// The source without the version check, for [`min_replicas::run`].
+    /// The text for Redis 6, where the script runs in a transaction to obey `min-replicas-to-write`.
     unchecked: ScriptSource,
     effect: ScriptEffect,
 }

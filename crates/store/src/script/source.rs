@@ -1,16 +1,16 @@
 //! Sends Lua scripts to the upstream. The server can lose a script at any time (eviction, `SCRIPT FLUSH`, restart, failover), so `EVALSHA`
-//! may need a retry with `EVAL`. A retry would run behind any commands pipelined after the call, so such a call uses `EVAL` from the start.
+//! may need a retry with `EVAL`. Commands pipelined after the script would overtake that retry, so in a pipeline `EVAL` is used at once.
 
 use super::args::ScriptArgs;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame;
 use lockgate_upstream::link::scripts::{Permission, PipelinePosition, ScriptSupport};
 
-/// The two ways in which a request names a script, encoded as RESP.
+/// The start of a request that runs a script, pre-encoded as RESP in both its `EVAL` and its `EVALSHA` form.
 pub struct ScriptSource {
-    /// `EVAL` and the text.
+    /// `EVAL` and the script's text, as RESP.
     eval_prefix: Vec<u8>,
-    /// `EVALSHA` and the digest.
+    /// `EVALSHA` and the script's SHA1 digest, as RESP.
     evalsha_prefix: Vec<u8>,
 }
 
@@ -24,8 +24,8 @@ impl ScriptSource {
         args.to_request(&self.eval_prefix)
     }
 
-    /// Runs the script through `send`, which uses the link that `support` describes. If `may_be_final` is false, the caller may retry for
-    /// its own reasons, so no command may be pipelined behind `position`.
+    /// Runs the script through `send`. `support` records which script commands the connection's user may run. Pass `may_be_final = false`
+    /// if the caller may retry the script; no command may then be pipelined behind `position`.
     pub async fn run<E>(
         &self,
         args: &ScriptArgs,
@@ -39,7 +39,7 @@ impl ScriptSource {
             if is_final {
                 position.mark_final();
             }
-            // The first call on a link tests whether its user may run `EVAL`.
+            // The first script on a connection uses `EVAL`, to find out whether the connection's user may run that command.
             if is_final || support.eval.get() == Permission::Unknown {
                 let reply = send(self.eval_request(args)).await?;
                 if !reply.starts_with(b"-") {

@@ -58,7 +58,7 @@ impl Decoder {
         }
     }
 
-    /// `confirmed` is the grant that the script was asked to confirm.
+    /// Decodes the reply of `lua/hand_over.lua`. If the script was asked to confirm a reservation, `confirmed` is the resulting grant.
     pub fn hand_over(
         &self,
         reply: &Reply,
@@ -104,7 +104,7 @@ impl Decoder {
         Ok(ReleaseScriptReply { hand_over, registered: Some(registered), forced_value, ..result })
     }
 
-    /// `value` is what the script writes to free keys.
+    /// Decodes the reply of `lua/acquire_all.lua`. `value` is the lock value that the script wrote to free keys.
     pub fn acquire_all(&self, reply: &Reply, keys: &[LockKey], value: NewValue<'_>) -> Result<AcquireAllReply> {
         let key_index = |number: i64| {
             let key_index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
@@ -133,7 +133,7 @@ impl Decoder {
         }
         let [Text(before), Text(current)] = entry.elements()? else { return Err(unexpected_reply()) };
         let grant = parse_grant(current)?;
-        // If the previous value names this call, an earlier attempt acquired the lock and its reply was lost.
+        // If the previous lock value has this call's ID, an earlier try of the same call acquired the lock and its reply was lost.
         let is_new = self.resolve_local_call(before).is_some_and(|named| named.call == value.call && !named.is_repeat);
         Ok(AcquiredLock { grant, is_new, previous_value: Some(before.as_slice().into()) })
     }
@@ -153,7 +153,8 @@ impl Decoder {
         }
     }
 
-    /// Parses a hand-over: `handed` or `claimed`, the fence or value, the call, and the registered call.
+    /// Decodes which waiter got the lock. `parts` is `handed` and a fence (or `claimed` and a lock value), the waiter's call ID, and the
+    /// call ID of this node's next registered waiter.
     fn recipient(&self, parts: &[Reply], input: &GrantInput<'_>) -> Result<(GrantRecipient, RegisteredCall)> {
         let [Text(status), given, Text(call), Text(registered)] = parts else { return Err(unexpected_reply()) };
         let call = CallId::parse(call);
@@ -171,7 +172,7 @@ impl Decoder {
         Ok((recipient, CallId::parse(registered)))
     }
 
-    /// Rebuilds the value that a script wrote under `fence`.
+    /// Rebuilds the lock value that a script wrote, from the `fence` that the script returned, and records that fence.
     fn accept_grant(&self, value: NewValue<'_>, fence: i64) -> Result<Grant> {
         let fence = parse_fence(fence)?;
         self.fences.observe_fence(fence.0, self.fences.upstream_now_us());
@@ -207,7 +208,7 @@ fn parse_grant(value: &[u8]) -> Result<Grant> {
     Ok(Grant { fence: LockValue::parse(value).ok_or_else(unexpected_reply)?.fence, value: value.into() })
 }
 
-/// Parses a release script's result code. A code above 1 means success and is the start of the hold in Unix ms.
+/// Parses a release script's result code. A code above 1 means success, and is the time of the acquisition in Unix ms.
 fn parse_release_code(code: i64) -> Result<ReleaseScriptReply> {
     match code {
         2.. => Ok(ReleaseScriptReply::new(HoldOutcome::Applied, Some(code.unsigned_abs()))),

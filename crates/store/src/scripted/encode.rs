@@ -24,7 +24,7 @@ pub(crate) struct Encoder {
     pub node: Arc<str>,
     pub fences: Arc<FenceAllocator>,
     pub layout: KeyLayout,
-    /// How long a queue key lives after its last change.
+    /// The TTL of a wait queue key, which restarts whenever the queue changes.
     pub queue_ttl_ms: AtomicU64,
 }
 
@@ -42,7 +42,7 @@ impl Encoder {
         (script, args)
     }
 
-    /// Also returns the grant that replaces the claim if the script confirms one.
+    /// Encodes the arguments of `lua/hand_over.lua`. If `task` confirms a reservation of the lock, also returns the resulting grant.
     pub fn hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<(ScriptArgs, Option<Grant>)> {
         let replacement = self.fences.replace_stale_confirm(task);
         let (mut args, mut confirmed) = (self.begin_grant_script(input), None);
@@ -66,7 +66,7 @@ impl Encoder {
         args
     }
 
-    /// `calls` must not be empty. A single call uses its own script instead of `lua/batch.lua`.
+    /// Encodes `calls`, which must not be empty, for `lua/batch.lua`. A single call uses the acquire or release script instead.
     pub fn batch(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> (&'static Script, ScriptArgs) {
         if let [call] = calls {
             let input = call.to_input(context);
@@ -111,7 +111,7 @@ impl Encoder {
         (&script::BATCH, args)
     }
 
-    /// `input` must have a key.
+    /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty.
     pub fn acquire_all(&self, input: &AcquireAllInput<'_>) -> ScriptArgs {
         let AcquireAllInput { keys, value, lease_ms, .. } = *input;
         let mut args = ScriptArgs::with_capacity(2 * keys.len() + 1, BYTES_PER_CALL * keys.len());
@@ -161,7 +161,7 @@ impl Encoder {
         args
     }
 
-    /// Pushes the fence floor and the context of `lua/turn.lua`.
+    /// Pushes the lowest fence that may be issued, and the node and timing fields that `lua/turn.lua` needs to choose a waiter.
     fn push_context(&self, args: &mut ScriptArgs, context: ScriptContext) {
         let ScriptContext { sent_us, known_until_us, stale_call, active_fence } = context;
         args.push_number(self.fences.floor()).push_with(|out| {
@@ -177,7 +177,7 @@ impl Encoder {
         });
     }
 
-    /// Pushes the owner, lease and value suffix for `LOCK.*`, or the value and lease for `SET NX`.
+    /// Pushes the owner, the lease and the rest of the lock value for a `LOCK.*` command, or the value and lease for `SET NX`.
     fn push_value_and_lease(&self, args: &mut ScriptArgs, attempt: &AcquireAttempt, context: ScriptContext) {
         match &attempt.form {
             ValueSpec::Lock { owner, lease_ms, .. } => {
@@ -208,7 +208,7 @@ pub(crate) fn read_script(key: &LockKey, mode: ReadMode, layout: KeyLayout) -> (
     }
 }
 
-/// Writes the caller's rank among the waiters; see `lua/ask.lua`.
+/// Writes the fields from which `lua/ask.lua` computes the caller's position in the wait queue.
 fn write_rank_input(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
     let RankInput { first_call, arrival_us, promote_after_us, may_queue, claim_ms } = attempt.rank_input;
     let RankParts { tier, bonus_us, below_critical } = rank::rank_parts(attempt.level, promote_after_us);
@@ -221,7 +221,7 @@ fn write_rank_input(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bo
     }
 }
 
-/// Pushes the registration of each waiter as an argument.
+/// Pushes one argument per waiter, in the format of a wait queue entry.
 pub(crate) fn push_offers(args: &mut ScriptArgs, offers: &[OfferedWaiter]) {
     for offer in offers {
         args.push_with(|out| {
@@ -231,7 +231,7 @@ pub(crate) fn push_offers(args: &mut ScriptArgs, offers: &[OfferedWaiter]) {
     }
 }
 
-/// Writes the fields of a registration that follow the rank and the timestamp; see `lua/lib/queue.lua`.
+/// Writes the fields of a wait queue entry that follow the rank and the timestamp; see `lua/lib/queue.lua`.
 fn write_waiter(out: &mut Vec<u8>, call: CallId, level: PriorityLevel, spec: &ValueSpec, claim_ms: u64) {
     let (mut fields, owner) = (Fields(out), spec.display_owner());
     fields.end_field().append_number(claim_ms).end_field();

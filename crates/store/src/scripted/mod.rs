@@ -1,4 +1,4 @@
-//! Locks on a single master, or on the masters of a cluster. Each transition is one Lua script.
+//! Locks on a single master, or on the masters of a cluster. Each lock operation is one Lua script.
 
 pub(crate) mod decode;
 pub(crate) mod encode;

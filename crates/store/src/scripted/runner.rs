@@ -1,4 +1,4 @@
-//! Runs scripts on a master that has been identified, so that no fence is issued from a floor that a failover has made too low.
+//! Runs lock scripts after checking the master's replication ID, so that a failover is noticed before a script issues too low a fence.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Returns `caller` bound to a link whose master has been identified. A script that can issue a fence must compute its floor afterwards
-    /// and run on that link.
+    /// Pins `caller` to one connection, and checks that master's replication ID, which may raise the fence floor. A script that can issue a
+    /// fence must read the floor afterwards and run on the returned caller.
     pub async fn bind_to_master<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C> {
         let caller = caller.pin_to_link();
         if let Some(info) = caller.identify_master(key).await? {
@@ -36,11 +36,11 @@ impl Runner {
         Ok(())
     }
 
-    /// Runs `script`. An error reply becomes an error.
+    /// Runs `script` and parses its reply. An error reply from the upstream is returned as `Err`.
     pub async fn run(&self, script: &Script, caller: &impl Caller, args: &ScriptArgs) -> Result<Reply> {
         let failover_floor = self.fences.failover_floor();
-        // The link closed before the script was fully sent, for example after a long pause. The floor in `args` is still valid unless a
-        // failover has happened since they were encoded.
+        // Used if the connection closed before the script was fully sent, for example after a long pause. The fence floor in `args` is
+        // still valid unless a failover has happened since `args` was encoded.
         let retry_on_another_link = async || -> Result<Vec<u8>> {
             let caller = self.bind_to_master(caller, args.first_key()).await?;
             if self.fences.failover_floor() != failover_floor {
@@ -55,7 +55,8 @@ impl Runner {
         self.check_error_reply(Reply::parse(&raw).ok_or_else(unexpected_reply)?)
     }
 
-    /// Splits the result of a batch into one for each of its `count` calls. A single call has run its own script, so any error is its own.
+    /// Splits the reply to a batch into one result for each of its `count` calls. A batch of one call ran as an ordinary script, so its
+    /// reply or error belongs to that call.
     pub fn split_batch_reply(&self, result: Result<Reply>, count: usize) -> Result<BatchReplies> {
         if count == 1 {
             return Ok(vec![result.map(ScriptReply::Raw)]);

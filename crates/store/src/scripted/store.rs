@@ -1,4 +1,4 @@
-//! The [`LockStore`] that runs one script per transition.
+//! The [`LockStore`] that runs one Lua script per lock operation.
 
 use super::decode::{Decoder, not_a_lock_or_unexpected, parse_hold_outcome, parse_holder};
 use super::encode::{Encoder, extend_args, read_script, renew_args};
@@ -15,10 +15,11 @@ use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::HandOverTask;
 use lockgate_upstream::call::Caller;
 
-/// Maximum number of calls in one batch. The script blocks the upstream for about 3 µs per call.
+/// Maximum number of lock calls in one batch script. The script blocks the upstream for about 3 µs per call.
 pub const MAX_BATCH_CALLS: usize = 64;
 
-/// A script that can issue a fence is encoded only after [`Runner::bind_to_master`], because that may raise the fence floor.
+/// Runs each lock operation as one Lua script. A script that can issue a fence is encoded only after the master has been identified,
+/// because detecting a failover raises the fence floor.
 pub(crate) struct ScriptedStore<'a, C> {
     pub encoder: &'a Encoder,
     pub decoder: &'a Decoder,
@@ -45,7 +46,8 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         self.decoder.release(&self.runner.run(&script::RELEASE, caller, &args).await?, input, hold.0.is_none())
     }
 
-    /// Most of a lock's cost on the upstream is starting a script, reading the clock and writing the fence counter. A batch does these once.
+    /// Runs all `calls` in one script. Starting a script, reading the clock and writing the fence counter are most of a lock's cost on the
+    /// upstream, and a batch does them only once.
     async fn run_batch(self, calls: &'a [BatchScriptCall<'a>], context: ScriptContext) -> Result<BatchReplies> {
         let Some(first) = calls.first() else { return Ok(Vec::new()) };
         let caller = &self.runner.bind_to_master(self.caller, &first.key.name).await?;

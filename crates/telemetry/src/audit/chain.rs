@@ -3,7 +3,7 @@
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
-/// The `prev` hash of the first line.
+/// The hash that the first line of an audit log records in place of its predecessor's hash.
 pub(super) const GENESIS_HASH: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
 /// The end of a hash chain: the sequence number and hash of its last line.
@@ -21,7 +21,7 @@ impl Default for ChainLink {
 }
 
 impl ChainLink {
-    /// Appends the chain fields to the JSON `object`. Returns the line, including its newline, and the new end of the chain.
+    /// Adds the `seq` and `prev` fields to the JSON `object`. Returns the line, including its newline, and the new end of the hash chain.
     pub fn append_record(&self, object: &str) -> (String, ChainLink) {
         let unclosed = object.strip_suffix('}').unwrap_or(object);
         let seq = self.seq + 1;
@@ -30,7 +30,7 @@ impl ChainLink {
         (line + "\n", ChainLink { seq, hash })
     }
 
-    /// Parses a line without its newline. Returns the line's own link and the hash that it records for the previous line.
+    /// Parses an audit line without its newline. Returns its sequence number and hash, and the hash that it records for the previous line.
     pub fn parse(line: &[u8]) -> Option<(ChainLink, String)> {
         let object: Value = serde_json::from_slice(line).ok()?;
         let (seq, previous_hash) = (object.get("seq")?.as_u64()?, object.get("prev")?.as_str()?.to_owned());

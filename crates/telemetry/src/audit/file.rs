@@ -19,7 +19,7 @@ const TAIL_BYTES: u64 = 1 << 20;
 pub(super) struct AuditFile {
     pub path: PathBuf,
     file: Flock<File>,
-    /// The length of the complete lines, in bytes.
+    /// The size of the file in bytes, not counting a partially written last line.
     length: u64,
     last_link: ChainLink,
     max_size_bytes: u64,
@@ -27,11 +27,11 @@ pub(super) struct AuditFile {
 }
 
 impl AuditFile {
-    /// Opens the log and continues the chain after the last complete line of `path`, or of the previous file if `path` is empty.
+    /// Opens the audit log and continues its hash chain from the last complete line. If the file is empty, uses the newest rotated file.
     pub fn open(path: &Path, max_size_bytes: u64, keep: usize) -> io::Result<AuditFile> {
         let mut file = open(path)?;
         let FileEnd { length, last_link, torn_bytes } = read_end(&mut file, path)?;
-        // Truncate only after `read_end` has confirmed that the file is an audit log.
+        // Cut off an incomplete last line. This is safe only now that the file is known to be an audit log.
         file.set_len(length)?;
         let mut opened = AuditFile { path: path.to_owned(), file, length, last_link, max_size_bytes, keep };
         if torn_bytes > 0 {
@@ -69,10 +69,10 @@ impl AuditFile {
         Ok(())
     }
 
-    /// Archives the full file under a number and starts a new one. Archives beyond `keep` are deleted.
+    /// Renames the full file to `<path>.1` and starts a new file. The oldest archive is deleted if there are too many.
     fn rotate(&mut self) -> io::Result<()> {
         let _ = self.file.sync_data();
-        // The file is not in place if an earlier rotation archived it but failed to open the next one, or if it was moved externally.
+        // Skip archiving if the file has already moved: by another program, or by a rotation that then failed to open the next file.
         if self.is_in_place() {
             archive(&self.path, self.keep)?;
         }
@@ -88,16 +88,15 @@ impl AuditFile {
     }
 }
 
-/// The state at the end of an existing log file.
+/// What the end of an existing audit log says about where to continue writing.
 struct FileEnd {
-    /// The length of the complete lines.
     length: u64,
     last_link: ChainLink,
-    /// The length of an incomplete last line.
+    /// The length in bytes of a last line that a crash left incomplete; 0 if there is none.
     torn_bytes: usize,
 }
 
-/// Fails if `file` is not an audit log.
+/// Finds the last complete line of the audit log, from which the hash chain continues. Fails if `file` is not an audit log.
 fn read_end(file: &mut File, path: &Path) -> io::Result<FileEnd> {
     let (start, mut tail) = (file.metadata()?.len().saturating_sub(TAIL_BYTES), Vec::new());
     file.seek(SeekFrom::Start(start))?;
@@ -136,7 +135,7 @@ fn archive(path: &Path, keep: usize) -> io::Result<()> {
     if keep == 0 {
         return ignore_missing(fs::remove_file(path));
     }
-    // Only the files below the first free number move, so that retrying a failed rotation does not push out another file each time.
+    // Rename only the archives below the first unused number. Otherwise each retry of a failed rotation would delete another archive.
     let free = (1..keep).find(|number| !archive_path(path, *number).exists()).unwrap_or(keep);
     for number in (1..free).rev() {
         ignore_missing(fs::rename(archive_path(path, number), archive_path(path, number + 1)))?;
@@ -145,10 +144,7 @@ fn archive(path: &Path, keep: usize) -> io::Result<()> {
 }
 
 fn ignore_missing(outcome: io::Result<()>) -> io::Result<()> {
-    match outcome {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        outcome => outcome,
-    }
+    outcome.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Opens or creates the file with mode 0600, and locks it so that no other Lockgate process writes to it.

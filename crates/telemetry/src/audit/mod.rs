@@ -24,35 +24,34 @@ use parking_lot::{Condvar, Mutex};
 const MAX_QUEUED_RECORDS: usize = 100_000;
 /// The pause after a failed write.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How often to retry opening a file that a predecessor process has locked. Short, so that this process gets the lock before a later one
-/// can start and take it.
+/// How often to retry opening the audit log while the previous Lockgate process still has it locked. The interval is short, so that this
+/// process gets the file lock before an even newer process can take it.
 const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The audit log could not be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("the audit log cannot be written to {path}: {why}; correct or remove audit.file", path = .path.display())]
+#[error("the audit log cannot be written to {path}: {cause}; correct or remove audit.file", path = .path.display())]
 pub struct AuditError {
     path: PathBuf,
-    why: io::Error,
+    cause: io::Error,
 }
 
 /// Checks that the audit log could be started at `path`, and changes nothing.
 pub fn check_writable(path: &Path) -> Result<(), AuditError> {
-    file::check(path).map_err(|why| AuditError { path: path.to_owned(), why })
+    file::check(path).map_err(|cause| AuditError { path: path.to_owned(), cause })
 }
 
 /// The queue of records for the writer thread, shared by all workers.
 pub struct AuditLog {
     queue: Mutex<AuditQueue>,
     wakeup: Condvar,
-    /// The last write failed.
     is_failing: AtomicBool,
     on_failure: AuditFailurePolicy,
 }
 
 #[derive(Default)]
 struct AuditQueue {
-    /// JSON objects without the chain fields.
+    /// The audit records to write, as JSON objects that do not have the `seq` and `prev` fields yet.
     lines: VecDeque<String>,
     dropped: u64,
     is_closing: bool,
@@ -68,11 +67,11 @@ impl AuditWriter {
     /// Starts the writer thread, which appends to the file. With `has_predecessor`, a file that is still locked by an exiting Lockgate
     /// process is opened as soon as that process has released it.
     pub fn start(settings: &AuditConfig, path: &Path, has_predecessor: bool) -> Result<AuditWriter, AuditError> {
-        let failed = |why| AuditError { path: path.to_owned(), why };
+        let failed = |cause| AuditError { path: path.to_owned(), cause };
         let (file_path, max_size_bytes, keep) = (path.to_owned(), settings.max_size.0 as u64, settings.keep);
         let open = move || AuditFile::open(&file_path, max_size_bytes, keep);
         let file = match open() {
-            Err(why) if has_predecessor && why.kind() == io::ErrorKind::WouldBlock => None,
+            Err(cause) if has_predecessor && cause.kind() == io::ErrorKind::WouldBlock => None,
             file => Some(file.map_err(failed)?),
         };
         let audit = Arc::new(AuditLog {
@@ -176,7 +175,7 @@ impl AuditLog {
         }
         let mut queue = self.queue.lock();
         if dropped > 0 {
-            // Remove the gap record, and put its count back.
+            // Remove the unwritten record that reports dropped lines, and keep the count for the next write.
             lines.pop_back();
             queue.dropped += dropped;
         }

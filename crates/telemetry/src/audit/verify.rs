@@ -14,7 +14,7 @@ pub enum ChainStatus {
     /// Nothing is missing between the first line, numbered `first_seq`, and the last. Truncation after that line can be detected only by
     /// comparing `last_hash` with a copy stored elsewhere.
     Intact { lines: u64, first_seq: u64, last_hash: String },
-    /// There are no lines.
+    /// The audit log has no lines.
     Empty,
     /// The chain is broken at `line`, counted from 1.
     Broken { file: PathBuf, line: u64, reason: &'static str },
@@ -44,8 +44,8 @@ pub fn verify(paths: &[PathBuf]) -> Result<ChainStatus, (PathBuf, io::Error)> {
     Ok(ChainStatus::Intact { lines, first_seq: seq - (lines - 1), last_hash: hash })
 }
 
-/// The lines that are not blank, with their numbers. Encoding, line ends and indentation are not part of a record, so a copy that
-/// passed through Windows still verifies.
+/// Returns the non-blank lines with their line numbers. Encoding, line endings and indentation are normalized, so that a log that was
+/// copied through Windows still verifies.
 fn read_lines(path: &Path) -> io::Result<impl Iterator<Item = io::Result<(u64, Vec<u8>)>>> {
     let lines = (1..)
         .zip(text_file::decode(File::open(path)?)?.split(b'\n'))

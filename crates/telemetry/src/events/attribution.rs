@@ -1,4 +1,4 @@
-//! Names the client in audit lines that no request causes: an expired lease, a lost lock, a release on disconnect, a deadlock victim.
+//! Finds the client to name in the audit log for events without a request: expiry, a lost lock, release on disconnect, a deadlock.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -7,12 +7,12 @@ use parking_lot::Mutex;
 
 use super::{EventClient, LockEvent, LockEventKind};
 
-/// Entries per generation. Locks that end unseen (by `DEL`, or on another node) age out after two generations.
+/// How many clients one generation remembers. If a lock ends unnoticed (by `DEL`, or on another node), its entry lasts two generations.
 const MAX_GENERATION_ENTRIES: usize = 32_768;
 
 type AttributedClient = (EventClient, Option<String>);
 
-/// The clients behind recent grants and waits, by a hash of key and owner so that entries have a fixed size.
+/// Remembers which client recently acquired or waited for each lock. Entries are keyed by a hash of key and owner, to bound their size.
 #[derive(Default)]
 pub(super) struct Attribution {
     hasher: RandomState,
@@ -27,7 +27,7 @@ struct RecentClients {
 }
 
 impl Attribution {
-    /// The client to name for `event`: the one that caused it, or else the one whose hold or wait it ends.
+    /// Returns the client to name in the audit record: the client that caused `event`, or else the one whose hold or wait has ended.
     pub fn resolve_client(
         &self,
         event: &LockEvent<'_>,
@@ -51,7 +51,7 @@ impl Attribution {
             (true, Some(client)) => table.insert(id, client.clone()),
             (true, None) => {}
             (false, Some(_)) => table.remove(id),
-            // The entry stays: one hold can be reported both as expired and as lost.
+            // Keep the client's entry, because the same lock can be reported both as expired and as lost.
             (false, None) => return table.newer.get(&id).or(table.older.get(&id)).cloned(),
         }
         client

@@ -13,17 +13,17 @@ pub enum AuditEvent {
     AuthFailed,
     /// The client sent a command that its user may not run, and got the error `reason`. Lock requests use `LockEventKind::Denied`.
     Denied { command: String, reason: String },
-    /// `LOCK.PROMOTE` changed a waiter's priority level.
+    /// `LOCK.PROMOTE` changed a waiter's priority.
     Promoted { key: LockKey, owner: Vec<u8>, level: PriorityLevel },
     /// `LOCK.CANCEL` ended an owner's wait.
     Cancelled { key: LockKey, owner: Vec<u8> },
     /// `LOCK.CLEANUP` removed stale entries.
     CleanedUp { removed: i64 },
-    /// `LOCK.SLOWLOG RESET`
+    /// `LOCK.SLOWLOG RESET` cleared the slow log.
     SlowLogReset,
-    /// `LOCK.CONFIG SET`, or `SETALL` on each node that it reaches.
+    /// A setting was changed by `LOCK.CONFIG SET` or `SETALL`. For `SETALL`, each node that applies the change logs it.
     Configured { name: String, value: String },
-    /// `ACL SETUSER`, `DELUSER`, `LOAD` or `SAVE`. The rules are not logged, because they may contain passwords.
+    /// A client ran `ACL SETUSER`, `DELUSER`, `LOAD` or `SAVE`. The ACL rules are not logged, because they may contain passwords.
     UsersChanged { command: String, users: Vec<Vec<u8>> },
 }
 

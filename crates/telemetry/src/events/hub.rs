@@ -27,7 +27,7 @@ const BREAKER_EVENT_RETENTION_MS: u64 = 30_000;
 pub enum ChannelKind {
     /// The channel of all events.
     All,
-    /// The channel of at least one individual lock.
+    /// The channels that each carry the events of a single lock.
     PerLock,
 }
 
@@ -44,7 +44,6 @@ impl ChannelKind {
 pub struct OutgoingEvent {
     /// The lock that the event concerns; `None` for a system event.
     pub key: Option<LockKey>,
-    /// The JSON object.
     pub text: String,
 }
 
@@ -71,8 +70,8 @@ struct UnsentEvents {
     events: VecDeque<OutgoingEvent>,
     /// How many events were dropped before the oldest buffered one, and the time of the last drop.
     dropped: Option<(u64, u64)>,
-    /// Circuit breaker events, with their times, from while there were no subscribers. The outage that they report also disconnects the
-    /// subscribers, which get them after reconnecting.
+    /// Circuit breaker events that occurred while nobody was subscribed, with their times. An upstream outage also disconnects the
+    /// subscribers, so these events are kept until the subscribers reconnect.
     breaker_events: VecDeque<(u64, OutgoingEvent)>,
 }
 
@@ -147,7 +146,7 @@ impl EventHub {
         self.consumer_added.notify_one();
     }
 
-    /// The queue for `events.webhook`. Events are added to it from the first call on.
+    /// Returns the queue of events for the `events.webhook` URL. The first call creates the queue; earlier events are not queued.
     pub fn webhook_outbox(&self) -> &WebhookOutbox {
         let outbox = self.webhook.get_or_init(|| WebhookOutbox::new(self.max_unsent));
         self.consumer_added.notify_one();
@@ -267,7 +266,7 @@ impl SubscriptionGuard {
     pub fn subscribe(&mut self, name: &[u8], is_pattern: bool) {
         let wildcard_at = name.iter().position(|byte| is_pattern && b"*?[\\".contains(byte));
         let (all, per_lock) = if let Some(literal) = wildcard_at.map(|at| &name[..at]) {
-            // Only the pattern's literal prefix is compared. A false match wastes work, but a missed one would lose events.
+            // Compare only the pattern's prefix before its first wildcard. A false match wastes work, but a missed one loses events.
             let may_match_lock = LOCK_CHANNEL_PREFIX.starts_with(literal) || literal.starts_with(LOCK_CHANNEL_PREFIX);
             (ALL_EVENTS_CHANNEL.starts_with(literal), may_match_lock)
         } else {

@@ -1,4 +1,4 @@
-//! Events as JSON objects.
+//! Formats lock events and system events as JSON objects.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::ser::{Serialize, SerializeMap, Serializer};
@@ -40,12 +40,12 @@ fn to_json_string(json_event: &EventLine<'_>) -> Option<String> {
     String::from_utf8(text).ok()
 }
 
-/// The JSON form of a lock event. With a subscriber, every grant is serialized, so this writes directly instead of building a `Value`.
+/// Serializes a lock event as JSON. It avoids building a `serde_json::Value`, because with a subscriber it runs for every grant.
 struct EventLine<'a> {
     event: &'a LockEvent<'a>,
     name: &'static str,
     node: &'a str,
-    /// Adds the client that caused the event and its `address`, as far as they are known.
+    /// Whether the JSON also names the client that caused the event, and that client's address.
     is_audited: bool,
     address: Option<&'a str>,
 }

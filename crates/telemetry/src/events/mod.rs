@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{Fence, LockKey, PriorityLevel};
 
-/// How a call for a lock ended.
+/// How a request to acquire a lock ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallEnd {
     Granted,
     /// The call was refused immediately: the lock is held, or the queue is full.
     Refused,
     TimedOut,
-    /// The call was cancelled, released, unblocked or replaced by the owner's newer call, or its client disconnected.
+    /// The wait was cancelled, released, unblocked or replaced by a newer request of the same owner, or the client disconnected.
     Cancelled,
     Failed,
 }
@@ -32,10 +32,10 @@ pub enum CallEnd {
 /// The kind of a lock event, with the data specific to that kind.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum LockEventKind<'a> {
-    /// A call did not get the lock immediately, and waits.
+    /// A lock request was not granted immediately, and now waits in the queue.
     Queued { level: PriorityLevel },
-    /// A call got the lock, or its holder acquired it again. `waited_us` is `None` if the call was not allowed to wait, and `lease_ms`
-    /// if the lock has no expiry.
+    /// A lock was acquired or reacquired. `waited_us` is `None` if the request was not allowed to wait. `lease_ms` is `None` if the lock
+    /// has no expiry.
     Acquired { waited_us: Option<u64>, lease_ms: Option<u64> },
     /// A lock call has arrived. A call for several keys is reported under its first key. `rule` is the pattern of the matching rule.
     Requested { rule: Option<&'a str> },
@@ -45,7 +45,7 @@ pub enum LockEventKind<'a> {
     HandedOver { elapsed_us: u64 },
     /// A client tried to release a lock whose lease had already expired.
     ReleasedAfterExpiry,
-    /// The holder released the lock. Here and below, `held_us` is the length of the hold, if known.
+    /// The holder released the lock. `held_us` is how long the lock was held, if known.
     Released { held_us: Option<u64> },
     /// `LOCK.FORCE` took the lock from its holder.
     Forced { held_us: Option<u64> },
@@ -55,9 +55,9 @@ pub enum LockEventKind<'a> {
     Expired,
     /// An automatically renewed lock (`KEEPALIVE`, `EPHEMERAL`) was lost. `reason` is `expired`, `taken` or `freed`.
     Lost { reason: &'a str },
-    /// A call was denied because its user lacks the permission. `reason` is the error reply.
+    /// A lock request was denied because its user lacks the permission. `reason` is the error reply.
     Denied { reason: &'a str },
-    /// A deadlock was broken by aborting this owner's call, which `policy` chose. `cycle` lists alternating owners and keys.
+    /// A deadlock was broken by aborting this owner's wait. `policy` chose the victim. `cycle` lists alternating owners and keys.
     Deadlock { cycle: &'a str, policy: &'a str },
 }
 
@@ -102,7 +102,7 @@ pub enum SystemEvent<'a> {
     NodeDown { peer: &'a str },
     /// The circuit breaker of the server at `upstream` is now `closed`, `open` or `half_open`. `reason` is the server's last failure.
     Breaker { upstream: &'a str, state: &'a str, reason: &'a str },
-    /// `count` events were dropped at this point, because they arrived faster than they could be published.
+    /// `count` events are missing from the stream here, because they arrived faster than they could be published.
     Dropped { count: u64 },
 }
 

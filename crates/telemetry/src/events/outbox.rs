@@ -5,19 +5,19 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// A bounded queue that drops its oldest events and counts them.
+/// A bounded queue of events for the webhook. When full, it drops the oldest event and counts the drop.
 pub struct WebhookOutbox {
     pending: Mutex<WebhookBatch>,
     max_events: usize,
     arrived: Notify,
 }
 
-/// The events for one request.
+/// The events to send in one webhook request.
 #[derive(Default)]
 pub struct WebhookBatch {
     /// How many events were dropped before the first one in this batch.
     pub dropped: u64,
-    /// JSON objects, oldest first.
+    /// The events as JSON objects, oldest first.
     pub events: VecDeque<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Broadcasts a client's own write to lock keys to every master, and returns the majority's reply.
+//! Sends a client's write command on lock keys to every master of the quorum, and returns the majority's reply.
 
 use futures_util::stream::StreamExt;
 
@@ -10,7 +10,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::{CallError, Caller};
 
-/// See [`ClientKeys::broadcast`](super::ClientKeys::broadcast).
+/// Runs `command` on every master and returns the majority's raw reply. The replies of the `ignored` masters do not count.
 pub(super) fn run<'a>(
     quorum: QuorumCaller,
     scripts: &'a ScriptCache,
@@ -23,7 +23,7 @@ pub(super) fn run<'a>(
         let (total, only_deletes) = (quorum.masters.count(), is_delete(command));
         let (eval_request, command, ignored) = (scripts.cache_or_expand(command), command.to_vec(), ignored.to_vec());
         let mut pending = quorum.masters.send(ALL_MASTERS, async move |index, master| {
-            // On a pipelined link the client's next command could overtake a retry, so send the script's text from the start.
+            // On a pipelined connection, the client's next command could overtake a retry after `NOSCRIPT`. So send `EVAL` at once.
             let text_first = eval_request.as_ref().filter(|_| master.position().is_some());
             let mut reply = master.call(text_first.unwrap_or(&command).clone()).await?;
             if text_first.is_some() && reply.starts_with(b"-NOPERM") {
@@ -42,7 +42,7 @@ pub(super) fn run<'a>(
         };
         collect_until(&mut pending, &mut replies, |replies, (_, reply)| replies.extend(reply), has_majority).await;
         let outcome = majority_reply(&replies, total, only_deletes);
-        // The client's command may have replaced this node's value.
+        // The client's command may have overwritten the lock value that this node wrote.
         guards.iter_mut().for_each(|guard| guard.state().current_value = None);
         match (&outcome, guards.first_mut()) {
             (Some(outcome), Some(guard)) if !only_deletes && keys.len() == 1 => {
@@ -64,14 +64,13 @@ pub(super) fn run<'a>(
     })
 }
 
-/// Whether `command` only deletes keys. Such a command cannot grant a lock, so a master that does not reply may be counted as having had
-/// the key.
+/// Whether `command` only deletes keys. A delete cannot grant a lock, so it is safe to assume that a silent master had the key.
 fn is_delete(command: &[u8]) -> bool {
     let name = args(command).next().unwrap_or_default().to_ascii_lowercase();
     matches!(name.as_slice(), b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq")
 }
 
-/// Returns the quorum's reply, given the `replies` received from `total` masters.
+/// Returns the reply on which a majority of the `total` masters agrees, or `None` if `replies` has no such majority.
 fn majority_reply(replies: &[Vec<u8>], total: usize, is_delete: bool) -> Option<Vec<u8>> {
     let (majority, silent) = (total / 2 + 1, if is_delete { total - replies.len() } else { 0 });
     if replies.len() < majority {
@@ -84,7 +83,7 @@ fn majority_reply(replies: &[Vec<u8>], total: usize, is_delete: bool) -> Option<
     if let Some(mut numbers) = replies.iter().map(|reply| number(reply)).collect::<Option<Vec<i64>>>() {
         numbers.sort_unstable_by_key(|number| std::cmp::Reverse(*number));
         let reached = numbers[majority - silent.min(majority - 1) - 1];
-        // The result is undecided if the silent masters could raise it.
+        // The result is undecided if the masters that did not reply could still raise the majority's number.
         if !is_delete
             && numbers.len() < total
             && numbers[majority - (total - numbers.len()).min(majority - 1) - 1] != reached

@@ -1,5 +1,5 @@
-//! Probes which masters can vote for a new holder. Each gets a real ballot for a key that expires immediately, so the result covers
-//! everything that would prevent a grant: the restart guard, a read-only or full server, and denied scripts.
+//! Finds out which masters can vote to grant a lock. Each master gets a real vote request for a key that expires at once. So the result
+//! covers everything that would prevent a grant: a recent restart, a read-only or full server, and denied scripts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,14 +18,14 @@ use crate::reply::Reply;
 use lockgate_core::domain::{Db, LockKey, SetNxExpiry};
 
 const PROBE_KEY: &[u8] = b"lockgate:probe";
-/// An absolute expiry in 1970.
+/// A lease that ended in 1970, so that a key written with it expires at once.
 const EXPIRED_LEASE: Lease = Lease::SetNx(SetNxExpiry::AtUnixMs(1));
 
-/// Whether a master's vote for a new holder counts.
+/// Whether a quorum master can vote to grant a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Eligibility {
     Eligible,
-    /// The master is under its restart guard. `new_run` is its run ID if it is new, meaning that its vote has never counted.
+    /// The master has restarted, so its vote is ignored for `left_ms`. `new_run` is its run ID if its vote has never counted.
     Guarded {
         left_ms: u64,
         new_run: Option<Arc<str>>,
@@ -87,7 +87,7 @@ impl KeyRouter<'_> {
         })
     }
 
-    /// Returns the masters that cannot vote for a new holder of `lock`. Fails if the others are not a majority.
+    /// Returns the indices of the masters that cannot vote to grant `lock`. Fails if the remaining masters are not a majority.
     pub(super) async fn ineligible_masters(&self, lock: &LockKey) -> Result<Vec<usize>> {
         let key = LockKey::new(lock.db, PROBE_KEY);
         let (votes, quorum) = match self.probe(&self.service, &key).await {
@@ -104,7 +104,7 @@ impl KeyRouter<'_> {
         Err(StoreError::NoMajority(format!("too few masters of the quorum can grant '{lock}': {}", reasons.join(", "))))
     }
 
-    /// Runs a full step to initialize any new masters, and returns the votes after it.
+    /// Initializes masters that have never voted, by writing the probe key like a real lock. Returns each master's eligibility afterwards.
     async fn initialize_new_masters(
         &self,
         quorum: &QuorumCaller,

@@ -1,5 +1,5 @@
-//! This node's recent observations of keys. A value that only the first master has is either data or the remainder of a quorum lock, and
-//! the masters cannot tell which.
+//! Remembers where this node has recently seen keys. A value that only the quorum's first master has is either ordinary data or the
+//! remainder of a quorum lock. The masters cannot tell which, but this history can.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -7,10 +7,10 @@ use std::hash::{BuildHasher, RandomState};
 use lockgate_core::domain::LockKey;
 use parking_lot::Mutex;
 
-/// Each set keeps between this many and twice as many entries.
+/// The size of one generation of remembered hashes. Two generations are kept, and the older one is dropped when the newer one is full.
 const GENERATION_SIZE: usize = 100_000;
 
-/// Hashes of values that were on several masters, and of keys that were data.
+/// Remembers, as hashes, which values were seen on several masters and which keys were ordinary data on the first master only.
 #[derive(Default)]
 pub struct KeyHistory {
     hasher: RandomState,

@@ -20,12 +20,12 @@ use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_upstream::call::Caller;
 
-/// How long a request waits for a majority, and for the first master if that is required.
+/// How long a key lookup waits for a majority of the masters, and for the data master if the command needs it.
 const REQUIRED_WAIT: Duration = Duration::from_secs(3);
-/// How long a request then waits for the remaining masters.
+/// How much longer a key lookup waits for the remaining masters once a majority has replied.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
 
-/// The masters that exceeded [`OPTIONAL_WAIT`] and have not answered since. Requests do not wait for them again.
+/// One flag per master, set if the master has timed out and not replied since. Key lookups do not wait for flagged masters.
 pub type StalledMasters = [AtomicBool; MAX_MASTERS];
 
 /// Each master's reply; `None` while it is outstanding.
@@ -42,7 +42,7 @@ async fn run_key_script_on(master: &AnyCaller, args: &ScriptArgs) -> RawReply {
     KEY_STATE.run(args, None, None, false, async |request| master.call(request).await).await
 }
 
-/// Routes one client's command. Its own requests run as Lockgate's user or, if that is denied, as the client's.
+/// Chooses the masters for one client command. Its lookups run as Lockgate's own user or, if that is denied, as the client's user.
 pub struct KeyRouter<'a> {
     pub service: QuorumCaller,
     pub client: QuorumCaller,
@@ -119,7 +119,7 @@ impl KeyRouter<'_> {
         self.collect_until_settled(pending, false, &|_| false).await
     }
 
-    /// Like [`KeyRouter::collect_all`], but also stops once `is_settled` is true.
+    /// Collects the masters' replies until `is_settled` is true, a timeout expires or only stalled masters are outstanding.
     async fn collect_until_settled(
         &self,
         mut pending: PendingReplies,
@@ -139,7 +139,7 @@ impl KeyRouter<'_> {
                 break;
             };
             let Some(next) = next else { break };
-            // Polling until nothing is ready also sends every request before a decision is made.
+            // Drain all ready replies. This polls every lazy request future, so all requests are sent before the loop can end.
             for (index, reply) in std::iter::once(next).chain(std::iter::from_fn(|| pending.next().now_or_never()?)) {
                 stalled[index].store(false, Ordering::Relaxed);
                 replies[index] = Some(reply);

@@ -1,8 +1,8 @@
-//! Routes a client's own commands on lock keys.
+//! Routes ordinary Redis commands on lock keys to the masters of a quorum.
 //!
-//! A key that matches a lock rule is either a quorum key, which a majority of masters has, or data, which only the first master has (a
-//! script can create such a key without declaring it). `locate.rs` therefore asks the masters where the keys are, and `plan.rs` chooses
-//! where the command runs. A command that also uses data runs on the first master, and `replicate.rs` copies its effect on the quorum keys.
+//! A key that matches a lock rule is either on a majority of the masters, or it is ordinary data that only the first master has. A script
+//! can create such data without declaring the key. So `locate.rs` asks the masters where the keys are, and `plan.rs` chooses where the
+//! command runs. A command that also uses data runs on the first master, and `replicate.rs` copies its lock changes to the others.
 
 mod broadcast;
 mod eligibility;
@@ -33,16 +33,16 @@ use lockgate_upstream::call::Caller;
 use plan::KeyLocation;
 use script_cache::ScriptCache;
 
-/// Callers for all masters, under the two identities that may be permitted to run Lockgate's own requests.
+/// Connections to all masters as two users, either of which may be permitted to run Lockgate's key lookups.
 #[derive(Clone)]
 pub struct MasterCallers<C> {
-    /// Authenticated as Lockgate's own user, which is tried first.
+    /// Connections authenticated as Lockgate's own user. They are tried first.
     pub service: Vec<C>,
-    /// Authenticated as the client's user.
+    /// Connections authenticated as the client's user.
     pub client: Vec<C>,
 }
 
-/// Runs clients' own commands on the lock keys of a quorum.
+/// Runs ordinary Redis commands, such as `DEL` or `EVAL`, on lock keys that are stored on a quorum of masters.
 pub struct ClientKeys {
     quorum: Arc<Quorum>,
     history: KeyHistory,
@@ -82,8 +82,8 @@ impl ClientKeys {
         broadcast::run(QuorumCaller::new(&self.quorum, masters), &self.scripts, keys, command, ignored).await
     }
 
-    /// Copies `changes`, one per key, to the other masters. An error means that the command has run, but no majority has confirmed its
-    /// effect on a lock.
+    /// Copies the `changes` that a command made on the data master, one per key, to the other masters. An error means that the command has
+    /// run, but no majority has confirmed its effect on a lock.
     pub async fn replicate<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
@@ -93,7 +93,8 @@ impl ClientKeys {
         self.router(&masters.service, &masters.client).replicate(pending, changes).await
     }
 
-    /// Records the value of a `SET NX`. Returns `true` if the key exists as data on the first master, which a majority vote would miss.
+    /// Returns `true` if `key` exists as ordinary data on the data master, which a majority vote on `SET NX` would miss. Otherwise
+    /// remembers that `value` will be on several masters.
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
         let is_data = self.history.is_data(key) && {
             let router = self.router(&masters.service, &masters.client);
@@ -106,14 +107,14 @@ impl ClientKeys {
         is_data
     }
 
-    /// Updates the key history with the values that a write has left on several masters. A failure leaves the history unchanged.
+    /// Looks up which masters store `keys` after a write, and remembers the result. A failed lookup records nothing.
     pub async fn record_key_history<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
         let router = self.router(&masters.service, &masters.client);
         let _ = router.locate(keys, LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
     }
 
-    /// Returns whether each master could vote for a grant in `db`. Like a lock request, this arms the guard of a restarted master. A new
-    /// quorum is not bootstrapped until its first lock.
+    /// Returns whether each master can vote to grant a lock in `db`. Like a lock request, the check starts the period in which a restarted
+    /// master may not vote. It does not initialize a new quorum; only the first lock does.
     pub async fn eligibility(&self, masters: &[impl Caller], db: Db) -> Vec<Eligibility> {
         self.router(masters, &[]).eligibility(db).await
     }

@@ -8,7 +8,7 @@ use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 /// Which masters store a key.
 #[derive(PartialEq, Eq)]
 pub enum Placement {
-    /// Only the first master has the key.
+    /// The key is ordinary data, which only the quorum's first master stores.
     Data,
     /// A majority has the key, assuming that the masters that did not reply have it too.
     Quorum(KeyState),
@@ -18,18 +18,18 @@ pub enum Placement {
     Unknown,
 }
 
-/// What this node's key history records about a key.
+/// What this node remembers about where a key was stored.
 #[derive(Clone, Copy, Default)]
 pub struct KeyHints {
-    /// The first master's value has been seen on other masters too.
+    /// Whether the value on the data master has been seen on other masters too.
     pub was_replicated: bool,
-    /// The key was data when it was last seen.
+    /// Whether the key was ordinary data, stored on the first master only, when this node last saw it.
     pub was_data: bool,
 }
 
-/// The state of a key on each master, and the resulting placement.
+/// What each master reported about a key, and the conclusion about where the key is stored.
 pub struct KeyLocation {
-    /// In the order of the URL; `None` for a master that has not answered.
+    /// The key's state on each master, in the order of the upstream URL; `None` for a master that has not replied.
     pub states: Vec<Option<KeyState>>,
     pub placement: Placement,
     hints: KeyHints,
@@ -49,7 +49,7 @@ impl KeyLocation {
         if let Some(first) = self.first_master_state().filter(|first| first.exists() && self.copy_count(first) == 1) {
             let is_leftover = self.hints.was_replicated || first.is_lockgate_value();
             let has_rival = self.replied_states().filter(may_be_held).any(|state| state != first);
-            // A master that has not answered may have the string too. Other data in the command suggests that it does not.
+            // A string may also be on a master that has not replied. Assume that it is not if the command uses other data too.
             let is_unambiguous = !first.is_string()
                 || self.hints.was_data
                 || !may_be_held(&first)
@@ -97,7 +97,7 @@ impl KeyLocation {
         }
     }
 
-    /// Whether the given master has the key's authoritative state.
+    /// Whether the master at `index` has the key's authoritative value, or correctly lacks the key.
     pub fn is_current_on(&self, index: usize) -> bool {
         self.states[index].as_ref().is_some_and(|state| match &self.placement {
             Placement::Data => index == 0,
@@ -126,7 +126,7 @@ pub enum RoutePlan {
     Master(usize),
     AllMasters,
     Replicated,
-    /// The command needs the first master, which disagrees with the majority about the key with this index.
+    /// The command must run on the data master, but that master disagrees with the majority about the key at this index.
     FirstMasterDiffers(usize),
     Refused(RouteRefusal),
 }
@@ -192,7 +192,7 @@ pub fn choose_route(usage: LockKeyUse, locations: &[KeyLocation]) -> RoutePlan {
             None => RoutePlan::Refused(RouteRefusal::FirstMasterUnavailable { key }),
         };
     }
-    // A command that can create a key is always replicated, because a data key may expire before the command runs.
+    // Replicate any command that can create a key. Even an existing data key may expire first and be created again as a lock.
     let is_data_only = match usage.access {
         KeyAccess::Update => quorum_key.is_none(),
         KeyAccess::Overwrite => locations.iter().all(KeyLocation::is_data),

@@ -1,4 +1,4 @@
-//! Copies a command's changes to quorum keys from the first master to the other masters, by compare-and-set.
+//! After a command has run on the quorum's first master, copies its changes of lock keys to the other masters by compare-and-set.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,11 +15,12 @@ use crate::script::ScriptArgs;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 
-/// How long a command may block this node's other requests on its keys, in case the first master is frozen.
+/// How long a command may block this node's other requests on its keys. The limit matters if the data master hangs.
 const EXCLUSIVE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_COPIES: usize = 256;
 
-/// A command that is about to run on the first master, which is up to date for all of its keys.
+/// A command that is about to run on the data master, and whose changes must then be copied to the other masters. The data master is up to
+/// date for all of the command's keys.
 pub struct PendingReplication {
     pub(super) keys: Vec<LockKey>,
     pub(super) locations: Vec<KeyLocation>,
@@ -28,17 +29,16 @@ pub struct PendingReplication {
 }
 
 impl PendingReplication {
-    /// The lock keys of the command.
     pub fn keys(&self) -> &[LockKey] {
         &self.keys
     }
 
-    /// Whether only the first master has any of the keys.
+    /// Whether all keys are ordinary data, which only the quorum's first master stores.
     pub fn is_data_only(&self) -> bool {
         self.locations.iter().all(KeyLocation::is_data)
     }
 
-    /// Awaits `command`, which runs on the first master. Releases the key guards if it takes longer than [`EXCLUSIVE_TIMEOUT`].
+    /// Awaits `command`, which runs on the data master. If the command is slow, unblocks this node's other requests on its keys.
     pub async fn run<F: Future>(&mut self, command: F) -> F::Output {
         let mut command = pin!(command);
         if let Ok(output) = tokio::time::timeout(EXCLUSIVE_TIMEOUT, &mut command).await {
@@ -56,14 +56,14 @@ fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -
     }
     let KeyChange { before, after } = change;
     if !before.exists() {
-        // A new collection is data, unless a script that uses only lock keys creates it as its lock.
+        // A new collection counts as ordinary data and is not copied, unless a script that uses only lock keys created it as a lock.
         let is_lock = after.is_string() || (after.is_copyable() && !usage.needs_first_master);
         return is_lock.then_some(KeyChange { before, after });
     }
     if *placement == Placement::Data || (*placement == Placement::Absent && !before.is_string()) {
         return None;
     }
-    // A collection that is too large to copy becomes data.
+    // A collection that is too large to copy is deleted on the other masters, and stays on the first master as ordinary data.
     Some(KeyChange { before, after: if after.is_copyable() { after } else { KeyState::absent() } })
 }
 
@@ -120,7 +120,7 @@ impl KeyRouter<'_> {
         replies[0] = Some(Ok(b":1\r\n".to_vec()));
         let reply = |index: usize| replies[index].as_ref().and_then(|reply| reply.as_deref().ok());
         let confirms = |index: &usize| match reply(*index) {
-            // A master that lacks a deleted value needs no change.
+            // The master did not have the old value. That is a success only if the change deletes the key.
             Some(b":0\r\n") => !after.exists(),
             Some(b":1\r\n") => before.exists() || !ignored.contains(index),
             _ => false,
@@ -133,7 +133,7 @@ impl KeyRouter<'_> {
         is_confirmed
     }
 
-    /// Copies keys that a majority has to the first master if it lacks them. Returns whether any key was copied.
+    /// Copies each key that a majority has, but the data master lacks, to the data master. Returns whether any key was copied.
     pub(super) async fn restore_on_first(&self, keys: &[LockKey], locations: &[KeyLocation]) -> bool {
         let mut has_copied = false;
         for (key, location) in keys.iter().zip(locations) {
@@ -162,7 +162,7 @@ impl KeyRouter<'_> {
             args.push(element);
         }
         let pending = self.run_key_script(targets, args);
-        // The first master has run the command, so it counts towards the majority that `collect_all` waits for.
+        // The data master already has the change. Add an empty reply for it, so that it counts towards the awaited majority.
         if !targets.contains(&0) {
             pending.push(Box::pin(std::future::ready((0, Ok(Vec::new())))));
         }

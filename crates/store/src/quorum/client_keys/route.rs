@@ -9,19 +9,19 @@ use crate::error::{BoxedResult, Result, StoreError};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 
-/// Maximum number of attempts to locate the keys while the masters disagree, as they can while another node's request is in flight.
+/// How often the keys are looked up while the masters disagree about them, which happens while another node's write is in flight.
 const MAX_ATTEMPTS: u32 = 5;
-/// The pause before the second attempt. It doubles with each further attempt.
+/// The delay before the keys are looked up a second time. It doubles with each further lookup.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 pub enum CommandRoute {
-    /// On the first master, like any other command.
+    /// Run the command on the quorum's first master, which holds all ordinary data.
     FirstMaster,
-    /// On this master, which agrees with the majority.
+    /// Run the command on the master with this index, which agrees with the majority.
     Master(usize),
-    /// On every master. The replies of `ignored` do not count, because those masters may have lost a lock.
+    /// Run the command on every master. The replies of the `ignored` masters do not count, because they may have lost a lock.
     AllMasters { ignored: Vec<usize> },
-    /// On the first master, between two snapshots whose difference is then copied to the others.
+    /// Run the command on the data master between two snapshots of its keys, then copy the difference to the other masters.
     Replicated(PendingReplication),
 }
 
@@ -47,8 +47,7 @@ impl KeyRouter<'_> {
                     return Ok(CommandRoute::AllMasters { ignored });
                 }
                 RoutePlan::Replicated => {
-                    // A script may only be checking that the lock is free, so the restart guard is applied to scripts after their effect is
-                    // known.
+                    // Fail early if too few masters can vote to grant a lock. A script may only read, so it is checked after it has run.
                     if usage.access == KeyAccess::Create {
                         self.masters_to_ignore(keys, usage.access, &locations).await?;
                     }

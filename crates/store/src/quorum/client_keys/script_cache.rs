@@ -9,10 +9,9 @@ use crate::script::source::digest;
 use lockgate_resp::protocol::args::args;
 
 const MAX_CACHED_SCRIPTS: usize = 64;
-/// Longer scripts are not cached.
 const MAX_CACHED_SCRIPT_BYTES: usize = 64 << 10;
 
-/// Scripts by SHA1 digest.
+/// The text of clients' Lua scripts, by SHA1 digest.
 #[derive(Default)]
 pub struct ScriptCache(Mutex<HashMap<Vec<u8>, Vec<u8>>>);
 

@@ -16,11 +16,11 @@ const CLOCK_TICK_MS: i64 = 2;
 pub struct KeyState {
     /// The Redis type, or `lock` for a value that Lockgate wrote.
     pub kind: Vec<u8>,
-    /// A hash of the content. Empty for a missing key and for a collection that is too large to copy.
+    /// A hash of the key's value. Empty for a missing key and for a collection that is too large to copy.
     pub digest: Vec<u8>,
     /// The key's `PTTL`: the remaining time in ms, -1 for no expiry or -2 for a missing key.
     pub pttl: i64,
-    /// The key's content. Filled in only for snapshots.
+    /// The key's value, or the elements of a collection. Empty unless a snapshot was requested.
     pub elements: Vec<Vec<u8>>,
 }
 
@@ -29,7 +29,7 @@ impl KeyState {
         KeyState { kind: b"none".to_vec(), digest: Vec::new(), pttl: -2, elements: Vec::new() }
     }
 
-    /// Reads the script's reply, which has one state for each key.
+    /// Parses the reply of `lua/key_state.lua`, which has one state for each key.
     pub fn parse_all(reply: &[u8]) -> Option<Vec<KeyState>> {
         let Reply::Array(states) = Reply::parse(reply)? else { return None };
         states.into_iter().map(KeyState::parse).collect()
@@ -67,7 +67,7 @@ impl KeyState {
     }
 }
 
-/// A key on the first master before and after a command.
+/// The state of a key on the data master before and after a command.
 pub struct KeyChange {
     pub(super) before: KeyState,
     pub(super) after: KeyState,
@@ -93,8 +93,8 @@ pub fn key_state_args(keys: &[LockKey], operation: &[u8]) -> ScriptArgs {
     ScriptArgs::new(&names, &[operation])
 }
 
-/// Splits an `EXEC` reply into the client's replies and the key changes. The elements at `positions` are snapshots taken before the first
-/// use of their keys. The last element is a snapshot of all keys, in the same order.
+/// Splits an `EXEC` reply into the replies to the client's commands and the key changes. The elements at `positions` are key snapshots
+/// taken before the commands. The last element is a snapshot of the same keys afterwards.
 pub fn split_snapshots<'a>(reply: &'a [u8], positions: &[usize]) -> Option<(Vec<&'a [u8]>, Vec<KeyChange>)> {
     let mut cursor = Cursor::new(reply);
     let Token::Array(count) = cursor.next().ok()? else { return None };
