@@ -1,5 +1,3 @@
-//! The binary: arguments in, exit code out.
-
 use lockgate_allocator as _;
 
 fn main() -> std::process::ExitCode {

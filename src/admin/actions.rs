@@ -14,10 +14,8 @@ use super::response::{ApiResult, Query, api_error};
 use super::state::SharedState;
 use lockgate_config::units::parse_duration;
 
-/// The lock that the benchmark acquires and releases.
 const BENCHMARK_KEY: &str = "lockgate-benchmark";
 const MAX_BENCHMARK_DURATION: Duration = Duration::from_secs(10);
-/// Upper bound of the latency histograms, in µs.
 const MAX_LATENCY_US: u64 = 60_000_000;
 
 /// Only one benchmark runs at a time.

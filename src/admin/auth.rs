@@ -11,7 +11,6 @@ const METRICS_PATH: &str = "/metrics";
 
 /// The access rules of the admin server.
 pub(super) struct AdminAuth {
-    /// The server listens on a loopback address.
     pub is_loopback: bool,
     /// The `admin_token` setting.
     pub token: Option<String>,

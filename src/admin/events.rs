@@ -20,16 +20,16 @@ use lockgate_telemetry::events::{SubscriptionGuard, SystemEvent, system_event_js
 use lockgate_upstream::link::watch::{WatchEvent, WatchLink};
 use lockgate_upstream::links::Links;
 
-/// Maximum concurrent streams. Each uses a dedicated upstream link.
+/// Maximum concurrent `/api/events` responses. Each needs its own upstream connection.
 const MAX_STREAMS: usize = 64;
-/// Maximum buffered events per reader. Further events are dropped, and the reader is sent their count.
+/// Maximum buffered events per HTTP client. Further events are dropped, and the client is told how many.
 const MAX_BUFFERED_EVENTS: usize = 1000;
 const EVENTS_CHANNEL: &[u8] = b"lockgate:events";
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 static STREAM_PERMITS: Semaphore = Semaphore::const_new(MAX_STREAMS);
 
-/// Replies once the subscription is in place, so the reader gets every later event of this node.
+/// Streams lock events to an HTTP client. The response starts only after subscribing, so no later event of this node is missed.
 pub(super) async fn stream(State(admin): State<SharedState>) -> ApiResult<impl IntoResponse> {
     let too_many = |_| api_error(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
     let permit = STREAM_PERMITS.try_acquire().map_err(too_many)?;
@@ -44,12 +44,12 @@ pub(super) async fn stream(State(admin): State<SharedState>) -> ApiResult<impl I
             let links = router.master();
             let link = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribe(&links)).await;
             let link = link.unwrap_or_else(|_| Err("timed out".to_owned()));
-            // The reader may have disconnected.
+            // Sending fails only if the HTTP client has disconnected.
             let _ = subscribed_tx.send(link.as_ref().err().cloned());
             let Ok(link) = link else { return };
             tokio::select! {
                 () = event_tx.closed() => {}
-                // A former master gets no more events; the reader reconnects.
+                // Ends the stream after a failover, because the old master gets no more events. The HTTP client then reconnects.
                 () = links.connector.demoted() => {}
                 () = forward_events(link, lock_service, &event_tx) => {}
             }
@@ -76,7 +76,7 @@ async fn subscribe(links: &Rc<Links>) -> Result<WatchLink<()>, String> {
     }
 }
 
-/// Forwards published events to the reader until the link is lost or the reader disconnects.
+/// Forwards published events to the HTTP client until it disconnects or the upstream link is lost.
 async fn forward_events(mut link: WatchLink<()>, lock_service: Arc<LockService>, event_tx: &mpsc::Sender<String>) {
     let mut dropped_count = 0;
     loop {

@@ -10,13 +10,13 @@ use super::stats::pool_stats;
 use lockgate_health::webhook::reason;
 use lockgate_health::{HealthReport, HealthStatus};
 
-/// Whether Lockgate can grant locks.
+/// The readiness probe: responds with 200 if Lockgate can grant locks, and otherwise with 503 and the reason.
 pub(super) async fn readyz(State(admin): State<SharedState>) -> Result<&'static str, (StatusCode, String)> {
     let readiness = if admin.handle.is_draining() { Err("shutting down".to_owned()) } else { admin.readiness().await };
     readiness.map(|()| "ready\n").map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason + "\n"))
 }
 
-/// The health score and its reasons. The status is 503 if no lock can be granted.
+/// Responds with the health score and what lowers it. The HTTP status is 503 if no lock can be granted.
 pub(super) async fn health(State(admin): State<SharedState>) -> (StatusCode, Json<Value>) {
     summary(&admin, &admin.handle.lock_service().upstream_health().fresh_health_report().await)
 }

@@ -15,10 +15,10 @@ use super::state::SharedState;
 use lockgate_config::units::parse_duration;
 use lockgate_core::domain::Db;
 
-/// The page size if `count` is not given, and its upper bound.
+/// Locks per response if the request has no `count`.
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1000;
-/// `LOCK.LIST` steps per request. One step covers part of one master and often finds nothing.
+/// Maximum `LOCK.LIST` calls per HTTP request. Like `SCAN`, one call covers part of the keyspace and often finds nothing.
 const MAX_SCAN_STEPS: usize = 16;
 /// The default lease of a Terraform lock. Terraform never renews it.
 const TERRAFORM_TTL: &str = "2h";
@@ -33,7 +33,7 @@ pub(super) struct ListQuery {
     count: Option<usize>,
 }
 
-/// Scans until the page is full, the scan ends or the steps are used up.
+/// Lists one page of locks. Calls `LOCK.LIST` until the page is full, the scan ends or the call limit is reached.
 pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Query<ListQuery>) -> ApiResult {
     let count = query.count.unwrap_or(DEFAULT_PAGE_SIZE).min(MAX_PAGE_SIZE);
     let options = [("MATCH", query.glob), ("OWNER", query.owner), ("COUNT", Some(count.to_string()))];
@@ -46,7 +46,7 @@ pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Q
         let mut page = match admin.run_lock_command(query.db, &args).await {
             Ok(page) => page,
             Err(error) if locks.is_empty() => return Err(error),
-            // The request for the next page reports the error.
+            // Returns the locks found so far. The client gets the error when it requests the next page.
             Err(_) => break,
         };
         cursor = page[0].as_str().unwrap_or_default().to_owned();
@@ -62,7 +62,7 @@ pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Q
 #[derive(Deserialize)]
 pub(super) struct LockQuery {
     db: Option<Db>,
-    /// Replaces the key in the path. Browsers cannot send `.`, `..` or an empty key there.
+    /// Overrides the lock key in the URL path, because browsers cannot send `.`, `..` or an empty key in a path.
     key: Option<String>,
     owner: Option<String>,
     level: Option<String>,
@@ -71,7 +71,7 @@ pub(super) struct LockQuery {
 }
 
 impl LockQuery {
-    /// The key that the path has between `prefix` and `suffix`, or the one that replaces it.
+    /// The requested lock key: the `key` query parameter if given, or else the URL path between `prefix` and `suffix`.
     fn key(&self, uri: &Uri, prefix: &str, suffix: &str) -> ApiResult<Vec<u8>> {
         match (uri.path().strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)), &self.key) {
             (Some(_), Some(key)) => Ok(key.clone().into_bytes()),
@@ -81,7 +81,7 @@ impl LockQuery {
     }
 }
 
-/// A lock with its queue.
+/// Responds with a lock's holder and wait queue.
 pub(super) async fn inspect(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockQuery>) -> ApiResult {
     let key = query.key(&uri, "/api/locks/", "")?;
     let info = admin.run_lock_command(query.db, &[b"LOCK.INFO", &key]).await;
@@ -164,7 +164,7 @@ pub(super) async fn terraform(
     Ok(StatusCode::OK.into_response())
 }
 
-/// Responds with the holder's lock info as Terraform sent it. For any other holder, lock info is built from the owner name.
+/// Responds with the current holder as Terraform lock info. If the holder is not Terraform, builds that JSON from its owner name.
 async fn holder_response(admin: &SharedState, key: &[u8], db: Option<Db>, status: StatusCode) -> ApiResult<Response> {
     let lock = admin.run_lock_command(db, &[b"LOCK.INFO", key]).await?;
     let sent = lock["meta"].as_str().and_then(|meta| serde_json::from_str::<Value>(meta).ok());

@@ -21,7 +21,7 @@ use lockgate_tls::{TlsRole, ValidityPeriod, deciding_periods};
 use lockgate_upstream::servers::ServerStatus;
 use lockgate_upstream::servers::breaker::BreakerState;
 
-/// Name, help text, and how to read the value.
+/// A gauge's name, its help text, and the function that reads its value.
 type GaugeSpec<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
 const REPORT_GAUGES: [GaugeSpec<HealthReport, Option<f64>>; 5] = [
@@ -63,12 +63,12 @@ struct Snapshot {
     /// Unix time in s.
     now_s: i64,
     is_ready: bool,
-    /// Each server that has been part of the topology.
+    /// The status of every upstream server that Lockgate has used, including former masters.
     servers: Vec<ServerStatus>,
     report: HealthReport,
 }
 
-/// Responds in OpenMetrics if the `Accept` header asks for it, as Prometheus' does, and otherwise in the classic format.
+/// Serves `/metrics`: in OpenMetrics format if the `Accept` header asks for it, and otherwise in the classic Prometheus format.
 pub(super) async fn scrape(State(admin): State<SharedState>, headers: HeaderMap) -> ApiResult<impl IntoResponse> {
     let (handle, lock_service) = (&admin.handle, admin.handle.lock_service());
     let health = lock_service.upstream_health();
@@ -185,7 +185,7 @@ impl Collector for Snapshot {
 }
 
 impl Snapshot {
-    /// The validity of certificates and revocation lists. A node without TLS files has none of these metrics.
+    /// Encodes the expiry and validity of certificates and revocation lists. Encodes nothing if no TLS files are configured.
     fn encode_tls(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let listener = self.tls_periods.iter().filter(|period| period.role == TlsRole::Listener);
         if let Some(at) = listener.map(|period| period.not_after).min() {
@@ -230,7 +230,7 @@ impl Snapshot {
         family(encoder, "upstream_breaker_openings", "Times the circuit breaker opened", "upstream", openings)
     }
 
-    /// A measurement of the upstream, labelled by master if there are several. Unknown values are left out.
+    /// Encodes one upstream gauge, with one labelled series per master if there are several. Omits unknown values.
     fn encode_master_gauge(
         &self,
         encoder: &mut DescriptorEncoder<'_>,

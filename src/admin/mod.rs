@@ -34,7 +34,6 @@ use lockgate_config::url::Address;
 use lockgate_proxy::ProxyHandle;
 use lockgate_telemetry::panic_guard::spawn_background;
 
-/// The admin server could not start.
 #[derive(Debug, thiserror::Error)]
 #[error("the admin server cannot listen on {address}: {error}; set 'admin' to a free address, or to \"off\"")]
 pub struct AdminError {
@@ -45,7 +44,7 @@ pub struct AdminError {
 /// The running admin server. Dropping it stops the server.
 pub struct AdminServer {
     address: SocketAddr,
-    /// A duplicate of the listening socket, to pass to a successor process.
+    /// A duplicate of the listening socket, which is passed to the new process in a zero-downtime restart.
     pub(crate) socket: Option<OwnedFd>,
     _stop: oneshot::Sender<()>,
 }

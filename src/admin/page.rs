@@ -40,7 +40,6 @@ pub(super) fn is_dashboard_path(path: &str) -> bool {
     FILES.iter().any(|(file_path, ..)| *file_path == path)
 }
 
-/// One route for each dashboard file.
 pub(super) fn routes(default_db: Db) -> Routes<SharedState> {
     FILES.into_iter().fold(Routes::new(), |routes, (path, content_type, text)| {
         let headers = [

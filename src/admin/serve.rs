@@ -20,7 +20,7 @@ use lockgate_upstream::transport::socket::keep_alive;
 const MAX_CONNECTIONS: usize = 256;
 /// Timeout for a request's headers, counted from the accept or from the previous response.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// TCP keepalive detects a dead peer after about this long. That matters because the peer may be waiting for a lock.
+/// TCP keepalive drops a dead HTTP client after about this long, so that it does not stay in a lock's wait queue.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed accept, which may mean that the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

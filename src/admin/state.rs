@@ -1,4 +1,4 @@
-//! State shared by the HTTP handlers. Handlers must be `Send` but lock calls are not, so the calls run as jobs on the admin thread.
+//! State shared by the HTTP handlers. axum requires `Send` futures, so handlers send lock commands (not `Send`) to a local task.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,17 +21,16 @@ use lockgate_telemetry::panic_guard::BoxedTask;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::router::Router;
 
-/// The upstream is not ready if a `PING` takes longer than this.
+/// The readiness probe fails if a `PING` to the upstream takes longer than this.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
-    /// The client id of the connection that this task serves.
+    /// The client ID of the HTTP connection that the current task serves.
     pub(super) static CLIENT_ID: u64;
 }
 
 pub(super) type AdminJob = Box<dyn FnOnce(Rc<Router>) -> BoxedTask<'static> + Send>;
 
-/// Gives the HTTP handlers access to the proxy and the lock service.
 pub(super) struct AdminState {
     pub handle: ProxyHandle,
     pub jobs: mpsc::UnboundedSender<AdminJob>,
@@ -41,8 +40,8 @@ pub(super) struct AdminState {
 }
 
 impl AdminState {
-    /// Runs one `LOCK.*` command in `db` (default: the upstream URL's), and returns its reply as JSON. Dropping the future cancels the call
-    /// like a client disconnect.
+    /// Runs one `LOCK.*` command and returns its reply as JSON. `db` defaults to the upstream URL's database. Dropping the future cancels
+    /// the command, as a client disconnect would.
     pub async fn run_lock_command(&self, db: Option<Db>, args: &[&[u8]]) -> ApiResult<Value> {
         let command = LockCommand::parse(args).map_err(|line| lock_error(&line))?;
         let (db, by) = (db.unwrap_or_else(|| self.handle.default_db()), current_client());
@@ -55,7 +54,7 @@ impl AdminState {
         }
     }
 
-    /// Writes a wrong `admin_token` to the audit log.
+    /// Records in the audit log that a request presented a wrong `admin_token`.
     pub fn audit_wrong_token(&self) {
         let lock_service = self.handle.lock_service();
         lock_service.events().emit_audit_event(&AuditEvent::AuthFailed, &current_client(), lock_service.unix_ms());
@@ -96,7 +95,7 @@ impl AdminState {
     }
 }
 
-/// The connection that this task serves, as events, the audit log and lock rules see it.
+/// The identity of the current HTTP connection for events, the audit log and lock rules.
 fn current_client() -> EventClient {
     EventClient { session: CLIENT_ID.get(), user: "(admin)".as_bytes().into() }
 }
@@ -106,5 +105,4 @@ async fn ping_upstream(router: Rc<Router>) -> bool {
     matches!(tokio::time::timeout(READINESS_TIMEOUT, ping).await, Ok(Ok(reply)) if reply == b"+PONG\r\n")
 }
 
-/// The axum state of every route.
 pub(super) type SharedState = Arc<AdminState>;

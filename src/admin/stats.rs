@@ -12,7 +12,7 @@ use lockgate_telemetry::events::bytes_to_json;
 
 /// Maximum queues in one response.
 const MAX_QUEUES: usize = 10_000;
-/// Maximum queues whose next waiters are included, and maximum waiters for each of them.
+/// Maximum queues in one response for which the first waiters are listed.
 const MAX_DETAILED_QUEUES: usize = 20;
 const MAX_NEXT_WAITERS: &[u8] = b"6";
 
@@ -45,7 +45,7 @@ pub(super) async fn latency(State(admin): State<SharedState>) -> Json<Value> {
     }))
 }
 
-/// JSON has no infinity, so the last bucket's bound becomes `null`.
+/// Converts a histogram to JSON. The last bucket's upper bound becomes `null`, because JSON has no infinity.
 fn histogram_json(Buckets { sum_seconds, count, buckets }: &Buckets) -> Value {
     let buckets: Value = buckets.iter().map(|(up_to, count)| json!({ "up_to": up_to, "count": count })).collect();
     json!({ "count": count, "sum_seconds": sum_seconds, "buckets": buckets })
@@ -53,12 +53,12 @@ fn histogram_json(Buckets { sum_seconds, count, buckets }: &Buckets) -> Value {
 
 #[derive(Deserialize)]
 pub(super) struct QueueStatusQuery {
-    /// Include the next waiters for this many of the longest queues.
+    /// The number of queues, longest first, for which the response lists the first waiters.
     #[serde(default)]
     show: usize,
 }
 
-/// The queues of all nodes.
+/// Responds with the wait queues of all Lockgate nodes and their lengths.
 pub(super) async fn queues(State(admin): State<SharedState>, Query(query): Query<QueueStatusQuery>) -> Json<Value> {
     let listing = admin.handle.lock_service().queues(MAX_QUEUES).await;
     let mut entries = Vec::with_capacity(listing.queues.len());
@@ -77,7 +77,7 @@ pub(super) async fn queues(State(admin): State<SharedState>, Query(query): Query
     Json(json!({ "queue_depth": listing.depth, "queues": entries, "silent_nodes": silent }))
 }
 
-/// The number of clients and dedicated links.
+/// Responds with the number of clients, and of upstream connections that are dedicated to one client.
 pub(super) async fn pool_stats(State(admin): State<SharedState>) -> Json<Value> {
     let (handle, taken) = (&admin.handle, Value::from_iter(admin.handle.dedicated_link_counts()));
     Json(

@@ -23,14 +23,13 @@ use lockgate_upstream::topology::MasterSource;
 use signals::OperatorEvent;
 use take_over::{PendingTakeOver, SocketOffer};
 
-/// How long the embedded server may take to flush and exit. It normally needs milliseconds, but its disk may hang.
+/// How long the embedded redis-server may take to flush and exit. It normally needs milliseconds, but its disk may hang.
 const EMBEDDED_STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the old and the new process wait to discover each other during a take-over. After that they continue anyway.
+/// In a zero-downtime restart, the old and the new process wait at most this long to discover each other as nodes.
 const NODE_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Appended to the node ID if the predecessor process has the same ID.
+/// In a zero-downtime restart, the new process appends this to its node ID if the old process has the same ID.
 const SUCCESSOR_ID_SUFFIX: &str = ".2";
 
-/// Why Lockgate did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("the configuration has {} problem(s)", .0.len())]
@@ -48,7 +47,7 @@ pub enum ServeError {
     Signals(std::io::Error),
 }
 
-/// Runs until SIGTERM or SIGINT, drains, and returns. `sources` are read at startup and on every SIGHUP.
+/// Runs the proxy until SIGTERM or SIGINT, then shuts down gracefully. Reads the configuration at startup and on every SIGHUP.
 pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) -> Result<(), ServeError> {
     let mut loaded = config::load(sources).map_err(ServeError::Config)?;
     // Must run before any other thread starts, because threads inherit the signal mask.
@@ -80,7 +79,7 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     print_listening_message(&running.address(), &upstream, show_hints);
     systemd::notify_ready();
     if let Some(pending) = pending_take_over {
-        // The nodes must discover each other before the predecessor shuts down, so that its waiters keep their queue positions here.
+        // The old process is told to stop only after the two have discovered each other, so that its waiters keep their queue positions.
         wait_for_node(&running.handle(), &pending.node);
         pending.confirm(running.handle().lock_service().node());
     }
@@ -92,7 +91,7 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     });
 
     let was_taken_over = wait_for_shutdown(&events, sources, &live, &running.handle());
-    // After a take-over the service continues in the successor, so systemd must not be told that it is stopping.
+    // After a take-over the new process continues the service, so systemd must not be told that it is stopping.
     if !was_taken_over {
         systemd::notify_stopping();
     }
@@ -131,7 +130,7 @@ fn inherit_sockets(
     tracing::info!(node = pending.node, sockets = sockets.len(), "taking over from the Lockgate on {address}");
     inheritance.inherited.extend(sockets);
     inheritance.has_predecessor = true;
-    // Both processes run for a while, and node IDs must be unique.
+    // The old and the new process run side by side for a while, so they need different node IDs.
     if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == pending.node) {
         *id = format!("{id}{SUCCESSOR_ID_SUFFIX}");
     }
@@ -148,7 +147,7 @@ fn systemd_sockets() -> Vec<OwnedFd> {
     sockets.collect()
 }
 
-/// Blocks until this node has discovered `node`, or until the timeout.
+/// Blocks until this process has discovered the Lockgate node with the ID `node`, for at most [`NODE_DISCOVERY_TIMEOUT`].
 fn wait_for_node(handle: &ProxyHandle, node: &str) {
     let deadline = Instant::now() + NODE_DISCOVERY_TIMEOUT;
     while !handle.lock_service().membership().knows_node(node) && Instant::now() < deadline {

@@ -15,8 +15,8 @@ pub(super) enum OperatorEvent {
     TakenOver(String),
 }
 
-/// Blocks the signals in this thread and in all threads that it starts, and waits for them on a dedicated thread. No code runs inside a
-/// signal handler. The sender is for events that are not signals.
+/// Starts a thread that turns SIGTERM, SIGINT and SIGHUP into events on the returned channel. The signals are blocked in the calling thread
+/// and in threads started later, so no signal handler runs. The returned sender lets the caller add events of its own.
 pub(super) fn install() -> io::Result<(Sender<OperatorEvent>, Receiver<OperatorEvent>)> {
     let watched = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     watched.thread_block()?;
@@ -35,7 +35,7 @@ fn forward_signals(watched: SigSet, events: &Sender<OperatorEvent>) {
             _ if is_shutting_down => {
                 // Bypasses the logger, whose buffer would not be flushed.
                 eprintln!("lockgate: {signal} again: stopping immediately");
-                // The kernel signals the embedded server when this process exits, and the server flushes its data.
+                // The embedded redis-server still flushes its data, because the kernel signals it when this process exits.
                 std::process::exit(128 + signal as i32);
             }
             _ => {

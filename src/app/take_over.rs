@@ -25,16 +25,15 @@ use rustix::net::{
     socket_with,
 };
 
-/// Maximum message length, in bytes.
 const MAX_MESSAGE_BYTES: usize = 512;
-/// Timeout for each message, including the one that reports that the successor is serving.
+/// Timeout for each message between the old and the new process, including the final `serving` message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a Lockgate that has just bound its listener may take to open its take-over socket.
+/// How long the new process retries connecting to an old process that has only just started and does not offer its sockets yet.
 const PREDECESSOR_STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to bind or connect to the take-over socket.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The listening sockets that a successor may take, until this process stops listening.
+/// The listening sockets that this process offers to its replacement in a zero-downtime restart. Emptied when shutdown begins.
 #[derive(Clone)]
 pub(super) struct SocketOffer(Arc<Mutex<Option<OfferedSockets>>>);
 
@@ -52,7 +51,7 @@ impl SocketOffer {
     }
 }
 
-/// Waits for a successor on a separate thread. Calls `on_taken_over` with its node ID once it is serving.
+/// Starts a thread that hands the sockets to a new Lockgate process. Once that process is serving, `on_taken_over` gets its node ID.
 pub(super) fn spawn_successor_listener(
     address: &str,
     offer: SocketOffer,
@@ -73,7 +72,7 @@ pub(super) fn spawn_successor_listener(
 fn wait_for_successor(address: &str, offer: &SocketOffer) -> io::Result<String> {
     let listener = seqpacket_socket()?;
     let name = take_over_address(address)?;
-    // The predecessor keeps the name bound until it has finished the take-over.
+    // The previous Lockgate process may still be bound to this socket name, so binding is retried until it has finished.
     while let Err(error) = bind(&listener, &name) {
         if error != rustix::io::Errno::ADDRINUSE {
             return Err(error.into());
@@ -115,15 +114,15 @@ fn send_sockets(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> 
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 
-/// A take-over in progress. The predecessor keeps serving until [`PendingTakeOver::confirm`].
+/// The new process's side of a zero-downtime restart. The old process keeps serving until [`PendingTakeOver::confirm`] is called.
 pub(super) struct PendingTakeOver {
     predecessor: OwnedFd,
-    /// The predecessor's node ID.
+    /// The old process's node ID.
     pub node: String,
 }
 
-/// Receives the sockets of the Lockgate on `address`, or returns `None` if there is none. While `is_address_in_use` is true, connecting is
-/// retried, because that process may have only just started.
+/// Receives the listening sockets of the Lockgate running on `address`, or returns `None` if there is none. Retries while
+/// `is_address_in_use`, because that process may still be starting.
 pub(super) fn take_over(
     address: &str,
     is_address_in_use: impl Fn() -> bool,
@@ -156,7 +155,7 @@ pub(super) fn take_over(
 }
 
 impl PendingTakeOver {
-    /// Tells the predecessor that this process is serving as node `name`, so that it can shut down.
+    /// Tells the old process that this one is now serving with the node ID `name`, so that the old one can shut down.
     pub fn confirm(self, name: &str) {
         if let Err(error) = send(&self.predecessor, format!("serving {name}").as_bytes(), SendFlags::NOSIGNAL) {
             tracing::warn!(%error, "could not ask the previous Lockgate to shut down");
@@ -172,8 +171,8 @@ fn take_over_address(address: &str) -> io::Result<SocketAddrUnix> {
     Ok(SocketAddrUnix::new_abstract_name(format!("lockgate/{address}").as_bytes())?)
 }
 
-/// Checks the peer's user ID, because a process with these sockets can impersonate Lockgate. The successor accepts only its own user; the
-/// predecessor also accepts root.
+/// Fails unless the peer runs as the same Unix user, or as root if `allow_root` is set. Any process that gets the listening sockets can
+/// impersonate Lockgate.
 fn check_peer_user(peer: &OwnedFd, allow_root: bool) -> io::Result<()> {
     let peer_uid = socket_peercred(peer)?.uid;
     if peer_uid == rustix::process::geteuid() || (allow_root && peer_uid.is_root()) {

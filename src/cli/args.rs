@@ -9,8 +9,8 @@ use lockgate_config::units;
 
 /// The `--version` text. `build.rs` supplies the commit.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"), ")");
-/// The hidden subcommand that unblocks signals and then runs the command of `exec`. Children inherit the supervisor's blocked signals, and
-/// only the child itself can unblock them.
+/// A hidden subcommand through which `lockgate exec` starts the user's command. It unblocks signals first, because a child inherits its
+/// parent's signal mask and only the child can reset it.
 pub(super) const TRAMPOLINE: &str = "exec-command";
 
 /// A Redis-protocol lock proxy: queues, priorities and fencing for locks, everything else passes untouched.

@@ -16,7 +16,7 @@ use lockgate_telemetry::log::print_error;
 use lockgate_tls::{TlsFindings, check_files};
 use lockgate_upstream::embedded;
 
-/// Loads everything that `serve` loads before it listens, and changes nothing.
+/// Validates the configuration and the files that it names, as startup would, but changes nothing.
 pub(super) fn check(sources: &ConfigSources) -> Outcome {
     let (mut loaded, mut problems) = config::load_partial(sources);
     check_resources(&mut loaded, &mut problems);
@@ -54,7 +54,7 @@ fn check_resources(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigProblem>)
     if let Some(Err(error)) = config.audit.file.as_deref().map(check_writable) {
         resource_problems.push(("audit.file", error.to_string()));
     }
-    // An upstream that could not be read has its default value.
+    // An invalid `upstream` setting falls back to `embedded`, and must not trigger the checks for the embedded server.
     let is_upstream_known = problems.iter().all(|problem| problem.key.as_deref().is_some_and(|key| key != "upstream"));
     if config.upstream == Upstream::Embedded && is_upstream_known {
         if let Some(folder) = &config.data_dir
@@ -63,7 +63,7 @@ fn check_resources(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigProblem>)
             let message = format!("cannot write to {} ({error}); check the path and its permissions", folder.display());
             resource_problems.push(("data_dir", message));
         }
-        // Only a note: it is not a fault of the configuration, which may be meant for another machine.
+        // A missing redis-server is only a note, because the configuration may be meant for another machine.
         notes.extend(embedded::check_program().err().map(|error| ("upstream", error.to_string())));
     }
     problems.extend(resource_problems.into_iter().map(|(key, message)| loaded.problem(key, message)));
@@ -71,7 +71,7 @@ fn check_resources(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigProblem>)
     loaded.warnings.extend(notes);
 }
 
-/// The folder is created with its parents, so the nearest one that exists decides.
+/// Checks that `folder` is writable. If it does not exist yet, checks its nearest existing ancestor instead.
 fn check_data_dir(folder: &Path) -> io::Result<()> {
     let existing = folder.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     if !existing.is_dir() {

@@ -18,11 +18,11 @@ pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(super) struct DirectConnection {
     client: Rc<RefCell<BlockingClient>>,
-    /// The database of the URL.
+    /// The database number from the upstream URL.
     pub db: Db,
 }
 
-/// One page of `SCAN`: its strings, and the cursor of the next page if there is one.
+/// One page of `SCAN` results: the string keys with their values, and the next cursor unless the scan is complete.
 type ScanPage = (Vec<ScannedString>, Option<Vec<u8>>);
 
 pub(super) struct ScannedString {
@@ -33,7 +33,6 @@ pub(super) struct ScannedString {
 }
 
 impl DirectConnection {
-    /// Connects within `timeout`.
     pub(super) fn connect(server: &ServerTarget, timeout: Duration) -> io::Result<DirectConnection> {
         let client = server.connect(timeout)?;
         Ok(DirectConnection { client: Rc::new(RefCell::new(client)), db: server.endpoint.db })
@@ -64,8 +63,8 @@ impl DirectConnection {
         self.client.borrow_mut().call_until(&args, Instant::now() + REPLY_TIMEOUT)
     }
 
-    /// Reads one `SCAN` page of the strings that are not Lockgate's own, with the first `max_bytes` of each value. `options` are those of
-    /// `SCAN`. The inner error is the server's refusal.
+    /// Runs one `SCAN` with `options`, and reads the TTL and the first `max_bytes` of each string key found. Skips Lockgate's internal
+    /// keys. The outer error is an I/O error; the inner one is the server's error reply.
     pub(super) fn scan_strings(
         &self,
         cursor: &[u8],
@@ -85,7 +84,7 @@ impl DirectConnection {
         let replies = self.pipeline(&reads.collect::<Vec<Vec<&[u8]>>>())?;
         let mut strings = Vec::new();
         for (key, replies) in keys.iter().zip(replies.chunks_exact(2)) {
-            // Otherwise the key was deleted or changed its type since the scan.
+            // Skips a key that was deleted or changed its type since the scan.
             if let (Ok(Value::Bulk(value)), Ok(Value::Integer(ttl @ -1..))) = (decode(&replies[0]), decode(&replies[1]))
             {
                 strings.push(ScannedString { key: key.to_vec(), value: value.to_vec(), ttl_ms: ttl.try_into().ok() });

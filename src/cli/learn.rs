@@ -21,7 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const INTERRUPT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The `wait` of the suggested rules. It is below the read timeouts of redis-py (5 s) and go-redis (3 s).
 const SUGGESTED_WAIT: &str = "2s";
-/// A TOML comment, so that it can be pasted with the rules.
+/// Printed above the suggested rules. It is a TOML comment, so that users can paste it along with them.
 const WAIT_ADVICE: &str =
     "# Keep 'wait' below your clients' read timeout. A try-lock on a held key also blocks for that long.";
 

@@ -43,7 +43,7 @@ pub fn run() -> ExitCode {
         }
     };
     let mut sources = ConfigSources::from_process(CliFlags { config, listen, admin, upstream });
-    // An empty `LOCKGATE_CONNECT` counts as unset, also in `${…}`.
+    // Treats an empty `LOCKGATE_CONNECT` as unset, also where the configuration file refers to it as `${LOCKGATE_CONNECT}`.
     sources.environment.retain(|name, value| name != CONNECT_VARIABLE || !value.is_empty());
     let command = command.unwrap_or(CliCommand::Serve { hint: false, take_over: false });
     run_command(command, &sources).err().unwrap_or(ExitCode::SUCCESS)
@@ -88,7 +88,7 @@ fn run_command(command: CliCommand, sources: &ConfigSources) -> Outcome {
             };
             print(&(reply.map_err(fail)? + "\n"))
         }
-        // These end with the exit code of the user's command, even if it is 0.
+        // These two always return an exit code through `Err`, even 0, because they pass on the status of the user's command.
         CliCommand::Trampoline { command } => Err(exec::run_trampoline(&command)),
         CliCommand::Exec(options) => Err(exec::exec(options, &resolve)),
     }

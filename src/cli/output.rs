@@ -13,7 +13,7 @@ pub(super) const EXIT_FAILURE: u8 = 1;
 /// Exit code for an invalid command line.
 pub(super) const EXIT_USAGE: u8 = 2;
 
-/// An error has already been printed, and only its exit code remains.
+/// The result of a subcommand. `Err` holds only the exit code, because the error message has already been printed.
 pub(super) type Outcome<T = ()> = Result<T, ExitCode>;
 
 /// Prints `text` with its control characters escaped. A closed pipe, as with `| head`, is not a failure.
@@ -27,7 +27,6 @@ pub(super) fn print(text: &str) -> Outcome {
     }
 }
 
-/// Prints JSON on one line.
 pub(super) fn print_json(value: serde_json::Value) -> Outcome {
     print(&escape_json(&format!("{value}\n")))
 }

@@ -17,19 +17,19 @@ use lockgate_upstream::connect::Connector;
 use lockgate_upstream::connect::incompatibility::{Incompatibility, check_cluster_node, check_compatibility};
 use lockgate_upstream::topology::sentinel;
 
-/// How long after a failed `PING` the node may take to give the reason. Probes allow a second more than `--timeout`.
+/// Timeout for the `LOCK.HEALTH` query that explains a failed `PING`. It must fit in the extra second that health probes allow.
 const HEALTH_QUERY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The result of checking the configured upstream over a direct connection.
 enum UpstreamCheck {
     Passed,
-    /// No reply, for this reason. The node may still reach the upstream, for example through a cluster node that is not in the URL.
+    /// The upstream did not reply; holds the reason. Lockgate may still reach it, for example through a cluster node not in the URL.
     Unreachable(String),
-    /// The node cannot grant locks, for this reason, even if it answers `PING`.
+    /// Lockgate cannot grant locks on this upstream, even if `PING` succeeds. Holds the reason.
     Unusable(String),
 }
 
-/// Checks the node of this configuration and its upstream, within `timeout` in total. Returns the node's reply.
+/// Pings the configured Lockgate and checks its upstream directly, within `timeout` in total. Returns Lockgate's reply.
 pub(super) fn ping_with_upstream(config: Config, timeout: Duration) -> Result<String, String> {
     let connector = Connector::with_tls(ClientTls::for_upstream(&config).map_err(|error| error.to_string())?);
     let server = ServerTarget { endpoint: Endpoint::at(connect_address(config.listen)), tls: None };
@@ -48,7 +48,7 @@ pub(super) fn ping_with_upstream(config: Config, timeout: Duration) -> Result<St
         (Ok(reply), _) if !reply.starts_with("-NOAUTH") && !reply.starts_with("-UNAVAILABLE") => {
             Err(format!("{server} answered: {reply}"))
         }
-        // A node with its own users sends NOAUTH without asking the upstream.
+        // Checked before accepting NOAUTH, because a Lockgate with its own ACL users sends NOAUTH even while the upstream is down.
         (_, UpstreamCheck::Unreachable(reason)) => Err(format!("{server}: {UPSTREAM_DOWN_MESSAGE}: {reason}")),
         (Ok(reply), UpstreamCheck::Passed) if reply.starts_with("-NOAUTH") => Ok(reply),
         (Ok(reply), UpstreamCheck::Passed) => Err(failure_message(&server, &io::Error::other(reply))),
@@ -61,7 +61,7 @@ pub(super) fn ping_server(server: &ServerTarget, timeout: Duration, is_strict: b
     let deadline = Instant::now() + timeout;
     let exchange = || {
         let mut client = server.connect(time_left(deadline))?;
-        // Health comes first: during an outage PING gets no reply that explains it.
+        // Sends `LOCK.HEALTH` first, because it explains an upstream outage, whereas `PING` would just get no reply.
         if is_strict && let Some(problem) = health_problem(&client.call_until(&[b"LOCK.HEALTH"], deadline)?) {
             return Err(io::Error::other(problem));
         }
@@ -72,12 +72,12 @@ pub(super) fn ping_server(server: &ServerTarget, timeout: Duration, is_strict: b
     exchange().map_err(|error| failure_message(server, &error))
 }
 
-/// Checks only the node, not its upstream.
+/// Checks that the Lockgate process replies, regardless of its upstream.
 pub(super) fn check_node(server: &ServerTarget, timeout: Duration) -> Result<(), String> {
     server.check_alive(timeout).map_err(|error| format!("{server} does not answer: {error}"))
 }
 
-/// The message for a failed exchange with a node that has passed [`check_node`].
+/// Formats the error of a failed ping, for a Lockgate process that is known to be alive.
 fn failure_message(server: &ServerTarget, error: &io::Error) -> String {
     let text = error.to_string();
     if is_unanswered(error) {
@@ -92,7 +92,7 @@ fn failure_message(server: &ServerTarget, error: &io::Error) -> String {
     }
 }
 
-/// What `LOCK.HEALTH` reports, if a client without a password may run it.
+/// Asks Lockgate what is wrong with `LOCK.HEALTH`. Returns `None` if it is healthy, does not reply or requires a password.
 fn reason_from_node(server: &ServerTarget) -> Option<String> {
     let deadline = Instant::now() + HEALTH_QUERY_TIMEOUT;
     let reply =
@@ -122,7 +122,7 @@ pub(super) fn health_problem(reply: &[u8]) -> Option<String> {
     Some(format!("health is {status}: {}", messages.join("; ")))
 }
 
-/// Examines the upstream as Lockgate itself would, within `timeout` in total.
+/// Connects directly to the upstream and runs Lockgate's compatibility checks, within `timeout` in total.
 fn check_upstream(upstream: &Upstream, connector: &Connector, timeout: Duration) -> UpstreamCheck {
     let deadline = Instant::now() + timeout;
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
@@ -147,7 +147,7 @@ fn check_upstream(upstream: &Upstream, connector: &Connector, timeout: Duration)
     result
 }
 
-/// Any one master answers `PING` for a quorum, so the majority is counted here.
+/// Checks that a majority of the quorum's masters reply. A `PING` through Lockgate would succeed with only one of them.
 async fn check_quorum(masters: &[Endpoint], connector: &Connector, timeout: Duration) -> UpstreamCheck {
     let mut unreachable = Vec::new();
     for result in join_all(masters.iter().map(|master| check_compatibility(master, connector, timeout))).await {
@@ -164,7 +164,7 @@ async fn check_quorum(masters: &[Endpoint], connector: &Connector, timeout: Dura
     UpstreamCheck::Unusable(format!("its upstream does not: only {replies} of {total} quorum masters reply ({reason})"))
 }
 
-/// The first node of the URL that replies decides.
+/// Checks all seed nodes in parallel, and returns the result of the first that replies.
 async fn check_cluster(seeds: &ClusterSeeds, connector: &Connector, timeout: Duration) -> UpstreamCheck {
     let check = async |address: &Address| {
         check_cluster_node(&Endpoint { address: address.clone(), ..seeds.template.clone() }, connector, timeout).await

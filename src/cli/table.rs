@@ -16,7 +16,6 @@ pub(super) fn format_table(headers: &[&str], right_aligned: &[usize], rows: &[Ve
     lines.iter().map(|line| line.join("  ").trim_end().to_owned() + "\n").collect()
 }
 
-/// The current Unix time in ms.
 pub(super) fn now_ms() -> u64 {
     WallClock::default().unix_us() / 1000
 }

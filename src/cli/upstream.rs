@@ -119,7 +119,7 @@ pub(super) fn block_on<T, E: ToString>(work: impl Future<Output = Result<T, E>>)
     runtime.map_err(|error| error.to_string())?.block_on(work).map_err(|error| error.to_string())
 }
 
-/// Resolves the master of an upstream that has only one.
+/// Finds the master's address for a standalone, embedded or Sentinel upstream.
 pub(super) fn resolve_master(config: &Config, tls: UpstreamTls) -> Result<ServerTarget, String> {
     let endpoint = match &config.upstream {
         Upstream::Standalone(endpoint) => endpoint.clone(),

@@ -4,7 +4,7 @@ use clap::error::{ContextKind, ContextValue};
 
 use lockgate_core::text::escape;
 
-/// Escapes the argument that `error` quotes, and hides it if it may be part of a password, as after an unquoted space in a URL.
+/// Escapes the argument that a clap `error` quotes. Hides it instead if it may be part of a password, such as half of an unquoted URL.
 pub(super) fn sanitize(mut error: clap::Error, arguments: &[String]) -> clap::Error {
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
         let Some(ContextValue::String(quoted)) = error.get(kind) else { continue };

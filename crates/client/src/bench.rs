@@ -15,7 +15,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const LEASE_MS: &str = "10000";
 /// Average delay between `SET NX` attempts, typical of lock libraries.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a contended lock is held. Each client also pauses this long after releasing it.
+/// How long a benchmark client holds a contended lock, and how long it pauses after the release.
 pub const HOLD_TIME: Duration = Duration::from_millis(5);
 /// Compare-and-delete script that releases a `SET NX` lock.
 const RELEASE_SCRIPT: &str =
@@ -24,7 +24,7 @@ const RELEASE_SCRIPT: &str =
 pub struct Benchmark {
     pub server: ServerTarget,
     pub connections: usize,
-    /// Total requests per second in the first phase (open loop). `None` sends each request after the previous reply (closed loop).
+    /// Total request rate of the uncontended phase (open loop). With `None`, each request waits for the previous reply (closed loop).
     pub rate: Option<u32>,
 }
 
@@ -62,7 +62,7 @@ impl Latencies {
     }
 }
 
-/// The results of one phase, or of one connection in it.
+/// The measurements of one benchmark phase, for all connections or for a single one.
 #[derive(Default)]
 pub struct PhaseResult {
     /// Time from request to grant.
@@ -74,7 +74,6 @@ pub struct PhaseResult {
     pub elapsed: Duration,
 }
 
-/// State shared by the threads of one phase.
 pub struct PhaseState {
     pub started_at: Instant,
     pub should_stop: AtomicBool,
@@ -84,7 +83,7 @@ pub struct PhaseState {
 }
 
 impl Benchmark {
-    /// Runs `phase` while this thread runs `supervise`, which ends it by setting [`PhaseState::should_stop`].
+    /// Runs one benchmark phase on worker threads. The calling thread runs `supervise`, which must set `should_stop` to end the phase.
     pub fn run(&self, phase: Phase, supervise: &dyn Fn(&PhaseState)) -> io::Result<PhaseResult> {
         let clients: io::Result<Vec<_>> = (0..self.connections).map(|_| self.server.connect(REPLY_TIMEOUT)).collect();
         let (clients, started_at, process) = (clients?, Instant::now(), std::process::id());
@@ -122,7 +121,6 @@ impl Benchmark {
     }
 }
 
-/// The benchmark loop and measurements of one connection.
 struct Worker<'a> {
     phase: Phase,
     shared: &'a PhaseState,
@@ -133,7 +131,7 @@ struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    /// With a `pause`, requests start at that interval.
+    /// Acquires and releases locks until the phase ends. If `pause` is set, it is the fixed interval between requests.
     fn run(&mut self, pause: Option<Duration>) -> io::Result<()> {
         let mut due = Instant::now();
         while !self.shared.should_stop.load(Ordering::Relaxed) {
@@ -179,7 +177,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Sends the command that consists of `name`, this worker's key and owner, and `options`.
+    /// Sends the command `<name…> <key> <owner> <options…>` and returns its raw reply.
     fn call(&mut self, name: &[&str], options: &[&str]) -> io::Result<Vec<u8>> {
         self.result.commands += 1;
         let args = [name, &[self.key.as_str(), self.owner.as_str()], options].concat();

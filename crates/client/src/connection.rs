@@ -96,7 +96,7 @@ pub struct BlockingClient {
 }
 
 impl BlockingClient {
-    /// Sends one command and returns its reply as raw RESP. Waits as long as connecting was allowed to take.
+    /// Sends one command and returns its reply as raw RESP. The reply timeout equals the connect timeout.
     pub fn call(&mut self, args: &[&[u8]]) -> io::Result<Vec<u8>> {
         self.call_until(args, Instant::now() + self.timeout)
     }
@@ -173,7 +173,6 @@ impl AsFd for BlockingClient {
     }
 }
 
-/// Decodes UTF-8, and replaces invalid bytes.
 pub fn lossy_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
@@ -188,7 +187,7 @@ pub fn check_reply(reply: &[u8]) -> io::Result<()> {
     error_text(reply).map_or(Ok(()), |line| Err(io::Error::other(line)))
 }
 
-/// The error for a reply to `LOCK.*` that is not of the expected type.
+/// Builds the error for an unexpected reply to a `LOCK.*` command, using the server's error message if there is one.
 pub fn unexpected_reply(reply: &[u8]) -> io::Error {
     io::Error::other(error_text(reply).unwrap_or_else(|| "unexpected reply; is this a Lockgate server?".to_owned()))
 }

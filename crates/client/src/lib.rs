@@ -1,4 +1,4 @@
-//! The parts of the command line that must be optimized: its blocking Redis client, the benchmark loop and the traffic analysis.
+//! The speed-critical parts of the `lockgate` subcommands: a blocking Redis client, the benchmark loop and the traffic analysis.
 
 pub mod bench;
 mod connection;

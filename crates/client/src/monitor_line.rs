@@ -2,13 +2,12 @@
 
 use lockgate_resp::protocol::inline;
 
-/// A command that a client or a script ran.
+/// One line of `MONITOR` output: a command that a client or a Lua script ran.
 #[derive(Debug, PartialEq)]
 pub struct MonitorLine {
     /// Unix time in µs.
     pub at_us: u64,
     pub db: u32,
-    /// The command was called from a Lua script.
     pub is_from_script: bool,
     /// The command name in upper case, followed by its arguments.
     pub args: Vec<Vec<u8>>,

@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 
 use crate::connection::ServerTarget;
 
-/// What every subcommand prints about a live node during an outage.
+/// The message that subcommands print when Lockgate is running but Redis is down.
 pub const UPSTREAM_DOWN_MESSAGE: &str = "Lockgate answers, but its upstream does not";
-/// The time limit of each probe that [`ServerTarget::diagnose_error`] adds.
+/// Timeout for each probe (`QUIT`, then `PING`) that tests whether Lockgate or its upstream is down.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ServerTarget {
-    /// Succeeds if the node itself replies. `QUIT` needs neither a password nor the upstream. An error reply counts: a node at its
-    /// connection limit is alive.
+    /// Checks that the Lockgate process replies. Sends `QUIT`, which needs neither a password nor the upstream. An error reply also counts
+    /// as alive, because a node at its connection limit sends one.
     pub fn check_alive(&self, timeout: Duration) -> io::Result<()> {
         let deadline = Instant::now() + timeout;
         self.connect_without_handshake(timeout)?.call_until(&[b"QUIT"], deadline).map(drop)
     }
 
-    /// The message for `error`, which ended an exchange with this node. It names an upstream outage instead, if that is the cause.
+    /// Formats a failed request for the user. If Lockgate is alive but its upstream is down, reports that outage instead of `error`.
     pub fn diagnose_error(&self, error: &io::Error) -> String {
         let ping_upstream = || {
             let deadline = Instant::now() + PROBE_TIMEOUT;
@@ -35,7 +35,7 @@ impl ServerTarget {
     }
 }
 
-/// Whether a command on an open connection got no reply.
+/// Whether `error` is a timeout or a disconnect, as opposed to a refused connection or an error reply.
 pub fn is_unanswered(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, TimedOut, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | TimedOut | UnexpectedEof)

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::monitor_line::MonitorLine;
 
-/// Maximum keys tracked. Further keys are ignored.
 const MAX_TRACKED_KEYS: usize = 200_000;
-/// A longer value is taken to be data rather than an owner name. In bytes.
+/// A key with a longer value is classified as data, because lock owner names are short.
 const MAX_OWNER_BYTES: usize = 256;
 /// Words besides "lock" that mark a key name as a lock.
 const LOCK_NAME_HINTS: [&str; 5] = ["mutex", "semaphore", "leader", "lease", "exclusive"];
@@ -18,17 +17,17 @@ struct KeyStats {
     /// `SET NX` attempts, successful or not.
     attempts: u64,
     acquired: u64,
-    /// Failed attempts whose value differs from the holder's.
+    /// Failed `SET NX` attempts by another client, recognized by a value that differs from the holder's.
     contended_attempts: u64,
-    /// Deletes while the key was held.
+    /// How often the key was deleted while it was held as a lock.
     releases: u64,
-    /// Deletes that first compared the value.
+    /// Deletes that first compared the key's value, as safe lock releases do.
     compare_and_deletes: u64,
     /// A command used the key as data, or set it to a value that is too long for an owner name.
     is_data: bool,
     reads: u64,
     values: HashSet<Vec<u8>>,
-    /// The estimated start and end of the current hold.
+    /// When the key was last locked and when that lease ends, as estimated from the commands.
     current_hold: Option<HoldSpan>,
     /// The value written by the current holder.
     holder: Vec<u8>,
@@ -54,9 +53,9 @@ struct HoldSpan {
 #[derive(Default)]
 pub struct TrafficAnalysis {
     keys: HashMap<Vec<u8>, KeyStats>,
-    /// Keys that were passed to Lockgate's own scripts.
+    /// Keys that Lockgate already queues, recognized because they were passed to its own Lua scripts.
     queued_keys: HashSet<Vec<u8>>,
-    /// The current script is one of Lockgate's.
+    /// The `MONITOR` lines being read come from one of Lockgate's own Lua scripts.
     is_lockgate_script: bool,
     /// Keys that the current script has tested with `EXISTS` and not yet written.
     script_exists_keys: Vec<Vec<u8>>,
@@ -67,16 +66,16 @@ pub struct TrafficAnalysis {
     last_us: u64,
 }
 
-/// Keys whose names differ only in IDs.
+/// Statistics for lock keys whose names differ only in IDs, such as `order:1` and `order:2`.
 #[derive(Debug, Default)]
 pub struct KeyGroup {
     /// A glob that matches all keys of the group.
     pub pattern: String,
-    /// One key of the group.
+    /// The name of one key that matches the pattern.
     pub example: Vec<u8>,
     pub keys: usize,
     pub acquired: u64,
-    /// Attempts that found the lock held, which is the cost of polling.
+    /// Acquire attempts that found the lock held. They measure the traffic wasted on polling.
     pub failed_attempts: u64,
     pub median_hold_us: Option<u64>,
     /// Lockgate already queues requests for these keys.
@@ -147,8 +146,8 @@ impl TrafficAnalysis {
         }
     }
 
-    /// Returns whether the current script checked the key before setting it, and if so marks the key as free. npm's redlock and Spring's
-    /// lock registry do that instead of using NX.
+    /// If the running Lua script read this key earlier, consumes that record, marks the key as free and returns `true`. npm's redlock and
+    /// Spring's lock registry acquire locks with such a check followed by a plain `SET`, instead of `SET NX`.
     fn take_prior_check(&mut self, name: &[u8]) -> bool {
         let checked_keys = [&mut self.script_exists_keys, &mut self.script_read_keys];
         let was_checked = checked_keys.into_iter().any(|checked_keys| {
@@ -161,7 +160,7 @@ impl TrafficAnalysis {
         was_checked
     }
 
-    /// If a script rewrites the holder's own value, extends the hold and returns `true`.
+    /// Recognizes a lease renewal: a script sets a held key to its holder's value again. If so, updates the expiry and returns `true`.
     fn try_record_renewal(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_us: Option<u64>) -> bool {
         let Some(key) = self.keys.get_mut(name) else { return false };
         let Some(held) = key.current_hold.as_mut().filter(|_| line.is_from_script && key.holder == value) else {
@@ -171,7 +170,7 @@ impl TrafficAnalysis {
         true
     }
 
-    /// Ends the current script. Each held key that it tested with `EXISTS` and did not set counts as a failed attempt.
+    /// Handles the end of a Lua script. If it tested a held key with `EXISTS` and did not set it, counts a failed acquire attempt.
     fn finish_script(&mut self, line: &MonitorLine) {
         self.script_read_keys.clear();
         for name in std::mem::take(&mut self.script_exists_keys) {
@@ -235,12 +234,12 @@ impl TrafficAnalysis {
         }
     }
 
-    /// Time between the first and the last line, in µs.
+    /// Time between the first and the last observed command.
     pub fn duration_us(&self) -> u64 {
         self.first_us.map_or(0, |first| self.last_us - first)
     }
 
-    /// The key groups that are locks, ordered by failed attempts, highest first.
+    /// The key groups that look like locks, those with the most failed acquire attempts first.
     pub fn lock_groups(&self) -> Vec<KeyGroup> {
         let mut by_pattern: BTreeMap<String, Vec<(&Vec<u8>, &KeyStats)>> = BTreeMap::new();
         for (name, key) in &self.keys {
@@ -299,9 +298,10 @@ fn is_lock(pattern: &str, keys: &[(&Vec<u8>, &KeyStats)]) -> bool {
     if releases == 0 && reads == 0 && sum(|key| key.contended_attempts) >= acquired {
         return true;
     }
-    // Locks have varying values, whereas "done" markers share one. Locks are nearly always deleted, markers only sometimes. An uncontended
-    // key that is read before its deletion may be a one-time token. A contended lock may have a constant value, as with `cache.add(name,
-    // true)`.
+    // Three heuristics tell locks from other `SET NX` keys:
+    // - Locks are nearly always deleted and have varying values, whereas "done" markers are often kept and share one value.
+    // - A contended key may be a lock even with a constant value, as with `cache.add(name, true)`.
+    // - An uncontended key that is read before its deletion may be a one-time token.
     let has_holders =
         values > 1 || values * 2 > acquired || (attempts > acquired && reads == 0 && releases * 4 >= acquired * 3);
     !is_read && releases > 0 && releases * 2 >= acquired && has_holders && (attempts > acquired || reads == 0)
@@ -328,7 +328,7 @@ fn pattern(name: &[u8]) -> String {
         if is_id(part) {
             out.push('*');
         } else {
-            // A glob metacharacter is always a part of its own.
+            // Escapes glob metacharacters. They are not alphanumeric, so each is a one-character `part`.
             out.extend(["*", "?", "[", "]", "\\"].contains(&part).then_some('\\'));
             out.push_str(part);
         }

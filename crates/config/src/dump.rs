@@ -1,6 +1,6 @@
 //! The configuration as TOML, for `lockgate config dump` and `LOCK.CONFIG GET`.
 
-use super::{Config, KEYS, Key, LoadedConfig, RuleConfig, ScriptConfig, UserLimitsConfig};
+use super::{Config, KEYS, LoadedConfig, RuleConfig, ScriptConfig, SettingSpec, UserLimitsConfig};
 
 /// The effective configuration, with the origin of each value in a comment. Passwords are masked.
 pub fn dump(loaded: &LoadedConfig) -> String {
@@ -40,15 +40,15 @@ fn render_config(config: &Config, with_descriptions: bool, trailing_comment: &dy
         if with_descriptions {
             out += &format!("# {}\n", key.description);
         }
-        out += &format!("{name} = {}{}\n", (key.show)(config), trailing_comment(key.name));
+        out += &format!("{name} = {}{}\n", (key.format_value)(config), trailing_comment(key.name));
     }
     out
 }
 
-/// The `key = value` pairs of one table, without those that are the same in `unset`.
-fn assignments<C>(keys: &[Key<C>], table: &C, unset: Option<&C>) -> Vec<String> {
-    let set = keys.iter().filter(|key| !unset.is_some_and(|unset| (key.is_equal)(table, unset)));
-    set.map(|key| format!("{} = {}", key.name, (key.show)(table))).collect()
+/// Formats the settings of one TOML table as `key = value` lines. Omits those whose value equals the one in `unset`.
+fn assignments<C>(keys: &[SettingSpec<C>], table: &C, unset: Option<&C>) -> Vec<String> {
+    let set = keys.iter().filter(|key| !unset.is_some_and(|unset| (key.has_same_value)(table, unset)));
+    set.map(|key| format!("{} = {}", key.name, (key.format_value)(table))).collect()
 }
 
 fn rule_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
@@ -59,7 +59,7 @@ fn script_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
     config.lock_scripts.iter().map(|script| assignments(ScriptConfig::KEYS, script, None))
 }
 
-/// Each user's quoted name and limits.
+/// For each `[acl.limits.NAME]` table, the user name as a TOML string and the `key = value` lines.
 fn limit_tables(config: &Config) -> impl Iterator<Item = (toml::Value, Vec<String>)> {
     let table = |limits| assignments(UserLimitsConfig::KEYS, limits, Some(&UserLimitsConfig::default()));
     config.acl.limits.iter().map(move |(name, limits)| (toml::Value::String(name.clone()), table(limits)))
@@ -75,7 +75,7 @@ pub(super) fn inline_values(config: &Config) -> Vec<(&'static str, String)> {
         ("lock_scripts", list(script_tables(config).map(inline).collect())),
         ("acl.limits", inline(limits.collect())),
     ];
-    KEYS.iter().map(|key| (key.name, unquote((key.show)(config)))).chain(tables).collect()
+    KEYS.iter().map(|key| (key.name, unquote((key.format_value)(config)))).chain(tables).collect()
 }
 
 /// Removes the TOML quotes from a string value. Other values are returned unchanged.

@@ -15,9 +15,10 @@ pub(super) fn read_toml(path: &Path) -> Result<String, TextFileError> {
     text_file::to_utf8(path, text::convert_cr_line_endings(text_file::read(path, CONFIG_MAX_MB)?))
 }
 
-/// The password in a file, without the blank lines around it. Spaces on its own line are part of it.
+/// Reads a password file. Strips the blank lines around the password, but keeps spaces on the password's own line.
 pub(super) fn read_password(path: &Path) -> Result<String, String> {
-    let text = text_file::read_utf8(path, CONFIG_MAX_MB).map_err(|error| error.to_string())?;
+    let text = text_file::read(path, CONFIG_MAX_MB).and_then(|bytes| text_file::to_utf8(path, bytes));
+    let text = text.map_err(|error| error.to_string())?;
     let line_breaks = ['\r', '\n'];
     let (content_start, content_end) = (text.len() - text.trim_start().len(), text.trim_end().len());
     let start = text[..content_start].rfind(line_breaks).map_or(0, |at| at + 1);

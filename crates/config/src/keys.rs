@@ -1,37 +1,37 @@
-//! [`Key`], through which loading, reloading and `config dump` reach a setting, and the macro that declares settings.
+//! Defines the descriptor of a setting, which loading, reloading and `config dump` use, and the macro that declares settings.
 
-use crate::tree::TreeValue;
+use crate::tree::RawValue;
 
 /// Describes one configuration key of the struct `C`.
-pub struct Key<C> {
+pub struct SettingSpec<C> {
     /// The dotted name, such as "links.shared".
     pub name: &'static str,
     pub description: &'static str,
-    pub applies: Applies,
+    pub reload_policy: ReloadPolicy,
     /// Parses and stores a value. The error says what is wrong and how to fix it.
-    pub(super) set: fn(&mut C, &TreeValue) -> Result<(), String>,
+    pub(super) parse_and_set: fn(&mut C, &RawValue) -> Result<(), String>,
     /// Formats the value as TOML, with secrets masked.
-    pub(super) show: fn(&C) -> String,
+    pub(super) format_value: fn(&C) -> String,
     /// Whether two configurations have the same value for this key.
-    pub(super) is_equal: fn(&C, &C) -> bool,
+    pub(super) has_same_value: fn(&C, &C) -> bool,
     /// Copies the value from the second configuration to the first.
-    pub(super) copy: fn(&mut C, &C),
+    pub(super) copy_value: fn(&mut C, &C),
 }
 
-/// When a change to a key takes effect.
+/// When a change to a setting takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Applies {
-    /// On `LOCK.CONFIG SET`, SIGHUP or a restart.
+pub enum ReloadPolicy {
+    /// A change takes effect on `LOCK.CONFIG SET`, SIGHUP or a restart.
     AtRunTime,
-    /// On SIGHUP or a restart.
+    /// A change takes effect on SIGHUP or a restart.
     WithReload,
-    /// Only on a restart.
+    /// A change takes effect only on a restart.
     AtStart,
     /// The key is parsed and validated, but not implemented yet. Setting it logs a warning.
     Never,
 }
 
-/// Declares a struct with public fields, its `Default`, and its `KEYS`: one [`Key`] per field.
+/// Declares a struct with public fields, its `Default`, and its `KEYS`: one [`SettingSpec`] per field.
 ///
 /// ```text
 /// pub struct LinksConfig in [links] {        `in` makes the struct a section of `Config`
@@ -51,7 +51,7 @@ macro_rules! settings {
     };
 }
 
-/// Implements [`settings!`]. The keys operate on a `$root`, which either is the struct or has it in the field `$section`.
+/// Implements [`settings!`]. The generated accessors take a `$root`: the declared struct itself, or `Config` if the struct is a section.
 macro_rules! define_table {
     (
         $(#[$doc:meta])* $name:ident, $root:ident [$($section:ident)?], $prefix:expr,
@@ -84,22 +84,22 @@ macro_rules! define_table {
                 &mut (*root)$(.$section)?
             }
 
-            pub(crate) const KEYS: &[Key<$root>] = &[$(Key {
-                $(applies: $crate::keys::Applies::$applies,)?
+            pub(crate) const KEYS: &[SettingSpec<$root>] = &[$(SettingSpec {
+                $(reload_policy: $crate::keys::ReloadPolicy::$applies,)?
                 $(name: $key_name,)?
-                ..Key {
+                ..SettingSpec {
                     name: concat!($prefix, stringify!($field)),
                     description: $description.trim_ascii(),
-                    applies: $crate::keys::Applies::AtStart,
-                    set: |root, value| {
-                        let parsed: $type = $crate::syntax::Setting::read(value)?;
+                    reload_policy: $crate::keys::ReloadPolicy::AtStart,
+                    parse_and_set: |root, value| {
+                        let parsed: $type = $crate::syntax::SettingValue::from_toml(value)?;
                         $($crate::syntax::check_range(&parsed, $min, $max)?;)?
                         Self::of_mut(root).$field = parsed;
                         Ok(())
                     },
-                    show: |root| $crate::syntax::Setting::show(&Self::of(root).$field),
-                    is_equal: |a, b| Self::of(a).$field == Self::of(b).$field,
-                    copy: |to, from| Self::of_mut(to).$field.clone_from(&Self::of(from).$field),
+                    format_value: |root| $crate::syntax::SettingValue::to_toml(&Self::of(root).$field),
+                    has_same_value: |a, b| Self::of(a).$field == Self::of(b).$field,
+                    copy_value: |to, from| Self::of_mut(to).$field.clone_from(&Self::of(from).$field),
                 }
             }),+];
         }

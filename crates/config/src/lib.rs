@@ -20,7 +20,7 @@ mod values;
 
 pub use dump::{dump, dump_defaults};
 pub use files::{read_acl, read_acl_source};
-pub(crate) use keys::{Applies, Key};
+pub(crate) use keys::{ReloadPolicy, SettingSpec};
 pub use live::{ConfigChanges, LiveConfig, changes};
 pub use load::sources::{CONNECT_VARIABLE, CliFlags, ConfigSources};
 pub use load::{LoadedConfig, load, load_partial};

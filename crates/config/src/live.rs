@@ -4,10 +4,10 @@ use parking_lot::Mutex;
 
 use super::load::reader::set_list;
 use super::load::validate::duration_conflicts;
-use super::tree::TreeValue;
-use super::{Applies, Config, KEYS, Mode, dump, suggest};
+use super::tree::RawValue;
+use super::{Config, KEYS, Mode, ReloadPolicy, dump, suggest};
 
-/// Keys whose value is an inline TOML array of tables, and is replaced as a whole.
+/// Settings whose value is a TOML array of tables. `LOCK.CONFIG SET` replaces the whole array.
 const LIST_KEYS: [&str; 2] = ["lock_keys", "lock_scripts"];
 
 /// A callback that applies a changed configuration.
@@ -26,8 +26,8 @@ impl LiveConfig {
         LiveConfig { config: Mutex::new(config), ..LiveConfig::default() }
     }
 
-    /// Calls `listener` with the new configuration after every change, in order. It runs under the lock, so it must not call back into
-    /// `self`.
+    /// Registers a callback that gets the new configuration after each change, in order. The callback runs while the configuration's mutex
+    /// is held, so it must not call methods of `self`.
     pub fn on_change(&self, listener: impl Fn(&Config) + Send + Sync + 'static) {
         self.change_listeners.lock().push(Box::new(listener));
     }
@@ -46,7 +46,7 @@ impl LiveConfig {
         dump::inline_values(&self.config.lock())
     }
 
-    /// Atomically sets keys that can change at run time. The error is one sentence that includes the fix.
+    /// Changes run-time settings: either all `pairs` apply or none. The error message tells the user what to correct.
     pub fn set<N: AsRef<str>, V: AsRef<str>>(&self, pairs: &[(N, V)]) -> Result<(), String> {
         let mut config = self.config.lock();
         let mut updated = config.clone();
@@ -68,12 +68,14 @@ impl LiveConfig {
         Ok(())
     }
 
-    /// Applies the keys of a reloaded configuration that can change at run time, and returns all keys that differ.
+    /// ReloadPolicy the keys of a reloaded configuration that can change at run time, and returns all keys that differ.
     pub fn reload(&self, updated: &Config) -> ConfigChanges {
         let mut config = self.config.lock();
         let changes = changes(&config, updated);
-        for key in KEYS.iter().filter(|key| matches!(key.applies, Applies::AtRunTime | Applies::WithReload)) {
-            (key.copy)(&mut config, updated);
+        for key in
+            KEYS.iter().filter(|key| matches!(key.reload_policy, ReloadPolicy::AtRunTime | ReloadPolicy::WithReload))
+        {
+            (key.copy_value)(&mut config, updated);
         }
         config.lock_keys.clone_from(&updated.lock_keys);
         config.acl.limits.clone_from(&updated.acl.limits);
@@ -100,13 +102,15 @@ fn set_key(config: &mut Config, name: &str, text: &str) -> Result<(), String> {
             None => Err(format!("unknown key '{name}'; LOCK.CONFIG GET * lists all keys")),
         };
     };
-    match key.applies {
-        Applies::AtRunTime => {
-            (key.set)(config, &TreeValue::Text(text.to_owned())).map_err(|why| format!("{name}: {why}"))
+    match key.reload_policy {
+        ReloadPolicy::AtRunTime => {
+            (key.parse_and_set)(config, &RawValue::Text(text.to_owned())).map_err(|why| format!("{name}: {why}"))
         }
-        Applies::WithReload => Err(format!("{name} cannot be set here; change the configuration file and send SIGHUP")),
-        Applies::AtStart => Err(needs_restart()),
-        Applies::Never => Err(format!("{name} has no effect in this version")),
+        ReloadPolicy::WithReload => {
+            Err(format!("{name} cannot be set here; change the configuration file and send SIGHUP"))
+        }
+        ReloadPolicy::AtStart => Err(needs_restart()),
+        ReloadPolicy::Never => Err(format!("{name} has no effect in this version")),
     }
 }
 
@@ -122,11 +126,11 @@ pub fn changes(running: &Config, reloaded: &Config) -> ConfigChanges {
     changes.applied_now.extend((running.lock_keys != reloaded.lock_keys).then_some("lock_keys"));
     changes.applied_now.extend((running.acl.limits != reloaded.acl.limits).then_some("acl.limits"));
     changes.applied_now.extend((running.lock_scripts != reloaded.lock_scripts).then_some("lock_scripts"));
-    for key in KEYS.iter().filter(|key| !(key.is_equal)(running, reloaded)) {
-        match key.applies {
-            Applies::AtRunTime | Applies::WithReload => changes.applied_now.push(key.name),
-            Applies::AtStart => changes.need_restart.push(key.name),
-            Applies::Never => {}
+    for key in KEYS.iter().filter(|key| !(key.has_same_value)(running, reloaded)) {
+        match key.reload_policy {
+            ReloadPolicy::AtRunTime | ReloadPolicy::WithReload => changes.applied_now.push(key.name),
+            ReloadPolicy::AtStart => changes.need_restart.push(key.name),
+            ReloadPolicy::Never => {}
         }
     }
     changes
@@ -145,7 +149,7 @@ mod tests {
     #[test]
     fn reported_values_can_be_set_again() {
         let live = LiveConfig::new(Config::default());
-        for key in KEYS.iter().filter(|key| key.applies == Applies::AtRunTime) {
+        for key in KEYS.iter().filter(|key| key.reload_policy == ReloadPolicy::AtRunTime) {
             live.set(&[(key.name, value(&live, key.name))]).unwrap();
         }
         assert_eq!(value(&live, "default_ttl"), "30s");

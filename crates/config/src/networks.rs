@@ -8,7 +8,6 @@ use ipnet::IpNet;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks {
     ranges: Vec<IpNet>,
-    /// The set includes peers on a unix socket.
     pub includes_unix: bool,
 }
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use crate::keys::{Key, define_table, settings};
+use crate::keys::{SettingSpec, define_table, settings};
 use crate::networks::Networks;
 use crate::units::{ByteSize, MAX_DURATION, Percent};
 use crate::url::webhook::Webhook;
@@ -20,8 +20,8 @@ use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_resp::commands::lock_scripts::LockScriptReply;
 
-/// The keys of [`Config`] and its sections, in the order of `config dump`, except for [`TABLE_KEYS`].
-pub static KEYS: LazyLock<Vec<&Key<Config>>> = LazyLock::new(|| {
+/// All settings in the order of `config dump`, except those in [`TABLE_KEYS`].
+pub static KEYS: LazyLock<Vec<&SettingSpec<Config>>> = LazyLock::new(|| {
     let tables = [
         Config::KEYS,
         LinksConfig::KEYS,
@@ -38,7 +38,7 @@ pub static KEYS: LazyLock<Vec<&Key<Config>>> = LazyLock::new(|| {
     ];
     tables.into_iter().flatten().collect()
 });
-pub const RULE_KEYS: &[Key<RuleConfig>] = RuleConfig::KEYS;
+pub const RULE_KEYS: &[SettingSpec<RuleConfig>] = RuleConfig::KEYS;
 
 /// The keys whose value is a list or a map of tables.
 pub(super) const TABLE_KEYS: [&str; 3] = ["lock_keys", "lock_scripts", "acl.limits"];

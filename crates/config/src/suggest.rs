@@ -2,7 +2,7 @@
 
 /// The entry of `known` that is closest to `word`, if it is close enough to be a typo. A swap of adjacent characters is one edit.
 pub(super) fn nearest<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    // No known name is this long, and the distance table would be large.
+    // Such a long word cannot be a typo of a known name, and computing its edit distance would be expensive.
     if word.len() > 64 {
         return None;
     }

@@ -1,10 +1,10 @@
-//! How each type of setting is written: the [`Setting`] trait parses and formats values.
+//! Parses and formats the value of each type of setting.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::networks::Networks;
-use crate::tree::{Origin, TreeValue, parse_inline};
+use crate::tree::{Origin, RawValue, parse_inline};
 use crate::units::{ByteSize, Percent, UnitError, format_duration, format_size, parse_size, read_duration};
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Secret, Upstream};
@@ -18,55 +18,55 @@ use lockgate_core::text::{escape, escape_json};
 use lockgate_resp::commands::lock_scripts::{LockScriptReply, parse_sha1};
 
 /// A type that a configuration key can have.
-pub(super) trait Setting: Sized + PartialEq {
+pub(super) trait SettingValue: Sized + PartialEq {
     /// Parses a value. The error says what is wrong and what to write instead, as in "is a list; use …".
-    fn read(value: &TreeValue) -> Result<Self, String>;
+    fn from_toml(value: &RawValue) -> Result<Self, String>;
     /// Formats the value as TOML, with secrets masked.
-    fn show(&self) -> String;
+    fn to_toml(&self) -> String;
 }
 
-/// `min` and `max` are inclusive.
-pub(super) fn check_range<T: Setting + PartialOrd>(value: &T, min: T, max: T) -> Result<(), String> {
+/// Fails unless `min <= value <= max`.
+pub(super) fn check_range<T: SettingValue + PartialOrd>(value: &T, min: T, max: T) -> Result<(), String> {
     if *value < min || *value > max {
-        return Err(format!("{} is out of range; use {} to {}", value.show(), min.show(), max.show()));
+        return Err(format!("{} is out of range; use {} to {}", value.to_toml(), min.to_toml(), max.to_toml()));
     }
     Ok(())
 }
 
-fn invalid_value(value: &TreeValue, expected: &str) -> String {
+fn invalid_value(value: &RawValue, expected: &str) -> String {
     match value {
-        TreeValue::Text(text) if text.is_empty() => format!("is empty; use {expected}"),
-        TreeValue::Text(text) => format!("invalid value '{text}'; use {expected}"),
-        TreeValue::Integer(number) => format!("invalid value {number}; use {expected}"),
+        RawValue::Text(text) if text.is_empty() => format!("is empty; use {expected}"),
+        RawValue::Text(text) => format!("invalid value '{text}'; use {expected}"),
+        RawValue::Integer(number) => format!("invalid value {number}; use {expected}"),
         other => format!("is {}; use {expected}", other.kind()),
     }
 }
 
-fn invalid_quantity(value: &TreeValue, error: UnitError, expected: &str) -> String {
+fn invalid_quantity(value: &RawValue, error: UnitError, expected: &str) -> String {
     match (error, number_or_text(value)) {
         (UnitError::Syntax, _) | (_, None) => invalid_value(value, expected),
         (cause, Some(text)) => format!("invalid value '{text}': {cause}; use {expected}"),
     }
 }
 
-fn expect_text<'a>(value: &'a TreeValue, expected: &str) -> Result<&'a str, String> {
+fn expect_text<'a>(value: &'a RawValue, expected: &str) -> Result<&'a str, String> {
     value.as_text().ok_or_else(|| invalid_value(value, expected))
 }
 
-/// Numbers may be given as strings, because values from the environment and from `${VAR}` are strings.
-fn number_or_text(value: &TreeValue) -> Option<String> {
+/// Returns an integer or a string as text. Numbers from environment variables and `${VAR}` arrive as strings.
+fn number_or_text(value: &RawValue) -> Option<String> {
     match value {
-        TreeValue::Text(text) => Some(text.clone()),
-        TreeValue::Integer(number) => Some(number.to_string()),
+        RawValue::Text(text) => Some(text.clone()),
+        RawValue::Integer(number) => Some(number.to_string()),
         _ => None,
     }
 }
 
-fn is_keyword(value: &TreeValue, keyword: &str) -> bool {
+fn is_keyword(value: &RawValue, keyword: &str) -> bool {
     value.as_text().is_some_and(|text| text.trim().eq_ignore_ascii_case(keyword))
 }
 
-/// Rejects PEM, plain or in base64, in place of a path. Errors quote paths, and this may be a private key.
+/// Rejects PEM content (plain or base64) given instead of a file path. Otherwise an error about the path could print a private key.
 fn reject_pem(text: &str) -> Result<&str, String> {
     if text.contains("-----BEGIN ") || text.starts_with("LS0tLS1CRUdJT") {
         return Err("is the content of a PEM file; save it to a file, and give that file's path".to_owned());
@@ -75,22 +75,22 @@ fn reject_pem(text: &str) -> Result<&str, String> {
 }
 
 /// Parses a string that holds a TOML list, as an environment variable does. Other values are returned unchanged.
-fn parse_list_in_text(value: &TreeValue) -> Result<TreeValue, String> {
+fn parse_list_in_text(value: &RawValue) -> Result<RawValue, String> {
     match value.as_text() {
         Some(text) if text.trim_start().starts_with('[') => Ok(parse_inline(text, &Origin::Default)?.value),
         _ => Ok(value.clone()),
     }
 }
 
-fn quoted(text: &str) -> String {
+fn toml_quoted(text: &str) -> String {
     if escape(text) == text {
         return toml::Value::String(text.to_owned()).to_string();
     }
-    // A JSON string is also a TOML string. The TOML writer leaves C1 and bidirectional controls as they are.
+    // Escapes as JSON, which is also valid TOML, because the TOML writer does not escape C1 and bidirectional control characters.
     escape_json(&serde_json::Value::from(text).to_string())
 }
 
-/// Implements [`Setting`] for an enum whose values are case-insensitive keywords. Errors list them in the given order.
+/// Implements [`SettingValue`] for an enum whose values are case-insensitive keywords. Errors list them in the given order.
 macro_rules! keyword_setting {
     ($kind:ident: $($word:literal => $variant:ident),+) => {
         impl $kind {
@@ -100,19 +100,19 @@ macro_rules! keyword_setting {
             }
         }
 
-        impl Setting for $kind {
-            fn read(value: &TreeValue) -> Result<Self, String> {
-                read_keyword(value, &[$($word),+]).map(|index| [$($kind::$variant),+][index])
+        impl SettingValue for $kind {
+            fn from_toml(value: &RawValue) -> Result<Self, String> {
+                keyword_index(value, &[$($word),+]).map(|index| [$($kind::$variant),+][index])
             }
-            fn show(&self) -> String {
-                quoted(self.name())
+            fn to_toml(&self) -> String {
+                toml_quoted(self.name())
             }
         }
     };
 }
 
 /// The index of `value` in `keywords`.
-fn read_keyword(value: &TreeValue, keywords: &[&str]) -> Result<usize, String> {
+fn keyword_index(value: &RawValue, keywords: &[&str]) -> Result<usize, String> {
     keywords.iter().position(|keyword| is_keyword(value, keyword)).ok_or_else(|| {
         let (last, others) = keywords.split_last().unwrap_or((&"", &[]));
         invalid_value(value, &format!("\"{}\" or \"{last}\"", others.join("\", \"")))
@@ -129,41 +129,41 @@ keyword_setting!(AuditFailurePolicy: "refuse" => Refuse, "drop" => Drop);
 keyword_setting!(LogFormat: "text" => Text, "json" => Json);
 keyword_setting!(LogLevel: "error" => Error, "warn" => Warn, "info" => Info, "debug" => Debug, "trace" => Trace, "off" => Off);
 
-impl Setting for VictimPolicy {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for VictimPolicy {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let all = [Self::LowestPriority, Self::Youngest, Self::FewestLocks, Self::Requester];
-        Ok(all[read_keyword(value, &all.map(Self::name))?])
+        Ok(all[keyword_index(value, &all.map(Self::name))?])
     }
-    fn show(&self) -> String {
-        quoted(self.name())
+    fn to_toml(&self) -> String {
+        toml_quoted(self.name())
     }
 }
 
-impl Setting for Option<PriorityLevel> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Option<PriorityLevel> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let level = number_or_text(value).and_then(|name| PriorityLevel::parse(name.trim().as_bytes()));
         if level.is_none() && value.as_text() != Some("") {
             return Err(invalid_value(value, "\"low\", \"normal\", \"high\" or \"critical\""));
         }
         Ok(level)
     }
-    fn show(&self) -> String {
-        quoted(self.map_or("", PriorityLevel::name))
+    fn to_toml(&self) -> String {
+        toml_quoted(self.map_or("", PriorityLevel::name))
     }
 }
 
-impl Setting for ScriptSha1 {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for ScriptSha1 {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let sha1 = value.as_text().and_then(|text| parse_sha1(text.trim().as_bytes()));
         sha1.map(ScriptSha1).ok_or_else(|| invalid_value(value, "the 40 hexadecimal digits of a SHA1"))
     }
-    fn show(&self) -> String {
-        quoted(&self.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    fn to_toml(&self) -> String {
+        toml_quoted(&self.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
     }
 }
 
-impl Setting for ScriptReplyConfig {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for ScriptReplyConfig {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let reply = match value {
             _ if is_keyword(value, "ok") => Some(LockScriptReply::Ok),
             _ if is_keyword(value, "nil") => Some(LockScriptReply::Nil),
@@ -171,103 +171,103 @@ impl Setting for ScriptReplyConfig {
         };
         reply.map(ScriptReplyConfig).ok_or_else(|| invalid_value(value, "\"OK\", \"nil\" or a number"))
     }
-    fn show(&self) -> String {
+    fn to_toml(&self) -> String {
         match self.0 {
-            LockScriptReply::Ok => quoted("OK"),
-            LockScriptReply::Nil => quoted("nil"),
+            LockScriptReply::Ok => toml_quoted("OK"),
+            LockScriptReply::Nil => toml_quoted("nil"),
             LockScriptReply::Integer(number) => number.to_string(),
         }
     }
 }
 
-/// Errors never quote the value.
-impl Setting for Option<Secret> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+/// Error messages never include the secret.
+impl SettingValue for Option<Secret> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let text = value.as_text().ok_or_else(|| format!("is {}; use a string", value.kind()))?;
         Ok((!text.is_empty()).then(|| Secret(text.to_owned())))
     }
-    fn show(&self) -> String {
-        quoted(if self.is_some() { "***" } else { "" })
+    fn to_toml(&self) -> String {
+        toml_quoted(if self.is_some() { "***" } else { "" })
     }
 }
 
-impl Setting for bool {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for bool {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         match value {
-            TreeValue::Bool(flag) => Ok(*flag),
+            RawValue::Bool(flag) => Ok(*flag),
             _ if is_keyword(value, "true") => Ok(true),
             _ if is_keyword(value, "false") => Ok(false),
             _ => Err(invalid_value(value, "true or false")),
         }
     }
-    fn show(&self) -> String {
+    fn to_toml(&self) -> String {
         self.to_string()
     }
 }
 
-impl Setting for Percent {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Percent {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let number = value.as_text().and_then(|text| text.trim().strip_suffix('%')?.trim_end().parse().ok());
         let percent = number.filter(|number| (1..=100).contains(number)).map(Percent);
         percent.ok_or_else(|| invalid_value(value, "a percentage from \"1%\" to \"100%\""))
     }
-    fn show(&self) -> String {
-        quoted(&format!("{}%", self.0))
+    fn to_toml(&self) -> String {
+        toml_quoted(&format!("{}%", self.0))
     }
 }
 
 /// The URL is masked, because it may contain credentials or a token.
-impl Setting for Option<Webhook> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Option<Webhook> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         match expect_text(value, "a URL such as \"http://127.0.0.1:9000/alerts\"")? {
             "" => Ok(None),
             url => Webhook::parse(url).map(Some).map_err(|expected| format!("invalid webhook URL; use {expected}")),
         }
     }
-    fn show(&self) -> String {
-        quoted(if self.is_some() { "***" } else { "" })
+    fn to_toml(&self) -> String {
+        toml_quoted(if self.is_some() { "***" } else { "" })
     }
 }
 
-impl Setting for usize {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for usize {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let number = number_or_text(value).and_then(|text| text.trim().parse().ok());
         number.ok_or_else(|| invalid_value(value, "a non-negative integer"))
     }
-    fn show(&self) -> String {
+    fn to_toml(&self) -> String {
         self.to_string()
     }
 }
 
-impl Setting for u32 {
-    fn read(value: &TreeValue) -> Result<Self, String> {
-        u32::try_from(usize::read(value)?).map_err(|_| invalid_value(value, "a smaller number"))
+impl SettingValue for u32 {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
+        u32::try_from(usize::from_toml(value)?).map_err(|_| invalid_value(value, "a smaller number"))
     }
-    fn show(&self) -> String {
+    fn to_toml(&self) -> String {
         self.to_string()
     }
 }
 
-impl Setting for ReplicaRequirement {
-    fn read(value: &TreeValue) -> Result<Self, String> {
-        match u32::read(value) {
+impl SettingValue for ReplicaRequirement {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
+        match u32::from_toml(value) {
             Ok(0) => Ok(ReplicaRequirement::NotRequired),
             Ok(count) => Ok(ReplicaRequirement::AtLeast(count)),
             Err(_) if is_keyword(value, "majority") => Ok(ReplicaRequirement::Majority),
             Err(_) => Err(invalid_value(value, "a number of replicas, or \"majority\"")),
         }
     }
-    fn show(&self) -> String {
+    fn to_toml(&self) -> String {
         match self {
             ReplicaRequirement::NotRequired => "0".to_owned(),
             ReplicaRequirement::AtLeast(count) => count.to_string(),
-            ReplicaRequirement::Majority => quoted("majority"),
+            ReplicaRequirement::Majority => toml_quoted("majority"),
         }
     }
 }
 
-impl Setting for Duration {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Duration {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let expected = "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"";
         let text = number_or_text(value).ok_or_else(|| invalid_value(value, expected))?;
         read_duration(&text).map_err(|error| match (error, text.trim()) {
@@ -275,52 +275,52 @@ impl Setting for Duration {
             _ => invalid_quantity(value, error, expected),
         })
     }
-    fn show(&self) -> String {
-        quoted(&format_duration(*self))
+    fn to_toml(&self) -> String {
+        toml_quoted(&format_duration(*self))
     }
 }
 
-impl Setting for Option<Duration> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
-        Ok(Some(Duration::read(value)?).filter(|duration| !duration.is_zero()))
+impl SettingValue for Option<Duration> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
+        Ok(Some(Duration::from_toml(value)?).filter(|duration| !duration.is_zero()))
     }
-    fn show(&self) -> String {
-        self.unwrap_or_default().show()
+    fn to_toml(&self) -> String {
+        self.unwrap_or_default().to_toml()
     }
 }
 
-impl Setting for ByteSize {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for ByteSize {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let expected = "a size such as \"64kb\", \"256mb\" or \"1gb\"";
         let text = number_or_text(value).ok_or_else(|| invalid_value(value, expected))?;
         let bytes = parse_size(&text).and_then(|bytes| usize::try_from(bytes).map_err(|_| UnitError::TooLarge));
         bytes.map(ByteSize).map_err(|error| invalid_quantity(value, error, expected))
     }
-    fn show(&self) -> String {
-        quoted(&format_size(self.0 as u64))
+    fn to_toml(&self) -> String {
+        toml_quoted(&format_size(self.0 as u64))
     }
 }
 
-impl Setting for String {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for String {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         expect_text(value, "a string in double quotes").map(str::to_owned)
     }
-    fn show(&self) -> String {
-        quoted(self)
+    fn to_toml(&self) -> String {
+        toml_quoted(self)
     }
 }
 
-impl Setting for Option<String> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
-        Ok(Some(String::read(value)?).filter(|text| !text.is_empty()))
+impl SettingValue for Option<String> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
+        Ok(Some(String::from_toml(value)?).filter(|text| !text.is_empty()))
     }
-    fn show(&self) -> String {
-        quoted(self.as_deref().unwrap_or_default())
+    fn to_toml(&self) -> String {
+        toml_quoted(self.as_deref().unwrap_or_default())
     }
 }
 
-impl Setting for Option<FileMode> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Option<FileMode> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let expected = "permissions in octal such as \"0660\"";
         let text = expect_text(value, expected)?;
         match u32::from_str_radix(text.trim(), 8) {
@@ -329,100 +329,100 @@ impl Setting for Option<FileMode> {
             _ => Err(invalid_value(value, expected)),
         }
     }
-    fn show(&self) -> String {
-        self.map(|FileMode(mode)| format!("{mode:04o}")).show()
+    fn to_toml(&self) -> String {
+        self.map(|FileMode(mode)| format!("{mode:04o}")).to_toml()
     }
 }
 
-impl Setting for Option<PathBuf> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Option<PathBuf> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         match reject_pem(expect_text(value, "a path in double quotes")?)? {
             "" => Ok(None),
             path if path.contains('\0') => Err("contains a zero byte, which is not allowed in a path".to_owned()),
             path => Ok(Some(path.into())),
         }
     }
-    fn show(&self) -> String {
-        self.as_ref().map(|path| path.display().to_string()).show()
+    fn to_toml(&self) -> String {
+        self.as_ref().map(|path| path.display().to_string()).to_toml()
     }
 }
 
-impl Setting for Vec<String> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Vec<String> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let expected = "a list of strings such as [\"a\", \"b\"]";
-        let TreeValue::List(items) = parse_list_in_text(value)? else {
+        let RawValue::List(items) = parse_list_in_text(value)? else {
             reject_pem(value.as_text().unwrap_or_default())?;
             return Err(invalid_value(value, expected));
         };
-        let read_item = |item: &TreeValue| match item {
-            TreeValue::Text(text) => reject_pem(text).map(str::to_owned),
+        let read_item = |item: &RawValue| match item {
+            RawValue::Text(text) => reject_pem(text).map(str::to_owned),
             other => Err(format!("contains {}; use {expected}", other.kind())),
         };
         items.iter().map(|item| read_item(&item.value)).collect()
     }
-    fn show(&self) -> String {
-        let items: Vec<String> = self.iter().map(|item| quoted(item)).collect();
+    fn to_toml(&self) -> String {
+        let items: Vec<String> = self.iter().map(|item| toml_quoted(item)).collect();
         format!("[{}]", items.join(", "))
     }
 }
 
 /// A list of lines, or one string with several lines. The ACL syntax is validated once the whole configuration is loaded.
-impl Setting for AclLines {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for AclLines {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let lines = match parse_list_in_text(value) {
-            Ok(TreeValue::Text(text)) => {
+            Ok(RawValue::Text(text)) => {
                 Some(text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect())
             }
-            Ok(TreeValue::List(items)) => items.iter().map(|item| item.value.as_text().map(str::to_owned)).collect(),
+            Ok(RawValue::List(items)) => items.iter().map(|item| item.value.as_text().map(str::to_owned)).collect(),
             _ => None,
         };
         let message = "invalid value; use a list of lines such as [\"user app on >${APP_PASSWORD} ~app:* +@read\"]";
         lines.map(AclLines).ok_or_else(|| message.to_owned())
     }
-    fn show(&self) -> String {
-        self.masked().show()
+    fn to_toml(&self) -> String {
+        self.masked().to_toml()
     }
 }
 
-impl Setting for Networks {
-    fn read(value: &TreeValue) -> Result<Self, String> {
-        Networks::parse(&Vec::<String>::read(value)?)
+impl SettingValue for Networks {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
+        Networks::parse(&Vec::<String>::from_toml(value)?)
     }
-    fn show(&self) -> String {
-        self.to_strings().show()
+    fn to_toml(&self) -> String {
+        self.to_strings().to_toml()
     }
 }
 
-impl Setting for Address {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Address {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         match expect_text(value, "an address such as \"127.0.0.1:7379\"")? {
             "" => Err(invalid_value(value, "host:port or unix:///path")),
-            // The text is not quoted, because it may be a URL with a password.
+            // The error omits the text, because it may be a URL with a password.
             text if text.contains(['@', '=']) => Address::parse(text).map_err(|error| error.to_string()),
             text => Address::parse(text).map_err(|error| format!("'{text}' {error}")),
         }
     }
-    fn show(&self) -> String {
-        quoted(&self.to_string())
+    fn to_toml(&self) -> String {
+        toml_quoted(&self.to_string())
     }
 }
 
-impl Setting for Option<Address> {
-    fn read(value: &TreeValue) -> Result<Self, String> {
-        if is_keyword(value, "off") { Ok(None) } else { Address::read(value).map(Some) }
+impl SettingValue for Option<Address> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
+        if is_keyword(value, "off") { Ok(None) } else { Address::from_toml(value).map(Some) }
     }
-    fn show(&self) -> String {
-        self.as_ref().map_or_else(|| quoted("off"), Address::show)
+    fn to_toml(&self) -> String {
+        self.as_ref().map_or_else(|| toml_quoted("off"), Address::to_toml)
     }
 }
 
-impl Setting for Upstream {
-    fn read(value: &TreeValue) -> Result<Self, String> {
+impl SettingValue for Upstream {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
         let url = expect_text(value, "a URL such as \"redis://10.0.0.5:6379\", or \"embedded\"")?;
-        // The URL is not quoted, because it may contain a password.
+        // The error omits the URL, because it may contain a password.
         Upstream::parse(url).map_err(|error| format!("the URL {error}"))
     }
-    fn show(&self) -> String {
-        quoted(&self.to_string())
+    fn to_toml(&self) -> String {
+        toml_quoted(&self.to_string())
     }
 }

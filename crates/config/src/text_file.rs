@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 
 use lockgate_core::text::strip_bom;
 
-/// UTF-16 input is converted in memory, so it has a limit even where UTF-8 is streamed.
+/// Size limit for UTF-16 input, which is converted in memory rather than streamed.
 const UTF16_MAX_BYTES: u64 = 1 << 30;
 
-/// Why a text file could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum TextFileError {
     #[error("cannot read {} ({}); check the path and its permissions", .0.display(), .1)]
@@ -39,11 +38,6 @@ pub fn read(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError> {
     let decoded = decode(raw.as_slice()).and_then(|mut reader| reader.read_to_end(&mut text));
     decoded.map_err(|error| TextFileError::Encoding(path.to_owned(), error))?;
     Ok(text)
-}
-
-/// [`read`] for formats that require Unicode.
-pub(crate) fn read_utf8(path: &Path, max_mb: u64) -> Result<String, TextFileError> {
-    to_utf8(path, read(path, max_mb)?)
 }
 
 /// Converts the content of the file `path` to a string. The error names the first invalid line.

@@ -12,7 +12,7 @@ use toml::de::{DeTable, DeValue};
 pub enum Origin {
     /// The value was not set.
     Default,
-    /// Lines and columns start at 1, and columns count characters.
+    /// A position in the configuration file. Lines and columns start at 1; columns count characters.
     File {
         path: Arc<Path>,
         line: usize,
@@ -35,7 +35,7 @@ impl fmt::Display for Origin {
 
 /// An untyped configuration value.
 #[derive(Clone, Debug)]
-pub enum TreeValue {
+pub enum RawValue {
     /// A string. Scalar values from the environment and from flags are always strings.
     Text(String),
     Integer(i64),
@@ -43,24 +43,24 @@ pub enum TreeValue {
     List(Vec<TreeNode>),
     /// A table, with its entries in file order.
     Table(Vec<TreeEntry>),
-    /// A type that no key accepts (a float, a date, an integer beyond 64 bits), with its description for the error.
+    /// A TOML value that no setting accepts: a float, a date or an integer beyond 64 bits. Holds a description for the error message.
     Other(&'static str),
 }
 
-impl TreeValue {
+impl RawValue {
     pub fn as_text(&self) -> Option<&str> {
-        if let TreeValue::Text(text) = self { Some(text) } else { None }
+        if let RawValue::Text(text) = self { Some(text) } else { None }
     }
 
     /// Describes the value's type for error messages, as in "a string" or "a table".
     pub fn kind(&self) -> &'static str {
         match self {
-            TreeValue::Text(_) => "a string",
-            TreeValue::Integer(_) => "a number",
-            TreeValue::Bool(_) => "true or false",
-            TreeValue::List(_) => "a list",
-            TreeValue::Table(_) => "a table",
-            TreeValue::Other(kind) => kind,
+            RawValue::Text(_) => "a string",
+            RawValue::Integer(_) => "a number",
+            RawValue::Bool(_) => "true or false",
+            RawValue::List(_) => "a list",
+            RawValue::Table(_) => "a table",
+            RawValue::Other(kind) => kind,
         }
     }
 }
@@ -68,7 +68,7 @@ impl TreeValue {
 /// A value and its source location.
 #[derive(Clone, Debug)]
 pub struct TreeNode {
-    pub value: TreeValue,
+    pub value: RawValue,
     pub origin: Origin,
 }
 
@@ -92,7 +92,7 @@ pub struct ConfigProblem {
 }
 
 impl ConfigProblem {
-    /// A problem with `key`, which was set at `origin` if at all.
+    /// Creates a problem about the setting `key`. `origin` is `None` if the setting has its default value.
     pub(crate) fn new(origin: Option<&Origin>, key: &str, message: String) -> Self {
         ConfigProblem { origin: origin.cloned().unwrap_or(Origin::Default), key: Some(key.to_owned()), message }
     }
@@ -138,7 +138,7 @@ pub fn parse_file(
     if builder.problems.is_empty() { Ok(entries) } else { Err(builder.problems) }
 }
 
-/// Reads a list or a table from outside the file, such as `[{ match = "orders:*" }]`. All of its parts get `origin`.
+/// Parses an inline TOML value, such as `[{ match = "orders:*" }]`. Every nested value gets `origin` as its source location.
 pub fn parse_inline(text: &str, origin: &Origin) -> Result<TreeNode, String> {
     let value = DeValue::parse(text).map_err(|error| {
         format!("is not a TOML value ({}); write it as in the file, on one line", first_line(error.message()))
@@ -150,7 +150,7 @@ pub fn parse_inline(text: &str, origin: &Origin) -> Result<TreeNode, String> {
 
 /// Converts parsed TOML into tree nodes, and expands the variables in its strings.
 struct TreeBuilder<'a> {
-    /// The location of a byte offset in the text.
+    /// Converts a byte offset in the TOML text to a source location.
     origin_at: &'a dyn Fn(usize) -> Origin,
     variable: &'a dyn Fn(&str) -> Option<String>,
     problems: Vec<ConfigProblem>,
@@ -171,17 +171,17 @@ impl TreeBuilder<'_> {
     fn node(&mut self, value: &Spanned<DeValue<'_>>, key: &str) -> TreeNode {
         let origin = (self.origin_at)(value.span().start);
         let value = match value.get_ref() {
-            DeValue::String(text) => TreeValue::Text(expand_variables(text, self.variable).unwrap_or_else(|message| {
+            DeValue::String(text) => RawValue::Text(expand_variables(text, self.variable).unwrap_or_else(|message| {
                 self.problems.push(ConfigProblem::new(Some(&origin), key, message));
                 String::new()
             })),
             DeValue::Integer(digits) => i64::from_str_radix(digits.as_str(), digits.radix())
-                .map_or(TreeValue::Other("a number that is too large"), TreeValue::Integer),
-            DeValue::Float(_) => TreeValue::Other("a number with a fraction"),
-            DeValue::Boolean(flag) => TreeValue::Bool(*flag),
-            DeValue::Datetime(_) => TreeValue::Other("a date"),
-            DeValue::Array(items) => TreeValue::List(items.iter().map(|item| self.node(item, key)).collect()),
-            DeValue::Table(table) => TreeValue::Table(self.entries(table, key)),
+                .map_or(RawValue::Other("a number that is too large"), RawValue::Integer),
+            DeValue::Float(_) => RawValue::Other("a number with a fraction"),
+            DeValue::Boolean(flag) => RawValue::Bool(*flag),
+            DeValue::Datetime(_) => RawValue::Other("a date"),
+            DeValue::Array(items) => RawValue::List(items.iter().map(|item| self.node(item, key)).collect()),
+            DeValue::Table(table) => RawValue::Table(self.entries(table, key)),
         };
         TreeNode { value, origin }
     }

@@ -15,13 +15,13 @@ pub struct Percent(pub u8);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub usize);
 
-/// Why a text is not a duration or a size.
+/// Why a string could not be parsed as a duration or a size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
-    /// None of the more specific causes.
+    /// The text is malformed in a way that no other variant covers.
     #[error("it is not a number with a known unit")]
     Syntax,
-    /// A bare number other than 0.
+    /// A number other than 0 has no unit.
     #[error("it has no unit")]
     NoUnit,
     #[error("it is negative")]
@@ -29,13 +29,13 @@ pub enum UnitError {
     /// Above [`MAX_DURATION`], or beyond 64 bits.
     #[error("it is too large")]
     TooLarge,
-    /// Rounding would change the value, perhaps to the zero that disables a setting.
+    /// The duration has a fraction of a millisecond. It is not rounded, because it might become 0, which disables a setting.
     #[error("it is not a whole number of milliseconds")]
     FractionOfMillisecond,
     /// The size would round to zero.
     #[error("it is less than one byte")]
     FractionOfByte,
-    /// `1,5` and `1,500` mean different things in different countries.
+    /// A comma is rejected, because it is a decimal point in some countries and a thousands separator in others.
     #[error("it has a comma; write fractions with a point, and no thousands separators")]
     Comma,
     /// `5M` is minutes to some programs and months to others.
@@ -51,12 +51,12 @@ pub fn read_duration(text: &str) -> Result<Duration, UnitError> {
         return if number == 0.0 { Ok(Duration::ZERO) } else { Err(UnitError::NoUnit) };
     }
     let (mut total, mut previous_unit) = (Duration::ZERO, Duration::MAX);
-    // Term by term, because humantime reads "1 5s" as 15 s and can overflow in a sum.
+    // Parses each number-unit pair separately, because humantime reads "1 5s" as 15 s and can overflow when it adds them.
     while !rest.is_empty() {
         let (number, after) = split_number(rest);
         let (unit, after) = after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
         let unit_length = duration_term("1", unit)?;
-        // "30s1h" and "1s1s" are typing errors rather than durations.
+        // Units must get smaller from left to right: "30s1h" and "1s1s" are probably typos.
         if unit_length >= previous_unit {
             return Err(UnitError::Syntax);
         }
@@ -70,7 +70,7 @@ pub fn read_duration(text: &str) -> Result<Duration, UnitError> {
     if total.subsec_nanos().is_multiple_of(1_000_000) { Ok(total) } else { Err(UnitError::FractionOfMillisecond) }
 }
 
-/// [`read_duration`] for callers that do not report the cause.
+/// Like [`read_duration`], but returns `None` for any error.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     read_duration(text).ok()
 }
@@ -84,7 +84,7 @@ fn duration_term(number: &str, unit: &str) -> Result<Duration, UnitError> {
     };
     let leading_zero = if number.starts_with('.') { "0" } else { "" };
     humantime::parse_duration(&format!("{leading_zero}{number}{unit}")).map_err(|error| match error {
-        // An inexact fraction is reported as an overflow too.
+        // humantime also reports an overflow for a fraction that it cannot represent exactly.
         humantime::DurationError::NumberOverflow if number.contains('.') => UnitError::FractionOfMillisecond,
         humantime::DurationError::NumberOverflow => UnitError::TooLarge,
         _ => UnitError::Syntax,
@@ -102,7 +102,7 @@ fn without_sign(text: &str) -> Result<&str, UnitError> {
     Ok(text.strip_prefix('+').unwrap_or(text))
 }
 
-/// The leading number, and what follows it and any spaces.
+/// Splits `"5 min"` into `("5", "min")`.
 fn split_number(text: &str) -> (&str, &str) {
     let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
     (number, rest.trim_start())
@@ -117,7 +117,7 @@ const SIZE_UNITS: [(&str, u128); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20
 
 /// Reads "256mb", "64Mi", "64 MiB", "1.5G" or a plain number of bytes. All units are powers of 1024, in any case.
 pub(crate) fn parse_size(text: &str) -> Result<u64, UnitError> {
-    /// More digits can overflow inside parse-size.
+    /// A number with more digits could overflow inside the `parse-size` crate.
     const MAX_DIGITS: usize = 19;
     let (number, unit) = split_number(without_sign(text)?);
     if !unit.chars().all(char::is_alphabetic) {

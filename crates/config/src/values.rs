@@ -1,4 +1,4 @@
-//! The types of settings that are neither standard types, units nor URLs.
+//! Enums and newtypes for setting values, other than units and URLs.
 
 use std::fmt;
 
@@ -31,11 +31,11 @@ impl Mode {
 /// How deadlocks are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeadlockModeConfig {
-    /// One call in each cycle is aborted.
+    /// A deadlock is broken by aborting one waiting request in the cycle.
     Detect,
-    /// The call that would close a cycle is refused.
+    /// A lock request that would cause a deadlock is refused.
     Prevent,
-    /// Deadlocked calls wait until they time out.
+    /// Deadlocked requests wait until they time out.
     Off,
 }
 
@@ -67,7 +67,7 @@ pub enum ClientUserField {
     San,
 }
 
-/// The identity that clients have upstream when Lockgate manages its own users.
+/// Which Redis user runs a client's commands on the upstream, when Lockgate has its own ACL users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpstreamAuth {
     /// Lockgate's service account. Only Lockgate authorizes the client's commands.
@@ -113,7 +113,7 @@ pub struct ScriptSha1(pub [u8; 20]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScriptReplyConfig(pub LockScriptReply);
 
-/// Lines of an ACL file. They hold passwords.
+/// The lines of an ACL file. They contain passwords, so `Debug` masks them.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct AclLines(pub Vec<String>);
 

@@ -13,7 +13,6 @@ use lockgate_engine::Rules;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::connect::incompatibility::{is_cluster, script_probe_command};
 
-/// Number of round trips to measure.
 const PING_COUNT: usize = 100;
 /// Time limit for all pings together, in case the server is far away.
 const PING_TIME_LIMIT: Duration = Duration::from_millis(800);
@@ -22,7 +21,7 @@ const SCAN_TIME_LIMIT: Duration = Duration::from_millis(1200);
 /// Maximum locks without an expiry that the report lists by name.
 const MAX_SAMPLE_KEYS: usize = 3;
 
-/// Queries the server. Fails only on I/O errors; refused commands are recorded as facts.
+/// Collects a server's settings and measurements. Fails only on I/O errors; a refused command is recorded in the result.
 pub(super) fn gather(connection: &DirectConnection, rules: &Rules) -> io::Result<ServerFacts> {
     let mut facts = ServerFacts::default();
     if let Ok(Value::Bulk(info)) = decode(&connection.query(&["INFO", "everything"])?) {
@@ -37,7 +36,7 @@ pub(super) fn gather(connection: &DirectConnection, rules: &Rules) -> io::Result
         let server_us = secs.saturating_mul(1_000_000).saturating_add(micros);
         facts.clock_ahead_ms = i64::try_from((i128::from(server_us) - i128::from(local_us)) / 1000).ok();
     }
-    // `MOVED` also shows that scripts are allowed: the cluster master only lacks the probe key's slot.
+    // `MOVED` also means that scripts are allowed: the probe's key just belongs to another cluster node.
     let would_run = |line: &String| line.starts_with("NOSCRIPT") || line.starts_with("MOVED");
     facts.script_error = error_text(&connection.query(&script_probe_command())?).filter(|line| !would_run(line));
     facts.tracking_error = error_text(&connection.query(&["CLIENT", "TRACKING", "ON"])?);
@@ -92,7 +91,6 @@ fn read_config(facts: &mut ServerFacts, connection: &DirectConnection) -> io::Re
     Ok(())
 }
 
-/// Scans for locks without an expiry, up to the time limit.
 fn scan_locks_without_expiry(facts: &mut ServerFacts, connection: &DirectConnection, rules: &Rules) -> io::Result<()> {
     let (started_at, mut cursor) = (Instant::now(), b"0".to_vec());
     while let Ok((strings, next)) = connection.scan_strings(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)? {

@@ -26,7 +26,7 @@ impl Severity {
     }
 }
 
-/// One line of the report.
+/// One result in the report of `lockgate check`.
 #[derive(Debug)]
 pub(super) struct Finding {
     pub severity: Severity,
@@ -40,18 +40,18 @@ pub(super) struct Finding {
 #[derive(Default)]
 pub(super) struct ServerFacts {
     pub is_valkey: bool,
-    /// Major, minor.
+    /// The server's major and minor version.
     pub version: Option<(u32, u32)>,
     pub is_replica: bool,
     pub is_cluster: bool,
-    /// In bytes; 0 means no limit.
+    /// The server's memory limit in bytes; 0 means no limit.
     pub maxmemory: Option<u64>,
     pub maxmemory_policy: Option<String>,
-    /// In bytes.
+    /// The server's memory usage in bytes.
     pub used_memory: Option<u64>,
     pub has_aof: Option<bool>,
     pub fsync: Option<String>,
-    /// The `save` setting is not empty.
+    /// RDB snapshots are enabled: the `save` setting is not empty.
     pub has_rdb: Option<bool>,
     pub replicas: Option<u32>,
     pub min_replicas: Option<u32>,
@@ -61,7 +61,7 @@ pub(super) struct ServerFacts {
     pub max_clients: Option<u64>,
     /// How far the server's clock is ahead of this host's, in ms.
     pub clock_ahead_ms: Option<i64>,
-    /// The error replies, if the server refuses scripts, `CLIENT TRACKING` or `SUBSCRIBE`.
+    /// The server's error reply, if it refuses to run Lua scripts.
     pub script_error: Option<String>,
     pub tracking_error: Option<String>,
     pub subscribe_error: Option<String>,
@@ -74,10 +74,10 @@ pub(super) struct ServerFacts {
     pub is_scan_truncated: bool,
 }
 
-/// Approximate upstream connections of a Lockgate with two workers: shared links in three lanes, plus some dedicated links.
+/// Roughly how many upstream connections a Lockgate with two worker threads opens.
 const EXPECTED_CONNECTIONS: u64 = 50;
 
-/// Evaluates all rules for one server.
+/// Runs every check on one server's settings and measurements.
 pub(super) fn evaluate(facts: &ServerFacts) -> Vec<Finding> {
     let mut all = vec![check_version(facts)];
     all.extend(check_role(facts));

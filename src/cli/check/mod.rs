@@ -71,7 +71,7 @@ fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> 
         Upstream::Cluster(seeds) => match fetch_slots_from_any_seed(seeds, &tls, deadline) {
             Ok(slots) => {
                 let mut all = check_in_parallel(cluster_masters(seeds, &slots, &tls), rules, deadline);
-                // The role finding flags cluster nodes, which are expected here.
+                // Drops the finding that a server is a cluster node, which is a problem only for other kinds of upstream.
                 all.iter_mut().for_each(|(_, findings)| findings.retain(|finding| finding.topic != "role"));
                 all.insert(0, (None, vec![slot_coverage_finding(&slots)]));
                 all
@@ -119,7 +119,7 @@ fn spawn_with_deadline<T: Send + 'static>(
     move || result.recv_timeout(deadline.saturating_duration_since(Instant::now())).map_err(|_| "timed out".to_owned())
 }
 
-/// Starts to check the only master.
+/// Starts checking a single-master upstream on a thread. The returned function waits for the findings.
 fn spawn_master_check(config: &Config, rules: &Rules, deadline: Instant) -> impl FnOnce() -> Vec<Finding> {
     let (config, rules) = (config.clone(), rules.clone());
     let check = move || check_server(&resolve_master(&config, load_upstream_tls(&config)?)?, &rules);
@@ -153,7 +153,7 @@ fn fetch_slots_from_any_seed(seeds: &ClusterSeeds, tls: &UpstreamTls, deadline: 
     Err(errors.join("; "))
 }
 
-/// Unreachable quorum masters are only a warning while a majority is reachable.
+/// Lowers "server unreachable" findings from blockers to warnings if a majority of the quorum's masters is reachable.
 fn downgrade_unreachable_minority(all: &mut [ServerFindings]) {
     let server_count = all.len();
     let findings = all.iter_mut().flat_map(|(_, findings)| findings);

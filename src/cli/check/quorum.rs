@@ -1,4 +1,4 @@
-//! Whether a majority of a quorum's masters can vote for a new holder. Nothing is written.
+//! Checks, without writing anything, whether enough of a quorum's masters can grant locks to form a majority.
 
 use std::io;
 use std::time::Duration;
@@ -10,12 +10,13 @@ use lockgate_resp::protocol::frame::decode;
 use lockgate_store::companion;
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
 
-/// The state of a quorum master that determines whether its vote counts.
+/// What decides whether one master counts towards the quorum's majority: whether it accepts writes, and when it last restarted.
 pub(super) struct VoterState {
     /// Set if the master refuses writes or scripts.
     write_error: Option<String>,
     run_id: String,
-    /// The fields of `lockgate:life`: run ID, end of the guard in Unix ms, 1 if it has never counted, the run IDs at the first lock.
+    /// The fields of the key `lockgate:life`, by which Lockgate detects a master's restart: the server's run ID, the Unix ms until which it
+    /// is excluded from the majority, 1 if it has never been part of one, and all masters' run IDs at the quorum's first lock.
     restart_record: Vec<String>,
     now_ms: u64,
 }
@@ -25,8 +26,8 @@ impl VoterState {
         self.restart_record.get(2).is_none_or(|is_new| is_new == "1")
     }
 
-    /// Time until this master's vote counts, in ms. If its run ID is not recorded yet, the restart guard lasts up to `guard_ms` from the
-    /// next request.
+    /// How much longer this master is excluded from the majority because it has restarted, in ms. If the restart is not recorded yet,
+    /// returns `guard_ms`, the longest exclusion.
     fn guard_left_ms(&self, guard_ms: u64) -> u64 {
         match &self.restart_record[..] {
             [run_id, until_ms, ..] if *run_id == self.run_id || self.run_id.is_empty() => {
@@ -37,7 +38,6 @@ impl VoterState {
     }
 }
 
-/// Reads the voting state of one master.
 pub(super) fn read_voter_state(server: &ServerTarget, connect_timeout: Duration) -> io::Result<VoterState> {
     let connection = DirectConnection::connect(server, connect_timeout)?;
     let query_text = |args: &[&[u8]]| -> io::Result<String> {
@@ -49,7 +49,7 @@ pub(super) fn read_voter_state(server: &ServerTarget, connect_timeout: Duration)
     let record = query_text(&[b"GET", companion::RUN_RECORD_KEY])?.split_whitespace().map(str::to_owned).collect();
     let time = connection.query(&["TIME"])?;
     let seconds = decode(&time).ok().and_then(|time| time.as_array()?.first()?.as_str()?.parse::<u64>().ok());
-    // The key does not exist, so this only shows whether the server accepts writes.
+    // `SET XX` on a missing key writes nothing, but still shows whether the server accepts writes.
     let write_error = match error_text(&connection.query(&["SET", "lockgate:probe", "", "XX"])?) {
         Some(line) => Some(format!("refuses writes ({line})")),
         None => Incompatibility::from_script_probe(&connection.query(&script_probe_command())?)
@@ -58,7 +58,7 @@ pub(super) fn read_voter_state(server: &ServerTarget, connect_timeout: Duration)
     Ok(VoterState { write_error, run_id, restart_record: record, now_ms: seconds.unwrap_or(0).saturating_mul(1000) })
 }
 
-/// `masters` has each address, with `None` for a master that did not answer.
+/// Reports how many of the quorum's masters can grant locks. In `masters`, `None` marks a master that did not answer.
 pub(super) fn majority_finding(masters: &[(String, Option<VoterState>)], guard: Duration) -> Finding {
     let guard_ms = u64::try_from(guard.as_millis()).unwrap_or(u64::MAX);
     let reachable = || masters.iter().filter_map(|(_, facts)| facts.as_ref());

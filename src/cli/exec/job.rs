@@ -1,4 +1,4 @@
-//! The command and all its descendants, as the supervisor starts, signals and reaps them.
+//! Starts, signals and reaps the job of `lockgate exec`: the user's command and all its descendants.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -18,25 +18,24 @@ use crate::cli::args::TRAMPOLINE;
 use crate::cli::output::{EXIT_USAGE, fail};
 use lockgate_telemetry::log::print_error;
 
-/// Lets the trampoline run the command. The supervisor blocks it, so that the trampoline starts with it blocked.
+/// The supervisor sends this signal to let its child exec the user's command. The child inherits it blocked, so it cannot be missed.
 pub(super) const START_SIGNAL: Signal = Signal::SIGURG;
-/// Tells the trampoline the supervisor's process ID.
+/// The environment variable that passes the supervisor's process ID to its child.
 const SUPERVISOR_VARIABLE: &str = "_LOCKGATE_EXEC_SUPERVISOR";
 
-/// A job that has been spawned.
+/// The user's command and all its descendant processes.
 pub(super) struct SupervisedJob {
     command: Pid,
-    /// The wrapper's process group, in which the command starts.
+    /// The process group of the `lockgate exec` that the user started. The command starts in this group too.
     group: Pid,
     /// The command's exit status as a shell reports it, once it has been reaped. Its descendants may still run.
     pub status: Option<u8>,
-    /// The processes that have been sent SIGTERM.
     terminated: HashSet<Pid>,
 }
 
 impl SupervisedJob {
-    /// Spawns the trampoline, and moves this process to a new session. The command runs only after [`SupervisedJob::start`], when a signal
-    /// to the wrapper's process group can no longer stop or kill the supervisor.
+    /// Spawns the child that will exec the command, then moves this process (the supervisor) to a new session. The child waits for
+    /// [`SupervisedJob::start`], so the command never runs while a signal to its process group could also hit the supervisor.
     pub fn spawn(target: &LockTarget, fence: i64) -> io::Result<SupervisedJob> {
         prctl::set_child_subreaper(true)?;
         let group = getpgrp();
@@ -65,13 +64,13 @@ impl SupervisedJob {
         reaped.has_children
     }
 
-    /// Sends a signal to the command, unless it has received it from the terminal.
+    /// Forwards a signal to the command, unless the terminal has already delivered it there.
     pub fn forward(&self, ReceivedSignal { signal, is_from_terminal }: ReceivedSignal) {
         if self.status.is_some() {
             return;
         }
         if is_from_terminal {
-            // Programs such as `timeout` leave the foreground process group.
+            // Some programs, such as `timeout`, leave the foreground process group and so miss the terminal's signal.
             if let Some(group) = getpgid(Some(self.command)).ok().filter(|group| *group != self.group) {
                 let _ = killpg(group, signal);
             }
@@ -83,8 +82,8 @@ impl SupervisedJob {
         }
     }
 
-    /// Sends SIGTERM to every process, and continues those that are stopped. Later calls reach only new orphans: the first scan may have
-    /// missed a fork, but the children that a process starts in order to clean up are left alone.
+    /// Sends SIGTERM and SIGCONT to all of the job's processes. Later calls signal only new orphans, which the first scan may have missed.
+    /// They spare other new processes, which the job may have started in order to clean up.
     pub fn terminate(&mut self) {
         let (is_first, own_pid) = (self.terminated.is_empty(), getpid());
         for process in process_tree::scan_descendants(&[]) {
@@ -97,7 +96,7 @@ impl SupervisedJob {
 
     /// Sends SIGKILL to every process. Must be repeated until [`SupervisedJob::reap`] finds none.
     pub fn kill(&self) {
-        // The scan takes a while on a busy host, so known processes come first.
+        // Kills the command first, because scanning `/proc` for its descendants is slow on a busy host.
         let command = self.status.is_none().then_some(self.command);
         command.into_iter().for_each(send_sigkill);
         process_tree::scan_descendants(&[]).iter().map(|process| process.pid).for_each(send_sigkill);
@@ -105,7 +104,7 @@ impl SupervisedJob {
 }
 
 impl Drop for SupervisedJob {
-    /// Leaves nothing behind even after a panic.
+    /// Kills all remaining processes of the job, so that none survives a panic.
     fn drop(&mut self) {
         while self.reap() {
             self.kill();
@@ -114,10 +113,10 @@ impl Drop for SupervisedJob {
     }
 }
 
-/// The trampoline process: waits for the start signal, unblocks all signals and execs the command.
+/// Runs in the supervisor's child: waits for the start signal, unblocks all signals and execs the user's command.
 pub(in crate::cli) fn run_trampoline(command: &[OsString]) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else { return ExitCode::from(EXIT_USAGE) };
-    // The last resort if the wrapper and the supervisor are both killed.
+    // Makes the kernel kill the command when its parent dies, in case both `lockgate exec` processes are killed.
     let _ = prctl::set_pdeathsig(Some(Signal::SIGKILL));
     if std::env::var(SUPERVISOR_VARIABLE) != Ok(getppid().to_string()) {
         return fail("the supervisor is gone; the command was not started");

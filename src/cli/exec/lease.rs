@@ -1,8 +1,8 @@
-//! When the job must be stopped, by this host's clock. No I/O: the time is passed in.
+//! Decides when `lockgate exec` must stop its command so that it does not outlive the lease. No I/O: the time is passed in.
 
 use std::time::{Duration, Instant};
 
-/// The margin before the end of a lease is a tenth of it, but short leases get more (up to this) for scheduling delays.
+/// The minimum time between SIGKILL and the end of the lease, to allow for scheduling delays. Capped at a sixth of the lease.
 const SHORT_LEASE_MARGIN: Duration = Duration::from_millis(250);
 
 /// A lease that the upstream has confirmed.
@@ -15,12 +15,12 @@ pub(super) struct ConfirmedLease {
 }
 
 impl ConfirmedLease {
-    /// When the job gets SIGKILL. The margin covers clock drift and the time that killing takes.
+    /// When the command gets SIGKILL: shortly before the lease ends, to allow for clock drift and for the time that killing takes.
     fn kill_at(&self) -> Instant {
         self.before_end(self.margin())
     }
 
-    /// When the job gets SIGTERM. The grace period takes at most a fifth of the lease, so that most of it is left for outages.
+    /// When the command gets SIGTERM. `grace` is capped at a fifth of the lease, so that a short outage does not stop the command.
     pub fn terminate_at(&self, grace: Duration) -> Instant {
         self.before_end(self.margin() + grace.min(self.duration / 5))
     }
@@ -56,7 +56,7 @@ impl LockLoss {
     }
 }
 
-/// What the supervisor has to do about the job.
+/// What `lockgate exec` must do to the user's command now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JobAction {
     Run,
@@ -64,14 +64,13 @@ pub(super) enum JobAction {
     Kill,
 }
 
-/// Decides when the job gets SIGTERM and SIGKILL.
+/// Decides when the user's command gets SIGTERM and SIGKILL.
 pub(super) struct StopSchedule {
     grace: Duration,
-    /// The lease that was confirmed last.
     pub lease: ConfirmedLease,
-    /// When the grace period started.
+    /// When the grace period between SIGTERM and SIGKILL started.
     stopping_since: Option<Instant>,
-    /// The first loss. It is final, even if the lease is confirmed again.
+    /// Why the lock was first lost, if it was. A later confirmation of the lease does not clear this.
     pub loss: Option<LockLoss>,
 }
 
@@ -80,13 +79,13 @@ impl StopSchedule {
         StopSchedule { grace, lease, stopping_since: None, loss: None }
     }
 
-    /// Starts the grace period, unless it has started.
+    /// Starts the grace period between SIGTERM and SIGKILL, unless it is already running.
     pub fn begin_stopping(&mut self, now: Instant) {
         self.stopping_since.get_or_insert(now);
     }
 
     pub fn record_loss(&mut self, loss: LockLoss, now: Instant) {
-        // A lock that is found missing after its lease has ended was not revoked.
+        // Checks the lease first, so that a lock that has simply expired is not reported as revoked.
         self.check_lease(now);
         if matches!(loss, LockLoss::Expired(_)) {
             self.lease.ends_at = self.lease.ends_at.min(now);

@@ -18,15 +18,15 @@ use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 
-/// Timeout for connecting, and for a reply beyond the call's own `WAIT`.
+/// Timeout for connecting and for each reply. For `LOCK.ACQUIRE` it is added to the `WAIT` time.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a read that should only take what has already arrived.
+/// A minimal timeout, which makes a read effectively non-blocking.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_millis(1);
 /// Maximum characters of the holder's name in the progress line.
 const MAX_HOLDER_CHARS: usize = 40;
 /// How often the queue position is refreshed on a terminal.
 const POSITION_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before reconnecting. The server reserves a disconnected waiter's position for five seconds.
+/// Delay before reconnecting. It must stay well below the five seconds for which Lockgate keeps a disconnected waiter's queue position.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long `exec` tries to reach a node again while the command runs.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum AcquireError {
     TimedOut,
     Refused(String),
-    /// The connection was lost or the node is shutting down. Another node, or its successor, may still have the queue position.
+    /// The connection was lost or Lockgate is shutting down. After reconnecting, the waiter may get its queue position back.
     Disconnected(String),
     /// The supervisor cancelled the wait. The lock may have been granted anyway.
     Cancelled,
@@ -48,14 +48,13 @@ pub(super) struct LockTarget {
     pub owner: String,
 }
 
-/// A lock that is renewed while its connection is open. It is `KEEPALIVE` and not `EPHEMERAL`, so that a broken connection leaves the rest
-/// of the lease for stopping the job.
+/// A held lock, which Lockgate renews while this connection is open (`KEEPALIVE`). If the connection breaks, the lock lasts until its lease
+/// ends, which leaves time to stop the command. An `EPHEMERAL` lock would be released at once.
 pub(super) struct ExecLock {
     pub client: BlockingClient,
     pub fence: i64,
 }
 
-/// The result of [`LockTarget::release`].
 pub(super) enum ReleaseOutcome {
     Released,
     /// The lock had already been lost.
@@ -65,8 +64,8 @@ pub(super) enum ReleaseOutcome {
 }
 
 impl LockTarget {
-    /// Releases the lock, or ends the wait for it. Uses `client` if there is one, and retries on new connections until `deadline`.
-    /// With a `fence`, the event and the audit record of the release name it.
+    /// Releases the lock, or leaves its wait queue. Uses `client` if given, and retries on new connections until `deadline`. If `fence` is
+    /// given, it appears in the release's event and audit record.
     pub fn release(&self, mut client: Option<BlockingClient>, fence: Option<i64>, deadline: Instant) -> ReleaseOutcome {
         let fence = fence.map(|fence| fence.to_string());
         let mut args: Vec<&[u8]> = vec![b"LOCK.RELEASE", self.options.key.as_bytes(), self.owner.as_bytes()];
@@ -76,7 +75,7 @@ impl LockTarget {
             let release = |mut client: BlockingClient| client.call_until(&args, deadline);
             let reply = client.take().map_or_else(|| self.server.connect(RECONNECT_TIMEOUT), Ok).and_then(release);
             match reply.as_deref().map(decode) {
-                // An earlier attempt may have succeeded without a reply.
+                // "Not held" is trusted only on the first try. On a retry, an earlier try may have released the lock and lost its reply.
                 Ok(Ok(Value::Integer(..=0))) if !is_retry => return ReleaseOutcome::NotHeld,
                 Ok(Ok(Value::Integer(_))) => return ReleaseOutcome::Released,
                 Ok(Ok(Value::Error(line))) if line.starts_with(b"NOPERM") => return self.release_by_disconnect(),
@@ -87,7 +86,7 @@ impl LockTarget {
         }
     }
 
-    /// For a user who may not run `LOCK.RELEASE`: repeats the call as `EPHEMERAL`, and closes the connection.
+    /// Releases the lock without permission for `LOCK.RELEASE`: reacquires it as `EPHEMERAL` (freed on disconnect), then disconnects.
     fn release_by_disconnect(&self) -> ReleaseOutcome {
         let args = [b"LOCK.ACQUIRE", self.options.key.as_bytes(), self.owner.as_bytes(), b"EPHEMERAL"];
         match self.server.connect(RECONNECT_TIMEOUT).and_then(|mut client| client.call(&args)).as_deref().map(decode) {
@@ -136,7 +135,7 @@ pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLo
     }
 }
 
-/// Whether a call that returned nil after `waited` was cut short by the server's `max_wait`.
+/// Whether a `LOCK.ACQUIRE` that returned nil after `waited` was cut short by the server's `max_wait` limit.
 fn reached_max_wait(client: &mut BlockingClient, waited: Duration) -> bool {
     let Ok(reply) = client.call(&[b"LOCK.CONFIG", b"GET", b"max_wait"]) else { return false };
     let max_wait =
@@ -144,7 +143,7 @@ fn reached_max_wait(client: &mut BlockingClient, waited: Duration) -> bool {
     max_wait.is_some_and(|max_wait| waited + Duration::from_millis(1) >= max_wait)
 }
 
-/// Sends one `LOCK.ACQUIRE`. The reply may take `reply_timeout` longer than `wait`.
+/// Sends one `LOCK.ACQUIRE`, and waits for its reply for at most `wait + reply_timeout`.
 fn request_lock(
     target: &LockTarget,
     mut client: BlockingClient,
@@ -154,7 +153,7 @@ fn request_lock(
 ) -> Result<ExecLock, AcquireError> {
     let LockTarget { options: exec, owner, .. } = target;
     let disconnected = |error: io::Error| AcquireError::Disconnected(format!("{}: {error}", target.server));
-    // Subscribes to `MOVING` pushes. Lockgate replies with an error, but still records the request.
+    // Asks for a `MOVING` push before the node shuts down. Lockgate honours this even though it replies with an error.
     client.send(&[b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"]).map_err(disconnected)?;
     client.read_reply(Instant::now() + reply_timeout).map_err(disconnected)?;
     let (ttl, wait_ms) = (exec.ttl.as_millis().to_string(), wait.as_millis().to_string());
@@ -186,7 +185,8 @@ fn request_lock(
     }
 }
 
-/// `None` if it was cancelled. The node has then ended the call, so a release cannot overtake its grant.
+/// Reads the reply to `LOCK.ACQUIRE`, or returns `None` if `cancel` is closed first. On cancellation it waits for the server to end the
+/// request, so that the lock cannot be granted after the caller's release.
 fn reply_unless_cancelled(
     client: &mut BlockingClient,
     cancel: &PipeReader,
@@ -206,8 +206,8 @@ fn reply_unless_cancelled(
     }
 }
 
-/// Waits until `client` has input or `deadline` has come. Returns `false` once the other end of `cancel` is closed. The client buffers
-/// input, so this must follow a read that has timed out.
+/// Blocks until the socket is readable or `deadline` passes. Returns `false` if the write end of `cancel` is closed. Call it only after a
+/// read has timed out, because it does not see input that `client` has already buffered.
 pub(super) fn wait_for_input(client: &BlockingClient, cancel: &PipeReader, deadline: Option<Instant>) -> bool {
     let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()).into());
     let mut fds = [cancel.as_fd(), client.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
@@ -215,8 +215,8 @@ pub(super) fn wait_for_input(client: &BlockingClient, cancel: &PipeReader, deadl
     fds[0].any() == Some(false)
 }
 
-/// Continues the hold with `fence` on a new connection after the node has announced its shutdown or disconnected. Tries `replacement`
-/// first, if the node named one. `cause` becomes the reason of the loss if no node can be reached.
+/// Reacquires the held lock on a new connection after a disconnect or a shutdown notice, and checks that its `fence` is unchanged. Tries
+/// the address `replacement` first, if given. If no node is reachable, reports the lock as lost because of `cause`.
 pub(super) fn reconnect(
     target: &LockTarget,
     fence: i64,
@@ -235,7 +235,7 @@ pub(super) fn reconnect(
             let Ok(client) = server.connect(RECONNECT_TIMEOUT) else { continue };
             match request_lock(target, client, Duration::ZERO, RECONNECT_TIMEOUT, None) {
                 Ok(lock) if lock.fence == fence => return Ok(lock),
-                // The lock was free or held by another owner in between. A new grant is released like the old one, after the job.
+                // A new fence or a timeout means that the lock was lost meanwhile. A newly granted lock is released after the command ends.
                 Ok(_) | Err(AcquireError::TimedOut) => return Err(LockLoss::revoked()),
                 Err(_) => {}
             }

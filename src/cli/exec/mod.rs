@@ -25,10 +25,11 @@ use super::args::{ConnectArgs, ExecOptions};
 use super::output::{Outcome, fail, usage_error};
 use lockgate_client::ServerTarget;
 
-/// With a shorter lease, an ordinary scheduling delay would be enough to stop the job.
+/// The shortest lease for `lockgate exec`. With less, an ordinary scheduling delay could get the command killed.
 const MIN_TTL: Duration = Duration::from_secs(1);
 
-/// Runs as the wrapper or as the supervisor. `resolve` is called late, because it may read files that can be read only once (pipes).
+/// Runs `lockgate exec`, in the process that the user started or in its supervisor child. Only the process that connects calls `resolve`,
+/// because the configuration may come from a pipe, which can be read only once.
 pub(super) fn exec(options: ExecOptions, resolve: &dyn Fn(&ConnectArgs) -> Outcome<ServerTarget>) -> ExitCode {
     if options.key.is_empty() {
         return usage_error("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");

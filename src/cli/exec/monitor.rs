@@ -14,12 +14,11 @@ use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Maximum interval between checks that the lock is still held. It bounds how long a command runs without the lock.
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The shortest pause between two requests.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(5);
-/// The node renews at half of the lease. Extending this often leaves nearly a whole lease for any outage.
+/// How often `exec` extends the lock per lease period. Lockgate's own renewal at half time would leave less lease to survive an outage.
 const EXTENSIONS_PER_LEASE: u32 = 10;
 
-/// What this thread and the signal threads report to the supervisor's main thread.
+/// An event that the connection thread or a signal thread sends to the main thread of the `lockgate exec` supervisor.
 pub(super) enum SupervisorEvent {
     Signal(ReceivedSignal),
     ChildExited,
@@ -48,13 +47,13 @@ pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_run
     match monitor.watch(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
         Ok(()) => {
             let fence = monitor.lock.fence;
-            // Outstanding replies are read first, or one of them would be taken for the reply to the release.
+            // Reads outstanding replies first, so that none is mistaken for the reply to `LOCK.RELEASE`.
             release(monitor.drain_replies().ok().map(|()| monitor.lock.client), Some(fence));
         }
         Err(loss) => {
             send(SupervisorEvent::Lost(loss));
             let _ = io::copy(&mut &*job_running, &mut io::sink());
-            // A reconnection may have taken the lock again under another fence.
+            // Releases without a fence, because reconnecting may have acquired the lock anew with a different one.
             release(None, None);
         }
     }
@@ -73,16 +72,16 @@ enum LeaseRequest {
 struct LeaseMonitor<'a> {
     target: &'a LockTarget,
     lock: ExecLock,
-    /// The requests without a reply, and when they were sent.
+    /// The requests that still await a reply, each with the time it was sent.
     pending: VecDeque<(LeaseRequest, Instant)>,
-    /// The longest lease that was confirmed, up to `--ttl`.
+    /// The longest remaining lease that the server has reported, capped at `--ttl`. It estimates the full lease duration.
     lease_duration: Option<Duration>,
     next_request_at: Instant,
     next_extension_at: Instant,
 }
 
 impl LeaseMonitor<'_> {
-    /// Returns when the job has ended or the lock is lost.
+    /// Extends and checks the lease until the command has ended (`Ok`) or the lock is lost (`Err`).
     fn watch(&mut self, job_running: &PipeReader, confirm: impl Fn(ConfirmedLease)) -> Result<(), LockLoss> {
         loop {
             if self.pending.is_empty()
@@ -119,7 +118,7 @@ impl LeaseMonitor<'_> {
         (self.lease_duration.unwrap_or(self.target.options.ttl) / EXTENSIONS_PER_LEASE).max(MIN_REQUEST_INTERVAL)
     }
 
-    /// Returns the lease if the frame confirms it.
+    /// Handles one reply or push message. Returns the remaining lease if the frame confirms that the lock is still held.
     fn handle_frame(&mut self, frame: &[u8]) -> Result<Option<ConfirmedLease>, LockLoss> {
         let reply = decode(frame).unwrap_or(Value::Error(b"ERR invalid reply"));
         if let Value::Push(parts) = &reply {
@@ -129,12 +128,13 @@ impl LeaseMonitor<'_> {
         let ttl = self.target.options.ttl;
         let remaining = match (request, &reply) {
             (LeaseRequest::Position, Value::Null | Value::Integer(1..)) => return Err(LockLoss::revoked()),
-            // The user may not read the lease. The node is alive, renews at half of it, and pushes `lock.lost` if it cannot.
+            // The user lacks permission for `LOCK.INFO`, so half a lease is assumed to remain: Lockgate renews the lock at half time, and
+            // pushes `lock.lost` if it cannot.
             (LeaseRequest::Info, Value::Error(line)) if line.starts_with(b"NOPERM") => {
                 self.lease_duration = Some(ttl);
                 ttl / 2
             }
-            // The previous lease still applies, and the request is repeated later.
+            // These replies say nothing about the lease, so the last confirmed one still applies.
             (LeaseRequest::Position | LeaseRequest::Extend, _) | (_, Value::Error(_)) => return Ok(None),
             (LeaseRequest::Info, info) => {
                 if info.get("fence").and_then(Value::as_integer) != Some(self.lock.fence) {
@@ -147,7 +147,7 @@ impl LeaseMonitor<'_> {
         };
         let lease_duration = self.lease_duration.unwrap_or_default().max(remaining);
         self.lease_duration = Some(lease_duration);
-        // If reads work and writes do not, the next request tries again.
+        // If the remaining lease shows that `LOCK.EXTEND` had no effect (the upstream may refuse writes), the next request extends again.
         let was_extended = remaining >= lease_duration - lease_duration / EXTENSIONS_PER_LEASE;
         self.next_extension_at = if was_extended { sent_at + self.extension_interval() } else { sent_at };
         self.next_request_at = self.next_request_at.min(sent_at + self.extension_interval());

@@ -19,11 +19,10 @@ pub(super) struct ProcessEntry {
     pub parent: Pid,
 }
 
-/// The result of [`reap`].
 pub(super) struct ReapResult {
     /// The exit status of the given child, if it has exited.
     pub status: Option<ExitStatus>,
-    /// A subreaper without children has no descendants. Unlike a scan of `/proc`, this cannot miss a process that is forking.
+    /// Whether any child is left. For a subreaper, `false` proves that all descendants are gone, whereas a `/proc` scan can miss a fork.
     pub has_children: bool,
 }
 
@@ -45,7 +44,6 @@ pub(super) fn reap(child: Pid) -> ReapResult {
     }
 }
 
-/// The children of this process.
 pub(super) fn children() -> Vec<Pid> {
     if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_err() {
         return Vec::new();

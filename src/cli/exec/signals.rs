@@ -13,7 +13,6 @@ use crate::cli::output::EXIT_FAILURE;
 pub(super) const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2];
 
-/// A signal that this process has received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ReceivedSignal {
     pub signal: Signal,
@@ -39,7 +38,7 @@ impl ReceivedSignal {
 pub(super) struct SignalReader(SignalFd);
 
 impl SignalReader {
-    /// Blocks the signals. Threads and processes that are started afterwards inherit that.
+    /// Blocks the signals and opens a signalfd for them. Threads and processes started afterwards inherit the signal mask.
     pub fn new() -> io::Result<Self> {
         let signals = SigSet::from_iter(FORWARDED_SIGNALS.into_iter().chain([Signal::SIGCHLD]));
         signals.thread_block()?;
@@ -59,7 +58,7 @@ impl SignalReader {
     }
 }
 
-/// Whether this process was started with the signal ignored, as SIGHUP is under `nohup`. A blocked signal is received all the same.
+/// Whether `signal` is set to be ignored, as SIGHUP is under `nohup`. A signalfd still delivers it, so callers must check.
 pub(super) fn is_ignored(signal: Signal) -> bool {
     let status = std::fs::read("/proc/self/status").unwrap_or_default();
     let status = String::from_utf8_lossy(&status);
@@ -67,7 +66,8 @@ pub(super) fn is_ignored(signal: Signal) -> bool {
     mask.is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
 }
 
-/// The kernel discards the exit status of children while SIGCHLD is ignored. Any handler ends that, also for programs started later.
+/// Installs a SIGCHLD handler if the signal is ignored, because the kernel would discard the exit status of children. Child processes then
+/// start with the default disposition too.
 pub(super) fn stop_ignoring_sigchld() -> io::Result<()> {
     if is_ignored(Signal::SIGCHLD) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
@@ -77,7 +77,7 @@ pub(super) fn stop_ignoring_sigchld() -> io::Result<()> {
     Ok(())
 }
 
-/// Terminates this process by `signal`, without a core dump. Returns only where the signal has no effect, as for process 1.
+/// Kills this process with `signal`, without a core dump. Returns an exit code only if the signal has no effect, as for PID 1.
 pub(super) fn exit_by_signal(signal: Signal) -> ExitCode {
     let _ = prctl::set_dumpable(false);
     let _ = raise(signal);
@@ -85,7 +85,7 @@ pub(super) fn exit_by_signal(signal: Signal) -> ExitCode {
     ExitCode::from(128 + signal as u8)
 }
 
-/// An exit status as a shell reports it.
+/// Converts an exit status as a shell does: the exit code, or 128 plus the signal number.
 pub(super) fn shell_status(status: ExitStatus) -> u8 {
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_FAILURE)

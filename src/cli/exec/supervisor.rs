@@ -1,5 +1,5 @@
-//! The process that holds the lock until the job's last process is gone, and stops the job before the lease can end. Its main thread
-//! keeps the deadlines and never blocks on anything else: other threads read signals, talk to Lockgate and write messages.
+//! The supervisor process of `lockgate exec`. It holds the lock until the command and its descendants have exited, and stops them before
+//! the lease can end. The main thread only enforces deadlines; all blocking I/O happens on other threads.
 
 use std::fs::File;
 use std::io::{self, BufReader, PipeWriter, Read};
@@ -27,15 +27,15 @@ use lockgate_telemetry::log::print_error;
 
 /// Exit code for a wait that timed out: `EX_TEMPFAIL` from `sysexits.h`.
 const EXIT_WAIT_TIMED_OUT: u8 = 75;
-/// How long a release may delay the exit after a loss or an interrupted wait.
+/// How long exiting waits for `LOCK.RELEASE` after the lock was lost or the wait for it was interrupted.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct JobSupervisor {
     target: Arc<LockTarget>,
     events: Receiver<SupervisorEvent>,
-    /// Dropping it makes the connection thread release the lock.
+    /// A pipe to the connection thread, which releases the lock when this end is dropped.
     job_running: Option<PipeWriter>,
-    /// The thread that reports a loss. Standard error may block.
+    /// The thread that prints the "lock is lost" message. It is a separate thread because writing to standard error may block.
     reporter: Option<JoinHandle<()>>,
 }
 
@@ -43,7 +43,7 @@ pub(super) fn run(options: ExecOptions, server: ServerTarget, handoff: Handoff) 
     let _ = prctl::set_name(SUPERVISOR_NAME);
     let reader = SignalReader::new()?;
     SigSet::from(START_SIGNAL).thread_block()?;
-    // Reopened, because the job must not inherit it.
+    // Reopens the inherited pipe with close-on-exec, so that the user's command does not inherit it.
     let wrapper = File::open(format!("/proc/self/fd/{}", handoff.pipe))?;
     nix::unistd::close(handoff.pipe)?;
     let target = Arc::new(LockTarget { options, server, owner: handoff.owner });
@@ -63,7 +63,7 @@ fn relay_own_signals(reader: &SignalReader, events: &Sender<SupervisorEvent>) {
     loop {
         let _ = events.send(match reader.receive().signal {
             Signal::SIGCHLD => SupervisorEvent::ChildExited,
-            // The terminal reaches this process only before the command runs, which therefore has not received the signal.
+            // Always forwarded: terminal signals reach the supervisor only before the command starts, so the command has not seen this one.
             signal => SupervisorEvent::Signal(ReceivedSignal { signal, is_from_terminal: false }),
         });
     }
@@ -123,7 +123,7 @@ impl JobSupervisor {
         Err(fail(format!("the lock '{}' is lost ({reason}); the command was not started", self.target.options.key)))
     }
 
-    /// Releases the lock, or ends the wait for it.
+    /// Makes the connection thread release the lock or leave its wait queue, and waits up to `timeout` for the outcome.
     fn release(&mut self, timeout: Duration) -> ReleaseOutcome {
         self.job_running = None;
         let deadline = Instant::now() + timeout;
@@ -160,7 +160,7 @@ impl JobSupervisor {
         status.map(|status| ExitCode::from(if is_lost && status == 0 { EXIT_FAILURE } else { status }))
     }
 
-    /// Returns the command's status when the job's last process is gone.
+    /// Runs the command, stops it if the lock is lost, and returns its exit status once all its descendants have exited too.
     fn supervise(&mut self, mut job: SupervisedJob, schedule: &mut StopSchedule) -> u8 {
         if schedule.poll(Instant::now()).0 == JobAction::Run {
             job.start();
@@ -175,10 +175,9 @@ impl JobSupervisor {
             self.report_loss(schedule);
             if action != JobAction::Run {
                 if action != last_action || next_scan_at <= now {
-                    if action == JobAction::Kill {
-                        job.kill()
-                    } else {
-                        job.terminate()
+                    match action {
+                        JobAction::Kill => job.kill(),
+                        _ => job.terminate(),
                     }
                     (last_action, next_scan_at) = (action, Instant::now() + process_tree::SCAN_INTERVAL);
                 }
@@ -198,7 +197,7 @@ impl JobSupervisor {
         job.status.unwrap_or(EXIT_FAILURE)
     }
 
-    /// Reports the first loss, once.
+    /// Prints that the lock is lost, if it is and that has not been printed yet.
     fn report_loss(&mut self, schedule: &StopSchedule) {
         if let (Some(reason), None) = (schedule.loss.as_ref().map(LockLoss::reason), &self.reporter) {
             let message = format!("the lock '{}' is lost ({reason}); stopping the command", self.target.options.key);

@@ -1,4 +1,4 @@
-//! The process that the user started: it forwards signals to the supervisor and exits as the command did.
+//! The `lockgate exec` process that the user started. It forwards signals to its supervisor child and exits with the command's status.
 
 use std::io::{self, PipeWriter, Write};
 use std::os::fd::{AsRawFd, RawFd};
@@ -18,23 +18,23 @@ use crate::cli::args::ExecOptions;
 use crate::cli::output::fail;
 use lockgate_client::ServerTarget;
 
-/// The supervisor's name in `ps`. It does not contain "lockgate", so killing `exec` by name leaves it to clean up.
+/// The supervisor's process name. It omits "lockgate", so that killing Lockgate by name leaves the supervisor alive to clean up.
 pub(super) const SUPERVISOR_NAME: &std::ffi::CStr = c"lock-supervisor";
-/// How long the wrapper tries to release the lock of a supervisor that was killed.
+/// How long `lockgate exec` tries to release the lock itself if its supervisor process was killed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the wrapper passes to the supervisor besides its own arguments.
+/// The values that `lockgate exec` passes to its supervisor child process through an environment variable.
 pub(super) struct Handoff {
-    /// The read end of a pipe that carries signals, and closes when the wrapper dies.
+    /// The read end of a pipe over which the parent process forwards signals. End of file means that the parent has died.
     pub pipe: RawFd,
     pub owner: String,
 }
 
 impl Handoff {
-    /// Not `LOCKGATE_…`, because those variables are settings.
+    /// The variable's name starts with `_`, because `LOCKGATE_…` variables are read as settings.
     pub const VARIABLE: &str = "_LOCKGATE_EXEC_HANDOFF";
 
-    /// `None` unless this process is the supervisor.
+    /// Reads the values that the parent process passed. Returns `None` if this process was not started as the supervisor.
     pub fn from_environment() -> Option<Handoff> {
         let value = std::env::var(Self::VARIABLE).ok()?;
         let (pipe, owner) = value.split_once(' ')?;
@@ -45,7 +45,7 @@ impl Handoff {
 pub(super) fn run(exec: &ExecOptions, server: &dyn Fn() -> Option<ServerTarget>) -> io::Result<ExitCode> {
     signals::stop_ignoring_sigchld()?;
     let (reader, owner) = (SignalReader::new()?, lock::owner());
-    // A shell that replaced itself with this process may have left it children, such as the `tee` of a redirection.
+    // Remembers existing children so that they are never killed. A shell that exec'd this process may have left some, such as a `tee`.
     let inherited = process_tree::children();
     prctl::set_child_subreaper(true)?;
     let (supervisor, mut pipe) = spawn_supervisor(&owner)?;
@@ -63,7 +63,7 @@ pub(super) fn run(exec: &ExecOptions, server: &dyn Fn() -> Option<ServerTarget>)
         return Ok(fail(format!("the supervisor of '{}' died; the command was killed", exec.key)));
     }
     let code = signals::shell_status(status);
-    // A shell continues its script or loop after Ctrl-C unless its child dies of SIGINT.
+    // Dies of SIGINT like the command, because a calling shell aborts its script on Ctrl-C only if its child does so.
     if was_interrupted && code == 128 + Signal::SIGINT as u8 {
         return Ok(signals::exit_by_signal(Signal::SIGINT));
     }
@@ -81,7 +81,7 @@ fn spawn_supervisor(owner: &str) -> io::Result<(Pid, PipeWriter)> {
     Ok((Pid::from_raw(child.id().cast_signed()), write_end))
 }
 
-/// Returns the supervisor's status, and whether there was a SIGINT.
+/// Forwards signals to the supervisor until it exits. Returns its exit status, and whether a SIGINT was received.
 fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter) -> (ExitStatus, bool) {
     let is_session_leader = getsid(None) == Ok(getpid());
     let mut was_interrupted = false;
@@ -94,14 +94,14 @@ fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter
             continue;
         }
         was_interrupted |= received.signal == Signal::SIGINT;
-        // A hangup is sent to the session leader alone.
+        // The kernel sends SIGHUP only to the session leader, so the command has not received it and it must be forwarded.
         received.is_from_terminal &= !(is_session_leader && received.signal == Signal::SIGHUP);
-        // If the supervisor is gone, SIGCHLD follows.
+        // A write error is ignored: it means that the supervisor has exited, and the loop then gets SIGCHLD.
         let _ = pipe.write_all(&[received.to_byte()]);
     }
 }
 
-/// Kills what a dead supervisor has left behind. Nothing renews the lock any more, so there is no grace period.
+/// Kills the command's processes after the supervisor has died. They get no grace period, because nothing renews the lock any more.
 fn kill_orphans(supervisor: Pid, inherited: &[Pid]) {
     while process_tree::reap(supervisor).has_children {
         let orphans = process_tree::scan_descendants(inherited);

@@ -25,7 +25,6 @@ use record::{LockKind, LockRecord};
 
 /// A value of this many bytes or more is data, not a lock, and is not read in full.
 const MAX_VALUE_BYTES: usize = 64 << 10;
-/// Maximum characters in a table cell.
 const MAX_CELL_CHARS: usize = 60;
 
 pub(super) fn run(sources: &ConfigSources, command: LocksCommand) -> Outcome {
@@ -36,7 +35,7 @@ pub(super) fn run(sources: &ConfigSources, command: LocksCommand) -> Outcome {
     match command {
         LocksCommand::List { filter, json: false } => list(&masters, &rules, &filter),
         LocksCommand::List { filter, .. } | LocksCommand::Export { filter } => export(&masters, &rules, &filter),
-        // A write to a single master does not make a lock.
+        // Import and force write to one master only, which is not enough for a lock that needs a majority.
         _ if matches!(config.upstream, Upstream::Quorum(_)) => {
             Err(fail("not supported on a quorum; send LOCK.FORCE or LOCK.ACQUIRE to a running Lockgate"))
         }
@@ -49,7 +48,6 @@ fn cell(bytes: &[u8]) -> String {
     escape_truncated(bytes, MAX_CELL_CHARS)
 }
 
-/// Prints a table.
 fn list(masters: &LockMasters, rules: &Rules, filter: &LockFilter) -> Outcome {
     let mut rows = Vec::new();
     for_each_lock(masters, rules, filter, &mut |record, now_ms| {
@@ -150,14 +148,14 @@ fn force(masters: &LockMasters, rules: &Rules, keys: &[String]) -> Outcome {
     status
 }
 
-/// A store that writes under a node ID that no running node uses.
+/// Creates the lock store for this subcommand. It writes under a node ID that no running Lockgate uses.
 fn store(masters: &LockMasters) -> Store {
     let layout = if masters.slots.is_some() { KeyLayout::BySlot } else { KeyLayout::Plain };
     Store::new(Arc::from("lockgate-locks"), WallClock::default(), 60_000).with_layout(layout)
 }
 
-/// Calls `visit` with the Unix time in ms for every lock in the database: values in the `LOCK.*` format, and strings whose key matches a
-/// rule.
+/// Calls `visit` with each lock that matches `filter`, and with the current Unix time in ms. A string key counts as a lock if its value has
+/// Lockgate's format or its name matches one of `rules`.
 fn for_each_lock(
     masters: &LockMasters,
     rules: &Rules,
@@ -171,7 +169,7 @@ fn for_each_lock(
     };
     let mut options = vec!["COUNT", "1000", "TYPE", "string"];
     options.extend(filter.pattern.iter().flat_map(|pattern| ["MATCH", pattern]));
-    // `SCAN` may return a key twice, even with different holders.
+    // Tracks which masters have each lock and which keys were visited, because `SCAN` may return a key twice, even with different holders.
     let (mut masters_by_hold, mut visited) = (HashMap::<_, HashSet<usize>>::new(), HashSet::new());
     for (master, connection) in masters.connections.iter().enumerate() {
         let mut next = Some(b"0".to_vec());
@@ -201,7 +199,7 @@ fn for_each_lock(
     Ok(())
 }
 
-/// A closed pipe, as with `| head`, is not a failure.
+/// Prints `error` and fails, unless it is a broken pipe, as with `| head`.
 fn report_io_error(error: &io::Error) -> Outcome {
     if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(fail(error)) }
 }

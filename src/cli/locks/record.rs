@@ -27,7 +27,7 @@ pub(super) enum LockKind {
 }
 
 impl LockRecord {
-    /// Parses a lock key's value. Returns `None` for a claim, which is not a granted lock yet.
+    /// Parses a lock key's value. Returns `None` for a claim (a short reservation of the lock for a waiter), which is not a grant yet.
     pub(super) fn from_value(key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Option<LockRecord> {
         let Some(fields) = LockValue::parse(value) else {
             return Some(LockRecord { key: key.into(), owner: value.into(), ttl_ms, kind: LockKind::SetNx });
@@ -51,7 +51,7 @@ impl LockRecord {
         })
     }
 
-    /// Parses one line. Without `fence` the lock gets a new one; with `"fence": null` it is a `SET NX` lock.
+    /// Parses one line of an import file. If `fence` is absent, the import assigns one; `"fence": null` means a plain `SET NX` lock.
     pub(super) fn from_json(line: &str) -> Result<LockRecord, String> {
         let value = serde_json::from_str(line)
             .map_err(|error| format!("is not valid JSON ({error}); write one object per line, as `jq -c` does"))?;
@@ -64,7 +64,7 @@ impl LockRecord {
         }
         let key = bytes_field(&object, "key")?.ok_or("has no key")?;
         let is_set_nx = object.get("fence").is_some_and(Value::is_null);
-        // The value of a SET NX may be empty.
+        // Only a `SET NX` lock may have an empty owner, because its owner is simply the key's value.
         let owner =
             bytes_field(&object, "owner")?.filter(|owner| is_set_nx || !owner.is_empty()).ok_or("has no owner")?;
         let ttl_ms = number_field(&object, "ttl_ms")?;

@@ -27,7 +27,7 @@ pub(super) fn top(server: &ServerTarget, interval: Duration, as_json: bool) -> O
     let mut client = server.connect(REPLY_TIMEOUT).map_err(report)?;
     let mut view = TopView::new(server.to_string());
     if !as_json && io::stdout().is_terminal() && io::stdin().is_terminal() {
-        // The alternate screen comes after connecting, so that a connection error stays visible.
+        // Switches to the alternate screen only after connecting, so that a connection error stays visible.
         let mut terminal = ratatui::init();
         let result = run_live_view(&mut terminal, server, client, &mut view, interval);
         ratatui::restore();
@@ -75,12 +75,12 @@ fn run_live_view(
             && let Event::Key(key) = event::read()?
             && key.kind != KeyEventKind::Release
         {
-            let before = view.selected();
+            let before = view.selected_lock_key();
             let is_ctrl_c = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
             if is_ctrl_c || view.handle_key(key.code) {
                 return Ok(());
             }
-            if view.selected() != before {
+            if view.selected_lock_key() != before {
                 refresh_at = Instant::now();
             }
         }
@@ -90,7 +90,7 @@ fn run_live_view(
 /// Fetches a new snapshot. After an error the connection is dropped, and the next refresh reconnects.
 fn refresh(server: &ServerTarget, client: &mut Option<BlockingClient>, view: &mut TopView) -> io::Result<()> {
     let mut open = client.take().map_or_else(|| server.connect(REPLY_TIMEOUT), Ok)?;
-    let snapshot = fetch_snapshot(&mut open, view.selected().as_deref())?;
+    let snapshot = fetch_snapshot(&mut open, view.selected_lock_key().as_deref())?;
     *client = Some(open);
     let Snapshot { granted, uptime_s, .. } = view.snapshot;
     let seconds = snapshot.uptime_s.saturating_sub(uptime_s);

@@ -9,12 +9,10 @@ use lockgate_client::{BlockingClient, lossy_text, unexpected_reply};
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 
-/// Maximum locks listed.
 pub(super) const MAX_LOCKS: usize = 1000;
 /// Maximum locks with waiters that are added to a truncated list.
 const MAX_CONTENDED_LOCKS: usize = 100;
 
-/// One row of the lock table.
 #[derive(Default)]
 pub(super) struct LockRow {
     pub key: Vec<u8>,
@@ -47,13 +45,13 @@ pub(super) struct WaitEdge {
     pub waited_ms: u64,
 }
 
-/// The data shown by one refresh.
+/// The locks, queues and statistics that `lockgate top` fetches for one screen refresh.
 #[derive(Default)]
 pub(super) struct Snapshot {
     pub locks: Vec<LockRow>,
     /// There are more locks than are shown.
     pub is_truncated: bool,
-    /// The error that ended the listing early.
+    /// The error reply to `LOCK.LIST`, if listing the locks failed.
     pub list_error: Option<String>,
     /// What is wrong with the upstream, if anything.
     pub health_problem: Option<String>,
@@ -66,7 +64,7 @@ pub(super) struct Snapshot {
     pub timeouts: u64,
     pub deadlocks: u64,
     pub waiting: u64,
-    /// The median and the 99th percentile of the hand-over time in ms, as the server formats them.
+    /// The median and 99th percentile of the time from a release to the next waiter's grant, in ms, as text from the server.
     pub hand_over_ms: [String; 2],
 }
 
@@ -129,7 +127,7 @@ fn fetch_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now_ms: u64
     }
 }
 
-/// Adds the locks with waiters that an incomplete list left out: they matter most.
+/// Adds locks that have waiters but are missing from the truncated lock list, because an operator most needs to see those.
 fn add_contended(client: &mut BlockingClient, snapshot: &mut Snapshot, now_ms: u64) -> io::Result<()> {
     let mut missing: BTreeSet<&[u8]> = snapshot.edges.iter().map(|edge| &edge.resource[..]).collect();
     for lock in &snapshot.locks {

@@ -24,11 +24,10 @@ const SORT_ORDERS: [(&str, LockOrder); 4] = [
     ("key", |_, _| Ordering::Equal),
 ];
 
-/// The state of the screen.
+/// The data, sort order, filter and selection of the `lockgate top` screen.
 #[derive(Default)]
 pub(super) struct TopView {
     pub snapshot: Snapshot,
-    /// Grants per second since the previous refresh.
     pub grants_per_second: Option<f64>,
     /// An index into [`SORT_ORDERS`].
     order: usize,
@@ -36,7 +35,7 @@ pub(super) struct TopView {
     is_editing_filter: bool,
     /// Show the wait-for graph instead of the lock table.
     shows_graph: bool,
-    selected: usize,
+    selected_row: usize,
     /// The error of the last refresh, if it failed.
     pub refresh_error: Option<String>,
     address: String,
@@ -58,12 +57,12 @@ impl TopView {
             KeyCode::Char('/') => self.is_editing_filter = true,
             KeyCode::Char('s') => self.order = (self.order + 1) % SORT_ORDERS.len(),
             KeyCode::Char('b') => self.shows_graph = !self.shows_graph,
-            KeyCode::Down | KeyCode::Char('j') => self.selected += 1,
-            KeyCode::Up | KeyCode::Char('k') => self.selected = self.selected.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => self.selected_row += 1,
+            KeyCode::Up | KeyCode::Char('k') => self.selected_row = self.selected_row.saturating_sub(1),
             KeyCode::Char(_) | KeyCode::Backspace => {}
             _ => return false,
         }
-        self.selected = self.selected.min(self.visible_locks().len().saturating_sub(1));
+        self.selected_row = self.selected_row.min(self.visible_locks().len().saturating_sub(1));
         false
     }
 
@@ -78,9 +77,9 @@ impl TopView {
         locks
     }
 
-    /// The key whose queue is shown.
-    pub(super) fn selected(&self) -> Option<Vec<u8>> {
-        self.visible_locks().get(self.selected).map(|lock| lock.key.clone())
+    /// The key of the highlighted lock, whose wait queue is shown.
+    pub(super) fn selected_lock_key(&self) -> Option<Vec<u8>> {
+        self.visible_locks().get(self.selected_row).map(|lock| lock.key.clone())
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
@@ -132,7 +131,7 @@ impl TopView {
             .header(Row::new(LOCK_HEADERS).bold())
             .row_highlight_style(Style::new().reversed())
             .block(Block::bordered().title(format!("locks, by {}", SORT_ORDERS[self.order].0)));
-        frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(Some(self.selected)));
+        frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(Some(self.selected_row)));
     }
 
     fn draw_queue(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -146,7 +145,8 @@ impl TopView {
                 escape_truncated(&waiter.node, 40),
             ])
         });
-        let title_suffix = self.selected().map_or(String::new(), |key| format!(" for {}", escape_truncated(&key, 60)));
+        let title_suffix =
+            self.selected_lock_key().map_or(String::new(), |key| format!(" for {}", escape_truncated(&key, 60)));
         let table = Table::new(rows, [Length(4), Fill(2), Length(8), Length(7), Length(9), Fill(1)])
             .header(Row::new(["", "WAITER", "PRIORITY", "WAITED", "TIMEOUT", "NODE"]).bold())
             .block(Block::bordered().title(format!("queue{title_suffix}")));
@@ -162,7 +162,6 @@ impl TopView {
     }
 }
 
-/// The column headers of the lock table.
 pub(super) const LOCK_HEADERS: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
 
 pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
@@ -189,7 +188,7 @@ pub(super) fn wait_tree_lines(edges: &[WaitEdge]) -> Vec<String> {
         lines.push(format!("{} holds", escape_truncated(root, 60)));
         push_waiters(edges, root, 1, &mut shown, &mut lines);
     }
-    // The remaining waiters are in a cycle or wait for one.
+    // Waiters that are not shown yet are part of a deadlock cycle, or wait for a lock that is held within one.
     for edge in edges {
         if !shown.contains(&&edge.waiter[..]) {
             lines.push(format!("{} (in a cycle)", escape_truncated(&edge.holder, 60)));
@@ -291,9 +290,9 @@ mod tests {
         }
         assert_eq!(keys(&view), ["orders:2", "orders:1"]);
         view.handle_key(KeyCode::Enter);
-        assert!(!view.handle_key(KeyCode::Down) && view.selected() == Some(b"orders:1".to_vec()));
+        assert!(!view.handle_key(KeyCode::Down) && view.selected_lock_key() == Some(b"orders:1".to_vec()));
         view.handle_key(KeyCode::Down);
-        assert_eq!(view.selected(), Some(b"orders:1".to_vec()), "there is nothing below");
+        assert_eq!(view.selected_lock_key(), Some(b"orders:1".to_vec()), "there is nothing below");
         view.handle_key(KeyCode::Esc);
         assert_eq!(keys(&view).len(), 3);
         assert!(view.handle_key(KeyCode::Char('q')));

@@ -1,4 +1,4 @@
-//! What loading has found besides the values: where they were set, and what is wrong with them.
+//! Collects errors, warnings and the source location of each setting while the configuration is loaded.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use crate::{ConfigProblem, Origin};
 
 #[derive(Default)]
 pub(super) struct Diagnostics {
-    /// The origin of each key that was set explicitly.
+    /// The file position, variable or flag that set each setting. Settings left at their default are absent.
     pub origins: HashMap<&'static str, Origin>,
     /// The source location of each `lock_keys` rule.
     pub rule_origins: Vec<Origin>,
@@ -17,7 +17,7 @@ pub(super) struct Diagnostics {
 }
 
 impl Diagnostics {
-    /// Adds a problem, located where `key` was set.
+    /// Records an error in the setting `key`, together with the place where the user set it.
     pub fn reject(&mut self, key: &str, message: impl Into<String>) {
         self.problems.push(ConfigProblem::new(self.origins.get(key), key, message.into()));
     }
@@ -26,7 +26,7 @@ impl Diagnostics {
         self.problems.push(ConfigProblem::new(Some(origin), key, message.into()));
     }
 
-    /// Adds a problem with a whole file or variable.
+    /// Records an error that concerns a whole file or environment variable rather than one setting.
     pub fn reject_source(&mut self, origin: Origin, message: String) {
         self.problems.push(ConfigProblem { origin, key: None, message });
     }

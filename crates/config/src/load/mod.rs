@@ -19,14 +19,14 @@ pub struct LoadedConfig {
     pub config: Config,
     /// The configuration file that was read, if any.
     pub file: Option<PathBuf>,
-    /// The origin of each key that was set explicitly.
+    /// The file position, variable or flag that set each setting. Settings left at their default are absent.
     pub origins: HashMap<&'static str, Origin>,
     /// Warnings about settings that are valid but probably unintended.
     pub warnings: Vec<String>,
 }
 
 impl LoadedConfig {
-    /// Creates a problem for `key`, located where the key was set.
+    /// Builds an error about the setting `key`, together with the place where the user set it.
     pub fn problem(&self, key: &str, message: String) -> ConfigProblem {
         ConfigProblem::new(self.origins.get(key), key, message)
     }
@@ -38,7 +38,7 @@ pub fn load(sources: &ConfigSources) -> Result<LoadedConfig, Vec<ConfigProblem>>
     if problems.is_empty() { Ok(loaded) } else { Err(problems) }
 }
 
-/// [`load`] for further checks of an invalid configuration. Keys with a problem keep their defaults.
+/// Like [`load`], but also returns the configuration if it has errors. Invalid settings keep their defaults.
 pub fn load_partial(sources: &ConfigSources) -> (LoadedConfig, Vec<ConfigProblem>) {
     let file = sources.flags.config.clone().or_else(|| sources.variable(CONFIG_FILE_VARIABLE).map(PathBuf::from));
     let (mut config, mut diagnostics) = reader::read(file.as_deref(), sources);

@@ -1,4 +1,4 @@
-//! Applies the file, the environment and the flags to the defaults, key by key.
+//! ReloadPolicy the file, the environment and the flags to the defaults, key by key.
 
 use std::path::Path;
 
@@ -7,16 +7,16 @@ use super::sources::{CONFIG_FILE_VARIABLE, CONNECT_VARIABLE, ConfigSources};
 use super::validate::duration_conflict;
 use crate::files::read_toml;
 use crate::settings::TABLE_KEYS;
-use crate::tree::{Origin, TreeEntry, TreeNode, TreeValue, join_key, parse_file, parse_inline};
+use crate::tree::{Origin, RawValue, TreeEntry, TreeNode, join_key, parse_file, parse_inline};
 use crate::units::parse_bool;
 use crate::url::Upstream;
-use crate::{Config, KEYS, Key, Mode, RuleConfig, ScriptConfig, UserLimitsConfig, suggest};
+use crate::{Config, KEYS, Mode, RuleConfig, ScriptConfig, SettingSpec, UserLimitsConfig, suggest};
 
-/// `LOCKGATE_LINKS__SHARED` sets `links.shared`.
+/// Prefix of the environment variables that hold settings. For example, `LOCKGATE_LINKS__SHARED` sets `links.shared`.
 const VARIABLE_PREFIX: &str = "LOCKGATE_";
-/// Variables that `lockgate exec` sets for its command, which may itself be Lockgate. They are not settings.
+/// Variables that `lockgate exec` exports to its child. If that child is Lockgate too, it must not read them as settings.
 const EXEC_VARIABLES: [&str; 3] = ["LOCKGATE_FENCE", "LOCKGATE_KEY", "LOCKGATE_OWNER"];
-/// Makes Lockgate a plain proxy that forwards `LOCK.*` unchanged, without an edit of the file.
+/// Setting this environment variable turns Lockgate into a plain proxy that forwards `LOCK.*` commands unchanged.
 const KILL_SWITCH_VARIABLE: &str = "DISABLE_ENHANCED_LOCKING";
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ struct ConfigReader {
     diagnostics: Diagnostics,
 }
 
-/// Reads all sources. Later ones override earlier ones.
+/// Reads the file, then the environment, then the flags. Later sources override earlier ones.
 pub(super) fn read(file: Option<&Path>, sources: &ConfigSources) -> (Config, Diagnostics) {
     let mut reader = ConfigReader::default();
     if let Some(path) = file {
@@ -127,23 +127,23 @@ impl ConfigReader {
     }
 
     fn apply_text(&mut self, name: &str, origin: Origin, text: &str) {
-        self.apply(name, &origin, &TreeNode { value: TreeValue::Text(text.to_owned()), origin: origin.clone() });
+        self.apply(name, &origin, &TreeNode { value: RawValue::Text(text.to_owned()), origin: origin.clone() });
     }
 
-    /// Sets the key or table `name`, which was written at `name_origin`.
+    /// Stores `node` in the setting or section called `name`. An unknown name is reported at the location `name_origin`.
     fn apply(&mut self, name: &str, name_origin: &Origin, node: &TreeNode) {
-        if let ("upstream", TreeValue::Text(url)) = (name, &node.value) {
+        if let ("upstream", RawValue::Text(url)) = (name, &node.value) {
             self.diagnostics.ignored_options = Upstream::ignored_options(url);
         }
         let (name, outcome) = match (KEYS.iter().find(|key| key.name == name), name, &node.value) {
-            (Some(key), ..) => (key.name, (key.set)(&mut self.config, &node.value)),
+            (Some(key), ..) => (key.name, (key.parse_and_set)(&mut self.config, &node.value)),
             (_, "lock_keys", value) => ("lock_keys", self.set_rules(value)),
             (_, "lock_scripts", value) => ("lock_scripts", self.set_scripts(value)),
             (_, "acl.limits", value) => ("acl.limits", self.set_user_limits(value)),
             _ if !is_section(name) => {
                 return self.diagnostics.reject_at(name_origin, name, unknown_key_message(name, known_keys()));
             }
-            (.., TreeValue::Table(entries)) => return self.apply_table(entries, name),
+            (.., RawValue::Table(entries)) => return self.apply_table(entries, name),
             (.., value) => {
                 let message = format!("is a table, not {}; write [{name}] on a line and its keys below", value.kind());
                 return self.diagnostics.reject_at(&node.origin, name, message);
@@ -155,8 +155,8 @@ impl ConfigReader {
         }
     }
 
-    fn set_rules(&mut self, value: &TreeValue) -> Result<(), String> {
-        let TreeValue::List(items) = value else {
+    fn set_rules(&mut self, value: &RawValue) -> Result<(), String> {
+        let RawValue::List(items) = value else {
             return Err(format!("is {}; write [[lock_keys]] on a line and the rule's keys below", value.kind()));
         };
         (self.config.lock_keys, self.diagnostics.rule_origins) =
@@ -164,16 +164,16 @@ impl ConfigReader {
         Ok(())
     }
 
-    fn set_scripts(&mut self, value: &TreeValue) -> Result<(), String> {
-        let TreeValue::List(items) = value else {
+    fn set_scripts(&mut self, value: &RawValue) -> Result<(), String> {
+        let RawValue::List(items) = value else {
             return Err(format!("is {}; write [[lock_scripts]] on a line and the script's keys below", value.kind()));
         };
         self.config.lock_scripts = items.iter().filter_map(|item| self.read_script(item)).collect();
         Ok(())
     }
 
-    fn set_user_limits(&mut self, value: &TreeValue) -> Result<(), String> {
-        let TreeValue::Table(users) = value else {
+    fn set_user_limits(&mut self, value: &RawValue) -> Result<(), String> {
+        let RawValue::Table(users) = value else {
             return Err(format!("is {}; write [acl.limits.NAME] on a line and the user's limits below", value.kind()));
         };
         for TreeEntry { name, node, .. } in users {
@@ -183,9 +183,15 @@ impl ConfigReader {
         Ok(())
     }
 
-    /// Parses one table of `list`. `example` is shown in the error if the node is not a table.
-    fn read_item<T: Default>(&mut self, node: &TreeNode, list: &str, example: &str, keys: &[Key<T>]) -> Option<T> {
-        let TreeValue::Table(entries) = &node.value else {
+    /// Parses one TOML table that is an entry of the setting `list`. If `node` is not a table, the error shows `example`.
+    fn read_item<T: Default>(
+        &mut self,
+        node: &TreeNode,
+        list: &str,
+        example: &str,
+        keys: &[SettingSpec<T>],
+    ) -> Option<T> {
+        let RawValue::Table(entries) = &node.value else {
             let message = format!("contains {}; each entry must be a table such as {{ {example} }}", node.value.kind());
             self.diagnostics.reject_at(&node.origin, list, message);
             return None;
@@ -193,7 +199,7 @@ impl ConfigReader {
         let mut item = T::default();
         for TreeEntry { name, origin, node } in entries {
             let (origin, outcome) = match keys.iter().find(|key| key.name == name) {
-                Some(key) => (&node.origin, (key.set)(&mut item, &node.value)),
+                Some(key) => (&node.origin, (key.parse_and_set)(&mut item, &node.value)),
                 None => (origin, Err(unknown_key_message(name, keys.iter().map(|key| key.name)))),
             };
             if let Err(message) = outcome {
@@ -211,7 +217,7 @@ impl ConfigReader {
         {
             self.diagnostics.reject_at(&node.origin, "lock_keys.default_ttl", message);
         }
-        // A misspelt or invalid `match` has already been reported.
+        // Reports a missing `match` only if the rule has no other error, which may already be about a misspelt or invalid `match`.
         if rule.pattern.is_empty() && self.diagnostics.problems.len() == problems_before {
             let message = "is missing or empty; give a key pattern, such as match = \"orders:*\"";
             self.diagnostics.reject_at(&node.origin, "lock_keys.match", message);
@@ -252,7 +258,7 @@ fn unknown_key_message<'a>(name: &str, known: impl Iterator<Item = &'a str> + Cl
     }
 }
 
-/// Kubernetes sets variables of this form for each Service, and a Service may well be named lockgate.
+/// Whether Kubernetes may have generated this variable. A Service named lockgate yields `LOCKGATE_SERVICE_HOST` and others.
 fn is_from_kubernetes(name: &str) -> bool {
     name.ends_with("_SERVICE_HOST")
         || name.contains("_SERVICE_PORT")

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 /// Names the configuration file if `--config` is not given.
 pub(super) const CONFIG_FILE_VARIABLE: &str = "LOCKGATE_CONFIG";
-/// The URL of the running Lockgate that subcommands connect to.
+/// The environment variable that holds the URL of the Lockgate to which subcommands connect.
 pub const CONNECT_VARIABLE: &str = "LOCKGATE_CONNECT";
 
 /// The command line flags that affect the configuration. `None` means that the flag was not given.
@@ -17,7 +17,6 @@ pub struct CliFlags {
     pub upstream: Option<String>,
 }
 
-/// The inputs from which the configuration is loaded.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigSources {
     pub flags: CliFlags,

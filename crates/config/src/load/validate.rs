@@ -13,7 +13,7 @@ use lockgate_core::domain::ReplicaRequirement;
 
 const MAX_NODE_ID_BYTES: usize = 64;
 
-/// Also completes `config`: reads the password file and trims the admin token.
+/// Checks constraints across settings. Also changes `config`: loads the password file and trims the admin token.
 pub(super) fn validate(config: &mut Config, diagnostics: &mut Diagnostics) {
     if let Err(message) = load_password_file(config) {
         diagnostics.reject("upstream_password_file", message);
@@ -52,15 +52,15 @@ fn load_password_file(config: &mut Config) -> Result<(), String> {
 
 /// Trims or warns about stray whitespace in secrets, such as a newline copied from a file.
 fn check_secrets(config: &mut Config, diagnostics: &mut Diagnostics) {
-    // No HTTP header can carry whitespace around a token.
+    // The admin token is trimmed, because HTTP strips whitespace around a header value.
     if let Some(Secret(token)) = &mut config.admin_token {
         match token.trim_start_matches('\u{feff}').trim_ascii() {
-            // An empty token would match a request without one.
+            // A blank token stays untrimmed, because an empty one would authorize requests that have no token.
             "" => {}
             trimmed => *token = trimmed.to_owned(),
         }
     }
-    // These two secrets are not trimmed, because the upstream and the other nodes may use exactly the same bytes.
+    // The upstream password and the node secret only get a warning: Redis or other nodes may expect the whitespace too.
     let password_key = if config.upstream_password_file.is_some() { "upstream_password_file" } else { "upstream" };
     let node_secret = config.nodes.secret.as_ref().map(|secret| secret.0.as_str());
     for (key, secret) in [(password_key, config.upstream.password()), ("nodes.secret", node_secret)] {
@@ -68,7 +68,7 @@ fn check_secrets(config: &mut Config, diagnostics: &mut Diagnostics) {
     }
 }
 
-/// The pairs of keys in which the first duration exceeds the second although it must not, each with its error message.
+/// Checks that `default_ttl <= max_ttl`, and similar pairs. Returns both setting names and an error message for each violation.
 pub(crate) fn duration_conflicts(config: &Config) -> Vec<([&'static str; 2], String)> {
     let pairs = [
         (("default_ttl", config.default_ttl), ("max_ttl", config.max_ttl)),

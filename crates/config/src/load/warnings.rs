@@ -3,7 +3,7 @@
 
 use super::diagnostics::Diagnostics;
 use crate::url::Upstream;
-use crate::{Applies, Config, ConfigProblem, DeadlockModeConfig, KEYS, Mode, Origin, RuleConfig, units};
+use crate::{Config, ConfigProblem, DeadlockModeConfig, KEYS, Mode, Origin, ReloadPolicy, RuleConfig, units};
 
 pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
     let Diagnostics { origins, rule_origins, ignored_options, warnings, .. } = diagnostics;
@@ -17,7 +17,7 @@ pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
     let default = Config::default();
     for (key, reason) in ineffective_keys(config) {
         // A key set to its default is not reported: `config dump --defaults` produces a file that sets every key.
-        let is_default = KEYS.iter().any(|known| known.name == key && (known.is_equal)(config, &default));
+        let is_default = KEYS.iter().any(|known| known.name == key && (known.has_same_value)(config, &default));
         // The systemd unit and container images set `data_dir` through the environment, whatever the upstream is.
         let is_set_by_deployment = |origin: &Origin| key == "data_dir" && matches!(origin, Origin::Environment(_));
         if let Some(origin) = origins.get(key).filter(|origin| !is_default && !is_set_by_deployment(origin)) {
@@ -26,7 +26,8 @@ pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
         }
     }
     warn_about_rules(config, rule_origins, warnings);
-    let unimplemented = KEYS.iter().filter(|key| key.applies == Applies::Never && origins.contains_key(key.name));
+    let unimplemented =
+        KEYS.iter().filter(|key| key.reload_policy == ReloadPolicy::Never && origins.contains_key(key.name));
     let unimplemented: Vec<&str> = unimplemented.map(|key| key.name).collect();
     if !unimplemented.is_empty() {
         warnings.push(format!("these keys have no effect in this version: {}", unimplemented.join(", ")));
@@ -82,7 +83,7 @@ fn ineffective_keys(config: &Config) -> impl Iterator<Item = (&'static str, &'st
     keys.into_iter().filter_map(|(key, reason)| Some((key, reason?)))
 }
 
-/// `rule_origins` has the source location of each `lock_keys` rule, in order.
+/// Warns about `lock_keys` rules that are unreachable or have ineffective settings. `rule_origins` has each rule's location.
 fn warn_about_rules(config: &Config, rule_origins: &[Origin], warnings: &mut Vec<String>) {
     for (index, rule) in config.lock_keys.iter().enumerate() {
         let mut warn = |key: &str, message: String| {
@@ -110,7 +111,7 @@ fn warn_about_rules(config: &Config, rule_origins: &[Origin], warnings: &mut Vec
     }
 }
 
-/// Finds a key of the rule that another of its keys makes ineffective. Returns the key and the warning.
+/// Finds a setting that has no effect because of another setting in the same rule. Returns its name and the warning.
 fn ineffective_rule_key(rule: &RuleConfig) -> Option<(&'static str, &'static str)> {
     let barges = "has no effect because barge forwards SET NX as a plain command; keep one of them";
     let needs_wait = "has no effect without a wait; set one, or remove this key";

@@ -13,13 +13,13 @@ pub const SOCKET_PATH_MAX: usize = 107;
 /// An address to connect to or to listen on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
-    /// An IPv6 host has no brackets. For a listener, port 0 selects a free port.
+    /// An IPv6 `host` is stored without brackets. For a listener, port 0 selects a free port.
     Tcp {
         host: String,
         port: u16,
     },
     Unix(PathBuf),
-    /// The address is not known yet, for the given reason. No connection is attempted.
+    /// The address is not known yet, as before Sentinel discovery. Holds the reason; connecting fails immediately.
     Unresolved(Arc<str>),
 }
 
@@ -29,7 +29,7 @@ impl Address {
         matches!(self, Address::Tcp { host, .. } if host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
     }
 
-    /// Reads `host:port`, `[ipv6]:port` or `unix:///path`, as `listen` takes it.
+    /// Parses `host:port`, `[ipv6]:port` or `unix:///path`.
     pub fn parse(text: &str) -> Result<Self, AddressError> {
         let text = without_quotes(text.trim());
         if let Some(path) = strip_prefix_ignoring_case(text, "unix://") {
@@ -58,22 +58,21 @@ impl fmt::Display for Address {
     }
 }
 
-/// Why an address is invalid.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum AddressError {
-    /// A bare port, or `:port`.
+    /// The text has only a port, as in `7379` or `:7379`.
     #[error("has no host; use \"127.0.0.1:{port}\" for this machine only, or \"0.0.0.0:{port}\" for all interfaces")]
     NoHost { port: u16 },
     #[error("has no port; use host:port, for example \"127.0.0.1:7379\"")]
     NoPort,
     #[error("has '{0}' where the port should be; use a number from 0 to 65535")]
     Port(String),
-    /// A missing `]`, or text other than a port after it.
+    /// An IPv6 address lacks its closing `]`, or something other than a port follows it.
     #[error("has an IPv6 address without proper brackets; write it as \"[::1]:7379\"")]
     Brackets,
     #[error("looks like an IPv6 address; put it in brackets: \"[::1]:7379\"")]
     NeedsBrackets,
-    /// A URL with another scheme, or a bare path.
+    /// The text is a URL with an unsupported scheme, or a path without `unix://`.
     #[error("is not an address; use host:port, for example \"127.0.0.1:7379\", or unix:///path/to.sock")]
     InvalidFormat,
     #[error("needs an absolute path after unix://, for example unix:///run/lockgate.sock")]

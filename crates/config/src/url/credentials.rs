@@ -2,7 +2,6 @@
 
 use percent_encoding::percent_decode_str;
 
-/// A password from a URL.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct UrlPassword {
     pub text: String,
@@ -17,7 +16,7 @@ impl UrlPassword {
     }
 }
 
-/// Undoes percent-encoding. A text that no encoder can have written, such as one with a lone `%`, is taken literally.
+/// Percent-decodes `text`. Returns it unchanged if it is not valid percent-encoding, for example if it has a lone `%`.
 pub(super) fn decode(text: &str) -> String {
     let begins_with_hex =
         |rest: &str| rest.as_bytes().get(..2).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
@@ -27,8 +26,8 @@ pub(super) fn decode(text: &str) -> String {
     }
 }
 
-/// The ways to divide `rest`, the text after `://`, into credentials and location. The standard one comes first: credentials end at the
-/// last `@` before any `/` or `?`. The others end them at a later `@`, for a password that contains these characters.
+/// Yields each possible split of `rest` (the URL after `://`) into credentials and location. The first is the standard split, at the last
+/// `@` before any `/` or `?`. The others split at a later `@`, in case the password contains an unescaped `/` or `?`.
 pub(super) fn candidate_splits(rest: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     let authority_end = rest.find(['/', '?']).unwrap_or(rest.len());
     let split_at = |at: usize| (Some(&rest[..at]), &rest[at + 1..]);
@@ -46,7 +45,7 @@ pub(super) fn looks_like_credentials(credentials: &str) -> bool {
     !user.contains(['/', '?', ',', ';', '=', ' ', '[', '"', '\'']) && (user.is_empty() || !has_port || !has_options)
 }
 
-/// What may have made a password differ from the intended one, for the message that reports its rejection.
+/// Suggests why a server rejected this password: it was percent-decoded, or has stray whitespace or quotes.
 pub(super) fn rejection_hint(password: &str, was_decoded: bool) -> Option<&'static str> {
     if was_decoded {
         return Some("the password in the URL was percent-decoded; if % is part of the password, write it as %25");
@@ -54,7 +53,7 @@ pub(super) fn rejection_hint(password: &str, was_decoded: bool) -> Option<&'stat
     secret_warning(password)
 }
 
-/// Warns about content that is valid in a secret but was probably added by an editor or a shell. The warning never quotes the secret.
+/// Returns a warning if a secret has line breaks, or whitespace or quotes around it. The warning never includes the secret.
 pub fn secret_warning(secret: &str) -> Option<&'static str> {
     if secret.trim().contains(['\n', '\r']) {
         Some("the secret has several lines, and all of them count, including comments; keep only the secret")

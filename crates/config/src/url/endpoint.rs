@@ -19,11 +19,11 @@ impl fmt::Debug for Secret {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Endpoint {
     pub address: Address,
-    /// The user to authenticate as; `None` with a password is the user `default`.
+    /// The user to authenticate as. If only a password is given, the user is `default`.
     pub user: Option<String>,
     /// Masked by both `Debug` and `Display`.
     pub password: Option<String>,
-    /// Percent-decoding changed `password`.
+    /// The password had `%XX` escapes in the URL. This is mentioned in the error if the server rejects it.
     pub is_password_decoded: bool,
     /// The database that new connections select.
     pub db: u32,
@@ -36,7 +36,7 @@ impl Endpoint {
         Endpoint { address, user: None, password: None, is_password_decoded: false, db: 0, is_tls: false }
     }
 
-    /// Why the password may not be the intended one, if `error` is a server's rejection of it.
+    /// If `error` is an authentication error from the server, suggests what may be wrong with the URL's password.
     pub fn rejection_hint(&self, error: &[u8]) -> Option<&'static str> {
         let error = error.strip_prefix(b"-").unwrap_or(error);
         match &self.password {
@@ -50,7 +50,7 @@ impl Endpoint {
         }
     }
 
-    /// Formats a URL for `addresses` with this endpoint's settings, up to the query. `path` precedes the database.
+    /// Formats `redis[s]<scheme_suffix>://<masked credentials>@<addresses><path>/<db>` from this endpoint's settings.
     pub(super) fn format_url(&self, scheme_suffix: &str, addresses: &[&Address], path: &str) -> String {
         let scheme = if self.is_tls { "rediss" } else { "redis" };
         let hosts: Vec<String> = addresses.iter().map(ToString::to_string).collect();

@@ -24,7 +24,7 @@ pub enum UrlError {
     Host,
     #[error("has a port that is not a number from 0 to 65535; use redis://[user:password@]host:port")]
     Port,
-    /// A list of hosts under a scheme for one server.
+    /// The URL lists several hosts, but its scheme, such as `redis://`, allows only one.
     #[error(
         "lists several hosts; say what they are with redis-sentinel://host,host/master-name (Sentinels), \
          redis-cluster:// (nodes of a cluster) or redis-quorum:// (independent masters)"
@@ -36,7 +36,7 @@ pub enum UrlError {
         .0.as_ref().map_or_else(|| "something else".to_owned(), |text| format!("'{text}'"))
     )]
     Database(Option<String>),
-    /// The URL is invalid for every possible end of its password.
+    /// The password has several possible ends, and the URL is invalid with each of them.
     #[error("{0}; if the password contains special characters, write % as %25, @ as %40, / as %2F and ? as %3F")]
     Ambiguous(Box<UrlError>),
     #[error("has an empty Sentinel address; use {SENTINEL_URL_FORM}")]
@@ -58,7 +58,7 @@ pub enum UrlError {
         .0.as_ref().map(|name| format!(" '{name}'")).unwrap_or_default()
     )]
     UnknownOption(Option<String>),
-    /// An unknown option, or the rest of a password that contains the separator.
+    /// The text after a password option is unknown: it is either a wrong option or part of a password that contains `&` or `,`.
     #[error(
         "has an unknown option after the password; remove it, or if it is part of the password, use a redis:// URL \
          and write & as %26"
@@ -75,7 +75,7 @@ pub enum UrlError {
          upstream_tls.ca (or --connect-ca) to the server's CA certificate"
     )]
     VerificationDisabled(&'static str),
-    /// Scheme, credentials and options contradict one another.
+    /// Two parts of the URL give different users, passwords or TLS settings.
     #[error("has two different {0}; keep one of them")]
     Conflict(&'static str),
     #[error("asks for TLS on a unix socket; use rediss://host:port, or unix:///path without TLS")]
@@ -85,7 +85,7 @@ pub enum UrlError {
 }
 
 impl UrlError {
-    /// Removes quoted URL text from the error, for a URL in which any part may belong to the password.
+    /// Removes all URL text from the error. Used when any part of the URL might belong to the password.
     pub(super) fn redacted(self) -> UrlError {
         let error = match self {
             UrlError::Database(_) => UrlError::Database(None),

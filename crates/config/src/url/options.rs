@@ -1,6 +1,6 @@
-//! The options after `?` in a URL, or after `,` in a .NET connection string, under the names that client libraries give them.
+//! Parses the options of a URL query or a .NET connection string. It accepts the names that Redis client libraries use.
 //!
-//! An option is applied, or ignored with a note if it only tunes a client, or refused. One that affects security is never ignored.
+//! Options that only tune a client are ignored with a warning. An option that affects security is always applied or rejected.
 
 use super::credentials::{UrlPassword, decode};
 use super::error::{SENTINEL_URL_FORM, UrlError};
@@ -22,9 +22,9 @@ enum OptionKind {
     Verify,
     /// Turns certificate verification off.
     SkipVerify,
-    /// Must be given as this Lockgate setting instead.
+    /// The option is rejected, and the error tells the user to use this Lockgate setting instead.
     Setting(&'static str),
-    /// Tunes a client library.
+    /// The option only tunes a client library, so Lockgate ignores it.
     Ignored,
 }
 
@@ -72,7 +72,7 @@ pub(super) fn is_option(pair: &str) -> bool {
     kind_of(pair).is_some()
 }
 
-/// Whether `piece` is an option, perhaps misspelt, rather than the continuation of a password that contains the separator.
+/// Whether `piece`, the text after a password and a separator, looks like a new option. If not, it is still part of the password.
 fn ends_password(piece: &str) -> bool {
     let name = piece.split('=').next().unwrap_or_default().trim();
     let is_word = name.len() > 2 && name.bytes().all(|byte| byte.is_ascii_alphabetic() || b"_-".contains(&byte));
@@ -84,7 +84,7 @@ fn is_password(pair: &str) -> bool {
     matches!(kind_of(pair), Some(OptionKind::Password | OptionKind::SentinelPassword))
 }
 
-/// Whether the last option of `url` is a password, to which trailing whitespace then belongs.
+/// Whether the last option of `url` is a password. If so, trailing whitespace is part of the password and must not be trimmed.
 pub(super) fn ends_with_password(url: &str) -> bool {
     url.split_once('?').is_some_and(|(_, query)| pairs(query, '&').last().is_some_and(|pair| is_password(pair)))
 }
@@ -120,7 +120,7 @@ pub(super) struct UrlOptions {
     pub sentinel_password: Option<UrlPassword>,
     pub sentinel_tls: Option<bool>,
     pub is_persistent: bool,
-    /// An option that asks for certificate verification, and so presumes TLS.
+    /// The name of an option that requests certificate verification. It is an error unless the URL uses TLS.
     pub tls_only_option: Option<&'static str>,
     pub ignored: Vec<&'static str>,
 }
@@ -172,7 +172,7 @@ impl UrlOptions {
                 OptionKind::SkipVerify if parse_bool(value) == Some(false) => {}
                 OptionKind::Verify | OptionKind::SkipVerify => return Err(UrlError::VerificationDisabled(name)),
                 OptionKind::Setting(setting) => return Err(UrlError::OptionIsSetting { name, setting }),
-                // "timeout=5?ssl=true" and "timeout=5;ssl=true" must not hide their second option.
+                // Rejects a wrong separator, as in "timeout=5;ssl=true", because the second option would be silently ignored.
                 OptionKind::Ignored if value.contains('=') => return Err(invalid("& between options")),
                 OptionKind::Ignored => options.ignored.push(name),
             }

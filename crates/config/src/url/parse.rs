@@ -14,12 +14,12 @@ const DOTNET_TLS_PORT: u16 = 6380;
 /// An upstream, and the names of the options that were ignored.
 type ParsedUrl = (Upstream, Vec<&'static str>);
 
-/// The pieces of a URL, for one choice of where its credentials end.
+/// The components of an upstream URL. A URL with an ambiguous `@` is split into these once per interpretation.
 struct UrlParts<'a> {
     scheme: Scheme,
     credentials: Option<&'a str>,
     hosts: &'a str,
-    /// Empty, or with its leading slash.
+    /// The URL's path including its leading slash, or empty.
     path: &'a str,
     default_port: u16,
     options: UrlOptions,
@@ -67,7 +67,8 @@ fn parse(text: &str) -> Result<ParsedUrl, UrlError> {
             Err(latest) => error = latest,
         }
         if has_address_and_options(location) {
-            // Any later '@' is in the value of an option. To split there would send a password to another host.
+            // The URL already has a host and options, so any later '@' is inside an option value. Splitting there would send a password to
+            // the wrong host.
             break;
         }
     }
@@ -102,7 +103,7 @@ fn is_host_list(hosts: &str) -> bool {
     addresses(hosts, DEFAULT_PORT, &UrlError::NoHost).is_ok()
 }
 
-/// The addresses of a comma-separated list; `if_empty` is the error for an entry without a host.
+/// Parses a comma-separated list of `host[:port]`. An entry without a host fails with the error `if_empty`.
 fn addresses(hosts: &str, default_port: u16, if_empty: &UrlError) -> Result<Vec<Address>, UrlError> {
     let is_host_char = |c: char| c.is_alphanumeric() || "-._:%".contains(c);
     let address = |text: &str| match split_port(text) {
@@ -113,7 +114,7 @@ fn addresses(hosts: &str, default_port: u16, if_empty: &UrlError) -> Result<Vec<
         Err(AddressError::NeedsBrackets) if !text.chars().all(|c| c.is_ascii_hexdigit() || ":.".contains(c)) => {
             Err(UrlError::Host)
         }
-        // Not quoted: in a URL that was cut off before its '@', this is the password.
+        // The error omits the invalid port: if the URL was cut off before its '@', that text is the password.
         Err(AddressError::Port(_)) => Err(UrlError::Port),
         Err(error) => Err(error.into()),
     };
@@ -128,7 +129,7 @@ fn parse_database(text: &str) -> Result<Option<u32>, UrlError> {
     }
 }
 
-/// Merges a value that two parts of the URL can give. Fails if both give it and they differ.
+/// Returns whichever of the two values is set. Fails if both are set and differ; `label` names them in the error.
 fn merge_option<T: PartialEq>(first: Option<T>, second: Option<T>, label: &'static str) -> Result<Option<T>, UrlError> {
     match (first, second) {
         (Some(first), Some(second)) if first != second => Err(UrlError::Conflict(label)),

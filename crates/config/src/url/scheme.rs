@@ -16,12 +16,12 @@ pub(super) enum UpstreamKind {
 pub(super) struct Scheme {
     pub kind: UpstreamKind,
     pub is_tls: bool,
-    /// `false` if the text had no scheme.
+    /// The URL started with a scheme such as `redis://`, rather than with a bare host or path.
     pub is_explicit: bool,
 }
 
 impl Scheme {
-    /// The scheme of `url` and the text after it. Without a scheme, a path is a unix socket and anything else is one server.
+    /// Splits `url` into its scheme and the rest. Without a scheme, a path means a unix socket and anything else a standalone server.
     pub(super) fn split(url: &str) -> Result<(Scheme, &str), UrlError> {
         let is_scheme_char = |c: char| c.is_ascii_alphanumeric() || "+-.".contains(c);
         let (name, rest) = url.split_at(url.find(|c| !is_scheme_char(c)).unwrap_or(url.len()));
@@ -33,7 +33,8 @@ impl Scheme {
             if scheme.kind == UpstreamKind::Unix && rest.starts_with(":/") {
                 return Ok((scheme, &rest[1..]));
             }
-            // "redis:6379" is a host called redis, but a mistyped "rediss://" must not become a user name on a plain connection.
+            // Rejects a mistyped scheme such as "rediss:/", which would otherwise be read as a user name without TLS. "redis:6379" stays
+            // valid: it is a host named redis.
             if rest.starts_with(":/") || rest.starts_with("//") || (scheme.is_tls && rest.contains('@')) {
                 return Err(UrlError::NoScheme);
             }

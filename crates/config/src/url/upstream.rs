@@ -23,10 +23,10 @@ pub struct Sentinels {
     pub addresses: Vec<Address>,
     /// The master's name in the Sentinel configuration.
     pub name: String,
-    /// This and the next three fields are for connections to the Sentinels.
+    /// The user for authenticating to the Sentinels. `password` and `is_tls` also apply to them, not to the master.
     pub(crate) user: Option<String>,
     pub password: Option<Secret>,
-    /// Percent-decoding changed `password`.
+    /// The Sentinel password had `%XX` escapes in the URL.
     pub(crate) is_password_decoded: bool,
     pub(crate) is_tls: bool,
     /// The credentials, database and TLS flag for the master. Its address comes from the Sentinels.
@@ -54,14 +54,14 @@ impl Sentinels {
 /// Three or five independent masters. A client holds a lock if it holds it on a majority of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumMembers {
-    /// In URL order. All use the same credentials and database.
+    /// The masters in the order of the URL. All use the same credentials and database.
     pub endpoints: Vec<Endpoint>,
-    /// The masters lose no writes even in a crash, so a restarted master can vote immediately.
+    /// The user promises that the masters lose no writes in a crash, so a restarted master counts towards the majority at once.
     pub are_persistent: bool,
 }
 
 impl QuorumMembers {
-    /// The master that receives all commands that are not about locks.
+    /// The quorum's first master, which holds the data: it receives all commands that are not about locks.
     pub fn first(&self) -> &Endpoint {
         &self.endpoints[0]
     }
@@ -72,7 +72,7 @@ impl QuorumMembers {
 pub struct ClusterSeeds {
     /// The nodes listed in the URL, at least one.
     pub addresses: Vec<Address>,
-    /// The credentials, database and TLS flag for every node. Its address is that of the first seed.
+    /// The credentials, database and TLS flag for connecting to any cluster node. The address in it is the first seed's.
     pub template: Endpoint,
 }
 

@@ -26,7 +26,7 @@ pub struct Webhook {
     pub path: String,
     /// The value of the `Authorization` header, if the URL has credentials.
     pub authorization: Option<Secret>,
-    /// Why the password may not be the intended one, should the server reject it.
+    /// A hint about what may be wrong with the URL's password, shown if the webhook server rejects it.
     pub rejection_hint: Option<&'static str>,
 }
 
