@@ -63,7 +63,8 @@ fn find_and_authorize(user: &User, catalog: &Catalog, args: &[&[u8]]) -> bool {
 #[test]
 fn an_acl_check_is_fast_and_does_not_allocate() {
     let file = include_bytes!("../configs/users.acl");
-    let users = Users::load(file, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("good roles");
+    let users =
+        Users::from_acl_file(file, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("good roles");
     let (user, catalog) = (users.get(b"app").expect("there"), users.catalog());
     let mut costs = Vec::new();
     for line in COMMON_COMMANDS {

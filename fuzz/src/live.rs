@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use lockgate::admin::{self, AdminServer};
 use lockgate_config::{CliFlags, ConfigSources, LiveConfig, load};
 use lockgate_proxy as proxy;
-use lockgate_proxy::{Inheritance, RunningProxy};
-use lockgate_upstream::embedded::{self, Embedded, EmbeddedOptions};
+use lockgate_proxy::{ProcessInheritance, RunningProxy};
+use lockgate_upstream::embedded::{self, EmbeddedOptions, EmbeddedUpstream};
 use lockgate_upstream::topology::MasterSource;
 
 /// The read timeout for fuzzed requests. It is short because many of them get no reply.
@@ -21,7 +21,7 @@ struct RunningNode {
     clients: SocketAddr,
     admin: AdminServer,
     _running: RunningProxy,
-    _server: Embedded,
+    _server: EmbeddedUpstream,
     _folder: tempfile::TempDir,
 }
 
@@ -35,9 +35,10 @@ static NODE: LazyLock<RunningNode> = LazyLock::new(|| {
     let live = Arc::new(LiveConfig::new(config.clone()));
     let config = Arc::new(config);
     let master_source = MasterSource::Single(server.endpoint());
-    let running = proxy::start(config.clone(), live, master_source, &mut Inheritance::default()).expect("Lockgate");
+    let running =
+        proxy::start_proxy(config.clone(), live, master_source, &mut ProcessInheritance::default()).expect("Lockgate");
     let address = config.admin.as_ref().expect("an admin server");
-    let admin = admin::start(address, None, None, false, running.handle()).expect("an admin server");
+    let admin = admin::start_admin_server(address, None, None, false, running.handle()).expect("an admin server");
     let clients = running.address().parse().expect("an address");
     RunningNode { clients, admin, _running: running, _server: server, _folder: folder }
 });

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use lockgate_acl::{Catalog, CommandLookup, Dialect, Request, Users, authorize};
-use lockgate_config::{CliFlags, ConfigSources, dump, load};
+use lockgate_config::{CliFlags, ConfigSources, dump_config, load};
 use lockgate_resp::commands::lock_args::{LockArgLimits, LockRequest};
 use lockgate_resp::commands::set_nx::SetNxArgs;
 
@@ -20,7 +20,7 @@ pub fn lock_arguments(data: &[u8]) {
         assert!(args.contains(&&**key), "a key that nobody has named");
     }
     if let LockRequest::Engine(command) = &request {
-        let _ = command.length_error(&LockArgLimits { owner: 1 << 10, meta: 4 << 10 });
+        let _ = command.arg_too_long_error(&LockArgLimits { owner_max_bytes: 1 << 10, meta_max_bytes: 4 << 10 });
     }
 }
 
@@ -35,11 +35,14 @@ pub fn acl_rules(data: &[u8]) {
     };
     let args: Vec<&[u8]> = command.split(|byte| *byte == b'\n').collect();
     for dialect in [Dialect::REDIS_7_0, Dialect::REDIS_7_2, Dialect::VALKEY_9_1] {
-        let Ok(users) = Users::load(file, "users.acl", CATALOG.clone(), dialect) else { continue };
-        let Ok(saved) = users.save() else { continue };
-        let again = Users::load(&saved, "users.acl", CATALOG.clone(), dialect);
+        let Ok(users) = Users::from_acl_file(file, "users.acl", CATALOG.clone(), dialect) else { continue };
+        let Ok(saved) = users.to_acl_file() else { continue };
+        let again = Users::from_acl_file(&saved, "users.acl", CATALOG.clone(), dialect);
         let again = again.unwrap_or_else(|error| panic!("what was saved: {}", String::from_utf8_lossy(&error)));
-        assert_eq!(again.save().expect("it was read").escape_ascii().to_string(), saved.escape_ascii().to_string());
+        assert_eq!(
+            again.to_acl_file().expect("it was read").escape_ascii().to_string(),
+            saved.escape_ascii().to_string()
+        );
         let CommandLookup::Command(id) = CATALOG.find(&args) else { continue };
         for (user, same) in users.iter().zip(again.iter()) {
             let request = Request { command: id, args: &args, db: 0, database_count: 16 };
@@ -64,7 +67,7 @@ pub fn configuration(data: &[u8]) {
     file.write_all(data).expect("the settings");
     let flags = CliFlags { config: Some(file.path().to_owned()), ..CliFlags::default() };
     match load(&ConfigSources { flags, ..ConfigSources::default() }) {
-        Ok(loaded) => drop(dump(&loaded)),
+        Ok(loaded) => drop(dump_config(&loaded)),
         Err(problems) => assert!(problems.iter().all(|problem| !problem.to_string().is_empty())),
     }
 }

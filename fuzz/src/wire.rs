@@ -3,7 +3,7 @@
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::inline;
-use lockgate_resp::protocol::proxy_header::{self, Header};
+use lockgate_resp::protocol::proxy_header::{self, ProxyHeaderParse};
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
@@ -14,13 +14,13 @@ fn split_chunk_len(data: &[u8]) -> Option<(usize, &[u8])> {
 }
 
 /// Returns all request frames of a stream with their offsets, and whether scanning ended with an error.
-fn frames(stream: &[u8], chunk_len: usize, unauthenticated: bool) -> (Vec<(usize, RequestFrame)>, bool) {
-    let limits = RequestLimits { args_max: 1 << 20, bulk_max: 512 << 20, unauthenticated };
+fn frames(stream: &[u8], chunk_len: usize, is_unauthenticated: bool) -> (Vec<(usize, RequestFrame)>, bool) {
+    let limits = RequestLimits { args_max: 1 << 20, bulk_max_bytes: 512 << 20, is_unauthenticated };
     let (mut scanner, mut found, mut from, mut received) = (RequestScanner::new(), Vec::new(), 0, 0);
     while received < stream.len() {
         received = (received + chunk_len).min(stream.len());
         loop {
-            match scanner.advance(&stream[from..received], &limits) {
+            match scanner.scan_command(&stream[from..received], &limits) {
                 Ok(Some(frame)) => {
                     let offset = from;
                     from += frame.len;
@@ -42,13 +42,13 @@ pub fn requests(data: &[u8]) {
         assert_eq!(frames(stream, chunk_len, unauthenticated), whole, "in pieces of {chunk_len}");
         for (from, frame) in &whole.0 {
             let bytes = &stream[*from..from + frame.len];
-            let name = &bytes[frame.name.clone()];
+            let name = &bytes[frame.name_range.clone()];
             if frame.is_multibulk {
                 let words: Vec<&[u8]> = args(bytes).collect();
-                assert_eq!(words.len(), frame.args as usize, "as many words as were announced");
+                assert_eq!(words.len(), frame.arg_count as usize, "as many words as were announced");
                 assert_eq!(words.first().copied().unwrap_or_default(), name);
-            } else if let Ok(words) = inline::split(bytes) {
-                assert_eq!(words.is_empty(), frame.args == 0);
+            } else if let Ok(words) = inline::split_inline_command(bytes) {
+                assert_eq!(words.is_empty(), frame.arg_count == 0);
                 assert!(name.is_empty() || *name == words[0][..]);
             }
         }
@@ -90,15 +90,15 @@ pub fn replies(data: &[u8]) {
 pub fn proxy_header(data: &[u8]) {
     let mut received = 0;
     loop {
-        match proxy_header::parse(&data[..received]) {
-            Ok(Header::Incomplete(more)) => {
+        match proxy_header::parse_proxy_header(&data[..received]) {
+            Ok(ProxyHeaderParse::Incomplete(more)) => {
                 assert!(more > 0, "it is not whole, and wants nothing");
                 if received + more > data.len() {
                     return;
                 }
                 received += more;
             }
-            Ok(Header::Complete(_)) => {
+            Ok(ProxyHeaderParse::Complete(_)) => {
                 assert!(data[0] == b'\r' || data[..received].ends_with(b"\r\n"), "it took what belongs to the client");
                 return;
             }

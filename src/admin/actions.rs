@@ -23,13 +23,13 @@ static BENCHMARK_PERMIT: Semaphore = Semaphore::const_new(1);
 
 /// Moves leadership to another node, if there is one.
 pub(super) async fn elect_leader(State(admin): State<SharedState>) -> Json<Value> {
-    let (before, leader) = admin.handle.lock_service().force_election().await;
+    let (before, leader) = admin.proxy.lock_service().force_election().await;
     Json(json!({ "before": before.as_deref(), "leader": leader.as_deref() }))
 }
 
 /// Opens the shared upstream links ahead of their first use.
-pub(super) async fn warm_up_links(State(admin): State<SharedState>) -> Json<Value> {
-    Json(json!({ "dialled": admin.handle.warm_up().await }))
+pub(super) async fn open_upstream_links(State(admin): State<SharedState>) -> Json<Value> {
+    Json(json!({ "dialled": admin.proxy.warm_up_links().await }))
 }
 
 #[derive(Deserialize)]
@@ -50,7 +50,7 @@ pub(super) async fn benchmark(State(admin): State<SharedState>, Query(query): Qu
     // Cannot fail: the bounds and the precision are valid constants.
     let [mut acquire, mut release] =
         [(); 2].map(|()| Histogram::<u64>::new_with_bounds(1, MAX_LATENCY_US, 2).expect("valid histogram bounds"));
-    let owner = format!("benchmark of {}", admin.handle.lock_service().node());
+    let owner = format!("benchmark of {}", admin.proxy.lock_service().node_id());
     let started_at = Instant::now();
     while started_at.elapsed() < duration {
         for (args, latencies) in [

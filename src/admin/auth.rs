@@ -5,36 +5,36 @@ use base64::Engine;
 use subtle::ConstantTimeEq;
 
 /// Health probe paths, which need no token.
-const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
+const UNAUTHENTICATED_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 /// Exempt from the `Host` check, because metrics contain no lock names.
 const METRICS_PATH: &str = "/metrics";
 
 /// The access rules of the admin server.
 pub(super) struct AdminAuth {
-    pub is_loopback: bool,
+    pub listens_on_loopback: bool,
     /// The `admin_token` setting.
     pub token: Option<String>,
 }
 
 impl AdminAuth {
     /// Returns the status and message with which to reject a request, or `None` if it is allowed.
-    pub(super) fn rejection(
+    pub(super) fn rejection_reason(
         &self,
         method: &Method,
         path: &str,
         headers: &HeaderMap,
     ) -> Option<(StatusCode, &'static str)> {
-        if PUBLIC_PATHS.contains(&path) {
+        if UNAUTHENTICATED_PATHS.contains(&path) {
             return None;
         }
         let is_write = !matches!(*method, Method::GET | Method::HEAD);
-        let has_token = self.token.as_ref().map(|token| has_token(headers, token));
-        if has_token == Some(false) && (is_write || !self.is_loopback) {
+        let has_token = self.token.as_ref().map(|token| has_admin_token(headers, token));
+        if has_token == Some(false) && (is_write || !self.listens_on_loopback) {
             return Some((StatusCode::UNAUTHORIZED, "missing or wrong admin_token; send Authorization: Bearer …"));
         }
         // DNS rebinding protection: a site whose name resolves to this host could otherwise use a loopback listener.
         let host = headers.get(header::HOST).map(|host| host.to_str().unwrap_or_default());
-        let is_host_allowed = !self.is_loopback || host.is_none_or(is_loopback_host);
+        let is_host_allowed = !self.listens_on_loopback || host.is_none_or(is_loopback_host);
         // CSRF protection: another site can make a browser send a write request, but cannot forge `Origin` or `Host`.
         if is_write && !(is_host_allowed && is_same_origin(headers)) {
             return Some((StatusCode::FORBIDDEN, "cross-site request rejected: Origin or Host does not match"));
@@ -59,7 +59,7 @@ fn is_loopback_host(host: &str) -> bool {
     name.eq_ignore_ascii_case("localhost") || name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-fn has_token(headers: &HeaderMap, token: &str) -> bool {
+fn has_admin_token(headers: &HeaderMap, token: &str) -> bool {
     let provided = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let basic = || {
         let encoded = provided.strip_prefix("Basic ")?;
@@ -79,12 +79,12 @@ mod tests {
         pairs.iter().map(|(name, value)| (header::HeaderName::from_static(name), value.parse().unwrap())).collect()
     }
 
-    fn auth(is_loopback: bool, token: Option<&str>) -> AdminAuth {
-        AdminAuth { is_loopback, token: token.map(str::to_owned) }
+    fn auth(listens_on_loopback: bool, token: Option<&str>) -> AdminAuth {
+        AdminAuth { listens_on_loopback, token: token.map(str::to_owned) }
     }
 
     fn status_for(auth: &AdminAuth, method: Method, pairs: &[(&'static str, &str)]) -> u16 {
-        auth.rejection(&method, "/api/stats", &headers(pairs)).map_or(200, |(status, _)| status.as_u16())
+        auth.rejection_reason(&method, "/api/stats", &headers(pairs)).map_or(200, |(status, _)| status.as_u16())
     }
 
     #[test]
@@ -105,8 +105,8 @@ mod tests {
         let remote = auth(false, Some("s3cret"));
         assert_eq!(status_for(&remote, Method::GET, &[]), 401);
         assert_eq!(status_for(&remote, Method::GET, &[("authorization", "Bearer s3cret")]), 200);
-        for path in PUBLIC_PATHS {
-            assert!(remote.rejection(&Method::GET, path, &HeaderMap::new()).is_none(), "{path}");
+        for path in UNAUTHENTICATED_PATHS {
+            assert!(remote.rejection_reason(&Method::GET, path, &HeaderMap::new()).is_none(), "{path}");
         }
     }
 
@@ -118,7 +118,7 @@ mod tests {
         let with_token = [pairs[0], ("authorization", "Bearer s3cret")];
         assert_eq!(status_for(&auth(true, Some("s3cret")), Method::GET, &with_token), 200);
         for path in ["/metrics", "/healthz"] {
-            assert!(auth(true, None).rejection(&Method::GET, path, &headers(&pairs)).is_none(), "{path}");
+            assert!(auth(true, None).rejection_reason(&Method::GET, path, &headers(&pairs)).is_none(), "{path}");
         }
     }
 

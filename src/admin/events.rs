@@ -14,35 +14,35 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::response::{ApiResult, api_error};
-use super::state::{AdminJob, SharedState};
+use super::state::{AdminThreadTask, SharedState};
 use lockgate_engine::LockService;
 use lockgate_telemetry::events::{SubscriptionGuard, SystemEvent, system_event_json};
 use lockgate_upstream::link::watch::{WatchEvent, WatchLink};
-use lockgate_upstream::links::Links;
+use lockgate_upstream::links::ServerLinks;
 
 /// Maximum concurrent `/api/events` responses. Each needs its own upstream connection.
-const MAX_STREAMS: usize = 64;
+const MAX_EVENT_STREAMS: usize = 64;
 /// Maximum buffered events per HTTP client. Further events are dropped, and the client is told how many.
 const MAX_BUFFERED_EVENTS: usize = 1000;
 const EVENTS_CHANNEL: &[u8] = b"lockgate:events";
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-static STREAM_PERMITS: Semaphore = Semaphore::const_new(MAX_STREAMS);
+static EVENT_STREAM_PERMITS: Semaphore = Semaphore::const_new(MAX_EVENT_STREAMS);
 
 /// Streams lock events to an HTTP client. The response starts only after subscribing, so no later event of this node is missed.
-pub(super) async fn stream(State(admin): State<SharedState>) -> ApiResult<impl IntoResponse> {
+pub(super) async fn stream_lock_events(State(admin): State<SharedState>) -> ApiResult<impl IntoResponse> {
     let too_many = |_| api_error(StatusCode::TOO_MANY_REQUESTS, "too many open event streams; close one and retry");
-    let permit = STREAM_PERMITS.try_acquire().map_err(too_many)?;
+    let permit = EVENT_STREAM_PERMITS.try_acquire().map_err(too_many)?;
     let (event_tx, event_rx) = mpsc::channel::<String>(MAX_BUFFERED_EVENTS);
-    let mut subscriptions = SubscriptionGuard::new(admin.handle.lock_service().events());
+    let mut subscriptions = SubscriptionGuard::new(admin.proxy.lock_service().events());
     subscriptions.subscribe(EVENTS_CHANNEL, false);
-    let lock_service = admin.handle.lock_service().clone();
+    let lock_service = admin.proxy.lock_service().clone();
     let (subscribed_tx, subscribed_rx) = oneshot::channel();
-    let job: AdminJob = Box::new(move |router| {
+    let job: AdminThreadTask = Box::new(move |router| {
         Box::pin(async move {
             let _guards = (permit, subscriptions);
             let links = router.master();
-            let link = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribe(&links)).await;
+            let link = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribe_to_events(&links)).await;
             let link = link.unwrap_or_else(|_| Err("timed out".to_owned()));
             // Sending fails only if the HTTP client has disconnected.
             let _ = subscribed_tx.send(link.as_ref().err().cloned());
@@ -55,7 +55,7 @@ pub(super) async fn stream(State(admin): State<SharedState>) -> ApiResult<impl I
             }
         })
     });
-    admin.jobs.send(job).map_err(|_| api_error(StatusCode::SERVICE_UNAVAILABLE, "shutting down"))?;
+    admin.task_sender.send(job).map_err(|_| api_error(StatusCode::SERVICE_UNAVAILABLE, "shutting down"))?;
     if let Ok(Some(reason)) = subscribed_rx.await {
         return Err(api_error(StatusCode::SERVICE_UNAVAILABLE, &format!("could not subscribe to events: {reason}")));
     }
@@ -63,7 +63,7 @@ pub(super) async fn stream(State(admin): State<SharedState>) -> ApiResult<impl I
     Ok(Sse::new(events).keep_alive(KeepAlive::default()))
 }
 
-async fn subscribe(links: &Rc<Links>) -> Result<WatchLink<()>, String> {
+async fn subscribe_to_events(links: &Rc<ServerLinks>) -> Result<WatchLink<()>, String> {
     let mut link = WatchLink::new(links.connect_watch_link().await.map_err(|error| error.to_string())?);
     link.send(&[b"CLIENT", b"SETNAME", b"lockgate-events"], ());
     link.recv().await?;
@@ -85,7 +85,7 @@ async fn forward_events(mut link: WatchLink<()>, lock_service: Arc<LockService>,
             permit = event_tx.reserve(), if dropped_count > 0 => {
                 let Ok(permit) = permit else { return };
                 let notice = SystemEvent::Dropped { count: std::mem::take(&mut dropped_count) };
-                permit.send(system_event_json(&notice, lock_service.node(), lock_service.unix_ms()));
+                permit.send(system_event_json(&notice, lock_service.node_id(), lock_service.unix_ms()));
                 continue;
             }
             received = link.recv() => received,

@@ -19,12 +19,12 @@ use lockgate_core::domain::Db;
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1000;
 /// Maximum `LOCK.LIST` calls per HTTP request. Like `SCAN`, one call covers part of the keyspace and often finds nothing.
-const MAX_SCAN_STEPS: usize = 16;
+const MAX_SCANS_PER_PAGE: usize = 16;
 /// The default lease of a Terraform lock. Terraform never renews it.
-const TERRAFORM_TTL: &str = "2h";
+const DEFAULT_TERRAFORM_LOCK_TTL: &str = "2h";
 
 #[derive(Deserialize)]
-pub(super) struct ListQuery {
+pub(super) struct ListLocksParams {
     db: Option<Db>,
     cursor: Option<String>,
     #[serde(rename = "match")]
@@ -34,11 +34,11 @@ pub(super) struct ListQuery {
 }
 
 /// Lists one page of locks. Calls `LOCK.LIST` until the page is full, the scan ends or the call limit is reached.
-pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Query<ListQuery>) -> ApiResult {
+pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Query<ListLocksParams>) -> ApiResult {
     let count = query.count.unwrap_or(DEFAULT_PAGE_SIZE).min(MAX_PAGE_SIZE);
     let options = [("MATCH", query.glob), ("OWNER", query.owner), ("COUNT", Some(count.to_string()))];
     let (mut cursor, mut locks) = (query.cursor.unwrap_or_else(|| "0".to_owned()), Vec::new());
-    for _ in 0..MAX_SCAN_STEPS {
+    for _ in 0..MAX_SCANS_PER_PAGE {
         let mut args = vec![b"LOCK.LIST", cursor.as_bytes()];
         for (name, value) in &options {
             args.extend(value.iter().flat_map(|value| [name.as_bytes(), value.as_bytes()]));
@@ -60,7 +60,7 @@ pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Q
 
 /// Query parameters of the single-lock endpoints.
 #[derive(Deserialize)]
-pub(super) struct LockQuery {
+pub(super) struct LockUrlParams {
     db: Option<Db>,
     /// Overrides the lock key in the URL path, because browsers cannot send `.`, `..` or an empty key in a path.
     key: Option<String>,
@@ -70,7 +70,7 @@ pub(super) struct LockQuery {
     ttl: Option<String>,
 }
 
-impl LockQuery {
+impl LockUrlParams {
     /// The requested lock key: the `key` query parameter if given, or else the URL path between `prefix` and `suffix`.
     fn key(&self, uri: &Uri, prefix: &str, suffix: &str) -> ApiResult<Vec<u8>> {
         match (uri.path().strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix)), &self.key) {
@@ -82,7 +82,11 @@ impl LockQuery {
 }
 
 /// Responds with a lock's holder and wait queue.
-pub(super) async fn inspect(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockQuery>) -> ApiResult {
+pub(super) async fn inspect_lock(
+    State(admin): State<SharedState>,
+    uri: Uri,
+    Query(query): Query<LockUrlParams>,
+) -> ApiResult {
     let key = query.key(&uri, "/api/locks/", "")?;
     let info = admin.run_lock_command(query.db, &[b"LOCK.INFO", &key]).await;
     let queue = admin.run_lock_command(query.db, &[b"LOCK.QUEUE", &key]).await;
@@ -92,7 +96,7 @@ pub(super) async fn inspect(State(admin): State<SharedState>, uri: Uri, Query(qu
 }
 
 /// Releases a lock regardless of its holder.
-pub(super) async fn force(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockQuery>) -> ApiResult {
+pub(super) async fn force(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockUrlParams>) -> ApiResult {
     let key = query.key(&uri, "/api/locks/", "")?;
     if admin.run_lock_command(query.db, &[b"LOCK.FORCE", &key]).await? != 1 {
         return Err(api_error(StatusCode::NOT_FOUND, "this lock is not held"));
@@ -101,7 +105,11 @@ pub(super) async fn force(State(admin): State<SharedState>, uri: Uri, Query(quer
 }
 
 /// Changes the priority of a waiter.
-pub(super) async fn promote(State(admin): State<SharedState>, uri: Uri, Query(query): Query<LockQuery>) -> ApiResult {
+pub(super) async fn promote_waiter(
+    State(admin): State<SharedState>,
+    uri: Uri,
+    Query(query): Query<LockUrlParams>,
+) -> ApiResult {
     let key = query.key(&uri, "/api/locks/", "/promote").map_err(|_| {
         api_error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; to promote a waiter, POST to …/promote")
     })?;
@@ -117,10 +125,10 @@ pub(super) async fn promote(State(admin): State<SharedState>, uri: Uri, Query(qu
 
 /// The locking API of Terraform's and OpenTofu's HTTP backend: `LOCK` and `UNLOCK`, or `POST` and `DELETE`. The body is JSON lock info. Its
 /// `ID` becomes the owner, and the whole body is stored as the lock's meta.
-pub(super) async fn terraform(
+pub(super) async fn handle_terraform_lock(
     State(admin): State<SharedState>,
     uri: Uri,
-    Query(query): Query<LockQuery>,
+    Query(query): Query<LockUrlParams>,
     method: Method,
     body: Result<Bytes, BytesRejection>,
 ) -> ApiResult<Response> {
@@ -133,20 +141,22 @@ pub(super) async fn terraform(
         ("LOCK" | "POST", Some(id)) => {
             let ms =
                 |text: Option<&str>, default| Some(parse_duration(text.unwrap_or(default))?.as_millis().to_string());
-            let Some((ttl, wait)) = ms(query.ttl.as_deref(), TERRAFORM_TTL).zip(ms(query.wait.as_deref(), "0s")) else {
+            let Some((ttl, wait)) =
+                ms(query.ttl.as_deref(), DEFAULT_TERRAFORM_LOCK_TTL).zip(ms(query.wait.as_deref(), "0s"))
+            else {
                 return bad_request("invalid wait or ttl; use a duration such as 60s");
             };
             let (id, ttl, wait) = (id.as_bytes(), ttl.as_bytes(), wait.as_bytes());
             let acquire = [b"LOCK.ACQUIRE", &key[..], id, b"TTL", ttl, b"WAIT", wait, b"META", &body];
             if admin.run_lock_command(query.db, &acquire).await?.is_null() {
-                return holder_response(&admin, &key, query.db, StatusCode::LOCKED).await;
+                return lock_conflict_response(&admin, &key, query.db, StatusCode::LOCKED).await;
             }
         }
         ("UNLOCK" | "DELETE", Some(id)) => {
             // -1 means that the lock was already free, which counts as success.
             let released = admin.run_lock_command(query.db, &[b"LOCK.RELEASE", &key, id.as_bytes()]).await?;
             if released != 1 && released != -1 {
-                return holder_response(&admin, &key, query.db, StatusCode::CONFLICT).await;
+                return lock_conflict_response(&admin, &key, query.db, StatusCode::CONFLICT).await;
             }
         }
         // `terraform force-unlock` sends no body.
@@ -165,7 +175,12 @@ pub(super) async fn terraform(
 }
 
 /// Responds with the current holder as Terraform lock info. If the holder is not Terraform, builds that JSON from its owner name.
-async fn holder_response(admin: &SharedState, key: &[u8], db: Option<Db>, status: StatusCode) -> ApiResult<Response> {
+async fn lock_conflict_response(
+    admin: &SharedState,
+    key: &[u8],
+    db: Option<Db>,
+    status: StatusCode,
+) -> ApiResult<Response> {
     let lock = admin.run_lock_command(db, &[b"LOCK.INFO", key]).await?;
     let sent = lock["meta"].as_str().and_then(|meta| serde_json::from_str::<Value>(meta).ok());
     let built = || json!({ "ID": lock["owner"], "Info": "held by another client of Lockgate", "Who": lock["owner"] });

@@ -15,16 +15,16 @@ use prometheus_client::registry::Registry;
 
 use super::response::{ApiResult, api_error};
 use super::state::SharedState;
-use lockgate_engine::{Buckets, Metrics};
+use lockgate_engine::{DurationHistogram, Metrics};
 use lockgate_health::{HealthReport, HealthStatus, ServerInfo};
-use lockgate_tls::{TlsRole, ValidityPeriod, deciding_periods};
+use lockgate_tls::{TlsRole, ValidityPeriod, effective_validity_per_file};
 use lockgate_upstream::servers::ServerStatus;
 use lockgate_upstream::servers::breaker::BreakerState;
 
 /// A gauge's name, its help text, and the function that reads its value.
 type GaugeSpec<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
-const REPORT_GAUGES: [GaugeSpec<HealthReport, Option<f64>>; 5] = [
+const UPSTREAM_HEALTH_GAUGES: [GaugeSpec<HealthReport, Option<f64>>; 5] = [
     ("upstream_up", "1 if the master can grant locks, else 0", |report| {
         Some(f64::from(report.status != HealthStatus::Down))
     }),
@@ -33,59 +33,62 @@ const REPORT_GAUGES: [GaugeSpec<HealthReport, Option<f64>>; 5] = [
         Some(report.round_trip_ms? / 1000.0)
     }),
     ("upstream_slow_commands", "Slow log entries between the last two checks", |report| {
-        Some(report.slow_commands? as f64)
+        Some(report.slow_command_count? as f64)
     }),
     ("upstream_replicas_most", "Highest replica count since Lockgate started", |report| {
-        report.details.as_ref().map(|_| report.max_replicas_seen as f64)
+        report.server_info.as_ref().map(|_| report.max_replicas_seen as f64)
     }),
 ];
 
-const INFO_GAUGES: [GaugeSpec<ServerInfo, u64>; 7] = [
+const REDIS_INFO_GAUGES: [GaugeSpec<ServerInfo, u64>; 7] = [
     ("upstream_memory_used_bytes", "Memory used by the master", |info| info.memory_used_bytes),
     ("upstream_memory_max_bytes", "The master's maxmemory; 0 means no limit", |info| info.memory_max_bytes),
     ("upstream_clients_connected", "Clients connected to the master", |info| info.clients),
     ("upstream_clients_max", "The master's maxclients", |info| info.max_clients),
     ("upstream_replicas_connected", "Replicas connected to the master", |info| info.replicas),
     ("upstream_append_only_file_ok", "0 if the last append-only file write failed", |info| info.aof_write_ok.into()),
-    ("upstream_snapshot_ok", "0 if the last snapshot failed", |info| info.snapshot_ok.into()),
+    ("upstream_snapshot_ok", "0 if the last snapshot failed", |info| info.last_snapshot_ok.into()),
 ];
 
 /// The values reported by one scrape.
 #[derive(Debug)]
-struct Snapshot {
-    stats: Metrics,
-    clients: u64,
+struct MetricsSnapshot {
+    lock_metrics: Metrics,
+    client_count: u64,
     dedicated_links: u64,
     dedicated_links_by_reason: Vec<(&'static str, u64)>,
-    commands: [(&'static str, u64); 3],
-    wrong_passwords: u64,
-    tls_periods: Vec<ValidityPeriod>,
+    command_counts: [(&'static str, u64); 3],
+    auth_failures: u64,
+    cert_validity_periods: Vec<ValidityPeriod>,
     /// Unix time in s.
-    now_s: i64,
+    now_unix_s: i64,
     is_ready: bool,
     /// The status of every upstream server that Lockgate has used, including former masters.
     servers: Vec<ServerStatus>,
-    report: HealthReport,
+    health_report: HealthReport,
 }
 
 /// Serves `/metrics`: in OpenMetrics format if the `Accept` header asks for it, and otherwise in the classic Prometheus format.
-pub(super) async fn scrape(State(admin): State<SharedState>, headers: HeaderMap) -> ApiResult<impl IntoResponse> {
-    let (handle, lock_service) = (&admin.handle, admin.handle.lock_service());
+pub(super) async fn serve_metrics(
+    State(admin): State<SharedState>,
+    headers: HeaderMap,
+) -> ApiResult<impl IntoResponse> {
+    let (handle, lock_service) = (&admin.proxy, admin.proxy.lock_service());
     let health = lock_service.upstream_health();
-    health.refresh_votes().await;
-    let report = health.upstream_report();
-    let snapshot = Snapshot {
-        stats: lock_service.metrics(),
-        clients: handle.client_count() as u64,
+    health.refresh_quorum_votes().await;
+    let health_report = health.upstream_report();
+    let snapshot = MetricsSnapshot {
+        lock_metrics: lock_service.metrics(),
+        client_count: handle.client_count() as u64,
         dedicated_links: handle.dedicated_links_in_use() as u64,
         dedicated_links_by_reason: handle.dedicated_link_counts(),
-        commands: handle.command_counts(),
-        wrong_passwords: handle.auth_failure_count(),
-        tls_periods: health.health().validity_periods(),
-        now_s: (lock_service.unix_ms() / 1000).cast_signed(),
+        command_counts: handle.command_counts(),
+        auth_failures: handle.auth_failure_count(),
+        cert_validity_periods: health.monitor().certificate_validity(),
+        now_unix_s: (lock_service.unix_ms() / 1000).cast_signed(),
         is_ready: admin.readiness().await.is_ok(),
-        servers: health.health_by_server(&report).into_iter().map(|(server, _)| server).collect(),
-        report,
+        servers: health.health_by_server(&health_report).into_iter().map(|(server, _)| server).collect(),
+        health_report,
     };
     let (mut registry, mut body) = (Registry::with_prefix("lockgate"), String::new());
     registry.register_collector(Box::new(snapshot));
@@ -120,20 +123,24 @@ fn to_prometheus_text(openmetrics: &str) -> String {
     output
 }
 
-impl Collector for Snapshot {
+impl Collector for MetricsSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (stats, encoder) = (&self.stats, &mut encoder);
+        let (stats, encoder) = (&self.lock_metrics, &mut encoder);
         for (name, help, value) in [
             ("lock_requests", "Lock requests", stats.requests),
-            ("locks_expired", "Leases detected as expired", stats.expired),
-            ("locks_released", "Locks released", stats.released),
-            ("fallback_events", "SET NX requests passed through because their queue was unavailable", stats.fallbacks),
+            ("locks_expired", "Leases detected as expired", stats.expired_leases),
+            ("locks_released", "Locks released", stats.released_holds),
+            (
+                "fallback_events",
+                "SET NX requests passed through because their queue was unavailable",
+                stats.set_nx_fallbacks,
+            ),
             ("deadlocks_detected", "Deadlocks detected and broken", stats.deadlocks),
             ("events_dropped", "Events dropped because a buffer was full", stats.events_dropped),
-            ("wrong_passwords", "Failed client authentications", self.wrong_passwords),
-            ("calls_denied", "LOCK.* requests denied for missing permissions", stats.denied),
+            ("wrong_passwords", "Failed client authentications", self.auth_failures),
+            ("calls_denied", "LOCK.* requests denied for missing permissions", stats.denied_calls),
         ] {
-            single(encoder, name, help, &ConstCounter::new(value))?;
+            encode_metric(encoder, name, help, &ConstCounter::new(value))?;
         }
         let lost_help = "Nodes that went silent without a shutdown in the last 30 minutes and are still gone";
         let is_blocked = u64::from(stats.is_audit_blocked);
@@ -141,62 +148,71 @@ impl Collector for Snapshot {
             ("lock_queue_depth", "Requests waiting for a lock", stats.queue_depth),
             ("locks_active", "Locks granted by this node and not known to have ended", stats.active_locks),
             ("locks_bound", "Locks that are renewed for a connection", stats.renewed_locks),
-            ("nodes", "Live Lockgate nodes, including this one", stats.nodes),
+            ("nodes", "Live Lockgate nodes, including this one", stats.live_nodes),
             ("nodes_lost", lost_help, stats.nodes_lost),
-            ("mode", "Locking mode: 2 on, 1 shadow, 0 off", stats.mode.level()),
+            ("mode", "Locking mode: 2 on, 1 shadow, 0 off", stats.global_rule_mode.metric_value()),
             ("health_score", "Health of the upstream and the certificates, from 0 to 100", stats.health_score),
-            ("clients_connected", "Client connections", self.clients),
+            ("clients_connected", "Client connections", self.client_count),
             ("redis_connections_active", "Upstream connections dedicated to one client", self.dedicated_links),
             ("audit_blocked", "1 while locks are refused because the audit log cannot be written", is_blocked),
             ("backend_health_status", "1 while the upstream can grant locks, else 0", u64::from(self.is_ready)),
         ] {
-            single(encoder, name, help, &ConstGauge::new(value))?;
+            encode_metric(encoder, name, help, &ConstGauge::new(value))?;
         }
         let longest = ConstGauge::new(stats.longest_wait_ms as f64 / 1000.0);
-        single(encoder, "lock_longest_wait_seconds", "Longest current wait at the head of a queue", &longest)?;
-        self.encode_tls(encoder)?;
-        let (shadow, taken) = (stats.shadow.named_counts(), &self.dedicated_links_by_reason);
+        encode_metric(encoder, "lock_longest_wait_seconds", "Longest current wait at the head of a queue", &longest)?;
+        self.encode_cert_expiry(encoder)?;
+        let (shadow, taken) = (stats.shadow_estimates.named_counts(), &self.dedicated_links_by_reason);
         for (name, help, label, counts) in [
-            ("lock_results", "Lock requests by result", "result", &stats.outcomes[..]),
+            ("lock_results", "Lock requests by result", "result", &stats.requests_by_outcome[..]),
             ("shadow", "What queueing would have done to SET NX requests in shadow mode", "what", &shadow),
-            ("commands", "Client commands by processing path", "path", &self.commands),
+            ("commands", "Client commands by processing path", "path", &self.command_counts),
             ("sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken),
         ] {
             family(encoder, name, help, label, counts.iter().map(|&(value, count)| (value, ConstCounter::new(count))))?;
         }
-        self.encode_breakers(encoder)?;
-        for (name, help, Buckets { sum_seconds, count, buckets }) in [
-            ("lock_acquisition_duration_seconds", "Time from request to grant", &stats.acquisition),
-            ("lock_wait_seconds", "Wait time of requests that may wait, granted or not", &stats.wait),
-            ("lock_hold_seconds", "Time from grant to release", &stats.hold),
-            ("lock_hand_over_seconds", "Time from release to the next waiter's grant", &stats.hand_over),
+        self.encode_circuit_breakers(encoder)?;
+        for (name, help, DurationHistogram { sum_seconds, count, buckets }) in [
+            ("lock_acquisition_duration_seconds", "Time from request to grant", &stats.acquire_latency),
+            ("lock_wait_seconds", "Wait time of requests that may wait, granted or not", &stats.wait_time),
+            ("lock_hold_seconds", "Time from grant to release", &stats.hold_time),
+            ("lock_hand_over_seconds", "Time from release to the next waiter's grant", &stats.hand_over_latency),
         ] {
             let mut histogram = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
             histogram.encode_histogram::<NoLabelSet>(*sum_seconds, *count, buckets, None)?;
         }
-        for (name, help, read) in REPORT_GAUGES {
-            self.encode_master_gauge(encoder, name, help, &read)?;
-        }
-        for (name, help, read) in INFO_GAUGES {
-            self.encode_master_gauge(encoder, name, help, &|report| Some(read(&report.details.as_ref()?.1) as f64))?;
-        }
-        Ok(())
+        self.encode_master_gauges(encoder)
     }
 }
 
-impl Snapshot {
+impl MetricsSnapshot {
+    fn encode_master_gauges(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        for (name, help, read) in UPSTREAM_HEALTH_GAUGES {
+            self.encode_master_gauge(encoder, name, help, &read)?;
+        }
+        for (name, help, read) in REDIS_INFO_GAUGES {
+            self.encode_master_gauge(
+                encoder,
+                name,
+                help,
+                &|report| Some(read(&report.server_info.as_ref()?.1) as f64),
+            )?;
+        }
+        Ok(())
+    }
+
     /// Encodes the expiry and validity of certificates and revocation lists. Encodes nothing if no TLS files are configured.
-    fn encode_tls(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let listener = self.tls_periods.iter().filter(|period| period.role == TlsRole::Listener);
+    fn encode_cert_expiry(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let listener = self.cert_validity_periods.iter().filter(|period| period.file_role == TlsRole::Listener);
         if let Some(at) = listener.map(|period| period.not_after).min() {
             let help = "Expiry time of the TLS server certificate";
-            single(encoder, "certificate_end_timestamp_seconds", help, &ConstGauge::new(at))?;
+            encode_metric(encoder, "certificate_end_timestamp_seconds", help, &ConstGauge::new(at))?;
         }
         let mut by_setting = BTreeMap::new();
-        for period in deciding_periods(&self.tls_periods, self.now_s) {
-            let (expires_at, is_valid) = by_setting.entry(period.setting).or_insert((i64::MAX, true));
+        for period in effective_validity_per_file(&self.cert_validity_periods, self.now_unix_s) {
+            let (expires_at, is_valid) = by_setting.entry(period.setting_name).or_insert((i64::MAX, true));
             *expires_at = period.not_after.min(*expires_at);
-            *is_valid &= period.is_valid_at(self.now_s);
+            *is_valid &= period.is_valid_at(self.now_unix_s);
         }
         if by_setting.is_empty() {
             return Ok(());
@@ -209,13 +225,13 @@ impl Snapshot {
         family(encoder, "tls_valid", help, "setting", valid)
     }
 
-    fn encode_breakers(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    fn encode_circuit_breakers(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let level = |state| match state {
             BreakerState::Closed => 0_i64,
             BreakerState::HalfOpen => 1,
             BreakerState::Open => 2,
         };
-        let states = self.servers.iter().map(|status| (&*status.server, ConstGauge::new(level(status.state))));
+        let states = self.servers.iter().map(|status| (&*status.server, ConstGauge::new(level(status.breaker_state))));
         family(
             encoder,
             "upstream_breaker",
@@ -226,7 +242,8 @@ impl Snapshot {
         let help = "Failed upstream connections and connection attempts";
         let failures = self.servers.iter().map(|status| (&*status.server, ConstCounter::new(status.failures)));
         family(encoder, "upstream_failures", help, "upstream", failures)?;
-        let openings = self.servers.iter().map(|status| (&*status.server, ConstCounter::new(status.openings)));
+        let openings =
+            self.servers.iter().map(|status| (&*status.server, ConstCounter::new(status.breaker_open_count)));
         family(encoder, "upstream_breaker_openings", "Times the circuit breaker opened", "upstream", openings)
     }
 
@@ -238,17 +255,23 @@ impl Snapshot {
         help: &str,
         read: &dyn Fn(&HealthReport) -> Option<f64>,
     ) -> fmt::Result {
-        if self.report.masters.is_empty() {
-            return read(&self.report).map_or(Ok(()), |value| single(encoder, name, help, &ConstGauge::new(value)));
+        if self.health_report.master_reports.is_empty() {
+            return read(&self.health_report)
+                .map_or(Ok(()), |value| encode_metric(encoder, name, help, &ConstGauge::new(value)));
         }
-        let masters = self.report.masters.iter();
+        let masters = self.health_report.master_reports.iter();
         let values = masters.filter_map(|(address, report)| Some((address.as_str(), ConstGauge::new(read(report)?))));
         family(encoder, name, help, "upstream", values)
     }
 }
 
 /// Encodes a metric without labels.
-fn single(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, metric: &dyn EncodeMetric) -> fmt::Result {
+fn encode_metric(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    metric: &dyn EncodeMetric,
+) -> fmt::Result {
     metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 

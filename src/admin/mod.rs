@@ -29,14 +29,14 @@ use tokio::task::LocalSet;
 
 use self::auth::AdminAuth;
 use self::response::api_error;
-use self::state::{AdminJob, AdminState, SharedState};
+use self::state::{AdminState, AdminThreadTask, SharedState};
 use lockgate_config::url::Address;
 use lockgate_proxy::ProxyHandle;
 use lockgate_telemetry::panic_guard::spawn_background;
 
 #[derive(Debug, thiserror::Error)]
 #[error("the admin server cannot listen on {address}: {error}; set 'admin' to a free address, or to \"off\"")]
-pub struct AdminError {
+pub struct AdminStartError {
     address: String,
     error: io::Error,
 }
@@ -46,7 +46,7 @@ pub struct AdminServer {
     address: SocketAddr,
     /// A duplicate of the listening socket, which is passed to the new process in a zero-downtime restart.
     pub(crate) socket: Option<OwnedFd>,
-    _stop: oneshot::Sender<()>,
+    _stop_on_drop: oneshot::Sender<()>,
 }
 
 impl AdminServer {
@@ -56,14 +56,14 @@ impl AdminServer {
 }
 
 /// Starts the admin server on `address`. If `inherited` is given, that listening socket is used instead of a new one.
-pub fn start(
+pub fn start_admin_server(
     address: &Address,
     inherited: Option<std::net::TcpListener>,
     token: Option<String>,
     is_benchmark_enabled: bool,
-    handle: ProxyHandle,
-) -> Result<AdminServer, AdminError> {
-    let admin_error = |error: io::Error| AdminError { address: address.to_string(), error };
+    proxy: ProxyHandle,
+) -> Result<AdminServer, AdminStartError> {
+    let admin_error = |error: io::Error| AdminStartError { address: address.to_string(), error };
     let Address::Tcp { host, port } = address else {
         return Err(admin_error(io::Error::other("only host:port is supported")));
     };
@@ -74,71 +74,71 @@ pub fn start(
     let socket = listener.try_clone().map_err(admin_error)?.into();
     listener.set_nonblocking(true).map_err(admin_error)?;
     let address = listener.local_addr().map_err(admin_error)?;
-    let auth = AdminAuth { is_loopback: address.ip().is_loopback(), token };
-    let ((stop, stopped), (jobs, job_rx)) = (oneshot::channel(), mpsc::unbounded_channel());
-    let admin = Arc::new(AdminState { handle, jobs, auth, is_benchmark_enabled });
+    let auth = AdminAuth { listens_on_loopback: address.ip().is_loopback(), token };
+    let ((stop, stopped), (task_sender, job_rx)) = (oneshot::channel(), mpsc::unbounded_channel());
+    let admin = Arc::new(AdminState { proxy, task_sender, auth, is_benchmark_enabled });
     let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
-        if let Err(error) = run(listener, admin, job_rx, stopped) {
+        if let Err(error) = run_admin_thread(listener, admin, job_rx, stopped) {
             tracing::error!(%error, "the admin server stopped");
         }
     });
-    thread.map(|_| AdminServer { address, socket: Some(socket), _stop: stop }).map_err(admin_error)
+    thread.map(|_| AdminServer { address, socket: Some(socket), _stop_on_drop: stop }).map_err(admin_error)
 }
 
-fn run(
+fn run_admin_thread(
     listener: std::net::TcpListener,
     admin: SharedState,
-    mut jobs: mpsc::UnboundedReceiver<AdminJob>,
+    mut jobs: mpsc::UnboundedReceiver<AdminThreadTask>,
     stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async move {
-        let (listener, router) = (tokio::net::TcpListener::from_std(listener)?, admin.handle.router());
+        let (listener, router) = (tokio::net::TcpListener::from_std(listener)?, admin.proxy.new_upstream_router());
         spawn_background(Box::pin(async move {
             while let Some(job) = jobs.recv().await {
                 spawn_background(job(router.clone()));
             }
         }));
         tokio::select! {
-            () = serve::serve(listener, routes(admin.clone()), admin.handle.clone()) => Ok(()),
+            () = serve::serve_http_connections(listener, admin_http_routes(admin.clone()), admin.proxy.clone()) => Ok(()),
             _ = stopped => Ok(()),
         }
     })
 }
 
-fn routes(admin: SharedState) -> Routes {
+fn admin_http_routes(admin: SharedState) -> Routes {
     Routes::new()
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(health::readyz))
-        .route("/metrics", get(metrics::scrape))
+        .route("/metrics", get(metrics::serve_metrics))
         .route("/api/health", get(health::health))
         .route("/api/health/detailed", get(health::detailed_health))
-        .route("/api/latency", get(stats::latency))
-        .route("/api/stats", command_route(MethodFilter::GET, "LOCK.STATS"))
-        .route("/api/graph", command_route(MethodFilter::GET, "LOCK.GRAPH"))
-        .route("/api/deadlocks", command_route(MethodFilter::GET, "LOCK.DEADLOCKS"))
-        .route("/api/cluster/nodes", command_route(MethodFilter::GET, "LOCK.NODES"))
+        .route("/api/latency", get(stats::latency_histograms))
+        .route("/api/stats", lock_command_route(MethodFilter::GET, "LOCK.STATS"))
+        .route("/api/graph", lock_command_route(MethodFilter::GET, "LOCK.GRAPH"))
+        .route("/api/deadlocks", lock_command_route(MethodFilter::GET, "LOCK.DEADLOCKS"))
+        .route("/api/cluster/nodes", lock_command_route(MethodFilter::GET, "LOCK.NODES"))
         .route("/api/cluster/status", get(stats::cluster_status))
         .route("/api/cluster/leader/election", post(actions::elect_leader))
-        .route("/api/connections/warmup", post(actions::warm_up_links))
+        .route("/api/connections/warmup", post(actions::open_upstream_links))
         .route("/api/benchmark", post(actions::benchmark))
-        .route("/api/cleanup", command_route(MethodFilter::POST, "LOCK.CLEANUP"))
+        .route("/api/cleanup", lock_command_route(MethodFilter::POST, "LOCK.CLEANUP"))
         .route("/api/locks", get(locks::list_locks))
-        .route("/api/locks/{*key}", get(locks::inspect).delete(locks::force).post(locks::promote))
-        .route("/api/queue-status", get(stats::queues))
+        .route("/api/locks/{*key}", get(locks::inspect_lock).delete(locks::force).post(locks::promote_waiter))
+        .route("/api/queue-status", get(stats::list_wait_queues))
         .route("/api/pool-stats", get(stats::pool_stats))
-        .route("/api/events", get(events::stream))
-        .route("/api/terraform/{*key}", any(locks::terraform))
-        .merge(page::routes(admin.handle.default_db()))
+        .route("/api/events", get(events::stream_lock_events))
+        .route("/api/terraform/{*key}", any(locks::handle_terraform_lock))
+        .merge(page::dashboard_routes(admin.proxy.default_db()))
         .fallback(async || api_error(StatusCode::NOT_FOUND, "no such path; docs/http-api.md lists them"))
         .method_not_allowed_fallback(async || api_error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed"))
-        .layer(from_fn_with_state(admin.clone(), authorize))
+        .layer(from_fn_with_state(admin.clone(), authorize_request))
         .with_state(admin)
 }
 
-async fn authorize(State(admin): State<SharedState>, request: Request, next: Next) -> Response {
+async fn authorize_request(State(admin): State<SharedState>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
-    let Some((status, message)) = admin.auth.rejection(request.method(), path, request.headers()) else {
+    let Some((status, message)) = admin.auth.rejection_reason(request.method(), path, request.headers()) else {
         return next.run(request).await;
     };
     if status == StatusCode::UNAUTHORIZED && request.headers().contains_key(header::AUTHORIZATION) {
@@ -153,7 +153,7 @@ async fn authorize(State(admin): State<SharedState>, request: Request, next: Nex
 }
 
 /// A route that runs a `LOCK.*` command without arguments.
-fn command_route(method: MethodFilter, name: &'static str) -> MethodRouter<SharedState> {
+fn lock_command_route(method: MethodFilter, name: &'static str) -> MethodRouter<SharedState> {
     on(method, async move |State(admin): State<SharedState>| {
         admin.run_lock_command(None, &[name.as_bytes()]).await.map(Json)
     })

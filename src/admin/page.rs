@@ -12,36 +12,36 @@ use lockgate_core::domain::Db;
 /// Allows only the dashboard's own files. Inline scripts and styles are forbidden, so markup injected through a key name cannot run.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-const HTML: &str = "text/html; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const JS: &str = "text/javascript; charset=utf-8";
+const HTML_MIME: &str = "text/html; charset=utf-8";
+const CSS_MIME: &str = "text/css; charset=utf-8";
+const JS_MIME: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and text of each file.
-const FILES: [(&str, &str, &str); 15] = [
-    ("/", HTML, include_str!("page/index.html")),
-    ("/page/page.css", CSS, include_str!("page/page.css")),
+const DASHBOARD_FILES: [(&str, &str, &str); 15] = [
+    ("/", HTML_MIME, include_str!("page/index.html")),
+    ("/page/page.css", CSS_MIME, include_str!("page/page.css")),
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
-    ("/page/theme.js", JS, include_str!("page/theme.js")),
-    ("/page/main.js", JS, include_str!("page/main.js")),
-    ("/page/api.js", JS, include_str!("page/api.js")),
-    ("/page/charts.js", JS, include_str!("page/charts.js")),
-    ("/page/detail.js", JS, include_str!("page/detail.js")),
-    ("/page/dom.js", JS, include_str!("page/dom.js")),
-    ("/page/graph.js", JS, include_str!("page/graph.js")),
-    ("/page/model.js", JS, include_str!("page/model.js")),
-    ("/page/panels.js", JS, include_str!("page/panels.js")),
-    ("/page/table.js", JS, include_str!("page/table.js")),
-    ("/page/uPlot.iife.min.js", JS, include_str!("page/uPlot.iife.min.js")),
-    ("/page/uPlot.min.css", CSS, include_str!("page/uPlot.min.css")),
+    ("/page/theme.js", JS_MIME, include_str!("page/theme.js")),
+    ("/page/main.js", JS_MIME, include_str!("page/main.js")),
+    ("/page/api.js", JS_MIME, include_str!("page/api.js")),
+    ("/page/charts.js", JS_MIME, include_str!("page/charts.js")),
+    ("/page/detail.js", JS_MIME, include_str!("page/detail.js")),
+    ("/page/dom.js", JS_MIME, include_str!("page/dom.js")),
+    ("/page/graph.js", JS_MIME, include_str!("page/graph.js")),
+    ("/page/model.js", JS_MIME, include_str!("page/model.js")),
+    ("/page/panels.js", JS_MIME, include_str!("page/panels.js")),
+    ("/page/table.js", JS_MIME, include_str!("page/table.js")),
+    ("/page/uPlot.iife.min.js", JS_MIME, include_str!("page/uPlot.iife.min.js")),
+    ("/page/uPlot.min.css", CSS_MIME, include_str!("page/uPlot.min.css")),
 ];
 
 /// Whether `path` is a dashboard file, for which browsers get a basic authentication challenge.
 pub(super) fn is_dashboard_path(path: &str) -> bool {
-    FILES.iter().any(|(file_path, ..)| *file_path == path)
+    DASHBOARD_FILES.iter().any(|(file_path, ..)| *file_path == path)
 }
 
-pub(super) fn routes(default_db: Db) -> Routes<SharedState> {
-    FILES.into_iter().fold(Routes::new(), |routes, (path, content_type, text)| {
+pub(super) fn dashboard_routes(default_db: Db) -> Routes<SharedState> {
+    DASHBOARD_FILES.into_iter().fold(Routes::new(), |routes, (path, content_type, text)| {
         let headers = [
             (header::CONTENT_TYPE, content_type),
             (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),

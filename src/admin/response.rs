@@ -21,7 +21,7 @@ pub(super) fn api_error(status: StatusCode, message: &str) -> ApiError {
 }
 
 /// Maps the error line of a `LOCK.*` command to an HTTP status.
-pub(super) fn lock_error(line: &str) -> ApiError {
+pub(super) fn lock_error_to_http(line: &str) -> ApiError {
     let status = match line.split(' ').next().unwrap_or_default() {
         "ERR" | "WRONGTYPE" => StatusCode::BAD_REQUEST,
         "QUEUEFULL" | "LIMIT" => StatusCode::TOO_MANY_REQUESTS,
@@ -48,15 +48,15 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     }
 }
 
-pub(super) fn reply_json(reply: &LockReply) -> Value {
+pub(super) fn lock_reply_to_json(reply: &LockReply) -> Value {
     match reply {
         LockReply::Simple(text) => json!(text),
         LockReply::Nil => Value::Null,
         LockReply::Integer(number) => json!(number),
         LockReply::Double(number) => json!(number),
         LockReply::Bulk(bytes) => bytes_to_json(bytes),
-        LockReply::Array(items) => items.iter().map(reply_json).collect(),
-        LockReply::Map(fields) => fields.iter().map(|(name, value)| (*name, reply_json(value))).collect(),
+        LockReply::Array(items) => items.iter().map(lock_reply_to_json).collect(),
+        LockReply::Map(fields) => fields.iter().map(|(name, value)| (*name, lock_reply_to_json(value))).collect(),
         LockReply::Error(line) => json!({ "error": line }),
     }
 }
@@ -72,6 +72,9 @@ mod tests {
             ("held", LockReply::Integer(1)),
             ("more", LockReply::Array(vec![LockReply::Nil, LockReply::Double(1.5), LockReply::ok()])),
         ]);
-        assert_eq!(reply_json(&reply), json!({"key": {"base64": "Yf8="}, "held": 1, "more": [null, 1.5, "OK"]}));
+        assert_eq!(
+            lock_reply_to_json(&reply),
+            json!({"key": {"base64": "Yf8="}, "held": 1, "more": [null, 1.5, "OK"]})
+        );
     }
 }

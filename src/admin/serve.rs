@@ -14,7 +14,7 @@ use super::state::CLIENT_ID;
 use lockgate_proxy::ProxyHandle;
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
-use lockgate_upstream::transport::socket::keep_alive;
+use lockgate_upstream::transport::socket::enable_tcp_keepalive;
 
 /// Maximum concurrent connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 256;
@@ -26,7 +26,7 @@ const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts and serves connections until the future is dropped.
-pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: ProxyHandle) {
+pub(super) async fn serve_http_connections(listener: TcpListener, routes: Routes, handle: ProxyHandle) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
@@ -35,7 +35,7 @@ pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: ProxyHa
             Ok(accepted) => accepted,
             Err(error) => {
                 static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-                if let Some(times) = LOG_LIMITER.record() {
+                if let Some(times) = LOG_LIMITER.record_occurrence() {
                     tracing::warn!(%error, times, "the admin server could not accept a connection");
                 }
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -44,7 +44,7 @@ pub(super) async fn serve(listener: TcpListener, routes: Routes, handle: ProxyHa
         };
         let client = handle.register_admin_client(peer.to_string());
         // Best effort: the connection works without these options, but a dead peer goes unnoticed.
-        let _ = stream.set_nodelay(true).and_then(|()| keep_alive(&stream, DEAD_PEER_TIMEOUT));
+        let _ = stream.set_nodelay(true).and_then(|()| enable_tcp_keepalive(&stream, DEAD_PEER_TIMEOUT));
         let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes.clone()));
         spawn_background(Box::pin(async move {
             let (_permit, client) = (permit, client);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use super::auth::AdminAuth;
-use super::response::{ApiResult, lock_error, reply_json};
+use super::response::{ApiResult, lock_error_to_http, lock_reply_to_json};
 use lockgate_core::domain::Db;
 use lockgate_engine::LockReply;
 use lockgate_health::HealthStatus;
@@ -29,11 +29,11 @@ tokio::task_local! {
     pub(super) static CLIENT_ID: u64;
 }
 
-pub(super) type AdminJob = Box<dyn FnOnce(Rc<Router>) -> BoxedTask<'static> + Send>;
+pub(super) type AdminThreadTask = Box<dyn FnOnce(Rc<Router>) -> BoxedTask<'static> + Send>;
 
 pub(super) struct AdminState {
-    pub handle: ProxyHandle,
-    pub jobs: mpsc::UnboundedSender<AdminJob>,
+    pub proxy: ProxyHandle,
+    pub task_sender: mpsc::UnboundedSender<AdminThreadTask>,
     pub auth: AdminAuth,
     /// The `admin_benchmark` setting.
     pub is_benchmark_enabled: bool,
@@ -43,26 +43,26 @@ impl AdminState {
     /// Runs one `LOCK.*` command and returns its reply as JSON. `db` defaults to the upstream URL's database. Dropping the future cancels
     /// the command, as a client disconnect would.
     pub async fn run_lock_command(&self, db: Option<Db>, args: &[&[u8]]) -> ApiResult<Value> {
-        let command = LockCommand::parse(args).map_err(|line| lock_error(&line))?;
-        let (db, by) = (db.unwrap_or_else(|| self.handle.default_db()), current_client());
-        let lock_service = self.handle.lock_service().clone();
+        let command = LockCommand::parse(args).map_err(|line| lock_error_to_http(&line))?;
+        let (db, by) = (db.unwrap_or_else(|| self.proxy.default_db()), current_client());
+        let lock_service = self.proxy.lock_service().clone();
         let run = async move |router: Rc<Router>| run_as_service(lock_service, &router, db, by, command).await;
         match self.run_on_admin_thread(run).await {
-            Some(LockReply::Error(line)) => Err(lock_error(&line)),
-            Some(reply) => Ok(reply_json(&reply)),
-            None => Err(lock_error(unavailable::SHUTTING_DOWN)),
+            Some(LockReply::Error(line)) => Err(lock_error_to_http(&line)),
+            Some(reply) => Ok(lock_reply_to_json(&reply)),
+            None => Err(lock_error_to_http(unavailable::SHUTTING_DOWN_ERROR)),
         }
     }
 
     /// Records in the audit log that a request presented a wrong `admin_token`.
     pub fn audit_wrong_token(&self) {
-        let lock_service = self.handle.lock_service();
+        let lock_service = self.proxy.lock_service();
         lock_service.events().emit_audit_event(&AuditEvent::AuthFailed, &current_client(), lock_service.unix_ms());
     }
 
     /// Whether the upstream can grant locks, or why not.
     pub async fn readiness(&self) -> Result<(), String> {
-        let health = self.handle.lock_service().upstream_health();
+        let health = self.proxy.lock_service().upstream_health();
         if health.has_several_masters() {
             let report = health.fresh_health_report().await;
             let cause = report.reasons.into_iter().next().filter(|_| report.status == HealthStatus::Down);
@@ -81,7 +81,7 @@ impl AdminState {
         work: impl AsyncFnOnce(Rc<Router>) -> T + Send + 'static,
     ) -> Option<T> {
         let (mut result_tx, result_rx) = oneshot::channel();
-        let job: AdminJob = Box::new(move |router| {
+        let job: AdminThreadTask = Box::new(move |router| {
             Box::pin(async move {
                 tokio::select! {
                     biased;
@@ -90,14 +90,14 @@ impl AdminState {
                 }
             })
         });
-        self.jobs.send(job).ok()?;
+        self.task_sender.send(job).ok()?;
         result_rx.await.ok()
     }
 }
 
 /// The identity of the current HTTP connection for events, the audit log and lock rules.
 fn current_client() -> EventClient {
-    EventClient { session: CLIENT_ID.get(), user: "(admin)".as_bytes().into() }
+    EventClient { session_id: CLIENT_ID.get(), user: "(admin)".as_bytes().into() }
 }
 
 async fn ping_upstream(router: Rc<Router>) -> bool {

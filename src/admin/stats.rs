@@ -7,23 +7,23 @@ use serde_json::{Value, json};
 
 use super::response::{ApiResult, Query};
 use super::state::SharedState;
-use lockgate_engine::Buckets;
+use lockgate_engine::DurationHistogram;
 use lockgate_telemetry::events::bytes_to_json;
 
 /// Maximum queues in one response.
-const MAX_QUEUES: usize = 10_000;
+const MAX_LISTED_QUEUES: usize = 10_000;
 /// Maximum queues in one response for which the first waiters are listed.
-const MAX_DETAILED_QUEUES: usize = 20;
-const MAX_NEXT_WAITERS: &[u8] = b"6";
+const MAX_QUEUES_SHOWING_WAITERS: usize = 20;
+const WAITERS_SHOWN_PER_QUEUE: &[u8] = b"6";
 
 /// Totals over all Lockgate nodes.
 pub(super) async fn cluster_status(State(admin): State<SharedState>) -> ApiResult {
     let reply = admin.run_lock_command(None, &[b"LOCK.NODES"]).await?;
-    let (nodes, lock_service) = (reply.as_array().map_or(&[][..], Vec::as_slice), admin.handle.lock_service());
+    let (nodes, lock_service) = (reply.as_array().map_or(&[][..], Vec::as_slice), admin.proxy.lock_service());
     let report = lock_service.upstream_health().health_report();
     let sum = |field: &str| nodes.iter().filter_map(|node| node[field].as_u64()).sum::<u64>();
     Ok(Json(json!({
-        "node": lock_service.node(),
+        "node": lock_service.node_id(),
         "nodes": nodes.len(),
         "leader": nodes.iter().find(|node| node["is_leader"] == 1).map(|node| &node["id"]),
         "waiters": sum("waiters"),
@@ -35,18 +35,18 @@ pub(super) async fn cluster_status(State(admin): State<SharedState>) -> ApiResul
 }
 
 /// This node's latency histograms.
-pub(super) async fn latency(State(admin): State<SharedState>) -> Json<Value> {
-    let stats = admin.handle.lock_service().metrics();
+pub(super) async fn latency_histograms(State(admin): State<SharedState>) -> Json<Value> {
+    let stats = admin.proxy.lock_service().metrics();
     Json(json!({
-        "acquisition": histogram_json(&stats.acquisition),
-        "wait": histogram_json(&stats.wait),
-        "hold": histogram_json(&stats.hold),
-        "hand_over": histogram_json(&stats.hand_over),
+        "acquisition": histogram_json(&stats.acquire_latency),
+        "wait": histogram_json(&stats.wait_time),
+        "hold": histogram_json(&stats.hold_time),
+        "hand_over": histogram_json(&stats.hand_over_latency),
     }))
 }
 
 /// Converts a histogram to JSON. The last bucket's upper bound becomes `null`, because JSON has no infinity.
-fn histogram_json(Buckets { sum_seconds, count, buckets }: &Buckets) -> Value {
+fn histogram_json(DurationHistogram { sum_seconds, count, buckets }: &DurationHistogram) -> Value {
     let buckets: Value = buckets.iter().map(|(up_to, count)| json!({ "up_to": up_to, "count": count })).collect();
     json!({ "count": count, "sum_seconds": sum_seconds, "buckets": buckets })
 }
@@ -59,27 +59,30 @@ pub(super) struct QueueStatusQuery {
 }
 
 /// Responds with the wait queues of all Lockgate nodes and their lengths.
-pub(super) async fn queues(State(admin): State<SharedState>, Query(query): Query<QueueStatusQuery>) -> Json<Value> {
-    let listing = admin.handle.lock_service().queues(MAX_QUEUES).await;
-    let mut entries = Vec::with_capacity(listing.queues.len());
-    for (index, (key, waiting)) in listing.queues.iter().enumerate() {
+pub(super) async fn list_wait_queues(
+    State(admin): State<SharedState>,
+    Query(query): Query<QueueStatusQuery>,
+) -> Json<Value> {
+    let listing = admin.proxy.lock_service().list_wait_queues(MAX_LISTED_QUEUES).await;
+    let mut entries = Vec::with_capacity(listing.waiters_by_key.len());
+    for (index, (key, waiting)) in listing.waiters_by_key.iter().enumerate() {
         let mut queue = json!({ "db": key.db, "key": bytes_to_json(&key.name), "waiters": waiting });
-        let args = [b"LOCK.QUEUE", &*key.name, b"COUNT", MAX_NEXT_WAITERS];
+        let args = [b"LOCK.QUEUE", &*key.name, b"COUNT", WAITERS_SHOWN_PER_QUEUE];
         // If `LOCK.QUEUE` fails, the queue is listed without its waiters.
-        if index < query.show.min(MAX_DETAILED_QUEUES)
+        if index < query.show.min(MAX_QUEUES_SHOWING_WAITERS)
             && let Ok(waiters) = admin.run_lock_command(Some(key.db), &args).await
         {
             queue["next"] = waiters;
         }
         entries.push(queue);
     }
-    let silent: Vec<&str> = listing.silent.iter().map(|node| &**node).collect();
-    Json(json!({ "queue_depth": listing.depth, "queues": entries, "silent_nodes": silent }))
+    let silent: Vec<&str> = listing.silent_peers.iter().map(|node| &**node).collect();
+    Json(json!({ "queue_depth": listing.total_waiters, "queues": entries, "silent_nodes": silent }))
 }
 
 /// Responds with the number of clients, and of upstream connections that are dedicated to one client.
 pub(super) async fn pool_stats(State(admin): State<SharedState>) -> Json<Value> {
-    let (handle, taken) = (&admin.handle, Value::from_iter(admin.handle.dedicated_link_counts()));
+    let (handle, taken) = (&admin.proxy, Value::from_iter(admin.proxy.dedicated_link_counts()));
     Json(
         json!({ "clients": handle.client_count(), "own_links": handle.dedicated_links_in_use(), "own_links_taken": taken }),
     )

@@ -11,36 +11,36 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use crate::admin::{self, AdminError, AdminServer};
+use crate::admin::{self, AdminServer, AdminStartError};
 use lockgate_config as config;
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, ConfigProblem, ConfigSources, LiveConfig};
 use lockgate_proxy as proxy;
-use lockgate_proxy::{Inheritance, ProxyHandle, StartError};
+use lockgate_proxy::{ProcessInheritance, ProxyHandle, StartError};
 use lockgate_telemetry::log;
-use lockgate_upstream::embedded::{self, Embedded, EmbeddedError, EmbeddedOptions};
+use lockgate_upstream::embedded::{self, EmbeddedOptions, EmbeddedStartError, EmbeddedUpstream};
 use lockgate_upstream::topology::MasterSource;
-use signals::OperatorEvent;
-use take_over::{PendingTakeOver, SocketOffer};
+use signals::LifecycleEvent;
+use take_over::{ListenerHandoff, PendingProcessTakeOver};
 
 /// How long the embedded redis-server may take to flush and exit. It normally needs milliseconds, but its disk may hang.
-const EMBEDDED_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const EMBEDDED_REDIS_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// In a zero-downtime restart, the old and the new process wait at most this long to discover each other as nodes.
 const NODE_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// In a zero-downtime restart, the new process appends this to its node ID if the old process has the same ID.
-const SUCCESSOR_ID_SUFFIX: &str = ".2";
+const RESTART_NODE_ID_SUFFIX: &str = ".2";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("the configuration has {} problem(s)", .0.len())]
     Config(Vec<ConfigProblem>),
     #[error(transparent)]
-    Embedded(#[from] EmbeddedError),
+    Embedded(#[from] EmbeddedStartError),
     #[error(transparent)]
     Proxy(#[from] StartError),
     /// An explicitly configured admin server did not start.
     #[error(transparent)]
-    Admin(#[from] AdminError),
+    Admin(#[from] AdminStartError),
     #[error("cannot take over from the running Lockgate: {0}; stop it, and start this one without --take-over")]
     TakeOver(std::io::Error),
     #[error("cannot start the signal thread: {0}")]
@@ -51,8 +51,8 @@ pub enum ServeError {
 pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) -> Result<(), ServeError> {
     let mut loaded = config::load(sources).map_err(ServeError::Config)?;
     // Must run before any other thread starts, because threads inherit the signal mask.
-    let (event_tx, events) = signals::install().map_err(ServeError::Signals)?;
-    let log = Arc::new(log::start(&loaded.config.log));
+    let (event_tx, events) = signals::spawn_signal_thread().map_err(ServeError::Signals)?;
+    let log = Arc::new(log::start_logging(&loaded.config.log));
     if let Some(file) = &loaded.file {
         tracing::info!(file = %file.display(), "loaded the configuration");
     }
@@ -65,10 +65,10 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     let live = Arc::new(LiveConfig::new(loaded.config));
     let logger = Arc::clone(&log);
     live.on_change(move |config| logger.set_level(config.log.level));
-    let mut running = proxy::start(Arc::clone(&config), Arc::clone(&live), master_source, &mut inheritance)?;
+    let mut running = proxy::start_proxy(Arc::clone(&config), Arc::clone(&live), master_source, &mut inheritance)?;
     let is_explicit = loaded.origins.contains_key("admin");
     let mut admin = start_admin(&config, is_explicit, running.handle(), &mut inheritance)?;
-    for address in inheritance.inherited.remaining_addresses() {
+    for address in inheritance.sockets.unused_addresses() {
         tracing::warn!("ignoring the inherited socket on {address}: it does not match listen, listen_tls or admin");
     }
     running.wait_for_master();
@@ -80,14 +80,14 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     systemd::notify_ready();
     if let Some(pending) = pending_take_over {
         // The old process is told to stop only after the two have discovered each other, so that its waiters keep their queue positions.
-        wait_for_node(&running.handle(), &pending.node);
-        pending.confirm(running.handle().lock_service().node());
+        wait_for_peer_node(&running.handle(), &pending.old_node_id);
+        pending.confirm_serving(running.handle().lock_service().node_id());
     }
     let mut sockets = running.take_listener_fds();
     sockets.extend(admin.as_mut().and_then(|admin| admin.socket.take()));
-    let offer = SocketOffer::new(running.handle().lock_service().node(), sockets);
-    take_over::spawn_successor_listener(&running.address(), offer.clone(), move |node| {
-        let _ = event_tx.send(OperatorEvent::TakenOver(node));
+    let offer = ListenerHandoff::new(running.handle().lock_service().node_id(), sockets);
+    take_over::spawn_handoff_thread(&running.address(), offer.clone(), move |node| {
+        let _ = event_tx.send(LifecycleEvent::TakenOver(node));
     });
 
     let was_taken_over = wait_for_shutdown(&events, sources, &live, &running.handle());
@@ -96,12 +96,12 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
         systemd::notify_stopping();
     }
     let drain_timeout = live.read(|config| config.drain_timeout);
-    offer.withdraw();
+    offer.close_listeners();
     let admin = admin.filter(|_| !was_taken_over);
     running.drain(drain_timeout, was_taken_over);
     drop(admin);
     if let Some(embedded) = embedded {
-        embedded.stop(EMBEDDED_STOP_TIMEOUT);
+        embedded.stop(EMBEDDED_REDIS_STOP_TIMEOUT);
     }
     tracing::info!("stopped");
     Ok(())
@@ -111,14 +111,14 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
 fn inherit_sockets(
     should_take_over: bool,
     config: &mut Config,
-) -> Result<(Option<PendingTakeOver>, Inheritance), ServeError> {
-    let mut inheritance = Inheritance::default();
-    inheritance.inherited.add_systemd_sockets(systemd_sockets());
+) -> Result<(Option<PendingProcessTakeOver>, ProcessInheritance), ServeError> {
+    let mut inheritance = ProcessInheritance::default();
+    inheritance.sockets.add_systemd_sockets(systemd_sockets());
     if !should_take_over {
         return Ok((None, inheritance));
     }
     let address = proxy::canonical_address(&config.listen);
-    let offered = take_over::take_over(&address, || proxy::is_address_in_use(&config.listen));
+    let offered = take_over::receive_listening_sockets(&address, || proxy::is_address_in_use(&config.listen));
     let Some((pending, sockets)) = offered.map_err(ServeError::TakeOver)? else {
         tracing::info!("no Lockgate listens on {address}: there is nothing to take over");
         return Ok((None, inheritance));
@@ -127,12 +127,12 @@ fn inherit_sockets(
         let why = "the embedded server stops with it; give both processes an external upstream";
         return Err(ServeError::TakeOver(std::io::Error::other(why)));
     }
-    tracing::info!(node = pending.node, sockets = sockets.len(), "taking over from the Lockgate on {address}");
-    inheritance.inherited.extend(sockets);
+    tracing::info!(node = pending.old_node_id, sockets = sockets.len(), "taking over from the Lockgate on {address}");
+    inheritance.sockets.extend(sockets);
     inheritance.has_predecessor = true;
     // The old and the new process run side by side for a while, so they need different node IDs.
-    if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == pending.node) {
-        *id = format!("{id}{SUCCESSOR_ID_SUFFIX}");
+    if let Some(id) = config.nodes.id.as_mut().filter(|id| **id == pending.old_node_id) {
+        *id = format!("{id}{RESTART_NODE_ID_SUFFIX}");
     }
     Ok((Some(pending), inheritance))
 }
@@ -148,14 +148,14 @@ fn systemd_sockets() -> Vec<OwnedFd> {
 }
 
 /// Blocks until this process has discovered the Lockgate node with the ID `node`, for at most [`NODE_DISCOVERY_TIMEOUT`].
-fn wait_for_node(handle: &ProxyHandle, node: &str) {
+fn wait_for_peer_node(handle: &ProxyHandle, node: &str) {
     let deadline = Instant::now() + NODE_DISCOVERY_TIMEOUT;
-    while !handle.lock_service().membership().knows_node(node) && Instant::now() < deadline {
+    while !handle.lock_service().membership().is_live_peer(node) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-fn prepare_upstream(config: &Config) -> Result<(Option<Embedded>, MasterSource), EmbeddedError> {
+fn prepare_upstream(config: &Config) -> Result<(Option<EmbeddedUpstream>, MasterSource), EmbeddedStartError> {
     match &config.upstream {
         Upstream::Standalone(endpoint) => Ok((None, MasterSource::Single(endpoint.clone()))),
         Upstream::Sentinel(sentinels) => Ok((None, MasterSource::Sentinels(sentinels.clone()))),
@@ -175,11 +175,17 @@ fn start_admin(
     config: &Config,
     is_explicit: bool,
     handle: ProxyHandle,
-    inheritance: &mut Inheritance,
-) -> Result<Option<AdminServer>, AdminError> {
+    inheritance: &mut ProcessInheritance,
+) -> Result<Option<AdminServer>, AdminStartError> {
     let Some(address) = &config.admin else { return Ok(None) };
     let token = config.admin_token.as_ref().map(|token| token.0.clone());
-    match admin::start(address, inheritance.inherited.take_tcp(address), token, config.admin_benchmark, handle) {
+    match admin::start_admin_server(
+        address,
+        inheritance.sockets.take_tcp_listener(address),
+        token,
+        config.admin_benchmark,
+        handle,
+    ) {
         Ok(admin) => {
             tracing::info!(address = %admin.address(), "the admin server is listening");
             Ok(Some(admin))
@@ -225,24 +231,24 @@ fn redis_cli_command(address: &str) -> String {
 
 /// Handles reloads until shutdown. Returns `true` if another process has taken over.
 fn wait_for_shutdown(
-    events: &Receiver<OperatorEvent>,
+    events: &Receiver<LifecycleEvent>,
     sources: &ConfigSources,
     live: &LiveConfig,
     handle: &ProxyHandle,
 ) -> bool {
     for event in events {
         match event {
-            OperatorEvent::Reload => reload(sources, live),
-            OperatorEvent::Shutdown(name) => {
+            LifecycleEvent::Reload => reload_config(sources, live),
+            LifecycleEvent::Shutdown(name) => {
                 tracing::info!(
                     "{name}: no new connections; running commands have {} to finish (a second signal stops immediately)",
                     config::units::format_duration(live.read(|config| config.drain_timeout))
                 );
                 return false;
             }
-            OperatorEvent::TakenOver(node) => {
+            LifecycleEvent::TakenOver(node) => {
                 tracing::info!(node, "another Lockgate has taken over; shutting down");
-                wait_for_node(handle, &node);
+                wait_for_peer_node(handle, &node);
                 return true;
             }
         }
@@ -251,7 +257,7 @@ fn wait_for_shutdown(
 }
 
 /// Handles SIGHUP: applies the keys that can change at run time and logs those that need a restart. An invalid configuration is ignored.
-fn reload(sources: &ConfigSources, live: &LiveConfig) {
+fn reload_config(sources: &ConfigSources, live: &LiveConfig) {
     let mut reloaded = match config::load(sources) {
         Ok(reloaded) => reloaded,
         Err(problems) => {
@@ -263,7 +269,7 @@ fn reload(sources: &ConfigSources, live: &LiveConfig) {
     };
     // After a take-over the node ID may have a suffix, which is not a configuration change.
     let id = live.read(|config| config.nodes.id.clone());
-    if id.is_some() && id == reloaded.config.nodes.id.as_ref().map(|id| format!("{id}{SUCCESSOR_ID_SUFFIX}")) {
+    if id.is_some() && id == reloaded.config.nodes.id.as_ref().map(|id| format!("{id}{RESTART_NODE_ID_SUFFIX}")) {
         reloaded.config.nodes.id = id;
     }
     let changes = live.reload(&reloaded.config);

@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use nix::sys::signal::{SigSet, Signal};
 
 /// A request to reload or shut down.
-pub(super) enum OperatorEvent {
+pub(super) enum LifecycleEvent {
     /// SIGHUP.
     Reload,
     /// SIGTERM or SIGINT, with the signal's name.
@@ -17,7 +17,7 @@ pub(super) enum OperatorEvent {
 
 /// Starts a thread that turns SIGTERM, SIGINT and SIGHUP into events on the returned channel. The signals are blocked in the calling thread
 /// and in threads started later, so no signal handler runs. The returned sender lets the caller add events of its own.
-pub(super) fn install() -> io::Result<(Sender<OperatorEvent>, Receiver<OperatorEvent>)> {
+pub(super) fn spawn_signal_thread() -> io::Result<(Sender<LifecycleEvent>, Receiver<LifecycleEvent>)> {
     let watched = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]);
     watched.thread_block()?;
     let (sender, events) = mpsc::channel();
@@ -26,12 +26,12 @@ pub(super) fn install() -> io::Result<(Sender<OperatorEvent>, Receiver<OperatorE
     Ok((sender, events))
 }
 
-fn forward_signals(watched: SigSet, events: &Sender<OperatorEvent>) {
+fn forward_signals(watched: SigSet, events: &Sender<LifecycleEvent>) {
     let mut is_shutting_down = false;
     loop {
         let Ok(signal) = watched.wait() else { continue };
         let event = match signal {
-            Signal::SIGHUP => OperatorEvent::Reload,
+            Signal::SIGHUP => LifecycleEvent::Reload,
             _ if is_shutting_down => {
                 // Bypasses the logger, whose buffer would not be flushed.
                 eprintln!("lockgate: {signal} again: stopping immediately");
@@ -40,7 +40,7 @@ fn forward_signals(watched: SigSet, events: &Sender<OperatorEvent>) {
             }
             _ => {
                 is_shutting_down = true;
-                OperatorEvent::Shutdown(signal.as_str())
+                LifecycleEvent::Shutdown(signal.as_str())
             }
         };
         if events.send(event).is_err() {

@@ -7,14 +7,14 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Reports that clients can connect. Includes `MAINPID`, because a take-over changes the service's main process.
 pub(super) fn notify_ready() {
-    send_state(&format!("READY=1\nMAINPID={}", std::process::id()));
+    send_systemd_state(&format!("READY=1\nMAINPID={}", std::process::id()));
 }
 
 pub(super) fn notify_stopping() {
-    send_state("STOPPING=1");
+    send_systemd_state("STOPPING=1");
 }
 
-fn send_state(state: &str) {
+fn send_systemd_state(state: &str) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else { return };
     let address = match name.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name),

@@ -25,41 +25,41 @@ use rustix::net::{
     socket_with,
 };
 
-const MAX_MESSAGE_BYTES: usize = 512;
+const MAX_HANDOFF_MESSAGE_BYTES: usize = 512;
 /// Timeout for each message between the old and the new process, including the final `serving` message.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
+const SOCKET_HANDOFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the new process retries connecting to an old process that has only just started and does not offer its sockets yet.
-const PREDECESSOR_STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+const OLD_PROCESS_STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to bind or connect to the take-over socket.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The listening sockets that this process offers to its replacement in a zero-downtime restart. Emptied when shutdown begins.
 #[derive(Clone)]
-pub(super) struct SocketOffer(Arc<Mutex<Option<OfferedSockets>>>);
+pub(super) struct ListenerHandoff(Arc<Mutex<Option<NodeIdAndListeners>>>);
 
 /// The node ID and the listening sockets.
-type OfferedSockets = (String, Vec<OwnedFd>);
+type NodeIdAndListeners = (String, Vec<OwnedFd>);
 
-impl SocketOffer {
+impl ListenerHandoff {
     pub fn new(node: &str, sockets: Vec<OwnedFd>) -> Self {
-        SocketOffer(Arc::new(Mutex::new(Some((node.to_owned(), sockets)))))
+        ListenerHandoff(Arc::new(Mutex::new(Some((node.to_owned(), sockets)))))
     }
 
     /// Closes the offered sockets. If they stayed open after shutdown began, they would queue connections that are never served.
-    pub fn withdraw(&self) {
+    pub fn close_listeners(&self) {
         self.0.lock().take();
     }
 }
 
 /// Starts a thread that hands the sockets to a new Lockgate process. Once that process is serving, `on_taken_over` gets its node ID.
-pub(super) fn spawn_successor_listener(
+pub(super) fn spawn_handoff_thread(
     address: &str,
-    offer: SocketOffer,
+    offer: ListenerHandoff,
     on_taken_over: impl FnOnce(String) + Send + 'static,
 ) {
     let address = address.to_owned();
     let spawned = std::thread::Builder::new().name("take-over".to_owned()).spawn(move || {
-        match wait_for_successor(&address, &offer) {
+        match wait_for_new_process(&address, &offer) {
             Ok(name) => on_taken_over(name),
             Err(error) => tracing::debug!(%error, "no other Lockgate can take over from this one"),
         }
@@ -69,9 +69,9 @@ pub(super) fn spawn_successor_listener(
     }
 }
 
-fn wait_for_successor(address: &str, offer: &SocketOffer) -> io::Result<String> {
+fn wait_for_new_process(address: &str, offer: &ListenerHandoff) -> io::Result<String> {
     let listener = seqpacket_socket()?;
-    let name = take_over_address(address)?;
+    let name = handoff_socket_address(address)?;
     // The previous Lockgate process may still be bound to this socket name, so binding is retried until it has finished.
     while let Err(error) = bind(&listener, &name) {
         if error != rustix::io::Errno::ADDRINUSE {
@@ -82,7 +82,7 @@ fn wait_for_successor(address: &str, offer: &SocketOffer) -> io::Result<String> 
     listen(&listener, 4)?;
     loop {
         let successor = accept_with(&listener, SocketFlags::CLOEXEC)?;
-        match send_sockets(&successor, offer) {
+        match send_listening_sockets(&successor, offer) {
             Ok(name) => return Ok(name),
             Err(error) => tracing::warn!(%error, "the new Lockgate failed to take over; this one keeps serving"),
         }
@@ -90,9 +90,9 @@ fn wait_for_successor(address: &str, offer: &SocketOffer) -> io::Result<String> 
 }
 
 /// Sends the sockets to the successor, and returns its node ID once it is serving.
-fn send_sockets(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> {
-    check_peer_user(successor, true)?;
-    set_socket_timeout(successor, Timeout::Recv, Some(MESSAGE_TIMEOUT))?;
+fn send_listening_sockets(successor: &OwnedFd, offer: &ListenerHandoff) -> io::Result<String> {
+    check_peer_uid(successor, true)?;
+    set_socket_timeout(successor, Timeout::Recv, Some(SOCKET_HANDOFF_TIMEOUT))?;
     {
         let offered = offer.0.lock();
         let Some((node, sockets)) = offered.as_ref() else {
@@ -108,28 +108,28 @@ fn send_sockets(successor: &OwnedFd, offer: &SocketOffer) -> io::Result<String> 
         }
         send(successor, b"end", SendFlags::NOSIGNAL)?;
     }
-    let (payload, _) = receive(successor)?;
+    let (payload, _) = receive_with_fd(successor)?;
     let name =
         payload.strip_prefix(b"serving ").ok_or_else(|| io::Error::other("it exited before it started serving"))?;
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 
-/// The new process's side of a zero-downtime restart. The old process keeps serving until [`PendingTakeOver::confirm`] is called.
-pub(super) struct PendingTakeOver {
-    predecessor: OwnedFd,
+/// The new process's side of a zero-downtime restart. The old process keeps serving until [`PendingProcessTakeOver::confirm`] is called.
+pub(super) struct PendingProcessTakeOver {
+    old_process_socket: OwnedFd,
     /// The old process's node ID.
-    pub node: String,
+    pub old_node_id: String,
 }
 
 /// Receives the listening sockets of the Lockgate running on `address`, or returns `None` if there is none. Retries while
 /// `is_address_in_use`, because that process may still be starting.
-pub(super) fn take_over(
+pub(super) fn receive_listening_sockets(
     address: &str,
     is_address_in_use: impl Fn() -> bool,
-) -> io::Result<Option<(PendingTakeOver, Vec<OwnedFd>)>> {
-    let predecessor = seqpacket_socket()?;
-    let deadline = Instant::now() + PREDECESSOR_STARTUP_TIMEOUT;
-    while let Err(error) = connect(&predecessor, &take_over_address(address)?) {
+) -> io::Result<Option<(PendingProcessTakeOver, Vec<OwnedFd>)>> {
+    let old_process_socket = seqpacket_socket()?;
+    let deadline = Instant::now() + OLD_PROCESS_STARTUP_TIMEOUT;
+    while let Err(error) = connect(&old_process_socket, &handoff_socket_address(address)?) {
         if error != rustix::io::Errno::CONNREFUSED {
             return Err(error.into());
         }
@@ -138,15 +138,17 @@ pub(super) fn take_over(
         }
         std::thread::sleep(RETRY_DELAY);
     }
-    check_peer_user(&predecessor, false)?;
-    set_socket_timeout(&predecessor, Timeout::Recv, Some(MESSAGE_TIMEOUT))?;
-    let (mut node, mut sockets) = (String::new(), Vec::new());
+    check_peer_uid(&old_process_socket, false)?;
+    set_socket_timeout(&old_process_socket, Timeout::Recv, Some(SOCKET_HANDOFF_TIMEOUT))?;
+    let (mut old_node_id, mut sockets) = (String::new(), Vec::new());
     loop {
-        let (payload, fd) = receive(&predecessor)?;
+        let (payload, fd) = receive_with_fd(&old_process_socket)?;
         match (payload.as_slice(), fd) {
             (b"socket", Some(socket)) => sockets.push(socket),
-            (b"end", _) => return Ok(Some((PendingTakeOver { predecessor, node }, sockets))),
-            (payload, _) if payload.starts_with(b"node ") => node = String::from_utf8_lossy(&payload[5..]).into_owned(),
+            (b"end", _) => return Ok(Some((PendingProcessTakeOver { old_process_socket, old_node_id }, sockets))),
+            (payload, _) if payload.starts_with(b"node ") => {
+                old_node_id = String::from_utf8_lossy(&payload[5..]).into_owned()
+            }
             // The predecessor closed the connection because it is already shutting down. Unknown messages are ignored.
             (b"", _) => return Ok(None),
             _ => {}
@@ -154,10 +156,10 @@ pub(super) fn take_over(
     }
 }
 
-impl PendingTakeOver {
+impl PendingProcessTakeOver {
     /// Tells the old process that this one is now serving with the node ID `name`, so that the old one can shut down.
-    pub fn confirm(self, name: &str) {
-        if let Err(error) = send(&self.predecessor, format!("serving {name}").as_bytes(), SendFlags::NOSIGNAL) {
+    pub fn confirm_serving(self, name: &str) {
+        if let Err(error) = send(&self.old_process_socket, format!("serving {name}").as_bytes(), SendFlags::NOSIGNAL) {
             tracing::warn!(%error, "could not ask the previous Lockgate to shut down");
         }
     }
@@ -167,13 +169,13 @@ fn seqpacket_socket() -> io::Result<OwnedFd> {
     Ok(socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
-fn take_over_address(address: &str) -> io::Result<SocketAddrUnix> {
+fn handoff_socket_address(address: &str) -> io::Result<SocketAddrUnix> {
     Ok(SocketAddrUnix::new_abstract_name(format!("lockgate/{address}").as_bytes())?)
 }
 
 /// Fails unless the peer runs as the same Unix user, or as root if `allow_root` is set. Any process that gets the listening sockets can
 /// impersonate Lockgate.
-fn check_peer_user(peer: &OwnedFd, allow_root: bool) -> io::Result<()> {
+fn check_peer_uid(peer: &OwnedFd, allow_root: bool) -> io::Result<()> {
     let peer_uid = socket_peercred(peer)?.uid;
     if peer_uid == rustix::process::geteuid() || (allow_root && peer_uid.is_root()) {
         return Ok(());
@@ -182,8 +184,8 @@ fn check_peer_user(peer: &OwnedFd, allow_root: bool) -> io::Result<()> {
 }
 
 /// Receives a message and its attached file descriptor, if any. An empty message means end of file.
-fn receive(from: &OwnedFd) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
-    let mut bytes = [0; MAX_MESSAGE_BYTES];
+fn receive_with_fd(from: &OwnedFd) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
+    let mut bytes = [0; MAX_HANDOFF_MESSAGE_BYTES];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received = recvmsg(from, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
@@ -205,21 +207,22 @@ mod tests {
         let first = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = first.local_addr().unwrap();
         let name = format!("test-{address}");
-        assert!(take_over(&name, || false).unwrap().is_none(), "there is no predecessor yet");
+        assert!(receive_listening_sockets(&name, || false).unwrap().is_none(), "there is no predecessor yet");
         let (name_tx, name_rx) = mpsc::channel();
-        let offer = SocketOffer::new("north", vec![first.into()]);
-        spawn_successor_listener(&name, offer.clone(), move |name| name_tx.send(name).unwrap());
-        let connect_successor = || take_over(&name, || true).unwrap().expect("the predecessor offers its sockets");
+        let offer = ListenerHandoff::new("north", vec![first.into()]);
+        spawn_handoff_thread(&name, offer.clone(), move |name| name_tx.send(name).unwrap());
+        let connect_successor =
+            || receive_listening_sockets(&name, || true).unwrap().expect("the predecessor offers its sockets");
         // A successor that exits before it serves has no effect.
         drop(connect_successor());
         assert!(name_rx.try_recv().is_err());
         let (pending, sockets) = connect_successor();
-        assert_eq!((pending.node.as_str(), sockets.len()), ("north", 1));
+        assert_eq!((pending.old_node_id.as_str(), sockets.len()), ("north", 1));
         let second = TcpListener::from(sockets.into_iter().next().unwrap());
         assert_eq!(second.local_addr().unwrap(), address);
-        pending.confirm("south");
-        assert_eq!(name_rx.recv_timeout(MESSAGE_TIMEOUT).unwrap(), "south");
-        offer.withdraw();
+        pending.confirm_serving("south");
+        assert_eq!(name_rx.recv_timeout(SOCKET_HANDOFF_TIMEOUT).unwrap(), "south");
+        offer.close_listeners();
         let _client = std::net::TcpStream::connect(address).unwrap();
         second.accept().unwrap();
     }

@@ -11,12 +11,12 @@ use lockgate_config::units;
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"), ")");
 /// A hidden subcommand through which `lockgate exec` starts the user's command. It unblocks signals first, because a child inherits its
 /// parent's signal mask and only the child can reset it.
-pub(super) const TRAMPOLINE: &str = "exec-command";
+pub(super) const EXEC_CHILD_SUBCOMMAND: &str = "exec-command";
 
 /// A Redis-protocol lock proxy: queues, priorities and fencing for locks, everything else passes untouched.
 #[derive(Parser)]
 #[command(name = "lockgate", version = VERSION, about)]
-pub(super) struct Arguments {
+pub(super) struct CliArgs {
     #[command(subcommand)]
     pub command: Option<CliCommand>,
     /// The configuration file (TOML) [env: LOCKGATE_CONFIG]
@@ -67,7 +67,7 @@ pub(super) enum CliCommand {
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
         duration: Duration,
         /// Number of concurrent clients
-        #[arg(long, value_name = "N", default_value_t = 8, value_parser = connections)]
+        #[arg(long, value_name = "N", default_value_t = 8, value_parser = parse_connection_count)]
         connections: usize,
         /// Requests per second in the first part, independent of reply times (open loop) [default: closed loop]
         #[arg(long, value_name = "N")]
@@ -118,7 +118,7 @@ pub(super) enum CliCommand {
         folder: PathBuf,
     },
     /// Become the command; for `exec`
-    #[command(name = TRAMPOLINE, hide = true)]
+    #[command(name = EXEC_CHILD_SUBCOMMAND, hide = true)]
     Trampoline {
         #[arg(last = true, required = true)]
         command: Vec<std::ffi::OsString>,
@@ -237,12 +237,12 @@ pub(super) enum ConfigCommand {
     },
 }
 
-fn connections(text: &str) -> Result<usize, &'static str> {
+fn parse_connection_count(text: &str) -> Result<usize, &'static str> {
     text.parse().ok().filter(|count| (1..=1000).contains(count)).ok_or("use a number from 1 to 1000")
 }
 
 fn parse_duration_allow_zero(text: &str) -> Result<Duration, String> {
-    units::read_duration(text).map_err(|cause| format!("{cause}; use a duration such as \"500ms\" or \"3s\""))
+    units::try_parse_duration(text).map_err(|cause| format!("{cause}; use a duration such as \"500ms\" or \"3s\""))
 }
 
 fn duration(text: &str) -> Result<Duration, String> {

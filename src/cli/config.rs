@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nix::unistd::{AccessFlags, access};
 
-use super::output::{Outcome, load_config, print, report_config_problems};
+use super::output::{CliResult, load_config, print, report_config_problems};
 use super::table::now_ms;
 use lockgate_config as config;
 use lockgate_config::url::Upstream;
@@ -13,13 +13,13 @@ use lockgate_config::{ConfigProblem, ConfigSources, LoadedConfig};
 use lockgate_core::text::escape;
 use lockgate_telemetry::audit::check_writable;
 use lockgate_telemetry::log::print_error;
-use lockgate_tls::{TlsFindings, check_files};
+use lockgate_tls::{TlsFindings, check_tls_files};
 use lockgate_upstream::embedded;
 
 /// Validates the configuration and the files that it names, as startup would, but changes nothing.
-pub(super) fn check(sources: &ConfigSources) -> Outcome {
-    let (mut loaded, mut problems) = config::load_partial(sources);
-    check_resources(&mut loaded, &mut problems);
+pub(super) fn check_config(sources: &ConfigSources) -> CliResult {
+    let (mut loaded, mut problems) = config::load_despite_errors(sources);
+    check_referenced_files(&mut loaded, &mut problems);
     if loaded.file.is_none() {
         print_error(
             "note: no configuration file was read; only the defaults, the environment and the flags were checked",
@@ -42,15 +42,15 @@ pub(super) fn check(sources: &ConfigSources) -> Outcome {
     print(&format!("the configuration is valid{}\n", escape(file_note)))
 }
 
-pub(super) fn dump(sources: &ConfigSources, defaults: bool) -> Outcome {
-    print(&if defaults { config::dump_defaults() } else { config::dump(&load_config(sources)?) })
+pub(super) fn print_config(sources: &ConfigSources, defaults: bool) -> CliResult {
+    print(&if defaults { config::dump_defaults() } else { config::dump_config(&load_config(sources)?) })
 }
 
 /// Checks the files and programs that the configuration names.
-fn check_resources(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigProblem>) {
+fn check_referenced_files(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigProblem>) {
     let config = &loaded.config;
     let now_s = (now_ms() / 1000).cast_signed();
-    let TlsFindings { problems: mut resource_problems, mut notes } = check_files(config, now_s);
+    let TlsFindings { problems: mut resource_problems, mut warnings } = check_tls_files(config, now_s);
     if let Some(Err(error)) = config.audit.file.as_deref().map(check_writable) {
         resource_problems.push(("audit.file", error.to_string()));
     }
@@ -64,10 +64,11 @@ fn check_resources(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigProblem>)
             resource_problems.push(("data_dir", message));
         }
         // A missing redis-server is only a note, because the configuration may be meant for another machine.
-        notes.extend(embedded::check_program().err().map(|error| ("upstream", error.to_string())));
+        warnings.extend(embedded::check_server_installed().err().map(|error| ("upstream", error.to_string())));
     }
-    problems.extend(resource_problems.into_iter().map(|(key, message)| loaded.problem(key, message)));
-    let notes: Vec<String> = notes.into_iter().map(|(key, message)| loaded.problem(key, message).to_string()).collect();
+    problems.extend(resource_problems.into_iter().map(|(key, message)| loaded.problem_for_key(key, message)));
+    let notes: Vec<String> =
+        warnings.into_iter().map(|(key, message)| loaded.problem_for_key(key, message).to_string()).collect();
     loaded.warnings.extend(notes);
 }
 

@@ -23,9 +23,9 @@ pub(super) struct DirectConnection {
 }
 
 /// One page of `SCAN` results: the string keys with their values, and the next cursor unless the scan is complete.
-type ScanPage = (Vec<ScannedString>, Option<Vec<u8>>);
+type ScanPage = (Vec<ScannedStringKey>, Option<Vec<u8>>);
 
-pub(super) struct ScannedString {
+pub(super) struct ScannedStringKey {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
     /// `None` for a key without expiry.
@@ -46,7 +46,7 @@ impl DirectConnection {
     }
 
     /// Subscribes to a channel and unsubscribes again. Returns the raw confirmation or error.
-    pub(super) fn probe_subscribe(&self, channel: &str) -> io::Result<Vec<u8>> {
+    pub(super) fn test_subscribe(&self, channel: &str) -> io::Result<Vec<u8>> {
         let mut client = self.client.borrow_mut();
         client.send(&[b"SUBSCRIBE", channel.as_bytes()])?;
         let reply = client.read_frame(Instant::now() + REPLY_TIMEOUT)?;
@@ -65,7 +65,7 @@ impl DirectConnection {
 
     /// Runs one `SCAN` with `options`, and reads the TTL and the first `max_bytes` of each string key found. Skips Lockgate's internal
     /// keys. The outer error is an I/O error; the inner one is the server's error reply.
-    pub(super) fn scan_strings(
+    pub(super) fn scan_string_keys(
         &self,
         cursor: &[u8],
         options: &[&str],
@@ -78,7 +78,7 @@ impl DirectConnection {
             return Ok(Err(error_text(&reply).unwrap_or_else(|| "unexpected reply to SCAN".to_owned())));
         };
         let keys: Vec<&[u8]> =
-            keys.iter().filter_map(Value::as_bytes).filter(|key| !companion::is_reserved(key)).collect();
+            keys.iter().filter_map(Value::as_bytes).filter(|key| !companion::is_reserved_key(key)).collect();
         let end = (max_bytes - 1).to_string();
         let reads = keys.iter().flat_map(|&key| [vec![b"GETRANGE", key, b"0", end.as_bytes()], vec![b"PTTL", key]]);
         let replies = self.pipeline(&reads.collect::<Vec<Vec<&[u8]>>>())?;
@@ -87,7 +87,11 @@ impl DirectConnection {
             // Skips a key that was deleted or changed its type since the scan.
             if let (Ok(Value::Bulk(value)), Ok(Value::Integer(ttl @ -1..))) = (decode(&replies[0]), decode(&replies[1]))
             {
-                strings.push(ScannedString { key: key.to_vec(), value: value.to_vec(), ttl_ms: ttl.try_into().ok() });
+                strings.push(ScannedStringKey {
+                    key: key.to_vec(),
+                    value: value.to_vec(),
+                    ttl_ms: ttl.try_into().ok(),
+                });
             }
         }
         Ok(Ok((strings, next.as_bytes().filter(|next| *next != b"0").map(<[u8]>::to_vec))))

@@ -21,66 +21,66 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser};
 
 use crate::app::{self, ServeError};
-use args::{Arguments, AuditCommand, CliCommand, ConfigCommand, ConnectArgs};
+use args::{AuditCommand, CliArgs, CliCommand, ConfigCommand, ConnectArgs};
 use lockgate_client::ServerTarget;
 use lockgate_client::bench::Benchmark;
 use lockgate_config::url::{Endpoint, Upstream};
-use lockgate_config::{CONNECT_VARIABLE, CliFlags, Config, ConfigSources, UpstreamTlsConfig};
-use lockgate_engine::Rules;
-use lockgate_telemetry::audit::{self, ChainStatus};
+use lockgate_config::{CONNECT_URL_ENV_VAR, CliFlags, Config, ConfigSources, UpstreamTlsConfig};
+use lockgate_engine::LockKeyRules;
+use lockgate_telemetry::audit::{self, AuditChainStatus};
 use lockgate_tls::ClientTls;
-use output::{EXIT_USAGE, Outcome, fail, load_config, print, report_config_problems, usage_error};
+use output::{CliResult, EXIT_USAGE, fail, load_config, print, report_config_problems, usage_error};
 
 /// Runs the subcommand that the arguments select. The exit code is 0 for success, 1 for a failure and 2 for a usage error.
 pub fn run() -> ExitCode {
-    let Arguments { command, config, listen, admin, upstream } = match Arguments::try_parse() {
+    let CliArgs { command, config, listen, admin, upstream } = match CliArgs::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
             let raw_args: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
-            let error = usage::sanitize(error, &raw_args);
+            let error = usage::redact_usage_error(error, &raw_args);
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { EXIT_USAGE } else { 0 });
         }
     };
-    let mut sources = ConfigSources::from_process(CliFlags { config, listen, admin, upstream });
+    let mut sources = ConfigSources::with_process_env(CliFlags { config, listen, admin, upstream });
     // Treats an empty `LOCKGATE_CONNECT` as unset, also where the configuration file refers to it as `${LOCKGATE_CONNECT}`.
-    sources.environment.retain(|name, value| name != CONNECT_VARIABLE || !value.is_empty());
+    sources.environment.retain(|name, value| name != CONNECT_URL_ENV_VAR || !value.is_empty());
     let command = command.unwrap_or(CliCommand::Serve { hint: false, take_over: false });
-    run_command(command, &sources).err().unwrap_or(ExitCode::SUCCESS)
+    run_subcommand(command, &sources).err().unwrap_or(ExitCode::SUCCESS)
 }
 
-fn run_command(command: CliCommand, sources: &ConfigSources) -> Outcome {
-    let resolve = |connect: &ConnectArgs| resolve_lockgate(sources, connect);
+fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
+    let resolve = |connect: &ConnectArgs| resolve_lockgate_server(sources, connect);
     match command {
         CliCommand::Serve { hint, take_over } => app::serve(sources, hint, take_over).map_err(|error| match error {
             ServeError::Config(problems) => report_config_problems(&problems),
             error => fail(error),
         }),
-        CliCommand::Config { command: ConfigCommand::Check } => config::check(sources),
-        CliCommand::Config { command: ConfigCommand::Dump { defaults } } => config::dump(sources, defaults),
-        CliCommand::Check { json } => check::check(sources, json),
-        CliCommand::Bench { duration, connections, rate, json, connect } => {
-            bench::bench(&Benchmark { server: resolve(&connect)?, connections, rate }, duration, json)
+        CliCommand::Config { command: ConfigCommand::Check } => config::check_config(sources),
+        CliCommand::Config { command: ConfigCommand::Dump { defaults } } => config::print_config(sources, defaults),
+        CliCommand::Check { json } => check::run_upstream_check(sources, json),
+        CliCommand::Bench { duration, connections, rate: request_rate, json, connect } => {
+            bench::run_benchmark(&Benchmark { server: resolve(&connect)?, connections, request_rate }, duration, json)
         }
         CliCommand::Learn { duration, json, connect } => {
             // Falls back to the default lock rules if the configuration cannot be loaded.
             let config = lockgate_config::load(sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
-            learn::learn(&resolve(&connect)?, duration, &Rules::of(&config.lock_keys), json)
+            learn::detect_lock_keys(&resolve(&connect)?, duration, &LockKeyRules::from_config(&config.lock_keys), json)
         }
-        CliCommand::Top { every, json, connect } => top::top(&resolve(&connect)?, every, json),
-        CliCommand::Locks { command } => locks::run(sources, command),
+        CliCommand::Top { every, json, connect } => top::run_top_command(&resolve(&connect)?, every, json),
+        CliCommand::Locks { command } => locks::run_locks_command(sources, command),
         CliCommand::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Arguments::command(), "lockgate", &mut script);
+            clap_complete::generate(shell, &mut CliArgs::command(), "lockgate", &mut script);
             print(&String::from_utf8_lossy(&script))
         }
         CliCommand::Man { folder } => std::fs::create_dir_all(&folder)
-            .and_then(|()| clap_mangen::generate_to(Arguments::command(), &folder))
+            .and_then(|()| clap_mangen::generate_to(CliArgs::command(), &folder))
             .map_err(|error| fail(format!("cannot write to {}: {error}", folder.display()))),
         CliCommand::Audit { command: AuditCommand::Verify { files } } => verify_audit_log(&files),
         CliCommand::Ping { timeout, strict, live, connect } => {
             let reply = match (live, strict) {
-                (true, _) => ping::check_node(&resolve(&connect)?, timeout).map(|()| "+OK".to_owned()),
+                (true, _) => ping::check_lockgate_alive(&resolve(&connect)?, timeout).map(|()| "+OK".to_owned()),
                 (false, false) if connect_url(sources, &connect).is_none() => {
                     ping::ping_with_upstream(load_config(sources)?.config, timeout)
                 }
@@ -89,19 +89,21 @@ fn run_command(command: CliCommand, sources: &ConfigSources) -> Outcome {
             print(&(reply.map_err(fail)? + "\n"))
         }
         // These two always return an exit code through `Err`, even 0, because they pass on the status of the user's command.
-        CliCommand::Trampoline { command } => Err(exec::run_trampoline(&command)),
-        CliCommand::Exec(options) => Err(exec::exec(options, &resolve)),
+        CliCommand::Trampoline { command } => Err(exec::exec_user_command(&command)),
+        CliCommand::Exec(options) => Err(exec::run_command_under_lock(options, &resolve)),
     }
 }
 
 /// Checks the hash chain of an audit log.
-fn verify_audit_log(files: &[PathBuf]) -> Outcome {
-    match audit::verify(files) {
-        Ok(ChainStatus::Intact { lines, first_seq, last_hash }) => {
+fn verify_audit_log(files: &[PathBuf]) -> CliResult {
+    match audit::verify_audit_chain(files) {
+        Ok(AuditChainStatus::Intact { lines, first_seq, last_hash }) => {
             print(&format!("{lines} lines verified, starting at number {first_seq}; last hash: {last_hash}\n"))
         }
-        Ok(ChainStatus::Empty) => print("no lines\n"),
-        Ok(ChainStatus::Broken { file, line, reason }) => Err(fail(format!("{}:{line}: {reason}", file.display()))),
+        Ok(AuditChainStatus::Empty) => print("no lines\n"),
+        Ok(AuditChainStatus::Broken { file, line, reason }) => {
+            Err(fail(format!("{}:{line}: {reason}", file.display())))
+        }
         Err((file, error)) => {
             Err(fail(format!("cannot read {} ({error}); check the path and its permissions", file.display())))
         }
@@ -109,14 +111,14 @@ fn verify_audit_log(files: &[PathBuf]) -> Outcome {
 }
 
 fn connect_url<'a>(sources: &'a ConfigSources, connect: &'a ConnectArgs) -> Option<&'a str> {
-    connect.connect.as_deref().or(sources.variable(CONNECT_VARIABLE))
+    connect.connect.as_deref().or(sources.env_var(CONNECT_URL_ENV_VAR))
 }
 
 /// The Lockgate to connect to: `--connect`, else `LOCKGATE_CONNECT`, else the configured listen address. Its certificate is verified
 /// against `--connect-ca`, or else the system trust store.
-fn resolve_lockgate(sources: &ConfigSources, connect: &ConnectArgs) -> Outcome<ServerTarget> {
+fn resolve_lockgate_server(sources: &ConfigSources, connect: &ConnectArgs) -> CliResult<ServerTarget> {
     let endpoint = match connect_url(sources, connect).map(Upstream::parse) {
-        None => Endpoint::at(ping::connect_address(load_config(sources)?.config.listen)),
+        None => Endpoint::from_address(ping::wildcard_to_loopback(load_config(sources)?.config.listen)),
         Some(Ok(Upstream::Standalone(endpoint))) => endpoint,
         Some(Ok(_)) => {
             let forms = "redis://[user:password@]host:port, rediss:// or unix:///path";

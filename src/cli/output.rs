@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use lockgate_config::{ConfigProblem, ConfigSources, LoadedConfig, Origin};
-use lockgate_core::text::{escape_json, escape_lines};
+use lockgate_config::{ConfigProblem, ConfigSources, LoadedConfig, SettingOrigin};
+use lockgate_core::text::{escape_json, escape_multiline};
 use lockgate_telemetry::log::print_error;
 
 /// Exit code for a failure, or for a blocker found by `lockgate check`.
@@ -14,12 +14,12 @@ pub(super) const EXIT_FAILURE: u8 = 1;
 pub(super) const EXIT_USAGE: u8 = 2;
 
 /// The result of a subcommand. `Err` holds only the exit code, because the error message has already been printed.
-pub(super) type Outcome<T = ()> = Result<T, ExitCode>;
+pub(super) type CliResult<T = ()> = Result<T, ExitCode>;
 
 /// Prints `text` with its control characters escaped. A closed pipe, as with `| head`, is not a failure.
-pub(super) fn print(text: &str) -> Outcome {
+pub(super) fn print(text: &str) -> CliResult {
     let mut out = io::stdout().lock();
-    match out.write_all(escape_lines(text).as_bytes()).and_then(|()| out.flush()) {
+    match out.write_all(escape_multiline(text).as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(fail(format_args!("cannot write to standard output: {error}")))
         }
@@ -27,7 +27,7 @@ pub(super) fn print(text: &str) -> Outcome {
     }
 }
 
-pub(super) fn print_json(value: serde_json::Value) -> Outcome {
+pub(super) fn print_json(value: serde_json::Value) -> CliResult {
     print(&escape_json(&format!("{value}\n")))
 }
 
@@ -43,13 +43,13 @@ pub(super) fn usage_error(message: &str) -> ExitCode {
     ExitCode::from(EXIT_USAGE)
 }
 
-pub(super) fn load_config(sources: &ConfigSources) -> Outcome<LoadedConfig> {
+pub(super) fn load_config(sources: &ConfigSources) -> CliResult<LoadedConfig> {
     lockgate_config::load(sources).map_err(|problems| report_config_problems(&problems))
 }
 
 /// Prints each configuration problem on its own line. A problem in a flag is a usage error.
 pub(super) fn report_config_problems(problems: &[ConfigProblem]) -> ExitCode {
     problems.iter().for_each(print_error);
-    let is_usage = problems.iter().any(|problem| matches!(problem.origin, Origin::Flag(_)));
+    let is_usage = problems.iter().any(|problem| matches!(problem.origin, SettingOrigin::Flag(_)));
     ExitCode::from(if is_usage { EXIT_USAGE } else { EXIT_FAILURE })
 }

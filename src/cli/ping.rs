@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use lockgate_client::outage::{UPSTREAM_DOWN_MESSAGE, is_unanswered};
+use lockgate_client::outage::{UPSTREAM_DOWN_MESSAGE, is_timeout_or_disconnect};
 use lockgate_client::{ServerTarget, lossy_text};
 use lockgate_config::Config;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, Upstream};
@@ -31,10 +31,10 @@ enum UpstreamCheck {
 
 /// Pings the configured Lockgate and checks its upstream directly, within `timeout` in total. Returns Lockgate's reply.
 pub(super) fn ping_with_upstream(config: Config, timeout: Duration) -> Result<String, String> {
-    let connector = Connector::with_tls(ClientTls::for_upstream(&config).map_err(|error| error.to_string())?);
-    let server = ServerTarget { endpoint: Endpoint::at(connect_address(config.listen)), tls: None };
+    let connector = Connector::with_tls(ClientTls::load_for_upstream(&config).map_err(|error| error.to_string())?);
+    let server = ServerTarget { endpoint: Endpoint::from_address(wildcard_to_loopback(config.listen)), tls: None };
     let deadline = Instant::now() + timeout;
-    check_node(&server, timeout)?;
+    check_lockgate_alive(&server, timeout)?;
     let (reply, upstream) = std::thread::scope(|scope| {
         let upstream = scope.spawn(|| check_upstream(&config.upstream, &connector, time_left(deadline)));
         let reply = server
@@ -51,8 +51,8 @@ pub(super) fn ping_with_upstream(config: Config, timeout: Duration) -> Result<St
         // Checked before accepting NOAUTH, because a Lockgate with its own ACL users sends NOAUTH even while the upstream is down.
         (_, UpstreamCheck::Unreachable(reason)) => Err(format!("{server}: {UPSTREAM_DOWN_MESSAGE}: {reason}")),
         (Ok(reply), UpstreamCheck::Passed) if reply.starts_with("-NOAUTH") => Ok(reply),
-        (Ok(reply), UpstreamCheck::Passed) => Err(failure_message(&server, &io::Error::other(reply))),
-        (Err(error), UpstreamCheck::Passed) => Err(failure_message(&server, &error)),
+        (Ok(reply), UpstreamCheck::Passed) => Err(ping_failure_message(&server, &io::Error::other(reply))),
+        (Err(error), UpstreamCheck::Passed) => Err(ping_failure_message(&server, &error)),
     }
 }
 
@@ -62,26 +62,26 @@ pub(super) fn ping_server(server: &ServerTarget, timeout: Duration, is_strict: b
     let exchange = || {
         let mut client = server.connect(time_left(deadline))?;
         // Sends `LOCK.HEALTH` first, because it explains an upstream outage, whereas `PING` would just get no reply.
-        if is_strict && let Some(problem) = health_problem(&client.call_until(&[b"LOCK.HEALTH"], deadline)?) {
+        if is_strict && let Some(problem) = parse_health_problem(&client.call_until(&[b"LOCK.HEALTH"], deadline)?) {
             return Err(io::Error::other(problem));
         }
         let reply = reply_text(&client.call_until(&[b"PING"], deadline)?);
         if reply.starts_with('-') { Err(io::Error::other(reply)) } else { Ok(reply) }
     };
-    check_node(server, timeout)?;
-    exchange().map_err(|error| failure_message(server, &error))
+    check_lockgate_alive(server, timeout)?;
+    exchange().map_err(|error| ping_failure_message(server, &error))
 }
 
 /// Checks that the Lockgate process replies, regardless of its upstream.
-pub(super) fn check_node(server: &ServerTarget, timeout: Duration) -> Result<(), String> {
+pub(super) fn check_lockgate_alive(server: &ServerTarget, timeout: Duration) -> Result<(), String> {
     server.check_alive(timeout).map_err(|error| format!("{server} does not answer: {error}"))
 }
 
 /// Formats the error of a failed ping, for a Lockgate process that is known to be alive.
-fn failure_message(server: &ServerTarget, error: &io::Error) -> String {
+fn ping_failure_message(server: &ServerTarget, error: &io::Error) -> String {
     let text = error.to_string();
-    if is_unanswered(error) {
-        let reason = reason_from_node(server).unwrap_or_else(|| format!("PING got no reply ({text})"));
+    if is_timeout_or_disconnect(error) {
+        let reason = query_health_problem(server).unwrap_or_else(|| format!("PING got no reply ({text})"));
         format!("{server}: {UPSTREAM_DOWN_MESSAGE}: {reason}")
     } else if text.trim_start_matches('-').starts_with("UNAVAILABLE") && !text.contains("shutting down") {
         format!("{server}: {UPSTREAM_DOWN_MESSAGE}: {text}")
@@ -93,11 +93,11 @@ fn failure_message(server: &ServerTarget, error: &io::Error) -> String {
 }
 
 /// Asks Lockgate what is wrong with `LOCK.HEALTH`. Returns `None` if it is healthy, does not reply or requires a password.
-fn reason_from_node(server: &ServerTarget) -> Option<String> {
+fn query_health_problem(server: &ServerTarget) -> Option<String> {
     let deadline = Instant::now() + HEALTH_QUERY_TIMEOUT;
     let reply =
         server.connect_without_handshake(HEALTH_QUERY_TIMEOUT).ok()?.call_until(&[b"LOCK.HEALTH"], deadline).ok()?;
-    health_problem(&reply).filter(|_| !reply.starts_with(b"-"))
+    parse_health_problem(&reply).filter(|_| !reply.starts_with(b"-"))
 }
 
 /// The time until `deadline`. Never zero, which sockets reject as a timeout.
@@ -110,7 +110,7 @@ fn reply_text(reply: &[u8]) -> String {
 }
 
 /// The problem that a `LOCK.HEALTH` reply reports, or `None` if the status is ok.
-pub(super) fn health_problem(reply: &[u8]) -> Option<String> {
+pub(super) fn parse_health_problem(reply: &[u8]) -> Option<String> {
     let text = |value: &Value<'_>| value.as_bytes().map(lossy_text);
     let Ok(health) = decode(reply) else { return Some("invalid reply to LOCK.HEALTH".to_owned()) };
     let Some(status) = health.get("status").and_then(text) else { return Some(reply_text(reply)) };
@@ -138,8 +138,8 @@ fn check_upstream(upstream: &Upstream, connector: &Connector, timeout: Duration)
                     UpstreamCheck::Unusable(format!("its upstream does not: {}", Incompatibility::NoMaster(reason)))
                 }
             },
-            Upstream::Quorum(members) => check_quorum(&members.endpoints, connector, timeout).await,
-            Upstream::Cluster(seeds) => check_cluster(seeds, connector, timeout).await,
+            Upstream::Quorum(members) => check_quorum_reachable(&members.endpoints, connector, timeout).await,
+            Upstream::Cluster(seeds) => check_cluster_seeds(seeds, connector, timeout).await,
         }
     });
     // Dropping the runtime would wait for a name lookup that hangs.
@@ -148,7 +148,7 @@ fn check_upstream(upstream: &Upstream, connector: &Connector, timeout: Duration)
 }
 
 /// Checks that a majority of the quorum's masters reply. A `PING` through Lockgate would succeed with only one of them.
-async fn check_quorum(masters: &[Endpoint], connector: &Connector, timeout: Duration) -> UpstreamCheck {
+async fn check_quorum_reachable(masters: &[Endpoint], connector: &Connector, timeout: Duration) -> UpstreamCheck {
     let mut unreachable = Vec::new();
     for result in join_all(masters.iter().map(|master| check_compatibility(master, connector, timeout))).await {
         match result.into() {
@@ -165,7 +165,7 @@ async fn check_quorum(masters: &[Endpoint], connector: &Connector, timeout: Dura
 }
 
 /// Checks all seed nodes in parallel, and returns the result of the first that replies.
-async fn check_cluster(seeds: &ClusterSeeds, connector: &Connector, timeout: Duration) -> UpstreamCheck {
+async fn check_cluster_seeds(seeds: &ClusterSeeds, connector: &Connector, timeout: Duration) -> UpstreamCheck {
     let check = async |address: &Address| {
         check_cluster_node(&Endpoint { address: address.clone(), ..seeds.template.clone() }, connector, timeout).await
     };
@@ -191,7 +191,7 @@ impl From<Result<Option<Incompatibility>, String>> for UpstreamCheck {
 }
 
 /// Replaces a wildcard listen address with the loopback address, so that it can be connected to.
-pub(super) fn connect_address(listen: Address) -> Address {
+pub(super) fn wildcard_to_loopback(listen: Address) -> Address {
     match listen {
         Address::Tcp { host, port } if host == "0.0.0.0" => Address::Tcp { host: "127.0.0.1".to_owned(), port },
         Address::Tcp { host, port } if host == "::" => Address::Tcp { host: "::1".to_owned(), port },

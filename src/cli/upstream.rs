@@ -9,7 +9,7 @@ use lockgate_config::Config;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Upstream};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_tls::ClientTls;
-use lockgate_upstream::cluster::identity::ClusterIdentity;
+use lockgate_upstream::cluster::identity::ClusterSelector;
 use lockgate_upstream::cluster::map::{ClusterView, SlotMap};
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::connect::Connector;
@@ -20,23 +20,23 @@ use lockgate_upstream::topology::sentinel;
 pub(super) type UpstreamTls = Option<Arc<ClientTls>>;
 
 /// One connection to each master that stores locks.
-pub(super) struct LockMasters {
+pub(super) struct MasterConnections {
     /// All masters of a cluster, the reachable masters of a quorum, or the single master.
     pub connections: Vec<DirectConnection>,
     /// The number of masters that must have a lock for it to count as held.
-    pub required_votes: usize,
+    pub quorum_size: usize,
     /// The slot map, if the upstream is a cluster.
-    pub slots: Option<SlotMap>,
+    pub cluster_slots: Option<SlotMap>,
 }
 
-impl LockMasters {
-    pub(super) fn connect(config: &Config) -> Result<LockMasters, String> {
+impl MasterConnections {
+    pub(super) fn connect(config: &Config) -> Result<MasterConnections, String> {
         let connect_to = |server: &ServerTarget| {
             DirectConnection::connect(server, REPLY_TIMEOUT)
                 .map_err(|error| format!("could not connect to {server}: {error}"))
         };
         let tls = load_upstream_tls(config)?;
-        let (connections, required_votes, slots) = match &config.upstream {
+        let (connections, quorum_size, cluster_slots) = match &config.upstream {
             Upstream::Cluster(seeds) => {
                 let slots = fetch_slot_map(seeds, &tls, REPLY_TIMEOUT)?;
                 let masters = cluster_masters(seeds, &slots, &tls);
@@ -54,25 +54,25 @@ impl LockMasters {
             }
             _ => (vec![connect_to(&resolve_master(config, tls)?)?], 1, None),
         };
-        Ok(LockMasters { connections, required_votes, slots })
+        Ok(MasterConnections { connections, quorum_size, cluster_slots })
     }
 
     /// The master that serves `key`.
-    pub(super) fn master_for(&self, key: &[u8]) -> &DirectConnection {
-        let index = self.slots.as_ref().and_then(|slots| slots.master_index(Slot::for_key(key)));
+    pub(super) fn master_for_key(&self, key: &[u8]) -> &DirectConnection {
+        let index = self.cluster_slots.as_ref().and_then(|slots| slots.master_index(Slot::for_key(key)));
         &self.connections[index.unwrap_or(0)]
     }
 }
 
 /// Fetches the slot map of the cluster that most of the seed nodes belong to.
 pub(super) fn fetch_slot_map(seeds: &ClusterSeeds, tls: &UpstreamTls, timeout: Duration) -> Result<SlotMap, String> {
-    let mut identity = ClusterIdentity::new(&seeds.addresses);
+    let mut identity = ClusterSelector::new(&seeds.addresses);
     let (mut views, mut errors) = (Vec::new(), Vec::new());
     for address in &seeds.addresses {
-        if !identity.needs_vote(&views) {
+        if !identity.needs_more_views(&views) {
             break;
         }
-        let server = cluster_node(seeds, address, tls);
+        let server = cluster_node_target(seeds, address, tls);
         let result =
             DirectConnection::connect(&server, timeout).and_then(|connection| connection.query(&["CLUSTER", "NODES"]));
         let view = result.map_err(|error| error.to_string()).and_then(|reply| match decode(&reply) {
@@ -89,7 +89,7 @@ pub(super) fn fetch_slot_map(seeds: &ClusterSeeds, tls: &UpstreamTls, timeout: D
     if views.is_empty() {
         return Err(errors.join("; "));
     }
-    let views = identity.select(views);
+    let views = identity.select_views(views);
     if views.is_empty() {
         return Err("the listed nodes belong to different clusters; correct the upstream URL".to_owned());
     }
@@ -98,10 +98,10 @@ pub(super) fn fetch_slot_map(seeds: &ClusterSeeds, tls: &UpstreamTls, timeout: D
 
 /// The masters of a cluster, in the order of `slots`.
 pub(super) fn cluster_masters(seeds: &ClusterSeeds, slots: &SlotMap, tls: &UpstreamTls) -> Vec<ServerTarget> {
-    slots.masters.iter().map(|master| cluster_node(seeds, &master.address, tls)).collect()
+    slots.masters.iter().map(|master| cluster_node_target(seeds, &master.address, tls)).collect()
 }
 
-fn cluster_node(seeds: &ClusterSeeds, address: &Address, tls: &UpstreamTls) -> ServerTarget {
+fn cluster_node_target(seeds: &ClusterSeeds, address: &Address, tls: &UpstreamTls) -> ServerTarget {
     ServerTarget { endpoint: Endpoint { address: address.clone(), ..seeds.template.clone() }, tls: tls.clone() }
 }
 
@@ -110,7 +110,7 @@ pub(super) fn quorum_masters(members: &QuorumMembers, tls: &UpstreamTls) -> Vec<
 }
 
 pub(super) fn load_upstream_tls(config: &Config) -> Result<UpstreamTls, String> {
-    ClientTls::for_upstream(config).map_err(|error| error.to_string())
+    ClientTls::load_for_upstream(config).map_err(|error| error.to_string())
 }
 
 /// Runs a future to completion on a temporary single-threaded runtime.
@@ -124,9 +124,9 @@ pub(super) fn resolve_master(config: &Config, tls: UpstreamTls) -> Result<Server
     let endpoint = match &config.upstream {
         Upstream::Standalone(endpoint) => endpoint.clone(),
         Upstream::Embedded => {
-            let socket = embedded::running_socket(config.data_dir.as_deref())
+            let socket = embedded::running_server_socket(config.data_dir.as_deref())
                 .ok_or("no embedded upstream is running in this data directory; set one with --upstream")?;
-            Endpoint::at(Address::Unix(socket))
+            Endpoint::from_address(Address::Unix(socket))
         }
         Upstream::Sentinel(sentinels) => {
             block_on(sentinel::find_master(sentinels, &Connector::with_tls(tls.clone()), REPLY_TIMEOUT))?

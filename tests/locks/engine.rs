@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use lockgate_acl::Authorizer;
 use lockgate_core::domain::Resp;
-use lockgate_engine::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
+use lockgate_engine::{KeepaliveLocks, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_testkit::reply::frame_len;
 use lockgate_testkit::{RedisServer, ServerKind, TIMEOUT};
@@ -139,11 +139,11 @@ struct Node {
 struct Client {
     node: Node,
     session: u64,
-    keepalives: Rc<RefCell<Option<Keepalives>>>,
+    keepalives: Rc<RefCell<Option<KeepaliveLocks>>>,
 }
 
 fn settings() -> LockSettings {
-    LockSettings { node: "n1".into(), poll_interval_ms: 0, ..LockSettings::default() }
+    LockSettings { node_id: "n1".into(), poll_interval_ms: 0, ..LockSettings::default() }
 }
 
 impl Node {
@@ -171,7 +171,7 @@ impl Node {
         Client {
             node: self.clone(),
             session: self.sessions.get(),
-            keepalives: Rc::new(RefCell::new(Some(Keepalives::default()))),
+            keepalives: Rc::new(RefCell::new(Some(KeepaliveLocks::default()))),
         }
     }
 
@@ -215,10 +215,17 @@ impl Client {
             Err(line) => return LockReply::Error(line),
         };
         let keepalives = self.keepalives.borrow().clone().expect("the connection is open");
-        let (caller, service) = (self.node.caller.clone(), self.node.service.clone());
+        let (client_link, service_link) = (self.node.caller.clone(), self.node.service.clone());
         let (user, judge) = ((*b"default").into(), Authorizer::Upstream);
-        let asker =
-            RequestContext { db: 0, session: self.session, user, caller, service, keepalives, authorizer: judge };
+        let asker = RequestContext {
+            db: 0,
+            session_id: self.session,
+            user,
+            client_link,
+            service_link,
+            keepalives,
+            authorizer: judge,
+        };
         let reply = tokio::time::timeout(TIMEOUT, self.node.engine.run_command(&asker, command, &is_connected)).await;
         reply.unwrap_or_else(|_| panic!("no answer: {args:?}"))
     }
@@ -788,14 +795,14 @@ fn a_grant_whose_client_is_gone_when_it_comes_goes_on_unless_another_call_was_to
         let is_connected = async |line: &str, is_connected: bool| {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let command = LockCommand::parse(&args).expect("a command");
-            let (caller, service) = (node.caller.clone(), node.service.clone());
+            let (client_link, service_link) = (node.caller.clone(), node.service.clone());
             let asker = RequestContext {
                 db: 0,
-                session: 1,
+                session_id: 1,
                 user: (*b"default").into(),
-                caller,
-                service,
-                keepalives: Keepalives::default(),
+                client_link,
+                service_link,
+                keepalives: KeepaliveLocks::default(),
                 authorizer: Authorizer::Upstream,
             };
             node.engine.run_command(&asker, command, &|| is_connected).await

@@ -10,8 +10,8 @@ use std::time::Duration;
 use lockgate_config as config;
 use lockgate_config::url::{Address, Upstream};
 use lockgate_config::{
-    ByteSize, CliFlags, Config, ConfigSources, FileMode, KEYS, LoadedConfig, LogFormat, LogLevel, Mode, RULE_KEYS,
-    UnavailablePolicy,
+    ByteSize, CliFlags, Config, ConfigSources, FileMode, KEYS, LOCK_RULE_SETTINGS, LoadedConfig, LogFormat, LogLevel,
+    Mode, UnavailablePolicy,
 };
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 
@@ -361,7 +361,7 @@ fn users_that_are_not_understood_are_refused_and_their_passwords_not_repeated() 
     }
     let config = file("[acl]\nusers = ['user default off', 'user app on >hushhush ~app:* +@read +ft.search']\n[acl.limits.\"a.b\"]\nmax_priority = 'high'\nmax_hold = '1h'")
         .load();
-    let dumped = config::dump(&config);
+    let dumped = config::dump_config(&config);
     assert!(dumped.contains("user app on >*** ~app:* +@read") && !dumped.contains("hushhush"), "{dumped}");
     assert!(dumped.contains("[acl.limits.\"a.b\"]") && dumped.contains("max_hold = \"1h\""), "{dumped}");
     assert!(!format!("{:?}", config.config).contains("hushhush"));
@@ -422,7 +422,7 @@ fn no_error_and_no_dump_shows_a_password() {
         assert!(!problems.contains("s3cret"), "{problems}");
     }
     let loaded = file("upstream = 'redis://app:s3cret@h'").load();
-    assert!(!config::dump(&loaded).contains("s3cret"));
+    assert!(!config::dump_config(&loaded).contains("s3cret"));
     assert!(!format!("{loaded:?}").contains("s3cret"));
 }
 
@@ -441,7 +441,7 @@ fn lists_and_permissions_come_from_the_environment_as_well() {
         .with_env("LOCKGATE_LIMITS__PROXY_TRUSTED", r#"["10.0.0.0/8", "unix"]"#)
         .with_env("LOCKGATE_LISTEN_MODE", "0660");
     let config = output.load().config;
-    assert!(config.limits.proxy_trusted.includes_unix);
+    assert!(config.limits.proxy_trusted.includes_unix_sockets);
     assert_eq!(config.listen_mode, Some(FileMode(0o660)));
     SourcesBuilder::new().with_env("LOCKGATE_LISTEN_MODE", "rw").assert_refused("permissions in octal");
 }
@@ -450,28 +450,28 @@ fn lists_and_permissions_come_from_the_environment_as_well() {
 fn the_dump_reads_back_as_the_same_configuration() {
     let text = "max_ttl = '90m'\nworkers = 2\n[[lock_keys]]\nmatch = 'a\"\\b'\nwait = '1s'\n[nodes]\nannounce = 'é'";
     let loaded = file(text).load();
-    let dumped = config::dump(&loaded);
+    let dumped = config::dump_config(&loaded);
     assert_eq!(file(&dumped).load().config, loaded.config, "{dumped}");
     assert!(dumped.contains("lockgate.toml:2:11"), "{dumped}");
     assert_eq!(file(&config::dump_defaults()).load().config, Config::default());
     let none = file("lock_keys = []").load();
-    assert_eq!(file(&config::dump(&none)).load().config, none.config);
+    assert_eq!(file(&config::dump_config(&none)).load().config, none.config);
 }
 
 #[test]
 fn a_reload_tells_what_changes_at_once_from_what_needs_a_restart() {
     let before = Config::default();
     let after = file("workers = 9\nupstream = 'redis://h'\n[log]\nlevel = 'debug'").load().config;
-    let changes = config::changes(&before, &after);
+    let changes = config::diff_configs(&before, &after);
     assert_eq!(changes.applied_now, ["log.level"]);
     assert_eq!(changes.need_restart, ["upstream", "workers"]);
-    assert_eq!(config::changes(&after, &after), config::ConfigChanges::default());
+    assert_eq!(config::diff_configs(&after, &after), config::ConfigChanges::default());
     let ruled = file("[[lock_keys]]\nmatch = 'orders:*'").load().config;
-    assert_eq!(config::changes(&before, &ruled).applied_now, ["lock_keys"]);
+    assert_eq!(config::diff_configs(&before, &ruled).applied_now, ["lock_keys"]);
     // A password change is detected even though passwords are masked in all output.
     let one = file("upstream = 'redis://:a@h'").load().config;
     let two = file("upstream = 'redis://:b@h'").load().config;
-    assert_eq!(config::changes(&one, &two).need_restart, ["upstream"]);
+    assert_eq!(config::diff_configs(&one, &two).need_restart, ["upstream"]);
 }
 
 #[test]
@@ -514,7 +514,7 @@ fn the_examples_load_and_the_documentation_knows_every_key() {
     let defaults = read(repository().join("configs/lockgate.toml"));
     assert_eq!(defaults, config::dump_defaults(), "write configs/lockgate.toml anew: lockgate config dump --defaults");
     let documentation = read(repository().join("docs/configuration.md"));
-    let names = KEYS.iter().map(|key| key.name).chain(RULE_KEYS.iter().map(|key| key.name));
+    let names = KEYS.iter().map(|key| key.name).chain(LOCK_RULE_SETTINGS.iter().map(|key| key.name));
     for name in names {
         assert!(documentation.contains(&format!("| `{name}`")), "docs/configuration.md does not tell about {name}");
     }

@@ -7,12 +7,13 @@ use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_resp::protocol::error::{ProtocolError, ReplyError};
 use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::inline;
-use lockgate_resp::protocol::reply::{FrameHead, ReplyScanner, ScanProgress};
+use lockgate_resp::protocol::reply::{ReplyScanProgress, ReplyScanner, ReplySummary};
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-const LIMITS: RequestLimits = RequestLimits { args_max: i32::MAX as u64, bulk_max: 512 << 20, unauthenticated: false };
+const LIMITS: RequestLimits =
+    RequestLimits { args_max: i32::MAX as u64, bulk_max_bytes: 512 << 20, is_unauthenticated: false };
 
 /// A generated server reply.
 #[derive(Clone, Debug)]
@@ -205,7 +206,7 @@ fn scanned(input: &[u8]) -> ScanOutcome {
 }
 
 /// Scans `input` in chunks of these lengths. Returns each frame's end offset and head, and whether scanning failed.
-fn replies_in(input: &[u8], chunk_lens: impl IntoIterator<Item = usize>) -> (Vec<(usize, FrameHead)>, bool) {
+fn replies_in(input: &[u8], chunk_lens: impl IntoIterator<Item = usize>) -> (Vec<(usize, ReplySummary)>, bool) {
     let mut scanner = ReplyScanner::new();
     let mut frames = Vec::new();
     let mut from = 0;
@@ -220,7 +221,7 @@ fn replies_in(input: &[u8], chunk_lens: impl IntoIterator<Item = usize>) -> (Vec
                 started_at = from;
             }
             assert_eq!(scanner.frame_bytes_scanned(), (from - started_at) as u64);
-            assert_eq!(scanner.is_at_boundary(), from == started_at);
+            assert_eq!(scanner.is_between_frames(), from == started_at);
             assert!(head.is_some() || from == end, "a frame that has not ended takes all there is");
         }
     }
@@ -238,9 +239,9 @@ fn requests_in(
     for chunk_len in chunk_lens {
         end += chunk_len;
         loop {
-            match scanner.advance(&input[from..end], &LIMITS) {
+            match scanner.scan_command(&input[from..end], &LIMITS) {
                 Ok(Some(frame)) => {
-                    assert!(scanner.is_at_start());
+                    assert!(scanner.is_between_commands());
                     let len = frame.len;
                     frames.push((from, frame));
                     from += len;
@@ -249,7 +250,7 @@ fn requests_in(
                 Err(error) => return (frames, Some(error)),
             }
         }
-        assert_eq!(scanner.is_at_start(), from == end);
+        assert_eq!(scanner.is_between_commands(), from == end);
         assert!(scanner.bytes_needed() > 0);
     }
     (frames, None)
@@ -266,10 +267,10 @@ fn request_ends_when_streamed(
     for chunk_len in chunk_lens {
         end += chunk_len;
         while from < end {
-            match scanner.advance(&input[from..end], &LIMITS) {
+            match scanner.scan_command(&input[from..end], &LIMITS) {
                 Ok(Some(frame)) => {
                     from += frame.len;
-                    ends.push((from, frame.args));
+                    ends.push((from, frame.arg_count));
                 }
                 Ok(None) => {
                     scanner.mark_forwarded(end - from);
@@ -318,7 +319,7 @@ fn check_replies(replies: &[Reply], oracle: fn(&[u8]) -> ScanOutcome) -> Result<
     prop_assert!(!whole.1);
     prop_assert_eq!(whole.0.iter().map(|(end, _)| *end).collect::<Vec<_>>(), ends.clone());
     for ((_, head), reply) in whole.0.iter().zip(replies) {
-        prop_assert_eq!(head.kind, reply.kind());
+        prop_assert_eq!(head.type_byte, reply.kind());
     }
     prop_assert_eq!(&replies_in(&stream, vec![1; stream.len()]), &whole, "byte by byte");
     for cut in 0..=stream.len() {
@@ -326,13 +327,13 @@ fn check_replies(replies: &[Reply], oracle: fn(&[u8]) -> ScanOutcome) -> Result<
         let mut scanner = ReplyScanner::new();
         let first = scanner.scan(&stream[..cut], u32::MAX).unwrap();
         let second = scanner.scan(&stream[cut..], u32::MAX).unwrap();
-        prop_assert_eq!((first.consumed, second.consumed), (cut, stream.len() - cut));
-        prop_assert_eq!((first.frames + second.frames) as usize, replies.len());
-        prop_assert!(scanner.is_at_boundary());
+        prop_assert_eq!((first.consumed_bytes, second.consumed_bytes), (cut, stream.len() - cut));
+        prop_assert_eq!((first.complete_frames + second.complete_frames) as usize, replies.len());
+        prop_assert!(scanner.is_between_frames());
     }
     for (count, end) in ends.iter().enumerate() {
-        let scan = ScanProgress { consumed: *end, frames: count as u32 + 1 };
-        prop_assert_eq!(ReplyScanner::new().scan(&stream, scan.frames), Ok(scan));
+        let scan = ReplyScanProgress { consumed_bytes: *end, complete_frames: count as u32 + 1 };
+        prop_assert_eq!(ReplyScanner::new().scan(&stream, scan.complete_frames), Ok(scan));
     }
     Ok(())
 }
@@ -358,16 +359,16 @@ proptest! {
         for ((from, frame), (bytes, arg_lists, is_multibulk)) in whole.0.iter().zip(&commands) {
             prop_assert_eq!(frame.len, bytes.len());
             prop_assert_eq!(frame.is_multibulk, *is_multibulk);
-            prop_assert_eq!(frame.args == 0, arg_lists.is_empty());
-            let name = &stream[*from..][frame.name.clone()];
+            prop_assert_eq!(frame.arg_count == 0, arg_lists.is_empty());
+            let name = &stream[*from..][frame.name_range.clone()];
             prop_assert_eq!(name, arg_lists.first().map_or(&b""[..], |arg| &arg[..]));
             if *is_multibulk {
-                prop_assert_eq!(frame.args as usize, arg_lists.len());
+                prop_assert_eq!(frame.arg_count as usize, arg_lists.len());
                 prop_assert_eq!(args(bytes).map(<[u8]>::to_vec).collect::<Vec<_>>(), arg_lists.clone());
             } else {
-                prop_assert_eq!(inline::split(bytes), Ok(arg_lists.clone()));
+                prop_assert_eq!(inline::split_inline_command(bytes), Ok(arg_lists.clone()));
             }
-            ends.push((from + frame.len, frame.args));
+            ends.push((from + frame.len, frame.arg_count));
         }
         prop_assert_eq!(&requests_in(&stream, vec![1; stream.len()]), &whole, "byte by byte");
         prop_assert_eq!(&request_ends_when_streamed(&stream, vec![1; stream.len()]).0, &ends);
@@ -380,7 +381,7 @@ proptest! {
     #[test]
     fn any_bytes_are_scanned_decoded_and_split_without_a_panic(bytes in vec(any::<u8>(), 0..200)) {
         let _ = (replies_in(&bytes, [bytes.len()]), requests_in(&bytes, [bytes.len()]));
-        let _ = (frame::decode(&bytes), inline::split(&bytes), args(&bytes).count());
+        let _ = (frame::decode(&bytes), inline::split_inline_command(&bytes), args(&bytes).count());
     }
 }
 
@@ -457,12 +458,12 @@ fn mutated_replies_end_where_redis_protocol_says() {
 }
 
 /// Asserts that the fast `scan` counts the same frames as scanning them one by one.
-fn assert_scan_agrees(input: &[u8], whole: &(Vec<(usize, FrameHead)>, bool), cuts: Vec<usize>, context: &str) {
+fn assert_scan_agrees(input: &[u8], whole: &(Vec<(usize, ReplySummary)>, bool), cuts: Vec<usize>, context: &str) {
     let mut scanner = ReplyScanner::new();
     let (mut from, mut frames, mut is_refused) = (0, 0, false);
     for chunk_len in cuts {
         match scanner.scan(&input[from..from + chunk_len], u32::MAX) {
-            Ok(scan) => frames += scan.frames as usize,
+            Ok(scan) => frames += scan.complete_frames as usize,
             Err(_) => {
                 is_refused = true;
                 break;
@@ -475,19 +476,29 @@ fn assert_scan_agrees(input: &[u8], whole: &(Vec<(usize, FrameHead)>, bool), cut
 }
 
 /// Asserts that a scanned frame decodes, apart from errors that only the decoder checks, and that its head matches the decoded value.
-fn assert_decoded(reply: &[u8], head: &FrameHead, context: &str) {
+fn assert_decoded(reply: &[u8], head: &ReplySummary, context: &str) {
     match frame::decode(reply) {
         Ok(value) => {
             assert_eq!(value.is_null(), head.is_nil, "{context}: {}", reply.escape_ascii());
             let first = value.as_array().and_then(<[_]>::first);
             if let Some(text) =
-                value.as_bytes().or(value.as_error()).filter(|_| matches!(head.kind, b'+' | b'-' | b'$'))
+                value.as_bytes().or(value.as_error()).filter(|_| matches!(head.type_byte, b'+' | b'-' | b'$'))
             {
-                assert_eq!(head.prefix.as_bytes(), &text[..text.len().min(16)], "{context}: {}", reply.escape_ascii());
+                assert_eq!(
+                    head.text_prefix.as_bytes(),
+                    &text[..text.len().min(16)],
+                    "{context}: {}",
+                    reply.escape_ascii()
+                );
             } else if let Some(text) =
                 first.and_then(Value::as_bytes).filter(|_| !reply.contains(&b'|') && !reply.contains(&b'='))
             {
-                assert_eq!(head.prefix.as_bytes(), &text[..text.len().min(16)], "{context}: {}", reply.escape_ascii());
+                assert_eq!(
+                    head.text_prefix.as_bytes(),
+                    &text[..text.len().min(16)],
+                    "{context}: {}",
+                    reply.escape_ascii()
+                );
             }
             if let Value::Integer(integer) = value {
                 assert_eq!(head.last_integer, Some(integer), "{context}: {}", reply.escape_ascii());
@@ -509,17 +520,17 @@ fn mutated_requests_are_read_the_same_however_they_are_cut() {
         let context = format!("seed {seed}, round {round}, pieces {cuts:?}: {}", input.escape_ascii());
         assert_eq!(requests_in(&input, cuts.clone()), whole, "{context}");
         assert_eq!(requests_in(&input, vec![1; input.len()]), whole, "{context}");
-        let ends: Vec<_> = whole.0.iter().map(|(from, frame)| (from + frame.len, frame.args)).collect();
+        let ends: Vec<_> = whole.0.iter().map(|(from, frame)| (from + frame.len, frame.arg_count)).collect();
         assert_eq!(request_ends_when_streamed(&input, cuts), (ends, whole.1), "{context}");
         for (from, frame) in &whole.0 {
             let bytes = &input[*from..from + frame.len];
             if frame.is_multibulk {
                 let words: Vec<_> = args(bytes).collect();
-                assert_eq!(words.len(), frame.args as usize, "{context}");
-                assert_eq!(words.first().copied().unwrap_or_default(), &bytes[frame.name.clone()], "{context}");
-            } else if let Ok(words) = inline::split(bytes) {
-                assert_eq!(words.is_empty(), frame.args == 0, "{context}");
-                let name = &bytes[frame.name.clone()];
+                assert_eq!(words.len(), frame.arg_count as usize, "{context}");
+                assert_eq!(words.first().copied().unwrap_or_default(), &bytes[frame.name_range.clone()], "{context}");
+            } else if let Ok(words) = inline::split_inline_command(bytes) {
+                assert_eq!(words.is_empty(), frame.arg_count == 0, "{context}");
+                let name = &bytes[frame.name_range.clone()];
                 assert!(name.is_empty() || *name == words[0][..], "{context}");
             }
         }
@@ -533,9 +544,9 @@ fn a_hundred_thousand_nested_arrays_are_one_frame_however_they_come() {
     let mut scanner = ReplyScanner::new();
     let mut frames = 0;
     for chunk_len in input.chunks(4093) {
-        frames += scanner.scan(chunk_len, u32::MAX).unwrap().frames;
+        frames += scanner.scan(chunk_len, u32::MAX).unwrap().complete_frames;
     }
     assert_eq!(frames, 1);
-    assert!(scanner.is_at_boundary());
+    assert!(scanner.is_between_frames());
     assert!(matches!(frame::decode(&input), Err(ReplyError::TooDeep { .. })));
 }

@@ -18,8 +18,10 @@ use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
 
-const LIMITS: RequestLimits = RequestLimits { args_max: i32::MAX as u64, bulk_max: 512 << 20, unauthenticated: false };
-const UNAUTHENTICATED_LIMITS: RequestLimits = RequestLimits { args_max: 10, bulk_max: 16_384, unauthenticated: true };
+const LIMITS: RequestLimits =
+    RequestLimits { args_max: i32::MAX as u64, bulk_max_bytes: 512 << 20, is_unauthenticated: false };
+const UNAUTHENTICATED_LIMITS: RequestLimits =
+    RequestLimits { args_max: 10, bulk_max_bytes: 16_384, is_unauthenticated: true };
 const LINE_MAX: usize = 64 * 1024;
 
 /// A redis-server on a unix socket in a temporary directory. Both are removed on drop.
@@ -91,16 +93,16 @@ fn predicted(stream: &[u8], limits: &RequestLimits) -> (usize, Option<ProtocolEr
     let mut rest = stream;
     let mut answered = 0;
     loop {
-        match scanner.advance(rest, limits) {
+        match scanner.scan_command(rest, limits) {
             Ok(None) => return (answered, None),
             Err(error) => return (answered, Some(error)),
             Ok(Some(frame)) => {
                 if !frame.is_multibulk
-                    && let Err(error) = inline::split(&rest[..frame.len])
+                    && let Err(error) = inline::split_inline_command(&rest[..frame.len])
                 {
                     return (answered, Some(error));
                 }
-                answered += usize::from(frame.args > 0);
+                answered += usize::from(frame.arg_count > 0);
                 rest = &rest[frame.len..];
             }
         }
@@ -114,10 +116,10 @@ fn frames_of(answers: &[u8]) -> Vec<&[u8]> {
     let mut rest = answers;
     while !rest.is_empty() {
         let scan = scanner.scan(rest, 1).unwrap();
-        frames.push(&rest[..scan.consumed]);
-        rest = &rest[scan.consumed..];
+        frames.push(&rest[..scan.consumed_bytes]);
+        rest = &rest[scan.consumed_bytes..];
     }
-    assert!(scanner.is_at_boundary(), "{}", answers.escape_ascii());
+    assert!(scanner.is_between_frames(), "{}", answers.escape_ascii());
     frames
 }
 
@@ -258,7 +260,7 @@ fn redis_splits_inline_commands_into_the_same_words() {
         let answers = redis.answers(&line, &[line.len()]);
         let context =
             format!("seed {seed}, round {round}: {}\nanswered {}", line.escape_ascii(), answers.escape_ascii());
-        match inline::split(&line) {
+        match inline::split_inline_command(&line) {
             Ok(args) => {
                 let decoded = frame::decode(&answers).unwrap_or_else(|error| panic!("{error}: {context}"));
                 let seen: Vec<&[u8]> =

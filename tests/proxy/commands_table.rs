@@ -2,7 +2,7 @@
 
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{
-    CommandTable, DedicatedReason, Handling, IntrospectionPlan, KeyLayout, LOCK_COMMANDS, plan,
+    CommandTable, DedicatedReason, Handling, IntrospectionPlan, KeySpecLayout, LOCK_COMMANDS, plan_introspection,
 };
 use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
 
@@ -16,11 +16,11 @@ fn connect_with_protocol(server: &RedisServer, resp: Resp) -> Wire {
 /// Returns the reply that Lockgate would send for `line`.
 fn through_lockgate(wire: &mut Wire, line: &str, resp: Resp) -> Reply {
     let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    match plan(&args, resp) {
+    match plan_introspection(&args, resp) {
         IntrospectionPlan::Forward => wire.run(line),
         IntrospectionPlan::Rewrite { request, merge } => {
             wire.send(&request);
-            Reply::parse(&merge.apply(wire.frame()))
+            Reply::parse(&merge.rewrite(wire.frame()))
         }
     }
 }
@@ -106,7 +106,7 @@ fn what_was_learned_agrees_with_the_server_in_arity_keys_and_access() {
             // The server flags `PFCOUNT` as read-only, but pauses it like a write.
             let is_reader = name != "pfcount" && flags.iter().any(|flag| flag == "readonly");
             assert_eq!(entry.is_readonly(), is_reader, "{name}");
-            let keys = [entry.first_key, entry.last_key, entry.step].map(i64::from);
+            let keys = [entry.first_key, entry.last_key, entry.key_step].map(i64::from);
             assert_eq!(keys, [reported[3].int(), reported[4].int(), reported[5].int()], "{name}");
             assert_ne!(entry.handling, Handling::Dedicated(DedicatedReason::Unknown), "{name}");
         }
@@ -121,7 +121,7 @@ fn what_is_known_before_the_upstream_answers_agrees_with_redis_7() {
         let reported = reported.items();
         let name = reported[0].text();
         let entry = builtin.find(name.as_bytes()).unwrap_or_else(|| panic!("{name} is missing"));
-        let ours = [entry.arity, entry.first_key, entry.last_key, entry.step].map(i64::from);
+        let ours = [entry.arity, entry.first_key, entry.last_key, entry.key_step].map(i64::from);
         assert_eq!(ours, [reported[1].int(), reported[3].int(), reported[4].int(), reported[5].int()], "{name}");
     }
 }
@@ -161,14 +161,14 @@ fn lock_commands_stand_among_the_servers_own_in_the_same_shape() {
         for (lock, spec) in all.items()[theirs.items().len()..].iter().zip(LOCK_COMMANDS) {
             // Compare with a server command that has the same key layout.
             let alike = match spec.keys {
-                KeyLayout::None => "echo",
-                KeyLayout::First(_) => "get",
-                KeyLayout::Counted(_) => "zunion",
-                KeyLayout::FirstAndInner(_) => "sort_ro",
+                KeySpecLayout::None => "echo",
+                KeySpecLayout::First(_) => "get",
+                KeySpecLayout::Counted(_) => "zunion",
+                KeySpecLayout::FirstAndInner(_) => "sort_ro",
             };
             let alike = wire.run(&format!("COMMAND INFO {alike}")).items()[0].clone();
             let mut expected = type_structure(&alike);
-            if matches!(spec.keys, KeyLayout::FirstAndInner(_)) {
+            if matches!(spec.keys, KeySpecLayout::FirstAndInner(_)) {
                 // Servers differ in how they describe keys whose position is unknown.
                 expected = type_structure(lock);
                 assert_eq!(lock.items().len(), alike.items().len());

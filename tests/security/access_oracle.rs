@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use generator::AclGenerator;
 use lockgate_acl::{
-    AclCaller, AclCommandResult, AclLog, Catalog, CommandId, CommandLookup, Context, Denial, Dialect, KeyPermission,
-    Product, Request, Users, authorize, execute_acl, execute_auth,
+    AclCaller, AclCommandResult, AclLog, AclLogContext, Catalog, CommandId, CommandLookup, Denial, Dialect,
+    KeyPermission, Request, ServerProduct, Users, authorize, execute_acl, execute_auth,
 };
 use lockgate_core::domain::Resp;
 use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
@@ -32,11 +32,11 @@ fn number(name: &str, otherwise: u64) -> u64 {
 
 fn dialect(kind: ServerKind) -> Dialect {
     match kind {
-        ServerKind::Redis70 => Dialect::for_version(Product::Redis, 7, 0),
-        ServerKind::Redis82 => Dialect::for_version(Product::Redis, 8, 2),
-        ServerKind::Redis88 => Dialect::for_version(Product::Redis, 8, 8),
-        ServerKind::Redis62 => Dialect::for_version(Product::Redis, 6, 2),
-        ServerKind::Valkey91 => Dialect::for_version(Product::Valkey, 9, 1),
+        ServerKind::Redis70 => Dialect::for_version(ServerProduct::Redis, 7, 0),
+        ServerKind::Redis82 => Dialect::for_version(ServerProduct::Redis, 8, 2),
+        ServerKind::Redis88 => Dialect::for_version(ServerProduct::Redis, 8, 8),
+        ServerKind::Redis62 => Dialect::for_version(ServerProduct::Redis, 6, 2),
+        ServerKind::Valkey91 => Dialect::for_version(ServerProduct::Valkey, 9, 1),
     }
 }
 
@@ -46,7 +46,7 @@ fn with_each_server(rounds: u64, extra: &[&str], mut play: impl FnMut(&mut Pair)
     for kind in ServerKind::ALL.into_iter().filter(|kind| only.as_deref().is_none_or(|name| name == kind.name())) {
         let server = RedisServer::start_with(kind, extra);
         let mut wire = server.wire();
-        let catalog = Catalog::upstream_only(&wire.call(&["COMMAND"])).expect("a real server's reply");
+        let catalog = Catalog::without_lock_commands(&wire.call(&["COMMAND"])).expect("a real server's reply");
         let users = Users::new(Arc::new(catalog), dialect(kind));
         let mut pair = Pair { kind, server, wire, users, draw: AclGenerator::new(0) };
         let first = number("ACL_SEED", 1);
@@ -87,7 +87,7 @@ impl Pair {
     fn set(&mut self, name: &[u8], rules: &[Vec<u8>]) {
         let args = [&[&b"ACL"[..], b"SETUSER", name], bytes(rules).as_slice()].concat();
         let theirs = Reply::parse(&self.wire.call(&args));
-        let ours = match self.users.set(name, &bytes(rules)) {
+        let ours = match self.users.set_user(name, &bytes(rules)) {
             Ok(()) => Reply::Simple("OK".into()),
             Err(error) => Reply::Error(format!("ERR {}", text(&error))),
         };
@@ -105,7 +105,7 @@ impl Pair {
     fn compare_lists(&mut self) {
         let theirs = Reply::parse(&self.wire.call(&["ACL", "LIST"]));
         let theirs: Vec<String> = theirs.items().iter().map(Reply::text).collect();
-        let ours: Vec<String> = self.users.list().iter().map(|line| text(line)).collect();
+        let ours: Vec<String> = self.users.acl_list_lines().iter().map(|line| text(line)).collect();
         assert_eq!(self.comparable(&ours), self.comparable(&theirs));
         self.draw.cases += 1;
     }
@@ -135,7 +135,7 @@ impl Pair {
         };
         let list = |args: Vec<String>| Reply::Array(args.iter().map(Reply::bulk).collect());
         assert_eq!(theirs.field("flags"), list(user.flags().iter().map(|flag| flag.to_string()).collect()));
-        assert_eq!(theirs.field("passwords"), list(user.passwords().collect()));
+        assert_eq!(theirs.field("passwords"), list(user.password_hashes().collect()));
         let selectors = user.selectors(&catalog, dialect);
         let inner = theirs.field("selectors");
         assert_eq!(selectors.len(), 1 + inner.items().len());
@@ -190,7 +190,14 @@ impl Pair {
             let user = self.users.get(name).expect("it was made");
             let ours = Reply::Error(text(&denied.noperm_error(user, &catalog, dialect)));
             assert_eq!(ours, Reply::parse(&wire.call(&args)), "{}", command.name);
-            log.add(0, denied.log_reason(), Context::TopLevel, denied.log_object(&catalog, &args), name, b"");
+            log.add(
+                0,
+                denied.acl_log_reason(),
+                AclLogContext::TopLevel,
+                denied.acl_log_object(&catalog, &args),
+                name,
+                b"",
+            );
             self.draw.cases += 1;
         }
         let theirs = Reply::parse(&self.wire.call(&["ACL", "LOG", "1000"]));
@@ -238,7 +245,8 @@ impl Pair {
             }
             let ours = self.dry_run_reply(name, id, &args, db);
             let line: Vec<String> = args.iter().map(|arg| text(arg)).collect();
-            let user = self.users.list().iter().map(|line| text(line)).find(|line| line.starts_with("user u "));
+            let user =
+                self.users.acl_list_lines().iter().map(|line| text(line)).find(|line| line.starts_with("user u "));
             assert_eq!(ours, theirs, "{line:?} in database {db} by {user:?}");
             self.draw.cases += 1;
         }
@@ -370,7 +378,7 @@ fn what_is_learned_is_the_same_in_both_protocols() {
     with_each_server(1, &[], |pair| {
         let mut wire = pair.server.wire();
         wire.call(&["HELLO", "3"]);
-        let newer = Catalog::upstream_only(&wire.call(&["COMMAND"])).expect("a real server's reply");
+        let newer = Catalog::without_lock_commands(&wire.call(&["COMMAND"])).expect("a real server's reply");
         let older = pair.users.catalog();
         assert_eq!(newer.command_count(), older.command_count());
         for (_, command) in older.iter() {
@@ -421,7 +429,7 @@ fn permissions_revoked_before_exec_give_the_servers_error() {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let CommandLookup::Command(id) = pair.users.catalog().find(&args) else { panic!("every server has it") };
             let denied = pair.authorize_command(b"u", id, &args, 0).expect_err("it was taken away");
-            assert_eq!(wire.run("EXEC"), Reply::Array(vec![Reply::Error(denied.exec_error())]), "{taken}");
+            assert_eq!(wire.run("EXEC"), Reply::Array(vec![Reply::Error(denied.exec_time_error())]), "{taken}");
         }
     });
 }
@@ -454,7 +462,7 @@ fn a_file_is_loaded_or_refused_as_by_the_server() {
         let file = pair.draw.file(&catalog, pair.users.dialect());
         std::fs::write(&path, &file).expect("written");
         let theirs = Reply::parse(&pair.wire.call(&["ACL", "LOAD"]));
-        match Users::load(&file, &name, catalog, pair.users.dialect()) {
+        match Users::from_acl_file(&file, &name, catalog, pair.users.dialect()) {
             Ok(users) => {
                 assert_eq!(theirs, Reply::Simple("OK".into()), "{}", text(&file));
                 pair.users = users;
@@ -462,7 +470,7 @@ fn a_file_is_loaded_or_refused_as_by_the_server() {
                 assert_eq!(Reply::parse(&pair.wire.call(&["ACL", "SAVE"])), Reply::Simple("OK".into()));
                 let saved = std::fs::read(&path).expect("saved");
                 let lines = |bytes: &[u8]| pair.comparable(&text(bytes).lines().map(str::to_owned).collect::<Vec<_>>());
-                assert_eq!(lines(&pair.users.save().unwrap()), lines(&saved));
+                assert_eq!(lines(&pair.users.to_acl_file().unwrap()), lines(&saved));
             }
             Err(error) => assert_eq!(Reply::Error(format!("ERR {}", text(&error))), theirs, "{}", text(&file)),
         }
@@ -477,9 +485,9 @@ fn a_file_is_loaded_or_refused_as_by_the_server() {
 fn the_four_roles_are_what_they_say_before_every_server() {
     let file = include_bytes!("../../configs/users.acl");
     with_each_server(1, &[], |pair| {
-        let catalog = Catalog::upstream_only(&pair.wire.call(&["COMMAND"])).expect("a real server's reply");
-        let users =
-            Users::load(file, "users.acl", Arc::new(catalog), pair.users.dialect()).map_err(|error| text(&error));
+        let catalog = Catalog::without_lock_commands(&pair.wire.call(&["COMMAND"])).expect("a real server's reply");
+        let users = Users::from_acl_file(file, "users.acl", Arc::new(catalog), pair.users.dialect())
+            .map_err(|error| text(&error));
         pair.users = users.expect("they are right");
         for line in text(file).lines().filter(|line| line.starts_with("user ")) {
             let args = line.split(' ').skip(1).map(|arg| arg.as_bytes());

@@ -435,7 +435,7 @@ fn in_a_random_conversation_every_role_hears_what_redis_says() {
     let (seed, rounds) = (number("ACL_SEED", 1), number("ACL_ROUNDS", 400));
     for kind in ServerKind::ALL {
         let pair = Pair::start(kind, ROLES);
-        let catalog = Catalog::upstream_only(&pair.oracle.wire().call(&["COMMAND"])).unwrap();
+        let catalog = Catalog::without_lock_commands(&pair.oracle.wire().call(&["COMMAND"])).unwrap();
         let commands: Vec<_> =
             catalog.iter().map(|(_, command)| command).filter(|command| is_safe_to_run(&command.name)).collect();
         let (mut draw, mut refused) = (AclGenerator::new(seed), 0);

@@ -3,8 +3,8 @@
 use crate::dialect::Dialect;
 pub(super) use lockgate_resp::protocol::args::is_one_of;
 pub(super) use lockgate_resp::protocol::inline::truncate_at_nul;
-use lockgate_resp::protocol::inline::{is_whitespace, split_at_terminators};
-pub(super) use lockgate_resp::protocol::number::parse as parse_integer;
+use lockgate_resp::protocol::inline::{is_whitespace, split_quoted_args};
+pub(super) use lockgate_resp::protocol::number::parse_i64 as parse_integer;
 
 /// Parses like C's `atoi`: optional whitespace, an optional sign, then digits. Returns 0 if there are no digits.
 pub(super) fn parse_leading_integer(text: &[u8]) -> i64 {
@@ -28,7 +28,7 @@ pub(super) fn has_whitespace_or_nul(text: &[u8]) -> bool {
 
 /// Splits `line` at whitespace, honouring quotes like Redis' `sdssplitargs`. Returns `None` for unbalanced quotes.
 pub(super) fn split_quoted(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-    split_at_terminators(line, is_whitespace).ok()
+    split_quoted_args(line, is_whitespace).ok()
 }
 
 /// Joins each parenthesized selector that spans several arguments into one rule. The error is the index of an unclosed `(`.

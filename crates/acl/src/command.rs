@@ -11,7 +11,7 @@ use crate::rules::password::{GENPASS_BITS_MAX, genpass};
 use crate::rules::user::User;
 use crate::users::{DEFAULT_USER, Users};
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::errors::{PREVIEW_MAX_BYTES, wrong_arity_error};
+use lockgate_resp::commands::errors::{ERROR_QUOTE_MAX_BYTES, wrong_arity_error};
 use lockgate_resp::protocol::frame::Value;
 
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub enum AclCommandResult {
     Save,
 }
 
-const OK: &[u8] = b"+OK\r\n";
+const OK_REPLY: &[u8] = b"+OK\r\n";
 const NOT_AN_INTEGER_ERROR: &[u8] = b"-ERR value is not an integer or out of range\r\n";
 
 /// Executes an `ACL` command. `args` includes the command name, and `fill_random` supplies the bytes for `GENPASS`.
@@ -62,38 +62,38 @@ pub fn execute_acl(
     AclCommandResult::Reply(match (subcommand.to_ascii_lowercase().as_slice(), &args[2..]) {
         (b"whoami", []) => Value::Bulk(caller.user.name()).encode(resp),
         (b"users", []) => Value::Array(users.iter().map(|user| Value::Bulk(user.name())).collect()).encode(resp),
-        (b"list", []) => Value::Array(users.list().iter().map(Value::bulk).collect()).encode(resp),
-        (b"getuser", [name]) => replies::user(users, name, resp),
-        (b"setuser", [name, rules @ ..]) => match users.set(name, rules) {
+        (b"list", []) => Value::Array(users.acl_list_lines().iter().map(Value::bulk).collect()).encode(resp),
+        (b"getuser", [name]) => replies::getuser_reply(users, name, resp),
+        (b"setuser", [name, rules @ ..]) => match users.set_user(name, rules) {
             Ok(()) => return AclCommandResult::UserChanged((*name).into()),
-            Err(text) => error(&[&text]),
+            Err(text) => encode_error(&[&text]),
         },
         (b"deluser", names) => return delete_users(names, users, resp),
         (b"cat", []) => {
             Value::Array(catalog.categories().iter().map(|(name, _)| Value::bulk(name)).collect()).encode(resp)
         }
-        (b"cat", [name]) => list_category(name, &catalog, resp),
+        (b"cat", [name]) => acl_cat_reply(name, &catalog, resp),
         (b"log", []) => replies::log(log, 10, users.dialect(), resp, now_ms),
         (b"log", [arg]) if arg.eq_ignore_ascii_case(b"reset") => {
             log.reset();
-            OK.to_vec()
+            OK_REPLY.to_vec()
         }
         (b"log", [count]) => match parse_integer(count) {
             Some(count) => replies::log(log, usize::try_from(count).unwrap_or(0), users.dialect(), resp, now_ms),
             None => NOT_AN_INTEGER_ERROR.to_vec(),
         },
-        (b"dryrun", [name, command @ ..]) => dry_run(name, command, caller, users),
+        (b"dryrun", [name, command @ ..]) => acl_dryrun_reply(name, command, caller, users),
         (b"genpass", []) => generate_password(b"256", fill_random, resp),
         (b"genpass", [bits]) => generate_password(bits, fill_random, resp),
         (b"load", []) => return AclCommandResult::Load,
         (b"save", []) => return AclCommandResult::Save,
-        (b"help", []) => replies::help(resp),
+        (b"help", []) => replies::acl_help_reply(resp),
         _ => subcommand_error(b"unknown subcommand or wrong number of arguments for", subcommand),
     })
 }
 
 /// Encodes an `ERR` reply whose message consists of `parts`.
-fn error(parts: &[&[u8]]) -> Vec<u8> {
+fn encode_error(parts: &[&[u8]]) -> Vec<u8> {
     Value::Error(&[b"ERR ", parts.concat().as_slice()].concat()).encode(Resp::V2)
 }
 
@@ -102,35 +102,36 @@ fn arity_error(command: &Command) -> Vec<u8> {
 }
 
 fn subcommand_error(problem: &[u8], subcommand: &[u8]) -> Vec<u8> {
-    error(&[problem, b" '", truncate(subcommand, PREVIEW_MAX_BYTES), b"'. Try ACL HELP."])
+    encode_error(&[problem, b" '", truncate(subcommand, ERROR_QUOTE_MAX_BYTES), b"'. Try ACL HELP."])
 }
 
 fn delete_users(names: &[&[u8]], users: &mut Users, resp: Resp) -> AclCommandResult {
     let deleted = names.iter().filter(|name| users.get(name).is_some()).map(|name| (*name).into()).collect();
     match users.delete(names) {
         Ok(count) => AclCommandResult::UsersDeleted(Value::Integer(count as i64).encode(resp), deleted),
-        Err(text) => AclCommandResult::Reply(error(&[text.as_bytes()])),
+        Err(text) => AclCommandResult::Reply(encode_error(&[text.as_bytes()])),
     }
 }
 
-fn list_category(name: &[u8], catalog: &Catalog, resp: Resp) -> Vec<u8> {
+fn acl_cat_reply(name: &[u8], catalog: &Catalog, resp: Resp) -> Vec<u8> {
     let Some(category) = catalog.categories().find(name) else {
-        return error(&[b"Unknown category '", truncate(name, PREVIEW_MAX_BYTES), b"'"]);
+        return encode_error(&[b"Unknown category '", truncate(name, ERROR_QUOTE_MAX_BYTES), b"'"]);
     };
-    Value::Array(catalog.members(category).map(|(_, command)| Value::bulk(&*command.name)).collect()).encode(resp)
+    Value::Array(catalog.commands_in_category(category).map(|(_, command)| Value::bulk(&*command.name)).collect())
+        .encode(resp)
 }
 
-fn dry_run(name: &[u8], args: &[&[u8]], caller: AclCaller<'_>, users: &Users) -> Vec<u8> {
+fn acl_dryrun_reply(name: &[u8], args: &[&[u8]], caller: AclCaller<'_>, users: &Users) -> Vec<u8> {
     let (AclCaller { db, database_count, resp, .. }, catalog) = (caller, users.catalog());
-    let Some(user) = users.get(name) else { return error(&[b"User '", name, b"' not found"]) };
+    let Some(user) = users.get(name) else { return encode_error(&[b"User '", name, b"' not found"]) };
     let CommandLookup::Command(command) = catalog.find(args) else {
-        return error(&[b"Command '", args[0], b"' not found"]);
+        return encode_error(&[b"Command '", args[0], b"' not found"]);
     };
     if !catalog.command(command).accepts_arg_count(args.len()) {
         return arity_error(catalog.command(command));
     }
     match authorize(user, catalog, Request { command, args, db, database_count }) {
-        Ok(()) => OK.to_vec(),
+        Ok(()) => OK_REPLY.to_vec(),
         Err(denied) => Value::Bulk(&denied.dry_run_message(user, catalog, users.dialect(), args)).encode(resp),
     }
 }
@@ -139,7 +140,7 @@ fn generate_password(bits: &[u8], fill_random: impl FnOnce(&mut [u8]), resp: Res
     let Some(bits) = parse_integer(bits) else { return NOT_AN_INTEGER_ERROR.to_vec() };
     match genpass(bits, fill_random) {
         Some(password) => Value::bulk(&password).encode(resp),
-        None => error(&[
+        None => encode_error(&[
             b"ACL GENPASS argument must be the number of bits for the output password, a positive number up to ",
             GENPASS_BITS_MAX.to_string().as_bytes(),
         ]),

@@ -1,7 +1,7 @@
 //! ACL behaviour that differs between server products and versions. Lockgate imitates its upstream.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Product {
+pub enum ServerProduct {
     Redis,
     Valkey,
 }
@@ -26,7 +26,7 @@ pub struct Dialect {
     pub errors_include_user_name: bool,
     pub supports_db_rules: bool,
     /// Whether category rules skip module commands.
-    pub(crate) categories_skip_modules: bool,
+    pub(crate) categories_exclude_modules: bool,
     /// Whether a `(` inside an open selector starts a new selector and discards the open one.
     pub(crate) nested_paren_restarts_selector: bool,
     pub(crate) sanitize_payload: SanitizePayloadMode,
@@ -40,7 +40,7 @@ impl Dialect {
         lists_rules_verbatim: false,
         errors_include_user_name: false,
         supports_db_rules: false,
-        categories_skip_modules: true,
+        categories_exclude_modules: true,
         nested_paren_restarts_selector: true,
         sanitize_payload: SanitizePayloadMode::ListedWhenSet,
         hides_commands_before_auth: false,
@@ -50,7 +50,7 @@ impl Dialect {
         lists_rules_verbatim: true,
         errors_include_user_name: true,
         supports_db_rules: false,
-        categories_skip_modules: false,
+        categories_exclude_modules: false,
         nested_paren_restarts_selector: false,
         sanitize_payload: SanitizePayloadMode::OnByDefault,
         hides_commands_before_auth: false,
@@ -66,11 +66,11 @@ impl Dialect {
     pub const NEWEST: Dialect = Dialect::VALKEY_9_1;
 
     /// Selects the dialect for the product and version reported by `INFO server`.
-    pub const fn for_version(product: Product, major: u32, minor: u32) -> Dialect {
+    pub const fn for_version(product: ServerProduct, major: u32, minor: u32) -> Dialect {
         match product {
-            Product::Valkey if major > 9 || major == 9 && minor >= 1 => Dialect::VALKEY_9_1,
-            Product::Redis if major < 7 || major == 7 && minor < 2 => Dialect::REDIS_7_0,
-            Product::Redis | Product::Valkey => Dialect::REDIS_7_2,
+            ServerProduct::Valkey if major > 9 || major == 9 && minor >= 1 => Dialect::VALKEY_9_1,
+            ServerProduct::Redis if major < 7 || major == 7 && minor < 2 => Dialect::REDIS_7_0,
+            ServerProduct::Redis | ServerProduct::Valkey => Dialect::REDIS_7_2,
         }
     }
 }
@@ -81,11 +81,11 @@ mod tests {
 
     #[test]
     fn a_version_has_its_dialect() {
-        assert_eq!(Dialect::for_version(Product::Redis, 6, 2), Dialect::REDIS_7_0);
-        assert_eq!(Dialect::for_version(Product::Redis, 7, 0), Dialect::REDIS_7_0);
-        assert_eq!(Dialect::for_version(Product::Redis, 8, 2), Dialect::REDIS_7_2);
-        assert_eq!(Dialect::for_version(Product::Valkey, 8, 1), Dialect::REDIS_7_2);
-        assert_eq!(Dialect::for_version(Product::Valkey, 9, 1), Dialect::VALKEY_9_1);
-        assert_eq!(Dialect::for_version(Product::Valkey, 10, 0), Dialect::VALKEY_9_1);
+        assert_eq!(Dialect::for_version(ServerProduct::Redis, 6, 2), Dialect::REDIS_7_0);
+        assert_eq!(Dialect::for_version(ServerProduct::Redis, 7, 0), Dialect::REDIS_7_0);
+        assert_eq!(Dialect::for_version(ServerProduct::Redis, 8, 2), Dialect::REDIS_7_2);
+        assert_eq!(Dialect::for_version(ServerProduct::Valkey, 8, 1), Dialect::REDIS_7_2);
+        assert_eq!(Dialect::for_version(ServerProduct::Valkey, 9, 1), Dialect::VALKEY_9_1);
+        assert_eq!(Dialect::for_version(ServerProduct::Valkey, 10, 0), Dialect::VALKEY_9_1);
     }
 }

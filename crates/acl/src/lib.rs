@@ -16,19 +16,19 @@ mod rules;
 mod tests;
 mod users;
 
-pub use checks::authorizer::{Authorizer, Permitted, PermittedPrefix, PrefixDecision};
+pub use checks::authorizer::{AuthorizedFrame, Authorizer, PartialCommandDecision, PartialCommandPermit};
 pub use checks::decision::{Denial, Request, authorize};
 pub use checks::permissions::{ClientPermissions, Refusal, ScriptPolicy};
 pub use checks::subscriptions::may_stay_subscribed;
 pub use command::{AclCaller, AclCommandResult, AuthError, execute_acl, execute_auth};
 pub use commands::catalog::{Catalog, Command, CommandId, CommandLookup};
 pub use commands::category::{Categories, CategoryNames};
-pub use commands::key_refs::{KeyPermission, KeyRef, KeyRefs};
-pub use dialect::{Dialect, Product};
-pub use log::{AclLog, Context, LogEntry, Reason};
-pub use rules::describe::SelectorText;
-pub use rules::file_format::{merge_acl_comments, normalize_acl};
-pub use rules::mirror::{mirror_rules, needs_mirror};
+pub use commands::key_refs::{KeyArg, KeyArgs, KeyPermission};
+pub use dialect::{Dialect, ServerProduct};
+pub use log::{AclLog, AclLogContext, AclLogEntry, AclLogReason};
+pub use rules::describe::SelectorDescription;
+pub use rules::file_format::{merge_acl_comments, normalize_acl_file};
+pub use rules::mirror::{needs_upstream_user, upstream_user_rules};
 pub use rules::password::PasswordHash;
 
 pub use rules::user::User;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 /// The `reason` field of a log entry: the kind of access that was denied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reason {
+pub enum AclLogReason {
     Command,
     Key,
     Channel,
@@ -13,42 +13,42 @@ pub enum Reason {
     Database,
 }
 
-impl Reason {
+impl AclLogReason {
     pub const fn name(self) -> &'static str {
         match self {
-            Reason::Command => "command",
-            Reason::Key => "key",
-            Reason::Channel => "channel",
-            Reason::Auth => "auth",
-            Reason::Database => "database",
+            AclLogReason::Command => "command",
+            AclLogReason::Key => "key",
+            AclLogReason::Channel => "channel",
+            AclLogReason::Auth => "auth",
+            AclLogReason::Database => "database",
         }
     }
 }
 
 /// The context in which a denied command was issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Context {
+pub enum AclLogContext {
     /// Outside a transaction.
     TopLevel,
     /// In a transaction, when queued or at `EXEC`.
     Multi,
 }
 
-impl Context {
+impl AclLogContext {
     pub const fn name(self) -> &'static str {
         match self {
-            Context::TopLevel => "toplevel",
-            Context::Multi => "multi",
+            AclLogContext::TopLevel => "toplevel",
+            AclLogContext::Multi => "multi",
         }
     }
 }
 
 /// A denial, with the number of times that it occurred.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LogEntry {
+pub struct AclLogEntry {
     pub count: u64,
-    pub reason: Reason,
-    pub context: Context,
+    pub reason: AclLogReason,
+    pub context: AclLogContext,
     /// The denied command, key, channel or database.
     pub object: Box<[u8]>,
     pub user: Box<[u8]>,
@@ -62,21 +62,21 @@ pub struct LogEntry {
     pub updated_ms: u64,
 }
 
-impl LogEntry {
+impl AclLogEntry {
     /// Seconds since the latest occurrence.
     pub fn age_s(&self, now_ms: u64) -> f64 {
         now_ms.saturating_sub(self.updated_ms) as f64 / 1000.0
     }
 }
 
-const MERGE_WINDOW_MS: u64 = 60_000;
+const LOG_MERGE_WINDOW_MS: u64 = 60_000;
 /// A new denial is compared with this many of the newest `ACL LOG` entries to find a duplicate.
-const MERGE_SEARCH_DEPTH: usize = 10;
+const LOG_MERGE_SEARCH_DEPTH: usize = 10;
 
 /// A bounded log of ACL denials.
 #[derive(Clone, Debug)]
 pub struct AclLog {
-    entries: VecDeque<LogEntry>,
+    entries: VecDeque<AclLogEntry>,
     entries_max: usize,
     next_id: u64,
 }
@@ -94,8 +94,8 @@ impl AclLog {
     pub fn add(
         &mut self,
         now_ms: u64,
-        reason: Reason,
-        context: Context,
+        reason: AclLogReason,
+        context: AclLogContext,
         object: &[u8],
         user: &[u8],
         client_info: &[u8],
@@ -103,9 +103,9 @@ impl AclLog {
         if self.entries_max == 0 {
             return;
         }
-        let duplicate = self.entries.iter().take(MERGE_SEARCH_DEPTH).position(|entry| {
+        let duplicate = self.entries.iter().take(LOG_MERGE_SEARCH_DEPTH).position(|entry| {
             (entry.reason, entry.context, &*entry.object, &*entry.user) == (reason, context, object, user)
-                && entry.updated_ms.abs_diff(now_ms) <= MERGE_WINDOW_MS
+                && entry.updated_ms.abs_diff(now_ms) <= LOG_MERGE_WINDOW_MS
         });
         let (count, id, created_ms) = match duplicate.and_then(|index| self.entries.remove(index)) {
             Some(old) => (old.count + 1, old.id, old.created_ms),
@@ -115,13 +115,13 @@ impl AclLog {
             }
         };
         let (object, user, client_info, updated_ms) = (object.into(), user.into(), client_info.into(), now_ms);
-        let entry = LogEntry { count, reason, context, object, user, client_info, id, created_ms, updated_ms };
+        let entry = AclLogEntry { count, reason, context, object, user, client_info, id, created_ms, updated_ms };
         self.entries.push_front(entry);
         self.entries.truncate(self.entries_max);
     }
 
     /// Iterates over the entries, newest first.
-    pub fn entries(&self) -> impl ExactSizeIterator<Item = &LogEntry> {
+    pub fn entries(&self) -> impl ExactSizeIterator<Item = &AclLogEntry> {
         self.entries.iter()
     }
 
@@ -136,11 +136,11 @@ mod tests {
     use super::*;
 
     fn key(log: &mut AclLog, now_ms: u64, key: &str) {
-        log.add(now_ms, Reason::Key, Context::TopLevel, key.as_bytes(), b"app", b"id=1");
+        log.add(now_ms, AclLogReason::Key, AclLogContext::TopLevel, key.as_bytes(), b"app", b"id=1");
     }
 
     fn summary(log: &AclLog) -> Vec<(String, u64, u64)> {
-        let text = |entry: &LogEntry| String::from_utf8_lossy(&entry.object).into_owned();
+        let text = |entry: &AclLogEntry| String::from_utf8_lossy(&entry.object).into_owned();
         log.entries().map(|entry| (text(entry), entry.count, entry.id)).collect()
     }
 
@@ -161,9 +161,9 @@ mod tests {
     fn reason_context_and_user_keep_refusals_apart() {
         let mut log = AclLog::new(10);
         key(&mut log, 0, "get");
-        log.add(0, Reason::Command, Context::TopLevel, b"get", b"app", b"");
-        log.add(0, Reason::Key, Context::Multi, b"get", b"app", b"");
-        log.add(0, Reason::Key, Context::TopLevel, b"get", b"other", b"");
+        log.add(0, AclLogReason::Command, AclLogContext::TopLevel, b"get", b"app", b"");
+        log.add(0, AclLogReason::Key, AclLogContext::Multi, b"get", b"app", b"");
+        log.add(0, AclLogReason::Key, AclLogContext::TopLevel, b"get", b"other", b"");
         assert_eq!(log.entries().len(), 4);
     }
 

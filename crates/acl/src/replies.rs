@@ -2,24 +2,28 @@
 
 use crate::dialect::Dialect;
 use crate::log::AclLog;
-use crate::rules::describe::SelectorText;
+use crate::rules::describe::SelectorDescription;
 use crate::users::Users;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame::{self, Value};
 
-pub(super) fn user(users: &Users, name: &[u8], resp: Resp) -> Vec<u8> {
+pub(super) fn getuser_reply(users: &Users, name: &[u8], resp: Resp) -> Vec<u8> {
     let Some(user) = users.get(name) else { return Value::Null.encode(resp) };
-    let (passwords, selectors) = (Vec::from_iter(user.passwords()), user.selectors(users.catalog(), users.dialect()));
+    let (passwords, selectors) =
+        (Vec::from_iter(user.password_hashes()), user.selectors(users.catalog(), users.dialect()));
     let mut fields = vec![
         ("flags", Value::Set(user.flags().into_iter().map(Value::bulk).collect())),
         ("passwords", Value::Array(passwords.iter().map(Value::bulk).collect())),
     ];
-    fields.extend(selector_fields(&selectors[0]));
-    fields.push(("selectors", Value::Array(selectors[1..].iter().map(selector_fields).map(Value::map).collect())));
+    fields.extend(getuser_selector_fields(&selectors[0]));
+    fields.push((
+        "selectors",
+        Value::Array(selectors[1..].iter().map(getuser_selector_fields).map(Value::map).collect()),
+    ));
     Value::map(fields).encode(resp)
 }
 
-fn selector_fields(text: &SelectorText) -> Vec<(&str, Value<'_>)> {
+fn getuser_selector_fields(text: &SelectorDescription) -> Vec<(&str, Value<'_>)> {
     let mut fields = vec![("commands", &text.commands), ("keys", &text.keys), ("channels", &text.channels)];
     fields.extend(text.databases.as_ref().map(|databases| ("databases", databases)));
     fields.into_iter().map(|(name, rules)| (name, Value::Bulk(rules))).collect()
@@ -29,7 +33,7 @@ fn selector_fields(text: &SelectorText) -> Vec<(&str, Value<'_>)> {
 pub(super) fn log(log: &AclLog, count: usize, dialect: Dialect, resp: Resp, now_ms: u64) -> Vec<u8> {
     let integer = |number: u64| Value::Integer(i64::try_from(number).unwrap_or(i64::MAX));
     let (entries, mut out) = (log.entries().take(count), Vec::new());
-    frame::array(entries.len(), &mut out);
+    frame::write_array_header(entries.len(), &mut out);
     for entry in entries {
         let age = entry.age_s(now_ms).to_string();
         let mut fields = vec![
@@ -51,7 +55,7 @@ pub(super) fn log(log: &AclLog, count: usize, dialect: Dialect, resp: Resp, now_
     out
 }
 
-const HELP: &[&str] = &[
+const ACL_HELP_LINES: &[&str] = &[
     "ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "CAT [<category>]",
     "    List the command categories, or the commands in one category.",
@@ -81,6 +85,6 @@ const HELP: &[&str] = &[
     "    Print this help.",
 ];
 
-pub(super) fn help(resp: Resp) -> Vec<u8> {
-    Value::Array(HELP.iter().map(|line| Value::Simple(line.as_bytes())).collect()).encode(resp)
+pub(super) fn acl_help_reply(resp: Resp) -> Vec<u8> {
+    Value::Array(ACL_HELP_LINES.iter().map(|line| Value::Simple(line.as_bytes())).collect()).encode(resp)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::checks::decision::{DenialKind, is_unrestricted};
+use super::checks::decision::{DenialKind, is_unrestricted_user};
 use super::*;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::args::encode_command;
@@ -19,12 +19,15 @@ fn bytes(line: &str) -> Vec<&[u8]> {
 
 fn users_with(rules: &str) -> Users {
     let mut users = Users::new(Arc::new(Catalog::builtin()), Dialect::NEWEST);
-    users.set(b"u", &bytes(rules)).map_err(|error| String::from_utf8_lossy(&error).into_owned()).expect("good rules");
+    users
+        .set_user(b"u", &bytes(rules))
+        .map_err(|error| String::from_utf8_lossy(&error).into_owned())
+        .expect("good rules");
     users
 }
 
 fn roles() -> Users {
-    Users::load(ROLES, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("valid roles")
+    Users::from_acl_file(ROLES, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("valid roles")
 }
 
 /// Authorizes `line` for the user `name`. Returns "ok", or the kind of denial and the denied argument.
@@ -44,7 +47,8 @@ fn decision_for(users: &Users, name: &str, line: &str) -> String {
 
 fn text(rules: &str) -> String {
     let users = users_with(rules);
-    let line = users.list().into_iter().find(|line| line.starts_with(b"user u ")).expect("the user is listed");
+    let line =
+        users.acl_list_lines().into_iter().find(|line| line.starts_with(b"user u ")).expect("the user is listed");
     String::from_utf8_lossy(&line["user u ".len()..]).into_owned()
 }
 
@@ -129,17 +133,17 @@ fn a_guarded_command_is_authorized_like_a_standalone_one() {
 #[test]
 fn commands_with_unknown_keys_need_unrestricted_access() {
     let users = users_with("on ~* &* +@all");
-    assert!(is_unrestricted(users.get(b"u").expect("the user exists")));
+    assert!(is_unrestricted_user(users.get(b"u").expect("the user exists")));
     assert_eq!(decision_for(&users, "u", "LOCK.GUARD a 1 nosuch"), "ok");
     for rules in ["on ~* &* +@all -get", "on ~a* &* +@all", "on ~* +@all", "on ~* &* +@all db=0", "on ~* &* (+@all)"] {
-        assert!(!is_unrestricted(users_with(rules).get(b"u").expect("the user exists")), "{rules}");
+        assert!(!is_unrestricted_user(users_with(rules).get(b"u").expect("the user exists")), "{rules}");
     }
     // A module command with movable keys, which only the module can locate.
     let reply = b"*1\r\n*10\r\n$8\r\nmine.get\r\n:-2\r\n*2\r\n+module\r\n+movablekeys\r\n:1\r\n:1\r\n:1\r\n*0\r\n*0\r\n*0\r\n*0\r\n";
     let mut users = Users::new(Arc::new(Catalog::from_command_reply(reply).expect("good")), Dialect::NEWEST);
-    users.set(b"u", &bytes("on ~a* +mine.get")).expect("good rules");
+    users.set_user(b"u", &bytes("on ~a* +mine.get")).expect("good rules");
     assert_eq!(decision_for(&users, "u", "MINE.GET a1"), "Key MINE.GET");
-    users.set(b"u", &bytes("allkeys")).expect("good rules");
+    users.set_user(b"u", &bytes("allkeys")).expect("good rules");
     assert_eq!(decision_for(&users, "u", "MINE.GET a1"), "ok");
 }
 
@@ -190,26 +194,33 @@ fn rules_are_listed_as_given_except_overridden_ones() {
 #[test]
 fn a_rule_that_cannot_round_trip_is_rejected() {
     let mut users = users_with("on");
-    let error = users.set(b"u", &[b"+get|a b"]).expect_err("a blank");
+    let error = users.set_user(b"u", &[b"+get|a b"]).expect_err("a blank");
     assert_eq!(String::from_utf8_lossy(&error), "Error in ACL SETUSER modifier '+get|a b': Syntax error");
 }
 
 #[test]
 fn save_fails_if_the_file_would_not_load() {
     let load = |text: &str| {
-        Users::load(text.as_bytes(), "users", Arc::clone(roles().catalog()), roles().dialect()).expect("valid rules")
+        Users::from_acl_file(text.as_bytes(), "users", Arc::clone(roles().catalog()), roles().dialect())
+            .expect("valid rules")
     };
     // When saved, the channel pattern is not last in the selector, so its `)` closes the selector early.
-    let why = load("user app on nopass (+set ~a* &x))").save().expect_err("Redis saves it and does not start again");
+    let why =
+        load("user app on nopass (+set ~a* &x))").to_acl_file().expect_err("Redis saves it and does not start again");
     assert!(why.contains("Unknown command or category name in ACL"), "{why}");
-    assert!(load("user app on nopass (+set ~a*) ~b)").save().is_ok());
+    assert!(load("user app on nopass (+set ~a*) ~b)").to_acl_file().is_ok());
 }
 
 #[test]
 fn saved_users_round_trip() {
     let users = roles();
-    let again = Users::load(&users.save().expect("plain rules"), "again", Arc::clone(users.catalog()), users.dialect())
-        .expect("good");
+    let again = Users::from_acl_file(
+        &users.to_acl_file().expect("plain rules"),
+        "again",
+        Arc::clone(users.catalog()),
+        users.dialect(),
+    )
+    .expect("good");
     assert!(users.iter().eq(again.iter()));
     assert!(users.authenticate(b"app", b"change-me-app").is_some());
     assert!(users.authenticate(b"app", b"change-me-admin").is_none());
@@ -219,12 +230,12 @@ fn saved_users_round_trip() {
 #[test]
 fn rules_survive_a_catalog_change() {
     let mut users = users_with("on +@all -@dangerous -vadd +lock.force");
-    let before = users.list();
+    let before = users.acl_list_lines();
     let bare = b"*1\r\n*10\r\n$3\r\nget\r\n:2\r\n*0\r\n:1\r\n:1\r\n:1\r\n*1\r\n+@read\r\n*0\r\n*0\r\n*0\r\n";
     users.set_catalog(Arc::new(Catalog::from_command_reply(bare).expect("good")), Dialect::NEWEST);
     assert_eq!(decision_for(&users, "u", "LOCK.CLEANUP"), "Command LOCK.CLEANUP");
     users.set_catalog(Arc::new(Catalog::builtin()), Dialect::NEWEST);
-    assert_eq!(users.list(), before);
+    assert_eq!(users.acl_list_lines(), before);
 }
 
 #[test]
@@ -249,7 +260,7 @@ fn denial_messages_match_each_dialect() {
     let user = users.get(b"u").expect("the user exists");
     let noperm = |kind, dialect| {
         let command = users.catalog().find_by_name(b"config|get").expect("known");
-        let denied = Denial { kind, command, arg_index: 0, command_start: 0 };
+        let denied = Denial { kind, command, arg_index: 0, nested_start: 0 };
         String::from_utf8_lossy(&denied.noperm_error(user, users.catalog(), dialect)).into_owned()
     };
     let old = Dialect::REDIS_7_0;
@@ -308,8 +319,8 @@ proptest! {
         thread_local!(static CATALOG: Arc<Catalog> = Arc::new(Catalog::builtin()));
         let catalog = CATALOG.with(Arc::clone);
         let mut users = Users::new(Arc::clone(&catalog), dialect);
-        let _ = users.set(&name, &rules.iter().map(Vec::as_slice).collect::<Vec<_>>());
-        let _ = Users::load(&rules.join(&b' '), "file", Arc::clone(&catalog), dialect);
+        let _ = users.set_user(&name, &rules.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        let _ = Users::from_acl_file(&rules.join(&b' '), "file", Arc::clone(&catalog), dialect);
         let (id, command) = catalog.iter().nth(at % catalog.command_count()).expect("index in range");
         let words = command.name.split('|').map(|word| word.as_bytes().to_vec());
         let args: Vec<Vec<u8>> = words.chain(arguments).collect();
@@ -329,19 +340,19 @@ proptest! {
             let _ = execute_acl(&words, asker, &mut users, &mut log, 0, |_| ());
             let _ = execute_auth(&words[1..], &users);
         }
-        let _ = users.save();
+        let _ = users.to_acl_file();
         // Authorize as a session does: both the complete command and a prefix, as for a streamed command.
         let mut said = Vec::new();
         encode_command(&args, &mut said);
         let users = Arc::new(users);
         for user in users.iter() {
-            let _ = mirror_rules(user, &catalog);
+            let _ = upstream_user_rules(user, &catalog);
             let judge = Authorizer::Local(Rc::new(ClientPermissions::new(users.clone(), user.clone(), db % 2 == 0, 16)));
-            let limits = RequestLimits { args_max: 1 << 20, bulk_max: 1 << 20, unauthenticated: false };
-            let frame = RequestScanner::new().advance(&said, &limits).expect("a good command").expect("a complete command");
+            let limits = RequestLimits { args_max: 1 << 20, bulk_max_bytes: 1 << 20, is_unauthenticated: false };
+            let frame = RequestScanner::new().scan_command(&said, &limits).expect("a good command").expect("a complete command");
             let is_permitted = judge.authorize(&said, frame, db).is_ok();
-            let begun = judge.authorize_prefix(&said[..said.len() / 2], args.len() as u32, db);
-            prop_assert!(!matches!(begun, PrefixDecision::Permitted(_)) || is_permitted, "a permitted prefix was later denied");
+            let begun = judge.authorize_partial(&said[..said.len() / 2], args.len() as u32, db);
+            prop_assert!(!matches!(begun, PartialCommandDecision::Permitted(_)) || is_permitted, "a permitted prefix was later denied");
         }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::arguments::{has_whitespace_or_nul, merge_selector_args, to_single_line, truncate_at_nul};
-use crate::checks::decision::is_unrestricted;
+use crate::checks::decision::is_unrestricted_user;
 use crate::commands::catalog::Catalog;
 use crate::dialect::Dialect;
 use crate::rules::file::{self, UsersByName};
@@ -35,21 +35,21 @@ impl Users {
     fn with_default_user(mut self) -> Users {
         if self.get(DEFAULT_USER).is_none() {
             // Cannot fail: every server version accepts these rules.
-            let _ = self.set(DEFAULT_USER, &[b"+@all", b"~*", b"&*", b"on", b"nopass"]);
+            let _ = self.set_user(DEFAULT_USER, &[b"+@all", b"~*", b"&*", b"on", b"nopass"]);
         }
         self
     }
 
     /// Parses an ACL file or inline configuration; `name` identifies the source in errors. If any line is invalid, all errors are returned
     /// and no user is loaded. A missing default user is added with all permissions.
-    pub fn load(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dialect) -> Result<Users, Vec<u8>> {
+    pub fn from_acl_file(text: &[u8], name: &str, catalog: Arc<Catalog>, dialect: Dialect) -> Result<Users, Vec<u8>> {
         let by_name = file::parse(text, name, &catalog, dialect)?;
         Ok(Users { catalog, dialect, by_name }.with_default_user())
     }
 
     /// Whether the default user is enabled, needs no password and has all permissions.
     pub fn allows_anonymous_full_access(&self) -> bool {
-        self.get(DEFAULT_USER).is_some_and(|user| user.is_enabled() && user.is_nopass() && is_unrestricted(user))
+        self.get(DEFAULT_USER).is_some_and(|user| user.is_enabled() && user.is_nopass() && is_unrestricted_user(user))
     }
 
     /// The command catalog that the rules refer to.
@@ -76,7 +76,7 @@ impl Users {
     }
 
     /// Implements `ACL SETUSER`, creating the user if necessary. Applies either all rules or none; the error is the reply text.
-    pub fn set(&mut self, name: &[u8], rules: &[&[u8]]) -> Result<(), Vec<u8>> {
+    pub fn set_user(&mut self, name: &[u8], rules: &[&[u8]]) -> Result<(), Vec<u8>> {
         if has_whitespace_or_nul(name) {
             return Err(b"Usernames can't contain spaces or null characters".to_vec());
         }
@@ -89,7 +89,7 @@ impl Users {
             None => User::new(name, &self.catalog, self.dialect),
         };
         for rule in &rules {
-            user.apply(rule, &self.catalog, self.dialect).map_err(|error| {
+            user.apply_rule(rule, &self.catalog, self.dialect).map_err(|error| {
                 let (rule, error) = (truncate_at_nul(rule), error.to_string());
                 to_single_line([b"Error in ACL SETUSER modifier '", rule, b"': ", error.as_bytes()].concat())
             })?;
@@ -107,19 +107,20 @@ impl Users {
     }
 
     /// The lines of `ACL LIST`.
-    pub fn list(&self) -> Vec<Vec<u8>> {
+    pub fn acl_list_lines(&self) -> Vec<Vec<u8>> {
         let line = |user: &Arc<User>| {
-            [b"user ", user.name(), b" ", user.describe(&self.catalog, self.dialect).as_slice()].concat()
+            [b"user ", user.name(), b" ", user.format_rules(&self.catalog, self.dialect).as_slice()].concat()
         };
         self.iter().map(line).collect()
     }
 
     /// Serializes the users for `ACL SAVE`. Fails if loading the text would give different users, for example if a selector's pattern ends
     /// with `)`. Redis would write such a file and then fail to start.
-    pub fn save(&self) -> Result<Vec<u8>, String> {
-        let text: Vec<u8> = self.list().into_iter().flat_map(|line| [line.as_slice(), b"\n"].concat()).collect();
-        match Users::load(&text, "line", self.catalog.clone(), self.dialect) {
-            Ok(reloaded) if reloaded.list() == self.list() => Ok(text),
+    pub fn to_acl_file(&self) -> Result<Vec<u8>, String> {
+        let text: Vec<u8> =
+            self.acl_list_lines().into_iter().flat_map(|line| [line.as_slice(), b"\n"].concat()).collect();
+        match Users::from_acl_file(&text, "line", self.catalog.clone(), self.dialect) {
+            Ok(reloaded) if reloaded.acl_list_lines() == self.acl_list_lines() => Ok(text),
             Ok(_) => Err("a user's rules would change meaning".into()),
             Err(error) => Err(error.escape_ascii().to_string()),
         }

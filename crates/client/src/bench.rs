@@ -12,11 +12,11 @@ use lockgate_resp::protocol::frame::{Value, decode};
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lease of every lock, in ms. It bounds how long the locks of a killed benchmark remain.
-const LEASE_MS: &str = "10000";
+const BENCH_LEASE_MS: &str = "10000";
 /// Average delay between `SET NX` attempts, typical of lock libraries.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const SET_NX_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a benchmark client holds a contended lock, and how long it pauses after the release.
-pub const HOLD_TIME: Duration = Duration::from_millis(5);
+pub const LOCK_HOLD_TIME: Duration = Duration::from_millis(5);
 /// Compare-and-delete script that releases a `SET NX` lock.
 const RELEASE_SCRIPT: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
@@ -25,11 +25,11 @@ pub struct Benchmark {
     pub server: ServerTarget,
     pub connections: usize,
     /// Total request rate of the uncontended phase (open loop). With `None`, each request waits for the previous reply (closed loop).
-    pub rate: Option<u32>,
+    pub request_rate: Option<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub enum Phase {
+pub enum BenchPhase {
     /// Each connection locks its own key.
     Uncontended,
     /// All connections queue for one key.
@@ -64,77 +64,82 @@ impl Latencies {
 
 /// The measurements of one benchmark phase, for all connections or for a single one.
 #[derive(Default)]
-pub struct PhaseResult {
+pub struct BenchResult {
     /// Time from request to grant.
-    pub acquire: Latencies,
+    pub acquire_latency: Latencies,
     /// Time from a release to the next grant.
-    pub hand_over: Latencies,
-    pub locks: u64,
-    pub commands: u64,
+    pub hand_over_latency: Latencies,
+    pub locks_acquired: u64,
+    pub commands_sent: u64,
     pub elapsed: Duration,
 }
 
-pub struct PhaseState {
+pub struct BenchProgress {
     pub started_at: Instant,
     pub should_stop: AtomicBool,
-    pub locks: AtomicU64,
+    pub locks_acquired: AtomicU64,
     /// Time of the last release, in ns since the phase started; 0 before the first release.
     last_release_ns: AtomicU64,
 }
 
 impl Benchmark {
     /// Runs one benchmark phase on worker threads. The calling thread runs `supervise`, which must set `should_stop` to end the phase.
-    pub fn run(&self, phase: Phase, supervise: &dyn Fn(&PhaseState)) -> io::Result<PhaseResult> {
+    pub fn run(&self, phase: BenchPhase, supervise: &dyn Fn(&BenchProgress)) -> io::Result<BenchResult> {
         let clients: io::Result<Vec<_>> = (0..self.connections).map(|_| self.server.connect(REPLY_TIMEOUT)).collect();
         let (clients, started_at, process) = (clients?, Instant::now(), std::process::id());
-        let shared = &PhaseState { started_at, should_stop: false.into(), locks: 0.into(), last_release_ns: 0.into() };
-        let rate = self.rate.filter(|_| phase == Phase::Uncontended);
+        let progress = &BenchProgress {
+            started_at,
+            should_stop: false.into(),
+            locks_acquired: 0.into(),
+            last_release_ns: 0.into(),
+        };
+        let rate = self.request_rate.filter(|_| phase == BenchPhase::Uncontended);
         let pause = rate.map(|rate| Duration::from_secs(1).mul_f64(self.connections as f64 / f64::from(rate.max(1))));
         let run_worker = &|number: usize, client| {
             let key = match phase {
-                Phase::Uncontended => format!("lockgate-bench:{process}:{number}"),
-                Phase::Queued => format!("lockgate-bench:{process}:line"),
-                Phase::Polling => format!("lockgate-bench:{process}:polled"),
+                BenchPhase::Uncontended => format!("lockgate-bench:{process}:{number}"),
+                BenchPhase::Queued => format!("lockgate-bench:{process}:line"),
+                BenchPhase::Polling => format!("lockgate-bench:{process}:polled"),
             };
-            let (owner, result) = (format!("bench-{process}-{number}"), PhaseResult::default());
-            let mut worker = Worker { phase, shared, client, key, owner, result };
+            let (owner, result) = (format!("bench-{process}-{number}"), BenchResult::default());
+            let mut worker = BenchWorker { phase, progress, client, key, owner, result };
             let outcome = worker.run(pause);
             // An error in one thread stops the others.
-            shared.should_stop.fetch_or(outcome.is_err(), Ordering::SeqCst);
+            progress.should_stop.fetch_or(outcome.is_err(), Ordering::SeqCst);
             outcome.map(|()| worker.result)
         };
         let results: Vec<_> = std::thread::scope(|scope| {
             let spawn = |(number, client)| scope.spawn(move || run_worker(number, client));
             let threads: Vec<_> = clients.into_iter().enumerate().map(spawn).collect();
-            supervise(shared);
+            supervise(progress);
             threads.into_iter().map(|thread| thread.join()).collect()
         });
-        let mut total = PhaseResult { elapsed: started_at.elapsed(), ..PhaseResult::default() };
+        let mut total = BenchResult { elapsed: started_at.elapsed(), ..BenchResult::default() };
         for result in results {
             let result = result.map_err(|_| io::Error::other("a benchmark thread panicked"))??;
-            total.acquire.0.add(result.acquire.0).map_err(io::Error::other)?;
-            total.hand_over.0.add(result.hand_over.0).map_err(io::Error::other)?;
-            total.locks += result.locks;
-            total.commands += result.commands;
+            total.acquire_latency.0.add(result.acquire_latency.0).map_err(io::Error::other)?;
+            total.hand_over_latency.0.add(result.hand_over_latency.0).map_err(io::Error::other)?;
+            total.locks_acquired += result.locks_acquired;
+            total.commands_sent += result.commands_sent;
         }
         Ok(total)
     }
 }
 
-struct Worker<'a> {
-    phase: Phase,
-    shared: &'a PhaseState,
+struct BenchWorker<'a> {
+    phase: BenchPhase,
+    progress: &'a BenchProgress,
     client: BlockingClient,
     key: String,
     owner: String,
-    result: PhaseResult,
+    result: BenchResult,
 }
 
-impl Worker<'_> {
+impl BenchWorker<'_> {
     /// Acquires and releases locks until the phase ends. If `pause` is set, it is the fixed interval between requests.
     fn run(&mut self, pause: Option<Duration>) -> io::Result<()> {
         let mut due = Instant::now();
-        while !self.shared.should_stop.load(Ordering::Relaxed) {
+        while !self.progress.should_stop.load(Ordering::Relaxed) {
             let mut started_at = Instant::now();
             if let Some(pause) = pause {
                 std::thread::sleep(due.saturating_duration_since(started_at));
@@ -143,9 +148,9 @@ impl Worker<'_> {
                 due += pause;
             }
             let is_acquired = match self.phase {
-                Phase::Uncontended => self.acquire("0")?,
-                Phase::Queued => self.acquire("1000")?,
-                Phase::Polling => self.poll_set_nx()?,
+                BenchPhase::Uncontended => self.acquire("0")?,
+                BenchPhase::Queued => self.acquire("1000")?,
+                BenchPhase::Polling => self.poll_set_nx()?,
             };
             if is_acquired {
                 self.hold_and_release(started_at)?;
@@ -156,36 +161,36 @@ impl Worker<'_> {
 
     /// Records a grant, holds the lock briefly if it is contended, and releases it.
     fn hold_and_release(&mut self, started_at: Instant) -> io::Result<()> {
-        let shared = self.shared;
-        self.result.acquire.record(started_at.elapsed());
-        self.result.locks += 1;
-        shared.locks.fetch_add(1, Ordering::Relaxed);
+        let shared = self.progress;
+        self.result.acquire_latency.record(started_at.elapsed());
+        self.result.locks_acquired += 1;
+        shared.locks_acquired.fetch_add(1, Ordering::Relaxed);
         let release: &[&str] =
-            if self.phase == Phase::Polling { &["EVAL", RELEASE_SCRIPT, "1"] } else { &["LOCK.RELEASE"] };
-        if self.phase == Phase::Uncontended {
-            return self.call(release, &[]).map(drop);
+            if self.phase == BenchPhase::Polling { &["EVAL", RELEASE_SCRIPT, "1"] } else { &["LOCK.RELEASE"] };
+        if self.phase == BenchPhase::Uncontended {
+            return self.send_lock_command(release, &[]).map(drop);
         }
         let now_ns = || u64::try_from(shared.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let released_ns = shared.last_release_ns.load(Ordering::SeqCst);
         if released_ns > 0 {
-            self.result.hand_over.record(Duration::from_nanos(now_ns().saturating_sub(released_ns)));
+            self.result.hand_over_latency.record(Duration::from_nanos(now_ns().saturating_sub(released_ns)));
         }
-        std::thread::sleep(HOLD_TIME);
+        std::thread::sleep(LOCK_HOLD_TIME);
         shared.last_release_ns.store(now_ns(), Ordering::SeqCst);
-        self.call(release, &[])?;
-        std::thread::sleep(HOLD_TIME);
+        self.send_lock_command(release, &[])?;
+        std::thread::sleep(LOCK_HOLD_TIME);
         Ok(())
     }
 
     /// Sends the command `<name…> <key> <owner> <options…>` and returns its raw reply.
-    fn call(&mut self, name: &[&str], options: &[&str]) -> io::Result<Vec<u8>> {
-        self.result.commands += 1;
+    fn send_lock_command(&mut self, name: &[&str], options: &[&str]) -> io::Result<Vec<u8>> {
+        self.result.commands_sent += 1;
         let args = [name, &[self.key.as_str(), self.owner.as_str()], options].concat();
         self.client.call(&args.into_iter().map(str::as_bytes).collect::<Vec<_>>())
     }
 
     fn acquire(&mut self, wait_ms: &str) -> io::Result<bool> {
-        let reply = self.call(&["LOCK.ACQUIRE"], &["TTL", LEASE_MS, "WAIT", wait_ms])?;
+        let reply = self.send_lock_command(&["LOCK.ACQUIRE"], &["TTL", BENCH_LEASE_MS, "WAIT", wait_ms])?;
         match decode(&reply) {
             Ok(Value::Integer(_)) => Ok(true),
             Ok(Value::Null) => Ok(false),
@@ -195,13 +200,13 @@ impl Worker<'_> {
 
     /// Retries `SET NX` with pauses, as lock libraries do. Returns `false` if the phase ends first.
     fn poll_set_nx(&mut self) -> io::Result<bool> {
-        while !self.shared.should_stop.load(Ordering::Relaxed) {
-            let reply = self.call(&["SET"], &["NX", "PX", LEASE_MS])?;
+        while !self.progress.should_stop.load(Ordering::Relaxed) {
+            let reply = self.send_lock_command(&["SET"], &["NX", "PX", BENCH_LEASE_MS])?;
             match decode(&reply) {
                 Ok(Value::Simple(_)) => return Ok(true),
                 Ok(Value::Error(_)) => return Err(unexpected_reply(&reply)),
                 // Jitter keeps the clients from retrying in lockstep.
-                _ => std::thread::sleep(POLL_INTERVAL.mul_f64(0.5 + fastrand::f64())),
+                _ => std::thread::sleep(SET_NX_RETRY_INTERVAL.mul_f64(0.5 + fastrand::f64())),
             }
         }
         Ok(false)

@@ -44,11 +44,11 @@ impl ServerTarget {
         }
         let reply = client.call_until(&hello, deadline)?;
         if reply.starts_with(b"-") {
-            let hint = endpoint.rejection_hint(&reply).map(|hint| format!(" Note: {hint}")).unwrap_or_default();
+            let hint = endpoint.auth_failure_hint(&reply).map(|hint| format!(" Note: {hint}")).unwrap_or_default();
             return Err(io::Error::other(escape(reply[1..].trim_ascii_end()) + &hint));
         }
         if endpoint.db != 0 {
-            check_reply(&client.call_until(&[b"SELECT", endpoint.db.to_string().as_bytes()], deadline)?)?;
+            fail_on_error_reply(&client.call_until(&[b"SELECT", endpoint.db.to_string().as_bytes()], deadline)?)?;
         }
         Ok(client)
     }
@@ -183,7 +183,7 @@ pub fn error_text(reply: &[u8]) -> Option<String> {
 }
 
 /// Fails with the server's message if `reply` is an error.
-pub fn check_reply(reply: &[u8]) -> io::Result<()> {
+pub fn fail_on_error_reply(reply: &[u8]) -> io::Result<()> {
     error_text(reply).map_or(Ok(()), |line| Err(io::Error::other(line)))
 }
 

@@ -6,4 +6,6 @@ mod monitor_line;
 pub mod outage;
 pub mod traffic;
 
-pub use self::connection::{BlockingClient, ServerTarget, check_reply, error_text, lossy_text, unexpected_reply};
+pub use self::connection::{
+    BlockingClient, ServerTarget, error_text, fail_on_error_reply, lossy_text, unexpected_reply,
+};

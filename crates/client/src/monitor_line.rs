@@ -6,7 +6,7 @@ use lockgate_resp::protocol::inline;
 #[derive(Debug, PartialEq)]
 pub struct MonitorLine {
     /// Unix time in µs.
-    pub at_us: u64,
+    pub timestamp_us: u64,
     pub db: u32,
     pub is_from_script: bool,
     /// The command name in upper case, followed by its arguments.
@@ -17,15 +17,15 @@ impl MonitorLine {
     /// Reads `1700000000.123456 [0 127.0.0.1:5000] "SET" "k" "v"`; `None` for anything else.
     pub fn parse(text: &[u8]) -> Option<MonitorLine> {
         let space = memchr::memchr(b' ', text)?;
-        let at_us = parse_timestamp_us(&text[..space])?;
+        let timestamp_us = parse_timestamp_us(&text[..space])?;
         let rest = text.get(space + 1..)?.strip_prefix(b"[")?;
         // Searching for `]` alone would stop inside an IPv6 address.
         let end = memchr::memmem::find(rest, b"] \"")?;
         let mut head = std::str::from_utf8(&rest[..end]).ok()?.splitn(2, ' ');
         let (db, source) = (head.next()?.parse().ok()?, head.next()?);
-        let mut args = inline::split(&rest[end + 1..]).ok()?;
+        let mut args = inline::split_inline_command(&rest[end + 1..]).ok()?;
         args.first_mut()?.make_ascii_uppercase();
-        Some(MonitorLine { at_us, db, is_from_script: source == "lua", args })
+        Some(MonitorLine { timestamp_us, db, is_from_script: source == "lua", args })
     }
 }
 
@@ -43,9 +43,9 @@ mod tests {
     fn a_monitor_line_is_parsed_with_its_escapes() {
         let line = MonitorLine::parse(br#"1700000000.12 [3 127.0.0.1:5000] "set" "k \"q\"" "\x00\xff\n" "NX""#);
         let args = [&b"SET"[..], b"k \"q\"", b"\0\xff\n", b"NX"].map(<[u8]>::to_vec).to_vec();
-        assert_eq!(line, Some(MonitorLine { at_us: 1_700_000_000_120_000, db: 3, is_from_script: false, args }));
+        assert_eq!(line, Some(MonitorLine { timestamp_us: 1_700_000_000_120_000, db: 3, is_from_script: false, args }));
         let script = MonitorLine::parse(br#"1.000001 [0 lua] "GET" "k""#).expect("a line");
-        assert!(script.is_from_script && script.at_us == 1_000_001);
+        assert!(script.is_from_script && script.timestamp_us == 1_000_001);
         assert!(MonitorLine::parse(br#"1.5 [0 [::1]:5000] "GET" "k""#).is_some(), "an IPv6 client");
         for malformed in ["OK", "1.5 [0 lua]", "1.5 [x y] \"GET\"", "1.5 [0 a] \"GET", "1.5 [0 a] GET"] {
             assert_eq!(MonitorLine::parse(malformed.as_bytes()), None, "{malformed}");

@@ -9,7 +9,7 @@ use crate::connection::ServerTarget;
 /// The message that subcommands print when Lockgate is running but Redis is down.
 pub const UPSTREAM_DOWN_MESSAGE: &str = "Lockgate answers, but its upstream does not";
 /// Timeout for each probe (`QUIT`, then `PING`) that tests whether Lockgate or its upstream is down.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const OUTAGE_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ServerTarget {
     /// Checks that the Lockgate process replies. Sends `QUIT`, which needs neither a password nor the upstream. An error reply also counts
@@ -22,12 +22,12 @@ impl ServerTarget {
     /// Formats a failed request for the user. If Lockgate is alive but its upstream is down, reports that outage instead of `error`.
     pub fn diagnose_error(&self, error: &io::Error) -> String {
         let ping_upstream = || {
-            let deadline = Instant::now() + PROBE_TIMEOUT;
-            self.connect(PROBE_TIMEOUT)?.call_until(&[b"PING"], deadline)
+            let deadline = Instant::now() + OUTAGE_PROBE_TIMEOUT;
+            self.connect(OUTAGE_PROBE_TIMEOUT)?.call_until(&[b"PING"], deadline)
         };
-        if is_unanswered(error)
-            && self.check_alive(PROBE_TIMEOUT).is_ok()
-            && ping_upstream().is_err_and(|error| is_unanswered(&error))
+        if is_timeout_or_disconnect(error)
+            && self.check_alive(OUTAGE_PROBE_TIMEOUT).is_ok()
+            && ping_upstream().is_err_and(|error| is_timeout_or_disconnect(&error))
         {
             return format!("{self}: {UPSTREAM_DOWN_MESSAGE}; run 'lockgate check' for the reason");
         }
@@ -36,7 +36,7 @@ impl ServerTarget {
 }
 
 /// Whether `error` is a timeout or a disconnect, as opposed to a refused connection or an error reply.
-pub fn is_unanswered(error: &io::Error) -> bool {
+pub fn is_timeout_or_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, TimedOut, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | TimedOut | UnexpectedEof)
 }

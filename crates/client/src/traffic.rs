@@ -15,8 +15,8 @@ const LOCK_NAME_HINTS: [&str; 5] = ["mutex", "semaphore", "leader", "lease", "ex
 #[derive(Default)]
 struct KeyStats {
     /// `SET NX` attempts, successful or not.
-    attempts: u64,
-    acquired: u64,
+    acquire_attempts: u64,
+    acquire_count: u64,
     /// Failed `SET NX` attempts by another client, recognized by a value that differs from the holder's.
     contended_attempts: u64,
     /// How often the key was deleted while it was held as a lock.
@@ -24,17 +24,17 @@ struct KeyStats {
     /// Deletes that first compared the key's value, as safe lock releases do.
     compare_and_deletes: u64,
     /// A command used the key as data, or set it to a value that is too long for an owner name.
-    is_data: bool,
-    reads: u64,
-    values: HashSet<Vec<u8>>,
+    is_used_as_data: bool,
+    read_count: u64,
+    owner_values: HashSet<Vec<u8>>,
     /// When the key was last locked and when that lease ends, as estimated from the commands.
-    current_hold: Option<HoldSpan>,
+    current_hold: Option<LockHoldSpan>,
     /// The value written by the current holder.
-    holder: Vec<u8>,
+    holder_value: Vec<u8>,
     hold_times_us: Vec<u64>,
     /// The last operation was a read by a script or under `WATCH`, so a delete that follows is a compare-and-delete.
-    was_read: bool,
-    is_watched: bool,
+    was_value_compared: bool,
+    is_under_watch: bool,
 }
 
 impl KeyStats {
@@ -44,7 +44,7 @@ impl KeyStats {
 }
 
 #[derive(Clone, Copy)]
-struct HoldSpan {
+struct LockHoldSpan {
     since_us: u64,
     until_us: u64,
 }
@@ -52,65 +52,65 @@ struct HoldSpan {
 /// Accumulates per-key statistics from `MONITOR` lines.
 #[derive(Default)]
 pub struct TrafficAnalysis {
-    keys: HashMap<Vec<u8>, KeyStats>,
+    stats_by_key: HashMap<Vec<u8>, KeyStats>,
     /// Keys that Lockgate already queues, recognized because they were passed to its own Lua scripts.
-    queued_keys: HashSet<Vec<u8>>,
+    lockgate_managed_keys: HashSet<Vec<u8>>,
     /// The `MONITOR` lines being read come from one of Lockgate's own Lua scripts.
-    is_lockgate_script: bool,
+    is_in_lockgate_script: bool,
     /// Keys that the current script has tested with `EXISTS` and not yet written.
-    script_exists_keys: Vec<Vec<u8>>,
+    keys_tested_by_script: Vec<Vec<u8>>,
     /// Keys that the current script has read with `GET` and not yet written.
-    script_read_keys: Vec<Vec<u8>>,
+    keys_read_by_script: Vec<Vec<u8>>,
     pub command_count: u64,
-    first_us: Option<u64>,
-    last_us: u64,
+    first_command_us: Option<u64>,
+    last_command_us: u64,
 }
 
 /// Statistics for lock keys whose names differ only in IDs, such as `order:1` and `order:2`.
 #[derive(Debug, Default)]
-pub struct KeyGroup {
+pub struct LockKeyGroup {
     /// A glob that matches all keys of the group.
     pub pattern: String,
     /// The name of one key that matches the pattern.
-    pub example: Vec<u8>,
-    pub keys: usize,
-    pub acquired: u64,
+    pub example_key: Vec<u8>,
+    pub key_count: usize,
+    pub acquire_count: u64,
     /// Acquire attempts that found the lock held. They measure the traffic wasted on polling.
     pub failed_attempts: u64,
     pub median_hold_us: Option<u64>,
     /// Lockgate already queues requests for these keys.
-    pub is_queued: bool,
+    pub is_queued_by_lockgate: bool,
 }
 
 impl TrafficAnalysis {
     /// Updates the statistics with one frame of `MONITOR` output. Any other frame is ignored.
-    pub fn observe(&mut self, frame: &[u8]) {
+    pub fn record_monitor_frame(&mut self, frame: &[u8]) {
         let text = frame.strip_prefix(b"+").and_then(|text| text.strip_suffix(b"\r\n"));
         let Some(line) = &text.and_then(MonitorLine::parse) else { return };
         self.command_count += 1;
-        self.first_us.get_or_insert(line.at_us);
-        self.last_us = self.last_us.max(line.at_us);
+        self.first_command_us.get_or_insert(line.timestamp_us);
+        self.last_command_us = self.last_command_us.max(line.timestamp_us);
         if !line.is_from_script {
-            self.finish_script(line);
+            self.record_script_end(line);
             let is_lockgate_key = |arg: &Vec<u8>| arg.starts_with(b"lockgate:fence") || arg.starts_with(b"lockgate:q:");
-            self.is_lockgate_script = line.args.iter().any(is_lockgate_key);
-            if self.is_lockgate_script && line.args[0].starts_with(b"EVAL") {
-                self.queued_keys.extend(line.args.get(3).cloned());
+            self.is_in_lockgate_script = line.args.iter().any(is_lockgate_key);
+            if self.is_in_lockgate_script && line.args[0].starts_with(b"EVAL") {
+                self.lockgate_managed_keys.extend(line.args.get(3).cloned());
             }
         }
-        if self.is_lockgate_script {
+        if self.is_in_lockgate_script {
             return;
         }
         let args: Vec<&[u8]> = line.args.iter().map(Vec::as_slice).collect();
         match args.as_slice() {
             [b"SET", key, value, options @ ..] => self.record_set(line, key, value, options),
-            [b"SETNX", key, value] => self.record_attempt(line, key, value, u64::MAX),
+            [b"SETNX", key, value] => self.record_acquire_attempt(line, key, value, u64::MAX),
             [b"DEL" | b"UNLINK", keys @ ..] => keys.iter().for_each(|key| self.record_delete(line, key, false)),
             [b"DELEX", key, _, ..] | [b"DELIFEQ", key, _] => self.record_delete(line, key, true),
             [b"GETDEL", key] => self.record_delete(line, key, false),
             [b"GET", key] => self.record_read(line, key),
             [b"WATCH", keys @ ..] => keys.iter().for_each(|key| self.record_watch(key)),
-            [b"EXISTS", key] if line.is_from_script => self.script_exists_keys.push(key.to_vec()),
+            [b"EXISTS", key] if line.is_from_script => self.keys_tested_by_script.push(key.to_vec()),
             [b"PEXPIRE" | b"EXPIRE" | b"PEXPIREAT" | b"EXPIREAT" | b"PTTL" | b"TTL" | b"EXISTS", ..] => {}
             [b"EVAL" | b"EVALSHA" | b"PUBLISH" | b"SUBSCRIBE" | b"PING" | b"CLIENT" | b"HELLO" | b"INFO", ..] => {}
             [b"MGET", keys @ ..] => keys.iter().for_each(|key| self.record_data_access(key)),
@@ -121,10 +121,10 @@ impl TrafficAnalysis {
     }
 
     fn key_stats(&mut self, name: &[u8]) -> Option<&mut KeyStats> {
-        if self.keys.len() >= MAX_TRACKED_KEYS && !self.keys.contains_key(name) {
+        if self.stats_by_key.len() >= MAX_TRACKED_KEYS && !self.stats_by_key.contains_key(name) {
             return None;
         }
-        Some(self.keys.entry(name.to_vec()).or_default())
+        Some(self.stats_by_key.entry(name.to_vec()).or_default())
     }
 
     fn record_set(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], options: &[&[u8]]) {
@@ -136,11 +136,11 @@ impl TrafficAnalysis {
         let lease_us = option_value(b"PX").map(|ms| ms.saturating_mul(1000));
         if has_option(b"NX") {
             let lease_us = lease_us.or_else(|| option_value(b"EX").map(|s| s.saturating_mul(1_000_000)));
-            self.record_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
+            self.record_acquire_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else if has_option(b"XX") || has_option(b"IFEQ") || self.try_record_renewal(line, name, value, lease_us) {
             // A renewal: only the lease changes.
-        } else if self.take_prior_check(name) {
-            self.record_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
+        } else if self.take_script_key_check(name) {
+            self.record_acquire_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else {
             self.record_data_access(name);
         }
@@ -148,13 +148,13 @@ impl TrafficAnalysis {
 
     /// If the running Lua script read this key earlier, consumes that record, marks the key as free and returns `true`. npm's redlock and
     /// Spring's lock registry acquire locks with such a check followed by a plain `SET`, instead of `SET NX`.
-    fn take_prior_check(&mut self, name: &[u8]) -> bool {
-        let checked_keys = [&mut self.script_exists_keys, &mut self.script_read_keys];
+    fn take_script_key_check(&mut self, name: &[u8]) -> bool {
+        let checked_keys = [&mut self.keys_tested_by_script, &mut self.keys_read_by_script];
         let was_checked = checked_keys.into_iter().any(|checked_keys| {
             let at = checked_keys.iter().position(|key| key == name);
             at.map(|at| checked_keys.swap_remove(at)).is_some()
         });
-        if was_checked && let Some(key) = self.keys.get_mut(name) {
+        if was_checked && let Some(key) = self.stats_by_key.get_mut(name) {
             key.current_hold = None;
         }
         was_checked
@@ -162,93 +162,94 @@ impl TrafficAnalysis {
 
     /// Recognizes a lease renewal: a script sets a held key to its holder's value again. If so, updates the expiry and returns `true`.
     fn try_record_renewal(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_us: Option<u64>) -> bool {
-        let Some(key) = self.keys.get_mut(name) else { return false };
-        let Some(held) = key.current_hold.as_mut().filter(|_| line.is_from_script && key.holder == value) else {
+        let Some(key) = self.stats_by_key.get_mut(name) else { return false };
+        let Some(held) = key.current_hold.as_mut().filter(|_| line.is_from_script && key.holder_value == value) else {
             return false;
         };
-        held.until_us = line.at_us.saturating_add(lease_us.unwrap_or(u64::MAX));
+        held.until_us = line.timestamp_us.saturating_add(lease_us.unwrap_or(u64::MAX));
         true
     }
 
     /// Handles the end of a Lua script. If it tested a held key with `EXISTS` and did not set it, counts a failed acquire attempt.
-    fn finish_script(&mut self, line: &MonitorLine) {
-        self.script_read_keys.clear();
-        for name in std::mem::take(&mut self.script_exists_keys) {
-            if let Some(key) = self.keys.get_mut(&name).filter(|key| key.is_held_at(line.at_us)) {
-                key.attempts += 1;
+    fn record_script_end(&mut self, line: &MonitorLine) {
+        self.keys_read_by_script.clear();
+        for name in std::mem::take(&mut self.keys_tested_by_script) {
+            if let Some(key) = self.stats_by_key.get_mut(&name).filter(|key| key.is_held_at(line.timestamp_us)) {
+                key.acquire_attempts += 1;
             }
         }
     }
 
     /// Records a `SET NX`. `MONITOR` shows no replies, so the attempt counts as granted if the key has no known holder.
-    fn record_attempt(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_us: u64) {
+    fn record_acquire_attempt(&mut self, line: &MonitorLine, name: &[u8], value: &[u8], lease_us: u64) {
         let Some(key) = self.key_stats(name) else { return };
-        key.attempts += 1;
-        key.was_read = false;
-        key.is_data |= value.len() > MAX_OWNER_BYTES;
-        if key.is_held_at(line.at_us) {
+        key.acquire_attempts += 1;
+        key.was_value_compared = false;
+        key.is_used_as_data |= value.len() > MAX_OWNER_BYTES;
+        if key.is_held_at(line.timestamp_us) {
             // A numeric value is probably a rate limiter's timestamp rather than an owner name.
-            key.contended_attempts += u64::from(key.holder != value && value.iter().any(u8::is_ascii_alphabetic));
+            key.contended_attempts += u64::from(key.holder_value != value && value.iter().any(u8::is_ascii_alphabetic));
             return;
         }
-        key.acquired += 1;
-        if key.values.len() < 1000 {
-            key.values.insert(value.to_vec());
+        key.acquire_count += 1;
+        if key.owner_values.len() < 1000 {
+            key.owner_values.insert(value.to_vec());
         }
-        key.current_hold = Some(HoldSpan { since_us: line.at_us, until_us: line.at_us.saturating_add(lease_us) });
-        key.holder = value.to_vec();
+        key.current_hold =
+            Some(LockHoldSpan { since_us: line.timestamp_us, until_us: line.timestamp_us.saturating_add(lease_us) });
+        key.holder_value = value.to_vec();
     }
 
     /// Records a delete. It is a compare-and-delete if a script or a transaction has just read the key.
     fn record_delete(&mut self, line: &MonitorLine, name: &[u8], is_compared: bool) {
-        let Some(key) = self.keys.get_mut(name) else { return };
-        let was_read = std::mem::take(&mut key.was_read);
+        let Some(key) = self.stats_by_key.get_mut(name) else { return };
+        let was_read = std::mem::take(&mut key.was_value_compared);
         let Some(held) = key.current_hold.take() else { return };
         key.releases += 1;
         key.compare_and_deletes += u64::from(is_compared || was_read);
-        if held.until_us > line.at_us {
-            key.hold_times_us.push(line.at_us.saturating_sub(held.since_us));
+        if held.until_us > line.timestamp_us {
+            key.hold_times_us.push(line.timestamp_us.saturating_sub(held.since_us));
         }
     }
 
     fn record_read(&mut self, line: &MonitorLine, name: &[u8]) {
         if let Some(key) = self.key_stats(name) {
             // A read in a script or under `WATCH` is a comparison, and does not count as reading data.
-            key.was_read = line.is_from_script || std::mem::take(&mut key.is_watched);
-            key.reads += u64::from(!key.was_read);
+            key.was_value_compared = line.is_from_script || std::mem::take(&mut key.is_under_watch);
+            key.read_count += u64::from(!key.was_value_compared);
         }
         if line.is_from_script {
-            self.script_read_keys.push(name.to_vec());
+            self.keys_read_by_script.push(name.to_vec());
         }
     }
 
     fn record_watch(&mut self, name: &[u8]) {
         if let Some(key) = self.key_stats(name) {
-            key.is_watched = true;
+            key.is_under_watch = true;
         }
     }
 
     fn record_data_access(&mut self, name: &[u8]) {
         if let Some(key) = self.key_stats(name) {
-            key.is_data = true;
+            key.is_used_as_data = true;
         }
     }
 
     /// Time between the first and the last observed command.
     pub fn duration_us(&self) -> u64 {
-        self.first_us.map_or(0, |first| self.last_us - first)
+        self.first_command_us.map_or(0, |first| self.last_command_us - first)
     }
 
     /// The key groups that look like locks, those with the most failed acquire attempts first.
-    pub fn lock_groups(&self) -> Vec<KeyGroup> {
+    pub fn lock_groups(&self) -> Vec<LockKeyGroup> {
         let mut by_pattern: BTreeMap<String, Vec<(&Vec<u8>, &KeyStats)>> = BTreeMap::new();
-        for (name, key) in &self.keys {
-            by_pattern.entry(pattern(name)).or_default().push((name, key));
+        for (name, key) in &self.stats_by_key {
+            by_pattern.entry(key_to_glob(name)).or_default().push((name, key));
         }
-        by_pattern.retain(|pattern, keys| is_lock(pattern, keys));
+        by_pattern.retain(|pattern, keys| looks_like_lock(pattern, keys));
         let mut queued_by_pattern: BTreeMap<String, Vec<&Vec<u8>>> = BTreeMap::new();
-        for name in &self.queued_keys {
-            queued_by_pattern.entry(pattern(name)).or_default().push(name);
+        for name in &self.lockgate_managed_keys {
+            queued_by_pattern.entry(key_to_glob(name)).or_default().push(name);
         }
         let mut groups = Vec::new();
         for (pattern, keys) in by_pattern {
@@ -256,34 +257,41 @@ impl TrafficAnalysis {
             groups.push(self.summarize_group(pattern, &keys));
         }
         for (pattern, names) in queued_by_pattern {
-            let example = names.iter().copied().min().cloned().unwrap_or_default();
-            groups.push(KeyGroup { pattern, example, keys: names.len(), is_queued: true, ..KeyGroup::default() });
+            let example_key = names.iter().copied().min().cloned().unwrap_or_default();
+            groups.push(LockKeyGroup {
+                pattern,
+                example_key,
+                key_count: names.len(),
+                is_queued_by_lockgate: true,
+                ..LockKeyGroup::default()
+            });
         }
-        groups.sort_by_key(|group| (Reverse((group.failed_attempts, group.acquired)), group.pattern.clone()));
+        groups.sort_by_key(|group| (Reverse((group.failed_attempts, group.acquire_count)), group.pattern.clone()));
         groups
     }
 
-    fn summarize_group(&self, pattern: String, keys: &[(&Vec<u8>, &KeyStats)]) -> KeyGroup {
+    fn summarize_group(&self, pattern: String, keys: &[(&Vec<u8>, &KeyStats)]) -> LockKeyGroup {
         let mut hold_times_us: Vec<u64> = keys.iter().flat_map(|(_, key)| key.hold_times_us.iter().copied()).collect();
         hold_times_us.sort_unstable();
-        KeyGroup {
+        LockKeyGroup {
             pattern,
-            example: keys.iter().map(|(name, _)| *name).min().cloned().unwrap_or_default(),
-            keys: keys.len(),
-            acquired: keys.iter().map(|(_, key)| key.acquired).sum(),
-            failed_attempts: keys.iter().map(|(_, key)| key.attempts - key.acquired).sum(),
+            example_key: keys.iter().map(|(name, _)| *name).min().cloned().unwrap_or_default(),
+            key_count: keys.len(),
+            acquire_count: keys.iter().map(|(_, key)| key.acquire_count).sum(),
+            failed_attempts: keys.iter().map(|(_, key)| key.acquire_attempts - key.acquire_count).sum(),
             median_hold_us: hold_times_us.get(hold_times_us.len() / 2).copied(),
-            is_queued: keys.iter().any(|(name, _)| self.queued_keys.contains(*name)),
+            is_queued_by_lockgate: keys.iter().any(|(name, _)| self.lockgate_managed_keys.contains(*name)),
         }
     }
 }
 
 /// Keys are locks if they are set with NX to an owner name, are released again, and are not used as data.
-fn is_lock(pattern: &str, keys: &[(&Vec<u8>, &KeyStats)]) -> bool {
+fn looks_like_lock(pattern: &str, keys: &[(&Vec<u8>, &KeyStats)]) -> bool {
     let sum = |count: fn(&KeyStats) -> u64| keys.iter().map(|(_, key)| count(key)).sum::<u64>();
-    let (attempts, acquired, releases) = (sum(|key| key.attempts), sum(|key| key.acquired), sum(|key| key.releases));
-    let (reads, values) = (sum(|key| key.reads), sum(|key| key.values.len() as u64));
-    if attempts == 0 || keys.iter().any(|(_, key)| key.is_data) {
+    let (attempts, acquired, releases) =
+        (sum(|key| key.acquire_attempts), sum(|key| key.acquire_count), sum(|key| key.releases));
+    let (reads, values) = (sum(|key| key.read_count), sum(|key| key.owner_values.len() as u64));
+    if attempts == 0 || keys.iter().any(|(_, key)| key.is_used_as_data) {
         return false;
     }
     if sum(|key| key.compare_and_deletes) > 0 {
@@ -315,7 +323,7 @@ fn has_lock_name(pattern: &str) -> bool {
 }
 
 /// Turns a key name into a glob by replacing numbers and IDs with `*`.
-fn pattern(name: &[u8]) -> String {
+fn key_to_glob(name: &[u8]) -> String {
     let text = String::from_utf8_lossy(name);
     let mut rest = &*text;
     let mut out = String::new();
@@ -325,7 +333,7 @@ fn pattern(name: &[u8]) -> String {
             false => rest.find(|letter: char| !letter.is_alphanumeric()).unwrap_or(rest.len()),
         };
         let (part, after) = rest.split_at(token_len.max(letter.len_utf8()));
-        if is_id(part) {
+        if looks_like_id(part) {
             out.push('*');
         } else {
             // Escapes glob metacharacters. They are not alphanumeric, so each is a one-character `part`.
@@ -350,7 +358,7 @@ fn starts_with_uuid(text: &str) -> bool {
 }
 
 /// Whether `part` contains a digit or is a long hex string.
-fn is_id(part: &str) -> bool {
+fn looks_like_id(part: &str) -> bool {
     part.bytes().any(|byte| byte.is_ascii_digit())
         || (part.len() >= 8 && part.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-'))
 }
@@ -365,7 +373,7 @@ mod tests {
             let (from, args) = line.split_once(": ").expect("a line of the form `source: command`");
             let args: String = args.split(' ').map(|arg| format!(" \"{arg}\"")).collect();
             let text = format!("+{}.0 [0 {from}]{args}\r\n", at + 1);
-            analysis.observe(text.as_bytes());
+            analysis.record_monitor_frame(text.as_bytes());
             assert_eq!(analysis.command_count, at as u64 + 1, "{text} is a valid line");
         }
         analysis
@@ -435,8 +443,8 @@ mod tests {
         let transcript = "a: SET job:1:lock x NX PX 60000\n b: SET job:1:lock y NX PX 60000\n b: SET job:1:lock y NX PX 60000\n \
                      a: EVALSHA f 1 job:1:lock x\n lua: GET job:1:lock\n lua: DEL job:1:lock\n b: SET job:1:lock y NX PX 60000";
         let [group] = &analyze(transcript).lock_groups()[..] else { panic!("expected one key group") };
-        assert_eq!((group.acquired, group.failed_attempts, group.median_hold_us), (2, 2, Some(5_000_000)));
-        assert!(!group.is_queued);
+        assert_eq!((group.acquire_count, group.failed_attempts, group.median_hold_us), (2, 2, Some(5_000_000)));
+        assert!(!group.is_queued_by_lockgate);
     }
 
     #[test]
@@ -444,7 +452,7 @@ mod tests {
         let transcript = "a: EVALSHA f 1 k:1 x\n lua: exists k:1\n lua: set k:1 x PX 60000\n b: EVALSHA f 1 k:1 y\n lua: exists k:1\n \
                      a: EVALSHA h 1 k:1 x\n lua: get k:1\n lua: del k:1";
         let [group] = &analyze(transcript).lock_groups()[..] else { panic!("expected one key group") };
-        assert_eq!((group.acquired, group.failed_attempts, group.median_hold_us), (1, 1, Some(5_000_000)));
+        assert_eq!((group.acquire_count, group.failed_attempts, group.median_hold_us), (1, 1, Some(5_000_000)));
     }
 
     #[test]
@@ -452,7 +460,7 @@ mod tests {
         let transcript =
             "a: EVALSHA f 3 job:1:lock lockgate:fence lockgate:q:job:1:lock w\n lua: SET job:1:lock w PX 5000";
         let [group] = &analyze(transcript).lock_groups()[..] else { panic!("expected one key group") };
-        assert!(group.is_queued && group.pattern == "job:*:lock", "{group:?}");
+        assert!(group.is_queued_by_lockgate && group.pattern == "job:*:lock", "{group:?}");
     }
 
     #[test]
@@ -467,7 +475,7 @@ mod tests {
             ("deploy", "deploy"),
             ("a[1]", "a\\[*\\]"),
         ] {
-            assert_eq!(pattern(name.as_bytes()), expected);
+            assert_eq!(key_to_glob(name.as_bytes()), expected);
         }
     }
 }

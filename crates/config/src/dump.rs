@@ -3,7 +3,7 @@
 use super::{Config, KEYS, LoadedConfig, RuleConfig, ScriptConfig, SettingSpec, UserLimitsConfig};
 
 /// The effective configuration, with the origin of each value in a comment. Passwords are masked.
-pub fn dump(loaded: &LoadedConfig) -> String {
+pub fn dump_config(loaded: &LoadedConfig) -> String {
     let origin_comment = |key: &str| loaded.origins.get(key).map(|origin| format!("  # {origin}")).unwrap_or_default();
     render_config(&loaded.config, false, &origin_comment)
 }
@@ -27,10 +27,12 @@ fn render_config(config: &Config, with_descriptions: bool, trailing_comment: &dy
                 if config.lock_keys.is_empty() {
                     out += &render_table("lock_keys = []", "lock_keys", Vec::new());
                 }
-                out.extend(rule_tables(config).map(|pairs| render_table("[[lock_keys]]", "lock_keys", pairs)));
-                out.extend(script_tables(config).map(|pairs| render_table("[[lock_scripts]]", "lock_scripts", pairs)));
+                out.extend(lock_rule_tables(config).map(|pairs| render_table("[[lock_keys]]", "lock_keys", pairs)));
+                out.extend(
+                    lock_script_tables(config).map(|pairs| render_table("[[lock_scripts]]", "lock_scripts", pairs)),
+                );
             } else if table == "acl" {
-                for (user, pairs) in limit_tables(config) {
+                for (user, pairs) in user_limit_tables(config) {
                     out += &render_table(&format!("[acl.limits.{user}]"), "acl.limits", pairs);
                 }
             }
@@ -46,33 +48,33 @@ fn render_config(config: &Config, with_descriptions: bool, trailing_comment: &dy
 }
 
 /// Formats the settings of one TOML table as `key = value` lines. Omits those whose value equals the one in `unset`.
-fn assignments<C>(keys: &[SettingSpec<C>], table: &C, unset: Option<&C>) -> Vec<String> {
+fn toml_assignments<C>(keys: &[SettingSpec<C>], table: &C, unset: Option<&C>) -> Vec<String> {
     let set = keys.iter().filter(|key| !unset.is_some_and(|unset| (key.has_same_value)(table, unset)));
     set.map(|key| format!("{} = {}", key.name, (key.format_value)(table))).collect()
 }
 
-fn rule_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
-    config.lock_keys.iter().map(|rule| assignments(RuleConfig::KEYS, rule, Some(&RuleConfig::default())))
+fn lock_rule_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
+    config.lock_keys.iter().map(|rule| toml_assignments(RuleConfig::KEYS, rule, Some(&RuleConfig::default())))
 }
 
-fn script_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
-    config.lock_scripts.iter().map(|script| assignments(ScriptConfig::KEYS, script, None))
+fn lock_script_tables(config: &Config) -> impl Iterator<Item = Vec<String>> {
+    config.lock_scripts.iter().map(|script| toml_assignments(ScriptConfig::KEYS, script, None))
 }
 
 /// For each `[acl.limits.NAME]` table, the user name as a TOML string and the `key = value` lines.
-fn limit_tables(config: &Config) -> impl Iterator<Item = (toml::Value, Vec<String>)> {
-    let table = |limits| assignments(UserLimitsConfig::KEYS, limits, Some(&UserLimitsConfig::default()));
+fn user_limit_tables(config: &Config) -> impl Iterator<Item = (toml::Value, Vec<String>)> {
+    let table = |limits| toml_assignments(UserLimitsConfig::KEYS, limits, Some(&UserLimitsConfig::default()));
     config.acl.limits.iter().map(move |(name, limits)| (toml::Value::String(name.clone()), table(limits)))
 }
 
 /// Every key with its value on one line, as `LOCK.CONFIG GET` shows it.
-pub(super) fn inline_values(config: &Config) -> Vec<(&'static str, String)> {
+pub(super) fn one_line_settings(config: &Config) -> Vec<(&'static str, String)> {
     let inline = |pairs: Vec<String>| format!("{{ {} }}", pairs.join(", "));
     let list = |tables: Vec<String>| format!("[{}]", tables.join(", "));
-    let limits = limit_tables(config).map(|(name, pairs)| format!("{name} = {}", inline(pairs)));
+    let limits = user_limit_tables(config).map(|(name, pairs)| format!("{name} = {}", inline(pairs)));
     let tables = [
-        ("lock_keys", list(rule_tables(config).map(inline).collect())),
-        ("lock_scripts", list(script_tables(config).map(inline).collect())),
+        ("lock_keys", list(lock_rule_tables(config).map(inline).collect())),
+        ("lock_scripts", list(lock_script_tables(config).map(inline).collect())),
         ("acl.limits", inline(limits.collect())),
     ];
     KEYS.iter().map(|key| (key.name, unquote((key.format_value)(config)))).chain(tables).collect()

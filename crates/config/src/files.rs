@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::text_file;
 use crate::text_file::TextFileError;
-use lockgate_acl::normalize_acl;
+use lockgate_acl::normalize_acl_file;
 use lockgate_core::text;
 
 const CONFIG_MAX_MB: u64 = 4;
@@ -12,12 +12,12 @@ const CONFIG_MAX_MB: u64 = 4;
 const ACL_MAX_MB: u64 = 256;
 
 pub(super) fn read_toml(path: &Path) -> Result<String, TextFileError> {
-    text_file::to_utf8(path, text::convert_cr_line_endings(text_file::read(path, CONFIG_MAX_MB)?))
+    text_file::to_utf8(path, text::convert_cr_line_endings(text_file::read_text_file(path, CONFIG_MAX_MB)?))
 }
 
 /// Reads a password file. Strips the blank lines around the password, but keeps spaces on the password's own line.
 pub(super) fn read_password(path: &Path) -> Result<String, String> {
-    let text = text_file::read(path, CONFIG_MAX_MB).and_then(|bytes| text_file::to_utf8(path, bytes));
+    let text = text_file::read_text_file(path, CONFIG_MAX_MB).and_then(|bytes| text_file::to_utf8(path, bytes));
     let text = text.map_err(|error| error.to_string())?;
     let line_breaks = ['\r', '\n'];
     let (content_start, content_end) = (text.len() - text.trim_start().len(), text.trim_end().len());
@@ -30,11 +30,11 @@ pub(super) fn read_password(path: &Path) -> Result<String, String> {
 }
 
 /// Reads the ACL file verbatim, including comments.
-pub fn read_acl_source(path: &Path) -> Result<Vec<u8>, TextFileError> {
-    text_file::read(path, ACL_MAX_MB)
+pub fn read_raw_acl_file(path: &Path) -> Result<Vec<u8>, TextFileError> {
+    text_file::read_text_file(path, ACL_MAX_MB)
 }
 
 /// Reads the ACL file and normalizes it to Redis syntax.
-pub fn read_acl(path: &Path) -> Result<Vec<u8>, TextFileError> {
-    Ok(normalize_acl(&read_acl_source(path)?))
+pub fn read_normalized_acl(path: &Path) -> Result<Vec<u8>, TextFileError> {
+    Ok(normalize_acl_file(&read_raw_acl_file(path)?))
 }

@@ -18,22 +18,22 @@ pub mod units;
 pub mod url;
 mod values;
 
-pub use dump::{dump, dump_defaults};
-pub use files::{read_acl, read_acl_source};
+pub use dump::{dump_config, dump_defaults};
+pub use files::{read_normalized_acl, read_raw_acl_file};
 pub(crate) use keys::{ReloadPolicy, SettingSpec};
-pub use live::{ConfigChanges, LiveConfig, changes};
-pub use load::sources::{CONNECT_VARIABLE, CliFlags, ConfigSources};
-pub use load::{LoadedConfig, load, load_partial};
+pub use live::{ConfigChanges, LiveConfig, diff_configs};
+pub use load::sources::{CONNECT_URL_ENV_VAR, CliFlags, ConfigSources};
+pub use load::{LoadedConfig, load, load_despite_errors};
 pub use lockgate_core::locks::victim::VictimPolicy as VictimConfig;
-pub use networks::Networks;
+pub use networks::IpNetworkSet;
 pub use settings::{
-    AclConfig, AuditConfig, Config, HealthConfig, KEYS, LimitsConfig, LinksConfig, ListenerTlsConfig, LogConfig,
-    NodesConfig, RULE_KEYS, RuleConfig, ScriptConfig, UpstreamTlsConfig, UserLimitsConfig,
+    AclConfig, AuditConfig, Config, HealthConfig, KEYS, LOCK_RULE_SETTINGS, LimitsConfig, LinksConfig,
+    ListenerTlsConfig, LogConfig, NodesConfig, RuleConfig, ScriptConfig, UpstreamTlsConfig, UserLimitsConfig,
 };
 
-pub use tree::{ConfigProblem, Origin};
+pub use tree::{ConfigProblem, SettingOrigin};
 pub use units::{ByteSize, Percent};
 pub use values::{
-    AclLines, AuditFailurePolicy, ClientAuth, ClientUserField, DeadlockModeConfig, FileMode, LogFormat, LogLevel, Mode,
-    UnavailablePolicy, UpstreamAuth,
+    AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, DeadlockModeConfig, FileMode, LogFormat, LogLevel,
+    Mode, UnavailablePolicy, UpstreamAuth,
 };

@@ -2,23 +2,23 @@
 
 use parking_lot::Mutex;
 
-use super::load::reader::set_list;
-use super::load::validate::duration_conflicts;
+use super::load::reader::set_list_setting;
+use super::load::validate::duration_order_errors;
 use super::tree::RawValue;
 use super::{Config, KEYS, Mode, ReloadPolicy, dump, suggest};
 
 /// Settings whose value is a TOML array of tables. `LOCK.CONFIG SET` replaces the whole array.
-const LIST_KEYS: [&str; 2] = ["lock_keys", "lock_scripts"];
+const LIST_SETTINGS: [&str; 2] = ["lock_keys", "lock_scripts"];
 
 /// A callback that applies a changed configuration.
-type ChangeListener = Box<dyn Fn(&Config) + Send + Sync>;
+type ConfigListener = Box<dyn Fn(&Config) + Send + Sync>;
 
 /// The configuration of a running Lockgate, shared between threads.
 #[derive(Default)]
 pub struct LiveConfig {
     config: Mutex<Config>,
-    change_listeners: Mutex<Vec<ChangeListener>>,
-    reload_listeners: Mutex<Vec<ChangeListener>>,
+    change_listeners: Mutex<Vec<ConfigListener>>,
+    reload_listeners: Mutex<Vec<ConfigListener>>,
 }
 
 impl LiveConfig {
@@ -42,8 +42,8 @@ impl LiveConfig {
     }
 
     /// Every key with its value in configuration syntax, with secrets masked.
-    pub fn values(&self) -> Vec<(&'static str, String)> {
-        dump::inline_values(&self.config.lock())
+    pub fn formatted_settings(&self) -> Vec<(&'static str, String)> {
+        dump::one_line_settings(&self.config.lock())
     }
 
     /// Changes run-time settings: either all `pairs` apply or none. The error message tells the user what to correct.
@@ -60,7 +60,7 @@ impl LiveConfig {
         if updated.forwards_lock_commands && updated.mode != Mode::Off {
             return Err("mode stays off, since DISABLE_ENHANCED_LOCKING is set; unset it and restart".to_owned());
         }
-        if let Some((_, message)) = duration_conflicts(&updated).into_iter().next() {
+        if let Some((_, message)) = duration_order_errors(&updated).into_iter().next() {
             return Err(message);
         }
         *config = updated;
@@ -71,7 +71,7 @@ impl LiveConfig {
     /// ReloadPolicy the keys of a reloaded configuration that can change at run time, and returns all keys that differ.
     pub fn reload(&self, updated: &Config) -> ConfigChanges {
         let mut config = self.config.lock();
-        let changes = changes(&config, updated);
+        let changes = diff_configs(&config, updated);
         for key in
             KEYS.iter().filter(|key| matches!(key.reload_policy, ReloadPolicy::AtRunTime | ReloadPolicy::WithReload))
         {
@@ -95,8 +95,8 @@ fn set_key(config: &mut Config, name: &str, text: &str) -> Result<(), String> {
     let needs_restart =
         || format!("{name} cannot change while Lockgate runs; change the configuration file and restart");
     let Some(key) = KEYS.iter().find(|key| key.name == name) else {
-        return match suggest::nearest(name, KEYS.iter().map(|key| key.name).chain(LIST_KEYS)) {
-            _ if LIST_KEYS.contains(&name) => set_list(config, name, text),
+        return match suggest::closest_spelling(name, KEYS.iter().map(|key| key.name).chain(LIST_SETTINGS)) {
+            _ if LIST_SETTINGS.contains(&name) => set_list_setting(config, name, text),
             _ if name == "acl.limits" => Err(needs_restart()),
             Some(suggestion) => Err(format!("unknown key '{name}'; did you mean {suggestion}?")),
             None => Err(format!("unknown key '{name}'; LOCK.CONFIG GET * lists all keys")),
@@ -121,7 +121,7 @@ pub struct ConfigChanges {
     pub need_restart: Vec<&'static str>,
 }
 
-pub fn changes(running: &Config, reloaded: &Config) -> ConfigChanges {
+pub fn diff_configs(running: &Config, reloaded: &Config) -> ConfigChanges {
     let mut changes = ConfigChanges::default();
     changes.applied_now.extend((running.lock_keys != reloaded.lock_keys).then_some("lock_keys"));
     changes.applied_now.extend((running.acl.limits != reloaded.acl.limits).then_some("acl.limits"));
@@ -143,7 +143,7 @@ mod tests {
     use std::time::Duration;
 
     fn value(live: &LiveConfig, name: &str) -> String {
-        live.values().into_iter().find(|(known, _)| *known == name).unwrap().1
+        live.formatted_settings().into_iter().find(|(known, _)| *known == name).unwrap().1
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
         }
         assert_eq!(value(&live, "default_ttl"), "30s");
         assert_eq!(value(&live, "max_queue"), "1000");
-        for list in LIST_KEYS {
+        for list in LIST_SETTINGS {
             live.set(&[(list, value(&live, list))]).unwrap();
         }
         assert_eq!(*live.config.lock(), Config::default());

@@ -6,18 +6,18 @@ use ipnet::IpNet;
 
 /// A set of IP networks, optionally including unix socket peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Networks {
+pub struct IpNetworkSet {
     ranges: Vec<IpNet>,
-    pub includes_unix: bool,
+    pub includes_unix_sockets: bool,
 }
 
-impl Networks {
+impl IpNetworkSet {
     /// Parses a list of addresses, CIDR networks and `unix`. The error shows the valid forms.
-    pub(super) fn parse(entries: &[String]) -> Result<Networks, String> {
-        let mut networks = Networks::default();
+    pub(super) fn parse(entries: &[String]) -> Result<IpNetworkSet, String> {
+        let mut networks = IpNetworkSet::default();
         for entry in entries {
             if entry == "unix" {
-                networks.includes_unix = true;
+                networks.includes_unix_sockets = true;
                 continue;
             }
             // `IpNet`'s own parser accepts leading zeros in an IPv4 address, which some programs read as octal.
@@ -35,7 +35,7 @@ impl Networks {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.ranges.is_empty() && !self.includes_unix
+        self.ranges.is_empty() && !self.includes_unix_sockets
     }
 
     /// Whether `address` is in one of the networks. An IPv4-mapped IPv6 address is treated as IPv4.
@@ -48,7 +48,7 @@ impl Networks {
             true => range.addr().to_string(),
             false => range.to_string(),
         };
-        self.ranges.iter().map(format_range).chain(self.includes_unix.then(|| "unix".to_owned())).collect()
+        self.ranges.iter().map(format_range).chain(self.includes_unix_sockets.then(|| "unix".to_owned())).collect()
     }
 }
 
@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn a_network_contains_exactly_its_addresses() {
-        let parse = |entries: &[&str]| Networks::parse(&entries.iter().map(ToString::to_string).collect::<Vec<_>>());
+        let parse =
+            |entries: &[&str]| IpNetworkSet::parse(&entries.iter().map(ToString::to_string).collect::<Vec<_>>());
         let networks = parse(&["10.0.0.0/8", "192.0.2.7", "fd00::/8", "unix"]).expect("valid networks");
         let has = |address: &str| networks.contains(address.parse().expect("an address"));
         for address in ["10.255.0.1", "192.0.2.7", "::ffff:10.1.1.1", "fdff::1"] {
@@ -69,7 +70,7 @@ mod tests {
         }
         assert_eq!(networks.to_strings(), ["10.0.0.0/8", "192.0.2.7", "fd00::/8", "unix"]);
         let all = parse(&["0.0.0.0/0"]).expect("a valid network");
-        assert!(all.contains("203.0.113.9".parse().expect("an address")) && !all.includes_unix);
+        assert!(all.contains("203.0.113.9".parse().expect("an address")) && !all.includes_unix_sockets);
         for bad in ["10.0.0.0/33", "10.0.0", "010.0.0.0/8", "", "::1/129", "host", "10.0.0.0/x"] {
             assert!(parse(&[bad]).is_err_and(|message| message.contains("10.0.0.0/8")), "{bad}");
         }

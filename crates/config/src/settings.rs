@@ -8,19 +8,19 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use crate::keys::{SettingSpec, define_table, settings};
-use crate::networks::Networks;
+use crate::networks::IpNetworkSet;
 use crate::units::{ByteSize, MAX_DURATION, Percent};
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Secret, Upstream};
 use crate::values::{
-    AclLines, AuditFailurePolicy, ClientAuth, ClientUserField, DeadlockModeConfig, FileMode, LogFormat, LogLevel, Mode,
-    ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
+    AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, DeadlockModeConfig, FileMode, LogFormat, LogLevel,
+    Mode, ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
 };
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_resp::commands::lock_scripts::LockScriptReply;
 
-/// All settings in the order of `config dump`, except those in [`TABLE_KEYS`].
+/// All settings in the order of `config dump`, except those in [`TABLE_VALUED_SETTINGS`].
 pub static KEYS: LazyLock<Vec<&SettingSpec<Config>>> = LazyLock::new(|| {
     let tables = [
         Config::KEYS,
@@ -38,10 +38,10 @@ pub static KEYS: LazyLock<Vec<&SettingSpec<Config>>> = LazyLock::new(|| {
     ];
     tables.into_iter().flatten().collect()
 });
-pub const RULE_KEYS: &[SettingSpec<RuleConfig>] = RuleConfig::KEYS;
+pub const LOCK_RULE_SETTINGS: &[SettingSpec<RuleConfig>] = RuleConfig::KEYS;
 
 /// The keys whose value is a list or a map of tables.
-pub(super) const TABLE_KEYS: [&str; 3] = ["lock_keys", "lock_scripts", "acl.limits"];
+pub(super) const TABLE_VALUED_SETTINGS: [&str; 3] = ["lock_keys", "lock_scripts", "acl.limits"];
 
 const DAY: Duration = secs(86_400);
 
@@ -107,7 +107,7 @@ settings! {
         /// Forward `LOCK.*` to the upstream like any other command. Set only by `DISABLE_ENHANCED_LOCKING`, and fixed until a restart.
         forwards_lock_commands: bool = false;
         /// Rules that select which keys are locks for plain `SET NX`. The first matching rule applies.
-        lock_keys: Vec<RuleConfig> = ["lock:*", "locks:*", "redlock:*", "*:lock"].map(RuleConfig::matching).into();
+        lock_keys: Vec<RuleConfig> = ["lock:*", "locks:*", "redlock:*", "*:lock"].map(RuleConfig::for_pattern).into();
         /// Additional client scripts that are treated as `SET NX`.
         lock_scripts: Vec<ScriptConfig> = Vec::new();
         links: LinksConfig = LinksConfig::default();
@@ -215,7 +215,7 @@ settings! {
         /// Requires a PROXY header (version 1 or 2) on connections from limits.proxy_trusted.
         proxy_protocol: bool = false;
         /// Load balancers that send the header: addresses, networks such as "10.0.0.0/8", or "unix".
-        proxy_trusted: Networks = Networks::default();
+        proxy_trusted: IpNetworkSet = IpNetworkSet::default();
     }
 }
 
@@ -262,9 +262,9 @@ settings! {
         /// Revocation lists of these CAs (PEM); revoked certificates are rejected.
         client_crl: Option<PathBuf> = None;
         /// With client_ca, whether a client certificate is required or optional.
-        client_auth: ClientAuth = ClientAuth::Required;
+        client_auth: ClientCertPolicy = ClientCertPolicy::Required;
         /// Certificate field that names the user: none, the common name (cn) or the first alternative name (san).
-        client_user: ClientUserField = ClientUserField::None;
+        client_user: CertUserField = CertUserField::None;
     }
 }
 
@@ -383,7 +383,7 @@ settings! {
 
 impl RuleConfig {
     /// A rule for the keys that match `pattern`, with nothing else set.
-    pub fn matching(pattern: &str) -> Self {
+    pub fn for_pattern(pattern: &str) -> Self {
         RuleConfig { pattern: pattern.to_owned(), ..RuleConfig::default() }
     }
 }

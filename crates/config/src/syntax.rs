@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::networks::Networks;
-use crate::tree::{Origin, RawValue, parse_inline};
-use crate::units::{ByteSize, Percent, UnitError, format_duration, format_size, parse_size, read_duration};
+use crate::networks::IpNetworkSet;
+use crate::tree::{RawValue, SettingOrigin, parse_inline_toml};
+use crate::units::{ByteSize, Percent, UnitParseError, format_duration, format_size, parse_size, try_parse_duration};
 use crate::url::webhook::Webhook;
 use crate::url::{Address, Secret, Upstream};
 use crate::values::{
-    AclLines, AuditFailurePolicy, ClientAuth, ClientUserField, DeadlockModeConfig, FileMode, LogFormat, LogLevel, Mode,
-    ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
+    AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, DeadlockModeConfig, FileMode, LogFormat, LogLevel,
+    Mode, ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
 };
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 use lockgate_core::locks::victim::VictimPolicy;
@@ -33,28 +33,28 @@ pub(super) fn check_range<T: SettingValue + PartialOrd>(value: &T, min: T, max: 
     Ok(())
 }
 
-fn invalid_value(value: &RawValue, expected: &str) -> String {
+fn invalid_value_message(value: &RawValue, expected: &str) -> String {
     match value {
         RawValue::Text(text) if text.is_empty() => format!("is empty; use {expected}"),
         RawValue::Text(text) => format!("invalid value '{text}'; use {expected}"),
         RawValue::Integer(number) => format!("invalid value {number}; use {expected}"),
-        other => format!("is {}; use {expected}", other.kind()),
+        other => format!("is {}; use {expected}", other.type_name()),
     }
 }
 
-fn invalid_quantity(value: &RawValue, error: UnitError, expected: &str) -> String {
-    match (error, number_or_text(value)) {
-        (UnitError::Syntax, _) | (_, None) => invalid_value(value, expected),
+fn unit_error_message(value: &RawValue, error: UnitParseError, expected: &str) -> String {
+    match (error, scalar_as_text(value)) {
+        (UnitParseError::Syntax, _) | (_, None) => invalid_value_message(value, expected),
         (cause, Some(text)) => format!("invalid value '{text}': {cause}; use {expected}"),
     }
 }
 
 fn expect_text<'a>(value: &'a RawValue, expected: &str) -> Result<&'a str, String> {
-    value.as_text().ok_or_else(|| invalid_value(value, expected))
+    value.as_text().ok_or_else(|| invalid_value_message(value, expected))
 }
 
 /// Returns an integer or a string as text. Numbers from environment variables and `${VAR}` arrive as strings.
-fn number_or_text(value: &RawValue) -> Option<String> {
+fn scalar_as_text(value: &RawValue) -> Option<String> {
     match value {
         RawValue::Text(text) => Some(text.clone()),
         RawValue::Integer(number) => Some(number.to_string()),
@@ -62,12 +62,12 @@ fn number_or_text(value: &RawValue) -> Option<String> {
     }
 }
 
-fn is_keyword(value: &RawValue, keyword: &str) -> bool {
+fn equals_keyword(value: &RawValue, keyword: &str) -> bool {
     value.as_text().is_some_and(|text| text.trim().eq_ignore_ascii_case(keyword))
 }
 
 /// Rejects PEM content (plain or base64) given instead of a file path. Otherwise an error about the path could print a private key.
-fn reject_pem(text: &str) -> Result<&str, String> {
+fn reject_inline_pem(text: &str) -> Result<&str, String> {
     if text.contains("-----BEGIN ") || text.starts_with("LS0tLS1CRUdJT") {
         return Err("is the content of a PEM file; save it to a file, and give that file's path".to_owned());
     }
@@ -75,9 +75,9 @@ fn reject_pem(text: &str) -> Result<&str, String> {
 }
 
 /// Parses a string that holds a TOML list, as an environment variable does. Other values are returned unchanged.
-fn parse_list_in_text(value: &RawValue) -> Result<RawValue, String> {
+fn parse_stringified_list(value: &RawValue) -> Result<RawValue, String> {
     match value.as_text() {
-        Some(text) if text.trim_start().starts_with('[') => Ok(parse_inline(text, &Origin::Default)?.value),
+        Some(text) if text.trim_start().starts_with('[') => Ok(parse_inline_toml(text, &SettingOrigin::Default)?.value),
         _ => Ok(value.clone()),
     }
 }
@@ -113,17 +113,17 @@ macro_rules! keyword_setting {
 
 /// The index of `value` in `keywords`.
 fn keyword_index(value: &RawValue, keywords: &[&str]) -> Result<usize, String> {
-    keywords.iter().position(|keyword| is_keyword(value, keyword)).ok_or_else(|| {
+    keywords.iter().position(|keyword| equals_keyword(value, keyword)).ok_or_else(|| {
         let (last, others) = keywords.split_last().unwrap_or((&"", &[]));
-        invalid_value(value, &format!("\"{}\" or \"{last}\"", others.join("\", \"")))
+        invalid_value_message(value, &format!("\"{}\" or \"{last}\"", others.join("\", \"")))
     })
 }
 
 keyword_setting!(Mode: "on" => On, "shadow" => Shadow, "off" => Off);
 keyword_setting!(DeadlockModeConfig: "detect" => Detect, "prevent" => Prevent, "off" => Off);
 keyword_setting!(UnavailablePolicy: "close" => Close, "error" => Error);
-keyword_setting!(ClientAuth: "required" => Required, "optional" => Optional);
-keyword_setting!(ClientUserField: "none" => None, "cn" => Cn, "san" => San);
+keyword_setting!(ClientCertPolicy: "required" => Required, "optional" => Optional);
+keyword_setting!(CertUserField: "none" => None, "cn" => Cn, "san" => San);
 keyword_setting!(UpstreamAuth: "service" => Service, "passthrough" => Passthrough);
 keyword_setting!(AuditFailurePolicy: "refuse" => Refuse, "drop" => Drop);
 keyword_setting!(LogFormat: "text" => Text, "json" => Json);
@@ -141,9 +141,9 @@ impl SettingValue for VictimPolicy {
 
 impl SettingValue for Option<PriorityLevel> {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
-        let level = number_or_text(value).and_then(|name| PriorityLevel::parse(name.trim().as_bytes()));
+        let level = scalar_as_text(value).and_then(|name| PriorityLevel::parse(name.trim().as_bytes()));
         if level.is_none() && value.as_text() != Some("") {
-            return Err(invalid_value(value, "\"low\", \"normal\", \"high\" or \"critical\""));
+            return Err(invalid_value_message(value, "\"low\", \"normal\", \"high\" or \"critical\""));
         }
         Ok(level)
     }
@@ -155,7 +155,7 @@ impl SettingValue for Option<PriorityLevel> {
 impl SettingValue for ScriptSha1 {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         let sha1 = value.as_text().and_then(|text| parse_sha1(text.trim().as_bytes()));
-        sha1.map(ScriptSha1).ok_or_else(|| invalid_value(value, "the 40 hexadecimal digits of a SHA1"))
+        sha1.map(ScriptSha1).ok_or_else(|| invalid_value_message(value, "the 40 hexadecimal digits of a SHA1"))
     }
     fn to_toml(&self) -> String {
         toml_quoted(&self.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
@@ -165,11 +165,11 @@ impl SettingValue for ScriptSha1 {
 impl SettingValue for ScriptReplyConfig {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         let reply = match value {
-            _ if is_keyword(value, "ok") => Some(LockScriptReply::Ok),
-            _ if is_keyword(value, "nil") => Some(LockScriptReply::Nil),
-            _ => number_or_text(value).and_then(|text| text.parse().ok()).map(LockScriptReply::Integer),
+            _ if equals_keyword(value, "ok") => Some(LockScriptReply::Ok),
+            _ if equals_keyword(value, "nil") => Some(LockScriptReply::Nil),
+            _ => scalar_as_text(value).and_then(|text| text.parse().ok()).map(LockScriptReply::Integer),
         };
-        reply.map(ScriptReplyConfig).ok_or_else(|| invalid_value(value, "\"OK\", \"nil\" or a number"))
+        reply.map(ScriptReplyConfig).ok_or_else(|| invalid_value_message(value, "\"OK\", \"nil\" or a number"))
     }
     fn to_toml(&self) -> String {
         match self.0 {
@@ -183,7 +183,7 @@ impl SettingValue for ScriptReplyConfig {
 /// Error messages never include the secret.
 impl SettingValue for Option<Secret> {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
-        let text = value.as_text().ok_or_else(|| format!("is {}; use a string", value.kind()))?;
+        let text = value.as_text().ok_or_else(|| format!("is {}; use a string", value.type_name()))?;
         Ok((!text.is_empty()).then(|| Secret(text.to_owned())))
     }
     fn to_toml(&self) -> String {
@@ -195,9 +195,9 @@ impl SettingValue for bool {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         match value {
             RawValue::Bool(flag) => Ok(*flag),
-            _ if is_keyword(value, "true") => Ok(true),
-            _ if is_keyword(value, "false") => Ok(false),
-            _ => Err(invalid_value(value, "true or false")),
+            _ if equals_keyword(value, "true") => Ok(true),
+            _ if equals_keyword(value, "false") => Ok(false),
+            _ => Err(invalid_value_message(value, "true or false")),
         }
     }
     fn to_toml(&self) -> String {
@@ -209,7 +209,7 @@ impl SettingValue for Percent {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         let number = value.as_text().and_then(|text| text.trim().strip_suffix('%')?.trim_end().parse().ok());
         let percent = number.filter(|number| (1..=100).contains(number)).map(Percent);
-        percent.ok_or_else(|| invalid_value(value, "a percentage from \"1%\" to \"100%\""))
+        percent.ok_or_else(|| invalid_value_message(value, "a percentage from \"1%\" to \"100%\""))
     }
     fn to_toml(&self) -> String {
         toml_quoted(&format!("{}%", self.0))
@@ -231,8 +231,8 @@ impl SettingValue for Option<Webhook> {
 
 impl SettingValue for usize {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
-        let number = number_or_text(value).and_then(|text| text.trim().parse().ok());
-        number.ok_or_else(|| invalid_value(value, "a non-negative integer"))
+        let number = scalar_as_text(value).and_then(|text| text.trim().parse().ok());
+        number.ok_or_else(|| invalid_value_message(value, "a non-negative integer"))
     }
     fn to_toml(&self) -> String {
         self.to_string()
@@ -241,7 +241,7 @@ impl SettingValue for usize {
 
 impl SettingValue for u32 {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
-        u32::try_from(usize::from_toml(value)?).map_err(|_| invalid_value(value, "a smaller number"))
+        u32::try_from(usize::from_toml(value)?).map_err(|_| invalid_value_message(value, "a smaller number"))
     }
     fn to_toml(&self) -> String {
         self.to_string()
@@ -253,8 +253,8 @@ impl SettingValue for ReplicaRequirement {
         match u32::from_toml(value) {
             Ok(0) => Ok(ReplicaRequirement::NotRequired),
             Ok(count) => Ok(ReplicaRequirement::AtLeast(count)),
-            Err(_) if is_keyword(value, "majority") => Ok(ReplicaRequirement::Majority),
-            Err(_) => Err(invalid_value(value, "a number of replicas, or \"majority\"")),
+            Err(_) if equals_keyword(value, "majority") => Ok(ReplicaRequirement::Majority),
+            Err(_) => Err(invalid_value_message(value, "a number of replicas, or \"majority\"")),
         }
     }
     fn to_toml(&self) -> String {
@@ -269,10 +269,10 @@ impl SettingValue for ReplicaRequirement {
 impl SettingValue for Duration {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         let expected = "a duration such as \"250ms\", \"5s\", \"1h30m\" or \"0s\"";
-        let text = number_or_text(value).ok_or_else(|| invalid_value(value, expected))?;
-        read_duration(&text).map_err(|error| match (error, text.trim()) {
-            (UnitError::NoUnit, number) => format!("{number} has no unit; use \"{number}s\" or \"{number}ms\""),
-            _ => invalid_quantity(value, error, expected),
+        let text = scalar_as_text(value).ok_or_else(|| invalid_value_message(value, expected))?;
+        try_parse_duration(&text).map_err(|error| match (error, text.trim()) {
+            (UnitParseError::NoUnit, number) => format!("{number} has no unit; use \"{number}s\" or \"{number}ms\""),
+            _ => unit_error_message(value, error, expected),
         })
     }
     fn to_toml(&self) -> String {
@@ -292,9 +292,9 @@ impl SettingValue for Option<Duration> {
 impl SettingValue for ByteSize {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         let expected = "a size such as \"64kb\", \"256mb\" or \"1gb\"";
-        let text = number_or_text(value).ok_or_else(|| invalid_value(value, expected))?;
-        let bytes = parse_size(&text).and_then(|bytes| usize::try_from(bytes).map_err(|_| UnitError::TooLarge));
-        bytes.map(ByteSize).map_err(|error| invalid_quantity(value, error, expected))
+        let text = scalar_as_text(value).ok_or_else(|| invalid_value_message(value, expected))?;
+        let bytes = parse_size(&text).and_then(|bytes| usize::try_from(bytes).map_err(|_| UnitParseError::TooLarge));
+        bytes.map(ByteSize).map_err(|error| unit_error_message(value, error, expected))
     }
     fn to_toml(&self) -> String {
         toml_quoted(&format_size(self.0 as u64))
@@ -326,7 +326,7 @@ impl SettingValue for Option<FileMode> {
         match u32::from_str_radix(text.trim(), 8) {
             _ if text.is_empty() => Ok(None),
             Ok(mode) if mode <= 0o777 && !text.contains('+') => Ok(Some(FileMode(mode))),
-            _ => Err(invalid_value(value, expected)),
+            _ => Err(invalid_value_message(value, expected)),
         }
     }
     fn to_toml(&self) -> String {
@@ -336,7 +336,7 @@ impl SettingValue for Option<FileMode> {
 
 impl SettingValue for Option<PathBuf> {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
-        match reject_pem(expect_text(value, "a path in double quotes")?)? {
+        match reject_inline_pem(expect_text(value, "a path in double quotes")?)? {
             "" => Ok(None),
             path if path.contains('\0') => Err("contains a zero byte, which is not allowed in a path".to_owned()),
             path => Ok(Some(path.into())),
@@ -350,13 +350,13 @@ impl SettingValue for Option<PathBuf> {
 impl SettingValue for Vec<String> {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         let expected = "a list of strings such as [\"a\", \"b\"]";
-        let RawValue::List(items) = parse_list_in_text(value)? else {
-            reject_pem(value.as_text().unwrap_or_default())?;
-            return Err(invalid_value(value, expected));
+        let RawValue::List(items) = parse_stringified_list(value)? else {
+            reject_inline_pem(value.as_text().unwrap_or_default())?;
+            return Err(invalid_value_message(value, expected));
         };
         let read_item = |item: &RawValue| match item {
-            RawValue::Text(text) => reject_pem(text).map(str::to_owned),
-            other => Err(format!("contains {}; use {expected}", other.kind())),
+            RawValue::Text(text) => reject_inline_pem(text).map(str::to_owned),
+            other => Err(format!("contains {}; use {expected}", other.type_name())),
         };
         items.iter().map(|item| read_item(&item.value)).collect()
     }
@@ -369,7 +369,7 @@ impl SettingValue for Vec<String> {
 /// A list of lines, or one string with several lines. The ACL syntax is validated once the whole configuration is loaded.
 impl SettingValue for AclLines {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
-        let lines = match parse_list_in_text(value) {
+        let lines = match parse_stringified_list(value) {
             Ok(RawValue::Text(text)) => {
                 Some(text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect())
             }
@@ -384,9 +384,9 @@ impl SettingValue for AclLines {
     }
 }
 
-impl SettingValue for Networks {
+impl SettingValue for IpNetworkSet {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
-        Networks::parse(&Vec::<String>::from_toml(value)?)
+        IpNetworkSet::parse(&Vec::<String>::from_toml(value)?)
     }
     fn to_toml(&self) -> String {
         self.to_strings().to_toml()
@@ -396,7 +396,7 @@ impl SettingValue for Networks {
 impl SettingValue for Address {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         match expect_text(value, "an address such as \"127.0.0.1:7379\"")? {
-            "" => Err(invalid_value(value, "host:port or unix:///path")),
+            "" => Err(invalid_value_message(value, "host:port or unix:///path")),
             // The error omits the text, because it may be a URL with a password.
             text if text.contains(['@', '=']) => Address::parse(text).map_err(|error| error.to_string()),
             text => Address::parse(text).map_err(|error| format!("'{text}' {error}")),
@@ -409,7 +409,7 @@ impl SettingValue for Address {
 
 impl SettingValue for Option<Address> {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
-        if is_keyword(value, "off") { Ok(None) } else { Address::from_toml(value).map(Some) }
+        if equals_keyword(value, "off") { Ok(None) } else { Address::from_toml(value).map(Some) }
     }
     fn to_toml(&self) -> String {
         self.as_ref().map_or_else(|| toml_quoted("off"), Address::to_toml)

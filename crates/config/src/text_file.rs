@@ -28,14 +28,14 @@ pub enum TextFileError {
 }
 
 /// Reads `path` and converts it with [`decode`]. The size limit keeps a wrong path, such as a device, from exhausting memory.
-pub fn read(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError> {
+pub fn read_text_file(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError> {
     let file = File::open(path).map_err(|error| TextFileError::Open(path.to_owned(), error))?;
     let (max_bytes, mut raw, mut text) = (max_mb << 20, Vec::new(), Vec::new());
     file.take(max_bytes + 1).read_to_end(&mut raw).map_err(|error| TextFileError::Read(path.to_owned(), error))?;
     if raw.len() as u64 > max_bytes {
         return Err(TextFileError::TooLarge(path.to_owned(), max_mb));
     }
-    let decoded = decode(raw.as_slice()).and_then(|mut reader| reader.read_to_end(&mut text));
+    let decoded = utf8_reader(raw.as_slice()).and_then(|mut reader| reader.read_to_end(&mut text));
     decoded.map_err(|error| TextFileError::Encoding(path.to_owned(), error))?;
     Ok(text)
 }
@@ -49,11 +49,11 @@ pub(crate) fn to_utf8(path: &Path, bytes: Vec<u8>) -> Result<String, TextFileErr
 }
 
 /// Strips a byte-order mark from `input` and converts UTF-16 to UTF-8. Other input passes through unchanged.
-pub fn decode<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
+pub fn utf8_reader<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
     let mut head = Vec::new();
     input.by_ref().take(4).read_to_end(&mut head)?;
     let to_unit = match head[..] {
-        [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => return Err(unsupported("UTF-32")),
+        [0xff, 0xfe, 0, 0] | [0, 0, 0xfe, 0xff] => return Err(encoding_error("UTF-32")),
         // Without a byte-order mark, the zero bytes of the first two characters identify UTF-16.
         [0xff, 0xfe, ..] | [1..=0x7f, 0, 1..=0x7f, 0] => u16::from_le_bytes,
         [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, 1..=0x7f] => u16::from_be_bytes,
@@ -62,16 +62,16 @@ pub fn decode<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>
     let mut bytes = head;
     input.take(UTF16_MAX_BYTES).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > UTF16_MAX_BYTES {
-        return Err(unsupported("over 1gb of UTF-16"));
+        return Err(encoding_error("over 1gb of UTF-16"));
     }
     let (pairs, odd_byte) = bytes.as_chunks::<2>();
     match char::decode_utf16(pairs.iter().copied().map(to_unit)).collect::<Result<String, _>>() {
         Ok(text) if odd_byte.is_empty() => Ok(Box::new(Cursor::new(strip_bom(text.as_bytes()).to_vec()))),
-        _ => Err(unsupported("incomplete or invalid UTF-16")),
+        _ => Err(encoding_error("incomplete or invalid UTF-16")),
     }
 }
 
-fn unsupported(encoding: &str) -> io::Error {
+fn encoding_error(encoding: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{encoding}; save it as UTF-8"))
 }
 
@@ -81,7 +81,7 @@ mod tests {
 
     fn decoded(bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
-        decode(bytes)?.read_to_end(&mut text)?;
+        utf8_reader(bytes)?.read_to_end(&mut text)?;
         Ok(text)
     }
 

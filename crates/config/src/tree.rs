@@ -9,7 +9,7 @@ use toml::de::{DeTable, DeValue};
 
 /// Where a value was set. Shown in errors and by `config dump`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum SettingOrigin {
     /// The value was not set.
     Default,
     /// A position in the configuration file. Lines and columns start at 1; columns count characters.
@@ -22,13 +22,13 @@ pub enum Origin {
     Flag(&'static str),
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::Default => write!(f, "default"),
-            Origin::File { path, line, column } => write!(f, "{}:{line}:{column}", path.display()),
-            Origin::Environment(name) => write!(f, "{name}"),
-            Origin::Flag(name) => write!(f, "{name}"),
+            SettingOrigin::Default => write!(f, "default"),
+            SettingOrigin::File { path, line, column } => write!(f, "{}:{line}:{column}", path.display()),
+            SettingOrigin::Environment(name) => write!(f, "{name}"),
+            SettingOrigin::Flag(name) => write!(f, "{name}"),
         }
     }
 }
@@ -40,9 +40,9 @@ pub enum RawValue {
     Text(String),
     Integer(i64),
     Bool(bool),
-    List(Vec<TreeNode>),
+    List(Vec<LocatedValue>),
     /// A table, with its entries in file order.
-    Table(Vec<TreeEntry>),
+    Table(Vec<TomlTableEntry>),
     /// A TOML value that no setting accepts: a float, a date or an integer beyond 64 bits. Holds a description for the error message.
     Other(&'static str),
 }
@@ -53,7 +53,7 @@ impl RawValue {
     }
 
     /// Describes the value's type for error messages, as in "a string" or "a table".
-    pub fn kind(&self) -> &'static str {
+    pub fn type_name(&self) -> &'static str {
         match self {
             RawValue::Text(_) => "a string",
             RawValue::Integer(_) => "a number",
@@ -67,24 +67,24 @@ impl RawValue {
 
 /// A value and its source location.
 #[derive(Clone, Debug)]
-pub struct TreeNode {
+pub struct LocatedValue {
     pub value: RawValue,
-    pub origin: Origin,
+    pub origin: SettingOrigin,
 }
 
 /// One key-value pair of a table.
 #[derive(Clone, Debug)]
-pub struct TreeEntry {
+pub struct TomlTableEntry {
     pub name: String,
     /// The location of the key. The value's location is in `node`.
-    pub origin: Origin,
-    pub node: TreeNode,
+    pub key_origin: SettingOrigin,
+    pub located_value: LocatedValue,
 }
 
 /// A configuration error or warning, with its location and fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigProblem {
-    pub origin: Origin,
+    pub origin: SettingOrigin,
     /// The dotted key name, such as "links.shared", if it is known.
     pub key: Option<String>,
     /// What is wrong and what to write instead.
@@ -93,14 +93,14 @@ pub struct ConfigProblem {
 
 impl ConfigProblem {
     /// Creates a problem about the setting `key`. `origin` is `None` if the setting has its default value.
-    pub(crate) fn new(origin: Option<&Origin>, key: &str, message: String) -> Self {
-        ConfigProblem { origin: origin.cloned().unwrap_or(Origin::Default), key: Some(key.to_owned()), message }
+    pub(crate) fn new(origin: Option<&SettingOrigin>, key: &str, message: String) -> Self {
+        ConfigProblem { origin: origin.cloned().unwrap_or(SettingOrigin::Default), key: Some(key.to_owned()), message }
     }
 }
 
 impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.origin != Origin::Default {
+        if self.origin != SettingOrigin::Default {
             write!(f, "{}: ", self.origin)?;
         }
         if let Some(key) = &self.key {
@@ -111,17 +111,17 @@ impl fmt::Display for ConfigProblem {
 }
 
 /// Reads a TOML document. `variable` looks up `${NAME}` in its strings.
-pub fn parse_file(
+pub fn parse_toml_file(
     path: &Path,
     text: &str,
     variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<Vec<TreeEntry>, Vec<ConfigProblem>> {
+) -> Result<Vec<TomlTableEntry>, Vec<ConfigProblem>> {
     let path: Arc<Path> = path.into();
     let origin_at = |offset| {
         let (line, column) = line_and_column(text, offset);
-        Origin::File { path: path.clone(), line, column }
+        SettingOrigin::File { path: path.clone(), line, column }
     };
-    let mut builder = TreeBuilder { origin_at: &origin_at, variable, problems: Vec::new() };
+    let mut builder = TomlConverter { origin_at_offset: &origin_at, variable, problems: Vec::new() };
     let (table, errors) = DeTable::parse_recoverable(text);
     let mut reported_lines = Vec::new();
     for error in &errors {
@@ -134,44 +134,45 @@ pub fn parse_file(
             builder.problems.push(ConfigProblem { origin: origin_at(offset), key: None, message });
         }
     }
-    let entries = if errors.is_empty() { builder.entries(table.get_ref(), "") } else { Vec::new() };
+    let entries = if errors.is_empty() { builder.convert_table(table.get_ref(), "") } else { Vec::new() };
     if builder.problems.is_empty() { Ok(entries) } else { Err(builder.problems) }
 }
 
 /// Parses an inline TOML value, such as `[{ match = "orders:*" }]`. Every nested value gets `origin` as its source location.
-pub fn parse_inline(text: &str, origin: &Origin) -> Result<TreeNode, String> {
+pub fn parse_inline_toml(text: &str, origin: &SettingOrigin) -> Result<LocatedValue, String> {
     let value = DeValue::parse(text).map_err(|error| {
         format!("is not a TOML value ({}); write it as in the file, on one line", first_line(error.message()))
     })?;
-    let mut builder = TreeBuilder { origin_at: &|_| origin.clone(), variable: &|_| None, problems: Vec::new() };
-    let node = builder.node(&value, "");
+    let mut builder =
+        TomlConverter { origin_at_offset: &|_| origin.clone(), variable: &|_| None, problems: Vec::new() };
+    let node = builder.convert_value(&value, "");
     builder.problems.first().map_or(Ok(node), |problem| Err(problem.message.clone()))
 }
 
 /// Converts parsed TOML into tree nodes, and expands the variables in its strings.
-struct TreeBuilder<'a> {
+struct TomlConverter<'a> {
     /// Converts a byte offset in the TOML text to a source location.
-    origin_at: &'a dyn Fn(usize) -> Origin,
+    origin_at_offset: &'a dyn Fn(usize) -> SettingOrigin,
     variable: &'a dyn Fn(&str) -> Option<String>,
     problems: Vec<ConfigProblem>,
 }
 
-impl TreeBuilder<'_> {
-    fn entries(&mut self, table: &DeTable<'_>, prefix: &str) -> Vec<TreeEntry> {
+impl TomlConverter<'_> {
+    fn convert_table(&mut self, table: &DeTable<'_>, prefix: &str) -> Vec<TomlTableEntry> {
         let mut entries = Vec::new();
         for (name, value) in table {
             let (offset, name) = (name.span().start, name.get_ref().to_string());
-            let node = self.node(value, &join_key(prefix, &name));
-            entries.push((offset, TreeEntry { name, origin: (self.origin_at)(offset), node }));
+            let located_value = self.convert_value(value, &join_dotted_key(prefix, &name));
+            entries.push((offset, TomlTableEntry { name, key_origin: (self.origin_at_offset)(offset), located_value }));
         }
         entries.sort_by_key(|(offset, _)| *offset);
         entries.into_iter().map(|(_, entry)| entry).collect()
     }
 
-    fn node(&mut self, value: &Spanned<DeValue<'_>>, key: &str) -> TreeNode {
-        let origin = (self.origin_at)(value.span().start);
+    fn convert_value(&mut self, value: &Spanned<DeValue<'_>>, key: &str) -> LocatedValue {
+        let origin = (self.origin_at_offset)(value.span().start);
         let value = match value.get_ref() {
-            DeValue::String(text) => RawValue::Text(expand_variables(text, self.variable).unwrap_or_else(|message| {
+            DeValue::String(text) => RawValue::Text(expand_env_vars(text, self.variable).unwrap_or_else(|message| {
                 self.problems.push(ConfigProblem::new(Some(&origin), key, message));
                 String::new()
             })),
@@ -180,20 +181,20 @@ impl TreeBuilder<'_> {
             DeValue::Float(_) => RawValue::Other("a number with a fraction"),
             DeValue::Boolean(flag) => RawValue::Bool(*flag),
             DeValue::Datetime(_) => RawValue::Other("a date"),
-            DeValue::Array(items) => RawValue::List(items.iter().map(|item| self.node(item, key)).collect()),
-            DeValue::Table(table) => RawValue::Table(self.entries(table, key)),
+            DeValue::Array(items) => RawValue::List(items.iter().map(|item| self.convert_value(item, key)).collect()),
+            DeValue::Table(table) => RawValue::Table(self.convert_table(table, key)),
         };
-        TreeNode { value, origin }
+        LocatedValue { value, origin }
     }
 }
 
 /// Joins `links` and `shared` into `links.shared`.
-pub fn join_key(prefix: &str, name: &str) -> String {
+pub fn join_dotted_key(prefix: &str, name: &str) -> String {
     if prefix.is_empty() { name.to_owned() } else { format!("{prefix}.{name}") }
 }
 
 /// Expands `${NAME}` to the variable's value and `$$` to a dollar sign.
-fn expand_variables(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
+fn expand_env_vars(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
@@ -256,7 +257,7 @@ mod tests {
     use super::*;
 
     fn expand(text: &str) -> Result<String, String> {
-        expand_variables(text, &|name| (name == "PW").then(|| "s${X}".to_owned()))
+        expand_env_vars(text, &|name| (name == "PW").then(|| "s${X}".to_owned()))
     }
 
     #[test]

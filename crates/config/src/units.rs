@@ -17,7 +17,7 @@ pub struct ByteSize(pub usize);
 
 /// Why a string could not be parsed as a duration or a size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum UnitError {
+pub enum UnitParseError {
     /// The text is malformed in a way that no other variant covers.
     #[error("it is not a number with a known unit")]
     Syntax,
@@ -44,104 +44,104 @@ pub enum UnitError {
 }
 
 /// Reads "250ms", "1.5s", "1h30m", "1m 30s", "5 min", "2 days" or "0".
-pub fn read_duration(text: &str) -> Result<Duration, UnitError> {
-    let mut rest = without_sign(text)?;
+pub fn try_parse_duration(text: &str) -> Result<Duration, UnitParseError> {
+    let mut rest = strip_plus_sign(text)?;
     if rest.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
-        let number: f64 = rest.parse().map_err(|_| UnitError::Syntax)?;
-        return if number == 0.0 { Ok(Duration::ZERO) } else { Err(UnitError::NoUnit) };
+        let number: f64 = rest.parse().map_err(|_| UnitParseError::Syntax)?;
+        return if number == 0.0 { Ok(Duration::ZERO) } else { Err(UnitParseError::NoUnit) };
     }
     let (mut total, mut previous_unit) = (Duration::ZERO, Duration::MAX);
     // Parses each number-unit pair separately, because humantime reads "1 5s" as 15 s and can overflow when it adds them.
     while !rest.is_empty() {
-        let (number, after) = split_number(rest);
+        let (number, after) = split_leading_number(rest);
         let (unit, after) = after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
-        let unit_length = duration_term("1", unit)?;
+        let unit_length = parse_duration_part("1", unit)?;
         // Units must get smaller from left to right: "30s1h" and "1s1s" are probably typos.
         if unit_length >= previous_unit {
-            return Err(UnitError::Syntax);
+            return Err(UnitParseError::Syntax);
         }
         previous_unit = unit_length;
-        total = total.saturating_add(duration_term(number, unit)?);
+        total = total.saturating_add(parse_duration_part(number, unit)?);
         rest = after.trim_start();
     }
     if total > MAX_DURATION {
-        return Err(UnitError::TooLarge);
+        return Err(UnitParseError::TooLarge);
     }
-    if total.subsec_nanos().is_multiple_of(1_000_000) { Ok(total) } else { Err(UnitError::FractionOfMillisecond) }
+    if total.subsec_nanos().is_multiple_of(1_000_000) { Ok(total) } else { Err(UnitParseError::FractionOfMillisecond) }
 }
 
-/// Like [`read_duration`], but returns `None` for any error.
+/// Like [`try_parse_duration`], but returns `None` for any error.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    read_duration(text).ok()
+    try_parse_duration(text).ok()
 }
 
-fn duration_term(number: &str, unit: &str) -> Result<Duration, UnitError> {
+fn parse_duration_part(number: &str, unit: &str) -> Result<Duration, UnitParseError> {
     let unit = match unit.to_lowercase().as_str() {
-        _ if unit == "M" => return Err(UnitError::AmbiguousUnit),
-        "" => return Err(UnitError::Syntax),
+        _ if unit == "M" => return Err(UnitParseError::AmbiguousUnit),
+        "" => return Err(UnitParseError::Syntax),
         "millisecond" | "milliseconds" | "msecs" => "ms".to_owned(),
         unit => unit.to_owned(),
     };
     let leading_zero = if number.starts_with('.') { "0" } else { "" };
     humantime::parse_duration(&format!("{leading_zero}{number}{unit}")).map_err(|error| match error {
         // humantime also reports an overflow for a fraction that it cannot represent exactly.
-        humantime::DurationError::NumberOverflow if number.contains('.') => UnitError::FractionOfMillisecond,
-        humantime::DurationError::NumberOverflow => UnitError::TooLarge,
-        _ => UnitError::Syntax,
+        humantime::DurationError::NumberOverflow if number.contains('.') => UnitParseError::FractionOfMillisecond,
+        humantime::DurationError::NumberOverflow => UnitParseError::TooLarge,
+        _ => UnitParseError::Syntax,
     })
 }
 
-fn without_sign(text: &str) -> Result<&str, UnitError> {
+fn strip_plus_sign(text: &str) -> Result<&str, UnitParseError> {
     let text = text.trim();
     if text.starts_with(['-', '−']) {
-        return Err(UnitError::Negative);
+        return Err(UnitParseError::Negative);
     }
     if text.as_bytes().windows(2).any(|pair| pair[0].is_ascii_digit() && pair[1] == b',') {
-        return Err(UnitError::Comma);
+        return Err(UnitParseError::Comma);
     }
     Ok(text.strip_prefix('+').unwrap_or(text))
 }
 
 /// Splits `"5 min"` into `("5", "min")`.
-fn split_number(text: &str) -> (&str, &str) {
+fn split_leading_number(text: &str) -> (&str, &str) {
     let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
     (number, rest.trim_start())
 }
 
 /// Formats a duration in the largest unit that is exact. [`parse_duration`] can parse the result.
 pub fn format_duration(duration: Duration) -> String {
-    if duration.as_millis() == 0 { "0s".to_owned() } else { in_largest_unit(duration.as_millis(), &TIME_UNITS) }
+    if duration.as_millis() == 0 { "0s".to_owned() } else { format_in_largest_unit(duration.as_millis(), &TIME_UNITS) }
 }
 
 const SIZE_UNITS: [(&str, u128); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)];
 
 /// Reads "256mb", "64Mi", "64 MiB", "1.5G" or a plain number of bytes. All units are powers of 1024, in any case.
-pub(crate) fn parse_size(text: &str) -> Result<u64, UnitError> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, UnitParseError> {
     /// A number with more digits could overflow inside the `parse-size` crate.
     const MAX_DIGITS: usize = 19;
-    let (number, unit) = split_number(without_sign(text)?);
+    let (number, unit) = split_leading_number(strip_plus_sign(text)?);
     if !unit.chars().all(char::is_alphabetic) {
-        return Err(UnitError::Syntax);
+        return Err(UnitParseError::Syntax);
     }
     if number.trim_start_matches('0').len() > MAX_DIGITS {
-        return Err(UnitError::TooLarge);
+        return Err(UnitParseError::TooLarge);
     }
     let unit = if unit.eq_ignore_ascii_case("bytes") { "" } else { unit };
     let leading_zero = if number.starts_with('.') { "0" } else { "" };
     match parse_size::Config::new().with_binary().parse_size(format!("{leading_zero}{number}{unit}")) {
-        Ok(0) if number.contains(|c| matches!(c, '1'..='9')) => Err(UnitError::FractionOfByte),
+        Ok(0) if number.contains(|c| matches!(c, '1'..='9')) => Err(UnitParseError::FractionOfByte),
         Ok(bytes) => Ok(bytes),
-        Err(parse_size::Error::PosOverflow) => Err(UnitError::TooLarge),
-        Err(_) => Err(UnitError::Syntax),
+        Err(parse_size::Error::PosOverflow) => Err(UnitParseError::TooLarge),
+        Err(_) => Err(UnitParseError::Syntax),
     }
 }
 
 /// Formats a size in the largest unit that is exact. [`parse_size`] can parse the result.
 pub(crate) fn format_size(bytes: u64) -> String {
-    if bytes == 0 { "0b".to_owned() } else { in_largest_unit(bytes.into(), &SIZE_UNITS) }
+    if bytes == 0 { "0b".to_owned() } else { format_in_largest_unit(bytes.into(), &SIZE_UNITS) }
 }
 
-fn in_largest_unit(amount: u128, units: &[(&str, u128)]) -> String {
+fn format_in_largest_unit(amount: u128, units: &[(&str, u128)]) -> String {
     let (name, size) = units.iter().rfind(|(_, size)| amount.is_multiple_of(*size)).unwrap_or(&units[0]);
     format!("{}{name}", amount / size)
 }
@@ -167,20 +167,23 @@ mod tests {
             (172_800_000, &["2d", "2 days", "48H", "1d24h"]),
         ] {
             for text in texts {
-                assert_eq!(read_duration(text), Ok(Duration::from_millis(ms)), "{text}");
+                assert_eq!(try_parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
             }
         }
         for (error, texts) in [
-            (UnitError::Syntax, &["", ".", "s", "1m30", "1 5s", "30s1h", "1s1s", "1.2.3s", "5 parsecs", "1:30"][..]),
-            (UnitError::NoUnit, &["5", "1.5"]),
-            (UnitError::Negative, &["-5s"]),
-            (UnitError::TooLarge, &["99999999999999999999s", "40000d", "18446744073709551615s 1000ms"]),
-            (UnitError::FractionOfMillisecond, &["0.0001s", "0.4ms", "1.5ms", "1ns", "0.0000000001s"]),
-            (UnitError::Comma, &["1,5s"]),
-            (UnitError::AmbiguousUnit, &["5M"]),
+            (
+                UnitParseError::Syntax,
+                &["", ".", "s", "1m30", "1 5s", "30s1h", "1s1s", "1.2.3s", "5 parsecs", "1:30"][..],
+            ),
+            (UnitParseError::NoUnit, &["5", "1.5"]),
+            (UnitParseError::Negative, &["-5s"]),
+            (UnitParseError::TooLarge, &["99999999999999999999s", "40000d", "18446744073709551615s 1000ms"]),
+            (UnitParseError::FractionOfMillisecond, &["0.0001s", "0.4ms", "1.5ms", "1ns", "0.0000000001s"]),
+            (UnitParseError::Comma, &["1,5s"]),
+            (UnitParseError::AmbiguousUnit, &["5M"]),
         ] {
             for text in texts {
-                assert_eq!(read_duration(text), Err(error), "{text}");
+                assert_eq!(try_parse_duration(text), Err(error), "{text}");
             }
         }
     }
@@ -193,11 +196,11 @@ mod tests {
         }
         assert_eq!(parse_size("1.5gb"), Ok(3 << 29));
         for (error, texts) in [
-            (UnitError::Syntax, &["", "mb", "1 5mb", "5 apples", "1mb2kb"][..]),
-            (UnitError::Negative, &["-1mb"]),
-            (UnitError::TooLarge, &["99999999999gb", "184467440737095516159"]),
-            (UnitError::FractionOfByte, &["0.1", "0.0001kb"]),
-            (UnitError::Comma, &["1,024kb"]),
+            (UnitParseError::Syntax, &["", "mb", "1 5mb", "5 apples", "1mb2kb"][..]),
+            (UnitParseError::Negative, &["-1mb"]),
+            (UnitParseError::TooLarge, &["99999999999gb", "184467440737095516159"]),
+            (UnitParseError::FractionOfByte, &["0.1", "0.0001kb"]),
+            (UnitParseError::Comma, &["1,024kb"]),
         ] {
             for text in texts {
                 assert_eq!(parse_size(text), Err(error), "{text}");

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use lockgate_acl::normalize_acl;
+use lockgate_acl::normalize_acl_file;
 use lockgate_resp::commands::lock_scripts::LockScriptReply;
 
 /// The locking mode, ordered from most to least active. If the global mode and a rule's mode differ, the less active one applies.
@@ -19,7 +19,7 @@ pub enum Mode {
 
 impl Mode {
     /// The value of the `mode` metric: 2 for on, 1 for shadow, 0 for off.
-    pub fn level(self) -> u64 {
+    pub fn metric_value(self) -> u64 {
         match self {
             Mode::On => 2,
             Mode::Shadow => 1,
@@ -50,7 +50,7 @@ pub enum UnavailablePolicy {
 
 /// Whether clients must present a certificate when `tls.client_ca` is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClientAuth {
+pub enum ClientCertPolicy {
     Required,
     /// Clients without a certificate are accepted, but an untrusted certificate is rejected.
     Optional,
@@ -58,7 +58,7 @@ pub enum ClientAuth {
 
 /// The field of a client certificate that names the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClientUserField {
+pub enum CertUserField {
     /// Certificates do not identify a user.
     None,
     /// The common name.
@@ -121,7 +121,7 @@ impl AclLines {
     /// The lines joined into an ACL file in Redis syntax.
     pub fn text(&self) -> String {
         let lines: String = self.0.iter().map(|line| format!("{line}\n")).collect();
-        String::from_utf8_lossy(&normalize_acl(lines.as_bytes())).into_owned()
+        String::from_utf8_lossy(&normalize_acl_file(lines.as_bytes())).into_owned()
     }
 
     /// The lines with passwords and password hashes masked.

@@ -209,7 +209,7 @@ impl MonotonicTime {
     }
 
     /// Microseconds elapsed since `earlier`, saturating at 0.
-    pub fn since_us(self, earlier: MonotonicTime) -> u64 {
+    pub fn micros_since(self, earlier: MonotonicTime) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
@@ -228,7 +228,7 @@ impl CallId {
     }
 
     #[inline]
-    pub fn push(self, out: &mut Vec<u8>) {
+    pub fn append_base36(self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.to_base36(&mut [0; 13]));
     }
 

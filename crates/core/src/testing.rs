@@ -5,11 +5,11 @@ use std::sync::LazyLock;
 /// Whether the environment variable `INJECTED_BUG` names this bug. Always false without the `testing` feature.
 #[inline(always)]
 pub fn injected_bug(name: &str) -> bool {
-    active_bug() == Some(name)
+    injected_bug_name() == Some(name)
 }
 
 #[inline(always)]
-pub fn active_bug() -> Option<&'static str> {
+pub fn injected_bug_name() -> Option<&'static str> {
     static ACTIVE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("INJECTED_BUG").ok());
     if cfg!(feature = "testing") { ACTIVE.as_deref() } else { None }
 }

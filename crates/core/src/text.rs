@@ -21,7 +21,7 @@ pub fn convert_cr_line_endings(mut text: Vec<u8>) -> Vec<u8> {
 }
 
 /// Whether a terminal or viewer acts on `c` instead of showing it: C0, DEL, C1, bidirectional controls, line separators and the byte-order mark.
-fn is_unsafe(c: char) -> bool {
+fn is_terminal_control(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }
@@ -32,7 +32,7 @@ pub fn escape(bytes: impl AsRef<[u8]>) -> String {
     let mut out = String::with_capacity(bytes.as_ref().len());
     for chunk in bytes.as_ref().utf8_chunks() {
         for c in chunk.valid().chars() {
-            let _ = match (is_unsafe(c), c.is_ascii()) {
+            let _ = match (is_terminal_control(c), c.is_ascii()) {
                 (false, _) => out.write_char(c),
                 (true, true) => write!(out, "{}", (c as u8).escape_ascii()),
                 (true, false) => write!(out, "{}", c.escape_unicode()),
@@ -44,7 +44,7 @@ pub fn escape(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// Like [`escape`], but keeps line feeds and tabs.
-pub fn escape_lines(text: &str) -> String {
+pub fn escape_multiline(text: &str) -> String {
     let escape_piece = |piece: &str| {
         let content = piece.trim_end_matches(['\n', '\t']);
         escape(content) + &piece[content.len()..]
@@ -56,7 +56,8 @@ pub fn escape_lines(text: &str) -> String {
 pub fn escape_json(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {
-        let _ = if c > ' ' && is_unsafe(c) { write!(out, "\\u{:04x}", u32::from(c)) } else { out.write_char(c) };
+        let _ =
+            if c > ' ' && is_terminal_control(c) { write!(out, "\\u{:04x}", u32::from(c)) } else { out.write_char(c) };
     }
     out
 }
@@ -70,7 +71,7 @@ mod tests {
         assert_eq!(escape("größe 'a' \\ 鍵"), "größe 'a' \\ 鍵");
         assert_eq!(escape("\x1b[2J\r\n\x7f\u{9b}\u{202e}é"), "\\x1b[2J\\r\\n\\x7f\\u{9b}\\u{202e}é");
         assert_eq!(escape(b"a\x9b\xffb"), "a\\x9b\\xffb");
-        assert_eq!(escape_lines("a\t\x07\n\nb\r\n"), "a\t\\x07\n\nb\\r\n");
+        assert_eq!(escape_multiline("a\t\x07\n\nb\r\n"), "a\t\\x07\n\nb\\r\n");
     }
 
     #[test]

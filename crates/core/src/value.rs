@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use crate::domain::{CallId, FIELD_SEPARATOR, Fence, OwnerId, PriorityLevel};
-use crate::locks::{Grant, LocalCallRef, ValueSpec};
+use crate::locks::{Grant, LocalGrantee, ValueSpec};
 
 /// The metadata that marks a provisional hold: a short hold on one key while `LOCK.ACQUIREALL` tries to get all of its keys.
-const PROVISIONAL_META: &[u8] = b"lockgate:bridge";
+const PROVISIONAL_HOLD_META: &[u8] = b"lockgate:bridge";
 /// The suffixes that mark a lock value's `node:call` field as a reservation or as a reacquisition.
-const CLAIM_MARKER: &[u8] = b"?";
-const REPEAT_MARKER: &[u8] = b"+";
+const LOCK_CLAIM_MARKER: &[u8] = b"?";
+const REACQUIRED_MARKER: &[u8] = b"+";
 /// Upper bound on the bytes that the numbers, separators and marker add to a lock value.
-const MAX_FIXED_BYTES: usize = 64;
+const MAX_VALUE_OVERHEAD_BYTES: usize = 64;
 
 /// The highest fence. Every fence fits exactly in a double, which some clients use for all numbers.
 pub const MAX_FENCE: u64 = (1 << 53) - 1;
@@ -23,15 +23,15 @@ pub struct LockValue<'a> {
     pub owner: &'a [u8],
     pub fence: Fence,
     /// The priority with which the lock was requested.
-    pub level: PriorityLevel,
+    pub priority: PriorityLevel,
     /// Start of the hold, in Unix ms.
     pub acquired_at_ms: u64,
     /// The node that granted the lock.
     pub node: &'a [u8],
     /// The ID of the granted call on that node, in base 36.
-    pub call: &'a [u8],
+    pub call_id: &'a [u8],
     /// Whether the owner reacquired the lock, so that an earlier call was the first to get this fence.
-    pub is_repeat: bool,
+    pub is_reacquired: bool,
     /// Whether the value is only a claim (a short reservation for a waiter), in which case nobody holds the lock yet.
     pub is_claim: bool,
     /// Client-supplied metadata. It extends to the end of the value and may contain separators.
@@ -44,40 +44,50 @@ impl<'a> LockValue<'a> {
         let mut parts = value.splitn(6, |byte| *byte == FIELD_SEPARATOR);
         let owner = parts.next()?;
         let fence = parse_decimal(parts.next()?).filter(|fence| *fence <= MAX_FENCE)?;
-        let level = parts.next().filter(|digit| digit.len() == 1).and_then(PriorityLevel::parse)?;
+        let priority = parts.next().filter(|digit| digit.len() == 1).and_then(PriorityLevel::parse)?;
         let acquired_at_ms = parse_decimal(parts.next()?)?;
         let grantor = parts.next()?;
         let meta = parts.next()?;
         let strip = |text: &'a [u8], marker| text.strip_suffix(marker).map_or((text, false), |rest| (rest, true));
-        let (grantor, is_claim) = strip(grantor, CLAIM_MARKER);
-        let (node_and_call, is_repeat) = strip(grantor, REPEAT_MARKER);
-        let (node, call) = match node_and_call.iter().rposition(|byte| *byte == b':') {
+        let (grantor, is_claim) = strip(grantor, LOCK_CLAIM_MARKER);
+        let (node_and_call, is_reacquired) = strip(grantor, REACQUIRED_MARKER);
+        let (node, call_id) = match node_and_call.iter().rposition(|byte| *byte == b':') {
             Some(colon) => (&node_and_call[..colon], &node_and_call[colon + 1..]),
             None => (node_and_call, &[][..]),
         };
-        Some(LockValue { owner, fence: Fence(fence), level, acquired_at_ms, node, call, is_repeat, is_claim, meta })
+        Some(LockValue {
+            owner,
+            fence: Fence(fence),
+            priority,
+            acquired_at_ms,
+            node,
+            call_id,
+            is_reacquired,
+            is_claim,
+            meta,
+        })
     }
 
     /// Returns the call ID if `node` granted this lock.
     pub fn call_id_on_node(&self, node: &str) -> Option<CallId> {
-        if self.node == node.as_bytes() { CallId::parse(self.call) } else { None }
+        if self.node == node.as_bytes() { CallId::parse(self.call_id) } else { None }
     }
 
     /// Returns the call that the lock was granted to, if it was granted by `node`.
-    pub fn local_call(&self, node: &str) -> Option<LocalCallRef> {
-        let LockValue { fence, is_repeat, is_claim, .. } = *self;
-        Some(LocalCallRef { call: self.call_id_on_node(node)?, fence, is_repeat, is_claim })
+    pub fn local_call(&self, node: &str) -> Option<LocalGrantee> {
+        let LockValue { fence, is_reacquired, is_claim: is_lock_claim, .. } = *self;
+        Some(LocalGrantee { call: self.call_id_on_node(node)?, fence, is_reacquired, is_lock_claim })
     }
 
     /// Whether `call` of `node` was the first to be granted this fence.
     pub fn was_acquired_by(&self, node: &str, call: CallId) -> bool {
-        self.call_id_on_node(node) == Some(call) && !self.is_repeat
+        self.call_id_on_node(node) == Some(call) && !self.is_reacquired
     }
 
     /// Whether this is a short internal hold that `LOCK.ACQUIREALL` keeps while it tries to get its other keys. No client knows of it.
     #[inline]
     pub fn is_provisional(&self) -> bool {
-        self.meta == PROVISIONAL_META
+        self.meta == PROVISIONAL_HOLD_META
     }
 }
 
@@ -87,7 +97,7 @@ pub enum GrantKind {
     /// The call acquired the lock.
     First,
     /// The call reacquired a lock that its owner already held, and kept the fence.
-    Repeat,
+    Reacquisition,
     /// The lock is only reserved for the call, until the call's node confirms the grant.
     Claim,
 }
@@ -96,7 +106,7 @@ pub enum GrantKind {
 #[derive(Debug, Clone, Copy)]
 pub struct NewValue<'a> {
     pub owner: &'a [u8],
-    pub level: PriorityLevel,
+    pub priority: PriorityLevel,
     /// Start of the hold, in Unix ms.
     pub acquired_at_ms: u64,
     pub node: &'a str,
@@ -108,8 +118,8 @@ pub struct NewValue<'a> {
 impl<'a> NewValue<'a> {
     /// Creates the value for a newly acquired lock, without metadata.
     #[inline]
-    pub fn new(owner: &'a [u8], level: PriorityLevel, acquired_at_ms: u64, node: &'a str, call: CallId) -> Self {
-        NewValue { owner, level, acquired_at_ms, node, call, kind: GrantKind::First, meta: b"" }
+    pub fn new(owner: &'a [u8], priority: PriorityLevel, acquired_at_ms: u64, node: &'a str, call: CallId) -> Self {
+        NewValue { owner, priority, acquired_at_ms, node, call, kind: GrantKind::First, meta: b"" }
     }
 
     #[inline]
@@ -119,20 +129,20 @@ impl<'a> NewValue<'a> {
 
     /// Replaces the metadata with the marker of a provisional `LOCK.ACQUIREALL` hold.
     pub fn provisional(self) -> Self {
-        self.with_meta(PROVISIONAL_META)
+        self.with_meta(PROVISIONAL_HOLD_META)
     }
 
     /// Appends the fields that follow the fence in a lock value, starting with a separator.
     #[inline]
-    pub fn write_suffix(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&[FIELD_SEPARATOR, b'0' + self.level.number(), FIELD_SEPARATOR]);
+    pub fn write_after_fence(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&[FIELD_SEPARATOR, b'0' + self.priority.number(), FIELD_SEPARATOR]);
         out.extend_from_slice(itoa::Buffer::new().format(self.acquired_at_ms).as_bytes());
         out.push(FIELD_SEPARATOR);
-        write_grantor(self.node, self.call, out);
+        write_node_and_call_id(self.node, self.call, out);
         match self.kind {
             GrantKind::First => {}
-            GrantKind::Repeat => out.extend_from_slice(REPEAT_MARKER),
-            GrantKind::Claim => out.extend_from_slice(CLAIM_MARKER),
+            GrantKind::Reacquisition => out.extend_from_slice(REACQUIRED_MARKER),
+            GrantKind::Claim => out.extend_from_slice(LOCK_CLAIM_MARKER),
         }
         out.push(FIELD_SEPARATOR);
         out.extend_from_slice(self.meta);
@@ -140,30 +150,31 @@ impl<'a> NewValue<'a> {
 
     /// Encodes the complete lock value with `fence`, and returns it as a grant.
     pub fn to_grant(&self, fence: Fence) -> Grant {
-        let mut value = Vec::with_capacity(self.owner.len() + self.node.len() + self.meta.len() + MAX_FIXED_BYTES);
+        let mut value =
+            Vec::with_capacity(self.owner.len() + self.node.len() + self.meta.len() + MAX_VALUE_OVERHEAD_BYTES);
         value.extend_from_slice(self.owner);
         value.push(FIELD_SEPARATOR);
         value.extend_from_slice(itoa::Buffer::new().format(fence.0).as_bytes());
-        self.write_suffix(&mut value);
+        self.write_after_fence(&mut value);
         Grant { fence, value: value.into() }
     }
 }
 
 #[inline]
-pub fn write_grantor(node: &str, call: CallId, out: &mut Vec<u8>) {
+pub fn write_node_and_call_id(node: &str, call: CallId, out: &mut Vec<u8>) {
     out.extend_from_slice(node.as_bytes());
     out.push(b':');
-    call.push(out);
+    call.append_base36(out);
 }
 
 impl ValueSpec {
     /// Requests a provisional hold; see [`LockValue::is_provisional`].
     pub fn provisional(owner: OwnerId, lease_ms: u64) -> ValueSpec {
-        ValueSpec::Lock { owner, lease_ms, meta: PROVISIONAL_META.into() }
+        ValueSpec::Lock { owner, lease_ms, meta: PROVISIONAL_HOLD_META.into() }
     }
 
     pub fn is_provisional(&self) -> bool {
-        self.display_meta() == PROVISIONAL_META
+        self.display_meta() == PROVISIONAL_HOLD_META
     }
 
     #[inline]
@@ -172,13 +183,13 @@ impl ValueSpec {
     }
 
     /// Converts the value of a claim (a short reservation of the lock) into the final grant. `None` if a `LOCK.*` value is not a claim.
-    pub fn confirm_claim(&self, claim: &[u8]) -> Option<Grant> {
+    pub fn grant_from_claim(&self, claim: &[u8]) -> Option<Grant> {
         let value: Arc<[u8]> = match self {
             ValueSpec::SetNx { value, .. } => value.clone(),
             ValueSpec::Lock { .. } => {
                 let meta = claim.splitn(6, |byte| *byte == FIELD_SEPARATOR).nth(5)?;
                 let (header, rest) = claim.split_at(claim.len() - meta.len() - 1);
-                [header.strip_suffix(CLAIM_MARKER)?, rest].concat().into()
+                [header.strip_suffix(LOCK_CLAIM_MARKER)?, rest].concat().into()
             }
         };
         Some(Grant { fence: LockValue::parse(&value).map_or(Fence(0), |fields| fields.fence), value })
@@ -210,7 +221,7 @@ mod tests {
     #[test]
     fn parses_a_lock_value_with_binary_meta() {
         let fields = LockValue::parse(b"ann\x1f17\x1f2\x1f1700000000000\x1fhost:a:1z\x1fbatch\x1f\x007").unwrap();
-        assert_eq!((fields.owner, fields.fence, fields.level), (&b"ann"[..], Fence(17), PriorityLevel::High));
+        assert_eq!((fields.owner, fields.fence, fields.priority), (&b"ann"[..], Fence(17), PriorityLevel::High));
         assert_eq!((fields.node, fields.meta), (&b"host:a"[..], &b"batch\x1f\x007"[..]));
         assert_eq!(fields.call_id_on_node("host:a"), CallId::parse(b"1z"));
         assert_eq!(fields.call_id_on_node("host:b"), None);
@@ -220,7 +231,8 @@ mod tests {
     fn values_are_written_in_the_stored_format() {
         let first = NewValue::new(b"ann", PriorityLevel::High, 5, "host:a", CallId(71)).with_meta(b"m\x1f?");
         let encode = |value: NewValue<'_>| value.to_grant(Fence(17)).value;
-        let [repeat, claim] = [GrantKind::Repeat, GrantKind::Claim].map(|kind| encode(NewValue { kind, ..first }));
+        let [repeat, claim] =
+            [GrantKind::Reacquisition, GrantKind::Claim].map(|kind| encode(NewValue { kind, ..first }));
         assert_eq!(*encode(first), *b"ann\x1f17\x1f2\x1f5\x1fhost:a:1z\x1fm\x1f?");
         assert_eq!(*repeat, *b"ann\x1f17\x1f2\x1f5\x1fhost:a:1z+\x1fm\x1f?");
         assert_eq!(*claim, *b"ann\x1f17\x1f2\x1f5\x1fhost:a:1z?\x1fm\x1f?");
@@ -228,8 +240,8 @@ mod tests {
         assert!(LockValue::parse(&encode(first.provisional())).unwrap().is_provisional());
 
         let spec = ValueSpec::Lock { owner: OwnerId::new(b"ann").unwrap(), lease_ms: 1, meta: Arc::default() };
-        assert_eq!(spec.confirm_claim(&claim), Some(first.to_grant(Fence(17))));
-        assert_eq!(spec.confirm_claim(&repeat), None);
+        assert_eq!(spec.grant_from_claim(&claim), Some(first.to_grant(Fence(17))));
+        assert_eq!(spec.grant_from_claim(&repeat), None);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockgate_core::domain::{MonotonicTime, WallClock};
-use lockgate_core::locks::GrantStep;
+use lockgate_core::locks::GrantInput;
 use lockgate_store::ScriptContext;
 use tokio::time::Instant;
 
@@ -12,24 +12,24 @@ use tokio::time::Instant;
 pub struct Clock {
     started_at: Instant,
     started_at_unix_us: u64,
-    wall: WallClock,
+    wall_clock: WallClock,
 }
 
 impl Clock {
-    pub fn start(wall: WallClock) -> Self {
-        Clock { started_at_unix_us: wall.unix_us(), started_at: Instant::now(), wall }
+    pub fn start(wall_clock: WallClock) -> Self {
+        Clock { started_at_unix_us: wall_clock.unix_us(), started_at: Instant::now(), wall_clock }
     }
 
     pub fn now(&self) -> MonotonicTime {
         MonotonicTime(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
-    pub fn unix_us(&self) -> u64 {
-        self.wall.unix_us()
+    pub fn now_unix_us(&self) -> u64 {
+        self.wall_clock.unix_us()
     }
 
-    pub fn unix_ms(&self) -> u64 {
-        self.wall.unix_us() / 1000
+    pub fn now_unix_ms(&self) -> u64 {
+        self.wall_clock.unix_us() / 1000
     }
 
     /// Converts `at` to Unix time. The result never goes backwards, even if the system clock does.
@@ -46,13 +46,13 @@ impl Clock {
         self.unix_ms_at(self.now())
     }
 
-    /// Converts the monotonic times of `grant_step` to the Unix times that the lock scripts expect.
-    pub fn script_context(&self, grant_step: &GrantStep) -> ScriptContext {
+    /// Converts the monotonic times of `grant_input` to the Unix times that the lock scripts expect.
+    pub fn script_context(&self, grant_input: &GrantInput) -> ScriptContext {
         ScriptContext {
-            sent_us: self.unix_us_at(grant_step.sent_at),
-            known_until_us: self.unix_us_at(grant_step.attempts_known_until),
-            stale_call: grant_step.stale_call,
-            active_fence: None,
+            sent_at_us: self.unix_us_at(grant_input.sent_at),
+            attempts_known_until_us: self.unix_us_at(grant_input.attempts_known_until),
+            stale_waiter: grant_input.stale_waiter,
+            current_hold_fence: None,
         }
     }
 

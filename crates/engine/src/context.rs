@@ -6,22 +6,22 @@ use lockgate_acl::Authorizer;
 use lockgate_core::domain::Db;
 use lockgate_telemetry::events::EventClient;
 
-use crate::renewal::Keepalives;
+use crate::renewal::KeepaliveLocks;
 
 /// The client's identity and upstream links for one command. Cheap to create.
 #[derive(Clone)]
 pub struct RequestContext<C> {
     pub db: Db,
     /// The ID that Lockgate gave the client's connection.
-    pub session: u64,
+    pub session_id: u64,
     /// The upstream user name, for per-user rules and limits.
     pub user: Arc<[u8]>,
     /// The upstream link that is authenticated as the client, so the upstream's ACL applies.
-    pub caller: C,
+    pub client_link: C,
     /// The upstream link that is authenticated as Lockgate's own user, in the client's database.
-    pub service: C,
+    pub service_link: C,
     /// The locks renewed for this connection.
-    pub keepalives: Keepalives,
+    pub keepalives: KeepaliveLocks,
     /// Decides which locks the client may list.
     pub authorizer: Authorizer,
 }
@@ -29,6 +29,6 @@ pub struct RequestContext<C> {
 impl<C> RequestContext<C> {
     /// The client's identity for events and the audit log.
     pub(crate) fn client_identity(&self) -> EventClient {
-        EventClient { session: self.session, user: self.user.clone() }
+        EventClient { session_id: self.session_id, user: self.user.clone() }
     }
 }

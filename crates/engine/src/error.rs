@@ -6,7 +6,7 @@ use lockgate_core::domain::{LockKey, PriorityLevel};
 use lockgate_resp::protocol::unavailable;
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::StoreError;
-use lockgate_store::plain::PlainError;
+use lockgate_store::plain::NativeSetNxError;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::incompatibility::Incompatibility;
 
@@ -73,13 +73,13 @@ pub enum LockError {
     )]
     TransferNotReplicated { key: Box<LockKey>, why: Box<str> },
 
-    #[error("{}", unavailable::error_with_outcome(.reason, *.outcome))]
+    #[error("{}", unavailable::unavailable_with_outcome(.reason, *.outcome))]
     Unavailable { reason: String, outcome: CommandOutcome },
-    #[error("{}", unavailable::error_line(.0))]
+    #[error("{}", unavailable::unavailable_message(.0))]
     Incompatible(Box<Incompatibility>),
-    #[error("{}", unavailable::SHUTTING_DOWN)]
+    #[error("{}", unavailable::SHUTTING_DOWN_ERROR)]
     ShuttingDown,
-    #[error("{}", unavailable::AUDIT_UNAVAILABLE)]
+    #[error("{}", unavailable::AUDIT_UNAVAILABLE_ERROR)]
     AuditBlocked,
     /// The script's reply was lost. A retry is unsafe, because the same owner may have acquired the lock again in the meantime.
     #[error(
@@ -108,7 +108,7 @@ pub enum ErrorKind {
 
 impl ErrorKind {
     /// Whether the failure is audited as a denial.
-    pub fn is_denial(self) -> bool {
+    pub fn is_access_denial(self) -> bool {
         matches!(self, ErrorKind::Permission | ErrorKind::Limit)
     }
 }
@@ -131,7 +131,7 @@ impl LockError {
     }
 
     /// Converts the error of a script that is never retried. `action` says what the script may have done to the lock, such as "released".
-    pub fn from_store_once(error: StoreError, action: &'static str) -> Self {
+    pub fn from_unretried_script(error: StoreError, action: &'static str) -> Self {
         match error {
             StoreError::Call(CallError::Lost(why)) => LockError::ReplyLost { why, action },
             other => other.into(),
@@ -164,21 +164,23 @@ impl From<StoreError> for LockError {
     }
 }
 
-impl From<PlainError> for LockError {
-    fn from(error: PlainError) -> Self {
+impl From<NativeSetNxError> for LockError {
+    fn from(error: NativeSetNxError) -> Self {
         match error {
-            PlainError::NeedsScripts => LockError::QuorumNeedsScripts,
-            PlainError::Refused(line) => LockError::Relayed(line),
-            PlainError::InvalidReply => LockError::InvalidSetReply,
-            PlainError::Call(why @ CallError::Unavailable(_)) => LockError::unavailable(why, CommandOutcome::NotSet),
-            PlainError::Call(why @ CallError::Lost(_)) => LockError::unavailable(why, CommandOutcome::MaybeSet),
+            NativeSetNxError::NeedsScripts => LockError::QuorumNeedsScripts,
+            NativeSetNxError::Refused(line) => LockError::Relayed(line),
+            NativeSetNxError::InvalidReply => LockError::InvalidSetReply,
+            NativeSetNxError::Call(why @ CallError::Unavailable(_)) => {
+                LockError::unavailable(why, CommandOutcome::NotSet)
+            }
+            NativeSetNxError::Call(why @ CallError::Lost(_)) => LockError::unavailable(why, CommandOutcome::MaybeSet),
         }
     }
 }
 
 /// Whether an error line of the upstream denies a script or a command in it.
 pub fn is_permission_error(line: &str) -> bool {
-    lockgate_store::ErrorKind::of(line.as_bytes()).is_denied()
+    lockgate_store::ErrorKind::from_line(line.as_bytes()).is_permission_denied()
 }
 
 #[cfg(test)]

@@ -28,19 +28,22 @@ mod watch;
 
 #[cfg(feature = "testing")]
 pub use call::shards::failpoint;
-pub use call::{Answer, Batch, BatchOutcome, BatchReplies, Call, Request, Requester, Sent, SetNx, StopWaiting};
+pub use call::{
+    BatchOutcome, BatchReplies, LockAnswer, LockCallBatch, Request, Requester, SentRequest, SetNxRequest, StopWaiting,
+    SubmittedCall,
+};
 pub use context::RequestContext;
 pub use deadlock::PipelinedReleases;
 pub use error::{LockError, RESERVED_KEY_ERROR};
 pub use health::UpstreamHealth;
-pub use peers::{Membership, PeerConfig, signing};
-pub use query::Queues;
+pub use peers::{Membership, PeerConfigSync, signing};
+pub use query::QueueLengths;
 pub use quorum::QuorumWrites;
-pub use renewal::{Keepalives, LostLock};
+pub use renewal::{KeepaliveLocks, LostLock};
 pub use reply::LockReply;
 pub use service::LockService;
 pub use settings::{
-    ConnectionPermit, DeadlockMode, Limits, LiveSetting, LockKeys, LockLimits, LockSettings, Masters, Rule, RuleCounts,
-    RuleEffect, Rules, UserLimits,
+    ConnectionPermit, DeadlockMode, LiveSetting, LockKeyRule, LockKeyRules, LockLimits, LockSettings, MasterMode,
+    ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota,
 };
-pub use stats::{Buckets, Metrics, Shadow, ShadowAttempt, ShadowCounts};
+pub use stats::{DurationHistogram, Metrics, ShadowCounts, ShadowModeEstimator, ShadowedSetNx};

@@ -10,24 +10,24 @@ use lockgate_upstream::call::Caller;
 
 use crate::call::QueueDriver;
 use crate::error::LockError;
-use crate::shared::Shared;
+use crate::shared::NodeContext;
 
 /// Keeps a client's own writes to lock keys consistent across the masters.
 pub struct QuorumWrites {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) queues: Arc<QueueDriver>,
+    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) queue_driver: Arc<QueueDriver>,
 }
 
 impl QuorumWrites {
     /// Decides on which masters a command on the lock keys `keys` runs. The error is the reply line for the client.
-    pub async fn route<C: Caller>(
+    pub async fn route_command<C: Caller>(
         &self,
         masters: &MasterCallers<C>,
         keys: &[LockKey],
         usage: LockKeyUse,
     ) -> Result<CommandRoute, String> {
-        match self.shared.store.client_keys().route(masters, keys, usage).await.map_err(error_reply)? {
-            CommandRoute::Replicated(pending) if self.shared.is_audit_blocked() && !pending.is_data_only() => {
+        match self.shared.store.quorum_commands().route(masters, keys, usage).await.map_err(store_error_reply)? {
+            CommandRoute::Replicated(pending) if self.shared.is_audit_blocked() && !pending.has_only_data_keys() => {
                 Err(LockError::AuditBlocked.to_string())
             }
             route => Ok(route),
@@ -35,7 +35,7 @@ impl QuorumWrites {
     }
 
     /// Runs a client's write to the lock keys `keys` on every master: the majority's reply, or an error line.
-    pub async fn write_everywhere<C: Caller>(
+    pub async fn write_to_all_masters<C: Caller>(
         &self,
         caller: &C,
         keys: &[LockKey],
@@ -45,10 +45,10 @@ impl QuorumWrites {
         if self.shared.is_audit_blocked() {
             return Err(LockError::AuditBlocked.to_string());
         }
-        let reply = self.shared.store.client_keys().broadcast(caller, keys, command, ignored).await;
+        let reply = self.shared.store.quorum_commands().broadcast(caller, keys, command, ignored).await;
         // Recheck the keys now, so that their waiters need not wait for a change notification.
-        keys.iter().for_each(|key| self.queues.recheck_key(key));
-        reply.map_err(error_reply)
+        keys.iter().for_each(|key| self.queue_driver.recheck_key(key));
+        reply.map_err(store_error_reply)
     }
 
     /// Copies the effect of a command from the master that holds the quorum's data to the other masters.
@@ -59,27 +59,27 @@ impl QuorumWrites {
         changes: Vec<KeyChange>,
     ) -> Result<(), String> {
         let keys = pending.keys().to_vec();
-        let outcome = self.shared.store.client_keys().replicate(masters, pending, changes).await;
-        keys.iter().for_each(|key| self.queues.recheck_key(key));
-        outcome.map_err(error_reply)
+        let outcome = self.shared.store.quorum_commands().replicate_changes(masters, pending, changes).await;
+        keys.iter().for_each(|key| self.queue_driver.recheck_key(key));
+        outcome.map_err(store_error_reply)
     }
 
     /// Records the values that a client's write has left in `keys` on the masters, for later quorum decisions.
-    pub async fn observe<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
-        self.shared.store.client_keys().record_key_history(masters, keys).await;
+    pub async fn record_key_history<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
+        self.shared.store.quorum_commands().record_key_placement(masters, keys).await;
     }
 
-    /// See [`ClientKeys::prepare_set_nx`](lockgate_store::quorum::ClientKeys::prepare_set_nx).
+    /// See [`QuorumCommands::prepare_set_nx`](lockgate_store::quorum::ClientKeys::prepare_set_nx).
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
-        self.shared.store.client_keys().prepare_set_nx(masters, key, value).await
+        self.shared.store.quorum_commands().check_set_nx_conflict(masters, key, value).await
     }
 
     /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
     pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
-        self.shared.store.client_keys().script_uses_undeclared_keys(command)
+        self.shared.store.quorum_commands().script_uses_undeclared_keys(command)
     }
 }
 
-fn error_reply(error: StoreError) -> String {
+fn store_error_reply(error: StoreError) -> String {
     LockError::from(error).to_string()
 }

@@ -57,24 +57,24 @@ impl LockReply {
     /// Appends the reply to `out` in the protocol version `resp`.
     pub fn encode(&self, resp: Resp, out: &mut Vec<u8>) {
         match self {
-            LockReply::Simple(text) => frame::simple(text, out),
-            LockReply::Nil => frame::null(resp, out),
-            LockReply::Integer(number) => frame::integer(*number, out),
+            LockReply::Simple(text) => frame::write_simple(text, out),
+            LockReply::Nil => frame::write_null(resp, out),
+            LockReply::Integer(number) => frame::write_integer(*number, out),
             LockReply::Double(number) if resp == Resp::V3 => frame::line(format!(",{number}"), out),
             LockReply::Double(number) => frame::bulk(number.to_string(), out),
             LockReply::Bulk(bytes) => frame::bulk(bytes, out),
             LockReply::Array(items) => {
-                frame::array(items.len(), out);
+                frame::write_array_header(items.len(), out);
                 items.iter().for_each(|item| item.encode(resp, out));
             }
             LockReply::Map(fields) => {
-                frame::map(resp, fields.len(), out);
+                frame::write_map_header(resp, fields.len(), out);
                 for (name, value) in fields {
                     frame::bulk(name, out);
                     value.encode(resp, out);
                 }
             }
-            LockReply::Error(text) => frame::error(text, out),
+            LockReply::Error(text) => frame::write_error(text, out),
         }
     }
 }

@@ -7,69 +7,71 @@ use lockgate_core::domain::{CallId, MonotonicTime};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
 
-use crate::call::Shards;
+use crate::call::WaitQueues;
 use crate::clock::Clock;
-use crate::health::Compatibility;
-use crate::holds::Holds;
-use crate::peers::{InheritedPositions, Load, LocalNode, Membership, PeerRpc};
+use crate::health::UpstreamCompatibility;
+use crate::holds::HoldRegistry;
+use crate::peers::{InheritedQueuePositions, LocalNode, Membership, NodeStatus, PeerRpc};
 use crate::renewal::KeepaliveRegistry;
-use crate::settings::{LockSettings, Rules};
-use crate::stats::Stats;
+use crate::settings::{LockKeyRules, LockSettings};
+use crate::stats::LockStats;
 use crate::tasks::BackgroundTasks;
 
 /// Renewed locks may use this multiple of the memory limit for waiting calls.
-pub const RENEWAL_MEMORY_FACTOR: u64 = 16;
+pub const RENEWAL_TO_WAITER_MEMORY_RATIO: u64 = 16;
 
 /// The services that all components of a node share. No service refers back to a component.
-pub struct Shared {
+pub struct NodeContext {
     pub clock: Clock,
     pub settings: Arc<LockSettings>,
     pub store: Store,
-    pub shards: Shards,
-    pub call_ids: CallIds,
+    pub shards: WaitQueues,
+    pub call_ids: CallIdGenerator,
     pub tasks: Arc<BackgroundTasks>,
-    pub compatibility: Compatibility,
+    pub compatibility: UpstreamCompatibility,
     pub events: Arc<EventHub>,
     pub keepalives: KeepaliveRegistry,
     pub membership: Arc<Membership>,
     pub rpc: PeerRpc,
-    pub inherited_positions: InheritedPositions,
-    pub holds: Arc<Holds>,
-    pub stats: Stats,
+    pub inherited_positions: InheritedQueuePositions,
+    pub holds: Arc<HoldRegistry>,
+    pub stats: LockStats,
 }
 
-impl Shared {
+impl NodeContext {
     pub fn new(settings: LockSettings) -> Arc<Self> {
         let (clock, settings) = (Clock::start(settings.clock.clone()), Arc::new(settings));
         let now_us = clock.unix_us_at(MonotonicTime::default());
         // A control character in the node name could end its field in a lock value.
-        let node: Arc<str> = settings.node.replace(char::is_control, "").into();
-        let store =
-            Store::new(node.clone(), settings.clock.clone(), settings.queue_ttl_ms()).with_layout(settings.layout);
-        store.set_restart_guard_ms(settings.restart_guard_ms());
-        let shards = Shards::new(settings.queue_rules(), settings.waiting_bytes);
-        shards.set_waiting_allowed(settings.lock_keys.read(Rules::allows_waiting), MonotonicTime::default());
-        let events = EventHub::new(node.clone(), settings.events_buffer);
+        let node: Arc<str> = settings.node_id.replace(char::is_control, "").into();
+        let store = Store::new(node.clone(), settings.clock.clone(), settings.queue_ttl_ms())
+            .with_key_layout(settings.key_layout);
+        store.set_restart_guard_ms(settings.restart_quarantine_ms());
+        let shards = WaitQueues::new(settings.queue_settings(), settings.waiter_bytes_max);
+        shards.set_waiting_allowed(settings.lock_keys.read(LockKeyRules::allows_waiting), MonotonicTime::default());
+        let events = EventHub::new(node.clone(), settings.event_buffer_size);
         let me = LocalNode {
             id: node,
             run_id: now_us,
             started_at_ms: now_us / 1000,
-            address: settings.address.as_str().into(),
-            heartbeat_ms: settings.heartbeat_ms.max(1),
-            timeout_ms: settings.node_timeout_ms.max(1),
+            address: settings.advertised_address.as_str().into(),
+            heartbeat_interval_ms: settings.heartbeat_ms.max(1),
+            peer_timeout_ms: settings.node_timeout_ms.max(1),
         };
         let membership = Arc::new(Membership::new(me, settings.signing_key.clone()));
-        let holds = Arc::new(Holds::new(clock.clone(), settings.clone()));
-        Arc::new(Shared {
+        let holds = Arc::new(HoldRegistry::new(clock.clone(), settings.clone()));
+        Arc::new(NodeContext {
             store,
             shards,
-            call_ids: CallIds(AtomicU64::new(now_us)),
+            call_ids: CallIdGenerator(AtomicU64::new(now_us)),
             tasks: Arc::default(),
-            compatibility: Compatibility::default(),
-            keepalives: KeepaliveRegistry::new(settings.waiting_bytes.saturating_mul(RENEWAL_MEMORY_FACTOR)),
+            compatibility: UpstreamCompatibility::default(),
+            keepalives: KeepaliveRegistry::new(
+                settings.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO),
+            ),
             rpc: PeerRpc::new(clock.clone(), membership.clone()),
-            inherited_positions: InheritedPositions::default(),
-            stats: Stats::new(clock.clone(), events.clone(), holds.clone()),
+            inherited_positions: InheritedQueuePositions::default(),
+            stats: LockStats::new(clock.clone(), events.clone(), holds.clone()),
             clock,
             settings,
             events,
@@ -84,23 +86,30 @@ impl Shared {
 
     /// Whether the audit log is full or broken, and configured to block lock changes.
     pub fn is_audit_blocked(&self) -> bool {
-        self.events.audit().is_some_and(|audit| audit.should_refuse())
+        self.events.audit().is_some_and(|audit| audit.should_refuse_commands())
     }
 
     /// The statistics and fence state that this node sends in its heartbeats.
-    pub fn load(&self) -> Load {
-        let (fence_offset_us, fence) = (self.store.fences().ahead_us(), self.store.fences().max_fence());
-        let (waiters, locks) = (self.shards.waiting(), self.keepalives.count() as u64);
-        Load { waiters, locks, fence_offset_us, fence, event_mask: self.events.local_mask() }
+    pub fn node_status(&self) -> NodeStatus {
+        let (fence_offset_us, max_fence) =
+            (self.store.fences().failover_offset_us(), self.store.fences().max_seen_fence());
+        let (waiters, renewed_locks) = (self.shards.total_waiters(), self.keepalives.count() as u64);
+        NodeStatus {
+            waiters,
+            renewed_locks,
+            fence_offset_us,
+            max_fence,
+            subscribed_event_mask: self.events.local_subscriber_mask(),
+        }
     }
 }
 
 /// Issues IDs that are unique across restarts, because they start at the clock's time in µs. All workers write the counter, so it has a
 /// cache line of its own.
 #[repr(align(64))]
-pub struct CallIds(AtomicU64);
+pub struct CallIdGenerator(AtomicU64);
 
-impl CallIds {
+impl CallIdGenerator {
     pub fn next(&self) -> CallId {
         CallId(self.0.fetch_add(1, Ordering::Relaxed) + 1)
     }

@@ -12,35 +12,35 @@ use tokio::sync::Notify;
 
 /// A future that continues as a background task if it is dropped before it completes. Used for scripts that may grant a lock, whose reply
 /// must be processed even if the client is gone. Must be polled and dropped inside a `LocalSet`.
-pub struct Detached<T: 'static> {
-    work: Option<Pin<Box<dyn Future<Output = T>>>>,
+pub struct DetachOnDrop<T: 'static> {
+    future: Option<Pin<Box<dyn Future<Output = T>>>>,
     tasks: Arc<BackgroundTasks>,
 }
 
-impl<T: 'static> Detached<T> {
+impl<T: 'static> DetachOnDrop<T> {
     /// Wraps `work`, which starts on the first poll.
     pub fn new(tasks: &Arc<BackgroundTasks>, work: impl Future<Output = T> + 'static) -> Self {
-        Detached { work: Some(Box::pin(work)), tasks: tasks.clone() }
+        DetachOnDrop { future: Some(Box::pin(work)), tasks: tasks.clone() }
     }
 }
 
-impl<T: 'static> Future for Detached<T> {
+impl<T: 'static> Future for DetachOnDrop<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         // Take the future out while polling it, so that `drop` does not resume it in the background after a panic.
-        let Some(mut work) = self.work.take() else { return Poll::Pending };
+        let Some(mut work) = self.future.take() else { return Poll::Pending };
         let ready = work.as_mut().poll(cx);
         if ready.is_pending() {
-            self.work = Some(work);
+            self.future = Some(work);
         }
         ready
     }
 }
 
-impl<T: 'static> Drop for Detached<T> {
+impl<T: 'static> Drop for DetachOnDrop<T> {
     fn drop(&mut self) {
-        if let Some(work) = self.work.take().filter(|_| !injected_bug("drop-script-in-flight")) {
+        if let Some(work) = self.future.take().filter(|_| !injected_bug("drop-script-in-flight")) {
             self.tasks.spawn(Box::pin(work.map(drop)));
         }
     }
@@ -60,11 +60,11 @@ pub struct BackgroundTaskGuard(Arc<BackgroundTasks>);
 impl BackgroundTasks {
     /// Spawns `work` on the current `LocalSet`. The task counts as running immediately, even before its first poll.
     pub fn spawn(self: &Arc<Self>, work: BoxedTask<'static>) {
-        let task_guard = self.begin();
+        let task_guard = self.register_task();
         tokio::task::spawn_local(work.map(move |()| drop(task_guard)));
     }
 
-    pub fn begin(self: &Arc<Self>) -> BackgroundTaskGuard {
+    pub fn register_task(self: &Arc<Self>) -> BackgroundTaskGuard {
         self.in_flight.fetch_add(1, Ordering::SeqCst);
         BackgroundTaskGuard(self.clone())
     }

@@ -6,16 +6,16 @@ use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::value::LockValue;
 use lockgate_store::{HeldLock, Store};
 
-pub fn to_observation(store: &Store, held: HeldLock) -> ObservedLock {
+pub fn to_observed_lock(store: &Store, held: HeldLock) -> ObservedLock {
     let fields = LockValue::parse(&held.value).filter(|fields| !fields.is_claim);
-    let (owner, local_call) =
-        (fields.and_then(|fields| OwnerId::new(fields.owner)), store.resolve_local_call(&held.value));
-    ObservedLock { local_call, owner, value: held.value, remaining_ms: held.left_ms }
+    let (owner, local_grantee) =
+        (fields.and_then(|fields| OwnerId::new(fields.owner)), store.local_call_in_lock_value(&held.value));
+    ObservedLock { local_grantee, owner, value: held.value, remaining_ms: held.left_ms }
 }
 
 /// The holder named in a lock value. `None` if the lock is only reserved for a waiter. Also `None` for a provisional hold of
 /// `LOCK.ACQUIREALL`, which cannot cause a deadlock because it is released before its owner waits again.
-pub fn held_by(value: &[u8]) -> Option<HeldBy> {
+pub fn parse_holder(value: &[u8]) -> Option<HeldBy> {
     match LockValue::parse(value) {
         Some(fields) if fields.is_claim || fields.is_provisional() => None,
         Some(LockValue { owner, fence, acquired_at_ms, .. }) => {
@@ -26,6 +26,6 @@ pub fn held_by(value: &[u8]) -> Option<HeldBy> {
 }
 
 /// The fence in a lock value. A `SET NX` value has none.
-pub fn fence_of(value: &[u8]) -> Option<Fence> {
+pub fn parse_fence(value: &[u8]) -> Option<Fence> {
     LockValue::parse(value).map(|fields| fields.fence)
 }

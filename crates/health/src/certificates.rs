@@ -3,21 +3,21 @@
 use super::{HealthReason, HealthReport};
 use lockgate_tls::{TlsRole, ValidityPeriod};
 
-const DAY_S: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 /// How long before a certificate expires the health report warns, in seconds. Matches the alert `LockgateCertificateEnds`.
-const EXPIRY_WARNING_S: i64 = 14 * DAY_S;
+const CERT_EXPIRY_WARNING_S: i64 = 14 * SECONDS_PER_DAY;
 /// Points off the health score if TLS handshakes fail. Open connections and the plain listener still work, so the status is not `down`.
 const HANDSHAKE_FAILURE_PENALTY: u8 = 50;
 /// Points off the health score for a CA certificate or revocation list that is outside its validity period but still in use.
-const OUTDATED_PENALTY: u8 = 25;
+const EXPIRED_CA_PENALTY: u8 = 25;
 /// Points off the health score for a certificate that expires soon. The status stays `ok`.
-const EXPIRES_SOON_PENALTY: u8 = 10;
+const CERT_EXPIRING_PENALTY: u8 = 10;
 
 impl HealthReport {
     /// Adds a reason for each certificate that is invalid or about to expire at `now_s` (Unix time). Only the worst certificate lowers the
     /// score, because one expired intermediate is often in several files.
-    pub fn with_certificates(self, periods: &[ValidityPeriod], now_s: i64) -> HealthReport {
-        let mut added: Vec<_> = periods.iter().filter_map(|period| reason(period, now_s)).collect();
+    pub fn with_certificate_reasons(self, periods: &[ValidityPeriod], now_s: i64) -> HealthReport {
+        let mut added: Vec<_> = periods.iter().filter_map(|period| certificate_reason(period, now_s)).collect();
         added.sort_by_key(|reason| std::cmp::Reverse(reason.penalty));
         added.iter_mut().skip(1).for_each(|reason| reason.penalty = 0);
         let reasons = [self.reasons.as_slice(), &added].concat();
@@ -25,31 +25,34 @@ impl HealthReport {
     }
 }
 
-fn reason(period: &ValidityPeriod, now_s: i64) -> Option<HealthReason> {
-    let ValidityPeriod { role, setting, path, name, not_before, not_after } = period;
-    let (subject, penalty, effect) = match role {
+fn certificate_reason(period: &ValidityPeriod, now_s: i64) -> Option<HealthReason> {
+    let ValidityPeriod { file_role, setting_name, file_path, subject_or_issuer, not_before, not_after } = period;
+    let (subject, penalty, effect) = match file_role {
         TlsRole::Listener => ("the certificate", HANDSHAKE_FAILURE_PENALTY, "TLS clients refuse to connect"),
         TlsRole::UpstreamClient => {
             ("the certificate", HANDSHAKE_FAILURE_PENALTY, "the upstream refuses new connections")
         }
-        TlsRole::Authority => ("the CA certificate", OUTDATED_PENALTY, "other TLS software rejects what it signed"),
-        TlsRole::RevocationList => ("the revocation list of", OUTDATED_PENALTY, "newer revocations are not enforced"),
+        TlsRole::Authority => ("the CA certificate", EXPIRED_CA_PENALTY, "other TLS software rejects what it signed"),
+        TlsRole::RevocationList => ("the revocation list of", EXPIRED_CA_PENALTY, "newer revocations are not enforced"),
     };
     let (code, penalty, problem) = if now_s > *not_after {
-        let code = if *role == TlsRole::RevocationList { "crl_expired" } else { "certificate_expired" };
+        let code = if *file_role == TlsRole::RevocationList { "crl_expired" } else { "certificate_expired" };
         (code, penalty, format!("expired {} ago: {effect}; replace the file", format_duration(now_s - not_after)))
     } else if now_s < *not_before {
         let wait = format_duration(not_before - now_s);
         let problem = format!("is not yet valid, for another {wait}: {effect}; check the clock, or replace the file");
         ("certificate_not_yet_valid", penalty, problem)
-    } else if not_after - now_s < EXPIRY_WARNING_S && *role != TlsRole::RevocationList {
+    } else if not_after - now_s < CERT_EXPIRY_WARNING_S && *file_role != TlsRole::RevocationList {
         // Revocation lists get no early warning, because they are normally valid for only a few days.
         let problem = format!("expires in {}; replace the file", format_duration(not_after - now_s));
-        ("certificate_expiring", EXPIRES_SOON_PENALTY, problem)
+        ("certificate_expiring", CERT_EXPIRING_PENALTY, problem)
     } else {
         return None;
     };
-    let message = format!("{subject} '{name}' in {} ({setting}) {problem}, which needs no restart", path.display());
+    let message = format!(
+        "{subject} '{subject_or_issuer}' in {} ({setting_name}) {problem}, which needs no restart",
+        file_path.display()
+    );
     Some(HealthReason { code, penalty, message })
 }
 
@@ -57,8 +60,8 @@ fn format_duration(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{seconds} s"),
         120..7200 => format!("{} minutes", seconds / 60),
-        _ if seconds < 2 * DAY_S => format!("{} hours", seconds / 3600),
-        _ => format!("{} days", seconds / DAY_S),
+        _ if seconds < 2 * SECONDS_PER_DAY => format!("{} hours", seconds / 3600),
+        _ => format!("{} days", seconds / SECONDS_PER_DAY),
     }
 }
 
@@ -66,20 +69,20 @@ fn format_duration(seconds: i64) -> String {
 mod tests {
     use super::*;
     use crate::HealthStatus;
-    use lockgate_tls::deciding_periods;
+    use lockgate_tls::effective_validity_per_file;
 
     /// The report on day 0 for one file with certificates that are valid from and to these days.
-    fn report(role: TlsRole, days: &[(i64, i64)]) -> (HealthStatus, u8, Vec<&'static str>) {
+    fn report(file_role: TlsRole, days: &[(i64, i64)]) -> (HealthStatus, u8, Vec<&'static str>) {
         let period = |(from, to): &(i64, i64)| ValidityPeriod {
-            role,
-            setting: "tls.cert",
-            path: "a.crt".into(),
-            name: "CN=a".into(),
-            not_before: from * DAY_S,
-            not_after: to * DAY_S,
+            file_role,
+            setting_name: "tls.cert",
+            file_path: "a.crt".into(),
+            subject_or_issuer: "CN=a".into(),
+            not_before: from * SECONDS_PER_DAY,
+            not_after: to * SECONDS_PER_DAY,
         };
         let periods: Vec<_> = days.iter().map(period).collect();
-        let report = HealthReport::default().with_certificates(&deciding_periods(&periods, 0), 0);
+        let report = HealthReport::default().with_certificate_reasons(&effective_validity_per_file(&periods, 0), 0);
         (report.status, report.score, report.reasons.iter().map(|reason| reason.code).collect())
     }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::score::{DOWN_PENALTY, pool_reason};
-use super::votes::{VoteChecks, VoteProblem};
-use super::{Health, HealthReason, HealthReport, HealthStatus, PoolUsage};
+use super::score::{DOWN_PENALTY, pool_nearly_full_reason};
+use super::votes::{QuorumVoteCheck, QuorumVoteProblem};
+use super::{Health, HealthReason, HealthReport, HealthStatus, LinkPoolUsage};
 
 /// Points off the health score if a master is down while the others still grant locks. Always makes the status `degraded`.
 const MASTER_DOWN_PENALTY: u8 = 30;
@@ -19,7 +19,7 @@ const UNSERVED_SLOTS_PENALTY: u8 = 40;
 
 /// How locks are spread over an upstream with several masters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LockDistribution {
+pub enum MultiMasterMode {
     /// Every lock needs a majority of the masters.
     Quorum,
     /// Each lock is stored on the one master that serves its slot.
@@ -27,8 +27,8 @@ pub enum LockDistribution {
 }
 
 /// The upstream's current masters, with the health record of each.
-pub struct MasterList {
-    pub distribution: LockDistribution,
+pub struct MasterHealthList {
+    pub mode: MultiMasterMode,
     /// Each master's address and health record, sorted by address.
     pub masters: Vec<(String, Arc<Health>)>,
 }
@@ -36,68 +36,68 @@ pub struct MasterList {
 /// The masters that are being probed, shared by all threads.
 #[derive(Default)]
 pub struct ProbedMasters {
-    list: Mutex<Option<Arc<MasterList>>>,
-    votes: VoteChecks,
+    current_masters: Mutex<Option<Arc<MasterHealthList>>>,
+    vote_checks: QuorumVoteCheck,
 }
 
 impl ProbedMasters {
     /// The masters and their health records; `None` if the upstream has a single master.
-    pub fn get(&self) -> Option<Arc<MasterList>> {
-        self.list.lock().clone()
+    pub fn health_list(&self) -> Option<Arc<MasterHealthList>> {
+        self.current_masters.lock().clone()
     }
 
     /// The check that finds which masters of a quorum cannot vote to grant a lock.
-    pub fn votes(&self) -> &VoteChecks {
-        &self.votes
+    pub fn vote_checks(&self) -> &QuorumVoteCheck {
+        &self.vote_checks
     }
 
-    pub(super) fn set(&self, list: MasterList) {
-        *self.list.lock() = Some(Arc::new(list));
+    pub(super) fn set_health_list(&self, list: MasterHealthList) {
+        *self.current_masters.lock() = Some(Arc::new(list));
     }
 }
 
 /// Combines the reports of `masters`. Each kind of problem counts once, at its highest penalty, so the score does not depend on the number
 /// of masters. The measurements are those of the reachable master with the lowest score.
-pub fn combine_reports(
-    distribution: LockDistribution,
-    mut masters: Vec<(String, HealthReport)>,
-    votes: &[(String, VoteProblem)],
+pub fn combine_master_reports(
+    distribution: MultiMasterMode,
+    mut master_reports: Vec<(String, HealthReport)>,
+    votes: &[(String, QuorumVoteProblem)],
     incompatibility: Option<String>,
-    pool: PoolUsage,
+    pool: LinkPoolUsage,
 ) -> HealthReport {
     let vote_of = |address: &str| votes.iter().find(|(master, _)| master == address).map(|(_, problem)| problem);
     let mut excluded = Vec::new();
-    for (address, report) in &mut masters {
+    for (address, report) in &mut master_reports {
         if report.status == HealthStatus::Down {
             excluded.extend(report.reasons.first().map(|cause| (format!("{address}: {}", cause.message), None)));
         } else if let Some(problem) = vote_of(address) {
-            let reason = vote_reason(problem);
-            let guard_ms = if let VoteProblem::Guarded { left_ms, .. } = problem { Some(*left_ms) } else { None };
+            let reason = vote_problem_reason(problem);
+            let guard_ms = if let QuorumVoteProblem::Guarded { left_ms, .. } = problem { Some(*left_ms) } else { None };
             excluded.push((format!("{address}: {}", reason.message), guard_ms));
             *report = report.clone().with_reasons([vec![reason], report.reasons.clone()].concat());
         }
     }
-    let up = || masters.iter().map(|(_, report)| report).filter(|report| report.status != HealthStatus::Down);
+    let up = || master_reports.iter().map(|(_, report)| report).filter(|report| report.status != HealthStatus::Down);
     let mut reasons =
         Vec::from_iter(incompatibility.map(|message| HealthReason { code: "misfit", penalty: DOWN_PENALTY, message }));
     reasons.extend(match distribution {
-        LockDistribution::Quorum => missing_majority(&excluded, masters.len()),
-        LockDistribution::Cluster { serves_all_slots } => cluster_availability(serves_all_slots, up().count()),
+        MultiMasterMode::Quorum => no_majority_reason(&excluded, master_reports.len()),
+        MultiMasterMode::Cluster { serves_all_slots } => cluster_outage_reason(serves_all_slots, up().count()),
     });
-    reasons.extend(masters.iter().flat_map(|(address, report)| reasons_of(address, report)));
-    reasons.extend(pool_reason(pool));
+    reasons.extend(master_reports.iter().flat_map(|(address, report)| reasons_for_master(address, report)));
+    reasons.extend(pool_nearly_full_reason(pool));
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.penalty));
     let mut counted = HashSet::new();
     for reason in reasons.iter_mut().filter(|reason| !counted.insert(reason.code)) {
         reason.penalty = 0;
     }
     let worst = up().min_by_key(|report| report.score).cloned().unwrap_or_default();
-    HealthReport { masters, ..worst }.with_reasons(reasons)
+    HealthReport { master_reports, ..worst }.with_reasons(reasons)
 }
 
-fn vote_reason(problem: &VoteProblem) -> HealthReason {
+fn vote_problem_reason(problem: &QuorumVoteProblem) -> HealthReason {
     match problem {
-        VoteProblem::Guarded { left_ms, is_new } => {
+        QuorumVoteProblem::Guarded { left_ms, is_new } => {
             let seconds = left_ms.div_ceil(1000);
             let message = match is_new {
                 true => format!("new or restarted; the first lock needs every master, or {seconds} s from now"),
@@ -105,7 +105,7 @@ fn vote_reason(problem: &VoteProblem) -> HealthReason {
             };
             HealthReason { code: "restart_guard", penalty: RESTART_GUARD_PENALTY, message }
         }
-        VoteProblem::Refusing(line) => {
+        QuorumVoteProblem::Refusing(line) => {
             HealthReason { code: "refusing", penalty: MASTER_DOWN_PENALTY, message: format!("refuses locks: {line}") }
         }
     }
@@ -113,7 +113,7 @@ fn vote_reason(problem: &VoteProblem) -> HealthReason {
 
 /// Returns a reason if too few masters can vote. `excluded` lists each master that cannot: the cause, and for a restarted master the ms
 /// until it may vote again.
-fn missing_majority(excluded: &[(String, Option<u64>)], all: usize) -> Option<HealthReason> {
+fn no_majority_reason(excluded: &[(String, Option<u64>)], all: usize) -> Option<HealthReason> {
     let (available, needed) = (all - excluded.len(), all / 2 + 1);
     let missing = needed.checked_sub(available).filter(|missing| *missing > 0)?;
     let mut guards_ms: Vec<u64> = excluded.iter().filter_map(|(_, guard_ms)| *guard_ms).collect();
@@ -130,7 +130,7 @@ fn missing_majority(excluded: &[(String, Option<u64>)], all: usize) -> Option<He
     Some(HealthReason { code, penalty: DOWN_PENALTY, message })
 }
 
-fn cluster_availability(serves_all_slots: bool, up: usize) -> Option<HealthReason> {
+fn cluster_outage_reason(serves_all_slots: bool, up: usize) -> Option<HealthReason> {
     let (code, penalty, message) = match (up, serves_all_slots) {
         (0, _) => ("away", DOWN_PENALTY, "no cluster master is available"),
         (_, false) => {
@@ -141,7 +141,7 @@ fn cluster_availability(serves_all_slots: bool, up: usize) -> Option<HealthReaso
     Some(HealthReason { code, penalty, message: message.to_owned() })
 }
 
-fn reasons_of(address: &str, report: &HealthReport) -> Vec<HealthReason> {
+fn reasons_for_master(address: &str, report: &HealthReport) -> Vec<HealthReason> {
     let with_address =
         |reason: &HealthReason| HealthReason { message: format!("{address}: {}", reason.message), ..*reason };
     match report.reasons.first() {
@@ -156,36 +156,37 @@ fn reasons_of(address: &str, report: &HealthReport) -> Vec<HealthReason> {
 mod tests {
     use super::*;
 
-    const CLUSTER: LockDistribution = LockDistribution::Cluster { serves_all_slots: true };
+    const CLUSTER: MultiMasterMode = MultiMasterMode::Cluster { serves_all_slots: true };
 
     /// The combined status and score of masters that each have one problem with the given penalty.
-    fn combined(distribution: LockDistribution, penalty: &[u8]) -> (HealthStatus, u8) {
+    fn combined(distribution: MultiMasterMode, penalty: &[u8]) -> (HealthStatus, u8) {
         let report = |penalty| {
             HealthReport::default().with_reasons(vec![HealthReason { code: "memory", penalty, message: String::new() }])
         };
         let masters = penalty.iter().map(|penalty| ("host:1".to_owned(), report(*penalty))).collect();
-        let report = combine_reports(distribution, masters, &[], None, PoolUsage::default());
+        let report = combine_master_reports(distribution, masters, &[], None, LinkPoolUsage::default());
         (report.status, report.score)
     }
 
     #[test]
     fn a_quorum_needs_a_majority_and_a_cluster_needs_one_master() {
-        assert_eq!(combined(LockDistribution::Quorum, &[DOWN_PENALTY, 0, 0]), (HealthStatus::Degraded, 70));
-        assert_eq!(combined(LockDistribution::Quorum, &[DOWN_PENALTY, DOWN_PENALTY, 0, 0]), (HealthStatus::Down, 0));
+        assert_eq!(combined(MultiMasterMode::Quorum, &[DOWN_PENALTY, 0, 0]), (HealthStatus::Degraded, 70));
+        assert_eq!(combined(MultiMasterMode::Quorum, &[DOWN_PENALTY, DOWN_PENALTY, 0, 0]), (HealthStatus::Down, 0));
         assert_eq!(combined(CLUSTER, &[DOWN_PENALTY, DOWN_PENALTY, 0]), (HealthStatus::Degraded, 70));
         assert_eq!(combined(CLUSTER, &[DOWN_PENALTY, DOWN_PENALTY]), (HealthStatus::Down, 0));
         assert_eq!(combined(CLUSTER, &[]), (HealthStatus::Down, 0));
-        assert_eq!(combined(LockDistribution::Cluster { serves_all_slots: false }, &[0]), (HealthStatus::Degraded, 60));
+        assert_eq!(combined(MultiMasterMode::Cluster { serves_all_slots: false }, &[0]), (HealthStatus::Degraded, 60));
     }
 
     #[test]
     fn a_quorum_is_down_until_enough_restart_guards_have_ended() {
         let report = |guards_s: &[u64]| {
             let masters = (0..3).map(|at| (at.to_string(), HealthReport::default().with_reasons(Vec::new()))).collect();
-            let guard =
-                |(at, s): (usize, &u64)| (at.to_string(), VoteProblem::Guarded { left_ms: s * 1000, is_new: false });
+            let guard = |(at, s): (usize, &u64)| {
+                (at.to_string(), QuorumVoteProblem::Guarded { left_ms: s * 1000, is_new: false })
+            };
             let votes: Vec<_> = guards_s.iter().enumerate().map(guard).collect();
-            combine_reports(LockDistribution::Quorum, masters, &votes, None, PoolUsage::default())
+            combine_master_reports(MultiMasterMode::Quorum, masters, &votes, None, LinkPoolUsage::default())
         };
         assert_eq!((report(&[50]).status, report(&[50]).score), (HealthStatus::Ok, 85));
         for (guards_s, duration) in [(&[50, 20][..], "up to 20 s"), (&[50, 20, 30], "up to 30 s")] {

@@ -7,30 +7,30 @@ use lockgate_core::domain::MonotonicTime;
 
 /// The thresholds for lowering the health score and for sending alerts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HealthLimits {
+pub struct HealthThresholds {
     /// How often `INFO` is polled while clients ask for health reports, in ms.
     pub check_interval_ms: u64,
     /// A round trip that takes longer than this lowers the health score.
-    pub timeout_threshold_ms: u64,
+    pub slow_round_trip_ms: u64,
     /// Memory use of at least this percentage of `maxmemory` lowers the score.
-    pub memory_threshold: u8,
+    pub memory_warning_percent: u8,
     /// More slow commands than this between two checks lower the score.
     pub max_slow_queries: u64,
     /// An alert is sent after this many consecutive checks with a worse status.
-    pub error_threshold: u32,
+    pub checks_before_alert: u32,
     /// A recovery is reported after this many consecutive checks with a better status.
-    pub recovery_threshold: u32,
+    pub checks_before_recovery: u32,
 }
 
-impl Default for HealthLimits {
+impl Default for HealthThresholds {
     fn default() -> Self {
-        HealthLimits {
+        HealthThresholds {
             check_interval_ms: 5000,
-            timeout_threshold_ms: 1000,
-            memory_threshold: 80,
+            slow_round_trip_ms: 1000,
+            memory_warning_percent: 80,
             max_slow_queries: 10,
-            error_threshold: 5,
-            recovery_threshold: 3,
+            checks_before_alert: 5,
+            checks_before_recovery: 3,
         }
     }
 }
@@ -39,7 +39,7 @@ impl Default for HealthLimits {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct UpstreamMeasurements {
     /// Why the server is unreachable; `None` while the monitoring connection is up.
-    pub unavailable_reason: Option<String>,
+    pub unreachable_reason: Option<String>,
     /// Why a reachable server cannot grant locks, for example because it is a replica.
     pub unusable_reason: Option<&'static str>,
     pub was_connected: bool,
@@ -48,18 +48,18 @@ pub struct UpstreamMeasurements {
     /// When the oldest unanswered probe was sent.
     pub probe_sent_at: Option<MonotonicTime>,
     /// When upstream connections were lost or could not be established.
-    pub failures: VecDeque<MonotonicTime>,
+    pub failure_times: VecDeque<MonotonicTime>,
     /// The latest `INFO` reply and when it arrived.
-    pub details: Option<(MonotonicTime, ServerInfo)>,
+    pub server_info: Option<(MonotonicTime, ServerInfo)>,
     pub max_replicas_seen: u64,
     pub last_slow_log_id: Option<i64>,
     /// The number of slow commands between the last two checks.
-    pub slow_commands: Option<u64>,
+    pub slow_command_count: Option<u64>,
 }
 
 /// The number of dedicated upstream connections in use, and their limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PoolUsage {
+pub struct LinkPoolUsage {
     pub used: u64,
     /// The maximum number of dedicated connections; 0 if unknown.
     pub max: u64,

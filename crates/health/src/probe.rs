@@ -10,19 +10,19 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::masters::{LockDistribution, MasterList, ProbedMasters};
-use super::{Health, HealthLimits, newest_slow_log_id};
+use super::masters::{MasterHealthList, MultiMasterMode, ProbedMasters};
+use super::{Health, HealthThresholds, newest_slow_log_id};
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::domain::{MonotonicTime, Resp};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_upstream::connect::incompatibility::Incompatibility;
 use lockgate_upstream::connect::{
-    ConnectError, ConnectOptions, HandshakeMode, Identity, LinkKey, is_busy, open_connection,
+    ConnectError, ConnectOptions, HandshakeMode, Identity, LinkKey, is_busy_error, open_connection,
 };
 use lockgate_upstream::link::watch::{WatchEvent, WatchLink};
 use lockgate_upstream::links::LinkSettings;
-use lockgate_upstream::servers::{Server, Servers};
+use lockgate_upstream::servers::{ServerHealth, Servers};
 use lockgate_upstream::topology::Topology;
 
 /// The longest time between two probes of a master; a shorter `health.check_interval` lowers it.
@@ -32,19 +32,19 @@ const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs one health probe per master, and holds the settings that the probes share.
-pub struct Prober {
-    pub limits: HealthLimits,
-    pub settings: LinkSettings,
+pub struct HealthProber {
+    pub thresholds: HealthThresholds,
+    pub link_settings: LinkSettings,
     /// The upstream servers. Each probe reports its successes and failures to its server's circuit breaker.
     pub servers: Servers,
     /// Returns the current time on the same clock that health reports use.
-    pub now: Box<dyn Fn() -> MonotonicTime>,
+    pub clock: Box<dyn Fn() -> MonotonicTime>,
 }
 
 /// Each master's health record and probe task, by address. Dropping the `JoinSet` stops the task.
 type RunningProbes = HashMap<Address, (Arc<Health>, JoinSet<()>)>;
 
-impl Prober {
+impl HealthProber {
     /// Keeps `probed` up to date as the masters of `topology` change. Runs in a `LocalSet` until dropped.
     pub async fn run(self: Rc<Self>, topology: &Topology, probed: &ProbedMasters) {
         let mut running = RunningProbes::new();
@@ -54,36 +54,36 @@ impl Prober {
                 let map = maps.borrow_and_update().clone();
                 let at = |address: &Address| Endpoint { address: address.clone(), ..topology.endpoint().clone() };
                 let masters: Vec<Endpoint> = map.masters.iter().map(|master| at(&master.address)).collect();
-                let distribution = LockDistribution::Cluster { serves_all_slots: map.is_complete() };
-                probed.set(self.sync_probes(&mut running, distribution, &masters));
+                let distribution = MultiMasterMode::Cluster { serves_all_slots: map.is_complete() };
+                probed.set_health_list(self.reconcile_probes(&mut running, distribution, &masters));
                 if maps.changed().await.is_err() {
                     break;
                 }
             }
         } else if !topology.other_masters().is_empty() {
             let masters = [std::slice::from_ref(topology.endpoint()), topology.other_masters()].concat();
-            probed.set(self.sync_probes(&mut running, LockDistribution::Quorum, &masters));
+            probed.set_health_list(self.reconcile_probes(&mut running, MultiMasterMode::Quorum, &masters));
         }
         std::future::pending().await
     }
 
     /// Starts a probe for each new master, and stops the probes of servers that are no longer masters.
-    fn sync_probes(
+    fn reconcile_probes(
         self: &Rc<Self>,
         running: &mut RunningProbes,
-        distribution: LockDistribution,
+        mode: MultiMasterMode,
         masters: &[Endpoint],
-    ) -> MasterList {
+    ) -> MasterHealthList {
         running.retain(|address, _| masters.iter().any(|master| master.address == *address));
         for endpoint in masters {
             running.entry(endpoint.address.clone()).or_insert_with(|| {
-                let health = Arc::new(Health::new(self.limits.clone()));
+                let health = Arc::new(Health::new(self.thresholds.clone()));
                 let probe = MasterProbe {
                     prober: self.clone(),
                     endpoint: endpoint.clone(),
                     server: self.servers.get_or_insert(&endpoint.address),
                     health: health.clone(),
-                    is_in_cluster: distribution != LockDistribution::Quorum,
+                    is_in_cluster: mode != MultiMasterMode::Quorum,
                 };
                 let mut task = JoinSet::new();
                 task.spawn_local(restart_on_panic("probing a master", async move || probe.run().await));
@@ -93,14 +93,14 @@ impl Prober {
         let mut masters: Vec<_> =
             running.iter().map(|(address, (health, _))| (address.to_string(), health.clone())).collect();
         masters.sort_by(|one, other| one.0.cmp(&other.0));
-        MasterList { distribution, masters }
+        MasterHealthList { mode, masters }
     }
 }
 
 struct MasterProbe {
-    prober: Rc<Prober>,
+    prober: Rc<HealthProber>,
     endpoint: Endpoint,
-    server: Arc<Server>,
+    server: Arc<ServerHealth>,
     health: Arc<Health>,
     is_in_cluster: bool,
 }
@@ -108,14 +108,14 @@ struct MasterProbe {
 impl MasterProbe {
     async fn run(&self) {
         loop {
-            let Err(reason) = self.probe_until_lost().await;
-            self.health.set_unusable(None);
-            self.health.record_failure(&reason, self.now());
+            let Err(reason) = self.probe_until_disconnect().await;
+            self.health.set_unusable_reason(None);
+            self.health.record_connection_failure(&reason, self.now());
             sleep(self.interval().min(MAX_RECONNECT_DELAY)).await;
         }
     }
 
-    async fn probe_until_lost(&self) -> Result<Infallible, String> {
+    async fn probe_until_disconnect(&self) -> Result<Infallible, String> {
         let mut link = self.connect().await?;
         self.call(&mut link, &[b"CLIENT", b"SETNAME", b"lockgate-health"]).await?;
         if !self.is_in_cluster {
@@ -124,21 +124,21 @@ impl MasterProbe {
         let mut reads_cluster_state = self.is_in_cluster;
         loop {
             // HELLO needs no permission and reports the role.
-            let mut problem = role_problem(&self.round_trip(&mut link).await?);
+            let mut problem = replica_role_error(&self.measure_round_trip(&mut link).await?);
             if reads_cluster_state {
                 let state = self.call(&mut link, &[b"CLUSTER", b"INFO"]).await?;
                 // Stop sending `CLUSTER INFO` once it is denied, because every denial adds to the server's ACL LOG.
                 reads_cluster_state = !state.starts_with(b"-NOPERM");
-                problem = problem.or_else(|| cluster_problem(&state));
+                problem = problem.or_else(|| cluster_down_error(&state));
             }
-            self.health.set_unusable(problem);
+            self.health.set_unusable_reason(problem);
             self.health.mark_connected();
-            self.read_details(&mut link).await?;
+            self.poll_info_and_slow_log(&mut link).await?;
             sleep(MIN_PROBE_INTERVAL).await;
             tokio::select! {
                 biased;
                 () = sleep(self.interval().saturating_sub(MIN_PROBE_INTERVAL)) => {}
-                () = self.health.details_requested() => {}
+                () = self.health.info_requested() => {}
                 // Reading while idle detects a closed connection at once.
                 received = link.recv() => drop(received?),
             }
@@ -150,13 +150,13 @@ impl MasterProbe {
     async fn record_run_id(&self, link: &mut WatchLink<()>) -> Result<(), String> {
         let info = self.call(link, &[b"INFO", b"server"]).await?;
         if let Some(run_id) = info.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"run_id:")) {
-            self.server.observe_run(run_id.trim_ascii());
+            self.server.record_run_id(run_id.trim_ascii());
         }
         Ok(())
     }
 
     async fn connect(&self) -> Result<WatchLink<()>, String> {
-        let LinkSettings { ref connector, connect_timeout, reply_timeout, keepalive, .. } = self.prober.settings;
+        let LinkSettings { ref connector, connect_timeout, reply_timeout, keepalive, .. } = self.prober.link_settings;
         let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V3 };
         let total_timeout = connect_timeout + reply_timeout;
         let options = ConnectOptions { connect_timeout, total_timeout, masters_only: false };
@@ -173,29 +173,29 @@ impl MasterProbe {
         }
     }
 
-    async fn round_trip(&self, link: &mut WatchLink<()>) -> Result<Vec<u8>, String> {
+    async fn measure_round_trip(&self, link: &mut WatchLink<()>) -> Result<Vec<u8>, String> {
         let sent = self.now();
         self.health.record_probe_sent(sent);
         let reply = self.call(link, &[b"HELLO"]).await?;
         let now = self.now();
         self.health.record_probe_reply(sent, now);
         self.server.record_success();
-        self.server.record_rtt(Duration::from_micros(now.since_us(sent)));
+        self.server.record_rtt(Duration::from_micros(now.micros_since(sent)));
         Ok(reply)
     }
 
-    async fn read_details(&self, link: &mut WatchLink<()>) -> Result<(), String> {
+    async fn poll_info_and_slow_log(&self, link: &mut WatchLink<()>) -> Result<(), String> {
         let Some(queries) = self.health.take_due_queries(self.now()) else { return Ok(()) };
-        if queries.slow_log {
+        if queries.send_slow_log {
             let reply = self.call(link, &[b"SLOWLOG", b"GET", b"1"]).await?;
-            if !is_busy(&reply) {
+            if !is_busy_error(&reply) {
                 self.health.record_slow_log_id(newest_slow_log_id(decode(&reply).ok().as_ref()), self.now());
             }
         }
-        if queries.info {
+        if queries.send_info {
             let reply = self.call(link, &[b"INFO"]).await?;
-            if !is_busy(&reply) {
-                self.health.record_info(decode(&reply).ok().as_ref().and_then(Value::as_str), self.now());
+            if !is_busy_error(&reply) {
+                self.health.record_info_reply(decode(&reply).ok().as_ref().and_then(Value::as_str), self.now());
             }
         }
         Ok(())
@@ -203,8 +203,8 @@ impl MasterProbe {
 
     async fn call(&self, link: &mut WatchLink<()>, command: &[&[u8]]) -> Result<Vec<u8>, String> {
         link.send(command, ());
-        let limit = match self.server.adaptive_timeout(self.prober.settings.reply_timeout) {
-            Duration::ZERO => self.prober.settings.connect_timeout,
+        let limit = match self.server.adaptive_timeout(self.prober.link_settings.reply_timeout) {
+            Duration::ZERO => self.prober.link_settings.connect_timeout,
             reply_timeout => reply_timeout,
         };
         match timeout(limit, link.recv()).await.map_err(|_| format!("no reply within {limit:?}"))?? {
@@ -214,19 +214,19 @@ impl MasterProbe {
     }
 
     fn interval(&self) -> Duration {
-        Duration::from_millis(self.prober.limits.check_interval_ms).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
+        Duration::from_millis(self.prober.thresholds.check_interval_ms).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
     }
 
     fn now(&self) -> MonotonicTime {
-        (self.prober.now)()
+        (self.prober.clock)()
     }
 }
 
-fn role_problem(hello: &[u8]) -> Option<&'static str> {
+fn replica_role_error(hello: &[u8]) -> Option<&'static str> {
     let role = decode(hello).ok()?.get("role")?.as_str()?;
     (role != "master").then_some("the server is a replica and accepts no writes")
 }
 
-fn cluster_problem(info: &[u8]) -> Option<&'static str> {
+fn cluster_down_error(info: &[u8]) -> Option<&'static str> {
     memchr::memmem::find(info, b"cluster_state:fail").map(|_| "the cluster is down (cluster_state:fail)")
 }

@@ -1,10 +1,10 @@
 //! Computes the health score and its reasons from the measurements. No I/O.
 
-use super::{HealthLimits, PoolUsage, ServerInfo, UpstreamMeasurements};
+use super::{HealthThresholds, LinkPoolUsage, ServerInfo, UpstreamMeasurements};
 use lockgate_core::domain::MonotonicTime;
 
 /// How long a connection failure lowers the score, in ms.
-const FAILURE_WINDOW_MS: u64 = 60_000;
+const FAILURE_PENALTY_WINDOW_MS: u64 = 60_000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthStatus {
@@ -49,12 +49,12 @@ pub struct HealthReport {
     pub reasons: Vec<HealthReason>,
     pub round_trip_ms: Option<f64>,
     /// The latest `INFO` reply: its age in ms, and its parsed fields.
-    pub details: Option<(u64, ServerInfo)>,
+    pub server_info: Option<(u64, ServerInfo)>,
     pub max_replicas_seen: u64,
     /// The number of slow commands between the last two checks.
-    pub slow_commands: Option<u64>,
+    pub slow_command_count: Option<u64>,
     /// The address and report of each master of a cluster or a quorum; empty for a single master.
-    pub masters: Vec<(String, HealthReport)>,
+    pub master_reports: Vec<(String, HealthReport)>,
 }
 
 impl HealthReport {
@@ -72,10 +72,10 @@ impl HealthReport {
 
     /// Returns the report of the master at `address`. An upstream with a single master has only one report, so `self` is returned.
     pub fn for_server(&self, address: &str) -> Option<&HealthReport> {
-        if self.masters.is_empty() {
+        if self.master_reports.is_empty() {
             return Some(self);
         }
-        self.masters.iter().find(|(master, _)| master == address).map(|(_, report)| report)
+        self.master_reports.iter().find(|(master, _)| master == address).map(|(_, report)| report)
     }
 }
 
@@ -85,16 +85,16 @@ pub(super) const DOWN_PENALTY: u8 = 100;
 const MIN_OK_SCORE: u8 = 80;
 
 /// Scores the measurements. `incompatibility` is the reason why the upstream cannot be used for locks, if there is one.
-pub fn compute_report(
+pub fn compute_health_report(
     measurements: &UpstreamMeasurements,
     incompatibility: Option<&str>,
-    pool: PoolUsage,
-    limits: &HealthLimits,
+    pool: LinkPoolUsage,
+    limits: &HealthThresholds,
     now: MonotonicTime,
 ) -> HealthReport {
     let mut reasons = Vec::new();
     let mut add_reason = |code, penalty, message: String| reasons.push(HealthReason { code, penalty, message });
-    match (&measurements.unavailable_reason, incompatibility.or(measurements.unusable_reason)) {
+    match (&measurements.unreachable_reason, incompatibility.or(measurements.unusable_reason)) {
         (_, Some(incompatibility)) => add_reason("misfit", DOWN_PENALTY, incompatibility.to_owned()),
         (Some(why), None) => add_reason("away", DOWN_PENALTY, format!("the upstream cannot be reached: {why}")),
         (None, None) if !measurements.was_connected => {
@@ -105,29 +105,33 @@ pub fn compute_report(
     if let Some((penalty, message)) = round_trip_penalty(measurements, limits, now) {
         add_reason("slow_answers", penalty, message);
     }
-    let failures = measurements.failures.iter().filter(|at| now.since_us(**at) < FAILURE_WINDOW_MS * 1000).count();
+    let failures = measurements
+        .failure_times
+        .iter()
+        .filter(|at| now.micros_since(**at) < FAILURE_PENALTY_WINDOW_MS * 1000)
+        .count();
     if failures > 0 {
         let penalty = u8::try_from(failures * 5).unwrap_or(u8::MAX).min(30);
         add_reason("failures", penalty, format!("upstream connection failures in the last minute: {failures}"));
     }
-    if let Some((_, details)) = &measurements.details {
-        add_info_reasons(details, measurements.max_replicas_seen, limits, &mut add_reason);
+    if let Some((_, details)) = &measurements.server_info {
+        add_server_info_reasons(details, measurements.max_replicas_seen, limits, &mut add_reason);
     }
-    if let Some(slow) = measurements.slow_commands.filter(|slow| *slow > limits.max_slow_queries) {
+    if let Some(slow) = measurements.slow_command_count.filter(|slow| *slow > limits.max_slow_queries) {
         add_reason("slow_commands", 10, format!("{slow} slow commands since the last check; see SLOWLOG GET"));
     }
-    reasons.extend(pool_reason(pool));
+    reasons.extend(pool_nearly_full_reason(pool));
     let report = HealthReport {
         round_trip_ms: measurements.round_trips_us.back().map(|us| *us as f64 / 1000.0),
-        details: measurements.details.clone().map(|(at, details)| (now.since_us(at) / 1000, details)),
+        server_info: measurements.server_info.clone().map(|(at, details)| (now.micros_since(at) / 1000, details)),
         max_replicas_seen: measurements.max_replicas_seen,
-        slow_commands: measurements.slow_commands,
+        slow_command_count: measurements.slow_command_count,
         ..HealthReport::default()
     };
     report.with_reasons(reasons)
 }
 
-pub(super) fn pool_reason(PoolUsage { used, max }: PoolUsage) -> Option<HealthReason> {
+pub(super) fn pool_nearly_full_reason(LinkPoolUsage { used, max }: LinkPoolUsage) -> Option<HealthReason> {
     (max > 0 && used * 10 >= max * 9).then(|| HealthReason {
         code: "pool",
         penalty: 15,
@@ -139,17 +143,17 @@ pub(super) fn pool_reason(PoolUsage { used, max }: PoolUsage) -> Option<HealthRe
 /// counts with the time that it has waited so far.
 fn round_trip_penalty(
     measurements: &UpstreamMeasurements,
-    limits: &HealthLimits,
+    limits: &HealthThresholds,
     now: MonotonicTime,
 ) -> Option<(u8, String)> {
-    let limit_us = limits.timeout_threshold_ms.saturating_mul(1000);
-    if let Some(us) = measurements.probe_sent_at.map(|at| now.since_us(at)).filter(|us| *us > limit_us) {
+    let limit_us = limits.slow_round_trip_ms.saturating_mul(1000);
+    if let Some(us) = measurements.probe_sent_at.map(|at| now.micros_since(at)).filter(|us| *us > limit_us) {
         return Some((40, format!("no reply from the upstream for {} ms", us / 1000)));
     }
     let mut last: Vec<u64> = measurements.round_trips_us.iter().copied().collect();
     last.sort_unstable();
     let median_us = *last.get(last.len() / 2)?;
-    let (ms, threshold) = (median_us as f64 / 1000.0, limits.timeout_threshold_ms);
+    let (ms, threshold) = (median_us as f64 / 1000.0, limits.slow_round_trip_ms);
     if median_us > limit_us {
         return Some((40, format!("round trips take {ms:.0} ms, more than health.timeout_threshold = {threshold} ms")));
     }
@@ -157,20 +161,20 @@ fn round_trip_penalty(
     (median_us > limit_us / 2).then(|| (15, message()))
 }
 
-fn add_info_reasons(
+fn add_server_info_reasons(
     details: &ServerInfo,
     max_replicas_seen: u64,
-    limits: &HealthLimits,
+    limits: &HealthThresholds,
     add_reason: &mut dyn FnMut(&'static str, u8, String),
 ) {
     let ServerInfo { eviction_policy, replicas, replicas_behind, clients, max_clients, .. } = details;
-    if details.loading {
+    if details.is_loading {
         add_reason("loading", 50, "the upstream is still loading its data".to_owned());
     }
-    if let Some(percent) = details.memory_fraction().map(|fraction| fraction * 100.0) {
+    if let Some(percent) = details.used_memory_fraction().map(|fraction| fraction * 100.0) {
         if percent >= 95.0 {
             add_reason("memory", 40, format!("{percent:.0} % of maxmemory is in use: writes are about to fail"));
-        } else if percent >= f64::from(limits.memory_threshold) {
+        } else if percent >= f64::from(limits.memory_warning_percent) {
             add_reason("memory", 20, format!("{percent:.0} % of maxmemory is in use"));
         }
         if !eviction_policy.is_empty() && eviction_policy != "noeviction" {
@@ -190,7 +194,7 @@ fn add_info_reasons(
         let message = "the upstream cannot write its append-only file: is its disk full?";
         add_reason("append_only_file", 25, message.to_owned());
     }
-    if !details.snapshot_ok {
+    if !details.last_snapshot_ok {
         add_reason("snapshot", 15, "the upstream's last snapshot failed (rdb_last_bgsave_status)".to_owned());
     }
     if *max_clients > 0 && clients * 10 >= max_clients * 9 {
@@ -216,7 +220,7 @@ mod tests {
 
     fn healthy_info() -> ServerInfo {
         ServerInfo {
-            snapshot_ok: true,
+            last_snapshot_ok: true,
             aof_write_ok: true,
             eviction_policy: "noeviction".into(),
             memory_max_bytes: 1000,
@@ -225,7 +229,13 @@ mod tests {
     }
 
     fn summarize(measurements: &UpstreamMeasurements) -> (u8, &'static str, Vec<&'static str>) {
-        let report = compute_report(measurements, None, PoolUsage::default(), &HealthLimits::default(), at(100_000));
+        let report = compute_health_report(
+            measurements,
+            None,
+            LinkPoolUsage::default(),
+            &HealthThresholds::default(),
+            at(100_000),
+        );
         (report.score, report.status.name(), report.reasons.iter().map(|reason| reason.code).collect())
     }
 
@@ -234,14 +244,14 @@ mod tests {
         assert_eq!(summarize(&connected()), (100, "ok", vec![]));
         assert_eq!(summarize(&UpstreamMeasurements::default()), (0, "down", vec!["away"]));
         assert_eq!(
-            summarize(&UpstreamMeasurements { unavailable_reason: Some("connection refused".into()), ..connected() }),
+            summarize(&UpstreamMeasurements { unreachable_reason: Some("connection refused".into()), ..connected() }),
             (0, "down", vec!["away"])
         );
-        let incompatibility = compute_report(
+        let incompatibility = compute_health_report(
             &connected(),
             Some("it is a replica"),
-            PoolUsage::default(),
-            &HealthLimits::default(),
+            LinkPoolUsage::default(),
+            &HealthThresholds::default(),
             at(0),
         );
         assert_eq!(
@@ -278,7 +288,8 @@ mod tests {
     #[test]
     fn failures_count_for_a_minute() {
         let failed = |times: &[u64]| {
-            summarize(&UpstreamMeasurements { failures: times.iter().map(|ms| at(*ms)).collect(), ..connected() }).0
+            summarize(&UpstreamMeasurements { failure_times: times.iter().map(|ms| at(*ms)).collect(), ..connected() })
+                .0
         };
         assert_eq!(failed(&[30_000]), 100);
         assert_eq!(failed(&[30_000, 50_000]), 95);
@@ -288,7 +299,11 @@ mod tests {
     #[test]
     fn each_problem_in_info_has_a_reason() {
         let with = |details: ServerInfo| {
-            summarize(&UpstreamMeasurements { details: Some((at(0), details)), max_replicas_seen: 2, ..connected() })
+            summarize(&UpstreamMeasurements {
+                server_info: Some((at(0), details)),
+                max_replicas_seen: 2,
+                ..connected()
+            })
         };
         let healthy_info = || ServerInfo { replicas: 2, ..healthy_info() };
         assert_eq!(with(healthy_info()), (100, "ok", vec![]));
@@ -302,8 +317,8 @@ mod tests {
             (ServerInfo { replicas: 1, ..healthy_info() }, 85, Some("replicas")),
             (ServerInfo { replicas_behind: 1, ..healthy_info() }, 85, Some("replicas_behind")),
             (ServerInfo { aof_write_ok: false, ..healthy_info() }, 75, Some("append_only_file")),
-            (ServerInfo { snapshot_ok: false, ..healthy_info() }, 85, Some("snapshot")),
-            (ServerInfo { loading: true, ..healthy_info() }, 50, Some("loading")),
+            (ServerInfo { last_snapshot_ok: false, ..healthy_info() }, 85, Some("snapshot")),
+            (ServerInfo { is_loading: true, ..healthy_info() }, 50, Some("loading")),
             (ServerInfo { clients: 90, max_clients: 100, ..healthy_info() }, 85, Some("clients")),
         ] {
             let (actual_score, _, codes) = with(details.clone());
@@ -315,15 +330,20 @@ mod tests {
     fn reasons_are_sorted_by_penalty_and_the_score_stops_at_zero() {
         let details = ServerInfo {
             memory_used_bytes: 990,
-            snapshot_ok: false,
-            loading: true,
+            last_snapshot_ok: false,
+            is_loading: true,
             aof_write_ok: false,
             ..healthy_info()
         };
         let measurements =
-            UpstreamMeasurements { details: Some((at(0), details)), slow_commands: Some(11), ..connected() };
-        let report =
-            compute_report(&measurements, None, PoolUsage { used: 9, max: 10 }, &HealthLimits::default(), at(1));
+            UpstreamMeasurements { server_info: Some((at(0), details)), slow_command_count: Some(11), ..connected() };
+        let report = compute_health_report(
+            &measurements,
+            None,
+            LinkPoolUsage { used: 9, max: 10 },
+            &HealthThresholds::default(),
+            at(1),
+        );
         let penalty: Vec<u8> = report.reasons.iter().map(|reason| reason.penalty).collect();
         assert_eq!((penalty, report.score, report.status), (vec![50, 40, 25, 15, 15, 10], 0, HealthStatus::Degraded));
     }

@@ -1,13 +1,13 @@
 //! Parses the health-related fields of a server's `INFO` reply.
 
 /// A replica whose last acknowledgement is this many seconds old counts as lagging: a failover to it would lose writes.
-const LAG_MAX_S: u64 = 10;
+const MAX_REPLICA_LAG_S: u64 = 10;
 
 /// The `INFO` fields that affect the health score.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServerInfo {
     /// For example `Valkey 9.1.0`.
-    pub server: String,
+    pub name_and_version: String,
     pub memory_used_bytes: u64,
     /// `maxmemory` in bytes; 0 means no limit.
     pub memory_max_bytes: u64,
@@ -17,9 +17,9 @@ pub struct ServerInfo {
     pub replicas: u64,
     /// Connected replicas that are lagging or still synchronizing.
     pub(crate) replicas_behind: u64,
-    pub(crate) loading: bool,
+    pub(crate) is_loading: bool,
     /// The last snapshot succeeded, or none was attempted.
-    pub snapshot_ok: bool,
+    pub last_snapshot_ok: bool,
     /// The number of writes since the last RDB snapshot.
     pub unsaved_changes: u64,
     pub(crate) aof_enabled: bool,
@@ -32,7 +32,7 @@ pub struct ServerInfo {
 
 impl ServerInfo {
     pub(crate) fn parse(info: &str) -> Self {
-        let mut parsed = ServerInfo { snapshot_ok: true, aof_write_ok: true, ..ServerInfo::default() };
+        let mut parsed = ServerInfo { last_snapshot_ok: true, aof_write_ok: true, ..ServerInfo::default() };
         let (mut product, mut version, mut backups) = ("Redis", "", 0);
         for (name, value) in info.lines().filter_map(|line| line.trim_end().split_once(':')) {
             let number = || value.parse().unwrap_or(0);
@@ -44,10 +44,10 @@ impl ServerInfo {
                 "maxmemory_policy" => value.clone_into(&mut parsed.eviction_policy),
                 "role" => value.clone_into(&mut parsed.role),
                 "connected_slaves" => parsed.replicas = number(),
-                _ if is_backup(name, value) => backups += 1,
+                _ if is_rdb_backup_client(name, value) => backups += 1,
                 _ if is_replica_behind(name, value) => parsed.replicas_behind += 1,
-                "loading" => parsed.loading = value == "1",
-                "rdb_last_bgsave_status" => parsed.snapshot_ok = value == "ok",
+                "loading" => parsed.is_loading = value == "1",
+                "rdb_last_bgsave_status" => parsed.last_snapshot_ok = value == "ok",
                 "rdb_changes_since_last_save" => parsed.unsaved_changes = number(),
                 "aof_enabled" => parsed.aof_enabled = value == "1",
                 "aof_last_write_status" => parsed.aof_write_ok = value == "ok",
@@ -58,7 +58,7 @@ impl ServerInfo {
         }
         parsed.replicas = parsed.replicas.saturating_sub(backups);
         if !version.is_empty() {
-            parsed.server = format!("{product} {version}");
+            parsed.name_and_version = format!("{product} {version}");
         }
         parsed
     }
@@ -74,18 +74,18 @@ impl ServerInfo {
 
     /// The state of snapshots: `ok` or `failing`.
     pub fn snapshot_status(&self) -> &'static str {
-        if self.snapshot_ok { "ok" } else { "failing" }
+        if self.last_snapshot_ok { "ok" } else { "failing" }
     }
 
     /// The fraction of `maxmemory` in use; `None` if there is no limit.
-    pub fn memory_fraction(&self) -> Option<f64> {
+    pub fn used_memory_fraction(&self) -> Option<f64> {
         (self.memory_max_bytes > 0).then(|| self.memory_used_bytes as f64 / self.memory_max_bytes as f64)
     }
 }
 
 /// Whether an `INFO` line describes `redis-cli --rdb`, which the server lists as a replica with port 0. Counting that client would report a
 /// lost replica after every backup.
-fn is_backup(name: &str, value: &str) -> bool {
+fn is_rdb_backup_client(name: &str, value: &str) -> bool {
     name.starts_with("slave") && value.split(',').any(|field| field == "port=0")
 }
 
@@ -93,7 +93,7 @@ fn is_backup(name: &str, value: &str) -> bool {
 fn is_replica_behind(name: &str, value: &str) -> bool {
     let is_replica = name.strip_prefix("slave").is_some_and(|number| number.parse::<u32>().is_ok());
     let field = |wanted: &str| value.split(',').find_map(|field| field.strip_prefix(wanted)?.strip_prefix('='));
-    let is_lagging = || field("lag").and_then(|lag| lag.parse().ok()).is_some_and(|lag: u64| lag >= LAG_MAX_S);
+    let is_lagging = || field("lag").and_then(|lag| lag.parse().ok()).is_some_and(|lag: u64| lag >= MAX_REPLICA_LAG_S);
     is_replica && (field("state").is_some_and(|state| state != "online") || is_lagging())
 }
 
@@ -110,12 +110,15 @@ mod tests {
              slave0:ip=10.0.0.2,port=6379,state=online,offset=7,lag=1\r\nslave1:ip=10.0.0.3,port=6379,state=online,offset=2,lag=47\r\n\
              slave2:ip=10.0.0.4,port=6379,state=wait_bgsave,offset=0,lag=0\r\nslave_repl_offset:9\r\n",
         );
-        assert_eq!((parsed.server.as_str(), parsed.role.as_str(), parsed.replicas), ("Valkey 9.1.0", "master", 4));
+        assert_eq!(
+            (parsed.name_and_version.as_str(), parsed.role.as_str(), parsed.replicas),
+            ("Valkey 9.1.0", "master", 4)
+        );
         assert_eq!(parsed.replicas_behind, 2);
         assert_eq!(
-            (parsed.memory_fraction(), parsed.snapshot_ok, parsed.aof_write_ok, parsed.aof_enabled),
+            (parsed.used_memory_fraction(), parsed.last_snapshot_ok, parsed.aof_write_ok, parsed.aof_enabled),
             (Some(0.9), false, true, true)
         );
-        assert_eq!(ServerInfo::parse("").memory_fraction(), None);
+        assert_eq!(ServerInfo::parse("").used_memory_fraction(), None);
     }
 }

@@ -11,41 +11,41 @@ pub const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(500);
 /// Time that a client gets to reconnect after a `MOVING` notification.
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 /// How long a client keeps using the other node's address from a `MOVING` notification, in seconds. Longer than a node takes to restart.
-const REDIRECT_TTL_S: i64 = 30;
+const MOVING_REDIRECT_TTL_S: i64 = 30;
 /// The TTL in `MOVING` when a new process takes over this address, in seconds. A client given no address reconnects after half the TTL.
-const RECONNECT_TTL_S: i64 = 2;
+const MOVING_RECONNECT_TTL_S: i64 = 2;
 
 /// The addresses to which clients can reconnect while this process shuts down.
-pub struct Drain {
+pub struct ShutdownRedirect {
     /// Whether a new Lockgate process already listens on this process's address.
-    pub has_successor: bool,
+    pub has_successor_process: bool,
     pub announced_address: Option<String>,
     /// The addresses at which the other Lockgate nodes accept clients.
     pub other_nodes: Vec<SocketAddr>,
 }
 
 #[derive(Debug, PartialEq)]
-pub struct MovingNotice {
+pub struct ReconnectNotification {
     pub ttl_s: i64,
     /// The address to reconnect to; `None` means the address that the client already uses.
     pub address: Option<String>,
 }
 
-impl Drain {
+impl ShutdownRedirect {
     /// Whether an idle connection of this age may be closed. `notified_at` is when its client was sent `MOVING`.
-    pub fn may_close(&self, age: Duration, notified_at: Option<Instant>) -> bool {
+    pub fn may_close_connection(&self, age: Duration, notified_at: Option<Instant>) -> bool {
         age >= NEW_CONNECTION_GRACE && notified_at.is_none_or(|notified_at| notified_at.elapsed() >= RECONNECT_GRACE)
     }
 
     /// Builds the `MOVING` notification for a client; `None` if Lockgate knows no address that the client can reach.
-    pub fn moving_notice(&self, client: &ClientOrigin, wants_address: bool) -> Option<MovingNotice> {
-        if self.has_successor && !wants_address {
-            return Some(MovingNotice { ttl_s: RECONNECT_TTL_S, address: None });
+    pub fn notification_for(&self, client: &ClientOrigin, wants_address: bool) -> Option<ReconnectNotification> {
+        if self.has_successor_process && !wants_address {
+            return Some(ReconnectNotification { ttl_s: MOVING_RECONNECT_TTL_S, address: None });
         }
-        let (peer, local) = (client.peer.parse::<SocketAddr>().ok()?, client.local.parse::<SocketAddr>().ok()?);
+        let (peer, local) = (client.peer.parse::<SocketAddr>().ok()?, client.local_addr.parse::<SocketAddr>().ok()?);
         // Behind NAT or in a container, this socket's local address may be reachable only for a client on the same host.
         let is_same_host = peer.ip() == local.ip();
-        let target = match self.has_successor {
+        let target = match self.has_successor_process {
             true => self.announced_address.clone().or_else(|| is_same_host.then(|| local.to_string())),
             // Choose a node with the same port, because some clients ignore the port in a `MOVING` notification.
             false => {
@@ -56,8 +56,8 @@ impl Drain {
             }
         };
         // Keep the TTL short where possible, because some client libraries cannot exit until it has passed.
-        let ttl_s = if self.has_successor { RECONNECT_TTL_S } else { REDIRECT_TTL_S };
-        target.map(|target| MovingNotice { ttl_s, address: Some(target) })
+        let ttl_s = if self.has_successor_process { MOVING_RECONNECT_TTL_S } else { MOVING_REDIRECT_TTL_S };
+        target.map(|target| ReconnectNotification { ttl_s, address: Some(target) })
     }
 }
 
@@ -65,17 +65,17 @@ impl Drain {
 mod tests {
     use super::*;
 
-    fn drain(has_successor: bool, others: &[&str]) -> Drain {
+    fn drain(has_successor_process: bool, others: &[&str]) -> ShutdownRedirect {
         let others = others.iter().map(|other| other.parse().unwrap()).collect();
-        Drain { has_successor, announced_address: None, other_nodes: others }
+        ShutdownRedirect { has_successor_process, announced_address: None, other_nodes: others }
     }
 
     fn client(peer: &str, local: &str) -> ClientOrigin {
-        ClientOrigin { peer: peer.into(), local: local.into(), ..ClientOrigin::default() }
+        ClientOrigin { peer: peer.into(), local_addr: local.into(), ..ClientOrigin::default() }
     }
 
-    fn redirect_address(drain: &Drain, client: &ClientOrigin) -> Option<String> {
-        drain.moving_notice(client, true).and_then(|moving| moving.address)
+    fn redirect_address(drain: &ShutdownRedirect, client: &ClientOrigin) -> Option<String> {
+        drain.notification_for(client, true).and_then(|moving| moving.address)
     }
 
     #[test]
@@ -85,29 +85,29 @@ mod tests {
         let mut with_successor = drain(true, &[]);
         assert_eq!(redirect_address(&with_successor, local_client).as_deref(), Some("127.0.0.1:7379"));
         assert_eq!(
-            with_successor.moving_notice(remote_client, true),
+            with_successor.notification_for(remote_client, true),
             None,
             "it may have come through a translated address"
         );
         assert_eq!(
-            with_successor.moving_notice(remote_client, false),
-            Some(MovingNotice { ttl_s: RECONNECT_TTL_S, address: None })
+            with_successor.notification_for(remote_client, false),
+            Some(ReconnectNotification { ttl_s: MOVING_RECONNECT_TTL_S, address: None })
         );
         with_successor.announced_address = Some("lock.example:7379".into());
         assert_eq!(redirect_address(&with_successor, remote_client).as_deref(), Some("lock.example:7379"));
         let without_successor = drain(false, &["0.0.0.0:7379", "127.0.0.2:7379", "10.0.0.2:7380", "10.0.0.3:7379"]);
         assert_eq!(redirect_address(&without_successor, local_client).as_deref(), Some("127.0.0.2:7379"));
         assert_eq!(redirect_address(&without_successor, remote_client).as_deref(), Some("10.0.0.3:7379"));
-        assert_eq!(drain(false, &[]).moving_notice(local_client, true), None);
-        assert_eq!(drain(false, &[]).moving_notice(local_client, false), None);
+        assert_eq!(drain(false, &[]).notification_for(local_client, true), None);
+        assert_eq!(drain(false, &[]).notification_for(local_client, false), None);
     }
 
     #[test]
     fn new_and_notified_connections_get_a_grace_period() {
         let (drain, now) = (drain(true, &[]), Instant::now());
-        assert!(!drain.may_close(Duration::from_millis(1), None));
-        assert!(drain.may_close(NEW_CONNECTION_GRACE, None));
-        assert!(!drain.may_close(NEW_CONNECTION_GRACE, Some(now)));
-        assert!(drain.may_close(NEW_CONNECTION_GRACE, now.checked_sub(RECONNECT_GRACE)));
+        assert!(!drain.may_close_connection(Duration::from_millis(1), None));
+        assert!(drain.may_close_connection(NEW_CONNECTION_GRACE, None));
+        assert!(!drain.may_close_connection(NEW_CONNECTION_GRACE, Some(now)));
+        assert!(drain.may_close_connection(NEW_CONNECTION_GRACE, now.checked_sub(RECONNECT_GRACE)));
     }
 }

@@ -12,7 +12,8 @@ mod wire;
 pub mod worker;
 
 pub use self::server::{
-    Inheritance, ProxyHandle, RunningProxy, StartError, accept, canonical_address, is_address_in_use, start,
+    ProcessInheritance, ProxyHandle, RunningProxy, StartError, accept, canonical_address, is_address_in_use,
+    start_proxy,
 };
 
 pub use self::settings::{link_settings, lock_settings};

@@ -6,41 +6,41 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::clients::{ClientPause, OutboxBudget, Registry};
-use crate::drain::Drain;
-use crate::settings::{deadlock_mode, lock_limits, lock_rules};
-use crate::users::{Accounts, AuthThrottle};
-use crate::warmup::WarmupChannels;
+use crate::clients::{ClientPause, ClientRegistry, OutputBufferBudget};
+use crate::drain::ShutdownRedirect;
+use crate::settings::{deadlock_mode, lock_key_rules, lock_limits};
+use crate::users::{AclAccounts, AuthThrottle};
+use crate::warmup::LinkWarmupChannels;
 use lockgate_config::{Config, LiveConfig, UnavailablePolicy};
 use lockgate_engine::{LockService, LockSettings};
 use lockgate_tls::ServerTls;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::RouterContext;
 use lockgate_upstream::servers::Servers;
-use lockgate_upstream::servers::breaker::Thresholds;
+use lockgate_upstream::servers::breaker::BreakerThresholds;
 use lockgate_upstream::topology::{MasterSource, Topology};
 
 /// The limit on buffered replies of all clients, as a multiple of the limit per client.
-const TOTAL_OUTPUT_FACTOR: usize = 4;
+const TOTAL_OUTPUT_LIMIT_FACTOR: usize = 4;
 
 pub struct SharedState {
     /// The configuration as it was at startup. Settings that can be reloaded must be read from `live_config` instead.
-    pub config: Config,
+    pub startup_config: Config,
     pub topology: Topology,
     pub live_config: Arc<LiveConfig>,
     pub link_settings: LinkSettings,
-    pub registry: Arc<Registry>,
-    pub pause: ClientPause,
+    pub registry: Arc<ClientRegistry>,
+    pub client_pause: ClientPause,
     /// Lockgate's own ACL users, if any are configured.
-    pub accounts: Option<Arc<Accounts>>,
+    pub acl_accounts: Option<Arc<AclAccounts>>,
     pub lock_service: Arc<LockService>,
-    pub dedicated_in_use: Arc<AtomicUsize>,
+    pub dedicated_links_in_use: Arc<AtomicUsize>,
     pub servers: Servers,
-    pub warmups: WarmupChannels,
+    pub warmup_channels: LinkWarmupChannels,
     /// While the upstream is unavailable, close client connections instead of replying with errors.
-    pub close_when_unavailable: Arc<AtomicBool>,
+    pub closes_clients_on_outage: Arc<AtomicBool>,
     /// Tracks and limits the buffered replies of all clients together.
-    pub outboxes: Arc<OutboxBudget>,
+    pub output_budget: Arc<OutputBufferBudget>,
     /// The TLS configuration for client connections; `None` if there is no TLS listener.
     pub tls: Option<Arc<ServerTls>>,
     /// A client that sends no command for this long is disconnected; zero disables the timeout.
@@ -51,14 +51,14 @@ pub struct SharedState {
     /// Set at shutdown, after the listeners have closed. Idle sessions then end.
     pub is_draining: AtomicBool,
     /// Where clients can reconnect during shutdown. It is set before `is_draining` becomes true.
-    pub drain: OnceLock<Drain>,
+    pub shutdown_redirect: OnceLock<ShutdownRedirect>,
 }
 
 impl SharedState {
     /// Builds the settings and shared handles for one thread's upstream router. The callbacks in the result do nothing.
     pub fn router_context(&self) -> RouterContext {
         RouterContext {
-            dedicated_in_use: self.dedicated_in_use.clone(),
+            dedicated_link_count: self.dedicated_links_in_use.clone(),
             servers: self.servers.clone(),
             other_masters: self.topology.other_masters().to_vec(),
             cluster: self.topology.cluster().cloned(),
@@ -77,25 +77,34 @@ pub fn build_shared_state(
 ) -> Arc<SharedState> {
     let clock = locks.clock.clone();
     let lock_service = LockService::new(locks);
-    let registry = Registry::new(config.limits.connections, config.limits.connections_per_address);
-    let accounts = Accounts::from_config(config, clock, &registry);
-    if let Some(accounts) = accounts.clone() {
+    let registry = ClientRegistry::new(config.limits.connections, config.limits.connections_per_address);
+    let acl_accounts = AclAccounts::from_config(config, clock, &registry);
+    if let Some(accounts) = acl_accounts.clone() {
         live.on_reload(move |config| accounts.reload(&config.acl));
     }
-    let dedicated_in_use = Arc::new(AtomicUsize::new(0));
-    lock_service.upstream_health().health().set_pool(dedicated_in_use.clone(), config.links.own_max);
+    let dedicated_links_in_use = Arc::new(AtomicUsize::new(0));
+    lock_service.upstream_health().monitor().track_pool_usage(dedicated_links_in_use.clone(), config.links.own_max);
     let health = &config.health;
-    let servers = Servers::new(Thresholds { failures: health.error_threshold, successes: health.recovery_threshold });
-    lock_service.upstream_health().health().set_servers(servers.clone());
+    let servers = Servers::new(BreakerThresholds {
+        failures_to_open: health.error_threshold,
+        successes_to_close: health.recovery_threshold,
+    });
+    lock_service.upstream_health().monitor().track_servers(servers.clone());
     // The callback holds a weak reference to avoid a cycle: the lock service owns `servers`, which owns the callback.
     let weak_service = Arc::downgrade(&lock_service);
-    servers.on_change(move |change| {
+    servers.on_breaker_change(move |change| {
         if let Some(lock_service) = weak_service.upgrade() {
             lock_service.upstream_health().on_breaker_change(change);
         }
     });
-    let close_when_unavailable = Arc::new(AtomicBool::new(config.when_away == UnavailablePolicy::Close));
-    apply_config_changes(config, &live, lock_service.clone(), registry.clone(), close_when_unavailable.clone());
+    let closes_clients_on_outage = Arc::new(AtomicBool::new(config.when_away == UnavailablePolicy::Close));
+    subscribe_to_config_changes(
+        config,
+        &live,
+        lock_service.clone(),
+        registry.clone(),
+        closes_clients_on_outage.clone(),
+    );
     let weak_config = Arc::downgrade(&live);
     lock_service.peer_config().set_config_handler(move |pairs| match weak_config.upgrade() {
         Some(live) => live.set(pairs),
@@ -105,36 +114,38 @@ pub fn build_shared_state(
         // Create the webhook's event queue before the workers start, so that it misses no event.
         lock_service.events().webhook_outbox();
     }
-    let links = LinkSettings { name: shared_link_name(lock_service.node()), ..links };
+    let links = LinkSettings { client_name: shared_link_name(lock_service.node_id()), ..links };
     Arc::new(SharedState {
-        config: config.clone(),
+        startup_config: config.clone(),
         topology: Topology::new(authority),
         live_config: live,
         link_settings: links,
         registry,
-        pause: ClientPause::new(),
-        accounts,
+        client_pause: ClientPause::new(),
+        acl_accounts,
         lock_service,
-        dedicated_in_use,
+        dedicated_links_in_use,
         servers,
-        warmups: WarmupChannels::default(),
-        close_when_unavailable,
-        outboxes: Arc::new(OutboxBudget::new(config.limits.output_buffer.0.saturating_mul(TOTAL_OUTPUT_FACTOR))),
+        warmup_channels: LinkWarmupChannels::default(),
+        closes_clients_on_outage,
+        output_budget: Arc::new(OutputBufferBudget::new(
+            config.limits.output_buffer.0.saturating_mul(TOTAL_OUTPUT_LIMIT_FACTOR),
+        )),
         tls,
         idle_timeout: config.limits.idle_timeout.unwrap_or_default(),
         auth_throttle: AuthThrottle::new(config.limits.auth_delay.unwrap_or_default()),
         open_listeners: AtomicUsize::new(0),
         is_draining: AtomicBool::new(false),
-        drain: OnceLock::new(),
+        shutdown_redirect: OnceLock::new(),
     })
 }
 
 /// Registers a callback that applies the reloadable settings whenever the configuration changes.
-fn apply_config_changes(
+fn subscribe_to_config_changes(
     config: &Config,
     live: &LiveConfig,
     lock_service: Arc<LockService>,
-    registry: Arc<Registry>,
+    registry: Arc<ClientRegistry>,
     close_when_unavailable: Arc<AtomicBool>,
 ) {
     let rule_settings_of = |config: &Config| (config.mode, config.lock_keys.clone(), config.lock_scripts.clone());
@@ -146,10 +157,10 @@ fn apply_config_changes(
         // Replacing the lock key rules resets their counters, so do it only if their settings changed.
         let new_settings = rule_settings_of(config);
         if *rule_settings != new_settings {
-            lock_service.set_rules(lock_rules(config));
+            lock_service.set_rules(lock_key_rules(config));
             *rule_settings = new_settings;
         }
-        lock_service.set_fallback_allowed(config.fallback);
+        lock_service.set_plain_set_nx_fallback(config.fallback);
         lock_service.set_deadlock_policy(deadlock_mode(config), config.deadlock.victim);
         registry.set_max_clients(config.limits.connections);
         close_when_unavailable.store(config.when_away == UnavailablePolicy::Close, Ordering::Relaxed);

@@ -4,14 +4,14 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 /// Sent to a worker to make it open its upstream connections. The worker replies on it with the number of connections being opened.
-pub type WarmupReply = mpsc::UnboundedSender<usize>;
+pub type WarmupReplySender = mpsc::UnboundedSender<usize>;
 
 #[derive(Default)]
-pub struct WarmupChannels(Mutex<Vec<mpsc::UnboundedSender<WarmupReply>>>);
+pub struct LinkWarmupChannels(Mutex<Vec<mpsc::UnboundedSender<WarmupReplySender>>>);
 
-impl WarmupChannels {
+impl LinkWarmupChannels {
     /// Registers a worker and returns its receiver for warm-up requests. Requests sent before the worker starts are queued.
-    pub fn add_worker(&self) -> mpsc::UnboundedReceiver<WarmupReply> {
+    pub fn add_worker(&self) -> mpsc::UnboundedReceiver<WarmupReplySender> {
         let (sender, receiver) = mpsc::unbounded_channel();
         self.0.lock().push(sender);
         receiver

@@ -7,27 +7,27 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use crate::clients::{ClientInfo, Registry};
+use crate::clients::{ClientInfo, ClientRegistry};
 use crate::shared::SharedState;
 use crate::wire::encoded;
-use lockgate_engine::{LockService, Rules};
+use lockgate_engine::{LockKeyRules, LockService};
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::{CallError, Caller};
-use lockgate_upstream::links::Links;
+use lockgate_upstream::links::ServerLinks;
 use lockgate_upstream::router::{Router, RouterContext, UpstreamInfoCallback};
 use lockgate_upstream::transport::budget::TaskBudget;
-use lockgate_upstream::transport::peers::PeerMonitor;
+use lockgate_upstream::transport::peers::DeadPeerMonitor;
 
 /// The per-thread state that a worker's sessions share.
 pub struct Worker {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) router: Rc<Router>,
     /// Detects client hosts that have stopped responding.
-    pub(crate) peer_monitor: Rc<PeerMonitor>,
+    pub(crate) dead_client_monitor: Rc<DeadPeerMonitor>,
     /// How much more work the running session may do before it must yield to the other tasks on this thread.
     pub(crate) task_budget: TaskBudget,
     /// This thread's copy of the rules that decide which keys are locks, with the version number of that copy.
-    rules: RefCell<(u64, Rc<Rules>)>,
+    lock_key_rules: RefCell<(u64, Rc<LockKeyRules>)>,
 }
 
 impl Worker {
@@ -36,35 +36,37 @@ impl Worker {
         let (registry, lock_service, state) = (shared.registry.clone(), shared.lock_service.clone(), shared.clone());
         let context = RouterContext {
             on_connected: Rc::new(move |time_us| lock_service.on_master_reconnected(time_us)),
-            on_revoked: Rc::new(move |credentials, refused_at| registry.disconnect_revoked(credentials, refused_at)),
-            on_master_suspect: Rc::new(move |()| {
+            on_credentials_revoked: Rc::new(move |credentials, refused_at| {
+                registry.disconnect_revoked(credentials, refused_at)
+            }),
+            on_possible_failover: Rc::new(move |()| {
                 state.topology.request_refresh();
                 state.lock_service.request_master_check();
             }),
-            on_upstream_info: shared.accounts.clone().map(|accounts| -> UpstreamInfoCallback {
+            on_upstream_info: shared.acl_accounts.clone().map(|accounts| -> UpstreamInfoCallback {
                 Rc::new(move |server_info| accounts.apply_server_info(server_info))
             }),
             ..shared.router_context()
         };
-        let router = Router::new(context, shared.topology.master());
-        let keys = shared.lock_service.lock_keys();
-        let rules = RefCell::new((keys.version(), Rc::new(keys.read(Rules::clone))));
-        let peer_monitor = PeerMonitor::new(shared.config.client_timeout.unwrap_or_default());
-        Rc::new(Worker { rules, shared, router, peer_monitor, task_budget: TaskBudget::default() })
+        let router = Router::new(context, shared.topology.watch_master());
+        let keys = shared.lock_service.lock_key_rules();
+        let lock_key_rules = RefCell::new((keys.version(), Rc::new(keys.read(LockKeyRules::clone))));
+        let dead_client_monitor = DeadPeerMonitor::new(shared.startup_config.client_timeout.unwrap_or_default());
+        Rc::new(Worker { lock_key_rules, shared, router, dead_client_monitor, task_budget: TaskBudget::default() })
     }
 
     /// Runs the connection on which this node receives lock notifications and messages from other nodes, until shutdown. One worker runs
     /// it.
-    pub fn run_watch_link(&self) -> impl Future<Output = ()> + 'static {
-        self.lock_service().clone().run_watch(self.router.clone())
+    pub fn run_notification_link(&self) -> impl Future<Output = ()> + 'static {
+        self.lock_service().clone().run_background_tasks(self.router.clone())
     }
 
     /// This worker's connections to the current master.
-    pub(crate) fn links(&self) -> Rc<Links> {
+    pub(crate) fn links(&self) -> Rc<ServerLinks> {
         self.router.master()
     }
 
-    pub fn registry(&self) -> &Arc<Registry> {
+    pub fn registry(&self) -> &Arc<ClientRegistry> {
         &self.shared.registry
     }
 
@@ -73,19 +75,19 @@ impl Worker {
     }
 
     /// Returns this thread's copy of the rules that decide which keys are locks. Refreshes the copy if the rules have changed.
-    pub(crate) fn rules(&self) -> Rc<Rules> {
-        let keys = self.shared.lock_service.lock_keys();
+    pub(crate) fn lock_key_rules(&self) -> Rc<LockKeyRules> {
+        let keys = self.shared.lock_service.lock_key_rules();
         let version = keys.version();
-        let mut copy = self.rules.borrow_mut();
+        let mut copy = self.lock_key_rules.borrow_mut();
         if copy.0 != version {
-            *copy = (version, Rc::new(keys.read(Rules::clone)));
+            *copy = (version, Rc::new(keys.read(LockKeyRules::clone)));
         }
         copy.1.clone()
     }
 
     /// Whether client connections are closed, instead of getting errors, while the upstream is unavailable.
-    pub(crate) fn close_when_unavailable(&self) -> bool {
-        self.shared.close_when_unavailable.load(Ordering::Relaxed)
+    pub(crate) fn closes_clients_on_outage(&self) -> bool {
+        self.shared.closes_clients_on_outage.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_draining(&self) -> bool {
@@ -94,13 +96,16 @@ impl Worker {
 
     /// Whether shutdown may close this idle client, which first gets time to reconnect. `notified_at` is when it was sent `MOVING`.
     pub(crate) fn may_close_for_drain(&self, info: &ClientInfo, notified_at: Option<Instant>) -> bool {
-        self.shared.drain.get().is_none_or(|drain| drain.may_close(info.connected_at.elapsed(), notified_at))
+        self.shared
+            .shutdown_redirect
+            .get()
+            .is_none_or(|drain| drain.may_close_connection(info.connected_at.elapsed(), notified_at))
     }
 
     /// Sends one command to the master, authenticated as Lockgate itself rather than as a client.
     pub(crate) async fn call_as_service(&self, argv: &[&[u8]]) -> Result<Vec<u8>, CallError> {
         let links = self.links();
-        links.caller(&links.service_pool(links.default_db())).call(encoded(argv)).await
+        links.caller(&links.service_user_pool(links.default_db())).call(encoded(argv)).await
     }
 }
 

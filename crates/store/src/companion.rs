@@ -7,16 +7,16 @@ use lockgate_core::testing::injected_bug;
 use lockgate_upstream::cluster::slot::Slot;
 
 /// Keys under this prefix are reserved and cannot be locks.
-pub(crate) const RESERVED_PREFIX: &[u8] = b"lockgate:";
+pub(crate) const RESERVED_KEY_PREFIX: &[u8] = b"lockgate:";
 
 /// The key of the fence counter outside a cluster.
 pub const FENCE_COUNTER_KEY: &[u8] = b"lockgate:fence";
 
 /// The prefix of wait queue keys, in which nodes register their waiters.
-pub(crate) const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
+pub(crate) const QUEUE_KEY_PREFIX: &[u8] = b"lockgate:q:";
 
 /// The key of the lease that makes one Lockgate node the leader. It is in the database that the upstream URL selects.
-pub const LEADER_KEY: &[u8] = b"lockgate:leader";
+pub const LEADER_LEASE_KEY: &[u8] = b"lockgate:leader";
 
 /// How the keys of fence counters and wait queues are named.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -34,7 +34,7 @@ impl KeyLayout {
         match self {
             KeyLayout::Plain => Cow::Borrowed(FENCE_COUNTER_KEY),
             KeyLayout::BySlot => {
-                let tag = Slot::for_key(&key.name).tag();
+                let tag = Slot::for_key(&key.name).hash_tag();
                 Cow::Owned([FENCE_COUNTER_KEY, b":{", tag.as_bytes(), b"}"].concat())
             }
         }
@@ -46,15 +46,15 @@ impl KeyLayout {
         match self {
             KeyLayout::Plain => queue_key(key),
             KeyLayout::BySlot => {
-                let tag = Slot::for_key(&key.name).tag();
+                let tag = Slot::for_key(&key.name).hash_tag();
                 let tag: &[u8] = if injected_bug("tag-queue-with-lock-name") { &key.name[..] } else { tag.as_bytes() };
-                [QUEUE_PREFIX, b"{", tag, b"}:", &key.name].concat()
+                [QUEUE_KEY_PREFIX, b"{", tag, b"}:", &key.name].concat()
             }
         }
     }
 
     pub fn lock_name_of_queue(self, queue_key: &[u8]) -> Option<&[u8]> {
-        let rest = queue_key.strip_prefix(QUEUE_PREFIX)?;
+        let rest = queue_key.strip_prefix(QUEUE_KEY_PREFIX)?;
         match self {
             KeyLayout::Plain => Some(rest),
             KeyLayout::BySlot => {
@@ -68,36 +68,36 @@ impl KeyLayout {
 
 /// The number of fence counters on each quorum master. Requests for different keys can arrive out of fence order, and a fence that is lower
 /// than its counter costs a second round trip. Spreading keys over more counters makes that rarer.
-const QUORUM_COUNTERS: u32 = 16;
+const QUORUM_FENCE_COUNTERS: u32 = 16;
 
 /// Returns a key in the slot of `key` that is never created, for writes that must have no effect.
-pub(crate) fn absent_key(key: &[u8]) -> Vec<u8> {
-    [b"lockgate:absent:{", Slot::for_key(key).tag().as_bytes(), b"}"].concat()
+pub(crate) fn unused_slot_key(key: &[u8]) -> Vec<u8> {
+    [b"lockgate:absent:{", Slot::for_key(key).hash_tag().as_bytes(), b"}"].concat()
 }
 
 /// Returns the name of a marker key. A quorum master sets the marker if the lock's fence was not above the master's fence counter. The
 /// marker lives as long as the lock.
-pub(crate) fn low_fence_key(key: &LockKey) -> Vec<u8> {
+pub(crate) fn low_fence_marker_key(key: &LockKey) -> Vec<u8> {
     [b"lockgate:low:", &key.name[..]].concat()
 }
 
 /// Returns the fence counter for `key` on the masters of a quorum. The mapping must be the same on every node and in every version.
-pub fn quorum_counter_key(key: &LockKey) -> Vec<u8> {
+pub fn quorum_fence_counter_key(key: &LockKey) -> Vec<u8> {
     let hash = key.name.iter().fold(0x811C_9DC5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
-    [FENCE_COUNTER_KEY, b":", itoa::Buffer::new().format((hash >> 16) % QUORUM_COUNTERS).as_bytes()].concat()
+    [FENCE_COUNTER_KEY, b":", itoa::Buffer::new().format((hash >> 16) % QUORUM_FENCE_COUNTERS).as_bytes()].concat()
 }
 
 /// The key in which a quorum master stores its run ID and how long its votes are ignored after a restart. Each database with locks has one.
-pub const RUN_RECORD_KEY: &[u8] = b"lockgate:life";
+pub const RESTART_RECORD_KEY: &[u8] = b"lockgate:life";
 
 /// Shorthand for [`KeyLayout::queue_key`] outside a cluster.
 pub fn queue_key(key: &LockKey) -> Vec<u8> {
-    [QUEUE_PREFIX, &*key.name].concat()
+    [QUEUE_KEY_PREFIX, &*key.name].concat()
 }
 
 #[inline]
-pub fn is_reserved(name: &[u8]) -> bool {
-    name.starts_with(RESERVED_PREFIX) && !injected_bug("allow-reserved-lock-names")
+pub fn is_reserved_key(name: &[u8]) -> bool {
+    name.starts_with(RESERVED_KEY_PREFIX) && !injected_bug("allow-reserved-lock-names")
 }
 
 #[cfg(test)]

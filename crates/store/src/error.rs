@@ -15,12 +15,12 @@ pub(crate) type BoxedResult<'a, T> = LocalBoxFuture<'a, Result<T>>;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(UpstreamErrorReply),
     /// The key holds data: a string that has no expiry, is not in the lock format and matches no lock rule.
     #[error("ERR '{0}' is not a lock")]
     NotALock(LockKey),
     /// Too few masters of a quorum agree.
-    #[error("{}", unavailable::error_line(.0))]
+    #[error("{}", unavailable::unavailable_message(.0))]
     NoMajority(String),
     /// The upstream did not reply.
     #[error(transparent)]
@@ -43,8 +43,8 @@ impl StoreError {
     }
 
     /// Whether the upstream's ACL denied the command or script, or the command is disabled.
-    pub fn is_denied(&self) -> bool {
-        self.kind().is_some_and(ErrorKind::is_denied)
+    pub fn is_permission_denied(&self) -> bool {
+        self.kind().is_some_and(ErrorKind::is_permission_denied)
     }
 
     /// Whether the request was sent and may have run, although no reply arrived.
@@ -53,31 +53,31 @@ impl StoreError {
     }
 
     /// Wraps the text of an error reply, given without the leading `-`.
-    pub(crate) fn refused(line: impl Into<String>) -> StoreError {
-        StoreError::Refused(Refusal::new(line))
+    pub(crate) fn from_error_line(line: impl Into<String>) -> StoreError {
+        StoreError::Refused(UpstreamErrorReply::new(line))
     }
 
     pub(crate) fn from_raw_reply(reply: &[u8]) -> StoreError {
-        StoreError::refused(String::from_utf8_lossy(reply[1..].trim_ascii_end()))
+        StoreError::from_error_line(String::from_utf8_lossy(reply[1..].trim_ascii_end()))
     }
 }
 
 pub(crate) fn unexpected_reply() -> StoreError {
-    StoreError::refused("ERR unexpected reply to a lock script; is the upstream a Redis or Valkey?")
+    StoreError::from_error_line("ERR unexpected reply to a lock script; is the upstream a Redis or Valkey?")
 }
 
 /// An error reply from the upstream. `Display` prints its text without the leading `-`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{line}")]
-pub struct Refusal {
+pub struct UpstreamErrorReply {
     kind: ErrorKind,
     line: String,
 }
 
-impl Refusal {
-    pub fn new(line: impl Into<String>) -> Refusal {
+impl UpstreamErrorReply {
+    pub fn new(line: impl Into<String>) -> UpstreamErrorReply {
         let line = line.into();
-        Refusal { kind: ErrorKind::of(line.as_bytes()), line }
+        UpstreamErrorReply { kind: ErrorKind::from_line(line.as_bytes()), line }
     }
 
     pub fn kind(&self) -> ErrorKind {
@@ -117,7 +117,7 @@ pub enum ErrorKind {
 
 impl ErrorKind {
     /// Classifies an error line without its leading `-`.
-    pub fn of(line: &[u8]) -> ErrorKind {
+    pub fn from_line(line: &[u8]) -> ErrorKind {
         let contains = |text: &[u8]| memchr::memmem::find(line, text).is_some();
         match line.split(u8::is_ascii_whitespace).next().unwrap_or_default() {
             b"WRONGTYPE" => ErrorKind::WrongType,
@@ -138,8 +138,8 @@ impl ErrorKind {
     }
 
     /// Classifies a raw reply. Returns `None` if it is not an error.
-    pub(crate) fn of_reply(reply: &[u8]) -> Option<ErrorKind> {
-        reply.strip_prefix(b"-").map(ErrorKind::of)
+    pub(crate) fn from_raw_reply(reply: &[u8]) -> Option<ErrorKind> {
+        reply.strip_prefix(b"-").map(ErrorKind::from_line)
     }
 
     /// Whether a retry may succeed soon.
@@ -153,7 +153,7 @@ impl ErrorKind {
     }
 
     /// Whether the user cannot run the command or script, for lack of a permission or because a command is disabled.
-    pub fn is_denied(self) -> bool {
+    pub fn is_permission_denied(self) -> bool {
         self.is_noperm() || matches!(self, ErrorKind::DeniedInScript | ErrorKind::UnknownCommand)
     }
 }
@@ -176,10 +176,10 @@ mod tests {
             ("ERR max number of clients reached", ErrorKind::TryAgain),
             ("", ErrorKind::Other),
         ] {
-            assert_eq!(StoreError::refused(line).kind(), Some(kind), "{line}");
-            assert_eq!(StoreError::refused(line).to_string(), line);
+            assert_eq!(StoreError::from_error_line(line).kind(), Some(kind), "{line}");
+            assert_eq!(StoreError::from_error_line(line).to_string(), line);
         }
-        assert_eq!(ErrorKind::of_reply(b"-READONLY\r\n"), Some(ErrorKind::ReadOnly));
-        assert_eq!(ErrorKind::of_reply(b"+BUSY \r\n"), None);
+        assert_eq!(ErrorKind::from_raw_reply(b"-READONLY\r\n"), Some(ErrorKind::ReadOnly));
+        assert_eq!(ErrorKind::from_raw_reply(b"+BUSY \r\n"), None);
     }
 }

@@ -17,7 +17,7 @@ const MAX_CLOCK_SKEW_US: u64 = 60_000_000;
 const MIN_FENCE: u64 = 1_000_000_000_000_000;
 
 /// No valid fence is this far ahead of the clock, so such a fence is ignored; see `lua/lib/fence.lua`.
-const MAX_FENCE_LEAD_US: u64 = 1 << 52;
+const MAX_FENCE_AHEAD_OF_CLOCK_US: u64 = 1 << 52;
 
 /// How far fences jump when a master with another replication ID takes over. Covers an hour of clock skew.
 const FAILOVER_FENCE_JUMP_US: u64 = 1 << 32;
@@ -27,16 +27,16 @@ pub struct FenceAllocator {
     clock: WallClock,
     /// How far the upstream's clock is ahead of this node's, as last measured. Fences follow only the upstream's clock, so they keep
     /// increasing even if the fence counter is flushed right after this node raised it.
-    clock_ahead_us: AtomicI64,
+    upstream_clock_offset_us: AtomicI64,
     /// The lowest fence that may be issued.
-    floor: AtomicU64,
-    max_fence: AtomicU64,
+    fence_floor: AtomicU64,
+    max_seen_fence: AtomicU64,
     /// The replication ID of the most recently seen master.
     replication_id: Mutex<Option<Vec<u8>>>,
     /// How far failovers have moved fences ahead of the upstream's clock.
-    ahead_us: AtomicU64,
+    failover_offset_us: AtomicU64,
     /// The fence floor at the last failover, or 0. A lock with a lower fence may have been released and then restored by the failover.
-    failover_floor: AtomicU64,
+    min_fence_since_failover: AtomicU64,
 }
 
 impl FenceAllocator {
@@ -44,32 +44,32 @@ impl FenceAllocator {
     pub fn new(clock: WallClock) -> Self {
         FenceAllocator {
             clock,
-            clock_ahead_us: AtomicI64::new(0),
-            floor: AtomicU64::new(MIN_FENCE),
-            max_fence: AtomicU64::new(0),
+            upstream_clock_offset_us: AtomicI64::new(0),
+            fence_floor: AtomicU64::new(MIN_FENCE),
+            max_seen_fence: AtomicU64::new(0),
             replication_id: Mutex::default(),
-            ahead_us: AtomicU64::new(0),
-            failover_floor: AtomicU64::new(0),
+            failover_offset_us: AtomicU64::new(0),
+            min_fence_since_failover: AtomicU64::new(0),
         }
     }
 
     /// Raises the fence floor above every fence that this node has seen, because a newly connected master may have lost counter updates.
     /// With `is_failover` (the replication ID changed), the floor also jumps above the fences that other nodes may have seen.
-    pub fn observe_master(&self, time_us: u64, is_failover: bool) {
+    pub fn raise_floor_on_connect(&self, time_us: u64, is_failover: bool) {
         let gap = if is_failover { FAILOVER_FENCE_JUMP_US } else { 0 };
-        let ahead_us = self.ahead_us.fetch_add(gap, Ordering::Relaxed) + gap;
-        let above_seen = self.max_fence() + 1;
+        let ahead_us = self.failover_offset_us.fetch_add(gap, Ordering::Relaxed) + gap;
+        let above_seen = self.max_seen_fence() + 1;
         let floor = time_us.saturating_add(ahead_us).max(above_seen).min(MAX_FENCE / 2);
-        self.floor.fetch_max(floor, Ordering::Relaxed);
+        self.fence_floor.fetch_max(floor, Ordering::Relaxed);
         if is_failover {
-            self.failover_floor.fetch_max(floor, Ordering::Relaxed);
+            self.min_fence_since_failover.fetch_max(floor, Ordering::Relaxed);
         }
     }
 
     /// Records a reading of the upstream's clock, in Unix µs.
     pub fn observe_upstream_time(&self, time_us: u64) {
         let ahead_us = i64::try_from(i128::from(time_us) - i128::from(self.clock.unix_us())).unwrap_or(0);
-        self.clock_ahead_us.store(ahead_us, Ordering::Relaxed);
+        self.upstream_clock_offset_us.store(ahead_us, Ordering::Relaxed);
     }
 
     /// Estimates the upstream's current time, in Unix µs.
@@ -78,7 +78,7 @@ impl FenceAllocator {
         if injected_bug("fences-use-node-clock") {
             return self.clock.unix_us();
         }
-        self.clock.unix_us().saturating_add_signed(self.clock_ahead_us.load(Ordering::Relaxed))
+        self.clock.unix_us().saturating_add_signed(self.upstream_clock_offset_us.load(Ordering::Relaxed))
     }
 
     /// Records the replication ID from a master's `INFO` (`None` if it reports none). A changed ID counts as a failover.
@@ -89,7 +89,7 @@ impl FenceAllocator {
             *known = Some(id.to_vec());
         }
         // The mutex is still held, so two connections that reconnect at the same time count as one failover.
-        self.observe_master(time_us, is_failover);
+        self.raise_floor_on_connect(time_us, is_failover);
     }
 
     /// Whether `id` is the replication ID of the most recently seen master. A missing ID counts as known.
@@ -100,91 +100,94 @@ impl FenceAllocator {
 
     /// The offset that this node adds to the upstream's time to form a fence. It grows with every failover.
     #[inline]
-    pub fn ahead_us(&self) -> u64 {
-        self.ahead_us.load(Ordering::Relaxed)
+    pub fn failover_offset_us(&self) -> u64 {
+        self.failover_offset_us.load(Ordering::Relaxed)
     }
 
     /// The highest fence that this node has seen, or 0.
-    pub fn max_fence(&self) -> u64 {
-        self.max_fence.load(Ordering::Relaxed)
+    pub fn max_seen_fence(&self) -> u64 {
+        self.max_seen_fence.load(Ordering::Relaxed)
     }
 
     /// Adopts another node's fence offset if it is larger than this node's.
-    pub fn observe_fence_offset(&self, ahead_us: u64, now_us: u64) {
-        if ahead_us > self.ahead_us() && ahead_us < MAX_FENCE / 4 {
-            self.ahead_us.fetch_max(ahead_us, Ordering::Relaxed);
-            self.observe_master(now_us, false);
+    pub fn adopt_peer_offset(&self, ahead_us: u64, now_us: u64) {
+        if ahead_us > self.failover_offset_us() && ahead_us < MAX_FENCE / 4 {
+            self.failover_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
+            self.raise_floor_on_connect(now_us, false);
         }
     }
 
     /// Records a fence issued by any node. If the fence is well ahead of the clock, the difference becomes this node's failover offset.
     /// Implausibly high fences are ignored, because any client can overwrite the fence counter.
     pub fn observe_fence(&self, fence: u64, now_us: u64) {
-        if fence >= now_us.saturating_add(MAX_FENCE_LEAD_US) {
+        if fence >= now_us.saturating_add(MAX_FENCE_AHEAD_OF_CLOCK_US) {
             return;
         }
-        self.raise_max_fence(fence);
+        self.raise_max_seen_fence(fence);
         let ahead_us = fence.saturating_sub(now_us);
         if (MAX_CLOCK_SKEW_US..MAX_FENCE / 4).contains(&ahead_us) {
-            self.ahead_us.fetch_max(ahead_us, Ordering::Relaxed);
+            self.failover_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
         }
     }
 
     /// Records a fence read from a lock value, if the fence shows that another node has seen more failovers. Any client can write a lock
     /// value, so the fence is ignored if it is further ahead of the clock than two more failovers would explain.
     pub(crate) fn observe_stored_fence(&self, Fence(fence): Fence) {
-        let max_lead_us = self.ahead_us() + 2 * FAILOVER_FENCE_JUMP_US + MAX_CLOCK_SKEW_US;
+        let max_lead_us = self.failover_offset_us() + 2 * FAILOVER_FENCE_JUMP_US + MAX_CLOCK_SKEW_US;
         let now_us = self.upstream_now_us();
         if fence > now_us + MAX_CLOCK_SKEW_US && fence < now_us.saturating_add(max_lead_us) {
             self.observe_fence(fence, now_us);
         }
     }
 
-    pub(crate) fn raise_max_fence(&self, fence: u64) {
-        self.max_fence.fetch_max(fence, Ordering::Relaxed);
+    pub(crate) fn raise_max_seen_fence(&self, fence: u64) {
+        self.max_seen_fence.fetch_max(fence, Ordering::Relaxed);
     }
 
     /// The lowest fence that may be issued. One floor covers all databases, so that `SWAPDB` cannot make fences go backwards.
-    pub fn floor(&self) -> u64 {
-        self.floor.load(Ordering::Relaxed).max(self.max_fence() + 1)
+    pub fn fence_floor(&self) -> u64 {
+        self.fence_floor.load(Ordering::Relaxed).max(self.max_seen_fence() + 1)
     }
 
     #[cfg(feature = "testing")]
-    pub fn set_floor(&self, floor: u64) {
-        self.floor.store(floor, Ordering::Relaxed);
+    pub fn set_fence_floor(&self, floor: u64) {
+        self.fence_floor.store(floor, Ordering::Relaxed);
     }
 
     /// The fence floor at the last failover, or 0 if there was none. A lock with a lower fence was granted before that failover.
     #[inline]
-    pub fn failover_floor(&self) -> u64 {
-        self.failover_floor.load(Ordering::Relaxed)
+    pub fn min_fence_since_failover(&self) -> u64 {
+        self.min_fence_since_failover.load(Ordering::Relaxed)
     }
 
     /// Whether this node has seen a failover, which may have restored locks that had already ended.
     #[inline]
     pub fn has_seen_failover(&self) -> bool {
-        self.failover_floor() > 0
+        self.min_fence_since_failover() > 0
     }
 
     /// Issues a fence above every fence that this node has seen or issued.
-    pub(crate) fn issue(&self) -> Fence {
-        let floor = self.upstream_now_us().saturating_add(self.ahead_us()).max(self.floor.load(Ordering::Relaxed));
+    pub(crate) fn issue_fence(&self) -> Fence {
+        let floor = self
+            .upstream_now_us()
+            .saturating_add(self.failover_offset_us())
+            .max(self.fence_floor.load(Ordering::Relaxed));
         let next = |last: u64| Some(floor.max(last + 1));
-        let last = self.max_fence.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let last = self.max_seen_fence.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
         Fence(floor.max(last.unwrap_or_default() + 1))
     }
 
     /// Returns an undo task if `task` would confirm a claim (a short reservation of the lock) that predates the current master. A failover
     /// may have restored that claim after higher fences were issued. The waiter keeps its queue position.
-    pub fn replace_stale_confirm(&self, task: &HandOverTask) -> Option<HandOverTask> {
+    pub fn undo_task_for_stale_claim(&self, task: &HandOverTask) -> Option<HandOverTask> {
         let HandOverTask::Confirm { claim, .. } = task else { return None };
         let fence = LockValue::parse(claim)?.fence.0;
-        (1..self.floor.load(Ordering::Relaxed)).contains(&fence).then(|| HandOverTask::Undo(claim.clone()))
+        (1..self.fence_floor.load(Ordering::Relaxed)).contains(&fence).then(|| HandOverTask::Undo(claim.clone()))
     }
 }
 
 /// Extracts `master_replid` from a reply to `INFO replication`.
-pub fn replication_id(info: &[u8]) -> Option<&[u8]> {
+pub fn parse_replication_id(info: &[u8]) -> Option<&[u8]> {
     let mut lines = info.split(|byte| *byte == b'\n');
     lines.find_map(|line| line.trim_ascii().strip_prefix(b"master_replid:"))
 }
@@ -196,7 +199,7 @@ mod tests {
     #[test]
     fn replication_id_is_parsed_from_info() {
         let info = b"# Replication\r\nrole:master\r\nmaster_replid:ab12\r\nmaster_replid2:0000\r\n";
-        assert_eq!(replication_id(info), Some(&b"ab12"[..]));
-        assert_eq!(replication_id(b"# Replication\r\nrole:master\r\n"), None);
+        assert_eq!(parse_replication_id(info), Some(&b"ab12"[..]));
+        assert_eq!(parse_replication_id(b"# Replication\r\nrole:master\r\n"), None);
     }
 }

@@ -7,7 +7,7 @@ use lockgate_core::locks::ValueSpec;
 use lockgate_resp::protocol::number;
 
 /// Fixed allowance for clock drift during a lease, in addition to 1 % of the lease.
-const CLOCK_DRIFT_MS: u64 = 2;
+const CLOCK_DRIFT_MARGIN_MS: u64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lease {
@@ -24,7 +24,7 @@ impl Lease {
     }
 
     /// Creates a lease of `left_ms` (at least 1 ms), or a lease without expiry for `None`.
-    pub fn remaining(left_ms: Option<u64>) -> Lease {
+    pub fn from_remaining_ms(left_ms: Option<u64>) -> Lease {
         left_ms.map_or(Lease::SetNx(SetNxExpiry::Never), |ms| Lease::LockMs(ms.max(1)))
     }
 
@@ -36,11 +36,11 @@ impl Lease {
             Lease::SetNx(SetNxExpiry::Never) => return out.push(b'N'),
         };
         out.push(kind);
-        number::push_unsigned(ms, 1, out);
+        number::write_unsigned(ms, 1, out);
     }
 
     /// The duration of the lease in ms; `None` if the lease never expires or ends at an absolute time.
-    pub fn ms(self) -> Option<u64> {
+    pub fn duration_ms(self) -> Option<u64> {
         match self {
             Lease::LockMs(ms) | Lease::SetNx(SetNxExpiry::AfterMs(ms)) => Some(ms),
             Lease::SetNx(_) => None,
@@ -48,19 +48,19 @@ impl Lease {
     }
 
     /// Whether this is an absolute expiry that has passed at `now_ms`.
-    pub fn has_passed(self, now_ms: u64) -> bool {
+    pub fn is_past_deadline(self, now_ms: u64) -> bool {
         matches!(self, Lease::SetNx(SetNxExpiry::AtUnixMs(at)) if at <= now_ms)
     }
 
     /// Whether the lease still has time left at `now_ms`, `elapsed` after it was requested. A margin for clock drift is deducted.
-    pub fn is_valid(self, elapsed: Duration, now_ms: u64) -> bool {
+    pub fn has_time_left(self, elapsed: Duration, now_ms: u64) -> bool {
         let elapsed_ms = u64::try_from(elapsed.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
         let lease_ms = match self {
             Lease::LockMs(ms) | Lease::SetNx(SetNxExpiry::AfterMs(ms)) => ms,
             Lease::SetNx(SetNxExpiry::AtUnixMs(at)) => at.saturating_sub(now_ms).saturating_add(elapsed_ms),
             Lease::SetNx(SetNxExpiry::Never) => return true,
         };
-        elapsed_ms.saturating_add(lease_ms / 100).saturating_add(CLOCK_DRIFT_MS) < lease_ms
+        elapsed_ms.saturating_add(lease_ms / 100).saturating_add(CLOCK_DRIFT_MARGIN_MS) < lease_ms
     }
 }
 
@@ -71,15 +71,15 @@ mod tests {
 
     #[test]
     fn lease_validity_deducts_elapsed_time_and_clock_drift() {
-        let valid = |lease: Lease, ms| lease.is_valid(Duration::from_millis(ms), 1000);
+        let valid = |lease: Lease, ms| lease.has_time_left(Duration::from_millis(ms), 1000);
         assert!(valid(Lease::LockMs(1000), 987));
         assert!(!valid(Lease::LockMs(1000), 988), "1 % and 2 ms are deducted for drift");
         assert!(!valid(Lease::LockMs(2), 0));
         assert!(valid(Lease::SetNx(Never), 1_000_000));
         assert!(valid(Lease::SetNx(AtUnixMs(1100)), 50) && !valid(Lease::SetNx(AtUnixMs(1001)), 50));
-        assert_eq!(Lease::LockMs(500).ms(), Some(500));
+        assert_eq!(Lease::LockMs(500).duration_ms(), Some(500));
         assert_eq!(
-            [AfterMs(70), Never, AtUnixMs(1100)].map(|expiry| Lease::SetNx(expiry).ms()),
+            [AfterMs(70), Never, AtUnixMs(1100)].map(|expiry| Lease::SetNx(expiry).duration_ms()),
             [Some(70), None, None]
         );
     }

@@ -19,15 +19,16 @@ mod store;
 mod transition;
 
 pub use companion::KeyLayout;
-pub use error::{ErrorKind, Refusal, StoreError};
-pub use fences::{FenceAllocator, replication_id};
+pub use error::{ErrorKind, StoreError, UpstreamErrorReply};
+pub use fences::{FenceAllocator, parse_replication_id};
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
-pub use scan::LockPage;
+pub use scan::LockScanPage;
 #[cfg(feature = "testing")]
-pub use script::inspect::{is_renewal, is_transfer, releases_of};
+pub use script::inspect::{is_renew_script_call, is_transfer_script_call, releases_in_command};
 pub use scripted::store::MAX_BATCH_CALLS;
 pub use store::Store;
 pub use transition::{
-    AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, AcquiredLock, ArrivalUs, BatchOperation, BatchScriptCall,
-    HandOverScriptReply, HeldLock, HoldOutcome, ReleaseScriptReply, ScriptReply, TransferRequest, TransferredLock,
+    AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, AcquiredLock, ArrivalTimeUs, BatchOperation,
+    BatchScriptCall, HandOverScriptReply, HeldLock, HolderOutcome, ReleaseScriptReply, ScriptReply, TransferRequest,
+    TransferredLock,
 };

@@ -1,7 +1,7 @@
 //! The lock operations that every kind of upstream supports.
 
 use crate::error::Result;
-use crate::scan::{LockPage, ScanRequest};
+use crate::scan::{LockScanPage, ScanRequest};
 use crate::transition::*;
 use lockgate_core::domain::LockKey;
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
@@ -20,13 +20,13 @@ pub(crate) trait LockStore<'a> {
 
     async fn acquire_all(self, input: &'a AcquireAllInput<'a>) -> Result<AcquireAllReply>;
 
-    async fn extend(self, input: ExtendInput<'a>) -> Result<HoldOutcome>;
+    async fn extend(self, input: ExtendLeaseInput<'a>) -> Result<HolderOutcome>;
 
     async fn renew(self, key: &'a LockKey, value: &'a [u8], lease_ms: u64) -> Result<bool>;
 
-    async fn transfer(self, input: TransferInput<'a>) -> Result<Option<TransferredLock>>;
+    async fn transfer(self, input: LockTransferInput<'a>) -> Result<Option<TransferredLock>>;
 
-    async fn list_locks(self, request: &'a ScanRequest<'a>) -> Result<LockPage>;
+    async fn list_locks(self, request: &'a ScanRequest<'a>) -> Result<LockScanPage>;
 
     async fn read_holder(self, key: &'a LockKey, mode: ReadMode, is_rule_key: bool) -> Result<Option<HeldLock>>;
 }

@@ -1,19 +1,19 @@
 //! Sends a client's `SET … NX` or `SETNX` as a native command, for a user that may not run the lock scripts.
 
-use crate::reply::{encoded, send};
+use crate::reply::{command_to_resp, send};
 use lockgate_core::domain::SetNxExpiry;
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxForm};
+use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::{CallError, Caller};
 
 /// A Lua script that returns 0 if the user may not run `SETNX` on `KEYS[1]`, and 1 otherwise.
-const MAY_SETNX: &[u8] =
+const SETNX_ACL_CHECK_SCRIPT: &[u8] =
     b"if redis.acl_check_cmd and not redis.acl_check_cmd('SETNX', KEYS[1], '') then return 0 end return 1";
 
 /// Why a native `SET … NX` or `SETNX` failed.
 #[derive(Debug)]
-pub enum PlainError {
+pub enum NativeSetNxError {
     /// The upstream is a quorum, where the command would lock only one master.
     NeedsScripts,
     Call(CallError),
@@ -24,34 +24,38 @@ pub enum PlainError {
 
 /// Whether the user of `client` may run `SETNX` on `key`, which is a separate permission from `SET`. Returns `true` if this cannot be
 /// checked: on a quorum, on Redis 6.2, and for a user that may not run scripts.
-pub async fn may_setnx<C: Caller>(client: &C, key: &[u8]) -> bool {
-    client.masters().is_some()
-        || !send(client, &[b"EVAL", MAY_SETNX, b"1", key]).await.is_ok_and(|reply| reply == b":0\r\n")
+pub async fn is_setnx_permitted<C: Caller>(client: &C, key: &[u8]) -> bool {
+    client.quorum_callers().is_some()
+        || !send(client, &[b"EVAL", SETNX_ACL_CHECK_SCRIPT, b"1", key]).await.is_ok_and(|reply| reply == b":0\r\n")
 }
 
 /// Sends `SET … NX` or `SETNX` as the client's user. Returns whether the key was set.
-pub async fn set_nx<C: Caller>(client: &C, service: &C, args: &SetNxArgs<'_>) -> Result<bool, PlainError> {
-    if client.masters().is_some() {
-        return Err(PlainError::NeedsScripts);
+pub async fn send_native_set_nx<C: Caller>(
+    client: &C,
+    service: &C,
+    args: &SetNxArgs<'_>,
+) -> Result<bool, NativeSetNxError> {
+    if client.quorum_callers().is_some() {
+        return Err(NativeSetNxError::NeedsScripts);
     }
-    let reply = client.call(plain_command(args)).await.map_err(PlainError::Call)?;
+    let reply = client.call(encode_set_nx(args)).await.map_err(NativeSetNxError::Call)?;
     match decode(&reply) {
         Ok(Value::Simple(_) | Value::Integer(1)) => {}
         Ok(Value::Null | Value::Integer(0)) => return Ok(false),
-        Ok(Value::Error(line)) => return Err(PlainError::Refused(String::from_utf8_lossy(line).into_owned())),
-        _ => return Err(PlainError::InvalidReply),
+        Ok(Value::Error(line)) => return Err(NativeSetNxError::Refused(String::from_utf8_lossy(line).into_owned())),
+        _ => return Err(NativeSetNxError::InvalidReply),
     }
-    if let (SetNxForm::SetNx, SetNxExpiry::AfterMs(ms)) = (args.form, args.lease)
+    if let (SetNxSyntax::SetNx, SetNxExpiry::AfterMs(ms)) = (args.syntax, args.lease)
         && !injected_bug("skip-forwarded-setnx-lease")
     {
-        add_lease(client, service, args.key, ms).await;
+        set_expiry_after_setnx(client, service, args.key, ms).await;
     }
     Ok(true)
 }
 
 /// Sets the lease that a lock rule prescribes after `SETNX`, which has no expiry option. `PEXPIRE … NX` keeps the expiry of a client that
 /// has locked the key meanwhile. Falls back to Lockgate's own user if the client may not run `PEXPIRE`.
-async fn add_lease<C: Caller>(client: &C, service: &C, key: &[u8], ms: u64) {
+async fn set_expiry_after_setnx<C: Caller>(client: &C, service: &C, key: &[u8], ms: u64) {
     let ms = ms.to_string();
     let argv: [&[u8]; 4] = [b"PEXPIRE", key, ms.as_bytes(), b"NX"];
     // Redis 6.2 has no `PEXPIRE … NX`.
@@ -64,12 +68,12 @@ async fn add_lease<C: Caller>(client: &C, service: &C, key: &[u8], ms: u64) {
 }
 
 /// Encodes the same command that the client sent, because a user that may run `SETNX` may lack permission for `SET`.
-fn plain_command(&SetNxArgs { key, value, lease, form }: &SetNxArgs<'_>) -> Vec<u8> {
+fn encode_set_nx(&SetNxArgs { key, value, lease, syntax }: &SetNxArgs<'_>) -> Vec<u8> {
     match lease {
-        _ if form == SetNxForm::SetNx => encoded(&[b"SETNX", key, value]),
-        SetNxExpiry::Never => encoded(&[b"SET", key, value, b"NX"]),
-        SetNxExpiry::AfterMs(ms) => encoded(&[b"SET", key, value, b"NX", b"PX", ms.to_string().as_bytes()]),
-        SetNxExpiry::AtUnixMs(at) => encoded(&[b"SET", key, value, b"NX", b"PXAT", at.to_string().as_bytes()]),
+        _ if syntax == SetNxSyntax::SetNx => command_to_resp(&[b"SETNX", key, value]),
+        SetNxExpiry::Never => command_to_resp(&[b"SET", key, value, b"NX"]),
+        SetNxExpiry::AfterMs(ms) => command_to_resp(&[b"SET", key, value, b"NX", b"PX", ms.to_string().as_bytes()]),
+        SetNxExpiry::AtUnixMs(at) => command_to_resp(&[b"SET", key, value, b"NX", b"PXAT", at.to_string().as_bytes()]),
     }
 }
 
@@ -78,16 +82,16 @@ mod tests {
     use super::*;
     use lockgate_resp::protocol::args::args;
 
-    fn command_args(form: SetNxForm, lease: SetNxExpiry) -> String {
-        let command = plain_command(&SetNxArgs { key: b"k", value: b"v", lease, form });
+    fn command_args(syntax: SetNxSyntax, lease: SetNxExpiry) -> String {
+        let command = encode_set_nx(&SetNxArgs { key: b"k", value: b"v", lease, syntax });
         args(&command).map(String::from_utf8_lossy).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
     fn the_plain_command_matches_the_clients_command() {
-        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::Never), "SET k v NX");
-        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::AfterMs(30)), "SET k v NX PX 30");
-        assert_eq!(command_args(SetNxForm::Set, SetNxExpiry::AtUnixMs(9000)), "SET k v NX PXAT 9000");
-        assert_eq!(command_args(SetNxForm::SetNx, SetNxExpiry::Never), "SETNX k v");
+        assert_eq!(command_args(SetNxSyntax::Set, SetNxExpiry::Never), "SET k v NX");
+        assert_eq!(command_args(SetNxSyntax::Set, SetNxExpiry::AfterMs(30)), "SET k v NX PX 30");
+        assert_eq!(command_args(SetNxSyntax::Set, SetNxExpiry::AtUnixMs(9000)), "SET k v NX PXAT 9000");
+        assert_eq!(command_args(SetNxSyntax::SetNx, SetNxExpiry::Never), "SETNX k v");
     }
 }

@@ -19,21 +19,21 @@ pub enum Reply {
 }
 
 /// Maximum array nesting. A batch returns an array of script replies, each of which is at most a flat array.
-const MAX_DEPTH: usize = 2;
+const MAX_ARRAY_DEPTH: usize = 2;
 
 impl Reply {
     /// Parses exactly one reply. Returns `None` if it is malformed or of a type that Lockgate's scripts never return.
     pub fn parse(bytes: &[u8]) -> Option<Reply> {
         let mut rest = bytes;
-        let reply = parse_next(&mut rest, MAX_DEPTH)?;
+        let reply = parse_next_reply(&mut rest, MAX_ARRAY_DEPTH)?;
         rest.is_empty().then_some(reply)
     }
 
-    pub(crate) fn integer(&self) -> Result<i64> {
+    pub(crate) fn as_integer(&self) -> Result<i64> {
         if let Reply::Integer(number) = self { Ok(*number) } else { Err(unexpected_reply()) }
     }
 
-    pub(crate) fn elements(&self) -> Result<&[Reply]> {
+    pub(crate) fn as_array(&self) -> Result<&[Reply]> {
         if let Reply::Array(elements) = self { Ok(elements) } else { Err(unexpected_reply()) }
     }
 }
@@ -43,10 +43,10 @@ pub(crate) fn send<'a, C: Caller>(
     caller: &'a C,
     command: &[&[u8]],
 ) -> impl Future<Output = Result<Vec<u8>, CallError>> + use<'a, C> {
-    caller.call(encoded(command))
+    caller.call(command_to_resp(command))
 }
 
-pub(crate) fn encoded(command: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn command_to_resp(command: &[&[u8]]) -> Vec<u8> {
     let mut request = Vec::new();
     encode_command(command, &mut request);
     request
@@ -60,7 +60,7 @@ pub fn parse_time_us(secs: &[u8], micros: &[u8]) -> Result<u64> {
     at.ok_or_else(unexpected_reply)
 }
 
-fn parse_next(rest: &mut &[u8], depth: usize) -> Option<Reply> {
+fn parse_next_reply(rest: &mut &[u8], depth: usize) -> Option<Reply> {
     if rest.first() == Some(&b':')
         && let Some((integer, len)) = parse_length_line(rest)
     {
@@ -72,7 +72,7 @@ fn parse_next(rest: &mut &[u8], depth: usize) -> Option<Reply> {
     match kind {
         b':' => Some(Reply::Integer(parse_integer(text)?)),
         b'+' => Some(Reply::Text(text.to_vec())),
-        b'-' => Some(Reply::Error(script_error::normalize(&String::from_utf8_lossy(text)).into_owned())),
+        b'-' => Some(Reply::Error(script_error::unwrap_script_error(&String::from_utf8_lossy(text)).into_owned())),
         b'_' => Some(Reply::Nil),
         b'$' | b'*' if text == b"-1" => Some(Reply::Nil),
         b'$' => {
@@ -85,7 +85,7 @@ fn parse_next(rest: &mut &[u8], depth: usize) -> Option<Reply> {
             let len = usize::try_from(parse_integer(text)?).ok().filter(|len| *len <= rest.len())?;
             let mut elements = Vec::with_capacity(len);
             for _ in 0..len {
-                elements.push(parse_next(rest, depth - 1)?);
+                elements.push(parse_next_reply(rest, depth - 1)?);
             }
             Some(Reply::Array(elements))
         }

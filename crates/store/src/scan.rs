@@ -1,36 +1,37 @@
 //! Finds locks on one master with `SCAN`.
 
-use crate::any_caller::AnyCaller;
+use crate::any_caller::TypeErasedCaller;
 use crate::companion;
 use crate::error::{BoxedResult, ErrorKind, Result, StoreError};
 use crate::reply::send;
 use crate::transition::HeldLock;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::value::LockValue;
-use lockgate_resp::commands::lock_args::ListArgs;
+use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_resp::protocol::frame::{self, Value};
 
 /// The default `COUNT`: roughly how many keys one page examines.
-const DEFAULT_COUNT: u64 = 100;
+const DEFAULT_SCAN_COUNT: u64 = 100;
 /// The largest `COUNT`, so that one page does not stall other clients.
-const MAX_COUNT: u64 = 1000;
+const MAX_SCAN_COUNT: u64 = 1000;
 /// The scan reads at most this much of each value, because a string may be large. A longer lock value has its owner and metadata truncated.
-const MAX_VALUE_BYTES: usize = 4096;
+const MAX_SCANNED_VALUE_BYTES: usize = 4096;
 
 /// The cursor for the next page (`0` at the end), and the locks on this page.
-pub type LockPage = (Vec<u8>, Vec<(LockKey, HeldLock)>);
+pub type LockScanPage = (Vec<u8>, Vec<(LockKey, HeldLock)>);
 
 /// A request for one page of locks.
 pub(crate) struct ScanRequest<'a> {
     pub db: Db,
-    pub args: &'a ListArgs,
+    pub args: &'a LockListArgs,
     pub is_rule_key: &'a dyn Fn(&LockKey) -> bool,
 }
 
 impl ScanRequest<'_> {
     /// Runs one `SCAN`. Returns the next cursor and the string keys found, except Lockgate's own `lockgate:` keys.
-    pub async fn scan_keys(&self, caller: &AnyCaller, cursor: u64) -> Result<(Vec<u8>, Vec<LockKey>)> {
-        let (cursor, count) = (cursor.to_string(), self.args.count.unwrap_or(DEFAULT_COUNT).min(MAX_COUNT).to_string());
+    pub async fn scan_keys(&self, caller: &TypeErasedCaller, cursor: u64) -> Result<(Vec<u8>, Vec<LockKey>)> {
+        let (cursor, count) =
+            (cursor.to_string(), self.args.count.unwrap_or(DEFAULT_SCAN_COUNT).min(MAX_SCAN_COUNT).to_string());
         let mut command: Vec<&[u8]> = vec![b"SCAN", cursor.as_bytes()];
         if let Some(pattern) = &self.args.pattern {
             command.extend([&b"MATCH"[..], pattern]);
@@ -38,24 +39,24 @@ impl ScanRequest<'_> {
         command.extend([&b"COUNT"[..], count.as_bytes(), b"TYPE", b"string"]);
         let reply = send(caller, &command).await?;
         let page = match frame::decode(&reply) {
-            Ok(Value::Error(line)) => return Err(StoreError::refused(String::from_utf8_lossy(line))),
+            Ok(Value::Error(line)) => return Err(StoreError::from_error_line(String::from_utf8_lossy(line))),
             Ok(Value::Array(page)) => page,
             _ => Vec::new(),
         };
         let [next, names] = page.as_slice() else {
-            return Err(StoreError::refused("ERR invalid SCAN reply from the upstream"));
+            return Err(StoreError::from_error_line("ERR invalid SCAN reply from the upstream"));
         };
         let names = names.as_array().unwrap_or_default().iter().filter_map(Value::as_bytes);
-        let keys = names.filter(|name| !companion::is_reserved(name)).map(|name| LockKey::new(self.db, name));
+        let keys = names.filter(|name| !companion::is_reserved_key(name)).map(|name| LockKey::new(self.db, name));
         Ok((next.as_bytes().unwrap_or(b"0").to_vec(), keys.collect()))
     }
 
     /// Reads one page of locks from a single master.
-    pub fn scan_locks(&self, caller: AnyCaller) -> BoxedResult<'_, LockPage> {
+    pub fn scan_locks(&self, caller: TypeErasedCaller) -> BoxedResult<'_, LockScanPage> {
         Box::pin(async move {
             let caller = &caller;
             let (cursor, keys) = self.scan_keys(caller, self.args.cursor).await?;
-            let end = (MAX_VALUE_BYTES - 1).to_string();
+            let end = (MAX_SCANNED_VALUE_BYTES - 1).to_string();
             // Pipeline all reads before awaiting the first reply.
             let read = |key: LockKey| {
                 let value = send(caller, &[b"GETRANGE", &key.name, b"0", end.as_bytes()]);
@@ -68,11 +69,11 @@ impl ScanRequest<'_> {
                     // A `PTTL` of -2 means that the key was deleted after the scan.
                     (Ok(Value::Bulk(value)), Ok(Value::Integer(ms))) if ms != -2 => Ok(Some(HeldLock::new(value, ms))),
                     (Ok(Value::Error(line)), _) | (_, Ok(Value::Error(line))) => {
-                        Err(StoreError::refused(String::from_utf8_lossy(line)))
+                        Err(StoreError::from_error_line(String::from_utf8_lossy(line)))
                     }
                     _ => Ok(None),
                 };
-                locks.extend(self.select(key, held)?);
+                locks.extend(self.keep_if_lock(key, held)?);
             }
             Ok((cursor, locks))
         })
@@ -80,10 +81,10 @@ impl ScanRequest<'_> {
 
     /// Returns the key and its holder if the key is a held lock. Skips ordinary data, reservations, keys that the user may not read and
     /// keys whose type has changed.
-    pub fn select(&self, key: LockKey, read: Result<Option<HeldLock>>) -> Result<Option<(LockKey, HeldLock)>> {
+    pub fn keep_if_lock(&self, key: LockKey, read: Result<Option<HeldLock>>) -> Result<Option<(LockKey, HeldLock)>> {
         let is_lock = |held: &HeldLock| LockValue::parse(&held.value).is_some() || (self.is_rule_key)(&key);
         match read {
-            Ok(held) => Ok(held.filter(|held| is_lock(held) && !held.is_claim()).map(|held| (key, held))),
+            Ok(held) => Ok(held.filter(|held| is_lock(held) && !held.is_reserved_for_waiter()).map(|held| (key, held))),
             Err(StoreError::NotALock(_)) => Ok(None),
             Err(error) if matches!(error.kind(), Some(ErrorKind::WrongType | ErrorKind::KeyDenied)) => Ok(None),
             Err(error) => Err(error),

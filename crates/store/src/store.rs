@@ -10,28 +10,28 @@ use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::import::{ImportOutcome, ImportedLock};
 use crate::lock_store::LockStore;
-use crate::nodes::NodeStore;
-use crate::quorum::ClientKeys;
+use crate::nodes::CoordinationStore;
+use crate::quorum::QuorumCommands;
 use crate::quorum::round::{Quorum, QuorumCaller};
 use crate::reply::Reply;
-use crate::scan::{LockPage, ScanRequest};
+use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, ScriptArgs};
-use crate::scripted::decode::{Decoder, parse_import_outcome};
-use crate::scripted::encode::Encoder;
-use crate::scripted::runner::Runner;
+use crate::scripted::decode::{ScriptReplyDecoder, parse_import_outcome};
+use crate::scripted::encode::ScriptEncoder;
+use crate::scripted::runner::ScriptRunner;
 use crate::scripted::store::ScriptedStore;
 use crate::transition::*;
 use lockgate_core::domain::{Db, Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
-use lockgate_core::locks::{HandOverTask, LocalCallRef, OfferedWaiter};
-use lockgate_resp::commands::lock_args::ListArgs;
+use lockgate_core::locks::{CandidateWaiter, HandOverTask, LocalGrantee};
+use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::cluster::slot::Slot;
 
 /// Calls and awaits a [`LockStore`] method: on the quorum if `$caller` has several masters, and otherwise as a single script.
 macro_rules! dispatch {
     ($store:ident, $caller:ident, $method:ident($($arg:expr),*)) => {
-        match $caller.masters() {
+        match $caller.quorum_callers() {
             None => $store.scripted_store($caller).$method($($arg),*).await,
             Some(masters) => QuorumCaller::new(&$store.quorum, masters).$method($($arg),*).await,
         }
@@ -40,11 +40,11 @@ macro_rules! dispatch {
 
 /// One node's access to the locks on its upstream. In every method, `is_rule_key` says whether the key matches a lock rule.
 pub struct Store {
-    encoder: Encoder,
-    decoder: Decoder,
-    runner: Runner,
+    encoder: ScriptEncoder,
+    decoder: ScriptReplyDecoder,
+    script_runner: ScriptRunner,
     quorum: Arc<Quorum>,
-    client_keys: ClientKeys,
+    quorum_commands: QuorumCommands,
 }
 
 impl Store {
@@ -52,18 +52,18 @@ impl Store {
     pub fn new(node: Arc<str>, clock: WallClock, queue_ttl_ms: u64) -> Self {
         let fences = Arc::new(FenceAllocator::new(clock));
         let quorum = Arc::new(Quorum::new(node.clone(), fences.clone()));
-        let decoder = Decoder { node: node.clone(), fences: fences.clone() };
-        let runner = Runner { fences: fences.clone(), recheck_master: Notify::new() };
-        let encoder = Encoder { node, fences, layout: KeyLayout::Plain, queue_ttl_ms: queue_ttl_ms.into() };
-        Store { encoder, decoder, runner, client_keys: ClientKeys::new(quorum.clone()), quorum }
+        let decoder = ScriptReplyDecoder { node: node.clone(), fences: fences.clone() };
+        let script_runner = ScriptRunner { fences: fences.clone(), readonly_error_seen: Notify::new() };
+        let encoder = ScriptEncoder { node, fences, key_layout: KeyLayout::Plain, queue_ttl_ms: queue_ttl_ms.into() };
+        Store { encoder, decoder, script_runner, quorum_commands: QuorumCommands::new(quorum.clone()), quorum }
     }
 
-    pub fn with_layout(self, layout: KeyLayout) -> Self {
-        Store { encoder: Encoder { layout, ..self.encoder }, ..self }
+    pub fn with_key_layout(self, key_layout: KeyLayout) -> Self {
+        Store { encoder: ScriptEncoder { key_layout, ..self.encoder }, ..self }
     }
 
-    pub fn layout(&self) -> KeyLayout {
-        self.encoder.layout
+    pub fn key_layout(&self) -> KeyLayout {
+        self.encoder.key_layout
     }
 
     /// This node's name as it appears in lock values.
@@ -73,20 +73,20 @@ impl Store {
 
     #[inline]
     pub fn fences(&self) -> &FenceAllocator {
-        &self.runner.fences
+        &self.script_runner.fences
     }
 
-    pub fn nodes(&self) -> NodeStore<'_> {
-        NodeStore(&self.runner)
+    pub fn coordination_store(&self) -> CoordinationStore<'_> {
+        CoordinationStore(&self.script_runner)
     }
 
-    pub fn client_keys(&self) -> &ClientKeys {
-        &self.client_keys
+    pub fn quorum_commands(&self) -> &QuorumCommands {
+        &self.quorum_commands
     }
 
     /// Notified when the upstream replies `-READONLY`, so that the master is identified again.
-    pub fn recheck_master(&self) -> &Notify {
-        &self.runner.recheck_master
+    pub fn readonly_error_seen(&self) -> &Notify {
+        &self.script_runner.readonly_error_seen
     }
 
     /// Raises the lifetime of queue keys to at least `queue_ttl_ms`, so that they outlive the longest wait.
@@ -106,18 +106,18 @@ impl Store {
 
     /// Sets how long a quorum ignores the votes of a restarted master. This must cover the longest lease that the master may have lost.
     pub fn set_restart_guard_ms(&self, guard_ms: u64) {
-        self.quorum.restart_guard.guard_ms.store(guard_ms, Ordering::Relaxed);
+        self.quorum.restart_guard.duration_ms.store(guard_ms, Ordering::Relaxed);
     }
 
     /// Returns the lock call that wrote the lock `value`, if this node made that call. Also passes the value's fence to the fence
     /// allocator.
-    pub fn resolve_local_call(&self, value: &[u8]) -> Option<LocalCallRef> {
-        self.decoder.resolve_local_call(value)
+    pub fn local_call_in_lock_value(&self, value: &[u8]) -> Option<LocalGrantee> {
+        self.decoder.local_call_in_lock_value(value)
     }
 
     /// Groups the indices of `keys` by cluster slot, in order of first appearance. Outside a cluster there is one group.
     pub fn group_by_slot(&self, keys: &[LockKey]) -> Vec<Vec<usize>> {
-        if self.layout() == KeyLayout::Plain {
+        if self.key_layout() == KeyLayout::Plain {
             return vec![(0..keys.len()).collect()];
         }
         let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
@@ -132,7 +132,7 @@ impl Store {
     }
 
     fn scripted_store<'a, C>(&'a self, caller: &'a C) -> ScriptedStore<'a, C> {
-        ScriptedStore { encoder: &self.encoder, decoder: &self.decoder, runner: &self.runner, caller }
+        ScriptedStore { encoder: &self.encoder, decoder: &self.decoder, runner: &self.script_runner, caller }
     }
 
     /// Tries to acquire `key`. A free lock goes to whoever ranks first among the caller, this node's other waiters (`others`) and the
@@ -142,11 +142,11 @@ impl Store {
         caller: &impl Caller,
         key: &LockKey,
         attempt: &AcquireAttempt,
-        others: &[OfferedWaiter],
+        others: &[CandidateWaiter],
         context: ScriptContext,
         is_rule_key: bool,
     ) -> Result<AcquireScriptReply> {
-        let input = GrantInput { key, is_rule_key, offers: others, context };
+        let input = GrantInput { key, is_rule_key, offered_waiters: others, context };
         dispatch!(self, caller, acquire(&input, attempt))
     }
 
@@ -157,11 +157,11 @@ impl Store {
         caller: &impl Caller,
         key: &LockKey,
         task: &HandOverTask,
-        offers: &[OfferedWaiter],
+        offered_waiters: &[CandidateWaiter],
         context: ScriptContext,
         is_rule_key: bool,
     ) -> Result<HandOverScriptReply> {
-        let input = GrantInput { key, is_rule_key, offers, context };
+        let input = GrantInput { key, is_rule_key, offered_waiters, context };
         dispatch!(self, caller, hand_over(&input, task))
     }
 
@@ -174,17 +174,17 @@ impl Store {
         key: &LockKey,
         owner: Option<&[u8]>,
         fence: Option<Fence>,
-        offers: &[OfferedWaiter],
+        offered_waiters: &[CandidateWaiter],
         context: ScriptContext,
         is_rule_key: bool,
     ) -> Result<ReleaseScriptReply> {
-        let input = GrantInput { key, is_rule_key, offers, context };
+        let input = GrantInput { key, is_rule_key, offered_waiters, context };
         dispatch!(self, caller, release(&input, (owner, fence)))
     }
 
     /// Checks whether the user of `caller` may run the batch script on any key. Returns `None` if the upstream could not answer.
     pub async fn probe_batch_permission(&self, caller: &impl Caller) -> Option<bool> {
-        match self.runner.run(&script::MAY_BATCH, caller, &ScriptArgs::new(&[], &[])).await {
+        match self.script_runner.run(&script::MAY_BATCH, caller, &ScriptArgs::new(&[], &[])).await {
             Ok(reply) => Some(reply == Reply::Integer(1)),
             Err(StoreError::Refused(error)) => {
                 (error.kind().is_noperm() || error.line().starts_with("ERR")).then_some(false)
@@ -211,13 +211,13 @@ impl Store {
         reply: ScriptReply,
         key: &LockKey,
         attempt: &AcquireAttempt,
-        offers: &[OfferedWaiter],
+        offered_waiters: &[CandidateWaiter],
         context: ScriptContext,
         is_rule_key: bool,
     ) -> Result<AcquireScriptReply> {
-        let input = GrantInput { key, is_rule_key, offers, context };
+        let input = GrantInput { key, is_rule_key, offered_waiters, context };
         match reply {
-            ScriptReply::Raw(reply) => self.decoder.acquire(&reply, &input, attempt),
+            ScriptReply::Raw(reply) => self.decoder.decode_acquire(&reply, &input, attempt),
             ScriptReply::Acquire(result) => Ok(*result),
             ScriptReply::Release(_) => Err(unexpected_reply()),
         }
@@ -230,12 +230,12 @@ impl Store {
         reply: ScriptReply,
         key: &LockKey,
         is_forced: bool,
-        offers: &[OfferedWaiter],
+        offered_waiters: &[CandidateWaiter],
         context: ScriptContext,
     ) -> Result<ReleaseScriptReply> {
-        let input = GrantInput { key, is_rule_key: false, offers, context };
+        let input = GrantInput { key, is_rule_key: false, offered_waiters, context };
         match reply {
-            ScriptReply::Raw(reply) => self.decoder.release(&reply, &input, is_forced),
+            ScriptReply::Raw(reply) => self.decoder.decode_release(&reply, &input, is_forced),
             ScriptReply::Release(result) => Ok(*result),
             ScriptReply::Acquire(_) => Err(unexpected_reply()),
         }
@@ -267,7 +267,7 @@ impl Store {
     }
 
     /// Sets the lease of `owner` on `key` to `lease_ms` from now.
-    pub async fn extend(
+    pub async fn extend_lease(
         &self,
         caller: &impl Caller,
         key: &LockKey,
@@ -275,24 +275,24 @@ impl Store {
         fence: Option<Fence>,
         lease_ms: u64,
         is_rule_key: bool,
-    ) -> Result<HoldOutcome> {
-        dispatch!(self, caller, extend(ExtendInput { key, is_rule_key, owner, fence, lease_ms }))
+    ) -> Result<HolderOutcome> {
+        dispatch!(self, caller, extend(ExtendLeaseInput { key, is_rule_key, owner, fence, lease_ms }))
     }
 
     /// Renews the lease of the grant that wrote `value`. Returns `false` if the key no longer has that value.
-    pub async fn renew(&self, caller: &impl Caller, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool> {
+    pub async fn renew_lease(&self, caller: &impl Caller, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<bool> {
         dispatch!(self, caller, renew(key, value, lease_ms))
     }
 
     /// Transfers the lock to another owner. Returns `None` if the transferring owner does not hold the lock.
-    pub async fn transfer(
+    pub async fn transfer_lock(
         &self,
         caller: &impl Caller,
         key: &LockKey,
         request: &TransferRequest<'_>,
         is_rule_key: bool,
     ) -> Result<Option<TransferredLock>> {
-        dispatch!(self, caller, transfer(TransferInput { key, is_rule_key, request }))
+        dispatch!(self, caller, transfer(LockTransferInput { key, is_rule_key, request }))
     }
 
     /// Reads the holder of `key`, or `None` if the lock is free.
@@ -312,7 +312,7 @@ impl Store {
     }
 
     /// Like [`Store::read_holder`], but fails if the caller's user may not modify the queue of `key`.
-    pub async fn read_holder_for_update(
+    pub async fn read_holder_checking_acl(
         &self,
         caller: &impl Caller,
         key: &LockKey,
@@ -326,20 +326,20 @@ impl Store {
         &self,
         caller: &impl Caller,
         db: Db,
-        args: &ListArgs,
+        args: &LockListArgs,
         is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<LockPage> {
+    ) -> Result<LockScanPage> {
         dispatch!(self, caller, list_locks(&ScanRequest { db, args, is_rule_key: &is_rule_key }))
     }
 
     /// Whether each lock is stored on one master and not on a quorum, so that a native `SET NX` or `EVAL` can acquire it.
     pub fn has_single_master(caller: &impl Caller) -> bool {
-        caller.masters().is_none()
+        caller.quorum_callers().is_none()
     }
 
     /// Deletes the `value` that a `SET NX` has just written. If more than `left_max_ms` of the key's lease is left, another client wrote
     /// the key, and it is kept. Pass `None` for a value without expiry.
-    pub async fn undo(
+    pub async fn undo_set_nx(
         &self,
         caller: &impl Caller,
         key: &LockKey,
@@ -347,12 +347,14 @@ impl Store {
         left_max_ms: Option<u64>,
     ) -> Result<bool> {
         let mut args = ScriptArgs::new(&[&key.name], &[value]);
-        Ok(self.runner.run(&script::UNDO, caller, args.push_optional(left_max_ms)).await?.integer()? == 1)
+        Ok(self.script_runner.run(&script::UNDO, caller, args.push_optional(left_max_ms)).await?.as_integer()? == 1)
     }
 
     /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
     pub async fn import(&self, caller: &impl Caller, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome> {
-        let caller = &self.runner.bind_to_master(caller, &key.name).await?;
-        parse_import_outcome(&self.runner.run(&script::IMPORT, caller, &self.encoder.import(key, lock)).await?)
+        let caller = &self.script_runner.pin_to_identified_master(caller, &key.name).await?;
+        parse_import_outcome(
+            &self.script_runner.run(&script::IMPORT, caller, &self.encoder.encode_lock_import(key, lock)).await?,
+        )
     }
 }

@@ -6,7 +6,7 @@ use crate::error::{Result, StoreError};
 use crate::reply::Reply;
 use lockgate_core::domain::{CallId, Fence, LockKey, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
-use lockgate_core::locks::{Grant, GrantRecipient, OfferedWaiter, RegisteredCall};
+use lockgate_core::locks::{CandidateWaiter, Grant, GrantRecipient, RegisteredWaiter};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue};
 
@@ -16,14 +16,14 @@ pub(crate) struct GrantInput<'a> {
     pub key: &'a LockKey,
     pub is_rule_key: bool,
     /// The waiters on this node that are next in line for the lock, in grant order.
-    pub offers: &'a [OfferedWaiter],
+    pub offered_waiters: &'a [CandidateWaiter],
     pub context: ScriptContext,
 }
 
 impl GrantInput<'_> {
     /// Whether any string in the key counts as a lock, because the key matches a lock rule or a `SET NX` is waiting for the key.
-    pub fn accepts_any_value(&self) -> bool {
-        self.is_rule_key || self.offers.iter().any(|offer| offer.value_spec.is_set_nx())
+    pub fn treats_any_value_as_lock(&self) -> bool {
+        self.is_rule_key || self.offered_waiters.iter().any(|offer| offer.value_spec.is_set_nx())
     }
 }
 
@@ -31,7 +31,7 @@ impl GrantInput<'_> {
 pub(crate) type HoldFilter<'a> = (Option<&'a [u8]>, Option<Fence>);
 
 #[derive(Clone, Copy)]
-pub(crate) struct ExtendInput<'a> {
+pub(crate) struct ExtendLeaseInput<'a> {
     pub key: &'a LockKey,
     pub is_rule_key: bool,
     pub owner: &'a [u8],
@@ -41,7 +41,7 @@ pub(crate) struct ExtendInput<'a> {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct TransferInput<'a> {
+pub(crate) struct LockTransferInput<'a> {
     pub key: &'a LockKey,
     pub is_rule_key: bool,
     pub request: &'a TransferRequest<'a>,
@@ -76,13 +76,13 @@ impl HeldLock {
     }
 
     /// Fails if the key holds ordinary data: a value that has no expiry, is not in the lock format and matches no lock rule.
-    pub(crate) fn ensure_lock(self, key: &LockKey, is_rule_key: bool) -> Result<HeldLock> {
+    pub(crate) fn ensure_is_lock(self, key: &LockKey, is_rule_key: bool) -> Result<HeldLock> {
         let is_lock = self.left_ms.is_some() || is_rule_key || LockValue::parse(&self.value).is_some();
         if is_lock { Ok(self) } else { Err(StoreError::NotALock(key.clone())) }
     }
 
     /// Whether the lock is only reserved for a waiter whose node has not confirmed the reservation yet. A reserved lock has no holder.
-    pub fn is_claim(&self) -> bool {
+    pub fn is_reserved_for_waiter(&self) -> bool {
         LockValue::parse(&self.value).is_some_and(|fields| fields.is_claim) && !injected_bug("report-claim-as-hold")
     }
 }
@@ -91,23 +91,23 @@ impl HeldLock {
 #[derive(Debug, Clone)]
 pub enum AcquireScriptReply {
     /// The lock was free and was granted to the caller.
-    Granted(Grant, Option<RegisteredCall>),
+    Granted(Grant, Option<RegisteredWaiter>),
     /// The owner already held the lock and gets a new lease, normally with the same fence. Includes the previous value.
     Repeated(Grant, Arc<[u8]>),
     /// The lock was free and went to a waiter that ranks ahead of the caller.
-    HandedToWaiter(GrantRecipient, RegisteredCall, ArrivalUs),
+    HandedToWaiter(GrantRecipient, RegisteredWaiter, ArrivalTimeUs),
     /// Another owner holds the lock. If the caller waits, the second field is the waiter that this node has in the wait queue.
-    Refused(HeldLock, Option<RegisteredCall>, ArrivalUs),
+    Refused(HeldLock, Option<RegisteredWaiter>, ArrivalTimeUs),
     /// A `SET NX` failed, and the reply has no details about the holder.
     NotSet,
 }
 
 /// When a lock call that was not granted reached the upstream, in Unix µs on the upstream's clock.
-pub type ArrivalUs = u64;
+pub type ArrivalTimeUs = u64;
 
 /// The result of a release or extension, which only the holder may perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HoldOutcome {
+pub enum HolderOutcome {
     /// The owner held the lock, and the operation took effect.
     Applied,
     /// Another owner holds the lock, or the same owner holds it under another fence.
@@ -117,11 +117,11 @@ pub enum HoldOutcome {
 
 #[derive(Debug, Clone)]
 pub struct ReleaseScriptReply {
-    pub outcome: HoldOutcome,
+    pub outcome: HolderOutcome,
     /// The waiter that got the lock after the release, if any.
     pub hand_over: Option<GrantRecipient>,
     /// The waiter that this node has in the wait queue after the release; `None` if no node has waiters.
-    pub registered: Option<RegisteredCall>,
+    pub registered_waiter: Option<RegisteredWaiter>,
     /// When the released lock was acquired, in Unix ms, as recorded in its value.
     pub acquired_at_ms: Option<u64>,
     /// The full value that a forced release removed.
@@ -132,34 +132,41 @@ pub struct ReleaseScriptReply {
 
 impl ReleaseScriptReply {
     /// Creates the result of a release that found no waiters.
-    pub(crate) fn new(outcome: HoldOutcome, acquired_at_ms: Option<u64>) -> ReleaseScriptReply {
-        Self { outcome, acquired_at_ms, hand_over: None, registered: None, forced_value: None, released_at_us: None }
+    pub(crate) fn new(outcome: HolderOutcome, acquired_at_ms: Option<u64>) -> ReleaseScriptReply {
+        Self {
+            outcome,
+            acquired_at_ms,
+            hand_over: None,
+            registered_waiter: None,
+            forced_value: None,
+            released_at_us: None,
+        }
     }
 }
 
 #[derive(Debug, Clone)]
 pub enum HandOverScriptReply {
     /// The lock was free and went to a waiter.
-    HandedToWaiter(GrantRecipient, RegisteredCall),
+    HandedToWaiter(GrantRecipient, RegisteredWaiter),
     /// The waiter's reservation of the lock was confirmed, so the waiter now holds the lock.
-    Confirmed(Grant, RegisteredCall),
+    Confirmed(Grant, RegisteredWaiter),
     /// The lock is free and has no waiters.
-    Free(RegisteredCall),
+    Free(RegisteredWaiter),
     /// The waiter asked for an absolute expiry that has already passed, so its reservation was not confirmed. The reservation remains.
-    Expired(RegisteredCall),
-    StillHeld(HeldLock, RegisteredCall),
+    Expired(RegisteredWaiter),
+    StillHeld(HeldLock, RegisteredWaiter),
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct TransferRequest<'a> {
-    pub from: &'a [u8],
+    pub from_owner: &'a [u8],
     /// The fence that the hold must have; `None` accepts any.
     pub fence: Option<Fence>,
-    pub to: &'a [u8],
+    pub to_owner: &'a [u8],
     /// The new holder's lease; `None` keeps the remaining lease.
     pub lease_ms: Option<u64>,
     /// The call ID to write into the new lock value, so that the new grant differs from the old one.
-    pub call: CallId,
+    pub call_id: CallId,
     /// Unix time in ms.
     pub now_ms: u64,
 }
@@ -179,8 +186,8 @@ pub struct TransferredLock {
 pub struct AcquireAllAttempt<'a> {
     pub owner: &'a [u8],
     /// The call ID to write into the lock values.
-    pub call: CallId,
-    pub level: PriorityLevel,
+    pub call_id: CallId,
+    pub priority: PriorityLevel,
     pub lease_ms: u64,
     /// Unix time in ms.
     pub now_ms: u64,
@@ -198,7 +205,7 @@ pub(crate) struct AcquireAllInput<'a> {
 
 impl<'a> AcquireAllAttempt<'a> {
     pub(crate) fn to_input(self, keys: &'a [LockKey], node: &'a str, is_rule_key: Vec<bool>) -> AcquireAllInput<'a> {
-        let value = NewValue::new(self.owner, self.level, self.now_ms, node, self.call);
+        let value = NewValue::new(self.owner, self.priority, self.now_ms, node, self.call_id);
         AcquireAllInput { keys, is_rule_key, value, lease_ms: self.lease_ms }
     }
 }
@@ -231,8 +238,8 @@ pub struct BatchScriptCall<'a> {
 }
 
 impl<'a> BatchScriptCall<'a> {
-    pub(crate) fn to_input(self, context: ScriptContext) -> GrantInput<'a> {
-        GrantInput { key: self.key, is_rule_key: self.is_rule_key, offers: &[], context }
+    pub(crate) fn to_grant_input(self, context: ScriptContext) -> GrantInput<'a> {
+        GrantInput { key: self.key, is_rule_key: self.is_rule_key, offered_waiters: &[], context }
     }
 }
 

@@ -28,7 +28,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// A handle to the running logger. Dropping it flushes the queued lines.
 pub struct LogHandle {
     level: reload::Handle<LevelFilter, Registry>,
-    lines: SyncSender<LogMessage>,
+    line_sender: SyncSender<LogMessage>,
 }
 
 enum LogMessage {
@@ -37,27 +37,27 @@ enum LogMessage {
 }
 
 /// Starts logging. Call it once; a second call leaves the first logger in place.
-pub fn start(log: &LogConfig) -> LogHandle {
-    let (lines, queue) = mpsc::sync_channel(MAX_QUEUED_LINES);
-    let dropped = Arc::new(AtomicU64::new(0));
-    let counter = Arc::clone(&dropped);
+pub fn start_logging(log: &LogConfig) -> LogHandle {
+    let (line_sender, queue) = mpsc::sync_channel(MAX_QUEUED_LINES);
+    let dropped_count = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&dropped_count);
     let format = log.format;
     // If the thread fails to start, `try_send` fails and the lines are dropped.
     let _ = std::thread::Builder::new().name("log".to_owned()).spawn(move || {
         for message in queue {
-            write_message(message, format, &counter);
+            write_log_message(message, format, &counter);
         }
     });
-    let writer = LineWriter { lines: lines.clone(), dropped };
+    let writer = LogLineWriter { line_sender: line_sender.clone(), dropped_count };
     let (filter, level) = reload::Layer::new(level_filter(log.level));
     let registry = tracing_subscriber::registry().with(filter);
     let layer = tracing_subscriber::fmt::layer().with_writer(Arc::new(writer));
     let colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let _ = match log.format {
-        LogFormat::Text => registry.with(layer.with_ansi(colours).fmt_fields(EscapedFields)).try_init(),
+        LogFormat::Text => registry.with(layer.with_ansi(colours).fmt_fields(EscapingFieldFormatter)).try_init(),
         LogFormat::Json => registry.with(layer.json().flatten_event(true)).try_init(),
     };
-    LogHandle { level, lines }
+    LogHandle { level, line_sender }
 }
 
 impl LogHandle {
@@ -69,7 +69,7 @@ impl LogHandle {
 impl Drop for LogHandle {
     fn drop(&mut self) {
         let (done, wait) = mpsc::sync_channel(1);
-        if self.lines.try_send(LogMessage::Flush(done)).is_ok() {
+        if self.line_sender.try_send(LogMessage::Flush(done)).is_ok() {
             let _ = wait.recv_timeout(FLUSH_TIMEOUT);
         }
     }
@@ -77,9 +77,9 @@ impl Drop for LogHandle {
 
 /// Formats the message and fields of a text log line. It escapes them, so that no key, path or reply can control a terminal or forge a
 /// line.
-struct EscapedFields;
+struct EscapingFieldFormatter;
 
-impl<'writer> FormatFields<'writer> for EscapedFields {
+impl<'writer> FormatFields<'writer> for EscapingFieldFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
         let mut plain = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut plain), fields)?;
@@ -87,7 +87,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
     }
 }
 
-fn write_message(message: LogMessage, format: LogFormat, dropped: &AtomicU64) {
+fn write_log_message(message: LogMessage, format: LogFormat, dropped: &AtomicU64) {
     // Write errors are ignored, because there is nowhere to report them.
     let mut stderr = io::stderr().lock();
     match message {
@@ -118,16 +118,16 @@ fn level_filter(level: LogLevel) -> LevelFilter {
     }
 }
 
-struct LineWriter {
-    lines: SyncSender<LogMessage>,
-    dropped: Arc<AtomicU64>,
+struct LogLineWriter {
+    line_sender: SyncSender<LogMessage>,
+    dropped_count: Arc<AtomicU64>,
 }
 
-impl Write for &LineWriter {
+impl Write for &LogLineWriter {
     /// Queues `line` for the log thread, or drops it if the queue is full. `tracing` passes one complete line per call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.lines.try_send(LogMessage::Line(line.to_vec())).is_err() {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+        if self.line_sender.try_send(LogMessage::Line(line.to_vec())).is_err() {
+            self.dropped_count.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
     }

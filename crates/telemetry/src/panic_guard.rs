@@ -10,9 +10,9 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// The delay before a panicked task is first restarted. The delay doubles with each further panic.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(100);
 /// The longest delay before a restart. If a task ran for longer than this before it panicked, the delay is reset to the minimum.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 
 /// The error for a future that panicked. The future is dropped, so its possibly inconsistent state is never used again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,14 +30,14 @@ pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panicked
 
 /// Runs the future returned by `work` to completion. After a panic, logs an error, pauses, and calls `work` again.
 pub async fn restart_on_panic(what: &'static str, mut work: impl AsyncFnMut()) {
-    let mut pause = PAUSE_MIN;
+    let mut pause = MIN_RESTART_DELAY;
     loop {
         let started = Instant::now();
         if catch_panic(work()).await.is_ok() {
             return;
         }
-        if started.elapsed() > PAUSE_MAX {
-            pause = PAUSE_MIN;
+        if started.elapsed() > MAX_RESTART_DELAY {
+            pause = MIN_RESTART_DELAY;
         }
         tracing::error!(
             what,
@@ -46,7 +46,7 @@ pub async fn restart_on_panic(what: &'static str, mut work: impl AsyncFnMut()) {
         );
         // Boxed so that the rarely needed timer does not enlarge every such future.
         Box::pin(tokio::time::sleep(pause)).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(MAX_RESTART_DELAY);
     }
 }
 
@@ -61,21 +61,21 @@ pub fn spawn_background(task: BoxedTask<'static>) -> JoinHandle<()> {
 }
 
 /// Spawns a background task that runs under [`restart_on_panic`].
-pub fn spawn_restarting(what: &'static str, work: impl AsyncFnMut() + 'static) {
-    spawn_background(restarting(what, Box::new(work)));
+pub fn spawn_restart_on_panic(what: &'static str, work: impl AsyncFnMut() + 'static) {
+    spawn_background(boxed_restart_on_panic(what, Box::new(work)));
 }
 
 /// Returns a boxed task that restarts `work` after a panic, for spawning in a `JoinSet`.
-pub fn restarting(what: &'static str, mut work: Box<dyn Restartable>) -> BoxedTask<'static> {
+pub fn boxed_restart_on_panic(what: &'static str, mut work: Box<dyn RestartableTask>) -> BoxedTask<'static> {
     Box::pin(restart_on_panic(what, async move || work.start().await))
 }
 
 /// An object-safe form of `AsyncFnMut()`, for a task that is started again after a panic.
-pub trait Restartable {
+pub trait RestartableTask {
     fn start(&mut self) -> BoxedTask<'_>;
 }
 
-impl<F: AsyncFnMut()> Restartable for F {
+impl<F: AsyncFnMut()> RestartableTask for F {
     fn start(&mut self) -> BoxedTask<'_> {
         Box::pin(self())
     }
@@ -133,11 +133,11 @@ mod tests {
         let (started, times) = (Instant::now(), Cell::new(0));
         restart_on_panic("a test", async || {
             times.set(times.get() + 1);
-            tokio::time::sleep(PAUSE_MAX * 2).await;
+            tokio::time::sleep(MAX_RESTART_DELAY * 2).await;
             assert!(times.get() == 3, "a fault");
         })
         .await;
-        assert_eq!(started.elapsed(), PAUSE_MAX * 6 + PAUSE_MIN * 2);
+        assert_eq!(started.elapsed(), MAX_RESTART_DELAY * 6 + MIN_RESTART_DELAY * 2);
     }
 
     #[tokio::test]

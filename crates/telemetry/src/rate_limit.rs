@@ -6,35 +6,35 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// The minimum time between two log lines of one limiter.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Counts the occurrences of one condition, and decides when to log it.
 #[derive(Debug, Default)]
 pub struct LogRateLimiter {
-    count: AtomicU64,
+    occurrence_count: AtomicU64,
     /// When the condition was last logged, and the count at that time.
     last_logged: Mutex<Option<(Instant, u64)>>,
 }
 
 impl LogRateLimiter {
     pub const fn new() -> LogRateLimiter {
-        LogRateLimiter { count: AtomicU64::new(0), last_logged: Mutex::new(None) }
+        LogRateLimiter { occurrence_count: AtomicU64::new(0), last_logged: Mutex::new(None) }
     }
 
     /// Counts one occurrence. If a log line is due, returns the number of occurrences since the previous line.
-    pub fn record(&self) -> Option<u64> {
-        self.record_at(Instant::now())
+    pub fn record_occurrence(&self) -> Option<u64> {
+        self.record_occurrence_at(Instant::now())
     }
 
-    pub fn count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
+    pub fn occurrence_count(&self) -> u64 {
+        self.occurrence_count.load(Ordering::Relaxed)
     }
 
-    fn record_at(&self, now: Instant) -> Option<u64> {
-        let count = self.count.fetch_add(1, Ordering::Relaxed) + 1;
+    fn record_occurrence_at(&self, now: Instant) -> Option<u64> {
+        let count = self.occurrence_count.fetch_add(1, Ordering::Relaxed) + 1;
         let mut last_logged = self.last_logged.lock();
         let before = match *last_logged {
-            Some((at, _)) if now.saturating_duration_since(at) < LOG_INTERVAL => return None,
+            Some((at, _)) if now.saturating_duration_since(at) < MIN_LOG_INTERVAL => return None,
             Some((_, before)) => before,
             None => 0,
         };
@@ -50,11 +50,11 @@ mod tests {
     #[test]
     fn occurrences_are_aggregated_into_one_line_per_interval() {
         let (limiter, start) = (LogRateLimiter::new(), Instant::now());
-        assert_eq!(limiter.record_at(start), Some(1));
+        assert_eq!(limiter.record_occurrence_at(start), Some(1));
         for _ in 0..29 {
-            assert_eq!(limiter.record_at(start + Duration::from_secs(9)), None);
+            assert_eq!(limiter.record_occurrence_at(start + Duration::from_secs(9)), None);
         }
-        assert_eq!(limiter.record_at(start + LOG_INTERVAL), Some(30));
-        assert_eq!(limiter.count(), 31);
+        assert_eq!(limiter.record_occurrence_at(start + MIN_LOG_INTERVAL), Some(30));
+        assert_eq!(limiter.occurrence_count(), 31);
     }
 }

@@ -3,7 +3,7 @@
 use super::reply::Reply;
 use super::server::RedisServer;
 use super::wire::{Wire, command};
-use lockgate_engine::signing::{Envelope, Recipient, SigningKey};
+use lockgate_engine::signing::{MessageEnvelope, MessageRecipient, SigningKey};
 use std::time::Duration;
 
 const SUBSCRIPTION_ID: u64 = 1;
@@ -44,12 +44,15 @@ impl FakeNode {
                 other => panic!("a message was expected, not {other:?}"),
             };
             if let Ok(envelope) = self.signing_key.clone().verify(&message) {
-                self.publish(Some(Recipient { id: envelope.from, subscription_id: envelope.subscription_id }), "meet");
+                self.publish(
+                    Some(MessageRecipient { id: envelope.from, subscription_id: envelope.subscription_id }),
+                    "meet",
+                );
             }
         }
     }
 
-    fn publish(&mut self, to: Option<Recipient<'_>>, message_type: &str) {
+    fn publish(&mut self, to: Option<MessageRecipient<'_>>, message_type: &str) {
         let channel = to.map_or("lockgate:nodes".into(), |to| format!("lockgate:node:{}", to.id));
         let body = command(&[
             message_type,
@@ -63,7 +66,7 @@ impl FakeNode {
             "1",
         ]);
         self.sequence += 1;
-        let envelope = Envelope {
+        let envelope = MessageEnvelope {
             from: &self.name,
             run_id: 1,
             subscription_id: SUBSCRIPTION_ID,

@@ -6,7 +6,7 @@ use super::wait::TIMEOUT;
 use lockgate_acl::Authorizer;
 use lockgate_config::url::Upstream;
 use lockgate_engine::signing::SigningKey;
-use lockgate_engine::{Keepalives, LockReply, LockService, LockSettings, RequestContext};
+use lockgate_engine::{KeepaliveLocks, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::links::LinkSettings;
@@ -53,7 +53,7 @@ impl PendingCall {
 
 /// Settings of a node of that name, which never looks at a key by itself.
 pub fn settings_without_polling(name: &str) -> LockSettings {
-    LockSettings { node: name.into(), poll_interval_ms: 0, ..LockSettings::default() }
+    LockSettings { node_id: name.into(), poll_interval_ms: 0, ..LockSettings::default() }
 }
 
 impl Node {
@@ -75,7 +75,7 @@ impl Node {
             tasks.block_on(&runtime, async move {
                 let router = Router::for_single_server(RouterContext::for_single_server(endpoint, link_settings()));
                 let lock_service = LockService::new(settings);
-                tokio::task::spawn_local(lock_service.clone().run_watch(router.clone()));
+                tokio::task::spawn_local(lock_service.clone().run_background_tasks(router.clone()));
                 while let Some(job) = job_rx.recv().await {
                     tokio::task::spawn_local(job(lock_service.clone(), router.clone()));
                 }
@@ -215,26 +215,26 @@ fn request_context(router: &Rc<Router>, db: u32) -> RequestContext<LinkCaller> {
     let caller = router.service_caller(db);
     RequestContext {
         db,
-        session: 1,
+        session_id: 1,
         user: b"default".to_vec().into(),
-        caller: caller.clone(),
-        service: caller,
-        keepalives: Keepalives::default(),
+        client_link: caller.clone(),
+        service_link: caller,
+        keepalives: KeepaliveLocks::default(),
         authorizer: Authorizer::Upstream,
     }
 }
 
 fn link_settings() -> LinkSettings {
     LinkSettings {
-        shared: 2,
-        dedicated_max: 10,
+        links_per_pool: 2,
+        dedicated_links_max: 10,
         connect_timeout: Duration::from_secs(5),
         reply_timeout: Duration::from_secs(3),
         idle_timeout: Duration::ZERO,
         keepalive: Duration::ZERO,
-        hold_timeout: Duration::ZERO,
-        retry_base: Duration::from_millis(20),
-        retry_max: Duration::from_millis(200),
+        recovery_wait: Duration::ZERO,
+        backoff_base: Duration::from_millis(20),
+        backoff_max: Duration::from_millis(200),
         ..LinkSettings::for_one_off_requests(Duration::from_secs(5))
     }
 }

@@ -3,12 +3,12 @@
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use lockgate_config::ClientUserField;
+use lockgate_config::CertUserField;
 
 const MAX_USER_NAME_BYTES: usize = 256;
 
 /// The certificate field that holds the user name.
-pub struct UserNameSource(pub(super) ClientUserField);
+pub struct UserNameSource(pub(super) CertUserField);
 
 impl UserNameSource {
     /// The user name in a certificate that has already been verified. `None` if the name is missing, invalid, or ambiguous because there
@@ -16,13 +16,13 @@ impl UserNameSource {
     pub fn user_name(self, certificate: &[u8]) -> Option<String> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
         let name = match self.0 {
-            ClientUserField::None => return None,
-            ClientUserField::Cn => match certificate.subject().iter_common_name().collect::<Vec<_>>()[..] {
+            CertUserField::None => return None,
+            CertUserField::Cn => match certificate.subject().iter_common_name().collect::<Vec<_>>()[..] {
                 [name] => name.as_str().ok()?,
                 _ => return None,
             },
-            ClientUserField::San => {
-                let names = alternative_names(&certificate);
+            CertUserField::San => {
+                let names = subject_alt_names(&certificate);
                 names.iter().find_map(as_dns_name).or_else(|| names.iter().find_map(as_email_address))?
             }
         };
@@ -32,12 +32,12 @@ impl UserNameSource {
 }
 
 /// The DNS names that a certificate is valid for, in lowercase.
-pub(super) fn dns_names(certificate: &[u8]) -> Vec<String> {
+pub(super) fn certificate_dns_names(certificate: &[u8]) -> Vec<String> {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return Vec::new() };
-    alternative_names(&certificate).iter().filter_map(as_dns_name).map(str::to_ascii_lowercase).collect()
+    subject_alt_names(&certificate).iter().filter_map(as_dns_name).map(str::to_ascii_lowercase).collect()
 }
 
-fn alternative_names<'a>(certificate: &'a X509Certificate<'_>) -> &'a [GeneralName<'a>] {
+fn subject_alt_names<'a>(certificate: &'a X509Certificate<'_>) -> &'a [GeneralName<'a>] {
     certificate.subject_alternative_name().ok().flatten().map_or(&[], |names| &names.value.general_names)
 }
 

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use x509_parser::time::ASN1Time;
 
-use super::files::{PemReader, add_key, read_private_key};
-use super::{ClientTls, ServerTls, TlsError, TlsRole, ValidityPeriod, deciding_periods};
+use super::files::{PemReader, load_certified_key, read_private_key};
+use super::{ClientTls, ServerTls, TlsError, TlsRole, ValidityPeriod, effective_validity_per_file};
 use lockgate_config::Config;
 
 /// The messages from checking the TLS files, each paired with the name of the setting that it is about.
@@ -14,12 +14,12 @@ pub struct TlsFindings {
     /// Problems that prevent startup or make every handshake fail.
     pub problems: Vec<(&'static str, String)>,
     /// Warnings about files that are out of date but still work.
-    pub notes: Vec<(&'static str, String)>,
+    pub warnings: Vec<(&'static str, String)>,
 }
 
 impl TlsFindings {
     /// Records an error unless an earlier check found the same one.
-    fn record<T>(&mut self, setting: &'static str, result: Result<T, TlsError>) -> Option<T> {
+    fn record_error<T>(&mut self, setting: &'static str, result: Result<T, TlsError>) -> Option<T> {
         if let Some(message) = result.as_ref().err().map(TlsError::to_string)
             && !self.problems.iter().any(|(_, known)| *known == message)
         {
@@ -30,7 +30,7 @@ impl TlsFindings {
 }
 
 /// Checks the TLS files that `config` names, including whether they are valid at `now_s` (Unix time).
-pub fn check_files(config: &Config, now_s: i64) -> TlsFindings {
+pub fn check_tls_files(config: &Config, now_s: i64) -> TlsFindings {
     let mut checker = TlsChecker::default();
     let Config { tls, upstream_tls, .. } = config;
     if config.listen_tls.is_some() {
@@ -41,56 +41,65 @@ pub fn check_files(config: &Config, now_s: i64) -> TlsFindings {
         }
         checker.check_ca_file("tls.client_ca", tls.client_ca.as_deref());
         if let (Some(_), Some(path)) = (&tls.client_ca, &tls.client_crl) {
-            checker.findings.record("tls.client_crl", checker.reader.revocation_lists(path));
+            checker.findings.record_error("tls.client_crl", checker.pem_reader.read_revocation_lists(path));
         }
         // Skip the trial load if `cert` or `key` is unset, because the configuration check already reports that.
         if tls.cert.is_some() && tls.key.is_some() {
-            checker.findings.record("listen_tls", ServerTls::load(tls));
+            checker.findings.record_error("listen_tls", ServerTls::load(tls));
         }
     }
     if config.upstream.uses_tls() {
         let (cert, key) = (upstream_tls.cert.as_deref(), upstream_tls.key.as_deref());
         checker.check_key_pair(TlsRole::UpstreamClient, ("upstream_tls.cert", cert), ("upstream_tls.key", key));
         checker.check_ca_file("upstream_tls.ca", upstream_tls.ca.as_deref());
-        checker.findings.record("upstream", ClientTls::load(upstream_tls));
+        checker.findings.record_error("upstream", ClientTls::load(upstream_tls));
     }
     let mut findings = checker.findings;
-    for period in deciding_periods(&checker.reader.periods, now_s).iter().filter(|period| !period.is_valid_at(now_s)) {
-        let is_presented = matches!(period.role, TlsRole::Listener | TlsRole::UpstreamClient);
-        let list = if is_presented { &mut findings.problems } else { &mut findings.notes };
-        list.push((period.setting, describe_invalid(period, now_s)));
+    for period in effective_validity_per_file(&checker.pem_reader.periods, now_s)
+        .iter()
+        .filter(|period| !period.is_valid_at(now_s))
+    {
+        let is_presented = matches!(period.file_role, TlsRole::Listener | TlsRole::UpstreamClient);
+        let list = if is_presented { &mut findings.problems } else { &mut findings.warnings };
+        list.push((period.setting_name, describe_invalid_period(period, now_s)));
     }
     findings
 }
 
-type FileSetting<'a> = (&'static str, Option<&'a Path>);
+type SettingAndPath<'a> = (&'static str, Option<&'a Path>);
 
 #[derive(Default)]
 struct TlsChecker {
     findings: TlsFindings,
-    reader: PemReader,
+    pem_reader: PemReader,
 }
 
 impl TlsChecker {
-    fn check_key_pair(&mut self, role: TlsRole, (cert_setting, cert): FileSetting, (key_setting, key): FileSetting) {
-        let TlsChecker { findings, reader } = self;
-        let chain = cert.and_then(|path| findings.record(cert_setting, reader.certificates(role, cert_setting, path)));
-        let key = key.filter(|path| findings.record(key_setting, read_private_key(path)).is_some());
+    fn check_key_pair(
+        &mut self,
+        role: TlsRole,
+        (cert_setting, cert): SettingAndPath,
+        (key_setting, key): SettingAndPath,
+    ) {
+        let TlsChecker { findings, pem_reader } = self;
+        let chain = cert
+            .and_then(|path| findings.record_error(cert_setting, pem_reader.certificates(role, cert_setting, path)));
+        let key = key.filter(|path| findings.record_error(key_setting, read_private_key(path)).is_some());
         if let (Some(chain), Some(cert), Some(key)) = (chain, cert, key) {
-            findings.record(key_setting, add_key(chain, cert, key));
+            findings.record_error(key_setting, load_certified_key(chain, cert, key));
         }
     }
 
     fn check_ca_file(&mut self, setting: &'static str, path: Option<&Path>) {
         if let Some(path) = path {
-            self.findings.record(setting, self.reader.root_store(setting, path));
+            self.findings.record_error(setting, self.pem_reader.read_root_store(setting, path));
         }
     }
 }
 
-fn describe_invalid(period: &ValidityPeriod, now_s: i64) -> String {
+fn describe_invalid_period(period: &ValidityPeriod, now_s: i64) -> String {
     let date = |unix_s: i64| ASN1Time::from_timestamp(unix_s).map_or_else(|_| unix_s.to_string(), |at| at.to_string());
-    let (path, name) = (period.path.display(), &period.name);
+    let (path, name) = (period.file_path.display(), &period.subject_or_issuer);
     if now_s < period.not_before {
         format!("{path} ({name}) is not valid before {}; check this machine's clock", date(period.not_before))
     } else {

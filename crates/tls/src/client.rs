@@ -6,15 +6,15 @@ use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
-use super::files::{PemReader, add_key, crypto_provider};
-use super::reload::{Built, Reloadable};
-use super::{Handshake, TlsError, TlsRole, ValidityPeriod};
+use super::files::{PemReader, crypto_provider, load_certified_key};
+use super::reload::{ConfigWithValidity, ReloadableConfig};
+use super::{TlsError, TlsHandshake, TlsRole, ValidityPeriod};
 use lockgate_config::{Config, UpstreamTlsConfig};
 
 /// The TLS client configuration, shared by all upstream connections.
 pub struct ClientTls {
     settings: UpstreamTlsConfig,
-    current: Reloadable<ClientConfig>,
+    reloadable_config: ReloadableConfig<ClientConfig>,
 }
 
 impl std::fmt::Debug for ClientTls {
@@ -27,41 +27,41 @@ impl ClientTls {
     /// Loads the files named in `settings`. Without `ca`, the system's CA certificates are used.
     pub fn load(settings: &UpstreamTlsConfig) -> Result<Arc<ClientTls>, TlsError> {
         let files = [&settings.cert, &settings.key, &settings.ca].into_iter().flatten().cloned().collect();
-        let current = Reloadable::load(files, || build_config(settings))?;
+        let reloadable_config = ReloadableConfig::load(files, || build_client_config(settings))?;
         settings.server_name.as_deref().map(parse_server_name).transpose()?;
-        Ok(Arc::new(ClientTls { settings: settings.clone(), current }))
+        Ok(Arc::new(ClientTls { settings: settings.clone(), reloadable_config }))
     }
 
     /// Loads the TLS configuration for the upstream in `config`; `None` if that upstream does not use TLS.
-    pub fn for_upstream(config: &Config) -> Result<Option<Arc<ClientTls>>, TlsError> {
+    pub fn load_for_upstream(config: &Config) -> Result<Option<Arc<ClientTls>>, TlsError> {
         config.upstream.uses_tls().then(|| ClientTls::load(&config.upstream_tls)).transpose()
     }
 
     /// Starts a handshake with `host`. A configured `server_name` overrides `host`.
-    pub fn start_handshake(&self, stream: tokio::net::TcpStream, host: &str) -> Result<Handshake, TlsError> {
-        Ok(Handshake::new(stream, self.new_connection(host)?))
+    pub fn start_handshake(&self, stream: tokio::net::TcpStream, host: &str) -> Result<TlsHandshake, TlsError> {
+        Ok(TlsHandshake::new(stream, self.new_connection(host)?))
     }
 
     /// Creates the TLS state for a connection to `host` without a socket, for callers that use blocking I/O.
     pub fn new_connection(&self, host: &str) -> Result<ClientConnection, TlsError> {
         let name = parse_server_name(self.settings.server_name.as_deref().unwrap_or(host))?;
-        Ok(ClientConnection::new(self.config(), name)?)
+        Ok(ClientConnection::new(self.reload_and_get_config(), name)?)
     }
 
     pub(super) fn periods(&self) -> Vec<ValidityPeriod> {
         // Reload changed files first, so that the health check sees a renewed certificate before the next link opens.
-        self.config();
-        self.current.periods()
+        self.reload_and_get_config();
+        self.reloadable_config.periods()
     }
 
     /// The current configuration, reloaded first if the files have changed. New links are rare, so checking the files each time is cheap.
-    fn config(&self) -> Arc<ClientConfig> {
-        match self.current.reload(|| build_config(&self.settings)) {
+    fn reload_and_get_config(&self) -> Arc<ClientConfig> {
+        match self.reloadable_config.reload_if_changed(|| build_client_config(&self.settings)) {
             Ok(false) => {}
             Ok(true) => tracing::info!("reloaded the upstream certificates; new links use them"),
             Err(error) => tracing::error!("could not reload the upstream certificates; keeping the old ones: {error}"),
         }
-        self.current.config()
+        self.reloadable_config.config()
     }
 }
 
@@ -69,17 +69,18 @@ fn parse_server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(name.to_owned()).map_err(|_| TlsError::InvalidServerName(name.to_owned()))
 }
 
-fn build_config(settings: &UpstreamTlsConfig) -> Result<Built<ClientConfig>, TlsError> {
+fn build_client_config(settings: &UpstreamTlsConfig) -> Result<ConfigWithValidity<ClientConfig>, TlsError> {
     let mut reader = PemReader::default();
     let roots =
-        settings.ca.as_ref().map_or_else(system_root_store, |path| reader.root_store("upstream_tls.ca", path))?;
+        settings.ca.as_ref().map_or_else(system_root_store, |path| reader.read_root_store("upstream_tls.ca", path))?;
     let builder = ClientConfig::builder_with_provider(crypto_provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots);
     let (cert_setting, key_setting) = ("upstream_tls.cert", "upstream_tls.key");
     let config = match (&settings.cert, &settings.key) {
         (None, None) => builder.with_no_client_auth(),
         (Some(cert), Some(key)) => {
-            let certified = add_key(reader.certificates(TlsRole::UpstreamClient, cert_setting, cert)?, cert, key)?;
+            let certified =
+                load_certified_key(reader.certificates(TlsRole::UpstreamClient, cert_setting, cert)?, cert, key)?;
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
         }
         (Some(_), None) => return Err(TlsError::MissingSetting { given: cert_setting, missing: key_setting }),

@@ -13,7 +13,7 @@ use super::pem::{self, PemKind};
 use super::{TlsError, TlsRole, ValidityPeriod};
 use lockgate_config::text_file;
 
-const FILE_MAX_MB: u64 = 1;
+const PEM_FILE_MAX_MB: u64 = 1;
 
 /// The provider of the cipher suites and key exchanges for TLS 1.2 and 1.3.
 pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
@@ -38,7 +38,10 @@ impl PemReader {
         Ok(chain)
     }
 
-    pub fn revocation_lists(&mut self, path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    pub fn read_revocation_lists(
+        &mut self,
+        path: &Path,
+    ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
         let lists: Vec<CertificateRevocationListDer> = read_pem_items(path, PemKind::RevocationList)?;
         for der in &lists {
             self.periods.extend(ValidityPeriod::parse(TlsRole::RevocationList, "tls.client_crl", path, der));
@@ -47,7 +50,7 @@ impl PemReader {
     }
 
     /// Reads a file of trusted CA certificates. Their validity periods are recorded only if the whole file is valid.
-    pub fn root_store(&mut self, setting: &'static str, path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
+    pub fn read_root_store(&mut self, setting: &'static str, path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
         let (mut roots, mut reader) = (RootCertStore::empty(), PemReader::default());
         for certificate in reader.certificates(TlsRole::Authority, setting, path)? {
             roots.add(certificate).map_err(|error| TlsError::InvalidFile(path.to_owned(), error.to_string()))?;
@@ -60,7 +63,7 @@ impl PemReader {
 /// Reads the PEM items in a file. Fails if there are none.
 fn read_pem_items<T: PemObject>(path: &Path, kind: PemKind) -> Result<Vec<T>, TlsError> {
     let missing = |why| TlsError::MissingPemItem { path: path.to_owned(), what: kind.name(), why };
-    pem::parse(&text_file::read(path, FILE_MAX_MB)?, kind, path).map_err(missing)
+    pem::parse_items(&text_file::read_text_file(path, PEM_FILE_MAX_MB)?, kind, path).map_err(missing)
 }
 
 /// Reads the first private key in a file.
@@ -69,7 +72,11 @@ pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Tl
 }
 
 /// Pairs the certificate `chain` from the file `cert` with the private key in the file `key`. Both paths may name the same file.
-pub(super) fn add_key(chain: Vec<CertificateDer<'static>>, cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
+pub(super) fn load_certified_key(
+    chain: Vec<CertificateDer<'static>>,
+    cert: &Path,
+    key: &Path,
+) -> Result<CertifiedKey, TlsError> {
     CertifiedKey::from_der(chain, read_private_key(key)?, &crypto_provider()).map_err(|error| {
         let (cert_file, key_file) = (cert.display(), key.display());
         let why = match error {

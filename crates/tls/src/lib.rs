@@ -13,13 +13,13 @@ mod stream;
 mod validity;
 
 pub use certificate::UserNameSource;
-pub use check::{TlsFindings, check_files};
+pub use check::{TlsFindings, check_tls_files};
 pub use client::ClientTls;
 pub use error::TlsError;
 pub use server::{ServerTls, spawn_reload_thread};
-pub(crate) use stream::Handshake;
+pub(crate) use stream::TlsHandshake;
 pub use stream::TlsSession;
-pub use validity::{TlsRole, ValidityPeriod, deciding_periods};
+pub use validity::{TlsRole, ValidityPeriod, effective_validity_per_file};
 
 use std::sync::Arc;
 

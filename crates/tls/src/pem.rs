@@ -6,7 +6,7 @@ use rustls::pki_types::pem::{self, PemObject};
 
 use lockgate_core::text::strip_bom;
 
-const DASHES: &str = "-----";
+const PEM_DASHES: &str = "-----";
 
 /// The kind of item that a PEM file is expected to contain.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,8 +27,8 @@ impl PemKind {
 }
 
 /// Parses the PEM items of type `T` in `content`, and fails if there are none. The error gives cause and fix, but never quotes the content.
-pub(super) fn parse<T: PemObject>(content: &[u8], kind: PemKind, path: &Path) -> Result<Vec<T>, String> {
-    let text = normalize(content);
+pub(super) fn parse_items<T: PemObject>(content: &[u8], kind: PemKind, path: &Path) -> Result<Vec<T>, String> {
+    let text = normalize_pem(content);
     // Only the first private key is used, so ignore anything after it.
     let limit = if kind == PemKind::PrivateKey { 1 } else { usize::MAX };
     let items: Result<Vec<T>, pem::Error> = T::pem_slice_iter(text.as_bytes()).take(limit).collect();
@@ -36,10 +36,10 @@ pub(super) fn parse<T: PemObject>(content: &[u8], kind: PemKind, path: &Path) ->
     match items {
         Ok(items) if !items.is_empty() => Ok(items),
         Ok(_) if content.first() == Some(&0x30) && std::str::from_utf8(content).is_err() => {
-            Err(explain_binary(content, kind, &file))
+            Err(explain_binary_file(content, kind, &file))
         }
-        Ok(_) => Err(explain_text(&text, kind, &file)),
-        Err(_) if text.contains("Proc-Type: 4,ENCRYPTED") => Err(explain_encrypted(&file)),
+        Ok(_) => Err(explain_wrong_pem_kind(&text, kind, &file)),
+        Err(_) if text.contains("Proc-Type: 4,ENCRYPTED") => Err(explain_encrypted_key(&file)),
         Err(pem::Error::MissingSectionEnd { .. }) => Err("its END line is missing; copy the whole file again".into()),
         Err(pem::Error::IllegalSectionStart { .. }) => {
             Err("its BEGIN line does not end in five dashes; copy the file again as plain text".into())
@@ -49,15 +49,15 @@ pub(super) fn parse<T: PemObject>(content: &[u8], kind: PemKind, path: &Path) ->
 }
 
 /// Removes indentation, byte-order marks and `#` comment lines, and puts each BEGIN and END marker on a line of its own.
-fn normalize(content: &[u8]) -> String {
+fn normalize_pem(content: &[u8]) -> String {
     let mut text = String::new();
     for line in content.split(|byte| matches!(byte, b'\n' | b'\r')) {
         let line = String::from_utf8_lossy(strip_bom(line));
         let line = line.trim().trim_matches(['"', '\'']);
-        if line.starts_with(DASHES) {
+        if line.starts_with(PEM_DASHES) {
             // Markers can share a line if files were joined without a newline, or if the PEM text came from an environment variable.
-            for piece in line.replace("\\r", " ").replace("\\n", " ").replace('\u{feff}', "").split(DASHES) {
-                let dashes = if piece.starts_with("BEGIN ") || piece.starts_with("END ") { DASHES } else { "" };
+            for piece in line.replace("\\r", " ").replace("\\n", " ").replace('\u{feff}', "").split(PEM_DASHES) {
+                let dashes = if piece.starts_with("BEGIN ") || piece.starts_with("END ") { PEM_DASHES } else { "" };
                 text.extend([dashes, piece.trim(), dashes, "\n"]);
             }
         } else if !line.starts_with('#') {
@@ -67,12 +67,12 @@ fn normalize(content: &[u8]) -> String {
     text
 }
 
-fn explain_encrypted(file: &str) -> String {
+fn explain_encrypted_key(file: &str) -> String {
     format!("its private key is encrypted; remove the passphrase with `openssl pkey -in {file} -out decrypted.key`")
 }
 
 /// Explains how to convert a binary file. `der` must begin with an ASN.1 sequence.
-fn explain_binary(der: &[u8], kind: PemKind, file: &str) -> String {
+fn explain_binary_file(der: &[u8], kind: PemKind, file: &str) -> String {
     const PKCS12_VERSION: &[u8] = &[0x02, 0x01, 0x03];
     let length_bytes = der.get(1).map_or(0, |first| usize::from(first.saturating_sub(0x80)));
     if der.get(2 + length_bytes..).is_some_and(|body| body.starts_with(PKCS12_VERSION)) {
@@ -87,12 +87,12 @@ fn explain_binary(der: &[u8], kind: PemKind, file: &str) -> String {
     format!("it is binary DER; convert it with `openssl {command} -inform DER -in {file} -out converted.pem`")
 }
 
-fn explain_text(text: &str, kind: PemKind, file: &str) -> String {
+fn explain_wrong_pem_kind(text: &str, kind: PemKind, file: &str) -> String {
     let labels: Vec<&str> =
-        text.lines().filter_map(|line| line.strip_prefix("-----BEGIN ")?.strip_suffix(DASHES)).collect();
+        text.lines().filter_map(|line| line.strip_prefix("-----BEGIN ")?.strip_suffix(PEM_DASHES)).collect();
     let has = |suffix: &str| labels.iter().any(|label| label.ends_with(suffix));
     match kind {
-        PemKind::PrivateKey if has("ENCRYPTED PRIVATE KEY") => explain_encrypted(file),
+        PemKind::PrivateKey if has("ENCRYPTED PRIVATE KEY") => explain_encrypted_key(file),
         PemKind::PrivateKey if has("OPENSSH PRIVATE KEY") => {
             format!("it holds an OpenSSH key; convert a copy with `ssh-keygen -p -m PKCS8 -N '' -f {file}`")
         }

@@ -5,41 +5,41 @@ use std::sync::Arc;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use super::certificate::dns_names;
+use super::certificate::certificate_dns_names;
 
 /// The certificates that the listener can present.
 #[derive(Debug)]
 pub(super) struct SniResolver {
     /// The certificate to present if no other one matches the requested name.
-    default: Arc<CertifiedKey>,
+    default_cert: Arc<CertifiedKey>,
     /// DNS names with their certificates. The first match is presented.
-    by_name: Vec<(String, Arc<CertifiedKey>)>,
+    certs_by_name: Vec<(String, Arc<CertifiedKey>)>,
 }
 
 impl SniResolver {
     pub fn new(default: CertifiedKey) -> Self {
-        SniResolver { default: Arc::new(default), by_name: Vec::new() }
+        SniResolver { default_cert: Arc::new(default), certs_by_name: Vec::new() }
     }
 
     /// Adds a certificate chain, to be presented for each DNS name in its leaf certificate.
-    pub fn add(&mut self, certified: CertifiedKey) {
+    pub fn add_cert(&mut self, certified: CertifiedKey) {
         let certified = Arc::new(certified);
-        let names = certified.cert.first().map(|leaf| dns_names(leaf)).unwrap_or_default();
-        self.by_name.extend(names.into_iter().map(|name| (name, certified.clone())));
+        let names = certified.cert.first().map(|leaf| certificate_dns_names(leaf)).unwrap_or_default();
+        self.certs_by_name.extend(names.into_iter().map(|name| (name, certified.clone())));
     }
 }
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let requested = hello.server_name().map(str::to_ascii_lowercase);
-        let found =
-            requested.and_then(|requested| self.by_name.iter().find(|(name, _)| matches_name(name, &requested)));
-        Some(found.map_or(&self.default, |(_, certified)| certified).clone())
+        let found = requested
+            .and_then(|requested| self.certs_by_name.iter().find(|(name, _)| matches_dns_name(name, &requested)));
+        Some(found.map_or(&self.default_cert, |(_, certified)| certified).clone())
     }
 }
 
 /// Whether the certificate name `name` matches `requested`. A leading `*.` matches exactly one label.
-fn matches_name(name: &str, requested: &str) -> bool {
+fn matches_dns_name(name: &str, requested: &str) -> bool {
     match name.strip_prefix("*.") {
         Some(domain) => requested.split_once('.').is_some_and(|(first, rest)| !first.is_empty() && rest == domain),
         None => name == requested,
@@ -48,13 +48,15 @@ fn matches_name(name: &str, requested: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::matches_name;
+    use super::matches_dns_name;
 
     #[test]
     fn a_wildcard_matches_exactly_one_label() {
-        assert!(matches_name("a.example.org", "a.example.org") && matches_name("*.example.org", "a.example.org"));
+        assert!(
+            matches_dns_name("a.example.org", "a.example.org") && matches_dns_name("*.example.org", "a.example.org")
+        );
         for other in ["example.org", "b.a.example.org", "a.example.com", ".example.org"] {
-            assert!(!matches_name("*.example.org", other), "{other}");
+            assert!(!matches_dns_name("*.example.org", other), "{other}");
         }
     }
 }

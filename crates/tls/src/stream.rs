@@ -15,21 +15,21 @@ thread_local! {
     static READ_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_CHUNK_BYTES].into_boxed_slice());
 }
 
-pub struct Handshake {
+pub struct TlsHandshake {
     stream: TcpStream,
     connection: Connection,
 }
 
-impl Handshake {
+impl TlsHandshake {
     /// `connection` determines whether this is the client or the server side.
-    pub fn new(stream: TcpStream, connection: impl Into<Connection>) -> Handshake {
-        Handshake { stream, connection: connection.into() }
+    pub fn new(stream: TcpStream, connection: impl Into<Connection>) -> TlsHandshake {
+        TlsHandshake { stream, connection: connection.into() }
     }
 
     /// Performs the handshake. There is no timeout; the caller drops the future to give up.
     pub async fn complete(mut self) -> io::Result<(TcpStream, TlsSession)> {
         while self.connection.is_handshaking() || self.connection.wants_write() {
-            if !try_flush(&mut self.connection, &self.stream)? {
+            if !try_flush_ciphertext(&mut self.connection, &self.stream)? {
                 self.stream.writable().await?;
                 continue;
             }
@@ -45,14 +45,14 @@ impl Handshake {
             }
             if let Err(error) = self.connection.process_new_packets() {
                 // Send the TLS alert to the peer if the socket has room.
-                let _ = try_flush(&mut self.connection, &self.stream);
+                let _ = try_flush_ciphertext(&mut self.connection, &self.stream);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
         }
         let session = TlsSession {
             connection: RefCell::new(self.connection),
             pending_ciphertext: RefCell::default(),
-            skip_next_byte: Cell::new(false),
+            is_next_byte_encrypted: Cell::new(false),
         };
         Ok((self.stream, session))
     }
@@ -65,7 +65,7 @@ pub struct TlsSession {
     /// Received bytes that are not decrypted yet, because the plaintext buffer was full.
     pending_ciphertext: RefCell<Vec<u8>>,
     /// The first byte of the next write is already encrypted and queued, so that write must skip it; see [`TlsSession::try_write`].
-    skip_next_byte: Cell<bool>,
+    is_next_byte_encrypted: Cell<bool>,
 }
 
 impl TlsSession {
@@ -130,7 +130,7 @@ impl TlsSession {
                 }
             }
             if let Err(error) = connection.process_new_packets() {
-                let _ = try_flush(&mut connection, stream);
+                let _ = try_flush_ciphertext(&mut connection, stream);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, error));
             }
         }
@@ -143,14 +143,14 @@ impl TlsSession {
     /// as unwritten. The next call skips that byte.
     pub fn try_write(&self, stream: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
         let mut connection = self.connection.borrow_mut();
-        if !try_flush(&mut connection, stream)? {
+        if !try_flush_ciphertext(&mut connection, stream)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let mut taken = usize::from(!bytes.is_empty() && self.skip_next_byte.take());
+        let mut taken = usize::from(!bytes.is_empty() && self.is_next_byte_encrypted.take());
         while taken < bytes.len() {
             taken += connection.writer().write(&bytes[taken..])?;
-            if !try_flush(&mut connection, stream)? {
-                self.skip_next_byte.set(true);
+            if !try_flush_ciphertext(&mut connection, stream)? {
+                self.is_next_byte_encrypted.set(true);
                 return if taken > 1 { Ok(taken - 1) } else { Err(io::ErrorKind::WouldBlock.into()) };
             }
         }
@@ -162,13 +162,13 @@ impl TlsSession {
         // The connection may still be borrowed if this runs during a panic.
         if let Ok(mut connection) = self.connection.try_borrow_mut() {
             connection.send_close_notify();
-            let _ = try_flush(&mut connection, stream);
+            let _ = try_flush_ciphertext(&mut connection, stream);
         }
     }
 }
 
 /// Writes the pending encrypted bytes. Returns `false` if the socket would block before all are written.
-fn try_flush(connection: &mut Connection, stream: &TcpStream) -> io::Result<bool> {
+fn try_flush_ciphertext(connection: &mut Connection, stream: &TcpStream) -> io::Result<bool> {
     while connection.wants_write() {
         match connection.write_tls(&mut NonBlockingSocket(stream)) {
             Ok(_) => {}

@@ -11,41 +11,43 @@ use crate::connect::LinkKey;
 use crate::link::dedicated::DedicatedLink;
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::links::auth_check::AnonymousAccess;
-use crate::links::dedicated::{DedicatedResult, DedicatedUse};
-use crate::links::liveness::call_on;
+use crate::links::dedicated::{DedicatedLinkResult, DedicatedUse};
+use crate::links::liveness::call_on_link;
 pub use crate::links::settings::{RouterContext, UpstreamInfoCallback};
-use crate::links::{DedicatedLinkError, LinkTarget, Links};
+use crate::links::{DedicatedLinkError, LinkTarget, ServerLinks};
 use crate::topology::Master;
 use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Db;
-use lockgate_telemetry::panic_guard::spawn_restarting;
+use lockgate_telemetry::panic_guard::spawn_restart_on_panic;
 
 /// Maximum number of former masters whose links are kept. Such a server may be promoted again, or have lost connections left to kill.
 const FORMER_MASTERS_MAX: usize = 8;
 
 /// Selects the server to connect to: [`Router::master`] or [`Router::available_master`].
-pub type PickServer = fn(&Router) -> Rc<Links>;
-/// A dedicated link, and the [`Links`] to which the caller must return it.
-type TakenLink = Result<(Rc<Links>, DedicatedLink), DedicatedLinkError>;
+pub type MasterSelector = fn(&Router) -> Rc<ServerLinks>;
+/// A dedicated link, and the [`ServerLinks`] to which the caller must return it.
+type AcquiredLink = Result<(Rc<ServerLinks>, DedicatedLink), DedicatedLinkError>;
 
 /// One worker's entry point to the upstream.
 pub struct Router {
     context: Rc<RouterContext>,
-    master: RefCell<Rc<Links>>,
-    former: RefCell<Vec<Rc<Links>>>,
+    master: RefCell<Rc<ServerLinks>>,
+    former_masters: RefCell<Vec<Rc<ServerLinks>>>,
     /// The links to each master of a quorum except the one that holds the data; empty for other topologies.
-    pub(crate) other_masters: Vec<Rc<Links>>,
+    pub(crate) other_masters: Vec<Rc<ServerLinks>>,
 }
 
 impl Router {
     /// Creates a router that follows `topology`. Must run within a `LocalSet`.
     pub fn new(context: RouterContext, mut topology: watch::Receiver<Master>) -> Rc<Router> {
         let context = Rc::new(context);
-        let first = master_links(&context, &topology.borrow_and_update());
-        let other_masters = context.other_masters.iter().map(|other| other_master_links(&context, other)).collect();
-        let router = Rc::new(Router { context, master: first.into(), former: RefCell::default(), other_masters });
+        let first = new_master_links(&context, &topology.borrow_and_update());
+        let other_masters =
+            context.other_masters.iter().map(|other| new_quorum_member_links(&context, other)).collect();
+        let router =
+            Rc::new(Router { context, master: first.into(), former_masters: RefCell::default(), other_masters });
         let weak = Rc::downgrade(&router);
-        spawn_restarting("following the master", async move || follow_topology(&weak, &mut topology).await);
+        spawn_restart_on_panic("following the master", async move || follow_topology(&weak, &mut topology).await);
         router
     }
 
@@ -55,12 +57,12 @@ impl Router {
         Router::new(context, watch::channel(master).1)
     }
 
-    pub fn master(&self) -> Rc<Links> {
+    pub fn master(&self) -> Rc<ServerLinks> {
         self.master.borrow().clone()
     }
 
     /// The links to the master. If that master is unavailable and the upstream is a quorum, the links to another available master.
-    pub fn available_master(&self) -> Rc<Links> {
+    pub fn available_master(&self) -> Rc<ServerLinks> {
         let first = self.master();
         let other = self.other_masters.iter().find(|other| !first.is_available() && other.is_available());
         other.cloned().unwrap_or(first)
@@ -73,7 +75,7 @@ impl Router {
 
     /// Checks whether a new client may run commands without authenticating. In a quorum, the first master that confirms a result decides.
     pub async fn check_anonymous_access(self: Rc<Self>) -> AnonymousAccess {
-        let check = |links: Rc<Links>| links.auth_check.clone().anonymous_access();
+        let check = |links: Rc<ServerLinks>| links.auth_check.clone().check_anonymous_access();
         let masters = std::iter::once(self.master()).chain(self.other_masters.iter().cloned());
         let mut checks: FuturesUnordered<_> = masters.map(check).collect();
         let mut result = AnonymousAccess::Assumed(true);
@@ -95,21 +97,21 @@ impl Router {
     }
 
     /// Takes a dedicated link to the master. If the master is unavailable, waits for up to `links.hold` for a recovery or a failover.
-    pub async fn take_dedicated(self: Rc<Self>, key: &LinkKey) -> DedicatedResult {
-        self.take_dedicated_to(Router::master, key).await.map(|(_, link)| link)
+    pub async fn take_dedicated_link(self: Rc<Self>, key: &LinkKey) -> DedicatedLinkResult {
+        self.take_dedicated_link_to(Router::master, key).await.map(|(_, link)| link)
     }
 
-    /// Like [`Router::take_dedicated`], but the `server` function selects the server.
-    pub async fn take_dedicated_to(self: Rc<Self>, server: PickServer, key: &LinkKey) -> TakenLink {
+    /// Like [`Router::take_dedicated_link`], but the `server` function selects the server.
+    pub async fn take_dedicated_link_to(self: Rc<Self>, server: MasterSelector, key: &LinkKey) -> AcquiredLink {
         self.take_link(server, key, DedicatedUse::Session).await
     }
 
-    /// Like [`Router::take_dedicated`], but the client keeps the link until it disconnects.
-    pub async fn open_relay_link(self: Rc<Self>, key: &LinkKey) -> DedicatedResult {
+    /// Like [`Router::take_dedicated_link`], but the client keeps the link until it disconnects.
+    pub async fn open_relay_link(self: Rc<Self>, key: &LinkKey) -> DedicatedLinkResult {
         self.take_link(Router::master, key, DedicatedUse::Relay).await.map(|(_, link)| link)
     }
 
-    async fn take_link(&self, server: PickServer, key: &LinkKey, usage: DedicatedUse) -> TakenLink {
+    async fn take_link(&self, server: MasterSelector, key: &LinkKey, usage: DedicatedUse) -> AcquiredLink {
         loop {
             let links = server(self);
             match links.dedicated.take(key, usage).await {
@@ -125,7 +127,7 @@ impl Router {
         loop {
             let master = self.available_master();
             let pool = master.pool(key.clone());
-            let attempt = || call_on(master.clone(), master.shared.pick(&pool), &request);
+            let attempt = || call_on_link(master.clone(), master.shared.pick_link(&pool), &request);
             match master.reachability.retry_while_unavailable(is_unsent, attempt).await {
                 Err(CallError::Unavailable(_)) if master.is_former() => {}
                 outcome => return outcome,
@@ -139,9 +141,9 @@ impl Router {
         if before.endpoint().address == endpoint.address {
             return;
         }
-        let mut former = self.former.borrow_mut();
+        let mut former = self.former_masters.borrow_mut();
         let known = former.iter().position(|links| links.endpoint().address == endpoint.address);
-        let next = known.map_or_else(|| master_links(&self.context, master), |at| former.remove(at));
+        let next = known.map_or_else(|| new_master_links(&self.context, master), |at| former.remove(at));
         former.push(before.clone());
         if former.len() > FORMER_MASTERS_MAX {
             former.remove(0);
@@ -153,20 +155,20 @@ impl Router {
     }
 }
 
-fn master_links(context: &Rc<RouterContext>, master: &Master) -> Rc<Links> {
+fn new_master_links(context: &Rc<RouterContext>, master: &Master) -> Rc<ServerLinks> {
     let cluster = context.cluster.clone().map(|state| LinkTarget::Cluster(Cluster::new(context.clone(), state)));
-    Links::new(context.clone(), master.endpoint(&context.endpoint), cluster.unwrap_or(LinkTarget::Server))
+    ServerLinks::new(context.clone(), master.endpoint(&context.endpoint), cluster.unwrap_or(LinkTarget::Server))
 }
 
 /// Creates the links to a quorum master that does not hold the data. These links invoke none of the callbacks in `context`.
-fn other_master_links(context: &RouterContext, endpoint: &Endpoint) -> Rc<Links> {
+fn new_quorum_member_links(context: &RouterContext, endpoint: &Endpoint) -> Rc<ServerLinks> {
     let without_callbacks = RouterContext {
         read_buffer: context.read_buffer.clone(),
-        dedicated_in_use: context.dedicated_in_use.clone(),
+        dedicated_link_count: context.dedicated_link_count.clone(),
         servers: context.servers.clone(),
         ..RouterContext::for_single_server(endpoint.clone(), context.settings.clone())
     };
-    Links::new(Rc::new(without_callbacks), endpoint.clone(), LinkTarget::Server)
+    ServerLinks::new(Rc::new(without_callbacks), endpoint.clone(), LinkTarget::Server)
 }
 
 async fn follow_topology(router: &Weak<Router>, topology: &mut watch::Receiver<Master>) {

@@ -10,16 +10,16 @@ use lockgate_core::domain::Db;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::encode_command;
 
-pub(crate) const ASKING: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
+pub(crate) const ASKING_COMMAND: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
 
-pub(crate) fn encoded(args: &[&[u8]]) -> Vec<u8> {
+pub(crate) fn command_bytes(args: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::new();
     encode_command(args, &mut out);
     out
 }
 
 pub(crate) fn select_command(db: Db) -> Vec<u8> {
-    encoded(&[b"SELECT", db.to_string().as_bytes()])
+    command_bytes(&[b"SELECT", db.to_string().as_bytes()])
 }
 
 pub(crate) fn integer_reply(number: impl Display) -> Vec<u8> {
@@ -38,7 +38,7 @@ pub(crate) fn info_field<'a>(info: &'a [u8], name: &str) -> Option<&'a [u8]> {
 }
 
 /// Whether `INFO server` reports cluster mode: `redis_mode` on Redis, `server_mode` on Valkey.
-pub fn is_cluster(info: &[u8]) -> bool {
+pub fn info_shows_cluster(info: &[u8]) -> bool {
     ["redis_mode", "server_mode"].iter().any(|name| info_field(info, name) == Some(b"cluster"))
 }
 
@@ -57,7 +57,7 @@ pub fn is_max_clients_error(line: &[u8]) -> bool {
 }
 
 /// Whether an error line, with or without its `-`, reports that a script or module is blocking the server.
-pub fn is_busy(line: &[u8]) -> bool {
+pub fn is_busy_error(line: &[u8]) -> bool {
     line.strip_prefix(b"-").unwrap_or(line).starts_with(b"BUSY ")
 }
 

@@ -4,16 +4,16 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use super::findings::ServerFacts;
-use crate::cli::direct::{DirectConnection, ScannedString};
+use crate::cli::direct::{DirectConnection, ScannedStringKey};
 use crate::cli::table::escape_truncated;
 use lockgate_client::{error_text, lossy_text};
 use lockgate_core::domain::WallClock;
 use lockgate_core::value::LockValue;
-use lockgate_engine::Rules;
+use lockgate_engine::LockKeyRules;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_upstream::connect::incompatibility::{is_cluster, script_probe_command};
+use lockgate_upstream::connect::incompatibility::{info_shows_cluster, script_probe_command};
 
-const PING_COUNT: usize = 100;
+const LATENCY_PING_COUNT: usize = 100;
 /// Time limit for all pings together, in case the server is far away.
 const PING_TIME_LIMIT: Duration = Duration::from_millis(800);
 /// Time limit of the scan for locks without an expiry.
@@ -22,15 +22,16 @@ const SCAN_TIME_LIMIT: Duration = Duration::from_millis(1200);
 const MAX_SAMPLE_KEYS: usize = 3;
 
 /// Collects a server's settings and measurements. Fails only on I/O errors; a refused command is recorded in the result.
-pub(super) fn gather(connection: &DirectConnection, rules: &Rules) -> io::Result<ServerFacts> {
+pub(super) fn gather_server_facts(connection: &DirectConnection, rules: &LockKeyRules) -> io::Result<ServerFacts> {
     let mut facts = ServerFacts::default();
     if let Ok(Value::Bulk(info)) = decode(&connection.query(&["INFO", "everything"])?) {
-        apply_info(&mut facts, info);
+        parse_info_reply(&mut facts, info);
     }
-    read_config(&mut facts, connection)?;
+    read_redis_config(&mut facts, connection)?;
     let sent_us = WallClock::default().unix_us();
     if let Ok(Value::Array(parts)) = decode(&connection.query(&["TIME"])?)
-        && let [Some(secs), Some(micros)] = [0, 1].map(|at| number::<u64>(parts.get(at).and_then(Value::as_bytes)))
+        && let [Some(secs), Some(micros)] =
+            [0, 1].map(|at| parse_number::<u64>(parts.get(at).and_then(Value::as_bytes)))
     {
         let local_us = sent_us.midpoint(WallClock::default().unix_us());
         let server_us = secs.saturating_mul(1_000_000).saturating_add(micros);
@@ -39,44 +40,44 @@ pub(super) fn gather(connection: &DirectConnection, rules: &Rules) -> io::Result
     // `MOVED` also means that scripts are allowed: the probe's key just belongs to another cluster node.
     let would_run = |line: &String| line.starts_with("NOSCRIPT") || line.starts_with("MOVED");
     facts.script_error = error_text(&connection.query(&script_probe_command())?).filter(|line| !would_run(line));
-    facts.tracking_error = error_text(&connection.query(&["CLIENT", "TRACKING", "ON"])?);
+    facts.client_tracking_error = error_text(&connection.query(&["CLIENT", "TRACKING", "ON"])?);
     connection.query(&["CLIENT", "TRACKING", "OFF"])?;
-    facts.subscribe_error = error_text(&connection.probe_subscribe("lockgate:nodes")?);
-    for _ in 0..PING_COUNT {
+    facts.subscribe_error = error_text(&connection.test_subscribe("lockgate:nodes")?);
+    for _ in 0..LATENCY_PING_COUNT {
         let started_at = Instant::now();
         connection.query(&["PING"])?;
-        facts.round_trips.push(started_at.elapsed());
-        if facts.round_trips.iter().sum::<Duration>() > PING_TIME_LIMIT {
+        facts.ping_round_trips.push(started_at.elapsed());
+        if facts.ping_round_trips.iter().sum::<Duration>() > PING_TIME_LIMIT {
             break;
         }
     }
-    facts.round_trips.sort();
+    facts.ping_round_trips.sort();
     scan_locks_without_expiry(&mut facts, connection, rules)?;
     Ok(facts)
 }
 
-fn apply_info(facts: &mut ServerFacts, info: &[u8]) {
+fn parse_info_reply(facts: &mut ServerFacts, info: &[u8]) {
     let field = |name: &str| {
         let mut lines = info.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
         lines.find_map(|line| line.strip_prefix(name.as_bytes())?.strip_prefix(b":"))
     };
     facts.is_valkey = field("valkey_version").is_some();
     facts.version = field("valkey_version").or_else(|| field("redis_version")).and_then(|version| {
-        let mut parts = version.split(|byte| *byte == b'.').map(|part| number(Some(part)));
+        let mut parts = version.split(|byte| *byte == b'.').map(|part| parse_number(Some(part)));
         Some((parts.next()??, parts.next()??))
     });
     facts.is_replica = field("role") == Some(b"slave");
-    facts.is_cluster = is_cluster(info);
-    facts.used_memory = number(field("used_memory"));
-    facts.maxmemory = number(field("maxmemory"));
+    facts.is_cluster = info_shows_cluster(info);
+    facts.used_memory = parse_number(field("used_memory"));
+    facts.maxmemory = parse_number(field("maxmemory"));
     facts.maxmemory_policy = field("maxmemory_policy").map(lossy_text);
-    facts.has_aof = number(field("aof_enabled")).map(|enabled: u64| enabled != 0);
-    facts.replicas = number(field("connected_slaves"));
-    facts.clients = number(field("connected_clients"));
-    facts.max_clients = number(field("maxclients"));
+    facts.has_aof = parse_number(field("aof_enabled")).map(|enabled: u64| enabled != 0);
+    facts.replicas = parse_number(field("connected_slaves"));
+    facts.clients = parse_number(field("connected_clients"));
+    facts.max_clients = parse_number(field("maxclients"));
 }
 
-fn read_config(facts: &mut ServerFacts, connection: &DirectConnection) -> io::Result<()> {
+fn read_redis_config(facts: &mut ServerFacts, connection: &DirectConnection) -> io::Result<()> {
     let names = ["appendfsync", "save", "min-replicas-to-write", "timeout"];
     let replies = connection.pipeline(&names.map(|name| vec![&b"CONFIG"[..], b"GET", name.as_bytes()]))?;
     facts.is_config_get_refused = replies.iter().any(|reply| error_text(reply).is_some());
@@ -84,17 +85,23 @@ fn read_config(facts: &mut ServerFacts, connection: &DirectConnection) -> io::Re
         Ok(Value::Map(pairs)) => pairs.first()?.1.as_bytes(),
         _ => None,
     });
-    facts.fsync = fsync.map(lossy_text);
+    facts.appendfsync = fsync.map(lossy_text);
     facts.has_rdb = save.map(|save| !save.is_empty());
-    facts.min_replicas = number(min_replicas);
-    facts.idle_timeout_s = number(timeout);
+    facts.min_replicas = parse_number(min_replicas);
+    facts.idle_timeout_s = parse_number(timeout);
     Ok(())
 }
 
-fn scan_locks_without_expiry(facts: &mut ServerFacts, connection: &DirectConnection, rules: &Rules) -> io::Result<()> {
+fn scan_locks_without_expiry(
+    facts: &mut ServerFacts,
+    connection: &DirectConnection,
+    rules: &LockKeyRules,
+) -> io::Result<()> {
     let (started_at, mut cursor) = (Instant::now(), b"0".to_vec());
-    while let Ok((strings, next)) = connection.scan_strings(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)? {
-        for ScannedString { key, value, .. } in strings.iter().filter(|string| string.ttl_ms.is_none()) {
+    while let Ok((strings, next)) =
+        connection.scan_string_keys(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)?
+    {
+        for ScannedStringKey { key, value, .. } in strings.iter().filter(|string| string.ttl_ms.is_none()) {
             if LockValue::parse(value).is_some() || rules.find(key, b"").is_some() {
                 let (samples, count) = &mut facts.locks_without_expiry;
                 *count += 1;
@@ -103,7 +110,7 @@ fn scan_locks_without_expiry(facts: &mut ServerFacts, connection: &DirectConnect
         }
         let Some(next) = next else { break };
         if started_at.elapsed() > SCAN_TIME_LIMIT {
-            facts.is_scan_truncated = true;
+            facts.did_key_scan_time_out = true;
             break;
         }
         cursor = next;
@@ -111,6 +118,6 @@ fn scan_locks_without_expiry(facts: &mut ServerFacts, connection: &DirectConnect
     Ok(())
 }
 
-fn number<T: std::str::FromStr>(text: Option<&[u8]>) -> Option<T> {
+fn parse_number<T: std::str::FromStr>(text: Option<&[u8]>) -> Option<T> {
     std::str::from_utf8(text?).ok()?.parse().ok()
 }

@@ -28,7 +28,7 @@ impl Severity {
 
 /// One result in the report of `lockgate check`.
 #[derive(Debug)]
-pub(super) struct Finding {
+pub(super) struct CheckFinding {
     pub severity: Severity,
     pub topic: &'static str,
     pub message: String,
@@ -50,7 +50,7 @@ pub(super) struct ServerFacts {
     /// The server's memory usage in bytes.
     pub used_memory: Option<u64>,
     pub has_aof: Option<bool>,
-    pub fsync: Option<String>,
+    pub appendfsync: Option<String>,
     /// RDB snapshots are enabled: the `save` setting is not empty.
     pub has_rdb: Option<bool>,
     pub replicas: Option<u32>,
@@ -63,30 +63,30 @@ pub(super) struct ServerFacts {
     pub clock_ahead_ms: Option<i64>,
     /// The server's error reply, if it refuses to run Lua scripts.
     pub script_error: Option<String>,
-    pub tracking_error: Option<String>,
+    pub client_tracking_error: Option<String>,
     pub subscribe_error: Option<String>,
     pub is_config_get_refused: bool,
     /// `PING` round-trip times, sorted.
-    pub round_trips: Vec<Duration>,
+    pub ping_round_trips: Vec<Duration>,
     /// Locks without an expiry: a few sample keys, and the total count.
     pub locks_without_expiry: (Vec<String>, usize),
     /// The scan for locks without an expiry reached its time limit.
-    pub is_scan_truncated: bool,
+    pub did_key_scan_time_out: bool,
 }
 
 /// Roughly how many upstream connections a Lockgate with two worker threads opens.
-const EXPECTED_CONNECTIONS: u64 = 50;
+const TYPICAL_UPSTREAM_CONNECTIONS: u64 = 50;
 
 /// Runs every check on one server's settings and measurements.
-pub(super) fn evaluate(facts: &ServerFacts) -> Vec<Finding> {
+pub(super) fn evaluate_server_facts(facts: &ServerFacts) -> Vec<CheckFinding> {
     let mut all = vec![check_version(facts)];
-    all.extend(check_role(facts));
-    all.extend([check_memory(facts), check_persistence(facts), check_replicas(facts), check_scripts(facts)]);
-    all.extend(check_notifications(facts));
-    all.extend(check_connections(facts));
-    all.push(check_clock(facts));
+    all.extend(check_server_role(facts));
+    all.extend([check_memory(facts), check_persistence(facts), check_replicas(facts), check_lua_allowed(facts)]);
+    all.extend(check_tracking_and_pubsub(facts));
+    all.extend(check_connection_limits(facts));
+    all.push(check_clock_skew(facts));
     all.extend(check_latency(facts));
-    all.extend(check_expiry(facts));
+    all.extend(check_locks_without_ttl(facts));
     if facts.is_config_get_refused {
         let advice = "appendfsync, save, min-replicas-to-write and timeout were not checked";
         all.push(finding(Note, "settings", "CONFIG GET is refused", advice));
@@ -94,16 +94,16 @@ pub(super) fn evaluate(facts: &ServerFacts) -> Vec<Finding> {
     all
 }
 
-pub(super) fn finding(severity: Severity, topic: &'static str, message: &str, advice: &'static str) -> Finding {
-    Finding { severity, topic, message: message.to_owned(), advice }
+pub(super) fn finding(severity: Severity, topic: &'static str, message: &str, advice: &'static str) -> CheckFinding {
+    CheckFinding { severity, topic, message: message.to_owned(), advice }
 }
 
 /// A finding that needs no change.
-pub(super) fn passed(topic: &'static str, message: &str) -> Finding {
+pub(super) fn ok_finding(topic: &'static str, message: &str) -> CheckFinding {
     finding(Severity::Ok, topic, message, "")
 }
 
-fn check_version(facts: &ServerFacts) -> Finding {
+fn check_version(facts: &ServerFacts) -> CheckFinding {
     let name = if facts.is_valkey { "Valkey" } else { "Redis" };
     let min_version = if facts.is_valkey { (7, 2) } else { (6, 2) };
     match facts.version {
@@ -115,11 +115,11 @@ fn check_version(facts: &ServerFacts) -> Finding {
             let advice = "use Redis 6.2 or Valkey 7.2, or later: the scripts need commands that this server lacks";
             finding(Blocker, "version", &format!("{name} {major}.{minor}"), advice)
         }
-        Some((major, minor)) => passed("version", &format!("{name} {major}.{minor}")),
+        Some((major, minor)) => ok_finding("version", &format!("{name} {major}.{minor}")),
     }
 }
 
-fn check_role(facts: &ServerFacts) -> Option<Finding> {
+fn check_server_role(facts: &ServerFacts) -> Option<CheckFinding> {
     if facts.is_replica {
         let advice = "use its master or Sentinels (redis-sentinel://): a replica accepts no writes";
         return Some(finding(Blocker, "role", "a replica", advice));
@@ -128,7 +128,7 @@ fn check_role(facts: &ServerFacts) -> Option<Finding> {
     facts.is_cluster.then(|| finding(Blocker, "role", "a node of a cluster", advice))
 }
 
-fn check_memory(facts: &ServerFacts) -> Finding {
+fn check_memory(facts: &ServerFacts) -> CheckFinding {
     const TOPIC: &str = "memory";
     let (Some(max_bytes), Some(policy)) = (facts.maxmemory, &facts.maxmemory_policy) else {
         let advice = "make sure it is noeviction: an evicted lock can be granted twice";
@@ -150,18 +150,18 @@ fn check_memory(facts: &ServerFacts) -> Finding {
             let advice = "raise maxmemory, or delete data: a full server refuses locks";
             finding(Warning, TOPIC, &format!("{} % of maxmemory is used", used.saturating_mul(100) / max_bytes), advice)
         }
-        _ => passed(TOPIC, "nothing is evicted"),
+        _ => ok_finding(TOPIC, "nothing is evicted"),
     }
 }
 
-fn check_persistence(facts: &ServerFacts) -> Finding {
+fn check_persistence(facts: &ServerFacts) -> CheckFinding {
     const TOPIC: &str = "persistence";
-    match (facts.has_aof, facts.has_rdb, facts.fsync.as_deref()) {
+    match (facts.has_aof, facts.has_rdb, facts.appendfsync.as_deref()) {
         (Some(true), _, Some("no")) => {
             let advice = "set appendfsync everysec: a power failure can lose the locks of the last 30 seconds";
             finding(Warning, TOPIC, "appendonly yes, appendfsync no", advice)
         }
-        (Some(true), _, _) => passed(TOPIC, "appendonly yes"),
+        (Some(true), _, _) => ok_finding(TOPIC, "appendonly yes"),
         (Some(false), Some(true), _) => {
             let advice = "set appendonly yes: a restart loses the locks granted since the last snapshot, so they can be granted twice";
             finding(Warning, TOPIC, "snapshots only", advice)
@@ -174,7 +174,7 @@ fn check_persistence(facts: &ServerFacts) -> Finding {
     }
 }
 
-fn check_replicas(facts: &ServerFacts) -> Finding {
+fn check_replicas(facts: &ServerFacts) -> CheckFinding {
     const TOPIC: &str = "replicas";
     match (facts.replicas, facts.min_replicas) {
         (Some(0), _) => finding(Note, TOPIC, "none", "no other server can take over if this one fails"),
@@ -182,20 +182,20 @@ fn check_replicas(facts: &ServerFacts) -> Finding {
             let advice = "set min-replicas-to-write 1 and min-replicas-max-lag 10: a partitioned master keeps granting locks that are lost in the failover";
             finding(Warning, TOPIC, &format!("{count}, with min-replicas-to-write 0"), advice)
         }
-        (Some(count), _) => passed(TOPIC, &count.to_string()),
+        (Some(count), _) => ok_finding(TOPIC, &count.to_string()),
         (None, _) => finding(Note, TOPIC, "not reported by the server", ""),
     }
 }
 
-fn check_scripts(facts: &ServerFacts) -> Finding {
-    let Some(line) = &facts.script_error else { return passed("scripts", "allowed") };
+fn check_lua_allowed(facts: &ServerFacts) -> CheckFinding {
+    let Some(line) = &facts.script_error else { return ok_finding("scripts", "allowed") };
     let advice = "grant the URL's user the permissions listed in docs/operations.md: all lock operations are scripts";
     finding(Blocker, "scripts", line, advice)
 }
 
-fn check_notifications(facts: &ServerFacts) -> Vec<Finding> {
+fn check_tracking_and_pubsub(facts: &ServerFacts) -> Vec<CheckFinding> {
     let mut all = Vec::new();
-    if let Some(line) = &facts.tracking_error {
+    if let Some(line) = &facts.client_tracking_error {
         let advice = "allow CLIENT TRACKING: without it a lock that is released directly on the upstream is detected up to 500 ms later";
         all.push(finding(Warning, "tracking", line, advice));
     }
@@ -204,12 +204,12 @@ fn check_notifications(facts: &ServerFacts) -> Vec<Finding> {
         all.push(finding(Warning, "pub/sub", line, advice));
     }
     if all.is_empty() {
-        all.push(passed("hints", "tracking and pub/sub are allowed"));
+        all.push(ok_finding("hints", "tracking and pub/sub are allowed"));
     }
     all
 }
 
-fn check_connections(facts: &ServerFacts) -> Option<Finding> {
+fn check_connection_limits(facts: &ServerFacts) -> Option<CheckFinding> {
     if let Some(seconds) = facts.idle_timeout_s.filter(|seconds| *seconds > 0) {
         let message = format!("timeout {seconds}");
         let advice = "set timeout 0: the server closes idle connections, which forces Lockgate to reconnect";
@@ -217,14 +217,14 @@ fn check_connections(facts: &ServerFacts) -> Option<Finding> {
     }
     let (max_clients, connected) = (facts.max_clients?, facts.clients?);
     let message = format!("{connected} of maxclients {max_clients}");
-    Some(if max_clients.saturating_sub(connected) < EXPECTED_CONNECTIONS {
+    Some(if max_clients.saturating_sub(connected) < TYPICAL_UPSTREAM_CONNECTIONS {
         finding(Warning, "connections", &message, "raise maxclients: Lockgate needs a few dozen connections")
     } else {
-        passed("connections", &message)
+        ok_finding("connections", &message)
     })
 }
 
-fn check_clock(facts: &ServerFacts) -> Finding {
+fn check_clock_skew(facts: &ServerFacts) -> CheckFinding {
     match facts.clock_ahead_ms {
         None => finding(Note, "clock", "not reported by the server", ""),
         Some(ahead) if ahead.abs() > 1000 => {
@@ -232,28 +232,29 @@ fn check_clock(facts: &ServerFacts) -> Finding {
             let direction = if ahead > 0 { "ahead of" } else { "behind" };
             finding(Warning, "clock", &format!("{} s {direction} this machine's", ahead.abs() / 1000), advice)
         }
-        Some(ahead) => passed("clock", &format!("within {} ms of this machine's", ahead.abs().max(1))),
+        Some(ahead) => ok_finding("clock", &format!("within {} ms of this machine's", ahead.abs().max(1))),
     }
 }
 
-fn check_latency(facts: &ServerFacts) -> Option<Finding> {
-    let (median, longest) = (facts.round_trips.get(facts.round_trips.len() / 2)?, facts.round_trips.last()?);
+fn check_latency(facts: &ServerFacts) -> Option<CheckFinding> {
+    let (median, longest) =
+        (facts.ping_round_trips.get(facts.ping_round_trips.len() / 2)?, facts.ping_round_trips.last()?);
     let [median_ms, longest_ms] = [median, longest].map(|time| time.as_secs_f64() * 1000.0);
-    let message = format!("median {median_ms:.2} ms, longest of {} {longest_ms:.2} ms", facts.round_trips.len());
+    let message = format!("median {median_ms:.2} ms, longest of {} {longest_ms:.2} ms", facts.ping_round_trips.len());
     Some(if *median > Duration::from_millis(10) {
         let advice = "move Lockgate closer to its upstream: each lock takes at least one round trip";
         finding(Warning, "latency", &message, advice)
     } else {
-        passed("latency", &message)
+        ok_finding("latency", &message)
     })
 }
 
-fn check_expiry(facts: &ServerFacts) -> Option<Finding> {
+fn check_locks_without_ttl(facts: &ServerFacts) -> Option<CheckFinding> {
     let (names, count) = &facts.locks_without_expiry;
-    let partial_note = if facts.is_scan_truncated { " (partial scan)" } else { "" };
+    let partial_note = if facts.did_key_scan_time_out { " (partial scan)" } else { "" };
     if *count == 0 {
         return facts
-            .is_scan_truncated
+            .did_key_scan_time_out
             .then(|| finding(Note, "expiry", "no lock without an expiry (partial scan)", ""));
     }
     let message = format!("{count} without expiry{partial_note}: {}", names.join(", "));
@@ -272,7 +273,7 @@ mod tests {
             maxmemory_policy: Some("noeviction".into()),
             used_memory: Some(1_000_000),
             has_aof: Some(true),
-            fsync: Some("everysec".into()),
+            appendfsync: Some("everysec".into()),
             has_rdb: Some(true),
             replicas: Some(2),
             min_replicas: Some(1),
@@ -280,14 +281,14 @@ mod tests {
             clients: Some(3),
             max_clients: Some(10_000),
             clock_ahead_ms: Some(-3),
-            round_trips: vec![Duration::from_micros(200); 9],
+            ping_round_trips: vec![Duration::from_micros(200); 9],
             ..ServerFacts::default()
         }
     }
 
     #[track_caller]
     fn assert_severity(severity: Severity, topic: &str, facts: &ServerFacts) {
-        let all = evaluate(facts);
+        let all = evaluate_server_facts(facts);
         let found = all.iter().find(|finding| finding.topic == topic);
         let found = found.unwrap_or_else(|| panic!("no finding about {topic}: {all:?}"));
         assert_eq!(found.severity, severity, "{found:?}");
@@ -296,7 +297,7 @@ mod tests {
 
     #[test]
     fn a_well_configured_server_has_no_warnings() {
-        for found in evaluate(&healthy_facts()) {
+        for found in evaluate_server_facts(&healthy_facts()) {
             assert_eq!(found.severity, Severity::Ok, "{found:?}");
         }
     }
@@ -333,13 +334,17 @@ mod tests {
             "persistence",
             &ServerFacts { has_aof: Some(false), has_rdb: Some(false), ..healthy_facts() },
         );
-        assert_severity(Severity::Warning, "persistence", &ServerFacts { fsync: Some("no".into()), ..healthy_facts() });
+        assert_severity(
+            Severity::Warning,
+            "persistence",
+            &ServerFacts { appendfsync: Some("no".into()), ..healthy_facts() },
+        );
         assert_severity(Severity::Warning, "replicas", &ServerFacts { min_replicas: Some(0), ..healthy_facts() });
         assert_severity(Severity::Note, "replicas", &ServerFacts { replicas: Some(0), ..healthy_facts() });
         assert_severity(
             Severity::Warning,
             "tracking",
-            &ServerFacts { tracking_error: Some("ERR".into()), ..healthy_facts() },
+            &ServerFacts { client_tracking_error: Some("ERR".into()), ..healthy_facts() },
         );
         assert_severity(
             Severity::Warning,
@@ -352,7 +357,7 @@ mod tests {
         assert_severity(
             Severity::Warning,
             "latency",
-            &ServerFacts { round_trips: vec![Duration::from_millis(20)], ..healthy_facts() },
+            &ServerFacts { ping_round_trips: vec![Duration::from_millis(20)], ..healthy_facts() },
         );
         assert_severity(
             Severity::Warning,

@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::direct::DirectConnection;
-use super::output::{EXIT_FAILURE, Outcome, load_config, print, print_json};
+use super::output::{CliResult, EXIT_FAILURE, load_config, print, print_json};
 use super::upstream::{
     UpstreamTls, cluster_masters, fetch_slot_map, load_upstream_tls, quorum_masters, resolve_master,
 };
-use findings::{Finding, Severity, evaluate, finding, passed};
+use findings::{CheckFinding, Severity, evaluate_server_facts, finding, ok_finding};
 use lockgate_client::ServerTarget;
 use lockgate_config::url::{ClusterSeeds, Sentinels, Upstream};
 use lockgate_config::{Config, ConfigSources};
 use lockgate_core::text::escape;
-use lockgate_engine::Rules;
+use lockgate_engine::LockKeyRules;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::cluster::map::SlotMap;
 
@@ -30,12 +30,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Checks the upstream and prints the findings as text or as a JSON array. Exits with 1 if there is a blocker.
-pub(super) fn check(sources: &ConfigSources, as_json: bool) -> Outcome {
+pub(super) fn run_upstream_check(sources: &ConfigSources, as_json: bool) -> CliResult {
     let config = load_config(sources)?.config;
     let (mut text, mut objects, mut has_blocker) = (format!("upstream: {}\n", config.upstream), Vec::new(), false);
     for (server, findings) in check_all_servers(&config, Instant::now() + CHECK_TIMEOUT) {
         text.extend(server.as_ref().map(|server| format!("\n{server}\n")));
-        for Finding { severity, topic, message, advice } in findings {
+        for CheckFinding { severity, topic, message, advice } in findings {
             has_blocker |= severity == Severity::Blocker;
             text += &format!("{:<8}  {topic}: {}\n", severity.name(), escape(&message));
             text.extend((!advice.is_empty()).then(|| format!("          {advice}\n")));
@@ -48,29 +48,29 @@ pub(super) fn check(sources: &ConfigSources, as_json: bool) -> Outcome {
 }
 
 /// The findings for one server, with its address if there are several servers.
-type ServerFindings = (Option<String>, Vec<Finding>);
+type ServerFindings = (Option<String>, Vec<CheckFinding>);
 
 /// Checks every server that stores locks.
 fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> {
-    let rules = &Rules::of(&config.lock_keys);
+    let rules = &LockKeyRules::from_config(&config.lock_keys);
     let tls = load_upstream_tls(config).ok().flatten();
     match &config.upstream {
         Upstream::Quorum(members) => {
             let servers = quorum_masters(members, &tls);
             let start = |server: ServerTarget| {
-                spawn_with_deadline(deadline, move || quorum::read_voter_state(&server, CONNECT_TIMEOUT).ok())
+                spawn_with_deadline(deadline, move || quorum::read_quorum_master_state(&server, CONNECT_TIMEOUT).ok())
             };
             let votes: Vec<_> = servers.iter().cloned().map(start).collect();
-            let mut all = check_in_parallel(servers.clone(), rules, deadline);
-            downgrade_unreachable_minority(&mut all);
+            let mut all = check_servers_in_parallel(servers.clone(), rules, deadline);
+            tolerate_minority_outage(&mut all);
             let votes = servers.iter().zip(votes).map(|(server, vote)| (server.to_string(), vote().ok().flatten()));
-            let guard = if members.are_persistent { Duration::ZERO } else { config.max_ttl };
-            all.insert(0, (None, vec![quorum::majority_finding(&votes.collect::<Vec<_>>(), guard)]));
+            let guard = if members.has_durable_masters { Duration::ZERO } else { config.max_ttl };
+            all.insert(0, (None, vec![quorum::check_quorum_majority(&votes.collect::<Vec<_>>(), guard)]));
             all
         }
         Upstream::Cluster(seeds) => match fetch_slots_from_any_seed(seeds, &tls, deadline) {
             Ok(slots) => {
-                let mut all = check_in_parallel(cluster_masters(seeds, &slots, &tls), rules, deadline);
+                let mut all = check_servers_in_parallel(cluster_masters(seeds, &slots, &tls), rules, deadline);
                 // Drops the finding that a server is a cluster node, which is a problem only for other kinds of upstream.
                 all.iter_mut().for_each(|(_, findings)| findings.retain(|finding| finding.topic != "role"));
                 all.insert(0, (None, vec![slot_coverage_finding(&slots)]));
@@ -89,22 +89,23 @@ fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> 
 }
 
 /// Reports whether every cluster slot has a master.
-fn slot_coverage_finding(slots: &SlotMap) -> Finding {
+fn slot_coverage_finding(slots: &SlotMap) -> CheckFinding {
     let count = slots.masters.len();
     if slots.is_complete() {
-        return passed("cluster", &format!("{count} masters serve all slots"));
+        return ok_finding("cluster", &format!("{count} masters serve all slots"));
     }
     let advice = "start the missing master, or run redis-cli --cluster fix: keys in these slots cannot be locked";
     finding(Severity::Blocker, "cluster", &format!("{count} masters, but some slots have no master"), advice)
 }
 
 /// Connects to one server and evaluates its settings.
-fn check_server(server: &ServerTarget, rules: &Rules) -> Result<Vec<Finding>, String> {
-    let facts = DirectConnection::connect(server, CONNECT_TIMEOUT).and_then(|direct| facts::gather(&direct, rules));
-    facts.map(|facts| evaluate(&facts)).map_err(|error| format!("{server}: {error}"))
+fn check_server(server: &ServerTarget, rules: &LockKeyRules) -> Result<Vec<CheckFinding>, String> {
+    let facts = DirectConnection::connect(server, CONNECT_TIMEOUT)
+        .and_then(|direct| facts::gather_server_facts(&direct, rules));
+    facts.map(|facts| evaluate_server_facts(&facts)).map_err(|error| format!("{server}: {error}"))
 }
 
-fn unreachable_finding(reason: &str) -> Finding {
+fn unreachable_finding(reason: &str) -> CheckFinding {
     let advice = "make sure it is running and that 'upstream' has the right address and password";
     finding(Severity::Blocker, "upstream", &format!("check failed: {reason}"), advice)
 }
@@ -120,14 +121,18 @@ fn spawn_with_deadline<T: Send + 'static>(
 }
 
 /// Starts checking a single-master upstream on a thread. The returned function waits for the findings.
-fn spawn_master_check(config: &Config, rules: &Rules, deadline: Instant) -> impl FnOnce() -> Vec<Finding> {
+fn spawn_master_check(config: &Config, rules: &LockKeyRules, deadline: Instant) -> impl FnOnce() -> Vec<CheckFinding> {
     let (config, rules) = (config.clone(), rules.clone());
     let check = move || check_server(&resolve_master(&config, load_upstream_tls(&config)?)?, &rules);
     let result = spawn_with_deadline(deadline, check);
     || result().flatten().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])
 }
 
-fn check_in_parallel(servers: Vec<ServerTarget>, rules: &Rules, deadline: Instant) -> Vec<ServerFindings> {
+fn check_servers_in_parallel(
+    servers: Vec<ServerTarget>,
+    rules: &LockKeyRules,
+    deadline: Instant,
+) -> Vec<ServerFindings> {
     let start = |server: ServerTarget| {
         let (address, rules) = (server.to_string(), rules.clone());
         let result = spawn_with_deadline(deadline, move || check_server(&server, &rules));
@@ -154,7 +159,7 @@ fn fetch_slots_from_any_seed(seeds: &ClusterSeeds, tls: &UpstreamTls, deadline: 
 }
 
 /// Lowers "server unreachable" findings from blockers to warnings if a majority of the quorum's masters is reachable.
-fn downgrade_unreachable_minority(all: &mut [ServerFindings]) {
+fn tolerate_minority_outage(all: &mut [ServerFindings]) {
     let server_count = all.len();
     let findings = all.iter_mut().flat_map(|(_, findings)| findings);
     let unreachable: Vec<_> = findings.filter(|finding| finding.topic == "upstream").collect();
@@ -164,9 +169,9 @@ fn downgrade_unreachable_minority(all: &mut [ServerFindings]) {
 }
 
 /// Reports how many Sentinels reply and know the master.
-fn check_sentinels(sentinels: &Sentinels, tls: &UpstreamTls, deadline: Instant) -> Finding {
+fn check_sentinels(sentinels: &Sentinels, tls: &UpstreamTls, deadline: Instant) -> CheckFinding {
     let query_sentinel = |address| {
-        let server = ServerTarget { endpoint: sentinels.endpoint(address), tls: tls.clone() };
+        let server = ServerTarget { endpoint: sentinels.sentinel_endpoint(address), tls: tls.clone() };
         let name = sentinels.name.clone();
         spawn_with_deadline(deadline, move || {
             let reply = server.connect(CONNECT_TIMEOUT).ok()?.call(&[b"SENTINEL", b"MASTER", name.as_bytes()]).ok()?;
@@ -186,5 +191,5 @@ fn check_sentinels(sentinels: &Sentinels, tls: &UpstreamTls, deadline: Instant) 
     } else {
         (Severity::Ok, "")
     };
-    Finding { severity, topic: "sentinels", message, advice }
+    CheckFinding { severity, topic: "sentinels", message, advice }
 }

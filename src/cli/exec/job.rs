@@ -10,84 +10,84 @@ use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp, getpid, getppid, setsid};
 
-use super::lock::LockTarget;
+use super::lock::ExecLockRequest;
 use super::process_tree::{self, send_sigkill};
-use super::signals::{ReceivedSignal, shell_status};
-use super::wrapper::Handoff;
-use crate::cli::args::TRAMPOLINE;
+use super::signals::{ReceivedSignal, shell_exit_code};
+use super::wrapper::SupervisorArgs;
+use crate::cli::args::EXEC_CHILD_SUBCOMMAND;
 use crate::cli::output::{EXIT_USAGE, fail};
 use lockgate_telemetry::log::print_error;
 
 /// The supervisor sends this signal to let its child exec the user's command. The child inherits it blocked, so it cannot be missed.
-pub(super) const START_SIGNAL: Signal = Signal::SIGURG;
+pub(super) const START_COMMAND_SIGNAL: Signal = Signal::SIGURG;
 /// The environment variable that passes the supervisor's process ID to its child.
-const SUPERVISOR_VARIABLE: &str = "_LOCKGATE_EXEC_SUPERVISOR";
+const SUPERVISOR_PID_ENV_VAR: &str = "_LOCKGATE_EXEC_SUPERVISOR";
 
 /// The user's command and all its descendant processes.
 pub(super) struct SupervisedJob {
-    command: Pid,
+    command_pid: Pid,
     /// The process group of the `lockgate exec` that the user started. The command starts in this group too.
-    group: Pid,
+    process_group: Pid,
     /// The command's exit status as a shell reports it, once it has been reaped. Its descendants may still run.
-    pub status: Option<u8>,
-    terminated: HashSet<Pid>,
+    pub exit_status: Option<u8>,
+    pids_sent_sigterm: HashSet<Pid>,
 }
 
 impl SupervisedJob {
     /// Spawns the child that will exec the command, then moves this process (the supervisor) to a new session. The child waits for
     /// [`SupervisedJob::start`], so the command never runs while a signal to its process group could also hit the supervisor.
-    pub fn spawn(target: &LockTarget, fence: i64) -> io::Result<SupervisedJob> {
+    pub fn spawn(target: &ExecLockRequest, fence: i64) -> io::Result<SupervisedJob> {
         prctl::set_child_subreaper(true)?;
-        let group = getpgrp();
+        let process_group = getpgrp();
         let child = Command::new("/proc/self/exe")
-            .args([TRAMPOLINE, "--"])
+            .args([EXEC_CHILD_SUBCOMMAND, "--"])
             .args(&target.options.command)
-            .env_remove(Handoff::VARIABLE)
-            .env(SUPERVISOR_VARIABLE, getpid().to_string())
+            .env_remove(SupervisorArgs::ENV_VAR)
+            .env(SUPERVISOR_PID_ENV_VAR, getpid().to_string())
             .env("LOCKGATE_FENCE", fence.to_string())
             .env("LOCKGATE_KEY", &target.options.key)
             .env("LOCKGATE_OWNER", &target.owner)
             .spawn()?;
         setsid()?;
-        let command = Pid::from_raw(child.id().cast_signed());
-        Ok(SupervisedJob { command, group, status: None, terminated: HashSet::new() })
+        let command_pid = Pid::from_raw(child.id().cast_signed());
+        Ok(SupervisedJob { command_pid, process_group, exit_status: None, pids_sent_sigterm: HashSet::new() })
     }
 
     pub fn start(&self) {
-        let _ = kill(self.command, START_SIGNAL);
+        let _ = kill(self.command_pid, START_COMMAND_SIGNAL);
     }
 
     /// Reaps exited processes, and returns whether any process is left.
-    pub fn reap(&mut self) -> bool {
-        let reaped = process_tree::reap(self.command);
-        self.status = self.status.or(reaped.status.map(shell_status));
+    pub fn reap_children(&mut self) -> bool {
+        let reaped = process_tree::reap_exited_children(self.command_pid);
+        self.exit_status = self.exit_status.or(reaped.exit_status.map(shell_exit_code));
         reaped.has_children
     }
 
     /// Forwards a signal to the command, unless the terminal has already delivered it there.
-    pub fn forward(&self, ReceivedSignal { signal, is_from_terminal }: ReceivedSignal) {
-        if self.status.is_some() {
+    pub fn forward_signal(&self, ReceivedSignal { signal, is_from_terminal }: ReceivedSignal) {
+        if self.exit_status.is_some() {
             return;
         }
         if is_from_terminal {
             // Some programs, such as `timeout`, leave the foreground process group and so miss the terminal's signal.
-            if let Some(group) = getpgid(Some(self.command)).ok().filter(|group| *group != self.group) {
+            if let Some(group) = getpgid(Some(self.command_pid)).ok().filter(|group| *group != self.process_group) {
                 let _ = killpg(group, signal);
             }
             return;
         }
-        let _ = kill(self.command, signal);
+        let _ = kill(self.command_pid, signal);
         if !matches!(signal, Signal::SIGUSR1 | Signal::SIGUSR2) {
-            let _ = kill(self.command, Signal::SIGCONT);
+            let _ = kill(self.command_pid, Signal::SIGCONT);
         }
     }
 
     /// Sends SIGTERM and SIGCONT to all of the job's processes. Later calls signal only new orphans, which the first scan may have missed.
     /// They spare other new processes, which the job may have started in order to clean up.
     pub fn terminate(&mut self) {
-        let (is_first, own_pid) = (self.terminated.is_empty(), getpid());
-        for process in process_tree::scan_descendants(&[]) {
-            if (is_first || process.parent == own_pid) && self.terminated.insert(process.pid) {
+        let (is_first, own_pid) = (self.pids_sent_sigterm.is_empty(), getpid());
+        for process in process_tree::descendant_processes(&[]) {
+            if (is_first || process.parent == own_pid) && self.pids_sent_sigterm.insert(process.pid) {
                 let _ = kill(process.pid, Signal::SIGTERM);
                 let _ = kill(process.pid, Signal::SIGCONT);
             }
@@ -97,34 +97,34 @@ impl SupervisedJob {
     /// Sends SIGKILL to every process. Must be repeated until [`SupervisedJob::reap`] finds none.
     pub fn kill(&self) {
         // Kills the command first, because scanning `/proc` for its descendants is slow on a busy host.
-        let command = self.status.is_none().then_some(self.command);
+        let command = self.exit_status.is_none().then_some(self.command_pid);
         command.into_iter().for_each(send_sigkill);
-        process_tree::scan_descendants(&[]).iter().map(|process| process.pid).for_each(send_sigkill);
+        process_tree::descendant_processes(&[]).iter().map(|process| process.pid).for_each(send_sigkill);
     }
 }
 
 impl Drop for SupervisedJob {
     /// Kills all remaining processes of the job, so that none survives a panic.
     fn drop(&mut self) {
-        while self.reap() {
+        while self.reap_children() {
             self.kill();
-            std::thread::sleep(process_tree::SCAN_INTERVAL);
+            std::thread::sleep(process_tree::PROCESS_SCAN_INTERVAL);
         }
     }
 }
 
 /// Runs in the supervisor's child: waits for the start signal, unblocks all signals and execs the user's command.
-pub(in crate::cli) fn run_trampoline(command: &[OsString]) -> ExitCode {
+pub(in crate::cli) fn exec_user_command(command: &[OsString]) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else { return ExitCode::from(EXIT_USAGE) };
     // Makes the kernel kill the command when its parent dies, in case both `lockgate exec` processes are killed.
     let _ = prctl::set_pdeathsig(Some(Signal::SIGKILL));
-    if std::env::var(SUPERVISOR_VARIABLE) != Ok(getppid().to_string()) {
+    if std::env::var(SUPERVISOR_PID_ENV_VAR) != Ok(getppid().to_string()) {
         return fail("the supervisor is gone; the command was not started");
     }
-    if let Err(error) = SigSet::from(START_SIGNAL).wait().and_then(|_| SigSet::all().thread_unblock()) {
+    if let Err(error) = SigSet::from(START_COMMAND_SIGNAL).wait().and_then(|_| SigSet::all().thread_unblock()) {
         return fail(format!("cannot unblock signals: {error}"));
     }
-    let error = Command::new(program).args(arguments).env_remove(SUPERVISOR_VARIABLE).exec();
+    let error = Command::new(program).args(arguments).env_remove(SUPERVISOR_PID_ENV_VAR).exec();
     print_error(format!("cannot run {}: {error}", program.to_string_lossy()));
     // The exit codes that a shell uses for "not found" and "cannot execute".
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })

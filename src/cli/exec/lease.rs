@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The minimum time between SIGKILL and the end of the lease, to allow for scheduling delays. Capped at a sixth of the lease.
-const SHORT_LEASE_MARGIN: Duration = Duration::from_millis(250);
+const MIN_LEASE_SAFETY_MARGIN: Duration = Duration::from_millis(250);
 
 /// A lease that the upstream has confirmed.
 #[derive(Debug, Clone, Copy)]
@@ -16,20 +16,20 @@ pub(super) struct ConfirmedLease {
 
 impl ConfirmedLease {
     /// When the command gets SIGKILL: shortly before the lease ends, to allow for clock drift and for the time that killing takes.
-    fn kill_at(&self) -> Instant {
-        self.before_end(self.margin())
+    fn sigkill_deadline(&self) -> Instant {
+        self.instant_before_expiry(self.safety_margin())
     }
 
     /// When the command gets SIGTERM. `grace` is capped at a fifth of the lease, so that a short outage does not stop the command.
-    pub fn terminate_at(&self, grace: Duration) -> Instant {
-        self.before_end(self.margin() + grace.min(self.duration / 5))
+    pub fn sigterm_deadline(&self, grace: Duration) -> Instant {
+        self.instant_before_expiry(self.safety_margin() + grace.min(self.duration / 5))
     }
 
-    fn margin(&self) -> Duration {
-        (self.duration / 10).max(SHORT_LEASE_MARGIN.min(self.duration / 6))
+    fn safety_margin(&self) -> Duration {
+        (self.duration / 10).max(MIN_LEASE_SAFETY_MARGIN.min(self.duration / 6))
     }
 
-    fn before_end(&self, time: Duration) -> Instant {
+    fn instant_before_expiry(&self, time: Duration) -> Instant {
         self.ends_at.checked_sub(time).unwrap_or(self.ends_at)
     }
 }
@@ -58,60 +58,61 @@ impl LockLoss {
 
 /// What `lockgate exec` must do to the user's command now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum JobAction {
+pub(super) enum ChildProcessAction {
     Run,
     Terminate,
     Kill,
 }
 
 /// Decides when the user's command gets SIGTERM and SIGKILL.
-pub(super) struct StopSchedule {
-    grace: Duration,
+pub(super) struct KillSchedule {
+    grace_period: Duration,
     pub lease: ConfirmedLease,
     /// When the grace period between SIGTERM and SIGKILL started.
-    stopping_since: Option<Instant>,
+    grace_started_at: Option<Instant>,
     /// Why the lock was first lost, if it was. A later confirmation of the lease does not clear this.
-    pub loss: Option<LockLoss>,
+    pub lock_loss: Option<LockLoss>,
 }
 
-impl StopSchedule {
-    pub fn new(lease: ConfirmedLease, grace: Duration) -> Self {
-        StopSchedule { grace, lease, stopping_since: None, loss: None }
+impl KillSchedule {
+    pub fn new(lease: ConfirmedLease, grace_period: Duration) -> Self {
+        KillSchedule { grace_period, lease, grace_started_at: None, lock_loss: None }
     }
 
     /// Starts the grace period between SIGTERM and SIGKILL, unless it is already running.
-    pub fn begin_stopping(&mut self, now: Instant) {
-        self.stopping_since.get_or_insert(now);
+    pub fn start_grace_period(&mut self, now: Instant) {
+        self.grace_started_at.get_or_insert(now);
     }
 
-    pub fn record_loss(&mut self, loss: LockLoss, now: Instant) {
+    pub fn record_lock_loss(&mut self, loss: LockLoss, now: Instant) {
         // Checks the lease first, so that a lock that has simply expired is not reported as revoked.
-        self.check_lease(now);
+        self.stop_if_lease_ending(now);
         if matches!(loss, LockLoss::Expired(_)) {
             self.lease.ends_at = self.lease.ends_at.min(now);
         }
-        self.loss.get_or_insert(loss);
-        self.begin_stopping(now);
+        self.lock_loss.get_or_insert(loss);
+        self.start_grace_period(now);
     }
 
     /// Returns the action that is due, and the time at which to poll again.
-    pub fn poll(&mut self, now: Instant) -> (JobAction, Option<Instant>) {
-        self.check_lease(now);
-        let Some(since) = self.stopping_since else {
-            return (JobAction::Run, Some(self.lease.terminate_at(self.grace)));
+    pub fn due_action(&mut self, now: Instant) -> (ChildProcessAction, Option<Instant>) {
+        self.stop_if_lease_ending(now);
+        let Some(since) = self.grace_started_at else {
+            return (ChildProcessAction::Run, Some(self.lease.sigterm_deadline(self.grace_period)));
         };
-        let lease_deadline = (!matches!(self.loss, Some(LockLoss::Revoked(_)))).then(|| self.lease.kill_at());
-        match since.checked_add(self.grace).into_iter().chain(lease_deadline).min() {
-            Some(kill_at) if kill_at <= now => (JobAction::Kill, None),
-            kill_at => (JobAction::Terminate, kill_at),
+        let lease_deadline =
+            (!matches!(self.lock_loss, Some(LockLoss::Revoked(_)))).then(|| self.lease.sigkill_deadline());
+        match since.checked_add(self.grace_period).into_iter().chain(lease_deadline).min() {
+            Some(kill_at) if kill_at <= now => (ChildProcessAction::Kill, None),
+            kill_at => (ChildProcessAction::Terminate, kill_at),
         }
     }
 
-    fn check_lease(&mut self, now: Instant) {
-        if self.loss.is_none() && self.lease.terminate_at(self.grace) <= now {
+    fn stop_if_lease_ending(&mut self, now: Instant) {
+        if self.lock_loss.is_none() && self.lease.sigterm_deadline(self.grace_period) <= now {
             let reason = "its lease is about to end: Lockgate or its upstream does not answer, or max_hold is reached";
-            self.loss = Some(LockLoss::Unrenewed(reason.to_owned()));
-            self.begin_stopping(now);
+            self.lock_loss = Some(LockLoss::Unrenewed(reason.to_owned()));
+            self.start_grace_period(now);
         }
     }
 }
@@ -121,10 +122,10 @@ mod tests {
     use super::*;
 
     /// A 30 s lease that starts at second 0, and a clock in seconds.
-    fn schedule(grace_s: u64) -> (StopSchedule, impl Fn(u64) -> Instant) {
+    fn schedule(grace_s: u64) -> (KillSchedule, impl Fn(u64) -> Instant) {
         let start = Instant::now();
         let at = move |seconds| start + Duration::from_secs(seconds);
-        (StopSchedule::new(lease_until(at(30)), Duration::from_secs(grace_s)), at)
+        (KillSchedule::new(lease_until(at(30)), Duration::from_secs(grace_s)), at)
     }
 
     fn lease_until(ends_at: Instant) -> ConfirmedLease {
@@ -135,9 +136,9 @@ mod tests {
     fn the_job_is_killed_before_the_lease_ends_whatever_the_grace_period() {
         for (grace_s, terminate_s) in [(1, 26), (10, 21), (u64::MAX, 21)] {
             let (mut schedule, at) = schedule(grace_s);
-            assert_eq!(schedule.poll(at(20)), (JobAction::Run, Some(at(terminate_s))));
-            assert_eq!(schedule.poll(at(terminate_s)), (JobAction::Terminate, Some(at(27))));
-            assert_eq!(schedule.poll(at(27)).0, JobAction::Kill);
+            assert_eq!(schedule.due_action(at(20)), (ChildProcessAction::Run, Some(at(terminate_s))));
+            assert_eq!(schedule.due_action(at(terminate_s)), (ChildProcessAction::Terminate, Some(at(27))));
+            assert_eq!(schedule.due_action(at(27)).0, ChildProcessAction::Kill);
         }
     }
 
@@ -145,11 +146,11 @@ mod tests {
     fn a_renewal_moves_the_deadlines_but_does_not_undo_a_loss() {
         let (mut schedule, at) = schedule(10);
         schedule.lease = lease_until(at(50));
-        assert_eq!(schedule.poll(at(40)), (JobAction::Run, Some(at(41))));
-        assert_eq!(schedule.poll(at(41)), (JobAction::Terminate, Some(at(47))));
+        assert_eq!(schedule.due_action(at(40)), (ChildProcessAction::Run, Some(at(41))));
+        assert_eq!(schedule.due_action(at(41)), (ChildProcessAction::Terminate, Some(at(47))));
         schedule.lease = lease_until(at(72));
-        assert_eq!(schedule.poll(at(47)), (JobAction::Terminate, Some(at(51))));
-        assert!(schedule.loss.is_some());
+        assert_eq!(schedule.due_action(at(47)), (ChildProcessAction::Terminate, Some(at(51))));
+        assert!(schedule.lock_loss.is_some());
     }
 
     #[test]
@@ -162,16 +163,16 @@ mod tests {
         ];
         for (loss, lost_s, kill_s) in losses {
             let (mut schedule, at) = schedule(60);
-            schedule.record_loss(loss.clone(), at(lost_s));
-            assert_eq!(schedule.poll(at(lost_s)).1, kill_s.map(at), "{loss:?}");
+            schedule.record_lock_loss(loss.clone(), at(lost_s));
+            assert_eq!(schedule.due_action(at(lost_s)).1, kill_s.map(at), "{loss:?}");
         }
     }
 
     #[test]
     fn stopping_under_a_held_lock_is_no_loss() {
         let (mut schedule, at) = schedule(10);
-        schedule.begin_stopping(at(1));
-        assert_eq!(schedule.poll(at(2)), (JobAction::Terminate, Some(at(11))));
-        assert_eq!((schedule.poll(at(11)).0, schedule.loss), (JobAction::Kill, None));
+        schedule.start_grace_period(at(1));
+        assert_eq!(schedule.due_action(at(2)), (ChildProcessAction::Terminate, Some(at(11))));
+        assert_eq!((schedule.due_action(at(11)).0, schedule.lock_loss), (ChildProcessAction::Kill, None));
     }
 }

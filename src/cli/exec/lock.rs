@@ -21,11 +21,11 @@ use lockgate_resp::protocol::frame::{Value, decode};
 /// Timeout for connecting and for each reply. For `LOCK.ACQUIRE` it is added to the `WAIT` time.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A minimal timeout, which makes a read effectively non-blocking.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_millis(1);
+pub(super) const NONBLOCKING_READ_TIMEOUT: Duration = Duration::from_millis(1);
 /// Maximum characters of the holder's name in the progress line.
-const MAX_HOLDER_CHARS: usize = 40;
+const MAX_HOLDER_NAME_CHARS: usize = 40;
 /// How often the queue position is refreshed on a terminal.
-const POSITION_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const QUEUE_POSITION_REFRESH: Duration = Duration::from_secs(1);
 /// Delay before reconnecting. It must stay well below the five seconds for which Lockgate keeps a disconnected waiter's queue position.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long `exec` tries to reach a node again while the command runs.
@@ -42,7 +42,7 @@ pub(super) enum AcquireError {
 }
 
 /// The lock to acquire, the server to ask, and the owner name.
-pub(super) struct LockTarget {
+pub(super) struct ExecLockRequest {
     pub options: ExecOptions,
     pub server: ServerTarget,
     pub owner: String,
@@ -50,7 +50,7 @@ pub(super) struct LockTarget {
 
 /// A held lock, which Lockgate renews while this connection is open (`KEEPALIVE`). If the connection breaks, the lock lasts until its lease
 /// ends, which leaves time to stop the command. An `EPHEMERAL` lock would be released at once.
-pub(super) struct ExecLock {
+pub(super) struct HeldExecLock {
     pub client: BlockingClient,
     pub fence: i64,
 }
@@ -63,7 +63,7 @@ pub(super) enum ReleaseOutcome {
     Failed,
 }
 
-impl LockTarget {
+impl ExecLockRequest {
     /// Releases the lock, or leaves its wait queue. Uses `client` if given, and retries on new connections until `deadline`. If `fence` is
     /// given, it appears in the release's event and audit record.
     pub fn release(&self, mut client: Option<BlockingClient>, fence: Option<i64>, deadline: Instant) -> ReleaseOutcome {
@@ -104,7 +104,7 @@ pub(super) fn owner() -> String {
 }
 
 /// Waits until the lock is granted, the wait times out, or the other end of `cancel` is closed.
-pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLock, AcquireError> {
+pub(super) fn acquire_lock(target: &ExecLockRequest, cancel: &PipeReader) -> Result<HeldExecLock, AcquireError> {
     let deadline = Instant::now() + target.options.wait;
     let connect = || target.server.connect(REPLY_TIMEOUT);
     let mut client = connect().map_err(|error| AcquireError::Refused(target.server.diagnose_error(&error)))?;
@@ -116,7 +116,7 @@ pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLo
             Err(AcquireError::TimedOut) if Instant::now() < deadline => {
                 let waited = sent_at.elapsed();
                 client = connect().map_err(|_| AcquireError::TimedOut)?;
-                if !reached_max_wait(&mut client, waited) {
+                if !hit_server_max_wait(&mut client, waited) {
                     return Err(AcquireError::TimedOut);
                 }
                 continue;
@@ -136,7 +136,7 @@ pub(super) fn acquire(target: &LockTarget, cancel: &PipeReader) -> Result<ExecLo
 }
 
 /// Whether a `LOCK.ACQUIRE` that returned nil after `waited` was cut short by the server's `max_wait` limit.
-fn reached_max_wait(client: &mut BlockingClient, waited: Duration) -> bool {
+fn hit_server_max_wait(client: &mut BlockingClient, waited: Duration) -> bool {
     let Ok(reply) = client.call(&[b"LOCK.CONFIG", b"GET", b"max_wait"]) else { return false };
     let max_wait =
         decode(&reply).ok().and_then(|config| parse_duration(config.get("max_wait")?.as_str()?.trim_matches('"')));
@@ -145,13 +145,13 @@ fn reached_max_wait(client: &mut BlockingClient, waited: Duration) -> bool {
 
 /// Sends one `LOCK.ACQUIRE`, and waits for its reply for at most `wait + reply_timeout`.
 fn request_lock(
-    target: &LockTarget,
+    target: &ExecLockRequest,
     mut client: BlockingClient,
     wait: Duration,
     reply_timeout: Duration,
     cancel: Option<&PipeReader>,
-) -> Result<ExecLock, AcquireError> {
-    let LockTarget { options: exec, owner, .. } = target;
+) -> Result<HeldExecLock, AcquireError> {
+    let ExecLockRequest { options: exec, owner, .. } = target;
     let disconnected = |error: io::Error| AcquireError::Disconnected(format!("{}: {error}", target.server));
     // Asks for a `MOVING` push before the node shuts down. Lockgate honours this even though it replies with an error.
     client.send(&[b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON", b"moving-endpoint-type", b"none"]).map_err(disconnected)?;
@@ -167,16 +167,16 @@ fn request_lock(
     let reply = std::thread::scope(|scope| {
         let (_waiting, wait_ended) = mpsc::channel();
         if !wait.is_zero() && io::stderr().is_terminal() {
-            scope.spawn(move || show_position(target, &wait_ended));
+            scope.spawn(move || show_queue_position(target, &wait_ended));
         }
         match cancel {
-            Some(cancel) => reply_unless_cancelled(&mut client, cancel, deadline),
+            Some(cancel) => read_cancellable_reply(&mut client, cancel, deadline),
             None => client.read_reply(deadline).map(Some),
         }
     });
     let reply = reply.map_err(disconnected)?.ok_or(AcquireError::Cancelled)?;
     match decode(&reply) {
-        Ok(Value::Integer(fence)) => Ok(ExecLock { client, fence }),
+        Ok(Value::Integer(fence)) => Ok(HeldExecLock { client, fence }),
         Ok(Value::Null) => Err(AcquireError::TimedOut),
         Ok(Value::Error(line)) if line.starts_with(b"UNAVAILABLE shutting down") => {
             Err(AcquireError::Disconnected(lossy_text(line)))
@@ -187,18 +187,18 @@ fn request_lock(
 
 /// Reads the reply to `LOCK.ACQUIRE`, or returns `None` if `cancel` is closed first. On cancellation it waits for the server to end the
 /// request, so that the lock cannot be granted after the caller's release.
-fn reply_unless_cancelled(
+fn read_cancellable_reply(
     client: &mut BlockingClient,
     cancel: &PipeReader,
     deadline: Instant,
 ) -> io::Result<Option<Vec<u8>>> {
     loop {
         let now = Instant::now();
-        match client.read_reply(now + READ_TIMEOUT) {
+        match client.read_reply(now + NONBLOCKING_READ_TIMEOUT) {
             Err(error) if error.kind() == io::ErrorKind::TimedOut && now < deadline => {}
             reply => return reply.map(Some),
         }
-        if !wait_for_input(client, cancel, Some(deadline)) {
+        if !wait_until_readable(client, cancel, Some(deadline)) {
             let _ = shutdown(client.as_fd().as_raw_fd(), Shutdown::Write);
             let _ = client.read_reply(Instant::now() + RECONNECT_TIMEOUT);
             return Ok(None);
@@ -208,7 +208,7 @@ fn reply_unless_cancelled(
 
 /// Blocks until the socket is readable or `deadline` passes. Returns `false` if the write end of `cancel` is closed. Call it only after a
 /// read has timed out, because it does not see input that `client` has already buffered.
-pub(super) fn wait_for_input(client: &BlockingClient, cancel: &PipeReader, deadline: Option<Instant>) -> bool {
+pub(super) fn wait_until_readable(client: &BlockingClient, cancel: &PipeReader, deadline: Option<Instant>) -> bool {
     let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()).into());
     let mut fds = [cancel.as_fd(), client.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
     let _ = ppoll(&mut fds, timeout, None);
@@ -217,12 +217,12 @@ pub(super) fn wait_for_input(client: &BlockingClient, cancel: &PipeReader, deadl
 
 /// Reacquires the held lock on a new connection after a disconnect or a shutdown notice, and checks that its `fence` is unchanged. Tries
 /// the address `replacement` first, if given. If no node is reachable, reports the lock as lost because of `cause`.
-pub(super) fn reconnect(
-    target: &LockTarget,
+pub(super) fn reconnect_and_reacquire(
+    target: &ExecLockRequest,
     fence: i64,
     replacement: Option<&str>,
     cause: String,
-) -> Result<ExecLock, LockLoss> {
+) -> Result<HeldExecLock, LockLoss> {
     let deadline = Instant::now() + RECONNECT_TIMEOUT;
     let replacement = replacement.and_then(|replacement| {
         let (host, port) = replacement.rsplit_once(':')?;
@@ -246,19 +246,19 @@ pub(super) fn reconnect(
 }
 
 /// Shows the queue position on the terminal until the sender of `wait_ended` is dropped.
-fn show_position(target: &LockTarget, wait_ended: &Receiver<()>) {
+fn show_queue_position(target: &ExecLockRequest, wait_ended: &Receiver<()>) {
     let (key, mut was_shown) = (target.options.key.as_bytes(), false);
     let Ok(mut client) = target.server.connect(REPLY_TIMEOUT) else { return };
     while wait_ended.try_recv() == Err(TryRecvError::Empty) {
         let Ok(reply) = client.call(&[b"LOCK.POSITION", key, target.owner.as_bytes()]) else { break };
         if let Ok(Value::Integer(position @ 1..)) = decode(&reply) {
             let Ok(info) = client.call(&[b"LOCK.INFO", key]) else { break };
-            let holder = describe_holder(&info, now_ms()).unwrap_or_default();
+            let holder = describe_lock_holder(&info, now_ms()).unwrap_or_default();
             let line = format!("\r\x1b[Klockgate: waiting for '{}', position {position}{holder}", escape(key));
             let _ = io::stderr().write_all(line.as_bytes());
             was_shown = true;
         }
-        let _ = wait_ended.recv_timeout(POSITION_REFRESH_INTERVAL);
+        let _ = wait_ended.recv_timeout(QUEUE_POSITION_REFRESH);
     }
     if was_shown {
         let _ = io::stderr().write_all(b"\r\x1b[K");
@@ -266,9 +266,9 @@ fn show_position(target: &LockTarget, wait_ended: &Receiver<()>) {
 }
 
 /// Describes the holder and its hold time at `now_ms`, from a `LOCK.INFO` reply.
-fn describe_holder(info: &[u8], now_ms: u64) -> Option<String> {
+fn describe_lock_holder(info: &[u8], now_ms: u64) -> Option<String> {
     let info = decode(info).ok()?;
-    let owner = escape_truncated(info.get("owner")?.as_bytes()?, MAX_HOLDER_CHARS);
+    let owner = escape_truncated(info.get("owner")?.as_bytes()?, MAX_HOLDER_NAME_CHARS);
     let since_ms = info.get("acquired_at").and_then(Value::as_integer).and_then(|at| u64::try_from(at).ok());
     let held = since_ms.map(|at| format!(" for {}", format_duration_ms(now_ms.saturating_sub(at))));
     Some(format!("; held by {owner}{}", held.unwrap_or_default()))
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn the_progress_line_names_the_holder() {
         let info = b"%2\r\n$5\r\nowner\r\n$4\r\na\x1b[J\r\n$11\r\nacquired_at\r\n:1000\r\n";
-        assert_eq!(describe_holder(info, 62_000).as_deref(), Some("; held by a\\x1b[J for 1m01s"));
-        assert_eq!(describe_holder(b"%1\r\n$5\r\nowner\r\n_\r\n", 0), None, "a free lock has no holder");
+        assert_eq!(describe_lock_holder(info, 62_000).as_deref(), Some("; held by a\\x1b[J for 1m01s"));
+        assert_eq!(describe_lock_holder(b"%1\r\n$5\r\nowner\r\n_\r\n", 0), None, "a free lock has no holder");
     }
 }

@@ -20,23 +20,26 @@ mod wrapper;
 use std::process::ExitCode;
 use std::time::Duration;
 
-pub(super) use self::job::run_trampoline;
+pub(super) use self::job::exec_user_command;
 use super::args::{ConnectArgs, ExecOptions};
-use super::output::{Outcome, fail, usage_error};
+use super::output::{CliResult, fail, usage_error};
 use lockgate_client::ServerTarget;
 
 /// The shortest lease for `lockgate exec`. With less, an ordinary scheduling delay could get the command killed.
-const MIN_TTL: Duration = Duration::from_secs(1);
+const MIN_EXEC_LOCK_TTL: Duration = Duration::from_secs(1);
 
 /// Runs `lockgate exec`, in the process that the user started or in its supervisor child. Only the process that connects calls `resolve`,
 /// because the configuration may come from a pipe, which can be read only once.
-pub(super) fn exec(options: ExecOptions, resolve: &dyn Fn(&ConnectArgs) -> Outcome<ServerTarget>) -> ExitCode {
+pub(super) fn run_command_under_lock(
+    options: ExecOptions,
+    resolve: &dyn Fn(&ConnectArgs) -> CliResult<ServerTarget>,
+) -> ExitCode {
     if options.key.is_empty() {
         return usage_error("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
     }
-    let options = ExecOptions { ttl: options.ttl.max(MIN_TTL), ..options };
-    let outcome = match wrapper::Handoff::from_environment() {
-        None => wrapper::run(&options, &|| resolve(&options.connect).ok()),
+    let options = ExecOptions { ttl: options.ttl.max(MIN_EXEC_LOCK_TTL), ..options };
+    let outcome = match wrapper::SupervisorArgs::from_environment() {
+        None => wrapper::run_exec_parent(&options, &|| resolve(&options.connect).ok()),
         Some(handoff) => resolve(&options.connect).map_or_else(Ok, |server| supervisor::run(options, server, handoff)),
     };
     outcome.unwrap_or_else(|error| fail(format!("cannot start the command: {error}")))

@@ -7,16 +7,18 @@ use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use super::lease::{ConfirmedLease, LockLoss};
-use super::lock::{self, AcquireError, ExecLock, LockTarget, READ_TIMEOUT, REPLY_TIMEOUT, ReleaseOutcome};
+use super::lock::{
+    self, AcquireError, ExecLockRequest, HeldExecLock, NONBLOCKING_READ_TIMEOUT, REPLY_TIMEOUT, ReleaseOutcome,
+};
 use super::signals::ReceivedSignal;
 use lockgate_client::lossy_text;
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Maximum interval between checks that the lock is still held. It bounds how long a command runs without the lock.
-const HOLD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(5);
+const LOCK_HELD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// How often `exec` extends the lock per lease period. Lockgate's own renewal at half time would leave less lease to survive an outage.
-const EXTENSIONS_PER_LEASE: u32 = 10;
+const RENEWALS_PER_LEASE: u32 = 10;
 
 /// An event that the connection thread or a signal thread sends to the main thread of the `lockgate exec` supervisor.
 pub(super) enum SupervisorEvent {
@@ -31,20 +33,31 @@ pub(super) enum SupervisorEvent {
 }
 
 /// Acquires and monitors the lock, and releases it when the other end of `job_running` is closed.
-pub(super) fn run(target: &LockTarget, events: &Sender<SupervisorEvent>, job_running: &PipeReader) {
+pub(super) fn acquire_and_monitor_lock(
+    lock_request: &ExecLockRequest,
+    events: &Sender<SupervisorEvent>,
+    job_running: &PipeReader,
+) {
     let send = |event| drop(events.send(event));
-    let release =
-        |client, fence| send(SupervisorEvent::Released(target.release(client, fence, Instant::now() + REPLY_TIMEOUT)));
-    let lock = match lock::acquire(target, job_running) {
+    let release = |client, fence| {
+        send(SupervisorEvent::Released(lock_request.release(client, fence, Instant::now() + REPLY_TIMEOUT)))
+    };
+    let lock = match lock::acquire_lock(lock_request, job_running) {
         Ok(lock) => lock,
         Err(AcquireError::Cancelled) => return release(None, None),
         Err(reason) => return send(SupervisorEvent::NotAcquired(reason)),
     };
     send(SupervisorEvent::Acquired { fence: lock.fence });
-    let (pending, now) = (VecDeque::new(), Instant::now());
-    let mut monitor =
-        LeaseMonitor { target, lock, pending, lease_duration: None, next_request_at: now, next_extension_at: now };
-    match monitor.watch(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
+    let (pending_requests, now) = (VecDeque::new(), Instant::now());
+    let mut monitor = LeaseMonitor {
+        lock_request,
+        lock,
+        pending_requests,
+        lease_duration: None,
+        next_request_at: now,
+        next_extension_at: now,
+    };
+    match monitor.renew_until_done(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
         Ok(()) => {
             let fence = monitor.lock.fence;
             // Reads outstanding replies first, so that none is mistaken for the reply to `LOCK.RELEASE`.
@@ -70,10 +83,10 @@ enum LeaseRequest {
 }
 
 struct LeaseMonitor<'a> {
-    target: &'a LockTarget,
-    lock: ExecLock,
+    lock_request: &'a ExecLockRequest,
+    lock: HeldExecLock,
     /// The requests that still await a reply, each with the time it was sent.
-    pending: VecDeque<(LeaseRequest, Instant)>,
+    pending_requests: VecDeque<(LeaseRequest, Instant)>,
     /// The longest remaining lease that the server has reported, capped at `--ttl`. It estimates the full lease duration.
     lease_duration: Option<Duration>,
     next_request_at: Instant,
@@ -82,40 +95,41 @@ struct LeaseMonitor<'a> {
 
 impl LeaseMonitor<'_> {
     /// Extends and checks the lease until the command has ended (`Ok`) or the lock is lost (`Err`).
-    fn watch(&mut self, job_running: &PipeReader, confirm: impl Fn(ConfirmedLease)) -> Result<(), LockLoss> {
+    fn renew_until_done(&mut self, job_running: &PipeReader, confirm: impl Fn(ConfirmedLease)) -> Result<(), LockLoss> {
         loop {
-            if self.pending.is_empty()
+            if self.pending_requests.is_empty()
                 && self.next_request_at <= Instant::now()
-                && let Err(error) = self.send_requests()
+                && let Err(error) = self.extend_or_check_lease()
             {
                 self.reconnect(error.to_string(), None)?;
             }
-            let request_due_at = self.pending.is_empty().then_some(self.next_request_at);
-            match self.lock.client.read_frame(Instant::now() + READ_TIMEOUT) {
+            let request_due_at = self.pending_requests.is_empty().then_some(self.next_request_at);
+            match self.lock.client.read_frame(Instant::now() + NONBLOCKING_READ_TIMEOUT) {
                 Ok(frame) => self.handle_frame(&frame)?.into_iter().for_each(&confirm),
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => self.reconnect(error.to_string(), None)?,
-                Err(_) if lock::wait_for_input(&self.lock.client, job_running, request_due_at) => {}
+                Err(_) if lock::wait_until_readable(&self.lock.client, job_running, request_due_at) => {}
                 Err(_) => return Ok(()),
             }
         }
     }
 
-    fn send_requests(&mut self) -> io::Result<()> {
-        let LockTarget { options: exec, owner, .. } = self.target;
+    fn extend_or_check_lease(&mut self) -> io::Result<()> {
+        let ExecLockRequest { options: exec, owner, .. } = self.lock_request;
         let (key, owner, now) = (exec.key.as_bytes(), owner.as_bytes(), Instant::now());
-        self.next_request_at = now + self.extension_interval().min(HOLD_CHECK_INTERVAL);
+        self.next_request_at = now + self.extension_interval().min(LOCK_HELD_CHECK_INTERVAL);
         if now < self.next_extension_at {
-            self.pending.push_back((LeaseRequest::Position, now));
+            self.pending_requests.push_back((LeaseRequest::Position, now));
             return self.lock.client.send(&[b"LOCK.POSITION", key, owner]);
         }
         let (ttl, fence) = (exec.ttl.as_millis().to_string(), self.lock.fence.to_string());
-        self.pending.extend([(LeaseRequest::Extend, now), (LeaseRequest::Info, now)]);
+        self.pending_requests.extend([(LeaseRequest::Extend, now), (LeaseRequest::Info, now)]);
         self.lock.client.send(&[b"LOCK.EXTEND", key, owner, ttl.as_bytes(), b"FENCE", fence.as_bytes()])?;
         self.lock.client.send(&[b"LOCK.INFO", key])
     }
 
     fn extension_interval(&self) -> Duration {
-        (self.lease_duration.unwrap_or(self.target.options.ttl) / EXTENSIONS_PER_LEASE).max(MIN_REQUEST_INTERVAL)
+        (self.lease_duration.unwrap_or(self.lock_request.options.ttl) / RENEWALS_PER_LEASE)
+            .max(MIN_LEASE_CHECK_INTERVAL)
     }
 
     /// Handles one reply or push message. Returns the remaining lease if the frame confirms that the lock is still held.
@@ -124,8 +138,8 @@ impl LeaseMonitor<'_> {
         if let Value::Push(parts) = &reply {
             return self.handle_push(parts).map(|()| None);
         }
-        let Some((request, sent_at)) = self.pending.pop_front() else { return Ok(None) };
-        let ttl = self.target.options.ttl;
+        let Some((request, sent_at)) = self.pending_requests.pop_front() else { return Ok(None) };
+        let ttl = self.lock_request.options.ttl;
         let remaining = match (request, &reply) {
             (LeaseRequest::Position, Value::Null | Value::Integer(1..)) => return Err(LockLoss::revoked()),
             // The user lacks permission for `LOCK.INFO`, so half a lease is assumed to remain: Lockgate renews the lock at half time, and
@@ -148,7 +162,7 @@ impl LeaseMonitor<'_> {
         let lease_duration = self.lease_duration.unwrap_or_default().max(remaining);
         self.lease_duration = Some(lease_duration);
         // If the remaining lease shows that `LOCK.EXTEND` had no effect (the upstream may refuse writes), the next request extends again.
-        let was_extended = remaining >= lease_duration - lease_duration / EXTENSIONS_PER_LEASE;
+        let was_extended = remaining >= lease_duration - lease_duration / RENEWALS_PER_LEASE;
         self.next_extension_at = if was_extended { sent_at + self.extension_interval() } else { sent_at };
         self.next_request_at = self.next_request_at.min(sent_at + self.extension_interval());
         Ok(Some(ConfirmedLease { duration: lease_duration, ends_at: sent_at + remaining }))
@@ -167,13 +181,13 @@ impl LeaseMonitor<'_> {
     }
 
     fn reconnect(&mut self, cause: String, replacement: Option<&str>) -> Result<(), LockLoss> {
-        self.lock = lock::reconnect(self.target, self.lock.fence, replacement, cause)?;
-        self.pending.clear();
+        self.lock = lock::reconnect_and_reacquire(self.lock_request, self.lock.fence, replacement, cause)?;
+        self.pending_requests.clear();
         Ok(())
     }
 
     fn drain_replies(&mut self) -> io::Result<()> {
-        let deadline = Instant::now() + HOLD_CHECK_INTERVAL;
-        self.pending.drain(..).try_for_each(|_| self.lock.client.read_reply(deadline).map(drop))
+        let deadline = Instant::now() + LOCK_HELD_CHECK_INTERVAL;
+        self.pending_requests.drain(..).try_for_each(|_| self.lock.client.read_reply(deadline).map(drop))
     }
 }

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::process::{WaitId, WaitIdOptions, WaitOptions, wait, waitid};
 
 /// The pause between two scans of `/proc` while processes are being stopped.
-pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const PROCESS_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A process as listed in `/proc`. Zombies are included, because their other threads may still run.
 pub(super) struct ProcessEntry {
@@ -21,7 +21,7 @@ pub(super) struct ProcessEntry {
 
 pub(super) struct ReapResult {
     /// The exit status of the given child, if it has exited.
-    pub status: Option<ExitStatus>,
+    pub exit_status: Option<ExitStatus>,
     /// Whether any child is left. For a subreaper, `false` proves that all descendants are gone, whereas a `/proc` scan can miss a fork.
     pub has_children: bool,
 }
@@ -31,41 +31,41 @@ pub(super) fn send_sigkill(pid: Pid) {
 }
 
 /// Reaps every child that has exited, and keeps the status of `child`.
-pub(super) fn reap(child: Pid) -> ReapResult {
-    let mut status = None;
+pub(super) fn reap_exited_children(child: Pid) -> ReapResult {
+    let mut exit_status = None;
     loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some((pid, exited))) if pid.as_raw_nonzero().get() == child.as_raw() => {
-                status = Some(ExitStatus::from_raw(exited.as_raw()))
+                exit_status = Some(ExitStatus::from_raw(exited.as_raw()))
             }
             Ok(Some(_)) => {}
-            other => return ReapResult { status, has_children: !matches!(other, Err(Errno::CHILD)) },
+            other => return ReapResult { exit_status, has_children: !matches!(other, Err(Errno::CHILD)) },
         }
     }
 }
 
-pub(super) fn children() -> Vec<Pid> {
+pub(super) fn child_pids() -> Vec<Pid> {
     if waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_err() {
         return Vec::new();
     }
-    scan_descendants(&[]).iter().filter(|process| process.parent == getpid()).map(|child| child.pid).collect()
+    descendant_processes(&[]).iter().filter(|process| process.parent == getpid()).map(|child| child.pid).collect()
 }
 
 /// All descendants of this process, parents first, excluding `except` and their descendants.
-pub(super) fn scan_descendants(except: &[Pid]) -> Vec<ProcessEntry> {
+pub(super) fn descendant_processes(except: &[Pid]) -> Vec<ProcessEntry> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let processes = pids.filter_map(|pid| parse_stat(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?));
-    descendants(processes.filter(|process| !except.contains(&process.pid)).collect(), getpid())
+    let processes = pids.filter_map(|pid| parse_proc_stat(pid, &std::fs::read(format!("/proc/{pid}/stat")).ok()?));
+    descendants_of_pid(processes.filter(|process| !except.contains(&process.pid)).collect(), getpid())
 }
 
 /// Parses `/proc/PID/stat`. The process name may contain any byte, including spaces and `)`, so fields are counted from the last `)`.
-fn parse_stat(pid: i32, stat: &[u8]) -> Option<ProcessEntry> {
+fn parse_proc_stat(pid: i32, stat: &[u8]) -> Option<ProcessEntry> {
     let parent = String::from_utf8_lossy(stat).rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?;
     Some(ProcessEntry { pid: Pid::from_raw(pid), parent: Pid::from_raw(parent) })
 }
 
-fn descendants(mut others: Vec<ProcessEntry>, root: Pid) -> Vec<ProcessEntry> {
+fn descendants_of_pid(mut others: Vec<ProcessEntry>, root: Pid) -> Vec<ProcessEntry> {
     let (mut found, mut next) = (Vec::new(), vec![root]);
     while let Some(parent) = next.pop() {
         let children: Vec<ProcessEntry> = others.extract_if(.., |other| other.parent == parent).collect();
@@ -83,8 +83,9 @@ mod tests {
     fn descendants_are_found_whatever_their_process_names() {
         let all: [(i32, &[u8]); 5] =
             [(1, b"(init) S 0 1"), (5, b"(a) b) Z 9 1"), (7, b"(me) S 1 1"), (9, b"(\xff) S 7 1"), (10, b"(x) S 1 1")];
-        let all: Vec<ProcessEntry> = all.iter().filter_map(|(pid, stat)| parse_stat(*pid, stat)).collect();
-        let found: Vec<i32> = descendants(all, Pid::from_raw(7)).iter().map(|process| process.pid.as_raw()).collect();
+        let all: Vec<ProcessEntry> = all.iter().filter_map(|(pid, stat)| parse_proc_stat(*pid, stat)).collect();
+        let found: Vec<i32> =
+            descendants_of_pid(all, Pid::from_raw(7)).iter().map(|process| process.pid.as_raw()).collect();
         assert_eq!(found, [9, 5]);
     }
 }

@@ -21,16 +21,16 @@ pub(super) struct ReceivedSignal {
 }
 
 impl ReceivedSignal {
-    const TERMINAL_BIT: u8 = 0x80;
+    const FROM_TERMINAL_BIT: u8 = 0x80;
 
     /// Encodes the signal for the pipe from the wrapper to the supervisor.
     pub fn to_byte(self) -> u8 {
-        self.signal as u8 | if self.is_from_terminal { Self::TERMINAL_BIT } else { 0 }
+        self.signal as u8 | if self.is_from_terminal { Self::FROM_TERMINAL_BIT } else { 0 }
     }
 
     pub fn from_byte(byte: u8) -> Option<Self> {
-        let signal = Signal::try_from(i32::from(byte & !Self::TERMINAL_BIT)).ok()?;
-        Some(ReceivedSignal { signal, is_from_terminal: byte & Self::TERMINAL_BIT != 0 })
+        let signal = Signal::try_from(i32::from(byte & !Self::FROM_TERMINAL_BIT)).ok()?;
+        Some(ReceivedSignal { signal, is_from_terminal: byte & Self::FROM_TERMINAL_BIT != 0 })
     }
 }
 
@@ -59,7 +59,7 @@ impl SignalReader {
 }
 
 /// Whether `signal` is set to be ignored, as SIGHUP is under `nohup`. A signalfd still delivers it, so callers must check.
-pub(super) fn is_ignored(signal: Signal) -> bool {
+pub(super) fn is_signal_ignored(signal: Signal) -> bool {
     let status = std::fs::read("/proc/self/status").unwrap_or_default();
     let status = String::from_utf8_lossy(&status);
     let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
@@ -69,7 +69,7 @@ pub(super) fn is_ignored(signal: Signal) -> bool {
 /// Installs a SIGCHLD handler if the signal is ignored, because the kernel would discard the exit status of children. Child processes then
 /// start with the default disposition too.
 pub(super) fn stop_ignoring_sigchld() -> io::Result<()> {
-    if is_ignored(Signal::SIGCHLD) {
+    if is_signal_ignored(Signal::SIGCHLD) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
         let _context = runtime.enter();
         drop(tokio::signal::unix::signal(tokio::signal::unix::SignalKind::child())?);
@@ -86,7 +86,7 @@ pub(super) fn exit_by_signal(signal: Signal) -> ExitCode {
 }
 
 /// Converts an exit status as a shell does: the exit code, or 128 plus the signal number.
-pub(super) fn shell_status(status: ExitStatus) -> u8 {
+pub(super) fn shell_exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_FAILURE)
 }

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 
-use super::job::{START_SIGNAL, SupervisedJob};
-use super::lease::{ConfirmedLease, JobAction, LockLoss, StopSchedule};
-use super::lock::{AcquireError, LockTarget, REPLY_TIMEOUT, ReleaseOutcome};
+use super::job::{START_COMMAND_SIGNAL, SupervisedJob};
+use super::lease::{ChildProcessAction, ConfirmedLease, KillSchedule, LockLoss};
+use super::lock::{AcquireError, ExecLockRequest, REPLY_TIMEOUT, ReleaseOutcome};
 use super::monitor::{self, SupervisorEvent};
 use super::process_tree;
 use super::signals::{self, ReceivedSignal, SignalReader};
-use super::wrapper::{Handoff, SUPERVISOR_NAME};
+use super::wrapper::{SUPERVISOR_PROCESS_NAME, SupervisorArgs};
 use crate::cli::args::ExecOptions;
 use crate::cli::output::{EXIT_FAILURE, fail};
 use lockgate_client::ServerTarget;
@@ -28,31 +28,32 @@ use lockgate_telemetry::log::print_error;
 /// Exit code for a wait that timed out: `EX_TEMPFAIL` from `sysexits.h`.
 const EXIT_WAIT_TIMED_OUT: u8 = 75;
 /// How long exiting waits for `LOCK.RELEASE` after the lock was lost or the wait for it was interrupted.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+const RELEASE_ON_ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct JobSupervisor {
-    target: Arc<LockTarget>,
+    lock_request: Arc<ExecLockRequest>,
     events: Receiver<SupervisorEvent>,
     /// A pipe to the connection thread, which releases the lock when this end is dropped.
-    job_running: Option<PipeWriter>,
+    release_lock_on_drop: Option<PipeWriter>,
     /// The thread that prints the "lock is lost" message. It is a separate thread because writing to standard error may block.
-    reporter: Option<JoinHandle<()>>,
+    lock_loss_printer: Option<JoinHandle<()>>,
 }
 
-pub(super) fn run(options: ExecOptions, server: ServerTarget, handoff: Handoff) -> io::Result<ExitCode> {
-    let _ = prctl::set_name(SUPERVISOR_NAME);
+pub(super) fn run(options: ExecOptions, server: ServerTarget, handoff: SupervisorArgs) -> io::Result<ExitCode> {
+    let _ = prctl::set_name(SUPERVISOR_PROCESS_NAME);
     let reader = SignalReader::new()?;
-    SigSet::from(START_SIGNAL).thread_block()?;
+    SigSet::from(START_COMMAND_SIGNAL).thread_block()?;
     // Reopens the inherited pipe with close-on-exec, so that the user's command does not inherit it.
-    let wrapper = File::open(format!("/proc/self/fd/{}", handoff.pipe))?;
-    nix::unistd::close(handoff.pipe)?;
-    let target = Arc::new(LockTarget { options, server, owner: handoff.owner });
+    let wrapper = File::open(format!("/proc/self/fd/{}", handoff.signal_pipe))?;
+    nix::unistd::close(handoff.signal_pipe)?;
+    let lock_request = Arc::new(ExecLockRequest { options, server, owner: handoff.lock_owner });
     let ((sender, events), (job_ended, job_running)) = (mpsc::channel(), io::pipe()?);
-    let (own_signals, wrapper_signals, monitored) = (sender.clone(), sender.clone(), target.clone());
+    let (own_signals, wrapper_signals, monitored) = (sender.clone(), sender.clone(), lock_request.clone());
     thread::Builder::new().spawn(move || relay_own_signals(&reader, &own_signals))?;
-    thread::Builder::new().spawn(move || relay_wrapper_signals(wrapper, &wrapper_signals))?;
-    thread::Builder::new().spawn(move || monitor::run(&monitored, &sender, &job_ended))?;
-    let mut supervisor = JobSupervisor { target, events, job_running: Some(job_running), reporter: None };
+    thread::Builder::new().spawn(move || relay_parent_signals(wrapper, &wrapper_signals))?;
+    thread::Builder::new().spawn(move || monitor::acquire_and_monitor_lock(&monitored, &sender, &job_ended))?;
+    let mut supervisor =
+        JobSupervisor { lock_request, events, release_lock_on_drop: Some(job_running), lock_loss_printer: None };
     match supervisor.await_lock() {
         Ok((fence, lease)) => supervisor.run_job(fence, lease),
         Err(code) => Ok(code),
@@ -69,7 +70,7 @@ fn relay_own_signals(reader: &SignalReader, events: &Sender<SupervisorEvent>) {
     }
 }
 
-fn relay_wrapper_signals(pipe: File, events: &Sender<SupervisorEvent>) {
+fn relay_parent_signals(pipe: File, events: &Sender<SupervisorEvent>) {
     for received in BufReader::new(pipe).bytes().map_while(Result::ok).filter_map(ReceivedSignal::from_byte) {
         let _ = events.send(SupervisorEvent::Signal(received));
     }
@@ -87,31 +88,31 @@ impl JobSupervisor {
 
     /// Waits for the lock and for a confirmed lease that is long enough to start the job.
     fn await_lock(&mut self) -> Result<(i64, ConfirmedLease), ExitCode> {
-        let ExecOptions { wait, ttl, grace, .. } = self.target.options;
+        let ExecOptions { wait, ttl, grace, .. } = self.lock_request.options;
         let (mut fence, mut deadline) = (0, None);
         let reason = loop {
             match self.next_event(deadline) {
                 Some(SupervisorEvent::Acquired { fence: granted }) => {
                     (fence, deadline) = (granted, Instant::now().checked_add(ttl));
                 }
-                Some(SupervisorEvent::Confirmed(lease)) if Instant::now() < lease.terminate_at(grace) => {
+                Some(SupervisorEvent::Confirmed(lease)) if Instant::now() < lease.sigterm_deadline(grace) => {
                     return Ok((fence, lease));
                 }
                 Some(SupervisorEvent::NotAcquired(AcquireError::TimedOut)) => {
                     let within =
                         if wait.is_zero() { String::new() } else { format!(" within {}", format_duration(wait)) };
-                    print_error(format!("'{}' was not free{within}", self.target.options.key));
+                    print_error(format!("'{}' was not free{within}", self.lock_request.options.key));
                     return Err(ExitCode::from(EXIT_WAIT_TIMED_OUT));
                 }
                 Some(SupervisorEvent::NotAcquired(AcquireError::Refused(why) | AcquireError::Disconnected(why))) => {
                     return Err(fail(why));
                 }
-                Some(SupervisorEvent::Signal(ReceivedSignal { signal, .. })) if !signals::is_ignored(signal) => {
-                    self.release(CLEANUP_TIMEOUT);
+                Some(SupervisorEvent::Signal(ReceivedSignal { signal, .. })) if !signals::is_signal_ignored(signal) => {
+                    self.release_lock(RELEASE_ON_ABORT_TIMEOUT);
                     return Err(signals::exit_by_signal(signal));
                 }
                 Some(SupervisorEvent::WrapperDied) => {
-                    self.release(CLEANUP_TIMEOUT);
+                    self.release_lock(RELEASE_ON_ABORT_TIMEOUT);
                     return Err(ExitCode::from(EXIT_FAILURE));
                 }
                 Some(SupervisorEvent::Lost(loss)) => break loss.reason().to_owned(),
@@ -119,13 +120,16 @@ impl JobSupervisor {
                 Some(_) => {}
             }
         };
-        self.release(CLEANUP_TIMEOUT);
-        Err(fail(format!("the lock '{}' is lost ({reason}); the command was not started", self.target.options.key)))
+        self.release_lock(RELEASE_ON_ABORT_TIMEOUT);
+        Err(fail(format!(
+            "the lock '{}' is lost ({reason}); the command was not started",
+            self.lock_request.options.key
+        )))
     }
 
     /// Makes the connection thread release the lock or leave its wait queue, and waits up to `timeout` for the outcome.
-    fn release(&mut self, timeout: Duration) -> ReleaseOutcome {
-        self.job_running = None;
+    fn release_lock(&mut self, timeout: Duration) -> ReleaseOutcome {
+        self.release_lock_on_drop = None;
         let deadline = Instant::now() + timeout;
         loop {
             match self.next_event(Some(deadline)) {
@@ -138,11 +142,11 @@ impl JobSupervisor {
     }
 
     fn run_job(&mut self, fence: i64, lease: ConfirmedLease) -> io::Result<ExitCode> {
-        let mut schedule = StopSchedule::new(lease, self.target.options.grace);
-        let status = SupervisedJob::spawn(&self.target, fence).map(|job| self.supervise(job, &mut schedule));
-        let mut is_lost = schedule.loss.is_some();
-        let released = self.release(if is_lost { CLEANUP_TIMEOUT } else { REPLY_TIMEOUT });
-        let key = &self.target.options.key;
+        let mut schedule = KillSchedule::new(lease, self.lock_request.options.grace);
+        let status = SupervisedJob::spawn(&self.lock_request, fence).map(|job| self.supervise(job, &mut schedule));
+        let mut is_lost = schedule.lock_loss.is_some();
+        let released = self.release_lock(if is_lost { RELEASE_ON_ABORT_TIMEOUT } else { REPLY_TIMEOUT });
+        let key = &self.lock_request.options.key;
         match released {
             ReleaseOutcome::NotHeld if !is_lost => {
                 print_error(format!("the lock '{key}' was lost before the command ended"));
@@ -153,7 +157,7 @@ impl JobSupervisor {
             }
             _ => {}
         }
-        if let Some(reporter) = self.reporter.take() {
+        if let Some(reporter) = self.lock_loss_printer.take() {
             let _ = reporter.join();
         }
         // Losing the lock is a failure even if the command succeeded.
@@ -161,47 +165,48 @@ impl JobSupervisor {
     }
 
     /// Runs the command, stops it if the lock is lost, and returns its exit status once all its descendants have exited too.
-    fn supervise(&mut self, mut job: SupervisedJob, schedule: &mut StopSchedule) -> u8 {
-        if schedule.poll(Instant::now()).0 == JobAction::Run {
+    fn supervise(&mut self, mut job: SupervisedJob, schedule: &mut KillSchedule) -> u8 {
+        if schedule.due_action(Instant::now()).0 == ChildProcessAction::Run {
             job.start();
         }
-        let (mut last_action, mut next_scan_at) = (JobAction::Run, Instant::now());
-        while job.reap() {
+        let (mut last_action, mut next_scan_at) = (ChildProcessAction::Run, Instant::now());
+        while job.reap_children() {
             let now = Instant::now();
-            if job.status.is_some() {
-                schedule.begin_stopping(now);
+            if job.exit_status.is_some() {
+                schedule.start_grace_period(now);
             }
-            let (action, mut wake_at) = schedule.poll(now);
-            self.report_loss(schedule);
-            if action != JobAction::Run {
+            let (action, mut wake_at) = schedule.due_action(now);
+            self.report_lock_loss(schedule);
+            if action != ChildProcessAction::Run {
                 if action != last_action || next_scan_at <= now {
                     match action {
-                        JobAction::Kill => job.kill(),
+                        ChildProcessAction::Kill => job.kill(),
                         _ => job.terminate(),
                     }
-                    (last_action, next_scan_at) = (action, Instant::now() + process_tree::SCAN_INTERVAL);
+                    (last_action, next_scan_at) = (action, Instant::now() + process_tree::PROCESS_SCAN_INTERVAL);
                 }
                 wake_at = Some(wake_at.map_or(next_scan_at, |at| at.min(next_scan_at)));
             }
             for event in self.next_event(wake_at).into_iter().chain(self.events.try_iter()) {
                 match event {
-                    SupervisorEvent::Signal(received) => job.forward(received),
-                    SupervisorEvent::WrapperDied => schedule.begin_stopping(Instant::now()),
+                    SupervisorEvent::Signal(received) => job.forward_signal(received),
+                    SupervisorEvent::WrapperDied => schedule.start_grace_period(Instant::now()),
                     SupervisorEvent::Confirmed(lease) => schedule.lease = lease,
-                    SupervisorEvent::Lost(loss) => schedule.record_loss(loss, Instant::now()),
+                    SupervisorEvent::Lost(loss) => schedule.record_lock_loss(loss, Instant::now()),
                     _ => {}
                 }
             }
         }
-        self.report_loss(schedule);
-        job.status.unwrap_or(EXIT_FAILURE)
+        self.report_lock_loss(schedule);
+        job.exit_status.unwrap_or(EXIT_FAILURE)
     }
 
     /// Prints that the lock is lost, if it is and that has not been printed yet.
-    fn report_loss(&mut self, schedule: &StopSchedule) {
-        if let (Some(reason), None) = (schedule.loss.as_ref().map(LockLoss::reason), &self.reporter) {
-            let message = format!("the lock '{}' is lost ({reason}); stopping the command", self.target.options.key);
-            self.reporter = thread::Builder::new().spawn(move || print_error(message)).ok();
+    fn report_lock_loss(&mut self, schedule: &KillSchedule) {
+        if let (Some(reason), None) = (schedule.lock_loss.as_ref().map(LockLoss::reason), &self.lock_loss_printer) {
+            let message =
+                format!("the lock '{}' is lost ({reason}); stopping the command", self.lock_request.options.key);
+            self.lock_loss_printer = thread::Builder::new().spawn(move || print_error(message)).ok();
         }
     }
 }

@@ -11,7 +11,7 @@ use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpid, getsid};
 
-use super::lock::{self, LockTarget};
+use super::lock::{self, ExecLockRequest};
 use super::process_tree;
 use super::signals::{self, FORWARDED_SIGNALS, SignalReader};
 use crate::cli::args::ExecOptions;
@@ -19,34 +19,34 @@ use crate::cli::output::fail;
 use lockgate_client::ServerTarget;
 
 /// The supervisor's process name. It omits "lockgate", so that killing Lockgate by name leaves the supervisor alive to clean up.
-pub(super) const SUPERVISOR_NAME: &std::ffi::CStr = c"lock-supervisor";
+pub(super) const SUPERVISOR_PROCESS_NAME: &std::ffi::CStr = c"lock-supervisor";
 /// How long `lockgate exec` tries to release the lock itself if its supervisor process was killed.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The values that `lockgate exec` passes to its supervisor child process through an environment variable.
-pub(super) struct Handoff {
+pub(super) struct SupervisorArgs {
     /// The read end of a pipe over which the parent process forwards signals. End of file means that the parent has died.
-    pub pipe: RawFd,
-    pub owner: String,
+    pub signal_pipe: RawFd,
+    pub lock_owner: String,
 }
 
-impl Handoff {
+impl SupervisorArgs {
     /// The variable's name starts with `_`, because `LOCKGATE_…` variables are read as settings.
-    pub const VARIABLE: &str = "_LOCKGATE_EXEC_HANDOFF";
+    pub const ENV_VAR: &str = "_LOCKGATE_EXEC_HANDOFF";
 
     /// Reads the values that the parent process passed. Returns `None` if this process was not started as the supervisor.
-    pub fn from_environment() -> Option<Handoff> {
-        let value = std::env::var(Self::VARIABLE).ok()?;
+    pub fn from_environment() -> Option<SupervisorArgs> {
+        let value = std::env::var(Self::ENV_VAR).ok()?;
         let (pipe, owner) = value.split_once(' ')?;
-        Some(Handoff { pipe: pipe.parse().ok()?, owner: owner.to_owned() })
+        Some(SupervisorArgs { signal_pipe: pipe.parse().ok()?, lock_owner: owner.to_owned() })
     }
 }
 
-pub(super) fn run(exec: &ExecOptions, server: &dyn Fn() -> Option<ServerTarget>) -> io::Result<ExitCode> {
+pub(super) fn run_exec_parent(exec: &ExecOptions, server: &dyn Fn() -> Option<ServerTarget>) -> io::Result<ExitCode> {
     signals::stop_ignoring_sigchld()?;
     let (reader, owner) = (SignalReader::new()?, lock::owner());
     // Remembers existing children so that they are never killed. A shell that exec'd this process may have left some, such as a `tee`.
-    let inherited = process_tree::children();
+    let inherited = process_tree::child_pids();
     prctl::set_child_subreaper(true)?;
     let (supervisor, mut pipe) = spawn_supervisor(&owner)?;
     let (status, was_interrupted) = forward_signals(&reader, supervisor, &mut pipe);
@@ -55,14 +55,14 @@ pub(super) fn run(exec: &ExecOptions, server: &dyn Fn() -> Option<ServerTarget>)
         return Ok(signals::exit_by_signal(signal));
     }
     if status.signal().is_some() {
-        kill_orphans(supervisor, &inherited);
+        kill_orphaned_processes(supervisor, &inherited);
         if let Some(server) = server() {
-            let target = LockTarget { options: exec.clone(), server, owner };
-            target.release(None, None, Instant::now() + RELEASE_TIMEOUT);
+            let target = ExecLockRequest { options: exec.clone(), server, owner };
+            target.release(None, None, Instant::now() + LOCK_RELEASE_TIMEOUT);
         }
         return Ok(fail(format!("the supervisor of '{}' died; the command was killed", exec.key)));
     }
-    let code = signals::shell_status(status);
+    let code = signals::shell_exit_code(status);
     // Dies of SIGINT like the command, because a calling shell aborts its script on Ctrl-C only if its child does so.
     if was_interrupted && code == 128 + Signal::SIGINT as u8 {
         return Ok(signals::exit_by_signal(Signal::SIGINT));
@@ -74,9 +74,9 @@ fn spawn_supervisor(owner: &str) -> io::Result<(Pid, PipeWriter)> {
     let (read_end, write_end) = io::pipe()?;
     fcntl(&read_end, FcntlArg::F_SETFD(FdFlag::empty()))?;
     let child = Command::new("/proc/self/exe")
-        .arg0(&*SUPERVISOR_NAME.to_string_lossy())
+        .arg0(&*SUPERVISOR_PROCESS_NAME.to_string_lossy())
         .args(std::env::args_os().skip(1))
-        .env(Handoff::VARIABLE, format!("{} {owner}", read_end.as_raw_fd()))
+        .env(SupervisorArgs::ENV_VAR, format!("{} {owner}", read_end.as_raw_fd()))
         .spawn()?;
     Ok((Pid::from_raw(child.id().cast_signed()), write_end))
 }
@@ -88,7 +88,7 @@ fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter
     loop {
         let mut received = reader.receive();
         if received.signal == Signal::SIGCHLD {
-            if let Some(status) = process_tree::reap(supervisor).status {
+            if let Some(status) = process_tree::reap_exited_children(supervisor).exit_status {
                 return (status, was_interrupted);
             }
             continue;
@@ -102,13 +102,13 @@ fn forward_signals(reader: &SignalReader, supervisor: Pid, pipe: &mut PipeWriter
 }
 
 /// Kills the command's processes after the supervisor has died. They get no grace period, because nothing renews the lock any more.
-fn kill_orphans(supervisor: Pid, inherited: &[Pid]) {
-    while process_tree::reap(supervisor).has_children {
-        let orphans = process_tree::scan_descendants(inherited);
+fn kill_orphaned_processes(supervisor: Pid, inherited: &[Pid]) {
+    while process_tree::reap_exited_children(supervisor).has_children {
+        let orphans = process_tree::descendant_processes(inherited);
         if orphans.is_empty() && !inherited.is_empty() {
             return;
         }
         orphans.iter().for_each(|orphan| process_tree::send_sigkill(orphan.pid));
-        std::thread::sleep(process_tree::SCAN_INTERVAL);
+        std::thread::sleep(process_tree::PROCESS_SCAN_INTERVAL);
     }
 }

@@ -28,13 +28,17 @@ pub(super) enum LockKind {
 
 impl LockRecord {
     /// Parses a lock key's value. Returns `None` for a claim (a short reservation of the lock for a waiter), which is not a grant yet.
-    pub(super) fn from_value(key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Option<LockRecord> {
+    pub(super) fn from_redis_value(key: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Option<LockRecord> {
         let Some(fields) = LockValue::parse(value) else {
             return Some(LockRecord { key: key.into(), owner: value.into(), ttl_ms, kind: LockKind::SetNx });
         };
-        let LockValue { owner, fence, level, acquired_at_ms, meta, is_claim, .. } = fields;
-        let kind =
-            LockKind::Fenced { fence: Some(fence), level, acquired_at_ms: Some(acquired_at_ms), meta: meta.into() };
+        let LockValue { owner, fence, priority, acquired_at_ms, meta, is_claim, .. } = fields;
+        let kind = LockKind::Fenced {
+            fence: Some(fence),
+            level: priority,
+            acquired_at_ms: Some(acquired_at_ms),
+            meta: meta.into(),
+        };
         (!is_claim).then(|| LockRecord { key: key.into(), owner: owner.into(), ttl_ms, kind })
     }
 
@@ -62,12 +66,12 @@ impl LockRecord {
         if let Some(unknown) = object.keys().find(|name| !KNOWN_FIELDS.contains(&name.as_str())) {
             return Err(format!("has an unknown field '{unknown}'; the fields are {}", KNOWN_FIELDS.join(", ")));
         }
-        let key = bytes_field(&object, "key")?.ok_or("has no key")?;
+        let key = json_bytes_field(&object, "key")?.ok_or("has no key")?;
         let is_set_nx = object.get("fence").is_some_and(Value::is_null);
         // Only a `SET NX` lock may have an empty owner, because its owner is simply the key's value.
         let owner =
-            bytes_field(&object, "owner")?.filter(|owner| is_set_nx || !owner.is_empty()).ok_or("has no owner")?;
-        let ttl_ms = number_field(&object, "ttl_ms")?;
+            json_bytes_field(&object, "owner")?.filter(|owner| is_set_nx || !owner.is_empty()).ok_or("has no owner")?;
+        let ttl_ms = json_number_field(&object, "ttl_ms")?;
         if ttl_ms == Some(0) {
             return Err("has a ttl_ms of 0; leave such locks out".into());
         }
@@ -81,17 +85,17 @@ impl LockRecord {
             Some(_) => return Err("has a priority that is not a string".into()),
         };
         ttl_ms.ok_or("has no ttl_ms, which is optional only for SET NX locks (\"fence\": null)")?;
-        let fence = number_field(&object, "fence")?.map(Fence);
+        let fence = json_number_field(&object, "fence")?.map(Fence);
         if fence.is_some_and(|fence| !(1..=MAX_FENCE).contains(&fence.0)) {
             return Err("has a fence that is not between 1 and 2^53 - 1".into());
         }
-        let meta = bytes_field(&object, "meta")?.unwrap_or_default();
-        let acquired_at_ms = number_field(&object, "acquired_at")?;
+        let meta = json_bytes_field(&object, "meta")?.unwrap_or_default();
+        let acquired_at_ms = json_number_field(&object, "acquired_at")?;
         Ok(LockRecord { key, owner, ttl_ms, kind: LockKind::Fenced { fence, level, acquired_at_ms, meta } })
     }
 }
 
-fn bytes_field(object: &Map<String, Value>, name: &str) -> Result<Option<Vec<u8>>, String> {
+fn json_bytes_field(object: &Map<String, Value>, name: &str) -> Result<Option<Vec<u8>>, String> {
     match object.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone().into_bytes())),
@@ -106,7 +110,7 @@ fn bytes_field(object: &Map<String, Value>, name: &str) -> Result<Option<Vec<u8>
     }
 }
 
-fn number_field(object: &Map<String, Value>, name: &str) -> Result<Option<u64>, String> {
+fn json_number_field(object: &Map<String, Value>, name: &str) -> Result<Option<u64>, String> {
     let Some(value) = object.get(name).filter(|value| !value.is_null()) else { return Ok(None) };
     // Exports of SQL databases and spreadsheets quote large numbers, or write 60000.0.
     let digits = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().to_owned());

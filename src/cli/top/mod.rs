@@ -10,19 +10,19 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 use serde_json::json;
 
-use super::output::{Outcome, fail, print, print_json};
+use super::output::{CliResult, fail, print, print_json};
 use super::table::format_table;
 use lockgate_client::{BlockingClient, ServerTarget};
 use lockgate_telemetry::events::bytes_to_json;
 use lockgate_telemetry::log::print_error;
-use snapshot::{LockRow, Snapshot, fetch_snapshot};
-use view::{LOCK_HEADERS, TopView, lock_cells};
+use snapshot::{LockRow, TopSnapshot, fetch_snapshot};
+use view::{LOCK_TABLE_HEADERS, TopView, lock_table_cells};
 
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the live view until the user quits, or prints one snapshot for JSON output or without a terminal.
-pub(super) fn top(server: &ServerTarget, interval: Duration, as_json: bool) -> Outcome {
+pub(super) fn run_top_command(server: &ServerTarget, interval: Duration, as_json: bool) -> CliResult {
     let report = |error| fail(server.diagnose_error(&error));
     let mut client = server.connect(REPLY_TIMEOUT).map_err(report)?;
     let mut view = TopView::new(server.to_string());
@@ -37,10 +37,10 @@ pub(super) fn top(server: &ServerTarget, interval: Duration, as_json: bool) -> O
     let snapshot = fetch_snapshot(&mut client, None);
     drop(client);
     view.snapshot = snapshot.map_err(report)?;
-    if let Some(error) = view.snapshot.list_error.take() {
+    if let Some(error) = view.snapshot.lock_list_error.take() {
         return Err(report(io::Error::other(error)));
     }
-    if view.snapshot.is_truncated {
+    if view.snapshot.is_lock_list_truncated {
         print_error("the list is truncated; 'lockgate locks list' prints all locks");
     }
     if as_json {
@@ -53,8 +53,8 @@ pub(super) fn top(server: &ServerTarget, interval: Duration, as_json: bool) -> O
         });
         return print_json(locks.collect());
     }
-    let rows: Vec<Vec<String>> = view.visible_locks().into_iter().map(|lock| lock_cells(lock).to_vec()).collect();
-    print(&format_table(&LOCK_HEADERS, &[2, 6], &rows))
+    let rows: Vec<Vec<String>> = view.visible_locks().into_iter().map(|lock| lock_table_cells(lock).to_vec()).collect();
+    print(&format_table(&LOCK_TABLE_HEADERS, &[2, 6], &rows))
 }
 
 fn run_live_view(
@@ -67,7 +67,7 @@ fn run_live_view(
     let (mut client, mut refresh_at) = (Some(client), Instant::now());
     loop {
         if refresh_at <= Instant::now() {
-            view.refresh_error = refresh(server, &mut client, view).err().map(|error| error.to_string());
+            view.refresh_error = refresh_top_view(server, &mut client, view).err().map(|error| error.to_string());
             refresh_at = Instant::now() + interval;
         }
         terminal.draw(|frame| view.draw(frame))?;
@@ -77,7 +77,7 @@ fn run_live_view(
         {
             let before = view.selected_lock_key();
             let is_ctrl_c = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
-            if is_ctrl_c || view.handle_key(key.code) {
+            if is_ctrl_c || view.handle_key_press(key.code) {
                 return Ok(());
             }
             if view.selected_lock_key() != before {
@@ -88,15 +88,15 @@ fn run_live_view(
 }
 
 /// Fetches a new snapshot. After an error the connection is dropped, and the next refresh reconnects.
-fn refresh(server: &ServerTarget, client: &mut Option<BlockingClient>, view: &mut TopView) -> io::Result<()> {
+fn refresh_top_view(server: &ServerTarget, client: &mut Option<BlockingClient>, view: &mut TopView) -> io::Result<()> {
     let mut open = client.take().map_or_else(|| server.connect(REPLY_TIMEOUT), Ok)?;
     let snapshot = fetch_snapshot(&mut open, view.selected_lock_key().as_deref())?;
     *client = Some(open);
-    let Snapshot { granted, uptime_s, .. } = view.snapshot;
+    let TopSnapshot { grant_count, uptime_s, .. } = view.snapshot;
     let seconds = snapshot.uptime_s.saturating_sub(uptime_s);
-    let is_same_process = uptime_s > 0 && snapshot.granted >= granted;
+    let is_same_process = uptime_s > 0 && snapshot.grant_count >= grant_count;
     if is_same_process && seconds > 0 {
-        view.grants_per_second = Some((snapshot.granted - granted) as f64 / seconds as f64);
+        view.grants_per_second = Some((snapshot.grant_count - grant_count) as f64 / seconds as f64);
     }
     view.snapshot = snapshot;
     Ok(())

@@ -10,14 +10,14 @@ use ratatui::style::{Style, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Paragraph, Row, Table, TableState};
 
-use super::snapshot::{LockRow, Snapshot, WaitEdge};
+use super::snapshot::{LockRow, TopSnapshot, WaitEdge};
 use crate::cli::table::{escape_truncated, format_duration_ms};
 use lockgate_core::text::escape;
 
-type LockOrder = fn(&LockRow, &LockRow) -> Ordering;
+type LockRowComparator = fn(&LockRow, &LockRow) -> Ordering;
 
 /// The sort orders of the lock table and their names, as the `s` key cycles through them. Ties are sorted by key.
-const SORT_ORDERS: [(&str, LockOrder); 4] = [
+const LOCK_SORT_ORDERS: [(&str, LockRowComparator); 4] = [
     ("waiters", |one, other| other.waiters.cmp(&one.waiters)),
     ("held", |one, other| other.held_ms.cmp(&one.held_ms)),
     ("expires", |one, other| one.ttl_ms.unwrap_or(u64::MAX).cmp(&other.ttl_ms.unwrap_or(u64::MAX))),
@@ -27,27 +27,27 @@ const SORT_ORDERS: [(&str, LockOrder); 4] = [
 /// The data, sort order, filter and selection of the `lockgate top` screen.
 #[derive(Default)]
 pub(super) struct TopView {
-    pub snapshot: Snapshot,
+    pub snapshot: TopSnapshot,
     pub grants_per_second: Option<f64>,
-    /// An index into [`SORT_ORDERS`].
-    order: usize,
+    /// An index into [`LOCK_SORT_ORDERS`].
+    sort_order_index: usize,
     filter: String,
     is_editing_filter: bool,
     /// Show the wait-for graph instead of the lock table.
-    shows_graph: bool,
+    shows_wait_graph: bool,
     selected_row: usize,
     /// The error of the last refresh, if it failed.
     pub refresh_error: Option<String>,
-    address: String,
+    server_address: String,
 }
 
 impl TopView {
-    pub(super) fn new(address: String) -> Self {
-        TopView { address, ..TopView::default() }
+    pub(super) fn new(server_address: String) -> Self {
+        TopView { server_address, ..TopView::default() }
     }
 
     /// Handles a key press. Returns `true` to quit.
-    pub(super) fn handle_key(&mut self, key: KeyCode) -> bool {
+    pub(super) fn handle_key_press(&mut self, key: KeyCode) -> bool {
         match key {
             KeyCode::Char(letter) if self.is_editing_filter => self.filter.push(letter),
             KeyCode::Backspace if self.is_editing_filter => drop(self.filter.pop()),
@@ -55,8 +55,8 @@ impl TopView {
             KeyCode::Esc => (self.filter, self.is_editing_filter) = (String::new(), false),
             KeyCode::Char('q') => return true,
             KeyCode::Char('/') => self.is_editing_filter = true,
-            KeyCode::Char('s') => self.order = (self.order + 1) % SORT_ORDERS.len(),
-            KeyCode::Char('b') => self.shows_graph = !self.shows_graph,
+            KeyCode::Char('s') => self.sort_order_index = (self.sort_order_index + 1) % LOCK_SORT_ORDERS.len(),
+            KeyCode::Char('b') => self.shows_wait_graph = !self.shows_wait_graph,
             KeyCode::Down | KeyCode::Char('j') => self.selected_row += 1,
             KeyCode::Up | KeyCode::Char('k') => self.selected_row = self.selected_row.saturating_sub(1),
             KeyCode::Char(_) | KeyCode::Backspace => {}
@@ -72,7 +72,7 @@ impl TopView {
         let matches_filter = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_lowercase().contains(&needle);
         let mut locks: Vec<&LockRow> = self.snapshot.locks.iter().collect();
         locks.retain(|lock| matches_filter(&lock.key) || matches_filter(&lock.owner) || matches_filter(&lock.meta));
-        let (_, compare) = SORT_ORDERS[self.order];
+        let (_, compare) = LOCK_SORT_ORDERS[self.sort_order_index];
         locks.sort_by(|one, other| compare(one, other).then_with(|| one.key.cmp(&other.key)));
         locks
     }
@@ -83,11 +83,11 @@ impl TopView {
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
-        let heights = [Length(3), Min(5), Length(if self.shows_graph { 0 } else { 9 }), Length(1)];
+        let heights = [Length(3), Min(5), Length(if self.shows_wait_graph { 0 } else { 9 }), Length(1)];
         let [head, body, queue, footer] = Layout::vertical(heights).areas(frame.area());
         frame.render_widget(Paragraph::new(self.header_lines()), head);
-        if self.shows_graph {
-            self.draw_graph(frame, body);
+        if self.shows_wait_graph {
+            self.draw_wait_graph(frame, body);
         } else {
             self.draw_locks(frame, body);
             self.draw_queue(frame, queue);
@@ -101,19 +101,29 @@ impl TopView {
     }
 
     fn header_lines(&self) -> Vec<Line<'static>> {
-        let Snapshot { version, uptime_s, granted, timeouts, deadlocks, waiting, hand_over_ms: [p50, p99], .. } =
-            &self.snapshot;
+        let TopSnapshot {
+            version,
+            uptime_s,
+            grant_count,
+            timeouts,
+            deadlocks,
+            waiter_count,
+            hand_over_p50_p99_ms: [p50, p99],
+            ..
+        } = &self.snapshot;
         let first = match &self.refresh_error {
-            Some(reason) => format!("{}: {reason}", self.address),
-            None => format!("Lockgate {version} at {}, up {}", self.address, format_duration_ms(uptime_s * 1000)),
+            Some(reason) => format!("{}: {reason}", self.server_address),
+            None => {
+                format!("Lockgate {version} at {}, up {}", self.server_address, format_duration_ms(uptime_s * 1000))
+            }
         };
         let rate = self.grants_per_second.map_or(String::new(), |rate| format!(" ({rate:.0}/s)"));
         let second = format!(
-            "locks {}{}   waiting {waiting}   granted {granted}{rate}   timed out {timeouts}   deadlocks {deadlocks}   hand-over {p50} ms, p99 {p99} ms",
+            "locks {}{}   waiting {waiter_count}   granted {grant_count}{rate}   timed out {timeouts}   deadlocks {deadlocks}   hand-over {p50} ms, p99 {p99} ms",
             self.snapshot.locks.len(),
-            if self.snapshot.is_truncated { "+" } else { "" },
+            if self.snapshot.is_lock_list_truncated { "+" } else { "" },
         );
-        let health = match self.snapshot.health_problem.as_ref().or(self.snapshot.list_error.as_ref()) {
+        let health = match self.snapshot.health_problem.as_ref().or(self.snapshot.lock_list_error.as_ref()) {
             Some(problem) => Line::from(escape(problem)).reversed(),
             None if self.refresh_error.is_some() => Line::default(),
             None => Line::from("the upstream is healthy"),
@@ -123,25 +133,25 @@ impl TopView {
 
     fn draw_locks(&self, frame: &mut Frame<'_>, area: Rect) {
         let rows = self.visible_locks().into_iter().map(|lock| {
-            let row = Row::new(lock_cells(lock));
+            let row = Row::new(lock_table_cells(lock));
             if lock.ttl_ms.is_none() { row.italic() } else { row }
         });
         let widths = [Fill(3), Fill(2), Length(7), Length(7), Length(7), Length(8), Length(17)];
         let table = Table::new(rows, widths)
-            .header(Row::new(LOCK_HEADERS).bold())
+            .header(Row::new(LOCK_TABLE_HEADERS).bold())
             .row_highlight_style(Style::new().reversed())
-            .block(Block::bordered().title(format!("locks, by {}", SORT_ORDERS[self.order].0)));
+            .block(Block::bordered().title(format!("locks, by {}", LOCK_SORT_ORDERS[self.sort_order_index].0)));
         frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(Some(self.selected_row)));
     }
 
     fn draw_queue(&self, frame: &mut Frame<'_>, area: Rect) {
-        let rows = self.snapshot.queue.iter().enumerate().map(|(index, waiter)| {
+        let rows = self.snapshot.selected_lock_waiters.iter().enumerate().map(|(index, waiter)| {
             Row::new([
                 (index + 1).to_string(),
                 escape_truncated(&waiter.owner, 60),
                 waiter.priority.clone(),
                 format_duration_ms(waiter.waited_ms),
-                format_duration_ms(waiter.remaining_ms),
+                format_duration_ms(waiter.wait_left_ms),
                 escape_truncated(&waiter.node, 40),
             ])
         });
@@ -153,18 +163,18 @@ impl TopView {
         frame.render_widget(table, area);
     }
 
-    fn draw_graph(&self, frame: &mut Frame<'_>, area: Rect) {
-        let lines: Vec<Line<'static>> = match self.snapshot.edges.is_empty() {
+    fn draw_wait_graph(&self, frame: &mut Frame<'_>, area: Rect) {
+        let lines: Vec<Line<'static>> = match self.snapshot.wait_for_edges.is_empty() {
             true => vec![Line::from("no waiters")],
-            false => wait_tree_lines(&self.snapshot.edges).into_iter().map(Line::from).collect(),
+            false => format_wait_graph(&self.snapshot.wait_for_edges).into_iter().map(Line::from).collect(),
         };
         frame.render_widget(Paragraph::new(lines).block(Block::bordered().title("who blocks whom")), area);
     }
 }
 
-pub(super) const LOCK_HEADERS: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
+pub(super) const LOCK_TABLE_HEADERS: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
 
-pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
+pub(super) fn lock_table_cells(lock: &LockRow) -> [String; 7] {
     [
         escape_truncated(&lock.key, 80),
         escape_truncated(&lock.owner, 60),
@@ -177,7 +187,7 @@ pub(super) fn lock_cells(lock: &LockRow) -> [String; 7] {
 }
 
 /// Renders the wait-for graph as trees. Each root is a holder that is not waiting, with its waiters below it. Cycles come last.
-pub(super) fn wait_tree_lines(edges: &[WaitEdge]) -> Vec<String> {
+pub(super) fn format_wait_graph(edges: &[WaitEdge]) -> Vec<String> {
     let waits = |name: &[u8]| edges.iter().any(|edge| edge.waiter == name);
     let mut roots: Vec<&[u8]> = edges.iter().map(|edge| &edge.holder[..]).filter(|name| !waits(name)).collect();
     roots.sort_unstable();
@@ -186,19 +196,19 @@ pub(super) fn wait_tree_lines(edges: &[WaitEdge]) -> Vec<String> {
     let mut shown: Vec<&[u8]> = Vec::new();
     for root in roots {
         lines.push(format!("{} holds", escape_truncated(root, 60)));
-        push_waiters(edges, root, 1, &mut shown, &mut lines);
+        append_waiter_lines(edges, root, 1, &mut shown, &mut lines);
     }
     // Waiters that are not shown yet are part of a deadlock cycle, or wait for a lock that is held within one.
     for edge in edges {
         if !shown.contains(&&edge.waiter[..]) {
             lines.push(format!("{} (in a cycle)", escape_truncated(&edge.holder, 60)));
-            push_waiters(edges, &edge.holder, 1, &mut shown, &mut lines);
+            append_waiter_lines(edges, &edge.holder, 1, &mut shown, &mut lines);
         }
     }
     lines
 }
 
-fn push_waiters<'a>(
+fn append_waiter_lines<'a>(
     edges: &'a [WaitEdge],
     name: &[u8],
     depth: usize,
@@ -206,13 +216,13 @@ fn push_waiters<'a>(
     lines: &mut Vec<String>,
 ) {
     for edge in edges.iter().filter(|edge| edge.holder == name) {
-        let [resource, waiter] = [&edge.resource, &edge.waiter].map(|name| escape_truncated(name, 60));
+        let [resource, waiter] = [&edge.lock_key, &edge.waiter].map(|name| escape_truncated(name, 60));
         let (indent, waited) = ("  ".repeat(depth), format_duration_ms(edge.waited_ms));
         lines.push(format!("{indent}└ {resource}: {waiter} has waited {waited}"));
         // Each waiter's subtree is shown only once, even if several paths lead to it.
         if !shown.contains(&&edge.waiter[..]) {
             shown.push(&edge.waiter);
-            push_waiters(edges, &edge.waiter, depth + 1, shown, lines);
+            append_waiter_lines(edges, &edge.waiter, depth + 1, shown, lines);
         }
     }
 }
@@ -241,21 +251,21 @@ mod tests {
 
     fn view() -> TopView {
         let mut view = TopView::new("here".into());
-        view.snapshot = Snapshot {
+        view.snapshot = TopSnapshot {
             locks: vec![
                 lock("orders:1", "ann", 0, 9000),
                 lock("deploy", "bob", 2, 500),
                 lock("orders:2", "cat", 1, 100),
             ],
-            queue: vec![WaiterRow { owner: b"dan".to_vec(), waited_ms: 1500, ..WaiterRow::default() }],
-            edges: vec![edge("dan", "deploy", "bob"), edge("eve", "orders:2", "dan")],
-            ..Snapshot::default()
+            selected_lock_waiters: vec![WaiterRow { owner: b"dan".to_vec(), waited_ms: 1500, ..WaiterRow::default() }],
+            wait_for_edges: vec![edge("dan", "deploy", "bob"), edge("eve", "orders:2", "dan")],
+            ..TopSnapshot::default()
         };
         view
     }
 
     fn edge(waiter: &str, resource: &str, holder: &str) -> WaitEdge {
-        WaitEdge { waiter: waiter.into(), resource: resource.into(), holder: holder.into(), waited_ms: 2000 }
+        WaitEdge { waiter: waiter.into(), lock_key: resource.into(), holder: holder.into(), waited_ms: 2000 }
     }
 
     fn keys(view: &TopView) -> Vec<String> {
@@ -274,10 +284,10 @@ mod tests {
     fn the_sort_key_cycles_through_the_orders() {
         let mut view = view();
         assert_eq!(keys(&view), ["deploy", "orders:2", "orders:1"]);
-        view.handle_key(KeyCode::Char('s'));
+        view.handle_key_press(KeyCode::Char('s'));
         assert_eq!(keys(&view), ["orders:1", "deploy", "orders:2"], "held longest first");
         for _ in 0..2 {
-            view.handle_key(KeyCode::Char('s'));
+            view.handle_key_press(KeyCode::Char('s'));
         }
         assert_eq!(keys(&view), ["deploy", "orders:1", "orders:2"]);
     }
@@ -286,16 +296,16 @@ mod tests {
     fn the_filter_matches_keys_and_owners() {
         let mut view = view();
         for letter in "/ORD".chars() {
-            view.handle_key(KeyCode::Char(letter));
+            view.handle_key_press(KeyCode::Char(letter));
         }
         assert_eq!(keys(&view), ["orders:2", "orders:1"]);
-        view.handle_key(KeyCode::Enter);
-        assert!(!view.handle_key(KeyCode::Down) && view.selected_lock_key() == Some(b"orders:1".to_vec()));
-        view.handle_key(KeyCode::Down);
+        view.handle_key_press(KeyCode::Enter);
+        assert!(!view.handle_key_press(KeyCode::Down) && view.selected_lock_key() == Some(b"orders:1".to_vec()));
+        view.handle_key_press(KeyCode::Down);
         assert_eq!(view.selected_lock_key(), Some(b"orders:1".to_vec()), "there is nothing below");
-        view.handle_key(KeyCode::Esc);
+        view.handle_key_press(KeyCode::Esc);
         assert_eq!(keys(&view).len(), 3);
-        assert!(view.handle_key(KeyCode::Char('q')));
+        assert!(view.handle_key_press(KeyCode::Char('q')));
     }
 
     #[test]
@@ -309,7 +319,7 @@ mod tests {
     #[test]
     fn the_b_key_shows_the_wait_for_graph() {
         let mut view = view();
-        view.handle_key(KeyCode::Char('b'));
+        view.handle_key_press(KeyCode::Char('b'));
         let rendered = screen(&view);
         for part in
             ["who blocks whom", "bob holds", "  └ deploy: dan has waited 2.0s", "    └ orders:2: eve has waited 2.0s"]
@@ -318,7 +328,7 @@ mod tests {
         }
         let cycle = [edge("a", "x", "b"), edge("b", "y", "a")];
         assert_eq!(
-            wait_tree_lines(&cycle),
+            format_wait_graph(&cycle),
             [
                 "b (in a cycle)",
                 "  └ x: a has waited 2.0s",

@@ -184,5 +184,5 @@ fn secrets_keep_their_bytes_unless_they_cannot_work() {
     let cut_short = file("[acl]\nusers = ['user a on', \"user b on\\u0000\", 'user default off']").load();
     assert!(cut_short.warnings[0].starts_with("acl.users:2 has a zero byte"), "{:?}", cut_short.warnings);
     let users = file("[acl]\nusers = ['# was S3cret', \"user\\tapp\\ton\\t>S3cret # or S3cret\"]").load();
-    assert!(config::dump(&users).contains("users = [\"user app on >***\"]"), "{}", config::dump(&users));
+    assert!(config::dump_config(&users).contains("users = [\"user app on >***\"]"), "{}", config::dump_config(&users));
 }

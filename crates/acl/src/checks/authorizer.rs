@@ -10,9 +10,9 @@ use lockgate_resp::protocol::request::RequestFrame;
 
 /// Proof that a complete command was authorized, or that its authorization is left to the upstream.
 #[derive(Clone, Debug)]
-pub struct Permitted(RequestFrame);
+pub struct AuthorizedFrame(RequestFrame);
 
-impl Deref for Permitted {
+impl Deref for AuthorizedFrame {
     type Target = RequestFrame;
 
     fn deref(&self) -> &RequestFrame {
@@ -20,11 +20,11 @@ impl Deref for Permitted {
     }
 }
 
-impl Permitted {
+impl AuthorizedFrame {
     /// Keeps the authorization but replaces the frame. `frame` must describe the same command, re-encoded.
     #[must_use]
-    pub fn with_frame(&self, frame: RequestFrame) -> Permitted {
-        Permitted(frame)
+    pub fn with_frame(&self, frame: RequestFrame) -> AuthorizedFrame {
+        AuthorizedFrame(frame)
     }
 
     /// Discards the authorization, so that the command must be authorized again before it runs.
@@ -35,12 +35,12 @@ impl Permitted {
 
 /// Proof that a partially received command was authorized.
 #[derive(Debug)]
-pub struct PermittedPrefix(());
+pub struct PartialCommandPermit(());
 
 #[derive(Debug)]
-pub enum PrefixDecision {
+pub enum PartialCommandDecision {
     /// The command is permitted, whatever its remaining arguments are.
-    Permitted(PermittedPrefix),
+    Permitted(PartialCommandPermit),
     Refused(Box<Refusal>),
     /// The decision depends on arguments that have not arrived yet.
     Undecided,
@@ -58,20 +58,22 @@ pub enum Authorizer {
 impl Authorizer {
     /// Authorizes the complete multibulk command `command`, described by `frame`, in the database `db`.
     #[inline]
-    pub fn authorize(&self, command: &[u8], frame: RequestFrame, db: Db) -> Result<Permitted, Box<Refusal>> {
+    pub fn authorize(&self, command: &[u8], frame: RequestFrame, db: Db) -> Result<AuthorizedFrame, Box<Refusal>> {
         match self {
-            Authorizer::Upstream => Ok(Permitted(frame)),
-            Authorizer::Local(permissions) => permissions.authorize(command, db).map(|()| Permitted(frame)),
+            Authorizer::Upstream => Ok(AuthorizedFrame(frame)),
+            Authorizer::Local(permissions) => permissions.authorize(command, db).map(|()| AuthorizedFrame(frame)),
         }
     }
 
     /// Authorizes a partially received command. `bytes` is the part received so far, and `count` is the declared number of arguments.
-    pub fn authorize_prefix(&self, bytes: &[u8], count: u32, db: Db) -> PrefixDecision {
-        let Authorizer::Local(permissions) = self else { return PrefixDecision::Permitted(PermittedPrefix(())) };
-        match permissions.authorize_prefix(bytes, count as usize, db) {
-            Some(Ok(())) => PrefixDecision::Permitted(PermittedPrefix(())),
-            Some(Err(refusal)) => PrefixDecision::Refused(refusal),
-            None => PrefixDecision::Undecided,
+    pub fn authorize_partial(&self, bytes: &[u8], count: u32, db: Db) -> PartialCommandDecision {
+        let Authorizer::Local(permissions) = self else {
+            return PartialCommandDecision::Permitted(PartialCommandPermit(()));
+        };
+        match permissions.authorize_partial(bytes, count as usize, db) {
+            Some(Ok(())) => PartialCommandDecision::Permitted(PartialCommandPermit(())),
+            Some(Err(refusal)) => PartialCommandDecision::Refused(refusal),
+            None => PartialCommandDecision::Undecided,
         }
     }
 
@@ -87,11 +89,11 @@ impl Authorizer {
     pub fn is_checked_upstream(&self, command: &[u8]) -> bool {
         match self {
             Authorizer::Upstream => true,
-            Authorizer::Local(permissions) => permissions.runs_script(command),
+            Authorizer::Local(permissions) => permissions.is_script_command(command),
         }
     }
 
-    pub fn is_local(&self) -> bool {
+    pub fn uses_local_users(&self) -> bool {
         matches!(self, Authorizer::Local(_))
     }
 }

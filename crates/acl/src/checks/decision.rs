@@ -3,9 +3,9 @@
 use crate::arguments::to_single_line;
 use crate::commands::catalog::{Catalog, Command, CommandId, CommandLookup};
 use crate::commands::channels::ChannelUsage;
-use crate::commands::key_refs::KeyRefs;
+use crate::commands::key_refs::KeyArgs;
 use crate::dialect::Dialect;
-use crate::log::Reason;
+use crate::log::AclLogReason;
 use crate::rules::selector::Selector;
 use crate::rules::user::User;
 
@@ -39,7 +39,7 @@ pub struct Denial {
     /// The argument index of the denied key, channel, database or command name.
     pub(crate) arg_index: usize,
     /// The argument index of the denied command's name: 0, unless the command is wrapped in `LOCK.GUARD`.
-    pub(crate) command_start: usize,
+    pub(crate) nested_start: usize,
 }
 
 /// Checks whether `user` may run `request`. A single selector must allow the command with all its keys, channels and databases.
@@ -48,10 +48,10 @@ pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result
     let Some(nested_index) = catalog.command(request.command).nested_command_index else { return Ok(()) };
     let args = request.args.get(nested_index..).unwrap_or_default();
     let in_guard =
-        |denied: Denial| Denial { arg_index: denied.arg_index + nested_index, command_start: nested_index, ..denied };
+        |denied: Denial| Denial { arg_index: denied.arg_index + nested_index, nested_start: nested_index, ..denied };
     let CommandLookup::Command(command) = catalog.find(args) else {
-        let denied = Denial { kind: DenialKind::Command, command: request.command, arg_index: 0, command_start: 0 };
-        return if is_unrestricted(user) { Ok(()) } else { Err(in_guard(denied)) };
+        let denied = Denial { kind: DenialKind::Command, command: request.command, arg_index: 0, nested_start: 0 };
+        return if is_unrestricted_user(user) { Ok(()) } else { Err(in_guard(denied)) };
     };
     // A `LOCK.GUARD` inside another `LOCK.GUARD` passes here. The command parser rejects it later as invalid.
     if catalog.command(command).nested_command_index.is_some() {
@@ -62,8 +62,8 @@ pub fn authorize(user: &User, catalog: &Catalog, request: Request<'_>) -> Result
 
 /// Whether one of the user's selectors allows everything. Only such a user may run commands that the catalog lacks, because their keys
 /// cannot be checked.
-pub fn is_unrestricted(user: &User) -> bool {
-    user.selectors.iter().any(|selector| selector.commands.all && selector.allows_all_resources())
+pub fn is_unrestricted_user(user: &User) -> bool {
+    user.selectors.iter().any(|selector| selector.commands.allows_all && selector.allows_all_resources())
 }
 
 /// Authorizes one command, but not a command wrapped inside it. The caller passes `keys` if it has already found them.
@@ -71,7 +71,7 @@ pub(crate) fn authorize_with_keys(
     user: &User,
     catalog: &Catalog,
     request: Request<'_>,
-    mut keys: Option<KeyRefs>,
+    mut keys: Option<KeyArgs>,
 ) -> Result<(), Denial> {
     let command = catalog.command(request.command);
     let mut worst = (DenialKind::Database, 0);
@@ -82,7 +82,7 @@ pub(crate) fn authorize_with_keys(
         }
     }
     let (kind, arg_index) = worst;
-    Err(Denial { kind, command: request.command, arg_index, command_start: 0 })
+    Err(Denial { kind, command: request.command, arg_index, nested_start: 0 })
 }
 
 /// Returns the kind and argument index of the first access that `selector` denies. `keys` caches the command's keys across selectors.
@@ -90,19 +90,19 @@ fn first_denial(
     selector: &Selector,
     command: &Command,
     request: &Request<'_>,
-    keys: &mut Option<KeyRefs>,
+    keys: &mut Option<KeyArgs>,
 ) -> Option<(DenialKind, usize)> {
     let args = request.args;
     if !selector.all_databases {
         let allowed = |db| selector.allows_database(db);
-        if let Some(at) = command.database_scope.first_denied(args, request.db, request.database_count, allowed) {
+        if let Some(at) = command.database_scope.first_denied_arg(args, request.db, request.database_count, allowed) {
             return Some((DenialKind::Database, at));
         }
     }
     if !command.is_no_auth && !selector.commands.allows(request.command, args) {
         return Some((DenialKind::Command, 0));
     }
-    if !selector.all_keys && command.has_opaque_keys {
+    if !selector.all_keys && command.has_module_defined_keys {
         return Some((DenialKind::Key, 0));
     }
     if !selector.all_keys && command.keys.has_keys() {
@@ -143,7 +143,7 @@ impl Denial {
     }
 
     /// The error text for a command that was permitted when it was queued and is denied at `EXEC`.
-    pub fn exec_error(&self) -> String {
+    pub fn exec_time_error(&self) -> String {
         let reason = match self.kind {
             DenialKind::Command => "no permission to execute the command or subcommand",
             DenialKind::Key => "no permission to touch the specified keys",
@@ -171,21 +171,21 @@ impl Denial {
     }
 
     /// The `reason` field for `ACL LOG`.
-    pub fn log_reason(&self) -> Reason {
+    pub fn acl_log_reason(&self) -> AclLogReason {
         match self.kind {
-            DenialKind::Database => Reason::Database,
-            DenialKind::Command => Reason::Command,
-            DenialKind::Key => Reason::Key,
-            DenialKind::Channel => Reason::Channel,
+            DenialKind::Database => AclLogReason::Database,
+            DenialKind::Command => AclLogReason::Command,
+            DenialKind::Key => AclLogReason::Key,
+            DenialKind::Channel => AclLogReason::Channel,
         }
     }
 
     /// The `object` field for `ACL LOG`: the command name, key, channel or database.
-    pub fn log_object<'a>(&self, catalog: &'a Catalog, args: &[&'a [u8]]) -> &'a [u8] {
+    pub fn acl_log_object<'a>(&self, catalog: &'a Catalog, args: &[&'a [u8]]) -> &'a [u8] {
         let name = catalog.command(self.command).name.as_bytes();
         match self.kind {
             DenialKind::Command => name,
-            DenialKind::Database if self.arg_index == self.command_start => name,
+            DenialKind::Database if self.arg_index == self.nested_start => name,
             _ => args.get(self.arg_index).copied().unwrap_or_default(),
         }
     }

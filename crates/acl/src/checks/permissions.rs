@@ -4,24 +4,24 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use super::decision::{Denial, Request, authorize, is_unrestricted};
-use super::prefix::authorize_prefix;
+use super::decision::{Denial, Request, authorize, is_unrestricted_user};
+use super::prefix::authorize_partial_command;
 use crate::arguments::{is_one_of, to_single_line, truncate};
-use crate::commands::catalog::{Catalog, Command, CommandLookup, ImplicitAccess};
-use crate::log::Reason;
+use crate::commands::catalog::{Catalog, Command, CommandLookup, IndirectKeyAccess};
+use crate::log::AclLogReason;
 use crate::rules::user::User;
 use crate::users::Users;
 use lockgate_core::domain::Db;
-use lockgate_resp::commands::errors::{self, PREVIEW_MAX_BYTES, wrong_arity_error};
+use lockgate_resp::commands::errors::{self, ERROR_QUOTE_MAX_BYTES, wrong_arity_error};
 use lockgate_resp::protocol::args::args;
 
 /// Commands with up to this many arguments are authorized without allocating.
 const INLINE_ARGS_MAX: usize = 16;
 
 /// Commands that need no permission and that older servers omit from `COMMAND`: `QUIT`, and the HTTP keywords that close the connection.
-const UNLISTED_COMMANDS: [&str; 3] = ["quit", "post", "host:"];
+const UNCATALOGED_COMMANDS: [&str; 3] = ["quit", "post", "host:"];
 
-const NOAUTH: &str = "NOAUTH Authentication required.";
+const NOAUTH_ERROR: &str = "NOAUTH Authentication required.";
 
 /// The permissions of one connection: its user, its authentication state and a snapshot of all users.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct ClientPermissions {
     /// Whether the connection is authenticated as an unrestricted user, so that nothing needs to be checked.
     allows_everything: bool,
     database_count: u32,
-    scripts: ScriptPolicy,
+    script_policy: ScriptPolicy,
 }
 
 /// Whether a connection may run scripts. Lockgate cannot check the commands that a script calls.
@@ -47,28 +47,28 @@ pub enum ScriptPolicy {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
     /// The error text for the client, without the leading `-`.
-    pub line: Vec<u8>,
+    pub error_text: Vec<u8>,
     /// The reason and object (command, key, channel or database) to record in `ACL LOG`, if any.
-    pub log_entry: Option<(Reason, Vec<u8>)>,
+    pub log_entry: Option<(AclLogReason, Vec<u8>)>,
     /// The error text to use if the command was permitted when it was queued and is rejected at `EXEC`.
-    pub exec_error: String,
+    pub exec_time_error: String,
 }
 
 fn refusal(line: impl Into<Vec<u8>>) -> Box<Refusal> {
-    Box::new(Refusal { line: to_single_line(line.into()), log_entry: None, exec_error: String::new() })
+    Box::new(Refusal { error_text: to_single_line(line.into()), log_entry: None, exec_time_error: String::new() })
 }
 
 impl ClientPermissions {
     /// Pass `is_authenticated = true` also for a connection that does not need to authenticate.
     pub fn new(users: Arc<Users>, user: Arc<User>, is_authenticated: bool, database_count: u32) -> ClientPermissions {
-        let allows_everything = is_authenticated && is_unrestricted(&user);
-        let scripts = ScriptPolicy::Allowed;
-        ClientPermissions { users, user, is_authenticated, allows_everything, database_count, scripts }
+        let allows_everything = is_authenticated && is_unrestricted_user(&user);
+        let script_policy = ScriptPolicy::Allowed;
+        ClientPermissions { users, user, is_authenticated, allows_everything, database_count, script_policy }
     }
 
     #[must_use]
-    pub fn with_scripts(self, scripts: ScriptPolicy) -> ClientPermissions {
-        ClientPermissions { scripts, ..self }
+    pub fn with_script_policy(self, script_policy: ScriptPolicy) -> ClientPermissions {
+        ClientPermissions { script_policy, ..self }
     }
 
     pub fn user(&self) -> &Arc<User> {
@@ -89,8 +89,8 @@ impl ClientPermissions {
         self.is_authenticated
     }
 
-    pub fn scripts(&self) -> &ScriptPolicy {
-        &self.scripts
+    pub fn script_policy(&self) -> &ScriptPolicy {
+        &self.script_policy
     }
 
     /// Authorizes a complete multibulk command in the database `db`.
@@ -104,11 +104,11 @@ impl ClientPermissions {
     fn authorize_args(&self, argv: &[&[u8]], db: Db) -> Result<(), Box<Refusal>> {
         let catalog = self.users.catalog();
         let is_catalog_hidden = !self.is_authenticated && self.users.dialect().hides_commands_before_auth;
-        let is_unlisted = || argv.first().is_some_and(|name| is_one_of(name, &UNLISTED_COMMANDS));
+        let is_unlisted = || argv.first().is_some_and(|name| is_one_of(name, &UNCATALOGED_COMMANDS));
         let found = catalog.find(argv);
         let is_no_auth = matches!(found, CommandLookup::Command(id) if catalog.command(id).is_no_auth);
         if is_catalog_hidden && !is_no_auth && !is_unlisted() {
-            return Err(refusal(NOAUTH));
+            return Err(refusal(NOAUTH_ERROR));
         }
         let CommandLookup::Command(id) = found else {
             return if is_unlisted() { Ok(()) } else { Err(refusal(unknown_command_error(argv, catalog))) };
@@ -116,18 +116,18 @@ impl ClientPermissions {
         let command = catalog.command(id);
         self.check_arity_and_auth(command, argv.len())?;
         let request = Request { command: id, args: argv, db, database_count: self.database_count };
-        authorize(&self.user, catalog, request).map_err(|denied| self.refusal_for(denied, argv))?;
-        self.check_implicit_access(command, argv)?;
+        authorize(&self.user, catalog, request).map_err(|denied| self.denial_to_refusal(denied, argv))?;
+        self.check_indirect_key_access(command, argv)?;
         let Some(inner) = command.nested_command_index.and_then(|at| argv.get(at..)) else { return Ok(()) };
         match catalog.find(inner) {
-            CommandLookup::Command(id) => self.check_implicit_access(catalog.command(id), inner),
+            CommandLookup::Command(id) => self.check_indirect_key_access(catalog.command(id), inner),
             _ => Ok(()),
         }
     }
 
-    pub(crate) fn runs_script(&self, command: &[u8]) -> bool {
+    pub(crate) fn is_script_command(&self, command: &[u8]) -> bool {
         let (argv, catalog) = (args(command).take(2).collect::<Vec<_>>(), self.users.catalog());
-        matches!(catalog.find(&argv), CommandLookup::Command(id) if catalog.command(id).implicit_access == ImplicitAccess::Script)
+        matches!(catalog.find(&argv), CommandLookup::Command(id) if catalog.command(id).indirect_key_access == IndirectKeyAccess::Script)
     }
 
     fn check_arity_and_auth(&self, command: &Command, arg_count: usize) -> Result<(), Box<Refusal>> {
@@ -135,26 +135,26 @@ impl ClientPermissions {
             return Err(refusal(wrong_arity_error(&command.name)));
         }
         if !self.is_authenticated && !command.is_no_auth {
-            return Err(refusal(NOAUTH));
+            return Err(refusal(NOAUTH_ERROR));
         }
         Ok(())
     }
 
-    fn refusal_for(&self, denied: Denial, argv: &[&[u8]]) -> Box<Refusal> {
+    fn denial_to_refusal(&self, denied: Denial, argv: &[&[u8]]) -> Box<Refusal> {
         let (catalog, dialect) = (self.users.catalog(), self.users.dialect());
         Box::new(Refusal {
-            line: denied.noperm_error(&self.user, catalog, dialect),
-            log_entry: Some((denied.log_reason(), denied.log_object(catalog, argv).to_vec())),
-            exec_error: denied.exec_error(),
+            error_text: denied.noperm_error(&self.user, catalog, dialect),
+            log_entry: Some((denied.acl_log_reason(), denied.acl_log_object(catalog, argv).to_vec())),
+            exec_time_error: denied.exec_time_error(),
         })
     }
 
     /// Checks access to keys that the arguments do not name: by scripts, and by `SORT … BY` or `GET`.
-    fn check_implicit_access(&self, command: &Command, argv: &[&[u8]]) -> Result<(), Box<Refusal>> {
-        match (command.implicit_access, &self.scripts) {
-            (ImplicitAccess::None, _) | (ImplicitAccess::Script, ScriptPolicy::Allowed) => Ok(()),
-            (ImplicitAccess::Script, ScriptPolicy::Refused(reason)) => Err(refusal(format!("NOPERM {reason}"))),
-            (ImplicitAccess::KeysByPattern, _) => match sort_pattern_option(argv) {
+    fn check_indirect_key_access(&self, command: &Command, argv: &[&[u8]]) -> Result<(), Box<Refusal>> {
+        match (command.indirect_key_access, &self.script_policy) {
+            (IndirectKeyAccess::None, _) | (IndirectKeyAccess::Script, ScriptPolicy::Allowed) => Ok(()),
+            (IndirectKeyAccess::Script, ScriptPolicy::Refused(reason)) => Err(refusal(format!("NOPERM {reason}"))),
+            (IndirectKeyAccess::KeysByPattern, _) => match sort_pattern_option(argv) {
                 Some(option) if !self.user.can_read_all_keys(argv, self.users.catalog()) => {
                     Err(refusal(format!("ERR {option} option of SORT denied due to insufficient ACL permissions.")))
                 }
@@ -164,7 +164,7 @@ impl ClientPermissions {
     }
 
     /// Authorizes a command with `count` arguments, of which only `bytes` have arrived. `None` if the missing arguments matter.
-    pub(crate) fn authorize_prefix(&self, bytes: &[u8], count: usize, db: Db) -> Option<Result<(), Box<Refusal>>> {
+    pub(crate) fn authorize_partial(&self, bytes: &[u8], count: usize, db: Db) -> Option<Result<(), Box<Refusal>>> {
         if self.allows_everything {
             return Some(Ok(()));
         }
@@ -179,16 +179,19 @@ impl ClientPermissions {
         if let Err(refusal) = self.check_arity_and_auth(catalog.command(id), count) {
             return Some(Err(refusal));
         }
-        self.check_implicit_access(catalog.command(id), &seen).ok()?;
+        self.check_indirect_key_access(catalog.command(id), &seen).ok()?;
         let request = Request { command: id, args: &seen, db, database_count: self.database_count };
-        Some(authorize_prefix(&self.user, catalog, request, count)?.map_err(|denied| self.refusal_for(denied, &seen)))
+        Some(
+            authorize_partial_command(&self.user, catalog, request, count)?
+                .map_err(|denied| self.denial_to_refusal(denied, &seen)),
+        )
     }
 }
 
 /// Redis' error for an unknown command or subcommand.
 fn unknown_command_error(argv: &[&[u8]], catalog: &Catalog) -> Vec<u8> {
     if let (CommandLookup::UnknownSubcommand(_), [name, subcommand, ..]) = (catalog.find(argv), argv) {
-        let (name, subcommand) = (name.to_ascii_uppercase(), truncate(subcommand, PREVIEW_MAX_BYTES));
+        let (name, subcommand) = (name.to_ascii_uppercase(), truncate(subcommand, ERROR_QUOTE_MAX_BYTES));
         return [b"ERR unknown subcommand '", subcommand, b"'. Try ", &name, b" HELP."].concat();
     }
     errors::unknown_command_error(argv, |arg, max_len| truncate(arg, max_len).to_vec())

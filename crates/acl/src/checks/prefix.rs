@@ -7,7 +7,7 @@ use crate::commands::channels::ChannelUsage;
 use crate::rules::user::User;
 
 /// Authorizes a command with `count` arguments, of which only `request.args` have arrived. `None` if the missing arguments matter.
-pub(crate) fn authorize_prefix(
+pub(crate) fn authorize_partial_command(
     user: &User,
     catalog: &Catalog,
     request: Request<'_>,
@@ -30,7 +30,7 @@ pub(crate) fn authorize_prefix(
     if command.channels.is_some_and(|usage| usage != ChannelUsage::Published || request.args.len() < 2) {
         return None;
     }
-    let (keys, is_worst_case) = command.keys.find_in_prefix(request.args, count)?;
+    let (keys, is_worst_case) = command.keys.find_in_partial_args(request.args, count)?;
     let decision = authorize_with_keys(user, catalog, request, Some(keys));
     // If the check assumed the strictest key permissions, a denial is not final: the missing arguments may need less.
     if is_worst_case && decision.is_err() { None } else { Some(decision) }

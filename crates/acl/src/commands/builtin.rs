@@ -3,14 +3,14 @@
 use super::command_info::CommandInfo;
 use super::keys::{BeginSearch, FindKeys, KeySpec};
 
-/// One command per line: name, arity, flags, categories, and key specifications as `flags/begin_search/find_keys`. The data comes from real
+/// One command per line: name, arity, flags, categories, and key specifications as `flags/begin/find_keys`. The data comes from real
 /// `COMMAND` replies, and a test compares it with them.
-const LIST: &str = include_str!("builtin.txt");
+const BUILTIN_COMMAND_LIST: &str = include_str!("builtin.txt");
 
 /// Parses the built-in list, nesting subcommands under their parents.
-pub(crate) fn commands() -> Vec<CommandInfo> {
+pub(crate) fn builtin_commands() -> Vec<CommandInfo> {
     let mut all: Vec<CommandInfo> = Vec::new();
-    for info in LIST.lines().filter_map(parse_line) {
+    for info in BUILTIN_COMMAND_LIST.lines().filter_map(parse_command_line) {
         let parent = info.name.split_once('|').map(|(parent, _)| parent);
         match (parent, all.last_mut()) {
             (Some(parent), Some(last)) if *last.name == *parent => last.subcommands.push(info),
@@ -20,7 +20,7 @@ pub(crate) fn commands() -> Vec<CommandInfo> {
     all
 }
 
-fn parse_line(line: &str) -> Option<CommandInfo> {
+fn parse_command_line(line: &str) -> Option<CommandInfo> {
     let mut fields = line.split(' ');
     let (name, arity) = (fields.next()?, fields.next()?);
     let split_list = |field: &str| field.split(',').filter(|item| *item != "-").map(str::to_owned).collect::<Vec<_>>();
@@ -32,7 +32,7 @@ fn parse_line(line: &str) -> Option<CommandInfo> {
         categories,
         is_no_auth: has("no_auth"),
         is_module: has("module"),
-        specs: fields.filter_map(parse_key_spec).collect(),
+        key_specs: fields.filter_map(parse_key_spec).collect(),
         ..CommandInfo::default()
     })
 }
@@ -45,12 +45,12 @@ fn parse_key_spec(text: &str) -> Option<KeySpec> {
         None => begin.parse().map_or(BeginSearch::Unknown, BeginSearch::Index),
     };
     let numbers: Vec<i64> = find.split(':').skip(1).filter_map(|number| number.parse().ok()).collect();
-    let find = match (find.split(':').next(), numbers.as_slice()) {
+    let find_keys = match (find.split(':').next(), numbers.as_slice()) {
         (Some("range"), &[last, step, limit]) => FindKeys::Range { last, step, limit },
         (Some("count"), &[index, first, step]) => FindKeys::Count { index, first, step },
         _ => FindKeys::Unknown,
     };
-    let mut spec = KeySpec { begin, find, ..KeySpec::default() };
+    let mut spec = KeySpec { begin, find_keys, ..KeySpec::default() };
     flags.split('+').for_each(|flag| spec.apply_flag(flag.as_bytes()));
     Some(spec)
 }
@@ -62,13 +62,13 @@ mod tests {
 
     #[test]
     fn every_line_parses() {
-        let all = commands();
+        let all = builtin_commands();
         let count: usize = all.iter().map(|info| 1 + info.subcommands.len()).sum();
-        assert_eq!(count, LIST.lines().count());
+        assert_eq!(count, BUILTIN_COMMAND_LIST.lines().count());
         assert!(all.iter().all(|info| !info.name.contains('|')), "a subcommand must follow its parent");
         let set = all.iter().find(|info| &*info.name == "set").expect("SET is listed");
         assert_eq!(
-            (set.specs.len(), set.specs[0].permission, set.specs[0].has_variable_flags),
+            (set.key_specs.len(), set.key_specs[0].permission, set.key_specs[0].has_variable_flags),
             (1, KeyPermission::READ_WRITE, true)
         );
     }

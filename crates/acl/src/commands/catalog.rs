@@ -6,12 +6,12 @@ use super::category::{Categories, CategoryNames};
 use super::channels::ChannelUsage;
 use super::command_info::{self, CommandInfo};
 use super::databases::DatabaseScope;
-use super::key_refs::KeyRefs;
+use super::key_refs::KeyArgs;
 use super::keys::KeyFinder;
 use super::{builtin, command_reply};
 use lockgate_resp::commands::CommandTableError;
 use lockgate_resp::commands::errors::arity_allows;
-use lockgate_resp::protocol::args::{is_one_of, to_lowercase_in};
+use lockgate_resp::protocol::args::{is_one_of, lowercase_into};
 
 /// The index of a command in its [`Catalog`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,22 +35,22 @@ pub struct Command {
     pub(crate) is_no_auth: bool,
     pub(crate) is_module: bool,
     /// Whether this is a module command whose key positions only the module knows.
-    pub(crate) has_opaque_keys: bool,
+    pub(crate) has_module_defined_keys: bool,
     pub(crate) parent: Option<CommandId>,
     pub(crate) subcommands: Vec<CommandId>,
     /// Lockgate commands that share this command's ACL rules, as `LOCK.STATS` shares those of `INFO`.
-    pub(crate) inheriting_commands: Vec<CommandId>,
+    pub(crate) permission_inheritors: Vec<CommandId>,
     pub(crate) keys: KeyFinder,
     pub(crate) channels: Option<ChannelUsage>,
     pub(crate) database_scope: DatabaseScope,
     /// For `LOCK.GUARD`, the argument index of the command that it wraps. The wrapped command is authorized too.
     pub(crate) nested_command_index: Option<usize>,
-    pub(crate) implicit_access: ImplicitAccess,
+    pub(crate) indirect_key_access: IndirectKeyAccess,
 }
 
 /// Data that a command can access without naming it in its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ImplicitAccess {
+pub(crate) enum IndirectKeyAccess {
     None,
     /// Keys selected by a pattern: `SORT … BY` and `SORT … GET`.
     KeysByPattern,
@@ -58,19 +58,19 @@ pub(crate) enum ImplicitAccess {
     Script,
 }
 
-impl ImplicitAccess {
-    fn for_command(name: &str) -> ImplicitAccess {
+impl IndirectKeyAccess {
+    fn for_command(name: &str) -> IndirectKeyAccess {
         match name {
-            "sort" | "sort_ro" => ImplicitAccess::KeysByPattern,
-            "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "fcall" | "fcall_ro" => ImplicitAccess::Script,
-            _ => ImplicitAccess::None,
+            "sort" | "sort_ro" => IndirectKeyAccess::KeysByPattern,
+            "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "fcall" | "fcall_ro" => IndirectKeyAccess::Script,
+            _ => IndirectKeyAccess::None,
         }
     }
 }
 
 impl Command {
     /// Finds the keys in `args`, which includes the command name.
-    pub fn keys(&self, args: &[&[u8]]) -> KeyRefs {
+    pub fn keys(&self, args: &[&[u8]]) -> KeyArgs {
         self.keys.find(args)
     }
 
@@ -106,12 +106,12 @@ const MODULE_CATEGORIES: [&str; 9] =
     ["search", "json", "timeseries", "bloom", "cuckoo", "cms", "topk", "tdigest", "vectorset"];
 
 /// Upper bound on the length of a command name on any server.
-const NAME_MAX_BYTES: usize = 64;
+const COMMAND_NAME_MAX_BYTES: usize = 64;
 
 impl Catalog {
     /// The catalog of Redis 8.2 and Valkey 9.1, used until the upstream's `COMMAND` reply is known.
     pub fn builtin() -> Catalog {
-        Catalog { is_builtin: true, ..Catalog::with_lockgate_commands(builtin::commands()) }
+        Catalog { is_builtin: true, ..Catalog::with_lockgate_commands(builtin::builtin_commands()) }
     }
 
     /// Builds a catalog from the upstream's `COMMAND` reply (RESP2 or RESP3), and adds Lockgate's commands.
@@ -120,25 +120,25 @@ impl Catalog {
     }
 
     /// Like [`Catalog::from_command_reply`], but without Lockgate's commands, so that it matches the upstream's own ACL checks.
-    pub fn upstream_only(reply: &[u8]) -> Result<Catalog, CommandTableError> {
-        Ok(Catalog::from_infos(command_reply::parse_commands(reply)?))
+    pub fn without_lock_commands(reply: &[u8]) -> Result<Catalog, CommandTableError> {
+        Ok(Catalog::from_command_infos(command_reply::parse_commands(reply)?))
     }
 
     /// Builds a catalog of `infos` plus Lockgate's commands. Some of the latter copy an upstream command's ACL, as `LOCK.STATS` copies
     /// `INFO`.
     fn with_lockgate_commands(mut infos: Vec<CommandInfo>) -> Catalog {
         infos.extend(command_info::lockgate_commands());
-        let mut catalog = Catalog::from_infos(infos);
+        let mut catalog = Catalog::from_command_infos(infos);
         for (source, inheritor) in command_info::INHERITED_PERMISSIONS {
             let ids = catalog.find_by_name(source.as_bytes()).zip(catalog.find_by_name(inheritor.as_bytes()));
             let Some((source, inheritor)) = ids else { continue };
             catalog.commands[inheritor.index()].categories = catalog.command(source).categories;
-            catalog.commands[source.index()].inheriting_commands.push(inheritor);
+            catalog.commands[source.index()].permission_inheritors.push(inheritor);
         }
         catalog
     }
 
-    fn from_infos(infos: Vec<CommandInfo>) -> Catalog {
+    fn from_command_infos(infos: Vec<CommandInfo>) -> Catalog {
         let mut catalog = Catalog::default();
         for info in infos {
             catalog.add(info, None);
@@ -149,7 +149,7 @@ impl Catalog {
     /// Adds a command and its subcommands. Returns `None` if the name is a duplicate or too long, or the catalog is full.
     fn add(&mut self, info: CommandInfo, parent: Option<CommandId>) -> Option<CommandId> {
         let lower = info.name.to_ascii_lowercase();
-        if lower.len() > NAME_MAX_BYTES || self.by_name.contains_key(lower.as_bytes()) {
+        if lower.len() > COMMAND_NAME_MAX_BYTES || self.by_name.contains_key(lower.as_bytes()) {
             return None;
         }
         let id = CommandId(u16::try_from(self.commands.len()).ok()?);
@@ -157,7 +157,7 @@ impl Catalog {
         for name in &info.categories {
             categories = categories.union(self.categories.find_or_add(name.as_bytes()));
         }
-        let keys = KeyFinder::new(&lower, info.specs);
+        let keys = KeyFinder::new(&lower, info.key_specs);
         let database_scope = DatabaseScope::for_command(&lower, categories, keys.has_keys());
         self.commands.push(Command {
             name: info.name,
@@ -165,15 +165,15 @@ impl Catalog {
             categories,
             is_no_auth: info.is_no_auth,
             is_module: info.is_module,
-            has_opaque_keys: info.has_opaque_keys,
+            has_module_defined_keys: info.has_module_defined_keys,
             parent,
             subcommands: Vec::new(),
-            inheriting_commands: Vec::new(),
+            permission_inheritors: Vec::new(),
             keys,
             channels: ChannelUsage::for_command(&lower),
             database_scope,
             nested_command_index: info.nested_command_index,
-            implicit_access: ImplicitAccess::for_command(&lower),
+            indirect_key_access: IndirectKeyAccess::for_command(&lower),
         });
         self.by_name.insert(lower.into_bytes().into(), id);
         let subcommands = info.subcommands.into_iter().filter_map(|info| self.add(info, Some(id))).collect();
@@ -191,7 +191,7 @@ impl Catalog {
         (0..).map(CommandId).zip(&self.commands)
     }
 
-    pub(crate) fn members(&self, category: Categories) -> impl Iterator<Item = (CommandId, &Command)> {
+    pub(crate) fn commands_in_category(&self, category: Categories) -> impl Iterator<Item = (CommandId, &Command)> {
         self.iter().filter(move |(_, command)| command.categories.intersects(category))
     }
 
@@ -214,7 +214,7 @@ impl Catalog {
 
     /// Looks up a name as written in a rule, such as `get` or `config|get`, ignoring case.
     pub fn find_by_name(&self, name: &[u8]) -> Option<CommandId> {
-        self.by_name.get(to_lowercase_in(name, &mut [0; NAME_MAX_BYTES])?).copied()
+        self.by_name.get(lowercase_into(name, &mut [0; COMMAND_NAME_MAX_BYTES])?).copied()
     }
 
     /// Looks up the command or subcommand that `args` invokes, as Redis does. Never allocates.

@@ -1,7 +1,7 @@
 //! Command descriptions from which a catalog is built. They come from the upstream, the built-in list, or Lockgate's own commands.
 
 use super::keys::{BeginSearch, FindKeys, KeySpec};
-use lockgate_resp::commands::{KeyLayout, LOCK_COMMANDS, LockSpec};
+use lockgate_resp::commands::{KeySpecLayout, LOCK_COMMANDS, LockSpec};
 
 /// The `COMMAND` metadata of a command and its subcommands.
 #[derive(Clone, Debug, Default)]
@@ -13,8 +13,8 @@ pub(crate) struct CommandInfo {
     pub is_no_auth: bool,
     pub is_module: bool,
     /// Whether this is a module command whose key positions only the module knows.
-    pub has_opaque_keys: bool,
-    pub specs: Vec<KeySpec>,
+    pub has_module_defined_keys: bool,
+    pub key_specs: Vec<KeySpec>,
     pub subcommands: Vec<CommandInfo>,
     pub nested_command_index: Option<usize>,
 }
@@ -33,16 +33,16 @@ pub(crate) const INHERITED_PERMISSIONS: [(&str, &str); 9] = [
 ];
 
 /// Lockgate answers `SENTINEL` itself, but only the discovery subcommands, which reveal nothing except addresses.
-const SENTINEL: &str = "sentinel";
+const SENTINEL_COMMAND: &str = "sentinel";
 
 /// Whether Lockgate implements this command itself, rather than the upstream server.
 pub(crate) fn is_lockgate_command(name: &str) -> bool {
-    name.starts_with("lock.") || name == SENTINEL
+    name.starts_with("lock.") || name == SENTINEL_COMMAND
 }
 
 pub(crate) fn lockgate_commands() -> impl Iterator<Item = CommandInfo> {
     let categories = vec!["slow".to_owned(), "connection".to_owned()];
-    let sentinel = CommandInfo { name: SENTINEL.into(), arity: -2, categories, ..CommandInfo::default() };
+    let sentinel = CommandInfo { name: SENTINEL_COMMAND.into(), arity: -2, categories, ..CommandInfo::default() };
     LOCK_COMMANDS.iter().map(describe_lock_command).chain([sentinel])
 }
 
@@ -51,8 +51,8 @@ fn describe_lock_command(spec: &LockSpec) -> CommandInfo {
         name: spec.name.into(),
         arity: spec.arity,
         categories: spec.categories.iter().map(|name| name.trim_start_matches('@').to_owned()).collect(),
-        specs: key_specs(spec),
-        nested_command_index: matches!(spec.keys, KeyLayout::FirstAndInner(_)).then_some(3),
+        key_specs: key_specs(spec),
+        nested_command_index: matches!(spec.keys, KeySpecLayout::FirstAndInner(_)).then_some(3),
         ..CommandInfo::default()
     };
     // The subcommands that ACL rules can name.
@@ -66,15 +66,15 @@ fn describe_lock_command(spec: &LockSpec) -> CommandInfo {
 }
 
 fn key_specs(spec: &LockSpec) -> Vec<KeySpec> {
-    let (flags, find) = match spec.keys {
-        KeyLayout::None => return Vec::new(),
+    let (flags, find_keys) = match spec.keys {
+        KeySpecLayout::None => return Vec::new(),
         // Only the lock key is listed. The command that `LOCK.GUARD` wraps is authorized separately, with its own keys.
-        KeyLayout::First(flags) | KeyLayout::FirstAndInner(flags) => {
+        KeySpecLayout::First(flags) | KeySpecLayout::FirstAndInner(flags) => {
             (flags, FindKeys::Range { last: 0, step: 1, limit: 0 })
         }
-        KeyLayout::Counted(flags) => (flags, FindKeys::Count { index: 0, first: 1, step: 1 }),
+        KeySpecLayout::Counted(flags) => (flags, FindKeys::Count { index: 0, first: 1, step: 1 }),
     };
-    let mut key = KeySpec { begin: BeginSearch::Index(1), find, ..KeySpec::default() };
+    let mut key = KeySpec { begin: BeginSearch::Index(1), find_keys, ..KeySpec::default() };
     flags.iter().for_each(|flag| key.apply_flag(flag.as_bytes()));
     vec![key]
 }

@@ -3,8 +3,8 @@
 use super::command_info::CommandInfo;
 use super::key_refs::KeyPermission;
 use super::keys::{BeginSearch, FindKeys, KeySpec};
-use lockgate_resp::commands::command_reply::{EntryHeader, read_entry_count};
-use lockgate_resp::commands::cursor::{Cursor, MalformedReply};
+use lockgate_resp::commands::command_reply::{CommandInfoHeader, read_command_count};
+use lockgate_resp::commands::cursor::{MalformedReply, ReplyCursor};
 use lockgate_resp::commands::{CommandFlags, CommandTableError};
 use lockgate_resp::protocol::frame::{self, Value};
 
@@ -13,10 +13,10 @@ const COMMANDS_MAX: usize = 10_000;
 
 /// Parses a RESP2 or RESP3 `COMMAND` reply. Sorts the commands by name, because the server's order can change between calls.
 pub(crate) fn parse_commands(reply: &[u8]) -> Result<Vec<CommandInfo>, CommandTableError> {
-    let mut cursor = Cursor::new(reply);
+    let mut cursor = ReplyCursor::new(reply);
     let mut all = Vec::new();
-    for _ in 0..read_entry_count(&mut cursor)?.min(COMMANDS_MAX) {
-        all.extend(parse_entry(&mut cursor, true)?);
+    for _ in 0..read_command_count(&mut cursor)?.min(COMMANDS_MAX) {
+        all.extend(parse_command_entry(&mut cursor, true)?);
     }
     sort_by_name(&mut all);
     Ok(all)
@@ -28,9 +28,12 @@ fn sort_by_name(entries: &mut [CommandInfo]) {
 }
 
 /// Parses one entry, which has 7 fields before Redis 7.0 and 10 since. Returns `None` if its name is not UTF-8.
-fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Option<CommandInfo>, MalformedReply> {
-    let EntryHeader { name, arity, flags, keys, remaining_fields } = EntryHeader::read(cursor)?;
-    let (mut categories, mut specs, mut subcommands) = (Vec::new(), Vec::new(), Vec::new());
+fn parse_command_entry(
+    cursor: &mut ReplyCursor<'_>,
+    may_have_subcommands: bool,
+) -> Result<Option<CommandInfo>, MalformedReply> {
+    let CommandInfoHeader { name, arity, flags, key_range, remaining_fields } = CommandInfoHeader::read(cursor)?;
+    let (mut categories, mut key_specs, mut subcommands) = (Vec::new(), Vec::new(), Vec::new());
     for field in remaining_fields.clone() {
         match field {
             6 => {
@@ -42,19 +45,19 @@ fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Op
             8 => {
                 for _ in 0..cursor.read_aggregate_len()? {
                     let offset = cursor.position();
-                    specs.push(parse_key_spec(cursor.read_raw_value()?).ok_or(MalformedReply { offset })?);
+                    key_specs.push(parse_key_spec(cursor.read_raw_value()?).ok_or(MalformedReply { offset })?);
                 }
             }
             9 if may_have_subcommands => {
                 for _ in 0..cursor.read_aggregate_len()?.min(COMMANDS_MAX) {
-                    subcommands.extend(parse_entry(cursor, false)?);
+                    subcommands.extend(parse_command_entry(cursor, false)?);
                 }
             }
-            _ => cursor.skip()?,
+            _ => cursor.skip_value()?,
         }
     }
     if !remaining_fields.contains(&8) {
-        specs.extend(legacy_key_spec(keys));
+        key_specs.extend(legacy_key_spec(key_range));
     }
     Ok(str::from_utf8(name).ok().map(|name| CommandInfo {
         name: name.into(),
@@ -62,8 +65,8 @@ fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Op
         categories,
         is_no_auth: flags.contains(CommandFlags::NO_AUTH),
         is_module: flags.contains(CommandFlags::MODULE),
-        has_opaque_keys: flags.contains(CommandFlags::MODULE.union(CommandFlags::MOVABLE_KEYS)),
-        specs,
+        has_module_defined_keys: flags.contains(CommandFlags::MODULE.union(CommandFlags::MOVABLE_KEYS)),
+        key_specs,
         subcommands,
         nested_command_index: None,
     }))
@@ -72,32 +75,32 @@ fn parse_entry(cursor: &mut Cursor<'_>, may_have_subcommands: bool) -> Result<Op
 /// Builds a key specification from the first key, last key and step of a server before Redis 7.0. The access type is unknown, so both read
 /// and write permission are required.
 fn legacy_key_spec([first, last, step]: [i64; 3]) -> Option<KeySpec> {
-    let find = FindKeys::Range { last: if last < 0 { last } else { last.saturating_sub(first) }, step, limit: 0 };
+    let find_keys = FindKeys::Range { last: if last < 0 { last } else { last.saturating_sub(first) }, step, limit: 0 };
     let begin = BeginSearch::Index(first);
-    (first > 0).then(|| KeySpec { permission: KeyPermission::READ_WRITE, begin, find, ..KeySpec::default() })
+    (first > 0).then(|| KeySpec { permission: KeyPermission::READ_WRITE, begin, find_keys, ..KeySpec::default() })
 }
 
 /// Parses an encoded key specification. Returns `None` if it is malformed.
 fn parse_key_spec(encoded: &[u8]) -> Option<KeySpec> {
     let fields = frame::decode(encoded).ok().filter(is_map)?;
     let mut spec = KeySpec::default();
-    for (name, value) in fields.pairs() {
+    for (name, value) in fields.map_entries() {
         match name.as_bytes()? {
             b"flags" => {
                 for flag in value.as_array()? {
                     spec.apply_flag(flag.as_bytes()?);
                 }
             }
-            b"begin_search" | b"find_keys" if !is_search(value) => return None,
+            b"begin_search" | b"find_keys" if !is_key_search_map(value) => return None,
             b"begin_search" => spec.begin = parse_begin_search(value),
-            b"find_keys" => spec.find = parse_find_keys(value),
+            b"find_keys" => spec.find_keys = parse_find_keys(value),
             _ => {}
         }
     }
     Some(spec)
 }
 
-fn is_search(value: &Value<'_>) -> bool {
+fn is_key_search_map(value: &Value<'_>) -> bool {
     is_map(value)
         && value.get("type").is_none_or(|kind| kind.as_bytes().is_some())
         && value.get("spec").is_none_or(is_map)
@@ -109,23 +112,23 @@ fn is_map(value: &Value<'_>) -> bool {
 }
 
 /// Reads the integer field `name` from the `spec` of a `begin_search` or `find_keys` map; 0 if it is missing.
-fn search_number(search: &Value<'_>, name: &str) -> i64 {
+fn key_spec_number(search: &Value<'_>, name: &str) -> i64 {
     search.get("spec").and_then(|spec| spec.get(name)?.as_integer()).unwrap_or_default()
 }
 
 fn parse_begin_search(search: &Value<'_>) -> BeginSearch {
     let keyword = search.get("spec").and_then(|spec| spec.get("keyword")?.as_bytes());
     match (search.get("type").and_then(Value::as_str), keyword) {
-        (Some("index"), _) => BeginSearch::Index(search_number(search, "index")),
+        (Some("index"), _) => BeginSearch::Index(key_spec_number(search, "index")),
         (Some("keyword"), Some(keyword)) => {
-            BeginSearch::Keyword { keyword: keyword.into(), from: search_number(search, "startfrom") }
+            BeginSearch::Keyword { keyword: keyword.into(), from: key_spec_number(search, "startfrom") }
         }
         _ => BeginSearch::Unknown,
     }
 }
 
 fn parse_find_keys(search: &Value<'_>) -> FindKeys {
-    let (number, step) = (|name| search_number(search, name), search_number(search, "keystep"));
+    let (number, step) = (|name| key_spec_number(search, name), key_spec_number(search, "keystep"));
     match search.get("type").and_then(Value::as_str) {
         Some("range") => FindKeys::Range { last: number("lastkey"), step, limit: number("limit") },
         Some("keynum") => FindKeys::Count { index: number("keynumidx"), first: number("firstkey"), step },

@@ -1,6 +1,6 @@
 //! Command-specific key extraction for cases that key specifications cannot describe, like Redis' `getkeys` procedures.
 
-use super::key_refs::{KeyPermission, KeyRefs};
+use super::key_refs::{KeyArgs, KeyPermission};
 use crate::arguments::{is_one_of, parse_leading_integer};
 
 /// A command-specific way to find keys without key specifications.
@@ -41,22 +41,22 @@ impl CustomKeyFinder {
 
     /// Finds the keys when only `seen` of `count` arguments have arrived. The returned flag says that the strictest permissions were
     /// assumed.
-    pub fn find_in_prefix(self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
+    pub fn find_in_partial_args(self, seen: &[&[u8]], count: usize) -> Option<(KeyArgs, bool)> {
         let (permission, is_worst_case) = match self {
             Self::Set if count <= 3 => (KeyPermission::WRITE, false),
             // The required key permission depends on options, which may not have arrived yet.
             Self::Set | Self::BitField => (KeyPermission::READ_WRITE, true),
             _ => return None,
         };
-        let mut keys = KeyRefs::default();
+        let mut keys = KeyArgs::default();
         keys.push(1, permission);
         (seen.len() > 1).then_some((keys, is_worst_case))
     }
 
-    pub fn find(self, args: &[&[u8]], keys: &mut KeyRefs) {
+    pub fn find(self, args: &[&[u8]], keys: &mut KeyArgs) {
         match self {
-            Self::Counted(count_index) => find_counted_keys(args, count_index, None, keys),
-            Self::StoreAndCounted => find_counted_keys(args, 2, Some(1), keys),
+            Self::Counted(count_index) => find_keys_by_numkeys(args, count_index, None, keys),
+            Self::StoreAndCounted => find_keys_by_numkeys(args, 2, Some(1), keys),
             Self::Sort => find_sort_keys(args, keys),
             Self::SortRo => keys.push(1, KeyPermission::READ),
             Self::Migrate => find_migrate_keys(args, keys),
@@ -73,7 +73,7 @@ impl CustomKeyFinder {
     }
 }
 
-fn find_counted_keys(args: &[&[u8]], count_index: usize, store: Option<usize>, keys: &mut KeyRefs) {
+fn find_keys_by_numkeys(args: &[&[u8]], count_index: usize, store: Option<usize>, keys: &mut KeyArgs) {
     let first = count_index + 1;
     let number = args.get(count_index).map_or(0, |arg| parse_leading_integer(arg));
     let available = args.len().saturating_sub(first);
@@ -84,21 +84,21 @@ fn find_counted_keys(args: &[&[u8]], count_index: usize, store: Option<usize>, k
 }
 
 /// Finds the keys of `SORT`: the source, and the destination of the last `STORE` option.
-fn find_sort_keys(args: &[&[u8]], keys: &mut KeyRefs) {
+fn find_sort_keys(args: &[&[u8]], keys: &mut KeyArgs) {
     keys.push(1, KeyPermission::READ);
     let (mut at, mut store) = (2, None);
     while let Some(arg) = args.get(at) {
         if is_one_of(arg, &["store"]) && at + 1 < args.len() {
             store = Some(at + 1);
         }
-        at += option_len(arg, &[("limit", 3), ("get", 2), ("by", 2)]).unwrap_or(1);
+        at += option_arg_count(arg, &[("limit", 3), ("get", 2), ("by", 2)]).unwrap_or(1);
     }
     if let Some(at) = store {
         keys.push(at, KeyPermission::WRITE);
     }
 }
 
-fn find_migrate_keys(args: &[&[u8]], keys: &mut KeyRefs) {
+fn find_migrate_keys(args: &[&[u8]], keys: &mut KeyArgs) {
     let mut range = 3..4;
     let mut at = 6;
     while let Some(arg) = args.get(at) {
@@ -106,14 +106,14 @@ fn find_migrate_keys(args: &[&[u8]], keys: &mut KeyRefs) {
             range = if args[3].is_empty() { at + 1..args.len() } else { 0..0 };
             break;
         }
-        at += option_len(arg, &[("auth", 2), ("auth2", 3)]).unwrap_or(1);
+        at += option_arg_count(arg, &[("auth", 2), ("auth2", 3)]).unwrap_or(1);
     }
     for at in range {
         keys.push(at, KeyPermission::READ_WRITE);
     }
 }
 
-fn find_georadius_keys(args: &[&[u8]], keys: &mut KeyRefs) {
+fn find_georadius_keys(args: &[&[u8]], keys: &mut KeyArgs) {
     keys.push(1, KeyPermission::READ);
     let (mut at, mut store) = (5, None);
     while at + 1 < args.len() {
@@ -128,10 +128,12 @@ fn find_georadius_keys(args: &[&[u8]], keys: &mut KeyRefs) {
     }
 }
 
-fn find_xread_keys(args: &[&[u8]], keys: &mut KeyRefs) {
+fn find_xread_keys(args: &[&[u8]], keys: &mut KeyArgs) {
     let mut at = 1;
     while let Some(arg) = args.get(at).filter(|arg| !is_one_of(arg, &["streams"])) {
-        let Some(len) = option_len(arg, &[("block", 2), ("count", 2), ("group", 3), ("noack", 1)]) else { return };
+        let Some(len) = option_arg_count(arg, &[("block", 2), ("count", 2), ("group", 3), ("noack", 1)]) else {
+            return;
+        };
         at += len;
     }
     let rest = args.len().saturating_sub(at + 1);
@@ -146,7 +148,7 @@ fn find_xread_keys(args: &[&[u8]], keys: &mut KeyRefs) {
 fn is_read_only_bitfield(args: &[&[u8]]) -> bool {
     let mut at = 2;
     while let Some(arg) = args.get(at) {
-        match option_len(arg, &[("get", 3), ("overflow", 2)]) {
+        match option_arg_count(arg, &[("get", 3), ("overflow", 2)]) {
             Some(len) if at + len <= args.len() => at += len,
             _ => return false,
         }
@@ -155,6 +157,6 @@ fn is_read_only_bitfield(args: &[&[u8]]) -> bool {
 }
 
 /// Looks up how many arguments the option `arg` takes up, including its name.
-fn option_len(arg: &[u8], options: &[(&str, usize)]) -> Option<usize> {
+fn option_arg_count(arg: &[u8], options: &[(&str, usize)]) -> Option<usize> {
     options.iter().find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes())).map(|(_, len)| *len)
 }

@@ -42,7 +42,13 @@ impl DatabaseScope {
 
     /// Returns the index of the first argument that names a forbidden database. Returns 0 if the command uses a forbidden database without
     /// naming it. `db` is the selected database.
-    pub fn first_denied(self, args: &[&[u8]], db: u32, db_count: u32, allowed: impl Fn(u32) -> bool) -> Option<usize> {
+    pub fn first_denied_arg(
+        self,
+        args: &[&[u8]],
+        db: u32,
+        db_count: u32,
+        allowed: impl Fn(u32) -> bool,
+    ) -> Option<usize> {
         let number = |arg: &&[u8]| u32::try_from(parse_integer(arg)?).ok().filter(|number| *number < db_count);
         // If any database number is invalid, the command fails anyway, so nothing is denied.
         let named = |indices: &mut dyn Iterator<Item = usize>| {
@@ -91,7 +97,7 @@ mod tests {
 
     fn denied(scope: DatabaseScope, line: &str, allowed: &[u32]) -> Option<usize> {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        scope.first_denied(&args, 0, 16, |db| allowed.contains(&db))
+        scope.first_denied_arg(&args, 0, 16, |db| allowed.contains(&db))
     }
 
     #[test]

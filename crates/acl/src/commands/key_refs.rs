@@ -26,7 +26,7 @@ impl KeyPermission {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct KeyRef {
+pub struct KeyArg {
     /// The argument index; the command name has index 0.
     pub arg_index: usize,
     /// The permission that the command needs on this key.
@@ -35,14 +35,14 @@ pub struct KeyRef {
 
 /// The keys of a command, in the order in which Redis checks them. Up to eight need no allocation.
 #[derive(Clone, Debug, Default)]
-pub struct KeyRefs(SmallVec<[KeyRef; 8]>);
+pub struct KeyArgs(SmallVec<[KeyArg; 8]>);
 
-impl KeyRefs {
+impl KeyArgs {
     pub(crate) fn push(&mut self, arg_index: usize, permission: KeyPermission) {
-        self.0.push(KeyRef { arg_index, permission });
+        self.0.push(KeyArg { arg_index, permission });
     }
 
-    pub fn as_slice(&self) -> &[KeyRef] {
+    pub fn as_slice(&self) -> &[KeyArg] {
         &self.0
     }
 }

@@ -1,10 +1,10 @@
 //! Finds the keys of a command and the permissions that they need, using the key specifications from `COMMAND`.
 
 use super::custom_keys::CustomKeyFinder;
-use super::key_refs::{KeyPermission, KeyRefs};
+use super::key_refs::{KeyArgs, KeyPermission};
 use crate::arguments::parse_integer;
 
-/// The `begin_search` step of a key specification: where the search for keys starts.
+/// The `begin` step of a key specification: where the search for keys starts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) enum BeginSearch {
     /// The keys start at this argument index.
@@ -38,11 +38,11 @@ pub(crate) struct KeySpec {
     /// Whether the required permission depends on other arguments.
     pub has_variable_flags: bool,
     pub begin: BeginSearch,
-    pub find: FindKeys,
+    pub find_keys: FindKeys,
 }
 
 /// Error: a `COMMAND` key specification cannot find all keys in the given arguments.
-struct SpecMismatch;
+struct KeySpecMismatch;
 
 impl KeySpec {
     /// Applies one of the key specification flags reported by `COMMAND`.
@@ -57,41 +57,41 @@ impl KeySpec {
         }
     }
 
-    fn collect_keys(&self, args: &[&[u8]], keys: &mut KeyRefs) -> Result<(), SpecMismatch> {
+    fn collect_keys(&self, args: &[&[u8]], keys: &mut KeyArgs) -> Result<(), KeySpecMismatch> {
         let Some(first) = self.start_index(args)? else { return Ok(()) };
-        let count = i64::try_from(args.len()).map_err(|_| SpecMismatch)?;
-        let (first, last, step) = match self.find {
+        let count = i64::try_from(args.len()).map_err(|_| KeySpecMismatch)?;
+        let (first, last, step) = match self.find_keys {
             FindKeys::Range { last, step, .. } if last >= 0 => (first, first.saturating_add(last), step),
             FindKeys::Range { last, step, limit: 0 } => (first, count + last, step),
             FindKeys::Range { last, step, limit } => (first, first + ((count - first) / limit + last), step),
             FindKeys::Count { index, first: offset, step } => {
                 let numkeys_arg =
-                    usize::try_from(first + index).ok().and_then(|at| args.get(at)).ok_or(SpecMismatch)?;
-                let number = parse_integer(numkeys_arg).filter(|number| *number >= 0).ok_or(SpecMismatch)?;
+                    usize::try_from(first + index).ok().and_then(|at| args.get(at)).ok_or(KeySpecMismatch)?;
+                let number = parse_integer(numkeys_arg).filter(|number| *number >= 0).ok_or(KeySpecMismatch)?;
                 let first = first + offset;
                 (first, first.saturating_add((number - 1).saturating_mul(step)), step)
             }
-            FindKeys::Unknown => return Err(SpecMismatch),
+            FindKeys::Unknown => return Err(KeySpecMismatch),
         };
         if last >= count || last < first || first >= count || first < 0 || step < 1 {
-            return Err(SpecMismatch);
+            return Err(KeySpecMismatch);
         }
         let mut at = first;
         while at <= last {
-            keys.push(usize::try_from(at).map_err(|_| SpecMismatch)?, self.permission);
+            keys.push(usize::try_from(at).map_err(|_| KeySpecMismatch)?, self.permission);
             at += step;
         }
-        if self.is_incomplete { Err(SpecMismatch) } else { Ok(()) }
+        if self.is_incomplete { Err(KeySpecMismatch) } else { Ok(()) }
     }
 
     /// The argument index at which the search starts, or `None` if the keyword is absent.
-    fn start_index(&self, args: &[&[u8]]) -> Result<Option<i64>, SpecMismatch> {
+    fn start_index(&self, args: &[&[u8]]) -> Result<Option<i64>, KeySpecMismatch> {
         let (keyword, from) = match &self.begin {
             BeginSearch::Index(at) => return Ok(Some(*at)),
-            BeginSearch::Unknown => return Err(SpecMismatch),
+            BeginSearch::Unknown => return Err(KeySpecMismatch),
             BeginSearch::Keyword { keyword, from } => (keyword, *from),
         };
-        let count = i64::try_from(args.len()).map_err(|_| SpecMismatch)?;
+        let count = i64::try_from(args.len()).map_err(|_| KeySpecMismatch)?;
         // As in Redis, the search stops before the argument at `end`.
         let (start, end) = if from > 0 { (from, count - 1) } else { (count + from, 1) };
         let step = if start <= end { 1 } else { -1 };
@@ -112,7 +112,7 @@ pub(crate) struct KeyFinder {
     specs: Box<[KeySpec]>,
     custom_finder: Option<CustomKeyFinder>,
     /// Whether the `COMMAND` key specifications are tried before the command-specific finder.
-    prefers_specs: bool,
+    uses_key_specs: bool,
 }
 
 impl KeyFinder {
@@ -121,27 +121,27 @@ impl KeyFinder {
         let has_spec = specs.iter().any(|spec| !spec.is_not_key);
         // `variable_flags` affects permissions, not key positions. So a command with that flag but no custom finder (`DELEX`) can use its
         // specs.
-        let prefers_specs = has_spec && (custom_finder.is_none() || !specs.iter().any(|spec| spec.has_variable_flags));
-        KeyFinder { specs: specs.into(), custom_finder, prefers_specs }
+        let uses_key_specs = has_spec && (custom_finder.is_none() || !specs.iter().any(|spec| spec.has_variable_flags));
+        KeyFinder { specs: specs.into(), custom_finder, uses_key_specs }
     }
 
     /// Whether the command can have keys at all.
     pub fn has_keys(&self) -> bool {
-        self.prefers_specs || self.custom_finder.is_some()
+        self.uses_key_specs || self.custom_finder.is_some()
     }
 
     /// Finds the keys of a command with `count` arguments, of which only `seen` have arrived. `None` if more keys may follow. The returned
     /// flag is `true` if the strictest permissions were assumed.
-    pub fn find_in_prefix(&self, seen: &[&[u8]], count: usize) -> Option<(KeyRefs, bool)> {
+    pub fn find_in_partial_args(&self, seen: &[&[u8]], count: usize) -> Option<(KeyArgs, bool)> {
         if !self.has_keys() {
-            return Some((KeyRefs::default(), false));
+            return Some((KeyArgs::default(), false));
         }
-        if !self.prefers_specs {
-            return self.custom_finder.and_then(|custom_finder| custom_finder.find_in_prefix(seen, count));
+        if !self.uses_key_specs {
+            return self.custom_finder.and_then(|custom_finder| custom_finder.find_in_partial_args(seen, count));
         }
-        let mut keys = KeyRefs::default();
+        let mut keys = KeyArgs::default();
         for spec in self.specs.iter().filter(|spec| !spec.is_not_key) {
-            let (BeginSearch::Index(first), FindKeys::Range { last, step, .. }) = (&spec.begin, spec.find) else {
+            let (BeginSearch::Index(first), FindKeys::Range { last, step, .. }) = (&spec.begin, spec.find_keys) else {
                 return None;
             };
             let end = usize::try_from(first.saturating_add(last)).ok().filter(|_| last >= 0 && !spec.is_incomplete)?;
@@ -155,14 +155,14 @@ impl KeyFinder {
     }
 
     /// Finds the keys in `args`. The result is empty if there are none, or if the arguments are invalid and the command will fail.
-    pub fn find(&self, args: &[&[u8]]) -> KeyRefs {
-        let mut keys = KeyRefs::default();
-        if self.prefers_specs {
+    pub fn find(&self, args: &[&[u8]]) -> KeyArgs {
+        let mut keys = KeyArgs::default();
+        if self.uses_key_specs {
             let mut specs = self.specs.iter().filter(|spec| !spec.is_not_key);
             if specs.all(|spec| spec.collect_keys(args, &mut keys).is_ok()) {
                 return keys;
             }
-            keys = KeyRefs::default();
+            keys = KeyArgs::default();
         }
         if let Some(custom_finder) = self.custom_finder {
             custom_finder.find(args, &mut keys);
@@ -174,26 +174,26 @@ impl KeyFinder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::KeyRef;
+    use crate::KeyArg;
 
     #[test]
     fn a_key_with_variable_flags_is_found() {
-        let (begin, find) = (BeginSearch::Index(1), FindKeys::Range { last: 0, step: 1, limit: 0 });
+        let (begin, find_keys) = (BeginSearch::Index(1), FindKeys::Range { last: 0, step: 1, limit: 0 });
         let spec = KeySpec {
             permission: KeyPermission::WRITE,
             is_not_key: false,
             is_incomplete: false,
             has_variable_flags: true,
             begin,
-            find,
+            find_keys,
         };
         let keys = KeyFinder::new("delex", vec![spec]).find(&[b"DELEX", b"key"]);
-        assert_eq!(keys.as_slice(), [KeyRef { arg_index: 1, permission: KeyPermission::WRITE }]);
+        assert_eq!(keys.as_slice(), [KeyArg { arg_index: 1, permission: KeyPermission::WRITE }]);
     }
 
     #[test]
     fn keys_spill_to_the_heap() {
-        let mut keys = KeyRefs::default();
+        let mut keys = KeyArgs::default();
         for at in 0..20 {
             keys.push(at, KeyPermission::READ);
             assert_eq!(keys.as_slice().len(), at + 1);

@@ -50,7 +50,7 @@ fn apply_rules(user: &mut User, rules: &[&[u8]], location: &[u8], catalog: &Cata
     };
     let (mut errors, mut has_invalid_rule) = (Vec::new(), false);
     for rule in rules.iter().map(|rule| trim(rule, b"\t\r\n")) {
-        let Err(error) = user.apply(rule, catalog, dialect) else { continue };
+        let Err(error) = user.apply_rule(rule, catalog, dialect) else { continue };
         let message = format!(": {error}. ");
         if error == RuleError::Unknown {
             // Quoting the rule is safe here: a rule that names an unknown command or category contains no password.

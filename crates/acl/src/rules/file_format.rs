@@ -3,12 +3,12 @@
 
 use lockgate_core::text::{convert_cr_line_endings, strip_bom};
 
-const HASH_LENGTH: usize = 64;
+const PASSWORD_HASH_HEX_LEN: usize = 64;
 
 /// Converts `text` to Redis' ACL syntax, preserving line numbers. A line that Redis accepts keeps its meaning.
-pub fn normalize_acl(text: &[u8]) -> Vec<u8> {
+pub fn normalize_acl_file(text: &[u8]) -> Vec<u8> {
     let text = convert_cr_line_endings(text.to_vec());
-    let lines = text.split(|byte| *byte == b'\n').map(|line| normalize_rules(split_comment(line).0));
+    let lines = text.split(|byte| *byte == b'\n').map(|line| normalize_rule_spacing(split_comment(line).0));
     lines.collect::<Vec<_>>().join(&b'\n')
 }
 
@@ -24,7 +24,7 @@ pub fn merge_acl_comments(previous: &[u8], saved: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     for (rules, comment) in lines {
         if !rules.is_empty() {
-            let rules = normalize_rules(rules);
+            let rules = normalize_rule_spacing(rules);
             let Some(at) = unplaced.iter().position(|line| user_name(line) == user_name(&rules)) else { continue };
             out.extend(unplaced.remove(at));
             out.extend((!comment.is_empty()).then_some(b' '));
@@ -52,7 +52,7 @@ fn trim(text: &[u8]) -> &[u8] {
 /// password hash is never taken for a comment, so it causes an error instead of being dropped silently.
 fn split_comment(line: &[u8]) -> (&[u8], &[u8]) {
     let line = trim(strip_bom(line));
-    let is_hash = |token: &[u8]| token.len() == HASH_LENGTH && token.iter().all(u8::is_ascii_hexdigit);
+    let is_hash = |token: &[u8]| token.len() == PASSWORD_HASH_HEX_LEN && token.iter().all(u8::is_ascii_hexdigit);
     let starts_with_hash = |text: &[u8]| text.split(is_blank).next().is_some_and(is_hash);
     if let Some(comment) = line.strip_prefix(b"#") {
         return if starts_with_hash(comment) { (line, b"") } else { (b"", line) };
@@ -70,7 +70,7 @@ fn split_comment(line: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// Separates the line's tokens with single spaces. A line that Redis already accepts stays unchanged, because a password may contain a tab.
-fn normalize_rules(line: &[u8]) -> Vec<u8> {
+fn normalize_rule_spacing(line: &[u8]) -> Vec<u8> {
     let tokens: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let is_redis_syntax = match &tokens[..] {
         // `ACL SAVE` writes a user with an empty name this way.
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     fn normalized(text: &str) -> String {
-        String::from_utf8(normalize_acl(text.as_bytes())).unwrap()
+        String::from_utf8(normalize_acl_file(text.as_bytes())).unwrap()
     }
 
     #[test]

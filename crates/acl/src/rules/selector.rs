@@ -11,7 +11,7 @@ use crate::dialect::Dialect;
 /// A `+name` or `-name` rule as it was given. The name is a command, or a category with its `@` prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct CommandRule {
-    pub allows: bool,
+    pub is_allow: bool,
     pub name: Box<[u8]>,
 }
 
@@ -19,66 +19,66 @@ pub(crate) struct CommandRule {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct AllowedCommands {
     /// Whether every command is allowed, which skips the per-command lookup.
-    pub all: bool,
+    pub allows_all: bool,
     /// Whether the rules start with `+@all`, which also allows commands that the upstream adds later.
     pub allows_future_commands: bool,
     /// For each command in the catalog, whether it is allowed with any arguments.
-    by_id: Vec<bool>,
+    is_allowed_by_id: Vec<bool>,
     /// Otherwise denied commands that are allowed with specific first arguments, as in `+select|0`.
-    first_args: Vec<(CommandId, Vec<Box<[u8]>>)>,
+    allowed_first_args: Vec<(CommandId, Vec<Box<[u8]>>)>,
     pub rules: Vec<CommandRule>,
 }
 
 impl AllowedCommands {
     /// Creates the set that `+@all` gives if `all` is true, or that `-@all` gives otherwise.
-    pub fn new(all: bool, catalog: &Catalog) -> Self {
+    pub fn new(allows_all: bool, catalog: &Catalog) -> Self {
         AllowedCommands {
-            all,
-            allows_future_commands: all,
-            by_id: vec![all; catalog.command_count()],
+            allows_all,
+            allows_future_commands: allows_all,
+            is_allowed_by_id: vec![allows_all; catalog.command_count()],
             ..Self::default()
         }
     }
 
     /// Whether the command is allowed whatever its arguments are.
     pub fn contains(&self, id: CommandId) -> bool {
-        self.by_id.get(id.index()) == Some(&true)
+        self.is_allowed_by_id.get(id.index()) == Some(&true)
     }
 
     /// The first arguments with which the command is allowed even if it is otherwise denied.
-    pub fn first_args(&self, id: CommandId) -> &[Box<[u8]>] {
-        self.first_args.iter().find(|(command, _)| *command == id).map_or(&[], |(_, args)| args)
+    pub fn allowed_first_args(&self, id: CommandId) -> &[Box<[u8]>] {
+        self.allowed_first_args.iter().find(|(command, _)| *command == id).map_or(&[], |(_, args)| args)
     }
 
     /// Allows or denies a command and its subcommands. Lockgate commands that share their permissions (`LOCK.STATS` with `INFO`) follow.
-    pub fn set(&mut self, id: CommandId, allows: bool, catalog: &Catalog) {
-        self.all &= allows;
-        self.first_args.retain(|(command, _)| *command != id);
+    pub fn set_allowed(&mut self, id: CommandId, allows: bool, catalog: &Catalog) {
+        self.allows_all &= allows;
+        self.allowed_first_args.retain(|(command, _)| *command != id);
         for command in std::iter::once(&id).chain(&catalog.command(id).subcommands) {
-            for affected in std::iter::once(command).chain(&catalog.command(*command).inheriting_commands) {
-                if let Some(allowed) = self.by_id.get_mut(affected.index()) {
+            for affected in std::iter::once(command).chain(&catalog.command(*command).permission_inheritors) {
+                if let Some(allowed) = self.is_allowed_by_id.get_mut(affected.index()) {
                     *allowed = allows;
                 }
             }
         }
     }
 
-    pub fn set_category(&mut self, category: Categories, allows: bool, catalog: &Catalog, dialect: Dialect) {
-        for (id, command) in catalog.members(category) {
-            if !(dialect.categories_skip_modules && command.is_module) {
-                self.set(id, allows, catalog);
+    pub fn set_category_allowed(&mut self, category: Categories, allows: bool, catalog: &Catalog, dialect: Dialect) {
+        for (id, command) in catalog.commands_in_category(category) {
+            if !(dialect.categories_exclude_modules && command.is_module) {
+                self.set_allowed(id, allows, catalog);
             }
         }
     }
 
     /// Records a rule and drops the earlier rules that it overrides.
-    fn record_rule(&mut self, allows: bool, name: &[u8]) {
+    fn record_rule(&mut self, is_allow: bool, name: &[u8]) {
         let name = name.to_ascii_lowercase();
         self.rules.retain(|rule| {
             let rest = rule.name.strip_prefix(name.as_slice());
             rest.is_none_or(|rest| !rest.is_empty() && rest[0] != b'|')
         });
-        self.rules.push(CommandRule { allows, name: name.into() });
+        self.rules.push(CommandRule { is_allow, name: name.into() });
     }
 
     /// Reapplies the recorded rules to a new catalog.
@@ -87,15 +87,21 @@ impl AllowedCommands {
         *self = AllowedCommands::new(self.allows_future_commands, catalog);
         for rule in &rules {
             // Keep the rule, because its command may exist again in a later catalog.
-            if self.apply(rule.allows, &rule.name, catalog, dialect).is_err() {
+            if self.apply_rule(rule.is_allow, &rule.name, catalog, dialect).is_err() {
                 self.rules.push(rule.clone());
             }
         }
     }
 
     /// Applies `+name` or `-name`, where `name` is a command or a category other than `@all`.
-    pub fn apply(&mut self, allows: bool, name: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
-        match self.apply_known(allows, name, catalog, dialect) {
+    pub fn apply_rule(
+        &mut self,
+        allows: bool,
+        name: &[u8],
+        catalog: &Catalog,
+        dialect: Dialect,
+    ) -> Result<(), RuleError> {
+        match self.apply_catalog_rule(allows, name, catalog, dialect) {
             // The name may be a module's command. Keep the rule, without effect, until the upstream's command list is known.
             Err(RuleError::Unknown) if catalog.may_belong_to_module(name) => {
                 self.record_rule(allows, name);
@@ -105,10 +111,16 @@ impl AllowedCommands {
         }
     }
 
-    fn apply_known(&mut self, allows: bool, name: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
+    fn apply_catalog_rule(
+        &mut self,
+        allows: bool,
+        name: &[u8],
+        catalog: &Catalog,
+        dialect: Dialect,
+    ) -> Result<(), RuleError> {
         if let Some(category) = name.strip_prefix(b"@") {
             let found = catalog.categories().find(category).ok_or(RuleError::Unknown)?;
-            self.set_category(found, allows, catalog, dialect);
+            self.set_category_allowed(found, allows, catalog, dialect);
             self.record_rule(allows, name);
             return Ok(());
         }
@@ -116,7 +128,7 @@ impl AllowedCommands {
             return self.allow_with_first_arg(name, separator, catalog);
         }
         let id = catalog.find_by_name(name).ok_or(RuleError::Unknown)?;
-        self.set(id, allows, catalog);
+        self.set_allowed(id, allows, catalog);
         self.record_rule(allows, catalog.command(id).name.as_bytes());
         Ok(())
     }
@@ -135,17 +147,17 @@ impl AllowedCommands {
         if command.subcommands.is_empty() {
             self.add_first_arg(id, arg);
         } else {
-            self.set(catalog.find_by_name(name).ok_or(RuleError::Unknown)?, true, catalog);
+            self.set_allowed(catalog.find_by_name(name).ok_or(RuleError::Unknown)?, true, catalog);
         }
         self.record_rule(true, name);
         Ok(())
     }
 
     fn add_first_arg(&mut self, id: CommandId, arg: &[u8]) {
-        match self.first_args.iter_mut().find(|(command_id, _)| *command_id == id) {
+        match self.allowed_first_args.iter_mut().find(|(command_id, _)| *command_id == id) {
             Some((_, first_args)) if first_args.iter().any(|known| known.eq_ignore_ascii_case(arg)) => {}
             Some((_, first_args)) => first_args.push(arg.into()),
-            None => self.first_args.push((id, vec![arg.into()])),
+            None => self.allowed_first_args.push((id, vec![arg.into()])),
         }
     }
 
@@ -153,12 +165,12 @@ impl AllowedCommands {
     pub fn allows(&self, id: CommandId, args: &[&[u8]]) -> bool {
         let is_given =
             |allowed: &[u8]| args.get(1).is_some_and(|arg| allowed.eq_ignore_ascii_case(truncate_at_nul(arg)));
-        self.all || self.contains(id) || self.first_args(id).iter().any(|allowed| is_given(allowed))
+        self.allows_all || self.contains(id) || self.allowed_first_args(id).iter().any(|allowed| is_given(allowed))
     }
 
     /// Whether the command is allowed with at least some arguments.
     pub fn allows_with_some_args(&self, id: CommandId) -> bool {
-        self.all || self.contains(id) || !self.first_args(id).is_empty()
+        self.allows_all || self.contains(id) || !self.allowed_first_args(id).is_empty()
     }
 }
 
@@ -187,7 +199,7 @@ impl Selector {
         Selector { commands: AllowedCommands::new(false, catalog), all_databases: true, ..Selector::default() }
     }
 
-    pub fn apply(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
+    pub fn apply_rule(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         let token = truncate_at_nul(rule);
         match token.to_ascii_lowercase().as_slice() {
             b"allkeys" | b"~*" => (self.all_keys, self.keys) = (true, Vec::new()),
@@ -198,7 +210,7 @@ impl Selector {
             b"nocommands" | b"-@all" => self.commands = AllowedCommands::new(false, catalog),
             [b'~' | b'%', ..] => self.allow_keys(rule)?,
             [b'&', ..] => self.allow_channels(&rule[1..])?,
-            [sign @ (b'+' | b'-'), ..] => self.commands.apply(*sign == b'+', &token[1..], catalog, dialect)?,
+            [sign @ (b'+' | b'-'), ..] => self.commands.apply_rule(*sign == b'+', &token[1..], catalog, dialect)?,
             _ if !dialect.supports_db_rules => return Err(RuleError::Syntax),
             b"alldbs" => (self.all_databases, self.databases) = (true, Vec::new()),
             b"resetdbs" => (self.all_databases, self.databases) = (false, Vec::new()),

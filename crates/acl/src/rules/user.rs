@@ -1,6 +1,6 @@
 //! An ACL user: its enabled flag, passwords and selectors.
 
-use super::describe::{self, SelectorText};
+use super::describe::{self, SelectorDescription};
 use super::password::{PasswordHash, matches_any_hash};
 use super::rule::RuleError;
 use super::selector::Selector;
@@ -17,7 +17,7 @@ pub struct User {
     is_nopass: bool,
     /// `true` for `sanitize-payload`, `false` for `skip-sanitize-payload`, `None` if `ACL LIST` shows neither.
     sanitize_payload: Option<bool>,
-    passwords: Vec<PasswordHash>,
+    password_hashes: Vec<PasswordHash>,
     /// The root selector, followed by the parenthesized ones.
     pub(crate) selectors: Vec<Selector>,
 }
@@ -29,7 +29,7 @@ impl User {
             is_enabled: false,
             is_nopass: false,
             sanitize_payload: (dialect.sanitize_payload == SanitizePayloadMode::OnByDefault).then_some(true),
-            passwords: Vec::new(),
+            password_hashes: Vec::new(),
             selectors: vec![Selector::deny_all(catalog)],
         }
     }
@@ -49,12 +49,12 @@ impl User {
 
     /// Whether the user is enabled and `password` is valid.
     pub(crate) fn accepts_password(&self, password: &[u8]) -> bool {
-        self.is_enabled && (self.is_nopass || matches_any_hash(password, &self.passwords))
+        self.is_enabled && (self.is_nopass || matches_any_hash(password, &self.password_hashes))
     }
 
     /// The password hashes in hex, as `ACL GETUSER` reports them.
-    pub fn passwords(&self) -> impl Iterator<Item = String> {
-        self.passwords.iter().map(PasswordHash::hex)
+    pub fn password_hashes(&self) -> impl Iterator<Item = String> {
+        self.password_hashes.iter().map(PasswordHash::hex)
     }
 
     /// The flags of `ACL GETUSER`.
@@ -78,17 +78,17 @@ impl User {
     }
 
     /// The selectors as `ACL GETUSER` reports them, starting with the root selector.
-    pub fn selectors(&self, catalog: &Catalog, dialect: Dialect) -> Vec<SelectorText> {
-        self.selectors.iter().map(|selector| SelectorText::from_selector(selector, catalog, dialect)).collect()
+    pub fn selectors(&self, catalog: &Catalog, dialect: Dialect) -> Vec<SelectorDescription> {
+        self.selectors.iter().map(|selector| SelectorDescription::from_selector(selector, catalog, dialect)).collect()
     }
 
     /// The rules that recreate this user, as `ACL LIST` shows them after the name.
-    pub(crate) fn describe(&self, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
+    pub(crate) fn format_rules(&self, catalog: &Catalog, dialect: Dialect) -> Vec<u8> {
         let mut tokens: Vec<Vec<u8>> = self.flags().into_iter().map(Vec::from).collect();
-        tokens.extend(self.passwords().map(|hash| format!("#{hash}").into_bytes()));
-        tokens.push(describe::rules(&self.selectors[0], catalog, dialect));
+        tokens.extend(self.password_hashes().map(|hash| format!("#{hash}").into_bytes()));
+        tokens.push(describe::format_selector(&self.selectors[0], catalog, dialect));
         for selector in &self.selectors[1..] {
-            tokens.push([b"(", describe::rules(selector, catalog, dialect).as_slice(), b")"].concat());
+            tokens.push([b"(", describe::format_selector(selector, catalog, dialect).as_slice(), b")"].concat());
         }
         tokens.join(&b' ')
     }
@@ -101,13 +101,13 @@ impl User {
     }
 
     /// Applies one ACL rule. A parenthesized selector counts as one rule.
-    pub(crate) fn apply(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
+    pub(crate) fn apply_rule(&mut self, rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<(), RuleError> {
         let Some(&first) = rule.first() else { return Ok(()) };
         match truncate_at_nul(rule).to_ascii_lowercase().as_slice() {
             b"on" => self.is_enabled = true,
             b"off" => self.is_enabled = false,
-            b"nopass" => (self.is_nopass, self.passwords) = (true, Vec::new()),
-            b"resetpass" => (self.is_nopass, self.passwords) = (false, Vec::new()),
+            b"nopass" => (self.is_nopass, self.password_hashes) = (true, Vec::new()),
+            b"resetpass" => (self.is_nopass, self.password_hashes) = (false, Vec::new()),
             b"sanitize-payload" => self.set_sanitize_payload(true, dialect),
             b"skip-sanitize-payload" => self.set_sanitize_payload(false, dialect),
             b"clearselectors" => self.selectors.truncate(1),
@@ -121,7 +121,7 @@ impl User {
                 b'<' => self.remove_password(&PasswordHash::from_password(&rule[1..]))?,
                 b'!' => self.remove_password(&PasswordHash::parse(&rule[1..])?)?,
                 b'(' if rule.ends_with(b")") => self.selectors.push(parse_selector(rule, catalog, dialect)?),
-                _ => self.selectors[0].apply(rule, catalog, dialect)?,
+                _ => self.selectors[0].apply_rule(rule, catalog, dialect)?,
             },
         }
         Ok(())
@@ -132,15 +132,15 @@ impl User {
     }
 
     fn add_password(&mut self, hash: PasswordHash) {
-        if !self.passwords.contains(&hash) {
-            self.passwords.push(hash);
+        if !self.password_hashes.contains(&hash) {
+            self.password_hashes.push(hash);
         }
         self.is_nopass = false;
     }
 
     fn remove_password(&mut self, hash: &PasswordHash) -> Result<(), RuleError> {
-        let index = self.passwords.iter().position(|known| known == hash).ok_or(RuleError::NoSuchPassword)?;
-        self.passwords.remove(index);
+        let index = self.password_hashes.iter().position(|known| known == hash).ok_or(RuleError::NoSuchPassword)?;
+        self.password_hashes.remove(index);
         Ok(())
     }
 }
@@ -150,7 +150,7 @@ fn parse_selector(rule: &[u8], catalog: &Catalog, dialect: Dialect) -> Result<Se
     let mut selector = Selector::deny_all(catalog);
     let inner = rule.get(1..rule.len() - 1).unwrap_or_default();
     for rule in split_quoted(inner).unwrap_or_default() {
-        selector.apply(&rule, catalog, dialect)?;
+        selector.apply_rule(&rule, catalog, dialect)?;
     }
     Ok(selector)
 }

@@ -3,21 +3,23 @@
 use std::path::Path;
 
 use super::diagnostics::Diagnostics;
-use super::sources::{CONFIG_FILE_VARIABLE, CONNECT_VARIABLE, ConfigSources};
-use super::validate::duration_conflict;
+use super::sources::{CONFIG_FILE_ENV_VAR, CONNECT_URL_ENV_VAR, ConfigSources};
+use super::validate::duration_order_error;
 use crate::files::read_toml;
-use crate::settings::TABLE_KEYS;
-use crate::tree::{Origin, RawValue, TreeEntry, TreeNode, join_key, parse_file, parse_inline};
+use crate::settings::TABLE_VALUED_SETTINGS;
+use crate::tree::{
+    LocatedValue, RawValue, SettingOrigin, TomlTableEntry, join_dotted_key, parse_inline_toml, parse_toml_file,
+};
 use crate::units::parse_bool;
 use crate::url::Upstream;
 use crate::{Config, KEYS, Mode, RuleConfig, ScriptConfig, SettingSpec, UserLimitsConfig, suggest};
 
 /// Prefix of the environment variables that hold settings. For example, `LOCKGATE_LINKS__SHARED` sets `links.shared`.
-const VARIABLE_PREFIX: &str = "LOCKGATE_";
+const ENV_VAR_PREFIX: &str = "LOCKGATE_";
 /// Variables that `lockgate exec` exports to its child. If that child is Lockgate too, it must not read them as settings.
-const EXEC_VARIABLES: [&str; 3] = ["LOCKGATE_FENCE", "LOCKGATE_KEY", "LOCKGATE_OWNER"];
+const EXEC_CHILD_ENV_VARS: [&str; 3] = ["LOCKGATE_FENCE", "LOCKGATE_KEY", "LOCKGATE_OWNER"];
 /// Setting this environment variable turns Lockgate into a plain proxy that forwards `LOCK.*` commands unchanged.
-const KILL_SWITCH_VARIABLE: &str = "DISABLE_ENHANCED_LOCKING";
+const DISABLE_LOCKING_ENV_VAR: &str = "DISABLE_ENHANCED_LOCKING";
 
 #[derive(Default)]
 struct ConfigReader {
@@ -26,27 +28,27 @@ struct ConfigReader {
 }
 
 /// Reads the file, then the environment, then the flags. Later sources override earlier ones.
-pub(super) fn read(file: Option<&Path>, sources: &ConfigSources) -> (Config, Diagnostics) {
+pub(super) fn read_all_sources(file: Option<&Path>, sources: &ConfigSources) -> (Config, Diagnostics) {
     let mut reader = ConfigReader::default();
     if let Some(path) = file {
         reader.read_file(path, sources);
     }
     reader.read_environment(sources);
-    reader.read_kill_switch(sources);
+    reader.read_disable_locking_var(sources);
     let flags = &sources.flags;
     for (flag, value) in [("--listen", &flags.listen), ("--admin", &flags.admin), ("--upstream", &flags.upstream)] {
         if let Some(value) = value {
-            reader.apply_text(flag.trim_start_matches('-'), Origin::Flag(flag), value);
+            reader.apply_text_value(flag.trim_start_matches('-'), SettingOrigin::Flag(flag), value);
         }
     }
     (reader.config, reader.diagnostics)
 }
 
 /// Replaces `lock_keys` or `lock_scripts` with an inline TOML value. The error is one sentence that includes the fix.
-pub(crate) fn set_list(config: &mut Config, name: &str, text: &str) -> Result<(), String> {
+pub(crate) fn set_list_setting(config: &mut Config, name: &str, text: &str) -> Result<(), String> {
     let mut reader = ConfigReader { config: config.clone(), ..ConfigReader::default() };
-    let node = parse_inline(text, &Origin::Default).map_err(|message| format!("{name}: {message}"))?;
-    reader.apply(name, &node.origin, &node);
+    let node = parse_inline_toml(text, &SettingOrigin::Default).map_err(|message| format!("{name}: {message}"))?;
+    reader.apply_setting(name, &node.origin, &node);
     if let Some(problem) = reader.diagnostics.problems.first() {
         return Err(problem.to_string());
     }
@@ -57,191 +59,208 @@ pub(crate) fn set_list(config: &mut Config, name: &str, text: &str) -> Result<()
 impl ConfigReader {
     fn read_file(&mut self, path: &Path, sources: &ConfigSources) {
         let origin = match sources.flags.config {
-            Some(_) => Origin::Flag("--config"),
-            None => Origin::Environment(CONFIG_FILE_VARIABLE.to_owned()),
+            Some(_) => SettingOrigin::Flag("--config"),
+            None => SettingOrigin::Environment(CONFIG_FILE_ENV_VAR.to_owned()),
         };
         match read_toml(path) {
-            Ok(text) => match parse_file(path, &text, &|name| sources.environment.get(name).cloned()) {
+            Ok(text) => match parse_toml_file(path, &text, &|name| sources.environment.get(name).cloned()) {
                 Ok(entries) => self.apply_table(&entries, ""),
                 Err(problems) => self.diagnostics.problems.extend(problems),
             },
-            Err(error) => self.diagnostics.reject_source(origin, error.to_string()),
+            Err(error) => self.diagnostics.add_source_error(origin, error.to_string()),
         }
     }
 
     fn read_environment(&mut self, sources: &ConfigSources) {
         let mut names: Vec<&String> =
-            sources.environment.keys().filter(|name| name.starts_with(VARIABLE_PREFIX)).collect();
+            sources.environment.keys().filter(|name| name.starts_with(ENV_VAR_PREFIX)).collect();
         names.sort();
         for name in names {
-            if let Some(value) = sources.variable(name) {
-                self.apply_variable(name, value);
+            if let Some(value) = sources.env_var(name) {
+                self.apply_env_var(name, value);
             }
         }
     }
 
-    fn read_kill_switch(&mut self, sources: &ConfigSources) {
-        let Some(value) = sources.variable(KILL_SWITCH_VARIABLE) else { return };
-        let origin = Origin::Environment(KILL_SWITCH_VARIABLE.to_owned());
+    fn read_disable_locking_var(&mut self, sources: &ConfigSources) {
+        let Some(value) = sources.env_var(DISABLE_LOCKING_ENV_VAR) else { return };
+        let origin = SettingOrigin::Environment(DISABLE_LOCKING_ENV_VAR.to_owned());
         match parse_bool(value) {
             Some(true) => {
                 (self.config.mode, self.config.forwards_lock_commands) = (Mode::Off, true);
                 self.diagnostics.origins.insert("mode", origin);
                 self.diagnostics.warnings.push(format!(
-                    "{KILL_SWITCH_VARIABLE} is set: Lockgate is a plain proxy and forwards LOCK.* unchanged; unset it \
+                    "{DISABLE_LOCKING_ENV_VAR} is set: Lockgate is a plain proxy and forwards LOCK.* unchanged; unset it \
                      and restart to enable queuing"
                 ));
             }
             Some(false) => {}
-            None => self.diagnostics.reject_source(origin, format!("invalid value '{value}'; use true or false")),
+            None => self.diagnostics.add_source_error(origin, format!("invalid value '{value}'; use true or false")),
         }
     }
 
-    fn apply_variable(&mut self, name: &str, value: &str) {
-        if [CONFIG_FILE_VARIABLE, CONNECT_VARIABLE].contains(&name) || EXEC_VARIABLES.contains(&name) {
+    fn apply_env_var(&mut self, name: &str, value: &str) {
+        if [CONFIG_FILE_ENV_VAR, CONNECT_URL_ENV_VAR].contains(&name) || EXEC_CHILD_ENV_VARS.contains(&name) {
             return;
         }
-        let key = name[VARIABLE_PREFIX.len()..].to_ascii_lowercase().replace("__", ".");
-        let origin = Origin::Environment(name.to_owned());
-        if TABLE_KEYS.contains(&key.as_str()) {
-            match parse_inline(value, &origin) {
-                Ok(node) => self.apply(&key, &origin, &node),
-                Err(message) => self.diagnostics.reject_source(origin, message),
+        let key = name[ENV_VAR_PREFIX.len()..].to_ascii_lowercase().replace("__", ".");
+        let origin = SettingOrigin::Environment(name.to_owned());
+        if TABLE_VALUED_SETTINGS.contains(&key.as_str()) {
+            match parse_inline_toml(value, &origin) {
+                Ok(node) => self.apply_setting(&key, &origin, &node),
+                Err(message) => self.diagnostics.add_source_error(origin, message),
             }
         } else if KEYS.iter().any(|known| known.name == key) {
-            self.apply_text(&key, origin, value);
-        } else if let Some(suggestion) = suggest::nearest(&key, known_keys()) {
+            self.apply_text_value(&key, origin, value);
+        } else if let Some(suggestion) = suggest::closest_spelling(&key, known_keys()) {
             let variable = suggestion.replace('.', "__").to_ascii_uppercase();
             self.diagnostics
-                .reject_source(origin, format!("unknown variable; did you mean {VARIABLE_PREFIX}{variable}?"));
-        } else if !is_from_kubernetes(name) {
+                .add_source_error(origin, format!("unknown variable; did you mean {ENV_VAR_PREFIX}{variable}?"));
+        } else if !is_kubernetes_env_var(name) {
             // Other software may use the same prefix, so an unknown variable is only a warning.
             self.diagnostics.warnings.push(format!("ignoring the unknown environment variable {name}"));
         }
     }
 
-    fn apply_table(&mut self, entries: &[TreeEntry], prefix: &str) {
+    fn apply_table(&mut self, entries: &[TomlTableEntry], prefix: &str) {
         for entry in entries {
-            self.apply(&join_key(prefix, &entry.name), &entry.origin, &entry.node);
+            self.apply_setting(&join_dotted_key(prefix, &entry.name), &entry.key_origin, &entry.located_value);
         }
     }
 
-    fn apply_text(&mut self, name: &str, origin: Origin, text: &str) {
-        self.apply(name, &origin, &TreeNode { value: RawValue::Text(text.to_owned()), origin: origin.clone() });
+    fn apply_text_value(&mut self, name: &str, origin: SettingOrigin, text: &str) {
+        self.apply_setting(
+            name,
+            &origin,
+            &LocatedValue { value: RawValue::Text(text.to_owned()), origin: origin.clone() },
+        );
     }
 
     /// Stores `node` in the setting or section called `name`. An unknown name is reported at the location `name_origin`.
-    fn apply(&mut self, name: &str, name_origin: &Origin, node: &TreeNode) {
+    fn apply_setting(&mut self, name: &str, name_origin: &SettingOrigin, node: &LocatedValue) {
         if let ("upstream", RawValue::Text(url)) = (name, &node.value) {
-            self.diagnostics.ignored_options = Upstream::ignored_options(url);
+            self.diagnostics.ignored_url_options = Upstream::ignored_url_options(url);
         }
         let (name, outcome) = match (KEYS.iter().find(|key| key.name == name), name, &node.value) {
             (Some(key), ..) => (key.name, (key.parse_and_set)(&mut self.config, &node.value)),
-            (_, "lock_keys", value) => ("lock_keys", self.set_rules(value)),
-            (_, "lock_scripts", value) => ("lock_scripts", self.set_scripts(value)),
+            (_, "lock_keys", value) => ("lock_keys", self.set_lock_rules(value)),
+            (_, "lock_scripts", value) => ("lock_scripts", self.set_lock_scripts(value)),
             (_, "acl.limits", value) => ("acl.limits", self.set_user_limits(value)),
             _ if !is_section(name) => {
-                return self.diagnostics.reject_at(name_origin, name, unknown_key_message(name, known_keys()));
+                return self.diagnostics.add_error_at(name_origin, name, unknown_key_message(name, known_keys()));
             }
             (.., RawValue::Table(entries)) => return self.apply_table(entries, name),
             (.., value) => {
-                let message = format!("is a table, not {}; write [{name}] on a line and its keys below", value.kind());
-                return self.diagnostics.reject_at(&node.origin, name, message);
+                let message =
+                    format!("is a table, not {}; write [{name}] on a line and its keys below", value.type_name());
+                return self.diagnostics.add_error_at(&node.origin, name, message);
             }
         };
         match outcome {
             Ok(()) => drop(self.diagnostics.origins.insert(name, node.origin.clone())),
-            Err(message) => self.diagnostics.reject_at(&node.origin, name, message),
+            Err(message) => self.diagnostics.add_error_at(&node.origin, name, message),
         }
     }
 
-    fn set_rules(&mut self, value: &RawValue) -> Result<(), String> {
+    fn set_lock_rules(&mut self, value: &RawValue) -> Result<(), String> {
         let RawValue::List(items) = value else {
-            return Err(format!("is {}; write [[lock_keys]] on a line and the rule's keys below", value.kind()));
+            return Err(format!("is {}; write [[lock_keys]] on a line and the rule's keys below", value.type_name()));
         };
-        (self.config.lock_keys, self.diagnostics.rule_origins) =
-            items.iter().filter_map(|item| Some((self.read_rule(item)?, item.origin.clone()))).unzip();
+        (self.config.lock_keys, self.diagnostics.lock_rule_origins) =
+            items.iter().filter_map(|item| Some((self.read_lock_rule(item)?, item.origin.clone()))).unzip();
         Ok(())
     }
 
-    fn set_scripts(&mut self, value: &RawValue) -> Result<(), String> {
+    fn set_lock_scripts(&mut self, value: &RawValue) -> Result<(), String> {
         let RawValue::List(items) = value else {
-            return Err(format!("is {}; write [[lock_scripts]] on a line and the script's keys below", value.kind()));
+            return Err(format!(
+                "is {}; write [[lock_scripts]] on a line and the script's keys below",
+                value.type_name()
+            ));
         };
-        self.config.lock_scripts = items.iter().filter_map(|item| self.read_script(item)).collect();
+        self.config.lock_scripts = items.iter().filter_map(|item| self.read_lock_script(item)).collect();
         Ok(())
     }
 
     fn set_user_limits(&mut self, value: &RawValue) -> Result<(), String> {
         let RawValue::Table(users) = value else {
-            return Err(format!("is {}; write [acl.limits.NAME] on a line and the user's limits below", value.kind()));
+            return Err(format!(
+                "is {}; write [acl.limits.NAME] on a line and the user's limits below",
+                value.type_name()
+            ));
         };
-        for TreeEntry { name, node, .. } in users {
-            let limits = self.read_item(node, &join_key("acl.limits", name), "max_locks = 10", UserLimitsConfig::KEYS);
+        for TomlTableEntry { name, located_value, .. } in users {
+            let limits = self.read_list_entry(
+                located_value,
+                &join_dotted_key("acl.limits", name),
+                "max_locks = 10",
+                UserLimitsConfig::KEYS,
+            );
             self.config.acl.limits.extend(limits.map(|limits| (name.clone(), limits)));
         }
         Ok(())
     }
 
     /// Parses one TOML table that is an entry of the setting `list`. If `node` is not a table, the error shows `example`.
-    fn read_item<T: Default>(
+    fn read_list_entry<T: Default>(
         &mut self,
-        node: &TreeNode,
+        node: &LocatedValue,
         list: &str,
         example: &str,
         keys: &[SettingSpec<T>],
     ) -> Option<T> {
         let RawValue::Table(entries) = &node.value else {
-            let message = format!("contains {}; each entry must be a table such as {{ {example} }}", node.value.kind());
-            self.diagnostics.reject_at(&node.origin, list, message);
+            let message =
+                format!("contains {}; each entry must be a table such as {{ {example} }}", node.value.type_name());
+            self.diagnostics.add_error_at(&node.origin, list, message);
             return None;
         };
         let mut item = T::default();
-        for TreeEntry { name, origin, node } in entries {
+        for TomlTableEntry { name, key_origin, located_value } in entries {
             let (origin, outcome) = match keys.iter().find(|key| key.name == name) {
-                Some(key) => (&node.origin, (key.parse_and_set)(&mut item, &node.value)),
-                None => (origin, Err(unknown_key_message(name, keys.iter().map(|key| key.name)))),
+                Some(key) => (&located_value.origin, (key.parse_and_set)(&mut item, &located_value.value)),
+                None => (key_origin, Err(unknown_key_message(name, keys.iter().map(|key| key.name)))),
             };
             if let Err(message) = outcome {
-                self.diagnostics.reject_at(origin, &join_key(list, name), message);
+                self.diagnostics.add_error_at(origin, &join_dotted_key(list, name), message);
             }
         }
         Some(item)
     }
 
-    fn read_rule(&mut self, node: &TreeNode) -> Option<RuleConfig> {
+    fn read_lock_rule(&mut self, node: &LocatedValue) -> Option<RuleConfig> {
         let problems_before = self.diagnostics.problems.len();
-        let rule = self.read_item(node, "lock_keys", "match = \"orders:*\"", RuleConfig::KEYS)?;
+        let rule = self.read_list_entry(node, "lock_keys", "match = \"orders:*\"", RuleConfig::KEYS)?;
         if let (Some(small), Some(large)) = (rule.default_ttl, rule.max_ttl)
-            && let Some(message) = duration_conflict(("default_ttl", small), ("max_ttl", large))
+            && let Some(message) = duration_order_error(("default_ttl", small), ("max_ttl", large))
         {
-            self.diagnostics.reject_at(&node.origin, "lock_keys.default_ttl", message);
+            self.diagnostics.add_error_at(&node.origin, "lock_keys.default_ttl", message);
         }
         // Reports a missing `match` only if the rule has no other error, which may already be about a misspelt or invalid `match`.
         if rule.pattern.is_empty() && self.diagnostics.problems.len() == problems_before {
             let message = "is missing or empty; give a key pattern, such as match = \"orders:*\"";
-            self.diagnostics.reject_at(&node.origin, "lock_keys.match", message);
+            self.diagnostics.add_error_at(&node.origin, "lock_keys.match", message);
         }
         Some(rule)
     }
 
-    fn read_script(&mut self, node: &TreeNode) -> Option<ScriptConfig> {
+    fn read_lock_script(&mut self, node: &LocatedValue) -> Option<ScriptConfig> {
         let problems_before = self.diagnostics.problems.len();
-        let script = self.read_item(node, "lock_scripts", "sha1 = \"…\"", ScriptConfig::KEYS)?;
+        let script = self.read_list_entry(node, "lock_scripts", "sha1 = \"…\"", ScriptConfig::KEYS)?;
         if script.sha1 == ScriptConfig::default().sha1 && self.diagnostics.problems.len() == problems_before {
             let message = "is missing; use the SHA1 of the script's text, as 40 hexadecimal digits";
-            self.diagnostics.reject_at(&node.origin, "lock_scripts.sha1", message);
+            self.diagnostics.add_error_at(&node.origin, "lock_scripts.sha1", message);
         }
         if script.value.max(script.ttl) > script.arguments || script.value == script.ttl {
             let message = "value and ttl must refer to two of the script's arguments; raise arguments, or correct them";
-            self.diagnostics.reject_at(&node.origin, "lock_scripts.arguments", message);
+            self.diagnostics.add_error_at(&node.origin, "lock_scripts.arguments", message);
         }
         Some(script)
     }
 }
 
 fn known_keys() -> impl Iterator<Item = &'static str> + Clone {
-    KEYS.iter().map(|key| key.name).chain(TABLE_KEYS)
+    KEYS.iter().map(|key| key.name).chain(TABLE_VALUED_SETTINGS)
 }
 
 fn is_section(name: &str) -> bool {
@@ -252,14 +271,14 @@ fn unknown_key_message<'a>(name: &str, known: impl Iterator<Item = &'a str> + Cl
     // A key in the wrong table, such as "shared" for "links.shared", is as common as a typo.
     let last = name.rsplit('.').next().unwrap_or(name);
     let elsewhere = known.clone().find(|candidate| candidate.rsplit('.').next() == Some(last));
-    match suggest::nearest(name, known).or(elsewhere) {
+    match suggest::closest_spelling(name, known).or(elsewhere) {
         Some(suggestion) => format!("unknown key; did you mean {suggestion}?"),
         None => "unknown key; `lockgate config dump --defaults` lists all keys".to_owned(),
     }
 }
 
 /// Whether Kubernetes may have generated this variable. A Service named lockgate yields `LOCKGATE_SERVICE_HOST` and others.
-fn is_from_kubernetes(name: &str) -> bool {
+fn is_kubernetes_env_var(name: &str) -> bool {
     name.ends_with("_SERVICE_HOST")
         || name.contains("_SERVICE_PORT")
         || name.contains("_PORT_")

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 /// Names the configuration file if `--config` is not given.
-pub(super) const CONFIG_FILE_VARIABLE: &str = "LOCKGATE_CONFIG";
+pub(super) const CONFIG_FILE_ENV_VAR: &str = "LOCKGATE_CONFIG";
 /// The environment variable that holds the URL of the Lockgate to which subcommands connect.
-pub const CONNECT_VARIABLE: &str = "LOCKGATE_CONNECT";
+pub const CONNECT_URL_ENV_VAR: &str = "LOCKGATE_CONNECT";
 
 /// The command line flags that affect the configuration. `None` means that the flag was not given.
 #[derive(Clone, Debug, Default)]
@@ -26,14 +26,14 @@ pub struct ConfigSources {
 
 impl ConfigSources {
     /// Combines the flags with this process's environment. Variables that are not valid UTF-8 are skipped.
-    pub fn from_process(flags: CliFlags) -> Self {
+    pub fn with_process_env(flags: CliFlags) -> Self {
         let text = |os: std::ffi::OsString| os.into_string().ok();
         let environment = std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect();
         ConfigSources { flags, environment }
     }
 
     /// Reads an environment variable. An empty one counts as unset, because Compose files often leave variables empty.
-    pub fn variable(&self, name: &str) -> Option<&str> {
+    pub fn env_var(&self, name: &str) -> Option<&str> {
         self.environment.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 }

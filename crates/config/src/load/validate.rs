@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::diagnostics::Diagnostics;
-use crate::files::{read_acl, read_password};
+use crate::files::{read_normalized_acl, read_password};
 use crate::units::format_duration;
-use crate::url::{Address, Secret, Upstream, secret_warning};
-use crate::{AclConfig, ClientUserField, Config, KEYS, ListenerTlsConfig, UpstreamTlsConfig, text_file};
+use crate::url::{Address, Secret, Upstream, secret_format_warning};
+use crate::{AclConfig, CertUserField, Config, KEYS, ListenerTlsConfig, UpstreamTlsConfig, text_file};
 use lockgate_acl::{Catalog, Dialect, Users};
 use lockgate_core::domain::ReplicaRequirement;
 
@@ -16,11 +16,11 @@ const MAX_NODE_ID_BYTES: usize = 64;
 /// Checks constraints across settings. Also changes `config`: loads the password file and trims the admin token.
 pub(super) fn validate(config: &mut Config, diagnostics: &mut Diagnostics) {
     if let Err(message) = load_password_file(config) {
-        diagnostics.reject("upstream_password_file", message);
+        diagnostics.add_error("upstream_password_file", message);
     }
-    check_secrets(config, diagnostics);
-    for ([small, large], message) in duration_conflicts(config) {
-        diagnostics.reject(if diagnostics.origins.contains_key(small) { small } else { large }, message);
+    check_secret_whitespace(config, diagnostics);
+    for ([small, large], message) in duration_order_errors(config) {
+        diagnostics.add_error(if diagnostics.origins.contains_key(small) { small } else { large }, message);
     }
     // The node ID is stored in every lock value, so it must not contain that format's separators.
     if let Some(id) = &config.nodes.id
@@ -28,15 +28,15 @@ pub(super) fn validate(config: &mut Config, diagnostics: &mut Diagnostics) {
     {
         let message =
             format!("invalid value '{id}'; use at most {MAX_NODE_ID_BYTES} letters, digits, '.', '_' and '-'");
-        diagnostics.reject("nodes.id", message);
+        diagnostics.add_error("nodes.id", message);
     }
     check_upstream(config, diagnostics);
-    if config.admin.as_ref().is_some_and(Address::is_exposed) && config.admin_token.is_none() {
+    if config.admin.as_ref().is_some_and(Address::is_network_reachable) && config.admin_token.is_none() {
         let message = "is open to the network, but admin_token is not set; set it, or use a loopback address";
-        diagnostics.reject("admin", message);
+        diagnostics.add_error("admin", message);
     }
     check_tls(config, diagnostics);
-    check_users(&config.acl, diagnostics);
+    check_acl_users(&config.acl, diagnostics);
 }
 
 fn load_password_file(config: &mut Config) -> Result<(), String> {
@@ -51,7 +51,7 @@ fn load_password_file(config: &mut Config) -> Result<(), String> {
 }
 
 /// Trims or warns about stray whitespace in secrets, such as a newline copied from a file.
-fn check_secrets(config: &mut Config, diagnostics: &mut Diagnostics) {
+fn check_secret_whitespace(config: &mut Config, diagnostics: &mut Diagnostics) {
     // The admin token is trimmed, because HTTP strips whitespace around a header value.
     if let Some(Secret(token)) = &mut config.admin_token {
         match token.trim_start_matches('\u{feff}').trim_ascii() {
@@ -64,22 +64,22 @@ fn check_secrets(config: &mut Config, diagnostics: &mut Diagnostics) {
     let password_key = if config.upstream_password_file.is_some() { "upstream_password_file" } else { "upstream" };
     let node_secret = config.nodes.secret.as_ref().map(|secret| secret.0.as_str());
     for (key, secret) in [(password_key, config.upstream.password()), ("nodes.secret", node_secret)] {
-        diagnostics.warnings.extend(secret.and_then(secret_warning).map(|warning| format!("{key}: {warning}")));
+        diagnostics.warnings.extend(secret.and_then(secret_format_warning).map(|warning| format!("{key}: {warning}")));
     }
 }
 
 /// Checks that `default_ttl <= max_ttl`, and similar pairs. Returns both setting names and an error message for each violation.
-pub(crate) fn duration_conflicts(config: &Config) -> Vec<([&'static str; 2], String)> {
+pub(crate) fn duration_order_errors(config: &Config) -> Vec<([&'static str; 2], String)> {
     let pairs = [
         (("default_ttl", config.default_ttl), ("max_ttl", config.max_ttl)),
         (("links.retry_base", config.links.retry_base), ("links.retry_max", config.links.retry_max)),
         (("nodes.heartbeat", config.nodes.heartbeat), ("nodes.timeout", config.nodes.timeout)),
     ];
-    pairs.into_iter().filter_map(|(min, max)| Some(([min.0, max.0], duration_conflict(min, max)?))).collect()
+    pairs.into_iter().filter_map(|(min, max)| Some(([min.0, max.0], duration_order_error(min, max)?))).collect()
 }
 
 /// The error message if the first key's duration exceeds the second's.
-pub(super) fn duration_conflict((small, value): (&str, Duration), (large, max): (&str, Duration)) -> Option<String> {
+pub(super) fn duration_order_error((small, value): (&str, Duration), (large, max): (&str, Duration)) -> Option<String> {
     (value > max).then(|| {
         let (value, max) = (format_duration(value), format_duration(max));
         format!("{small} ({value}) is longer than {large} ({max}); lower {small} or raise {large}")
@@ -91,25 +91,25 @@ fn check_upstream(config: &Config, diagnostics: &mut Diagnostics) {
     let waits_for_replicas = config.wait_replicas != ReplicaRequirement::NotRequired;
     if upstream.addresses().contains(&listen) && !matches!(listen, Address::Tcp { port: 0, .. }) {
         let message = format!("is {listen}, where Lockgate itself listens; use the address of the Redis behind it");
-        diagnostics.reject("upstream", message);
+        diagnostics.add_error("upstream", message);
     } else if upstream.endpoint().is_some_and(|endpoint| endpoint.user.is_some() && endpoint.password.is_none()) {
         let message = "has a user without a password; use redis://user:password@host or redis://:password@host, \
                        or set upstream_password_file";
-        diagnostics.reject("upstream", message);
+        diagnostics.add_error("upstream", message);
     }
     if *upstream == Upstream::Embedded && waits_for_replicas {
         let message = "needs replicas, but the embedded upstream has none; set upstream, or use 0";
-        diagnostics.reject("wait_replicas", message);
+        diagnostics.add_error("wait_replicas", message);
     }
     let is_quorum = matches!(upstream, Upstream::Quorum(_));
     if is_quorum && waits_for_replicas {
         let message = "is not supported on a quorum, where a majority of masters already has each lock; use \
                        0, or set upstream to one master with replicas";
-        diagnostics.reject("wait_replicas", message);
+        diagnostics.add_error("wait_replicas", message);
     }
     if is_quorum && config.links.shared == 0 {
         let message = "is 0 (relay mode), but a quorum must send writes on lock keys to every master; use 1 or more";
-        diagnostics.reject("links.shared", message);
+        diagnostics.add_error("links.shared", message);
     }
 }
 
@@ -118,41 +118,41 @@ fn check_tls(config: &Config, diagnostics: &mut Diagnostics) {
     let Config { listen_tls, tls, upstream_tls, upstream, limits, .. } = config;
     match listen_tls {
         Some(Address::Unix(_)) => {
-            diagnostics.reject("listen_tls", "is a unix socket, which needs no TLS; use host:port")
+            diagnostics.add_error("listen_tls", "is a unix socket, which needs no TLS; use host:port")
         }
         Some(_) if tls.cert.is_none() || tls.key.is_none() => {
-            diagnostics.reject("listen_tls", "needs a certificate; set tls.cert and tls.key, or \"off\"");
+            diagnostics.add_error("listen_tls", "needs a certificate; set tls.cert and tls.key, or \"off\"");
         }
         None if *tls != ListenerTlsConfig::default() => {
             let set =
                 KEYS.iter().find(|key| key.name.starts_with("tls.") && diagnostics.origins.contains_key(key.name));
             let message = "is set, but there is no TLS listener; set listen_tls to the address for TLS clients";
-            diagnostics.reject(set.map_or("tls.cert", |key| key.name), message);
+            diagnostics.add_error(set.map_or("tls.cert", |key| key.name), message);
         }
         _ => {}
     }
-    if tls.client_user != ClientUserField::None && tls.client_ca.is_none() {
-        diagnostics.reject("tls.client_user", "needs a CA to verify client certificates; set tls.client_ca");
+    if tls.client_user != CertUserField::None && tls.client_ca.is_none() {
+        diagnostics.add_error("tls.client_user", "needs a CA to verify client certificates; set tls.client_ca");
     }
     if *upstream_tls != UpstreamTlsConfig::default() && !upstream.uses_tls() {
         let message = "does not use TLS, but [upstream_tls] is set; use rediss://, or remove the table";
-        diagnostics.reject("upstream", message);
+        diagnostics.add_error("upstream", message);
     }
     if limits.proxy_protocol && limits.proxy_trusted.is_empty() {
         let message = "is true, but no proxy is trusted; list the load balancers in limits.proxy_trusted";
-        diagnostics.reject("limits.proxy_protocol", message);
+        diagnostics.add_error("limits.proxy_protocol", message);
     }
 }
 
 /// Parses the ACL rules at load time, because ignoring an invalid rule could grant access that it was meant to deny.
-fn check_users(acl: &AclConfig, diagnostics: &mut Diagnostics) {
+fn check_acl_users(acl: &AclConfig, diagnostics: &mut Diagnostics) {
     let (key, name, text) = match &acl.file {
         Some(_) if !acl.users.0.is_empty() => {
-            return diagnostics.reject("acl.file", "conflicts with acl.users; define the users in only one of them");
+            return diagnostics.add_error("acl.file", "conflicts with acl.users; define the users in only one of them");
         }
-        Some(path) => match read_acl(path).and_then(|rules| text_file::to_utf8(path, rules)) {
+        Some(path) => match read_normalized_acl(path).and_then(|rules| text_file::to_utf8(path, rules)) {
             Ok(text) => ("acl.file", path.display().to_string(), text),
-            Err(error) => return diagnostics.reject("acl.file", error.to_string()),
+            Err(error) => return diagnostics.add_error("acl.file", error.to_string()),
         },
         None if acl.has_users() => ("acl.users", "acl.users".to_owned(), acl.users.text()),
         None => return,
@@ -163,8 +163,8 @@ fn check_users(acl: &AclConfig, diagnostics: &mut Diagnostics) {
             .warnings
             .push(format!("{name}:{line} has a zero byte, and all that follows it is ignored; remove it"));
     }
-    match Users::load(text.as_bytes(), &name, Arc::new(Catalog::builtin()), Dialect::NEWEST) {
-        Err(errors) => diagnostics.reject(key, format!("is invalid: {}", String::from_utf8_lossy(&errors))),
+    match Users::from_acl_file(text.as_bytes(), &name, Arc::new(Catalog::builtin()), Dialect::NEWEST) {
+        Err(errors) => diagnostics.add_error(key, format!("is invalid: {}", String::from_utf8_lossy(&errors))),
         Ok(users) if users.allows_anonymous_full_access() => diagnostics.warnings.push(format!(
             "the user 'default' of {key} needs no password and has full access, and every new connection is that \
              user; add a line `user default off`, or give it a password"

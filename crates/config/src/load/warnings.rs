@@ -3,29 +3,30 @@
 
 use super::diagnostics::Diagnostics;
 use crate::url::Upstream;
-use crate::{Config, ConfigProblem, DeadlockModeConfig, KEYS, Mode, Origin, ReloadPolicy, RuleConfig, units};
+use crate::{Config, ConfigProblem, DeadlockModeConfig, KEYS, Mode, ReloadPolicy, RuleConfig, SettingOrigin, units};
 
 pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
-    let Diagnostics { origins, rule_origins, ignored_options, warnings, .. } = diagnostics;
+    let Diagnostics { origins, lock_rule_origins, ignored_url_options, warnings, .. } = diagnostics;
     warn_about_exposed_listener(config, warnings);
-    if !ignored_options.is_empty() {
+    if !ignored_url_options.is_empty() {
         warnings.push(format!(
             "upstream: ignoring these options of client libraries: {}; timeouts and pool sizes are set in [links]",
-            ignored_options.join(", ")
+            ignored_url_options.join(", ")
         ));
     }
     let default = Config::default();
-    for (key, reason) in ineffective_keys(config) {
+    for (key, reason) in ineffective_settings(config) {
         // A key set to its default is not reported: `config dump --defaults` produces a file that sets every key.
         let is_default = KEYS.iter().any(|known| known.name == key && (known.has_same_value)(config, &default));
         // The systemd unit and container images set `data_dir` through the environment, whatever the upstream is.
-        let is_set_by_deployment = |origin: &Origin| key == "data_dir" && matches!(origin, Origin::Environment(_));
+        let is_set_by_deployment =
+            |origin: &SettingOrigin| key == "data_dir" && matches!(origin, SettingOrigin::Environment(_));
         if let Some(origin) = origins.get(key).filter(|origin| !is_default && !is_set_by_deployment(origin)) {
             let message = format!("has no effect because {reason}");
             warnings.push(ConfigProblem::new(Some(origin), key, message).to_string());
         }
     }
-    warn_about_rules(config, rule_origins, warnings);
+    warn_about_lock_rules(config, lock_rule_origins, warnings);
     let unimplemented =
         KEYS.iter().filter(|key| key.reload_policy == ReloadPolicy::Never && origins.contains_key(key.name));
     let unimplemented: Vec<&str> = unimplemented.map(|key| key.name).collect();
@@ -36,7 +37,7 @@ pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
 
 fn warn_about_exposed_listener(config: &Config, warnings: &mut Vec<String>) {
     let listen = &config.listen;
-    if !listen.is_exposed() {
+    if !listen.is_network_reachable() {
         return;
     }
     if config.upstream == Upstream::Embedded {
@@ -59,7 +60,7 @@ fn warn_about_exposed_listener(config: &Config, warnings: &mut Vec<String>) {
 }
 
 /// The keys that another setting makes ineffective, each with the reason and the fix.
-fn ineffective_keys(config: &Config) -> impl Iterator<Item = (&'static str, &'static str)> {
+fn ineffective_settings(config: &Config) -> impl Iterator<Item = (&'static str, &'static str)> {
     let no_admin = config.admin.is_none().then_some("admin is \"off\"; give admin an address, or remove this key");
     let external =
         (config.upstream != Upstream::Embedded).then_some("upstream is set; only the embedded server uses it");
@@ -84,15 +85,15 @@ fn ineffective_keys(config: &Config) -> impl Iterator<Item = (&'static str, &'st
 }
 
 /// Warns about `lock_keys` rules that are unreachable or have ineffective settings. `rule_origins` has each rule's location.
-fn warn_about_rules(config: &Config, rule_origins: &[Origin], warnings: &mut Vec<String>) {
+fn warn_about_lock_rules(config: &Config, rule_origins: &[SettingOrigin], warnings: &mut Vec<String>) {
     for (index, rule) in config.lock_keys.iter().enumerate() {
         let mut warn = |key: &str, message: String| {
             warnings
                 .push(ConfigProblem::new(rule_origins.get(index), &format!("lock_keys.{key}"), message).to_string());
         };
-        if let Some(earlier) = config.lock_keys[..index].iter().position(|earlier| shadows(earlier, rule)) {
+        if let Some(earlier) = config.lock_keys[..index].iter().position(|earlier| shadows_later_rule(earlier, rule)) {
             let label = match rule_origins.get(earlier) {
-                Some(Origin::File { line, .. }) => format!("the rule in line {line}"),
+                Some(SettingOrigin::File { line, .. }) => format!("the rule in line {line}"),
                 _ => format!("rule {}", earlier + 1),
             };
             let cause = match &config.lock_keys[earlier].pattern {
@@ -105,14 +106,14 @@ fn warn_about_rules(config: &Config, rule_origins: &[Origin], warnings: &mut Vec
             let (wait, max_wait) = (units::format_duration(wait), units::format_duration(config.max_wait));
             warn("wait", format!("is {wait}, but is capped at max_wait ({max_wait}); lower it, or raise max_wait"));
         }
-        if let Some((key, message)) = ineffective_rule_key(rule) {
+        if let Some((key, message)) = ineffective_rule_setting(rule) {
             warn(key, message.to_owned());
         }
     }
 }
 
 /// Finds a setting that has no effect because of another setting in the same rule. Returns its name and the warning.
-fn ineffective_rule_key(rule: &RuleConfig) -> Option<(&'static str, &'static str)> {
+fn ineffective_rule_setting(rule: &RuleConfig) -> Option<(&'static str, &'static str)> {
     let barges = "has no effect because barge forwards SET NX as a plain command; keep one of them";
     let needs_wait = "has no effect without a wait; set one, or remove this key";
     match rule.wait {
@@ -129,10 +130,11 @@ fn ineffective_rule_key(rule: &RuleConfig) -> Option<(&'static str, &'static str
 }
 
 /// Whether `later` is unreachable, because `earlier` matches all of its keys and users first.
-fn shadows(earlier: &RuleConfig, later: &RuleConfig) -> bool {
+fn shadows_later_rule(earlier: &RuleConfig, later: &RuleConfig) -> bool {
     let has_all_users = earlier.users.is_empty()
         || (!later.users.is_empty() && later.users.iter().all(|user| earlier.users.contains(user)));
-    has_all_users && glob_covers(&tokens(earlier.pattern.as_bytes()), &tokens(later.pattern.as_bytes()))
+    has_all_users
+        && is_glob_superset(&tokenize_glob(earlier.pattern.as_bytes()), &tokenize_glob(later.pattern.as_bytes()))
 }
 
 /// One element of a glob pattern.
@@ -147,7 +149,7 @@ enum GlobToken<'a> {
     Class(&'a [u8]),
 }
 
-fn tokens(glob: &[u8]) -> Vec<GlobToken<'_>> {
+fn tokenize_glob(glob: &[u8]) -> Vec<GlobToken<'_>> {
     let (mut tokens, mut rest) = (Vec::new(), glob);
     while let Some((first, tail)) = rest.split_first() {
         let (token, after) = match (first, tail) {
@@ -169,7 +171,7 @@ fn tokens(glob: &[u8]) -> Vec<GlobToken<'_>> {
 }
 
 /// Whether `outer` matches everything that `inner` matches. Conservative: returns `false` in cases that are hard to decide.
-fn glob_covers(outer: &[GlobToken<'_>], inner: &[GlobToken<'_>]) -> bool {
+fn is_glob_superset(outer: &[GlobToken<'_>], inner: &[GlobToken<'_>]) -> bool {
     // `reached[i]`: the part of `outer` read so far covers the first i tokens of `inner`.
     let mut reached = vec![false; inner.len() + 1];
     reached[0] = true;
@@ -194,7 +196,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn covers_all(outer: &str, inner: &str) -> bool {
-        glob_covers(&tokens(outer.as_bytes()), &tokens(inner.as_bytes()))
+        is_glob_superset(&tokenize_glob(outer.as_bytes()), &tokenize_glob(inner.as_bytes()))
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub enum Address {
 
 impl Address {
     /// Whether other hosts can reach a listener on this address.
-    pub(crate) fn is_exposed(&self) -> bool {
+    pub(crate) fn is_network_reachable(&self) -> bool {
         matches!(self, Address::Tcp { host, .. } if host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
     }
 
@@ -33,13 +33,13 @@ impl Address {
     pub fn parse(text: &str) -> Result<Self, AddressError> {
         let text = without_quotes(text.trim());
         if let Some(path) = strip_prefix_ignoring_case(text, "unix://") {
-            return socket_path(path).map(Address::Unix);
+            return parse_socket_path(path).map(Address::Unix);
         }
         let text = strip_prefix_ignoring_case(text, "tcp://").unwrap_or(text);
         if text.contains(['/', '@', '=']) {
             return Err(AddressError::InvalidFormat);
         }
-        match split_port(text)? {
+        match split_host_port(text)? {
             (host, Some(port)) if host.is_empty() => Err(AddressError::NoHost { port }),
             (host, Some(port)) => Ok(Address::Tcp { host, port }),
             (text, None) => Err(text.parse().map_or(AddressError::NoPort, |port| AddressError::NoHost { port })),
@@ -91,7 +91,7 @@ pub(super) fn strip_prefix_ignoring_case<'a>(text: &'a str, prefix: &str) -> Opt
 }
 
 /// Splits `host[:port]`, and removes the brackets of an IPv6 address.
-pub(super) fn split_port(location: &str) -> Result<(String, Option<u16>), AddressError> {
+pub(super) fn split_host_port(location: &str) -> Result<(String, Option<u16>), AddressError> {
     let (host, port) = if let Some(rest) = location.strip_prefix('[') {
         let (host, after) = rest.split_once(']').ok_or(AddressError::Brackets)?;
         match after.strip_prefix(':') {
@@ -110,7 +110,7 @@ pub(super) fn split_port(location: &str) -> Result<(String, Option<u16>), Addres
     Ok((host.to_owned(), port.transpose()?))
 }
 
-pub(super) fn socket_path(path: &str) -> Result<PathBuf, AddressError> {
+pub(super) fn parse_socket_path(path: &str) -> Result<PathBuf, AddressError> {
     match path.len() {
         length if length > SOCKET_PATH_MAX => Err(AddressError::SocketPathLength { length }),
         length if length < 2 || !path.starts_with('/') => Err(AddressError::SocketPath),

@@ -6,13 +6,13 @@ use percent_encoding::percent_decode_str;
 pub(super) struct UrlPassword {
     pub text: String,
     /// Percent-decoding changed the password.
-    pub was_decoded: bool,
+    pub was_percent_decoded: bool,
 }
 
 impl UrlPassword {
     pub(super) fn decode(raw: &str) -> UrlPassword {
         let text = decode(raw);
-        UrlPassword { was_decoded: text != raw, text }
+        UrlPassword { was_percent_decoded: text != raw, text }
     }
 }
 
@@ -28,7 +28,7 @@ pub(super) fn decode(text: &str) -> String {
 
 /// Yields each possible split of `rest` (the URL after `://`) into credentials and location. The first is the standard split, at the last
 /// `@` before any `/` or `?`. The others split at a later `@`, in case the password contains an unescaped `/` or `?`.
-pub(super) fn candidate_splits(rest: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
+pub(super) fn possible_credential_splits(rest: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
     let authority_end = rest.find(['/', '?']).unwrap_or(rest.len());
     let split_at = |at: usize| (Some(&rest[..at]), &rest[at + 1..]);
     let standard = rest[..authority_end].rfind('@').map_or((None, rest), split_at);
@@ -46,15 +46,15 @@ pub(super) fn looks_like_credentials(credentials: &str) -> bool {
 }
 
 /// Suggests why a server rejected this password: it was percent-decoded, or has stray whitespace or quotes.
-pub(super) fn rejection_hint(password: &str, was_decoded: bool) -> Option<&'static str> {
+pub(super) fn wrong_password_hint(password: &str, was_decoded: bool) -> Option<&'static str> {
     if was_decoded {
         return Some("the password in the URL was percent-decoded; if % is part of the password, write it as %25");
     }
-    secret_warning(password)
+    secret_format_warning(password)
 }
 
 /// Returns a warning if a secret has line breaks, or whitespace or quotes around it. The warning never includes the secret.
-pub fn secret_warning(secret: &str) -> Option<&'static str> {
+pub fn secret_format_warning(secret: &str) -> Option<&'static str> {
     if secret.trim().contains(['\n', '\r']) {
         Some("the secret has several lines, and all of them count, including comments; keep only the secret")
     } else if secret.trim() != secret {

@@ -24,7 +24,7 @@ pub struct Endpoint {
     /// Masked by both `Debug` and `Display`.
     pub password: Option<String>,
     /// The password had `%XX` escapes in the URL. This is mentioned in the error if the server rejects it.
-    pub is_password_decoded: bool,
+    pub password_had_escapes: bool,
     /// The database that new connections select.
     pub db: u32,
     pub is_tls: bool,
@@ -32,16 +32,16 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// The server at `address`, with no credentials and database 0.
-    pub fn at(address: Address) -> Self {
-        Endpoint { address, user: None, password: None, is_password_decoded: false, db: 0, is_tls: false }
+    pub fn from_address(address: Address) -> Self {
+        Endpoint { address, user: None, password: None, password_had_escapes: false, db: 0, is_tls: false }
     }
 
     /// If `error` is an authentication error from the server, suggests what may be wrong with the URL's password.
-    pub fn rejection_hint(&self, error: &[u8]) -> Option<&'static str> {
+    pub fn auth_failure_hint(&self, error: &[u8]) -> Option<&'static str> {
         let error = error.strip_prefix(b"-").unwrap_or(error);
         match &self.password {
             Some(password) if error.starts_with(b"WRONGPASS") || error.starts_with(b"ERR invalid password") => {
-                credentials::rejection_hint(password, self.is_password_decoded)
+                credentials::wrong_password_hint(password, self.password_had_escapes)
             }
             None if self.user.is_some() && error.starts_with(b"NOAUTH") => {
                 Some("the URL has a user but no password; a password follows a colon, as in redis://:password@host")

@@ -4,7 +4,7 @@ use thiserror::Error;
 
 use super::AddressError;
 
-pub(super) const SENTINEL_URL_FORM: &str = "redis-sentinel://host:port,host:port/master-name";
+pub(super) const SENTINEL_URL_EXAMPLE: &str = "redis-sentinel://host:port,host:port/master-name";
 
 /// Why an upstream URL is invalid. The messages never quote text that may be a secret.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -39,9 +39,9 @@ pub enum UrlError {
     /// The password has several possible ends, and the URL is invalid with each of them.
     #[error("{0}; if the password contains special characters, write % as %25, @ as %40, / as %2F and ? as %3F")]
     Ambiguous(Box<UrlError>),
-    #[error("has an empty Sentinel address; use {SENTINEL_URL_FORM}")]
+    #[error("has an empty Sentinel address; use {SENTINEL_URL_EXAMPLE}")]
     NoSentinel,
-    #[error("has no master name; use {SENTINEL_URL_FORM}")]
+    #[error("has no master name; use {SENTINEL_URL_EXAMPLE}")]
     NoMasterName,
     #[error("has an empty master address; use redis-quorum://host:port,host:port,host:port")]
     NoMember,

@@ -12,7 +12,7 @@ pub mod webhook;
 
 pub(crate) use self::address::AddressError;
 pub use self::address::{Address, SOCKET_PATH_MAX};
-pub(crate) use self::credentials::secret_warning;
+pub(crate) use self::credentials::secret_format_warning;
 pub use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::Secret;
 pub(crate) use self::error::UrlError;
@@ -63,7 +63,10 @@ mod tests {
         };
         let shown: Vec<String> = plain.addresses.iter().map(ToString::to_string).collect();
         assert_eq!(shown, ["s1:26379", "s2:1", "[::1]:26379"]);
-        assert_eq!((plain.name.as_str(), plain.master.db, plain.master.password), ("my/master", 0, None));
+        assert_eq!(
+            (plain.name.as_str(), plain.master_template.db, plain.master_template.password),
+            ("my/master", 0, None)
+        );
         let url = "redis-sentinel://app:s3cret@s1/main/4?sentinel_user=w&sentinel_password=s3cret";
         let Ok(full) = Upstream::parse(url) else { panic!("a good URL") };
         assert_eq!(full.to_string(), "redis-sentinel://app:***@s1:26379/main/4?sentinel_user=w&sentinel_password=***");
@@ -145,7 +148,7 @@ mod tests {
             ("redis-sentinel://s1:1/m", false, false),
         ] {
             let Ok(Upstream::Sentinel(read)) = Upstream::parse(url) else { panic!("{url} is a good URL") };
-            assert_eq!((read.master.is_tls, read.is_tls), (master, sentinels));
+            assert_eq!((read.master_template.is_tls, read.is_tls), (master, sentinels));
             assert_eq!(Upstream::Sentinel(read).to_string(), url);
         }
     }

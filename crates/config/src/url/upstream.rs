@@ -27,25 +27,25 @@ pub struct Sentinels {
     pub(crate) user: Option<String>,
     pub password: Option<Secret>,
     /// The Sentinel password had `%XX` escapes in the URL.
-    pub(crate) is_password_decoded: bool,
+    pub(crate) password_had_escapes: bool,
     pub(crate) is_tls: bool,
     /// The credentials, database and TLS flag for the master. Its address comes from the Sentinels.
-    pub master: Endpoint,
+    pub master_template: Endpoint,
 }
 
 impl Sentinels {
     /// How to connect to the Sentinel at `address`.
-    pub fn endpoint(&self, address: Address) -> Endpoint {
+    pub fn sentinel_endpoint(&self, address: Address) -> Endpoint {
         let password = self.password.as_ref().map(|secret| secret.0.clone());
-        let Sentinels { is_password_decoded, is_tls, .. } = *self;
-        Endpoint { user: self.user.clone(), password, is_password_decoded, is_tls, ..Endpoint::at(address) }
+        let Sentinels { password_had_escapes, is_tls, .. } = *self;
+        Endpoint { user: self.user.clone(), password, password_had_escapes, is_tls, ..Endpoint::from_address(address) }
     }
 
     /// The URL's query, with the password masked.
-    fn masked_query(&self) -> String {
+    fn masked_url_query(&self) -> String {
         let user = self.user.as_ref().map(|user| format!("sentinel_user={user}"));
         let password = self.password.as_ref().map(|_| "sentinel_password=***".to_owned());
-        let tls = (self.is_tls != self.master.is_tls).then(|| format!("sentinel_tls={}", self.is_tls));
+        let tls = (self.is_tls != self.master_template.is_tls).then(|| format!("sentinel_tls={}", self.is_tls));
         let options: Vec<String> = [user, password, tls].into_iter().flatten().collect();
         if options.is_empty() { String::new() } else { format!("?{}", options.join("&")) }
     }
@@ -57,12 +57,12 @@ pub struct QuorumMembers {
     /// The masters in the order of the URL. All use the same credentials and database.
     pub endpoints: Vec<Endpoint>,
     /// The user promises that the masters lose no writes in a crash, so a restarted master counts towards the majority at once.
-    pub are_persistent: bool,
+    pub has_durable_masters: bool,
 }
 
 impl QuorumMembers {
     /// The quorum's first master, which holds the data: it receives all commands that are not about locks.
-    pub fn first(&self) -> &Endpoint {
+    pub fn data_master(&self) -> &Endpoint {
         &self.endpoints[0]
     }
 }
@@ -82,8 +82,8 @@ impl Upstream {
         match self {
             Upstream::Embedded => None,
             Upstream::Standalone(endpoint) => Some(endpoint),
-            Upstream::Sentinel(sentinels) => Some(&sentinels.master),
-            Upstream::Quorum(members) => Some(members.first()),
+            Upstream::Sentinel(sentinels) => Some(&sentinels.master_template),
+            Upstream::Quorum(members) => Some(members.data_master()),
             Upstream::Cluster(seeds) => Some(&seeds.template),
         }
     }
@@ -108,7 +108,7 @@ impl Upstream {
         let endpoints = match self {
             Upstream::Embedded => return,
             Upstream::Standalone(endpoint) => slice::from_mut(endpoint),
-            Upstream::Sentinel(sentinels) => slice::from_mut(&mut sentinels.master),
+            Upstream::Sentinel(sentinels) => slice::from_mut(&mut sentinels.master_template),
             Upstream::Quorum(members) => members.endpoints.as_mut_slice(),
             Upstream::Cluster(seeds) => slice::from_mut(&mut seeds.template),
         };
@@ -129,12 +129,12 @@ impl fmt::Display for Upstream {
         f.write_str(&match self {
             Upstream::Embedded => "embedded".to_owned(),
             Upstream::Standalone(endpoint) => endpoint.to_string(),
-            Upstream::Sentinel(sentinels @ Sentinels { master, name, .. }) => {
-                master.format_url("-sentinel", addresses, &format!("/{name}")) + &sentinels.masked_query()
+            Upstream::Sentinel(sentinels @ Sentinels { master_template, name, .. }) => {
+                master_template.format_url("-sentinel", addresses, &format!("/{name}")) + &sentinels.masked_url_query()
             }
             Upstream::Quorum(members) => {
-                let query = if members.are_persistent { "?persistent=1" } else { "" };
-                members.first().format_url("-quorum", addresses, "") + query
+                let query = if members.has_durable_masters { "?persistent=1" } else { "" };
+                members.data_master().format_url("-quorum", addresses, "") + query
             }
             Upstream::Cluster(seeds) => seeds.template.format_url("-cluster", addresses, ""),
         })

@@ -8,9 +8,9 @@ use super::address::{strip_prefix_ignoring_case, without_quotes};
 use super::credentials::{self, UrlPassword, decode};
 
 /// The expected URL format, for error messages.
-const EXPECTED_FORMAT: &str = "http:// or https://host[:port]/path, optionally with user:password@ before the host";
+const WEBHOOK_URL_FORMAT: &str = "http:// or https://host[:port]/path, optionally with user:password@ before the host";
 /// Characters that are percent-encoded in a path, in addition to all non-ASCII ones.
-const PATH_ESCAPES: &AsciiSet = &CONTROLS.add(b' ');
+const URL_PATH_ESCAPE_SET: &AsciiSet = &CONTROLS.add(b' ');
 
 /// A webhook URL: `http://host[:port]/path` or `https://…`.
 #[derive(Clone, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Webhook {
     /// The value of the `Authorization` header, if the URL has credentials.
     pub authorization: Option<Secret>,
     /// A hint about what may be wrong with the URL's password, shown if the webhook server rejects it.
-    pub rejection_hint: Option<&'static str>,
+    pub auth_failure_hint: Option<&'static str>,
 }
 
 impl std::fmt::Debug for Webhook {
@@ -42,11 +42,11 @@ impl Webhook {
     pub fn parse(url: &str) -> Result<Webhook, &'static str> {
         let url = without_quotes(url.trim());
         let https = strip_prefix_ignoring_case(url, "https://");
-        let rest = https.or_else(|| strip_prefix_ignoring_case(url, "http://")).ok_or(EXPECTED_FORMAT)?;
-        let mut candidates = credentials::candidate_splits(rest).filter_map(|(credentials, location)| {
-            Some((credentials, Webhook::from_location(url, https.is_some(), location)?))
+        let rest = https.or_else(|| strip_prefix_ignoring_case(url, "http://")).ok_or(WEBHOOK_URL_FORMAT)?;
+        let mut candidates = credentials::possible_credential_splits(rest).filter_map(|(credentials, location)| {
+            Some((credentials, Webhook::from_host_and_path(url, https.is_some(), location)?))
         });
-        match (candidates.next().ok_or(EXPECTED_FORMAT)?, candidates.next()) {
+        match (candidates.next().ok_or(WEBHOOK_URL_FORMAT)?, candidates.next()) {
             ((None, webhook), _) => Ok(webhook),
             ((Some(credentials), webhook), None) => Ok(webhook.with_credentials(credentials)),
             // A second '@' may end the password or be part of the path. A wrong guess would post to another host.
@@ -56,17 +56,17 @@ impl Webhook {
 
     fn with_credentials(self, credentials: &str) -> Webhook {
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
-        let UrlPassword { text, was_decoded } = UrlPassword::decode(password);
+        let UrlPassword { text, was_percent_decoded } = UrlPassword::decode(password);
         let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{}:{text}", decode(user)));
-        let rejection_hint = credentials::rejection_hint(&text, was_decoded);
-        Webhook { authorization: Some(Secret(format!("Basic {encoded}"))), rejection_hint, ..self }
+        let auth_failure_hint = credentials::wrong_password_hint(&text, was_percent_decoded);
+        Webhook { authorization: Some(Secret(format!("Basic {encoded}"))), auth_failure_hint, ..self }
     }
 
     /// Reads `host[:port][/path]`.
-    fn from_location(url: &str, is_tls: bool, location: &str) -> Option<Webhook> {
+    fn from_host_and_path(url: &str, is_tls: bool, location: &str) -> Option<Webhook> {
         let (authority, path) = location.split_at(location.find(['/', '?']).unwrap_or(location.len()));
         let slash = if path.starts_with('/') { "" } else { "/" };
-        let path = format!("{slash}{}", utf8_percent_encode(path, PATH_ESCAPES));
+        let path = format!("{slash}{}", utf8_percent_encode(path, URL_PATH_ESCAPE_SET));
         let is_plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
         let (host, port) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
             Some((host, port)) => (host, port.parse().ok()?),
@@ -77,7 +77,7 @@ impl Webhook {
         }
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let (url, authority) = (url.to_owned(), authority.to_owned());
-        Some(Webhook { url, is_tls, host, port, authority, path, authorization: None, rejection_hint: None })
+        Some(Webhook { url, is_tls, host, port, authority, path, authorization: None, auth_failure_hint: None })
     }
 }
 

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use super::event::{
-    AcquireRequest, AcquireResult, Action, Actor, AttemptOutcome, Grant, LocalCallRef, RankInput, SentScript,
+    AcquireRequest, AcquireResult, Action, AttemptOutcome, Grant, LocalGrantee, Principal, RankInput, SentScript,
 };
 use super::rank::QueuePosition;
-use super::state::{Call, QueuedState, Stage, WaitState, backoff_ms};
+use super::state::{AcquireStage, AcquireState, QueuedState, WaitState, backoff_ms};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
 use crate::testing::injected_bug;
 
 /// How often a non-waiting call sends its acquire script if the replies are lost. Each attempt can take the whole reply timeout.
-pub(super) const MAX_LOST_ATTEMPTS: u32 = 2;
+pub(super) const MAX_LOST_REPLY_ATTEMPTS: u32 = 2;
 
 impl WaitQueue {
     /// Adds a call and sends its acquire script. The caller's older calls stay until the reply, because the new client may lack access to
@@ -21,69 +21,74 @@ impl WaitQueue {
         let id = request.call;
         self.calls.insert(request, now);
         if !self.calls[id].is_deferred() {
-            self.send_attempt(id, now);
+            self.send_acquire_attempt(id, now);
         }
     }
 
     pub(super) fn on_retry(&mut self, id: CallId, now: MonotonicTime) {
         let Some(call) = self.calls.get(id).filter(|call| !call.has_attempt_in_flight()) else { return };
-        if matches!(call.stage, Stage::Attempting { .. } | Stage::Waiting(QueuedState { must_repeat: true, .. })) {
-            self.send_attempt(id, now);
+        if matches!(
+            call.stage,
+            AcquireStage::Attempting { .. } | AcquireStage::Waiting(QueuedState { must_reacquire: true, .. })
+        ) {
+            self.send_acquire_attempt(id, now);
         }
     }
 
-    fn send_attempt(&mut self, id: CallId, now: MonotonicTime) {
-        if !self.calls.begin_attempt(id, self.key.free_count, now) {
+    fn send_acquire_attempt(&mut self, id: CallId, now: MonotonicTime) {
+        if !self.calls.begin_attempt(id, self.key_state.times_freed, now) {
             return;
         }
         let call = &self.calls[id];
-        let actor = call.request.actor.clone();
+        let actor = call.request.caller.clone();
         // If the call inherits no queue position, the script takes the arrival time from the upstream's clock.
-        let position =
-            self.queued_position(&actor).or_else(|| self.reserved_positions.get(&actor, now)).or(call.request.position);
+        let position = self
+            .queued_position(&actor)
+            .or_else(|| self.reserved_positions.get(&actor, now))
+            .or(call.request.inherited_position);
         let rank_input = RankInput {
-            first_call: position.map_or(id, |position| position.first_call),
+            first_call_id: position.map_or(id, |position| position.first_call_id),
             arrival_us: position.map(|position| position.arrival_us),
             promote_after_us: self.settings.promote_after_us,
             may_queue: call.may_queue(),
             claim_ms: call.claim_ms(&self.settings),
         };
-        let grant_step = self.grant_step_excluding(Some(&actor), now);
+        let grant_input = self.build_grant_input(Some(&actor), now);
         if rank_input.may_queue {
-            self.registration.on_attempt_sent(id, now);
+            self.upstream_entry.on_attempt_sent(id, now);
         }
-        self.actions.push(Action::SendAttempt { call: id, rank_input, grant_step });
+        self.actions.push(Action::SendAttempt { call: id, rank_input, grant_input });
     }
 
     pub(super) fn on_attempt_reply(&mut self, id: CallId, sent: SentScript, reply: AttemptOutcome, now: MonotonicTime) {
         let (sent_at, free_count_at_send) = self.calls.end_attempt(id);
-        let would_register = self.registration.on_attempt_returned(id, sent_at);
-        let actor = self.calls[id].request.actor.clone();
+        let would_register = self.upstream_entry.on_attempt_returned(id, sent_at);
+        let actor = self.calls[id].request.caller.clone();
         match reply {
             AttemptOutcome::Granted { grant, registered } => {
                 if let Some(registered) = registered {
-                    self.record_registration(registered, &sent);
+                    self.record_registered_waiter(registered, &sent);
                 }
                 self.on_attempt_granted(id, grant, true, now);
             }
             // This call's client has disconnected. Its script reacquired a lock that was granted to an older call of the same owner. The
             // older call is still unanswered, so it receives the new value.
-            AttemptOutcome::Repeated { grant, local_call: Some(local_call), .. }
-                if !self.calls[id].is_pending() && local_call.call != id && self.is_blocked(local_call.call) =>
+            AttemptOutcome::Reacquired { grant, local_call: Some(local_call), .. }
+                if !self.calls[id].is_pending() && local_call.call != id && self.is_client_blocked(local_call.call) =>
             {
                 // The lock value names this call. Marking the call as granted keeps the queue from undoing that value.
-                self.calls[id].stage = Stage::Granted(grant.fence);
-                self.grant_to_waiter(local_call.call, grant, !local_call.is_repeat, now);
+                self.calls[id].stage = AcquireStage::Granted(grant.fence);
+                self.grant_to_waiter(local_call.call, grant, !local_call.is_reacquired, now);
             }
-            AttemptOutcome::Repeated { grant, previous_value, was_claim, local_call } => {
+            AttemptOutcome::Reacquired { grant, previous_value, was_claim, local_call } => {
                 let is_new = was_claim
-                    || self.calls[id].unreported.matches_value(&previous_value)
-                    || local_call.is_some_and(|local_call| self.is_unreported(local_call))
-                    || self.is_undoing(&previous_value);
+                    || self.calls[id].unreported_grant.matches_value(&previous_value)
+                    || local_call.is_some_and(|local_call| self.is_grant_unreported(local_call))
+                    || self.is_undoing_grant(&previous_value);
                 self.on_attempt_granted(id, grant, is_new, now);
             }
             AttemptOutcome::HandedOver { recipient, registered, arrival_us } => {
-                self.record_registration(registered, &sent);
+                self.record_registered_waiter(registered, &sent);
                 self.record_hand_over(recipient, now);
                 self.on_attempt_refused(id, arrival_us, free_count_at_send, now);
             }
@@ -91,9 +96,9 @@ impl WaitQueue {
                 // A refused script registers only its own call. If the reply names another call, wait for that call's own reply.
                 let is_other_call = |call: CallId| call != id && self.calls.get(call).is_some();
                 if let Some(registered) = registered.filter(|registered| !registered.is_some_and(is_other_call)) {
-                    self.record_registration(registered, &sent);
+                    self.record_registered_waiter(registered, &sent);
                 }
-                self.key.record_lease_from_attempt(observed_lock.remaining_ms, now);
+                self.key_state.record_lease_from_attempt(observed_lock.remaining_ms, now);
                 self.record_holder(&observed_lock, now);
                 self.on_attempt_refused(id, arrival_us, free_count_at_send, now);
             }
@@ -106,37 +111,37 @@ impl WaitQueue {
             AttemptOutcome::ReplyLost(reason) => {
                 // `would_register` dates from when the script was sent. The call's current state may differ, because it may have timed out.
                 if would_register {
-                    self.registration.invalidate();
+                    self.upstream_entry.invalidate();
                 }
                 self.record_lost_reply(&sent, now);
                 self.on_attempt_failed(id, true, reason, now);
             }
         }
-        self.calls.unpin(sent.offered);
-        self.actions.extend(self.calls.find(&actor, Call::is_deferred).map(Action::ResumeAttempt));
+        self.calls.unpin(sent.candidate_calls);
+        self.actions.extend(self.calls.find_pending(&actor, AcquireState::is_deferred).map(Action::ResumeAttempt));
         self.calls.remove_if_finished(id);
     }
 
     /// Handles an acquire script that got the lock, because the key was free or already held by the same owner.
     fn on_attempt_granted(&mut self, id: CallId, grant: Grant, is_new: bool, now: MonotonicTime) {
-        self.calls[id].unreported.take_pending();
+        self.calls[id].unreported_grant.take_pending();
         let call = &self.calls[id];
-        self.key.record_grant(call.request.value_spec.lease_ms(), now);
+        self.key_state.record_grant(call.request.value_spec.lease_ms(), now);
         if call.is_pending() {
-            self.supersede_older(id, now);
-            self.end_call(id, Stage::Granted(grant.fence), now);
+            self.supersede_older_calls(id, now);
+            self.end_call(id, AcquireStage::Granted(grant.fence), now);
             self.actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
             return;
         }
         // The queue may have read the key and reported this grant while the acquire script was still in flight.
-        let is_reported = matches!(call.stage, Stage::Granted(fence) if fence == grant.fence);
+        let is_reported = matches!(call.stage, AcquireStage::Granted(fence) if fence == grant.fence);
         if !is_new || is_reported || call.is_set_nx() {
             return;
         }
         // No client knows of this grant. It goes to the owner's newer call if there is one, otherwise to the next waiter.
-        match self.calls.find(&call.request.actor, Call::is_attempting) {
-            Some(newer) => self.calls[newer].unreported.inherited = Some(grant.value),
-            None => self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now),
+        match self.calls.find_pending(&call.request.caller, AcquireState::is_attempting) {
+            Some(newer) => self.calls[newer].unreported_grant.inherited_value = Some(grant.value),
+            None => self.scripts.schedule_grant_undo(grant.value, call.undo_window_ms(&self.settings), now),
         }
     }
 
@@ -144,38 +149,38 @@ impl WaitQueue {
         // The call is already gone if this same reply handed the lock to it.
         let Some(call) = self.calls.get_mut(id) else { return };
         // A refusal proves that the owner does not hold the key.
-        call.unreported.take_pending();
+        call.unreported_grant.take_pending();
         let was_released = call.arrival.record_refusal(arrival_us);
-        let own_position = call.request.position.unwrap_or(QueuePosition { arrival_us, first_call: id });
+        let own_position = call.request.inherited_position.unwrap_or(QueuePosition { arrival_us, first_call_id: id });
         match &mut call.stage {
-            Stage::Ended { reserves_position: true } if call.request.may_wait && !was_released => {
-                let actor = call.request.actor.clone();
-                if self.calls.queued(&actor).is_none() {
+            AcquireStage::Ended { reserves_position: true } if call.request.may_wait && !was_released => {
+                let actor = call.request.caller.clone();
+                if self.calls.queued_call_of(&actor).is_none() {
                     let position = self.reserved_positions.take(&actor, now).unwrap_or(own_position);
                     self.reserved_positions.reserve(actor, position, &self.settings, now);
                 }
             }
-            Stage::Granted(_) if injected_bug("requeue-granted-call") => {
+            AcquireStage::Granted(_) if injected_bug("requeue-granted-call") => {
                 self.join_queue(id, own_position, free_count_at_send, now)
             }
-            Stage::Ended { .. } | Stage::Granted(_) => {}
+            AcquireStage::Ended { .. } | AcquireStage::Granted(_) => {}
             // The call tried to reacquire its owner's lock, but that hold has ended. The call keeps its queue position.
-            Stage::Waiting(_) => self.end_wait_if_overdue(id, now),
-            Stage::Attempting { .. } if was_released => self.reject(id, AcquireResult::NotGranted, now),
-            Stage::Attempting { owner_was_granted, .. } if *owner_was_granted => {
+            AcquireStage::Waiting(_) => self.end_wait_if_overdue(id, now),
+            AcquireStage::Attempting { .. } if was_released => self.reject(id, AcquireResult::NotGranted, now),
+            AcquireStage::Attempting { owner_was_granted, .. } if *owner_was_granted => {
                 *owner_was_granted = false;
                 self.actions.push(Action::RetryLater { call: id, after_ms: 0 });
             }
-            Stage::Attempting { .. } => self.join_queue(id, own_position, free_count_at_send, now),
+            AcquireStage::Attempting { .. } => self.join_queue(id, own_position, free_count_at_send, now),
         }
     }
 
     /// Queues a refused call if it may wait and the queue has room. Otherwise rejects the call.
     fn join_queue(&mut self, id: CallId, own_position: QueuePosition, free_count_at_send: u64, now: MonotonicTime) {
         let AcquireRequest { may_wait, max_waiters_override, .. } = self.calls[id].request;
-        let actor = self.calls[id].request.actor.clone();
-        let reserved = self.calls.queued(&actor).and_then(|older| self.calls[older].take_reserved_claim());
-        let inherited = self.supersede_older(id, now).or_else(|| self.reserved_positions.take(&actor, now));
+        let actor = self.calls[id].request.caller.clone();
+        let reserved = self.calls.queued_call_of(&actor).and_then(|older| self.calls[older].take_reserved_claim());
+        let inherited = self.supersede_older_calls(id, now).or_else(|| self.reserved_positions.take(&actor, now));
         let waiting = self.ranked_waiters.len();
         let max_waiters = max_waiters_override.and_then(|limit| usize::try_from(limit).ok());
         if !self.calls[id].may_queue() {
@@ -190,24 +195,24 @@ impl WaitQueue {
         } else {
             let position = inherited.unwrap_or(own_position);
             self.calls[id].stage =
-                Stage::Waiting(QueuedState { position, state: WaitState::Blocked, must_repeat: false });
+                AcquireStage::Waiting(QueuedState { position, wait_state: WaitState::Blocked, must_reacquire: false });
             self.enqueue(id);
-            if free_count_at_send != self.key.free_count {
-                self.pacing.request_check();
+            if free_count_at_send != self.key_state.times_freed {
+                self.check_backoff.request_check();
             }
             match reserved {
-                Some(value) => self.jobs.schedule_confirmation(id, value),
-                None if !may_wait => self.issue_ticket(id, now),
+                Some(value) => self.scripts.schedule_claim_confirmation(id, value),
+                None if !may_wait => self.issue_poll_ticket(id, now),
                 None => {}
             }
         }
     }
 
     /// Answers the same caller's older calls with nil, and returns the queue position that they had.
-    fn supersede_older(&mut self, id: CallId, now: MonotonicTime) -> Option<QueuePosition> {
-        let actor = &self.calls[id].request.actor;
+    fn supersede_older_calls(&mut self, id: CallId, now: MonotonicTime) -> Option<QueuePosition> {
+        let actor = &self.calls[id].request.caller;
         let position = self.queued_position(actor);
-        for older in self.calls.pending(actor).into_iter().take_while(|older| *older != id) {
+        for older in self.calls.pending_calls_of(actor).into_iter().take_while(|older| *older != id) {
             self.reject(older, AcquireResult::NotGranted, now);
         }
         position
@@ -217,39 +222,39 @@ impl WaitQueue {
     /// call retries only after a lost reply, to learn whether it got the lock.
     fn on_attempt_failed(&mut self, id: CallId, was_lost: bool, reason: Arc<str>, now: MonotonicTime) {
         let call = &mut self.calls[id];
-        call.unreported.is_reply_lost |= was_lost;
+        call.unreported_grant.is_reply_lost |= was_lost;
         match call.stage {
-            Stage::Granted(_) | Stage::Ended { .. } => self.clean_up_after(id, now),
-            Stage::Waiting(_) => {
+            AcquireStage::Granted(_) | AcquireStage::Ended { .. } => self.clean_up_unreported_grant(id, now),
+            AcquireStage::Waiting(_) => {
                 // The call stays queued. The next read of the key shows whether the call reacquired its owner's lock.
-                self.pacing.request_check();
+                self.check_backoff.request_check();
                 self.end_wait_if_overdue(id, now);
             }
-            Stage::Attempting { attempts, ref mut last_error, .. } => {
+            AcquireStage::Attempting { attempts, ref mut last_error, .. } => {
                 *last_error = Some(reason.clone());
                 // A SET NX value does not identify its call, so a retry cannot show whether the lost attempt set the key.
                 let is_unknowable = was_lost && call.is_set_nx();
-                let wants_retry =
-                    call.request.may_wait || (call.unreported.is_reply_lost && attempts < MAX_LOST_ATTEMPTS);
+                let wants_retry = call.request.may_wait
+                    || (call.unreported_grant.is_reply_lost && attempts < MAX_LOST_REPLY_ATTEMPTS);
                 if wants_retry && !is_unknowable {
                     let after_ms = backoff_ms(&self.settings, attempts, id.0);
                     self.actions.push(Action::RetryLater { call: id, after_ms });
                 } else {
-                    let answer = call.no_reply_result(reason);
+                    let answer = call.result_without_reply(reason);
                     self.reject(id, answer, now);
                 }
             }
         }
     }
 
-    fn queued_position(&self, actor: &Actor) -> Option<QueuePosition> {
-        self.calls[self.calls.queued(actor)?].position()
+    fn queued_position(&self, actor: &Principal) -> Option<QueuePosition> {
+        self.calls[self.calls.queued_call_of(actor)?].queue_position()
     }
 
     /// Whether the lock value that names this call has a fence that no client has received yet.
-    fn is_unreported(&self, named: LocalCallRef) -> bool {
+    fn is_grant_unreported(&self, named: LocalGrantee) -> bool {
         let call = self.calls.get(named.call);
-        !named.is_repeat
-            && call.is_some_and(|call| !matches!(call.stage, Stage::Granted(fence) if fence == named.fence))
+        !named.is_reacquired
+            && call.is_some_and(|call| !matches!(call.stage, AcquireStage::Granted(fence) if fence == named.fence))
     }
 }

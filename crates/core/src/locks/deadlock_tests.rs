@@ -3,9 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
 
-use super::merged_graph::{Cycle, MergedWaitGraph};
+use super::merged_graph::{DeadlockCycle, MergedWaitGraph};
 use super::victim::VictimPolicy;
-use super::wait::{HeldBy, Hold, Wait, WaitId, WaitReport};
+use super::wait::{HeldBy, Hold, LockWait, WaitId, WaitReport};
 use super::wait_graph::WaitGraph;
 use crate::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel};
 
@@ -38,14 +38,14 @@ impl Node {
     fn add_wait(&mut self, connection: u64, waiter: &str, is_set_nx: bool, key_name: &str) -> CallId {
         self.last_call += 1;
         let id = WaitId { node: self.name.into(), call: CallId(self.last_call) };
-        self.graph.add_wait(Wait {
+        self.graph.add_wait(LockWait {
             id,
             connection,
             owner: (!is_set_nx).then(|| owner(waiter)),
             display_name: waiter.as_bytes().into(),
             key: key(key_name),
-            level: PriorityLevel::Normal,
-            since_us: self.last_call,
+            priority: PriorityLevel::Normal,
+            started_at_us: self.last_call,
         });
         CallId(self.last_call)
     }
@@ -73,13 +73,13 @@ impl Node {
         call
     }
 
-    fn search_cycle(&self, call: CallId) -> Option<Cycle> {
+    fn search_cycle(&self, call: CallId) -> Option<DeadlockCycle> {
         search_cycle(&[self], &self.graph.wait_report(call)?)
     }
 }
 
 /// Runs a cross-node cycle search from `start` over these nodes.
-fn search_cycle(nodes: &[&Node], start: &WaitReport) -> Option<Cycle> {
+fn search_cycle(nodes: &[&Node], start: &WaitReport) -> Option<DeadlockCycle> {
     let mut merged = MergedWaitGraph::default();
     let (mut queried, mut pending): (HashSet<Hold>, HashSet<Hold>) =
         (HashSet::new(), start.awaited_hold().into_iter().collect());
@@ -91,17 +91,17 @@ fn search_cycle(nodes: &[&Node], start: &WaitReport) -> Option<Cycle> {
             );
             for hold in &holds {
                 if let Some(connection) = node.taking_connections.get(&hold.key) {
-                    merged.record_taking_connection(hold.clone(), node.name.into(), *connection);
+                    merged.record_holder_connection(hold.clone(), node.name.into(), *connection);
                 }
             }
         }
         queried.extend(holds);
-        pending = merged.holds().into_iter().filter(|hold| !queried.contains(hold)).collect();
+        pending = merged.awaited_holds().into_iter().filter(|hold| !queried.contains(hold)).collect();
     }
     merged.find_cycle(start)
 }
 
-fn describe(cycle: &Cycle, node: &str, call: CallId) -> String {
+fn describe(cycle: &DeadlockCycle, node: &str, call: CallId) -> String {
     cycle.describe(&WaitId { node: node.into(), call })
 }
 
@@ -110,9 +110,9 @@ fn a_former_holder_is_no_longer_awaited() {
     let mut n = node("n", 0);
     n.wait_for_owner("c", "k1", "a");
     let a = n.wait_for_owner("a", "k2", "b");
-    assert!(n.graph.is_awaited(a));
+    assert!(n.graph.is_caller_awaited(a));
     n.graph.set_holder(&key("k1"), Some(held_by_owner("b")), None);
-    assert!(!n.graph.is_awaited(a));
+    assert!(!n.graph.is_caller_awaited(a));
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn mutual_waits_form_a_cycle_and_a_chain_does_not() {
     let c = n.wait_for_owner("c", "k3", "a");
     let a = n.wait_for_owner("a", "k1", "b");
     assert_eq!((n.graph.find_cycle(c), n.graph.find_cycle(a)), (None, None));
-    assert!(n.graph.is_awaited(a) && !n.graph.is_awaited(c));
+    assert!(n.graph.is_caller_awaited(a) && !n.graph.is_caller_awaited(c));
     let b = n.wait_for_owner("b", "k2", "a");
     assert_eq!(n.graph.find_cycle(b), Some(vec![b, a]));
     assert_eq!(n.graph.find_cycle(c), None, "it waits for the cycle, but is no part of it");
@@ -146,7 +146,7 @@ fn a_change_of_holder_breaks_one_cycle_and_can_close_another() {
     assert!(n.graph.set_holder(&key("k2"), None, None));
     assert_eq!(n.graph.find_cycle(a), None);
     n.graph.set_holder(&key("k2"), Some(held_by_owner("a")), None);
-    assert_eq!(n.graph.calls_of_holder(&key("k2")), [a]);
+    assert_eq!(n.graph.waiting_calls_of_holder(&key("k2")), [a]);
     assert_eq!(n.graph.find_cycle(a), Some(vec![a, b]));
 }
 

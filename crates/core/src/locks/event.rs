@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::rank::{QueuePosition, Rank};
+use super::rank::{QueuePosition, WaiterRank};
 use crate::domain::{CallId, Fence, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
 
 /// A granted lock. Renewing or undoing a grant compares the full value, not just owner and fence. A reacquisition has the same owner and
@@ -16,7 +16,7 @@ pub struct Grant {
 
 /// Identifies who is behind a lock call. A newer call with the same identity replaces the older one in the queue.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Actor {
+pub enum Principal {
     /// The owner that a `LOCK.*` call names.
     Owner(OwnerId),
     /// A `SET NX` call. Many clients may write the same value, so each call counts as a separate caller.
@@ -25,13 +25,13 @@ pub enum Actor {
     Poller(Arc<[u8]>),
 }
 
-impl Actor {
+impl Principal {
     /// The length of the owner ID or `SET NX` value, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         match self {
-            Actor::Owner(owner) => owner.as_bytes().len(),
-            Actor::Call(_) => 0,
-            Actor::Poller(value) => value.len(),
+            Principal::Owner(owner) => owner.as_bytes().len(),
+            Principal::Call(_) => 0,
+            Principal::Poller(value) => value.len(),
         }
     }
 }
@@ -79,9 +79,9 @@ impl ValueSpec {
 #[derive(Debug, Clone)]
 pub struct AcquireRequest {
     pub call: CallId,
-    pub actor: Actor,
+    pub caller: Principal,
     pub value_spec: ValueSpec,
-    pub level: PriorityLevel,
+    pub priority: PriorityLevel,
     /// If `false`, a refused attempt is answered immediately instead of queued.
     pub may_wait: bool,
     /// How long a refused `SET NX` client keeps its queue position for its next poll, in ms; 0 for not at all.
@@ -89,7 +89,7 @@ pub struct AcquireRequest {
     /// The maximum number of waiters on this key, if a `[[lock_keys]]` rule overrides the default.
     pub max_waiters_override: Option<u64>,
     /// The queue position that the caller had on a node that has shut down; `None` for a new arrival.
-    pub position: Option<QueuePosition>,
+    pub inherited_position: Option<QueuePosition>,
     /// When the wait times out. The queue only displays this time; the call's own timer enforces it.
     pub deadline: Option<MonotonicTime>,
 }
@@ -103,10 +103,10 @@ impl AcquireRequest {
 
 /// A waiter that a script may grant the lock to.
 #[derive(Debug, Clone)]
-pub struct OfferedWaiter {
+pub struct CandidateWaiter {
     pub call: CallId,
-    pub rank: Rank,
-    pub level: PriorityLevel,
+    pub rank: WaiterRank,
+    pub priority: PriorityLevel,
     pub value_spec: ValueSpec,
     /// How long the lock stays reserved for this waiter until its node confirms the grant, in ms.
     pub claim_ms: u64,
@@ -114,28 +114,28 @@ pub struct OfferedWaiter {
 
 /// What a script needs to grant a free lock: the candidate waiters, and what the node knew when it sent the script.
 #[derive(Debug, Clone, Default)]
-pub struct GrantStep {
+pub struct GrantInput {
     /// This node's best-ranked waiters, best first. The script records the first one that it does not grant to in the upstream queue.
-    pub offers: Vec<OfferedWaiter>,
+    pub candidates: Vec<CandidateWaiter>,
     /// When the script was sent, by the node's clock.
     pub sent_at: MonotonicTime,
     /// Acquire scripts sent after this time may still be in flight, so the script must leave their waiters in the upstream queue.
     pub attempts_known_until: MonotonicTime,
     /// The version of this node's upstream queue entry when the script was sent.
-    pub epoch: u64,
+    pub registration_epoch: u64,
     /// A waiter that is queued upstream under this node's name but is unknown here. It dates from before a restart of the node, so its
     /// timestamp may come from a different clock.
-    pub stale_call: Option<CallId>,
+    pub stale_waiter: Option<CallId>,
     /// The ID of the wait queue that sends the script; 0 for none.
     pub queue_id: u64,
 }
 
-impl GrantStep {
+impl GrantInput {
     /// The context that must be passed back to the queue with the script's reply.
     #[inline]
-    pub fn sent_script(&self) -> SentScript {
-        let offered = self.offers.iter().map(|offer| offer.call).collect();
-        SentScript { offered, epoch: self.epoch, queue_id: self.queue_id }
+    pub fn to_sent_script(&self) -> SentScript {
+        let candidate_calls = self.candidates.iter().map(|offer| offer.call).collect();
+        SentScript { candidate_calls, registration_epoch: self.registration_epoch, queue_id: self.queue_id }
     }
 }
 
@@ -143,9 +143,9 @@ impl GrantStep {
 #[derive(Debug, Clone, Default)]
 pub struct SentScript {
     /// The waiters that the script may grant to.
-    pub(crate) offered: Vec<CallId>,
+    pub(crate) candidate_calls: Vec<CallId>,
     /// The version of this node's upstream queue entry when the script was sent. It detects replies that arrive out of order.
-    pub(crate) epoch: u64,
+    pub(crate) registration_epoch: u64,
     /// The ID of the wait queue that sent the script; 0 for none. A queue that was recreated after a panic ignores older replies.
     pub(crate) queue_id: u64,
 }
@@ -154,7 +154,7 @@ pub struct SentScript {
 #[derive(Debug, Clone, Copy)]
 pub struct RankInput {
     /// The ID of the caller's first lock call, which breaks ties between equal arrival times.
-    pub first_call: CallId,
+    pub first_call_id: CallId,
     /// The arrival time by the upstream's clock, Unix time in µs; `None` uses the time at which the script runs.
     pub arrival_us: Option<u64>,
     /// A waiter gains one priority level for each such period that it waits, in µs; 0 disables this aging.
@@ -172,20 +172,20 @@ pub struct ObservedLock {
     /// The remaining lease in ms; `None` if the key has no expiry.
     pub remaining_ms: Option<u64>,
     /// The call that the lock was granted to, if that call was made on this node.
-    pub local_call: Option<LocalCallRef>,
+    pub local_grantee: Option<LocalGrantee>,
     /// The owner of a `LOCK.*` hold; `None` if the key holds a reservation or a `SET NX` value.
     pub owner: Option<OwnerId>,
 }
 
 /// The call on this node that a lock was granted to, according to the lock's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LocalCallRef {
+pub struct LocalGrantee {
     pub call: CallId,
     pub fence: Fence,
     /// The call reacquired the lock: an older call of the same owner was granted this fence first.
-    pub is_repeat: bool,
+    pub is_reacquired: bool,
     /// The value is only a claim (a short reservation of the lock). Nobody holds the lock until the claim is confirmed.
-    pub is_claim: bool,
+    pub is_lock_claim: bool,
 }
 
 /// The waiter that a script gave the lock to.
@@ -198,15 +198,15 @@ pub enum GrantRecipient {
 }
 
 /// The waiter that represents this node in the key's upstream queue, as reported by a script.
-pub type RegisteredCall = Option<CallId>;
+pub type RegisteredWaiter = Option<CallId>;
 
 /// The result of a call's acquire script. `arrival_us` is Unix time by the upstream's clock.
 #[derive(Debug, Clone)]
 pub enum AttemptOutcome {
     /// The key was free and was granted to the caller. `registered` is reported only if the key has waiters on some node.
-    Granted { grant: Grant, registered: Option<RegisteredCall> },
+    Granted { grant: Grant, registered: Option<RegisteredWaiter> },
     /// The owner already held the lock.
-    Repeated {
+    Reacquired {
         /// The grant, which keeps the existing fence and has the caller's new value.
         grant: Grant,
         /// The full value that the script replaced.
@@ -214,12 +214,12 @@ pub enum AttemptOutcome {
         /// The replaced value was only a reservation, so no client had received its fence.
         was_claim: bool,
         /// The call on this node that the replaced value was granted to.
-        local_call: Option<LocalCallRef>,
+        local_call: Option<LocalGrantee>,
     },
     /// The key was free and went to a waiter that ranks ahead of the caller.
-    HandedOver { recipient: GrantRecipient, registered: RegisteredCall, arrival_us: u64 },
+    HandedOver { recipient: GrantRecipient, registered: RegisteredWaiter, arrival_us: u64 },
     /// Another owner holds the lock. `registered` is `None` if the script did not read this node's upstream queue entry.
-    Refused { observed_lock: ObservedLock, registered: Option<RegisteredCall>, arrival_us: u64 },
+    Refused { observed_lock: ObservedLock, registered: Option<RegisteredWaiter>, arrival_us: u64 },
     /// A `SET NX` that does not wait was refused. The script reports nothing else.
     NotSet,
     /// An error reply. If it is temporary (LOADING, for example), a call that may wait retries.
@@ -233,7 +233,7 @@ pub enum AttemptOutcome {
 #[derive(Debug, Clone)]
 pub enum ReleaseScriptOutcome {
     /// The key is free, or was handed over to `recipient`. `registered` is `None` if the key has no waiters on any node.
-    Freed { recipient: Option<GrantRecipient>, registered: Option<RegisteredCall> },
+    Freed { recipient: Option<GrantRecipient>, registered: Option<RegisteredWaiter> },
     /// The script changed nothing.
     Unchanged,
     /// The reply was lost: the key may be free or handed over to a waiter.
@@ -243,15 +243,15 @@ pub enum ReleaseScriptOutcome {
 #[derive(Debug, Clone)]
 pub enum HandOverOutcome {
     /// The key was free and went to a waiter.
-    HandedOver { recipient: GrantRecipient, registered: RegisteredCall },
+    HandedOver { recipient: GrantRecipient, registered: RegisteredWaiter },
     /// The waiter's reservation of the lock was turned into a hold.
-    Confirmed { grant: Grant, registered: RegisteredCall },
+    Confirmed { grant: Grant, registered: RegisteredWaiter },
     /// The key is free and has no waiters.
-    Free { registered: RegisteredCall },
+    Free { registered: RegisteredWaiter },
     /// The `SET NX` asked for an absolute expiry that has already passed upstream, so the call ends. The key still holds its reservation.
-    ExpiryPassed { registered: RegisteredCall },
+    ExpiryPassed { registered: RegisteredWaiter },
     /// The lock is still held or reserved.
-    Held { observed_lock: ObservedLock, registered: RegisteredCall },
+    Held { observed_lock: ObservedLock, registered: RegisteredWaiter },
     /// An error reply. `is_final` means that the key is not a lock, so that waiting is pointless.
     Failed { error: Arc<str>, is_final: bool },
     /// The upstream is unreachable and the script was not sent.
@@ -292,7 +292,7 @@ pub enum Event {
     /// The script of an [`Action::SendHandOver`] has returned or failed.
     HandOverReply { sent: SentScript, outcome: HandOverOutcome },
     /// The key was read and is now watched for changes. `observed_lock` is `None` if the key is free.
-    Observed { observed_lock: Option<ObservedLock>, registered: RegisteredCall },
+    Observed { observed_lock: Option<ObservedLock>, registered: RegisteredWaiter },
     /// The key was already being watched for changes before this queue was created.
     Watched,
     /// Change notifications have stopped.
@@ -357,14 +357,14 @@ pub enum HandOverTask {
     /// Remove the key if it has exactly this value.
     Undo(Arc<[u8]>),
     /// Turn a waiter's claim (a short reservation of the lock) into a hold.
-    Confirm { claim: Arc<[u8]>, offer: OfferedWaiter },
+    Confirm { claim: Arc<[u8]>, offer: CandidateWaiter },
 }
 
 /// An effect that the caller of `WaitQueue::step` must carry out.
 #[derive(Debug, Clone)]
 pub enum Action {
     /// Send the call's acquire script on its client's upstream link. The script may give a free lock to a better-ranked waiter.
-    SendAttempt { call: CallId, rank_input: RankInput, grant_step: GrantStep },
+    SendAttempt { call: CallId, rank_input: RankInput, grant_input: GrantInput },
     /// Pass [`Event::Retry`] to the queue after a pause.
     RetryLater { call: CallId, after_ms: u64 },
     /// Retry the call now, because its owner's older acquire script has returned or its owner got the lock through another call.
@@ -372,7 +372,7 @@ pub enum Action {
     /// Answer the call's client. Each call is answered at most once.
     Reply { call: CallId, answer: AcquireResult },
     /// Send the release that [`Event::Release`] announced.
-    SendRelease(GrantStep),
+    SendRelease(GrantInput),
     /// Send the hand-over script as Lockgate's own upstream user. A queue has at most one such script in flight.
-    SendHandOver { task: HandOverTask, grant_step: GrantStep },
+    SendHandOver { task: HandOverTask, grant_input: GrantInput },
 }

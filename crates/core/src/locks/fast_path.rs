@@ -1,7 +1,7 @@
 //! The fast path serves a non-waiting call on a key that has no other calls on this node. The acquire script alone decides the result, so
 //! no `WaitQueue` is needed. If a second call arrives, the first one is moved into a new queue.
 
-use super::event::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantStep, RankInput};
+use super::event::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantInput, RankInput};
 use super::settings::QueueSettings;
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
@@ -19,26 +19,26 @@ impl FastPathCall {
     /// Returns `None` for a call that may have to be queued.
     #[inline]
     pub fn new(request: &AcquireRequest, queue_id: u64, now: MonotonicTime) -> Option<FastPathCall> {
-        let may_queue = request.may_wait || request.ticket_ms > 0 || request.position.is_some();
+        let may_queue = request.may_wait || request.ticket_ms > 0 || request.inherited_position.is_some();
         (!may_queue).then(|| FastPathCall { request: request.clone(), started_at: now, queue_id })
     }
 
-    pub fn call(&self) -> CallId {
+    pub fn call_id(&self) -> CallId {
         self.request.call
     }
 
     #[inline]
-    pub fn attempt_args(&self, settings: &QueueSettings) -> (RankInput, GrantStep) {
-        let (QueueSettings { promote_after_us, claim_ms, .. }, first_call) = (*settings, self.request.call);
+    pub fn acquire_script_args(&self, settings: &QueueSettings) -> (RankInput, GrantInput) {
+        let (QueueSettings { promote_after_us, claim_ms, .. }, first_call_id) = (*settings, self.request.call);
         let FastPathCall { started_at: sent_at, queue_id, .. } = *self;
-        let rank_input = RankInput { first_call, arrival_us: None, promote_after_us, may_queue: false, claim_ms };
-        (rank_input, GrantStep { sent_at, attempts_known_until: sent_at, queue_id, ..GrantStep::default() })
+        let rank_input = RankInput { first_call_id, arrival_us: None, promote_after_us, may_queue: false, claim_ms };
+        (rank_input, GrantInput { sent_at, attempts_known_until: sent_at, queue_id, ..GrantInput::default() })
     }
 
     /// Creates a wait queue that contains this call, with its acquire script in flight. Used when another call touches the key.
-    pub fn into_queue(self, settings: QueueSettings) -> WaitQueue {
+    pub fn into_wait_queue(self, settings: QueueSettings) -> WaitQueue {
         let mut queue = WaitQueue::with_id(settings, self.queue_id, self.started_at);
-        queue.step(Event::Acquire(self.request), self.started_at);
+        queue.handle_event(Event::Acquire(self.request), self.started_at);
         queue
     }
 }
@@ -49,7 +49,9 @@ impl AttemptOutcome {
     pub fn into_fast_path_result(self) -> Result<AcquireResult, AttemptOutcome> {
         match self {
             AttemptOutcome::Granted { grant, registered: None } => Ok(AcquireResult::Granted { grant, is_new: true }),
-            AttemptOutcome::Refused { observed_lock, registered: None, .. } if observed_lock.local_call.is_none() => {
+            AttemptOutcome::Refused { observed_lock, registered: None, .. }
+                if observed_lock.local_grantee.is_none() =>
+            {
                 Ok(AcquireResult::NotGranted)
             }
             AttemptOutcome::NotSet => Ok(AcquireResult::NotGranted),
@@ -63,12 +65,12 @@ impl AttemptOutcome {
 mod tests {
     use super::*;
     use crate::domain::{Fence, OwnerId, PriorityLevel};
-    use crate::locks::{Action, Actor, Grant, LocalCallRef, ObservedLock, ValueSpec};
+    use crate::locks::{Action, Grant, LocalGrantee, ObservedLock, Principal, ValueSpec};
 
     const SETTINGS: QueueSettings = QueueSettings {
         promote_after_us: 7,
         max_waiters: 10,
-        position_reserved_ms: 5000,
+        position_reservation_ms: 5000,
         poll_interval_ms: 1000,
         retry_base_ms: 50,
         retry_max_ms: 2000,
@@ -81,19 +83,19 @@ mod tests {
         let owner = OwnerId::new(b"ann").expect("a plain name");
         AcquireRequest {
             call: CallId(3),
-            actor: Actor::Owner(owner.clone()),
+            caller: Principal::Owner(owner.clone()),
             value_spec: ValueSpec::Lock { owner, lease_ms: 1000, meta: b""[..].into() },
-            level: PriorityLevel::High,
+            priority: PriorityLevel::High,
             may_wait: false,
             ticket_ms: 0,
             max_waiters_override: None,
-            position: None,
+            inherited_position: None,
             deadline: None,
         }
     }
 
-    fn observed_lock(local_call: Option<LocalCallRef>) -> ObservedLock {
-        ObservedLock { value: b"bob"[..].into(), remaining_ms: Some(9000), local_call, owner: None }
+    fn observed_lock(local_grantee: Option<LocalGrantee>) -> ObservedLock {
+        ObservedLock { value: b"bob"[..].into(), remaining_ms: Some(9000), local_grantee, owner: None }
     }
 
     #[test]
@@ -107,16 +109,19 @@ mod tests {
         ];
         for outcome in outcomes {
             let mut queue = WaitQueue::with_id(SETTINGS, 4, NOW);
-            let Some(Action::SendAttempt { rank_input, grant_step, .. }) =
-                queue.step(Event::Acquire(request()), NOW).pop()
+            let Some(Action::SendAttempt { rank_input, grant_input, .. }) =
+                queue.handle_event(Event::Acquire(request()), NOW).pop()
             else {
                 panic!("no attempt was sent");
             };
             let fast_call = FastPathCall::new(&request(), 4, NOW).expect("it does not wait");
-            assert_eq!(format!("{:?}", fast_call.attempt_args(&SETTINGS)), format!("{:?}", (rank_input, &grant_step)));
+            assert_eq!(
+                format!("{:?}", fast_call.acquire_script_args(&SETTINGS)),
+                format!("{:?}", (rank_input, &grant_input))
+            );
             let event =
-                Event::AttemptReply { call: CallId(3), sent: grant_step.sent_script(), outcome: outcome.clone() };
-            let mut actions = queue.step(event, NOW.plus_ms(1));
+                Event::AttemptReply { call: CallId(3), sent: grant_input.to_sent_script(), outcome: outcome.clone() };
+            let mut actions = queue.handle_event(event, NOW.plus_ms(1));
             let Some(Action::Reply { answer, .. }) = actions.pop() else { panic!("the call was not answered") };
             assert!(actions.is_empty() && queue.is_idle() && !queue.needs_timer(), "nothing is left: {queue:?}");
             assert_eq!(outcome.into_fast_path_result().ok(), Some(answer));
@@ -125,7 +130,7 @@ mod tests {
 
     #[test]
     fn outcomes_that_affect_other_calls_need_a_queue() {
-        let named = LocalCallRef { call: CallId(1), fence: Fence(7), is_repeat: false, is_claim: true };
+        let named = LocalGrantee { call: CallId(1), fence: Fence(7), is_reacquired: false, is_lock_claim: true };
         for outcome in [
             AttemptOutcome::Refused { observed_lock: observed_lock(Some(named)), registered: None, arrival_us: 1 },
             AttemptOutcome::Refused { observed_lock: observed_lock(None), registered: Some(None), arrival_us: 1 },
@@ -141,11 +146,15 @@ mod tests {
     #[test]
     fn a_fast_path_call_converted_to_a_queue_is_answered_by_the_queue() {
         let fast_call = FastPathCall::new(&request(), 4, NOW).expect("it does not wait");
-        let (_, grant_step) = fast_call.attempt_args(&SETTINGS);
-        let mut queue = fast_call.into_queue(SETTINGS);
+        let (_, grant_input) = fast_call.acquire_script_args(&SETTINGS);
+        let mut queue = fast_call.into_wait_queue(SETTINGS);
         assert_eq!(queue.id(), 4);
-        let actions = queue.step(
-            Event::AttemptReply { call: CallId(3), sent: grant_step.sent_script(), outcome: AttemptOutcome::NotSet },
+        let actions = queue.handle_event(
+            Event::AttemptReply {
+                call: CallId(3),
+                sent: grant_input.to_sent_script(),
+                outcome: AttemptOutcome::NotSet,
+            },
             NOW,
         );
         assert!(

@@ -2,132 +2,132 @@
 //! gives a free lock to the best waiter, and updates this node's entry in the upstream queue.
 
 use super::event::{AcquireResult, Action, HandOverOutcome, HandOverTask, ObservedLock, SentScript};
-use super::state::{Claim, QueueJob};
+use super::state::{LockClaim, QueueScript};
 use super::wait_queue::WaitQueue;
 use crate::domain::MonotonicTime;
 use crate::testing::injected_bug;
 
 impl WaitQueue {
-    pub(super) fn send_due_job(&mut self, now: MonotonicTime) {
-        if self.jobs.is_in_flight() {
+    pub(super) fn send_hand_over_if_due(&mut self, now: MonotonicTime) {
+        if self.scripts.is_in_flight() {
             return;
         }
-        self.jobs.drop_expired(now);
-        self.calls.unpin(self.lost_replies.take_expired(now));
-        self.registration.expire_orphan(self.best_waiter(), self.settings.queue_key_ttl_ms, now);
-        if self.next_job_at().is_none_or(|at| at > now) {
+        self.scripts.drop_expired_undos(now);
+        self.calls.unpin(self.unverified_grants.take_expired(now));
+        self.upstream_entry.expire_if_orphaned(self.best_waiter(), self.settings.queue_key_ttl_ms, now);
+        if self.next_hand_over_at().is_none_or(|at| at > now) {
             return;
         }
-        self.pacing.on_job_sent();
-        self.lost_replies.begin_check();
-        let (job, task) = self.next_job(now);
-        self.jobs.begin(job, self.key.lease_version);
-        let grant_step = self.grant_step_excluding(None, now);
-        self.actions.push(Action::SendHandOver { task, grant_step });
+        self.check_backoff.on_script_sent();
+        self.unverified_grants.begin_check();
+        let (job, task) = self.take_next_script(now);
+        self.scripts.mark_in_flight(job, self.key_state.lease_version);
+        let grant_input = self.build_grant_input(None, now);
+        self.actions.push(Action::SendHandOver { task, grant_input });
     }
 
-    pub(super) fn next_job_at(&self) -> Option<MonotonicTime> {
+    pub(super) fn next_hand_over_at(&self) -> Option<MonotonicTime> {
         let has_waiters = !self.ranked_waiters.is_empty();
-        let needs_verification = self.lost_replies.needs_check()
-            || self.registration.is_stale(self.best_waiter())
-            || (self.pacing.needs_check && has_waiters);
-        let backlog_at = self.jobs.has_backlog().then(MonotonicTime::default);
-        let verify_at = needs_verification.then_some(self.pacing.no_progress_backoff.not_before);
-        let check_at = self.key.next_check_at(self.settings.poll_interval_ms).filter(|_| has_waiters);
+        let needs_verification = self.unverified_grants.needs_check()
+            || self.upstream_entry.is_stale(self.best_waiter())
+            || (self.check_backoff.needs_check && has_waiters);
+        let backlog_at = self.scripts.has_unsent().then(MonotonicTime::default);
+        let verify_at = needs_verification.then_some(self.check_backoff.no_progress_backoff.not_before);
+        let check_at = self.key_state.next_check_at(self.settings.poll_interval_ms).filter(|_| has_waiters);
         let at = backlog_at.into_iter().chain(verify_at).chain(check_at).min()?;
-        Some(at.max(self.pacing.failure_backoff.not_before))
+        Some(at.max(self.check_backoff.failure_backoff.not_before))
     }
 
-    fn next_job(&mut self, now: MonotonicTime) -> (QueueJob, HandOverTask) {
+    fn take_next_script(&mut self, now: MonotonicTime) -> (QueueScript, HandOverTask) {
         loop {
-            let job = self.jobs.pop();
+            let job = self.scripts.pop();
             match job.clone() {
-                QueueJob::Check => return (job, HandOverTask::Check),
-                QueueJob::Undo(undo) => return (job, HandOverTask::Undo(undo.value)),
-                QueueJob::Confirm(Claim { call, value }) => {
-                    match self.calls.get_mut(call).and_then(|call| call.pin_and_offer(&self.settings)) {
+                QueueScript::Check => return (job, HandOverTask::Check),
+                QueueScript::Undo(undo) => return (job, HandOverTask::Undo(undo.value)),
+                QueueScript::Confirm(LockClaim { call, value }) => {
+                    match self.calls.get_mut(call).and_then(|call| call.pin_as_candidate(&self.settings)) {
                         Some(offer) => return (job, HandOverTask::Confirm { claim: value, offer }),
                         // The waiter that the lock is reserved for has left the queue.
-                        None => self.jobs.schedule_undo(value, self.settings.claim_ms, now),
+                        None => self.scripts.schedule_grant_undo(value, self.settings.claim_ms, now),
                     }
                 }
             }
         }
     }
 
-    pub(super) fn on_job_reply(&mut self, sent: SentScript, outcome: HandOverOutcome, now: MonotonicTime) {
-        let (job, lease_version) = self.jobs.finish();
-        let claim = if let QueueJob::Confirm(claim) = &job { Some(claim) } else { None };
+    pub(super) fn on_hand_over_reply(&mut self, sent: SentScript, outcome: HandOverOutcome, now: MonotonicTime) {
+        let (job, lease_version) = self.scripts.take_in_flight();
+        let claim = if let QueueScript::Confirm(claim) = &job { Some(claim) } else { None };
         let was_lost = matches!(outcome, HandOverOutcome::ReplyLost);
         match (&job, &outcome) {
-            (QueueJob::Check, HandOverOutcome::Held { .. } | HandOverOutcome::Free { .. }) => {
-                self.pacing.on_check_without_progress(&self.settings, now)
+            (QueueScript::Check, HandOverOutcome::Held { .. } | HandOverOutcome::Free { .. }) => {
+                self.check_backoff.on_check_without_progress(&self.settings, now)
             }
-            _ => self.pacing.record_progress(),
+            _ => self.check_backoff.record_progress(),
         }
         match outcome {
             HandOverOutcome::HandedOver { recipient, registered } => {
-                self.record_registration(registered, &sent);
-                self.on_job_succeeded(now);
-                self.resolve_unconfirmed(None, now);
+                self.record_registered_waiter(registered, &sent);
+                self.on_script_succeeded(now);
+                self.resolve_unconfirmed_claims(None, now);
                 self.record_hand_over(recipient, now);
             }
             HandOverOutcome::Confirmed { grant, registered } => {
-                self.record_registration(registered, &sent);
-                self.on_job_succeeded(now);
+                self.record_registered_waiter(registered, &sent);
+                self.on_script_succeeded(now);
                 if let Some(claim) = claim {
                     self.on_claim_confirmed(claim.call, grant, now);
                 }
             }
             HandOverOutcome::Free { registered } => {
-                self.record_registration(registered, &sent);
-                self.on_job_succeeded(now);
-                self.resolve_unconfirmed(None, now);
+                self.record_registered_waiter(registered, &sent);
+                self.on_script_succeeded(now);
+                self.resolve_unconfirmed_claims(None, now);
                 self.record_key_free();
             }
             HandOverOutcome::ExpiryPassed { registered } => {
-                self.record_registration(registered, &sent);
-                self.on_job_succeeded(now);
+                self.record_registered_waiter(registered, &sent);
+                self.on_script_succeeded(now);
                 if let Some(claim) = claim {
                     if !injected_bug("expired-set-nx-keeps-waiting") {
                         self.reject(claim.call, AcquireResult::NotGranted, now);
                     }
-                    self.jobs.schedule_undo(claim.value.clone(), self.settings.claim_ms, now);
+                    self.scripts.schedule_grant_undo(claim.value.clone(), self.settings.claim_ms, now);
                 }
             }
             HandOverOutcome::Held { observed_lock, registered } => {
-                self.record_registration(registered, &sent);
-                self.key.record_lease_from_job(observed_lock.remaining_ms, lease_version, now);
-                self.on_job_found_holder(&job, &observed_lock, now);
+                self.record_registered_waiter(registered, &sent);
+                self.key_state.record_lease_from_hand_over(observed_lock.remaining_ms, lease_version, now);
+                self.on_script_found_holder(&job, &observed_lock, now);
             }
-            failure => self.on_job_failed(&job, failure, &sent, now),
+            failure => self.on_script_failed(&job, failure, &sent, now),
         }
         if let Some(claim) = claim {
-            self.on_confirmation_ended(claim.call, was_lost, now);
+            self.after_claim_confirmation(claim.call, was_lost, now);
             self.calls.unpin([claim.call]);
         }
-        self.calls.unpin(sent.offered);
+        self.calls.unpin(sent.candidate_calls);
     }
 
-    fn on_job_found_holder(&mut self, job: &QueueJob, observed_lock: &ObservedLock, now: MonotonicTime) {
+    fn on_script_found_holder(&mut self, job: &QueueScript, observed_lock: &ObservedLock, now: MonotonicTime) {
         // The undo may have missed because a newer call of the owner reacquired the lock. That call must undo it if its client leaves too.
-        if let QueueJob::Undo(undo) = job
-            && let Some(newer) = observed_lock.local_call.and_then(|local_call| self.calls.get_mut(local_call.call))
+        if let QueueScript::Undo(undo) = job
+            && let Some(newer) = observed_lock.local_grantee.and_then(|local_call| self.calls.get_mut(local_call.call))
         {
-            newer.unreported.replaced = Some(undo.value.clone());
+            newer.unreported_grant.replaced_value = Some(undo.value.clone());
         }
         // Record the holder first: the value may name a call that the next line removes from the call table.
         self.record_holder(observed_lock, now);
-        self.on_job_succeeded(now);
+        self.on_script_succeeded(now);
     }
 
-    fn on_job_succeeded(&mut self, now: MonotonicTime) {
-        self.pacing.on_job_succeeded();
-        self.key.checked_at = now;
-        self.calls.unpin(self.lost_replies.take_checked());
+    fn on_script_succeeded(&mut self, now: MonotonicTime) {
+        self.check_backoff.on_script_succeeded();
+        self.key_state.checked_at = now;
+        self.calls.unpin(self.unverified_grants.take_checked());
     }
 
-    fn on_job_failed(&mut self, job: &QueueJob, failure: HandOverOutcome, sent: &SentScript, now: MonotonicTime) {
+    fn on_script_failed(&mut self, job: &QueueScript, failure: HandOverOutcome, sent: &SentScript, now: MonotonicTime) {
         match (&failure, job) {
             (HandOverOutcome::Failed { error, is_final: true }, _) => {
                 for id in self.ranked_waiters.in_order() {
@@ -139,15 +139,15 @@ impl WaitQueue {
                     };
                     self.reject(id, answer, now);
                 }
-                self.registration.on_script_failed(!sent.offered.is_empty());
+                self.upstream_entry.on_script_failed(!sent.candidate_calls.is_empty());
             }
             // The lost script may have confirmed the grant. The next read of the key will show whether it did.
-            (HandOverOutcome::ReplyLost, QueueJob::Confirm(_)) => {}
+            (HandOverOutcome::ReplyLost, QueueScript::Confirm(_)) => {}
             // An undo compares the full lock value, so it is safe to resend even if it has already run.
-            _ => self.jobs.retry(job),
+            _ => self.scripts.retry(job),
         }
-        self.pacing.on_job_failed(&self.settings, self.key.checked_at.0, now);
-        self.lost_replies.on_check_failed();
+        self.check_backoff.on_script_failed(&self.settings, self.key_state.checked_at.0, now);
+        self.unverified_grants.on_check_failed();
         if matches!(failure, HandOverOutcome::ReplyLost) {
             self.record_lost_reply(sent, now);
         }

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use super::victim::{VictimCandidate, VictimPolicy, choose_victim};
-use super::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitId, WaitReport};
+use super::wait::{DependencyKind, HeldBy, Hold, LockWait, WaitEdge, WaitId, WaitReport};
 use crate::domain::{FastMap, FastSet};
 use crate::text::escape;
 
 /// Names in a cycle's description are truncated to this many bytes.
-const MAX_NAME_BYTES: usize = 128;
-const MAX_LISTED_PARTIES: usize = 64;
+const MAX_DISPLAY_NAME_BYTES: usize = 128;
+const MAX_LISTED_CYCLE_WAITS: usize = 64;
 
 /// One edge of a deadlock cycle: a waiting call, the holder that it waits for, and why that holder depends on the next call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CycleStep {
-    pub wait: Wait,
+pub struct DeadlockEdge {
+    pub wait: LockWait,
     pub holder: HeldBy,
     /// Why the hold cannot end before the next wait does.
     pub dependency: DependencyKind,
@@ -22,8 +22,8 @@ pub struct CycleStep {
 
 /// A cycle of waits. Two cycles are equal if all their edges are equal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cycle {
-    steps: Vec<CycleStep>,
+pub struct DeadlockCycle {
+    edges: Vec<DeadlockEdge>,
 }
 
 /// The wait-for edges reported by all nodes.
@@ -31,7 +31,7 @@ pub struct Cycle {
 pub struct MergedWaitGraph {
     edges: FastMap<Hold, Vec<WaitEdge>>,
     /// For each held lock, the `(node, connection)` pairs that report having acquired it.
-    taking_connections: FastMap<Hold, FastSet<(Arc<str>, u64)>>,
+    holder_connections: FastMap<Hold, FastSet<(Arc<str>, u64)>>,
 }
 
 impl MergedWaitGraph {
@@ -39,52 +39,54 @@ impl MergedWaitGraph {
     pub fn add_edges(&mut self, edges: Vec<WaitEdge>) {
         for edge in edges {
             let known = self.edges.entry(edge.hold.clone()).or_default();
-            if !known.iter().any(|other| (other.dependency, &other.to.wait.id) == (edge.dependency, &edge.to.wait.id)) {
+            if !known.iter().any(|other| {
+                (other.dependency, &other.blocking_wait.wait.id) == (edge.dependency, &edge.blocking_wait.wait.id)
+            }) {
                 known.push(edge);
             }
         }
     }
 
     /// Records that `connection` on `node` acquired a lock with the value of `hold`, now or in the past.
-    pub fn record_taking_connection(&mut self, hold: Hold, node: Arc<str>, connection: u64) {
-        self.taking_connections.entry(hold).or_default().insert((node, connection));
+    pub fn record_holder_connection(&mut self, hold: Hold, node: Arc<str>, connection: u64) {
+        self.holder_connections.entry(hold).or_default().insert((node, connection));
     }
 
     /// The holds that the reported waits are waiting for.
-    pub fn holds(&self) -> FastSet<Hold> {
-        self.edges.values().flatten().filter_map(|edge| edge.to.awaited_hold()).collect()
+    pub fn awaited_holds(&self) -> FastSet<Hold> {
+        self.edges.values().flatten().filter_map(|edge| edge.blocking_wait.awaited_hold()).collect()
     }
 
     /// The waiting calls that keep some lock from being released. Only these can be part of a deadlock.
     pub fn waits(&self) -> FastSet<&WaitId> {
-        self.edges.values().flatten().map(|edge| &edge.to.wait.id).collect()
+        self.edges.values().flatten().map(|edge| &edge.blocking_wait.wait.id).collect()
     }
 
     /// The edges from `hold` to the waiting calls that block its release. If several connections wrote the same lock value, the holder's
     /// connection is unknown, so edges through those connections are skipped.
-    fn edges_from<'a>(&'a self, hold: &Hold, waiter: &'a Wait) -> impl Iterator<Item = &'a WaitEdge> {
+    fn edges_from<'a>(&'a self, hold: &Hold, waiter: &'a LockWait) -> impl Iterator<Item = &'a WaitEdge> {
         let edges = self.edges.get(hold).map(Vec::as_slice).unwrap_or_default();
-        let taker_count = self.taking_connections.get(hold).map_or(0, FastSet::len);
+        let taker_count = self.holder_connections.get(hold).map_or(0, FastSet::len);
         edges.iter().filter(move |edge| match edge.dependency {
             // An owner never waits for itself, because its call reacquires the lock.
-            DependencyKind::OwnerWaits => waiter.owner.is_none() || waiter.owner != edge.to.wait.owner,
+            DependencyKind::OwnerWaits => waiter.owner.is_none() || waiter.owner != edge.blocking_wait.wait.owner,
             DependencyKind::SetNxConnection | DependencyKind::GrantConnection => taker_count == 1,
             DependencyKind::PipelinedRelease => true,
         })
     }
 
-    pub fn find_cycle(&self, start: &WaitReport) -> Option<Cycle> {
-        let mut visited = Predecessors::default();
+    pub fn find_cycle(&self, start: &WaitReport) -> Option<DeadlockCycle> {
+        let mut visited = WaitPredecessors::default();
         let mut pending: Vec<&WaitReport> = vec![start];
         while let Some(at) = pending.pop() {
             let Some(hold) = at.awaited_hold() else { continue };
             for edge in self.edges_from(&hold, &at.wait) {
-                if edge.to.wait.id == start.wait.id {
+                if edge.blocking_wait.wait.id == start.wait.id {
                     return build_cycle(start, (at, edge.dependency), &visited);
                 }
-                if !visited.contains_key(&edge.to.wait.id) {
-                    visited.insert(&edge.to.wait.id, (at, edge.dependency));
-                    pending.push(&edge.to);
+                if !visited.contains_key(&edge.blocking_wait.wait.id) {
+                    visited.insert(&edge.blocking_wait.wait.id, (at, edge.dependency));
+                    pending.push(&edge.blocking_wait);
                 }
             }
         }
@@ -93,57 +95,61 @@ impl MergedWaitGraph {
 }
 
 /// Maps each wait that the cycle search has visited to the previous wait on the search path, and the kind of edge between them.
-type Predecessors<'a> = FastMap<&'a WaitId, (&'a WaitReport, DependencyKind)>;
+type WaitPredecessors<'a> = FastMap<&'a WaitId, (&'a WaitReport, DependencyKind)>;
 
 /// Builds the cycle by following the search path backwards from `last` to `start`.
-fn build_cycle(start: &WaitReport, last: (&WaitReport, DependencyKind), visited: &Predecessors<'_>) -> Option<Cycle> {
+fn build_cycle(
+    start: &WaitReport,
+    last: (&WaitReport, DependencyKind),
+    visited: &WaitPredecessors<'_>,
+) -> Option<DeadlockCycle> {
     let (mut at, mut dependency) = last;
-    let mut steps = Vec::new();
+    let mut edges = Vec::new();
     loop {
-        steps.push(CycleStep { wait: at.wait.clone(), holder: at.holder.clone()?, dependency });
+        edges.push(DeadlockEdge { wait: at.wait.clone(), holder: at.holder.clone()?, dependency });
         if at.wait.id == start.wait.id {
             break;
         }
         (at, dependency) = *visited.get(&at.wait.id)?;
     }
-    steps.reverse();
+    edges.reverse();
     // Start at the lowest ID, so that the cycle is the same wherever the search started.
-    let first = (0..steps.len()).min_by_key(|index| &steps[*index].wait.id)?;
-    steps.rotate_left(first);
-    Some(Cycle { steps })
+    let first = (0..edges.len()).min_by_key(|index| &edges[*index].wait.id)?;
+    edges.rotate_left(first);
+    Some(DeadlockCycle { edges })
 }
 
-impl Cycle {
-    pub fn steps(&self) -> &[CycleStep] {
-        &self.steps
+impl DeadlockCycle {
+    pub fn edges(&self) -> &[DeadlockEdge] {
+        &self.edges
     }
 
     /// Chooses the waiting call to abort. `locks` returns how many locks the client behind a wait holds.
-    pub fn victim(&self, policy: VictimPolicy, locks: impl Fn(&Wait) -> u64) -> Option<&Wait> {
-        let before = self.steps.iter().cycle().skip(self.steps.len().saturating_sub(1));
-        let candidates = self.steps.iter().zip(before).map(|(step, before)| VictimCandidate {
+    pub fn victim(&self, policy: VictimPolicy, locks: impl Fn(&LockWait) -> u64) -> Option<&LockWait> {
+        let before = self.edges.iter().cycle().skip(self.edges.len().saturating_sub(1));
+        let candidates = self.edges.iter().zip(before).map(|(step, before)| VictimCandidate {
             id: step.wait.id.clone(),
             is_set_nx: step.wait.owner.is_none(),
-            level: step.wait.level,
-            since_us: step.wait.since_us,
-            holds_since_ms: match &before.holder {
+            priority: step.wait.priority,
+            waiting_since_us: step.wait.started_at_us,
+            holding_since_ms: match &before.holder {
                 HeldBy::Owner { since_ms, .. } if before.dependency == DependencyKind::OwnerWaits => Some(*since_ms),
                 _ => None,
             },
             lock_count: locks(&step.wait),
         });
         let candidates: Vec<VictimCandidate> = candidates.collect();
-        choose_victim(&candidates, policy).map(|index| &self.steps[index].wait)
+        choose_victim(&candidates, policy).map(|index| &self.edges[index].wait)
     }
 
     /// Describes the cycle, starting at the wait `first`: `a -> orders:1 -> b -> orders:2 -> a`. The text also names a connection if a call
     /// that blocks it keeps a lock from being released.
     pub fn describe(&self, first: &WaitId) -> String {
-        let at = self.steps.iter().position(|step| step.wait.id == *first).unwrap_or(0);
-        let (until, from) = self.steps.split_at(at);
+        let at = self.edges.iter().position(|step| step.wait.id == *first).unwrap_or(0);
+        let (until, from) = self.edges.split_at(at);
         let mut parts = Vec::new();
-        let steps: Vec<&CycleStep> = from.iter().chain(until).collect();
-        for (index, step) in steps.iter().enumerate().take(MAX_LISTED_PARTIES) {
+        let steps: Vec<&DeadlockEdge> = from.iter().chain(until).collect();
+        for (index, step) in steps.iter().enumerate().take(MAX_LISTED_CYCLE_WAITS) {
             let next = &steps[(index + 1) % steps.len()].wait;
             if index == 0 {
                 parts.push(display_name(&step.wait.display_name));
@@ -155,8 +161,8 @@ impl Cycle {
                 parts.push(display_name(&next.display_name));
             }
         }
-        if steps.len() > MAX_LISTED_PARTIES {
-            parts.push(format!("({} more)", steps.len() - MAX_LISTED_PARTIES));
+        if steps.len() > MAX_LISTED_CYCLE_WAITS {
+            parts.push(format!("({} more)", steps.len() - MAX_LISTED_CYCLE_WAITS));
             parts.push(display_name(&steps[0].wait.display_name));
         }
         parts.join(" -> ")
@@ -164,7 +170,7 @@ impl Cycle {
 }
 
 fn display_name(bytes: &[u8]) -> String {
-    let truncated = &bytes[..bytes.len().min(MAX_NAME_BYTES)];
+    let truncated = &bytes[..bytes.len().min(MAX_DISPLAY_NAME_BYTES)];
     let ellipsis = if truncated.len() < bytes.len() { "…" } else { "" };
     format!("{}{ellipsis}", escape(truncated))
 }

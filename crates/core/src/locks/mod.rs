@@ -20,12 +20,12 @@ pub mod wait_graph;
 pub(crate) mod wait_queue;
 
 pub use event::{
-    AcquireRequest, AcquireResult, Action, Actor, AttemptOutcome, Event, Grant, GrantRecipient, GrantStep,
-    HandOverOutcome, HandOverTask, LocalCallRef, ObservedLock, OfferedWaiter, RankInput, RegisteredCall,
+    AcquireRequest, AcquireResult, Action, AttemptOutcome, CandidateWaiter, Event, Grant, GrantInput, GrantRecipient,
+    HandOverOutcome, HandOverTask, LocalGrantee, ObservedLock, Principal, RankInput, RegisteredWaiter,
     ReleaseScriptOutcome, SentScript, ValueSpec,
 };
 pub use fast_path::FastPathCall;
-pub use positions::MIN_UNIQUE_VALUE_BYTES;
+pub use positions::MIN_UNIQUE_SET_NX_BYTES;
 pub use queries::Waiter;
 pub use settings::QueueSettings;
 pub use wait_queue::WaitQueue;

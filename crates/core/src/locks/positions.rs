@@ -2,25 +2,25 @@
 
 use std::sync::Arc;
 
-use super::event::{AcquireResult, Action, Actor, GrantStep};
+use super::event::{AcquireResult, Action, GrantInput, Principal};
 use super::rank::QueuePosition;
-use super::state::Call;
+use super::state::AcquireState;
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, PriorityLevel};
 use crate::testing::injected_bug;
 
 /// Minimum length at which a `SET NX` value identifies its client on any connection. Many clients may share a shorter one ("1", "locked").
-pub const MIN_UNIQUE_VALUE_BYTES: usize = 16;
+pub const MIN_UNIQUE_SET_NX_BYTES: usize = 16;
 
 /// How much longer a polling client keeps its expiring queue position while its next poll is in flight, in ms.
-const TICKET_EXTENSION_MS: u64 = 100;
+const POLL_TICKET_EXTENSION_MS: u64 = 100;
 
 impl WaitQueue {
     /// The owner and queue position of each waiter. Skips `SET NX` values that are too short to identify a client on another node.
-    pub fn named_positions(&self) -> Vec<(Arc<[u8]>, QueuePosition)> {
-        let position = |call: &Call| {
-            let (name, position) = (call.request.value_spec.display_owner(), call.position()?);
-            (!call.is_set_nx() || name.len() >= MIN_UNIQUE_VALUE_BYTES).then(|| (name.into(), position))
+    pub fn positions_by_owner(&self) -> Vec<(Arc<[u8]>, QueuePosition)> {
+        let position = |call: &AcquireState| {
+            let (name, position) = (call.request.value_spec.display_owner(), call.queue_position()?);
+            (!call.is_set_nx() || name.len() >= MIN_UNIQUE_SET_NX_BYTES).then(|| (name.into(), position))
         };
         self.calls.iter().filter_map(position).collect()
     }
@@ -30,24 +30,24 @@ impl WaitQueue {
     }
 
     /// Builds a script's input from the two best waiters other than `actor`. Their calls stay in the table until the script replies.
-    pub(super) fn grant_step_excluding(&mut self, actor: Option<&Actor>, now: MonotonicTime) -> GrantStep {
+    pub(super) fn build_grant_input(&mut self, actor: Option<&Principal>, now: MonotonicTime) -> GrantInput {
         let offers = (0..).map_while(|before| self.ranked_waiters.nth(before)).filter_map(|(_, id)| {
             let call = &mut self.calls[id];
-            if Some(&call.request.actor) == actor { None } else { call.pin_and_offer(&self.settings) }
+            if Some(&call.request.caller) == actor { None } else { call.pin_as_candidate(&self.settings) }
         });
-        self.registration.grant_step(offers.take(2).collect(), self.id, now)
+        self.upstream_entry.grant_input(offers.take(2).collect(), self.id, now)
     }
 
     pub(super) fn enqueue(&mut self, id: CallId) {
         let rank = self.calls[id].rank(self.settings.promote_after_us).expect("only a waiting call is queued");
-        self.registration.on_queue_changed();
+        self.upstream_entry.on_queue_changed();
         self.ranked_waiters.insert(rank, id);
     }
 
     /// Removes the call from the ranked waiters, if it is among them.
     pub(super) fn dequeue(&mut self, id: CallId) {
         if let Some(rank) = self.calls[id].rank(self.settings.promote_after_us) {
-            self.registration.on_queue_changed();
+            self.upstream_entry.on_queue_changed();
             let was_queued = self.ranked_waiters.remove(rank);
             assert!(was_queued, "a queued call is missing from the rank tree");
         }
@@ -56,25 +56,25 @@ impl WaitQueue {
     pub(super) fn on_promote(&mut self, owner: &[u8], level: PriorityLevel) {
         let Some(id) = self.find_waiter(owner) else { return };
         self.dequeue(id);
-        self.calls[id].request.level = level;
+        self.calls[id].request.priority = level;
         self.enqueue(id);
         // This node's upstream queue entry may still have the promoted call's old rank.
         if !injected_bug("promotion-keeps-old-registration") {
-            self.registration.invalidate();
+            self.upstream_entry.invalidate();
         }
-        self.calls[id].rank_epoch = self.registration.epoch();
+        self.calls[id].promotion_epoch = self.upstream_entry.epoch();
     }
 
     /// Answers nil to a queued polling client, and keeps its queue position for its next poll.
-    pub(super) fn issue_ticket(&mut self, id: CallId, now: MonotonicTime) {
-        self.calls.set_ticket(id, now.plus_ms(self.calls[id].request.ticket_ms));
+    pub(super) fn issue_poll_ticket(&mut self, id: CallId, now: MonotonicTime) {
+        self.calls.set_poll_ticket(id, now.plus_ms(self.calls[id].request.ticket_ms));
         self.actions.push(Action::Reply { call: id, answer: AcquireResult::NotGranted });
     }
 
-    pub(super) fn expire_tickets(&mut self, now: MonotonicTime) {
-        while let Some((_, id)) = self.calls.next_ticket().filter(|(until, _)| *until <= now) {
-            match self.calls.find(&self.calls[id].request.actor, Call::is_attempting) {
-                Some(_) => self.calls.set_ticket(id, now.plus_ms(TICKET_EXTENSION_MS)),
+    pub(super) fn expire_poll_tickets(&mut self, now: MonotonicTime) {
+        while let Some((_, id)) = self.calls.next_expiring_ticket().filter(|(until, _)| *until <= now) {
+            match self.calls.find_pending(&self.calls[id].request.caller, AcquireState::is_attempting) {
+                Some(_) => self.calls.set_poll_ticket(id, now.plus_ms(POLL_TICKET_EXTENSION_MS)),
                 None => self.reject(id, AcquireResult::NotGranted, now),
             }
         }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::event::Actor;
-use super::rank::Rank;
+use super::event::Principal;
+use super::rank::WaiterRank;
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel};
 
@@ -11,13 +11,13 @@ use crate::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiter {
     /// The rank among the waiters of all nodes.
-    pub rank: Rank,
+    pub rank: WaiterRank,
     /// The owner, or the value of a `SET NX`.
     pub owner: Arc<[u8]>,
-    pub level: PriorityLevel,
+    pub priority: PriorityLevel,
     pub waited_ms: u64,
     /// The time until the waiter's deadline in ms, if it has one.
-    pub remaining_ms: Option<u64>,
+    pub remaining_wait_ms: Option<u64>,
     pub meta: Arc<[u8]>,
 }
 
@@ -27,13 +27,13 @@ impl WaitQueue {
         let queued = (0..count).map_while(|before| self.ranked_waiters.nth(before));
         let waiters = queued.map(|(rank, id)| {
             let call = &self.calls[id];
-            let until = call.ticket_expiry().or(call.request.deadline);
+            let until = call.poll_ticket_expiry().or(call.request.deadline);
             Waiter {
                 rank,
                 owner: call.request.value_spec.display_owner().into(),
-                level: call.request.level,
-                waited_ms: now.since_us(call.requested_at) / 1000,
-                remaining_ms: until.map(|until| until.since_us(now) / 1000),
+                priority: call.request.priority,
+                waited_ms: now.micros_since(call.requested_at) / 1000,
+                remaining_wait_ms: until.map(|until| until.micros_since(now) / 1000),
                 meta: call.request.value_spec.display_meta().into(),
             }
         });
@@ -51,7 +51,7 @@ impl WaitQueue {
 
     /// The queued call with this owner or `SET NX` value; the best-ranked one if several `SET NX` calls write the same value.
     pub(crate) fn find_waiter(&self, owner: &[u8]) -> Option<CallId> {
-        OwnerId::new(owner).and_then(|owner| self.calls.queued(&Actor::Owner(owner))).or_else(|| {
+        OwnerId::new(owner).and_then(|owner| self.calls.queued_call_of(&Principal::Owner(owner))).or_else(|| {
             let calls =
                 self.calls.iter().filter(|call| call.is_set_nx() && call.request.value_spec.display_owner() == owner);
             let ranked = calls.filter_map(|call| Some((call.rank(self.settings.promote_after_us)?, call.request.call)));
@@ -61,58 +61,59 @@ impl WaitQueue {
 
     /// Whether this owner has a wait that can still be cancelled.
     pub fn has_cancellable_wait(&self, owner: &[u8]) -> bool {
-        let may_wait = |owner| self.calls.find(&Actor::Owner(owner), |call| call.request.may_wait).is_some();
-        let is_cancellable = |id: CallId| !self.calls[id].is_set_nx() || !self.jobs.is_confirming(id);
+        let may_wait =
+            |owner| self.calls.find_pending(&Principal::Owner(owner), |call| call.request.may_wait).is_some();
+        let is_cancellable = |id: CallId| !self.calls[id].is_set_nx() || !self.scripts.is_confirming_claim(id);
         OwnerId::new(owner).is_some_and(may_wait) || self.find_waiter(owner).is_some_and(is_cancellable)
     }
 
     /// Whether this owner has a call or a reserved position.
     pub fn has_owner(&self, owner: &OwnerId) -> bool {
-        let actor = Actor::Owner(owner.clone());
-        self.calls.has_actor(&actor) || self.reserved_positions.has_actor(&actor)
+        let actor = Principal::Owner(owner.clone());
+        self.calls.has_caller(&actor) || self.reserved_positions.has_caller(&actor)
     }
 
     /// The rank of the queued call with this owner or `SET NX` value.
-    pub fn rank_of(&self, owner: &[u8]) -> Option<Rank> {
+    pub fn rank_of(&self, owner: &[u8]) -> Option<WaiterRank> {
         self.calls[self.find_waiter(owner)?].rank(self.settings.promote_after_us)
     }
 
-    pub fn count_before(&self, rank: Rank) -> usize {
+    pub fn waiters_ahead_of(&self, rank: WaiterRank) -> usize {
         self.ranked_waiters.count_before(rank)
     }
 
-    pub fn level_and_wait_ms(&self, id: CallId, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
+    pub fn priority_and_wait_ms(&self, id: CallId, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
         let call = self.calls.get(id).filter(|_| self.is_waiting(id))?;
-        Some((call.request.level, now.since_us(call.requested_at) / 1000))
+        Some((call.request.priority, now.micros_since(call.requested_at) / 1000))
     }
 
     /// Whether the queue is about to undo a grant whose lock value satisfies `matches_value`.
-    pub fn is_undoing_matching(&self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
-        self.jobs.is_undoing(matches_value)
+    pub fn is_undoing_grant_where(&self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
+        self.scripts.is_undoing_grant(matches_value)
     }
 
     /// Whether the queue is about to undo the grant with exactly this lock value.
-    pub fn is_undoing(&self, value: &[u8]) -> bool {
-        self.is_undoing_matching(|other| other == value)
+    pub fn is_undoing_grant(&self, value: &[u8]) -> bool {
+        self.is_undoing_grant_where(|other| other == value)
     }
 
     /// Whether the call is queued, unanswered, and not about to get the lock.
     pub fn is_waiting(&self, id: CallId) -> bool {
-        self.is_blocked(id) && !self.awaits_confirmation(id)
+        self.is_client_blocked(id) && !self.is_confirming_claim(id)
     }
 
     /// Whether the call is queued and unanswered.
-    pub(super) fn is_blocked(&self, id: CallId) -> bool {
-        self.calls.get(id).is_some_and(|call| call.in_queue().is_some() && !call.has_ticket())
+    pub(super) fn is_client_blocked(&self, id: CallId) -> bool {
+        self.calls.get(id).is_some_and(|call| call.queued_state().is_some() && !call.has_ticket())
     }
 
     /// Whether the queue is notified when the key changes, so that it need not poll.
-    pub fn is_watched(&self) -> bool {
-        self.key.is_watched
+    pub fn is_key_watched(&self) -> bool {
+        self.key_state.is_watched
     }
 
-    pub fn last_observed(&self) -> Option<&Arc<[u8]>> {
-        self.key.last_observed.as_ref()
+    pub fn last_observed_value(&self) -> Option<&Arc<[u8]>> {
+        self.key_state.last_value.as_ref()
     }
 }
 
@@ -124,7 +125,7 @@ mod tests {
     const SETTINGS: QueueSettings = QueueSettings {
         promote_after_us: 0,
         max_waiters: 10,
-        position_reserved_ms: 5000,
+        position_reservation_ms: 5000,
         poll_interval_ms: 1000,
         retry_base_ms: 50,
         retry_max_ms: 2000,
@@ -132,29 +133,29 @@ mod tests {
         queue_key_ttl_ms: 1000,
     };
 
-    fn enqueue_waiter(queue: &mut WaitQueue, number: u64, name: &str, level: PriorityLevel) {
+    fn enqueue_waiter(queue: &mut WaitQueue, number: u64, name: &str, priority: PriorityLevel) {
         let (call, now) = (CallId(number), MonotonicTime::default().plus_ms(number));
         let owner = OwnerId::new(name.as_bytes()).expect("a plain name");
         let value_spec =
             ValueSpec::Lock { owner: owner.clone(), lease_ms: 1000, meta: format!("of {name}").into_bytes().into() };
-        let (actor, deadline) = (Actor::Owner(owner), Some(now.plus_ms(500)));
-        let (may_wait, ticket_ms, max_waiters_override, position) = (true, 0, None, None);
+        let (caller, deadline) = (Principal::Owner(owner), Some(now.plus_ms(500)));
+        let (may_wait, ticket_ms, max_waiters_override, inherited_position) = (true, 0, None, None);
         let request = AcquireRequest {
             call,
-            actor,
+            caller,
             value_spec,
-            level,
+            priority,
             may_wait,
             ticket_ms,
             max_waiters_override,
-            position,
+            inherited_position,
             deadline,
         };
-        queue.step(Event::Acquire(request), now);
+        queue.handle_event(Event::Acquire(request), now);
         let observed_lock =
-            ObservedLock { value: b"stranger"[..].into(), remaining_ms: None, local_call: None, owner: None };
+            ObservedLock { value: b"stranger"[..].into(), remaining_ms: None, local_grantee: None, owner: None };
         let outcome = AttemptOutcome::Refused { observed_lock, registered: None, arrival_us: number };
-        queue.step(Event::AttemptReply { call, sent: SentScript::default(), outcome }, now);
+        queue.handle_event(Event::AttemptReply { call, sent: SentScript::default(), outcome }, now);
     }
 
     #[test]
@@ -165,8 +166,10 @@ mod tests {
         enqueue_waiter(&mut queue, 3, "cat", PriorityLevel::High);
         let now = MonotonicTime::default().plus_ms(103);
         let listed = queue.waiters(2, now);
-        let summary: Vec<_> =
-            listed.iter().map(|waiter| (&*waiter.owner, waiter.level, waiter.waited_ms, waiter.remaining_ms)).collect();
+        let summary: Vec<_> = listed
+            .iter()
+            .map(|waiter| (&*waiter.owner, waiter.priority, waiter.waited_ms, waiter.remaining_wait_ms))
+            .collect();
         assert_eq!(
             summary,
             [(&b"cat"[..], PriorityLevel::High, 100, Some(400)), (b"ann", PriorityLevel::Normal, 102, Some(398))]

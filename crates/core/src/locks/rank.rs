@@ -9,75 +9,79 @@ pub struct QueuePosition {
     /// When the upstream first refused the waiter, as Unix time in µs by the upstream's clock.
     pub arrival_us: u64,
     /// The ID of the waiter's first lock call, which breaks ties within a microsecond.
-    pub first_call: CallId,
+    pub first_call_id: CallId,
 }
 
 /// A waiter's rank: lower goes first. It does not depend on the current time, so the queue is never re-sorted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Rank {
-    tier: u8,
-    score: i64,
-    below_critical: u8,
-    first_call: CallId,
+pub struct WaiterRank {
+    priority_tier: u8,
+    effective_arrival_us: i64,
+    levels_below_critical: u8,
+    first_call_id: CallId,
 }
 
-impl Rank {
+impl WaiterRank {
     /// If `promote_after_us` is 0, a higher priority always ranks first. Otherwise each priority level counts as arriving
     /// `promote_after_us` earlier, so a waiter that has waited long enough beats newer waiters of higher priority.
     pub fn new(level: PriorityLevel, position: QueuePosition, promote_after_us: u64) -> Self {
-        let RankParts { tier, bonus_us, below_critical } = rank_parts(level, promote_after_us);
-        let bonus_us = saturating_i64(bonus_us);
-        let (tier, bonus_us) = if injected_bug("levels-not-strict") {
+        let PriorityRankParts { tier, head_start_us, levels_below_critical } =
+            priority_rank_parts(level, promote_after_us);
+        let bonus_us = saturating_i64(head_start_us);
+        let (priority_tier, bonus_us) = if injected_bug("levels-not-strict") {
             (0, bonus_us.max(i64::from(level.number())))
         } else {
             (tier, bonus_us)
         };
         let bonus_us = if injected_bug("invert-priority-bonus") { -bonus_us } else { bonus_us };
-        let score = saturating_i64(position.arrival_us).saturating_sub(bonus_us).max(0);
-        Rank { tier, score, below_critical, first_call: position.first_call }
+        let effective_arrival_us = saturating_i64(position.arrival_us).saturating_sub(bonus_us).max(0);
+        WaiterRank { priority_tier, effective_arrival_us, levels_below_critical, first_call_id: position.first_call_id }
     }
 
     /// Encodes the rank as 42 decimal digits, so that comparing the strings compares the ranks, also across nodes.
     pub fn encode(&self) -> String {
-        format!("{}{:020}{}{:020}", self.tier, self.score, self.below_critical, self.first_call.0)
+        format!(
+            "{}{:020}{}{:020}",
+            self.priority_tier, self.effective_arrival_us, self.levels_below_critical, self.first_call_id.0
+        )
     }
 
-    /// Parses the output of [`Rank::encode`]; `None` for any other input.
+    /// Parses the output of [`WaiterRank::encode`]; `None` for any other input.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.bytes().all(|digit| digit.is_ascii_digit()))?;
-        (text.len() == RANK_DIGITS).then_some(())?;
+        (text.len() == ENCODED_RANK_DIGITS).then_some(())?;
         let number = |from: usize, to: usize| text.get(from..to)?.parse::<u64>().ok();
-        Some(Rank {
-            tier: u8::try_from(number(0, 1)?).ok()?,
-            score: i64::try_from(number(1, 21)?).ok()?,
-            below_critical: u8::try_from(number(21, 22)?).ok()?,
-            first_call: CallId(number(22, RANK_DIGITS)?),
+        Some(WaiterRank {
+            priority_tier: u8::try_from(number(0, 1)?).ok()?,
+            effective_arrival_us: i64::try_from(number(1, 21)?).ok()?,
+            levels_below_critical: u8::try_from(number(21, 22)?).ok()?,
+            first_call_id: CallId(number(22, ENCODED_RANK_DIGITS)?),
         })
     }
 }
 
 /// The parts of a rank that do not depend on the arrival time. The acquire script combines them with the upstream's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RankParts {
+pub struct PriorityRankParts {
     pub tier: u8,
     /// The priority bonus that is subtracted from the arrival time, in µs.
-    pub bonus_us: u64,
+    pub head_start_us: u64,
     /// How many priority levels the waiter is below `critical`. In the encoded rank, this digit comes just before the call ID.
-    pub below_critical: u8,
+    pub levels_below_critical: u8,
 }
 
 #[inline]
-pub fn rank_parts(level: PriorityLevel, promote_after_us: u64) -> RankParts {
-    let below_critical = PriorityLevel::Critical.number() - level.number();
-    let tier = if promote_after_us == 0 { below_critical } else { 0 };
+pub fn priority_rank_parts(level: PriorityLevel, promote_after_us: u64) -> PriorityRankParts {
+    let levels_below_critical = PriorityLevel::Critical.number() - level.number();
+    let tier = if promote_after_us == 0 { levels_below_critical } else { 0 };
     let bonus_us = i64::from(level.number()).saturating_mul(saturating_i64(promote_after_us));
-    RankParts { tier, bonus_us: bonus_us.unsigned_abs(), below_critical }
+    PriorityRankParts { tier, head_start_us: bonus_us.unsigned_abs(), levels_below_critical }
 }
 
-/// The number of digits that the call ID takes up in [`Rank::encode`].
-pub const CALL_DIGITS: usize = 20;
+/// The number of digits that the call ID takes up in [`WaiterRank::encode`].
+pub const CALL_ID_DIGITS: usize = 20;
 
-pub const RANK_DIGITS: usize = 42;
+pub const ENCODED_RANK_DIGITS: usize = 42;
 
 fn saturating_i64(us: u64) -> i64 {
     i64::try_from(us).unwrap_or(i64::MAX)
@@ -87,8 +91,8 @@ fn saturating_i64(us: u64) -> i64 {
 mod tests {
     use super::*;
 
-    fn rank(level: PriorityLevel, arrival_us: u64, promote_after_us: u64) -> Rank {
-        Rank::new(level, QueuePosition { arrival_us, first_call: CallId(arrival_us) }, promote_after_us)
+    fn rank(level: PriorityLevel, arrival_us: u64, promote_after_us: u64) -> WaiterRank {
+        WaiterRank::new(level, QueuePosition { arrival_us, first_call_id: CallId(arrival_us) }, promote_after_us)
     }
 
     #[test]
@@ -99,15 +103,21 @@ mod tests {
 
     #[test]
     fn a_new_call_ranks_by_the_same_parts_as_a_waiter() {
-        for (level, below_critical) in [
+        for (level, levels_below_critical) in [
             (PriorityLevel::Critical, 0),
             (PriorityLevel::High, 1),
             (PriorityLevel::Normal, 2),
             (PriorityLevel::Low, 3),
         ] {
-            assert_eq!(rank_parts(level, 0), RankParts { tier: below_critical, bonus_us: 0, below_critical });
-            let bonus_us = 50 * u64::from(level.number());
-            assert_eq!(rank_parts(level, 50), RankParts { tier: 0, bonus_us, below_critical });
+            assert_eq!(
+                priority_rank_parts(level, 0),
+                PriorityRankParts { tier: levels_below_critical, head_start_us: 0, levels_below_critical }
+            );
+            let head_start_us = 50 * u64::from(level.number());
+            assert_eq!(
+                priority_rank_parts(level, 50),
+                PriorityRankParts { tier: 0, head_start_us, levels_below_critical }
+            );
         }
     }
 
@@ -121,12 +131,12 @@ mod tests {
             }
         }
         for a in &ranks {
-            assert_eq!(Rank::parse(a.encode().as_bytes()), Some(*a));
+            assert_eq!(WaiterRank::parse(a.encode().as_bytes()), Some(*a));
             for b in &ranks {
                 assert_eq!(a.cmp(b), a.encode().cmp(&b.encode()), "{a:?} {b:?}");
             }
         }
-        assert_eq!(Rank::parse(b"1"), None);
+        assert_eq!(WaiterRank::parse(b"1"), None);
     }
 
     #[test]

@@ -3,18 +3,18 @@
 
 use std::cmp::Ordering;
 
-use super::rank::Rank;
+use super::rank::WaiterRank;
 use crate::domain::CallId;
 
-const NIL: u32 = u32::MAX;
+const NO_NODE_INDEX: u32 = u32::MAX;
 
 #[derive(Debug)]
 struct RankNode {
-    rank: Rank,
+    rank: WaiterRank,
     call: CallId,
     /// Pseudo-random, to keep the treap balanced. The sequence is deterministic.
-    weight: u64,
-    count: u32,
+    treap_priority: u64,
+    subtree_size: u32,
     left: u32,
     right: u32,
 }
@@ -29,21 +29,21 @@ pub struct RankTree {
 
 impl Default for RankTree {
     fn default() -> Self {
-        RankTree { nodes: Vec::new(), free_indexes: Vec::new(), root: NIL, seed: 0 }
+        RankTree { nodes: Vec::new(), free_indexes: Vec::new(), root: NO_NODE_INDEX, seed: 0 }
     }
 }
 
 impl RankTree {
     pub fn len(&self) -> usize {
-        self.count(self.root) as usize
+        self.subtree_size(self.root) as usize
     }
 
     pub fn is_empty(&self) -> bool {
-        self.root == NIL
+        self.root == NO_NODE_INDEX
     }
 
     /// Adds a waiter. Ranks are unique.
-    pub fn insert(&mut self, rank: Rank, call: CallId) {
+    pub fn insert(&mut self, rank: WaiterRank, call: CallId) {
         let (before, after) = self.split(self.root, rank, false);
         let new = self.new_node(rank, call);
         let left = self.merge(before, new);
@@ -51,15 +51,15 @@ impl RankTree {
     }
 
     /// Removes a waiter; `false` if none has that rank.
-    pub fn remove(&mut self, rank: Rank) -> bool {
+    pub fn remove(&mut self, rank: WaiterRank) -> bool {
         let (before, rest) = self.split(self.root, rank, false);
         let (found, after) = self.split(rest, rank, true);
         self.root = self.merge(before, after);
-        let was_present = found != NIL;
+        let was_present = found != NO_NODE_INDEX;
         if was_present {
             self.free_indexes.push(found);
         }
-        if self.root == NIL {
+        if self.root == NO_NODE_INDEX {
             // Free the arena once the queue is empty, because it may have grown large.
             *self = RankTree::default();
         }
@@ -67,10 +67,10 @@ impl RankTree {
     }
 
     /// The waiter at the zero-based index `before` in rank order.
-    pub fn nth(&self, before: usize) -> Option<(Rank, CallId)> {
+    pub fn nth(&self, before: usize) -> Option<(WaiterRank, CallId)> {
         let (mut at, mut before) = (self.node(self.root)?, before);
         loop {
-            let left = self.count(at.left) as usize;
+            let left = self.subtree_size(at.left) as usize;
             at = match before.cmp(&left) {
                 Ordering::Less => self.node(at.left)?,
                 Ordering::Equal => return Some((at.rank, at.call)),
@@ -82,11 +82,11 @@ impl RankTree {
         }
     }
 
-    pub fn count_before(&self, rank: Rank) -> usize {
+    pub fn count_before(&self, rank: WaiterRank) -> usize {
         let (mut at, mut before) = (self.root, 0);
         while let Some(node) = self.node(at) {
             if node.rank < rank {
-                before += 1 + self.count(node.left) as usize;
+                before += 1 + self.subtree_size(node.left) as usize;
                 at = node.right;
             } else {
                 at = node.left;
@@ -104,22 +104,30 @@ impl RankTree {
         self.nodes.get(at as usize)
     }
 
-    fn count(&self, at: u32) -> u32 {
-        self.node(at).map_or(0, |node| node.count)
+    fn subtree_size(&self, at: u32) -> u32 {
+        self.node(at).map_or(0, |node| node.subtree_size)
     }
 
-    fn update_count(&mut self, at: u32) {
-        let count = 1 + self.count(self.nodes[at as usize].left) + self.count(self.nodes[at as usize].right);
-        self.nodes[at as usize].count = count;
+    fn update_subtree_size(&mut self, at: u32) {
+        let count =
+            1 + self.subtree_size(self.nodes[at as usize].left) + self.subtree_size(self.nodes[at as usize].right);
+        self.nodes[at as usize].subtree_size = count;
     }
 
-    fn new_node(&mut self, rank: Rank, call: CallId) -> u32 {
+    fn new_node(&mut self, rank: WaiterRank, call: CallId) -> u32 {
         // Generate the node's treap priority with the splitmix64 algorithm.
         self.seed = self.seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut weight = self.seed;
         weight = (weight ^ (weight >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         weight = (weight ^ (weight >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        let node = RankNode { rank, call, weight: weight ^ (weight >> 31), count: 1, left: NIL, right: NIL };
+        let node = RankNode {
+            rank,
+            call,
+            treap_priority: weight ^ (weight >> 31),
+            subtree_size: 1,
+            left: NO_NODE_INDEX,
+            right: NO_NODE_INDEX,
+        };
         if let Some(at) = self.free_indexes.pop() {
             self.nodes[at as usize] = node;
             return at;
@@ -129,34 +137,34 @@ impl RankTree {
     }
 
     /// Splits a subtree into the nodes before `rank` and the rest. With `inclusive`, `rank` itself goes into the first part.
-    fn split(&mut self, at: u32, rank: Rank, inclusive: bool) -> (u32, u32) {
-        let Some(node) = self.node(at) else { return (NIL, NIL) };
+    fn split(&mut self, at: u32, rank: WaiterRank, inclusive: bool) -> (u32, u32) {
+        let Some(node) = self.node(at) else { return (NO_NODE_INDEX, NO_NODE_INDEX) };
         if node.rank < rank || (inclusive && node.rank == rank) {
             let (middle, after) = self.split(node.right, rank, inclusive);
             self.nodes[at as usize].right = middle;
-            self.update_count(at);
+            self.update_subtree_size(at);
             (at, after)
         } else {
             let (before, middle) = self.split(node.left, rank, inclusive);
             self.nodes[at as usize].left = middle;
-            self.update_count(at);
+            self.update_subtree_size(at);
             (before, at)
         }
     }
 
     fn merge(&mut self, before: u32, after: u32) -> u32 {
         let (Some(left), Some(right)) = (self.node(before), self.node(after)) else {
-            return if before == NIL { after } else { before };
+            return if before == NO_NODE_INDEX { after } else { before };
         };
-        if left.weight > right.weight {
+        if left.treap_priority > right.treap_priority {
             let middle = self.merge(left.right, after);
             self.nodes[before as usize].right = middle;
-            self.update_count(before);
+            self.update_subtree_size(before);
             before
         } else {
             let middle = self.merge(before, right.left);
             self.nodes[after as usize].left = middle;
-            self.update_count(after);
+            self.update_subtree_size(after);
             after
         }
     }
@@ -168,8 +176,8 @@ mod tests {
     use crate::domain::PriorityLevel;
     use crate::locks::rank::QueuePosition;
 
-    fn rank(number: u64) -> Rank {
-        Rank::new(PriorityLevel::Normal, QueuePosition { arrival_us: number, first_call: CallId(number) }, 0)
+    fn rank(number: u64) -> WaiterRank {
+        WaiterRank::new(PriorityLevel::Normal, QueuePosition { arrival_us: number, first_call_id: CallId(number) }, 0)
     }
 
     #[test]

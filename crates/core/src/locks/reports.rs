@@ -1,9 +1,10 @@
 //! Updates a wait queue from script replies and key reads: the lock's holder, hand-overs, and this node's entry in the upstream queue.
 
 use super::event::{
-    AcquireResult, Action, Actor, Grant, GrantRecipient, ObservedLock, RegisteredCall, ReleaseScriptOutcome, SentScript,
+    AcquireResult, Action, Grant, GrantRecipient, ObservedLock, Principal, RegisteredWaiter, ReleaseScriptOutcome,
+    SentScript,
 };
-use super::state::Stage;
+use super::state::AcquireStage;
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, OwnerId};
 use crate::testing::injected_bug;
@@ -13,7 +14,7 @@ impl WaitQueue {
         match outcome {
             ReleaseScriptOutcome::Freed { recipient, registered } => {
                 if let Some(registered) = registered {
-                    self.record_registration(registered, &sent);
+                    self.record_registered_waiter(registered, &sent);
                 }
                 match recipient {
                     Some(recipient) => self.record_hand_over(recipient, now),
@@ -26,43 +27,48 @@ impl WaitQueue {
                 self.record_lost_reply(&sent, now);
             }
         }
-        self.calls.unpin(sent.offered);
+        self.calls.unpin(sent.candidate_calls);
     }
 
-    pub(super) fn on_observed(&mut self, holder: Option<ObservedLock>, registered: RegisteredCall, now: MonotonicTime) {
-        (self.key.is_watched, self.key.last_observed) = (true, holder.as_ref().map(|lock| lock.value.clone()));
-        self.registration.on_watch_report(registered, &self.calls);
+    pub(super) fn on_key_observed(
+        &mut self,
+        holder: Option<ObservedLock>,
+        registered: RegisteredWaiter,
+        now: MonotonicTime,
+    ) {
+        (self.key_state.is_watched, self.key_state.last_value) = (true, holder.as_ref().map(|lock| lock.value.clone()));
+        self.upstream_entry.on_watch_report(registered, &self.calls);
         match &holder {
             None if injected_bug("ignore-observed-free-key") => {}
-            None => self.pacing.request_check(),
+            None => self.check_backoff.request_check(),
             Some(observed_lock) => self.record_holder(observed_lock, now),
         }
-        self.key.set_expiry(holder.and_then(|lock| lock.remaining_ms), now);
+        self.key_state.set_expiry(holder.and_then(|lock| lock.remaining_ms), now);
     }
 
-    pub(super) fn record_registration(&mut self, registered: RegisteredCall, sent: &SentScript) {
-        self.registration.on_script_report(registered, sent.epoch, self.best_waiter(), &self.calls);
+    pub(super) fn record_registered_waiter(&mut self, registered: RegisteredWaiter, sent: &SentScript) {
+        self.upstream_entry.on_script_report(registered, sent.registration_epoch, self.best_waiter(), &self.calls);
     }
 
     pub(super) fn record_key_free(&mut self) {
-        self.key.record_free();
+        self.key_state.record_free();
         if !self.ranked_waiters.is_empty() {
-            self.pacing.request_check();
+            self.check_backoff.request_check();
         }
     }
 
     /// Handles a lost script reply. The script may have granted the lock to any of the candidate waiters that were sent with it.
     pub(super) fn record_lost_reply(&mut self, sent: &SentScript, now: MonotonicTime) {
-        for offered in &sent.offered {
-            self.mark_unverified(*offered, now);
+        for offered in &sent.candidate_calls {
+            self.mark_grant_unverified(*offered, now);
         }
-        self.registration.on_reply_lost(!sent.offered.is_empty());
+        self.upstream_entry.on_reply_lost(!sent.candidate_calls.is_empty());
     }
 
     /// Keeps the call in the table until a read of the key shows whether the call was granted the lock.
-    pub(super) fn mark_unverified(&mut self, id: CallId, now: MonotonicTime) {
+    pub(super) fn mark_grant_unverified(&mut self, id: CallId, now: MonotonicTime) {
         if let Some(call) = self.calls.get_mut(id)
-            && self.lost_replies.mark_unverified(id, call.undo_window_ms(&self.settings), now)
+            && self.unverified_grants.mark_unverified(id, call.undo_window_ms(&self.settings), now)
         {
             call.pin();
         }
@@ -74,9 +80,9 @@ impl WaitQueue {
             GrantRecipient::LocalWaiter { call, grant } => self.grant_to_waiter(call, grant, true, now),
             GrantRecipient::Claimed { call, value } => {
                 let claim_ms = call.and_then(|id| self.calls.get(id)).map(|call| call.claim_ms(&self.settings));
-                self.key.record_grant(Some(claim_ms.unwrap_or(self.settings.claim_ms)), now);
+                self.key_state.record_grant(Some(claim_ms.unwrap_or(self.settings.claim_ms)), now);
                 if let Some(call) = call {
-                    self.record_claim(call, value, now);
+                    self.record_lock_claim(call, value, now);
                 }
             }
         }
@@ -87,76 +93,80 @@ impl WaitQueue {
         let call = &self.calls[id];
         let lease_ms = call.request.value_spec.lease_ms();
         match call.stage {
-            Stage::Waiting(_) => {
-                let actor = call.request.actor.clone();
-                self.end_call(id, Stage::Granted(grant.fence), now);
-                for newer in self.calls.pending(&actor) {
+            AcquireStage::Waiting(_) => {
+                let actor = call.request.caller.clone();
+                self.end_call(id, AcquireStage::Granted(grant.fence), now);
+                for newer in self.calls.pending_calls_of(&actor) {
                     let has_attempt_in_flight = self.calls[newer].has_attempt_in_flight();
-                    if let Stage::Attempting { owner_was_granted, .. } = &mut self.calls[newer].stage {
+                    if let AcquireStage::Attempting { owner_was_granted, .. } = &mut self.calls[newer].stage {
                         *owner_was_granted = has_attempt_in_flight;
                     }
                 }
                 self.actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
             }
-            Stage::Attempting { .. } => unreachable!("a call is offered only after its own attempt has returned"),
+            AcquireStage::Attempting { .. } => {
+                unreachable!("a call is offered only after its own attempt has returned")
+            }
             // This grant has already been reported to the client.
-            Stage::Granted(fence) if fence == grant.fence => return,
+            AcquireStage::Granted(fence) if fence == grant.fence => return,
             // The client has disconnected, or has already had the lock and released it.
-            Stage::Granted(_) | Stage::Ended { .. } if injected_bug("keep-undelivered-grant") => {}
-            Stage::Granted(_) | Stage::Ended { .. } => {
-                self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
+            AcquireStage::Granted(_) | AcquireStage::Ended { .. } if injected_bug("keep-undelivered-grant") => {}
+            AcquireStage::Granted(_) | AcquireStage::Ended { .. } => {
+                self.scripts.schedule_grant_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
         }
-        self.key.record_grant(lease_ms, now);
+        self.key_state.record_grant(lease_ms, now);
     }
 
     /// Records the lock's current holder. If that is a pending call of this node, the reply with its grant is lost or still in flight.
     pub(super) fn record_holder(&mut self, observed_lock: &ObservedLock, now: MonotonicTime) {
-        self.resolve_unconfirmed(Some(&observed_lock.value), now);
-        let Some(named) = observed_lock.local_call else {
-            return self.repeat_hold_of(observed_lock.owner.as_ref());
+        self.resolve_unconfirmed_claims(Some(&observed_lock.value), now);
+        let Some(named) = observed_lock.local_grantee else {
+            return self.make_waiter_reacquire(observed_lock.owner.as_ref());
         };
-        if named.is_claim && !injected_bug("grant-unconfirmed-claim") {
-            return self.record_claim(named.call, observed_lock.value.clone(), now);
+        if named.is_lock_claim && !injected_bug("grant-unconfirmed-claim") {
+            return self.record_lock_claim(named.call, observed_lock.value.clone(), now);
         }
         // The value can name a call that was never queued here, such as a LOCK.TRANSFER.
         let Some(call) = self.calls.get(named.call) else {
-            return self.repeat_hold_of(observed_lock.owner.as_ref());
+            return self.make_waiter_reacquire(observed_lock.owner.as_ref());
         };
         let grant = Grant { fence: named.fence, value: observed_lock.value.clone() };
-        let is_new = !named.is_repeat;
+        let is_new = !named.is_reacquired;
         match call.stage {
             // The call reacquired the lock. Wait for its script's reply, which alone shows whose grant it replaced.
-            Stage::Waiting(_)
-                if named.is_repeat && call.has_attempt_in_flight() && !injected_bug("report-repeat-early") => {}
-            Stage::Waiting(_) => {
+            AcquireStage::Waiting(_)
+                if named.is_reacquired && call.has_attempt_in_flight() && !injected_bug("report-repeat-early") => {}
+            AcquireStage::Waiting(_) => {
                 self.grant_to_waiter(named.call, grant, is_new, now);
-                self.key.set_expiry(observed_lock.remaining_ms, now);
+                self.key_state.set_expiry(observed_lock.remaining_ms, now);
             }
-            Stage::Ended { .. } if is_new && !call.has_attempt_in_flight() => {
-                self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
+            AcquireStage::Ended { .. } if is_new && !call.has_attempt_in_flight() => {
+                self.scripts.schedule_grant_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
             // The call's earlier hold has ended, and a late script granted it the lock a second time. No client knows of this grant.
-            Stage::Granted(fence) if is_new && fence != named.fence && !call.has_attempt_in_flight() => {
-                self.jobs.schedule_undo(grant.value, call.undo_window_ms(&self.settings), now);
+            AcquireStage::Granted(fence) if is_new && fence != named.fence && !call.has_attempt_in_flight() => {
+                self.scripts.schedule_grant_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
             // Nothing to do: either the reply to the call's acquire script will handle the grant, or the owner already knows of it.
-            Stage::Ended { .. } | Stage::Attempting { .. } | Stage::Granted(_) => {}
+            AcquireStage::Ended { .. } | AcquireStage::Attempting { .. } | AcquireStage::Granted(_) => {}
         }
     }
 
     /// If `owner` got the lock through another call, possibly on another node, makes its queued call reacquire the lock with the same
     /// fence.
-    fn repeat_hold_of(&mut self, owner: Option<&OwnerId>) {
-        let Some(id) = owner.and_then(|owner| self.calls.queued(&Actor::Owner(owner.clone()))) else { return };
-        if self.calls[id].has_attempt_in_flight() || self.jobs.is_confirming(id) {
+    fn make_waiter_reacquire(&mut self, owner: Option<&OwnerId>) {
+        let Some(id) = owner.and_then(|owner| self.calls.queued_call_of(&Principal::Owner(owner.clone()))) else {
+            return;
+        };
+        if self.calls[id].has_attempt_in_flight() || self.scripts.is_confirming_claim(id) {
             return;
         }
-        if let Some(in_queue) = self.calls[id].in_queue_mut().filter(|in_queue| !in_queue.must_repeat) {
+        if let Some(in_queue) = self.calls[id].queued_state_mut().filter(|in_queue| !in_queue.must_reacquire) {
             if injected_bug("owner-waits-for-itself") {
                 return;
             }
-            in_queue.must_repeat = true;
+            in_queue.must_reacquire = true;
             self.actions.push(Action::ResumeAttempt(id));
         }
     }

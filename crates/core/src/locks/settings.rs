@@ -7,7 +7,7 @@ pub struct QueueSettings {
     /// Maximum number of waiters per key.
     pub max_waiters: usize,
     /// How long a disconnected client keeps its queue position in case it retries, in ms.
-    pub position_reserved_ms: u64,
+    pub position_reservation_ms: u64,
     /// The polling interval for a key without change notifications, in ms; 0 disables polling.
     pub poll_interval_ms: u64,
     /// The pause before the first retry, in ms; it doubles each time.

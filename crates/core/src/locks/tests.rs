@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::rank::{QueuePosition, Rank};
+use super::rank::{QueuePosition, WaiterRank};
 use super::*;
 use crate::domain::{CallId, Fence, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
 
 impl WaitQueue {
     /// The owner's position among this node's waiters, from 1.
     fn position(&self, owner: &[u8]) -> Option<usize> {
-        Some(self.count_before(self.rank_of(owner)?) + 1)
+        Some(self.waiters_ahead_of(self.rank_of(owner)?) + 1)
     }
 }
 
@@ -18,7 +18,7 @@ const LEASE_MS: u64 = 10_000;
 const SETTINGS: QueueSettings = QueueSettings {
     promote_after_us: 0,
     max_waiters: 4,
-    position_reserved_ms: 5000,
+    position_reservation_ms: 5000,
     poll_interval_ms: 1000,
     retry_base_ms: 50,
     retry_max_ms: 2000,
@@ -59,15 +59,15 @@ impl Scenario {
     }
 
     fn step(&mut self, event: Event) -> Vec<String> {
-        let level = if let Event::Acquire(request) = &event { request.level } else { PriorityLevel::Normal };
-        let actions = self.queue.step(event, self.now);
+        let level = if let Event::Acquire(request) = &event { request.priority } else { PriorityLevel::Normal };
+        let actions = self.queue.handle_event(event, self.now);
         for action in &actions {
             match action {
-                Action::SendAttempt { call, grant_step, .. } => {
-                    drop(self.attempts.insert(*call, (level, grant_step.sent_script())))
+                Action::SendAttempt { call, grant_input, .. } => {
+                    drop(self.attempts.insert(*call, (level, grant_input.to_sent_script())))
                 }
-                Action::SendRelease(grant_step) => self.release = grant_step.sent_script(),
-                Action::SendHandOver { grant_step, .. } => self.hand_over = grant_step.sent_script(),
+                Action::SendRelease(grant_input) => self.release = grant_input.to_sent_script(),
+                Action::SendHandOver { grant_input, .. } => self.hand_over = grant_input.to_sent_script(),
                 _ => {}
             }
         }
@@ -78,11 +78,11 @@ impl Scenario {
     fn describe(&self, action: Action) -> String {
         let name =
             |call: &CallId| self.calls.iter().find(|(id, _)| id == call).map_or("?", |(_, name)| name).to_owned();
-        let to = |grant_step: GrantStep| {
-            grant_step.offers.first().map_or(String::new(), |offer| format!(" for {}", name(&offer.call)))
+        let to = |grant_input: GrantInput| {
+            grant_input.candidates.first().map_or(String::new(), |offer| format!(" for {}", name(&offer.call)))
         };
         match action {
-            Action::SendAttempt { call, grant_step, .. } => format!("{} tries{}", name(&call), to(grant_step)),
+            Action::SendAttempt { call, grant_input, .. } => format!("{} tries{}", name(&call), to(grant_input)),
             Action::RetryLater { call, .. } => format!("{} retries later", name(&call)),
             Action::ResumeAttempt(call) => format!("{} resumes", name(&call)),
             Action::Reply { call, answer } => match answer {
@@ -97,10 +97,10 @@ impl Scenario {
                 }
                 AcquireResult::ShuttingDown => format!("{} gets shutdown error", name(&call)),
             },
-            Action::SendRelease(grant_step) => format!("release{}", to(grant_step)),
-            Action::SendHandOver { task: HandOverTask::Check, grant_step } => format!("check{}", to(grant_step)),
-            Action::SendHandOver { task: HandOverTask::Undo(value), grant_step } => {
-                format!("undo {}{}", String::from_utf8_lossy(&value), to(grant_step))
+            Action::SendRelease(grant_input) => format!("release{}", to(grant_input)),
+            Action::SendHandOver { task: HandOverTask::Check, grant_input } => format!("check{}", to(grant_input)),
+            Action::SendHandOver { task: HandOverTask::Undo(value), grant_input } => {
+                format!("undo {}{}", String::from_utf8_lossy(&value), to(grant_input))
             }
             Action::SendHandOver { task: HandOverTask::Confirm { claim, offer }, .. } => {
                 format!("confirm {} of {}", String::from_utf8_lossy(&claim), name(&offer.call))
@@ -122,10 +122,10 @@ impl Scenario {
         let call = CallId(self.last_call);
         self.calls.push((call, name.into()));
         let value: Arc<[u8]> = name.trim_end_matches('\'').as_bytes().into();
-        let actor = if ticket_ms > 0 { Actor::Poller(value.clone()) } else { Actor::Call(call) };
+        let caller = if ticket_ms > 0 { Principal::Poller(value.clone()) } else { Principal::Call(call) };
         let value_spec = ValueSpec::SetNx { value, lease: SetNxExpiry::Never };
         self.step(Event::Acquire(AcquireRequest {
-            actor,
+            caller,
             value_spec,
             may_wait,
             ticket_ms,
@@ -160,9 +160,9 @@ impl Scenario {
     }
 
     /// The call that is registered upstream after this call's attempt was refused.
-    fn registered_after_refusal(&self, name: &str, arrival_us: u64) -> RegisteredCall {
+    fn registered_after_refusal(&self, name: &str, arrival_us: u64) -> RegisteredWaiter {
         let (call, promote) = (self.id(name), self.queue.settings.promote_after_us);
-        let rank = Rank::new(self.attempts[&call].0, QueuePosition { arrival_us, first_call: call }, promote);
+        let rank = WaiterRank::new(self.attempts[&call].0, QueuePosition { arrival_us, first_call_id: call }, promote);
         match self.queue.best_waiter() {
             Some(best) if self.queue.calls[best].rank(promote).unwrap() < rank => Some(best),
             _ if self.queue.calls[call].request.may_wait || self.queue.calls[call].request.ticket_ms > 0 => Some(call),
@@ -194,21 +194,23 @@ impl Scenario {
 
     fn complete_release(&mut self) -> Vec<String> {
         let sent = std::mem::take(&mut self.release);
-        let recipient =
-            sent.offered.first().map(|call| GrantRecipient::LocalWaiter { call: *call, grant: self.next_grant() });
-        let registered = Some(sent.offered.get(1).copied());
+        let recipient = sent
+            .candidate_calls
+            .first()
+            .map(|call| GrantRecipient::LocalWaiter { call: *call, grant: self.next_grant() });
+        let registered = Some(sent.candidate_calls.get(1).copied());
         self.step(release_reply("holder", sent, ReleaseScriptOutcome::Freed { recipient, registered }))
     }
 
     /// Completes the hand-over in flight with a grant to the first offered waiter.
     fn complete_hand_over(&mut self) -> Vec<String> {
-        let (call, registered) = (self.hand_over.offered[0], self.hand_over.offered.get(1).copied());
+        let (call, registered) = (self.hand_over.candidate_calls[0], self.hand_over.candidate_calls.get(1).copied());
         let recipient = GrantRecipient::LocalWaiter { call, grant: self.next_grant() };
         self.complete_job(HandOverOutcome::HandedOver { recipient, registered })
     }
 
     fn reply_held(&mut self, observed_lock: ObservedLock) -> Vec<String> {
-        let registered = self.hand_over.offered.first().copied();
+        let registered = self.hand_over.candidate_calls.first().copied();
         self.complete_job(HandOverOutcome::Held { observed_lock, registered })
     }
 
@@ -236,17 +238,17 @@ fn owner(name: &str) -> OwnerId {
     OwnerId::new(name.trim_end_matches('\'').as_bytes()).unwrap()
 }
 
-fn request(call: CallId, name: &str, level: PriorityLevel) -> AcquireRequest {
+fn request(call: CallId, name: &str, priority: PriorityLevel) -> AcquireRequest {
     let value_spec = ValueSpec::Lock { owner: owner(name), lease_ms: LEASE_MS, meta: Arc::from(&b""[..]) };
     AcquireRequest {
         call,
-        actor: Actor::Owner(owner(name)),
+        caller: Principal::Owner(owner(name)),
         value_spec,
-        level,
+        priority,
         may_wait: true,
         ticket_ms: 0,
         max_waiters_override: None,
-        position: None,
+        inherited_position: None,
         deadline: None,
     }
 }
@@ -256,18 +258,18 @@ fn release_reply(name: &str, sent: SentScript, outcome: ReleaseScriptOutcome) ->
 }
 
 fn held_by_other() -> ObservedLock {
-    ObservedLock { value: Arc::from(&b"stranger"[..]), remaining_ms: Some(LEASE_MS), local_call: None, owner: None }
+    ObservedLock { value: Arc::from(&b"stranger"[..]), remaining_ms: Some(LEASE_MS), local_grantee: None, owner: None }
 }
 
-fn call_ref(scenario: &Scenario, name: &str, fence: u64) -> LocalCallRef {
-    LocalCallRef { call: scenario.id(name), fence: Fence(fence), is_repeat: false, is_claim: false }
+fn call_ref(scenario: &Scenario, name: &str, fence: u64) -> LocalGrantee {
+    LocalGrantee { call: scenario.id(name), fence: Fence(fence), is_reacquired: false, is_lock_claim: false }
 }
 
 fn held_by(scenario: &Scenario, name: &str, fence: u64) -> ObservedLock {
     ObservedLock {
         value: fence.to_string().into_bytes().into(),
         remaining_ms: Some(LEASE_MS),
-        local_call: Some(call_ref(scenario, name, fence)),
+        local_grantee: Some(call_ref(scenario, name, fence)),
         owner: None,
     }
 }
@@ -369,7 +371,7 @@ fn a_key_freed_while_a_refusal_is_in_flight_is_rechecked() {
 fn the_key_is_checked_at_lease_end_and_again_after_an_extension() {
     let mut scenario = Scenario::new();
     scenario.enqueue("ann");
-    scenario.queue.step(Event::Extended { lease_ms: 300 }, scenario.now);
+    scenario.queue.handle_event(Event::Extended { lease_ms: 300 }, scenario.now);
     assert_eq!(scenario.queue.wake_at(), Some(scenario.now.plus_ms(301)));
     assert_eq!(scenario.advance_ms(301), ["check for ann"]);
     let observed_lock = ObservedLock { remaining_ms: Some(200), ..held_by_other() };
@@ -462,8 +464,12 @@ fn a_newer_call_repeats_what_the_older_was_granted_meanwhile() {
     let call = scenario.id("ann'");
     assert_eq!(scenario.step(Event::Retry(call)), ["ann' tries"]);
     let grant = Grant { fence: Fence(101), value: Arc::from(&b"new"[..]) };
-    let outcome =
-        AttemptOutcome::Repeated { grant, previous_value: Arc::from(&b"101"[..]), was_claim: false, local_call: None };
+    let outcome = AttemptOutcome::Reacquired {
+        grant,
+        previous_value: Arc::from(&b"101"[..]),
+        was_claim: false,
+        local_call: None,
+    };
     assert_eq!(scenario.complete_attempt("ann'", outcome), ["ann' has 101 still"]);
 }
 
@@ -477,7 +483,7 @@ fn a_position_is_reserved_for_exactly_five_seconds() {
         assert_eq!(scenario.queue.position(b"ann"), None, "a disconnected waiter is skipped");
         assert_eq!(scenario.queue.memory_usage(), (2, "annbob".len()), "the reserved position is counted");
         scenario.now = scenario.now.plus_ms(pause_ms);
-        scenario.queue.step(Event::Extended { lease_ms: LEASE_MS }, scenario.now);
+        scenario.queue.handle_event(Event::Extended { lease_ms: LEASE_MS }, scenario.now);
         scenario.start_acquire("ann'", PriorityLevel::Normal, true);
         scenario.refuse_attempt("ann'");
         assert_eq!(scenario.queue.position(b"ann"), Some(position));
@@ -520,7 +526,7 @@ fn a_deadlock_victim_gets_an_error_and_a_set_nx_victim_gets_nil() {
     scenario.start_set_nx("x", true, 0);
     scenario.refuse_attempt("x");
     let now = scenario.now;
-    let waits = |scenario: &Scenario, name: &str| scenario.queue.level_and_wait_ms(scenario.id(name), now).is_some();
+    let waits = |scenario: &Scenario, name: &str| scenario.queue.priority_and_wait_ms(scenario.id(name), now).is_some();
     assert!(waits(&scenario, "ann") && waits(&scenario, "x"));
     let mut output = scenario.step(abort_event(&scenario, "x"));
     output.extend(scenario.step(abort_event(&scenario, "ann")));
@@ -665,8 +671,12 @@ fn an_attempt_in_flight_defers_the_owners_newer_call() {
     assert_eq!(scenario.step(Event::Retry(call)), ["ann' tries"]);
     let grant = Grant { fence: Fence(101), value: Arc::from(&b"new"[..]) };
     scenario.disconnect("ann'");
-    let outcome =
-        AttemptOutcome::Repeated { grant, previous_value: Arc::from(&b"101"[..]), was_claim: false, local_call: None };
+    let outcome = AttemptOutcome::Reacquired {
+        grant,
+        previous_value: Arc::from(&b"101"[..]),
+        was_claim: false,
+        local_call: None,
+    };
     assert_eq!(scenario.complete_attempt("ann'", outcome), ["undo new"], "no client has received this fence");
 }
 
@@ -681,7 +691,7 @@ fn a_grant_that_another_node_may_have_reported_is_not_undone() {
     scenario.step(Event::Retry(call));
     scenario.disconnect("ann'");
     let grant = Grant { fence: Fence(101), value: Arc::from(&b"new"[..]) };
-    let outcome = AttemptOutcome::Repeated {
+    let outcome = AttemptOutcome::Reacquired {
         grant,
         previous_value: Arc::from(&b"101 of the other node"[..]),
         was_claim: false,
@@ -704,7 +714,7 @@ fn a_disconnected_calls_repeat_goes_to_the_older_call_being_granted() {
     let grant = Grant { fence: Fence(101), value: Arc::from(&b"new"[..]) };
     let local_call = Some(call_ref(&scenario, "ann", 101));
     let outcome =
-        AttemptOutcome::Repeated { grant, previous_value: Arc::from(&b"101"[..]), was_claim: false, local_call };
+        AttemptOutcome::Reacquired { grant, previous_value: Arc::from(&b"101"[..]), was_claim: false, local_call };
     assert_eq!(scenario.complete_attempt("ann'", outcome).first().map(String::as_str), Some("ann has 101"));
     assert!(
         scenario.complete_release().iter().all(|output| !output.starts_with("undo")),
@@ -723,12 +733,12 @@ fn a_disconnected_calls_repeat_goes_to_the_older_call_being_confirmed() {
         scenario.start_acquire("ann'", PriorityLevel::Normal, false);
         scenario.disconnect("ann'");
         let grant = Grant { fence: Fence(7), value: Arc::from(&b"new"[..]) };
-        let local_call = Some(LocalCallRef { is_claim: was_claim, ..call_ref(&scenario, "ann", 7) });
+        let local_call = Some(LocalGrantee { is_lock_claim: was_claim, ..call_ref(&scenario, "ann", 7) });
         let before = Arc::from(if was_claim { &b"ann?"[..] } else { b"ann" });
         assert_eq!(
             scenario.complete_attempt(
                 "ann'",
-                AttemptOutcome::Repeated { grant, previous_value: before, was_claim, local_call }
+                AttemptOutcome::Reacquired { grant, previous_value: before, was_claim, local_call }
             ),
             ["ann has 7"]
         );
@@ -737,7 +747,7 @@ fn a_disconnected_calls_repeat_goes_to_the_older_call_being_confirmed() {
             let observed_lock = ObservedLock {
                 value: Arc::from(&b"new"[..]),
                 remaining_ms: None,
-                local_call: Some(call_ref(&scenario, "ann'", 7)),
+                local_grantee: Some(call_ref(&scenario, "ann'", 7)),
                 owner: None,
             };
             HandOverOutcome::Held { observed_lock, registered: None }
@@ -759,7 +769,7 @@ fn a_repeat_whose_client_left_does_not_end_the_hold() {
     assert_eq!(
         scenario.complete_attempt(
             "ann",
-            AttemptOutcome::Repeated {
+            AttemptOutcome::Reacquired {
                 grant,
                 previous_value: Arc::from(&b"old"[..]),
                 was_claim: false,
@@ -838,25 +848,30 @@ fn ten_thousand_waiters_are_served_in_order_quickly() {
         let call = CallId(number + 1);
         let attempt_actions = scenario
             .queue
-            .step(Event::Acquire(request(call, &format!("o{number}"), PriorityLevel::Normal)), scenario.now);
-        let Some(Action::SendAttempt { grant_step, .. }) = attempt_actions.into_iter().next() else {
+            .handle_event(Event::Acquire(request(call, &format!("o{number}"), PriorityLevel::Normal)), scenario.now);
+        let Some(Action::SendAttempt { grant_input, .. }) = attempt_actions.into_iter().next() else {
             panic!("no attempt was sent")
         };
         let registered = Some(Some(CallId(1)));
         let outcome = AttemptOutcome::Refused { observed_lock: held_by_other(), registered, arrival_us: number };
-        scenario.queue.step(Event::AttemptReply { call, sent: grant_step.sent_script(), outcome }, scenario.now);
+        scenario
+            .queue
+            .handle_event(Event::AttemptReply { call, sent: grant_input.to_sent_script(), outcome }, scenario.now);
     }
     assert_eq!(scenario.queue.position(b"o5000"), Some(5001));
     for number in 0..10_000u64 {
-        let actions = scenario.queue.step(Event::Release { owner: Some(owner("holder")) }, scenario.now);
-        let Some(Action::SendRelease(grant_step)) = actions.into_iter().next() else { panic!("no release was sent") };
-        assert_eq!(grant_step.offers[0].call, CallId(number + 1));
+        let actions = scenario.queue.handle_event(Event::Release { owner: Some(owner("holder")) }, scenario.now);
+        let Some(Action::SendRelease(grant_input)) = actions.into_iter().next() else { panic!("no release was sent") };
+        assert_eq!(grant_input.candidates[0].call, CallId(number + 1));
         let recipient =
-            Some(GrantRecipient::LocalWaiter { call: grant_step.offers[0].call, grant: scenario.next_grant() });
-        let registered = Some(grant_step.offers.get(1).map(|offer| offer.call));
-        let event =
-            release_reply("holder", grant_step.sent_script(), ReleaseScriptOutcome::Freed { recipient, registered });
-        assert!(matches!(scenario.queue.step(event, scenario.now)[..], [Action::Reply { .. }]));
+            Some(GrantRecipient::LocalWaiter { call: grant_input.candidates[0].call, grant: scenario.next_grant() });
+        let registered = Some(grant_input.candidates.get(1).map(|offer| offer.call));
+        let event = release_reply(
+            "holder",
+            grant_input.to_sent_script(),
+            ReleaseScriptOutcome::Freed { recipient, registered },
+        );
+        assert!(matches!(scenario.queue.handle_event(event, scenario.now)[..], [Action::Reply { .. }]));
     }
     assert!(scenario.queue.is_idle());
     // Not a benchmark: this only detects a step that is linear in the number of waiters, which would take many minutes.
@@ -866,11 +881,11 @@ fn ten_thousand_waiters_are_served_in_order_quickly() {
 // ---- Several nodes.
 
 fn claim_for(scenario: &Scenario, name: &str) -> ObservedLock {
-    let local_call = Some(LocalCallRef { is_claim: true, ..call_ref(scenario, name, 7) });
+    let local_grantee = Some(LocalGrantee { is_lock_claim: true, ..call_ref(scenario, name, 7) });
     ObservedLock {
         value: Arc::from(format!("{name}?").into_bytes()),
         remaining_ms: Some(1000),
-        local_call,
+        local_grantee,
         owner: None,
     }
 }
@@ -903,9 +918,10 @@ fn a_claim_for_a_disconnected_or_unknown_call_passes_to_the_next_waiter() {
 
     let mut scenario = Scenario::new();
     scenario.enqueue("ann");
-    let local_call = Some(LocalCallRef { call: CallId(99), fence: Fence(7), is_repeat: false, is_claim: true });
+    let local_grantee =
+        Some(LocalGrantee { call: CallId(99), fence: Fence(7), is_reacquired: false, is_lock_claim: true });
     let observed_lock =
-        Some(ObservedLock { value: Arc::from(&b"ghost?"[..]), remaining_ms: Some(1000), local_call, owner: None });
+        Some(ObservedLock { value: Arc::from(&b"ghost?"[..]), remaining_ms: Some(1000), local_grantee, owner: None });
     scenario.step(Event::Observed { observed_lock, registered: Some(scenario.id("ann")) });
     assert_eq!(scenario.advance_ms(0), ["undo ghost? for ann"]);
 }
@@ -989,14 +1005,14 @@ fn checks_without_progress_back_off() {
         assert!(immediate_checks <= 3, "the checks do not back off");
     }
     assert_eq!(
-        scenario.queue.registration.grant_step(Vec::new(), 0, MonotonicTime(0)).stale_call,
+        scenario.queue.upstream_entry.grant_input(Vec::new(), 0, MonotonicTime(0)).stale_waiter,
         Some(CallId(999)),
         "the unknown call is reported as stale"
     );
     let mut pauses = Vec::new();
     for _ in 0..8 {
         let at = scenario.queue.wake_at().unwrap();
-        pauses.push(at.since_us(scenario.now) / 1000);
+        pauses.push(at.micros_since(scenario.now) / 1000);
         scenario.now = at;
         assert_eq!(scenario.step(Event::Tick), ["check for bob"]);
         assert_eq!(scenario.complete_job(held_with_unknown_call()), [""; 0]);
@@ -1032,7 +1048,7 @@ fn a_waiting_call_repeats_a_hold_its_owner_acquired_elsewhere() {
         } else {
             let (grant, before) = (scenario.next_grant(), held_by_other().value);
             let outcome =
-                AttemptOutcome::Repeated { grant, previous_value: before, was_claim: false, local_call: None };
+                AttemptOutcome::Reacquired { grant, previous_value: before, was_claim: false, local_call: None };
             assert_eq!(scenario.complete_attempt("ann", outcome)[0], "ann has 101 still");
         }
     }
@@ -1048,8 +1064,8 @@ fn an_observed_repeat_is_not_reported_while_its_attempt_is_in_flight() {
     let by_ann = ObservedLock { owner: Some(owner("ann")), ..held_by_other() };
     scenario.step(Event::Observed { observed_lock: Some(by_ann), registered: Some(ann) });
     assert_eq!(scenario.step(Event::Retry(ann)), ["ann tries"]);
-    let local_call = Some(LocalCallRef { is_repeat: true, ..call_ref(&scenario, "ann", 7) });
-    let repeat = || ObservedLock { local_call, ..held_by_other() };
+    let local_grantee = Some(LocalGrantee { is_reacquired: true, ..call_ref(&scenario, "ann", 7) });
+    let repeat = || ObservedLock { local_grantee, ..held_by_other() };
     let observed = |registered| Event::Observed { observed_lock: Some(repeat()), registered };
     assert_eq!(scenario.step(observed(Some(ann))), [""; 0]);
     let reason = "lost".into();
@@ -1119,7 +1135,7 @@ fn a_remote_release_can_arrive_before_the_attempt_returns() {
         let output = scenario.refuse_attempt("ann");
         let waits = scenario.queue.position(b"ann").is_some();
         let is_known =
-            scenario.queue.reserved_positions.get(&Actor::Owner(owner("ann")), scenario.now).is_some() || waits;
+            scenario.queue.reserved_positions.get(&Principal::Owner(owner("ann")), scenario.now).is_some() || waits;
         assert_eq!(is_known, later_us > 0, "{output:?}");
         assert_eq!(output.contains(&"ann gets nil".to_owned()), later_us == 0 && !leaves, "{output:?}");
     }
@@ -1224,7 +1240,7 @@ fn a_refused_poller_with_a_ticket_gets_the_lock_on_its_next_poll() {
     scenario.enqueue("ann");
     scenario.step(Event::Release { owner: Some(owner("holder")) });
     let sent = std::mem::take(&mut scenario.release);
-    assert_eq!(sent.offered, [scenario.id("x"), scenario.id("ann")]);
+    assert_eq!(sent.candidate_calls, [scenario.id("x"), scenario.id("ann")]);
     let recipient = Some(GrantRecipient::Claimed { call: Some(scenario.id("x")), value: Arc::from(&b"x?"[..]) });
     let outcome = ReleaseScriptOutcome::Freed { recipient, registered: Some(Some(scenario.id("ann"))) };
     assert_eq!(
@@ -1271,7 +1287,7 @@ fn a_poller_whose_wait_runs_out_during_a_failed_confirmation_keeps_its_position(
     assert_eq!(scenario.reply_held(observed_lock), ["confirm x? of x"]);
     assert_eq!(scenario.step(Event::Timeout(scenario.id("x"))), [""; 0]);
     let observed_lock =
-        ObservedLock { value: b"stranger"[..].into(), remaining_ms: None, local_call: None, owner: None };
+        ObservedLock { value: b"stranger"[..].into(), remaining_ms: None, local_grantee: None, owner: None };
     assert_eq!(scenario.reply_held(observed_lock), ["x gets nil"]);
     assert_eq!(scenario.queue.position(b"x"), Some(1));
 }
@@ -1311,5 +1327,5 @@ fn a_timely_poll_keeps_its_position_despite_a_late_reply() {
     assert_eq!(scenario.refuse_attempt("x'"), ["x' gets nil", "check for x'"]);
     scenario.step(Event::Release { owner: Some(owner("holder")) });
     let sent = std::mem::take(&mut scenario.release);
-    assert_eq!(sent.offered, [scenario.id("x'"), scenario.id("ann")]);
+    assert_eq!(sent.candidate_calls, [scenario.id("x'"), scenario.id("ann")]);
 }

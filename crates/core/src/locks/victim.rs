@@ -35,11 +35,11 @@ pub(crate) struct VictimCandidate {
     pub id: WaitId,
     /// The call is a `SET NX`, for which an early nil is harmless.
     pub is_set_nx: bool,
-    pub level: PriorityLevel,
+    pub priority: PriorityLevel,
     /// When the wait started, Unix time in µs.
-    pub since_us: u64,
+    pub waiting_since_us: u64,
     /// When this client acquired the lock that the previous waiter in the cycle wants, as Unix ms; `None` if unknown.
-    pub holds_since_ms: Option<u64>,
+    pub holding_since_ms: Option<u64>,
     pub lock_count: u64,
 }
 
@@ -50,13 +50,13 @@ pub(crate) fn choose_victim(cycle: &[VictimCandidate], policy: VictimPolicy) -> 
     let parties = cycle.iter().enumerate().filter(|(_, party)| party.is_set_nx == has_set_nx);
     let rank = |party: &VictimCandidate| {
         let first = match policy {
-            VictimPolicy::LowestPriority => u64::from(party.level.number()),
-            VictimPolicy::Youngest => u64::MAX - party.holds_since_ms.unwrap_or(party.since_us / 1000),
+            VictimPolicy::LowestPriority => u64::from(party.priority.number()),
+            VictimPolicy::Youngest => u64::MAX - party.holding_since_ms.unwrap_or(party.waiting_since_us / 1000),
             VictimPolicy::FewestLocks => party.lock_count,
-            VictimPolicy::Requester => u64::MAX - party.since_us,
+            VictimPolicy::Requester => u64::MAX - party.waiting_since_us,
         };
         let id = (!injected_bug("victim-tie-ignores-id")).then(|| party.id.clone());
-        (first, party.level, Reverse((party.since_us, id)))
+        (first, party.priority, Reverse((party.waiting_since_us, id)))
     };
     parties.min_by_key(|(_, party)| rank(party)).map(|(index, _)| index)
 }
@@ -73,9 +73,9 @@ mod tests {
         VictimCandidate {
             id: WaitId { node: node.into(), call: CallId(call) },
             is_set_nx: false,
-            level: PriorityLevel::Normal,
-            since_us: call,
-            holds_since_ms: Some(7),
+            priority: PriorityLevel::Normal,
+            waiting_since_us: call,
+            holding_since_ms: Some(7),
             lock_count: 1,
         }
     }
@@ -96,10 +96,26 @@ mod tests {
 
     #[test]
     fn each_policy_uses_its_own_criterion() {
-        let a = VictimCandidate { level: PriorityLevel::Low, holds_since_ms: Some(1), lock_count: 9, ..party("a", 1) };
-        let b = VictimCandidate { level: PriorityLevel::High, holds_since_ms: Some(9), lock_count: 9, ..party("b", 2) };
-        let c = VictimCandidate { level: PriorityLevel::High, holds_since_ms: Some(2), lock_count: 1, ..party("c", 3) };
-        let d = VictimCandidate { level: PriorityLevel::High, holds_since_ms: Some(2), lock_count: 9, ..party("d", 4) };
+        let a =
+            VictimCandidate { priority: PriorityLevel::Low, holding_since_ms: Some(1), lock_count: 9, ..party("a", 1) };
+        let b = VictimCandidate {
+            priority: PriorityLevel::High,
+            holding_since_ms: Some(9),
+            lock_count: 9,
+            ..party("b", 2)
+        };
+        let c = VictimCandidate {
+            priority: PriorityLevel::High,
+            holding_since_ms: Some(2),
+            lock_count: 1,
+            ..party("c", 3)
+        };
+        let d = VictimCandidate {
+            priority: PriorityLevel::High,
+            holding_since_ms: Some(2),
+            lock_count: 9,
+            ..party("d", 4)
+        };
         let cycle = [a, b, c, d];
         assert_eq!(POLICIES.map(|policy| chosen_node(&cycle, policy)), ["a", "b", "c", "d"]);
     }
@@ -107,8 +123,12 @@ mod tests {
     #[test]
     fn close_times_are_distinguished_and_a_missing_hold_time_uses_the_wait_start() {
         const NOW_MS: u64 = 1_763_740_000_000;
-        let at = |name, since_us, holds_since_ms| VictimCandidate { since_us, holds_since_ms, ..party(name, 1) };
-        let early = VictimCandidate { level: PriorityLevel::Low, ..at("early", NOW_MS * 1000, Some(NOW_MS)) };
+        let at = |name, waiting_since_us, holding_since_ms| VictimCandidate {
+            waiting_since_us,
+            holding_since_ms,
+            ..party(name, 1)
+        };
+        let early = VictimCandidate { priority: PriorityLevel::Low, ..at("early", NOW_MS * 1000, Some(NOW_MS)) };
         let late = at("late", NOW_MS * 1000 + 1, Some(NOW_MS + 1));
         for policy in [VictimPolicy::Youngest, VictimPolicy::Requester] {
             assert_eq!(chosen_node(&[early.clone(), late.clone()], policy), "late", "{policy:?}");
@@ -120,7 +140,7 @@ mod tests {
     #[test]
     fn ties_are_broken_by_level_then_latest_wait_then_id() {
         for policy in POLICIES {
-            let low = VictimCandidate { level: PriorityLevel::Low, ..party("low", 5) };
+            let low = VictimCandidate { priority: PriorityLevel::Low, ..party("low", 5) };
             assert_eq!(chosen_node(&[party("a", 5), low, party("b", 5)], policy), "low", "{policy:?}");
             assert_eq!(chosen_node(&[party("a", 5), party("b", 6), party("c", 4)], policy), "b", "{policy:?}");
             assert_eq!(chosen_node(&[party("b", 5), party("a", 5)], policy), "b", "{policy:?}");
@@ -130,8 +150,12 @@ mod tests {
     #[test]
     fn a_waiting_set_nx_is_the_victim_under_every_policy() {
         for policy in POLICIES {
-            let plain =
-                VictimCandidate { is_set_nx: true, level: PriorityLevel::Critical, lock_count: 9, ..party("plain", 1) };
+            let plain = VictimCandidate {
+                is_set_nx: true,
+                priority: PriorityLevel::Critical,
+                lock_count: 9,
+                ..party("plain", 1)
+            };
             assert_eq!(chosen_node(&[party("a", 5), plain, party("b", 6)], policy), "plain");
         }
         assert_eq!(choose_victim(&[], VictimPolicy::Youngest), None);

@@ -12,7 +12,7 @@ pub struct WaitId {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wait {
+pub struct LockWait {
     pub id: WaitId,
     /// The client connection that this call blocks. The ID is unique only within its node.
     pub connection: u64,
@@ -21,9 +21,9 @@ pub struct Wait {
     /// The owner as shown in listings and error messages.
     pub display_name: Arc<[u8]>,
     pub key: LockKey,
-    pub level: PriorityLevel,
+    pub priority: PriorityLevel,
     /// When the wait started, Unix time in µs by the upstream's clock.
-    pub since_us: u64,
+    pub started_at_us: u64,
 }
 
 /// The holder of a lock, according to the key's value.
@@ -36,12 +36,12 @@ pub enum HeldBy {
 }
 
 /// `SET NX` values are truncated to this many bytes for display.
-const DISPLAY_MAX_BYTES: usize = 256;
+const MAX_DISPLAYED_VALUE_BYTES: usize = 256;
 
 impl HeldBy {
     /// The holder for a value that is not in the `LOCK.*` format.
     pub fn from_set_nx_value(value: &[u8]) -> Self {
-        let display_name = value[..value.len().min(DISPLAY_MAX_BYTES)].into();
+        let display_name = value[..value.len().min(MAX_DISPLAYED_VALUE_BYTES)].into();
         HeldBy::SetNx { display_name, fingerprint: fingerprint(value) }
     }
 
@@ -91,7 +91,7 @@ pub enum DependencyKind {
 /// A waiting call and the holder of the lock that it waits for, as the call's node knows them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitReport {
-    pub wait: Wait,
+    pub wait: LockWait,
     /// `None` if the key is free or its holder is unknown.
     pub holder: Option<HeldBy>,
 }
@@ -108,5 +108,5 @@ impl WaitReport {
 pub struct WaitEdge {
     pub hold: Hold,
     pub dependency: DependencyKind,
-    pub to: WaitReport,
+    pub blocking_wait: WaitReport,
 }

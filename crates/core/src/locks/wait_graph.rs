@@ -15,29 +15,29 @@ use std::collections::{HashMap, HashSet};
 
 use slab::Slab;
 
-use super::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitReport};
+use super::wait::{DependencyKind, HeldBy, Hold, LockWait, WaitEdge, WaitReport};
 use crate::domain::{CallId, LockKey, OwnerId};
 use crate::testing::injected_bug;
 
 /// Maximum number of releases that are tracked in the pipeline behind one blocked call.
 pub const MAX_PIPELINED_RELEASES: usize = 256;
 /// How many times a changed wait is reported for deadlock detection. One report may come before other nodes know their part of a cycle.
-const REPORTS_PER_CHANGE: u8 = 2;
+const REPORTS_PER_WAIT_CHANGE: u8 = 2;
 /// The index in [`AwaitedKey::parties`] of the connection on which the owner was granted the lock.
 const GRANT_CONNECTION_INDEX: usize = 2;
-pub(crate) const MAX_EDGES: usize = 4096;
+pub(crate) const MAX_EDGES_PER_QUERY: usize = 4096;
 
 /// An owner or connection that can hold locks and wait for them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Party {
+enum OwnerOrConnection {
     Owner(OwnerId),
     Connection(u64),
 }
 
 /// An owner or connection that waits for a lock, or holds a lock that others wait for.
 #[derive(Debug)]
-struct PartyEntry {
-    name: Party,
+struct WaitGraphParty {
+    name: OwnerOrConnection,
     /// The indexes of this owner's or connection's waiting calls. A connection has at most one.
     waits: Vec<usize>,
     /// How many locks with waiters this owner or connection holds.
@@ -52,15 +52,15 @@ struct AwaitedKey {
     /// 0. the owner, or the connection that took the lock with `SET NX`;
     /// 1. the connection on which the holder's release is pipelined behind a blocked call;
     /// 2. the connection on which the owner was granted the lock.
-    parties: [Option<usize>; 3],
+    holder_parties: [Option<usize>; 3],
     wait_count: usize,
     /// How many times this key's waiters were reported for deadlock detection since they or the holder last changed.
-    report_count: u8,
+    reports_since_change: u8,
 }
 
 #[derive(Debug)]
 struct WaitEntry {
-    wait: Wait,
+    wait: LockWait,
     key: usize,
     owner: Option<usize>,
     connection: usize,
@@ -72,33 +72,39 @@ struct WaitEntry {
 pub struct WaitGraph {
     waits: Slab<WaitEntry>,
     keys: Slab<AwaitedKey>,
-    parties: Slab<PartyEntry>,
+    parties: Slab<WaitGraphParty>,
     by_call: HashMap<CallId, usize>,
     by_key: HashMap<LockKey, usize>,
-    by_party: HashMap<Party, usize>,
+    by_party: HashMap<OwnerOrConnection, usize>,
     /// Releases pipelined behind a blocked call, by connection.
-    releases_by_connection: HashMap<u64, Vec<(LockKey, OwnerId)>>,
+    pipelined_releases: HashMap<u64, Vec<(LockKey, OwnerId)>>,
     release_connection_by_hold: HashMap<(LockKey, OwnerId), u64>,
     search_id: u32,
     /// The waits that a search has yet to visit. Kept between searches to save an allocation.
-    stack: Vec<usize>,
+    search_stack: Vec<usize>,
 }
 
 impl WaitGraph {
     /// Adds a wait. Does nothing if the call is already in the graph.
-    pub fn add_wait(&mut self, wait: Wait) {
+    pub fn add_wait(&mut self, wait: LockWait) {
         if self.by_call.contains_key(&wait.id.call) {
             return;
         }
         let key = *self.by_key.entry(wait.key.clone()).or_insert_with(|| {
             let key = wait.key.clone();
-            self.keys.insert(AwaitedKey { key, held_by: None, parties: [None; 3], wait_count: 0, report_count: 0 })
+            self.keys.insert(AwaitedKey {
+                key,
+                held_by: None,
+                holder_parties: [None; 3],
+                wait_count: 0,
+                reports_since_change: 0,
+            })
         });
         self.keys[key].wait_count += 1;
-        self.keys[key].report_count = 0;
+        self.keys[key].reports_since_change = 0;
         let owner = wait.owner.clone().filter(|_| !injected_bug("wait-graph-omits-owners"));
-        let owner = owner.map(|owner| self.intern_party(Party::Owner(owner)));
-        let connection = self.intern_party(Party::Connection(wait.connection));
+        let owner = owner.map(|owner| self.intern_party(OwnerOrConnection::Owner(owner)));
+        let connection = self.intern_party(OwnerOrConnection::Connection(wait.connection));
         let call = wait.id.call;
         let entry = self.waits.insert(WaitEntry { wait, key, owner, connection, last_visit: (0, 0) });
         for party in owner.into_iter().chain([connection]) {
@@ -125,23 +131,27 @@ impl WaitGraph {
     /// holder has changed.
     pub fn set_holder(&mut self, key: &LockKey, held_by: Option<HeldBy>, taken_by: Option<u64>) -> bool {
         let Some(index) = self.by_key.get(key).copied() else { return false };
-        let taken_by = taken_by.map(Party::Connection);
+        let taken_by = taken_by.map(OwnerOrConnection::Connection);
         let named = match &held_by {
             Some(HeldBy::Owner { owner, .. }) => {
                 let release_connection = self.release_connection_by_hold.get(&(key.clone(), owner.clone())).copied();
-                [Some(Party::Owner(owner.clone())), release_connection.map(Party::Connection), taken_by]
+                [
+                    Some(OwnerOrConnection::Owner(owner.clone())),
+                    release_connection.map(OwnerOrConnection::Connection),
+                    taken_by,
+                ]
             }
             Some(HeldBy::SetNx { .. }) => [taken_by, None, None],
             None => [None, None, None],
         };
         let awaited = &self.keys[index];
         let name = |party: Option<usize>| party.map(|party| &self.parties[party].name);
-        if awaited.held_by == held_by && awaited.parties.map(name) == named.each_ref().map(Option::as_ref) {
+        if awaited.held_by == held_by && awaited.holder_parties.map(name) == named.each_ref().map(Option::as_ref) {
             return false;
         }
         let parties = named.map(|party| party.map(|party| self.intern_party(party)));
         self.keys[index].held_by = held_by;
-        self.keys[index].report_count = 0;
+        self.keys[index].reports_since_change = 0;
         if !injected_bug("ignore-holder-change") {
             self.replace_holder_parties(index, parties);
         }
@@ -151,7 +161,7 @@ impl WaitGraph {
     /// Records the releases pipelined behind the call that blocks `connection`; empty once it is unblocked.
     pub fn set_pipelined_releases(&mut self, connection: u64, mut releases: Vec<(LockKey, OwnerId)>) {
         releases.truncate(MAX_PIPELINED_RELEASES);
-        let previous = self.releases_by_connection.remove(&connection).unwrap_or_default();
+        let previous = self.pipelined_releases.remove(&connection).unwrap_or_default();
         for hold in &previous {
             if self.release_connection_by_hold.get(hold) == Some(&connection) {
                 self.release_connection_by_hold.remove(hold);
@@ -163,20 +173,21 @@ impl WaitGraph {
         for (key, _) in previous.iter().chain(&releases) {
             let Some(index) = self.by_key.get(key) else { continue };
             let awaited = &self.keys[*index];
-            let party = awaited.parties[GRANT_CONNECTION_INDEX].map(|party| &self.parties[party].name);
-            let grant_connection = if let Some(Party::Connection(number)) = party { Some(*number) } else { None };
+            let party = awaited.holder_parties[GRANT_CONNECTION_INDEX].map(|party| &self.parties[party].name);
+            let grant_connection =
+                if let Some(OwnerOrConnection::Connection(number)) = party { Some(*number) } else { None };
             let held_by = awaited.held_by.clone();
             if matches!(held_by, Some(HeldBy::Owner { .. })) {
                 self.set_holder(key, held_by, grant_connection);
             }
         }
         if !releases.is_empty() {
-            self.releases_by_connection.insert(connection, releases);
+            self.pipelined_releases.insert(connection, releases);
         }
     }
 
     /// Whether any local call waits for a lock that this call's owner or connection holds. If not, the call is in no local deadlock.
-    pub fn is_awaited(&self, call: CallId) -> bool {
+    pub fn is_caller_awaited(&self, call: CallId) -> bool {
         let Some(index) = self.by_call.get(&call) else { return false };
         let entry = &self.waits[*index];
         entry.owner.into_iter().chain([entry.connection]).any(|party| self.parties[party].hold_count > 0)
@@ -187,13 +198,13 @@ impl WaitGraph {
         let start = *self.by_call.get(&call)?;
         self.search_id = self.search_id.wrapping_add(1).max(1);
         let search_id = self.search_id;
-        let stack = &mut self.stack;
+        let stack = &mut self.search_stack;
         stack.clear();
         stack.push(start);
         let mut last = None;
         'search: while let Some(at) = stack.pop() {
             let entry = &self.waits[at];
-            let mut parties = self.keys[entry.key].parties;
+            let mut parties = self.keys[entry.key].holder_parties;
             // An owner never waits for itself, because its call reacquires the lock.
             parties[0].take_if(|holder| entry.owner == Some(*holder));
             for (kind, party) in parties.into_iter().enumerate().filter_map(|(kind, party)| Some((kind, party?))) {
@@ -221,24 +232,24 @@ impl WaitGraph {
     }
 
     pub fn wait_report(&self, call: CallId) -> Option<WaitReport> {
-        self.by_call.get(&call).map(|index| self.report_at(*index))
+        self.by_call.get(&call).map(|index| self.wait_report_at(*index))
     }
 
     pub fn all_waits(&self) -> impl Iterator<Item = WaitReport> {
-        self.waits.iter().map(|(index, _)| self.report_at(index))
+        self.waits.iter().map(|(index, _)| self.wait_report_at(index))
     }
 
     /// The waiting calls that keep the holder of `key` from releasing it.
-    pub fn calls_of_holder(&self, key: &LockKey) -> Vec<CallId> {
+    pub fn waiting_calls_of_holder(&self, key: &LockKey) -> Vec<CallId> {
         let Some(index) = self.by_key.get(key) else { return Vec::new() };
-        let parties = self.keys[*index].parties.into_iter().flatten();
+        let parties = self.keys[*index].holder_parties.into_iter().flatten();
         let waits = parties.flat_map(|party| &self.parties[party].waits);
         waits.map(|wait| self.waits[*wait].wait.id.call).collect()
     }
 
     /// The call that blocks `connection`.
     pub fn blocking_call(&self, connection: u64) -> Option<CallId> {
-        let party = self.by_party.get(&Party::Connection(connection))?;
+        let party = self.by_party.get(&OwnerOrConnection::Connection(connection))?;
         self.parties[*party].waits.first().map(|wait| self.waits[*wait].wait.id.call)
     }
 
@@ -249,11 +260,12 @@ impl WaitGraph {
 
     /// Returns the waiting calls that changed recently and must be reported (all calls if `all`), and counts them as reported once more.
     pub fn take_changed_waits(&mut self, all: bool) -> Vec<CallId> {
-        let is_changed = |entry: &&WaitEntry| all || self.keys[entry.key].report_count < REPORTS_PER_CHANGE;
+        let is_changed =
+            |entry: &&WaitEntry| all || self.keys[entry.key].reports_since_change < REPORTS_PER_WAIT_CHANGE;
         let changed = self.waits.iter().map(|(_, entry)| entry).filter(is_changed);
         let changed = changed.map(|entry| entry.wait.id.call).collect();
         for (_, awaited) in &mut self.keys {
-            awaited.report_count = awaited.report_count.saturating_add(1);
+            awaited.reports_since_change = awaited.reports_since_change.saturating_add(1);
         }
         changed
     }
@@ -261,7 +273,7 @@ impl WaitGraph {
     /// Marks the wait of `call` to be reported again.
     pub fn mark_changed(&mut self, call: CallId) {
         if let Some(index) = self.by_call.get(&call) {
-            self.keys[self.waits[*index].key].report_count = 0;
+            self.keys[self.waits[*index].key].reports_since_change = 0;
         }
     }
 
@@ -276,13 +288,13 @@ impl WaitGraph {
         let mut visited: HashSet<Hold> = holds.iter().cloned().collect();
         let mut pending: Vec<Hold> = holds.to_vec();
         while let Some(hold) = pending.pop() {
-            let taken_by = taking_connection(&hold).map(Party::Connection);
+            let taken_by = taking_connection(&hold).map(OwnerOrConnection::Connection);
             let parties = match &hold.holder {
                 HeldBy::Owner { owner, .. } => {
                     let released_by = self.release_connection_by_hold.get(&(hold.key.clone(), owner.clone()));
                     vec![
-                        (DependencyKind::OwnerWaits, Some(Party::Owner(owner.clone()))),
-                        (DependencyKind::PipelinedRelease, released_by.copied().map(Party::Connection)),
+                        (DependencyKind::OwnerWaits, Some(OwnerOrConnection::Owner(owner.clone()))),
+                        (DependencyKind::PipelinedRelease, released_by.copied().map(OwnerOrConnection::Connection)),
                         (DependencyKind::GrantConnection, taken_by),
                     ]
                 }
@@ -294,38 +306,38 @@ impl WaitGraph {
                     if dependency == DependencyKind::GrantConnection && self.waits[*wait].owner.is_some() {
                         continue;
                     }
-                    if edges.len() >= MAX_EDGES {
+                    if edges.len() >= MAX_EDGES_PER_QUERY {
                         return edges;
                     }
-                    let to = self.report_at(*wait);
-                    if let Some(next) = to.awaited_hold()
+                    let blocking_wait = self.wait_report_at(*wait);
+                    if let Some(next) = blocking_wait.awaited_hold()
                         && visited.insert(next.clone())
                     {
                         pending.push(next);
                     }
-                    edges.push(WaitEdge { hold: hold.clone(), dependency, to });
+                    edges.push(WaitEdge { hold: hold.clone(), dependency, blocking_wait });
                 }
             }
         }
         edges
     }
 
-    fn report_at(&self, index: usize) -> WaitReport {
+    fn wait_report_at(&self, index: usize) -> WaitReport {
         let entry = &self.waits[index];
         WaitReport { wait: entry.wait.clone(), holder: self.keys[entry.key].held_by.clone() }
     }
 
-    fn intern_party(&mut self, name: Party) -> usize {
+    fn intern_party(&mut self, name: OwnerOrConnection) -> usize {
         if let Some(index) = self.by_party.get(&name) {
             return *index;
         }
-        let index = self.parties.insert(PartyEntry { name: name.clone(), waits: Vec::new(), hold_count: 0 });
+        let index = self.parties.insert(WaitGraphParty { name: name.clone(), waits: Vec::new(), hold_count: 0 });
         self.by_party.insert(name, index);
         index
     }
 
     fn replace_holder_parties(&mut self, key: usize, parties: [Option<usize>; 3]) {
-        let before = std::mem::replace(&mut self.keys[key].parties, parties);
+        let before = std::mem::replace(&mut self.keys[key].holder_parties, parties);
         for party in parties.into_iter().flatten() {
             self.parties[party].hold_count += 1;
         }

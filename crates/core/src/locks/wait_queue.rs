@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use super::event::{Action, Actor, Event};
+use super::event::{Action, Event, Principal};
 use super::rank_tree::RankTree;
 use super::settings::QueueSettings;
-use super::state::{CallTable, CheckPacing, KeyView, LostReplies, NodeRegistration, QueueJobs, ReservedPositions};
+use super::state::{
+    CallTable, KeyCheckBackoff, ObservedKeyState, ReservedQueuePositions, ScriptBacklog, UnverifiedGrants,
+    UpstreamQueueEntry,
+};
 use crate::domain::{CallId, MonotonicTime};
 use crate::testing::injected_bug;
 
@@ -18,14 +21,14 @@ pub struct WaitQueue {
     pub(super) calls: CallTable,
     /// The queued calls in rank order: exactly those whose stage is `Waiting`.
     pub(super) ranked_waiters: RankTree,
-    pub(super) reserved_positions: ReservedPositions,
-    pub(super) key: KeyView,
-    pub(super) registration: NodeRegistration,
-    pub(super) lost_replies: LostReplies,
+    pub(super) reserved_positions: ReservedQueuePositions,
+    pub(super) key_state: ObservedKeyState,
+    pub(super) upstream_entry: UpstreamQueueEntry,
+    pub(super) unverified_grants: UnverifiedGrants,
     /// Queued `SET NX` calls that may have been granted by a script whose reply was lost. Their value cannot prove who wrote it.
-    pub(super) unconfirmed: BTreeSet<CallId>,
-    pub(super) jobs: QueueJobs,
-    pub(super) pacing: CheckPacing,
+    pub(super) unconfirmed_set_nx: BTreeSet<CallId>,
+    pub(super) scripts: ScriptBacklog,
+    pub(super) check_backoff: KeyCheckBackoff,
     /// The actions collected while handling the current event. Empty between events.
     pub(super) actions: Vec<Action>,
 }
@@ -38,7 +41,7 @@ impl WaitQueue {
     /// Creates an empty queue whose `id` distinguishes it from earlier queues of the same key.
     pub fn with_id(settings: QueueSettings, id: u64, now: MonotonicTime) -> Self {
         let mut queue = WaitQueue { settings, id, ..WaitQueue::default() };
-        queue.key.checked_at = now;
+        queue.key_state.checked_at = now;
         queue
     }
 
@@ -50,10 +53,10 @@ impl WaitQueue {
     ///
     /// Events from the key watcher and [`Event::Shutdown`] never send a script, because their caller may have no upstream link.
     /// [`WaitQueue::wake_at`] then requests an immediate tick, which sends the script.
-    pub fn step(&mut self, event: Event, now: MonotonicTime) -> Vec<Action> {
-        let may_send = may_send_after(&event);
-        if is_progress(&event) {
-            self.pacing.record_progress();
+    pub fn handle_event(&mut self, event: Event, now: MonotonicTime) -> Vec<Action> {
+        let may_send = may_send_script_after(&event);
+        if resets_check_backoff(&event) {
+            self.check_backoff.record_progress();
         }
         match event {
             Event::Acquire(request) => self.on_acquire(request, now),
@@ -61,39 +64,39 @@ impl WaitQueue {
             Event::AttemptReply { call, sent, outcome } => self.on_attempt_reply(call, sent, outcome, now),
             Event::Disconnect(call) => self.on_disconnect(call, now),
             Event::Timeout(call) => self.on_timeout(call, now),
-            Event::Abort { call, error } => self.on_abort(call, error, now),
+            Event::Abort { call, error } => self.on_deadlock_abort(call, error, now),
             Event::Cancel(owner) => self.on_cancel(&owner, now),
             Event::Promote { owner, level } => self.on_promote(&owner, level),
             Event::Release { owner } => {
-                let grant_step = self.grant_step_excluding(owner.map(Actor::Owner).as_ref(), now);
-                self.actions.push(Action::SendRelease(grant_step));
+                let grant_input = self.build_grant_input(owner.map(Principal::Owner).as_ref(), now);
+                self.actions.push(Action::SendRelease(grant_input));
             }
             Event::ReleaseReply { ends_calls_of, sent, outcome } => {
                 if let Some(owner) = ends_calls_of {
-                    self.end_calls_of(&Actor::Owner(owner), now);
+                    self.end_calls_of(&Principal::Owner(owner), now);
                 }
                 self.on_release_reply(sent, outcome, now);
             }
-            Event::ReleasedElsewhere { owner, at_us } => self.on_release_elsewhere(owner, at_us, now),
-            Event::UndoGrant { value, lease_ms } => self.jobs.schedule_undo(value, lease_ms, now),
-            Event::Extended { lease_ms } => self.key.record_extension(lease_ms, now),
-            Event::HandOverReply { sent, outcome } => self.on_job_reply(sent, outcome, now),
-            Event::Observed { observed_lock, registered } => self.on_observed(observed_lock, registered, now),
-            Event::Watched => self.key.is_watched = true,
+            Event::ReleasedElsewhere { owner, at_us } => self.on_remote_release(owner, at_us, now),
+            Event::UndoGrant { value, lease_ms } => self.scripts.schedule_grant_undo(value, lease_ms, now),
+            Event::Extended { lease_ms } => self.key_state.record_extension(lease_ms, now),
+            Event::HandOverReply { sent, outcome } => self.on_hand_over_reply(sent, outcome, now),
+            Event::Observed { observed_lock, registered } => self.on_key_observed(observed_lock, registered, now),
+            Event::Watched => self.key_state.is_watched = true,
             Event::Unwatched if injected_bug("ignore-lost-watch-link") => {}
             Event::Unwatched => {
-                (self.key.is_watched, self.key.last_observed) = (false, None);
-                self.pacing.request_check();
+                (self.key_state.is_watched, self.key_state.last_value) = (false, None);
+                self.check_backoff.request_check();
             }
-            Event::KeyChanged => self.pacing.request_check(),
+            Event::KeyChanged => self.check_backoff.request_check(),
             Event::Tick => {
                 self.reserved_positions.drop_expired(now);
-                self.expire_tickets(now);
+                self.expire_poll_tickets(now);
             }
             Event::Shutdown => self.on_shutdown(now),
         }
         if may_send {
-            self.send_due_job(now);
+            self.send_hand_over_if_due(now);
         }
         self.assert_invariants();
         std::mem::take(&mut self.actions)
@@ -108,39 +111,39 @@ impl WaitQueue {
     pub fn is_idle(&self) -> bool {
         self.calls.count() == 0
             && self.reserved_positions.count() == 0
-            && !self.jobs.is_in_flight()
+            && !self.scripts.is_in_flight()
             && !self.has_pending_writes()
     }
 
     pub fn needs_timer(&self) -> bool {
         !self.ranked_waiters.is_empty()
             || self.reserved_positions.count() > 0
-            || self.lost_replies.needs_check()
+            || self.unverified_grants.needs_check()
             || self.has_pending_writes()
     }
 
     /// When the next [`Event::Tick`] is due, unless another event comes first.
     pub fn wake_at(&self) -> Option<MonotonicTime> {
-        let job_at = if self.jobs.is_in_flight() { None } else { self.next_job_at() };
-        let ticket_at = self.calls.next_ticket().map(|(until, _)| until);
+        let job_at = if self.scripts.is_in_flight() { None } else { self.next_hand_over_at() };
+        let ticket_at = self.calls.next_expiring_ticket().map(|(until, _)| until);
         self.reserved_positions.next_expiry().into_iter().chain(job_at).chain(ticket_at).min()
     }
 
     /// Whether the queue has a write to send upstream right now, such as an undo. `false` while its scripts are failing.
-    pub fn has_urgent_work(&self) -> bool {
-        self.has_pending_writes() && !self.pacing.is_failing()
+    pub fn has_script_to_send(&self) -> bool {
+        self.has_pending_writes() && !self.check_backoff.is_failing()
     }
 
     fn has_pending_writes(&self) -> bool {
-        self.jobs.has_backlog() || self.registration.is_stale(self.best_waiter())
+        self.scripts.has_unsent() || self.upstream_entry.is_stale(self.best_waiter())
     }
 
     fn assert_invariants(&self) {
         assert!(
             self.ranked_waiters.is_empty()
-                || self.jobs.is_in_flight()
+                || self.scripts.is_in_flight()
                 || self.wake_at().is_some()
-                || self.key.is_watched
+                || self.key_state.is_watched
                 || self.settings.poll_interval_ms == 0,
             "a call is waiting and nothing will wake it"
         );
@@ -148,14 +151,14 @@ impl WaitQueue {
         if cfg!(debug_assertions) && self.calls.count() <= 64 {
             self.calls.assert_invariants();
             self.reserved_positions.assert_invariants();
-            let queued = self.calls.iter().filter(|call| call.in_queue().is_some());
+            let queued = self.calls.iter().filter(|call| call.queued_state().is_some());
             assert_eq!(queued.count(), self.ranked_waiters.len(), "the queue and the calls disagree");
         }
     }
 }
 
 /// Whether the event is a new reason to read the key. Events caused by the queue's own scripts never count.
-fn is_progress(event: &Event) -> bool {
+fn resets_check_backoff(event: &Event) -> bool {
     match event {
         Event::HandOverReply { .. } | Event::KeyChanged | Event::Watched | Event::Unwatched | Event::Tick => false,
         Event::Observed { observed_lock, .. } => observed_lock.is_none(),
@@ -163,6 +166,6 @@ fn is_progress(event: &Event) -> bool {
     }
 }
 
-fn may_send_after(event: &Event) -> bool {
+fn may_send_script_after(event: &Event) -> bool {
     !matches!(event, Event::KeyChanged | Event::Observed { .. } | Event::Watched | Event::Unwatched | Event::Shutdown)
 }

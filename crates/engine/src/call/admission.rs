@@ -7,60 +7,68 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::locks::wait::Hold;
-use lockgate_resp::commands::lock_args::{ConnectionBinding, LockArgLimits, LockCommand, SlowLogArgs};
+use lockgate_resp::commands::lock_args::{LockArgLimits, LockCommand, LockConnectionBinding, SlowLogArgs};
 use lockgate_store::{Store, companion};
 use lockgate_telemetry::events::AuditEvent;
 use lockgate_upstream::call::Caller;
 
-use super::request::{Request, SetNx};
+use super::request::{Request, SetNxRequest};
 use crate::context::RequestContext;
-use crate::deadlock::{read_holds, write_holds};
+use crate::deadlock::{decode_holds, encode_holds};
 use crate::error::{ErrorKind, LockError};
-use crate::peers::{self, Args};
+use crate::peers::{self, RpcArgs};
 use crate::reply::{CallResult, LockReply};
-use crate::settings::LimitGuard;
-use crate::shared::Shared;
-use crate::value::held_by;
+use crate::settings::UserLimitGuard;
+use crate::shared::NodeContext;
+use crate::value::parse_holder;
 
 /// The RPC that asks another node which locks a given user has acquired through it.
-const LOCKS_OF_USER: &str = "heldby";
+const RPC_LOCKS_OF_USER: &str = "heldby";
 
 /// Counts the requested locks against the user's `max_locks` until the call ends. `None` for a user without a limit.
-type Reservation = Result<Option<LimitGuard>, LockError>;
+type QuotaReservation = Result<Option<UserLimitGuard>, LockError>;
 
 /// Makes every check that needs no I/O, and caps a `SET NX` at its user's limits. Nothing is counted or reserved before the call runs.
-pub fn admit(shared: &Shared, user: &[u8], request: &mut Request) -> Result<(), LockError> {
+pub fn admit_request(shared: &NodeContext, user: &[u8], request: &mut Request) -> Result<(), LockError> {
     match request {
         Request::Lock(key, command) => admit_command(shared, user, key.as_ref(), command),
         Request::SetNx(_, set_nx) => admit_set_nx(shared, user, set_nx),
     }
 }
 
-fn admit_command(shared: &Shared, user: &[u8], key: Option<&LockKey>, command: &LockCommand) -> Result<(), LockError> {
-    let Shared { settings, membership, compatibility, keepalives, .. } = shared;
-    if command.keys().iter().any(|key| companion::is_reserved(key)) {
+fn admit_command(
+    shared: &NodeContext,
+    user: &[u8],
+    key: Option<&LockKey>,
+    command: &LockCommand,
+) -> Result<(), LockError> {
+    let NodeContext { settings, membership, compatibility, keepalives, .. } = shared;
+    if command.keys().iter().any(|key| companion::is_reserved_key(key)) {
         return Err(LockError::ReservedKey);
     }
-    let limits = LockArgLimits { owner: settings.owner_max.get(), meta: settings.meta_max.get() };
-    if let Some(line) = command.length_error(&limits) {
+    let limits = LockArgLimits {
+        owner_max_bytes: settings.owner_bytes_max.get(),
+        meta_max_bytes: settings.meta_bytes_max.get(),
+    };
+    if let Some(line) = command.arg_too_long_error(&limits) {
         return Err(LockError::TooLong(line));
     }
-    membership.mark_in_use();
-    if command.changes_hold() {
-        check_audit_log(shared)?;
+    membership.record_lock_traffic();
+    if command.changes_holder_or_lease() {
+        ensure_audit_log_writable(shared)?;
     }
-    if let Some(level) = command.level()
-        && let Some(max) = settings.users.limits(user).level_max.filter(|max| level > *max)
+    if let Some(level) = command.priority()
+        && let Some(max) = settings.user_limits.quota_of(user).priority_max.filter(|max| level > *max)
     {
         return Err(LockError::PriorityLimit { user: user.escape_ascii().to_string(), max });
     }
-    if command.needs_background_link()
+    if command.needs_background_work()
         && let Some(found) = compatibility.incompatibility()
     {
         return Err(LockError::Incompatible(found.into()));
     }
     if let (Some(key), LockCommand::Acquire(args)) = (key, command)
-        && args.binding != ConnectionBinding::None
+        && args.binding != LockConnectionBinding::None
         && !keepalives.has_room(key, args.owner.as_bytes())
     {
         return Err(LockError::RenewalMemoryFull);
@@ -69,26 +77,26 @@ fn admit_command(shared: &Shared, user: &[u8], key: Option<&LockKey>, command: &
 }
 
 /// The user's limits cap the lease and the priority instead of refusing the call, because a lock library could not handle the error.
-fn admit_set_nx(shared: &Shared, user: &[u8], set_nx: &mut SetNx) -> Result<(), LockError> {
-    shared.membership.mark_in_use();
-    check_audit_log(shared)?;
-    let users = &shared.settings.users;
+fn admit_set_nx(shared: &NodeContext, user: &[u8], set_nx: &mut SetNxRequest) -> Result<(), LockError> {
+    shared.membership.record_lock_traffic();
+    ensure_audit_log_writable(shared)?;
+    let users = &shared.settings.user_limits;
     if users.has_limits() {
-        set_nx.lease = users.cap_set_nx_lease(user, set_nx.lease, shared.clock.unix_ms());
-        set_nx.level = users.limits(user).level_max.map_or(set_nx.level, |max| set_nx.level.min(max));
+        set_nx.lease = users.cap_set_nx_lease(user, set_nx.lease, shared.clock.now_unix_ms());
+        set_nx.priority = users.quota_of(user).priority_max.map_or(set_nx.priority, |max| set_nx.priority.min(max));
     }
     Ok(())
 }
 
 #[inline]
-pub fn check_audit_log(shared: &Shared) -> Result<(), LockError> {
+pub fn ensure_audit_log_writable(shared: &NodeContext) -> Result<(), LockError> {
     if shared.is_audit_blocked() { Err(LockError::AuditBlocked) } else { Ok(()) }
 }
 
 /// Runs a `LOCK.*` call. A waiting call fails as soon as the upstream is found to be incompatible with waiting. The caller must then drop
 /// `call`, which removes it from its queue.
-pub async fn unless_upstream_fails(
-    shared: &Shared,
+pub async fn run_while_upstream_compatible(
+    shared: &NodeContext,
     may_wait: bool,
     call: Pin<&mut impl Future<Output = CallResult>>,
 ) -> CallResult {
@@ -103,27 +111,35 @@ pub async fn unless_upstream_fails(
 }
 
 /// Counts `keys` against the user's `max_locks` across all nodes.
-pub async fn reserve_locks<C: Caller>(shared: &Shared, ctx: &RequestContext<C>, keys: &[LockKey]) -> Reservation {
+pub async fn reserve_lock_quota<C: Caller>(
+    shared: &NodeContext,
+    ctx: &RequestContext<C>,
+    keys: &[LockKey],
+) -> QuotaReservation {
     // Boxed, because few users have a lock limit, and this future would otherwise enlarge every waiting call.
-    match shared.settings.users.has_lock_limit(&ctx.user) {
+    match shared.settings.user_limits.has_lock_limit(&ctx.user) {
         true => Box::pin(reserve_within_quota(shared, ctx, keys)).await,
         false => Ok(None),
     }
 }
 
 /// Reserves `keys` within the user's `max_locks`. At the limit, first re-reads the user's locks, because many may have ended unnoticed.
-async fn reserve_within_quota<C: Caller>(shared: &Shared, ctx: &RequestContext<C>, keys: &[LockKey]) -> Reservation {
+async fn reserve_within_quota<C: Caller>(
+    shared: &NodeContext,
+    ctx: &RequestContext<C>,
+    keys: &[LockKey],
+) -> QuotaReservation {
     let (index, user) = (&shared.holds.by_user, &ctx.user);
-    let Some((max, usage)) = shared.settings.users.lock_quota(user) else { return Ok(None) };
-    let responses = shared.rpc.query(peers::Request::new(LOCKS_OF_USER, [user.to_vec()])).await;
-    let remote_holds = responses.received.iter().filter_map(|(_, args)| read_holds(args.iter().map(Vec::as_slice)));
+    let Some((max, usage)) = shared.settings.user_limits.lock_quota(user) else { return Ok(None) };
+    let responses = shared.rpc.query_all(peers::RpcRequest::new(RPC_LOCKS_OF_USER, [user.to_vec()])).await;
+    let remote_holds = responses.received.iter().filter_map(|(_, args)| decode_holds(args.iter().map(Vec::as_slice)));
     // A lock that is recorded both here and on a peer counts once.
     let elsewhere: Vec<Hold> =
-        remote_holds.flatten().filter(|hold| !index.read(user, |_, is_held| is_held(&hold.key))).collect();
+        remote_holds.flatten().filter(|hold| !index.inspect_holds_of(user, |_, is_held| is_held(&hold.key))).collect();
     if let Some(guard) = usage.reserve_locks((index, user), keys, elsewhere.len(), max) {
         return Ok(Some(guard));
     }
-    for hold in find_ended_holds(&shared.store, ctx, index.list(user, usize::MAX)).await {
+    for hold in find_ended_holds(&shared.store, ctx, index.holds_of(user, usize::MAX)).await {
         // Compare the holder, because the key may have been granted again during the read.
         index.remove_if(user, &hold.key, |by| *by == hold.holder);
     }
@@ -132,24 +148,24 @@ async fn reserve_within_quota<C: Caller>(shared: &Shared, ctx: &RequestContext<C
     guard.map(Some).ok_or_else(|| LockError::LockLimit { user: user.escape_ascii().to_string(), max })
 }
 
-pub fn answer_peer(shared: &Shared, request: &peers::Request) -> Option<Args> {
-    let user = request.arg(0).filter(|_| request.method == LOCKS_OF_USER)?;
-    Some(write_holds(&shared.holds.by_user.list(&user.into(), usize::MAX)))
+pub fn answer_user_locks_rpc(shared: &NodeContext, request: &peers::RpcRequest) -> Option<RpcArgs> {
+    let user = request.arg(0).filter(|_| request.method == RPC_LOCKS_OF_USER)?;
+    Some(encode_holds(&shared.holds.by_user.holds_of(&user.into(), usize::MAX)))
 }
 
 /// Updates the denial counter and emits an audit event if `result` says that the user was denied a command.
-pub fn record_denial<C>(shared: &Shared, ctx: &RequestContext<C>, key: Option<&LockKey>, result: &CallResult) {
+pub fn record_denial<C>(shared: &NodeContext, ctx: &RequestContext<C>, key: Option<&LockKey>, result: &CallResult) {
     let Err(error) = result else { return };
     shared.stats.denied_count.fetch_add(u64::from(error.kind() == ErrorKind::Permission), Ordering::Relaxed);
-    if let Some(key) = key.filter(|_| error.kind().is_denial()) {
+    if let Some(key) = key.filter(|_| error.kind().is_access_denial()) {
         shared.stats.emit_denial(&ctx.client_identity(), key, &error.to_string());
     }
 }
 
 /// Emits an audit event if `command` changed something that affects other clients.
-pub fn audit<C>(shared: &Shared, ctx: &RequestContext<C>, command: LockCommand, reply: &LockReply) {
+pub fn audit_command<C>(shared: &NodeContext, ctx: &RequestContext<C>, command: LockCommand, reply: &LockReply) {
     if let Some(event) = audit_event(ctx.db, command, reply) {
-        shared.events.emit_audit_event(&event, &ctx.client_identity(), shared.clock.unix_ms());
+        shared.events.emit_audit_event(&event, &ctx.client_identity(), shared.clock.now_unix_ms());
     }
 }
 
@@ -157,8 +173,8 @@ pub fn audit<C>(shared: &Shared, ctx: &RequestContext<C>, command: LockCommand, 
 fn audit_event(db: Db, command: LockCommand, reply: &LockReply) -> Option<AuditEvent> {
     let at = |name| LockKey::from_shared_name(db, name);
     Some(match (command, reply) {
-        (LockCommand::Promote { key, owner, level }, LockReply::Integer(_)) => {
-            AuditEvent::Promoted { key: at(key), owner: owner.as_bytes().to_vec(), level }
+        (LockCommand::Promote { key, owner, priority }, LockReply::Integer(_)) => {
+            AuditEvent::Promoted { key: at(key), owner: owner.as_bytes().to_vec(), level: priority }
         }
         (LockCommand::Cancel { key, owner }, LockReply::Integer(1)) => {
             AuditEvent::Cancelled { key: at(key), owner: owner.as_bytes().to_vec() }
@@ -172,10 +188,10 @@ fn audit_event(db: Db, command: LockCommand, reply: &LockReply) -> Option<AuditE
 /// Returns those of `holds` that have ended. Holds in other databases cannot be read, and count as held.
 async fn find_ended_holds<C: Caller>(store: &Store, ctx: &RequestContext<C>, holds: Vec<Hold>) -> Vec<Hold> {
     let reads = holds.into_iter().filter(|hold| hold.key.db == ctx.db).map(|hold| async move {
-        let held = store.read_holder(&ctx.service, &hold.key, true).await;
+        let held = store.read_holder(&ctx.service_link, &hold.key, true).await;
         let is_held = match held {
             Ok(held) => held.is_some_and(|held| {
-                held_by(&held.value).is_some_and(|by| by.fingerprint() == hold.holder.fingerprint())
+                parse_holder(&held.value).is_some_and(|by| by.fingerprint() == hold.holder.fingerprint())
             }),
             // A lock that cannot be read counts as held.
             Err(error) => !error.is_wrong_type(),

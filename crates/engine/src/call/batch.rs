@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{slice, vec};
 
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, OwnerId};
-use lockgate_core::locks::{AcquireRequest, AcquireResult, Actor};
+use lockgate_core::locks::{AcquireRequest, AcquireResult, Principal};
 use lockgate_resp::commands::lock_args::{AcquireArgs, LockCommand};
 use lockgate_store::{
     AcquireAttempt, BatchOperation, BatchScriptCall, MAX_BATCH_CALLS, ScriptContext, ScriptReply, StoreError,
@@ -16,25 +16,25 @@ use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{CallError, Caller};
 
 use super::acquire::{self, AcquireCall};
-use super::pending::{Call, Stage};
-use super::queue_driver::{PanicGuard, grant_step_without_waiters};
-use super::release::{Release, release_reply};
-use super::request::{Answer, Request, SetNx};
+use super::pending::{CallStage, SubmittedCall};
+use super::queue_driver::{QueuePanicGuard, empty_grant_input};
+use super::release::{SentRelease, release_reply};
+use super::request::{LockAnswer, Request, SetNxRequest};
 use super::set_nx::{self, SetNxCall};
 use super::shards::entry::NextAction;
 use super::waiter::{WaiterGuard, current_hold_fence, lease_ms_or_zero, on_attempt_result};
-use super::{LockPath, admission};
+use super::{LockComponents, admission};
 use crate::context::RequestContext;
-use crate::renewal::FirstLease;
-use crate::shared::Shared;
+use crate::renewal::InitialLease;
+use crate::shared::NodeContext;
 use crate::stats::{RequestTracker, TrackedRequest};
 use crate::tasks::BackgroundTaskGuard;
 
 /// Room for a typical pipeline. A batched call is a large struct, so growing the vector is costly.
-const INITIAL_CAPACITY: usize = 16;
+const INITIAL_BATCH_CAPACITY: usize = 16;
 
 /// Lock calls that are sent in one script, to one master and database, as one user. A batch must be sent and each reply handled.
-pub struct Batch {
+pub struct LockCallBatch {
     /// When the first call arrived. The other calls arrive in the same event loop iteration, so they share this time.
     started_at: MonotonicTime,
     calls: Vec<BatchedCall>,
@@ -48,13 +48,13 @@ struct BatchedCall {
 
 enum BatchedCommand {
     /// A `LOCK.ACQUIRE`, with the pattern of the `[[lock_keys]]` rule that matches its key.
-    Acquire(AcquireArgs, Option<Arc<str>>, FirstAttempt),
-    SetNx(SetNx, FirstAttempt),
+    Acquire(AcquireArgs, Option<Arc<str>>, FastPathAttempt),
+    SetNx(SetNxRequest, FastPathAttempt),
     Release(OwnerId, Option<Fence>),
 }
 
 /// The acquire attempt of a batched call, which has no wait queue.
-struct FirstAttempt {
+struct FastPathAttempt {
     script_args: AcquireAttempt,
     /// The ID of the queue that is created if another call arrives for the key.
     queue_id: u64,
@@ -69,23 +69,23 @@ pub struct BatchReplies {
     started_at: MonotonicTime,
     replied_at: MonotonicTime,
     /// The upstream's ACL refused the batch, and its calls were sent again one by one.
-    pub was_refused: bool,
+    pub was_denied_by_acl: bool,
     /// Keeps shutdown waiting until all replies of the batch have been handled.
     _task_guard: BackgroundTaskGuard,
 }
 
 /// The state of a batched call after its reply.
 pub enum BatchOutcome<C: Caller> {
-    Answered(Answer),
+    Answered(LockAnswer),
     /// The call is not finished. It must be run at once, because it may hold a grant that is otherwise neither reported nor undone.
-    Continues(Call<C>),
+    Continues(SubmittedCall<C>),
     /// The client disconnected. Any grant is being undone.
     Abandoned,
 }
 
-impl Batch {
+impl LockCallBatch {
     pub(crate) fn new(started_at: MonotonicTime) -> Self {
-        Batch { started_at, calls: Vec::new() }
+        LockCallBatch { started_at, calls: Vec::new() }
     }
 
     #[inline]
@@ -99,7 +99,7 @@ impl Batch {
     }
 
     /// Adds an admitted request to the batch. Returns the request if it cannot be batched.
-    pub(crate) fn add(&mut self, shared: &Shared, user: &[u8], request: Request) -> Option<Request> {
+    pub(crate) fn add(&mut self, shared: &NodeContext, user: &[u8], request: Request) -> Option<Request> {
         let (key, is_rule_key, command) = match request {
             Request::SetNx(key, set_nx) if !shared.inherited_positions.has_entries() => {
                 match self.enter_fast_path(shared, user, &key, set_nx::build_request(shared, &key, &set_nx, true)) {
@@ -128,7 +128,7 @@ impl Batch {
             request => return Some(request),
         };
         if self.calls.is_empty() {
-            self.calls.reserve(INITIAL_CAPACITY);
+            self.calls.reserve(INITIAL_BATCH_CAPACITY);
         }
         self.calls.push(BatchedCall { key, is_rule_key, command });
         None
@@ -138,36 +138,38 @@ impl Batch {
     #[inline]
     fn enter_fast_path(
         &self,
-        shared: &Shared,
+        shared: &NodeContext,
         user: &[u8],
         key: &LockKey,
         new: AcquireRequest,
-    ) -> Option<FirstAttempt> {
+    ) -> Option<FastPathAttempt> {
         let needs_context = shared.store.fences().has_seen_failover() && current_hold_fence(shared, key).is_some();
-        if needs_context || shared.settings.users.has_lock_limit(user) {
+        if needs_context || shared.settings.user_limits.has_lock_limit(user) {
             return None;
         }
-        let (rank_input, grant_step) = shared.shards.try_fast_path(key, &new, self.started_at)?;
-        let script_args = AcquireAttempt { call: new.call, form: new.value_spec, level: new.level, rank_input };
-        Some(FirstAttempt { script_args, queue_id: grant_step.queue_id })
+        let (rank_input, grant_input) = shared.shards.try_fast_path(key, &new, self.started_at)?;
+        let script_args =
+            AcquireAttempt { call: new.call, value_spec: new.value_spec, priority: new.priority, rank_input };
+        Some(FastPathAttempt { script_args, queue_id: grant_input.queue_id })
     }
 
     /// Sends the batch and collects its replies. The future must be polled to completion.
-    pub(crate) async fn run(self, path: Arc<LockPath>, caller: LinkCaller) -> BatchReplies {
-        let (Batch { started_at, calls }, Shared { clock, store, tasks, holds, .. }) = (self, &*path.shared);
-        let _task_guard = tasks.begin();
+    pub(crate) async fn run(self, path: Arc<LockComponents>, caller: LinkCaller) -> BatchReplies {
+        let (LockCallBatch { started_at, calls }, NodeContext { clock, store, tasks, holds, .. }) =
+            (self, &*path.shared);
+        let _task_guard = tasks.register_task();
         // The current fence matters only if the master may have changed. On such a link, a batch has just one call.
-        let active_fence = if let [call] = &calls[..] { holds.by_key.fence(&call.key, started_at) } else { None };
-        let times = ScriptContext { active_fence, ..clock.script_context(&grant_step_without_waiters(started_at, 0)) };
+        let current_hold_fence = if let [call] = &calls[..] { holds.by_key.fence(&call.key, started_at) } else { None };
+        let times = ScriptContext { current_hold_fence, ..clock.script_context(&empty_grant_input(started_at, 0)) };
         let run = async |steps: &[BatchScriptCall<'_>]| {
             let replies = catch_panic(store.run_batch(&caller, steps, times)).await;
             replies.unwrap_or_else(|Panicked| Err(CallError::Lost("internal error in Lockgate".into()).into()))
         };
         let steps: Vec<BatchScriptCall<'_>> = calls.iter().map(BatchedCall::script_call).collect();
-        let (replies, was_refused) = match run(&steps).await {
+        let (replies, was_denied_by_acl) = match run(&steps).await {
             Ok(replies) => (replies, false),
             // The user's permissions have changed since `may_batch`. Nothing has run, so each call is resent alone.
-            Err(error) if error.is_denied() => {
+            Err(error) if error.is_permission_denied() => {
                 let mut replies = Vec::new();
                 for step in steps.chunks(1) {
                     replies.extend(Box::pin(run(step)).await.unwrap_or_else(|error| vec![Err(error)]));
@@ -177,7 +179,7 @@ impl Batch {
             Err(error) => (steps.iter().map(|_| Err(error.clone())).collect(), false),
         };
         let (calls, replies) = (calls.into_iter(), replies.into_iter());
-        BatchReplies { calls, replies, started_at, replied_at: clock.now(), was_refused, _task_guard }
+        BatchReplies { calls, replies, started_at, replied_at: clock.now(), was_denied_by_acl, _task_guard }
     }
 }
 
@@ -195,125 +197,144 @@ impl BatchedCall {
 
 impl BatchReplies {
     /// Handles the reply to the next call, which the client of `ctx` made.
-    pub(crate) fn finish_next(
+    pub(crate) fn finish_next_call(
         &mut self,
-        path: &Arc<LockPath>,
+        components: &Arc<LockComponents>,
         ctx: &RequestContext<LinkCaller>,
         is_connected: bool,
     ) -> BatchOutcome<LinkCaller> {
         let Some(BatchedCall { key, is_rule_key, command }) = self.calls.next() else { return BatchOutcome::Abandoned };
         let Some(reply) = self.replies.next() else { return BatchOutcome::Abandoned };
         let (started_at, now) = (self.started_at, self.replied_at);
-        let call = RepliedCall { path, ctx, key: &key, is_rule_key, started_at };
+        let call = BatchReplyHandler { components, ctx, key: &key, is_rule_key, started_at };
         let (stage, request) = match command {
-            BatchedCommand::Release(owner, fence) => return BatchOutcome::Answered(call.release(&owner, fence, reply)),
-            BatchedCommand::Acquire(_, rule, first) if !is_connected => return call.abandon(&first, rule, reply),
+            BatchedCommand::Release(owner, fence) => {
+                return BatchOutcome::Answered(call.finish_release(&owner, fence, reply));
+            }
+            BatchedCommand::Acquire(_, rule, first) if !is_connected => return call.abandon_call(&first, rule, reply),
             BatchedCommand::SetNx(set_nx, first) if !is_connected => {
-                return call.abandon(&first, Some(set_nx.rule), reply);
+                return call.abandon_call(&first, Some(set_nx.rule_pattern), reply);
             }
             BatchedCommand::Acquire(args, rule, first) => {
-                let lease = FirstLease::new(lease_ms_or_zero(&first.script_args.form), args.binding, started_at);
-                match call.settle(&first, Some(&lease), reply) {
+                let lease =
+                    InitialLease::new(lease_ms_or_zero(&first.script_args.value_spec), args.binding, started_at);
+                match call.answer_or_suspend(&first, Some(&lease), reply) {
                     Ok(answer) => {
-                        let result = AcquireCall { path, ctx, key: &key, args: &args }.reply(&lease, answer, now);
+                        let result = AcquireCall { components, ctx, key: &key, args: &args }
+                            .record_and_reply(&lease, answer, now);
                         call.track(&first, rule).finish(&result, lease.lease_ms, now);
                         return BatchOutcome::Answered(result.into());
                     }
                     Err(stage) => (stage, Request::Lock(Some(key), LockCommand::Acquire(args))),
                 }
             }
-            BatchedCommand::SetNx(set_nx, first) => match call.settle(&first, None, reply) {
+            BatchedCommand::SetNx(set_nx, first) => match call.answer_or_suspend(&first, None, reply) {
                 Ok(answer) => {
-                    let result = SetNxCall { path, ctx, key: &key, set_nx: &set_nx }.result(Ok(Some(answer)), now);
-                    call.track(&first, Some(set_nx.rule.clone())).finish_set_nx(&result, set_nx.lease, now);
-                    return BatchOutcome::Answered(Answer::from_set_nx(key, set_nx, result));
+                    let result =
+                        SetNxCall { components, ctx, key: &key, set_nx: &set_nx }.record_result(Ok(Some(answer)), now);
+                    call.track(&first, Some(set_nx.rule_pattern.clone())).finish_set_nx(&result, set_nx.lease, now);
+                    return BatchOutcome::Answered(LockAnswer::from_set_nx(key, set_nx, result));
                 }
                 Err(stage) => (stage, Request::SetNx(key, set_nx)),
             },
         };
-        BatchOutcome::Continues(Call { request, stage })
+        BatchOutcome::Continues(SubmittedCall { request, stage })
     }
 }
 
-struct RepliedCall<'a> {
-    path: &'a Arc<LockPath>,
+struct BatchReplyHandler<'a> {
+    components: &'a Arc<LockComponents>,
     ctx: &'a RequestContext<LinkCaller>,
     key: &'a LockKey,
     is_rule_key: bool,
     started_at: MonotonicTime,
 }
 
-impl RepliedCall<'_> {
+impl BatchReplyHandler<'_> {
     /// Returns the call's answer if the client can have it at once. Otherwise returns the stage from which the call must continue.
-    fn settle(
+    fn answer_or_suspend(
         &self,
-        first: &FirstAttempt,
-        lease: Option<&FirstLease>,
+        first: &FastPathAttempt,
+        lease: Option<&InitialLease>,
         reply: BatchReply,
-    ) -> Result<AcquireResult, Stage<LinkCaller>> {
-        let LockPath { shared, grants, .. } = &**self.path;
-        let _panic_guard = PanicGuard::new(&shared.shards, self.key, first.queue_id);
-        match self.report_attempt(first, reply) {
+    ) -> Result<AcquireResult, CallStage<LinkCaller>> {
+        let LockComponents { shared, grants, .. } = &**self.components;
+        let _panic_guard = QueuePanicGuard::new(&shared.shards, self.key, first.queue_id);
+        match self.pass_reply_to_queue(first, reply) {
             Some(NextAction::Answer(AcquireResult::NotGranted)) => Ok(AcquireResult::NotGranted),
             Some(NextAction::Answer(answer @ AcquireResult::Granted { is_new: true, .. }))
                 if !grants.needs_grant_confirmation() && !lease.is_some_and(|lease| lease.needs_renewal(shared)) =>
             {
                 Ok(answer)
             }
-            next => Err(Stage::Attempted(self.waiter(first).suspend(next, self.started_at))),
+            next => Err(CallStage::Attempted(self.waiter_guard(first).suspend(next, self.started_at))),
         }
     }
 
     /// Ends the call of a client that has disconnected.
-    fn abandon(&self, first: &FirstAttempt, rule: Option<Arc<str>>, reply: BatchReply) -> BatchOutcome<LinkCaller> {
-        let _panic_guard = PanicGuard::new(&self.path.shared.shards, self.key, first.queue_id);
+    fn abandon_call(
+        &self,
+        first: &FastPathAttempt,
+        rule: Option<Arc<str>>,
+        reply: BatchReply,
+    ) -> BatchOutcome<LinkCaller> {
+        let _panic_guard = QueuePanicGuard::new(&self.components.shared.shards, self.key, first.queue_id);
         // Remove the call from its queue before passing on the reply, so that the queue undoes any grant.
-        drop(self.waiter(first));
-        self.report_attempt(first, reply);
+        drop(self.waiter_guard(first));
+        self.pass_reply_to_queue(first, reply);
         // Dropping the tracker without finishing it counts the request as cancelled.
         drop(self.track(first, rule));
         BatchOutcome::Abandoned
     }
 
     /// Passes the reply to the call's queue, and returns the call's next action.
-    fn report_attempt(&self, first: &FirstAttempt, reply: BatchReply) -> Option<NextAction> {
-        let RepliedCall { path, ctx, key, is_rule_key, started_at } = *self;
+    fn pass_reply_to_queue(&self, first: &FastPathAttempt, reply: BatchReply) -> Option<NextAction> {
+        let BatchReplyHandler { components, ctx, key, is_rule_key, started_at } = *self;
         let attempt = &first.script_args;
-        let grant_step = grant_step_without_waiters(started_at, first.queue_id);
-        let (store, times) = (&path.shared.store, path.shared.clock.script_context(&grant_step));
+        let grant_input = empty_grant_input(started_at, first.queue_id);
+        let (store, times) = (&components.shared.store, components.shared.clock.script_context(&grant_input));
         let acquired = reply.and_then(|reply| store.parse_acquire_reply(reply, key, attempt, &[], times, is_rule_key));
-        on_attempt_result(path, key, attempt.call, &grant_step, acquired, &ctx.service).next
+        on_attempt_result(components, key, attempt.call, &grant_input, acquired, &ctx.service_link).next_action
     }
 
     /// Builds the call's guard from a rebuilt request, since a batch keeps none. The guard never reads `actor` or the waiter limit.
-    fn waiter(&self, FirstAttempt { script_args, .. }: &FirstAttempt) -> WaiterGuard<LinkCaller> {
+    fn waiter_guard(&self, FastPathAttempt { script_args, .. }: &FastPathAttempt) -> WaiterGuard<LinkCaller> {
         let request = AcquireRequest {
             call: script_args.call,
-            actor: Actor::Call(script_args.call),
-            value_spec: script_args.form.clone(),
-            level: script_args.level,
+            caller: Principal::Call(script_args.call),
+            value_spec: script_args.value_spec.clone(),
+            priority: script_args.priority,
             may_wait: false,
             ticket_ms: 0,
             max_waiters_override: None,
-            position: None,
+            inherited_position: None,
             deadline: None,
         };
-        WaiterGuard::new(self.path, self.key, request, &self.ctx.service)
+        WaiterGuard::new(self.components, self.key, request, &self.ctx.service_link)
     }
 
-    fn track<'a>(&'a self, first: &'a FirstAttempt, rule: Option<Arc<str>>) -> RequestTracker<'a> {
-        let (keys, owner) = (slice::from_ref(self.key), first.script_args.form.display_owner());
-        let (by, since) = (self.ctx.client_identity(), self.started_at);
-        self.path.shared.stats.track(TrackedRequest { keys, owner, by, rule, wait_ms: 0, since, is_batched: true })
+    fn track<'a>(&'a self, first: &'a FastPathAttempt, rule_pattern: Option<Arc<str>>) -> RequestTracker<'a> {
+        let (keys, owner) = (slice::from_ref(self.key), first.script_args.value_spec.display_owner());
+        let (client, arrived_at) = (self.ctx.client_identity(), self.started_at);
+        self.components.shared.stats.track(TrackedRequest {
+            keys,
+            owner,
+            client,
+            rule_pattern,
+            wait_ms: 0,
+            arrived_at,
+            is_counted_after_reply: true,
+        })
     }
 
-    fn release(&self, owner: &OwnerId, fence: Option<Fence>, reply: BatchReply) -> Answer {
-        let RepliedCall { path, ctx, key, started_at, .. } = *self;
-        let shared = &*path.shared;
-        let (grant_step, by) = (&grant_step_without_waiters(started_at, 0), &ctx.client_identity());
-        let times = shared.clock.script_context(grant_step);
+    fn finish_release(&self, owner: &OwnerId, fence: Option<Fence>, reply: BatchReply) -> LockAnswer {
+        let BatchReplyHandler { components, ctx, key, started_at, .. } = *self;
+        let shared = &*components.shared;
+        let (grant_input, client) = (&empty_grant_input(started_at, 0), &ctx.client_identity());
+        let times = shared.clock.script_context(grant_input);
         let freed = reply.and_then(|reply| shared.store.parse_release_reply(reply, key, false, &[], times));
-        let ended = Release { path, by, key, owner: Some(owner), fence, grant_step }.on_result(freed, &ctx.service);
+        let ended = SentRelease { components, client, key, owner: Some(owner), fence, grant_input }
+            .on_result(freed, &ctx.service_link);
         let result = release_reply(shared, ctx, key, owner, ended);
         admission::record_denial(shared, ctx, Some(key), &result);
         result.into()

@@ -16,18 +16,18 @@ use parking_lot::Mutex;
 use super::queue_driver::QueueDriver;
 use super::request::set_nx_lease_ms;
 use crate::context::RequestContext;
-use crate::deadlock::Deadlocks;
+use crate::deadlock::DeadlockDetector;
 use crate::error::LockError;
 use crate::holds::HoldId;
-use crate::peers::{Args, Request, number_arg};
-use crate::shared::Shared;
-use crate::value::held_by;
+use crate::peers::{RpcArgs, RpcRequest, encode_number};
+use crate::shared::NodeContext;
+use crate::value::parse_holder;
 
 /// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
-const UNDO_TIMEOUT_MS: u64 = 60_000;
+const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
 
 /// The RPC that announces the highest fence and how far fences lead the clock, in µs. The peer returns 1 once it has adopted both.
-const FENCES: &str = "fences";
+const RPC_ANNOUNCE_FENCE_OFFSET: &str = "fences";
 
 /// For each key, a granted fence that no client has received yet, and the number of calls that are waiting to report it.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct UnreportedFences(Mutex<FastMap<LockKey, (Fence, usize)>>);
 
 impl UnreportedFences {
     /// Registers a call that was granted `fence`. Returns whether no client has received that fence yet.
-    fn begin(&self, key: &LockKey, fence: Fence, is_new: bool) -> bool {
+    fn register_call(&self, key: &LockKey, fence: Fence, is_new: bool) -> bool {
         let mut unreported = self.0.lock();
         match unreported.get_mut(key) {
             Some((known, calls)) if *known == fence => *calls += 1,
@@ -60,12 +60,12 @@ impl UnreportedFences {
 
 /// A grant that is waiting for replicas or peers. Dropping it undoes the grant, unless a client has already received its fence.
 struct PendingGrant<'a, C: Caller> {
-    grants: &'a Arc<Grants>,
+    grants: &'a Arc<GrantRecorder>,
     key: &'a LockKey,
     grant: &'a Grant,
-    form: &'a ValueSpec,
-    service: &'a C,
-    since: MonotonicTime,
+    value_spec: &'a ValueSpec,
+    service_caller: &'a C,
+    granted_at: MonotonicTime,
     is_unreported: bool,
 }
 
@@ -80,12 +80,21 @@ impl<C: Caller> PendingGrant<'_, C> {
 
 impl<C: Caller> Drop for PendingGrant<'_, C> {
     fn drop(&mut self) {
-        let PendingGrant { grants, key, grant, form, service, since, is_unreported: true } = *self else { return };
-        if let ValueSpec::SetNx { value, lease } = form {
-            let undo = undo_set_nx(grants.clone(), key.clone(), value.clone(), *lease, since, service.clone());
+        let PendingGrant { grants, key, grant, value_spec, service_caller, granted_at, is_unreported: true } = *self
+        else {
+            return;
+        };
+        if let ValueSpec::SetNx { value, lease } = value_spec {
+            let undo =
+                undo_set_nx(grants.clone(), key.clone(), value.clone(), *lease, granted_at, service_caller.clone());
             grants.shared.tasks.spawn(Box::pin(undo));
         } else if grants.unreported_fences.finish(key, grant.fence, false) && !injected_bug("keep-unreplicated-grant") {
-            grants.queues.undo_grant(key, grant.value.clone(), form.lease_ms().unwrap_or(UNDO_TIMEOUT_MS), service);
+            grants.queues.undo_grant(
+                key,
+                grant.value.clone(),
+                value_spec.lease_ms().unwrap_or(GRANT_UNDO_TIMEOUT_MS),
+                service_caller,
+            );
         }
     }
 }
@@ -93,22 +102,22 @@ impl<C: Caller> Drop for PendingGrant<'_, C> {
 /// Undoes a `SET NX`. Another client may since have written the same value, so the key is deleted only if its TTL is no longer than what
 /// remains of this call's lease. That protects all later writes except those within the same round trip.
 async fn undo_set_nx(
-    grants: Arc<Grants>,
+    grants: Arc<GrantRecorder>,
     key: LockKey,
     value: Arc<[u8]>,
     lease: SetNxExpiry,
     since: MonotonicTime,
     service: impl Caller,
 ) {
-    let Shared { clock, settings, store, .. } = &*grants.shared;
-    let (until, mut failures) = (clock.now().plus_ms(UNDO_TIMEOUT_MS), 0);
+    let NodeContext { clock, settings, store, .. } = &*grants.shared;
+    let (until, mut failures) = (clock.now().plus_ms(GRANT_UNDO_TIMEOUT_MS), 0);
     while clock.now() < until {
         let remaining_max_ms = match lease {
             SetNxExpiry::Never => None,
-            SetNxExpiry::AfterMs(ms) => Some(ms.saturating_sub(clock.now().since_us(since) / 1000)),
+            SetNxExpiry::AfterMs(ms) => Some(ms.saturating_sub(clock.now().micros_since(since) / 1000)),
             SetNxExpiry::AtUnixMs(_) => Some(u64::MAX >> 12),
         };
-        if store.undo(&service, &key, &value, remaining_max_ms).await.is_ok() {
+        if store.undo_set_nx(&service, &key, &value, remaining_max_ms).await.is_ok() {
             return grants.queues.recheck_key(&key);
         }
         failures += 1;
@@ -117,19 +126,19 @@ async fn undo_set_nx(
 }
 
 /// Waits until grants are safe to report to the client, and records them as holds of this node.
-pub struct Grants {
+pub struct GrantRecorder {
     unreported_fences: UnreportedFences,
     /// The largest lead of fences over the upstream's clock that this node has announced to the other nodes, in µs.
     announced_fence_offset_us: AtomicU64,
-    shared: Arc<Shared>,
-    deadlocks: Arc<Deadlocks>,
+    shared: Arc<NodeContext>,
+    deadlocks: Arc<DeadlockDetector>,
     queues: Arc<QueueDriver>,
 }
 
-impl Grants {
-    pub fn new(shared: Arc<Shared>, deadlocks: Arc<Deadlocks>, queues: Arc<QueueDriver>) -> Arc<Self> {
+impl GrantRecorder {
+    pub fn new(shared: Arc<NodeContext>, deadlocks: Arc<DeadlockDetector>, queues: Arc<QueueDriver>) -> Arc<Self> {
         let (unreported_fences, announced_fence_offset_us) = Default::default();
-        Arc::new(Grants { unreported_fences, announced_fence_offset_us, shared, deadlocks, queues })
+        Arc::new(GrantRecorder { unreported_fences, announced_fence_offset_us, shared, deadlocks, queues })
     }
 
     /// Waits until enough replicas have `grant` and the other nodes know how far fences lead the clock. On failure, undoes the grant,
@@ -138,31 +147,39 @@ impl Grants {
         self: &Arc<Self>,
         key: &LockKey,
         (grant, is_new): (&Grant, bool),
-        form: &ValueSpec,
-        service: &C,
+        value_spec: &ValueSpec,
+        service_caller: &C,
     ) -> Result<(), LockError> {
         if !self.needs_grant_confirmation() {
             return Ok(());
         }
-        let is_plain = matches!(form, ValueSpec::SetNx { .. });
-        let is_unreported = is_plain || self.unreported_fences.begin(key, grant.fence, is_new);
-        let pending = PendingGrant { grants: self, key, grant, form, service, since: self.shared.now(), is_unreported };
+        let is_plain = matches!(value_spec, ValueSpec::SetNx { .. });
+        let is_unreported = is_plain || self.unreported_fences.register_call(key, grant.fence, is_new);
+        let pending = PendingGrant {
+            grants: self,
+            key,
+            grant,
+            value_spec,
+            service_caller,
+            granted_at: self.shared.now(),
+            is_unreported,
+        };
         if !injected_bug("skip-fence-offset-announcement") {
             self.announce_fence_offset().await;
         }
         let consequence = if is_unreported { "the grant was undone" } else { "the existing hold is unchanged" };
-        let replicated = self.wait_for_replicas(key, &grant.value, service).await;
+        let replicated = self.wait_for_replicas(key, &grant.value, service_caller).await;
         replicated.map(|()| pending.commit()).map_err(|why| LockError::not_replicated(key, why, consequence))
     }
 
     /// Whether a grant must wait for replicas or peers before it is reported.
     pub fn needs_grant_confirmation(&self) -> bool {
-        self.shared.settings.replicas != ReplicaRequirement::NotRequired || self.has_unannounced_fence_offset()
+        self.shared.settings.required_replicas != ReplicaRequirement::NotRequired || self.has_unannounced_fence_offset()
     }
 
     /// Whether fences lead the upstream's clock by more than the other nodes have been told, as can happen after a failover.
     fn has_unannounced_fence_offset(&self) -> bool {
-        self.shared.store.fences().ahead_us() > self.announced_fence_offset_us.load(Ordering::Relaxed)
+        self.shared.store.fences().failover_offset_us() > self.announced_fence_offset_us.load(Ordering::Relaxed)
             && !self.shared.membership.is_alone()
     }
 
@@ -171,24 +188,30 @@ impl Grants {
     pub async fn announce_fence_offset(&self) {
         if self.has_unannounced_fence_offset() {
             let fences = self.shared.store.fences();
-            let ahead_us = fences.ahead_us();
-            self.shared.rpc.query(Request::new(FENCES, [ahead_us, fences.max_fence()].map(number_arg))).await;
+            let ahead_us = fences.failover_offset_us();
+            self.shared
+                .rpc
+                .query_all(RpcRequest::new(
+                    RPC_ANNOUNCE_FENCE_OFFSET,
+                    [ahead_us, fences.max_seen_fence()].map(encode_number),
+                ))
+                .await;
             self.announced_fence_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
         }
     }
 
     /// Waits until enough replicas have `value`. The error gives the reason for the failure.
     pub async fn wait_for_replicas<C: Caller>(&self, key: &LockKey, value: &[u8], service: &C) -> Result<(), String> {
-        if self.shared.settings.replicas == ReplicaRequirement::NotRequired {
+        if self.shared.settings.required_replicas == ReplicaRequirement::NotRequired {
             return Ok(());
         }
-        let replicated = service.wait_for_replicas(&key.name, self.shared.settings.replicas).await;
+        let replicated = service.wait_for_replicas(&key.name, self.shared.settings.required_replicas).await;
         let Some(replicated) = replicated.map_err(|error| error.to_string())? else { return Ok(()) };
         let (acked, needed) = (replicated.replicas_acked, replicated.replicas_needed);
         if acked < needed {
             return Err(format!("{acked} of {needed} replicas had it within a second"));
         }
-        match decode(&replicated.value) {
+        match decode(&replicated.get_reply) {
             Ok(Value::Bulk(now)) if is_same_hold(now, value) => Ok(()),
             // The lock was freed meanwhile, or lost in a restart or failover.
             Ok(_) => Err("the key no longer has this grant".into()),
@@ -206,15 +229,15 @@ impl Grants {
         now: MonotonicTime,
     ) {
         // Deadlock detection needs the connection only if SET NX can wait, since only that can block the owner's release on it.
-        let connection = self.shared.settings.lock_keys.have_waits().then_some(ctx.session);
-        self.record_hold(key, HoldId::fenced(fence), connection, Some(lease_ms), now);
+        let connection = self.shared.settings.lock_keys.lets_set_nx_wait().then_some(ctx.session_id);
+        self.record_hold(key, HoldId::from_fence(fence), connection, Some(lease_ms), now);
         self.index_hold(&ctx.user, key, (owner, fence), Some(lease_ms), now);
     }
 
     /// Records the hold that a transfer begins. It counts against the limit of `user`, who made the transfer.
     pub fn record_transfer(&self, user: &Arc<[u8]>, key: &LockKey, to: (&OwnerId, Fence), left_ms: Option<u64>) {
         let now = self.shared.now();
-        self.record_hold(key, HoldId::fenced(to.1), None, left_ms, now);
+        self.record_hold(key, HoldId::from_fence(to.1), None, left_ms, now);
         self.index_hold(user, key, to, left_ms, now);
     }
 
@@ -228,9 +251,9 @@ impl Grants {
         now: MonotonicTime,
     ) {
         let lease_ms = set_nx_lease_ms(lease, self.shared.clock.unix_ms_at(now));
-        self.record_hold(key, HoldId::plain(value), Some(ctx.session), lease_ms, now);
-        if self.shared.settings.users.has_lock_limit(&ctx.user)
-            && let Some(by) = held_by(value)
+        self.record_hold(key, HoldId::from_set_nx_value(value), Some(ctx.session_id), lease_ms, now);
+        if self.shared.settings.user_limits.has_lock_limit(&ctx.user)
+            && let Some(by) = parse_holder(value)
         {
             self.shared.holds.by_user.insert(&ctx.user, key, by, None, now);
         }
@@ -239,7 +262,7 @@ impl Grants {
     /// Records the start of a hold. `client` is the connection that acquired the lock.
     fn record_hold(&self, key: &LockKey, id: HoldId, client: Option<u64>, lease_ms: Option<u64>, now: MonotonicTime) {
         let connection = client.filter(|_| !self.deadlocks.is_off());
-        self.shared.holds.record_begin(key, id, connection, lease_ms, now);
+        self.shared.holds.record_grant(key, id, connection, lease_ms, now);
         if let Some(connection) = connection {
             self.deadlocks.record_hold_connection(key, id, connection);
         }
@@ -254,22 +277,22 @@ impl Grants {
         now: MonotonicTime,
     ) {
         let by = || HeldBy::Owner { owner: owner.clone(), fence, since_ms: self.shared.clock.unix_ms_at(now) };
-        if let Some(lease_ms) = lease_ms.filter(|_| self.deadlocks.counts_locks()) {
+        if let Some(lease_ms) = lease_ms.filter(|_| self.deadlocks.needs_lock_counts()) {
             self.shared.holds.by_owner.insert(owner, key, by(), Some(now.plus_ms(lease_ms)), now);
         }
-        if self.shared.settings.users.has_lock_limit(user) {
+        if self.shared.settings.user_limits.has_lock_limit(user) {
             self.shared.holds.by_user.insert(user, key, by(), None, now);
         }
     }
 
-    pub(crate) fn answer_peer(&self, request: &Request) -> Option<Args> {
-        if request.method != FENCES {
+    pub(crate) fn answer_fence_offset_rpc(&self, request: &RpcRequest) -> Option<RpcArgs> {
+        if request.method != RPC_ANNOUNCE_FENCE_OFFSET {
             return None;
         }
-        let (offset_us, fence, fences) = (request.number(0)?, request.number(1)?, self.shared.store.fences());
-        fences.observe_fence_offset(offset_us, fences.upstream_now_us());
+        let (offset_us, fence, fences) = (request.numeric_arg(0)?, request.numeric_arg(1)?, self.shared.store.fences());
+        fences.adopt_peer_offset(offset_us, fences.upstream_now_us());
         fences.observe_fence(fence, fences.upstream_now_us());
-        Some(vec![number_arg(1)])
+        Some(vec![encode_number(1)])
     }
 }
 
@@ -280,13 +303,13 @@ mod tests {
     #[test]
     fn a_fence_is_unreported_until_one_of_its_calls_is_answered() {
         let (unreported, key) = (UnreportedFences::default(), LockKey::new(0, b"k"));
-        assert!(!unreported.begin(&key, Fence(1), false), "the owner already has this fence");
-        assert!(unreported.begin(&key, Fence(2), true));
-        assert!(unreported.begin(&key, Fence(2), false), "a repeat of an unreported fence");
+        assert!(!unreported.register_call(&key, Fence(1), false), "the owner already has this fence");
+        assert!(unreported.register_call(&key, Fence(2), true));
+        assert!(unreported.register_call(&key, Fence(2), false), "a repeat of an unreported fence");
         assert!(unreported.finish(&key, Fence(2), false), "the first call fails and undoes the grant");
         assert!(!unreported.finish(&key, Fence(2), true), "the second call is answered");
-        assert!(unreported.begin(&key, Fence(3), true));
-        assert!(unreported.begin(&key, Fence(3), false));
+        assert!(unreported.register_call(&key, Fence(3), true));
+        assert!(unreported.register_call(&key, Fence(3), false));
         unreported.finish(&key, Fence(3), true);
         assert!(!unreported.finish(&key, Fence(3), false), "a reported grant is not undone");
         assert!(unreported.0.lock().is_empty());

@@ -17,36 +17,36 @@ pub mod shards;
 pub mod update;
 mod waiter;
 
-pub use batch::{Batch, BatchOutcome, BatchReplies};
-pub use pending::{Call, Sent, Stage};
-pub use queue_driver::{Access, QueueDriver};
-pub use request::{Answer, Request, SetNx, SetNxResult, set_nx_lease_ms};
+pub use batch::{BatchOutcome, BatchReplies, LockCallBatch};
+pub use pending::{CallStage, SentRequest, SubmittedCall};
+pub use queue_driver::{LockAccess, QueueDriver};
+pub use request::{LockAnswer, Request, SetNxRequest, SetNxResult, set_nx_lease_ms};
 pub use requester::{Requester, StopWaiting};
-pub use shards::{Shards, WaiterPosition};
+pub use shards::{WaitQueues, WaiterPosition};
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use crate::deadlock::Deadlocks;
-use crate::shared::Shared;
-use grants::Grants;
+use crate::deadlock::DeadlockDetector;
+use crate::shared::NodeContext;
+use grants::GrantRecorder;
 
 /// The node-wide components that every lock call uses.
-pub struct LockPath {
-    pub shared: Arc<Shared>,
-    pub deadlocks: Arc<Deadlocks>,
+pub struct LockComponents {
+    pub shared: Arc<NodeContext>,
+    pub deadlocks: Arc<DeadlockDetector>,
     pub queues: Arc<QueueDriver>,
-    pub grants: Arc<Grants>,
+    pub grants: Arc<GrantRecorder>,
     /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
-    pub is_fallback_allowed: AtomicBool,
+    pub allows_plain_set_nx: AtomicBool,
 }
 
-impl LockPath {
-    pub fn new(shared: Arc<Shared>) -> Arc<Self> {
-        let deadlocks = Deadlocks::new(shared.clone());
+impl LockComponents {
+    pub fn new(shared: Arc<NodeContext>) -> Arc<Self> {
+        let deadlocks = DeadlockDetector::new(shared.clone());
         let queues = QueueDriver::new(shared.clone(), deadlocks.clone());
-        let grants = Grants::new(shared.clone(), deadlocks.clone(), queues.clone());
-        let is_fallback_allowed = AtomicBool::new(shared.settings.fallback);
-        Arc::new(LockPath { shared, deadlocks, queues, grants, is_fallback_allowed })
+        let grants = GrantRecorder::new(shared.clone(), deadlocks.clone(), queues.clone());
+        let allows_plain_set_nx = AtomicBool::new(shared.settings.allows_plain_set_nx);
+        Arc::new(LockComponents { shared, deadlocks, queues, grants, allows_plain_set_nx })
     }
 }

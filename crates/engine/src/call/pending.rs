@@ -14,25 +14,25 @@ use crate::error::LockError;
 /// A lock request that was submitted but is not running. Submitting has no effect, not even on statistics, so a session may drop a newly
 /// submitted call and submit the command again later.
 #[must_use]
-pub struct Call<C: Caller> {
+pub struct SubmittedCall<C: Caller> {
     pub(crate) request: Request,
-    pub(crate) stage: Stage<C>,
+    pub(crate) stage: CallStage<C>,
 }
 
 /// How far a submitted lock call has progressed.
-pub enum Stage<C: Caller> {
+pub enum CallStage<C: Caller> {
     Refused(Box<LockError>),
     Admitted,
     /// The call's first acquire attempt was sent in a batch, and the call has more to do.
     Attempted(Box<SuspendedCall<C>>),
 }
 
-impl<C: Caller> Stage<C> {
+impl<C: Caller> CallStage<C> {
     /// When the call arrived.
     pub fn started_at(&self, clock: &Clock) -> MonotonicTime {
         match self {
-            Stage::Attempted(suspended) => suspended.started_at,
-            Stage::Refused(_) | Stage::Admitted => clock.now(),
+            CallStage::Attempted(suspended) => suspended.started_at,
+            CallStage::Refused(_) | CallStage::Admitted => clock.now(),
         }
     }
 }
@@ -40,26 +40,26 @@ impl<C: Caller> Stage<C> {
 /// A lock call or batch whose first request has been queued on its upstream link. The request may instead be waiting for the master's
 /// identification or an earlier call of the same owner. Its `PipelinePosition` then holds back the client's later commands.
 #[must_use]
-pub enum Sent<T> {
+pub enum SentRequest<T> {
     /// The call finished at once, without a reply from the upstream.
     Done(T),
     /// The call is waiting for the upstream. Poll the future to get its result.
     InFlight(LocalBoxFuture<'static, T>),
 }
 
-impl<T> Sent<T> {
+impl<T> SentRequest<T> {
     /// Polls `work` once. That is enough to queue its first request, because [`Caller::call`] queues synchronously.
     pub(crate) fn start(mut work: LocalBoxFuture<'static, T>) -> Self {
         match work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(result) => Sent::Done(result),
-            Poll::Pending => Sent::InFlight(work),
+            Poll::Ready(result) => SentRequest::Done(result),
+            Poll::Pending => SentRequest::InFlight(work),
         }
     }
 
     pub async fn finish(self) -> T {
         match self {
-            Sent::Done(result) => result,
-            Sent::InFlight(work) => work.await,
+            SentRequest::Done(result) => result,
+            SentRequest::InFlight(work) => work.await,
         }
     }
 }

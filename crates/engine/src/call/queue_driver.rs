@@ -3,42 +3,42 @@
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::locks::{Event, GrantStep, HandOverOutcome};
+use lockgate_core::locks::{Event, GrantInput, HandOverOutcome};
 use lockgate_store::{HandOverScriptReply, HeldLock, Store, StoreError};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::{CallError, Caller};
 use tokio::sync::Notify;
 
-use super::shards::Shards;
-use super::shards::entry::{Effects, HandOver};
-use crate::deadlock::Deadlocks;
-use crate::shared::Shared;
-use crate::value::to_observation;
+use super::shards::WaitQueues;
+use super::shards::entry::{PendingHandOver, QueueEffects};
+use crate::deadlock::DeadlockDetector;
+use crate::shared::NodeContext;
+use crate::value::to_observed_lock;
 use crate::watch::WatchedKeys;
 
 /// Passes events to the wait queues, and starts the timers and scripts that they ask for.
 pub struct QueueDriver {
     pub watched_keys: WatchedKeys,
-    shared: Arc<Shared>,
-    deadlocks: Arc<Deadlocks>,
+    shared: Arc<NodeContext>,
+    deadlocks: Arc<DeadlockDetector>,
 }
 
 impl QueueDriver {
-    pub fn new(shared: Arc<Shared>, deadlocks: Arc<Deadlocks>) -> Arc<Self> {
+    pub fn new(shared: Arc<NodeContext>, deadlocks: Arc<DeadlockDetector>) -> Arc<Self> {
         Arc::new(QueueDriver { watched_keys: WatchedKeys::default(), shared, deadlocks })
     }
 
     /// Feeds an event to the queue of `key`, if there is one, and executes the effects.
     pub fn apply_event<C: Caller>(self: &Arc<Self>, key: &LockKey, event: Event, service: &C) {
-        if let Some(effects) = self.shared.shards.feed(key, event, None, self.shared.now()) {
+        if let Some(effects) = self.shared.shards.dispatch_event(key, event, None, self.shared.now()) {
             self.execute_effects(effects, key, service);
         }
     }
 
     /// Starts watching the key, and spawns the timer and hand-over tasks, as `effects` requires.
-    pub fn execute_effects<C: Caller>(self: &Arc<Self>, effects: Effects, key: &LockKey, service: &C) {
-        if effects.has_first_waiter {
+    pub fn execute_effects<C: Caller>(self: &Arc<Self>, effects: QueueEffects, key: &LockKey, service: &C) {
+        if effects.gained_first_waiter {
             self.watch_key(key, Store::has_single_master(service));
         }
         if let Some(notify) = effects.start_timer {
@@ -54,29 +54,30 @@ impl QueueDriver {
 
     /// Undoes a grant by its full value, and hands the key to the next waiter.
     pub fn undo_grant<C: Caller>(self: &Arc<Self>, key: &LockKey, value: Arc<[u8]>, lease_ms: u64, service: &C) {
-        let effects = self.shared.shards.feed_or_create(key, Event::UndoGrant { value, lease_ms }, self.shared.now());
+        let effects =
+            self.shared.shards.create_and_dispatch(key, Event::UndoGrant { value, lease_ms }, self.shared.now());
         self.execute_effects(effects, key, service);
     }
 
     /// Reports that the key may have changed. If it has waiters, it is read immediately.
     pub fn recheck_key(&self, key: &LockKey) {
-        self.shared.shards.feed_deferred(key, Event::KeyChanged, self.shared.now());
+        self.shared.shards.dispatch_without_link(key, Event::KeyChanged, self.shared.now());
     }
 
     /// Starts watching `key`, which has gained its first waiter. If `sees_all_changes` is false, the queue also keeps polling the key.
     fn watch_key(&self, key: &LockKey, sees_all_changes: bool) {
         let report = |is_watched| match is_watched {
             true if !sees_all_changes => {}
-            true => self.shared.shards.feed_deferred(key, Event::Watched, self.shared.now()),
-            false => self.mark_unwatched(key),
+            true => self.shared.shards.dispatch_without_link(key, Event::Watched, self.shared.now()),
+            false => self.mark_key_unwatched(key),
         };
         self.watched_keys.add_key(key, |key| self.shared.shards.waiter_count(key) > 0, report);
     }
 
     /// Switches the key's queue from change notifications to polling. Skips a queue that already polls, to avoid a needless read.
-    pub fn mark_unwatched(&self, key: &LockKey) {
-        if self.shared.shards.read(key, |queue| queue.is_watched()).unwrap_or(false) {
-            self.shared.shards.feed_deferred(key, Event::Unwatched, self.shared.now());
+    pub fn mark_key_unwatched(&self, key: &LockKey) {
+        if self.shared.shards.read_queue(key, |queue| queue.is_key_watched()).unwrap_or(false) {
+            self.shared.shards.dispatch_without_link(key, Event::Unwatched, self.shared.now());
         }
     }
 
@@ -85,12 +86,12 @@ impl QueueDriver {
         &self,
         caller: &C,
         key: &LockKey,
-        access: Access,
+        access: LockAccess,
     ) -> Result<Option<HeldLock>, StoreError> {
         let is_rule_key = self.shared.settings.is_rule_key(key);
         let held = match access {
-            Access::Read => self.shared.store.read_holder(caller, key, is_rule_key).await?,
-            Access::Update => self.shared.store.read_holder_for_update(caller, key, is_rule_key).await?,
+            LockAccess::Read => self.shared.store.read_holder(caller, key, is_rule_key).await?,
+            LockAccess::Update => self.shared.store.read_holder_checking_acl(caller, key, is_rule_key).await?,
         };
         if held.is_none() {
             self.recheck_key(key);
@@ -101,27 +102,27 @@ impl QueueDriver {
 
 /// The permission that the upstream's ACL must give a client for a read of a lock to succeed.
 #[derive(Clone, Copy)]
-pub enum Access {
+pub enum LockAccess {
     Read,
     /// Write permission, for commands that modify the key's queue.
     Update,
 }
 
 /// Aborts a wait queue if a task panics while the queue is waiting for that task's script result.
-pub struct PanicGuard<'a> {
-    shards: &'a Shards,
+pub struct QueuePanicGuard<'a> {
+    shards: &'a WaitQueues,
     key: &'a LockKey,
     queue_id: u64,
 }
 
-impl<'a> PanicGuard<'a> {
+impl<'a> QueuePanicGuard<'a> {
     /// Keep the guard until the queue has received the result.
-    pub fn new(shards: &'a Shards, key: &'a LockKey, queue_id: u64) -> Self {
-        PanicGuard { shards, key, queue_id }
+    pub fn new(shards: &'a WaitQueues, key: &'a LockKey, queue_id: u64) -> Self {
+        QueuePanicGuard { shards, key, queue_id }
     }
 }
 
-impl Drop for PanicGuard<'_> {
+impl Drop for QueuePanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.shards.abort_queue_by_id(self.key, self.queue_id);
@@ -131,7 +132,7 @@ impl Drop for PanicGuard<'_> {
 
 /// Runs one queue's timer until the queue stops needing it.
 async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, notify: &Arc<Notify>, service: &C) {
-    while let Some(at) = driver.shared.shards.timer_at(key, notify) {
+    while let Some(at) = driver.shared.shards.next_timer_deadline(key, notify) {
         #[cfg(feature = "testing")]
         lockgate_telemetry::panic_guard::failpoint::hit("queue timer");
         match at {
@@ -146,20 +147,20 @@ async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, no
 }
 
 /// Sends the hand-over script `first`, and then each further one that the queue requests in response.
-async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first: HandOver, service: C) {
-    let Shared { clock, settings, store, shards, compatibility, stats, .. } = &*driver.shared;
+async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first: PendingHandOver, service: C) {
+    let NodeContext { clock, settings, store, shards, compatibility, stats, .. } = &*driver.shared;
     let mut next = Some(first);
-    while let Some(HandOver { task, grant_step }) = next {
-        let _panic_guard = PanicGuard::new(shards, &key, grant_step.queue_id);
-        let (sent, times) = (grant_step.sent_script(), clock.script_context(&grant_step));
+    while let Some(PendingHandOver { task, grant_input }) = next {
+        let _panic_guard = QueuePanicGuard::new(shards, &key, grant_input.queue_id);
+        let (sent, times) = (grant_input.to_sent_script(), clock.script_context(&grant_input));
         let (is_rule_key, since) = (settings.is_rule_key(&key), clock.now());
-        let outcome = match store.hand_over(&service, &key, &task, &grant_step.offers, times, is_rule_key).await {
+        let outcome = match store.hand_over(&service, &key, &task, &grant_input.candidates, times, is_rule_key).await {
             Ok(HandOverScriptReply::HandedToWaiter(recipient, registered)) => {
                 stats.record_hand_over(&key, &recipient, since);
                 HandOverOutcome::HandedOver { recipient, registered }
             }
             Ok(HandOverScriptReply::Confirmed(grant, registered)) => {
-                stats.record_claim_confirmed(&key, since);
+                stats.record_confirmed_hand_over(&key, since);
                 HandOverOutcome::Confirmed { grant, registered }
             }
             Ok(HandOverScriptReply::Free(registered)) => HandOverOutcome::Free { registered },
@@ -167,7 +168,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
             Ok(HandOverScriptReply::StillHeld(held, registered)) => {
                 // Tell deadlock detection about the holder here, in case the key is not being watched.
                 driver.deadlocks.on_holder_observed(&key, Some(&held.value));
-                HandOverOutcome::Held { observed_lock: to_observation(store, held), registered }
+                HandOverOutcome::Held { observed_lock: to_observed_lock(store, held), registered }
             }
             Err(StoreError::Call(CallError::Unavailable(_))) => HandOverOutcome::NotSent,
             Err(StoreError::Call(CallError::Lost(_))) => HandOverOutcome::ReplyLost,
@@ -175,7 +176,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
                 let is_final = matches!(&error, StoreError::NotALock(_)) || error.is_wrong_type();
                 static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
                 if compatibility.is_compatible()
-                    && let Some(times) = LOG_LIMITER.record()
+                    && let Some(times) = LOG_LIMITER.record_occurrence()
                 {
                     tracing::warn!(%key, %error, is_final, times, "the upstream refused to hand a lock over");
                 }
@@ -183,7 +184,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
             }
         };
         let event = Event::HandOverReply { sent, outcome };
-        let Some(mut effects) = shards.feed(&key, event, None, clock.now()) else {
+        let Some(mut effects) = shards.dispatch_event(&key, event, None, clock.now()) else {
             // A panic has aborted the queue meanwhile.
             return;
         };
@@ -193,6 +194,6 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
 }
 
 /// The script input for a key that has no waiters on this node.
-pub fn grant_step_without_waiters(at: MonotonicTime, queue_id: u64) -> GrantStep {
-    GrantStep { sent_at: at, attempts_known_until: at, queue_id, ..GrantStep::default() }
+pub fn empty_grant_input(at: MonotonicTime, queue_id: u64) -> GrantInput {
+    GrantInput { sent_at: at, attempts_known_until: at, queue_id, ..GrantInput::default() }
 }

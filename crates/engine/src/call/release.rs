@@ -4,34 +4,34 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{Fence, LockKey, OwnerId};
-use lockgate_core::locks::{Event, GrantStep, ReleaseScriptOutcome};
+use lockgate_core::locks::{Event, GrantInput, ReleaseScriptOutcome};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::owner_of;
-use lockgate_store::{HoldOutcome, ReleaseScriptReply, StoreError};
+use lockgate_store::{HolderOutcome, ReleaseScriptReply, StoreError};
 use lockgate_telemetry::events::{EventClient, LockEventKind};
 use lockgate_upstream::call::{CallError, Caller};
 
-use super::LockPath;
-use super::queue_driver::{PanicGuard, grant_step_without_waiters};
+use super::LockComponents;
+use super::queue_driver::{QueuePanicGuard, empty_grant_input};
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::holds::HoldEnd;
-use crate::peers::{Origin, Request, number_arg};
+use crate::holds::HoldEndEvidence;
+use crate::peers::{RpcOrigin, RpcRequest, encode_number};
 use crate::reply::{CallResult, LockReply, integer};
-use crate::shared::Shared;
-use crate::tasks::Detached;
-use crate::value::fence_of;
+use crate::shared::NodeContext;
+use crate::tasks::DetachOnDrop;
+use crate::value::parse_fence;
 
 /// The one-way RPC that reports an owner's release and its upstream time (Unix µs). Peers end that owner's earlier calls on the key.
-const RELEASED: &str = "released";
+const RPC_LOCK_RELEASED: &str = "released";
 /// The one-way RPC that reports a `LOCK.FORCE`, so that the connection that renews the former owner's lock rechecks it.
-const FORCED: &str = "taken";
+const RPC_FORCE_RELEASED: &str = "taken";
 
 /// The outcome of a release and, for `LOCK.FORCE`, the lock value that it removed.
-type ReleaseResult = Result<(HoldOutcome, Option<Arc<[u8]>>), LockError>;
+type ReleaseResult = Result<(HolderOutcome, Option<Arc<[u8]>>), LockError>;
 
 pub async fn release<C: Caller>(
-    path: &Arc<LockPath>,
+    path: &Arc<LockComponents>,
     ctx: &RequestContext<C>,
     key: LockKey,
     owner: OwnerId,
@@ -43,26 +43,26 @@ pub async fn release<C: Caller>(
 
 /// Stops renewing a released lock, and builds the reply.
 pub fn release_reply<C>(
-    shared: &Shared,
+    shared: &NodeContext,
     ctx: &RequestContext<C>,
     key: &LockKey,
     owner: &OwnerId,
     ended: ReleaseResult,
 ) -> CallResult {
     Ok(LockReply::Integer(match ended?.0 {
-        HoldOutcome::Applied => {
+        HolderOutcome::Applied => {
             ctx.keepalives.stop_renewing(shared, key, owner);
             shared.keepalives.mark_released(key, owner.as_bytes());
             1
         }
-        HoldOutcome::HeldByAnother => 0,
-        HoldOutcome::NotHeld => -1,
+        HolderOutcome::HeldByAnother => 0,
+        HolderOutcome::NotHeld => -1,
     }))
 }
 
 /// `LOCK.RELEASEALL`: returns the number of locks released, or the first error. An error does not stop the other releases.
 pub async fn release_all<C: Caller>(
-    path: &Arc<LockPath>,
+    path: &Arc<LockComponents>,
     ctx: &RequestContext<C>,
     keys: Vec<LockKey>,
     owner: OwnerId,
@@ -77,137 +77,157 @@ pub async fn release_all<C: Caller>(
 }
 
 /// `LOCK.FORCE`: ends any owner's hold and hands the lock to the next waiter.
-pub async fn force<C: Caller>(path: &Arc<LockPath>, ctx: &RequestContext<C>, key: LockKey) -> CallResult {
+pub async fn force<C: Caller>(path: &Arc<LockComponents>, ctx: &RequestContext<C>, key: LockKey) -> CallResult {
     let (outcome, taken) = end_hold(path, ctx, key.clone(), None, None).await?;
     if let Some(value) = taken {
-        let fence = fence_of(&value).map_or(0, |fence| fence.0);
-        let (owner, by, user) = (owner_of(&value).escape_ascii(), ctx.session, ctx.user.escape_ascii());
+        let fence = parse_fence(&value).map_or(0, |fence| fence.0);
+        let (owner, by, user) = (owner_of(&value).escape_ascii(), ctx.session_id, ctx.user.escape_ascii());
         tracing::warn!(%key, %owner, fence, by, %user, "a lock was taken from its holder (LOCK.FORCE)");
         broadcast_forced_release(&path.shared, &key, &value);
     }
-    Ok(LockReply::Integer(i64::from(outcome == HoldOutcome::Applied)))
+    Ok(LockReply::Integer(i64::from(outcome == HolderOutcome::Applied)))
 }
 
 /// After a `LOCK.FORCE`, tells all nodes to recheck their renewal of the lock, so that the holder learns of the loss promptly.
-fn broadcast_forced_release(shared: &Shared, key: &LockKey, value: &[u8]) {
+fn broadcast_forced_release(shared: &NodeContext, key: &LockKey, value: &[u8]) {
     let Some(owner) = OwnerId::new(owner_of(value)) else { return };
     shared.keepalives.request_recheck(key, owner.as_bytes());
     if !shared.membership.is_alone() {
-        shared.rpc.broadcast(&Request::for_key(FORCED, key, [owner.as_bytes().to_vec()]));
+        shared.rpc.broadcast(&RpcRequest::for_key(RPC_FORCE_RELEASED, key, [owner.as_bytes().to_vec()]));
     }
 }
 
 /// Releases the lock if `owner` holds it. If `owner` is `None`, releases it whoever holds it, and returns the removed value.
 fn end_hold<C: Caller>(
-    path: &Arc<LockPath>,
+    path: &Arc<LockComponents>,
     ctx: &RequestContext<C>,
     key: LockKey,
     owner: Option<OwnerId>,
     fence: Option<Fence>,
-) -> Detached<ReleaseResult> {
-    let (shared, mut grant_step) = (&path.shared, None);
-    if let Some(mut effects) = shared.shards.feed(&key, Event::Release { owner: owner.clone() }, None, shared.now()) {
-        grant_step = effects.release_step.take();
-        path.queues.execute_effects(effects, &key, &ctx.service);
+) -> DetachOnDrop<ReleaseResult> {
+    let (shared, mut grant_input) = (&path.shared, None);
+    if let Some(mut effects) =
+        shared.shards.dispatch_event(&key, Event::Release { owner: owner.clone() }, None, shared.now())
+    {
+        grant_input = effects.release_input.take();
+        path.queues.execute_effects(effects, &key, &ctx.service_link);
     }
-    let grant_step = grant_step.unwrap_or_else(|| grant_step_without_waiters(shared.now(), 0));
-    let (path, caller, service, by) = (path.clone(), ctx.caller.clone(), ctx.service.clone(), ctx.client_identity());
-    Detached::new(&shared.tasks, async move {
-        let Shared { clock, settings, store, shards, .. } = &*path.shared;
-        let (key, owner, grant_step) = (&key, owner.as_ref(), &grant_step);
-        let _panic_guard = PanicGuard::new(shards, key, grant_step.queue_id);
-        let (name, times) = (owner.map(OwnerId::as_bytes), clock.script_context(grant_step));
+    let grant_input = grant_input.unwrap_or_else(|| empty_grant_input(shared.now(), 0));
+    let (path, caller, service, by) =
+        (path.clone(), ctx.client_link.clone(), ctx.service_link.clone(), ctx.client_identity());
+    DetachOnDrop::new(&shared.tasks, async move {
+        let NodeContext { clock, settings, store, shards, .. } = &*path.shared;
+        let (key, owner, grant_input) = (&key, owner.as_ref(), &grant_input);
+        let _panic_guard = QueuePanicGuard::new(shards, key, grant_input.queue_id);
+        let (name, times) = (owner.map(OwnerId::as_bytes), clock.script_context(grant_input));
         let freed =
-            store.release(&caller, key, name, fence, &grant_step.offers, times, settings.is_rule_key(key)).await;
-        Release { path: &path, by: &by, key, owner, fence, grant_step }.on_result(freed, &service)
+            store.release(&caller, key, name, fence, &grant_input.candidates, times, settings.is_rule_key(key)).await;
+        SentRelease { components: &path, client: &by, key, owner, fence, grant_input }.on_result(freed, &service)
     })
 }
 
 /// The arguments of a release script that was sent, kept for handling its reply.
-pub struct Release<'a> {
-    pub path: &'a LockPath,
-    pub by: &'a EventClient,
+pub struct SentRelease<'a> {
+    pub components: &'a LockComponents,
+    pub client: &'a EventClient,
     pub key: &'a LockKey,
     /// `None` for `LOCK.FORCE`.
     pub owner: Option<&'a OwnerId>,
     pub fence: Option<Fence>,
-    pub grant_step: &'a GrantStep,
+    pub grant_input: &'a GrantInput,
 }
 
-impl Release<'_> {
+impl SentRelease<'_> {
     /// Handles the outcome of the release script, and tells the peers.
     pub fn on_result<C: Caller>(&self, freed: Result<ReleaseScriptReply, StoreError>, service: &C) -> ReleaseResult {
-        let Release { path, key, owner, fence, grant_step, .. } = *self;
-        let shared = &path.shared;
+        let SentRelease { components, key, owner, fence, grant_input, .. } = *self;
+        let shared = &components.shared;
         if let Ok(freed) = &freed {
             // Record the release before the next waiter is answered and records its own hold.
-            self.record(freed);
+            self.record_outcome(freed);
         }
         let outcome = match &freed {
-            Ok(freed) if freed.outcome != HoldOutcome::HeldByAnother => {
-                ReleaseScriptOutcome::Freed { recipient: freed.hand_over.clone(), registered: freed.registered }
+            Ok(freed) if freed.outcome != HolderOutcome::HeldByAnother => {
+                ReleaseScriptOutcome::Freed { recipient: freed.hand_over.clone(), registered: freed.registered_waiter }
             }
             Err(StoreError::Call(CallError::Lost(_))) => ReleaseScriptOutcome::ReplyLost,
             _ => ReleaseScriptOutcome::Unchanged,
         };
         // A release with a fence may refer to an older hold, so it ends the owner's calls only if it succeeded.
-        let ends_calls = freed.as_ref().is_ok_and(|freed| fence.is_none() || freed.outcome == HoldOutcome::Applied);
+        let ends_calls = freed.as_ref().is_ok_and(|freed| fence.is_none() || freed.outcome == HolderOutcome::Applied);
         let ends_calls_of = owner.filter(|_| ends_calls).cloned();
         if let (Some(owner), Ok(ReleaseScriptReply { released_at_us: Some(at_us), .. })) = (&ends_calls_of, &freed)
             && !shared.membership.is_alone()
             && !injected_bug("skip-release-broadcast")
         {
-            shared.rpc.broadcast(&Request::for_key(RELEASED, key, [owner.as_bytes().to_vec(), number_arg(at_us)]));
+            shared.rpc.broadcast(&RpcRequest::for_key(
+                RPC_LOCK_RELEASED,
+                key,
+                [owner.as_bytes().to_vec(), encode_number(at_us)],
+            ));
         }
-        let event = Event::ReleaseReply { ends_calls_of, sent: grant_step.sent_script(), outcome };
-        path.queues.apply_event(key, event, service);
-        let freed = freed.map_err(|error| LockError::from_store_once(error, "released"))?;
+        let event = Event::ReleaseReply { ends_calls_of, sent: grant_input.to_sent_script(), outcome };
+        components.queues.apply_event(key, event, service);
+        let freed = freed.map_err(|error| LockError::from_unretried_script(error, "released"))?;
         Ok((freed.outcome, freed.forced_value))
     }
 
     /// Records the release in this node's list of holds and its statistics, and emits the lock event.
-    fn record(&self, freed: &ReleaseScriptReply) {
-        let Release { path, by, key, owner, fence, grant_step } = *self;
-        let Shared { clock, holds, stats, .. } = &*path.shared;
+    fn record_outcome(&self, freed: &ReleaseScriptReply) {
+        let SentRelease { components, client, key, owner, fence, grant_input } = *self;
+        let NodeContext { clock, holds, stats, .. } = &*components.shared;
         if let Some(recipient) = &freed.hand_over {
-            stats.record_hand_over(key, recipient, grant_step.sent_at);
+            stats.record_hand_over(key, recipient, grant_input.sent_at);
         }
         match freed.outcome {
-            HoldOutcome::Applied => {
-                holds.unindex(key, owner);
-                let held_us = holds.record_hold_end(key, HoldEnd::Confirmed { since_ms: freed.acquired_at_ms });
+            HolderOutcome::Applied => {
+                holds.remove_from_indexes(key, owner);
+                let held_us = holds.record_hold_end(key, HoldEndEvidence::Confirmed { since_ms: freed.acquired_at_ms });
                 let kind = match owner {
                     Some(_) => LockEventKind::Released { held_us },
                     None => LockEventKind::Forced { held_us },
                 };
                 let taken = freed.forced_value.as_deref();
                 let owner = owner.map(OwnerId::as_bytes).or(taken.map(owner_of)).unwrap_or_default();
-                stats.emit_client_event(Some(by), kind, key, owner, fence.or(taken.and_then(fence_of)), clock.now());
+                stats.emit_client_event(
+                    Some(client),
+                    kind,
+                    key,
+                    owner,
+                    fence.or(taken.and_then(parse_fence)),
+                    clock.now(),
+                );
             }
-            HoldOutcome::NotHeld => {
-                holds.unindex(key, owner);
-                stats.on_found_free(key);
+            HolderOutcome::NotHeld => {
+                holds.remove_from_indexes(key, owner);
+                stats.on_lock_found_free(key);
                 if let Some(owner) = owner {
                     stats.emit_event(LockEventKind::ReleasedAfterExpiry, key, owner.as_bytes(), None);
                 }
             }
-            HoldOutcome::HeldByAnother => {}
+            HolderOutcome::HeldByAnother => {}
         }
     }
 }
 
 /// Handles a peer's notice of a release. Other requests are ignored.
-pub fn on_peer_release(LockPath { shared, queues, .. }: &LockPath, request: &Request, origin: &Origin<'_>) {
+pub fn on_peer_release(
+    LockComponents { shared, queues, .. }: &LockComponents,
+    request: &RpcRequest,
+    origin: &RpcOrigin<'_>,
+) {
     let (key, owner) = (&request.key, || OwnerId::new(request.arg(0)?));
-    if request.method == FORCED
+    if request.method == RPC_FORCE_RELEASED
         && let Some(owner) = owner()
     {
         shared.keepalives.request_recheck(key, owner.as_bytes());
-    } else if request.method == RELEASED
-        && let (Some(owner), Some(at_us)) = (owner(), request.number(1))
+    } else if request.method == RPC_LOCK_RELEASED
+        && let (Some(owner), Some(at_us)) = (owner(), request.numeric_arg(1))
     {
         let event = Event::ReleasedElsewhere { owner: owner.clone(), at_us };
-        if let Some(effects) = shared.shards.feed_if(key, |queue| queue.has_owner(&owner), event, shared.now()) {
+        if let Some(effects) =
+            shared.shards.dispatch_event_if(key, |queue| queue.has_owner(&owner), event, shared.now())
+        {
             queues.execute_effects(effects, key, &origin.router.service_caller(key.db));
         }
     }

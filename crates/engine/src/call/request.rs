@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{Db, LockKey, PriorityLevel, Resp, SetNxExpiry};
 use lockgate_resp::commands::lock_args::LockCommand;
-use lockgate_resp::commands::set_nx::{LockScriptReply, SetNxForm};
+use lockgate_resp::commands::set_nx::{LockScriptReply, SetNxSyntax};
 use lockgate_resp::protocol::frame;
 
 use crate::error::LockError;
@@ -15,7 +15,7 @@ pub enum Request {
     /// A `LOCK.*` command, with its first key.
     Lock(Option<LockKey>, LockCommand),
     /// A `SET … NX`, a `SETNX` or a lock library's script, on a lock key.
-    SetNx(LockKey, SetNx),
+    SetNx(LockKey, SetNxRequest),
 }
 
 impl Request {
@@ -35,21 +35,21 @@ impl Request {
 
 /// The arguments of a `SET NX`, and the settings from the `[[lock_keys]]` rule that matches its key.
 #[derive(Debug)]
-pub struct SetNx {
+pub struct SetNxRequest {
     /// The value to write, which is also shown as the owner. May contain any bytes.
     pub value: Arc<[u8]>,
     /// The lease, counted from the grant.
     pub lease: SetNxExpiry,
-    pub form: SetNxForm,
+    pub command_form: SetNxSyntax,
     /// The key pattern of the matching rule, which labels the call in statistics.
-    pub rule: Arc<str>,
+    pub rule_pattern: Arc<str>,
     /// How long the call may wait; 0 for no waiting.
     pub wait_ms: u64,
-    pub level: PriorityLevel,
+    pub priority: PriorityLevel,
     /// How long a refused client keeps its queue position for its next poll, in ms; 0 for not at all.
     pub ticket_ms: u64,
     /// Overrides the global limit on the key's waiters on this node.
-    pub max_queue: Option<u64>,
+    pub max_waiters: Option<u64>,
 }
 
 /// Whether a `SET NX` set its key.
@@ -66,56 +66,56 @@ pub fn set_nx_lease_ms(lease: SetNxExpiry, now_ms: u64) -> Option<u64> {
 }
 
 #[derive(Debug)]
-pub enum Answer {
+pub enum LockAnswer {
     /// The reply to a `LOCK.*` command.
     Reply(LockReply),
     /// A `SET NX` has written `value`.
     Set {
-        form: SetNxForm,
+        form: SetNxSyntax,
         key: LockKey,
         value: Arc<[u8]>,
     },
     /// A `SET NX` did not get the lock, because the key stayed held for as long as the call could wait.
-    NotSet(SetNxForm),
+    NotSet(SetNxSyntax),
     Error(LockError),
 }
 
-impl Answer {
+impl LockAnswer {
     #[inline]
-    pub(crate) fn from_set_nx(key: LockKey, set_nx: SetNx, result: SetNxResult) -> Answer {
+    pub(crate) fn from_set_nx(key: LockKey, set_nx: SetNxRequest, result: SetNxResult) -> LockAnswer {
         match result {
-            Ok(true) => Answer::Set { form: set_nx.form, key, value: set_nx.value },
-            Ok(false) => Answer::NotSet(set_nx.form),
-            Err(error) => Answer::Error(error),
+            Ok(true) => LockAnswer::Set { form: set_nx.command_form, key, value: set_nx.value },
+            Ok(false) => LockAnswer::NotSet(set_nx.command_form),
+            Err(error) => LockAnswer::Error(error),
         }
     }
 
     /// Appends the reply to `out` in the protocol version `resp`.
     pub fn encode(&self, resp: Resp, out: &mut Vec<u8>) {
         match self {
-            Answer::Reply(reply) => reply.encode(resp, out),
-            Answer::Set { form, .. } => form.reply(true).encode(resp, out),
-            Answer::NotSet(form) => form.reply(false).encode(resp, out),
-            Answer::Error(error) => frame::error(error.to_string(), out),
+            LockAnswer::Reply(reply) => reply.encode(resp, out),
+            LockAnswer::Set { form, .. } => form.reply_for_outcome(true).encode(resp, out),
+            LockAnswer::NotSet(form) => form.reply_for_outcome(false).encode(resp, out),
+            LockAnswer::Error(error) => frame::write_error(error.to_string(), out),
         }
     }
 }
 
-impl From<CallResult> for Answer {
+impl From<CallResult> for LockAnswer {
     #[inline]
     fn from(result: CallResult) -> Self {
-        result.map_or_else(Answer::Error, Answer::Reply)
+        result.map_or_else(LockAnswer::Error, LockAnswer::Reply)
     }
 }
 
 /// Converts an answer for callers that do not speak RESP, such as the admin server.
-impl From<Answer> for LockReply {
-    fn from(answer: Answer) -> Self {
+impl From<LockAnswer> for LockReply {
+    fn from(answer: LockAnswer) -> Self {
         let reply = match answer {
-            Answer::Reply(reply) => return reply,
-            Answer::Error(error) => return LockReply::Error(error.to_string()),
-            Answer::Set { form, .. } => form.reply(true),
-            Answer::NotSet(form) => form.reply(false),
+            LockAnswer::Reply(reply) => return reply,
+            LockAnswer::Error(error) => return LockReply::Error(error.to_string()),
+            LockAnswer::Set { form, .. } => form.reply_for_outcome(true),
+            LockAnswer::NotSet(form) => form.reply_for_outcome(false),
         };
         match reply {
             LockScriptReply::Ok => LockReply::ok(),

@@ -13,17 +13,17 @@ pub trait Requester {
     fn is_connected(&self) -> bool;
 
     /// The signal with which the session can end the wait early.
-    fn stop_waiting(&self) -> Option<&StopWaiting> {
+    fn stop_waiting_signal(&self) -> Option<&StopWaiting> {
         None
     }
 
     /// Checks whether this connection still holds a lock that it could not release while waiting. `None` if it acquired no such lock.
-    fn check_own_holds(&self) -> Option<LocalBoxFuture<'_, bool>> {
+    fn check_self_deadlock(&self) -> Option<LocalBoxFuture<'_, bool>> {
         None
     }
 
     /// Resolves to `true` when the unavailable upstream is worth another try, or to `false` if the call has been held long enough.
-    fn wait_for_recovery(&self) -> LocalBoxFuture<'_, bool> {
+    fn wait_for_upstream(&self) -> LocalBoxFuture<'_, bool> {
         Box::pin(ready(false))
     }
 

@@ -7,32 +7,32 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
-use lockgate_core::locks::{AcquireRequest, AcquireResult, Actor, Grant, MIN_UNIQUE_VALUE_BYTES, ValueSpec};
+use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, MIN_UNIQUE_SET_NX_BYTES, Principal, ValueSpec};
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxForm};
+use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::plain;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::is_max_clients_error;
 
-use super::pending::Stage;
-use super::request::{SetNx, SetNxResult};
+use super::pending::CallStage;
+use super::request::{SetNxRequest, SetNxResult};
 use super::requester::{Requester, StopWaiting};
 use super::waiter::{WaitContext, WaitResult, wait_in_queue};
-use super::{LockPath, admission};
+use super::{LockComponents, admission};
 use crate::context::RequestContext;
 use crate::error::{LockError, is_permission_error};
-use crate::settings::Rule;
-use crate::shared::Shared;
+use crate::settings::LockKeyRule;
+use crate::shared::NodeContext;
 use crate::stats::TrackedRequest;
 
-impl Rule {
+impl LockKeyRule {
     /// The lease of a `SET NX` under this rule: `default_ttl` if the command has no expiry, capped at `max_ttl`. The global TTL settings
     /// apply only to `LOCK.*`.
     ///
     /// `at_ms` is the latest Unix time at which the lock can be granted. An absolute expiry is capped only if it is too far away even then,
     /// so an earlier grant can exceed `max_ttl` by up to the wait time.
-    fn plain_lease(&self, requested: SetNxExpiry, at_ms: u64) -> SetNxExpiry {
+    fn set_nx_lease(&self, requested: SetNxExpiry, at_ms: u64) -> SetNxExpiry {
         let max_ms = [self.max_ttl_ms, self.max_hold_ms].into_iter().flatten().min();
         let cap = |ms: u64| max_ms.map_or(ms, |max| ms.min(max)).max(1);
         match (requested, max_ms) {
@@ -46,109 +46,129 @@ impl Rule {
     }
 }
 
-pub fn apply_rule(Shared { clock, settings, .. }: &Shared, rule: &Rule, args: &SetNxArgs<'_>) -> SetNx {
-    let wait_ms = settings.cap_wait_ms(rule.wait_ms);
+pub fn set_nx_from_rule(
+    NodeContext { clock, settings, .. }: &NodeContext,
+    rule: &LockKeyRule,
+    args: &SetNxArgs<'_>,
+) -> SetNxRequest {
+    let wait_ms = settings.cap_wait_ms(rule.set_nx_wait_ms);
     // Only an absolute expiry needs the clock.
     let is_absolute = matches!(args.lease, SetNxExpiry::AtUnixMs(_));
-    let latest_ms = if is_absolute { clock.unix_ms().saturating_add(wait_ms) } else { 0 };
+    let latest_ms = if is_absolute { clock.now_unix_ms().saturating_add(wait_ms) } else { 0 };
     // In quorum mode, a restarted master abstains for `restart_guard_ms`. Every lease that it forgot must expire within that time.
-    let lease = match (settings.restart_guard_ms(), rule.plain_lease(args.lease, latest_ms)) {
+    let lease = match (settings.restart_quarantine_ms(), rule.set_nx_lease(args.lease, latest_ms)) {
         (0, lease) => lease,
         (guard_ms, SetNxExpiry::AfterMs(ms)) => SetNxExpiry::AfterMs(ms.min(guard_ms)),
         (guard_ms, lease @ SetNxExpiry::AtUnixMs(until)) if until <= latest_ms.saturating_add(guard_ms) => lease,
         (guard_ms, _) => SetNxExpiry::AfterMs(guard_ms),
     };
-    let (level, ticket_ms, max_queue) = (rule.level.unwrap_or_default(), rule.ticket_ms, rule.queue_max);
-    let (value, form, rule) = (args.value.into(), args.form, rule.name.clone());
-    SetNx { value, lease, form, rule, wait_ms, level, ticket_ms, max_queue }
+    let (priority, ticket_ms, max_waiters) =
+        (rule.default_priority.unwrap_or_default(), rule.poller_reservation_ms, rule.max_waiters);
+    let (value, command_form, rule_pattern) = (args.value.into(), args.syntax, rule.name.clone());
+    SetNxRequest { value, lease, command_form, rule_pattern, wait_ms, priority, ticket_ms, max_waiters }
 }
 
 /// Builds the wait queue's request for a `SET NX`. If `may_queue` is false, the request neither waits nor keeps a queue position.
-pub fn build_request(shared: &Shared, key: &LockKey, set_nx: &SetNx, may_queue: bool) -> AcquireRequest {
-    let Shared { clock, call_ids, inherited_positions, .. } = shared;
+pub fn build_request(shared: &NodeContext, key: &LockKey, set_nx: &SetNxRequest, may_queue: bool) -> AcquireRequest {
+    let NodeContext { clock, call_ids, inherited_positions, .. } = shared;
     let (call, value, lease) = (call_ids.next(), &set_nx.value, set_nx.lease);
     let (wait_ms, ticket_ms) = if may_queue { (set_nx.wait_ms, set_nx.ticket_ms) } else { (0, 0) };
     // Do not wait beyond an absolute expiry time.
     let useful_ms = match lease {
-        SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(clock.unix_ms()),
+        SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(clock.now_unix_ms()),
         _ => u64::MAX,
     };
     // A client can take over its queue position from another node only if its value is long enough to identify it.
-    let may_inherit = inherited_positions.has_entries() && value.len() >= MIN_UNIQUE_VALUE_BYTES;
+    let may_inherit = inherited_positions.has_entries() && value.len() >= MIN_UNIQUE_SET_NX_BYTES;
     AcquireRequest {
         call,
-        actor: if ticket_ms > 0 { Actor::Poller(value.clone()) } else { Actor::Call(call) },
+        caller: if ticket_ms > 0 { Principal::Poller(value.clone()) } else { Principal::Call(call) },
         value_spec: ValueSpec::SetNx { value: value.clone(), lease },
-        level: set_nx.level,
+        priority: set_nx.priority,
         may_wait: wait_ms > 0,
         ticket_ms,
-        max_waiters_override: set_nx.max_queue,
-        position: if may_inherit { inherited_positions.take(key, value, clock.now()) } else { None },
+        max_waiters_override: set_nx.max_waiters,
+        inherited_position: if may_inherit { inherited_positions.take(key, value, clock.now()) } else { None },
         deadline: (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms.min(useful_ms))),
     }
 }
 
 pub struct SetNxCall<'a, C> {
-    pub path: &'a Arc<LockPath>,
+    pub components: &'a Arc<LockComponents>,
     pub ctx: &'a RequestContext<C>,
     pub key: &'a LockKey,
-    pub set_nx: &'a SetNx,
+    pub set_nx: &'a SetNxRequest,
 }
 
 impl<C: Caller> SetNxCall<'_, C> {
     /// Runs the `SET NX` to completion, continuing from `stage`.
-    pub async fn run(&self, stage: Stage<C>, requester: &dyn Requester) -> SetNxResult {
-        let (Shared { clock, stats, .. }, set_nx) = (&*self.path.shared, self.set_nx);
-        let (keys, owner, by) = (slice::from_ref(self.key), &*set_nx.value, self.ctx.client_identity());
-        let (rule, wait_ms, since) = (Some(set_nx.rule.clone()), set_nx.wait_ms, stage.started_at(clock));
-        let tracker = stats.track(TrackedRequest { keys, owner, by, rule, wait_ms, since, is_batched: false });
+    pub async fn run(&self, stage: CallStage<C>, requester: &dyn Requester) -> SetNxResult {
+        let (NodeContext { clock, stats, .. }, set_nx) = (&*self.components.shared, self.set_nx);
+        let (keys, owner, client) = (slice::from_ref(self.key), &*set_nx.value, self.ctx.client_identity());
+        let (rule_pattern, wait_ms, arrived_at) =
+            (Some(set_nx.rule_pattern.clone()), set_nx.wait_ms, stage.started_at(clock));
+        let tracker = stats.track(TrackedRequest {
+            keys,
+            owner,
+            client,
+            rule_pattern,
+            wait_ms,
+            arrived_at,
+            is_counted_after_reply: false,
+        });
         let result = self.run_with_retries(stage, requester).await;
         tracker.finish_set_nx(&result, set_nx.lease, clock.now());
         result
     }
 
     /// Runs the call, and falls back to a plain `SET NX` if it cannot be queued. If the upstream was unreachable, retries once it recovers.
-    async fn run_with_retries(&self, stage: Stage<C>, requester: &dyn Requester) -> SetNxResult {
+    async fn run_with_retries(&self, stage: CallStage<C>, requester: &dyn Requester) -> SetNxResult {
         let mut result = match stage {
-            Stage::Refused(error) => return Err(*error),
+            CallStage::Refused(error) => return Err(*error),
             // Send the plain SETNX, so that the client gets the upstream's own permission error.
-            Stage::Admitted if self.lacks_setnx_permission().await => return Box::pin(self.send_plain()).await,
-            Stage::Admitted => self.queue(requester, requester.check_own_holds()).await,
-            Stage::Attempted(suspended) => {
+            CallStage::Admitted if self.lacks_setnx_permission().await => {
+                return Box::pin(self.send_without_script()).await;
+            }
+            CallStage::Admitted => self.acquire_or_wait(requester, requester.check_self_deadlock()).await,
+            CallStage::Attempted(suspended) => {
                 let wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
-                self.result((suspended.resume)(wait).await, self.path.shared.now())
+                self.record_result((suspended.resume_fn)(wait).await, self.components.shared.now())
             }
         };
         // A call that may wait has already been retried by its queue until its deadline, so it is not retried here.
-        if self.set_nx.wait_ms > 0 && is_unsent(&result) {
+        if self.set_nx.wait_ms > 0 && never_reached_upstream(&result) {
             return result;
         }
         loop {
             if matches!(result, Err(LockError::CannotQueue(_))) {
                 requester.on_script_rejected();
-                if self.path.is_fallback_allowed.load(Ordering::Relaxed) {
-                    record_fallback(&self.path.shared, self.key);
-                    result = Box::pin(self.send_plain()).await;
+                if self.components.allows_plain_set_nx.load(Ordering::Relaxed) {
+                    record_set_nx_fallback(&self.components.shared, self.key);
+                    result = Box::pin(self.send_without_script()).await;
                 }
             }
-            if !is_unsent(&result) || !requester.wait_for_recovery().await {
+            if !never_reached_upstream(&result) || !requester.wait_for_upstream().await {
                 return result;
             }
-            admission::check_audit_log(&self.path.shared)?;
-            result = self.queue(requester, None).await;
+            admission::ensure_audit_log_writable(&self.components.shared)?;
+            result = self.acquire_or_wait(requester, None).await;
         }
     }
 
     /// Whether the upstream's ACL denies this client `SETNX`. The lock script runs `SET` instead, so it would bypass that check.
     async fn lacks_setnx_permission(&self) -> bool {
-        self.set_nx.form == SetNxForm::SetNx
-            && !self.ctx.authorizer.is_local()
+        self.set_nx.command_form == SetNxSyntax::SetNx
+            && !self.ctx.authorizer.uses_local_users()
             && !injected_bug("skip-setnx-permission-check")
-            && !Box::pin(plain::may_setnx(&self.ctx.caller, &self.key.name)).await
+            && !Box::pin(plain::is_setnx_permitted(&self.ctx.client_link, &self.key.name)).await
     }
 
     /// Acquires the lock, waiting if allowed. Stops waiting if `own_holds` reports a lock that the waiting connection itself holds.
-    async fn queue(&self, requester: &dyn Requester, own_holds: Option<LocalBoxFuture<'_, bool>>) -> SetNxResult {
+    async fn acquire_or_wait(
+        &self,
+        requester: &dyn Requester,
+        own_holds: Option<LocalBoxFuture<'_, bool>>,
+    ) -> SetNxResult {
         let mut wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
         if self.set_nx.wait_ms == 0 {
             return self.enter_queue(true, &wait).await;
@@ -158,14 +178,14 @@ impl<C: Caller> SetNxCall<'_, C> {
             return Ok(true);
         }
         let default_stop = StopWaiting::default();
-        let stop_waiting = requester.stop_waiting().unwrap_or(&default_stop);
+        let stop_waiting = requester.stop_waiting_signal().unwrap_or(&default_stop);
         wait.stop_waiting = Some(stop_waiting);
         // Signal the call to stop instead of dropping it. The lock that `own_holds` found may be this call's own grant, whose reply is
         // still in flight on another link.
         let stop_if_pointless = async {
             tokio::select! {
                 biased;
-                _ = self.path.shared.compatibility.wait_until_incompatible() => {}
+                _ = self.components.shared.compatibility.wait_until_incompatible() => {}
                 Some(true) = OptionFuture::from(own_holds) => {}
             }
             stop_waiting.trigger();
@@ -179,15 +199,16 @@ impl<C: Caller> SetNxCall<'_, C> {
     }
 
     async fn enter_queue(&self, may_queue: bool, wait: &WaitContext<'_, C>) -> SetNxResult {
-        let SetNxCall { path, ctx, key, set_nx } = *self;
-        let _limit_guard = admission::reserve_locks(&path.shared, ctx, slice::from_ref(key)).await?;
-        let answer = wait_in_queue(path, key, build_request(&path.shared, key, set_nx, may_queue), wait).await;
-        self.result(answer, path.shared.now())
+        let SetNxCall { components, ctx, key, set_nx } = *self;
+        let _limit_guard = admission::reserve_lock_quota(&components.shared, ctx, slice::from_ref(key)).await?;
+        let answer =
+            wait_in_queue(components, key, build_request(&components.shared, key, set_nx, may_queue), wait).await;
+        self.record_result(answer, components.shared.now())
     }
 
     /// Converts the wait queue's answer into the result of the `SET NX`, and records the hold if it was granted.
-    pub fn result(&self, answer: WaitResult, now: MonotonicTime) -> SetNxResult {
-        let SetNxCall { path, ctx, key, set_nx } = *self;
+    pub fn record_result(&self, answer: WaitResult, now: MonotonicTime) -> SetNxResult {
+        let SetNxCall { components, ctx, key, set_nx } = *self;
         let answer = match answer {
             Ok(Some(answer)) => answer,
             // A user with too many waiters gets nil, so that the client polls again.
@@ -196,7 +217,7 @@ impl<C: Caller> SetNxCall<'_, C> {
         };
         match answer {
             AcquireResult::Granted { .. } => {
-                path.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
+                components.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
                 Ok(true)
             }
             // Shutdown also gives nil, because a lock library then retries, and reaches another node.
@@ -214,23 +235,29 @@ impl<C: Caller> SetNxCall<'_, C> {
     }
 
     /// Sends the client's `SET NX` as it is, without the lock script. A grant is still replicated and recorded like any other.
-    async fn send_plain(&self) -> SetNxResult {
-        let SetNxCall { path, ctx, key, set_nx: &SetNx { ref value, lease, form, .. } } = *self;
+    async fn send_without_script(&self) -> SetNxResult {
+        let SetNxCall { components, ctx, key, set_nx: &SetNxRequest { ref value, lease, command_form, .. } } = *self;
         // Check the audit log again, because it may have become blocked while the call waited.
-        admission::check_audit_log(&path.shared)?;
-        if !plain::set_nx(&ctx.caller, &ctx.service, &SetNxArgs { key: &key.name, value, lease, form }).await? {
+        admission::ensure_audit_log_writable(&components.shared)?;
+        if !plain::send_native_set_nx(
+            &ctx.client_link,
+            &ctx.service_link,
+            &SetNxArgs { key: &key.name, value, lease, syntax: command_form },
+        )
+        .await?
+        {
             return Ok(false);
         }
         let grant = Grant { fence: Fence(0), value: value.clone() };
         let spec = ValueSpec::SetNx { value: value.clone(), lease };
-        path.grants.confirm_grant(key, (&grant, true), &spec, &ctx.service).await?;
-        path.grants.record_set_nx(ctx, key, value, lease, path.shared.now());
+        components.grants.confirm_grant(key, (&grant, true), &spec, &ctx.service_link).await?;
+        components.grants.record_set_nx(ctx, key, value, lease, components.shared.now());
         Ok(true)
     }
 }
 
-fn record_fallback(shared: &Shared, key: &LockKey) {
-    if let Some(calls) = shared.stats.fallbacks.record() {
+fn record_set_nx_fallback(shared: &NodeContext, key: &LockKey) {
+    if let Some(calls) = shared.stats.set_nx_fallbacks.record_occurrence() {
         tracing::warn!(
             %key, db = key.db, calls,
             "could not queue SET NX; forwarding it as a plain command, without waiting or ordering; set fallback \
@@ -240,41 +267,41 @@ fn record_fallback(shared: &Shared, key: &LockKey) {
 }
 
 /// Whether the call never reached the upstream, so that it can be repeated.
-fn is_unsent(result: &SetNxResult) -> bool {
+fn never_reached_upstream(result: &SetNxResult) -> bool {
     matches!(result, Err(LockError::Unavailable { outcome: CommandOutcome::NotSet, .. }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Rules;
+    use crate::LockKeyRules;
     use lockgate_config as config;
     use std::time::Duration;
 
-    fn rule(change: impl FnOnce(&mut config::RuleConfig)) -> Rule {
-        let mut rule = config::RuleConfig::matching("*");
+    fn rule(change: impl FnOnce(&mut config::RuleConfig)) -> LockKeyRule {
+        let mut rule = config::RuleConfig::for_pattern("*");
         change(&mut rule);
-        Rules::of(&[rule]).all()[0].clone()
+        LockKeyRules::from_config(&[rule]).all()[0].clone()
     }
 
     #[test]
     fn a_lease_stays_as_the_client_wrote_it_unless_the_rule_says_otherwise() {
         let silent = rule(|_| ());
         for lease in [SetNxExpiry::Never, SetNxExpiry::AfterMs(u64::from(u32::MAX)), SetNxExpiry::AtUnixMs(5)] {
-            assert_eq!(silent.plain_lease(lease, 1000), lease);
+            assert_eq!(silent.set_nx_lease(lease, 1000), lease);
         }
         let strict = rule(|rule| {
             rule.default_ttl = Some(Duration::from_secs(90));
             rule.max_ttl = Some(Duration::from_secs(60));
         });
-        assert_eq!(strict.plain_lease(SetNxExpiry::Never, 1000), SetNxExpiry::AfterMs(60_000));
-        assert_eq!(strict.plain_lease(SetNxExpiry::AfterMs(60_001), 1000), SetNxExpiry::AfterMs(60_000));
-        assert_eq!(strict.plain_lease(SetNxExpiry::AfterMs(5), 1000), SetNxExpiry::AfterMs(5));
-        assert_eq!(strict.plain_lease(SetNxExpiry::AtUnixMs(61_001), 1000), SetNxExpiry::AfterMs(60_000));
-        assert_eq!(strict.plain_lease(SetNxExpiry::AtUnixMs(61_000), 1000), SetNxExpiry::AtUnixMs(61_000));
+        assert_eq!(strict.set_nx_lease(SetNxExpiry::Never, 1000), SetNxExpiry::AfterMs(60_000));
+        assert_eq!(strict.set_nx_lease(SetNxExpiry::AfterMs(60_001), 1000), SetNxExpiry::AfterMs(60_000));
+        assert_eq!(strict.set_nx_lease(SetNxExpiry::AfterMs(5), 1000), SetNxExpiry::AfterMs(5));
+        assert_eq!(strict.set_nx_lease(SetNxExpiry::AtUnixMs(61_001), 1000), SetNxExpiry::AfterMs(60_000));
+        assert_eq!(strict.set_nx_lease(SetNxExpiry::AtUnixMs(61_000), 1000), SetNxExpiry::AtUnixMs(61_000));
         let only_max = rule(|rule| rule.max_ttl = Some(Duration::from_secs(60)));
         assert_eq!(
-            only_max.plain_lease(SetNxExpiry::Never, 0),
+            only_max.set_nx_lease(SetNxExpiry::Never, 0),
             SetNxExpiry::Never,
             "a call without a lease is not capped"
         );

@@ -5,37 +5,37 @@ use std::sync::Arc;
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId};
 use lockgate_core::locks::{Event, Grant};
 use lockgate_core::value::{LockValue, owner_of};
-use lockgate_resp::commands::lock_args::TransferArgs;
-use lockgate_store::{HoldOutcome, Store, StoreError, TransferRequest, TransferredLock};
+use lockgate_resp::commands::lock_args::LockTransferArgs;
+use lockgate_store::{HolderOutcome, Store, StoreError, TransferRequest, TransferredLock};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::{CallError, Caller};
 
-use super::LockPath;
-use super::queue_driver::Access;
+use super::LockComponents;
+use super::queue_driver::LockAccess;
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::holds::HoldEnd;
-use crate::renewal::set_lease;
+use crate::holds::HoldEndEvidence;
+use crate::renewal::extend_lease;
 use crate::reply::{CallResult, LockReply, integer};
-use crate::shared::Shared;
-use crate::tasks::Detached;
-use crate::value::fence_of;
+use crate::shared::NodeContext;
+use crate::tasks::DetachOnDrop;
+use crate::value::parse_fence;
 
 /// How often `LOCK.EXTEND` is sent if replies are lost. Resending is safe, but each attempt can take the full reply timeout.
-const EXTEND_ATTEMPTS_MAX: u32 = 2;
+const MAX_EXTEND_ATTEMPTS: u32 = 2;
 
 pub async fn extend<C: Caller>(
-    path: &Arc<LockPath>,
+    path: &Arc<LockComponents>,
     ctx: &RequestContext<C>,
     key: LockKey,
     owner: OwnerId,
     ttl_ms: u64,
     mut fence: Option<Fence>,
 ) -> CallResult {
-    let Shared { settings, holds, tasks, .. } = &*path.shared;
+    let NodeContext { settings, holds, tasks, .. } = &*path.shared;
     let mut lease_ms = settings.lease_ms_for_key(&key, &ctx.user, Some(ttl_ms));
     if settings.hold_max_ms(&key, &ctx.user).is_some()
-        && let Ok(Some(held)) = path.queues.read_lock(&ctx.caller, &key, Access::Read).await
+        && let Ok(Some(held)) = path.queues.read_lock(&ctx.client_link, &key, LockAccess::Read).await
         && owner_of(&held.value) == owner.as_bytes()
     {
         let left_ms = holds.remaining_hold_ms(&key, &ctx.user, &held.value).unwrap_or(u64::MAX);
@@ -43,21 +43,21 @@ pub async fn extend<C: Caller>(
             return Ok(LockReply::Integer(0));
         }
         // Require the current fence, because the remaining hold time was computed for this hold only.
-        (lease_ms, fence) = (lease_ms.min(left_ms), fence.or(fence_of(&held.value)));
+        (lease_ms, fence) = (lease_ms.min(left_ms), fence.or(parse_fence(&held.value)));
     }
-    let (path, caller, service) = (path.clone(), ctx.caller.clone(), ctx.service.clone());
+    let (path, caller, service) = (path.clone(), ctx.client_link.clone(), ctx.service_link.clone());
     let work = async move {
-        let LockPath { shared, queues, .. } = &*path;
+        let LockComponents { shared, queues, .. } = &*path;
         let (is_rule_key, mut attempts) = (shared.settings.is_rule_key(&key), 0);
         let extended = loop {
             attempts += 1;
-            match set_lease(shared, &caller, &key, &owner, fence, lease_ms, is_rule_key).await {
-                Err(StoreError::Call(CallError::Lost(_))) if attempts < EXTEND_ATTEMPTS_MAX => {}
+            match extend_lease(shared, &caller, &key, &owner, fence, lease_ms, is_rule_key).await {
+                Err(StoreError::Call(CallError::Lost(_))) if attempts < MAX_EXTEND_ATTEMPTS => {}
                 extended => break extended,
             }
         };
         match extended {
-            Ok(HoldOutcome::Applied) => {
+            Ok(HolderOutcome::Applied) => {
                 shared.holds.by_key.record_extension(&key, lease_ms, shared.now());
                 if shared.events.has_consumers() {
                     shared.holds.by_expiry.on_extended(&key, shared.now().plus_ms(lease_ms));
@@ -66,58 +66,64 @@ pub async fn extend<C: Caller>(
                 shared.keepalives.request_recheck(&key, owner.as_bytes());
                 queues.apply_event(&key, Event::Extended { lease_ms }, &service);
             }
-            Ok(HoldOutcome::NotHeld) => queues.recheck_key(&key),
+            Ok(HolderOutcome::NotHeld) => queues.recheck_key(&key),
             _ => {}
         }
         extended
     };
-    let outcome = Detached::new(tasks, work).await?;
-    Ok(LockReply::Integer(i64::from(outcome == HoldOutcome::Applied)))
+    let outcome = DetachOnDrop::new(tasks, work).await?;
+    Ok(LockReply::Integer(i64::from(outcome == HolderOutcome::Applied)))
 }
 
-pub async fn transfer<C: Caller>(path: &Arc<LockPath>, ctx: &RequestContext<C>, args: TransferArgs) -> CallResult {
-    let Shared { clock, keepalives, holds, stats, .. } = &*path.shared;
-    let (key, from, to) = (LockKey::from_shared_name(ctx.db, args.key.clone()), args.from.clone(), args.to.clone());
+pub async fn transfer<C: Caller>(
+    path: &Arc<LockComponents>,
+    ctx: &RequestContext<C>,
+    args: LockTransferArgs,
+) -> CallResult {
+    let NodeContext { clock, keepalives, holds, stats, .. } = &*path.shared;
+    let (key, from, to) =
+        (LockKey::from_shared_name(ctx.db, args.key.clone()), args.from_owner.clone(), args.to_owner.clone());
     let moved = send_transfer(path, ctx, key.clone(), args).await;
-    let moved = moved.map_err(|error| LockError::from_store_once(error, "transferred"))?;
+    let moved = moved.map_err(|error| LockError::from_unretried_script(error, "transferred"))?;
     let Some(TransferredLock { grant, left_ms, previous_acquired_at_ms: since_ms }) = moved else {
         return Ok(LockReply::Nil);
     };
     let was_renewed_here = ctx.keepalives.stop_renewing(&path.shared, &key, &from);
     if !was_renewed_here && keepalives.is_renewed(&key, from.as_bytes()) {
         // The renewing connection gets no notification of this transfer, so log it.
-        let (fence, by, user) = (grant.fence.0, ctx.session, ctx.user.escape_ascii());
+        let (fence, by, user) = (grant.fence.0, ctx.session_id, ctx.user.escape_ascii());
         tracing::info!(%key, %from, %to, fence, by, %user, "a renewed lock was transferred over another connection");
     }
     keepalives.mark_released(&key, from.as_bytes());
-    let held_us = holds.record_hold_end(&key, HoldEnd::Confirmed { since_ms });
+    let held_us = holds.record_hold_end(&key, HoldEndEvidence::Confirmed { since_ms });
     let kind = LockEventKind::Transferred { to: to.as_bytes(), held_us };
     stats.emit_client_event(Some(&ctx.client_identity()), kind, &key, from.as_bytes(), Some(grant.fence), clock.now());
-    holds.unindex(&key, Some(&from));
+    holds.remove_from_indexes(&key, Some(&from));
     path.grants.record_transfer(&ctx.user, &key, (&to, grant.fence), left_ms);
     path.grants.announce_fence_offset().await;
-    match path.grants.wait_for_replicas(&key, &grant.value, &ctx.service).await {
+    match path.grants.wait_for_replicas(&key, &grant.value, &ctx.service_link).await {
         Ok(()) => Ok(integer(grant.fence.0)),
         Err(why) => Err(LockError::TransferNotReplicated { key: key.into(), why: why.into() }),
     }
 }
 
 fn send_transfer<C: Caller>(
-    path: &Arc<LockPath>,
+    path: &Arc<LockComponents>,
     ctx: &RequestContext<C>,
     key: LockKey,
-    TransferArgs { from, to, fence, ttl_ms, .. }: TransferArgs,
-) -> Detached<Result<Option<TransferredLock>, StoreError>> {
-    let (shared, path, caller, service) = (&path.shared, path.clone(), ctx.caller.clone(), ctx.service.clone());
-    let call = shared.call_ids.next();
+    LockTransferArgs { from_owner, to_owner, fence, ttl_ms, .. }: LockTransferArgs,
+) -> DetachOnDrop<Result<Option<TransferredLock>, StoreError>> {
+    let (shared, path, caller, service) =
+        (&path.shared, path.clone(), ctx.client_link.clone(), ctx.service_link.clone());
+    let call_id = shared.call_ids.next();
     let lease_ms = ttl_ms.map(|ttl_ms| shared.settings.lease_ms_for_key(&key, &ctx.user, Some(ttl_ms)));
-    Detached::new(&shared.tasks, async move {
-        let Shared { clock, settings, store, .. } = &*path.shared;
-        let (from, to, now_ms) = (from.as_bytes(), to.as_bytes(), clock.steady_unix_ms());
-        let transfer = TransferRequest { from, fence, to, lease_ms, call, now_ms };
-        let moved = match store.transfer(&caller, &key, &transfer, settings.is_rule_key(&key)).await {
+    DetachOnDrop::new(&shared.tasks, async move {
+        let NodeContext { clock, settings, store, .. } = &*path.shared;
+        let (from_owner, to_owner, now_ms) = (from_owner.as_bytes(), to_owner.as_bytes(), clock.steady_unix_ms());
+        let transfer = TransferRequest { from_owner, fence, to_owner, lease_ms, call_id, now_ms };
+        let moved = match store.transfer_lock(&caller, &key, &transfer, settings.is_rule_key(&key)).await {
             Err(error @ StoreError::Call(CallError::Lost(_))) => {
-                find_transfer(store, &caller, &key, call).await.map(Some).ok_or(error)
+                verify_lost_transfer(store, &caller, &key, call_id).await.map(Some).ok_or(error)
             }
             moved => moved,
         };
@@ -129,7 +135,12 @@ fn send_transfer<C: Caller>(
 }
 
 /// After a lost reply, reads the key to see whether the transfer `call` took effect. `None` means that the outcome is unknown.
-async fn find_transfer<C: Caller>(store: &Store, caller: &C, key: &LockKey, call: CallId) -> Option<TransferredLock> {
+async fn verify_lost_transfer<C: Caller>(
+    store: &Store,
+    caller: &C,
+    key: &LockKey,
+    call: CallId,
+) -> Option<TransferredLock> {
     let held = store.read_holder(caller, key, true).await.ok()??;
     let fields = LockValue::parse(&held.value).filter(|fields| fields.call_id_on_node(store.node()) == Some(call))?;
     let grant = Grant { fence: fields.fence, value: held.value.clone() };

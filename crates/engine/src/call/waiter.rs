@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{CallId, Fence, LockKey, MonotonicTime};
-use lockgate_core::locks::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantStep, RankInput, ValueSpec};
+use lockgate_core::locks::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantInput, RankInput, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::LockValue;
 use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptContext, Store, StoreError};
@@ -14,17 +14,17 @@ use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::{CallError, Caller};
 use tokio::sync::Notify;
 
-use super::LockPath;
-use super::queue_driver::PanicGuard;
+use super::LockComponents;
+use super::queue_driver::QueuePanicGuard;
 use super::requester::{Requester, StopWaiting};
-use super::shards::entry::{CallNotification, Effects, NextAction};
+use super::shards::entry::{CallNotification, NextAction, QueueEffects};
 use crate::context::RequestContext;
-use crate::deadlock::WaitRegistration;
+use crate::deadlock::WaitGraphGuard;
 use crate::error::LockError;
-use crate::renewal::{FirstLease, LeaseOutcome};
-use crate::shared::Shared;
-use crate::tasks::Detached;
-use crate::value::to_observation;
+use crate::renewal::{InitialLease, LeaseOutcome};
+use crate::shared::NodeContext;
+use crate::tasks::DetachOnDrop;
+use crate::value::to_observed_lock;
 
 /// The answer to a call. `None` if it was granted after its client disconnected.
 pub type WaitResult = Result<Option<AcquireResult>, LockError>;
@@ -34,33 +34,34 @@ pub struct WaitContext<'a, C> {
     pub ctx: &'a RequestContext<C>,
     pub requester: &'a dyn Requester,
     /// The lease of a `LOCK.ACQUIRE`, which may need a renewal before the grant is reported.
-    pub lease: Option<&'a FirstLease>,
+    pub lease: Option<&'a InitialLease>,
     pub stop_waiting: Option<&'a StopWaiting>,
 }
 
 /// Adds a lock call to the wait queue of `key`, and runs it until it is answered.
 pub async fn wait_in_queue<C: Caller>(
-    path: &Arc<LockPath>,
+    path: &Arc<LockComponents>,
     key: &LockKey,
     mut request: AcquireRequest,
     wait: &WaitContext<'_, C>,
 ) -> WaitResult {
     // If the user has reached `max_waiting`, the call makes one attempt and does not wait.
     let mut limit_error = None;
-    let _limit_guard = match request.may_wait.then(|| path.shared.settings.users.reserve_wait(&wait.ctx.user)) {
-        Some(Err(error)) => {
-            (request.may_wait, limit_error) = (false, Some(Box::new(error)));
-            None
-        }
-        Some(Ok(limit_guard)) => limit_guard,
-        None => None,
-    };
+    let _limit_guard =
+        match request.may_wait.then(|| path.shared.settings.user_limits.reserve_waiter_slot(&wait.ctx.user)) {
+            Some(Err(error)) => {
+                (request.may_wait, limit_error) = (false, Some(Box::new(error)));
+                None
+            }
+            Some(Ok(limit_guard)) => limit_guard,
+            None => None,
+        };
     let mut waiter = {
-        let entered = path.shared.shards.enter(key, request.clone(), path.shared.now());
+        let entered = path.shared.shards.add_call(key, request.clone(), path.shared.now());
         if entered.is_over_memory_limit && request.may_wait {
             limit_error = Some(Box::new(LockError::WaiterMemoryFull));
         }
-        let mut waiter = WaiterGuard::new(path, key, request, &wait.ctx.service);
+        let mut waiter = WaiterGuard::new(path, key, request, &wait.ctx.service_link);
         waiter.notify = entered.notify;
         waiter.apply_effects(Some(entered.effects));
         waiter
@@ -75,94 +76,111 @@ pub async fn wait_in_queue<C: Caller>(
 pub struct SuspendedCall<C> {
     pub started_at: MonotonicTime,
     pub lease_ms: u64,
-    pub resume: Resume<C>,
+    pub resume_fn: ResumeCallFn<C>,
 }
 
 /// Resumes a suspended call, and owns its [`WaiterGuard`]. Boxing keeps dependent crates from compiling the guard's drop code again.
-type Resume<C> = Box<dyn for<'a> FnOnce(WaitContext<'a, C>) -> LocalBoxFuture<'a, WaitResult>>;
+type ResumeCallFn<C> = Box<dyn for<'a> FnOnce(WaitContext<'a, C>) -> LocalBoxFuture<'a, WaitResult>>;
 
 /// A call's membership in a wait queue. Dropping the guard removes the call, so a disconnected client blocks no other waiter.
 pub struct WaiterGuard<C: Caller> {
-    path: Arc<LockPath>,
+    components: Arc<LockComponents>,
     key: LockKey,
     request: AcquireRequest,
-    service: C,
+    service_caller: C,
     /// What the queue has told the call to do.
-    next: Option<NextAction>,
+    next_action: Option<NextAction>,
     /// Wakes the call when its queue has a notification for it. `None` while the call has no queue.
     notify: Option<Arc<Notify>>,
     is_answered: bool,
     /// The lock value of a new grant that must be undone if the call is dropped while its lease is still being renewed.
-    undelivered: Option<Arc<[u8]>>,
+    undelivered_grant: Option<Arc<[u8]>>,
     /// The call's entry in the wait-for graph, while it waits.
-    wait_registration: Option<WaitRegistration>,
+    wait_graph_entry: Option<WaitGraphGuard>,
 }
 
 impl<C: Caller> Drop for WaiterGuard<C> {
     fn drop(&mut self) {
         // The order matters: the queue must see the undo before `end_delivery` passes it a held-back reacquisition reply.
         if self.is_answered == injected_bug("keep-disconnected-waiter") {
-            let (shared, lease_ms) = (&self.path.shared, lease_ms_or_zero(&self.request.value_spec));
-            self.apply_effects(shared.shards.leave(&self.key, self.request.call, lease_ms, shared.now()));
+            let (shared, lease_ms) = (&self.components.shared, lease_ms_or_zero(&self.request.value_spec));
+            self.apply_effects(shared.shards.remove_call(&self.key, self.request.call, lease_ms, shared.now()));
         }
-        if let Some(value) = self.undelivered.take() {
+        if let Some(value) = self.undelivered_grant.take() {
             self.undo_grant(value);
         }
         if self.request.may_wait {
-            let shared = &self.path.shared;
-            self.apply_effects(shared.shards.end_delivery(&self.key, self.request.call, shared.now()));
+            let shared = &self.components.shared;
+            self.apply_effects(shared.shards.end_grant_delivery(&self.key, self.request.call, shared.now()));
         }
     }
 }
 
 impl<C: Caller> WaiterGuard<C> {
     /// Creates the guard for a call that has already been added to its wait queue or the fast path.
-    pub fn new(path: &Arc<LockPath>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
-        let (path, key, service) = (path.clone(), key.clone(), service.clone());
-        let (next, notify, is_answered, undelivered, wait_registration) = Default::default();
-        WaiterGuard { path, key, request, service, next, notify, is_answered, undelivered, wait_registration }
+    pub fn new(path: &Arc<LockComponents>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
+        let (components, key, service_caller) = (path.clone(), key.clone(), service.clone());
+        let (next_action, notify, is_answered, undelivered_grant, wait_graph_entry) = Default::default();
+        WaiterGuard {
+            components,
+            key,
+            request,
+            service_caller,
+            next_action,
+            notify,
+            is_answered,
+            undelivered_grant,
+            wait_graph_entry,
+        }
     }
 
     /// Packages the call so that it can be resumed later, starting with the action `next`.
     pub fn suspend(mut self, next: Option<NextAction>, started_at: MonotonicTime) -> Box<SuspendedCall<C>> {
-        self.next = next;
+        self.next_action = next;
         let lease_ms = lease_ms_or_zero(&self.request.value_spec);
-        let resume: Resume<C> = Box::new(move |wait| Box::pin(async move { self.wait_for_answer(&wait).await }));
-        Box::new(SuspendedCall { started_at, lease_ms, resume })
+        let resume_fn: ResumeCallFn<C> =
+            Box::new(move |wait| Box::pin(async move { self.wait_for_answer(&wait).await }));
+        Box::new(SuspendedCall { started_at, lease_ms, resume_fn })
     }
 
     fn undo_grant(&self, value: Arc<[u8]>) {
-        self.path.queues.undo_grant(&self.key, value, lease_ms_or_zero(&self.request.value_spec), &self.service);
+        self.components.queues.undo_grant(
+            &self.key,
+            value,
+            lease_ms_or_zero(&self.request.value_spec),
+            &self.service_caller,
+        );
     }
 
-    fn feed_event(&mut self, event: Event) {
-        let shared = &self.path.shared;
-        self.apply_effects(shared.shards.feed(&self.key, event, Some(self.request.call), shared.now()));
+    fn dispatch_event(&mut self, event: Event) {
+        let shared = &self.components.shared;
+        self.apply_effects(shared.shards.dispatch_event(&self.key, event, Some(self.request.call), shared.now()));
     }
 
-    fn apply_effects(&mut self, effects: Option<Effects>) {
+    fn apply_effects(&mut self, effects: Option<QueueEffects>) {
         if let Some(mut effects) = effects {
-            self.next = effects.next.take();
-            self.path.queues.execute_effects(effects, &self.key, &self.service);
+            self.next_action = effects.next_call_action.take();
+            self.components.queues.execute_effects(effects, &self.key, &self.service_caller);
         }
     }
 
     /// Handles a refused acquire attempt of a waiting call: reports the wait and the lock's holder to deadlock detection.
-    fn on_refused(&mut self, connection: u64, AttemptRefusal { value, arrival_us }: AttemptRefusal) {
-        let (LockPath { shared, deadlocks, .. }, request, key) = (&*self.path, &self.request, &self.key);
-        if self.wait_registration.is_some() {
-            deadlocks.on_holder_observed(key, value.as_deref());
+    fn on_attempt_refused(&mut self, connection: u64, AttemptRefusal { holder_value, arrival_us }: AttemptRefusal) {
+        let (LockComponents { shared, deadlocks, .. }, request, key) = (&*self.components, &self.request, &self.key);
+        if self.wait_graph_entry.is_some() {
+            deadlocks.on_holder_observed(key, holder_value.as_deref());
         } else if request.may_wait {
-            let kind = LockEventKind::Queued { level: request.level };
+            let kind = LockEventKind::Queued { level: request.priority };
             shared.stats.emit_event(kind, key, request.value_spec.display_owner(), None);
-            self.wait_registration = deadlocks.register_wait(request, key, connection, value.as_deref(), arrival_us);
+            self.wait_graph_entry =
+                deadlocks.register_wait(request, key, connection, holder_value.as_deref(), arrival_us);
         }
     }
 
     async fn next_notification(&self) -> CallNotification {
         let Some(notify) = &self.notify else { return pending().await };
         loop {
-            if let Some(notification) = self.path.shared.shards.take_notification(&self.key, self.request.call) {
+            if let Some(notification) = self.components.shared.shards.take_notification(&self.key, self.request.call) {
                 return notification;
             }
             notify.notified().await;
@@ -173,16 +191,17 @@ impl<C: Caller> WaiterGuard<C> {
     async fn wait_for_answer(&mut self, wait: &WaitContext<'_, C>) -> WaitResult {
         let answer = self.run_attempts(wait.ctx, wait.stop_waiting).await;
         self.is_answered = true;
-        self.wait_registration = None;
+        self.wait_graph_entry = None;
         let AcquireResult::Granted { grant, is_new } = &answer else { return Ok(Some(answer)) };
-        let (LockPath { shared, grants, .. }, key, service) = (&*self.path, &self.key, &self.service);
+        let (LockComponents { shared, grants, .. }, key, service) =
+            (&*self.components, &self.key, &self.service_caller);
         if let Some(lease) = wait.lease.filter(|lease| lease.needs_renewal(shared)) {
-            self.undelivered = is_new.then(|| grant.value.clone());
+            self.undelivered_grant = is_new.then(|| grant.value.clone());
             let renewal = lease.renew(shared, (service, &wait.ctx.user), (key, &grant.value), self.request.deadline);
             if !Box::pin(renewal).await {
                 return Ok(Some(AcquireResult::Unavailable("the upstream did not confirm the lease in time".into())));
             }
-            self.undelivered = None;
+            self.undelivered_grant = None;
         }
         if grants.needs_grant_confirmation() {
             Box::pin(grants.confirm_grant(key, (grant, *is_new), &self.request.value_spec, service)).await?;
@@ -198,44 +217,46 @@ impl<C: Caller> WaiterGuard<C> {
 
     /// Sends attempts, and waits if allowed, until the call is answered.
     async fn run_attempts(&mut self, ctx: &RequestContext<C>, mut stop_waiting: Option<&StopWaiting>) -> AcquireResult {
-        let mut attempt: Option<Detached<AttemptResult>> = None;
+        let mut attempt: Option<DetachOnDrop<AttemptResult>> = None;
         let (call, mut retry_at, mut deadline) = (self.request.call, None, self.request.deadline);
         loop {
-            match self.next.take() {
+            match self.next_action.take() {
                 Some(NextAction::Answer(answer)) => return answer,
                 Some(NextAction::Attempt(rank_input, step)) => attempt = Some(self.send_attempt(ctx, rank_input, step)),
-                Some(NextAction::RetryAfterMs(after_ms)) => retry_at = Some(self.path.shared.now().plus_ms(after_ms)),
+                Some(NextAction::RetryAfterMs(after_ms)) => {
+                    retry_at = Some(self.components.shared.now().plus_ms(after_ms))
+                }
                 None => {}
             }
             if self.notify.is_none() && attempt.is_none() {
                 // The call started without a queue, but its acquire attempt did not finish it, so it is now in one.
-                self.notify = Some(self.path.shared.shards.call_notify(&self.key, call));
+                self.notify = Some(self.components.shared.shards.notifier_of_call(&self.key, call));
             }
             let wake_at = retry_at.into_iter().chain(deadline).min();
             let stop_signal = stop_waiting.filter(|_| self.notify.is_some());
             tokio::select! {
                 biased;
                 Some(result) = OptionFuture::from(attempt.as_mut()) => {
-                    (attempt, self.next) = (None, result.next);
-                    if let Some(refusal) = result.refusal.filter(|_| !matches!(self.next, Some(NextAction::Answer(_)))) {
-                        self.on_refused(ctx.session, refusal);
+                    (attempt, self.next_action) = (None, result.next_action);
+                    if let Some(refusal) = result.refusal.filter(|_| !matches!(self.next_action, Some(NextAction::Answer(_)))) {
+                        self.on_attempt_refused(ctx.session_id, refusal);
                     }
                 }
                 notification = self.next_notification() => match notification {
                     CallNotification::Answer(answer) => return answer,
-                    CallNotification::Proceed => self.feed_event(Event::Retry(call)),
+                    CallNotification::Proceed => self.dispatch_event(Event::Retry(call)),
                 },
                 Some(()) = OptionFuture::from(stop_signal.map(StopWaiting::triggered)) => {
                     (stop_waiting, deadline) = (None, None);
-                    self.feed_event(Event::Timeout(call));
+                    self.dispatch_event(Event::Timeout(call));
                 }
-                () = self.path.shared.clock.sleep_until(wake_at.unwrap_or_default()), if wake_at.is_some() => {
+                () = self.components.shared.clock.sleep_until(wake_at.unwrap_or_default()), if wake_at.is_some() => {
                     if retry_at == wake_at {
                         retry_at = None;
-                        self.feed_event(Event::Retry(call));
+                        self.dispatch_event(Event::Retry(call));
                     } else {
                         deadline = None;
-                        self.feed_event(Event::Timeout(call));
+                        self.dispatch_event(Event::Timeout(call));
                     }
                 }
             }
@@ -243,24 +264,30 @@ impl<C: Caller> WaiterGuard<C> {
     }
 
     /// Sends the acquire script once, and reports its outcome to the call's queue.
-    fn send_attempt(&self, ctx: &RequestContext<C>, rank_input: RankInput, step: GrantStep) -> Detached<AttemptResult> {
+    fn send_attempt(
+        &self,
+        ctx: &RequestContext<C>,
+        rank_input: RankInput,
+        step: GrantInput,
+    ) -> DetachOnDrop<AttemptResult> {
         let (path, key, caller, service) =
-            (self.path.clone(), self.key.clone(), ctx.caller.clone(), ctx.service.clone());
-        let (call, form, level) = (self.request.call, self.request.value_spec.clone(), self.request.level);
-        let attempt = AcquireAttempt { call, form, level, rank_input };
-        Detached::new(&self.path.shared.tasks, async move {
-            let Shared { clock, settings, store, shards, keepalives, .. } = &*path.shared;
-            let _panic_guard = PanicGuard::new(shards, &key, step.queue_id);
+            (self.components.clone(), self.key.clone(), ctx.client_link.clone(), ctx.service_link.clone());
+        let (call, value_spec, priority) = (self.request.call, self.request.value_spec.clone(), self.request.priority);
+        let attempt = AcquireAttempt { call, value_spec, priority, rank_input };
+        DetachOnDrop::new(&self.components.shared.tasks, async move {
+            let NodeContext { clock, settings, store, shards, keepalives, .. } = &*path.shared;
+            let _panic_guard = QueuePanicGuard::new(shards, &key, step.queue_id);
             let active_fence = current_hold_fence(&path.shared, &key);
-            let times = ScriptContext { active_fence, ..clock.script_context(&step) };
+            let times = ScriptContext { current_hold_fence: active_fence, ..clock.script_context(&step) };
             // If the owner already holds the lock, the script replaces the lease, so automatic renewal must be told.
-            let extension = match &attempt.form {
+            let extension = match &attempt.value_spec {
                 ValueSpec::Lock { owner, lease_ms, .. } => {
                     Some(keepalives.begin_extension(&key, owner.as_bytes(), *lease_ms, || clock.now()))
                 }
                 ValueSpec::SetNx { .. } => None,
             };
-            let reply = store.acquire(&caller, &key, &attempt, &step.offers, times, settings.is_rule_key(&key)).await;
+            let reply =
+                store.acquire(&caller, &key, &attempt, &step.candidates, times, settings.is_rule_key(&key)).await;
             if let Some(extension) = extension {
                 extension.finish(match &reply {
                     // An unchanged value is ambiguous: the script keeps the lease for `ACQUIREALL`, but sets it for a resent call.
@@ -274,7 +301,7 @@ impl<C: Caller> WaiterGuard<C> {
 }
 
 pub struct AttemptResult {
-    pub next: Option<NextAction>,
+    pub next_action: Option<NextAction>,
     /// Set if the attempt did not get the lock.
     refusal: Option<AttemptRefusal>,
 }
@@ -282,55 +309,57 @@ pub struct AttemptResult {
 /// What a refused acquire attempt saw: the lock's value and the upstream's time.
 struct AttemptRefusal {
     /// The key's value. `None` if the script handed the lock to another waiter.
-    value: Option<Arc<[u8]>>,
+    holder_value: Option<Arc<[u8]>>,
     /// The upstream's clock, Unix time in µs.
     arrival_us: u64,
 }
 
 /// Passes the reply of a call's acquire script to its wait queue, and returns what the call must do next.
 pub fn on_attempt_result<C: Caller>(
-    LockPath { shared, queues, .. }: &LockPath,
+    LockComponents { shared, queues, .. }: &LockComponents,
     key: &LockKey,
     call: CallId,
-    grant_step: &GrantStep,
+    grant_input: &GrantInput,
     reply: Result<AcquireScriptReply, StoreError>,
     service: &C,
 ) -> AttemptResult {
-    let outcome = match shared.shards.finish_fast_path(key, call, to_outcome(&shared.store, reply)) {
-        Ok(answer) => return AttemptResult { next: Some(NextAction::Answer(answer)), refusal: None },
+    let outcome = match shared.shards.finish_fast_path(key, call, to_attempt_outcome(&shared.store, reply)) {
+        Ok(answer) => return AttemptResult { next_action: Some(NextAction::Answer(answer)), refusal: None },
         Err(outcome) => outcome,
     };
     let refusal = match &outcome {
         AttemptOutcome::Refused { observed_lock, arrival_us, .. } => {
-            Some(AttemptRefusal { value: Some(observed_lock.value.clone()), arrival_us: *arrival_us })
+            Some(AttemptRefusal { holder_value: Some(observed_lock.value.clone()), arrival_us: *arrival_us })
         }
-        AttemptOutcome::HandedOver { arrival_us, .. } => Some(AttemptRefusal { value: None, arrival_us: *arrival_us }),
+        AttemptOutcome::HandedOver { arrival_us, .. } => {
+            Some(AttemptRefusal { holder_value: None, arrival_us: *arrival_us })
+        }
         _ => None,
     };
-    let event = Event::AttemptReply { call, sent: grant_step.sent_script(), outcome };
-    let Some(mut effects) = shared.shards.feed(key, event, Some(call), shared.now()) else {
+    let event = Event::AttemptReply { call, sent: grant_input.to_sent_script(), outcome };
+    let Some(mut effects) = shared.shards.dispatch_event(key, event, Some(call), shared.now()) else {
         // A panic has aborted the queue meanwhile, and the call has been notified.
-        return AttemptResult { next: None, refusal: None };
+        return AttemptResult { next_action: None, refusal: None };
     };
-    let next = effects.next.take();
+    let next_action = effects.next_call_action.take();
     queues.execute_effects(effects, key, service);
-    AttemptResult { next, refusal }
+    AttemptResult { next_action, refusal }
 }
 
 #[inline]
-fn to_outcome(store: &Store, reply: Result<AcquireScriptReply, StoreError>) -> AttemptOutcome {
+fn to_attempt_outcome(store: &Store, reply: Result<AcquireScriptReply, StoreError>) -> AttemptOutcome {
     match reply {
         Ok(AcquireScriptReply::Granted(grant, registered)) => AttemptOutcome::Granted { grant, registered },
         Ok(AcquireScriptReply::Repeated(grant, previous_value)) => {
             let was_claim = LockValue::parse(&previous_value).is_some_and(|fields| fields.is_claim);
-            let local_call = store.resolve_local_call(&previous_value);
-            AttemptOutcome::Repeated { grant, was_claim, local_call, previous_value }
+            let local_call = store.local_call_in_lock_value(&previous_value);
+            AttemptOutcome::Reacquired { grant, was_claim, local_call, previous_value }
         }
         Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, arrival_us)) => {
             AttemptOutcome::HandedOver { recipient, registered, arrival_us }
         }
         Ok(AcquireScriptReply::Refused(held, registered, arrival_us)) => {
-            AttemptOutcome::Refused { observed_lock: to_observation(store, held), registered, arrival_us }
+            AttemptOutcome::Refused { observed_lock: to_observed_lock(store, held), registered, arrival_us }
         }
         Ok(AcquireScriptReply::NotSet) => AttemptOutcome::NotSet,
         Err(StoreError::Call(error @ CallError::Unavailable(_))) => AttemptOutcome::NotSent(error.to_string().into()),
@@ -340,7 +369,7 @@ fn to_outcome(store: &Store, reply: Result<AcquireScriptReply, StoreError>) -> A
 }
 
 /// The fence of this node's current hold on `key`. Scripts always need it, because sending one may reveal a failover.
-pub fn current_hold_fence(shared: &Shared, key: &LockKey) -> Option<Fence> {
+pub fn current_hold_fence(shared: &NodeContext, key: &LockKey) -> Option<Fence> {
     let fence = shared.holds.by_key.fence(key, shared.now());
     fence.filter(|_| !injected_bug("new-fence-on-repeat-after-failover") || shared.store.fences().has_seen_failover())
 }

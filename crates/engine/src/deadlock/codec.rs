@@ -3,20 +3,20 @@
 use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel};
-use lockgate_core::locks::wait::{DependencyKind, HeldBy, Hold, Wait, WaitEdge, WaitId, WaitReport};
+use lockgate_core::locks::wait::{DependencyKind, HeldBy, Hold, LockWait, WaitEdge, WaitId, WaitReport};
 
-use crate::peers::{Args, RESPONSE_BYTES_MAX, number_arg, parse_number, take_bytes};
+use crate::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, encode_number, parse_number, take_up_to_bytes};
 
 /// Asks a peer which of its waiting calls keep the given locks from being released.
-pub const BLOCKING_WAITS: &str = "holds";
+pub const RPC_BLOCKING_WAITS: &str = "holds";
 /// Asks a peer for the keys that an owner may hold.
-pub const LOCKS_OF_OWNER: &str = "locks";
+pub const RPC_LOCKS_OF_OWNER: &str = "locks";
 /// Asks a peer to verify that one of its waiting calls is a deadlock victim. The response is 1, or 0 if the call no longer waits.
-pub const SUSPECT: &str = "suspect";
+pub const RPC_VERIFY_VICTIM: &str = "suspect";
 /// Asks a peer for the edges of its wait-for graph.
-pub const WAIT_EDGES: &str = "waits";
+pub const RPC_WAIT_EDGES: &str = "waits";
 
-pub const HOLDS_MAX: usize = 1024;
+pub const HOLDS_PER_REQUEST_MAX: usize = 1024;
 /// Limit on the total size of the key names and holder names in one RPC request.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
 
@@ -24,60 +24,60 @@ const REQUEST_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct BlockingWaits {
     /// The waits that block the release of the holds, and their transitive dependencies.
-    pub links: Vec<WaitEdge>,
+    pub edges: Vec<WaitEdge>,
     /// Each queried hold that was acquired through the responding node, with the ID of the acquiring connection.
-    pub claims: Vec<(Hold, u64)>,
+    pub holder_connections: Vec<(Hold, u64)>,
 }
 
 /// One edge of `LOCK.GRAPH`: the waiter, the key, its holder and the wait in ms.
-pub type Edge = [Vec<u8>; 4];
+pub type WaitGraphRow = [Vec<u8>; 4];
 
 /// The wire tag for each kind of edge in the wait-for graph.
-const DEPENDENCY_TAGS: [(DependencyKind, &[u8]); 4] = [
+const DEPENDENCY_WIRE_TAGS: [(DependencyKind, &[u8]); 4] = [
     (DependencyKind::OwnerWaits, b"owner"),
     (DependencyKind::SetNxConnection, b"took"),
     (DependencyKind::GrantConnection, b"over"),
     (DependencyKind::PipelinedRelease, b"behind"),
 ];
 
-fn key_args(key: &LockKey) -> [Vec<u8>; 2] {
-    [number_arg(key.db), key.name.to_vec()]
+fn encode_lock_key(key: &LockKey) -> [Vec<u8>; 2] {
+    [encode_number(key.db), key.name.to_vec()]
 }
 
-fn holder_args(by: Option<&HeldBy>) -> [Vec<u8>; 4] {
+fn encode_holder(by: Option<&HeldBy>) -> [Vec<u8>; 4] {
     let (kind, name, first, second): (_, &[u8], _, _) = match by {
         Some(HeldBy::Owner { owner, fence, since_ms }) => (b"o", owner.as_bytes(), fence.0, *since_ms),
         Some(HeldBy::SetNx { display_name, fingerprint }) => (b"p", display_name, *fingerprint, 0),
         None => (b"n", b"", 0, 0),
     };
-    [kind.to_vec(), name.to_vec(), number_arg(first), number_arg(second)]
+    [kind.to_vec(), name.to_vec(), encode_number(first), encode_number(second)]
 }
 
-fn hold_args(hold: &Hold) -> impl Iterator<Item = Vec<u8>> {
-    key_args(&hold.key).into_iter().chain(holder_args(Some(&hold.holder)))
+fn encode_hold(hold: &Hold) -> impl Iterator<Item = Vec<u8>> {
+    encode_lock_key(&hold.key).into_iter().chain(encode_holder(Some(&hold.holder)))
 }
 
-fn put_wait(args: &mut Args, WaitReport { wait, holder }: &WaitReport) {
+fn encode_wait_report(args: &mut RpcArgs, WaitReport { wait, holder }: &WaitReport) {
     args.push(wait.id.node.as_bytes().to_vec());
-    args.extend([wait.id.call.0, wait.connection, u64::from(wait.owner.is_none())].map(number_arg));
+    args.extend([wait.id.call.0, wait.connection, u64::from(wait.owner.is_none())].map(encode_number));
     args.push(wait.display_name.to_vec());
-    args.extend(key_args(&wait.key));
-    args.extend([number_arg(wait.level.number()), number_arg(wait.since_us)]);
-    args.extend(holder_args(holder.as_ref()));
+    args.extend(encode_lock_key(&wait.key));
+    args.extend([encode_number(wait.priority.number()), encode_number(wait.started_at_us)]);
+    args.extend(encode_holder(holder.as_ref()));
 }
 
-fn number<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<u64> {
+fn decode_next_number<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<u64> {
     parse_number(args.next()?)
 }
 
-fn read_key<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<LockKey> {
+fn decode_lock_key<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<LockKey> {
     Some(LockKey::from_shared_name(parse_number(args.next()?)?, args.next()?.into()))
 }
 
 /// Returns `None` for malformed input, and `Some(None)` if the holder is unknown.
-fn read_holder<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option<HeldBy>> {
+fn decode_holder<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option<HeldBy>> {
     let (kind, name) = (args.next()?, args.next()?);
-    let (first, second) = (number(args)?, number(args)?);
+    let (first, second) = (decode_next_number(args)?, decode_next_number(args)?);
     match kind {
         b"o" => Some(Some(HeldBy::Owner { owner: OwnerId::new(name)?, fence: Fence(first), since_ms: second })),
         b"p" => Some(Some(HeldBy::SetNx { display_name: name.into(), fingerprint: first })),
@@ -86,56 +86,59 @@ fn read_holder<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option<H
     }
 }
 
-fn read_wait<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<WaitReport> {
+fn decode_wait_report<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<WaitReport> {
     let node: Arc<str> = std::str::from_utf8(args.next()?).ok()?.into();
-    let (call, connection, is_plain) = (CallId(number(args)?), number(args)?, number(args)? == 1);
+    let (call, connection, is_plain) =
+        (CallId(decode_next_number(args)?), decode_next_number(args)?, decode_next_number(args)? == 1);
     let display_name: Arc<[u8]> = args.next()?.into();
-    let key = read_key(args)?;
-    let (level, since_us) = (PriorityLevel::parse(args.next()?)?, number(args)?);
+    let key = decode_lock_key(args)?;
+    let (priority, started_at_us) = (PriorityLevel::parse(args.next()?)?, decode_next_number(args)?);
     let owner = if is_plain { None } else { Some(OwnerId::new(&display_name)?) };
-    let wait = Wait { id: WaitId { node, call }, connection, owner, display_name, key, level, since_us };
-    Some(WaitReport { wait, holder: read_holder(args)? })
+    let wait = LockWait { id: WaitId { node, call }, connection, owner, display_name, key, priority, started_at_us };
+    Some(WaitReport { wait, holder: decode_holder(args)? })
 }
 
-fn name_bytes(hold: &Hold) -> usize {
+fn hold_size_bytes(hold: &Hold) -> usize {
     hold.key.name.len() + hold.holder.display_name().len()
 }
 
 /// The length of the longest prefix of `holds` that fits in one request.
-pub fn count_fitting_request(holds: &[Hold]) -> usize {
-    take_bytes(holds, REQUEST_BYTES_MAX, |hold| name_bytes(hold)).take(HOLDS_MAX).count()
+pub fn count_holds_that_fit(holds: &[Hold]) -> usize {
+    take_up_to_bytes(holds, REQUEST_BYTES_MAX, |hold| hold_size_bytes(hold)).take(HOLDS_PER_REQUEST_MAX).count()
 }
 
-pub fn write_holds(holds: &[Hold]) -> Args {
-    holds.iter().flat_map(hold_args).collect()
+pub fn encode_holds(holds: &[Hold]) -> RpcArgs {
+    holds.iter().flat_map(encode_hold).collect()
 }
 
-pub fn read_holds<'a>(args: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Hold>> {
+pub fn decode_holds<'a>(args: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Hold>> {
     let (mut args, mut holds) = (args.peekable(), Vec::new());
-    while args.peek().is_some() && holds.len() < HOLDS_MAX {
-        holds.push(Hold { key: read_key(&mut args)?, holder: read_holder(&mut args)?? });
+    while args.peek().is_some() && holds.len() < HOLDS_PER_REQUEST_MAX {
+        holds.push(Hold { key: decode_lock_key(&mut args)?, holder: decode_holder(&mut args)?? });
     }
     Some(holds)
 }
 
 impl BlockingWaits {
     /// Encodes the response, omitting entries beyond the size limit.
-    pub fn encode(&self) -> Args {
-        let (mut args, mut bytes) = (Args::new(), 0);
+    pub fn encode(&self) -> RpcArgs {
+        let (mut args, mut bytes) = (RpcArgs::new(), 0);
         let mut fits = |size: usize| {
-            let fits = bytes + size <= RESPONSE_BYTES_MAX;
+            let fits = bytes + size <= RPC_RESPONSE_BYTES_MAX;
             bytes += if fits { size } else { 0 };
             fits
         };
-        for (hold, connection) in self.claims.iter().filter(|(hold, _)| fits(name_bytes(hold))) {
+        for (hold, connection) in self.holder_connections.iter().filter(|(hold, _)| fits(hold_size_bytes(hold))) {
             args.push(b"claim".to_vec());
-            args.extend(hold_args(hold).chain([number_arg(connection)]));
+            args.extend(encode_hold(hold).chain([encode_number(connection)]));
         }
-        for WaitEdge { hold, dependency, to } in &self.links {
-            if fits(name_bytes(hold) + to.wait.key.name.len() + to.wait.display_name.len()) {
-                args.extend(DEPENDENCY_TAGS.iter().find(|(kind, _)| kind == dependency).map(|(_, tag)| tag.to_vec()));
-                args.extend(hold_args(hold));
-                put_wait(&mut args, to);
+        for WaitEdge { hold, dependency, blocking_wait } in &self.edges {
+            if fits(hold_size_bytes(hold) + blocking_wait.wait.key.name.len() + blocking_wait.wait.display_name.len()) {
+                args.extend(
+                    DEPENDENCY_WIRE_TAGS.iter().find(|(kind, _)| kind == dependency).map(|(_, tag)| tag.to_vec()),
+                );
+                args.extend(encode_hold(hold));
+                encode_wait_report(&mut args, blocking_wait);
             }
         }
         args
@@ -151,29 +154,29 @@ impl BlockingWaits {
 
     fn decode_entry<'a>(&mut self, args: &mut impl Iterator<Item = &'a [u8]>) -> Option<()> {
         let tag = args.next()?;
-        let hold = Hold { key: read_key(args)?, holder: read_holder(args)?? };
+        let hold = Hold { key: decode_lock_key(args)?, holder: decode_holder(args)?? };
         if tag == b"claim" {
-            self.claims.push((hold, number(args)?));
+            self.holder_connections.push((hold, decode_next_number(args)?));
         } else {
-            let (dependency, _) = DEPENDENCY_TAGS.into_iter().find(|(_, known)| *known == tag)?;
-            self.links.push(WaitEdge { hold, dependency, to: read_wait(args)? });
+            let (dependency, _) = DEPENDENCY_WIRE_TAGS.into_iter().find(|(_, known)| *known == tag)?;
+            self.edges.push(WaitEdge { hold, dependency, blocking_wait: decode_wait_report(args)? });
         }
         Some(())
     }
 }
 
 /// Encodes as many edges as fit in one response.
-pub fn write_edges(edges: Vec<Edge>) -> Args {
-    take_bytes(edges, RESPONSE_BYTES_MAX, |edge| edge[..3].iter().map(Vec::len).sum()).flatten().collect()
+pub fn encode_graph_rows(edges: Vec<WaitGraphRow>) -> RpcArgs {
+    take_up_to_bytes(edges, RPC_RESPONSE_BYTES_MAX, |edge| edge[..3].iter().map(Vec::len).sum()).flatten().collect()
 }
 
-pub fn write_keys(keys: &[LockKey]) -> Args {
-    keys.iter().flat_map(key_args).collect()
+pub fn encode_lock_keys(keys: &[LockKey]) -> RpcArgs {
+    keys.iter().flat_map(encode_lock_key).collect()
 }
 
-pub fn read_keys(args: &[Vec<u8>]) -> Vec<LockKey> {
+pub fn decode_lock_keys(args: &[Vec<u8>]) -> Vec<LockKey> {
     let mut args = args.iter().map(Vec::as_slice);
-    std::iter::from_fn(|| read_key(&mut args)).collect()
+    std::iter::from_fn(|| decode_lock_key(&mut args)).collect()
 }
 
 #[cfg(test)]
@@ -182,14 +185,14 @@ mod tests {
 
     fn wait_report(shown: &[u8], is_plain: bool, by: Option<HeldBy>) -> WaitReport {
         let owner = if is_plain { None } else { OwnerId::new(shown) };
-        let wait = Wait {
+        let wait = LockWait {
             id: WaitId { node: "n1".into(), call: CallId(9) },
             connection: 4,
             owner,
             display_name: shown.into(),
             key: LockKey::new(3, b"k\r\n"),
-            level: PriorityLevel::High,
-            since_us: 77,
+            priority: PriorityLevel::High,
+            started_at_us: 77,
         };
         WaitReport { wait, holder: by }
     }
@@ -197,11 +200,11 @@ mod tests {
     #[test]
     fn edges_are_encoded_up_to_the_size_limit() {
         let name = vec![b'x'; 2000];
-        let edge = [name.clone(), name.clone(), name, number_arg(1)];
-        let args = |count: usize| write_edges(vec![edge.clone(); count]).len();
+        let edge = [name.clone(), name.clone(), name, encode_number(1)];
+        let args = |count: usize| encode_graph_rows(vec![edge.clone(); count]).len();
         assert!(args(1) > 0);
         assert_eq!(args(100), 100 * args(1));
-        assert_eq!(args(200), RESPONSE_BYTES_MAX / 6000 * args(1));
+        assert_eq!(args(200), RPC_RESPONSE_BYTES_MAX / 6000 * args(1));
     }
 
     #[test]
@@ -211,38 +214,39 @@ mod tests {
             Hold { key: LockKey::new(0, b""), holder: ann.clone() },
             Hold { key: LockKey::new(9, b"k"), holder: HeldBy::from_set_nx_value(b"\xff\x1f") },
         ];
-        let args = write_holds(&holds);
-        assert_eq!(read_holds(args.iter().map(Vec::as_slice)), Some(holds.clone()));
-        assert_eq!(read_holds(args[..3].iter().map(Vec::as_slice)), None);
+        let args = encode_holds(&holds);
+        assert_eq!(decode_holds(args.iter().map(Vec::as_slice)), Some(holds.clone()));
+        assert_eq!(decode_holds(args[..3].iter().map(Vec::as_slice)), None);
         let waits = [wait_report(b"bob", false, Some(ann)), wait_report(b"v\x1f", true, None)];
-        let link = |via, to: &WaitReport| WaitEdge { hold: holds[0].clone(), dependency: via, to: to.clone() };
+        let link =
+            |via, to: &WaitReport| WaitEdge { hold: holds[0].clone(), dependency: via, blocking_wait: to.clone() };
         let links = vec![
             link(DependencyKind::OwnerWaits, &waits[0]),
             link(DependencyKind::SetNxConnection, &waits[1]),
             link(DependencyKind::GrantConnection, &waits[1]),
             link(DependencyKind::PipelinedRelease, &waits[0]),
         ];
-        let known = BlockingWaits { links: links.clone(), claims: vec![(holds[1].clone(), 7)] };
+        let known = BlockingWaits { edges: links.clone(), holder_connections: vec![(holds[1].clone(), 7)] };
         let args = known.encode();
         assert_eq!(BlockingWaits::decode(&args), known);
-        assert_eq!(BlockingWaits::decode(&args[..args.len() - 1]).links, links[..3]);
+        assert_eq!(BlockingWaits::decode(&args[..args.len() - 1]).edges, links[..3]);
         let keys = [LockKey::new(1, b"a"), LockKey::new(2, b"")];
-        assert_eq!(read_keys(&write_keys(&keys)), keys);
+        assert_eq!(decode_lock_keys(&encode_lock_keys(&keys)), keys);
     }
 
     #[test]
     fn requests_and_responses_are_bounded() {
         let hold =
             |length: usize| Hold { key: LockKey::new(0, &vec![b'x'; length]), holder: HeldBy::from_set_nx_value(b"") };
-        assert_eq!(count_fitting_request(&vec![hold(1); 5000]), HOLDS_MAX);
-        assert_eq!(count_fitting_request(&vec![hold(100 << 10); 5]), 2);
+        assert_eq!(count_holds_that_fit(&vec![hold(1); 5000]), HOLDS_PER_REQUEST_MAX);
+        assert_eq!(count_holds_that_fit(&vec![hold(100 << 10); 5]), 2);
         let long = WaitEdge {
             hold: hold(400 << 10),
             dependency: DependencyKind::OwnerWaits,
-            to: wait_report(b"a", false, None),
+            blocking_wait: wait_report(b"a", false, None),
         };
-        let known = BlockingWaits { links: vec![long; 5], claims: vec![(hold(300 << 10), 1)] };
+        let known = BlockingWaits { edges: vec![long; 5], holder_connections: vec![(hold(300 << 10), 1)] };
         let read = BlockingWaits::decode(&known.encode());
-        assert_eq!((read.links.len(), read.claims.len()), (1, 1));
+        assert_eq!((read.edges.len(), read.holder_connections.len()), (1, 1));
     }
 }

@@ -8,7 +8,7 @@ mod codec;
 mod history;
 mod search;
 
-pub use codec::{read_holds, write_holds};
+pub use codec::{decode_holds, encode_holds};
 pub use history::DeadlockHistory;
 pub use search::DeadlockSearch;
 
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use lockgate_core::domain::{CallId, FastSet, LockKey, MonotonicTime, OwnerId, PriorityLevel};
 use lockgate_core::locks::victim::VictimPolicy;
-use lockgate_core::locks::wait::{Hold, Wait, WaitEdge, WaitId, WaitReport};
+use lockgate_core::locks::wait::{Hold, LockWait, WaitEdge, WaitId, WaitReport};
 use lockgate_core::locks::wait_graph::WaitGraph;
 use lockgate_core::locks::{AcquireRequest, ValueSpec};
 use lockgate_core::testing::injected_bug;
@@ -25,37 +25,46 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::holds::HoldId;
-use crate::peers::{Args, Request, number_arg};
+use crate::peers::{RpcArgs, RpcRequest, encode_number};
 use crate::settings::DeadlockMode;
-use crate::shared::Shared;
-use crate::value::held_by;
-use codec::{BlockingWaits, Edge, write_edges, write_keys};
+use crate::shared::NodeContext;
+use crate::value::parse_holder;
+use codec::{BlockingWaits, WaitGraphRow, encode_graph_rows, encode_lock_keys};
 
 /// Limit on the calls queued for an immediate deadlock search. The next periodic search covers the rest.
-const SUSPECTS_MAX: usize = 4096;
+const PENDING_SEARCHES_MAX: usize = 4096;
 /// A node reports at most this many locks of one owner for the `fewest_locks` victim policy.
-const COUNTED_LOCKS_MAX: usize = 128;
+const LOCKS_COUNTED_PER_OWNER: usize = 128;
 /// A node contributes at most this many waits to `LOCK.GRAPH`.
 const REPORTED_WAITS_MAX: usize = 10_000;
 
 /// This node's wait-for graph, and the waiting calls that are queued for a deadlock search.
-pub struct Deadlocks {
+pub struct DeadlockDetector {
     policy: Mutex<(DeadlockMode, VictimPolicy)>,
     /// Whether deadlock detection is off. Readable without locking `policy`.
     is_off: AtomicBool,
-    counts_locks: AtomicBool,
+    needs_lock_counts: AtomicBool,
     graph: Mutex<WaitGraph>,
     /// The number of waits in `graph`. Lets uncontended grants skip its mutex.
     wait_count: AtomicUsize,
-    suspects: Mutex<FastSet<CallId>>,
-    notify: Notify,
-    shared: Arc<Shared>,
+    calls_to_search: Mutex<FastSet<CallId>>,
+    wake_search: Notify,
+    shared: Arc<NodeContext>,
 }
 
-impl Deadlocks {
-    pub fn new(shared: Arc<Shared>) -> Arc<Self> {
-        let (policy, is_off, counts_locks, graph, wait_count, suspects, notify) = Default::default();
-        Arc::new(Deadlocks { policy, is_off, counts_locks, graph, wait_count, suspects, notify, shared })
+impl DeadlockDetector {
+    pub fn new(shared: Arc<NodeContext>) -> Arc<Self> {
+        let (policy, is_off, needs_lock_counts, graph, wait_count, calls_to_search, wake_search) = Default::default();
+        Arc::new(DeadlockDetector {
+            policy,
+            is_off,
+            needs_lock_counts,
+            graph,
+            wait_count,
+            calls_to_search,
+            wake_search,
+            shared,
+        })
     }
 
     pub fn configure(&self, mode: DeadlockMode, policy: VictimPolicy) {
@@ -67,8 +76,9 @@ impl Deadlocks {
         };
         *self.policy.lock() = (mode, policy);
         self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
-        self.counts_locks.store(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off, Ordering::Relaxed);
-        if !self.counts_locks() {
+        self.needs_lock_counts
+            .store(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off, Ordering::Relaxed);
+        if !self.needs_lock_counts() {
             self.shared.holds.by_owner.clear();
         }
     }
@@ -83,8 +93,8 @@ impl Deadlocks {
     }
 
     /// Whether the victim policy needs to know how many locks each owner holds.
-    pub fn counts_locks(&self) -> bool {
-        self.counts_locks.load(Ordering::Relaxed)
+    pub fn needs_lock_counts(&self) -> bool {
+        self.needs_lock_counts.load(Ordering::Relaxed)
     }
 
     /// Records in the wait-for graph that `connection` acquired the hold `id`. The hold must already be in the hold registry, where later
@@ -95,15 +105,15 @@ impl Deadlocks {
         }
         // A waiter may have seen the value before this node recorded which connection took the lock.
         let mut graph = self.graph.lock();
-        if let Some(known) = graph.holder(key).filter(|known| HoldId::of(known) == id).cloned() {
+        if let Some(known) = graph.holder(key).filter(|known| HoldId::from_holder(known) == id).cloned() {
             graph.set_holder(key, Some(known), Some(connection));
         }
     }
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
-    pub fn track_pipelined_releases(self: &Arc<Self>, connection: u64) -> Option<PipelinedReleases> {
-        let (releases, published_count) = Default::default();
-        (!self.is_off()).then(|| PipelinedReleases { deadlocks: self.clone(), connection, releases, published_count })
+    pub fn track_pipelined_releases(self: &Arc<Self>, connection_id: u64) -> Option<PipelinedReleases> {
+        let (releases, count_in_graph) = Default::default();
+        (!self.is_off()).then(|| PipelinedReleases { deadlocks: self.clone(), connection_id, releases, count_in_graph })
     }
 
     /// Adds a waiting call to the graph. Its acquire attempt found `value` in the key at `arrival_us`, by the upstream's clock.
@@ -114,7 +124,7 @@ impl Deadlocks {
         connection: u64,
         value: Option<&[u8]>,
         arrival_us: u64,
-    ) -> Option<WaitRegistration> {
+    ) -> Option<WaitGraphGuard> {
         if self.is_off() {
             return None;
         }
@@ -122,20 +132,21 @@ impl Deadlocks {
             ValueSpec::Lock { owner, .. } => Some(owner.clone()),
             ValueSpec::SetNx { .. } => None,
         };
-        let id = WaitId { node: self.shared.membership.me().id.clone(), call: request.call };
-        let (display_name, level) = (request.value_spec.display_owner().into(), request.level);
-        let wait = Wait { id, connection, owner, display_name, key: key.clone(), level, since_us: arrival_us };
+        let id = WaitId { node: self.shared.membership.local_node().id.clone(), call: request.call };
+        let (display_name, priority) = (request.value_spec.display_owner().into(), request.priority);
+        let wait =
+            LockWait { id, connection, owner, display_name, key: key.clone(), priority, started_at_us: arrival_us };
         self.wait_count.fetch_add(1, Ordering::SeqCst);
         let mut graph = self.graph.lock();
         graph.add_wait(wait);
-        if value.is_some() || self.last_observed(key).is_some() {
+        if value.is_some() || self.last_watched_value(key).is_some() {
             self.set_holder(&mut graph, key, value);
         }
         drop(graph);
         self.schedule_deadlock_search([request.call]);
         // Starts the periodic search, which sleeps while the graph is empty.
-        self.notify.notify_one();
-        Some(WaitRegistration { deadlocks: self.clone(), call: request.call })
+        self.wake_search.notify_one();
+        Some(WaitGraphGuard { deadlocks: self.clone(), call: request.call })
     }
 
     /// Records the value that a script or the watch link saw in a key with waiters (`None` if free). The watch link must update the key's
@@ -146,7 +157,7 @@ impl Deadlocks {
         }
         let mut graph = self.graph.lock();
         if self.set_holder(&mut graph, key, value) {
-            let waits = graph.calls_of_holder(key);
+            let waits = graph.waiting_calls_of_holder(key);
             drop(graph);
             self.schedule_deadlock_search(waits);
         }
@@ -158,21 +169,21 @@ impl Deadlocks {
     /// The watched value and the holder's connection are read while the graph is locked. Otherwise this call could overwrite another
     /// worker's newer edge, and nothing would correct the edge until the lock is released.
     fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
-        let observed = self.last_observed(key);
+        let observed = self.last_watched_value(key);
         let observed = observed.as_deref().filter(|_| value.is_none() || !injected_bug("prefer-stale-script-holder"));
-        let by = observed.or(value).and_then(held_by);
-        let taken_by = by.as_ref().and_then(|by| self.shared.holds.by_key.connection(key, by));
+        let by = observed.or(value).and_then(parse_holder);
+        let taken_by = by.as_ref().and_then(|by| self.shared.holds.by_key.holder_connection(key, by));
         graph.set_holder(key, by, taken_by)
     }
 
     /// The key's value as the watch link last saw it, if the key is watched.
-    fn last_observed(&self, key: &LockKey) -> Option<Arc<[u8]>> {
-        self.shared.shards.read(key, |queue| queue.last_observed().cloned()).flatten()
+    fn last_watched_value(&self, key: &LockKey) -> Option<Arc<[u8]>> {
+        self.shared.shards.read_queue(key, |queue| queue.last_observed_value().cloned()).flatten()
     }
 
     /// The keys that `owner` may hold through this node.
     pub fn keys_held_by(&self, owner: &OwnerId) -> Vec<LockKey> {
-        self.shared.holds.by_owner.list(owner, COUNTED_LOCKS_MAX).into_iter().map(|hold| hold.key).collect()
+        self.shared.holds.by_owner.holds_of(owner, LOCKS_COUNTED_PER_OWNER).into_iter().map(|hold| hold.key).collect()
     }
 
     /// Schedules a deadlock search from each of `calls`. Skips a call that no other local call waits for: if it is in a cycle, the node
@@ -182,84 +193,90 @@ impl Deadlocks {
         let is_alone = self.shared.membership.is_alone();
         let mut has_new = false;
         for call in calls {
-            if !graph.is_awaited(call) || (is_alone && graph.find_cycle(call).is_none()) {
+            if !graph.is_caller_awaited(call) || (is_alone && graph.find_cycle(call).is_none()) {
                 continue;
             }
-            let mut suspects = self.suspects.lock();
-            if suspects.len() < SUSPECTS_MAX {
+            let mut suspects = self.calls_to_search.lock();
+            if suspects.len() < PENDING_SEARCHES_MAX {
                 has_new |= suspects.insert(call);
             }
         }
         drop(graph);
         if has_new {
-            self.notify.notify_one();
+            self.wake_search.notify_one();
         }
     }
 
     /// Schedules a search after a peer found a cycle whose victim is `call`. Returns whether the call still waits.
     fn on_suspected_victim(&self, call: CallId) -> bool {
         let waits = self.graph.lock().wait_report(call).is_some();
-        if waits && self.suspects.lock().insert(call) {
-            self.notify.notify_one();
+        if waits && self.calls_to_search.lock().insert(call) {
+            self.wake_search.notify_one();
         }
         waits
     }
 
     /// Finds the local waiting calls that keep `holds` from being released, and the local connections that acquired `holds`.
-    pub fn waits_blocking(&self, holds: &[Hold]) -> BlockingWaits {
-        let connection = |hold: &Hold| self.shared.holds.by_key.connection(&hold.key, &hold.holder);
+    pub fn waits_blocking_holds(&self, holds: &[Hold]) -> BlockingWaits {
+        let connection = |hold: &Hold| self.shared.holds.by_key.holder_connection(&hold.key, &hold.holder);
         let links = self.graph.lock().hold_dependencies(holds, connection);
-        let links = links.into_iter().filter(|link| !self.is_being_undone(&link.hold));
-        let links = links.filter_map(|link| Some(WaitEdge { to: self.refresh_wait(link.to)?, ..link }));
+        let links = links.into_iter().filter(|link| !self.is_hold_being_undone(&link.hold));
+        let links = links.filter_map(|link| {
+            Some(WaitEdge { blocking_wait: self.with_current_priority(link.blocking_wait)?, ..link })
+        });
         let claims = holds.iter().filter_map(|hold| Some((hold.clone(), connection(hold)?)));
-        BlockingWaits { links: links.collect(), claims: claims.collect() }
+        BlockingWaits { edges: links.collect(), holder_connections: claims.collect() }
     }
 
     /// Returns `report` with the waiter's current priority, or `None` if the call no longer waits. The graph lags behind the queue: it
     /// keeps a wait until the client gets its reply.
-    pub fn refresh_wait(&self, mut report: WaitReport) -> Option<WaitReport> {
-        report.wait.level = self.level_and_wait_ms(&report.wait, self.shared.now())?.0;
+    pub fn with_current_priority(&self, mut report: WaitReport) -> Option<WaitReport> {
+        report.wait.priority = self.priority_and_wait_ms(&report.wait, self.shared.now())?.0;
         Some(report)
     }
 
-    fn level_and_wait_ms(&self, wait: &Wait, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
-        self.shared.shards.read(&wait.key, |queue| queue.level_and_wait_ms(wait.id.call, now)).flatten()
+    fn priority_and_wait_ms(&self, wait: &LockWait, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
+        self.shared.shards.read_queue(&wait.key, |queue| queue.priority_and_wait_ms(wait.id.call, now)).flatten()
     }
 
     /// Whether this node is about to release `hold` to undo its grant.
-    fn is_being_undone(&self, hold: &Hold) -> bool {
-        let predicate = |value: &[u8]| held_by(value).as_ref() == Some(&hold.holder);
-        self.shared.shards.read(&hold.key, |queue| queue.is_undoing_matching(predicate)).unwrap_or(false)
+    fn is_hold_being_undone(&self, hold: &Hold) -> bool {
+        let predicate = |value: &[u8]| parse_holder(value).as_ref() == Some(&hold.holder);
+        self.shared.shards.read_queue(&hold.key, |queue| queue.is_undoing_grant_where(predicate)).unwrap_or(false)
     }
 
-    fn local_edges(&self) -> Vec<Edge> {
+    fn local_graph_rows(&self) -> Vec<WaitGraphRow> {
         let waits: Vec<WaitReport> = self.graph.lock().all_waits().take(REPORTED_WAITS_MAX).collect();
         let now = self.shared.now();
         let edges = waits.into_iter().filter_map(|WaitReport { wait, holder }| {
-            let waited_ms = number_arg(self.level_and_wait_ms(&wait, now)?.1);
+            let waited_ms = encode_number(self.priority_and_wait_ms(&wait, now)?.1);
             Some([wait.display_name.to_vec(), wait.key.name.to_vec(), holder?.display_name().to_vec(), waited_ms])
         });
         edges.collect()
     }
 
-    pub(crate) fn answer_peer(&self, request: &Request) -> Option<Args> {
+    pub(crate) fn answer_peer_rpc(&self, request: &RpcRequest) -> Option<RpcArgs> {
         Some(match &*request.method {
-            codec::BLOCKING_WAITS => self.waits_blocking(&read_holds(request.args.iter().map(Vec::as_slice))?).encode(),
-            codec::LOCKS_OF_OWNER => write_keys(&self.keys_held_by(&OwnerId::new(request.arg(0)?)?)),
-            codec::SUSPECT => vec![number_arg(u8::from(self.on_suspected_victim(CallId(request.number(0)?))))],
-            codec::WAIT_EDGES => write_edges(self.local_edges()),
+            codec::RPC_BLOCKING_WAITS => {
+                self.waits_blocking_holds(&decode_holds(request.args.iter().map(Vec::as_slice))?).encode()
+            }
+            codec::RPC_LOCKS_OF_OWNER => encode_lock_keys(&self.keys_held_by(&OwnerId::new(request.arg(0)?)?)),
+            codec::RPC_VERIFY_VICTIM => {
+                vec![encode_number(u8::from(self.on_suspected_victim(CallId(request.numeric_arg(0)?))))]
+            }
+            codec::RPC_WAIT_EDGES => encode_graph_rows(self.local_graph_rows()),
             _ => return None,
         })
     }
 }
 
 /// A call's entry in the wait-for graph. Dropping it removes the wait.
-pub struct WaitRegistration {
-    deadlocks: Arc<Deadlocks>,
+pub struct WaitGraphGuard {
+    deadlocks: Arc<DeadlockDetector>,
     call: CallId,
 }
 
-impl Drop for WaitRegistration {
+impl Drop for WaitGraphGuard {
     fn drop(&mut self) {
         self.deadlocks.graph.lock().remove_wait(self.call);
         self.deadlocks.wait_count.fetch_sub(1, Ordering::SeqCst);
@@ -268,10 +285,10 @@ impl Drop for WaitRegistration {
 
 /// The releases pipelined behind a connection's blocked call. Dropping this removes them from the wait-for graph.
 pub struct PipelinedReleases {
-    deadlocks: Arc<Deadlocks>,
-    connection: u64,
+    deadlocks: Arc<DeadlockDetector>,
+    connection_id: u64,
     releases: Vec<(LockKey, OwnerId)>,
-    published_count: usize,
+    count_in_graph: usize,
 }
 
 impl PipelinedReleases {
@@ -281,14 +298,14 @@ impl PipelinedReleases {
     }
 
     /// Adds the new releases to the wait-for graph and schedules a search.
-    pub fn publish(&mut self) {
-        if self.published_count == self.releases.len() {
+    pub fn add_to_wait_graph(&mut self) {
+        if self.count_in_graph == self.releases.len() {
             return;
         }
-        self.published_count = self.releases.len();
+        self.count_in_graph = self.releases.len();
         let mut graph = self.deadlocks.graph.lock();
-        graph.set_pipelined_releases(self.connection, self.releases.clone());
-        let suspect = graph.blocking_call(self.connection);
+        graph.set_pipelined_releases(self.connection_id, self.releases.clone());
+        let suspect = graph.blocking_call(self.connection_id);
         drop(graph);
         self.deadlocks.schedule_deadlock_search(suspect);
     }
@@ -300,8 +317,8 @@ impl PipelinedReleases {
 
 impl Drop for PipelinedReleases {
     fn drop(&mut self) {
-        if self.published_count > 0 {
-            self.deadlocks.graph.lock().set_pipelined_releases(self.connection, Vec::new());
+        if self.count_in_graph > 0 {
+            self.deadlocks.graph.lock().set_pipelined_releases(self.connection_id, Vec::new());
         }
     }
 }
@@ -311,36 +328,36 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::value::to_observation;
+    use crate::value::to_observed_lock;
     use lockgate_core::locks::Event;
     use lockgate_store::HeldLock;
 
     #[test]
     fn a_late_script_reply_does_not_overwrite_a_newer_holder() {
-        let shared = Shared::new(Default::default());
-        let deadlocks = Deadlocks::new(shared.clone());
+        let shared = NodeContext::new(Default::default());
+        let deadlocks = DeadlockDetector::new(shared.clone());
         let (key, now) = (LockKey::new(0, b"k"), shared.clock.now());
         // Any event that keeps a queue alive will do.
-        shared.shards.feed_or_create(&key, Event::UndoGrant { value: (*b"x").into(), lease_ms: 60_000 }, now);
+        shared.shards.create_and_dispatch(&key, Event::UndoGrant { value: (*b"x").into(), lease_ms: 60_000 }, now);
         let mut graph = deadlocks.graph.lock();
-        graph.add_wait(Wait {
+        graph.add_wait(LockWait {
             id: WaitId { node: "n".into(), call: shared.call_ids.next() },
             connection: 1,
             owner: None,
             display_name: (*b"bob").into(),
             key: key.clone(),
-            level: Default::default(),
-            since_us: 0,
+            priority: Default::default(),
+            started_at_us: 0,
         });
         std::thread::scope(|scope| {
             scope.spawn(|| deadlocks.on_holder_observed(&key, Some(b"old")));
             // Lets that worker reach the graph's lock. If it is late, the test passes without proving anything.
             std::thread::sleep(Duration::from_millis(100));
-            let seen = Some(to_observation(&shared.store, HeldLock { value: (*b"new").into(), left_ms: None }));
-            shared.shards.feed_deferred(&key, Event::Observed { observed_lock: seen, registered: None }, now);
-            graph.set_holder(&key, held_by(b"new"), None);
+            let seen = Some(to_observed_lock(&shared.store, HeldLock { value: (*b"new").into(), left_ms: None }));
+            shared.shards.dispatch_without_link(&key, Event::Observed { observed_lock: seen, registered: None }, now);
+            graph.set_holder(&key, parse_holder(b"new"), None);
             drop(graph);
         });
-        assert_eq!(deadlocks.graph.lock().holder(&key), held_by(b"new").as_ref());
+        assert_eq!(deadlocks.graph.lock().holder(&key), parse_holder(b"new").as_ref());
     }
 }

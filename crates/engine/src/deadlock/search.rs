@@ -12,45 +12,45 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use lockgate_core::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
 use lockgate_core::locks::Event;
-use lockgate_core::locks::merged_graph::{Cycle, MergedWaitGraph};
+use lockgate_core::locks::merged_graph::{DeadlockCycle, MergedWaitGraph};
 use lockgate_core::locks::victim::VictimPolicy;
-use lockgate_core::locks::wait::{HeldBy, Hold, Wait, WaitReport};
+use lockgate_core::locks::wait::{HeldBy, Hold, LockWait, WaitReport};
 use lockgate_core::testing::injected_bug;
 use lockgate_upstream::router::Router;
 
-use super::Deadlocks;
-use super::codec::{self, BlockingWaits, count_fitting_request, read_keys, write_holds};
+use super::DeadlockDetector;
+use super::codec::{self, BlockingWaits, count_holds_that_fit, decode_lock_keys, encode_holds};
 use super::history::DeadlockHistory;
 use crate::call::QueueDriver;
 use crate::error::LockError;
-use crate::peers::{RESPONSE_TIMEOUT, Request, number_arg};
-use crate::shared::Shared;
-use crate::value::held_by;
+use crate::peers::{RPC_TIMEOUT, RpcRequest, encode_number};
+use crate::shared::NodeContext;
+use crate::value::parse_holder;
 
 /// How often a deadlock search starts from the new waits. These periodic searches find cycles that span nodes.
-const SEARCH_INTERVAL_MS: u64 = 200;
+const DEADLOCK_SEARCH_INTERVAL_MS: u64 = 200;
 /// One in this many periodic deadlock searches starts from all waits, not only from the new ones.
-const FULL_SEARCH_EVERY: u64 = 25;
+const SEARCHES_PER_FULL_SEARCH: u64 = 25;
 /// The pause between finding a cycle and confirming it, which lets an imminent release complete.
-const CONFIRM_AFTER_MS: u64 = 40;
+const CYCLE_CONFIRM_DELAY_MS: u64 = 40;
 /// Limit on the RPC rounds of one deadlock search. A cycle that crosses nodes more often is not found.
-const ROUNDS_MAX: usize = 64;
+const SEARCH_RPC_ROUNDS_MAX: usize = 64;
 /// One deadlock search finds at most this many cycles, and leaves the rest to the next search.
-const CYCLES_MAX: usize = 64;
-const READ_BATCH_SIZE: usize = 64;
+const CYCLES_PER_SEARCH_MAX: usize = 64;
+const HOLDER_READ_BATCH_SIZE: usize = 64;
 
 #[derive(Default)]
-struct SearchPass {
-    cycles: Vec<Cycle>,
+struct FoundCycles {
+    cycles: Vec<DeadlockCycle>,
     /// A node did not respond or a key could not be read, so there may be more cycles.
     is_partial: bool,
 }
 
 pub struct DeadlockSearch<'a> {
-    pub shared: &'a Shared,
-    pub deadlocks: &'a Deadlocks,
+    pub shared: &'a NodeContext,
+    pub deadlocks: &'a DeadlockDetector,
     pub history: &'a DeadlockHistory,
-    pub queues: &'a Arc<QueueDriver>,
+    pub queue_driver: &'a Arc<QueueDriver>,
     pub router: &'a Rc<Router>,
 }
 
@@ -62,14 +62,16 @@ impl DeadlockSearch<'_> {
             let is_empty = self.deadlocks.graph.lock().is_empty();
             tokio::select! {
                 biased;
-                () = self.deadlocks.notify.notified() => {}
+                () = self.deadlocks.wake_search.notified() => {}
                 () = self.shared.clock.sleep_until(next_round), if !is_empty => {}
             }
-            let mut starts = std::mem::take(&mut *self.deadlocks.suspects.lock());
+            let mut starts = std::mem::take(&mut *self.deadlocks.calls_to_search.lock());
             if self.shared.now() >= next_round {
-                next_round = self.shared.now().plus_ms(SEARCH_INTERVAL_MS);
+                next_round = self.shared.now().plus_ms(DEADLOCK_SEARCH_INTERVAL_MS);
                 rounds += 1;
-                starts.extend(self.deadlocks.graph.lock().take_changed_waits(rounds.is_multiple_of(FULL_SEARCH_EVERY)));
+                starts.extend(
+                    self.deadlocks.graph.lock().take_changed_waits(rounds.is_multiple_of(SEARCHES_PER_FULL_SEARCH)),
+                );
             }
             if !starts.is_empty() {
                 self.search(&starts).await;
@@ -78,17 +80,17 @@ impl DeadlockSearch<'_> {
     }
 
     async fn search(&self, starts: &FastSet<CallId>) {
-        let first = self.run_search_pass(starts).await;
+        let first = self.find_cycles(starts).await;
         if first.is_partial {
             self.reschedule_search(starts);
         }
         if first.cycles.is_empty() {
             return;
         }
-        tokio::time::sleep(std::time::Duration::from_millis(CONFIRM_AFTER_MS)).await;
-        let local_calls = |cycle: &Cycle| self.local_waits(cycle).map(|wait| wait.id.call).collect::<Vec<_>>();
+        tokio::time::sleep(std::time::Duration::from_millis(CYCLE_CONFIRM_DELAY_MS)).await;
+        let local_calls = |cycle: &DeadlockCycle| self.local_waits(cycle).map(|wait| wait.id.call).collect::<Vec<_>>();
         let starts: FastSet<CallId> = first.cycles.iter().flat_map(local_calls).collect();
-        let second = self.run_search_pass(&starts).await;
+        let second = self.find_cycles(&starts).await;
         let mut aborted: FastSet<CallId> = FastSet::default();
         for cycle in &first.cycles {
             let is_confirmed = second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation");
@@ -107,38 +109,39 @@ impl DeadlockSearch<'_> {
     }
 
     /// Queries all nodes afresh, and finds the cycles that contain one of the local calls in `starts`.
-    async fn run_search_pass(&self, starts: &FastSet<CallId>) -> SearchPass {
+    async fn find_cycles(&self, starts: &FastSet<CallId>) -> FoundCycles {
         let is_alone = self.shared.membership.is_alone();
         let starts: Vec<WaitReport> = {
             let mut graph = self.deadlocks.graph.lock();
             let mut may_be_in_cycle =
-                |call: &CallId| !is_alone || (graph.is_awaited(*call) && graph.find_cycle(*call).is_some());
+                |call: &CallId| !is_alone || (graph.is_caller_awaited(*call) && graph.find_cycle(*call).is_some());
             let starts: Vec<CallId> = starts.iter().copied().filter(|call| may_be_in_cycle(call)).collect();
             starts.into_iter().filter_map(|call| graph.wait_report(call)).collect::<Vec<WaitReport>>()
         };
-        let starts: Vec<_> = starts.into_iter().filter_map(|report| self.deadlocks.refresh_wait(report)).collect();
+        let starts: Vec<_> =
+            starts.into_iter().filter_map(|report| self.deadlocks.with_current_priority(report)).collect();
         if starts.is_empty() {
-            return SearchPass::default();
+            return FoundCycles::default();
         }
         let (merged, mut is_partial) = self.collect_wait_graph(&starts).await;
-        let mut cycles: Vec<Cycle> = Vec::new();
+        let mut cycles: Vec<DeadlockCycle> = Vec::new();
         let visited = merged.waits();
         for start in starts.iter().filter(|start| visited.contains(&start.wait.id)) {
             if let Some(cycle) = merged.find_cycle(start).filter(|cycle| !cycles.contains(cycle)) {
                 cycles.push(cycle);
             }
-            if cycles.len() == CYCLES_MAX {
+            if cycles.len() == CYCLES_PER_SEARCH_MAX {
                 is_partial = true;
                 break;
             }
         }
         let read = self.read_cycle_holders(&cycles).await;
-        let is_intact = |cycle: &Cycle| {
-            cycle.steps().iter().all(|step| read.get(&step.wait.key) == Some(&step.holder))
-                && self.local_waits(cycle).all(|wait| self.is_waiting(wait))
+        let is_intact = |cycle: &DeadlockCycle| {
+            cycle.edges().iter().all(|step| read.get(&step.wait.key) == Some(&step.holder))
+                && self.local_waits(cycle).all(|wait| self.is_still_waiting(wait))
         };
         is_partial |= retain_reporting_removal(&mut cycles, is_intact);
-        SearchPass { cycles, is_partial }
+        FoundCycles { cycles, is_partial }
     }
 
     /// Builds the part of the cross-node wait-for graph that is reachable from `starts`. Also returns whether a node failed to respond.
@@ -146,30 +149,34 @@ impl DeadlockSearch<'_> {
         let mut merged = MergedWaitGraph::default();
         let (mut queried, mut silent) = (FastSet::default(), Vec::new());
         let mut todo: FastSet<Hold> = starts.iter().filter_map(WaitReport::awaited_hold).collect();
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..SEARCH_RPC_ROUNDS_MAX {
             let holds: Vec<Hold> = todo.drain().collect();
-            merge(&mut merged, &self.shared.membership.me().id, self.deadlocks.waits_blocking(&holds));
+            merge_node_waits(
+                &mut merged,
+                &self.shared.membership.local_node().id,
+                self.deadlocks.waits_blocking_holds(&holds),
+            );
             let mut rest = &holds[..];
             while !rest.is_empty()
                 && !self.shared.membership.is_alone()
                 && !injected_bug("deadlock-search-ignores-peers")
             {
-                let fit = count_fitting_request(rest);
+                let fit = count_holds_that_fit(rest);
                 let chunk = &rest[..fit];
                 // A hold whose names exceed the request size limit is skipped.
                 rest = &rest[fit.max(1)..];
                 if chunk.is_empty() {
                     continue;
                 }
-                let request = Request::new(codec::BLOCKING_WAITS, write_holds(chunk));
-                let responses = self.shared.rpc.query_except(request, &silent).await;
-                silent.extend(responses.silent);
+                let request = RpcRequest::new(codec::RPC_BLOCKING_WAITS, encode_holds(chunk));
+                let responses = self.shared.rpc.query_all_except(request, &silent).await;
+                silent.extend(responses.silent_peers);
                 for (node, args) in responses.received {
-                    merge(&mut merged, &node, BlockingWaits::decode(&args));
+                    merge_node_waits(&mut merged, &node, BlockingWaits::decode(&args));
                 }
             }
             queried.extend(holds);
-            todo.extend(merged.holds().difference(&queried).cloned());
+            todo.extend(merged.awaited_holds().difference(&queried).cloned());
             if todo.is_empty() {
                 break;
             }
@@ -177,82 +184,87 @@ impl DeadlockSearch<'_> {
         (merged, !silent.is_empty())
     }
 
-    fn is_waiting(&self, wait: &Wait) -> bool {
-        self.shared.shards.read(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
+    fn is_still_waiting(&self, wait: &LockWait) -> bool {
+        self.shared.shards.read_queue(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
     }
 
-    fn local_waits<'a>(&'a self, cycle: &'a Cycle) -> impl Iterator<Item = &'a Wait> {
-        cycle.steps().iter().map(|step| &step.wait).filter(|wait| wait.id.node == self.shared.membership.me().id)
+    fn local_waits<'a>(&'a self, cycle: &'a DeadlockCycle) -> impl Iterator<Item = &'a LockWait> {
+        cycle
+            .edges()
+            .iter()
+            .map(|step| &step.wait)
+            .filter(|wait| wait.id.node == self.shared.membership.local_node().id)
     }
 
     /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
-    async fn read_cycle_holders(&self, cycles: &[Cycle]) -> FastMap<LockKey, HeldBy> {
-        let keys: FastSet<&LockKey> = cycles.iter().flat_map(Cycle::steps).map(|step| &step.wait.key).collect();
+    async fn read_cycle_holders(&self, cycles: &[DeadlockCycle]) -> FastMap<LockKey, HeldBy> {
+        let keys: FastSet<&LockKey> = cycles.iter().flat_map(DeadlockCycle::edges).map(|step| &step.wait.key).collect();
         let keys: Vec<&LockKey> = keys.into_iter().collect();
         let (store, service) = (&self.shared.store, |key: &LockKey| self.router.service_caller(key.db));
         let mut read = FastMap::default();
-        for chunk in keys.chunks(READ_BATCH_SIZE) {
+        for chunk in keys.chunks(HOLDER_READ_BATCH_SIZE) {
             let reads = chunk.iter().map(async |key| store.read_confirmed_holder(&service(key), key).await);
             for (key, held) in chunk.iter().zip(join_all(reads).await) {
                 let Ok(held) = held else { continue };
                 let value = held.as_ref().map(|held| &*held.value);
                 self.deadlocks.on_holder_observed(key, value);
-                read.extend(value.and_then(held_by).map(|by| ((*key).clone(), by)));
+                read.extend(value.and_then(parse_holder).map(|by| ((*key).clone(), by)));
             }
         }
         read
     }
 
     /// Aborts the victim if it is local, and returns its call. Otherwise asks the victim's node to verify the cycle.
-    async fn abort_victim(&self, cycle: &Cycle) -> Option<CallId> {
+    async fn abort_victim(&self, cycle: &DeadlockCycle) -> Option<CallId> {
         let (_, policy) = *self.deadlocks.policy.lock();
         let locks = match policy {
-            VictimPolicy::FewestLocks => self.count_locks(cycle).await?,
+            VictimPolicy::FewestLocks => self.count_locks_by_owner(cycle).await?,
             _ => FastMap::default(),
         };
-        let count = |wait: &Wait| wait.owner.as_ref().and_then(|owner| locks.get(owner)).copied().unwrap_or(0);
+        let count = |wait: &LockWait| wait.owner.as_ref().and_then(|owner| locks.get(owner)).copied().unwrap_or(0);
         let victim = cycle.victim(policy, count)?;
         let call = victim.id.call;
-        if victim.id.node != self.shared.membership.me().id {
-            let request = Request::new(codec::SUSPECT, [number_arg(call.0)]);
-            self.shared.rpc.call(RESPONSE_TIMEOUT, vec![victim.id.node.clone()], &request).await;
+        if victim.id.node != self.shared.membership.local_node().id {
+            let request = RpcRequest::new(codec::RPC_VERIFY_VICTIM, [encode_number(call.0)]);
+            self.shared.rpc.query_nodes(RPC_TIMEOUT, vec![victim.id.node.clone()], &request).await;
             return None;
         }
         let line = cycle.describe(&victim.id);
         let event = Event::Abort { call, error: LockError::Deadlock(line.clone()).to_string().into() };
-        let effects = self.shared.shards.feed(&victim.key, event, None, self.shared.now())?;
+        let effects = self.shared.shards.dispatch_event(&victim.key, event, None, self.shared.now())?;
         let has_ended = effects.answered_count > 0;
         if has_ended {
             self.history.record_deadlock(cycle, victim, &line);
         }
-        self.queues.execute_effects(effects, &victim.key, &self.router.service_caller(victim.key.db));
+        self.queue_driver.execute_effects(effects, &victim.key, &self.router.service_caller(victim.key.db));
         has_ended.then_some(call)
     }
 
     /// Counts the locks of each owner in `cycle` on all nodes, and verifies each lock upstream. Returns `None` if a peer did not respond:
     /// with incomplete counts, nodes could choose different victims. Later searches retry until the peer responds or is declared dead.
-    async fn count_locks(&self, cycle: &Cycle) -> Option<FastMap<OwnerId, u64>> {
-        let Shared { store, rpc, holds, .. } = self.shared;
+    async fn count_locks_by_owner(&self, cycle: &DeadlockCycle) -> Option<FastMap<OwnerId, u64>> {
+        let NodeContext { store, rpc, holds, .. } = self.shared;
         let (service, mut locks) = (|key: &LockKey| self.router.service_caller(key.db), FastMap::default());
-        for owner in cycle.steps().iter().filter_map(|step| step.wait.owner.as_ref()) {
+        for owner in cycle.edges().iter().filter_map(|step| step.wait.owner.as_ref()) {
             let mut keys: FastSet<LockKey> = self.deadlocks.keys_held_by(owner).into_iter().collect();
-            let responses = rpc.query(Request::new(codec::LOCKS_OF_OWNER, [owner.as_bytes().to_vec()])).await;
-            let reachable = rpc.partition_peers(&[]).0;
-            let is_incomplete = responses.silent.iter().any(|node| reachable.contains(node));
+            let responses =
+                rpc.query_all(RpcRequest::new(codec::RPC_LOCKS_OF_OWNER, [owner.as_bytes().to_vec()])).await;
+            let reachable = rpc.split_by_reachability(&[]).0;
+            let is_incomplete = responses.silent_peers.iter().any(|node| reachable.contains(node));
             if is_incomplete && !injected_bug("count-locks-without-silent-node") {
                 return None;
             }
-            keys.extend(responses.received.iter().flat_map(|(_, args)| read_keys(args)));
+            keys.extend(responses.received.iter().flat_map(|(_, args)| decode_lock_keys(args)));
             // The owner also holds the keys that others in the cycle wait for.
-            let awaited = cycle.steps().iter().filter(|step| step.holder.display_name() == owner.as_bytes());
+            let awaited = cycle.edges().iter().filter(|step| step.holder.display_name() == owner.as_bytes());
             keys.extend(awaited.map(|step| step.wait.key.clone()));
             let keys: Vec<LockKey> = keys.into_iter().collect();
             let mut held = 0;
-            for chunk in keys.chunks(READ_BATCH_SIZE) {
+            for chunk in keys.chunks(HOLDER_READ_BATCH_SIZE) {
                 let reads = chunk.iter().map(async |key| store.read_holder(&service(key), key, true).await);
                 for (key, value) in chunk.iter().zip(join_all(reads).await) {
                     let Ok(value) = value else { continue };
-                    match value.as_ref().and_then(|held| held_by(&held.value)) {
+                    match value.as_ref().and_then(|held| parse_holder(&held.value)) {
                         Some(HeldBy::Owner { owner: holder, .. }) if holder == *owner => held += 1,
                         _ => holds.by_owner.remove_if(owner, key, |_| true),
                     }
@@ -264,10 +276,14 @@ impl DeadlockSearch<'_> {
     }
 }
 
-fn merge(merged: &mut MergedWaitGraph, node: &Arc<str>, BlockingWaits { links, claims }: BlockingWaits) {
-    merged.add_edges(links);
-    for (hold, connection) in claims {
-        merged.record_taking_connection(hold, node.clone(), connection);
+fn merge_node_waits(
+    merged: &mut MergedWaitGraph,
+    node: &Arc<str>,
+    BlockingWaits { edges, holder_connections }: BlockingWaits,
+) {
+    merged.add_edges(edges);
+    for (hold, connection) in holder_connections {
+        merged.record_holder_connection(hold, node.clone(), connection);
     }
 }
 

@@ -13,29 +13,29 @@ pub enum CompatibilityCheck {
 
 /// The latest result of each [`CompatibilityCheck`].
 #[derive(Default)]
-pub struct Compatibility(watch::Sender<[Option<Incompatibility>; 3]>);
+pub struct UpstreamCompatibility(watch::Sender<[Option<Incompatibility>; 3]>);
 
-fn worst(results: &[Option<Incompatibility>; 3]) -> Option<&Incompatibility> {
+fn worst_incompatibility(results: &[Option<Incompatibility>; 3]) -> Option<&Incompatibility> {
     results.iter().flatten().next()
 }
 
-impl Compatibility {
+impl UpstreamCompatibility {
     /// The most serious known incompatibility.
     pub fn incompatibility(&self) -> Option<Incompatibility> {
-        worst(&self.0.borrow()).cloned()
+        worst_incompatibility(&self.0.borrow()).cloned()
     }
 
     /// Whether no incompatibility is known. While one is known, callers do not log the individual failures that it causes.
     pub fn is_compatible(&self) -> bool {
-        worst(&self.0.borrow()).is_none()
+        worst_incompatibility(&self.0.borrow()).is_none()
     }
 
     /// Records the result of a check, and logs any change.
     pub fn record(&self, check: CompatibilityCheck, result: Option<Incompatibility>) {
         self.0.send_if_modified(|found| {
-            let before = worst(found).cloned();
+            let before = worst_incompatibility(found).cloned();
             found[check as usize] = result;
-            let after = worst(found);
+            let after = worst_incompatibility(found);
             let has_changed = before.as_ref() != after;
             match after {
                 Some(incompatibility) if has_changed => tracing::error!("{incompatibility}"),
@@ -50,7 +50,8 @@ impl Compatibility {
     pub async fn wait_until_incompatible(&self) -> Incompatibility {
         let mut found = self.0.subscribe();
         loop {
-            if let Some(found) = worst(&found.borrow_and_update()).filter(|found| !found.is_transient()) {
+            if let Some(found) = worst_incompatibility(&found.borrow_and_update()).filter(|found| !found.is_transient())
+            {
                 return found.clone();
             }
             // `self` owns the sender, so the channel cannot close during this await.

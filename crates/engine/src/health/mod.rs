@@ -4,8 +4,8 @@ mod compatibility;
 mod webhook;
 mod webhook_client;
 
-pub use compatibility::{Compatibility, CompatibilityCheck};
-pub use webhook::{post_events, run_health_alerts};
+pub use compatibility::{CompatibilityCheck, UpstreamCompatibility};
+pub use webhook::{run_event_webhook, run_health_alerts};
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,101 +13,104 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use lockgate_core::domain::Db;
 use lockgate_health::{
-    Health, HealthReason, HealthReport, LockDistribution, ProbedMasters, Prober, VoteProblem, combine_reports,
+    Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
+    combine_master_reports,
 };
 use lockgate_store::ErrorKind;
-use lockgate_store::quorum::Eligibility;
+use lockgate_store::quorum::VoteEligibility;
 use lockgate_telemetry::events::SystemEvent;
-use lockgate_tls::deciding_periods;
+use lockgate_tls::effective_validity_per_file;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
 use crate::reply::{LockReply, array, bulk, integer};
-use crate::shared::Shared;
+use crate::shared::NodeContext;
 
 /// Combines the probes of the upstream's servers into health reports.
 pub struct UpstreamHealth {
-    health: Health,
+    monitor: Health,
     probed_masters: ProbedMasters,
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
 }
 
 impl UpstreamHealth {
-    pub(crate) fn new(shared: Arc<Shared>) -> Arc<Self> {
-        let (health, probed_masters) = (Health::new(shared.settings.health.clone()), ProbedMasters::default());
-        Arc::new(UpstreamHealth { health, probed_masters, shared })
+    pub(crate) fn new(shared: Arc<NodeContext>) -> Arc<Self> {
+        let (monitor, probed_masters) = (Health::new(shared.settings.health_limits.clone()), ProbedMasters::default());
+        Arc::new(UpstreamHealth { monitor, probed_masters, shared })
     }
 
-    pub fn health(&self) -> &Health {
-        &self.health
+    pub fn monitor(&self) -> &Health {
+        &self.monitor
     }
 
     /// The health of the upstream and of this node's certificates.
     pub fn health_report(&self) -> HealthReport {
-        let now_s = (self.shared.clock.unix_ms() / 1000).cast_signed();
-        self.upstream_report().with_certificates(&deciding_periods(&self.health.validity_periods(), now_s), now_s)
+        let now_s = (self.shared.clock.now_unix_ms() / 1000).cast_signed();
+        self.upstream_report()
+            .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
     }
 
     /// Reports the upstream's health from cached data. Also keeps the cached `INFO` data refreshed for the next minute.
     pub fn upstream_report(&self) -> HealthReport {
         let now = self.shared.now();
-        let Some(list) = self.probed_masters.get() else {
-            self.health.request_details(now);
-            return self.health.report(self.unusable_reason(), now);
+        let Some(list) = self.probed_masters.health_list() else {
+            self.monitor.request_info_poll(now);
+            return self.monitor.report(self.unusable_reason(), now);
         };
-        let servers = self.health.servers();
+        let servers = self.monitor.server_statuses();
         let masters = list.masters.iter().map(|(address, health)| {
-            health.request_details(now);
+            health.request_info_poll(now);
             let server = servers.iter().find(|server| server.server == *address);
-            (address.clone(), health.report(server.and_then(|server| server.rejection.clone()), now))
+            (address.clone(), health.report(server.and_then(|server| server.login_rejection.clone()), now))
         });
-        let votes = self.probed_masters.votes();
-        votes.request_if_older(self.health.limits().check_interval_ms, now);
-        let (masters, problems) = (masters.collect(), votes.problems(now));
-        combine_reports(list.distribution, masters, &problems, self.incompatibility_reason(), self.health.pool())
+        let votes = self.probed_masters.vote_checks();
+        votes.request_if_stale(self.monitor.thresholds().check_interval_ms, now);
+        let (masters, problems) = (masters.collect(), votes.latest_problems(now));
+        combine_master_reports(list.mode, masters, &problems, self.incompatibility_reason(), self.monitor.pool_usage())
     }
 
     /// Why the upstream cannot grant locks although it replies. Applies to an upstream with a single master.
     pub fn unusable_reason(&self) -> Option<String> {
-        self.incompatibility_reason().or_else(|| self.health.servers().into_iter().find_map(|server| server.rejection))
+        self.incompatibility_reason()
+            .or_else(|| self.monitor.server_statuses().into_iter().find_map(|server| server.login_rejection))
     }
 
     /// Whether the upstream is a cluster or a quorum.
     pub fn has_several_masters(&self) -> bool {
-        self.probed_masters.get().is_some()
+        self.probed_masters.health_list().is_some()
     }
 
     /// Probes the masters of a cluster or a quorum until dropped.
-    pub async fn probe_masters(&self, topology: &Topology, settings: LinkSettings, servers: Servers) {
-        let (limits, clock) = (self.health.limits().clone(), self.shared.clock.clone());
-        let prober = Prober { limits, settings, servers, now: Box::new(move || clock.now()) };
+    pub async fn probe_masters(&self, topology: &Topology, link_settings: LinkSettings, servers: Servers) {
+        let (thresholds, clock) = (self.monitor.thresholds().clone(), self.shared.clock.clone());
+        let prober = HealthProber { thresholds, link_settings, servers, clock: Box::new(move || clock.now()) };
         Rc::new(prober).run(topology, &self.probed_masters).await;
     }
 
     /// Pairs each server's circuit breaker status with that server's part of `report`.
     pub fn health_by_server<'a>(&self, report: &'a HealthReport) -> Vec<(ServerStatus, &'a HealthReport)> {
-        let servers = self.health.servers().into_iter();
+        let servers = self.monitor.server_statuses().into_iter();
         servers.filter_map(|server| report.for_server(&server.server).map(|report| (server, report))).collect()
     }
 
     /// Like [`Self::health_report`], but first refreshes server details older than `health.check_interval`.
     pub async fn fresh_health_report(&self) -> HealthReport {
-        match self.probed_masters.get() {
+        match self.probed_masters.health_list() {
             Some(list) => {
-                let details = list.masters.iter().map(|(_, health)| health.refresh_details(self.shared.now()));
-                tokio::join!(join_all(details), self.refresh_votes());
+                let details = list.masters.iter().map(|(_, health)| health.refresh_server_info(self.shared.now()));
+                tokio::join!(join_all(details), self.refresh_quorum_votes());
             }
-            None => self.health.refresh_details(self.shared.now()).await,
+            None => self.monitor.refresh_server_info(self.shared.now()).await,
         }
         self.health_report()
     }
 
     /// On a quorum, checks which masters can vote, so that the next report is current.
-    pub async fn refresh_votes(&self) {
-        if self.probed_masters.get().is_some_and(|list| list.distribution == LockDistribution::Quorum) {
-            self.probed_masters.votes().refresh(self.shared.now()).await;
+    pub async fn refresh_quorum_votes(&self) {
+        if self.probed_masters.health_list().is_some_and(|list| list.mode == MultiMasterMode::Quorum) {
+            self.probed_masters.vote_checks().refresh(self.shared.now()).await;
         }
     }
 
@@ -123,11 +126,11 @@ impl UpstreamHealth {
     /// Builds the `LOCK.HEALTH` reply.
     pub(crate) async fn health_reply(&self) -> LockReply {
         let report = self.fresh_health_report().await;
-        let mut fields = score_fields(&report);
-        let (mode, servers) = (self.shared.settings.lock_keys.general_mode(), self.health_by_server(&report));
+        let mut fields = health_score_fields(&report);
+        let (mode, servers) = (self.shared.settings.lock_keys.global_mode(), self.health_by_server(&report));
         fields.extend([("mode", bulk(mode.name())), ("node", bulk(self.shared.store.node()))]);
-        fields.extend(measurement_fields(&report));
-        fields.push(("upstreams", array(servers.iter().map(|(server, report)| server_reply(server, report)))));
+        fields.extend(health_metric_fields(&report));
+        fields.push(("upstreams", array(servers.iter().map(|(server, report)| server_health_reply(server, report)))));
         LockReply::Map(fields)
     }
 
@@ -136,32 +139,34 @@ impl UpstreamHealth {
     }
 
     /// Checks which quorum `masters` can vote, each time a health report asks. Runs until dropped. `addresses[i]` belongs to `masters[i]`.
-    pub async fn check_votes<C: Caller>(&self, masters: &[C], addresses: &[String], db: Db) {
-        let checks = self.probed_masters.votes();
+    pub async fn run_quorum_vote_checks<C: Caller>(&self, masters: &[C], addresses: &[String], db: Db) {
+        let checks = self.probed_masters.vote_checks();
         loop {
-            checks.requested().await;
+            checks.wait_for_request().await;
             let started = self.shared.now();
-            let votes = self.shared.store.client_keys().eligibility(masters, db).await;
-            let problems =
-                addresses.iter().zip(votes).filter_map(|(address, vote)| Some((address.clone(), problem(vote)?)));
-            checks.publish(problems.collect(), started);
+            let votes = self.shared.store.quorum_commands().check_vote_eligibility(masters, db).await;
+            let problems = addresses
+                .iter()
+                .zip(votes)
+                .filter_map(|(address, vote)| Some((address.clone(), to_vote_problem(vote)?)));
+            checks.publish_result(problems.collect(), started);
         }
     }
 }
 
-fn server_reply(server: &ServerStatus, report: &HealthReport) -> LockReply {
+fn server_health_reply(server: &ServerStatus, report: &HealthReport) -> LockReply {
     let mut fields = vec![
         ("upstream", bulk(&server.server)),
-        ("breaker", bulk(server.state.name())),
+        ("breaker", bulk(server.breaker_state.name())),
         ("failures", integer(server.failures)),
-        ("openings", integer(server.openings)),
+        ("openings", integer(server.breaker_open_count)),
     ];
-    fields.extend(score_fields(report));
-    fields.extend(measurement_fields(report));
+    fields.extend(health_score_fields(report));
+    fields.extend(health_metric_fields(report));
     LockReply::Map(fields)
 }
 
-fn score_fields(report: &HealthReport) -> Vec<(&'static str, LockReply)> {
+fn health_score_fields(report: &HealthReport) -> Vec<(&'static str, LockReply)> {
     let reasons = report.reasons.iter().map(|HealthReason { code, penalty: costs, message: says }| {
         LockReply::Map(vec![("code", bulk(code)), ("costs", integer(u64::from(*costs))), ("says", bulk(says))])
     });
@@ -172,31 +177,33 @@ fn score_fields(report: &HealthReport) -> Vec<(&'static str, LockReply)> {
     ]
 }
 
-fn measurement_fields(report: &HealthReport) -> Vec<(&'static str, LockReply)> {
-    let details = report.details.as_ref().map(|(_, details)| details);
+fn health_metric_fields(report: &HealthReport) -> Vec<(&'static str, LockReply)> {
+    let details = report.server_info.as_ref().map(|(_, details)| details);
     let number = |number: Option<u64>| number.map_or(LockReply::Nil, integer);
     let optional_text = |text: Option<&str>| text.map_or(LockReply::Nil, bulk);
     vec![
         ("round_trip_ms", report.round_trip_ms.map_or(LockReply::Nil, LockReply::Double)),
-        ("told_ago", number(report.details.as_ref().map(|(age_ms, _)| *age_ms))),
-        ("server", optional_text(details.map(|details| details.server.as_str()))),
+        ("told_ago", number(report.server_info.as_ref().map(|(age_ms, _)| *age_ms))),
+        ("server", optional_text(details.map(|details| details.name_and_version.as_str()))),
         ("role", optional_text(details.map(|details| details.role.as_str()))),
         ("replicas", number(details.map(|details| details.replicas))),
         ("memory_used", number(details.map(|details| details.memory_used_bytes))),
         ("memory_max", number(details.map(|details| details.memory_max_bytes))),
         ("append_only_file", optional_text(details.map(|details| details.aof_status()))),
         ("snapshot", optional_text(details.map(|details| details.snapshot_status()))),
-        ("slow_commands", number(report.slow_commands)),
+        ("slow_commands", number(report.slow_command_count)),
     ]
 }
 
-fn problem(vote: Eligibility) -> Option<VoteProblem> {
+fn to_vote_problem(vote: VoteEligibility) -> Option<QuorumVoteProblem> {
     match vote {
-        Eligibility::Guarded { left_ms, new_run } => Some(VoteProblem::Guarded { left_ms, is_new: new_run.is_some() }),
+        VoteEligibility::Guarded { left_ms, run_id_if_new_master } => {
+            Some(QuorumVoteProblem::Guarded { left_ms, is_new: run_id_if_new_master.is_some() })
+        }
         // Not a problem: if the upstream URL has no credentials, locks are acquired with the clients' credentials.
-        Eligibility::Refusing(line) if ErrorKind::of(line.as_bytes()) == ErrorKind::Unauthenticated => None,
-        Eligibility::Refusing(line) => Some(VoteProblem::Refusing(line)),
+        VoteEligibility::Refusing(line) if ErrorKind::from_line(line.as_bytes()) == ErrorKind::Unauthenticated => None,
+        VoteEligibility::Refusing(line) => Some(QuorumVoteProblem::Refusing(line)),
         // The health probe of each master reports whether it answers.
-        Eligibility::Eligible | Eligibility::Unresponsive => None,
+        VoteEligibility::Eligible | VoteEligibility::Unresponsive => None,
     }
 }

@@ -8,52 +8,52 @@ use lockgate_telemetry::events::{SystemEvent, WebhookBatch, system_event_json};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
 use super::UpstreamHealth;
-use super::webhook_client::post;
-use crate::shared::Shared;
+use super::webhook_client::post_to_webhook;
+use crate::shared::NodeContext;
 
 /// The pause after each webhook request, during which the next batch builds up. It doubles after each failure.
-const PAUSE: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const WEBHOOK_BATCH_PAUSE: Duration = Duration::from_millis(50);
+const WEBHOOK_RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Posts lock and system events to `webhook` in batches, until the future is dropped.
-pub async fn post_events(shared: &Shared, webhook: &Webhook) {
+pub async fn run_event_webhook(shared: &NodeContext, webhook: &Webhook) {
     static FAILED: LogRateLimiter = LogRateLimiter::new();
     let outbox = shared.events.webhook_outbox();
     loop {
-        let WebhookBatch { dropped, mut events } = outbox.take().await;
-        if dropped > 0 {
-            let event = SystemEvent::Dropped { count: dropped };
-            events.push_front(system_event_json(&event, shared.store.node(), shared.clock.unix_ms()));
+        let WebhookBatch { dropped_count, mut events } = outbox.take_batch().await;
+        if dropped_count > 0 {
+            let event = SystemEvent::Dropped { count: dropped_count };
+            events.push_front(system_event_json(&event, shared.store.node(), shared.clock.now_unix_ms()));
         }
         let body = format!("[{}]", Vec::from(events).join(","));
-        let mut pause = PAUSE;
-        while let Err(why) = post(webhook, &body).await {
-            if let Some(times) = FAILED.record() {
+        let mut pause = WEBHOOK_BATCH_PAUSE;
+        while let Err(why) = post_to_webhook(webhook, &body).await {
+            if let Some(times) = FAILED.record_occurrence() {
                 tracing::warn!(%why, times, "could not deliver events to events.webhook; retrying");
             }
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(WEBHOOK_RETRY_PAUSE_MAX);
             tokio::time::sleep(pause).await;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(WEBHOOK_BATCH_PAUSE).await;
     }
 }
 
 /// Posts an alert on every lasting health change, until dropped. Returns at once if `health.webhook` is not set.
-pub async fn run_health_alerts(shared: &Shared, upstream: &UpstreamHealth) {
+pub async fn run_health_alerts(shared: &NodeContext, upstream: &UpstreamHealth) {
     static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-    let Some(webhook) = &shared.settings.webhook else { return };
-    let health = upstream.health();
+    let Some(webhook) = &shared.settings.health_webhook else { return };
+    let health = upstream.monitor();
     health.enable_constant_polling();
-    let interval = Duration::from_millis(health.limits().check_interval_ms.max(1));
+    let interval = Duration::from_millis(health.thresholds().check_interval_ms.max(1));
     let mut alerts = AlertTracker::default();
     loop {
         tokio::time::sleep(interval).await;
-        upstream.refresh_votes().await;
-        let Some(alert) = alerts.record_check(&upstream.health_report(), health.limits()) else { continue };
+        upstream.refresh_quorum_votes().await;
+        let Some(alert) = alerts.record_health_check(&upstream.health_report(), health.thresholds()) else { continue };
         let at_ms = shared.clock.steady_unix_ms();
-        if let Err(why) = post(webhook, &alert_json(&alert, shared.store.node(), at_ms).to_string()).await {
+        if let Err(why) = post_to_webhook(webhook, &alert_json(&alert, shared.store.node(), at_ms).to_string()).await {
             alerts.mark_undelivered(&alert);
-            if let Some(times) = LOG_LIMITER.record() {
+            if let Some(times) = LOG_LIMITER.record_occurrence() {
                 tracing::warn!(%why, times, "could not deliver an alert to health.webhook; retrying");
             }
         }

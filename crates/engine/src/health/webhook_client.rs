@@ -17,19 +17,19 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// The timeout for connecting, for the TLS handshake and for the response.
-const IO_TIMEOUT: Duration = Duration::from_secs(5);
-const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
+const WEBHOOK_IO_TIMEOUT: Duration = Duration::from_secs(5);
+const WEBHOOK_TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of `HTTP/1.1 200`.
-const STATUS_PREFIX_BYTES: usize = 12;
+const HTTP_STATUS_PREFIX_BYTES: usize = 12;
 /// The OS error code that is logged when a webhook times out. A socket read timeout gives the same code.
 const EAGAIN: i32 = if cfg!(target_os = "linux") { 11 } else { 35 };
 
 /// Posts `body` to `webhook`. The error describes the failure.
-pub async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
-    let status = timeout(TOTAL_TIMEOUT, send_request(webhook, body)).await.map_err(|_| "timed out")?;
+pub async fn post_to_webhook(webhook: &Webhook, body: &str) -> Result<(), String> {
+    let status = timeout(WEBHOOK_TOTAL_TIMEOUT, send_webhook_request(webhook, body)).await.map_err(|_| "timed out")?;
     match status.map_err(|error| error.to_string())? {
         200..300 => Ok(()),
-        status => Err(match webhook.rejection_hint.filter(|_| matches!(status, 401 | 403)) {
+        status => Err(match webhook.auth_failure_hint.filter(|_| matches!(status, 401 | 403)) {
             Some(hint) => format!("it answered {status}; {hint}"),
             None => format!("it answered {status}"),
         }),
@@ -37,10 +37,10 @@ pub async fn post(webhook: &Webhook, body: &str) -> Result<(), String> {
 }
 
 /// Returns the HTTP status code, even if the rest of the response is malformed or missing.
-async fn send_request(webhook: &Webhook, body: &str) -> io::Result<u16> {
-    let request = build_request(webhook, body).map_err(io::Error::other)?;
-    let mut transport = connect(webhook).await?;
-    let error = match timeout(IO_TIMEOUT, exchange(&mut transport, request)).await {
+async fn send_webhook_request(webhook: &Webhook, body: &str) -> io::Result<u16> {
+    let request = build_webhook_request(webhook, body).map_err(io::Error::other)?;
+    let mut transport = connect_to_webhook(webhook).await?;
+    let error = match timeout(WEBHOOK_IO_TIMEOUT, fetch_http_status(&mut transport, request)).await {
         Ok(Ok(status)) => return Ok(status),
         Ok(Err(error)) => match std::error::Error::source(&error).filter(|cause| cause.is::<io::Error>()) {
             Some(cause) => io::Error::other(cause.to_string()),
@@ -48,12 +48,12 @@ async fn send_request(webhook: &Webhook, body: &str) -> io::Result<u16> {
         },
         Err(_) => io::Error::from_raw_os_error(EAGAIN),
     };
-    let prefix = transport.response_prefix.get(..STATUS_PREFIX_BYTES).ok_or(error)?;
+    let prefix = transport.response_prefix.get(..HTTP_STATUS_PREFIX_BYTES).ok_or(error)?;
     let prefix = std::str::from_utf8(prefix).ok().filter(|prefix| prefix.starts_with("HTTP/1."));
     prefix.and_then(|prefix| prefix.get(9..)?.parse().ok()).ok_or_else(|| io::Error::other("its response is not HTTP"))
 }
 
-async fn exchange(transport: &mut Transport, request: hyper::Request<String>) -> hyper::Result<u16> {
+async fn fetch_http_status(transport: &mut WebhookStream, request: hyper::Request<String>) -> hyper::Result<u16> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(transport)).await?;
     let mut response = pin!(sender.send_request(request));
     let response = tokio::select! {
@@ -63,7 +63,7 @@ async fn exchange(transport: &mut Transport, request: hyper::Request<String>) ->
     Ok(response?.status().as_u16())
 }
 
-fn build_request(webhook: &Webhook, body: &str) -> hyper::http::Result<hyper::Request<String>> {
+fn build_webhook_request(webhook: &Webhook, body: &str) -> hyper::http::Result<hyper::Request<String>> {
     // The configuration accepts these characters in a path, but `Uri` does not.
     let escapes = [('<', "%3C"), ('>', "%3E"), ('`', "%60"), ('"', "%22"), ('#', "%23")];
     let path =
@@ -78,7 +78,7 @@ fn build_request(webhook: &Webhook, body: &str) -> hyper::http::Result<hyper::Re
     request.header(header::CONTENT_LENGTH, body.len()).header(header::CONNECTION, "close").body(body.to_owned())
 }
 
-async fn connect(webhook: &Webhook) -> io::Result<Transport> {
+async fn connect_to_webhook(webhook: &Webhook) -> io::Result<WebhookStream> {
     let (host, port, is_tls) = (webhook.host.clone(), webhook.port, webhook.is_tls);
     let (sender, receiver) = oneshot::channel();
     // DNS lookup and loading CA certificates block. They get their own thread, because shutdown would wait for `spawn_blocking`.
@@ -89,7 +89,7 @@ async fn connect(webhook: &Webhook) -> io::Result<Transport> {
     let (addresses, tls) = receiver.await.map_err(io::Error::other)?;
     let mut stream = Err(io::Error::new(io::ErrorKind::NotFound, "its host name does not resolve"));
     for address in addresses? {
-        let connected = timeout(IO_TIMEOUT, TcpStream::connect(address)).await;
+        let connected = timeout(WEBHOOK_IO_TIMEOUT, TcpStream::connect(address)).await;
         stream = connected.unwrap_or_else(|_| Err(io::Error::other("connection timed out")));
         if stream.is_ok() {
             break;
@@ -100,26 +100,26 @@ async fn connect(webhook: &Webhook) -> io::Result<Transport> {
         (stream, Some(tls)) => {
             let handshake = tls.start_handshake(stream, &webhook.host).map_err(io::Error::other)?.complete();
             let (stream, session) =
-                timeout(IO_TIMEOUT, handshake).await.map_err(|_| io::Error::from_raw_os_error(EAGAIN))??;
+                timeout(WEBHOOK_IO_TIMEOUT, handshake).await.map_err(|_| io::Error::from_raw_os_error(EAGAIN))??;
             (stream, Some(session))
         }
     };
-    Ok(Transport { stream, tls, has_written: false, is_sent: false, response_prefix: Vec::new() })
+    Ok(WebhookStream { stream, tls, has_written: false, is_request_sent: false, response_prefix: Vec::new() })
 }
 
 /// A TCP or TLS connection for one request.
-struct Transport {
+struct WebhookStream {
     stream: TcpStream,
     tls: Option<TlsSession>,
     has_written: bool,
     /// Nothing is read until the whole request is sent, because hyper would abandon it for a server that answers early.
-    is_sent: bool,
+    is_request_sent: bool,
     response_prefix: Vec<u8>,
 }
 
-impl AsyncRead for Transport {
+impl AsyncRead for WebhookStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Transport { stream, tls, is_sent: true, response_prefix, .. } = self.get_mut() else {
+        let WebhookStream { stream, tls, is_request_sent: true, response_prefix, .. } = self.get_mut() else {
             return Poll::Pending;
         };
         match tls {
@@ -128,14 +128,14 @@ impl AsyncRead for Transport {
             }
             None => ready!(Pin::new(stream).poll_read(cx, out))?,
         }
-        response_prefix.extend(out.filled().iter().take(STATUS_PREFIX_BYTES - response_prefix.len()));
+        response_prefix.extend(out.filled().iter().take(HTTP_STATUS_PREFIX_BYTES - response_prefix.len()));
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Transport {
+impl AsyncWrite for WebhookStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Transport { stream, tls, has_written, .. } = self.get_mut();
+        let WebhookStream { stream, tls, has_written, .. } = self.get_mut();
         *has_written = true;
         loop {
             ready!(stream.poll_write_ready(cx))?;
@@ -147,7 +147,7 @@ impl AsyncWrite for Transport {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.has_written && !std::mem::replace(&mut self.is_sent, true) {
+        if self.has_written && !std::mem::replace(&mut self.is_request_sent, true) {
             cx.waker().wake_by_ref();
         }
         Poll::Ready(Ok(()))
@@ -176,7 +176,7 @@ mod tests {
             stream.read_to_string(&mut request).unwrap();
             request
         });
-        let result = post(&webhook, "[1]").await;
+        let result = post_to_webhook(&webhook, "[1]").await;
         assert!(server.join().unwrap().ends_with("\r\n\r\n[1]"), "the whole request is sent");
         result
     }

@@ -5,26 +5,26 @@ use std::rc::Rc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::value::{LockValue, owner_of};
-use lockgate_resp::commands::lock_args::ListArgs;
+use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_store::{HeldLock, Store};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::router::Router;
 
-use super::leases::{Lease, LeaseCheck};
+use super::leases::{ExpiryCheckStage, TrackedLease};
 use crate::peers::parse_number;
-use crate::shared::Shared;
-use crate::value::fence_of;
+use crate::shared::NodeContext;
+use crate::value::parse_fence;
 
 /// Minimum time between scans for existing locks. Each new event subscriber triggers a scan, and so does every dashboard reload.
-const SCAN_INTERVAL_MIN_MS: u64 = 30_000;
+const LOCK_SCAN_INTERVAL_MIN_MS: u64 = 30_000;
 /// The `COUNT` argument of each `SCAN` for existing locks.
-const SCAN_COUNT: u64 = 1000;
+const KEYS_PER_SCAN_PAGE: u64 = 1000;
 /// After each `SCAN` request, the scan pauses this many times as long as the request took.
-const SCAN_PAUSE_FACTOR: u32 = 4;
+const PAUSE_PER_SCAN_TIME: u32 = 4;
 
 /// Reads locks around the end of their leases, and reports those that expire.
 pub struct ExpiryWatcher<'a> {
-    pub shared: &'a Shared,
+    pub shared: &'a NodeContext,
     pub router: &'a Rc<Router>,
 }
 
@@ -36,16 +36,16 @@ impl ExpiryWatcher<'_> {
 
     async fn check_due_leases(&self) {
         loop {
-            let (leases, due) = (&self.shared.holds.by_expiry, self.shared.holds.by_expiry.next_due());
+            let (leases, due) = (&self.shared.holds.by_expiry, self.shared.holds.by_expiry.next_check_at());
             tokio::select! {
                 biased;
-                () = leases.earliest_changed.notified() => {}
+                () = leases.next_check_changed.notified() => {}
                 () = self.shared.clock.sleep_until(due.unwrap_or_default()), if due.is_some() => {}
             }
             if !self.shared.events.has_consumers() {
                 leases.clear();
             }
-            while let Some(lease) = leases.first_due(self.shared.now()) {
+            while let Some(lease) = leases.first_due_lease(self.shared.now()) {
                 self.check_lease(lease).await;
             }
         }
@@ -55,7 +55,7 @@ impl ExpiryWatcher<'_> {
     async fn scan_on_new_subscribers(&self) {
         loop {
             self.shared.events.consumer_added.notified().await;
-            let again_at = self.shared.now().plus_ms(SCAN_INTERVAL_MIN_MS);
+            let again_at = self.shared.now().plus_ms(LOCK_SCAN_INTERVAL_MIN_MS);
             self.track_existing_locks().await;
             self.shared.clock.sleep_until(again_at).await;
         }
@@ -63,74 +63,74 @@ impl ExpiryWatcher<'_> {
 
     /// Scans the upstream for held locks and tracks their leases. Does nothing on a cluster or a quorum.
     async fn track_existing_locks(&self) {
-        let (Shared { store, settings, .. }, db) = (self.shared, self.router.default_db());
+        let (NodeContext { store, settings, .. }, db) = (self.shared, self.router.default_db());
         let service = self.router.service_caller(db);
-        let mut args = ListArgs { cursor: 0, pattern: None, count: Some(SCAN_COUNT), owner: None };
+        let mut args = LockListArgs { cursor: 0, pattern: None, count: Some(KEYS_PER_SCAN_PAGE), owner: None };
         while self.shared.events.has_consumers() && Store::has_single_master(&service) {
             let (begun, sent_at) = (tokio::time::Instant::now(), self.shared.now());
             let page = store.list_locks(&service, db, &args, |key| settings.is_rule_key(key)).await;
             let Ok((next, locks)) = page else { return };
-            locks.into_iter().for_each(|(key, held)| self.track(&key, &held, sent_at));
+            locks.into_iter().for_each(|(key, held)| self.track_scanned_lock(&key, &held, sent_at));
             args.cursor = parse_number(&next).unwrap_or(0);
             if args.cursor == 0 {
                 return;
             }
-            tokio::time::sleep(begun.elapsed() * SCAN_PAUSE_FACTOR).await;
+            tokio::time::sleep(begun.elapsed() * PAUSE_PER_SCAN_TIME).await;
         }
     }
 
-    fn track(&self, key: &LockKey, HeldLock { value, left_ms }: &HeldLock, read_at: MonotonicTime) {
+    fn track_scanned_lock(&self, key: &LockKey, HeldLock { value, left_ms }: &HeldLock, read_at: MonotonicTime) {
         let Some(left_ms) = left_ms else { return };
         // A lease that is already tracked is more recent than the scan's result, so keep it.
         if !self.shared.holds.by_expiry.contains(key) && self.should_report_expiry(LockValue::parse(value).as_ref()) {
-            self.shared.holds.by_expiry.insert(key, owner_of(value), fence_of(value), read_at.plus_ms(*left_ms));
+            self.shared.holds.by_expiry.insert(key, owner_of(value), parse_fence(value), read_at.plus_ms(*left_ms));
         }
     }
 
     /// Whether this node reports the lock's expiry. The granting node does, or the leader if that node is dead or unknown.
     fn should_report_expiry(&self, fields: Option<&LockValue<'_>>) -> bool {
-        let (membership, me) = (&self.shared.membership, &self.shared.membership.me().id);
+        let (membership, me) = (&self.shared.membership, &self.shared.membership.local_node().id);
         let granted_by = fields.map(|fields| fields.node);
         if granted_by == Some(me.as_bytes()) {
             return true;
         }
-        let is_granter_alive = granted_by.is_some_and(|node| membership.roster().is_alive(node));
+        let is_granter_alive = granted_by.is_some_and(|node| membership.roster().is_node_alive(node));
         !is_granter_alive && membership.roster().leader(self.shared.now()).is_some_and(|leader| leader == *me)
     }
 
     /// Reads a lock whose check is due, and either schedules the next check or reports the expiry.
-    async fn check_lease(&self, lease: Lease) {
-        let (Lease { key, owner, fence, .. }, store) = (&lease, &self.shared.store);
+    async fn check_lease(&self, lease: TrackedLease) {
+        let (TrackedLease { key, owner, fence, .. }, store) = (&lease, &self.shared.store);
         // Measure the remaining lease from the send time. If it were measured from a slow reply, the next check would come after the expiry
         // and mistake it for a release.
         let sent_at = self.shared.now();
         let Ok(held) = store.read_holder(&self.router.service_caller(key.db), key, true).await else {
-            self.shared.holds.by_expiry.replace(&lease, None);
+            self.shared.holds.by_expiry.replace_if_unchanged(&lease, None);
             return;
         };
         // A read that may have run after the lease ended cannot distinguish expiry from deletion, and reports an expiry.
         let is_late = lease.expires_at <= self.shared.now();
         let is_same_hold =
-            held.as_ref().is_some_and(|held| owner_of(&held.value) == &**owner && fence_of(&held.value) == *fence);
+            held.as_ref().is_some_and(|held| owner_of(&held.value) == &**owner && parse_fence(&held.value) == *fence);
         match held {
             Some(HeldLock { left_ms, value }) if is_same_hold => {
                 let fields = LockValue::parse(&value);
                 // The holder may have reacquired the lock through another node, which then tracks the lease.
                 let is_ours = fields.is_none() || self.should_report_expiry(fields.as_ref());
-                let next = left_ms.filter(|_| is_ours).map(|left_ms| Lease {
+                let next = left_ms.filter(|_| is_ours).map(|left_ms| TrackedLease {
                     expires_at: sent_at.plus_ms(left_ms.max(1)),
-                    next_check: LeaseCheck::for_remaining(left_ms, *fence),
+                    next_check: ExpiryCheckStage::for_remaining_lease(left_ms, *fence),
                     ..lease.clone()
                 });
-                self.shared.holds.by_expiry.replace(&lease, next);
+                self.shared.holds.by_expiry.replace_if_unchanged(&lease, next);
             }
             _ => {
                 let has_expired = match lease.next_check {
-                    LeaseCheck::Early => is_late && fence.is_some(),
-                    LeaseCheck::NearExpiry => is_late,
-                    LeaseCheck::AfterExpiry => true,
+                    ExpiryCheckStage::Early => is_late && fence.is_some(),
+                    ExpiryCheckStage::NearExpiry => is_late,
+                    ExpiryCheckStage::AfterExpiry => true,
                 };
-                if self.shared.holds.by_expiry.replace(&lease, None) && has_expired {
+                if self.shared.holds.by_expiry.replace_if_unchanged(&lease, None) && has_expired {
                     self.shared.stats.emit_event(LockEventKind::Expired, key, owner, *fence);
                 }
             }

@@ -8,36 +8,36 @@ use lockgate_core::locks::wait::{HeldBy, Hold};
 use parking_lot::{Mutex, MutexGuard};
 
 /// An index with this many holds rejects new ones that have an eviction time.
-const ENTRIES_MAX: usize = 200_000;
+const INDEXED_HOLDS_MAX: usize = 200_000;
 /// Minimum time between two sweeps of a full index for evictable holds.
-const SWEEP_EVERY_MS: u64 = 1000;
+const INDEX_SWEEP_INTERVAL_MS: u64 = 1000;
 
 #[derive(Debug)]
 struct IndexedHold {
-    by: HeldBy,
+    holder: HeldBy,
     evict_after: Option<MonotonicTime>,
 }
 
 #[derive(Debug)]
-struct HolderGroups<N> {
+struct HoldsByHolder<N> {
     by_name: FastMap<N, FastMap<LockKey, IndexedHold>>,
     len: usize,
     next_sweep: MonotonicTime,
 }
 
-impl<N> Default for HolderGroups<N> {
+impl<N> Default for HoldsByHolder<N> {
     fn default() -> Self {
-        HolderGroups { by_name: FastMap::default(), len: 0, next_sweep: MonotonicTime::default() }
+        HoldsByHolder { by_name: FastMap::default(), len: 0, next_sweep: MonotonicTime::default() }
     }
 }
 
-impl<N> HolderGroups<N> {
+impl<N> HoldsByHolder<N> {
     fn make_room(&mut self, now: MonotonicTime) -> bool {
-        if self.len >= ENTRIES_MAX && now >= self.next_sweep {
-            self.next_sweep = now.plus_ms(SWEEP_EVERY_MS);
+        if self.len >= INDEXED_HOLDS_MAX && now >= self.next_sweep {
+            self.next_sweep = now.plus_ms(INDEX_SWEEP_INTERVAL_MS);
             self.prune(|holds| holds.retain(|_, hold| hold.evict_after.is_none_or(|at| at > now)));
         }
-        self.len < ENTRIES_MAX
+        self.len < INDEXED_HOLDS_MAX
     }
 
     fn prune(&mut self, prune: impl Fn(&mut FastMap<LockKey, IndexedHold>)) {
@@ -51,35 +51,42 @@ impl<N> HolderGroups<N> {
 
 #[derive(Debug)]
 pub struct HolderIndex<N> {
-    groups: Mutex<HolderGroups<N>>,
+    holds: Mutex<HoldsByHolder<N>>,
     /// Lets a release skip the mutex of an unused index.
-    is_used: AtomicBool,
+    may_have_entries: AtomicBool,
 }
 
 impl<N> Default for HolderIndex<N> {
     fn default() -> Self {
-        HolderIndex { groups: Mutex::default(), is_used: AtomicBool::new(false) }
+        HolderIndex { holds: Mutex::default(), may_have_entries: AtomicBool::new(false) }
     }
 }
 
 impl<N: Clone + Eq + Hash> HolderIndex<N> {
     /// Adds a hold. A hold without `evict_after` is always accepted and never evicted, so the caller must limit their number.
-    pub fn insert(&self, name: &N, key: &LockKey, by: HeldBy, evict_after: Option<MonotonicTime>, now: MonotonicTime) {
-        let mut groups = self.groups.lock();
+    pub fn insert(
+        &self,
+        name: &N,
+        key: &LockKey,
+        holder: HeldBy,
+        evict_after: Option<MonotonicTime>,
+        now: MonotonicTime,
+    ) {
+        let mut groups = self.holds.lock();
         if evict_after.is_some() && !groups.make_room(now) {
             return;
         }
-        self.is_used.store(true, Ordering::Release);
+        self.may_have_entries.store(true, Ordering::Release);
         let before =
-            groups.by_name.entry(name.clone()).or_default().insert(key.clone(), IndexedHold { by, evict_after });
+            groups.by_name.entry(name.clone()).or_default().insert(key.clone(), IndexedHold { holder, evict_after });
         groups.len += usize::from(before.is_none());
     }
 
     /// Removes the hold of `name` on `key` if `should_remove` returns `true`.
     pub fn remove_if(&self, name: &N, key: &LockKey, should_remove: impl FnOnce(&HeldBy) -> bool) {
-        let Some(mut groups) = self.lock_if_used() else { return };
+        let Some(mut groups) = self.lock_unless_empty() else { return };
         let Some(holds) = groups.by_name.get_mut(name) else { return };
-        if holds.get(key).is_some_and(|hold| should_remove(&hold.by)) {
+        if holds.get(key).is_some_and(|hold| should_remove(&hold.holder)) {
             holds.remove(key);
             if holds.is_empty() {
                 groups.by_name.remove(name);
@@ -90,33 +97,33 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
 
     /// Removes `key` under every name. Takes time in proportion to the number of names.
     pub fn remove_key(&self, key: &LockKey) {
-        if let Some(mut groups) = self.lock_if_used() {
+        if let Some(mut groups) = self.lock_unless_empty() {
             groups.prune(|holds| drop(holds.remove(key)));
         }
     }
 
-    pub fn list(&self, name: &N, max: usize) -> Vec<Hold> {
-        let groups = self.groups.lock();
+    pub fn holds_of(&self, name: &N, max: usize) -> Vec<Hold> {
+        let groups = self.holds.lock();
         let holds = groups.by_name.get(name).into_iter().flatten().take(max);
-        holds.map(|(key, hold)| Hold { key: key.clone(), holder: hold.by.clone() }).collect()
+        holds.map(|(key, hold)| Hold { key: key.clone(), holder: hold.holder.clone() }).collect()
     }
 
     /// Calls `read` with the number of locks that `name` holds, and a function that tests whether `name` holds a key. Both see one
     /// snapshot.
-    pub fn read<T>(&self, name: &N, read: impl FnOnce(usize, &dyn Fn(&LockKey) -> bool) -> T) -> T {
-        let groups = self.groups.lock();
+    pub fn inspect_holds_of<T>(&self, name: &N, read: impl FnOnce(usize, &dyn Fn(&LockKey) -> bool) -> T) -> T {
+        let groups = self.holds.lock();
         let holds = groups.by_name.get(name);
         read(holds.map_or(0, FastMap::len), &|key| holds.is_some_and(|holds| holds.contains_key(key)))
     }
 
     pub fn clear(&self) {
-        let mut groups = self.groups.lock();
-        *groups = HolderGroups::default();
-        self.is_used.store(false, Ordering::Release);
+        let mut groups = self.holds.lock();
+        *groups = HoldsByHolder::default();
+        self.may_have_entries.store(false, Ordering::Release);
     }
 
-    fn lock_if_used(&self) -> Option<MutexGuard<'_, HolderGroups<N>>> {
-        self.is_used.load(Ordering::Acquire).then(|| self.groups.lock())
+    fn lock_unless_empty(&self) -> Option<MutexGuard<'_, HoldsByHolder<N>>> {
+        self.may_have_entries.load(Ordering::Acquire).then(|| self.holds.lock())
     }
 }
 
@@ -131,13 +138,13 @@ mod tests {
             index.insert(&name, &key(lock), HeldBy::from_set_nx_value(b"v"), None, MonotonicTime::default());
         }
         index.remove_if(&"ann", &key("a"), |_| false);
-        assert_eq!(index.list(&"ann", 9).len(), 2);
+        assert_eq!(index.holds_of(&"ann", 9).len(), 2);
         index.remove_if(&"ann", &key("a"), |_| true);
         index.remove_if(&"ann", &key("a"), |_| true);
-        assert_eq!(index.read(&"ann", |len, has| (len, has(&key("a")), has(&key("b")))), (1, false, true));
-        assert_eq!(index.groups.lock().len, 2);
+        assert_eq!(index.inspect_holds_of(&"ann", |len, has| (len, has(&key("a")), has(&key("b")))), (1, false, true));
+        assert_eq!(index.holds.lock().len, 2);
         index.remove_key(&key("b"));
-        assert!(index.groups.lock().by_name.is_empty());
+        assert!(index.holds.lock().by_name.is_empty());
     }
 
     #[test]
@@ -152,11 +159,11 @@ mod tests {
                 now,
             );
         };
-        (0..ENTRIES_MAX + 10).for_each(|number| insert(number, Some(start.plus_ms(1)), start));
-        assert_eq!(index.groups.lock().len, ENTRIES_MAX);
-        assert_eq!(index.list(&"ann", 128).len(), 128);
+        (0..INDEXED_HOLDS_MAX + 10).for_each(|number| insert(number, Some(start.plus_ms(1)), start));
+        assert_eq!(index.holds.lock().len, INDEXED_HOLDS_MAX);
+        assert_eq!(index.holds_of(&"ann", 128).len(), 128);
         insert(usize::MAX, None, start);
         insert(1, Some(start.plus_ms(2001)), start.plus_ms(2000));
-        assert_eq!(index.groups.lock().len, 2, "an entry that counts against a limit is neither refused nor evicted");
+        assert_eq!(index.holds.lock().len, 2, "an entry that counts against a limit is neither refused nor evicted");
     }
 }

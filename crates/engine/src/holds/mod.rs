@@ -12,7 +12,7 @@ mod table;
 
 pub use expiry::ExpiryWatcher;
 pub use index::HolderIndex;
-pub use leases::Lease;
+pub use leases::TrackedLease;
 pub use table::HoldId;
 
 use std::sync::Arc;
@@ -24,50 +24,50 @@ use lockgate_core::value::LockValue;
 
 use crate::clock::Clock;
 use crate::settings::LockSettings;
-use leases::Leases;
-use table::{HoldTable, RecordedHold};
+use leases::ExpirySchedule;
+use table::{EndedHoldStatus, HoldTable};
 
-pub struct Holds {
+pub struct HoldRegistry {
     pub by_key: HoldTable,
     /// Holds by owner. Filled only while the deadlock victim policy is `fewest_locks`.
     pub by_owner: HolderIndex<OwnerId>,
     /// Holds by user. Filled only for users that have a `max_locks` limit, which bounds the index's size.
     pub by_user: HolderIndex<Arc<[u8]>>,
     /// Leases to check for expiry. Filled only while events have a subscriber or an audit log.
-    pub by_expiry: Leases,
+    pub by_expiry: ExpirySchedule,
     /// Holds that began on this node, plus holds that began elsewhere and ended here.
-    begun: AtomicU64,
+    holds_started: AtomicU64,
     /// The number of holds that were released or transferred through this node.
-    released: AtomicU64,
+    holds_released: AtomicU64,
     clock: Clock,
     settings: Arc<LockSettings>,
 }
 
 /// What the caller knows about a hold that is ending.
 #[derive(Debug, Clone, Copy)]
-pub enum HoldEnd {
+pub enum HoldEndEvidence {
     /// The hold may have ended earlier.
     Unconfirmed,
     /// The upstream confirms that the lock was held until now. `since_ms` is the Unix time of the grant, if the lock value contains it.
     Confirmed { since_ms: Option<u64> },
 }
 
-impl Holds {
+impl HoldRegistry {
     pub fn new(clock: Clock, settings: Arc<LockSettings>) -> Self {
-        let (by_key, by_owner, by_user, by_expiry, begun, released) = Default::default();
-        Holds { by_key, by_owner, by_user, by_expiry, begun, released, clock, settings }
+        let (by_key, by_owner, by_user, by_expiry, holds_started, holds_released) = Default::default();
+        HoldRegistry { by_key, by_owner, by_user, by_expiry, holds_started, holds_released, clock, settings }
     }
 
-    pub fn begun_count(&self) -> u64 {
-        self.begun.load(Ordering::Relaxed)
+    pub fn started_hold_count(&self) -> u64 {
+        self.holds_started.load(Ordering::Relaxed)
     }
 
-    pub fn released_count(&self) -> u64 {
-        self.released.load(Ordering::Relaxed)
+    pub fn released_hold_count(&self) -> u64 {
+        self.holds_released.load(Ordering::Relaxed)
     }
 
     /// Records a new grant or a reacquisition by the holder.
-    pub fn record_begin(
+    pub fn record_grant(
         &self,
         key: &LockKey,
         id: HoldId,
@@ -76,31 +76,31 @@ impl Holds {
         now: MonotonicTime,
     ) {
         if self.by_key.record_grant(key, id, client, lease_ms, now) {
-            self.begun.fetch_add(1, Ordering::Relaxed);
+            self.holds_started.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Records a release and returns how long the lock was held in µs, if known. A hold that another node granted is also counted as
     /// started, so that releases never outnumber holds.
-    pub fn record_hold_end(&self, key: &LockKey, ended: HoldEnd) -> Option<u64> {
+    pub fn record_hold_end(&self, key: &LockKey, ended: HoldEndEvidence) -> Option<u64> {
         let now = self.clock.now();
         let us = match (self.by_key.record_end(key, now), ended) {
-            (RecordedHold::Held(us), _) => Some(us),
-            (_, HoldEnd::Unconfirmed) => return None,
-            (recorded, HoldEnd::Confirmed { since_ms }) => {
-                if recorded == RecordedHold::Unknown && !injected_bug("uncounted-foreign-hold") {
-                    self.begun.fetch_add(1, Ordering::Relaxed);
+            (EndedHoldStatus::Held(us), _) => Some(us),
+            (_, HoldEndEvidence::Unconfirmed) => return None,
+            (recorded, HoldEndEvidence::Confirmed { since_ms }) => {
+                if recorded == EndedHoldStatus::Unknown && !injected_bug("uncounted-foreign-hold") {
+                    self.holds_started.fetch_add(1, Ordering::Relaxed);
                 }
                 let at_ms = self.clock.unix_ms_at(now);
                 since_ms.map(|since_ms| at_ms.saturating_sub(since_ms).saturating_mul(1000))
             }
         };
-        self.released.fetch_add(1, Ordering::Relaxed);
+        self.holds_released.fetch_add(1, Ordering::Relaxed);
         us
     }
 
     /// Removes an ended hold from the per-user index, and from the index of `owner`.
-    pub fn unindex(&self, key: &LockKey, owner: Option<&OwnerId>) {
+    pub fn remove_from_indexes(&self, key: &LockKey, owner: Option<&OwnerId>) {
         self.by_user.remove_key(key);
         if let Some(owner) = owner {
             self.by_owner.remove_if(owner, key, |_| true);
@@ -114,7 +114,7 @@ impl Holds {
         // A `SET NX` value has no timestamp, so only the granting node knows when the hold began.
         let since_ms = match LockValue::parse(value) {
             Some(fields) => fields.acquired_at_ms,
-            None => self.clock.unix_ms_at(self.by_key.since(key, now)?),
+            None => self.clock.unix_ms_at(self.by_key.granted_at(key, now)?),
         };
         Some(since_ms.saturating_add(max_hold_ms).saturating_sub(self.clock.unix_ms_at(now)).min(max_hold_ms))
     }

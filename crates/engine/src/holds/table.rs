@@ -8,15 +8,15 @@ use lockgate_core::testing::injected_bug;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Enough shards that workers rarely contend.
-const SHARDS: usize = 32;
+const HOLD_TABLE_SHARDS: usize = 32;
 /// A full shard records no further grants. All shards together use at most 43 MB.
-const HOLDS_MAX: usize = 28_672;
+const HOLDS_PER_SHARD_MAX: usize = 28_672;
 /// Limit on the ended holds that a shard keeps only to remember which connection acquired them.
-const LINGERING_MAX: usize = 2048;
+const ENDED_HOLDS_KEPT_MAX: usize = 2048;
 /// Minimum time between two sweeps of a full shard for expired holds.
-const SWEEP_EVERY_MS: u64 = 1000;
+const SHARD_SWEEP_INTERVAL_MS: u64 = 1000;
 /// A shard with at least this many records is swept for expired holds whenever it has doubled in size.
-const SWEEP_THRESHOLD: usize = 64;
+const SHARD_SWEEP_MIN_HOLDS: usize = 64;
 
 /// Distinguishes the holds of one key: the fence, or a hash of the value of a `SET NX`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,35 +24,35 @@ pub struct HoldId(u64);
 
 impl HoldId {
     /// Marks the ID of a `SET NX` hold. Fences are below 2^53, so they never have this bit.
-    const PLAIN: u64 = 1 << 63;
+    const SET_NX_FLAG: u64 = 1 << 63;
 
     /// The ID of a hold that a `LOCK.*` command acquired.
-    pub fn fenced(fence: Fence) -> Self {
+    pub fn from_fence(fence: Fence) -> Self {
         HoldId(fence.0)
     }
 
-    pub fn plain(value: &[u8]) -> Self {
-        HoldId(fingerprint(value) | Self::PLAIN)
+    pub fn from_set_nx_value(value: &[u8]) -> Self {
+        HoldId(fingerprint(value) | Self::SET_NX_FLAG)
     }
 
-    pub fn of(by: &HeldBy) -> Self {
+    pub fn from_holder(by: &HeldBy) -> Self {
         match by {
-            HeldBy::Owner { fence, .. } => HoldId::fenced(*fence),
-            HeldBy::SetNx { fingerprint, .. } => HoldId(fingerprint | Self::PLAIN),
+            HeldBy::Owner { fence, .. } => HoldId::from_fence(*fence),
+            HeldBy::SetNx { fingerprint, .. } => HoldId(fingerprint | Self::SET_NX_FLAG),
         }
     }
 
     fn fence(self) -> Option<Fence> {
-        (self.0 & Self::PLAIN == 0).then_some(Fence(self.0))
+        (self.0 & Self::SET_NX_FLAG == 0).then_some(Fence(self.0))
     }
 }
 
 #[derive(Debug, Clone, Copy)]
 struct HoldRecord {
     id: HoldId,
-    since: MonotonicTime,
+    granted_at: MonotonicTime,
     /// The end of the lease, as a [`MonotonicTime`]. `None` after a release, or if the lock has no lease.
-    until: Option<NonZeroU64>,
+    expires_at: Option<NonZeroU64>,
     /// The ID of the acquiring connection, plus one. A record with a connection is kept after its hold seems to end: a client library may
     /// have extended the lease unseen, or a late release may be recorded after the next grant.
     connection: Option<NonZeroU64>,
@@ -60,50 +60,50 @@ struct HoldRecord {
 
 impl HoldRecord {
     fn is_live(&self, now: MonotonicTime) -> bool {
-        self.until.is_some_and(|until| until.get() > now.0)
+        self.expires_at.is_some_and(|until| until.get() > now.0)
     }
 }
 
 #[derive(Debug, Default)]
 struct HoldShard {
     /// Keyed by the hash of the lock key. If two keys collide, the later grant wins.
-    held: FastMap<u64, HoldRecord>,
-    sweep_at: usize,
+    records: FastMap<u64, HoldRecord>,
+    sweep_at_len: usize,
     /// The earliest time at which a full shard is swept again.
     next_sweep: MonotonicTime,
 }
 
 impl HoldShard {
     /// Drops expired records and returns the number of live ones.
-    fn sweep(&mut self, now: MonotonicTime) -> usize {
+    fn drop_expired(&mut self, now: MonotonicTime) -> usize {
         let (mut live, mut lingering) = (0, 0);
-        for hold in self.held.values() {
+        for hold in self.records.values() {
             live += usize::from(hold.is_live(now));
             lingering += usize::from(!hold.is_live(now) && hold.connection.is_some());
         }
-        let may_linger = lingering < LINGERING_MAX && live + lingering < HOLDS_MAX;
+        let may_linger = lingering < ENDED_HOLDS_KEPT_MAX && live + lingering < HOLDS_PER_SHARD_MAX;
         if !injected_bug("keep-expired-hold-records") {
-            self.held.retain(|_, hold| hold.is_live(now) || (may_linger && hold.connection.is_some()));
+            self.records.retain(|_, hold| hold.is_live(now) || (may_linger && hold.connection.is_some()));
         }
-        self.sweep_at = (self.held.len() * 2).clamp(SWEEP_THRESHOLD, HOLDS_MAX);
-        self.next_sweep = now.plus_ms(SWEEP_EVERY_MS);
-        self.held.shrink_to(self.sweep_at);
+        self.sweep_at_len = (self.records.len() * 2).clamp(SHARD_SWEEP_MIN_HOLDS, HOLDS_PER_SHARD_MAX);
+        self.next_sweep = now.plus_ms(SHARD_SWEEP_INTERVAL_MS);
+        self.records.shrink_to(self.sweep_at_len);
         live
     }
 
     fn make_room(&mut self, now: MonotonicTime) -> bool {
-        if self.held.len() >= self.sweep_at.max(SWEEP_THRESHOLD)
-            && (self.held.len() < HOLDS_MAX || now >= self.next_sweep)
+        if self.records.len() >= self.sweep_at_len.max(SHARD_SWEEP_MIN_HOLDS)
+            && (self.records.len() < HOLDS_PER_SHARD_MAX || now >= self.next_sweep)
         {
-            self.sweep(now);
+            self.drop_expired(now);
         }
-        self.held.len() < HOLDS_MAX
+        self.records.len() < HOLDS_PER_SHARD_MAX
     }
 }
 
 /// What the table knew about a hold that has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RecordedHold {
+pub enum EndedHoldStatus {
     /// The hold was live, and had lasted this many µs.
     Held(u64),
     Expired,
@@ -113,7 +113,7 @@ pub enum RecordedHold {
 
 #[derive(Debug, Default)]
 pub struct HoldTable {
-    shards: [Mutex<HoldShard>; SHARDS],
+    shards: [Mutex<HoldShard>; HOLD_TABLE_SHARDS],
 }
 
 impl HoldTable {
@@ -126,42 +126,42 @@ impl HoldTable {
         lease_ms: Option<u64>,
         now: MonotonicTime,
     ) -> bool {
-        let until = lease_ms.and_then(|ms| NonZeroU64::new(now.plus_ms(ms).0));
+        let expires_at = lease_ms.and_then(|ms| NonZeroU64::new(now.plus_ms(ms).0));
         let connection = connection.and_then(|number| NonZeroU64::new(number.wrapping_add(1)));
-        let record = HoldRecord { id, since: now, until, connection };
+        let record = HoldRecord { id, granted_at: now, expires_at, connection };
         let (hash, mut shard) = self.shard(key);
-        if let Some(hold) = shard.held.get_mut(&hash) {
+        if let Some(hold) = shard.records.get_mut(&hash) {
             // A slow reply can deliver an older grant after a newer one. Keep the one with the higher fence.
             if hold.is_live(now) && id.fence().zip(hold.id.fence()).is_some_and(|(late, known)| late.0 < known.0) {
                 return true;
             }
-            let is_repeat = hold.id == id && id.fence().is_some() && hold.until.is_some();
-            *hold = HoldRecord { since: if is_repeat { hold.since } else { now }, ..record };
+            let is_repeat = hold.id == id && id.fence().is_some() && hold.expires_at.is_some();
+            *hold = HoldRecord { granted_at: if is_repeat { hold.granted_at } else { now }, ..record };
             return !is_repeat;
         }
         if shard.make_room(now) {
-            shard.held.insert(hash, record);
+            shard.records.insert(hash, record);
         }
         true
     }
 
     pub fn record_extension(&self, key: &LockKey, lease_ms: u64, now: MonotonicTime) {
         let (hash, mut shard) = self.shard(key);
-        if let Some(hold) = shard.held.get_mut(&hash).filter(|hold| hold.until.is_some()) {
-            hold.until = NonZeroU64::new(now.plus_ms(lease_ms).0);
+        if let Some(hold) = shard.records.get_mut(&hash).filter(|hold| hold.expires_at.is_some()) {
+            hold.expires_at = NonZeroU64::new(now.plus_ms(lease_ms).0);
         }
     }
 
-    pub fn record_end(&self, key: &LockKey, now: MonotonicTime) -> RecordedHold {
+    pub fn record_end(&self, key: &LockKey, now: MonotonicTime) -> EndedHoldStatus {
         let (hash, mut shard) = self.shard(key);
-        let Some(hold) = shard.held.remove(&hash) else { return RecordedHold::Unknown };
+        let Some(hold) = shard.records.remove(&hash) else { return EndedHoldStatus::Unknown };
         if hold.connection.is_some() {
-            shard.held.insert(hash, HoldRecord { until: None, ..hold });
+            shard.records.insert(hash, HoldRecord { expires_at: None, ..hold });
         }
-        match hold.until {
-            Some(_) if hold.is_live(now) => RecordedHold::Held(now.since_us(hold.since)),
-            Some(_) => RecordedHold::Expired,
-            None => RecordedHold::Unknown,
+        match hold.expires_at {
+            Some(_) if hold.is_live(now) => EndedHoldStatus::Held(now.micros_since(hold.granted_at)),
+            Some(_) => EndedHoldStatus::Expired,
+            None => EndedHoldStatus::Unknown,
         }
     }
 
@@ -171,27 +171,27 @@ impl HoldTable {
     }
 
     /// When the key's live hold began.
-    pub fn since(&self, key: &LockKey, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.get(key).filter(|hold| hold.is_live(now)).map(|hold| hold.since)
+    pub fn granted_at(&self, key: &LockKey, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.get(key).filter(|hold| hold.is_live(now)).map(|hold| hold.granted_at)
     }
 
     /// The ID of the local connection through which the holder `by` acquired `key`.
-    pub fn connection(&self, key: &LockKey, by: &HeldBy) -> Option<u64> {
-        Some(self.get(key).filter(|hold| hold.id == HoldId::of(by))?.connection?.get() - 1)
+    pub fn holder_connection(&self, key: &LockKey, by: &HeldBy) -> Option<u64> {
+        Some(self.get(key).filter(|hold| hold.id == HoldId::from_holder(by))?.connection?.get() - 1)
     }
 
-    pub fn count(&self, now: MonotonicTime) -> usize {
-        self.shards.iter().map(|shard| shard.lock().sweep(now)).sum()
+    pub fn count_live_holds(&self, now: MonotonicTime) -> usize {
+        self.shards.iter().map(|shard| shard.lock().drop_expired(now)).sum()
     }
 
     fn get(&self, key: &LockKey) -> Option<HoldRecord> {
         let (hash, shard) = self.shard(key);
-        shard.held.get(&hash).copied()
+        shard.records.get(&hash).copied()
     }
 
     fn shard(&self, key: &LockKey) -> (u64, MutexGuard<'_, HoldShard>) {
         let hash = key.cached_hash();
-        (hash, self.shards[hash as usize % SHARDS].lock())
+        (hash, self.shards[hash as usize % HOLD_TABLE_SHARDS].lock())
     }
 }
 
@@ -203,8 +203,8 @@ mod tests {
     #[test]
     fn a_grant_that_is_recorded_late_does_not_replace_the_next_one() {
         let (table, key, now) = (HoldTable::default(), LockKey::new(0, b"k"), MonotonicTime::default());
-        table.record_grant(&key, HoldId::fenced(Fence(2)), Some(20), Some(1000), now);
-        table.record_grant(&key, HoldId::fenced(Fence(1)), Some(10), Some(1000), now);
+        table.record_grant(&key, HoldId::from_fence(Fence(2)), Some(20), Some(1000), now);
+        table.record_grant(&key, HoldId::from_fence(Fence(1)), Some(10), Some(1000), now);
         assert_eq!(table.fence(&key, now), Some(Fence(2)));
     }
 
@@ -216,15 +216,19 @@ mod tests {
         holds.record_grant(&key, HoldId(1), None, Some(100), at(0));
         holds.record_grant(&key, HoldId(1), None, Some(100), at(50));
         holds.record_grant(&other, HoldId(2), None, Some(10), at(50));
-        assert_eq!(holds.count(at(55)), 2);
-        assert_eq!(holds.count(at(60)), 1, "the other has expired");
-        assert_eq!(holds.record_end(&key, at(140)), RecordedHold::Held(140_000), "a repeat does not begin a new hold");
-        assert_eq!(holds.record_end(&key, at(141)), RecordedHold::Unknown);
+        assert_eq!(holds.count_live_holds(at(55)), 2);
+        assert_eq!(holds.count_live_holds(at(60)), 1, "the other has expired");
+        assert_eq!(
+            holds.record_end(&key, at(140)),
+            EndedHoldStatus::Held(140_000),
+            "a repeat does not begin a new hold"
+        );
+        assert_eq!(holds.record_end(&key, at(141)), EndedHoldStatus::Unknown);
         holds.record_grant(&key, HoldId(3), None, Some(100), at(200));
         holds.record_extension(&key, 500, at(250));
-        assert_eq!(holds.record_end(&key, at(700)), RecordedHold::Held(500_000));
+        assert_eq!(holds.record_end(&key, at(700)), EndedHoldStatus::Held(500_000));
         holds.record_grant(&key, HoldId(4), None, Some(100), at(800));
-        assert_eq!(holds.record_end(&key, at(900)), RecordedHold::Expired, "its lease is over in that moment");
+        assert_eq!(holds.record_end(&key, at(900)), EndedHoldStatus::Expired, "its lease is over in that moment");
     }
 
     #[test]
@@ -234,46 +238,53 @@ mod tests {
             let key = LockKey::new(0, &number.to_le_bytes());
             holds.record_grant(&key, HoldId(number), None, Some(1), MonotonicTime::default().plus_ms(number));
         }
-        let kept: usize = holds.shards.iter().map(|shard| shard.lock().held.len()).sum();
-        assert!(kept <= SHARDS * (SWEEP_THRESHOLD + 1), "{kept}");
+        let kept: usize = holds.shards.iter().map(|shard| shard.lock().records.len()).sum();
+        assert!(kept <= HOLD_TABLE_SHARDS * (SHARD_SWEEP_MIN_HOLDS + 1), "{kept}");
     }
 
     #[test]
     fn the_table_is_bounded_and_has_room_again_when_leases_end() {
         let holds = HoldTable::default();
-        let max = SHARDS * HOLDS_MAX;
+        let max = HOLD_TABLE_SHARDS * HOLDS_PER_SHARD_MAX;
         let grant = |number: usize, now: MonotonicTime| {
             holds.record_grant(&LockKey::new(0, &number.to_le_bytes()), HoldId(1), None, Some(10_000), now);
         };
         (0..max + max / 10).for_each(|number| grant(number, MonotonicTime::default()));
-        let full = holds.count(MonotonicTime::default());
+        let full = holds.count_live_holds(MonotonicTime::default());
         assert!(full <= max && full > max * 9 / 10, "{full}");
         let later = MonotonicTime::default().plus_ms(20_000);
         (0..1000).for_each(|number| grant(max * 2 + number, later));
-        assert_eq!(holds.count(later), 1000);
+        assert_eq!(holds.count_live_holds(later), 1000);
     }
 
     #[test]
     fn the_connection_is_known_for_as_long_as_the_key_has_its_value() {
         let (holds, key, now) = (HoldTable::default(), LockKey::new(0, b"k"), MonotonicTime::default());
-        let connection = |value| holds.connection(&key, &HeldBy::from_set_nx_value(value));
-        assert!(holds.record_grant(&key, HoldId::plain(b"v"), Some(6), Some(10), now));
-        assert!(holds.record_grant(&key, HoldId::plain(b"v"), Some(7), Some(10), now), "each SET NX begins a hold");
+        let connection = |value| holds.holder_connection(&key, &HeldBy::from_set_nx_value(value));
+        assert!(holds.record_grant(&key, HoldId::from_set_nx_value(b"v"), Some(6), Some(10), now));
+        assert!(
+            holds.record_grant(&key, HoldId::from_set_nx_value(b"v"), Some(7), Some(10), now),
+            "each SET NX begins a hold"
+        );
         assert_eq!((connection(b"v"), connection(b"w"), holds.fence(&key, now)), (Some(7), None, None));
-        assert_eq!((holds.count(now.plus_ms(99)), connection(b"v")), (0, Some(7)), "it may have been extended unseen");
+        assert_eq!(
+            (holds.count_live_holds(now.plus_ms(99)), connection(b"v")),
+            (0, Some(7)),
+            "it may have been extended unseen"
+        );
         assert_eq!(
             (holds.record_end(&key, now.plus_ms(99)), holds.record_end(&key, now)),
-            (RecordedHold::Expired, RecordedHold::Unknown)
+            (EndedHoldStatus::Expired, EndedHoldStatus::Unknown)
         );
         assert_eq!(connection(b"v"), Some(7), "the release may have been that of the previous hold");
-        holds.record_grant(&key, HoldId::plain(b"w"), Some(0), None, now);
-        assert_eq!((holds.count(now), connection(b"v"), connection(b"w")), (0, None, Some(0)));
+        holds.record_grant(&key, HoldId::from_set_nx_value(b"w"), Some(0), None, now);
+        assert_eq!((holds.count_live_holds(now), connection(b"v"), connection(b"w")), (0, None, Some(0)));
     }
 
     #[test]
     fn lingering_records_are_bounded() {
         let holds = HoldTable::default();
-        for number in 0..SHARDS * LINGERING_MAX * 3 {
+        for number in 0..HOLD_TABLE_SHARDS * ENDED_HOLDS_KEPT_MAX * 3 {
             holds.record_grant(
                 &LockKey::new(0, &number.to_le_bytes()),
                 HoldId(1),
@@ -282,7 +293,7 @@ mod tests {
                 MonotonicTime::default(),
             );
         }
-        assert!(holds.shards.iter().all(|shard| shard.lock().held.len() <= LINGERING_MAX * 2));
+        assert!(holds.shards.iter().all(|shard| shard.lock().records.len() <= ENDED_HOLDS_KEPT_MAX * 2));
         assert_eq!(size_of::<(u64, HoldRecord)>(), 40);
     }
 }

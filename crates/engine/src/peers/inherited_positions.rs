@@ -8,32 +8,32 @@ use lockgate_core::locks::rank::QueuePosition;
 use parking_lot::Mutex;
 
 use super::rpc::PeerRpc;
-use super::wire::{Args, Request, number_arg, parse_number};
+use super::wire::{RpcArgs, RpcRequest, encode_number, parse_number};
 use crate::call::WaiterPosition;
 
 /// A node sends at most this many queue positions to its peers, and stores at most this many from them.
-const POSITIONS_MAX: usize = 10_000;
+const INHERITED_POSITIONS_MAX: usize = 10_000;
 /// RPC arguments per position: database, key, owner, arrival, first call.
-const ARGS_PER_POSITION: usize = 5;
+const FIELDS_PER_QUEUE_POSITION: usize = 5;
 
 /// Gives a peer the queue positions of the waiters on a node that is shutting down. The response is empty.
-const INHERIT: &str = "stood";
+const RPC_INHERIT_POSITIONS: &str = "stood";
 
-type PositionMap = FastMap<(LockKey, Arc<[u8]>), (QueuePosition, MonotonicTime)>;
+type QueuePositionsByOwner = FastMap<(LockKey, Arc<[u8]>), (QueuePosition, MonotonicTime)>;
 
 /// The queue positions of clients that were waiting on a peer when it shut down.
 #[derive(Default)]
-pub struct InheritedPositions {
-    positions: Mutex<PositionMap>,
+pub struct InheritedQueuePositions {
+    positions: Mutex<QueuePositionsByOwner>,
     /// Lets lookups skip the mutex while the map is empty.
     has_entries: AtomicBool,
 }
 
-impl InheritedPositions {
+impl InheritedQueuePositions {
     fn insert_all(&self, waiters: &[WaiterPosition], until: MonotonicTime, now: MonotonicTime) {
         let mut positions = self.positions.lock();
         positions.retain(|_, (_, until)| now < *until);
-        let room = POSITIONS_MAX.saturating_sub(positions.len());
+        let room = INHERITED_POSITIONS_MAX.saturating_sub(positions.len());
         for WaiterPosition { key, owner, position } in waiters.iter().take(room) {
             positions.insert((key.clone(), owner.clone()), (*position, until));
         }
@@ -56,39 +56,39 @@ impl InheritedPositions {
     }
 
     /// Stores the queue positions that a peer sent at its shutdown, and keeps them for `reserved_ms`.
-    pub fn answer_peer(&self, request: &Request, reserved_ms: u64, now: MonotonicTime) -> Option<Args> {
-        if request.method != INHERIT {
+    pub fn answer_peer_rpc(&self, request: &RpcRequest, reserved_ms: u64, now: MonotonicTime) -> Option<RpcArgs> {
+        if request.method != RPC_INHERIT_POSITIONS {
             return None;
         }
-        self.insert_all(&decode(&request.args)?, now.plus_ms(reserved_ms), now);
+        self.insert_all(&decode_queue_positions(&request.args)?, now.plus_ms(reserved_ms), now);
         Some(Vec::new())
     }
 }
 
 /// Sends the positions of the local `waiters` to the peers. Resolves when they respond or time out.
-pub async fn send_positions(rpc: &PeerRpc, mut waiters: Vec<WaiterPosition>) {
-    waiters.truncate(POSITIONS_MAX);
+pub async fn send_queue_positions(rpc: &PeerRpc, mut waiters: Vec<WaiterPosition>) {
+    waiters.truncate(INHERITED_POSITIONS_MAX);
     if !waiters.is_empty() {
-        rpc.query(Request::new(INHERIT, encode(&waiters))).await;
+        rpc.query_all(RpcRequest::new(RPC_INHERIT_POSITIONS, encode_queue_positions(&waiters))).await;
     }
 }
 
-fn encode(waiters: &[WaiterPosition]) -> Args {
+fn encode_queue_positions(waiters: &[WaiterPosition]) -> RpcArgs {
     let fields = |WaiterPosition { key, owner, position }: &WaiterPosition| {
-        let [arrival, first_call] = [position.arrival_us, position.first_call.0].map(number_arg);
-        [number_arg(key.db), key.name.to_vec(), owner.to_vec(), arrival, first_call]
+        let [arrival, first_call] = [position.arrival_us, position.first_call_id.0].map(encode_number);
+        [encode_number(key.db), key.name.to_vec(), owner.to_vec(), arrival, first_call]
     };
     waiters.iter().flat_map(fields).collect()
 }
 
-fn decode(args: &[Vec<u8>]) -> Option<Vec<WaiterPosition>> {
+fn decode_queue_positions(args: &[Vec<u8>]) -> Option<Vec<WaiterPosition>> {
     let waiter = |args: &[Vec<u8>]| {
         let [db, name, owner, arrival, first_call] = args else { return None };
-        let (arrival_us, first_call) = (parse_number(arrival)?, CallId(parse_number(first_call)?));
-        let position = QueuePosition { arrival_us, first_call };
+        let (arrival_us, first_call_id) = (parse_number(arrival)?, CallId(parse_number(first_call)?));
+        let position = QueuePosition { arrival_us, first_call_id };
         Some(WaiterPosition { key: LockKey::new(parse_number(db)?, name), owner: owner[..].into(), position })
     };
-    args.chunks(ARGS_PER_POSITION).map(waiter).collect()
+    args.chunks(FIELDS_PER_QUEUE_POSITION).map(waiter).collect()
 }
 
 #[cfg(test)]
@@ -96,29 +96,29 @@ mod tests {
     use super::*;
 
     fn waiters(owner: &str, arrival_us: u64) -> WaiterPosition {
-        let position = QueuePosition { arrival_us, first_call: CallId(arrival_us) };
+        let position = QueuePosition { arrival_us, first_call_id: CallId(arrival_us) };
         WaiterPosition { key: LockKey::new(0, b"k"), owner: owner.as_bytes().into(), position }
     }
 
     #[test]
     fn an_inherited_position_expires_and_can_be_taken_once() {
-        let (inherited, key) = (InheritedPositions::default(), LockKey::new(0, b"k"));
+        let (inherited, key) = (InheritedQueuePositions::default(), LockKey::new(0, b"k"));
         assert_eq!(inherited.take(&key, b"ann", MonotonicTime(0)), None);
         inherited.insert_all(&[waiters("ann", 5), waiters("bob", 6)], MonotonicTime(100), MonotonicTime(0));
         assert_eq!(inherited.take(&key, b"ann", MonotonicTime(1)).map(|position| position.arrival_us), Some(5));
         assert_eq!(inherited.take(&key, b"ann", MonotonicTime(1)), None);
         assert_eq!(inherited.take(&key, b"bob", MonotonicTime(100)), None, "too late");
         let many_waiters: Vec<WaiterPosition> =
-            (0..2 * POSITIONS_MAX as u64).map(|number| waiters(&format!("w{number}"), number)).collect();
+            (0..2 * INHERITED_POSITIONS_MAX as u64).map(|number| waiters(&format!("w{number}"), number)).collect();
         inherited.insert_all(&many_waiters, MonotonicTime(200), MonotonicTime(150));
-        assert_eq!(inherited.positions.lock().len(), POSITIONS_MAX);
+        assert_eq!(inherited.positions.lock().len(), INHERITED_POSITIONS_MAX);
     }
 
     #[test]
     fn encoding_round_trips() {
         let all = [waiters("ann", 5), waiters("", u64::MAX)];
-        let args = encode(&all);
-        assert_eq!(decode(&args), Some(all.to_vec()));
-        assert_eq!(decode(&[b"1".to_vec()]), None);
+        let args = encode_queue_positions(&all);
+        assert_eq!(decode_queue_positions(&args), Some(all.to_vec()));
+        assert_eq!(decode_queue_positions(&[b"1".to_vec()]), None);
     }
 }

@@ -9,33 +9,33 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_store::StoreError;
 use lockgate_upstream::router::Router;
 
-use super::cleanup::QueueCleanup;
-use super::wire::{Args, Request, number_arg};
-use crate::shared::Shared;
+use super::cleanup::DeadNodeCleanup;
+use super::wire::{RpcArgs, RpcRequest, encode_number};
+use crate::shared::NodeContext;
 
 /// How often a forced election checks for a new leader.
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Asks the leader to resign. The response is 1, or 0 if the peer is not the leader.
-const RESIGN: &str = "cede";
+const RPC_RESIGN_LEADERSHIP: &str = "cede";
 
 pub struct Leadership {
     must_resign: AtomicBool,
-    shared: Arc<Shared>,
-    cleanup: Arc<QueueCleanup>,
+    shared: Arc<NodeContext>,
+    cleanup: Arc<DeadNodeCleanup>,
 }
 
 impl Leadership {
-    pub fn new(shared: Arc<Shared>, cleanup: Arc<QueueCleanup>) -> Self {
+    pub fn new(shared: Arc<NodeContext>, cleanup: Arc<DeadNodeCleanup>) -> Self {
         Leadership { must_resign: AtomicBool::new(false), shared, cleanup }
     }
 
     /// Competes for leadership and runs cleanups until dropped.
-    pub async fn run_housekeeping(&self, router: &Rc<Router>) {
+    pub async fn run_election_and_cleanup(&self, router: &Rc<Router>) {
         // A node that has resigned does not compete again until this time.
         let mut abstains_until = self.shared.now();
         loop {
-            let next_heartbeat = self.shared.now().plus_ms(self.shared.membership.me().heartbeat_ms);
+            let next_heartbeat = self.shared.now().plus_ms(self.shared.membership.local_node().heartbeat_interval_ms);
             // Also wake up when peer discovery completes, because the first dead-node cleanup is due then.
             let discovery_complete_at = self.shared.membership.roster().discovery_complete_at();
             let deadlines = [discovery_complete_at, Some(abstains_until)].into_iter().flatten();
@@ -49,7 +49,7 @@ impl Leadership {
             lockgate_telemetry::panic_guard::failpoint::hit("node housekeeping");
             if self.must_resign.swap(false, Ordering::SeqCst) {
                 self.resign_leadership(router).await;
-                abstains_until = self.shared.now().plus_ms(self.shared.membership.me().timeout_ms);
+                abstains_until = self.shared.now().plus_ms(self.shared.membership.local_node().peer_timeout_ms);
                 self.shared.membership.request_heartbeat();
             }
             if abstains_until <= self.shared.now() {
@@ -70,7 +70,7 @@ impl Leadership {
         if !is_candidate || !self.shared.membership.roster().can_reach_peers(begun) {
             return;
         }
-        let lease_ms = self.shared.membership.me().timeout_ms;
+        let lease_ms = self.shared.membership.local_node().peer_timeout_ms;
         let until = match self.set_leader_lease(router, lease_ms).await {
             // Counted from before the request, so that this node never leads beyond the upstream's lease.
             Ok(leads) => leads.then(|| begun.plus_ms(lease_ms)),
@@ -92,9 +92,9 @@ impl Leadership {
             return (before.clone(), before);
         }
         if !self.request_resignation() {
-            self.shared.rpc.query(Request::new(RESIGN, [])).await;
+            self.shared.rpc.query_all(RpcRequest::new(RPC_RESIGN_LEADERSHIP, [])).await;
         }
-        let until = self.shared.now().plus_ms(self.shared.membership.me().timeout_ms.saturating_mul(2));
+        let until = self.shared.now().plus_ms(self.shared.membership.local_node().peer_timeout_ms.saturating_mul(2));
         loop {
             let leader = self.shared.membership.roster().leader(self.shared.now());
             if (leader.is_some() && leader != before) || self.shared.now() >= until {
@@ -115,8 +115,12 @@ impl Leadership {
     }
 
     async fn set_leader_lease(&self, router: &Rc<Router>, lease_ms: u64) -> Result<bool, StoreError> {
-        let (me, service) = (self.shared.membership.me(), router.service_caller(router.default_db()));
-        self.shared.store.nodes().update_leader_lease(&service, &format!("{}:{}", me.id, me.run_id), lease_ms).await
+        let (me, service) = (self.shared.membership.local_node(), router.service_caller(router.default_db()));
+        self.shared
+            .store
+            .coordination_store()
+            .update_leader_lease(&service, &format!("{}:{}", me.id, me.run_id), lease_ms)
+            .await
     }
 
     /// Asks the housekeeping task to give up leadership. Returns `false`, and does nothing, if this node is not the leader.
@@ -129,7 +133,7 @@ impl Leadership {
         is_leader
     }
 
-    pub(crate) fn answer_peer(&self, request: &Request) -> Option<Args> {
-        (request.method == RESIGN).then(|| vec![number_arg(u8::from(self.request_resignation()))])
+    pub(crate) fn answer_peer_rpc(&self, request: &RpcRequest) -> Option<RpcArgs> {
+        (request.method == RPC_RESIGN_LEADERSHIP).then(|| vec![encode_number(u8::from(self.request_resignation()))])
     }
 }

@@ -7,9 +7,9 @@ use lockgate_core::domain::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::presence::{Load, LocalNode, NodeMessage, Peer, encode_presence};
-use super::roster::{Introduction, MessageAction, Roster};
-use super::signing::{Envelope, Recipient, SigningKey, VerifyError};
+use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer, encode_presence};
+use super::roster::{NodeMessageAction, PeerIntroduction, PeerRoster};
+use super::signing::{MessageEnvelope, MessageRecipient, SignatureError, SigningKey};
 
 /// A snapshot of who leads, which decides whether this node runs for leader or cleans up after dead nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,50 +22,50 @@ pub struct LeadershipStatus {
 /// The nodes that share an upstream, as seen by this one.
 #[derive(Debug, Default)]
 pub struct Membership {
-    me: LocalNode,
-    roster: Mutex<Roster>,
+    local_node: LocalNode,
+    roster: Mutex<PeerRoster>,
     signing_key: SigningKey,
     last_sequence: AtomicU64,
     /// Wakes the task that runs leader election and dead-node cleanup.
     pub(super) wake_housekeeping: Arc<Notify>,
     /// Wakes the watch link's task when a heartbeat is requested, or when this node serves its first lock.
-    pub(crate) wake_watch: Notify,
-    pub(crate) leaving: Notify,
-    is_leaving: AtomicBool,
+    pub(crate) wake_watch_link: Notify,
+    pub(crate) shutdown_started: Notify,
+    is_shutting_down: AtomicBool,
     is_heartbeat_due: AtomicBool,
-    is_in_use: AtomicBool,
+    has_lock_traffic: AtomicBool,
 }
 
 impl Membership {
-    pub(crate) fn new(me: LocalNode, signing_key: SigningKey) -> Self {
+    pub(crate) fn new(local_node: LocalNode, signing_key: SigningKey) -> Self {
         let wake_housekeeping = Arc::<Notify>::default();
-        let roster = Mutex::new(Roster::new(me.clone(), wake_housekeeping.clone()));
-        Membership { me, roster, signing_key, wake_housekeeping, ..Membership::default() }
+        let roster = Mutex::new(PeerRoster::new(local_node.clone(), wake_housekeeping.clone()));
+        Membership { local_node, roster, signing_key, wake_housekeeping, ..Membership::default() }
     }
 
-    pub fn me(&self) -> &LocalNode {
-        &self.me
+    pub fn local_node(&self) -> &LocalNode {
+        &self.local_node
     }
 
     /// Locks the roster. Calling another `Membership` method while the guard is alive can deadlock.
-    pub(crate) fn roster(&self) -> MutexGuard<'_, Roster> {
+    pub(crate) fn roster(&self) -> MutexGuard<'_, PeerRoster> {
         self.roster.lock()
     }
 
     /// Whether a peer with this ID is alive.
-    pub fn knows_node(&self, id: &str) -> bool {
+    pub fn is_live_peer(&self, id: &str) -> bool {
         self.roster().peers().contains_key(id)
     }
 
     /// The IDs and client addresses of the live peers.
-    pub fn other_nodes(&self) -> Vec<(String, String)> {
+    pub fn peer_addresses(&self) -> Vec<(String, String)> {
         self.peers().into_iter().map(|(id, peer)| (id.to_string(), peer.address.to_string())).collect()
     }
 
     /// The ID and client address of each live node, with `true` for this one.
     pub fn node_addresses(&self) -> Vec<(Arc<str>, Arc<str>, bool)> {
         let others = self.peers().into_iter().map(|(id, peer)| (id, peer.address, false));
-        others.chain([(self.me.id.clone(), self.me.address.clone(), true)]).collect()
+        others.chain([(self.local_node.id.clone(), self.local_node.address.clone(), true)]).collect()
     }
 
     /// The live peers, sorted by ID.
@@ -80,59 +80,64 @@ impl Membership {
     }
 
     /// Builds a signed `alive` or `bye` broadcast. Messages must be published in the order of their creation.
-    pub(crate) fn presence_message(&self, kind: &str, load: Load, now: MonotonicTime) -> Vec<u8> {
+    pub(crate) fn presence_message(&self, kind: &str, load: NodeStatus, now: MonotonicTime) -> Vec<u8> {
         let is_leader = self.roster().is_leader(now);
-        self.sign(None, &encode_presence(&self.me, kind, load, is_leader, false))
+        self.sign(None, &encode_presence(&self.local_node, kind, load, is_leader, false))
     }
 
-    pub(crate) fn introduction_message(&self, recipient: &Introduction, load: Load, now: MonotonicTime) -> Vec<u8> {
+    pub(crate) fn introduction_message(
+        &self,
+        recipient: &PeerIntroduction,
+        load: NodeStatus,
+        now: MonotonicTime,
+    ) -> Vec<u8> {
         let is_leader = self.roster().is_leader(now);
-        let to = Recipient { id: &recipient.to, subscription_id: recipient.subscription_id };
-        self.sign(Some(to), &encode_presence(&self.me, "meet", load, is_leader, recipient.knows_recipient))
+        let to = MessageRecipient { id: &recipient.recipient, subscription_id: recipient.subscription_id };
+        self.sign(Some(to), &encode_presence(&self.local_node, "meet", load, is_leader, recipient.knows_recipient))
     }
 
     /// Signs an RPC message for the peer `to`. `None` if that peer is not alive.
-    pub(crate) fn rpc_message(&self, to: &str, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn sign_rpc_message(&self, to: &str, body: &[u8]) -> Option<Vec<u8>> {
         let subscription_id = self.roster().peers().get(to)?.subscription_id;
-        Some(self.sign(Some(Recipient { id: to, subscription_id }), body))
+        Some(self.sign(Some(MessageRecipient { id: to, subscription_id }), body))
     }
 
-    fn sign(&self, to: Option<Recipient<'_>>, body: &[u8]) -> Vec<u8> {
+    fn sign(&self, to: Option<MessageRecipient<'_>>, body: &[u8]) -> Vec<u8> {
         let subscription_id = self.roster().subscription_id();
         let sequence = self.last_sequence.fetch_add(1, Ordering::Relaxed) + 1;
-        let LocalNode { id: from, run_id, .. } = &self.me;
-        self.signing_key.sign(&Envelope { from, run_id: *run_id, subscription_id, sequence, to, body })
+        let LocalNode { id: from, run_id, .. } = &self.local_node;
+        self.signing_key.sign(&MessageEnvelope { from, run_id: *run_id, subscription_id, sequence, to, body })
     }
 
     /// Records that this node has served a lock. The first call enables the startup cleanup and `CLIENT TRACKING`.
-    pub(crate) fn mark_in_use(&self) {
-        if !self.is_in_use.load(Ordering::Relaxed) {
-            self.is_in_use.store(true, Ordering::Relaxed);
+    pub(crate) fn record_lock_traffic(&self) {
+        if !self.has_lock_traffic.load(Ordering::Relaxed) {
+            self.has_lock_traffic.store(true, Ordering::Relaxed);
             self.wake_housekeeping.notify_one();
-            self.wake_watch.notify_one();
+            self.wake_watch_link.notify_one();
         }
     }
 
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.is_in_use.load(Ordering::Relaxed)
+    pub(crate) fn has_lock_traffic(&self) -> bool {
+        self.has_lock_traffic.load(Ordering::Relaxed)
     }
 
     /// Requests an early heartbeat, because the peers should learn of a change promptly.
     pub(crate) fn request_heartbeat(&self) {
         self.is_heartbeat_due.store(true, Ordering::SeqCst);
-        self.wake_watch.notify_one();
+        self.wake_watch_link.notify_one();
     }
 
     pub(crate) fn take_heartbeat_request(&self) -> bool {
         self.is_heartbeat_due.swap(false, Ordering::SeqCst)
     }
 
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.is_leaving.load(Ordering::SeqCst)
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down.load(Ordering::SeqCst)
     }
 
     /// Verifies and handles a message from one of the node channels.
-    pub(crate) fn on_message<'a>(&self, message: &'a [u8], now: MonotonicTime) -> MessageAction<'a> {
+    pub(crate) fn on_message<'a>(&self, message: &'a [u8], now: MonotonicTime) -> NodeMessageAction<'a> {
         // Decode before locking the roster: an RPC response can be large, and would delay the lock calls that read the roster.
         let why = match self.signing_key.verify(message).map(NodeMessage::decode) {
             Ok(message) => return self.roster().on_message(&message, now),
@@ -141,17 +146,17 @@ impl Membership {
         let should_log = self.roster().record_auth_failure(now);
         match why {
             _ if !should_log => {}
-            VerifyError::InvalidMac => tracing::error!(
+            SignatureError::InvalidMac => tracing::error!(
                 "ignoring a node message that is not signed with this node's nodes.secret; use the same nodes.secret \
                  on all nodes (the default is derived from the upstream's password), and do not let clients publish \
                  on lockgate:*"
             ),
-            VerifyError::UnsupportedFormat(form) => tracing::error!(
+            SignatureError::UnsupportedFormat(form) => tracing::error!(
                 form,
                 "a newer node uses an unsupported message format; run only consecutive Lockgate versions together"
             ),
         }
-        MessageAction::None
+        NodeMessageAction::None
     }
 
     pub(crate) fn leadership_status(&self, now: MonotonicTime) -> LeadershipStatus {
@@ -165,7 +170,7 @@ impl Membership {
 
     /// Tells the watch link to announce the shutdown to the peers and then close.
     pub fn announce_shutdown(&self) {
-        self.is_leaving.store(true, Ordering::SeqCst);
-        self.leaving.notify_one();
+        self.is_shutting_down.store(true, Ordering::SeqCst);
+        self.shutdown_started.notify_one();
     }
 }

@@ -11,15 +11,16 @@ mod rpc;
 pub mod signing;
 mod wire;
 
-pub use cleanup::QueueCleanup;
-pub use configure::PeerConfig;
-pub use inherited_positions::{InheritedPositions, send_positions};
+pub use cleanup::DeadNodeCleanup;
+pub use configure::PeerConfigSync;
+pub use inherited_positions::{InheritedQueuePositions, send_queue_positions};
 pub use leadership::Leadership;
 pub use membership::Membership;
-pub use presence::{FORMAT, Load, LocalNode, Peer};
-pub use roster::{Introduction, MessageAction};
-pub use rpc::{PeerRpc, RESPONSE_TIMEOUT, RpcResponses};
+pub use presence::{DATA_FORMAT_VERSION, LocalNode, NodeStatus, Peer};
+pub use roster::{NodeMessageAction, PeerIntroduction};
+pub use rpc::{PeerRpc, RPC_TIMEOUT, RpcResponses};
 pub use signing::SigningKey;
 pub use wire::{
-    Args, Origin, PeerHandler, RESPONSE_BYTES_MAX, Request, RpcMessage, number_arg, parse_number, take_bytes,
+    PeerRpcHandler, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcMessage, RpcOrigin, RpcRequest, encode_number, parse_number,
+    take_up_to_bytes,
 };

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_resp::protocol::args::args;
 
-use super::signing::Envelope;
-use super::wire::{encode_fields, parse_number};
+use super::signing::MessageEnvelope;
+use super::wire::{encode_resp_array, parse_number};
 
 /// The version of the shared upstream data and node messages that this release writes.
-pub const FORMAT: u64 = 1;
+pub const DATA_FORMAT_VERSION: u64 = 1;
 /// The newest format that this release understands. A new format is read for one release before it is written, so that consecutive releases
 /// can share an upstream.
-pub const READABLE_FORMAT_MAX: u64 = 1;
+pub const READABLE_DATA_FORMAT_MAX: u64 = 1;
 
 /// Text fields of an announcement are truncated to this many bytes.
-const TEXT_BYTES_MAX: usize = 256;
+const PRESENCE_FIELD_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Default)]
 pub struct LocalNode {
@@ -26,21 +26,21 @@ pub struct LocalNode {
     pub started_at_ms: u64,
     /// The address that clients connect to.
     pub address: Arc<str>,
-    pub heartbeat_ms: u64,
+    pub heartbeat_interval_ms: u64,
     /// A peer that is silent for this long is declared dead.
-    pub timeout_ms: u64,
+    pub peer_timeout_ms: u64,
 }
 
 /// The statistics and fence state that a node sends its peers in each heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Load {
+pub struct NodeStatus {
     pub waiters: u64,
-    pub locks: u64,
+    pub renewed_locks: u64,
     /// How far the node's fences, which are timestamps, are ahead of the upstream's clock.
     pub fence_offset_us: u64,
-    pub fence: u64,
+    pub max_fence: u64,
     /// The bit mask of event kinds that the node's clients subscribe to.
-    pub event_mask: u8,
+    pub subscribed_event_mask: u8,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -50,12 +50,12 @@ pub struct Peer {
     pub subscription_id: u64,
     pub last_sequence: u64,
     /// The peer has sent a message with this node's current subscription ID, which proves that the peer is alive and not a replay.
-    pub is_introduced: bool,
+    pub has_completed_handshake: bool,
     pub version: Arc<str>,
-    pub format: u64,
+    pub format_version: u64,
     pub started_at_ms: u64,
     pub address: Arc<str>,
-    pub load: Load,
+    pub status: NodeStatus,
     /// When this node first saw the peer claim leadership.
     pub leader_since: Option<MonotonicTime>,
     pub last_seen: MonotonicTime,
@@ -65,16 +65,30 @@ pub struct Peer {
 
 impl Peer {
     /// Whether the message has the peer's current run ID and a higher sequence number than any received so far.
-    pub fn is_fresh_message(&self, message: &Envelope<'_>) -> bool {
-        self.is_introduced && self.run_id == message.run_id && self.last_sequence < message.sequence
+    pub fn is_fresh_message(&self, message: &MessageEnvelope<'_>) -> bool {
+        self.has_completed_handshake && self.run_id == message.run_id && self.last_sequence < message.sequence
     }
 }
 
-pub fn encode_presence(me: &LocalNode, kind: &str, load: Load, is_leader: bool, knows_recipient: bool) -> Vec<u8> {
+pub fn encode_presence(
+    me: &LocalNode,
+    kind: &str,
+    load: NodeStatus,
+    is_leader: bool,
+    knows_recipient: bool,
+) -> Vec<u8> {
     let flag = |condition: bool| if condition { "1" } else { "0" };
-    let Load { waiters, locks, fence_offset_us, fence, event_mask } = load;
-    let numbers =
-        [FORMAT, READABLE_FORMAT_MAX, me.started_at_ms, waiters, locks, fence_offset_us, fence, event_mask.into()];
+    let NodeStatus { waiters, renewed_locks, fence_offset_us, max_fence, subscribed_event_mask } = load;
+    let numbers = [
+        DATA_FORMAT_VERSION,
+        READABLE_DATA_FORMAT_MAX,
+        me.started_at_ms,
+        waiters,
+        renewed_locks,
+        fence_offset_us,
+        max_fence,
+        subscribed_event_mask.into(),
+    ];
     let [format, reads, started, waiters, locks, ahead, fence, event_mask] = numbers.map(|number| number.to_string());
     #[rustfmt::skip]
     let fields = [
@@ -82,59 +96,63 @@ pub fn encode_presence(me: &LocalNode, kind: &str, load: Load, is_leader: bool, 
         "address", &me.address, "waiters", &waiters, "locks", &locks, "leads", flag(is_leader), "ahead", &ahead,
         "fence", &fence, "knows", flag(knows_recipient), "listens", &event_mask,
     ];
-    encode_fields(&fields)
+    encode_resp_array(&fields)
 }
 
 /// A message from another node, with a verified signature. An announcement has a kind and name-value pairs; unknown names are ignored.
 pub struct NodeMessage<'a> {
-    pub envelope: Envelope<'a>,
+    pub envelope: MessageEnvelope<'a>,
     pub kind: &'a [u8],
-    values: HashMap<&'a [u8], &'a [u8]>,
+    fields: HashMap<&'a [u8], &'a [u8]>,
 }
 
 impl<'a> NodeMessage<'a> {
-    pub fn decode(envelope: Envelope<'a>) -> Self {
+    pub fn decode(envelope: MessageEnvelope<'a>) -> Self {
         let mut fields = args(envelope.body);
         let kind = fields.next().unwrap_or_default();
         let values = std::iter::from_fn(|| fields.next().zip(fields.next())).collect();
-        NodeMessage { envelope, kind, values }
+        NodeMessage { envelope, kind, fields: values }
     }
 
-    pub fn knows_recipient(&self) -> bool {
-        self.number("knows") == 1
+    pub fn sender_knows_recipient(&self) -> bool {
+        self.number_field("knows") == 1
     }
 
-    pub fn text(&self, name: &str) -> Arc<str> {
-        let bytes = self.values.get(name.as_bytes()).copied().unwrap_or_default();
-        String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES_MAX)]).replace(char::is_control, "").into()
+    pub fn text_field(&self, name: &str) -> Arc<str> {
+        let bytes = self.fields.get(name.as_bytes()).copied().unwrap_or_default();
+        String::from_utf8_lossy(&bytes[..bytes.len().min(PRESENCE_FIELD_BYTES_MAX)])
+            .replace(char::is_control, "")
+            .into()
     }
 
-    fn number(&self, name: &str) -> u64 {
-        self.values.get(name.as_bytes()).and_then(|text| parse_number(text)).unwrap_or(0)
+    fn number_field(&self, name: &str) -> u64 {
+        self.fields.get(name.as_bytes()).and_then(|text| parse_number(text)).unwrap_or(0)
     }
 
     /// Builds the sender's peer record. `before` is its previous record, unless the sender has restarted since.
     pub fn to_peer(&self, now: MonotonicTime, before: Option<&Peer>) -> Peer {
-        let (message, format, is_leader) = (&self.envelope, self.number("format"), self.number("leads") == 1);
+        let (message, format_version, is_leader) =
+            (&self.envelope, self.number_field("format"), self.number_field("leads") == 1);
         Peer {
             run_id: message.run_id,
             subscription_id: message.subscription_id,
             last_sequence: message.sequence,
-            is_introduced: true,
-            version: self.text("version"),
-            format,
-            started_at_ms: self.number("started"),
-            address: self.text("address"),
-            load: Load {
-                waiters: self.number("waiters"),
-                locks: self.number("locks"),
-                fence_offset_us: self.number("ahead"),
-                fence: self.number("fence"),
-                event_mask: u8::try_from(self.number("listens")).unwrap_or(0),
+            has_completed_handshake: true,
+            version: self.text_field("version"),
+            format_version,
+            started_at_ms: self.number_field("started"),
+            address: self.text_field("address"),
+            status: NodeStatus {
+                waiters: self.number_field("waiters"),
+                renewed_locks: self.number_field("locks"),
+                fence_offset_us: self.number_field("ahead"),
+                max_fence: self.number_field("fence"),
+                subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),
             },
             leader_since: is_leader.then(|| before.and_then(|before| before.leader_since).unwrap_or(now)),
             last_seen: now,
-            is_compatible: format <= READABLE_FORMAT_MAX && FORMAT <= self.number("reads"),
+            is_compatible: format_version <= READABLE_DATA_FORMAT_MAX
+                && DATA_FORMAT_VERSION <= self.number_field("reads"),
         }
     }
 }

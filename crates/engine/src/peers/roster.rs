@@ -11,70 +11,70 @@ use std::sync::Arc;
 use lockgate_core::domain::{FastMap, MonotonicTime};
 use tokio::sync::Notify;
 
-use super::presence::{Load, LocalNode, NodeMessage, Peer};
-use super::signing::Envelope;
+use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer};
+use super::signing::MessageEnvelope;
 
 /// Nodes beyond this number of peers are ignored.
-pub const NODES_MAX: usize = 256;
-const NAME_MAX: usize = 256;
+pub const PEERS_MAX: usize = 256;
+const NODE_ID_BYTES_MAX: usize = 256;
 /// Least time between log lines about messages with an invalid MAC, in ms.
 const AUTH_FAILURE_LOG_INTERVAL_MS: u64 = 60_000;
 /// How long a dead peer counts in the metric `lockgate_nodes_lost`. A limit is needed because a replacement usually has another ID.
-const LOST_FOR_MS: u64 = 30 * 60 * 1000;
+const DEAD_PEER_RETENTION_MS: u64 = 30 * 60 * 1000;
 
 /// This node's view of its peers and of the leader.
 #[derive(Debug, Default)]
-pub struct Roster {
-    me: LocalNode,
+pub struct PeerRoster {
+    local_node: LocalNode,
     /// Notified when a peer joins or leaves.
-    changed: Arc<Notify>,
+    peers_changed: Arc<Notify>,
     peers: FastMap<Arc<str>, Peer>,
     /// The last sequence number of each departed peer, by ID and run ID, to reject replays. When the map is full, it is cleared and
     /// `subscription_id` changes, which invalidates all earlier messages.
-    departed: FastMap<(Arc<str>, u64), u64>,
-    /// The peers that were declared dead, and when. Oldest first, and at most `NODES_MAX`.
-    lost: VecDeque<(Arc<str>, MonotonicTime)>,
+    departed_peer_sequences: FastMap<(Arc<str>, u64), u64>,
+    /// The peers that were declared dead, and when. Oldest first, and at most `PEERS_MAX`.
+    dead_peers: VecDeque<(Arc<str>, MonotonicTime)>,
     /// Identifies this node's current pub/sub subscription, and only increases. A peer must include it in its introduction.
     subscription_id: u64,
     /// When this node's current pub/sub subscription was confirmed. `None` while it has none.
     subscribed_since: Option<MonotonicTime>,
     /// The start of the current rate-limit window, and the number of introductions in it.
-    introduction_window: (MonotonicTime, usize),
+    introduction_rate_window: (MonotonicTime, usize),
     /// When a message last failed verification, and when that was last logged.
     last_auth_failure: Option<(MonotonicTime, MonotonicTime)>,
     /// When this node last received one of its own broadcasts, which proves that pub/sub works.
-    last_echo: Option<MonotonicTime>,
+    last_own_message_at: Option<MonotonicTime>,
     /// Set when this node subscribes or declares a peer dead. Cleared when it receives its own announcement back.
-    must_announce: bool,
+    must_announce_self: bool,
     /// While this node is the leader: when its lease ends, and when it became the leader.
-    leadership: Option<(MonotonicTime, MonotonicTime)>,
+    leader_term: Option<(MonotonicTime, MonotonicTime)>,
     /// A departed peer may have left registrations in the upstream's queues.
-    has_orphans: bool,
+    needs_queue_cleanup: bool,
     /// The run ID of the last node that was logged for using this node's ID, so that each duplicate is logged once.
     reported_duplicate_run_id: u64,
 }
 
 /// What the caller must do after a node message.
 #[derive(Debug, PartialEq, Eq)]
-pub enum MessageAction<'a> {
+pub enum NodeMessageAction<'a> {
     None,
-    Introduce(Introduction),
+    Introduce(PeerIntroduction),
     Rpc { from: &'a str, body: &'a [u8] },
 }
 
 /// A request to send a peer an introduction: a direct message that proves that this node is alive.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Introduction {
-    pub to: Arc<str>,
+pub struct PeerIntroduction {
+    pub recipient: Arc<str>,
     /// The subscription ID that the recipient announced.
     pub subscription_id: u64,
     /// If `false`, the recipient must introduce itself in return.
     pub knows_recipient: bool,
 }
 
-impl Roster {
-    pub fn new(me: LocalNode, changed: Arc<Notify>) -> Self {
-        Roster { subscription_id: me.run_id, me, changed, ..Roster::default() }
+impl PeerRoster {
+    pub fn new(local_node: LocalNode, peers_changed: Arc<Notify>) -> Self {
+        PeerRoster { subscription_id: local_node.run_id, local_node, peers_changed, ..PeerRoster::default() }
     }
 
     pub fn peers(&self) -> &FastMap<Arc<str>, Peer> {
@@ -86,17 +86,17 @@ impl Roster {
     }
 
     /// Returns and clears the flag that a departed peer may have left registrations in the upstream's queues.
-    pub fn take_orphans(&mut self) -> bool {
-        std::mem::take(&mut self.has_orphans)
+    pub fn take_queue_cleanup_flag(&mut self) -> bool {
+        std::mem::take(&mut self.needs_queue_cleanup)
     }
 
-    pub fn on_message<'a>(&mut self, message: &NodeMessage<'a>, now: MonotonicTime) -> MessageAction<'a> {
+    pub fn on_message<'a>(&mut self, message: &NodeMessage<'a>, now: MonotonicTime) -> NodeMessageAction<'a> {
         let envelope = &message.envelope;
-        let is_name = envelope.from.len() <= NAME_MAX && !envelope.from.contains(char::is_control);
-        let is_for_me = envelope.to.is_none_or(|to| *to.id == *self.me.id);
+        let is_name = envelope.from.len() <= NODE_ID_BYTES_MAX && !envelope.from.contains(char::is_control);
+        let is_for_me = envelope.to.is_none_or(|to| *to.id == *self.local_node.id);
         let introduction = match (envelope.to, message.kind) {
             _ if !is_name || !is_for_me => None,
-            _ if *envelope.from == *self.me.id => self.on_own_id(message, now),
+            _ if *envelope.from == *self.local_node.id => self.on_message_from_own_id(message, now),
             (None, b"alive") => self.on_heartbeat(message, now),
             (None, b"bye") => {
                 self.on_goodbye(envelope);
@@ -106,42 +106,45 @@ impl Roster {
             (Some(_), _) => match self.peers.get_mut(envelope.from) {
                 Some(peer) if peer.is_fresh_message(envelope) => {
                     (peer.last_sequence, peer.last_seen) = (envelope.sequence, now);
-                    return MessageAction::Rpc { from: envelope.from, body: envelope.body };
+                    return NodeMessageAction::Rpc { from: envelope.from, body: envelope.body };
                 }
                 // The sender has not been introduced yet, or the message is a replay.
                 _ => None,
             },
             (None, _) => None,
         };
-        introduction.filter(|_| self.count_introduction(now)).map_or(MessageAction::None, MessageAction::Introduce)
+        introduction
+            .filter(|_| self.try_count_introduction(now))
+            .map_or(NodeMessageAction::None, NodeMessageAction::Introduce)
     }
 
-    fn on_heartbeat(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<Introduction> {
+    fn on_heartbeat(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<PeerIntroduction> {
         let envelope = &message.envelope;
         let Some(known) = self.peers.get_mut(envelope.from).filter(|peer| peer.run_id >= envelope.run_id) else {
-            return Some(introduce(envelope, false));
+            return Some(introduction_for_sender(envelope, false));
         };
         if known.is_fresh_message(envelope) {
             let has_resubscribed = known.subscription_id != envelope.subscription_id;
             *known = message.to_peer(now, Some(known));
             // A peer that has resubscribed needs a new introduction from every node.
-            return has_resubscribed.then(|| introduce(envelope, true));
+            return has_resubscribed.then(|| introduction_for_sender(envelope, true));
         }
-        (known.run_id == envelope.run_id && known.last_sequence < envelope.sequence).then(|| introduce(envelope, false))
+        (known.run_id == envelope.run_id && known.last_sequence < envelope.sequence)
+            .then(|| introduction_for_sender(envelope, false))
     }
 
-    fn on_goodbye(&mut self, envelope: &Envelope<'_>) {
+    fn on_goodbye(&mut self, envelope: &MessageEnvelope<'_>) {
         if let Some(peer) = self.peers.get(envelope.from).filter(|peer| peer.is_fresh_message(envelope)) {
             tracing::info!(node = %envelope.from, "a node has left");
             // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
-            self.has_orphans |= peer.load.waiters > 0;
+            self.needs_queue_cleanup |= peer.status.waiters > 0;
             self.remove_peer(envelope.from);
         }
     }
 
     /// Handles a peer's introduction. The peer counts as alive if the message includes this node's current subscription ID.
-    fn on_introduction(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<Introduction> {
-        let (envelope, is_full) = (&message.envelope, self.peers.len() >= NODES_MAX);
+    fn on_introduction(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<PeerIntroduction> {
+        let (envelope, is_full) = (&message.envelope, self.peers.len() >= PEERS_MAX);
         if self.is_replay(envelope) {
             return None;
         }
@@ -154,33 +157,33 @@ impl Roster {
                 let peer = message.to_peer(now, None);
                 log_new_peer(envelope.from, &peer);
                 self.peers.insert(envelope.from.into(), peer);
-                self.lost.retain(|(id, _)| **id != *envelope.from);
-                self.changed.notify_one();
+                self.dead_peers.retain(|(id, _)| **id != *envelope.from);
+                self.peers_changed.notify_one();
             }
         }
-        (!message.knows_recipient()).then(|| introduce(envelope, true))
+        (!message.sender_knows_recipient()).then(|| introduction_for_sender(envelope, true))
     }
 
-    fn on_own_id(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<Introduction> {
+    fn on_message_from_own_id(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<PeerIntroduction> {
         let envelope = &message.envelope;
-        if envelope.run_id == self.me.run_id {
+        if envelope.run_id == self.local_node.run_id {
             if envelope.subscription_id == self.subscription_id {
-                (self.last_echo, self.must_announce) = (Some(now), false);
+                (self.last_own_message_at, self.must_announce_self) = (Some(now), false);
             }
             return None;
         }
         if message.kind != b"meet" || self.is_replay(envelope) {
             // The message is from another node with this ID, or is a replay from before a restart. Send a challenge: only a live node
             // replies.
-            return Some(introduce(envelope, false));
+            return Some(introduction_for_sender(envelope, false));
         }
         if std::mem::replace(&mut self.reported_duplicate_run_id, envelope.run_id) != envelope.run_id {
             tracing::error!(
-                id = %self.me.id, address = %message.text("address"),
+                id = %self.local_node.id, address = %message.text_field("address"),
                 "another node has the same ID; make nodes.id unique, or remove it"
             );
         }
-        (!message.knows_recipient()).then(|| introduce(envelope, true))
+        (!message.sender_knows_recipient()).then(|| introduction_for_sender(envelope, true))
     }
 
     /// Records a message that failed verification, from a client or from a node with another secret. Returns whether to log it.
@@ -194,61 +197,61 @@ impl Roster {
     /// Starts a new subscription ID, which invalidates messages addressed to the old one. `now_us` is Unix time in µs.
     pub fn begin_subscription(&mut self, now_us: u64) {
         self.subscription_id = now_us.max(self.subscription_id + 1);
-        self.last_echo = None;
-        self.must_announce = true;
-        self.peers.values_mut().for_each(|peer| peer.is_introduced = false);
+        self.last_own_message_at = None;
+        self.must_announce_self = true;
+        self.peers.values_mut().for_each(|peer| peer.has_completed_handshake = false);
     }
 
     /// Removes the peers that had timed out at `sent_at`, and returns whether there were any. `sent_at` must be the send time of a request
     /// that the upstream has answered. That reply proves that all earlier heartbeats have been read, even if this process was paused.
     pub fn remove_dead_peers(&mut self, sent_at: MonotonicTime) -> bool {
-        let is_dead = |(_, peer): &(_, &Peer)| self.timeout_of(peer).is_some_and(|at| at <= sent_at);
+        let is_dead = |(_, peer): &(_, &Peer)| self.peer_timeout_at(peer).is_some_and(|at| at <= sent_at);
         let dead: Vec<Arc<str>> = self.peers.iter().filter(is_dead).map(|(id, _)| Arc::clone(id)).collect();
         for id in &dead {
-            let timeout_ms = self.me.timeout_ms;
+            let timeout_ms = self.local_node.peer_timeout_ms;
             tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
             self.remove_peer(id);
-            if self.lost.len() == NODES_MAX {
-                self.lost.pop_front();
+            if self.dead_peers.len() == PEERS_MAX {
+                self.dead_peers.pop_front();
             }
-            self.lost.push_back((id.clone(), sent_at));
-            (self.has_orphans, self.must_announce) = (true, true);
+            self.dead_peers.push_back((id.clone(), sent_at));
+            (self.needs_queue_cleanup, self.must_announce_self) = (true, true);
         }
         !dead.is_empty()
     }
 
     /// When `peer` times out if it stays silent. `None` while failure detection is suspended.
-    fn timeout_of(&self, peer: &Peer) -> Option<MonotonicTime> {
-        Some(peer.last_seen.max(self.subscribed_since?).plus_ms(self.me.timeout_ms))
+    fn peer_timeout_at(&self, peer: &Peer) -> Option<MonotonicTime> {
+        Some(peer.last_seen.max(self.subscribed_since?).plus_ms(self.local_node.peer_timeout_ms))
     }
 
     pub fn next_peer_timeout(&self) -> Option<MonotonicTime> {
-        self.peers.values().filter_map(|peer| self.timeout_of(peer)).min()
+        self.peers.values().filter_map(|peer| self.peer_timeout_at(peer)).min()
     }
 
     /// The current leader. If two nodes briefly both claim leadership, the later claim wins. A node without peers is its own leader.
     pub fn leader(&self, now: MonotonicTime) -> Option<Arc<str>> {
-        let mine = self.leadership.filter(|_| self.is_leader(now)).map(|(_, since)| (since, &self.me.id));
+        let mine = self.leader_term.filter(|_| self.is_leader(now)).map(|(_, since)| (since, &self.local_node.id));
         let theirs = self.peers.iter().filter_map(|(id, peer)| Some((peer.leader_since?, id)));
         let leader = mine.into_iter().chain(theirs).max().map(|(_, id)| id.clone());
         let is_alone = self.peers.is_empty() && self.can_reach_peers(now);
-        leader.or_else(|| is_alone.then(|| self.me.id.clone()))
+        leader.or_else(|| is_alone.then(|| self.local_node.id.clone()))
     }
 
     /// Sets the end of this node's leader lease, or clears it. Returns whether its leadership changed.
     pub fn set_leader_until(&mut self, until: Option<MonotonicTime>, now: MonotonicTime) -> bool {
         let had = self.is_leader(now);
-        let since = self.leadership.map_or(now, |(_, since)| since);
-        self.leadership = until.map(|until| (until, if had { since } else { now }));
-        had != self.leadership.is_some()
+        let since = self.leader_term.map_or(now, |(_, since)| since);
+        self.leader_term = until.map(|until| (until, if had { since } else { now }));
+        had != self.leader_term.is_some()
     }
 
     /// The highest fence and fence offset of any peer, and all event kinds that their clients subscribe to.
-    pub fn combined_load(&self) -> Load {
-        self.peers.values().fold(Load::default(), |all, Peer { load, .. }| Load {
-            fence_offset_us: all.fence_offset_us.max(load.fence_offset_us),
-            fence: all.fence.max(load.fence),
-            event_mask: all.event_mask | load.event_mask,
+    pub fn merged_peer_status(&self) -> NodeStatus {
+        self.peers.values().fold(NodeStatus::default(), |all, Peer { status, .. }| NodeStatus {
+            fence_offset_us: all.fence_offset_us.max(status.fence_offset_us),
+            max_fence: all.max_fence.max(status.max_fence),
+            subscribed_event_mask: all.subscribed_event_mask | status.subscribed_event_mask,
             ..all
         })
     }
@@ -261,96 +264,98 @@ impl Roster {
     /// Suspends failure detection until the subscription is restored.
     pub fn on_subscription_lost(&mut self) {
         self.subscribed_since = None;
-        self.last_echo = None;
+        self.last_own_message_at = None;
     }
 
     /// How many nodes recently missed their heartbeats and have not returned. A node that shuts down is not one of them.
-    pub fn lost_count(&self, now: MonotonicTime) -> usize {
-        self.lost.iter().filter(|(_, since)| now < since.plus_ms(LOST_FOR_MS)).count()
+    pub fn dead_peer_count(&self, now: MonotonicTime) -> usize {
+        self.dead_peers.iter().filter(|(_, since)| now < since.plus_ms(DEAD_PEER_RETENTION_MS)).count()
     }
 
     pub fn started_after_this_node(&self, id: &str) -> bool {
-        self.peers.get(id).is_some_and(|peer| peer.started_at_ms >= self.me.started_at_ms)
+        self.peers.get(id).is_some_and(|peer| peer.started_at_ms >= self.local_node.started_at_ms)
     }
 
     /// Whether this node must announce itself even without peers. Otherwise two nodes that wrongly declared each other dead would both stay
     /// silent forever.
-    pub fn must_announce(&self) -> bool {
-        self.must_announce
+    pub fn must_announce_self(&self) -> bool {
+        self.must_announce_self
     }
 
     /// Whether a peer may consider this node alive. True once this node has sent an introduction, even if it knows no peers yet.
-    pub fn may_be_known(&self) -> bool {
-        self.introduction_window.1 > 0
+    pub fn may_be_known_to_peers(&self) -> bool {
+        self.introduction_rate_window.1 > 0
     }
 
     /// Whether `id` is this node or a live peer.
-    pub fn is_alive(&self, id: &[u8]) -> bool {
+    pub fn is_node_alive(&self, id: &[u8]) -> bool {
         let Ok(id) = std::str::from_utf8(id) else { return false };
-        *id == *self.me.id || self.peers.contains_key(id)
+        *id == *self.local_node.id || self.peers.contains_key(id)
     }
 
     /// Whether the peer list is complete: the subscription has lasted a node timeout, and no message has recently failed verification.
     pub fn knows_all_peers(&self, now: MonotonicTime) -> bool {
-        let has_auth_failures = self.last_auth_failure.is_some_and(|(at, _)| now < at.plus_ms(self.me.timeout_ms));
+        let has_auth_failures =
+            self.last_auth_failure.is_some_and(|(at, _)| now < at.plus_ms(self.local_node.peer_timeout_ms));
         self.discovery_complete_at().is_some_and(|at| at <= now) && self.can_reach_peers(now) && !has_auth_failures
     }
 
     /// When peer discovery ends: one node timeout after this node subscribed to node messages.
     pub fn discovery_complete_at(&self) -> Option<MonotonicTime> {
-        Some(self.subscribed_since?.plus_ms(self.me.timeout_ms))
+        Some(self.subscribed_since?.plus_ms(self.local_node.peer_timeout_ms))
     }
 
     pub fn is_leader(&self, now: MonotonicTime) -> bool {
-        self.leadership.is_some_and(|(until, _)| now < until)
+        self.leader_term.is_some_and(|(until, _)| now < until)
     }
 
     /// Whether pub/sub works, which this node knows from receiving its own messages. With peers, it must have received one within the node
     /// timeout. Without peers it sends no heartbeats, so an older one suffices.
     pub fn can_reach_peers(&self, now: MonotonicTime) -> bool {
-        let is_current = |echo: MonotonicTime| self.peers.is_empty() || now < echo.plus_ms(self.me.timeout_ms);
-        self.subscribed_since.is_some() && self.last_echo.is_some_and(is_current)
+        let is_current =
+            |echo: MonotonicTime| self.peers.is_empty() || now < echo.plus_ms(self.local_node.peer_timeout_ms);
+        self.subscribed_since.is_some() && self.last_own_message_at.is_some_and(is_current)
     }
 
     /// Removes a peer and remembers its last sequence number.
     fn remove_peer(&mut self, id: &str) {
         let Some((id, peer)) = self.peers.remove_entry(id) else { return };
-        if self.departed.len() >= NODES_MAX {
-            self.departed.clear();
+        if self.departed_peer_sequences.len() >= PEERS_MAX {
+            self.departed_peer_sequences.clear();
             self.subscription_id += 1;
         }
-        self.departed.insert((id, peer.run_id), peer.last_sequence);
-        self.changed.notify_one();
+        self.departed_peer_sequences.insert((id, peer.run_id), peer.last_sequence);
+        self.peers_changed.notify_one();
     }
 
     /// Whether the message lacks this node's current subscription ID, or was sent before its sender departed.
-    fn is_replay(&self, envelope: &Envelope<'_>) -> bool {
-        let last = self.departed.get(&(envelope.from.into(), envelope.run_id));
+    fn is_replay(&self, envelope: &MessageEnvelope<'_>) -> bool {
+        let last = self.departed_peer_sequences.get(&(envelope.from.into(), envelope.run_id));
         envelope.to.is_none_or(|to| to.subscription_id != self.subscription_id)
             || last.is_some_and(|last| envelope.sequence <= *last)
     }
 
     /// Counts an outgoing introduction. Returns `false` if it exceeds the rate limit of `PEERS_MAX` per heartbeat interval.
-    fn count_introduction(&mut self, now: MonotonicTime) -> bool {
-        if self.introduction_window.0.plus_ms(self.me.heartbeat_ms) <= now {
-            self.introduction_window = (now, 0);
+    fn try_count_introduction(&mut self, now: MonotonicTime) -> bool {
+        if self.introduction_rate_window.0.plus_ms(self.local_node.heartbeat_interval_ms) <= now {
+            self.introduction_rate_window = (now, 0);
         }
-        self.introduction_window.1 += 1;
-        self.introduction_window.1 <= NODES_MAX
+        self.introduction_rate_window.1 += 1;
+        self.introduction_rate_window.1 <= PEERS_MAX
     }
 }
 
-fn introduce(to: &Envelope<'_>, knows_recipient: bool) -> Introduction {
-    Introduction { to: to.from.into(), subscription_id: to.subscription_id, knows_recipient }
+fn introduction_for_sender(to: &MessageEnvelope<'_>, knows_recipient: bool) -> PeerIntroduction {
+    PeerIntroduction { recipient: to.from.into(), subscription_id: to.subscription_id, knows_recipient }
 }
 
 fn log_new_peer(node: &str, peer: &Peer) {
-    let Peer { address, version, format, .. } = peer;
+    let Peer { address, version, format_version, .. } = peer;
     if peer.is_compatible {
         tracing::info!(%node, %address, %version, "discovered another node");
     } else {
         tracing::error!(
-            %node, %address, %version, format,
+            %node, %address, %version, format = format_version,
             "another node uses an incompatible data format; run only consecutive Lockgate versions together"
         );
     }
@@ -360,7 +365,7 @@ fn log_new_peer(node: &str, peer: &Peer) {
 mod tests {
     use super::*;
     use crate::peers::membership::Membership;
-    use crate::peers::signing::{Recipient, SigningKey};
+    use crate::peers::signing::{MessageRecipient, SigningKey};
     use lockgate_resp::protocol::args::encode_command;
 
     fn node_with_key(signing_key: SigningKey, id: &str, run_id: u64) -> Membership {
@@ -370,8 +375,8 @@ mod tests {
                 run_id,
                 started_at_ms: 17,
                 address: "127.0.0.1:7379".into(),
-                heartbeat_ms: 1000,
-                timeout_ms: 3000,
+                heartbeat_interval_ms: 1000,
+                peer_timeout_ms: 3000,
             },
             signing_key,
         );
@@ -388,7 +393,8 @@ mod tests {
         MonotonicTime::default().plus_ms(ms)
     }
 
-    const LOAD: Load = Load { waiters: 2, locks: 1, fence_offset_us: 0, fence: 0, event_mask: 0 };
+    const LOAD: NodeStatus =
+        NodeStatus { waiters: 2, renewed_locks: 1, fence_offset_us: 0, max_fence: 0, subscribed_event_mask: 0 };
 
     fn presence_of(node: &Membership, kind: &str) -> Vec<u8> {
         node.presence_message(kind, LOAD, at(0))
@@ -397,7 +403,7 @@ mod tests {
     /// Delivers `message` and all resulting introductions between the two nodes. Returns the number of introductions.
     fn deliver(receiver: &Membership, sender: &Membership, message: &[u8], now: MonotonicTime) -> usize {
         match receiver.on_message(message, now) {
-            MessageAction::Introduce(recipient) => {
+            NodeMessageAction::Introduce(recipient) => {
                 1 + deliver(sender, receiver, &receiver.introduction_message(&recipient, LOAD, now), now)
             }
             _ => 0,
@@ -416,11 +422,11 @@ mod tests {
     }
 
     fn request_from(node: &Membership, to: &str) -> Vec<u8> {
-        node.rpc_message(to, b"*1\r\n$3\r\nask\r\n").expect("it is known")
+        node.sign_rpc_message(to, b"*1\r\n$3\r\nask\r\n").expect("it is known")
     }
 
-    fn is_accepted(news: &MessageAction<'_>) -> bool {
-        matches!(news, MessageAction::Rpc { .. })
+    fn is_accepted(news: &NodeMessageAction<'_>) -> bool {
+        matches!(news, NodeMessageAction::Rpc { .. })
     }
 
     #[test]
@@ -429,11 +435,11 @@ mod tests {
         assert_eq!((names(&a), names(&b)), (vec!["b".to_owned()], vec!["a".to_owned()]));
         assert_eq!(deliver(&a, &b, &presence_of(&b, "alive"), at(1005)), 0, "a known peer needs no introduction");
         let (_, peer) = &a.peers()[0];
-        assert_eq!((peer.load.waiters, peer.load.locks, peer.started_at_ms), (2, 1, 17));
+        assert_eq!((peer.status.waiters, peer.status.renewed_locks, peer.started_at_ms), (2, 1, 17));
         assert_eq!((&*peer.address, peer.last_seen, peer.is_compatible), ("127.0.0.1:7379", at(1005), true));
         let newer = node("b", 2);
         deliver(&a, &newer, &presence_of(&newer, "alive"), at(1100));
-        assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1200)), MessageAction::None);
+        assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1200)), NodeMessageAction::None);
         assert_eq!(a.peers()[0].1.run_id, 2, "messages from an earlier run are ignored");
         a.on_message(&presence_of(&b, "bye"), at(1300));
         assert_eq!(names(&a), ["b"]);
@@ -470,19 +476,19 @@ mod tests {
     fn a_silent_node_is_lost_until_it_returns_or_half_an_hour_has_passed() {
         let (a, b) = pair();
         a.roster().remove_dead_peers(at(3000));
-        assert_eq!([1_802_999, 1_803_000].map(|ms| a.roster().lost_count(at(ms))), [1, 0]);
+        assert_eq!([1_802_999, 1_803_000].map(|ms| a.roster().dead_peer_count(at(ms))), [1, 0]);
         deliver(&a, &b, &presence_of(&b, "alive"), at(3500));
-        assert_eq!(a.roster().lost_count(at(3500)), 0);
+        assert_eq!(a.roster().dead_peer_count(at(3500)), 0);
         a.on_message(&presence_of(&b, "bye"), at(4000));
         a.roster().remove_dead_peers(at(9000));
-        assert!(a.is_alone() && a.roster().lost_count(at(9000)) == 0, "a shutdown is no loss");
+        assert!(a.is_alone() && a.roster().dead_peer_count(at(9000)) == 0, "a shutdown is no loss");
     }
 
     #[test]
     fn a_message_with_another_secret_is_ignored() {
         let (a, b) = (node("a", 1), node_with_key(SigningKey::from_secret(b"other"), "b", 1));
         a.on_message(&presence_of(&a, "alive"), at(0));
-        assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1000)), MessageAction::None);
+        assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1000)), NodeMessageAction::None);
         assert!(a.is_alone());
         assert!(!a.roster().knows_all_peers(at(3000)), "a message failed verification recently");
         assert!(a.roster().knows_all_peers(at(4000)));
@@ -491,16 +497,16 @@ mod tests {
     #[test]
     fn replayed_messages_are_ignored() {
         let (a, b) = (node("a", 1), node("b", 1));
-        let MessageAction::Introduce(recipient) = b.on_message(&presence_of(&a, "alive"), at(0)) else {
+        let NodeMessageAction::Introduce(recipient) = b.on_message(&presence_of(&a, "alive"), at(0)) else {
             panic!("it answers")
         };
         let met = b.introduction_message(&recipient, LOAD, at(0));
         deliver(&a, &b, &met, at(0));
         let recorded = [presence_of(&b, "alive"), request_from(&b, "a"), presence_of(&b, "bye")];
-        assert_eq!(a.on_message(&recorded[0], at(10)), MessageAction::None);
+        assert_eq!(a.on_message(&recorded[0], at(10)), NodeMessageAction::None);
         assert!(is_accepted(&a.on_message(&recorded[1], at(20))));
         for message in &recorded[..2] {
-            assert_eq!(a.on_message(message, at(500)), MessageAction::None, "a replay is ignored");
+            assert_eq!(a.on_message(message, at(500)), NodeMessageAction::None, "a replay is ignored");
         }
         assert_eq!(a.peers()[0].1.last_seen, at(20), "a replay is not a sign of life");
         a.on_message(&recorded[2], at(600));
@@ -511,12 +517,12 @@ mod tests {
         }
         assert!(a.is_alone());
         // Overflow the map of departed nodes.
-        for number in 0..2 * NODES_MAX {
+        for number in 0..2 * PEERS_MAX {
             let other = node(&format!("n{number}"), 1);
             deliver(&a, &other, &presence_of(&other, "alive"), at(2000 * number as u64));
             a.on_message(&presence_of(&other, "bye"), at(2000 * number as u64));
         }
-        assert!(a.roster().departed.len() <= NODES_MAX);
+        assert!(a.roster().departed_peer_sequences.len() <= PEERS_MAX);
         a.on_message(&met, at(9_000_000));
         assert!(a.is_alone());
         // A restarted node with the same ID also rejects the replays.
@@ -546,7 +552,7 @@ mod tests {
         assert_eq!(deliver(&b, &a, &announced, at(1200)), 1);
         assert!(is_accepted(&a.on_message(&request_from(&b, "a"), at(1300))));
         // A message for one node is ignored by another.
-        assert_eq!(c.on_message(&request_from(&b, "a"), at(1300)), MessageAction::None);
+        assert_eq!(c.on_message(&request_from(&b, "a"), at(1300)), NodeMessageAction::None);
     }
 
     #[test]
@@ -562,9 +568,9 @@ mod tests {
         a.roster().on_subscribed(at(9000));
         assert!(!a.roster().remove_dead_peers(at(11_999)));
         assert_eq!(names(&a), ["b"]);
-        assert!(!a.roster().take_orphans());
+        assert!(!a.roster().take_queue_cleanup_flag());
         assert!(a.roster().remove_dead_peers(at(12_000)));
-        assert!(a.is_alone() && a.roster().take_orphans());
+        assert!(a.is_alone() && a.roster().take_queue_cleanup_flag());
     }
 
     #[test]
@@ -580,10 +586,10 @@ mod tests {
         let (a, namesake, later) = (node("a", 1), node("a", 2), node("a", 9));
         let reported_duplicate = |node: &Membership| node.roster().reported_duplicate_run_id;
         let alive = presence_of(&namesake, "alive");
-        assert!(matches!(a.on_message(&alive, at(1)), MessageAction::Introduce(_)), "the sender is challenged");
+        assert!(matches!(a.on_message(&alive, at(1)), NodeMessageAction::Introduce(_)), "the sender is challenged");
         assert_eq!(reported_duplicate(&a), 0, "the message may be a replay");
         let announcement = presence_of(&a, "alive");
-        let MessageAction::Introduce(recipient) = namesake.on_message(&announcement, at(2)) else {
+        let NodeMessageAction::Introduce(recipient) = namesake.on_message(&announcement, at(2)) else {
             panic!("it answers")
         };
         let met = namesake.introduction_message(&recipient, LOAD, at(2));
@@ -624,7 +630,7 @@ mod tests {
         b.roster().set_leader_until(Some(at(3000)), at(0));
         deliver(&a, &b, &presence_of(&b, "alive"), at(10));
         assert_eq!(a.roster().leader(at(10)).as_deref(), Some("b"));
-        assert!(a.leadership_status(at(10)).peer_is_leader && !a.roster().take_orphans());
+        assert!(a.leadership_status(at(10)).peer_is_leader && !a.roster().take_queue_cleanup_flag());
         c.roster().set_leader_until(Some(at(9000)), at(3100));
         deliver(&a, &c, &c.presence_message("alive", LOAD, at(3100)), at(3100));
         assert_eq!(a.roster().leader(at(3100)).as_deref(), Some("c"), "the latest leader wins");
@@ -656,23 +662,23 @@ mod tests {
         let mut body = Vec::new();
         encode_command(&["meet", "format", "2", "reads", "2", "and", "more", "knows", "1", "odd one out"], &mut body);
         let subscription_id = a.roster().subscription_id;
-        let to = Some(Recipient { id: "a", subscription_id });
-        let envelope = Envelope { from: "new", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
-        assert_eq!(a.on_message(&seal.sign(&envelope), at(0)), MessageAction::None);
+        let to = Some(MessageRecipient { id: "a", subscription_id });
+        let envelope = MessageEnvelope { from: "new", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
+        assert_eq!(a.on_message(&seal.sign(&envelope), at(0)), NodeMessageAction::None);
         assert!(!a.peers()[0].1.is_compatible);
-        let wrong_subscription = Some(Recipient { id: "a", subscription_id: subscription_id + 1 });
+        let wrong_subscription = Some(MessageRecipient { id: "a", subscription_id: subscription_id + 1 });
         for odd in [
-            Envelope { from: "", ..envelope.clone() },
-            Envelope { from: "con\ntrol", ..envelope.clone() },
-            Envelope { from: &"x".repeat(300), ..envelope.clone() },
-            Envelope { from: "other", to: wrong_subscription, ..envelope.clone() },
-            Envelope { from: "other", to: None, ..envelope.clone() },
-            Envelope { from: "other", body: b"", ..envelope.clone() },
+            MessageEnvelope { from: "", ..envelope.clone() },
+            MessageEnvelope { from: "con\ntrol", ..envelope.clone() },
+            MessageEnvelope { from: &"x".repeat(300), ..envelope.clone() },
+            MessageEnvelope { from: "other", to: wrong_subscription, ..envelope.clone() },
+            MessageEnvelope { from: "other", to: None, ..envelope.clone() },
+            MessageEnvelope { from: "other", body: b"", ..envelope.clone() },
         ] {
-            assert_eq!(a.on_message(&seal.sign(&odd), at(0)), MessageAction::None, "{odd:?}");
+            assert_eq!(a.on_message(&seal.sign(&odd), at(0)), NodeMessageAction::None, "{odd:?}");
         }
         for odd in [&b""[..], b"*1\r\n$5\r\nalive\r\n", b"*9\r\n", b"hello"] {
-            assert_eq!(a.on_message(odd, at(0)), MessageAction::None);
+            assert_eq!(a.on_message(odd, at(0)), NodeMessageAction::None);
         }
         assert_eq!(names(&a), ["new"]);
     }
@@ -681,11 +687,11 @@ mod tests {
     fn peers_and_introductions_are_bounded() {
         let a = node("a", 1);
         let mut introductions = 0;
-        for number in 0..2 * NODES_MAX {
+        for number in 0..2 * PEERS_MAX {
             let other = node(&format!("n{number}"), 1);
             introductions += deliver(&a, &other, &presence_of(&other, "alive"), at(0));
         }
-        assert_eq!(a.peers().len(), NODES_MAX);
-        assert_eq!(introductions, 2 * NODES_MAX);
+        assert_eq!(a.peers().len(), PEERS_MAX);
+        assert_eq!(introductions, 2 * PEERS_MAX);
     }
 }

@@ -9,28 +9,28 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::membership::Membership;
-use super::wire::{Args, Request, encode_response, parse_number};
+use super::wire::{RpcArgs, RpcRequest, encode_rpc_response, parse_number};
 use crate::clock::Clock;
 
 /// The default time to wait for responses.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
+pub const RPC_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Limit on RPCs in flight. A further request is not sent, and is treated as if no peer had responded.
-const PENDING_REQUESTS_MAX: usize = 1024;
+const PENDING_RPCS_MAX: usize = 1024;
 /// Limit on queued outgoing messages. Further messages are dropped.
-const OUTBOX_MAX: usize = 8192;
+const RPC_OUTBOX_MAX: usize = 8192;
 
 #[derive(Debug, Default)]
 pub struct RpcResponses {
     /// Each responding peer's ID and response.
-    pub received: Vec<(Arc<str>, Args)>,
+    pub received: Vec<(Arc<str>, RpcArgs)>,
     /// The peers that did not respond in time.
-    pub silent: Vec<Arc<str>>,
+    pub silent_peers: Vec<Arc<str>>,
 }
 
 impl RpcResponses {
     /// Adds up the responses, each of which is a single number.
-    pub fn sum(&self) -> u64 {
+    pub fn sum_counts(&self) -> u64 {
         self.received.iter().filter_map(|(_, fields)| parse_number::<u64>(fields.first()?)).sum()
     }
 }
@@ -42,7 +42,7 @@ pub struct PeerRpc {
     /// Unsigned messages and their recipients.
     outbox: Mutex<VecDeque<(Arc<str>, Vec<u8>)>>,
     /// For each request ID: the responses received so far, and a `Notify` that wakes the caller after the last response.
-    pending: Mutex<HashMap<u64, (RpcResponses, Arc<Notify>)>>,
+    pending_requests: Mutex<HashMap<u64, (RpcResponses, Arc<Notify>)>>,
     pub message_queued: Notify,
     last_request_id: AtomicU64,
 }
@@ -55,39 +55,39 @@ struct PendingRequestGuard<'a> {
 
 impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
-        self.rpc.pending.lock().remove(&self.request_id);
+        self.rpc.pending_requests.lock().remove(&self.request_id);
     }
 }
 
 impl PeerRpc {
     pub fn new(clock: Clock, membership: Arc<Membership>) -> Self {
         // Request IDs start at the run ID, so that a response meant for this node before a restart matches no request.
-        let last_request_id = AtomicU64::new(membership.me().run_id);
-        let (outbox, pending, message_queued) = Default::default();
-        PeerRpc { clock, membership, outbox, pending, message_queued, last_request_id }
+        let last_request_id = AtomicU64::new(membership.local_node().run_id);
+        let (outbox, pending_requests, message_queued) = Default::default();
+        PeerRpc { clock, membership, outbox, pending_requests, message_queued, last_request_id }
     }
 
     /// Sends `request` to all peers. Unreachable or incompatible peers are reported as silent.
-    pub async fn query(&self, request: Request) -> RpcResponses {
-        self.query_except(request, &[]).await
+    pub async fn query_all(&self, request: RpcRequest) -> RpcResponses {
+        self.query_all_except(request, &[]).await
     }
 
     /// Like [`Self::query`], but skips the peers in `except`.
-    pub async fn query_except(&self, request: Request, except: &[Arc<str>]) -> RpcResponses {
+    pub async fn query_all_except(&self, request: RpcRequest, except: &[Arc<str>]) -> RpcResponses {
         if self.membership.is_alone() {
             return RpcResponses::default();
         }
-        let (reachable, unreachable) = self.partition_peers(except);
+        let (reachable, unreachable) = self.split_by_reachability(except);
         let mut responses = match reachable.is_empty() {
             true => RpcResponses::default(),
-            false => self.call(RESPONSE_TIMEOUT, reachable, &request).await,
+            false => self.query_nodes(RPC_TIMEOUT, reachable, &request).await,
         };
-        responses.silent.extend(unreachable);
+        responses.silent_peers.extend(unreachable);
         responses
     }
 
     /// Splits the peers, without those in `except`, into those that can be queried and those that cannot.
-    pub fn partition_peers(&self, except: &[Arc<str>]) -> (Vec<Arc<str>>, Vec<Arc<str>>) {
+    pub fn split_by_reachability(&self, except: &[Arc<str>]) -> (Vec<Arc<str>>, Vec<Arc<str>>) {
         let peers = self.membership.peers().into_iter().filter(|(id, _)| !except.contains(id));
         let can_reach = self.membership.roster().can_reach_peers(self.clock.now());
         let (reachable, unreachable): (Vec<_>, Vec<_>) = peers.partition(|(_, peer)| peer.is_compatible && can_reach);
@@ -96,35 +96,35 @@ impl PeerRpc {
     }
 
     /// Sends `request` to `nodes`. Resolves when all have responded, or after `timeout`.
-    pub async fn call(&self, timeout: Duration, nodes: Vec<Arc<str>>, request: &Request) -> RpcResponses {
+    pub async fn query_nodes(&self, timeout: Duration, nodes: Vec<Arc<str>>, request: &RpcRequest) -> RpcResponses {
         let (request_id, notify) = (self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1, Arc::new(Notify::new()));
-        let all_silent = RpcResponses { received: Vec::new(), silent: nodes.clone() };
-        match self.pending.lock() {
-            pending if pending.len() >= PENDING_REQUESTS_MAX => return all_silent,
+        let all_silent = RpcResponses { received: Vec::new(), silent_peers: nodes.clone() };
+        match self.pending_requests.lock() {
+            pending if pending.len() >= PENDING_RPCS_MAX => return all_silent,
             mut pending => pending.insert(request_id, (all_silent, notify.clone())),
         };
         let _guard = PendingRequestGuard { rpc: self, request_id };
-        if self.send(nodes, request.encode(request_id)) {
+        if self.enqueue_message(nodes, request.encode(request_id)) {
             let _ = tokio::time::timeout(timeout, notify.notified()).await;
         }
-        let finished = self.pending.lock().remove(&request_id);
+        let finished = self.pending_requests.lock().remove(&request_id);
         finished.map(|(responses, _)| responses).unwrap_or_default()
     }
 
     /// Sends all peers a request that has no response.
-    pub fn broadcast(&self, request: &Request) {
+    pub fn broadcast(&self, request: &RpcRequest) {
         let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
-        self.send(self.partition_peers(&[]).0, request.encode(request_id));
+        self.enqueue_message(self.split_by_reachability(&[]).0, request.encode(request_id));
     }
 
     pub fn respond(&self, to: &str, request_id: u64, fields: &[Vec<u8>]) {
-        self.send(vec![to.into()], encode_response(request_id, fields));
+        self.enqueue_message(vec![to.into()], encode_rpc_response(request_id, fields));
     }
 
     /// Queues `body` for each of `nodes`. Returns `false`, and queues nothing, if the outbox has too little room.
-    fn send(&self, nodes: Vec<Arc<str>>, body: Vec<u8>) -> bool {
+    fn enqueue_message(&self, nodes: Vec<Arc<str>>, body: Vec<u8>) -> bool {
         let (count, mut outbox) = (nodes.len(), self.outbox.lock());
-        if outbox.len() + count > OUTBOX_MAX {
+        if outbox.len() + count > RPC_OUTBOX_MAX {
             return false;
         }
         outbox.extend(nodes.into_iter().zip(std::iter::repeat_n(body, count)));
@@ -134,12 +134,12 @@ impl PeerRpc {
     }
 
     /// Delivers a response to its pending request, or drops it if there is none.
-    pub fn on_response(&self, from: &str, request_id: u64, fields: Args) {
-        let mut pending = self.pending.lock();
-        let Some((RpcResponses { received, silent }, notify)) = pending.get_mut(&request_id) else { return };
-        let Some(at) = silent.iter().position(|node| **node == *from) else { return };
-        received.push((silent.swap_remove(at), fields));
-        if silent.is_empty() {
+    pub fn on_response(&self, from: &str, request_id: u64, fields: RpcArgs) {
+        let mut pending = self.pending_requests.lock();
+        let Some((RpcResponses { received, silent_peers }, notify)) = pending.get_mut(&request_id) else { return };
+        let Some(at) = silent_peers.iter().position(|node| **node == *from) else { return };
+        received.push((silent_peers.swap_remove(at), fields));
+        if silent_peers.is_empty() {
             notify.notify_one();
         }
     }
@@ -161,14 +161,14 @@ mod tests {
     use tokio::time::Instant;
 
     fn endpoint() -> PeerRpc {
-        Arc::into_inner(crate::shared::Shared::new(Default::default())).expect("nothing else refers to it").rpc
+        Arc::into_inner(crate::shared::NodeContext::new(Default::default())).expect("nothing else refers to it").rpc
     }
 
     #[tokio::test]
     async fn a_request_goes_to_each_node_and_reports_the_silent_ones() {
         let rpc = endpoint();
         let key = LockKey::new(3, b"k\r\n\x00");
-        let request = Request::for_key("promote", &key, [b"bob".to_vec(), b"1".to_vec()]);
+        let request = RpcRequest::for_key("promote", &key, [b"bob".to_vec(), b"1".to_vec()]);
         let nodes = vec!["b".into(), "c".into()];
         let replies = async {
             rpc.message_queued.notified().await;
@@ -188,17 +188,17 @@ mod tests {
             }
         };
         let begun = Instant::now();
-        let (responses, ()) = tokio::join!(rpc.call(RESPONSE_TIMEOUT, nodes, &request), replies);
+        let (responses, ()) = tokio::join!(rpc.query_nodes(RPC_TIMEOUT, nodes, &request), replies);
         assert_eq!(responses.received, [("b".into(), vec![b"yes".to_vec()])]);
-        assert_eq!(responses.silent, [std::sync::Arc::from("c")]);
-        assert!(begun.elapsed() >= RESPONSE_TIMEOUT);
-        assert!(rpc.pending.lock().is_empty());
+        assert_eq!(responses.silent_peers, [std::sync::Arc::from("c")]);
+        assert!(begun.elapsed() >= RPC_TIMEOUT);
+        assert!(rpc.pending_requests.lock().is_empty());
     }
 
     #[tokio::test]
     async fn every_request_and_response_round_trips() {
         for args in [vec![], vec![vec![]], vec![b"\xff".to_vec(), b"a\r\nb".to_vec()]] {
-            let request = Request::new("method", args);
+            let request = RpcRequest::new("method", args);
             assert_eq!(RpcMessage::decode(&request.encode(9)), Some(RpcMessage::Request { id: 9, request }));
         }
         let rpc = endpoint();
@@ -217,9 +217,9 @@ mod tests {
     #[test]
     fn the_outbox_is_bounded() {
         let rpc = endpoint();
-        for _ in 0..2 * OUTBOX_MAX {
+        for _ in 0..2 * RPC_OUTBOX_MAX {
             rpc.respond("a", 1, &[]);
         }
-        assert_eq!(std::iter::from_fn(|| rpc.take_outgoing()).count(), OUTBOX_MAX);
+        assert_eq!(std::iter::from_fn(|| rpc.take_outgoing()).count(), RPC_OUTBOX_MAX);
     }
 }

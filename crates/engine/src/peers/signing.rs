@@ -9,14 +9,14 @@ use std::num::NonZeroU32;
 use lockgate_resp::protocol::args::args;
 use ring::{hmac, pbkdf2};
 
-use super::wire::{encode_fields, number_arg, parse_number};
+use super::wire::{encode_number, encode_resp_array, parse_number};
 
-const FORMAT: u64 = 1;
+const MESSAGE_FORMAT_VERSION: u64 = 1;
 /// The newest format that this release reads. A new format is read for one release before it is written.
-const READABLE_FORMAT_MAX: u64 = 1;
+const READABLE_MESSAGE_FORMAT_MAX: u64 = 1;
 /// The secret is stretched, so that a captured message is of little use for guessing a weak one.
 const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
-const SALT: &[u8] = b"lockgate: messages between nodes";
+const PBKDF2_SALT: &[u8] = b"lockgate: messages between nodes";
 
 /// The HMAC key for node messages.
 #[derive(Clone, PartialEq, Eq)]
@@ -37,26 +37,26 @@ impl Default for SigningKey {
 
 /// A node and its current subscription. A message for an earlier subscription is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Recipient<'a> {
+pub struct MessageRecipient<'a> {
     pub id: &'a str,
     pub subscription_id: u64,
 }
 
 /// A message body with its sender, recipient and replay protection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Envelope<'a> {
+pub struct MessageEnvelope<'a> {
     pub from: &'a str,
     pub run_id: u64,
     pub subscription_id: u64,
     /// Increases with every message that the sender has sent since it started.
     pub sequence: u64,
     /// `None` for a broadcast.
-    pub to: Option<Recipient<'a>>,
+    pub to: Option<MessageRecipient<'a>>,
     pub body: &'a [u8],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum VerifyError {
+pub enum SignatureError {
     /// The MAC does not match, or the message is malformed.
     InvalidMac,
     /// The message is authentic, but its format version, given here, is too new to read.
@@ -68,35 +68,35 @@ impl SigningKey {
     pub fn from_secret(secret: &[u8]) -> Self {
         let mut key = [0; 64];
         // Derive one SHA-256 output; HMAC pads keys with zeros anyway.
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, PBKDF2_ROUNDS, SALT, secret, &mut key[..32]);
+        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, PBKDF2_ROUNDS, PBKDF2_SALT, secret, &mut key[..32]);
         SigningKey(key)
     }
 
     /// Encodes `envelope` and appends its MAC.
-    pub fn sign(&self, envelope: &Envelope<'_>) -> Vec<u8> {
-        let Envelope { from, run_id, subscription_id, sequence, to, body } = *envelope;
+    pub fn sign(&self, envelope: &MessageEnvelope<'_>) -> Vec<u8> {
+        let MessageEnvelope { from, run_id, subscription_id, sequence, to, body } = *envelope;
         let (to, to_subscription) = to.map_or(("", 0), |to| (to.id, to.subscription_id));
         let [format, run, subscription, sequence, to_subscription] =
-            [FORMAT, run_id, subscription_id, sequence, to_subscription].map(number_arg);
+            [MESSAGE_FORMAT_VERSION, run_id, subscription_id, sequence, to_subscription].map(encode_number);
         let fields: [&[u8]; 8] =
             [&format, from.as_bytes(), &run, &subscription, &sequence, to.as_bytes(), &to_subscription, body];
-        encode_fields(&[&fields[..], &[self.mac(&fields).as_ref()]].concat())
+        encode_resp_array(&[&fields[..], &[self.mac(&fields).as_ref()]].concat())
     }
 
     /// Verifies and decodes a message. No field is interpreted before the MAC has been checked.
-    pub fn verify<'a>(&self, message: &'a [u8]) -> Result<Envelope<'a>, VerifyError> {
+    pub fn verify<'a>(&self, message: &'a [u8]) -> Result<MessageEnvelope<'a>, SignatureError> {
         let mut fields: Vec<&[u8]> = args(message).collect();
-        let mac = fields.pop().ok_or(VerifyError::InvalidMac)?;
-        hmac::verify(&self.hmac_key(), &encode_fields(&fields), mac).map_err(|_| VerifyError::InvalidMac)?;
-        let format = fields.first().and_then(|format| parse_number(format)).ok_or(VerifyError::InvalidMac)?;
-        if format > READABLE_FORMAT_MAX {
-            return Err(VerifyError::UnsupportedFormat(format));
+        let mac = fields.pop().ok_or(SignatureError::InvalidMac)?;
+        hmac::verify(&self.hmac_key(), &encode_resp_array(&fields), mac).map_err(|_| SignatureError::InvalidMac)?;
+        let format = fields.first().and_then(|format| parse_number(format)).ok_or(SignatureError::InvalidMac)?;
+        if format > READABLE_MESSAGE_FORMAT_MAX {
+            return Err(SignatureError::UnsupportedFormat(format));
         }
-        parse_envelope(&fields).ok_or(VerifyError::InvalidMac)
+        parse_envelope(&fields).ok_or(SignatureError::InvalidMac)
     }
 
     fn mac(&self, fields: &[&[u8]]) -> hmac::Tag {
-        hmac::sign(&self.hmac_key(), &encode_fields(fields))
+        hmac::sign(&self.hmac_key(), &encode_resp_array(fields))
     }
 
     fn hmac_key(&self) -> hmac::Key {
@@ -104,13 +104,13 @@ impl SigningKey {
     }
 }
 
-fn parse_envelope<'a>(fields: &[&'a [u8]]) -> Option<Envelope<'a>> {
+fn parse_envelope<'a>(fields: &[&'a [u8]]) -> Option<MessageEnvelope<'a>> {
     let &[_, from, run_id, subscription_id, sequence, to, to_subscription_id, body, ..] = fields else { return None };
     let to = match std::str::from_utf8(to).ok()? {
         "" => None,
-        id => Some(Recipient { id, subscription_id: parse_number(to_subscription_id)? }),
+        id => Some(MessageRecipient { id, subscription_id: parse_number(to_subscription_id)? }),
     };
-    Some(Envelope {
+    Some(MessageEnvelope {
         from: std::str::from_utf8(from).ok().filter(|from| !from.is_empty())?,
         run_id: parse_number(run_id)?,
         subscription_id: parse_number(subscription_id)?,
@@ -124,19 +124,19 @@ fn parse_envelope<'a>(fields: &[&'a [u8]]) -> Option<Envelope<'a>> {
 mod tests {
     use super::*;
 
-    fn envelope() -> Envelope<'static> {
-        let to = Some(Recipient { id: "b", subscription_id: 7 });
-        Envelope { from: "a", run_id: 17, subscription_id: 18, sequence: 3, to, body: b"*1\r\n$3\r\nbye\r\n" }
+    fn envelope() -> MessageEnvelope<'static> {
+        let to = Some(MessageRecipient { id: "b", subscription_id: 7 });
+        MessageEnvelope { from: "a", run_id: 17, subscription_id: 18, sequence: 3, to, body: b"*1\r\n$3\r\nbye\r\n" }
     }
 
     #[test]
     fn a_message_verifies_only_with_its_signing_key() {
         let signing_key = SigningKey::from_secret(b"secret");
-        for envelope in [envelope(), Envelope { to: None, body: b"", ..envelope() }] {
+        for envelope in [envelope(), MessageEnvelope { to: None, body: b"", ..envelope() }] {
             let message = signing_key.sign(&envelope);
             assert_eq!(signing_key.verify(&message), Ok(envelope));
-            assert_eq!(SigningKey::from_secret(b"Secret").verify(&message), Err(VerifyError::InvalidMac));
-            assert_eq!(SigningKey::default().verify(&message), Err(VerifyError::InvalidMac));
+            assert_eq!(SigningKey::from_secret(b"Secret").verify(&message), Err(SignatureError::InvalidMac));
+            assert_eq!(SigningKey::default().verify(&message), Err(SignatureError::InvalidMac));
         }
     }
 
@@ -154,8 +154,8 @@ mod tests {
             );
             assert!(signing_key.verify(&message[..at]).is_err());
         }
-        assert_eq!(signing_key.verify(b""), Err(VerifyError::InvalidMac));
-        assert_eq!(signing_key.verify(b"*1\r\n$0\r\n\r\n"), Err(VerifyError::InvalidMac));
+        assert_eq!(signing_key.verify(b""), Err(SignatureError::InvalidMac));
+        assert_eq!(signing_key.verify(b"*1\r\n$0\r\n\r\n"), Err(SignatureError::InvalidMac));
     }
 
     #[test]
@@ -163,10 +163,10 @@ mod tests {
         let signing_key = SigningKey::default();
         let fields: [&[u8]; 3] = [b"2", b"whatever", b"comes"];
         let mac = signing_key.mac(&fields);
-        let message = encode_fields(&[fields[0], fields[1], fields[2], mac.as_ref()]);
-        assert_eq!(signing_key.verify(&message), Err(VerifyError::UnsupportedFormat(2)));
-        let forged = encode_fields(&[fields[0], fields[1], fields[2], &[0; 32]]);
-        assert_eq!(signing_key.verify(&forged), Err(VerifyError::InvalidMac));
+        let message = encode_resp_array(&[fields[0], fields[1], fields[2], mac.as_ref()]);
+        assert_eq!(signing_key.verify(&message), Err(SignatureError::UnsupportedFormat(2)));
+        let forged = encode_resp_array(&[fields[0], fields[1], fields[2], &[0; 32]]);
+        assert_eq!(signing_key.verify(&forged), Err(SignatureError::InvalidMac));
     }
 
     #[test]

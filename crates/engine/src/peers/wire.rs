@@ -9,21 +9,21 @@ use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_upstream::router::Router;
 
 /// The arguments of a request, or the fields of a response.
-pub type Args = Vec<Vec<u8>>;
+pub type RpcArgs = Vec<Vec<u8>>;
 
 /// Limit on the total size of the keys, owners and META in one RPC response.
-pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
+pub const RPC_RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub fn parse_number<T: FromStr>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-pub fn number_arg(number: impl ToString) -> Vec<u8> {
+pub fn encode_number(number: impl ToString) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
 /// The longest prefix of `items` whose sizes add up to at most `bytes_max`.
-pub fn take_bytes<T>(
+pub fn take_up_to_bytes<T>(
     items: impl IntoIterator<Item = T>,
     bytes_max: usize,
     size: impl Fn(&T) -> usize,
@@ -36,44 +36,47 @@ pub fn take_bytes<T>(
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct RpcRequest {
     pub method: Cow<'static, str>,
     /// The lock key that the request is about. Empty if the method needs no key.
     pub key: LockKey,
-    pub args: Args,
+    pub args: RpcArgs,
 }
 
-impl Request {
-    pub fn new(method: &'static str, args: impl Into<Args>) -> Self {
-        Request::for_key(method, &LockKey::new(0, b""), args)
+impl RpcRequest {
+    pub fn new(method: &'static str, args: impl Into<RpcArgs>) -> Self {
+        RpcRequest::for_key(method, &LockKey::new(0, b""), args)
     }
 
-    pub fn for_key(method: &'static str, key: &LockKey, args: impl Into<Args>) -> Self {
-        Request { method: method.into(), key: key.clone(), args: args.into() }
+    pub fn for_key(method: &'static str, key: &LockKey, args: impl Into<RpcArgs>) -> Self {
+        RpcRequest { method: method.into(), key: key.clone(), args: args.into() }
     }
 
     pub fn arg(&self, index: usize) -> Option<&[u8]> {
         self.args.get(index).map(Vec::as_slice)
     }
 
-    pub fn number<T: FromStr>(&self, index: usize) -> Option<T> {
+    pub fn numeric_arg<T: FromStr>(&self, index: usize) -> Option<T> {
         parse_number(self.arg(index)?)
     }
 
     pub fn encode(&self, id: u64) -> Vec<u8> {
-        encode(&[b"ask", &number_arg(id), self.method.as_bytes(), &number_arg(self.key.db), &self.key.name], &self.args)
+        encode_rpc_message(
+            &[b"ask", &encode_number(id), self.method.as_bytes(), &encode_number(self.key.db), &self.key.name],
+            &self.args,
+        )
     }
 }
 
-pub fn encode_response(id: u64, fields: &[Vec<u8>]) -> Vec<u8> {
-    encode(&[b"answer", &number_arg(id)], fields)
+pub fn encode_rpc_response(id: u64, fields: &[Vec<u8>]) -> Vec<u8> {
+    encode_rpc_message(&[b"answer", &encode_number(id)], fields)
 }
 
-fn encode(header: &[&[u8]], rest: &[Vec<u8>]) -> Vec<u8> {
-    encode_fields(&header.iter().copied().chain(rest.iter().map(Vec::as_slice)).collect::<Vec<_>>())
+fn encode_rpc_message(header: &[&[u8]], rest: &[Vec<u8>]) -> Vec<u8> {
+    encode_resp_array(&header.iter().copied().chain(rest.iter().map(Vec::as_slice)).collect::<Vec<_>>())
 }
 
-pub fn encode_fields(fields: &[impl AsRef<[u8]>]) -> Vec<u8> {
+pub fn encode_resp_array(fields: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut body = Vec::new();
     encode_command(fields, &mut body);
     body
@@ -82,8 +85,8 @@ pub fn encode_fields(fields: &[impl AsRef<[u8]>]) -> Vec<u8> {
 /// An RPC request or response from a peer. A response carries the ID of its request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum RpcMessage {
-    Request { id: u64, request: Request },
-    Response { id: u64, fields: Args },
+    Request { id: u64, request: RpcRequest },
+    Response { id: u64, fields: RpcArgs },
 }
 
 impl RpcMessage {
@@ -96,7 +99,7 @@ impl RpcMessage {
             b"ask" => {
                 let method = std::str::from_utf8(fields.next()?).ok()?.to_owned().into();
                 let key = LockKey::new(parse_number(fields.next()?)?, fields.next()?);
-                let request = Request { method, key, args: fields.map(<[u8]>::to_vec).collect() };
+                let request = RpcRequest { method, key, args: fields.map(<[u8]>::to_vec).collect() };
                 Some(RpcMessage::Request { id, request })
             }
             _ => None,
@@ -105,10 +108,10 @@ impl RpcMessage {
 }
 
 /// The node that sent an RPC request, and the upstream router that the request's handler may use.
-pub struct Origin<'a> {
-    pub node: &'a str,
+pub struct RpcOrigin<'a> {
+    pub sender_id: &'a str,
     pub router: &'a Rc<Router>,
 }
 
 /// Returns the response to a request. `None` if the request is unknown, malformed or one-way.
-pub type PeerHandler = Box<dyn Fn(&Request, &Origin<'_>) -> Option<Args>>;
+pub type PeerRpcHandler = Box<dyn Fn(&RpcRequest, &RpcOrigin<'_>) -> Option<RpcArgs>>;

@@ -4,5 +4,5 @@ pub mod listing;
 pub mod queue_lengths;
 mod waiters;
 
-pub use queue_lengths::Queues;
-pub use waiters::QueueQueries;
+pub use queue_lengths::QueueLengths;
+pub use waiters::WaiterCommands;

@@ -13,74 +13,74 @@ use lockgate_telemetry::events::LockEventKind;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
 use super::registry::RenewalSignal;
-use super::renewed::{RenewedLock, RenewedLocks};
-use crate::shared::Shared;
+use super::renewed::{RenewalHeap, RenewedLock};
+use crate::shared::NodeContext;
 use crate::tasks::BackgroundTasks;
-use crate::value::fence_of;
+use crate::value::parse_fence;
 
 /// When a connection closes, its ephemeral locks are released in batches of this size, yielding in between.
-const RELEASE_BATCH_SIZE: usize = 64;
+const EPHEMERAL_RELEASE_BATCH: usize = 64;
 /// The shortest pause between renewal attempts when a lease is about to end.
-const RETRY_PAUSE_MIN_MS: u64 = 20;
+const RENEWAL_PAUSE_MIN_MS: u64 = 20;
 
 /// Renews and releases the locks of one database. The trait hides the upstream link's type from the connection.
-pub trait Renewer {
+pub trait LeaseRenewer {
     /// Spawns a task that renews `key` once and then schedules the next renewal on `connection`.
-    fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>);
+    fn renew(self: Rc<Self>, key: LockKey, connection: Weak<ConnectionRenewals>);
     /// Unregisters the lock, and releases it if it is ephemeral.
     fn on_connection_closed(&self, key: &LockKey, lock: &RenewedLock, signal: &Arc<RenewalSignal>);
-    fn tasks(&self) -> Arc<BackgroundTasks>;
+    fn background_tasks(&self) -> Arc<BackgroundTasks>;
 }
 
 #[derive(Default)]
-pub struct KeepaliveConnection {
-    pub renewed: RefCell<RenewedLocks>,
+pub struct ConnectionRenewals {
+    pub locks: RefCell<RenewalHeap>,
     /// One renewer for each database in which the connection has taken a renewed lock.
-    pub renewers: RefCell<Vec<(Db, Rc<dyn Renewer>)>>,
+    pub renewers: RefCell<Vec<(Db, Rc<dyn LeaseRenewer>)>>,
     /// Wakes the timer task. Created on first use.
-    signal: OnceCell<Arc<RenewalSignal>>,
+    timer_signal: OnceCell<Arc<RenewalSignal>>,
     has_timer_task: Cell<bool>,
     pub lost_locks: LostLockQueue,
 }
 
-impl KeepaliveConnection {
+impl ConnectionRenewals {
     /// Starts the renewals that are due, and returns the time of the next one.
-    fn start_due_renewals(self: &Rc<Self>, shared: &Shared) -> Option<MonotonicTime> {
+    fn start_due_renewals(self: &Rc<Self>, shared: &NodeContext) -> Option<MonotonicTime> {
         let now = shared.now();
-        for key in self.signal.get().map(|signal| signal.take_rechecks()).unwrap_or_default() {
-            self.renewed.borrow_mut().reschedule(&key, now);
+        for key in self.timer_signal.get().map(|signal| signal.take_rechecks()).unwrap_or_default() {
+            self.locks.borrow_mut().reschedule(&key, now);
         }
         #[cfg(feature = "testing")]
-        if self.renewed.borrow_mut().next_due().is_some_and(|due| due <= now) {
+        if self.locks.borrow_mut().next_renewal_at().is_some_and(|due| due <= now) {
             lockgate_telemetry::panic_guard::failpoint::hit("lock renewal");
         }
         loop {
-            let Some(key) = self.renewed.borrow_mut().take_due(now) else { break };
+            let Some(key) = self.locks.borrow_mut().start_due_renewal(now) else { break };
             let renewer = self.renewers.borrow().iter().find(|(db, _)| *db == key.db).map(|(_, one)| one.clone());
             if let Some(renewer) = renewer {
                 renewer.renew(key, Rc::downgrade(self));
             }
         }
-        let next = self.renewed.borrow_mut().next_due();
+        let next = self.locks.borrow_mut().next_renewal_at();
         if next.is_none() {
             self.has_timer_task.set(false);
         }
         next
     }
 
-    pub fn signal(&self) -> &Arc<RenewalSignal> {
-        self.signal.get_or_init(Arc::default)
+    pub fn timer_signal(&self) -> &Arc<RenewalSignal> {
+        self.timer_signal.get_or_init(Arc::default)
     }
 
     /// Schedules the next renewal after `pause_ms`, or sooner if the lock's deadline is near.
-    pub fn schedule_renewal(self: &Rc<Self>, shared: &Arc<Shared>, key: &LockKey, pause_ms: u64) {
-        let (now, mut renewed) = (shared.now(), self.renewed.borrow_mut());
+    pub fn schedule_renewal(self: &Rc<Self>, shared: &Arc<NodeContext>, key: &LockKey, pause_ms: u64) {
+        let (now, mut renewed) = (shared.now(), self.locks.borrow_mut());
         let Some(lock) = renewed.get_mut(key) else { return };
-        let deadline = shared.keepalives.check_deadline(key, owner_of(&lock.value), now);
+        let deadline = shared.keepalives.check_loss_deadline(key, owner_of(&lock.value), now);
         let mut due = now.plus_ms(pause_ms);
-        if deadline < lock.hold_deadline {
-            let left_ms = deadline.since_us(now) / 1000;
-            due = due.min(now.plus_ms((left_ms / 3 * 2).max(RETRY_PAUSE_MIN_MS))).min(deadline);
+        if deadline < lock.max_hold_deadline {
+            let left_ms = deadline.micros_since(now) / 1000;
+            due = due.min(now.plus_ms((left_ms / 3 * 2).max(RENEWAL_PAUSE_MIN_MS))).min(deadline);
         }
         let is_earliest = renewed.reschedule(key, due);
         drop(renewed);
@@ -88,8 +88,8 @@ impl KeepaliveConnection {
     }
 
     /// Spawns the timer task if there is none. Wakes an existing one if the new renewal `is_earliest`.
-    pub fn ensure_timer_task(self: &Rc<Self>, shared: &Arc<Shared>, is_earliest: bool) {
-        let signal = self.signal();
+    pub fn ensure_timer_task(self: &Rc<Self>, shared: &Arc<NodeContext>, is_earliest: bool) {
+        let signal = self.timer_signal();
         if self.has_timer_task.replace(true) {
             if is_earliest {
                 signal.wake.notify_one();
@@ -111,42 +111,42 @@ impl KeepaliveConnection {
 
     /// Removes a lock that is no longer renewed from the process-wide registry. Reports `loss` to the client, unless the owner released the
     /// lock on another connection.
-    pub fn unregister(&self, shared: &Shared, key: &LockKey, lock: &RenewedLock, loss: Option<&'static str>) {
+    pub fn unregister(&self, shared: &NodeContext, key: &LockKey, lock: &RenewedLock, loss: Option<&'static str>) {
         let was_released = shared.keepalives.was_released(key, owner_of(&lock.value));
-        shared.keepalives.unregister(key, owner_of(&lock.value), self.signal());
+        shared.keepalives.unregister(key, owner_of(&lock.value), self.timer_signal());
         if let (false, Some(reason)) = (was_released, loss) {
             self.report_loss(shared, key, lock, reason);
         }
     }
 
     /// Records the loss of a renewed lock and queues the notification for the client.
-    pub fn report_loss(&self, shared: &Shared, key: &LockKey, lock: &RenewedLock, reason: &'static str) {
+    pub fn report_loss(&self, shared: &NodeContext, key: &LockKey, lock: &RenewedLock, reason: &'static str) {
         let Some(owner) = OwnerId::new(owner_of(&lock.value)) else { return };
         shared.holds.by_key.record_end(key, shared.now());
-        let fence = fence_of(&lock.value);
+        let fence = parse_fence(&lock.value);
         shared.stats.emit_event(LockEventKind::Lost { reason }, key, owner.as_bytes(), fence);
         let fence = fence.map_or(0, |fence| fence.0);
         tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
         if !injected_bug("skip-lost-lock-notification") {
-            self.lost_locks.add(LostLock { key: key.name.clone(), owner, reason }, self.renewed.borrow().len());
+            self.lost_locks.add(LostLock { key: key.name.clone(), owner, reason }, self.locks.borrow().len());
         }
     }
 }
 
-impl Drop for KeepaliveConnection {
+impl Drop for ConnectionRenewals {
     fn drop(&mut self) {
-        if let Some(signal) = self.signal.get() {
+        if let Some(signal) = self.timer_signal.get() {
             signal.wake.notify_one();
         }
-        let (locks, renewers) = (self.renewed.take().into_locks(), self.renewers.take());
+        let (locks, renewers) = (self.locks.take().into_locks(), self.renewers.take());
         let Some((_, renewer)) = renewers.first().filter(|_| !locks.is_empty()) else { return };
-        let signal = self.signal().clone();
-        renewer.tasks().spawn(Box::pin(async move {
+        let signal = self.timer_signal().clone();
+        renewer.background_tasks().spawn(Box::pin(async move {
             for (at, (key, lock)) in locks.into_iter().enumerate() {
                 if let Some((_, renewer)) = renewers.iter().find(|(db, _)| *db == key.db) {
                     renewer.on_connection_closed(&key, &lock, &signal);
                 }
-                if at % RELEASE_BATCH_SIZE == RELEASE_BATCH_SIZE - 1 {
+                if at % EPHEMERAL_RELEASE_BATCH == EPHEMERAL_RELEASE_BATCH - 1 {
                     tokio::task::yield_now().await;
                 }
             }
@@ -155,7 +155,7 @@ impl Drop for KeepaliveConnection {
 }
 
 /// A connection buffers this many lost-lock notifications, plus one per lock that it held. Beyond that the oldest are dropped.
-const PENDING_MAX: usize = 1024;
+const LOSS_NOTIFICATIONS_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostLock {
@@ -172,9 +172,9 @@ pub struct LostLockQueue {
     lost: RefCell<VecDeque<LostLock>>,
     pub has_pending: Cell<bool>,
     /// The most locks that the connection has held since the queue was last empty.
-    held_max: Cell<usize>,
+    peak_locks_held: Cell<usize>,
     /// Wakes the session's task whenever a lock is lost.
-    pub task: RefCell<Option<Waker>>,
+    pub session_waker: RefCell<Option<Waker>>,
 }
 
 impl LostLockQueue {
@@ -183,8 +183,8 @@ impl LostLockQueue {
         let next = all.pop_front();
         self.has_pending.set(!all.is_empty());
         if all.is_empty() {
-            self.held_max.set(0);
-            all.shrink_to(PENDING_MAX);
+            self.peak_locks_held.set(0);
+            all.shrink_to(LOSS_NOTIFICATIONS_MAX);
         }
         next
     }
@@ -192,14 +192,14 @@ impl LostLockQueue {
     /// Queues a notification. The queue's limit grows by `held`, the number of locks still held, because an outage can lose them all at
     /// once.
     fn add(&self, lost: LostLock, held: usize) {
-        self.held_max.set(self.held_max.get().max(held));
+        self.peak_locks_held.set(self.peak_locks_held.get().max(held));
         let mut all = self.lost.borrow_mut();
-        if all.len() >= PENDING_MAX + self.held_max.get() {
+        if all.len() >= LOSS_NOTIFICATIONS_MAX + self.peak_locks_held.get() {
             all.pop_front();
         }
         all.push_back(lost);
         self.has_pending.set(true);
-        if let Some(task) = self.task.borrow().as_ref() {
+        if let Some(task) = self.session_waker.borrow().as_ref() {
             task.wake_by_ref();
         }
     }

@@ -6,14 +6,14 @@
 use lockgate_core::domain::MonotonicTime;
 
 /// A lock is reported as lost `lease / LEASE_MARGIN_DIVISOR` before its lease ends, to allow for clock drift and for notifying the holder.
-const MARGIN_DIVISOR: u64 = 10;
+const LEASE_MARGIN_DIVISOR: u64 = 10;
 /// An unanswered request for a very short lease cannot make the lock count as lost sooner than this, because the upstream may refuse it.
-const REPLY_ALLOWANCE_US: u64 = 200_000;
+const REPLY_GRACE_US: u64 = 200_000;
 
 /// The time until which a holder can rely on a lease that was requested at `sent_at`.
-pub fn deadline_of(sent_at: MonotonicTime, lease_ms: u64) -> MonotonicTime {
+pub fn safe_lease_deadline(sent_at: MonotonicTime, lease_ms: u64) -> MonotonicTime {
     let lease_us = lease_ms.saturating_mul(1000);
-    MonotonicTime(sent_at.0.saturating_add(lease_us - lease_us / MARGIN_DIVISOR))
+    MonotonicTime(sent_at.0.saturating_add(lease_us - lease_us / LEASE_MARGIN_DIVISOR))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,64 +24,76 @@ pub enum LeaseOutcome {
 }
 
 #[derive(Debug)]
-struct LeaseInFlight {
+struct PendingLeaseRequest {
     id: u64,
     sent_at: MonotonicTime,
     deadline_on_success: MonotonicTime,
     /// Set if the request can shorten the lease: the earliest time at which the new lease can start, and its safe duration in µs.
-    shortens: Option<(MonotonicTime, u64)>,
+    shortened_lease: Option<(MonotonicTime, u64)>,
 }
 
-/// The unanswered requests that set one lock's lease. Boxed in [`HoldDeadline`], because most locks have none.
+/// The unanswered requests that set one lock's lease. Boxed in [`LockLossDeadline`], because most locks have none.
 #[derive(Debug, Default)]
-struct LeasesInFlight(Vec<LeaseInFlight>);
+struct PendingLeaseRequests(Vec<PendingLeaseRequest>);
 
 #[derive(Debug, Default)]
-pub struct HoldDeadline {
-    confirmed: MonotonicTime,
-    in_flight: Option<Box<LeasesInFlight>>,
+pub struct LockLossDeadline {
+    confirmed_until: MonotonicTime,
+    pending_requests: Option<Box<PendingLeaseRequests>>,
 }
 
-impl HoldDeadline {
+impl LockLossDeadline {
     /// The time at which the lock must be reported as lost.
     pub fn get(&self) -> MonotonicTime {
-        let shortened = self.in_flight.iter().flat_map(|all| &all.0).filter_map(|request| request.shortens);
-        let shortened = shortened.map(|(from, span_us)| MonotonicTime(from.0 + span_us.max(REPLY_ALLOWANCE_US)));
-        shortened.fold(self.confirmed, MonotonicTime::min)
+        let shortened =
+            self.pending_requests.iter().flat_map(|all| &all.0).filter_map(|request| request.shortened_lease);
+        let shortened = shortened.map(|(from, span_us)| MonotonicTime(from.0 + span_us.max(REPLY_GRACE_US)));
+        shortened.fold(self.confirmed_until, MonotonicTime::min)
     }
 
     /// Sets the deadline after a grant has replaced the lease.
     pub fn reset(&mut self, deadline: MonotonicTime) {
         self.shorten(deadline);
-        self.confirmed = deadline;
+        self.confirmed_until = deadline;
     }
 
     /// Marks the lock as lost. Requests still in flight cannot revive it.
     pub fn expire(&mut self) {
-        *self = HoldDeadline::default();
+        *self = LockLossDeadline::default();
     }
 
     /// Registers a request that is about to be sent.
-    pub fn begin(&mut self, id: u64, sent_at: MonotonicTime, deadline_on_success: MonotonicTime, can_shorten: bool) {
-        let shortens = can_shorten.then(|| (sent_at, deadline_on_success.since_us(sent_at)));
-        self.in_flight.get_or_insert_default().0.push(LeaseInFlight { id, sent_at, deadline_on_success, shortens });
+    pub fn begin_lease_request(
+        &mut self,
+        id: u64,
+        sent_at: MonotonicTime,
+        deadline_on_success: MonotonicTime,
+        can_shorten: bool,
+    ) {
+        let shortened_lease = can_shorten.then(|| (sent_at, deadline_on_success.micros_since(sent_at)));
+        self.pending_requests.get_or_insert_default().0.push(PendingLeaseRequest {
+            id,
+            sent_at,
+            deadline_on_success,
+            shortened_lease,
+        });
     }
 
-    pub fn end(&mut self, id: u64, outcome: LeaseOutcome) {
-        let Some(all) = &mut self.in_flight else { return };
+    pub fn finish_lease_request(&mut self, id: u64, outcome: LeaseOutcome) {
+        let Some(all) = &mut self.pending_requests else { return };
         let Some(request) = all.0.extract_if(.., |request| request.id == id).next() else { return };
         if all.0.is_empty() {
-            self.in_flight = None;
+            self.pending_requests = None;
         }
-        if let Some((from, span_us)) = request.shortens.filter(|_| outcome != LeaseOutcome::NotApplied) {
+        if let Some((from, span_us)) = request.shortened_lease.filter(|_| outcome != LeaseOutcome::NotApplied) {
             self.shorten(MonotonicTime(from.0 + span_us));
         }
         if outcome != LeaseOutcome::Applied {
             return;
         }
-        self.confirmed = self.confirmed.max(request.deadline_on_success);
+        self.confirmed_until = self.confirmed_until.max(request.deadline_on_success);
         // Another pending request matters only if it runs after the one just applied, so its lease can be assumed to start later.
-        for (from, span_us) in self.requests().filter_map(|other| other.shortens.as_mut()) {
+        for (from, span_us) in self.pending_requests_mut().filter_map(|other| other.shortened_lease.as_mut()) {
             let latest = MonotonicTime(request.deadline_on_success.0.saturating_sub(*span_us));
             *from = (*from).max(request.sent_at.min(latest));
         }
@@ -89,14 +101,14 @@ impl HoldDeadline {
 
     /// Caps the deadline, and also the deadlines that pending requests would confirm: they may have run before the lease was shortened.
     fn shorten(&mut self, deadline: MonotonicTime) {
-        self.confirmed = self.confirmed.min(deadline);
-        for request in self.requests() {
+        self.confirmed_until = self.confirmed_until.min(deadline);
+        for request in self.pending_requests_mut() {
             request.deadline_on_success = request.deadline_on_success.min(deadline);
         }
     }
 
-    fn requests(&mut self) -> impl Iterator<Item = &mut LeaseInFlight> {
-        self.in_flight.iter_mut().flat_map(|all| &mut all.0)
+    fn pending_requests_mut(&mut self) -> impl Iterator<Item = &mut PendingLeaseRequest> {
+        self.pending_requests.iter_mut().flat_map(|all| &mut all.0)
     }
 }
 
@@ -110,14 +122,14 @@ mod tests {
     }
 
     /// Granted at time 0 for 10 s.
-    fn granted() -> HoldDeadline {
-        let mut deadline = HoldDeadline::default();
-        deadline.reset(deadline_of(at(0), 10_000));
+    fn granted() -> LockLossDeadline {
+        let mut deadline = LockLossDeadline::default();
+        deadline.reset(safe_lease_deadline(at(0), 10_000));
         deadline
     }
 
-    fn send(deadline: &mut HoldDeadline, id: u64, sent_ms: u64, lease_ms: u64, can_shorten: bool) {
-        deadline.begin(id, at(sent_ms), deadline_of(at(sent_ms), lease_ms), can_shorten);
+    fn send(deadline: &mut LockLossDeadline, id: u64, sent_ms: u64, lease_ms: u64, can_shorten: bool) {
+        deadline.begin_lease_request(id, at(sent_ms), safe_lease_deadline(at(sent_ms), lease_ms), can_shorten);
     }
 
     #[test]
@@ -126,7 +138,7 @@ mod tests {
             let mut deadline = granted();
             send(&mut deadline, 1, 5000, 10_000, false);
             assert_eq!(deadline.get(), at(9000));
-            deadline.end(1, outcome);
+            deadline.finish_lease_request(1, outcome);
             assert_eq!(deadline.get(), at(expected_ms), "{outcome:?}");
         }
     }
@@ -137,7 +149,7 @@ mod tests {
             let mut deadline = granted();
             send(&mut deadline, 1, 1000, 1000, true);
             assert_eq!(deadline.get(), at(1900));
-            deadline.end(1, outcome);
+            deadline.finish_lease_request(1, outcome);
             assert_eq!(deadline.get(), at(expected_ms), "{outcome:?}");
         }
     }
@@ -156,7 +168,7 @@ mod tests {
             send(&mut deadline, 1, 1000, 1000, true);
             send(&mut deadline, 2, 1500, 10_000, false);
             for id in order {
-                deadline.end(id, Applied);
+                deadline.finish_lease_request(id, Applied);
                 assert_eq!(deadline.get(), at(expected_ms), "{order:?}");
             }
         }
@@ -167,7 +179,7 @@ mod tests {
         let mut deadline = granted();
         send(&mut deadline, 1, 5000, 10_000, false);
         deadline.expire();
-        deadline.end(1, Applied);
+        deadline.finish_lease_request(1, Applied);
         assert_eq!(deadline.get(), at(0));
     }
 }

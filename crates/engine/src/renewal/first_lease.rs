@@ -6,56 +6,60 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::value::is_same_hold;
-use lockgate_resp::commands::lock_args::ConnectionBinding;
+use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
-use super::deadline::deadline_of;
-use super::{FINAL_LEASE_MARGIN_MS, retry_pause_ms};
-use crate::shared::Shared;
+use super::deadline::safe_lease_deadline;
+use super::{MAX_HOLD_LEASE_MARGIN_MS, renewal_retry_pause_ms};
+use crate::shared::NodeContext;
 
 /// The renewal before the reply to the client may take this long, even if the call's `WAIT` time is over.
-const TIMEOUT_MIN_MS: u64 = 1000;
+const FIRST_RENEWAL_TIMEOUT_MIN_MS: u64 = 1000;
 
 /// The duration and the earliest possible start of the lease that an acquire call will be granted.
-pub struct FirstLease {
+pub struct InitialLease {
     pub lease_ms: u64,
-    is_renewed: bool,
-    start: Cell<MonotonicTime>,
+    is_auto_renewed: bool,
+    earliest_start: Cell<MonotonicTime>,
 }
 
-impl FirstLease {
+impl InitialLease {
     /// `start` is the time at which the acquire call began.
-    pub fn new(lease_ms: u64, binding: ConnectionBinding, start: MonotonicTime) -> Self {
-        FirstLease { lease_ms, is_renewed: binding != ConnectionBinding::None, start: Cell::new(start) }
+    pub fn new(lease_ms: u64, binding: LockConnectionBinding, start: MonotonicTime) -> Self {
+        InitialLease {
+            lease_ms,
+            is_auto_renewed: binding != LockConnectionBinding::None,
+            earliest_start: Cell::new(start),
+        }
     }
 
-    pub fn start(&self) -> MonotonicTime {
-        self.start.get()
+    pub fn earliest_start(&self) -> MonotonicTime {
+        self.earliest_start.get()
     }
 
     /// Whether the lock is to be renewed and more than a quarter of its lease may have elapsed.
-    pub fn needs_renewal(&self, shared: &Shared) -> bool {
-        self.is_renewed && shared.now() > self.start().plus_ms(self.lease_ms / 4)
+    pub fn needs_renewal(&self, shared: &NodeContext) -> bool {
+        self.is_auto_renewed && shared.now() > self.earliest_start().plus_ms(self.lease_ms / 4)
     }
 
     /// Renews the newly granted lock, with retries until the call's deadline. Returns `false` if the upstream does not answer and the lease
     /// may be over. Returns `true` even if the lock is gone: the client then gets the grant, followed by a loss notification.
     pub async fn renew<C: Caller>(
         &self,
-        shared: &Shared,
+        shared: &NodeContext,
         (service, user): (&C, &[u8]),
         (key, value): (&LockKey, &Arc<[u8]>),
         call_deadline: Option<MonotonicTime>,
     ) -> bool {
         let now = shared.now();
-        let timeout_at = now.plus_ms(TIMEOUT_MIN_MS).max(call_deadline.unwrap_or(now));
+        let timeout_at = now.plus_ms(FIRST_RENEWAL_TIMEOUT_MIN_MS).max(call_deadline.unwrap_or(now));
         let attempts = async {
             while self.renew_once(shared, (service, user), key, value).await.is_err() {
                 if shared.now() > now.plus_ms(self.lease_ms) || shared.shards.is_closing() {
                     return false;
                 }
-                shared.clock.sleep_ms(retry_pause_ms(self.lease_ms), None).await;
+                shared.clock.sleep_ms(renewal_retry_pause_ms(self.lease_ms), None).await;
             }
             true
         };
@@ -64,12 +68,12 @@ impl FirstLease {
             is_answered = attempts => is_answered,
             () = shared.clock.sleep_until(timeout_at) => false,
         };
-        is_answered || shared.now() < deadline_of(self.start(), self.lease_ms)
+        is_answered || shared.now() < safe_lease_deadline(self.earliest_start(), self.lease_ms)
     }
 
     async fn renew_once<C: Caller>(
         &self,
-        shared: &Shared,
+        shared: &NodeContext,
         (service, user): (&C, &[u8]),
         key: &LockKey,
         value: &Arc<[u8]>,
@@ -77,11 +81,11 @@ impl FirstLease {
         let mut value = value.clone();
         loop {
             let left_ms = shared.holds.remaining_hold_ms(key, user, &value).unwrap_or(u64::MAX);
-            let lease_ms = self.lease_ms.min(left_ms.saturating_add(FINAL_LEASE_MARGIN_MS));
+            let lease_ms = self.lease_ms.min(left_ms.saturating_add(MAX_HOLD_LEASE_MARGIN_MS));
             let sent_at = shared.now();
-            match shared.store.renew(service, key, &value, lease_ms).await {
+            match shared.store.renew_lease(service, key, &value, lease_ms).await {
                 Ok(true) => {
-                    self.start.set(sent_at);
+                    self.earliest_start.set(sent_at);
                     return Ok(());
                 }
                 Ok(false) => {}

@@ -6,69 +6,69 @@ use std::task::Waker;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
 use lockgate_core::value::owner_of;
-use lockgate_resp::commands::lock_args::ConnectionBinding;
+use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_upstream::call::Caller;
 
-use super::EXPIRED_REASON;
-use super::connection::{KeepaliveConnection, LostLock};
-use super::deadline::deadline_of;
+use super::LOSS_REASON_EXPIRED;
+use super::connection::{ConnectionRenewals, LostLock};
+use super::deadline::safe_lease_deadline;
 use super::renewed::RenewedLock;
-use super::renewer::LinkRenewer;
+use super::renewer::UpstreamRenewer;
 use crate::call::QueueDriver;
-use crate::shared::Shared;
-use crate::value::fence_of;
+use crate::shared::NodeContext;
+use crate::value::parse_fence;
 
 /// The locks renewed for one connection. The session gives a clone to each command. Dropping the last clone stops the renewals and releases
 /// the ephemeral locks.
 #[derive(Clone, Default)]
-pub struct Keepalives(Rc<KeepaliveConnection>);
+pub struct KeepaliveLocks(Rc<ConnectionRenewals>);
 
 pub struct RenewableGrant<C> {
     pub key: LockKey,
     pub owner: OwnerId,
     pub value: Arc<[u8]>,
     pub lease_ms: u64,
-    pub start: MonotonicTime,
-    pub binding: ConnectionBinding,
+    pub earliest_lease_start: MonotonicTime,
+    pub binding: LockConnectionBinding,
     /// When the hold reaches `max_hold`.
-    pub hold_deadline: Option<MonotonicTime>,
-    pub service: C,
+    pub max_hold_deadline: Option<MonotonicTime>,
+    pub service_link: C,
 }
 
-impl Keepalives {
+impl KeepaliveLocks {
     pub fn is_empty(&self) -> bool {
-        self.0.renewed.borrow().len() == 0
+        self.0.locks.borrow().len() == 0
     }
 
     /// Registers the session's waker, which is woken when a lock is lost.
-    pub fn set_task(&self, task: &Waker) {
-        *self.0.lost_locks.task.borrow_mut() = Some(task.clone());
+    pub fn set_session_waker(&self, task: &Waker) {
+        *self.0.lost_locks.session_waker.borrow_mut() = Some(task.clone());
     }
 
-    pub fn has_lost(&self) -> bool {
+    pub fn has_lost_lock(&self) -> bool {
         self.0.lost_locks.has_pending.get()
     }
 
     /// Removes and returns the oldest lost lock that the client has not been told about.
-    pub fn take_lost(&self) -> Option<LostLock> {
+    pub fn take_lost_lock(&self) -> Option<LostLock> {
         self.0.lost_locks.take()
     }
 
     /// Stops renewing the owner's lock on `key`. Returns `false` if it was not being renewed.
-    pub(crate) fn stop_renewing(&self, shared: &Shared, key: &LockKey, owner: &OwnerId) -> bool {
+    pub(crate) fn stop_renewing(&self, shared: &NodeContext, key: &LockKey, owner: &OwnerId) -> bool {
         let is_owners = |lock: &RenewedLock| owner_of(&lock.value) == owner.as_bytes();
-        let has_ended = self.0.renewed.borrow_mut().take(key, is_owners).is_some();
+        let has_ended = self.0.locks.borrow_mut().remove_if(key, is_owners).is_some();
         if has_ended {
-            shared.keepalives.unregister(key, owner.as_bytes(), self.0.signal());
+            shared.keepalives.unregister(key, owner.as_bytes(), self.0.timer_signal());
         }
         has_ended
     }
 
     /// Stores the new value of a renewed lock after a call has rewritten the key. Does nothing if the owner or the fence differs.
-    pub(crate) fn update_value(&self, key: &LockKey, owner: &OwnerId, value: &Arc<[u8]>) {
-        if let Some(lock) = self.0.renewed.borrow_mut().get_mut(key)
+    pub(crate) fn update_lock_value(&self, key: &LockKey, owner: &OwnerId, value: &Arc<[u8]>) {
+        if let Some(lock) = self.0.locks.borrow_mut().get_mut(key)
             && owner_of(&lock.value) == owner.as_bytes()
-            && fence_of(&lock.value) == fence_of(value)
+            && parse_fence(&lock.value) == parse_fence(value)
         {
             lock.value = value.clone();
         }
@@ -76,29 +76,49 @@ impl Keepalives {
 
     pub(crate) fn start_renewing<C: Caller>(
         &self,
-        shared: &Arc<Shared>,
+        shared: &Arc<NodeContext>,
         queues: &Arc<QueueDriver>,
         granted: RenewableGrant<C>,
     ) {
-        let RenewableGrant { key, owner, value, lease_ms, start, binding, hold_deadline, service } = granted;
-        let (now, hold_deadline) = (shared.now(), hold_deadline.unwrap_or(MonotonicTime(u64::MAX)));
-        let first_lease_ms = lease_ms.min(hold_deadline.since_us(start) / 1000);
-        let lock = RenewedLock { value, lease_ms, binding, hold_deadline, due: start.plus_ms(first_lease_ms / 2) };
-        shared.keepalives.register(&key, owner.as_bytes(), self.0.signal(), deadline_of(start, first_lease_ms));
-        let (before, is_earliest) = self.0.renewed.borrow_mut().insert(&key, lock);
+        let RenewableGrant {
+            key,
+            owner,
+            value,
+            lease_ms,
+            earliest_lease_start,
+            binding,
+            max_hold_deadline,
+            service_link,
+        } = granted;
+        let (now, max_hold_deadline) = (shared.now(), max_hold_deadline.unwrap_or(MonotonicTime(u64::MAX)));
+        let first_lease_ms = lease_ms.min(max_hold_deadline.micros_since(earliest_lease_start) / 1000);
+        let lock = RenewedLock {
+            value,
+            lease_ms,
+            binding,
+            max_hold_deadline,
+            next_renewal_at: earliest_lease_start.plus_ms(first_lease_ms / 2),
+        };
+        shared.keepalives.register(
+            &key,
+            owner.as_bytes(),
+            self.0.timer_signal(),
+            safe_lease_deadline(earliest_lease_start, first_lease_ms),
+        );
+        let (before, is_earliest) = self.0.locks.borrow_mut().insert(&key, lock);
         if let Some(before) = before {
             let older = owner_of(&before.value);
             // The key has a new owner, so the previous one has lost it, unless it was released on another connection.
             if older != owner.as_bytes() && !shared.keepalives.was_released(&key, older) {
-                let is_expired = shared.keepalives.check_deadline(&key, older, now) <= now;
-                let reason = if is_expired { EXPIRED_REASON } else { "taken" };
+                let is_expired = shared.keepalives.check_loss_deadline(&key, older, now) <= now;
+                let reason = if is_expired { LOSS_REASON_EXPIRED } else { "taken" };
                 self.0.report_loss(shared, &key, &before, reason);
             }
-            shared.keepalives.unregister(&key, older, self.0.signal());
+            shared.keepalives.unregister(&key, older, self.0.timer_signal());
         }
         let mut renewers = self.0.renewers.borrow_mut();
         if !renewers.iter().any(|(db, _)| *db == key.db) {
-            let renewer = LinkRenewer { shared: shared.clone(), queues: queues.clone(), caller: service };
+            let renewer = UpstreamRenewer { shared: shared.clone(), queue_driver: queues.clone(), service_link };
             renewers.push((key.db, Rc::new(renewer)));
         }
         drop(renewers);

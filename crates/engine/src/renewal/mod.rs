@@ -11,34 +11,34 @@ mod renewer;
 
 pub use connection::LostLock;
 pub use deadline::LeaseOutcome;
-pub use first_lease::FirstLease;
-pub use keepalives::{Keepalives, RenewableGrant};
+pub use first_lease::InitialLease;
+pub use keepalives::{KeepaliveLocks, RenewableGrant};
 pub use registry::KeepaliveRegistry;
 
 use lockgate_core::domain::{Fence, LockKey, OwnerId};
-use lockgate_store::{HoldOutcome, StoreError};
+use lockgate_store::{HolderOutcome, StoreError};
 use lockgate_upstream::call::{CallError, Caller};
 
-use crate::shared::Shared;
+use crate::shared::NodeContext;
 
 /// The last lease of a hold outlasts `max_hold` by this margin, plus 1 % for clock drift.
-const FINAL_LEASE_MARGIN_MS: u64 = 50;
+const MAX_HOLD_LEASE_MARGIN_MS: u64 = 50;
 /// The loss reason when the deadline passed before a renewal was confirmed.
-const EXPIRED_REASON: &str = "expired";
+const LOSS_REASON_EXPIRED: &str = "expired";
 
 /// [`Store::extend`](lockgate_store::Store::extend), which also moves the deadline of a renewed lock.
-pub async fn set_lease<C: Caller>(
-    shared: &Shared,
+pub async fn extend_lease<C: Caller>(
+    shared: &NodeContext,
     caller: &C,
     key: &LockKey,
     owner: &OwnerId,
     fence: Option<Fence>,
     lease_ms: u64,
     is_rule_key: bool,
-) -> Result<HoldOutcome, StoreError> {
+) -> Result<HolderOutcome, StoreError> {
     let extension = shared.keepalives.begin_extension(key, owner.as_bytes(), lease_ms, || shared.now());
-    let extended = shared.store.extend(caller, key, owner.as_bytes(), fence, lease_ms, is_rule_key).await;
-    extension.finish(LeaseOutcome::of(&extended, |outcome| *outcome == HoldOutcome::Applied));
+    let extended = shared.store.extend_lease(caller, key, owner.as_bytes(), fence, lease_ms, is_rule_key).await;
+    extension.finish(LeaseOutcome::of(&extended, |outcome| *outcome == HolderOutcome::Applied));
     extended
 }
 
@@ -53,6 +53,6 @@ impl LeaseOutcome {
     }
 }
 
-fn retry_pause_ms(lease_ms: u64) -> u64 {
+fn renewal_retry_pause_ms(lease_ms: u64) -> u64 {
     (lease_ms / 16).clamp(1, 1000)
 }

@@ -11,13 +11,13 @@ use lockgate_core::domain::{FastHasher, LockKey, MonotonicTime};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::deadline::{HoldDeadline, LeaseOutcome, deadline_of};
+use super::deadline::{LeaseOutcome, LockLossDeadline, safe_lease_deadline};
 
 /// Upper bound on the memory of a renewed lock besides its key and owner, in bytes: three table entries and the rest of its value.
-const ENTRY_OVERHEAD_BYTES: u64 = 512;
+const RENEWED_LOCK_OVERHEAD_BYTES: u64 = 512;
 
-fn entry_bytes(key: &LockKey, owner: &[u8]) -> u64 {
-    ENTRY_OVERHEAD_BYTES + (key.name.len() + owner.len()) as u64
+fn renewed_lock_bytes(key: &LockKey, owner: &[u8]) -> u64 {
+    RENEWED_LOCK_OVERHEAD_BYTES + (key.name.len() + owner.len()) as u64
 }
 
 /// Wakes a connection's renewal timer from any thread.
@@ -42,29 +42,29 @@ impl RenewalSignal {
 #[derive(Debug, Default)]
 struct RenewalEntry {
     /// One for each connection that renews this owner's lock, the newest last.
-    signals: Box<[Arc<RenewalSignal>]>,
+    timer_signals: Box<[Arc<RenewalSignal>]>,
     /// The owner has released the lock since it was last granted.
     was_released: bool,
-    deadline: HoldDeadline,
+    deadline: LockLossDeadline,
 }
 
 impl RenewalEntry {
     /// Applies `change` to the deadline. If the deadline becomes earlier, every connection that renews the lock renews it at once.
-    fn change_deadline(&mut self, key: &LockKey, change: impl FnOnce(&mut HoldDeadline)) {
+    fn change_deadline(&mut self, key: &LockKey, change: impl FnOnce(&mut LockLossDeadline)) {
         let before = self.deadline.get();
         change(&mut self.deadline);
         if self.deadline.get() < before {
-            self.signals.iter().for_each(|signal| signal.request_recheck(key));
+            self.timer_signals.iter().for_each(|signal| signal.request_recheck(key));
         }
     }
 }
 
 /// Tracks a request in flight that sets the lease of a renewed lock. Dropping the guard without `finish` records an unknown outcome.
 pub struct LeaseRequestGuard<'a> {
-    all: &'a KeepaliveRegistry,
+    registry: &'a KeepaliveRegistry,
     key: &'a LockKey,
     /// The hash of the lock's entry, and the request's ID.
-    request: Option<(u64, u64)>,
+    entry_and_request_id: Option<(u64, u64)>,
     outcome: LeaseOutcome,
 }
 
@@ -76,10 +76,10 @@ impl LeaseRequestGuard<'_> {
 
 impl Drop for LeaseRequestGuard<'_> {
     fn drop(&mut self) {
-        if let Some((entry_hash, id)) = self.request
-            && let Some(mut lock) = self.all.locks.get_mut(&entry_hash)
+        if let Some((entry_hash, id)) = self.entry_and_request_id
+            && let Some(mut lock) = self.registry.locks.get_mut(&entry_hash)
         {
-            lock.change_deadline(self.key, |deadline| deadline.end(id, self.outcome));
+            lock.change_deadline(self.key, |deadline| deadline.finish_lease_request(id, self.outcome));
         }
     }
 }
@@ -90,7 +90,7 @@ pub struct KeepaliveRegistry {
     locks: DashMap<u64, RenewalEntry, FastHasher>,
     hasher: FastHasher,
     count: AtomicUsize,
-    bytes: AtomicU64,
+    used_bytes: AtomicU64,
     /// The memory limit. Once it is reached, no further locks are accepted for renewal.
     bytes_max: AtomicU64,
     next_request_id: AtomicU64,
@@ -108,19 +108,19 @@ impl KeepaliveRegistry {
 
     /// Whether the lock may be renewed within the memory limit. A lock that is already renewed always may.
     pub fn has_room(&self, key: &LockKey, owner: &[u8]) -> bool {
-        let bytes = self.bytes.load(Ordering::Relaxed).saturating_add(entry_bytes(key, owner));
+        let bytes = self.used_bytes.load(Ordering::Relaxed).saturating_add(renewed_lock_bytes(key, owner));
         bytes <= self.bytes_max.load(Ordering::Relaxed) || self.is_renewed(key, owner)
     }
 
     /// Registers a renewed lock. `signal` wakes the timer of the connection that renews it.
     pub fn register(&self, key: &LockKey, owner: &[u8], signal: &Arc<RenewalSignal>, deadline: MonotonicTime) {
         self.count.fetch_add(1, Ordering::SeqCst);
-        self.bytes.fetch_add(entry_bytes(key, owner), Ordering::Relaxed);
+        self.used_bytes.fetch_add(renewed_lock_bytes(key, owner), Ordering::Relaxed);
         let mut lock = self.locks.entry(self.entry_hash(key, owner)).or_default();
         lock.was_released = false;
         lock.change_deadline(key, |known| known.reset(deadline));
-        let older = lock.signals.last().filter(|older| !Arc::ptr_eq(older, signal)).cloned();
-        lock.signals = lock.signals.iter().chain([signal]).cloned().collect();
+        let older = lock.timer_signals.last().filter(|older| !Arc::ptr_eq(older, signal)).cloned();
+        lock.timer_signals = lock.timer_signals.iter().chain([signal]).cloned().collect();
         drop(lock);
         // Alert the connection that renewed the lock so far: the lock has a new value, and perhaps a shorter lease.
         if let Some(older) = older {
@@ -130,19 +130,19 @@ impl KeepaliveRegistry {
 
     pub fn unregister(&self, key: &LockKey, owner: &[u8], signal: &Arc<RenewalSignal>) {
         self.locks.remove_if_mut(&self.entry_hash(key, owner), |_, lock| {
-            let mut signals = std::mem::take(&mut lock.signals).into_vec();
+            let mut signals = std::mem::take(&mut lock.timer_signals).into_vec();
             if let Some(at) = signals.iter().position(|known| Arc::ptr_eq(known, signal)) {
                 signals.remove(at);
             }
-            lock.signals = signals.into();
-            lock.signals.is_empty()
+            lock.timer_signals = signals.into();
+            lock.timer_signals.is_empty()
         });
         self.count.fetch_sub(1, Ordering::SeqCst);
-        self.bytes.fetch_sub(entry_bytes(key, owner), Ordering::Relaxed);
+        self.used_bytes.fetch_sub(renewed_lock_bytes(key, owner), Ordering::Relaxed);
     }
 
     /// Returns the time at which the lock must be reported as lost. If that time has passed, the loss becomes final.
-    pub fn check_deadline(&self, key: &LockKey, owner: &[u8], now: MonotonicTime) -> MonotonicTime {
+    pub fn check_loss_deadline(&self, key: &LockKey, owner: &[u8], now: MonotonicTime) -> MonotonicTime {
         let Some(mut lock) = self.locks.get_mut(&self.entry_hash(key, owner)) else { return now };
         let deadline = lock.deadline.get();
         if deadline <= now {
@@ -159,9 +159,9 @@ impl KeepaliveRegistry {
         lease_ms: u64,
         now: impl FnOnce() -> MonotonicTime,
     ) -> LeaseRequestGuard<'a> {
-        self.begin_request(key, owner, |deadline, id| {
+        self.begin_lease_request(key, owner, |deadline, id| {
             let now = now();
-            deadline.begin(id, now, deadline_of(now, lease_ms), true);
+            deadline.begin_lease_request(id, now, safe_lease_deadline(now, lease_ms), true);
         })
     }
 
@@ -173,21 +173,23 @@ impl KeepaliveRegistry {
         now: MonotonicTime,
         deadline_on_success: MonotonicTime,
     ) -> LeaseRequestGuard<'a> {
-        self.begin_request(key, owner, |deadline, id| deadline.begin(id, now, deadline_on_success, false))
+        self.begin_lease_request(key, owner, |deadline, id| {
+            deadline.begin_lease_request(id, now, deadline_on_success, false)
+        })
     }
 
-    fn begin_request<'a>(
+    fn begin_lease_request<'a>(
         &'a self,
         key: &'a LockKey,
         owner: &[u8],
-        begin: impl FnOnce(&mut HoldDeadline, u64),
+        begin: impl FnOnce(&mut LockLossDeadline, u64),
     ) -> LeaseRequestGuard<'a> {
-        let request = self.entry(key, owner).map(|mut lock| {
+        let entry_and_request_id = self.entry(key, owner).map(|mut lock| {
             let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
             lock.change_deadline(key, |deadline| begin(deadline, id));
             (*lock.key(), id)
         });
-        LeaseRequestGuard { all: self, key, request, outcome: LeaseOutcome::Unknown }
+        LeaseRequestGuard { registry: self, key, entry_and_request_id, outcome: LeaseOutcome::Unknown }
     }
 
     /// Records that the owner released or transferred the lock.
@@ -199,7 +201,7 @@ impl KeepaliveRegistry {
 
     /// Makes the renewing connection check the lock immediately, after a forced release or a change of its lease.
     pub fn request_recheck(&self, key: &LockKey, owner: &[u8]) {
-        if let Some(signal) = self.entry(key, owner).and_then(|lock| lock.signals.last().cloned()) {
+        if let Some(signal) = self.entry(key, owner).and_then(|lock| lock.timer_signals.last().cloned()) {
             signal.request_recheck(key);
         }
     }
@@ -264,7 +266,7 @@ mod tests {
     #[test]
     fn renewed_locks_are_bounded_by_bytes() {
         let key = |name: &str| LockKey::new(0, name.as_bytes());
-        let (all, signal) = (KeepaliveRegistry::new(2 * entry_bytes(&key("a"), b"ann")), Arc::default());
+        let (all, signal) = (KeepaliveRegistry::new(2 * renewed_lock_bytes(&key("a"), b"ann")), Arc::default());
         for name in ["a", "b"] {
             assert!(all.has_room(&key(name), b"ann"));
             all.register(&key(name), b"ann", &signal, MonotonicTime(1));
@@ -275,6 +277,6 @@ mod tests {
         assert!(all.has_room(&key("c"), b"ann"));
         assert!(!all.has_room(&key("long"), b"ann"));
         all.unregister(&key("a"), b"ann", &signal);
-        assert_eq!(all.bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(all.used_bytes.load(Ordering::Relaxed), 0);
     }
 }

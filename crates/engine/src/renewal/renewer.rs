@@ -6,31 +6,31 @@ use std::sync::Arc;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::locks::Event;
 use lockgate_core::value::{is_same_hold, owner_of};
-use lockgate_resp::commands::lock_args::ConnectionBinding;
+use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_telemetry::panic_guard::catch_panic;
 use lockgate_upstream::call::Caller;
 
-use super::connection::{KeepaliveConnection, Renewer};
-use super::deadline::{LeaseOutcome, deadline_of};
+use super::connection::{ConnectionRenewals, LeaseRenewer};
+use super::deadline::{LeaseOutcome, safe_lease_deadline};
 use super::registry::RenewalSignal;
 use super::renewed::RenewedLock;
-use super::{EXPIRED_REASON, FINAL_LEASE_MARGIN_MS, retry_pause_ms};
+use super::{LOSS_REASON_EXPIRED, MAX_HOLD_LEASE_MARGIN_MS, renewal_retry_pause_ms};
 use crate::call::QueueDriver;
-use crate::holds::HoldEnd;
-use crate::shared::Shared;
+use crate::holds::HoldEndEvidence;
+use crate::shared::NodeContext;
 use crate::tasks::BackgroundTasks;
-use crate::value::fence_of;
+use crate::value::parse_fence;
 
-/// A [`Renewer`] that uses Lockgate's own link to one database.
-pub struct LinkRenewer<C> {
-    pub shared: Arc<Shared>,
-    pub queues: Arc<QueueDriver>,
-    pub caller: C,
+/// A [`LeaseRenewer`] that uses Lockgate's own link to one database.
+pub struct UpstreamRenewer<C> {
+    pub shared: Arc<NodeContext>,
+    pub queue_driver: Arc<QueueDriver>,
+    pub service_link: C,
 }
 
-impl<C: Caller> Renewer for LinkRenewer<C> {
-    fn renew(self: Rc<Self>, key: LockKey, connection: Weak<KeepaliveConnection>) {
+impl<C: Caller> LeaseRenewer for UpstreamRenewer<C> {
+    fn renew(self: Rc<Self>, key: LockKey, connection: Weak<ConnectionRenewals>) {
         tokio::task::spawn_local(async move {
             let pause_ms = catch_panic(self.renew_before_deadline(&key, &connection)).await.unwrap_or(Some(1));
             if let (Some(connection), Some(pause_ms)) = (connection.upgrade(), pause_ms) {
@@ -42,22 +42,22 @@ impl<C: Caller> Renewer for LinkRenewer<C> {
     fn on_connection_closed(&self, key: &LockKey, lock: &RenewedLock, signal: &Arc<RenewalSignal>) {
         let (shared, owner) = (&self.shared, owner_of(&lock.value));
         shared.keepalives.unregister(key, owner, signal);
-        if lock.binding != ConnectionBinding::Ephemeral {
+        if lock.binding != LockConnectionBinding::Ephemeral {
             return;
         }
-        let held_us = shared.holds.record_hold_end(key, HoldEnd::Unconfirmed);
-        shared.stats.emit_event(LockEventKind::Released { held_us }, key, owner, fence_of(&lock.value));
-        self.queues.undo_grant(key, lock.value.clone(), lock.lease_ms, &self.caller);
+        let held_us = shared.holds.record_hold_end(key, HoldEndEvidence::Unconfirmed);
+        shared.stats.emit_event(LockEventKind::Released { held_us }, key, owner, parse_fence(&lock.value));
+        self.queue_driver.undo_grant(key, lock.value.clone(), lock.lease_ms, &self.service_link);
     }
 
-    fn tasks(&self) -> Arc<BackgroundTasks> {
+    fn background_tasks(&self) -> Arc<BackgroundTasks> {
         self.shared.tasks.clone()
     }
 }
 
-impl<C: Caller> LinkRenewer<C> {
+impl<C: Caller> UpstreamRenewer<C> {
     /// Like [`Self::renew_once`], but reports the lock as lost at its deadline, however long the upstream takes to reply.
-    async fn renew_before_deadline(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
+    async fn renew_before_deadline(&self, key: &LockKey, connection: &Weak<ConnectionRenewals>) -> Option<u64> {
         let mut renewal = std::pin::pin!(self.renew_once(key, connection));
         loop {
             let deadline = self.enforce_deadline(key, connection)?;
@@ -70,52 +70,52 @@ impl<C: Caller> LinkRenewer<C> {
     }
 
     /// Returns the lock's deadline. If it has passed, stops renewing the lock, notifies the holder and returns `None`.
-    fn enforce_deadline(&self, key: &LockKey, weak: &Weak<KeepaliveConnection>) -> Option<MonotonicTime> {
+    fn enforce_deadline(&self, key: &LockKey, weak: &Weak<ConnectionRenewals>) -> Option<MonotonicTime> {
         let (shared, connection, now) = (&self.shared, weak.upgrade()?, self.shared.now());
         let (value, hold_deadline) =
-            connection.renewed.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.hold_deadline))?;
-        let deadline = shared.keepalives.check_deadline(key, owner_of(&value), now).min(hold_deadline);
+            connection.locks.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.max_hold_deadline))?;
+        let deadline = shared.keepalives.check_loss_deadline(key, owner_of(&value), now).min(hold_deadline);
         if now < deadline {
             return Some(deadline);
         }
-        if hold_deadline <= now.plus_ms(FINAL_LEASE_MARGIN_MS) {
+        if hold_deadline <= now.plus_ms(MAX_HOLD_LEASE_MARGIN_MS) {
             self.end_at_max_hold(key, &value, weak);
             return None;
         }
         // Let the key expire instead of deleting it, so that the holder has the rest of the lease to stop its work.
-        let lock = connection.renewed.borrow_mut().take(key, |_| true)?;
-        connection.unregister(shared, key, &lock, Some(EXPIRED_REASON));
+        let lock = connection.locks.borrow_mut().remove_if(key, |_| true)?;
+        connection.unregister(shared, key, &lock, Some(LOSS_REASON_EXPIRED));
         None
     }
 
     /// Renews the lock. Returns the delay until the next renewal in ms, or `None` if the lock is no longer renewed.
-    async fn renew_once(&self, key: &LockKey, connection: &Weak<KeepaliveConnection>) -> Option<u64> {
-        let read = |lock: &mut RenewedLock| (lock.value.clone(), lock.hold_deadline, lock.lease_ms);
-        let (value, hold_deadline, lease_ms) = connection.upgrade()?.renewed.borrow_mut().get_mut(key).map(read)?;
+    async fn renew_once(&self, key: &LockKey, connection: &Weak<ConnectionRenewals>) -> Option<u64> {
+        let read = |lock: &mut RenewedLock| (lock.value.clone(), lock.max_hold_deadline, lock.lease_ms);
+        let (value, hold_deadline, lease_ms) = connection.upgrade()?.locks.borrow_mut().get_mut(key).map(read)?;
         let (shared, sent_at) = (&self.shared, self.shared.now());
-        let left_ms = hold_deadline.since_us(sent_at) / 1000;
+        let left_ms = hold_deadline.micros_since(sent_at) / 1000;
         if left_ms == 0 {
             self.end_at_max_hold(key, &value, connection);
             return None;
         }
         // This node releases the lock at `max_hold`. If the process dies, the lease expires shortly afterwards.
-        let last_ms = left_ms.saturating_add(FINAL_LEASE_MARGIN_MS + left_ms / 100);
+        let last_ms = left_ms.saturating_add(MAX_HOLD_LEASE_MARGIN_MS + left_ms / 100);
         let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);
-        let deadline_on_success = if is_last { hold_deadline } else { deadline_of(sent_at, lease_ms) };
+        let deadline_on_success = if is_last { hold_deadline } else { safe_lease_deadline(sent_at, lease_ms) };
         let renewal = shared.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
-        let renewed = shared.store.renew(&self.caller, key, &value, lease_ms).await;
+        let renewed = shared.store.renew_lease(&self.service_link, key, &value, lease_ms).await;
         renewal.finish(if matches!(renewed, Ok(true)) { LeaseOutcome::Applied } else { LeaseOutcome::NotApplied });
         match renewed {
             Ok(true) => {
                 let now = shared.now();
                 shared.holds.by_key.record_extension(key, lease_ms, now);
-                self.queues.apply_event(key, Event::Extended { lease_ms }, &self.caller);
+                self.queue_driver.apply_event(key, Event::Extended { lease_ms }, &self.service_link);
                 let pause_ms = if is_last { lease_ms } else { lease_ms / 2 };
-                Some(pause_ms.saturating_sub(now.since_us(sent_at) / 1000).max(1))
+                Some(pause_ms.saturating_sub(now.micros_since(sent_at) / 1000).max(1))
             }
             Err(error) if !error.is_wrong_type() => {
                 tracing::debug!(%key, %error, "could not renew a lease; retrying");
-                Some(retry_pause_ms(lease_ms))
+                Some(renewal_retry_pause_ms(lease_ms))
             }
             // The key is free, or holds another value or type.
             _ => self.on_renewal_rejected(key, &value, connection).await,
@@ -123,15 +123,15 @@ impl<C: Caller> LinkRenewer<C> {
     }
 
     /// Ends a hold that has reached `max_hold`: notifies the holder and hands the lock over.
-    fn end_at_max_hold(&self, key: &LockKey, value: &Arc<[u8]>, connection: &Weak<KeepaliveConnection>) {
+    fn end_at_max_hold(&self, key: &LockKey, value: &Arc<[u8]>, connection: &Weak<ConnectionRenewals>) {
         let shared = &self.shared;
         let Some(connection) = connection.upgrade() else { return };
-        let lock = connection.renewed.borrow_mut().take(key, |lock| Arc::ptr_eq(&lock.value, value));
+        let lock = connection.locks.borrow_mut().remove_if(key, |lock| Arc::ptr_eq(&lock.value, value));
         let Some(lock) = lock else { return };
-        shared.keepalives.unregister(key, owner_of(value), connection.signal());
-        shared.holds.unindex(key, None);
+        shared.keepalives.unregister(key, owner_of(value), connection.timer_signal());
+        shared.holds.remove_from_indexes(key, None);
         connection.report_loss(shared, key, &lock, "max_hold");
-        self.queues.undo_grant(key, value.clone(), lock.lease_ms, &self.caller);
+        self.queue_driver.undo_grant(key, value.clone(), lock.lease_ms, &self.service_link);
     }
 
     /// Handles a renewal that did not find `value` in the key. Returns the delay in ms if renewal continues.
@@ -139,38 +139,38 @@ impl<C: Caller> LinkRenewer<C> {
         &self,
         key: &LockKey,
         value: &Arc<[u8]>,
-        connection: &Weak<KeepaliveConnection>,
+        connection: &Weak<ConnectionRenewals>,
     ) -> Option<u64> {
         let (shared, owner) = (&self.shared, owner_of(value));
         // The entry may have been updated or replaced on this connection while the renewal was in flight.
         let is_same_grant = |lock: &RenewedLock| Arc::ptr_eq(&lock.value, value);
-        let lease_ms = match connection.upgrade()?.renewed.borrow_mut().get_mut(key)? {
+        let lease_ms = match connection.upgrade()?.locks.borrow_mut().get_mut(key)? {
             lock if is_same_grant(lock) => lock.lease_ms,
             _ => return Some(1),
         };
         let (mut repeated, mut loss) = (None, None);
         if !shared.keepalives.was_released(key, owner) {
-            match shared.store.read_holder(&self.caller, key, true).await {
+            match shared.store.read_holder(&self.service_link, key, true).await {
                 Ok(Some(held)) if is_same_hold(&held.value, value) => repeated = Some(held.value),
                 // The owner holds the lock under a new grant.
                 Ok(Some(held)) if owner_of(&held.value) == owner => {}
                 Ok(None) => loss = Some("freed"),
-                Err(error) if !error.is_wrong_type() => return Some(retry_pause_ms(lease_ms)),
+                Err(error) if !error.is_wrong_type() => return Some(renewal_retry_pause_ms(lease_ms)),
                 _ => loss = Some("taken"),
             }
         }
         let connection = connection.upgrade()?;
-        let mut locks = connection.renewed.borrow_mut();
+        let mut locks = connection.locks.borrow_mut();
         let lock = locks.get_mut(key)?;
         if !is_same_grant(lock) {
             return Some(1);
         }
         if let Some(value) = repeated {
             // The owner reacquired the lock in another call. Keep renewing it, but do not release it when this connection closes.
-            (lock.value, lock.binding) = (value, ConnectionBinding::KeepAlive);
+            (lock.value, lock.binding) = (value, LockConnectionBinding::KeepAlive);
             return Some(1);
         }
-        let lock = locks.take(key, is_same_grant)?;
+        let lock = locks.remove_if(key, is_same_grant)?;
         drop(locks);
         connection.unregister(shared, key, &lock, loss);
         None

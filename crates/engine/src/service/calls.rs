@@ -18,50 +18,51 @@ use crate::call::acquire::AcquireCall;
 use crate::call::acquire_all::acquire_all;
 use crate::call::set_nx::{self, SetNxCall};
 use crate::call::{
-    Answer, Batch, BatchOutcome, BatchReplies, Call, Request, Requester, Sent, Stage, admission, release, update,
+    BatchOutcome, BatchReplies, CallStage, LockAnswer, LockCallBatch, Request, Requester, SentRequest, SubmittedCall,
+    admission, release, update,
 };
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
 use crate::query::listing;
 use crate::reply::{CallResult, LockReply};
-use crate::settings::Rule;
+use crate::settings::LockKeyRule;
 
 impl LockService {
     /// Builds the lock request for a `SET NX` on a key that matches the `[[lock_keys]]` rule `rule`.
     #[inline]
-    pub fn set_nx_request(&self, db: Db, rule: &Rule, args: &SetNxArgs<'_>) -> Request {
-        Request::SetNx(LockKey::new(db, args.key), set_nx::apply_rule(&self.shared, rule, args))
+    pub fn set_nx_request(&self, db: Db, rule: &LockKeyRule, args: &SetNxArgs<'_>) -> Request {
+        Request::SetNx(LockKey::new(db, args.key), set_nx::set_nx_from_rule(&self.shared, rule, args))
     }
 
     /// Admits or refuses a request of `user`. A refusal is answered, counted and audited when the call runs.
     #[inline]
-    pub fn submit<C: Caller>(&self, user: &[u8], mut request: Request) -> Call<C> {
-        let stage = match admission::admit(&self.shared, user, &mut request) {
-            Ok(()) => Stage::Admitted,
-            Err(error) => Stage::Refused(Box::new(error)),
+    pub fn submit<C: Caller>(&self, user: &[u8], mut request: Request) -> SubmittedCall<C> {
+        let stage = match admission::admit_request(&self.shared, user, &mut request) {
+            Ok(()) => CallStage::Admitted,
+            Err(error) => CallStage::Refused(Box::new(error)),
         };
-        Call { request, stage }
+        SubmittedCall { request, stage }
     }
 
     /// Runs `call` outside any batch. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
     pub fn run<'a>(
         &'a self,
         ctx: &'a RequestContext<LinkCaller>,
-        call: Call<LinkCaller>,
+        call: SubmittedCall<LinkCaller>,
         requester: &'a dyn Requester,
-    ) -> LocalBoxFuture<'a, Answer> {
+    ) -> LocalBoxFuture<'a, LockAnswer> {
         self.run_call(ctx, call, requester)
     }
 
     /// Like [`Self::run`], but queues the call's script on the upstream link before returning, so that later commands can be pipelined.
-    pub fn send(
+    pub fn send_pipelined(
         self: &Arc<Self>,
         ctx: RequestContext<LinkCaller>,
-        call: Call<LinkCaller>,
+        call: SubmittedCall<LinkCaller>,
         requester: impl Requester + 'static,
-    ) -> Sent<Answer> {
+    ) -> SentRequest<LockAnswer> {
         let service = self.clone();
-        Sent::start(Box::pin(async move { service.run(&ctx, call, &requester).await }))
+        SentRequest::start(Box::pin(async move { service.run(&ctx, call, &requester).await }))
     }
 
     /// Submits and runs a `LOCK.*` command. Meant for tests: it is generic, so each calling crate compiles all lock code again.
@@ -74,8 +75,8 @@ impl LockService {
         self.run_call(ctx, self.submit(&ctx.user, Request::from_command(ctx.db, command)), requester).await.into()
     }
 
-    pub fn new_batch(&self) -> Batch {
-        Batch::new(self.shared.now())
+    pub fn new_batch(&self) -> LockCallBatch {
+        LockCallBatch::new(self.shared.now())
     }
 
     /// Whether the upstream's ACL lets `caller` run the batch script; `None` if the upstream could not be asked.
@@ -85,14 +86,19 @@ impl LockService {
 
     /// Adds a call of `user` to `batch`. Returns the call if it cannot be batched.
     #[inline]
-    pub fn add_to_batch<C: Caller>(&self, batch: &mut Batch, user: &[u8], call: Call<C>) -> Option<Call<C>> {
-        let Call { request, stage: Stage::Admitted } = call else { return Some(call) };
-        batch.add(&self.shared, user, request).map(|request| Call { request, stage: Stage::Admitted })
+    pub fn add_to_batch<C: Caller>(
+        &self,
+        batch: &mut LockCallBatch,
+        user: &[u8],
+        call: SubmittedCall<C>,
+    ) -> Option<SubmittedCall<C>> {
+        let SubmittedCall { request, stage: CallStage::Admitted } = call else { return Some(call) };
+        batch.add(&self.shared, user, request).map(|request| SubmittedCall { request, stage: CallStage::Admitted })
     }
 
     /// Like [`Self::send`], for a batch. Its replies must be awaited even if all its clients have disconnected.
-    pub fn send_batch(&self, caller: LinkCaller, batch: Batch) -> Sent<BatchReplies> {
-        Sent::start(Box::pin(batch.run(self.path.clone(), caller)))
+    pub fn send_batch(&self, caller: LinkCaller, batch: LockCallBatch) -> SentRequest<BatchReplies> {
+        SentRequest::start(Box::pin(batch.run(self.components.clone(), caller)))
     }
 
     /// Handles the reply to the next call in `replies`, which the client of `ctx` made.
@@ -102,83 +108,89 @@ impl LockService {
         ctx: &RequestContext<LinkCaller>,
         is_connected: bool,
     ) -> BatchOutcome<LinkCaller> {
-        replies.finish_next(&self.path, ctx, is_connected)
+        replies.finish_next_call(&self.components, ctx, is_connected)
     }
 
     fn run_call<'a, C: Caller>(
         &'a self,
         ctx: &'a RequestContext<C>,
-        Call { request, stage }: Call<C>,
+        SubmittedCall { request, stage }: SubmittedCall<C>,
         requester: &'a dyn Requester,
-    ) -> LocalBoxFuture<'a, Answer> {
-        let LockService { shared, path, .. } = self;
+    ) -> LocalBoxFuture<'a, LockAnswer> {
+        let LockService { shared, components, .. } = self;
         // Each kind of request gets its own boxed future, so that a waiting call is not as large as the largest kind.
         match request {
             Request::SetNx(key, set_nx) => Box::pin(async move {
-                let result = SetNxCall { path, ctx, key: &key, set_nx: &set_nx }.run(stage, requester).await;
-                Answer::from_set_nx(key, set_nx, result)
+                let result = SetNxCall { components, ctx, key: &key, set_nx: &set_nx }.run(stage, requester).await;
+                LockAnswer::from_set_nx(key, set_nx, result)
             }),
             Request::Lock(Some(key), LockCommand::Acquire(args)) => Box::pin(async move {
-                Answer::from(AcquireCall { path, ctx, key: &key, args: &args }.run(stage, requester).await)
+                LockAnswer::from(AcquireCall { components, ctx, key: &key, args: &args }.run(stage, requester).await)
             }),
             Request::Lock(key, command) => Box::pin(async move {
                 let audited = command.affects_other_clients().then(|| command.clone());
                 let result = match stage {
-                    Stage::Refused(error) => Err(*error),
-                    Stage::Admitted | Stage::Attempted(_) => self.dispatch(ctx, command, requester).await,
+                    CallStage::Refused(error) => Err(*error),
+                    CallStage::Admitted | CallStage::Attempted(_) => {
+                        self.dispatch_command(ctx, command, requester).await
+                    }
                 };
                 admission::record_denial(shared, ctx, key.as_ref(), &result);
                 if let (Some(command), Ok(reply)) = (audited, &result) {
-                    admission::audit(shared, ctx, command, reply);
+                    admission::audit_command(shared, ctx, command, reply);
                 }
-                Answer::from(result)
+                LockAnswer::from(result)
             }),
         }
     }
 
-    async fn dispatch<C: Caller>(
+    async fn dispatch_command<C: Caller>(
         &self,
         ctx: &RequestContext<C>,
         command: LockCommand,
         requester: &dyn Requester,
     ) -> CallResult {
-        let LockService { shared, path, queue_queries: queries, .. } = self;
+        let LockService { shared, components, queue_queries: queries, .. } = self;
         let at = |name| LockKey::from_shared_name(ctx.db, name);
         match command {
             LockCommand::Acquire(_) => unreachable!("`run_call` dispatches acquires"),
-            LockCommand::Release { key, owner, fence } => release::release(path, ctx, at(key), owner, fence).await,
+            LockCommand::Release { key, owner, fence } => {
+                release::release(components, ctx, at(key), owner, fence).await
+            }
             LockCommand::Extend { key, owner, ttl_ms, fence } => {
-                update::extend(path, ctx, at(key), owner, ttl_ms, fence).await
+                update::extend(components, ctx, at(key), owner, ttl_ms, fence).await
             }
             // Boxed, to keep the future small for the frequent commands above.
-            LockCommand::Transfer(args) => Box::pin(update::transfer(path, ctx, args)).await,
-            LockCommand::Info { key } => Box::pin(listing::info(path, &ctx.caller, at(key))).await,
-            LockCommand::Position { key, owner } => Box::pin(queries.position(ctx, at(key), owner)).await,
+            LockCommand::Transfer(args) => Box::pin(update::transfer(components, ctx, args)).await,
+            LockCommand::Info { key } => Box::pin(listing::run_lock_info(components, &ctx.client_link, at(key))).await,
+            LockCommand::Position { key, owner } => Box::pin(queries.queue_position(ctx, at(key), owner)).await,
             LockCommand::Cancel { key, owner } => Box::pin(queries.cancel(ctx, at(key), owner)).await,
-            LockCommand::Promote { key, owner, level } => Box::pin(queries.promote(ctx, at(key), owner, level)).await,
-            LockCommand::Queue { key, count } => Box::pin(queries.queue(ctx, at(key), count)).await,
-            LockCommand::List(args) => Box::pin(listing::list(shared, ctx, args)).await,
-            LockCommand::Force { key } => Box::pin(release::force(path, ctx, at(key))).await,
+            LockCommand::Promote { key, owner, priority } => {
+                Box::pin(queries.promote(ctx, at(key), owner, priority)).await
+            }
+            LockCommand::Queue { key, count } => Box::pin(queries.list_waiters(ctx, at(key), count)).await,
+            LockCommand::List(args) => Box::pin(listing::run_lock_list(shared, ctx, args)).await,
+            LockCommand::Force { key } => Box::pin(release::force(components, ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {
-                let (may_wait, mut call) = (args.wait_ms > 0, Box::pin(acquire_all(path, ctx, args, requester)));
-                admission::unless_upstream_fails(shared, may_wait, call.as_mut()).await
+                let (may_wait, mut call) = (args.wait_ms > 0, Box::pin(acquire_all(components, ctx, args, requester)));
+                admission::run_while_upstream_compatible(shared, may_wait, call.as_mut()).await
             }
             LockCommand::ReleaseAll { keys, owner } => {
-                Box::pin(release::release_all(path, ctx, keys.into_iter().map(at).collect(), owner)).await
+                Box::pin(release::release_all(components, ctx, keys.into_iter().map(at).collect(), owner)).await
             }
-            LockCommand::SlowLog(args) => Ok(shared.stats.slow_log.reply(args)),
-            LockCommand::Stats => Ok(self.reports().stats_reply()),
-            LockCommand::Nodes => Ok(self.reports().nodes_reply()),
+            LockCommand::SlowLog(args) => Ok(shared.stats.slow_log.run_command(args)),
+            LockCommand::Stats => Ok(self.status_reports().stats_reply()),
+            LockCommand::Nodes => Ok(self.status_reports().nodes_reply()),
             LockCommand::Health => Ok(Box::pin(self.upstream_health.health_reply()).await),
-            LockCommand::Cleanup => Box::pin(self.cleanup.run_command(&ctx.caller)).await,
-            LockCommand::Graph => Ok(Box::pin(self.deadlock_history.graph_reply()).await),
+            LockCommand::Cleanup => Box::pin(self.queue_cleanup.run_cleanup_command(&ctx.client_link)).await,
+            LockCommand::Graph => Ok(Box::pin(self.deadlock_history.wait_graph_reply()).await),
             LockCommand::Deadlocks { count } => Ok(Box::pin(self.deadlock_history.history_reply(count)).await),
         }
     }
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
     pub fn track_pipelined_releases(&self, connection: u64) -> Option<PipelinedReleases> {
-        self.path.deadlocks.track_pipelined_releases(connection)
+        self.components.deadlocks.track_pipelined_releases(connection)
     }
 
     /// Emits the event for a command on the lock `name` that the ACL denied.

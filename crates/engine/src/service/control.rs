@@ -14,45 +14,45 @@ use lockgate_upstream::call::Caller;
 
 use super::LockService;
 use crate::context::RequestContext;
-use crate::health::{UpstreamHealth, post_events};
-use crate::peers::{Membership, PeerConfig, send_positions};
-use crate::query::queue_lengths::{Queues, list_queues};
+use crate::health::{UpstreamHealth, run_event_webhook};
+use crate::peers::{Membership, PeerConfigSync, send_queue_positions};
+use crate::query::queue_lengths::{QueueLengths, list_queues};
 use crate::quorum::QuorumWrites;
-use crate::settings::{DeadlockMode, LockKeys, LockLimits, Rules, UserLimits};
-use crate::shared::{RENEWAL_MEMORY_FACTOR, Shared};
-use crate::stats::{Metrics, Shadow};
+use crate::settings::{DeadlockMode, LockKeyRules, LockLimits, ReloadableRules, UserLimits};
+use crate::shared::{NodeContext, RENEWAL_TO_WAITER_MEMORY_RATIO};
+use crate::stats::{Metrics, ShadowModeEstimator};
 
 impl LockService {
     pub fn set_deadlock_policy(&self, mode: DeadlockMode, victim: VictimPolicy) {
-        self.path.deadlocks.configure(mode, victim);
+        self.components.deadlocks.configure(mode, victim);
     }
 
     /// Applies `limits` to new calls. Existing queues also get the new `max_queue`.
     pub fn set_limits(&self, limits: &LockLimits) {
-        let Shared { settings, store, shards, keepalives, .. } = &*self.shared;
+        let NodeContext { settings, store, shards, keepalives, .. } = &*self.shared;
         settings.default_ttl_ms.set(limits.default_ttl_ms);
         settings.max_ttl_ms.set(limits.max_ttl_ms);
-        store.set_restart_guard_ms(settings.restart_guard_ms());
+        store.set_restart_guard_ms(settings.restart_quarantine_ms());
         settings.max_wait_ms.set(limits.max_wait_ms);
-        settings.owner_max.set(limits.owner_max);
-        settings.meta_max.set(limits.meta_max);
+        settings.owner_bytes_max.set(limits.owner_bytes_max);
+        settings.meta_bytes_max.set(limits.meta_bytes_max);
         // Upstream queues must outlive the longest wait that may have started.
         store.raise_queue_ttl(settings.queue_ttl_ms());
         let waiting_max = usize::try_from(limits.max_queue).unwrap_or(usize::MAX);
-        keepalives.set_bytes_max(limits.waiting_bytes.saturating_mul(RENEWAL_MEMORY_FACTOR));
-        shards.set_rules(waiting_max, limits.waiting_bytes, limits.promote_after_ms.saturating_mul(1000));
+        keepalives.set_bytes_max(limits.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO));
+        shards.set_limits(waiting_max, limits.waiter_bytes_max, limits.promote_after_ms.saturating_mul(1000));
     }
 
     /// Sets whether a `SET NX` that cannot be queued is forwarded as the plain command.
-    pub fn set_fallback_allowed(&self, is_allowed: bool) {
-        self.path.is_fallback_allowed.store(is_allowed, Ordering::Relaxed);
+    pub fn set_plain_set_nx_fallback(&self, is_allowed: bool) {
+        self.components.allows_plain_set_nx.store(is_allowed, Ordering::Relaxed);
     }
 
     /// Applies new rules and mode to new calls. If waiting is disabled, current waiters get nil. Held locks are still renewed and released.
-    pub fn set_rules(&self, rules: Rules) {
-        let (before, now, may_wait) = (self.mode(), rules.general_mode(), rules.allows_waiting());
+    pub fn set_rules(&self, rules: LockKeyRules) {
+        let (before, now, may_wait) = (self.mode(), rules.global_mode(), rules.allows_waiting());
         self.shared.settings.lock_keys.replace(rules);
-        let waiting = self.shared.shards.waiting();
+        let waiting = self.shared.shards.total_waiters();
         self.shared.shards.set_waiting_allowed(may_wait, self.shared.now());
         if before != now {
             let (before, mode) = (before.name(), now.name());
@@ -62,23 +62,23 @@ impl LockService {
 
     /// The global mode: on, shadow or off.
     pub fn mode(&self) -> Mode {
-        self.shared.settings.lock_keys.general_mode()
+        self.shared.settings.lock_keys.global_mode()
     }
 
     pub fn events(&self) -> &Arc<EventHub> {
         &self.shared.events
     }
 
-    pub fn node(&self) -> &str {
+    pub fn node_id(&self) -> &str {
         self.shared.store.node()
     }
 
-    pub fn lock_keys(&self) -> &LockKeys {
+    pub fn lock_key_rules(&self) -> &ReloadableRules {
         &self.shared.settings.lock_keys
     }
 
     pub fn user_limits(&self) -> &UserLimits {
-        &self.shared.settings.users
+        &self.shared.settings.user_limits
     }
 
     /// Whether any `[[lock_keys]]` rule matches the key's name.
@@ -88,7 +88,7 @@ impl LockService {
 
     /// The lock's value, read with the client's identity. `None` if the lock is free or the read fails.
     pub async fn read_lock_value<C: Caller>(&self, ctx: &RequestContext<C>, key: &LockKey) -> Option<Arc<[u8]>> {
-        self.shared.store.read_holder(&ctx.caller, key, true).await.ok()?.map(|held| held.value)
+        self.shared.store.read_holder(&ctx.client_link, key, true).await.ok()?.map(|held| held.value)
     }
 
     /// Handles a new connection to the master, whose clock showed `time_us` (Unix µs). The server may have restarted and lost its fence
@@ -97,12 +97,12 @@ impl LockService {
         if let Some(time_us) = time_us {
             self.shared.store.fences().observe_upstream_time(time_us);
         }
-        self.shared.store.fences().observe_master(self.shared.store.fences().upstream_now_us(), false);
+        self.shared.store.fences().raise_floor_on_connect(self.shared.store.fences().upstream_now_us(), false);
     }
 
     /// Asks the connection that watches lock keys to check whether the master has changed.
     pub fn request_master_check(&self) {
-        self.shared.store.recheck_master().notify_one();
+        self.shared.store.readonly_error_seen().notify_one();
     }
 
     /// Refuses new waits, and answers every waiting call with `-UNAVAILABLE shutting down`.
@@ -115,7 +115,7 @@ impl LockService {
     pub async fn wait_until_idle(&self) {
         loop {
             self.shared.tasks.all_done().await;
-            if !self.shared.shards.has_urgent_work() {
+            if !self.shared.shards.has_script_to_send() {
                 return;
             }
             // The queue's timer has been woken and will send the pending work.
@@ -133,27 +133,27 @@ impl LockService {
     pub fn leaked_resources(&self) -> Vec<String> {
         let counts = [
             ("queues", self.shared.shards.len()),
-            ("waiters", usize::try_from(self.shared.shards.waiting()).unwrap_or(usize::MAX)),
-            ("waits in the graph", self.path.deadlocks.wait_count()),
+            ("waiters", usize::try_from(self.shared.shards.total_waiters()).unwrap_or(usize::MAX)),
+            ("waits in the graph", self.components.deadlocks.wait_count()),
             ("renewed locks", self.shared.keepalives.count()),
             ("background tasks", self.shared.tasks.count()),
-            ("bytes of waiting calls", usize::try_from(self.shared.shards.bytes()).unwrap_or(usize::MAX)),
+            ("bytes of waiting calls", usize::try_from(self.shared.shards.total_bytes()).unwrap_or(usize::MAX)),
         ];
         counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}")).collect()
     }
 
     /// Tells the key's wait queue that the key may have changed. If there are waiters, the key is read immediately.
     pub fn recheck_key(&self, key: &LockKey) {
-        self.path.queues.recheck_key(key)
+        self.components.queues.recheck_key(key)
     }
 
     /// Unix time in ms, from the injected clock.
     pub fn unix_ms(&self) -> u64 {
-        self.shared.clock.unix_ms()
+        self.shared.clock.now_unix_ms()
     }
 
     /// Up to `max` keys that have waiters on any node.
-    pub fn queues(&self, max: usize) -> impl Future<Output = Queues> {
+    pub fn list_wait_queues(&self, max: usize) -> impl Future<Output = QueueLengths> {
         list_queues(&self.shared, max)
     }
 
@@ -163,29 +163,29 @@ impl LockService {
     }
 
     /// Before shutdown, sends this node's waiters' queue positions to the other nodes. Resolves when they respond or time out.
-    pub async fn send_positions_to_peers(&self) {
+    pub async fn send_queue_positions(&self) {
         if !self.shared.membership.is_alone() {
-            send_positions(&self.shared.rpc, self.shared.shards.waiter_positions()).await;
+            send_queue_positions(&self.shared.rpc, self.shared.shards.waiter_positions()).await;
         }
     }
 
     /// Posts lock events to `webhook` until the returned task is dropped.
-    pub fn post_events<'a>(&'a self, webhook: &'a Webhook) -> BoxedTask<'a> {
-        Box::pin(post_events(&self.shared, webhook))
+    pub fn post_webhook_events<'a>(&'a self, webhook: &'a Webhook) -> BoxedTask<'a> {
+        Box::pin(run_event_webhook(&self.shared, webhook))
     }
 
     pub fn metrics(&self) -> Metrics {
-        self.reports().metrics()
+        self.status_reports().metrics()
     }
 
     /// Renders the lock section of the `INFO` reply, including its title.
     pub fn info_section(&self) -> String {
-        self.reports().info_section()
+        self.status_reports().info_section()
     }
 
     /// How many reads of watched lock keys this node has completed.
     pub fn key_read_count(&self) -> u64 {
-        self.path.queues.watched_keys.read_count()
+        self.components.queues.watched_keys.read_count()
     }
 
     pub fn membership(&self) -> &Membership {
@@ -196,15 +196,15 @@ impl LockService {
         &self.upstream_health
     }
 
-    pub fn quorum(&self) -> &QuorumWrites {
-        &self.quorum
+    pub fn quorum_writes(&self) -> &QuorumWrites {
+        &self.quorum_writes
     }
 
-    pub fn shadow(&self) -> &Shadow {
-        &self.shadow
+    pub fn shadow_mode_stats(&self) -> &ShadowModeEstimator {
+        &self.shadow_mode_stats
     }
 
-    pub fn peer_config(&self) -> &PeerConfig {
+    pub fn peer_config(&self) -> &PeerConfigSync {
         &self.peer_config
     }
 }

@@ -6,45 +6,45 @@ mod control;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use lockgate_telemetry::panic_guard::{BoxedTask, restart_on_panic, restarting};
+use lockgate_telemetry::panic_guard::{BoxedTask, boxed_restart_on_panic, restart_on_panic};
 use lockgate_upstream::router::Router;
 use tokio::task::JoinSet;
 
-use crate::call::{LockPath, admission, release};
+use crate::call::{LockComponents, admission, release};
 use crate::deadlock::{DeadlockHistory, DeadlockSearch};
 use crate::health::{UpstreamHealth, run_health_alerts};
 use crate::holds::ExpiryWatcher;
-use crate::peers::{Args, Leadership, Origin, PeerConfig, PeerHandler, QueueCleanup, Request};
-use crate::query::{QueueQueries, queue_lengths};
+use crate::peers::{DeadNodeCleanup, Leadership, PeerConfigSync, PeerRpcHandler, RpcArgs, RpcOrigin, RpcRequest};
+use crate::query::{WaiterCommands, queue_lengths};
 use crate::quorum::QuorumWrites;
 use crate::settings::LockSettings;
-use crate::shared::Shared;
-use crate::stats::{Reports, Shadow};
-use crate::watch::{WatchDriver, watch_upstream};
+use crate::shared::NodeContext;
+use crate::stats::{NodeReports, ShadowModeEstimator};
+use crate::watch::{WatchLinkDriver, watch_upstream};
 
 /// The lock engine of one process. `Send + Sync`; its futures run in the `LocalSet` of a worker.
 pub struct LockService {
-    shared: Arc<Shared>,
-    path: Arc<LockPath>,
-    queue_queries: QueueQueries,
+    shared: Arc<NodeContext>,
+    components: Arc<LockComponents>,
+    queue_queries: WaiterCommands,
     deadlock_history: DeadlockHistory,
-    cleanup: Arc<QueueCleanup>,
+    queue_cleanup: Arc<DeadNodeCleanup>,
     leadership: Leadership,
-    peer_config: PeerConfig,
+    peer_config: PeerConfigSync,
     upstream_health: Arc<UpstreamHealth>,
-    shadow: Shadow,
-    quorum: QuorumWrites,
+    shadow_mode_stats: ShadowModeEstimator,
+    quorum_writes: QuorumWrites,
 }
 
 /// Starts a background task. It is called again whenever the task panics.
-type StartTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
+type StartBackgroundTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
 
 /// The node's background tasks other than the key watcher, with the names that they have in the log.
-const TASKS: [(&str, StartTask); 4] = [
-    ("node housekeeping", |node, router| Box::pin(node.leadership.run_housekeeping(router))),
+const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 4] = [
+    ("node housekeeping", |node, router| Box::pin(node.leadership.run_election_and_cleanup(router))),
     ("deadlock detection", |node, router| {
-        let (LockPath { shared, deadlocks, queues, .. }, history) = (&*node.path, &node.deadlock_history);
-        Box::pin(DeadlockSearch { shared, deadlocks, history, queues, router }.run())
+        let (LockComponents { shared, deadlocks, queues, .. }, history) = (&*node.components, &node.deadlock_history);
+        Box::pin(DeadlockSearch { shared, deadlocks, history, queue_driver: queues, router }.run())
     }),
     ("expiry events", |node, router| Box::pin(ExpiryWatcher { shared: &node.shared, router }.run())),
     ("health alerts", |node, _| Box::pin(run_health_alerts(&node.shared, &node.upstream_health))),
@@ -52,62 +52,62 @@ const TASKS: [(&str, StartTask); 4] = [
 
 impl LockService {
     pub fn new(settings: LockSettings) -> Arc<Self> {
-        let shared = Shared::new(settings);
-        let (path, cleanup) = (LockPath::new(shared.clone()), QueueCleanup::new(shared.clone()));
-        path.deadlocks.configure(shared.settings.deadlock_mode, shared.settings.victim);
+        let shared = NodeContext::new(settings);
+        let (components, queue_cleanup) = (LockComponents::new(shared.clone()), DeadNodeCleanup::new(shared.clone()));
+        components.deadlocks.configure(shared.settings.deadlock_mode, shared.settings.victim_policy);
         Arc::new(LockService {
-            queue_queries: QueueQueries { shared: shared.clone(), queues: path.queues.clone() },
-            deadlock_history: DeadlockHistory::new(shared.clone(), path.deadlocks.clone()),
-            leadership: Leadership::new(shared.clone(), cleanup.clone()),
-            peer_config: PeerConfig::new(shared.clone()),
+            queue_queries: WaiterCommands { shared: shared.clone(), queue_driver: components.queues.clone() },
+            deadlock_history: DeadlockHistory::new(shared.clone(), components.deadlocks.clone()),
+            leadership: Leadership::new(shared.clone(), queue_cleanup.clone()),
+            peer_config: PeerConfigSync::new(shared.clone()),
             upstream_health: UpstreamHealth::new(shared.clone()),
-            shadow: Shadow::new(shared.clone()),
-            quorum: QuorumWrites { shared: shared.clone(), queues: path.queues.clone() },
+            shadow_mode_stats: ShadowModeEstimator::new(shared.clone()),
+            quorum_writes: QuorumWrites { shared: shared.clone(), queue_driver: components.queues.clone() },
             shared,
-            path,
-            cleanup,
+            components,
+            queue_cleanup,
         })
     }
 
     /// Watches lock keys and runs the node's periodic tasks until [`announce_shutdown`](crate::Membership::announce_shutdown). Must run in
     /// one worker's `LocalSet`, and stops when that set is dropped.
-    pub fn run_watch(self: Arc<Self>, router: Rc<Router>) -> BoxedTask<'static> {
+    pub fn run_background_tasks(self: Arc<Self>, router: Rc<Router>) -> BoxedTask<'static> {
         // Boxed, so that the future is compiled in this crate and not in the caller's.
         Box::pin(async move {
             // Dropping the set aborts its tasks.
             let mut tasks = JoinSet::new();
-            for (name, start) in TASKS {
+            for (name, start) in BACKGROUND_TASKS {
                 let (node, router) = (self.clone(), router.clone());
-                tasks.spawn_local(restarting(name, Box::new(async move || start(&node, &router).await)));
+                tasks.spawn_local(boxed_restart_on_panic(name, Box::new(async move || start(&node, &router).await)));
             }
             let node = self.clone();
-            let handler: PeerHandler = Box::new(move |request, origin| node.answer_peer(request, origin));
-            let mut driver = WatchDriver::new(&self.path, self.upstream_health.clone(), handler);
+            let handler: PeerRpcHandler = Box::new(move |request, origin| node.answer_peer_rpc(request, origin));
+            let mut driver = WatchLinkDriver::new(&self.components, self.upstream_health.clone(), handler);
             let watch =
-                async || watch_upstream(&self.shared, self.upstream_health.health(), &router, &mut driver).await;
+                async || watch_upstream(&self.shared, self.upstream_health.monitor(), &router, &mut driver).await;
             restart_on_panic("upstream watch", watch).await;
             drop(tasks);
-            self.cleanup.fail_requests();
+            self.queue_cleanup.fail_pending_commands();
             self.leadership.resign_leadership(&router).await;
         })
     }
 
     /// Answers an RPC from another node by trying each component in turn. Only the one that knows the RPC's method responds.
-    fn answer_peer(&self, request: &Request, origin: &Origin<'_>) -> Option<Args> {
-        let (LockService { shared, path, .. }, reserved_ms) = (self, self.shared.settings.position_reserved_ms);
-        release::on_peer_release(path, request, origin);
-        admission::answer_peer(shared, request)
-            .or_else(|| queue_lengths::answer_peer(shared, request))
-            .or_else(|| shared.inherited_positions.answer_peer(request, reserved_ms, shared.now()))
-            .or_else(|| path.deadlocks.answer_peer(request))
-            .or_else(|| path.grants.answer_peer(request))
-            .or_else(|| self.queue_queries.answer_peer(request, origin))
-            .or_else(|| self.deadlock_history.answer_peer(request))
-            .or_else(|| self.leadership.answer_peer(request))
-            .or_else(|| self.peer_config.answer_peer(request, origin))
+    fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
+        let (LockService { shared, components, .. }, reserved_ms) = (self, self.shared.settings.queue_position_ttl_ms);
+        release::on_peer_release(components, request, origin);
+        admission::answer_user_locks_rpc(shared, request)
+            .or_else(|| queue_lengths::answer_queue_length_rpc(shared, request))
+            .or_else(|| shared.inherited_positions.answer_peer_rpc(request, reserved_ms, shared.now()))
+            .or_else(|| components.deadlocks.answer_peer_rpc(request))
+            .or_else(|| components.grants.answer_fence_offset_rpc(request))
+            .or_else(|| self.queue_queries.answer_peer_rpc(request, origin))
+            .or_else(|| self.deadlock_history.answer_peer_rpc(request))
+            .or_else(|| self.leadership.answer_peer_rpc(request))
+            .or_else(|| self.peer_config.answer_peer_rpc(request, origin))
     }
 
-    fn reports(&self) -> Reports<'_> {
-        Reports { shared: &self.shared, shadow: &self.shadow, upstream_health: &self.upstream_health }
+    fn status_reports(&self) -> NodeReports<'_> {
+        NodeReports { shared: &self.shared, shadow: &self.shadow_mode_stats, upstream_health: &self.upstream_health }
     }
 }

@@ -4,8 +4,8 @@ mod pattern;
 mod rules;
 mod user_limits;
 
-pub use rules::{LockKeys, Rule, RuleCounts, RuleEffect, Rules};
-pub use user_limits::{ConnectionPermit, LimitGuard, Limits, UserLimits};
+pub use rules::{LockKeyRule, LockKeyRules, ReloadableRules, RuleCounts, RuleEffect};
+pub use user_limits::{ConnectionPermit, UserLimitGuard, UserLimits, UserQuota};
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -35,7 +35,7 @@ pub enum DeadlockMode {
 
 /// Whether one master or a quorum of masters decides on grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Masters {
+pub enum MasterMode {
     /// A single master per key.
     #[default]
     One,
@@ -53,13 +53,13 @@ pub struct LockSettings {
     /// Most waiters of one key on this node.
     pub max_queue: u64,
     /// Limit on the total size of the keys, owners and META of all waiting calls on this node.
-    pub waiting_bytes: u64,
-    pub owner_max: LiveSetting,
-    pub meta_max: LiveSetting,
+    pub waiter_bytes_max: u64,
+    pub owner_bytes_max: LiveSetting,
+    pub meta_bytes_max: LiveSetting,
     /// Priority aging: waiting this long makes up for one step of priority. 0 keeps priorities strict.
     pub promote_after_ms: u64,
     /// How long a disconnected client's queue position is reserved.
-    pub position_reserved_ms: u64,
+    pub queue_position_ttl_ms: u64,
     /// How often a key with waiters is polled while change notifications are unavailable; 0 for never.
     pub poll_interval_ms: u64,
     /// The first retry delay, which doubles after each failure.
@@ -67,32 +67,32 @@ pub struct LockSettings {
     /// The longest retry delay, which bounds how late a waiter notices a new master.
     pub retry_max_ms: u64,
     /// How long a free lock stays reserved for a waiter until the waiter's node confirms. A dead node delays other waiters by this much.
-    pub claim_ms: u64,
-    pub lock_keys: LockKeys,
-    pub users: UserLimits,
+    pub claim_timeout_ms: u64,
+    pub lock_keys: ReloadableRules,
+    pub user_limits: UserLimits,
     /// The interval between heartbeats to the peers and the upstream.
     pub heartbeat_ms: u64,
     /// A peer that is silent for this long is declared dead.
     pub node_timeout_ms: u64,
     /// The client address that this node announces to its peers.
-    pub address: String,
+    pub advertised_address: String,
     /// Authenticates messages between nodes.
     pub signing_key: SigningKey,
     /// Limit on unsent events. Beyond it, the oldest are dropped.
-    pub events_buffer: usize,
+    pub event_buffer_size: usize,
     /// How many replicas must have a grant before it is reported.
-    pub replicas: ReplicaRequirement,
-    pub masters: Masters,
-    pub health: health::HealthLimits,
-    pub webhook: Option<Webhook>,
+    pub required_replicas: ReplicaRequirement,
+    pub master_mode: MasterMode,
+    pub health_limits: health::HealthThresholds,
+    pub health_webhook: Option<Webhook>,
     /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
-    pub fallback: bool,
+    pub allows_plain_set_nx: bool,
     pub deadlock_mode: DeadlockMode,
-    pub victim: VictimPolicy,
+    pub victim_policy: VictimPolicy,
     /// This node's ID, which is stored in every lock value, so a short one saves upstream memory. Control characters are removed.
-    pub node: String,
+    pub node_id: String,
     /// How the auxiliary keys of a lock, such as its queue, are named.
-    pub layout: KeyLayout,
+    pub key_layout: KeyLayout,
     pub clock: WallClock,
 }
 
@@ -103,31 +103,31 @@ impl Default for LockSettings {
             max_ttl_ms: LiveSetting::from(2 * 60 * 60 * 1000),
             max_wait_ms: LiveSetting::from(10 * 60 * 1000),
             max_queue: 1000,
-            waiting_bytes: 64 << 20,
-            owner_max: LiveSetting::from(1 << 10),
-            meta_max: LiveSetting::from(4 << 10),
+            waiter_bytes_max: 64 << 20,
+            owner_bytes_max: LiveSetting::from(1 << 10),
+            meta_bytes_max: LiveSetting::from(4 << 10),
             promote_after_ms: 0,
-            position_reserved_ms: 5000,
+            queue_position_ttl_ms: 5000,
             poll_interval_ms: 500,
             retry_base_ms: 50,
             retry_max_ms: if injected_bug("slow-retry-after-failover") { 2000 } else { 400 },
-            claim_ms: 1000,
-            lock_keys: LockKeys::default(),
-            users: UserLimits::default(),
+            claim_timeout_ms: 1000,
+            lock_keys: ReloadableRules::default(),
+            user_limits: UserLimits::default(),
             heartbeat_ms: 1000,
             node_timeout_ms: 3000,
-            address: String::new(),
+            advertised_address: String::new(),
             signing_key: SigningKey::default(),
-            events_buffer: 1000,
-            health: health::HealthLimits::default(),
-            webhook: None,
-            replicas: ReplicaRequirement::NotRequired,
-            masters: Masters::One,
-            fallback: true,
+            event_buffer_size: 1000,
+            health_limits: health::HealthThresholds::default(),
+            health_webhook: None,
+            required_replicas: ReplicaRequirement::NotRequired,
+            master_mode: MasterMode::One,
+            allows_plain_set_nx: true,
             deadlock_mode: DeadlockMode::Detect,
-            victim: VictimPolicy::default(),
-            node: "lockgate".into(),
-            layout: KeyLayout::default(),
+            victim_policy: VictimPolicy::default(),
+            node_id: "lockgate".into(),
+            key_layout: KeyLayout::default(),
             clock: WallClock::default(),
         }
     }
@@ -168,11 +168,11 @@ impl LockSettings {
     pub(crate) fn lease_ms_for_key(&self, key: &LockKey, user: &[u8], ttl_ms: Option<u64>) -> u64 {
         let lease_ms =
             self.lock_keys.read(|rules| self.lease_ms_for_rule(rules.find_enforced(&key.name, user), ttl_ms));
-        self.users.cap_lease_ms(user, lease_ms)
+        self.user_limits.cap_lease_ms(user, lease_ms)
     }
 
     /// The effective lease for `ttl_ms` under `rule`, or else under the global settings.
-    pub(crate) fn lease_ms_for_rule(&self, rule: Option<&Rule>, ttl_ms: Option<u64>) -> u64 {
+    pub(crate) fn lease_ms_for_rule(&self, rule: Option<&LockKeyRule>, ttl_ms: Option<u64>) -> u64 {
         let default_ms = rule.and_then(|rule| rule.default_ttl_ms).unwrap_or_else(|| self.default_ttl_ms.get());
         let max_ms = rule.and_then(|rule| rule.max_ttl_ms).unwrap_or_else(|| self.max_ttl_ms.get());
         let max_ms = rule.and_then(|rule| rule.max_hold_ms).map_or(max_ms, |hold_ms| hold_ms.min(max_ms));
@@ -183,7 +183,7 @@ impl LockSettings {
     pub(crate) fn hold_max_ms(&self, key: &LockKey, user: &[u8]) -> Option<u64> {
         let of_rule =
             self.lock_keys.read(|rules| rules.find_enforced(&key.name, user).and_then(|rule| rule.max_hold_ms));
-        [of_rule, self.users.limits(user).hold_max_ms].into_iter().flatten().min()
+        [of_rule, self.user_limits.quota_of(user).hold_max_ms].into_iter().flatten().min()
     }
 
     #[inline]
@@ -203,23 +203,23 @@ impl LockSettings {
     }
 
     /// How long a restarted quorum master may not vote. This is the longest lease that the master may have forgotten.
-    pub(crate) fn restart_guard_ms(&self) -> u64 {
-        match self.masters {
-            Masters::Quorum { are_persistent: false } => self.max_ttl_ms.get(),
-            Masters::Quorum { are_persistent: true } | Masters::One => 0,
+    pub(crate) fn restart_quarantine_ms(&self) -> u64 {
+        match self.master_mode {
+            MasterMode::Quorum { are_persistent: false } => self.max_ttl_ms.get(),
+            MasterMode::Quorum { are_persistent: true } | MasterMode::One => 0,
         }
     }
 
-    pub(crate) fn queue_rules(&self) -> QueueSettings {
+    pub(crate) fn queue_settings(&self) -> QueueSettings {
         let max_queue = if injected_bug("ignore-max-queue") { u64::MAX } else { self.max_queue };
         QueueSettings {
             promote_after_us: self.promote_after_ms.saturating_mul(1000),
             max_waiters: usize::try_from(max_queue).unwrap_or(usize::MAX),
-            position_reserved_ms: self.position_reserved_ms,
+            position_reservation_ms: self.queue_position_ttl_ms,
             poll_interval_ms: self.poll_interval_ms,
             retry_base_ms: self.retry_base_ms,
             retry_max_ms: self.retry_max_ms,
-            claim_ms: self.claim_ms.max(1),
+            claim_ms: self.claim_timeout_ms.max(1),
             queue_key_ttl_ms: self.queue_ttl_ms(),
         }
     }
@@ -232,9 +232,9 @@ pub struct LockLimits {
     pub max_ttl_ms: u64,
     pub max_wait_ms: u64,
     pub max_queue: u64,
-    pub waiting_bytes: u64,
-    pub owner_max: u64,
-    pub meta_max: u64,
+    pub waiter_bytes_max: u64,
+    pub owner_bytes_max: u64,
+    pub meta_bytes_max: u64,
     /// A change applies only to new queues, because the order of an existing queue depends on this value.
     pub promote_after_ms: u64,
 }

@@ -4,7 +4,7 @@ use lockgate_resp::commands::glob;
 
 /// A glob over key names, as Redis' `KEYS` understands it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Pattern {
+pub enum KeyGlob {
     /// `orders`: no wildcards.
     Literal(Box<[u8]>),
     /// `lock:*`, `*:lock` or `a*b`: exactly one star.
@@ -13,27 +13,27 @@ pub enum Pattern {
     Glob { prefix: Box<[u8]>, glob: Box<[u8]> },
 }
 
-impl Pattern {
+impl KeyGlob {
     pub fn new(glob: &[u8]) -> Self {
         let is_special = |byte: &u8| b"*?[\\".contains(byte);
-        let Some(first) = glob.iter().position(is_special) else { return Pattern::Literal(glob.into()) };
+        let Some(first) = glob.iter().position(is_special) else { return KeyGlob::Literal(glob.into()) };
         let (prefix, rest) = glob.split_at(first);
         match rest.split_first() {
             Some((b'*', suffix)) if !suffix.iter().any(is_special) => {
-                Pattern::PrefixSuffix { prefix: prefix.into(), suffix: suffix.into() }
+                KeyGlob::PrefixSuffix { prefix: prefix.into(), suffix: suffix.into() }
             }
-            _ => Pattern::Glob { prefix: prefix.into(), glob: glob.into() },
+            _ => KeyGlob::Glob { prefix: prefix.into(), glob: glob.into() },
         }
     }
 
     /// Whether the pattern matches the whole of `name`.
     pub fn matches(&self, name: &[u8]) -> bool {
         match self {
-            Pattern::Literal(literal) => name == &**literal,
-            Pattern::PrefixSuffix { prefix, suffix } => {
+            KeyGlob::Literal(literal) => name == &**literal,
+            KeyGlob::PrefixSuffix { prefix, suffix } => {
                 name.len() >= prefix.len() + suffix.len() && name.starts_with(prefix) && name.ends_with(suffix)
             }
-            Pattern::Glob { prefix, glob } => name.starts_with(prefix) && glob::matches(glob, name),
+            KeyGlob::Glob { prefix, glob } => name.starts_with(prefix) && glob::matches(glob, name),
         }
     }
 }
@@ -50,14 +50,14 @@ mod tests {
             name in "[ab*\\[\\]\\\\]{0,8}",
         ) {
             let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
-            prop_assert_eq!(Pattern::new(pattern).matches(name), glob::matches(pattern, name));
+            prop_assert_eq!(KeyGlob::new(pattern).matches(name), glob::matches(pattern, name));
         }
     }
 
     #[test]
     fn the_usual_patterns_need_no_glob_matcher() {
         for pattern in ["lock:*", "*:lock", "a*b", "*", "orders"] {
-            assert!(!matches!(Pattern::new(pattern.as_bytes()), Pattern::Glob { .. }), "{pattern}");
+            assert!(!matches!(KeyGlob::new(pattern.as_bytes()), KeyGlob::Glob { .. }), "{pattern}");
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! | | `on` | `shadow` | `off` |
 //! |---|---|---|---|
-//! | `SET NX` and known lock scripts ([`Rule::effect`]) | follow the rule | forwarded and counted | forwarded |
-//! | `LOCK.*` ([`Rules::allows_waiting`]) | unrestricted | unrestricted | no waiting |
+//! | `SET NX` and known lock scripts ([`LockKeyRule::effect`]) | follow the rule | forwarded and counted | forwarded |
+//! | `LOCK.*` ([`LockKeyRules::allows_waiting`]) | unrestricted | unrestricted | no waiting |
 //!
 //! The first row uses the less active of the global mode and the rule's mode. The second uses only the global mode.
 
@@ -19,44 +19,44 @@ use lockgate_resp::commands::lock_scripts::LockScripts;
 use lockgate_store::companion;
 use parking_lot::RwLock;
 
-use super::pattern::Pattern;
+use super::pattern::KeyGlob;
 
 /// The `[[lock_keys]]` rules in order; the first match applies. Clones share the rules' counters.
 #[derive(Debug, Clone, Default)]
-pub struct Rules {
+pub struct LockKeyRules {
     global_mode: Mode,
-    rules: Vec<Rule>,
-    scripts: Arc<LockScripts>,
+    rules: Vec<LockKeyRule>,
+    known_lock_scripts: Arc<LockScripts>,
 }
 
 /// One `[[lock_keys]]` entry of the configuration. Times are in milliseconds, and 0 turns a feature off.
 #[derive(Debug, Clone)]
-pub struct Rule {
+pub struct LockKeyRule {
     /// The `match` pattern as configured.
     pub name: Arc<str>,
-    pattern: Pattern,
+    pattern: KeyGlob,
     /// The users that the rule applies to. Empty means all.
     users: Vec<Box<[u8]>>,
     mode: Mode,
     /// The mode for `SET NX`: the rule's mode or the global mode, whichever does less (`off` < `shadow` < `on`).
     set_nx_mode: Mode,
-    percent: u64,
+    rollout_percent: u64,
     /// How long a `SET NX` waits in the queue if the lock is held.
-    pub(crate) wait_ms: u64,
-    pub(crate) level: Option<PriorityLevel>,
+    pub(crate) set_nx_wait_ms: u64,
+    pub(crate) default_priority: Option<PriorityLevel>,
     /// How long a client that polls with `SET NX` keeps its queue position between polls.
-    pub ticket_ms: u64,
+    pub poller_reservation_ms: u64,
     /// A connection that holds a lock may wait for another.
     pub wait_while_holding: bool,
     /// `SET NX` bypasses the queue and is forwarded unchanged.
-    pub barge: bool,
+    pub bypasses_queue: bool,
     /// A waiting `SET NX` ends when another command arrives on its connection.
-    pub yields: bool,
+    pub stops_wait_on_command: bool,
     pub(crate) max_ttl_ms: Option<u64>,
     /// The lease for calls that specify none.
     pub(crate) default_ttl_ms: Option<u64>,
     /// Most waiters of one key on this node.
-    pub(crate) queue_max: Option<u64>,
+    pub(crate) max_waiters: Option<u64>,
     /// The cap on a hold's total duration, including renewals.
     pub(crate) max_hold_ms: Option<u64>,
     pub counts: Arc<RuleCounts>,
@@ -75,32 +75,32 @@ pub enum RuleEffect {
 /// A rule's counters since it was loaded.
 #[derive(Debug, Default)]
 pub struct RuleCounts {
-    pub intercepted: AtomicU64,
+    pub intercepted_set_nx: AtomicU64,
 }
 
-impl Rules {
+impl LockKeyRules {
     /// Compiles `rules` with the global mode `on`.
-    pub fn of(rules: &[config::RuleConfig]) -> Self {
-        Rules::in_mode(Mode::On, rules)
+    pub fn from_config(rules: &[config::RuleConfig]) -> Self {
+        LockKeyRules::with_global_mode(Mode::On, rules)
     }
 
     /// Compiles `rules` with the global mode `general`.
-    pub fn in_mode(general: Mode, rules: &[config::RuleConfig]) -> Self {
-        let rules = rules.iter().map(|rule| Rule::of(rule, general)).collect();
-        Rules { global_mode: general, rules, scripts: Arc::default() }
+    pub fn with_global_mode(general: Mode, rules: &[config::RuleConfig]) -> Self {
+        let rules = rules.iter().map(|rule| LockKeyRule::from_config(rule, general)).collect();
+        LockKeyRules { global_mode: general, rules, known_lock_scripts: Arc::default() }
     }
 
     #[must_use]
     pub fn with_scripts(self, scripts: LockScripts) -> Self {
-        Rules { scripts: Arc::new(scripts), ..self }
+        LockKeyRules { known_lock_scripts: Arc::new(scripts), ..self }
     }
 
     /// The known scripts of lock libraries, which are treated like a `SET NX`.
-    pub fn scripts(&self) -> &LockScripts {
-        &self.scripts
+    pub fn known_lock_scripts(&self) -> &LockScripts {
+        &self.known_lock_scripts
     }
 
-    pub(crate) fn general_mode(&self) -> Mode {
+    pub(crate) fn global_mode(&self) -> Mode {
         self.global_mode
     }
 
@@ -109,59 +109,59 @@ impl Rules {
     }
 
     /// The first rule that matches the key `name` and the upstream `user`. Reserved keys match none.
-    pub fn find(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
+    pub fn find(&self, name: &[u8], user: &[u8]) -> Option<&LockKeyRule> {
         self.rules
             .iter()
-            .find(|rule| rule.pattern.matches(name) && rule.is_for(user))
-            .filter(|_| !companion::is_reserved(name))
+            .find(|rule| rule.pattern.matches(name) && rule.applies_to_user(user))
+            .filter(|_| !companion::is_reserved_key(name))
     }
 
-    /// Like [`Rules::find`], but only if the rule is enforced for `LOCK.*` on that key.
-    pub(crate) fn find_enforced(&self, name: &[u8], user: &[u8]) -> Option<&Rule> {
+    /// Like [`LockKeyRules::find`], but only if the rule is enforced for `LOCK.*` on that key.
+    pub(crate) fn find_enforced(&self, name: &[u8], user: &[u8]) -> Option<&LockKeyRule> {
         self.find(name, user).filter(|rule| rule.is_enforced(name))
     }
 
     /// Whether any rule matches the key, regardless of its mode and users.
     pub fn matches(&self, name: &[u8]) -> bool {
-        self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_reserved(name)
+        self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_reserved_key(name)
     }
 
-    pub(crate) fn all(&self) -> &[Rule] {
+    pub(crate) fn all(&self) -> &[LockKeyRule] {
         &self.rules
     }
 
     /// Whether any rule lets a `SET NX` wait.
-    pub(crate) fn have_waits(&self) -> bool {
-        self.rules.iter().any(|rule| rule.wait_ms > 0)
+    pub(crate) fn lets_set_nx_wait(&self) -> bool {
+        self.rules.iter().any(|rule| rule.set_nx_wait_ms > 0)
     }
 }
 
-impl Rule {
-    fn of(rule: &config::RuleConfig, general: Mode) -> Self {
+impl LockKeyRule {
+    fn from_config(rule: &config::RuleConfig, general: Mode) -> Self {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        Rule {
+        LockKeyRule {
             name: rule.pattern.as_str().into(),
-            pattern: Pattern::new(rule.pattern.as_bytes()),
+            pattern: KeyGlob::new(rule.pattern.as_bytes()),
             users: rule.users.iter().map(|user| user.as_bytes().into()).collect(),
             mode: rule.mode,
             set_nx_mode: rule.mode.max(general),
-            percent: rule.percent as u64,
-            wait_ms: rule.wait.map_or(0, ms),
-            level: rule.priority,
-            ticket_ms: rule.poll_ticket.map_or(0, ms),
+            rollout_percent: rule.percent as u64,
+            set_nx_wait_ms: rule.wait.map_or(0, ms),
+            default_priority: rule.priority,
+            poller_reservation_ms: rule.poll_ticket.map_or(0, ms),
             wait_while_holding: rule.wait_while_holding,
-            barge: rule.barge,
-            yields: rule.yields,
+            bypasses_queue: rule.barge,
+            stops_wait_on_command: rule.yields,
             max_ttl_ms: rule.max_ttl.map(ms),
             default_ttl_ms: rule.default_ttl.map(ms),
-            queue_max: (rule.max_queue > 0).then_some(rule.max_queue as u64),
+            max_waiters: (rule.max_queue > 0).then_some(rule.max_queue as u64),
             max_hold_ms: rule.max_hold.map(ms),
             counts: Arc::default(),
         }
     }
 
     /// The rule's effect on a `SET NX` or a known lock script for the matching key `name`.
-    pub fn effect(&self, name: &[u8]) -> RuleEffect {
+    pub fn effect_on_set_nx(&self, name: &[u8]) -> RuleEffect {
         self.effect_in_mode(self.set_nx_mode, name)
     }
 
@@ -173,13 +173,13 @@ impl Rule {
     fn effect_in_mode(&self, mode: Mode, name: &[u8]) -> RuleEffect {
         match mode {
             Mode::Off => RuleEffect::Disabled,
-            _ if self.percent < 100 && percent_bucket(name) >= self.percent => RuleEffect::Disabled,
+            _ if self.rollout_percent < 100 && rollout_bucket(name) >= self.rollout_percent => RuleEffect::Disabled,
             Mode::Shadow => RuleEffect::Shadow,
             Mode::On => RuleEffect::Enforced,
         }
     }
 
-    fn is_for(&self, user: &[u8]) -> bool {
+    fn applies_to_user(&self, user: &[u8]) -> bool {
         self.users.is_empty() || self.users.iter().any(|one| &**one == user) || injected_bug("ignore-rule-users")
     }
 }
@@ -192,7 +192,7 @@ impl RuleCounts {
 
 /// Maps a key to 0..100, identically on all nodes and across restarts, so that `percent` selects the same keys everywhere. The FNV-1a hash
 /// is mixed, because its low bits are biased.
-fn percent_bucket(name: &[u8]) -> u64 {
+fn rollout_bucket(name: &[u8]) -> u64 {
     let hash = name
         .iter()
         .fold(0xCBF2_9CE4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01B3));
@@ -202,25 +202,29 @@ fn percent_bucket(name: &[u8]) -> u64 {
 
 /// A shared handle to the active rules, which SIGHUP can replace.
 #[derive(Debug, Clone)]
-pub struct LockKeys(Arc<ActiveRules>);
+pub struct ReloadableRules(Arc<ActiveRules>);
 
 #[derive(Debug)]
 struct ActiveRules {
-    rules: RwLock<Rules>,
+    rules: RwLock<LockKeyRules>,
     version: AtomicU64,
-    have_waits: AtomicBool,
+    lets_set_nx_wait: AtomicBool,
 }
 
-impl Default for LockKeys {
+impl Default for ReloadableRules {
     fn default() -> Self {
-        LockKeys::of(Rules::of(&config::Config::default().lock_keys))
+        ReloadableRules::new(LockKeyRules::from_config(&config::Config::default().lock_keys))
     }
 }
 
-impl LockKeys {
-    pub fn of(rules: Rules) -> Self {
-        let have_waits = AtomicBool::new(rules.have_waits());
-        LockKeys(Arc::new(ActiveRules { have_waits, rules: RwLock::new(rules), version: AtomicU64::new(0) }))
+impl ReloadableRules {
+    pub fn new(rules: LockKeyRules) -> Self {
+        let lets_set_nx_wait = AtomicBool::new(rules.lets_set_nx_wait());
+        ReloadableRules(Arc::new(ActiveRules {
+            lets_set_nx_wait,
+            rules: RwLock::new(rules),
+            version: AtomicU64::new(0),
+        }))
     }
 
     pub(crate) fn matches(&self, name: &[u8]) -> bool {
@@ -228,27 +232,27 @@ impl LockKeys {
     }
 
     /// The pattern of the rule that applies to the key `name` and the upstream `user`.
-    pub(crate) fn rule_for(&self, name: &[u8], user: &[u8]) -> Option<Arc<str>> {
+    pub(crate) fn matching_pattern(&self, name: &[u8], user: &[u8]) -> Option<Arc<str>> {
         self.read(|rules| rules.find(name, user).map(|rule| rule.name.clone()))
     }
 
-    pub(crate) fn general_mode(&self) -> Mode {
-        self.read(Rules::general_mode)
+    pub(crate) fn global_mode(&self) -> Mode {
+        self.read(LockKeyRules::global_mode)
     }
 
     /// Whether any rule lets a `SET NX` wait. Takes no lock.
-    pub fn have_waits(&self) -> bool {
-        self.0.have_waits.load(Ordering::Relaxed)
+    pub fn lets_set_nx_wait(&self) -> bool {
+        self.0.lets_set_nx_wait.load(Ordering::Relaxed)
     }
 
     /// Calls `read` with the active rules, under a read lock.
-    pub fn read<T>(&self, read: impl FnOnce(&Rules) -> T) -> T {
+    pub fn read<T>(&self, read: impl FnOnce(&LockKeyRules) -> T) -> T {
         read(&self.0.rules.read())
     }
 
-    pub(crate) fn replace(&self, rules: Rules) {
+    pub(crate) fn replace(&self, rules: LockKeyRules) {
         let mut current = self.0.rules.write();
-        self.0.have_waits.store(rules.have_waits(), Ordering::Relaxed);
+        self.0.lets_set_nx_wait.store(rules.lets_set_nx_wait(), Ordering::Relaxed);
         *current = rules;
         self.0.version.fetch_add(1, Ordering::Release);
     }
@@ -264,12 +268,12 @@ mod tests {
     use super::*;
 
     fn rules(globs: &[&str]) -> Vec<config::RuleConfig> {
-        globs.iter().map(|glob| config::RuleConfig::matching(glob)).collect()
+        globs.iter().map(|glob| config::RuleConfig::for_pattern(glob)).collect()
     }
 
     #[test]
     fn the_default_rules_know_the_names_that_lock_libraries_use() {
-        let keys = LockKeys::default();
+        let keys = ReloadableRules::default();
         for name in ["lock:", "locks:a", "redlock:x", "orders:1:lock", ":lock"] {
             assert!(keys.matches(name.as_bytes()), "{name}");
         }
@@ -283,27 +287,27 @@ mod tests {
         let mut both = rules(&["lock:fast:*", "lock:*"]);
         both[0].mode = Mode::Off;
         both[1].wait = Some(Duration::from_secs(5));
-        let rules = Rules::of(&both);
-        assert_eq!(rules.find(b"lock:a", b"default").map(|rule| rule.wait_ms), Some(5000));
+        let rules = LockKeyRules::from_config(&both);
+        assert_eq!(rules.find(b"lock:a", b"default").map(|rule| rule.set_nx_wait_ms), Some(5000));
         assert_eq!(rules.find(b"lock:fast:a", b"default").map(|rule| &*rule.name), Some("lock:fast:*"));
         assert!(rules.find_enforced(b"lock:fast:a", b"default").is_none());
         assert!(rules.matches(b"lock:fast:a"), "it is a lock all the same");
         assert!(rules.find(b"data", b"default").is_none());
-        assert!(rules.have_waits());
+        assert!(rules.lets_set_nx_wait());
     }
 
     #[test]
     fn a_rule_with_users_applies_only_to_them() {
         let mut both = rules(&["lock:*", "*"]);
         both[0].users = vec!["ann".into(), "bob".into()];
-        let rules = Rules::of(&both);
+        let rules = LockKeyRules::from_config(&both);
         assert_eq!(rules.find(b"lock:a", b"bob").map(|rule| &*rule.name), Some("lock:*"));
         assert_eq!(rules.find(b"lock:a", b"default").map(|rule| &*rule.name), Some("*"));
     }
 
     #[test]
     fn reserved_keys_match_no_rule() {
-        let rules = Rules::of(&rules(&["*"]));
+        let rules = LockKeyRules::from_config(&rules(&["*"]));
         assert!(rules.find(b"lockgate:fence", b"default").is_none() && !rules.matches(b"lockgate:fence"));
         assert!(rules.find(b"lockgate", b"default").is_some());
     }
@@ -313,21 +317,24 @@ mod tests {
         let mut one = rules(&["*"]);
         for percent in [0, 1, 25, 50, 99, 100] {
             one[0].percent = percent;
-            let rules = Rules::of(&one);
+            let rules = LockKeyRules::from_config(&one);
             let is_enforced = |name: &str| rules.find_enforced(name.as_bytes(), b"").is_some();
             let count = (0..10_000).filter(|i| is_enforced(&format!("lock:{i}"))).count();
             assert!(count.abs_diff(percent * 100) < 150, "{percent} % of 10,000 keys are {count}");
         }
         // Other nodes and later versions have to agree on these.
-        assert_eq!([b"lock:1", b"lock:2", b"lock:3"].map(|name| percent_bucket(name)), [94, 5, 50]);
+        assert_eq!([b"lock:1", b"lock:2", b"lock:3"].map(|name| rollout_bucket(name)), [94, 5, 50]);
     }
 
     #[test]
     fn a_shadow_rule_only_counts() {
         let mut one = rules(&["*"]);
         one[0].mode = Mode::Shadow;
-        assert_eq!(Rules::of(&one).find(b"a", b"").map(|rule| rule.effect(b"a")), Some(RuleEffect::Shadow));
-        assert!(Rules::of(&one).find_enforced(b"a", b"").is_none());
+        assert_eq!(
+            LockKeyRules::from_config(&one).find(b"a", b"").map(|rule| rule.effect_on_set_nx(b"a")),
+            Some(RuleEffect::Shadow)
+        );
+        assert!(LockKeyRules::from_config(&one).find_enforced(b"a", b"").is_none());
     }
 
     #[test]
@@ -335,9 +342,9 @@ mod tests {
         let mut two = rules(&["a", "b"]);
         two[1].mode = Mode::Shadow;
         let effect = |general, name: &[u8]| {
-            let rules = Rules::in_mode(general, &two);
+            let rules = LockKeyRules::with_global_mode(general, &two);
             let is_enforced = rules.find_enforced(name, b"").is_some();
-            (rules.find(name, b"").map(|rule| rule.effect(name)), is_enforced, rules.allows_waiting())
+            (rules.find(name, b"").map(|rule| rule.effect_on_set_nx(name)), is_enforced, rules.allows_waiting())
         };
         assert_eq!(effect(Mode::On, b"a"), (Some(RuleEffect::Enforced), true, true));
         assert_eq!(effect(Mode::Shadow, b"a"), (Some(RuleEffect::Shadow), true, true));
@@ -348,11 +355,11 @@ mod tests {
 
     #[test]
     fn every_handle_sees_new_rules_at_once() {
-        let matching = |glob| LockKeys::of(Rules::of(&[config::RuleConfig::matching(glob)]));
+        let matching = |glob| ReloadableRules::new(LockKeyRules::from_config(&[config::RuleConfig::for_pattern(glob)]));
         let (keys, other) = (matching("a"), matching("b"));
         let handle = keys.clone();
         let before = handle.version();
-        keys.replace(other.read(Rules::clone));
+        keys.replace(other.read(LockKeyRules::clone));
         assert!(handle.version() > before && handle.matches(b"b") && !handle.matches(b"a"));
     }
 }

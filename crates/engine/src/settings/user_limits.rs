@@ -15,28 +15,28 @@ use crate::holds::HolderIndex;
 
 /// One user's limits. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Limits {
-    pub level_max: Option<PriorityLevel>,
+pub struct UserQuota {
+    pub priority_max: Option<PriorityLevel>,
     pub ttl_max_ms: Option<u64>,
     /// The cap on a hold's total duration.
     pub hold_max_ms: Option<u64>,
     /// Most locks held at once, across all nodes.
     pub locks_max: Option<usize>,
     /// Most waiting calls on this node.
-    pub waiting_max: Option<u64>,
+    pub waiting_calls_max: Option<u64>,
     /// Most connections to this node.
     pub connections_max: Option<u64>,
 }
 
-impl Limits {
-    fn of(limits: &config::UserLimitsConfig) -> Limits {
+impl UserQuota {
+    fn from_config(limits: &config::UserLimitsConfig) -> UserQuota {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        Limits {
-            level_max: limits.max_priority,
+        UserQuota {
+            priority_max: limits.max_priority,
             ttl_max_ms: limits.max_ttl.map(ms),
             hold_max_ms: limits.max_hold.map(ms),
             locks_max: (limits.max_locks > 0).then_some(limits.max_locks),
-            waiting_max: (limits.max_waiting > 0).then_some(limits.max_waiting as u64),
+            waiting_calls_max: (limits.max_waiting > 0).then_some(limits.max_waiting as u64),
             connections_max: (limits.max_connections > 0).then_some(limits.max_connections as u64),
         }
     }
@@ -48,15 +48,15 @@ impl Limits {
 
 #[derive(Debug, Default)]
 pub struct UserUsage {
-    waiting: AtomicU64,
+    waiting_calls: AtomicU64,
     connections: AtomicU64,
     /// The number of the user's acquire calls in flight, by key. Granted locks are counted in the hold registry instead.
-    requested: Mutex<HashMap<LockKey, usize>>,
+    pending_acquires: Mutex<HashMap<LockKey, usize>>,
 }
 
 #[derive(Debug, Clone)]
 struct LimitedUser {
-    limits: Limits,
+    limits: UserQuota,
     usage: Arc<UserUsage>,
 }
 
@@ -72,25 +72,25 @@ struct LimitedUsers {
 
 /// Counts a waiting call, or the keys of an acquire call, against a user's limits until dropped.
 #[derive(Debug)]
-pub struct LimitGuard {
+pub struct UserLimitGuard {
     usage: Arc<UserUsage>,
-    locks: Vec<LockKey>,
-    is_wait: bool,
+    reserved_keys: Vec<LockKey>,
+    counts_as_waiter: bool,
 }
 
-impl Drop for LimitGuard {
+impl Drop for UserLimitGuard {
     fn drop(&mut self) {
-        if !self.locks.is_empty() {
-            let mut requested = self.usage.requested.lock();
-            for key in &self.locks {
+        if !self.reserved_keys.is_empty() {
+            let mut requested = self.usage.pending_acquires.lock();
+            for key in &self.reserved_keys {
                 match requested.get_mut(key) {
                     Some(calls) if *calls > 1 => *calls -= 1,
                     _ => drop(requested.remove(key)),
                 }
             }
         }
-        if self.is_wait {
-            self.usage.waiting.fetch_sub(1, Ordering::AcqRel);
+        if self.counts_as_waiter {
+            self.usage.waiting_calls.fetch_sub(1, Ordering::AcqRel);
         }
     }
 }
@@ -103,7 +103,7 @@ pub struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    pub fn belongs_to(&self, user: &[u8]) -> bool {
+    pub fn belongs_to_user(&self, user: &[u8]) -> bool {
         *self.user == *user
     }
 }
@@ -121,7 +121,7 @@ fn try_increment(count: &AtomicU64, max: u64) -> bool {
 }
 
 impl UserLimits {
-    pub fn of(limits: &BTreeMap<String, config::UserLimitsConfig>) -> UserLimits {
+    pub fn from_config(limits: &BTreeMap<String, config::UserLimitsConfig>) -> UserLimits {
         let all = UserLimits::default();
         all.replace(limits);
         all
@@ -134,7 +134,7 @@ impl UserLimits {
         for (name, limits) in limits {
             let name: Box<[u8]> = name.as_bytes().into();
             let usage = before.get(&name).map(|before| before.usage.clone()).unwrap_or_default();
-            users.insert(name, LimitedUser { limits: Limits::of(limits), usage });
+            users.insert(name, LimitedUser { limits: UserQuota::from_config(limits), usage });
         }
         self.0.has_limits.store(!users.is_empty(), Ordering::Release);
     }
@@ -144,7 +144,7 @@ impl UserLimits {
     }
 
     #[inline]
-    pub(crate) fn limits(&self, user: &[u8]) -> Limits {
+    pub(crate) fn quota_of(&self, user: &[u8]) -> UserQuota {
         // Checked here too, so that lock calls skip `find` while no user has limits.
         self.has_limits().then(|| self.find(user)).flatten().map(|limited| limited.limits).unwrap_or_default()
     }
@@ -152,16 +152,16 @@ impl UserLimits {
     /// Whether the user has a `max_locks` limit. Enforcing it requires a query to the peers.
     #[inline]
     pub(crate) fn has_lock_limit(&self, user: &[u8]) -> bool {
-        self.limits(user).locks_max.is_some()
+        self.quota_of(user).locks_max.is_some()
     }
 
     pub(crate) fn cap_lease_ms(&self, user: &[u8], lease_ms: u64) -> u64 {
-        lease_ms.min(self.limits(user).lease_max_ms())
+        lease_ms.min(self.quota_of(user).lease_max_ms())
     }
 
     /// Caps the lease of a `SET NX`, which may be absent or absolute. `now_ms` is Unix time.
     pub(crate) fn cap_set_nx_lease(&self, user: &[u8], lease: SetNxExpiry, now_ms: u64) -> SetNxExpiry {
-        let max = self.limits(user).lease_max_ms();
+        let max = self.quota_of(user).lease_max_ms();
         match lease {
             _ if max == u64::MAX => lease,
             SetNxExpiry::AfterMs(ms) => SetNxExpiry::AfterMs(ms.min(max)),
@@ -171,11 +171,11 @@ impl UserLimits {
     }
 
     /// Counts a waiting call against `max_waiting`, or returns the error reply.
-    pub(crate) fn reserve_wait(&self, user: &[u8]) -> Result<Option<LimitGuard>, LockError> {
+    pub(crate) fn reserve_waiter_slot(&self, user: &[u8]) -> Result<Option<UserLimitGuard>, LockError> {
         let Some(LimitedUser { limits, usage }) = self.find(user) else { return Ok(None) };
-        let Some(max) = limits.waiting_max else { return Ok(None) };
-        if try_increment(&usage.waiting, max) {
-            return Ok(Some(LimitGuard { usage, locks: Vec::new(), is_wait: true }));
+        let Some(max) = limits.waiting_calls_max else { return Ok(None) };
+        if try_increment(&usage.waiting_calls, max) {
+            return Ok(Some(UserLimitGuard { usage, reserved_keys: Vec::new(), counts_as_waiter: true }));
         }
         Err(LockError::WaitLimit { user: user.escape_ascii().to_string(), max })
     }
@@ -210,9 +210,9 @@ impl UserUsage {
         keys: &[LockKey],
         elsewhere: usize,
         max: usize,
-    ) -> Option<LimitGuard> {
-        let mut requested = self.requested.lock();
-        let is_too_many = index.read(user, |held, is_held| {
+    ) -> Option<UserLimitGuard> {
+        let mut requested = self.pending_acquires.lock();
+        let is_too_many = index.inspect_holds_of(user, |held, is_held| {
             let pending = requested.keys().filter(|key| !is_held(key)).count();
             let more = keys.iter().filter(|key| !is_held(key) && !requested.contains_key(key)).count();
             more > 0 && held + pending + elsewhere + more > max
@@ -222,7 +222,7 @@ impl UserUsage {
         }
         // Also reserve keys that the user already holds: such a hold may end now, and this call may acquire the key again.
         keys.iter().for_each(|key| *requested.entry(key.clone()).or_default() += 1);
-        Some(LimitGuard { usage: self.clone(), locks: keys.to_vec(), is_wait: false })
+        Some(UserLimitGuard { usage: self.clone(), reserved_keys: keys.to_vec(), counts_as_waiter: false })
     }
 }
 
@@ -235,7 +235,7 @@ mod tests {
     fn limits(change: impl FnOnce(&mut config::UserLimitsConfig)) -> UserLimits {
         let mut one = config::UserLimitsConfig::default();
         change(&mut one);
-        UserLimits::of(&BTreeMap::from([("app".to_owned(), one)]))
+        UserLimits::from_config(&BTreeMap::from([("app".to_owned(), one)]))
     }
 
     #[test]
@@ -258,21 +258,21 @@ mod tests {
     #[test]
     fn calls_that_wait_are_counted_until_they_end() {
         let users = limits(|one| one.max_waiting = 1);
-        let first = users.reserve_wait(b"app").expect("there is room");
+        let first = users.reserve_waiter_slot(b"app").expect("there is room");
         assert!(
-            users.reserve_wait(b"app").is_err_and(|error| error
+            users.reserve_waiter_slot(b"app").is_err_and(|error| error
                 .to_string()
                 .starts_with("LIMIT user 'app' has reached the limit of 1 waiting"))
         );
-        assert!(users.reserve_wait(b"other").is_ok_and(|guard| guard.is_none()));
+        assert!(users.reserve_waiter_slot(b"other").is_ok_and(|guard| guard.is_none()));
         users.replace(&BTreeMap::from([(
             "app".to_owned(),
             config::UserLimitsConfig { max_waiting: 2, ..Default::default() },
         )]));
-        let second = users.reserve_wait(b"app").expect("two may");
-        assert!(users.reserve_wait(b"app").is_err());
+        let second = users.reserve_waiter_slot(b"app").expect("two may");
+        assert!(users.reserve_waiter_slot(b"app").is_err());
         drop((first, second));
-        assert!(users.reserve_wait(b"app").is_ok());
+        assert!(users.reserve_waiter_slot(b"app").is_ok());
     }
 
     #[test]

@@ -4,22 +4,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hdrhistogram::Histogram;
 use lockgate_core::domain::FastMap;
-use lockgate_telemetry::events::CallEnd;
+use lockgate_telemetry::events::LockCallOutcome;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Workers beyond this number share shards.
-const SHARDS: usize = 64;
+const COUNTER_SHARDS: usize = 64;
 /// Limit on the rules, and on the users, that get counters of their own. The rest share one counter, which bounds memory.
-const NAMES_MAX: usize = 1000;
+const COUNTER_LABELS_MAX: usize = 1000;
 /// The label of the counter that the rules or users beyond `COUNTER_LABELS_MAX` share.
-const OTHERS: &[u8] = b"(others)";
+const OVERFLOW_LABEL: &[u8] = b"(others)";
 /// Durations are capped at two hours, the default maximum lease.
 const HISTOGRAM_MAX_US: u64 = 2 * 60 * 60 * 1_000_000;
 /// A precision of two digits costs 24 KB per histogram.
-const HISTOGRAM_DIGITS: u8 = 2;
+const HISTOGRAM_SIGNIFICANT_DIGITS: u8 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Timing {
+pub enum DurationMetric {
     /// From a blocking call's arrival to its end.
     Wait,
     /// From a grant to its release.
@@ -30,11 +30,11 @@ pub enum Timing {
     Acquisition,
 }
 
-const TIMINGS: usize = 4;
+const DURATION_METRIC_COUNT: usize = 4;
 
 /// A histogram of durations, for Prometheus.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Buckets {
+pub struct DurationHistogram {
     pub sum_seconds: f64,
     pub count: u64,
     /// Upper bounds in seconds with their non-cumulative counts. The last bound is infinite.
@@ -44,7 +44,7 @@ pub struct Buckets {
 /// Upper bounds of buckets, in µs: from a grant without a wait to an hour. Prometheus interpolates within a bucket, so
 /// steps of at most 2.5 keep its quantiles within that factor.
 #[rustfmt::skip]
-const BOUNDS_US: [u64; 23] = [
+const HISTOGRAM_BOUNDS_US: [u64; 23] = [
     100, 250, 500,
     1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 5_000_000, 12_000_000, 30_000_000, 60_000_000, 120_000_000, 300_000_000, 600_000_000,
@@ -69,21 +69,21 @@ pub type GrantCountsByName = FastMap<Box<[u8]>, GrantCounts>;
 
 /// The counters of one worker, or the sum of all.
 #[derive(Debug, Default)]
-pub struct Counts {
+pub struct LockCounters {
     pub requests: u64,
-    /// Finished requests, indexed by [`CallEnd`].
+    /// Finished requests, indexed by [`LockCallOutcome`].
     pub outcomes: [u64; 5],
-    pub expired: u64,
-    pub rules: GrantCountsByName,
-    pub roles: GrantCountsByName,
+    pub expired_leases: u64,
+    pub grants_by_rule: GrantCountsByName,
+    pub grants_by_user: GrantCountsByName,
     /// One histogram per kind of duration, allocated on first use.
-    spans: [Option<Box<Histogram<u64>>>; TIMINGS],
+    histograms: [Option<Box<Histogram<u64>>>; DURATION_METRIC_COUNT],
     /// Exact totals in µs. The histograms round, and cap at `HISTOGRAM_MAX_US`.
-    totals_us: [u64; TIMINGS],
+    duration_totals_us: [u64; DURATION_METRIC_COUNT],
 }
 
 #[derive(Debug)]
-pub struct Counters(Vec<Mutex<Counts>>);
+pub struct ShardedCounters(Vec<Mutex<LockCounters>>);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct LatencySummary {
@@ -95,101 +95,109 @@ pub struct LatencySummary {
     pub max_us: u64,
 }
 
-impl Default for Counters {
+impl Default for ShardedCounters {
     fn default() -> Self {
-        Counters((0..SHARDS).map(|_| Mutex::default()).collect())
+        ShardedCounters((0..COUNTER_SHARDS).map(|_| Mutex::default()).collect())
     }
 }
 
-impl Counters {
+impl ShardedCounters {
     /// Locks the current thread's shard.
-    pub fn local(&self) -> MutexGuard<'_, Counts> {
+    pub fn lock_thread_shard(&self) -> MutexGuard<'_, LockCounters> {
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static INDEX: usize = NEXT.fetch_add(1, Ordering::Relaxed));
-        self.0[INDEX.with(|index| *index) % SHARDS].lock()
+        self.0[INDEX.with(|index| *index) % COUNTER_SHARDS].lock()
     }
 
-    pub fn sum(&self) -> Counts {
-        let mut sum = Counts::default();
+    pub fn sum(&self) -> LockCounters {
+        let mut sum = LockCounters::default();
         self.0.iter().for_each(|shard| sum.add(&shard.lock()));
         sum
     }
 }
 
-impl Counts {
+impl LockCounters {
     /// Counts a lock request. `rule` is the pattern of the rule that matches its key.
     pub fn record_request(&mut self, rule: Option<&str>) {
         self.requests += 1;
         if let Some(rule) = rule {
-            count(&mut self.rules, rule.as_bytes(), GrantCounts { requests: 1, granted: 0 });
+            add_grant_counts(&mut self.grants_by_rule, rule.as_bytes(), GrantCounts { requests: 1, granted: 0 });
         }
     }
 
     /// Counts the outcome of a lock request. `role` is the requesting user, or `None` if the client disconnected before the reply.
-    pub fn record_outcome(&mut self, rule: Option<&str>, role: Option<&[u8]>, end: CallEnd, took_us: u64) {
+    pub fn record_outcome(&mut self, rule: Option<&str>, role: Option<&[u8]>, end: LockCallOutcome, took_us: u64) {
         self.outcomes[end as usize] += 1;
-        let granted = u64::from(end == CallEnd::Granted);
+        let granted = u64::from(end == LockCallOutcome::Granted);
         if let Some(role) = role {
-            count(&mut self.roles, role, GrantCounts { requests: 1, granted });
+            add_grant_counts(&mut self.grants_by_user, role, GrantCounts { requests: 1, granted });
         }
         if granted == 0 {
             return;
         }
         if let Some(rule) = rule {
-            count(&mut self.rules, rule.as_bytes(), GrantCounts { requests: 0, granted });
+            add_grant_counts(&mut self.grants_by_rule, rule.as_bytes(), GrantCounts { requests: 0, granted });
         }
-        self.record_duration(Timing::Acquisition, took_us);
+        self.record_duration(DurationMetric::Acquisition, took_us);
     }
 
     /// [`Self::record_request`] and [`Self::record_outcome`] with one lookup of the rule.
-    pub fn record_ended_request(&mut self, rule: Option<&str>, role: Option<&[u8]>, end: CallEnd, took_us: u64) {
+    pub fn record_ended_request(
+        &mut self,
+        rule: Option<&str>,
+        role: Option<&[u8]>,
+        end: LockCallOutcome,
+        took_us: u64,
+    ) {
         self.requests += 1;
         if let Some(rule) = rule {
-            let granted = u64::from(end == CallEnd::Granted);
-            count(&mut self.rules, rule.as_bytes(), GrantCounts { requests: 1, granted });
+            let granted = u64::from(end == LockCallOutcome::Granted);
+            add_grant_counts(&mut self.grants_by_rule, rule.as_bytes(), GrantCounts { requests: 1, granted });
         }
         self.record_outcome(None, role, end, took_us);
     }
 
-    pub fn record_duration(&mut self, span: Timing, us: u64) {
-        record(&mut self.spans[span as usize], us);
-        self.totals_us[span as usize] = self.totals_us[span as usize].saturating_add(us);
+    pub fn record_duration(&mut self, span: DurationMetric, us: u64) {
+        record_in_histogram(&mut self.histograms[span as usize], us);
+        self.duration_totals_us[span as usize] = self.duration_totals_us[span as usize].saturating_add(us);
     }
 
-    fn add(&mut self, other: &Counts) {
+    fn add(&mut self, other: &LockCounters) {
         self.requests += other.requests;
-        self.expired += other.expired;
+        self.expired_leases += other.expired_leases;
         self.outcomes.iter_mut().zip(other.outcomes).for_each(|(sum, count)| *sum += count);
-        for (at, span) in other.spans.iter().enumerate() {
+        for (at, span) in other.histograms.iter().enumerate() {
             let Some(span) = span else { continue };
             // Cannot fail, because all histograms have the same bounds.
-            let _ = self.spans[at].get_or_insert_with(new_histogram).add(&**span);
-            self.totals_us[at] = self.totals_us[at].saturating_add(other.totals_us[at]);
+            let _ = self.histograms[at].get_or_insert_with(new_histogram).add(&**span);
+            self.duration_totals_us[at] = self.duration_totals_us[at].saturating_add(other.duration_totals_us[at]);
         }
-        for (sum, shares) in [(&mut self.rules, &other.rules), (&mut self.roles, &other.roles)] {
+        for (sum, shares) in
+            [(&mut self.grants_by_rule, &other.grants_by_rule), (&mut self.grants_by_user, &other.grants_by_user)]
+        {
             shares.iter().for_each(|(name, share)| sum.entry(name.clone()).or_default().add(*share));
         }
     }
 
-    pub fn summary(&self, span: Timing) -> LatencySummary {
-        self.spans[span as usize].as_deref().map(summarize).unwrap_or_default()
+    pub fn latency_summary(&self, span: DurationMetric) -> LatencySummary {
+        self.histograms[span as usize].as_deref().map(summarize_histogram).unwrap_or_default()
     }
 
-    pub fn buckets(&self, span: Timing) -> Buckets {
-        let histogram = self.spans[span as usize].as_deref();
+    pub fn duration_histogram(&self, span: DurationMetric) -> DurationHistogram {
+        let histogram = self.histograms[span as usize].as_deref();
         let (count, mut buckets, mut below) = (histogram.map_or(0, Histogram::len), Vec::new(), 0);
-        for bound_us in BOUNDS_US {
+        for bound_us in HISTOGRAM_BOUNDS_US {
             let up_to = histogram.map_or(0, |histogram| histogram.count_between(0, bound_us));
             buckets.push((bound_us as f64 / 1e6, up_to.saturating_sub(below)));
             below = up_to;
         }
         buckets.push((f64::INFINITY, count.saturating_sub(below)));
-        Buckets { sum_seconds: self.totals_us[span as usize] as f64 / 1e6, count, buckets }
+        DurationHistogram { sum_seconds: self.duration_totals_us[span as usize] as f64 / 1e6, count, buckets }
     }
 }
 
-fn count(shares: &mut GrantCountsByName, name: &[u8], more: GrantCounts) {
-    let name = if shares.len() < NAMES_MAX || shares.contains_key(name) { name } else { OTHERS };
+fn add_grant_counts(shares: &mut GrantCountsByName, name: &[u8], more: GrantCounts) {
+    let name = if shares.len() < COUNTER_LABELS_MAX || shares.contains_key(name) { name } else { OVERFLOW_LABEL };
     match shares.get_mut(name) {
         Some(share) => share.add(more),
         None => drop(shares.insert(name.into(), more)),
@@ -197,15 +205,18 @@ fn count(shares: &mut GrantCountsByName, name: &[u8], more: GrantCounts) {
 }
 
 fn new_histogram() -> Box<Histogram<u64>> {
-    Box::new(Histogram::new_with_bounds(1, HISTOGRAM_MAX_US, HISTOGRAM_DIGITS).expect("the bounds are valid constants"))
+    Box::new(
+        Histogram::new_with_bounds(1, HISTOGRAM_MAX_US, HISTOGRAM_SIGNIFICANT_DIGITS)
+            .expect("the bounds are valid constants"),
+    )
 }
 
 /// Records a duration, clamped to the histogram's range.
-pub fn record(histogram: &mut Option<Box<Histogram<u64>>>, us: u64) {
+pub fn record_in_histogram(histogram: &mut Option<Box<Histogram<u64>>>, us: u64) {
     histogram.get_or_insert_with(new_histogram).saturating_record(us.clamp(1, HISTOGRAM_MAX_US));
 }
 
-pub fn summarize(span: &Histogram<u64>) -> LatencySummary {
+pub fn summarize_histogram(span: &Histogram<u64>) -> LatencySummary {
     LatencySummary {
         count: span.len(),
         average_us: span.mean(),
@@ -222,37 +233,37 @@ mod tests {
 
     #[test]
     fn counts_of_several_threads_are_merged() {
-        let counters = Counters::default();
+        let counters = ShardedCounters::default();
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for us in 1..=100 {
-                        counters.local().record_request(Some("lock:*"));
-                        let end = if us % 2 == 0 { CallEnd::Granted } else { CallEnd::Refused };
-                        counters.local().record_outcome(Some("lock:*"), Some(b"app"), end, us);
-                        counters.local().record_duration(Timing::Wait, us * 1000);
+                        counters.lock_thread_shard().record_request(Some("lock:*"));
+                        let end = if us % 2 == 0 { LockCallOutcome::Granted } else { LockCallOutcome::Refused };
+                        counters.lock_thread_shard().record_outcome(Some("lock:*"), Some(b"app"), end, us);
+                        counters.lock_thread_shard().record_duration(DurationMetric::Wait, us * 1000);
                     }
-                    counters.local().record_request(None);
-                    counters.local().record_outcome(None, None, CallEnd::Refused, 1);
-                    counters.local().expired += 1;
+                    counters.lock_thread_shard().record_request(None);
+                    counters.lock_thread_shard().record_outcome(None, None, LockCallOutcome::Refused, 1);
+                    counters.lock_thread_shard().expired_leases += 1;
                 });
             }
         });
         let sum = counters.sum();
-        assert_eq!((sum.requests, sum.expired), (404, 4));
+        assert_eq!((sum.requests, sum.expired_leases), (404, 4));
         assert_eq!(sum.outcomes, [200, 204, 0, 0, 0]);
-        for (shares, name) in [(&sum.rules, &b"lock:*"[..]), (&sum.roles, &b"app"[..])] {
+        for (shares, name) in [(&sum.grants_by_rule, &b"lock:*"[..]), (&sum.grants_by_user, &b"app"[..])] {
             assert_eq!((shares.len(), shares[name]), (1, GrantCounts { requests: 400, granted: 200 }));
         }
-        let wait = sum.summary(Timing::Wait);
+        let wait = sum.latency_summary(DurationMetric::Wait);
         assert_eq!(wait.count, 400);
         for (actual, expected) in
             [(wait.p50_us, 50_000), (wait.p95_us, 95_000), (wait.p99_us, 99_000), (wait.max_us, 100_000)]
         {
             assert!(actual.abs_diff(expected) <= expected / 50, "{actual} for {expected}");
         }
-        assert_eq!(sum.summary(Timing::Hold), LatencySummary::default());
-        let buckets = sum.buckets(Timing::Wait);
+        assert_eq!(sum.latency_summary(DurationMetric::Hold), LatencySummary::default());
+        let buckets = sum.duration_histogram(DurationMetric::Wait);
         assert_eq!((buckets.count, buckets.buckets.iter().map(|(_, count)| count).sum::<u64>()), (400, 400));
         assert_eq!(buckets.sum_seconds, 20.2);
         let up_to_10_ms: u64 = buckets.buckets.iter().filter(|(bound, _)| *bound <= 0.01).map(|(_, count)| count).sum();
@@ -261,12 +272,17 @@ mod tests {
 
     #[test]
     fn the_number_of_names_is_bounded() {
-        let counters = Counters::default();
-        for number in 0..NAMES_MAX * 3 {
-            counters.local().record_outcome(None, Some(format!("user-{number}").as_bytes()), CallEnd::Granted, 1);
+        let counters = ShardedCounters::default();
+        for number in 0..COUNTER_LABELS_MAX * 3 {
+            counters.lock_thread_shard().record_outcome(
+                None,
+                Some(format!("user-{number}").as_bytes()),
+                LockCallOutcome::Granted,
+                1,
+            );
         }
         let sum = counters.sum();
-        assert_eq!(sum.roles.len(), NAMES_MAX + 1);
-        assert_eq!(sum.roles.values().map(|share| share.requests).sum::<u64>(), NAMES_MAX as u64 * 3);
+        assert_eq!(sum.grants_by_user.len(), COUNTER_LABELS_MAX + 1);
+        assert_eq!(sum.grants_by_user.values().map(|share| share.requests).sum::<u64>(), COUNTER_LABELS_MAX as u64 * 3);
     }
 }

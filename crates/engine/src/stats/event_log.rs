@@ -1,22 +1,30 @@
 //! Log lines for lock events. Routine events are logged at `debug`, and long waits at `info`, rate-limited.
 
 use lockgate_core::domain::{Fence, LockKey};
-use lockgate_telemetry::events::{CallEnd, EventClient, LockEventKind};
+use lockgate_telemetry::events::{EventClient, LockCallOutcome, LockEventKind};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
 /// Waits of at least this many µs are logged at `info`.
-const LONG_WAIT_US: u64 = 10_000_000;
+const LONG_WAIT_LOG_THRESHOLD_US: u64 = 10_000_000;
 
 /// Logs a lock event if its level is enabled. Forced, lost and denied locks are logged elsewhere, with more context.
-pub fn log(by: Option<&EventClient>, kind: &LockEventKind<'_>, key: &LockKey, owner: &[u8], fence: Option<Fence>) {
+pub fn log_lock_event(
+    by: Option<&EventClient>,
+    kind: &LockEventKind<'_>,
+    key: &LockKey,
+    owner: &[u8],
+    fence: Option<Fence>,
+) {
     let waited_us = match kind {
         LockEventKind::Acquired { waited_us: Some(us), .. } => *us,
-        LockEventKind::Ended { outcome, elapsed_us, may_wait: true, .. } if *outcome != CallEnd::Granted => *elapsed_us,
+        LockEventKind::Ended { outcome, elapsed_us, may_wait: true, .. } if *outcome != LockCallOutcome::Granted => {
+            *elapsed_us
+        }
         _ => 0,
     };
     static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-    if waited_us >= LONG_WAIT_US
-        && let Some(times) = LOG_LIMITER.record()
+    if waited_us >= LONG_WAIT_LOG_THRESHOLD_US
+        && let Some(times) = LOG_LIMITER.record_occurrence()
     {
         let (owner, waited_ms) = (owner.escape_ascii(), waited_us / 1000);
         let is_granted = matches!(kind, LockEventKind::Acquired { .. });
@@ -25,7 +33,7 @@ pub fn log(by: Option<&EventClient>, kind: &LockEventKind<'_>, key: &LockKey, ow
     if !tracing::enabled!(tracing::Level::DEBUG) {
         return;
     }
-    let (owner, fence, client) = (owner.escape_ascii(), fence.map(|fence| fence.0), by.map(|by| by.session));
+    let (owner, fence, client) = (owner.escape_ascii(), fence.map(|fence| fence.0), by.map(|by| by.session_id));
     let ms = |us: &Option<u64>| us.map(|us| us / 1000);
     match kind {
         LockEventKind::Acquired { waited_us, lease_ms } => {
@@ -43,8 +51,8 @@ pub fn log(by: Option<&EventClient>, kind: &LockEventKind<'_>, key: &LockKey, ow
         LockEventKind::Queued { level } => {
             tracing::debug!(%key, db = key.db, %owner, priority = level.name(), "a call is waiting for a lock");
         }
-        LockEventKind::Ended { outcome, elapsed_us, may_wait: true, .. } if *outcome != CallEnd::Granted => {
-            let why = if *outcome == CallEnd::TimedOut { "timed out" } else { "cancelled" };
+        LockEventKind::Ended { outcome, elapsed_us, may_wait: true, .. } if *outcome != LockCallOutcome::Granted => {
+            let why = if *outcome == LockCallOutcome::TimedOut { "timed out" } else { "cancelled" };
             tracing::debug!(%key, db = key.db, %owner, waited_ms = elapsed_us / 1000, why, "a wait ended without the lock");
         }
         _ => {}

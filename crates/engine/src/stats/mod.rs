@@ -7,9 +7,9 @@ mod shadow;
 mod slow_log;
 mod tracker;
 
-pub use counters::Buckets;
-pub use report::{Metrics, Reports};
-pub use shadow::{Shadow, ShadowAttempt, ShadowCounts};
+pub use counters::DurationHistogram;
+pub use report::{Metrics, NodeReports};
+pub use shadow::{ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
 pub use tracker::{RequestTracker, TrackedRequest};
 
 use std::collections::HashMap;
@@ -23,57 +23,67 @@ use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::Mutex;
 
 use crate::clock::Clock;
-use crate::holds::{Holds, Lease};
-use counters::{Counters, Timing};
-use slow_log::{SlowKind, SlowLog};
+use crate::holds::{HoldRegistry, TrackedLease};
+use counters::{DurationMetric, ShardedCounters};
+use slow_log::{SlowLog, SlowLogKind};
 
 /// Limit on the hand-overs that are timed at once. Further hand-overs are not measured.
-const PENDING_CLAIMS_MAX: usize = 1024;
+const TIMED_HAND_OVERS_MAX: usize = 1024;
 /// A hand-over that has not been confirmed after this long is assumed to have failed.
-const CLAIM_AGE_MAX_US: u64 = 10_000_000;
+const HAND_OVER_AGE_MAX_US: u64 = 10_000_000;
 
 /// When each unconfirmed hand-over began. A hand-over is unconfirmed while the lock is only reserved for the next waiter.
 #[derive(Debug, Default)]
-struct PendingClaims(HashMap<LockKey, MonotonicTime>);
+struct HandOverStartTimes(HashMap<LockKey, MonotonicTime>);
 
-impl PendingClaims {
+impl HandOverStartTimes {
     fn insert(&mut self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
-        if self.0.len() >= PENDING_CLAIMS_MAX {
+        if self.0.len() >= TIMED_HAND_OVERS_MAX {
             // Drop old entries: a reservation that was declined or has expired is never confirmed.
-            self.0.retain(|_, since| now.since_us(*since) < CLAIM_AGE_MAX_US);
+            self.0.retain(|_, since| now.micros_since(*since) < HAND_OVER_AGE_MAX_US);
         }
-        if self.0.len() < PENDING_CLAIMS_MAX {
+        if self.0.len() < TIMED_HAND_OVERS_MAX {
             self.0.insert(key.clone(), since);
         }
     }
 
     /// Removes the entry of a confirmed hand-over, and returns its start time unless the entry is too old.
     fn take(&mut self, key: &LockKey, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.0.remove(key).filter(|known| now.since_us(*known) < CLAIM_AGE_MAX_US)
+        self.0.remove(key).filter(|known| now.micros_since(*known) < HAND_OVER_AGE_MAX_US)
     }
 }
 
 /// Logs, counts and publishes lock events.
-pub struct Stats {
-    counters: Counters,
+pub struct LockStats {
+    counters: ShardedCounters,
     /// Calls refused for lack of permissions.
     pub denied_count: AtomicU64,
     /// Deadlocks whose victim was on this node.
     pub deadlock_count: AtomicU64,
     /// Counts the `SET NX` calls that could not be queued, and limits their log lines.
-    pub fallbacks: LogRateLimiter,
+    pub set_nx_fallbacks: LogRateLimiter,
     pub slow_log: SlowLog,
-    pending_claims: Mutex<PendingClaims>,
+    hand_over_start_times: Mutex<HandOverStartTimes>,
     clock: Clock,
     events: Arc<EventHub>,
-    holds: Arc<Holds>,
+    holds: Arc<HoldRegistry>,
 }
 
-impl Stats {
-    pub fn new(clock: Clock, events: Arc<EventHub>, holds: Arc<Holds>) -> Self {
-        let (counters, denied_count, deadlock_count, slow_log, pending_claims) = Default::default();
-        let fallbacks = LogRateLimiter::new();
-        Stats { counters, denied_count, deadlock_count, fallbacks, slow_log, pending_claims, clock, events, holds }
+impl LockStats {
+    pub fn new(clock: Clock, events: Arc<EventHub>, holds: Arc<HoldRegistry>) -> Self {
+        let (counters, denied_count, deadlock_count, slow_log, hand_over_start_times) = Default::default();
+        let set_nx_fallbacks = LogRateLimiter::new();
+        LockStats {
+            counters,
+            denied_count,
+            deadlock_count,
+            set_nx_fallbacks,
+            slow_log,
+            hand_over_start_times,
+            clock,
+            events,
+            holds,
+        }
     }
 
     /// Emits an event that happens now and that no client caused.
@@ -95,9 +105,9 @@ impl Stats {
         fence: Option<Fence>,
         now: MonotonicTime,
     ) {
-        event_log::log(by, &kind, key, owner, fence);
+        event_log::log_lock_event(by, &kind, key, owner, fence);
         let event = LockEvent { kind, key, owner, fence, at_ms: self.clock.unix_ms_at(now), client: by };
-        self.record(&event);
+        self.count_event(&event);
         if !self.events.has_consumers() {
             return;
         }
@@ -125,31 +135,31 @@ impl Stats {
     }
 
     /// Updates the counters and the slow log for one event. [`RequestTracker`] counts requests and their outcomes.
-    fn record(&self, event: &LockEvent<'_>) {
+    fn count_event(&self, event: &LockEvent<'_>) {
         let LockEvent { kind, key, owner, at_ms, .. } = *event;
         match kind {
             LockEventKind::Ended { elapsed_us, may_wait: true, .. } => {
-                self.counters.local().record_duration(Timing::Wait, elapsed_us);
-                self.slow_log.record(SlowKind::Wait, elapsed_us / 1000, key, owner, at_ms);
+                self.counters.lock_thread_shard().record_duration(DurationMetric::Wait, elapsed_us);
+                self.slow_log.record(SlowLogKind::Wait, elapsed_us / 1000, key, owner, at_ms);
             }
             LockEventKind::HandedOver { elapsed_us } => {
-                self.counters.local().record_duration(Timing::HandOver, elapsed_us)
+                self.counters.lock_thread_shard().record_duration(DurationMetric::HandOver, elapsed_us)
             }
             LockEventKind::Released { held_us: Some(us) }
             | LockEventKind::Forced { held_us: Some(us) }
             | LockEventKind::Transferred { held_us: Some(us), .. } => {
-                self.counters.local().record_duration(Timing::Hold, us);
-                self.slow_log.record(SlowKind::Hold, us / 1000, key, owner, at_ms);
+                self.counters.lock_thread_shard().record_duration(DurationMetric::Hold, us);
+                self.slow_log.record(SlowLogKind::Hold, us / 1000, key, owner, at_ms);
             }
             LockEventKind::ReleasedAfterExpiry | LockEventKind::Lost { reason: "expired" } => {
-                self.counters.local().expired += 1
+                self.counters.lock_thread_shard().expired_leases += 1
             }
             _ => {}
         }
     }
 
     /// Ends the recorded hold of a lock that was found free, and publishes its expiry if its lease is over.
-    pub fn on_found_free(&self, key: &LockKey) {
+    pub fn on_lock_found_free(&self, key: &LockKey) {
         self.holds.by_key.record_end(key, self.clock.now());
         if let Some(lease) = self.holds.by_expiry.remove(key).filter(|lease| lease.expires_at <= self.clock.now()) {
             self.publish_expiry(&lease, self.clock.now());
@@ -161,7 +171,7 @@ impl Stats {
         let now = self.clock.now();
         match handed {
             GrantRecipient::LocalWaiter { .. } => self.emit_hand_over(key, since, now),
-            GrantRecipient::Claimed { call: Some(_), .. } => self.pending_claims.lock().insert(key, since, now),
+            GrantRecipient::Claimed { call: Some(_), .. } => self.hand_over_start_times.lock().insert(key, since, now),
             // The lock is reserved for a waiter on another node, and that node measures the hand-over.
             GrantRecipient::Claimed { call: None, .. } => {}
         }
@@ -169,18 +179,18 @@ impl Stats {
 
     /// Records the duration of a hand-over when the waiter's reservation becomes a grant. If another node wrote the reservation, the
     /// duration counts from `since`, when this node first saw the reservation.
-    pub fn record_claim_confirmed(&self, key: &LockKey, since: MonotonicTime) {
+    pub fn record_confirmed_hand_over(&self, key: &LockKey, since: MonotonicTime) {
         let now = self.clock.now();
-        let known = self.pending_claims.lock().take(key, now);
+        let known = self.hand_over_start_times.lock().take(key, now);
         self.emit_hand_over(key, known.unwrap_or(since), now);
     }
 
     fn emit_hand_over(&self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
-        let kind = LockEventKind::HandedOver { elapsed_us: now.since_us(since) };
+        let kind = LockEventKind::HandedOver { elapsed_us: now.micros_since(since) };
         self.emit_client_event(None, kind, key, b"", None, now);
     }
 
-    fn publish_expiry(&self, Lease { key, owner, fence, .. }: &Lease, now: MonotonicTime) {
+    fn publish_expiry(&self, TrackedLease { key, owner, fence, .. }: &TrackedLease, now: MonotonicTime) {
         let (kind, at_ms) = (LockEventKind::Expired, self.clock.unix_ms_at(now));
         self.events.emit_lock_event(&LockEvent { kind, key, owner, fence: *fence, at_ms, client: None });
     }
@@ -200,15 +210,15 @@ mod tests {
 
     #[test]
     fn claims_that_are_never_confirmed_make_room_for_others_when_they_are_old() {
-        let mut pending_claims = PendingClaims::default();
-        (0..PENDING_CLAIMS_MAX)
+        let mut pending_claims = HandOverStartTimes::default();
+        (0..TIMED_HAND_OVERS_MAX)
             .for_each(|number| pending_claims.insert(&key(number), at(number as u64), at(number as u64)));
         assert_eq!(pending_claims.take(&key(0), at(9999)), Some(at(0)));
         assert_eq!(pending_claims.take(&key(0), at(9999)), None, "it is confirmed once");
         assert_eq!(pending_claims.take(&key(1), at(10_001)), None, "that was another claim");
         pending_claims.insert(&key(5000), at(9999), at(9999));
         pending_claims.insert(&key(5001), at(9999), at(9999));
-        assert_eq!(pending_claims.0.len(), PENDING_CLAIMS_MAX);
+        assert_eq!(pending_claims.0.len(), TIMED_HAND_OVERS_MAX);
         pending_claims.insert(&key(5002), at(9999), at(9999));
         assert_eq!(pending_claims.take(&key(5002), at(9999)), None, "there is no room: none is old");
         pending_claims.insert(&key(5003), at(10_500), at(10_500));

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lockgate_config::Mode;
-use lockgate_telemetry::events::CallEnd;
+use lockgate_telemetry::events::LockCallOutcome;
 
-use super::counters::{Buckets, GrantCounts, GrantCountsByName, LatencySummary, Timing};
-use super::shadow::{Shadow, ShadowCounts};
+use super::counters::{DurationHistogram, DurationMetric, GrantCounts, GrantCountsByName, LatencySummary};
+use super::shadow::{ShadowCounts, ShadowModeEstimator};
 use crate::health::UpstreamHealth;
-use crate::peers::{FORMAT, Peer};
+use crate::peers::{DATA_FORMAT_VERSION, Peer};
 use crate::reply::{LockReply, array, bulk, integer};
-use crate::shared::Shared;
+use crate::shared::NodeContext;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -20,12 +20,12 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 #[derive(Debug, Clone, PartialEq)]
 pub struct Metrics {
     pub requests: u64,
-    pub outcomes: [(&'static str, u64); 5],
-    pub expired: u64,
+    pub requests_by_outcome: [(&'static str, u64); 5],
+    pub expired_leases: u64,
     /// Holds that were released or transferred.
-    pub released: u64,
+    pub released_holds: u64,
     /// `SET NX` calls that were forwarded because they could not be queued.
-    pub fallbacks: u64,
+    pub set_nx_fallbacks: u64,
     pub deadlocks: u64,
     pub queue_depth: u64,
     /// The longest wait of any queue's first waiter.
@@ -35,78 +35,78 @@ pub struct Metrics {
     /// The number of KEEPALIVE and EPHEMERAL locks that this node renews.
     pub renewed_locks: u64,
     /// Live nodes, including this one.
-    pub nodes: u64,
+    pub live_nodes: u64,
     /// Nodes that recently went silent without shutting down.
     pub nodes_lost: u64,
-    pub mode: Mode,
-    pub shadow: ShadowCounts,
+    pub global_rule_mode: Mode,
+    pub shadow_estimates: ShadowCounts,
     pub events_dropped: u64,
     /// `LOCK.*` calls refused for lack of permissions.
-    pub denied: u64,
+    pub denied_calls: u64,
     /// Locks are refused because the audit log cannot be written.
     pub is_audit_blocked: bool,
     pub health_score: u64,
     /// Time from a call's arrival to its grant.
-    pub acquisition: Buckets,
+    pub acquire_latency: DurationHistogram,
     /// Wait times of blocking calls, granted or not.
-    pub wait: Buckets,
+    pub wait_time: DurationHistogram,
     /// Time from a grant to its release.
-    pub hold: Buckets,
+    pub hold_time: DurationHistogram,
     /// Time from a release to the next waiter's grant.
-    pub hand_over: Buckets,
+    pub hand_over_latency: DurationHistogram,
 }
 
 /// Builds metrics and status replies from the statistics of all components.
-pub struct Reports<'a> {
-    pub shared: &'a Shared,
-    pub shadow: &'a Shadow,
+pub struct NodeReports<'a> {
+    pub shared: &'a NodeContext,
+    pub shadow: &'a ShadowModeEstimator,
     pub upstream_health: &'a UpstreamHealth,
 }
 
-impl Reports<'_> {
+impl NodeReports<'_> {
     pub fn metrics(&self) -> Metrics {
-        let Shared { clock, settings, shards, events, keepalives, membership, holds, stats, .. } = self.shared;
+        let NodeContext { clock, settings, shards, events, keepalives, membership, holds, stats, .. } = self.shared;
         let (counts, now) = (stats.counters.sum(), clock.now());
-        let ends = |end: CallEnd| counts.outcomes[end as usize];
+        let ends = |end: LockCallOutcome| counts.outcomes[end as usize];
         let peers = membership.roster().peers().len();
-        let nodes_lost = membership.roster().lost_count(now);
+        let nodes_lost = membership.roster().dead_peer_count(now);
         Metrics {
             requests: counts.requests,
-            outcomes: [
-                ("granted", ends(CallEnd::Granted)),
-                ("refused", ends(CallEnd::Refused)),
-                ("timeout", ends(CallEnd::TimedOut)),
-                ("cancelled", ends(CallEnd::Cancelled)),
-                ("failed", ends(CallEnd::Failed)),
+            requests_by_outcome: [
+                ("granted", ends(LockCallOutcome::Granted)),
+                ("refused", ends(LockCallOutcome::Refused)),
+                ("timeout", ends(LockCallOutcome::TimedOut)),
+                ("cancelled", ends(LockCallOutcome::Cancelled)),
+                ("failed", ends(LockCallOutcome::Failed)),
             ],
-            expired: counts.expired,
-            released: holds.released_count(),
-            fallbacks: stats.fallbacks.count(),
+            expired_leases: counts.expired_leases,
+            released_holds: holds.released_hold_count(),
+            set_nx_fallbacks: stats.set_nx_fallbacks.occurrence_count(),
             deadlocks: stats.deadlock_count.load(Ordering::Relaxed),
-            queue_depth: shards.waiting(),
+            queue_depth: shards.total_waiters(),
             longest_wait_ms: shards.longest_wait_ms(now),
-            active_locks: holds.by_key.count(now) as u64,
+            active_locks: holds.by_key.count_live_holds(now) as u64,
             renewed_locks: keepalives.count() as u64,
-            nodes: peers as u64 + 1,
+            live_nodes: peers as u64 + 1,
             nodes_lost: nodes_lost as u64,
-            mode: settings.lock_keys.general_mode(),
-            shadow: ShadowCounts::sum(self.shadow.shadow_stats().0.values()),
+            global_rule_mode: settings.lock_keys.global_mode(),
+            shadow_estimates: ShadowCounts::sum(self.shadow.estimates().0.values()),
             events_dropped: events.dropped_count(),
-            denied: stats.denied_count.load(Ordering::Relaxed),
+            denied_calls: stats.denied_count.load(Ordering::Relaxed),
             is_audit_blocked: self.shared.is_audit_blocked(),
             health_score: u64::from(self.upstream_health.health_report().score),
-            acquisition: counts.buckets(Timing::Acquisition),
-            wait: counts.buckets(Timing::Wait),
-            hold: counts.buckets(Timing::Hold),
-            hand_over: counts.buckets(Timing::HandOver),
+            acquire_latency: counts.duration_histogram(DurationMetric::Acquisition),
+            wait_time: counts.duration_histogram(DurationMetric::Wait),
+            hold_time: counts.duration_histogram(DurationMetric::Hold),
+            hand_over_latency: counts.duration_histogram(DurationMetric::HandOver),
         }
     }
 
     /// Builds the `LOCK.STATS` reply.
     pub fn stats_reply(&self) -> LockReply {
-        let Shared { clock, settings, store, shards, keepalives, holds, stats, .. } = self.shared;
+        let NodeContext { clock, settings, store, shards, keepalives, holds, stats, .. } = self.shared;
         let counts = stats.counters.sum();
-        let mut rules = sorted(&counts.rules);
+        let mut rules = sorted_grant_counts(&counts.grants_by_rule);
         // Also list rules that no call has matched, since their pattern may be wrong.
         let all: Vec<Arc<str>> =
             settings.lock_keys.read(|rules| rules.all().iter().map(|rule| rule.name.clone()).collect());
@@ -115,40 +115,40 @@ impl Reports<'_> {
                 rules.push((name.as_bytes(), GrantCounts::default()));
             }
         }
-        let ends = |end: CallEnd| integer(counts.outcomes[end as usize]);
+        let ends = |end: LockCallOutcome| integer(counts.outcomes[end as usize]);
         LockReply::Map(vec![
             ("node", bulk(store.node())),
-            ("mode", bulk(settings.lock_keys.general_mode().name())),
+            ("mode", bulk(settings.lock_keys.global_mode().name())),
             ("version", bulk(VERSION)),
             ("uptime", integer(clock.now().0 / 1_000_000)),
             ("memory", resident_bytes().map_or(LockReply::Nil, integer)),
-            ("active_locks", integer(holds.by_key.count(clock.now()) as u64)),
+            ("active_locks", integer(holds.by_key.count_live_holds(clock.now()) as u64)),
             ("total_requests", integer(counts.requests)),
-            ("successful_acquires", ends(CallEnd::Granted)),
-            ("refused", ends(CallEnd::Refused)),
-            ("timeouts", ends(CallEnd::TimedOut)),
-            ("cancelled", ends(CallEnd::Cancelled)),
-            ("failed", ends(CallEnd::Failed)),
-            ("expired", integer(counts.expired)),
-            ("holds", integer(holds.begun_count())),
-            ("released", integer(holds.released_count())),
-            ("fallbacks", integer(stats.fallbacks.count())),
+            ("successful_acquires", ends(LockCallOutcome::Granted)),
+            ("refused", ends(LockCallOutcome::Refused)),
+            ("timeouts", ends(LockCallOutcome::TimedOut)),
+            ("cancelled", ends(LockCallOutcome::Cancelled)),
+            ("failed", ends(LockCallOutcome::Failed)),
+            ("expired", integer(counts.expired_leases)),
+            ("holds", integer(holds.started_hold_count())),
+            ("released", integer(holds.released_hold_count())),
+            ("fallbacks", integer(stats.set_nx_fallbacks.occurrence_count())),
             ("deadlocks", integer(stats.deadlock_count.load(Ordering::Relaxed))),
             ("health_score", integer(u64::from(self.upstream_health.health_report().score))),
-            ("queue_depth", integer(shards.waiting())),
+            ("queue_depth", integer(shards.total_waiters())),
             ("bound_locks", integer(keepalives.count() as u64)),
-            ("wait_ms", latency_reply(counts.summary(Timing::Wait))),
-            ("hold_ms", latency_reply(counts.summary(Timing::Hold))),
-            ("hand_over_ms", latency_reply(counts.summary(Timing::HandOver))),
+            ("wait_ms", latency_reply(counts.latency_summary(DurationMetric::Wait))),
+            ("hold_ms", latency_reply(counts.latency_summary(DurationMetric::Hold))),
+            ("hand_over_ms", latency_reply(counts.latency_summary(DurationMetric::HandOver))),
             ("rules", grant_counts_reply("match", &rules)),
-            ("roles", grant_counts_reply("role", &sorted(&counts.roles))),
+            ("roles", grant_counts_reply("role", &sorted_grant_counts(&counts.grants_by_user))),
             ("shadow", self.shadow_reply()),
         ])
     }
 
     /// The shadow mode estimates, in total and by rule.
     fn shadow_reply(&self) -> LockReply {
-        let (by_rule, waited) = self.shadow.shadow_stats();
+        let (by_rule, waited) = self.shadow.estimates();
         let fields = |counts: &ShadowCounts| counts.named_counts().map(|(name, count)| (name, integer(count))).to_vec();
         let rule_reply =
             |(rule, counts): (&Arc<str>, _)| LockReply::Map([vec![("match", bulk(&**rule))], fields(counts)].concat());
@@ -167,35 +167,43 @@ impl Reports<'_> {
         };
         line("version", &VERSION);
         line("node", &self.shared.store.node());
-        line("mode", &metrics.mode.name());
+        line("mode", &metrics.global_rule_mode.name());
         line("uptime_in_seconds", &(self.shared.now().0 / 1_000_000));
         line("health", &health.status.name());
         line("health_score", &health.score);
         for (number, (server, report)) in self.upstream_health.health_by_server(&health).iter().enumerate() {
-            let (state, failures) = (server.state.name(), server.failures);
+            let (state, failures) = (server.breaker_state.name(), server.failures);
             let score = format!("health={},health_score={}", report.status.name(), report.score);
             line(&format!("upstream{number}"), &format!("breaker={state},failures={failures},{score}"));
         }
-        line("nodes", &metrics.nodes);
+        line("nodes", &metrics.live_nodes);
         line("active_locks", &metrics.active_locks);
         line("queue_depth", &metrics.queue_depth);
         line("total_requests", &metrics.requests);
-        for (end, count) in metrics.outcomes {
+        for (end, count) in metrics.requests_by_outcome {
             line(&format!("requests_{end}"), &count);
         }
-        line("locks_expired", &metrics.expired);
+        line("locks_expired", &metrics.expired_leases);
         line("deadlocks", &metrics.deadlocks);
-        line("fallbacks", &metrics.fallbacks);
+        line("fallbacks", &metrics.set_nx_fallbacks);
         section
     }
 
     /// `LOCK.NODES`: one entry per live node, including this one.
     pub fn nodes_reply(&self) -> LockReply {
         let (membership, now) = (&self.shared.membership, self.shared.now());
-        let (me, leader) = (membership.me(), membership.roster().leader(now));
-        let (address, version, started_at_ms, load) =
-            (me.address.clone(), VERSION.into(), me.started_at_ms, self.shared.load());
-        let this = Peer { address, version, format: FORMAT, started_at_ms, last_seen: now, load, ..Peer::default() };
+        let (me, leader) = (membership.local_node(), membership.roster().leader(now));
+        let (address, version, started_at_ms, status) =
+            (me.address.clone(), VERSION.into(), me.started_at_ms, self.shared.node_status());
+        let this = Peer {
+            address,
+            version,
+            format_version: DATA_FORMAT_VERSION,
+            started_at_ms,
+            last_seen: now,
+            status,
+            ..Peer::default()
+        };
         let mut nodes = membership.peers();
         nodes.insert(nodes.partition_point(|(id, _)| *id < me.id), (me.id.clone(), this));
         array(nodes.iter().map(|(id, node)| {
@@ -203,19 +211,19 @@ impl Reports<'_> {
                 ("id", bulk(&**id)),
                 ("address", bulk(&*node.address)),
                 ("version", bulk(&*node.version)),
-                ("format", integer(node.format)),
+                ("format", integer(node.format_version)),
                 ("is_leader", integer(u64::from(leader.as_ref() == Some(id)))),
                 ("is_self", integer(u64::from(*id == me.id))),
                 ("started_at", integer(node.started_at_ms)),
-                ("last_seen", integer(now.since_us(node.last_seen) / 1000)),
-                ("waiters", integer(node.load.waiters)),
-                ("locks", integer(node.load.locks)),
+                ("last_seen", integer(now.micros_since(node.last_seen) / 1000)),
+                ("waiters", integer(node.status.waiters)),
+                ("locks", integer(node.status.renewed_locks)),
             ])
         }))
     }
 }
 
-fn sorted(shares: &GrantCountsByName) -> Vec<(&[u8], GrantCounts)> {
+fn sorted_grant_counts(shares: &GrantCountsByName) -> Vec<(&[u8], GrantCounts)> {
     let mut shares: Vec<_> = shares.iter().map(|(name, share)| (&**name, *share)).collect();
     shares.sort_by_key(|(name, _)| *name);
     shares

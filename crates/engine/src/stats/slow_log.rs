@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 use crate::reply::{LockReply, array, bulk, integer};
 
 /// The slow log keeps this many waits and this many holds. In a shared list, the much longer holds would displace the waits.
-const ENTRIES_MAX: usize = 64;
+const SLOW_LOG_ENTRIES_MAX: usize = 64;
 /// Keys and owners are truncated to this many bytes.
-const NAME_MAX: usize = 1024;
+const SLOW_LOG_NAME_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SlowKind {
+pub enum SlowLogKind {
     /// A wait for a lock, granted or not.
     Wait,
     /// A hold that was released through this node.
@@ -22,12 +22,12 @@ pub enum SlowKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct SlowEntry {
+struct SlowLogEntry {
     /// Increases with every entry on this node.
     id: u64,
     /// The end of the wait or hold, as Unix time in ms.
-    at_ms: u64,
-    kind: SlowKind,
+    ended_at_ms: u64,
+    kind: SlowLogKind,
     duration_ms: u64,
     key: Vec<u8>,
     owner: Vec<u8>,
@@ -36,48 +36,52 @@ struct SlowEntry {
 #[derive(Debug, Default)]
 struct LongestEntries {
     /// Longest first.
-    entries: Mutex<Vec<SlowEntry>>,
+    entries: Mutex<Vec<SlowLogEntry>>,
     /// Durations up to this threshold are not logged, so most calls skip the mutex.
     threshold_ms: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 pub struct SlowLog {
-    longest: [LongestEntries; 2],
+    longest_by_kind: [LongestEntries; 2],
     last_id: AtomicU64,
 }
 
 impl SlowLog {
     /// Adds an entry if its duration is among the longest.
-    pub fn record(&self, kind: SlowKind, ms: u64, key: &LockKey, owner: &[u8], at_ms: u64) {
-        let longest = &self.longest[kind as usize];
+    pub fn record(&self, kind: SlowLogKind, ms: u64, key: &LockKey, owner: &[u8], ended_at_ms: u64) {
+        let longest = &self.longest_by_kind[kind as usize];
         if ms <= longest.threshold_ms.load(Ordering::Relaxed) {
             return;
         }
-        let truncate = |bytes: &[u8]| bytes[..bytes.len().min(NAME_MAX)].to_vec();
+        let truncate = |bytes: &[u8]| bytes[..bytes.len().min(SLOW_LOG_NAME_BYTES_MAX)].to_vec();
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let entry = SlowEntry { id, at_ms, kind, duration_ms: ms, key: truncate(&key.name), owner: truncate(owner) };
+        let entry =
+            SlowLogEntry { id, ended_at_ms, kind, duration_ms: ms, key: truncate(&key.name), owner: truncate(owner) };
         let mut entries = longest.entries.lock();
         let position = entries.partition_point(|known| known.duration_ms >= ms);
         entries.insert(position, entry);
-        entries.truncate(ENTRIES_MAX);
-        if entries.len() == ENTRIES_MAX {
-            longest.threshold_ms.store(entries[ENTRIES_MAX - 1].duration_ms, Ordering::Relaxed);
+        entries.truncate(SLOW_LOG_ENTRIES_MAX);
+        if entries.len() == SLOW_LOG_ENTRIES_MAX {
+            longest.threshold_ms.store(entries[SLOW_LOG_ENTRIES_MAX - 1].duration_ms, Ordering::Relaxed);
         }
     }
 
     /// The entries of both kinds, longest first.
-    fn entries(&self) -> Vec<SlowEntry> {
-        let mut entries: Vec<_> = self.longest.iter().flat_map(|longest| longest.entries.lock().clone()).collect();
+    fn entries(&self) -> Vec<SlowLogEntry> {
+        let mut entries: Vec<_> =
+            self.longest_by_kind.iter().flat_map(|longest| longest.entries.lock().clone()).collect();
         entries.sort_by_key(|entry| (std::cmp::Reverse(entry.duration_ms), entry.id));
         entries
     }
 
-    pub fn reply(&self, args: SlowLogArgs) -> LockReply {
+    pub fn run_command(&self, args: SlowLogArgs) -> LockReply {
         match args {
-            SlowLogArgs::Len => integer(self.longest.iter().map(|longest| longest.entries.lock().len() as u64).sum()),
+            SlowLogArgs::Len => {
+                integer(self.longest_by_kind.iter().map(|longest| longest.entries.lock().len() as u64).sum())
+            }
             SlowLogArgs::Reset => {
-                for longest in &self.longest {
+                for longest in &self.longest_by_kind {
                     let mut entries = longest.entries.lock();
                     entries.clear();
                     longest.threshold_ms.store(0, Ordering::Relaxed);
@@ -89,8 +93,8 @@ impl SlowLog {
                 array(self.entries().into_iter().take(max).map(|entry| {
                     LockReply::Map(vec![
                         ("id", integer(entry.id)),
-                        ("when", integer(entry.at_ms)),
-                        ("kind", bulk(if entry.kind == SlowKind::Wait { "wait" } else { "hold" })),
+                        ("when", integer(entry.ended_at_ms)),
+                        ("kind", bulk(if entry.kind == SlowLogKind::Wait { "wait" } else { "hold" })),
                         ("ms", integer(entry.duration_ms)),
                         ("key", LockReply::Bulk(entry.key)),
                         ("owner", LockReply::Bulk(entry.owner)),
@@ -110,18 +114,21 @@ mod tests {
         let log = SlowLog::default();
         let key = LockKey::new(0, b"k");
         for ms in (1..=200).chain([500, 3]) {
-            log.record(SlowKind::Wait, ms, &key, b"ann", 7);
+            log.record(SlowLogKind::Wait, ms, &key, b"ann", 7);
         }
-        log.record(SlowKind::Hold, 2, &key, b"bob", 7);
-        log.record(SlowKind::Hold, 0, &key, b"bob", 7);
+        log.record(SlowLogKind::Hold, 2, &key, b"bob", 7);
+        log.record(SlowLogKind::Hold, 0, &key, b"bob", 7);
         let entries = log.entries();
-        assert_eq!((log.reply(SlowLogArgs::Len), entries.len()), (integer(ENTRIES_MAX as u64 + 1), ENTRIES_MAX + 1));
+        assert_eq!(
+            (log.run_command(SlowLogArgs::Len), entries.len()),
+            (integer(SLOW_LOG_ENTRIES_MAX as u64 + 1), SLOW_LOG_ENTRIES_MAX + 1)
+        );
         assert_eq!((entries[0].duration_ms, entries[1].duration_ms), (500, 200));
-        assert_eq!(entries[ENTRIES_MAX - 1].duration_ms, 200 - ENTRIES_MAX as u64 + 2);
-        assert_eq!(entries[ENTRIES_MAX].kind, SlowKind::Hold, "holds have their own list");
-        log.reply(SlowLogArgs::Reset);
-        assert_eq!(log.reply(SlowLogArgs::Len), integer(0));
-        log.record(SlowKind::Wait, 1, &key, b"ann", 7);
-        assert_eq!(log.reply(SlowLogArgs::Len), integer(1));
+        assert_eq!(entries[SLOW_LOG_ENTRIES_MAX - 1].duration_ms, 200 - SLOW_LOG_ENTRIES_MAX as u64 + 2);
+        assert_eq!(entries[SLOW_LOG_ENTRIES_MAX].kind, SlowLogKind::Hold, "holds have their own list");
+        log.run_command(SlowLogArgs::Reset);
+        assert_eq!(log.run_command(SlowLogArgs::Len), integer(0));
+        log.record(SlowLogKind::Wait, 1, &key, b"ann", 7);
+        assert_eq!(log.run_command(SlowLogArgs::Len), integer(1));
     }
 }

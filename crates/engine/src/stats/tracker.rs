@@ -4,9 +4,9 @@ use std::slice;
 use std::sync::Arc;
 
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
-use lockgate_telemetry::events::{CallEnd, EventClient, LockEventKind};
+use lockgate_telemetry::events::{EventClient, LockCallOutcome, LockEventKind};
 
-use super::Stats;
+use super::LockStats;
 use crate::call::{SetNxResult, set_nx_lease_ms};
 use crate::error::{ErrorKind, LockError};
 use crate::reply::{CallResult, LockReply};
@@ -16,32 +16,32 @@ pub struct TrackedRequest<'a> {
     /// A request for several keys is counted under its first key.
     pub keys: &'a [LockKey],
     pub owner: &'a [u8],
-    pub by: EventClient,
-    pub rule: Option<Arc<str>>,
+    pub client: EventClient,
+    pub rule_pattern: Option<Arc<str>>,
     pub wait_ms: u64,
-    pub since: MonotonicTime,
+    pub arrived_at: MonotonicTime,
     /// Tracking starts only after the reply, so the request and its outcome are counted in one update.
-    pub is_batched: bool,
+    pub is_counted_after_reply: bool,
 }
 
 /// Tracks one lock request. Dropping it unfinished counts the request as cancelled.
 pub struct RequestTracker<'a> {
-    stats: &'a Stats,
+    stats: &'a LockStats,
     request: TrackedRequest<'a>,
     has_ended: bool,
 }
 
-impl Stats {
+impl LockStats {
     #[inline]
     pub fn track<'a>(&'a self, request: TrackedRequest<'a>) -> RequestTracker<'a> {
-        let rule = request.rule.as_deref();
-        if !request.is_batched {
-            self.counters.local().record_request(rule);
+        let rule = request.rule_pattern.as_deref();
+        if !request.is_counted_after_reply {
+            self.counters.lock_thread_shard().record_request(rule);
         }
         if let Some(key) = request.keys.first().filter(|_| self.events.has_consumers()) {
             // The audit log names this client if its wait ends in a deadlock.
-            let by = (request.wait_ms > 0).then_some(&request.by);
-            self.emit_client_event(by, LockEventKind::Requested { rule }, key, request.owner, None, request.since);
+            let by = (request.wait_ms > 0).then_some(&request.client);
+            self.emit_client_event(by, LockEventKind::Requested { rule }, key, request.owner, None, request.arrived_at);
         }
         RequestTracker { stats: self, request, has_ended: false }
     }
@@ -58,7 +58,7 @@ impl RequestTracker<'_> {
         for (key, fence) in self.request.keys.iter().zip(fences.iter().filter_map(LockReply::as_integer)) {
             self.emit_grant(key, Some(Fence(u64::try_from(fence).unwrap_or_default())), Some(lease_ms), now);
         }
-        self.record_answer(reply.as_ref().map(|reply| !matches!(reply, LockReply::Nil)), now);
+        self.record_reply(reply.as_ref().map(|reply| !matches!(reply, LockReply::Nil)), now);
     }
 
     /// Records the answer to a `SET NX`.
@@ -67,41 +67,42 @@ impl RequestTracker<'_> {
             (Ok(true), [key]) => {
                 self.emit_grant(key, None, set_nx_lease_ms(lease, self.stats.clock.unix_ms_at(now)), now)
             }
-            (Err(error), [key]) if error.kind().is_denial() => {
-                self.stats.emit_denial(&self.request.by, key, &error.to_string());
+            (Err(error), [key]) if error.kind().is_access_denial() => {
+                self.stats.emit_denial(&self.request.client, key, &error.to_string());
             }
             _ => {}
         }
-        self.record_answer(result.as_ref().copied(), now);
+        self.record_reply(result.as_ref().copied(), now);
     }
 
     fn emit_grant(&self, key: &LockKey, fence: Option<Fence>, lease_ms: Option<u64>, now: MonotonicTime) {
-        let TrackedRequest { owner, ref by, wait_ms, since, .. } = self.request;
-        let kind = LockEventKind::Acquired { waited_us: (wait_ms > 0).then(|| now.since_us(since)), lease_ms };
-        self.stats.emit_client_event(Some(by), kind, key, owner, fence, now);
+        let TrackedRequest { owner, ref client, wait_ms, arrived_at, .. } = self.request;
+        let kind = LockEventKind::Acquired { waited_us: (wait_ms > 0).then(|| now.micros_since(arrived_at)), lease_ms };
+        self.stats.emit_client_event(Some(client), kind, key, owner, fence, now);
     }
 
-    fn record_answer(&mut self, is_granted: Result<bool, &LockError>, now: MonotonicTime) {
-        let TrackedRequest { wait_ms, since, .. } = self.request;
+    fn record_reply(&mut self, is_granted: Result<bool, &LockError>, now: MonotonicTime) {
+        let TrackedRequest { wait_ms, arrived_at, .. } = self.request;
         let outcome = match is_granted {
-            Ok(true) => CallEnd::Granted,
-            Ok(false) if wait_ms == 0 => CallEnd::Refused,
-            Ok(false) if now.since_us(since) >= wait_ms.saturating_mul(1000) => CallEnd::TimedOut,
-            Ok(false) => CallEnd::Cancelled,
-            Err(error) if error.kind() == ErrorKind::QueueFull => CallEnd::Refused,
-            Err(_) => CallEnd::Failed,
+            Ok(true) => LockCallOutcome::Granted,
+            Ok(false) if wait_ms == 0 => LockCallOutcome::Refused,
+            Ok(false) if now.micros_since(arrived_at) >= wait_ms.saturating_mul(1000) => LockCallOutcome::TimedOut,
+            Ok(false) => LockCallOutcome::Cancelled,
+            Err(error) if error.kind() == ErrorKind::QueueFull => LockCallOutcome::Refused,
+            Err(_) => LockCallOutcome::Failed,
         };
         self.record_outcome(outcome, true, now);
     }
 
-    fn record_outcome(&mut self, outcome: CallEnd, is_answered: bool, now: MonotonicTime) {
+    fn record_outcome(&mut self, outcome: LockCallOutcome, is_answered: bool, now: MonotonicTime) {
         self.has_ended = true;
-        let TrackedRequest { keys, owner, ref by, ref rule, wait_ms, since, is_batched } = self.request;
-        let (by, rule) = (is_answered.then_some(by), rule.as_deref());
-        let (user, elapsed_us, may_wait) = (by.map(|by| &*by.user), now.since_us(since), wait_ms > 0);
-        match is_batched {
-            true => self.stats.counters.local().record_ended_request(rule, user, outcome, elapsed_us),
-            false => self.stats.counters.local().record_outcome(rule, user, outcome, elapsed_us),
+        let TrackedRequest { keys, owner, ref client, ref rule_pattern, wait_ms, arrived_at, is_counted_after_reply } =
+            self.request;
+        let (by, rule) = (is_answered.then_some(client), rule_pattern.as_deref());
+        let (user, elapsed_us, may_wait) = (by.map(|by| &*by.user), now.micros_since(arrived_at), wait_ms > 0);
+        match is_counted_after_reply {
+            true => self.stats.counters.lock_thread_shard().record_ended_request(rule, user, outcome, elapsed_us),
+            false => self.stats.counters.lock_thread_shard().record_outcome(rule, user, outcome, elapsed_us),
         }
         // The end of a call that cannot wait is neither logged nor timed.
         if let Some(key) = keys.first().filter(|_| may_wait || self.stats.events.has_consumers()) {
@@ -114,7 +115,7 @@ impl RequestTracker<'_> {
 impl Drop for RequestTracker<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.record_outcome(CallEnd::Cancelled, false, self.stats.clock.now());
+            self.record_outcome(LockCallOutcome::Cancelled, false, self.stats.clock.now());
         }
     }
 }

@@ -6,79 +6,79 @@ use std::sync::Arc;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_telemetry::events::SystemEvent;
 
-use super::link::{Link, ReplyKind};
-use crate::shared::Shared;
+use super::link::{NodeWatchLink, WatchReply};
+use crate::shared::NodeContext;
 
 /// Limit on the event `PUBLISH` commands that await a reply.
 const EVENTS_IN_FLIGHT_MAX: usize = 1024;
 /// How long events are batched, in ms. The first event after a pause is sent immediately.
-const EVENTS_EVERY_MS: u64 = 5;
+const EVENT_BATCH_INTERVAL_MS: u64 = 5;
 /// Limit on the departed peers that are remembered in order to emit `NodeUp` when they return.
-const NODES_DOWN_MAX: usize = 256;
+const DOWN_PEERS_REMEMBERED_MAX: usize = 256;
 
 pub struct EventPublisher {
-    in_flight: usize,
+    publishes_in_flight: usize,
     next_batch_at: MonotonicTime,
     /// The peers at the last membership check.
     known_nodes: BTreeSet<Arc<str>>,
     /// The peers for which a `NodeDown` event was published.
     nodes_down: BTreeSet<Arc<str>>,
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
 }
 
 impl EventPublisher {
-    pub fn new(shared: Arc<Shared>) -> Self {
-        let (in_flight, next_batch_at, known_nodes, nodes_down) = Default::default();
-        EventPublisher { in_flight, next_batch_at, known_nodes, nodes_down, shared }
+    pub fn new(shared: Arc<NodeContext>) -> Self {
+        let (publishes_in_flight, next_batch_at, known_nodes, nodes_down) = Default::default();
+        EventPublisher { publishes_in_flight, next_batch_at, known_nodes, nodes_down, shared }
     }
 
     pub fn on_connected(&mut self) {
-        (self.in_flight, self.next_batch_at) = (0, MonotonicTime::default());
+        (self.publishes_in_flight, self.next_batch_at) = (0, MonotonicTime::default());
     }
 
     /// Resolves when there may be events to send.
-    pub async fn ready(&mut self, now: MonotonicTime) {
+    pub async fn wait_for_events(&mut self, now: MonotonicTime) {
         if self.next_batch_at <= now {
             return self.shared.events.event_ready.notified().await;
         }
         tokio::select! {
             biased;
-            () = self.shared.events.buffer_filling.notified() => self.next_batch_at = now,
+            () = self.shared.events.buffer_quarter_full.notified() => self.next_batch_at = now,
             () = self.shared.clock.sleep_until(self.next_batch_at) => {}
         }
     }
 
     /// Like [`Self::send_events`], without waiting for the next batch.
-    pub fn flush(&mut self, link: &mut Link) {
+    pub fn flush(&mut self, link: &mut NodeWatchLink) {
         self.next_batch_at = MonotonicTime::default();
         self.send_events(link, self.shared.now());
     }
 
     pub fn on_published(&mut self) {
-        self.in_flight = self.in_flight.saturating_sub(1);
+        self.publishes_in_flight = self.publishes_in_flight.saturating_sub(1);
     }
 
     /// Publishes pending events, up to the in-flight limit. Events that follow shortly after are batched.
-    pub fn send_events(&mut self, link: &mut Link, now: MonotonicTime) {
+    pub fn send_events(&mut self, link: &mut NodeWatchLink, now: MonotonicTime) {
         if now < self.next_batch_at {
             return;
         }
-        let (events, now_ms) = (&self.shared.events, self.shared.clock.unix_ms());
-        while self.in_flight < EVENTS_IN_FLIGHT_MAX
-            && let Some(event) = events.take_next(now_ms)
+        let (events, now_ms) = (&self.shared.events, self.shared.clock.now_unix_ms());
+        while self.publishes_in_flight < EVENTS_IN_FLIGHT_MAX
+            && let Some(event) = events.take_next_event(now_ms)
         {
             for channel in event.channels(events) {
-                link.send(&[b"PUBLISH", &channel, event.text.as_bytes()], ReplyKind::Event);
-                self.in_flight += 1;
-                self.next_batch_at = now.plus_ms(EVENTS_EVERY_MS);
+                link.send(&[b"PUBLISH", &channel, event.json.as_bytes()], WatchReply::Event);
+                self.publishes_in_flight += 1;
+                self.next_batch_at = now.plus_ms(EVENT_BATCH_INTERVAL_MS);
             }
         }
     }
 
     /// Updates the peers' event subscriptions, and emits events for peers that joined or left.
     pub fn report_membership_changes(&mut self) {
-        let mask = self.shared.membership.roster().combined_load().event_mask;
-        self.shared.events.set_remote_mask(mask);
+        let mask = self.shared.membership.roster().merged_peer_status().subscribed_event_mask;
+        self.shared.events.set_remote_subscriber_mask(mask);
         let names: BTreeSet<Arc<str>> = self.shared.membership.roster().peers().keys().cloned().collect();
         let at_ms = self.shared.clock.steady_unix_ms();
         for peer in names.difference(&self.known_nodes) {
@@ -89,7 +89,7 @@ impl EventPublisher {
         }
         for peer in self.known_nodes.difference(&names) {
             self.shared.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
-            if self.nodes_down.len() < NODES_DOWN_MAX {
+            if self.nodes_down.len() < DOWN_PEERS_REMEMBERED_MAX {
                 self.nodes_down.insert(peer.clone());
             }
         }

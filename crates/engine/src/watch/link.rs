@@ -4,13 +4,13 @@ use lockgate_core::domain::{Db, LockKey, MonotonicTime};
 use lockgate_upstream::link::watch::WatchLink;
 
 /// The delay before retrying a denied CLIENT TRACKING or SUBSCRIBE, in ms. The ACL may have changed by then.
-const DENIED_RETRY_MS: u64 = 60_000;
-const TRANSIENT_RETRY_MS: u64 = 500;
+const ACL_DENIED_RETRY_MS: u64 = 60_000;
+const TRANSIENT_ERROR_RETRY_MS: u64 = 500;
 
-pub type Link = WatchLink<ReplyKind>;
+pub type NodeWatchLink = WatchLink<WatchReply>;
 
 /// The request that a reply on the watch link belongs to.
-pub enum ReplyKind {
+pub enum WatchReply {
     Ignored,
     Tracking,
     Subscription,
@@ -37,6 +37,6 @@ pub fn is_transient_error(refusal: &[u8]) -> bool {
 }
 
 /// When to retry a command that the upstream answered with the error `refusal`.
-pub fn retry_time(refusal: &[u8], now: MonotonicTime) -> MonotonicTime {
-    now.plus_ms(if is_transient_error(refusal) { TRANSIENT_RETRY_MS } else { DENIED_RETRY_MS })
+pub fn retry_time_after_error(refusal: &[u8], now: MonotonicTime) -> MonotonicTime {
+    now.plus_ms(if is_transient_error(refusal) { TRANSIENT_ERROR_RETRY_MS } else { ACL_DENIED_RETRY_MS })
 }

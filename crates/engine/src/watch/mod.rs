@@ -9,7 +9,7 @@ mod probes;
 mod tracking;
 mod watched_keys;
 
-pub use driver::WatchDriver;
+pub use driver::WatchLinkDriver;
 pub use watched_keys::WatchedKeys;
 
 use std::rc::Rc;
@@ -17,39 +17,39 @@ use std::time::Duration;
 
 use lockgate_health::Health;
 use lockgate_upstream::connect::incompatibility::Incompatibility;
-use lockgate_upstream::connect::{ConnectError, is_busy};
+use lockgate_upstream::connect::{ConnectError, is_busy_error};
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::Router;
 
 use crate::health::CompatibilityCheck;
-use crate::shared::Shared;
-use driver::LinkEnd;
+use crate::shared::NodeContext;
+use driver::WatchLinkEnd;
 
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Connects and reconnects the watch link until the node shuts down.
-pub async fn watch_upstream(shared: &Shared, health: &Health, router: &Rc<Router>, driver: &mut WatchDriver) {
+pub async fn watch_upstream(shared: &NodeContext, health: &Health, router: &Rc<Router>, driver: &mut WatchLinkDriver) {
     let mut pause = Duration::ZERO;
-    while !shared.membership.is_leaving() {
+    while !shared.membership.is_shutting_down() {
         let links = &router.master();
         match links.connect_watch_link().await {
             // The server is alive, but would answer every command with -BUSY.
-            Ok(connection) if connection.is_busy => health.mark_connected(),
-            Err(ConnectError::Refused(line)) if is_busy(&line) => health.mark_connected(),
+            Ok(connection) if connection.is_server_busy => health.mark_connected(),
+            Err(ConnectError::Refused(line)) if is_busy_error(&line) => health.mark_connected(),
             Ok(connection) => {
-                let incompatibility = connection.is_cluster.then_some(Incompatibility::UnexpectedCluster);
+                let incompatibility = connection.is_cluster_node.then_some(Incompatibility::UnexpectedCluster);
                 shared.compatibility.record(CompatibilityCheck::Handshake, incompatibility);
                 health.mark_connected();
                 let begun = shared.now();
                 match driver.run(connection, links, router).await {
-                    LinkEnd::Left => break,
-                    LinkEnd::Busy => health.mark_connected(),
-                    LinkEnd::Lost(why) => {
+                    WatchLinkEnd::Left => break,
+                    WatchLinkEnd::Busy => health.mark_connected(),
+                    WatchLinkEnd::Lost(why) => {
                         tracing::debug!(%why, "the watch link was lost");
                         if !links.is_former() {
-                            health.record_failure(&why, shared.now());
+                            health.record_connection_failure(&why, shared.now());
                         }
-                        if shared.now().since_us(begun) > 1_000_000 {
+                        if shared.now().micros_since(begun) > 1_000_000 {
                             pause = Duration::ZERO;
                         }
                         pause = pause.max(min_reconnect_pause(shared, links.settings()));
@@ -57,13 +57,13 @@ pub async fn watch_upstream(shared: &Shared, health: &Health, router: &Rc<Router
                 }
             }
             Err(why) => {
-                health.record_failure(&why.to_string(), shared.now());
+                health.record_connection_failure(&why.to_string(), shared.now());
                 match &why {
                     // Log only at `debug`, because the links that carry client commands already log an unreachable upstream.
                     ConnectError::Unreachable(_) => tracing::debug!(%why, "no watch link"),
                     ConnectError::Refused(line) => {
                         match Incompatibility::from_handshake_error(links.endpoint(), line) {
-                            None => driver.tracking.warn_unavailable(&why),
+                            None => driver.key_tracking.warn_unavailable(&why),
                             found => shared.compatibility.record(CompatibilityCheck::Handshake, found),
                         }
                     }
@@ -75,7 +75,7 @@ pub async fn watch_upstream(shared: &Shared, health: &Health, router: &Rc<Router
         tokio::select! {
             biased;
             () = sleep => {}
-            () = shared.membership.leaving.notified() => {}
+            () = shared.membership.shutdown_started.notified() => {}
             () = links.connector.demoted() => {}
         }
         if links.is_former() {
@@ -83,13 +83,14 @@ pub async fn watch_upstream(shared: &Shared, health: &Health, router: &Rc<Router
             continue;
         }
         let settings = links.settings();
-        pause = (pause * 2).min(settings.retry_max).max(settings.retry_base).min(RECONNECT_PAUSE_MAX);
+        pause = (pause * 2).min(settings.backoff_max).max(settings.backoff_base).min(RECONNECT_PAUSE_MAX);
     }
 }
 
 /// The shortest pause before a lost watch link reconnects. An idle node in relay mode waits briefly. A client that has just run `CLIENT
 /// KILL` on all connections then sees none left, as it would without Lockgate.
-fn min_reconnect_pause(shared: &Shared, settings: &LinkSettings) -> Duration {
-    let is_idle_relay = settings.is_relay && shared.membership.is_alone() && shared.shards.waiting() == 0;
-    if is_idle_relay { settings.retry_base.min(RECONNECT_PAUSE_MAX) } else { Duration::ZERO }
+fn min_reconnect_pause(shared: &NodeContext, settings: &LinkSettings) -> Duration {
+    let is_idle_relay =
+        settings.has_link_per_client && shared.membership.is_alone() && shared.shards.total_waiters() == 0;
+    if is_idle_relay { settings.backoff_base.min(RECONNECT_PAUSE_MAX) } else { Duration::ZERO }
 }

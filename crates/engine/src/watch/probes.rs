@@ -8,72 +8,77 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_core::testing::injected_bug;
 use lockgate_health::newest_slow_log_id;
 use lockgate_resp::protocol::frame::Value;
-use lockgate_store::{ErrorKind, companion, replication_id};
+use lockgate_store::{ErrorKind, companion, parse_replication_id};
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
-use lockgate_upstream::links::Links;
+use lockgate_upstream::links::ServerLinks;
 
-use super::link::{Link, ReplyKind};
+use super::link::{NodeWatchLink, WatchReply};
 use crate::health::{CompatibilityCheck, UpstreamHealth};
 use crate::peers::parse_number;
-use crate::shared::Shared;
+use crate::shared::NodeContext;
 
 /// What is known about the connected server.
 #[derive(Default)]
-struct Server {
+struct ProbedServer {
     run_id: Option<Rc<[u8]>>,
-    checked_at: MonotonicTime,
-    is_identified: bool,
+    role_checked_at: MonotonicTime,
+    is_clock_requested: bool,
     /// The server is a master, or denies `INFO`. While this is `false`, every heartbeat checks the server's role.
-    is_verified: bool,
+    is_verified_master: bool,
 }
 
 /// Probes the watch link's server to detect failovers, to keep fences increasing across them, and to measure its health.
 pub struct ServerProbes {
-    server: Server,
-    has_warned: bool,
-    shared: Arc<Shared>,
-    upstream: Arc<UpstreamHealth>,
+    server: ProbedServer,
+    has_logged_info_denial: bool,
+    shared: Arc<NodeContext>,
+    upstream_health: Arc<UpstreamHealth>,
 }
 
 impl ServerProbes {
-    pub fn new(shared: Arc<Shared>, upstream: Arc<UpstreamHealth>) -> Self {
-        ServerProbes { server: Server::default(), has_warned: false, shared, upstream }
+    pub fn new(shared: Arc<NodeContext>, upstream_health: Arc<UpstreamHealth>) -> Self {
+        ServerProbes { server: ProbedServer::default(), has_logged_info_denial: false, shared, upstream_health }
     }
 
-    pub fn on_connected(&mut self, link: &mut Link, run_id: Option<Rc<[u8]>>) {
-        self.server = Server { run_id, ..Server::default() };
+    pub fn on_connected(&mut self, link: &mut NodeWatchLink, run_id: Option<Rc<[u8]>>) {
+        self.server = ProbedServer { run_id, ..ProbedServer::default() };
         // Read the fence counter: other nodes may have issued fences ahead of the clock, and new fences must exceed those.
-        link.send(&[b"GET", companion::FENCE_COUNTER_KEY], ReplyKind::Counter);
+        link.send(&[b"GET", companion::FENCE_COUNTER_KEY], WatchReply::Counter);
     }
 
     /// Sends `INFO replication`. The reply also serves as a ping, and proves that all earlier node messages have been read.
-    pub fn check_master(&mut self, link: &mut Link) {
-        self.server.checked_at = self.shared.now();
-        self.upstream.health().record_probe_sent(self.server.checked_at);
-        link.send(&[b"INFO", b"replication"], ReplyKind::Replication(self.server.checked_at));
+    pub fn check_master_role(&mut self, link: &mut NodeWatchLink) {
+        self.server.role_checked_at = self.shared.now();
+        self.upstream_health.monitor().record_probe_sent(self.server.role_checked_at);
+        link.send(&[b"INFO", b"replication"], WatchReply::Replication(self.server.role_checked_at));
     }
 
     /// Sends `INFO replication`, followed by `TIME` even if the server's replication ID is already known.
-    pub fn identify_master(&mut self, link: &mut Link) {
-        self.server.is_identified = false;
-        self.check_master(link);
+    pub fn check_role_and_clock(&mut self, link: &mut NodeWatchLink) {
+        self.server.is_clock_requested = false;
+        self.check_master_role(link);
     }
 
-    pub fn checked_at(&self) -> MonotonicTime {
-        self.server.checked_at
+    pub fn role_checked_at(&self) -> MonotonicTime {
+        self.server.role_checked_at
     }
 
-    pub fn is_unverified(&self) -> bool {
-        !self.server.is_verified
+    pub fn is_role_unverified(&self) -> bool {
+        !self.server.is_verified_master
     }
 
-    pub fn mark_unverified(&mut self) {
-        self.server.is_verified = false;
+    pub fn mark_role_unverified(&mut self) {
+        self.server.is_verified_master = false;
     }
 
-    pub fn on_replication_info(&mut self, link: &mut Link, links: &Rc<Links>, reply: Option<&Value<'_>>) {
+    pub fn on_replication_info(
+        &mut self,
+        link: &mut NodeWatchLink,
+        links: &Rc<ServerLinks>,
+        reply: Option<&Value<'_>>,
+    ) {
         let (text, refusal) = (reply.and_then(Value::as_bytes), reply.and_then(Value::as_error));
-        if text.is_none() && !std::mem::replace(&mut self.has_warned, true) {
+        if text.is_none() && !std::mem::replace(&mut self.has_logged_info_denial, true) {
             tracing::warn!(
                 upstream = %refusal.unwrap_or_default().escape_ascii(),
                 "INFO replication was refused; a failover is detected only when the link to the old master breaks"
@@ -85,84 +90,85 @@ impl ServerProbes {
         if let Some(text) = text {
             let incompatibility = Incompatibility::from_replication_info(text);
             if incompatibility.is_some() {
-                links.on_replica_role(self.server.run_id.clone());
+                links.on_replica_role_seen(self.server.run_id.clone());
             }
             self.shared.compatibility.record(CompatibilityCheck::Role, incompatibility);
         }
-        self.server.is_verified = is_master || refusal.is_some_and(|line| ErrorKind::of(line).is_noperm());
-        let replication_history = text.and_then(replication_id);
-        if !self.server.is_identified || !self.shared.store.fences().is_known_replication_id(replication_history) {
-            self.server.is_identified = true;
-            link.send(&[b"TIME"], ReplyKind::Time(replication_history.map(<[u8]>::to_vec)));
+        self.server.is_verified_master =
+            is_master || refusal.is_some_and(|line| ErrorKind::from_line(line).is_noperm());
+        let replication_history = text.and_then(parse_replication_id);
+        if !self.server.is_clock_requested || !self.shared.store.fences().is_known_replication_id(replication_history) {
+            self.server.is_clock_requested = true;
+            link.send(&[b"TIME"], WatchReply::Time(replication_history.map(<[u8]>::to_vec)));
         }
     }
 
     /// Raises this node's fences above its peers' fences, in case this node missed a failover or noticed it late.
     pub fn adopt_peer_fences(&self) {
-        let (peers, fences) = (self.shared.membership.roster().combined_load(), self.shared.store.fences());
-        fences.observe_fence_offset(peers.fence_offset_us, fences.upstream_now_us());
+        let (peers, fences) = (self.shared.membership.roster().merged_peer_status(), self.shared.store.fences());
+        fences.adopt_peer_offset(peers.fence_offset_us, fences.upstream_now_us());
         if !injected_bug("ignore-peer-fences") {
-            fences.observe_fence(peers.fence, fences.upstream_now_us());
+            fences.observe_fence(peers.max_fence, fences.upstream_now_us());
         }
     }
 
     /// Checks whether Lockgate's user may run scripts.
-    pub fn probe_scripts(&self, link: &mut Link) {
-        link.send(&script_probe_command(), ReplyKind::ScriptProbe);
+    pub fn probe_script_permission(&self, link: &mut NodeWatchLink) {
+        link.send(&script_probe_command(), WatchReply::ScriptProbe);
     }
 
     /// Sends `INFO` and `SLOWLOG GET` if the health monitor needs fresh data.
-    pub fn send_health_queries(&self, link: &mut Link, now: MonotonicTime) {
-        let Some(queries) = self.upstream.health().take_due_queries(now) else { return };
-        if queries.info {
-            link.send(&[b"INFO"], ReplyKind::Info);
+    pub fn send_health_queries(&self, link: &mut NodeWatchLink, now: MonotonicTime) {
+        let Some(queries) = self.upstream_health.monitor().take_due_queries(now) else { return };
+        if queries.send_info {
+            link.send(&[b"INFO"], WatchReply::Info);
         }
-        if queries.slow_log {
-            link.send(&[b"SLOWLOG", b"GET", b"1"], ReplyKind::SlowLog);
+        if queries.send_slow_log {
+            link.send(&[b"SLOWLOG", b"GET", b"1"], WatchReply::SlowLog);
         }
     }
 
     /// Records a reply to a request sent at `sent_at`, as a sign of life and a latency sample.
-    pub fn record_round_trip(&self, links: &Links, sent_at: MonotonicTime, now: MonotonicTime) {
-        self.upstream.health().record_probe_reply(sent_at, now);
-        links.server().record_success();
-        links.server().record_rtt(Duration::from_micros(now.since_us(sent_at)));
+    pub fn record_round_trip(&self, links: &ServerLinks, sent_at: MonotonicTime, now: MonotonicTime) {
+        self.upstream_health.monitor().record_probe_reply(sent_at, now);
+        links.server_health().record_success();
+        links.server_health().record_rtt(Duration::from_micros(now.micros_since(sent_at)));
     }
 
-    pub fn ping(&self, link: &mut Link, sent_at: MonotonicTime) {
-        self.upstream.health().record_probe_sent(sent_at);
-        link.send(&[b"PING"], ReplyKind::Ping(sent_at));
+    pub fn ping(&self, link: &mut NodeWatchLink, sent_at: MonotonicTime) {
+        self.upstream_health.monitor().record_probe_sent(sent_at);
+        link.send(&[b"PING"], WatchReply::Ping(sent_at));
     }
 
-    pub fn on_reply(&self, kind: &ReplyKind, reply: Option<&Value<'_>>, now: MonotonicTime) {
-        let (health, fences) = (self.upstream.health(), self.shared.store.fences());
+    pub fn on_reply(&self, kind: &WatchReply, reply: Option<&Value<'_>>, now: MonotonicTime) {
+        let (health, fences) = (self.upstream_health.monitor(), self.shared.store.fences());
         match kind {
-            ReplyKind::Counter => {
+            WatchReply::Counter => {
                 if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {
                     fences.observe_fence(fence, fences.upstream_now_us());
                 }
             }
-            ReplyKind::Time(replication_id) => {
-                if let Some(time_us) = reply.and_then(time_us) {
+            WatchReply::Time(replication_id) => {
+                if let Some(time_us) = reply.and_then(parse_time_reply_us) {
                     fences.observe_upstream_time(time_us);
                 }
                 fences.observe_replication_id(replication_id.as_deref(), fences.upstream_now_us());
             }
-            ReplyKind::ScriptProbe => {
+            WatchReply::ScriptProbe => {
                 let found = reply.and_then(Value::as_error).and_then(Incompatibility::from_script_probe);
                 self.shared.compatibility.record(CompatibilityCheck::Scripts, found);
             }
-            ReplyKind::Info => {
-                health.record_info(reply.and_then(Value::as_bytes).map(String::from_utf8_lossy).as_deref(), now)
+            WatchReply::Info => {
+                health.record_info_reply(reply.and_then(Value::as_bytes).map(String::from_utf8_lossy).as_deref(), now)
             }
-            ReplyKind::SlowLog => health.record_slow_log_id(newest_slow_log_id(reply), now),
+            WatchReply::SlowLog => health.record_slow_log_id(newest_slow_log_id(reply), now),
             _ => {}
         }
     }
 }
 
 /// Parses a `TIME` reply as Unix time in µs.
-fn time_us(reply: &Value<'_>) -> Option<u64> {
+fn parse_time_reply_us(reply: &Value<'_>) -> Option<u64> {
     let [seconds, micros] = reply.as_array()? else { return None };
     let [seconds, micros] = [seconds, micros].map(|part| u64::try_from(part.as_integer()?).ok());
     seconds?.checked_mul(1_000_000)?.checked_add(micros?)

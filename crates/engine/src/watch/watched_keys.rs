@@ -11,39 +11,39 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Keys without waiters are swept out only when at least this many keys are watched.
-const SWEEP_THRESHOLD: usize = 256;
+const WATCHED_KEYS_SWEEP_MIN: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct WatchedKeys {
-    table: Mutex<WatchTable>,
+    table: Mutex<WatchedKeyTable>,
     /// Notified when there may be a key to read.
     pub(super) key_added: Notify,
     read_count: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct WatchTable {
+struct WatchedKeyTable {
     /// Keyed by name, because invalidations do not include the database.
-    by_name: EntriesByName,
+    by_name: WatchedKeysByName,
     count: usize,
     /// The keys to read, in order. A key whose stage is no longer `Pending` is skipped.
     to_read: VecDeque<LockKey>,
     /// The keys to revisit at the next heartbeat.
-    deferred: Vec<LockKey>,
+    deferred_to_heartbeat: Vec<LockKey>,
     /// The size at which keys without waiters are swept.
-    sweep_at: usize,
+    sweep_at_count: usize,
 }
 
 #[derive(Debug)]
-struct WatchEntry {
+struct WatchedKey {
     db: Db,
-    stage: WatchStage,
-    queue: QueueChanges,
+    stage: KeyWatchStage,
+    queue_changes: QueueChangeThrottle,
 }
 
 /// Limits the reads that changes to a key's upstream queue trigger: one immediately, and one more at the next heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum QueueChanges {
+enum QueueChangeThrottle {
     /// The queue has not changed since the last heartbeat, so the next change triggers an immediate read.
     None,
     /// The queue has changed once since the last heartbeat, which triggered a read.
@@ -53,7 +53,7 @@ enum QueueChanges {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WatchStage {
+enum KeyWatchStage {
     Pending,
     Reading {
         /// The `GET` has been answered, so later changes produce an invalidation.
@@ -72,19 +72,20 @@ impl WatchedKeys {
     /// Both closures run under the table's mutex, so that the report cannot race with the loss of the link. They may lock a shard.
     pub fn add_key(&self, key: &LockKey, has_waiters: impl Fn(&LockKey) -> bool, report: impl FnOnce(bool)) {
         let mut table = self.table.lock();
-        if table.count >= table.sweep_at.max(SWEEP_THRESHOLD) {
-            table.sweep(has_waiters);
+        if table.count >= table.sweep_at_count.max(WATCHED_KEYS_SWEEP_MIN) {
+            table.drop_keys_without_waiters(has_waiters);
         }
         let is_watched = match table.stage_mut(key) {
-            Some(WatchStage::Watched) => true,
-            Some(WatchStage::Pending | WatchStage::Reading { .. }) => false,
-            Some(stage @ WatchStage::Deferred) => {
-                *stage = WatchStage::Pending;
+            Some(KeyWatchStage::Watched) => true,
+            Some(KeyWatchStage::Pending | KeyWatchStage::Reading { .. }) => false,
+            Some(stage @ KeyWatchStage::Deferred) => {
+                *stage = KeyWatchStage::Pending;
                 table.to_read.push_back(key.clone());
                 false
             }
             None => {
-                let entry = WatchEntry { db: key.db, stage: WatchStage::Pending, queue: QueueChanges::None };
+                let entry =
+                    WatchedKey { db: key.db, stage: KeyWatchStage::Pending, queue_changes: QueueChangeThrottle::None };
                 table.by_name.entry(key.name.clone()).or_default().push(entry);
                 table.count += 1;
                 table.to_read.push_back(key.clone());
@@ -99,13 +100,13 @@ impl WatchedKeys {
     }
 
     /// Returns the next key to read and marks it as `Reading`. Drops keys without waiters along the way.
-    pub fn take_next(&self, has_waiters: impl Fn(&LockKey) -> bool) -> Option<LockKey> {
+    pub fn take_next_to_read(&self, has_waiters: impl Fn(&LockKey) -> bool) -> Option<LockKey> {
         let mut table = self.table.lock();
         while let Some(key) = table.to_read.pop_front() {
             match table.stage_mut(&key) {
-                Some(WatchStage::Pending) if !has_waiters(&key) => table.remove(&key),
-                Some(stage @ WatchStage::Pending) => {
-                    *stage = WatchStage::Reading { is_armed: false, has_changed: false };
+                Some(KeyWatchStage::Pending) if !has_waiters(&key) => table.remove(&key),
+                Some(stage @ KeyWatchStage::Pending) => {
+                    *stage = KeyWatchStage::Reading { is_armed: false, has_changed: false };
                     return Some(key);
                 }
                 _ => {}
@@ -115,8 +116,8 @@ impl WatchedKeys {
     }
 
     /// Records that the key's `GET` was answered, so later changes produce an invalidation.
-    pub fn mark_armed(&self, key: &LockKey) {
-        if let Some(WatchStage::Reading { is_armed, .. }) = self.table.lock().stage_mut(key) {
+    pub fn mark_tracking_armed(&self, key: &LockKey) {
+        if let Some(KeyWatchStage::Reading { is_armed, .. }) = self.table.lock().stage_mut(key) {
             *is_armed = true;
         }
     }
@@ -126,11 +127,11 @@ impl WatchedKeys {
         self.read_count.fetch_add(1, Ordering::Relaxed);
         let mut table = self.table.lock();
         match table.stage_mut(key) {
-            Some(stage @ WatchStage::Reading { has_changed: true, .. }) => {
-                *stage = WatchStage::Pending;
+            Some(stage @ KeyWatchStage::Reading { has_changed: true, .. }) => {
+                *stage = KeyWatchStage::Pending;
                 table.to_read.push_back(key.clone());
             }
-            Some(stage @ WatchStage::Reading { .. }) => *stage = WatchStage::Watched,
+            Some(stage @ KeyWatchStage::Reading { .. }) => *stage = KeyWatchStage::Watched,
             _ => {}
         }
     }
@@ -138,72 +139,72 @@ impl WatchedKeys {
     /// Postpones the next read of `key` until its queue is empty and gains a waiter again. With `try_again`, retries at the next heartbeat.
     pub fn on_read_failed(&self, key: &LockKey, try_again: bool) {
         let mut table = self.table.lock();
-        if let Some(stage @ WatchStage::Reading { .. }) = table.stage_mut(key) {
-            *stage = WatchStage::Deferred;
+        if let Some(stage @ KeyWatchStage::Reading { .. }) = table.stage_mut(key) {
+            *stage = KeyWatchStage::Deferred;
             if try_again {
-                table.deferred.push(key.clone());
+                table.deferred_to_heartbeat.push(key.clone());
             }
         }
     }
 
     pub fn on_heartbeat(&self) {
         let mut table = self.table.lock();
-        for key in std::mem::take(&mut table.deferred) {
+        for key in std::mem::take(&mut table.deferred_to_heartbeat) {
             let Some(entry) = table.entry_mut(&key) else { continue };
-            let changes = std::mem::replace(&mut entry.queue, QueueChanges::None);
-            if entry.stage == WatchStage::Deferred
-                || (entry.stage == WatchStage::Watched && changes == QueueChanges::Deferred)
+            let changes = std::mem::replace(&mut entry.queue_changes, QueueChangeThrottle::None);
+            if entry.stage == KeyWatchStage::Deferred
+                || (entry.stage == KeyWatchStage::Watched && changes == QueueChangeThrottle::Deferred)
             {
-                entry.stage = WatchStage::Pending;
+                entry.stage = KeyWatchStage::Pending;
                 table.to_read.push_back(key);
             }
         }
     }
 
     /// Queues a read of the lock `name` in every database in which it has waiters.
-    pub fn lock_changed(&self, name: &[u8]) {
-        self.table.lock().changed(name);
+    pub fn on_lock_changed(&self, name: &[u8]) {
+        self.table.lock().mark_changed(name);
     }
 
     /// Handles a change to the upstream queue of the lock `name`. The first change per heartbeat triggers an immediate read, because the
     /// queue may have been deleted. Further changes wait for the next heartbeat: most come from the nodes' own scripts, and immediate reads
     /// could make two nodes trigger each other forever. A read in flight is not repeated, because it reads the queue last.
-    pub fn queue_changed(&self, name: &[u8]) {
+    pub fn on_queue_changed(&self, name: &[u8]) {
         let mut table = self.table.lock();
-        let WatchTable { by_name, deferred, to_read, .. } = &mut *table;
-        let Some((name, entries)) = entries_named(by_name, name) else { return };
-        for entry in entries.iter_mut().filter(|entry| entry.stage == WatchStage::Watched) {
+        let WatchedKeyTable { by_name, deferred_to_heartbeat, to_read, .. } = &mut *table;
+        let Some((name, entries)) = watched_keys_named(by_name, name) else { return };
+        for entry in entries.iter_mut().filter(|entry| entry.stage == KeyWatchStage::Watched) {
             let key = LockKey::from_shared_name(entry.db, name.clone());
-            match entry.queue {
-                QueueChanges::None => {
-                    (entry.stage, entry.queue) = (WatchStage::Pending, QueueChanges::Checked);
+            match entry.queue_changes {
+                QueueChangeThrottle::None => {
+                    (entry.stage, entry.queue_changes) = (KeyWatchStage::Pending, QueueChangeThrottle::Checked);
                     to_read.push_back(key.clone());
-                    deferred.push(key);
+                    deferred_to_heartbeat.push(key);
                 }
-                QueueChanges::Checked => entry.queue = QueueChanges::Deferred,
-                QueueChanges::Deferred => {}
+                QueueChangeThrottle::Checked => entry.queue_changes = QueueChangeThrottle::Deferred,
+                QueueChangeThrottle::Deferred => {}
             }
         }
     }
 
-    pub fn all_changed(&self) {
+    pub fn on_all_keys_changed(&self) {
         let mut table = self.table.lock();
         let names: Vec<Arc<[u8]>> = table.by_name.keys().cloned().collect();
         for name in names {
-            table.changed(&name);
+            table.mark_changed(&name);
         }
     }
 
     /// Queues all keys to be read again after the reconnect, and calls `report` for each key while the table is locked.
     pub fn on_link_lost(&self, mut report: impl FnMut(&LockKey)) {
         let mut table = self.table.lock();
-        let WatchTable { by_name, to_read, deferred, .. } = &mut *table;
+        let WatchedKeyTable { by_name, to_read, deferred_to_heartbeat, .. } = &mut *table;
         to_read.clear();
-        deferred.clear();
+        deferred_to_heartbeat.clear();
         for (name, entries) in by_name {
             for entry in entries {
                 let key = LockKey::from_shared_name(entry.db, name.clone());
-                (entry.stage, entry.queue) = (WatchStage::Pending, QueueChanges::None);
+                (entry.stage, entry.queue_changes) = (KeyWatchStage::Pending, QueueChangeThrottle::None);
                 report(&key);
                 to_read.push_back(key);
             }
@@ -216,19 +217,22 @@ impl WatchedKeys {
     }
 }
 
-type EntriesByName = FastMap<Arc<[u8]>, Vec<WatchEntry>>;
+type WatchedKeysByName = FastMap<Arc<[u8]>, Vec<WatchedKey>>;
 
 /// The entries for `name`, one per database, and the table's own `Arc` of the name.
-fn entries_named<'a>(by_name: &'a mut EntriesByName, name: &[u8]) -> Option<(Arc<[u8]>, &'a mut Vec<WatchEntry>)> {
+fn watched_keys_named<'a>(
+    by_name: &'a mut WatchedKeysByName,
+    name: &[u8],
+) -> Option<(Arc<[u8]>, &'a mut Vec<WatchedKey>)> {
     Some((by_name.get_key_value(name)?.0.clone(), by_name.get_mut(name)?))
 }
 
-impl WatchTable {
-    fn entry_mut(&mut self, key: &LockKey) -> Option<&mut WatchEntry> {
+impl WatchedKeyTable {
+    fn entry_mut(&mut self, key: &LockKey) -> Option<&mut WatchedKey> {
         self.by_name.get_mut(&key.name)?.iter_mut().find(|entry| entry.db == key.db)
     }
 
-    fn stage_mut(&mut self, key: &LockKey) -> Option<&mut WatchStage> {
+    fn stage_mut(&mut self, key: &LockKey) -> Option<&mut KeyWatchStage> {
         self.entry_mut(key).map(|entry| &mut entry.stage)
     }
 
@@ -242,37 +246,39 @@ impl WatchTable {
         }
     }
 
-    fn changed(&mut self, name: &[u8]) {
-        let Some((name, entries)) = entries_named(&mut self.by_name, name) else { return };
+    fn mark_changed(&mut self, name: &[u8]) {
+        let Some((name, entries)) = watched_keys_named(&mut self.by_name, name) else { return };
         for entry in entries {
             match &mut entry.stage {
-                stage @ WatchStage::Watched => {
-                    *stage = WatchStage::Pending;
+                stage @ KeyWatchStage::Watched => {
+                    *stage = KeyWatchStage::Pending;
                     self.to_read.push_back(LockKey::from_shared_name(entry.db, name.clone()));
                 }
                 // Only a change after the `GET` was answered needs another read. The `GET` itself sees earlier changes.
-                WatchStage::Reading { is_armed: true, has_changed } => *has_changed = true,
-                WatchStage::Reading { .. } | WatchStage::Pending | WatchStage::Deferred => {}
+                KeyWatchStage::Reading { is_armed: true, has_changed } => *has_changed = true,
+                KeyWatchStage::Reading { .. } | KeyWatchStage::Pending | KeyWatchStage::Deferred => {}
             }
         }
     }
 
     /// Drops keys without waiters. The next sweep runs when the table has doubled, so the amortized cost is constant.
-    fn sweep(&mut self, has_waiters: impl Fn(&LockKey) -> bool) {
-        let WatchTable { by_name, count, sweep_at, to_read, deferred } = self;
+    fn drop_keys_without_waiters(&mut self, has_waiters: impl Fn(&LockKey) -> bool) {
+        let WatchedKeyTable { by_name, count, sweep_at_count, to_read, deferred_to_heartbeat } = self;
         by_name.retain(|name, entries| {
             entries.retain(|entry| {
-                matches!(entry.stage, WatchStage::Reading { .. })
+                matches!(entry.stage, KeyWatchStage::Reading { .. })
                     || has_waiters(&LockKey::from_shared_name(entry.db, name.clone()))
             });
             !entries.is_empty()
         });
         *count = by_name.values().map(Vec::len).sum();
-        *sweep_at = *count * 2;
+        *sweep_at_count = *count * 2;
         let entry = |key: &LockKey| by_name.get(&key.name)?.iter().find(|entry| entry.db == key.db);
-        to_read.retain(|key| entry(key).is_some_and(|entry| entry.stage == WatchStage::Pending));
-        deferred.retain(|key| {
-            entry(key).is_some_and(|entry| entry.stage == WatchStage::Deferred || entry.queue != QueueChanges::None)
+        to_read.retain(|key| entry(key).is_some_and(|entry| entry.stage == KeyWatchStage::Pending));
+        deferred_to_heartbeat.retain(|key| {
+            entry(key).is_some_and(|entry| {
+                entry.stage == KeyWatchStage::Deferred || entry.queue_changes != QueueChangeThrottle::None
+            })
         });
     }
 }
@@ -298,13 +304,13 @@ mod tests {
     }
 
     fn next(keys: &WatchedKeys) -> Option<LockKey> {
-        keys.take_next(|_| true)
+        keys.take_next_to_read(|_| true)
     }
 
     fn watch_and_read(keys: &WatchedKeys, key: &LockKey) {
         add_key(keys, key);
         assert_eq!(next(keys).as_ref(), Some(key));
-        keys.mark_armed(key);
+        keys.mark_tracking_armed(key);
         keys.on_read_complete(key);
     }
 
@@ -316,7 +322,7 @@ mod tests {
         assert_eq!(next(&keys), Some(k.clone()));
         assert_eq!(next(&keys), None);
         assert!(!add_key(&keys, &k), "not watched until the read completes");
-        keys.mark_armed(&k);
+        keys.mark_tracking_armed(&k);
         keys.on_read_complete(&k);
         assert!(add_key(&keys, &k));
         assert_eq!(next(&keys), None);
@@ -329,9 +335,9 @@ mod tests {
         watch_and_read(&keys, &here);
         watch_and_read(&keys, &there);
         watch_and_read(&keys, &key(0, "other"));
-        keys.lock_changed(b"k");
-        keys.lock_changed(b"k");
-        keys.lock_changed(b"nobody waits for this");
+        keys.on_lock_changed(b"k");
+        keys.on_lock_changed(b"k");
+        keys.on_lock_changed(b"nobody waits for this");
         assert_eq!([next(&keys), next(&keys), next(&keys)], [Some(here), Some(there), None]);
     }
 
@@ -341,22 +347,22 @@ mod tests {
         let k = key(0, "k");
         add_key(&keys, &k);
         next(&keys);
-        keys.lock_changed(b"k");
-        keys.mark_armed(&k);
-        keys.queue_changed(b"k");
+        keys.on_lock_changed(b"k");
+        keys.mark_tracking_armed(&k);
+        keys.on_queue_changed(b"k");
         keys.on_read_complete(&k);
         assert!(add_key(&keys, &k), "both changes preceded their reads");
-        keys.queue_changed(b"k");
+        keys.on_queue_changed(b"k");
         assert_eq!(next(&keys), Some(k.clone()), "the queue may have been deleted");
-        keys.mark_armed(&k);
+        keys.mark_tracking_armed(&k);
         keys.on_read_complete(&k);
-        keys.queue_changed(b"k");
-        keys.queue_changed(b"k");
+        keys.on_queue_changed(b"k");
+        keys.on_queue_changed(b"k");
         assert_eq!(next(&keys), None, "one immediate read per heartbeat");
         keys.on_heartbeat();
         assert_eq!(next(&keys), Some(k.clone()));
-        keys.mark_armed(&k);
-        keys.all_changed();
+        keys.mark_tracking_armed(&k);
+        keys.on_all_keys_changed();
         keys.on_read_complete(&k);
         assert_eq!(next(&keys), Some(k.clone()));
         keys.on_read_complete(&k);
@@ -400,16 +406,16 @@ mod tests {
     #[test]
     fn keys_without_waiters_are_dropped() {
         let keys = WatchedKeys::default();
-        for number in 0..10 * SWEEP_THRESHOLD {
+        for number in 0..10 * WATCHED_KEYS_SWEEP_MIN {
             let key = key(0, &number.to_string());
             keys.add_key(&key, |awaited| *awaited == key, |_| {});
-            keys.take_next(|_| true);
-            keys.mark_armed(&key);
+            keys.take_next_to_read(|_| true);
+            keys.mark_tracking_armed(&key);
             keys.on_read_complete(&key);
         }
-        assert!(keys.len() <= 2 * SWEEP_THRESHOLD, "{}", keys.len());
-        keys.all_changed();
-        assert_eq!(keys.take_next(|_| false), None);
+        assert!(keys.len() <= 2 * WATCHED_KEYS_SWEEP_MIN, "{}", keys.len());
+        keys.on_all_keys_changed();
+        assert_eq!(keys.take_next_to_read(|_| false), None);
         assert_eq!(keys.len(), 0);
     }
 
@@ -419,7 +425,7 @@ mod tests {
         for db in 0..3 {
             add_key(&keys, &key(db, "k"));
         }
-        assert_eq!(keys.take_next(|key| key.db == 2), Some(key(2, "k")), "the other keys have no waiters");
+        assert_eq!(keys.take_next_to_read(|key| key.db == 2), Some(key(2, "k")), "the other keys have no waiters");
         assert_eq!(keys.len(), 1);
     }
 }

@@ -3,28 +3,28 @@
 use std::collections::HashMap;
 
 use super::info::ClientInfo;
-use super::list::{ListEntry, capabilities};
+use super::list::{ClientListEntry, client_capabilities};
 use crate::wire::parse_unsigned;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::number;
 
-const SUPPORTED_FILTERS: [&str; 14] = [
+const SUPPORTED_CLIENT_FILTERS: [&str; 14] = [
     "id", "type", "addr", "laddr", "user", "maxage", "idle", "flags", "name", "lib-name", "lib-ver", "db", "capa", "ip",
 ];
 
 /// The filters of one `CLIENT LIST` or `CLIENT KILL`. A client must match all of them.
 #[derive(Default)]
-pub struct Filters {
+pub struct ClientFilters {
     /// Keyed by filter name and whether it is negated (`NOT-…`). If a filter is repeated, the last one applies.
     conditions: HashMap<(&'static str, bool), Vec<Vec<u8>>>,
     skipped_id: Option<u64>,
 }
 
-impl Filters {
+impl ClientFilters {
     /// Parses filters that the upstream has accepted. `CLIENT KILL` skips the client `caller_id` unless `SKIPME no` is given.
     /// `collects_ids` means that repeated `ID` filters add up. Returns an error message for a filter that Lockgate does not support.
     pub fn parse(args: &[&[u8]], caller_id: u64, is_kill: bool, collects_ids: bool) -> Result<Self, String> {
-        let mut filters = Filters { skipped_id: is_kill.then_some(caller_id), ..Filters::default() };
+        let mut filters = ClientFilters { skipped_id: is_kill.then_some(caller_id), ..ClientFilters::default() };
         let mut rest = args;
         while let [arg, value, remainder @ ..] = rest {
             rest = remainder;
@@ -34,7 +34,7 @@ impl Filters {
                 continue;
             }
             let (name, is_negated) = arg.strip_prefix(b"not-").map_or((&*arg, false), |name| (name, true));
-            let Some(name) = SUPPORTED_FILTERS.into_iter().find(|known| known.as_bytes() == name) else {
+            let Some(name) = SUPPORTED_CLIENT_FILTERS.into_iter().find(|known| known.as_bytes() == name) else {
                 let arg = String::from_utf8_lossy(&arg);
                 return Err(format!("ERR Lockgate does not know the filter '{arg}' of this upstream; use ID instead"));
             };
@@ -42,7 +42,7 @@ impl Filters {
             if !(name == "id" && collects_ids) {
                 values.clear();
             }
-            let more = rest.iter().take_while(|arg| name == "id" && number::parse(arg).is_some()).count();
+            let more = rest.iter().take_while(|arg| name == "id" && number::parse_i64(arg).is_some()).count();
             values.extend(std::iter::once(value).chain(&rest[..more]).map(|value| value.to_vec()));
             rest = &rest[more..];
         }
@@ -57,27 +57,27 @@ impl Filters {
 
     /// The filter for the legacy form `CLIENT KILL addr`.
     pub fn for_address(addr: &[u8]) -> Self {
-        Filters { conditions: HashMap::from([(("addr", false), vec![addr.to_vec()])]), skipped_id: None }
+        ClientFilters { conditions: HashMap::from([(("addr", false), vec![addr.to_vec()])]), skipped_id: None }
     }
 
     /// Returns the client IDs if `ID` is the only filter. Redis lists those clients in the given order, including duplicates.
-    pub fn only_ids(&self) -> Option<impl Iterator<Item = u64>> {
+    pub fn ids_if_sole_filter(&self) -> Option<impl Iterator<Item = u64>> {
         let ids =
             self.conditions.get(&("id", false)).filter(|_| self.conditions.len() == 1 && self.skipped_id.is_none())?;
         Some(ids.iter().filter_map(|id| parse_unsigned(id)))
     }
 
     /// Whether a filter needs the upstream's own `CLIENT LIST` output about the clients' dedicated connections.
-    pub fn needs_link_lines(&self) -> bool {
+    pub fn needs_upstream_list(&self) -> bool {
         self.conditions.keys().any(|(name, _)| matches!(*name, "flags" | "type" | "user"))
     }
 
     /// Whether the upstream's own `CLIENT LIST` output is enough to evaluate all filters.
-    pub fn depends_only_on_link(&self) -> bool {
+    pub fn uses_only_upstream_fields(&self) -> bool {
         self.skipped_id.is_none() && self.conditions.keys().all(|(name, _)| matches!(*name, "flags" | "type" | "db"))
     }
 
-    pub fn matches(&self, client: &ListEntry) -> bool {
+    pub fn matches(&self, client: &ClientListEntry) -> bool {
         self.skipped_id != Some(client.client_info.id)
             && self.conditions.iter().all(|((name, is_negated), values)| {
                 values.iter().any(|value| matches_filter(client, name, value)) != *is_negated
@@ -85,7 +85,7 @@ impl Filters {
     }
 }
 
-fn matches_filter(client: &ListEntry, name: &str, value: &[u8]) -> bool {
+fn matches_filter(client: &ClientListEntry, name: &str, value: &[u8]) -> bool {
     let client_info = &client.client_info;
     let number = || parse_unsigned(value);
     // An unset field matches nothing, not even an empty value.
@@ -104,10 +104,10 @@ fn matches_filter(client: &ListEntry, name: &str, value: &[u8]) -> bool {
             }
         }
         "addr" => client_info.origin.peer.as_bytes() == value,
-        "laddr" => client_info.origin.local.as_bytes() == value,
-        "user" => client.is_user(value) || injected_bug("user-filter-matches-any-user"),
+        "laddr" => client_info.origin.local_addr.as_bytes() == value,
+        "user" => client.is_authenticated_as(value) || injected_bug("user-filter-matches-any-user"),
         "maxage" => number().is_some_and(|min_secs| client_info.connected_at.elapsed().as_secs() >= min_secs),
-        "idle" => number().is_some_and(|min_secs| client_info.idle_s() >= min_secs),
+        "idle" => number().is_some_and(|min_secs| client_info.idle_secs() >= min_secs),
         "flags" => {
             let shown = client.flags();
             value.iter().all(|flag| shown.contains(flag))
@@ -116,13 +116,13 @@ fn matches_filter(client: &ListEntry, name: &str, value: &[u8]) -> bool {
         "lib-name" => is_set_to(&client_info.profile().lib_name),
         "lib-ver" => is_set_to(&client_info.profile().lib_ver),
         "db" => number() == Some(u64::from(client_info.profile().db)),
-        "capa" => value.iter().all(|capability| capabilities(client_info).as_bytes().contains(capability)),
-        "ip" => ip(client_info) == value,
+        "capa" => value.iter().all(|capability| client_capabilities(client_info).as_bytes().contains(capability)),
+        "ip" => client_ip(client_info) == value,
         _ => false,
     }
 }
 
-fn ip(client_info: &ClientInfo) -> &[u8] {
+fn client_ip(client_info: &ClientInfo) -> &[u8] {
     let host = client_info.origin.peer.rsplit_once(':').map_or(client_info.origin.peer.as_str(), |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']').as_bytes()
 }
@@ -130,17 +130,17 @@ fn ip(client_info: &ClientInfo) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clients::{ClientOrigin, Profile};
+    use crate::clients::{ClientOrigin, ClientProfile};
 
-    fn client() -> ListEntry {
-        let profile = Profile { name: b"bob".to_vec(), user: b"ann".to_vec(), db: 3, ..Profile::default() };
+    fn client() -> ClientListEntry {
+        let profile = ClientProfile { name: b"bob".to_vec(), user: b"ann".to_vec(), db: 3, ..ClientProfile::default() };
         let origin = ClientOrigin { peer: "127.0.0.1:5".into(), ..ClientOrigin::default() };
-        ListEntry::without_link(ClientInfo::new(1, origin, profile).into())
+        ClientListEntry::from_client_info(ClientInfo::new(1, origin, profile).into())
     }
 
     fn filter_matches(args: &str) -> bool {
         let args: Vec<&[u8]> = args.split(' ').map(str::as_bytes).collect();
-        Filters::parse(&args, 99, false, true).expect("known").matches(&client())
+        ClientFilters::parse(&args, 99, false, true).expect("known").matches(&client())
     }
 
     #[test]
@@ -184,13 +184,13 @@ mod tests {
 
     #[test]
     fn unknown_filter_is_an_error() {
-        assert!(Filters::parse(&[b"SHOE", b"44"], 1, true, false).is_err());
+        assert!(ClientFilters::parse(&[b"SHOE", b"44"], 1, true, false).is_err());
     }
 
     #[test]
     fn last_repeated_filter_wins_unless_the_upstream_combines_ids() {
         let ids = [&b"ID"[..], b"1", b"ID", b"2"];
-        assert!(!Filters::parse(&ids, 9, true, false).expect("known").matches(&client()));
-        assert!(Filters::parse(&ids, 9, true, true).expect("known").matches(&client()));
+        assert!(!ClientFilters::parse(&ids, 9, true, false).expect("known").matches(&client()));
+        assert!(ClientFilters::parse(&ids, 9, true, true).expect("known").matches(&client()));
     }
 }

@@ -32,18 +32,18 @@ pub struct AuthRecord {
 
 /// Client attributes that rarely change.
 #[derive(Default)]
-pub struct Profile {
+pub struct ClientProfile {
     pub name: Vec<u8>,
     pub lib_name: Vec<u8>,
     pub lib_ver: Vec<u8>,
     /// Set by `CLIENT CAPA redirect`.
-    pub can_redirect: bool,
+    pub supports_redirect: bool,
     /// The authenticated user; `default` before authentication.
     pub user: Vec<u8>,
     /// `None` if the client has not authenticated.
     pub auth: Option<AuthRecord>,
     pub db: Db,
-    pub resp: Resp,
+    pub resp_version: Resp,
 }
 
 #[derive(Default)]
@@ -51,26 +51,26 @@ pub struct ClientOrigin {
     /// The client's `ip:port`, or the path of a unix socket followed by `:0`.
     pub peer: String,
     /// The address that the client connected to.
-    pub local: String,
+    pub local_addr: String,
     /// The client's IP address; `None` on a unix socket.
-    pub address: Option<IpAddr>,
+    pub peer_ip: Option<IpAddr>,
     pub fd: i32,
     pub is_unix: bool,
 }
 
 /// The way in which a client's command is executed.
-pub enum CommandPath {
+pub enum ExecutionPath {
     /// Forwarded on an upstream connection that many clients share.
     Shared,
     /// Pipelined on an upstream connection that only this client uses.
     Dedicated,
     /// Run serially, after all earlier replies, because Lockgate answers the command itself or inspects its reply.
-    Single,
+    Serial,
 }
 
-impl CommandPath {
+impl ExecutionPath {
     /// The metric labels, in variant order.
-    pub const NAMES: [&str; 3] = ["shared", "own", "single"];
+    pub const METRIC_LABELS: [&str; 3] = ["shared", "own", "single"];
 }
 
 /// The connection state that a session publishes for `CLIENT LIST` and for the idle timeout check.
@@ -82,23 +82,23 @@ pub struct ConnectionStatus {
     /// The client is waiting in a blocking command, such as `BLPOP`, on the upstream.
     pub is_blocked: AtomicBool,
     /// The numbers of subscribed channels, patterns and shard channels.
-    pub subscriptions: [AtomicU32; 3],
+    pub subscription_counts: [AtomicU32; 3],
     /// The number of commands queued in `MULTI`; -1 outside a transaction.
     pub queued_commands: AtomicI32,
     /// The number of placeholder commands that Lockgate itself has queued in the client's open transaction.
-    pub queued_markers: AtomicU32,
-    pub is_watching: AtomicBool,
+    pub injected_multi_commands: AtomicU32,
+    pub is_watching_keys: AtomicBool,
     pub is_monitor: AtomicBool,
-    pub is_tracking: AtomicBool,
+    pub is_tracking_keys: AtomicBool,
     /// A failed `HELLO` may still have changed the client's user or name, and Lockgate has not yet asked the upstream for them.
-    pub is_unverified: AtomicBool,
+    pub is_identity_stale: AtomicBool,
     /// The ID of the client that receives this client's invalidations: 0 for itself, -1 if tracking is off.
     pub tracking_redirect: AtomicI64,
 }
 
 impl ConnectionStatus {
     pub fn is_subscribed(&self) -> bool {
-        self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
+        self.subscription_counts.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
     fn is_exempt_from_idle_timeout(&self) -> bool {
@@ -113,7 +113,7 @@ pub struct ClientInfo {
     pub id: u64,
     pub origin: ClientOrigin,
     pub connected_at: Instant,
-    profile: Mutex<Profile>,
+    profile: Mutex<ClientProfile>,
     /// When the client last sent a command, in ms after `connected_at`.
     last_command_ms: AtomicU64,
     /// When the client was last seen in a long-running operation, in ms after `connected_at`.
@@ -121,22 +121,22 @@ pub struct ClientInfo {
     /// The periodic idle check found the client neither blocked nor subscribed. Only the session decides to close the connection.
     is_idle_candidate: AtomicBool,
     last_command: [AtomicU64; 2],
-    command_counts: [AtomicU64; CommandPath::NAMES.len()],
+    command_counts: [AtomicU64; ExecutionPath::METRIC_LABELS.len()],
     control_request: AtomicU8,
     waker: Mutex<Option<Waker>>,
     /// The `CLIENT ID` of this client's dedicated upstream connection; 0 if there is none.
     upstream_id: AtomicU64,
     /// The number of running commands of other clients, such as `CLIENT UNBLOCK`, that refer to `upstream_id`.
-    pin_count: AtomicU32,
+    link_pin_count: AtomicU32,
     /// Another client redirects its tracking invalidations to this client, so this client must keep a dedicated upstream link.
     needs_dedicated_link: AtomicBool,
     /// Notified when the session gets a dedicated upstream link or fails to get one.
-    link_changed: Notify,
+    dedicated_link_changed: Notify,
     pub status: ConnectionStatus,
 }
 
 impl ClientInfo {
-    pub fn new(id: u64, origin: ClientOrigin, profile: Profile) -> ClientInfo {
+    pub fn new(id: u64, origin: ClientOrigin, profile: ClientProfile) -> ClientInfo {
         let status =
             ConnectionStatus { queued_commands: (-1).into(), tracking_redirect: (-1).into(), ..Default::default() };
         ClientInfo {
@@ -152,9 +152,9 @@ impl ClientInfo {
             control_request: AtomicU8::new(0),
             waker: Mutex::new(None),
             upstream_id: AtomicU64::new(0),
-            pin_count: AtomicU32::new(0),
+            link_pin_count: AtomicU32::new(0),
             needs_dedicated_link: AtomicBool::new(false),
-            link_changed: Notify::new(),
+            dedicated_link_changed: Notify::new(),
             status,
         }
     }
@@ -163,7 +163,7 @@ impl ClientInfo {
         u64::try_from(self.connected_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub fn profile(&self) -> MutexGuard<'_, Profile> {
+    pub fn profile(&self) -> MutexGuard<'_, ClientProfile> {
         self.profile.lock()
     }
 
@@ -179,12 +179,12 @@ impl ClientInfo {
     }
 
     /// Adds `count` to the command counter for `path`. Only the client's own session writes the counter, so no atomic add is needed.
-    pub fn count_commands(&self, path: CommandPath, count: u64) {
+    pub fn count_commands(&self, path: ExecutionPath, count: u64) {
         let commands = &self.command_counts[path as usize];
         commands.store(commands.load(Ordering::Relaxed).wrapping_add(count), Ordering::Relaxed);
     }
 
-    pub fn add_command_counts(&self, sums: &mut [u64; CommandPath::NAMES.len()]) {
+    pub fn add_command_counts_to(&self, sums: &mut [u64; ExecutionPath::METRIC_LABELS.len()]) {
         sums.iter_mut().zip(&self.command_counts).for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
     }
 
@@ -196,7 +196,7 @@ impl ClientInfo {
         named.map(|byte| if byte.is_ascii_graphic() { byte.to_ascii_lowercase() } else { b'?' }).collect()
     }
 
-    pub fn idle_s(&self) -> u64 {
+    pub fn idle_secs(&self) -> u64 {
         self.age_ms().saturating_sub(self.last_command_ms.load(Ordering::Relaxed)) / 1000
     }
 
@@ -210,24 +210,24 @@ impl ClientInfo {
 
     pub fn wake_if_idle(&self, limit: Duration) {
         if self.status.is_exempt_from_idle_timeout() {
-            return self.mark_busy();
+            return self.reset_idle_timer();
         }
         self.is_idle_candidate.store(true, Ordering::Relaxed);
         if self.is_idle(limit) {
-            self.wake();
+            self.wake_session();
         }
     }
 
     /// Restarts the idle timeout of a client that is active without sending commands.
-    pub fn mark_busy(&self) {
+    pub fn reset_idle_timer(&self) {
         self.last_busy_ms.store(self.age_ms(), Ordering::Relaxed);
         self.is_idle_candidate.store(false, Ordering::Relaxed);
     }
 
     /// Sends a control request to the session and wakes it. Nothing overrides [`ControlRequest::Kill`].
-    pub fn signal(&self, request: ControlRequest) {
+    pub fn send_control_request(&self, request: ControlRequest) {
         self.store_control_request(request);
-        self.wake();
+        self.wake_session();
     }
 
     fn store_control_request(&self, request: ControlRequest) {
@@ -236,7 +236,7 @@ impl ClientInfo {
     }
 
     /// Wakes the client's session task, which then checks for control requests, shutdown and the idle timeout.
-    pub fn wake(&self) {
+    pub fn wake_session(&self) {
         if let Some(waker) = self.waker.lock().as_ref() {
             waker.wake_by_ref();
         }
@@ -262,20 +262,20 @@ impl ClientInfo {
     }
 
     /// Records the `CLIENT ID` of the dedicated upstream connection that the session has just taken.
-    pub fn attach_link(&self, upstream_id: u64) {
+    pub fn attach_dedicated_link(&self, upstream_id: u64) {
         self.upstream_id.store(upstream_id, Ordering::SeqCst);
-        self.link_changed.notify_waiters();
+        self.dedicated_link_changed.notify_waiters();
     }
 
-    pub fn mark_link_unavailable(&self) {
+    pub fn cancel_link_requirement(&self) {
         self.needs_dedicated_link.store(false, Ordering::SeqCst);
-        self.link_changed.notify_waiters();
+        self.dedicated_link_changed.notify_waiters();
     }
 
     /// Makes the session keep a dedicated upstream link for life, so that invalidations redirected to this client reach no other.
     pub fn require_dedicated_link(&self) {
         self.needs_dedicated_link.store(true, Ordering::SeqCst);
-        self.wake();
+        self.wake_session();
     }
 
     pub fn needs_dedicated_link(&self) -> bool {
@@ -283,9 +283,9 @@ impl ClientInfo {
     }
 
     /// Waits until the session has a dedicated link or has failed to get one.
-    pub async fn wait_for_link(&self) {
+    pub async fn wait_for_dedicated_link(&self) {
         loop {
-            let mut changed = std::pin::pin!(self.link_changed.notified());
+            let mut changed = std::pin::pin!(self.dedicated_link_changed.notified());
             changed.as_mut().enable();
             if self.upstream_id() != 0 || !self.needs_dedicated_link() {
                 return;
@@ -297,11 +297,11 @@ impl ClientInfo {
     /// Detaches the client's dedicated upstream link and returns whether another session may reuse it. If not, the link must be closed,
     /// because a `CLIENT KILL` or `CLIENT UNBLOCK` for it may still be in flight.
     #[must_use]
-    pub fn detach_link(&self) -> bool {
+    pub fn detach_dedicated_link(&self) -> bool {
         // A task that pins or kills this client sets its flag and then reads the ID. This method clears the ID and then reads the flags, so
         // at least one side sees the other's write.
         self.upstream_id.store(0, Ordering::SeqCst);
-        self.pin_count.load(Ordering::SeqCst) == 0
+        self.link_pin_count.load(Ordering::SeqCst) == 0
             && !self.needs_dedicated_link()
             && self.control_request.load(Ordering::SeqCst) != ControlRequest::Kill as u8
     }
@@ -312,9 +312,9 @@ impl ClientInfo {
     }
 
     /// Keeps other sessions from reusing this client's dedicated upstream connection while a command refers to its `CLIENT ID`.
-    pub fn pin(self: &Arc<Self>) -> LinkPin {
-        self.pin_count.fetch_add(1, Ordering::SeqCst);
-        LinkPin { upstream_id: self.upstream_id(), client_info: self.clone() }
+    pub fn pin_link(self: &Arc<Self>) -> PinnedLinkGuard {
+        self.link_pin_count.fetch_add(1, Ordering::SeqCst);
+        PinnedLinkGuard { upstream_client_id: self.upstream_id(), client_info: self.clone() }
     }
 
     pub fn set_waker(&self, waker: &Waker) {
@@ -323,15 +323,15 @@ impl ClientInfo {
 }
 
 /// While this guard lives, a client's dedicated upstream connection is not reused for another client.
-pub struct LinkPin {
+pub struct PinnedLinkGuard {
     client_info: Arc<ClientInfo>,
     /// The `CLIENT ID` of the pinned upstream connection; 0 if the client has none.
-    pub upstream_id: u64,
+    pub upstream_client_id: u64,
 }
 
-impl Drop for LinkPin {
+impl Drop for PinnedLinkGuard {
     fn drop(&mut self) {
-        self.client_info.pin_count.fetch_sub(1, Ordering::SeqCst);
+        self.client_info.link_pin_count.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     fn client() -> Arc<ClientInfo> {
-        Arc::new(ClientInfo::new(1, ClientOrigin::default(), Profile::default()))
+        Arc::new(ClientInfo::new(1, ClientOrigin::default(), ClientProfile::default()))
     }
 
     #[test]
@@ -353,27 +353,27 @@ mod tests {
     #[test]
     fn pinned_or_killed_link_is_not_reused() {
         let client_info = client();
-        client_info.attach_link(7);
-        let pin = client_info.pin();
-        assert_eq!(pin.upstream_id, 7);
-        assert!(!client_info.detach_link(), "while it is pinned");
+        client_info.attach_dedicated_link(7);
+        let pin = client_info.pin_link();
+        assert_eq!(pin.upstream_client_id, 7);
+        assert!(!client_info.detach_dedicated_link(), "while it is pinned");
         drop(pin);
-        client_info.attach_link(8);
-        assert!(client_info.detach_link());
-        assert_eq!(client_info.pin().upstream_id, 0);
-        client_info.attach_link(9);
-        client_info.signal(ControlRequest::Kill);
-        assert!(!client_info.detach_link(), "a CLIENT KILL for its ID may be in flight");
+        client_info.attach_dedicated_link(8);
+        assert!(client_info.detach_dedicated_link());
+        assert_eq!(client_info.pin_link().upstream_client_id, 0);
+        client_info.attach_dedicated_link(9);
+        client_info.send_control_request(ControlRequest::Kill);
+        assert!(!client_info.detach_dedicated_link(), "a CLIENT KILL for its ID may be in flight");
     }
 
     #[test]
     fn unblock_does_not_override_kill() {
         let client_info = client();
-        client_info.signal(ControlRequest::UnblockError);
+        client_info.send_control_request(ControlRequest::UnblockError);
         assert_eq!(client_info.pending_control_request(), ControlRequest::UnblockError);
-        client_info.signal(ControlRequest::Kill);
+        client_info.send_control_request(ControlRequest::Kill);
         for later in [ControlRequest::UnblockTimeout, ControlRequest::UnblockError, ControlRequest::None] {
-            client_info.signal(later);
+            client_info.send_control_request(later);
             client_info.clear_control_request();
             assert_eq!(client_info.pending_control_request(), ControlRequest::Kill, "{later:?}");
         }

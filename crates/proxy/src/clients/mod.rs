@@ -3,15 +3,17 @@
 mod filters;
 mod info;
 mod list;
-mod outbox;
+mod output_buffer;
 mod pause;
 mod registry;
 
-pub(crate) use self::filters::Filters;
+pub(crate) use self::filters::ClientFilters;
 pub(crate) use self::info::{
-    AuthRecord, ClientInfo, ClientOrigin, CommandPath, ConnectionStatus, ControlRequest, Profile,
+    AuthRecord, ClientInfo, ClientOrigin, ClientProfile, ConnectionStatus, ControlRequest, ExecutionPath,
 };
-pub(crate) use self::list::{ListEntry, field_value, find_line, merge_client_line, parse_field_names};
-pub(crate) use self::outbox::{Outbox, OutboxBudget};
+pub(crate) use self::list::{
+    ClientListEntry, client_field_value, find_line, parse_client_list_fields, rewrite_client_list_line,
+};
+pub(crate) use self::output_buffer::{ClientOutputBuffer, OutputBufferBudget};
 pub(crate) use self::pause::ClientPause;
-pub(crate) use self::registry::{AdminClient, ClientRegistration, ConnectionLimitError, Registry};
+pub(crate) use self::registry::{AdminClientRegistration, ClientRegistration, ClientRegistry, ConnectionLimitError};

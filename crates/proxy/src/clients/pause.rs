@@ -10,16 +10,16 @@ pub struct ClientPause {
     created_at: Instant,
     /// When the `CLIENT PAUSE` stops blocking writes, in ms after `created_at`; 0 if there is no pause.
     paused_until_ms: AtomicU64,
-    state: Mutex<PauseState>,
+    state: Mutex<ClientPauseState>,
 }
 
 #[derive(Default)]
-struct PauseState {
+struct ClientPauseState {
     /// The number of `CLIENT PAUSE` commands sent through this process.
-    count: u64,
+    pause_count: u64,
     /// The value of `pause_count` when Lockgate last sent the upstream a command to test whether the pause has ended.
-    probed_count: u64,
-    all_paused_until_ms: u64,
+    last_probed_pause: u64,
+    pause_all_until_ms: u64,
 }
 
 impl ClientPause {
@@ -30,53 +30,53 @@ impl ClientPause {
     /// Records a client's `CLIENT PAUSE`. As in Redis, a pause never shortens an earlier one.
     pub fn pause(&self, ms: u64, pauses_all: bool) {
         let mut pauses = self.state.lock();
-        let until = self.now_ms().saturating_add(ms);
-        pauses.count += 1;
+        let until = self.ms_since_creation().saturating_add(ms);
+        pauses.pause_count += 1;
         if pauses_all {
-            pauses.all_paused_until_ms = pauses.all_paused_until_ms.max(until);
+            pauses.pause_all_until_ms = pauses.pause_all_until_ms.max(until);
         }
         self.paused_until_ms.fetch_max(until, Ordering::AcqRel);
     }
 
     pub fn unpause(&self) {
-        self.end(&mut self.state.lock());
+        self.clear_pause(&mut self.state.lock());
     }
 
     /// Whether a `CLIENT PAUSE` sent through this process is blocking writes.
-    pub fn is_paused(&self) -> bool {
+    pub fn are_writes_paused(&self) -> bool {
         let until = self.paused_until_ms.load(Ordering::Relaxed);
-        until != 0 && self.now_ms() < until
+        until != 0 && self.ms_since_creation() < until
     }
 
-    pub fn is_all_paused(&self) -> bool {
-        self.now_ms() < self.state.lock().all_paused_until_ms
+    pub fn are_all_commands_paused(&self) -> bool {
+        self.ms_since_creation() < self.state.lock().pause_all_until_ms
     }
 
     /// Starts a probe: the caller sends a command that `CLIENT PAUSE` blocks, to learn when the pause ends. Returns the count to pass to
     /// `finish_unpause_probe`, or `None` if the latest pause already has a probe or is a `CLIENT PAUSE ALL`.
-    pub fn start_probe(&self) -> Option<u64> {
+    pub fn start_unpause_probe(&self) -> Option<u64> {
         let mut pauses = self.state.lock();
-        if pauses.probed_count == pauses.count || self.now_ms() < pauses.all_paused_until_ms {
+        if pauses.last_probed_pause == pauses.pause_count || self.ms_since_creation() < pauses.pause_all_until_ms {
             return None;
         }
-        pauses.probed_count = pauses.count;
-        Some(pauses.count)
+        pauses.last_probed_pause = pauses.pause_count;
+        Some(pauses.pause_count)
     }
 
     /// Ends the pause because the upstream answered the probe command, unless a new pause has begun. `count` comes from `start_unpause_probe`.
-    pub fn finish_probe(&self, count: u64) {
+    pub fn finish_unpause_probe(&self, count: u64) {
         let mut pauses = self.state.lock();
-        if pauses.count == count {
-            self.end(&mut pauses);
+        if pauses.pause_count == count {
+            self.clear_pause(&mut pauses);
         }
     }
 
-    fn end(&self, pauses: &mut PauseState) {
-        pauses.all_paused_until_ms = 0;
+    fn clear_pause(&self, pauses: &mut ClientPauseState) {
+        pauses.pause_all_until_ms = 0;
         self.paused_until_ms.store(0, Ordering::Release);
     }
 
-    fn now_ms(&self) -> u64 {
+    fn ms_since_creation(&self) -> u64 {
         u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
@@ -90,24 +90,24 @@ mod tests {
         let pause = ClientPause::new();
         pause.pause(60_000, true);
         pause.pause(0, false);
-        assert!(pause.is_paused());
+        assert!(pause.are_writes_paused());
         pause.unpause();
-        assert!(!pause.is_paused());
+        assert!(!pause.are_writes_paused());
     }
 
     #[test]
     fn stale_probe_does_not_end_a_newer_pause() {
         let pause = ClientPause::new();
         pause.pause(60_000, false);
-        let first = pause.start_probe().expect("no probe has started");
-        assert_eq!(pause.start_probe(), None, "a probe is already running");
+        let first = pause.start_unpause_probe().expect("no probe has started");
+        assert_eq!(pause.start_unpause_probe(), None, "a probe is already running");
         pause.pause(60_000, false);
-        pause.finish_probe(first);
-        assert!(pause.is_paused());
-        let second = pause.start_probe().expect("the second pause needs a probe");
-        pause.finish_probe(second);
-        assert!(!pause.is_paused());
+        pause.finish_unpause_probe(first);
+        assert!(pause.are_writes_paused());
+        let second = pause.start_unpause_probe().expect("the second pause needs a probe");
+        pause.finish_unpause_probe(second);
+        assert!(!pause.are_writes_paused());
         pause.pause(60_000, true);
-        assert_eq!(pause.start_probe(), None, "no probe during PAUSE ALL");
+        assert_eq!(pause.start_unpause_probe(), None, "no probe during PAUSE ALL");
     }
 }

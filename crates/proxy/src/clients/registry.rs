@@ -10,12 +10,12 @@ use std::time::Instant;
 use dashmap::DashMap;
 use parking_lot::Mutex;
 
-use super::info::{AuthRecord, ClientInfo, ClientOrigin, CommandPath, ControlRequest, Profile};
+use super::info::{AuthRecord, ClientInfo, ClientOrigin, ClientProfile, ControlRequest, ExecutionPath};
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::connect::Credentials;
 
 /// The field names in the upstream's `CLIENT LIST`, in order.
-pub type FieldNames = Arc<[Box<[u8]>]>;
+pub type ClientListFieldNames = Arc<[Box<[u8]>]>;
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum ConnectionLimitError {
@@ -27,7 +27,7 @@ pub enum ConnectionLimitError {
 
 /// All clients of the process, and the connection limits.
 #[derive(Default)]
-pub struct Registry {
+pub struct ClientRegistry {
     clients: DashMap<u64, Arc<ClientInfo>>,
     /// The addresses of connections to the admin server, by client id.
     admin_clients: DashMap<u64, String>,
@@ -39,17 +39,17 @@ pub struct Registry {
     count_per_address: DashMap<IpAddr, usize>,
     max_per_address: usize,
     dedicated_link_counters: [AtomicU64; DedicatedReason::ALL.len()],
-    closed_command_counts: Mutex<[u64; CommandPath::NAMES.len()]>,
+    past_clients_command_counts: Mutex<[u64; ExecutionPath::METRIC_LABELS.len()]>,
     /// The field names last seen in the upstream's `CLIENT LIST`.
-    pub list_fields: Mutex<Option<FieldNames>>,
+    pub client_list_fields: Mutex<Option<ClientListFieldNames>>,
     credentials_hasher: RandomState,
 }
 
-impl Registry {
+impl ClientRegistry {
     /// Allows `max_clients` connections in total and `max_per_address` from one address. A `max_per_address` of 0 means no limit.
-    pub fn new(max_clients: usize, max_per_address: usize) -> Arc<Registry> {
+    pub fn new(max_clients: usize, max_per_address: usize) -> Arc<ClientRegistry> {
         let (next_id, max_clients) = (AtomicU64::new(1), AtomicUsize::new(max_clients));
-        Arc::new(Registry { next_id, max_clients, max_per_address, ..Registry::default() })
+        Arc::new(ClientRegistry { next_id, max_clients, max_per_address, ..ClientRegistry::default() })
     }
 
     /// Changes the connection limit. Existing connections stay open.
@@ -60,9 +60,9 @@ impl Registry {
     pub fn register(
         self: &Arc<Self>,
         origin: ClientOrigin,
-        profile: Profile,
+        profile: ClientProfile,
     ) -> Result<ClientRegistration, ConnectionLimitError> {
-        let address = origin.address;
+        let address = origin.peer_ip;
         if let Some(address) = address.filter(|_| self.max_per_address > 0) {
             let mut count = self.count_per_address.entry(address).or_insert(0);
             if *count >= self.max_per_address {
@@ -85,17 +85,17 @@ impl Registry {
     }
 
     /// Counts a new connection towards the connection limit while Lockgate waits for its PROXY protocol header.
-    pub fn reserve(&self) -> Result<ReservedConnection<'_>, ConnectionLimitError> {
+    pub fn reserve_connection(&self) -> Result<PendingConnectionPermit<'_>, ConnectionLimitError> {
         let others = self.awaiting_proxy_header.fetch_add(1, Ordering::AcqRel) + self.count();
-        let reserved = ReservedConnection(self);
+        let reserved = PendingConnectionPermit(self);
         if others < self.max_clients.load(Ordering::Relaxed) { Ok(reserved) } else { Err(ConnectionLimitError::Total) }
     }
 
     /// Registers a connection to the admin HTTP server. Such connections do not count towards the limit on Redis clients.
-    pub fn register_admin_client(self: &Arc<Self>, peer: String) -> AdminClient {
+    pub fn register_admin_client(self: &Arc<Self>, peer: String) -> AdminClientRegistration {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.admin_clients.insert(id, peer);
-        AdminClient { registry: self.clone(), id }
+        AdminClientRegistration { registry: self.clone(), id }
     }
 
     /// The peer address of the Redis client or admin HTTP client with this ID.
@@ -116,36 +116,37 @@ impl Registry {
     }
 
     /// All clients, in the order in which they connected.
-    pub fn all(&self) -> Vec<Arc<ClientInfo>> {
+    pub fn all_clients(&self) -> Vec<Arc<ClientInfo>> {
         let mut client_infos: Vec<_> = self.clients.iter().map(|entry| entry.value().clone()).collect();
         client_infos.sort_unstable_by_key(|client| client.id);
         client_infos
     }
 
     pub fn wake_all(&self) {
-        self.all().iter().for_each(|client| client.wake());
+        self.all_clients().iter().for_each(|client| client.wake_session());
     }
 
     /// A keyed hash that identifies credentials without revealing them.
     pub fn hash_credentials(&self, credentials: &Credentials) -> u64 {
-        self.credentials_hasher.hash_one((credentials.name(), &credentials.password))
+        self.credentials_hasher.hash_one((credentials.user_or_default(), &credentials.password))
     }
 
     /// Disconnects the clients that authenticated with `credentials` before `refused_at`, when the upstream rejected those credentials.
     /// Other clients of the same user stay connected, because they may use a newer password.
     pub fn disconnect_revoked(&self, credentials: &Credentials, refused_at: Instant) {
-        let (credentials_hash, user) = (self.hash_credentials(credentials), credentials.name().escape_ascii());
+        let (credentials_hash, user) =
+            (self.hash_credentials(credentials), credentials.user_or_default().escape_ascii());
         let is_match = |auth: AuthRecord| auth.credentials_hash == credentials_hash && auth.accepted_at <= refused_at;
-        let matching = self.all().into_iter().filter(|client| client.profile().auth.is_some_and(is_match));
-        let closed = matching.inspect(|client| client.signal(ControlRequest::Kill)).count();
+        let matching = self.all_clients().into_iter().filter(|client| client.profile().auth.is_some_and(is_match));
+        let closed = matching.inspect(|client| client.send_control_request(ControlRequest::Kill)).count();
         if closed > 0 {
             tracing::info!(%user, closed, "the upstream refuses this user's password; closing the connections that authenticated with it");
         }
     }
 
-    pub fn authenticated_as(&self, users: &[&[u8]]) -> Vec<Arc<ClientInfo>> {
-        let is_match = |profile: &Profile| profile.auth.is_some() && users.contains(&profile.user.as_slice());
-        self.all().into_iter().filter(|client_info| is_match(&client_info.profile())).collect()
+    pub fn clients_of_users(&self, users: &[&[u8]]) -> Vec<Arc<ClientInfo>> {
+        let is_match = |profile: &ClientProfile| profile.auth.is_some() && users.contains(&profile.user.as_slice());
+        self.all_clients().into_iter().filter(|client_info| is_match(&client_info.profile())).collect()
     }
 
     pub fn count(&self) -> usize {
@@ -153,7 +154,7 @@ impl Registry {
     }
 
     /// Returns Lockgate's ID for the client whose dedicated upstream connection has the `CLIENT ID` `upstream_id`.
-    pub fn find_by_link(&self, upstream_id: u64) -> Option<u64> {
+    pub fn find_by_upstream_id(&self, upstream_id: u64) -> Option<u64> {
         self.clients.iter().find(|client| client.upstream_id() == upstream_id).map(|client| client.id)
     }
 
@@ -162,11 +163,11 @@ impl Registry {
     }
 
     /// The number of client commands since startup, for each way of executing them (shared, dedicated, serial).
-    pub fn command_counts(&self) -> [(&'static str, u64); CommandPath::NAMES.len()] {
-        let before = self.closed_command_counts.lock();
+    pub fn command_counts(&self) -> [(&'static str, u64); ExecutionPath::METRIC_LABELS.len()] {
+        let before = self.past_clients_command_counts.lock();
         let mut sums = *before;
-        self.clients.iter().for_each(|client| client.add_command_counts(&mut sums));
-        std::array::from_fn(|path| (CommandPath::NAMES[path], sums[path]))
+        self.clients.iter().for_each(|client| client.add_command_counts_to(&mut sums));
+        std::array::from_fn(|path| (ExecutionPath::METRIC_LABELS[path], sums[path]))
     }
 
     /// How many times clients have taken a dedicated upstream link since startup, by reason.
@@ -178,38 +179,38 @@ impl Registry {
 
 /// Keeps a client in the registry until dropped.
 pub struct ClientRegistration {
-    registry: Arc<Registry>,
+    registry: Arc<ClientRegistry>,
     pub client_info: Arc<ClientInfo>,
 }
 
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
         // Hold the mutex until the client is removed, so that `command_counts` does not count its commands both as closed and as live.
-        let mut before = self.registry.closed_command_counts.lock();
-        self.client_info.add_command_counts(&mut before);
+        let mut before = self.registry.past_clients_command_counts.lock();
+        self.client_info.add_command_counts_to(&mut before);
         self.registry.clients.remove(&self.client_info.id);
         drop(before);
-        self.registry.release_address_slot(self.client_info.origin.address);
+        self.registry.release_address_slot(self.client_info.origin.peer_ip);
         self.registry.count.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 /// Counts a connection that has not sent its PROXY header yet towards the connection limit, until dropped.
-pub struct ReservedConnection<'a>(&'a Registry);
+pub struct PendingConnectionPermit<'a>(&'a ClientRegistry);
 
-impl Drop for ReservedConnection<'_> {
+impl Drop for PendingConnectionPermit<'_> {
     fn drop(&mut self) {
         self.0.awaiting_proxy_header.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 /// A connection to the admin server, registered until dropped.
-pub struct AdminClient {
-    registry: Arc<Registry>,
+pub struct AdminClientRegistration {
+    registry: Arc<ClientRegistry>,
     pub id: u64,
 }
 
-impl Drop for AdminClient {
+impl Drop for AdminClientRegistration {
     fn drop(&mut self) {
         self.registry.admin_clients.remove(&self.id);
     }

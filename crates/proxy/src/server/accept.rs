@@ -6,17 +6,17 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::task::Poll;
 
-use crate::clients::{ClientInfo, ClientOrigin, ClientRegistration, ConnectionLimitError, Profile};
+use crate::clients::{ClientInfo, ClientOrigin, ClientProfile, ClientRegistration, ConnectionLimitError};
 use crate::session::serve_session;
 use crate::worker::Worker;
-use lockgate_resp::protocol::proxy_header::{self, Header, Source};
+use lockgate_resp::protocol::proxy_header::{self, ProxiedOrigin, ProxyHeaderParse};
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::transport::socket::Socket;
 
 /// Starts a session for a connection that has neither TLS nor a PROXY header.
-pub fn start_plain_session(worker: &Rc<Worker>, socket: Socket) {
-    let origin = origin_of(&socket);
+pub fn start_plaintext_session(worker: &Rc<Worker>, socket: Socket) {
+    let origin = client_origin_of(&socket);
     if let Some((socket, registration)) = register_client(worker, socket, origin, true) {
         tokio::task::spawn_local(serve_session(worker.clone(), socket, registration, None));
     }
@@ -24,32 +24,32 @@ pub fn start_plain_session(worker: &Rc<Worker>, socket: Socket) {
 
 /// Starts the task that serves a newly accepted connection. `is_tls` means that the client connected to the TLS listener.
 pub(crate) fn handle_connection(worker: &Rc<Worker>, socket: Socket, is_tls: bool) {
-    let limits = &worker.shared.config.limits;
+    let limits = &worker.shared.startup_config.limits;
     let is_trusted = || match socket.peer_address() {
         Some(address) => limits.proxy_trusted.contains(address),
-        None => limits.proxy_trusted.includes_unix && matches!(socket, Socket::Unix(_)),
+        None => limits.proxy_trusted.includes_unix_sockets && matches!(socket, Socket::Unix(_)),
     };
     let is_proxied = limits.proxy_protocol && is_trusted();
     if is_tls || is_proxied {
         spawn_background(Box::pin(handshake_and_serve(worker.clone(), socket, is_tls, is_proxied)));
     } else {
-        start_plain_session(worker, socket);
+        start_plaintext_session(worker, socket);
     }
 }
 
 /// Reads the PROXY header and completes the TLS handshake where required, then serves the session.
 async fn handshake_and_serve(worker: Rc<Worker>, socket: Socket, is_tls: bool, is_proxied: bool) {
-    let mut origin = origin_of(&socket);
+    let mut origin = client_origin_of(&socket);
     if is_proxied {
-        let _reserved = match worker.registry().reserve() {
+        let _reserved = match worker.registry().reserve_connection() {
             Ok(reserved) => reserved,
-            Err(why) => return reject(socket, why, origin.address, !is_tls),
+            Err(why) => return reject_connection(socket, why, origin.peer_ip, !is_tls),
         };
         match with_handshake_timeout(&worker, read_proxy_header(&socket)).await {
-            Ok(Source::Local) => {}
-            Ok(Source::Client { from, to }) => {
-                let address = Some(from.ip().to_canonical());
-                origin = ClientOrigin { peer: from.to_string(), local: to.to_string(), address, ..origin };
+            Ok(ProxiedOrigin::Local) => {}
+            Ok(ProxiedOrigin::Client { from, to }) => {
+                let peer_ip = Some(from.ip().to_canonical());
+                origin = ClientOrigin { peer: from.to_string(), local_addr: to.to_string(), peer_ip, ..origin };
             }
             Err(why) => return log_handshake_failure("a PROXY header", &origin.peer, &why),
         }
@@ -63,17 +63,17 @@ async fn handshake_and_serve(worker: Rc<Worker>, socket: Socket, is_tls: bool, i
     }
 }
 
-fn origin_of(socket: &Socket) -> ClientOrigin {
-    let (peer, local) = socket.peer_and_local();
-    let address = socket.peer_address().map(|address| address.to_canonical());
-    ClientOrigin { peer, local, address, fd: socket.fd(), is_unix: matches!(socket, Socket::Unix(_)) }
+fn client_origin_of(socket: &Socket) -> ClientOrigin {
+    let (peer, local_addr) = socket.peer_and_local_addresses();
+    let peer_ip = socket.peer_address().map(|address| address.to_canonical());
+    ClientOrigin { peer, local_addr, peer_ip, fd: socket.fd(), is_unix: matches!(socket, Socket::Unix(_)) }
 }
 
 async fn with_handshake_timeout<T>(
     worker: &Worker,
     operation: impl Future<Output = io::Result<T>>,
 ) -> Result<T, String> {
-    let limit = worker.shared.config.limits.handshake_timeout.unwrap_or_default();
+    let limit = worker.shared.startup_config.limits.handshake_timeout.unwrap_or_default();
     let deadline = async { if limit.is_zero() { pending().await } else { tokio::time::sleep(limit).await } };
     tokio::select! {
         outcome = operation => outcome.map_err(|error| error.to_string()),
@@ -82,15 +82,15 @@ async fn with_handshake_timeout<T>(
 }
 
 /// Reads the PROXY protocol header, and no byte after it. Returns the client's address as given in the header.
-async fn read_proxy_header(socket: &Socket) -> io::Result<Source> {
+async fn read_proxy_header(socket: &Socket) -> io::Result<ProxiedOrigin> {
     let mut header = Vec::new();
     loop {
         let received_len = header.len();
-        match proxy_header::parse(&header).map_err(io::Error::other)? {
-            Header::Complete(source) => return Ok(source),
-            Header::Incomplete(more) => header.resize(received_len + more, 0),
+        match proxy_header::parse_proxy_header(&header).map_err(io::Error::other)? {
+            ProxyHeaderParse::Complete(source) => return Ok(source),
+            ProxyHeaderParse::Incomplete(more) => header.resize(received_len + more, 0),
         }
-        let read = socket.read_some(&mut header[received_len..]).await?;
+        let read = socket.read_raw(&mut header[received_len..]).await?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -105,29 +105,30 @@ fn register_client(
     origin: ClientOrigin,
     can_reply: bool,
 ) -> Option<(Socket, ClientRegistration)> {
-    if let Err(error) = socket.set_tcp_options(worker.shared.config.client_timeout.unwrap_or_default()) {
+    if let Err(error) = socket.set_tcp_options(worker.shared.startup_config.client_timeout.unwrap_or_default()) {
         tracing::debug!(%error, "a client disconnected immediately");
         return None;
     }
-    let profile = Profile { user: b"default".to_vec(), db: worker.router.default_db(), ..Profile::default() };
-    let address = origin.address;
+    let profile =
+        ClientProfile { user: b"default".to_vec(), db: worker.router.default_db(), ..ClientProfile::default() };
+    let address = origin.peer_ip;
     match worker.registry().register(origin, profile) {
         Ok(registration) => Some((socket, registration)),
         Err(reason) => {
-            reject(socket, reason, address, can_reply);
+            reject_connection(socket, reason, address, can_reply);
             None
         }
     }
 }
 
-fn reject(socket: Socket, reason: ConnectionLimitError, address: Option<IpAddr>, can_reply: bool) {
+fn reject_connection(socket: Socket, reason: ConnectionLimitError, address: Option<IpAddr>, can_reply: bool) {
     static TOTAL_LIMIT_LOG: LogRateLimiter = LogRateLimiter::new();
     static ADDRESS_LIMIT_LOG: LogRateLimiter = LogRateLimiter::new();
     if let (ConnectionLimitError::PerAddress, Some(address)) = (reason, address) {
-        if let Some(clients) = ADDRESS_LIMIT_LOG.record() {
+        if let Some(clients) = ADDRESS_LIMIT_LOG.record_occurrence() {
             tracing::warn!(clients, last = %address, "clients were rejected; raise limits.connections_per_address");
         }
-    } else if let Some(clients) = TOTAL_LIMIT_LOG.record() {
+    } else if let Some(clients) = TOTAL_LIMIT_LOG.record_occurrence() {
         tracing::warn!(clients, "clients were rejected; raise limits.connections");
     }
     if can_reply {
@@ -163,7 +164,7 @@ async fn run_tls_handshake(worker: &Worker, socket: Socket, info: &ClientInfo) -
 
 fn log_handshake_failure(what: &str, peer: &str, why: &str) {
     static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-    if let Some(times) = LOG_LIMITER.record() {
+    if let Some(times) = LOG_LIMITER.record_occurrence() {
         tracing::warn!(peer, why, times, "{what} failed on a new connection");
     }
 }

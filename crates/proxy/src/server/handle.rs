@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::clients::AdminClient;
+use crate::clients::AdminClientRegistration;
 use crate::shared::SharedState;
 use lockgate_core::domain::Db;
 use lockgate_engine::LockService;
@@ -25,7 +25,7 @@ impl ProxyHandle {
     }
 
     /// Assigns a client ID to an admin connection, so that the audit log can look up its address.
-    pub fn register_admin_client(&self, peer: String) -> AdminClient {
+    pub fn register_admin_client(&self, peer: String) -> AdminClientRegistration {
         self.0.registry.register_admin_client(peer)
     }
 
@@ -34,12 +34,12 @@ impl ProxyHandle {
     }
 
     pub fn dedicated_links_in_use(&self) -> usize {
-        self.0.dedicated_in_use.load(Ordering::Relaxed)
+        self.0.dedicated_links_in_use.load(Ordering::Relaxed)
     }
 
     /// How many times clients have taken a dedicated upstream link since startup, by reason.
     pub fn dedicated_link_counts(&self) -> Vec<(&'static str, u64)> {
-        self.0.registry.dedicated_link_counts().map(|(why, count)| (why.name(), count)).collect()
+        self.0.registry.dedicated_link_counts().map(|(why, count)| (why.metric_label(), count)).collect()
     }
 
     /// The number of client commands since startup, for each way of executing them (shared, dedicated, serial).
@@ -52,8 +52,8 @@ impl ProxyHandle {
     }
 
     /// Makes all workers open their shared upstream connections now. Returns the number of connection attempts started.
-    pub async fn warm_up(&self) -> usize {
-        self.0.warmups.warm_up_all().await
+    pub async fn warm_up_links(&self) -> usize {
+        self.0.warmup_channels.warm_up_all().await
     }
 
     pub fn is_draining(&self) -> bool {
@@ -61,9 +61,9 @@ impl ProxyHandle {
     }
 
     /// Creates a router for the calling thread. Must be called inside a `LocalSet`.
-    pub fn router(&self) -> Rc<Router> {
+    pub fn new_upstream_router(&self) -> Rc<Router> {
         let mut context = self.0.router_context();
-        context.settings.shared = 1;
-        Router::new(context, self.0.topology.master())
+        context.settings.links_per_pool = 1;
+        Router::new(context, self.0.topology.watch_master())
     }
 }

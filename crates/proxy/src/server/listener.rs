@@ -14,9 +14,9 @@ use lockgate_config::url::Address;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::transport::socket::Socket;
 
-const BACKLOG: i32 = 4096;
+const LISTEN_BACKLOG: i32 = 4096;
 /// Pause after a failed accept, usually for lack of file descriptors, so that other connections can close.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
@@ -35,7 +35,7 @@ pub enum Listener {
 }
 
 impl Listener {
-    pub fn register(socket: RawSocket) -> io::Result<Listener> {
+    pub fn from_bound_socket(socket: RawSocket) -> io::Result<Listener> {
         socket.set_nonblocking(true)?;
         match socket.local_addr()?.is_unix() {
             true => UnixListener::from_std(socket.into()).map(Listener::Unix),
@@ -55,7 +55,7 @@ impl Listener {
                 Ok(socket) => return socket,
                 Err(error) => error,
             };
-            if let Some(times) = LOG_LIMITER.record() {
+            if let Some(times) = LOG_LIMITER.record_occurrence() {
                 tracing::warn!(
                     %error,
                     times,
@@ -63,7 +63,7 @@ impl Listener {
                      limits.connections"
                 );
             }
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
         }
     }
 }
@@ -80,8 +80,8 @@ struct InheritedSocket {
 
 impl InheritedSockets {
     /// Removes and returns the sockets bound to `address`.
-    fn take(&mut self, address: &Address) -> Vec<InheritedSocket> {
-        let wanted = tcp_address(address);
+    fn take_for_address(&mut self, address: &Address) -> Vec<InheritedSocket> {
+        let wanted = resolve_tcp_address(address);
         let is_match = |open: &mut InheritedSocket| match (address, open.socket.local_addr()) {
             (Address::Unix(path), Ok(bound)) => bound.as_pathname() == Some(path),
             (_, Ok(bound)) => wanted.is_some() && bound.as_socket() == wanted,
@@ -91,15 +91,15 @@ impl InheritedSockets {
     }
 
     /// Removes all inherited sockets that are bound to `address`, and returns the first of them.
-    pub fn take_tcp(&mut self, address: &Address) -> Option<std::net::TcpListener> {
-        self.take(address).into_iter().next().map(|open| open.socket.into())
+    pub fn take_tcp_listener(&mut self, address: &Address) -> Option<std::net::TcpListener> {
+        self.take_for_address(address).into_iter().next().map(|open| open.socket.into())
     }
 
     pub fn add_systemd_sockets(&mut self, sockets: Vec<OwnedFd>) {
         self.0.extend(sockets.into_iter().map(|fd| InheritedSocket { socket: fd.into(), is_systemd_owned: true }));
     }
 
-    pub fn remaining_addresses(&self) -> Vec<String> {
+    pub fn unused_addresses(&self) -> Vec<String> {
         let format_address = |open: &InheritedSocket| {
             let bound = open.socket.local_addr().ok()?;
             let path = || bound.as_pathname().map(|path| format!("unix://{}", path.display()));
@@ -115,7 +115,7 @@ impl Extend<OwnedFd> for InheritedSockets {
     }
 }
 
-fn tcp_address(address: &Address) -> Option<SocketAddr> {
+fn resolve_tcp_address(address: &Address) -> Option<SocketAddr> {
     let Address::Tcp { host, port } = address else { return None };
     (host.as_str(), *port).to_socket_addrs().ok()?.next()
 }
@@ -123,7 +123,7 @@ fn tcp_address(address: &Address) -> Option<SocketAddr> {
 pub fn is_address_in_use(address: &Address) -> bool {
     match address {
         Address::Unix(path) => std::os::unix::net::UnixStream::connect(path).is_ok(),
-        _ => tcp_address(address)
+        _ => resolve_tcp_address(address)
             .and_then(|address| bind_tcp(address, false).err())
             .is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse),
     }
@@ -131,7 +131,7 @@ pub fn is_address_in_use(address: &Address) -> bool {
 
 /// Formats `address` in the same way as [`BoundSockets::address`], so that a new process can find the running one that it replaces.
 pub fn canonical_address(address: &Address) -> String {
-    tcp_address(address).map_or_else(|| address.to_string(), |address| address.to_string())
+    resolve_tcp_address(address).map_or_else(|| address.to_string(), |address| address.to_string())
 }
 
 pub struct BoundSockets {
@@ -140,7 +140,7 @@ pub struct BoundSockets {
     /// At least one socket per worker. Every socket needs an accept loop, because the kernel spreads connections over all of them.
     pub sockets: Vec<RawSocket>,
     /// The unix socket file to remove at shutdown; `None` for TCP, or if systemd owns the file.
-    pub path: Option<PathBuf>,
+    pub unix_socket_path: Option<PathBuf>,
 }
 
 /// Binds `address` for `workers` workers, or uses the inherited sockets for that address.
@@ -149,8 +149,8 @@ pub fn bind(address: &Address, workers: usize, inherited: &mut InheritedSockets)
         io::ErrorKind::AddrInUse => ListenError::InUse(address.to_string()),
         _ => ListenError::Failed { address: address.to_string(), source },
     };
-    let open = inherited.take(address);
-    let path = match address {
+    let open = inherited.take_for_address(address);
+    let unix_socket_path = match address {
         Address::Unix(path) if !open.iter().any(|open| open.is_systemd_owned) => Some(path.clone()),
         _ => None,
     };
@@ -158,14 +158,14 @@ pub fn bind(address: &Address, workers: usize, inherited: &mut InheritedSockets)
         _ if !open.is_empty() => (canonical_address(address), open.into_iter().map(|open| open.socket).collect()),
         Address::Unix(path) => (address.to_string(), vec![bind_unix(path).map_err(to_listen_error)?]),
         _ => {
-            let wanted = tcp_address(address).ok_or_else(|| ListenError::UnknownHost(address.to_string()))?;
+            let wanted = resolve_tcp_address(address).ok_or_else(|| ListenError::UnknownHost(address.to_string()))?;
             bind_tcp_per_worker(wanted, workers).map_err(to_listen_error)?
         }
     };
     while sockets.len() < workers {
         sockets.push(sockets[0].try_clone().map_err(to_listen_error)?);
     }
-    Ok(BoundSockets { address, sockets, path })
+    Ok(BoundSockets { address, sockets, unix_socket_path })
 }
 
 /// Binds one `SO_REUSEPORT` socket per worker. Also returns the bound address, which differs from `wanted` if its port is 0.
@@ -187,7 +187,7 @@ fn bind_tcp(address: SocketAddr, reuse_port: bool) -> io::Result<RawSocket> {
         socket.set_reuse_port(true)?;
     }
     socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
+    socket.listen(LISTEN_BACKLOG)?;
     Ok(socket)
 }
 

@@ -20,7 +20,7 @@ pub use self::handle::ProxyHandle;
 use self::listener::{BoundSockets, ListenError, bind};
 pub use self::listener::{InheritedSockets, canonical_address, is_address_in_use};
 use self::worker_thread::{StopSignal, spawn_worker};
-use crate::drain::Drain;
+use crate::drain::ShutdownRedirect;
 use crate::settings::{link_settings, lock_settings};
 use crate::shared::{SharedState, build_shared_state};
 use lockgate_config::{Config, FileMode, LiveConfig};
@@ -54,45 +54,45 @@ pub enum StartError {
 pub struct RunningProxy {
     address: String,
     shared: Arc<SharedState>,
-    stop: watch::Sender<StopSignal>,
+    stop_sender: watch::Sender<StopSignal>,
     workers: Vec<JoinHandle<()>>,
     socket_path: Option<PathBuf>,
     /// The audit log writer. It is dropped last, so that events caused by the shutdown are still logged.
-    auditor: Option<AuditWriter>,
+    audit_writer: Option<AuditWriter>,
     /// Duplicates of the listening sockets' file descriptors.
     listener_fds: Vec<OwnedFd>,
 }
 
 /// What this process inherits at startup from systemd, or from the Lockgate process that it replaces.
 #[derive(Default)]
-pub struct Inheritance {
-    pub inherited: InheritedSockets,
+pub struct ProcessInheritance {
+    pub sockets: InheritedSockets,
     /// Whether an older Lockgate process still serves this address. That process exits once this one is ready.
     pub has_predecessor: bool,
 }
 
 /// Binds the listeners and starts the workers. Returns without waiting for the upstream. `live` is the reloadable configuration.
-pub fn start(
+pub fn start_proxy(
     config: Arc<Config>,
     live: Arc<LiveConfig>,
     authority: MasterSource,
-    inheritance: &mut Inheritance,
+    inheritance: &mut ProcessInheritance,
 ) -> Result<RunningProxy, StartError> {
     let worker_count = config.worker_count();
     let tls = config.listen_tls.as_ref().map(|_| ServerTls::load(&config.tls)).transpose()?;
-    let tls_in_use = TlsConfigs { listener: tls.clone(), upstream: ClientTls::for_upstream(&config)? };
+    let tls_in_use = TlsConfigs { listener: tls.clone(), upstream: ClientTls::load_for_upstream(&config)? };
     let connector = Connector::with_tls(tls_in_use.upstream.clone());
     let start_auditor = |file| AuditWriter::start(&config.audit, file, inheritance.has_predecessor);
-    let auditor = config.audit.file.as_deref().map(start_auditor).transpose()?;
-    let bound = bind(&config.listen, worker_count, &mut inheritance.inherited)?;
-    if let (Some(path), Some(FileMode(mode))) = (&bound.path, config.listen_mode) {
+    let audit_writer = config.audit.file.as_deref().map(start_auditor).transpose()?;
+    let bound = bind(&config.listen, worker_count, &mut inheritance.sockets)?;
+    if let (Some(path), Some(FileMode(mode))) = (&bound.unix_socket_path, config.listen_mode) {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
             .map_err(|source| ListenError::Failed { address: config.listen.to_string(), source })?;
     }
-    let BoundSockets { address, sockets, path } = bound;
+    let BoundSockets { address, sockets, unix_socket_path } = bound;
     let mut tls_sockets = Vec::new();
     if let Some((tls, tls_address)) = tls.as_ref().zip(config.listen_tls.as_ref()) {
-        let bound = bind(tls_address, worker_count, &mut inheritance.inherited)?;
+        let bound = bind(tls_address, worker_count, &mut inheritance.sockets)?;
         tls_sockets = bound.sockets;
         tracing::info!("listening for TLS clients on {}", bound.address);
         let tls_to_reload = tls.clone();
@@ -109,16 +109,24 @@ pub fn start(
     }
     let links = LinkSettings { connector, ..link_settings(&config) };
     let shared = build_shared_state(&config, live, authority, lock_settings(&config, &address), links, tls);
-    shared.lock_service.upstream_health().health().set_tls(tls_in_use);
-    if let Some(auditor) = &auditor {
+    shared.lock_service.upstream_health().monitor().track_certificates(tls_in_use);
+    if let Some(auditor) = &audit_writer {
         let registry = shared.registry.clone();
-        let audit = auditor.audit().clone();
+        let audit = auditor.audit_log().clone();
         shared.lock_service.events().enable_audit(audit, move |id| registry.address_of(id));
     }
-    let (stop, stop_receiver) = watch::channel(StopSignal::No);
+    let (stop_sender, stop_receiver) = watch::channel(StopSignal::Run);
     let spawn = |(number, sockets)| spawn_worker(number, shared.clone(), sockets, stop_receiver.clone());
     let workers = worker_sockets.into_iter().enumerate().map(spawn).collect::<io::Result<_>>()?;
-    Ok(RunningProxy { address, shared, stop, workers, socket_path: path, auditor, listener_fds })
+    Ok(RunningProxy {
+        address,
+        shared,
+        stop_sender,
+        workers,
+        socket_path: unix_socket_path,
+        audit_writer,
+        listener_fds,
+    })
 }
 
 impl RunningProxy {
@@ -133,7 +141,7 @@ impl RunningProxy {
 
     /// Waits briefly for the master's address to be discovered, so that the first clients get no errors. Returns whether it is known.
     pub fn wait_for_master(&self) -> bool {
-        self.shared.topology.wait_until_known(MASTER_DISCOVERY_TIMEOUT)
+        self.shared.topology.wait_for_master(MASTER_DISCOVERY_TIMEOUT)
     }
 
     /// Takes the listening sockets' file descriptors, to pass them to the process that replaces this one. While they are open, the kernel
@@ -144,15 +152,19 @@ impl RunningProxy {
 
     /// Shuts down gracefully: stops accepting, closes idle connections, lets running commands finish and replies to lock waiters. Returns
     /// when all clients have disconnected, or after `limit`. `has_successor` is set if another process serves this address.
-    pub fn drain(self, limit: Duration, has_successor: bool) {
+    pub fn drain(self, limit: Duration, has_successor_process: bool) {
         drop(self.listener_fds);
         let deadline = Instant::now() + limit;
         hand_over_queue_positions(&self.shared.lock_service);
-        let others = self.shared.lock_service.membership().other_nodes();
+        let others = self.shared.lock_service.membership().peer_addresses();
         let others = others.iter().filter_map(|(_, address)| address.parse().ok()).collect();
-        let announced = self.shared.config.nodes.announce.clone();
-        let _ = self.shared.drain.set(Drain { has_successor, announced_address: announced, other_nodes: others });
-        self.stop.send_replace(StopSignal::Drain);
+        let announced = self.shared.startup_config.nodes.announce.clone();
+        let _ = self.shared.shutdown_redirect.set(ShutdownRedirect {
+            has_successor_process,
+            announced_address: announced,
+            other_nodes: others,
+        });
+        self.stop_sender.send_replace(StopSignal::Drain);
         // Close the listeners before sending `MOVING`, so that a client that reconnects immediately does not reach this process again.
         let close_deadline = Instant::now() + LISTENER_CLOSE_TIMEOUT;
         while self.shared.open_listeners.load(Ordering::Acquire) > 0 && Instant::now() < close_deadline {
@@ -168,24 +180,24 @@ impl RunningProxy {
         if left > 0 {
             tracing::warn!(left, "drain_timeout expired; closing the clients that are still busy");
         }
-        self.stop.send_replace(StopSignal::Now);
+        self.stop_sender.send_replace(StopSignal::Exit);
         for worker in self.workers {
             let _ = worker.join();
         }
         for (why, count) in self.shared.registry.dedicated_link_counts().filter(|(_, count)| *count > 0) {
-            tracing::debug!(why = why.name(), count, "dedicated links used");
+            tracing::debug!(why = why.metric_label(), count, "dedicated links used");
         }
-        if let Some(path) = self.socket_path.filter(|_| !has_successor) {
+        if let Some(path) = self.socket_path.filter(|_| !has_successor_process) {
             let _ = std::fs::remove_file(path);
         }
-        drop(self.auditor);
+        drop(self.audit_writer);
     }
 }
 
 /// Sends the queue positions of this node's waiters to the other nodes. Blocks the calling thread.
 fn hand_over_queue_positions(lock_service: &Arc<LockService>) {
     match tokio::runtime::Builder::new_current_thread().enable_time().build() {
-        Ok(runtime) => runtime.block_on(lock_service.send_positions_to_peers()),
+        Ok(runtime) => runtime.block_on(lock_service.send_queue_positions()),
         Err(error) => tracing::warn!(%error, "waiters on this node will lose their queue positions"),
     }
 }

@@ -14,10 +14,10 @@ use tokio::task::LocalSet;
 use super::accept::handle_connection;
 use super::listener::Listener;
 use crate::shared::SharedState;
-use crate::warmup::WarmupReply;
+use crate::warmup::WarmupReplySender;
 use crate::worker::Worker;
 use lockgate_telemetry::memory;
-use lockgate_telemetry::panic_guard::{restart_on_panic, spawn_background, spawn_restarting};
+use lockgate_telemetry::panic_guard::{restart_on_panic, spawn_background, spawn_restart_on_panic};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::cluster::announced::AnnouncedNode;
 use lockgate_upstream::router::Router;
@@ -26,7 +26,7 @@ use lockgate_upstream::router::Router;
 const TASKS_PER_IO_POLL: u32 = 256;
 
 /// How often Lockgate refreshes the list of its nodes that it reports to Redis Cluster clients.
-const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
+const NODE_LIST_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -35,16 +35,16 @@ const IDLE_SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const IDLE_SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// How long shutdown waits for pending lock releases.
-const SHUTDOWN_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+const SHUTDOWN_UNLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The shutdown stage that the workers are told to enter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StopSignal {
-    No,
+    Run,
     /// Stop accepting connections, but keep serving the existing clients.
     Drain,
     /// End the worker thread.
-    Now,
+    Exit,
 }
 
 /// The listening sockets of one worker. The `bool` is `true` for a TLS listener.
@@ -57,11 +57,11 @@ pub fn spawn_worker(
     sockets: WorkerSockets,
     stop: watch::Receiver<StopSignal>,
 ) -> io::Result<JoinHandle<()>> {
-    let warmups = shared.warmups.add_worker();
+    let warmups = shared.warmup_channels.add_worker();
     let run_thread = move || {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().event_interval(TASKS_PER_IO_POLL).build()?;
-        LocalSet::new().block_on(&runtime, run(shared, sockets, stop, number == 0, warmups))
+        LocalSet::new().block_on(&runtime, run_worker(shared, sockets, stop, number == 0, warmups))
     };
     std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
         match catch_unwind(AssertUnwindSafe(run_thread)) {
@@ -76,44 +76,44 @@ pub fn spawn_worker(
     })
 }
 
-async fn run(
+async fn run_worker(
     shared: Arc<SharedState>,
     sockets: WorkerSockets,
     mut stop: watch::Receiver<StopSignal>,
     is_primary: bool,
-    mut warmups: mpsc::UnboundedReceiver<WarmupReply>,
+    mut warmups: mpsc::UnboundedReceiver<WarmupReplySender>,
 ) -> io::Result<()> {
     let worker = Worker::new(shared);
-    spawn_restarting("releasing memory", async || {
+    spawn_restart_on_panic("releasing memory", async || {
         loop {
             tokio::time::sleep(MEMORY_RELEASE_INTERVAL).await;
             memory::release_freed_memory();
         }
     });
     let router = worker.router.clone();
-    spawn_restarting("warming up links", async move || {
+    spawn_restart_on_panic("warming up links", async move || {
         while let Some(reply_sender) = warmups.recv().await {
             // Ignore a failed send: the task that requested the warm-up may have stopped waiting.
             let _ = reply_sender.send(router.master().warm_up());
         }
     });
-    let watch = is_primary.then(|| spawn_background(Box::pin(worker.run_watch_link())));
+    let watch = is_primary.then(|| spawn_background(Box::pin(worker.run_notification_link())));
     if is_primary {
-        start_client_tasks(&worker.shared);
-        start_monitoring(&worker.shared, &worker.router);
+        spawn_client_housekeeping(&worker.shared);
+        spawn_upstream_monitors(&worker.shared, &worker.router);
     }
     for (socket, is_tls) in sockets {
-        let listener =
-            Listener::register(socket).inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
+        let listener = Listener::from_bound_socket(socket)
+            .inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
         // Accept in a spawned task, not in this future: a `LocalSet` polls its main future again whenever any task has run.
         spawn_background(Box::pin(accept_connections(worker.clone(), listener, is_tls, stop.clone())));
     }
-    let _ = stop.wait_for(|stop| *stop == StopSignal::Now).await;
+    let _ = stop.wait_for(|stop| *stop == StopSignal::Exit).await;
     // Before exiting, wait for the release of the disconnected clients' `EPHEMERAL` locks, and of locks granted too late to reach them.
-    let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, worker.lock_service().wait_until_idle()).await;
+    let _ = tokio::time::timeout(SHUTDOWN_UNLOCK_TIMEOUT, worker.lock_service().wait_until_idle()).await;
     if let Some(watch) = watch {
         worker.lock_service().membership().announce_shutdown();
-        let _ = tokio::time::timeout(SHUTDOWN_RELEASE_TIMEOUT, watch).await;
+        let _ = tokio::time::timeout(SHUTDOWN_UNLOCK_TIMEOUT, watch).await;
     }
     Ok(())
 }
@@ -130,7 +130,7 @@ async fn accept_connections(
         loop {
             tokio::select! {
                 socket = listener.accept() => handle_connection(&worker, socket, is_tls),
-                _ = stop.wait_for(|stop| *stop != StopSignal::No) => break,
+                _ = stop.wait_for(|stop| *stop != StopSignal::Run) => break,
             }
         }
     })
@@ -140,51 +140,51 @@ async fn accept_connections(
 }
 
 /// Starts two background tasks: one closes idle clients, and one refreshes the node list reported to Redis Cluster clients.
-fn start_client_tasks(shared: &SharedState) {
+fn spawn_client_housekeeping(shared: &SharedState) {
     let (registry, idle_timeout) = (shared.registry.clone(), shared.idle_timeout);
     if !idle_timeout.is_zero() {
-        spawn_restarting("closing idle clients", async move || {
+        spawn_restart_on_panic("closing idle clients", async move || {
             loop {
                 tokio::time::sleep((idle_timeout / 4).clamp(IDLE_SCAN_INTERVAL_MIN, IDLE_SCAN_INTERVAL_MAX)).await;
-                registry.all().iter().for_each(|client| client.wake_if_idle(idle_timeout));
+                registry.all_clients().iter().for_each(|client| client.wake_if_idle(idle_timeout));
             }
         });
     }
     if let Some(cluster) = shared.topology.cluster().cloned() {
         let lock_service = shared.lock_service.clone();
-        spawn_restarting("announcing nodes to clients", async move || {
+        spawn_restart_on_panic("announcing nodes to clients", async move || {
             loop {
                 let addresses = lock_service.membership().node_addresses();
                 let nodes = addresses.iter().filter_map(|(name, at, is_self)| AnnouncedNode::parse(name, at, *is_self));
                 cluster.set_announced_nodes(nodes.collect());
-                tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+                tokio::time::sleep(NODE_LIST_REFRESH_INTERVAL).await;
             }
         });
     }
 }
 
 /// Starts the background tasks that check the masters' health, post events to the webhook and follow failovers.
-fn start_monitoring(shared: &Arc<SharedState>, router: &Rc<Router>) {
+fn spawn_upstream_monitors(shared: &Arc<SharedState>, router: &Rc<Router>) {
     if router.is_quorum() {
         let (state, db, caller) = (shared.clone(), router.default_db(), router.service_caller(router.default_db()));
         let endpoints = std::iter::once(shared.topology.endpoint()).chain(shared.topology.other_masters());
         let addresses: Vec<String> = endpoints.map(|endpoint| endpoint.address.to_string()).collect();
-        spawn_restarting("checking the quorum's votes", async move || {
+        spawn_restart_on_panic("checking the quorum's votes", async move || {
             let health = state.lock_service.upstream_health();
-            health.check_votes(caller.masters().unwrap_or_default(), &addresses, db).await;
+            health.run_quorum_vote_checks(caller.quorum_callers().unwrap_or_default(), &addresses, db).await;
         });
     }
     let state = shared.clone();
-    spawn_restarting("probing the masters", async move || {
+    spawn_restart_on_panic("probing the masters", async move || {
         let health = state.lock_service.upstream_health();
         health.probe_masters(&state.topology, state.link_settings.clone(), state.servers.clone()).await;
     });
-    if let Some(webhook) = shared.config.events.webhook.clone() {
+    if let Some(webhook) = shared.startup_config.events.webhook.clone() {
         let lock_service = shared.lock_service.clone();
-        spawn_restarting("posting events", async move || lock_service.post_events(&webhook).await);
+        spawn_restart_on_panic("posting events", async move || lock_service.post_webhook_events(&webhook).await);
     }
     let state = shared.clone();
-    spawn_restarting("following the topology", async move || {
+    spawn_restart_on_panic("following the topology", async move || {
         state.topology.follow_master(state.link_settings.clone()).await;
     });
 }

@@ -14,7 +14,7 @@ use lockgate_upstream::links::DedicatedLinkError;
 pub struct Disconnected;
 
 /// Why a serial command (one that runs alone, after all earlier replies) failed. The variant decides what the client sees.
-pub enum StepError {
+pub enum SerialError {
     Disconnected,
     /// The client gets this error frame, and the connection stays open.
     Reply(Vec<u8>),
@@ -24,50 +24,52 @@ pub enum StepError {
     Unavailable(String),
 }
 
-pub type StepResult<T = ()> = Result<T, StepError>;
+pub type SerialResult<T = ()> = Result<T, SerialError>;
 
-impl StepError {
+impl SerialError {
     /// An error reply. `text` has no leading `-`.
-    pub fn reply(text: impl Display) -> StepError {
-        StepError::Reply(error_reply(text.to_string()))
+    pub fn reply(text: impl Display) -> SerialError {
+        SerialError::Reply(error_reply(text.to_string()))
     }
 
-    pub fn link_lost(error: io::Error) -> StepError {
-        StepError::Unavailable(unavailable::error_line(format_args!("lost the connection to the upstream: {error}")))
+    pub fn link_lost(error: io::Error) -> SerialError {
+        SerialError::Unavailable(unavailable::unavailable_message(format_args!(
+            "lost the connection to the upstream: {error}"
+        )))
     }
 
     /// The error for a command that could not get a dedicated link. It normally closes the connection. The exception is `BUSY` (a script is
     /// running), if the server would reject the command itself with the same error.
-    pub fn no_link_for(reason: DedicatedReason, error: DedicatedLinkError) -> StepError {
+    pub fn no_dedicated_link(reason: DedicatedReason, error: DedicatedLinkError) -> SerialError {
         use DedicatedReason::{Replication, Transaction, Unknown, Watch};
-        let is_busy = matches!(&error, DedicatedLinkError::Refused(line) if connect::is_busy(line));
+        let is_busy = matches!(&error, DedicatedLinkError::Refused(line) if connect::is_busy_error(line));
         if is_busy && !matches!(reason, Transaction | Watch | Replication | Unknown) {
-            StepError::reply(error)
+            SerialError::reply(error)
         } else {
             error.into()
         }
     }
 }
 
-impl From<Disconnected> for StepError {
+impl From<Disconnected> for SerialError {
     fn from(_: Disconnected) -> Self {
-        StepError::Disconnected
+        SerialError::Disconnected
     }
 }
 
-impl From<CallError> for StepError {
+impl From<CallError> for SerialError {
     fn from(error: CallError) -> Self {
-        StepError::Unavailable(unavailable::error_line(error))
+        SerialError::Unavailable(unavailable::unavailable_message(error))
     }
 }
 
 /// Closes the connection unless the upstream is unavailable. Later commands depend on the failed one, and could otherwise run outside their
 /// transaction or in the wrong database.
-impl From<DedicatedLinkError> for StepError {
+impl From<DedicatedLinkError> for SerialError {
     fn from(error: DedicatedLinkError) -> Self {
         match error {
-            DedicatedLinkError::Unavailable(_) => StepError::Unavailable(error.to_string()),
-            _ => StepError::Close(error_reply(error.to_string())),
+            DedicatedLinkError::Unavailable(_) => SerialError::Unavailable(error.to_string()),
+            _ => SerialError::Close(error_reply(error.to_string())),
         }
     }
 }

@@ -14,21 +14,21 @@ mod connection;
 mod error;
 mod forward;
 mod locks;
-mod step;
+mod serial;
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use self::auth::{Auth, check_admission, switch_to_dedicated, sync_upstream_identity};
+use self::auth::{SessionAuth, check_auth_required, switch_to_dedicated_link, sync_upstream_identity};
 use self::backend::{Backend, DedicatedBackend, SharedLinks};
 use self::client::{Client, ClientInput, ClientOutput};
 use self::connection::Connection;
-use self::error::{Disconnected, StepError, StepResult};
-use self::forward::{Forwarder, Pause, Stop};
+use self::error::{Disconnected, SerialError, SerialResult};
+use self::forward::{ForwardStop, Forwarder, Interruption};
 use self::locks::LockClient;
-use self::step::{refuse_protocol, run_step};
+use self::serial::{close_with_protocol_error, run_serially};
 use crate::clients::ClientRegistration;
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, error_reply};
 use crate::worker::Worker;
@@ -38,7 +38,7 @@ use lockgate_upstream::transport::socket::Socket;
 
 pub use self::locks::run_as_service;
 #[cfg(feature = "testing")]
-pub use self::step::PANIC_TEST_COMMAND;
+pub use self::serial::PANIC_TEST_COMMAND;
 
 /// Routes the commands of one client connection.
 struct Session {
@@ -50,7 +50,7 @@ struct Session {
 /// Closes the client connection on drop. Declare the guard before the session, so that the session is dropped first.
 struct CloseGuard {
     output: Rc<ClientOutput>,
-    client: u64,
+    client_id: u64,
 }
 
 impl Drop for CloseGuard {
@@ -58,7 +58,7 @@ impl Drop for CloseGuard {
         self.output.close();
         if std::thread::panicking() {
             tracing::error!(
-                client = self.client,
+                client = self.client_id,
                 "internal error closed this client's connection; other clients are unaffected; please report this \
                  with the panic above"
             );
@@ -78,8 +78,8 @@ pub(crate) async fn serve_session(
     let mut session = {
         let (reader, writer) = socket.split();
         let client = Client::new(worker.clone(), registration, writer);
-        _close_guard = CloseGuard { output: client.output.clone(), client: client.info().id };
-        let auth = Auth::new(worker.clone(), client.info().clone(), user);
+        _close_guard = CloseGuard { output: client.output.clone(), client_id: client.info().id };
+        let auth = SessionAuth::new(worker.clone(), client.info().clone(), user);
         let backend = Backend::Shared(SharedLinks::new(&client, auth.key()));
         let conn = Connection { client, input: ClientInput::new(reader), auth, backend };
         Session { conn, forwarder: Forwarder::default(), locks: LockClient::default() }
@@ -92,7 +92,9 @@ pub(crate) async fn serve_session(
         })
         .await;
     }
-    if worker.shared.link_settings.is_relay || session.conn.dedicated().is_some_and(|dedicated| dedicated.is_lost) {
+    if worker.shared.link_settings.has_link_per_client
+        || session.conn.dedicated().is_some_and(|dedicated| dedicated.is_link_lost)
+    {
         // Deliver the upstream's final bytes, such as the reply to `QUIT` or the end of an RDB file.
         let _ = session.conn.client.flush().await;
     }
@@ -101,21 +103,21 @@ pub(crate) async fn serve_session(
 impl Session {
     async fn run(&mut self) -> Result<(), Disconnected> {
         poll_fn(|cx| {
-            self.conn.client.set_task(cx.waker());
+            self.conn.client.set_waker(cx.waker());
             Poll::Ready(())
         })
         .await;
-        if let Err(error) = self.conn.auth.acquire_permit(false) {
-            return Box::pin(self.conn.report(error)).await;
+        if let Err(error) = self.conn.auth.acquire_connection_permit(false) {
+            return Box::pin(self.conn.report_error(error)).await;
         }
-        if self.conn.worker().shared.link_settings.is_relay {
-            Box::pin(begin_relay(&mut self.conn)).await?;
+        if self.conn.worker().shared.link_settings.has_link_per_client {
+            Box::pin(start_relay_session(&mut self.conn)).await?;
         }
         loop {
             let pause = poll_fn(|cx| self.poll_io(cx)).await?;
-            let pipelined = self.locks.pipelined.clone();
+            let pipelined = self.locks.pipelined_calls.clone();
             // Interruptions are rare and their futures are large. Boxing them keeps idle connections small.
-            let mut work = Box::pin(self.handle(pause));
+            let mut work = Box::pin(self.handle_interruption(pause));
             poll_fn(|cx| {
                 pipelined.as_ref().inspect(|calls| calls.poll(cx));
                 work.as_mut().poll(cx)
@@ -124,35 +126,35 @@ impl Session {
         }
     }
 
-    async fn handle(&mut self, pause: Pause) -> Result<(), Disconnected> {
+    async fn handle_interruption(&mut self, pause: Interruption) -> Result<(), Disconnected> {
         let conn = &mut self.conn;
         let outcome = match pause {
-            Pause::Step(frame, parsed) => run_step(conn, &mut self.locks, frame, parsed).await,
-            Pause::NeedsDedicatedLink(reason) => Box::pin(switch_to_dedicated(conn, reason)).await,
-            Pause::BigRequest => {
+            Interruption::SerialCommand(frame, parsed) => run_serially(conn, &mut self.locks, frame, parsed).await,
+            Interruption::NeedsDedicatedLink(reason) => Box::pin(switch_to_dedicated_link(conn, reason)).await,
+            Interruption::BigRequest => {
                 // If no link is available, disconnect: skipping this big command would require reading all of it.
-                let acquired = Box::pin(conn.acquire_dedicated(DedicatedReason::BigRequest)).await?;
-                acquired.map_err(|error| StepError::Close(error_reply(error.to_string())))
+                let acquired = Box::pin(conn.acquire_dedicated_link(DedicatedReason::BigRequest)).await?;
+                acquired.map_err(|error| SerialError::Close(error_reply(error.to_string())))
             }
-            Pause::ProtocolError(error) => return Box::pin(refuse_protocol(conn, error)).await,
-            Pause::TooLong => {
-                conn.drain().await?;
-                Err(StepError::Close(error_reply(format!(
+            Interruption::ProtocolError(error) => return Box::pin(close_with_protocol_error(conn, error)).await,
+            Interruption::TooLong => {
+                conn.drain_replies().await?;
+                Err(SerialError::Close(error_reply(format!(
                     "ERR this command is longer than {BUFFERED_REQUEST_MAX_BYTES} bytes, the most that Lockgate buffers; shorten its \
                      arguments"
                 ))))
             }
-            Pause::LocalCommandDue => return Box::pin(conn.run_due_command()).await,
-            Pause::NeedsAdmission => check_admission(conn).await,
+            Interruption::LocalCommandDue => return Box::pin(conn.run_due_local_command()).await,
+            Interruption::NeedsAuthCheck => check_auth_required(conn).await,
         };
         match outcome {
             Ok(()) => Ok(()),
-            Err(error) => Box::pin(conn.report(error)).await,
+            Err(error) => Box::pin(conn.report_error(error)).await,
         }
     }
 
     /// Forwards commands and replies until the session has to handle something else.
-    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<Pause, Disconnected>> {
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<Interruption, Disconnected>> {
         self.locks.poll(cx);
         let conn = &mut self.conn;
         let output = &conn.client.output;
@@ -164,9 +166,9 @@ impl Session {
             && output.pending_replies() == 0
             && conn.dedicated().is_none_or(DedicatedBackend::is_between_frames)
         {
-            conn.client.push_moving();
+            conn.client.send_moving_push();
         }
-        check_open(conn)?;
+        check_connection_open(conn)?;
         conn.refresh_permissions()?;
         if conn.client.output.is_closing() {
             return Poll::Pending;
@@ -175,24 +177,24 @@ impl Session {
         match conn.dedicated() {
             // Writing replies can reveal that the client has disconnected, and no later event might wake this task.
             _ if conn.client.output.is_broken() => return Poll::Ready(Err(Disconnected)),
-            Some(dedicated) if dedicated.state.due_command.is_some() => {
-                return Poll::Ready(Ok(Pause::LocalCommandDue));
+            Some(dedicated) if dedicated.state.due_local_command.is_some() => {
+                return Poll::Ready(Ok(Interruption::LocalCommandDue));
             }
             None if conn.info().needs_dedicated_link() => {
-                return Poll::Ready(Ok(Pause::NeedsDedicatedLink(DedicatedReason::Tracking)));
+                return Poll::Ready(Ok(Interruption::NeedsDedicatedLink(DedicatedReason::Tracking)));
             }
-            _ => conn.push_lost_locks(),
+            _ => conn.notify_lost_locks(),
         }
         match self.forwarder.forward_input(cx, conn, &mut self.locks) {
-            Ok(()) | Err(Stop::Wait) => Poll::Pending,
-            Err(Stop::Pause(pause)) => Poll::Ready(Ok(pause)),
-            Err(Stop::Close) => Poll::Ready(Err(Disconnected)),
+            Ok(()) | Err(ForwardStop::Wait) => Poll::Pending,
+            Err(ForwardStop::Interrupted(pause)) => Poll::Ready(Ok(pause)),
+            Err(ForwardStop::Close) => Poll::Ready(Err(Disconnected)),
         }
     }
 }
 
 /// Fails if the client is disconnected, is idle during shutdown, or has been silent for `limits.idle_timeout` without renewed locks.
-fn check_open(conn: &mut Connection) -> Result<(), Disconnected> {
+fn check_connection_open(conn: &mut Connection) -> Result<(), Disconnected> {
     let is_drained = conn.worker().is_draining()
         && conn.is_idle()
         && conn.input.buffered().is_empty()
@@ -205,18 +207,18 @@ fn check_open(conn: &mut Connection) -> Result<(), Disconnected> {
         if conn.client.keepalives.is_empty() && conn.is_idle() {
             return Err(Disconnected);
         }
-        conn.info().mark_busy();
+        conn.info().reset_idle_timer();
     }
     Ok(())
 }
 
 /// Opens the upstream link of a session in relay mode. On failure, reports the error and disconnects.
-async fn begin_relay(conn: &mut Connection) -> Result<(), Disconnected> {
+async fn start_relay_session(conn: &mut Connection) -> Result<(), Disconnected> {
     let connect = async {
         sync_upstream_identity(conn).await?;
-        conn.begin_relay().await
+        conn.open_relay_link().await
     };
     let Err(error) = connect.await else { return Ok(()) };
-    conn.report(error).await?;
+    conn.report_error(error).await?;
     conn.close().await
 }

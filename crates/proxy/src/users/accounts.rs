@@ -1,5 +1,5 @@
 //! The process-wide set of Lockgate's own ACL users: loading, changing and saving them, and resolving their rules against the upstream's
-//! command table. Sessions cache a copy until [`Accounts::version`] increases.
+//! command table. Sessions cache a copy until [`AclAccounts::version`] increases.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -10,45 +10,46 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::SetOnce;
 
-use super::mirrors::{Mirror, OutdatedUsers};
-use crate::clients::{ControlRequest, Registry};
-use crate::wire::{OK, as_slices, encoded, error_reply};
+use super::mirrors::{MirroredAclUser, StaleUpstreamUsers};
+use crate::clients::{ClientRegistry, ControlRequest};
+use crate::wire::{OK_REPLY, as_byte_slices, encoded, error_reply};
 use lockgate_acl::{
-    AclCaller, AclCommandResult, AclLog, Catalog, Context, Dialect, PasswordHash, Product, Reason, User, Users,
+    AclCaller, AclCommandResult, AclLog, AclLogContext, AclLogReason, Catalog, Dialect, PasswordHash, ServerProduct,
+    User, Users,
 };
-use lockgate_config::{AclConfig, Config, UpstreamAuth, read_acl, read_acl_source};
+use lockgate_config::{AclConfig, Config, UpstreamAuth, read_normalized_acl, read_raw_acl_file};
 use lockgate_core::domain::WallClock;
-use lockgate_upstream::connect::{Credentials, Mirrored};
+use lockgate_upstream::connect::{Credentials, MirroredUser};
 use lockgate_upstream::links::upstream_info::RawUpstreamInfo;
 
 const DEFAULT_DATABASE_COUNT: u32 = 16;
 
 /// The ACL users of the process and the `ACL LOG`.
-pub struct Accounts {
-    state: Mutex<AccountsState>,
+pub struct AclAccounts {
+    state: Mutex<AclAccountsState>,
     version: AtomicU64,
-    databases: AtomicU32,
+    database_count: AtomicU32,
     /// The path of the ACL file; `None` if the users come from the `acl.users` setting.
-    file: Option<PathBuf>,
+    acl_file: Option<PathBuf>,
     /// The ACL file's path or `acl.users`, for error messages.
     source_name: String,
     /// Whether Lockgate authenticates to the upstream with each client's own credentials instead of its service credentials.
-    pub is_passthrough: bool,
+    pub forwards_client_credentials: bool,
     /// Set once the ACL rules have been resolved against the upstream's command table.
     pub command_table_loaded: SetOnce<()>,
     clock: WallClock,
-    registry: Arc<Registry>,
+    registry: Arc<ClientRegistry>,
     /// The ACL users that Lockgate created on the upstream for rules that have since changed. They await deletion.
-    pub outdated_mirrors: OutdatedUsers,
+    pub outdated_mirror_users: StaleUpstreamUsers,
 }
 
-struct AccountsState {
+struct AclAccountsState {
     users: Arc<Users>,
-    log: AclLog,
+    acl_log: AclLog,
     /// The ACL text from which `users` was loaded; `None` once `ACL SETUSER` or `ACL DELUSER` has changed them.
     source_text: Option<Vec<u8>>,
     /// The last value of `acl.users` that was read.
-    inline_users: String,
+    users_setting_text: String,
 }
 
 pub struct AclOutcome {
@@ -56,9 +57,9 @@ pub struct AclOutcome {
     pub deleted_users: Vec<Box<[u8]>>,
 }
 
-impl Accounts {
+impl AclAccounts {
     /// Loads the configured ACL users; `None` if there are none. If loading fails, Lockgate rejects all clients.
-    pub fn from_config(config: &Config, clock: WallClock, registry: &Arc<Registry>) -> Option<Arc<Accounts>> {
+    pub fn from_config(config: &Config, clock: WallClock, registry: &Arc<ClientRegistry>) -> Option<Arc<AclAccounts>> {
         let acl = &config.acl;
         if !acl.has_users() {
             return None;
@@ -66,27 +67,28 @@ impl Accounts {
         let (catalog, dialect) = (Arc::new(Catalog::builtin()), Dialect::NEWEST);
         let source_name = acl.file.as_ref().map_or_else(|| "acl.users".to_owned(), |path| path.display().to_string());
         let read = match &acl.file {
-            Some(path) => read_acl(path).map_err(|error| error.to_string()),
+            Some(path) => read_normalized_acl(path).map_err(|error| error.to_string()),
             None => Ok(acl.users.text().into_bytes()),
         };
-        let load = |text: &[u8]| Users::load(text, &source_name, catalog.clone(), dialect).map_err(lossy_string);
+        let load =
+            |text: &[u8]| Users::from_acl_file(text, &source_name, catalog.clone(), dialect).map_err(lossy_string);
         let (users, source_text) = read.and_then(|text| Ok((load(&text)?, Some(text)))).unwrap_or_else(|why| {
             tracing::error!("could not load the users; rejecting all clients: {why}");
             (load(b"user default off").unwrap_or_else(|_| Users::empty(catalog.clone(), dialect)), None)
         });
-        let (log, inline_users) = (AclLog::new(acl.log_max), acl.users.text());
-        let state = AccountsState { users: Arc::new(users), log, source_text, inline_users };
-        Some(Arc::new(Accounts {
+        let (acl_log, users_setting_text) = (AclLog::new(acl.log_max), acl.users.text());
+        let state = AclAccountsState { users: Arc::new(users), acl_log, source_text, users_setting_text };
+        Some(Arc::new(AclAccounts {
             state: Mutex::new(state),
             version: AtomicU64::new(1),
-            databases: AtomicU32::new(DEFAULT_DATABASE_COUNT),
-            file: acl.file.clone(),
+            database_count: AtomicU32::new(DEFAULT_DATABASE_COUNT),
+            acl_file: acl.file.clone(),
             source_name,
-            is_passthrough: acl.upstream_auth == UpstreamAuth::Passthrough,
+            forwards_client_credentials: acl.upstream_auth == UpstreamAuth::Passthrough,
             command_table_loaded: SetOnce::new(),
             clock,
             registry: registry.clone(),
-            outdated_mirrors: OutdatedUsers::default(),
+            outdated_mirror_users: StaleUpstreamUsers::default(),
         }))
     }
 
@@ -101,21 +103,21 @@ impl Accounts {
         (self.version(), state.users.clone())
     }
 
-    pub fn databases(&self) -> u32 {
-        self.databases.load(Ordering::Relaxed)
+    pub fn database_count(&self) -> u32 {
+        self.database_count.load(Ordering::Relaxed)
     }
 
     /// Records the upstream's command table, version and database count, and resolves the ACL rules against them.
     pub fn apply_server_info(&self, server_info: &RawUpstreamInfo<'_>) {
-        self.databases.store(server_info.databases, Ordering::Relaxed);
-        let dialect = detect_dialect(server_info.server);
-        match Catalog::from_command_reply(server_info.commands) {
+        self.database_count.store(server_info.database_count, Ordering::Relaxed);
+        let dialect = detect_acl_dialect(server_info.info_server_reply);
+        match Catalog::from_command_reply(server_info.command_reply) {
             Ok(catalog) => {
                 let mut state = self.state.lock();
                 let before = state.users.clone();
                 if **before.catalog() != catalog || before.dialect() != dialect {
-                    state.apply_catalog(Arc::new(catalog), dialect, &self.source_name);
-                    self.publish_change(state, &before);
+                    state.set_command_catalog(Arc::new(catalog), dialect, &self.source_name);
+                    self.notify_sessions(state, &before);
                 }
             }
             Err(error) => tracing::warn!(%error, "applying ACL rules to the built-in command table"),
@@ -129,30 +131,30 @@ impl Accounts {
         let mut state = self.state.lock();
         let mut users = Users::clone(&state.users);
         let (reply, deleted_users) =
-            match lockgate_acl::execute_acl(args, caller, &mut users, &mut state.log, now_ms, fill_random) {
+            match lockgate_acl::execute_acl(args, caller, &mut users, &mut state.acl_log, now_ms, fill_random) {
                 AclCommandResult::Reply(reply) => return AclOutcome { reply, deleted_users: Vec::new() },
-                AclCommandResult::UserChanged(_) => (OK.to_vec(), Vec::new()),
+                AclCommandResult::UserChanged(_) => (OK_REPLY.to_vec(), Vec::new()),
                 AclCommandResult::UsersDeleted(reply, deleted_users) => (reply, deleted_users),
                 file_command @ (AclCommandResult::Load | AclCommandResult::Save) => {
                     drop(state);
                     let is_load = matches!(file_command, AclCommandResult::Load);
                     return match if is_load { self.load_file(Some(id)) } else { self.save().map(|()| Vec::new()) } {
-                        Ok(deleted_users) => AclOutcome { reply: OK.to_vec(), deleted_users },
+                        Ok(deleted_users) => AclOutcome { reply: OK_REPLY.to_vec(), deleted_users },
                         Err(why) => AclOutcome { reply: error_reply(format!("ERR {why}")), deleted_users: Vec::new() },
                     };
                 }
             };
         let before = std::mem::replace(&mut state.users, Arc::new(users));
         state.source_text = None;
-        self.publish_change(state, &before);
+        self.notify_sessions(state, &before);
         self.disconnect_users(&deleted_users, Some(id));
         AclOutcome { reply, deleted_users }
     }
 
     /// Handles SIGHUP: reloads the ACL file, or `acl.users` if that setting has changed.
     pub fn reload(&self, acl: &AclConfig) {
-        let is_unchanged = self.state.lock().inline_users == acl.users.text();
-        let outcome = match &self.file {
+        let is_unchanged = self.state.lock().users_setting_text == acl.users.text();
+        let outcome = match &self.acl_file {
             Some(_) => self.load_file(None),
             None if is_unchanged => return,
             None if !acl.has_users() => {
@@ -160,8 +162,8 @@ impl Accounts {
                 return;
             }
             None => {
-                self.state.lock().inline_users = acl.users.text();
-                self.load(acl.users.text().into_bytes(), None)
+                self.state.lock().users_setting_text = acl.users.text();
+                self.load_from_text(acl.users.text().into_bytes(), None)
             }
         };
         match outcome {
@@ -172,55 +174,61 @@ impl Accounts {
 
     fn load_file(&self, id: Option<u64>) -> Result<Vec<Box<[u8]>>, String> {
         let missing = "no ACL file is configured; set acl.file, or change acl.users and send SIGHUP";
-        self.load(read_acl(self.file.as_ref().ok_or(missing)?).map_err(|error| error.to_string())?, id)
+        self.load_from_text(
+            read_normalized_acl(self.acl_file.as_ref().ok_or(missing)?).map_err(|error| error.to_string())?,
+            id,
+        )
     }
 
-    fn load(&self, text: Vec<u8>, id: Option<u64>) -> Result<Vec<Box<[u8]>>, String> {
+    fn load_from_text(&self, text: Vec<u8>, id: Option<u64>) -> Result<Vec<Box<[u8]>>, String> {
         let mut state = self.state.lock();
         let before = state.users.clone();
-        let loaded = Users::load(&text, &self.source_name, before.catalog().clone(), before.dialect());
+        let loaded = Users::from_acl_file(&text, &self.source_name, before.catalog().clone(), before.dialect());
         let users = Arc::new(loaded.map_err(lossy_string)?);
         let deleted_users: Vec<Box<[u8]>> =
             before.iter().map(|user| user.name()).filter(|name| users.get(name).is_none()).map(Box::from).collect();
         (state.users, state.source_text) = (users, Some(text));
-        self.publish_change(state, &before);
+        self.notify_sessions(state, &before);
         self.disconnect_users(&deleted_users, id);
         Ok(deleted_users)
     }
 
     fn save(&self) -> Result<(), String> {
-        let path = self.file.as_ref().ok_or("no ACL file is configured; set acl.file")?;
+        let path = self.acl_file.as_ref().ok_or("no ACL file is configured; set acl.file")?;
         let reload_error = |why| format!("nothing was written because the file could not be loaded again: {why}");
-        let text = self.snapshot().1.save().map_err(reload_error)?;
-        let text = lockgate_acl::merge_acl_comments(&read_acl_source(path).unwrap_or_default(), &text);
+        let text = self.snapshot().1.to_acl_file().map_err(reload_error)?;
+        let text = lockgate_acl::merge_acl_comments(&read_raw_acl_file(path).unwrap_or_default(), &text);
         write_atomically(path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 
-    pub fn log_denial(&self, reason: Reason, context: Context, object: &[u8], user: &[u8], client: &[u8]) {
+    pub fn log_denial(&self, reason: AclLogReason, context: AclLogContext, object: &[u8], user: &[u8], client: &[u8]) {
         let now_ms = self.clock.unix_us() / 1000;
-        self.state.lock().log.add(now_ms, reason, context, object, user, client);
+        self.state.lock().acl_log.add(now_ms, reason, context, object, user, client);
     }
 
     /// Builds the credentials and the `ACL SETUSER` command for the mirror of `user`: an upstream user with the same rules, so that the
     /// upstream can authorize the commands inside scripts. `service` holds Lockgate's own upstream credentials.
-    pub fn mirror_credentials(&self, users: &Users, user: &User, service: Option<&Credentials>) -> Mirrored {
-        let Mirror { name, rules } = Mirror::for_user(user, users);
-        self.outdated_mirrors.cancel_deletion(&name);
+    pub fn mirror_user_credentials(&self, users: &Users, user: &User, service: Option<&Credentials>) -> MirroredUser {
+        let MirroredAclUser { name, rules } = MirroredAclUser::for_user(user, users);
+        self.outdated_mirror_users.cancel_deletion(&name);
         // Derive the password from existing secrets, so that all nodes compute the same one and clients cannot guess it.
         let mut secret = name.clone();
         secret.extend(service.map(|service| service.password.as_slice()).unwrap_or_default());
-        user.passwords().for_each(|hash| secret.extend(hash.into_bytes()));
+        user.password_hashes().for_each(|hash| secret.extend(hash.into_bytes()));
         let password = PasswordHash::from_password(&secret).hex().into_bytes();
         let mut args: Vec<Vec<u8>> = vec![b"ACL".to_vec(), b"SETUSER".to_vec(), name.clone()];
         args.extend(rules);
         args.push(format!("#{}", PasswordHash::from_password(&password).hex()).into_bytes());
-        Mirrored { credentials: Credentials { user: Some(name), password }, create_command: encoded(&as_slices(&args)) }
+        MirroredUser {
+            credentials: Credentials { user: Some(name), password },
+            create_user_command: encoded(&as_byte_slices(&args)),
+        }
     }
 
     /// Increments the version and wakes all sessions, so that they reload the ACL users. `before` holds the users before the change.
-    fn publish_change(&self, state: MutexGuard<'_, AccountsState>, before: &Users) {
-        if !self.is_passthrough {
-            self.outdated_mirrors.record_change(before, &state.users);
+    fn notify_sessions(&self, state: MutexGuard<'_, AclAccountsState>, before: &Users) {
+        if !self.forwards_client_credentials {
+            self.outdated_mirror_users.record_acl_change(before, &state.users);
         }
         self.version.fetch_add(1, Ordering::AcqRel);
         drop(state);
@@ -233,16 +241,16 @@ impl Accounts {
             return;
         }
         let is_deleted = |name: &[u8]| deleted_users.iter().any(|deleted| **deleted == *name);
-        let mut clients = self.registry.all();
+        let mut clients = self.registry.all_clients();
         clients.retain(|client| Some(client.id) != except_id && is_deleted(&client.profile().user));
-        clients.iter().for_each(|client| client.signal(ControlRequest::Kill));
+        clients.iter().for_each(|client| client.send_control_request(ControlRequest::Kill));
     }
 }
 
-impl AccountsState {
+impl AclAccountsState {
     /// Resolves the users' ACL rules against `catalog`, a new command table.
-    fn apply_catalog(&mut self, catalog: Arc<Catalog>, dialect: Dialect, name: &str) {
-        match self.source_text.as_ref().map(|text| Users::load(text, name, catalog.clone(), dialect)) {
+    fn set_command_catalog(&mut self, catalog: Arc<Catalog>, dialect: Dialect, name: &str) {
+        match self.source_text.as_ref().map(|text| Users::from_acl_file(text, name, catalog.clone(), dialect)) {
             Some(Ok(users)) => return self.users = Arc::new(users),
             Some(Err(errors)) => tracing::error!(
                 "these ACL rules are inactive because the upstream does not know their commands: {}",
@@ -283,7 +291,7 @@ fn write_atomically(path: &Path, text: &[u8]) -> std::io::Result<()> {
 }
 
 /// Derives the server's ACL dialect from its `INFO server` reply.
-fn detect_dialect(info: &[u8]) -> Dialect {
+fn detect_acl_dialect(info: &[u8]) -> Dialect {
     let text = String::from_utf8_lossy(info);
     let version = |field: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(field))?;
@@ -291,8 +299,8 @@ fn detect_dialect(info: &[u8]) -> Dialect {
         Some((parts.next()?, parts.next()?))
     };
     match (version("valkey_version:"), version("redis_version:")) {
-        (Some((major, minor)), _) => Dialect::for_version(Product::Valkey, major, minor),
-        (None, Some((major, minor))) => Dialect::for_version(Product::Redis, major, minor),
+        (Some((major, minor)), _) => Dialect::for_version(ServerProduct::Valkey, major, minor),
+        (None, Some((major, minor))) => Dialect::for_version(ServerProduct::Redis, major, minor),
         (None, None) => Dialect::NEWEST,
     }
 }
@@ -309,7 +317,7 @@ mod tests {
             ("redis_version:7.2.4\r\nserver_name:valkey\r\nvalkey_version:9.1.2\r\n", Dialect::VALKEY_9_1),
             ("", Dialect::NEWEST),
         ] {
-            assert_eq!(detect_dialect(info.as_bytes()), dialect, "{info}");
+            assert_eq!(detect_acl_dialect(info.as_bytes()), dialect, "{info}");
         }
     }
 }

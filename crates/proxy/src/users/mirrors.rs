@@ -7,68 +7,75 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::wire::{as_slices, encoded};
+use crate::wire::{as_byte_slices, encoded};
 use lockgate_acl::{PasswordHash, User, Users};
 use lockgate_upstream::call::Caller;
 
-const PREFIX: &[u8] = b"lockgate:";
+const MIRROR_USER_PREFIX: &[u8] = b"lockgate:";
 /// How many hex digits of the hash of its ACL rules a mirror user's name contains.
-const NAME_HASH_LEN: usize = 16;
+const USER_NAME_HASH_LEN: usize = 16;
 /// Maximum number of mirror users that await deletion. Beyond this, the oldest are forgotten and stay on the upstream until it restarts.
-const OUTDATED_MAX: usize = 1024;
+const STALE_UPSTREAM_USERS_MAX: usize = 1024;
 /// How often Lockgate checks whether the mirror users that await deletion still have upstream connections.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
+const USER_CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The name and rules of the upstream ACL user that mirrors a Lockgate user.
-pub struct Mirror {
+pub struct MirroredAclUser {
     pub name: Vec<u8>,
     pub rules: Vec<Vec<u8>>,
 }
 
-impl Mirror {
-    pub fn for_user(user: &User, users: &Users) -> Mirror {
-        let rules = lockgate_acl::mirror_rules(user, users.catalog());
+impl MirroredAclUser {
+    pub fn for_user(user: &User, users: &Users) -> MirroredAclUser {
+        let rules = lockgate_acl::upstream_user_rules(user, users.catalog());
         let hash = PasswordHash::from_password(&rules.join(&b' ')).hex();
-        Mirror { name: [PREFIX, user.name(), b":", &hash.as_bytes()[..NAME_HASH_LEN]].concat(), rules }
+        MirroredAclUser {
+            name: [MIRROR_USER_PREFIX, user.name(), b":", &hash.as_bytes()[..USER_NAME_HASH_LEN]].concat(),
+            rules,
+        }
     }
 }
 
 /// An ACL user that Lockgate created on the upstream, and whose rules no longer match any Lockgate user.
-struct OutdatedUser {
+struct StaleUpstreamUser {
     name: Vec<u8>,
     /// The mirrored Lockgate user was deleted, so this upstream user is deleted without waiting for its connections to close.
-    is_deleted: bool,
+    is_original_deleted: bool,
     /// This upstream user had no connections at the last check. Deletion takes two such checks, because a connection may be opening.
-    was_unused: bool,
+    was_unused_last_check: bool,
 }
 
 /// The ACL users that Lockgate created on the upstream and no longer needs.
 #[derive(Default)]
-pub struct OutdatedUsers {
-    users: Mutex<Vec<OutdatedUser>>,
+pub struct StaleUpstreamUsers {
+    users: Mutex<Vec<StaleUpstreamUser>>,
     is_cleanup_running: AtomicBool,
 }
 
-impl OutdatedUsers {
+impl StaleUpstreamUsers {
     /// Schedules the deletion of the mirror users that become outdated when the ACL users change from `before` to `after`.
-    pub fn record_change(&self, before: &Users, after: &Users) {
+    pub fn record_acl_change(&self, before: &Users, after: &Users) {
         let has_same_commands = std::sync::Arc::ptr_eq(before.catalog(), after.catalog());
-        for user in before.iter().filter(|user| lockgate_acl::needs_mirror(user, before.catalog())) {
+        for user in before.iter().filter(|user| lockgate_acl::needs_upstream_user(user, before.catalog())) {
             let current = after.get(user.name());
             if has_same_commands && current.is_some_and(|current| current == user) {
                 continue;
             }
-            let name = Mirror::for_user(user, before).name;
-            if current.is_none_or(|current| Mirror::for_user(current, after).name != name) {
-                self.add(OutdatedUser { name, is_deleted: current.is_none(), was_unused: false });
+            let name = MirroredAclUser::for_user(user, before).name;
+            if current.is_none_or(|current| MirroredAclUser::for_user(current, after).name != name) {
+                self.add(StaleUpstreamUser {
+                    name,
+                    is_original_deleted: current.is_none(),
+                    was_unused_last_check: false,
+                });
             }
         }
     }
 
-    fn add(&self, user: OutdatedUser) {
+    fn add(&self, user: StaleUpstreamUser) {
         let mut users = self.users.lock();
         users.retain(|known| known.name != user.name);
-        if users.len() == OUTDATED_MAX {
+        if users.len() == STALE_UPSTREAM_USERS_MAX {
             users.remove(0);
         }
         users.push(user);
@@ -80,19 +87,19 @@ impl OutdatedUsers {
     }
 
     /// Takes the mirrors of deleted Lockgate users off the list. Returns the `ACL DELUSER` command for them, if there are any.
-    pub fn take_deleted(&self) -> Option<Vec<u8>> {
-        let deleted = self.users.lock().extract_if(.., |user| user.is_deleted).map(|user| user.name).collect();
+    pub fn take_deluser_for_deleted(&self) -> Option<Vec<u8>> {
+        let deleted = self.users.lock().extract_if(.., |user| user.is_original_deleted).map(|user| user.name).collect();
         deluser_command(deleted)
     }
 
     /// Takes the mirror users that had no connections in two consecutive checks off the list, and returns the `ACL DELUSER` command for
     /// them. `clients` is the upstream's reply to `CLIENT LIST`.
-    fn take_unused(&self, clients: &[u8]) -> Option<Vec<u8>> {
+    fn take_deluser_for_unused(&self, clients: &[u8]) -> Option<Vec<u8>> {
         let is_used = |name: &[u8]| memchr::memmem::find(clients, &[b" user=", name, b" "].concat()).is_some();
         let mut users = self.users.lock();
         let unused = users.extract_if(.., |user| {
-            let was_unused = std::mem::replace(&mut user.was_unused, !is_used(&user.name));
-            was_unused && user.was_unused
+            let was_unused = std::mem::replace(&mut user.was_unused_last_check, !is_used(&user.name));
+            was_unused && user.was_unused_last_check
         });
         deluser_command(unused.map(|user| user.name).collect())
     }
@@ -105,12 +112,12 @@ impl OutdatedUsers {
     /// Deletes each outdated mirror user once it has no connections. Returns when none are left or the upstream refuses `CLIENT LIST`.
     pub async fn run_cleanup<C: Caller>(&self, upstream: C) {
         while !self.users.lock().is_empty() {
-            tokio::time::sleep(CLEANUP_INTERVAL).await;
+            tokio::time::sleep(USER_CLEANUP_INTERVAL).await;
             let Ok(clients) = upstream.call(encoded(&[b"CLIENT", b"LIST"])).await else { continue };
             if clients.starts_with(b"-") {
                 self.users.lock().clear();
             }
-            if let Some(deluser_command) = self.take_unused(&clients) {
+            if let Some(deluser_command) = self.take_deluser_for_unused(&clients) {
                 let _ = upstream.call(deluser_command).await;
             }
         }
@@ -119,7 +126,7 @@ impl OutdatedUsers {
 }
 
 fn deluser_command(names: Vec<Vec<u8>>) -> Option<Vec<u8>> {
-    (!names.is_empty()).then(|| encoded(&[vec![&b"ACL"[..], b"DELUSER"], as_slices(&names)].concat()))
+    (!names.is_empty()).then(|| encoded(&[vec![&b"ACL"[..], b"DELUSER"], as_byte_slices(&names)].concat()))
 }
 
 #[cfg(test)]
@@ -131,12 +138,13 @@ mod tests {
     use lockgate_resp::protocol::args::args;
 
     fn users(text: &str) -> Users {
-        Users::load(text.as_bytes(), "", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("valid ACL rules")
+        Users::from_acl_file(text.as_bytes(), "", Arc::new(Catalog::builtin()), Dialect::NEWEST)
+            .expect("valid ACL rules")
     }
 
     fn name(text: &str, user: &[u8]) -> Vec<u8> {
         let users = users(text);
-        Mirror::for_user(users.get(user).expect("the user exists"), &users).name
+        MirroredAclUser::for_user(users.get(user).expect("the user exists"), &users).name
     }
 
     #[test]
@@ -149,27 +157,32 @@ mod tests {
 
     #[test]
     fn unused_outdated_mirrors_are_deleted() {
-        let (outdated, before) = (OutdatedUsers::default(), "user app on nopass ~a +eval\nuser b on nopass ~b +eval");
-        outdated.record_change(&users(before), &users("user app on nopass ~c +eval"));
+        let (outdated, before) =
+            (StaleUpstreamUsers::default(), "user app on nopass ~a +eval\nuser b on nopass ~b +eval");
+        outdated.record_acl_change(&users(before), &users("user app on nopass ~c +eval"));
         let parse_args = |command: Vec<u8>| args(&command).map(<[u8]>::to_vec).collect::<Vec<_>>();
-        let deleted = outdated.take_deleted().map(parse_args).expect("b was deleted");
+        let deleted = outdated.take_deluser_for_deleted().map(parse_args).expect("b was deleted");
         assert_eq!(deleted[2..], [name(before, b"b")]);
         let app = name(before, b"app");
         let client_list = [b"id=1 user=", &*app, b" redir=-1\n"].concat();
         assert_eq!(
-            (outdated.take_unused(b""), outdated.take_unused(&client_list)),
+            (outdated.take_deluser_for_unused(b""), outdated.take_deluser_for_unused(&client_list)),
             (None, None),
             "the mirror is in use"
         );
-        assert_eq!(outdated.take_unused(b""), None, "one check is not enough");
+        assert_eq!(outdated.take_deluser_for_unused(b""), None, "one check is not enough");
         assert!(outdated.try_start_cleanup() && !outdated.try_start_cleanup());
         assert_eq!(
-            outdated.take_unused(b"").map(parse_args).expect("the mirror is unused")[2..],
+            outdated.take_deluser_for_unused(b"").map(parse_args).expect("the mirror is unused")[2..],
             *std::slice::from_ref(&app)
         );
-        outdated.record_change(&users(before), &users("user app on nopass ~c +eval"));
-        assert!(outdated.take_deleted().is_some());
+        outdated.record_acl_change(&users(before), &users("user app on nopass ~c +eval"));
+        assert!(outdated.take_deluser_for_deleted().is_some());
         outdated.cancel_deletion(&app);
-        assert_eq!((outdated.take_unused(b""), outdated.take_unused(b"")), (None, None), "rules were changed back");
+        assert_eq!(
+            (outdated.take_deluser_for_unused(b""), outdated.take_deluser_for_unused(b"")),
+            (None, None),
+            "rules were changed back"
+        );
     }
 }

@@ -4,5 +4,5 @@ mod accounts;
 mod mirrors;
 mod throttle;
 
-pub(crate) use self::accounts::{Accounts, AclOutcome};
+pub(crate) use self::accounts::{AclAccounts, AclOutcome};
 pub(crate) use self::throttle::AuthThrottle;

@@ -7,8 +7,8 @@ const RESERVED_CHANNEL_PREFIX: &[u8] = b"lockgate:";
 
 /// Decides how to handle a command and how it changes connection state. `args` includes the command name. In doubt, the command gets a
 /// dedicated upstream connection, which is slower but always correct.
-pub fn resolve(family: ArgDependent, args: &[&[u8]]) -> (Handling, ConnectionEffect) {
-    let subcommand_is = |names: &[&str]| arg_is(args, 1, names);
+pub fn resolve_handling(family: ArgDependent, args: &[&[u8]]) -> (Handling, ConnectionEffect) {
+    let subcommand_is = |names: &[&str]| arg_is_one_of(args, 1, names);
     let raw_stream = |reason| (Handling::Dedicated(reason), ConnectionEffect::Replication);
     let handling = match family {
         ArgDependent::Acl if subcommand_is(&["deluser"]) => Handling::Local(LocalCommand::DeleteUsers),
@@ -16,7 +16,7 @@ pub fn resolve(family: ArgDependent, args: &[&[u8]]) -> (Handling, ConnectionEff
         ArgDependent::Script | ArgDependent::Function if subcommand_is(&["kill"]) => {
             Handling::Dedicated(DedicatedReason::Kill)
         }
-        ArgDependent::Script if subcommand_is(&["debug"]) => match arg_is(args, 2, &["no"]) {
+        ArgDependent::Script if subcommand_is(&["debug"]) => match arg_is_one_of(args, 2, &["no"]) {
             true => Handling::Dedicated(DedicatedReason::ClientFlags),
             // The next `EVAL` on this connection switches to the script debugger's protocol.
             false => return raw_stream(DedicatedReason::ClientFlags),
@@ -51,7 +51,7 @@ pub fn is_reserved_channel(channel: &[u8]) -> bool {
 }
 
 /// How a `CLIENT` subcommand changes the state of the upstream connection on which it runs.
-pub fn client_effect(args: &[&[u8]]) -> ConnectionEffect {
+pub fn client_subcommand_effect(args: &[&[u8]]) -> ConnectionEffect {
     let lowercase = |at: usize| args.get(at).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
     match (lowercase(1).as_slice(), lowercase(2).as_slice()) {
         (b"reply", b"on") => ConnectionEffect::ReplyOn,
@@ -66,13 +66,26 @@ pub fn client_effect(args: &[&[u8]]) -> ConnectionEffect {
 }
 
 /// The read-only `CLUSTER` subcommands, which can share a connection. Others may block (`SETSLOT` on Valkey) or stream (`SYNCSLOTS`).
-#[rustfmt::skip]
 const READ_ONLY_CLUSTER_SUBCOMMANDS: [&str; 16] = [
-    "count-failure-reports", "countkeysinslot", "getkeysinslot", "getslotmigrations", "help", "info", "keyslot",
-    "links", "myid", "myshardid", "nodes", "replicas", "shards", "slaves", "slot-stats", "slots",
+    "count-failure-reports",
+    "countkeysinslot",
+    "getkeysinslot",
+    "getslotmigrations",
+    "help",
+    "info",
+    "keyslot",
+    "links",
+    "myid",
+    "myshardid",
+    "nodes",
+    "replicas",
+    "shards",
+    "slaves",
+    "slot-stats",
+    "slots",
 ];
 
-fn arg_is(args: &[&[u8]], at: usize, keywords: &[&str]) -> bool {
+fn arg_is_one_of(args: &[&[u8]], at: usize, keywords: &[&str]) -> bool {
     args.get(at).is_some_and(|arg| is_one_of(arg, keywords))
 }
 
@@ -98,7 +111,7 @@ mod tests {
 
     fn handling_of(family: ArgDependent, line: &str) -> Handling {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        resolve(family, &args).0
+        resolve_handling(family, &args).0
     }
 
     #[test]
@@ -124,7 +137,7 @@ mod tests {
     #[test]
     fn the_script_debugger_makes_the_connection_raw() {
         assert_eq!(
-            resolve(ArgDependent::Script, &[b"SCRIPT", b"DEBUG", b"YES"]),
+            resolve_handling(ArgDependent::Script, &[b"SCRIPT", b"DEBUG", b"YES"]),
             (Handling::Dedicated(DedicatedReason::ClientFlags), ConnectionEffect::Replication)
         );
     }
@@ -173,11 +186,11 @@ mod tests {
 
     #[test]
     fn client_subcommands_report_their_connection_effect() {
-        assert_eq!(client_effect(&[b"CLIENT", b"REPLY", b"skip"]), ConnectionEffect::ReplySkip);
-        assert_eq!(client_effect(&[b"CLIENT", b"TRACKING", b"on"]), ConnectionEffect::TrackingOn);
-        assert_eq!(client_effect(&[b"CLIENT", b"TRACKING", b"OFF"]), ConnectionEffect::TrackingOff);
-        assert_eq!(client_effect(&[b"CLIENT", b"NO-EVICT", b"on"]), ConnectionEffect::PermanentState);
-        assert_eq!(client_effect(&[b"CLIENT", b"ID"]), ConnectionEffect::None);
-        assert_eq!(client_effect(&[b"CLIENT"]), ConnectionEffect::None);
+        assert_eq!(client_subcommand_effect(&[b"CLIENT", b"REPLY", b"skip"]), ConnectionEffect::ReplySkip);
+        assert_eq!(client_subcommand_effect(&[b"CLIENT", b"TRACKING", b"on"]), ConnectionEffect::TrackingOn);
+        assert_eq!(client_subcommand_effect(&[b"CLIENT", b"TRACKING", b"OFF"]), ConnectionEffect::TrackingOff);
+        assert_eq!(client_subcommand_effect(&[b"CLIENT", b"NO-EVICT", b"on"]), ConnectionEffect::PermanentState);
+        assert_eq!(client_subcommand_effect(&[b"CLIENT", b"ID"]), ConnectionEffect::None);
+        assert_eq!(client_subcommand_effect(&[b"CLIENT"]), ConnectionEffect::None);
     }
 }

@@ -5,12 +5,12 @@
 //! no effect and the client gets that error.
 
 use crate::protocol::args::{encode_command, is_one_of};
-use crate::protocol::number::parse as parse_integer;
+use crate::protocol::number::parse_i64 as parse_integer;
 
 /// A client ID that no server ever assigns.
-const UNUSED_CLIENT_ID: &[u8] = b"9223372036854775807";
+const NONEXISTENT_CLIENT_ID: &[u8] = b"9223372036854775807";
 /// An address that no client can have.
-const UNUSED_ADDRESS: &[u8] = b"255.255.255.255:0";
+const NONEXISTENT_CLIENT_ADDRESS: &[u8] = b"255.255.255.255:0";
 
 /// A `CLIENT` subcommand that Lockgate executes itself, after the upstream has checked its syntax and the client's permission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,26 +77,26 @@ impl<'a> ClientSubcommand<'a> {
     }
 
     /// Encodes the probe: a harmless variant of the command `args`, with which the upstream checks syntax and permissions.
-    pub fn encode_probe(&self, args: &[&[u8]]) -> Vec<u8> {
+    pub fn encode_dry_run(&self, args: &[&[u8]]) -> Vec<u8> {
         let mut probe_args = args.to_vec();
         match self {
             // These subcommands are sent unchanged, because they are read-only or must also take effect upstream.
             ClientSubcommand::Id | ClientSubcommand::GetName | ClientSubcommand::Info | ClientSubcommand::GetRedir => {}
             ClientSubcommand::TrackingInfo | ClientSubcommand::Pause { .. } | ClientSubcommand::Unpause => {}
-            ClientSubcommand::List([]) => probe_args.extend([&b"ID"[..], UNUSED_CLIENT_ID]),
+            ClientSubcommand::List([]) => probe_args.extend([&b"ID"[..], NONEXISTENT_CLIENT_ID]),
             ClientSubcommand::List(_) => {}
             ClientSubcommand::SetName(_) => probe_args[2] = b"",
             ClientSubcommand::SetInfo(..) => probe_args[3] = b"",
             // Send a made-up capability, which the upstream accepts and ignores.
             ClientSubcommand::Capa(_) => probe_args.splice(2.., [&b"lockgate"[..]]).for_each(drop),
-            ClientSubcommand::Kill([_]) => probe_args[2] = UNUSED_ADDRESS,
+            ClientSubcommand::Kill([_]) => probe_args[2] = NONEXISTENT_CLIENT_ADDRESS,
             // A `LADDR` filter that matches no client makes the `KILL` harmless. It normally goes last, to override the client's own
             // `LADDR`. Here it goes first, because the client's last filter lacks a value and would consume it.
             ClientSubcommand::Kill(filters) if last_filter_lacks_value(filters) => {
-                probe_args.splice(2..2, [&b"LADDR"[..], UNUSED_ADDRESS]).for_each(drop);
+                probe_args.splice(2..2, [&b"LADDR"[..], NONEXISTENT_CLIENT_ADDRESS]).for_each(drop);
             }
-            ClientSubcommand::Kill(_) => probe_args.extend([&b"LADDR"[..], UNUSED_ADDRESS]),
-            ClientSubcommand::Unblock { .. } => probe_args[2] = UNUSED_CLIENT_ID,
+            ClientSubcommand::Kill(_) => probe_args.extend([&b"LADDR"[..], NONEXISTENT_CLIENT_ADDRESS]),
+            ClientSubcommand::Unblock { .. } => probe_args[2] = NONEXISTENT_CLIENT_ID,
         }
         let mut out = Vec::new();
         encode_command(&probe_args, &mut out);
@@ -104,7 +104,7 @@ impl<'a> ClientSubcommand<'a> {
     }
 
     /// Whether the upstream's `reply` to the harmless test command allows the real one to run. If not, the client gets `reply`.
-    pub fn is_accepted(&self, reply: &[u8]) -> bool {
+    pub fn is_allowed_by_reply(&self, reply: &[u8]) -> bool {
         match self {
             // The test command names an address that no client has, so "No such client" means that `CLIENT KILL` is permitted.
             ClientSubcommand::Kill([_]) => reply.starts_with(b"-ERR No such client"),
@@ -125,10 +125,10 @@ fn last_filter_lacks_value(filters: &[&[u8]]) -> bool {
 }
 
 /// Client names and attribute values are truncated to this many bytes.
-const NAME_MAX_BYTES: usize = 4 << 10;
+const CLIENT_NAME_MAX_BYTES: usize = 4 << 10;
 
-pub fn truncate_name(name: &[u8]) -> &[u8] {
-    &name[..name.len().min(NAME_MAX_BYTES)]
+pub fn truncate_client_name(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(CLIENT_NAME_MAX_BYTES)]
 }
 
 /// Whether servers accept this client name or attribute value: printable ASCII without spaces, possibly empty.
@@ -143,7 +143,7 @@ mod tests {
 
     fn probe_for(line: &str) -> Option<String> {
         let probe_args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let sent = ClientSubcommand::parse(&probe_args)?.encode_probe(&probe_args);
+        let sent = ClientSubcommand::parse(&probe_args)?.encode_dry_run(&probe_args);
         Some(args(&sent).map(String::from_utf8_lossy).collect::<Vec<_>>().join(" "))
     }
 
@@ -195,11 +195,11 @@ mod tests {
     fn no_such_client_counts_as_accepted() {
         let old = [&b"CLIENT"[..], b"KILL", b"1.2.3.4:5"];
         let old = ClientSubcommand::parse(&old).expect("well formed");
-        assert!(old.is_accepted(b"-ERR No such client\r\n"));
-        assert!(!old.is_accepted(b"-NOPERM this user\r\n"));
+        assert!(old.is_allowed_by_reply(b"-ERR No such client\r\n"));
+        assert!(!old.is_allowed_by_reply(b"-NOPERM this user\r\n"));
         let new = [&b"CLIENT"[..], b"KILL", b"ID", b"5"];
         let new = ClientSubcommand::parse(&new).expect("well formed");
-        assert!(new.is_accepted(b":0\r\n"));
-        assert!(!new.is_accepted(b"-ERR syntax error\r\n"));
+        assert!(new.is_allowed_by_reply(b":0\r\n"));
+        assert!(!new.is_allowed_by_reply(b"-ERR syntax error\r\n"));
     }
 }

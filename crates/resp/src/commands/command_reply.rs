@@ -1,6 +1,6 @@
 //! Parses the header of a `COMMAND` reply and the first fields of each entry. The command table and the ACL code both use this.
 
-use super::cursor::{Cursor, MalformedReply, Token};
+use super::cursor::{MalformedReply, ReplyCursor, RespToken};
 use super::flags::CommandFlags;
 
 /// The reason why a command table could not be built from a `COMMAND` reply.
@@ -14,27 +14,27 @@ pub enum CommandTableError {
 }
 
 /// Reads the header of a RESP2 or RESP3 `COMMAND` reply.
-pub fn read_entry_count(cursor: &mut Cursor<'_>) -> Result<usize, CommandTableError> {
+pub fn read_command_count(cursor: &mut ReplyCursor<'_>) -> Result<usize, CommandTableError> {
     match cursor.next()? {
-        Token::Array(count) => Ok(count),
-        Token::Error(text) => Err(CommandTableError::Refused(String::from_utf8_lossy(text).into_owned())),
+        RespToken::Array(count) => Ok(count),
+        RespToken::Error(text) => Err(CommandTableError::Refused(String::from_utf8_lossy(text).into_owned())),
         _ => Err(MalformedReply { offset: 0 }.into()),
     }
 }
 
 /// The leading fields of an entry in a `COMMAND` reply, which every server version sends.
-pub struct EntryHeader<'a> {
+pub struct CommandInfoHeader<'a> {
     pub name: &'a [u8],
     pub arity: i32,
     pub flags: CommandFlags,
     /// First key, last key and key step.
-    pub keys: [i64; 3],
+    pub key_range: [i64; 3],
     /// The indices of the entry's remaining fields, which the caller must read or skip.
     pub remaining_fields: std::ops::Range<usize>,
 }
 
-impl<'a> EntryHeader<'a> {
-    pub fn read(cursor: &mut Cursor<'a>) -> Result<Self, MalformedReply> {
+impl<'a> CommandInfoHeader<'a> {
+    pub fn read(cursor: &mut ReplyCursor<'a>) -> Result<Self, MalformedReply> {
         let fields = cursor.read_aggregate_len()?;
         if fields < 6 {
             return Err(MalformedReply { offset: cursor.position() });
@@ -42,9 +42,9 @@ impl<'a> EntryHeader<'a> {
         let (name, arity) = (cursor.read_text()?, i32::try_from(cursor.read_int()?).unwrap_or_default());
         let mut flags = CommandFlags::NONE;
         for _ in 0..cursor.read_aggregate_len()? {
-            flags = flags.with_name(cursor.read_text()?);
+            flags = flags.with_named_flag(cursor.read_text()?);
         }
-        let keys = [cursor.read_int()?, cursor.read_int()?, cursor.read_int()?];
-        Ok(EntryHeader { name, arity, flags, keys, remaining_fields: 6..fields })
+        let key_range = [cursor.read_int()?, cursor.read_int()?, cursor.read_int()?];
+        Ok(CommandInfoHeader { name, arity, flags, key_range, remaining_fields: 6..fields })
     }
 }

@@ -10,7 +10,7 @@ pub struct MalformedReply {
 
 /// A complete scalar, or the header of an aggregate whose elements follow.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub enum Token<'a> {
+pub enum RespToken<'a> {
     /// A bulk, simple or verbatim string.
     Text(&'a [u8]),
     /// An error, without its type byte.
@@ -27,14 +27,14 @@ pub enum Token<'a> {
 
 /// Reads a reply token by token.
 #[derive(Clone, Debug)]
-pub struct Cursor<'a> {
+pub struct ReplyCursor<'a> {
     input: &'a [u8],
     offset: usize,
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> ReplyCursor<'a> {
     pub fn new(input: &'a [u8]) -> Self {
-        Cursor { input, offset: 0 }
+        ReplyCursor { input, offset: 0 }
     }
 
     /// The number of bytes read so far.
@@ -42,22 +42,22 @@ impl<'a> Cursor<'a> {
         self.offset
     }
 
-    fn malformed(&self) -> MalformedReply {
+    fn malformed_error(&self) -> MalformedReply {
         MalformedReply { offset: self.offset }
     }
 
     fn read_line(&mut self) -> Result<&'a [u8], MalformedReply> {
         let rest = self.input.get(self.offset..).unwrap_or_default();
-        let end = memchr::memchr(b'\n', rest).ok_or(self.malformed())?;
+        let end = memchr::memchr(b'\n', rest).ok_or(self.malformed_error())?;
         if end == 0 || rest[end - 1] != b'\r' {
-            return Err(self.malformed());
+            return Err(self.malformed_error());
         }
         self.offset += end + 1;
         Ok(&rest[..end - 1])
     }
 
     fn parse_number(&self, text: &[u8]) -> Result<i64, MalformedReply> {
-        std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(self.malformed())
+        std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(self.malformed_error())
     }
 
     /// Parses a length; returns `None` for -1, the RESP2 null. Rejects a length larger than the input, so callers can safely allocate that
@@ -66,52 +66,52 @@ impl<'a> Cursor<'a> {
         match self.parse_number(text)? {
             -1 => Ok(None),
             length @ 0.. if length as u64 <= self.input.len() as u64 => Ok(Some(length as usize)),
-            _ => Err(self.malformed()),
+            _ => Err(self.malformed_error()),
         }
     }
 
     #[expect(clippy::should_implement_trait, reason = "the end of the input is an error here")]
-    pub fn next(&mut self) -> Result<Token<'a>, MalformedReply> {
+    pub fn next(&mut self) -> Result<RespToken<'a>, MalformedReply> {
         let line = self.read_line()?;
-        let (&type_byte, rest) = line.split_first().ok_or(self.malformed())?;
+        let (&type_byte, rest) = line.split_first().ok_or(self.malformed_error())?;
         Ok(match type_byte {
-            b'+' => Token::Text(rest),
-            b'-' => Token::Error(rest),
-            b':' => Token::Int(self.parse_number(rest)?),
-            b'_' => Token::Null,
-            b'#' | b',' | b'(' => Token::Other,
+            b'+' => RespToken::Text(rest),
+            b'-' => RespToken::Error(rest),
+            b':' => RespToken::Int(self.parse_number(rest)?),
+            b'_' => RespToken::Null,
+            b'#' | b',' | b'(' => RespToken::Other,
             b'$' | b'=' | b'!' => match self.parse_length(rest)? {
-                None => Token::Null,
+                None => RespToken::Null,
                 Some(length) => {
-                    let text = self.input.get(self.offset..self.offset + length).ok_or(self.malformed())?;
+                    let text = self.input.get(self.offset..self.offset + length).ok_or(self.malformed_error())?;
                     self.offset += length + 2;
                     if self.offset > self.input.len() {
-                        return Err(self.malformed());
+                        return Err(self.malformed_error());
                     }
                     match type_byte {
-                        b'=' => Token::Text(text.get(4..).ok_or(self.malformed())?),
-                        b'!' => Token::Error(text),
-                        _ => Token::Text(text),
+                        b'=' => RespToken::Text(text.get(4..).ok_or(self.malformed_error())?),
+                        b'!' => RespToken::Error(text),
+                        _ => RespToken::Text(text),
                     }
                 }
             },
-            b'*' | b'~' | b'>' => self.parse_length(rest)?.map_or(Token::Null, Token::Array),
-            b'%' => self.parse_length(rest)?.map_or(Token::Null, Token::Map),
-            _ => return Err(self.malformed()),
+            b'*' | b'~' | b'>' => self.parse_length(rest)?.map_or(RespToken::Null, RespToken::Array),
+            b'%' => self.parse_length(rest)?.map_or(RespToken::Null, RespToken::Map),
+            _ => return Err(self.malformed_error()),
         })
     }
 
     /// Skips one complete value, including nested elements.
-    pub fn skip(&mut self) -> Result<(), MalformedReply> {
+    pub fn skip_value(&mut self) -> Result<(), MalformedReply> {
         let mut remaining: usize = 1;
         while remaining > 0 {
             remaining -= 1;
             let child_count = match self.next()? {
-                Token::Array(count) => count,
-                Token::Map(pairs) => pairs * 2,
+                RespToken::Array(count) => count,
+                RespToken::Map(pairs) => pairs * 2,
                 _ => 0,
             };
-            remaining = remaining.checked_add(child_count).ok_or(self.malformed())?;
+            remaining = remaining.checked_add(child_count).ok_or(self.malformed_error())?;
         }
         Ok(())
     }
@@ -119,30 +119,30 @@ impl<'a> Cursor<'a> {
     /// Returns the raw bytes of the next complete value.
     pub fn read_raw_value(&mut self) -> Result<&'a [u8], MalformedReply> {
         let from = self.offset;
-        self.skip()?;
+        self.skip_value()?;
         Ok(&self.input[from..self.offset])
     }
 
     /// Reads an array, set or map header and returns the number of values that follow (two per map pair).
     pub fn read_aggregate_len(&mut self) -> Result<usize, MalformedReply> {
         match self.next()? {
-            Token::Array(count) => Ok(count),
-            Token::Map(pairs) => Ok(pairs * 2),
-            _ => Err(self.malformed()),
+            RespToken::Array(count) => Ok(count),
+            RespToken::Map(pairs) => Ok(pairs * 2),
+            _ => Err(self.malformed_error()),
         }
     }
 
     pub fn read_text(&mut self) -> Result<&'a [u8], MalformedReply> {
         match self.next()? {
-            Token::Text(text) => Ok(text),
-            _ => Err(self.malformed()),
+            RespToken::Text(text) => Ok(text),
+            _ => Err(self.malformed_error()),
         }
     }
 
     pub(crate) fn read_int(&mut self) -> Result<i64, MalformedReply> {
         match self.next()? {
-            Token::Int(number) => Ok(number),
-            _ => Err(self.malformed()),
+            RespToken::Int(number) => Ok(number),
+            _ => Err(self.malformed_error()),
         }
     }
 }

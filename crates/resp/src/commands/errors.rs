@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 /// Redis' error messages quote at most this many bytes of a command's name or arguments.
-pub const PREVIEW_MAX_BYTES: usize = 128;
+pub const ERROR_QUOTE_MAX_BYTES: usize = 128;
 
 /// Whether a command with this arity accepts `args` arguments, including its name.
 #[inline]
@@ -19,13 +19,13 @@ pub fn wrong_arity_error(name: impl Display) -> String {
 
 /// Builds Redis' "unknown command" error. `preview(arg, n)` returns the text to quote for `arg`, from at most `n` of its bytes.
 pub fn unknown_command_error(args: &[&[u8]], preview: fn(&[u8], usize) -> Vec<u8>) -> Vec<u8> {
-    let name = preview(args.first().copied().unwrap_or_default(), PREVIEW_MAX_BYTES);
+    let name = preview(args.first().copied().unwrap_or_default(), ERROR_QUOTE_MAX_BYTES);
     let mut quoted = Vec::new();
     for arg in args.iter().skip(1) {
-        if quoted.len() >= PREVIEW_MAX_BYTES {
+        if quoted.len() >= ERROR_QUOTE_MAX_BYTES {
             break;
         }
-        quoted.extend([b"'", preview(arg, PREVIEW_MAX_BYTES - quoted.len()).as_slice(), b"' "].concat());
+        quoted.extend([b"'", preview(arg, ERROR_QUOTE_MAX_BYTES - quoted.len()).as_slice(), b"' "].concat());
     }
     [b"ERR unknown command '", name.as_slice(), b"', with args beginning with: ", &quoted].concat()
 }

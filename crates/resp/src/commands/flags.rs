@@ -47,7 +47,7 @@ impl CommandFlags {
     }
 
     /// Adds the flag that `COMMAND` reports as `name`, if Lockgate uses it.
-    pub(super) fn with_name(self, name: &[u8]) -> CommandFlags {
+    pub(super) fn with_named_flag(self, name: &[u8]) -> CommandFlags {
         self.union(match name {
             b"write" => CommandFlags::WRITE,
             b"readonly" => CommandFlags::READONLY,

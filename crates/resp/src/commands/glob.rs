@@ -2,15 +2,15 @@
 
 /// Whether `pattern` matches all of `text`. Runs in O(pattern length × text length).
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    matches_folded(pattern, text, |byte| byte)
+    matches_with_case_fold(pattern, text, |byte| byte)
 }
 
 /// Like [`matches`], but ignores ASCII case.
 pub(crate) fn matches_ignore_case(pattern: &[u8], text: &[u8]) -> bool {
-    matches_folded(pattern, text, |byte| byte.to_ascii_lowercase())
+    matches_with_case_fold(pattern, text, |byte| byte.to_ascii_lowercase())
 }
 
-fn matches_folded(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
+fn matches_with_case_fold(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
     let (mut p, mut t) = (0, 0);
     // Backtracking point: on a mismatch, resume after the last `*` and let it consume one more byte.
     let mut star: Option<(usize, usize)> = None;
@@ -23,7 +23,7 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
         match (p < pattern.len(), text.get(t)) {
             (false, None) => return true,
             (true, Some(&byte)) => {
-                if let Some(next) = match_element(pattern, p, byte, fold) {
+                if let Some(next) = match_glob_element(pattern, p, byte, fold) {
                     (p, t) = (next, t + 1);
                     continue;
                 }
@@ -41,18 +41,18 @@ fn matches_folded(pattern: &[u8], text: &[u8], fold: fn(u8) -> u8) -> bool {
 }
 
 /// Matches the pattern element at `p` against `byte`. On a match, returns the index of the next element.
-fn match_element(pattern: &[u8], p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
+fn match_glob_element(pattern: &[u8], p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
     let byte = fold(byte);
     match pattern[p] {
         b'?' => Some(p + 1),
-        b'[' => match_class(pattern, p + 1, byte, fold),
+        b'[' => match_char_class(pattern, p + 1, byte, fold),
         b'\\' if p + 1 < pattern.len() => (fold(pattern[p + 1]) == byte).then_some(p + 2),
         literal => (fold(literal) == byte).then_some(p + 1),
     }
 }
 
 /// Matches a `[…]` class, with `p` just after the `[`. As in Redis, an unclosed class ends at the end of the pattern.
-fn match_class(pattern: &[u8], mut p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
+fn match_char_class(pattern: &[u8], mut p: usize, byte: u8, fold: fn(u8) -> u8) -> Option<usize> {
     let is_negated = pattern.get(p) == Some(&b'^');
     p += usize::from(is_negated);
     let mut is_in_class = false;

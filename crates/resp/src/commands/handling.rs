@@ -79,7 +79,7 @@ impl DedicatedReason {
     ];
 
     /// The reason as a metric label.
-    pub const fn name(&self) -> &'static str {
+    pub const fn metric_label(&self) -> &'static str {
         match self {
             DedicatedReason::Transaction => "transaction",
             DedicatedReason::Watch => "watch",

@@ -1,11 +1,11 @@
 //! Adds the `LOCK.*` commands to the upstream's `COMMAND` replies. The request always goes to the upstream, so that its errors (unknown
 //! subcommand, `NOAUTH`, `NOPERM`) reach the client. The reply can be 200 KB, so it is patched instead of decoded.
 
-use super::cursor::{Cursor, MalformedReply};
-use super::encode::{self, EntryFormat};
+use super::cursor::{MalformedReply, ReplyCursor};
+use super::encode::{self, CommandInfoFormat};
 use super::glob;
-use super::lock_spec::{KeyLayout, LOCK_COMMANDS, LockSpec, lock_command};
-use super::sentinel::{AdvertisedAddress, hide_addresses};
+use super::lock_spec::{KeySpecLayout, LOCK_COMMANDS, LockSpec, find_lock_command};
+use super::sentinel::{AdvertisedAddress, hide_upstream_addresses};
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{self, Value};
 use lockgate_core::domain::Resp;
@@ -16,18 +16,18 @@ pub enum IntrospectionPlan {
     /// The request does not involve `LOCK.*` and is forwarded unchanged.
     Forward,
     /// Send `request` upstream instead of the client's request, and let `merge` turn the upstream's reply into the client's.
-    Rewrite { request: Vec<u8>, merge: CommandMerge },
+    Rewrite { request: Vec<u8>, merge: ReplyRewriter },
 }
 
 /// Rewrites an upstream reply into the reply for the client.
 #[derive(Debug)]
-pub struct CommandMerge {
-    resp: Resp,
-    kind: MergeKind,
+pub struct ReplyRewriter {
+    resp_version: Resp,
+    kind: ReplyRewriteKind,
 }
 
 #[derive(Debug)]
-enum MergeKind {
+enum ReplyRewriteKind {
     /// Replaces the server addresses in an `INFO` or `ROLE` reply with the given address of Lockgate.
     HideAddresses(AdvertisedAddress),
     /// Adds the number of `LOCK.*` commands to the upstream's `COMMAND COUNT` reply.
@@ -56,36 +56,39 @@ enum RequestedCommand {
 }
 
 /// A command that every upstream has. It is appended to the request so that its entry reveals the server's entry format.
-const SAMPLE_COMMAND: &[u8] = b"get";
+const FORMAT_SAMPLE_COMMAND: &[u8] = b"get";
 
 /// Decides how to serve a `COMMAND` request. `args` includes the command name.
-pub fn plan(args: &[&[u8]], resp: Resp) -> IntrospectionPlan {
-    let Some(subcommand) = args.get(1) else { return rewrite_plan(args, resp, MergeKind::AllInfo) };
+pub fn plan_introspection(args: &[&[u8]], resp: Resp) -> IntrospectionPlan {
+    let Some(subcommand) = args.get(1) else { return plan_with_reply_rewrite(args, resp, ReplyRewriteKind::AllInfo) };
     let names = &args[2..];
     match (subcommand.to_ascii_lowercase().as_slice(), names) {
-        (b"count", []) => rewrite_plan(args, resp, MergeKind::Count),
-        (b"info", []) => rewrite_plan(args, resp, MergeKind::AllInfo),
-        (b"docs", []) => rewrite_plan(args, resp, MergeKind::AllDocs),
-        (b"info", _) => plan_for_names(args, resp, MergeKind::NamedInfo),
-        (b"docs", _) => plan_for_names(args, resp, MergeKind::NamedDocs),
-        (b"list", _) => plan_for_list(args, resp),
-        (b"getkeys" | b"getkeysandflags", [name, inner @ ..]) => {
-            lock_command(name).map_or(IntrospectionPlan::Forward, |spec| plan_for_keys(args, spec, inner, resp))
-        }
+        (b"count", []) => plan_with_reply_rewrite(args, resp, ReplyRewriteKind::Count),
+        (b"info", []) => plan_with_reply_rewrite(args, resp, ReplyRewriteKind::AllInfo),
+        (b"docs", []) => plan_with_reply_rewrite(args, resp, ReplyRewriteKind::AllDocs),
+        (b"info", _) => plan_command_info_or_docs(args, resp, ReplyRewriteKind::NamedInfo),
+        (b"docs", _) => plan_command_info_or_docs(args, resp, ReplyRewriteKind::NamedDocs),
+        (b"list", _) => plan_command_list(args, resp),
+        (b"getkeys" | b"getkeysandflags", [name, inner @ ..]) => find_lock_command(name)
+            .map_or(IntrospectionPlan::Forward, |spec| plan_command_getkeys(args, spec, inner, resp)),
         _ => IntrospectionPlan::Forward,
     }
 }
 
-fn rewrite_plan(args: &[&[u8]], resp: Resp, kind: MergeKind) -> IntrospectionPlan {
+fn plan_with_reply_rewrite(args: &[&[u8]], resp_version: Resp, kind: ReplyRewriteKind) -> IntrospectionPlan {
     let mut request = Vec::new();
     encode_command(args, &mut request);
-    IntrospectionPlan::Rewrite { request, merge: CommandMerge { resp, kind } }
+    IntrospectionPlan::Rewrite { request, merge: ReplyRewriter { resp_version, kind } }
 }
 
-fn plan_for_names(args: &[&[u8]], resp: Resp, kind: fn(Vec<RequestedCommand>) -> MergeKind) -> IntrospectionPlan {
+fn plan_command_info_or_docs(
+    args: &[&[u8]],
+    resp: Resp,
+    kind: fn(Vec<RequestedCommand>) -> ReplyRewriteKind,
+) -> IntrospectionPlan {
     let (mut request, mut requested) = (args[..2].to_vec(), Vec::new());
     for name in &args[2..] {
-        if let Some(spec) = lock_command(name) {
+        if let Some(spec) = find_lock_command(name) {
             requested.push(RequestedCommand::Lockgate(spec));
         } else {
             requested.push(RequestedCommand::Upstream(name.to_vec()));
@@ -95,17 +98,21 @@ fn plan_for_names(args: &[&[u8]], resp: Resp, kind: fn(Vec<RequestedCommand>) ->
     if request.len() == args.len() {
         return IntrospectionPlan::Forward;
     }
-    request.push(SAMPLE_COMMAND);
-    rewrite_plan(&request, resp, kind(requested))
+    request.push(FORMAT_SAMPLE_COMMAND);
+    plan_with_reply_rewrite(&request, resp, kind(requested))
 }
 
-fn plan_for_list(args: &[&[u8]], resp: Resp) -> IntrospectionPlan {
-    let listed: Vec<_> = LOCK_COMMANDS.iter().filter(|spec| matches_list_filter(spec, &args[2..])).collect();
-    if listed.is_empty() { IntrospectionPlan::Forward } else { rewrite_plan(args, resp, MergeKind::List(listed)) }
+fn plan_command_list(args: &[&[u8]], resp: Resp) -> IntrospectionPlan {
+    let listed: Vec<_> = LOCK_COMMANDS.iter().filter(|spec| matches_command_filter(spec, &args[2..])).collect();
+    if listed.is_empty() {
+        IntrospectionPlan::Forward
+    } else {
+        plan_with_reply_rewrite(args, resp, ReplyRewriteKind::List(listed))
+    }
 }
 
 /// Whether `COMMAND LIST` with the arguments `filter` lists the command `spec`.
-fn matches_list_filter(spec: &LockSpec, filter: &[&[u8]]) -> bool {
+fn matches_command_filter(spec: &LockSpec, filter: &[&[u8]]) -> bool {
     let [keyword, kind, value] = filter else { return filter.is_empty() };
     match (keyword.to_ascii_lowercase().as_slice(), kind.to_ascii_lowercase().as_slice()) {
         (b"filterby", b"pattern") => glob::matches_ignore_case(value, spec.name.as_bytes()),
@@ -121,71 +128,75 @@ const WRONG_ARG_COUNT_ERROR: &[u8] = b"-ERR Invalid number of arguments specifie
 const NO_KEYS_ERROR: &[u8] = b"-ERR The command has no key arguments\r\n";
 
 /// Plans `COMMAND GETKEYS` or `GETKEYSANDFLAGS` for a `LOCK.*` command. `inner` holds the arguments after that command's name.
-fn plan_for_keys(args: &[&[u8]], spec: &LockSpec, inner: &[&[u8]], resp: Resp) -> IntrospectionPlan {
+fn plan_command_getkeys(args: &[&[u8]], spec: &LockSpec, inner: &[&[u8]], resp: Resp) -> IntrospectionPlan {
     let element = |key: &[u8], flags: &[&str]| match args[1].eq_ignore_ascii_case(b"getkeys") {
         true => Value::Bulk(key).encode(resp),
-        false => Value::Array(vec![Value::Bulk(key), encode::flag_set(flags)]).encode(resp),
+        false => Value::Array(vec![Value::Bulk(key), encode::flags_as_set(flags)]).encode(resp),
     };
     let answer = match spec.keys {
-        KeyLayout::None => NO_KEYS_ERROR.to_vec(),
+        KeySpecLayout::None => NO_KEYS_ERROR.to_vec(),
         _ if !spec.accepts_arg_count(inner.len() + 1) => WRONG_ARG_COUNT_ERROR.to_vec(),
-        KeyLayout::First(flags) => array_of(&[element(inner[0], flags)]),
-        KeyLayout::Counted(flags) => match counted_keys(inner) {
-            Some(keys) => array_of(&keys.iter().map(|key| element(key, flags)).collect::<Vec<_>>()),
+        KeySpecLayout::First(flags) => encode_array(&[element(inner[0], flags)]),
+        KeySpecLayout::Counted(flags) => match keys_after_numkeys(inner) {
+            Some(keys) => encode_array(&keys.iter().map(|key| element(key, flags)).collect::<Vec<_>>()),
             None => b"-ERR Invalid arguments specified for command\r\n".to_vec(),
         },
-        KeyLayout::FirstAndInner(flags) => {
+        KeySpecLayout::FirstAndInner(flags) => {
             // Ask the upstream for the keys of the guarded command, which starts after the lock key and the fencing token.
             let mut request = [&args[..2], &inner[2..]].concat();
             let is_padded = inner.len() == 3;
             if is_padded {
                 request.push(b"k");
             }
-            return rewrite_plan(&request, resp, MergeKind::GuardKeys { lock: element(inner[0], flags), is_padded });
+            return plan_with_reply_rewrite(
+                &request,
+                resp,
+                ReplyRewriteKind::GuardKeys { lock: element(inner[0], flags), is_padded },
+            );
         }
     };
-    rewrite_plan(&[args[0], args[1], SAMPLE_COMMAND, b"k"], resp, MergeKind::Replace(answer))
+    plan_with_reply_rewrite(&[args[0], args[1], FORMAT_SAMPLE_COMMAND, b"k"], resp, ReplyRewriteKind::Replace(answer))
 }
 
 /// Returns the keys of a `numkeys key…` argument list.
-fn counted_keys<'a, 'b>(args: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
+fn keys_after_numkeys<'a, 'b>(args: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
     let count: usize = std::str::from_utf8(args.first()?).ok()?.parse().ok().filter(|count| *count > 0)?;
     args.get(1..count.checked_add(1)?)
 }
 
-impl CommandMerge {
+impl ReplyRewriter {
     /// Creates a rewriter that replaces the server addresses in an `INFO` or `ROLE` reply with `own`. Used inside transactions.
-    pub fn hiding_addresses(own: AdvertisedAddress, resp: Resp) -> CommandMerge {
-        CommandMerge { resp, kind: MergeKind::HideAddresses(own) }
+    pub fn for_hiding_addresses(own: AdvertisedAddress, resp_version: Resp) -> ReplyRewriter {
+        ReplyRewriter { resp_version, kind: ReplyRewriteKind::HideAddresses(own) }
     }
 
     /// Converts the upstream's reply, one complete frame, into the client's. Errors and unparsable replies pass through unchanged.
-    pub fn apply(self, upstream: Vec<u8>) -> Vec<u8> {
-        if let (MergeKind::GuardKeys { lock, .. }, NO_KEYS_ERROR) = (&self.kind, upstream.as_slice()) {
-            return array_of(std::slice::from_ref(lock));
+    pub fn rewrite(self, upstream: Vec<u8>) -> Vec<u8> {
+        if let (ReplyRewriteKind::GuardKeys { lock, .. }, NO_KEYS_ERROR) = (&self.kind, upstream.as_slice()) {
+            return encode_array(std::slice::from_ref(lock));
         }
         if matches!(upstream.first(), None | Some(b'-' | b'!')) {
             return upstream;
         }
-        let resp = self.resp;
+        let resp = self.resp_version;
         let merged = match self.kind {
-            MergeKind::HideAddresses(own) => return hide_addresses(upstream, &own),
-            MergeKind::Count => {
-                let count = Cursor::new(&upstream).read_int();
+            ReplyRewriteKind::HideAddresses(own) => return hide_upstream_addresses(upstream, &own),
+            ReplyRewriteKind::Count => {
+                let count = ReplyCursor::new(&upstream).read_int();
                 count.map(|count| Value::Integer(count + LOCK_COMMANDS.len() as i64).encode(resp))
             }
-            MergeKind::AllInfo => merge_all_info(&upstream, resp),
-            MergeKind::AllDocs => merge_all_docs(&upstream, resp),
-            MergeKind::List(listed) => split_elements(&upstream).map(|mut names| {
+            ReplyRewriteKind::AllInfo => append_lock_command_info(&upstream, resp),
+            ReplyRewriteKind::AllDocs => append_lock_command_docs(&upstream, resp),
+            ReplyRewriteKind::List(listed) => split_reply_elements(&upstream).map(|mut names| {
                 names.extend(listed.iter().map(|spec| Value::bulk(spec.name).encode(resp)));
-                array_of(&names)
+                encode_array(&names)
             }),
-            MergeKind::NamedInfo(requested) => merge_named_info(&upstream, &requested, resp),
-            MergeKind::NamedDocs(requested) => merge_named_docs(&upstream, &requested, resp),
-            MergeKind::Replace(answer) => Ok(answer),
-            MergeKind::GuardKeys { is_padded: true, .. } => Ok(WRONG_ARG_COUNT_ERROR.to_vec()),
-            MergeKind::GuardKeys { lock, .. } => {
-                split_elements(&upstream).map(|keys| array_of(&[vec![lock], keys].concat()))
+            ReplyRewriteKind::NamedInfo(requested) => merge_requested_command_info(&upstream, &requested, resp),
+            ReplyRewriteKind::NamedDocs(requested) => merge_requested_command_docs(&upstream, &requested, resp),
+            ReplyRewriteKind::Replace(answer) => Ok(answer),
+            ReplyRewriteKind::GuardKeys { is_padded: true, .. } => Ok(WRONG_ARG_COUNT_ERROR.to_vec()),
+            ReplyRewriteKind::GuardKeys { lock, .. } => {
+                split_reply_elements(&upstream).map(|keys| encode_array(&[vec![lock], keys].concat()))
             }
         };
         merged.unwrap_or(upstream)
@@ -193,76 +204,87 @@ impl CommandMerge {
 }
 
 /// Splits an aggregate into its encoded elements.
-fn split_elements(reply: &[u8]) -> Result<Vec<Vec<u8>>, MalformedReply> {
-    let mut cursor = Cursor::new(reply);
+fn split_reply_elements(reply: &[u8]) -> Result<Vec<Vec<u8>>, MalformedReply> {
+    let mut cursor = ReplyCursor::new(reply);
     (0..cursor.read_aggregate_len()?).map(|_| cursor.read_raw_value().map(<[u8]>::to_vec)).collect()
 }
 
 /// Joins encoded elements into an array.
-fn array_of(elements: &[Vec<u8>]) -> Vec<u8> {
+fn encode_array(elements: &[Vec<u8>]) -> Vec<u8> {
     let mut header = Vec::new();
-    frame::array(elements.len(), &mut header);
+    frame::write_array_header(elements.len(), &mut header);
     [header, elements.concat()].concat()
 }
 
-fn merge_all_info(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
-    let mut cursor = Cursor::new(upstream);
+fn append_lock_command_info(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
+    let mut cursor = ReplyCursor::new(upstream);
     let count = cursor.read_aggregate_len()?;
     if count == 0 {
         // Redis 6.2 returns an empty list for `COMMAND INFO` without names.
         return Ok(upstream.to_vec());
     }
     let (entries, mut reply) = (&upstream[cursor.position()..], Vec::new());
-    let format = EntryFormat::from_info_entries(resp, entries, count)?;
-    frame::array(count + LOCK_COMMANDS.len(), &mut reply);
+    let format = CommandInfoFormat::from_info_entries(resp, entries, count)?;
+    frame::write_array_header(count + LOCK_COMMANDS.len(), &mut reply);
     reply.extend_from_slice(entries);
-    LOCK_COMMANDS.iter().for_each(|spec| reply.extend(encode::info_entry(spec, format)));
+    LOCK_COMMANDS.iter().for_each(|spec| reply.extend(encode::command_info_entry(spec, format)));
     Ok(reply)
 }
 
-fn merge_all_docs(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
-    let mut cursor = Cursor::new(upstream);
+fn append_lock_command_docs(upstream: &[u8], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
+    let mut cursor = ReplyCursor::new(upstream);
     let count = cursor.read_aggregate_len()? / 2;
     let (entries, mut reply) = (&upstream[cursor.position()..], Vec::new());
-    let format = EntryFormat::from_docs(resp, entries);
-    frame::map(resp, count + LOCK_COMMANDS.len(), &mut reply);
+    let format = CommandInfoFormat::from_docs_reply(resp, entries);
+    frame::write_map_header(resp, count + LOCK_COMMANDS.len(), &mut reply);
     reply.extend_from_slice(entries);
-    LOCK_COMMANDS.iter().for_each(|spec| reply.extend(encode::docs(spec, format)));
+    LOCK_COMMANDS.iter().for_each(|spec| reply.extend(encode::command_docs_entry(spec, format)));
     Ok(reply)
 }
 
 /// Builds a `COMMAND INFO` reply with one entry per requested name, and nil for unknown names.
-fn merge_named_info(upstream: &[u8], requested: &[RequestedCommand], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
-    let mut from_upstream = split_elements(upstream)?;
+fn merge_requested_command_info(
+    upstream: &[u8],
+    requested: &[RequestedCommand],
+    resp: Resp,
+) -> Result<Vec<u8>, MalformedReply> {
+    let mut from_upstream = split_reply_elements(upstream)?;
     let expected = requested.iter().filter(|command| matches!(command, RequestedCommand::Upstream(_))).count();
     let sample = from_upstream.pop().filter(|_| from_upstream.len() == expected).ok_or(MalformedReply { offset: 0 })?;
     // The extra entry that was requested to detect the format is nil if the server has renamed or disabled `GET`.
-    let format = EntryFormat::from_info_entries(resp, &sample, 1).unwrap_or(EntryFormat::newest(resp));
+    let format =
+        CommandInfoFormat::from_info_entries(resp, &sample, 1).unwrap_or(CommandInfoFormat::for_newest_server(resp));
     let mut from_upstream = from_upstream.into_iter();
     let entries = requested.iter().map(|command| match command {
-        RequestedCommand::Lockgate(spec) => encode::info_entry(spec, format),
+        RequestedCommand::Lockgate(spec) => encode::command_info_entry(spec, format),
         RequestedCommand::Upstream(_) => from_upstream.next().unwrap_or_default(),
     });
-    Ok(array_of(&entries.collect::<Vec<_>>()))
+    Ok(encode_array(&entries.collect::<Vec<_>>()))
 }
 
 /// Builds a `COMMAND DOCS` reply in request order, omitting unknown names.
-fn merge_named_docs(upstream: &[u8], requested: &[RequestedCommand], resp: Resp) -> Result<Vec<u8>, MalformedReply> {
-    let mut cursor = Cursor::new(upstream);
+fn merge_requested_command_docs(
+    upstream: &[u8],
+    requested: &[RequestedCommand],
+    resp: Resp,
+) -> Result<Vec<u8>, MalformedReply> {
+    let mut cursor = ReplyCursor::new(upstream);
     let mut from_upstream = Vec::new();
     for _ in 0..cursor.read_aggregate_len()? / 2 {
         let from = cursor.position();
         let name = cursor.read_text()?;
-        cursor.skip()?;
+        cursor.skip_value()?;
         from_upstream.push((name, &upstream[from..cursor.position()]));
     }
-    let sample = from_upstream.pop_if(|(name, _)| name.eq_ignore_ascii_case(SAMPLE_COMMAND));
-    let format = sample.map_or(EntryFormat::newest(resp), |(_, sample)| EntryFormat::from_docs(resp, sample));
+    let sample = from_upstream.pop_if(|(name, _)| name.eq_ignore_ascii_case(FORMAT_SAMPLE_COMMAND));
+    let format = sample.map_or(CommandInfoFormat::for_newest_server(resp), |(_, sample)| {
+        CommandInfoFormat::from_docs_reply(resp, sample)
+    });
     let mut from_upstream = from_upstream.into_iter().peekable();
     let mut entries = Vec::new();
     for command in requested {
         match command {
-            RequestedCommand::Lockgate(spec) => entries.push(encode::docs(spec, format)),
+            RequestedCommand::Lockgate(spec) => entries.push(encode::command_docs_entry(spec, format)),
             RequestedCommand::Upstream(wanted) => {
                 let entry = from_upstream.next_if(|(name, _)| name.eq_ignore_ascii_case(wanted));
                 entries.extend(entry.map(|(_, entry)| entry.to_vec()));
@@ -272,7 +294,7 @@ fn merge_named_docs(upstream: &[u8], requested: &[RequestedCommand], resp: Resp)
     // Append the remaining entries. They belong to renamed commands, which the upstream lists under their original names.
     entries.extend(from_upstream.map(|(_, entry)| entry.to_vec()));
     let mut header = Vec::new();
-    frame::map(resp, entries.len(), &mut header);
+    frame::write_map_header(resp, entries.len(), &mut header);
     Ok([header, entries.concat()].concat())
 }
 
@@ -282,13 +304,15 @@ mod tests {
 
     fn merged_reply(line: &str, resp: Resp, upstream: &str) -> String {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let IntrospectionPlan::Rewrite { merge, .. } = plan(&args, resp) else { panic!("'{line}' is forwarded") };
-        String::from_utf8(merge.apply(upstream.replace(' ', "\r\n").into_bytes())).expect("text")
+        let IntrospectionPlan::Rewrite { merge, .. } = plan_introspection(&args, resp) else {
+            panic!("'{line}' is forwarded")
+        };
+        String::from_utf8(merge.rewrite(upstream.replace(' ', "\r\n").into_bytes())).expect("text")
     }
 
     fn is_forwarded(line: &str) -> bool {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        matches!(plan(&args, Resp::V2), IntrospectionPlan::Forward)
+        matches!(plan_introspection(&args, Resp::V2), IntrospectionPlan::Forward)
     }
 
     #[test]
@@ -336,7 +360,7 @@ mod tests {
     fn names_keep_the_order_in_which_they_were_asked_for() {
         let requested = "COMMAND INFO set lock.info nosuch";
         let args: Vec<&[u8]> = requested.split(' ').map(str::as_bytes).collect();
-        let IntrospectionPlan::Rewrite { request, .. } = plan(&args, Resp::V2) else {
+        let IntrospectionPlan::Rewrite { request, .. } = plan_introspection(&args, Resp::V2) else {
             panic!("unexpectedly forwarded")
         };
         let expected = b"*5\r\n$7\r\nCOMMAND\r\n$4\r\nINFO\r\n$3\r\nset\r\n$6\r\nnosuch\r\n$3\r\nget\r\n";
@@ -385,7 +409,7 @@ mod tests {
     fn guarded_command_keys_follow_the_lock_key() {
         let guard = "COMMAND GETKEYS lock.guard K 7 mset a 1 b 2";
         let args: Vec<&[u8]> = guard.split(' ').map(str::as_bytes).collect();
-        let IntrospectionPlan::Rewrite { request, .. } = plan(&args, Resp::V2) else {
+        let IntrospectionPlan::Rewrite { request, .. } = plan_introspection(&args, Resp::V2) else {
             panic!("unexpectedly forwarded")
         };
         assert!(request.starts_with(b"*7\r\n$7\r\nCOMMAND\r\n$7\r\nGETKEYS\r\n$4\r\nmset\r\n"));
@@ -393,10 +417,17 @@ mod tests {
         assert_eq!(lone.as_bytes(), WRONG_ARG_COUNT_ERROR);
         let from_upstream = "*2 $1 a $1 b ";
         assert_eq!(merged_reply(guard, Resp::V2, from_upstream), "*3\r\n$1\r\nK\r\n$1\r\na\r\n$1\r\nb\r\n");
-        let IntrospectionPlan::Rewrite { merge, .. } = plan(&args, Resp::V2) else { panic!("unexpectedly forwarded") };
-        assert_eq!(merge.apply(NO_KEYS_ERROR.to_vec()), b"*1\r\n$1\r\nK\r\n");
-        let IntrospectionPlan::Rewrite { merge, .. } = plan(&args, Resp::V2) else { panic!("unexpectedly forwarded") };
-        assert_eq!(merge.apply(b"-ERR Invalid command specified\r\n".to_vec()), b"-ERR Invalid command specified\r\n");
+        let IntrospectionPlan::Rewrite { merge, .. } = plan_introspection(&args, Resp::V2) else {
+            panic!("unexpectedly forwarded")
+        };
+        assert_eq!(merge.rewrite(NO_KEYS_ERROR.to_vec()), b"*1\r\n$1\r\nK\r\n");
+        let IntrospectionPlan::Rewrite { merge, .. } = plan_introspection(&args, Resp::V2) else {
+            panic!("unexpectedly forwarded")
+        };
+        assert_eq!(
+            merge.rewrite(b"-ERR Invalid command specified\r\n".to_vec()),
+            b"-ERR Invalid command specified\r\n"
+        );
     }
 
     #[test]

@@ -1,47 +1,47 @@
 //! Permissions for administrative `LOCK.*` commands when Lockgate has no users of its own. The upstream decides: Lockgate sends it a
 //! comparable Redis command as a probe, under the client's identity.
 
-use super::lock_args::{ConfigArgs, LockCommand, LockRequest, SlowLogArgs};
+use super::lock_args::{LockCommand, LockConfigArgs, LockRequest, SlowLogArgs};
 
 /// An upstream permission that a client needs in order to run a `LOCK.*` command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequiredPermission {
     /// The command name as written in an ACL rule.
-    pub(crate) permission: &'static str,
+    pub(crate) acl_name: &'static str,
     /// The command sent upstream to test the permission.
-    pub probe: &'static [&'static str],
+    pub test_command: &'static [&'static str],
     /// Whether the test command has a side effect. If so, Lockgate only queues it in a `MULTI`, which checks the ACL, and then discards it.
-    pub has_effect: bool,
+    pub test_has_side_effect: bool,
 }
 
-const fn permission_with_probe(permission: &'static str, probe: &'static [&'static str]) -> RequiredPermission {
-    RequiredPermission { permission, probe, has_effect: false }
+const fn permission_tested_by(acl_name: &'static str, test_command: &'static [&'static str]) -> RequiredPermission {
+    RequiredPermission { acl_name, test_command, test_has_side_effect: false }
 }
 
-const INFO: RequiredPermission = permission_with_probe("info", &["INFO", "lockgate"]);
-const SLOWLOG_GET: RequiredPermission = permission_with_probe("slowlog|get", &["SLOWLOG", "GET", "0"]);
-const SLOWLOG_LEN: RequiredPermission = permission_with_probe("slowlog|len", &["SLOWLOG", "LEN"]);
-const SLOWLOG_RESET: RequiredPermission =
-    RequiredPermission { has_effect: true, ..permission_with_probe("slowlog|reset", &["SLOWLOG", "RESET"]) };
-const CONFIG_GET: RequiredPermission = permission_with_probe("config|get", &["CONFIG", "GET", "lockgate"]);
+const INFO_PERMISSION: RequiredPermission = permission_tested_by("info", &["INFO", "lockgate"]);
+const SLOWLOG_GET_PERMISSION: RequiredPermission = permission_tested_by("slowlog|get", &["SLOWLOG", "GET", "0"]);
+const SLOWLOG_LEN_PERMISSION: RequiredPermission = permission_tested_by("slowlog|len", &["SLOWLOG", "LEN"]);
+const SLOWLOG_RESET_PERMISSION: RequiredPermission =
+    RequiredPermission { test_has_side_effect: true, ..permission_tested_by("slowlog|reset", &["SLOWLOG", "RESET"]) };
+const CONFIG_GET_PERMISSION: RequiredPermission = permission_tested_by("config|get", &["CONFIG", "GET", "lockgate"]);
 // No server has a `lockgate` parameter, so this `CONFIG SET` tests the permission without changing anything.
-const CONFIG_SET: RequiredPermission = permission_with_probe("config|set", &["CONFIG", "SET", "lockgate", ""]);
+const CONFIG_SET: RequiredPermission = permission_tested_by("config|set", &["CONFIG", "SET", "lockgate", ""]);
 
 /// The upstream permission that `request` needs. `None` if the upstream's key permissions already cover the request, or if it is harmless.
 pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> {
     let command = match request {
-        LockRequest::Config(ConfigArgs::Get(_)) => return Some(CONFIG_GET),
-        LockRequest::Config(ConfigArgs::Set(_) | ConfigArgs::SetAll(_)) => return Some(CONFIG_SET),
+        LockRequest::Config(LockConfigArgs::Get(_)) => return Some(CONFIG_GET_PERMISSION),
+        LockRequest::Config(LockConfigArgs::Set(_) | LockConfigArgs::SetAll(_)) => return Some(CONFIG_SET),
         LockRequest::Guard(_) | LockRequest::Help => return None,
         LockRequest::Engine(command) => command,
     };
     match command {
         LockCommand::Force { .. } | LockCommand::Cleanup => Some(CONFIG_SET),
-        LockCommand::Stats | LockCommand::Health | LockCommand::Nodes => Some(INFO),
-        LockCommand::Graph | LockCommand::Deadlocks { .. } => Some(SLOWLOG_GET),
-        LockCommand::SlowLog(SlowLogArgs::Get(_)) => Some(SLOWLOG_GET),
-        LockCommand::SlowLog(SlowLogArgs::Len) => Some(SLOWLOG_LEN),
-        LockCommand::SlowLog(SlowLogArgs::Reset) => Some(SLOWLOG_RESET),
+        LockCommand::Stats | LockCommand::Health | LockCommand::Nodes => Some(INFO_PERMISSION),
+        LockCommand::Graph | LockCommand::Deadlocks { .. } => Some(SLOWLOG_GET_PERMISSION),
+        LockCommand::SlowLog(SlowLogArgs::Get(_)) => Some(SLOWLOG_GET_PERMISSION),
+        LockCommand::SlowLog(SlowLogArgs::Len) => Some(SLOWLOG_LEN_PERMISSION),
+        LockCommand::SlowLog(SlowLogArgs::Reset) => Some(SLOWLOG_RESET_PERMISSION),
         LockCommand::Acquire(_)
         | LockCommand::Release { .. }
         | LockCommand::Extend { .. }
@@ -60,14 +60,14 @@ pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> 
 impl RequiredPermission {
     /// Whether this is the `INFO` permission, which covers read-only status commands.
     pub fn is_info_permission(&self) -> bool {
-        self.permission == INFO.permission
+        self.acl_name == INFO_PERMISSION.acl_name
     }
 
     /// Interprets the upstream's reply to the permission test. Returns the client's error message, without `-`, or `None` if permitted.
     pub fn denial_error(&self, name: &[u8], probe_reply: &[u8]) -> Option<Vec<u8>> {
         let line = probe_reply.strip_prefix(b"-")?;
         if line.starts_with(b"NOPERM") {
-            let (name, permission) = (String::from_utf8_lossy(name).to_ascii_uppercase(), self.permission);
+            let (name, permission) = (String::from_utf8_lossy(name).to_ascii_uppercase(), self.acl_name);
             let message = format!(
                 "NOPERM {name} needs the permission to run '{permission}' on the upstream; grant it to this user there (ACL SETUSER \
                  user +{permission})"
@@ -92,8 +92,8 @@ mod tests {
             "{message}"
         );
         assert_eq!(CONFIG_SET.denial_error(b"lock.force", b"-ERR Unknown option\r\n"), None);
-        assert_eq!(INFO.denial_error(b"lock.stats", b"$0\r\n\r\n"), None);
-        assert_eq!(INFO.denial_error(b"lock.stats", b"-BUSY a script\r\n"), Some(b"BUSY a script".to_vec()));
-        assert_eq!(INFO.denial_error(b"lock.stats", b"-NOAUTH no\r\n"), Some(b"NOAUTH no".to_vec()));
+        assert_eq!(INFO_PERMISSION.denial_error(b"lock.stats", b"$0\r\n\r\n"), None);
+        assert_eq!(INFO_PERMISSION.denial_error(b"lock.stats", b"-BUSY a script\r\n"), Some(b"BUSY a script".to_vec()));
+        assert_eq!(INFO_PERMISSION.denial_error(b"lock.stats", b"-NOAUTH no\r\n"), Some(b"NOAUTH no".to_vec()));
     }
 }

@@ -4,8 +4,8 @@
 use sha1_smol::Sha1;
 
 pub use super::set_nx::{LockScriptReplies, LockScriptReply};
-use super::set_nx::{SetNxArgs, SetNxForm};
-use crate::protocol::number::{parse_bounded, parse_hex};
+use super::set_nx::{SetNxArgs, SetNxSyntax};
+use crate::protocol::number::{parse_hex, parse_safe_integer};
 use lockgate_core::domain::SetNxExpiry;
 
 /// Describes a script that acquires one lock, like `SET key value NX PX ms`.
@@ -15,39 +15,46 @@ pub struct LockScript {
     /// The number of arguments after the key.
     pub arg_count: usize,
     /// The 1-based `ARGV` index of the value to write.
-    pub value_index: usize,
+    pub value_argv_index: usize,
     /// The 1-based `ARGV` index of the lease in ms.
-    pub ttl_index: usize,
+    pub ttl_argv_index: usize,
     /// The 1-based index of the `ARGV` entry that gives the length of the holder's token, which is a prefix of the lock's value. A client
     /// with the same token may reacquire the lock.
-    pub token_length_index: Option<usize>,
+    pub token_length_argv_index: Option<usize>,
     pub replies: LockScriptReplies,
 }
 
 /// The replies of a script that returns `OK` if it acquired the lock and nil otherwise, like `SET NX`.
 const OK_OR_NIL: LockScriptReplies = LockScriptReplies { granted: LockScriptReply::Ok, refused: LockScriptReply::Nil };
 /// The replies of a script that returns 1 if it acquired the lock and 0 otherwise.
-const ONE_OR_ZERO: LockScriptReplies =
+const ONE_OR_ZERO_REPLIES: LockScriptReplies =
     LockScriptReplies { granted: LockScriptReply::Integer(1), refused: LockScriptReply::Integer(0) };
 
 /// The built-in scripts: npm `redlock` 2 to 5, and bsm/redislock for Go 0.9.4 and later.
-pub(crate) const BUILTIN_SCRIPTS: [(&str, LockScript); 8] = [
-    ("862f31bf38e9b63ce28d6e9e5143551bb34ef981", redlock(OK_OR_NIL)),
-    ("d01fb69e6ecc8bad3ca9bacba9f4f9e96862313f", redlock(ONE_OR_ZERO)),
-    ("e5a322e2634ef59a516e8ea150cb085afafee684", redlock(ONE_OR_ZERO)),
-    ("96da70f7716f27d278a5218544df37fd8b0a5e4c", redlock(ONE_OR_ZERO)),
-    ("80a1b5f2cfccec3b7119ba7721d2127682b691a7", REDISLOCK),
-    ("f874b0cff7cf27a4e301351841c4ad25f2ba5413", REDISLOCK),
-    ("52ea3e09e6f54c2d8407710e32616177dbe4f761", REDISLOCK),
-    ("eb0c00d98f6f33b4262419a509002884540f30be", REDISLOCK),
+pub(crate) const KNOWN_LOCK_SCRIPTS: [(&str, LockScript); 8] = [
+    ("862f31bf38e9b63ce28d6e9e5143551bb34ef981", redlock_script(OK_OR_NIL)),
+    ("d01fb69e6ecc8bad3ca9bacba9f4f9e96862313f", redlock_script(ONE_OR_ZERO_REPLIES)),
+    ("e5a322e2634ef59a516e8ea150cb085afafee684", redlock_script(ONE_OR_ZERO_REPLIES)),
+    ("96da70f7716f27d278a5218544df37fd8b0a5e4c", redlock_script(ONE_OR_ZERO_REPLIES)),
+    ("80a1b5f2cfccec3b7119ba7721d2127682b691a7", GO_REDISLOCK_SCRIPT),
+    ("f874b0cff7cf27a4e301351841c4ad25f2ba5413", GO_REDISLOCK_SCRIPT),
+    ("52ea3e09e6f54c2d8407710e32616177dbe4f761", GO_REDISLOCK_SCRIPT),
+    ("eb0c00d98f6f33b4262419a509002884540f30be", GO_REDISLOCK_SCRIPT),
 ];
 
-const fn redlock(replies: LockScriptReplies) -> LockScript {
-    LockScript { sha1: [0; 20], arg_count: 2, value_index: 1, ttl_index: 2, token_length_index: None, replies }
+const fn redlock_script(replies: LockScriptReplies) -> LockScript {
+    LockScript {
+        sha1: [0; 20],
+        arg_count: 2,
+        value_argv_index: 1,
+        ttl_argv_index: 2,
+        token_length_argv_index: None,
+        replies,
+    }
 }
 
-const REDISLOCK: LockScript =
-    LockScript { arg_count: 3, ttl_index: 3, token_length_index: Some(2), ..redlock(OK_OR_NIL) };
+const GO_REDISLOCK_SCRIPT: LockScript =
+    LockScript { arg_count: 3, ttl_argv_index: 3, token_length_argv_index: Some(2), ..redlock_script(OK_OR_NIL) };
 
 /// The known acquire scripts of lock libraries, which Lockgate treats as `SET NX`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,17 +62,17 @@ pub struct LockScripts(Vec<LockScript>);
 
 /// A parsed call of a recognized lock script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ScriptCall<'a> {
+pub struct LockScriptCall<'a> {
     /// The arguments of the `SET NX` command that is equivalent to this script call.
-    pub call: SetNxArgs<'a>,
+    pub set_nx_args: SetNxArgs<'a>,
     /// The prefix of the value that identifies the holder, if the script lets a holder reacquire its lock.
-    pub token: Option<&'a [u8]>,
+    pub holder_token: Option<&'a [u8]>,
 }
 
 impl LockScripts {
     /// Combines the built-in scripts with the configured scripts in `extra`, which take precedence.
-    pub fn with_extra(extra: impl IntoIterator<Item = LockScript>) -> LockScripts {
-        let known = BUILTIN_SCRIPTS
+    pub fn builtin_and_custom(extra: impl IntoIterator<Item = LockScript>) -> LockScripts {
+        let known = KNOWN_LOCK_SCRIPTS
             .iter()
             .filter_map(|(digest, script)| Some(LockScript { sha1: parse_sha1(digest.as_bytes())?, ..*script }));
         LockScripts(extra.into_iter().chain(known).collect())
@@ -73,7 +80,7 @@ impl LockScripts {
 
     /// Parses an `EVAL` or `EVALSHA` command, including its name. Returns `None` unless it calls a recognized script with one key and valid
     /// arguments.
-    pub fn parse_call<'a>(&self, mut args: impl Iterator<Item = &'a [u8]>) -> Option<ScriptCall<'a>> {
+    pub fn parse_eval<'a>(&self, mut args: impl Iterator<Item = &'a [u8]>) -> Option<LockScriptCall<'a>> {
         let (name, script, count, key) = (args.next()?, args.next()?, args.next()?, args.next()?);
         if count != b"1" {
             return None;
@@ -87,21 +94,25 @@ impl LockScripts {
         if arguments.len() != script.arg_count {
             return None;
         }
-        let value = arguments.get(script.value_index - 1)?;
-        let lease_ms = parse_bounded(arguments.get(script.ttl_index - 1)?, 1)?;
-        let token = match script.token_length_index {
-            Some(at) => Some(value.get(..usize::try_from(parse_bounded(arguments.get(at - 1)?, 1)?).ok()?)?),
+        let value = arguments.get(script.value_argv_index - 1)?;
+        let lease_ms = parse_safe_integer(arguments.get(script.ttl_argv_index - 1)?, 1)?;
+        let holder_token = match script.token_length_argv_index {
+            Some(at) => Some(value.get(..usize::try_from(parse_safe_integer(arguments.get(at - 1)?, 1)?).ok()?)?),
             None => None,
         };
-        let call =
-            SetNxArgs { key, value, lease: SetNxExpiry::AfterMs(lease_ms), form: SetNxForm::Script(script.replies) };
-        Some(ScriptCall { call, token })
+        let set_nx_args = SetNxArgs {
+            key,
+            value,
+            lease: SetNxExpiry::AfterMs(lease_ms),
+            syntax: SetNxSyntax::Script(script.replies),
+        };
+        Some(LockScriptCall { set_nx_args, holder_token })
     }
 }
 
 impl Default for LockScripts {
     fn default() -> Self {
-        LockScripts::with_extra([])
+        LockScripts::builtin_and_custom([])
     }
 }
 
@@ -122,15 +133,18 @@ mod tests {
     const REDLOCK_5: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
     const REDISLOCK_10: &str = "eb0c00d98f6f33b4262419a509002884540f30be";
 
-    fn read<'a>(scripts: &LockScripts, args: &[&'a str]) -> Option<ScriptCall<'a>> {
-        scripts.parse_call(args.iter().map(|arg| arg.as_bytes()))
+    fn read<'a>(scripts: &LockScripts, args: &[&'a str]) -> Option<LockScriptCall<'a>> {
+        scripts.parse_eval(args.iter().map(|arg| arg.as_bytes()))
     }
 
     #[test]
     fn every_builtin_script_has_a_valid_digest() {
-        assert_eq!(LockScripts::default().0.len(), BUILTIN_SCRIPTS.len());
-        for (digest, script) in BUILTIN_SCRIPTS {
-            assert!(script.value_index <= script.arg_count && script.ttl_index <= script.arg_count, "{digest}");
+        assert_eq!(LockScripts::default().0.len(), KNOWN_LOCK_SCRIPTS.len());
+        for (digest, script) in KNOWN_LOCK_SCRIPTS {
+            assert!(
+                script.value_argv_index <= script.arg_count && script.ttl_argv_index <= script.arg_count,
+                "{digest}"
+            );
         }
     }
 
@@ -139,15 +153,18 @@ mod tests {
         let scripts = LockScripts::default();
         let upper = REDLOCK_5.to_ascii_uppercase();
         for digest in [REDLOCK_5, &upper] {
-            let ScriptCall { call, token } =
+            let LockScriptCall { set_nx_args, holder_token } =
                 read(&scripts, &["EVALSHA", digest, "1", "lock:a", "me", "30000"]).unwrap();
-            assert_eq!((call.key, call.value, call.lease), (&b"lock:a"[..], &b"me"[..], SetNxExpiry::AfterMs(30_000)));
-            assert_eq!((call.form, token), (SetNxForm::Script(ONE_OR_ZERO), None));
+            assert_eq!(
+                (set_nx_args.key, set_nx_args.value, set_nx_args.lease),
+                (&b"lock:a"[..], &b"me"[..], SetNxExpiry::AfterMs(30_000))
+            );
+            assert_eq!((set_nx_args.syntax, holder_token), (SetNxSyntax::Script(ONE_OR_ZERO_REPLIES), None));
         }
-        let ScriptCall { call, token } =
+        let LockScriptCall { set_nx_args, holder_token } =
             read(&scripts, &["evalsha", REDISLOCK_10, "1", "k", "tokenmeta", "5", "700"]).unwrap();
         assert_eq!(
-            (call.value, call.lease, token),
+            (set_nx_args.value, set_nx_args.lease, holder_token),
             (&b"tokenmeta"[..], SetNxExpiry::AfterMs(700), Some(&b"token"[..]))
         );
     }
@@ -181,15 +198,15 @@ mod tests {
         let custom = LockScript {
             sha1,
             arg_count: 2,
-            value_index: 2,
-            ttl_index: 1,
-            token_length_index: None,
+            value_argv_index: 2,
+            ttl_argv_index: 1,
+            token_length_argv_index: None,
             replies: OK_OR_NIL,
         };
-        let scripts = LockScripts::with_extra([custom]);
+        let scripts = LockScripts::builtin_and_custom([custom]);
         let digest = Sha1::from(text).digest().to_string();
         for args in [["EVAL", text, "1", "k", "5", "me"], ["EVALSHA", &digest, "1", "k", "5", "me"]] {
-            let call = read(&scripts, &args).unwrap().call;
+            let call = read(&scripts, &args).unwrap().set_nx_args;
             assert_eq!((call.value, call.lease), (&b"me"[..], SetNxExpiry::AfterMs(5)));
         }
     }

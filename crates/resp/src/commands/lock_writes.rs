@@ -1,6 +1,6 @@
 //! Classifies how a command can affect lock keys. With a quorum of masters, the class decides on which masters the command runs.
 
-use crate::protocol::args::{is_one_of, to_lowercase_in};
+use crate::protocol::args::{is_one_of, lowercase_into};
 
 /// How a command accesses its keys. The variant order matters: `Update` to `Create` are the string writes, by increasing precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +26,7 @@ impl KeyAccess {
     pub fn classify_write(args: &[&[u8]]) -> KeyAccess {
         const CONDITIONS: [&str; 6] = ["nx", "get", "ifeq", "ifne", "ifdeq", "ifdne"];
         let name = args.first().copied().unwrap_or_default();
-        match to_lowercase_in(name, &mut [0; 16]).unwrap_or_default() {
+        match lowercase_into(name, &mut [0; 16]).unwrap_or_default() {
             b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq" | b"move" | b"migrate" => KeyAccess::Update,
             b"expire" | b"pexpire" | b"expireat" | b"pexpireat" | b"persist" | b"getex" => KeyAccess::Update,
             b"set" if !args.iter().skip(3).any(|option| is_one_of(option, &CONDITIONS)) => KeyAccess::Overwrite,
@@ -46,7 +46,7 @@ impl KeyAccess {
     }
 
     /// Whether a client could interpret the command's reply as a lock grant.
-    pub fn may_acquire(self) -> bool {
+    pub fn may_acquire_lock(self) -> bool {
         matches!(self, KeyAccess::Script | KeyAccess::Create)
     }
 }
@@ -56,9 +56,9 @@ impl KeyAccess {
 pub struct LockKeyUse {
     pub access: KeyAccess,
     /// Whether the command uses data keys or connection state, and so must run on the quorum's first master, which holds the data.
-    pub needs_first_master: bool,
+    pub needs_data_master: bool,
     /// Whether the command also names a `lock-signal:` list, with which python-redis-lock wakes its waiters.
-    pub has_signal_key: bool,
+    pub has_wakeup_list_key: bool,
     /// Whether the command is the `EXEC` of a transaction that writes lock keys.
     pub is_exec: bool,
 }
@@ -66,24 +66,24 @@ pub struct LockKeyUse {
 impl LockKeyUse {
     /// Describes a command that uses only lock keys.
     pub fn lock_keys_only(access: KeyAccess) -> LockKeyUse {
-        LockKeyUse { access, needs_first_master: false, has_signal_key: false, is_exec: false }
+        LockKeyUse { access, needs_data_master: false, has_wakeup_list_key: false, is_exec: false }
     }
 }
 
 /// Whether the command runs a script or function. Such a command has a `numkeys` argument and an arbitrary reply.
-pub fn is_script(name: &[u8]) -> bool {
+pub fn is_script_command(name: &[u8]) -> bool {
     is_one_of(name, &["eval", "evalsha", "fcall", "eval_ro", "evalsha_ro", "fcall_ro"])
 }
 
 /// Whether the command loads or removes scripts, and therefore has to run on every master.
-pub fn manages_scripts(name: &[u8], subcommand: &[u8]) -> bool {
+pub fn loads_or_removes_scripts(name: &[u8], subcommand: &[u8]) -> bool {
     (is_one_of(name, &["script"]) && is_one_of(subcommand, &["load", "flush"]))
         || (is_one_of(name, &["function"]) && is_one_of(subcommand, &["load", "delete", "flush", "restore"]))
 }
 
 /// Whether the key is the short-lived list with which python-redis-lock wakes its waiters. Such a list is not application data, so a
 /// release that uses it can succeed while the quorum's data master is down.
-pub fn is_signal_key(key: &[u8]) -> bool {
+pub fn is_wakeup_list_key(key: &[u8]) -> bool {
     key.starts_with(b"lock-signal:")
 }
 

@@ -22,11 +22,11 @@ pub mod sentinel;
 pub mod set_nx;
 mod table;
 
-pub use arg_dependent::{client_effect, is_reserved_channel, resolve};
+pub use arg_dependent::{client_subcommand_effect, is_reserved_channel, resolve_handling};
 pub use command_reply::CommandTableError;
 pub use cursor::MalformedReply;
 pub use flags::CommandFlags;
 pub use handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand, SubscriptionKind};
-pub use introspect::{CommandMerge, IntrospectionPlan, plan};
-pub use lock_spec::{KeyLayout, LOCK_COMMANDS, LockSpec};
+pub use introspect::{IntrospectionPlan, ReplyRewriter, plan_introspection};
+pub use lock_spec::{KeySpecLayout, LOCK_COMMANDS, LockSpec};
 pub use table::{CommandEntry, CommandTable};

@@ -23,7 +23,7 @@ pub struct SentinelPeer {
 
 /// The topology that Lockgate reports in `SENTINEL` replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SentinelView<'a> {
+pub struct EmulatedSentinel<'a> {
     /// The master name reported by `SENTINEL MASTERS`.
     pub master_name: &'a str,
     pub node_id: &'a str,
@@ -39,38 +39,38 @@ pub struct SentinelView<'a> {
 const UNSUPPORTED_SUBCOMMAND_ERROR: &str = "ERR Lockgate supports only the SENTINEL subcommands for master discovery; send others to \
     the Sentinels directly";
 
-impl SentinelView<'_> {
+impl EmulatedSentinel<'_> {
     /// Builds the reply to a `SENTINEL` command. `args` includes the command name.
-    pub fn reply(&self, args: &[&[u8]], resp: Resp) -> Vec<u8> {
+    pub fn reply_to_command(&self, args: &[&[u8]], resp: Resp) -> Vec<u8> {
         let mut out = Vec::new();
         let subcommand = args.get(1).map(|subcommand| subcommand.to_ascii_lowercase()).unwrap_or_default();
         match (subcommand.as_slice(), args.get(2..).unwrap_or_default()) {
             (b"get-master-addr-by-name", [_]) => {
-                frame::array(2, &mut out);
+                frame::write_array_header(2, &mut out);
                 frame::bulk(&self.own_address.host, &mut out);
                 frame::bulk(self.own_address.port.to_string(), &mut out);
             }
             (b"masters", []) => {
-                frame::array(1, &mut out);
+                frame::write_array_header(1, &mut out);
                 out.extend(self.describe_master(self.master_name, resp));
             }
             (b"master", [name]) => return self.describe_master(&String::from_utf8_lossy(name), resp),
-            (b"slaves" | b"replicas", [_]) => frame::array(0, &mut out),
+            (b"slaves" | b"replicas", [_]) => frame::write_array_header(0, &mut out),
             (b"sentinels", [_]) => {
-                frame::array(self.peers.len(), &mut out);
+                frame::write_array_header(self.peers.len(), &mut out);
                 self.peers.iter().for_each(|peer| out.extend(self.describe_sentinel(peer, resp)));
             }
-            (b"myid", []) => frame::bulk(run_id(self.node_id), &mut out),
+            (b"myid", []) => frame::bulk(run_id_of_node(self.node_id), &mut out),
             (b"ckquorum", [_]) => {
                 let count = self.peers.len() + 1;
                 let text = format!("OK {count} usable Sentinels. Quorum and failover authorization can be reached");
-                frame::simple(text, &mut out);
+                frame::write_simple(text, &mut out);
             }
             (b"get-master-addr-by-name" | b"masters" | b"master" | b"slaves" | b"replicas", _)
             | (b"sentinels" | b"myid" | b"ckquorum", _) => {
-                frame::error(wrong_arity_error(format!("sentinel|{}", subcommand.escape_ascii())), &mut out);
+                frame::write_error(wrong_arity_error(format!("sentinel|{}", subcommand.escape_ascii())), &mut out);
             }
-            _ => frame::error(UNSUPPORTED_SUBCOMMAND_ERROR, &mut out),
+            _ => frame::write_error(UNSUPPORTED_SUBCOMMAND_ERROR, &mut out),
         }
         out
     }
@@ -93,7 +93,7 @@ impl SentinelView<'_> {
 
     fn describe_sentinel(&self, peer: &SentinelPeer, resp: Resp) -> Vec<u8> {
         let fields = [("last-hello-message", "0"), ("voted-leader", "?"), ("voted-leader-epoch", "0")];
-        self.describe_instance(&run_id(&peer.id), &peer.address, &peer.id, "sentinel", &fields, resp)
+        self.describe_instance(&run_id_of_node(&peer.id), &peer.address, &peer.id, "sentinel", &fields, resp)
     }
 
     /// Encodes one master or Sentinel for a `SENTINEL` reply: a map of the fields common to both roles, followed by `role_fields`.
@@ -106,7 +106,8 @@ impl SentinelView<'_> {
         role_fields: &[(&str, &str)],
         resp: Resp,
     ) -> Vec<u8> {
-        let (port, run_id, down_after_ms) = (address.port.to_string(), run_id(node_id), self.down_after_ms.to_string());
+        let (port, run_id, down_after_ms) =
+            (address.port.to_string(), run_id_of_node(node_id), self.down_after_ms.to_string());
         let fields = [
             ("name", name),
             ("ip", &address.host),
@@ -126,17 +127,19 @@ impl SentinelView<'_> {
 }
 
 /// Derives a run ID in Redis' format, 40 hex digits, from a node ID.
-fn run_id(node: &str) -> String {
+fn run_id_of_node(node: &str) -> String {
     sha1_smol::Sha1::from(node).digest().to_string()
 }
 
 /// Replaces the server addresses in a `ROLE` or `INFO` reply with `own`. A reply without addresses is returned unchanged.
-pub fn hide_addresses(reply: Vec<u8>, own: &AdvertisedAddress) -> Vec<u8> {
+pub fn hide_upstream_addresses(reply: Vec<u8>, own: &AdvertisedAddress) -> Vec<u8> {
     let hidden = match frame::decode(&reply) {
-        Ok(Value::Array(role)) => rewrite_role(role, own),
+        Ok(Value::Array(role)) => rewrite_role_addresses(role, own),
         Ok(text) if matches!(reply.first(), Some(b'$' | b'=')) => {
             let resp = if reply.starts_with(b"=") { Resp::V3 } else { Resp::V2 };
-            text.as_bytes().and_then(|text| rewrite_info(text, own)).map(|text| frame::text_bytes(&text, resp))
+            text.as_bytes()
+                .and_then(|text| rewrite_info_addresses(text, own))
+                .map(|text| frame::verbatim_reply_from_bytes(&text, resp))
         }
         _ => None,
     };
@@ -144,7 +147,7 @@ pub fn hide_addresses(reply: Vec<u8>, own: &AdvertisedAddress) -> Vec<u8> {
 }
 
 /// Rewrites a `ROLE` reply, in which a master lists its replicas and a replica names its master.
-fn rewrite_role(role: Vec<Value<'_>>, own: &AdvertisedAddress) -> Option<Vec<u8>> {
+fn rewrite_role_addresses(role: Vec<Value<'_>>, own: &AdvertisedAddress) -> Option<Vec<u8>> {
     let port = own.port.to_string();
     // Rebinding shortens the lifetime of the values, so that they can borrow `port`.
     let mut role = role;
@@ -164,7 +167,7 @@ fn rewrite_role(role: Vec<Value<'_>>, own: &AdvertisedAddress) -> Option<Vec<u8>
 }
 
 /// Rewrites the text of an `INFO` reply. Returns `None` if it contains no address.
-fn rewrite_info(text: &[u8], own: &AdvertisedAddress) -> Option<Vec<u8>> {
+fn rewrite_info_addresses(text: &[u8], own: &AdvertisedAddress) -> Option<Vec<u8>> {
     let mut has_hidden = false;
     let mut out = Vec::with_capacity(text.len());
     for line in text.split_inclusive(|byte| *byte == b'\n') {
@@ -218,33 +221,33 @@ mod tests {
             let mark = if kind == "=" { "txt:" } else { "" };
             let reply = |info: &str| format!("{kind}{}\r\n{mark}{info}\r\n", info.len() + mark.len()).into_bytes();
             let hidden = info.replace("10.0.0.2,port=6380", "10.9.9.9,port=7379");
-            assert_eq!(hide_addresses(reply(info), &own()), reply(&hidden));
+            assert_eq!(hide_upstream_addresses(reply(info), &own()), reply(&hidden));
             let plain = "# Server\r\nrole:master\r\nconnected_slaves:0\r\n";
-            assert_eq!(hide_addresses(reply(plain), &own()), reply(plain));
+            assert_eq!(hide_upstream_addresses(reply(plain), &own()), reply(plain));
         }
         let role = b"*3\r\n$6\r\nmaster\r\n:5\r\n*1\r\n*3\r\n$8\r\n10.0.0.2\r\n$4\r\n6380\r\n$1\r\n5\r\n".to_vec();
         let hidden = b"*3\r\n$6\r\nmaster\r\n:5\r\n*1\r\n*3\r\n$8\r\n10.9.9.9\r\n$4\r\n7379\r\n$1\r\n5\r\n".to_vec();
-        assert_eq!(hide_addresses(role, &own()), hidden);
+        assert_eq!(hide_upstream_addresses(role, &own()), hidden);
         let alone = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n".to_vec();
-        assert_eq!(hide_addresses(alone.clone(), &own()), alone);
+        assert_eq!(hide_upstream_addresses(alone.clone(), &own()), alone);
     }
 
     #[test]
     fn lockgate_is_the_master_for_any_master_name() {
-        let view = SentinelView {
+        let view = EmulatedSentinel {
             master_name: "mymaster",
             node_id: "a",
             own_address: own(),
             peers: Vec::new(),
             down_after_ms: 3000,
         };
-        let reply = view.reply(&[b"SENTINEL", b"Get-Master-Addr-By-Name", b"orders"], Resp::V2);
+        let reply = view.reply_to_command(&[b"SENTINEL", b"Get-Master-Addr-By-Name", b"orders"], Resp::V2);
         assert_eq!(reply, b"*2\r\n$8\r\n10.9.9.9\r\n$4\r\n7379\r\n");
         assert!(
-            view.reply(&[b"SENTINEL", b"masters"], Resp::V2)
+            view.reply_to_command(&[b"SENTINEL", b"masters"], Resp::V2)
                 .starts_with(b"*1\r\n*40\r\n$4\r\nname\r\n$8\r\nmymaster\r\n")
         );
-        assert!(view.reply(&[b"SENTINEL", b"failover", b"x"], Resp::V2).starts_with(b"-ERR Lockgate"));
-        assert!(view.reply(&[b"SENTINEL", b"master"], Resp::V2).starts_with(b"-ERR wrong number"));
+        assert!(view.reply_to_command(&[b"SENTINEL", b"failover", b"x"], Resp::V2).starts_with(b"-ERR Lockgate"));
+        assert!(view.reply_to_command(&[b"SENTINEL", b"master"], Resp::V2).starts_with(b"-ERR wrong number"));
     }
 }

@@ -7,7 +7,7 @@
 //! ```
 
 use crate::protocol::frame;
-use crate::protocol::number::{NUMBER_MAX, parse_bounded};
+use crate::protocol::number::{MAX_SAFE_INTEGER, parse_safe_integer};
 use lockgate_core::domain::{Resp, SetNxExpiry};
 
 /// A value that a lock script returns.
@@ -23,8 +23,8 @@ impl LockScriptReply {
     pub fn encode(self, resp: Resp, out: &mut Vec<u8>) {
         match self {
             LockScriptReply::Ok => out.extend_from_slice(b"+OK\r\n"),
-            LockScriptReply::Nil => frame::null(resp, out),
-            LockScriptReply::Integer(number) => frame::integer(number, out),
+            LockScriptReply::Nil => frame::write_null(resp, out),
+            LockScriptReply::Integer(number) => frame::write_integer(number, out),
         }
     }
 }
@@ -40,7 +40,7 @@ pub struct LockScriptReplies {
 
 /// Which command the client used to set a key only if it is absent. Each of these commands has its own reply format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SetNxForm {
+pub enum SetNxSyntax {
     /// `SET … NX`, which replies `+OK` or nil.
     Set,
     /// `SETNX`, which replies `:1` or `:0`.
@@ -49,16 +49,16 @@ pub enum SetNxForm {
     Script(LockScriptReplies),
 }
 
-impl SetNxForm {
+impl SetNxSyntax {
     /// The reply that this command gives when it did (`is_set`) or did not set the key.
     #[inline]
-    pub fn reply(self, is_set: bool) -> LockScriptReply {
+    pub fn reply_for_outcome(self, is_set: bool) -> LockScriptReply {
         match self {
-            SetNxForm::Set if is_set => LockScriptReply::Ok,
-            SetNxForm::Set => LockScriptReply::Nil,
-            SetNxForm::SetNx => LockScriptReply::Integer(is_set.into()),
-            SetNxForm::Script(replies) if is_set => replies.granted,
-            SetNxForm::Script(replies) => replies.refused,
+            SetNxSyntax::Set if is_set => LockScriptReply::Ok,
+            SetNxSyntax::Set => LockScriptReply::Nil,
+            SetNxSyntax::SetNx => LockScriptReply::Integer(is_set.into()),
+            SetNxSyntax::Script(replies) if is_set => replies.granted,
+            SetNxSyntax::Script(replies) => replies.refused,
         }
     }
 }
@@ -69,7 +69,7 @@ pub struct SetNxArgs<'a> {
     pub key: &'a [u8],
     pub value: &'a [u8],
     pub lease: SetNxExpiry,
-    pub form: SetNxForm,
+    pub syntax: SetNxSyntax,
 }
 
 impl<'a> SetNxArgs<'a> {
@@ -95,13 +95,13 @@ impl<'a> SetNxArgs<'a> {
             None => SetNxExpiry::Never,
             Some((option, time)) => option.to_expiry(time)?,
         };
-        has_nx.then_some(SetNxArgs { key, value, lease, form: SetNxForm::Set })
+        has_nx.then_some(SetNxArgs { key, value, lease, syntax: SetNxSyntax::Set })
     }
 
     /// Parses the arguments of `SETNX`, excluding the name. Returns `None` unless there are exactly two.
     pub fn parse_setnx(mut args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
         let (key, value) = (args.next()?, args.next()?);
-        args.next().is_none().then_some(SetNxArgs { key, value, lease: SetNxExpiry::Never, form: SetNxForm::SetNx })
+        args.next().is_none().then_some(SetNxArgs { key, value, lease: SetNxExpiry::Never, syntax: SetNxSyntax::SetNx })
     }
 }
 
@@ -128,12 +128,12 @@ impl ExpiryOption {
 
     /// Converts the option's value to an expiry. Returns `None` if Redis would reject it or Lua cannot represent it exactly.
     fn to_expiry(self, time: &[u8]) -> Option<SetNxExpiry> {
-        let time = parse_bounded(time, 1)?;
+        let time = parse_safe_integer(time, 1)?;
         let ms = match self {
             ExpiryOption::Px | ExpiryOption::PxAt => time,
             ExpiryOption::Ex | ExpiryOption::ExAt => time.checked_mul(1000)?,
         };
-        (ms <= NUMBER_MAX).then_some(match self {
+        (ms <= MAX_SAFE_INTEGER).then_some(match self {
             ExpiryOption::Px | ExpiryOption::Ex => SetNxExpiry::AfterMs(ms),
             ExpiryOption::PxAt | ExpiryOption::ExAt => SetNxExpiry::AtUnixMs(ms),
         })
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn options_come_in_any_order_and_any_case() {
-        let plain = SetNxArgs { key: b"k", value: b"v", lease: SetNxExpiry::Never, form: SetNxForm::Set };
+        let plain = SetNxArgs { key: b"k", value: b"v", lease: SetNxExpiry::Never, syntax: SetNxSyntax::Set };
         assert_eq!(set("k v NX"), Some(plain));
         assert_eq!(set("k v nx NX"), Some(plain), "Redis accepts a repeated NX");
         for line in ["k v NX PX 1500", "k v px 1500 nx", "k v Px 1500 Nx", "k v PX 1 NX PX 1500", "k v PX x PX 1500 NX"]
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn setnx_takes_a_key_and_a_value() {
         let setnx = |line: &'static str| SetNxArgs::parse_setnx(line.split(' ').map(str::as_bytes));
-        let call = SetNxArgs { key: b"k", value: b"v", lease: SetNxExpiry::Never, form: SetNxForm::SetNx };
+        let call = SetNxArgs { key: b"k", value: b"v", lease: SetNxExpiry::Never, syntax: SetNxSyntax::SetNx };
         assert_eq!(setnx("k v"), Some(call));
         assert_eq!(setnx("k"), None);
         assert_eq!(setnx("k v NX"), None);

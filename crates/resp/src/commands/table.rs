@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 
 use super::builtin::{BUILTIN_COMMANDS, CommandGroup};
-use super::command_reply::{CommandTableError, EntryHeader, read_entry_count};
-use super::cursor::{Cursor, MalformedReply};
+use super::command_reply::{CommandInfoHeader, CommandTableError, read_command_count};
+use super::cursor::{MalformedReply, ReplyCursor};
 use super::errors::arity_allows;
 use super::flags::CommandFlags;
 use super::handling::{ConnectionEffect, DedicatedReason, Handling, LocalCommand};
 use super::lock_spec::LOCK_COMMANDS;
-use crate::protocol::args::to_lowercase_in;
+use crate::protocol::args::lowercase_into;
 
 /// The metadata of one command in a [`CommandTable`].
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub struct CommandEntry {
     /// The index of the last key. A negative value counts from the end.
     pub last_key: i32,
     /// The distance between consecutive keys.
-    pub step: i32,
+    pub key_step: i32,
     pub flags: CommandFlags,
 }
 
@@ -52,28 +52,28 @@ impl CommandEntry {
 pub struct CommandTable {
     entries: Vec<CommandEntry>,
     /// Each entry's name as two `u64`s, in the order of `entries`; zero for a name longer than 16 bytes.
-    packed_names: Vec<PackedName>,
+    packed_names: Vec<PackedCommandName>,
     /// An open-addressing hash table over the packed names. 0 marks a free slot; any other value is the entry's index plus one.
-    slots: Vec<u16>,
+    hash_buckets: Vec<u16>,
     /// Entry indices for names longer than 16 bytes.
-    long_names: HashMap<Box<str>, u16>,
+    index_by_long_name: HashMap<Box<str>, u16>,
 }
 
 /// A lowercase command name of up to 16 bytes, zero-padded.
-type PackedName = [u64; 2];
+type PackedCommandName = [u64; 2];
 
-const PACKED_MAX_BYTES: usize = 16;
+const PACKED_NAME_MAX_BYTES: usize = 16;
 
 /// A command name longer than this is treated as unknown without a lookup.
-const NAME_MAX_BYTES: usize = 128;
+const COMMAND_NAME_MAX_BYTES: usize = 128;
 
 /// Maximum number of commands in the table, which bounds memory use if the upstream is faulty. Real modules add a few hundred commands.
-const ENTRIES_MAX: usize = 16_384;
+const COMMAND_ENTRIES_MAX: usize = 16_384;
 
 impl CommandTable {
     /// The table used until the upstream's `COMMAND` reply is available.
     pub fn builtin() -> CommandTable {
-        CommandTable::from_entries(builtin_entries())
+        CommandTable::from_entries(builtin_command_entries())
     }
 
     /// Builds the table from an upstream's `COMMAND` reply (RESP2 or RESP3, any version).
@@ -84,18 +84,18 @@ impl CommandTable {
     pub fn from_command_reply(upstream_command_reply: &[u8]) -> Result<CommandTable, CommandTableError> {
         let builtin = CommandTable::builtin();
         let mut entries = HashMap::new();
-        for entry in builtin.entries.iter().filter(|entry| exists_without_listing(entry)) {
+        for entry in builtin.entries.iter().filter(|entry| is_always_known_command(entry)) {
             entries.insert(entry.name.clone(), entry.clone());
         }
-        let mut cursor = Cursor::new(upstream_command_reply);
-        for _ in 0..read_entry_count(&mut cursor)?.min(ENTRIES_MAX) {
-            let Some(reported) = read_entry(&mut cursor)? else { continue };
+        let mut cursor = ReplyCursor::new(upstream_command_reply);
+        for _ in 0..read_command_count(&mut cursor)?.min(COMMAND_ENTRIES_MAX) {
+            let Some(reported) = read_command_entry(&mut cursor)? else { continue };
             let entry = match builtin.find(reported.name.as_bytes()) {
                 Some(builtin_entry) => {
                     let flags = reported.flags.union(builtin_entry.flags.intersection(CommandFlags::MAY_REPLICATE));
                     CommandEntry { handling: builtin_entry.handling, effect: builtin_entry.effect, flags, ..reported }
                 }
-                None => classify_unknown(reported),
+                None => classify_unknown_command(reported),
             };
             entries.insert(entry.name.clone(), entry);
         }
@@ -116,14 +116,14 @@ impl CommandTable {
     /// Looks up a command by name, ignoring case. An unknown command must still be forwarded, on a dedicated connection, because the
     /// upstream may know it, for example from a newly loaded module.
     pub fn find(&self, name: &[u8]) -> Option<&CommandEntry> {
-        if name.len() > PACKED_MAX_BYTES {
-            return self.find_long(name);
+        if name.len() > PACKED_NAME_MAX_BYTES {
+            return self.find_by_long_name(name);
         }
-        let key = pack_name(name);
-        let mask = self.slots.len() - 1;
-        let mut slot = hash(key) & mask;
+        let key = pack_command_name(name);
+        let mask = self.hash_buckets.len() - 1;
+        let mut slot = hash_command_name(key) & mask;
         loop {
-            let index = usize::from(self.slots[slot].checked_sub(1)?);
+            let index = usize::from(self.hash_buckets[slot].checked_sub(1)?);
             if self.packed_names[index] == key {
                 let entry = &self.entries[index];
                 // A name with trailing NUL bytes packs to the same value, so compare the lengths too.
@@ -133,66 +133,68 @@ impl CommandTable {
         }
     }
 
-    fn find_long(&self, name: &[u8]) -> Option<&CommandEntry> {
-        let index = *self.long_names.get(str::from_utf8(to_lowercase_in(name, &mut [0; NAME_MAX_BYTES])?).ok()?)?;
+    fn find_by_long_name(&self, name: &[u8]) -> Option<&CommandEntry> {
+        let index = *self
+            .index_by_long_name
+            .get(str::from_utf8(lowercase_into(name, &mut [0; COMMAND_NAME_MAX_BYTES])?).ok()?)?;
         self.entries.get(usize::from(index))
     }
 
     fn from_entries(entries: Vec<CommandEntry>) -> CommandTable {
-        let mut slots = vec![0; (entries.len() * 4).next_power_of_two()];
-        let (mut packed_names, mut long_names) = (Vec::with_capacity(entries.len()), HashMap::new());
-        let mask = slots.len() - 1;
+        let mut hash_buckets = vec![0; (entries.len() * 4).next_power_of_two()];
+        let (mut packed_names, mut index_by_long_name) = (Vec::with_capacity(entries.len()), HashMap::new());
+        let mask = hash_buckets.len() - 1;
         for (index, entry) in (0_u16..).zip(&entries) {
-            let key = pack_name(entry.name.as_bytes());
+            let key = pack_command_name(entry.name.as_bytes());
             packed_names.push(key);
-            if entry.name.len() > PACKED_MAX_BYTES {
-                long_names.insert(entry.name.clone(), index);
+            if entry.name.len() > PACKED_NAME_MAX_BYTES {
+                index_by_long_name.insert(entry.name.clone(), index);
                 continue;
             }
-            let mut slot = hash(key) & mask;
-            while slots[slot] != 0 {
+            let mut slot = hash_command_name(key) & mask;
+            while hash_buckets[slot] != 0 {
                 slot = (slot + 1) & mask;
             }
-            slots[slot] = index + 1;
+            hash_buckets[slot] = index + 1;
         }
-        CommandTable { entries, packed_names, slots, long_names }
+        CommandTable { entries, packed_names, hash_buckets, index_by_long_name }
     }
 }
 
-fn builtin_entries() -> Vec<CommandEntry> {
+fn builtin_command_entries() -> Vec<CommandEntry> {
     let lock_commands = LOCK_COMMANDS.iter().map(|spec| CommandGroup {
         handling: Handling::Local(LocalCommand::Lock),
         effect: ConnectionEffect::None,
-        flags: spec.flags.iter().fold(CommandFlags::NONE, |flags, name| flags.with_name(name.as_bytes())),
-        keys: [spec.keys.fixed_key_index(); 3],
+        flags: spec.flags.iter().fold(CommandFlags::NONE, |flags, name| flags.with_named_flag(name.as_bytes())),
+        key_range: [spec.keys.fixed_key_index(); 3],
         arity: spec.arity,
         names: spec.name,
     });
     let mut entries = Vec::new();
     for group in BUILTIN_COMMANDS.iter().copied().chain(lock_commands) {
-        let CommandGroup { handling, effect, flags, keys: [first_key, last_key, step], arity, names } = group;
+        let CommandGroup { handling, effect, flags, key_range: [first_key, last_key, key_step], arity, names } = group;
         for name in names.split(' ').map(Box::from) {
-            entries.push(CommandEntry { name, handling, effect, arity, first_key, last_key, step, flags });
+            entries.push(CommandEntry { name, handling, effect, arity, first_key, last_key, key_step, flags });
         }
     }
     entries
 }
 
 /// Whether the command exists even if the upstream does not list it: `LOCK.*`, and commands that older servers omit from `COMMAND`.
-fn exists_without_listing(entry: &CommandEntry) -> bool {
+fn is_always_known_command(entry: &CommandEntry) -> bool {
     matches!(entry.handling, Handling::Disconnect | Handling::Local(LocalCommand::Lock | LocalCommand::Quit))
 }
 
 /// Parses one entry of a `COMMAND` reply, and sets its handling as for an unknown command. Returns `None` if the command's name is empty,
 /// too long or not UTF-8.
-fn read_entry(cursor: &mut Cursor<'_>) -> Result<Option<CommandEntry>, MalformedReply> {
-    let EntryHeader { name, arity, flags, keys, mut remaining_fields } = EntryHeader::read(cursor)?;
-    remaining_fields.try_for_each(|_| cursor.skip())?;
-    let name = str::from_utf8(name).ok().filter(|name| (1..=NAME_MAX_BYTES).contains(&name.len()));
-    let [first_key, last_key, step] = keys.map(|number| i32::try_from(number).unwrap_or_default());
+fn read_command_entry(cursor: &mut ReplyCursor<'_>) -> Result<Option<CommandEntry>, MalformedReply> {
+    let CommandInfoHeader { name, arity, flags, key_range, mut remaining_fields } = CommandInfoHeader::read(cursor)?;
+    remaining_fields.try_for_each(|_| cursor.skip_value())?;
+    let name = str::from_utf8(name).ok().filter(|name| (1..=COMMAND_NAME_MAX_BYTES).contains(&name.len()));
+    let [first_key, last_key, key_step] = key_range.map(|number| i32::try_from(number).unwrap_or_default());
     let (handling, effect) = (Handling::Dedicated(DedicatedReason::Unknown), ConnectionEffect::PermanentState);
     let name = name.map(|name| name.to_ascii_lowercase().into());
-    Ok(name.map(|name| CommandEntry { name, handling, effect, arity, first_key, last_key, step, flags }))
+    Ok(name.map(|name| CommandEntry { name, handling, effect, arity, first_key, last_key, key_step, flags }))
 }
 
 /// Prefixes of module commands that reply immediately from the main thread, even if they are not flagged `fast`.
@@ -206,7 +208,7 @@ fn is_main_thread_module_command(name: &str) -> bool {
 }
 
 /// Chooses the handling of a command that is not built in, based on the flags that the upstream reports.
-fn classify_unknown(reported: CommandEntry) -> CommandEntry {
+fn classify_unknown_command(reported: CommandEntry) -> CommandEntry {
     const UNSHAREABLE_FLAGS: CommandFlags = CommandFlags::BLOCKING
         .union(CommandFlags::PUBSUB)
         .union(CommandFlags::NO_SCRIPT)
@@ -228,7 +230,7 @@ fn classify_unknown(reported: CommandEntry) -> CommandEntry {
 
 /// Packs a name of up to 16 bytes into two lowercase `u64`s. A longer name gives zero. Uses overlapping reads instead of a
 /// byte loop, because it runs for every command.
-fn pack_name(name: &[u8]) -> PackedName {
+fn pack_command_name(name: &[u8]) -> PackedCommandName {
     let word = |at: usize| u64::from_le_bytes(name[at..at + 8].try_into().unwrap_or_default());
     let half = |at: usize| u64::from(u32::from_le_bytes(name[at..at + 4].try_into().unwrap_or_default()));
     let length = name.len();
@@ -242,11 +244,11 @@ fn pack_name(name: &[u8]) -> PackedName {
         }
         _ => [0, 0],
     };
-    [lowercase_packed(words[0]), lowercase_packed(words[1])]
+    [lowercase_eight_bytes(words[0]), lowercase_eight_bytes(words[1])]
 }
 
 /// Lowercases eight ASCII bytes at once by setting bit 0x20 in those from `A` to `Z`.
-fn lowercase_packed(word: u64) -> u64 {
+fn lowercase_eight_bytes(word: u64) -> u64 {
     const ONES: u64 = u64::MAX / 255;
     let ascii = !word & (ONES * 0x80);
     let low = word & (ONES * 0x7f);
@@ -256,7 +258,7 @@ fn lowercase_packed(word: u64) -> u64 {
 }
 
 /// Hashes a command name by multiplication. Returns the product's top 20 bits, which depend on every byte and can index the largest table.
-fn hash([low, high]: PackedName) -> usize {
+fn hash_command_name([low, high]: PackedCommandName) -> usize {
     ((low ^ high.rotate_left(29)).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 44) as usize
 }
 
@@ -311,7 +313,7 @@ mod tests {
 
     #[test]
     fn builtin_names_are_unique() {
-        let mut names: Vec<_> = builtin_entries().into_iter().map(|entry| entry.name).collect();
+        let mut names: Vec<_> = builtin_command_entries().into_iter().map(|entry| entry.name).collect();
         let count = names.len();
         names.sort();
         names.dedup();
@@ -321,9 +323,9 @@ mod tests {
     #[test]
     fn probes_are_short() {
         let table = CommandTable::builtin();
-        let mask = table.slots.len() - 1;
-        for (slot, &index) in table.slots.iter().enumerate().filter(|(_, index)| **index != 0) {
-            let home = hash(table.packed_names[usize::from(index) - 1]) & mask;
+        let mask = table.hash_buckets.len() - 1;
+        for (slot, &index) in table.hash_buckets.iter().enumerate().filter(|(_, index)| **index != 0) {
+            let home = hash_command_name(table.packed_names[usize::from(index) - 1]) & mask;
             assert!((slot.wrapping_sub(home) & mask) < 8, "{:?}", table.entries[usize::from(index) - 1].name);
         }
     }
@@ -398,10 +400,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packing_is_lower_case_padded_with_zeros(name in proptest::collection::vec(any::<u8>(), 0..=PACKED_MAX_BYTES)) {
-            let mut plain = [0; PACKED_MAX_BYTES];
+        fn packing_is_lower_case_padded_with_zeros(name in proptest::collection::vec(any::<u8>(), 0..=PACKED_NAME_MAX_BYTES)) {
+            let mut plain = [0; PACKED_NAME_MAX_BYTES];
             plain[..name.len()].copy_from_slice(&name.to_ascii_lowercase());
-            let packed: Vec<u8> = pack_name(&name).iter().flat_map(|word| word.to_le_bytes()).collect();
+            let packed: Vec<u8> = pack_command_name(&name).iter().flat_map(|word| word.to_le_bytes()).collect();
             prop_assert_eq!(packed, plain);
         }
 

@@ -5,45 +5,45 @@ use super::number;
 /// Iterates without copying over the arguments of a complete multibulk command, starting with its name. On malformed or truncated input,
 /// iteration stops after the last complete argument.
 pub fn args(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let (remaining, rest) = match number::parse_length_line(frame) {
+    let (args_left, unread_input) = match number::parse_length_line(frame) {
         Some((count, len)) if frame[0] == b'*' => (count, &frame[len..]),
         _ => (0, &frame[..0]),
     };
-    Args { remaining, rest }
+    CommandArgsIter { args_left, unread_input }
 }
 
 /// Returns the name, first argument and encoded length of the multibulk command at the start of `input`. Returns `None` if the command is
 /// incomplete, has no argument or is not canonically encoded.
 #[inline]
 pub fn peek_command(input: &[u8]) -> Option<(&[u8], &[u8], usize)> {
-    let (remaining, line) = number::parse_length_line(input).filter(|_| input[0] == b'*')?;
-    let mut iter = Args { remaining, rest: &input[line..] };
+    let (args_left, line) = number::parse_length_line(input).filter(|_| input[0] == b'*')?;
+    let mut iter = CommandArgsIter { args_left, unread_input: &input[line..] };
     let (name, first) = (iter.next()?, iter.next()?);
-    while iter.remaining > 0 {
+    while iter.args_left > 0 {
         iter.next()?;
     }
-    Some((name, first, input.len() - iter.rest.len()))
+    Some((name, first, input.len() - iter.unread_input.len()))
 }
 
-struct Args<'a> {
-    remaining: u64,
-    rest: &'a [u8],
+struct CommandArgsIter<'a> {
+    args_left: u64,
+    unread_input: &'a [u8],
 }
 
-impl<'a> Iterator for Args<'a> {
+impl<'a> Iterator for CommandArgsIter<'a> {
     type Item = &'a [u8];
 
     #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
-        if self.remaining == 0 || *self.rest.first()? != b'$' {
+        if self.args_left == 0 || *self.unread_input.first()? != b'$' {
             return None;
         }
-        let (len, line) = number::parse_length_line(self.rest)?;
+        let (len, line) = number::parse_length_line(self.unread_input)?;
         let end = line.checked_add(usize::try_from(len).ok()?)?;
-        let arg = self.rest.get(line..end)?;
+        let arg = self.unread_input.get(line..end)?;
         // Like Redis, skip the two bytes after an argument without checking that they are CRLF.
-        self.rest = self.rest.get(end + 2..)?;
-        self.remaining -= 1;
+        self.unread_input = self.unread_input.get(end + 2..)?;
+        self.args_left -= 1;
         Some(arg)
     }
 }
@@ -56,7 +56,7 @@ pub fn is_one_of(arg: &[u8], keywords: &[&str]) -> bool {
 
 /// Lowercases `arg` into `buffer`, which avoids an allocation. Returns `None` if it does not fit.
 #[inline]
-pub fn to_lowercase_in<'a>(arg: &[u8], buffer: &'a mut [u8]) -> Option<&'a [u8]> {
+pub fn lowercase_into<'a>(arg: &[u8], buffer: &'a mut [u8]) -> Option<&'a [u8]> {
     let buffer = buffer.get_mut(..arg.len())?;
     buffer.iter_mut().zip(arg).for_each(|(to, from)| *to = from.to_ascii_lowercase());
     Some(buffer)
@@ -79,7 +79,7 @@ pub fn encode_command<I: AsRef<[u8]>>(args: &[I], out: &mut Vec<u8>) {
 pub(super) fn push_length_line(kind: u8, len: usize, out: &mut Vec<u8>) {
     out.push(kind);
     // The cast is safe: no slice is longer than `isize::MAX`.
-    number::push(len as i64, out);
+    number::write_decimal(len as i64, out);
     out.extend_from_slice(b"\r\n");
 }
 

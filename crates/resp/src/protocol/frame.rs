@@ -9,21 +9,21 @@ use super::number;
 use lockgate_core::domain::Resp;
 
 /// Maximum nesting depth for [`decode`]. The deepest reply that Lockgate reads, `COMMAND`, has 9 levels in Redis 7.
-const DEPTH_MAX: usize = 64;
+const NESTING_DEPTH_MAX: usize = 64;
 
 /// Appends a simple string.
-pub fn simple(text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
-    push_text(b'+', text.as_ref(), out);
+pub fn write_simple(text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
+    write_typed_line(b'+', text.as_ref(), out);
 }
 
 /// Appends an error. `text` starts with the error code and has no leading `-`.
-pub fn error(text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
-    push_text(b'-', text.as_ref(), out);
+pub fn write_error(text: impl AsRef<[u8]>, out: &mut Vec<u8>) {
+    write_typed_line(b'-', text.as_ref(), out);
 }
 
-pub fn integer(value: i64, out: &mut Vec<u8>) {
+pub fn write_integer(value: i64, out: &mut Vec<u8>) {
     out.push(b':');
-    number::push(value, out);
+    number::write_decimal(value, out);
     out.extend_from_slice(b"\r\n");
 }
 
@@ -35,12 +35,12 @@ pub fn bulk(bytes: impl AsRef<[u8]>, out: &mut Vec<u8>) {
 }
 
 /// Encodes human-readable text like `INFO` does: a verbatim string in RESP3, a bulk string in RESP2.
-pub fn text(text: &str, resp: Resp) -> Vec<u8> {
-    text_bytes(text.as_bytes(), resp)
+pub fn verbatim_reply(text: &str, resp: Resp) -> Vec<u8> {
+    verbatim_reply_from_bytes(text.as_bytes(), resp)
 }
 
 /// Like [`text`], for text that may not be UTF-8.
-pub fn text_bytes(text: &[u8], resp: Resp) -> Vec<u8> {
+pub fn verbatim_reply_from_bytes(text: &[u8], resp: Resp) -> Vec<u8> {
     let (kind, format): (u8, &[u8]) = if resp == Resp::V3 { (b'=', b"txt:") } else { (b'$', b"") };
     let mut header = Vec::new();
     push_length_line(kind, format.len() + text.len(), &mut header);
@@ -48,17 +48,17 @@ pub fn text_bytes(text: &[u8], resp: Resp) -> Vec<u8> {
 }
 
 /// Appends a null in place of a string or an integer.
-pub fn null(resp: Resp, out: &mut Vec<u8>) {
+pub fn write_null(resp: Resp, out: &mut Vec<u8>) {
     out.extend_from_slice(if resp == Resp::V3 { b"_\r\n" } else { b"$-1\r\n" });
 }
 
 /// Appends an array header. The caller must append `len` elements.
-pub fn array(len: usize, out: &mut Vec<u8>) {
+pub fn write_array_header(len: usize, out: &mut Vec<u8>) {
     push_length_line(b'*', len, out);
 }
 
 /// Appends a map header (a flat array in RESP2). The caller must append `pairs` keys and values.
-pub fn map(resp: Resp, pairs: usize, out: &mut Vec<u8>) {
+pub fn write_map_header(resp: Resp, pairs: usize, out: &mut Vec<u8>) {
     match resp {
         Resp::V2 => push_length_line(b'*', pairs.saturating_mul(2), out),
         Resp::V3 => push_length_line(b'%', pairs, out),
@@ -66,24 +66,24 @@ pub fn map(resp: Resp, pairs: usize, out: &mut Vec<u8>) {
 }
 
 /// Appends a set header (an array in RESP2). The caller must append `len` elements.
-pub(crate) fn set(resp: Resp, len: usize, out: &mut Vec<u8>) {
+pub(crate) fn write_set_header(resp: Resp, len: usize, out: &mut Vec<u8>) {
     push_length_line(if resp == Resp::V3 { b'~' } else { b'*' }, len, out);
 }
 
 /// Appends a push header (an array in RESP2). The caller must append `len` elements. A RESP2 client cannot tell a push from a reply, so in
 /// RESP2 only subscribers may receive one.
-pub fn push(resp: Resp, len: usize, out: &mut Vec<u8>) {
+pub fn write_push_header(resp: Resp, len: usize, out: &mut Vec<u8>) {
     push_length_line(if resp == Resp::V3 { b'>' } else { b'*' }, len, out);
 }
 
 /// Appends a single-line frame; `line` starts with the type byte. As in Redis, line breaks become spaces so that they cannot end the frame.
 pub fn line(line: impl AsRef<[u8]>, out: &mut Vec<u8>) {
     if let Some((&kind, text)) = line.as_ref().split_first() {
-        push_text(kind, text, out);
+        write_typed_line(kind, text, out);
     }
 }
 
-fn push_text(kind: u8, text: &[u8], out: &mut Vec<u8>) {
+fn write_typed_line(kind: u8, text: &[u8], out: &mut Vec<u8>) {
     out.push(kind);
     out.extend(text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
     out.extend_from_slice(b"\r\n");
@@ -132,20 +132,20 @@ impl<'a> Value<'a> {
 
     fn append_to(&self, resp: Resp, out: &mut Vec<u8>) {
         match self {
-            Value::Simple(text) => simple(text, out),
-            Value::Error(text) => error(text, out),
-            Value::Integer(number) => integer(*number, out),
-            Value::Null => null(resp, out),
-            Value::Boolean(flag) if resp == Resp::V3 => push_text(b'#', if *flag { b"t" } else { b"f" }, out),
-            Value::Boolean(flag) => integer((*flag).into(), out),
-            Value::Double(text) if resp == Resp::V3 => push_text(b',', text, out),
-            Value::BigNumber(text) if resp == Resp::V3 => push_text(b'(', text, out),
+            Value::Simple(text) => write_simple(text, out),
+            Value::Error(text) => write_error(text, out),
+            Value::Integer(number) => write_integer(*number, out),
+            Value::Null => write_null(resp, out),
+            Value::Boolean(flag) if resp == Resp::V3 => write_typed_line(b'#', if *flag { b"t" } else { b"f" }, out),
+            Value::Boolean(flag) => write_integer((*flag).into(), out),
+            Value::Double(text) if resp == Resp::V3 => write_typed_line(b',', text, out),
+            Value::BigNumber(text) if resp == Resp::V3 => write_typed_line(b'(', text, out),
             Value::Bulk(text) | Value::Double(text) | Value::BigNumber(text) => bulk(text, out),
-            Value::Array(elements) => array(elements.len(), out),
-            Value::Set(elements) => set(resp, elements.len(), out),
-            Value::Push(elements) => push(resp, elements.len(), out),
+            Value::Array(elements) => write_array_header(elements.len(), out),
+            Value::Set(elements) => write_set_header(resp, elements.len(), out),
+            Value::Push(elements) => write_push_header(resp, elements.len(), out),
             Value::Map(pairs) => {
-                map(resp, pairs.len(), out);
+                write_map_header(resp, pairs.len(), out);
                 for (key, value) in pairs {
                     key.append_to(resp, out);
                     value.append_to(resp, out);
@@ -174,7 +174,7 @@ impl<'a> Value<'a> {
     pub fn as_integer(&self) -> Option<i64> {
         match self {
             Value::Integer(value) => Some(*value),
-            other => number::parse(other.as_bytes()?),
+            other => number::parse_i64(other.as_bytes()?),
         }
     }
 
@@ -198,7 +198,7 @@ impl<'a> Value<'a> {
     }
 
     /// Iterates over the key-value pairs of a map or a RESP2 flat array. Empty for any other value.
-    pub fn pairs(&self) -> impl Iterator<Item = (&Value<'a>, &Value<'a>)> {
+    pub fn map_entries(&self) -> impl Iterator<Item = (&Value<'a>, &Value<'a>)> {
         let (map, flat): (&[(Value<'a>, Value<'a>)], &[Value<'a>]) = match self {
             Value::Map(pairs) => (pairs, &[]),
             Value::Array(elements) => (&[], elements),
@@ -210,7 +210,7 @@ impl<'a> Value<'a> {
 
     /// Looks up `key` in a map or a RESP2 flat array.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&Value<'a>> {
-        self.pairs().find(|(name, _)| name.as_bytes() == Some(key.as_ref())).map(|(_, value)| value)
+        self.map_entries().find(|(name, _)| name.as_bytes() == Some(key.as_ref())).map(|(_, value)| value)
     }
 }
 
@@ -219,39 +219,39 @@ impl<'a> Value<'a> {
 /// # Errors
 /// The input is malformed, incomplete, has trailing bytes, or is nested deeper than 64 levels.
 pub fn decode(reply: &[u8]) -> Result<Value<'_>, ReplyError> {
-    let mut decoder = Decoder { rest: reply };
-    let value = decoder.value(DEPTH_MAX)?;
-    match decoder.rest.len() {
+    let mut decoder = ReplyDecoder { unread_input: reply };
+    let value = decoder.read_value(NESTING_DEPTH_MAX)?;
+    match decoder.unread_input.len() {
         0 => Ok(value),
         left => Err(ReplyError::Trailing(left)),
     }
 }
 
-struct Decoder<'a> {
-    rest: &'a [u8],
+struct ReplyDecoder<'a> {
+    unread_input: &'a [u8],
 }
 
-impl<'a> Decoder<'a> {
+impl<'a> ReplyDecoder<'a> {
     /// Decodes the next value, which may be nested at most `depth` levels deep.
-    fn value(&mut self, depth: usize) -> Result<Value<'a>, ReplyError> {
-        let depth = depth.checked_sub(1).ok_or(ReplyError::TooDeep { max: DEPTH_MAX })?;
+    fn read_value(&mut self, depth: usize) -> Result<Value<'a>, ReplyError> {
+        let depth = depth.checked_sub(1).ok_or(ReplyError::TooDeep { max: NESTING_DEPTH_MAX })?;
         loop {
-            let (kind, line) = self.line()?;
+            let (kind, line) = self.read_line()?;
             return Ok(match kind {
                 b'+' => Value::Simple(line),
                 b'-' => Value::Error(line),
-                b':' => Value::Integer(number::parse(line).ok_or(ReplyError::BadNumber(kind))?),
+                b':' => Value::Integer(number::parse_i64(line).ok_or(ReplyError::BadNumber(kind))?),
                 b'$' | b'*' if line == b"-1" => Value::Null,
-                b'$' => Value::Bulk(self.payload(kind, line)?),
+                b'$' => Value::Bulk(self.read_payload(kind, line)?),
                 // Skip the format prefix, such as `txt:`.
-                b'=' => Value::Bulk(self.payload(kind, line)?.get(4..).ok_or(ReplyError::BadNumber(kind))?),
-                b'!' => Value::Error(self.payload(kind, line)?),
-                b'*' => Value::Array(self.elements(kind, line, depth)?),
-                b'~' => Value::Set(self.elements(kind, line, depth)?),
-                b'>' => Value::Push(self.elements(kind, line, depth)?),
-                b'%' => Value::Map(self.entries(kind, line, depth)?),
+                b'=' => Value::Bulk(self.read_payload(kind, line)?.get(4..).ok_or(ReplyError::BadNumber(kind))?),
+                b'!' => Value::Error(self.read_payload(kind, line)?),
+                b'*' => Value::Array(self.read_elements(kind, line, depth)?),
+                b'~' => Value::Set(self.read_elements(kind, line, depth)?),
+                b'>' => Value::Push(self.read_elements(kind, line, depth)?),
+                b'%' => Value::Map(self.read_map_entries(kind, line, depth)?),
                 b'|' => {
-                    self.entries(kind, line, depth)?;
+                    self.read_map_entries(kind, line, depth)?;
                     continue;
                 }
                 b'_' => Value::Null,
@@ -265,27 +265,28 @@ impl<'a> Decoder<'a> {
     }
 
     /// Reads the next line and returns its type byte and content.
-    fn line(&mut self) -> Result<(u8, &'a [u8]), ReplyError> {
-        let (&kind, rest) = self.rest.split_first().ok_or(ReplyError::Incomplete)?;
+    fn read_line(&mut self) -> Result<(u8, &'a [u8]), ReplyError> {
+        let (&kind, rest) = self.unread_input.split_first().ok_or(ReplyError::Incomplete)?;
         // A simple string or an error may contain a lone CR.
         let end = memchr::memchr_iter(b'\r', rest).find(|end| rest.get(end + 1) == Some(&b'\n'));
         let end = end.ok_or(ReplyError::Incomplete)?;
-        self.rest = &rest[end + 2..];
+        self.unread_input = &rest[end + 2..];
         Ok((kind, &rest[..end]))
     }
 
-    fn length(kind: u8, line: &[u8]) -> Result<usize, ReplyError> {
+    fn parse_length(kind: u8, line: &[u8]) -> Result<usize, ReplyError> {
         if line == b"?" {
             return Err(ReplyError::Streamed(kind));
         }
-        number::parse(line).and_then(|len| usize::try_from(len).ok()).ok_or(ReplyError::BadNumber(kind))
+        number::parse_i64(line).and_then(|len| usize::try_from(len).ok()).ok_or(ReplyError::BadNumber(kind))
     }
 
-    fn payload(&mut self, kind: u8, line: &[u8]) -> Result<&'a [u8], ReplyError> {
-        let (payload, rest) = self.rest.split_at_checked(Self::length(kind, line)?).ok_or(ReplyError::Incomplete)?;
+    fn read_payload(&mut self, kind: u8, line: &[u8]) -> Result<&'a [u8], ReplyError> {
+        let (payload, rest) =
+            self.unread_input.split_at_checked(Self::parse_length(kind, line)?).ok_or(ReplyError::Incomplete)?;
         match rest {
             [b'\r', b'\n', rest @ ..] => {
-                self.rest = rest;
+                self.unread_input = rest;
                 Ok(payload)
             }
             [] | [b'\r'] => Err(ReplyError::Incomplete),
@@ -293,20 +294,25 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    fn elements(&mut self, kind: u8, line: &[u8], depth: usize) -> Result<Vec<Value<'a>>, ReplyError> {
-        let len = Self::length(kind, line)?;
+    fn read_elements(&mut self, kind: u8, line: &[u8], depth: usize) -> Result<Vec<Value<'a>>, ReplyError> {
+        let len = Self::parse_length(kind, line)?;
         let mut elements = Vec::with_capacity(self.bounded_capacity(len));
         for _ in 0..len {
-            elements.push(self.value(depth)?);
+            elements.push(self.read_value(depth)?);
         }
         Ok(elements)
     }
 
-    fn entries(&mut self, kind: u8, line: &[u8], depth: usize) -> Result<Vec<(Value<'a>, Value<'a>)>, ReplyError> {
-        let len = Self::length(kind, line)?;
+    fn read_map_entries(
+        &mut self,
+        kind: u8,
+        line: &[u8],
+        depth: usize,
+    ) -> Result<Vec<(Value<'a>, Value<'a>)>, ReplyError> {
+        let len = Self::parse_length(kind, line)?;
         let mut entries = Vec::with_capacity(self.bounded_capacity(len));
         for _ in 0..len {
-            entries.push((self.value(depth)?, self.value(depth)?));
+            entries.push((self.read_value(depth)?, self.read_value(depth)?));
         }
         Ok(entries)
     }
@@ -314,7 +320,7 @@ impl<'a> Decoder<'a> {
     /// The capacity to reserve for an aggregate that declares `len` elements. `len` is untrusted, so the capacity is limited to what the
     /// remaining input can hold (3 bytes per element). The limit of 64 keeps a deeply nested reply from allocating much on every level.
     fn bounded_capacity(&self, len: usize) -> usize {
-        len.min(self.rest.len() / 3).min(64)
+        len.min(self.unread_input.len() / 3).min(64)
     }
 }
 
@@ -331,20 +337,20 @@ mod tests {
     #[test]
     fn frames_are_written_as_redis_writes_them() {
         for (written, frame) in [
-            (encoded(|out| simple("OK", out)), &b"+OK\r\n"[..]),
-            (encoded(|out| error("ERR a\r\nb", out)), b"-ERR a  b\r\n"),
+            (encoded(|out| write_simple("OK", out)), &b"+OK\r\n"[..]),
+            (encoded(|out| write_error("ERR a\r\nb", out)), b"-ERR a  b\r\n"),
             (encoded(|out| line("-ERR a\r\n+b", out)), b"-ERR a  +b\r\n"),
-            (encoded(|out| integer(-7, out)), b":-7\r\n"),
+            (encoded(|out| write_integer(-7, out)), b":-7\r\n"),
             (encoded(|out| bulk(b"a\r\nb", out)), b"$4\r\na\r\nb\r\n"),
-            (encoded(|out| null(Resp::V2, out)), b"$-1\r\n"),
-            (encoded(|out| null(Resp::V3, out)), b"_\r\n"),
-            (encoded(|out| array(3, out)), b"*3\r\n"),
-            (encoded(|out| map(Resp::V2, 2, out)), b"*4\r\n"),
-            (encoded(|out| map(Resp::V3, 2, out)), b"%2\r\n"),
-            (encoded(|out| set(Resp::V2, 2, out)), b"*2\r\n"),
-            (encoded(|out| set(Resp::V3, 2, out)), b"~2\r\n"),
-            (encoded(|out| push(Resp::V2, 3, out)), b"*3\r\n"),
-            (encoded(|out| push(Resp::V3, 3, out)), b">3\r\n"),
+            (encoded(|out| write_null(Resp::V2, out)), b"$-1\r\n"),
+            (encoded(|out| write_null(Resp::V3, out)), b"_\r\n"),
+            (encoded(|out| write_array_header(3, out)), b"*3\r\n"),
+            (encoded(|out| write_map_header(Resp::V2, 2, out)), b"*4\r\n"),
+            (encoded(|out| write_map_header(Resp::V3, 2, out)), b"%2\r\n"),
+            (encoded(|out| write_set_header(Resp::V2, 2, out)), b"*2\r\n"),
+            (encoded(|out| write_set_header(Resp::V3, 2, out)), b"~2\r\n"),
+            (encoded(|out| write_push_header(Resp::V2, 3, out)), b"*3\r\n"),
+            (encoded(|out| write_push_header(Resp::V3, 3, out)), b">3\r\n"),
         ] {
             assert_eq!(written, frame, "{}", frame.escape_ascii());
         }
@@ -394,7 +400,7 @@ mod tests {
             assert_eq!(hello.get("server").and_then(Value::as_str), Some("redis"));
             assert_eq!(hello.get("proto").and_then(Value::as_integer), Some(3));
             assert_eq!(hello.get("role"), None);
-            assert_eq!(hello.pairs().count(), 2);
+            assert_eq!(hello.map_entries().count(), 2);
         }
     }
 
@@ -423,9 +429,9 @@ mod tests {
     fn nesting_depth_is_limited() {
         for kind in ["*1\r\n", "%1\r\n+a\r\n", "|1\r\n+a\r\n"] {
             let nested = |levels| [kind.repeat(levels).as_bytes(), b":1\r\n"].concat();
-            assert!(!matches!(decode(&nested(DEPTH_MAX - 1)), Err(ReplyError::TooDeep { .. })));
-            assert_eq!(decode(&nested(DEPTH_MAX)), Err(ReplyError::TooDeep { max: DEPTH_MAX }));
-            assert_eq!(decode(&nested(100_000)), Err(ReplyError::TooDeep { max: DEPTH_MAX }));
+            assert!(!matches!(decode(&nested(NESTING_DEPTH_MAX - 1)), Err(ReplyError::TooDeep { .. })));
+            assert_eq!(decode(&nested(NESTING_DEPTH_MAX)), Err(ReplyError::TooDeep { max: NESTING_DEPTH_MAX }));
+            assert_eq!(decode(&nested(100_000)), Err(ReplyError::TooDeep { max: NESTING_DEPTH_MAX }));
         }
     }
 }

@@ -23,16 +23,16 @@ pub fn truncate_at_nul(text: &[u8]) -> &[u8] {
 ///
 /// Double quotes support `\n \r \t \b \a \xHH` and take any other escaped byte literally. Single quotes support only `\'`. A quote may open
 /// inside an argument, but the closing quote must end the argument. As in Redis, a NUL byte ends the line.
-pub fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
-    split_at_terminators(line, is_arg_terminator)
+pub fn split_inline_command(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
+    split_quoted_args(line, is_arg_terminator)
 }
 
 /// Like [`split`], where `is_terminator` selects the whitespace that ends an unquoted argument.
-pub fn split_at_terminators(line: &[u8], is_terminator: fn(u8) -> bool) -> Result<Vec<Vec<u8>>, ProtocolError> {
+pub fn split_quoted_args(line: &[u8], is_terminator: fn(u8) -> bool) -> Result<Vec<Vec<u8>>, ProtocolError> {
     let mut args = Vec::new();
     let mut rest = truncate_at_nul(line);
     while let Some(start) = rest.iter().position(|&byte| !is_whitespace(byte)) {
-        let (arg, len) = parse_arg(&rest[start..], is_terminator)?;
+        let (arg, len) = parse_inline_arg(&rest[start..], is_terminator)?;
         args.push(arg);
         rest = &rest[start + len..];
     }
@@ -40,7 +40,7 @@ pub fn split_at_terminators(line: &[u8], is_terminator: fn(u8) -> bool) -> Resul
 }
 
 /// Parses the argument at the start of `input`. Returns it with the number of bytes consumed.
-fn parse_arg(input: &[u8], is_terminator: fn(u8) -> bool) -> Result<(Vec<u8>, usize), ProtocolError> {
+fn parse_inline_arg(input: &[u8], is_terminator: fn(u8) -> bool) -> Result<(Vec<u8>, usize), ProtocolError> {
     let unquoted_len =
         input.iter().position(|&byte| is_terminator(byte) || matches!(byte, b'"' | b'\'')).unwrap_or(input.len());
     let mut arg = input[..unquoted_len].to_vec();
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     fn split_args(line: &str) -> Vec<Vec<u8>> {
-        split(line.as_bytes()).unwrap()
+        split_inline_command(line.as_bytes()).unwrap()
     }
 
     #[test]
@@ -118,12 +118,12 @@ mod tests {
     #[test]
     fn quotes_that_do_not_end_an_arg_are_an_error() {
         for line in [r#"""#, "'", r#"a "b"#, r#""a"b"#, "'a'b", r#""a\"#, r#""a\""#, r"'a\'", r#"'a'"b""#, "\"a\r\n"] {
-            assert_eq!(split(line.as_bytes()), Err(ProtocolError::UnbalancedQuotes), "{line:?}");
+            assert_eq!(split_inline_command(line.as_bytes()), Err(ProtocolError::UnbalancedQuotes), "{line:?}");
         }
     }
 
     #[test]
     fn a_zero_byte_ends_the_line() {
-        assert_eq!(split(b"PING\0 \"").unwrap(), [b"PING"]);
+        assert_eq!(split_inline_command(b"PING\0 \"").unwrap(), [b"PING"]);
     }
 }

@@ -1,7 +1,7 @@
 //! Parses and formats decimal integers in the canonical form that Redis requires.
 
 /// Parses a canonical integer: no plus sign, leading zero, `-0` or whitespace.
-pub fn parse(text: &[u8]) -> Option<i64> {
+pub fn parse_i64(text: &[u8]) -> Option<i64> {
     let (is_negative, digits) = match text {
         [b'0'] => return Some(0),
         [b'-', digits @ ..] => (true, digits),
@@ -22,11 +22,11 @@ pub fn parse(text: &[u8]) -> Option<i64> {
 }
 
 /// The largest duration or fencing token, 2^53 - 1. Lua and clients that use floating-point numbers represent it exactly.
-pub(crate) const NUMBER_MAX: u64 = (1 << 53) - 1;
+pub(crate) const MAX_SAFE_INTEGER: u64 = (1 << 53) - 1;
 
-/// Parses an integer from `min` to [`NUMBER_MAX`].
-pub(crate) fn parse_bounded(text: &[u8], min: u64) -> Option<u64> {
-    parse_unsigned(text).filter(|value| (min..=NUMBER_MAX).contains(value))
+/// Parses an integer from `min` to [`MAX_SAFE_INTEGER`].
+pub(crate) fn parse_safe_integer(text: &[u8], min: u64) -> Option<u64> {
+    parse_unsigned(text).filter(|value| (min..=MAX_SAFE_INTEGER).contains(value))
 }
 
 /// Parses a canonical unsigned integer: no sign, whitespace or leading zeros.
@@ -51,7 +51,7 @@ pub fn parse_hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
 }
 
 /// Maximum number of digits in a length on the fast path. Any real length fits, and adding 2 for the CRLF cannot overflow.
-const FAST_PATH_DIGITS_MAX: usize = 18;
+const LENGTH_DIGITS_MAX: usize = 18;
 
 /// Quickly parses a length line such as `$5\r\n` at the start of `input`, without checking the type byte or the LF. Returns the number and
 /// the line's size in bytes, or `None` if the line is incomplete or not in canonical form.
@@ -64,7 +64,7 @@ pub fn parse_length_line(input: &[u8]) -> Option<(u64, usize)> {
         if digit > 9 {
             break;
         }
-        if at > FAST_PATH_DIGITS_MAX {
+        if at > LENGTH_DIGITS_MAX {
             return None;
         }
         value = value * 10 + u64::from(digit);
@@ -75,23 +75,23 @@ pub fn parse_length_line(input: &[u8]) -> Option<(u64, usize)> {
 }
 
 /// Appends `number` in decimal.
-pub fn push(number: i64, out: &mut Vec<u8>) {
+pub fn write_decimal(number: i64, out: &mut Vec<u8>) {
     if number < 0 {
         out.push(b'-');
     }
-    push_unsigned(number.unsigned_abs(), 1, out);
+    write_unsigned(number.unsigned_abs(), 1, out);
 }
 
 /// Appends `number` in decimal, zero-padded to at least `digits` digits.
 #[inline]
-pub fn push_unsigned(number: u64, digits: usize, out: &mut Vec<u8>) {
+pub fn write_unsigned(number: u64, digits: usize, out: &mut Vec<u8>) {
     match u8::try_from(number) {
         Ok(digit @ ..10) if digits <= 1 => out.push(b'0' + digit),
-        _ => push_digits(number, digits, out),
+        _ => write_padded_digits(number, digits, out),
     }
 }
 
-fn push_digits(number: u64, digits: usize, out: &mut Vec<u8>) {
+fn write_padded_digits(number: u64, digits: usize, out: &mut Vec<u8>) {
     // `itoa` is used for speed: each lock command formats about a dozen long numbers.
     let mut text = itoa::Buffer::new();
     let text = text.format(number).as_bytes();
@@ -109,22 +109,22 @@ mod tests {
     fn only_canonical_integers_parse() {
         for number in [0, 1, -1, 9, 10, 99, 100, 101, 512, -512, 1005, 10_000, 1 << 53, i64::MAX, i64::MIN] {
             let text = number.to_string();
-            assert_eq!(parse(text.as_bytes()), Some(number));
+            assert_eq!(parse_i64(text.as_bytes()), Some(number));
             let mut pushed = Vec::new();
-            push(number, &mut pushed);
+            write_decimal(number, &mut pushed);
             assert_eq!(pushed, text.as_bytes());
         }
         for (number, digits, text) in
             [(0, 1, "0"), (0, 3, "000"), (17, 1, "17"), (17, 4, "0017"), (u64::MAX, 20, "18446744073709551615")]
         {
             let mut pushed = Vec::new();
-            push_unsigned(number, digits, &mut pushed);
+            write_unsigned(number, digits, &mut pushed);
             assert_eq!(pushed, text.as_bytes());
         }
         for invalid in
             ["", "-", "-0", "+1", "01", "-01", " 1", "1 ", "1a", "9223372036854775808", "-9223372036854775809"]
         {
-            assert_eq!(parse(invalid.as_bytes()), None, "{invalid:?}");
+            assert_eq!(parse_i64(invalid.as_bytes()), None, "{invalid:?}");
         }
     }
 

@@ -10,42 +10,42 @@ use super::number;
 #[derive(Debug, Default)]
 pub struct ReplyScanner {
     /// The number of unfinished elements in the current reply, at all nesting levels, including the current element; 0 between replies.
-    open_elements: u64,
+    unfinished_elements: u64,
     /// Payload bytes left in the current element, including the trailing CRLF; 0 outside a payload.
-    payload_left: u64,
+    payload_bytes_left: u64,
     /// Type byte of the current element; 0 until it has been read.
-    kind: u8,
+    type_byte: u8,
     /// The part of the current element's line that has been read.
-    line: ReplyLine,
+    current_line: PartialReplyLine,
     /// How many bytes of the current reply were consumed by earlier calls to the scanner.
     frame_bytes_seen: u64,
     /// Whether the current element is the top-level value rather than a nested one.
-    is_top_level: bool,
+    is_top_level_element: bool,
     /// Whether the next element is the first child of the top-level aggregate.
-    is_first_child: bool,
-    /// Whether the current element's first bytes are copied into the reply's summary, as its [`TextPrefix`].
-    captures_prefix: bool,
+    is_first_element_next: bool,
+    /// Whether the current element's first bytes are copied into the reply's summary, as its [`ReplyTextPrefix`].
+    captures_text_prefix: bool,
     /// The summary of the current frame so far. Its `kind` is 0 until the type byte has been read.
-    head: FrameHead,
+    frame_summary: ReplySummary,
 }
 
 /// The progress made by one call to [`ReplyScanner::scan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScanProgress {
+pub struct ReplyScanProgress {
     /// Bytes consumed from the start of the input.
-    pub consumed: usize,
+    pub consumed_bytes: usize,
     /// Top-level frames that ended in the consumed bytes.
-    pub frames: u32,
+    pub complete_frames: u32,
 }
 
 /// A summary of a frame, collected while scanning and without decoding it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FrameHead {
+pub struct ReplySummary {
     /// The frame's type byte. If the frame starts with a RESP3 attribute, this is the type of the value after it.
-    pub kind: u8,
+    pub type_byte: u8,
     /// The first bytes of the reply, if it is a simple string, an error or a bulk string. For an aggregate, the first bytes of its first
     /// element, if that element is a simple or bulk string. Otherwise empty.
-    pub prefix: TextPrefix,
+    pub text_prefix: ReplyTextPrefix,
     /// The last integer in the reply, at any depth. In a `SUBSCRIBE` acknowledgement, this is the number of subscriptions.
     pub last_integer: Option<i64>,
     /// The frame is `$-1`, `*-1` or `_`.
@@ -54,14 +54,14 @@ pub struct FrameHead {
 
 /// The first bytes of a string in a reply, enough to identify a push type or an error code.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct TextPrefix {
+pub struct ReplyTextPrefix {
     len: u8,
-    bytes: [u8; TextPrefix::MAX],
+    bytes: [u8; ReplyTextPrefix::MAX_BYTES],
 }
 
-impl TextPrefix {
+impl ReplyTextPrefix {
     /// Longer strings are truncated to this many bytes.
-    pub const MAX: usize = 16;
+    pub const MAX_BYTES: usize = 16;
 
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..usize::from(self.len)]
@@ -69,13 +69,13 @@ impl TextPrefix {
 
     fn push(&mut self, bytes: &[u8]) {
         let len = usize::from(self.len);
-        let more = bytes.len().min(Self::MAX - len);
+        let more = bytes.len().min(Self::MAX_BYTES - len);
         self.bytes[len..len + more].copy_from_slice(&bytes[..more]);
         self.len += more as u8;
     }
 }
 
-impl Deref for TextPrefix {
+impl Deref for ReplyTextPrefix {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -83,7 +83,7 @@ impl Deref for TextPrefix {
     }
 }
 
-impl std::fmt::Debug for TextPrefix {
+impl std::fmt::Debug for ReplyTextPrefix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "\"{}\"", self.as_bytes().escape_ascii())
     }
@@ -95,28 +95,28 @@ impl ReplyScanner {
     }
 
     /// Scans until `frames_max` top-level frames have ended or the input is exhausted. Consumes no byte after the last of those frames.
-    pub fn scan(&mut self, input: &[u8], frames_max: u32) -> Result<ScanProgress, ReplyError> {
-        let (mut consumed, mut frames) = (0, 0);
-        while frames < frames_max && consumed < input.len() {
-            let rest = &input[consumed..];
-            if self.is_at_boundary()
-                && let Some(len) = complete_scalar_len(rest)
+    pub fn scan(&mut self, input: &[u8], frames_max: u32) -> Result<ReplyScanProgress, ReplyError> {
+        let (mut consumed_bytes, mut complete_frames) = (0, 0);
+        while complete_frames < frames_max && consumed_bytes < input.len() {
+            let rest = &input[consumed_bytes..];
+            if self.is_between_frames()
+                && let Some(len) = scalar_frame_len(rest)
             {
-                consumed += len;
-                frames += 1;
+                consumed_bytes += len;
+                complete_frames += 1;
                 continue;
             }
             let (used, has_ended) = self.read_frame(rest)?;
-            consumed += used;
-            frames += u32::from(has_ended);
+            consumed_bytes += used;
+            complete_frames += u32::from(has_ended);
         }
-        Ok(ScanProgress { consumed, frames })
+        Ok(ReplyScanProgress { consumed_bytes, complete_frames })
     }
 
     /// Scans at most one frame. Returns the number of bytes consumed and whether the frame ended.
     #[inline]
-    pub fn scan_one(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
-        match (self.is_at_boundary() && !input.is_empty()).then(|| complete_scalar_len(input)).flatten() {
+    pub fn scan_one_frame(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
+        match (self.is_between_frames() && !input.is_empty()).then(|| scalar_frame_len(input)).flatten() {
             Some(len) => Ok((len, true)),
             None => self.read_frame(input),
         }
@@ -124,19 +124,19 @@ impl ReplyScanner {
 
     /// Scans at most one frame. Returns the number of bytes consumed, and the frame's summary if the frame ended.
     #[allow(clippy::should_implement_trait)]
-    pub fn next(&mut self, input: &[u8]) -> Result<(usize, Option<FrameHead>), ReplyError> {
+    pub fn next(&mut self, input: &[u8]) -> Result<(usize, Option<ReplySummary>), ReplyError> {
         let (used, has_ended) = self.read_frame(input)?;
-        Ok((used, has_ended.then_some(self.head)))
+        Ok((used, has_ended.then_some(self.frame_summary)))
     }
 
     /// Whether the scanner is between frames.
-    pub fn is_at_boundary(&self) -> bool {
-        self.open_elements == 0
+    pub fn is_between_frames(&self) -> bool {
+        self.unfinished_elements == 0
     }
 
     /// Bytes left in the current bulk payload, excluding the trailing CRLF; 0 if unknown.
     pub fn bulk_left(&self) -> u64 {
-        self.payload_left.saturating_sub(2)
+        self.payload_bytes_left.saturating_sub(2)
     }
 
     /// Bytes of the unfinished frame seen so far.
@@ -145,41 +145,41 @@ impl ReplyScanner {
     }
 
     /// The type byte of the unfinished frame, once read. A leading RESP3 attribute is skipped.
-    pub fn pending_kind(&self) -> Option<u8> {
-        (self.open_elements > 0 && self.head.kind != 0).then_some(self.head.kind)
+    pub fn pending_type_byte(&self) -> Option<u8> {
+        (self.unfinished_elements > 0 && self.frame_summary.type_byte != 0).then_some(self.frame_summary.type_byte)
     }
 
     /// The first bytes of the unfinished reply's text, such as its error code or push type, as far as they have been read.
-    pub fn pending_prefix(&self) -> TextPrefix {
-        self.head.prefix
+    pub fn pending_text_prefix(&self) -> ReplyTextPrefix {
+        self.frame_summary.text_prefix
     }
 
     /// Reads to the end of the frame or of the input. Returns the number of bytes consumed and whether the frame ended.
     fn read_frame(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
-        if self.open_elements == 0 {
+        if self.unfinished_elements == 0 {
             if input.is_empty() {
                 return Ok((0, false));
             }
-            self.open_elements = 1;
-            self.head = FrameHead::default();
-            self.is_first_child = false;
+            self.unfinished_elements = 1;
+            self.frame_summary = ReplySummary::default();
+            self.is_first_element_next = false;
         }
         let mut at = 0;
         loop {
             at += self.skip_scalar_elements(&input[at..]);
-            let has_ended = if self.payload_left > 0 {
+            let has_ended = if self.payload_bytes_left > 0 {
                 at += self.read_payload(&input[at..])?;
-                self.payload_left == 0
+                self.payload_bytes_left == 0
             } else {
                 let (used, has_ended) = self.read_line(&input[at..])?;
                 at += used;
                 // A bulk string does not end with its length line, because its payload follows.
-                has_ended && self.payload_left == 0
+                has_ended && self.payload_bytes_left == 0
             };
             if has_ended {
-                self.kind = 0;
-                self.open_elements -= 1;
-                if self.open_elements == 0 {
+                self.type_byte = 0;
+                self.unfinished_elements -= 1;
+                if self.unfinished_elements == 0 {
                     self.frame_bytes_seen = 0;
                     return Ok((at, true));
                 }
@@ -195,10 +195,10 @@ impl ReplyScanner {
     /// the frame's last element, so that only `read_frame` ends a frame.
     fn skip_scalar_elements(&mut self, input: &[u8]) -> usize {
         let mut at = 0;
-        if self.kind != 0 || self.is_first_child {
+        if self.type_byte != 0 || self.is_first_element_next {
             return at;
         }
-        while self.open_elements > 1
+        while self.unfinished_elements > 1
             && let Some(&kind) = input.get(at)
         {
             let rest = &input[at..];
@@ -206,18 +206,18 @@ impl ReplyScanner {
                 match number::parse_length_line(rest) {
                     Some((number, len)) if rest[len - 1] == b'\n' => {
                         // The cast is safe: the number has at most 18 digits.
-                        self.head.last_integer = Some(number as i64);
+                        self.frame_summary.last_integer = Some(number as i64);
                         at += len;
                     }
                     _ => break,
                 }
             } else {
-                match complete_scalar_len(rest) {
+                match scalar_frame_len(rest) {
                     Some(len) => at += len,
                     None => break,
                 }
             }
-            self.open_elements -= 1;
+            self.unfinished_elements -= 1;
         }
         at
     }
@@ -225,17 +225,17 @@ impl ReplyScanner {
     /// Skips payload bytes and validates the trailing CRLF. Returns the number of bytes consumed.
     fn read_payload(&mut self, input: &[u8]) -> Result<usize, ReplyError> {
         let skipped = self.bulk_left().min(input.len() as u64) as usize;
-        if self.captures_prefix {
-            self.head.prefix.push(&input[..skipped]);
+        if self.captures_text_prefix {
+            self.frame_summary.text_prefix.push(&input[..skipped]);
         }
-        self.payload_left -= skipped as u64;
+        self.payload_bytes_left -= skipped as u64;
         let mut used = skipped;
-        while self.payload_left > 0 && used < input.len() {
-            let expected = if self.payload_left == 2 { b'\r' } else { b'\n' };
+        while self.payload_bytes_left > 0 && used < input.len() {
+            let expected = if self.payload_bytes_left == 2 { b'\r' } else { b'\n' };
             if input[used] != expected {
-                return Err(ReplyError::BadEnd(self.kind));
+                return Err(ReplyError::BadEnd(self.type_byte));
             }
-            self.payload_left -= 1;
+            self.payload_bytes_left -= 1;
             used += 1;
         }
         Ok(used)
@@ -244,14 +244,14 @@ impl ReplyScanner {
     /// Reads all or part of an element's line. Returns the number of bytes consumed and whether the line ended.
     fn read_line(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
         let Some(&first) = input.first() else { return Ok((0, false)) };
-        if self.kind == 0 {
+        if self.type_byte == 0 {
             self.begin_element(first)?;
-            if has_number(first)
+            if type_has_number_line(first)
                 && let Some((number, len)) = number::parse_length_line(input)
                 && input[len - 1] == b'\n'
             {
                 // The cast is safe: the number has at most 18 digits.
-                self.apply_number(number as i64)?;
+                self.record_length_or_integer(number as i64)?;
                 return Ok((len, true));
             }
             let (used, has_ended) = self.continue_line(&input[1..])?;
@@ -261,90 +261,98 @@ impl ReplyScanner {
     }
 
     /// Starts a new element with the type byte `kind`.
-    fn begin_element(&mut self, kind: u8) -> Result<(), ReplyError> {
-        match kind {
+    fn begin_element(&mut self, type_byte: u8) -> Result<(), ReplyError> {
+        match type_byte {
             b'+' | b'-' | b':' | b'$' | b'*' | b'_' | b',' | b'#' | b'!' | b'=' | b'(' | b'%' | b'~' | b'>' | b'|' => {}
-            b'.' | b';' => return Err(ReplyError::Streamed(kind)),
-            _ => return Err(ReplyError::UnknownKind(kind)),
+            b'.' | b';' => return Err(ReplyError::Streamed(type_byte)),
+            _ => return Err(ReplyError::UnknownKind(type_byte)),
         }
-        self.kind = kind;
-        self.line = ReplyLine::default();
+        self.type_byte = type_byte;
+        self.current_line = PartialReplyLine::default();
         // A RESP3 attribute (`|`) is not the reply's top-level value; that value comes after the attribute's elements.
-        self.is_top_level = self.head.kind == 0 && self.open_elements == 1 && kind != b'|';
-        self.captures_prefix = match kind {
-            b'+' | b'$' => self.is_top_level || self.is_first_child,
-            b'-' => self.is_top_level,
+        self.is_top_level_element =
+            self.frame_summary.type_byte == 0 && self.unfinished_elements == 1 && type_byte != b'|';
+        self.captures_text_prefix = match type_byte {
+            b'+' | b'$' => self.is_top_level_element || self.is_first_element_next,
+            b'-' => self.is_top_level_element,
             _ => false,
         };
-        self.is_first_child = self.is_top_level && matches!(kind, b'*' | b'%' | b'~' | b'>');
-        if self.is_top_level {
-            self.head = FrameHead { kind, is_nil: kind == b'_', ..FrameHead::default() };
+        self.is_first_element_next = self.is_top_level_element && matches!(type_byte, b'*' | b'%' | b'~' | b'>');
+        if self.is_top_level_element {
+            self.frame_summary = ReplySummary { type_byte, is_nil: type_byte == b'_', ..ReplySummary::default() };
         }
         Ok(())
     }
 
     /// Continues a line after its type byte. Returns the number of bytes consumed and whether the line ended.
     fn continue_line(&mut self, input: &[u8]) -> Result<(usize, bool), ReplyError> {
-        let (used, has_ended) = self.line.read(input, has_number(self.kind)).ok_or(ReplyError::BadEnd(self.kind))?;
-        if self.captures_prefix && self.kind != b'$' {
-            self.push_prefix(&input[..used], has_ended);
+        let (used, has_ended) = self
+            .current_line
+            .read(input, type_has_number_line(self.type_byte))
+            .ok_or(ReplyError::BadEnd(self.type_byte))?;
+        if self.captures_text_prefix && self.type_byte != b'$' {
+            self.append_text_prefix(&input[..used], has_ended);
         }
-        if has_ended && has_number(self.kind) {
-            if self.line.buffered() == Some(b"?") {
-                return Err(ReplyError::Streamed(self.kind));
+        if has_ended && type_has_number_line(self.type_byte) {
+            if self.current_line.buffered() == Some(b"?") {
+                return Err(ReplyError::Streamed(self.type_byte));
             }
-            let number = self.line.buffered().and_then(number::parse).ok_or(ReplyError::BadNumber(self.kind))?;
-            self.apply_number(number)?;
+            let number = self
+                .current_line
+                .buffered()
+                .and_then(number::parse_i64)
+                .ok_or(ReplyError::BadNumber(self.type_byte))?;
+            self.record_length_or_integer(number)?;
         }
         Ok((used, has_ended))
     }
 
     /// Appends part of a line to the frame's text prefix, excluding the CRLF.
-    fn push_prefix(&mut self, piece: &[u8], has_ended: bool) {
-        self.head.prefix.push(piece);
+    fn append_text_prefix(&mut self, piece: &[u8], has_ended: bool) {
+        self.frame_summary.text_prefix.push(piece);
         if has_ended {
             // Trim the CRLF from the captured text only now that the line has ended, because the CRLF may be split across reads.
-            let len = usize::from(self.head.prefix.len).min(self.line.len);
-            self.head.prefix.len = len as u8;
+            let len = usize::from(self.frame_summary.text_prefix.len).min(self.current_line.len);
+            self.frame_summary.text_prefix.len = len as u8;
         }
     }
 
     /// Updates the scanner with the number in an element's first line: an integer value, a payload length or an element count.
-    fn apply_number(&mut self, number: i64) -> Result<(), ReplyError> {
-        if self.kind == b':' {
-            self.head.last_integer = Some(number);
+    fn record_length_or_integer(&mut self, number: i64) -> Result<(), ReplyError> {
+        if self.type_byte == b':' {
+            self.frame_summary.last_integer = Some(number);
             return Ok(());
         }
-        if number == -1 && matches!(self.kind, b'$' | b'*') {
-            self.head.is_nil |= self.is_top_level;
+        if number == -1 && matches!(self.type_byte, b'$' | b'*') {
+            self.frame_summary.is_nil |= self.is_top_level_element;
             return Ok(());
         }
-        let count = u64::try_from(number).map_err(|_| ReplyError::BadNumber(self.kind))?;
-        let elements = match self.kind {
+        let count = u64::try_from(number).map_err(|_| ReplyError::BadNumber(self.type_byte))?;
+        let elements = match self.type_byte {
             b'$' | b'!' | b'=' => {
-                self.payload_left = count + 2;
+                self.payload_bytes_left = count + 2;
                 return Ok(());
             }
             b'%' => count.checked_mul(2),
             b'|' => count.checked_mul(2).and_then(|elements| elements.checked_add(1)),
             _ => Some(count),
         };
-        self.is_first_child &= count > 0;
-        self.open_elements =
-            elements.and_then(|elements| self.open_elements.checked_add(elements)).ok_or(ReplyError::TooMany)?;
+        self.is_first_element_next &= count > 0;
+        self.unfinished_elements =
+            elements.and_then(|elements| self.unfinished_elements.checked_add(elements)).ok_or(ReplyError::TooMany)?;
         Ok(())
     }
 }
 
 /// Whether the line of this RESP type contains a number.
-fn has_number(kind: u8) -> bool {
+fn type_has_number_line(kind: u8) -> bool {
     matches!(kind, b':' | b'$' | b'*' | b'!' | b'=' | b'%' | b'~' | b'>' | b'|')
 }
 
 /// Fast path: returns the length of the frame at the start of `input` if it is a complete scalar in canonical form. `None` means that the
 /// general scanner must decide. `input` must not be empty.
 #[inline]
-fn complete_scalar_len(input: &[u8]) -> Option<usize> {
+fn scalar_frame_len(input: &[u8]) -> Option<usize> {
     match input[0] {
         b'+' | b'-' | b'_' | b',' | b'#' | b'(' => {
             let end = memchr::memchr(b'\r', input)?;
@@ -366,28 +374,28 @@ const NUMBER_LINE_MAX_BYTES: usize = 20;
 
 /// Incremental reader for the part of an element's line after the type byte.
 #[derive(Debug, Default)]
-struct ReplyLine {
+struct PartialReplyLine {
     /// Bytes read so far, excluding the CRLF.
     len: usize,
     buffered: [u8; NUMBER_LINE_MAX_BYTES],
     /// Whether the last byte was CR, so that an LF ends the line.
-    has_cr: bool,
+    ends_with_cr: bool,
 }
 
-impl ReplyLine {
+impl PartialReplyLine {
     /// Reads up to the next CRLF. Returns the number of bytes consumed and whether the line ended. A text line may contain a lone CR or LF.
     /// If `is_number` is set, returns `None` for a line that is too long or contains a CR without an LF.
     fn read(&mut self, input: &[u8], is_number: bool) -> Option<(usize, bool)> {
         let mut at = 0;
         while at < input.len() {
-            if self.has_cr {
+            if self.ends_with_cr {
                 if input[at] == b'\n' {
                     return Some((at + 1, true));
                 }
                 if is_number {
                     return None;
                 }
-                self.has_cr = false;
+                self.ends_with_cr = false;
                 self.append_to_buffer(b"\r");
             }
             let rest = &input[at..];
@@ -396,7 +404,7 @@ impl ReplyLine {
             if is_number && self.len > NUMBER_LINE_MAX_BYTES {
                 return None;
             }
-            self.has_cr = end.is_some();
+            self.ends_with_cr = end.is_some();
             at += end.map_or(rest.len(), |end| end + 1);
         }
         Some((at, false))
@@ -421,7 +429,7 @@ mod tests {
     use super::*;
 
     /// Scans a sequence of complete frames and returns their summaries.
-    fn heads(mut input: &[u8]) -> Vec<FrameHead> {
+    fn heads(mut input: &[u8]) -> Vec<ReplySummary> {
         let mut scanner = ReplyScanner::new();
         let mut heads = Vec::new();
         while !input.is_empty() {
@@ -429,11 +437,11 @@ mod tests {
             heads.extend(head);
             input = &input[used..];
         }
-        assert!(scanner.is_at_boundary());
+        assert!(scanner.is_between_frames());
         heads
     }
 
-    fn head(input: &[u8]) -> FrameHead {
+    fn head(input: &[u8]) -> ReplySummary {
         let heads = heads(input);
         assert_eq!(heads.len(), 1, "{}", input.escape_ascii());
         heads[0]
@@ -468,14 +476,25 @@ mod tests {
         ] {
             head(frame);
             let whole = ReplyScanner::new().scan(frame, 9);
-            assert_eq!(whole, Ok(ScanProgress { consumed: frame.len(), frames: 1 }), "{}", frame.escape_ascii());
+            assert_eq!(
+                whole,
+                Ok(ReplyScanProgress { consumed_bytes: frame.len(), complete_frames: 1 }),
+                "{}",
+                frame.escape_ascii()
+            );
             for cut in 0..frame.len() {
                 let mut scanner = ReplyScanner::new();
-                assert_eq!(scanner.scan(&frame[..cut], 9), Ok(ScanProgress { consumed: cut, frames: 0 }));
-                assert_eq!(scanner.is_at_boundary(), cut == 0);
+                assert_eq!(
+                    scanner.scan(&frame[..cut], 9),
+                    Ok(ReplyScanProgress { consumed_bytes: cut, complete_frames: 0 })
+                );
+                assert_eq!(scanner.is_between_frames(), cut == 0);
                 assert_eq!(scanner.frame_bytes_scanned(), cut as u64);
-                assert_eq!(scanner.scan(&frame[cut..], 9), Ok(ScanProgress { consumed: frame.len() - cut, frames: 1 }));
-                assert_eq!((scanner.is_at_boundary(), scanner.frame_bytes_scanned()), (true, 0));
+                assert_eq!(
+                    scanner.scan(&frame[cut..], 9),
+                    Ok(ReplyScanProgress { consumed_bytes: frame.len() - cut, complete_frames: 1 })
+                );
+                assert_eq!((scanner.is_between_frames(), scanner.frame_bytes_scanned()), (true, 0));
             }
         }
     }
@@ -485,27 +504,30 @@ mod tests {
         let input = b"+OK\r\n:1\r\n*1\r\n:2\r\n$1\r\na\r\n";
         let ends = [0, 5, 9, 17, 24];
         for (frames, end) in ends.into_iter().enumerate() {
-            let scan = ScanProgress { consumed: end, frames: frames as u32 };
+            let scan = ReplyScanProgress { consumed_bytes: end, complete_frames: frames as u32 };
             assert_eq!(ReplyScanner::new().scan(input, frames as u32), Ok(scan));
         }
-        assert_eq!(ReplyScanner::new().scan(input, 9), Ok(ScanProgress { consumed: 24, frames: 4 }));
+        assert_eq!(
+            ReplyScanner::new().scan(input, 9),
+            Ok(ReplyScanProgress { consumed_bytes: 24, complete_frames: 4 })
+        );
     }
 
     #[test]
     fn the_head_summarizes_the_frame() {
-        assert_eq!(head(b"+OK\r\n").prefix.as_bytes(), b"OK");
-        assert_eq!(head(b"-MOVED 3999 127.0.0.1:6381\r\n").prefix.as_bytes(), b"MOVED 3999 127.0");
-        assert_eq!(head(b"-ab\rc\r\n").prefix.as_bytes(), b"ab\rc");
-        assert_eq!(head(b"$3\r\nfoo\r\n").prefix.as_bytes(), b"foo");
+        assert_eq!(head(b"+OK\r\n").text_prefix.as_bytes(), b"OK");
+        assert_eq!(head(b"-MOVED 3999 127.0.0.1:6381\r\n").text_prefix.as_bytes(), b"MOVED 3999 127.0");
+        assert_eq!(head(b"-ab\rc\r\n").text_prefix.as_bytes(), b"ab\rc");
+        assert_eq!(head(b"$3\r\nfoo\r\n").text_prefix.as_bytes(), b"foo");
         assert_eq!(head(b":42\r\n").last_integer, Some(42));
         assert_eq!(head(b":-42\r\n").last_integer, Some(-42));
         let ack = head(b">3\r\n$9\r\nsubscribe\r\n$5\r\nfirst\r\n:2\r\n");
-        assert_eq!((ack.kind, ack.prefix.as_bytes(), ack.last_integer), (b'>', &b"subscribe"[..], Some(2)));
-        assert_eq!(head(b"*2\r\n+ok\r\n+no\r\n").prefix.as_bytes(), b"ok");
-        assert_eq!(head(b"*2\r\n:1\r\n+no\r\n").prefix.as_bytes(), b"", "only the first element counts");
-        assert_eq!(head(b"*2\r\n*1\r\n+no\r\n+no\r\n").prefix.as_bytes(), b"", "and only where it is a string");
-        assert_eq!(head(b"*2\r\n*0\r\n+no\r\n").prefix.as_bytes(), b"");
-        assert_eq!(head(b"*2\r\n$-1\r\n+no\r\n").prefix.as_bytes(), b"");
+        assert_eq!((ack.type_byte, ack.text_prefix.as_bytes(), ack.last_integer), (b'>', &b"subscribe"[..], Some(2)));
+        assert_eq!(head(b"*2\r\n+ok\r\n+no\r\n").text_prefix.as_bytes(), b"ok");
+        assert_eq!(head(b"*2\r\n:1\r\n+no\r\n").text_prefix.as_bytes(), b"", "only the first element counts");
+        assert_eq!(head(b"*2\r\n*1\r\n+no\r\n+no\r\n").text_prefix.as_bytes(), b"", "and only where it is a string");
+        assert_eq!(head(b"*2\r\n*0\r\n+no\r\n").text_prefix.as_bytes(), b"");
+        assert_eq!(head(b"*2\r\n$-1\r\n+no\r\n").text_prefix.as_bytes(), b"");
     }
 
     #[test]
@@ -522,12 +544,12 @@ mod tests {
     fn an_attribute_is_part_of_the_frame_that_follows() {
         let input = b"|1\r\n+ttl\r\n:5\r\n$2\r\nok\r\n";
         let frame = head(input);
-        assert_eq!((frame.kind, frame.prefix.as_bytes(), frame.last_integer), (b'$', &b"ok"[..], None));
+        assert_eq!((frame.type_byte, frame.text_prefix.as_bytes(), frame.last_integer), (b'$', &b"ok"[..], None));
         let mut scanner = ReplyScanner::new();
         scanner.scan(&input[..14], 1).unwrap();
-        assert_eq!(scanner.pending_kind(), None);
+        assert_eq!(scanner.pending_type_byte(), None);
         scanner.scan(&input[14..16], 1).unwrap();
-        assert_eq!(scanner.pending_kind(), Some(b'$'));
+        assert_eq!(scanner.pending_type_byte(), Some(b'$'));
         assert_eq!(heads(b"|0\r\n|0\r\n+a\r\n+b\r\n").len(), 2);
     }
 
@@ -535,11 +557,14 @@ mod tests {
     fn the_remaining_payload_length_is_reported() {
         let mut scanner = ReplyScanner::new();
         scanner.scan(b"$10\r\n123", 1).unwrap();
-        assert_eq!((scanner.bulk_left(), scanner.frame_bytes_scanned(), scanner.pending_kind()), (7, 8, Some(b'$')));
+        assert_eq!(
+            (scanner.bulk_left(), scanner.frame_bytes_scanned(), scanner.pending_type_byte()),
+            (7, 8, Some(b'$'))
+        );
         scanner.scan(b"4567890\r", 1).unwrap();
-        assert_eq!((scanner.bulk_left(), scanner.is_at_boundary()), (0, false));
-        assert_eq!(scanner.scan(b"\n", 1), Ok(ScanProgress { consumed: 1, frames: 1 }));
-        assert_eq!(scanner.pending_kind(), None);
+        assert_eq!((scanner.bulk_left(), scanner.is_between_frames()), (0, false));
+        assert_eq!(scanner.scan(b"\n", 1), Ok(ReplyScanProgress { consumed_bytes: 1, complete_frames: 1 }));
+        assert_eq!(scanner.pending_type_byte(), None);
     }
 
     #[test]

@@ -10,10 +10,10 @@ use super::{inline, number};
 const LINE_MAX_BYTES: usize = 64 * 1024;
 
 /// Hard limit on the number of arguments in a command.
-const ARGS_LIMIT: u64 = i32::MAX as u64;
+const COMMAND_ARGS_MAX: u64 = i32::MAX as u64;
 
 /// Redis' default `proto-max-bulk-len`. A longer argument gets the error "invalid bulk length" even before `AUTH`.
-const BULK_MAX_DEFAULT: u64 = 512 * 1024 * 1024;
+const DEFAULT_MAX_BULK_LEN: u64 = 512 * 1024 * 1024;
 
 /// Request size limits. Redis applies lower ones before `AUTH`.
 #[derive(Clone, Copy, Debug)]
@@ -21,9 +21,9 @@ pub struct RequestLimits {
     /// Maximum number of arguments in one command.
     pub args_max: u64,
     /// Maximum length of an argument, in bytes.
-    pub bulk_max: u64,
+    pub bulk_max_bytes: u64,
     /// Whether the client still has to authenticate. Redis uses different error messages for such a client's oversized requests.
-    pub unauthenticated: bool,
+    pub is_unauthenticated: bool,
 }
 
 /// Describes a complete command at the start of the input.
@@ -33,9 +33,9 @@ pub struct RequestFrame {
     pub len: usize,
     /// The byte range of the command name in the input. Empty if an inline command quotes its name, or if the name's bytes have already
     /// been forwarded and removed from the input.
-    pub name: Range<usize>,
+    pub name_range: Range<usize>,
     /// The number of arguments, including the name. 0 for an empty command, which gets no reply. Always 1 for a non-empty inline command.
-    pub args: u32,
+    pub arg_count: u32,
     /// Whether the command is a RESP array; `false` for an inline command.
     pub is_multibulk: bool,
     /// Whether an argument or a length line does not end in CRLF. Redis accepts that; Valkey rejects it and closes the connection.
@@ -46,20 +46,20 @@ pub struct RequestFrame {
 /// After an error, the connection must be closed.
 #[derive(Debug, Default)]
 pub struct RequestScanner {
-    stage: ScanStage,
+    stage: RequestScanStage,
     /// The number of input bytes already scanned.
     offset: usize,
     /// The current line, which may span several reads.
-    line: PartialLine,
+    current_line: PartialLine,
     /// Bytes left to skip in the current argument, including its trailing CRLF.
-    payload_left: usize,
+    payload_bytes_left: usize,
     /// The argument count declared by the `*` line.
-    args: u32,
+    arg_count: u32,
     /// The number of arguments that are not complete yet.
     args_left: u32,
     /// The byte range of the command name, which may extend past the input received so far. For an inline command only the start is valid.
     /// `None` if the name has not been reached yet, or has been forwarded and removed from the input.
-    name: Option<Range<usize>>,
+    name_range: Option<Range<usize>>,
     /// Whether the inline command contains anything but whitespace.
     has_inline_content: bool,
     /// Whether a line or an argument of this command did not end in CRLF.
@@ -67,7 +67,7 @@ pub struct RequestScanner {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum ScanStage {
+enum RequestScanStage {
     #[default]
     Start,
     Inline,
@@ -87,8 +87,12 @@ impl RequestScanner {
     /// Scans for the end of the current command. `input` must start with that command, without the bytes reported to `mark_forwarded`.
     /// Returns `Ok(None)` if more bytes are needed, and on invalid input the protocol error that Redis would send.
     #[inline]
-    pub fn advance(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
-        if self.stage == ScanStage::Start {
+    pub fn scan_command(
+        &mut self,
+        input: &[u8],
+        limits: &RequestLimits,
+    ) -> Result<Option<RequestFrame>, ProtocolError> {
+        if self.stage == RequestScanStage::Start {
             if input.is_empty() {
                 return Ok(None);
             }
@@ -96,19 +100,19 @@ impl RequestScanner {
                 return Ok(Some(frame));
             }
         }
-        self.resume(input, limits)
+        self.scan_slow_path(input, limits)
     }
 
     /// The slow path of command scanning, which also handles incomplete, inline, non-canonical and invalid commands.
-    fn resume(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
+    fn scan_slow_path(&mut self, input: &[u8], limits: &RequestLimits) -> Result<Option<RequestFrame>, ProtocolError> {
         debug_assert!(self.offset <= input.len(), "scanned bytes are missing from the input");
-        if self.stage == ScanStage::Start {
+        if self.stage == RequestScanStage::Start {
             let Some(&first) = input.first() else { return Ok(None) };
-            self.stage = if first == b'*' { ScanStage::Count } else { ScanStage::Inline };
+            self.stage = if first == b'*' { RequestScanStage::Count } else { RequestScanStage::Inline };
         }
-        let is_inline = self.stage == ScanStage::Inline;
+        let is_inline = self.stage == RequestScanStage::Inline;
         let is_complete = if is_inline { self.scan_inline(input)? } else { self.scan_multibulk(input, limits)? };
-        Ok(is_complete.then(|| self.finish(input)))
+        Ok(is_complete.then(|| self.finish_command(input)))
     }
 
     /// Records that the caller has forwarded the first `n` scanned bytes of a large, unfinished command and removed them from the input.
@@ -117,61 +121,62 @@ impl RequestScanner {
         debug_assert!(n <= self.offset, "unscanned bytes were forwarded");
         let n = n.min(self.offset);
         self.offset -= n;
-        self.name = self.name.take().filter(|name| name.start >= n).map(|name| name.start - n..name.end - n);
+        self.name_range =
+            self.name_range.take().filter(|name| name.start >= n).map(|name| name.start - n..name.end - n);
     }
 
     /// The byte range of the name of an unfinished multibulk command, if the name is complete and has not been forwarded.
-    pub fn pending_name(&self) -> Option<Range<usize>> {
-        if self.args_left < self.args { self.name.clone() } else { None }
+    pub fn pending_name_range(&self) -> Option<Range<usize>> {
+        if self.args_left < self.arg_count { self.name_range.clone() } else { None }
     }
 
     /// The declared argument count of the unfinished command; 0 if not known yet.
-    pub fn pending_args(&self) -> u32 {
-        self.args
+    pub fn pending_arg_count(&self) -> u32 {
+        self.arg_count
     }
 
     /// Whether the scanner is between commands.
-    pub fn is_at_start(&self) -> bool {
-        self.stage == ScanStage::Start
+    pub fn is_between_commands(&self) -> bool {
+        self.stage == RequestScanStage::Start
     }
 
     /// The minimum number of further bytes that the scanner needs to make progress (at least 1). Used to size reads.
     pub fn bytes_needed(&self) -> usize {
         match self.stage {
-            ScanStage::Start | ScanStage::Inline => 1,
+            RequestScanStage::Start | RequestScanStage::Inline => 1,
             // A `*` or `$` line needs at least its two-byte line ending, or one byte if the CR has been read.
-            ScanStage::Count | ScanStage::Length => 2 - usize::from(self.line.has_cr),
-            ScanStage::Argument => self.payload_left.max(1),
+            RequestScanStage::Count | RequestScanStage::Length => 2 - usize::from(self.current_line.ends_with_cr),
+            RequestScanStage::Argument => self.payload_bytes_left.max(1),
         }
     }
 
     /// Continues scanning a multibulk command. Returns whether the command is complete.
     fn scan_multibulk(&mut self, input: &[u8], limits: &RequestLimits) -> Result<bool, ProtocolError> {
-        if self.stage == ScanStage::Count {
+        if self.stage == RequestScanStage::Count {
             let Some(line) = self.read_line(input, b'*', ProtocolError::CountLineTooLong)? else { return Ok(false) };
-            self.args = checked_count(line.number, limits)?;
-            self.args_left = self.args;
-            if self.args == 0 {
+            self.arg_count = validate_arg_count(line.number, limits)?;
+            self.args_left = self.arg_count;
+            if self.arg_count == 0 {
                 return Ok(true);
             }
-            self.stage = ScanStage::Length;
+            self.stage = RequestScanStage::Length;
         }
         loop {
-            if self.stage == ScanStage::Length {
+            if self.stage == RequestScanStage::Length {
                 let Some(line) = self.read_line(input, b'$', ProtocolError::LengthLineTooLong)? else {
                     return Ok(false);
                 };
-                let len = checked_length(line, limits)?;
-                if self.args_left == self.args {
-                    self.name = Some(self.offset..self.offset.saturating_add(len));
+                let len = validate_bulk_length(line, limits)?;
+                if self.args_left == self.arg_count {
+                    self.name_range = Some(self.offset..self.offset.saturating_add(len));
                 }
-                self.payload_left = len.saturating_add(2);
-                self.stage = ScanStage::Argument;
+                self.payload_bytes_left = len.saturating_add(2);
+                self.stage = RequestScanStage::Argument;
             }
-            let skipped = self.payload_left.min(input.len().saturating_sub(self.offset));
+            let skipped = self.payload_bytes_left.min(input.len().saturating_sub(self.offset));
             self.offset += skipped;
-            self.payload_left -= skipped;
-            if self.payload_left > 0 {
+            self.payload_bytes_left -= skipped;
+            if self.payload_bytes_left > 0 {
                 return Ok(false);
             }
             let end = self.offset.checked_sub(2).and_then(|start| input.get(start..self.offset));
@@ -180,7 +185,7 @@ impl RequestScanner {
             if self.args_left == 0 {
                 return Ok(true);
             }
-            self.stage = ScanStage::Length;
+            self.stage = RequestScanStage::Length;
         }
     }
 
@@ -191,9 +196,9 @@ impl RequestScanner {
         input: &[u8],
         kind: u8,
         too_big: ProtocolError,
-    ) -> Result<Option<NumberLine>, ProtocolError> {
+    ) -> Result<Option<LengthLine>, ProtocolError> {
         let rest = input.get(self.offset..).unwrap_or_default();
-        let is_at_line_start = self.line.len == 0 && !self.line.has_cr;
+        let is_at_line_start = self.current_line.len == 0 && !self.current_line.ends_with_cr;
         if is_at_line_start
             && rest.first() == Some(&kind)
             && let Some((number, len)) = number::parse_length_line(rest)
@@ -201,51 +206,51 @@ impl RequestScanner {
             self.offset += len;
             self.has_non_crlf_ending |= rest[len - 1] != b'\n';
             // The cast is safe: the number has at most 18 digits.
-            return Ok(Some(NumberLine { first: kind, number: Some(number as i64) }));
+            return Ok(Some(LengthLine { type_byte: kind, number: Some(number as i64) }));
         }
-        let (used, has_ended) = self.line.read(rest, b'\r').ok_or(too_big)?;
+        let (used, has_ended) = self.current_line.read(rest, b'\r').ok_or(too_big)?;
         self.offset += used;
         if !has_ended {
             return Ok(None);
         }
         self.has_non_crlf_ending |= rest.get(used.wrapping_sub(1)).is_some_and(|last| *last != b'\n');
-        let line = self.line.number_line();
-        self.line = PartialLine::default();
+        let line = self.current_line.to_length_line();
+        self.current_line = PartialLine::default();
         Ok(Some(line))
     }
 
     /// Continues scanning an inline command. Returns whether the command is complete.
     fn scan_inline(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {
         let rest = input.get(self.offset..).unwrap_or_default();
-        let (used, has_ended) = self.line.read(rest, b'\n').ok_or(ProtocolError::InlineTooLong)?;
+        let (used, has_ended) = self.current_line.read(rest, b'\n').ok_or(ProtocolError::InlineTooLong)?;
         if !self.has_inline_content
             && let Some(start) = rest[..used].iter().position(|&byte| !inline::is_whitespace(byte))
         {
             self.has_inline_content = true;
-            self.name = Some(self.offset + start..self.offset + start);
+            self.name_range = Some(self.offset + start..self.offset + start);
         }
         self.offset += used;
         Ok(has_ended)
     }
 
     /// Returns the frame of the command that just ended, and resets the scanner for the next one.
-    fn finish(&mut self, input: &[u8]) -> RequestFrame {
-        let is_multibulk = self.stage != ScanStage::Inline;
-        let name = match self.name.take() {
+    fn finish_command(&mut self, input: &[u8]) -> RequestFrame {
+        let is_multibulk = self.stage != RequestScanStage::Inline;
+        let name_range = match self.name_range.take() {
             Some(name) if is_multibulk => name,
-            Some(name) => inline_name(&input[..self.offset], name.start),
+            Some(name) => inline_command_name(&input[..self.offset], name.start),
             None => 0..0,
         };
-        let args = if is_multibulk { self.args } else { u32::from(self.has_inline_content) };
+        let arg_count = if is_multibulk { self.arg_count } else { u32::from(self.has_inline_content) };
         let has_non_crlf_ending = std::mem::take(&mut self.has_non_crlf_ending);
-        let frame = RequestFrame { len: self.offset, name, args, is_multibulk, has_non_crlf_ending };
+        let frame = RequestFrame { len: self.offset, name_range, arg_count, is_multibulk, has_non_crlf_ending };
         if !is_multibulk {
-            self.line = PartialLine::default();
+            self.current_line = PartialLine::default();
             self.has_inline_content = false;
         }
-        self.stage = ScanStage::Start;
+        self.stage = RequestScanStage::Start;
         self.offset = 0;
-        self.args = 0;
+        self.arg_count = 0;
         self.args_left = 0;
         frame
     }
@@ -254,23 +259,23 @@ impl RequestScanner {
 /// Stateless fast path for a complete, well-formed multibulk command within `limits`. Returns `None` for anything else.
 fn scan_well_formed_command(input: &[u8], limits: &RequestLimits) -> Option<RequestFrame> {
     let (args, mut rest) = parse_number_line(input, b'*')?;
-    if args == 0 || args > limits.args_max.min(ARGS_LIMIT) {
+    if args == 0 || args > limits.args_max.min(COMMAND_ARGS_MAX) {
         return None;
     }
-    let mut name = 0..0;
+    let mut name_range = 0..0;
     for index in 0..args {
         let (len, argument) = parse_number_line(rest, b'$')?;
-        let len = usize::try_from(len).ok().filter(|_| len <= limits.bulk_max)?;
+        let len = usize::try_from(len).ok().filter(|_| len <= limits.bulk_max_bytes)?;
         rest = argument.get(len..)?.strip_prefix(b"\r\n")?;
         if index == 0 {
             let start = input.len() - argument.len();
-            name = start..start + len;
+            name_range = start..start + len;
         }
     }
     Some(RequestFrame {
         len: input.len() - rest.len(),
-        name,
-        args: args as u32,
+        name_range,
+        arg_count: args as u32,
         is_multibulk: true,
         has_non_crlf_ending: false,
     })
@@ -291,53 +296,53 @@ fn parse_number_line(input: &[u8], kind: u8) -> Option<(u64, &[u8])> {
     }
 }
 
-fn checked_count(number: Option<i64>, limits: &RequestLimits) -> Result<u32, ProtocolError> {
+fn validate_arg_count(number: Option<i64>, limits: &RequestLimits) -> Result<u32, ProtocolError> {
     let count = u64::try_from(number.ok_or(ProtocolError::InvalidCount)?).unwrap_or(0);
     match count {
-        _ if count > ARGS_LIMIT => Err(ProtocolError::InvalidCount),
+        _ if count > COMMAND_ARGS_MAX => Err(ProtocolError::InvalidCount),
         _ if count <= limits.args_max => Ok(count as u32),
-        _ if limits.unauthenticated => Err(ProtocolError::UnauthenticatedCount),
+        _ if limits.is_unauthenticated => Err(ProtocolError::UnauthenticatedCount),
         _ => Err(ProtocolError::InvalidCount),
     }
 }
 
-fn checked_length(line: NumberLine, limits: &RequestLimits) -> Result<usize, ProtocolError> {
-    if line.first != b'$' {
-        return Err(ProtocolError::ExpectedBulk(line.first));
+fn validate_bulk_length(line: LengthLine, limits: &RequestLimits) -> Result<usize, ProtocolError> {
+    if line.type_byte != b'$' {
+        return Err(ProtocolError::ExpectedBulk(line.type_byte));
     }
     let len = line.number.and_then(|len| u64::try_from(len).ok()).ok_or(ProtocolError::InvalidLength)?;
     match len {
-        _ if len <= limits.bulk_max => usize::try_from(len).map_err(|_| ProtocolError::InvalidLength),
-        _ if limits.unauthenticated && len <= BULK_MAX_DEFAULT => Err(ProtocolError::UnauthenticatedLength),
+        _ if len <= limits.bulk_max_bytes => usize::try_from(len).map_err(|_| ProtocolError::InvalidLength),
+        _ if limits.is_unauthenticated && len <= DEFAULT_MAX_BULK_LEN => Err(ProtocolError::UnauthenticatedLength),
         _ => Err(ProtocolError::InvalidLength),
     }
 }
 
 /// The byte range of the name of an inline command, starting at `start`. Empty if the name contains quotes and would need unescaping.
-fn inline_name(command: &[u8], start: usize) -> Range<usize> {
+fn inline_command_name(command: &[u8], start: usize) -> Range<usize> {
     let rest = &command[start..];
     let len = rest.iter().position(|&byte| inline::is_arg_terminator(byte)).unwrap_or(rest.len());
     if memchr::memchr2(b'"', b'\'', &rest[..len]).is_some() { 0..0 } else { start..start + len }
 }
 
 /// A complete `*` or `$` line.
-struct NumberLine {
-    first: u8,
+struct LengthLine {
+    type_byte: u8,
     /// `None` if the rest of the line is not an integer.
     number: Option<i64>,
 }
 
 /// Room for the type byte, a sign and 19 digits, with a margin. A longer line cannot be an integer.
-const NUMBER_LINE_MAX_BYTES: usize = 24;
+const LENGTH_LINE_MAX_BYTES: usize = 24;
 
 /// Incremental reader for a line. It copies the start of the line, so that the caller can discard the input.
 #[derive(Debug, Default)]
 struct PartialLine {
     /// Bytes of the line so far.
     len: usize,
-    buffer: [u8; NUMBER_LINE_MAX_BYTES],
+    buffer: [u8; LENGTH_LINE_MAX_BYTES],
     /// Whether the CR has been read, so that the next byte ends the line.
-    has_cr: bool,
+    ends_with_cr: bool,
     /// Whether the line contains a NUL. Such a line never ends, as in Redis, whose search for the line ending stops at a NUL.
     has_nul: bool,
 }
@@ -345,7 +350,7 @@ struct PartialLine {
 impl PartialLine {
     /// Reads up to the terminator `end`. Returns the bytes consumed and whether the line is complete, or `None` if the line is too long.
     fn read(&mut self, input: &[u8], end: u8) -> Option<(usize, bool)> {
-        if self.has_cr {
+        if self.ends_with_cr {
             return Some((input.len().min(1), !input.is_empty()));
         }
         let window = &input[..input.len().min(LINE_MAX_BYTES + 1 - self.len)];
@@ -356,7 +361,7 @@ impl PartialLine {
                 if end == b'\n' {
                     return Some((at + 1, true));
                 }
-                self.has_cr = true;
+                self.ends_with_cr = true;
                 let is_complete = input.len() > at + 1;
                 Some((at + 1 + usize::from(is_complete), is_complete))
             }
@@ -369,19 +374,19 @@ impl PartialLine {
     }
 
     fn append_to_buffer(&mut self, bytes: &[u8]) {
-        if self.len < NUMBER_LINE_MAX_BYTES {
-            let len = bytes.len().min(NUMBER_LINE_MAX_BYTES - self.len);
+        if self.len < LENGTH_LINE_MAX_BYTES {
+            let len = bytes.len().min(LENGTH_LINE_MAX_BYTES - self.len);
             self.buffer[self.len..self.len + len].copy_from_slice(&bytes[..len]);
         }
         self.len += bytes.len();
     }
 
-    fn number_line(&self) -> NumberLine {
+    fn to_length_line(&self) -> LengthLine {
         match self.buffer.get(..self.len) {
-            Some([first, number @ ..]) => NumberLine { first: *first, number: number::parse(number) },
+            Some([first, number @ ..]) => LengthLine { type_byte: *first, number: number::parse_i64(number) },
             // The line is empty. Report its CR as the first byte, as Redis does in the error "expected '$', got …".
-            Some([]) => NumberLine { first: b'\r', number: None },
-            None => NumberLine { first: self.buffer[0], number: None },
+            Some([]) => LengthLine { type_byte: b'\r', number: None },
+            None => LengthLine { type_byte: self.buffer[0], number: None },
         }
     }
 }
@@ -391,20 +396,20 @@ mod tests {
     use super::*;
 
     const LIMITS: RequestLimits =
-        RequestLimits { args_max: i32::MAX as u64, bulk_max: BULK_MAX_DEFAULT, unauthenticated: false };
+        RequestLimits { args_max: i32::MAX as u64, bulk_max_bytes: DEFAULT_MAX_BULK_LEN, is_unauthenticated: false };
     const UNAUTHENTICATED_LIMITS: RequestLimits =
-        RequestLimits { args_max: 10, bulk_max: 16_384, unauthenticated: true };
+        RequestLimits { args_max: 10, bulk_max_bytes: 16_384, is_unauthenticated: true };
 
     fn scan(input: &[u8]) -> Result<Option<RequestFrame>, ProtocolError> {
-        RequestScanner::new().advance(input, &LIMITS)
+        RequestScanner::new().scan_command(input, &LIMITS)
     }
 
-    fn multibulk(len: usize, name: Range<usize>, args: u32) -> RequestFrame {
-        RequestFrame { len, name, args, is_multibulk: true, has_non_crlf_ending: false }
+    fn multibulk(len: usize, name_range: Range<usize>, arg_count: u32) -> RequestFrame {
+        RequestFrame { len, name_range, arg_count, is_multibulk: true, has_non_crlf_ending: false }
     }
 
-    fn inline(len: usize, name: Range<usize>, args: u32) -> RequestFrame {
-        RequestFrame { len, name, args, is_multibulk: false, has_non_crlf_ending: false }
+    fn inline(len: usize, name_range: Range<usize>, arg_count: u32) -> RequestFrame {
+        RequestFrame { len, name_range, arg_count, is_multibulk: false, has_non_crlf_ending: false }
     }
 
     #[test]
@@ -427,11 +432,14 @@ mod tests {
         let odd = RequestFrame { has_non_crlf_ending: true, ..multibulk(14, 8..12, 1) };
         assert_eq!(scan(b"*1\r\n$4\r\nPINGzz"), Ok(Some(odd)));
         let mut scanner = RequestScanner::new();
-        assert_eq!(scanner.advance(b"*1\r\n$4\r\nPINGz", &LIMITS), Ok(None));
+        assert_eq!(scanner.scan_command(b"*1\r\n$4\r\nPINGz", &LIMITS), Ok(None));
         assert!(
-            scanner.advance(b"*1\r\n$4\r\nPINGzz", &LIMITS).unwrap().is_some_and(|frame| frame.has_non_crlf_ending)
+            scanner
+                .scan_command(b"*1\r\n$4\r\nPINGzz", &LIMITS)
+                .unwrap()
+                .is_some_and(|frame| frame.has_non_crlf_ending)
         );
-        let next = scanner.advance(b"*1\r\n$4\r\nPING\r\n", &LIMITS).unwrap();
+        let next = scanner.scan_command(b"*1\r\n$4\r\nPING\r\n", &LIMITS).unwrap();
         assert!(next.is_some_and(|frame| !frame.has_non_crlf_ending));
     }
 
@@ -503,7 +511,7 @@ mod tests {
 
     #[test]
     fn limits_are_lower_before_auth() {
-        let scan = |input: &[u8]| RequestScanner::new().advance(input, &UNAUTHENTICATED_LIMITS);
+        let scan = |input: &[u8]| RequestScanner::new().scan_command(input, &UNAUTHENTICATED_LIMITS);
         assert_eq!(scan(b"*10\r\n"), Ok(None));
         assert_eq!(scan(b"*11\r\n"), Err(ProtocolError::UnauthenticatedCount));
         assert_eq!(scan(b"*2147483648\r\n"), Err(ProtocolError::InvalidCount));
@@ -515,13 +523,16 @@ mod tests {
     #[test]
     fn an_incomplete_command_reports_its_name_and_arg_count() {
         let mut scanner = RequestScanner::new();
-        assert!(scanner.is_at_start());
+        assert!(scanner.is_between_commands());
         let command = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$9\r\n";
-        assert_eq!(scanner.advance(&command[..9], &LIMITS), Ok(None));
-        assert!(!scanner.is_at_start());
-        assert_eq!((scanner.pending_args(), scanner.pending_name(), scanner.bytes_needed()), (3, None, 4));
-        assert_eq!(scanner.advance(command, &LIMITS), Ok(None));
-        assert_eq!((scanner.pending_args(), scanner.pending_name(), scanner.bytes_needed()), (3, Some(8..11), 11));
+        assert_eq!(scanner.scan_command(&command[..9], &LIMITS), Ok(None));
+        assert!(!scanner.is_between_commands());
+        assert_eq!((scanner.pending_arg_count(), scanner.pending_name_range(), scanner.bytes_needed()), (3, None, 4));
+        assert_eq!(scanner.scan_command(command, &LIMITS), Ok(None));
+        assert_eq!(
+            (scanner.pending_arg_count(), scanner.pending_name_range(), scanner.bytes_needed()),
+            (3, Some(8..11), 11)
+        );
     }
 
     #[test]
@@ -529,8 +540,8 @@ mod tests {
         let command = b"*1\r\n\rx5\r\n";
         for cut in 0..6 {
             let mut scanner = RequestScanner::new();
-            assert_eq!(scanner.advance(&command[..cut], &LIMITS), Ok(None));
-            assert_eq!(scanner.advance(command, &LIMITS), Err(ProtocolError::ExpectedBulk(b'\r')));
+            assert_eq!(scanner.scan_command(&command[..cut], &LIMITS), Ok(None));
+            assert_eq!(scanner.scan_command(command, &LIMITS), Err(ProtocolError::ExpectedBulk(b'\r')));
         }
     }
 
@@ -541,12 +552,12 @@ mod tests {
             let mut scanner = RequestScanner::new();
             let mut rest = &command[..];
             while rest.len() > piece {
-                assert_eq!(scanner.advance(&rest[..piece], &LIMITS), Ok(None));
+                assert_eq!(scanner.scan_command(&rest[..piece], &LIMITS), Ok(None));
                 scanner.mark_forwarded(piece);
                 rest = &rest[piece..];
             }
-            assert_eq!(scanner.advance(rest, &LIMITS), Ok(Some(multibulk(rest.len(), 0..0, 3))));
-            assert!(scanner.is_at_start());
+            assert_eq!(scanner.scan_command(rest, &LIMITS), Ok(Some(multibulk(rest.len(), 0..0, 3))));
+            assert!(scanner.is_between_commands());
         }
     }
 
@@ -554,30 +565,27 @@ mod tests {
     fn the_name_range_shifts_when_bytes_are_forwarded() {
         let command = b"*1\r\n$4\r\nPING\r\n";
         let mut scanner = RequestScanner::new();
-        assert_eq!(scanner.advance(&command[..8], &LIMITS), Ok(None));
+        assert_eq!(scanner.scan_command(&command[..8], &LIMITS), Ok(None));
         scanner.mark_forwarded(3);
-        assert_eq!(scanner.advance(&command[3..], &LIMITS), Ok(Some(multibulk(11, 5..9, 1))));
+        assert_eq!(scanner.scan_command(&command[3..], &LIMITS), Ok(Some(multibulk(11, 5..9, 1))));
         let mut scanner = RequestScanner::new();
-        assert_eq!(scanner.advance(b" PING a", &LIMITS), Ok(None));
+        assert_eq!(scanner.scan_command(b" PING a", &LIMITS), Ok(None));
         scanner.mark_forwarded(3);
-        assert_eq!(scanner.advance(b"NG a\r\n", &LIMITS), Ok(Some(inline(6, 0..0, 1))));
+        assert_eq!(scanner.scan_command(b"NG a\r\n", &LIMITS), Ok(Some(inline(6, 0..0, 1))));
     }
 
     /// One command, cut at every length and with up to two bytes replaced, under limits that it just meets or exceeds.
     #[test]
     fn the_fast_path_accepts_only_what_the_scanner_reads_the_same_way() {
         let command = [b"*3\r\n$3\r\nSET\r\n$10\r\n0123456789\r\n$100\r\n".as_slice(), &[b'v'; 100], b"\r\n"].concat();
-        let limits = [(3, 100), (2, 100), (3, 99), (u64::MAX, u64::MAX)].map(|(args_max, bulk_max)| RequestLimits {
-            args_max,
-            bulk_max,
-            unauthenticated: false,
-        });
+        let limits = [(3, 100), (2, 100), (3, 99), (u64::MAX, u64::MAX)]
+            .map(|(args_max, bulk_max_bytes)| RequestLimits { args_max, bulk_max_bytes, is_unauthenticated: false });
         assert!(scan_well_formed_command(&command, &limits[0]).is_some());
         let check = |input: &[u8]| {
             for limits in &limits {
                 if let Some(frame) = scan_well_formed_command(input, limits) {
                     assert_eq!(
-                        RequestScanner::new().resume(input, limits),
+                        RequestScanner::new().scan_slow_path(input, limits),
                         Ok(Some(frame)),
                         "{}",
                         input.escape_ascii()

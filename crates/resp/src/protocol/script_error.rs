@@ -9,14 +9,14 @@
 use std::borrow::Cow;
 
 /// The message that a script gets when the cluster is down and rejects writes. It has no error code.
-const CLUSTER_IS_READ_ONLY: &str = "attempted to execute a write command while the cluster is down and readonly";
+const CLUSTER_READ_ONLY_MESSAGE: &str = "attempted to execute a write command while the cluster is down and readonly";
 
 /// Converts a script error to the error that the failed command returns outside a script. Input and output exclude the `-` and CRLF.
-pub fn normalize(line: &str) -> Cow<'_, str> {
-    if line.contains(CLUSTER_IS_READ_ONLY) {
+pub fn unwrap_script_error(line: &str) -> Cow<'_, str> {
+    if line.contains(CLUSTER_READ_ONLY_MESSAGE) {
         return "CLUSTERDOWN The cluster is down and only accepts read commands".into();
     }
-    let inner = strip_suffix(strip_prefixes(line)).trim_end();
+    let inner = strip_script_location(strip_script_error_prefixes(line)).trim_end();
     if inner.len() == line.len() {
         return line.into();
     }
@@ -30,10 +30,10 @@ pub fn normalize(line: &str) -> Cow<'_, str> {
 pub fn is_read_only_error(replies: &[u8]) -> bool {
     let Some(error) = replies.strip_prefix(b"-") else { return false };
     let line = &error[..memchr::memchr(b'\r', error).unwrap_or(error.len())];
-    strip_prefixes(&String::from_utf8_lossy(line)).starts_with("READONLY ")
+    strip_script_error_prefixes(&String::from_utf8_lossy(line)).starts_with("READONLY ")
 }
 
-fn strip_prefixes(line: &str) -> &str {
+fn strip_script_error_prefixes(line: &str) -> &str {
     let raised = line.strip_prefix("ERR Error running script (").and_then(|rest| rest.split_once("): "));
     let mut rest = raised.map_or(line, |(_, rest)| rest);
     while let Some((_, inner)) = rest.strip_prefix("@user_script:").and_then(|rest| rest.split_once(": ")) {
@@ -42,15 +42,15 @@ fn strip_prefixes(line: &str) -> &str {
     rest
 }
 
-fn strip_suffix(line: &str) -> &str {
+fn strip_script_location(line: &str) -> &str {
     match line.rsplit_once(" script: ") {
-        Some((inner, location)) if is_location(location) => inner,
+        Some((inner, location)) if is_script_location(location) => inner,
         _ => line,
     }
 }
 
 /// Whether `text` is a script location such as `SHA, on @user_script:3.`. The digest is optional.
-fn is_location(text: &str) -> bool {
+fn is_script_location(text: &str) -> bool {
     text.split_once("on @user_script:")
         .is_some_and(|(digest, _)| digest.trim_end_matches(", ").bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
@@ -85,7 +85,7 @@ mod tests {
             "ERR ACL failure in script: No permissions to access a key",
         ] {
             for line in wrapped(plain) {
-                assert_eq!(normalize(&line), plain, "{line}");
+                assert_eq!(unwrap_script_error(&line), plain, "{line}");
                 assert_eq!(is_read_only_error(format!("-{line}\r\n:1\r\n").as_bytes()), plain == READ_ONLY, "{line}");
             }
         }
@@ -94,11 +94,11 @@ mod tests {
     #[test]
     fn an_error_without_a_code_gets_one() {
         let denied = "The user executing the script can't run this command or subcommand";
-        assert_eq!(normalize(&format!("@user_script: 1: {denied}")), format!("ERR {denied}"));
+        assert_eq!(unwrap_script_error(&format!("@user_script: 1: {denied}")), format!("ERR {denied}"));
         let bug = "user_script:1: attempt to perform arithmetic on a nil value";
         let raised = format!("ERR Error running script (call to f_{SHA}): @user_script:1: {bug}");
-        assert_eq!(normalize(&raised), format!("ERR {bug}"));
-        assert!(normalize(&format!("ERR Script {CLUSTER_IS_READ_ONLY}")).starts_with("CLUSTERDOWN "));
+        assert_eq!(unwrap_script_error(&raised), format!("ERR {bug}"));
+        assert!(unwrap_script_error(&format!("ERR Script {CLUSTER_READ_ONLY_MESSAGE}")).starts_with("CLUSTERDOWN "));
     }
 
     #[test]

@@ -4,10 +4,10 @@
 use std::fmt::Display;
 
 /// The error returned while this node shuts down.
-pub const SHUTTING_DOWN: &str = "UNAVAILABLE shutting down";
+pub const SHUTTING_DOWN_ERROR: &str = "UNAVAILABLE shutting down";
 
 /// The error returned while the audit log cannot be written and `audit.on_failure` is `refuse`.
-pub const AUDIT_UNAVAILABLE: &str =
+pub const AUDIT_UNAVAILABLE_ERROR: &str =
     "UNAVAILABLE the audit log cannot be written, and audit.on_failure is refuse; see Lockgate's log";
 
 /// The outcome of a command that could not be served. Selects the advice at the end of the error message.
@@ -30,7 +30,7 @@ pub enum CommandOutcome {
 }
 
 impl CommandOutcome {
-    fn advice(self) -> &'static str {
+    fn retry_advice(self) -> &'static str {
         match self {
             CommandOutcome::TryAgain => "try again",
             CommandOutcome::NotGranted => "not granted, try again",
@@ -44,16 +44,16 @@ impl CommandOutcome {
 }
 
 /// Formats `UNAVAILABLE <cause>; <outcome>`, without the leading `-`.
-pub fn error_with_outcome(reason: impl Display, outcome: CommandOutcome) -> String {
-    error_line(format_args!("{reason}; {}", outcome.advice()))
+pub fn unavailable_with_outcome(reason: impl Display, outcome: CommandOutcome) -> String {
+    unavailable_message(format_args!("{reason}; {}", outcome.retry_advice()))
 }
 
 /// Formats `UNAVAILABLE <message>`, without the leading `-`.
-pub fn error_line(message: impl Display) -> String {
-    format!("UNAVAILABLE {}", strip_error_code(&message.to_string()))
+pub fn unavailable_message(message: impl Display) -> String {
+    format!("UNAVAILABLE {}", strip_unavailable_code(&message.to_string()))
 }
 
 /// Removes a leading `UNAVAILABLE`, so that the code does not appear twice when one such error is the cause of another.
-pub fn strip_error_code(text: &str) -> &str {
+pub fn strip_unavailable_code(text: &str) -> &str {
     text.strip_prefix("UNAVAILABLE ").unwrap_or(text)
 }

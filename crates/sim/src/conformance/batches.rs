@@ -21,8 +21,12 @@ use lockgate_store::{
 use lockgate_upstream::call::{CallError, Caller};
 
 const KEY_COUNT: usize = 14;
-const CONTEXT: ScriptContext =
-    ScriptContext { sent_us: 7_000_000, known_until_us: 7_000_000, stale_call: None, active_fence: None };
+const CONTEXT: ScriptContext = ScriptContext {
+    sent_at_us: 7_000_000,
+    attempts_known_until_us: 7_000_000,
+    stale_waiter: None,
+    current_hold_fence: None,
+};
 /// Leases are multiples of this, so that a slow machine does not affect the comparison.
 const HOUR_MS: u64 = 3_600_000;
 /// A fence in the year 2100.
@@ -85,22 +89,22 @@ fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
     let counter = rng.u8(..8);
     match counter {
         0 => drop(link.run(&format!("SET lockgate:fence {FAR_FUTURE_FENCE}"))),
-        1 => store.fences().observe_master(FAR_FUTURE_FENCE + 1, false),
+        1 => store.fences().raise_floor_on_connect(FAR_FUTURE_FENCE + 1, false),
         2 => {
-            store.fences().observe_master(FAR_FUTURE_FENCE, false);
+            store.fences().raise_floor_on_connect(FAR_FUTURE_FENCE, false);
             link.run(&format!("SET lockgate:fence {FAR_FUTURE_FENCE}"));
         }
-        3 => store.fences().observe_fence_offset(HOUR_MS * 1000, 0),
+        3 => store.fences().adopt_peer_offset(HOUR_MS * 1000, 0),
         4 => drop(link.run("SET lockgate:fence rubbish")),
         5 => drop(link.run("HSET lockgate:fence field rubbish")),
         _ => {}
     }
-    if counter < 3 { FAR_FUTURE_FENCE } else { now_us + store.fences().ahead_us() - 1_000_000 }
+    if counter < 3 { FAR_FUTURE_FENCE } else { now_us + store.fences().failover_offset_us() - 1_000_000 }
 }
 
 fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
     let (owner, lease_ms) = (["ann", "anna"][rng.usize(..2)].as_bytes(), rng.u64(1..4) * HOUR_MS);
-    let form = match rng.u8(..10) {
+    let value_spec = match rng.u8(..10) {
         0 => ValueSpec::SetNx {
             value: owner.into(),
             lease: [SetNxExpiry::Never, SetNxExpiry::AtUnixMs(HOUR_MS)][rng.usize(..2)],
@@ -111,11 +115,11 @@ fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
         }
     };
     let rank_input =
-        RankInput { first_call: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: HOUR_MS };
+        RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: HOUR_MS };
     AcquireAttempt {
         call,
-        form,
-        level: [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::Critical][rng.usize(..3)],
+        value_spec,
+        priority: [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::Critical][rng.usize(..3)],
         rank_input,
     }
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::server::{MirroredLink, Server, poll_ready};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
-use lockgate_core::locks::rank::{QueuePosition, Rank};
-use lockgate_core::locks::{HandOverTask, OfferedWaiter, RankInput, ValueSpec};
+use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
+use lockgate_core::locks::{CandidateWaiter, HandOverTask, RankInput, ValueSpec};
 use lockgate_store::reply::Reply;
 use lockgate_store::{
-    AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HoldOutcome,
+    AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HolderOutcome,
     ScriptContext, Store, TransferRequest, companion,
 };
 
@@ -18,10 +18,10 @@ const LEASE_MS: u64 = 600_000;
 const FENCE: u64 = 7;
 const CALL: CallId = CallId(5);
 const CONTEXT: ScriptContext = ScriptContext {
-    sent_us: 1_763_740_000_000_000,
-    known_until_us: 1_763_740_000_000_000,
-    stale_call: None,
-    active_fence: None,
+    sent_at_us: 1_763_740_000_000_000,
+    attempts_known_until_us: 1_763_740_000_000_000,
+    stale_waiter: None,
+    current_hold_fence: None,
 };
 
 /// Claims for `ann`: one on the sending node and one on another node.
@@ -71,14 +71,19 @@ impl Fixture {
     }
 
     fn new_attempt(&self, owner: &str, call: CallId) -> AcquireAttempt {
-        let form = ValueSpec::Lock {
+        let value_spec = ValueSpec::Lock {
             owner: OwnerId::new(owner.as_bytes()).expect("a valid owner"),
             lease_ms: LEASE_MS,
             meta: Arc::from(&b""[..]),
         };
-        let rank_input =
-            RankInput { first_call: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: CLAIM_MS };
-        AcquireAttempt { call, form, level: PriorityLevel::Normal, rank_input }
+        let rank_input = RankInput {
+            first_call_id: call,
+            arrival_us: None,
+            promote_after_us: 0,
+            may_queue: false,
+            claim_ms: CLAIM_MS,
+        };
+        AcquireAttempt { call, value_spec, priority: PriorityLevel::Normal, rank_input }
     }
 }
 
@@ -91,29 +96,30 @@ fn no_command_treats_a_claim_as_a_hold() {
         let Fixture { link, store, key, .. } = &fixture;
         for is_rule_key in [false, true] {
             for fence in [None, Some(Fence(FENCE)), Some(Fence(FENCE + 1))] {
-                let extended = poll_ready(store.extend(link, key, b"ann", fence, LEASE_MS, is_rule_key));
-                assert_eq!(extended.expect("the key is a lock"), HoldOutcome::HeldByAnother);
+                let extended = poll_ready(store.extend_lease(link, key, b"ann", fence, LEASE_MS, is_rule_key));
+                assert_eq!(extended.expect("the key is a lock"), HolderOutcome::HeldByAnother);
                 fixture.assert_untouched("EXTEND");
                 let transfer = TransferRequest {
-                    from: b"ann",
+                    from_owner: b"ann",
                     fence,
-                    to: b"bob",
+                    to_owner: b"bob",
                     lease_ms: Some(LEASE_MS),
-                    call: CALL,
+                    call_id: CALL,
                     now_ms: 1,
                 };
-                let moved = poll_ready(store.transfer(link, key, &transfer, is_rule_key)).expect("the key is a lock");
+                let moved =
+                    poll_ready(store.transfer_lock(link, key, &transfer, is_rule_key)).expect("the key is a lock");
                 assert!(moved.is_none(), "a claim was given away: {moved:?}");
                 fixture.assert_untouched("TRANSFER");
                 let released = poll_ready(store.release(link, key, Some(b"bob"), fence, &[], CONTEXT, is_rule_key))
                     .expect("the key is a lock");
-                assert_eq!(released.outcome, HoldOutcome::HeldByAnother);
+                assert_eq!(released.outcome, HolderOutcome::HeldByAnother);
                 fixture.assert_untouched("another's RELEASE");
             }
             let request = AcquireAllAttempt {
                 owner: b"ann",
-                call: CALL,
-                level: PriorityLevel::High,
+                call_id: CALL,
+                priority: PriorityLevel::High,
                 lease_ms: LEASE_MS,
                 now_ms: 1,
             };
@@ -124,7 +130,7 @@ fn no_command_treats_a_claim_as_a_hold() {
         }
         // The values of earlier grants must not match this claim.
         for old_value in [&b"ann\x1f7\x1f1\x1f1\x1fn:5\x1fmeta"[..], b"ann\x1f6\x1f1\x1f1\x1fn:4\x1f"] {
-            assert!(!poll_ready(store.renew(link, key, old_value, LEASE_MS)).expect("the key is a lock"));
+            assert!(!poll_ready(store.renew_lease(link, key, old_value, LEASE_MS)).expect("the key is a lock"));
             fixture.assert_untouched("a renewal");
             let task = HandOverTask::Undo(old_value.into());
             let result = poll_ready(store.hand_over(link, key, &task, &[], CONTEXT, false)).expect("the key is a lock");
@@ -132,7 +138,7 @@ fn no_command_treats_a_claim_as_a_hold() {
             fixture.assert_untouched("an undo");
         }
         let released = poll_ready(store.release(link, key, Some(b"ann"), Some(Fence(FENCE - 1)), &[], CONTEXT, false));
-        assert_eq!(released.expect("the key is a lock").outcome, HoldOutcome::HeldByAnother);
+        assert_eq!(released.expect("the key is a lock").outcome, HolderOutcome::HeldByAnother);
         fixture.assert_untouched("a RELEASE with an old fence");
         let refused = poll_ready(store.acquire(link, key, &fixture.new_attempt("bob", CallId(8)), &[], CONTEXT, false));
         assert!(matches!(refused, Ok(AcquireScriptReply::Refused(..))), "{refused:?}");
@@ -150,7 +156,7 @@ fn its_owner_can_release_a_claim_or_acquire_it() {
         for fence in [None, Some(Fence(FENCE))] {
             fixture.reset();
             let released = poll_ready(store.release(link, key, Some(b"ann"), fence, &[], CONTEXT, false));
-            assert_eq!(released.expect("the key is a lock").outcome, HoldOutcome::Applied);
+            assert_eq!(released.expect("the key is a lock").outcome, HolderOutcome::Applied);
             assert_eq!(link.run(&[b"GET", KEY]), fixture.value_after_release());
         }
         fixture.reset();
@@ -180,10 +186,10 @@ fn a_claim_is_not_confirmed_for_an_expired_set_nx() {
             other => panic!("{other:?}"),
         };
         let now_ms = number(&time[0]) * 1000 + number(&time[1]) / 1000;
-        let offer = OfferedWaiter {
+        let offer = CandidateWaiter {
             call: CALL,
-            rank: Rank::new(PriorityLevel::Normal, QueuePosition { arrival_us: 1, first_call: CALL }, 0),
-            level: PriorityLevel::Normal,
+            rank: WaiterRank::new(PriorityLevel::Normal, QueuePosition { arrival_us: 1, first_call_id: CALL }, 0),
+            priority: PriorityLevel::Normal,
             value_spec: ValueSpec::SetNx { value: Arc::from(&b"v"[..]), lease: SetNxExpiry::AtUnixMs(now_ms) },
             claim_ms: CLAIM_MS,
         };
@@ -202,10 +208,17 @@ fn a_transfer_raises_the_fence_even_without_the_counter() {
     let fence = WallClock::default().unix_us() + 3_600_000_000;
     let value = format!("ann\x1f{fence}\x1f1\x1f1\x1fn:4\x1f");
     link.run(&[b"SET", KEY, value.as_bytes(), b"PX", LEASE_MS.to_string().as_bytes()]);
-    let transfer =
-        TransferRequest { from: b"ann", fence: None, to: b"bob", lease_ms: Some(LEASE_MS), call: CALL, now_ms: 1 };
-    let moved =
-        poll_ready(store.transfer(&link, &key, &transfer, false)).expect("the key is a lock").expect("ann holds it");
+    let transfer = TransferRequest {
+        from_owner: b"ann",
+        fence: None,
+        to_owner: b"bob",
+        lease_ms: Some(LEASE_MS),
+        call_id: CALL,
+        now_ms: 1,
+    };
+    let moved = poll_ready(store.transfer_lock(&link, &key, &transfer, false))
+        .expect("the key is a lock")
+        .expect("ann holds it");
     assert!(moved.grant.fence > Fence(fence), "{} after {fence}", moved.grant.fence.0);
 }
 
@@ -229,13 +242,13 @@ fn a_hold_from_before_a_failover_is_repeated_with_a_higher_fence() {
     assert_eq!(acquire_fence(5), Fence(7), "a repeat keeps its fence");
     // Ann releases the lock and bob acquires it, but a failover loses both writes.
     store.fences().observe_fence(9, u64::MAX / 2);
-    store.fences().observe_master(link.now_us(), true);
+    store.fences().raise_floor_on_connect(link.now_us(), true);
     let new_fence = acquire_fence(6);
     assert!(new_fence > Fence(9), "{new_fence:?}");
     assert_eq!(acquire_fence(7), new_fence);
     // A hold that this node granted and has not seen end keeps its fence.
-    store.fences().observe_master(link.now_us(), true);
-    let context = ScriptContext { active_fence: Some(new_fence), ..CONTEXT };
+    store.fences().raise_floor_on_connect(link.now_us(), true);
+    let context = ScriptContext { current_hold_fence: Some(new_fence), ..CONTEXT };
     let again = poll_ready(store.acquire(&link, key, &fixture.new_attempt("ann", CallId(8)), &[], context, false));
     let Ok(AcquireScriptReply::Repeated(grant, _)) = again else { panic!("{again:?}") };
     assert_eq!(grant.fence, new_fence);

@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex};
 
 use super::server::{Server, poll_ready};
 use lockgate_core::domain::{CallId, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
-use lockgate_core::locks::rank::{QueuePosition, Rank};
-use lockgate_core::locks::{HandOverTask, OfferedWaiter, RankInput, ValueSpec};
+use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
+use lockgate_core::locks::{CandidateWaiter, HandOverTask, RankInput, ValueSpec};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_store::reply::Reply;
 use lockgate_store::{
-    AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HoldOutcome,
+    AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HolderOutcome,
     ScriptContext, Store, StoreError, TransferRequest, companion,
 };
 use lockgate_upstream::call::{CallError, Caller};
@@ -27,10 +27,10 @@ const FREE_KEY: &[u8] = b"k2";
 const LEASE_MS: u64 = 600_000;
 const CLAIM_MS: u64 = 200_000;
 const CONTEXT: ScriptContext = ScriptContext {
-    sent_us: 1_763_740_000_000_000,
-    known_until_us: 1_763_740_000_000_000,
-    stale_call: None,
-    active_fence: None,
+    sent_at_us: 1_763_740_000_000_000,
+    attempts_known_until_us: 1_763_740_000_000_000,
+    stale_waiter: None,
+    current_hold_fence: None,
 };
 const HOLD: &[u8] = b"ann\x1f7\x1f1\x1f1\x1fn:4\x1fmeta";
 /// A claim whose fence is above every fence that the node has seen.
@@ -58,7 +58,7 @@ impl DirectConnection {
             assert!(n > 0, "the server closed the link");
             let scan = scanner.scan(&chunk[..n], 1).unwrap();
             reply.extend_from_slice(&chunk[..n]);
-            if scan.frames == 1 {
+            if scan.complete_frames == 1 {
                 return reply;
             }
         }
@@ -158,7 +158,7 @@ impl Fixture {
 }
 
 fn new_attempt(owner: &[u8], waits: bool, is_plain: bool, lease_ms: u64) -> AcquireAttempt {
-    let form = match is_plain {
+    let value_spec = match is_plain {
         true => ValueSpec::SetNx { value: Arc::from(owner), lease: SetNxExpiry::AfterMs(lease_ms) },
         false => {
             ValueSpec::Lock { owner: OwnerId::new(owner).expect("a valid owner"), lease_ms, meta: Arc::from(&b""[..]) }
@@ -166,17 +166,17 @@ fn new_attempt(owner: &[u8], waits: bool, is_plain: bool, lease_ms: u64) -> Acqu
     };
     let call = CallId(8);
     let rank_input =
-        RankInput { first_call: call, arrival_us: None, promote_after_us: 0, may_queue: waits, claim_ms: CLAIM_MS };
-    AcquireAttempt { call, form, level: PriorityLevel::Normal, rank_input }
+        RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue: waits, claim_ms: CLAIM_MS };
+    AcquireAttempt { call, value_spec, priority: PriorityLevel::Normal, rank_input }
 }
 
-fn waiter(lease_ms: u64) -> OfferedWaiter {
-    let position = QueuePosition { arrival_us: 1, first_call: CallId(3) };
-    let form = new_attempt(b"cid", true, false, lease_ms).form;
-    OfferedWaiter {
+fn waiter(lease_ms: u64) -> CandidateWaiter {
+    let position = QueuePosition { arrival_us: 1, first_call_id: CallId(3) };
+    let form = new_attempt(b"cid", true, false, lease_ms).value_spec;
+    CandidateWaiter {
         call: CallId(3),
-        rank: Rank::new(PriorityLevel::High, position, 0),
-        level: PriorityLevel::High,
+        rank: WaiterRank::new(PriorityLevel::High, position, 0),
+        priority: PriorityLevel::High,
         value_spec: form,
         claim_ms: CLAIM_MS,
     }
@@ -201,13 +201,13 @@ fn hand_over_label(result: Result<HandOverScriptReply, StoreError>) -> Result<&'
     })
 }
 
-fn release_label(outcome: HoldOutcome, hands_over: bool) -> &'static str {
+fn release_label(outcome: HolderOutcome, hands_over: bool) -> &'static str {
     match (outcome, hands_over) {
-        (HoldOutcome::Applied, true) => "1, handed over",
-        (HoldOutcome::Applied, false) => "1",
-        (HoldOutcome::HeldByAnother, _) => "0",
-        (HoldOutcome::NotHeld, true) => "-1, handed over",
-        (HoldOutcome::NotHeld, false) => "-1",
+        (HolderOutcome::Applied, true) => "1, handed over",
+        (HolderOutcome::Applied, false) => "1",
+        (HolderOutcome::HeldByAnother, _) => "0",
+        (HolderOutcome::NotHeld, true) => "-1, handed over",
+        (HolderOutcome::NotHeld, false) => "-1",
     }
 }
 
@@ -238,10 +238,10 @@ fn run_command(fixture: &Fixture, command: &str) -> Result<&'static str, StoreEr
     let lease_ms = fixture.lease_ms;
     let run_acquire =
         |attempt: AcquireAttempt| acquire_label(poll_ready(store.acquire(user, &key, &attempt, &[], CONTEXT, false)));
-    let run_hand_over = |task: HandOverTask, offers: &[OfferedWaiter]| {
+    let run_hand_over = |task: HandOverTask, offers: &[CandidateWaiter]| {
         hand_over_label(poll_ready(store.hand_over(user, &key, &task, offers, CONTEXT, false)))
     };
-    let run_release = |releasing_owner: Option<&[u8]>, offers: &[OfferedWaiter]| {
+    let run_release = |releasing_owner: Option<&[u8]>, offers: &[CandidateWaiter]| {
         poll_ready(store.release(user, &key, releasing_owner, None, offers, CONTEXT, false))
             .map(|f| release_label(f.outcome, f.hand_over.is_some()))
     };
@@ -263,27 +263,32 @@ fn run_command(fixture: &Fixture, command: &str) -> Result<&'static str, StoreEr
         "release for one" => run_release(Some(b"ann"), &offers),
         "force" => run_release(None, &[]),
         "extend" => {
-            poll_ready(store.extend(user, &key, b"ann", None, lease_ms, false)).map(|o| release_label(o, false))
+            poll_ready(store.extend_lease(user, &key, b"ann", None, lease_ms, false)).map(|o| release_label(o, false))
         }
         "transfer" => {
-            let call = CallId(8);
+            let call_id = CallId(8);
             let transfer = TransferRequest {
-                from: b"ann",
+                from_owner: b"ann",
                 fence: None,
-                to: b"eve",
+                to_owner: b"eve",
                 lease_ms: (lease_ms == u64::MAX).then_some(lease_ms),
-                call,
+                call_id,
                 now_ms: 1,
             };
-            poll_ready(store.transfer(user, &key, &transfer, false))
+            poll_ready(store.transfer_lock(user, &key, &transfer, false))
                 .map(|moved| if moved.is_some() { "moved" } else { "nil" })
         }
         "look to change" => {
-            poll_ready(store.read_holder_for_update(user, &key, false)).map(|held| held.map_or("free", |_| "held"))
+            poll_ready(store.read_holder_checking_acl(user, &key, false)).map(|held| held.map_or("free", |_| "held"))
         }
         _ => {
-            let request =
-                AcquireAllAttempt { owner: b"ann", call: CallId(8), level: PriorityLevel::High, lease_ms, now_ms: 1 };
+            let request = AcquireAllAttempt {
+                owner: b"ann",
+                call_id: CallId(8),
+                priority: PriorityLevel::High,
+                lease_ms,
+                now_ms: 1,
+            };
             let mut keys = [LockKey::new(0, FREE_KEY), key];
             if command == "acquire the rest" {
                 keys.reverse();
@@ -363,10 +368,11 @@ fn a_node_that_cannot_read_the_leader_key_leaves_it_unchanged() {
     let fixture = Fixture::new(&server, "get");
     for lease_ms in [LEASE_MS, 0] {
         fixture.admin.run(&[b"FLUSHALL"]);
-        fixture.admin.run(&[b"SET", companion::LEADER_KEY, b"m", b"PX", b"100000"]);
-        let response = poll_ready(Fixture::store("n").nodes().update_leader_lease(&fixture.user, "n", lease_ms));
+        fixture.admin.run(&[b"SET", companion::LEADER_LEASE_KEY, b"m", b"PX", b"100000"]);
+        let response =
+            poll_ready(Fixture::store("n").coordination_store().update_leader_lease(&fixture.user, "n", lease_ms));
         assert!(matches!(response, Err(StoreError::Refused(_))), "{response:?}");
-        assert_eq!(fixture.admin.run(&[b"GET", companion::LEADER_KEY]), Reply::Text(b"m".to_vec()));
+        assert_eq!(fixture.admin.run(&[b"GET", companion::LEADER_LEASE_KEY]), Reply::Text(b"m".to_vec()));
     }
 }
 

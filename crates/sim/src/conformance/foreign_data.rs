@@ -45,10 +45,10 @@ fn invalid_registrations_are_ignored() {
 const KEY: &[u8] = b"k";
 const LEASE_MS: u64 = 600_000;
 const CONTEXT: ScriptContext = ScriptContext {
-    sent_us: 1_763_740_000_000_000,
-    known_until_us: 1_763_740_000_000_000,
-    stale_call: None,
-    active_fence: None,
+    sent_at_us: 1_763_740_000_000_000,
+    attempts_known_until_us: 1_763_740_000_000_000,
+    stale_waiter: None,
+    current_hold_fence: None,
 };
 
 /// Runs each command that distinguishes data from locks, and returns its name and whether it treated the key as data.
@@ -56,18 +56,25 @@ fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> 
     let (store, key) = (Store::new("n".into(), WallClock::default(), LEASE_MS), LockKey::new(0, KEY));
     let run_release =
         |releasing_owner, fence| poll_ready(store.release(link, &key, releasing_owner, fence, &[], CONTEXT, false));
-    let call = CallId(8);
-    let request = AcquireAllAttempt { owner: b"eve", call, level: PriorityLevel::High, lease_ms: LEASE_MS, now_ms: 1 };
-    let transfer = TransferRequest { from: b"eve", fence: None, to: b"dan", lease_ms: None, call, now_ms: 1 };
+    let call_id = CallId(8);
+    let request =
+        AcquireAllAttempt { owner: b"eve", call_id, priority: PriorityLevel::High, lease_ms: LEASE_MS, now_ms: 1 };
+    let transfer =
+        TransferRequest { from_owner: b"eve", fence: None, to_owner: b"dan", lease_ms: None, call_id, now_ms: 1 };
     let run_acquire = |waits| {
-        let rank_input =
-            RankInput { first_call: call, arrival_us: None, promote_after_us: 0, may_queue: waits, claim_ms: 200_000 };
+        let rank_input = RankInput {
+            first_call_id: call_id,
+            arrival_us: None,
+            promote_after_us: 0,
+            may_queue: waits,
+            claim_ms: 200_000,
+        };
         let owner = OwnerId::new(b"eve").expect("a valid owner");
-        let form = ValueSpec::Lock { owner, lease_ms: LEASE_MS, meta: b"".as_slice().into() };
+        let value_spec = ValueSpec::Lock { owner, lease_ms: LEASE_MS, meta: b"".as_slice().into() };
         poll_ready(store.acquire(
             link,
             &key,
-            &AcquireAttempt { call, form, level: PriorityLevel::Normal, rank_input },
+            &AcquireAttempt { call: call_id, value_spec, priority: PriorityLevel::Normal, rank_input },
             &[],
             CONTEXT,
             false,
@@ -76,9 +83,9 @@ fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> 
     let all = || poll_ready(store.acquire_all(link, std::slice::from_ref(&key), &request, |_| false));
     vec![
         ("look", is_data(poll_ready(store.read_holder(link, &key, false)))),
-        ("look to change", is_data(poll_ready(store.read_holder_for_update(link, &key, false)))),
-        ("extend", is_data(poll_ready(store.extend(link, &key, b"eve", None, LEASE_MS, false)))),
-        ("transfer", is_data(poll_ready(store.transfer(link, &key, &transfer, false)))),
+        ("look to change", is_data(poll_ready(store.read_holder_checking_acl(link, &key, false)))),
+        ("extend", is_data(poll_ready(store.extend_lease(link, &key, b"eve", None, LEASE_MS, false)))),
+        ("transfer", is_data(poll_ready(store.transfer_lock(link, &key, &transfer, false)))),
         ("acquire all", is_data(all())),
         (
             "take back",

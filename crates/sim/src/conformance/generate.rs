@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::spec::PROVISIONAL_META;
 use lockgate_core::domain::{CallId, OwnerId, PriorityLevel, SetNxExpiry};
-use lockgate_core::locks::{OfferedWaiter, RankInput, ValueSpec};
+use lockgate_core::locks::{CandidateWaiter, RankInput, ValueSpec};
 
 /// Owner names that are prefixes of each other, contain Lua pattern characters, or equal a `SET NX` value.
 pub const OWNERS: [&[u8]; 6] = [b"ann", b"ann2", b"an", b"v", b"b\x00%b?\xff", b"ann?"];
@@ -86,12 +86,12 @@ pub fn level_and_rank_input(rng: &mut fastrand::Rng, call: CallId, now_us: u64) 
         let arrival_us = Some(TIED_ARRIVAL_US);
         return (
             PriorityLevel::High,
-            RankInput { first_call: CallId(1), arrival_us, promote_after_us: 0, may_queue: waits, claim_ms },
+            RankInput { first_call_id: CallId(1), arrival_us, promote_after_us: 0, may_queue: waits, claim_ms },
         );
     }
     let second = now_us / 1_000_000 - rng.u64(..60) + 30;
     let rank_input = RankInput {
-        first_call: call,
+        first_call_id: call,
         arrival_us: rng.bool().then_some(second * 1_000_000 - HALF_SECOND_US),
         promote_after_us: if rng.u8(..3) == 0 { PROMOTE_AFTER_US } else { 0 },
         may_queue: waits,
@@ -106,7 +106,7 @@ pub fn foreign_value(rng: &mut fastrand::Rng) -> Vec<u8> {
 }
 
 /// Picks the waiters that a node sends with a script: up to two, best first.
-pub fn offers(rng: &mut fastrand::Rng, waiters: &mut [OfferedWaiter]) -> Vec<OfferedWaiter> {
+pub fn offers(rng: &mut fastrand::Rng, waiters: &mut [CandidateWaiter]) -> Vec<CandidateWaiter> {
     waiters.sort_by_key(|offer| offer.rank);
     waiters.iter().take(rng.usize(..3)).cloned().collect()
 }

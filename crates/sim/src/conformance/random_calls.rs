@@ -8,13 +8,13 @@ use super::generate::{self, KEYS, LEASES_MS, NODES, QUEUE_TTLS_MS};
 use super::server::{MirroredLink, poll_ready};
 use super::spec::{KeyContent, Sender, Spec, SpecError};
 use lockgate_core::domain::{CallId, Fence, LockKey, WallClock};
-use lockgate_core::locks::rank::{QueuePosition, Rank};
-use lockgate_core::locks::{HandOverTask, OfferedWaiter, ValueSpec};
+use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
+use lockgate_core::locks::{CandidateWaiter, HandOverTask, ValueSpec};
 use lockgate_core::value::LockValue;
 use lockgate_store::import::{ImportOutcome, ImportedLock};
 use lockgate_store::reply::Reply;
 use lockgate_store::{
-    AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HoldOutcome,
+    AcquireAllAttempt, AcquireAllReply, AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HolderOutcome,
     ReleaseScriptReply, ScriptContext, Store, StoreError, TransferRequest, companion,
 };
 
@@ -31,7 +31,7 @@ pub struct ConformanceRun<'a> {
     last_call: u64,
     sent_us: u64,
     /// Waiters that scripts may carry, by key index and node index.
-    waiters: BTreeMap<(usize, usize), Vec<OfferedWaiter>>,
+    waiters: BTreeMap<(usize, usize), Vec<CandidateWaiter>>,
     /// Values that the keys have held earlier.
     past_values: Vec<Vec<u8>>,
     call_log: Vec<String>,
@@ -43,7 +43,7 @@ struct CallSetup {
     node: usize,
     sender: Sender,
     context: ScriptContext,
-    offers: Vec<OfferedWaiter>,
+    offers: Vec<CandidateWaiter>,
     is_rule_key: bool,
 }
 
@@ -55,8 +55,8 @@ impl<'a> ConformanceRun<'a> {
         let stores = NODES.map(|node| {
             let store = Store::new(node.into(), WallClock::default(), generate::one_of(&mut rng, &QUEUE_TTLS_MS));
             match rng.u8(..3) {
-                0 => store.fences().set_floor(1),
-                1 => store.fences().observe_master(link.now_us(), true),
+                0 => store.fences().set_fence_floor(1),
+                1 => store.fences().raise_floor_on_connect(link.now_us(), true),
                 _ => {}
             }
             store
@@ -103,23 +103,25 @@ impl<'a> ConformanceRun<'a> {
         self.sent_us += self.rng.u64(1..2000);
         let (node, key_index) =
             (self.rng.usize(..NODES.len()), if self.rng.bool() { 0 } else { self.rng.usize(..KEYS.len()) });
-        let known_until_us = if self.rng.u8(..3) == 0 { self.sent_us - self.rng.u64(1..5000) } else { self.sent_us };
+        let attempts_known_until_us =
+            if self.rng.u8(..3) == 0 { self.sent_us - self.rng.u64(1..5000) } else { self.sent_us };
         let offers = generate::offers(&mut self.rng, self.waiters.entry((key_index, node)).or_default());
         // Sometimes report the registered call as left over from before a restart.
         let registration = self.spec.queues.get(KEYS[key_index]).and_then(|queue| queue.waiters.get(NODES[node]));
-        let stale_call = registration.map(|registration| registration.offer.call).filter(|_| self.rng.u8(..4) == 0);
+        let stale_waiter = registration.map(|registration| registration.offer.call).filter(|_| self.rng.u8(..4) == 0);
         let store = &self.stores[node];
         let sender = Sender {
             node: NODES[node].into(),
             sent_us: self.sent_us,
-            known_until_us,
-            stale_call,
-            floor: store.fences().floor(),
-            ahead_us: store.fences().ahead_us(),
-            failover_floor: store.fences().failover_floor(),
+            known_until_us: attempts_known_until_us,
+            stale_call: stale_waiter,
+            floor: store.fences().fence_floor(),
+            ahead_us: store.fences().failover_offset_us(),
+            failover_floor: store.fences().min_fence_since_failover(),
             queue_ttl_ms: store.queue_ttl_ms(),
         };
-        let context = ScriptContext { sent_us: self.sent_us, known_until_us, stale_call, active_fence: None };
+        let context =
+            ScriptContext { sent_at_us: self.sent_us, attempts_known_until_us, stale_waiter, current_hold_fence: None };
         CallSetup { key_index, node, sender, context, offers, is_rule_key: self.rng.bool() }
     }
 
@@ -176,8 +178,8 @@ impl<'a> ConformanceRun<'a> {
         let (key, call) = (Self::lock_key(setup), self.next_call_id());
         let now_us = self.link.now_us();
         let form = generate::form(&mut self.rng, now_us / 1000);
-        let (level, rank_input) = generate::level_and_rank_input(&mut self.rng, call, now_us);
-        let attempt = AcquireAttempt { call, form: form.clone(), level, rank_input };
+        let (priority, rank_input) = generate::level_and_rank_input(&mut self.rng, call, now_us);
+        let attempt = AcquireAttempt { call, value_spec: form.clone(), priority, rank_input };
         self.log_call(setup, &attempt);
         let (command, owner) = match &form {
             ValueSpec::Lock { owner, .. } => ("acquire", Some(owner.clone())),
@@ -227,11 +229,11 @@ impl<'a> ConformanceRun<'a> {
         if is_refused && rank_input.may_queue {
             let position = QueuePosition {
                 arrival_us: rank_input.arrival_us.unwrap_or(arrival),
-                first_call: rank_input.first_call,
+                first_call_id: rank_input.first_call_id,
             };
-            let rank = Rank::new(level, position, rank_input.promote_after_us);
+            let rank = WaiterRank::new(priority, position, rank_input.promote_after_us);
             let waiters = self.waiters.entry((setup.key_index, setup.node)).or_default();
-            waiters.push(OfferedWaiter { call, rank, level, value_spec: form, claim_ms: rank_input.claim_ms });
+            waiters.push(CandidateWaiter { call, rank, priority, value_spec: form, claim_ms: rank_input.claim_ms });
             if waiters.len() > 4 {
                 waiters.remove(self.rng.usize(..5));
             }
@@ -249,16 +251,16 @@ impl<'a> ConformanceRun<'a> {
     fn hand_over(&mut self, setup: &CallSetup) {
         let value = self.pick_value(setup.key_index);
         let claim =
-            LockValue::parse(&value).filter(|fields| fields.is_claim).and_then(|claim| CallId::parse(claim.call));
+            LockValue::parse(&value).filter(|fields| fields.is_claim).and_then(|claim| CallId::parse(claim.call_id));
         let (label, task) = match (self.rng.u8(..4), claim) {
             (0..=1, Some(call)) => {
                 let known = self.waiters.values().flatten().find(|offer| offer.call == call).cloned();
                 let now_ms = self.link.now_us() / 1000;
-                let position = QueuePosition { arrival_us: 1, first_call: call };
-                let offer = known.unwrap_or_else(|| OfferedWaiter {
+                let position = QueuePosition { arrival_us: 1, first_call_id: call };
+                let offer = known.unwrap_or_else(|| CandidateWaiter {
                     call,
-                    rank: Rank::new(generate::level(&mut self.rng), position, 0),
-                    level: generate::level(&mut self.rng),
+                    rank: WaiterRank::new(generate::level(&mut self.rng), position, 0),
+                    priority: generate::level(&mut self.rng),
                     value_spec: generate::form(&mut self.rng, now_ms),
                     claim_ms: generate::lease_ms(&mut self.rng),
                 });
@@ -272,7 +274,7 @@ impl<'a> ConformanceRun<'a> {
         let store = &self.stores[setup.node];
         let mut real =
             poll_ready(store.hand_over(&self.link, &key, &task, &setup.offers, setup.context, setup.is_rule_key));
-        let task = store.fences().replace_stale_confirm(&task).unwrap_or(task);
+        let task = store.fences().undo_task_for_stale_claim(&task).unwrap_or(task);
         self.sync_spec();
         let expected =
             self.spec.hand_over(KEYS[setup.key_index], &setup.sender, &task, &setup.offers, setup.is_rule_key);
@@ -324,15 +326,17 @@ impl<'a> ConformanceRun<'a> {
         let at_us = real.as_ref().ok().and_then(|freed| freed.released_at_us);
         let terms = (setup.is_rule_key, at_us);
         let expected = self.spec.release(KEYS[setup.key_index], &setup.sender, (by, fence), &setup.offers, terms);
-        if let (Ok(ReleaseScriptReply { registered: real, .. }), Ok(ReleaseScriptReply { registered: None, .. })) =
-            (&mut real, &expected)
+        if let (
+            Ok(ReleaseScriptReply { registered_waiter: real, .. }),
+            Ok(ReleaseScriptReply { registered_waiter: None, .. }),
+        ) = (&mut real, &expected)
         {
             *real = real.filter(Option::is_some);
         }
         self.assert_same_result(&real, &expected);
         let outcome = match &expected {
-            Ok(ReleaseScriptReply { outcome: HoldOutcome::Applied, hand_over: Some(_), .. }) => "1, handed over",
-            Ok(ReleaseScriptReply { outcome: HoldOutcome::NotHeld, hand_over: Some(_), .. }) => "-1, handed over",
+            Ok(ReleaseScriptReply { outcome: HolderOutcome::Applied, hand_over: Some(_), .. }) => "1, handed over",
+            Ok(ReleaseScriptReply { outcome: HolderOutcome::NotHeld, hand_over: Some(_), .. }) => "-1, handed over",
             Ok(freed) => outcome_label(freed.outcome),
             Err(refusal) => refusal.label(),
         };
@@ -345,7 +349,7 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &("extend", owner.escape_ascii().to_string(), fence, lease_ms));
         let (key, state) = (Self::lock_key(setup), self.state(setup, Some(&owner)));
         let store = &self.stores[setup.node];
-        let real = poll_ready(store.extend(&self.link, &key, &owner, fence, lease_ms, setup.is_rule_key));
+        let real = poll_ready(store.extend_lease(&self.link, &key, &owner, fence, lease_ms, setup.is_rule_key));
         self.sync_spec();
         let expected = self.spec.extend(KEYS[setup.key_index], (&owner, fence), lease_ms, setup.is_rule_key);
         self.assert_same_result(&real, &expected);
@@ -357,7 +361,7 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &("renew", value.escape_ascii().to_string(), lease_ms));
         let (key, state) =
             (Self::lock_key(setup), self.state(setup, LockValue::parse(&value).map(|fields| fields.owner)));
-        let real = poll_ready(self.stores[setup.node].renew(&self.link, &key, &value, lease_ms));
+        let real = poll_ready(self.stores[setup.node].renew_lease(&self.link, &key, &value, lease_ms));
         self.sync_spec();
         let expected = self.spec.renew(KEYS[setup.key_index], &value, lease_ms);
         self.assert_same_result(&real, &expected);
@@ -371,7 +375,7 @@ impl<'a> ConformanceRun<'a> {
         let value = self.pick_value(setup.key_index);
         self.log_call(setup, &("undo", value.escape_ascii().to_string(), left_max_ms));
         let (key, state) = (Self::lock_key(setup), self.state(setup, None));
-        let real = poll_ready(self.stores[setup.node].undo(&self.link, &key, &value, left_max_ms));
+        let real = poll_ready(self.stores[setup.node].undo_set_nx(&self.link, &key, &value, left_max_ms));
         self.sync_spec();
         let expected = self.spec.undo(KEYS[setup.key_index], &value, left_max_ms);
         self.assert_same_result(&real, &expected);
@@ -416,18 +420,19 @@ impl<'a> ConformanceRun<'a> {
 
     fn transfer(&mut self, setup: &CallSetup) {
         let ((from, fence), to) = (self.pick_owner_and_fence(setup.key_index), generate::owner(&mut self.rng));
-        let (call, lease_ms) = (self.next_call_id(), self.rng.bool().then(|| generate::lease_ms(&mut self.rng)));
+        let (call_id, lease_ms) = (self.next_call_id(), self.rng.bool().then(|| generate::lease_ms(&mut self.rng)));
         let transfer = TransferRequest {
-            from: &from,
+            from_owner: &from,
             fence,
-            to: to.as_bytes(),
+            to_owner: to.as_bytes(),
             lease_ms,
-            call,
-            now_ms: setup.context.sent_us / 1000,
+            call_id,
+            now_ms: setup.context.sent_at_us / 1000,
         };
         self.log_call(setup, &transfer);
         let (key, state) = (Self::lock_key(setup), self.state(setup, Some(&from)));
-        let mut real = poll_ready(self.stores[setup.node].transfer(&self.link, &key, &transfer, setup.is_rule_key));
+        let mut real =
+            poll_ready(self.stores[setup.node].transfer_lock(&self.link, &key, &transfer, setup.is_rule_key));
         self.sync_spec();
         let expected = self.spec.transfer(KEYS[setup.key_index], &setup.sender, &transfer, setup.is_rule_key);
         if let (Ok(Some(real)), Ok(Some(expected))) = (&mut real, &expected) {
@@ -449,16 +454,21 @@ impl<'a> ConformanceRun<'a> {
         all.retain(|key_index| *key_index != setup.key_index);
         all.truncate(self.rng.usize(..KEYS.len()));
         all.insert(self.rng.usize(..=all.len()), setup.key_index);
-        let (owner, level, lease_ms) =
+        let (owner, priority, lease_ms) =
             (generate::owner(&mut self.rng), generate::level(&mut self.rng), generate::lease_ms(&mut self.rng));
         // Sometimes reuse the last call ID, as a retry after a lost reply does.
-        let call = if self.rng.bool() { self.next_call_id() } else { CallId(self.last_call) };
-        let request =
-            AcquireAllAttempt { owner: owner.as_bytes(), call, level, lease_ms, now_ms: setup.context.sent_us / 1000 };
+        let call_id = if self.rng.bool() { self.next_call_id() } else { CallId(self.last_call) };
+        let request = AcquireAllAttempt {
+            owner: owner.as_bytes(),
+            call_id,
+            priority,
+            lease_ms,
+            now_ms: setup.context.sent_at_us / 1000,
+        };
         let as_provisional = self.rng.u8(..4) == 0;
         self.log_call(
             setup,
-            &("acquire all", as_provisional, &all, owner.as_bytes().escape_ascii().to_string(), call, lease_ms),
+            &("acquire all", as_provisional, &all, owner.as_bytes().escape_ascii().to_string(), call_id, lease_ms),
         );
         let names: Vec<Vec<u8>> = all.iter().map(|key_index| KEYS[*key_index].to_vec()).collect();
         let is_rule_key = setup.is_rule_key;
@@ -512,7 +522,7 @@ impl<'a> ConformanceRun<'a> {
         self.log_call(setup, &if for_update { "look to change" } else { "look" });
         let (key, state, store) = (Self::lock_key(setup), self.state(setup, None), &self.stores[setup.node]);
         let mut real = match for_update {
-            true => poll_ready(store.read_holder_for_update(&self.link, &key, setup.is_rule_key)),
+            true => poll_ready(store.read_holder_checking_acl(&self.link, &key, setup.is_rule_key)),
             false => poll_ready(store.read_holder(&self.link, &key, setup.is_rule_key)),
         };
         self.sync_spec();
@@ -546,8 +556,9 @@ impl<'a> ConformanceRun<'a> {
         }
         self.log_call(setup, &("clean", read.len()));
         let (queue, state) = (companion::queue_key(&Self::lock_key(setup)), self.state(setup, None));
-        let real = poll_ready(self.stores[setup.node].nodes().remove_registrations(&self.link, &queue, &read))
-            .expect("the queue is a hash or missing");
+        let real =
+            poll_ready(self.stores[setup.node].coordination_store().remove_stale_waiters(&self.link, &queue, &read))
+                .expect("the queue is a hash or missing");
         self.sync_spec();
         let expected = self.spec.remove_registrations(KEYS[setup.key_index], &read);
         assert_eq!(real, expected, "{}", self.recent_calls());
@@ -558,13 +569,14 @@ impl<'a> ConformanceRun<'a> {
         let lease_ms = if self.rng.bool() { generate::lease_ms(&mut self.rng) } else { 0 };
         let node = generate::one_of(&mut self.rng, &["n", "n:1"]);
         self.log_call(setup, &("lead", node, lease_ms));
-        let state = KeyState::classify(&self.spec, companion::LEADER_KEY, Some(node.as_bytes()), true);
-        let real = poll_ready(self.stores[setup.node].nodes().update_leader_lease(&self.link, node, lease_ms));
+        let state = KeyState::classify(&self.spec, companion::LEADER_LEASE_KEY, Some(node.as_bytes()), true);
+        let real =
+            poll_ready(self.stores[setup.node].coordination_store().update_leader_lease(&self.link, node, lease_ms));
         self.sync_spec();
-        let expected = self.spec.update_leader_lease(companion::LEADER_KEY, node, lease_ms);
+        let expected = self.spec.update_leader_lease(companion::LEADER_LEASE_KEY, node, lease_ms);
         self.assert_same_result(&real, &expected);
         self.coverage.record("lead", state, if expected == Ok(true) { "1" } else { "0" });
-        self.compare_lock(companion::LEADER_KEY);
+        self.compare_lock(companion::LEADER_LEASE_KEY);
     }
 
     /// Changes the upstream without Lockgate, as another client or an expiry would.
@@ -696,11 +708,11 @@ fn absorb_lease_jitter(real: &mut Option<u64>, expected: Option<u64>) {
     }
 }
 
-fn outcome_label(outcome: HoldOutcome) -> &'static str {
+fn outcome_label(outcome: HolderOutcome) -> &'static str {
     match outcome {
-        HoldOutcome::Applied => "1",
-        HoldOutcome::HeldByAnother => "0",
-        HoldOutcome::NotHeld => "-1",
+        HolderOutcome::Applied => "1",
+        HolderOutcome::HeldByAnother => "0",
+        HolderOutcome::NotHeld => "-1",
     }
 }
 

@@ -95,9 +95,9 @@ impl MirroredConnection {
             let mut rest = &chunk[..n];
             while !rest.is_empty() {
                 let scan = scanner.scan(rest, 1).unwrap();
-                reply.extend_from_slice(&rest[..scan.consumed]);
-                rest = &rest[scan.consumed..];
-                if scan.frames == 1 {
+                reply.extend_from_slice(&rest[..scan.consumed_bytes]);
+                rest = &rest[scan.consumed_bytes..];
+                if scan.complete_frames == 1 {
                     replies.push(std::mem::take(&mut reply));
                     count -= 1;
                 }

@@ -7,15 +7,15 @@ use super::server::{MirroredLink, poll_ready};
 use crate::wait_queue::owner_id;
 use crate::wait_queue::upstream::{Holder, ModelReply, SET_NX_VALUE, Script, Upstream};
 use lockgate_core::domain::{CallId, LockKey, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
-use lockgate_core::locks::rank::{QueuePosition, Rank};
+use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::{
-    AcquireRequest, Actor, AttemptOutcome, Grant, GrantRecipient, GrantStep, HandOverOutcome, HandOverTask,
-    OfferedWaiter, RankInput, ReleaseScriptOutcome, ValueSpec,
+    AcquireRequest, AttemptOutcome, CandidateWaiter, Grant, GrantInput, GrantRecipient, HandOverOutcome, HandOverTask,
+    Principal, RankInput, ReleaseScriptOutcome, ValueSpec,
 };
 use lockgate_core::value::LockValue;
 use lockgate_store::reply::Reply;
 use lockgate_store::{
-    AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HoldOutcome, ScriptContext, Store, companion,
+    AcquireAttempt, AcquireScriptReply, HandOverScriptReply, HolderOutcome, ScriptContext, Store, companion,
 };
 
 const NODES: usize = 3;
@@ -33,7 +33,7 @@ pub struct ModelComparison {
     last_call: u64,
     now: MonotonicTime,
     /// Waiters that scripts may carry, by node index.
-    waiters: Vec<Vec<OfferedWaiter>>,
+    waiters: Vec<Vec<CandidateWaiter>>,
     /// Maps the model's fences to the server's.
     fences: BTreeMap<u64, u64>,
 }
@@ -45,7 +45,7 @@ impl ModelComparison {
         let store = |node: usize| {
             let store = Store::new(node.to_string().into(), WallClock::default(), 600_000);
             // A floor far above the clock makes fences independent of the time.
-            store.fences().set_floor(5_000_000_000_000_000);
+            store.fences().set_fence_floor(5_000_000_000_000_000);
             store
         };
         let stores = (0..NODES).map(store).collect();
@@ -62,24 +62,31 @@ impl ModelComparison {
         }
     }
 
-    fn script_context(&self, grant_step: &GrantStep) -> ScriptContext {
+    fn script_context(&self, grant_input: &GrantInput) -> ScriptContext {
         ScriptContext {
-            sent_us: grant_step.sent_at.0,
-            known_until_us: grant_step.attempts_known_until.0,
-            stale_call: grant_step.stale_call,
-            active_fence: None,
+            sent_at_us: grant_input.sent_at.0,
+            attempts_known_until_us: grant_input.attempts_known_until.0,
+            stale_waiter: grant_input.stale_waiter,
+            current_hold_fence: None,
         }
     }
 
-    fn random_grant_step(&mut self, node: usize) -> GrantStep {
+    fn random_grant_step(&mut self, node: usize) -> GrantInput {
         self.waiters[node].sort_by_key(|offer| offer.rank);
-        let offers = self.waiters[node].iter().take(self.rng.usize(..3)).cloned().collect();
+        let candidates = self.waiters[node].iter().take(self.rng.usize(..3)).cloned().collect();
         let knows_until =
             if self.rng.u8(..3) == 0 { MonotonicTime(self.now.0 - self.rng.u64(1..5000)) } else { self.now };
         // Sometimes report the registered call as left over from before a restart.
         let registered_call = self.model.queue.get(&node).map(|entry| entry.offer.call);
-        let stale_call = registered_call.filter(|_| self.rng.u8(..4) == 0);
-        GrantStep { offers, sent_at: self.now, attempts_known_until: knows_until, epoch: 0, stale_call, queue_id: 0 }
+        let stale_waiter = registered_call.filter(|_| self.rng.u8(..4) == 0);
+        GrantInput {
+            candidates,
+            sent_at: self.now,
+            attempts_known_until: knows_until,
+            registration_epoch: 0,
+            stale_waiter,
+            queue_id: 0,
+        }
     }
 
     fn random_form(&mut self) -> ValueSpec {
@@ -112,23 +119,29 @@ impl ModelComparison {
     fn acquire(&mut self, node: usize) {
         self.last_call += 1;
         let (call, form) = (CallId(self.last_call), self.random_form());
-        let level = [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::High, PriorityLevel::Critical]
+        let priority = [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::High, PriorityLevel::Critical]
             [self.rng.usize(..4)];
         let promote_after_us = 0;
         let retained_arrival_us = self.rng.bool().then(|| self.rng.u64(1..1_000_000));
         let rank_input = RankInput {
-            first_call: call,
+            first_call_id: call,
             arrival_us: retained_arrival_us,
             promote_after_us,
             may_queue: self.rng.bool(),
             claim_ms: LEASE_MS,
         };
-        let grant_step = self.random_grant_step(node);
-        let attempt = AcquireAttempt { call, form: form.clone(), level, rank_input };
-        let context = self.script_context(&grant_step);
-        let real =
-            poll_ready(self.stores[node].acquire(&self.link, &self.key, &attempt, &grant_step.offers, context, true))
-                .unwrap();
+        let grant_input = self.random_grant_step(node);
+        let attempt = AcquireAttempt { call, value_spec: form.clone(), priority, rank_input };
+        let context = self.script_context(&grant_input);
+        let real = poll_ready(self.stores[node].acquire(
+            &self.link,
+            &self.key,
+            &attempt,
+            &grant_input.candidates,
+            context,
+            true,
+        ))
+        .unwrap();
         // The arrival time comes from the server's clock, so pass it to the model.
         let arrival = match &real {
             AcquireScriptReply::Refused(_, _, at) | AcquireScriptReply::HandedToWaiter(_, _, at) => *at,
@@ -142,25 +155,25 @@ impl ModelComparison {
         };
         let request = AcquireRequest {
             call,
-            actor: Actor::Call(call),
+            caller: Principal::Call(call),
             value_spec: form.clone(),
-            level,
+            priority,
             may_wait: rank_input.may_queue,
             ticket_ms: 0,
             max_waiters_override: None,
-            position: None,
+            inherited_position: None,
             deadline: None,
         };
-        let script = Script::Acquire { request, rank_input, grant_step };
+        let script = Script::Acquire { request, rank_input, grant_input };
         let ModelReply::Acquire(modelled) = self.model.run(node, &script, MonotonicTime(arrival)) else {
             unreachable!("expected an acquire reply")
         };
         self.assert_same_acquire(&real, &modelled, &format!("{script:?}\n real {real:?}\n model {modelled:?}"));
         let is_refused = matches!(modelled, AttemptOutcome::Refused { .. } | AttemptOutcome::HandedOver { .. });
         if is_refused && rank_input.may_queue {
-            let position = QueuePosition { arrival_us: retained_arrival_us.unwrap_or(arrival), first_call: call };
-            let rank = Rank::new(level, position, promote_after_us);
-            self.waiters[node].push(OfferedWaiter { call, rank, level, value_spec: form, claim_ms: LEASE_MS });
+            let position = QueuePosition { arrival_us: retained_arrival_us.unwrap_or(arrival), first_call_id: call };
+            let rank = WaiterRank::new(priority, position, promote_after_us);
+            self.waiters[node].push(CandidateWaiter { call, rank, priority, value_spec: form, claim_ms: LEASE_MS });
         }
         // Drop a random waiter without updating the upstream.
         if self.waiters[node].len() > 4 {
@@ -181,7 +194,7 @@ impl ModelComparison {
             }
             (
                 AcquireScriptReply::Repeated(grant, before),
-                AttemptOutcome::Repeated { grant: expected, was_claim, .. },
+                AttemptOutcome::Reacquired { grant: expected, was_claim, .. },
             ) => {
                 assert_eq!(LockValue::parse(before).unwrap().is_claim, *was_claim, "{trace}");
                 self.assert_same_grant(grant, expected, trace);
@@ -202,7 +215,7 @@ impl ModelComparison {
     }
 
     fn hand_over(&mut self, node: usize) {
-        let grant_step = self.random_grant_step(node);
+        let grant_input = self.random_grant_step(node);
         let value: Option<Arc<[u8]>> = match self.link.run(&[b"GET", KEY.as_bytes()]) {
             Reply::Text(value) => Some(value.into()),
             _ => None,
@@ -221,11 +234,12 @@ impl ModelComparison {
             (2, Some(_), _, _) => (HandOverTask::Undo((*b"another").into()), HandOverTask::Undo((*b"another").into())),
             _ => (HandOverTask::Check, HandOverTask::Check),
         };
-        let context = self.script_context(&grant_step);
+        let context = self.script_context(&grant_input);
         let store = &self.stores[node];
         let real =
-            poll_ready(store.hand_over(&self.link, &self.key, &real_task, &grant_step.offers, context, true)).unwrap();
-        let script = Script::HandOver { task, grant_step };
+            poll_ready(store.hand_over(&self.link, &self.key, &real_task, &grant_input.candidates, context, true))
+                .unwrap();
+        let script = Script::HandOver { task, grant_input };
         let ModelReply::HandOver(modelled) = self.model.run(node, &script, self.now) else {
             unreachable!("expected a hand-over reply")
         };
@@ -257,21 +271,21 @@ impl ModelComparison {
     fn release(&mut self, node: usize) {
         // One release in four is forced.
         let owner = (self.rng.u8(..4) > 0).then(|| self.rng.u64(1..4));
-        let grant_step = self.random_grant_step(node);
-        let (name, context) = (owner.map(owner_id), self.script_context(&grant_step));
+        let grant_input = self.random_grant_step(node);
+        let (name, context) = (owner.map(owner_id), self.script_context(&grant_input));
         let (store, by) = (&self.stores[node], name.as_ref().map(OwnerId::as_bytes));
         let real =
-            poll_ready(store.release(&self.link, &self.key, by, None, &grant_step.offers, context, true)).unwrap();
-        let script = Script::Release { owner, grant_step };
+            poll_ready(store.release(&self.link, &self.key, by, None, &grant_input.candidates, context, true)).unwrap();
+        let script = Script::Release { owner, grant_input };
         let ModelReply::Release(modelled, at_us) = self.model.run(node, &script, self.now) else {
             unreachable!("expected a release reply")
         };
         let trace = format!("{script:?}\n real {real:?}\n model {modelled:?}");
         assert_eq!(real.released_at_us.is_some(), at_us.is_some(), "{trace}");
         match &modelled {
-            ReleaseScriptOutcome::Unchanged => assert_eq!(real.outcome, HoldOutcome::HeldByAnother, "{trace}"),
+            ReleaseScriptOutcome::Unchanged => assert_eq!(real.outcome, HolderOutcome::HeldByAnother, "{trace}"),
             ReleaseScriptOutcome::Freed { recipient: handed, registered } => {
-                assert_eq!(real.registered.flatten(), registered.flatten(), "{trace}");
+                assert_eq!(real.registered_waiter.flatten(), registered.flatten(), "{trace}");
                 match (&real.hand_over, handed) {
                     (Some(handed), Some(expected)) => self.assert_same_hand_over(handed, expected, &trace),
                     (None, None) => {}
@@ -326,8 +340,8 @@ impl ModelComparison {
                 let shown = if *owner == u64::MAX { Vec::new() } else { owner_id(*owner).as_bytes().to_vec() };
                 assert_eq!(fields.owner, shown, "{fields:?}");
                 assert_eq!(fields.node, node.to_string().as_bytes(), "{fields:?}");
-                assert_eq!(CallId::parse(fields.call), Some(CallId(*call)), "{fields:?}");
-                assert_eq!((fields.is_repeat, fields.is_claim), (*is_repeat, *is_claim), "{fields:?}");
+                assert_eq!(CallId::parse(fields.call_id), Some(CallId(*call)), "{fields:?}");
+                assert_eq!((fields.is_reacquired, fields.is_claim), (*is_repeat, *is_claim), "{fields:?}");
             }
             other => panic!("{other:?}"),
         }
@@ -336,11 +350,11 @@ impl ModelComparison {
             for pair in entries.chunks(2) {
                 let [Reply::Text(node), Reply::Text(waiter)] = pair else { unreachable!("pairs of texts") };
                 let node: usize = std::str::from_utf8(node).unwrap().parse().unwrap();
-                let rank = Rank::parse(&waiter[..lockgate_core::locks::rank::RANK_DIGITS]).unwrap();
+                let rank = WaiterRank::parse(&waiter[..lockgate_core::locks::rank::ENCODED_RANK_DIGITS]).unwrap();
                 registered.insert(node, rank);
             }
         }
-        let known: BTreeMap<usize, Rank> =
+        let known: BTreeMap<usize, WaiterRank> =
             self.model.queue.iter().map(|(node, entry)| (*node, entry.offer.rank)).collect();
         assert_eq!(registered, known);
     }

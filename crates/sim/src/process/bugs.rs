@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::World;
 use super::checker::{AcquireRequest, Key};
 use super::connection::Reply;
-use lockgate_core::testing::{active_bug, injected_bug};
+use lockgate_core::testing::{injected_bug, injected_bug_name};
 use lockgate_resp::protocol::args::encode_command;
 
 /// The events of a run that trigger the bugs.
@@ -35,7 +35,7 @@ impl World {
 
     /// Changes the upstream as a faulty node would after a data loss. Runs periodically.
     pub(super) fn inject_upstream_bugs(&self) {
-        if active_bug().is_none() || !self.bug_triggers.borrow().has_lost_data {
+        if injected_bug_name().is_none() || !self.bug_triggers.borrow().has_lost_data {
             return;
         }
         let key = &self.plan.keys[0];

@@ -62,8 +62,8 @@ impl Connection {
                 self.unread = self.pipe.incoming.read_available().await?.to_vec();
             }
             let scanned = self.scanner.scan(&self.unread, 1).ok()?;
-            self.frame.extend(self.unread.drain(..scanned.consumed));
-            if scanned.frames == 1 {
+            self.frame.extend(self.unread.drain(..scanned.consumed_bytes));
+            if scanned.complete_frames == 1 {
                 let reply = decode(&self.frame).ok().map(|value| Reply::from_value(&value));
                 self.frame.clear();
                 return reply;

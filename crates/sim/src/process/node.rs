@@ -15,7 +15,7 @@ use crate::redis::net;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_config::{Config, LiveConfig};
 use lockgate_core::domain::WallClock;
-use lockgate_proxy::accept::start_plain_session;
+use lockgate_proxy::accept::start_plaintext_session;
 use lockgate_proxy::worker::Worker;
 use lockgate_proxy::{build_shared_state, link_settings, lock_settings};
 use lockgate_upstream::connect::Connector;
@@ -59,11 +59,11 @@ impl Process {
             locks.clock = clock;
             let mut links = link_settings(&config);
             links.connector = Connector::new(move |_| net::connect(node_index));
-            let endpoint = Endpoint::at(Address::Tcp { host: "upstream".into(), port: 6379 });
+            let endpoint = Endpoint::from_address(Address::Tcp { host: "upstream".into(), port: 6379 });
             let live = Arc::new(LiveConfig::new(config.clone()));
             let worker =
                 Worker::new(build_shared_state(&config, live, MasterSource::Single(endpoint), locks, links, None));
-            tokio::task::spawn_local(worker.run_watch_link());
+            tokio::task::spawn_local(worker.run_notification_link());
             *slot.borrow_mut() = Some(worker);
         });
         let (interrupt, is_killed, pause) =
@@ -93,7 +93,7 @@ impl Process {
         self.tasks.borrow().as_ref()?.spawn_local(async move {
             let worker = slot.borrow().clone();
             if let Some(worker) = worker {
-                start_plain_session(&worker, Socket::Pipe(server_end));
+                start_plaintext_session(&worker, Socket::Pipe(server_end));
             }
         });
         Some(Connection::new(client_end))

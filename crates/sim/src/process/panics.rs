@@ -40,7 +40,7 @@ fn panic_in_a_queue_fails_its_calls_and_leaves_the_key_usable() {
         let mut other_waiter = connect(&world);
         assert!(other_waiter.send(&["LOCK.ACQUIRE", "other", "bob", "WAIT", "60000"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        step::arm(|event| matches!(event, Event::Cancel(_)));
+        step::arm_queue_panic(|event| matches!(event, Event::Cancel(_)));
         cat.call(&["LOCK.CANCEL", "k", "bob"]).await;
         assert!(is_internal_error(&bob.read_reply().await), "bob's wait ends");
         // Ann still holds the lock, and the next waiter gets it after her.
@@ -59,7 +59,7 @@ fn grant_lost_in_a_panic_goes_to_the_next_waiter() {
     with_world(2, false, |world| async move {
         start_node(&world);
         let (mut ann, mut bob) = (connect(&world), connect(&world));
-        step::arm(|event| matches!(event, Event::AttemptReply { .. }));
+        step::arm_queue_panic(|event| matches!(event, Event::AttemptReply { .. }));
         assert!(is_internal_error(&ann.call(&["LOCK.ACQUIRE", "k", "ann", "TTL", "3600000"]).await));
         assert!(matches!(bob.call(&["LOCK.ACQUIRE", "k", "bob", "WAIT", "5000"]).await, Some(Reply::Integer(_))));
         assert_eq!(ann.call(&["LOCK.RELEASE", "k", "ann"]).await, Some(Reply::Integer(0)), "it is not ann's");

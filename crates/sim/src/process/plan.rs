@@ -222,7 +222,7 @@ impl Plan {
         (config.default_ttl, config.max_ttl) =
             (Duration::from_millis(DEFAULT_TTL_MS), Duration::from_millis(MAX_TTL_MS));
         config.lock_keys = self.rules().chain([&DEFAULT_RULE]).map(|rule| self.rule_config(rule)).collect();
-        config.lock_keys.extend(self.has_pipelines.then(|| RuleConfig::matching(&format!("{PRIVATE_PREFIX}*"))));
+        config.lock_keys.extend(self.has_pipelines.then(|| RuleConfig::for_pattern(&format!("{PRIVATE_PREFIX}*"))));
         config
     }
 
@@ -237,7 +237,7 @@ impl Plan {
             default_ttl: rule.default_ttl_ms.map(Duration::from_millis),
             max_queue: rule.queue_max,
             priority: rule.level,
-            ..RuleConfig::matching(rule.key)
+            ..RuleConfig::for_pattern(rule.key)
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::redis::server::Change;
-use lockgate_store::companion::RUN_RECORD_KEY;
+use lockgate_store::companion::RESTART_RECORD_KEY;
 
 /// Parses a run record into the run ID and the end of the restart guard.
 fn read_record(record: Option<&[u8]>) -> Option<(&str, u64)> {
@@ -12,12 +12,13 @@ fn read_record(record: Option<&[u8]>) -> Option<(&str, u64)> {
 
 /// Returns the end of the restart guard that `change` writes, in Unix ms.
 pub fn guard_end_ms(change: &Change) -> Option<u64> {
-    read_record(change.after.as_deref()).filter(|_| change.key == RUN_RECORD_KEY).map(|(_, until_ms)| until_ms)
+    read_record(change.after.as_deref()).filter(|_| change.key == RESTART_RECORD_KEY).map(|(_, until_ms)| until_ms)
 }
 
 /// Asserts that a master's record names its current run, and that its guard is never extended within that run.
 pub fn check_guard(change: &Change, run_id: &str) {
-    let Some((run, until_ms)) = read_record(change.after.as_deref()).filter(|_| change.key == RUN_RECORD_KEY) else {
+    let Some((run, until_ms)) = read_record(change.after.as_deref()).filter(|_| change.key == RESTART_RECORD_KEY)
+    else {
         return;
     };
     assert_eq!(run, run_id, "a node has recorded another run");
@@ -67,7 +68,7 @@ pub fn check_leftovers(world: &Simulation) {
         server.remove_expired();
         let keys = server.keys().into_iter().map(|(_, key)| key.escape_ascii().to_string());
         let left: Vec<_> =
-            keys.filter(|key| key.as_bytes() != RUN_RECORD_KEY && !key.starts_with("lockgate:fence:")).collect();
+            keys.filter(|key| key.as_bytes() != RESTART_RECORD_KEY && !key.starts_with("lockgate:fence:")).collect();
         assert!(left.is_empty(), "{left:?}");
     }
 }

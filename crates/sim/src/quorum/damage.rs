@@ -1,7 +1,7 @@
 //! Fault injection that damages one master without stopping it.
 
 use super::*;
-use lockgate_store::companion::{RUN_RECORD_KEY, quorum_counter_key};
+use lockgate_store::companion::{RESTART_RECORD_KEY, quorum_fence_counter_key};
 
 /// Repeatedly deletes or overwrites the first master's fence counter, run record and lock key, or makes it reply with errors.
 pub async fn damage_one_master(world: Rc<Simulation>) {
@@ -11,12 +11,12 @@ pub async fn damage_one_master(world: Rc<Simulation>) {
         encode_command(argv, &mut request);
         link.execute(&request)
     };
-    let counter = quorum_counter_key(&LockKey::new(0, b"job"));
+    let counter = quorum_fence_counter_key(&LockKey::new(0, b"job"));
     // This master can lose its run record at any time, so it counts as emptied.
     master.was_emptied.set(true);
     while !world.faults_disabled.get() {
         let pause = Duration::from_millis(world.random_duration_ms(50, 800));
-        let key = if world.chance(500) { &counter[..] } else { RUN_RECORD_KEY };
+        let key = if world.chance(500) { &counter[..] } else { RESTART_RECORD_KEY };
         match world.random_range(0, 7) {
             0 => drop(run(&[b"DEL", key])),
             1 => drop(run(&[b"SET", key, if world.chance(500) { b"nan" } else { b"-7" }])),

@@ -22,13 +22,13 @@ use crate::redis::server::{Server, Snapshot};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, WallClock};
 use lockgate_core::locks::{Grant, RankInput, ValueSpec};
 use lockgate_resp::protocol::args::{args, encode_command};
-use lockgate_store::quorum::fan_out::{IndexedReply, PendingReplies};
+use lockgate_store::quorum::fan_out::{MasterIndexAndReply, PendingReplies};
 use lockgate_store::quorum::round::Quorum;
 use lockgate_store::{
-    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, HoldOutcome, ScriptContext, Store,
+    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, HolderOutcome, ScriptContext, Store,
     TransferRequest,
 };
-use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
+use lockgate_upstream::call::{BindToRunError, CallError, Caller, ServerRun};
 
 /// Unix time at the start of the simulation.
 const START_US: u64 = 1_763_740_000_000_000;
@@ -194,25 +194,25 @@ impl SimulatedLink {
 }
 
 impl Caller for SimulatedLink {
-    fn masters(&self) -> Option<&[Self]> {
+    fn quorum_callers(&self) -> Option<&[Self]> {
         self.master_links.as_deref()
     }
 
-    fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
+    fn bind_to_server_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindToRunError>> + 'static {
         let link = self.clone();
         async move {
             let (sim, master) = (&link.sim, &link.sim.masters[link.master_index]);
             if link.connection.get().is_none_or(|(_, run_number)| run_number != master.run_number.get()) {
                 let ping = link.call(b"*1\r\n$4\r\nPING\r\n".to_vec()).await;
-                ping.map_err(|error| BindError::Unavailable(error.to_string()))?;
+                ping.map_err(|error| BindToRunError::Unavailable(error.to_string()))?;
             }
             let Some((_, run_number)) =
                 link.connection.get().filter(|(_, run_number)| *run_number == master.run_number.get())
             else {
-                return Err(BindError::Unavailable("no link".into()));
+                return Err(BindToRunError::Unavailable("no link".into()));
             };
-            let observed_for = if sim.has_probes { master.started.get().elapsed() } else { Duration::ZERO };
-            let run = ServerRun { id: Some(link.run_id().as_bytes().into()), observed_for };
+            let observed_uptime = if sim.has_probes { master.started.get().elapsed() } else { Duration::ZERO };
+            let run = ServerRun { id: Some(link.run_id().as_bytes().into()), observed_uptime };
             Ok((SimulatedLink { bound_run: Some(run_number), ..link.clone() }, run))
         }
     }
@@ -328,17 +328,22 @@ fn valid_until(sent: Instant, lease_ms: u64) -> Instant {
 }
 
 fn script_context(sim: &Simulation) -> ScriptContext {
-    ScriptContext { sent_us: sim.now_us(), known_until_us: sim.now_us(), stale_call: None, active_fence: None }
+    ScriptContext {
+        sent_at_us: sim.now_us(),
+        attempts_known_until_us: sim.now_us(),
+        stale_waiter: None,
+        current_hold_fence: None,
+    }
 }
 
 fn new_attempt(call: CallId, owner: &str, lease_ms: u64) -> AcquireAttempt {
     let owner = OwnerId::new(owner.as_bytes()).expect("a valid owner");
     let rank_input =
-        RankInput { first_call: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: 300 };
+        RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: 300 };
     AcquireAttempt {
         call,
-        form: ValueSpec::Lock { owner, lease_ms, meta: Arc::default() },
-        level: PriorityLevel::Normal,
+        value_spec: ValueSpec::Lock { owner, lease_ms, meta: Arc::default() },
+        priority: PriorityLevel::Normal,
         rank_input,
     }
 }
@@ -390,7 +395,7 @@ async fn lock_repeatedly(
         }
         let store = any_node();
         for owner in std::iter::once(&owner).chain((final_owner != owner).then_some(&final_owner)) {
-            while let Err(_) | Ok(lockgate_store::ReleaseScriptReply { outcome: HoldOutcome::Applied, .. }) =
+            while let Err(_) | Ok(lockgate_store::ReleaseScriptReply { outcome: HolderOutcome::Applied, .. }) =
                 store.release(&link, &key, Some(owner.as_bytes()), None, &[], script_context(&sim), false).await
             {
                 tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(1, 50))).await;
@@ -415,7 +420,8 @@ async fn use_lock(
             0 => {
                 // EXTEND can shorten the lease, even if its reply is lost.
                 checker.shorten_lease(&name, valid_until(sent, lease_ms));
-                if let Ok(HoldOutcome::Applied) = store.extend(link, key, name.as_bytes(), None, lease_ms, false).await
+                if let Ok(HolderOutcome::Applied) =
+                    store.extend_lease(link, key, name.as_bytes(), None, lease_ms, false).await
                 {
                     checker.extend_lease(&name, valid_until(sent, lease_ms));
                 }
@@ -423,22 +429,22 @@ async fn use_lock(
             1 => {
                 let (to, before) = (format!("{name}+"), checker.highest_fence.borrow().clone());
                 let transfer = TransferRequest {
-                    from: name.as_bytes(),
+                    from_owner: name.as_bytes(),
                     fence: Some(grant.fence),
-                    to: to.as_bytes(),
+                    to_owner: to.as_bytes(),
                     lease_ms: Some(lease_ms),
-                    call: CallId(sim.now_us()),
+                    call_id: CallId(sim.now_us()),
                     now_ms: sim.now_us() / 1000,
                 };
                 // The old name stops holding the lock here, and the new one holds it only once the reply confirms the transfer.
                 checker.record_release(&name);
-                let Ok(Some(moved)) = store.transfer(link, key, &transfer, false).await else { return to };
+                let Ok(Some(moved)) = store.transfer_lock(link, key, &transfer, false).await else { return to };
                 (name, grant) = (to, moved.grant);
                 let until = valid_until(sent, lease_ms);
                 checker.record_grant(Hold { owner: name.clone(), fence: grant.fence, until }, &before);
             }
             _ => {
-                if let Ok(true) = store.renew(link, key, &grant.value, lease_ms).await {
+                if let Ok(true) = store.renew_lease(link, key, &grant.value, lease_ms).await {
                     checker.extend_lease(&name, valid_until(sent, lease_ms));
                 }
             }
@@ -463,7 +469,7 @@ async fn inject_faults(sim: Rc<Simulation>, nodes: Vec<Rc<Store>>) {
             kind @ (2 | 3) => {
                 let mut server = master.server.borrow_mut();
                 // If all data is lost, only a node that has seen the quorum in use can distinguish it from a new one.
-                let has_seen_quorum = |node: &Rc<Store>| node.quorum().has_seen_in_use(0);
+                let has_seen_quorum = |node: &Rc<Store>| node.quorum().has_seen_used_master(0);
                 // A deleted record looks like an operator's reset, regardless of what the nodes have seen.
                 let is_remembered = (!sim.scenario.damages_one_master && nodes.iter().all(has_seen_quorum))
                     || sim.masters.iter().any(|other| !std::ptr::eq(other, master) && !other.was_emptied.get());
@@ -687,18 +693,18 @@ fn a_step_waits_while_a_majority_has_not_answered_the_previous_one() {
         let (all, max_minority) = (SimulatedLink::to_quorum(&sim), (sim.masters.len() - 1) / 2);
         for (silent, waits_s) in [(max_minority, 0), (max_minority + 1, 1)] {
             let pending: PendingReplies = (0..silent)
-                .map(|index| -> Pin<Box<dyn Future<Output = IndexedReply>>> {
+                .map(|index| -> Pin<Box<dyn Future<Output = MasterIndexAndReply>>> {
                     Box::pin(async move {
                         tokio::time::sleep(Duration::from_secs(index as u64 + 1)).await;
                         (index, Err(CallError::Lost("the link broke".into())))
                     })
                 })
                 .collect();
-            let mut guard = quorum.keys.lock(&key).await.expect("the key is idle");
-            quorum.process_late_replies(&mut guard, all.masters().expect("a quorum link"), pending, b"");
+            let mut guard = quorum.key_mutexes.lock(&key).await.expect("the key is idle");
+            quorum.process_late_replies(&mut guard, all.quorum_callers().expect("a quorum link"), pending, b"");
             drop(guard);
             let since = Instant::now();
-            quorum.keys.lock(&key).await.expect("the late replies arrive in time");
+            quorum.key_mutexes.lock(&key).await.expect("the late replies arrive in time");
             assert_eq!(since.elapsed().as_secs(), waits_s, "{silent} are silent");
         }
     });
@@ -713,14 +719,14 @@ fn a_client_write_reaches_every_master_and_gets_one_reply() {
             let mut request = Vec::new();
             encode_command(argv, &mut request);
             store
-                .client_keys()
+                .quorum_commands()
                 .broadcast(&all, std::slice::from_ref(&key), &request, &[])
                 .await
                 .expect("all masters reply")
         };
         assert_eq!(send(&["SET", "job", "v"]).await, b"+OK\r\n");
         tokio::time::sleep(Duration::from_secs(1)).await;
-        for link in all.masters().expect("a quorum link") {
+        for link in all.quorum_callers().expect("a quorum link") {
             assert_eq!(link.execute(b"*2\r\n$3\r\nGET\r\n$3\r\njob\r\n"), b"$1\r\nv\r\n");
         }
         assert_eq!(send(&["DEL", "job"]).await, b":1\r\n");
@@ -796,6 +802,6 @@ fn a_batch_runs_its_calls_in_order_on_a_majority() {
         assert!(matches!(first, Ok(AcquireScriptReply::Granted(..))), "{first:?}");
         assert!(matches!(second, Ok(AcquireScriptReply::Refused(..))), "{second:?}");
         let released = store.parse_release_reply(replies.next().unwrap(), &key, false, &[], context).unwrap();
-        assert_eq!(released.outcome, HoldOutcome::Applied);
+        assert_eq!(released.outcome, HolderOutcome::Applied);
     });
 }

@@ -31,21 +31,21 @@ impl Reply {
     /// Appends the reply to `out` in protocol `resp`.
     pub fn encode(&self, resp: Resp, out: &mut Vec<u8>) {
         match self {
-            Reply::Simple(text) => frame::simple(text, out),
-            Reply::Error(line) => frame::error(line, out),
-            Reply::Integer(number) => frame::integer(*number, out),
+            Reply::Simple(text) => frame::write_simple(text, out),
+            Reply::Error(line) => frame::write_error(line, out),
+            Reply::Integer(number) => frame::write_integer(*number, out),
             Reply::Bulk(bytes) => frame::bulk(bytes, out),
             Reply::Text(text) if resp == Resp::V3 => {
                 out.extend_from_slice(format!("={}\r\ntxt:{text}\r\n", text.len() + 4).as_bytes());
             }
             Reply::Text(text) => frame::bulk(text, out),
-            Reply::Nil => frame::null(resp, out),
+            Reply::Nil => frame::write_null(resp, out),
             Reply::Array(items) => {
-                frame::array(items.len(), out);
+                frame::write_array_header(items.len(), out);
                 items.iter().for_each(|item| item.encode(resp, out));
             }
             Reply::Map(items) => {
-                frame::map(resp, items.len() / 2, out);
+                frame::write_map_header(resp, items.len() / 2, out);
                 items.iter().for_each(|item| item.encode(resp, out));
             }
         }

@@ -87,7 +87,7 @@ pub struct Server {
 /// The error for a nested `EVAL`.
 const NOT_ALLOWED_IN_SCRIPT: &str = "ERR This Redis command is not allowed from script";
 
-const LIMITS: RequestLimits = RequestLimits { args_max: 1 << 20, bulk_max: 512 << 20, unauthenticated: false };
+const LIMITS: RequestLimits = RequestLimits { args_max: 1 << 20, bulk_max_bytes: 512 << 20, is_unauthenticated: false };
 
 impl Server {
     /// Advances the server's clock to `now_us` (Unix µs). The clock never goes backwards.
@@ -192,9 +192,9 @@ impl Server {
         }
         self.tracked.clear();
         for client in self.clients.values_mut().filter(|client| client.is_tracking) {
-            frame::push(Resp::V3, 2, &mut client.output);
+            frame::write_push_header(Resp::V3, 2, &mut client.output);
             frame::bulk("invalidate", &mut client.output);
-            frame::null(Resp::V3, &mut client.output);
+            frame::write_null(Resp::V3, &mut client.output);
         }
     }
 
@@ -204,7 +204,7 @@ impl Server {
         state.input.extend_from_slice(bytes);
         loop {
             let Some(state) = self.clients.get_mut(&client) else { return false };
-            let frame = match RequestScanner::new().advance(&state.input, &LIMITS) {
+            let frame = match RequestScanner::new().scan_command(&state.input, &LIMITS) {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return true,
                 Err(_) => return false,
@@ -256,10 +256,10 @@ impl Server {
             (b"SUBSCRIBE", channels) => {
                 for channel in channels {
                     state.channels.insert(channel.to_vec());
-                    frame::push(state.resp, 3, &mut state.output);
+                    frame::write_push_header(state.resp, 3, &mut state.output);
                     frame::bulk("subscribe", &mut state.output);
                     frame::bulk(channel, &mut state.output);
-                    frame::integer(state.channels.len() as i64, &mut state.output);
+                    frame::write_integer(state.channels.len() as i64, &mut state.output);
                 }
                 return None;
             }
@@ -576,7 +576,7 @@ impl Server {
         for client in self.clients.values_mut().filter(|client| client.channels.contains(channel)) {
             receivers += 1;
             // A publisher that is also subscribed gets the message before the reply to its current command.
-            frame::push(client.resp, 3, &mut client.output);
+            frame::write_push_header(client.resp, 3, &mut client.output);
             frame::bulk("message", &mut client.output);
             frame::bulk(channel, &mut client.output);
             frame::bulk(payload, &mut client.output);
@@ -622,9 +622,9 @@ impl Server {
         }
         for client in self.tracked.remove(key).unwrap_or_default() {
             let Some(client) = self.clients.get_mut(&client) else { continue };
-            frame::push(Resp::V3, 2, &mut client.output);
+            frame::write_push_header(Resp::V3, 2, &mut client.output);
             frame::bulk("invalidate", &mut client.output);
-            frame::array(1, &mut client.output);
+            frame::write_array_header(1, &mut client.output);
             frame::bulk(key, &mut client.output);
         }
     }

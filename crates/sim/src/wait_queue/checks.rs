@@ -88,7 +88,7 @@ impl Simulation {
         let waiting_nodes = || self.nodes.iter().filter(|node| node.is_up && node.queue.waiter_count() > 0);
         if self.upstream.key.is_some() || self.now < self.move_ends_at || waiting_nodes().next().is_none() {
             if let Some(since) = self.idle_since.take() {
-                self.check_counts.record(Check::FreeKey, self.now.since_us(since) >= FREE_KEY_MAX_US);
+                self.check_counts.record(Check::FreeKey, self.now.micros_since(since) >= FREE_KEY_MAX_US);
             }
             return;
         }
@@ -97,7 +97,7 @@ impl Simulation {
             let is_watched = node.has_watch && node.excuses.watched_since <= since;
             let poll_us = if is_watched { 0 } else { POLL_INTERVAL_MS * 1000 };
             let deadline = MonotonicTime(since.0 + poll_us + FREE_KEY_MAX_US).max(node.excuses.retries_until);
-            let (seed, idle_us) = (self.seed, self.now.since_us(since));
+            let (seed, idle_us) = (self.seed, self.now.micros_since(since));
             assert!(self.now < deadline, "seed {seed}: a waiter stayed blocked on a free key for {idle_us} µs");
         }
         self.idle_since = Some(since);
@@ -122,7 +122,7 @@ impl Simulation {
 
     /// Checks that nodes do not busy-loop: the number of key checks is bounded by the calls, the key changes and the elapsed time.
     pub(super) fn assert_bounded_checks(&self) {
-        let seconds = self.now.since_us(START_TIME) / 1_000_000 + 1;
+        let seconds = self.now.micros_since(START_TIME) / 1_000_000 + 1;
         let limit = 20 * (self.last_call + self.upstream.hold_count + 10) + 4 * seconds * self.nodes.len() as u64;
         let (seed, count) = (self.seed, self.key_check_count);
         assert!(count <= limit, "seed {seed}: {count} checks exceed the limit of {limit}");

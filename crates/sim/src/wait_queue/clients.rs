@@ -101,7 +101,7 @@ impl Simulation {
         let is_target = |call: &u64| self.calls[call].node == node && self.calls[call].owner == owner;
         for (call, waiter) in self.waiting.iter_mut().filter(|(call, _)| is_target(call)) {
             waiter.known_at = waiter.known_at.map(|at| at.max(known_at));
-            waiter.level = match self.nodes[node].queue.level_and_wait_ms(CallId(*call), at) {
+            waiter.level = match self.nodes[node].queue.priority_and_wait_ms(CallId(*call), at) {
                 Some((actual, _)) => {
                     assert_eq!(actual, level, "seed {}: call {call} was promoted, and has kept its level", self.seed);
                     level
@@ -129,7 +129,7 @@ impl Simulation {
         if client.state == ClientState::Waiting {
             let level = self.waiting.get(&call.0).map_or(client.level, |waiter| waiter.level);
             let (position, known_at) =
-                (QueuePosition { arrival_us, first_call: call }, Some(self.deadline_after(REGISTRATION_LAG_US)));
+                (QueuePosition { arrival_us, first_call_id: call }, Some(self.deadline_after(REGISTRATION_LAG_US)));
             self.waiting.insert(call.0, WaiterRecord { position, level, known_at });
         }
     }
@@ -150,15 +150,15 @@ impl Simulation {
             is_set_nx && !self.nodes[node].is_shutting_down && self.rng.u8(..if may_wait { 4 } else { 2 }) == 0;
         let ticket_ms = if has_ticket { TICKET_MS } else { 0 };
         let max_waiters_override = (self.rng.u8(..5) == 0).then(|| self.rng.u64(1..4));
-        let level = self.random_level();
+        let priority = self.random_level();
         let lease_ms = 400 + call % 7 * 200;
-        let (actor, value_spec) = if is_set_nx {
+        let (caller, value_spec) = if is_set_nx {
             let value: Arc<[u8]> = Arc::from(SET_NX_VALUE);
-            let actor = if has_ticket { Actor::Poller(value.clone()) } else { Actor::Call(CallId(call)) };
+            let actor = if has_ticket { Principal::Poller(value.clone()) } else { Principal::Call(CallId(call)) };
             (actor, ValueSpec::SetNx { value, lease: self.random_set_nx_lease(lease_ms) })
         } else {
             let owner = owner_id(owner);
-            (Actor::Owner(owner.clone()), ValueSpec::Lock { owner, lease_ms, meta: Arc::from(&b""[..]) })
+            (Principal::Owner(owner.clone()), ValueSpec::Lock { owner, lease_ms, meta: Arc::from(&b""[..]) })
         };
         let owner = if is_set_nx { 1_000_000 + call } else { owner };
         let client = Client {
@@ -166,7 +166,7 @@ impl Simulation {
             owner,
             state: ClientState::Waiting,
             value_spec: value_spec.clone(),
-            level,
+            level: priority,
             is_poller: has_ticket,
             attempts: 0,
         };
@@ -174,13 +174,13 @@ impl Simulation {
         let call = CallId(call);
         let request = AcquireRequest {
             call,
-            actor,
+            caller,
             value_spec,
-            level,
+            priority,
             may_wait,
             ticket_ms,
             max_waiters_override,
-            position: None,
+            inherited_position: None,
             deadline: None,
         };
         self.step(node, Event::Acquire(request));

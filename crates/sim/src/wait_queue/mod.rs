@@ -25,7 +25,7 @@ use self::excuses::{HoldHistory, NodeExcuses};
 use self::upstream::{GrantRecord, Holder, Key, ModelReply, Script, Upstream};
 use crate::check_counts::CheckCounts;
 use lockgate_core::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
-use lockgate_core::locks::rank::{QueuePosition, Rank};
+use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::*;
 use lockgate_core::testing::injected_bug;
 
@@ -84,7 +84,7 @@ enum SimEvent {
         node: usize,
         run_id: u32,
         observed_lock: Option<ObservedLock>,
-        registered: RegisteredCall,
+        registered: RegisteredWaiter,
     },
     /// An invalidation of the key reaches the node.
     Invalidated {
@@ -208,8 +208,8 @@ struct WaiterRecord {
 }
 
 impl WaiterRecord {
-    fn rank(&self, settings: &QueueSettings) -> Rank {
-        Rank::new(self.level, self.position, settings.promote_after_us)
+    fn rank(&self, settings: &QueueSettings) -> WaiterRank {
+        WaiterRank::new(self.level, self.position, settings.promote_after_us)
     }
 }
 
@@ -297,7 +297,7 @@ impl Simulation {
         let settings = QueueSettings {
             promote_after_us: if rng.bool() { 0 } else { 50_000 },
             max_waiters: rng.usize(2..8),
-            position_reserved_ms: 5000,
+            position_reservation_ms: 5000,
             poll_interval_ms: if injected_bug("poll-too-rarely") { 3 * POLL_INTERVAL_MS } else { POLL_INTERVAL_MS },
             retry_base_ms: RETRY_BASE_MS,
             retry_max_ms: RETRY_MAX_MS,
@@ -469,7 +469,7 @@ impl Simulation {
         self.send_invalidations();
     }
 
-    fn on_watch_reply(&mut self, node: usize, observed_lock: Option<ObservedLock>, registered: RegisteredCall) {
+    fn on_watch_reply(&mut self, node: usize, observed_lock: Option<ObservedLock>, registered: RegisteredWaiter) {
         self.nodes[node].is_watch_read_pending = false;
         if let Some(observed_lock) = &observed_lock {
             self.record_fence(node, &observed_lock.value);
@@ -516,9 +516,9 @@ impl Simulation {
         let is_run = matches!(delivery, Delivery::Delivered | Delivery::ReplyLost);
         let key_before = self.is_tracing.then(|| format!("{:?}", self.upstream.key));
         let (sent, at) = match &script {
-            Script::Acquire { grant_step, .. }
-            | Script::HandOver { grant_step, .. }
-            | Script::Release { grant_step, .. } => (grant_step.sent_script(), grant_step.sent_at),
+            Script::Acquire { grant_input, .. }
+            | Script::HandOver { grant_input, .. }
+            | Script::Release { grant_input, .. } => (grant_input.to_sent_script(), grant_input.sent_at),
         };
         if self.has_failovers && self.rng.u8(..4) == 0 {
             // The replica catches up to the current state.
@@ -624,40 +624,40 @@ impl Simulation {
         };
         self.trace(|| format!("node {node}: {event:?}"));
         let at = self.nodes[node].to_node_time(self.now);
-        for action in self.nodes[node].queue.step(event, at) {
+        for action in self.nodes[node].queue.handle_event(event, at) {
             self.trace(|| format!("    {action:?}"));
             match action {
-                Action::SendAttempt { call, rank_input, grant_step } => {
+                Action::SendAttempt { call, rank_input, grant_input } => {
                     self.record_attempt(call);
                     let client = &self.calls[&call.0];
                     let request = AcquireRequest {
                         call,
-                        actor: Actor::Call(call),
+                        caller: Principal::Call(call),
                         value_spec: client.value_spec.clone(),
-                        level: client.level,
+                        priority: client.level,
                         may_wait: true,
                         ticket_ms: 0,
                         max_waiters_override: None,
-                        position: None,
+                        inherited_position: None,
                         deadline: None,
                     };
-                    self.send(node, Script::Acquire { request, rank_input, grant_step }, ScriptPurpose::Attempt(call));
+                    self.send(node, Script::Acquire { request, rank_input, grant_input }, ScriptPurpose::Attempt(call));
                 }
                 Action::RetryLater { call, after_ms } => self.schedule_after(after_ms * 1000, SimEvent::Retry(call.0)),
                 Action::ResumeAttempt(call) => self.schedule_after(1, SimEvent::Retry(call.0)),
                 Action::Reply { call, answer } => self.on_call_result(node, call, answer),
-                Action::SendRelease(grant_step) => {
+                Action::SendRelease(grant_input) => {
                     // The script does not offer its own owner's call.
                     self.excuse_waiters(|_, client| client.node == node && Some(client.owner) == releaser);
-                    self.send(node, Script::Release { owner: releaser, grant_step }, ScriptPurpose::Release(releaser));
+                    self.send(node, Script::Release { owner: releaser, grant_input }, ScriptPurpose::Release(releaser));
                 }
-                Action::SendHandOver { task, grant_step } => {
+                Action::SendHandOver { task, grant_input } => {
                     self.key_check_count += u64::from(matches!(task, HandOverTask::Check));
                     let skips_undo = injected_bug("retry-undo-as-check")
                         && matches!(task, HandOverTask::Undo(_))
                         && self.now < self.nodes[node].excuses.retries_until;
                     let task = if skips_undo { HandOverTask::Check } else { task };
-                    self.send(node, Script::HandOver { task, grant_step }, ScriptPurpose::HandOver);
+                    self.send(node, Script::HandOver { task, grant_input }, ScriptPurpose::HandOver);
                 }
             }
         }

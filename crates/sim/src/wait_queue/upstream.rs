@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, Fence, MonotonicTime, SetNxExpiry};
-use lockgate_core::locks::rank::{QueuePosition, Rank};
+use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::*;
 use lockgate_core::testing::injected_bug;
 
@@ -72,14 +72,14 @@ impl Key {
         }
     }
 
-    fn call_ref(&self, node: usize) -> Option<LocalCallRef> {
+    fn call_ref(&self, node: usize) -> Option<LocalGrantee> {
         match &self.holder {
             Holder::Lock { node: entry_node, call, is_repeat, is_claim, .. } if *entry_node == node => {
-                Some(LocalCallRef {
+                Some(LocalGrantee {
                     call: CallId(*call),
                     fence: Fence(self.fence),
-                    is_repeat: *is_repeat,
-                    is_claim: *is_claim,
+                    is_reacquired: *is_repeat,
+                    is_lock_claim: *is_claim,
                 })
             }
             _ => None,
@@ -90,7 +90,7 @@ impl Key {
 /// A registered waiter.
 #[derive(Debug, Clone)]
 pub struct Entry {
-    pub offer: OfferedWaiter,
+    pub offer: CandidateWaiter,
     /// When the attempt that registered the waiter was sent; `None` if the node offered a waiter that it had already queued.
     pub attempt_sent_at: Option<MonotonicTime>,
 }
@@ -100,7 +100,7 @@ pub struct Entry {
 pub struct GrantRecord {
     pub call: u64,
     /// The call's rank. A call that never waited is ranked by its arrival.
-    pub rank: Rank,
+    pub rank: WaiterRank,
 }
 
 #[derive(Debug, Default)]
@@ -134,16 +134,16 @@ pub enum Script {
     Acquire {
         request: AcquireRequest,
         rank_input: RankInput,
-        grant_step: GrantStep,
+        grant_input: GrantInput,
     },
     HandOver {
         task: HandOverTask,
-        grant_step: GrantStep,
+        grant_input: GrantInput,
     },
     /// A release by `owner`, or a FORCE if that is `None`.
     Release {
         owner: Option<u64>,
-        grant_step: GrantStep,
+        grant_input: GrantInput,
     },
 }
 
@@ -165,17 +165,19 @@ impl Upstream {
 
     pub fn run(&mut self, node: usize, script: &Script, now: MonotonicTime) -> ModelReply {
         match script {
-            Script::Acquire { request, rank_input, grant_step } => {
-                ModelReply::Acquire(self.acquire(node, request, rank_input, grant_step, now))
+            Script::Acquire { request, rank_input, grant_input } => {
+                ModelReply::Acquire(self.acquire(node, request, rank_input, grant_input, now))
             }
-            Script::HandOver { task, grant_step } => ModelReply::HandOver(self.hand_over(node, task, grant_step, now)),
-            Script::Release { owner, grant_step } => {
+            Script::HandOver { task, grant_input } => {
+                ModelReply::HandOver(self.hand_over(node, task, grant_input, now))
+            }
+            Script::Release { owner, grant_input } => {
                 let others_wait = self.queue.keys().any(|entry_node| *entry_node != node);
                 let is_local_or_unaffected = |key: &Key| {
                     !is_released_by(key, *owner) || key.claimant().is_none_or(|entry_node| entry_node == node)
                 };
                 let notifies_others = others_wait || self.key.as_ref().is_some_and(|key| !is_local_or_unaffected(key));
-                ModelReply::Release(self.release(node, *owner, grant_step, now), notifies_others.then_some(now.0))
+                ModelReply::Release(self.release(node, *owner, grant_input, now), notifies_others.then_some(now.0))
             }
         }
     }
@@ -187,15 +189,15 @@ impl Upstream {
 
     pub fn observed_lock(&self, node: usize, now: MonotonicTime) -> Option<ObservedLock> {
         let key = self.key.as_ref()?;
-        let remaining_ms = key.until.map(|until| until.since_us(now) / 1000);
+        let remaining_ms = key.until.map(|until| until.micros_since(now) / 1000);
         let by = match &key.holder {
             Holder::Lock { owner, is_claim: false, .. } => Some(super::owner_id(*owner)),
             _ => None,
         };
-        Some(ObservedLock { value: key.value(), remaining_ms, local_call: key.call_ref(node), owner: by })
+        Some(ObservedLock { value: key.value(), remaining_ms, local_grantee: key.call_ref(node), owner: by })
     }
 
-    pub fn registered(&self, node: usize) -> RegisteredCall {
+    pub fn registered(&self, node: usize) -> RegisteredWaiter {
         self.queue.get(&node).map(|entry| entry.offer.call)
     }
 
@@ -242,7 +244,7 @@ impl Upstream {
         node: usize,
         call: CallId,
         value_spec: &ValueSpec,
-        rank: Rank,
+        rank: WaiterRank,
         now: MonotonicTime,
     ) -> Grant {
         let until = self.lease(value_spec, now);
@@ -264,18 +266,18 @@ impl Upstream {
         Grant { fence: Fence(if is_set_nx { 0 } else { key.fence }), value: key.value() }
     }
 
-    fn local_candidates(&self, node: usize, grant_step: &GrantStep) -> Vec<Entry> {
+    fn local_candidates(&self, node: usize, grant_input: &GrantInput) -> Vec<Entry> {
         let mut candidates: Vec<Entry> =
-            grant_step.offers.iter().map(|offer| Entry { offer: offer.clone(), attempt_sent_at: None }).collect();
+            grant_input.candidates.iter().map(|offer| Entry { offer: offer.clone(), attempt_sent_at: None }).collect();
         if let Some(registered_entry) = self.queue.get(&node)
             && registered_entry.attempt_sent_at.is_some_and(|sent| {
                 sent > if injected_bug("unregister-attempt-in-flight") {
-                    grant_step.sent_at
+                    grant_input.sent_at
                 } else {
-                    grant_step.attempts_known_until
+                    grant_input.attempts_known_until
                 }
             })
-            && grant_step.stale_call != Some(registered_entry.offer.call)
+            && grant_input.stale_waiter != Some(registered_entry.offer.call)
             && candidates.iter().all(|entry| entry.offer.call != registered_entry.offer.call)
         {
             candidates.push(registered_entry.clone());
@@ -335,7 +337,7 @@ impl Upstream {
         node: usize,
         candidates: Vec<Entry>,
         now: MonotonicTime,
-    ) -> Option<(GrantRecipient, RegisteredCall)> {
+    ) -> Option<(GrantRecipient, RegisteredWaiter)> {
         let prefers_local =
             injected_bug("prefer-local-waiters-after-failover") && self.has_failed_over && !candidates.is_empty();
         let other = self.best_of_others(node).filter(|_| !prefers_local);
@@ -371,31 +373,33 @@ impl Upstream {
         node: usize,
         request: &AcquireRequest,
         rank_input: &RankInput,
-        grant_step: &GrantStep,
+        grant_input: &GrantInput,
         now: MonotonicTime,
     ) -> AttemptOutcome {
         let arrival_us = now.0;
-        let now_us = if injected_bug("arrival-from-node-clock") { grant_step.sent_at.0 } else { now.0 };
-        let position =
-            QueuePosition { arrival_us: rank_input.arrival_us.unwrap_or(now_us), first_call: rank_input.first_call };
-        let rank = Rank::new(request.level, position, rank_input.promote_after_us);
+        let now_us = if injected_bug("arrival-from-node-clock") { grant_input.sent_at.0 } else { now.0 };
+        let position = QueuePosition {
+            arrival_us: rank_input.arrival_us.unwrap_or(now_us),
+            first_call_id: rank_input.first_call_id,
+        };
+        let rank = WaiterRank::new(request.priority, position, rank_input.promote_after_us);
         let caller_entry = Entry {
-            offer: OfferedWaiter {
+            offer: CandidateWaiter {
                 call: request.call,
                 rank,
-                level: request.level,
+                priority: request.priority,
                 value_spec: request.value_spec.clone(),
                 claim_ms: rank_input.claim_ms,
             },
-            attempt_sent_at: Some(grant_step.sent_at),
+            attempt_sent_at: Some(grant_input.sent_at),
         };
         let Some(key) = self.key.clone() else {
-            let mut candidates = self.local_candidates(node, grant_step);
+            let mut candidates = self.local_candidates(node, grant_input);
             let other = self.best_of_others(node);
             let is_first = candidates.first().is_none_or(|first| first.offer.rank >= rank)
                 && other.is_none_or(|(entry_node, other)| (rank, node) < (other.offer.rank, entry_node));
             if is_first {
-                let registered = if self.queue.is_empty() && grant_step.offers.is_empty() {
+                let registered = if self.queue.is_empty() && grant_input.candidates.is_empty() {
                     None
                 } else {
                     self.register(node, candidates.into_iter().next());
@@ -435,7 +439,7 @@ impl Upstream {
             if was_claim {
                 self.assert_fence_increases();
             }
-            return AttemptOutcome::Repeated {
+            return AttemptOutcome::Reacquired {
                 grant: self.current_grant(false),
                 previous_value: before,
                 was_claim,
@@ -462,10 +466,10 @@ impl Upstream {
         &mut self,
         node: usize,
         task: &HandOverTask,
-        grant_step: &GrantStep,
+        grant_input: &GrantInput,
         now: MonotonicTime,
     ) -> HandOverOutcome {
-        let mut candidates = self.local_candidates(node, grant_step);
+        let mut candidates = self.local_candidates(node, grant_input);
         if let Some(key) = self.key.clone() {
             match task {
                 HandOverTask::Confirm { claim, .. }
@@ -522,7 +526,7 @@ impl Upstream {
         &mut self,
         node: usize,
         owner: Option<u64>,
-        grant_step: &GrantStep,
+        grant_input: &GrantInput,
         now: MonotonicTime,
     ) -> ReleaseScriptOutcome {
         if let Some(key) = self.key.clone().filter(|key| is_released_by(key, owner))
@@ -534,7 +538,7 @@ impl Upstream {
             let holder = Holder::Lock { owner: u64::MAX, node: entry_node, call: 0, is_repeat: false, is_claim: true };
             self.key = Some(Key { hold: self.hold_count, fence: 0, holder, until: key.until });
             let value = self.key.as_ref().expect("just written").value();
-            let candidates = self.local_candidates(node, grant_step);
+            let candidates = self.local_candidates(node, grant_input);
             self.register(node, candidates.into_iter().next());
             let recipient = GrantRecipient::Claimed { call: None, value };
             return ReleaseScriptOutcome::Freed { recipient: Some(recipient), registered: Some(self.registered(node)) };
@@ -545,10 +549,10 @@ impl Upstream {
         if self.key.is_some() {
             return ReleaseScriptOutcome::Unchanged;
         }
-        if grant_step.offers.is_empty() && self.queue.is_empty() {
+        if grant_input.candidates.is_empty() && self.queue.is_empty() {
             return ReleaseScriptOutcome::Freed { recipient: None, registered: None };
         }
-        let candidates = self.local_candidates(node, grant_step);
+        let candidates = self.local_candidates(node, grant_input);
         match self.grant_to_best_waiter(node, candidates, now) {
             Some((recipient, registered)) => {
                 ReleaseScriptOutcome::Freed { recipient: Some(recipient), registered: Some(registered) }

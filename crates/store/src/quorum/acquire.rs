@@ -2,80 +2,84 @@
 
 use std::time::Duration;
 
-use super::step::StepTarget;
+use super::vote_request::TargetHold;
 use super::votes::VoteOutcome;
-use super::write::{LockedKey, StepResult, Write};
+use super::write::{LockWrite, QuorumKey, VoteResult};
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::lease::Lease;
 use crate::transition::{AcquireScriptReply, GrantInput, HandOverScriptReply, HeldLock};
 use lockgate_core::domain::Fence;
-use lockgate_core::grant::{AcquireAttempt, Candidates, NodeWaiter};
-use lockgate_core::locks::{Grant, HandOverTask, OfferedWaiter, ValueSpec};
+use lockgate_core::grant::{AcquireAttempt, GrantCandidates, InMemoryWaiter};
+use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{GrantKind, LockValue, NewValue};
 
 /// Maximum number of retries after concurrent attempts by several nodes have split the vote.
-const MAX_RETRIES: u32 = 6;
+const MAX_SPLIT_VOTE_RETRIES: u32 = 6;
 /// The longest random delay before the first retry after a split vote. The limit doubles with each retry.
 const INITIAL_BACKOFF_MS: u64 = 4;
 /// How soon a lock is checked again after a split vote, in which no value reached a majority of the masters.
-const SPLIT_RECHECK_MS: u64 = 50;
+const SPLIT_VOTE_RECHECK_MS: u64 = 50;
 
 /// Sleeps for a random, exponentially growing time, so that competing nodes do not retry simultaneously.
-async fn backoff(retries: u32) {
+async fn sleep_with_backoff(retries: u32) {
     let max_ms = INITIAL_BACKOFF_MS << retries.min(6);
     tokio::time::sleep(Duration::from_micros(fastrand::u64(500..max_ms * 1000))).await;
 }
 
-fn with_early_recheck(held: HeldLock) -> HeldLock {
-    HeldLock { left_ms: Some(held.left_ms.map_or(SPLIT_RECHECK_MS, |left| left.min(SPLIT_RECHECK_MS))), ..held }
+fn cap_ttl_after_split_vote(held: HeldLock) -> HeldLock {
+    HeldLock {
+        left_ms: Some(held.left_ms.map_or(SPLIT_VOTE_RECHECK_MS, |left| left.min(SPLIT_VOTE_RECHECK_MS))),
+        ..held
+    }
 }
 
-impl<'a> LockedKey<'a> {
+impl<'a> QuorumKey<'a> {
     pub async fn acquire(&mut self, input: &GrantInput<'_>, attempt: &'a AcquireAttempt) -> Result<AcquireScriptReply> {
-        let GrantInput { key, offers, context, .. } = *input;
-        let (is_set_nx, may_queue) = (attempt.form.is_set_nx(), attempt.rank_input.may_queue);
-        let (is_lock, at_ms) = (input.is_rule_key || is_set_nx, context.sent_us / 1000);
-        let requester = NodeWaiter::from_attempt(attempt, context);
+        let GrantInput { key, offered_waiters, context, .. } = *input;
+        let (is_set_nx, may_queue) = (attempt.value_spec.is_set_nx(), attempt.rank_input.may_queue);
+        let (is_lock, at_ms) = (input.is_rule_key || is_set_nx, context.sent_at_us / 1000);
+        let requester = InMemoryWaiter::from_attempt(attempt, context);
         let mut retries = 0;
         loop {
-            let mut waiters = Candidates::new(offers, self.guard.state().registered.as_ref(), context);
-            let ahead = waiters.ahead_of(&requester);
+            let mut waiters =
+                GrantCandidates::new(offered_waiters, self.key_guard.state().best_local_waiter.as_ref(), context);
+            let ahead = waiters.best_if_ahead_of(&requester);
             let next = match ahead {
-                Some(best) => Write::for_waiter(best, self.node(), at_ms),
-                None => self.write_for_attempt(attempt, at_ms),
+                Some(best) => LockWrite::for_waiter(best, self.node(), at_ms),
+                None => self.value_for_acquire(attempt, at_ms),
             };
-            let result = self.run_step(StepTarget::FreeKey, is_lock, Some(&next)).await;
+            let result = self.end_hold_and_write(TargetHold::FreeKey, is_lock, Some(&next)).await;
             if let Some(grant) = result.grant {
                 if ahead.is_none() {
-                    let has_waiters = self.guard.state().registered.is_some() || waiters.best().is_some();
-                    let registered = self.guard.register(waiters.best());
+                    let has_waiters = self.key_guard.state().best_local_waiter.is_some() || waiters.best().is_some();
+                    let registered = self.key_guard.set_best_waiter(waiters.best());
                     return Ok(AcquireScriptReply::Granted(grant, has_waiters.then_some(registered)));
                 }
                 let recipient = waiters.grant_to_best(grant);
                 if may_queue {
                     waiters.insert(requester);
                 }
-                let registered = self.guard.register(waiters.best());
-                return Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, context.sent_us));
+                let registered = self.key_guard.set_best_waiter(waiters.best());
+                return Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, context.sent_at_us));
             }
             let holder = match result.votes.outcome() {
                 VoteOutcome::Held(holder) => holder,
-                VoteOutcome::Split(_) if retries < MAX_RETRIES => {
-                    backoff(retries).await;
+                VoteOutcome::Split(_) if retries < MAX_SPLIT_VOTE_RETRIES => {
+                    sleep_with_backoff(retries).await;
                     retries += 1;
                     continue;
                 }
-                VoteOutcome::Split(holder) => with_early_recheck(holder),
+                VoteOutcome::Split(holder) => cap_ttl_after_split_vote(holder),
                 VoteOutcome::Refused(refusal) if is_set_nx && refusal.kind() == ErrorKind::WrongType => {
                     return Ok(AcquireScriptReply::NotSet);
                 }
                 _ => return Err(result.to_error(key)),
             };
-            if let Some(repeat) = self.write_for_repeat(attempt, &holder) {
-                match self.repeat_grant(attempt, (&holder, repeat), &result).await? {
+            if let Some(repeat) = self.value_for_reacquire(attempt, &holder) {
+                match self.reacquire(attempt, (&holder, repeat), &result).await? {
                     Some(repeated) => return Ok(repeated),
-                    None if retries < MAX_RETRIES => {
+                    None if retries < MAX_SPLIT_VOTE_RETRIES => {
                         retries += 1;
                         continue;
                     }
@@ -85,126 +89,135 @@ impl<'a> LockedKey<'a> {
             if is_set_nx && !may_queue {
                 return Ok(AcquireScriptReply::NotSet);
             }
-            let holder = holder.ensure_lock(key, is_lock)?;
+            let holder = holder.ensure_is_lock(key, is_lock)?;
             let registered = may_queue.then(|| {
-                let state = self.guard.state();
-                if state.registered.as_ref().is_none_or(|best| requester.offer.rank < best.offer.rank) {
-                    state.registered = Some(requester);
+                let state = self.key_guard.state();
+                if state.best_local_waiter.as_ref().is_none_or(|best| requester.offer.rank < best.offer.rank) {
+                    state.best_local_waiter = Some(requester);
                 }
-                state.registered.as_ref().map(|best| best.offer.call)
+                state.best_local_waiter.as_ref().map(|best| best.offer.call)
             });
-            return Ok(AcquireScriptReply::Refused(holder, registered, context.sent_us));
+            return Ok(AcquireScriptReply::Refused(holder, registered, context.sent_at_us));
         }
     }
 
     /// Returns the lock value and lease to write for `attempt` if the key is free.
-    fn write_for_attempt(&self, attempt: &'a AcquireAttempt, at_ms: u64) -> Write<'a> {
-        let lease = Lease::of(&attempt.form);
-        match &attempt.form {
-            ValueSpec::SetNx { value, .. } => Write::Literal(value.clone(), lease),
-            ValueSpec::Lock { .. } => Write::Fenced(attempt.new_value(self.node(), at_ms), lease),
+    fn value_for_acquire(&self, attempt: &'a AcquireAttempt, at_ms: u64) -> LockWrite<'a> {
+        let lease = Lease::of(&attempt.value_spec);
+        match &attempt.value_spec {
+            ValueSpec::SetNx { value, .. } => LockWrite::Literal(value.clone(), lease),
+            ValueSpec::Lock { .. } => LockWrite::Fenced(attempt.new_lock_value(self.node(), at_ms), lease),
         }
     }
 
     /// Returns the value to write if the caller's owner already holds the lock, or `None` if another owner does.
-    fn write_for_repeat(&self, attempt: &'a AcquireAttempt, holder: &HeldLock) -> Option<Write<'a>> {
+    fn value_for_reacquire(&self, attempt: &'a AcquireAttempt, holder: &HeldLock) -> Option<LockWrite<'a>> {
         let fields = LockValue::parse(&holder.value)?;
-        let Write::Fenced(value, lease) = self.write_for_attempt(attempt, fields.acquired_at_ms) else { return None };
+        let LockWrite::Fenced(value, lease) = self.value_for_acquire(attempt, fields.acquired_at_ms) else {
+            return None;
+        };
         if fields.owner != value.owner || (fields.owner.is_empty() && fields.fence == Fence(0)) {
             return None;
         }
         // The stored value is only a reservation. No client has seen its fence, so the grant gets a new fence.
         if fields.is_claim {
-            return Some(Write::Fenced(value, lease));
+            return Some(LockWrite::Fenced(value, lease));
         }
         // A provisional hold (the first phase of a multi-key acquire) keeps the stored value. `acquire_all` rewrites it at the end.
-        if attempt.form.is_provisional() {
-            return Some(Write::Literal(holder.value.clone(), lease));
+        if attempt.value_spec.is_provisional() {
+            return Some(LockWrite::Literal(holder.value.clone(), lease));
         }
-        let kind = if fields.was_acquired_by(self.node(), attempt.call) { GrantKind::First } else { GrantKind::Repeat };
-        Some(Write::Literal(NewValue { kind, ..value }.to_grant(fields.fence).value, lease))
+        let kind =
+            if fields.was_acquired_by(self.node(), attempt.call) { GrantKind::First } else { GrantKind::Reacquisition };
+        Some(LockWrite::Literal(NewValue { kind, ..value }.to_grant(fields.fence).value, lease))
     }
 
     /// Grants the lock again to its holder, with the same fence and a new lease. Returns `None` if the lock has changed meanwhile.
-    async fn repeat_grant(
+    async fn reacquire(
         &mut self,
         attempt: &AcquireAttempt,
-        (holder, repeat): (&HeldLock, Write<'_>),
-        refused: &StepResult,
+        (holder, repeat): (&HeldLock, LockWrite<'_>),
+        refused: &VoteResult,
     ) -> Result<Option<AcquireScriptReply>> {
         // Refuse a value that only a minority of the masters has: reacquiring it could give one hold two different values. Also refuse a
         // value that a failed write left behind and that is about to be undone.
         let lacks_majority = !refused.votes.has_majority_holder() && !injected_bug("repeat-minority-value");
-        if lacks_majority || self.quorum.shared.undelivered.values(&self.guard.key).contains(&holder.value) {
-            return Err(refused.to_error(&self.guard.key));
+        if lacks_majority || self.quorum.shared.unconfirmed_writes.values(&self.key_guard.key).contains(&holder.value) {
+            return Err(refused.to_error(&self.key_guard.key));
         }
         // Rewrite the value even if it is unchanged, because its lease may have expired since the masters voted. Only the first phase of a
         // multi-key acquire skips the write.
-        let is_unchanged = matches!(&repeat, Write::Literal(value, _) if *value == holder.value);
-        let value = if is_unchanged && (attempt.form.is_provisional() || injected_bug("repeat-trusts-stale-votes")) {
-            holder.value.clone()
-        } else {
-            let replaced = self.replace(&holder.value, &repeat).await;
-            match (replaced.grant, replaced.votes.outcome()) {
-                (Some(grant), _) => grant.value,
-                (None, VoteOutcome::Refused(refusal)) => return Err(StoreError::Refused(refusal)),
-                (None, _) => return Ok(None),
-            }
-        };
+        let is_unchanged = matches!(&repeat, LockWrite::Literal(value, _) if *value == holder.value);
+        let value =
+            if is_unchanged && (attempt.value_spec.is_provisional() || injected_bug("repeat-trusts-stale-votes")) {
+                holder.value.clone()
+            } else {
+                let replaced = self.replace_value(&holder.value, &repeat).await;
+                match (replaced.grant, replaced.votes.outcome()) {
+                    (Some(grant), _) => grant.value,
+                    (None, VoteOutcome::Refused(refusal)) => return Err(StoreError::Refused(refusal)),
+                    (None, _) => return Ok(None),
+                }
+            };
         let fence = LockValue::parse(&value).ok_or_else(unexpected_reply)?.fence;
         Ok(Some(AcquireScriptReply::Repeated(Grant { fence, value }, holder.value.clone())))
     }
 
     pub async fn hand_over(&mut self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<HandOverScriptReply> {
-        let (key, is_lock) = (input.key, input.accepts_any_value());
-        let mut waiters = Candidates::new(input.offers, self.guard.state().registered.as_ref(), input.context);
+        let (key, is_lock) = (input.key, input.treats_any_value_as_lock());
+        let mut waiters = GrantCandidates::new(
+            input.offered_waiters,
+            self.key_guard.state().best_local_waiter.as_ref(),
+            input.context,
+        );
         if let HandOverTask::Confirm { claim, offer } = task
-            && let Some(confirmed) = self.confirm_claim(claim, offer, waiters.best_after(offer.call)).await?
+            && let Some(confirmed) =
+                self.confirm_waiter_claim(claim, offer, waiters.best_other_than(offer.call)).await?
         {
             return Ok(confirmed);
         }
-        let target = if let HandOverTask::Undo(value) = task { StepTarget::Value(value) } else { StepTarget::FreeKey };
-        let next = waiters.best().map(|best| Write::for_waiter(best, self.node(), input.context.sent_us / 1000));
-        let mut result = self.run_step(target, is_lock, next.as_ref()).await;
+        let target = if let HandOverTask::Undo(value) = task { TargetHold::Value(value) } else { TargetHold::FreeKey };
+        let next = waiters.best().map(|best| LockWrite::for_waiter(best, self.node(), input.context.sent_at_us / 1000));
+        let mut result = self.end_hold_and_write(target, is_lock, next.as_ref()).await;
         if result.grant.is_none() && matches!(task, HandOverTask::Undo(_)) && result.votes.most_common_hold().is_none()
         {
             // The value to undo was already gone, so try to grant the free lock to the next waiter.
-            result = self.run_step(StepTarget::FreeKey, is_lock, next.as_ref()).await;
+            result = self.end_hold_and_write(TargetHold::FreeKey, is_lock, next.as_ref()).await;
         }
         if let Some(grant) = result.grant {
             let recipient = waiters.grant_to_best(grant);
-            return Ok(HandOverScriptReply::HandedToWaiter(recipient, self.guard.register(waiters.best())));
+            return Ok(HandOverScriptReply::HandedToWaiter(recipient, self.key_guard.set_best_waiter(waiters.best())));
         }
         let holder = match (next, result.votes.outcome()) {
             // There is no waiter to grant the lock to, so only report the current holder.
             (None, _) => result.votes.current_holder(key)?,
             (Some(_), VoteOutcome::Held(holder)) => Some(holder),
-            (Some(_), VoteOutcome::Split(holder)) => Some(with_early_recheck(holder)),
+            (Some(_), VoteOutcome::Split(holder)) => Some(cap_ttl_after_split_vote(holder)),
             _ => return Err(result.to_error(key)),
         };
-        let registered = self.guard.register(waiters.best());
+        let registered = self.key_guard.set_best_waiter(waiters.best());
         let Some(holder) = holder else { return Ok(HandOverScriptReply::Free(registered)) };
-        Ok(HandOverScriptReply::StillHeld(holder.ensure_lock(key, is_lock)?, registered))
+        Ok(HandOverScriptReply::StillHeld(holder.ensure_is_lock(key, is_lock)?, registered))
     }
 
     /// Turns a claim (a short reservation of the lock) into a grant, and registers `successor` as this node's next waiter. Returns `None`
     /// if the claim no longer exists.
-    async fn confirm_claim(
+    async fn confirm_waiter_claim(
         &mut self,
         claim: &[u8],
-        offer: &OfferedWaiter,
-        successor: Option<&NodeWaiter>,
+        offer: &CandidateWaiter,
+        successor: Option<&InMemoryWaiter>,
     ) -> Result<Option<HandOverScriptReply>> {
         let lease = Lease::of(&offer.value_spec);
-        if lease.has_passed(self.quorum.shared.fences.upstream_now_us() / 1000) {
-            return Ok(Some(HandOverScriptReply::Expired(self.guard.register(successor))));
+        if lease.is_past_deadline(self.quorum.shared.fences.upstream_now_us() / 1000) {
+            return Ok(Some(HandOverScriptReply::Expired(self.key_guard.set_best_waiter(successor))));
         }
-        let grant = offer.value_spec.confirm_claim(claim).ok_or_else(unexpected_reply)?;
-        let result = self.replace(claim, &Write::Literal(grant.value.clone(), lease)).await;
+        let grant = offer.value_spec.grant_from_claim(claim).ok_or_else(unexpected_reply)?;
+        let result = self.replace_value(claim, &LockWrite::Literal(grant.value.clone(), lease)).await;
         match result.grant {
-            Some(_) => Ok(Some(HandOverScriptReply::Confirmed(grant, self.guard.register(successor)))),
-            None if result.votes.has_enough_votes() => Ok(None),
-            None => Err(result.to_error(&self.guard.key)),
+            Some(_) => Ok(Some(HandOverScriptReply::Confirmed(grant, self.key_guard.set_best_waiter(successor)))),
+            None if result.votes.has_majority_voted() => Ok(None),
+            None => Err(result.to_error(&self.key_guard.key)),
         }
     }
 }

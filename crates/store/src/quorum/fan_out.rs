@@ -11,35 +11,35 @@ use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use crate::any_caller::{AnyCaller, RawReply};
+use crate::any_caller::{RawReply, TypeErasedCaller};
 use crate::reply::Reply;
-use lockgate_upstream::call::{BindError, CallError, Caller, ServerRun};
+use lockgate_upstream::call::{BindToRunError, CallError, Caller, ServerRun};
 
 /// How long a quorum request waits for the masters' replies.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A master with this many requests in flight is considered stalled, and gets no more.
-const MAX_IN_FLIGHT: usize = 4096;
+const MAX_IN_FLIGHT_PER_MASTER: usize = 4096;
 /// The number of masters in the largest supported quorum.
 pub(crate) const MAX_MASTERS: usize = 5;
 
 /// The indices of all masters, for sending a request to every master.
 pub(crate) const ALL_MASTERS: &[usize] = &[0, 1, 2, 3, 4];
 
-pub type IndexedReply = (usize, RawReply);
+pub type MasterIndexAndReply = (usize, RawReply);
 /// Requests that masters have not answered yet.
-pub type PendingReplies = FuturesUnordered<LocalBoxFuture<'static, IndexedReply>>;
+pub type PendingReplies = FuturesUnordered<LocalBoxFuture<'static, MasterIndexAndReply>>;
 /// One `Arc` per master. Each request in flight holds a clone, so the reference count is the number of requests in flight.
-pub(super) type InFlightTokens = [Arc<()>; MAX_MASTERS];
+pub(super) type InFlightCounters = [Arc<()>; MAX_MASTERS];
 
 /// Connections to all masters of a quorum, authenticated as one user.
 #[derive(Clone)]
-pub(crate) struct Masters {
+pub(crate) struct QuorumMasters {
     /// One caller per master, in the order of the upstream URL.
-    pub(super) callers: Rc<[AnyCaller]>,
-    pub(super) tokens: Arc<InFlightTokens>,
+    pub(super) callers: Rc<[TypeErasedCaller]>,
+    pub(super) in_flight_counters: Arc<InFlightCounters>,
 }
 
-impl Masters {
+impl QuorumMasters {
     pub fn count(&self) -> usize {
         self.callers.len()
     }
@@ -48,11 +48,15 @@ impl Masters {
     pub fn send(
         &self,
         targets: &[usize],
-        request: impl AsyncFn(usize, AnyCaller) -> RawReply + 'static,
+        request: impl AsyncFn(usize, TypeErasedCaller) -> RawReply + 'static,
     ) -> PendingReplies {
         let (request, pending) = (Rc::new(request), PendingReplies::new());
         for index in (0..self.count()).filter(|index| targets.contains(index)) {
-            let token = self.tokens.get(index).filter(|token| Arc::strong_count(token) <= MAX_IN_FLIGHT).cloned();
+            let token = self
+                .in_flight_counters
+                .get(index)
+                .filter(|token| Arc::strong_count(token) <= MAX_IN_FLIGHT_PER_MASTER)
+                .cloned();
             let (request, master) = (request.clone(), self.callers[index].clone());
             pending.push(Box::pin(async move {
                 let Some(_token) = token else { return (index, Err(CallError::Unavailable("no reply".into()))) };
@@ -64,20 +68,20 @@ impl Masters {
 
     /// Like [`Masters::send`], but `request` also gets the run ID of the server that its connection reaches. A stale run ID from an earlier
     /// connection would make the master look restarted, and its votes would be ignored again.
-    pub fn send_on_current_run(
+    pub fn send_with_run_id(
         &self,
         targets: &[usize],
-        request: impl AsyncFn(usize, AnyCaller, ServerRun) -> RawReply + 'static,
+        request: impl AsyncFn(usize, TypeErasedCaller, ServerRun) -> RawReply + 'static,
     ) -> PendingReplies {
         let request = Rc::new(request);
         self.send(targets, async move |index, master| {
             let request = request.clone();
             let send = async move |bound| match bound {
                 Ok((master, run)) => request(index, master, run).await,
-                Err(BindError::Refused(reply)) => Ok(reply),
-                Err(BindError::Unavailable(reason)) => Err(CallError::Unavailable(reason)),
+                Err(BindToRunError::Refused(reply)) => Ok(reply),
+                Err(BindToRunError::Unavailable(reason)) => Err(CallError::Unavailable(reason)),
             };
-            let mut binding = master.bind_to_run();
+            let mut binding = master.bind_to_server_run();
             if let Some(bound) = (&mut binding).now_or_never() {
                 return send(bound).await;
             }
@@ -90,7 +94,7 @@ impl Masters {
     /// Waits for all replies until the timeout, and returns them indexed by master.
     pub async fn collect_replies(&self, mut pending: PendingReplies) -> Vec<Option<Reply>> {
         let mut replies = vec![None; self.count()];
-        let record = |replies: &mut Vec<_>, (index, reply): IndexedReply| {
+        let record = |replies: &mut Vec<_>, (index, reply): MasterIndexAndReply| {
             replies[index] = reply.ok().and_then(|raw| Reply::parse(&raw))
         };
         collect_until(&mut pending, &mut replies, record, |_| false).await;
@@ -102,7 +106,7 @@ impl Masters {
 pub(crate) async fn collect_until<S>(
     pending: &mut PendingReplies,
     state: &mut S,
-    record: impl Fn(&mut S, IndexedReply),
+    record: impl Fn(&mut S, MasterIndexAndReply),
     is_decided: impl Fn(&S) -> bool,
 ) {
     let mut deadline = pin!(tokio::time::sleep(REPLY_TIMEOUT));

@@ -12,13 +12,13 @@ mod repair;
 mod restart_guard;
 pub mod round;
 mod runs;
-mod step;
 mod store;
-mod undelivered;
+mod unconfirmed;
+mod vote_request;
 mod votes;
 mod write;
 
-pub(crate) use client_keys::ClientKeys;
+pub(crate) use client_keys::QuorumCommands;
 pub use client_keys::{
-    CommandRoute, Eligibility, KeyChange, MasterCallers, PendingReplication, snapshot_request, split_snapshots,
+    CommandRoute, KeyChange, MasterCallers, PendingReplication, VoteEligibility, key_snapshot_request, split_exec_reply,
 };

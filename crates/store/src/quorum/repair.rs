@@ -4,8 +4,8 @@ use futures_util::stream::StreamExt;
 
 use super::fan_out::PendingReplies;
 use super::round::QuorumCaller;
-use super::step::Step;
-use super::votes::{TargetState, Votes};
+use super::vote_request::VoteRequest;
+use super::votes::{HoldState, Votes};
 use crate::lease::Lease;
 use crate::script::{LOOK, ScriptArgs};
 use crate::transition::HeldLock;
@@ -14,20 +14,20 @@ use lockgate_core::domain::LockKey;
 impl QuorumCaller {
     /// Copies the majority's lock, with its remaining lease, to the masters where the key is free. Those masters are a minority, so the
     /// copy cannot revive a lock that is released concurrently.
-    async fn repair_lock(&self, key: &LockKey) {
-        let Ok(mut guard) = self.shared.keys.lock(key).await else { return };
-        let is_decided = |votes: &Votes| votes.has_majority_holder() || votes.has_majority_in(TargetState::Free);
+    async fn copy_lock_to_minority(&self, key: &LockKey) {
+        let Ok(mut guard) = self.shared.key_mutexes.lock(key).await else { return };
+        let is_decided = |votes: &Votes| votes.has_majority_holder() || votes.has_majority_in_state(HoldState::Free);
         let (votes, _pending) = self.run_script(&LOOK, ScriptArgs::new(&[&key.name], &[]), is_decided).await;
         let Some((HeldLock { value, left_ms }, _)) = votes.most_common_hold().filter(|_| votes.has_majority_holder())
         else {
             return;
         };
-        let value_on = |index: usize| Some(&votes.vote(index)?.previous.as_ref()?.value);
+        let value_on = |index: usize| Some(&votes.vote_of_master(index)?.previous_hold.as_ref()?.value);
         let missing: Vec<usize> = (0..self.masters.count()).filter(|index| value_on(*index) != Some(&value)).collect();
-        let step = Step::copy(&value, Lease::remaining(left_ms));
-        guard.state().current_value = Some(value.clone());
+        let step = VoteRequest::write_if_free(&value, Lease::from_remaining_ms(left_ms));
+        guard.state().last_written_value = Some(value.clone());
         // Handle the replies in the background, so that a slow master does not delay the next operation on the lock.
-        self.process_late_replies(&mut guard, self.send_step(&missing, key, step), &value);
+        self.process_late_replies(&mut guard, self.send_vote_request(&missing, key, step), &value);
     }
 
     /// Copies the lock, in the background, to masters that may have lost it in a restart. Does so only if `has_mismatch` is set or a `late`
@@ -39,7 +39,7 @@ impl QuorumCaller {
                 differs |= response.is_ok_and(|response| response != reply);
             }
             if differs {
-                quorum.repair_lock(&key).await;
+                quorum.copy_lock_to_minority(&key).await;
             }
         });
     }

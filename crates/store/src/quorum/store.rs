@@ -5,16 +5,16 @@ use tokio::time::Instant;
 
 use super::acquire_all::acquire_all;
 use super::round::QuorumCaller;
-use super::votes::{TargetState, Votes};
-use super::write::{LockedKey, Write};
+use super::votes::{HoldState, Votes};
+use super::write::{LockWrite, QuorumKey};
 use crate::companion::KeyLayout;
 use crate::error::{BoxedResult, Result, StoreError};
 use crate::lease::Lease;
 use crate::lock_store::LockStore;
 use crate::reply::send;
-use crate::scan::{LockPage, ScanRequest};
+use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, Script, ScriptArgs};
-use crate::scripted::encode::{extend_args, read_script, renew_args};
+use crate::scripted::encode::{extend_script_args, read_holder_script, renew_script_args};
 use crate::transition::*;
 use lockgate_core::domain::LockKey;
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
@@ -26,30 +26,30 @@ use lockgate_core::value::{LockValue, NewValue};
 impl<'a> LockStore<'a> for &'a QuorumCaller {
     fn acquire(self, input: &'a GrantInput<'a>, attempt: &'a AcquireAttempt) -> BoxedResult<'a, AcquireScriptReply> {
         Box::pin(async move {
-            if Lease::of(&attempt.form).has_passed(self.shared.fences.upstream_now_us() / 1000) {
+            if Lease::of(&attempt.value_spec).is_past_deadline(self.shared.fences.upstream_now_us() / 1000) {
                 return Ok(AcquireScriptReply::NotSet);
             }
-            LockedKey::new(self, input.key).await?.acquire(input, attempt).await
+            QuorumKey::new(self, input.key).await?.acquire(input, attempt).await
         })
     }
 
     fn hand_over(self, input: &'a GrantInput<'a>, task: &'a HandOverTask) -> BoxedResult<'a, HandOverScriptReply> {
         Box::pin(async move {
-            let replacement = self.shared.fences.replace_stale_confirm(task);
+            let replacement = self.shared.fences.undo_task_for_stale_claim(task);
             let task = replacement.as_ref().unwrap_or(task);
-            LockedKey::new(self, input.key).await?.hand_over(input, task).await
+            QuorumKey::new(self, input.key).await?.hand_over(input, task).await
         })
     }
 
     fn release(self, input: &'a GrantInput<'a>, hold: HoldFilter<'a>) -> BoxedResult<'a, ReleaseScriptReply> {
-        Box::pin(async move { LockedKey::new(self, input.key).await?.release(input, hold).await })
+        Box::pin(async move { QuorumKey::new(self, input.key).await?.release(input, hold).await })
     }
 
     fn run_batch(self, calls: &'a [BatchScriptCall<'a>], context: ScriptContext) -> BoxedResult<'a, BatchReplies> {
         Box::pin(async move {
             let mut replies = Vec::with_capacity(calls.len());
             for call in calls {
-                let input = call.to_input(context);
+                let input = call.to_grant_input(context);
                 replies.push(match call.operation {
                     BatchOperation::Acquire(attempt) => {
                         self.acquire(&input, attempt).await.map(Box::new).map(ScriptReply::Acquire)
@@ -67,43 +67,43 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
         Box::pin(async move {
             let mut locked = Vec::with_capacity(input.keys.len());
             for key in input.keys {
-                locked.push(LockedKey::new(self, key).await?);
+                locked.push(QuorumKey::new(self, key).await?);
             }
             acquire_all(&mut locked, input).await
         })
     }
 
-    fn extend(self, mut input: ExtendInput<'a>) -> BoxedResult<'a, HoldOutcome> {
+    fn extend(self, mut input: ExtendLeaseInput<'a>) -> BoxedResult<'a, HolderOutcome> {
         Box::pin(async move {
-            let mut locked = LockedKey::new(self, input.key).await?;
+            let mut locked = QuorumKey::new(self, input.key).await?;
             // Always send a fence, so that a master that receives the request late cannot shorten a later hold of the same owner.
             if input.fence.is_none() {
                 let held = self.read_holder(input.key, ReadMode::Plain, input.is_rule_key).await?;
                 input.fence = held.and_then(|held| Some(LockValue::parse(&held.value)?.fence));
             }
-            locked.set_lease(&script::EXTEND, extend_args(input), input.lease_ms).await
+            locked.set_lease(&script::EXTEND, extend_script_args(input), input.lease_ms).await
         })
     }
 
     fn renew(self, key: &'a LockKey, value: &'a [u8], lease_ms: u64) -> BoxedResult<'a, bool> {
         Box::pin(async move {
-            let (mut locked, args) = (LockedKey::new(self, key).await?, renew_args(key, value, lease_ms));
-            Ok(locked.set_lease(&script::RENEW, args, lease_ms).await? == HoldOutcome::Applied)
+            let (mut locked, args) = (QuorumKey::new(self, key).await?, renew_script_args(key, value, lease_ms));
+            Ok(locked.set_lease(&script::RENEW, args, lease_ms).await? == HolderOutcome::Applied)
         })
     }
 
-    fn transfer(self, input: TransferInput<'a>) -> BoxedResult<'a, Option<TransferredLock>> {
+    fn transfer(self, input: LockTransferInput<'a>) -> BoxedResult<'a, Option<TransferredLock>> {
         Box::pin(async move {
-            let TransferInput { key, is_rule_key, request } = input;
-            let TransferRequest { from, fence, to, lease_ms, call, now_ms } = *request;
-            let mut locked = LockedKey::new(self, key).await?;
+            let LockTransferInput { key, is_rule_key, request } = input;
+            let TransferRequest { from_owner, fence, to_owner, lease_ms, call_id, now_ms } = *request;
+            let mut locked = QuorumKey::new(self, key).await?;
             let Some(holder) = self.read_holder(key, ReadMode::Plain, is_rule_key).await? else { return Ok(None) };
             let fields = LockValue::parse(&holder.value);
             let is_holder = match &fields {
                 Some(fields) => {
-                    !fields.is_claim && fields.owner == from && fence.is_none_or(|fence| fence == fields.fence)
+                    !fields.is_claim && fields.owner == from_owner && fence.is_none_or(|fence| fence == fields.fence)
                 }
-                None => *holder.value == *from && fence.is_none(),
+                None => *holder.value == *from_owner && fence.is_none(),
             };
             if !is_holder {
                 return Ok(None);
@@ -111,10 +111,11 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
             if let Some(fields) = &fields {
                 self.shared.fences.observe_fence(fields.fence.0, self.shared.fences.upstream_now_us());
             }
-            let (level, meta) = fields.map(|fields| (fields.level, fields.meta)).unwrap_or_default();
+            let (level, meta) = fields.map(|fields| (fields.priority, fields.meta)).unwrap_or_default();
             let left_ms = lease_ms.or(holder.left_ms);
-            let value = NewValue::new(to, level, now_ms, locked.node(), call).with_meta(meta);
-            let result = locked.replace(&holder.value, &Write::Fenced(value, Lease::remaining(left_ms))).await;
+            let value = NewValue::new(to_owner, level, now_ms, locked.node(), call_id).with_meta(meta);
+            let result =
+                locked.replace_value(&holder.value, &LockWrite::Fenced(value, Lease::from_remaining_ms(left_ms))).await;
             let Some(grant) = result.grant else { return Err(result.to_error(key)) };
             let previous_acquired_at_ms = fields.map(|fields| fields.acquired_at_ms).filter(|at_ms| *at_ms > 0);
             Ok(Some(TransferredLock { grant, left_ms, previous_acquired_at_ms }))
@@ -123,7 +124,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
 
     /// Scans the masters one after another; the cursor encodes the current master's index. A lock is listed only for the earliest master
     /// that has it.
-    fn list_locks(self, request: &'a ScanRequest<'a>) -> BoxedResult<'a, LockPage> {
+    fn list_locks(self, request: &'a ScanRequest<'a>) -> BoxedResult<'a, LockScanPage> {
         Box::pin(async move {
             let count = self.masters.count() as u64;
             let (index, cursor) = (request.args.cursor % count, request.args.cursor / count);
@@ -140,7 +141,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                     }
                 }
                 let held = self.read_holder(&key, ReadMode::Plain, (request.is_rule_key)(&key)).await;
-                request.select(key, held)
+                request.keep_if_lock(key, held)
             });
             let locks = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
             let cursor = match String::from_utf8_lossy(&cursor).parse::<u64>() {
@@ -153,12 +154,12 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
 
     fn read_holder(self, key: &'a LockKey, mode: ReadMode, is_rule_key: bool) -> BoxedResult<'a, Option<HeldLock>> {
         Box::pin(async move {
-            let (script, args) = read_script(key, mode, KeyLayout::Plain);
+            let (script, args) = read_holder_script(key, mode, KeyLayout::Plain);
             let (votes, _) = self.run_script(script, args, majority_agrees).await;
             match votes.current_holder(key) {
                 Ok(None) => Ok(None),
                 Ok(Some(held)) if mode != ReadMode::Confirmed || votes.has_majority_holder() => {
-                    held.ensure_lock(key, is_rule_key).map(Some)
+                    held.ensure_is_lock(key, is_rule_key).map(Some)
                 }
                 Err(error) if mode != ReadMode::Confirmed => Err(error),
                 _ => Err(StoreError::NoMajority(votes.no_majority_message(key))),
@@ -167,39 +168,43 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
     }
 }
 
-impl LockedKey<'_> {
+impl QuorumKey<'_> {
     /// Runs a script that sets a lock's lease on all masters. Fails unless it is certain whether a majority set the lease in time.
-    async fn set_lease(&mut self, script: &'static Script, args: ScriptArgs, lease_ms: u64) -> Result<HoldOutcome> {
-        let (started_at, key) = (Instant::now(), &self.guard.key.clone());
+    async fn set_lease(&mut self, script: &'static Script, args: ScriptArgs, lease_ms: u64) -> Result<HolderOutcome> {
+        let (started_at, key) = (Instant::now(), &self.key_guard.key.clone());
         let (votes, pending) = self.quorum.run_script(script, args, majority_agrees).await;
-        let matched = votes.count_in(TargetState::Matched);
-        if matched >= votes.majority() {
+        let matched = votes.count_in_state(HoldState::Matched);
+        if matched >= votes.majority_size() {
             // Copy the renewed lock to any master that lacks it, even if that master replies last.
-            let is_missing = votes.votes().count() > matched;
+            let is_missing = votes.iter().count() > matched;
             self.quorum.repair_if_inconsistent(key.clone(), pending, b":1\r\n".to_vec(), is_missing);
         } else {
-            self.quorum.process_late_replies(&mut self.guard, pending, b"");
+            self.quorum.process_late_replies(&mut self.key_guard, pending, b"");
         }
-        if votes.has_majority_in(TargetState::Data) {
+        if votes.has_majority_in_state(HoldState::Data) {
             return Err(StoreError::NotALock(key.clone()));
         }
         let miscounted =
-            if injected_bug("extend-succeeds-on-minority") { votes.count_in(TargetState::Free) } else { 0 };
-        if matched + miscounted >= votes.majority() {
-            let is_in_time = Lease::LockMs(lease_ms).is_valid(started_at.elapsed(), 0);
-            return if is_in_time { Ok(HoldOutcome::Applied) } else { Err(votes.to_error(key, true)) };
+            if injected_bug("extend-succeeds-on-minority") { votes.count_in_state(HoldState::Free) } else { 0 };
+        if matched + miscounted >= votes.majority_size() {
+            let is_in_time = Lease::LockMs(lease_ms).has_time_left(started_at.elapsed(), 0);
+            return if is_in_time { Ok(HolderOutcome::Applied) } else { Err(votes.to_error(key, true)) };
         }
-        if votes.may_be_majority(matched) || !votes.has_enough_votes() {
+        if votes.could_reach_majority(matched) || !votes.has_majority_voted() {
             return Err(votes.to_error(key, false));
         }
-        Ok(if votes.count_in(TargetState::OtherHold) > 0 { HoldOutcome::HeldByAnother } else { HoldOutcome::NotHeld })
+        Ok(if votes.count_in_state(HoldState::OtherHold) > 0 {
+            HolderOutcome::HeldByAnother
+        } else {
+            HolderOutcome::NotHeld
+        })
     }
 }
 
 /// Whether a majority of the masters gave the same reply to a lock script.
 fn majority_agrees(votes: &Votes) -> bool {
-    votes.count(|vote| vote.target_state == TargetState::OtherHold && vote.previous.is_none()) >= votes.majority()
-        || votes.has_majority_in(TargetState::Matched)
-        || votes.has_majority_in(TargetState::Free)
+    votes.count(|vote| vote.hold_state == HoldState::OtherHold && vote.previous_hold.is_none()) >= votes.majority_size()
+        || votes.has_majority_in_state(HoldState::Matched)
+        || votes.has_majority_in_state(HoldState::Free)
         || votes.has_majority_holder()
 }

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use crate::any_caller::RawReply;
-use crate::error::{ErrorKind, Refusal, Result, StoreError};
+use crate::error::{ErrorKind, Result, StoreError, UpstreamErrorReply};
 use crate::reply::Reply;
 use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
 use lockgate_core::value::owner_of;
 
 /// Owner names in error messages are truncated to this length.
-const MAX_OWNER_BYTES: usize = 64;
+const MAX_OWNER_BYTES_IN_ERROR: usize = 64;
 
 /// What a master found in the key, compared with the hold that the request targeted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TargetState {
+pub(crate) enum HoldState {
     /// The key had the targeted hold, and the master applied the request to it.
     Matched,
     /// The key is held, but not by the targeted hold.
@@ -24,54 +24,61 @@ pub(crate) enum TargetState {
     Data,
 }
 
-impl TargetState {
+impl HoldState {
     /// Parses a script's result code for the targeted hold.
-    pub fn from_code(code: i64) -> TargetState {
+    pub fn from_script_code(code: i64) -> HoldState {
         match code {
-            1 => TargetState::Matched,
-            -1 => TargetState::Free,
-            -2 => TargetState::Data,
-            _ => TargetState::OtherHold,
+            1 => HoldState::Matched,
+            -1 => HoldState::Free,
+            -2 => HoldState::Data,
+            _ => HoldState::OtherHold,
         }
     }
 }
 
 #[derive(Clone)]
 pub(crate) struct Vote {
-    pub target_state: TargetState,
+    pub hold_state: HoldState,
     /// The key's value and lease before the master ran the request.
-    pub previous: Option<HeldLock>,
-    pub is_written: bool,
+    pub previous_hold: Option<HeldLock>,
+    pub wrote_value: bool,
     /// The highest fence that the master knew before the request.
     pub max_fence: u64,
     /// How much longer this restarted master's report of a free key is ignored, because the master may have lost locks.
-    pub guard_left_ms: u64,
+    pub restart_guard_left_ms: u64,
     /// The master's run ID if its vote has never counted before. `None` otherwise, and for requests that write no value.
-    pub new_run_id: Option<Arc<str>>,
+    pub run_id_if_new_master: Option<Arc<str>>,
 }
 
 impl Vote {
     /// Creates the vote of a master that wrote nothing and only reported the state of the key.
-    pub fn read_only(target_state: TargetState, previous: Option<HeldLock>) -> Vote {
-        Vote { target_state, previous, is_written: false, max_fence: 0, guard_left_ms: 0, new_run_id: None }
+    pub fn without_write(hold_state: HoldState, previous_hold: Option<HeldLock>) -> Vote {
+        Vote {
+            hold_state,
+            previous_hold,
+            wrote_value: false,
+            max_fence: 0,
+            restart_guard_left_ms: 0,
+            run_id_if_new_master: None,
+        }
     }
 
     /// Whether this vote on a delete request proves that the master no longer has `value`.
     pub fn confirms_deletion(&self, value: &[u8]) -> bool {
-        self.target_state == TargetState::Matched || self.previous.as_ref().is_none_or(|held| *held.value != *value)
+        self.hold_state == HoldState::Matched || self.previous_hold.as_ref().is_none_or(|held| *held.value != *value)
     }
 
     /// Whether the master wrote the new value and its vote counts. A recently restarted master's vote never counts: the master may have
     /// lost a lock, and what it has instead may be left over from a failed write.
     fn is_in_favor(&self) -> bool {
-        self.is_written && self.guard_left_ms == 0
+        self.wrote_value && self.restart_guard_left_ms == 0
     }
 }
 
 #[derive(Clone)]
 pub(crate) enum MasterResponse {
     Vote(Vote),
-    Refused(Refusal),
+    Refused(UpstreamErrorReply),
     /// The master is unavailable or too slow.
     Silent,
 }
@@ -86,10 +93,10 @@ impl MasterResponse {
         const UNEXPECTED: &str = "ERR unexpected reply to a lock script; is every master a Redis or Valkey?";
         let Ok(raw) = response else { return MasterResponse::Silent };
         let refusal = match Reply::parse(&raw) {
-            Some(Reply::Error(line)) => Refusal::new(line),
+            Some(Reply::Error(line)) => UpstreamErrorReply::new(line),
             reply => match reply.as_ref().and_then(to_vote) {
                 Some(vote) => return MasterResponse::Vote(vote),
-                None => Refusal::new(UNEXPECTED),
+                None => UpstreamErrorReply::new(UNEXPECTED),
             },
         };
         match refusal.kind() {
@@ -112,7 +119,7 @@ pub(crate) enum VoteOutcome {
     Held(HeldLock),
     /// Concurrent attempts split the vote, so no value has a majority. Contains the value that the most masters have.
     Split(HeldLock),
-    Refused(Refusal),
+    Refused(UpstreamErrorReply),
     /// Too few masters replied or were eligible to vote.
     Unknown,
 }
@@ -124,97 +131,97 @@ impl Votes {
     }
 
     /// For each master, its run ID if its vote has never counted before, and otherwise `None`.
-    pub fn new_run_ids(&self) -> Vec<Option<Arc<str>>> {
-        (0..self.0.len()).map(|index| self.vote(index)?.new_run_id.clone()).collect()
+    pub fn new_master_run_ids(&self) -> Vec<Option<Arc<str>>> {
+        (0..self.0.len()).map(|index| self.vote_of_master(index)?.run_id_if_new_master.clone()).collect()
     }
 
     /// Whether some masters are new (their votes have never counted), and either all masters are new or an established one has voted too.
-    pub fn can_bootstrap(&self) -> bool {
-        let new = self.count(|vote| vote.new_run_id.is_some());
-        new > 0 && (new == self.0.len() || new < self.votes().count())
+    pub fn can_initialize_new_masters(&self) -> bool {
+        let new = self.count(|vote| vote.run_id_if_new_master.is_some());
+        new > 0 && (new == self.0.len() || new < self.iter().count())
     }
 
     /// Marks a master as initialized. Its votes are ignored for another `left_ms`.
-    pub fn set_guard(&mut self, index: usize, left_ms: u64) {
+    pub fn set_restart_guard(&mut self, index: usize, left_ms: u64) {
         if let Some(MasterResponse::Vote(vote)) = &mut self.0[index] {
-            (vote.guard_left_ms, vote.new_run_id) = (left_ms, None);
+            (vote.restart_guard_left_ms, vote.run_id_if_new_master) = (left_ms, None);
         }
     }
 
     /// The indices of the masters that wrote the new value.
-    pub fn written_masters(&self) -> Vec<usize> {
-        (0..self.0.len()).filter(|index| self.vote(*index).is_some_and(|vote| vote.is_written)).collect()
+    pub fn masters_that_wrote(&self) -> Vec<usize> {
+        (0..self.0.len()).filter(|index| self.vote_of_master(*index).is_some_and(|vote| vote.wrote_value)).collect()
     }
 
-    pub fn majority(&self) -> usize {
+    pub fn majority_size(&self) -> usize {
         self.0.len() / 2 + 1
     }
 
-    pub fn vote(&self, index: usize) -> Option<&Vote> {
+    pub fn vote_of_master(&self, index: usize) -> Option<&Vote> {
         self.0[index].as_ref()?.vote()
     }
 
-    pub fn votes(&self) -> impl Iterator<Item = &Vote> {
+    pub fn iter(&self) -> impl Iterator<Item = &Vote> {
         self.0.iter().flatten().filter_map(MasterResponse::vote)
     }
 
-    fn refusals(&self) -> impl Iterator<Item = &Refusal> {
+    fn error_replies(&self) -> impl Iterator<Item = &UpstreamErrorReply> {
         let responses = self.0.iter().flatten();
         responses.filter_map(|response| if let MasterResponse::Refused(line) = response { Some(line) } else { None })
     }
 
     pub fn count(&self, predicate: impl Fn(&Vote) -> bool) -> usize {
-        self.votes().filter(|vote| predicate(vote)).count()
+        self.iter().filter(|vote| predicate(vote)).count()
     }
 
-    pub fn count_in(&self, state: TargetState) -> usize {
-        self.count(|vote| vote.target_state == state)
+    pub fn count_in_state(&self, state: HoldState) -> usize {
+        self.count(|vote| vote.hold_state == state)
     }
 
-    pub fn has_majority_in(&self, state: TargetState) -> bool {
-        self.count_in(state) >= self.majority()
+    pub fn has_majority_in_state(&self, state: HoldState) -> bool {
+        self.count_in_state(state) >= self.majority_size()
     }
 
-    pub fn has_enough_votes(&self) -> bool {
-        self.votes().count() >= self.majority()
+    pub fn has_majority_voted(&self) -> bool {
+        self.iter().count() >= self.majority_size()
     }
 
     /// Whether `count` masters would be a majority if all masters that have not replied agreed with them.
-    pub fn may_be_majority(&self, count: usize) -> bool {
-        count + self.silent_count() >= self.majority()
+    pub fn could_reach_majority(&self, count: usize) -> bool {
+        count + self.no_reply_count() >= self.majority_size()
     }
 
     /// The number of masters that have not replied, and so may hold any value.
-    pub fn silent_count(&self) -> usize {
+    pub fn no_reply_count(&self) -> usize {
         self.0.iter().filter(|response| matches!(response, None | Some(MasterResponse::Silent))).count()
     }
 
     /// Whether a majority of eligible masters wrote the new value.
     pub fn has_write_majority(&self) -> bool {
-        self.count(Vote::is_in_favor) >= self.majority()
+        self.count(Vote::is_in_favor) >= self.majority_size()
     }
 
     /// Whether a majority replaced the expected value, and a majority that has not recently restarted knows of no other holder.
-    pub fn has_replace_majority(&self) -> bool {
+    pub fn has_majority_replaced_value(&self) -> bool {
         let knows_no_other = |vote: &Vote| {
-            vote.guard_left_ms == 0 && matches!(vote.target_state, TargetState::Matched | TargetState::Free)
+            vote.restart_guard_left_ms == 0 && matches!(vote.hold_state, HoldState::Matched | HoldState::Free)
         };
-        self.count(|vote| vote.is_written && vote.target_state == TargetState::Matched) >= self.majority()
-            && self.count(knows_no_other) >= self.majority()
+        self.count(|vote| vote.wrote_value && vote.hold_state == HoldState::Matched) >= self.majority_size()
+            && self.count(knows_no_other) >= self.majority_size()
     }
 
     /// Returns `None` if `fence` is high enough, and otherwise the highest fence that the masters knew. `fence` is high enough if a
     /// majority knew only lower fences, because every earlier fence is known to a majority and any two majorities overlap.
     pub fn conflicting_fence(&self, fence: u64) -> Option<u64> {
         let below = self.count(|vote| vote.is_in_favor() && vote.max_fence < fence);
-        (below < self.majority()).then(|| self.votes().map(|vote| vote.max_fence).max().unwrap_or(0))
+        (below < self.majority_size()).then(|| self.iter().map(|vote| vote.max_fence).max().unwrap_or(0))
     }
 
     /// Returns the most common hold that the request left unchanged, and how many masters have it. The returned lease is the time until
     /// fewer than a majority of the masters have that hold.
     pub fn most_common_hold(&self) -> Option<(HeldLock, usize)> {
-        let left = |vote: &&Vote| !vote.is_written && vote.target_state != TargetState::Matched;
-        let holds: Vec<&HeldLock> = self.votes().filter(left).filter_map(|vote| vote.previous.as_ref()).collect();
+        let left = |vote: &&Vote| !vote.wrote_value && vote.hold_state != HoldState::Matched;
+        let holds: Vec<&HeldLock> = self.iter().filter(left).filter_map(|vote| vote.previous_hold.as_ref()).collect();
         let count = |value: &Arc<[u8]>| holds.iter().filter(|held| held.value == *value).count();
         let (value, count) =
             holds.iter().map(|held| (&held.value, count(&held.value))).max_by_key(|(_, count)| *count)?;
@@ -222,13 +229,13 @@ impl Votes {
             holds.iter().filter(|held| held.value == *value).map(|held| held.left_ms).collect();
         // Longest lease first; no expiry counts as the longest.
         left.sort_by_key(|left| std::cmp::Reverse(left.unwrap_or(u64::MAX)));
-        let left_ms = left[count.min(self.majority()) - 1];
+        let left_ms = left[count.min(self.majority_size()) - 1];
         Some((HeldLock { value: value.clone(), left_ms }, count))
     }
 
     /// Whether a majority of the masters has the same hold, and the request left that hold unchanged.
     pub fn has_majority_holder(&self) -> bool {
-        self.most_common_hold().is_some_and(|(_, count)| count >= self.majority())
+        self.most_common_hold().is_some_and(|(_, count)| count >= self.majority_size())
     }
 
     pub fn outcome(&self) -> VoteOutcome {
@@ -236,20 +243,20 @@ impl Votes {
             return VoteOutcome::Won;
         }
         // A recently restarted master may have lost the competing hold, so count such masters as possibly having it.
-        let guarded_writes = self.count(|vote| vote.is_written && !vote.is_in_favor());
+        let guarded_writes = self.count(|vote| vote.wrote_value && !vote.is_in_favor());
         match self.most_common_hold() {
-            Some((held, count)) if self.may_be_majority(count + guarded_writes) => VoteOutcome::Held(held),
+            Some((held, count)) if self.could_reach_majority(count + guarded_writes) => VoteOutcome::Held(held),
             Some((held, _)) => VoteOutcome::Split(held),
-            None => self.refusals().next().cloned().map_or(VoteOutcome::Unknown, VoteOutcome::Refused),
+            None => self.error_replies().next().cloned().map_or(VoteOutcome::Unknown, VoteOutcome::Refused),
         }
     }
 
     /// Returns the holder of `key` according to the masters. Fails if too few of them voted.
     pub fn current_holder(&self, key: &LockKey) -> Result<Option<HeldLock>> {
-        if !self.has_enough_votes() {
+        if !self.has_majority_voted() {
             return Err(self.to_error(key, false));
         }
-        Ok(self.most_common_hold().filter(|(_, count)| self.may_be_majority(*count)).map(|(held, _)| held))
+        Ok(self.most_common_hold().filter(|(_, count)| self.could_reach_majority(*count)).map(|(held, _)| held))
     }
 
     /// Builds the error for a request that failed for a reason other than a competing holder.
@@ -267,15 +274,15 @@ impl Votes {
         let (total, mut details) = (self.0.len(), Vec::new());
         if let Some((held, count)) = self.most_common_hold() {
             let owner = owner_of(&held.value);
-            let owner = owner[..owner.len().min(MAX_OWNER_BYTES)].escape_ascii();
+            let owner = owner[..owner.len().min(MAX_OWNER_BYTES_IN_ERROR)].escape_ascii();
             details.push(format!("held by {owner} on {count} of {total}"));
         }
-        if let silent @ 1.. = self.silent_count() {
+        if let silent @ 1.. = self.no_reply_count() {
             details.push(format!("{silent} of {total} not answering"));
         }
-        if let Some(ms) = self.votes().map(|vote| vote.guard_left_ms).max().filter(|ms| *ms > 0) {
-            let (count, secs) = (self.count(|vote| vote.guard_left_ms > 0), ms.div_ceil(1000));
-            let new = self.count(|vote| vote.new_run_id.is_some());
+        if let Some(ms) = self.iter().map(|vote| vote.restart_guard_left_ms).max().filter(|ms| *ms > 0) {
+            let (count, secs) = (self.count(|vote| vote.restart_guard_left_ms > 0), ms.div_ceil(1000));
+            let new = self.count(|vote| vote.run_id_if_new_master.is_some());
             details.push(match new {
                 0 => format!("{count} of {total} restarted and excluded for up to {secs} s"),
                 _ => format!(
@@ -283,7 +290,7 @@ impl Votes {
                 ),
             });
         }
-        if let refused @ 1.. = self.refusals().count() {
+        if let refused @ 1.. = self.error_replies().count() {
             details.push(format!("{refused} of {total} refusing"));
         }
         let separator = if details.is_empty() { "" } else { ": " };
@@ -296,17 +303,17 @@ mod tests {
     use super::*;
 
     const FREE: Vote = Vote {
-        target_state: TargetState::Free,
-        previous: None,
-        is_written: true,
+        hold_state: HoldState::Free,
+        previous_hold: None,
+        wrote_value: true,
         max_fence: 0,
-        guard_left_ms: 0,
-        new_run_id: None,
+        restart_guard_left_ms: 0,
+        run_id_if_new_master: None,
     };
 
     fn held(value: &str, left_ms: u64) -> Vote {
         let held = Some(HeldLock { value: value.as_bytes().into(), left_ms: Some(left_ms) });
-        Vote { target_state: TargetState::OtherHold, previous: held, is_written: false, ..FREE }
+        Vote { hold_state: HoldState::OtherHold, previous_hold: held, wrote_value: false, ..FREE }
     }
 
     fn votes(responses: &[Option<Vote>]) -> Votes {
@@ -336,18 +343,18 @@ mod tests {
 
     #[test]
     fn a_restarted_master_does_not_vote_for_a_free_key() {
-        let restarted = Vote { guard_left_ms: 5000, ..FREE };
+        let restarted = Vote { restart_guard_left_ms: 5000, ..FREE };
         assert_eq!(votes(&[Some(FREE), Some(restarted.clone()), None]).outcome(), VoteOutcome::Unknown);
         let VoteOutcome::Held(_) = votes(&[Some(FREE), Some(restarted.clone()), Some(held("w2", 70))]).outcome() else {
             panic!("w2 may have had both")
         };
         // The restarted master's value may be left over from a failed round, while the silent master has the real holder.
-        let replaced = Vote { target_state: TargetState::Matched, ..restarted };
+        let replaced = Vote { hold_state: HoldState::Matched, ..restarted };
         assert_eq!(votes(&[Some(FREE), Some(replaced.clone()), None]).outcome(), VoteOutcome::Unknown);
         let with =
-            |third| votes(&[Some(Vote { target_state: TargetState::Matched, ..FREE }), Some(replaced.clone()), third]);
-        assert!(!with(None).has_replace_majority() && !with(Some(held("w2", 70))).has_replace_majority());
-        assert!(with(Some(Vote { is_written: false, ..FREE })).has_replace_majority());
+            |third| votes(&[Some(Vote { hold_state: HoldState::Matched, ..FREE }), Some(replaced.clone()), third]);
+        assert!(!with(None).has_majority_replaced_value() && !with(Some(held("w2", 70))).has_majority_replaced_value());
+        assert!(with(Some(Vote { wrote_value: false, ..FREE })).has_majority_replaced_value());
     }
 
     #[test]
@@ -370,7 +377,7 @@ mod tests {
             message,
             "too few masters of the quorum agree on 'lock:1': held by w2 on 1 of 3, 2 of 3 not answering"
         );
-        let restarted = Some(Vote { guard_left_ms: 1500, ..FREE });
+        let restarted = Some(Vote { restart_guard_left_ms: 1500, ..FREE });
         let message = votes(&[restarted.clone(), restarted, Some(FREE)]).no_majority_message(&key);
         assert!(message.ends_with(": 2 of 3 restarted and excluded for up to 2 s"), "{message}");
     }

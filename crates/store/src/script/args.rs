@@ -4,16 +4,16 @@ use lockgate_core::domain::{CallId, FIELD_SEPARATOR};
 use lockgate_resp::protocol::number;
 
 /// Initial buffer size, enough for the keys and arguments of most scripts.
-const TYPICAL_BYTES: usize = 512;
+const INITIAL_BUFFER_BYTES: usize = 512;
 /// Room for the RESP headers that a request adds to its arguments.
-const HEADER_BYTES: usize = 48;
+const RESP_HEADER_BYTES: usize = 48;
 /// The RESP header of an argument whose length is not known yet. Most lengths have two digits, which overwrite the zeros in place.
-const OPEN_HEADER: &[u8] = b"$00\r\n";
+const PLACEHOLDER_BULK_HEADER: &[u8] = b"$00\r\n";
 
 /// The keys of one script call, followed by its arguments.
 pub struct ScriptArgs {
     /// The RESP encoding of the keys and arguments, one bulk string each.
-    bytes: Vec<u8>,
+    resp_bytes: Vec<u8>,
     count: usize,
     key_count: usize,
 }
@@ -21,18 +21,18 @@ pub struct ScriptArgs {
 impl ScriptArgs {
     /// Encodes `keys` and `args`. Further arguments can be pushed afterwards.
     pub fn new(keys: &[&[u8]], args: &[&[u8]]) -> ScriptArgs {
-        let mut encoded = ScriptArgs::with_capacity(keys.len(), TYPICAL_BYTES);
+        let mut encoded = ScriptArgs::with_capacity(keys.len(), INITIAL_BUFFER_BYTES);
         encoded.push_all(keys).push_all(args);
         encoded
     }
 
     /// Creates an empty list. The first `key_count` strings that are pushed are its keys.
     pub fn with_capacity(key_count: usize, bytes: usize) -> ScriptArgs {
-        ScriptArgs { bytes: Vec::with_capacity(bytes), count: 0, key_count }
+        ScriptArgs { resp_bytes: Vec::with_capacity(bytes), count: 0, key_count }
     }
 
     pub fn push(&mut self, arg: &[u8]) -> &mut ScriptArgs {
-        push_bulk_string(&mut self.bytes, arg);
+        push_bulk_string(&mut self.resp_bytes, arg);
         self.count += 1;
         self
     }
@@ -59,66 +59,67 @@ impl ScriptArgs {
 
     /// Pushes the bytes that `write` appends to the buffer as one argument.
     pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> &mut ScriptArgs {
-        let header_at = self.bytes.len();
-        self.bytes.extend_from_slice(OPEN_HEADER);
-        write(&mut self.bytes);
-        self.close_arg(header_at)
+        let header_at = self.resp_bytes.len();
+        self.resp_bytes.extend_from_slice(PLACEHOLDER_BULK_HEADER);
+        write(&mut self.resp_bytes);
+        self.patch_length_header(header_at)
     }
 
-    fn close_arg(&mut self, header_at: usize) -> &mut ScriptArgs {
-        let (length, digits) = (self.bytes.len() - header_at - OPEN_HEADER.len(), header_at + 1..header_at + 3);
+    fn patch_length_header(&mut self, header_at: usize) -> &mut ScriptArgs {
+        let (length, digits) =
+            (self.resp_bytes.len() - header_at - PLACEHOLDER_BULK_HEADER.len(), header_at + 1..header_at + 3);
         if let Ok(length @ ..100) = u8::try_from(length) {
-            self.bytes[digits].copy_from_slice(&[b'0' + length / 10, b'0' + length % 10]);
+            self.resp_bytes[digits].copy_from_slice(&[b'0' + length / 10, b'0' + length % 10]);
             if length < 10 {
                 // RESP allows no leading zero.
-                self.bytes.remove(header_at + 1);
+                self.resp_bytes.remove(header_at + 1);
             }
         } else {
-            self.bytes.splice(digits, itoa::Buffer::new().format(length).bytes());
+            self.resp_bytes.splice(digits, itoa::Buffer::new().format(length).bytes());
         }
-        self.bytes.extend_from_slice(b"\r\n");
+        self.resp_bytes.extend_from_slice(b"\r\n");
         self.count += 1;
         self
     }
 
-    /// The offset at which the next argument starts, for [`ScriptArgs::with_inserted`].
-    pub fn offset(&self) -> usize {
-        self.bytes.len()
+    /// The offset at which the next argument starts, for [`ScriptArgs::with_inserted_args`].
+    pub fn next_arg_offset(&self) -> usize {
+        self.resp_bytes.len()
     }
 
     /// Returns a copy with extra arguments. `inserted` lists the byte offset and content of each, in ascending order of offset.
-    pub fn with_inserted(&self, inserted: &[(usize, &[u8])]) -> ScriptArgs {
-        let (mut copy, mut start) = (ScriptArgs { bytes: Vec::with_capacity(TYPICAL_BYTES), ..*self }, 0);
+    pub fn with_inserted_args(&self, inserted: &[(usize, &[u8])]) -> ScriptArgs {
+        let (mut copy, mut start) = (ScriptArgs { resp_bytes: Vec::with_capacity(INITIAL_BUFFER_BYTES), ..*self }, 0);
         for &(offset, arg) in inserted {
-            copy.bytes.extend_from_slice(&self.bytes[start..offset]);
+            copy.resp_bytes.extend_from_slice(&self.resp_bytes[start..offset]);
             copy.push(arg);
             start = offset;
         }
-        copy.bytes.extend_from_slice(&self.bytes[start..]);
+        copy.resp_bytes.extend_from_slice(&self.resp_bytes[start..]);
         copy
     }
 
     /// The script's first key, which selects the master in a cluster. Empty if the script has no keys.
     pub fn first_key(&self) -> &[u8] {
-        let header = number::parse_length_line(&self.bytes).filter(|_| self.key_count > 0);
-        header.map_or(&[], |(length, start)| &self.bytes[start..start + length as usize])
+        let header = number::parse_length_line(&self.resp_bytes).filter(|_| self.key_count > 0);
+        header.map_or(&[], |(length, start)| &self.resp_bytes[start..start + length as usize])
     }
 
     /// Encodes the full request. `prefix` is the command and its script or digest, as two bulk strings.
     pub fn to_request(&self, prefix: &[u8]) -> Vec<u8> {
-        let mut out = Vec::with_capacity(prefix.len() + self.bytes.len() + HEADER_BYTES);
-        push_length(&mut out, b'*', 3 + self.count);
+        let mut out = Vec::with_capacity(prefix.len() + self.resp_bytes.len() + RESP_HEADER_BYTES);
+        push_length_header(&mut out, b'*', 3 + self.count);
         out.extend_from_slice(prefix);
         push_bulk_string(&mut out, itoa::Buffer::new().format(self.key_count).as_bytes());
-        out.extend_from_slice(&self.bytes);
+        out.extend_from_slice(&self.resp_bytes);
         out
     }
 }
 
 /// Writes one script argument that consists of several fields, separated by `FIELD_SEPARATOR`.
-pub struct Fields<'a>(pub &'a mut Vec<u8>);
+pub struct FieldWriter<'a>(pub &'a mut Vec<u8>);
 
-impl Fields<'_> {
+impl FieldWriter<'_> {
     pub fn append(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.extend_from_slice(bytes);
         self
@@ -130,7 +131,7 @@ impl Fields<'_> {
 
     /// Appends a decimal number, zero-padded to at least `digits` digits.
     pub fn append_padded(&mut self, number: u64, digits: usize) -> &mut Self {
-        number::push_unsigned(number, digits, self.0);
+        number::write_unsigned(number, digits, self.0);
         self
     }
 
@@ -140,7 +141,7 @@ impl Fields<'_> {
     }
 
     pub fn append_call_id(&mut self, call: CallId) -> &mut Self {
-        call.push(self.0);
+        call.append_base36(self.0);
         self
     }
 
@@ -151,13 +152,13 @@ impl Fields<'_> {
 }
 
 fn push_bulk_string(out: &mut Vec<u8>, arg: &[u8]) {
-    push_length(out, b'$', arg.len());
+    push_length_header(out, b'$', arg.len());
     out.extend_from_slice(arg);
     out.extend_from_slice(b"\r\n");
 }
 
 #[inline]
-fn push_length(out: &mut Vec<u8>, kind: u8, length: usize) {
+fn push_length_header(out: &mut Vec<u8>, kind: u8, length: usize) {
     // Fast path: nearly all lengths have one or two digits.
     if let Ok(length @ ..100) = u8::try_from(length) {
         let (tens, ones) = (b'0' + length / 10, b'0' + length % 10);
@@ -167,7 +168,7 @@ fn push_length(out: &mut Vec<u8>, kind: u8, length: usize) {
         };
     }
     out.push(kind);
-    number::push(length as i64, out);
+    number::write_decimal(length as i64, out);
     out.extend_from_slice(b"\r\n");
 }
 
@@ -187,7 +188,7 @@ mod tests {
     fn args_are_built_from_fields() {
         let mut args = ScriptArgs::new(&[], &[b""]);
         args.push_with(|out| {
-            Fields(out).append_number(0).end_field().append_padded(7, 3).end_field().append_call_id(CallId(36));
+            FieldWriter(out).append_number(0).end_field().append_padded(7, 3).end_field().append_call_id(CallId(36));
         });
         args.push(b"a\0b").push_optional(None).push_optional(Some(12)).push_flag(true);
         assert_encodes(&args, &[b"0", b"", b"0\x1f007\x1f10", b"a\0b", b"", b"12", b"1"]);
@@ -208,8 +209,11 @@ mod tests {
     #[test]
     fn arguments_are_inserted_at_their_offsets() {
         let mut args = ScriptArgs::new(&[b"k"], &[]);
-        let (first, second) = (args.offset(), args.push(b"b").offset());
+        let (first, second) = (args.next_arg_offset(), args.push(b"b").next_arg_offset());
         args.push(b"d");
-        assert_encodes(&args.with_inserted(&[(first, b"a"), (second, b"c")]), &[b"1", b"k", b"a", b"b", b"c", b"d"]);
+        assert_encodes(
+            &args.with_inserted_args(&[(first, b"a"), (second, b"c")]),
+            &[b"1", b"k", b"a", b"b", b"c", b"d"],
+        );
     }
 }

@@ -3,8 +3,8 @@
 use super::{BATCH, RELEASE, RENEW, Script, TRANSFER};
 
 /// Returns the owner (`None` for `LOCK.FORCE`) and fence of each release of `key` in a release or batch command.
-pub fn releases_of<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
-    let runs_script = |script: &Script| argv.get(1).is_some_and(|arg| script.source.matches_arg(arg));
+pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
+    let runs_script = |script: &Script| argv.get(1).is_some_and(|arg| script.source.matches_text_or_sha(arg));
     let release = |index: usize| {
         let conditions: Vec<&str> =
             std::str::from_utf8(argv[index + 1]).expect("a well-formed script call").split('\x1f').collect();
@@ -22,10 +22,10 @@ pub fn releases_of<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, 
     releases
 }
 
-pub fn is_renewal(argv: &[&[u8]]) -> bool {
-    argv.get(1).is_some_and(|script| RENEW.source.matches_arg(script))
+pub fn is_renew_script_call(argv: &[&[u8]]) -> bool {
+    argv.get(1).is_some_and(|script| RENEW.source.matches_text_or_sha(script))
 }
 
-pub fn is_transfer(argv: &[&[u8]]) -> bool {
-    argv.get(1).is_some_and(|script| TRANSFER.source.matches_arg(script))
+pub fn is_transfer_script_call(argv: &[&[u8]]) -> bool {
+    argv.get(1).is_some_and(|script| TRANSFER.source.matches_text_or_sha(script))
 }

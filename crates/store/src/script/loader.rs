@@ -6,49 +6,52 @@
 //! - `-- bug ID: CODE` replaces the next line of code while that bug is injected, and is dropped otherwise.
 //! - Comment lines and indentation are removed, because the server hashes the whole text of every `EVAL`.
 
-use lockgate_core::testing::active_bug;
+use lockgate_core::testing::injected_bug_name;
 
 macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("../../../../lua/", $name)))),*] };
 }
 
 /// The path and source of every file in `lua/`.
-const FILES: &[(&str, &str)] = files! {
+const LUA_FILES: &[(&str, &str)] = files! {
     "acquire.lua" "acquire_all.lua" "ask.lua" "ballot.lua" "batch.lua" "clean.lua" "extend.lua" "found.lua" "hand_over.lua" "import.lua"
     "key_state.lua" "lead.lua" "look.lua" "may_batch.lua" "may_change.lua" "release.lua" "renew.lua" "set_nx.lua" "transfer.lua"
     "turn.lua" "undo.lua" "lib/fence.lua" "lib/holds.lua" "lib/queue.lua" "lib/value.lua"
 };
 
-const CODEC_PREFIX: &str = "Value.";
+const LUA_VALUE_CODEC_PREFIX: &str = "Value.";
 
 /// Returns the script in `file` as it is sent to the upstream.
-pub fn load(file: &str) -> String {
-    let (mut text, codec) = (expand(&read(file), active_bug()), expand(&read("lib/value.lua"), active_bug()));
+pub fn assemble_script(file: &str) -> String {
+    let (mut text, codec) = (
+        preprocess_lua(&read_lua_file(file), injected_bug_name()),
+        preprocess_lua(&read_lua_file("lib/value.lua"), injected_bug_name()),
+    );
     // Inline the `Value.` calls from last to first, so that a nested call is inlined before the call that contains it.
-    while let Some(start) = text.rfind(CODEC_PREFIX) {
-        let inlined = inline_call(&text[start..], &codec).expect("lib/value.lua defines the function");
+    while let Some(start) = text.rfind(LUA_VALUE_CODEC_PREFIX) {
+        let inlined = inline_lua_call(&text[start..], &codec).expect("lib/value.lua defines the function");
         text.replace_range(start.., &inlined);
     }
     text
 }
 
-fn read(file: &str) -> String {
+fn read_lua_file(file: &str) -> String {
     // The environment variable `LOCKGATE_LUA` names a folder to read instead of `lua/`, so that one build can test many mutated scripts.
     #[cfg(feature = "testing")]
     if let Some(folder) = std::env::var_os("LOCKGATE_LUA") {
         return std::fs::read_to_string(std::path::Path::new(&folder).join(file)).expect("LOCKGATE_LUA has every file");
     }
-    FILES.iter().find(|(name, _)| *name == file).expect("FILES lists every file").1.to_owned()
+    LUA_FILES.iter().find(|(name, _)| *name == file).expect("FILES lists every file").1.to_owned()
 }
 
 /// Expands `-- include` lines, applies the `-- bug` lines of the injected `bug`, and blanks comment lines.
-fn expand(source: &str, bug: Option<&str>) -> String {
+fn preprocess_lua(source: &str, bug: Option<&str>) -> String {
     let (mut text, mut replacement) = (String::new(), None);
     for line in source.lines().map(str::trim) {
         if let Some((id, code)) = line.strip_prefix("-- bug ").and_then(|marker| marker.split_once(':')) {
             replacement = replacement.or((bug == Some(id)).then(|| code.trim()));
         } else if let Some(file) = line.strip_prefix("-- include ") {
-            text += &expand(&read(file), bug);
+            text += &preprocess_lua(&read_lua_file(file), bug);
         } else {
             text.extend([if line.starts_with("--") { "" } else { replacement.take().unwrap_or(line) }, "\n"]);
         }
@@ -57,11 +60,11 @@ fn expand(source: &str, bug: Option<&str>) -> String {
 }
 
 /// Inlines the Lua call at the start of `text`. The Lua source `codec` defines the called function as a single `return` expression.
-fn inline_call(text: &str, codec: &str) -> Option<String> {
+fn inline_lua_call(text: &str, codec: &str) -> Option<String> {
     let (name, rest) = text.split_at(text.find('(')? + 1);
     let definition = codec.lines().find_map(|line| line.strip_prefix("function ")?.strip_prefix(name))?;
     let (parameters, body) = definition.strip_suffix(" end")?.split_once(") return ")?;
-    let (arguments, rest) = split_arguments(rest)?;
+    let (arguments, rest) = split_lua_arguments(rest)?;
     let parameters: Vec<&str> = parameters.split(", ").collect();
     if parameters.len() != arguments.len() {
         return None;
@@ -78,7 +81,7 @@ fn inline_call(text: &str, codec: &str) -> Option<String> {
 }
 
 /// Splits the text after a Lua call's opening parenthesis into the arguments and the remaining text. Parenthesizes compound arguments.
-fn split_arguments(text: &str) -> Option<(Vec<String>, &str)> {
+fn split_lua_arguments(text: &str) -> Option<(Vec<String>, &str)> {
     let (mut arguments, mut start, mut depth) = (Vec::new(), 0, 0);
     let (mut is_in_string, mut has_operator) = (false, false);
     for (index, char) in text.char_indices() {
@@ -108,26 +111,26 @@ mod tests {
 
     #[test]
     fn every_script_is_assembled_completely() {
-        for (file, _) in FILES.iter().filter(|(file, _)| *file != "lib/value.lua") {
-            let text = load(file);
-            assert!(!text.contains("--") && !text.contains(CODEC_PREFIX), "{file}: {text}");
+        for (file, _) in LUA_FILES.iter().filter(|(file, _)| *file != "lib/value.lua") {
+            let text = assemble_script(file);
+            assert!(!text.contains("--") && !text.contains(LUA_VALUE_CODEC_PREFIX), "{file}: {text}");
         }
     }
 
     #[test]
     fn a_bug_marker_replaces_the_next_line_only_while_it_is_active() {
         let source = "a()\n  -- bug one: x:b(1)\n  -- bug two:\n  b()\nc()\n";
-        assert_eq!(expand(source, None), "a()\nb()\nc()\n");
-        assert_eq!(expand(source, Some("one")), "a()\nx:b(1)\nc()\n");
-        assert_eq!(expand(source, Some("two")), "a()\n\nc()\n");
+        assert_eq!(preprocess_lua(source, None), "a()\nb()\nc()\n");
+        assert_eq!(preprocess_lua(source, Some("one")), "a()\nx:b(1)\nc()\n");
+        assert_eq!(preprocess_lua(source, Some("two")), "a()\n\nc()\n");
     }
 
     #[test]
     fn a_codec_call_is_replaced_by_its_expression() {
         let codec = "function Value.join(a, b) return (a .. 'a' .. b:sub(2)) end";
-        let inlined = inline_call("Value.join(f(1, ')'), x or y) + 1", codec);
+        let inlined = inline_lua_call("Value.join(f(1, ')'), x or y) + 1", codec);
         assert_eq!(inlined.as_deref(), Some("(f(1, ')') .. 'a' .. (x or y):sub(2)) + 1"));
-        assert_eq!(inline_call("Value.join(x)", codec), None);
-        assert_eq!(inline_call("Value.split(x, y)", codec), None);
+        assert_eq!(inline_lua_call("Value.join(x)", codec), None);
+        assert_eq!(inline_lua_call("Value.split(x, y)", codec), None);
     }
 }

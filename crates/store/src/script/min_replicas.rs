@@ -11,12 +11,12 @@ use crate::error::ErrorKind;
 use crate::reply::send;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::Link;
-use lockgate_upstream::link::scripts::Permission;
+use lockgate_upstream::link::scripts::CommandPermission;
 
 /// Lua code that is prepended to every script that writes. On servers older than Redis 7, it returns before the script has any effect.
-pub(super) const VERSION_CHECK: &str = "if not redis.acl_check_cmd then return {ok='REDIS6'} end ";
+pub(super) const REDIS_6_CHECK_LUA: &str = "if not redis.acl_check_cmd then return {ok='REDIS6'} end ";
 /// The reply of a script that stopped early because the server is older than Redis 7.
-pub(super) const OLD_SERVER_REPLY: &[u8] = b"+REDIS6\r\n";
+pub(super) const REDIS_6_DETECTED_REPLY: &[u8] = b"+REDIS6\r\n";
 
 /// Errors that abort a transaction, although the script may succeed without one.
 const RETRY_WITHOUT_TRANSACTION_ERRORS: [&[u8]; 5] = [b"-OOM ", b"-MOVED ", b"-ASK ", b"-TRYAGAIN ", b"-CLUSTERDOWN "];
@@ -36,61 +36,68 @@ impl From<CallError> for TransactionError {
 
 /// Runs the script `source` if the server accepts plain writes, and otherwise returns the error that a plain write gets. `source` must not
 /// contain the Redis version check. `only_grants` means that the script only acquires locks, so it cannot succeed without free memory.
-pub(super) async fn run(
+pub(super) async fn run_if_server_writable(
     source: &ScriptSource,
     caller: &impl Caller,
     args: &ScriptArgs,
     only_grants: bool,
 ) -> Result<Vec<u8>, CallError> {
     let key = args.first_key();
-    let connection = || caller.pin_to_link_for(key).and_then(|bound| Some((bound.link_for(key)?, bound)));
-    let mut bound = connection().filter(|(link, _)| link.scripts().multi.get() == Permission::Allowed);
+    let connection = || caller.pin_to_link_for_key(key).and_then(|bound| Some((bound.link_for_key(key)?, bound)));
+    let mut bound =
+        connection().filter(|(link, _)| link.script_support().multi_permission.get() == CommandPermission::Allowed);
     let is_multi_allowed = bound.is_some();
     if !is_multi_allowed {
         // If MULTI turns out to be denied, the script pipelined behind it still runs, so check for write access first.
-        if let Some(refusal) = check_before(caller, key).await? {
+        if let Some(refusal) = check_writable_before_script(caller, key).await? {
             return Ok(refusal);
         }
-        bound = connection().filter(|(link, _)| link.scripts().multi.get() != Permission::Denied);
+        bound =
+            connection().filter(|(link, _)| link.script_support().multi_permission.get() != CommandPermission::Denied);
     }
     if let Some((link, bound)) = bound {
-        let position = bound.position();
-        let send = async |script| in_transaction(&bound, &link, key, script).await;
-        match source.run(args, Some(link.scripts()), position.as_deref(), is_multi_allowed && only_grants, send).await {
+        let position = bound.pipeline_position();
+        let send = async |script| run_in_transaction(&bound, &link, key, script).await;
+        match source
+            .run(args, Some(link.script_support()), position.as_deref(), is_multi_allowed && only_grants, send)
+            .await
+        {
             Ok(reply) => return Ok(reply),
             Err(TransactionError::Call(error)) => return Err(error),
-            Err(TransactionError::Impossible(reply)) if position.is_some_and(|at| at.is_final()) => return Ok(reply),
+            Err(TransactionError::Impossible(reply)) if position.is_some_and(|at| at.needs_no_retry()) => {
+                return Ok(reply);
+            }
             Err(TransactionError::Impossible(_)) => {}
         }
-        if let Some(refusal) = check_before(caller, key).await? {
+        if let Some(refusal) = check_writable_before_script(caller, key).await? {
             return Ok(refusal);
         }
     }
     let reply = source.run(args, None, None, false, async |script| caller.call(script).await).await?;
-    check_after(caller, key, reply).await
+    check_writable_after_script(caller, key, reply).await
 }
 
 /// Sends the request `script` in a transaction through `bound`, a caller bound to `link`, and returns the script's reply.
-async fn in_transaction(
+async fn run_in_transaction(
     bound: &impl Caller,
     link: &Link,
     key: &[u8],
     script: Vec<u8>,
 ) -> Result<Vec<u8>, TransactionError> {
     // There is no await between these calls, so no other request can end up inside the transaction.
-    let (multi, write) = (send(bound, &[b"MULTI"]), send(bound, &[b"DEL", &companion::absent_key(key)]));
+    let (multi, write) = (send(bound, &[b"MULTI"]), send(bound, &[b"DEL", &companion::unused_slot_key(key)]));
     let (script, exec) = (bound.call(script), send(bound, &[b"EXEC"]));
-    let permission = &link.scripts().multi;
+    let permission = &link.script_support().multi_permission;
     let multi = multi.await?;
     if multi != b"+OK\r\n" {
-        if is_denied(&multi) {
-            permission.set(Permission::Denied);
+        if is_command_denied(&multi) {
+            permission.set(CommandPermission::Denied);
         }
-        return Ok(check_after(bound, key, script.await?).await?);
+        return Ok(check_writable_after_script(bound, key, script.await?).await?);
     }
     let (write, script, exec) = (write.await?, script.await?, exec.await?);
     if let Some(results) = exec.strip_prefix(b"*2\r\n") {
-        permission.set(Permission::Allowed);
+        permission.set(CommandPermission::Allowed);
         let first_len = memchr::memchr(b'\n', results).map_or(0, |end| end + 1);
         return Ok(results[first_len..].to_vec());
     }
@@ -100,11 +107,11 @@ async fn in_transaction(
     }
     let at_exec =
         exec.strip_prefix(b"-EXECABORT Transaction discarded because of: ").map(|reason| [b"-", reason].concat());
-    if is_denied(&write) || at_exec.as_deref().is_some_and(is_denied) {
-        permission.set(Permission::Denied);
+    if is_command_denied(&write) || at_exec.as_deref().is_some_and(is_command_denied) {
+        permission.set(CommandPermission::Denied);
     }
     let error = [write, script].into_iter().find(|reply| reply.starts_with(b"-")).or(at_exec).unwrap_or(exec);
-    if permission.get() == Permission::Denied
+    if permission.get() == CommandPermission::Denied
         || RETRY_WITHOUT_TRANSACTION_ERRORS.iter().any(|code| error.starts_with(code))
     {
         return Err(TransactionError::Impossible(error));
@@ -113,14 +120,14 @@ async fn in_transaction(
 }
 
 /// Returns the error reply if the server of `key` refuses plain writes. Runs before the script is sent.
-async fn check_before(caller: &impl Caller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+async fn check_writable_before_script(caller: &impl Caller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     let checked = probe_write_refusal(caller, key).await;
     checked.map_err(|(CallError::Unavailable(reason) | CallError::Lost(reason))| CallError::Unavailable(reason))
 }
 
 /// Returns the script's `reply` if the server still accepts plain writes. Otherwise the call fails as if its reply had been lost: the
 /// client gets no grant, and the lock engine undoes whatever the script wrote.
-async fn check_after(caller: &impl Caller, key: &[u8], reply: Vec<u8>) -> Result<Vec<u8>, CallError> {
+async fn check_writable_after_script(caller: &impl Caller, key: &[u8], reply: Vec<u8>) -> Result<Vec<u8>, CallError> {
     if reply.starts_with(b"-") {
         return Ok(reply);
     }
@@ -140,11 +147,11 @@ async fn check_after(caller: &impl Caller, key: &[u8], reply: Vec<u8>) -> Result
 async fn probe_write_refusal(caller: &impl Caller, key: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
     const BAD_ARGUMENTS: [&[u8]; 2] = [b"-ERR value is not an integer", b"-ERR syntax error"];
     let writes: [&[&[u8]]; 3] =
-        [&[b"PEXPIRE", key, b""], &[b"DEL", &companion::absent_key(key)], &[b"SET", key, b"", b"NX", b"XX"]];
+        [&[b"PEXPIRE", key, b""], &[b"DEL", &companion::unused_slot_key(key)], &[b"SET", key, b"", b"NX", b"XX"]];
     let mut reply = Vec::new();
     for write in writes {
         reply = send(caller, write).await?;
-        if !is_denied(&reply) {
+        if !is_command_denied(&reply) {
             break;
         }
     }
@@ -152,8 +159,8 @@ async fn probe_write_refusal(caller: &impl Caller, key: &[u8]) -> Result<Option<
     Ok((!is_accepted).then_some(reply))
 }
 
-fn is_denied(reply: &[u8]) -> bool {
-    ErrorKind::of_reply(reply).is_some_and(|kind| kind.is_noperm() || kind == ErrorKind::UnknownCommand)
+fn is_command_denied(reply: &[u8]) -> bool {
+    ErrorKind::from_raw_reply(reply).is_some_and(|kind| kind.is_noperm() || kind == ErrorKind::UnknownCommand)
 }
 
 #[cfg(test)]

@@ -9,9 +9,9 @@ pub(crate) mod source;
 
 use std::sync::LazyLock;
 
-pub(crate) use args::{Fields, ScriptArgs};
+pub(crate) use args::{FieldWriter, ScriptArgs};
 use lockgate_upstream::call::{CallError, Caller};
-use min_replicas::{OLD_SERVER_REPLY, VERSION_CHECK};
+use min_replicas::{REDIS_6_CHECK_LUA, REDIS_6_DETECTED_REPLY};
 use source::ScriptSource;
 
 /// A Lua script that performs one lock operation.
@@ -34,28 +34,38 @@ enum ScriptEffect {
 
 impl Script {
     fn new(file: &str, effect: ScriptEffect) -> Self {
-        let text = loader::load(file);
-        let check = if effect == ScriptEffect::Reads { "" } else { VERSION_CHECK };
+        let text = loader::assemble_script(file);
+        let check = if effect == ScriptEffect::Reads { "" } else { REDIS_6_CHECK_LUA };
         Script { source: ScriptSource::new(&format!("{check}{text}")), unchecked: ScriptSource::new(&text), effect }
     }
 
     /// Runs the script and returns its raw reply.
     pub async fn run(&self, caller: &impl Caller, keys: &[&[u8]], args: &[&[u8]]) -> Result<Vec<u8>, CallError> {
-        self.run_encoded(caller, &ScriptArgs::new(keys, args)).await
+        self.run_with_encoded_args(caller, &ScriptArgs::new(keys, args)).await
     }
 
-    pub(crate) async fn run_encoded(&self, caller: &impl Caller, args: &ScriptArgs) -> Result<Vec<u8>, CallError> {
-        let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for(args.first_key())).flatten();
-        let support = link.as_ref().map(|link| link.scripts());
+    pub(crate) async fn run_with_encoded_args(
+        &self,
+        caller: &impl Caller,
+        args: &ScriptArgs,
+    ) -> Result<Vec<u8>, CallError> {
+        let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for_key(args.first_key())).flatten();
+        let support = link.as_ref().map(|link| link.script_support());
         if !support.is_some_and(|support| support.is_redis_6.get()) {
             let send = async |request| caller.call(request).await;
-            let reply = self.source.run(args, support, caller.position().as_deref(), true, send).await?;
-            if reply != OLD_SERVER_REPLY {
+            let reply = self.source.run(args, support, caller.pipeline_position().as_deref(), true, send).await?;
+            if reply != REDIS_6_DETECTED_REPLY {
                 return Ok(reply);
             }
             support.inspect(|support| support.is_redis_6.set(true));
         }
-        Box::pin(min_replicas::run(&self.unchecked, caller, args, self.effect == ScriptEffect::Grants)).await
+        Box::pin(min_replicas::run_if_server_writable(
+            &self.unchecked,
+            caller,
+            args,
+            self.effect == ScriptEffect::Grants,
+        ))
+        .await
     }
 }
 

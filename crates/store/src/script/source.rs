@@ -4,7 +4,7 @@
 use super::args::ScriptArgs;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame;
-use lockgate_upstream::link::scripts::{Permission, PipelinePosition, ScriptSupport};
+use lockgate_upstream::link::scripts::{CommandPermission, PipelinePosition, ScriptSupport};
 
 /// The start of a request that runs a script, pre-encoded as RESP in both its `EVAL` and its `EVALSHA` form.
 pub struct ScriptSource {
@@ -16,7 +16,7 @@ pub struct ScriptSource {
 
 impl ScriptSource {
     pub fn new(text: &str) -> ScriptSource {
-        let evalsha_prefix = encode_prefix(b"EVALSHA", digest(text.as_bytes()).as_bytes());
+        let evalsha_prefix = encode_prefix(b"EVALSHA", sha1_hex(text.as_bytes()).as_bytes());
         ScriptSource { eval_prefix: encode_prefix(b"EVAL", text.as_bytes()), evalsha_prefix }
     }
 
@@ -35,19 +35,21 @@ impl ScriptSource {
         send: impl AsyncFn(Vec<u8>) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
         if let Some((support, position)) = support.zip(position) {
-            let is_final = may_be_final && position.is_followed() && support.eval.get() == Permission::Allowed;
+            let is_final = may_be_final
+                && position.has_later_command()
+                && support.eval_permission.get() == CommandPermission::Allowed;
             if is_final {
-                position.mark_final();
+                position.mark_no_retry_needed();
             }
             // The first script on a connection uses `EVAL`, to find out whether the connection's user may run that command.
-            if is_final || support.eval.get() == Permission::Unknown {
+            if is_final || support.eval_permission.get() == CommandPermission::Unknown {
                 let reply = send(self.eval_request(args)).await?;
                 if !reply.starts_with(b"-") {
-                    support.eval.set(Permission::Allowed);
+                    support.eval_permission.set(CommandPermission::Allowed);
                 }
                 let is_denied = reply.starts_with(b"-NOPERM");
                 if is_denied && memchr::memmem::find(&reply, b"'eval'").is_some() {
-                    support.eval.set(Permission::Denied);
+                    support.eval_permission.set(CommandPermission::Denied);
                 } else if !is_denied || is_final {
                     return Ok(reply);
                 }
@@ -62,13 +64,13 @@ impl ScriptSource {
 
     /// Whether the command argument `arg` is this script's digest or text.
     #[cfg(feature = "testing")]
-    pub fn matches_arg(&self, arg: &[u8]) -> bool {
+    pub fn matches_text_or_sha(&self, arg: &[u8]) -> bool {
         encode_prefix(b"EVAL", arg) == self.eval_prefix || encode_prefix(b"EVALSHA", arg) == self.evalsha_prefix
     }
 }
 
 /// The SHA1 digest in hexadecimal, as servers compute it for scripts.
-pub fn digest(text: &[u8]) -> String {
+pub fn sha1_hex(text: &[u8]) -> String {
     sha1_smol::Sha1::from(text).digest().to_string()
 }
 

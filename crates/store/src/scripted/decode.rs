@@ -10,31 +10,36 @@ use crate::reply::parse_time_us;
 use crate::transition::*;
 use lockgate_core::domain::{CallId, Fence, LockKey};
 use lockgate_core::grant::AcquireAttempt;
-use lockgate_core::locks::{Grant, GrantRecipient, LocalCallRef, RegisteredCall, ValueSpec};
+use lockgate_core::locks::{Grant, GrantRecipient, LocalGrantee, RegisteredWaiter, ValueSpec};
 use lockgate_core::value::{LockValue, MAX_FENCE, NewValue};
 
-pub(crate) struct Decoder {
+pub(crate) struct ScriptReplyDecoder {
     pub node: Arc<str>,
     pub fences: Arc<FenceAllocator>,
 }
 
-impl Decoder {
-    pub fn resolve_local_call(&self, value: &[u8]) -> Option<LocalCallRef> {
+impl ScriptReplyDecoder {
+    pub fn local_call_in_lock_value(&self, value: &[u8]) -> Option<LocalGrantee> {
         let fields = LockValue::parse(value)?;
         self.fences.observe_stored_fence(fields.fence);
         fields.local_call(&self.node)
     }
 
-    pub fn acquire(&self, reply: &Reply, input: &GrantInput<'_>, sent: &AcquireAttempt) -> Result<AcquireScriptReply> {
-        let (is_set_nx, at_ms) = (sent.form.is_set_nx(), input.context.sent_us / 1000);
-        let grant = |fence: i64| match &sent.form {
-            ValueSpec::Lock { .. } => self.accept_grant(sent.new_value(&self.node, at_ms), fence),
+    pub fn decode_acquire(
+        &self,
+        reply: &Reply,
+        input: &GrantInput<'_>,
+        sent: &AcquireAttempt,
+    ) -> Result<AcquireScriptReply> {
+        let (is_set_nx, at_ms) = (sent.value_spec.is_set_nx(), input.context.sent_at_us / 1000);
+        let grant = |fence: i64| match &sent.value_spec {
+            ValueSpec::Lock { .. } => self.rebuild_grant(sent.new_lock_value(&self.node, at_ms), fence),
             ValueSpec::SetNx { value, .. } => Ok(Grant { fence: Fence(0), value: value.clone() }),
         };
         let parts = match reply {
             Integer(0) if is_set_nx => return Ok(AcquireScriptReply::NotSet),
             Integer(fence) => return Ok(AcquireScriptReply::Granted(grant(*fence)?, None)),
-            reply => reply.elements()?,
+            reply => reply.as_array()?,
         };
         match parts {
             [Text(status), Integer(fence), Text(registered)] if status == b"granted" => {
@@ -47,7 +52,7 @@ impl Decoder {
                 if status == b"held" =>
             {
                 let registered = sent.rank_input.may_queue.then(|| CallId::parse(registered));
-                let held = HeldLock::new(value, *pttl).ensure_lock(input.key, input.is_rule_key || is_set_nx)?;
+                let held = HeldLock::new(value, *pttl).ensure_is_lock(input.key, input.is_rule_key || is_set_nx)?;
                 Ok(AcquireScriptReply::Refused(held, registered, parse_time_us(secs, micros)?))
             }
             [parts @ .., Text(secs), Text(micros)] => {
@@ -59,13 +64,13 @@ impl Decoder {
     }
 
     /// Decodes the reply of `lua/hand_over.lua`. If the script was asked to confirm a reservation, `confirmed` is the resulting grant.
-    pub fn hand_over(
+    pub fn decode_hand_over(
         &self,
         reply: &Reply,
         input: &GrantInput<'_>,
         confirmed: Option<Grant>,
     ) -> Result<HandOverScriptReply> {
-        Ok(match reply.elements()? {
+        Ok(match reply.as_array()? {
             [Text(status), Text(registered)] => match (status.as_slice(), confirmed) {
                 (b"over", _) => HandOverScriptReply::Expired(CallId::parse(registered)),
                 (b"free", _) => HandOverScriptReply::Free(CallId::parse(registered)),
@@ -73,7 +78,7 @@ impl Decoder {
                 _ => return Err(unexpected_reply()),
             },
             [Text(status), Text(value), Integer(pttl), Text(registered)] if status == b"held" => {
-                let held = HeldLock::new(value, *pttl).ensure_lock(input.key, input.accepts_any_value())?;
+                let held = HeldLock::new(value, *pttl).ensure_is_lock(input.key, input.treats_any_value_as_lock())?;
                 HandOverScriptReply::StillHeld(held, CallId::parse(registered))
             }
             parts => {
@@ -83,36 +88,36 @@ impl Decoder {
         })
     }
 
-    pub fn release(&self, reply: &Reply, input: &GrantInput<'_>, is_forced: bool) -> Result<ReleaseScriptReply> {
+    pub fn decode_release(&self, reply: &Reply, input: &GrantInput<'_>, is_forced: bool) -> Result<ReleaseScriptReply> {
         if let Integer(code) = reply {
             return parse_release_code(*code);
         }
-        let [Integer(code), Text(secs), Text(micros), parts @ ..] = reply.elements()? else {
-            return Err(not_a_lock_or_unexpected(input.key, reply));
+        let [Integer(code), Text(secs), Text(micros), parts @ ..] = reply.as_array()? else {
+            return Err(error_for_non_lock_reply(input.key, reply));
         };
         let released_at_us = if secs.is_empty() { None } else { Some(parse_time_us(secs, micros)?) };
         let result = ReleaseScriptReply { released_at_us, ..parse_release_code(*code)? };
         let (parts, forced_value) = match (is_forced, parts.split_last(), result.outcome) {
-            (_, _, HoldOutcome::HeldByAnother) => return Ok(result),
-            (true, Some((Text(value), parts)), HoldOutcome::Applied) => (parts, Some(value.as_slice().into())),
+            (_, _, HolderOutcome::HeldByAnother) => return Ok(result),
+            (true, Some((Text(value), parts)), HolderOutcome::Applied) => (parts, Some(value.as_slice().into())),
             _ => (parts, None),
         };
         let (hand_over, registered) = match parts {
             [Text(status), Text(registered)] if status == b"free" => (None, CallId::parse(registered)),
             parts => self.recipient(parts, input).map(|(recipient, registered)| (Some(recipient), registered))?,
         };
-        Ok(ReleaseScriptReply { hand_over, registered: Some(registered), forced_value, ..result })
+        Ok(ReleaseScriptReply { hand_over, registered_waiter: Some(registered), forced_value, ..result })
     }
 
     /// Decodes the reply of `lua/acquire_all.lua`. `value` is the lock value that the script wrote to free keys.
-    pub fn acquire_all(&self, reply: &Reply, keys: &[LockKey], value: NewValue<'_>) -> Result<AcquireAllReply> {
+    pub fn decode_acquire_all(&self, reply: &Reply, keys: &[LockKey], value: NewValue<'_>) -> Result<AcquireAllReply> {
         let key_index = |number: i64| {
             let key_index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
             key_index.filter(|key_index| *key_index < keys.len()).ok_or_else(unexpected_reply)
         };
-        match reply.elements()? {
+        match reply.as_array()? {
             [Text(status), entries @ ..] if status == b"granted" && entries.len() == keys.len() => {
-                let locks = entries.iter().map(|entry| self.acquired_lock(entry, value));
+                let locks = entries.iter().map(|entry| self.decode_acquired_lock(entry, value));
                 Ok(AcquireAllReply::Granted(locks.collect::<Result<_, _>>()?))
             }
             [Text(status), Integer(number), Integer(is_provisional)] if status == b"in the way" => {
@@ -125,47 +130,50 @@ impl Decoder {
         }
     }
 
-    fn acquired_lock(&self, entry: &Reply, value: NewValue<'_>) -> Result<AcquiredLock> {
+    fn decode_acquired_lock(&self, entry: &Reply, value: NewValue<'_>) -> Result<AcquiredLock> {
         if let Integer(fence) = entry {
             let fence = parse_fence(*fence)?;
-            self.fences.raise_max_fence(fence.0);
+            self.fences.raise_max_seen_fence(fence.0);
             return Ok(AcquiredLock { grant: value.to_grant(fence), is_new: true, previous_value: None });
         }
-        let [Text(before), Text(current)] = entry.elements()? else { return Err(unexpected_reply()) };
+        let [Text(before), Text(current)] = entry.as_array()? else { return Err(unexpected_reply()) };
         let grant = parse_grant(current)?;
         // If the previous lock value has this call's ID, an earlier try of the same call acquired the lock and its reply was lost.
-        let is_new = self.resolve_local_call(before).is_some_and(|named| named.call == value.call && !named.is_repeat);
+        let is_new =
+            self.local_call_in_lock_value(before).is_some_and(|named| named.call == value.call && !named.is_reacquired);
         Ok(AcquiredLock { grant, is_new, previous_value: Some(before.as_slice().into()) })
     }
 
-    pub fn transfer(&self, reply: &Reply, key: &LockKey) -> Result<Option<TransferredLock>> {
+    pub fn decode_transfer(&self, reply: &Reply, key: &LockKey) -> Result<Option<TransferredLock>> {
         if *reply == Integer(0) {
             return Ok(None);
         }
-        match reply.elements()? {
+        match reply.as_array()? {
             [Text(status), Text(value), Integer(pttl), Integer(acquired_at_ms)] if status == b"moved" => {
                 let grant = parse_grant(value)?;
-                self.fences.raise_max_fence(grant.fence.0);
+                self.fences.raise_max_seen_fence(grant.fence.0);
                 let previous_acquired_at_ms = u64::try_from(*acquired_at_ms).ok().filter(|at_ms| *at_ms > 0);
                 Ok(Some(TransferredLock { grant, left_ms: u64::try_from(*pttl).ok(), previous_acquired_at_ms }))
             }
-            _ => Err(not_a_lock_or_unexpected(key, reply)),
+            _ => Err(error_for_non_lock_reply(key, reply)),
         }
     }
 
     /// Decodes which waiter got the lock. `parts` is `handed` and a fence (or `claimed` and a lock value), the waiter's call ID, and the
     /// call ID of this node's next registered waiter.
-    fn recipient(&self, parts: &[Reply], input: &GrantInput<'_>) -> Result<(GrantRecipient, RegisteredCall)> {
+    fn recipient(&self, parts: &[Reply], input: &GrantInput<'_>) -> Result<(GrantRecipient, RegisteredWaiter)> {
         let [Text(status), given, Text(call), Text(registered)] = parts else { return Err(unexpected_reply()) };
         let call = CallId::parse(call);
         let recipient = match (status.as_slice(), given) {
             (b"claimed", Text(value)) => GrantRecipient::Claimed { call, value: value.as_slice().into() },
             (b"handed", Integer(fence)) => {
-                let offer = input.offers.iter().find(|offer| Some(offer.call) == call).ok_or_else(unexpected_reply)?;
+                let offer =
+                    input.offered_waiters.iter().find(|offer| Some(offer.call) == call).ok_or_else(unexpected_reply)?;
                 let ValueSpec::Lock { owner, meta, .. } = &offer.value_spec else { return Err(unexpected_reply()) };
-                let at_ms = input.context.sent_us / 1000;
-                let value = NewValue::new(owner.as_bytes(), offer.level, at_ms, &self.node, offer.call).with_meta(meta);
-                GrantRecipient::LocalWaiter { call: offer.call, grant: self.accept_grant(value, *fence)? }
+                let at_ms = input.context.sent_at_us / 1000;
+                let value =
+                    NewValue::new(owner.as_bytes(), offer.priority, at_ms, &self.node, offer.call).with_meta(meta);
+                GrantRecipient::LocalWaiter { call: offer.call, grant: self.rebuild_grant(value, *fence)? }
             }
             _ => return Err(unexpected_reply()),
         };
@@ -173,7 +181,7 @@ impl Decoder {
     }
 
     /// Rebuilds the lock value that a script wrote, from the `fence` that the script returned, and records that fence.
-    fn accept_grant(&self, value: NewValue<'_>, fence: i64) -> Result<Grant> {
+    fn rebuild_grant(&self, value: NewValue<'_>, fence: i64) -> Result<Grant> {
         let fence = parse_fence(fence)?;
         self.fences.observe_fence(fence.0, self.fences.upstream_now_us());
         Ok(value.to_grant(fence))
@@ -182,7 +190,7 @@ impl Decoder {
 
 /// Parses the reply of `lua/look.lua`.
 pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>> {
-    match reply.elements()? {
+    match reply.as_array()? {
         [Text(status)] if status == b"free" => Ok(None),
         [Text(status), Text(value), Integer(pttl)] if status == b"held" => Ok(Some(HeldLock::new(value, *pttl))),
         _ => Err(unexpected_reply()),
@@ -192,10 +200,10 @@ pub fn parse_holder(reply: &Reply) -> Result<Option<HeldLock>> {
 /// Parses the reply of `lua/import.lua`.
 pub fn parse_import_outcome(reply: &Reply) -> Result<ImportOutcome> {
     const TOO_FAR_AHEAD: &str = "ERR the fence is too far ahead of the upstream's clock; omit it to get a new one";
-    match reply.integer()? {
+    match reply.as_integer()? {
         fence @ 0.. => Ok(ImportOutcome::Written(Fence(fence.unsigned_abs()))),
         -1 => Ok(ImportOutcome::KeyExists),
-        -2 => Err(StoreError::refused(TOO_FAR_AHEAD)),
+        -2 => Err(StoreError::from_error_line(TOO_FAR_AHEAD)),
         _ => Err(unexpected_reply()),
     }
 }
@@ -211,22 +219,22 @@ fn parse_grant(value: &[u8]) -> Result<Grant> {
 /// Parses a release script's result code. A code above 1 means success, and is the time of the acquisition in Unix ms.
 fn parse_release_code(code: i64) -> Result<ReleaseScriptReply> {
     match code {
-        2.. => Ok(ReleaseScriptReply::new(HoldOutcome::Applied, Some(code.unsigned_abs()))),
+        2.. => Ok(ReleaseScriptReply::new(HolderOutcome::Applied, Some(code.unsigned_abs()))),
         _ => Ok(ReleaseScriptReply::new(parse_hold_outcome(code)?, None)),
     }
 }
 
-pub fn parse_hold_outcome(code: i64) -> Result<HoldOutcome> {
+pub fn parse_hold_outcome(code: i64) -> Result<HolderOutcome> {
     match code {
-        1 => Ok(HoldOutcome::Applied),
-        0 => Ok(HoldOutcome::HeldByAnother),
-        -1 => Ok(HoldOutcome::NotHeld),
+        1 => Ok(HolderOutcome::Applied),
+        0 => Ok(HolderOutcome::HeldByAnother),
+        -1 => Ok(HolderOutcome::NotHeld),
         _ => Err(unexpected_reply()),
     }
 }
 
-pub fn not_a_lock_or_unexpected(key: &LockKey, reply: &Reply) -> StoreError {
-    match reply.elements() {
+pub fn error_for_non_lock_reply(key: &LockKey, reply: &Reply) -> StoreError {
+    match reply.as_array() {
         Ok([Text(status)]) if status == b"no lock" => StoreError::NotALock(key.clone()),
         _ => unexpected_reply(),
     }

@@ -5,22 +5,22 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
-use crate::fences::{FenceAllocator, replication_id};
+use crate::fences::{FenceAllocator, parse_replication_id};
 use crate::reply::Reply;
 use crate::script::{Script, ScriptArgs};
 use crate::transition::{BatchReplies, ScriptReply};
 use lockgate_upstream::call::{CallError, Caller};
 
-pub struct Runner {
+pub struct ScriptRunner {
     pub fences: Arc<FenceAllocator>,
     /// Notified when the upstream replies `-READONLY`.
-    pub recheck_master: Notify,
+    pub readonly_error_seen: Notify,
 }
 
-impl Runner {
+impl ScriptRunner {
     /// Pins `caller` to one connection, and checks that master's replication ID, which may raise the fence floor. A script that can issue a
     /// fence must read the floor afterwards and run on the returned caller.
-    pub async fn bind_to_master<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C> {
+    pub async fn pin_to_identified_master<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C> {
         let caller = caller.pin_to_link();
         if let Some(info) = caller.identify_master(key).await? {
             self.observe_replication_info(&info)?;
@@ -29,26 +29,26 @@ impl Runner {
     }
 
     fn observe_replication_info(&self, info: &[u8]) -> Result<()> {
-        if ErrorKind::of_reply(info) == Some(ErrorKind::Busy) {
+        if ErrorKind::from_raw_reply(info) == Some(ErrorKind::Busy) {
             return Err(StoreError::from_raw_reply(info));
         }
-        self.fences.observe_replication_id(replication_id(info), self.fences.upstream_now_us());
+        self.fences.observe_replication_id(parse_replication_id(info), self.fences.upstream_now_us());
         Ok(())
     }
 
     /// Runs `script` and parses its reply. An error reply from the upstream is returned as `Err`.
     pub async fn run(&self, script: &Script, caller: &impl Caller, args: &ScriptArgs) -> Result<Reply> {
-        let failover_floor = self.fences.failover_floor();
+        let failover_floor = self.fences.min_fence_since_failover();
         // Used if the connection closed before the script was fully sent, for example after a long pause. The fence floor in `args` is
         // still valid unless a failover has happened since `args` was encoded.
         let retry_on_another_link = async || -> Result<Vec<u8>> {
-            let caller = self.bind_to_master(caller, args.first_key()).await?;
-            if self.fences.failover_floor() != failover_floor {
+            let caller = self.pin_to_identified_master(caller, args.first_key()).await?;
+            if self.fences.min_fence_since_failover() != failover_floor {
                 return Err(CallError::Unavailable("another master has taken over".into()).into());
             }
-            Ok(script.run_encoded(&caller, args).await?)
+            Ok(script.run_with_encoded_args(&caller, args).await?)
         };
-        let raw = match script.run_encoded(caller, args).await {
+        let raw = match script.run_with_encoded_args(caller, args).await {
             Err(CallError::Unavailable(_)) if caller.has_lost_link() => Box::pin(retry_on_another_link()).await?,
             outcome => outcome?,
         };
@@ -70,9 +70,9 @@ impl Runner {
 
     fn check_error_reply(&self, reply: Reply) -> Result<Reply> {
         let Reply::Error(line) = reply else { return Ok(reply) };
-        let error = StoreError::refused(line);
+        let error = StoreError::from_error_line(line);
         if error.kind() == Some(ErrorKind::ReadOnly) {
-            self.recheck_master.notify_one();
+            self.readonly_error_seen.notify_one();
         }
         Err(error)
     }

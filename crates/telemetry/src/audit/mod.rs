@@ -5,7 +5,7 @@ mod chain;
 mod file;
 mod verify;
 
-pub use verify::{ChainStatus, verify};
+pub use verify::{AuditChainStatus, verify_audit_chain};
 
 use std::collections::VecDeque;
 use std::io;
@@ -38,28 +38,28 @@ pub struct AuditError {
 
 /// Checks that the audit log could be started at `path`, and changes nothing.
 pub fn check_writable(path: &Path) -> Result<(), AuditError> {
-    file::check(path).map_err(|cause| AuditError { path: path.to_owned(), cause })
+    file::check_can_open(path).map_err(|cause| AuditError { path: path.to_owned(), cause })
 }
 
 /// The queue of records for the writer thread, shared by all workers.
 pub struct AuditLog {
     queue: Mutex<AuditQueue>,
-    wakeup: Condvar,
-    is_failing: AtomicBool,
-    on_failure: AuditFailurePolicy,
+    writer_wakeup: Condvar,
+    last_write_failed: AtomicBool,
+    failure_policy: AuditFailurePolicy,
 }
 
 #[derive(Default)]
 struct AuditQueue {
     /// The audit records to write, as JSON objects that do not have the `seq` and `prev` fields yet.
     lines: VecDeque<String>,
-    dropped: u64,
+    dropped_count: u64,
     is_closing: bool,
 }
 
 /// Owns the writer thread. Dropping it writes the queued records and joins the thread.
 pub struct AuditWriter {
-    audit: Arc<AuditLog>,
+    audit_log: Arc<AuditLog>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -74,30 +74,30 @@ impl AuditWriter {
             Err(cause) if has_predecessor && cause.kind() == io::ErrorKind::WouldBlock => None,
             file => Some(file.map_err(failed)?),
         };
-        let audit = Arc::new(AuditLog {
+        let audit_log = Arc::new(AuditLog {
             queue: Mutex::default(),
-            wakeup: Condvar::new(),
-            is_failing: AtomicBool::new(false),
-            on_failure: settings.on_failure,
+            writer_wakeup: Condvar::new(),
+            last_write_failed: AtomicBool::new(false),
+            failure_policy: settings.on_failure,
         });
-        let writer_log = audit.clone();
+        let writer_log = audit_log.clone();
         let thread = std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
             if let Some(file) = file.or_else(|| writer_log.open_with_retry(open)) {
                 writer_log.run_writer(file);
             }
         });
-        Ok(AuditWriter { audit, thread: Some(thread.map_err(failed)?) })
+        Ok(AuditWriter { audit_log, thread: Some(thread.map_err(failed)?) })
     }
 
-    pub fn audit(&self) -> &Arc<AuditLog> {
-        &self.audit
+    pub fn audit_log(&self) -> &Arc<AuditLog> {
+        &self.audit_log
     }
 }
 
 impl Drop for AuditWriter {
     fn drop(&mut self) {
-        self.audit.queue.lock().is_closing = true;
-        self.audit.wakeup.notify_one();
+        self.audit_log.queue.lock().is_closing = true;
+        self.audit_log.writer_wakeup.notify_one();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -109,17 +109,17 @@ impl AuditLog {
     pub fn append(&self, object: String) {
         let mut queue = self.queue.lock();
         if queue.lines.len() >= MAX_QUEUED_RECORDS {
-            queue.dropped += 1;
+            queue.dropped_count += 1;
             return;
         }
         queue.lines.push_back(object);
         drop(queue);
-        self.wakeup.notify_one();
+        self.writer_wakeup.notify_one();
     }
 
     /// Whether audited actions must be refused, because writes are failing and `on_failure` is `refuse`.
-    pub fn should_refuse(&self) -> bool {
-        self.on_failure == AuditFailurePolicy::Refuse && self.is_failing.load(Ordering::Relaxed)
+    pub fn should_refuse_commands(&self) -> bool {
+        self.failure_policy == AuditFailurePolicy::Refuse && self.last_write_failed.load(Ordering::Relaxed)
     }
 
     /// Retries until the file can be opened; records stay queued meanwhile. Returns `None` if this process shuts down first.
@@ -136,16 +136,16 @@ impl AuditLog {
     fn run_writer(&self, mut file: AuditFile) {
         loop {
             let mut queue = self.queue.lock();
-            while queue.lines.is_empty() && queue.dropped == 0 && !queue.is_closing {
-                self.wakeup.wait(&mut queue);
+            while queue.lines.is_empty() && queue.dropped_count == 0 && !queue.is_closing {
+                self.writer_wakeup.wait(&mut queue);
             }
             let is_closing = queue.is_closing;
-            let (lines, dropped) = (std::mem::take(&mut queue.lines), std::mem::take(&mut queue.dropped));
+            let (lines, dropped) = (std::mem::take(&mut queue.lines), std::mem::take(&mut queue.dropped_count));
             drop(queue);
             let is_written = self.write_batch(&mut file, lines, dropped);
             if is_closing {
                 let queue = self.queue.lock();
-                let missing = queue.lines.len() as u64 + queue.dropped;
+                let missing = queue.lines.len() as u64 + queue.dropped_count;
                 if !is_written && missing > 0 {
                     tracing::error!(missing, "the last audit records could not be written before shutdown");
                 }
@@ -163,24 +163,24 @@ impl AuditLog {
     /// unwritten lines are then requeued ahead of newer ones or counted as dropped.
     fn write_batch(&self, file: &mut AuditFile, mut lines: VecDeque<String>, dropped: u64) -> bool {
         if dropped > 0 {
-            lines.push_back(chain::gap_record(dropped));
+            lines.push_back(chain::audit_gap_record(dropped));
         }
         let outcome = file.append(&mut lines);
-        self.is_failing.store(outcome.is_err(), Ordering::Relaxed);
+        self.last_write_failed.store(outcome.is_err(), Ordering::Relaxed);
         let Err(error) = outcome else { return true };
         static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-        if let Some(times) = LOG_LIMITER.record() {
+        if let Some(times) = LOG_LIMITER.record_occurrence() {
             let path = file.path.display().to_string();
-            tracing::error!(%error, times, path, on_failure = self.on_failure.name(), "the audit log cannot be written");
+            tracing::error!(%error, times, path, on_failure = self.failure_policy.name(), "the audit log cannot be written");
         }
         let mut queue = self.queue.lock();
         if dropped > 0 {
             // Remove the unwritten record that reports dropped lines, and keep the count for the next write.
             lines.pop_back();
-            queue.dropped += dropped;
+            queue.dropped_count += dropped;
         }
-        match self.on_failure {
-            AuditFailurePolicy::Drop => queue.dropped += lines.len() as u64,
+        match self.failure_policy {
+            AuditFailurePolicy::Drop => queue.dropped_count += lines.len() as u64,
             AuditFailurePolicy::Refuse => {
                 lines.append(&mut queue.lines);
                 queue.lines = lines;

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::io::{self, BufRead};
 use std::path::{Path, PathBuf};
 
-use super::chain::{ChainLink, GENESIS_HASH, is_record_prefix};
+use super::chain::{GENESIS_HASH, HashChainLink, is_audit_record_prefix};
 use lockgate_config::text_file;
 use lockgate_core::text;
 
 /// The result of verifying an audit log.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ChainStatus {
+pub enum AuditChainStatus {
     /// Nothing is missing between the first line, numbered `first_seq`, and the last. Truncation after that line can be detected only by
     /// comparing `last_hash` with a copy stored elsewhere.
     Intact { lines: u64, first_seq: u64, last_hash: String },
@@ -21,10 +21,10 @@ pub enum ChainStatus {
 }
 
 /// Verifies the chain across all files. They are read in the order in which they were written, regardless of the order of `paths`.
-pub fn verify(paths: &[PathBuf]) -> Result<ChainStatus, (PathBuf, io::Error)> {
+pub fn verify_audit_chain(paths: &[PathBuf]) -> Result<AuditChainStatus, (PathBuf, io::Error)> {
     let mut files = Vec::new();
     for path in paths {
-        let first = first_seq_in(path).map_err(|error| (path.clone(), error))?;
+        let first = first_seq_in_file(path).map_err(|error| (path.clone(), error))?;
         files.push((first.unwrap_or(u64::MAX), path));
     }
     files.sort();
@@ -33,35 +33,35 @@ pub fn verify(paths: &[PathBuf]) -> Result<ChainStatus, (PathBuf, io::Error)> {
         let failed = |error| (path.to_path_buf(), error);
         for line in read_lines(path).map_err(failed)? {
             let (number, line) = line.map_err(failed)?;
-            match verify_link(&line, last.as_ref()) {
+            match verify_chain_link(&line, last.as_ref()) {
                 Ok(link) => last = Some(link),
-                Err(reason) => return Ok(ChainStatus::Broken { file: path.to_path_buf(), line: number, reason }),
+                Err(reason) => return Ok(AuditChainStatus::Broken { file: path.to_path_buf(), line: number, reason }),
             }
             lines += 1;
         }
     }
-    let Some(ChainLink { seq, hash }) = last else { return Ok(ChainStatus::Empty) };
-    Ok(ChainStatus::Intact { lines, first_seq: seq - (lines - 1), last_hash: hash })
+    let Some(HashChainLink { seq, hash }) = last else { return Ok(AuditChainStatus::Empty) };
+    Ok(AuditChainStatus::Intact { lines, first_seq: seq - (lines - 1), last_hash: hash })
 }
 
 /// Returns the non-blank lines with their line numbers. Encoding, line endings and indentation are normalized, so that a log that was
 /// copied through Windows still verifies.
 fn read_lines(path: &Path) -> io::Result<impl Iterator<Item = io::Result<(u64, Vec<u8>)>>> {
     let lines = (1..)
-        .zip(text_file::decode(File::open(path)?)?.split(b'\n'))
+        .zip(text_file::utf8_reader(File::open(path)?)?.split(b'\n'))
         .map(|(number, line)| Ok((number, text::strip_bom(&line?).trim_ascii().to_vec())));
     Ok(lines.filter(|line| !matches!(line, Ok((_, line)) if line.is_empty())))
 }
 
-fn first_seq_in(path: &Path) -> io::Result<Option<u64>> {
+fn first_seq_in_file(path: &Path) -> io::Result<Option<u64>> {
     let first = read_lines(path)?.next().transpose()?;
-    Ok(first.and_then(|(_, line)| ChainLink::parse(&line)).map(|(link, _)| link.seq))
+    Ok(first.and_then(|(_, line)| HashChainLink::parse(&line)).map(|(link, _)| link.seq))
 }
 
-fn verify_link(line: &[u8], before: Option<&ChainLink>) -> Result<ChainLink, &'static str> {
-    let is_truncated = is_record_prefix(line) && !line.ends_with(b"}");
+fn verify_chain_link(line: &[u8], before: Option<&HashChainLink>) -> Result<HashChainLink, &'static str> {
+    let is_truncated = is_audit_record_prefix(line) && !line.ends_with(b"}");
     let unreadable = if is_truncated { "the line is incomplete" } else { "the line is not an audit record" };
-    let (link, prev) = ChainLink::parse(line).ok_or(unreadable)?;
+    let (link, prev) = HashChainLink::parse(line).ok_or(unreadable)?;
     match before {
         Some(before) if link.seq != before.seq + 1 => Err("lines are missing before it"),
         Some(before) if prev != before.hash => Err("the line before it was changed"),

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::EventClient;
-use super::json::{bytes_to_json, merge_objects};
+use super::json::{bytes_to_json, merge_json_objects};
 use lockgate_core::domain::{LockKey, PriorityLevel};
 
 /// A client action that only the audit log records.
@@ -41,9 +41,9 @@ impl AuditEvent {
             AuditEvent::AuthFailed => ("auth_failed", json!({})),
             AuditEvent::Denied { command, reason } => ("denied", json!({ "command": command, "why": reason })),
             AuditEvent::Promoted { key, owner, level } => {
-                ("promoted", merge_objects(waiter_fields(key, owner), json!({ "priority": level.name() })))
+                ("promoted", merge_json_objects(waiter_json_fields(key, owner), json!({ "priority": level.name() })))
             }
-            AuditEvent::Cancelled { key, owner } => ("cancelled", waiter_fields(key, owner)),
+            AuditEvent::Cancelled { key, owner } => ("cancelled", waiter_json_fields(key, owner)),
             AuditEvent::CleanedUp { removed } => ("cleaned_up", json!({ "removed": removed })),
             AuditEvent::SlowLogReset => ("slow_log_reset", json!({})),
             AuditEvent::Configured { name, value } => ("configured", json!({ "name": name, "value": value })),
@@ -52,14 +52,14 @@ impl AuditEvent {
                 ("users_changed", json!({ "command": command, "users": users }))
             }
         };
-        let (user, client) = (bytes_to_json(&client.user), client.session);
+        let (user, client) = (bytes_to_json(&client.user), client.session_id);
         let common = json!({
             "event": event, "user": user, "client": client, "addr": address, "node": node, "at_ms": at_ms,
         });
-        merge_objects(common, fields).to_string()
+        merge_json_objects(common, fields).to_string()
     }
 }
 
-fn waiter_fields(key: &LockKey, owner: &[u8]) -> Value {
+fn waiter_json_fields(key: &LockKey, owner: &[u8]) -> Value {
     json!({ "db": key.db, "key": bytes_to_json(&key.name), "owner": bytes_to_json(owner) })
 }

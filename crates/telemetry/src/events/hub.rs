@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::attribution::Attribution;
+use super::attribution::ClientAttribution;
 use super::{AuditEvent, EventClient, LockEvent, SystemEvent, WebhookOutbox, json};
 use crate::audit::AuditLog;
 use lockgate_core::domain::LockKey;
@@ -32,9 +32,9 @@ pub enum ChannelKind {
 }
 
 impl ChannelKind {
-    const BOTH: [ChannelKind; 2] = [ChannelKind::All, ChannelKind::PerLock];
+    const ALL_KINDS: [ChannelKind; 2] = [ChannelKind::All, ChannelKind::PerLock];
 
-    fn bit(self) -> u8 {
+    fn mask_bit(self) -> u8 {
         1 << self as u8
     }
 }
@@ -44,7 +44,7 @@ impl ChannelKind {
 pub struct OutgoingEvent {
     /// The lock that the event concerns; `None` for a system event.
     pub key: Option<LockKey>,
-    pub text: String,
+    pub json: String,
 }
 
 impl OutgoingEvent {
@@ -59,9 +59,9 @@ impl OutgoingEvent {
 
 /// The audit log, with the lookups that identify the client and its address for each record.
 struct AuditSink {
-    audit: Arc<AuditLog>,
-    attribution: Attribution,
-    addresses: Box<dyn Fn(u64) -> Option<String> + Send + Sync>,
+    audit_log: Arc<AuditLog>,
+    client_attribution: ClientAttribution,
+    client_address_lookup: Box<dyn Fn(u64) -> Option<String> + Send + Sync>,
 }
 
 /// The events that have not been published yet.
@@ -69,10 +69,10 @@ struct AuditSink {
 struct UnsentEvents {
     events: VecDeque<OutgoingEvent>,
     /// How many events were dropped before the oldest buffered one, and the time of the last drop.
-    dropped: Option<(u64, u64)>,
+    dropped_count_and_time: Option<(u64, u64)>,
     /// Circuit breaker events that occurred while nobody was subscribed, with their times. An upstream outage also disconnects the
     /// subscribers, so these events are kept until the subscribers reconnect.
-    breaker_events: VecDeque<(u64, OutgoingEvent)>,
+    circuit_breaker_events: VecDeque<(u64, OutgoingEvent)>,
 }
 
 /// Distributes events to Pub/Sub subscribers, the webhook and the audit log.
@@ -82,18 +82,18 @@ pub struct EventHub {
     /// The number of subscribers on this node, indexed by [`ChannelKind`].
     local_subscribers: [AtomicUsize; 2],
     /// The channel kinds that have subscribers on other nodes, one bit each.
-    remote_mask: AtomicU8,
+    remote_subscriber_mask: AtomicU8,
     /// Caches whether any node has a subscriber, so that the check is one atomic load.
     has_subscribers: AtomicBool,
-    unsent: Mutex<UnsentEvents>,
-    max_unsent: usize,
+    unsent_events: Mutex<UnsentEvents>,
+    max_unsent_events: usize,
     dropped_count: AtomicU64,
     audit: OnceLock<AuditSink>,
-    webhook: OnceLock<WebhookOutbox>,
+    webhook_queue: OnceLock<WebhookOutbox>,
     /// Notified when there is an event to publish.
     pub event_ready: Notify,
     /// Notified when the buffer is a quarter full, because waiting longer to batch events would risk dropping some.
-    pub buffer_filling: Notify,
+    pub buffer_quarter_full: Notify,
     /// Notified when this node's subscriptions have changed.
     pub subscriptions_changed: Notify,
     /// Notified when the first subscriber appears on any node, and when the audit log or the webhook is enabled.
@@ -101,8 +101,8 @@ pub struct EventHub {
 }
 
 impl EventHub {
-    pub fn new(node: Arc<str>, max_unsent: usize) -> Arc<EventHub> {
-        Arc::new(EventHub { node, max_unsent, ..EventHub::default() })
+    pub fn new(node: Arc<str>, max_unsent_events: usize) -> Arc<EventHub> {
+        Arc::new(EventHub { node, max_unsent_events, ..EventHub::default() })
     }
 
     /// Whether any node has a subscriber.
@@ -111,25 +111,25 @@ impl EventHub {
     }
 
     fn has_subscribers_on(&self, channel: ChannelKind) -> bool {
-        (self.local_mask() | self.remote_mask.load(Ordering::SeqCst)) & channel.bit() != 0
+        (self.local_subscriber_mask() | self.remote_subscriber_mask.load(Ordering::SeqCst)) & channel.mask_bit() != 0
     }
 
     /// The channel kinds that have subscribers on this node, one bit per [`ChannelKind`].
-    pub fn local_mask(&self) -> u8 {
-        ChannelKind::BOTH
+    pub fn local_subscriber_mask(&self) -> u8 {
+        ChannelKind::ALL_KINDS
             .into_iter()
             .filter(|channel| self.local_subscribers[*channel as usize].load(Ordering::SeqCst) > 0)
-            .fold(0, |mask, channel| mask | channel.bit())
+            .fold(0, |mask, channel| mask | channel.mask_bit())
     }
 
     /// Sets the channel kinds that have subscribers on other nodes.
-    pub fn set_remote_mask(&self, mask: u8) {
-        self.remote_mask.store(mask, Ordering::SeqCst);
+    pub fn set_remote_subscriber_mask(&self, mask: u8) {
+        self.remote_subscriber_mask.store(mask, Ordering::SeqCst);
         self.refresh_has_subscribers();
     }
 
     fn refresh_has_subscribers(&self) {
-        let has_subscribers = self.local_mask() | self.remote_mask.load(Ordering::SeqCst) != 0;
+        let has_subscribers = self.local_subscriber_mask() | self.remote_subscriber_mask.load(Ordering::SeqCst) != 0;
         if !self.has_subscribers.swap(has_subscribers, Ordering::SeqCst) && has_subscribers {
             self.consumer_added.notify_one();
         }
@@ -138,23 +138,26 @@ impl EventHub {
     /// Starts writing events to `audit`. `addresses` returns the address of a client, given its ID.
     pub fn enable_audit(
         &self,
-        audit: Arc<AuditLog>,
+        audit_log: Arc<AuditLog>,
         addresses: impl Fn(u64) -> Option<String> + Send + Sync + 'static,
     ) {
-        let _ =
-            self.audit.set(AuditSink { audit, attribution: Attribution::default(), addresses: Box::new(addresses) });
+        let _ = self.audit.set(AuditSink {
+            audit_log,
+            client_attribution: ClientAttribution::default(),
+            client_address_lookup: Box::new(addresses),
+        });
         self.consumer_added.notify_one();
     }
 
     /// Returns the queue of events for the `events.webhook` URL. The first call creates the queue; earlier events are not queued.
     pub fn webhook_outbox(&self) -> &WebhookOutbox {
-        let outbox = self.webhook.get_or_init(|| WebhookOutbox::new(self.max_unsent));
+        let outbox = self.webhook_queue.get_or_init(|| WebhookOutbox::new(self.max_unsent_events));
         self.consumer_added.notify_one();
         outbox
     }
 
     fn queue_for_webhook(&self, to_json: impl FnOnce() -> Option<String>) {
-        if let Some(outbox) = self.webhook.get()
+        if let Some(outbox) = self.webhook_queue.get()
             && to_json().is_some_and(|json| outbox.push(json))
         {
             self.dropped_count.fetch_add(1, Ordering::Relaxed);
@@ -162,35 +165,40 @@ impl EventHub {
     }
 
     pub fn audit(&self) -> Option<&Arc<AuditLog>> {
-        self.audit.get().map(|audited| &audited.audit)
+        self.audit.get().map(|audited| &audited.audit_log)
     }
 
     /// Whether events have any consumer: a subscriber, the audit log or the webhook.
     pub fn has_consumers(&self) -> bool {
-        self.has_subscribers() || self.audit.get().is_some() || self.webhook.get().is_some()
+        self.has_subscribers() || self.audit.get().is_some() || self.webhook_queue.get().is_some()
     }
 
     /// Sends a lock event to the audit log, the webhook and the subscribers.
     pub fn emit_lock_event(&self, event: &LockEvent<'_>) {
-        if let Some(AuditSink { audit, attribution, addresses }) = self.audit.get() {
-            let (client, address) = attribution.resolve_client(event, addresses).unzip();
+        if let Some(AuditSink { audit_log, client_attribution, client_address_lookup }) = self.audit.get() {
+            let (client, address) = client_attribution.resolve_client(event, client_address_lookup).unzip();
             let event = LockEvent { client: client.as_ref(), ..*event };
             if let Some(text) = json::audit_json(&event, &self.node, address.flatten().as_deref()) {
-                audit.append(text);
+                audit_log.append(text);
             }
         }
         self.queue_for_webhook(|| json::lock_event_json(event, &self.node));
         if self.has_subscribers()
-            && let Some(text) = json::lock_event_json(event, &self.node)
+            && let Some(json) = json::lock_event_json(event, &self.node)
         {
-            self.enqueue(OutgoingEvent { key: Some(event.key.clone()), text }, event.at_ms);
+            self.enqueue(OutgoingEvent { key: Some(event.key.clone()), json }, event.at_ms);
         }
     }
 
     /// Writes an event that only the audit log records.
     pub fn emit_audit_event(&self, audit_event: &AuditEvent, client: &EventClient, at_ms: u64) {
-        if let Some(AuditSink { audit, addresses, .. }) = self.audit.get() {
-            audit.append(audit_event.to_audit_json(client, addresses(client.session).as_deref(), &self.node, at_ms));
+        if let Some(AuditSink { audit_log, client_address_lookup, .. }) = self.audit.get() {
+            audit_log.append(audit_event.to_audit_json(
+                client,
+                client_address_lookup(client.session_id).as_deref(),
+                &self.node,
+                at_ms,
+            ));
         }
     }
 
@@ -201,11 +209,11 @@ impl EventHub {
         if !self.has_subscribers() && !is_breaker_event {
             return;
         }
-        let outgoing = OutgoingEvent { key: None, text: json::system_event_json(system_event, &self.node, at_ms) };
+        let outgoing = OutgoingEvent { key: None, json: json::system_event_json(system_event, &self.node, at_ms) };
         if self.has_subscribers() {
             return self.enqueue(outgoing, at_ms);
         }
-        let breaker_events = &mut self.unsent.lock().breaker_events;
+        let breaker_events = &mut self.unsent_events.lock().circuit_breaker_events;
         if breaker_events.len() == MAX_RETAINED_BREAKER_EVENTS {
             breaker_events.pop_front();
         }
@@ -213,34 +221,35 @@ impl EventHub {
     }
 
     fn enqueue(&self, outgoing: OutgoingEvent, at_ms: u64) {
-        let mut unsent = self.unsent.lock();
-        if unsent.events.len() >= self.max_unsent {
+        let mut unsent = self.unsent_events.lock();
+        if unsent.events.len() >= self.max_unsent_events {
             unsent.events.pop_front();
-            unsent.dropped = Some((unsent.dropped.map_or(1, |(count, _)| count + 1), at_ms));
+            unsent.dropped_count_and_time =
+                Some((unsent.dropped_count_and_time.map_or(1, |(count, _)| count + 1), at_ms));
             self.dropped_count.fetch_add(1, Ordering::Relaxed);
         }
         unsent.events.push_back(outgoing);
         let count = unsent.events.len();
         drop(unsent);
-        if count >= self.max_unsent / 4 {
-            self.buffer_filling.notify_one();
+        if count >= self.max_unsent_events / 4 {
+            self.buffer_quarter_full.notify_one();
         }
         self.event_ready.notify_one();
     }
 
     /// Takes the oldest unsent event. If events were dropped before it, a `dropped` event with their count is returned first.
-    pub fn take_next(&self, now_ms: u64) -> Option<OutgoingEvent> {
-        let mut unsent = self.unsent.lock();
+    pub fn take_next_event(&self, now_ms: u64) -> Option<OutgoingEvent> {
+        let mut unsent = self.unsent_events.lock();
         if self.has_subscribers() {
-            while let Some((at_ms, outgoing)) = unsent.breaker_events.pop_front() {
+            while let Some((at_ms, outgoing)) = unsent.circuit_breaker_events.pop_front() {
                 if now_ms.saturating_sub(at_ms) <= BREAKER_EVENT_RETENTION_MS {
                     return Some(outgoing);
                 }
             }
         }
-        if let Some((count, at_ms)) = unsent.dropped.take() {
-            let text = json::system_event_json(&SystemEvent::Dropped { count }, &self.node, at_ms);
-            return Some(OutgoingEvent { key: None, text });
+        if let Some((count, at_ms)) = unsent.dropped_count_and_time.take() {
+            let json = json::system_event_json(&SystemEvent::Dropped { count }, &self.node, at_ms);
+            return Some(OutgoingEvent { key: None, json });
         }
         unsent.events.pop_front()
     }
@@ -253,13 +262,13 @@ impl EventHub {
 
 /// One client's subscriptions to event channels. Dropping the guard removes them from the hub's counts.
 pub struct SubscriptionGuard {
-    events: Arc<EventHub>,
-    subscribed: [bool; 2],
+    event_hub: Arc<EventHub>,
+    subscribed_channel_kinds: [bool; 2],
 }
 
 impl SubscriptionGuard {
     pub fn new(events: &Arc<EventHub>) -> SubscriptionGuard {
-        SubscriptionGuard { events: events.clone(), subscribed: [false; 2] }
+        SubscriptionGuard { event_hub: events.clone(), subscribed_channel_kinds: [false; 2] }
     }
 
     /// Records a subscription to the channel `name`, or to the pattern `name` if `is_pattern`.
@@ -273,10 +282,10 @@ impl SubscriptionGuard {
             (name == ALL_EVENTS_CHANNEL, name.starts_with(LOCK_CHANNEL_PREFIX))
         };
         for (channel, is_match) in [(ChannelKind::All, all), (ChannelKind::PerLock, per_lock)] {
-            if is_match && !std::mem::replace(&mut self.subscribed[channel as usize], true) {
-                self.events.local_subscribers[channel as usize].fetch_add(1, Ordering::SeqCst);
-                self.events.refresh_has_subscribers();
-                self.events.subscriptions_changed.notify_one();
+            if is_match && !std::mem::replace(&mut self.subscribed_channel_kinds[channel as usize], true) {
+                self.event_hub.local_subscribers[channel as usize].fetch_add(1, Ordering::SeqCst);
+                self.event_hub.refresh_has_subscribers();
+                self.event_hub.subscriptions_changed.notify_one();
             }
         }
     }
@@ -284,12 +293,14 @@ impl SubscriptionGuard {
 
 impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
-        for channel in ChannelKind::BOTH.into_iter().filter(|channel| self.subscribed[*channel as usize]) {
-            self.events.local_subscribers[channel as usize].fetch_sub(1, Ordering::SeqCst);
+        for channel in
+            ChannelKind::ALL_KINDS.into_iter().filter(|channel| self.subscribed_channel_kinds[*channel as usize])
+        {
+            self.event_hub.local_subscribers[channel as usize].fetch_sub(1, Ordering::SeqCst);
         }
-        if self.subscribed.contains(&true) {
-            self.events.refresh_has_subscribers();
-            self.events.subscriptions_changed.notify_one();
+        if self.subscribed_channel_kinds.contains(&true) {
+            self.event_hub.refresh_has_subscribers();
+            self.event_hub.subscriptions_changed.notify_one();
         }
     }
 }
@@ -308,7 +319,7 @@ mod tests {
         let events = EventHub::new("n1".into(), 10);
         let key = LockKey::new(0, b"k");
         events.emit_lock_event(&event(&key));
-        assert_eq!(events.take_next(0), None);
+        assert_eq!(events.take_next_event(0), None);
         let mut guard = SubscriptionGuard::new(&events);
         guard.subscribe(b"news", false);
         guard.subscribe(b"lockgate:event", false);
@@ -316,11 +327,11 @@ mod tests {
         assert!(!events.has_subscribers());
         guard.subscribe(b"lockgate:events", false);
         events.emit_lock_event(&event(&key));
-        let outgoing = events.take_next(0).expect("an event");
+        let outgoing = events.take_next_event(0).expect("an event");
         assert_eq!(outgoing.channels(&events).collect::<Vec<_>>(), [b"lockgate:events".to_vec()]);
         drop(guard);
         events.emit_lock_event(&event(&key));
-        assert_eq!((events.has_subscribers(), events.take_next(0)), (false, None));
+        assert_eq!((events.has_subscribers(), events.take_next_event(0)), (false, None));
     }
 
     #[test]
@@ -340,7 +351,7 @@ mod tests {
             let key = LockKey::new(2, b"a:b");
             events.emit_lock_event(&event(&key));
             let channels: Vec<Vec<u8>> = events
-                .take_next(0)
+                .take_next_event(0)
                 .map(|outgoing| outgoing.channels(&events).map(Cow::into_owned).collect())
                 .unwrap_or_default();
             let mut expected: Vec<Vec<u8>> = Vec::new();
@@ -357,24 +368,24 @@ mod tests {
         events.emit_system_event(&breaker("open"), 1000);
         events.emit_system_event(&SystemEvent::NodeUp { peer: "n2" }, 1000);
         events.emit_system_event(&breaker("half_open"), 40_000);
-        assert_eq!(events.take_next(41_000), None);
+        assert_eq!(events.take_next_event(41_000), None);
         let mut guard = SubscriptionGuard::new(&events);
         guard.subscribe(b"lockgate:events", false);
-        let outgoing = events.take_next(41_000).expect("the newer one");
-        assert!(outgoing.text.contains(r#""state":"half_open""#), "{outgoing:?}");
-        assert_eq!(events.take_next(41_000), None);
+        let outgoing = events.take_next_event(41_000).expect("the newer one");
+        assert!(outgoing.json.contains(r#""state":"half_open""#), "{outgoing:?}");
+        assert_eq!(events.take_next_event(41_000), None);
     }
 
     #[test]
     fn overflowing_events_are_dropped_and_counted() {
         let events = EventHub::new("n1".into(), 3);
-        events.set_remote_mask(ChannelKind::All.bit());
+        events.set_remote_subscriber_mask(ChannelKind::All.mask_bit());
         let keys: Vec<LockKey> = (0..5u8).map(|number| LockKey::new(0, &[number])).collect();
         keys.iter().for_each(|key| events.emit_lock_event(&event(key)));
-        let first = events.take_next(0).expect("an event");
-        assert!(first.text.contains(r#""event":"dropped""#) && first.text.contains(r#""count":2"#), "{first:?}");
+        let first = events.take_next_event(0).expect("an event");
+        assert!(first.json.contains(r#""event":"dropped""#) && first.json.contains(r#""count":2"#), "{first:?}");
         let left: Vec<LockKey> =
-            std::iter::from_fn(|| events.take_next(0)).filter_map(|outgoing| outgoing.key).collect();
+            std::iter::from_fn(|| events.take_next_event(0)).filter_map(|outgoing| outgoing.key).collect();
         assert_eq!(left, keys[2..], "the newest stay");
         assert_eq!(events.dropped_count(), 2);
     }

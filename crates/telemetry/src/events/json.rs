@@ -25,15 +25,27 @@ pub fn bytes_to_json(bytes: &[u8]) -> Value {
 
 /// Formats an event on `node` as one line of JSON; `None` if its kind is not published.
 pub(super) fn lock_event_json(event: &LockEvent<'_>, node: &str) -> Option<String> {
-    to_json_string(&EventLine { event, name: event.kind.name()?, node, is_audited: false, address: None })
+    to_json_string(&LockEventJson {
+        event,
+        event_name: event.kind.name()?,
+        node,
+        is_for_audit_log: false,
+        client_address: None,
+    })
 }
 
 /// Formats an event for the audit log, including the client that caused it; `None` if its kind is not audited.
-pub(super) fn audit_json(event: &LockEvent<'_>, node: &str, address: Option<&str>) -> Option<String> {
-    to_json_string(&EventLine { event, name: event.kind.audit_name()?, node, is_audited: true, address })
+pub(super) fn audit_json(event: &LockEvent<'_>, node: &str, client_address: Option<&str>) -> Option<String> {
+    to_json_string(&LockEventJson {
+        event,
+        event_name: event.kind.audit_name()?,
+        node,
+        is_for_audit_log: true,
+        client_address,
+    })
 }
 
-fn to_json_string(json_event: &EventLine<'_>) -> Option<String> {
+fn to_json_string(json_event: &LockEventJson<'_>) -> Option<String> {
     // Serializing these fields cannot fail.
     let mut text = Vec::with_capacity(256);
     serde_json::to_writer(&mut text, json_event).ok()?;
@@ -41,38 +53,38 @@ fn to_json_string(json_event: &EventLine<'_>) -> Option<String> {
 }
 
 /// Serializes a lock event as JSON. It avoids building a `serde_json::Value`, because with a subscriber it runs for every grant.
-struct EventLine<'a> {
+struct LockEventJson<'a> {
     event: &'a LockEvent<'a>,
-    name: &'static str,
+    event_name: &'static str,
     node: &'a str,
     /// Whether the JSON also names the client that caused the event, and that client's address.
-    is_audited: bool,
-    address: Option<&'a str>,
+    is_for_audit_log: bool,
+    client_address: Option<&'a str>,
 }
 
-impl Serialize for EventLine<'_> {
+impl Serialize for LockEventJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let LockEvent { kind, key, owner, fence, at_ms, client } = self.event;
         let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("event", self.name)?;
+        map.serialize_entry("event", self.event_name)?;
         map.serialize_entry("db", &key.db)?;
         map.serialize_entry("key", &TextOrBase64(&key.name))?;
         map.serialize_entry("owner", &Some(TextOrBase64(owner)).filter(|_| !owner.is_empty()))?;
         map.serialize_entry("fence", &fence.map(|fence| fence.0))?;
         map.serialize_entry("node", self.node)?;
         map.serialize_entry("at_ms", at_ms)?;
-        serialize_kind_fields(kind, &mut map)?;
-        if self.is_audited {
+        serialize_event_kind_fields(kind, &mut map)?;
+        if self.is_for_audit_log {
             map.serialize_entry("user", &client.map(|client| TextOrBase64(&client.user)))?;
-            map.serialize_entry("client", &client.map(|client| client.session))?;
-            map.serialize_entry("addr", &self.address)?;
+            map.serialize_entry("client", &client.map(|client| client.session_id))?;
+            map.serialize_entry("addr", &self.client_address)?;
         }
         map.end()
     }
 }
 
 /// Writes the fields that are specific to this kind of event.
-fn serialize_kind_fields<M: SerializeMap>(kind: &LockEventKind<'_>, map: &mut M) -> Result<(), M::Error> {
+fn serialize_event_kind_fields<M: SerializeMap>(kind: &LockEventKind<'_>, map: &mut M) -> Result<(), M::Error> {
     let ms = |us: &Option<u64>| us.map(|us| us / 1000);
     match kind {
         LockEventKind::Queued { level } => map.serialize_entry("priority", level.name()),
@@ -116,10 +128,10 @@ pub fn system_event_json(system_event: &SystemEvent<'_>, node: &str, at_ms: u64)
     let common = json!({
         "event": event, "db": null, "key": null, "owner": null, "fence": null, "node": node, "at_ms": at_ms,
     });
-    merge_objects(common, extra_fields).to_string()
+    merge_json_objects(common, extra_fields).to_string()
 }
 
-pub(super) fn merge_objects(mut object: Value, more: Value) -> Value {
+pub(super) fn merge_json_objects(mut object: Value, more: Value) -> Value {
     if let (Value::Object(fields), Value::Object(more)) = (&mut object, more) {
         fields.extend(more);
     }
@@ -160,7 +172,7 @@ mod tests {
             lock_event_json(&LockEvent { kind, key: &key, owner: b"o", fence: None, at_ms: 0, client: None }, "n")
                 .is_some()
         };
-        use super::super::CallEnd::{Cancelled, Failed, Granted, Refused, TimedOut};
+        use super::super::LockCallOutcome::{Cancelled, Failed, Granted, Refused, TimedOut};
         assert!(ended(TimedOut, true) && ended(Cancelled, true));
         assert!(!ended(Granted, true) && !ended(Refused, false) && !ended(Failed, true) && !ended(Cancelled, false));
     }

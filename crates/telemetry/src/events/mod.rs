@@ -19,7 +19,7 @@ use lockgate_core::domain::{Fence, LockKey, PriorityLevel};
 
 /// How a request to acquire a lock ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallEnd {
+pub enum LockCallOutcome {
     Granted,
     /// The call was refused immediately: the lock is held, or the queue is full.
     Refused,
@@ -40,7 +40,7 @@ pub enum LockEventKind<'a> {
     /// A lock call has arrived. A call for several keys is reported under its first key. `rule` is the pattern of the matching rule.
     Requested { rule: Option<&'a str> },
     /// A lock call has ended, `elapsed_us` after it arrived.
-    Ended { outcome: CallEnd, elapsed_us: u64, may_wait: bool, rule: Option<&'a str> },
+    Ended { outcome: LockCallOutcome, elapsed_us: u64, may_wait: bool, rule: Option<&'a str> },
     /// A lock went to the next waiter, `elapsed_us` after it was released or found free.
     HandedOver { elapsed_us: u64 },
     /// A client tried to release a lock whose lease had already expired.
@@ -76,8 +76,8 @@ impl LockEventKind<'_> {
         Some(match self {
             LockEventKind::Queued { .. } => "queued",
             LockEventKind::Acquired { .. } => "acquired",
-            LockEventKind::Ended { outcome: CallEnd::TimedOut, .. } => "timeout",
-            LockEventKind::Ended { outcome: CallEnd::Cancelled, may_wait: true, .. } => "cancelled",
+            LockEventKind::Ended { outcome: LockCallOutcome::TimedOut, .. } => "timeout",
+            LockEventKind::Ended { outcome: LockCallOutcome::Cancelled, may_wait: true, .. } => "cancelled",
             LockEventKind::Requested { .. }
             | LockEventKind::Ended { .. }
             | LockEventKind::HandedOver { .. }
@@ -110,7 +110,7 @@ pub enum SystemEvent<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventClient {
     /// The client's ID in Lockgate.
-    pub session: u64,
+    pub session_id: u64,
     pub user: Arc<[u8]>,
 }
 

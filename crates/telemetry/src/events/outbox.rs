@@ -9,21 +9,21 @@ use tokio::sync::Notify;
 pub struct WebhookOutbox {
     pending: Mutex<WebhookBatch>,
     max_events: usize,
-    arrived: Notify,
+    event_arrived: Notify,
 }
 
 /// The events to send in one webhook request.
 #[derive(Default)]
 pub struct WebhookBatch {
     /// How many events were dropped before the first one in this batch.
-    pub dropped: u64,
+    pub dropped_count: u64,
     /// The events as JSON objects, oldest first.
     pub events: VecDeque<String>,
 }
 
 impl WebhookOutbox {
     pub(super) fn new(max_events: usize) -> Self {
-        WebhookOutbox { pending: Mutex::default(), max_events, arrived: Notify::new() }
+        WebhookOutbox { pending: Mutex::default(), max_events, event_arrived: Notify::new() }
     }
 
     /// Adds an event; returns whether another one was dropped to make room.
@@ -32,17 +32,17 @@ impl WebhookOutbox {
         let is_full = pending.events.len() >= self.max_events;
         if is_full {
             pending.events.pop_front();
-            pending.dropped += 1;
+            pending.dropped_count += 1;
         }
         pending.events.push_back(event);
-        self.arrived.notify_one();
+        self.event_arrived.notify_one();
         is_full
     }
 
     /// Waits until there is at least one event, then takes all pending events.
-    pub async fn take(&self) -> WebhookBatch {
+    pub async fn take_batch(&self) -> WebhookBatch {
         while self.pending.lock().events.is_empty() {
-            self.arrived.notified().await;
+            self.event_arrived.notified().await;
         }
         std::mem::take(&mut self.pending.lock())
     }

@@ -3,37 +3,37 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use super::{BindError, Caller, ServerRun};
+use super::{BindToRunError, Caller, ServerRun};
 use crate::cluster::NO_SLOT_MAP_REASON;
 use crate::connect::{Identity, LinkKey};
 use crate::link::Link;
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
-use crate::links::liveness::call_on;
-use crate::links::pools::{Lane, Pool};
+use crate::links::liveness::call_on_link;
+use crate::links::pools::{Lane, LinkPool};
 use crate::links::replicas::ReplicationStatus;
-use crate::links::{ClusterNodes, Links, PickedLink, Unavailable};
+use crate::links::{ClusterNodes, LinkOrUnavailable, ServerLinks, UpstreamUnavailable};
 use crate::router::Router;
-use crate::wire::is_busy;
+use crate::wire::is_busy_error;
 use lockgate_core::domain::{Db, ReplicaRequirement};
 
 /// Sends single commands over the shared links of one pool.
 #[derive(Clone)]
 pub struct LinkCaller {
-    target: Target,
+    target: CallTarget,
     /// The link on which the first command is sent, so that it stays in order with the client's other pipelined commands.
-    pipelined: Option<PipelinedLink>,
+    pipelined_link: Option<PipelinedLink>,
     /// If set, every command uses this link; see [`Caller::pin_to_link`].
     pinned_link: Option<Rc<Link>>,
-    masters: Option<Rc<[LinkCaller]>>,
+    quorum_callers: Option<Rc<[LinkCaller]>>,
     /// The target is the quorum master that holds the data. The other masters can grant a lock before this one replies, so the client's
     /// next command may be pipelined behind any script sent here.
-    is_first_master: bool,
+    is_data_master: bool,
 }
 
 #[derive(Clone)]
-enum Target {
-    Fixed(Rc<Links>, Rc<Pool>),
+enum CallTarget {
+    Fixed(Rc<ServerLinks>, Rc<LinkPool>),
     /// Whichever server is the master when a command is sent.
     CurrentMaster(Rc<MasterTracker>),
 }
@@ -43,18 +43,18 @@ struct MasterTracker {
     key: LinkKey,
     lane: Lane,
     /// The links and pool that the previous command used.
-    last: RefCell<(Rc<Links>, Rc<Pool>)>,
+    last_resolved: RefCell<(Rc<ServerLinks>, Rc<LinkPool>)>,
 }
 
-impl Target {
-    fn resolve(&self) -> (Rc<Links>, Rc<Pool>) {
+impl CallTarget {
+    fn resolve(&self) -> (Rc<ServerLinks>, Rc<LinkPool>) {
         match self {
-            Target::Fixed(links, pool) => (links.clone(), pool.clone()),
-            Target::CurrentMaster(tracker) => {
+            CallTarget::Fixed(links, pool) => (links.clone(), pool.clone()),
+            CallTarget::CurrentMaster(tracker) => {
                 let master = tracker.router.master();
-                let mut last = tracker.last.borrow_mut();
+                let mut last = tracker.last_resolved.borrow_mut();
                 if !Rc::ptr_eq(&last.0, &master) {
-                    let pool = master.pool(tracker.key.clone()).lane(tracker.lane);
+                    let pool = master.pool(tracker.key.clone()).for_lane(tracker.lane);
                     *last = (master, pool);
                 }
                 last.clone()
@@ -69,9 +69,9 @@ struct PipelinedLink {
     position: Rc<PipelinePosition>,
 }
 
-impl Links {
-    pub fn caller(self: &Rc<Self>, pool: &Rc<Pool>) -> LinkCaller {
-        LinkCaller::new(Target::Fixed(self.clone(), pool.clone()))
+impl ServerLinks {
+    pub fn caller(self: &Rc<Self>, pool: &Rc<LinkPool>) -> LinkCaller {
+        LinkCaller::new(CallTarget::Fixed(self.clone(), pool.clone()))
     }
 }
 
@@ -79,147 +79,158 @@ impl Router {
     /// Creates a caller that looks up the current master for every command, and uses that master's link pool for `key` and `lane`.
     pub fn caller(self: &Rc<Self>, key: LinkKey, lane: Lane) -> LinkCaller {
         let master = self.master();
-        let pool_on = |links: &Links| links.pool(key.clone()).lane(lane);
+        let pool_on = |links: &ServerLinks| links.pool(key.clone()).for_lane(lane);
         let others: Vec<_> = self.other_masters.iter().map(|links| links.caller(&pool_on(links))).collect();
         let pool = pool_on(&master);
-        let tracker = MasterTracker { router: self.clone(), key, lane, last: RefCell::new((master, pool)) };
-        let mut first = LinkCaller::new(Target::CurrentMaster(Rc::new(tracker)));
+        let tracker = MasterTracker { router: self.clone(), key, lane, last_resolved: RefCell::new((master, pool)) };
+        let mut first = LinkCaller::new(CallTarget::CurrentMaster(Rc::new(tracker)));
         if self.is_quorum() {
-            let as_member = LinkCaller { is_first_master: true, ..first.clone() };
-            first.masters = Some(std::iter::once(as_member).chain(others).collect());
+            let as_member = LinkCaller { is_data_master: true, ..first.clone() };
+            first.quorum_callers = Some(std::iter::once(as_member).chain(others).collect());
         }
         first
     }
 
     pub fn service_caller(self: &Rc<Self>, db: Db) -> LinkCaller {
-        self.caller(LinkKey::service(db), Lane::Locks)
+        self.caller(LinkKey::for_service_user(db), Lane::Locks)
     }
 }
 
 impl LinkCaller {
-    fn new(target: Target) -> LinkCaller {
-        LinkCaller { target, pipelined: None, pinned_link: None, masters: None, is_first_master: false }
+    fn new(target: CallTarget) -> LinkCaller {
+        LinkCaller { target, pipelined_link: None, pinned_link: None, quorum_callers: None, is_data_master: false }
     }
 
     /// Returns a caller that stays with the current master, even after a failover.
     pub fn pin_to_current_master(&self) -> LinkCaller {
         let (links, pool) = self.target.resolve();
-        LinkCaller::new(Target::Fixed(links, pool))
+        LinkCaller::new(CallTarget::Fixed(links, pool))
     }
 
     /// Returns a caller that pipelines its first command on `link`, and the pipeline state of that command.
     pub fn pipelined_on(self, link: &Rc<Link>) -> (LinkCaller, Rc<PipelinePosition>) {
         let position = Rc::<PipelinePosition>::default();
-        let pipelined = Some(PipelinedLink { link: link.clone(), position: position.clone() });
-        (LinkCaller { pipelined, ..self }, position)
+        let pipelined_link = Some(PipelinedLink { link: link.clone(), position: position.clone() });
+        (LinkCaller { pipelined_link, ..self }, position)
     }
 
     /// The link reserved for this caller's first command, if that command is still unsent and the link is open.
     fn next_pipelined_link(&self) -> Option<&PipelinedLink> {
-        self.pipelined.as_ref().filter(|pipelined| !pipelined.position.is_sent.get() && pipelined.link.is_open())
+        self.pipelined_link
+            .as_ref()
+            .filter(|pipelined| !pipelined.position.is_request_sent.get() && pipelined.link.is_open())
     }
 
     /// The link that the next command will use. The link may still be connecting.
-    fn next_link(&self, links: &Rc<Links>, pool: &Rc<Pool>) -> PickedLink {
+    fn link_for_next_command(&self, links: &Rc<ServerLinks>, pool: &Rc<LinkPool>) -> LinkOrUnavailable {
         match (self.next_pipelined_link(), &self.pinned_link) {
             (Some(pipelined), _) => Ok(pipelined.link.clone()),
             (None, Some(link)) if link.is_usable() => Ok(link.clone()),
-            (None, Some(_)) => Err(Unavailable("the link was closed".into())),
-            (None, None) => links.shared.pick(pool),
+            (None, Some(_)) => Err(UpstreamUnavailable("the link was closed".into())),
+            (None, None) => links.shared.pick_link(pool),
         }
     }
 
     /// The master for `key` and a link to it, if that master's replication ID still has to be queried.
-    fn unidentified_master(&self, links: &Rc<Links>, pool: &Rc<Pool>, key: &[u8]) -> Option<(Rc<Links>, PickedLink)> {
+    fn unidentified_master(
+        &self,
+        links: &Rc<ServerLinks>,
+        pool: &Rc<LinkPool>,
+        key: &[u8],
+    ) -> Option<(Rc<ServerLinks>, LinkOrUnavailable)> {
         let Some(cluster) = links.cluster() else {
-            let link = self.next_link(links, pool);
+            let link = self.link_for_next_command(links, pool);
             return (!link.as_ref().is_ok_and(|link| link.is_master_identified())).then(|| (links.clone(), link));
         };
         // Query again if the link is still connecting, because the node may have restarted.
-        if let Some(stream) = self.next_pipelined_link().and_then(|pipelined| pipelined.link.stream()) {
+        if let Some(stream) = self.next_pipelined_link().and_then(|pipelined| pipelined.link.cluster_router()) {
             let (link, _) =
-                stream.route_key(key).filter(|(link, is_identified)| !(*is_identified && link.is_open()))?;
-            return Some((cluster.known_master_for(key)?, Ok(link)));
+                stream.link_for_key(key).filter(|(link, is_identified)| !(*is_identified && link.is_open()))?;
+            return Some((cluster.cached_master_for_key(key)?, Ok(link)));
         }
-        let (node, pool) = node_for(&**cluster, pool, key)?;
+        let (node, pool) = pool_for_key(&**cluster, pool, key)?;
         let is_identified = node.shared.is_master_identified();
-        let link = (!(is_identified && pool.is_open())).then(|| node.shared.pick(&pool))?;
+        let link = (!(is_identified && pool.has_open_link())).then(|| node.shared.pick_link(&pool))?;
         (!is_identified || link.as_ref().is_ok_and(|link| !link.is_open())).then_some((node, link))
     }
 }
 
 /// The cluster node that serves `key`, and that node's pool with the same link key and lane as `pool`.
-fn node_for(cluster: &dyn ClusterNodes, pool: &Pool, key: &[u8]) -> Option<(Rc<Links>, Rc<Pool>)> {
-    cluster.apply_latest_map();
-    let node = cluster.known_master_for(key)?;
-    let pool = node.shared.pool_like(pool);
+fn pool_for_key(cluster: &dyn ClusterNodes, pool: &LinkPool, key: &[u8]) -> Option<(Rc<ServerLinks>, Rc<LinkPool>)> {
+    cluster.apply_latest_slot_map();
+    let node = cluster.cached_master_for_key(key)?;
+    let pool = node.shared.equivalent_pool(pool);
     Some((node, pool))
 }
 
 impl Caller for LinkCaller {
-    fn masters(&self) -> Option<&[Self]> {
-        self.masters.as_deref()
+    fn quorum_callers(&self) -> Option<&[Self]> {
+        self.quorum_callers.as_deref()
     }
 
-    fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
+    fn bind_to_server_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindToRunError>> + 'static {
         let (links, pool) = self.target.resolve();
-        let is_first_master = self.is_first_master;
+        let is_data_master = self.is_data_master;
         async move {
             // Try twice: a link that was opened while the server was busy has no run ID, and has to be replaced.
             for _ in 0..2 {
-                let link = links.shared.pick(&pool).map_err(|why| BindError::Unavailable(why.0.to_string()))?;
+                let link =
+                    links.shared.pick_link(&pool).map_err(|why| BindToRunError::Unavailable(why.0.to_string()))?;
                 link.wait_for_connect().await;
-                if let Some(line) = link.refusal.get() {
-                    return Err(BindError::Refused([line, &b"\r\n"[..]].concat()));
+                if let Some(line) = link.handshake_error.get() {
+                    return Err(BindToRunError::Refused([line, &b"\r\n"[..]].concat()));
                 }
                 if !link.is_open() {
                     break;
                 }
-                link.retire_if_provisional();
+                link.retire_if_opened_busy();
                 if link.is_open() {
-                    let id = link.run_id.borrow().clone();
-                    let observed_for = id.as_deref().map(|id| links.server().observed_for(id)).unwrap_or_default();
-                    let bound = LinkCaller { pinned_link: Some(link), is_first_master, ..links.caller(&pool) };
-                    return Ok((bound, ServerRun { id, observed_for }));
+                    let id = link.server_run_id.borrow().clone();
+                    let observed_uptime =
+                        id.as_deref().map(|id| links.server_health().observed_uptime(id)).unwrap_or_default();
+                    let bound = LinkCaller { pinned_link: Some(link), is_data_master, ..links.caller(&pool) };
+                    return Ok((bound, ServerRun { id, observed_uptime }));
                 }
             }
-            Err(BindError::Unavailable("no link could be opened".into()))
+            Err(BindToRunError::Unavailable("no link could be opened".into()))
         }
     }
 
-    fn position(&self) -> Option<Rc<PipelinePosition>> {
-        if self.is_first_master {
+    fn pipeline_position(&self) -> Option<Rc<PipelinePosition>> {
+        if self.is_data_master {
             let position = Rc::<PipelinePosition>::default();
-            position.mark_followed();
+            position.mark_later_command();
             return Some(position);
         }
         self.next_pipelined_link().map(|pipelined| pipelined.position.clone())
     }
 
-    fn link_for(&self, key: &[u8]) -> Option<Rc<Link>> {
+    fn link_for_key(&self, key: &[u8]) -> Option<Rc<Link>> {
         if let Some(pipelined) = self.next_pipelined_link() {
-            let Some(stream) = pipelined.link.stream() else { return Some(pipelined.link.clone()) };
-            return stream.route_key(key).map(|(link, _)| link);
+            let Some(stream) = pipelined.link.cluster_router() else { return Some(pipelined.link.clone()) };
+            return stream.link_for_key(key).map(|(link, _)| link);
         }
         let (links, pool) = self.target.resolve();
         match links.cluster() {
-            Some(cluster) => node_for(&**cluster, &pool, key).and_then(|(node, pool)| node.shared.pick(&pool).ok()),
-            None => self.next_link(&links, &pool).ok(),
+            Some(cluster) => {
+                pool_for_key(&**cluster, &pool, key).and_then(|(node, pool)| node.shared.pick_link(&pool).ok())
+            }
+            None => self.link_for_next_command(&links, &pool).ok(),
         }
     }
 
-    fn pin_to_link_for(&self, key: &[u8]) -> Option<Self> {
+    fn pin_to_link_for_key(&self, key: &[u8]) -> Option<Self> {
         let (links, pool) = self.target.resolve();
         let Some(cluster) = links.cluster() else {
-            let pinned_link = Some(self.next_link(&links, &pool).ok()?);
-            return Some(LinkCaller { target: Target::Fixed(links, pool), pinned_link, ..self.clone() });
+            let pinned_link = Some(self.link_for_next_command(&links, &pool).ok()?);
+            return Some(LinkCaller { target: CallTarget::Fixed(links, pool), pinned_link, ..self.clone() });
         };
         if self.next_pipelined_link().is_some_and(|pipelined| pipelined.link.pending_replies() > 0) {
             return None;
         }
-        let (node, pool) = node_for(&**cluster, &pool, key)?;
-        let pinned_link = Some(node.shared.pick(&pool).ok()?);
-        Some(LinkCaller { pinned_link, ..LinkCaller::new(Target::Fixed(node, pool)) })
+        let (node, pool) = pool_for_key(&**cluster, &pool, key)?;
+        let pinned_link = Some(node.shared.pick_link(&pool).ok()?);
+        Some(LinkCaller { pinned_link, ..LinkCaller::new(CallTarget::Fixed(node, pool)) })
     }
 
     fn pin_to_link(&self) -> Self {
@@ -230,8 +241,8 @@ impl Caller for LinkCaller {
         let pinned_link = self
             .next_pipelined_link()
             .map(|pipelined| pipelined.link.clone())
-            .or_else(|| links.shared.pick(&pool).ok());
-        LinkCaller { target: Target::Fixed(links, pool), pinned_link, ..self.clone() }
+            .or_else(|| links.shared.pick_link(&pool).ok());
+        LinkCaller { target: CallTarget::Fixed(links, pool), pinned_link, ..self.clone() }
     }
 
     fn has_lost_link(&self) -> bool {
@@ -241,7 +252,8 @@ impl Caller for LinkCaller {
     fn identify_master(&self, key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
         let (links, pool) = self.target.resolve();
         let unidentified = self.unidentified_master(&links, &pool, key);
-        let pending = unidentified.map(|(master, link)| Box::pin(identify(links, master, link, pool.key())));
+        let pending =
+            unidentified.map(|(master, link)| Box::pin(query_master_identity(links, master, link, pool.key())));
         async move {
             let Some(pending) = pending else { return Ok(None) };
             let unsent = |(CallError::Unavailable(why) | CallError::Lost(why))| CallError::Unavailable(why);
@@ -251,11 +263,11 @@ impl Caller for LinkCaller {
 
     fn call(&self, request: Vec<u8>) -> impl Future<Output = CallResult> + 'static {
         let (links, pool) = self.target.resolve();
-        let link = self.next_link(&links, &pool);
+        let link = self.link_for_next_command(&links, &pool);
         if let Some(pipelined) = self.next_pipelined_link() {
-            pipelined.position.is_sent.set(true);
+            pipelined.position.is_request_sent.set(true);
         }
-        call_on(links, link, &request)
+        call_on_link(links, link, &request)
     }
 
     fn wait_for_replicas(
@@ -265,7 +277,7 @@ impl Caller for LinkCaller {
     ) -> impl Future<Output = Result<Option<ReplicationStatus>, CallError>> + 'static {
         let (links, pool) = self.target.resolve();
         let master = match links.cluster() {
-            Some(cluster) => node_for(&**cluster, &pool, key).map(|(node, _)| node),
+            Some(cluster) => pool_for_key(&**cluster, &pool, key).map(|(node, _)| node),
             None => Some(links),
         };
         let pending = master.map(|master| master.replica_waits.wait(pool.key().db, key, replicas));
@@ -274,26 +286,26 @@ impl Caller for LinkCaller {
 }
 
 /// The command that reads the master's replication ID.
-const INFO_REPLICATION: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
+const INFO_REPLICATION_COMMAND: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 
 /// Sends `INFO replication` on `link`, and records that `master` is identified: on the link, or on the node if the upstream is a cluster.
 /// If the user of `key` gets `NOPERM`, the command is repeated as Lockgate's own user.
-fn identify(
-    links: Rc<Links>,
-    master: Rc<Links>,
-    link: PickedLink,
+fn query_master_identity(
+    links: Rc<ServerLinks>,
+    master: Rc<ServerLinks>,
+    link: LinkOrUnavailable,
     key: &LinkKey,
 ) -> impl Future<Output = CallResult> + use<> {
     let (is_service, db) = (key.identity == Identity::Service, key.db);
-    let pending = call_on(master.clone(), link.clone(), INFO_REPLICATION);
+    let pending = call_on_link(master.clone(), link.clone(), INFO_REPLICATION_COMMAND);
     async move {
         let mut info = pending.await?;
         if !is_service && info.starts_with(b"-NOPERM") {
-            info = master.call_as_service(db, INFO_REPLICATION).await.unwrap_or(info);
+            info = master.call_as_service(db, INFO_REPLICATION_COMMAND).await.unwrap_or(info);
         }
         match links.cluster() {
             // The server is busy with a script. Record nothing, so that the next call asks again.
-            _ if is_busy(&info) => {}
+            _ if is_busy_error(&info) => {}
             None => link.iter().for_each(|link| link.is_master_identified.set(true)),
             Some(cluster) => {
                 master.shared.mark_master_identified();

@@ -17,11 +17,11 @@ pub struct ServerRun {
     /// The server's `run_id`; `None` if `INFO` is denied.
     pub id: Option<Rc<[u8]>>,
     /// How long ago Lockgate first saw this run ID at the server's address.
-    pub observed_for: Duration,
+    pub observed_uptime: Duration,
 }
 
 #[derive(Debug, Clone)]
-pub enum BindError {
+pub enum BindToRunError {
     /// The server cannot be reached, or is busy with a script.
     Unavailable(String),
     /// The server rejected the connection with this raw reply.
@@ -34,12 +34,12 @@ pub enum BindError {
 /// Dropping the future does not cancel the command.
 pub trait Caller: Clone + 'static {
     /// One caller per master if the upstream is a quorum of independent masters. `self` sends to the first master, which holds the data.
-    fn masters(&self) -> Option<&[Self]> {
+    fn quorum_callers(&self) -> Option<&[Self]> {
         None
     }
 
     /// Waits for an open connection. Resolves to a caller that uses only that connection, and to the server's run ID and observed uptime.
-    fn bind_to_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindError>> + 'static {
+    fn bind_to_server_run(&self) -> impl Future<Output = Result<(Self, ServerRun), BindToRunError>> + 'static {
         std::future::ready(Ok((self.clone(), ServerRun::default())))
     }
 
@@ -47,18 +47,18 @@ pub trait Caller: Clone + 'static {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static;
 
     /// The pipeline state of the next command; `None` unless client commands may be sent behind it before its reply arrives.
-    fn position(&self) -> Option<Rc<PipelinePosition>> {
+    fn pipeline_position(&self) -> Option<Rc<PipelinePosition>> {
         None
     }
 
     /// The connection that the next command on `key` would use. In a cluster it leads to the key's node.
-    fn link_for(&self, _key: &[u8]) -> Option<Rc<Link>> {
+    fn link_for_key(&self, _key: &[u8]) -> Option<Rc<Link>> {
         None
     }
 
     /// Returns a caller that uses only the connection for `key` and follows no cluster redirects, as a transaction requires. Returns `None`
     /// if there is no connection, or if the new caller's commands could overtake earlier ones.
-    fn pin_to_link_for(&self, _key: &[u8]) -> Option<Self> {
+    fn pin_to_link_for_key(&self, _key: &[u8]) -> Option<Self> {
         None
     }
 

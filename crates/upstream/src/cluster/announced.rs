@@ -27,29 +27,29 @@ impl AnnouncedNode {
 
 /// Whether this `CLUSTER` subcommand is emulated even for a standalone upstream, so that cluster clients can connect. `NODES` is excluded:
 /// StackExchange.Redis sends it to every server, treats a reply as proof of a cluster, and then rejects multi-slot commands.
-pub fn is_emulated_for_single_server(subcommand: &[u8]) -> bool {
+pub fn is_emulated_cluster_subcommand(subcommand: &[u8]) -> bool {
     [&b"slots"[..], b"shards", b"info"].iter().any(|known| subcommand.eq_ignore_ascii_case(known))
 }
 
 /// Answers `CLUSTER SLOTS`, `SHARDS` or `INFO` when the upstream is a standalone server.
-pub fn single_server_reply(subcommand: &[u8], nodes: &mut [AnnouncedNode], resp: Resp) -> Vec<u8> {
+pub fn emulated_cluster_reply(subcommand: &[u8], nodes: &mut [AnnouncedNode], resp: Resp) -> Vec<u8> {
     nodes.sort();
     match &*subcommand.to_ascii_lowercase() {
-        b"slots" => ClusterQuery::Slots.reply(nodes, resp),
-        b"shards" => ClusterQuery::Shards.reply(nodes, resp),
+        b"slots" => TopologyQuery::Slots.reply(nodes, resp),
+        b"shards" => TopologyQuery::Shards.reply(nodes, resp),
         _ => {
             let (slots, count) = (SLOT_COUNT, nodes.len());
             let text = format!(
                 "cluster_state:ok\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\ncluster_slots_pfail:0\r\n\
                  cluster_slots_fail:0\r\ncluster_known_nodes:{count}\r\ncluster_size:{count}\r\n"
             );
-            frame::text(&text, resp)
+            frame::verbatim_reply(&text, resp)
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClusterQuery {
+pub(super) enum TopologyQuery {
     Slots,
     Shards,
     Nodes,
@@ -58,15 +58,15 @@ pub(super) enum ClusterQuery {
     EmptyList,
 }
 
-impl ClusterQuery {
+impl TopologyQuery {
     /// Parses a lowercase `CLUSTER` subcommand; `None` if it does not ask about nodes.
-    pub(super) fn parse(subcommand: &str) -> Option<ClusterQuery> {
+    pub(super) fn parse(subcommand: &str) -> Option<TopologyQuery> {
         Some(match subcommand {
-            "slots" => ClusterQuery::Slots,
-            "shards" => ClusterQuery::Shards,
-            "nodes" => ClusterQuery::Nodes,
-            "myid" | "myshardid" => ClusterQuery::MyId,
-            "replicas" | "slaves" | "links" => ClusterQuery::EmptyList,
+            "slots" => TopologyQuery::Slots,
+            "shards" => TopologyQuery::Shards,
+            "nodes" => TopologyQuery::Nodes,
+            "myid" | "myshardid" => TopologyQuery::MyId,
+            "replicas" | "slaves" | "links" => TopologyQuery::EmptyList,
             _ => return None,
         })
     }
@@ -77,55 +77,55 @@ impl ClusterQuery {
         let count = nodes.len().max(1);
         let range = |at: usize| ((SLOT_COUNT * at / count) as i64, (SLOT_COUNT * (at + 1) / count) as i64 - 1);
         match self {
-            ClusterQuery::Slots | ClusterQuery::Shards => {
-                let encode = if self == ClusterQuery::Slots { encode_slots } else { encode_shard };
-                frame::array(nodes.len(), &mut out);
+            TopologyQuery::Slots | TopologyQuery::Shards => {
+                let encode = if self == TopologyQuery::Slots { encode_slots_entry } else { encode_shards_entry };
+                frame::write_array_header(nodes.len(), &mut out);
                 nodes.iter().enumerate().for_each(|(at, node)| encode(node, range(at), resp, &mut out));
             }
-            ClusterQuery::Nodes => {
+            TopologyQuery::Nodes => {
                 let lines = nodes.iter().enumerate().map(|(at, node)| {
                     let AnnouncedNode { id, host, port, is_self } = node;
                     let ((first, last), myself) = (range(at), if *is_self { "myself," } else { "" });
                     let bus = port.checked_add(10_000).unwrap_or(*port);
                     format!("{id} {host}:{port}@{bus} {myself}master - 0 0 {} connected {first}-{last}\n", at + 1)
                 });
-                out = frame::text(&lines.collect::<String>(), resp);
+                out = frame::verbatim_reply(&lines.collect::<String>(), resp);
             }
-            ClusterQuery::MyId => {
+            TopologyQuery::MyId => {
                 let own = nodes.iter().find(|node| node.is_self);
                 frame::bulk(own.map(|node| node.id.as_str()).unwrap_or_default(), &mut out);
             }
-            ClusterQuery::EmptyList => frame::array(0, &mut out),
+            TopologyQuery::EmptyList => frame::write_array_header(0, &mut out),
         }
         out
     }
 }
 
-fn encode_slots(node: &AnnouncedNode, (first, last): (i64, i64), _: Resp, out: &mut Vec<u8>) {
-    frame::array(3, out);
-    frame::integer(first, out);
-    frame::integer(last, out);
-    frame::array(4, out);
+fn encode_slots_entry(node: &AnnouncedNode, (first, last): (i64, i64), _: Resp, out: &mut Vec<u8>) {
+    frame::write_array_header(3, out);
+    frame::write_integer(first, out);
+    frame::write_integer(last, out);
+    frame::write_array_header(4, out);
     frame::bulk(&node.host, out);
-    frame::integer(node.port.into(), out);
+    frame::write_integer(node.port.into(), out);
     frame::bulk(&node.id, out);
-    frame::array(0, out);
+    frame::write_array_header(0, out);
 }
 
-fn encode_shard(node: &AnnouncedNode, (first, last): (i64, i64), resp: Resp, out: &mut Vec<u8>) {
-    frame::map(resp, 2, out);
+fn encode_shards_entry(node: &AnnouncedNode, (first, last): (i64, i64), resp: Resp, out: &mut Vec<u8>) {
+    frame::write_map_header(resp, 2, out);
     frame::bulk("slots", out);
-    frame::array(2, out);
-    frame::integer(first, out);
-    frame::integer(last, out);
+    frame::write_array_header(2, out);
+    frame::write_integer(first, out);
+    frame::write_integer(last, out);
     frame::bulk("nodes", out);
-    frame::array(1, out);
-    frame::map(resp, 7, out);
+    frame::write_array_header(1, out);
+    frame::write_map_header(resp, 7, out);
     ["id", &node.id, "port"].iter().for_each(|text| frame::bulk(text, out));
-    frame::integer(node.port.into(), out);
+    frame::write_integer(node.port.into(), out);
     let texts = ["ip", &node.host, "endpoint", &node.host, "role", "master", "replication-offset"];
     texts.iter().for_each(|text| frame::bulk(text, out));
-    frame::integer(0, out);
+    frame::write_integer(0, out);
     ["health", "online"].iter().for_each(|text| frame::bulk(text, out));
 }
 
@@ -141,7 +141,7 @@ mod tests {
             .filter_map(|(name, at, own)| AnnouncedNode::parse(name, at, *own))
             .collect();
         nodes.sort();
-        let slots = ClusterQuery::Slots.reply(&nodes, Resp::V2);
+        let slots = TopologyQuery::Slots.reply(&nodes, Resp::V2);
         let slots = decode(&slots).expect("a frame");
         let ranges: Vec<(i64, i64)> = slots
             .as_array()
@@ -153,16 +153,19 @@ mod tests {
             .collect();
         assert_eq!(ranges, [(0, 8191), (8192, 16383)]);
         for resp in [Resp::V2, Resp::V3] {
-            for query in [ClusterQuery::Shards, ClusterQuery::Nodes, ClusterQuery::MyId, ClusterQuery::EmptyList] {
+            for query in [TopologyQuery::Shards, TopologyQuery::Nodes, TopologyQuery::MyId, TopologyQuery::EmptyList] {
                 assert!(decode(&query.reply(&nodes, resp)).is_ok(), "{query:?}");
             }
         }
         for subcommand in ["slots", "SHARDS", "info"] {
-            assert!(is_emulated_for_single_server(subcommand.as_bytes()));
-            assert!(decode(&single_server_reply(subcommand.as_bytes(), &mut nodes, Resp::V3)).is_ok(), "{subcommand}");
+            assert!(is_emulated_cluster_subcommand(subcommand.as_bytes()));
+            assert!(
+                decode(&emulated_cluster_reply(subcommand.as_bytes(), &mut nodes, Resp::V3)).is_ok(),
+                "{subcommand}"
+            );
         }
-        assert!(!is_emulated_for_single_server(b"nodes"));
-        let text = ClusterQuery::Nodes.reply(&nodes, Resp::V2);
+        assert!(!is_emulated_cluster_subcommand(b"nodes"));
+        let text = TopologyQuery::Nodes.reply(&nodes, Resp::V2);
         assert_eq!(String::from_utf8_lossy(&text).matches("myself,master").count(), 1);
         assert!(AnnouncedNode::parse("a", "unix:///run/x", true).is_none());
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::wire::{encoded, integer_reply, parse_number};
+use crate::wire::{command_bytes, integer_reply, parse_number};
 
 /// A `CLIENT KILL` or `CLIENT UNBLOCK`, and a channel to report whether it had an effect.
 pub(super) type ControlRequest = (ClientControlCommand, oneshot::Sender<bool>);
@@ -17,28 +17,28 @@ const FIRST_CONNECTION_ID: u64 = 1 << 52;
 /// The cluster connections of all workers, by ID.
 #[derive(Default)]
 pub(super) struct ConnectionRegistry {
-    count: AtomicU64,
-    inboxes: Mutex<HashMap<u64, mpsc::UnboundedSender<ControlRequest>>>,
+    registered_total: AtomicU64,
+    control_senders: Mutex<HashMap<u64, mpsc::UnboundedSender<ControlRequest>>>,
 }
 
 impl ConnectionRegistry {
     /// Registers a connection. Returns its client ID and the receiver for its kill and unblock requests.
     pub(super) fn register(&self) -> (u64, mpsc::UnboundedReceiver<ControlRequest>) {
-        let id = FIRST_CONNECTION_ID + self.count.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = FIRST_CONNECTION_ID + self.registered_total.fetch_add(1, Ordering::Relaxed) + 1;
         let (sender, inbox) = mpsc::unbounded_channel();
-        self.inboxes.lock().insert(id, sender);
+        self.control_senders.lock().insert(id, sender);
         (id, inbox)
     }
 
     pub(super) fn unregister(&self, id: u64) {
-        self.inboxes.lock().remove(&id);
+        self.control_senders.lock().remove(&id);
     }
 
     /// Sends `command` to the connection that it targets, and returns the reply that Redis would give.
-    pub(super) async fn execute(&self, command: ClientControlCommand) -> Vec<u8> {
+    pub(super) async fn kill_or_unblock(&self, command: ClientControlCommand) -> Vec<u8> {
         let (ClientControlCommand::Kill(id) | ClientControlCommand::Unblock { id, .. }) = command;
         let (reply_tx, reply_rx) = oneshot::channel();
-        let is_sent = self.inboxes.lock().get(&id).is_some_and(|inbox| inbox.send((command, reply_tx)).is_ok());
+        let is_sent = self.control_senders.lock().get(&id).is_some_and(|inbox| inbox.send((command, reply_tx)).is_ok());
         // A connection that ends before it replies counts as killed.
         let is_done = is_sent && reply_rx.await.unwrap_or(command == ClientControlCommand::Kill(id));
         integer_reply(u8::from(is_done))
@@ -66,12 +66,12 @@ impl ClientControlCommand {
     }
 
     /// Encodes this command for a Redis node, with that node's client `id` as the target.
-    pub(super) fn encode_for(self, id: u64) -> Vec<u8> {
+    pub(super) fn encode_with_id(self, id: u64) -> Vec<u8> {
         let id = id.to_string();
         match self {
-            Self::Kill(_) => encoded(&[b"CLIENT", b"KILL", b"ID", id.as_bytes()]),
-            Self::Unblock { with_error: true, .. } => encoded(&[b"CLIENT", b"UNBLOCK", id.as_bytes(), b"ERROR"]),
-            Self::Unblock { .. } => encoded(&[b"CLIENT", b"UNBLOCK", id.as_bytes(), b"TIMEOUT"]),
+            Self::Kill(_) => command_bytes(&[b"CLIENT", b"KILL", b"ID", id.as_bytes()]),
+            Self::Unblock { with_error: true, .. } => command_bytes(&[b"CLIENT", b"UNBLOCK", id.as_bytes(), b"ERROR"]),
+            Self::Unblock { .. } => command_bytes(&[b"CLIENT", b"UNBLOCK", id.as_bytes(), b"TIMEOUT"]),
         }
     }
 }

@@ -6,48 +6,48 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::identity::{ClusterIdentity, distinct};
+use super::identity::{ClusterSelector, dedup_addresses};
 use super::map::{ClusterView, SlotMap};
 use super::state::ClusterState;
 use crate::connect::{ConnectedLink, LinkKey};
 use crate::links::LinkSettings;
-use crate::wire::encoded;
+use crate::wire::command_bytes;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint};
 use lockgate_resp::protocol::frame::decode;
 
 /// How often one node is queried while the map is stable.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+const MAP_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How often all nodes are queried while the map is incomplete or may be stale.
 const FAST_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long fast refreshes continue after the last sign of a stale map.
 const FAST_REFRESH_DURATION: Duration = Duration::from_secs(2);
 /// After the first node has answered `CLUSTER NODES`, how long to wait for the other nodes.
-const OTHER_NODES_TIMEOUT: Duration = Duration::from_millis(100);
+const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long to wait for more nodes while the replies so far do not settle which cluster to use.
-const VOTE_TIMEOUT: Duration = Duration::from_millis(500);
+const CLUSTER_VOTE_TIMEOUT: Duration = Duration::from_millis(500);
 const QUERIED_NODES_MAX: usize = 16;
 
 /// Keeps the slot map in `state` up to date until the future is dropped.
 pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, state: &ClusterState) {
-    let identity = ClusterIdentity::new(&seeds.addresses);
-    let mut poller = SlotMapPoller { seeds, settings, identity, links: HashMap::new(), rotation: 0 };
+    let identity = ClusterSelector::new(&seeds.addresses);
+    let mut poller = SlotMapPoller { seeds, settings, identity, links: HashMap::new(), round_robin_index: 0 };
     let mut refresh_requested_at = Some(Instant::now());
     loop {
         let is_fast_refresh = refresh_requested_at.is_some_and(|since| since.elapsed() < FAST_REFRESH_DURATION);
         let known = state.map().borrow().clone();
-        let refreshes = std::mem::take(&mut *state.refreshes.lock());
+        let refreshes = std::mem::take(&mut *state.refresh_waiters.lock());
         let views = poller.poll_nodes(&known, is_fast_refresh || !known.is_complete() || !refreshes.is_empty()).await;
         if !views.is_empty() {
-            state.update_map(SlotMap::from_views(&views));
+            state.set_slot_map(SlotMap::from_views(&views));
         }
         for refresh in refreshes {
             let _ = refresh.send(views.iter().any(|view| view.is_resharding));
         }
         let is_settled = !is_fast_refresh && state.map().borrow().is_complete();
-        let pause = if is_settled { REFRESH_INTERVAL } else { FAST_REFRESH_INTERVAL };
+        let pause = if is_settled { MAP_REFRESH_INTERVAL } else { FAST_REFRESH_INTERVAL };
         tokio::select! {
             biased;
-            () = state.map_suspect.notified() => refresh_requested_at = Some(Instant::now()),
+            () = state.map_stale_notify.notified() => refresh_requested_at = Some(Instant::now()),
             () = state.refresh_requested.notified() => {}
             () = tokio::time::sleep(pause) => continue,
         }
@@ -59,32 +59,32 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
 struct SlotMapPoller<'a> {
     seeds: &'a ClusterSeeds,
     settings: &'a LinkSettings,
-    identity: ClusterIdentity,
+    identity: ClusterSelector,
     /// Connections to nodes that have replied before.
     links: HashMap<Address, ConnectedLink>,
-    rotation: usize,
+    round_robin_index: usize,
 }
 
 impl SlotMapPoller<'_> {
     /// Fetches `CLUSTER NODES` from one node, or from all known nodes if `query_all` is set.
     async fn poll_nodes(&mut self, known: &SlotMap, query_all: bool) -> Vec<ClusterView> {
         let masters = known.masters.iter().map(|master| &master.address);
-        let mut addresses = distinct(masters.chain(&known.other_nodes).chain(&self.seeds.addresses));
-        self.rotation = self.rotation.wrapping_add(1);
-        let begin = self.rotation % addresses.len().max(1);
+        let mut addresses = dedup_addresses(masters.chain(&known.slotless_nodes).chain(&self.seeds.addresses));
+        self.round_robin_index = self.round_robin_index.wrapping_add(1);
+        let begin = self.round_robin_index % addresses.len().max(1);
         addresses.rotate_left(begin);
         self.links.retain(|address, _| addresses.contains(address));
         if !query_all {
             for address in &addresses {
                 let views = self.query_nodes(vec![address.clone()]).await;
-                if !self.identity.needs_vote(&views) {
-                    return self.identity.select(views);
+                if !self.identity.needs_more_views(&views) {
+                    return self.identity.select_views(views);
                 }
             }
         }
         addresses.truncate(QUERIED_NODES_MAX);
         let views = self.query_nodes(addresses).await;
-        self.identity.select(views)
+        self.identity.select_views(views)
     }
 
     async fn query_nodes(&mut self, addresses: Vec<Address>) -> Vec<(Address, ClusterView)> {
@@ -92,7 +92,8 @@ impl SlotMapPoller<'_> {
         let queries = addresses.into_iter().map(|address| {
             let (link, template, settings) = (self.links.remove(&address), &self.seeds.template, self.settings);
             async move {
-                let response = tokio::time::timeout(limit, query_node(link, &address, template, settings)).await;
+                let response =
+                    tokio::time::timeout(limit, fetch_cluster_view(link, &address, template, settings)).await;
                 Some((address, response.ok()??))
             }
         });
@@ -104,7 +105,7 @@ impl SlotMapPoller<'_> {
             let Some((address, (link, view))) = response else { continue };
             self.links.insert(address.clone(), link);
             views.push((address, view));
-            let grace = if self.identity.needs_vote(&views) { VOTE_TIMEOUT } else { OTHER_NODES_TIMEOUT };
+            let grace = if self.identity.needs_more_views(&views) { CLUSTER_VOTE_TIMEOUT } else { LATE_REPLY_TIMEOUT };
             until = *first_answer.get_or_insert_with(Instant::now) + grace;
         }
         views
@@ -112,27 +113,27 @@ impl SlotMapPoller<'_> {
 }
 
 /// Sends `CLUSTER NODES` to `address`, reusing `link` if it still works.
-async fn query_node(
+async fn fetch_cluster_view(
     link: Option<ConnectedLink>,
     address: &Address,
     template: &Endpoint,
     settings: &LinkSettings,
 ) -> Option<(ConnectedLink, ClusterView)> {
-    let request = encoded(&[b"CLUSTER", b"NODES"]);
+    let request = command_bytes(&[b"CLUSTER", b"NODES"]);
     if let Some(mut link) = link
         && let Ok(reply) = link.request_one(&request).await
     {
-        return Some((link, parse_view(&reply, address, template)?));
+        return Some((link, parse_nodes_reply(&reply, address, template)?));
     }
-    let (endpoint, key) = (Endpoint { address: address.clone(), ..template.clone() }, LinkKey::service(0));
+    let (endpoint, key) = (Endpoint { address: address.clone(), ..template.clone() }, LinkKey::for_service_user(0));
     let link = settings.connect_for_discovery(&endpoint, &key, settings.connect_timeout).await;
     let mut link =
         link.inspect_err(|why| tracing::debug!(node = %address, %why, "a node of the cluster does not answer")).ok()?;
     let reply = link.request_one(&request).await.ok()?;
-    Some((link, parse_view(&reply, address, template)?))
+    Some((link, parse_nodes_reply(&reply, address, template)?))
 }
 
-fn parse_view(reply: &[u8], address: &Address, template: &Endpoint) -> Option<ClusterView> {
+fn parse_nodes_reply(reply: &[u8], address: &Address, template: &Endpoint) -> Option<ClusterView> {
     let value = decode(reply).ok()?;
     let Some(text) = value.as_str() else {
         tracing::debug!(node = %address, reply = %reply.escape_ascii(), "a node did not report the cluster topology");

@@ -9,11 +9,11 @@ use super::nodes::{Cluster, NO_SLOT_MAP_REASON};
 use super::slot::Slot;
 use super::stream::ClusterStream;
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, LinkKey};
-use crate::link::{RetryPolicy, Stream};
+use crate::link::{ClusterRouter, RetryPolicy};
 use crate::links::connector::ClusterTransport;
 use crate::links::pools::Lane;
 use crate::links::upstream_info::UpstreamInfo;
-use crate::links::{ClusterNodes, LinkSettings, Links};
+use crate::links::{ClusterNodes, LinkSettings, ServerLinks};
 use lockgate_config::url::Address;
 
 impl ClusterTransport for Cluster {
@@ -23,34 +23,34 @@ impl ClusterTransport for Cluster {
         key: &'a LinkKey,
         retry_policy: RetryPolicy,
     ) -> LocalBoxFuture<'a, ConnectResult> {
-        Box::pin(self.open(mode, key, retry_policy))
+        Box::pin(self.open_connection(mode, key, retry_policy))
     }
 
-    fn new_stream(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn Stream> {
+    fn new_router(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn ClusterRouter> {
         Rc::new(Rc::new(ClusterStream::new(self, key.clone(), lane, RetryPolicy::Hold)))
     }
 }
 
 impl ClusterNodes for Cluster {
-    fn apply_latest_map(&self) {
+    fn apply_latest_slot_map(&self) {
         Cluster::apply_latest_map(self);
     }
 
-    fn wait_until_known(&self) -> LocalBoxFuture<'_, ()> {
+    fn wait_for_slot_map(&self) -> LocalBoxFuture<'_, ()> {
         // `self.state` owns the channel's sender, so the channel cannot close.
         Box::pin(async { drop(self.state.map().wait_for(|map| !map.masters.is_empty()).await) })
     }
 
-    fn masters(&self) -> Vec<Rc<Links>> {
+    fn masters(&self) -> Vec<Rc<ServerLinks>> {
         self.apply_latest_map();
         self.known_masters().iter().map(|node| node.links.clone()).collect()
     }
 
-    fn default_master(&self) -> Option<Rc<Links>> {
-        Some(self.default_node()?.links.clone())
+    fn default_master(&self) -> Option<Rc<ServerLinks>> {
+        Some(self.keyless_node()?.links.clone())
     }
 
-    fn known_master_for(&self, key: &[u8]) -> Option<Rc<Links>> {
+    fn cached_master_for_key(&self, key: &[u8]) -> Option<Rc<ServerLinks>> {
         Some(self.known_master_of(Slot::for_key(key))?.links.clone())
     }
 
@@ -65,17 +65,22 @@ impl ClusterNodes for Cluster {
 }
 
 impl Cluster {
-    async fn open(self: Rc<Self>, mode: HandshakeMode<'_>, key: &LinkKey, retry: RetryPolicy) -> ConnectResult {
+    async fn open_connection(
+        self: Rc<Self>,
+        mode: HandshakeMode<'_>,
+        key: &LinkKey,
+        retry: RetryPolicy,
+    ) -> ConnectResult {
         let no_map_error = || ConnectError::Unreachable(NO_SLOT_MAP_REASON.into());
         let LinkSettings { reply_timeout, connect_timeout, .. } = self.context.settings;
         let limit = reply_timeout + connect_timeout;
         if self.known_masters().is_empty() {
-            tokio::time::timeout(connect_timeout, self.wait_until_known()).await.map_err(|_| no_map_error())?;
+            tokio::time::timeout(connect_timeout, self.wait_for_slot_map()).await.map_err(|_| no_map_error())?;
         }
         // Any master can validate the handshake, so try the next master if one does not answer.
         let mut others = self.known_masters().len().saturating_sub(1);
         loop {
-            let node = self.default_node().ok_or_else(no_map_error)?;
+            let node = self.keyless_node().ok_or_else(no_map_error)?;
             let attempt = async {
                 if mode == HandshakeMode::AuthCheck {
                     return Box::pin(node.links.connector.connect(mode, key, limit)).await;
@@ -83,17 +88,22 @@ impl Cluster {
                 // Skip the handshake: an open connection with the same credentials, database and protocol proves that the node accepts
                 // them.
                 if node.links.shared.has_open_link(key) {
-                    return Ok(connection::open(&self, key.clone(), retry));
+                    return Ok(connection::open_virtual_connection(&self, key.clone(), retry));
                 }
-                let ConnectedLink { needs_auth, is_busy, time_us, .. } =
-                    Box::pin(node.links.reachability.connect_within(HandshakeMode::Full, key, limit)).await?;
-                Ok(ConnectedLink { needs_auth, is_busy, time_us, ..connection::open(&self, key.clone(), retry) })
+                let ConnectedLink { needs_auth, is_server_busy, server_time_us, .. } =
+                    Box::pin(node.links.reachability.connect_with_timeout(HandshakeMode::Full, key, limit)).await?;
+                Ok(ConnectedLink {
+                    needs_auth,
+                    is_server_busy,
+                    server_time_us,
+                    ..connection::open_virtual_connection(&self, key.clone(), retry)
+                })
             };
-            match self.unless_silent(&node, attempt).await {
+            match self.race_node_failure(&node, attempt).await {
                 Some(Err(ConnectError::Unreachable(_))) if others > 0 => {
                     others -= 1;
-                    node.is_silent.set(true);
-                    self.probe(&node);
+                    node.is_unresponsive.set(true);
+                    self.spawn_node_probe(&node);
                 }
                 Some(connected) => return connected,
                 None => {}

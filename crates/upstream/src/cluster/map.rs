@@ -21,21 +21,21 @@ pub struct SlotMap {
     /// The masters that serve slots, sorted by node ID.
     pub masters: Vec<SlotMaster>,
     /// Nodes without slots, which can also be queried for the topology.
-    pub(crate) other_nodes: Vec<Address>,
-    /// For each slot, the index of its master in `masters`, or [`NO_MASTER`].
-    by_slot: Box<[u16]>,
+    pub(crate) slotless_nodes: Vec<Address>,
+    /// For each slot, the index of its master in `masters`, or [`UNASSIGNED_SLOT`].
+    master_by_slot: Box<[u16]>,
     /// A checksum of the slot assignment. It always changes when a single slot moves; other changes collide 1 time in 251.
     pub(crate) fingerprint: u8,
 }
 
 /// The largest prime that fits in a `u8`.
-const PRIME: u64 = 251;
-const NO_MASTER: u16 = u16::MAX;
+const FINGERPRINT_MODULUS: u64 = 251;
+const UNASSIGNED_SLOT: u16 = u16::MAX;
 
 impl Default for SlotMap {
     fn default() -> Self {
-        let by_slot = vec![NO_MASTER; SLOT_COUNT].into();
-        SlotMap { masters: Vec::new(), other_nodes: Vec::new(), by_slot, fingerprint: 0 }
+        let master_by_slot = vec![UNASSIGNED_SLOT; SLOT_COUNT].into();
+        SlotMap { masters: Vec::new(), slotless_nodes: Vec::new(), master_by_slot, fingerprint: 0 }
     }
 }
 
@@ -49,16 +49,16 @@ impl std::fmt::Debug for SlotMap {
 impl SlotMap {
     /// Merges the topologies that several nodes report. Each slot goes to the claiming node with the highest config epoch.
     pub fn from_views(views: &[ClusterView]) -> SlotMap {
-        let mut claims: Vec<Option<&ReportedNode>> = vec![None; SLOT_COUNT];
-        let mut known: HashMap<&str, &ReportedNode> = HashMap::new();
+        let mut claims: Vec<Option<&ClusterNodesEntry>> = vec![None; SLOT_COUNT];
+        let mut known: HashMap<&str, &ClusterNodesEntry> = HashMap::new();
         for reported in views.iter().flat_map(|view| &view.nodes) {
             let newest = known.entry(&reported.id).or_insert(reported);
-            if reported.epoch > newest.epoch {
+            if reported.config_epoch > newest.config_epoch {
                 *newest = reported;
             }
             for slot in reported.slots.iter().flat_map(|(first, last)| *first..=*last) {
                 let claim = &mut claims[usize::from(slot)];
-                if claim.is_none_or(|claimant| reported.epoch > claimant.epoch) {
+                if claim.is_none_or(|claimant| reported.config_epoch > claimant.config_epoch) {
                     *claim = Some(reported);
                 }
             }
@@ -70,21 +70,27 @@ impl SlotMap {
                 masters.insert(at, SlotMaster { id: node.id.clone(), address: node.address.clone(), first_slot });
             }
         }
-        let index = |node: &ReportedNode| u16::try_from(masters.iter().position(|master| master.id == node.id)?).ok();
-        let by_slot: Box<[u16]> = claims.iter().map(|claim| claim.and_then(index).unwrap_or(NO_MASTER)).collect();
+        let index =
+            |node: &ClusterNodesEntry| u16::try_from(masters.iter().position(|master| master.id == node.id)?).ok();
+        let master_by_slot: Box<[u16]> =
+            claims.iter().map(|claim| claim.and_then(index).unwrap_or(UNASSIGNED_SLOT)).collect();
         let others = known.values().filter(|node| index(node).is_none());
         let mut others: Vec<Address> = others.map(|node| node.address.clone()).collect();
         others.sort_unstable_by_key(Address::to_string);
         let ids = masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
-        let weighted =
-            by_slot.iter().copied().chain(ids).zip((1..PRIME).cycle()).map(|(part, weight)| u64::from(part) * weight);
-        let fingerprint = (weighted.sum::<u64>() % PRIME) as u8;
-        SlotMap { masters, other_nodes: others, by_slot, fingerprint }
+        let weighted = master_by_slot
+            .iter()
+            .copied()
+            .chain(ids)
+            .zip((1..FINGERPRINT_MODULUS).cycle())
+            .map(|(part, weight)| u64::from(part) * weight);
+        let fingerprint = (weighted.sum::<u64>() % FINGERPRINT_MODULUS) as u8;
+        SlotMap { masters, slotless_nodes: others, master_by_slot, fingerprint }
     }
 
     /// The index in [`SlotMap::masters`] of the master of `slot`.
     pub fn master_index(&self, slot: Slot) -> Option<usize> {
-        Some(self.by_slot[slot.index()]).filter(|index| *index != NO_MASTER).map(usize::from)
+        Some(self.master_by_slot[slot.index()]).filter(|index| *index != UNASSIGNED_SLOT).map(usize::from)
     }
 
     pub(crate) fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
@@ -93,15 +99,15 @@ impl SlotMap {
 
     /// Whether every slot has a master.
     pub fn is_complete(&self) -> bool {
-        !self.by_slot.contains(&NO_MASTER)
+        !self.master_by_slot.contains(&UNASSIGNED_SLOT)
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ReportedNode {
+struct ClusterNodesEntry {
     id: Box<str>,
     address: Address,
-    epoch: u64,
+    config_epoch: u64,
     /// Inclusive slot ranges; empty for a replica.
     slots: Vec<(u16, u16)>,
 }
@@ -109,7 +115,7 @@ struct ReportedNode {
 /// The cluster topology according to one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterView {
-    nodes: Vec<ReportedNode>,
+    nodes: Vec<ClusterNodesEntry>,
     /// The reporting node is migrating a slot to another node.
     pub(crate) is_resharding: bool,
 }
@@ -117,7 +123,7 @@ pub struct ClusterView {
 impl ClusterView {
     /// Parses the `CLUSTER NODES` reply of the node at `queried`, which may not know its own address.
     pub fn parse(text: &str, queried: &Address, prefers_names: bool) -> ClusterView {
-        let nodes = text.lines().filter_map(|line| parse_line(line, queried, prefers_names)).collect();
+        let nodes = text.lines().filter_map(|line| parse_node_line(line, queried, prefers_names)).collect();
         ClusterView { nodes, is_resharding: text.contains("->-") }
     }
 
@@ -139,7 +145,7 @@ impl TopologyReport for ClusterView {
 }
 
 /// Parses one `CLUSTER NODES` line: `id ip:port@cport[,name[,…]] flags master ping pong epoch link slot slot …`.
-fn parse_line(line: &str, queried: &Address, prefers_names: bool) -> Option<ReportedNode> {
+fn parse_node_line(line: &str, queried: &Address, prefers_names: bool) -> Option<ClusterNodesEntry> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
     let [id, endpoint, flags, _master, _ping, _pong, epoch, _link, slots @ ..] = fields.as_slice() else { return None };
     let has = |flag: &str| flags.split(',').any(|word| word == flag);
@@ -158,12 +164,13 @@ fn parse_line(line: &str, queried: &Address, prefers_names: bool) -> Option<Repo
         return None;
     }
     let address = Address::Tcp { host: host.to_owned(), port: port.parse().ok()? };
-    let slots = if has("master") { slots.iter().filter_map(|range| parse_range(range)).collect() } else { Vec::new() };
-    Some(ReportedNode { id: (*id).into(), address, epoch: epoch.parse().unwrap_or(0), slots })
+    let slots =
+        if has("master") { slots.iter().filter_map(|range| parse_slot_range(range)).collect() } else { Vec::new() };
+    Some(ClusterNodesEntry { id: (*id).into(), address, config_epoch: epoch.parse().unwrap_or(0), slots })
 }
 
 /// Parses `5` or `5-17`. Bracketed migration entries are ignored, because a migrating slot is also listed normally.
-fn parse_range(range: &str) -> Option<(u16, u16)> {
+fn parse_slot_range(range: &str) -> Option<(u16, u16)> {
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let (first, last) = (first.parse().ok()?, last.parse().ok()?);
     (first <= last && usize::from(last) < SLOT_COUNT).then_some((first, last))
@@ -198,7 +205,7 @@ mod tests {
         let map = SlotMap::from_views(&[view(STABLE_CLUSTER)]);
         assert!(map.is_complete());
         assert_eq!([0, 5460, 5461, 16383].map(|slot| master_of(&map, slot)), [1, 1, 2, 3].map(|port| Some(at(port))));
-        assert_eq!((map.masters.len(), map.other_nodes.clone()), (3, vec![at(4)]));
+        assert_eq!((map.masters.len(), map.slotless_nodes.clone()), (3, vec![at(4)]));
         assert_eq!(map.masters[1].first_slot.index(), 5461);
         let named = SlotMap::from_views(&[ClusterView::parse(STABLE_CLUSTER, &at(1), true)]);
         assert_eq!(master_of(&named, 16383), Some(Address::Tcp { host: "host.example".into(), port: 3 }));

@@ -1,7 +1,7 @@
 //! Merges the replies of several nodes into one.
 
-use super::announced::ClusterQuery;
-use super::scan::ScanPosition;
+use super::announced::TopologyQuery;
+use super::scan::ClusterScanCursor;
 use super::state::ClusterState;
 use crate::wire::{info_field, integer_reply, parse_number};
 use lockgate_config::url::Address;
@@ -33,9 +33,9 @@ pub(super) enum MergeStrategy {
     SlowlogEntries(usize),
     SlowlogLen,
     /// Replaces the reply with Lockgate's own topology, unless the node rejected the command.
-    Announce(ClusterQuery),
+    Announce(TopologyQuery),
     /// `SCAN`: replaces the node's cursor in the reply with a cluster-wide cursor.
-    Scan(ScanPosition),
+    Scan(ClusterScanCursor),
 }
 
 impl MergeStrategy {
@@ -47,7 +47,7 @@ impl MergeStrategy {
     pub(super) fn merge_replies(self, mut parts: NodeReplies, resp: Resp, state: &ClusterState) -> Vec<u8> {
         let is_error = |reply: &[u8]| matches!(reply.first(), Some(b'-' | b'!'));
         match self {
-            MergeStrategy::Info => return info(&parts, resp, state),
+            MergeStrategy::Info => return merge_info_replies(&parts, resp, state),
             MergeStrategy::FirstSuccess => {
                 let done = parts.iter().find(|(_, reply)| !is_error(reply)).or(parts.first());
                 return done.map(|(_, reply)| reply.clone()).unwrap_or_default();
@@ -62,7 +62,7 @@ impl MergeStrategy {
         }
         let mut replies: Vec<Vec<u8>> = parts.into_iter().map(|(_, reply)| reply).collect();
         match self {
-            MergeStrategy::SlowlogEntries(count) => newest_entries(&replies, count),
+            MergeStrategy::SlowlogEntries(count) => merge_slowlogs(&replies, count),
             MergeStrategy::Sum | MergeStrategy::SlowlogLen => {
                 integer_reply(replies.iter().filter_map(|reply| decode(reply).ok()?.as_integer()).sum::<i64>())
             }
@@ -71,19 +71,19 @@ impl MergeStrategy {
                 for (reply, positions) in replies.iter().zip(positions) {
                     elements(reply).into_iter().zip(positions).for_each(|(element, index)| all[index] = element);
                 }
-                array_of(all)
+                encode_array(all)
             }
-            MergeStrategy::Concat => array_of(replies.iter().flat_map(|reply| elements(reply)).collect()),
+            MergeStrategy::Concat => encode_array(replies.iter().flat_map(|reply| elements(reply)).collect()),
             MergeStrategy::LogicalAnd => {
                 let all_set = |column: Vec<i64>| integer_reply(u8::from(column.iter().all(|number| *number == 1)));
-                array_of(columns(&replies).map(all_set).collect())
+                encode_array(integer_columns(&replies).map(all_set).collect())
             }
             MergeStrategy::SumByName => {
                 let first = replies.first().map(|reply| elements(reply)).unwrap_or_default();
-                let merged = first.iter().zip(columns(&replies)).enumerate().map(|(index, (name, counts))| {
+                let merged = first.iter().zip(integer_columns(&replies)).enumerate().map(|(index, (name, counts))| {
                     if index % 2 == 0 { name.to_vec() } else { integer_reply(counts.iter().sum::<i64>()) }
                 });
-                array_of(merged.collect())
+                encode_array(merged.collect())
             }
             MergeStrategy::AnyNonNil => {
                 let non_nil: Vec<&Vec<u8>> =
@@ -91,7 +91,7 @@ impl MergeStrategy {
                 fastrand::choice(non_nil).or(replies.first()).cloned().unwrap_or_default()
             }
             MergeStrategy::Scan(position) => position.rewrite_cursor(replies.pop().unwrap_or_default()),
-            MergeStrategy::Announce(query) => query.reply(&state.announced(), resp),
+            MergeStrategy::Announce(query) => query.reply(&state.announced_nodes(), resp),
             MergeStrategy::FirstUnlessError | MergeStrategy::FirstSuccess | MergeStrategy::Info => {
                 replies.into_iter().next().unwrap_or_default()
             }
@@ -99,15 +99,15 @@ impl MergeStrategy {
     }
 }
 
-pub(super) fn array_of(elements: Vec<impl AsRef<[u8]>>) -> Vec<u8> {
+pub(super) fn encode_array(elements: Vec<impl AsRef<[u8]>>) -> Vec<u8> {
     let mut out = Vec::new();
-    frame::array(elements.len(), &mut out);
+    frame::write_array_header(elements.len(), &mut out);
     elements.iter().for_each(|element| out.extend_from_slice(element.as_ref()));
     out
 }
 
 /// Merges the masters' slow logs by timestamp. Entries from the same second keep their order within each master.
-fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
+fn merge_slowlogs(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
     let second = |entry: &[u8]| decode(entry).ok()?.as_array()?.get(1)?.as_integer();
     let mut entries = Vec::new();
     for (master, reply) in replies.iter().enumerate() {
@@ -115,7 +115,7 @@ fn newest_entries(replies: &[Vec<u8>], count: usize) -> Vec<u8> {
         entries.extend(oldest_first.map(|(position, entry)| ((second(entry), position, master), entry)));
     }
     entries.sort_unstable_by_key(|(order, _)| *order);
-    array_of(entries.into_iter().rev().take(count).map(|(_, entry)| entry).collect())
+    encode_array(entries.into_iter().rev().take(count).map(|(_, entry)| entry).collect())
 }
 
 /// The raw elements of an array reply.
@@ -124,7 +124,7 @@ fn elements(reply: &[u8]) -> Vec<&[u8]> {
     let (mut rest, mut elements, mut scanner) = (&reply[head + 1..], Vec::new(), ReplyScanner::new());
     while !rest.is_empty() {
         let Ok(scan) = scanner.scan(rest, 1) else { break };
-        let (element, after) = rest.split_at(scan.consumed);
+        let (element, after) = rest.split_at(scan.consumed_bytes);
         elements.push(element);
         rest = after;
     }
@@ -132,7 +132,7 @@ fn elements(reply: &[u8]) -> Vec<&[u8]> {
 }
 
 /// Transposes array replies: item `i` holds element `i` of every reply. Non-integers count as 0.
-fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
+fn integer_columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
     let number = |element| decode(element).ok().and_then(|value| value.as_integer()).unwrap_or(0);
     let rows: Vec<Vec<i64>> = replies.iter().map(|reply| elements(reply).into_iter().map(number).collect()).collect();
     let width = rows.iter().map(Vec::len).max().unwrap_or(0);
@@ -140,9 +140,10 @@ fn columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
 }
 
 /// `INFO` flags that are reported as 1 if any master reports 1, because `BGSAVE` and `BGREWRITEAOF` run on every master.
-const BUSY_FLAGS: [&str; 3] = ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
+const INFO_PERSISTENCE_FLAGS: [&str; 3] =
+    ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
 
-const SUMMED_FIELDS: [&str; 16] = [
+const SUMMED_INFO_FIELDS: [&str; 16] = [
     "connected_clients",
     "blocked_clients",
     "tracking_clients",
@@ -161,7 +162,7 @@ const SUMMED_FIELDS: [&str; 16] = [
     "total_net_output_bytes",
 ];
 
-fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) -> Vec<u8> {
+fn merge_info_replies(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) -> Vec<u8> {
     let record = |(from, reply): &(Option<Address>, Vec<u8>)| {
         let text = decode(reply).ok()?.as_bytes()?;
         let text = from.as_ref().map_or_else(|| text.to_vec(), |from| state.record_replication_info(from, text));
@@ -173,15 +174,15 @@ fn info(parts: &[(Option<Address>, Vec<u8>)], resp: Resp, state: &ClusterState) 
     let Some((first, others)) = texts.split_first() else {
         return parts.first().map(|(_, reply)| reply.clone()).unwrap_or_default();
     };
-    frame::text(&info_text(first, others), resp)
+    frame::verbatim_reply(&merge_info_texts(first, others), resp)
 }
 
-fn info_text(first: &str, others: &[String]) -> String {
+fn merge_info_texts(first: &str, others: &[String]) -> String {
     let field = |text: &str, name: &str| parse_number::<u64>(info_field(text.as_bytes(), name)?);
     let texts = || std::iter::once(first).chain(others.iter().map(String::as_str));
     // Sorted by the name of the database.
     let mut keyspaces: Vec<(&str, [u64; 2])> = Vec::new();
-    for (db, counts) in texts().flat_map(str::lines).filter_map(keyspace) {
+    for (db, counts) in texts().flat_map(str::lines).filter_map(parse_keyspace_line) {
         match keyspaces.binary_search_by_key(&db, |(db, _)| db) {
             Ok(at) => keyspaces[at].1.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count),
             Err(at) => keyspaces.insert(at, (db, counts)),
@@ -191,14 +192,14 @@ fn info_text(first: &str, others: &[String]) -> String {
     for line in first.lines() {
         let name = line.split(':').next().unwrap_or_default();
         let is_replica = name.strip_prefix("slave").is_some_and(|rest| rest.parse::<u32>().is_ok());
-        if keyspace(line).is_some() || is_replica {
+        if parse_keyspace_line(line).is_some() || is_replica {
             // Keyspace lines are merged below, and replica addresses are hidden from clients.
             continue;
         }
         let values = texts().filter_map(|text| field(text, name));
-        lines.push(if SUMMED_FIELDS.contains(&name) {
+        lines.push(if SUMMED_INFO_FIELDS.contains(&name) {
             format!("{name}:{}", values.sum::<u64>())
-        } else if BUSY_FLAGS.contains(&name) {
+        } else if INFO_PERSISTENCE_FLAGS.contains(&name) {
             format!("{name}:{}", values.max().unwrap_or(0))
         } else {
             line.to_owned()
@@ -213,7 +214,7 @@ fn info_text(first: &str, others: &[String]) -> String {
 }
 
 /// Parses `db0:keys=1,expires=0,…` into the database and its two counts.
-fn keyspace(line: &str) -> Option<(&str, [u64; 2])> {
+fn parse_keyspace_line(line: &str) -> Option<(&str, [u64; 2])> {
     let (db, rest) = line.split_once(":keys=")?;
     let (keys, rest) = rest.split_once(",expires=")?;
     let expires = rest.split(',').next()?.trim_end();
@@ -261,7 +262,7 @@ mod tests {
         let second =
             "connected_clients:5\r\n# Keyspace\r\ndb0:keys=4,expires=0,avg_ttl=0\r\ndb1:keys=1,expires=0,avg_ttl=0\r\n";
         assert_eq!(
-            info_text(first, &[second.to_owned()]),
+            merge_info_texts(first, &[second.to_owned()]),
             "# Clients\r\nconnected_clients:7\r\nrole:master\r\n# Keyspace\r\ndb0:keys=7,expires=1,avg_ttl=0\r\ndb1:keys=1,expires=0,avg_ttl=0\r\n"
         );
     }

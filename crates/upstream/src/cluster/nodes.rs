@@ -16,7 +16,7 @@ use super::state::ClusterState;
 use crate::connect::{ConnectError, HandshakeMode};
 use crate::links::settings::RouterContext;
 use crate::links::upstream_info::UpstreamInfo;
-use crate::links::{LinkTarget, Links};
+use crate::links::{LinkTarget, ServerLinks};
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::spawn_background;
@@ -27,36 +27,36 @@ pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map
 const FORMER_MASTERS_MAX: usize = 8;
 
 /// A master without slots gets broadcast commands for this long after an `ASK` redirect to it.
-const IMPORTING_DURATION: Duration = Duration::from_secs(10);
+const IMPORTING_NODE_TTL: Duration = Duration::from_secs(10);
 
 /// A request that waits this long triggers a health probe of its node. The result is polled at the same interval.
-pub(super) const CHECK_EVERY: Duration = Duration::from_millis(100);
+pub(super) const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A node is unresponsive if a probe's handshake takes longer than this.
-const SILENT_AFTER: Duration = Duration::from_millis(700);
-const PROBE_PAUSE: Duration = Duration::from_millis(500);
+const NODE_PROBE_TIMEOUT: Duration = Duration::from_millis(700);
+const NODE_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A Redis Cluster node, and one worker's upstream connections to it.
-pub(super) struct Node {
-    pub links: Rc<Links>,
+pub(super) struct ClusterNode {
+    pub links: Rc<ServerLinks>,
     pub address: Address,
     /// When an `ASK` last redirected a command to this node.
     ask_redirected_at: Cell<Option<Instant>>,
     /// The node did not answer the last health probe.
-    pub is_silent: Cell<bool>,
-    is_probed: Cell<bool>,
+    pub is_unresponsive: Cell<bool>,
+    has_probe_task: Cell<bool>,
 }
 
-impl Node {
+impl ClusterNode {
     /// Whether the node is not marked down and answered its last health probe.
     pub(super) fn is_responsive(&self) -> bool {
-        !self.is_silent.get() && self.links.is_available()
+        !self.is_unresponsive.get() && self.links.is_available()
     }
 }
 
 pub(crate) struct Cluster {
     pub(super) context: Rc<RouterContext>,
     pub(super) state: Arc<ClusterState>,
-    map: RefCell<watch::Receiver<Arc<SlotMap>>>,
+    slot_map_rx: RefCell<watch::Receiver<Arc<SlotMap>>>,
     nodes: RefCell<NodeTable>,
     pub(super) upstream_info: RefCell<Rc<UpstreamInfo>>,
     /// Grows whenever a slot is routed to another node.
@@ -66,25 +66,25 @@ pub(crate) struct Cluster {
 
 #[derive(Default)]
 struct NodeTable {
-    map: Arc<SlotMap>,
+    slot_map: Arc<SlotMap>,
     /// In the same order as the map's masters.
-    masters: Vec<Rc<Node>>,
+    masters: Vec<Rc<ClusterNode>>,
     /// The new master of each slot that got a `MOVED` since the last slot map update.
-    moved: BTreeMap<Slot, Rc<Node>>,
-    former: Vec<Rc<Node>>,
+    moved_slots: BTreeMap<Slot, Rc<ClusterNode>>,
+    former_masters: Vec<Rc<ClusterNode>>,
 }
 
 impl Cluster {
     pub(crate) fn new(context: Rc<RouterContext>, state: Arc<ClusterState>) -> Rc<Cluster> {
         let mut map = state.map();
         map.mark_changed();
-        let (map, upstream_info) = (RefCell::new(map), RefCell::new(Rc::new(UpstreamInfo::builtin())));
+        let (slot_map_rx, upstream_info) = (RefCell::new(map), RefCell::new(Rc::new(UpstreamInfo::builtin_defaults())));
         let (nodes, routes_version, flush_timer) = Default::default();
-        Rc::new(Cluster { context, state, map, nodes, upstream_info, routes_version, flush_timer })
+        Rc::new(Cluster { context, state, slot_map_rx, nodes, upstream_info, routes_version, flush_timer })
     }
 
     /// The masters in this worker's current slot map. Does not check for a newer map.
-    pub(super) fn known_masters(&self) -> Vec<Rc<Node>> {
+    pub(super) fn known_masters(&self) -> Vec<Rc<ClusterNode>> {
         self.nodes.borrow().masters.clone()
     }
 
@@ -93,14 +93,14 @@ impl Cluster {
     }
 
     pub(super) fn apply_latest_map(&self) {
-        if !self.map.borrow().has_changed().unwrap_or(false) {
+        if !self.slot_map_rx.borrow().has_changed().unwrap_or(false) {
             return;
         }
-        let map = self.map.borrow_mut().borrow_and_update().clone();
+        let map = self.slot_map_rx.borrow_mut().borrow_and_update().clone();
         let mut nodes = self.nodes.borrow_mut();
         let before = std::mem::take(&mut *nodes);
-        let mut known: Vec<Rc<Node>> =
-            before.masters.into_iter().chain(before.moved.into_values()).chain(before.former).collect();
+        let mut known: Vec<Rc<ClusterNode>> =
+            before.masters.into_iter().chain(before.moved_slots.into_values()).chain(before.former_masters).collect();
         for master in &map.masters {
             let index = known.iter().position(|node| node.address == master.address);
             let node = index.map_or_else(|| self.new_node(&master.address), |index| known.swap_remove(index));
@@ -110,51 +110,54 @@ impl Cluster {
             nodes.masters.push(node);
         }
         for node in known {
-            let is_same_node = |other: &Rc<Node>| Rc::ptr_eq(other, &node);
-            if nodes.masters.iter().any(is_same_node) || nodes.former.iter().any(is_same_node) {
+            let is_same_node = |other: &Rc<ClusterNode>| Rc::ptr_eq(other, &node);
+            if nodes.masters.iter().any(is_same_node) || nodes.former_masters.iter().any(is_same_node) {
                 continue;
             }
             if !node.links.is_former() {
                 node.links.failover.mark_former_master();
             }
-            if nodes.former.len() < FORMER_MASTERS_MAX {
-                nodes.former.push(node);
+            if nodes.former_masters.len() < FORMER_MASTERS_MAX {
+                nodes.former_masters.push(node);
             }
         }
-        nodes.map = map;
+        nodes.slot_map = map;
         self.routes_version.update(|version| version + 1);
     }
 
-    fn new_node(&self, address: &Address) -> Rc<Node> {
-        let (ask_redirected_at, is_silent, is_probed) = Default::default();
+    fn new_node(&self, address: &Address) -> Rc<ClusterNode> {
+        let (ask_redirected_at, is_unresponsive, has_probe_task) = Default::default();
         let endpoint = Endpoint { address: address.clone(), ..self.context.endpoint.clone() };
-        let links = Links::new(self.context.clone(), endpoint, LinkTarget::ClusterNode);
-        Rc::new(Node { links, address: address.clone(), ask_redirected_at, is_silent, is_probed })
+        let links = ServerLinks::new(self.context.clone(), endpoint, LinkTarget::ClusterNode);
+        Rc::new(ClusterNode { links, address: address.clone(), ask_redirected_at, is_unresponsive, has_probe_task })
     }
 
     /// The master of `slot`, after applying any newer map.
-    pub(super) fn master_of(&self, slot: Slot) -> Option<Rc<Node>> {
+    pub(super) fn master_of(&self, slot: Slot) -> Option<Rc<ClusterNode>> {
         self.apply_latest_map();
         self.known_master_of(slot)
     }
 
     /// Like `master_of`, without checking for a newer map.
-    pub(super) fn known_master_of(&self, slot: Slot) -> Option<Rc<Node>> {
+    pub(super) fn known_master_of(&self, slot: Slot) -> Option<Rc<ClusterNode>> {
         let nodes = self.nodes.borrow();
-        if !nodes.moved.is_empty()
-            && let Some(node) = nodes.moved.get(&slot)
+        if !nodes.moved_slots.is_empty()
+            && let Some(node) = nodes.moved_slots.get(&slot)
         {
             return Some(node.clone());
         }
-        nodes.masters.get(nodes.map.master_index(slot)?).cloned()
+        nodes.masters.get(nodes.slot_map.master_index(slot)?).cloned()
     }
 
     /// The master for commands without keys. Prefers a responsive one.
-    pub(super) fn default_node(&self) -> Option<Rc<Node>> {
+    pub(super) fn keyless_node(&self) -> Option<Rc<ClusterNode>> {
         self.apply_latest_map();
         let nodes = self.nodes.borrow();
-        let find = |predicate: fn(&Node) -> bool| nodes.masters.iter().find(|node| predicate(node));
-        find(Node::is_responsive).or_else(|| find(|node| node.links.is_available())).or(nodes.masters.first()).cloned()
+        let find = |predicate: fn(&ClusterNode) -> bool| nodes.masters.iter().find(|node| predicate(node));
+        find(ClusterNode::is_responsive)
+            .or_else(|| find(|node| node.links.is_available()))
+            .or(nodes.masters.first())
+            .cloned()
     }
 
     pub(super) fn routes_version(&self) -> u64 {
@@ -163,14 +166,14 @@ impl Cluster {
     }
 
     /// The slot map, or `None` if a `MOVED` reply has shown it to be out of date.
-    pub(super) fn undisputed_map(&self) -> Option<Arc<SlotMap>> {
+    pub(super) fn slot_map_if_current(&self) -> Option<Arc<SlotMap>> {
         let nodes = self.nodes.borrow();
-        nodes.moved.is_empty().then(|| nodes.map.clone())
+        nodes.moved_slots.is_empty().then(|| nodes.slot_map.clone())
     }
 
     /// Returns the target node of an `ASK` redirect, and records that the node is importing a slot.
-    pub(super) fn mark_importing(&self, address: &Address) -> Rc<Node> {
-        let node = self.node_at(address);
+    pub(super) fn mark_importing(&self, address: &Address) -> Rc<ClusterNode> {
+        let node = self.get_or_add_node(address);
         if !injected_bug("broadcast-skips-importing-node") {
             node.ask_redirected_at.set(Some(Instant::now()));
         }
@@ -180,29 +183,29 @@ impl Cluster {
     /// Masters that are importing their first slot: they already store keys, but own no slot yet.
     pub(super) fn importing_nodes(&self) -> Vec<Address> {
         let nodes = self.nodes.borrow();
-        let imports = |node: &&Rc<Node>| {
-            node.ask_redirected_at.get().is_some_and(|at| at.elapsed() < IMPORTING_DURATION)
+        let imports = |node: &&Rc<ClusterNode>| {
+            node.ask_redirected_at.get().is_some_and(|at| at.elapsed() < IMPORTING_NODE_TTL)
                 && node.links.is_available()
-                && !nodes.moved.values().any(|owner| Rc::ptr_eq(owner, node))
+                && !nodes.moved_slots.values().any(|owner| Rc::ptr_eq(owner, node))
         };
-        nodes.former.iter().filter(imports).map(|node| node.address.clone()).collect()
+        nodes.former_masters.iter().filter(imports).map(|node| node.address.clone()).collect()
     }
 
     /// One slot of each master, in ID order. Masters known only from redirects come last.
     pub(super) fn one_slot_per_master(&self) -> Vec<Slot> {
         self.apply_latest_map();
         let nodes = self.nodes.borrow();
-        if nodes.moved.is_empty() {
-            return nodes.map.masters.iter().map(|master| master.first_slot).collect();
+        if nodes.moved_slots.is_empty() {
+            return nodes.slot_map.masters.iter().map(|master| master.first_slot).collect();
         }
-        let moved_to = |node| nodes.moved.iter().find(|(_, to)| Rc::ptr_eq(to, node)).map(|(slot, _)| *slot);
+        let moved_to = |node| nodes.moved_slots.iter().find(|(_, to)| Rc::ptr_eq(to, node)).map(|(slot, _)| *slot);
         let mut slots = Vec::new();
         for (index, node) in nodes.masters.iter().enumerate() {
-            let kept = nodes.map.slots_of_master(index).find(|slot| !nodes.moved.contains_key(slot));
+            let kept = nodes.slot_map.slots_of_master(index).find(|slot| !nodes.moved_slots.contains_key(slot));
             slots.extend(kept.or_else(|| moved_to(node)));
         }
-        let mut seen: Vec<&Rc<Node>> = nodes.masters.iter().collect();
-        for (slot, node) in &nodes.moved {
+        let mut seen: Vec<&Rc<ClusterNode>> = nodes.masters.iter().collect();
+        for (slot, node) in &nodes.moved_slots {
             if !seen.iter().any(|other| Rc::ptr_eq(other, node)) {
                 seen.push(node);
                 slots.push(*slot);
@@ -213,20 +216,20 @@ impl Cluster {
 
     pub(super) fn slot_map(&self) -> Arc<SlotMap> {
         self.apply_latest_map();
-        self.nodes.borrow().map.clone()
+        self.nodes.borrow().slot_map.clone()
     }
 
     /// Returns the node at a redirect's target address, and adds the node if it is unknown.
-    pub(super) fn node_at(&self, address: &Address) -> Rc<Node> {
+    pub(super) fn get_or_add_node(&self, address: &Address) -> Rc<ClusterNode> {
         self.apply_latest_map();
         let mut nodes = self.nodes.borrow_mut();
-        let NodeTable { masters, moved, former, .. } = &mut *nodes;
-        let mut all = masters.iter().chain(moved.values()).chain(former.iter());
+        let NodeTable { masters, moved_slots, former_masters, .. } = &mut *nodes;
+        let mut all = masters.iter().chain(moved_slots.values()).chain(former_masters.iter());
         let known = all.find(|node| node.address == *address).cloned();
         let node = known.unwrap_or_else(|| {
             let node = self.new_node(address);
-            former.truncate(FORMER_MASTERS_MAX - 1);
-            former.insert(0, node.clone());
+            former_masters.truncate(FORMER_MASTERS_MAX - 1);
+            former_masters.insert(0, node.clone());
             node
         });
         if node.links.is_former() {
@@ -238,73 +241,77 @@ impl Cluster {
 
     /// Records a `MOVED` redirect, and requests a map refresh.
     pub(super) fn record_moved(&self, slot: Slot, address: &Address) {
-        let node = self.node_at(address);
+        let node = self.get_or_add_node(address);
         if self.known_master_of(slot).is_none_or(|known| !Rc::ptr_eq(&known, &node)) {
-            self.nodes.borrow_mut().moved.insert(slot, node);
+            self.nodes.borrow_mut().moved_slots.insert(slot, node);
             self.routes_version.update(|version| version + 1);
         }
-        self.state.mark_map_suspect();
+        self.state.mark_map_stale();
     }
 
     /// Resolves when there is a newer map than the one last applied.
     pub(super) async fn wait_for_map_change(&self) {
-        let mut map = self.map.borrow().clone();
+        let mut map = self.slot_map_rx.borrow().clone();
         // `self.state` owns the channel's sender, so the channel cannot close.
         let _ = map.changed().await;
     }
 
     /// How long a command is retried while the cluster refuses to run it.
-    pub(super) fn hold_timeout(&self) -> Duration {
-        self.context.settings.hold_timeout
+    pub(super) fn retry_timeout(&self) -> Duration {
+        self.context.settings.recovery_wait
     }
 
     /// Starts a task that health-checks `node` until it answers or stops being a master.
-    pub(super) fn probe(self: &Rc<Self>, node: &Rc<Node>) {
-        if node.is_probed.replace(true) {
+    pub(super) fn spawn_node_probe(self: &Rc<Self>, node: &Rc<ClusterNode>) {
+        if node.has_probe_task.replace(true) {
             return;
         }
         let (cluster, node) = (self.clone(), node.clone());
         spawn_background(Box::pin(async move {
-            let key = node.links.connector.service_key();
+            let key = node.links.connector.service_link_key();
             while !node.links.is_former() {
                 // Do not probe a node that is marked down: its reconnect loop already checks it.
                 let is_silent = !node.links.is_available() || {
-                    let handshake = node.links.connector.connect(HandshakeMode::AuthCheck, &key, SILENT_AFTER);
-                    let outcome = tokio::time::timeout(SILENT_AFTER, handshake).await;
+                    let handshake = node.links.connector.connect(HandshakeMode::AuthCheck, &key, NODE_PROBE_TIMEOUT);
+                    let outcome = tokio::time::timeout(NODE_PROBE_TIMEOUT, handshake).await;
                     matches!(outcome, Err(_) | Ok(Err(ConnectError::Unreachable(_))))
                 };
-                node.is_silent.set(is_silent);
-                tokio::time::sleep(PROBE_PAUSE).await;
+                node.is_unresponsive.set(is_silent);
+                tokio::time::sleep(NODE_PROBE_INTERVAL).await;
                 if !is_silent {
                     break;
                 }
-                cluster.state.mark_map_suspect();
+                cluster.state.mark_map_stale();
                 cluster.apply_latest_map();
             }
-            node.is_silent.set(false);
-            node.is_probed.set(false);
+            node.is_unresponsive.set(false);
+            node.has_probe_task.set(false);
         }));
     }
 
     /// Whether `node` is unresponsive and a responsive master is available instead.
-    pub(super) fn should_avoid(&self, node: &Node) -> bool {
-        node.is_silent.get() && self.nodes.borrow().masters.iter().any(|master| master.is_responsive())
+    pub(super) fn should_avoid_node(&self, node: &ClusterNode) -> bool {
+        node.is_unresponsive.get() && self.nodes.borrow().masters.iter().any(|master| master.is_responsive())
     }
 
     /// Awaits `work`. Gives up with `None` if `node` becomes unresponsive while another master is responsive.
-    pub(super) async fn unless_silent<T>(self: &Rc<Self>, node: &Rc<Node>, work: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn race_node_failure<T>(
+        self: &Rc<Self>,
+        node: &Rc<ClusterNode>,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         tokio::select! {
             biased;
             outcome = work => Some(outcome),
-            () = self.wait_until_avoided(node) => None,
+            () = self.wait_for_node_failure(node) => None,
         }
     }
 
-    async fn wait_until_avoided(self: &Rc<Self>, node: &Rc<Node>) {
+    async fn wait_for_node_failure(self: &Rc<Self>, node: &Rc<ClusterNode>) {
         loop {
-            tokio::time::sleep(CHECK_EVERY).await;
-            self.probe(node);
-            if self.should_avoid(node) {
+            tokio::time::sleep(SILENCE_CHECK_INTERVAL).await;
+            self.spawn_node_probe(node);
+            if self.should_avoid_node(node) {
                 return;
             }
         }

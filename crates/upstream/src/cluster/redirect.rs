@@ -39,7 +39,7 @@ impl Redirect {
 
     /// Parses the error reply of a script. A script can return any text, and a fake redirect would rerun it forever. So only the server's
     /// exact messages and redirects to another node count.
-    pub(super) fn parse_from_script(line: &[u8], sender: &Address, slot: Option<Slot>) -> Option<Redirect> {
+    pub(super) fn parse_script_error(line: &[u8], sender: &Address, slot: Option<Slot>) -> Option<Redirect> {
         const SERVER_ERRORS: [&[u8]; 6] = [
             b"-TRYAGAIN Multiple keys request during rehashing of slot\r\n",
             b"-CLUSTERDOWN Hash slot not served\r\n",
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(read("-ASK 3999 ::1:7001\r\n"), Some(Redirect::Ask(at("::1", 7001))));
         assert_eq!(read("-TRYAGAIN Multiple keys request during rehashing of slot\r\n"), Some(Redirect::TryAgain));
         assert_eq!(read("-CLUSTERDOWN Hash slot not served\r\n"), Some(Redirect::ClusterDown));
-        let from_script = |line: &str| Redirect::parse_from_script(line.as_bytes(), &sender, Some(slot));
+        let from_script = |line: &str| Redirect::parse_script_error(line.as_bytes(), &sender, Some(slot));
         assert_eq!(from_script("-MOVED 3999 10.0.0.1:7001\r\n"), Some(Redirect::Moved(slot, at("10.0.0.1", 7001))));
         assert_eq!(from_script("-CLUSTERDOWN Hash slot not served\r\n"), Some(Redirect::ClusterDown));
         for own in

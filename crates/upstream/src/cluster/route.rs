@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
-use super::announced::ClusterQuery;
+use super::announced::TopologyQuery;
 use super::merge::MergeStrategy;
 use super::slot::Slot;
 use crate::links::upstream_info::UpstreamInfo;
-use crate::wire::{encoded, parse_number};
+use crate::wire::{command_bytes, parse_number};
 use lockgate_acl::{Catalog, CommandLookup};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::{CommandFlags, CommandTable};
@@ -14,7 +14,7 @@ use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
 
 /// The sub-commands of a split command, each with its slot.
-pub(super) type SlotParts = Vec<(Slot, Vec<u8>)>;
+pub(super) type CommandsBySlot = Vec<(Slot, Vec<u8>)>;
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Route {
@@ -24,7 +24,7 @@ pub(super) enum Route {
     /// Every master runs the command, and the replies are merged.
     AllMasters(MergeStrategy),
     /// The keys span several slots, so the command is split into one command per slot.
-    Split(SlotParts, MergeStrategy),
+    Split(CommandsBySlot, MergeStrategy),
     /// One master runs the command only to check permissions. Lockgate then builds the reply itself.
     AuthorizeAndReply(MergeStrategy),
     /// `SCAN` visits the masters one after another; the cursor selects the master.
@@ -36,14 +36,14 @@ pub(super) enum Route {
 }
 
 /// Scans the command at the start of `input`. The session has already checked its size.
-pub(super) fn scan_frame(input: &[u8]) -> Option<RequestFrame> {
+pub(super) fn scan_request_frame(input: &[u8]) -> Option<RequestFrame> {
     const LIMITS: RequestLimits =
-        RequestLimits { args_max: i32::MAX as u64, bulk_max: u64::MAX >> 1, unauthenticated: false };
-    RequestScanner::new().advance(input, &LIMITS).ok()?
+        RequestLimits { args_max: i32::MAX as u64, bulk_max_bytes: u64::MAX >> 1, is_unauthenticated: false };
+    RequestScanner::new().scan_command(input, &LIMITS).ok()?
 }
 
 /// Whether the first argument is the only key of this command.
-pub(super) fn has_one_leading_key(table: &CommandTable, name: &[u8]) -> bool {
+pub(super) fn is_first_arg_only_key(table: &CommandTable, name: &[u8]) -> bool {
     table.find(name).is_some_and(|entry| {
         (entry.first_key, entry.last_key) == (1, 1) && !entry.flags.contains(CommandFlags::MOVABLE_KEYS)
     })
@@ -56,8 +56,8 @@ pub(super) fn can_run_on_any_node(name: &[u8]) -> bool {
         .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
-pub(super) fn route(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) -> Route {
-    let entry = known.table.find(&command[frame.name.clone()]);
+pub(super) fn route_command(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) -> Route {
+    let entry = known.table.find(&command[frame.name_range.clone()]);
     let position = |position: i32| usize::try_from(position).ok().filter(|position| *position > 0);
     if let Some(entry) = entry
         && entry.first_key == entry.last_key
@@ -67,14 +67,14 @@ pub(super) fn route(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) 
         return args(command).nth(first).map_or(Route::DefaultNode, |key| Route::Slot(Slot::for_key(key)));
     }
     let name = entry.map(|entry| &*entry.name).unwrap_or_default();
-    if let Some(key) = routing_key(name, command, frame.args) {
+    if let Some(key) = routing_key(name, command, frame.arg_count) {
         return Route::Slot(Slot::for_key(key));
     }
     let argv: Vec<&[u8]> = args(command).collect();
-    if let Some((step, merge)) = splitting(name, argv.len()) {
-        return split(&argv, step, merge);
+    if let Some((step, merge)) = multi_key_split_rule(name, argv.len()) {
+        return split_by_slot(&argv, step, merge);
     }
-    if let Some(first) = first_key(&known.catalog, &argv) {
+    if let Some(first) = first_key(&known.acl_catalog, &argv) {
         return Route::Slot(Slot::for_key(first));
     }
     match entry.and_then(|entry| argv.get(position(entry.first_key)?)) {
@@ -94,7 +94,7 @@ fn routing_key<'a>(name: &str, command: &'a [u8], count: u32) -> Option<&'a [u8]
 }
 
 /// The keys in `argv`; empty if `catalog` does not know the command.
-pub(super) fn keys_of<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Vec<&'a [u8]> {
+pub(super) fn command_keys<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Vec<&'a [u8]> {
     let CommandLookup::Command(id) = catalog.find(argv) else { return Vec::new() };
     catalog.command(id).keys(argv).as_slice().iter().filter_map(|key| argv.get(key.arg_index).copied()).collect()
 }
@@ -107,10 +107,10 @@ fn first_key<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Option<&'a [u8]> {
 }
 
 /// Builds the merge strategy for a split command, given the original key indices of each sub-command.
-type MergeFor = fn(Vec<Vec<usize>>) -> MergeStrategy;
+type MergeStrategyFactory = fn(Vec<Vec<usize>>) -> MergeStrategy;
 
 /// For a multi-key command that can be split: its arguments per key, and how the replies are merged.
-fn splitting(name: &str, arg_count: usize) -> Option<(usize, MergeFor)> {
+fn multi_key_split_rule(name: &str, arg_count: usize) -> Option<(usize, MergeStrategyFactory)> {
     match name {
         "mget" => Some((1, MergeStrategy::ByPosition)),
         "del" | "unlink" | "exists" | "touch" => Some((1, |_| MergeStrategy::Sum)),
@@ -120,7 +120,7 @@ fn splitting(name: &str, arg_count: usize) -> Option<(usize, MergeFor)> {
 }
 
 /// Splits a multi-key command by slot. Keys of the same slot stay together and keep their order.
-fn split(argv: &[&[u8]], step: usize, merge: MergeFor) -> Route {
+fn split_by_slot(argv: &[&[u8]], step: usize, merge: MergeStrategyFactory) -> Route {
     let Some((name, rest)) = argv.split_first() else { return Route::DefaultNode };
     let mut positions: HashMap<Slot, usize> = HashMap::new();
     let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
@@ -139,7 +139,7 @@ fn split(argv: &[&[u8]], step: usize, merge: MergeFor) -> Route {
             let parts = groups.iter().map(|(slot, positions)| {
                 let keys = positions.iter().flat_map(|position| &rest[position * step..(position + 1) * step]);
                 let argv: Vec<&[u8]> = std::iter::once(name).chain(keys).copied().collect();
-                (*slot, encoded(&argv))
+                (*slot, command_bytes(&argv))
             });
             Route::Split(parts.collect(), merge(groups.iter().map(|(_, positions)| positions.clone()).collect()))
         }
@@ -147,12 +147,12 @@ fn split(argv: &[&[u8]], step: usize, merge: MergeFor) -> Route {
 }
 
 /// Splits a multi-key command into one command per key, for a slot that is migrating.
-pub(super) fn split_per_key(command: &[u8]) -> Option<(SlotParts, MergeStrategy)> {
+pub(super) fn split_per_key(command: &[u8]) -> Option<(CommandsBySlot, MergeStrategy)> {
     let argv: Vec<&[u8]> = args(command).collect();
     let (name, rest) = argv.split_first()?;
-    let (step, merge) = splitting(&String::from_utf8_lossy(name).to_ascii_lowercase(), argv.len())?;
-    let encode = |part: &[&[u8]]| (Slot::for_key(part[0]), encoded(&[&[*name], part].concat()));
-    let parts: SlotParts = rest.chunks(step).map(encode).collect();
+    let (step, merge) = multi_key_split_rule(&String::from_utf8_lossy(name).to_ascii_lowercase(), argv.len())?;
+    let encode = |part: &[&[u8]]| (Slot::for_key(part[0]), command_bytes(&[&[*name], part].concat()));
+    let parts: CommandsBySlot = rest.chunks(step).map(encode).collect();
     (parts.len() > 1).then(|| (parts, merge((0..rest.len()).map(|position| vec![position]).collect())))
 }
 
@@ -187,7 +187,7 @@ fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
             let number = argv.get(2).and_then(|arg| parse_number(arg));
             number.and_then(Slot::from_number).map_or(Route::DefaultNode, Route::Slot)
         }
-        ("cluster", _) => ClusterQuery::parse(&subcommand)
+        ("cluster", _) => TopologyQuery::parse(&subcommand)
             .map_or(Route::DefaultNode, |query| Route::AuthorizeAndReply(MergeStrategy::Announce(query))),
         // `READONLY` and the like are no-ops, because Lockgate sends every command to a master.
         ("readonly" | "readwrite" | "asking", _) if argv.len() == 1 => Route::LocalReply(b"+OK\r\n"),
@@ -203,9 +203,9 @@ mod tests {
     fn routed(line: &str) -> Route {
         let mut command = Vec::new();
         encode_command(&line.split(' ').collect::<Vec<_>>(), &mut command);
-        let limits = RequestLimits { args_max: 99, bulk_max: 99, unauthenticated: false };
-        let frame = RequestScanner::new().advance(&command, &limits).unwrap().unwrap();
-        route(&UpstreamInfo::builtin(), &command, &frame)
+        let limits = RequestLimits { args_max: 99, bulk_max_bytes: 99, is_unauthenticated: false };
+        let frame = RequestScanner::new().scan_command(&command, &limits).unwrap().unwrap();
+        route_command(&UpstreamInfo::builtin_defaults(), &command, &frame)
     }
 
     #[test]

@@ -10,7 +10,7 @@ pub struct Slot(u16);
 impl Slot {
     /// The slot of `key`, or of its hash tag if it has one.
     pub fn for_key(key: &[u8]) -> Slot {
-        Slot(crc16(hashed_part(key)) % SLOT_COUNT as u16)
+        Slot(crc16(hash_tag_or_key(key)) % SLOT_COUNT as u16)
     }
 
     pub(crate) fn from_number(number: u16) -> Option<Slot> {
@@ -22,13 +22,13 @@ impl Slot {
     }
 
     /// A short hash tag for this slot: any key that contains `{tag}` hashes to the slot.
-    pub fn tag(self) -> &'static str {
-        &TAGS[self.index()]
+    pub fn hash_tag(self) -> &'static str {
+        &HASH_TAG_BY_SLOT[self.index()]
     }
 }
 
 /// The text between the first `{` and the next `}` if it is not empty; otherwise the whole key.
-fn hashed_part(key: &[u8]) -> &[u8] {
+fn hash_tag_or_key(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else { return key };
     let rest = &key[open + 1..];
     match memchr::memchr(b'}', rest) {
@@ -38,17 +38,17 @@ fn hashed_part(key: &[u8]) -> &[u8] {
 }
 
 /// The CRC-16/XMODEM polynomial, which Redis Cluster uses.
-const POLYNOMIAL: u16 = 0x1021;
+const CRC16_POLYNOMIAL: u16 = 0x1021;
 
 /// Slicing-by-8 lookup tables: entry `[n][byte]` is the CRC of `byte` followed by `n` zero bytes.
-static TABLES: [[u16; 256]; 8] = {
+static CRC16_TABLES: [[u16; 256]; 8] = {
     let mut tables = [[0; 256]; 8];
     let mut byte = 0;
     while byte < 256 {
         let mut crc = (byte as u16) << 8;
         let mut bit = 0;
         while bit < 64 {
-            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ POLYNOMIAL };
+            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ CRC16_POLYNOMIAL };
             tables[bit / 8][byte] = crc;
             bit += 1;
         }
@@ -63,12 +63,12 @@ fn crc16(bytes: &[u8]) -> u16 {
         let mut word = *word;
         word[0] ^= (crc >> 8) as u8;
         word[1] ^= crc as u8;
-        (0..8).fold(0, |crc, at| crc ^ TABLES[7 - at][usize::from(word[at])])
+        (0..8).fold(0, |crc, at| crc ^ CRC16_TABLES[7 - at][usize::from(word[at])])
     });
-    rest.iter().fold(crc, |crc, byte| (crc << 8) ^ TABLES[0][usize::from((crc >> 8) as u8 ^ byte)])
+    rest.iter().fold(crc, |crc, byte| (crc << 8) ^ CRC16_TABLES[0][usize::from((crc >> 8) as u8 ^ byte)])
 }
 
-static TAGS: LazyLock<Vec<Box<str>>> = LazyLock::new(|| {
+static HASH_TAG_BY_SLOT: LazyLock<Vec<Box<str>>> = LazyLock::new(|| {
     const LETTERS: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let mut tags: Vec<Option<Box<str>>> = vec![None; SLOT_COUNT];
     let (mut left, mut number) = (SLOT_COUNT, 0_usize);
@@ -115,7 +115,7 @@ mod tests {
     fn every_slot_has_a_short_tag_of_its_own() {
         for number in 0..SLOT_COUNT as u16 {
             let slot = Slot::from_number(number).expect("there is one");
-            let tag = slot.tag();
+            let tag = slot.hash_tag();
             assert!(!tag.is_empty() && tag.len() <= 4, "{tag}");
             assert_eq!(Slot::for_key(format!("lockgate:q:{{{tag}}}:a{{b}}").as_bytes()), slot);
         }

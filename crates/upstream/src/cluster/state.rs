@@ -17,24 +17,24 @@ use lockgate_config::url::Address;
 #[derive(Default)]
 pub struct ClusterState {
     map: watch::Sender<Arc<SlotMap>>,
-    pub(super) map_suspect: Notify,
+    pub(super) map_stale_notify: Notify,
     /// Tasks that wait for the next slot map refresh. Each receives whether a slot is migrating.
-    pub(super) refreshes: Mutex<Vec<oneshot::Sender<bool>>>,
+    pub(super) refresh_waiters: Mutex<Vec<oneshot::Sender<bool>>>,
     pub(super) refresh_requested: Notify,
-    histories: Mutex<ReplicationHistories>,
+    replication_ids: Mutex<ReplicationIds>,
     /// The Lockgate nodes that `CLUSTER` replies show to clients, sorted by node ID.
-    announced: Mutex<Vec<AnnouncedNode>>,
+    announced_nodes: Mutex<Vec<AnnouncedNode>>,
     pub(super) connections: ConnectionRegistry,
 }
 
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+const MAP_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The last seen `master_replid` of each master, used to detect failovers and restarts.
 #[derive(Default)]
-struct ReplicationHistories {
+struct ReplicationIds {
     by_master: HashMap<Address, Vec<u8>>,
     /// Incremented whenever a master may have lost writes.
-    possible_losses: u64,
+    write_loss_epoch: u64,
 }
 
 impl ClusterState {
@@ -43,26 +43,26 @@ impl ClusterState {
     }
 
     /// Triggers an immediate refresh, because the slot map may be stale.
-    pub fn mark_map_suspect(&self) {
-        self.map_suspect.notify_one();
+    pub fn mark_map_stale(&self) {
+        self.map_stale_notify.notify_one();
     }
 
     /// Refreshes the slot map now. Returns the new map, and whether a slot may be migrating.
-    pub(super) async fn refresh_now(&self) -> (Arc<SlotMap>, bool) {
+    pub(super) async fn refresh_slot_map(&self) -> (Arc<SlotMap>, bool) {
         let (is_resharding_tx, is_resharding_rx) = oneshot::channel();
-        self.refreshes.lock().push(is_resharding_tx);
+        self.refresh_waiters.lock().push(is_resharding_tx);
         self.refresh_requested.notify_one();
-        let is_stable = matches!(tokio::time::timeout(REFRESH_TIMEOUT, is_resharding_rx).await, Ok(Ok(false)));
+        let is_stable = matches!(tokio::time::timeout(MAP_REFRESH_TIMEOUT, is_resharding_rx).await, Ok(Ok(false)));
         (self.map.borrow().clone(), !is_stable)
     }
 
-    pub(super) fn update_map(&self, map: SlotMap) {
-        let mut histories = self.histories.lock();
+    pub(super) fn set_slot_map(&self, map: SlotMap) {
+        let mut histories = self.replication_ids.lock();
         let before = histories.by_master.len();
         histories.by_master.retain(|address, _| map.masters.iter().any(|master| master.address == *address));
         if histories.by_master.len() < before {
             // A master has left, and the node that took its slots may lack some of its writes.
-            histories.possible_losses += 1;
+            histories.write_loss_epoch += 1;
         }
         drop(histories);
         self.map.send_if_modified(|known| {
@@ -81,22 +81,22 @@ impl ClusterState {
         const ID: &[u8] = b"master_replid:";
         let field = |name| info_field(info, name).map(<[u8]>::to_vec);
         let (Some(id), before) = (field("master_replid"), field("master_replid2")) else { return info.to_vec() };
-        let mut histories = self.histories.lock();
-        let ReplicationHistories { by_master, possible_losses } = &mut *histories;
+        let mut histories = self.replication_ids.lock();
+        let ReplicationIds { by_master, write_loss_epoch } = &mut *histories;
         match by_master.get(master) {
             Some(known) if *known == id => {}
-            Some(_) => *possible_losses += 1,
+            Some(_) => *write_loss_epoch += 1,
             None => {
                 // Check whether this is a promoted replica of a known master.
                 let predecessor = by_master.iter().find(|(_, known)| Some(*known) == before.as_ref());
                 if let Some(predecessor) = predecessor.map(|(address, _)| address.clone()) {
                     by_master.remove(&predecessor);
-                    *possible_losses += 1;
+                    *write_loss_epoch += 1;
                 }
             }
         }
         by_master.insert(master.clone(), id);
-        let text = format!("master_replid:cluster-{possible_losses}");
+        let text = format!("master_replid:cluster-{write_loss_epoch}");
         let lines = info.split(|byte| *byte == b'\n');
         let lines: Vec<&[u8]> =
             lines.map(|line| if line.starts_with(ID) { text.as_bytes() } else { line.trim_ascii_end() }).collect();
@@ -106,11 +106,11 @@ impl ClusterState {
     /// Sets the Lockgate nodes that `CLUSTER` replies show to clients. `nodes` includes this node.
     pub fn set_announced_nodes(&self, mut nodes: Vec<AnnouncedNode>) {
         nodes.sort();
-        *self.announced.lock() = nodes;
+        *self.announced_nodes.lock() = nodes;
     }
 
-    pub(super) fn announced(&self) -> Vec<AnnouncedNode> {
-        self.announced.lock().clone()
+    pub(super) fn announced_nodes(&self) -> Vec<AnnouncedNode> {
+        self.announced_nodes.lock().clone()
     }
 }
 
@@ -144,9 +144,9 @@ mod tests {
         assert!(met(1, "a", "0").contains("cluster-0"));
         assert!(met(1, "x", "0").contains("cluster-1"), "the master restarted");
         assert!(met(3, "c", "b").contains("cluster-2"), "a replica has taken its place");
-        state.update_map(map(&[1, 3]));
+        state.set_slot_map(map(&[1, 3]));
         assert!(met(1, "x", "0").contains("cluster-2"), "that was known already");
-        state.update_map(map(&[1, 4]));
+        state.set_slot_map(map(&[1, 4]));
         assert!(met(1, "x", "0").contains("cluster-3"), "a master has gone, even if a replica follows it");
     }
 }

@@ -11,25 +11,25 @@ use crate::wire::is_connection_rejection;
 use lockgate_resp::protocol::reply::ReplyScanner;
 
 /// Size limit of a handshake reply. It is generous because `HELLO` lists every loaded module.
-const HANDSHAKE_MAX_BYTES: usize = 1 << 20;
+const HANDSHAKE_REPLY_MAX_BYTES: usize = 1 << 20;
 
 pub struct ConnectedLink {
     pub(crate) reader: Reader,
     pub(crate) writer: Writer,
     /// The connection's `CLIENT ID` on the upstream; 0 if unknown.
-    pub(crate) upstream_id: u64,
+    pub(crate) client_id: u64,
     /// The server's `run_id`; `None` if it was not reported.
     pub run_id: Option<Rc<[u8]>>,
     /// The upstream's Unix time in µs; `None` if it was not reported.
-    pub(crate) time_us: Option<u64>,
+    pub(crate) server_time_us: Option<u64>,
     /// The upstream requires authentication, and this link is not authenticated.
     pub(crate) needs_auth: bool,
     /// The upstream replied `-BUSY` because a script is running, so the client ID and run ID are unknown.
-    pub is_busy: bool,
+    pub is_server_busy: bool,
     /// The server is a cluster node; `false` if the handshake did not check.
-    pub is_cluster: bool,
+    pub is_cluster_node: bool,
     /// The server must be the master that the Sentinels name. A `READONLY` error then means a failover, and is not passed to clients.
-    pub(crate) is_master_only: bool,
+    pub(crate) requires_master: bool,
     /// Schedules `CLIENT KILL` for this connection if it is lost with pending replies.
     pub(crate) kill_handle: Option<Rc<KillHandle>>,
 }
@@ -41,19 +41,19 @@ impl ConnectedLink {
         ConnectedLink {
             reader,
             writer,
-            upstream_id: 0,
+            client_id: 0,
             run_id: None,
-            time_us: None,
+            server_time_us: None,
             needs_auth: false,
-            is_busy: false,
-            is_cluster: false,
-            is_master_only: false,
+            is_server_busy: false,
+            is_cluster_node: false,
+            requires_master: false,
             kill_handle: None,
         }
     }
 
     /// Sends complete commands and returns their raw replies. Must only be used before the link carries client commands.
-    pub(crate) async fn request(&mut self, requests: &[u8], replies: usize) -> ConnectResult<Vec<Vec<u8>>> {
+    pub(crate) async fn request_many(&mut self, requests: &[u8], replies: usize) -> ConnectResult<Vec<Vec<u8>>> {
         let ConnectedLink { reader, writer, .. } = self;
         let broken = |error: io::Error| ConnectError::Unreachable(format!("the handshake failed: {error}").into());
         let mut out = WriteBuffer::default();
@@ -76,16 +76,16 @@ impl ConnectedLink {
             let mut rest = &chunk[..n];
             while !rest.is_empty() && frames.len() < replies {
                 let scan = scanner.scan(rest, 1).map_err(invalid)?;
-                frame.extend_from_slice(&rest[..scan.consumed]);
-                rest = &rest[scan.consumed..];
-                if scan.frames == 1 {
+                frame.extend_from_slice(&rest[..scan.consumed_bytes]);
+                rest = &rest[scan.consumed_bytes..];
+                if scan.complete_frames == 1 {
                     if frames.is_empty() && is_connection_rejection(&frame) {
-                        require_success(&frame)?;
+                        fail_on_error_reply(&frame)?;
                     }
                     frames.push(std::mem::take(&mut frame));
                 }
             }
-            if frame.len() > HANDSHAKE_MAX_BYTES {
+            if frame.len() > HANDSHAKE_REPLY_MAX_BYTES {
                 return Err(ConnectError::Unreachable("the handshake reply is too long".into()));
             }
         }
@@ -94,12 +94,12 @@ impl ConnectedLink {
 
     /// Sends one command and returns its raw reply.
     pub(crate) async fn request_one(&mut self, request: &[u8]) -> ConnectResult<Vec<u8>> {
-        Ok(self.request(request, 1).await?.concat())
+        Ok(self.request_many(request, 1).await?.concat())
     }
 
     /// Sends one command, and fails if the reply is an error.
     pub(super) async fn expect_ok(&mut self, request: &[u8]) -> ConnectResult<()> {
-        require_success(&self.request_one(request).await?)
+        fail_on_error_reply(&self.request_one(request).await?)
     }
 
     /// Sends one command, and returns whether it succeeded.
@@ -120,7 +120,7 @@ pub enum ConnectError {
     Refused(Rc<[u8]>),
 }
 
-fn require_success(reply: &[u8]) -> ConnectResult<()> {
+fn fail_on_error_reply(reply: &[u8]) -> ConnectResult<()> {
     let line = reply.strip_suffix(b"\r\n").unwrap_or(reply);
     if line.starts_with(b"-") { Err(ConnectError::Refused(line.into())) } else { Ok(()) }
 }

@@ -4,13 +4,15 @@ use std::rc::Rc;
 
 use super::connection::{ConnectError, ConnectResult, ConnectedLink};
 use super::key::{Credentials, Identity, LinkKey, service_credentials};
-use crate::wire::{encoded, info_field, is_busy, is_cluster, is_noauth, parse_number, select_command};
+use crate::wire::{
+    command_bytes, info_field, info_shows_cluster, is_busy_error, is_noauth, parse_number, select_command,
+};
 use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Resp;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::decode;
 
-const HELLO_3: &[u8] = b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n";
+const HELLO_RESP3_COMMAND: &[u8] = b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HandshakeMode<'a> {
@@ -27,31 +29,31 @@ pub enum HandshakeMode<'a> {
 /// The command that tests whether a connection has to authenticate. `HELLO` changes nothing, needs no permission, and works while a script
 /// is running.
 pub fn auth_check_command() -> Vec<u8> {
-    encoded(&[b"HELLO"])
+    command_bytes(&[b"HELLO"])
 }
 
-pub(super) struct Handshake<'a> {
+pub(super) struct LinkHandshake<'a> {
     pub link: &'a mut ConnectedLink,
     pub endpoint: &'a Endpoint,
     pub key: &'a LinkKey,
     pub mode: HandshakeMode<'a>,
 }
 
-impl Handshake<'_> {
+impl LinkHandshake<'_> {
     /// Runs the handshake. With `masters_only`, it fails if the server reports that it is not a master.
     pub(super) async fn run(mut self, masters_only: bool) -> ConnectResult<()> {
         match self.mode {
-            HandshakeMode::Full | HandshakeMode::Named(_) => self.full().await?,
-            HandshakeMode::Minimal => self.minimal().await?,
-            HandshakeMode::AuthCheck => return self.auth_check().await,
+            HandshakeMode::Full | HandshakeMode::Named(_) => self.run_with_id_queries().await?,
+            HandshakeMode::Minimal => self.run_minimal().await?,
+            HandshakeMode::AuthCheck => return self.run_auth_check().await,
         }
-        self.link.is_master_only = masters_only;
+        self.link.requires_master = masters_only;
         if masters_only && !injected_bug("master-role-not-checked") { self.require_master_role().await } else { Ok(()) }
     }
 
     /// Reads the role from `HELLO`, which needs no permission. A server that reports no role is accepted.
     async fn require_master_role(&mut self) -> ConnectResult<()> {
-        let reply = self.link.request_one(&encoded(&[b"HELLO"])).await?;
+        let reply = self.link.request_one(&command_bytes(&[b"HELLO"])).await?;
         match decode(&reply).ok().and_then(|hello| hello.get("role")?.as_bytes()) {
             None | Some(b"master") => Ok(()),
             Some(role) => {
@@ -60,7 +62,7 @@ impl Handshake<'_> {
         }
     }
 
-    async fn minimal(&mut self) -> ConnectResult<()> {
+    async fn run_minimal(&mut self) -> ConnectResult<()> {
         if matches!(self.key.identity, Identity::Mirrored(_))
             && let Some(service) = service_credentials(self.endpoint)
         {
@@ -68,7 +70,7 @@ impl Handshake<'_> {
         }
         self.authenticate().await?;
         if self.key.resp == Resp::V3 {
-            self.link.expect_ok(HELLO_3).await?;
+            self.link.expect_ok(HELLO_RESP3_COMMAND).await?;
         }
         if self.key.db != 0 {
             self.link.expect_ok(&select_command(self.key.db)).await?;
@@ -76,37 +78,37 @@ impl Handshake<'_> {
         Ok(())
     }
 
-    async fn auth_check(&mut self) -> ConnectResult<()> {
+    async fn run_auth_check(&mut self) -> ConnectResult<()> {
         let reply = self.link.request_one(&auth_check_command()).await?;
         // A server without HELLO reports the unknown command before it checks authentication, so fall back to PING.
         self.link.needs_auth = is_noauth(&reply) || (reply.starts_with(b"-") && self.check_auth_required().await?);
         Ok(())
     }
 
-    async fn full(&mut self) -> ConnectResult<()> {
+    async fn run_with_id_queries(&mut self) -> ConnectResult<()> {
         let key = self.key;
         let (mut has_protocol, mut has_db, mut has_info) = (key.resp == Resp::V2, key.db == 0, false);
         if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) && !injected_bug("select-after-auth") {
             // Query the IDs with Lockgate's own credentials, because the client's user may not be allowed to.
-            self.query_info(service_credentials(self.endpoint)).await?;
-            has_info = self.has_info();
+            self.query_ids(service_credentials(self.endpoint)).await?;
+            has_info = self.is_id_query_done();
             // Select the database before `AUTH`: the client's user may lack the SELECT permission, having selected it as another user.
-            has_protocol = has_protocol || self.link.try_command(HELLO_3).await?;
+            has_protocol = has_protocol || self.link.try_command(HELLO_RESP3_COMMAND).await?;
             has_db = has_db || self.link.try_command(&select_command(key.db)).await?;
         }
         if !self.authenticate().await? && self.check_auth_required().await? {
-            has_info = self.query_info_and_reset().await?;
+            has_info = self.query_ids_and_log_out().await?;
             self.link.needs_auth = !has_info || self.check_auth_required().await?;
         }
         if !has_protocol {
-            self.link.expect_ok(HELLO_3).await?;
+            self.link.expect_ok(HELLO_RESP3_COMMAND).await?;
         }
         if !has_db && !self.link.needs_auth {
             self.link.expect_ok(&select_command(key.db)).await?;
         }
-        if !has_info && self.query_info(None).await?.starts_with(b"-NOPERM") {
+        if !has_info && self.query_ids(None).await?.starts_with(b"-NOPERM") {
             // `CLIENT ID` was denied. `HELLO` also reports the client ID, needs no permission and changes nothing.
-            self.link.upstream_id = id_in_hello(&self.link.request_one(&auth_check_command()).await?).unwrap_or(0);
+            self.link.client_id = client_id_in_hello(&self.link.request_one(&auth_check_command()).await?).unwrap_or(0);
         }
         Ok(())
     }
@@ -114,52 +116,52 @@ impl Handshake<'_> {
     /// Sends `AUTH`, after creating the upstream user if Lockgate defines that user. Returns `false` if there are no credentials.
     async fn authenticate(&mut self) -> ConnectResult<bool> {
         if let Identity::Mirrored(mirrored) = &self.key.identity {
-            self.link.expect_ok(&mirrored.create_command).await?;
+            self.link.expect_ok(&mirrored.create_user_command).await?;
         }
         let Some(credentials) = self.key.credentials(self.endpoint) else { return Ok(false) };
         self.link.expect_ok(&credentials.auth_command()).await.map(|()| true)
     }
 
     async fn check_auth_required(&mut self) -> ConnectResult<bool> {
-        Ok(is_noauth(&self.link.request_one(&encoded(&[b"PING"])).await?))
+        Ok(is_noauth(&self.link.request_one(&command_bytes(&[b"PING"])).await?))
     }
 
     /// Logs in as Lockgate's own user, queries the client ID and run ID, and logs out with `RESET`. Returns whether the query is done.
-    async fn query_info_and_reset(&mut self) -> ConnectResult<bool> {
-        let (service, reset) = (service_credentials(self.endpoint), encoded(&[b"RESET"]));
+    async fn query_ids_and_log_out(&mut self) -> ConnectResult<bool> {
+        let (service, reset) = (service_credentials(self.endpoint), command_bytes(&[b"RESET"]));
         if service.is_none() || !self.link.try_command(&reset).await? {
             return Ok(false);
         }
-        self.query_info(service).await?;
-        self.link.expect_ok(&reset).await.map(|()| self.has_info())
+        self.query_ids(service).await?;
+        self.link.expect_ok(&reset).await.map(|()| self.is_id_query_done())
     }
 
     /// Queries the client ID and server information, stores them in the link, and sets the connection's name. The queries run as the
     /// default user if `credentials` are rejected. Returns the reply to `CLIENT ID`.
-    async fn query_info(&mut self, credentials: Option<Credentials>) -> ConnectResult<Vec<u8>> {
+    async fn query_ids(&mut self, credentials: Option<Credentials>) -> ConnectResult<Vec<u8>> {
         let mut requests: Vec<_> = credentials.iter().map(Credentials::auth_command).collect();
         let first = requests.len();
-        requests.extend([encoded(&[b"CLIENT", b"ID"]), encoded(&[b"INFO", b"server"])]);
+        requests.extend([command_bytes(&[b"CLIENT", b"ID"]), command_bytes(&[b"INFO", b"server"])]);
         if let HandshakeMode::Named(name) = self.mode {
-            requests.push(encoded(&[b"CLIENT", b"SETNAME", name.as_bytes()]));
+            requests.push(command_bytes(&[b"CLIENT", b"SETNAME", name.as_bytes()]));
         }
-        let replies = self.link.request(&requests.concat(), requests.len()).await?;
+        let replies = self.link.request_many(&requests.concat(), requests.len()).await?;
         let (link, id, info) = (&mut *self.link, &replies[first], &replies[first + 1]);
-        link.upstream_id = decode(id).ok().and_then(|id| u64::try_from(id.as_integer()?).ok()).unwrap_or(0);
-        link.is_busy = is_busy(id);
+        link.client_id = decode(id).ok().and_then(|id| u64::try_from(id.as_integer()?).ok()).unwrap_or(0);
+        link.is_server_busy = is_busy_error(id);
         link.run_id = info_field(info, "run_id").map(Rc::from);
-        link.time_us = info_field(info, "server_time_usec").and_then(parse_number);
-        link.is_cluster = is_cluster(info);
+        link.server_time_us = info_field(info, "server_time_usec").and_then(parse_number);
+        link.is_cluster_node = info_shows_cluster(info);
         Ok(id.clone())
     }
 
     /// Whether the client ID and run ID are known, or the server is too busy to report them. Asking again as another user is then useless.
-    fn has_info(&self) -> bool {
-        self.link.is_busy || (self.link.upstream_id > 0 && self.link.run_id.is_some())
+    fn is_id_query_done(&self) -> bool {
+        self.link.is_server_busy || (self.link.client_id > 0 && self.link.run_id.is_some())
     }
 }
 
-fn id_in_hello(reply: &[u8]) -> Option<u64> {
+fn client_id_in_hello(reply: &[u8]) -> Option<u64> {
     const FIELD: &[u8] = b"$2\r\nid\r\n:";
     let number = &reply[memchr::memmem::find(reply, FIELD)? + FIELD.len()..];
     parse_number(number.split(|byte| *byte == b'\r').next()?)

@@ -6,8 +6,8 @@ use super::connection::ConnectError;
 use super::handshake::HandshakeMode;
 use super::key::{Identity, LinkKey, service_credentials};
 use super::{ConnectOptions, Connector, open_connection};
-pub use crate::wire::is_cluster;
-use crate::wire::{encoded, info_field};
+pub use crate::wire::info_shows_cluster;
+use crate::wire::{command_bytes, info_field};
 use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Resp;
 
@@ -53,7 +53,7 @@ impl Incompatibility {
     pub fn from_handshake_error(endpoint: &Endpoint, line: &[u8]) -> Option<Incompatibility> {
         const AUTH_ERRORS: [&[u8]; 4] = [b"-WRONGPASS ", b"-NOAUTH ", b"-ERR AUTH ", b"-ERR invalid password"];
         if service_credentials(endpoint).is_some() && AUTH_ERRORS.iter().any(|code| line.starts_with(code)) {
-            return Some(Incompatibility::CredentialsRejected(display_error(line)));
+            return Some(Incompatibility::CredentialsRejected(error_line_text(line)));
         }
         if line.starts_with(b"-DENIED ") {
             return Some(Incompatibility::ProtectedMode);
@@ -71,7 +71,7 @@ impl Incompatibility {
         const SCRIPT_ERRORS: [&[u8]; 2] = [b"NOPERM", b"ERR unknown command "];
         let line = reply.strip_prefix(b"-").unwrap_or(reply);
         let is_denied = SCRIPT_ERRORS.iter().any(|code| line.starts_with(code));
-        is_denied.then(|| Incompatibility::ScriptsDenied(display_error(reply)))
+        is_denied.then(|| Incompatibility::ScriptsDenied(error_line_text(reply)))
     }
 
     /// Whether the incompatibility can end by itself, as in a failover. Clients that wait for a lock then keep waiting.
@@ -80,30 +80,30 @@ impl Incompatibility {
     }
 }
 
-fn display_error(line: &[u8]) -> String {
+fn error_line_text(line: &[u8]) -> String {
     line.strip_prefix(b"-").unwrap_or(line).trim_ascii().escape_ascii().to_string()
 }
 
 /// `Ok(None)` if the upstream is compatible or its replies are inconclusive. `Err` has the address of an unreachable server and the cause.
-type CheckResult = Result<Option<Incompatibility>, String>;
+type CompatibilityResult = Result<Option<Incompatibility>, String>;
 
 /// Opens a new connection and checks that Lockgate can use the upstream.
-pub async fn check_compatibility(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> CheckResult {
+pub async fn check_compatibility(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> CompatibilityResult {
     let timeout_error = || ConnectError::Unreachable("no answer from the server in time".into());
-    let result = tokio::time::timeout(limit, run_checks(endpoint, connector)).await;
-    result.unwrap_or_else(|_| Err(timeout_error())).or_else(|error| classify(endpoint, &error))
+    let result = tokio::time::timeout(limit, find_incompatibility(endpoint, connector)).await;
+    result.unwrap_or_else(|_| Err(timeout_error())).or_else(|error| classify_connect_error(endpoint, &error))
 }
 
 /// Checks that a node listed in a cluster URL is usable and is in cluster mode.
-pub async fn check_cluster_node(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> CheckResult {
-    let (key, limits) = (LinkKey::service(0), ConnectOptions::within(limit));
+pub async fn check_cluster_node(endpoint: &Endpoint, connector: &Connector, limit: Duration) -> CompatibilityResult {
+    let (key, limits) = (LinkKey::for_service_user(0), ConnectOptions::with_timeout(limit));
     match open_connection(endpoint, &key, HandshakeMode::Full, connector, limits, Duration::ZERO).await {
-        Ok(connected) => Ok((!connected.is_cluster).then_some(Incompatibility::NotACluster)),
-        Err(error) => classify(endpoint, &error),
+        Ok(connected) => Ok((!connected.is_cluster_node).then_some(Incompatibility::NotACluster)),
+        Err(error) => classify_connect_error(endpoint, &error),
     }
 }
 
-fn classify(endpoint: &Endpoint, error: &ConnectError) -> CheckResult {
+fn classify_connect_error(endpoint: &Endpoint, error: &ConnectError) -> CompatibilityResult {
     match error {
         ConnectError::Refused(line) => Ok(Incompatibility::from_handshake_error(endpoint, line)),
         ConnectError::Unreachable(why) => Err(format!("{}: {why}", endpoint.address)),
@@ -111,16 +111,19 @@ fn classify(endpoint: &Endpoint, error: &ConnectError) -> CheckResult {
 }
 
 /// Connects and runs the compatibility checks. The caller must apply a timeout.
-async fn run_checks(endpoint: &Endpoint, connector: &Connector) -> Result<Option<Incompatibility>, ConnectError> {
+async fn find_incompatibility(
+    endpoint: &Endpoint,
+    connector: &Connector,
+) -> Result<Option<Incompatibility>, ConnectError> {
     let identity = if service_credentials(endpoint).is_some() { Identity::Service } else { Identity::Anonymous };
     let key = LinkKey { identity, db: endpoint.db, resp: Resp::V2 };
-    let limits = ConnectOptions::within(Duration::MAX);
+    let limits = ConnectOptions::with_timeout(Duration::MAX);
     let mut connected = open_connection(endpoint, &key, HandshakeMode::Full, connector, limits, Duration::ZERO).await?;
-    if connected.is_cluster {
+    if connected.is_cluster_node {
         return Ok(Some(Incompatibility::UnexpectedCluster));
     }
-    let requests = [encoded(&[b"INFO", b"replication"]), encoded(&script_probe_command())].concat();
-    let replies = connected.request(&requests, 2).await?;
+    let requests = [command_bytes(&[b"INFO", b"replication"]), command_bytes(&script_probe_command())].concat();
+    let replies = connected.request_many(&requests, 2).await?;
     Ok(Incompatibility::from_replication_info(&replies[0]).or_else(|| Incompatibility::from_script_probe(&replies[1])))
 }
 

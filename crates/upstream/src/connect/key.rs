@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::wire::encoded;
+use crate::wire::command_bytes;
 use lockgate_config::url::Endpoint;
 use lockgate_core::domain::{Db, Resp};
 
@@ -19,15 +19,15 @@ pub enum Identity {
     /// A client that authenticated with these credentials.
     Named(Rc<Credentials>),
     /// A user defined in Lockgate. Lockgate creates an upstream user with the same permissions, and the link acts as that user.
-    Mirrored(Rc<Mirrored>),
+    Mirrored(Rc<MirroredUser>),
 }
 
 /// An upstream user that Lockgate creates. Every new link creates it again, because a new or restarted master may not have it.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Mirrored {
+pub struct MirroredUser {
     pub credentials: Credentials,
     /// The encoded command that creates the user on the upstream. Lockgate sends it with its own credentials.
-    pub create_command: Vec<u8>,
+    pub create_user_command: Vec<u8>,
 }
 
 /// The arguments of `AUTH`.
@@ -39,14 +39,14 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    pub fn name(&self) -> &[u8] {
+    pub fn user_or_default(&self) -> &[u8] {
         self.user.as_deref().unwrap_or(b"default")
     }
 
     pub fn auth_command(&self) -> Vec<u8> {
         match &self.user {
-            Some(user) => encoded(&[b"AUTH", user, &self.password]),
-            None => encoded(&[b"AUTH", &self.password]),
+            Some(user) => command_bytes(&[b"AUTH", user, &self.password]),
+            None => command_bytes(&[b"AUTH", &self.password]),
         }
     }
 }
@@ -67,7 +67,7 @@ pub fn service_credentials(endpoint: &Endpoint) -> Option<Credentials> {
 
 impl LinkKey {
     /// The key of the RESP2 links on which Lockgate sends its own commands to `db`.
-    pub fn service(db: Db) -> LinkKey {
+    pub fn for_service_user(db: Db) -> LinkKey {
         LinkKey { identity: Identity::Service, db, resp: Resp::V2 }
     }
 

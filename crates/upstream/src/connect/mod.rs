@@ -15,18 +15,18 @@ use tokio::net::{TcpStream, UnixStream};
 
 pub(crate) use self::connection::ConnectResult;
 pub use self::connection::{ConnectError, ConnectedLink};
-use self::handshake::Handshake;
+use self::handshake::LinkHandshake;
 pub use self::handshake::{HandshakeMode, auth_check_command};
-pub use self::key::{Credentials, Identity, LinkKey, Mirrored, service_credentials};
+pub use self::key::{Credentials, Identity, LinkKey, MirroredUser, service_credentials};
 use crate::transport::socket::Socket;
-pub use crate::wire::{is_busy, is_max_clients_error, is_noauth};
+pub use crate::wire::{is_busy_error, is_max_clients_error, is_noauth};
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_tls::ClientTls;
 
 /// Opens sockets, through the operating system or through an injected function.
 #[derive(Clone, Default)]
 pub struct Connector {
-    connect_fn: Option<Arc<ConnectFn>>,
+    custom_connect: Option<Arc<ConnectFn>>,
     tls: Option<Arc<ClientTls>>,
 }
 
@@ -38,24 +38,24 @@ impl Connector {
     where
         F: Future<Output = io::Result<Socket>> + 'static,
     {
-        Connector { connect_fn: Some(Arc::new(move |address| Box::pin(connect(address)))), tls: None }
+        Connector { custom_connect: Some(Arc::new(move |address| Box::pin(connect(address)))), tls: None }
     }
 
     /// Creates a connector that opens real sockets, and uses `tls` for endpoints that require TLS.
     pub fn with_tls(tls: Option<Arc<ClientTls>>) -> Connector {
-        Connector { connect_fn: None, tls }
+        Connector { custom_connect: None, tls }
     }
 
     /// Opens a socket. Clients see the error message, so it contains no server address.
     async fn open_socket(&self, endpoint: &Endpoint, limit: Duration, keepalive: Duration) -> Result<Socket, String> {
-        let connecting: LocalBoxFuture<'_, io::Result<Socket>> = match (&endpoint.address, &self.connect_fn) {
+        let connecting: LocalBoxFuture<'_, io::Result<Socket>> = match (&endpoint.address, &self.custom_connect) {
             // No master is known. Return the reason without its details in parentheses.
             (Address::Unresolved(why), _) => return Err(why.split(" (").next().unwrap_or_default().to_owned()),
             (address, Some(connect)) => connect(address),
             (Address::Tcp { host, port }, None) => Box::pin(TcpStream::connect((&**host, *port)).map_ok(Socket::Tcp)),
             (Address::Unix(path), None) => Box::pin(UnixStream::connect(path).map_ok(Socket::Unix)),
         };
-        let connected = tokio::time::timeout(limit, connecting).await.map_err(|_| timeout_reason(limit))?;
+        let connected = tokio::time::timeout(limit, connecting).await.map_err(|_| connect_timeout_message(limit))?;
         let socket = connected.map_err(|error| format!("cannot connect to the server: {error}"))?;
         // Ignore errors: a missing socket option only costs speed or delays the detection of a dead peer.
         let _ = socket.set_tcp_options(keepalive);
@@ -86,7 +86,7 @@ pub struct ConnectOptions {
 
 impl ConnectOptions {
     /// Options that limit the whole connection attempt to `limit`, and accept both masters and replicas.
-    pub(crate) fn within(limit: Duration) -> ConnectOptions {
+    pub(crate) fn with_timeout(limit: Duration) -> ConnectOptions {
         ConnectOptions { connect_timeout: limit, total_timeout: limit, masters_only: false }
     }
 }
@@ -103,22 +103,22 @@ pub fn open_connection<'a>(
     let attempt = async move {
         let socket = connector.open_socket(endpoint, options.connect_timeout, keepalive).await;
         let mut link = ConnectedLink::new(socket.map_err(|why| ConnectError::Unreachable(why.into()))?);
-        let handshake = Handshake { link: &mut link, endpoint, key, mode }.run(options.masters_only).await;
-        handshake.map(|()| link).map_err(|error| with_rejection_hint(error, endpoint, key))
+        let handshake = LinkHandshake { link: &mut link, endpoint, key, mode }.run(options.masters_only).await;
+        handshake.map(|()| link).map_err(|error| with_password_hint(error, endpoint, key))
     };
     Box::pin(async move {
         let outcome = tokio::time::timeout(options.total_timeout, attempt).await;
-        outcome.map_err(|_| ConnectError::Unreachable(timeout_reason(options.total_timeout).into()))?
+        outcome.map_err(|_| ConnectError::Unreachable(connect_timeout_message(options.total_timeout).into()))?
     })
 }
 
-fn timeout_reason(limit: Duration) -> String {
+fn connect_timeout_message(limit: Duration) -> String {
     format!("no answer from the server within {limit:?}")
 }
 
 /// If the upstream rejected the password from its URL, appends the likely cause to the error line.
-fn with_rejection_hint(error: ConnectError, endpoint: &Endpoint, key: &LinkKey) -> ConnectError {
+fn with_password_hint(error: ConnectError, endpoint: &Endpoint, key: &LinkKey) -> ConnectError {
     let (ConnectError::Refused(line), Identity::Service) = (&error, &key.identity) else { return error };
-    let Some(hint) = endpoint.rejection_hint(line) else { return error };
+    let Some(hint) = endpoint.auth_failure_hint(line) else { return error };
     ConnectError::Refused([line, &b" Note: "[..], hint.as_bytes()].concat().into())
 }

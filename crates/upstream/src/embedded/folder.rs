@@ -5,63 +5,64 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::EmbeddedError;
+use super::EmbeddedStartError;
 use lockgate_config::url::SOCKET_PATH_MAX;
 
-const LOCK_FILE: &str = "lockgate.lock";
+const FOLDER_LOCK_FILE: &str = "lockgate.lock";
 const SOCKET_FILE: &str = "redis.sock";
-const PRIVATE_MODE: u32 = 0o700;
+const OWNER_ONLY_DIR_MODE: u32 = 0o700;
 
 /// An open data folder. Its lock is released when this value is dropped or the process exits for any reason.
 pub(super) struct DataFolder {
     /// The absolute path, with symlinks resolved.
     pub path: PathBuf,
     /// The server's Unix socket. It is in the data folder, or in a private temporary folder if the path would otherwise be too long.
-    pub socket: PathBuf,
+    pub socket_path: PathBuf,
     _lock: File,
 }
 
 impl DataFolder {
     /// Creates the folder if necessary, and locks it.
-    pub fn open(configured: Option<&Path>) -> Result<Self, EmbeddedError> {
-        let configured = configured.map(Path::to_owned).or_else(default_folder).ok_or(EmbeddedError::NoHome)?;
-        create(&configured)?;
+    pub fn open(configured: Option<&Path>) -> Result<Self, EmbeddedStartError> {
+        let configured =
+            configured.map(Path::to_owned).or_else(default_data_folder).ok_or(EmbeddedStartError::NoHome)?;
+        create_private_folder(&configured)?;
         let path = configured.canonicalize().map_err(folder_error("open", &configured))?;
-        let lock = take_lock(&path)?;
-        let socket = socket_for(&path)?;
-        Ok(DataFolder { path, socket, _lock: lock })
+        let lock = lock_data_folder(&path)?;
+        let socket_path = socket_path_for(&path)?;
+        Ok(DataFolder { path, socket_path, _lock: lock })
     }
 }
 
 impl Drop for DataFolder {
     fn drop(&mut self) {
         // If the socket has a temporary folder of its own, remove that folder. A folder that still contains files stays.
-        if let Some(folder) = self.socket.parent().filter(|folder| *folder != self.path) {
+        if let Some(folder) = self.socket_path.parent().filter(|folder| *folder != self.path) {
             let _ = std::fs::remove_dir(folder);
         }
     }
 }
 
 /// The socket path of the embedded server that a running Lockgate keeps in the `configured` data folder; `None` if there is no socket.
-pub fn running_socket(configured: Option<&Path>) -> Option<PathBuf> {
-    let folder = configured.map(Path::to_owned).or_else(default_folder)?.canonicalize().ok()?;
-    socket_for(&folder).ok().filter(|socket| socket.exists())
+pub fn running_server_socket(configured: Option<&Path>) -> Option<PathBuf> {
+    let folder = configured.map(Path::to_owned).or_else(default_data_folder)?.canonicalize().ok()?;
+    socket_path_for(&folder).ok().filter(|socket| socket.exists())
 }
 
 /// `$XDG_STATE_HOME/lockgate`, else `~/.local/state/lockgate`.
-fn default_folder() -> Option<PathBuf> {
+fn default_data_folder() -> Option<PathBuf> {
     let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let home = || absolute("HOME").or_else(|| Some(nix::unistd::User::from_uid(nix::unistd::getuid()).ok()??.dir));
     let state = absolute("XDG_STATE_HOME").or_else(|| Some(home()?.join(".local/state")))?;
     Some(state.join("lockgate"))
 }
 
-fn create(path: &Path) -> Result<(), EmbeddedError> {
-    DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(path).map_err(folder_error("create", path))
+fn create_private_folder(path: &Path) -> Result<(), EmbeddedStartError> {
+    DirBuilder::new().recursive(true).mode(OWNER_ONLY_DIR_MODE).create(path).map_err(folder_error("create", path))
 }
 
-fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
-    let path = folder.join(LOCK_FILE);
+fn lock_data_folder(folder: &Path) -> Result<File, EmbeddedStartError> {
+    let path = folder.join(FOLDER_LOCK_FILE);
     // Do not truncate on open: the file may contain the process ID of another Lockgate that holds the lock.
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
@@ -72,7 +73,7 @@ fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
             let mut owner = String::new();
             let _ = file.take(32).read_to_string(&mut owner);
             let owner = if owner.trim().is_empty() { "unknown" } else { owner.trim() }.to_owned();
-            return Err(EmbeddedError::InUse { folder: folder.to_owned(), owner });
+            return Err(EmbeddedStartError::InUse { folder: folder.to_owned(), owner });
         }
         Err(TryLockError::Error(error)) => return Err(folder_error("lock", &path)(error)),
     }
@@ -81,7 +82,7 @@ fn take_lock(folder: &Path) -> Result<File, EmbeddedError> {
     Ok(file)
 }
 
-fn socket_for(folder: &Path) -> Result<PathBuf, EmbeddedError> {
+fn socket_path_for(folder: &Path) -> Result<PathBuf, EmbeddedStartError> {
     let inside = folder.join(SOCKET_FILE);
     if inside.as_os_str().len() <= SOCKET_PATH_MAX {
         return Ok(inside);
@@ -90,13 +91,13 @@ fn socket_for(folder: &Path) -> Result<PathBuf, EmbeddedError> {
     let name = format!("lockgate-{}-{:016x}", nix::unistd::getuid(), fnv1a(folder.as_os_str().as_encoded_bytes()));
     let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|path| path.is_dir());
     let private = runtime.unwrap_or_else(|| PathBuf::from("/tmp")).join(name);
-    create(&private)?;
+    create_private_folder(&private)?;
     // Check the owner: another user may have created this path in /tmp first, as a symlink or as their own folder.
     let metadata = private.symlink_metadata().map_err(folder_error("open", &private))?;
     let is_ours = metadata.is_dir() && metadata.uid() == nix::unistd::getuid().as_raw() && metadata.mode() & 0o077 == 0;
     let socket = private.join(SOCKET_FILE);
     let is_usable = is_ours && socket.as_os_str().len() <= SOCKET_PATH_MAX;
-    if is_usable { Ok(socket) } else { Err(EmbeddedError::SocketFolder { path: private }) }
+    if is_usable { Ok(socket) } else { Err(EmbeddedStartError::SocketFolder { path: private }) }
 }
 
 /// A hash that stays the same across builds, unlike the standard library's hasher.
@@ -104,9 +105,9 @@ fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-fn folder_error(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> EmbeddedError {
+fn folder_error(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> EmbeddedStartError {
     let path = path.to_owned();
-    move |error| EmbeddedError::Folder { action, path, error }
+    move |error| EmbeddedStartError::Folder { action, path, error }
 }
 
 #[cfg(test)]
@@ -127,9 +128,9 @@ mod tests {
     fn a_long_folder_gets_a_short_socket_always_the_same() {
         let temp_dir = tempfile::tempdir().expect("a temporary folder");
         let long = temp_dir.path().join("x".repeat(120));
-        let socket = DataFolder::open(Some(&long)).expect("opens").socket.clone();
+        let socket = DataFolder::open(Some(&long)).expect("opens").socket_path.clone();
         assert!(socket.as_os_str().len() <= SOCKET_PATH_MAX, "{socket:?}");
-        assert_eq!(DataFolder::open(Some(&long)).expect("opens again").socket, socket);
+        assert_eq!(DataFolder::open(Some(&long)).expect("opens again").socket_path, socket);
         assert!(!socket.parent().expect("a folder").exists(), "the socket's own folder is left behind");
     }
 }

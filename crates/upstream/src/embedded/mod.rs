@@ -14,13 +14,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use self::folder::DataFolder;
-pub use self::folder::running_socket;
-use self::program::{EmbeddedServer, find_program};
-use self::supervisor::Supervisor;
+pub use self::folder::running_server_socket;
+use self::program::{EmbeddedServer, find_server_program};
+use self::supervisor::ServerSupervisor;
 use lockgate_config::url::{Address, Endpoint};
 
 /// How long startup waits for the embedded server's first reply. After that, startup continues without the reply.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+const SERVER_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default)]
 pub struct EmbeddedOptions {
@@ -31,33 +31,33 @@ pub struct EmbeddedOptions {
 }
 
 /// The running embedded server. It is stopped by [`Embedded::stop`] or on drop.
-pub struct Embedded {
-    supervisor: Supervisor,
+pub struct EmbeddedUpstream {
+    supervisor: ServerSupervisor,
     folder: DataFolder,
 }
 
 /// Locks the data folder, starts or adopts the server, and waits for its first reply. If the server is slow to start, for example with
 /// gigabytes to load, this still succeeds and clients see the server's errors.
-pub fn start(options: &EmbeddedOptions) -> Result<Embedded, EmbeddedError> {
-    let program = find_program()?;
+pub fn start(options: &EmbeddedOptions) -> Result<EmbeddedUpstream, EmbeddedStartError> {
+    let program = find_server_program()?;
     let folder = DataFolder::open(options.data_dir.as_deref())?;
-    let (socket, connections_max) = (folder.socket.clone(), options.connections_max);
-    let server = EmbeddedServer { program, folder: folder.path.clone(), socket, connections_max };
-    let supervisor = Supervisor::start(server).map_err(EmbeddedError::Thread)?;
-    if !supervisor.wait_until_responsive(STARTUP_TIMEOUT) {
+    let (socket_path, connections_max) = (folder.socket_path.clone(), options.connections_max);
+    let server = EmbeddedServer { program, data_folder: folder.path.clone(), socket_path, connections_max };
+    let supervisor = ServerSupervisor::start(server).map_err(EmbeddedStartError::Thread)?;
+    if !supervisor.wait_until_responsive(SERVER_STARTUP_TIMEOUT) {
         tracing::warn!(folder = %folder.path.display(), "the embedded upstream has not answered yet; starting without it");
     }
-    Ok(Embedded { supervisor, folder })
+    Ok(EmbeddedUpstream { supervisor, folder })
 }
 
 /// Checks that a server program of a supported version is installed.
-pub fn check_program() -> Result<(), EmbeddedError> {
-    find_program().map(drop)
+pub fn check_server_installed() -> Result<(), EmbeddedStartError> {
+    find_server_program().map(drop)
 }
 
-impl Embedded {
+impl EmbeddedUpstream {
     pub fn endpoint(&self) -> Endpoint {
-        Endpoint::at(Address::Unix(self.folder.socket.clone()))
+        Endpoint::from_address(Address::Unix(self.folder.socket_path.clone()))
     }
 
     pub fn data_dir(&self) -> &std::path::Path {
@@ -71,7 +71,7 @@ impl Embedded {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum EmbeddedError {
+pub enum EmbeddedStartError {
     #[error(
         "the embedded upstream needs redis-server (or valkey-server) on the PATH; install it with `apt-get install \
          redis-server`, or set upstream to a running Redis"

@@ -7,23 +7,24 @@ use std::time::Duration;
 
 use nix::unistd::Pid;
 
-use super::program::PROGRAM_NAMES;
+use super::program::SERVER_PROGRAM_NAMES;
 
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The Redis processes whose working directory is `folder`. Redis changes into its data folder, so the directory identifies the embedded
 /// server. A saved process ID would not, because IDs are reused.
-pub(super) fn servers_in(folder: &Path) -> Vec<Pid> {
+pub(super) fn server_pids_in_folder(folder: &Path) -> Vec<Pid> {
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
     let ids = processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw);
-    ids.filter(|pid| is_server_in(*pid, folder)).collect()
+    ids.filter(|pid| is_server_in_folder(*pid, folder)).collect()
 }
 
-pub(super) fn is_server_in(pid: Pid, folder: &Path) -> bool {
+pub(super) fn is_server_in_folder(pid: Pid, folder: &Path) -> bool {
     let process = Path::new("/proc").join(pid.to_string());
     // A zombie has no working directory, so it does not match. The name check excludes `redis-cli` and `redis-check-aof`.
     std::fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == folder)
-        && std::fs::read_to_string(process.join("comm")).is_ok_and(|name| PROGRAM_NAMES.contains(&name.trim_end()))
+        && std::fs::read_to_string(process.join("comm"))
+            .is_ok_and(|name| SERVER_PROGRAM_NAMES.contains(&name.trim_end()))
 }
 
 /// Whether a server answers `PING` on `socket`. An error reply (loading, busy, unable to write) also shows that the server is alive.

@@ -10,29 +10,29 @@ use std::process::{Child, Command, Stdio};
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
 
-use super::EmbeddedError;
+use super::EmbeddedStartError;
 
 /// The server programs to look for, in order of preference.
-pub(super) const PROGRAM_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
-const MIN_VERSION: (u32, u32) = (6, 2);
+pub(super) const SERVER_PROGRAM_NAMES: [&str; 2] = ["redis-server", "valkey-server"];
+const MIN_SERVER_VERSION: (u32, u32) = (6, 2);
 /// The lowest `maxclients` given to the embedded server. It leaves room for Lockgate's own links and for direct connections.
-const CONNECTIONS_MIN: usize = 10_000;
+const MAXCLIENTS_MIN: usize = 10_000;
 
 /// Everything needed to start and restart the server.
 pub(super) struct EmbeddedServer {
     pub program: PathBuf,
-    pub folder: PathBuf,
-    pub socket: PathBuf,
+    pub data_folder: PathBuf,
+    pub socket_path: PathBuf,
     pub connections_max: usize,
 }
 
 /// Finds the first server program on the `PATH`, and checks its version.
-pub(super) fn find_program() -> Result<PathBuf, EmbeddedError> {
+pub(super) fn find_server_program() -> Result<PathBuf, EmbeddedStartError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let in_folders = |name| std::env::split_paths(&path).map(move |folder| folder.join(name));
-    let program = PROGRAM_NAMES.into_iter().flat_map(in_folders).find(|path| is_executable(path));
-    let program = program.ok_or(EmbeddedError::NoProgram)?;
-    let broken = |error: String| EmbeddedError::BrokenProgram { program: program.clone(), error };
+    let program = SERVER_PROGRAM_NAMES.into_iter().flat_map(in_folders).find(|path| is_executable(path));
+    let program = program.ok_or(EmbeddedStartError::NoProgram)?;
+    let broken = |error: String| EmbeddedStartError::BrokenProgram { program: program.clone(), error };
     let output = Command::new(&program).arg("--version").stdin(Stdio::null()).output();
     let output = output.map_err(|error| broken(error.to_string()))?;
     if !output.status.success() {
@@ -41,8 +41,8 @@ pub(super) fn find_program() -> Result<PathBuf, EmbeddedError> {
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.split_whitespace().find_map(|word| word.strip_prefix("v=")).unwrap_or_default().to_owned();
     match version.split('.').map_while(|number| number.parse().ok()).collect::<Vec<u32>>()[..] {
-        [major, minor, ..] if (major, minor) < MIN_VERSION => {
-            return Err(EmbeddedError::OldProgram { program, version });
+        [major, minor, ..] if (major, minor) < MIN_SERVER_VERSION => {
+            return Err(EmbeddedStartError::OldProgram { program, version });
         }
         [_, _, ..] => {}
         _ => {
@@ -58,7 +58,7 @@ impl EmbeddedServer {
     pub fn spawn(&self) -> io::Result<(Child, PipeReader)> {
         let (lines, output) = io::pipe()?;
         let mut command = Command::new(&self.program);
-        command.args(self.arguments()).current_dir(&self.folder);
+        command.args(self.arguments()).current_dir(&self.data_folder);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         // Ctrl-C signals the whole process group. Give the server its own group, so that it keeps running while Lockgate shuts down.
         command.process_group(0);
@@ -67,7 +67,7 @@ impl EmbeddedServer {
     }
 
     fn arguments(&self) -> Vec<OsString> {
-        let connections_max = self.connections_max.max(CONNECTIONS_MIN).to_string();
+        let connections_max = self.connections_max.max(MAXCLIENTS_MIN).to_string();
         let plain = [
             ("--port", "0"),
             ("--unixsocketperm", "700"),
@@ -83,8 +83,8 @@ impl EmbeddedServer {
             ("--maxclients", &connections_max),
         ];
         let mut arguments: Vec<OsString> = plain.iter().flat_map(|(name, value)| [name.into(), value.into()]).collect();
-        arguments.extend(["--unixsocket".into(), self.socket.clone().into_os_string()]);
-        arguments.extend(["--dir".into(), self.folder.clone().into_os_string()]);
+        arguments.extend(["--unixsocket".into(), self.socket_path.clone().into_os_string()]);
+        arguments.extend(["--dir".into(), self.data_folder.clone().into_os_string()]);
         arguments
     }
 }

@@ -17,7 +17,7 @@ const FRAME_MAX_BYTES: usize = 16 << 20;
 const READ_MAX_BYTES: usize = 4096;
 
 /// Reacts to `READONLY` errors on dedicated links. Such an error shows that the server is no longer the master.
-pub(crate) trait LinkOwner {
+pub(crate) trait ReadonlyErrorHandler {
     /// Remembers a `READONLY` error until the next call of `handle_readonly_errors`.
     fn record_readonly_error(&self);
     /// Requests a topology refresh if any link has received `READONLY`. With Sentinel, also stops using all links to the server.
@@ -26,39 +26,49 @@ pub(crate) trait LinkOwner {
 
 /// A connection that one session uses exclusively. The session keeps track of pending replies.
 pub struct DedicatedLink {
-    pub(crate) owner: Weak<dyn LinkOwner>,
+    pub(crate) readonly_handler: Weak<dyn ReadonlyErrorHandler>,
     key: LinkKey,
-    connected: ConnectedLink,
+    connection: ConnectedLink,
     out: WriteBuffer,
     pub scanner: ReplyScanner,
     /// A request has been sent since the link was taken from the pool.
-    is_used: bool,
+    has_sent_request: bool,
     is_broken: bool,
     /// Bytes that were read beyond the last returned frame.
     read_ahead: Vec<u8>,
     /// The link's share of the `links.own_max` limit; `None` if the link is idle or exempt from that limit.
-    pub(crate) permit: Option<DedicatedPermit>,
+    pub(crate) permit: Option<DedicatedLinkPermit>,
 }
 
 impl DedicatedLink {
     pub(crate) fn new(
         key: LinkKey,
-        connected: ConnectedLink,
-        permit: Option<DedicatedPermit>,
-        owner: Weak<dyn LinkOwner>,
+        connection: ConnectedLink,
+        permit: Option<DedicatedLinkPermit>,
+        readonly_handler: Weak<dyn ReadonlyErrorHandler>,
     ) -> Self {
-        let (out, scanner, is_used, is_broken, read_ahead) = Default::default();
-        DedicatedLink { owner, key, connected, out, scanner, is_used, is_broken, read_ahead, permit }
+        let (out, scanner, has_sent_request, is_broken, read_ahead) = Default::default();
+        DedicatedLink {
+            readonly_handler,
+            key,
+            connection,
+            out,
+            scanner,
+            has_sent_request,
+            is_broken,
+            read_ahead,
+            permit,
+        }
     }
 
     /// Whether `replies` may contain a `READONLY` error, which shows that the master named by the Sentinels has become a replica.
-    pub fn may_be_demoted(&self, replies: &[u8]) -> bool {
-        self.connected.is_master_only && may_contain_readonly_error(replies)
+    pub fn may_show_demotion(&self, replies: &[u8]) -> bool {
+        self.connection.requires_master && may_contain_readonly_error(replies)
     }
 
     /// If `reply` is a `READONLY` error, stops using all links to this server and returns `true`.
     pub fn handle_demotion(&self, reply: &[u8]) -> bool {
-        let Some(owner) = self.owner.upgrade().filter(|_| is_read_only_error(reply)) else { return false };
+        let Some(owner) = self.readonly_handler.upgrade().filter(|_| is_read_only_error(reply)) else { return false };
         owner.record_readonly_error();
         owner.handle_readonly_errors();
         true
@@ -75,33 +85,33 @@ impl DedicatedLink {
 
     /// Releases the link's permit. The link must have no session and no pending replies.
     pub(crate) fn mark_idle(&mut self) {
-        self.is_used = false;
+        self.has_sent_request = false;
         self.permit = None;
     }
 
-    pub fn upstream_id(&self) -> u64 {
-        self.connected.upstream_id
+    pub fn client_id(&self) -> u64 {
+        self.connection.client_id
     }
 
     /// Whether the link is still connected and has no unread data. The check may consume a byte, so discard the link on `false`.
     pub(crate) fn check_reusable(&mut self) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
-        self.read_ahead.is_empty() && self.connected.reader.poll_read(cx, &mut [0]).is_pending()
+        self.read_ahead.is_empty() && self.connection.reader.poll_read(cx, &mut [0]).is_pending()
     }
 
-    pub fn push(&mut self, bytes: &[u8]) {
-        self.is_used = true;
+    pub fn queue_request(&mut self, bytes: &[u8]) {
+        self.has_sent_request = true;
         self.out.bytes.extend_from_slice(bytes);
     }
 
-    pub fn backlog(&self) -> usize {
+    pub fn unwritten_bytes(&self) -> usize {
         self.out.len()
     }
 
     /// Writes as much as the socket accepts, and wakes the task when the socket is writable again. A write error is not returned:
     /// `poll_read` first delivers any data that the upstream sent, and then reports the close.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) {
-        if self.out.poll_flush(&self.connected.writer, cx).is_err() {
+        if self.out.poll_flush(&self.connection.writer, cx).is_err() {
             self.is_broken = true;
             self.out = WriteBuffer::default();
         }
@@ -109,10 +119,10 @@ impl DedicatedLink {
 
     /// Reads into `buffer` and returns the byte count; 0 once the upstream has closed the link.
     pub fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        let outcome = self.connected.reader.poll_read(cx, buffer);
+        let outcome = self.connection.reader.poll_read(cx, buffer);
         self.is_broken |= matches!(&outcome, Poll::Ready(Ok(0) | Err(_)));
         if matches!(&outcome, Poll::Ready(Ok(n)) if is_read_only_error(&buffer[..*n]))
-            && let Some(owner) = self.owner.upgrade()
+            && let Some(owner) = self.readonly_handler.upgrade()
         {
             owner.record_readonly_error();
         }
@@ -121,23 +131,26 @@ impl DedicatedLink {
 
     /// Sends one command and returns its raw reply. No other replies may be pending.
     pub async fn request(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
-        self.push(request);
+        self.queue_request(request);
         self.read_frame().await
     }
 
     /// Passes the next reply to `on_chunk` in pieces, with `true` for the last piece. An error reply is instead returned as a whole.
-    pub(crate) async fn relay_reply(&mut self, on_chunk: &mut dyn FnMut(&[u8], bool)) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) async fn stream_next_reply(
+        &mut self,
+        on_chunk: &mut dyn FnMut(&[u8], bool),
+    ) -> io::Result<Option<Vec<u8>>> {
         let mut error: Option<Vec<u8>> = None;
         let mut is_push = false;
         let mut chunk = std::mem::take(&mut self.read_ahead);
         loop {
             while !chunk.is_empty() {
-                if self.scanner.is_at_boundary() {
+                if self.scanner.is_between_frames() {
                     (error, is_push) = ((chunk[0] == b'-').then(Vec::new), chunk[0] == b'>');
                 }
                 let scan = self.scanner.scan(&chunk, 1).map_err(io::Error::other)?;
-                let rest = chunk.split_off(scan.consumed);
-                let (piece, is_complete) = (std::mem::replace(&mut chunk, rest), scan.frames == 1);
+                let rest = chunk.split_off(scan.consumed_bytes);
+                let (piece, is_complete) = (std::mem::replace(&mut chunk, rest), scan.complete_frames == 1);
                 match &mut error {
                     Some(line) => line.extend_from_slice(&piece),
                     // Drop pushes: other connections caused them, and nobody receives them here.
@@ -149,12 +162,12 @@ impl DedicatedLink {
                     return Ok(error);
                 }
             }
-            self.read_into(&mut chunk).await?;
+            self.flush_and_read(&mut chunk).await?;
         }
     }
 
     /// Flushes pending requests, and waits for one read.
-    async fn read_into(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
+    async fn flush_and_read(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
         chunk.resize(READ_MAX_BYTES, 0);
         let flush_and_read = |cx: &mut Context<'_>| {
             self.poll_flush(cx);
@@ -173,15 +186,15 @@ impl DedicatedLink {
         let mut chunk = std::mem::take(&mut self.read_ahead);
         loop {
             let scan = self.scanner.scan(&chunk, 1).map_err(io::Error::other)?;
-            frame.extend_from_slice(&chunk[..scan.consumed]);
-            if scan.frames == 1 {
-                self.read_ahead = chunk.split_off(scan.consumed);
+            frame.extend_from_slice(&chunk[..scan.consumed_bytes]);
+            if scan.complete_frames == 1 {
+                self.read_ahead = chunk.split_off(scan.consumed_bytes);
                 return Ok(frame);
             }
             if frame.len() > FRAME_MAX_BYTES {
                 return Err(io::Error::other("a reply is unexpectedly long"));
             }
-            self.read_into(&mut chunk).await?;
+            self.flush_and_read(&mut chunk).await?;
         }
     }
 }
@@ -189,7 +202,9 @@ impl DedicatedLink {
 impl Drop for DedicatedLink {
     /// Schedules `CLIENT KILL` only if the link broke. If the client merely disconnected, its requests may still run, as with plain Redis.
     fn drop(&mut self) {
-        if let Some(kill_handle) = self.connected.kill_handle.take().filter(|_| self.is_broken && self.is_used) {
+        if let Some(kill_handle) =
+            self.connection.kill_handle.take().filter(|_| self.is_broken && self.has_sent_request)
+        {
             kill_handle.mark_lost();
         }
     }
@@ -197,16 +212,16 @@ impl Drop for DedicatedLink {
 
 /// Permission to use one dedicated link. The process has `links.own_max` permits. Released on drop.
 #[derive(Debug)]
-pub(crate) struct DedicatedPermit(Arc<AtomicUsize>);
+pub(crate) struct DedicatedLinkPermit(Arc<AtomicUsize>);
 
-impl DedicatedPermit {
-    pub(crate) fn take(in_use: &Arc<AtomicUsize>, max: usize) -> Option<DedicatedPermit> {
+impl DedicatedLinkPermit {
+    pub(crate) fn try_acquire(in_use: &Arc<AtomicUsize>, max: usize) -> Option<DedicatedLinkPermit> {
         in_use.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1)).ok()?;
-        Some(DedicatedPermit(in_use.clone()))
+        Some(DedicatedLinkPermit(in_use.clone()))
     }
 }
 
-impl Drop for DedicatedPermit {
+impl Drop for DedicatedLinkPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -3,14 +3,14 @@
 use std::any::Any;
 
 /// A request that is sent as late as possible: just before its link writes to the socket, accepts another request, or is retired.
-pub trait Deferred: Any {
+pub trait DeferredRequest: Any {
     /// Sends the request on the link immediately.
     fn send(self: Box<Self>);
 }
 
 /// Whether several lock commands on a link may be combined into one script call. That depends on the key permissions of the link's user.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Batching {
+pub enum LockCallBatching {
     /// The user's key permissions have not been checked yet.
     #[default]
     Unknown,

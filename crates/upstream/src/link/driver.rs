@@ -7,10 +7,10 @@ use std::task::{Context, Poll, Waker, ready};
 
 use tokio::time::Instant;
 
-use super::sink::{ReplyLoss, Sink};
+use super::sink::{ReplyLoss, ReplySink};
 use super::{BACKLOG_MAX_BYTES, Link, LinkStage};
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink};
-use crate::transport::budget::yield_to_others;
+use crate::transport::budget::yield_to_other_tasks;
 use crate::transport::socket::{Reader, Writer};
 use crate::wire::may_contain_readonly_error;
 use lockgate_resp::protocol::reply::ReplyScanner;
@@ -19,45 +19,53 @@ use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
 
 /// A link that receives a reply larger than this stops accepting new requests.
 const LARGE_REPLY_BYTES: u64 = 1 << 20;
-const PANIC_REASON: &str = "an internal error closed the link to the upstream";
+const LINK_PANIC_MESSAGE: &str = "an internal error closed the link to the upstream";
 /// Maximum socket reads before the link's task yields, so that one busy link cannot starve the others.
 const READS_PER_POLL: usize = 4;
-const DEMOTED_REASON: &str = "the master has become a replica";
+const MASTER_DEMOTED_MESSAGE: &str = "the master has become a replica";
 
 impl Link {
     /// Connects and runs the link until it closes. Returns whether the link broke with pending replies, or `None` if it never connected.
     /// `scratch` is the worker's read buffer.
-    pub(crate) async fn drive(
+    pub(crate) async fn run_until_closed(
         self: Rc<Self>,
         connected: impl Future<Output = ConnectResult>,
         scratch: Rc<RefCell<Box<[u8]>>>,
     ) -> Option<bool> {
-        let on_panic = |Panicked| Err(ConnectError::Unreachable(PANIC_REASON.into()));
+        let on_panic = |Panicked| Err(ConnectError::Unreachable(LINK_PANIC_MESSAGE.into()));
         let connected = catch_panic(connected).await.unwrap_or_else(on_panic);
         let connected = connected.map_err(|error| self.fail_connect(error)).ok()?;
         self.stage.set(LinkStage::Open);
         self.connect_finished.notify_waiters();
-        self.is_provisional.set(connected.is_busy);
-        self.upstream_id.set(connected.upstream_id);
-        self.run_id.replace(connected.run_id);
+        self.opened_while_busy.set(connected.is_server_busy);
+        self.client_id.set(connected.client_id);
+        self.server_run_id.replace(connected.run_id);
         self.kill_handle.replace(connected.kill_handle);
-        let ConnectedLink { reader, writer, is_master_only, .. } = connected;
-        let (scanner, sinks_to_flush, push) = (ReplyScanner::new(), Vec::new(), Vec::new());
-        let mut io = LinkIo { reader, writer, scanner, sinks_to_flush, is_in_push: false, push, is_master_only };
-        let ended = catch_panic(std::future::poll_fn(|cx| self.poll(cx, &mut io, &scratch))).await;
+        let ConnectedLink { reader, writer, requires_master, .. } = connected;
+        let (scanner, sinks_to_flush, partial_push_frame) = (ReplyScanner::new(), Vec::new(), Vec::new());
+        let mut io = LinkIo {
+            reader,
+            writer,
+            scanner,
+            sinks_to_flush,
+            is_reading_push: false,
+            partial_push_frame,
+            requires_master,
+        };
+        let ended = catch_panic(std::future::poll_fn(|cx| self.poll_io(cx, &mut io, &scratch))).await;
         if let Some(kill_handle) = self.kill_handle.borrow().as_ref().filter(|_| self.pending_replies.get() > 0) {
             kill_handle.mark_lost();
         }
-        let had_pending = self.pending_replies.get() > 0 && !self.retired.get() && self.abort_reason.get().is_none();
+        let had_pending = self.pending_replies.get() > 0 && !self.is_retired.get() && self.abort_reason.get().is_none();
         match ended {
-            Ok(why) => self.close(&ReplyLoss::Unknown(why), !io.scanner.is_at_boundary()),
+            Ok(why) => self.close(&ReplyLoss::Unknown(why), !io.scanner.is_between_frames()),
             Err(Panicked) => {
                 tracing::error!(
                     "internal error closed a shared upstream link; other links are unaffected; please report this \
                      with the panic above"
                 );
                 // The panic may have interrupted a reply, so report the first pending reply as partly delivered.
-                self.close(&ReplyLoss::Unknown(PANIC_REASON.into()), true);
+                self.close(&ReplyLoss::Unknown(LINK_PANIC_MESSAGE.into()), true);
                 return Some(false);
             }
         }
@@ -65,7 +73,7 @@ impl Link {
     }
 
     pub(crate) fn notify_closed(&self) {
-        if let Some(push_listener) = self.push_listener.as_ref().filter(|_| !self.is_detached.get()) {
+        if let Some(push_listener) = self.push_listener.as_ref().filter(|_| !self.is_client_gone.get()) {
             push_listener.on_push(None);
         }
     }
@@ -73,13 +81,13 @@ impl Link {
     fn fail_connect(&self, error: ConnectError) {
         let loss = match error {
             ConnectError::Unreachable(why) => ReplyLoss::NotSent(why),
-            ConnectError::Refused(line) => ReplyLoss::Refused(self.refusal.get_or_init(|| line).clone()),
+            ConnectError::Refused(line) => ReplyLoss::Refused(self.handshake_error.get_or_init(|| line).clone()),
         };
         self.close(&loss, false);
         self.connect_finished.notify_waiters();
     }
 
-    fn poll(&self, cx: &mut Context<'_>, io: &mut LinkIo, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
+    fn poll_io(&self, cx: &mut Context<'_>, io: &mut LinkIo, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
         // Sending the deferred request would wake this task needlessly, as the request is written below. Remove the waker meanwhile.
         let waker = self.waker.take().filter(|waker| waker.will_wake(cx.waker()));
         self.send_deferred();
@@ -87,15 +95,15 @@ impl Link {
         if let Some(why) = self.abort_reason.get() {
             return Poll::Ready(why.into());
         }
-        if let Err(error) = self.write(cx, io) {
+        if let Err(error) = self.write_backlog(cx, io) {
             return Poll::Ready(format!("could not write to the upstream: {error}").into());
         }
-        if self.retired.get() && self.pending.borrow().is_empty() {
+        if self.is_retired.get() && self.pending_by_sink.borrow().is_empty() {
             return Poll::Ready("retired".into());
         }
         for _ in 0..READS_PER_POLL {
             if self.apply_backpressure(cx, io) {
-                self.stalled_since.set(None);
+                self.reply_stalled_since.set(None);
                 return Poll::Pending;
             }
             let mut buffer = scratch.borrow_mut();
@@ -104,25 +112,25 @@ impl Link {
                 Ok(n) => n,
                 Err(error) => return Poll::Ready(format!("the link to the upstream broke: {error}").into()),
             };
-            self.read_count.set(self.read_count.get() + 1);
+            self.socket_read_count.set(self.socket_read_count.get() + 1);
             self.is_stuck.set(false);
             let outcome = self.distribute_replies(io, &buffer[..n]);
             drop(buffer);
-            self.stalled_since.set((!io.scanner.is_at_boundary()).then(Instant::now));
+            self.reply_stalled_since.set((!io.scanner.is_between_frames()).then(Instant::now));
             io.sinks_to_flush.drain(..).for_each(|sink| sink.flush());
             if let Err(why) = outcome {
                 return Poll::Ready(why);
             }
-            if self.retired.get() && self.pending.borrow().is_empty() {
+            if self.is_retired.get() && self.pending_by_sink.borrow().is_empty() {
                 return Poll::Ready("retired".into());
             }
         }
-        yield_to_others(cx);
+        yield_to_other_tasks(cx);
         Poll::Pending
     }
 
     /// Writes as many buffered request bytes as the socket accepts.
-    fn write(&self, cx: &mut Context<'_>, io: &LinkIo) -> std::io::Result<()> {
+    fn write_backlog(&self, cx: &mut Context<'_>, io: &LinkIo) -> std::io::Result<()> {
         let mut out = self.out.borrow_mut();
         let had_backlog = out.len() > 0;
         out.poll_flush(&io.writer, cx)?;
@@ -131,8 +139,8 @@ impl Link {
         }
         let has_room = out.len() < BACKLOG_MAX_BYTES / 2;
         drop(out);
-        if has_room && !self.waiting_for_room.borrow().is_empty() {
-            self.waiting_for_room.take().into_iter().for_each(Waker::wake);
+        if has_room && !self.blocked_writers.borrow().is_empty() {
+            self.blocked_writers.take().into_iter().for_each(Waker::wake);
         }
         Ok(())
     }
@@ -140,16 +148,16 @@ impl Link {
     /// Stops new requests on a link that is receiving a large reply. Returns `true` if reading should pause, because the receiver of that
     /// reply is full and no other receiver has a reply pending.
     fn apply_backpressure(&self, cx: &mut Context<'_>, io: &LinkIo) -> bool {
-        if io.scanner.is_at_boundary() {
+        if io.scanner.is_between_frames() {
             return false;
         }
-        let pending = self.pending.borrow();
+        let pending = self.pending_by_sink.borrow();
         let Some(front) = pending.front() else { return false };
         let is_big = io.scanner.frame_bytes_scanned() > LARGE_REPLY_BYTES || io.scanner.bulk_left() > LARGE_REPLY_BYTES;
         if !is_big {
             return false;
         }
-        if !self.retired.replace(true) {
+        if !self.is_retired.replace(true) {
             self.notify_reply_delayed();
         }
         if front.sink.has_room() || pending.iter().any(|other| !Rc::ptr_eq(&other.sink, &front.sink)) {
@@ -160,18 +168,18 @@ impl Link {
     }
 
     fn distribute_replies(&self, io: &mut LinkIo, mut bytes: &[u8]) -> Result<(), Rc<str>> {
-        let mut pending = self.pending.borrow_mut();
-        let may_be_demoted = io.is_master_only && may_contain_readonly_error(bytes);
+        let mut pending = self.pending_by_sink.borrow_mut();
+        let may_be_demoted = io.requires_master && may_contain_readonly_error(bytes);
         while !bytes.is_empty() {
-            io.is_in_push |= io.scanner.is_at_boundary() && bytes[0] == b'>';
-            if io.is_in_push {
+            io.is_reading_push |= io.scanner.is_between_frames() && bytes[0] == b'>';
+            if io.is_reading_push {
                 let (n, head) = io.scanner.next(bytes).map_err(|error| Rc::from(error.to_string()))?;
-                io.is_in_push = head.is_none();
+                io.is_reading_push = head.is_none();
                 // Drop the push if the link has no listener: clients neither subscribe nor track keys on a shared link.
                 if let Some(push_listener) = &self.push_listener {
-                    io.push.extend_from_slice(&bytes[..n]);
+                    io.partial_push_frame.extend_from_slice(&bytes[..n]);
                     if head.is_some() {
-                        push_listener.on_push(Some(std::mem::take(&mut io.push)));
+                        push_listener.on_push(Some(std::mem::take(&mut io.partial_push_frame)));
                     }
                 }
                 bytes = &bytes[n..];
@@ -181,30 +189,30 @@ impl Link {
                 return Err("the upstream sent an unexpected reply".into());
             };
             // With a push listener, scan one reply at a time, because a push may arrive between two replies.
-            let is_refused = may_be_demoted && io.scanner.is_at_boundary() && is_read_only_error(bytes);
-            let max_replies = if self.push_listener.is_some() || may_be_demoted { 1 } else { front.replies };
+            let is_refused = may_be_demoted && io.scanner.is_between_frames() && is_read_only_error(bytes);
+            let max_replies = if self.push_listener.is_some() || may_be_demoted { 1 } else { front.count };
             let invalid = |error| Rc::from(format!("invalid reply from the upstream: {error}"));
             let scan = io.scanner.scan(bytes, max_replies).map_err(invalid)?;
-            let (reply, rest) = bytes.split_at(scan.consumed);
+            let (reply, rest) = bytes.split_at(scan.consumed_bytes);
             #[cfg(feature = "testing")]
             lockgate_telemetry::panic_guard::failpoint::hit("a shared link");
             if is_read_only_error(reply) {
-                self.was_read_only.set(true);
+                self.saw_readonly_error.set(true);
             }
-            if is_refused && scan.frames == 1 {
+            if is_refused && scan.complete_frames == 1 {
                 // The demoted master rejected the write. Report it as unsent, so that it is retried once a new link finds a master.
-                front.sink.on_lost(1, false, &ReplyLoss::NotSent(DEMOTED_REASON.into()));
-                self.retired.set(true);
+                front.sink.on_replies_lost(1, false, &ReplyLoss::NotSent(MASTER_DEMOTED_MESSAGE.into()));
+                self.is_retired.set(true);
             } else {
-                front.sink.deliver(reply, scan.frames);
-                if !io.scanner.is_at_boundary() {
+                front.sink.deliver(reply, scan.complete_frames);
+                if !io.scanner.is_between_frames() {
                     front.sink.note_partial_reply();
                 }
             }
-            front.replies -= scan.frames;
-            self.pending_replies.set(self.pending_replies.get() - u64::from(scan.frames));
+            front.count -= scan.complete_frames;
+            self.pending_replies.set(self.pending_replies.get() - u64::from(scan.complete_frames));
             bytes = rest;
-            if front.replies == 0 {
+            if front.count == 0 {
                 io.sinks_to_flush.extend(pending.pop_front().map(|done| done.sink));
             } else {
                 io.sinks_to_flush.push(front.sink.clone());
@@ -221,15 +229,15 @@ impl Link {
         self.stage.set(LinkStage::Closed);
         self.out.take();
         self.pending_replies.set(0);
-        for pending in self.pending.take() {
+        for pending in self.pending_by_sink.take() {
             // Notify every sink, even if an earlier one panics.
             let _ = catch_unwind(AssertUnwindSafe(|| {
-                pending.sink.on_lost(pending.replies, is_partial, why);
+                pending.sink.on_replies_lost(pending.count, is_partial, why);
                 pending.sink.flush();
             }));
             is_partial = false;
         }
-        self.waiting_for_room.take().into_iter().for_each(Waker::wake);
+        self.blocked_writers.take().into_iter().for_each(Waker::wake);
     }
 }
 
@@ -237,9 +245,9 @@ struct LinkIo {
     reader: Reader,
     writer: Writer,
     scanner: ReplyScanner,
-    sinks_to_flush: Vec<Rc<dyn Sink>>,
+    sinks_to_flush: Vec<Rc<dyn ReplySink>>,
     /// A RESP3 push frame is being read. The frame is dropped unless the link has a push listener.
-    is_in_push: bool,
-    push: Vec<u8>,
-    is_master_only: bool,
+    is_reading_push: bool,
+    partial_push_frame: Vec<u8>,
+    requires_master: bool,
 }

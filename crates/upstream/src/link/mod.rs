@@ -21,19 +21,19 @@ use futures_util::future::LocalBoxFuture;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::deferred::{Batching, Deferred};
+use self::deferred::{DeferredRequest, LockCallBatching};
 use self::scripts::ScriptSupport;
 pub(crate) use self::sink::PushListener;
-pub use self::sink::{ReplyLoss, Sink};
-use self::stuck::{StuckDetector, StuckMonitor};
-use crate::connect::kill::{KillHandle, Suspect};
+pub use self::sink::{ReplyLoss, ReplySink};
+use self::stuck::{StuckLinkDetector, StuckLinkMonitor};
+use crate::connect::kill::{KillHandle, SuspectLink};
 use crate::transport::write_buffer::WriteBuffer;
 
 /// Sessions stop sending on a link once it has this many unwritten request bytes.
 pub const BACKLOG_MAX_BYTES: usize = 1 << 20;
 
 /// Maximum number of idle cluster routers that a link pool keeps for reuse.
-const SPARE_STREAMS_MAX: usize = 256;
+const SPARE_CLUSTER_ROUTERS_MAX: usize = 256;
 
 /// How long a command waits for an unavailable cluster node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,44 +47,44 @@ pub enum RetryPolicy {
 }
 
 /// Routes one connection's commands to the nodes of a cluster, and returns their replies in order. A `Link` uses it in place of a socket.
-pub trait Stream {
+pub trait ClusterRouter {
     /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
-    fn send(&self, requests: &[u8], sink: &Rc<dyn Sink>, fail_fast: bool);
+    fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool);
     fn set_retry_policy(&self, retry_policy: RetryPolicy);
     fn pending_replies(&self) -> usize;
     /// The largest number of unwritten bytes on any node link that this router uses.
     fn backlog(&self) -> usize;
     /// Wakes `waker` once the node link with the most unwritten bytes accepts requests again.
-    fn wake_when_room(&self, waker: &Waker);
+    fn wake_when_writable(&self, waker: &Waker);
     /// Whether another client connection can reuse this router.
     fn is_idle(&self) -> bool;
     /// Resolves with an error message once the next pending reply is considered lost.
-    fn wait_until_dead(&self) -> LocalBoxFuture<'_, String>;
+    fn wait_until_reply_lost(&self) -> LocalBoxFuture<'_, String>;
     /// The node link that the next command on `key` will use, and whether `INFO replication` has identified that node's master.
-    fn route_key(&self, key: &[u8]) -> Option<(Rc<Link>, bool)>;
+    fn link_for_key(&self, key: &[u8]) -> Option<(Rc<Link>, bool)>;
 }
 
 /// A pool's idle cluster routers. Reuse keeps their buffers and routes, which matters because an unpipelined client takes one per command.
-pub(crate) type SpareStreams = RefCell<Vec<Rc<dyn Stream>>>;
+pub(crate) type SpareClusterRouters = RefCell<Vec<Rc<dyn ClusterRouter>>>;
 
 /// A cluster router borrowed from a pool. On drop, it returns to the pool if it is idle.
-pub(crate) struct PooledStream {
-    pub stream: Rc<dyn Stream>,
-    pub spares: Rc<SpareStreams>,
+pub(crate) struct PooledClusterRouter {
+    pub router: Rc<dyn ClusterRouter>,
+    pub spare_routers: Rc<SpareClusterRouters>,
 }
 
-impl Drop for PooledStream {
+impl Drop for PooledClusterRouter {
     fn drop(&mut self) {
-        let mut spares = self.spares.borrow_mut();
-        if self.stream.is_idle() && spares.len() < SPARE_STREAMS_MAX && !std::thread::panicking() {
-            spares.push(self.stream.clone());
+        let mut spares = self.spare_routers.borrow_mut();
+        if self.router.is_idle() && spares.len() < SPARE_CLUSTER_ROUTERS_MAX && !std::thread::panicking() {
+            spares.push(self.router.clone());
         }
     }
 }
 
 struct PendingReplies {
-    sink: Rc<dyn Sink>,
-    replies: u32,
+    sink: Rc<dyn ReplySink>,
+    count: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -95,79 +95,82 @@ enum LinkStage {
     Closed,
 }
 
-/// One upstream connection that many sessions share. A lost link never reconnects; `Links` opens a new one.
+/// One upstream connection that many sessions share. A lost link never reconnects; `ServerLinks` opens a new one.
 #[derive(Default)]
 pub struct Link {
     stage: Cell<LinkStage>,
-    retired: Cell<bool>,
+    is_retired: Cell<bool>,
     /// A `READONLY` error has arrived, and has not been handled yet.
-    pub(crate) was_read_only: Cell<bool>,
+    pub(crate) saw_readonly_error: Cell<bool>,
     out: RefCell<WriteBuffer>,
     /// A request that can still be extended. It is sent right after the bytes that are already in the write buffer.
-    deferred: Cell<Option<Box<dyn Deferred>>>,
-    batching: Cell<Batching>,
-    pending: RefCell<VecDeque<PendingReplies>>,
+    deferred_request: Cell<Option<Box<dyn DeferredRequest>>>,
+    lock_batching: Cell<LockCallBatching>,
+    pending_by_sink: RefCell<VecDeque<PendingReplies>>,
     pending_replies: Cell<u64>,
     waker: RefCell<Option<Waker>>,
     /// When a request was last written to the socket; `None` for a link to a whole cluster.
     pub(crate) last_used: Cell<Option<Instant>>,
     /// The time of the last read, if that read ended in the middle of a reply.
-    stalled_since: Cell<Option<Instant>>,
+    reply_stalled_since: Cell<Option<Instant>>,
     abort_reason: Cell<Option<&'static str>>,
     /// When Lockgate last saw that `CLIENT PAUSE` was blocking this link's requests.
-    pub(crate) paused_at: Cell<Option<Instant>>,
-    stuck_monitor: Option<Rc<StuckMonitor>>,
-    stuck_detector: StuckDetector,
+    pub(crate) server_pause_seen_at: Cell<Option<Instant>>,
+    stuck_monitor: Option<Rc<StuckLinkMonitor>>,
+    stuck_detector: StuckLinkDetector,
     /// Replies are pending and none has arrived for a while. New requests prefer another link.
     pub(crate) is_stuck: Cell<bool>,
     /// The upstream was busy with a script during the handshake, so the IDs needed for `CLIENT KILL` are unknown.
-    is_provisional: Cell<bool>,
+    opened_while_busy: Cell<bool>,
     pub(crate) is_master_identified: Cell<bool>,
-    scripts: ScriptSupport,
-    read_count: Cell<u64>,
+    script_support: ScriptSupport,
+    socket_read_count: Cell<u64>,
     kill_handle: RefCell<Option<Rc<KillHandle>>>,
     connect_finished: Notify,
     /// The error line with which the upstream rejected the handshake, if any.
-    pub(crate) refusal: OnceCell<Rc<[u8]>>,
+    pub(crate) handshake_error: OnceCell<Rc<[u8]>>,
     /// The sessions that wait for the write buffer to drain before they send more.
-    waiting_for_room: RefCell<Vec<Waker>>,
+    blocked_writers: RefCell<Vec<Waker>>,
     /// Set if this link represents a whole cluster. It then has no socket, and this router sends its commands to the nodes.
-    stream: Option<PooledStream>,
+    cluster_router: Option<PooledClusterRouter>,
     push_listener: Option<Rc<dyn PushListener>>,
     /// The link's only client has disconnected, so the push listener is not notified when the link closes.
-    is_detached: Cell<bool>,
+    is_client_gone: Cell<bool>,
     /// The link's `CLIENT ID` on the upstream; 0 if unknown.
-    pub(crate) upstream_id: Cell<u64>,
-    pub(crate) run_id: RefCell<Option<Rc<[u8]>>>,
+    pub(crate) client_id: Cell<u64>,
+    pub(crate) server_run_id: RefCell<Option<Rc<[u8]>>>,
 }
 
 impl Link {
     /// Creates a link that buffers requests until it is connected. A link with a `push_listener` serves a single client connection.
-    pub(crate) fn connecting(monitor: &Rc<StuckMonitor>, push_listener: Option<Rc<dyn PushListener>>) -> Rc<Link> {
+    pub(crate) fn new_connecting(
+        monitor: &Rc<StuckLinkMonitor>,
+        push_listener: Option<Rc<dyn PushListener>>,
+    ) -> Rc<Link> {
         let last_used = Cell::new(Some(Instant::now()));
         Rc::new(Link { stuck_monitor: Some(monitor.clone()), push_listener, last_used, ..Link::default() })
     }
 
     /// Creates a link that represents a whole cluster. `stream` routes its commands to the nodes.
-    pub(crate) fn for_stream(stream: PooledStream) -> Rc<Link> {
-        Rc::new(Link { stage: Cell::new(LinkStage::Open), stream: Some(stream), ..Link::default() })
+    pub(crate) fn for_cluster(stream: PooledClusterRouter) -> Rc<Link> {
+        Rc::new(Link { stage: Cell::new(LinkStage::Open), cluster_router: Some(stream), ..Link::default() })
     }
 
     #[inline]
-    pub fn stream(&self) -> Option<&dyn Stream> {
-        self.stream.as_ref().map(|pooled| &*pooled.stream)
+    pub fn cluster_router(&self) -> Option<&dyn ClusterRouter> {
+        self.cluster_router.as_ref().map(|pooled| &*pooled.router)
     }
 
     /// Whether the link is connected and accepts new requests.
     #[inline]
     pub fn is_open(&self) -> bool {
-        self.stage.get() == LinkStage::Open && !self.retired.get()
+        self.stage.get() == LinkStage::Open && !self.is_retired.get()
     }
 
     /// Whether the link accepts new requests, even if it is still connecting.
     #[inline]
     pub fn is_usable(&self) -> bool {
-        self.stage.get() != LinkStage::Closed && !self.retired.get()
+        self.stage.get() != LinkStage::Closed && !self.is_retired.get()
     }
 
     pub(crate) async fn wait_for_connect(&self) {
@@ -180,17 +183,17 @@ impl Link {
     /// The size of the write buffer in bytes. It includes written bytes not yet discarded, so that a link with a full socket looks busy.
     #[inline]
     pub fn backlog(&self) -> usize {
-        self.stream().map_or_else(|| self.out.borrow().bytes.len(), |stream| stream.backlog())
+        self.cluster_router().map_or_else(|| self.out.borrow().bytes.len(), |stream| stream.backlog())
     }
 
     #[inline]
     pub(crate) fn pending_replies(&self) -> u64 {
-        self.stream().map_or(self.pending_replies.get(), |stream| stream.pending_replies() as u64)
+        self.cluster_router().map_or(self.pending_replies.get(), |stream| stream.pending_replies() as u64)
     }
 
     /// Aborts the link if a partly received reply has made no progress for `limit`. A reply that has not begun may take any time.
     pub(crate) fn abort_if_stalled(&self, limit: Duration) {
-        if self.stalled_since.get().is_some_and(|since| since.elapsed() > limit) {
+        if self.reply_stalled_since.get().is_some_and(|since| since.elapsed() > limit) {
             self.abort("the upstream stopped in the middle of a reply");
         }
     }
@@ -208,21 +211,21 @@ impl Link {
     }
 
     #[inline]
-    pub fn scripts(&self) -> &ScriptSupport {
-        &self.scripts
+    pub fn script_support(&self) -> &ScriptSupport {
+        &self.script_support
     }
 
     /// The number of socket reads so far. Callers compare two values to see whether any data has arrived.
     #[inline]
-    pub(crate) fn read_count(&self) -> u64 {
-        self.read_count.get()
+    pub(crate) fn socket_read_count(&self) -> u64 {
+        self.socket_read_count.get()
     }
 
     /// Runs one periodic check of whether the link is stuck. Returns `true` if replies are pending.
     pub(crate) fn update_stuck_state(&self) -> bool {
         let has_pending = self.pending_replies.get() > 0;
         let is_open = self.stage.get() == LinkStage::Open;
-        self.is_stuck.set(self.stuck_detector.record_check(has_pending && is_open, self.read_count.get()));
+        self.is_stuck.set(self.stuck_detector.record_check(has_pending && is_open, self.socket_read_count.get()));
         if self.is_stuck.get() {
             self.notify_reply_delayed();
         }
@@ -230,19 +233,19 @@ impl Link {
     }
 
     fn notify_reply_delayed(&self) {
-        self.pending.borrow().iter().for_each(|pending| pending.sink.on_reply_delayed());
+        self.pending_by_sink.borrow().iter().for_each(|pending| pending.sink.on_reply_delayed());
     }
 
     /// Retires the link if the upstream was busy during its handshake. A new link can then learn the client ID and run ID.
-    pub(crate) fn retire_if_provisional(&self) {
-        if self.is_provisional.take() {
+    pub(crate) fn retire_if_opened_busy(&self) {
+        if self.opened_while_busy.take() {
             self.retire();
         }
     }
 
     /// Handles an overdue reply. If the link's number of reads still equals `read_count`, it stops accepting requests and is queued for
     /// `CLIENT KILL`, so that its requests cannot run late. A link that was only slow still delivers all replies.
-    pub(crate) fn mark_suspect(self: &Rc<Self>, read_count: u64) {
+    pub(crate) fn retire_if_silent(self: &Rc<Self>, read_count: u64) {
         if self.is_silent_since(read_count)
             && let Some(kill_handle) = self.kill_handle.borrow().as_ref()
         {
@@ -251,10 +254,10 @@ impl Link {
         }
     }
 
-    /// Sends complete requests that expect `replies` replies in total. Must not be called from [`Sink::deliver`].
-    pub fn send(&self, requests: &[u8], sink: &Rc<dyn Sink>, replies: u32) {
+    /// Sends complete requests that expect `replies` replies in total. Must not be called from [`ReplySink::deliver`].
+    pub fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, count: u32) {
         debug_assert!(self.is_usable(), "request sent on a closed or retired link");
-        if let Some(stream) = self.stream() {
+        if let Some(stream) = self.cluster_router() {
             return stream.send(requests, sink, false);
         }
         self.send_deferred();
@@ -262,33 +265,33 @@ impl Link {
         let was_empty = out.len() == 0;
         out.bytes.extend_from_slice(requests);
         drop(out);
-        let mut pending = self.pending.borrow_mut();
+        let mut pending = self.pending_by_sink.borrow_mut();
         match pending.back_mut() {
-            Some(last) if Rc::ptr_eq(&last.sink, sink) && last.replies < u32::MAX / 2 => last.replies += replies,
-            _ => pending.push_back(PendingReplies { sink: sink.clone(), replies }),
+            Some(last) if Rc::ptr_eq(&last.sink, sink) && last.count < u32::MAX / 2 => last.count += count,
+            _ => pending.push_back(PendingReplies { sink: sink.clone(), count }),
         }
         if let (0, Some(monitor)) = (self.pending_replies.get(), &self.stuck_monitor) {
             monitor.on_reply_pending();
         }
-        self.pending_replies.set(self.pending_replies.get() + u64::from(replies));
+        self.pending_replies.set(self.pending_replies.get() + u64::from(count));
         if was_empty {
             self.wake();
         }
     }
 
     /// Makes `request` the link's next request, to be sent later. `is_new` is `false` if it just came from [`Link::take_deferred`].
-    pub fn defer(&self, request: Box<dyn Deferred>, is_new: bool) {
-        debug_assert!(self.is_open() && self.stream.is_none(), "no task would send the request");
+    pub fn defer_request(&self, request: Box<dyn DeferredRequest>, is_new: bool) {
+        debug_assert!(self.is_open() && self.cluster_router.is_none(), "no task would send the request");
         self.send_deferred();
-        self.deferred.set(Some(request));
+        self.deferred_request.set(Some(request));
         if is_new {
             self.wake();
         }
     }
 
     /// Takes the deferred request if it is a `T`; the caller must send it or defer it again. A request of another type is sent now.
-    pub fn take_deferred<T: Deferred>(&self) -> Option<Box<T>> {
-        let request = self.deferred.take()?;
+    pub fn take_deferred<T: DeferredRequest>(&self) -> Option<Box<T>> {
+        let request = self.deferred_request.take()?;
         if !(&*request as &dyn Any).is::<T>() {
             request.send();
             return None;
@@ -297,37 +300,37 @@ impl Link {
     }
 
     pub fn send_deferred(&self) {
-        if let Some(request) = self.deferred.take() {
+        if let Some(request) = self.deferred_request.take() {
             request.send();
         }
     }
 
     #[inline]
-    pub fn batching(&self) -> Batching {
-        self.batching.get()
+    pub fn lock_batching(&self) -> LockCallBatching {
+        self.lock_batching.get()
     }
 
-    pub fn set_batching(&self, batching: Batching) {
-        self.batching.set(batching);
+    pub fn set_lock_batching(&self, batching: LockCallBatching) {
+        self.lock_batching.set(batching);
     }
 
     /// Wakes `waker` once the backlog is below [`BACKLOG_MAX_BYTES`] again or the link has closed.
-    pub fn wake_when_room(&self, waker: &Waker) {
-        if let Some(stream) = self.stream() {
-            return stream.wake_when_room(waker);
+    pub fn wake_when_writable(&self, waker: &Waker) {
+        if let Some(stream) = self.cluster_router() {
+            return stream.wake_when_writable(waker);
         }
-        self.waiting_for_room.borrow_mut().push(waker.clone());
+        self.blocked_writers.borrow_mut().push(waker.clone());
     }
 
-    pub(crate) fn detach_and_abort(&self) {
-        self.is_detached.set(true);
+    pub(crate) fn abort_on_client_exit(&self) {
+        self.is_client_gone.set(true);
         self.abort("its connection has ended");
     }
 
     /// Stops accepting requests. Pending replies are still delivered, and then the link closes.
     pub(crate) fn retire(&self) {
         self.send_deferred();
-        self.retired.set(true);
+        self.is_retired.set(true);
         // The check for stuck links skips retired links, so tell the receivers of pending replies to start their own timeouts.
         self.notify_reply_delayed();
         self.wake();
@@ -340,16 +343,16 @@ impl Link {
     }
 }
 
-impl Suspect for Link {
+impl SuspectLink for Link {
     fn is_silent_since(&self, read_count: u64) -> bool {
-        self.stage.get() == LinkStage::Open && self.read_count.get() == read_count
+        self.stage.get() == LinkStage::Open && self.socket_read_count.get() == read_count
     }
 
-    fn on_paused(&self) {
-        self.paused_at.set(Some(Instant::now()));
+    fn on_paused_by_server(&self) {
+        self.server_pause_seen_at.set(Some(Instant::now()));
     }
 
-    fn on_killed(&self) {
+    fn on_killed_upstream(&self) {
         self.abort("the upstream did not answer on this link");
     }
 }

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::task::{Context, Poll, Waker};
 
-use super::sink::{ReplyLoss, Sink};
+use super::sink::{ReplyLoss, ReplySink};
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
@@ -27,7 +27,7 @@ pub(crate) struct ReplySlot {
     is_too_long: Cell<bool>,
     outcome: Cell<Option<CallResult>>,
     /// The link has reported that this reply is late.
-    pub is_delayed: Cell<bool>,
+    pub is_reply_delayed: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -53,7 +53,7 @@ impl ReplySlot {
     }
 }
 
-impl Sink for ReplySlot {
+impl ReplySink for ReplySlot {
     fn deliver(&self, bytes: &[u8], completed: u32) {
         let mut collected = self.bytes.borrow_mut();
         if collected.len() + bytes.len() > REPLY_MAX_BYTES {
@@ -72,12 +72,12 @@ impl Sink for ReplySlot {
     }
 
     fn on_reply_delayed(&self) {
-        if !self.is_delayed.replace(true) {
+        if !self.is_reply_delayed.replace(true) {
             self.wake();
         }
     }
 
-    fn on_lost(&self, _replies: u32, _is_partial: bool, why: &ReplyLoss) {
+    fn on_replies_lost(&self, _replies: u32, _is_partial: bool, why: &ReplyLoss) {
         self.complete(match why {
             ReplyLoss::NotSent(why) => Err(CallError::Unavailable(why.to_string())),
             ReplyLoss::Unknown(why) => Err(CallError::Lost(why.to_string())),

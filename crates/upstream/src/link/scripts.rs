@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Permission {
+pub enum CommandPermission {
     /// The command has not been tried on this link.
     #[default]
     Unknown,
@@ -15,9 +15,9 @@ pub enum Permission {
 #[derive(Debug, Default)]
 pub struct ScriptSupport {
     /// Whether the user may run `EVAL`, which ACLs can deny while allowing `EVALSHA`. Once this is `Allowed`, `is_redis_6` is known too.
-    pub eval: Cell<Permission>,
+    pub eval_permission: Cell<CommandPermission>,
     /// Whether the user may run `MULTI` and `EXEC`. Lock scripts need them only on Redis 6.
-    pub multi: Cell<Permission>,
+    pub multi_permission: Cell<CommandPermission>,
     /// The server is Redis 6, where scripts may ignore `min-replicas-to-write`.
     pub is_redis_6: Cell<bool>,
 }
@@ -26,28 +26,28 @@ pub struct ScriptSupport {
 /// reply, or they would overtake the retry.
 #[derive(Debug, Default)]
 pub struct PipelinePosition {
-    is_followed: Cell<bool>,
+    has_later_command: Cell<bool>,
     /// The script has been sent.
-    pub(crate) is_sent: Cell<bool>,
-    is_final: Cell<bool>,
+    pub(crate) is_request_sent: Cell<bool>,
+    needs_no_retry: Cell<bool>,
 }
 
 impl PipelinePosition {
     /// Records that a client wants to pipeline a command behind the script. This has no effect once the script is sent.
-    pub fn mark_followed(&self) {
-        self.is_followed.set(true);
+    pub fn mark_later_command(&self) {
+        self.has_later_command.set(true);
     }
 
-    pub fn is_followed(&self) -> bool {
-        self.is_followed.get()
+    pub fn has_later_command(&self) -> bool {
+        self.has_later_command.get()
     }
 
     /// Records that the script was sent in a form that needs no retry, so later commands can be sent at once.
-    pub fn mark_final(&self) {
-        self.is_final.set(true);
+    pub fn mark_no_retry_needed(&self) {
+        self.needs_no_retry.set(true);
     }
 
-    pub fn is_final(&self) -> bool {
-        self.is_final.get()
+    pub fn needs_no_retry(&self) -> bool {
+        self.needs_no_retry.get()
     }
 }

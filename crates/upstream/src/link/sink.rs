@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::task::Waker;
 
-pub trait Sink {
+pub trait ReplySink {
     /// Delivers the next reply bytes. `completed` is the number of replies that end in them. The implementation must not send on a link.
     fn deliver(&self, bytes: &[u8], completed: u32);
     /// Called when the bytes that were just delivered end in the middle of a reply.
@@ -18,7 +18,7 @@ pub trait Sink {
     /// Called when the link has been silent for a while or is closing. A sink that needs to detect a dead link starts its timer here.
     fn on_reply_delayed(&self) {}
     /// Called when `replies` pending replies will never arrive. `is_partial` means that the first of them was partly delivered.
-    fn on_lost(&self, replies: u32, is_partial: bool, why: &ReplyLoss);
+    fn on_replies_lost(&self, replies: u32, is_partial: bool, why: &ReplyLoss);
 }
 
 #[derive(Clone, Debug)]

@@ -11,7 +11,7 @@ use crate::connect::ConnectedLink;
 use crate::transport::write_buffer::WriteBuffer;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_resp::protocol::reply::{FrameHead, ReplyScanner};
+use lockgate_resp::protocol::reply::{ReplyScanner, ReplySummary};
 
 /// Size limit of a buffered frame. A longer reply is reported without its content.
 const FRAME_MAX_BYTES: usize = 64 << 20;
@@ -32,60 +32,69 @@ pub enum WatchEvent<T> {
 }
 
 struct ExpectedReply<T> {
-    tag: T,
+    command_tag: T,
     /// The number of `SUBSCRIBE` acknowledgements still expected. RESP3 sends one push per channel and no regular reply.
-    acks: usize,
-    sent: Instant,
+    subscribe_acks_left: usize,
+    sent_at: Instant,
 }
 
 /// The upstream connection that receives key invalidations and pub/sub messages. Each command has a tag `T`, which its reply carries back.
 pub struct WatchLink<T> {
-    connected: ConnectedLink,
+    connection: ConnectedLink,
     out: WriteBuffer,
-    input: Box<[u8]>,
+    read_buffer: Box<[u8]>,
     /// The part of the read buffer that holds received bytes that are not parsed yet.
-    unread: Range<usize>,
+    unscanned_range: Range<usize>,
     scanner: ReplyScanner,
     /// The bytes received so far of the current frame; empty if the frame exceeds the size limit.
-    frame: Vec<u8>,
-    is_too_long: bool,
-    expected: VecDeque<ExpectedReply<T>>,
+    partial_frame: Vec<u8>,
+    is_frame_too_long: bool,
+    expected_replies: VecDeque<ExpectedReply<T>>,
 }
 
 impl<T> Drop for WatchLink<T> {
     fn drop(&mut self) {
-        if let Some(kill_handle) = self.connected.kill_handle.take().filter(|_| !self.expected.is_empty()) {
+        if let Some(kill_handle) = self.connection.kill_handle.take().filter(|_| !self.expected_replies.is_empty()) {
             kill_handle.mark_lost();
         }
     }
 }
 
 impl<T> WatchLink<T> {
-    pub fn new(connected: ConnectedLink) -> Self {
-        let input = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
-        let (out, unread, scanner, frame, is_too_long, expected) = Default::default();
-        WatchLink { connected, out, input, unread, scanner, frame, is_too_long, expected }
+    pub fn new(connection: ConnectedLink) -> Self {
+        let read_buffer = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
+        let (out, unscanned_range, scanner, partial_frame, is_frame_too_long, expected_replies) = Default::default();
+        WatchLink {
+            connection,
+            out,
+            read_buffer,
+            unscanned_range,
+            scanner,
+            partial_frame,
+            is_frame_too_long,
+            expected_replies,
+        }
     }
 
     /// Queues a command that has one reply. The next [`WatchLink::recv`] writes it.
     pub fn send(&mut self, command: &[&[u8]], tag: T) {
-        self.push(command, tag, 0);
+        self.queue_command(command, tag, 0);
     }
 
     /// Subscribes to `channels`, which must not be empty. The reply for `tag` is the last acknowledgement, or an error.
     pub fn subscribe(&mut self, channels: &[&[u8]], tag: T) {
         let command: Vec<&[u8]> = std::iter::once(&b"SUBSCRIBE"[..]).chain(channels.iter().copied()).collect();
-        self.push(&command, tag, channels.len());
+        self.queue_command(&command, tag, channels.len());
     }
 
-    fn push(&mut self, command: &[&[u8]], tag: T, acks: usize) {
+    fn queue_command(&mut self, command: &[&[u8]], command_tag: T, subscribe_acks_left: usize) {
         encode_command(command, &mut self.out.bytes);
-        self.expected.push_back(ExpectedReply { tag, acks, sent: Instant::now() });
+        self.expected_replies.push_back(ExpectedReply { command_tag, subscribe_acks_left, sent_at: Instant::now() });
     }
 
     /// When the oldest unanswered command was queued; `None` if all are answered.
     pub fn oldest_pending_since(&self) -> Option<Instant> {
-        self.expected.front().map(|expected| expected.sent)
+        self.expected_replies.front().map(|expected| expected.sent_at)
     }
 
     /// Waits for the next event. Cancel-safe. The error says why the link was lost.
@@ -94,33 +103,33 @@ impl<T> WatchLink<T> {
     }
 
     fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchEvent<T>, String>> {
-        let flushed = self.out.poll_flush(&self.connected.writer, cx);
+        let flushed = self.out.poll_flush(&self.connection.writer, cx);
         flushed.map_err(|error| format!("could not write to the upstream: {error}"))?;
         loop {
-            if let Some(event) = self.next_buffered()? {
+            if let Some(event) = self.next_buffered_event()? {
                 return Poll::Ready(Ok(event));
             }
-            match ready!(self.connected.reader.poll_read(cx, &mut self.input)) {
+            match ready!(self.connection.reader.poll_read(cx, &mut self.read_buffer)) {
                 Ok(0) => return Poll::Ready(Err("the upstream closed the link".into())),
-                Ok(n) => self.unread = 0..n,
+                Ok(n) => self.unscanned_range = 0..n,
                 Err(error) => return Poll::Ready(Err(format!("the link to the upstream broke: {error}"))),
             }
         }
     }
 
     /// Returns the next event that is already buffered, without reading from the socket.
-    pub fn next_buffered(&mut self) -> Result<Option<WatchEvent<T>>, String> {
-        while !self.unread.is_empty() {
-            let bytes = &self.input[self.unread.clone()];
+    pub fn next_buffered_event(&mut self) -> Result<Option<WatchEvent<T>>, String> {
+        while !self.unscanned_range.is_empty() {
+            let bytes = &self.read_buffer[self.unscanned_range.clone()];
             let (used, head) =
                 self.scanner.next(bytes).map_err(|error| format!("invalid data from the upstream: {error}"))?;
-            self.is_too_long |= self.frame.len() + used > FRAME_MAX_BYTES;
-            if self.is_too_long {
-                self.frame = Vec::new();
+            self.is_frame_too_long |= self.partial_frame.len() + used > FRAME_MAX_BYTES;
+            if self.is_frame_too_long {
+                self.partial_frame = Vec::new();
             } else {
-                self.frame.extend_from_slice(&bytes[..used]);
+                self.partial_frame.extend_from_slice(&bytes[..used]);
             }
-            self.unread.start += used;
+            self.unscanned_range.start += used;
             if let Some(head) = head
                 && let Some(event) = self.parse_frame(head)?
             {
@@ -130,17 +139,17 @@ impl<T> WatchLink<T> {
         Ok(None)
     }
 
-    fn parse_frame(&mut self, head: FrameHead) -> Result<Option<WatchEvent<T>>, String> {
-        let is_too_long = std::mem::take(&mut self.is_too_long);
-        let frame = std::mem::take(&mut self.frame);
-        if head.kind == b'>' {
+    fn parse_frame(&mut self, head: ReplySummary) -> Result<Option<WatchEvent<T>>, String> {
+        let is_too_long = std::mem::take(&mut self.is_frame_too_long);
+        let frame = std::mem::take(&mut self.partial_frame);
+        if head.type_byte == b'>' {
             if is_too_long {
                 return Err(format!("the upstream sent a frame longer than {FRAME_MAX_BYTES} bytes"));
             }
             return self.parse_push(frame);
         }
-        let expected = self.expected.pop_front().ok_or("the upstream sent an unexpected reply")?;
-        Ok(Some(WatchEvent::Reply(expected.tag, (!is_too_long).then_some(frame))))
+        let expected = self.expected_replies.pop_front().ok_or("the upstream sent an unexpected reply")?;
+        Ok(Some(WatchEvent::Reply(expected.command_tag, (!is_too_long).then_some(frame))))
     }
 
     fn parse_push(&mut self, frame: Vec<u8>) -> Result<Option<WatchEvent<T>>, String> {
@@ -159,11 +168,14 @@ impl<T> WatchLink<T> {
                     .map(|(channel, payload)| WatchEvent::Message { channel: channel.into(), payload: payload.into() })
             }
             (b"subscribe", _) => {
-                let expected = self.expected.front_mut().filter(|expected| expected.acks > 0);
+                let expected = self.expected_replies.front_mut().filter(|expected| expected.subscribe_acks_left > 0);
                 let expected = expected.ok_or("the upstream acknowledged an unexpected subscription")?;
-                expected.acks -= 1;
-                match expected.acks {
-                    0 => self.expected.pop_front().map(|expected| WatchEvent::Reply(expected.tag, Some(frame))),
+                expected.subscribe_acks_left -= 1;
+                match expected.subscribe_acks_left {
+                    0 => self
+                        .expected_replies
+                        .pop_front()
+                        .map(|expected| WatchEvent::Reply(expected.command_tag, Some(frame))),
                     _ => None,
                 }
             }

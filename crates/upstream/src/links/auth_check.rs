@@ -38,7 +38,7 @@ impl AuthCheck {
     }
 
     /// Checks whether a new client may run commands without authenticating. Clients that arrive during a check all wait for the next check.
-    pub(crate) async fn anonymous_access(self: Rc<Self>) -> AnonymousAccess {
+    pub(crate) async fn check_anonymous_access(self: Rc<Self>) -> AnonymousAccess {
         let started_before = if injected_bug("auth-check-cached-forever") { 0 } else { self.checks_started.get() };
         while self.checks_finished.get() <= started_before {
             if self.reachability.unavailable_reason().is_some() {
@@ -71,7 +71,7 @@ impl AuthCheck {
 
     /// Tests the credentials of `key` after one of its links closed, and reports a rejection. The link may have closed because its user was
     /// deleted, in which case Lockgate must close that user's sessions too.
-    pub(super) async fn check_revoked(self: Rc<Self>, key: LinkKey) {
+    pub(super) async fn check_credentials_revoked(self: Rc<Self>, key: LinkKey) {
         let connector = &self.reachability.connector;
         let (Identity::Named(credentials), false) = (&key.identity, connector.is_former()) else { return };
         let requested_at = std::time::Instant::now();
@@ -79,7 +79,7 @@ impl AuthCheck {
         if let Err(ConnectError::Refused(line)) = self.reachability.connect(&key).await
             && (line.starts_with(b"-WRONGPASS ") || line.starts_with(b"-NOAUTH "))
         {
-            (connector.context.on_revoked)(credentials, requested_at);
+            (connector.context.on_credentials_revoked)(credentials, requested_at);
         }
     }
 }

@@ -14,14 +14,14 @@ use super::pools::Lane;
 use super::settings::{LinkSettings, RouterContext};
 use crate::connect::incompatibility::Incompatibility;
 use crate::connect::{ConnectError, ConnectOptions, ConnectResult, HandshakeMode, Identity, LinkKey, open_connection};
-use crate::link::{RetryPolicy, Stream};
-use crate::servers::Server;
-use crate::transport::peers::PeerMonitor;
+use crate::link::{ClusterRouter, RetryPolicy};
+use crate::servers::ServerHealth;
+use crate::transport::peers::DeadPeerMonitor;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::spawn_background;
 
-pub const FORMER_MASTER_REASON: &str = "another server has become the master";
+pub const MASTER_CHANGED_MESSAGE: &str = "another server has become the master";
 /// Approximate round trips of a connect, including the handshake.
 const ROUND_TRIPS_PER_CONNECT: u32 = 3;
 /// How often rejected credentials are tried again.
@@ -37,7 +37,7 @@ pub trait ClusterTransport {
         retry_policy: RetryPolicy,
     ) -> LocalBoxFuture<'a, ConnectResult>;
     /// Creates a router that sends one client's commands over the shared links of the cluster nodes.
-    fn new_stream(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn Stream>;
+    fn new_router(self: Rc<Self>, key: &LinkKey, lane: Lane) -> Rc<dyn ClusterRouter>;
 }
 
 /// Opens connections to one server, and records its round-trip time and run ID. `Reachability` tracks whether the attempts succeed.
@@ -46,10 +46,10 @@ pub struct ServerConnector {
     pub settings: LinkSettings,
     pub(super) context: Rc<RouterContext>,
     /// The server's circuit breaker and statistics, shared by all threads.
-    pub server: Arc<Server>,
+    pub server_health: Arc<ServerHealth>,
     /// Set if this connector leads to a whole cluster instead of a single server.
-    pub cluster: Option<Rc<dyn ClusterTransport>>,
-    pub peer_monitor: Rc<PeerMonitor>,
+    pub cluster_transport: Option<Rc<dyn ClusterTransport>>,
+    pub peer_monitor: Rc<DeadPeerMonitor>,
     /// Another server has become the master, so no more requests are sent to this one.
     is_former: Cell<bool>,
     demoted: Notify,
@@ -59,20 +59,30 @@ impl ServerConnector {
     pub(super) fn new(
         context: Rc<RouterContext>,
         endpoint: Endpoint,
-        cluster: Option<Rc<dyn ClusterTransport>>,
+        cluster_transport: Option<Rc<dyn ClusterTransport>>,
     ) -> Self {
-        let server = match cluster {
+        let server_health = match cluster_transport {
             // A cluster gets a separate breaker, so that one failing node does not mark the whole cluster as down.
-            Some(_) => Server::untracked(&endpoint.address),
+            Some(_) => ServerHealth::new_unregistered(&endpoint.address),
             None => context.servers.get_or_insert(&endpoint.address),
         };
-        let (peer_monitor, (is_former, demoted)) = (PeerMonitor::new(context.settings.keepalive), Default::default());
+        let (peer_monitor, (is_former, demoted)) =
+            (DeadPeerMonitor::new(context.settings.keepalive), Default::default());
         let settings = context.settings.clone();
-        ServerConnector { endpoint, settings, context, server, cluster, peer_monitor, is_former, demoted }
+        ServerConnector {
+            endpoint,
+            settings,
+            context,
+            server_health,
+            cluster_transport,
+            peer_monitor,
+            is_former,
+            demoted,
+        }
     }
 
     pub(crate) async fn connect(&self, mode: HandshakeMode<'_>, key: &LinkKey, limit: Duration) -> ConnectResult {
-        if let Some(cluster) = &self.cluster {
+        if let Some(cluster) = &self.cluster_transport {
             return cluster.clone().connect(mode, key, RetryPolicy::Hold).await;
         }
         let LinkSettings { connector, connect_timeout, keepalive, follows_master, .. } = &self.settings;
@@ -84,19 +94,19 @@ impl ServerConnector {
         let started_at = Instant::now();
         let connected = tokio::select! {
             biased;
-            () = self.demoted(), if is_aborted_by_failover => return Err(ConnectError::Unreachable(FORMER_MASTER_REASON.into())),
+            () = self.demoted(), if is_aborted_by_failover => return Err(ConnectError::Unreachable(MASTER_CHANGED_MESSAGE.into())),
             connected = open_connection(&self.endpoint, key, mode, connector, options, *keepalive) => connected?,
         };
-        self.server.record_rtt(started_at.elapsed() / ROUND_TRIPS_PER_CONNECT);
-        self.peer_monitor.add(&connected.writer);
+        self.server_health.record_rtt(started_at.elapsed() / ROUND_TRIPS_PER_CONNECT);
+        self.peer_monitor.add_connection(&connected.writer);
         if matches!(mode, HandshakeMode::Full | HandshakeMode::Named(_)) {
-            if !connected.is_busy {
-                self.server.info_permissions.record(&key.identity, connected.run_id.is_some());
+            if !connected.is_server_busy {
+                self.server_health.info_permissions.record(&key.identity, connected.run_id.is_some());
             }
             if let Some(run_id) = &connected.run_id {
-                self.server.observe_run(run_id);
-                if self.server.has_restarted.swap(false, Ordering::Relaxed) {
-                    (self.context.on_master_suspect)(());
+                self.server_health.record_run_id(run_id);
+                if self.server_health.has_unreported_restart.swap(false, Ordering::Relaxed) {
+                    (self.context.on_possible_failover)(());
                 }
             }
         }
@@ -112,7 +122,7 @@ impl ServerConnector {
             Some(ConnectError::Unreachable(_)) | None => None,
         };
         let reason = rejection.as_ref().map(Incompatibility::to_string);
-        let was_accepted = std::mem::replace(&mut *self.server.rejection.lock(), reason).is_none();
+        let was_accepted = std::mem::replace(&mut *self.server_health.login_rejection.lock(), reason).is_none();
         if was_accepted && rejection.is_some() {
             spawn_background(Box::pin(retry_login(Rc::downgrade(self), key.clone())));
         }
@@ -125,7 +135,7 @@ impl ServerConnector {
 
     /// How long a reply may take before the upstream is probed: `links.reply_timeout`, or longer for a slow server.
     pub fn adaptive_reply_timeout(&self) -> Duration {
-        self.server.adaptive_timeout(self.settings.reply_timeout)
+        self.server_health.adaptive_timeout(self.settings.reply_timeout)
     }
 
     /// How long the upstream may be silent on old and new links before it counts as down. Must exceed Redis' `busy-reply-threshold` (5 s),
@@ -147,9 +157,9 @@ impl ServerConnector {
         }
     }
 
-    pub fn set_former(&self, is_former: bool) {
+    pub fn set_former_master(&self, is_former: bool) {
         self.is_former.set(is_former);
-        self.server.is_former.store(is_former, Ordering::Relaxed);
+        self.server_health.is_former.store(is_former, Ordering::Relaxed);
         if is_former {
             self.demoted.notify_waiters();
         }
@@ -161,7 +171,7 @@ impl ServerConnector {
     }
 
     /// Replaces the identity `Service` with `Anonymous` if the URL has no credentials. Both are then the default user, and can share links.
-    pub fn normalize(&self, mut key: LinkKey) -> LinkKey {
+    pub fn normalize_link_key(&self, mut key: LinkKey) -> LinkKey {
         if key.identity == Identity::Service && !self.has_credentials() {
             key.identity = Identity::Anonymous;
         }
@@ -169,8 +179,8 @@ impl ServerConnector {
     }
 
     /// The link key for Lockgate's own commands in the default database.
-    pub fn service_key(&self) -> LinkKey {
-        self.normalize(LinkKey::service(self.endpoint.db))
+    pub fn service_link_key(&self) -> LinkKey {
+        self.normalize_link_key(LinkKey::for_service_user(self.endpoint.db))
     }
 }
 
@@ -178,7 +188,9 @@ impl ServerConnector {
 async fn retry_login(connector: Weak<ServerConnector>, key: LinkKey) {
     loop {
         tokio::time::sleep(LOGIN_RETRY_INTERVAL).await;
-        let Some(this) = connector.upgrade().filter(|this| this.server.rejection.lock().is_some()) else { return };
+        let Some(this) = connector.upgrade().filter(|this| this.server_health.login_rejection.lock().is_some()) else {
+            return;
+        };
         let outcome = this.connect(HandshakeMode::Minimal, &key, this.silence_timeout()).await;
         this.record_login_result(&key, outcome.as_ref().err());
     }

@@ -11,14 +11,14 @@ use super::error::DedicatedLinkError;
 use super::idle::{IdleLinks, reset_link};
 use super::reachability::Reachability;
 use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey};
-use crate::link::dedicated::{DedicatedLink, DedicatedPermit, LinkOwner};
+use crate::link::dedicated::{DedicatedLink, DedicatedLinkPermit, ReadonlyErrorHandler};
 use crate::servers::breaker::BreakerState;
 use lockgate_telemetry::panic_guard::spawn_background;
 
 /// Maximum dedicated links that a worker opens concurrently while the circuit breaker is half-open.
 const HALF_OPEN_CONNECTS_MAX: usize = 8;
 
-pub(crate) type DedicatedResult = Result<DedicatedLink, DedicatedLinkError>;
+pub(crate) type DedicatedLinkResult = Result<DedicatedLink, DedicatedLinkError>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DedicatedUse {
@@ -34,27 +34,36 @@ pub(crate) enum DedicatedUse {
 pub struct DedicatedLinks {
     connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
-    owner: Weak<dyn LinkOwner>,
+    readonly_handler: Weak<dyn ReadonlyErrorHandler>,
     idle: RefCell<IdleLinks>,
     half_open_permits: Semaphore,
 }
 
 impl DedicatedLinks {
-    pub(super) fn new(reachability: Rc<Reachability>, owner: Weak<dyn LinkOwner>) -> Rc<DedicatedLinks> {
+    pub(super) fn new(
+        reachability: Rc<Reachability>,
+        readonly_handler: Weak<dyn ReadonlyErrorHandler>,
+    ) -> Rc<DedicatedLinks> {
         let (connector, half_open_permits) = (reachability.connector.clone(), Semaphore::new(HALF_OPEN_CONNECTS_MAX));
-        Rc::new(DedicatedLinks { connector, reachability, owner, idle: RefCell::default(), half_open_permits })
+        Rc::new(DedicatedLinks {
+            connector,
+            reachability,
+            readonly_handler,
+            idle: RefCell::default(),
+            half_open_permits,
+        })
     }
 
     /// Like `try_take`, but waits for up to `links.hold` if the upstream is unavailable.
-    pub(crate) async fn take(&self, key: &LinkKey, usage: DedicatedUse) -> DedicatedResult {
+    pub(crate) async fn take(&self, key: &LinkKey, usage: DedicatedUse) -> DedicatedLinkResult {
         let is_unavailable = |error: &_| matches!(error, DedicatedLinkError::Unavailable(_));
         self.reachability.retry_while_unavailable(is_unavailable, || self.try_take(key, usage)).await
     }
 
     /// Takes an idle link or opens a new one. Fails immediately if the upstream is unavailable.
-    pub(crate) async fn try_take(&self, key: &LinkKey, usage: DedicatedUse) -> DedicatedResult {
-        let (in_use, max) = (&self.connector.context.dedicated_in_use, self.connector.settings.dedicated_max);
-        let take_permit = || DedicatedPermit::take(in_use, max).ok_or(DedicatedLinkError::Exhausted(max));
+    pub(crate) async fn try_take(&self, key: &LinkKey, usage: DedicatedUse) -> DedicatedLinkResult {
+        let (in_use, max) = (&self.connector.context.dedicated_link_count, self.connector.settings.dedicated_links_max);
+        let take_permit = || DedicatedLinkPermit::try_acquire(in_use, max).ok_or(DedicatedLinkError::Exhausted(max));
         let permit = (usage == DedicatedUse::Session).then(take_permit).transpose()?;
         if usage != DedicatedUse::Relay
             && let Some(mut link) = self.idle.borrow_mut().take(key)
@@ -65,22 +74,22 @@ impl DedicatedLinks {
         self.reachability.require_available()?;
         let mut _connect_permit = None;
         // Limit concurrent connects while the server recovers, because all sessions reconnect at once after an outage.
-        if usage == DedicatedUse::Session && self.connector.server.state() == BreakerState::HalfOpen {
+        if usage == DedicatedUse::Session && self.connector.server_health.breaker_state() == BreakerState::HalfOpen {
             _connect_permit = self.half_open_permits.acquire().await.ok();
             self.reachability.require_available()?;
         }
         let connected = match usage {
-            DedicatedUse::Relay => self.connect_relay(key).await?,
+            DedicatedUse::Relay => self.connect_relay_link(key).await?,
             DedicatedUse::Session | DedicatedUse::ClusterNode => self.reachability.connect(key).await?,
         };
-        Ok(DedicatedLink::new(key.clone(), connected, permit, self.owner.clone()))
+        Ok(DedicatedLink::new(key.clone(), connected, permit, self.readonly_handler.clone()))
     }
 
     /// Connects with the minimal handshake. Only a failure is recorded, because an open socket does not prove that the upstream responds.
-    async fn connect_relay(&self, key: &LinkKey) -> ConnectResult {
+    async fn connect_relay_link(&self, key: &LinkKey) -> ConnectResult {
         let outcome = self.connector.connect(HandshakeMode::Minimal, key, self.connector.silence_timeout()).await;
         if let Err(error @ ConnectError::Unreachable(_)) = &outcome {
-            self.reachability.record_outcome(Some(error));
+            self.reachability.record_connect_result(Some(error));
         }
         outcome
     }
@@ -89,8 +98,8 @@ impl DedicatedLinks {
     fn is_reusable(&self, link: &DedicatedLink) -> bool {
         link.key().identity != Identity::Unauthenticated
             && !self.connector.is_former()
-            && link.owner.ptr_eq(&self.owner)
-            && self.connector.cluster.is_none()
+            && link.readonly_handler.ptr_eq(&self.readonly_handler)
+            && self.connector.cluster_transport.is_none()
     }
 
     /// Returns a link to the idle pool. The link must have no session state and no pending replies.
@@ -116,12 +125,12 @@ impl DedicatedLinks {
         }));
     }
 
-    pub(super) fn close_where(&self, matches: &dyn Fn(&LinkKey) -> bool) {
+    pub(super) fn close_idle_matching(&self, matches: &dyn Fn(&LinkKey) -> bool) {
         self.idle.borrow_mut().links.retain(|(link, _)| !matches(link.key()));
     }
 
     /// Closes the links that have been idle for `idle_limit`. Returns the link keys of any idle links that the upstream had closed.
-    pub(super) fn sweep(&self, idle_limit: Duration) -> Vec<LinkKey> {
+    pub(super) fn close_expired_idle(&self, idle_limit: Duration) -> Vec<LinkKey> {
         let closed = self.idle.borrow_mut().drop_closed();
         self.idle.borrow_mut().close_older_than(idle_limit);
         closed

@@ -9,14 +9,14 @@ use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 
 /// The upstream is unavailable. The string gives the reason.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{}", unavailable::error_with_outcome(.0, CommandOutcome::Reconnecting))]
-pub struct Unavailable(pub Rc<str>);
+#[error("{}", unavailable::unavailable_with_outcome(.0, CommandOutcome::Reconnecting))]
+pub struct UpstreamUnavailable(pub Rc<str>);
 
 /// A usable shared link, which may still be connecting.
-pub type PickedLink = Result<Rc<Link>, Unavailable>;
+pub type LinkOrUnavailable = Result<Rc<Link>, UpstreamUnavailable>;
 
-impl From<Unavailable> for CallError {
-    fn from(Unavailable(why): Unavailable) -> CallError {
+impl From<UpstreamUnavailable> for CallError {
+    fn from(UpstreamUnavailable(why): UpstreamUnavailable) -> CallError {
         CallError::Unavailable(why.to_string())
     }
 }
@@ -24,13 +24,13 @@ impl From<Unavailable> for CallError {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DedicatedLinkError {
     /// All dedicated links that the `links.own_max` setting allows are in use.
-    #[error("{}", unavailable::error_line(format_args!(
+    #[error("{}", unavailable::unavailable_message(format_args!(
         "all {} dedicated upstream links are in use by subscribed, blocked or otherwise stateful connections; \
          raise links.own_max", .0
     )))]
     Exhausted(usize),
     #[error(transparent)]
-    Unavailable(#[from] Unavailable),
+    Unavailable(#[from] UpstreamUnavailable),
     /// The upstream rejected the handshake with this error line, which lacks the leading `-`.
     #[error("{}", String::from_utf8_lossy(.0))]
     Refused(Rc<[u8]>),
@@ -39,7 +39,7 @@ pub enum DedicatedLinkError {
 impl From<ConnectError> for DedicatedLinkError {
     fn from(error: ConnectError) -> DedicatedLinkError {
         match error {
-            ConnectError::Unreachable(why) => Unavailable(why).into(),
+            ConnectError::Unreachable(why) => UpstreamUnavailable(why).into(),
             ConnectError::Refused(line) => DedicatedLinkError::Refused(line.strip_prefix(b"-").unwrap_or(&line).into()),
         }
     }
@@ -48,7 +48,7 @@ impl From<ConnectError> for DedicatedLinkError {
 #[derive(Clone, Debug)]
 pub enum NoLinkError {
     /// The upstream stayed unavailable for as long as a request may wait (`links.hold`).
-    Unavailable(Unavailable),
+    Unavailable(UpstreamUnavailable),
     /// The upstream rejected the link with this error line (`-…` without CRLF).
     Refused(Rc<[u8]>),
     /// Another server has become the master.

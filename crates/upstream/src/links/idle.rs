@@ -7,13 +7,13 @@ use tokio::time::Instant;
 
 use crate::connect::{Credentials, Identity, LinkKey};
 use crate::link::dedicated::DedicatedLink;
-use crate::wire::{encoded, select_command};
+use crate::wire::{command_bytes, select_command};
 use lockgate_core::domain::Resp;
 
 /// Maximum idle dedicated links that a worker keeps for one combination of user, database and protocol.
-const IDLE_PER_KEY_MAX: usize = 4;
+const IDLE_LINKS_PER_KEY_MAX: usize = 4;
 /// Maximum idle dedicated links per worker.
-const IDLE_MAX: usize = 16;
+const IDLE_LINKS_MAX: usize = 16;
 
 /// Idle dedicated links, oldest first. They do not count towards `links.own_max`.
 #[derive(Default)]
@@ -24,10 +24,10 @@ pub(crate) struct IdleLinks {
 impl IdleLinks {
     /// Stores a link for reuse, evicting the oldest link if the pool is full. The link must have no session state or pending replies.
     pub(crate) fn put(&mut self, link: DedicatedLink) {
-        if self.links.iter().filter(|(other, _)| other.key() == link.key()).count() >= IDLE_PER_KEY_MAX {
+        if self.links.iter().filter(|(other, _)| other.key() == link.key()).count() >= IDLE_LINKS_PER_KEY_MAX {
             return;
         }
-        if self.links.len() >= IDLE_MAX {
+        if self.links.len() >= IDLE_LINKS_MAX {
             self.links.remove(0);
         }
         self.links.push((link, Instant::now()));
@@ -56,12 +56,12 @@ impl IdleLinks {
 
 /// Sends `RESET`, then restores the link's user (with `credentials`), protocol and database. Returns `None` if any command fails.
 pub(crate) async fn reset_link(mut link: DedicatedLink, credentials: Option<Credentials>) -> Option<DedicatedLink> {
-    link.push(&encoded(&[b"RESET"]));
+    link.queue_request(&command_bytes(&[b"RESET"]));
     // Discard messages and invalidations that were in flight before RESET.
     while link.read_frame().await.ok()? != b"+RESET\r\n" {}
     let mut steps: Vec<Vec<u8>> = credentials.iter().map(Credentials::auth_command).collect();
     if link.key().resp == Resp::V3 {
-        steps.push(encoded(&[b"HELLO", b"3"]));
+        steps.push(command_bytes(&[b"HELLO", b"3"]));
     }
     // Anonymous links always send SELECT: it fails if the upstream has begun to require a password.
     if link.key().db != 0 || link.key().identity == Identity::Anonymous {

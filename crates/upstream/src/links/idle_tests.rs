@@ -9,8 +9,8 @@ use tokio::net::UnixStream;
 
 use super::*;
 use crate::connect::ConnectedLink;
-use crate::link::dedicated::DedicatedPermit;
-use crate::links::failover::Failover;
+use crate::link::dedicated::DedicatedLinkPermit;
+use crate::links::failover::FailoverHandler;
 use crate::transport::socket::Socket;
 
 const LIMIT: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ fn named_credentials() -> Credentials {
 /// Returns a link for `key` and the upstream's end of its socket.
 fn link(key: LinkKey) -> (DedicatedLink, UnixStream) {
     let (ours, theirs) = UnixStream::pair().unwrap();
-    (DedicatedLink::new(key, ConnectedLink::new(Socket::Unix(ours)), None, Weak::<Failover>::new()), theirs)
+    (DedicatedLink::new(key, ConnectedLink::new(Socket::Unix(ours)), None, Weak::<FailoverHandler>::new()), theirs)
 }
 
 /// Answers each command with the next of `replies`, then closes. Expects one command per write, and returns the commands.
@@ -123,11 +123,11 @@ async fn idle_links_are_limited_and_expire() {
         idle.put(link);
         upstreams.push(upstream);
     };
-    (0..IDLE_PER_KEY_MAX + 3).for_each(|_| put(&mut idle, 0));
-    assert_eq!(idle.links.len(), IDLE_PER_KEY_MAX);
+    (0..IDLE_LINKS_PER_KEY_MAX + 3).for_each(|_| put(&mut idle, 0));
+    assert_eq!(idle.links.len(), IDLE_LINKS_PER_KEY_MAX);
     tokio::time::advance(Duration::from_secs(5)).await;
     (1..=20).for_each(|db| put(&mut idle, db));
-    assert_eq!(idle.links.len(), IDLE_MAX);
+    assert_eq!(idle.links.len(), IDLE_LINKS_MAX);
     assert!(idle.take(&key(0, Resp::V2)).is_none(), "the oldest links were evicted");
     tokio::time::advance(Duration::from_secs(5)).await;
     put(&mut idle, 20);
@@ -139,10 +139,10 @@ async fn idle_links_are_limited_and_expire() {
 #[test]
 fn dropping_a_permit_releases_it() {
     let in_use = Arc::new(AtomicUsize::new(0));
-    let (one, two) = (DedicatedPermit::take(&in_use, 2), DedicatedPermit::take(&in_use, 2));
-    assert!(one.is_some() && two.is_some() && DedicatedPermit::take(&in_use, 2).is_none());
+    let (one, two) = (DedicatedLinkPermit::try_acquire(&in_use, 2), DedicatedLinkPermit::try_acquire(&in_use, 2));
+    assert!(one.is_some() && two.is_some() && DedicatedLinkPermit::try_acquire(&in_use, 2).is_none());
     drop(one);
-    assert!(DedicatedPermit::take(&in_use, 2).is_some());
+    assert!(DedicatedLinkPermit::try_acquire(&in_use, 2).is_some());
     drop(Rc::new(two));
     assert_eq!(in_use.load(Ordering::Relaxed), 0);
 }

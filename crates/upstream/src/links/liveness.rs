@@ -8,16 +8,16 @@ use futures_util::future::LocalBoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::error::PickedLink;
+use super::error::LinkOrUnavailable;
 use super::reachability::Reachability;
-use crate::connect::kill::Suspect;
+use crate::connect::kill::SuspectLink;
 use crate::connect::{ConnectError, HandshakeMode};
 use crate::link::reply_slot::{CallError, CallResult, ReplySlot};
-use crate::link::{Link, Sink, Stream};
-use crate::wire::{is_busy, is_max_clients_error};
+use crate::link::{ClusterRouter, Link, ReplySink};
+use crate::wire::{is_busy_error, is_max_clients_error};
 
 #[derive(Clone)]
-enum ProbeResult {
+enum LivenessProbeResult {
     /// The server is alive, but is running a script or is at its client limit. Requests already sent will be answered.
     Busy,
     /// The server responds normally, so a silent link is either lost or paused by the server.
@@ -28,26 +28,26 @@ enum ProbeResult {
 
 /// Sends one command on `link` immediately, and returns a future for the complete reply. The future keeps `owner` alive, because the
 /// owner's check for stuck links is what reports a late reply.
-pub(crate) fn call_on(
-    owner: Rc<dyn AsRef<Liveness>>,
-    link: PickedLink,
+pub(crate) fn call_on_link(
+    owner: Rc<dyn AsRef<DeadLinkDetector>>,
+    link: LinkOrUnavailable,
     request: &[u8],
 ) -> impl Future<Output = CallResult> + use<> {
     let slot = Rc::new(ReplySlot::default());
     let sent = link.map(|link| {
-        let sink: Rc<dyn Sink> = slot.clone();
-        match link.stream() {
+        let sink: Rc<dyn ReplySink> = slot.clone();
+        match link.cluster_router() {
             // Fail immediately instead of waiting for an unavailable cluster node.
             Some(stream) => stream.send(request, &sink, true),
             None => link.send(request, &sink, 1),
         }
-        (link.read_count(), link)
+        (link.socket_read_count(), link)
     });
     async move {
         let (read_count, link) = sent?;
         // Most replies arrive quickly, so start no timer until the link reports a delay.
         let fast_path = std::future::poll_fn(|cx| match slot.poll(cx) {
-            Poll::Pending if !slot.is_delayed.get() => Poll::Pending,
+            Poll::Pending if !slot.is_reply_delayed.get() => Poll::Pending,
             reply => Poll::Ready(reply),
         });
         if let Poll::Ready(outcome) = fast_path.await {
@@ -61,25 +61,28 @@ pub(crate) fn call_on(
     }
 }
 
-pub(crate) struct Liveness {
+pub(crate) struct DeadLinkDetector {
     reachability: Rc<Reachability>,
     /// The time and result of the last probe. Concurrent callers share one probe.
-    last_probe: Mutex<Option<(Instant, ProbeResult)>>,
+    last_probe: Mutex<Option<(Instant, LivenessProbeResult)>>,
 }
 
-impl Liveness {
-    pub(super) fn new(reachability: Rc<Reachability>) -> Liveness {
-        Liveness { reachability, last_probe: Mutex::default() }
+impl DeadLinkDetector {
+    pub(super) fn new(reachability: Rc<Reachability>) -> DeadLinkDetector {
+        DeadLinkDetector { reachability, last_probe: Mutex::default() }
     }
 
     /// Resolves with an error message once a request on `link` is considered lost. `read_count` is the link's number of reads at send time.
     /// A request is lost if the server stays silent, or if it answers other links but neither answers nor pauses this one.
     pub(crate) fn wait_until_dead<'a>(&'a self, link: &'a Rc<Link>, read_count: u64) -> LocalBoxFuture<'a, String> {
         // Boxed, because the future is large and rarely needed.
-        link.stream().map_or_else(|| Box::pin(self.watch_link(link, read_count)) as _, Stream::wait_until_dead)
+        link.cluster_router().map_or_else(
+            || Box::pin(self.watch_silent_link(link, read_count)) as _,
+            ClusterRouter::wait_until_reply_lost,
+        )
     }
 
-    async fn watch_link(&self, link: &Rc<Link>, mut read_count: u64) -> String {
+    async fn watch_silent_link(&self, link: &Rc<Link>, mut read_count: u64) -> String {
         let connector = &self.reachability.connector;
         let timeout = connector.adaptive_reply_timeout();
         if timeout.is_zero() {
@@ -90,11 +93,12 @@ impl Liveness {
             tokio::time::sleep(timeout).await;
             if !link.is_silent_since(read_count) {
                 // The link is still connecting, or is delivering earlier replies.
-                read_count = link.read_count();
+                read_count = link.socket_read_count();
                 suspected_since = None;
                 continue;
             }
-            suspected_since = suspected_since.filter(|since| link.paused_at.get().is_none_or(|at| at < *since));
+            suspected_since =
+                suspected_since.filter(|since| link.server_pause_seen_at.get().is_none_or(|at| at < *since));
             if let Some(since) = suspected_since {
                 // The link is already queued for `CLIENT KILL`. Allow time for the kill, or for finding that the server has paused it.
                 if since.elapsed() < connector.silence_timeout() {
@@ -102,22 +106,22 @@ impl Liveness {
                 }
                 return format!("the upstream did not answer on this link within {:?}", since.elapsed());
             }
-            match self.probe_liveness().await {
-                ProbeResult::Busy => {}
+            match self.probe_server().await {
+                LivenessProbeResult::Busy => {}
                 // The server answers, but not on this link. Queue the link for `CLIENT KILL`, so that its requests cannot run late.
-                ProbeResult::Responsive => {
-                    link.mark_suspect(read_count);
+                LivenessProbeResult::Responsive => {
+                    link.retire_if_silent(read_count);
                     suspected_since = Some(Instant::now());
                 }
-                ProbeResult::Unreachable(why) => {
-                    link.mark_suspect(read_count);
+                LivenessProbeResult::Unreachable(why) => {
+                    link.retire_if_silent(read_count);
                     return why.to_string();
                 }
             }
         }
     }
 
-    async fn probe_liveness(&self) -> ProbeResult {
+    async fn probe_server(&self) -> LivenessProbeResult {
         let requested_at = Instant::now();
         let mut last = self.last_probe.lock().await;
         if let Some((ended, result)) = &*last
@@ -126,12 +130,14 @@ impl Liveness {
             return result.clone();
         }
         let connector = &self.reachability.connector;
-        let (key, limit) = (connector.service_key(), connector.settings.connect_timeout);
-        let result = match self.reachability.connect_within(HandshakeMode::Full, &key, limit).await {
-            Ok(connected) if connected.is_busy => ProbeResult::Busy,
-            Err(ConnectError::Refused(line)) if is_busy(&line) || is_max_clients_error(&line) => ProbeResult::Busy,
-            Ok(_) | Err(ConnectError::Refused(_)) => ProbeResult::Responsive,
-            Err(ConnectError::Unreachable(why)) => ProbeResult::Unreachable(why),
+        let (key, limit) = (connector.service_link_key(), connector.settings.connect_timeout);
+        let result = match self.reachability.connect_with_timeout(HandshakeMode::Full, &key, limit).await {
+            Ok(connected) if connected.is_server_busy => LivenessProbeResult::Busy,
+            Err(ConnectError::Refused(line)) if is_busy_error(&line) || is_max_clients_error(&line) => {
+                LivenessProbeResult::Busy
+            }
+            Ok(_) | Err(ConnectError::Refused(_)) => LivenessProbeResult::Responsive,
+            Err(ConnectError::Unreachable(why)) => LivenessProbeResult::Unreachable(why),
         };
         *last = Some((Instant::now(), result.clone()));
         result

@@ -9,54 +9,62 @@ use futures_util::future::LocalBoxFuture;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
 
-use super::connector::{FORMER_MASTER_REASON, ServerConnector};
-use super::error::Unavailable;
-use super::lost::LostLinks;
+use super::connector::{MASTER_CHANGED_MESSAGE, ServerConnector};
+use super::error::UpstreamUnavailable;
+use super::lost::LostLinkKiller;
 use super::settings::LinkSettings;
-use crate::connect::kill::KillQueue;
+use crate::connect::kill::ClientKillQueue;
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, Identity, LinkKey};
 use crate::servers::breaker::BreakerState;
 use lockgate_core::testing::injected_bug;
-use lockgate_telemetry::panic_guard::spawn_restarting;
+use lockgate_telemetry::panic_guard::spawn_restart_on_panic;
 
-pub(crate) const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(1);
+pub(crate) const RECONNECT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Longest pause between attempts to reach a former master, where lost connections still need `CLIENT KILL`.
-const FORMER_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
-const NOAUTH: &[u8] = b"-NOAUTH Authentication required.";
+const OLD_MASTER_RECONNECT_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const NOAUTH_ERROR: &[u8] = b"-NOAUTH Authentication required.";
 /// Reconnect attempts within the time that requests wait for a recovery (`links.hold`), so that they notice a recovery early.
-const RECONNECTS_PER_HOLD: u32 = 10;
+const RECONNECTS_PER_HOLD_TIMEOUT: u32 = 10;
 /// The pause before a waiting command is retried when no recovery notification can be expected, as after a failover.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const HELD_COMMAND_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// One worker's view of whether a server responds, based on the outcomes of its connection attempts.
 pub struct Reachability {
     pub(super) connector: Rc<ServerConnector>,
-    lost: LostLinks,
+    lost_link_killer: LostLinkKiller,
     /// Set while the server is down: the reason, and the server's count of successful connects when the outage began.
-    down: RefCell<Option<(Rc<str>, u64)>>,
+    current_outage: RefCell<Option<(Rc<str>, u64)>>,
     is_reconnecting: Cell<bool>,
     /// The server required authentication from the last connection that had no credentials.
     auth_required: Cell<bool>,
-    recovered: Notify,
+    recovery_signal: Notify,
     on_recovered: Box<dyn Fn()>,
 }
 
 impl Reachability {
     pub(super) fn new(connector: Rc<ServerConnector>, on_recovered: Box<dyn Fn()>) -> Rc<Reachability> {
-        let (lost, down, is_reconnecting, auth_required, recovered) = Default::default();
-        let this = Rc::new(Self { connector, lost, down, is_reconnecting, auth_required, recovered, on_recovered });
-        let (weak, queue) = (Rc::downgrade(&this), this.lost.queue.clone());
-        spawn_restarting("killing lost links", async move || connect_to_kill_lost_links(&weak, &queue).await);
+        let (lost_link_killer, current_outage, is_reconnecting, auth_required, recovery_signal) = Default::default();
+        let this = Rc::new(Self {
+            connector,
+            lost_link_killer,
+            current_outage,
+            is_reconnecting,
+            auth_required,
+            recovery_signal,
+            on_recovered,
+        });
+        let (weak, queue) = (Rc::downgrade(&this), this.lost_link_killer.queue.clone());
+        spawn_restart_on_panic("killing lost links", async move || connect_to_kill_lost_links(&weak, &queue).await);
         this
     }
 
     /// Connects with the full handshake, and records the result. The future is boxed, so that other crates do not compile it again.
     pub fn connect<'a>(self: &'a Rc<Self>, key: &'a LinkKey) -> LocalBoxFuture<'a, ConnectResult> {
-        Box::pin(self.connect_within(HandshakeMode::Full, key, self.connector.silence_timeout()))
+        Box::pin(self.connect_with_timeout(HandshakeMode::Full, key, self.connector.silence_timeout()))
     }
 
     /// Connects, sends `CLIENT KILL` for any lost links, and records whether the server was reachable.
-    pub async fn connect_within(
+    pub async fn connect_with_timeout(
         self: &Rc<Self>,
         mode: HandshakeMode<'_>,
         key: &LinkKey,
@@ -68,39 +76,41 @@ impl Reachability {
             if matches!(key.identity, Identity::Anonymous | Identity::Unauthenticated) {
                 self.auth_required.set(connected.needs_auth);
             }
-            connected.kill_handle = self.lost.queue.new_handle(connected.upstream_id, connected.run_id.clone());
+            connected.kill_handle =
+                self.lost_link_killer.queue.new_handle(connected.client_id, connected.run_id.clone());
             if key.identity == Identity::Unauthenticated
                 && !connected.needs_auth
                 && !injected_bug("unauthenticated-link-keeps-permissions")
             {
                 // The server needs no password now. Discard the link, because it would keep full access if a password were set later.
-                outcome = Err(ConnectError::Refused(NOAUTH.into()));
+                outcome = Err(ConnectError::Refused(NOAUTH_ERROR.into()));
             } else if let Err(why) = self.kill_lost_links(key, connected).await {
                 outcome = Err(why);
             }
         }
-        self.record_outcome(outcome.as_ref().err());
+        self.record_connect_result(outcome.as_ref().err());
         outcome
     }
 
     /// Kills lost links. Must run before the new connection sends any request, and before the upstream is marked as available.
     async fn kill_lost_links(&self, key: &LinkKey, connected: &mut ConnectedLink) -> ConnectResult<()> {
-        if connected.needs_auth || !self.lost.queue.prune_and_check_pending() {
+        if connected.needs_auth || !self.lost_link_killer.queue.prune_and_check_pending() {
             return Ok(());
         }
-        let is_service = key.identity == Identity::Service || key.identity == self.connector.service_key().identity;
+        let is_service =
+            key.identity == Identity::Service || key.identity == self.connector.service_link_key().identity;
         let has_service = self.connector.has_credentials() || !self.auth_required.get();
         let service = (has_service && !is_service).then_some(&*self.connector);
         let limit = self.connector.silence_timeout();
-        let outcome = tokio::time::timeout(limit, Box::pin(self.lost.kill_all(connected, service))).await;
+        let outcome = tokio::time::timeout(limit, Box::pin(self.lost_link_killer.kill_all(connected, service))).await;
         outcome.map_err(|_| ConnectError::Unreachable(format!("no answer to CLIENT KILL within {limit:?}").into()))?
     }
 
     /// Tests on a new connection whether the server requires authentication.
     pub(super) async fn check_auth_required(self: &Rc<Self>) -> ConnectResult<()> {
-        let key = LinkKey { identity: Identity::Unauthenticated, ..self.connector.service_key() };
+        let key = LinkKey { identity: Identity::Unauthenticated, ..self.connector.service_link_key() };
         let outcome = self.connector.connect(HandshakeMode::AuthCheck, &key, self.connector.silence_timeout()).await;
-        self.record_outcome(outcome.as_ref().err());
+        self.record_connect_result(outcome.as_ref().err());
         outcome.map(|connected| self.auth_required.set(connected.needs_auth))
     }
 
@@ -110,17 +120,17 @@ impl Reachability {
     }
 
     /// Records how a connection attempt ended. A rejection also proves that the upstream is reachable.
-    pub(super) fn record_outcome(self: &Rc<Self>, error: Option<&ConnectError>) {
+    pub(super) fn record_connect_result(self: &Rc<Self>, error: Option<&ConnectError>) {
         match error {
             None | Some(ConnectError::Refused(_)) => {
-                self.connector.server.record_connect();
+                self.connector.server_health.record_connect();
                 self.mark_up();
             }
             // A failover aborts connection attempts to the old master, so this error says nothing about that server's health.
             Some(_) if self.connector.is_former() => {}
             Some(ConnectError::Unreachable(why)) => {
                 if !self.connector.is_address_unknown() {
-                    self.connector.server.record_failure(why);
+                    self.connector.server_health.record_failure(why);
                 }
                 self.mark_down(why);
             }
@@ -130,17 +140,19 @@ impl Reachability {
     /// Why the upstream is unavailable, or `None` if it is available. Also applies outages and recoveries that other workers detected.
     pub(crate) fn unavailable_reason(self: &Rc<Self>) -> Option<Rc<str>> {
         if self.connector.is_former() {
-            return Some(FORMER_MASTER_REASON.into());
+            return Some(MASTER_CHANGED_MESSAGE.into());
         }
-        let down = self.down.borrow().clone();
+        let down = self.current_outage.borrow().clone();
         match down {
-            Some((_, connects)) if self.connector.server.connect_count() != connects => {
+            Some((_, connects)) if self.connector.server_health.connect_count() != connects => {
                 self.mark_up();
                 None
             }
-            None if self.connector.server.state() == BreakerState::Open && !self.connector.is_address_unknown() => {
+            None if self.connector.server_health.breaker_state() == BreakerState::Open
+                && !self.connector.is_address_unknown() =>
+            {
                 // Failures on other workers have opened the circuit breaker.
-                let why = self.connector.server.last_failure().as_ref().into();
+                let why = self.connector.server_health.last_failure().as_ref().into();
                 self.mark_down(&why);
                 Some(why)
             }
@@ -149,21 +161,22 @@ impl Reachability {
     }
 
     fn mark_up(&self) {
-        if self.down.take().is_some() {
-            if self.connector.server.mark_up_for_log() {
+        if self.current_outage.take().is_some() {
+            if self.connector.server_health.try_log_recovery() {
                 tracing::info!(upstream = %self.connector.endpoint.address, "the upstream is back");
             }
-            self.recovered.notify_waiters();
+            self.recovery_signal.notify_waiters();
             (self.on_recovered)();
         }
     }
 
     fn mark_down(self: &Rc<Self>, why: &Rc<str>) {
-        (self.connector.context.on_master_suspect)(());
-        let was_up = self.down.replace(Some((why.clone(), self.connector.server.connect_count()))).is_none();
+        (self.connector.context.on_possible_failover)(());
+        let was_up =
+            self.current_outage.replace(Some((why.clone(), self.connector.server_health.connect_count()))).is_none();
         if was_up
             && !self.connector.is_address_unknown()
-            && let Some(times) = self.connector.server.mark_down_for_log()
+            && let Some(times) = self.connector.server_health.try_log_outage()
         {
             tracing::warn!(upstream = %self.connector.endpoint.address, why = %why, times, "the upstream is down");
         }
@@ -173,11 +186,11 @@ impl Reachability {
     /// Reconnects with backoff until this worker or another one reaches the upstream.
     async fn reconnect_loop(self: &Rc<Self>) {
         let down_since = Instant::now();
-        let ServerConnector { server, settings, .. } = &*self.connector;
+        let ServerConnector { server_health, settings, .. } = &*self.connector;
         let first_pause_max = self.max_reconnect_backoff(Duration::ZERO);
-        let mut pause = server.breaker.lock().initial_backoff(settings.retry_base, first_pause_max);
+        let mut pause = server_health.breaker.lock().initial_backoff(settings.backoff_base, first_pause_max);
         loop {
-            let reached = server.connected.notified();
+            let reached = server_health.connect_succeeded.notified();
             if self.connector.is_former() || self.unavailable_reason().is_none() {
                 break;
             }
@@ -189,8 +202,8 @@ impl Reachability {
             }
             #[cfg(feature = "testing")]
             lockgate_telemetry::panic_guard::failpoint::hit("reconnecting to the upstream");
-            if server.breaker.lock().try_claim_probe(Instant::now(), pause) {
-                let _ = self.connect(&self.connector.service_key()).await;
+            if server_health.breaker.lock().try_start_probe(Instant::now(), pause) {
+                let _ = self.connect(&self.connector.service_link_key()).await;
             }
             pause = (pause * 2).min(self.max_reconnect_backoff(down_since.elapsed()));
         }
@@ -199,36 +212,36 @@ impl Reachability {
 
     /// The longest reconnect backoff for an upstream that has been unavailable for `down_for`.
     fn max_reconnect_backoff(&self, down_for: Duration) -> Duration {
-        let LinkSettings { hold_timeout: hold, retry_base, retry_max, .. } = self.connector.settings;
-        let longest = retry_max.min(RETRY_INTERVAL_MAX);
-        if down_for <= hold { longest.min((hold / RECONNECTS_PER_HOLD).max(retry_base)) } else { longest }
+        let LinkSettings { recovery_wait: hold, backoff_base, backoff_max, .. } = self.connector.settings;
+        let longest = backoff_max.min(RECONNECT_INTERVAL_MAX);
+        if down_for <= hold { longest.min((hold / RECONNECTS_PER_HOLD_TIMEOUT).max(backoff_base)) } else { longest }
     }
 
-    pub(super) fn require_available(self: &Rc<Self>) -> Result<(), Unavailable> {
-        self.unavailable_reason().map_or(Ok(()), |why| Err(Unavailable(why)))
+    pub(super) fn require_available(self: &Rc<Self>) -> Result<(), UpstreamUnavailable> {
+        self.unavailable_reason().map_or(Ok(()), |why| Err(UpstreamUnavailable(why)))
     }
 
     pub(super) fn reconnect_if_down(self: &Rc<Self>) {
-        if self.down.borrow().is_some() && !self.is_reconnecting.replace(true) {
+        if self.current_outage.borrow().is_some() && !self.is_reconnecting.replace(true) {
             let this = self.clone();
-            spawn_restarting("reconnecting to the upstream", async move || this.reconnect_loop().await);
+            spawn_restart_on_panic("reconnecting to the upstream", async move || this.reconnect_loop().await);
         }
     }
 
     /// A timer for how long a request may wait for an unavailable upstream (the `links.hold` setting).
-    pub fn hold_timer(&self) -> Sleep {
-        tokio::time::sleep(self.connector.settings.hold_timeout)
+    pub fn recovery_wait_timer(&self) -> Sleep {
+        tokio::time::sleep(self.connector.settings.recovery_wait)
     }
 
     /// Returns `true` once the server has recovered or the master has changed, or `false` if the timer `hold` expires first. It always
     /// yields before it returns `true`, so a retry loop around it cannot block the worker.
     pub async fn wait_for_recovery(self: &Rc<Self>, hold: impl Future<Output = ()>) -> bool {
-        let recovered = self.recovered.notified();
+        let recovered = self.recovery_signal.notified();
         let must_poll = self.connector.is_former() || self.unavailable_reason().is_none();
         tokio::select! {
             biased;
             () = hold => false,
-            () = tokio::time::sleep(RETRY_PAUSE), if must_poll => true,
+            () = tokio::time::sleep(HELD_COMMAND_RETRY_PAUSE), if must_poll => true,
             () = recovered, if !must_poll => true,
             () = self.connector.demoted(), if !must_poll => true,
         }
@@ -240,7 +253,7 @@ impl Reachability {
         is_unavailable: fn(&E) -> bool,
         attempt: impl Fn() -> F,
     ) -> Result<T, E> {
-        let mut hold = pin!(self.hold_timer());
+        let mut hold = pin!(self.recovery_wait_timer());
         loop {
             let outcome = attempt().await;
             let can_retry = outcome.as_ref().is_err_and(is_unavailable) && !self.connector.is_former();
@@ -252,22 +265,23 @@ impl Reachability {
 }
 
 /// Opens a connection whenever a lost link is queued, so that `CLIENT KILL` is sent even if nothing else connects.
-async fn connect_to_kill_lost_links(reachability: &Weak<Reachability>, queue: &KillQueue) {
+async fn connect_to_kill_lost_links(reachability: &Weak<Reachability>, queue: &ClientKillQueue) {
     loop {
-        queue.added.notified().await;
+        queue.link_added.notified().await;
         let mut pause = Duration::ZERO;
         loop {
             tokio::time::sleep(pause).await;
             let Some(this) = reachability.upgrade() else { return };
             // Stop if Lockgate has no valid credentials. An authenticated client's next link then has to send `CLIENT KILL`.
             if !queue.prune_and_check_pending()
-                || this.connect(&this.connector.service_key()).await.is_ok_and(|link| link.needs_auth)
+                || this.connect(&this.connector.service_link_key()).await.is_ok_and(|link| link.needs_auth)
             {
                 break;
             }
             // Retry a former master less often: it may never return, and no request waits for it.
-            let max_pause = if this.connector.is_former() { FORMER_RETRY_INTERVAL_MAX } else { RETRY_INTERVAL_MAX };
-            pause = (pause * 2).max(this.connector.settings.retry_base).min(max_pause);
+            let max_pause =
+                if this.connector.is_former() { OLD_MASTER_RECONNECT_INTERVAL_MAX } else { RECONNECT_INTERVAL_MAX };
+            pause = (pause * 2).max(this.connector.settings.backoff_base).min(max_pause);
         }
     }
 }

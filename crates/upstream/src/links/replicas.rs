@@ -11,32 +11,32 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::liveness::call_on;
+use super::liveness::call_on_link;
 use super::pools::Lane;
 use super::shared::SharedLinks;
 use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
 use crate::link::Link;
 use crate::link::reply_slot::CallError;
-use crate::wire::{encoded, info_field, parse_number};
+use crate::wire::{command_bytes, info_field, parse_number};
 use lockgate_core::domain::{Db, FastMap, ReplicaRequirement};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 
-const WAIT_TIMEOUT_MS: &str = "1000";
-const REPLICA_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+const REPLICA_WAIT_TIMEOUT_MS: &str = "1000";
+const REPLICA_COUNT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The key for the no-op write before `WAIT`. This counter exists wherever a lock was granted, and an empty `APPEND` leaves it unchanged.
 const FENCE_COUNTER_KEY: &str = "lockgate:fence";
 
-type ReplicaOutcome = Result<ReplicationStatus, CallError>;
+type ReplicaWaitResult = Result<ReplicationStatus, CallError>;
 /// One result per wait in the batch; `None` if a client has overwritten the fencing token counter with a non-string type.
-type BatchResult = Result<Option<Vec<ReplicaOutcome>>, CallError>;
+type ReplicaBatchResult = Result<Option<Vec<ReplicaWaitResult>>, CallError>;
 
 struct ReplicaWait {
     key: Vec<u8>,
-    replicas: ReplicaRequirement,
-    reply_tx: oneshot::Sender<ReplicaOutcome>,
+    required_replicas: ReplicaRequirement,
+    reply_tx: oneshot::Sender<ReplicaWaitResult>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,41 +46,41 @@ pub struct ReplicationStatus {
     /// The number of replicas that were required to acknowledge the writes.
     pub replicas_needed: u64,
     /// The raw reply to a `GET` of the key, sent after `WAIT`.
-    pub value: Vec<u8>,
+    pub get_reply: Vec<u8>,
 }
 
 /// Collects the requests to wait for one server's replicas, and serves them with one `WAIT` per batch and database.
-pub(crate) struct ReplicaWaits {
-    shared: Rc<SharedLinks>,
+pub(crate) struct ReplicaWaitBatcher {
+    shared_links: Rc<SharedLinks>,
     /// The server is a cluster node, so it has one fencing token counter per slot.
     is_cluster_node: bool,
-    by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
-    counted_at: Cell<Option<Instant>>,
+    waits_by_db: RefCell<FastMap<Db, Vec<ReplicaWait>>>,
+    replicas_counted_at: Cell<Option<Instant>>,
 }
 
-impl ReplicaWaits {
-    pub(super) fn new(shared: Rc<SharedLinks>, is_cluster_node: bool) -> Rc<Self> {
-        let (by_db, counted_at) = Default::default();
-        Rc::new(ReplicaWaits { shared, is_cluster_node, by_db, counted_at })
+impl ReplicaWaitBatcher {
+    pub(super) fn new(shared_links: Rc<SharedLinks>, is_cluster_node: bool) -> Rc<Self> {
+        let (waits_by_db, replicas_counted_at) = Default::default();
+        Rc::new(ReplicaWaitBatcher { shared_links, is_cluster_node, waits_by_db, replicas_counted_at })
     }
 
     pub fn wait(
         self: &Rc<Self>,
         db: Db,
         key: &[u8],
-        replicas: ReplicaRequirement,
-    ) -> impl Future<Output = ReplicaOutcome> + use<> {
+        required_replicas: ReplicaRequirement,
+    ) -> impl Future<Output = ReplicaWaitResult> + use<> {
         let (reply_tx, reply_rx) = oneshot::channel();
-        let mut by_db = self.by_db.borrow_mut();
+        let mut by_db = self.waits_by_db.borrow_mut();
         if !by_db.contains_key(&db) {
             let this = self.clone();
             spawn_background(Box::pin(async move {
                 // Catch a panic, so that the pending waits fail and the next wait starts a new task.
                 let _ = catch_panic(this.serve_waits(db)).await;
-                this.by_db.borrow_mut().remove(&db);
+                this.waits_by_db.borrow_mut().remove(&db);
             }));
         }
-        by_db.entry(db).or_default().push(ReplicaWait { key: key.to_vec(), replicas, reply_tx });
+        by_db.entry(db).or_default().push(ReplicaWait { key: key.to_vec(), required_replicas, reply_tx });
         async move {
             reply_rx.await.unwrap_or_else(|_| Err(CallError::Lost("the wait for replicas did not complete".into())))
         }
@@ -89,7 +89,7 @@ impl ReplicaWaits {
     /// Sends one `WAIT` for all queued waits of `db`, and repeats until none are queued.
     async fn serve_waits(&self, db: Db) {
         loop {
-            let batch = match self.by_db.borrow_mut().get_mut(&db) {
+            let batch = match self.waits_by_db.borrow_mut().get_mut(&db) {
                 Some(wait) if !wait.is_empty() => std::mem::take(wait),
                 _ => return,
             };
@@ -100,55 +100,60 @@ impl ReplicaWaits {
         }
     }
 
-    async fn wait_for_batch(&self, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaOutcome>, CallError> {
-        let pool = self.shared.pool(LinkKey::service(db)).lane(Lane::Replicas);
-        let link = self.shared.pick(&pool)?;
+    async fn wait_for_batch(&self, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaWaitResult>, CallError> {
+        let pool = self.shared_links.pool(LinkKey::for_service_user(db)).for_lane(Lane::Replicas);
+        let link = self.shared_links.pick_link(&pool)?;
         let counter = match batch.first().filter(|_| self.is_cluster_node) {
-            Some(wait) => format!("{FENCE_COUNTER_KEY}:{{{}}}", Slot::for_key(&wait.key).tag()),
+            Some(wait) => format!("{FENCE_COUNTER_KEY}:{{{}}}", Slot::for_key(&wait.key).hash_tag()),
             None => FENCE_COUNTER_KEY.to_owned(),
         };
         if let Some(outcomes) = self.wait_on_link(&link, batch, &counter).await? {
             return Ok(outcomes);
         }
         // A client has overwritten the counter with another type. The key is reserved for Lockgate, so delete it.
-        call_on(self.shared.clone(), Ok(link.clone()), &encoded(&[b"DEL", counter.as_bytes()])).await?;
+        call_on_link(self.shared_links.clone(), Ok(link.clone()), &command_bytes(&[b"DEL", counter.as_bytes()]))
+            .await?;
         let outcomes = self.wait_on_link(&link, batch, &counter).await?;
         outcomes.ok_or_else(|| CallError::Unavailable(format!("'{counter}' is not a string")))
     }
 
-    async fn wait_on_link(&self, link: &Rc<Link>, batch: &[ReplicaWait], counter: &str) -> BatchResult {
-        let send = |args: &[&[u8]]| call_on(self.shared.clone(), Ok(link.clone()), &encoded(args));
-        let max_seen = &self.shared.connector.settings.max_replicas_seen;
-        let replicas = batch.first().map(|wait| wait.replicas).unwrap_or_default();
+    async fn wait_on_link(&self, link: &Rc<Link>, batch: &[ReplicaWait], counter: &str) -> ReplicaBatchResult {
+        let send = |args: &[&[u8]]| call_on_link(self.shared_links.clone(), Ok(link.clone()), &command_bytes(args));
+        let max_seen = &self.shared_links.connector.settings.max_replicas_seen;
+        let replicas = batch.first().map(|wait| wait.required_replicas).unwrap_or_default();
         if replicas == ReplicaRequirement::Majority
-            && self.counted_at.get().is_none_or(|at| at.elapsed() >= REPLICA_COUNT_INTERVAL)
+            && self.replicas_counted_at.get().is_none_or(|at| at.elapsed() >= REPLICA_COUNT_REFRESH_INTERVAL)
         {
             let info = send(&[b"INFO", b"replication"]).await?;
             let count = info_field(&info, "connected_slaves").and_then(parse_number).unwrap_or(0);
             max_seen.fetch_max(count, Ordering::Relaxed);
-            self.counted_at.set(Some(Instant::now()));
+            self.replicas_counted_at.set(Some(Instant::now()));
         }
         let replicas_needed = replicas.required_acks(max_seen.load(Ordering::Relaxed));
         // APPEND, WAIT and the GETs are pipelined in one write.
         let (counter, skips_write) = (counter.as_bytes(), injected_bug("wait-without-write"));
         let written = if skips_write { send(&[b"TOUCH", counter]) } else { send(&[b"APPEND", counter, b""]) };
-        let waited = send(&[b"WAIT", replicas_needed.to_string().as_bytes(), WAIT_TIMEOUT_MS.as_bytes()]);
+        let waited = send(&[b"WAIT", replicas_needed.to_string().as_bytes(), REPLICA_WAIT_TIMEOUT_MS.as_bytes()]);
         let values: Vec<_> = batch.iter().map(|wait| send(&[b"GET", &wait.key])).collect();
         let written = written.await?;
         if written.starts_with(b"-WRONGTYPE") {
             return Ok(None);
         }
-        number(&written)?;
-        let replicas_acked = number(&waited.await?)?;
+        parse_integer_reply(&written)?;
+        let replicas_acked = parse_integer_reply(&waited.await?)?;
         let mut outcomes = Vec::with_capacity(batch.len());
         for value in values {
-            outcomes.push(value.await.map(|value| ReplicationStatus { replicas_acked, replicas_needed, value }));
+            outcomes.push(value.await.map(|get_reply| ReplicationStatus {
+                replicas_acked,
+                replicas_needed,
+                get_reply,
+            }));
         }
         Ok(Some(outcomes))
     }
 }
 
-fn number(reply: &[u8]) -> Result<u64, CallError> {
+fn parse_integer_reply(reply: &[u8]) -> Result<u64, CallError> {
     match decode(reply) {
         Ok(Value::Integer(number)) => Ok(u64::try_from(number).unwrap_or(0)),
         Ok(Value::Error(line)) => Err(CallError::Unavailable(format!(

@@ -18,11 +18,11 @@ pub const READ_BUFFER_BYTES: usize = 64 << 10;
 #[derive(Clone, Default)]
 pub struct LinkSettings {
     /// The number of shared links that each worker opens per link pool.
-    pub shared: usize,
+    pub links_per_pool: usize,
     /// Every client has a dedicated link (`links.shared = 0`); only lock commands share links.
-    pub is_relay: bool,
+    pub has_link_per_client: bool,
     /// Maximum dedicated links in the whole process.
-    pub dedicated_max: usize,
+    pub dedicated_links_max: usize,
     /// Time limit for opening a socket. The handshake may take this long plus `reply_timeout`.
     pub connect_timeout: Duration,
     /// After this long without a reply, Lockgate probes the upstream.
@@ -32,19 +32,19 @@ pub struct LinkSettings {
     /// How long an upstream TCP connection may go unanswered before it is closed; zero disables the check.
     pub keepalive: Duration,
     /// How long unsent requests wait while the upstream is unavailable.
-    pub hold_timeout: Duration,
+    pub recovery_wait: Duration,
     /// The first reconnect backoff; it doubles with each attempt.
-    pub retry_base: Duration,
+    pub backoff_base: Duration,
     /// The longest reconnect backoff, capped at one second.
-    pub retry_max: Duration,
+    pub backoff_max: Duration,
     /// The master can change, so every new link verifies that its server is a master.
     pub follows_master: bool,
     /// The highest number of replicas that this process has seen on any master.
     pub max_replicas_seen: Arc<AtomicU64>,
     /// Lockgate does not handle `LOCK.*` commands, and forwards them to the upstream.
-    pub passes_lock_commands: bool,
+    pub forwards_lock_commands: bool,
     /// The name that shared links set with `CLIENT SETNAME`.
-    pub name: Arc<str>,
+    pub client_name: Arc<str>,
     pub connector: Connector,
 }
 
@@ -52,27 +52,27 @@ impl LinkSettings {
     /// Settings for a tool that sends only a few requests. `limit` is both the connect timeout and the reply timeout.
     pub fn for_one_off_requests(limit: Duration) -> LinkSettings {
         LinkSettings {
-            shared: 1,
-            dedicated_max: 1,
+            links_per_pool: 1,
+            dedicated_links_max: 1,
             connect_timeout: limit,
             reply_timeout: limit,
-            retry_base: Duration::from_millis(50),
-            retry_max: Duration::from_millis(500),
-            name: "lockgate".into(),
+            backoff_base: Duration::from_millis(50),
+            backoff_max: Duration::from_millis(500),
+            client_name: "lockgate".into(),
             ..LinkSettings::default()
         }
     }
 
     /// Connects to a Sentinel or cluster node in order to query the topology.
     pub(crate) async fn connect_for_discovery(&self, to: &Endpoint, key: &LinkKey, limit: Duration) -> ConnectResult {
-        let options = ConnectOptions::within(limit);
+        let options = ConnectOptions::with_timeout(limit);
         open_connection(to, key, HandshakeMode::Minimal, &self.connector, options, self.keepalive).await
     }
 }
 
 pub type UpstreamInfoCallback = Rc<dyn Fn(&RawUpstreamInfo<'_>)>;
 /// Receives rejected credentials and the time at which they were tried.
-pub type RevokedCallback = Rc<dyn Fn(&Credentials, std::time::Instant)>;
+pub type CredentialsRevokedCallback = Rc<dyn Fn(&Credentials, std::time::Instant)>;
 
 /// The settings, shared state and callbacks that one worker uses for its links to every server.
 pub struct RouterContext {
@@ -82,15 +82,15 @@ pub struct RouterContext {
     pub settings: LinkSettings,
     pub read_buffer: Rc<RefCell<Box<[u8]>>>,
     /// The number of dedicated links in use in the whole process.
-    pub dedicated_in_use: Arc<AtomicUsize>,
+    pub dedicated_link_count: Arc<AtomicUsize>,
     pub servers: Servers,
     /// Called with the server's Unix time in µs when a shared link connects, before any request. A reconnect may mean lost writes.
     pub on_connected: Rc<dyn Fn(Option<u64>)>,
     /// Called with credentials that the server has rejected. The user's other passwords may still be valid.
-    pub on_revoked: RevokedCallback,
+    pub on_credentials_revoked: CredentialsRevokedCallback,
     /// Called with a server's raw `COMMAND` and `INFO server` replies.
     pub on_upstream_info: Option<UpstreamInfoCallback>,
-    pub on_master_suspect: Rc<dyn Fn(())>,
+    pub on_possible_failover: Rc<dyn Fn(())>,
     pub cluster: Option<Arc<ClusterState>>,
 }
 
@@ -102,11 +102,11 @@ impl RouterContext {
             other_masters: Vec::new(),
             settings,
             read_buffer: Rc::new(RefCell::new(vec![0; READ_BUFFER_BYTES].into_boxed_slice())),
-            dedicated_in_use: Arc::default(),
+            dedicated_link_count: Arc::default(),
             servers: Servers::default(),
             on_connected: Rc::new(|_| {}),
-            on_revoked: Rc::new(|_, _| {}),
-            on_master_suspect: Rc::new(|()| {}),
+            on_credentials_revoked: Rc::new(|_, _| {}),
+            on_possible_failover: Rc::new(|()| {}),
             on_upstream_info: None,
             cluster: None,
         }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::str::FromStr;
 
 use crate::link::reply_slot::CallError;
-use crate::wire::{info_field, is_busy, is_connection_rejection, parse_number};
+use crate::wire::{info_field, is_busy_error, is_connection_rejection, parse_number};
 use lockgate_acl::Catalog;
 use lockgate_resp::commands::CommandTable;
 use lockgate_resp::protocol::frame::decode;
@@ -12,13 +12,13 @@ use lockgate_resp::protocol::frame::decode;
 /// Redis' default for `proto-max-bulk-len`.
 const DEFAULT_BULK_MAX_BYTES: u64 = 512 << 20;
 /// Redis' default for `databases`.
-const DEFAULT_DATABASES: u32 = 16;
+const REDIS_DEFAULT_DATABASES: u32 = 16;
 
 /// The raw replies from which [`UpstreamInfo`] is built, for callers that need further details.
 pub struct RawUpstreamInfo<'a> {
-    pub commands: &'a [u8],
-    pub server: &'a [u8],
-    pub databases: u32,
+    pub command_reply: &'a [u8],
+    pub info_server_reply: &'a [u8],
+    pub database_count: u32,
 }
 
 /// The upstream's commands, version and limits. Fetched again whenever the upstream recovers.
@@ -26,13 +26,13 @@ pub struct UpstreamInfo {
     /// Names, flags and key positions of the upstream's commands.
     pub table: CommandTable,
     /// The commands with their subcommands and full key specifications.
-    pub catalog: Catalog,
+    pub acl_catalog: Catalog,
     /// The upstream's `proto-max-bulk-len`.
     pub bulk_max_bytes: u64,
     /// Major and minor version from `redis_version`; 0.0 if unknown.
     pub(crate) version: (u32, u32),
     /// The server name and full version, as `HELLO` reports them.
-    pub product: Option<(&'static str, String)>,
+    pub name_and_version: Option<(&'static str, String)>,
 }
 
 impl UpstreamInfo {
@@ -42,9 +42,15 @@ impl UpstreamInfo {
     }
 
     /// The defaults that apply until the upstream has replied.
-    pub fn builtin() -> UpstreamInfo {
-        let (table, catalog) = (CommandTable::builtin(), Catalog::builtin());
-        UpstreamInfo { table, catalog, bulk_max_bytes: DEFAULT_BULK_MAX_BYTES, version: (0, 0), product: None }
+    pub fn builtin_defaults() -> UpstreamInfo {
+        let (table, acl_catalog) = (CommandTable::builtin(), Catalog::builtin());
+        UpstreamInfo {
+            table,
+            acl_catalog,
+            bulk_max_bytes: DEFAULT_BULK_MAX_BYTES,
+            version: (0, 0),
+            name_and_version: None,
+        }
     }
 
     /// Queries the upstream, and passes the raw replies to `on_info`. Values that the upstream refuses to report keep their defaults.
@@ -56,26 +62,32 @@ impl UpstreamInfo {
         let server = call(&[b"INFO", b"server"]).await?;
         let limit = call(&[b"CONFIG", b"GET", b"proto-max-bulk-len"]).await?;
         let commands = call(&[b"COMMAND"]).await?;
-        if is_busy(&commands) || is_connection_rejection(&commands) {
+        if is_busy_error(&commands) || is_connection_rejection(&commands) {
             return Ok(None);
         }
         if let Some(on_info) = on_info {
             let databases = call(&[b"CONFIG", b"GET", b"databases"]).await?;
-            let databases = parse_config_number(&databases).unwrap_or(DEFAULT_DATABASES);
-            on_info(&RawUpstreamInfo { commands: &commands, server: &server, databases });
+            let database_count = parse_config_number(&databases).unwrap_or(REDIS_DEFAULT_DATABASES);
+            on_info(&RawUpstreamInfo { command_reply: &commands, info_server_reply: &server, database_count });
         }
         let table = CommandTable::from_command_reply(&commands).unwrap_or_else(|error| {
             tracing::warn!(%error, "could not parse the upstream's COMMAND reply; using the built-in command table");
             CommandTable::builtin()
         });
-        let catalog = Catalog::from_command_reply(&commands).unwrap_or_else(|_| Catalog::builtin());
+        let acl_catalog = Catalog::from_command_reply(&commands).unwrap_or_else(|_| Catalog::builtin());
         let bulk_max_bytes = parse_config_number(&limit).unwrap_or(DEFAULT_BULK_MAX_BYTES);
         let version = version(&server).unwrap_or((0, 0));
-        Ok(Some(UpstreamInfo { table, catalog, bulk_max_bytes, version, product: product(&server) }))
+        Ok(Some(UpstreamInfo {
+            table,
+            acl_catalog,
+            bulk_max_bytes,
+            version,
+            name_and_version: parse_name_and_version(&server),
+        }))
     }
 
     /// Removes the `LOCK.*` commands from the command table if Lockgate is configured to forward them instead of handling them.
-    pub(super) fn adapted(self, passes_lock_commands: bool) -> Rc<UpstreamInfo> {
+    pub(super) fn without_forwarded_commands(self, passes_lock_commands: bool) -> Rc<UpstreamInfo> {
         let table = if passes_lock_commands { self.table.without_lock_commands() } else { self.table };
         Rc::new(UpstreamInfo { table, ..self })
     }
@@ -85,7 +97,7 @@ fn parse_config_number<T: FromStr>(reply: &[u8]) -> Option<T> {
     parse_number(decode(reply).ok()?.as_array()?.get(1)?.as_bytes()?)
 }
 
-fn product(info: &[u8]) -> Option<(&'static str, String)> {
+fn parse_name_and_version(info: &[u8]) -> Option<(&'static str, String)> {
     let version = |name| Some(String::from_utf8_lossy(info_field(info, &format!("{name}_version"))?).into_owned());
     ["valkey", "redis"].into_iter().find_map(|name| Some((name, version(name)?)))
 }

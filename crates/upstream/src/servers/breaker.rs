@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Failures this close together count once, because one server crash closes many links.
-const FAILURE_MERGE_WINDOW: Duration = Duration::from_millis(20);
+const BREAKER_FAILURE_DEBOUNCE: Duration = Duration::from_millis(20);
 /// Successes this close together count once, because many links reconnect when a server recovers.
-const SUCCESS_MERGE_WINDOW: Duration = Duration::from_millis(100);
+const BREAKER_SUCCESS_DEBOUNCE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum BreakerState {
@@ -33,34 +33,34 @@ impl BreakerState {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Thresholds {
+pub struct BreakerThresholds {
     /// Consecutive failures that open the breaker.
-    pub failures: u32,
+    pub failures_to_open: u32,
     /// Consecutive successes that close the breaker.
-    pub successes: u32,
+    pub successes_to_close: u32,
 }
 
-impl Default for Thresholds {
+impl Default for BreakerThresholds {
     fn default() -> Self {
-        Thresholds { failures: 5, successes: 3 }
+        BreakerThresholds { failures_to_open: 5, successes_to_close: 3 }
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Breaker {
-    thresholds: Thresholds,
+pub(crate) struct CircuitBreaker {
+    thresholds: BreakerThresholds,
     state: BreakerState,
     /// Consecutive failures while closed, or consecutive successes while half-open.
-    count: u32,
-    counted_at: Option<Instant>,
-    tried_at: Option<Instant>,
+    streak: u32,
+    streak_extended_at: Option<Instant>,
+    last_probe_at: Option<Instant>,
     /// Transitions from half-open to open since the breaker was last closed.
     reopen_count: u32,
 }
 
-impl Breaker {
-    pub fn new(thresholds: Thresholds) -> Breaker {
-        Breaker { thresholds, ..Breaker::default() }
+impl CircuitBreaker {
+    pub fn new(thresholds: BreakerThresholds) -> CircuitBreaker {
+        CircuitBreaker { thresholds, ..CircuitBreaker::default() }
     }
 
     /// Records a failed connect, or a link that closed with pending replies. Returns the new state if it changed.
@@ -68,11 +68,11 @@ impl Breaker {
         match self.state {
             BreakerState::Open => None,
             BreakerState::Closed => {
-                if self.count > 0 && self.was_counted_within(now, FAILURE_MERGE_WINDOW) {
+                if self.streak > 0 && self.was_streak_extended_within(now, BREAKER_FAILURE_DEBOUNCE) {
                     return None;
                 }
-                self.increment_count(now);
-                (self.count >= self.thresholds.failures.max(1)).then(|| self.set_state(BreakerState::Open))
+                self.extend_streak(now);
+                (self.streak >= self.thresholds.failures_to_open.max(1)).then(|| self.set_state(BreakerState::Open))
             }
             BreakerState::HalfOpen => {
                 self.reopen_count = self.reopen_count.saturating_add(1);
@@ -85,17 +85,17 @@ impl Breaker {
     pub fn record_success(&mut self, now: Instant) -> Option<BreakerState> {
         match self.state {
             BreakerState::Closed => {
-                self.count = 0;
+                self.streak = 0;
                 None
             }
-            BreakerState::HalfOpen if self.was_counted_within(now, SUCCESS_MERGE_WINDOW) => None,
+            BreakerState::HalfOpen if self.was_streak_extended_within(now, BREAKER_SUCCESS_DEBOUNCE) => None,
             BreakerState::Open | BreakerState::HalfOpen => {
                 let is_first = self.state == BreakerState::Open;
                 if is_first {
                     self.set_state(BreakerState::HalfOpen);
                 }
-                self.increment_count(now);
-                if self.count >= self.thresholds.successes.max(1) {
+                self.extend_streak(now);
+                if self.streak >= self.thresholds.successes_to_close.max(1) {
                     self.reopen_count = 0;
                     return Some(self.set_state(BreakerState::Closed));
                 }
@@ -105,10 +105,10 @@ impl Breaker {
     }
 
     /// Returns whether the caller may attempt a reconnect now. Only one caller per half `pause` may, so that workers do not all connect.
-    pub fn try_claim_probe(&mut self, now: Instant, pause: Duration) -> bool {
-        let is_allowed = self.tried_at.is_none_or(|at| now.saturating_duration_since(at) >= pause / 2);
+    pub fn try_start_probe(&mut self, now: Instant, pause: Duration) -> bool {
+        let is_allowed = self.last_probe_at.is_none_or(|at| now.saturating_duration_since(at) >= pause / 2);
         if is_allowed {
-            self.tried_at = Some(now);
+            self.last_probe_at = Some(now);
         }
         is_allowed
     }
@@ -118,17 +118,17 @@ impl Breaker {
         base.saturating_mul(1 << self.reopen_count.min(16)).min(max_backoff)
     }
 
-    fn was_counted_within(&self, now: Instant, within: Duration) -> bool {
-        self.counted_at.is_some_and(|at| now.saturating_duration_since(at) < within)
+    fn was_streak_extended_within(&self, now: Instant, within: Duration) -> bool {
+        self.streak_extended_at.is_some_and(|at| now.saturating_duration_since(at) < within)
     }
 
-    fn increment_count(&mut self, now: Instant) {
-        self.count += 1;
-        self.counted_at = Some(now);
+    fn extend_streak(&mut self, now: Instant) {
+        self.streak += 1;
+        self.streak_extended_at = Some(now);
     }
 
     fn set_state(&mut self, state: BreakerState) -> BreakerState {
-        (self.state, self.count, self.counted_at) = (state, 0, None);
+        (self.state, self.streak, self.streak_extended_at) = (state, 0, None);
         state
     }
 }
@@ -137,11 +137,11 @@ impl Breaker {
 mod tests {
     use super::*;
 
-    struct Scenario(Breaker, Instant);
+    struct Scenario(CircuitBreaker, Instant);
 
     impl Scenario {
-        fn new(failures: u32, successes: u32) -> Scenario {
-            Scenario(Breaker::new(Thresholds { failures, successes }), Instant::now())
+        fn new(failures_to_open: u32, successes_to_close: u32) -> Scenario {
+            Scenario(CircuitBreaker::new(BreakerThresholds { failures_to_open, successes_to_close }), Instant::now())
         }
 
         /// Feeds events one second apart and returns the state changes. `x` is a failure and `o` a success; `,` shortens the next gap to 1
@@ -189,10 +189,10 @@ mod tests {
         let (base, max_backoff) = (Duration::from_millis(50), Duration::from_secs(1));
         let now = scenario.1;
         assert!(
-            scenario.0.try_claim_probe(now, max_backoff)
-                && !scenario.0.try_claim_probe(now + max_backoff / 4, max_backoff)
+            scenario.0.try_start_probe(now, max_backoff)
+                && !scenario.0.try_start_probe(now + max_backoff / 4, max_backoff)
         );
-        assert!(scenario.0.try_claim_probe(now + max_backoff / 2, max_backoff));
+        assert!(scenario.0.try_start_probe(now + max_backoff / 2, max_backoff));
         let mut pauses = vec![];
         for _ in 0..7 {
             scenario.run("xo");

@@ -8,28 +8,28 @@ use parking_lot::Mutex;
 
 use crate::connect::Identity;
 
-const USERS_MAX: usize = 1024;
+const CACHED_USERS_MAX: usize = 1024;
 
 /// The users that may run `INFO`. Stores hashes of identities, so that no password is kept.
 #[derive(Default)]
-pub(crate) struct InfoPermissions {
+pub(crate) struct InfoPermissionCache {
     hasher: RandomState,
-    users: Mutex<HashSet<u64>>,
+    allowed_user_hashes: Mutex<HashSet<u64>>,
 }
 
-impl InfoPermissions {
+impl InfoPermissionCache {
     pub fn record(&self, user: &Identity, is_allowed: bool) {
-        let (hash, mut users) = (self.hasher.hash_one(user), self.users.lock());
+        let (hash, mut users) = (self.hasher.hash_one(user), self.allowed_user_hashes.lock());
         if !is_allowed {
             users.remove(&hash);
-        } else if users.len() < USERS_MAX {
+        } else if users.len() < CACHED_USERS_MAX {
             users.insert(hash);
         }
     }
 
     /// Whether the server allowed `INFO` on the last link that was opened for `user`.
     pub fn was_allowed(&self, user: &Identity) -> bool {
-        self.users.lock().contains(&self.hasher.hash_one(user))
+        self.allowed_user_hashes.lock().contains(&self.hasher.hash_one(user))
     }
 }
 
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn latest_record_wins() {
-        let permissions = InfoPermissions::default();
+        let permissions = InfoPermissionCache::default();
         assert!(!permissions.was_allowed(&Identity::Service));
         permissions.record(&Identity::Service, true);
         assert!(permissions.was_allowed(&Identity::Service) && !permissions.was_allowed(&Identity::Anonymous));

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::breaker::{Breaker, BreakerState, Thresholds};
-use self::info_permissions::InfoPermissions;
+use self::breaker::{BreakerState, BreakerThresholds, CircuitBreaker};
+use self::info_permissions::InfoPermissionCache;
 use self::rtt::RttEstimator;
 use lockgate_config::url::Address;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
@@ -29,15 +29,15 @@ pub struct BreakerChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerStatus {
     pub server: String,
-    pub state: BreakerState,
+    pub breaker_state: BreakerState,
     /// Failed connects and broken links since this process started.
     pub failures: u64,
-    pub openings: u64,
+    pub breaker_open_count: u64,
     /// Why the server rejects Lockgate's own new connections, if it does.
-    pub rejection: Option<String>,
+    pub login_rejection: Option<String>,
 }
 
-type ChangeCallback = Box<dyn Fn(&BreakerChange) + Send + Sync>;
+type BreakerChangeCallback = Box<dyn Fn(&BreakerChange) + Send + Sync>;
 
 /// The health of all upstream servers that the process knows, by address.
 #[derive(Clone, Default)]
@@ -51,29 +51,29 @@ impl std::fmt::Debug for Servers {
 
 #[derive(Default)]
 struct ServerRegistry {
-    thresholds: Thresholds,
+    breaker_thresholds: BreakerThresholds,
     /// The servers, sorted by their address as a string.
-    all: Mutex<Vec<(Address, Arc<Server>)>>,
-    on_change: OnceLock<ChangeCallback>,
+    servers: Mutex<Vec<(Address, Arc<ServerHealth>)>>,
+    on_breaker_change: OnceLock<BreakerChangeCallback>,
 }
 
 impl Servers {
-    pub fn new(thresholds: Thresholds) -> Servers {
-        Servers(Arc::new(ServerRegistry { thresholds, ..ServerRegistry::default() }))
+    pub fn new(breaker_thresholds: BreakerThresholds) -> Servers {
+        Servers(Arc::new(ServerRegistry { breaker_thresholds, ..ServerRegistry::default() }))
     }
 
     /// Calls `callback` whenever a breaker changes state. Set once, before any link is opened.
-    pub fn on_change(&self, callback: impl Fn(&BreakerChange) + Send + Sync + 'static) {
-        let _ = self.0.on_change.set(Box::new(callback));
+    pub fn on_breaker_change(&self, callback: impl Fn(&BreakerChange) + Send + Sync + 'static) {
+        let _ = self.0.on_breaker_change.set(Box::new(callback));
     }
 
     /// The server at `address`, which is registered on first use.
-    pub fn get_or_insert(&self, address: &Address) -> Arc<Server> {
-        let mut all = self.0.all.lock();
+    pub fn get_or_insert(&self, address: &Address) -> Arc<ServerHealth> {
+        let mut all = self.0.servers.lock();
         if let Some((_, server)) = all.iter().find(|(known, _)| known == address) {
             return server.clone();
         }
-        let server = Server::new(address, self.0.clone());
+        let server = ServerHealth::new(address, self.0.clone());
         let at = all.partition_point(|(_, other)| other.address < server.address);
         all.insert(at, (address.clone(), server.clone()));
         server
@@ -81,7 +81,7 @@ impl Servers {
 
     /// The status of the servers in use, sorted by address. Former masters are omitted.
     pub fn statuses(&self) -> Vec<ServerStatus> {
-        let all = self.0.all.lock();
+        let all = self.0.servers.lock();
         let resolved = all.iter().filter(|(address, _)| !matches!(address, Address::Unresolved(_)));
         let known = resolved.filter(|(_, server)| !server.is_former.load(Ordering::Relaxed));
         known.map(|(_, server)| server.status()).collect()
@@ -90,47 +90,47 @@ impl Servers {
 
 /// The health of one upstream server: its circuit breaker, round-trip time and run ID. Shared by all threads.
 #[derive(Default)]
-pub struct Server {
+pub struct ServerHealth {
     address: String,
     registry: Arc<ServerRegistry>,
     /// Change the breaker's state only through `update_breaker`, which also publishes the change.
-    pub(crate) breaker: Mutex<Breaker>,
+    pub(crate) breaker: Mutex<CircuitBreaker>,
     /// A copy of the breaker's state that can be read without the lock.
-    state: AtomicU8,
+    breaker_state: AtomicU8,
     rtt: Mutex<RttEstimator>,
     last_failure: Mutex<Arc<str>>,
     /// Why the server rejects Lockgate's own new connections, if it does.
-    pub(crate) rejection: Mutex<Option<String>>,
+    pub(crate) login_rejection: Mutex<Option<String>>,
     failures: AtomicU64,
-    openings: AtomicU64,
+    breaker_open_count: AtomicU64,
     connect_count: AtomicU64,
     /// Notified whenever a connection attempt reaches the server.
-    pub(crate) connected: Notify,
+    pub(crate) connect_succeeded: Notify,
     log_limiter: LogRateLimiter,
     is_down_logged: AtomicBool,
     pub(crate) is_former: AtomicBool,
     replacement_count: AtomicU64,
     /// The newest `run_id` that the server has reported, and when Lockgate first read it.
-    observed_run: Mutex<Option<(Box<[u8]>, Instant)>>,
+    latest_run_id: Mutex<Option<(Box<[u8]>, Instant)>>,
     /// The server's `run_id` has changed, and no worker has requested a topology refresh for that restart yet.
-    pub(crate) has_restarted: AtomicBool,
+    pub(crate) has_unreported_restart: AtomicBool,
     /// The users that the server allowed to run `INFO`.
-    pub(crate) info_permissions: InfoPermissions,
+    pub(crate) info_permissions: InfoPermissionCache,
 }
 
-impl Server {
-    fn new(address: &Address, registry: Arc<ServerRegistry>) -> Arc<Server> {
-        let breaker = Mutex::new(Breaker::new(registry.thresholds));
-        Arc::new(Server { address: address.to_string(), breaker, registry, ..Server::default() })
+impl ServerHealth {
+    fn new(address: &Address, registry: Arc<ServerRegistry>) -> Arc<ServerHealth> {
+        let breaker = Mutex::new(CircuitBreaker::new(registry.breaker_thresholds));
+        Arc::new(ServerHealth { address: address.to_string(), breaker, registry, ..ServerHealth::default() })
     }
 
     /// Creates a health record outside the registry. Its breaker changes are not reported.
-    pub(crate) fn untracked(address: &Address) -> Arc<Server> {
-        Server::new(address, Arc::default())
+    pub(crate) fn new_unregistered(address: &Address) -> Arc<ServerHealth> {
+        ServerHealth::new(address, Arc::default())
     }
 
-    pub fn state(&self) -> BreakerState {
-        match self.state.load(Ordering::Acquire) {
+    pub fn breaker_state(&self) -> BreakerState {
+        match self.breaker_state.load(Ordering::Acquire) {
             open if open == BreakerState::Open as u8 => BreakerState::Open,
             half_open if half_open == BreakerState::HalfOpen as u8 => BreakerState::HalfOpen,
             _ => BreakerState::Closed,
@@ -141,18 +141,18 @@ impl Server {
     pub fn record_failure(&self, why: &str) {
         self.failures.fetch_add(1, Ordering::Relaxed);
         *self.last_failure.lock() = why.into();
-        self.update_breaker(Breaker::record_failure);
+        self.update_breaker(CircuitBreaker::record_failure);
     }
 
     pub fn record_success(&self) {
-        self.update_breaker(Breaker::record_success);
+        self.update_breaker(CircuitBreaker::record_success);
     }
 
     /// Records that a connection attempt reached the server. This also ends the other workers' backoff.
     pub(crate) fn record_connect(&self) {
         self.record_success();
         self.connect_count.fetch_add(1, Ordering::AcqRel);
-        self.connected.notify_waiters();
+        self.connect_succeeded.notify_waiters();
     }
 
     pub(crate) fn connect_count(&self) -> u64 {
@@ -165,13 +165,14 @@ impl Server {
 
     /// If this outage should be logged, returns the number of outages since the last log line. A rate limit stops a flapping server from
     /// flooding the log.
-    pub(crate) fn mark_down_for_log(&self) -> Option<u64> {
-        let times = (!self.is_down_logged.load(Ordering::Acquire)).then(|| self.log_limiter.record()).flatten();
+    pub(crate) fn try_log_outage(&self) -> Option<u64> {
+        let times =
+            (!self.is_down_logged.load(Ordering::Acquire)).then(|| self.log_limiter.record_occurrence()).flatten();
         times.inspect(|_| self.is_down_logged.store(true, Ordering::Release))
     }
 
     /// Returns whether the caller should log the recovery: `true` once after each logged outage.
-    pub(crate) fn mark_up_for_log(&self) -> bool {
+    pub(crate) fn try_log_recovery(&self) -> bool {
         self.is_down_logged.swap(false, Ordering::AcqRel)
     }
 
@@ -180,17 +181,17 @@ impl Server {
     }
 
     /// Records the run ID that the server has just reported. A change of the ID counts as a restart.
-    pub fn observe_run(&self, run_id: &[u8]) {
-        let mut observed = self.observed_run.lock();
+    pub fn record_run_id(&self, run_id: &[u8]) {
+        let mut observed = self.latest_run_id.lock();
         if observed.as_ref().is_none_or(|(known, _)| **known != *run_id) {
             let previous = observed.replace((run_id.into(), Instant::now()));
-            self.has_restarted.fetch_or(previous.is_some(), Ordering::Relaxed);
+            self.has_unreported_restart.fetch_or(previous.is_some(), Ordering::Relaxed);
         }
     }
 
     /// How long ago the server first reported `run_id`; zero if that is not its latest run ID.
-    pub(crate) fn observed_for(&self, run_id: &[u8]) -> Duration {
-        let observed = self.observed_run.lock();
+    pub(crate) fn observed_uptime(&self, run_id: &[u8]) -> Duration {
+        let observed = self.latest_run_id.lock();
         observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
@@ -198,8 +199,8 @@ impl Server {
         self.replacement_count.load(Ordering::Acquire)
     }
 
-    pub(crate) fn openings(&self) -> u64 {
-        self.openings.load(Ordering::Acquire)
+    pub(crate) fn breaker_open_count(&self) -> u64 {
+        self.breaker_open_count.load(Ordering::Acquire)
     }
 
     pub fn record_rtt(&self, rtt: Duration) {
@@ -208,29 +209,29 @@ impl Server {
 
     /// The reply timeout for this server: `base_timeout`, extended if round trips are slow. A zero timeout stays zero.
     pub fn adaptive_timeout(&self, base_timeout: Duration) -> Duration {
-        self.rtt.lock().timeout(base_timeout)
+        self.rtt.lock().adaptive_timeout(base_timeout)
     }
 
     fn status(&self) -> ServerStatus {
         ServerStatus {
             server: self.address.clone(),
-            state: self.state(),
+            breaker_state: self.breaker_state(),
             failures: self.failures.load(Ordering::Relaxed),
-            openings: self.openings(),
-            rejection: self.rejection.lock().clone(),
+            breaker_open_count: self.breaker_open_count(),
+            login_rejection: self.login_rejection.lock().clone(),
         }
     }
 
     /// Applies `record` to the circuit breaker. If the breaker's state changes, publishes the new state.
-    fn update_breaker(&self, record: fn(&mut Breaker, Instant) -> Option<BreakerState>) {
+    fn update_breaker(&self, record: fn(&mut CircuitBreaker, Instant) -> Option<BreakerState>) {
         let mut breaker = self.breaker.lock();
         let Some(state) = record(&mut breaker, Instant::now()) else { return };
         if state == BreakerState::Open {
-            self.openings.fetch_add(1, Ordering::AcqRel);
+            self.breaker_open_count.fetch_add(1, Ordering::AcqRel);
         }
-        self.state.store(state as u8, Ordering::Release);
+        self.breaker_state.store(state as u8, Ordering::Release);
         drop(breaker);
-        if let Some(callback) = self.registry.on_change.get() {
+        if let Some(callback) = self.registry.on_breaker_change.get() {
             callback(&BreakerChange { server: self.address.clone(), state, last_failure: self.last_failure() });
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The adaptive reply timeout never exceeds this multiple of the configured timeout.
-const TIMEOUT_FACTOR_MAX: u32 = 4;
+const ADAPTIVE_TIMEOUT_FACTOR_MAX: u32 = 4;
 
 /// The smoothed round-trip time and its deviation, computed as in TCP.
 #[derive(Debug, Clone, Copy, Default)]
@@ -24,9 +24,9 @@ impl RttEstimator {
     }
 
     /// The reply timeout: twice the estimated worst round trip, but at least `base_timeout` and at most four times `base_timeout`.
-    pub fn timeout(&self, base_timeout: Duration) -> Duration {
+    pub fn adaptive_timeout(&self, base_timeout: Duration) -> Duration {
         let upper_bound = Duration::from_secs_f64((self.average_us + 4.0 * self.deviation_us) / 1e6);
-        (upper_bound * 2).clamp(base_timeout, base_timeout.saturating_mul(TIMEOUT_FACTOR_MAX))
+        (upper_bound * 2).clamp(base_timeout, base_timeout.saturating_mul(ADAPTIVE_TIMEOUT_FACTOR_MAX))
     }
 }
 
@@ -37,15 +37,15 @@ mod tests {
     #[test]
     fn timeout_grows_for_a_slow_server_and_stays_at_the_base_for_a_fast_one() {
         let (mut estimator, base_timeout) = (RttEstimator::default(), Duration::from_secs(3));
-        assert_eq!(estimator.timeout(base_timeout), base_timeout);
+        assert_eq!(estimator.adaptive_timeout(base_timeout), base_timeout);
         (0..20).for_each(|_| estimator.record(Duration::from_micros(300)));
-        assert_eq!(estimator.timeout(base_timeout), base_timeout);
+        assert_eq!(estimator.adaptive_timeout(base_timeout), base_timeout);
         (0..50).for_each(|_| estimator.record(Duration::from_secs(2)));
-        let timeout = estimator.timeout(base_timeout);
+        let timeout = estimator.adaptive_timeout(base_timeout);
         assert!((Duration::from_secs(4)..Duration::from_secs(5)).contains(&timeout), "{timeout:?}");
         (0..50).for_each(|_| estimator.record(Duration::from_secs(60)));
-        assert_eq!(estimator.timeout(base_timeout), base_timeout * TIMEOUT_FACTOR_MAX);
+        assert_eq!(estimator.adaptive_timeout(base_timeout), base_timeout * ADAPTIVE_TIMEOUT_FACTOR_MAX);
         (0..100).for_each(|_| estimator.record(Duration::from_micros(300)));
-        assert_eq!(estimator.timeout(base_timeout), base_timeout, "it is quick again");
+        assert_eq!(estimator.adaptive_timeout(base_timeout), base_timeout, "it is quick again");
     }
 }

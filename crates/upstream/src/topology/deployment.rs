@@ -9,36 +9,43 @@ pub trait TopologyReport {
 }
 
 /// The topology reports of the Sentinels or cluster nodes that currently respond.
-pub struct Reports<'a, R> {
-    pub listed: Vec<&'a R>,
+pub struct TopologyReports<'a, R> {
+    pub from_url_addresses: Vec<&'a R>,
     /// Reports from addresses that are not in the URL, but that members of the current deployment have announced.
-    pub discovered: Vec<&'a R>,
-    pub listed_total: usize,
+    pub from_discovered_peers: Vec<&'a R>,
+    pub url_address_count: usize,
 }
 
-impl<'a, R: TopologyReport> Reports<'a, R> {
+impl<'a, R: TopologyReport> TopologyReports<'a, R> {
     /// A report of the deployment that more than half of the URL's addresses belong to.
     pub fn majority(&self) -> Option<&'a R> {
-        self.listed.iter().copied().find(|report| 2 * votes(&self.listed, report) > self.listed_total)
+        self.from_url_addresses
+            .iter()
+            .copied()
+            .find(|report| 2 * count_same_deployment(&self.from_url_addresses, report) > self.url_address_count)
     }
 
     /// A report of the deployment with the most addresses in the URL; `None` on a tie. Used at startup, once no more answers are expected.
-    pub fn plurality(&self) -> Option<&'a R> {
-        let count = |report: &R| votes(&self.listed, report);
-        let best = self.listed.iter().copied().max_by_key(|report| count(report))?;
-        let is_tied = self.listed.iter().any(|other| !best.is_same_deployment(other) && count(other) == count(best));
+    pub fn plurality_deployment(&self) -> Option<&'a R> {
+        let count = |report: &R| count_same_deployment(&self.from_url_addresses, report);
+        let best = self.from_url_addresses.iter().copied().max_by_key(|report| count(report))?;
+        let is_tied =
+            self.from_url_addresses.iter().any(|other| !best.is_same_deployment(other) && count(other) == count(best));
         (!is_tied).then_some(best)
     }
 
     /// A report of the deployment that replaces `current`. It needs a majority of the URL's addresses, and more responding members than
     /// `current`. Silence of `current` alone is not enough, because its clients may still hold locks.
-    pub fn replacement(&self, current: &R) -> Option<&'a R> {
-        let members = |report: &R| votes(&self.listed, report) + votes(&self.discovered, report);
+    pub fn replacing_deployment(&self, current: &R) -> Option<&'a R> {
+        let members = |report: &R| {
+            count_same_deployment(&self.from_url_addresses, report)
+                + count_same_deployment(&self.from_discovered_peers, report)
+        };
         self.majority().filter(|other| !current.is_same_deployment(other) && members(other) > members(current))
     }
 }
 
-fn votes<R: TopologyReport>(reports: &[&R], candidate: &R) -> usize {
+fn count_same_deployment<R: TopologyReport>(reports: &[&R], candidate: &R) -> usize {
     reports.iter().filter(|report| candidate.is_same_deployment(report)).count()
 }
 
@@ -53,9 +60,13 @@ mod tests {
     }
 
     /// One letter for each address: its deployment, or `-` if it does not answer.
-    fn reports<'a>(listed: &'a str, discovered: &'a str) -> Reports<'a, u8> {
+    fn reports<'a>(listed: &'a str, discovered: &'a str) -> TopologyReports<'a, u8> {
         let answers = |text: &'a str| text.as_bytes().iter().filter(|letter| **letter != b'-').collect();
-        Reports { listed: answers(listed), discovered: answers(discovered), listed_total: listed.len() }
+        TopologyReports {
+            from_url_addresses: answers(listed),
+            from_discovered_peers: answers(discovered),
+            url_address_count: listed.len(),
+        }
     }
 
     #[test]
@@ -68,7 +79,7 @@ mod tests {
             ("---", None, None),
         ] {
             let reports = reports(listed, "");
-            assert_eq!((reports.majority(), reports.plurality()), (majority, plurality), "{listed}");
+            assert_eq!((reports.majority(), reports.plurality_deployment()), (majority, plurality), "{listed}");
         }
     }
 
@@ -84,7 +95,7 @@ mod tests {
             ("b", "--", true),
             ("bba", "", true),
         ] {
-            let replacement = reports(listed, discovered).replacement(&b'a');
+            let replacement = reports(listed, discovered).replacing_deployment(&b'a');
             assert_eq!(replacement, is_replaced.then_some(&b'b'), "{listed} {discovered}");
         }
     }

@@ -14,7 +14,7 @@ use crate::links::LinkSettings;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
 
 /// How often startup checks whether a master has been discovered.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug)]
 pub enum MasterSource {
@@ -47,7 +47,7 @@ impl Master {
 
 /// The process-wide view of the current master.
 pub struct Topology {
-    source: MasterSource,
+    master_source: MasterSource,
     master_tx: watch::Sender<Master>,
     refresh_requested: Notify,
     /// The slot map, if the upstream is a cluster. Higher layers see a cluster as one server that is always the master.
@@ -56,49 +56,49 @@ pub struct Topology {
 
 impl Topology {
     /// Creates the topology without contacting any server.
-    pub fn new(source: MasterSource) -> Topology {
-        let first = match &source {
+    pub fn new(master_source: MasterSource) -> Topology {
+        let first = match &master_source {
             MasterSource::Single(endpoint) => Master::At(endpoint.address.clone()),
-            MasterSource::Sentinels(sentinels) => sentinel::unknown_master(sentinels),
-            MasterSource::Quorum(members) => Master::At(members.first().address.clone()),
+            MasterSource::Sentinels(sentinels) => sentinel::initial_unknown_master(sentinels),
+            MasterSource::Quorum(members) => Master::At(members.data_master().address.clone()),
             MasterSource::Cluster(seeds) => Master::At(seeds.template.address.clone()),
         };
-        let cluster = matches!(source, MasterSource::Cluster(_)).then(Arc::default);
-        Topology { source, master_tx: watch::Sender::new(first), refresh_requested: Notify::new(), cluster }
+        let cluster = matches!(master_source, MasterSource::Cluster(_)).then(Arc::default);
+        Topology { master_source, master_tx: watch::Sender::new(first), refresh_requested: Notify::new(), cluster }
     }
 
     /// The endpoint from the upstream URL, which supplies the credentials and database for every server.
     pub fn endpoint(&self) -> &Endpoint {
-        match &self.source {
+        match &self.master_source {
             MasterSource::Single(endpoint) => endpoint,
-            MasterSource::Sentinels(sentinels) => &sentinels.master,
+            MasterSource::Sentinels(sentinels) => &sentinels.master_template,
             MasterSource::Cluster(seeds) => &seeds.template,
-            MasterSource::Quorum(members) => members.first(),
+            MasterSource::Quorum(members) => members.data_master(),
         }
     }
 
     /// The masters of a quorum except the first, which holds the data; empty for other topologies.
     pub fn other_masters(&self) -> &[Endpoint] {
-        if let MasterSource::Quorum(members) = &self.source { &members.endpoints[1..] } else { &[] }
+        if let MasterSource::Quorum(members) = &self.master_source { &members.endpoints[1..] } else { &[] }
     }
 
     pub fn cluster(&self) -> Option<&Arc<ClusterState>> {
         self.cluster.as_ref()
     }
 
-    pub fn master(&self) -> watch::Receiver<Master> {
+    pub fn watch_master(&self) -> watch::Receiver<Master> {
         self.master_tx.subscribe()
     }
 
     /// Blocks the thread until a master is known or `limit` has passed. Returns whether a master is known.
-    pub fn wait_until_known(&self, limit: Duration) -> bool {
+    pub fn wait_for_master(&self, limit: Duration) -> bool {
         let until = Instant::now() + limit;
         let is_known = || match &self.cluster {
             Some(cluster) => cluster.map().borrow().is_complete(),
             None => matches!(*self.master_tx.borrow(), Master::At(_)),
         };
         while !is_known() && Instant::now() < until {
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(DISCOVERY_POLL_INTERVAL);
         }
         is_known()
     }
@@ -106,17 +106,18 @@ impl Topology {
     /// Triggers an immediate query of the Sentinels or cluster nodes, because the master may have changed.
     pub fn request_refresh(&self) {
         match &self.cluster {
-            Some(cluster) => cluster.mark_map_suspect(),
+            Some(cluster) => cluster.mark_map_stale(),
             None => self.refresh_requested.notify_one(),
         }
     }
 
     /// Tracks the master until the future is dropped. Runs on one worker, within its `LocalSet`.
     pub async fn follow_master(&self, settings: LinkSettings) {
-        match &self.source {
+        match &self.master_source {
             MasterSource::Single(_) | MasterSource::Quorum(_) => std::future::pending().await,
             MasterSource::Sentinels(sentinels) => {
-                sentinel::follow(sentinels.clone(), settings, self.master_tx.clone(), &self.refresh_requested).await
+                sentinel::follow_sentinels(sentinels.clone(), settings, self.master_tx.clone(), &self.refresh_requested)
+                    .await
             }
             MasterSource::Cluster(seeds) => {
                 if let Some(cluster) = &self.cluster {

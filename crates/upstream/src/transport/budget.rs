@@ -10,9 +10,9 @@ use std::task::Context;
 use lockgate_core::testing::injected_bug;
 
 /// Bytes that a connection's task handles before it yields: one full buffer, or a fraction of a millisecond of work.
-const BUDGET_BYTES: usize = 64 << 10;
+const TASK_BUDGET_BYTES: usize = 64 << 10;
 /// The extra budget charged for a serial command (one that runs alone, after all earlier replies). Such a command costs more than its size.
-const STEP_COST_BYTES: usize = 4096;
+const SERIAL_COMMAND_COST_BYTES: usize = 4096;
 
 /// How much more work the running task may do before it yields. A worker runs one task at a time, so its tasks share one instance.
 #[derive(Default)]
@@ -25,8 +25,8 @@ pub struct TaskBudget {
 impl TaskBudget {
     /// Refills both budgets. Called when a task starts to run.
     pub fn reset(&self) {
-        self.requests.remaining_bytes.set(BUDGET_BYTES);
-        self.replies.remaining_bytes.set(BUDGET_BYTES);
+        self.requests.remaining_bytes.set(TASK_BUDGET_BYTES);
+        self.replies.remaining_bytes.set(TASK_BUDGET_BYTES);
     }
 }
 
@@ -40,15 +40,15 @@ impl ByteBudget {
         self.remaining_bytes.set(self.remaining_bytes.get().saturating_sub(bytes));
     }
 
-    pub fn consume_step(&self) {
-        self.consume(STEP_COST_BYTES);
+    pub fn consume_serial_command(&self) {
+        self.consume(SERIAL_COMMAND_COST_BYTES);
     }
 
     /// If the budget is exhausted, reschedules the task behind all others and returns `true`. The caller must then return `Pending`.
     pub fn yield_if_exhausted(&self, cx: &mut Context<'_>) -> bool {
         let is_exhausted = self.remaining_bytes.get() == 0 && !injected_bug("task-never-yields");
         if is_exhausted {
-            yield_to_others(cx);
+            yield_to_other_tasks(cx);
         }
         is_exhausted
     }
@@ -56,7 +56,7 @@ impl ByteBudget {
 
 /// Reschedules the current task after all ready tasks and one I/O poll. A task that simply wakes itself can run up to 61 times before the
 /// runtime polls for I/O.
-pub fn yield_to_others(cx: &mut Context<'_>) {
+pub fn yield_to_other_tasks(cx: &mut Context<'_>) {
     let _ = pin!(tokio::task::yield_now()).poll(cx);
 }
 
@@ -71,15 +71,15 @@ mod tests {
         let budget = TaskBudget::default();
         let cx = &mut Context::from_waker(Waker::noop());
         budget.reset();
-        budget.requests.consume(BUDGET_BYTES - 1);
+        budget.requests.consume(TASK_BUDGET_BYTES - 1);
         assert!(!budget.requests.yield_if_exhausted(cx));
-        budget.requests.consume(BUDGET_BYTES);
+        budget.requests.consume(TASK_BUDGET_BYTES);
         assert!(budget.requests.yield_if_exhausted(cx));
         assert!(!budget.replies.yield_if_exhausted(cx));
         budget.reset();
-        for _ in 0..BUDGET_BYTES / STEP_COST_BYTES {
+        for _ in 0..TASK_BUDGET_BYTES / SERIAL_COMMAND_COST_BYTES {
             assert!(!budget.requests.yield_if_exhausted(cx));
-            budget.requests.consume_step();
+            budget.requests.consume_serial_command();
         }
         assert!(budget.requests.yield_if_exhausted(cx));
     }

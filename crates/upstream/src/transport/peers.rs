@@ -11,7 +11,7 @@ use nix::sys::socket::getsockopt;
 use tokio::time::Instant;
 
 use super::socket::{TcpWriter, UnackedData, Writer};
-use lockgate_telemetry::panic_guard::spawn_restarting;
+use lockgate_telemetry::panic_guard::spawn_restart_on_panic;
 
 #[derive(Clone, Copy, Debug)]
 struct TcpInfo;
@@ -30,26 +30,27 @@ mod option {
 }
 
 /// Minimum unanswered retransmissions or probes before a peer counts as dead.
-const RETRANSMITS_MIN: u32 = 2;
+const DEAD_PEER_RETRANSMITS_MIN: u32 = 2;
 /// Tolerance when comparing two kernel timestamps, in ms.
-const TICK_MS: u32 = 10;
-const CHECKS_PER_TIMEOUT: u32 = 4;
-const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const KERNEL_TICK_MS: u32 = 10;
+const PEER_CHECKS_PER_TIMEOUT: u32 = 4;
+const PEER_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
-pub struct PeerMonitor {
+pub struct DeadPeerMonitor {
     writers: RefCell<Vec<Weak<TcpWriter>>>,
     silence_timeout: Duration,
 }
 
-impl PeerMonitor {
+impl DeadPeerMonitor {
     /// Starts a monitor that closes a connection if its peer acknowledges no sent data for `silence_timeout`. Zero disables the monitor.
     /// Must run within a `LocalSet`.
-    pub fn new(silence_timeout: Duration) -> Rc<PeerMonitor> {
-        let peers = Rc::new(PeerMonitor { writers: RefCell::default(), silence_timeout });
+    pub fn new(silence_timeout: Duration) -> Rc<DeadPeerMonitor> {
+        let peers = Rc::new(DeadPeerMonitor { writers: RefCell::default(), silence_timeout });
         if !silence_timeout.is_zero() {
-            let (weak, pause) = (Rc::downgrade(&peers), (silence_timeout / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN));
-            spawn_restarting("detecting dead peers", async move || {
+            let (weak, pause) =
+                (Rc::downgrade(&peers), (silence_timeout / PEER_CHECKS_PER_TIMEOUT).max(PEER_CHECK_INTERVAL_MIN));
+            spawn_restart_on_panic("detecting dead peers", async move || {
                 loop {
                     tokio::time::sleep(pause).await;
                     let Some(peers) = weak.upgrade() else { return };
@@ -61,7 +62,7 @@ impl PeerMonitor {
     }
 
     /// Monitors the peer of `writer` until the writer is dropped.
-    pub fn add(&self, writer: &Writer) {
+    pub fn add_connection(&self, writer: &Writer) {
         let (Writer::Tcp(writer) | Writer::Tls(writer, _)) = writer else { return };
         let mut writers = self.writers.borrow_mut();
         if writers.len() == writers.capacity() {
@@ -71,13 +72,13 @@ impl PeerMonitor {
     }
 
     /// Stops monitoring all connections and returns them.
-    pub(crate) fn take_all(&self) -> Vec<Weak<TcpWriter>> {
+    pub(crate) fn take_connections(&self) -> Vec<Weak<TcpWriter>> {
         self.writers.take()
     }
 
     fn close_dead_peers(&self, now: Instant) {
         // Subtract one check interval, so that a dead peer is detected at the timeout and not up to an interval later.
-        let limit = self.silence_timeout - self.silence_timeout / CHECKS_PER_TIMEOUT;
+        let limit = self.silence_timeout - self.silence_timeout / PEER_CHECKS_PER_TIMEOUT;
         let mut writers = self.writers.borrow_mut();
         writers.retain(|writer| {
             let Some(writer) = writer.upgrade() else { return false };
@@ -105,7 +106,7 @@ fn check_peer_dead(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
         writer.unacked.set(None);
         return false;
     }
-    let is_unanswered = is_unanswered(&info);
+    let is_unanswered = is_awaiting_tcp_ack(&info);
     let since_last_ack = Duration::from_millis(info.tcpi_last_ack_recv.into());
     match writer.unacked.get() {
         Some(UnackedData { since, retransmit_counts: repeats })
@@ -115,7 +116,7 @@ fn check_peer_dead(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
             let [sent, tried] = retransmit_counts(&info);
             let retries = sent.saturating_sub(repeats[0]).max(tried.saturating_sub(repeats[1]));
             let retries = retries.max(info.tcpi_probes.into());
-            now >= since + limit && retries >= RETRANSMITS_MIN
+            now >= since + limit && retries >= DEAD_PEER_RETRANSMITS_MIN
         }
         _ => {
             let unanswered = UnackedData { since: now, retransmit_counts: retransmit_counts(&info) };
@@ -127,8 +128,8 @@ fn check_peer_dead(writer: &TcpWriter, now: Instant, limit: Duration) -> bool {
 
 /// Whether data or a probe was sent after the peer's last acknowledgement. Unacknowledged data alone proves nothing: a live peer that does
 /// not read leaves data unacknowledged, but still answers each probe, even minutes apart.
-fn is_unanswered(info: &libc::tcp_info) -> bool {
-    let was_sent_since = info.tcpi_last_data_sent.saturating_add(TICK_MS) < info.tcpi_last_ack_recv;
+fn is_awaiting_tcp_ack(info: &libc::tcp_info) -> bool {
+    let was_sent_since = info.tcpi_last_data_sent.saturating_add(KERNEL_TICK_MS) < info.tcpi_last_ack_recv;
     info.tcpi_probes > 0 || (info.tcpi_unacked > 0 && was_sent_since)
 }
 

@@ -8,20 +8,20 @@ use std::task::{Context, Poll, Waker, ready};
 use parking_lot::{Mutex, MutexGuard};
 
 /// Bytes that one direction buffers before its writer has to wait.
-const CAPACITY_BYTES: usize = 1 << 20;
+const PIPE_CAPACITY_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
-struct ChannelState {
+struct PipeState {
     bytes: VecDeque<u8>,
     is_closed: bool,
-    reader: Option<Waker>,
-    writer: Option<Waker>,
+    read_waker: Option<Waker>,
+    write_waker: Option<Waker>,
     close_waker: Option<Waker>,
 }
 
 /// One direction of a pipe, shared by its reader and writer.
 #[derive(Debug, Clone, Default)]
-pub struct PipeChannel(Arc<Mutex<ChannelState>>);
+pub struct PipeChannel(Arc<Mutex<PipeState>>);
 
 #[derive(Debug, Clone)]
 pub struct PipeEnd {
@@ -36,10 +36,10 @@ pub fn pipe() -> (PipeEnd, PipeEnd) {
 
 impl PipeChannel {
     /// Ready with the locked state once the channel has data or is closed.
-    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<MutexGuard<'_, ChannelState>> {
+    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<MutexGuard<'_, PipeState>> {
         let mut state = self.0.lock();
         if state.bytes.is_empty() && !state.is_closed {
-            state.reader = Some(cx.waker().clone());
+            state.read_waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         Poll::Ready(state)
@@ -49,7 +49,7 @@ impl PipeChannel {
         let mut state = ready!(self.poll_readable(cx));
         let n = buffer.len().min(state.bytes.len());
         state.bytes.read_exact(&mut buffer[..n])?;
-        wake(&mut state.writer);
+        wake(&mut state.write_waker);
         Poll::Ready(Ok(n))
     }
 
@@ -59,22 +59,22 @@ impl PipeChannel {
         if state.is_closed {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let n = bytes.len().min(CAPACITY_BYTES.saturating_sub(state.bytes.len()));
+        let n = bytes.len().min(PIPE_CAPACITY_BYTES.saturating_sub(state.bytes.len()));
         if n == 0 && !bytes.is_empty() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         state.bytes.extend(&bytes[..n]);
-        wake(&mut state.reader);
+        wake(&mut state.read_waker);
         Ok(n)
     }
 
     /// Ready once the channel has room or is closed.
     pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
-        if state.is_closed || state.bytes.len() < CAPACITY_BYTES {
+        if state.is_closed || state.bytes.len() < PIPE_CAPACITY_BYTES {
             return Poll::Ready(Ok(()));
         }
-        state.writer = Some(cx.waker().clone());
+        state.write_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
@@ -82,8 +82,8 @@ impl PipeChannel {
     pub fn close(&self) {
         let mut state = self.0.lock();
         state.is_closed = true;
-        wake(&mut state.reader);
-        wake(&mut state.writer);
+        wake(&mut state.read_waker);
+        wake(&mut state.write_waker);
         wake(&mut state.close_waker);
     }
 
@@ -106,7 +106,7 @@ impl PipeChannel {
     /// Waits for data and returns all buffered bytes; `None` at the end of the stream.
     pub async fn read_available(&self) -> Option<Vec<u8>> {
         let mut state = std::future::poll_fn(|cx| self.poll_readable(cx)).await;
-        wake(&mut state.writer);
+        wake(&mut state.write_waker);
         (!state.bytes.is_empty()).then(|| state.bytes.drain(..).collect())
     }
 }

@@ -37,7 +37,7 @@ pub enum Reader {
 /// The write half of a socket. Dropping it closes that direction.
 #[derive(Debug)]
 pub enum Writer {
-    /// Reference-counted, so that [`super::peers::PeerMonitor`] can keep a weak reference to the socket.
+    /// Reference-counted, so that [`super::peers::DeadPeerMonitor`] can keep a weak reference to the socket.
     Tcp(Rc<TcpWriter>),
     Tls(Rc<TcpWriter>, Rc<TlsSession>),
     Unix(unix::OwnedWriteHalf),
@@ -48,7 +48,7 @@ pub enum Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         match self {
-            Writer::Tls(tcp, session) => session.send_close_notify(tcp.half.as_ref()),
+            Writer::Tls(tcp, session) => session.send_close_notify(tcp.write_half.as_ref()),
             Writer::Pipe(end) => end.outgoing.close(),
             Writer::Tcp(_) | Writer::Unix(_) => {}
         }
@@ -58,7 +58,7 @@ impl Drop for Writer {
 /// The write half of a TCP connection, with the peer's acknowledgement state.
 #[derive(Debug)]
 pub struct TcpWriter {
-    half: tcp::OwnedWriteHalf,
+    write_half: tcp::OwnedWriteHalf,
     /// The peer had acknowledged all data at the last check, and nothing has been written since.
     pub(super) is_fully_acked: Cell<bool>,
     pub(super) unacked: Cell<Option<UnackedData>>,
@@ -74,25 +74,25 @@ pub(crate) struct UnackedData {
 }
 
 impl TcpWriter {
-    fn new(half: tcp::OwnedWriteHalf) -> Rc<TcpWriter> {
-        Rc::new(TcpWriter { half, is_fully_acked: Cell::new(true), unacked: Cell::new(None) })
+    fn new(write_half: tcp::OwnedWriteHalf) -> Rc<TcpWriter> {
+        Rc::new(TcpWriter { write_half, is_fully_acked: Cell::new(true), unacked: Cell::new(None) })
     }
 
     /// Shuts down both directions of the socket, even while the read half is in use.
     pub fn shut_down(&self) {
         // Ignore errors: the peer may have closed the connection already.
-        let _ = socket2::SockRef::from(self.half.as_ref()).shutdown(std::net::Shutdown::Both);
+        let _ = socket2::SockRef::from(self.write_half.as_ref()).shutdown(std::net::Shutdown::Both);
     }
 }
 
 impl AsFd for TcpWriter {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.half.as_ref().as_fd()
+        self.write_half.as_ref().as_fd()
     }
 }
 
 /// Enables TCP keepalive, so that the kernel closes the connection after about `silence_timeout` without a response.
-pub fn keep_alive(stream: &TcpStream, silence_timeout: Duration) -> io::Result<()> {
+pub fn enable_tcp_keepalive(stream: &TcpStream, silence_timeout: Duration) -> io::Result<()> {
     let third = (silence_timeout / 3).max(Duration::from_secs(1));
     let probes = socket2::TcpKeepalive::new().with_time(third).with_interval(third).with_retries(2);
     socket2::SockRef::from(stream).set_tcp_keepalive(&probes)
@@ -103,11 +103,11 @@ impl Socket {
     pub fn set_tcp_options(&self, silence_timeout: Duration) -> io::Result<()> {
         let (Socket::Tcp(stream) | Socket::Tls(stream, _)) = self else { return Ok(()) };
         stream.set_nodelay(true)?;
-        if silence_timeout.is_zero() { Ok(()) } else { keep_alive(stream, silence_timeout) }
+        if silence_timeout.is_zero() { Ok(()) } else { enable_tcp_keepalive(stream, silence_timeout) }
     }
 
     /// The peer and local addresses as `CLIENT LIST` shows them: `ip:port`, or the path of a Unix socket.
-    pub fn peer_and_local(&self) -> (String, String) {
+    pub fn peer_and_local_addresses(&self) -> (String, String) {
         let show = |address: io::Result<SocketAddr>| address.map_or_else(|_| "?:0".into(), |a| a.to_string());
         match self {
             Socket::Tcp(stream) | Socket::Tls(stream, _) => (show(stream.peer_addr()), show(stream.local_addr())),
@@ -129,7 +129,7 @@ impl Socket {
     }
 
     /// Reads at least one raw byte, or returns 0 at the end of the stream. This bypasses TLS, so it must not run during a TLS handshake.
-    pub async fn read_some(&self, buffer: &mut [u8]) -> io::Result<usize> {
+    pub async fn read_raw(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let outcome = match self {
                 Socket::Tcp(stream) | Socket::Tls(stream, _) => {
@@ -196,7 +196,7 @@ impl Writer {
     pub async fn closed_by_peer(&self) {
         // `Interest::PRIORITY` wakes on "read closed" but not on "readable", so unread data does not end the wait.
         let _ = match self {
-            Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.half.ready(Interest::PRIORITY).await,
+            Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.write_half.ready(Interest::PRIORITY).await,
             Writer::Unix(half) => half.ready(Interest::PRIORITY).await,
             Writer::Pipe(end) => return end.incoming.closed().await,
         };
@@ -207,11 +207,11 @@ impl Writer {
         match self {
             Writer::Tcp(writer) => {
                 writer.is_fully_acked.set(false);
-                writer.half.try_write(bytes)
+                writer.write_half.try_write(bytes)
             }
             Writer::Tls(tcp, session) => {
                 tcp.is_fully_acked.set(false);
-                session.try_write(tcp.half.as_ref(), bytes)
+                session.try_write(tcp.write_half.as_ref(), bytes)
             }
             Writer::Unix(half) => half.try_write(bytes),
             Writer::Pipe(end) => end.outgoing.try_write(bytes),
@@ -236,7 +236,7 @@ impl Writer {
         match self {
             Writer::Tcp(writer) => writer.shut_down(),
             Writer::Tls(tcp, session) => {
-                session.send_close_notify(tcp.half.as_ref());
+                session.send_close_notify(tcp.write_half.as_ref());
                 tcp.shut_down();
             }
             Writer::Unix(half) => _ = socket2::SockRef::from(half.as_ref()).shutdown(std::net::Shutdown::Both),
@@ -246,7 +246,7 @@ impl Writer {
 
     pub fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
-            Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.half.as_ref().poll_write_ready(cx),
+            Writer::Tcp(tcp) | Writer::Tls(tcp, _) => tcp.write_half.as_ref().poll_write_ready(cx),
             Writer::Unix(half) => half.as_ref().poll_write_ready(cx),
             Writer::Pipe(end) => end.outgoing.poll_writable(cx),
         }

@@ -6,28 +6,28 @@ use std::task::Context;
 use super::socket::Writer;
 
 /// A buffer that grew beyond this size is freed once it is empty.
-const RETAINED_BUFFER_BYTES: usize = 64 << 10;
+const RETAINED_CAPACITY_MAX_BYTES: usize = 64 << 10;
 
 /// Request bytes that are not yet written to the socket.
 #[derive(Default)]
 pub struct WriteBuffer {
     /// Callers append their requests here. The first bytes may already have been written to the socket.
     pub bytes: Vec<u8>,
-    written: usize,
+    written_len: usize,
 }
 
 impl WriteBuffer {
     /// The number of unwritten bytes.
     #[inline]
     pub fn len(&self) -> usize {
-        self.bytes.len() - self.written
+        self.bytes.len() - self.written_len
     }
 
     /// Writes as much as `writer` accepts, and wakes the task when it becomes writable again.
     pub fn poll_flush(&mut self, writer: &Writer, cx: &mut Context<'_>) -> io::Result<()> {
-        while self.written < self.bytes.len() {
-            match writer.try_write(&self.bytes[self.written..]) {
-                Ok(n) => self.written += n,
+        while self.written_len < self.bytes.len() {
+            match writer.try_write(&self.bytes[self.written_len..]) {
+                Ok(n) => self.written_len += n,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     if writer.poll_writable(cx)?.is_pending() {
                         break;
@@ -36,15 +36,15 @@ impl WriteBuffer {
                 Err(error) => return Err(error),
             }
         }
-        if self.written == self.bytes.len() {
-            self.written = 0;
+        if self.written_len == self.bytes.len() {
+            self.written_len = 0;
             self.bytes.clear();
-            if self.bytes.capacity() > RETAINED_BUFFER_BYTES {
+            if self.bytes.capacity() > RETAINED_CAPACITY_MAX_BYTES {
                 self.bytes = Vec::new();
             }
-        } else if self.written >= RETAINED_BUFFER_BYTES {
-            self.bytes.drain(..self.written);
-            self.written = 0;
+        } else if self.written_len >= RETAINED_CAPACITY_MAX_BYTES {
+            self.bytes.drain(..self.written_len);
+            self.written_len = 0;
         }
         Ok(())
     }

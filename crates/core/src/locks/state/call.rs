@@ -3,28 +3,28 @@
 use std::sync::Arc;
 
 use crate::domain::{Fence, MonotonicTime};
-use crate::locks::event::{AcquireRequest, AcquireResult, OfferedWaiter};
-use crate::locks::rank::{QueuePosition, Rank};
+use crate::locks::event::{AcquireRequest, AcquireResult, CandidateWaiter};
+use crate::locks::rank::{QueuePosition, WaiterRank};
 use crate::locks::settings::QueueSettings;
 use crate::testing::injected_bug;
 
 /// The state of one lock call in a wait queue. It is kept after the client is answered, while scripts in flight may still refer to it.
 #[derive(Debug)]
-pub struct Call {
+pub struct AcquireState {
     pub request: AcquireRequest,
     pub requested_at: MonotonicTime,
-    pub stage: Stage,
+    pub stage: AcquireStage,
     pub arrival: CallArrival,
-    pub unreported: UnreportedGrant,
+    pub unreported_grant: UnreportedGrant,
     /// The version of this node's upstream queue entry at the call's last priority change. Scripts sent before then store the old rank.
-    pub rank_epoch: u64,
+    pub promotion_epoch: u64,
     pub(super) attempt_state: AttemptState,
     /// How many scripts may still grant the lock to this call: those in flight, plus one if a script's reply was lost.
-    pub(super) pins: u32,
+    pub(super) pin_count: u32,
 }
 
 #[derive(Debug)]
-pub enum Stage {
+pub enum AcquireStage {
     /// Not queued yet. No other script may grant the lock to this call, because only its own acquire script checks the client's ACL.
     Attempting {
         attempts: u32,
@@ -44,9 +44,9 @@ pub enum Stage {
 #[derive(Debug)]
 pub struct QueuedState {
     pub position: QueuePosition,
-    pub state: WaitState,
+    pub wait_state: WaitState,
     /// The owner got the lock through another call, so this call must send its acquire script again to reacquire it.
-    pub must_repeat: bool,
+    pub must_reacquire: bool,
 }
 
 /// What the client of a queued call is doing.
@@ -114,50 +114,56 @@ pub struct UnreportedGrant {
     /// The reply to a script that may have granted the lock to this call was lost.
     pub is_reply_lost: bool,
     /// The lock value granted to an older, disconnected call of the same owner. This call must reacquire or undo that grant.
-    pub inherited: Option<Arc<[u8]>>,
+    pub inherited_value: Option<Arc<[u8]>>,
     /// A lock value that the queue failed to undo, because this call had just overwritten it by reacquiring the lock.
-    pub replaced: Option<Arc<[u8]>>,
+    pub replaced_value: Option<Arc<[u8]>>,
 }
 
 impl UnreportedGrant {
     /// Clears and returns the inherited value and whether a reply was lost.
     pub fn take_pending(&mut self) -> (Option<Arc<[u8]>>, bool) {
-        (self.inherited.take(), std::mem::take(&mut self.is_reply_lost))
+        (self.inherited_value.take(), std::mem::take(&mut self.is_reply_lost))
     }
 
     /// Whether `before`, the value that this call's reacquisition overwrote, is a grant that no client received. Comparing only fences
     /// would be wrong, because the owner may have learned the fence by reacquiring through another node.
     pub fn matches_value(&self, before: &Arc<[u8]>) -> bool {
-        self.inherited.as_ref().is_some_and(|value| value == before || injected_bug("undo-grant-reported-elsewhere"))
-            || self.replaced.as_ref() == Some(before)
+        self.inherited_value
+            .as_ref()
+            .is_some_and(|value| value == before || injected_bug("undo-grant-reported-elsewhere"))
+            || self.replaced_value.as_ref() == Some(before)
     }
 }
 
-impl Call {
+impl AcquireState {
     pub(super) fn new(request: AcquireRequest, requested_at: MonotonicTime, attempt_state: AttemptState) -> Self {
-        Call {
+        AcquireState {
             request,
             requested_at,
-            stage: Stage::Attempting { attempts: 0, last_error: None, owner_was_granted: false },
+            stage: AcquireStage::Attempting { attempts: 0, last_error: None, owner_was_granted: false },
             arrival: CallArrival::Unknown,
-            unreported: UnreportedGrant::default(),
-            rank_epoch: 0,
+            unreported_grant: UnreportedGrant::default(),
+            promotion_epoch: 0,
             attempt_state,
-            pins: 0,
+            pin_count: 0,
         }
     }
 
     /// The error for a call that got no reply from the upstream. It tells whether the call's script may have run.
-    pub fn no_reply_result(&self, reason: Arc<str>) -> AcquireResult {
-        if self.unreported.is_reply_lost { AcquireResult::Unavailable(reason) } else { AcquireResult::NotSent(reason) }
+    pub fn result_without_reply(&self, reason: Arc<str>) -> AcquireResult {
+        if self.unreported_grant.is_reply_lost {
+            AcquireResult::Unavailable(reason)
+        } else {
+            AcquireResult::NotSent(reason)
+        }
     }
 
     pub fn is_pending(&self) -> bool {
-        matches!(self.stage, Stage::Attempting { .. } | Stage::Waiting(_))
+        matches!(self.stage, AcquireStage::Attempting { .. } | AcquireStage::Waiting(_))
     }
 
     pub fn is_attempting(&self) -> bool {
-        matches!(self.stage, Stage::Attempting { .. })
+        matches!(self.stage, AcquireStage::Attempting { .. })
     }
 
     pub fn is_set_nx(&self) -> bool {
@@ -169,30 +175,30 @@ impl Call {
         self.request.may_wait || self.request.ticket_ms > 0
     }
 
-    pub fn in_queue(&self) -> Option<&QueuedState> {
-        if let Stage::Waiting(in_queue) = &self.stage { Some(in_queue) } else { None }
+    pub fn queued_state(&self) -> Option<&QueuedState> {
+        if let AcquireStage::Waiting(in_queue) = &self.stage { Some(in_queue) } else { None }
     }
 
-    pub fn in_queue_mut(&mut self) -> Option<&mut QueuedState> {
-        if let Stage::Waiting(in_queue) = &mut self.stage { Some(in_queue) } else { None }
+    pub fn queued_state_mut(&mut self) -> Option<&mut QueuedState> {
+        if let AcquireStage::Waiting(in_queue) = &mut self.stage { Some(in_queue) } else { None }
     }
 
-    pub fn ticket_expiry(&self) -> Option<MonotonicTime> {
-        if let WaitState::Ticket { until, .. } = self.in_queue()?.state { Some(until) } else { None }
+    pub fn poll_ticket_expiry(&self) -> Option<MonotonicTime> {
+        if let WaitState::Ticket { until, .. } = self.queued_state()?.wait_state { Some(until) } else { None }
     }
 
     pub fn has_ticket(&self) -> bool {
-        self.ticket_expiry().is_some()
+        self.poll_ticket_expiry().is_some()
     }
 
     /// Takes the claim (a short reservation of the lock) that is being kept for the client's next poll.
     pub fn take_reserved_claim(&mut self) -> Option<Arc<[u8]>> {
-        let WaitState::Ticket { reserved_claim, .. } = &mut self.in_queue_mut()?.state else { return None };
+        let WaitState::Ticket { reserved_claim, .. } = &mut self.queued_state_mut()?.wait_state else { return None };
         reserved_claim.take()
     }
 
     pub fn is_overdue(&self) -> bool {
-        matches!(self.stage, Stage::Waiting(QueuedState { state: WaitState::Overdue, .. }))
+        matches!(self.stage, AcquireStage::Waiting(QueuedState { wait_state: WaitState::Overdue, .. }))
     }
 
     pub fn has_attempt_in_flight(&self) -> bool {
@@ -204,16 +210,16 @@ impl Call {
     }
 
     /// Whether the call has ended and no reply can refer to it any more.
-    pub(super) fn is_finished(&self) -> bool {
-        !self.is_pending() && !self.has_attempt_in_flight() && self.pins == 0
+    pub(super) fn is_removable(&self) -> bool {
+        !self.is_pending() && !self.has_attempt_in_flight() && self.pin_count == 0
     }
 
-    pub fn position(&self) -> Option<QueuePosition> {
-        self.in_queue().map(|in_queue| in_queue.position)
+    pub fn queue_position(&self) -> Option<QueuePosition> {
+        self.queued_state().map(|in_queue| in_queue.position)
     }
 
-    pub fn rank(&self, promote_after_us: u64) -> Option<Rank> {
-        Some(Rank::new(self.request.level, self.position()?, promote_after_us))
+    pub fn rank(&self, promote_after_us: u64) -> Option<WaiterRank> {
+        Some(WaiterRank::new(self.request.priority, self.queue_position()?, promote_after_us))
     }
 
     /// How long the lock stays reserved for this call until the grant is confirmed, in ms.
@@ -228,14 +234,20 @@ impl Call {
 
     /// Keeps the call from being removed from the call table until the matching `unpin`.
     pub fn pin(&mut self) {
-        self.pins += 1;
+        self.pin_count += 1;
     }
 
     /// Returns a queued call as a candidate for a script's grant, and keeps it in the call table until the matching `unpin`.
-    pub fn pin_and_offer(&mut self, settings: &QueueSettings) -> Option<OfferedWaiter> {
+    pub fn pin_as_candidate(&mut self, settings: &QueueSettings) -> Option<CandidateWaiter> {
         let rank = self.rank(settings.promote_after_us)?;
         self.pin();
-        let AcquireRequest { call, ref value_spec, level, .. } = self.request;
-        Some(OfferedWaiter { call, rank, level, value_spec: value_spec.clone(), claim_ms: self.claim_ms(settings) })
+        let AcquireRequest { call, ref value_spec, priority, .. } = self.request;
+        Some(CandidateWaiter {
+            call,
+            rank,
+            priority,
+            value_spec: value_spec.clone(),
+            claim_ms: self.claim_ms(settings),
+        })
     }
 }

@@ -8,21 +8,21 @@ use crate::testing::injected_bug;
 /// The last known state of a lock key. Replies can arrive out of order, so each script notes a counter from here when it is sent. If the
 /// counter has changed by the time of the reply, the reply may be out of date.
 #[derive(Debug, Default)]
-pub struct KeyView {
+pub struct ObservedKeyState {
     /// Whether the queue is notified when other nodes or clients change the key. If not, the queue polls.
     pub is_watched: bool,
     /// The last value read by the connection that watches the key. Script replies may report older values.
-    pub last_observed: Option<Arc<[u8]>>,
+    pub last_value: Option<Arc<[u8]>>,
     expires_at: Option<MonotonicTime>,
     /// When the key's holder was last read.
     pub checked_at: MonotonicTime,
     /// Incremented whenever the key may have become free.
-    pub free_count: u64,
+    pub times_freed: u64,
     /// Incremented whenever the holder or the lease changes.
     pub lease_version: u64,
 }
 
-impl KeyView {
+impl ObservedKeyState {
     /// Records that the lock has just been granted or reserved.
     pub fn record_grant(&mut self, lease_ms: Option<u64>, now: MonotonicTime) {
         self.lease_version += 1;
@@ -37,14 +37,14 @@ impl KeyView {
 
     /// Records that the key is free, or may be.
     pub fn record_free(&mut self) {
-        self.invalidate_refusals();
+        self.mark_possibly_freed();
         self.lease_version += 1;
         self.expires_at = None;
     }
 
     /// Records that the key may have become free, so that a refusal that is still in flight triggers another read of the key.
-    pub fn invalidate_refusals(&mut self) {
-        self.free_count += 1;
+    pub fn mark_possibly_freed(&mut self) {
+        self.times_freed += 1;
     }
 
     pub fn set_expiry(&mut self, remaining_ms: Option<u64>, now: MonotonicTime) {
@@ -58,7 +58,7 @@ impl KeyView {
     }
 
     /// Records the remaining lease that a hand-over script reported. `lease_version` dates from when the script was sent.
-    pub fn record_lease_from_job(&mut self, remaining_ms: Option<u64>, lease_version: u64, now: MonotonicTime) {
+    pub fn record_lease_from_hand_over(&mut self, remaining_ms: Option<u64>, lease_version: u64, now: MonotonicTime) {
         self.set_earlier_expiry(self.expires_at.filter(|_| self.lease_version != lease_version), remaining_ms, now);
     }
 

@@ -2,21 +2,21 @@
 
 mod call;
 mod calls;
-mod jobs;
 mod key;
 mod lost_replies;
 mod pacing;
 mod registration;
 mod reserved_positions;
+mod script_backlog;
 
-pub use call::{AttemptState, Call, QueuedState, Stage, WaitState};
+pub use call::{AcquireStage, AcquireState, AttemptState, QueuedState, WaitState};
 pub use calls::CallTable;
-pub use jobs::{Claim, QueueJob, QueueJobs};
-pub use key::KeyView;
-pub use lost_replies::LostReplies;
-pub use pacing::{CheckPacing, backoff_ms};
-pub use registration::NodeRegistration;
-pub use reserved_positions::ReservedPositions;
+pub use key::ObservedKeyState;
+pub use lost_replies::UnverifiedGrants;
+pub use pacing::{KeyCheckBackoff, backoff_ms};
+pub use registration::UpstreamQueueEntry;
+pub use reserved_positions::ReservedQueuePositions;
+pub use script_backlog::{LockClaim, QueueScript, ScriptBacklog};
 
 use crate::domain::MonotonicTime;
 

@@ -10,7 +10,7 @@ const MAX_CHECKS_WITHOUT_PROGRESS: u32 = 3;
 /// Backoff state for a series of consecutive bad outcomes.
 #[derive(Debug, Default)]
 pub struct Backoff {
-    length: u32,
+    consecutive_count: u32,
     /// The earliest time for the next script. The default value means no pause.
     pub not_before: MonotonicTime,
 }
@@ -18,8 +18,8 @@ pub struct Backoff {
 impl Backoff {
     /// Counts a failed or useless script and extends the pause. The first `tolerated` ones in a row cause no pause.
     fn record_bad_outcome(&mut self, tolerated: u32, settings: &QueueSettings, jitter: u64, now: MonotonicTime) {
-        self.length = self.length.saturating_add(1);
-        self.not_before = match self.length.saturating_sub(tolerated) {
+        self.consecutive_count = self.consecutive_count.saturating_add(1);
+        self.not_before = match self.consecutive_count.saturating_sub(tolerated) {
             0 => MonotonicTime::default(),
             excess => now.plus_ms(backoff_ms(settings, excess, jitter)),
         };
@@ -28,7 +28,7 @@ impl Backoff {
 
 /// Whether the lock key must be read again, and the earliest time at which the queue may send a script.
 #[derive(Debug, Default)]
-pub struct CheckPacing {
+pub struct KeyCheckBackoff {
     pub needs_check: bool,
     /// Delays all of the queue's own scripts after one has failed.
     pub failure_backoff: Backoff,
@@ -37,23 +37,23 @@ pub struct CheckPacing {
     pub no_progress_backoff: Backoff,
 }
 
-impl CheckPacing {
+impl KeyCheckBackoff {
     /// Requests a check because the key may be free.
     pub fn request_check(&mut self) {
         self.needs_check = true;
     }
 
-    pub fn on_job_sent(&mut self) {
+    pub fn on_script_sent(&mut self) {
         self.needs_check = false;
         self.failure_backoff.not_before = MonotonicTime::default();
         self.no_progress_backoff.not_before = MonotonicTime::default();
     }
 
-    pub fn on_job_succeeded(&mut self) {
+    pub fn on_script_succeeded(&mut self) {
         self.failure_backoff = Backoff::default();
     }
 
-    pub fn on_job_failed(&mut self, settings: &QueueSettings, jitter: u64, now: MonotonicTime) {
+    pub fn on_script_failed(&mut self, settings: &QueueSettings, jitter: u64, now: MonotonicTime) {
         self.failure_backoff.record_bad_outcome(0, settings, jitter, now);
         self.needs_check = true;
     }
@@ -69,7 +69,7 @@ impl CheckPacing {
     }
 
     pub fn is_failing(&self) -> bool {
-        self.failure_backoff.length > 0
+        self.failure_backoff.consecutive_count > 0
     }
 }
 

@@ -4,116 +4,116 @@ use std::collections::BTreeSet;
 
 use super::CallTable;
 use crate::domain::{CallId, MonotonicTime};
-use crate::locks::event::{GrantStep, OfferedWaiter, RegisteredCall};
+use crate::locks::event::{CandidateWaiter, GrantInput, RegisteredWaiter};
 use crate::testing::injected_bug;
 
 /// What this node knows about its entry in the upstream queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RegistrationState {
+enum QueueEntryState {
     /// The entry names this call; `None` if there is no entry.
-    Known(RegisteredCall),
+    Known(RegisteredWaiter),
     /// The entry's content is unknown, because replies were reordered or lost.
     Unknown,
 }
 
-impl Default for RegistrationState {
+impl Default for QueueEntryState {
     fn default() -> Self {
-        RegistrationState::Known(None)
+        QueueEntryState::Known(None)
     }
 }
 
 /// Tracks this node's entry in a lock's upstream queue, from script replies that may arrive in any order.
 #[derive(Debug, Default)]
-pub struct NodeRegistration {
-    entry: RegistrationState,
+pub struct UpstreamQueueEntry {
+    state: QueueEntryState,
     /// Counts the reports about the entry. A script's reply is trusted only if no other report arrived while it was in flight.
     epoch: u64,
     /// The acquire scripts in flight that will queue their call upstream if refused, ordered by send time.
-    attempts: BTreeSet<(MonotonicTime, CallId)>,
+    attempts_in_flight: BTreeSet<(MonotonicTime, CallId)>,
     /// The entry does not name the best waiter, but an acquire script in flight may be the reason, so the repair waits for its reply.
-    awaits_attempt: bool,
+    is_awaiting_attempt: bool,
     /// The time since which the upstream entry has existed although this node has no waiter.
     orphaned_since: Option<MonotonicTime>,
     /// A call that the upstream entry names but this process does not know. It may date from before a restart and have a timestamp in the
     /// future. Scripts must be told, or they would take it for an acquire attempt in flight.
-    stale_call: Option<CallId>,
+    stale_waiter: Option<CallId>,
 }
 
-impl NodeRegistration {
+impl UpstreamQueueEntry {
     /// Records which call a script found in this node's upstream queue entry. `best` is the call that the entry should name.
     pub fn on_script_report(
         &mut self,
-        registered: RegisteredCall,
+        registered: RegisteredWaiter,
         sent_epoch: u64,
-        best: RegisteredCall,
+        best: RegisteredWaiter,
         calls: &CallTable,
     ) {
-        let rank_epoch = registered.and_then(|id| calls.get(id)).map_or(0, |call| call.rank_epoch);
+        let rank_epoch = registered.and_then(|id| calls.get(id)).map_or(0, |call| call.promotion_epoch);
         if sent_epoch < rank_epoch && !injected_bug("trust-reply-from-before-promotion") {
-            self.entry = RegistrationState::Unknown;
-        } else if self.entry != RegistrationState::Known(registered) {
+            self.state = QueueEntryState::Unknown;
+        } else if self.state != QueueEntryState::Known(registered) {
             let is_trusted = sent_epoch == self.epoch || injected_bug("trust-reordered-replies");
-            self.entry = if is_trusted { RegistrationState::Known(registered) } else { RegistrationState::Unknown };
+            self.state = if is_trusted { QueueEntryState::Known(registered) } else { QueueEntryState::Unknown };
         }
         self.epoch += 1;
-        self.record_stale_call(registered, calls);
-        self.awaits_attempt = !self.attempts.is_empty() && self.entry != RegistrationState::Known(best);
+        self.record_stale_waiter(registered, calls);
+        self.is_awaiting_attempt = !self.attempts_in_flight.is_empty() && self.state != QueueEntryState::Known(best);
     }
 
     /// Handles a read of the entry by the key watcher. That read may be older than a script's reply, so a mismatch only marks it unknown.
-    pub fn on_watch_report(&mut self, registered: RegisteredCall, calls: &CallTable) {
-        if self.entry != RegistrationState::Known(registered) {
-            self.record_stale_call(registered, calls);
+    pub fn on_watch_report(&mut self, registered: RegisteredWaiter, calls: &CallTable) {
+        if self.state != QueueEntryState::Known(registered) {
+            self.record_stale_waiter(registered, calls);
             self.invalidate();
         }
     }
 
     /// Records that this node's upstream queue entry may have changed in an unknown way.
     pub fn invalidate(&mut self) {
-        self.entry = RegistrationState::Unknown;
+        self.state = QueueEntryState::Unknown;
         self.epoch += 1;
     }
 
     /// Marks the upstream queue entry as unknown if the script whose reply was lost could have written or removed it.
     pub fn on_reply_lost(&mut self, had_offers: bool) {
-        if had_offers || !self.attempts.is_empty() || self.entry != RegistrationState::Known(None) {
+        if had_offers || !self.attempts_in_flight.is_empty() || self.state != QueueEntryState::Known(None) {
             self.invalidate();
         }
     }
 
     /// Handles a script that failed because the key is not a lock. It has still queued its best candidate upstream, if it had one.
     pub fn on_script_failed(&mut self, had_offers: bool) {
-        self.entry = if had_offers { RegistrationState::Unknown } else { RegistrationState::Known(None) };
+        self.state = if had_offers { QueueEntryState::Unknown } else { QueueEntryState::Known(None) };
     }
 
     pub fn on_attempt_sent(&mut self, id: CallId, now: MonotonicTime) {
-        self.attempts.insert((now, id));
+        self.attempts_in_flight.insert((now, id));
     }
 
     /// Records that an acquire script has returned. Returns whether that script was allowed to queue its call upstream.
     pub fn on_attempt_returned(&mut self, id: CallId, sent_at: MonotonicTime) -> bool {
-        self.awaits_attempt = false;
-        self.attempts.remove(&(sent_at, id))
+        self.is_awaiting_attempt = false;
+        self.attempts_in_flight.remove(&(sent_at, id))
     }
 
     pub fn on_queue_changed(&mut self) {
-        self.awaits_attempt = false;
+        self.is_awaiting_attempt = false;
     }
 
     /// Whether this node's upstream queue entry must be rewritten to name the waiter `best`.
-    pub fn is_stale(&self, best: RegisteredCall) -> bool {
+    pub fn is_stale(&self, best: RegisteredWaiter) -> bool {
         if best.is_none() && injected_bug("keep-orphaned-registration") {
             return false;
         }
-        !self.awaits_attempt && self.entry != RegistrationState::Known(best)
+        !self.is_awaiting_attempt && self.state != QueueEntryState::Known(best)
     }
 
     /// Stops trying to remove an upstream queue entry that has had no local waiter for `ttl_ms`. The upstream has expired it by then.
-    pub fn expire_orphan(&mut self, best: RegisteredCall, ttl_ms: u64, now: MonotonicTime) {
+    pub fn expire_if_orphaned(&mut self, best: RegisteredWaiter, ttl_ms: u64, now: MonotonicTime) {
         if best.is_some() || !self.is_stale(best) {
             self.orphaned_since = None;
         } else if now >= self.orphaned_since.get_or_insert(now).plus_ms(ttl_ms) {
-            self.entry = RegistrationState::Known(None);
+            self.state = QueueEntryState::Known(None);
         }
     }
 
@@ -122,14 +122,16 @@ impl NodeRegistration {
     }
 
     /// Builds the input that a script needs to grant the lock and to update this node's upstream queue entry.
-    pub fn grant_step(&self, offers: Vec<OfferedWaiter>, queue_id: u64, now: MonotonicTime) -> GrantStep {
-        let attempts_known_until =
-            self.attempts.first().map_or(now, |(sent_at, _)| MonotonicTime(sent_at.0.saturating_sub(1)).min(now));
-        let NodeRegistration { epoch, stale_call, .. } = *self;
-        GrantStep { offers, sent_at: now, attempts_known_until, epoch, stale_call, queue_id }
+    pub fn grant_input(&self, candidates: Vec<CandidateWaiter>, queue_id: u64, now: MonotonicTime) -> GrantInput {
+        let attempts_known_until = self
+            .attempts_in_flight
+            .first()
+            .map_or(now, |(sent_at, _)| MonotonicTime(sent_at.0.saturating_sub(1)).min(now));
+        let UpstreamQueueEntry { epoch: registration_epoch, stale_waiter, .. } = *self;
+        GrantInput { candidates, sent_at: now, attempts_known_until, registration_epoch, stale_waiter, queue_id }
     }
 
-    fn record_stale_call(&mut self, registered: RegisteredCall, calls: &CallTable) {
-        self.stale_call = registered.filter(|id| calls.get(*id).is_none()).or(self.stale_call);
+    fn record_stale_waiter(&mut self, registered: RegisteredWaiter, calls: &CallTable) {
+        self.stale_waiter = registered.filter(|id| calls.get(*id).is_none()).or(self.stale_waiter);
     }
 }

@@ -3,28 +3,28 @@
 use std::collections::VecDeque;
 
 use crate::domain::{FastMap, MonotonicTime};
-use crate::locks::event::Actor;
+use crate::locks::event::Principal;
 use crate::locks::rank::QueuePosition;
 use crate::locks::settings::QueueSettings;
 
 /// The queue positions kept for disconnected waiters: at most one per caller, and at most `max_waiters` in all.
 #[derive(Debug, Default)]
-pub struct ReservedPositions {
-    by_actor: FastMap<Actor, (QueuePosition, MonotonicTime)>,
+pub struct ReservedQueuePositions {
+    by_caller: FastMap<Principal, (QueuePosition, MonotonicTime)>,
     /// The reservations in order of expiry. May include ones that have since been used or replaced.
-    by_expiry: VecDeque<(MonotonicTime, Actor)>,
+    by_expiry: VecDeque<(MonotonicTime, Principal)>,
     /// The total size of the stored owner IDs and `SET NX` values.
     pub bytes: usize,
 }
 
-impl ReservedPositions {
-    pub fn reserve(&mut self, actor: Actor, position: QueuePosition, settings: &QueueSettings, now: MonotonicTime) {
+impl ReservedQueuePositions {
+    pub fn reserve(&mut self, actor: Principal, position: QueuePosition, settings: &QueueSettings, now: MonotonicTime) {
         // A one-off SET NX has no identity by which its retry could be recognized.
-        if matches!(actor, Actor::Call(_)) {
+        if matches!(actor, Principal::Call(_)) {
             return;
         }
-        let until = now.plus_ms(settings.position_reserved_ms);
-        if self.by_actor.insert(actor.clone(), (position, until)).is_none() {
+        let until = now.plus_ms(settings.position_reservation_ms);
+        if self.by_caller.insert(actor.clone(), (position, until)).is_none() {
             self.bytes += actor.size_bytes();
         }
         self.by_expiry.push_back((until, actor));
@@ -33,25 +33,25 @@ impl ReservedPositions {
         }
     }
 
-    pub fn get(&self, actor: &Actor, now: MonotonicTime) -> Option<QueuePosition> {
-        self.by_actor.get(actor).filter(|(_, until)| *until > now).map(|(position, _)| *position)
+    pub fn get(&self, actor: &Principal, now: MonotonicTime) -> Option<QueuePosition> {
+        self.by_caller.get(actor).filter(|(_, until)| *until > now).map(|(position, _)| *position)
     }
 
-    pub fn take(&mut self, actor: &Actor, now: MonotonicTime) -> Option<QueuePosition> {
+    pub fn take(&mut self, actor: &Principal, now: MonotonicTime) -> Option<QueuePosition> {
         let position = self.get(actor, now);
         self.remove(actor);
         position
     }
 
-    pub fn remove(&mut self, actor: &Actor) {
-        if self.by_actor.remove(actor).is_some() {
+    pub fn remove(&mut self, actor: &Principal) {
+        if self.by_caller.remove(actor).is_some() {
             self.bytes -= actor.size_bytes();
         }
     }
 
     /// Removes the caller's queue position if its arrival time is `at_us` or earlier, by the upstream's clock.
-    pub fn remove_up_to(&mut self, actor: &Actor, at_us: u64) {
-        if self.by_actor.get(actor).is_some_and(|(position, _)| position.arrival_us <= at_us) {
+    pub fn remove_if_arrived_by(&mut self, actor: &Principal, at_us: u64) {
+        if self.by_caller.get(actor).is_some_and(|(position, _)| position.arrival_us <= at_us) {
             self.remove(actor);
         }
     }
@@ -66,21 +66,25 @@ impl ReservedPositions {
         self.by_expiry.front().map(|(until, _)| *until)
     }
 
-    pub fn has_actor(&self, actor: &Actor) -> bool {
-        self.by_actor.contains_key(actor)
+    pub fn has_caller(&self, actor: &Principal) -> bool {
+        self.by_caller.contains_key(actor)
     }
 
     pub fn count(&self) -> usize {
-        self.by_actor.len()
+        self.by_caller.len()
     }
 
     pub fn assert_invariants(&self) {
-        assert_eq!(self.bytes, self.by_actor.keys().map(Actor::size_bytes).sum::<usize>(), "the byte count is wrong");
+        assert_eq!(
+            self.bytes,
+            self.by_caller.keys().map(Principal::size_bytes).sum::<usize>(),
+            "the byte count is wrong"
+        );
     }
 
     fn remove_oldest(&mut self) {
         let Some((until, actor)) = self.by_expiry.pop_front() else { return };
-        if self.by_actor.get(&actor).is_some_and(|(_, reserved_until)| *reserved_until == until) {
+        if self.by_caller.get(&actor).is_some_and(|(_, reserved_until)| *reserved_until == until) {
             self.remove(&actor);
         }
     }

@@ -12,17 +12,17 @@ use lockgate_core::testing::injected_bug;
 
 /// The grants on one key that are on their way to their clients, at most one per call.
 #[derive(Debug, Default)]
-pub struct Deliveries(Vec<Delivery>);
+pub struct GrantDeliveries(Vec<GrantDelivery>);
 
 #[derive(Debug)]
-struct Delivery {
+struct GrantDelivery {
     call: CallId,
     value: Arc<[u8]>,
     /// The held-back reply of a call that reacquired the lock and so overwrote `value`.
-    deferred_repeat: Option<Box<Event>>,
+    deferred_reacquisition: Option<Box<Event>>,
 }
 
-impl Deliveries {
+impl GrantDeliveries {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -32,28 +32,28 @@ impl Deliveries {
         if let AcquireResult::Granted { grant, is_new: true } = answer
             && grant.fence.0 > 0
         {
-            self.0.push(Delivery { call, value: grant.value.clone(), deferred_repeat: None });
+            self.0.push(GrantDelivery { call, value: grant.value.clone(), deferred_reacquisition: None });
         }
     }
 
     /// Holds back `event` if it reports the reacquisition of a grant that is still being delivered. Otherwise returns it.
-    pub fn pass_or_defer(&mut self, event: Event) -> Option<Event> {
-        let Event::AttemptReply { outcome: AttemptOutcome::Repeated { previous_value: before, .. }, .. } = &event
+    pub fn defer_if_reacquisition(&mut self, event: Event) -> Option<Event> {
+        let Event::AttemptReply { outcome: AttemptOutcome::Reacquired { previous_value: before, .. }, .. } = &event
         else {
             return Some(event);
         };
         let Some(open) = self.0.iter_mut().find(|open| {
-            open.value == *before && open.deferred_repeat.is_none() && !injected_bug("skip-repeat-deferral")
+            open.value == *before && open.deferred_reacquisition.is_none() && !injected_bug("skip-repeat-deferral")
         }) else {
             return Some(event);
         };
-        open.deferred_repeat = Some(Box::new(event));
+        open.deferred_reacquisition = Some(Box::new(event));
         None
     }
 
     /// Stops tracking the grant to `call`, and returns the event that was held back for it, if any.
     pub fn end(&mut self, call: CallId) -> Option<Event> {
         let index = self.0.iter().position(|open| open.call == call)?;
-        self.0.swap_remove(index).deferred_repeat.map(|event| *event)
+        self.0.swap_remove(index).deferred_reacquisition.map(|event| *event)
     }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use lockgate_core::domain::{CallId, FastMap, LockKey, MonotonicTime};
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{
-    AcquireRequest, AcquireResult, AttemptOutcome, Event, FastPathCall, Grant, GrantStep, QueueSettings, RankInput,
+    AcquireRequest, AcquireResult, AttemptOutcome, Event, FastPathCall, Grant, GrantInput, QueueSettings, RankInput,
     WaitQueue,
 };
 use lockgate_core::testing::injected_bug;
@@ -20,18 +20,18 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::error::LockError;
-use entry::{CallNotification, CallSlot, Effects, NextAction, QueueEntry, Totals};
+use entry::{CallMailbox, CallNotification, NextAction, QueueEffects, QueueEntry, WaitQueueTotals};
 
 /// Enough shards that workers rarely contend.
-const SHARDS: usize = 64;
+const SHARD_COUNT: usize = 64;
 /// How long to keep trying to undo a grant whose queue was aborted, in ms. After that, the grant is left to expire.
-const UNDO_TIMEOUT_MS: u64 = 60_000;
+const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Debug)]
 pub struct EnqueueResult {
     /// Wakes the call when its queue has a notification for it. `None` for a [`FastPathCall`], which has no queue.
     pub notify: Option<Arc<Notify>>,
-    pub effects: Effects,
+    pub effects: QueueEffects,
     /// The memory limit for waiting calls is reached, so this call makes one attempt and does not wait.
     pub is_over_memory_limit: bool,
 }
@@ -46,45 +46,45 @@ pub struct WaiterPosition {
 
 /// The queues under one mutex.
 #[derive(Debug, Default)]
-struct Shard {
+struct WaitQueueShard {
     entries: FastMap<LockKey, QueueEntry>,
     /// Calls on keys that have no queue.
-    fast_path: FastMap<LockKey, FastPathCall>,
+    fast_path_calls: FastMap<LockKey, FastPathCall>,
     /// Undelivered answers for calls whose queue was aborted.
-    orphaned_notifications: FastMap<CallId, CallNotification>,
+    aborted_queue_answers: FastMap<CallId, CallNotification>,
 }
 
-impl Shard {
+impl WaitQueueShard {
     fn is_key_idle(&self, key: &LockKey) -> bool {
-        !self.entries.contains_key(key) && !self.fast_path.contains_key(key)
+        !self.entries.contains_key(key) && !self.fast_path_calls.contains_key(key)
     }
 }
 
 #[derive(Debug)]
-pub struct Shards {
-    shards: Vec<Mutex<Shard>>,
+pub struct WaitQueues {
+    shards: Vec<Mutex<WaitQueueShard>>,
     last_queue_id: AtomicU64,
-    rules: QueueSettings,
+    settings: QueueSettings,
     /// The current waiter limit. This field and `promote_after_us` override the initial settings, because a reload can change them.
-    waiting_max: AtomicUsize,
+    max_waiters_per_key: AtomicUsize,
     promote_after_us: AtomicU64,
     is_closing: AtomicBool,
     /// Set while the global mode is `off`.
     is_waiting_disabled: AtomicBool,
-    totals: Arc<Totals>,
+    totals: Arc<WaitQueueTotals>,
 }
 
-impl Shards {
+impl WaitQueues {
     /// `waiting_bytes` limits the memory of all waiting calls together.
-    pub fn new(rules: QueueSettings, waiting_bytes: u64) -> Self {
-        let totals = Totals { bytes_max: AtomicU64::new(waiting_bytes), ..Totals::default() };
-        let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Shards {
+    pub fn new(settings: QueueSettings, waiting_bytes: u64) -> Self {
+        let totals = WaitQueueTotals { max_bytes: AtomicU64::new(waiting_bytes), ..WaitQueueTotals::default() };
+        let shards = (0..SHARD_COUNT).map(|_| Mutex::default()).collect();
+        WaitQueues {
             shards,
             last_queue_id: AtomicU64::new(0),
-            waiting_max: AtomicUsize::new(rules.max_waiters),
-            promote_after_us: AtomicU64::new(rules.promote_after_us),
-            rules,
+            max_waiters_per_key: AtomicUsize::new(settings.max_waiters),
+            promote_after_us: AtomicU64::new(settings.promote_after_us),
+            settings,
             is_closing: AtomicBool::new(false),
             is_waiting_disabled: AtomicBool::new(false),
             totals: Arc::new(totals),
@@ -92,31 +92,34 @@ impl Shards {
     }
 
     /// Sets the waiter and memory limits for all queues, and `promote_after_us` for new ones.
-    pub fn set_rules(&self, waiting_max: usize, waiting_bytes: u64, promote_after_us: u64) {
-        self.totals.bytes_max.store(waiting_bytes, Ordering::Relaxed);
-        self.waiting_max.store(waiting_max, Ordering::Relaxed);
+    pub fn set_limits(&self, waiting_max: usize, waiting_bytes: u64, promote_after_us: u64) {
+        self.totals.max_bytes.store(waiting_bytes, Ordering::Relaxed);
+        self.max_waiters_per_key.store(waiting_max, Ordering::Relaxed);
         self.promote_after_us.store(promote_after_us, Ordering::Relaxed);
         for shard in &self.shards {
             shard.lock().entries.values_mut().for_each(|entry| entry.queue.set_max_waiters(waiting_max));
         }
     }
 
-    fn rules(&self) -> QueueSettings {
+    fn settings(&self) -> QueueSettings {
         QueueSettings {
-            max_waiters: self.waiting_max.load(Ordering::Relaxed),
+            max_waiters: self.max_waiters_per_key.load(Ordering::Relaxed),
             promote_after_us: self.promote_after_us.load(Ordering::Relaxed),
-            ..self.rules
+            ..self.settings
         }
     }
 
     /// Adds a call to the queue of `key`, or to the fast path.
-    pub fn enter(&self, key: &LockKey, mut request: AcquireRequest, now: MonotonicTime) -> EnqueueResult {
-        let mut shard = self.lock(key);
-        if let Some((rank_input, grant_step)) = self.try_fast_path_locked(&mut shard, key, &request, now) {
-            let effects = Effects { next: Some(NextAction::Attempt(rank_input, grant_step)), ..Effects::default() };
+    pub fn add_call(&self, key: &LockKey, mut request: AcquireRequest, now: MonotonicTime) -> EnqueueResult {
+        let mut shard = self.lock_shard(key);
+        if let Some((rank_input, grant_input)) = self.try_fast_path_locked(&mut shard, key, &request, now) {
+            let effects = QueueEffects {
+                next_call_action: Some(NextAction::Attempt(rank_input, grant_input)),
+                ..QueueEffects::default()
+            };
             return EnqueueResult { notify: None, effects, is_over_memory_limit: false };
         }
-        self.upgrade_fast_path(&mut shard, key);
+        self.move_fast_path_to_queue(&mut shard, key);
         let notify = Arc::new(Notify::new());
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
         let is_over_memory_limit = (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request);
@@ -125,8 +128,11 @@ impl Shards {
             (request.may_wait, request.ticket_ms) = (false, 0);
         }
         let call = request.call;
-        entry.slots.insert(call, CallSlot { notification: None, notify: notify.clone(), may_wait: request.may_wait });
-        let effects = self.step(&mut shard, key, Event::Acquire(request), Some(call), true, now).unwrap_or_default();
+        entry
+            .mailboxes
+            .insert(call, CallMailbox { notification: None, notify: notify.clone(), may_wait: request.may_wait });
+        let effects =
+            self.apply_event(&mut shard, key, Event::Acquire(request), Some(call), true, now).unwrap_or_default();
         EnqueueResult { notify: Some(notify), effects, is_over_memory_limit }
     }
 
@@ -136,28 +142,28 @@ impl Shards {
         key: &LockKey,
         request: &AcquireRequest,
         now: MonotonicTime,
-    ) -> Option<(RankInput, GrantStep)> {
-        self.try_fast_path_locked(&mut self.lock(key), key, request, now)
+    ) -> Option<(RankInput, GrantInput)> {
+        self.try_fast_path_locked(&mut self.lock_shard(key), key, request, now)
     }
 
     /// Whether `key` has neither a queue nor a fast-path call on this node.
     pub fn is_key_idle(&self, key: &LockKey) -> bool {
-        self.lock(key).is_key_idle(key)
+        self.lock_shard(key).is_key_idle(key)
     }
 
     fn try_fast_path_locked(
         &self,
-        shard: &mut Shard,
+        shard: &mut WaitQueueShard,
         key: &LockKey,
         request: &AcquireRequest,
         now: MonotonicTime,
-    ) -> Option<(RankInput, GrantStep)> {
+    ) -> Option<(RankInput, GrantInput)> {
         if !shard.is_key_idle(key) {
             return None;
         }
         let fast_path = FastPathCall::new(request, self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1, now)?;
-        let first_attempt = fast_path.attempt_args(&self.rules());
-        shard.fast_path.insert(key.clone(), fast_path);
+        let first_attempt = fast_path.acquire_script_args(&self.settings());
+        shard.fast_path_calls.insert(key.clone(), fast_path);
         Some(first_attempt)
     }
 
@@ -170,84 +176,90 @@ impl Shards {
         outcome: AttemptOutcome,
     ) -> Result<AcquireResult, AttemptOutcome> {
         #[cfg(feature = "testing")]
-        if failpoint::is_armed() {
+        if failpoint::is_queue_panic_armed() {
             return Err(outcome);
         }
-        let mut shard = self.lock(key);
+        let mut shard = self.lock_shard(key);
         // Remove the entry right away and put it back if needed. Most calls finish here, so this saves a second lookup.
-        let Some((key, fast_path)) = shard.fast_path.remove_entry(key) else { return Err(outcome) };
-        let answer = if fast_path.call() == call { outcome.into_fast_path_result() } else { Err(outcome) };
+        let Some((key, fast_path)) = shard.fast_path_calls.remove_entry(key) else { return Err(outcome) };
+        let answer = if fast_path.call_id() == call { outcome.into_fast_path_result() } else { Err(outcome) };
         if answer.is_err() {
-            shard.fast_path.insert(key, fast_path);
+            shard.fast_path_calls.insert(key, fast_path);
         }
         answer
     }
 
-    pub fn call_notify(&self, key: &LockKey, call: CallId) -> Arc<Notify> {
-        let shard = self.shard(key);
-        let slot = shard.entries.get(key).and_then(|entry| entry.slots.get(&call));
+    pub fn notifier_of_call(&self, key: &LockKey, call: CallId) -> Arc<Notify> {
+        let shard = self.lock_and_upgrade(key);
+        let slot = shard.entries.get(key).and_then(|entry| entry.mailboxes.get(&call));
         // A call without a mailbox already has its final answer, so it needs no wake-up.
         slot.map(|slot| slot.notify.clone()).unwrap_or_default()
     }
 
     /// Feeds an event to the queue of `key`. Returns `None` if there is no queue.
-    pub fn feed(&self, key: &LockKey, event: Event, caller: Option<CallId>, now: MonotonicTime) -> Option<Effects> {
-        self.step(&mut self.shard(key), key, event, caller, true, now)
+    pub fn dispatch_event(
+        &self,
+        key: &LockKey,
+        event: Event,
+        caller: Option<CallId>,
+        now: MonotonicTime,
+    ) -> Option<QueueEffects> {
+        self.apply_event(&mut self.lock_and_upgrade(key), key, event, caller, true, now)
     }
 
     /// Like [`Shards::feed`], but only if the queue satisfies `condition`, checked under the same mutex.
-    pub fn feed_if(
+    pub fn dispatch_event_if(
         &self,
         key: &LockKey,
         condition: impl FnOnce(&WaitQueue) -> bool,
         event: Event,
         now: MonotonicTime,
-    ) -> Option<Effects> {
-        let mut shard = self.shard(key);
+    ) -> Option<QueueEffects> {
+        let mut shard = self.lock_and_upgrade(key);
         shard.entries.get(key).filter(|entry| condition(&entry.queue))?;
-        self.step(&mut shard, key, event, None, true, now)
+        self.apply_event(&mut shard, key, event, None, true, now)
     }
 
     /// Like [`Shards::feed`], for a caller that has no upstream link. The queue's timer task sends any resulting script.
-    pub fn feed_deferred(&self, key: &LockKey, event: Event, now: MonotonicTime) {
-        self.step(&mut self.shard(key), key, event, None, false, now);
+    pub fn dispatch_without_link(&self, key: &LockKey, event: Event, now: MonotonicTime) {
+        self.apply_event(&mut self.lock_and_upgrade(key), key, event, None, false, now);
     }
 
     /// Like [`Shards::feed`], but creates the queue if necessary.
-    pub fn feed_or_create(&self, key: &LockKey, event: Event, now: MonotonicTime) -> Effects {
-        self.step_or_create(&mut self.shard(key), key, event, true, now)
+    pub fn create_and_dispatch(&self, key: &LockKey, event: Event, now: MonotonicTime) -> QueueEffects {
+        self.create_and_apply(&mut self.lock_and_upgrade(key), key, event, true, now)
     }
 
-    fn step_or_create(
+    fn create_and_apply(
         &self,
-        shard: &mut Shard,
+        shard: &mut WaitQueueShard,
         key: &LockKey,
         event: Event,
         can_send: bool,
         now: MonotonicTime,
-    ) -> Effects {
+    ) -> QueueEffects {
         shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
-        self.step(shard, key, event, None, can_send, now).unwrap_or_default()
+        self.apply_event(shard, key, event, None, can_send, now).unwrap_or_default()
     }
 
     /// Passes one event to the queue of `key`. A panic aborts only that queue: its calls get an error, a grant in the event is undone, and
     /// the next call creates a new queue.
-    fn step(
+    fn apply_event(
         &self,
-        shard: &mut Shard,
+        shard: &mut WaitQueueShard,
         key: &LockKey,
         event: Event,
         caller: Option<CallId>,
         can_send: bool,
         now: MonotonicTime,
-    ) -> Option<Effects> {
+    ) -> Option<QueueEffects> {
         let grant = event.grant().cloned();
         let queue_id = event.sender_queue_id();
         let entry = shard.entries.get_mut(key).filter(|entry| queue_id.is_none_or(|id| entry.queue.id() == id));
         let Some(entry) = entry else { return self.undo_orphaned_grant(shard, key, grant, can_send, now) };
-        let counted = entry.counts();
+        let counted = entry.waiters_and_bytes();
         // A panic may leave the queue inconsistent, so the queue is discarded after one.
-        match catch_unwind(AssertUnwindSafe(|| entry.feed(event, caller, can_send, now))) {
+        match catch_unwind(AssertUnwindSafe(|| entry.handle_event(event, caller, can_send, now))) {
             Ok(effects) => {
                 Self::remove_if_idle(shard, key);
                 Some(effects)
@@ -255,7 +267,7 @@ impl Shards {
             Err(_) => {
                 self.abort_queue(shard, key, caller, counted);
                 let mut effects = self.undo_orphaned_grant(shard, key, grant, can_send, now).unwrap_or_default();
-                effects.next = caller.map(|_| NextAction::Answer(internal_error(key)));
+                effects.next_call_action = caller.map(|_| NextAction::Answer(queue_aborted_error(key)));
                 Some(effects)
             }
         }
@@ -264,30 +276,30 @@ impl Shards {
     /// Undoes a grant whose queue is gone. A `SET NX` is never undone, because its value does not identify the call.
     fn undo_orphaned_grant(
         &self,
-        shard: &mut Shard,
+        shard: &mut WaitQueueShard,
         key: &LockKey,
         grant: Option<Grant>,
         can_send: bool,
         now: MonotonicTime,
-    ) -> Option<Effects> {
+    ) -> Option<QueueEffects> {
         let Grant { value, .. } = grant.filter(|grant| grant.fence.0 > 0)?;
-        let event = Event::UndoGrant { value, lease_ms: UNDO_TIMEOUT_MS };
-        Some(self.step_or_create(shard, key, event, can_send, now))
+        let event = Event::UndoGrant { value, lease_ms: GRANT_UNDO_TIMEOUT_MS };
+        Some(self.create_and_apply(shard, key, event, can_send, now))
     }
 
     /// Removes the queue of `key` and fails its calls. `counted` is the `(waiters, bytes)` that the queue has added to the totals.
-    fn abort_queue(&self, shard: &mut Shard, key: &LockKey, caller: Option<CallId>, counted: (u64, u64)) {
+    fn abort_queue(&self, shard: &mut WaitQueueShard, key: &LockKey, caller: Option<CallId>, counted: (u64, u64)) {
         let Some(entry) = shard.entries.remove(key) else { return };
         tracing::error!(
-            %key, db = key.db, calls = entry.slots.len(),
+            %key, db = key.db, calls = entry.mailboxes.len(),
             "internal error in this key's queue: its calls failed and the queue was reset; please report this with \
              the panic above"
         );
         self.totals.update(counted, (0, 0));
-        for (call, slot) in entry.slots.into_iter().filter(|(call, _)| Some(*call) != caller) {
+        for (call, slot) in entry.mailboxes.into_iter().filter(|(call, _)| Some(*call) != caller) {
             let answer = slot.notification.filter(|notification| matches!(notification, CallNotification::Answer(_)));
-            let answer = answer.unwrap_or_else(|| CallNotification::Answer(internal_error(key)));
-            shard.orphaned_notifications.insert(call, answer);
+            let answer = answer.unwrap_or_else(|| CallNotification::Answer(queue_aborted_error(key)));
+            shard.aborted_queue_answers.insert(call, answer);
             slot.notify.notify_one();
         }
         if let Some(timer) = entry.timer {
@@ -297,70 +309,70 @@ impl Shards {
 
     /// Aborts the queue of `key` if its ID is `queue_id`. Called when a task panics while that queue is waiting for its result.
     pub fn abort_queue_by_id(&self, key: &LockKey, queue_id: u64) {
-        let mut shard = self.shard(key);
+        let mut shard = self.lock_and_upgrade(key);
         let entry = shard.entries.get(key).filter(|entry| entry.queue.id() == queue_id);
-        if let Some(counted) = entry.map(QueueEntry::counts) {
+        if let Some(counted) = entry.map(QueueEntry::waiters_and_bytes) {
             self.abort_queue(&mut shard, key, None, counted);
         }
     }
 
     pub fn take_notification(&self, key: &LockKey, call: CallId) -> Option<CallNotification> {
-        let mut shard = self.shard(key);
-        let Some(slot) = shard.entries.get_mut(key).and_then(|entry| entry.slots.get_mut(&call)) else {
-            return shard.orphaned_notifications.remove(&call);
+        let mut shard = self.lock_and_upgrade(key);
+        let Some(slot) = shard.entries.get_mut(key).and_then(|entry| entry.mailboxes.get_mut(&call)) else {
+            return shard.aborted_queue_answers.remove(&call);
         };
         let notification = slot.notification.take()?;
         if matches!(notification, CallNotification::Answer(_)) {
-            shard.entries.get_mut(key)?.slots.remove(&call);
+            shard.entries.get_mut(key)?.mailboxes.remove(&call);
             Self::remove_if_idle(&mut shard, key);
         }
         Some(notification)
     }
 
     /// Removes a call whose client disconnected, and undoes its undelivered grant.
-    pub fn leave(&self, key: &LockKey, call: CallId, lease_ms: u64, now: MonotonicTime) -> Option<Effects> {
-        let mut shard = self.shard(key);
-        let notification = match shard.orphaned_notifications.remove(&call) {
+    pub fn remove_call(&self, key: &LockKey, call: CallId, lease_ms: u64, now: MonotonicTime) -> Option<QueueEffects> {
+        let mut shard = self.lock_and_upgrade(key);
+        let notification = match shard.aborted_queue_answers.remove(&call) {
             Some(notification) => Some(notification),
-            None => shard.entries.get_mut(key)?.slots.remove(&call)?.notification,
+            None => shard.entries.get_mut(key)?.mailboxes.remove(&call)?.notification,
         };
         match notification {
             // A `SET NX` is never undone, because its value does not identify the call.
             Some(CallNotification::Answer(AcquireResult::Granted { grant, is_new: true })) if grant.fence.0 > 0 => {
                 let event = Event::UndoGrant { value: grant.value, lease_ms };
-                Some(self.step_or_create(&mut shard, key, event, true, now))
+                Some(self.create_and_apply(&mut shard, key, event, true, now))
             }
-            _ => self.step(&mut shard, key, Event::Disconnect(call), None, true, now),
+            _ => self.apply_event(&mut shard, key, Event::Disconnect(call), None, true, now),
         }
     }
 
     /// Records that the grant to `call` was reported or is being undone. Passes the queue any reacquisition reply that was held back.
-    pub fn end_delivery(&self, key: &LockKey, call: CallId, now: MonotonicTime) -> Option<Effects> {
-        let mut shard = self.lock(key);
-        let Some(repeat) = shard.entries.get_mut(key)?.deliveries.end(call) else {
+    pub fn end_grant_delivery(&self, key: &LockKey, call: CallId, now: MonotonicTime) -> Option<QueueEffects> {
+        let mut shard = self.lock_shard(key);
+        let Some(repeat) = shard.entries.get_mut(key)?.grant_deliveries.end(call) else {
             Self::remove_if_idle(&mut shard, key);
             return None;
         };
-        self.step(&mut shard, key, repeat, None, true, now)
+        self.apply_event(&mut shard, key, repeat, None, true, now)
     }
 
-    pub fn read<T>(&self, key: &LockKey, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
-        self.shard(key).entries.get(key).map(|entry| read(&entry.queue))
+    pub fn read_queue<T>(&self, key: &LockKey, read: impl FnOnce(&WaitQueue) -> T) -> Option<T> {
+        self.lock_and_upgrade(key).entries.get(key).map(|entry| read(&entry.queue))
     }
 
     pub fn waiter_count(&self, key: &LockKey) -> usize {
-        self.read(key, WaitQueue::waiter_count).unwrap_or(0)
+        self.read_queue(key, WaitQueue::waiter_count).unwrap_or(0)
     }
 
     /// When the timer task that owns `notify` must next wake the queue. `Some(None)` means only when notified. `None` means that the task
     /// must exit, and it is detached from the queue.
-    pub fn timer_at(&self, key: &LockKey, notify: &Arc<Notify>) -> Option<Option<MonotonicTime>> {
-        let mut shard = self.shard(key);
+    pub fn next_timer_deadline(&self, key: &LockKey, notify: &Arc<Notify>) -> Option<Option<MonotonicTime>> {
+        let mut shard = self.lock_and_upgrade(key);
         let owns_timer = |entry: &&mut QueueEntry| entry.timer.as_ref().is_some_and(|timer| Arc::ptr_eq(timer, notify));
         let entry = shard.entries.get_mut(key).filter(owns_timer)?;
         if entry.queue.needs_timer() {
-            entry.timer_at = entry.queue.wake_at();
-            return Some(entry.timer_at);
+            entry.timer_deadline = entry.queue.wake_at();
+            return Some(entry.timer_deadline);
         }
         entry.timer = None;
         Self::remove_if_idle(&mut shard, key);
@@ -386,7 +398,7 @@ impl Shards {
             let mut shard = shard.lock();
             let keys: Vec<LockKey> = shard.entries.keys().cloned().collect();
             for key in keys {
-                self.step(&mut shard, &key, Event::Shutdown, None, false, now);
+                self.apply_event(&mut shard, &key, Event::Shutdown, None, false, now);
             }
         }
     }
@@ -395,22 +407,22 @@ impl Shards {
         self.is_closing.load(Ordering::SeqCst)
     }
 
-    pub fn waiting_max(&self) -> usize {
-        self.waiting_max.load(Ordering::Relaxed)
+    pub fn max_waiters_per_key(&self) -> usize {
+        self.max_waiters_per_key.load(Ordering::Relaxed)
     }
 
-    pub fn waiting(&self) -> u64 {
-        self.totals.waiting.load(Ordering::Relaxed)
+    pub fn total_waiters(&self) -> u64 {
+        self.totals.waiter_count.load(Ordering::Relaxed)
     }
 
     /// Bytes held for calls and reserved positions.
     #[cfg(feature = "testing")]
-    pub fn bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.totals.bytes.load(Ordering::Relaxed)
     }
 
     /// Up to `max` keys with their waiter counts, longest queue first.
-    pub fn queues(&self, max: usize) -> Vec<(LockKey, u64)> {
+    pub fn queue_lengths(&self, max: usize) -> Vec<(LockKey, u64)> {
         let mut queues = Vec::new();
         self.for_each_queue(&mut |key, queue| queues.push((key.clone(), queue.waiter_count() as u64)));
         queues.retain(|(_, waiting)| *waiting > 0);
@@ -429,7 +441,7 @@ impl Shards {
     pub fn waiter_positions(&self) -> Vec<WaiterPosition> {
         let mut all = Vec::new();
         self.for_each_queue(&mut |key, queue| {
-            for (owner, position) in queue.named_positions() {
+            for (owner, position) in queue.positions_by_owner() {
                 all.push(WaiterPosition { key: key.clone(), owner, position });
             }
         });
@@ -437,8 +449,8 @@ impl Shards {
     }
 
     /// Whether any queue has a script to send immediately.
-    pub fn has_urgent_work(&self) -> bool {
-        self.shards.iter().any(|shard| shard.lock().entries.values().any(|entry| entry.queue.has_urgent_work()))
+    pub fn has_script_to_send(&self) -> bool {
+        self.shards.iter().any(|shard| shard.lock().entries.values().any(|entry| entry.queue.has_script_to_send()))
     }
 
     fn for_each_queue(&self, visit: &mut dyn FnMut(&LockKey, &WaitQueue)) {
@@ -449,41 +461,41 @@ impl Shards {
 
     /// The number of keys with a queue or a fast-path call.
     pub fn len(&self) -> usize {
-        self.shards.iter().map(Mutex::lock).map(|shard| shard.entries.len() + shard.fast_path.len()).sum()
+        self.shards.iter().map(Mutex::lock).map(|shard| shard.entries.len() + shard.fast_path_calls.len()).sum()
     }
 
     /// Locks the shard of `key`. If the key has a call without a queue (a fast-path call), first moves that call into a new queue.
-    fn shard(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
-        let mut shard = self.lock(key);
-        self.upgrade_fast_path(&mut shard, key);
+    fn lock_and_upgrade(&self, key: &LockKey) -> MutexGuard<'_, WaitQueueShard> {
+        let mut shard = self.lock_shard(key);
+        self.move_fast_path_to_queue(&mut shard, key);
         shard
     }
 
     /// Moves the fast-path call on `key`, if there is one, into a new queue.
-    fn upgrade_fast_path(&self, shard: &mut Shard, key: &LockKey) {
-        if shard.fast_path.is_empty() {
+    fn move_fast_path_to_queue(&self, shard: &mut WaitQueueShard, key: &LockKey) {
+        if shard.fast_path_calls.is_empty() {
             return;
         }
-        let Some(fast_path) = shard.fast_path.remove(key) else { return };
-        let call = fast_path.call();
-        let mut entry = QueueEntry::new(fast_path.into_queue(self.rules()), key, &self.totals);
-        entry.slots.insert(call, CallSlot { notification: None, notify: Arc::default(), may_wait: false });
-        self.totals.update((0, 0), entry.counts());
+        let Some(fast_path) = shard.fast_path_calls.remove(key) else { return };
+        let call = fast_path.call_id();
+        let mut entry = QueueEntry::new(fast_path.into_wait_queue(self.settings()), key, &self.totals);
+        entry.mailboxes.insert(call, CallMailbox { notification: None, notify: Arc::default(), may_wait: false });
+        self.totals.update((0, 0), entry.waiters_and_bytes());
         shard.entries.insert(key.clone(), entry);
     }
 
-    fn lock(&self, key: &LockKey) -> MutexGuard<'_, Shard> {
-        let index = key.cached_hash() as usize % SHARDS;
+    fn lock_shard(&self, key: &LockKey) -> MutexGuard<'_, WaitQueueShard> {
+        let index = key.cached_hash() as usize % SHARD_COUNT;
         // A panic cannot leave a queue half updated here: the only code that modifies queues catches its panics.
         self.shards[index].lock()
     }
 
     fn new_entry(&self, key: &LockKey, now: MonotonicTime) -> QueueEntry {
         let queue_id = self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1;
-        QueueEntry::new(WaitQueue::with_id(self.rules(), queue_id, now), key, &self.totals)
+        QueueEntry::new(WaitQueue::with_id(self.settings(), queue_id, now), key, &self.totals)
     }
 
-    fn remove_if_idle(shard: &mut Shard, key: &LockKey) {
+    fn remove_if_idle(shard: &mut WaitQueueShard, key: &LockKey) {
         if shard.entries.get(key).is_some_and(QueueEntry::is_idle) && !injected_bug("leak-idle-queues") {
             shard.entries.remove(key);
         }
@@ -497,7 +509,7 @@ pub fn longest_queues(mut queues: Vec<(LockKey, u64)>, max: usize) -> Vec<(LockK
     queues
 }
 
-fn internal_error(key: &LockKey) -> AcquireResult {
+fn queue_aborted_error(key: &LockKey) -> AcquireResult {
     AcquireResult::Failed(LockError::QueueAborted(key.clone()).to_string().into())
 }
 
@@ -506,7 +518,7 @@ mod tests {
     use super::*;
     use crate::LockSettings;
     use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
-    use lockgate_core::locks::{Actor, AttemptOutcome, HandOverTask, ObservedLock, ValueSpec};
+    use lockgate_core::locks::{AttemptOutcome, HandOverTask, ObservedLock, Principal, ValueSpec};
 
     const NOW: MonotonicTime = MonotonicTime(1_000_000);
 
@@ -518,46 +530,46 @@ mod tests {
         let owner = OwnerId::new(owner.as_bytes()).unwrap();
         AcquireRequest {
             call: CallId(call),
-            actor: Actor::Owner(owner.clone()),
+            caller: Principal::Owner(owner.clone()),
             value_spec: ValueSpec::Lock { owner, lease_ms: 1000, meta: b""[..].into() },
-            level: PriorityLevel::Normal,
+            priority: PriorityLevel::Normal,
             may_wait: true,
             ticket_ms: 0,
             max_waiters_override: None,
-            position: None,
+            inherited_position: None,
             deadline: None,
         }
     }
 
-    fn shards() -> Shards {
-        Shards::new(LockSettings::default().queue_rules(), 1 << 20)
+    fn shards() -> WaitQueues {
+        WaitQueues::new(LockSettings::default().queue_settings(), 1 << 20)
     }
 
     /// Adds a call and returns its `Notify` and the input for its attempt.
-    fn enqueue(shards: &Shards, call: u64, owner: &str) -> (Option<Arc<Notify>>, GrantStep) {
-        let entered = shards.enter(&key(), request(call, owner), NOW);
-        match entered.effects.next {
-            Some(NextAction::Attempt(_, grant_step)) => (entered.notify, grant_step),
+    fn enqueue(shards: &WaitQueues, call: u64, owner: &str) -> (Option<Arc<Notify>>, GrantInput) {
+        let entered = shards.add_call(&key(), request(call, owner), NOW);
+        match entered.effects.next_call_action {
+            Some(NextAction::Attempt(_, grant_input)) => (entered.notify, grant_input),
             next => panic!("expected an attempt by {owner}: {next:?}"),
         }
     }
 
-    fn refused(shards: &Shards, call: u64, grant_step: &GrantStep) -> Effects {
+    fn refused(shards: &WaitQueues, call: u64, grant_input: &GrantInput) -> QueueEffects {
         let seen =
-            ObservedLock { value: b"someone"[..].into(), remaining_ms: Some(9000), local_call: None, owner: None };
+            ObservedLock { value: b"someone"[..].into(), remaining_ms: Some(9000), local_grantee: None, owner: None };
         let outcome = AttemptOutcome::Refused { observed_lock: seen, registered: None, arrival_us: call };
-        let event = Event::AttemptReply { call: CallId(call), sent: grant_step.sent_script(), outcome };
-        let effects = shards.feed(&key(), event, Some(CallId(call)), NOW).expect("the queue exists");
-        assert!(effects.next.is_none());
+        let event = Event::AttemptReply { call: CallId(call), sent: grant_input.to_sent_script(), outcome };
+        let effects = shards.dispatch_event(&key(), event, Some(CallId(call)), NOW).expect("the queue exists");
+        assert!(effects.next_call_action.is_none());
         effects
     }
 
-    fn granted(shards: &Shards, call: u64, grant_step: &GrantStep) -> Option<Effects> {
+    fn granted(shards: &WaitQueues, call: u64, grant_input: &GrantInput) -> Option<QueueEffects> {
         let grant = Grant { fence: Fence(7), value: b"bob\x1f7"[..].into() };
         let outcome = AttemptOutcome::Granted { grant, registered: None };
-        shards.feed(
+        shards.dispatch_event(
             &key(),
-            Event::AttemptReply { call: CallId(call), sent: grant_step.sent_script(), outcome },
+            Event::AttemptReply { call: CallId(call), sent: grant_input.to_sent_script(), outcome },
             Some(CallId(call)),
             NOW,
         )
@@ -571,13 +583,13 @@ mod tests {
     fn only_the_first_waiter_is_reported() {
         let shards = shards();
         let waits = |call, owner| {
-            let (_notify, grant_step) = enqueue(&shards, call, owner);
-            refused(&shards, call, &grant_step).has_first_waiter
+            let (_notify, grant_input) = enqueue(&shards, call, owner);
+            refused(&shards, call, &grant_input).gained_first_waiter
         };
         assert!(waits(1, "ann"), "ann is the first");
         assert!(!waits(2, "bob"), "ann waits already");
         for call in [1, 2] {
-            shards.leave(&key(), CallId(call), 0, NOW);
+            shards.remove_call(&key(), CallId(call), 0, NOW);
         }
         assert!(waits(3, "cat"), "the queue was empty");
     }
@@ -585,22 +597,26 @@ mod tests {
     #[test]
     fn urgent_work_means_a_pending_upstream_write() {
         let shards = shards();
-        let (_notify, grant_step) = enqueue(&shards, 1, "ann");
-        assert!(!shards.has_urgent_work(), "only the attempt is pending");
-        refused(&shards, 1, &grant_step);
-        shards.feed_deferred(&key(), Event::UndoGrant { value: b"bob\x1f7"[..].into(), lease_ms: 9000 }, NOW);
-        assert!(shards.has_urgent_work(), "a grant must be undone");
+        let (_notify, grant_input) = enqueue(&shards, 1, "ann");
+        assert!(!shards.has_script_to_send(), "only the attempt is pending");
+        refused(&shards, 1, &grant_input);
+        shards.dispatch_without_link(&key(), Event::UndoGrant { value: b"bob\x1f7"[..].into(), lease_ms: 9000 }, NOW);
+        assert!(shards.has_script_to_send(), "a grant must be undone");
     }
 
     #[test]
     fn a_panicking_step_fails_its_queue_and_the_key_recovers() {
         let shards = shards();
-        let (_notify, grant_step) = enqueue(&shards, 1, "ann");
-        refused(&shards, 1, &grant_step);
-        let (_notify, grant_step) = enqueue(&shards, 2, "bob");
-        failpoint::arm(|event| matches!(event, Event::AttemptReply { .. }));
-        let effects = granted(&shards, 2, &grant_step).expect("the queue existed");
-        assert!(matches!(&effects.next, Some(NextAction::Answer(answer)) if is_failure(answer)), "{:?}", effects.next);
+        let (_notify, grant_input) = enqueue(&shards, 1, "ann");
+        refused(&shards, 1, &grant_input);
+        let (_notify, grant_input) = enqueue(&shards, 2, "bob");
+        failpoint::arm_queue_panic(|event| matches!(event, Event::AttemptReply { .. }));
+        let effects = granted(&shards, 2, &grant_input).expect("the queue existed");
+        assert!(
+            matches!(&effects.next_call_action, Some(NextAction::Answer(answer)) if is_failure(answer)),
+            "{:?}",
+            effects.next_call_action
+        );
         // Bob's call failed, so his grant must be undone by its full value.
         let hand_over = effects.hand_over.expect("the grant is undone");
         assert!(matches!(&hand_over.task, HandOverTask::Undo(value) if **value == *b"bob\x1f7"));
@@ -608,59 +624,59 @@ mod tests {
             Some(CallNotification::Answer(answer)) => assert!(is_failure(&answer)),
             notification => panic!("expected an answer for ann: {notification:?}"),
         }
-        assert_eq!((shards.waiting(), shards.bytes()), (0, 0));
-        let (_notify, grant_step) = enqueue(&shards, 3, "cat");
-        let effects = granted(&shards, 3, &grant_step).expect("cat's queue exists");
-        assert!(matches!(effects.next, Some(NextAction::Answer(AcquireResult::Granted { .. }))));
+        assert_eq!((shards.total_waiters(), shards.total_bytes()), (0, 0));
+        let (_notify, grant_input) = enqueue(&shards, 3, "cat");
+        let effects = granted(&shards, 3, &grant_input).expect("cat's queue exists");
+        assert!(matches!(effects.next_call_action, Some(NextAction::Answer(AcquireResult::Granted { .. }))));
     }
 
     #[test]
     fn a_reply_for_an_aborted_queue_grants_nothing() {
         let shards = shards();
         let (_notify, late) = enqueue(&shards, 1, "ann");
-        failpoint::arm(|event| matches!(event, Event::KeyChanged));
-        shards.feed_deferred(&key(), Event::KeyChanged, NOW);
+        failpoint::arm_queue_panic(|event| matches!(event, Event::KeyChanged));
+        shards.dispatch_without_link(&key(), Event::KeyChanged, NOW);
         // A new queue exists by the time that Ann's reply arrives.
-        let (_notify, grant_step) = enqueue(&shards, 2, "bob");
-        refused(&shards, 2, &grant_step);
+        let (_notify, grant_input) = enqueue(&shards, 2, "bob");
+        refused(&shards, 2, &grant_input);
         let effects = granted(&shards, 1, &late).expect("the grant is undone");
-        assert!(effects.next.is_none());
-        assert_eq!(shards.read(&key(), |line| line.is_undoing(b"bob\x1f7")), Some(true));
+        assert!(effects.next_call_action.is_none());
+        assert_eq!(shards.read_queue(&key(), |line| line.is_undoing_grant(b"bob\x1f7")), Some(true));
         assert!(
             matches!(shards.take_notification(&key(), CallId(1)), Some(CallNotification::Answer(answer)) if is_failure(&answer))
         );
-        assert_eq!(shards.read(&key(), WaitQueue::waiter_count), Some(1), "bob still waits");
+        assert_eq!(shards.read_queue(&key(), WaitQueue::waiter_count), Some(1), "bob still waits");
         assert!(shards.take_notification(&key(), CallId(2)).is_none());
     }
 
     #[test]
     fn an_answer_given_before_a_panic_is_kept() {
         let shards = shards();
-        let (_notify, grant_step) = enqueue(&shards, 1, "ann");
-        refused(&shards, 1, &grant_step);
+        let (_notify, grant_input) = enqueue(&shards, 1, "ann");
+        refused(&shards, 1, &grant_input);
         // Ann has an answer but has not read it yet.
-        shards.feed_deferred(&key(), Event::Shutdown, NOW);
+        shards.dispatch_without_link(&key(), Event::Shutdown, NOW);
         let (_notify, _turn) = enqueue(&shards, 2, "bob");
-        failpoint::arm(|event| matches!(event, Event::KeyChanged));
-        shards.feed_deferred(&key(), Event::KeyChanged, NOW);
+        failpoint::arm_queue_panic(|event| matches!(event, Event::KeyChanged));
+        shards.dispatch_without_link(&key(), Event::KeyChanged, NOW);
         assert!(matches!(
             shards.take_notification(&key(), CallId(1)),
             Some(CallNotification::Answer(AcquireResult::ShuttingDown))
         ));
         // Leaving without reading the answer must not leak it.
-        shards.leave(&key(), CallId(2), 0, NOW);
+        shards.remove_call(&key(), CallId(2), 0, NOW);
         assert!(shards.take_notification(&key(), CallId(2)).is_none());
     }
 
     #[test]
     fn leaving_with_an_undelivered_grant_undoes_it() {
         let shards = shards();
-        let (_notify, grant_step) = enqueue(&shards, 1, "ann");
+        let (_notify, grant_input) = enqueue(&shards, 1, "ann");
         let grant = Grant { fence: Fence(7), value: b"ann\x1f7"[..].into() };
         let outcome = AttemptOutcome::Granted { grant, registered: None };
-        let event = Event::AttemptReply { call: CallId(1), sent: grant_step.sent_script(), outcome };
-        shards.feed(&key(), event, None, NOW).expect("the queue exists");
-        let effects = shards.leave(&key(), CallId(1), 9000, NOW).expect("the call has a grant");
+        let event = Event::AttemptReply { call: CallId(1), sent: grant_input.to_sent_script(), outcome };
+        shards.dispatch_event(&key(), event, None, NOW).expect("the queue exists");
+        let effects = shards.remove_call(&key(), CallId(1), 9000, NOW).expect("the call has a grant");
         let hand_over = effects.hand_over.expect("the grant is undone");
         assert!(matches!(&hand_over.task, HandOverTask::Undo(value) if **value == *b"ann\x1f7"));
     }
@@ -668,14 +684,14 @@ mod tests {
     #[test]
     fn changed_rules_apply_to_new_queues() {
         let shards = shards();
-        shards.set_rules(3, 1 << 20, 5000);
+        shards.set_limits(3, 1 << 20, 5000);
         for (call, owner) in [(1, "ann"), (2, "bob")] {
-            let entered = shards.enter(&key(), request(call, owner), NOW);
-            let Some(NextAction::Attempt(rank_input, grant_step)) = entered.effects.next else {
+            let entered = shards.add_call(&key(), request(call, owner), NOW);
+            let Some(NextAction::Attempt(rank_input, grant_input)) = entered.effects.next_call_action else {
                 panic!("expected an attempt by {owner}")
             };
             assert_eq!(rank_input.promote_after_us, 5000);
-            refused(&shards, call, &grant_step);
+            refused(&shards, call, &grant_input);
         }
     }
 }

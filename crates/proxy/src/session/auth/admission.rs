@@ -7,10 +7,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{Admission, UNAUTHENTICATED_LIMITS};
-use crate::session::{Connection, Disconnected, StepError, StepResult};
-use crate::wire::{OK, error_reply};
-use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_mirror};
+use super::{AuthCheckStatus, UNAUTHENTICATED_LIMITS};
+use crate::session::{Connection, Disconnected, SerialError, SerialResult};
+use crate::wire::{OK_REPLY, error_reply};
+use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_upstream_user};
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::RequestScanner;
@@ -24,16 +24,16 @@ const COMMAND_TABLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks the upstream whether this client has to authenticate, unless that is known. The check prefers the client's dedicated link, which
 /// shows the rule that applied when the client connected. That link must have no pending replies.
-pub async fn check_admission(conn: &mut Connection) -> StepResult {
-    if conn.auth.needs_admission_check() { Box::pin(run_admission_check(conn)).await } else { Ok(()) }
+pub async fn check_auth_required(conn: &mut Connection) -> SerialResult {
+    if conn.auth.needs_auth_check() { Box::pin(query_auth_required(conn)).await } else { Ok(()) }
 }
 
-async fn run_admission_check(conn: &mut Connection) -> StepResult {
+async fn query_auth_required(conn: &mut Connection) -> SerialResult {
     if conn.auth.needs_identity_sync() {
-        conn.drain().await?;
+        conn.drain_replies().await?;
         sync_upstream_identity(conn).await?;
     }
-    if !conn.auth.needs_admission_check() {
+    if !conn.auth.needs_auth_check() {
         return Ok(());
     }
     let access = match conn.dedicated() {
@@ -42,45 +42,45 @@ async fn run_admission_check(conn: &mut Connection) -> StepResult {
         }
         Some(_) => return Ok(()),
         None => {
-            conn.drain().await?;
+            conn.drain_replies().await?;
             conn.while_connected(conn.worker().router.clone().check_anonymous_access()).await?
         }
     };
     let (is_allowed, admission) = match access {
-        AnonymousAccess::Confirmed(is_allowed) => (is_allowed, Admission::Checked),
-        AnonymousAccess::Assumed(is_allowed) => (is_allowed, Admission::Inconclusive),
+        AnonymousAccess::Confirmed(is_allowed) => (is_allowed, AuthCheckStatus::Checked),
+        AnonymousAccess::Assumed(is_allowed) => (is_allowed, AuthCheckStatus::Inconclusive),
         // After this error, the upstream would close a direct connection too.
-        AnonymousAccess::Rejected(line) => return Err(StepError::Close([&line[..], b"\r\n"].concat())),
+        AnonymousAccess::Rejected(line) => return Err(SerialError::Close([&line[..], b"\r\n"].concat())),
     };
-    conn.auth.admission = admission;
+    conn.auth.auth_check = admission;
     let identity = if is_allowed { Identity::Anonymous } else { Identity::Unauthenticated };
     if identity != conn.key().identity {
-        conn.set_key(LinkKey { identity, ..conn.key().clone() });
+        conn.set_link_key(LinkKey { identity, ..conn.key().clone() });
     }
     Ok(())
 }
 
 /// Moves the session to a dedicated link, for example so that a slow reader does not delay a shared link. If no link is available, waits
 /// for the client to read its output.
-pub async fn switch_to_dedicated(conn: &mut Connection, reason: DedicatedReason) -> StepResult {
+pub async fn switch_to_dedicated_link(conn: &mut Connection, reason: DedicatedReason) -> SerialResult {
     // Another client's `CLIENT TRACKING … REDIRECT` can force this switch before this client has sent any command.
-    check_admission(conn).await?;
-    if let Err(error) = conn.acquire_dedicated(reason).await? {
-        tracing::debug!(client = conn.info().id, %error, why = reason.name(), "no dedicated link; waiting for the client");
+    check_auth_required(conn).await?;
+    if let Err(error) = conn.acquire_dedicated_link(reason).await? {
+        tracing::debug!(client = conn.info().id, %error, why = reason.metric_label(), "no dedicated link; waiting for the client");
         conn.use_shared_links();
-        conn.info().mark_link_unavailable();
+        conn.info().cancel_link_requirement();
         conn.client.flush().await?;
     }
     Ok(())
 }
 
 /// Waits for the upstream's command table, then switches to the upstream identity that the user's permissions require.
-pub async fn sync_upstream_identity(conn: &mut Connection) -> StepResult {
+pub async fn sync_upstream_identity(conn: &mut Connection) -> SerialResult {
     // The user cannot be changed inside a transaction.
     if conn.dedicated().is_some_and(|dedicated| !dedicated.accepts_internal_commands()) {
         return Ok(());
     }
-    let Some(accounts) = conn.worker().shared.accounts.clone() else { return Ok(()) };
+    let Some(accounts) = conn.worker().shared.acl_accounts.clone() else { return Ok(()) };
     if !accounts.command_table_loaded.initialized() && conn.worker().links().is_available() {
         let loaded = tokio::time::timeout(COMMAND_TABLE_TIMEOUT, accounts.command_table_loaded.wait());
         let _ = conn.while_connected(loaded).await?;
@@ -89,38 +89,38 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> StepResult {
     conn.refresh_permissions()?;
     let Some(account) = &mut conn.auth.account else { return Ok(()) };
     account.is_identity_synced = true;
-    if accounts.is_passthrough {
+    if accounts.forwards_client_credentials {
         return Ok(());
     }
     let permissions = account.permissions.clone();
     let (users, user) = (permissions.users(), permissions.user());
     let upstream = |conn: &Connection| conn.worker().router.service_caller(conn.key().db);
     let (mut identity, mut scripts) = (Identity::Service, ScriptPolicy::Allowed);
-    if needs_mirror(user, users.catalog()) {
+    if needs_upstream_user(user, users.catalog()) {
         let service = service_credentials(conn.worker().links().endpoint());
-        let mirrored = accounts.mirror_credentials(users, user, service.as_ref());
-        match conn.while_connected(upstream(conn).call(mirrored.create_command.clone())).await? {
-            Ok(reply) if reply.starts_with(b"-") => scripts = report_mirror_failure(user, &reply),
+        let mirrored = accounts.mirror_user_credentials(users, user, service.as_ref());
+        match conn.while_connected(upstream(conn).call(mirrored.create_user_command.clone())).await? {
+            Ok(reply) if reply.starts_with(b"-") => scripts = report_mirror_user_failure(user, &reply),
             // If the upstream is unavailable, each link creates the mirror user when it reconnects.
             _ => identity = Identity::Mirrored(Rc::new(mirrored)),
         }
     }
-    if accounts.outdated_mirrors.try_start_cleanup() {
+    if accounts.outdated_mirror_users.try_start_cleanup() {
         let upstream = upstream(conn);
-        spawn_background(Box::pin(async move { accounts.outdated_mirrors.run_cleanup(upstream).await }));
+        spawn_background(Box::pin(async move { accounts.outdated_mirror_users.run_cleanup(upstream).await }));
     }
     if identity != conn.key().identity
         && let Some(refused) = switch_upstream_identity(conn, identity).await?
     {
-        scripts = report_mirror_failure(user, &refused);
+        scripts = report_mirror_user_failure(user, &refused);
     }
     if let Some(account) = &mut conn.auth.account {
-        account.permissions = Rc::new(ClientPermissions::clone(&permissions).with_scripts(scripts));
+        account.permissions = Rc::new(ClientPermissions::clone(&permissions).with_script_policy(scripts));
     }
     Ok(())
 }
 
-fn report_mirror_failure(user: &User, reply: &[u8]) -> ScriptPolicy {
+fn report_mirror_user_failure(user: &User, reply: &[u8]) -> ScriptPolicy {
     let (user, why) = (user.name().escape_ascii(), reply.trim_ascii_end().escape_ascii());
     tracing::warn!(%user, %why, "the upstream does not let Lockgate create users; this user's scripts are refused");
     let reason = "this user's scripts are refused because Lockgate may not create an upstream user to enforce its \
@@ -129,7 +129,7 @@ fn report_mirror_failure(user: &User, reply: &[u8]) -> ScriptPolicy {
 }
 
 /// Sends the client's further commands as `identity`. Returns the upstream's error if it rejects that identity.
-pub async fn switch_upstream_identity(conn: &mut Connection, identity: Identity) -> StepResult<Option<Vec<u8>>> {
+pub async fn switch_upstream_identity(conn: &mut Connection, identity: Identity) -> SerialResult<Option<Vec<u8>>> {
     let key = LinkKey { identity, ..conn.key().clone() };
     let request = match &key.identity {
         Identity::Named(credentials) => credentials.auth_command(),
@@ -143,27 +143,27 @@ pub async fn switch_upstream_identity(conn: &mut Connection, identity: Identity)
         Some(dedicated) if dedicated.accepts_internal_commands() => conn.call_on_dedicated(&request).await?,
         Some(_) => error_reply("ERR a transaction is open"),
         None if matches!(key.identity, Identity::Named(_)) => {
-            match conn.while_connected(conn.auth.validate_upstream(request, &key)).await? {
+            match conn.while_connected(conn.auth.validate_on_upstream(request, &key)).await? {
                 Ok(reply) => reply,
-                Err(error) => return conn.report(error).await.and(Err(Disconnected)).map_err(StepError::from),
+                Err(error) => return conn.report_error(error).await.and(Err(Disconnected)).map_err(SerialError::from),
             }
         }
-        None => OK.to_vec(),
+        None => OK_REPLY.to_vec(),
     };
     if reply.starts_with(b"-") {
         return Ok(Some(reply));
     }
-    conn.rekey(key);
+    conn.record_link_key_change(key);
     Ok(None)
 }
 
-pub fn skips_admission(bytes: &[u8]) -> bool {
+pub fn skips_auth_check(bytes: &[u8]) -> bool {
     starts_with_auth(bytes) || starts_with_quit(bytes)
 }
 
 /// Whether `bytes` start with a complete `AUTH` or `HELLO … AUTH`. These do not depend on the client's previous identity.
 fn starts_with_auth(bytes: &[u8]) -> bool {
-    let Ok(Some(frame)) = RequestScanner::new().advance(bytes, &UNAUTHENTICATED_LIMITS) else { return false };
+    let Ok(Some(frame)) = RequestScanner::new().scan_command(bytes, &UNAUTHENTICATED_LIMITS) else { return false };
     let is_at = |at, word: &[u8]| args(&bytes[..frame.len]).nth(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word));
     frame.is_multibulk && (is_at(0, b"auth") || (is_at(0, b"hello") && is_at(2, b"auth")))
 }

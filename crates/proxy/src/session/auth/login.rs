@@ -2,13 +2,13 @@
 
 use super::account::client_info_line;
 use super::admission::{switch_upstream_identity, sync_upstream_identity};
-use super::parse::{Hello, HelloOption, auth_credentials};
-use super::recheck::recheck_transaction;
+use super::parse::{HelloCommand, HelloOption, auth_credentials};
+use super::recheck::reauthorize_transaction;
 use super::upstream_user;
 use crate::session::commands::{LocalReply, execute_acl_command, not_in_multi_error, not_while_subscribed_error};
-use crate::session::{Connection, Disconnected, StepError, StepResult};
-use crate::wire::{OK, encoded, split_args};
-use lockgate_acl::{AuthError, Context, Reason, execute_auth};
+use crate::session::{Connection, Disconnected, SerialError, SerialResult};
+use crate::wire::{OK_REPLY, encoded, split_args};
+use lockgate_acl::{AclLogContext, AclLogReason, AuthError, execute_auth};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::Identity;
 
@@ -20,89 +20,95 @@ pub enum AccountOutcome {
 }
 
 /// Handles `AUTH`, `HELLO` and `ACL`, and rechecks the queued commands before `EXEC`.
-pub async fn handle_account_command(conn: &mut Connection, command: &[u8], name: &[u8]) -> StepResult<AccountOutcome> {
+pub async fn handle_account_command(
+    conn: &mut Connection,
+    command: &[u8],
+    name: &[u8],
+) -> SerialResult<AccountOutcome> {
     let (name, argv) = (name.to_ascii_lowercase(), split_args(command));
     let hello = match name.as_slice() {
         b"auth" | b"acl" => None,
-        b"hello" => Some(Hello::parse(&argv)),
-        b"exec" if recheck_transaction(conn).await? => return Ok(AccountOutcome::Handled),
+        b"hello" => Some(HelloCommand::parse(&argv)),
+        b"exec" if reauthorize_transaction(conn).await? => return Ok(AccountOutcome::Handled),
         _ => return Ok(AccountOutcome::NotHandled),
     };
     let is_authenticated = conn.auth.account().is_some_and(|account| account.permissions.is_authenticated());
     if hello.as_ref().is_some_and(|hello| hello.auth().is_none() && (is_authenticated || !hello.is_fully_parsed)) {
         return Ok(AccountOutcome::NotHandled);
     }
-    conn.drain().await?;
+    conn.drain_replies().await?;
     match (conn.dedicated_mut(), hello) {
-        (Some(dedicated), _) if dedicated.state.is_multi && name == b"acl" => dedicated.queue_acl(command),
-        (Some(dedicated), _) if dedicated.state.is_multi => dedicated.reject(not_in_multi_error(&name)),
+        (Some(dedicated), _) if dedicated.state.is_multi && name == b"acl" => dedicated.queue_acl_command(command),
+        (Some(dedicated), _) if dedicated.state.is_multi => dedicated.reject_command(not_in_multi_error(&name)),
         (Some(dedicated), _) if dedicated.modes().is_pubsub_only() => {
-            dedicated.reject(not_while_subscribed_error(&name))
+            dedicated.reject_command(not_while_subscribed_error(&name))
         }
         (_, Some(hello)) => {
             log_in_with_hello(conn, &hello).await?;
-            return Ok(AccountOutcome::Rewritten(without_credentials(&argv)));
+            return Ok(AccountOutcome::Rewritten(hello_without_credentials(&argv)));
         }
         _ if name == b"acl" => run_acl(conn, &argv).await?,
         _ => {
             log_in(conn, &argv).await?;
-            conn.send_reply(OK);
+            conn.send_reply(OK_REPLY);
         }
     }
     Ok(AccountOutcome::Handled)
 }
 
 /// Checks the credentials of a `HELLO`. Fails if the client is unauthenticated afterwards.
-async fn log_in_with_hello(conn: &mut Connection, hello: &Hello) -> StepResult {
+async fn log_in_with_hello(conn: &mut Connection, hello: &HelloCommand) -> SerialResult {
     for credentials in hello.options.iter().filter_map(HelloOption::credentials) {
-        log_in(conn, &[b"AUTH", credentials.name(), &credentials.password]).await?;
+        log_in(conn, &[b"AUTH", credentials.user_or_default(), &credentials.password]).await?;
     }
     let permissions = conn.auth.account().map(|account| &account.permissions);
     let Some(permissions) = permissions.filter(|permissions| !permissions.is_authenticated()) else { return Ok(()) };
     // Newer servers include `<proto>` in this error text.
     let proto = if permissions.users().dialect().errors_include_user_name { "<proto> " } else { "" };
-    Err(StepError::reply(format!(
+    Err(SerialError::reply(format!(
         "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO {proto}AUTH <user> <pass> option can be used to \
          authenticate the client and select the RESP protocol version at the same time"
     )))
 }
 
 /// Runs `AUTH` for a Lockgate user. On success, the caller sends the reply.
-async fn log_in(conn: &mut Connection, argv: &[&[u8]]) -> StepResult {
+async fn log_in(conn: &mut Connection, argv: &[&[u8]]) -> SerialResult {
     let claimed = auth_credentials(argv).map(|credentials| Identity::Named(credentials.into()));
     if let Some(claimed) = &claimed {
-        conn.while_connected(conn.auth.throttle(claimed)).await?.map_err(StepError::Reply)?;
+        conn.while_connected(conn.auth.throttle_login(claimed)).await?.map_err(SerialError::Reply)?;
     }
-    let Some(accounts) = conn.worker().shared.accounts.clone() else { return Ok(()) };
+    let Some(accounts) = conn.worker().shared.acl_accounts.clone() else { return Ok(()) };
     let users = accounts.snapshot().1;
     let user = execute_auth(argv, &users).cloned().map_err(|error| {
         if let (AuthError::WrongPassword, Some(claimed)) = (error, &claimed) {
             let client = client_info_line(conn.info());
-            accounts.log_denial(Reason::Auth, Context::TopLevel, b"AUTH", upstream_user(claimed), &client);
+            accounts.log_denial(AclLogReason::Auth, AclLogContext::TopLevel, b"AUTH", upstream_user(claimed), &client);
             conn.auth.record_wrong_password(claimed);
         }
-        StepError::reply(error)
+        SerialError::reply(error)
     })?;
     if let Some(claimed) = claimed {
         conn.worker().shared.auth_throttle.record_success(&claimed);
-        if accounts.is_passthrough
+        if accounts.forwards_client_credentials
             && let Some(refused) = switch_upstream_identity(conn, claimed).await?
         {
-            return Err(StepError::Reply(refused));
+            return Err(SerialError::Reply(refused));
         }
     }
     if let Some(account) = &mut conn.auth.account {
         account.set_user(users, user);
     }
     sync_upstream_identity(conn).await?;
-    conn.set_key(conn.key().clone());
-    conn.auth.acquire_permit(false)
+    conn.set_link_key(conn.key().clone());
+    conn.auth.acquire_connection_permit(false)
 }
 
 async fn run_acl(conn: &mut Connection, argv: &[&[u8]]) -> Result<(), Disconnected> {
     let LocalReply { reply, closes_connection } = execute_acl_command(conn.info(), &conn.auth, argv);
     conn.send_reply(&reply);
-    if let Some(deluser) = conn.auth.account().and_then(|account| account.accounts.outdated_mirrors.take_deleted()) {
+    if let Some(deluser) =
+        conn.auth.account().and_then(|account| account.user_store.outdated_mirror_users.take_deluser_for_deleted())
+    {
         // Delete the upstream copies of deleted users. A failure is harmless, because no client can log in as such a copy.
         drop(conn.worker().router.service_caller(conn.key().db).call(deluser));
     }
@@ -110,7 +116,7 @@ async fn run_acl(conn: &mut Connection, argv: &[&[u8]]) -> Result<(), Disconnect
 }
 
 /// Removes the credentials from a `HELLO` before it is forwarded, because they were checked locally.
-fn without_credentials(argv: &[&[u8]]) -> Vec<u8> {
+fn hello_without_credentials(argv: &[&[u8]]) -> Vec<u8> {
     let mut retained: Vec<&[u8]> = argv.iter().take(2).copied().collect();
     let mut rest = argv.get(2..).unwrap_or_default();
     while let [option, more @ ..] = rest {
@@ -144,7 +150,7 @@ mod tests {
             ("HELLO 3 AUTH u p NOPE x", "HELLO 3 NOPE"),
         ] {
             let argv: Vec<&[u8]> = input.split(' ').map(str::as_bytes).collect();
-            let command = without_credentials(&argv);
+            let command = hello_without_credentials(&argv);
             let actual: Vec<_> = split_args(&command).into_iter().map(String::from_utf8_lossy).collect();
             assert_eq!(actual.join(" "), sent);
         }

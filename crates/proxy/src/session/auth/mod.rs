@@ -11,20 +11,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use self::account::{Account, client_info_line};
-pub use self::admission::{check_admission, skips_admission, switch_to_dedicated, sync_upstream_identity};
-pub use self::handshake::{forward_isolated, run_auth, run_hello, run_reset, run_select};
+use self::account::{ClientAccount, client_info_line};
+pub use self::admission::{check_auth_required, skips_auth_check, switch_to_dedicated_link, sync_upstream_identity};
+pub use self::handshake::{forward_on_separate_link, run_auth, run_hello, run_reset, run_select};
 pub use self::login::{AccountOutcome, handle_account_command};
 pub use self::parse::{
-    Hello, HelloOption, auth_credentials, command_credentials, is_wrong_password, parse_db_number, selected_db,
-    with_client_id,
+    HelloCommand, HelloOption, auth_credentials, command_credentials, is_wrong_password, parse_db_number,
+    replace_hello_client_id, selected_db,
 };
 use super::backend::SessionChange;
-use super::error::{StepError, StepResult};
+use super::error::{SerialError, SerialResult};
 use crate::clients::{AuthRecord, ClientInfo};
 use crate::wire::{error_reply, is_error, split_args};
 use crate::worker::Worker;
-use lockgate_acl::{Authorizer, Context, Refusal};
+use lockgate_acl::{AclLogContext, Authorizer, Refusal};
 use lockgate_core::domain::Resp;
 use lockgate_engine::ConnectionPermit;
 use lockgate_resp::commands::lock_args::LockRequest;
@@ -37,62 +37,74 @@ use lockgate_upstream::router::Router;
 
 /// The limits on a command from an unauthenticated client, as in Redis.
 pub const UNAUTHENTICATED_LIMITS: RequestLimits =
-    RequestLimits { args_max: 10, bulk_max: 16 << 10, unauthenticated: true };
+    RequestLimits { args_max: 10, bulk_max_bytes: 16 << 10, is_unauthenticated: true };
 
 /// The identity, database and protocol of a new Redis connection.
-pub const UNAUTHENTICATED_KEY: LinkKey = LinkKey { identity: Identity::Unauthenticated, db: 0, resp: Resp::V2 };
+pub const UNAUTHENTICATED_LINK_KEY: LinkKey = LinkKey { identity: Identity::Unauthenticated, db: 0, resp: Resp::V2 };
 
 /// Whether Lockgate has asked the upstream if this client must authenticate.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Admission {
+pub enum AuthCheckStatus {
     Unchecked,
     /// The upstream was unavailable during the check.
     Inconclusive,
     Checked,
 }
 
-pub struct Auth {
+pub struct SessionAuth {
     worker: Rc<Worker>,
     info: Arc<ClientInfo>,
     /// The identity, database and protocol of the client's commands.
     key: LinkKey,
     /// Incremented whenever the link key is set, so that values cached for the old key are detected as stale.
-    key_version: u64,
+    link_key_version: u64,
     /// The user name in the client's TLS certificate. It applies until the client authenticates as another user, and again after `RESET`.
     certificate_user: Option<String>,
     /// The client's Lockgate user, if Lockgate manages users itself.
-    pub account: Option<Box<Account>>,
-    admission: Admission,
+    pub account: Option<Box<ClientAccount>>,
+    auth_check: AuthCheckStatus,
     /// Counts this connection towards its user's connection limit.
-    permit: Option<ConnectionPermit>,
+    connection_permit: Option<ConnectionPermit>,
 }
 
-impl Auth {
-    pub fn new(worker: Rc<Worker>, info: Arc<ClientInfo>, certificate_user: Option<String>) -> Auth {
-        let key = initial_key(&worker, certificate_user.as_deref());
-        let account =
-            worker.shared.accounts.as_ref().map(|accounts| Account::new(accounts, certificate_user.as_deref()));
+impl SessionAuth {
+    pub fn new(worker: Rc<Worker>, info: Arc<ClientInfo>, certificate_user: Option<String>) -> SessionAuth {
+        let key = initial_link_key(&worker, certificate_user.as_deref());
+        let account = worker
+            .shared
+            .acl_accounts
+            .as_ref()
+            .map(|accounts| ClientAccount::new(accounts, certificate_user.as_deref()));
         if let Some(user) = &certificate_user {
             info.profile().user = user.clone().into_bytes();
         }
-        let admission = Admission::Unchecked;
-        Auth { worker, info, key, key_version: 0, certificate_user, account, admission, permit: None }
+        let auth_check = AuthCheckStatus::Unchecked;
+        SessionAuth {
+            worker,
+            info,
+            key,
+            link_key_version: 0,
+            certificate_user,
+            account,
+            auth_check,
+            connection_permit: None,
+        }
     }
 
     pub fn key(&self) -> &LinkKey {
         &self.key
     }
 
-    pub fn key_version(&self) -> u64 {
-        self.key_version
+    pub fn link_key_version(&self) -> u64 {
+        self.link_key_version
     }
 
     /// Sets the identity, database and protocol, and copies them to the client's `CLIENT LIST` entry.
-    pub fn set_key(&mut self, key: LinkKey) {
+    pub fn set_link_key(&mut self, key: LinkKey) {
         let previous = std::mem::replace(&mut self.key, key);
-        self.key_version += 1;
+        self.link_key_version += 1;
         let mut profile = self.info.profile();
-        (profile.db, profile.resp, profile.user) = (self.key.db, self.key.resp, self.user().to_vec());
+        (profile.db, profile.resp_version, profile.user) = (self.key.db, self.key.resp, self.user().to_vec());
         profile.auth = match (&self.key.identity, &previous.identity) {
             (Identity::Named(new), Identity::Named(old)) if Rc::ptr_eq(new, old) => profile.auth,
             (Identity::Named(new), _) => Some(AuthRecord {
@@ -105,21 +117,21 @@ impl Auth {
 
     /// Resets the client name, the user and the authentication check, as for a new connection.
     pub fn reset(&mut self) {
-        self.admission = Admission::Unchecked;
+        self.auth_check = AuthCheckStatus::Unchecked;
         self.info.profile().name.clear();
         if let Some(account) = &mut self.account {
-            *account = Account::new(&account.accounts, self.certificate_user.as_deref());
+            *account = ClientAccount::new(&account.user_store, self.certificate_user.as_deref());
         }
     }
 
     /// Applies changes that the upstream has accepted on the dedicated link. Returns the link's new settings.
-    pub fn apply_changes(&mut self, changes: Vec<SessionChange>) -> LinkKey {
+    pub fn apply_session_changes(&mut self, changes: Vec<SessionChange>) -> LinkKey {
         let mut key = self.key.clone();
         for change in changes {
             match change {
                 SessionChange::Db(db) => key.db = db,
                 SessionChange::Reset => {
-                    key = UNAUTHENTICATED_KEY;
+                    key = UNAUTHENTICATED_LINK_KEY;
                     self.reset();
                 }
                 SessionChange::Identity(credentials) => key.identity = Identity::Named(credentials.into()),
@@ -135,7 +147,7 @@ impl Auth {
         key
     }
 
-    pub fn account(&self) -> Option<&Account> {
+    pub fn account(&self) -> Option<&ClientAccount> {
         self.account.as_deref()
     }
 
@@ -149,7 +161,7 @@ impl Auth {
     }
 
     /// Whether the session's commands run as a mirror user: a copy of its Lockgate user that Lockgate created on the upstream.
-    pub fn is_mirrored(&self) -> bool {
+    pub fn uses_mirror_user(&self) -> bool {
         matches!(self.key.identity, Identity::Mirrored(_))
     }
 
@@ -159,11 +171,11 @@ impl Auth {
             return true;
         }
         self.key.identity == Identity::Unauthenticated
-            && (self.admission == Admission::Checked || self.worker.links().reachability.auth_required())
+            && (self.auth_check == AuthCheckStatus::Checked || self.worker.links().reachability.auth_required())
     }
 
     /// Whether the client still has to authenticate and the upstream manages the users.
-    pub fn is_unauthenticated_upstream(&self) -> bool {
+    pub fn needs_upstream_login(&self) -> bool {
         self.account.is_none() && self.must_authenticate()
     }
 
@@ -172,16 +184,16 @@ impl Auth {
     }
 
     /// Whether Lockgate must check for a required password, or update the upstream identity, before it sends the next command.
-    pub fn needs_admission_check(&self) -> bool {
+    pub fn needs_auth_check(&self) -> bool {
         if self.needs_identity_sync() {
             return true;
         }
-        match (&self.key.identity, self.admission) {
+        match (&self.key.identity, self.auth_check) {
             (Identity::Service | Identity::Named(_) | Identity::Mirrored(_), _) => false,
-            (_, Admission::Unchecked) => true,
-            (_, Admission::Inconclusive) => self.worker.links().is_available(),
-            (Identity::Unauthenticated, Admission::Checked) => !self.worker.links().reachability.auth_required(),
-            (Identity::Anonymous, Admission::Checked) => false,
+            (_, AuthCheckStatus::Unchecked) => true,
+            (_, AuthCheckStatus::Inconclusive) => self.worker.links().is_available(),
+            (Identity::Unauthenticated, AuthCheckStatus::Checked) => !self.worker.links().reachability.auth_required(),
+            (Identity::Anonymous, AuthCheckStatus::Checked) => false,
         }
     }
 
@@ -189,8 +201,8 @@ impl Auth {
         if self.must_authenticate() {
             return UNAUTHENTICATED_LIMITS;
         }
-        let bulk_max = self.worker.links().upstream_info().bulk_max_bytes;
-        RequestLimits { args_max: i32::MAX as u64, bulk_max, unauthenticated: false }
+        let bulk_max_bytes = self.worker.links().upstream_info().bulk_max_bytes;
+        RequestLimits { args_max: i32::MAX as u64, bulk_max_bytes, is_unauthenticated: false }
     }
 
     /// Sends one stateless request with this client's identity, and returns the reply.
@@ -200,29 +212,29 @@ impl Auth {
 
     /// The link settings for validating this client's commands upstream. An unauthenticated client gets the defaults: it cannot set a
     /// protocol or database, and neither affects the reply.
-    pub fn validation_key(&self) -> LinkKey {
-        if self.is_unauthenticated_upstream() { UNAUTHENTICATED_KEY } else { self.key.clone() }
+    pub fn validation_link_key(&self) -> LinkKey {
+        if self.needs_upstream_login() { UNAUTHENTICATED_LINK_KEY } else { self.key.clone() }
     }
 
     /// Sends an `AUTH`, `HELLO` or `SELECT` that changes the link settings to `key`, and returns the upstream's reply. It runs on an
     /// existing link with those settings, or on a new link that is then kept for reuse.
-    pub async fn validate_upstream(&self, request: Vec<u8>, key: &LinkKey) -> StepResult<Vec<u8>> {
+    pub async fn validate_on_upstream(&self, request: Vec<u8>, key: &LinkKey) -> SerialResult<Vec<u8>> {
         let router = self.worker.router.clone();
         // The command changes nothing on a link that already has these settings, so any such link can validate it. Permissions are
         // respected: `AUTH` and `HELLO` need none, and `SELECT` runs as the client's user.
-        if router.available_master().connected_pool(key).is_some() {
+        if router.available_master().pool_if_connected(key).is_some() {
             return Ok(router.call(key.clone(), request).await?);
         }
         let changes_identity = key.identity != self.key.identity;
         let link_key = if changes_identity {
-            self.throttle(&key.identity).await.map_err(StepError::Reply)?;
+            self.throttle_login(&key.identity).await.map_err(SerialError::Reply)?;
             // Any connection can check a password. Use an anonymous one, because the client's previous password may no longer be valid.
             LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 }
         } else {
-            self.validation_key()
+            self.validation_link_key()
         };
-        let (links, mut link) = router.take_dedicated_to(Router::available_master, &link_key).await?;
-        let reply = link.request(&request).await.map_err(StepError::link_lost)?;
+        let (links, mut link) = router.take_dedicated_link_to(Router::available_master, &link_key).await?;
+        let reply = link.request(&request).await.map_err(SerialError::link_lost)?;
         if !is_error(&reply) {
             if changes_identity {
                 self.worker.shared.auth_throttle.record_success(&key.identity);
@@ -237,12 +249,12 @@ impl Auth {
 
     /// Delays an authentication attempt if wrong passwords came from the client's address. Returns an error frame if too many attempts are
     /// waiting.
-    pub async fn throttle(&self, claimed: &Identity) -> Result<(), Vec<u8>> {
+    pub async fn throttle_login(&self, claimed: &Identity) -> Result<(), Vec<u8>> {
         let throttle = &self.worker.shared.auth_throttle;
         if throttle.was_accepted_before(claimed) {
             return Ok(());
         }
-        let wait = throttle.reserve_attempt(self.info.origin.address, Instant::now()).map_err(|rejected| {
+        let wait = throttle.schedule_auth_attempt(self.info.origin.peer_ip, Instant::now()).map_err(|rejected| {
             let seconds = rejected.retry_after.as_secs();
             error_reply(format!("ERR too many wrong passwords from your address; try again in {seconds} seconds"))
         })?;
@@ -254,9 +266,9 @@ impl Auth {
 
     /// Records a wrong password in the authentication throttle and the audit log.
     pub fn record_wrong_password(&self, claimed: &Identity) {
-        self.worker.shared.auth_throttle.record_failure(self.info.origin.address, Instant::now());
+        self.worker.shared.auth_throttle.record_failure(self.info.origin.peer_ip, Instant::now());
         if let Identity::Named(credentials) = claimed {
-            self.audit(&AuditEvent::AuthFailed, credentials.name());
+            self.audit(&AuditEvent::AuthFailed, credentials.user_or_default());
         }
     }
 
@@ -264,7 +276,7 @@ impl Auth {
     pub fn audit(&self, event: &AuditEvent, user: &[u8]) {
         let lock_service = self.worker.lock_service();
         if lock_service.events().audit().is_some() {
-            let by = EventClient { session: self.info.id, user: user.into() };
+            let by = EventClient { session_id: self.info.id, user: user.into() };
             lock_service.events().emit_audit_event(event, &by, lock_service.unix_ms());
         }
     }
@@ -272,8 +284,8 @@ impl Auth {
     /// Records a command that was denied to a Lockgate user in the ACL log and the audit log.
     pub fn log_denial(&self, refusal: &Refusal, is_multi: bool, command: &[u8]) {
         let (Some(account), Some((reason, object))) = (self.account(), &refusal.log_entry) else { return };
-        let context = if is_multi { Context::Multi } else { Context::TopLevel };
-        account.accounts.log_denial(*reason, context, object, self.user(), &client_info_line(&self.info));
+        let context = if is_multi { AclLogContext::Multi } else { AclLogContext::TopLevel };
+        account.user_store.log_denial(*reason, context, object, self.user(), &client_info_line(&self.info));
         let lock_service = self.worker.lock_service();
         if lock_service.events().audit().is_none() {
             return;
@@ -282,31 +294,31 @@ impl Auth {
         if let Ok(request) = LockRequest::parse(&argv)
             && let Some(key) = request.keys().first()
         {
-            let by = EventClient { session: self.info.id, user: self.user().into() };
-            lock_service.record_acl_denial(&by, self.key.db, key, &String::from_utf8_lossy(&refusal.line));
+            let by = EventClient { session_id: self.info.id, user: self.user().into() };
+            lock_service.record_acl_denial(&by, self.key.db, key, &String::from_utf8_lossy(&refusal.error_text));
         } else if let Some(name) = argv.first() {
-            self.audit(&AuditEvent::denied(name, &refusal.line), self.user());
+            self.audit(&AuditEvent::denied(name, &refusal.error_text), self.user());
         }
     }
 
     /// Counts the connection towards its user's limit (`acl.limits.NAME.max_connections`). Over the limit, the connection is closed, with
     /// an error unless `already_replied`.
-    pub fn acquire_permit(&mut self, already_replied: bool) -> StepResult {
+    pub fn acquire_connection_permit(&mut self, already_replied: bool) -> SerialResult {
         let limits = self.worker.lock_service().user_limits();
         if !limits.has_limits() {
             return Ok(());
         }
         let user = self.info.profile().user.clone();
-        if self.permit.as_ref().is_some_and(|permit| permit.belongs_to(&user)) {
+        if self.connection_permit.as_ref().is_some_and(|permit| permit.belongs_to_user(&user)) {
             return Ok(());
         }
-        self.permit = None;
-        self.permit = limits.reserve_connection(&user).map_err(|line| {
+        self.connection_permit = None;
+        self.connection_permit = limits.reserve_connection(&user).map_err(|line| {
             static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-            if let Some(times) = LOG_LIMITER.record() {
+            if let Some(times) = LOG_LIMITER.record_occurrence() {
                 tracing::warn!(times, user = %user.escape_ascii(), addr = self.info.origin.peer, "a client was rejected: {line}");
             }
-            StepError::Close(if already_replied { Vec::new() } else { error_reply(line) })
+            SerialError::Close(if already_replied { Vec::new() } else { error_reply(line) })
         })?;
         Ok(())
     }
@@ -314,18 +326,20 @@ impl Auth {
 
 /// The link settings of a new connection. If the client's TLS certificate names a `user`, the client acts as that user, provided that the
 /// upstream accepts the user without a password.
-fn initial_key(worker: &Worker, user: Option<&str>) -> LinkKey {
+fn initial_link_key(worker: &Worker, user: Option<&str>) -> LinkKey {
     let shared = &worker.shared;
     let identity = match user {
         // Lockgate authorizes the commands itself.
-        _ if shared.accounts.as_ref().is_some_and(|accounts| !accounts.is_passthrough) => Identity::Service,
+        _ if shared.acl_accounts.as_ref().is_some_and(|accounts| !accounts.forwards_client_credentials) => {
+            Identity::Service
+        }
         Some(user) => Identity::Named(Rc::new(Credentials { user: Some(user.into()), password: Vec::new() })),
-        None if shared.config.trust_clients => Identity::Service,
+        None if shared.startup_config.trust_clients => Identity::Service,
         None => Identity::Unauthenticated,
     };
     LinkKey { identity, db: worker.router.default_db(), resp: Resp::V2 }
 }
 
 pub fn upstream_user(identity: &Identity) -> &[u8] {
-    if let Identity::Named(credentials) = identity { credentials.name() } else { b"default" }
+    if let Identity::Named(credentials) = identity { credentials.user_or_default() } else { b"default" }
 }

@@ -1,14 +1,14 @@
 //! Parses `HELLO`, `AUTH` and `SELECT`, and inspects their replies. No I/O.
 
-use crate::wire::{encoded, parse_unsigned, replace_integer};
+use crate::wire::{encoded, parse_unsigned, replace_reply_integer};
 use lockgate_core::domain::{Db, Resp};
-use lockgate_resp::commands::client::truncate_name;
+use lockgate_resp::commands::client::truncate_client_name;
 use lockgate_upstream::connect::Credentials;
 
 /// A `HELLO` command, parsed up to its first invalid argument.
 #[derive(Default)]
 #[cfg_attr(test, derive(Debug, PartialEq))]
-pub struct Hello {
+pub struct HelloCommand {
     pub resp: Option<Resp>,
     pub options: Vec<HelloOption>,
     /// All arguments were valid options.
@@ -26,19 +26,19 @@ impl HelloOption {
         if let HelloOption::Auth(credentials) = self { Some(credentials) } else { None }
     }
 
-    pub fn name(&self) -> Option<&[u8]> {
+    pub fn client_name(&self) -> Option<&[u8]> {
         if let HelloOption::Name(name) = self { Some(name) } else { None }
     }
 }
 
-impl Hello {
-    pub fn parse(args: &[&[u8]]) -> Hello {
-        let mut hello = Hello { is_fully_parsed: true, ..Hello::default() };
+impl HelloCommand {
+    pub fn parse(args: &[&[u8]]) -> HelloCommand {
+        let mut hello = HelloCommand { is_fully_parsed: true, ..HelloCommand::default() };
         let Some(version) = args.get(1) else { return hello };
         hello.resp = match *version {
             b"2" => Some(Resp::V2),
             b"3" => Some(Resp::V3),
-            _ => return Hello::default(),
+            _ => return HelloCommand::default(),
         };
         let mut rest = args.get(2..).unwrap_or_default();
         while let Some(option) = rest.first() {
@@ -50,10 +50,10 @@ impl Hello {
                 }
                 // As in Redis, a name is printable ASCII without spaces.
                 (b"setname", [_, name, rest @ ..]) if name.iter().all(u8::is_ascii_graphic) => {
-                    hello.options.push(HelloOption::Name(truncate_name(name).to_vec()));
+                    hello.options.push(HelloOption::Name(truncate_client_name(name).to_vec()));
                     rest
                 }
-                _ => return Hello { is_fully_parsed: false, ..hello },
+                _ => return HelloCommand { is_fully_parsed: false, ..hello },
             };
         }
         hello
@@ -69,12 +69,12 @@ impl Hello {
         self.options.iter().rev().find_map(HelloOption::credentials)
     }
 
-    pub fn name(&self) -> Option<&[u8]> {
-        self.options.iter().rev().find_map(HelloOption::name)
+    pub fn client_name(&self) -> Option<&[u8]> {
+        self.options.iter().rev().find_map(HelloOption::client_name)
     }
 
     /// The `HELLO` to send upstream. Lockgate stores the client name itself, so it omits `SETNAME` if that cannot change the reply.
-    pub fn request(&self, command: &[u8]) -> Vec<u8> {
+    pub fn upstream_request(&self, command: &[u8]) -> Vec<u8> {
         if !self.is_atomic() {
             return command.to_vec();
         }
@@ -102,7 +102,7 @@ pub fn auth_credentials(args: &[&[u8]]) -> Option<Credentials> {
 pub fn command_credentials(argv: &[&[u8]]) -> Option<Credentials> {
     match argv.first()?.to_ascii_lowercase().as_slice() {
         b"auth" => auth_credentials(argv),
-        b"hello" => Hello::parse(argv).auth().cloned(),
+        b"hello" => HelloCommand::parse(argv).auth().cloned(),
         _ => None,
     }
 }
@@ -126,8 +126,8 @@ pub fn selected_db(argv: &[&[u8]], databases: u32) -> Option<Db> {
 }
 
 /// Replaces the client ID in a `HELLO` reply with Lockgate's.
-pub fn with_client_id(reply: Vec<u8>, id: u64) -> Vec<u8> {
-    replace_integer(reply, b"$2\r\nid\r\n:", |_| Some(id))
+pub fn replace_hello_client_id(reply: Vec<u8>, id: u64) -> Vec<u8> {
+    replace_reply_integer(reply, b"$2\r\nid\r\n:", |_| Some(id))
 }
 
 #[cfg(test)]
@@ -137,18 +137,18 @@ mod tests {
     impl std::fmt::Debug for HelloOption {
         /// Omits passwords.
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str(if self.name().is_some() { "Name" } else { "Auth" })
+            f.write_str(if self.client_name().is_some() { "Name" } else { "Auth" })
         }
     }
 
     #[test]
     fn hello_is_parsed_only_as_far_as_the_upstream_accepts_it() {
-        let parse = |line: &str| Hello::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-        assert_eq!(parse("HELLO"), Hello { is_fully_parsed: true, ..Hello::default() });
+        let parse = |line: &str| HelloCommand::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        assert_eq!(parse("HELLO"), HelloCommand { is_fully_parsed: true, ..HelloCommand::default() });
         let full = parse("hello 3 auth u p setname bob");
         assert!(full.is_atomic());
-        assert_eq!(full.request(b""), encoded(&[b"HELLO", b"3", b"AUTH", b"u", b"p"]));
-        assert_eq!(full.name(), Some(&b"bob"[..]));
+        assert_eq!(full.upstream_request(b""), encoded(&[b"HELLO", b"3", b"AUTH", b"u", b"p"]));
+        assert_eq!(full.client_name(), Some(&b"bob"[..]));
         for bad in ["HELLO 4", "HELLO 3 AUTH u", "HELLO 3 SETNAME", "HELLO 3 NONSENSE", "HELLO 03"] {
             assert!(!parse(bad).is_atomic() && parse(bad).options.is_empty(), "{bad}");
         }
@@ -162,17 +162,17 @@ mod tests {
             ("HELLO 3 AUTH u p AUTH v q", 2),
             ("HELLO 3 AUTH u p SETNAME x SETNAME", 2),
         ] {
-            let hello = Hello::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+            let hello = HelloCommand::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
             assert!(!hello.is_atomic(), "{line}");
             assert_eq!(hello.options.len(), options, "{line}");
-            assert_eq!(hello.request(b"as it came"), b"as it came");
+            assert_eq!(hello.upstream_request(b"as it came"), b"as it came");
         }
     }
 
     #[test]
     fn the_client_id_in_hello_is_lockgates() {
         let reply = b"%2\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:12345\r\n".to_vec();
-        assert_eq!(with_client_id(reply, 7), b"%2\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:7\r\n");
+        assert_eq!(replace_hello_client_id(reply, 7), b"%2\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:7\r\n");
     }
 
     #[test]

@@ -6,48 +6,49 @@ use std::collections::HashSet;
 use lockgate_core::domain::Db;
 use lockgate_resp::commands::SubscriptionKind;
 
-const QUEUED_MAX_BYTES: usize = 1 << 20;
+const TRANSACTION_RECORD_MAX_BYTES: usize = 1 << 20;
 const CHANNEL_NAMES_MAX_BYTES: usize = 64 << 10;
 
 /// The open transaction and the subscriptions of one dedicated link.
 #[derive(Default)]
 pub struct AclRecheckState {
-    pub users_version: u64,
-    queued: Option<QueuedTransaction>,
+    pub user_list_version: u64,
+    transaction: Option<QueuedTransaction>,
     /// The subscribed channels and patterns, indexed by `SubscriptionKind`.
-    names: [HashSet<Box<[u8]>>; 3],
-    name_bytes: usize,
-    has_overflowed: bool,
+    subscriptions: [HashSet<Box<[u8]>>; 3],
+    subscription_bytes: usize,
+    has_too_many_channels: bool,
 }
 
 /// The commands sent so far in an open transaction.
 #[derive(Default)]
 struct QueuedTransaction {
     /// The version of the user list at `MULTI`.
-    users_version: u64,
+    user_list_version: u64,
     commands: Vec<Vec<u8>>,
-    bytes: usize,
+    total_bytes: usize,
     db: Option<Db>,
 }
 
 impl AclRecheckState {
-    pub fn new(users_version: u64) -> Self {
-        AclRecheckState { users_version, ..Default::default() }
+    pub fn new(user_list_version: u64) -> Self {
+        AclRecheckState { user_list_version, ..Default::default() }
     }
 
     pub fn begin_transaction(&mut self) {
-        self.queued.get_or_insert(QueuedTransaction { users_version: self.users_version, ..Default::default() });
+        self.transaction
+            .get_or_insert(QueuedTransaction { user_list_version: self.user_list_version, ..Default::default() });
     }
 
     pub fn end_transaction(&mut self) {
-        self.queued = None;
+        self.transaction = None;
     }
 
     /// Records `command` if a transaction is open.
     pub fn record_command(&mut self, command: &[u8]) {
-        if let Some(queued) = &mut self.queued {
-            queued.bytes = queued.bytes.saturating_add(command.len());
-            match queued.bytes <= QUEUED_MAX_BYTES {
+        if let Some(queued) = &mut self.transaction {
+            queued.total_bytes = queued.total_bytes.saturating_add(command.len());
+            match queued.total_bytes <= TRANSACTION_RECORD_MAX_BYTES {
                 true => queued.commands.push(command.to_vec()),
                 false => queued.commands = Vec::new(),
             }
@@ -56,61 +57,64 @@ impl AclRecheckState {
 
     /// Records a queued `SELECT`, which sets the database of the commands after it.
     pub fn record_select(&mut self, db: Db) {
-        if let Some(queued) = &mut self.queued {
+        if let Some(queued) = &mut self.transaction {
             queued.db = Some(db);
         }
     }
 
     pub fn effective_db(&self, db: Db) -> Db {
-        self.queued.as_ref().and_then(|queued| queued.db).unwrap_or(db)
+        self.transaction.as_ref().and_then(|queued| queued.db).unwrap_or(db)
     }
 
     /// Records that a command was too large to be stored, so the transaction cannot be rechecked.
     pub fn mark_transaction_too_large(&mut self) {
-        if let Some(queued) = &mut self.queued {
-            (queued.bytes, queued.commands) = (usize::MAX, Vec::new());
+        if let Some(queued) = &mut self.transaction {
+            (queued.total_bytes, queued.commands) = (usize::MAX, Vec::new());
         }
     }
 
-    pub fn is_stale(&self) -> bool {
-        self.queued.as_ref().is_some_and(|queued| queued.users_version != self.users_version)
+    pub fn has_stale_transaction(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|queued| queued.user_list_version != self.user_list_version)
     }
 
     /// Takes the queued commands. Returns `None` if they exceeded the size limit.
-    pub fn take_queued(&mut self) -> Option<Vec<Vec<u8>>> {
-        self.queued.take().filter(|queued| queued.bytes <= QUEUED_MAX_BYTES).map(|queued| queued.commands)
+    pub fn take_queued_commands(&mut self) -> Option<Vec<Vec<u8>>> {
+        self.transaction
+            .take()
+            .filter(|queued| queued.total_bytes <= TRANSACTION_RECORD_MAX_BYTES)
+            .map(|queued| queued.commands)
     }
 
     pub fn record_subscribe(&mut self, kind: SubscriptionKind, names: &[&[u8]]) {
         for name in names {
-            if self.name_bytes.saturating_add(name.len()) > CHANNEL_NAMES_MAX_BYTES {
-                self.has_overflowed = true;
+            if self.subscription_bytes.saturating_add(name.len()) > CHANNEL_NAMES_MAX_BYTES {
+                self.has_too_many_channels = true;
                 return;
             }
-            if self.names[kind as usize].insert((*name).into()) {
-                self.name_bytes += name.len();
+            if self.subscriptions[kind as usize].insert((*name).into()) {
+                self.subscription_bytes += name.len();
             }
         }
     }
 
     /// Removes `names`, or all subscriptions of this kind if `names` is empty.
     pub fn record_unsubscribe(&mut self, kind: SubscriptionKind, names: &[&[u8]]) {
-        self.names[kind as usize].retain(|name| !names.is_empty() && !names.contains(&&**name));
-        self.name_bytes = self.names.iter().flatten().map(|name| name.len()).sum();
+        self.subscriptions[kind as usize].retain(|name| !names.is_empty() && !names.contains(&&**name));
+        self.subscription_bytes = self.subscriptions.iter().flatten().map(|name| name.len()).sum();
     }
 
     /// The subscribed channels, including shard channels.
     pub fn channels(&self) -> impl Iterator<Item = &[u8]> {
-        self.names_of(SubscriptionKind::Plain).chain(self.names_of(SubscriptionKind::Shard))
+        self.subscribed_names(SubscriptionKind::Plain).chain(self.subscribed_names(SubscriptionKind::Shard))
     }
 
     /// The subscribed patterns. If some subscriptions did not fit in the record, adds a pattern that fails the ACL check.
     pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
-        self.names_of(SubscriptionKind::Pattern).chain(self.has_overflowed.then_some(&b"\0"[..]))
+        self.subscribed_names(SubscriptionKind::Pattern).chain(self.has_too_many_channels.then_some(&b"\0"[..]))
     }
 
-    fn names_of(&self, kind: SubscriptionKind) -> impl Iterator<Item = &[u8]> {
-        self.names[kind as usize].iter().map(|name| &**name)
+    fn subscribed_names(&self, kind: SubscriptionKind) -> impl Iterator<Item = &[u8]> {
+        self.subscriptions[kind as usize].iter().map(|name| &**name)
     }
 }
 
@@ -124,18 +128,18 @@ mod tests {
         recheck.record_command(b"GET a");
         recheck.begin_transaction();
         recheck.record_command(b"GET b");
-        assert!(!recheck.is_stale());
-        recheck.users_version = 2;
-        assert!(recheck.is_stale());
-        assert_eq!(recheck.take_queued(), Some(vec![b"GET b".to_vec()]));
-        assert!(!recheck.is_stale());
+        assert!(!recheck.has_stale_transaction());
+        recheck.user_list_version = 2;
+        assert!(recheck.has_stale_transaction());
+        assert_eq!(recheck.take_queued_commands(), Some(vec![b"GET b".to_vec()]));
+        assert!(!recheck.has_stale_transaction());
         recheck.begin_transaction();
-        recheck.record_command(&vec![0; QUEUED_MAX_BYTES + 1]);
-        assert_eq!(recheck.take_queued(), None, "the transaction exceeded the size limit");
+        recheck.record_command(&vec![0; TRANSACTION_RECORD_MAX_BYTES + 1]);
+        assert_eq!(recheck.take_queued_commands(), None, "the transaction exceeded the size limit");
         recheck.begin_transaction();
         recheck.end_transaction();
-        recheck.users_version = 3;
-        assert!(!recheck.is_stale());
+        recheck.user_list_version = 3;
+        assert!(!recheck.has_stale_transaction());
     }
 
     #[test]

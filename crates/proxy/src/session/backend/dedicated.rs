@@ -3,14 +3,15 @@
 use std::task::{Context, Poll};
 
 use super::acl_recheck::AclRecheckState;
-use super::plan::{DedicatedPlan, plan_dedicated};
+use super::plan::{DedicatedPlan, plan_dedicated_command};
 use super::replies::ReplyReader;
 use super::state::{
-    ChannelCommand, CommandEffect, ConnectionState, ExpectedReply, LinkCleanup, Modes, StateChange, StoredArgs,
+    CommandEffect, ConnectionModes, ConnectionState, DeferredCommandArgs, ExpectedReply, LinkCleanup, StateChange,
+    SubscriptionCommand,
 };
-use crate::session::{Auth, Client, Disconnected};
-use crate::wire::{DISCARD, EXEC, MULTI, error_reply, split_args};
-use lockgate_acl::{Permitted, PermittedPrefix, Refusal};
+use crate::session::{Client, Disconnected, SessionAuth};
+use crate::wire::{DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, error_reply, split_args};
+use lockgate_acl::{AuthorizedFrame, PartialCommandPermit, Refusal};
 use lockgate_core::domain::Db;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, SubscriptionKind};
@@ -20,7 +21,7 @@ use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 
 /// Marks a position in an `EXEC` reply. Every server queues this command without a permission, and fails it with a syntax error.
-pub const MARKER_COMMAND: &[u8] = b"*4\r\n$4\r\nAUTH\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\n";
+pub const EXEC_MARKER_COMMAND: &[u8] = b"*4\r\n$4\r\nAUTH\r\n$0\r\n\r\n$0\r\n\r\n$0\r\n\r\n";
 /// A command that every server rejects, without side effects.
 pub const FAILING_COMMAND: &[u8] = b"*1\r\n$6\r\nCLIENT\r\n";
 /// A write that changes no data. It makes `WAIT` cover earlier writes on shared links, and tests whether writes are paused.
@@ -33,17 +34,17 @@ pub struct DedicatedBackend {
     /// Relay mode: the session keeps this link for life, and forwards unchanged the commands that Lockgate emulates on shared links.
     pub is_relay: bool,
     /// The upstream has closed the link, or reading from it has failed.
-    pub is_lost: bool,
+    pub is_link_lost: bool,
     /// The client may have written through other upstream links. Its next `WAIT` must also wait for those writes.
-    has_writes_elsewhere: bool,
+    wrote_on_other_links: bool,
     /// `CLIENT CACHING` was sent, and applies to the next command.
-    is_caching_pending: bool,
+    is_client_caching_pending: bool,
     /// The client's subscriptions to Lockgate's event channels.
     event_subscriptions: SubscriptionGuard,
     /// Set while a big command is forwarded in parts: how to handle its reply once it is complete, and its ACL approval.
-    pub streaming: Option<(DedicatedPlan, PermittedPrefix)>,
+    pub streamed_command: Option<(DedicatedPlan, PartialCommandPermit)>,
     /// Data for authorizing commands again when permissions change. Only for Lockgate's own users.
-    pub recheck: Option<Box<AclRecheckState>>,
+    pub acl_recheck: Option<Box<AclRecheckState>>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -55,30 +56,30 @@ pub enum ForwardOutcome {
 }
 
 impl DedicatedBackend {
-    pub fn new(link: DedicatedLink, is_relay: bool, had_big_reply: bool, client: &Client, auth: &Auth) -> Self {
+    pub fn new(link: DedicatedLink, is_relay: bool, had_big_reply: bool, client: &Client, auth: &SessionAuth) -> Self {
         DedicatedBackend {
             link,
             state: ConnectionState::new(auth.key().resp),
             reader: ReplyReader::new((!is_relay).then_some(client.info().id), had_big_reply),
             is_relay,
-            is_lost: false,
-            has_writes_elsewhere: !is_relay,
-            is_caching_pending: false,
+            is_link_lost: false,
+            wrote_on_other_links: !is_relay,
+            is_client_caching_pending: false,
             event_subscriptions: SubscriptionGuard::new(client.worker.lock_service().events()),
-            streaming: None,
-            recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.users_version))),
+            streamed_command: None,
+            acl_recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.user_list_version))),
         }
     }
 
     /// Returns the upstream link to the pool, after a `RESET` if needed, or closes it if it cannot be reused.
     pub fn release(self, client: &Client) {
-        let is_reusable = client.info().detach_link();
-        ConnectionState::default().publish(&client.info().status);
+        let is_reusable = client.info().detach_dedicated_link();
+        ConnectionState::default().publish_status(&client.info().status);
         if !is_reusable || !self.state.has_no_pending() || !self.is_idle() {
             return;
         }
         let links = client.worker.links();
-        match self.state.cleanup() {
+        match self.state.required_cleanup() {
             LinkCleanup::NotNeeded => links.dedicated.put_back(self.link),
             LinkCleanup::Reset if injected_bug("reuse-link-without-reset") => links.dedicated.put_back(self.link),
             LinkCleanup::Reset => links.dedicated.reset_and_put_back(self.link),
@@ -86,68 +87,68 @@ impl DedicatedBackend {
         }
     }
 
-    pub fn modes(&self) -> &Modes {
+    pub fn modes(&self) -> &ConnectionModes {
         &self.state.modes
     }
 
     /// Whether the session could continue on shared links.
     pub fn is_releasable(&self) -> bool {
-        !self.is_relay && self.state.is_default() && self.is_idle() && self.reader.big_reply_countdown == 0
+        !self.is_relay && self.state.is_stateless() && self.is_idle() && self.reader.big_reply_cooldown == 0
     }
 
     /// Whether no partial command or reply is in transit on the link.
     fn is_idle(&self) -> bool {
         self.reader.is_empty()
-            && self.streaming.is_none()
-            && self.link.backlog() == 0
-            && self.link.scanner.is_at_boundary()
+            && self.streamed_command.is_none()
+            && self.link.unwritten_bytes() == 0
+            && self.link.scanner.is_between_frames()
     }
 
     /// Whether a push can be sent to the client without splitting a frame.
     pub fn is_between_frames(&self) -> bool {
-        self.state.is_between_replies() && self.link.scanner.is_at_boundary()
+        self.state.is_between_replies() && self.link.scanner.is_between_frames()
     }
 
     /// Whether the user list has changed since the open transaction began.
     pub fn has_stale_transaction(&self) -> bool {
-        self.recheck.as_deref().is_some_and(AclRecheckState::is_stale)
+        self.acl_recheck.as_deref().is_some_and(AclRecheckState::has_stale_transaction)
     }
 
     /// The database of the next command: that of a `SELECT` queued in the open transaction, or else the connection's `db`.
     pub fn effective_db(&self, db: Db) -> Db {
-        self.recheck.as_ref().map_or(db, |recheck| recheck.effective_db(db))
+        self.acl_recheck.as_ref().map_or(db, |recheck| recheck.effective_db(db))
     }
 
     /// Whether Lockgate may answer the next command itself. This requires a known user, and no transaction, `MONITOR` or replication.
-    pub fn may_intercept(&self) -> bool {
-        self.executes_immediately() && !self.state.changes.is_user_unknown
+    pub fn may_answer_locally(&self) -> bool {
+        self.runs_immediately() && !self.state.session_changes.is_user_unknown
     }
 
     /// Whether the upstream runs a command at once (no `MULTI`), and sends nothing but pub/sub messages before its reply.
-    pub fn executes_immediately(&self) -> bool {
+    pub fn runs_immediately(&self) -> bool {
         self.accepts_internal_commands() && !self.modes().is_monitor
     }
 
     /// Whether Lockgate can send its own commands on the link. It cannot inside a transaction or a replication stream.
     pub fn accepts_internal_commands(&self) -> bool {
-        !self.state.is_multi && !self.modes().is_opaque
+        !self.state.is_multi && !self.modes().is_raw_stream
     }
 
     /// Forwards the next bytes from the upstream to the client. Returns `false` if none can be processed now.
     pub fn read_replies(&mut self, cx: &mut Context<'_>, client: &Client) -> Result<bool, Disconnected> {
         let (output, budget) = (&client.output, &client.worker.task_budget.replies);
         // Backpressure: a slow client's replies stay on the upstream. Flushing the client's output wakes this task.
-        if !output.is_keeping_up() || self.state.due_command.is_some() || budget.yield_if_exhausted(cx) {
+        if !output.is_keeping_up() || self.state.due_local_command.is_some() || budget.yield_if_exhausted(cx) {
             return Ok(false);
         }
         let mut scratch = client.worker.router.read_buffer().borrow_mut();
-        let unread = std::mem::take(&mut self.reader.unread);
+        let unread = std::mem::take(&mut self.reader.unprocessed_bytes);
         let mut bytes = &unread[..];
         if bytes.is_empty() {
             let Poll::Ready(read) = self.link.poll_read(cx, &mut scratch) else { return Ok(false) };
             let Ok(n @ 1..) = read else {
                 // The connection state is lost with the link, as when a direct connection to Redis breaks.
-                self.is_lost = true;
+                self.is_link_lost = true;
                 output.flush_now();
                 return Err(Disconnected);
             };
@@ -159,98 +160,98 @@ impl DedicatedBackend {
     }
 
     /// Takes the queued command that Lockgate must now execute for the `EXEC` reply, and the upstream's reply to its placeholder.
-    pub fn take_due_command(&mut self) -> Option<(StoredArgs, Vec<u8>)> {
-        Some((self.state.due_command.clone()?, self.reader.take_captured()))
+    pub fn take_due_local_command(&mut self) -> Option<(DeferredCommandArgs, Vec<u8>)> {
+        Some((self.state.due_local_command.clone()?, self.reader.take_captured_reply()))
     }
 
     pub fn send(&mut self, command: &[u8], expected: ExpectedReply) {
-        self.link.push(command);
-        self.state.expect(expected);
+        self.link.queue_request(command);
+        self.state.expect_reply(expected);
     }
 
     /// Forwards a client command, and records the effect to apply if it succeeds.
-    pub fn forward_entry(&mut self, command: &[u8], entry: CommandEffect) {
+    pub fn forward_with_effect(&mut self, command: &[u8], entry: CommandEffect) {
         self.send(command, entry.into());
     }
 
     /// Answers the current command with `error`. A failing command is sent in its place, which keeps the reply in order and aborts an open
     /// transaction.
-    pub fn reject(&mut self, error: Vec<u8>) {
+    pub fn reject_command(&mut self, error: Vec<u8>) {
         self.send(FAILING_COMMAND, ExpectedReply::Replace(error.into()));
     }
 
     /// Answers `command` with its ACL denial, which affects an open transaction as the upstream's own denial would.
-    pub fn refuse(&mut self, refusal: &Refusal, command: &[u8]) {
+    pub fn deny_by_acl(&mut self, refusal: &Refusal, command: &[u8]) {
         // A denied `EXEC` ends the transaction.
         match args(command).next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) {
-            true => self.discard(error_reply(&refusal.line)),
-            false => self.reject(error_reply(&refusal.line)),
+            true => self.discard_transaction(error_reply(&refusal.error_text)),
+            false => self.reject_command(error_reply(&refusal.error_text)),
         }
     }
 
     /// Records a client command of the open transaction, so that it can be authorized again if permissions change.
-    pub fn record_queued(&mut self, command: &[u8]) {
-        if let Some(recheck) = &mut self.recheck {
+    pub fn record_queued_command(&mut self, command: &[u8]) {
+        if let Some(recheck) = &mut self.acl_recheck {
             recheck.record_command(command);
         }
     }
 
     /// Queues a placeholder for an `ACL` command in a transaction. Lockgate executes the real command during `EXEC`.
-    pub fn queue_acl(&mut self, command: &[u8]) {
-        self.record_queued(command);
-        self.forward_entry(MARKER_COMMAND, CommandEffect::Local(args(command).map(Box::from).collect()));
+    pub fn queue_acl_command(&mut self, command: &[u8]) {
+        self.record_queued_command(command);
+        self.forward_with_effect(EXEC_MARKER_COMMAND, CommandEffect::Local(args(command).map(Box::from).collect()));
     }
 
     /// Discards the open transaction. The client gets `reply` instead of the upstream's.
-    pub fn discard(&mut self, reply: Vec<u8>) {
-        self.record_for_recheck(ConnectionEffect::Discard, DISCARD, &[]);
-        self.send(DISCARD, ExpectedReply::Discarded(reply.into()));
+    pub fn discard_transaction(&mut self, reply: Vec<u8>) {
+        self.record_for_acl_recheck(ConnectionEffect::Discard, DISCARD_COMMAND, &[]);
+        self.send(DISCARD_COMMAND, ExpectedReply::Discarded(reply.into()));
     }
 
     pub fn restart_transaction(&mut self) {
-        self.discard(Vec::new());
-        self.record_for_recheck(ConnectionEffect::Multi, MULTI, &[]);
-        self.send(MULTI, ExpectedReply::Multi);
+        self.discard_transaction(Vec::new());
+        self.record_for_acl_recheck(ConnectionEffect::Multi, MULTI_COMMAND, &[]);
+        self.send(MULTI_COMMAND, ExpectedReply::Multi);
     }
 
     /// Ends the transaction after Lockgate has sent the client's `EXEC` itself and read the reply.
     pub fn record_internal_exec(&mut self) {
-        self.record_for_recheck(ConnectionEffect::Exec, EXEC, &[]);
+        self.record_for_acl_recheck(ConnectionEffect::Exec, EXEC_COMMAND, &[]);
         self.state.end_transaction();
     }
 
     /// Records that the link's identity, database and protocol have changed to `key`.
-    pub fn rekey(&mut self, key: LinkKey) {
+    pub fn record_link_key(&mut self, key: LinkKey) {
         self.state.modes.resp = key.resp;
         self.state.modes.require_cleanup(LinkCleanup::Reset);
         self.link.set_key(key);
     }
 
-    pub fn forward_caching(&mut self, command: &[u8]) {
-        self.is_caching_pending = true;
+    pub fn forward_client_caching(&mut self, command: &[u8]) {
+        self.is_client_caching_pending = true;
         self.send(command, ExpectedReply::Plain(1));
     }
 
     /// Uses up a pending `CLIENT CACHING` when the current command bypasses this link. Otherwise it would apply to the next command.
-    pub fn consume_pending_caching(&mut self) {
-        if std::mem::take(&mut self.is_caching_pending) {
-            self.send(MARKER_COMMAND, ExpectedReply::Ignore);
+    pub fn consume_client_caching(&mut self) {
+        if std::mem::take(&mut self.is_client_caching_pending) {
+            self.send(EXEC_MARKER_COMMAND, ExpectedReply::Ignore);
         }
     }
 
     /// Records that the current command was a write that ran on another link.
-    pub fn record_write_elsewhere(&mut self) {
-        self.has_writes_elsewhere = true;
-        self.consume_pending_caching();
+    pub fn record_other_link_write(&mut self) {
+        self.wrote_on_other_links = true;
+        self.consume_client_caching();
     }
 
     /// Sends the last part of the streamed command. Returns `false` if none is being streamed.
     pub fn finish_streaming(&mut self, last_part: &[u8]) -> bool {
-        let Some((plan, _)) = self.streaming.take() else { return false };
-        if let Some(recheck) = &mut self.recheck {
+        let Some((plan, _)) = self.streamed_command.take() else { return false };
+        if let Some(recheck) = &mut self.acl_recheck {
             recheck.mark_transaction_too_large();
         }
-        self.link.push(last_part);
+        self.link.queue_request(last_part);
         self.expect_reply_for(plan, &[]);
         true
     }
@@ -260,44 +261,44 @@ impl DedicatedBackend {
         &mut self,
         table: &CommandTable,
         command: &[u8],
-        frame: &Permitted,
+        frame: &AuthorizedFrame,
         is_paused: bool,
     ) -> ForwardOutcome {
         use ConnectionEffect::{Monitor, Replication, Wait};
-        let (name, argv) = (&command[frame.name.clone()], split_args(command));
-        let plan = plan_dedicated(table, name, &argv);
+        let (name, argv) = (&command[frame.name_range.clone()], split_args(command));
+        let plan = plan_dedicated_command(table, name, &argv);
         let effect = match plan {
             DedicatedPlan::Disconnect => return ForwardOutcome::Disconnect,
             DedicatedPlan::Local => return ForwardOutcome::NotSent,
             DedicatedPlan::Forward { effect, .. } => effect,
         };
-        if matches!(effect, Wait | Monitor | Replication) && !self.state.is_state_known() {
+        if matches!(effect, Wait | Monitor | Replication) && !self.state.has_only_plain_pending() {
             return ForwardOutcome::NotSent;
         }
         // `WAIT` covers only its own connection's writes, and earlier writes used a shared link. So send a no-op write, which replicates
         // after them. Skip it for `WAIT 0` during `CLIENT PAUSE`: the write would block, but that `WAIT` must return immediately.
         if effect == Wait
             && !(is_paused && waits_for_zero_replicas(&argv))
-            && self.may_intercept()
+            && self.may_answer_locally()
             && !self.modes().is_pubsub_only()
-            && std::mem::take(&mut self.has_writes_elsewhere)
+            && std::mem::take(&mut self.wrote_on_other_links)
         {
             self.send(NOOP_WRITE, ExpectedReply::Ignore);
         }
-        self.link.push(command);
+        self.link.queue_request(command);
         let args = argv.get(1..).unwrap_or_default();
-        self.record_for_recheck(effect, command, args);
+        self.record_for_acl_recheck(effect, command, args);
         // A paused write counts as blocking: if the client disconnects meanwhile, the server must not run it.
-        match is_paused && effect == ConnectionEffect::None && is_write(table, name) {
-            true => self.state.expect(ExpectedReply::Blocking),
+        match is_paused && effect == ConnectionEffect::None && is_write_command(table, name) {
+            true => self.state.expect_reply(ExpectedReply::Blocking),
             false => self.expect_reply_for(plan, args),
         }
         ForwardOutcome::Sent
     }
 
     /// Records transactions and subscriptions, so that they can be authorized again if permissions change.
-    fn record_for_recheck(&mut self, effect: ConnectionEffect, command: &[u8], args: &[&[u8]]) {
-        let Some(recheck) = &mut self.recheck else { return };
+    fn record_for_acl_recheck(&mut self, effect: ConnectionEffect, command: &[u8], args: &[&[u8]]) {
+        let Some(recheck) = &mut self.acl_recheck else { return };
         match effect {
             ConnectionEffect::Multi => return recheck.begin_transaction(),
             ConnectionEffect::Exec | ConnectionEffect::Discard => return recheck.end_transaction(),
@@ -311,9 +312,9 @@ impl DedicatedBackend {
     fn expect_reply_for(&mut self, plan: DedicatedPlan, args: &[&[u8]]) {
         use ConnectionEffect::{ReplyOff, ReplyOn, ReplySkip, TrackingOff, TrackingOn};
         let DedicatedPlan::Forward { effect, is_blocking, is_known } = plan else {
-            return self.state.expect(ExpectedReply::Plain(1));
+            return self.state.expect_reply(ExpectedReply::Plain(1));
         };
-        let on_success = |change: StateChange| ExpectedReply::Entry(change.into());
+        let on_success = |change: StateChange| ExpectedReply::WithEffect(change.into());
         let expected = match effect {
             _ if !is_known => on_success(StateChange::Unknown),
             ConnectionEffect::None if is_blocking => ExpectedReply::Blocking,
@@ -327,18 +328,19 @@ impl DedicatedBackend {
                     let is_pattern = kind == SubscriptionKind::Pattern;
                     args.iter().for_each(|name| self.event_subscriptions.subscribe(name, is_pattern));
                 }
-                CommandEffect::Channels(ChannelCommand { kind, name_count: args.len(), acks_received: 0 }).into()
+                CommandEffect::Channels(SubscriptionCommand { kind, channel_count: args.len(), acks_received: 0 })
+                    .into()
             }
             // Redis treats a `MONITOR` client as a replica, and answers its `MONITOR` or `SYNC` only to reject or queue it.
             ConnectionEffect::Monitor | ConnectionEffect::Replication
                 if self.modes().is_monitor && !self.state.is_multi && !self.modes().is_pubsub_only() =>
             {
-                self.link.push(MARKER_COMMAND);
+                self.link.queue_request(EXEC_MARKER_COMMAND);
                 return self.state.expect_error_or_nothing();
             }
             ConnectionEffect::Monitor => on_success(StateChange::Monitor),
             // The link cannot be reused after a command that gets no reply.
-            ConnectionEffect::Replication if has_no_reply(args) => {
+            ConnectionEffect::Replication if is_replconf_ack(args) => {
                 return self.state.modes.apply(&StateChange::Unknown);
             }
             ConnectionEffect::Replication => ExpectedReply::Raw,
@@ -353,12 +355,12 @@ impl DedicatedBackend {
             ReplyOn | ReplyOff | ReplySkip | TrackingOn | TrackingOff => on_success(StateChange::Unknown),
             ConnectionEffect::None | ConnectionEffect::Wait => ExpectedReply::Plain(1),
         };
-        self.state.expect(expected);
+        self.state.expect_reply(expected);
     }
 }
 
 /// Whether `CLIENT PAUSE … WRITE` blocks the command `name`.
-pub fn is_write(table: &CommandTable, name: &[u8]) -> bool {
+pub fn is_write_command(table: &CommandTable, name: &[u8]) -> bool {
     table.find(name).is_some_and(|entry| !entry.is_readonly())
 }
 
@@ -368,6 +370,6 @@ fn waits_for_zero_replicas(argv: &[&[u8]]) -> bool {
 }
 
 /// Whether the arguments are those of `REPLCONF ACK` or `GETACK`, which never get a reply.
-fn has_no_reply(args: &[&[u8]]) -> bool {
+fn is_replconf_ack(args: &[&[u8]]) -> bool {
     args.first().is_some_and(|arg| arg.eq_ignore_ascii_case(b"ack") || arg.eq_ignore_ascii_case(b"getack"))
 }

@@ -8,11 +8,13 @@ mod shared;
 mod state;
 
 pub use self::acl_recheck::AclRecheckState;
-pub use self::dedicated::{DedicatedBackend, FAILING_COMMAND, ForwardOutcome, MARKER_COMMAND, NOOP_WRITE, is_write};
-pub use self::plan::plan_dedicated;
+pub use self::dedicated::{
+    DedicatedBackend, EXEC_MARKER_COMMAND, FAILING_COMMAND, ForwardOutcome, NOOP_WRITE, is_write_command,
+};
+pub use self::plan::plan_dedicated_command;
 pub use self::shared::SharedLinks;
 pub use self::state::{
-    CommandEffect, ConnectionState, ExpectedReply, QueuedSnapshots, ReplyMode, SessionChange, StateChange,
+    CommandEffect, ConnectionState, ExpectedReply, QueuedLockSnapshots, ReplyMode, SessionChange, StateChange,
 };
 
 /// The links that carry a session's commands.

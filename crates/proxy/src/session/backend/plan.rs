@@ -1,6 +1,6 @@
 //! Decides how a command is handled on a dedicated link.
 
-use crate::wire::resolve_entry;
+use crate::wire::command_handling;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling};
 
 #[derive(Clone, Copy)]
@@ -19,11 +19,11 @@ impl DedicatedPlan {
 }
 
 /// Decides how a dedicated link handles the command `name`. `argv` holds the arguments that have arrived so far.
-pub fn plan_dedicated(table: &CommandTable, name: &[u8], argv: &[&[u8]]) -> DedicatedPlan {
+pub fn plan_dedicated_command(table: &CommandTable, name: &[u8], argv: &[&[u8]]) -> DedicatedPlan {
     let Some(entry) = table.find(name) else {
         return DedicatedPlan::Forward { effect: ConnectionEffect::None, is_blocking: false, is_known: false };
     };
-    let (handling, effect) = resolve_entry(entry, argv);
+    let (handling, effect) = command_handling(entry, argv);
     // A command with the wrong arity is rejected and changes nothing, except that `EXEC` still ends the transaction.
     let has_effect = argv.is_empty() || entry.accepts_arg_count(argv.len()) || effect == ConnectionEffect::Exec;
     let effect = if has_effect { effect } else { ConnectionEffect::None };

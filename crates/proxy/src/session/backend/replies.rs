@@ -1,20 +1,20 @@
 //! Reads from a session's dedicated link. Replies and pushes go to the client, and replies to Lockgate's internal commands are captured.
 //! Reading pauses while Lockgate has to produce a reply itself.
 
-use super::state::{ConnectionState, FrameAction, FrameRoute};
-use crate::session::auth::with_client_id;
+use super::state::{ConnectionState, FrameEndAction, FrameRoute};
+use crate::session::auth::replace_hello_client_id;
 use crate::session::client::{BIG_REPLY_BYTES, ClientOutput};
 use crate::session::error::Disconnected;
-use crate::wire::start_push;
+use crate::wire::start_push_frame;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 
 /// After a big reply, the session keeps its dedicated link until this many small replies have followed.
-const REPLIES_AFTER_BIG_REPLY: u32 = 16;
+const BIG_REPLY_COOLDOWN_REPLIES: u32 = 16;
 
 /// Size limit of a reply that Lockgate buffers to read or rewrite it. `COMMAND DOCS` is the longest one in practice.
-const CAPTURE_MAX_BYTES: usize = 16 << 20;
+const CAPTURED_REPLY_MAX_BYTES: usize = 16 << 20;
 
 /// Size limit of an array header, including a sign, 19 digits and CR LF.
 const ARRAY_HEADER_MAX_BYTES: usize = 24;
@@ -23,71 +23,73 @@ const ARRAY_HEADER_MAX_BYTES: usize = 24;
 #[derive(Default)]
 pub struct ReplyReader {
     /// The buffered reply to one of Lockgate's own commands, or a reply that Lockgate rewrites.
-    captured: Vec<u8>,
+    captured_reply: Vec<u8>,
     /// Upstream bytes that wait until Lockgate has inserted a reply of its own before them.
-    pub unread: Vec<u8>,
+    pub unprocessed_bytes: Vec<u8>,
     /// The start of a frame that is still too short to decide whether to forward it.
-    unclassified: Vec<u8>,
+    unrouted_bytes: Vec<u8>,
     exec_header: Vec<u8>,
-    route: Option<FrameRoute>,
+    frame_route: Option<FrameRoute>,
     /// Bytes of the current frame received so far.
     frame_bytes: u64,
     /// The invalidation push to hide from a `NOLOOP` client, because Lockgate writes the key on that client's behalf.
-    hidden_push: Option<Box<[u8]>>,
-    was_suppressed: bool,
+    invalidation_to_hide: Option<Box<[u8]>>,
+    was_invalidation_hidden: bool,
     /// The client ID to show in `HELLO` replies; `None` keeps the upstream's.
-    hello_id: Option<u64>,
+    hello_client_id: Option<u64>,
     /// How many more small replies must arrive after a big one before the session may leave its dedicated link.
-    pub big_reply_countdown: u32,
+    pub big_reply_cooldown: u32,
 }
 
 struct FrameProgress {
-    consumed: usize,
+    consumed_bytes: usize,
     is_forwarded: bool,
     /// Bytes that the client gets instead of, or after, the upstream's frame.
-    replacement: Vec<u8>,
+    replacement_bytes: Vec<u8>,
 }
 
 impl ReplyReader {
-    pub fn new(hello_id: Option<u64>, had_big_reply: bool) -> ReplyReader {
-        let big_reply_countdown = if had_big_reply { REPLIES_AFTER_BIG_REPLY } else { 0 };
-        ReplyReader { hello_id, big_reply_countdown, ..ReplyReader::default() }
+    pub fn new(hello_client_id: Option<u64>, had_big_reply: bool) -> ReplyReader {
+        let big_reply_cooldown = if had_big_reply { BIG_REPLY_COOLDOWN_REPLIES } else { 0 };
+        ReplyReader { hello_client_id, big_reply_cooldown, ..ReplyReader::default() }
     }
 
     pub fn is_empty(&self) -> bool {
-        [&self.captured, &self.unread, &self.unclassified, &self.exec_header].iter().all(|bytes| bytes.is_empty())
+        [&self.captured_reply, &self.unprocessed_bytes, &self.unrouted_bytes, &self.exec_header]
+            .iter()
+            .all(|bytes| bytes.is_empty())
     }
 
-    pub fn take_captured(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.captured)
+    pub fn take_captured_reply(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.captured_reply)
     }
 
     /// Hides the next invalidation of `key`, which Lockgate is about to write for this client on another link.
-    pub fn suppress_invalidation(&mut self, key: &[u8]) {
-        let mut push = start_push("invalidate", 1);
-        frame::array(1, &mut push);
+    pub fn hide_invalidation(&mut self, key: &[u8]) {
+        let mut push = start_push_frame("invalidate", 1);
+        frame::write_array_header(1, &mut push);
         frame::bulk(key, &mut push);
-        self.hidden_push = Some(push.into());
-        self.was_suppressed = false;
+        self.invalidation_to_hide = Some(push.into());
+        self.was_invalidation_hidden = false;
     }
 
     /// Stops hiding the invalidation. Returns it if it has arrived and was hidden.
-    pub fn stop_suppressing(&mut self) -> Option<Box<[u8]>> {
-        self.hidden_push.take().filter(|_| std::mem::take(&mut self.was_suppressed))
+    pub fn stop_hiding_invalidation(&mut self) -> Option<Box<[u8]>> {
+        self.invalidation_to_hide.take().filter(|_| std::mem::take(&mut self.was_invalidation_hidden))
     }
 
     /// Whether the current push, complete or partial, matches the invalidation to hide.
-    fn matches_suppressed(&self, rest: &[u8], is_complete: bool) -> bool {
-        let hidden = self.hidden_push.as_ref().filter(|_| !self.was_suppressed);
-        let missing = hidden.and_then(|push| push.strip_prefix(&*self.unclassified)?.strip_prefix(rest));
+    fn is_invalidation_to_hide(&self, rest: &[u8], is_complete: bool) -> bool {
+        let hidden = self.invalidation_to_hide.as_ref().filter(|_| !self.was_invalidation_hidden);
+        let missing = hidden.and_then(|push| push.strip_prefix(&*self.unrouted_bytes)?.strip_prefix(rest));
         missing.is_some_and(|missing| !is_complete || missing.is_empty())
     }
 
     fn record_frame_size(&mut self, bytes: usize, completed: u32) {
         self.frame_bytes += bytes as u64;
-        self.big_reply_countdown = match self.frame_bytes > BIG_REPLY_BYTES {
-            true => REPLIES_AFTER_BIG_REPLY,
-            false => self.big_reply_countdown.saturating_sub(completed),
+        self.big_reply_cooldown = match self.frame_bytes > BIG_REPLY_BYTES {
+            true => BIG_REPLY_COOLDOWN_REPLIES,
+            false => self.big_reply_cooldown.saturating_sub(completed),
         };
         if completed > 0 {
             self.frame_bytes = 0;
@@ -104,14 +106,14 @@ impl ReplyReader {
     ) -> Result<(), Disconnected> {
         // `bytes[from..at]` is forwarded to the client in one piece.
         let (mut from, mut at) = (0, 0);
-        let may_be_demoted = link.may_be_demoted(bytes);
-        while at < bytes.len() && state.due_command.is_none() {
-            if state.modes.is_opaque {
+        let may_be_demoted = link.may_show_demotion(bytes);
+        while at < bytes.len() && state.due_local_command.is_none() {
+            if state.modes.is_raw_stream {
                 at = bytes.len();
                 break;
             }
             let rest = &bytes[at..];
-            if link.scanner.is_at_boundary() {
+            if link.scanner.is_between_frames() {
                 if state.try_enter_raw_mode(rest[0]) {
                     continue;
                 }
@@ -137,17 +139,17 @@ impl ReplyReader {
             let progress = self.consume_frame(rest, &mut link.scanner, state)?;
             if !progress.is_forwarded {
                 output.push(&bytes[from..at]);
-                from = at + progress.consumed;
+                from = at + progress.consumed_bytes;
             }
-            at += progress.consumed;
-            if !progress.replacement.is_empty() {
+            at += progress.consumed_bytes;
+            if !progress.replacement_bytes.is_empty() {
                 output.push(&bytes[from..at]);
-                output.push(&progress.replacement);
+                output.push(&progress.replacement_bytes);
                 from = at;
             }
         }
         output.push(&bytes[from..at]);
-        self.unread.extend_from_slice(&bytes[at..]);
+        self.unprocessed_bytes.extend_from_slice(&bytes[at..]);
         Ok(())
     }
 
@@ -171,9 +173,9 @@ impl ReplyReader {
             return Ok(queued * QUEUED.len());
         }
         let scan = scanner.scan(rest, ahead).map_err(|_| Disconnected)?;
-        self.record_frame_size(scan.consumed, scan.frames);
-        state.on_plain_replies(scan.frames);
-        Ok(scan.consumed)
+        self.record_frame_size(scan.consumed_bytes, scan.complete_frames);
+        state.on_plain_replies(scan.complete_frames);
+        Ok(scan.consumed_bytes)
     }
 
     /// Consumes all or part of the `EXEC` reply's array header. Returns the number of bytes consumed.
@@ -196,7 +198,7 @@ impl ReplyReader {
         }
         let count = head.get(1..head.len() - 2).and_then(|count| std::str::from_utf8(count).ok()?.parse::<i64>().ok());
         let count = count.ok_or(Disconnected)?;
-        let markers = state.queue.marker_count;
+        let markers = state.transaction.marker_count;
         if markers > 0 && count > 0 {
             head = format!("*{}\r\n", count.saturating_sub_unsigned(markers)).into_bytes();
         }
@@ -216,53 +218,56 @@ impl ReplyReader {
     ) -> Result<FrameProgress, Disconnected> {
         let seen = scanner.frame_bytes_scanned();
         let (used, head) = scanner.next(rest).map_err(|_| Disconnected)?;
-        let mut progress = FrameProgress { consumed: used, is_forwarded: false, replacement: Vec::new() };
-        let route = match self.route {
+        let mut progress = FrameProgress { consumed_bytes: used, is_forwarded: false, replacement_bytes: Vec::new() };
+        let route = match self.frame_route {
             Some(route) => route,
             None => {
-                let kind = head.as_ref().map(|head| head.kind).or(scanner.pending_kind());
-                let first_word = head.as_ref().map_or(scanner.pending_prefix(), |head| head.prefix);
+                let kind = head.as_ref().map(|head| head.type_byte).or(scanner.pending_type_byte());
+                let first_word = head.as_ref().map_or(scanner.pending_text_prefix(), |head| head.text_prefix);
                 let can_classify = |kind| {
                     head.is_some()
-                        || state.can_route_by_kind(kind)
-                        || seen + used as u64 >= ConnectionState::ROUTING_PREFIX_BYTES
+                        || state.can_route_by_type_byte(kind)
+                        || seen + used as u64 >= ConnectionState::FRAME_PREFIX_BYTES
                 };
-                let matches_suppressed = kind == Some(b'>') && self.matches_suppressed(&rest[..used], head.is_some());
+                let matches_suppressed =
+                    kind == Some(b'>') && self.is_invalidation_to_hide(&rest[..used], head.is_some());
                 if matches_suppressed && head.is_some() {
-                    self.unclassified.clear();
-                    self.was_suppressed = true;
+                    self.unrouted_bytes.clear();
+                    self.was_invalidation_hidden = true;
                     return Ok(progress);
                 }
                 let Some(kind) = kind.filter(|kind| !matches_suppressed && can_classify(*kind)) else {
-                    self.unclassified.extend_from_slice(&rest[..used]);
+                    self.unrouted_bytes.extend_from_slice(&rest[..used]);
                     return Ok(progress);
                 };
-                *self.route.insert(state.route(kind, &first_word))
+                *self.frame_route.insert(state.route_frame(kind, &first_word))
             }
         };
-        let unclassified = std::mem::take(&mut self.unclassified);
+        let unclassified = std::mem::take(&mut self.unrouted_bytes);
         match route {
             FrameRoute::Forward if unclassified.is_empty() => progress.is_forwarded = true,
-            FrameRoute::Forward => progress.replacement = [&unclassified, &rest[..used]].concat(),
-            FrameRoute::Capture if self.captured.len() + unclassified.len() + used > CAPTURE_MAX_BYTES => {
+            FrameRoute::Forward => progress.replacement_bytes = [&unclassified, &rest[..used]].concat(),
+            FrameRoute::Capture if self.captured_reply.len() + unclassified.len() + used > CAPTURED_REPLY_MAX_BYTES => {
                 return Err(Disconnected);
             }
-            FrameRoute::Capture => self.captured.extend(unclassified.iter().chain(&rest[..used])),
+            FrameRoute::Capture => self.captured_reply.extend(unclassified.iter().chain(&rest[..used])),
             FrameRoute::Drop => {}
         }
         self.record_frame_size(used, u32::from(head.is_some()));
         if let Some(head) = head {
-            self.route = None;
+            self.frame_route = None;
             let replies_enabled = state.modes.replies_enabled();
-            match (state.on_frame(&head), self.hello_id) {
-                (FrameAction::Nothing, _) => {}
-                (FrameAction::Send(text), _) => progress.replacement.extend_from_slice(&text),
-                _ if !replies_enabled => self.captured = Vec::new(),
-                (FrameAction::RewriteHello, None) => progress.replacement = self.take_captured(),
-                (FrameAction::RewriteHello, Some(id)) => {
-                    progress.replacement = with_client_id(self.take_captured(), id)
+            match (state.on_frame(&head), self.hello_client_id) {
+                (FrameEndAction::Nothing, _) => {}
+                (FrameEndAction::Send(text), _) => progress.replacement_bytes.extend_from_slice(&text),
+                _ if !replies_enabled => self.captured_reply = Vec::new(),
+                (FrameEndAction::RewriteHello, None) => progress.replacement_bytes = self.take_captured_reply(),
+                (FrameEndAction::RewriteHello, Some(id)) => {
+                    progress.replacement_bytes = replace_hello_client_id(self.take_captured_reply(), id)
                 }
-                (FrameAction::Merge(merge), _) => progress.replacement = merge.apply(self.take_captured()),
+                (FrameEndAction::Merge(merge), _) => {
+                    progress.replacement_bytes = merge.rewrite(self.take_captured_reply())
+                }
             }
         }
         Ok(progress)

@@ -6,26 +6,26 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::session::{Auth, Client, ClientOutput, Disconnected};
+use crate::session::{Client, ClientOutput, Disconnected, SessionAuth};
 use crate::wire::error_reply;
 use crate::worker::Worker;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_upstream::connect::LinkKey;
-use lockgate_upstream::link::{Link, Sink};
-use lockgate_upstream::links::pools::{Lane, Pool};
-use lockgate_upstream::links::{LinkPick, Links, NoLinkError};
+use lockgate_upstream::link::{Link, ReplySink};
+use lockgate_upstream::links::pools::{Lane, LinkPool};
+use lockgate_upstream::links::{LinkAvailability, NoLinkError, ServerLinks};
 
 /// Tracks which of the shared upstream links carries a session's commands.
 pub struct SharedLinks {
-    master: Rc<Links>,
-    pool: Rc<Pool>,
+    master: Rc<ServerLinks>,
+    pool: Rc<LinkPool>,
     /// The group of links in use (for data, scripts or locks). It changes only when no replies are pending.
     pub lane: Lane,
     /// The link that owes this session replies. The session uses no other link until they have arrived.
-    pub link: Option<Rc<Link>>,
+    pub bound_link: Option<Rc<Link>>,
     /// Set while commands are waiting for a link to connect.
-    pending_link: Option<LocalBoxFuture<'static, Result<Rc<Link>, NoLinkError>>>,
-    sink: Rc<dyn Sink>,
+    connecting_link: Option<LocalBoxFuture<'static, Result<Rc<Link>, NoLinkError>>>,
+    reply_sink: Rc<dyn ReplySink>,
     /// A big reply arrived, so the session has to move to a dedicated link.
     pub had_big_reply: bool,
 }
@@ -33,13 +33,21 @@ pub struct SharedLinks {
 impl SharedLinks {
     pub fn new(client: &Client, key: &LinkKey) -> SharedLinks {
         let master = client.worker.links();
-        let (pool, sink) = (master.pool(key.clone()), client.output.clone());
-        SharedLinks { master, pool, lane: Lane::Data, link: None, pending_link: None, sink, had_big_reply: false }
+        let (pool, reply_sink) = (master.pool(key.clone()), client.output.clone());
+        SharedLinks {
+            master,
+            pool,
+            lane: Lane::Data,
+            bound_link: None,
+            connecting_link: None,
+            reply_sink,
+            had_big_reply: false,
+        }
     }
 
     /// Sends further commands with the identity, database and protocol in `key`. No replies may be pending.
-    pub fn set_key(&mut self, worker: &Worker, key: &LinkKey) {
-        self.link = None;
+    pub fn set_link_key(&mut self, worker: &Worker, key: &LinkKey) {
+        self.bound_link = None;
         self.select_pool(worker, key);
     }
 
@@ -53,20 +61,20 @@ impl SharedLinks {
     fn select_pool(&mut self, worker: &Worker, key: &LinkKey) {
         self.master = worker.links();
         self.pool = self.master.pool(key.clone());
-        self.pending_link = None;
+        self.connecting_link = None;
     }
 
     /// Lets the next command choose any link. No replies may be pending.
-    pub fn unbind(&mut self) {
-        self.link = None;
-        if self.pending_link.is_none() {
+    pub fn unbind_link(&mut self) {
+        self.bound_link = None;
+        if self.connecting_link.is_none() {
             self.lane = Lane::Data;
         }
     }
 
     /// Returns why the session needs a dedicated link (a big reply or a slow reader), or `None` if it does not.
-    pub fn check_reply_load(&mut self, output: &ClientOutput) -> Option<DedicatedReason> {
-        self.had_big_reply |= output.take_big_reply();
+    pub fn check_dedicated_needed(&mut self, output: &ClientOutput) -> Option<DedicatedReason> {
+        self.had_big_reply |= output.take_big_reply_flag();
         if self.had_big_reply {
             return Some(DedicatedReason::BigReply);
         }
@@ -76,44 +84,44 @@ impl SharedLinks {
     /// Sends further commands on the group of links `lane`. No replies may be pending.
     pub fn switch_lane(&mut self, lane: Lane) {
         if self.lane != lane {
-            (self.lane, self.link, self.pending_link) = (lane, None, None);
+            (self.lane, self.bound_link, self.connecting_link) = (lane, None, None);
         }
     }
 
     /// Prepares for a reply that Lockgate generates between upstream replies. A link merges adjacent requests that share a reply sink, so
     /// this switches to a new sink, which makes the link report where the earlier replies end.
-    pub fn separate_replies(&mut self, output: &Rc<ClientOutput>) {
+    pub fn mark_reply_boundary(&mut self, output: &Rc<ClientOutput>) {
         if output.pending_replies() > 0 {
-            self.sink = output.observed_sink(|_, _| {});
+            self.reply_sink = output.observed_sink(|_, _| {});
         }
     }
 
     fn poll_link(&mut self, cx: &mut Context<'_>) -> Poll<Result<Rc<Link>, NoLinkError>> {
-        let pending_link = match &mut self.pending_link {
+        let pending_link = match &mut self.connecting_link {
             Some(pending_link) => pending_link,
             none => {
-                let pool = self.pool.lane(self.lane);
-                if let LinkPick::Open(link) = self.master.shared.pick_open(&pool) {
+                let pool = self.pool.for_lane(self.lane);
+                if let LinkAvailability::Open(link) = self.master.shared.pick_open_link(&pool) {
                     return Poll::Ready(Ok(link));
                 }
                 none.insert(Box::pin(self.master.shared.clone().wait_for_link(pool)))
             }
         };
         let outcome = ready!(pending_link.as_mut().poll(cx));
-        self.pending_link = None;
+        self.connecting_link = None;
         Poll::Ready(outcome)
     }
 
     /// Returns an open link for a pipelined lock call, or `None` if none is available immediately.
-    pub fn open_link_for_lock_call(&mut self, output: &ClientOutput) -> Option<&Rc<Link>> {
-        if self.link.is_some() && output.pending_replies() > 0 {
-            return self.link.as_ref().filter(|link| link.is_open());
+    pub fn pick_lock_link(&mut self, output: &ClientOutput) -> Option<&Rc<Link>> {
+        if self.bound_link.is_some() && output.pending_replies() > 0 {
+            return self.bound_link.as_ref().filter(|link| link.is_open());
         }
         // A `CLIENT PAUSE` sent directly upstream blocks writes. Using a link reserved for locks delays only that link's sessions.
-        match self.master.shared.pick_open(&self.pool.lane(Lane::Locks)) {
-            LinkPick::Open(link) if self.pending_link.is_none() => {
+        match self.master.shared.pick_open_link(&self.pool.for_lane(Lane::Locks)) {
+            LinkAvailability::Open(link) if self.connecting_link.is_none() => {
                 self.lane = Lane::Locks;
-                Some(self.link.insert(link))
+                Some(self.bound_link.insert(link))
             }
             _ => None,
         }
@@ -125,28 +133,28 @@ impl SharedLinks {
         &mut self,
         cx: &mut Context<'_>,
         client: &Client,
-        auth: &Auth,
+        auth: &SessionAuth,
         commands: &[u8],
         count: u32,
-        sink: Option<&Rc<dyn Sink>>,
+        sink: Option<&Rc<dyn ReplySink>>,
     ) -> Poll<Result<(), Disconnected>> {
         let output = &client.output;
-        let next = match &self.link {
+        let next = match &self.bound_link {
             Some(link) if link.is_usable() && output.pending_replies() > 0 => Ok(link.clone()),
             _ => ready!(self.poll_link(cx)),
         };
         let error = match next {
             Ok(link) => {
                 output.expect_replies(u64::from(count));
-                link.send(commands, sink.unwrap_or(&self.sink), count);
-                self.link = Some(link);
+                link.send(commands, sink.unwrap_or(&self.reply_sink), count);
+                self.bound_link = Some(link);
                 return Poll::Ready(Ok(()));
             }
-            Err(NoLinkError::Unavailable(_)) if client.worker.close_when_unavailable() => {
+            Err(NoLinkError::Unavailable(_)) if client.worker.closes_clients_on_outage() => {
                 return Poll::Ready(Err(Disconnected));
             }
             Err(NoLinkError::Unavailable(unavailable)) => error_reply(unavailable.to_string()),
-            Err(NoLinkError::Refused(line)) if !auth.needs_admission_check() => [&line, &b"\r\n"[..]].concat(),
+            Err(NoLinkError::Refused(line)) if !auth.needs_auth_check() => [&line, &b"\r\n"[..]].concat(),
             // The master has changed, or the upstream has stopped requiring a password. Retry with the current pool.
             Err(NoLinkError::FormerMaster | NoLinkError::Refused(_)) => {
                 self.select_pool(&client.worker, auth.key());

@@ -10,7 +10,7 @@ use lockgate_resp::protocol::request::RequestScanner;
 use lockgate_upstream::transport::socket::Reader;
 
 /// An input buffer larger than this is freed once it is empty.
-const RETAINED_INPUT_MAX_BYTES: usize = 4 << 10;
+const IDLE_INPUT_BUFFER_MAX_BYTES: usize = 4 << 10;
 
 /// Maximum input buffered after a blocking command in order to detect a disconnect.
 const BLOCKED_INPUT_MAX_BYTES: usize = 1 << 20;
@@ -46,7 +46,7 @@ impl ClientInput {
     /// Takes the buffer back, without its first `used` bytes.
     pub fn return_buffer(&mut self, mut buffer: BytesMut, used: usize) {
         buffer.advance(used);
-        if !buffer.is_empty() || used.max(buffer.capacity()) <= RETAINED_INPUT_MAX_BYTES {
+        if !buffer.is_empty() || used.max(buffer.capacity()) <= IDLE_INPUT_BUFFER_MAX_BYTES {
             self.buffer = buffer;
         }
     }

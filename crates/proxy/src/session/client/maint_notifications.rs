@@ -5,15 +5,15 @@
 use std::time::Instant;
 
 use crate::clients::ClientInfo;
-use crate::drain::{MovingNotice, NEW_CONNECTION_GRACE};
-use crate::wire::start_push;
+use crate::drain::{NEW_CONNECTION_GRACE, ReconnectNotification};
+use crate::wire::start_push_frame;
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 
 #[derive(Clone, Copy)]
 pub struct MaintNotifications {
-    wants_address: bool,
+    wants_new_address: bool,
     /// When the `MOVING` push was sent.
     pub(super) notified_at: Option<Instant>,
 }
@@ -25,24 +25,24 @@ impl MaintNotifications {
         let kind = options.chunks(2).find(|pair| pair[0].eq_ignore_ascii_case(b"moving-endpoint-type"));
         let wants_none = kind.is_some_and(|pair| pair.get(1).is_some_and(|kind| kind.eq_ignore_ascii_case(b"none")));
         let is_on = first.eq_ignore_ascii_case(b"on");
-        is_on.then_some(MaintNotifications { wants_address: !wants_none, notified_at: None })
+        is_on.then_some(MaintNotifications { wants_new_address: !wants_none, notified_at: None })
     }
 
     /// Returns the `MOVING` push (a shutdown warning), at most once. A very new connection does not get it yet, because its client library
     /// may not be ready to handle pushes.
-    pub fn take_push(&mut self, worker: &Worker, info: &ClientInfo) -> Option<Vec<u8>> {
+    pub fn take_moving_push(&mut self, worker: &Worker, info: &ClientInfo) -> Option<Vec<u8>> {
         if self.notified_at.is_some() || info.connected_at.elapsed() < NEW_CONNECTION_GRACE {
             return None;
         }
-        let MovingNotice { ttl_s, address } =
-            worker.shared.drain.get()?.moving_notice(&info.origin, self.wants_address)?;
-        let mut push = start_push("MOVING", 3);
+        let ReconnectNotification { ttl_s, address } =
+            worker.shared.shutdown_redirect.get()?.notification_for(&info.origin, self.wants_new_address)?;
+        let mut push = start_push_frame("MOVING", 3);
         // A unique sequence number: clients treat pushes with the same number as duplicates.
-        frame::integer(i64::try_from(worker.lock_service().unix_ms()).unwrap_or_default(), &mut push);
-        frame::integer(ttl_s, &mut push);
+        frame::write_integer(i64::try_from(worker.lock_service().unix_ms()).unwrap_or_default(), &mut push);
+        frame::write_integer(ttl_s, &mut push);
         match address {
             Some(address) => frame::bulk(address, &mut push),
-            None => frame::null(Resp::V3, &mut push),
+            None => frame::write_null(Resp::V3, &mut push),
         }
         self.notified_at = Some(Instant::now());
         Some(push)
@@ -56,8 +56,10 @@ mod tests {
     #[test]
     fn notifications_are_enabled_only_by_on() {
         let read = |line: &str| MaintNotifications::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-        assert!(read("ON moving-endpoint-type internal-ip").is_some_and(|notifications| notifications.wants_address));
-        assert!(read("on moving-endpoint-type none").is_some_and(|notifications| !notifications.wants_address));
+        assert!(
+            read("ON moving-endpoint-type internal-ip").is_some_and(|notifications| notifications.wants_new_address)
+        );
+        assert!(read("on moving-endpoint-type none").is_some_and(|notifications| !notifications.wants_new_address));
         assert!(read("ON").is_some() && read("ON moving-endpoint-type").is_some());
         assert!(read("OFF").is_none() && read("").is_none() && MaintNotifications::parse(&[]).is_none());
     }

@@ -16,13 +16,13 @@ use self::maint_notifications::MaintNotifications;
 pub use self::output::{BIG_REPLY_BYTES, ClientOutput};
 pub use self::reply_order::ReplySlot;
 use super::error::Disconnected;
-use crate::clients::{ClientInfo, ClientRegistration, Outbox};
-use crate::wire::start_push;
+use crate::clients::{ClientInfo, ClientOutputBuffer, ClientRegistration};
+use crate::wire::start_push_frame;
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
-use lockgate_engine::{Keepalives, LostLock};
+use lockgate_engine::{KeepaliveLocks, LostLock};
 use lockgate_resp::protocol::frame;
-use lockgate_upstream::link::Sink;
+use lockgate_upstream::link::ReplySink;
 use lockgate_upstream::transport::socket::Writer;
 
 /// A connected client: its registry entry, its output, and the notifications that Lockgate sends to it.
@@ -31,27 +31,34 @@ pub struct Client {
     registration: ClientRegistration,
     pub output: Rc<ClientOutput>,
     /// The locks that Lockgate renews for this client, which is notified if one is lost.
-    pub keepalives: Keepalives,
+    pub keepalives: KeepaliveLocks,
     /// Set if the client asked to be notified before this process shuts down.
     maint_notifications: Cell<Option<MaintNotifications>>,
 }
 
 impl Client {
     pub fn new(worker: Rc<Worker>, registration: ClientRegistration, writer: Writer) -> Client {
-        worker.peer_monitor.add(&writer);
-        let outbox = Outbox::new(worker.shared.config.limits.output_buffer.0, &worker.shared.outboxes);
-        let output = Rc::new(ClientOutput::new(writer, outbox, worker.close_when_unavailable()));
-        Client { worker, registration, output, keepalives: Keepalives::default(), maint_notifications: Cell::new(None) }
+        worker.dead_client_monitor.add_connection(&writer);
+        let outbox =
+            ClientOutputBuffer::new(worker.shared.startup_config.limits.output_buffer.0, &worker.shared.output_budget);
+        let output = Rc::new(ClientOutput::new(writer, outbox, worker.closes_clients_on_outage()));
+        Client {
+            worker,
+            registration,
+            output,
+            keepalives: KeepaliveLocks::default(),
+            maint_notifications: Cell::new(None),
+        }
     }
 
     pub fn info(&self) -> &Arc<ClientInfo> {
         &self.registration.client_info
     }
 
-    pub fn set_task(&self, waker: &Waker) {
+    pub fn set_waker(&self, waker: &Waker) {
         self.info().set_waker(waker);
-        self.output.set_task(waker);
-        self.keepalives.set_task(waker);
+        self.output.set_waker(waker);
+        self.keepalives.set_session_waker(waker);
     }
 
     pub fn is_disconnected(&self) -> bool {
@@ -74,13 +81,13 @@ impl Client {
 
     /// Sends a `lock.lost` push (RESP3 only) for each auto-renewed lock that was lost. The push does not wait for pending replies, because
     /// a hanging upstream would never send them.
-    pub fn push_lost_locks(&self, resp: Resp) {
-        if !self.output.can_push_ahead() {
+    pub fn notify_lost_locks(&self, resp: Resp) {
+        if !self.output.can_push_before_replies() {
             return self.output.has_waiting_push.set(true);
         }
-        while let Some(LostLock { key, owner, reason }) = self.keepalives.take_lost() {
+        while let Some(LostLock { key, owner, reason }) = self.keepalives.take_lost_lock() {
             if resp == Resp::V3 {
-                let mut push = start_push("lock.lost", 3);
+                let mut push = start_push_frame("lock.lost", 3);
                 for part in [&*key, owner.as_bytes(), reason.as_bytes()] {
                     frame::bulk(part, &mut push);
                 }
@@ -95,9 +102,9 @@ impl Client {
     }
 
     /// Sends the `MOVING` push, which warns of a shutdown, if it is due. No frame may be partly written.
-    pub fn push_moving(&self) {
+    pub fn send_moving_push(&self) {
         if let Some(mut notifications) = self.maint_notifications.get()
-            && let Some(push) = notifications.take_push(&self.worker, self.info())
+            && let Some(push) = notifications.take_moving_push(&self.worker, self.info())
         {
             self.output.send(&push);
             self.maint_notifications.set(Some(notifications));

@@ -6,12 +6,12 @@ use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use super::reply_order::{ReplyOrder, ReplySlot};
-use crate::clients::Outbox;
+use super::reply_order::{ReplyReorderQueue, ReplySlot};
+use crate::clients::ClientOutputBuffer;
 use crate::wire::error_reply;
-use lockgate_resp::protocol::unavailable::{CommandOutcome, error_with_outcome};
+use lockgate_resp::protocol::unavailable::{CommandOutcome, unavailable_with_outcome};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
-use lockgate_upstream::link::{ReplyLoss, Sink};
+use lockgate_upstream::link::{ReplyLoss, ReplySink};
 use lockgate_upstream::transport::socket::Writer;
 
 /// A reply larger than this moves the session to a dedicated link.
@@ -24,7 +24,7 @@ const REORDER_BUFFER_MAX_BYTES: usize = 256 << 10;
 const DIRECT_WRITE_MIN_BYTES: usize = 8 << 10;
 
 #[derive(Clone, Copy, PartialEq)]
-enum ClientState {
+enum OutputState {
     Open,
     /// New output is dropped, but buffered output is still written.
     Closing,
@@ -35,19 +35,19 @@ enum ClientState {
 /// The client's output, shared by the session and the links that have replies pending for it.
 pub struct ClientOutput {
     pub writer: Writer,
-    outbox: RefCell<Outbox>,
+    outbox: RefCell<ClientOutputBuffer>,
     /// Holds back upstream replies until the earlier replies that Lockgate generates are ready.
-    reply_order: RefCell<ReplyOrder>,
+    reply_order: RefCell<ReplyReorderQueue>,
     /// The number of replies that the client still expects, from shared links or from Lockgate itself.
     pending_replies: Cell<u64>,
     /// The session is woken when at most this many replies are pending.
-    wake_at_pending: Cell<Option<u64>>,
-    state: Cell<ClientState>,
+    wake_threshold: Cell<Option<u64>>,
+    state: Cell<OutputState>,
     /// If an upstream reply is lost, the client is disconnected instead of getting an error reply.
     disconnect_on_outage: bool,
-    task: RefCell<Option<Waker>>,
-    link_waiting_for_room: RefCell<Option<Waker>>,
-    frame_bytes: Cell<u64>,
+    session_waker: RefCell<Option<Waker>>,
+    blocked_link_waker: RefCell<Option<Waker>>,
+    current_reply_bytes: Cell<u64>,
     /// The last bytes from a shared link ended in the middle of a reply.
     is_mid_reply: Cell<bool>,
     /// A `lock.lost` push could not be sent yet. The session is woken to retry when more replies have arrived.
@@ -58,18 +58,18 @@ pub struct ClientOutput {
 }
 
 impl ClientOutput {
-    pub fn new(writer: Writer, outbox: Outbox, disconnect_on_outage: bool) -> ClientOutput {
+    pub fn new(writer: Writer, outbox: ClientOutputBuffer, disconnect_on_outage: bool) -> ClientOutput {
         ClientOutput {
             writer,
             outbox: RefCell::new(outbox),
             reply_order: RefCell::default(),
             pending_replies: Cell::new(0),
-            wake_at_pending: Cell::new(None),
-            state: Cell::new(ClientState::Open),
+            wake_threshold: Cell::new(None),
+            state: Cell::new(OutputState::Open),
             disconnect_on_outage,
-            task: RefCell::new(None),
-            link_waiting_for_room: RefCell::new(None),
-            frame_bytes: Cell::new(0),
+            session_waker: RefCell::new(None),
+            blocked_link_waker: RefCell::new(None),
+            current_reply_bytes: Cell::new(0),
             is_mid_reply: Cell::new(false),
             has_waiting_push: Cell::new(false),
             had_big_reply: Cell::new(false),
@@ -83,12 +83,12 @@ impl ClientOutput {
         bytes.checked_div(replies)
     }
 
-    pub fn set_task(&self, waker: &Waker) {
-        self.task.replace(Some(waker.clone()));
+    pub fn set_waker(&self, waker: &Waker) {
+        self.session_waker.replace(Some(waker.clone()));
     }
 
     pub fn wake(&self) {
-        if let Some(task) = self.task.borrow().as_ref() {
+        if let Some(task) = self.session_waker.borrow().as_ref() {
             task.wake_by_ref();
         }
     }
@@ -98,23 +98,23 @@ impl ClientOutput {
     }
 
     /// Whether a `lock.lost` push can be sent before the pending replies. It must not split a reply, or overtake the grant of its lock.
-    pub fn can_push_ahead(&self) -> bool {
+    pub fn can_push_before_replies(&self) -> bool {
         self.pending_replies.get() == 0 || !(self.is_mid_reply.get() || self.reply_order.borrow().has_buffered_fence())
     }
 
     pub fn expect_replies(&self, replies: u64) {
-        self.reply_order.borrow_mut().expect_upstream(replies);
+        self.reply_order.borrow_mut().expect_upstream_replies(replies);
         self.pending_replies.set(self.pending_replies.get() + replies);
     }
 
     /// Reserves a place, after all pending replies, for a reply that Lockgate will generate.
-    pub fn reserve_reply(&self) -> ReplySlot {
+    pub fn reserve_reply_slot(&self) -> ReplySlot {
         let slot = self.reply_order.borrow_mut().reserve_slot(self.pending_replies.get());
         self.pending_replies.set(self.pending_replies.get() + 1);
         slot
     }
 
-    pub fn fill_reply(&self, slot: ReplySlot, bytes: &[u8]) {
+    pub fn fill_reply_slot(&self, slot: ReplySlot, bytes: &[u8]) {
         self.reply_order.borrow_mut().fill_slot(slot, bytes, |bytes| self.push(bytes));
         self.pending_replies.set(self.pending_replies.get() - 1);
     }
@@ -134,30 +134,30 @@ impl ClientOutput {
 
     /// Drops all further output. Buffered output is still written.
     pub fn close_after_flush(&self) {
-        if self.state.get() == ClientState::Open {
-            self.state.set(ClientState::Closing);
+        if self.state.get() == OutputState::Open {
+            self.state.set(OutputState::Closing);
         }
     }
 
-    pub fn wake_when_pending(&self, pending_replies: u64) {
-        self.wake_at_pending.set(Some(pending_replies));
+    pub fn wake_at_pending_count(&self, pending_replies: u64) {
+        self.wake_threshold.set(Some(pending_replies));
     }
 
     /// Whether the connection must be closed: the client is disconnected, or a pending reply will never arrive.
     pub fn is_broken(&self) -> bool {
         match self.state.get() {
-            ClientState::Open => false,
-            ClientState::Closing => self.outbox.borrow().is_empty(),
-            ClientState::Broken => true,
+            OutputState::Open => false,
+            OutputState::Closing => self.outbox.borrow().is_empty(),
+            OutputState::Broken => true,
         }
     }
 
     pub fn is_closing(&self) -> bool {
-        self.state.get() == ClientState::Closing
+        self.state.get() == OutputState::Closing
     }
 
-    pub fn take_big_reply(&self) -> bool {
-        self.had_big_reply.take() || self.frame_bytes.get() > BIG_REPLY_BYTES
+    pub fn take_big_reply_flag(&self) -> bool {
+        self.had_big_reply.take() || self.current_reply_bytes.get() > BIG_REPLY_BYTES
     }
 
     pub fn is_idle(&self) -> bool {
@@ -175,16 +175,16 @@ impl ClientOutput {
 
     /// Closes the connection immediately, even if replies are pending.
     pub fn close(&self) {
-        self.state.set(ClientState::Broken);
+        self.state.set(OutputState::Broken);
         self.writer.shut_down();
-        if let Some(link) = self.link_waiting_for_room.take() {
+        if let Some(link) = self.blocked_link_waker.take() {
             link.wake();
         }
     }
 
     /// Queues bytes for the client. A client that exceeds its output limit is disconnected.
     pub fn push(&self, mut bytes: &[u8]) {
-        if self.state.get() != ClientState::Open {
+        if self.state.get() != OutputState::Open {
             return;
         }
         let mut outbox = self.outbox.borrow_mut();
@@ -192,7 +192,7 @@ impl ClientOutput {
             match self.writer.try_write(bytes) {
                 Ok(n) => bytes = &bytes[n..],
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(_) => return self.state.set(ClientState::Broken),
+                Err(_) => return self.state.set(OutputState::Broken),
             }
             if bytes.is_empty() {
                 return;
@@ -210,20 +210,20 @@ impl ClientOutput {
     }
 
     /// Creates a reply sink that writes to this client, and then calls `observe` with the bytes and the number of completed replies.
-    pub fn observed_sink(self: &Rc<Self>, observe: impl Fn(&[u8], u32) + 'static) -> Rc<dyn Sink> {
+    pub fn observed_sink(self: &Rc<Self>, observe: impl Fn(&[u8], u32) + 'static) -> Rc<dyn ReplySink> {
         Rc::new(ObservedSink(self.clone(), observe))
     }
 
     fn disconnect_slow_client(&self) {
         static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-        if let Some(clients) = LOG_LIMITER.record() {
+        if let Some(clients) = LOG_LIMITER.record_occurrence() {
             tracing::warn!(
                 clients,
                 "closing a client that does not read: its unread replies reached limits.output_buffer, or all \
                  clients' reached four times that"
             );
         }
-        self.state.set(ClientState::Broken);
+        self.state.set(OutputState::Broken);
     }
 
     /// Writes as much as the socket accepts. Returns `false` if output remains buffered.
@@ -231,11 +231,11 @@ impl ClientOutput {
         let mut outbox = self.outbox.borrow_mut();
         let outcome = outbox.drain(|bytes| self.writer.try_write(bytes));
         if outbox.has_room()
-            && let Some(link) = self.link_waiting_for_room.take()
+            && let Some(link) = self.blocked_link_waker.take()
         {
             link.wake();
         }
-        outcome.inspect_err(|_| self.state.set(ClientState::Broken)).unwrap_or(true)
+        outcome.inspect_err(|_| self.state.set(OutputState::Broken)).unwrap_or(true)
     }
 
     /// Writes as much as the socket accepts, and registers for a wakeup if output remains.
@@ -244,19 +244,19 @@ impl ClientOutput {
             match self.writer.poll_writable(cx) {
                 Poll::Pending => return,
                 Poll::Ready(Ok(())) => {}
-                Poll::Ready(Err(_)) => return self.state.set(ClientState::Broken),
+                Poll::Ready(Err(_)) => return self.state.set(OutputState::Broken),
             }
         }
     }
 }
 
-impl Sink for ClientOutput {
+impl ReplySink for ClientOutput {
     fn deliver(&self, bytes: &[u8], completed: u32) {
         self.push_upstream_replies(bytes, u64::from(completed));
         self.is_mid_reply.set(completed == 0);
         if completed == 0 {
-            self.frame_bytes.set(self.frame_bytes.get() + bytes.len() as u64);
-        } else if self.frame_bytes.replace(0) > BIG_REPLY_BYTES {
+            self.current_reply_bytes.set(self.current_reply_bytes.get() + bytes.len() as u64);
+        } else if self.current_reply_bytes.replace(0) > BIG_REPLY_BYTES {
             self.had_big_reply.set(true);
         }
         self.pending_replies.set(self.pending_replies.get() - u64::from(completed));
@@ -270,35 +270,35 @@ impl Sink for ClientOutput {
 
     fn flush(&self) {
         let is_done = self.flush_now();
-        let is_awaited = self.wake_at_pending.get().is_some_and(|at| self.pending_replies.get() <= at);
+        let is_awaited = self.wake_threshold.get().is_some_and(|at| self.pending_replies.get() <= at);
         if is_awaited {
-            self.wake_at_pending.set(None);
+            self.wake_threshold.set(None);
         }
         // Wake the session's task if it has work: a push to send, a socket to wait for, awaited replies, or a connection to close.
-        if self.has_waiting_push.take() || !is_done || is_awaited || self.state.get() != ClientState::Open {
+        if self.has_waiting_push.take() || !is_done || is_awaited || self.state.get() != OutputState::Open {
             self.wake();
         }
     }
 
     fn has_room(&self) -> bool {
-        self.state.get() == ClientState::Broken || self.is_keeping_up()
+        self.state.get() == OutputState::Broken || self.is_keeping_up()
     }
 
     fn wake_when_room(&self, waker: &Waker) {
-        *self.link_waiting_for_room.borrow_mut() = Some(waker.clone());
+        *self.blocked_link_waker.borrow_mut() = Some(waker.clone());
     }
 
-    fn on_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
+    fn on_replies_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
         self.pending_replies.set(self.pending_replies.get() - u64::from(replies));
         let line = match loss {
             ReplyLoss::Refused(line) => [line, &b"\r\n"[..]].concat(),
             _ if self.disconnect_on_outage => return self.close_after_flush(),
-            ReplyLoss::NotSent(loss) => error_reply(error_with_outcome(loss, CommandOutcome::Reconnecting)),
-            ReplyLoss::Unknown(loss) => error_reply(error_with_outcome(loss, CommandOutcome::MaybeRun)),
+            ReplyLoss::NotSent(loss) => error_reply(unavailable_with_outcome(loss, CommandOutcome::Reconnecting)),
+            ReplyLoss::Unknown(loss) => error_reply(unavailable_with_outcome(loss, CommandOutcome::MaybeRun)),
         };
         if is_partial {
             // Part of a reply was already sent, so the client could not parse anything after it.
-            self.state.set(ClientState::Broken);
+            self.state.set(OutputState::Broken);
         }
         for _ in 0..replies {
             self.push_upstream_replies(&line, 1);
@@ -309,7 +309,7 @@ impl Sink for ClientOutput {
 /// A reply sink that writes replies to the client, and then shows them to a callback.
 struct ObservedSink<F>(Rc<ClientOutput>, F);
 
-impl<F: Fn(&[u8], u32)> Sink for ObservedSink<F> {
+impl<F: Fn(&[u8], u32)> ReplySink for ObservedSink<F> {
     fn deliver(&self, bytes: &[u8], completed: u32) {
         self.0.deliver(bytes, completed);
         self.1(bytes, completed);
@@ -331,7 +331,7 @@ impl<F: Fn(&[u8], u32)> Sink for ObservedSink<F> {
         self.0.wake_when_room(waker);
     }
 
-    fn on_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
-        self.0.on_lost(replies, is_partial, loss);
+    fn on_replies_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
+        self.0.on_replies_lost(replies, is_partial, loss);
     }
 }

@@ -2,24 +2,24 @@
 
 use super::LocalReply;
 use crate::clients::{ClientInfo, ControlRequest};
-use crate::session::{Auth, Client};
+use crate::session::{Client, SessionAuth};
 use crate::users::AclOutcome;
 use lockgate_acl::AclCaller;
 use lockgate_telemetry::events::AuditEvent;
 use lockgate_upstream::connect::LinkKey;
 
-pub fn execute_acl_command(info: &ClientInfo, auth: &Auth, argv: &[&[u8]]) -> LocalReply {
+pub fn execute_acl_command(info: &ClientInfo, auth: &SessionAuth, argv: &[&[u8]]) -> LocalReply {
     let Some(account) = auth.account() else { return Vec::new().into() };
     let (permissions, &LinkKey { db, resp, .. }) = (&account.permissions, auth.key());
     let caller = AclCaller { user: permissions.user(), db, database_count: permissions.database_count(), resp };
-    let AclOutcome { reply, deleted_users } = account.accounts.run_acl_command(argv, caller, info.id);
+    let AclOutcome { reply, deleted_users } = account.user_store.run_acl_command(argv, caller, info.id);
     if !reply.starts_with(b"-") {
-        audit_change(info, auth, argv);
+        audit_acl_change(info, auth, argv);
     }
     LocalReply { reply, closes_connection: deleted_users.iter().any(|name| **name == *auth.user()) }
 }
 
-fn audit_change(info: &ClientInfo, auth: &Auth, argv: &[&[u8]]) {
+fn audit_acl_change(info: &ClientInfo, auth: &SessionAuth, argv: &[&[u8]]) {
     let Some(command) = argv.get(1).map(|arg| arg.to_ascii_uppercase()) else { return };
     let users = match command.as_slice() {
         b"SETUSER" => argv.get(2..3),
@@ -41,8 +41,11 @@ pub fn disconnect_deleted_users(client: &Client, args: &[&[u8]], reply: &[u8]) -
         return false;
     }
     let names = args.get(2..).unwrap_or_default();
-    client.worker.links().close_links_of(names);
-    let affected = client.worker.registry().authenticated_as(names);
-    affected.iter().filter(|other| other.id != client.info().id).for_each(|other| other.signal(ControlRequest::Kill));
+    client.worker.links().close_links_of_users(names);
+    let affected = client.worker.registry().clients_of_users(names);
+    affected
+        .iter()
+        .filter(|other| other.id != client.info().id)
+        .for_each(|other| other.send_control_request(ControlRequest::Kill));
     affected.iter().any(|other| other.id == client.info().id)
 }

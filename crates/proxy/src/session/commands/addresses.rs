@@ -1,22 +1,22 @@
 //! Commands that reveal server addresses. Their replies name Lockgate instead of the upstream servers.
 
 use crate::session::backend::{CommandEffect, FAILING_COMMAND};
-use crate::session::{Client, Connection, DedicatedBackend, StepResult};
+use crate::session::{Client, Connection, DedicatedBackend, SerialResult};
 use crate::wire::split_args;
 use crate::worker::Worker;
 use lockgate_config::url::{Address, Upstream};
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::CommandMerge;
-use lockgate_resp::commands::sentinel::{AdvertisedAddress, SentinelPeer, SentinelView, hide_addresses};
+use lockgate_resp::commands::ReplyRewriter;
+use lockgate_resp::commands::sentinel::{AdvertisedAddress, EmulatedSentinel, SentinelPeer, hide_upstream_addresses};
 use lockgate_resp::protocol::args::args;
-use lockgate_upstream::cluster::announced::{AnnouncedNode, is_emulated_for_single_server, single_server_reply};
+use lockgate_upstream::cluster::announced::{AnnouncedNode, emulated_cluster_reply, is_emulated_cluster_subcommand};
 
 const CLUSTER_DISABLED_ERROR: &[u8] = b"-ERR This instance has cluster support disabled";
 
 /// The master name used in the Redis documentation and in most client configurations.
 const DEFAULT_MASTER_NAME: &str = "mymaster";
 
-pub fn reveals_addresses(name: &[u8]) -> bool {
+pub fn reveals_server_addresses(name: &[u8]) -> bool {
     match name.len() {
         4 => name.eq_ignore_ascii_case(b"info") || name.eq_ignore_ascii_case(b"role"),
         7 => name.eq_ignore_ascii_case(b"cluster"),
@@ -27,18 +27,21 @@ pub fn reveals_addresses(name: &[u8]) -> bool {
 
 /// Answers a command that [reveals addresses](reveals_addresses). Returns `false` if it is forwarded instead, for example on a subscribed
 /// connection.
-pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command: &[u8]) -> StepResult<bool> {
+pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command: &[u8]) -> SerialResult<bool> {
     let (is_cluster, is_sentinel) = (name.eq_ignore_ascii_case(b"cluster"), name.eq_ignore_ascii_case(b"sentinel"));
     let is_relay = conn.dedicated().is_some_and(|dedicated| dedicated.is_relay);
-    if is_relay || (is_cluster && !args(command).nth(1).is_some_and(is_emulated_for_single_server)) {
+    if is_relay || (is_cluster && !args(command).nth(1).is_some_and(is_emulated_cluster_subcommand)) {
         return Ok(false);
     }
-    conn.drain().await?;
+    conn.drain_replies().await?;
     if let Some(dedicated) = conn.backend.dedicated_mut() {
-        if queue_hiding_addresses(&conn.client, dedicated, name, command) {
+        if queue_info_or_role(&conn.client, dedicated, name, command) {
             return Ok(true);
         }
-        if !dedicated.may_intercept() || !dedicated.state.is_state_known() || dedicated.modes().is_pubsub_only() {
+        if !dedicated.may_answer_locally()
+            || !dedicated.state.has_only_plain_pending()
+            || dedicated.modes().is_pubsub_only()
+        {
             return Ok(false);
         }
     }
@@ -47,11 +50,13 @@ pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command:
     }
     let (address, resp) = (announced_address(&conn.client), conn.key().resp);
     let reply = match is_sentinel {
-        true => sentinel_reply(conn.worker(), address, command, resp),
+        true => emulated_sentinel_reply(conn.worker(), address, command, resp),
         false => match conn.call_upstream(command.to_vec()).await? {
-            reply if reply.starts_with(CLUSTER_DISABLED_ERROR) => cluster_reply(conn.worker(), &address, command, resp),
+            reply if reply.starts_with(CLUSTER_DISABLED_ERROR) => {
+                answer_cluster_command(conn.worker(), &address, command, resp)
+            }
             reply if is_cluster => reply,
-            reply => hide_addresses(reply, &address),
+            reply => hide_upstream_addresses(reply, &address),
         },
     };
     conn.send_reply(&reply);
@@ -59,28 +64,29 @@ pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command:
 }
 
 fn is_info_or_role(name: &[u8]) -> bool {
-    name.len() == 4 && reveals_addresses(name)
+    name.len() == 4 && reveals_server_addresses(name)
 }
 
 /// Queues `INFO` or `ROLE` in a transaction, so that its reply will hide server addresses. Returns `false` if it queued nothing.
-pub fn queue_hiding_addresses(client: &Client, dedicated: &mut DedicatedBackend, name: &[u8], command: &[u8]) -> bool {
+pub fn queue_info_or_role(client: &Client, dedicated: &mut DedicatedBackend, name: &[u8], command: &[u8]) -> bool {
     if !is_info_or_role(name) || !dedicated.state.is_multi || dedicated.is_relay {
         return false;
     }
-    let merge = CommandMerge::hiding_addresses(announced_address(client), dedicated.modes().resp);
-    match dedicated.state.queue.is_full() {
-        true => dedicated.forward_entry(FAILING_COMMAND, CommandEffect::Plain),
-        false => dedicated.forward_entry(command, CommandEffect::Merge(merge)),
+    let merge = ReplyRewriter::for_hiding_addresses(announced_address(client), dedicated.modes().resp);
+    match dedicated.state.transaction.is_full() {
+        true => dedicated.forward_with_effect(FAILING_COMMAND, CommandEffect::Plain),
+        false => dedicated.forward_with_effect(command, CommandEffect::Merge(merge)),
     }
-    dedicated.record_queued(command);
+    dedicated.record_queued_command(command);
     true
 }
 
 /// The Lockgate address that replies show in place of an upstream server's. A client on a Unix socket gets the TCP address.
 pub fn announced_address(client: &Client) -> AdvertisedAddress {
     let shared = &client.worker.shared;
-    let node_address: &str = shared.lock_service.membership().me().address.as_ref();
-    let candidates = [shared.config.nodes.announce.as_deref(), Some(&client.info().origin.local), Some(node_address)];
+    let node_address: &str = shared.lock_service.membership().local_node().address.as_ref();
+    let candidates =
+        [shared.startup_config.nodes.announce.as_deref(), Some(&client.info().origin.local_addr), Some(node_address)];
     let address = candidates.into_iter().flatten().find_map(parse_address);
     address.unwrap_or_else(|| AdvertisedAddress { host: "127.0.0.1".into(), port: 0 })
 }
@@ -91,29 +97,29 @@ fn parse_address(address: &str) -> Option<AdvertisedAddress> {
 }
 
 /// Answers a `SENTINEL` command, presenting the Lockgate nodes as Sentinels.
-fn sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
-    let (lock_service, config) = (worker.lock_service(), &worker.shared.config);
-    let others = lock_service.membership().other_nodes().into_iter();
-    let view = SentinelView {
+fn emulated_sentinel_reply(worker: &Worker, own_address: AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
+    let (lock_service, config) = (worker.lock_service(), &worker.shared.startup_config);
+    let others = lock_service.membership().peer_addresses().into_iter();
+    let view = EmulatedSentinel {
         master_name: match (&config.nodes.master_name, &config.upstream) {
             (Some(name), _) => name,
             (None, Upstream::Sentinel(sentinels)) => &sentinels.name,
             (None, _) => DEFAULT_MASTER_NAME,
         },
-        node_id: lock_service.node(),
+        node_id: lock_service.node_id(),
         own_address,
         peers: others.filter_map(|(id, at)| Some(SentinelPeer { id, address: parse_address(&at)? })).collect(),
-        down_after_ms: lock_service.membership().me().timeout_ms,
+        down_after_ms: lock_service.membership().local_node().peer_timeout_ms,
     };
-    view.reply(&split_args(command), resp)
+    view.reply_to_command(&split_args(command), resp)
 }
 
 /// Answers a `CLUSTER` command, presenting the Lockgate nodes as a Redis cluster.
-fn cluster_reply(worker: &Worker, own: &AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
+fn answer_cluster_command(worker: &Worker, own: &AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
     let addresses = worker.lock_service().membership().node_addresses();
     let nodes = addresses.iter().filter_map(|(name, address, is_self)| {
         let address = if *is_self { format!("{}:{}", own.host, own.port) } else { address.to_string() };
         AnnouncedNode::parse(name, &address, *is_self)
     });
-    single_server_reply(args(command).nth(1).unwrap_or_default(), &mut nodes.collect::<Vec<_>>(), resp)
+    emulated_cluster_reply(args(command).nth(1).unwrap_or_default(), &mut nodes.collect::<Vec<_>>(), resp)
 }

@@ -5,14 +5,15 @@ use std::future::poll_fn;
 use std::io;
 use std::task::{Poll, ready};
 
-use crate::session::{Connection, StepError, StepResult};
+use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::{
-    BUFFERED_REQUEST_MAX_BYTES, DISCARD, EXEC, MULTI, as_slices, encoded, error_reply, is_error, is_nil, resolve_entry,
+    BUFFERED_REQUEST_MAX_BYTES, DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, as_byte_slices, command_handling,
+    encoded, error_reply, is_error, is_nil,
 };
 use lockgate_core::domain::{Db, Fence, LockKey};
 use lockgate_core::value::LockValue;
 use lockgate_engine::{LockService, RESERVED_KEY_ERROR};
-use lockgate_resp::commands::lock_args::GuardArgs;
+use lockgate_resp::commands::lock_args::LockGuardArgs;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, Handling};
 use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
@@ -22,10 +23,10 @@ use lockgate_upstream::link::dedicated::DedicatedLink;
 
 /// Maximum attempts of a `LOCK.GUARD`. It retries if the lock changes (for example, by a renewal) or the link breaks before the command
 /// ran.
-const ATTEMPTS_MAX: u32 = 8;
+const GUARD_ATTEMPTS_MAX: u32 = 8;
 
 /// Connection commands that change no state, but still cannot be guarded.
-const CONNECTION_COMMANDS: [&str; 3] = ["echo", "ping", "readwrite"];
+const UNGUARDABLE_COMMANDS: [&str; 3] = ["echo", "ping", "readwrite"];
 
 /// The error for `LOCK.GUARD` on a quorum, where no single master has both the lock and the data.
 const GUARD_ON_QUORUM_ERROR: &str = "ERR LOCK.GUARD needs the lock and the data on one master, but this upstream is a quorum; \
@@ -38,68 +39,69 @@ enum GuardError {
     LockChanged,
 }
 
-pub async fn run_guard(conn: &mut Connection, guard: GuardArgs) -> StepResult {
+pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> SerialResult {
     if conn.worker().router.is_quorum() {
-        return Err(StepError::reply(GUARD_ON_QUORUM_ERROR));
+        return Err(SerialError::reply(GUARD_ON_QUORUM_ERROR));
     }
-    if companion::is_reserved(&guard.key) {
-        return Err(StepError::reply(RESERVED_KEY_ERROR));
+    if companion::is_reserved_key(&guard.key) {
+        return Err(SerialError::reply(RESERVED_KEY_ERROR));
     }
     let table = &conn.worker().links().upstream_info().table;
-    if let Some(message) = unguardable_error(table, &guard.command) {
-        return Err(StepError::reply(message));
+    if let Some(message) = unguardable_command_error(table, &guard.guarded_command) {
+        return Err(SerialError::reply(message));
     }
-    let entry = guard.command.first().and_then(|name| table.find(name));
+    let entry = guard.guarded_command.first().and_then(|name| table.find(name));
     let mut key = conn.key().clone();
     // Only a script needs the mirror user (the upstream copy of the client's user). Lockgate has already authorized other commands.
-    if conn.auth.is_mirrored() && entry.is_none_or(|entry| entry.handling != Handling::Script) {
+    if conn.auth.uses_mirror_user() && entry.is_none_or(|entry| entry.handling != Handling::Script) {
         key.identity = Identity::Service;
     }
     let mut failure = "";
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..GUARD_ATTEMPTS_MAX {
         let links = conn.worker().links();
-        let link = conn.while_connected(links.try_take_dedicated(&key)).await?.map_err(StepError::reply)?;
+        let link = conn.while_connected(links.try_take_dedicated(&key)).await?.map_err(SerialError::reply)?;
         conn.worker().registry().count_dedicated_link(DedicatedReason::Watch);
-        let mut attempt = Attempt { link, unread: Vec::new(), is_reusable: false, was_sent: false };
+        let mut attempt =
+            LockGuardAttempt { link, reply_buffer: Vec::new(), is_link_reusable: false, was_command_sent: false };
         let outcome = attempt.run(conn, &guard, entry.is_some()).await;
-        if attempt.is_reusable && attempt.unread.is_empty() && attempt.link.scanner.is_at_boundary() {
+        if attempt.is_link_reusable && attempt.reply_buffer.is_empty() && attempt.link.scanner.is_between_frames() {
             links.dedicated.put_back(attempt.link);
         }
         failure = match outcome {
             Ok(()) => return Ok(()),
-            Err(GuardError::Disconnected) => return Err(StepError::Disconnected),
+            Err(GuardError::Disconnected) => return Err(SerialError::Disconnected),
             Err(GuardError::LockChanged) => "the lock changed during every attempt",
-            Err(GuardError::Link(error)) if attempt.was_sent => {
+            Err(GuardError::Link(error)) if attempt.was_command_sent => {
                 let cause = format!("the link to the upstream broke: {error}");
-                return Err(StepError::reply(unavailable::error_with_outcome(cause, CommandOutcome::MaybeRun)));
+                return Err(SerialError::reply(unavailable::unavailable_with_outcome(cause, CommandOutcome::MaybeRun)));
             }
             // The upstream may have closed the link while it was idle.
             Err(GuardError::Link(_)) => "the link to the upstream broke",
         };
     }
-    Err(StepError::reply(unavailable::error_with_outcome(failure, CommandOutcome::NotRun)))
+    Err(SerialError::reply(unavailable::unavailable_with_outcome(failure, CommandOutcome::NotRun)))
 }
 
 /// One attempt to run the guarded command, on a borrowed dedicated link.
-struct Attempt {
+struct LockGuardAttempt {
     link: DedicatedLink,
-    unread: Vec<u8>,
+    reply_buffer: Vec<u8>,
     /// The link has no transaction, watched keys or pending replies.
-    is_reusable: bool,
+    is_link_reusable: bool,
     /// The command was sent, and may have run.
-    was_sent: bool,
+    was_command_sent: bool,
 }
 
-impl Attempt {
+impl LockGuardAttempt {
     /// Runs the guarded command and replies to the client. After an unknown command, which may leave state, the link is not reused.
-    async fn run(&mut self, conn: &mut Connection, guard: &GuardArgs, is_known: bool) -> Result<(), GuardError> {
+    async fn run(&mut self, conn: &mut Connection, guard: &LockGuardArgs, is_known: bool) -> Result<(), GuardError> {
         // Read enough for any owner name but no more, because the key may be a large data value.
         let end = BUFFERED_REQUEST_MAX_BYTES.to_string();
-        self.link.push(&encoded(&[b"WATCH", &guard.key]));
-        self.link.push(&encoded(&[b"GETRANGE", &guard.key, b"0", end.as_bytes()]));
-        self.link.push(&encoded(&[b"PTTL", &guard.key]));
+        self.link.queue_request(&encoded(&[b"WATCH", &guard.key]));
+        self.link.queue_request(&encoded(&[b"GETRANGE", &guard.key, b"0", end.as_bytes()]));
+        self.link.queue_request(&encoded(&[b"PTTL", &guard.key]));
         // Check the reply to `MULTI` before sending the command, which would run unguarded if `MULTI` were denied.
-        self.link.push(MULTI);
+        self.link.queue_request(MULTI_COMMAND);
         let mut first = Vec::with_capacity(4);
         for _ in 0..4 {
             first.push(self.read_frame(conn).await?);
@@ -111,17 +113,17 @@ impl Attempt {
         }
         if let Some(message) = fence_error(conn.worker().lock_service(), conn.key().db, guard, &first[1], &first[2]) {
             conn.send_reply(&error_reply(message));
-            self.link.push(DISCARD);
-            self.is_reusable = self.read_frame(conn).await.is_ok_and(|reply| !is_error(&reply));
+            self.link.queue_request(DISCARD_COMMAND);
+            self.is_link_reusable = self.read_frame(conn).await.is_ok_and(|reply| !is_error(&reply));
             return Ok(());
         }
-        self.link.push(&encoded(&as_slices(&guard.command)));
-        self.link.push(EXEC);
-        self.was_sent = true;
+        self.link.queue_request(&encoded(&as_byte_slices(&guard.guarded_command)));
+        self.link.queue_request(EXEC_COMMAND);
+        self.was_command_sent = true;
         let queued = self.read_frame(conn).await?;
         let exec_reply = self.read_exec_reply(conn).await?;
         // An `EXEC` error other than `EXECABORT` leaves the transaction open.
-        self.is_reusable =
+        self.is_link_reusable =
             is_known && exec_reply.as_ref().is_none_or(|reply| !is_error(reply) || reply.starts_with(b"-EXECABORT"));
         match exec_reply {
             // The command was rejected when queued. Return that error, because `EXECABORT` does not give the cause.
@@ -137,23 +139,23 @@ impl Attempt {
     /// reply.
     async fn read_exec_reply(&mut self, conn: &mut Connection) -> Result<Option<Vec<u8>>, GuardError> {
         const HEADER: &[u8] = b"*1\r\n";
-        while !self.unread.starts_with(HEADER) {
-            if !HEADER.starts_with(&self.unread) {
+        while !self.reply_buffer.starts_with(HEADER) {
+            if !HEADER.starts_with(&self.reply_buffer) {
                 return self.read_frame(conn).await.map(Some);
             }
             self.read_bytes(conn, false).await?;
         }
-        self.link.scanner.next(HEADER).map_err(invalid_reply)?;
-        self.unread.drain(..HEADER.len());
-        let (replies_enabled, mut has_begun) = (conn.take_reply_permission(), false);
+        self.link.scanner.next(HEADER).map_err(invalid_reply_error)?;
+        self.reply_buffer.drain(..HEADER.len());
+        let (replies_enabled, mut has_begun) = (conn.apply_reply_mode(), false);
         loop {
-            if !self.unread.is_empty() {
-                let (used, head) = self.link.scanner.next(&self.unread).map_err(invalid_reply)?;
+            if !self.reply_buffer.is_empty() {
+                let (used, head) = self.link.scanner.next(&self.reply_buffer).map_err(invalid_reply_error)?;
                 if replies_enabled {
-                    conn.client.output.send(&self.unread[..used]);
+                    conn.client.output.send(&self.reply_buffer[..used]);
                 }
                 has_begun = true;
-                self.unread.drain(..used);
+                self.reply_buffer.drain(..used);
                 if head.is_some() {
                     return Ok(None);
                 }
@@ -169,14 +171,14 @@ impl Attempt {
     async fn read_frame(&mut self, conn: &Connection) -> Result<Vec<u8>, GuardError> {
         let mut frame = Vec::new();
         loop {
-            if self.unread.is_empty() {
+            if self.reply_buffer.is_empty() {
                 self.read_bytes(conn, false).await?;
             }
-            let (used, head) = self.link.scanner.next(&self.unread).map_err(invalid_reply)?;
-            frame.extend(self.unread.drain(..used));
+            let (used, head) = self.link.scanner.next(&self.reply_buffer).map_err(invalid_reply_error)?;
+            frame.extend(self.reply_buffer.drain(..used));
             match head {
                 // Skip pushes: this link has no subscriptions or tracking.
-                Some(head) if head.kind == b'>' => frame.clear(),
+                Some(head) if head.type_byte == b'>' => frame.clear(),
                 Some(_) => return Ok(frame),
                 None => {}
             }
@@ -187,7 +189,7 @@ impl Attempt {
     async fn read_bytes(&mut self, conn: &Connection, is_mid_reply: bool) -> Result<(), GuardError> {
         poll_fn(|cx| {
             if !is_mid_reply {
-                conn.push_lost_locks();
+                conn.notify_lost_locks();
             }
             conn.client.try_flush(cx).map_err(|_| GuardError::Disconnected)?;
             if !conn.client.output.is_keeping_up() {
@@ -196,20 +198,20 @@ impl Attempt {
             self.link.poll_flush(cx);
             let mut scratch = conn.worker().router.read_buffer().borrow_mut();
             let n = ready!(self.link.poll_read(cx, &mut scratch)).map_err(GuardError::Link)?;
-            self.unread.extend_from_slice(&scratch[..n]);
+            self.reply_buffer.extend_from_slice(&scratch[..n]);
             Poll::Ready(if n == 0 { Err(GuardError::Link(io::ErrorKind::UnexpectedEof.into())) } else { Ok(()) })
         })
         .await
     }
 }
 
-fn invalid_reply(error: impl std::error::Error + Send + Sync + 'static) -> GuardError {
+fn invalid_reply_error(error: impl std::error::Error + Send + Sync + 'static) -> GuardError {
     GuardError::Link(io::Error::other(error))
 }
 
 /// The error line if the lock is not held with the fencing token that `guard` names.
-fn fence_error(lock_service: &LockService, db: Db, guard: &GuardArgs, value: &[u8], pttl: &[u8]) -> Option<String> {
-    let GuardArgs { key, fence: Fence(expected_fence), .. } = guard;
+fn fence_error(lock_service: &LockService, db: Db, guard: &LockGuardArgs, value: &[u8], pttl: &[u8]) -> Option<String> {
+    let LockGuardArgs { key, fence: Fence(expected_fence), .. } = guard;
     let key = LockKey::from_shared_name(db, key.clone());
     let (Ok(Value::Bulk(value)), Ok(Value::Integer(pttl))) = (frame::decode(value), frame::decode(pttl)) else {
         return Some("ERR invalid GETRANGE reply from the upstream".into());
@@ -227,12 +229,12 @@ fn fence_error(lock_service: &LockService, db: Db, guard: &GuardArgs, value: &[u
 }
 
 /// The error line if `command` cannot be guarded. Unknown commands are left to the upstream.
-fn unguardable_error(table: &CommandTable, command: &[Vec<u8>]) -> Option<String> {
-    let argv = as_slices(command);
+fn unguardable_command_error(table: &CommandTable, command: &[Vec<u8>]) -> Option<String> {
+    let argv = as_byte_slices(command);
     let entry = table.find(argv.first()?)?;
-    let (handling, effect) = resolve_entry(entry, &argv);
+    let (handling, effect) = command_handling(entry, &argv);
     let is_stateless = matches!(handling, Handling::Shared | Handling::Script) && effect == ConnectionEffect::None;
-    let is_guardable = is_stateless && !CONNECTION_COMMANDS.contains(&&*entry.name);
+    let is_guardable = is_stateless && !UNGUARDABLE_COMMANDS.contains(&&*entry.name);
     let hint = "only non-blocking data commands can be guarded";
     (!is_guardable).then(|| format!("ERR Command '{}' not allowed under LOCK.GUARD; {hint}", entry.name))
 }
@@ -243,7 +245,7 @@ mod tests {
 
     fn is_refused(line: &str) -> bool {
         let command: Vec<Vec<u8>> = line.split(' ').map(|arg| arg.as_bytes().to_vec()).collect();
-        unguardable_error(&CommandTable::builtin(), &command).is_some()
+        unguardable_command_error(&CommandTable::builtin(), &command).is_some()
     }
 
     #[test]

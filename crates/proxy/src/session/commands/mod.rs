@@ -3,17 +3,17 @@
 mod acl;
 mod addresses;
 mod client;
-mod dedicated_step;
+mod dedicated_serial;
 mod guard;
 mod lock_help;
 mod server;
 mod stand_ins;
 
 pub use self::acl::{disconnect_deleted_users, execute_acl_command};
-pub use self::addresses::{handle_address_command, queue_hiding_addresses, reveals_addresses};
-pub use self::client::{execute_subcommand, run_client};
-pub use self::dedicated_step::forward_step_on_dedicated;
-pub use self::guard::run_guard;
+pub use self::addresses::{handle_address_command, queue_info_or_role, reveals_server_addresses};
+pub use self::client::{execute_subcommand, run_client_command};
+pub use self::dedicated_serial::forward_serially_on_dedicated;
+pub use self::guard::run_lock_guard;
 pub use self::lock_help::lock_help_reply;
 pub use self::server::{run_command_introspection, run_deluser, run_info};
 pub use self::stand_ins::{

@@ -2,54 +2,57 @@
 
 use super::acl::disconnect_deleted_users;
 use super::addresses::announced_address;
-use crate::session::{Connection, StepResult};
+use crate::session::{Connection, SerialResult};
 use crate::wire::bulk_text;
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::sentinel::hide_addresses;
-use lockgate_resp::commands::{IntrospectionPlan, plan};
+use lockgate_resp::commands::sentinel::hide_upstream_addresses;
+use lockgate_resp::commands::{IntrospectionPlan, plan_introspection};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
 
 /// Runs an `INFO` that requests the `lockgate` section, which Lockgate appends to the upstream's reply. If the upstream denies `INFO`, the
 /// client does not get the section either.
-pub async fn run_info(conn: &mut Connection, command: &[u8]) -> StepResult {
+pub async fn run_info(conn: &mut Connection, command: &[u8]) -> SerialResult {
     let (worker, auth) = (conn.worker(), &conn.auth);
     // During an outage, every client that may run `LOCK.HEALTH` can still get `INFO lockgate`.
     let reply = if let Some((_, could_run_info)) =
-        worker.router.available_master().offline_info_permission(&auth.key().identity)
+        worker.router.available_master().info_access_if_down(&auth.key().identity)
         && (could_run_info || auth.account().is_some())
         && !auth.must_authenticate()
         && args(command).count() == 2
     {
-        frame::text(&worker.lock_service().info_section(), auth.key().resp)
+        frame::verbatim_reply(&worker.lock_service().info_section(), auth.key().resp)
     } else {
         let reply = conn.call_upstream(command.to_vec()).await?;
-        with_section(&hide_addresses(reply, &announced_address(&conn.client)), &worker.lock_service().info_section())
+        append_info_section(
+            &hide_upstream_addresses(reply, &announced_address(&conn.client)),
+            &worker.lock_service().info_section(),
+        )
     };
     conn.send_reply(&reply);
     Ok(())
 }
 
 /// Appends `section` to a text reply. Other replies are returned unchanged.
-fn with_section(reply: &[u8], section: &str) -> Vec<u8> {
+fn append_info_section(reply: &[u8], section: &str) -> Vec<u8> {
     let Some(upstream) = bulk_text(reply) else { return reply.to_vec() };
     let separator: &[u8] = if upstream.is_empty() { b"" } else { b"\r\n" };
     let resp = if reply.starts_with(b"=") { Resp::V3 } else { Resp::V2 };
-    frame::text_bytes(&[upstream, separator, section.as_bytes()].concat(), resp)
+    frame::verbatim_reply_from_bytes(&[upstream, separator, section.as_bytes()].concat(), resp)
 }
 
 /// Runs `COMMAND …`, adding the `LOCK.*` commands to the reply.
-pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
-    let IntrospectionPlan::Rewrite { request, merge } = plan(args, conn.key().resp) else {
+pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
+    let IntrospectionPlan::Rewrite { request, merge } = plan_introspection(args, conn.key().resp) else {
         return conn.forward_stateless(command, None).await;
     };
     let reply = conn.call_upstream(request).await?;
-    conn.send_reply(&merge.apply(reply));
+    conn.send_reply(&merge.rewrite(reply));
     Ok(())
 }
 
 /// Runs `ACL DELUSER` for the upstream's users, outside a transaction.
-pub async fn run_deluser(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> StepResult {
+pub async fn run_deluser(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
     // If the client is unauthenticated or its user is unknown, only its current link has the right permissions.
     if conn.auth.must_authenticate() || conn.is_user_unknown() {
         return conn.forward_stateless(command, None).await;
@@ -68,9 +71,9 @@ mod tests {
 
     #[test]
     fn the_section_is_appended_in_both_protocols() {
-        assert_eq!(with_section(b"$0\r\n\r\n", "# L\r\n"), b"$5\r\n# L\r\n\r\n");
-        assert_eq!(with_section(b"$5\r\n# A\r\n\r\n", "# L\r\n"), b"$12\r\n# A\r\n\r\n# L\r\n\r\n");
-        assert_eq!(with_section(b"=9\r\ntxt:# A\r\n\r\n", "# L\r\n"), b"=16\r\ntxt:# A\r\n\r\n# L\r\n\r\n");
-        assert_eq!(with_section(b"-NOPERM no\r\n", "# L\r\n"), b"-NOPERM no\r\n");
+        assert_eq!(append_info_section(b"$0\r\n\r\n", "# L\r\n"), b"$5\r\n# L\r\n\r\n");
+        assert_eq!(append_info_section(b"$5\r\n# A\r\n\r\n", "# L\r\n"), b"$12\r\n# A\r\n\r\n# L\r\n\r\n");
+        assert_eq!(append_info_section(b"=9\r\ntxt:# A\r\n\r\n", "# L\r\n"), b"=16\r\ntxt:# A\r\n\r\n# L\r\n\r\n");
+        assert_eq!(append_info_section(b"-NOPERM no\r\n", "# L\r\n"), b"-NOPERM no\r\n");
     }
 }

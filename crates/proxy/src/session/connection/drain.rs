@@ -4,42 +4,42 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use super::Connection;
-use crate::clients::field_value;
+use crate::clients::client_field_value;
 use crate::session::backend::{DedicatedBackend, ExpectedReply};
 use crate::session::commands::{LocalReply, disconnect_deleted_users, execute_acl_command, execute_subcommand};
 use crate::session::error::Disconnected;
-use crate::wire::{as_slices, build_frame, bulk_text, encoded};
+use crate::wire::{as_byte_slices, build_frame, bulk_text, encoded};
 use lockgate_resp::commands::client::ClientSubcommand;
 use lockgate_resp::protocol::frame;
 
 impl Connection {
     /// Waits until all pending replies are delivered and no frame is partly written.
-    pub async fn drain(&mut self) -> Result<(), Disconnected> {
+    pub async fn drain_replies(&mut self) -> Result<(), Disconnected> {
         self.await_pending_replies().await?;
         // One of the replies may have been a failed `HELLO` that left the user unverified.
         self.verify_failed_hello().await
     }
 
     /// Waits for the pending replies if one of them could change how the next command is handled.
-    pub async fn await_known_state(&mut self) -> Result<(), Disconnected> {
-        let is_known = self.dedicated().is_none_or(|dedicated| dedicated.state.is_state_known());
-        if is_known { Ok(()) } else { self.drain().await }
+    pub async fn await_state_changes(&mut self) -> Result<(), Disconnected> {
+        let is_known = self.dedicated().is_none_or(|dedicated| dedicated.state.has_only_plain_pending());
+        if is_known { Ok(()) } else { self.drain_replies().await }
     }
 
     /// Sends an internal command on the dedicated link and returns its reply. No replies may be pending.
     pub async fn call_on_dedicated(&mut self, request: &[u8]) -> Result<Vec<u8>, Disconnected> {
         if let Some(dedicated) = self.dedicated_mut() {
-            dedicated.reader.take_captured();
+            dedicated.reader.take_captured_reply();
             dedicated.send(request, ExpectedReply::Capture);
         }
         self.await_pending_replies().await?;
-        Ok(self.dedicated_mut().map(|dedicated| dedicated.reader.take_captured()).unwrap_or_default())
+        Ok(self.dedicated_mut().map(|dedicated| dedicated.reader.take_captured_reply()).unwrap_or_default())
     }
 
     /// Waits for all pending replies, without verifying a failed `HELLO`.
     async fn await_pending_replies(&mut self) -> Result<(), Disconnected> {
         while !self.poll_until_drained().await? {
-            Box::pin(self.run_due_command()).await?;
+            Box::pin(self.run_due_local_command()).await?;
         }
         Ok(())
     }
@@ -52,13 +52,13 @@ impl Connection {
         poll_fn(|cx| {
             self.client.try_flush(cx)?;
             self.poll_dedicated_replies(cx)?;
-            match self.backend.dedicated().map(|backend| (&backend.state, backend.link.scanner.is_at_boundary())) {
+            match self.backend.dedicated().map(|backend| (&backend.state, backend.link.scanner.is_between_frames())) {
                 _ if output.is_broken() => return Poll::Ready(Err(Disconnected)),
-                _ if output.pending_replies() > 0 => output.wake_when_pending(0),
+                _ if output.pending_replies() > 0 => output.wake_at_pending_count(0),
                 None => return Poll::Ready(Ok(true)),
-                Some((state, _)) if state.due_command.is_some() => return Poll::Ready(Ok(false)),
+                Some((state, _)) if state.due_local_command.is_some() => return Poll::Ready(Ok(false)),
                 Some((state, true)) if state.has_no_pending() => return Poll::Ready(Ok(true)),
-                Some((state, _)) if !state.is_blocking() => {}
+                Some((state, _)) if !state.has_blocking_command() => {}
                 _ => {
                     let closed = closed.get_or_insert_with(|| Box::pin(output.writer.closed_by_peer()));
                     if self.input.poll_closed(cx, &self.client.worker)? || closed.as_mut().poll(cx).is_ready() {
@@ -66,18 +66,19 @@ impl Connection {
                     }
                 }
             }
-            self.push_lost_locks();
+            self.notify_lost_locks();
             Poll::Pending
         })
         .await
     }
 
     /// Executes the queued command whose placeholder is next in the `EXEC` reply, and sends the result in its place.
-    pub async fn run_due_command(&mut self) -> Result<(), Disconnected> {
-        let Some((argv, upstream_reply)) = self.dedicated_mut().and_then(DedicatedBackend::take_due_command) else {
+    pub async fn run_due_local_command(&mut self) -> Result<(), Disconnected> {
+        let Some((argv, upstream_reply)) = self.dedicated_mut().and_then(DedicatedBackend::take_due_local_command)
+        else {
             return Ok(());
         };
-        let (args, mut is_deleted) = (as_slices(&argv), false);
+        let (args, mut is_deleted) = (as_byte_slices(&argv), false);
         let LocalReply { reply, closes_connection } = match ClientSubcommand::parse(&args) {
             Some(call) => self.execute_client_command(call, upstream_reply).await?,
             None if self.auth.account().is_some() => execute_acl_command(self.info(), &self.auth, &args),
@@ -95,9 +96,9 @@ impl Connection {
             return self.finish_transaction_silently().await;
         }
         if let Some(dedicated) = self.dedicated_mut() {
-            dedicated.state.complete_due_command();
+            dedicated.state.complete_local_command();
         }
-        self.apply_changes();
+        self.apply_session_changes();
         if is_deleted {
             // The client has deleted its own user. As in Redis, the transaction finishes, and then the connection is closed.
             Box::pin(self.await_pending_replies()).await?;
@@ -119,19 +120,19 @@ impl Connection {
     async fn finish_transaction_silently(&mut self) -> Result<(), Disconnected> {
         while let Some(dedicated) = self.dedicated_mut() {
             dedicated.state.modes.mute();
-            dedicated.state.complete_due_command();
+            dedicated.state.complete_local_command();
             let due = poll_fn(|cx| {
                 let is_open = self.client.try_flush(cx).is_ok() && self.poll_dedicated_replies(cx).is_ok();
                 match self.dedicated_mut().filter(|_| is_open) {
-                    Some(dedicated) if dedicated.state.due_command.is_some() => {
-                        Poll::Ready(dedicated.take_due_command())
+                    Some(dedicated) if dedicated.state.due_local_command.is_some() => {
+                        Poll::Ready(dedicated.take_due_local_command())
                     }
                     Some(dedicated) if !dedicated.state.is_between_replies() => Poll::Pending,
                     _ => Poll::Ready(None),
                 }
             });
             let Some((argv, upstream_reply)) = due.await else { break };
-            let args = as_slices(&argv);
+            let args = as_byte_slices(&argv);
             if let Some(call) = ClientSubcommand::parse(&args) {
                 self.execute_client_command(call, upstream_reply).await?;
             } else if self.auth.account().is_none() {
@@ -143,7 +144,7 @@ impl Connection {
 
     /// Asks the upstream whether a failed `HELLO` has changed the user or client name, before a later command depends on them.
     pub async fn verify_failed_hello(&mut self) -> Result<(), Disconnected> {
-        match self.dedicated().is_some_and(|dedicated| dedicated.state.changes.has_unverified()) {
+        match self.dedicated().is_some_and(|dedicated| dedicated.state.session_changes.has_unverified_hello()) {
             true => Box::pin(self.query_user_and_name()).await,
             false => Ok(()),
         }
@@ -153,40 +154,42 @@ impl Connection {
     async fn query_user_and_name(&mut self) -> Result<(), Disconnected> {
         self.await_pending_replies().await?;
         let can_query =
-            |dedicated: &&DedicatedBackend| dedicated.executes_immediately() && !dedicated.modes().is_pubsub_only();
-        let Some(changes) = self.dedicated().filter(can_query).map(|dedicated| &dedicated.state.changes) else {
+            |dedicated: &&DedicatedBackend| dedicated.runs_immediately() && !dedicated.modes().is_pubsub_only();
+        let Some(changes) = self.dedicated().filter(can_query).map(|dedicated| &dedicated.state.session_changes) else {
             return Ok(());
         };
         let (must_check_user, must_check_name) = (changes.has_unverified_user(), changes.has_unverified_name());
         if must_check_user {
-            let reply = self.query(&[b"ACL", b"WHOAMI"], b"-NOPERM", b"user").await?;
+            let reply = self.query_link_field(&[b"ACL", b"WHOAMI"], b"-NOPERM", b"user").await?;
             if let Some(dedicated) = self.backend.dedicated_mut() {
                 dedicated.state.verify_user(&reply, &self.auth.key().identity);
             }
         }
         if must_check_name {
             // An unauthenticated client cannot run `CLIENT GETNAME`.
-            let reply = self.query(&[b"CLIENT", b"GETNAME"], b"-", b"name").await?;
-            if let Some(name) = self.dedicated_mut().and_then(|dedicated| dedicated.state.changes.verify_name(&reply)) {
+            let reply = self.query_link_field(&[b"CLIENT", b"GETNAME"], b"-", b"name").await?;
+            if let Some(name) =
+                self.dedicated_mut().and_then(|dedicated| dedicated.state.session_changes.verify_name(&reply))
+            {
                 self.info().profile().name = name;
             }
         }
-        self.apply_changes();
+        self.apply_session_changes();
         self.release_dedicated_if_idle();
         Ok(())
     }
 
     /// Runs `argv` on the dedicated link. If the reply starts with `denial`, returns `field` of the link's `CLIENT LIST` line as a bulk
     /// reply instead, or nothing if that is unavailable.
-    async fn query(&mut self, argv: &[&[u8]], denial: &[u8], field: &[u8]) -> Result<Vec<u8>, Disconnected> {
+    async fn query_link_field(&mut self, argv: &[&[u8]], denial: &[u8], field: &[u8]) -> Result<Vec<u8>, Disconnected> {
         let reply = self.call_on_dedicated(&encoded(argv)).await?;
         if !reply.starts_with(denial) {
             return Ok(reply);
         }
-        let id = self.dedicated().map_or(0, |dedicated| dedicated.link.upstream_id()).to_string();
+        let id = self.dedicated().map_or(0, |dedicated| dedicated.link.client_id()).to_string();
         let listed =
             self.while_connected(self.worker().call_as_service(&[b"CLIENT", b"LIST", b"ID", id.as_bytes()])).await?;
-        let value = listed.as_deref().ok().and_then(|listed| field_value(bulk_text(listed)?, field));
+        let value = listed.as_deref().ok().and_then(|listed| client_field_value(bulk_text(listed)?, field));
         Ok(value.map(|value| build_frame(|out| frame::bulk(value, out))).unwrap_or_default())
     }
 }

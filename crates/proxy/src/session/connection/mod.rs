@@ -12,18 +12,20 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use super::backend::CommandEffect;
-use super::{Auth, Backend, Client, ClientInput, DedicatedBackend, Disconnected, SharedLinks, StepError, StepResult};
+use super::{
+    Backend, Client, ClientInput, DedicatedBackend, Disconnected, SerialError, SerialResult, SessionAuth, SharedLinks,
+};
 use crate::clients::{ClientInfo, ControlRequest};
 use crate::wire::error_reply;
 use crate::worker::{Worker, spawn_with_result};
 use lockgate_upstream::connect::{Identity, LinkKey};
-use lockgate_upstream::link::Sink;
+use lockgate_upstream::link::ReplySink;
 
 /// A client's socket, authentication state and upstream links, as command handlers use them.
 pub struct Connection {
     pub client: Client,
     pub input: ClientInput,
-    pub auth: Auth,
+    pub auth: SessionAuth,
     pub backend: Backend,
 }
 
@@ -49,25 +51,25 @@ impl Connection {
     }
 
     /// Switches the identity, database and protocol of further commands to `key`.
-    pub fn set_key(&mut self, key: LinkKey) {
+    pub fn set_link_key(&mut self, key: LinkKey) {
         if let Backend::Shared(links) = &mut self.backend {
-            links.set_key(&self.client.worker, &key);
+            links.set_link_key(&self.client.worker, &key);
         }
-        self.auth.set_key(key);
+        self.auth.set_link_key(key);
     }
 
     /// Records that the upstream has switched the dedicated link, if any, to `key`, and uses `key` for further commands.
-    pub fn rekey(&mut self, key: LinkKey) {
+    pub fn record_link_key_change(&mut self, key: LinkKey) {
         if let Some(dedicated) = self.dedicated_mut() {
-            dedicated.rekey(key.clone());
+            dedicated.record_link_key(key.clone());
         }
-        self.set_key(key);
+        self.set_link_key(key);
     }
 
     /// Applies changes to the user list. Fails if the connection must be closed as a result.
     pub fn refresh_permissions(&mut self) -> Result<(), Disconnected> {
         let Some(account) = &mut self.auth.account else { return Ok(()) };
-        let recheck = self.backend.dedicated_mut().and_then(|dedicated| dedicated.recheck.as_deref_mut());
+        let recheck = self.backend.dedicated_mut().and_then(|dedicated| dedicated.acl_recheck.as_deref_mut());
         if account.refresh_user(recheck) { Ok(()) } else { Err(Disconnected) }
     }
 
@@ -77,25 +79,25 @@ impl Connection {
 
     /// Whether a failed `HELLO` has left the user of the dedicated link unknown.
     pub fn is_user_unknown(&self) -> bool {
-        self.dedicated().is_some_and(|dedicated| dedicated.state.changes.is_user_unknown)
+        self.dedicated().is_some_and(|dedicated| dedicated.state.session_changes.is_user_unknown)
     }
 
     /// Returns whether `CLIENT REPLY` allows the current command's reply. Call it once per command, because it consumes a `SKIP`.
-    pub fn take_reply_permission(&mut self) -> bool {
-        self.dedicated_mut().is_none_or(|dedicated| dedicated.state.take_reply_permission())
+    pub fn apply_reply_mode(&mut self) -> bool {
+        self.dedicated_mut().is_none_or(|dedicated| dedicated.state.apply_reply_mode())
     }
 
     /// Sends a reply that Lockgate generated, unless `CLIENT REPLY` suppresses it. No replies may be pending.
     pub fn send_reply(&mut self, reply: &[u8]) {
-        if self.take_reply_permission() {
+        if self.apply_reply_mode() {
             self.client.output.send(reply);
         }
     }
 
     /// Pushes `lock.lost` for renewed locks that were lost, unless a frame is partly written.
-    pub fn push_lost_locks(&self) {
-        if self.client.keepalives.has_lost() && self.dedicated().is_none_or(DedicatedBackend::is_between_frames) {
-            self.client.push_lost_locks(self.key().resp);
+    pub fn notify_lost_locks(&self) {
+        if self.client.keepalives.has_lost_lock() && self.dedicated().is_none_or(DedicatedBackend::is_between_frames) {
+            self.client.notify_lost_locks(self.key().resp);
         }
     }
 
@@ -103,7 +105,7 @@ impl Connection {
     pub async fn while_connected<F: Future>(&self, work: F) -> Result<F::Output, Disconnected> {
         let mut work = pin!(work);
         poll_fn(|cx| {
-            self.push_lost_locks();
+            self.notify_lost_locks();
             self.client.try_flush(cx)?;
             work.as_mut().poll(cx).map(Ok)
         })
@@ -119,20 +121,20 @@ impl Connection {
     }
 
     /// Sends one stateless request with this client's identity, and returns the reply instead of forwarding it.
-    pub async fn call_upstream(&self, request: Vec<u8>) -> StepResult<Vec<u8>> {
+    pub async fn call_upstream(&self, request: Vec<u8>) -> SerialResult<Vec<u8>> {
         Ok(self.while_connected(self.auth.call_upstream(request)).await??)
     }
 
     /// Forwards a stateless command unchanged on the current link. On a shared link, the reply passes through `sink` if one is given.
-    pub async fn forward_stateless(&mut self, command: &[u8], sink: Option<Rc<dyn Sink>>) -> StepResult {
+    pub async fn forward_stateless(&mut self, command: &[u8], sink: Option<Rc<dyn ReplySink>>) -> SerialResult {
         poll_fn(|cx| {
-            self.push_lost_locks();
+            self.notify_lost_locks();
             self.client.try_flush(cx)?;
             match &mut self.backend {
                 Backend::Shared(links) => {
                     ready!(links.poll_send(cx, &self.client, &self.auth, command, 1, sink.as_ref()))?
                 }
-                Backend::Dedicated(dedicated) => dedicated.forward_entry(command, CommandEffect::Plain),
+                Backend::Dedicated(dedicated) => dedicated.forward_with_effect(command, CommandEffect::Plain),
             }
             Poll::Ready(Ok(()))
         })
@@ -147,33 +149,33 @@ impl Connection {
             && dedicated.read_replies(cx, &self.client)?
         {
             // Publish the state before flushing, so that other clients see it once this client has its reply.
-            self.apply_changes();
+            self.apply_session_changes();
             self.client.output.poll_flush(cx);
         }
-        self.apply_changes();
+        self.apply_session_changes();
         self.release_dedicated_if_idle();
         Ok(())
     }
 
     /// Applies and publishes the changes and authentication failures that replies on the dedicated link have shown.
-    fn apply_changes(&mut self) {
+    fn apply_session_changes(&mut self) {
         let Some(dedicated) = self.backend.dedicated_mut() else { return };
-        let changes = &mut dedicated.state.changes;
+        let changes = &mut dedicated.state.session_changes;
         for credentials in std::mem::take(&mut changes.wrong_credentials) {
             self.auth.record_wrong_password(&Identity::Named(credentials.into()));
         }
         let accepted = std::mem::take(&mut changes.accepted);
-        let key = (!accepted.is_empty()).then(|| self.auth.apply_changes(accepted));
+        let key = (!accepted.is_empty()).then(|| self.auth.apply_session_changes(accepted));
         if let Some(key) = key.filter(|key| key != self.key()) {
-            self.rekey(key);
+            self.record_link_key_change(key);
             // The reply to the login is already sent, so a client over its user's connection limit is closed without an error.
-            if self.auth.acquire_permit(true).is_err() {
-                self.info().signal(ControlRequest::Kill);
+            if self.auth.acquire_connection_permit(true).is_err() {
+                self.info().send_control_request(ControlRequest::Kill);
             }
         }
         // Publish the status last: once it shows the user as verified, other threads trust the user name in the client's profile.
         if let Some(dedicated) = self.dedicated() {
-            dedicated.state.publish(&self.info().status);
+            dedicated.state.publish_status(&self.info().status);
         }
     }
 
@@ -182,7 +184,7 @@ impl Connection {
             && !self.info().needs_dedicated_link()
             && self.client.output.is_keeping_up()
             // The link may have been acquired for a command that is still incomplete.
-            && self.input.scanner.is_at_start()
+            && self.input.scanner.is_between_commands()
         {
             self.use_shared_links();
         }
@@ -197,16 +199,16 @@ impl Connection {
     }
 
     /// Tells the client why its command failed. Returns an error if the connection has to be closed.
-    pub async fn report(&mut self, error: StepError) -> Result<(), Disconnected> {
+    pub async fn report_error(&mut self, error: SerialError) -> Result<(), Disconnected> {
         match error {
-            StepError::Disconnected => return Err(Disconnected),
-            StepError::Reply(reply) => self.send_reply(&reply),
-            StepError::Close(reply) => {
+            SerialError::Disconnected => return Err(Disconnected),
+            SerialError::Reply(reply) => self.send_reply(&reply),
+            SerialError::Close(reply) => {
                 self.send_reply(&reply);
                 return self.close().await;
             }
-            StepError::Unavailable(_) if self.worker().close_when_unavailable() => return self.close().await,
-            StepError::Unavailable(line) => self.send_reply(&error_reply(line)),
+            SerialError::Unavailable(_) if self.worker().closes_clients_on_outage() => return self.close().await,
+            SerialError::Unavailable(line) => self.send_reply(&error_reply(line)),
         }
         Ok(())
     }

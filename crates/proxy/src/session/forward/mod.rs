@@ -1,35 +1,40 @@
 //! The fast path: reads the client's commands and forwards them without waiting for their replies.
 
 mod big_request;
+mod context;
 mod dedicated;
-mod pass;
 mod shared;
 mod window;
 
 use std::task::{Context, Poll};
 
-use self::big_request::BigRequestAuth;
-use self::dedicated::DedicatedPass;
-use self::pass::{Flow, PassContext, wait_for_replies};
-pub use self::pass::{Pause, Stop};
-use self::shared::{SharedPass, check_shared_capacity};
+use self::big_request::BigRequestAcl;
+use self::context::{ForwardContext, ForwardResult, wait_for_replies};
+pub use self::context::{ForwardStop, Interruption};
+use self::dedicated::DedicatedForwarder;
+use self::shared::{SharedForwarder, check_shared_link_capacity};
 use self::window::ReplyWindow;
-use super::locks::{SetNxFilter, StreamedKeyScanner};
+use super::locks::{LockCommandFilter, StreamedKeyScanner};
 use super::{Backend, Connection, LockClient};
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
 
 /// Forwards one session's commands, and keeps the flow-control state between reads.
 #[derive(Default)]
 pub struct Forwarder {
-    window: ReplyWindow,
-    big_request: BigRequestAuth,
+    reply_window: ReplyWindow,
+    big_request_acl: BigRequestAcl,
     /// On a quorum, checks that the command that is being streamed names no lock key.
-    streamed_keys: Option<Box<StreamedKeyScanner>>,
+    lock_key_scanner: Option<Box<StreamedKeyScanner>>,
 }
 
 impl Forwarder {
     /// Reads and forwards commands until the client has no more or the task has to yield.
-    pub fn forward_input(&mut self, cx: &mut Context<'_>, conn: &mut Connection, locks: &mut LockClient) -> Flow {
+    pub fn forward_input(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: &mut Connection,
+        locks: &mut LockClient,
+    ) -> ForwardResult {
         let worker = conn.worker().clone();
         while !worker.task_budget.requests.yield_if_exhausted(cx) {
             self.forward_buffered(cx, conn, locks)?;
@@ -37,12 +42,14 @@ impl Forwarder {
                 return finish_half_closed(conn);
             }
             match &conn.backend {
-                Backend::Shared(links) => check_shared_capacity(cx, &conn.client, &conn.auth, links, &mut self.window)?,
-                Backend::Dedicated(dedicated) if dedicated.link.backlog() >= BACKLOG_MAX_BYTES => break,
+                Backend::Shared(links) => {
+                    check_shared_link_capacity(cx, &conn.client, &conn.auth, links, &mut self.reply_window)?
+                }
+                Backend::Dedicated(dedicated) if dedicated.link.unwritten_bytes() >= BACKLOG_MAX_BYTES => break,
                 _ => {}
             }
             let mut scratch = worker.router.read_buffer().borrow_mut();
-            let Poll::Ready(n) = conn.input.poll_read(cx, &mut scratch).map_err(|_| Stop::Close)? else { break };
+            let Poll::Ready(n) = conn.input.poll_read(cx, &mut scratch).map_err(|_| ForwardStop::Close)? else { break };
             if n == 0 {
                 continue;
             }
@@ -62,7 +69,12 @@ impl Forwarder {
         Ok(())
     }
 
-    fn forward_buffered(&mut self, cx: &mut Context<'_>, conn: &mut Connection, locks: &mut LockClient) -> Flow {
+    fn forward_buffered(
+        &mut self,
+        cx: &mut Context<'_>,
+        conn: &mut Connection,
+        locks: &mut LockClient,
+    ) -> ForwardResult {
         if conn.input.buffered().is_empty() {
             return Ok(());
         }
@@ -79,26 +91,31 @@ impl Forwarder {
         conn: &mut Connection,
         locks: &mut LockClient,
         bytes: &[u8],
-    ) -> (usize, Flow) {
+    ) -> (usize, ForwardResult) {
         let Connection { client, auth, input, backend } = conn;
-        let Forwarder { window, big_request, streamed_keys } = self;
+        let Forwarder { reply_window, big_request_acl, lock_key_scanner } = self;
         let (worker, scanner) = (&client.worker, &mut input.scanner);
-        let (filter, authorizer) = (&SetNxFilter::new(worker, auth), &auth.authorizer());
-        let (table, is_paused) = (&worker.links().upstream_info().table, worker.shared.pause.is_paused());
-        let context = PassContext { client, auth, table, filter, authorizer, is_paused };
+        let (lock_filter, authorizer) = (&LockCommandFilter::new(worker, auth), &auth.authorizer());
+        let (table, are_writes_paused) =
+            (&worker.links().upstream_info().table, worker.shared.client_pause.are_writes_paused());
+        let context = ForwardContext { client, auth, table, lock_filter, authorizer, are_writes_paused };
         match backend {
-            Backend::Shared(links) => SharedPass { context, scanner, links, locks, window, big_request }.run(cx, bytes),
+            Backend::Shared(links) => {
+                SharedForwarder { context, scanner, links, locks, reply_window, big_request_acl }.run(cx, bytes)
+            }
             Backend::Dedicated(dedicated) => {
-                DedicatedPass { context, scanner, dedicated, big_request, streamed_keys }.run(cx, bytes)
+                DedicatedForwarder { context, scanner, backend: dedicated, big_request_acl, lock_key_scanner }
+                    .run(cx, bytes)
             }
         }
     }
 }
 
 /// Handles a client that has closed its side. Pending replies are still delivered, but blocking commands are not awaited.
-fn finish_half_closed(conn: &Connection) -> Flow {
+fn finish_half_closed(conn: &Connection) -> ForwardResult {
     let output = &conn.client.output;
     let state = conn.dedicated().map(|dedicated| &dedicated.state);
-    let has_pending = !output.is_idle() || state.is_some_and(|state| !state.has_no_pending() && !state.is_blocking());
-    if has_pending && !output.is_broken() { wait_for_replies(output, 0) } else { Err(Stop::Close) }
+    let has_pending =
+        !output.is_idle() || state.is_some_and(|state| !state.has_no_pending() && !state.has_blocking_command());
+    if has_pending && !output.is_broken() { wait_for_replies(output, 0) } else { Err(ForwardStop::Close) }
 }

@@ -2,11 +2,11 @@
 //! link keeps serving others. The window therefore starts small, and grows for a client that fills it and gets short replies.
 
 /// The initial and minimum limit on a session's pending replies. Most pipelines are shorter.
-const INITIAL_SIZE: u64 = 64;
+const REPLY_WINDOW_MIN: u64 = 64;
 /// The largest limit on a session's pending replies.
-const MAX_SIZE: u64 = 4096;
+const REPLY_WINDOW_MAX: u64 = 4096;
 /// Limit on the expected bytes of a session's pending replies: their number times the recent mean reply size.
-const EXPECTED_REPLY_BYTES_MAX: u64 = 4 << 20;
+const REPLY_WINDOW_MAX_BYTES: u64 = 4 << 20;
 
 /// The adaptive limit on one session's pending replies.
 pub struct ReplyWindow {
@@ -17,13 +17,13 @@ pub struct ReplyWindow {
 
 impl Default for ReplyWindow {
     fn default() -> Self {
-        ReplyWindow { size: INITIAL_SIZE, was_full: false }
+        ReplyWindow { size: REPLY_WINDOW_MIN, was_full: false }
     }
 }
 
 impl ReplyWindow {
     /// How many more requests may be sent while `pending` replies are outstanding.
-    pub fn room(&self, pending: u64) -> u64 {
+    pub fn free_slots(&self, pending: u64) -> u64 {
         self.size.saturating_sub(pending)
     }
 
@@ -39,8 +39,8 @@ impl ReplyWindow {
             return;
         }
         let Some(bytes) = mean_reply_bytes() else { return };
-        let fits = EXPECTED_REPLY_BYTES_MAX / bytes.max(1);
-        self.size = (self.size * 2).min(fits).clamp(INITIAL_SIZE, MAX_SIZE);
+        let fits = REPLY_WINDOW_MAX_BYTES / bytes.max(1);
+        self.size = (self.size * 2).min(fits).clamp(REPLY_WINDOW_MIN, REPLY_WINDOW_MAX);
     }
 }
 
@@ -51,18 +51,18 @@ mod tests {
     #[test]
     fn short_replies_grow_the_window_and_long_ones_shrink_it() {
         let mut window = ReplyWindow::default();
-        assert_eq!((window.room(0), window.room(60), window.room(99)), (64, 4, 0));
+        assert_eq!((window.free_slots(0), window.free_slots(60), window.free_slots(99)), (64, 4, 0));
         for _ in 0..10 {
             window.mark_full();
             window.resize(|| Some(5));
         }
-        assert_eq!(window.room(0), MAX_SIZE);
+        assert_eq!(window.free_slots(0), REPLY_WINDOW_MAX);
         window.mark_full();
         window.resize(|| Some(8 << 10));
-        assert_eq!(window.room(0), 512);
+        assert_eq!(window.free_slots(0), 512);
         window.mark_full();
         window.resize(|| Some(900 << 10));
-        assert_eq!(window.room(0), INITIAL_SIZE);
+        assert_eq!(window.free_slots(0), REPLY_WINDOW_MIN);
     }
 
     #[test]
@@ -71,6 +71,6 @@ mod tests {
         for _ in 0..1000 {
             window.resize(|| Some(5));
         }
-        assert_eq!(window.room(0), INITIAL_SIZE);
+        assert_eq!(window.free_slots(0), REPLY_WINDOW_MIN);
     }
 }

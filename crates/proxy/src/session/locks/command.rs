@@ -2,13 +2,13 @@
 
 use super::LockClient;
 use super::permissions::check_lock_permission;
-use super::wait::run_as_step;
-use crate::session::commands::{lock_help_reply, run_guard};
-use crate::session::{Connection, StepError, StepResult};
+use super::wait::run_lock_call_serially;
+use crate::session::commands::{lock_help_reply, run_lock_guard};
+use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::build_frame;
-use lockgate_engine::{Answer, LockReply, Request};
+use lockgate_engine::{LockAnswer, LockReply, Request};
 use lockgate_resp::commands::glob;
-use lockgate_resp::commands::lock_args::{ConfigArgs, LockCommand, LockRequest};
+use lockgate_resp::commands::lock_args::{LockCommand, LockConfigArgs, LockRequest};
 use lockgate_resp::commands::lock_permissions::required_permission;
 use lockgate_telemetry::events::AuditEvent;
 
@@ -24,9 +24,9 @@ impl LockClient {
         command: &[u8],
         name: &[u8],
         request: LockRequest,
-    ) -> StepResult {
+    ) -> SerialResult {
         if conn.is_user_unknown() {
-            return Err(StepError::reply(UNKNOWN_USER_ERROR));
+            return Err(SerialError::reply(UNKNOWN_USER_ERROR));
         }
         if conn.auth.account().is_none()
             && let Some(needed) = required_permission(&request)
@@ -34,39 +34,51 @@ impl LockClient {
             conn.while_connected(Box::pin(check_lock_permission(conn, name, needed))).await??;
         }
         let answer = match request {
-            LockRequest::Engine(call) => Box::pin(self.call_engine(conn, command, call)).await?,
-            LockRequest::Guard(guard) => return Box::pin(run_guard(conn, guard)).await,
+            LockRequest::Engine(call) => Box::pin(self.call_lock_engine(conn, command, call)).await?,
+            LockRequest::Guard(guard) => return Box::pin(run_lock_guard(conn, guard)).await,
             LockRequest::Config(args) => {
-                Answer::Reply(conn.while_connected(Box::pin(lock_config_reply(conn, args))).await?)
+                LockAnswer::Reply(conn.while_connected(Box::pin(lock_config_reply(conn, args))).await?)
             }
-            LockRequest::Help => Answer::Reply(lock_help_reply()),
+            LockRequest::Help => LockAnswer::Reply(lock_help_reply()),
         };
         conn.send_reply(&build_frame(|out| answer.encode(conn.key().resp, out)));
         Ok(())
     }
 
-    async fn call_engine(&mut self, conn: &mut Connection, command: &[u8], call: LockCommand) -> StepResult<Answer> {
+    async fn call_lock_engine(
+        &mut self,
+        conn: &mut Connection,
+        command: &[u8],
+        call: LockCommand,
+    ) -> SerialResult<LockAnswer> {
         let (may_wait, output) = (call.may_wait(), conn.client.output.clone());
         let context = self.request_context(conn);
         // If the client has disconnected when the grant arrives, the lock goes to the next waiter.
         let is_connected = move || !(may_wait && output.writer.peer_has_closed());
-        let answer = run_as_step(conn, command, &context, Request::from_command(context.db, call), &is_connected, None);
-        Ok(answer.await?.unwrap_or(Answer::Reply(LockReply::Nil)))
+        let answer = run_lock_call_serially(
+            conn,
+            command,
+            &context,
+            Request::from_command(context.db, call),
+            &is_connected,
+            None,
+        );
+        Ok(answer.await?.unwrap_or(LockAnswer::Reply(LockReply::Nil)))
     }
 }
 
 /// Runs `LOCK.CONFIG`, which reads and changes the reloadable settings.
-async fn lock_config_reply(conn: &Connection, request: ConfigArgs) -> LockReply {
+async fn lock_config_reply(conn: &Connection, request: LockConfigArgs) -> LockReply {
     let config = &conn.worker().shared.live_config;
     let (pairs, is_for_all) = match request {
-        ConfigArgs::Get(globs) => {
-            let mut values = config.values();
+        LockConfigArgs::Get(globs) => {
+            let mut values = config.formatted_settings();
             values.retain(|(name, _)| globs.iter().any(|glob| glob::matches(glob, name.as_bytes())));
             let fields = values.into_iter().map(|(name, value)| (name, LockReply::Bulk(value.into_bytes())));
             return LockReply::Map(fields.collect());
         }
-        ConfigArgs::Set(pairs) => (pairs, false),
-        ConfigArgs::SetAll(pairs) => (pairs, true),
+        LockConfigArgs::Set(pairs) => (pairs, false),
+        LockConfigArgs::SetAll(pairs) => (pairs, true),
     };
     if let Err(message) = config.set(&pairs) {
         return LockReply::Error(format!("ERR {message}"));

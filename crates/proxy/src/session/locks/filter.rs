@@ -2,17 +2,17 @@
 
 use std::rc::Rc;
 
-use super::quorum::{CommandLockKeys, find_lock_keys, may_name_locks};
-use crate::session::auth::{Auth, upstream_user};
+use super::quorum::{CommandLockKeys, find_lock_keys, may_contain_lock_keys};
+use crate::session::auth::{SessionAuth, upstream_user};
 use crate::wire::split_args;
 use crate::worker::Worker;
 use lockgate_acl::ClientPermissions;
-use lockgate_engine::{Rule, RuleEffect, Rules};
-use lockgate_resp::commands::lock_scripts::{ScriptCall, is_eval_command};
-use lockgate_resp::commands::lock_writes::manages_scripts;
+use lockgate_engine::{LockKeyRule, LockKeyRules, RuleEffect};
+use lockgate_resp::commands::lock_scripts::{LockScriptCall, is_eval_command};
+use lockgate_resp::commands::lock_writes::loads_or_removes_scripts;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_resp::commands::{
-    ArgDependent, CommandTable, DedicatedReason, Handling, LocalCommand, is_reserved_channel, resolve,
+    ArgDependent, CommandTable, DedicatedReason, Handling, LocalCommand, is_reserved_channel, resolve_handling,
 };
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::RequestFrame;
@@ -30,53 +30,53 @@ pub enum Route<'a> {
 
 /// A parsed `SET NX`, `SETNX` or lock script whose key matches a lock rule.
 pub struct SetNxMatch<'a> {
-    pub rule: &'a Rule,
+    pub rule: &'a LockKeyRule,
     pub args: SetNxArgs<'a>,
     /// The owner token, if the command is a lock script that lets its holder acquire again.
-    pub token: Option<&'a [u8]>,
+    pub owner_token: Option<&'a [u8]>,
     /// The rule is in shadow mode, so the command is forwarded and observed.
-    pub is_shadow: bool,
+    pub is_shadow_mode: bool,
 }
 
 /// Matches a client's commands against the lock rules. It is a snapshot, valid until the session's state changes.
-pub struct SetNxFilter {
+pub struct LockCommandFilter {
     /// `None` if the client is unauthenticated, so that its commands are rejected anyway.
-    rules: Option<Rc<Rules>>,
+    rules: Option<Rc<LockKeyRules>>,
     identity: Identity,
     /// The client's permissions, if it is a Lockgate user.
     permissions: Option<Rc<ClientPermissions>>,
     /// The upstream's command table, used to find the keys of a command. Set only if the upstream is a quorum.
-    quorum_info: Option<Rc<UpstreamInfo>>,
+    quorum_upstream_info: Option<Rc<UpstreamInfo>>,
 }
 
-impl SetNxFilter {
-    pub fn new(worker: &Worker, auth: &Auth) -> SetNxFilter {
-        SetNxFilter {
-            rules: (!auth.must_authenticate()).then(|| worker.rules()),
+impl LockCommandFilter {
+    pub fn new(worker: &Worker, auth: &SessionAuth) -> LockCommandFilter {
+        LockCommandFilter {
+            rules: (!auth.must_authenticate()).then(|| worker.lock_key_rules()),
             identity: auth.key().identity.clone(),
             permissions: auth.account().map(|account| account.permissions.clone()),
-            quorum_info: worker.router.is_quorum().then(|| worker.links().upstream_info()),
+            quorum_upstream_info: worker.router.is_quorum().then(|| worker.links().upstream_info()),
         }
     }
 
     /// Whether locks are decided by a majority of several masters.
     pub fn is_quorum(&self) -> bool {
-        self.quorum_info.is_some()
+        self.quorum_upstream_info.is_some()
     }
 
     /// Decides how the complete `command` is handled.
     pub fn route<'a>(&'a self, table: &CommandTable, command: &'a [u8], frame: &RequestFrame) -> Route<'a> {
-        let name = &command[frame.name.clone()];
+        let name = &command[frame.name_range.clone()];
         let Some(entry) = table.find(name) else { return Route::Other(Handling::Dedicated(DedicatedReason::Unknown)) };
         let handling = match entry.handling {
             Handling::ByArgs(kind @ (ArgDependent::Set | ArgDependent::SetNx)) => {
-                match self.parse_set_nx(kind, command, frame.args) {
+                match self.parse_set_nx(kind, command, frame.arg_count) {
                     Some(found) => return Route::SetNx(found),
                     None => Handling::Shared,
                 }
             }
             Handling::Script if is_eval_command(name) => {
-                match self.parse_set_nx(ArgDependent::LockScript, command, frame.args) {
+                match self.parse_set_nx(ArgDependent::LockScript, command, frame.arg_count) {
                     Some(found) => return Route::SetNx(found),
                     None => Handling::Script,
                 }
@@ -84,7 +84,7 @@ impl SetNxFilter {
             // These commands bypass the fast path, so that Lockgate can hide the upstream's addresses in their replies.
             Handling::ByArgs(ArgDependent::HideAddresses) => entry.handling,
             Handling::ByArgs(kind @ (ArgDependent::Info | ArgDependent::Cluster)) => {
-                match resolve(kind, &split_args(command)).0 {
+                match resolve_handling(kind, &split_args(command)).0 {
                     Handling::Shared => Handling::ByArgs(ArgDependent::HideAddresses),
                     other => other,
                 }
@@ -94,7 +94,7 @@ impl SetNxFilter {
                 Some(channel) if is_reserved_channel(channel) => Handling::Local(LocalCommand::ReservedChannel),
                 _ => Handling::Shared,
             },
-            Handling::ByArgs(kind) => resolve(kind, &split_args(command)).0,
+            Handling::ByArgs(kind) => resolve_handling(kind, &split_args(command)).0,
             handling => handling,
         };
         match handling {
@@ -113,31 +113,43 @@ impl SetNxFilter {
         frame: &RequestFrame,
     ) -> Option<SetNxMatch<'a>> {
         // The length check spares most commands a second table lookup.
-        if !matches!(frame.name.len(), 3 | 4 | 5 | 7) {
+        if !matches!(frame.name_range.len(), 3 | 4 | 5 | 7) {
             return None;
         }
-        self.parse_set_nx(set_kind(table, &command[frame.name.clone()])?, command, frame.args)
+        self.parse_set_nx(command_kind(table, &command[frame.name_range.clone()])?, command, frame.arg_count)
     }
 
     /// Parses `command` if it acquires a lock key. The argument count and key are checked first, which rules out most commands cheaply.
     fn parse_set_nx<'a>(&'a self, set_kind: ArgDependent, command: &'a [u8], arg_count: u32) -> Option<SetNxMatch<'a>> {
         let (rule, effect) = self.matching_rule(set_kind, arg_count, command)?;
-        let ScriptCall { call, token } = match set_kind {
-            ArgDependent::LockScript => self.rules.as_ref()?.scripts().parse_call(args(command))?,
-            ArgDependent::Set => ScriptCall { call: SetNxArgs::parse_set(args(command).skip(1))?, token: None },
-            _ => ScriptCall { call: SetNxArgs::parse_setnx(args(command).skip(1))?, token: None },
+        let LockScriptCall { set_nx_args, holder_token } = match set_kind {
+            ArgDependent::LockScript => self.rules.as_ref()?.known_lock_scripts().parse_eval(args(command))?,
+            ArgDependent::Set => {
+                LockScriptCall { set_nx_args: SetNxArgs::parse_set(args(command).skip(1))?, holder_token: None }
+            }
+            _ => LockScriptCall { set_nx_args: SetNxArgs::parse_setnx(args(command).skip(1))?, holder_token: None },
         };
-        Some(SetNxMatch { rule, args: call, token, is_shadow: effect == RuleEffect::Shadow })
+        Some(SetNxMatch {
+            rule,
+            args: set_nx_args,
+            owner_token: holder_token,
+            is_shadow_mode: effect == RuleEffect::Shadow,
+        })
     }
 
     /// Whether the incomplete command that starts with `bytes` could be a lock acquisition that Lockgate executes itself.
     pub fn may_intercept(&self, table: &CommandTable, name: &[u8], arg_count: u32, bytes: &[u8]) -> bool {
-        let rule = set_kind(table, name).and_then(|set_kind| self.matching_rule(set_kind, arg_count, bytes));
+        let rule = command_kind(table, name).and_then(|set_kind| self.matching_rule(set_kind, arg_count, bytes));
         rule.is_some_and(|(_, effect)| effect == RuleEffect::Enforced)
     }
 
     /// The lock rule that matches the command's key, and its effect. `None` if no rule matches or the rule is disabled for that key.
-    fn matching_rule(&self, set_kind: ArgDependent, arg_count: u32, command: &[u8]) -> Option<(&Rule, RuleEffect)> {
+    fn matching_rule(
+        &self,
+        set_kind: ArgDependent,
+        arg_count: u32,
+        command: &[u8],
+    ) -> Option<(&LockKeyRule, RuleEffect)> {
         // Rule out a `SET` without options first: it is the most common write, and cannot have `NX`.
         let has_valid_arity = match set_kind {
             ArgDependent::Set => arg_count >= 4,
@@ -153,11 +165,12 @@ impl SetNxFilter {
         if self.is_quorum() {
             return Some((rule, RuleEffect::Enforced));
         }
-        Some((rule, rule.effect(key))).filter(|(_, effect)| !rule.barge && *effect != RuleEffect::Disabled)
+        Some((rule, rule.effect_on_set_nx(key)))
+            .filter(|(_, effect)| !rule.bypasses_queue && *effect != RuleEffect::Disabled)
     }
 
     /// The lock rules, if the upstream is a quorum. They then apply to every user, because any user can write another user's lock key.
-    pub fn quorum_rules(&self) -> Option<&Rules> {
+    pub fn quorum_rules(&self) -> Option<&LockKeyRules> {
         self.rules.as_deref().filter(|_| self.is_quorum())
     }
 
@@ -168,16 +181,16 @@ impl SetNxFilter {
 
     /// Whether the incomplete command that starts with `bytes` could turn out to need several masters of a quorum.
     pub fn may_need_quorum(&self, table: &CommandTable, name: &[u8], bytes: &[u8]) -> bool {
-        self.quorum_rules().is_some_and(|rules| may_name_locks(table, rules, name, bytes))
+        self.quorum_rules().is_some_and(|rules| may_contain_lock_keys(table, rules, name, bytes))
     }
 
     pub fn command_lock_keys(&self, command: &[u8]) -> Option<CommandLockKeys> {
-        find_lock_keys(self.quorum_info.as_ref()?, self.quorum_rules()?, command)
+        find_lock_keys(self.quorum_upstream_info.as_ref()?, self.quorum_rules()?, command)
     }
 }
 
 /// Whether the command `name` is `SET`, `SETNX` or a script call, any of which can acquire a lock.
-fn set_kind(table: &CommandTable, name: &[u8]) -> Option<ArgDependent> {
+fn command_kind(table: &CommandTable, name: &[u8]) -> Option<ArgDependent> {
     if matches!(name.len(), 4 | 7) {
         return is_eval_command(name).then_some(ArgDependent::LockScript);
     }
@@ -194,5 +207,5 @@ fn is_ping_or_echo(name: &[u8]) -> bool {
 
 fn is_script_management(command: &[u8]) -> bool {
     let mut argv = args(command);
-    argv.next().zip(argv.next()).is_some_and(|(name, subcommand)| manages_scripts(name, subcommand))
+    argv.next().zip(argv.next()).is_some_and(|(name, subcommand)| loads_or_removes_scripts(name, subcommand))
 }

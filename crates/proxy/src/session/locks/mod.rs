@@ -22,33 +22,33 @@ use std::task::Context;
 
 use smallvec::SmallVec;
 
-use self::batch::OpenBatch;
+use self::batch::UnsentLockBatch;
 pub use self::callers::run_as_service;
-use self::callers::{LockCallers, SetNxPath};
-pub use self::filter::{Route, SetNxFilter, SetNxMatch};
-use self::pipelined::PipelinedCalls;
-pub use self::quorum::{StreamedKeyScanner, ends_lock_transaction, route_quorum_command};
+use self::callers::{LockCallers, SetNxExecution};
+pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
+use self::pipelined::PipelinedLockCalls;
+pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
-pub use self::shadow::shadow_sink;
-use super::{Auth, Client, Connection, SharedLinks};
-use crate::clients::CommandPath;
+pub use self::shadow::shadow_mode_sink;
+use super::{Client, Connection, SessionAuth, SharedLinks};
+use crate::clients::ExecutionPath;
 use lockgate_engine::{LockService, Request, RequestContext, RuleCounts};
 use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
-use lockgate_resp::commands::set_nx::SetNxForm;
+use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::quorum::MasterCallers;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::link::deferred::Deferred;
+use lockgate_upstream::link::deferred::DeferredRequest;
 use lockgate_upstream::link::scripts::PipelinePosition;
 
 /// Runs the lock commands of one session.
 #[derive(Default)]
 pub struct LockClient {
     /// The locks that this connection acquired with `SET NX`.
-    holds: SetNxHolds,
+    set_nx_holds: SetNxHolds,
     /// The pipelined lock calls in flight, created on first use. They must also be polled while the session runs another command.
-    pub pipelined: Option<Rc<PipelinedCalls>>,
+    pub pipelined_calls: Option<Rc<PipelinedLockCalls>>,
     /// Cached until the identity, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
 }
@@ -60,36 +60,40 @@ pub enum PipelineOutcome {
     /// The lock call must wait for an earlier one. The session is woken to retry.
     Blocked,
     /// The command must run alone, after all earlier replies. Contains the `LOCK.*` command if it has been parsed.
-    RunAsStep(Option<Box<LockRequest>>),
+    RunSerially(Option<Box<LockRequest>>),
 }
 
 impl LockClient {
     /// Polls the calls in flight and delivers their replies.
     pub fn poll(&mut self, cx: &mut Context<'_>) {
-        if let Some(pipelined) = &self.pipelined {
+        if let Some(pipelined) = &self.pipelined_calls {
             pipelined.poll(cx);
-            self.collect_holds();
+            self.collect_set_nx_holds();
         }
     }
 
     /// Records the holds that pipelined `SET NX` calls have acquired.
-    fn collect_holds(&mut self) {
-        if let Some(pipelined) = self.pipelined.as_ref().filter(|pipelined| !pipelined.new_holds.borrow().is_empty()) {
-            pipelined.new_holds.take().into_iter().for_each(|hold| self.holds.add(hold));
+    fn collect_set_nx_holds(&mut self) {
+        if let Some(pipelined) =
+            self.pipelined_calls.as_ref().filter(|pipelined| !pipelined.new_set_nx_holds.borrow().is_empty())
+        {
+            pipelined.new_set_nx_holds.take().into_iter().for_each(|hold| self.set_nx_holds.add(hold));
         }
     }
 
     /// Whether the next command is still waiting for the latest lock call's reply, so that the input need not be scanned again.
-    pub fn is_blocked(&self) -> bool {
-        self.pipelined.as_ref().is_some_and(|pipelined| pipelined.had_to_wait.get() && pipelined.must_wait())
+    pub fn is_pipeline_stalled(&self) -> bool {
+        self.pipelined_calls
+            .as_ref()
+            .is_some_and(|pipelined| pipelined.was_stalled.get() && pipelined.must_await_newest_call())
     }
 
     /// Returns whether other commands can be sent now without overtaking a pipelined lock call. Sends a deferred lock call first.
-    pub fn prepare_next_send(&self, links: &SharedLinks) -> bool {
-        self.pipelined
+    pub fn prepare_send_after_calls(&self, links: &SharedLinks) -> bool {
+        self.pipelined_calls
             .as_ref()
-            .zip(links.link.as_ref())
-            .is_none_or(|(pipelined, link)| pipelined.prepare_next_send(link))
+            .zip(links.bound_link.as_ref())
+            .is_none_or(|(pipelined, link)| pipelined.prepare_send_after_calls(link))
     }
 
     /// Starts `command` as a pipelined lock call if possible. It is a `SET NX` if `set_nx` is given, and otherwise a `LOCK.*` command. All
@@ -98,72 +102,74 @@ impl LockClient {
         &mut self,
         cx: &mut Context<'_>,
         client: &Client,
-        auth: &Auth,
+        auth: &SessionAuth,
         links: &mut SharedLinks,
         command: &[u8],
         set_nx: Option<&SetNxMatch<'_>>,
     ) -> PipelineOutcome {
         // Do not pipeline on a quorum, because order cannot be kept across masters. Nor for a mirror user (an upstream copy of a Lockgate
         // user): it may not run the lock scripts, so they use another link.
-        if client.worker.router.is_quorum() || auth.must_authenticate() || auth.is_mirrored() {
-            return PipelineOutcome::RunAsStep(None);
+        if client.worker.router.is_quorum() || auth.must_authenticate() || auth.uses_mirror_user() {
+            return PipelineOutcome::RunSerially(None);
         }
         let (lock_service, db) = (client.worker.lock_service(), auth.key().db);
         let request = match set_nx {
             Some(found) if self.may_pipeline_set_nx(lock_service, auth, found) => {
                 lock_service.set_nx_request(db, found.rule, &found.args)
             }
-            Some(_) => return PipelineOutcome::RunAsStep(None),
+            Some(_) => return PipelineOutcome::RunSerially(None),
             None => {
                 let mut argv = SmallVec::<[&[u8]; 8]>::new();
                 argv.extend(args(command));
                 match LockRequest::parse(&argv) {
-                    Ok(LockRequest::Engine(command)) if may_pipeline(&command) => Request::from_command(db, command),
-                    parsed => return PipelineOutcome::RunAsStep(parsed.ok().map(Box::new)),
+                    Ok(LockRequest::Engine(command)) if may_pipeline_lock_command(&command) => {
+                        Request::from_command(db, command)
+                    }
+                    parsed => return PipelineOutcome::RunSerially(parsed.ok().map(Box::new)),
                 }
             }
         };
         let key_hash = match &request {
             Request::SetNx(key, set_nx) if set_nx.wait_ms == 0 => key.cached_hash(),
             Request::Lock(Some(key), _) => key.cached_hash(),
-            _ => return PipelineOutcome::RunAsStep(None),
+            _ => return PipelineOutcome::RunSerially(None),
         };
-        let pipelined = &*self.pipelined.get_or_insert_with(|| Rc::new(PipelinedCalls::new(client)));
+        let pipelined = &*self.pipelined_calls.get_or_insert_with(|| Rc::new(PipelinedLockCalls::new(client)));
         if !pipelined.check_capacity(key_hash) {
             return PipelineOutcome::Blocked;
         }
-        let Some(link) = links.open_link_for_lock_call(&client.output) else { return PipelineOutcome::RunAsStep(None) };
-        let callers = LockCallers::current(&mut self.callers, client, auth);
+        let Some(link) = links.pick_lock_link(&client.output) else { return PipelineOutcome::RunSerially(None) };
+        let callers = LockCallers::get_or_refresh(&mut self.callers, client, auth);
         // The next command may not have been read yet. Assume that one follows if the client has been pipelining.
-        let is_followed = client.output.pending_replies() > 0 || pipelined.had_to_wait.get();
+        let is_followed = client.output.pending_replies() > 0 || pipelined.was_stalled.get();
         let begin_call = |position: &Rc<PipelinePosition>| {
             if let Some(found) = set_nx {
-                RuleCounts::increment(&found.rule.counts.intercepted);
+                RuleCounts::increment(&found.rule.counts.intercepted_set_nx);
             }
-            client.info().count_commands(CommandPath::Single, 1);
+            client.info().count_commands(ExecutionPath::Serial, 1);
             pipelined.begin_call(callers, key_hash, position)
         };
-        let Some(mut open) = OpenBatch::for_next_call(lock_service, link, pipelined, callers) else {
+        let Some(mut open) = UnsentLockBatch::take_or_create(lock_service, link, pipelined, callers) else {
             return PipelineOutcome::Blocked;
         };
-        let user = &callers.by.user;
+        let user = &callers.event_client.user;
         let Some(call) = lock_service.add_to_batch(&mut open.batch, user, lock_service.submit(user, request)) else {
-            open.recipients.push(begin_call(&open.position));
+            open.reply_targets.push(begin_call(&open.pipeline_position));
             open.defer_or_send(link, is_followed);
             return PipelineOutcome::InFlight;
         };
         // The call cannot be batched, and needs its own future.
-        pipelined.mark_followed();
+        pipelined.mark_command_follows();
         open.send();
-        if !pipelined.prepare_next_send(link) {
+        if !pipelined.prepare_send_after_calls(link) {
             return PipelineOutcome::Blocked;
         }
         let context = callers.request_context(client.keepalives.clone(), auth.authorizer());
-        let (caller, position) = context.caller.pipelined_on(link);
+        let (client_link, position) = context.client_link.pipelined_on(link);
         if is_followed {
-            position.mark_followed();
+            position.mark_later_command();
         }
-        if !pipelined.send(begin_call(&position), RequestContext { caller, ..context }, call) {
+        if !pipelined.send(begin_call(&position), RequestContext { client_link, ..context }, call) {
             client.output.poll_flush(cx);
         }
         self.poll(cx);
@@ -172,30 +178,32 @@ impl LockClient {
 
     /// Whether a `SET NX` can be pipelined: it is a plain `SET`, needs no ticket or check of held locks, and the lock script is known to
     /// work.
-    fn may_pipeline_set_nx(&self, lock_service: &LockService, auth: &Auth, found: &SetNxMatch<'_>) -> bool {
-        let uses_engine =
-            |callers: &LockCallers| callers.is_current(auth) && callers.set_nx_path.get() == SetNxPath::LockEngine;
-        let is_plain = !found.is_shadow && found.args.form == SetNxForm::Set && found.rule.ticket_ms == 0;
-        let needs_hold_check = self.holds.is_full() && lock_service.lock_keys().have_waits();
+    fn may_pipeline_set_nx(&self, lock_service: &LockService, auth: &SessionAuth, found: &SetNxMatch<'_>) -> bool {
+        let uses_engine = |callers: &LockCallers| {
+            callers.is_current(auth) && callers.set_nx_execution.get() == SetNxExecution::LockEngine
+        };
+        let is_plain =
+            !found.is_shadow_mode && found.args.syntax == SetNxSyntax::Set && found.rule.poller_reservation_ms == 0;
+        let needs_hold_check = self.set_nx_holds.is_full() && lock_service.lock_key_rules().lets_set_nx_wait();
         is_plain && !needs_hold_check && self.callers.as_deref().is_some_and(uses_engine)
     }
 
     /// The identity and upstream callers for this session's lock requests.
     fn request_context(&mut self, conn: &Connection) -> RequestContext<LinkCaller> {
-        let callers = LockCallers::current(&mut self.callers, &conn.client, &conn.auth);
+        let callers = LockCallers::get_or_refresh(&mut self.callers, &conn.client, &conn.auth);
         callers.request_context(conn.client.keepalives.clone(), conn.auth.authorizer())
     }
 
     /// The handles for sending commands to each master of a quorum.
     fn master_callers(&mut self, conn: &Connection) -> MasterCallers<LinkCaller> {
         let context = self.request_context(conn);
-        let masters = |caller: &LinkCaller| caller.masters().unwrap_or_default().to_vec();
-        MasterCallers { service: masters(&context.service), client: masters(&context.caller) }
+        let masters = |caller: &LinkCaller| caller.quorum_callers().unwrap_or_default().to_vec();
+        MasterCallers { as_service_user: masters(&context.service_link), as_client_user: masters(&context.client_link) }
     }
 }
 
 /// Whether `command` can be pipelined: it never waits for a lock, and needs no round trip before its script.
-fn may_pipeline(command: &LockCommand) -> bool {
+fn may_pipeline_lock_command(command: &LockCommand) -> bool {
     match command {
         LockCommand::Acquire(args) => args.wait_ms == 0,
         other => matches!(other, LockCommand::Release { .. } | LockCommand::Extend { .. }),

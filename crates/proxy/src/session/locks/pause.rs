@@ -3,10 +3,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use crate::session::auth::{switch_to_dedicated, upstream_user};
+use crate::session::auth::{switch_to_dedicated_link, upstream_user};
 use crate::session::backend::NOOP_WRITE;
-use crate::session::{Connection, StepError, StepResult};
-use crate::wire::{MULTI, OK, split_args};
+use crate::session::{Connection, SerialError, SerialResult};
+use crate::wire::{MULTI_COMMAND, OK_REPLY, split_args};
 use crate::worker::Worker;
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_telemetry::panic_guard::spawn_background;
@@ -15,28 +15,28 @@ use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::links::pools::Lane;
 
 /// How often a call blocked by `CLIENT PAUSE` checks whether the pause has ended.
-const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const CLIENT_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits until the pause ends. For a client without permission for `command`, returns the upstream's error immediately, as Redis does.
-pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult<Option<Vec<u8>>> {
+pub async fn wait_out_client_pause(conn: &mut Connection, command: &[u8]) -> SerialResult<Option<Vec<u8>>> {
     let worker = conn.worker().clone();
-    let pause = &worker.shared.pause;
-    let mut permission_check = pin!(check_permission(&worker, conn.key().clone(), command));
+    let pause = &worker.shared.client_pause;
+    let mut permission_check = pin!(check_permission_during_pause(&worker, conn.key().clone(), command));
     // `CLIENT PAUSE … ALL` also blocks a new link, so the permission cannot be checked.
-    let mut is_checked = pause.is_all_paused();
-    while pause.is_paused() {
-        if let Some(pause_count) = pause.start_probe() {
-            probe_pause_end(&worker, pause_count);
+    let mut is_checked = pause.are_all_commands_paused();
+    while pause.are_writes_paused() {
+        if let Some(pause_count) = pause.start_unpause_probe() {
+            probe_client_pause_end(&worker, pause_count);
         }
         // Another client is waiting to redirect its invalidations to this one, which needs a dedicated link for that.
         if conn.dedicated().is_none() && conn.info().needs_dedicated_link() {
-            Box::pin(switch_to_dedicated(conn, DedicatedReason::Tracking)).await?;
+            Box::pin(switch_to_dedicated_link(conn, DedicatedReason::Tracking)).await?;
         }
         let next_poll = async {
             tokio::select! {
                 biased;
                 reply = &mut permission_check, if !is_checked => Some(reply),
-                () = tokio::time::sleep(PAUSE_POLL_INTERVAL) => None,
+                () = tokio::time::sleep(CLIENT_PAUSE_POLL_INTERVAL) => None,
             }
         };
         match conn.while_connected(next_poll).await? {
@@ -44,7 +44,7 @@ pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult
             reply => is_checked |= reply.is_some(),
         }
         if conn.client.output.writer.peer_has_closed() {
-            return Err(StepError::Disconnected);
+            return Err(SerialError::Disconnected);
         }
     }
     Ok(None)
@@ -52,22 +52,22 @@ pub async fn wait_out_pause(conn: &mut Connection, command: &[u8]) -> StepResult
 
 /// Detects a `CLIENT PAUSE` that was ended directly on the upstream: a no-op write completes when the pause ends. The write uses a link
 /// that only such probes share.
-fn probe_pause_end(worker: &Worker, pause_count: u64) {
+fn probe_client_pause_end(worker: &Worker, pause_count: u64) {
     let (router, shared) = (&worker.router, worker.shared.clone());
-    let probe = router.caller(LinkKey::service(router.default_db()), Lane::Scripts).call(NOOP_WRITE.to_vec());
+    let probe = router.caller(LinkKey::for_service_user(router.default_db()), Lane::Scripts).call(NOOP_WRITE.to_vec());
     spawn_background(Box::pin(async move {
         if probe.await.is_ok_and(|reply| reply.starts_with(b":")) {
-            shared.pause.finish_probe(pause_count);
+            shared.client_pause.finish_unpause_probe(pause_count);
         }
     }));
 }
 
 /// Checks the permission for `command` during `CLIENT PAUSE`, when only a denied write gets a reply. The command must never run, so it is
 /// queued in a transaction without `EXEC`. If `MULTI` is denied, it is sent only if `ACL DRYRUN` predicts a denial.
-async fn check_permission(worker: &Worker, key: LinkKey, command: &[u8]) -> Vec<u8> {
+async fn check_permission_during_pause(worker: &Worker, key: LinkKey, command: &[u8]) -> Vec<u8> {
     if let Ok(mut link) = worker.links().try_take_dedicated(&key).await {
         let dry_run = [vec![b"ACL", &b"DRYRUN"[..], upstream_user(&key.identity)], split_args(command)].concat();
-        let is_queued = link.request(MULTI).await.is_ok_and(|reply| reply == OK);
+        let is_queued = link.request(MULTI_COMMAND).await.is_ok_and(|reply| reply == OK_REPLY);
         // `ACL DRYRUN` returns a bulk string for a denial, and `+OK` otherwise.
         if (is_queued || worker.call_as_service(&dry_run).await.is_ok_and(|reply| reply.starts_with(b"$")))
             && let Ok(reply) = link.request(command).await

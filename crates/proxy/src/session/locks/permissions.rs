@@ -2,52 +2,52 @@
 
 use std::rc::Rc;
 
-use crate::session::{Connection, StepError, StepResult};
-use crate::wire::{DISCARD, MULTI, as_slices, encoded, error_reply};
+use crate::session::{Connection, SerialError, SerialResult};
+use crate::wire::{DISCARD_COMMAND, MULTI_COMMAND, as_byte_slices, encoded, error_reply};
 use lockgate_resp::commands::lock_permissions::RequiredPermission;
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_telemetry::events::AuditEvent;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::LinkKey;
-use lockgate_upstream::links::{DedicatedLinkError, Links};
+use lockgate_upstream::links::{DedicatedLinkError, ServerLinks};
 
 /// Asks the upstream whether the client has the permission that the command `name` needs. During an outage the client gets an error, but
 /// stays connected.
-pub async fn check_lock_permission(conn: &Connection, name: &[u8], needed: RequiredPermission) -> StepResult {
+pub async fn check_lock_permission(conn: &Connection, name: &[u8], needed: RequiredPermission) -> SerialResult {
     let outage_error =
-        |error: CallError| StepError::reply(unavailable::error_with_outcome(error, CommandOutcome::TryAgain));
+        |error: CallError| SerialError::reply(unavailable::unavailable_with_outcome(error, CommandOutcome::TryAgain));
     let (links, auth) = (conn.worker().router.available_master(), &conn.auth);
-    match links.offline_info_permission(&auth.key().identity) {
+    match links.info_access_if_down(&auth.key().identity) {
         // Read-only status commands stay available during an outage, when they are needed most.
         Some((_, true)) if needed.is_info_permission() => return Ok(()),
         Some((reason, _)) => return Err(outage_error(CallError::Unavailable(reason.to_string()))),
         None => {}
     }
-    let request = encoded(&as_slices(needed.probe));
-    let reply = match needed.has_effect {
-        true => check_in_discarded_transaction(&links, auth.key(), &request).await.map_err(CallError::Unavailable),
+    let request = encoded(&as_byte_slices(needed.test_command));
+    let reply = match needed.test_has_side_effect {
+        true => probe_acl_in_transaction(&links, auth.key(), &request).await.map_err(CallError::Unavailable),
         false => auth.call_upstream(request).await,
     };
     let Some(refusal) = needed.denial_error(name, &reply.map_err(outage_error)?) else { return Ok(()) };
     if refusal.starts_with(b"NOPERM") {
         auth.audit(&AuditEvent::denied(name, &refusal), auth.user());
     }
-    Err(StepError::Reply(error_reply(refusal)))
+    Err(SerialError::Reply(error_reply(refusal)))
 }
 
 /// Queues `request` in a transaction and discards it, so that the upstream checks permissions without running it. A user that may not run
 /// `MULTI` is denied. The error is the reason why the upstream is unavailable.
-async fn check_in_discarded_transaction(links: &Rc<Links>, key: &LinkKey, request: &[u8]) -> Result<Vec<u8>, String> {
+async fn probe_acl_in_transaction(links: &Rc<ServerLinks>, key: &LinkKey, request: &[u8]) -> Result<Vec<u8>, String> {
     let mut link = links.try_take_dedicated(key).await.map_err(|error| match error {
         DedicatedLinkError::Unavailable(cause) => cause.0.to_string(),
-        error => unavailable::strip_error_code(&error.to_string()).to_owned(),
+        error => unavailable::strip_unavailable_code(&error.to_string()).to_owned(),
     })?;
-    let opened = link.request(MULTI).await.map_err(|error| error.to_string())?;
+    let opened = link.request(MULTI_COMMAND).await.map_err(|error| error.to_string())?;
     if !opened.starts_with(b"+") {
         return Ok(opened);
     }
     let reply = link.request(request).await.map_err(|error| error.to_string())?;
-    if link.request(DISCARD).await.map_err(|error| error.to_string())?.starts_with(b"+") {
+    if link.request(DISCARD_COMMAND).await.map_err(|error| error.to_string())?.starts_with(b"+") {
         links.dedicated.put_back(link);
     }
     Ok(reply)

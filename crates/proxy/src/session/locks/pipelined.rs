@@ -23,67 +23,67 @@ use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
 use lockgate_core::domain::FastSet;
 use lockgate_core::testing::injected_bug;
-use lockgate_engine::{Answer, Call, Keepalives, RequestContext, Sent};
+use lockgate_engine::{KeepaliveLocks, LockAnswer, RequestContext, SentRequest, SubmittedCall};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::scripts::PipelinePosition;
-use lockgate_upstream::link::{Link, Sink};
+use lockgate_upstream::link::{Link, ReplySink};
 
 /// Maximum pipelined calls in flight per session. Each can use several KB.
-const CALLS_MAX: usize = 256;
+const PIPELINED_CALLS_MAX: usize = 256;
 
-type CallFuture = Join<Ready<Recipient>, LocalBoxFuture<'static, Answer>>;
+type LockCallFuture = Join<Ready<LockReplyTarget>, LocalBoxFuture<'static, LockAnswer>>;
 
 /// Where the reply to a pipelined lock call goes.
 #[derive(Clone)]
-pub struct Recipient {
+pub struct LockReplyTarget {
     /// Weak, so that a batch does not keep a closed session's state alive.
-    pub pipelined: Weak<PipelinedCalls>,
+    pub session_calls: Weak<PipelinedLockCalls>,
     pub callers: Rc<LockCallers>,
-    slot: ReplySlot,
+    reply_slot: ReplySlot,
     key_hash: u64,
 }
 
 /// The pipelined lock calls that one session has in flight. Only the session holds a strong reference.
-pub struct PipelinedCalls {
+pub struct PipelinedLockCalls {
     worker: Rc<Worker>,
     pub output: Rc<ClientOutput>,
-    pub keepalives: Keepalives,
+    pub keepalives: KeepaliveLocks,
     /// The lock calls that were sent individually. Batched calls are stored in their batch.
-    calls: RefCell<FuturesUnordered<CallFuture>>,
+    unbatched_calls: RefCell<FuturesUnordered<LockCallFuture>>,
     /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
     key_hashes: RefCell<FastSet<u64>>,
     /// The latest lock call, until it is answered. Only its script can still be resent, so later commands need to wait only for it.
-    newest: RefCell<Option<(ReplySlot, Rc<PipelinePosition>)>>,
+    newest_call: RefCell<Option<(ReplySlot, Rc<PipelinePosition>)>>,
     /// A command had to wait for the latest lock call, so that call's reply wakes the session. Stays set after the reply.
-    pub had_to_wait: Cell<bool>,
+    pub was_stalled: Cell<bool>,
     /// The session has to be woken when a batch has been answered.
     needs_wake: Cell<bool>,
     /// Holds acquired by `SET NX` calls that the session has not collected yet.
-    pub new_holds: RefCell<Vec<SetNxHold>>,
+    pub new_set_nx_holds: RefCell<Vec<SetNxHold>>,
 }
 
-impl PipelinedCalls {
-    pub fn new(client: &Client) -> PipelinedCalls {
-        PipelinedCalls {
+impl PipelinedLockCalls {
+    pub fn new(client: &Client) -> PipelinedLockCalls {
+        PipelinedLockCalls {
             worker: client.worker.clone(),
             output: client.output.clone(),
             keepalives: client.keepalives.clone(),
-            calls: RefCell::default(),
+            unbatched_calls: RefCell::default(),
             key_hashes: RefCell::default(),
-            newest: RefCell::default(),
-            had_to_wait: Cell::new(false),
+            newest_call: RefCell::default(),
+            was_stalled: Cell::new(false),
             needs_wake: Cell::new(false),
-            new_holds: RefCell::default(),
+            new_set_nx_holds: RefCell::default(),
         }
     }
 
     /// Polls the calls that have their own future, and delivers their replies.
     pub fn poll(&self, cx: &mut Context<'_>) {
-        let (mut calls, mut reply) = (self.calls.borrow_mut(), Vec::new());
+        let (mut calls, mut reply) = (self.unbatched_calls.borrow_mut(), Vec::new());
         while !calls.is_empty()
             && let Poll::Ready(Some((recipient, answer))) = Pin::new(&mut *calls).poll_next(cx)
         {
-            self.deliver(&recipient, &answer, &mut reply);
+            self.deliver_reply(&recipient, &answer, &mut reply);
         }
         if !reply.is_empty() {
             self.output.poll_flush(cx);
@@ -93,8 +93,8 @@ impl PipelinedCalls {
     /// Returns whether a lock call on this key may start now. If not, the session is woken when a call in flight ends.
     pub fn check_capacity(&self, key_hash: u64) -> bool {
         let keys = self.key_hashes.borrow();
-        let has_room =
-            keys.len() < CALLS_MAX && (!keys.contains(&key_hash) || injected_bug("pipeline-calls-on-same-key"));
+        let has_room = keys.len() < PIPELINED_CALLS_MAX
+            && (!keys.contains(&key_hash) || injected_bug("pipeline-calls-on-same-key"));
         if !has_room {
             self.needs_wake.set(true);
         }
@@ -107,57 +107,62 @@ impl PipelinedCalls {
         callers: &Rc<LockCallers>,
         key_hash: u64,
         position: &Rc<PipelinePosition>,
-    ) -> Recipient {
+    ) -> LockReplyTarget {
         self.key_hashes.borrow_mut().insert(key_hash);
-        let slot = self.output.reserve_reply();
-        match &mut *self.newest.borrow_mut() {
+        let reply_slot = self.output.reserve_reply_slot();
+        match &mut *self.newest_call.borrow_mut() {
             _ if injected_bug("overtake-unsent-lock-call") => {}
-            Some((newest_slot, newest)) if Rc::ptr_eq(newest, position) => *newest_slot = slot,
-            newest => *newest = Some((slot, position.clone())),
+            Some((newest_slot, newest)) if Rc::ptr_eq(newest, position) => *newest_slot = reply_slot,
+            newest => *newest = Some((reply_slot, position.clone())),
         }
-        self.had_to_wait.set(false);
-        Recipient { pipelined: Rc::downgrade(self), callers: callers.clone(), slot, key_hash }
+        self.was_stalled.set(false);
+        LockReplyTarget { session_calls: Rc::downgrade(self), callers: callers.clone(), reply_slot, key_hash }
     }
 
     /// Whether the latest lock call is part of the script at `position`.
-    pub fn is_newest_at(&self, position: &Rc<PipelinePosition>) -> bool {
-        self.newest.borrow().as_ref().is_some_and(|(_, newest)| Rc::ptr_eq(newest, position))
+    pub fn is_newest_call_in(&self, position: &Rc<PipelinePosition>) -> bool {
+        self.newest_call.borrow().as_ref().is_some_and(|(_, newest)| Rc::ptr_eq(newest, position))
     }
 
     /// Records that another command will follow the latest lock call, whose script must therefore be sent as text instead of by SHA.
-    pub fn mark_followed(&self) {
-        self.newest.borrow().as_ref().inspect(|(_, position)| position.mark_followed());
+    pub fn mark_command_follows(&self) {
+        self.newest_call.borrow().as_ref().inspect(|(_, position)| position.mark_later_command());
     }
 
     /// Whether a command sent now could overtake the latest lock call, whose script is unsent or may have to be resent.
-    pub fn must_wait(&self) -> bool {
-        self.newest.borrow().as_ref().is_some_and(|(_, position)| !position.is_final())
+    pub fn must_await_newest_call(&self) -> bool {
+        self.newest_call.borrow().as_ref().is_some_and(|(_, position)| !position.needs_no_retry())
     }
 
     /// Sends the latest lock call if `link` still holds it back for batching. Returns `false` if the next command has to wait for that
     /// call's reply, which wakes the session.
-    pub fn prepare_next_send(&self, link: &Link) -> bool {
-        if self.must_wait() {
-            self.mark_followed();
+    pub fn prepare_send_after_calls(&self, link: &Link) -> bool {
+        if self.must_await_newest_call() {
+            self.mark_command_follows();
             link.send_deferred();
         }
-        let must_wait = self.must_wait();
+        let must_wait = self.must_await_newest_call();
         if must_wait {
-            self.had_to_wait.set(true);
+            self.was_stalled.set(true);
         }
         !must_wait
     }
 
     /// Sends `call` outside a batch; [`Self::poll`] delivers its reply later. Returns `false` if the call was answered immediately.
-    pub fn send(&self, recipient: Recipient, context: RequestContext<LinkCaller>, call: Call<LinkCaller>) -> bool {
+    pub fn send(
+        &self,
+        recipient: LockReplyTarget,
+        context: RequestContext<LinkCaller>,
+        call: SubmittedCall<LinkCaller>,
+    ) -> bool {
         let requester = SessionRequester::new(&self.worker, &recipient.callers, None);
-        match self.worker.lock_service().send(context, call, requester) {
-            Sent::Done(answer) => {
-                self.deliver(&recipient, &answer, &mut Vec::new());
+        match self.worker.lock_service().send_pipelined(context, call, requester) {
+            SentRequest::Done(answer) => {
+                self.deliver_reply(&recipient, &answer, &mut Vec::new());
                 false
             }
-            Sent::InFlight(answer) => {
-                self.calls.borrow_mut().push(join(ready(recipient), answer));
+            SentRequest::InFlight(answer) => {
+                self.unbatched_calls.borrow_mut().push(join(ready(recipient), answer));
                 self.needs_wake.set(true);
                 true
             }
@@ -165,23 +170,25 @@ impl PipelinedCalls {
     }
 
     /// Writes `answer` to its reserved place in the client's output. `out` is a scratch buffer.
-    pub fn deliver(&self, recipient: &Recipient, answer: &Answer, out: &mut Vec<u8>) {
+    pub fn deliver_reply(&self, recipient: &LockReplyTarget, answer: &LockAnswer, out: &mut Vec<u8>) {
         self.key_hashes.borrow_mut().remove(&recipient.key_hash);
-        if self.newest.borrow_mut().take_if(|(slot, _)| *slot == recipient.slot).is_some() && self.had_to_wait.get() {
+        if self.newest_call.borrow_mut().take_if(|(slot, _)| *slot == recipient.reply_slot).is_some()
+            && self.was_stalled.get()
+        {
             self.needs_wake.set(true);
         }
         match answer {
-            Answer::Set { .. } if self.worker.lock_service().lock_keys().have_waits() => {
-                self.new_holds.borrow_mut().extend(SetNxHold::from_answer(answer));
+            LockAnswer::Set { .. } if self.worker.lock_service().lock_key_rules().lets_set_nx_wait() => {
+                self.new_set_nx_holds.borrow_mut().extend(SetNxHold::from_answer(answer));
             }
-            Answer::Error(error) if error.is_set_nx_outage() && self.worker.close_when_unavailable() => {
+            LockAnswer::Error(error) if error.is_set_nx_outage() && self.worker.closes_clients_on_outage() => {
                 self.output.close_after_flush();
             }
             _ => {}
         }
         out.clear();
         answer.encode(recipient.callers.resp, out);
-        self.output.fill_reply(recipient.slot, out);
+        self.output.fill_reply_slot(recipient.reply_slot, out);
     }
 
     /// Writes a batch's replies to the client. If more replies may follow, wakes the session instead, which writes them all at once.

@@ -6,27 +6,27 @@ use std::rc::Rc;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep_until};
 
-use super::callers::{LockCallers, SetNxPath};
-use super::set_nx_holds::{SetNxHold, check_holds};
+use super::callers::{LockCallers, SetNxExecution};
+use super::set_nx_holds::{SetNxHold, verify_set_nx_holds};
 use crate::session::client::ClientOutput;
 use crate::worker::Worker;
 use lockgate_engine::{Requester, StopWaiting};
 use lockgate_upstream::connect::Identity;
-use lockgate_upstream::links::Links;
+use lockgate_upstream::links::ServerLinks;
 
 pub struct SessionRequester<'a> {
     callers: Rc<LockCallers>,
-    links: Rc<Links>,
+    links: Rc<ServerLinks>,
     /// When the lock call started. During an outage, the call waits at most `links.hold` from this time.
     started_at: Instant,
-    wait: Option<&'a SetNxWait>,
+    set_nx_wait: Option<&'a SetNxWait>,
 }
 
 /// The session state that a `SET NX` needs while it waits for a lock.
 pub struct SetNxWait {
     pub output: Rc<ClientOutput>,
     pub identity: Identity,
-    pub stop: StopWaiting,
+    pub stop_waiting: StopWaiting,
     /// The locks that this connection holds, and could not release while it waits.
     pub own_holds: Vec<SetNxHold>,
     /// The entries of `own_holds` that turned out to be released or expired.
@@ -34,31 +34,31 @@ pub struct SetNxWait {
 }
 
 impl<'a> SessionRequester<'a> {
-    pub fn new(worker: &Worker, callers: &Rc<LockCallers>, wait: Option<&'a SetNxWait>) -> Self {
-        SessionRequester { callers: callers.clone(), links: worker.links(), started_at: Instant::now(), wait }
+    pub fn new(worker: &Worker, callers: &Rc<LockCallers>, set_nx_wait: Option<&'a SetNxWait>) -> Self {
+        SessionRequester { callers: callers.clone(), links: worker.links(), started_at: Instant::now(), set_nx_wait }
     }
 }
 
 impl Requester for SessionRequester<'_> {
     fn is_connected(&self) -> bool {
-        !self.wait.is_some_and(|wait| wait.output.writer.peer_has_closed())
+        !self.set_nx_wait.is_some_and(|wait| wait.output.writer.peer_has_closed())
     }
 
-    fn stop_waiting(&self) -> Option<&StopWaiting> {
-        self.wait.map(|wait| &wait.stop)
+    fn stop_waiting_signal(&self) -> Option<&StopWaiting> {
+        self.set_nx_wait.map(|wait| &wait.stop_waiting)
     }
 
-    fn check_own_holds(&self) -> Option<LocalBoxFuture<'_, bool>> {
-        let wait = self.wait.filter(|wait| !wait.own_holds.is_empty())?;
-        Some(Box::pin(check_holds(&self.links, &wait.identity, &wait.own_holds, &wait.ended_holds, true)))
+    fn check_self_deadlock(&self) -> Option<LocalBoxFuture<'_, bool>> {
+        let wait = self.set_nx_wait.filter(|wait| !wait.own_holds.is_empty())?;
+        Some(Box::pin(verify_set_nx_holds(&self.links, &wait.identity, &wait.own_holds, &wait.ended_holds, true)))
     }
 
-    fn wait_for_recovery(&self) -> LocalBoxFuture<'_, bool> {
-        let hold_timer = sleep_until(self.started_at + self.links.settings().hold_timeout);
+    fn wait_for_upstream(&self) -> LocalBoxFuture<'_, bool> {
+        let hold_timer = sleep_until(self.started_at + self.links.settings().recovery_wait);
         Box::pin(self.links.reachability.wait_for_recovery(hold_timer))
     }
 
     fn on_script_rejected(&self) {
-        self.callers.set_nx_path.set(SetNxPath::PlainCommand);
+        self.callers.set_nx_execution.set(SetNxExecution::PlainCommand);
     }
 }

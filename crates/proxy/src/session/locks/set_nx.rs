@@ -3,18 +3,18 @@
 use std::cell::RefCell;
 
 use super::LockClient;
-use super::callers::{LockCallers, SetNxPath};
+use super::callers::{LockCallers, SetNxExecution};
 use super::filter::SetNxMatch;
-use super::pause::wait_out_pause;
+use super::pause::wait_out_client_pause;
 use super::requester::{SessionRequester, SetNxWait};
-use super::set_nx_holds::{SetNxHold, check_holds};
-use super::wait::run_as_step;
-use crate::session::auth::check_admission;
-use crate::session::{Connection, Disconnected, StepError, StepResult};
+use super::set_nx_holds::{SetNxHold, verify_set_nx_holds};
+use super::wait::run_lock_call_serially;
+use crate::session::auth::check_auth_required;
+use crate::session::{Connection, Disconnected, SerialError, SerialResult};
 use crate::wire::{build_frame, encoded};
 use lockgate_core::domain::LockKey;
 use lockgate_core::testing::injected_bug;
-use lockgate_engine::{Answer, Request, RuleCounts, StopWaiting};
+use lockgate_engine::{LockAnswer, Request, RuleCounts, StopWaiting};
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_resp::protocol::frame;
 use lockgate_upstream::call::Caller;
@@ -22,40 +22,46 @@ use lockgate_upstream::call::Caller;
 impl LockClient {
     /// Waits for pending replies, then runs the `SET NX` through the lock service. Returns `false` if the command must be forwarded
     /// unchanged instead, for example inside a transaction.
-    pub async fn intercept(
+    pub async fn intercept_set_nx(
         &mut self,
         conn: &mut Connection,
         command: &[u8],
         found: &SetNxMatch<'_>,
-    ) -> StepResult<bool> {
-        if conn.dedicated().is_some_and(|dedicated| dedicated.state.is_state_known() && !dedicated.may_intercept()) {
+    ) -> SerialResult<bool> {
+        if conn
+            .dedicated()
+            .is_some_and(|dedicated| dedicated.state.has_only_plain_pending() && !dedicated.may_answer_locally())
+        {
             return Ok(false);
         }
         // A pending reply may open or close a transaction, or end a subscription.
-        conn.drain().await?;
-        if conn.dedicated().is_some_and(|dedicated| !dedicated.may_intercept() || dedicated.modes().is_pubsub_only()) {
+        conn.drain_replies().await?;
+        if conn
+            .dedicated()
+            .is_some_and(|dedicated| !dedicated.may_answer_locally() || dedicated.modes().is_pubsub_only())
+        {
             return Ok(false);
         }
-        check_admission(conn).await?;
+        check_auth_required(conn).await?;
         if conn.auth.must_authenticate() {
             return Ok(false);
         }
-        if let Some(token) = found.token
+        if let Some(token) = found.owner_token
             && Box::pin(self.check_held_by_token(conn, found.args.key, token)).await?
         {
             return Ok(false);
         }
-        let is_paused = conn.worker().shared.pause.is_paused();
-        let mut early_reply = if is_paused { Box::pin(wait_out_pause(conn, command)).await? } else { None };
+        let is_paused = conn.worker().shared.client_pause.are_writes_paused();
+        let mut early_reply = if is_paused { Box::pin(wait_out_client_pause(conn, command)).await? } else { None };
         if early_reply.is_none()
             && conn.worker().router.is_quorum()
-            && Box::pin(self.check_taken_by_data(conn, &found.args)).await?
+            && Box::pin(self.check_key_holds_data(conn, &found.args)).await?
         {
-            early_reply = Some(build_frame(|out| Answer::NotSet(found.args.form).encode(conn.key().resp, out)));
+            early_reply = Some(build_frame(|out| LockAnswer::NotSet(found.args.syntax).encode(conn.key().resp, out)));
         }
         let Some(reply) = early_reply else { return self.run_set_nx(conn, command, found).await.map(|()| true) };
         if let Some(dedicated) = conn.dedicated_mut() {
-            dedicated.consume_pending_caching();
+            dedicated.consume_client_caching();
         }
         conn.send_reply(&reply);
         Ok(true)
@@ -71,61 +77,62 @@ impl LockClient {
         }
         let last = token.len().saturating_sub(1).to_string();
         let reply =
-            conn.while_connected(context.caller.call(encoded(&[b"GETRANGE", key, b"0", last.as_bytes()]))).await?;
+            conn.while_connected(context.client_link.call(encoded(&[b"GETRANGE", key, b"0", last.as_bytes()]))).await?;
         Ok(!token.is_empty()
             && reply.is_ok_and(|reply| frame::decode(&reply).is_ok_and(|held| held.as_bytes() == Some(token))))
     }
 
     /// Returns whether the key holds ordinary data on a quorum's data master. The other masters lack the key, and would grant the lock.
-    async fn check_taken_by_data(&mut self, conn: &Connection, call: &SetNxArgs<'_>) -> Result<bool, Disconnected> {
+    async fn check_key_holds_data(&mut self, conn: &Connection, call: &SetNxArgs<'_>) -> Result<bool, Disconnected> {
         let (masters, key) = (self.master_callers(conn), LockKey::new(conn.key().db, call.key));
-        conn.while_connected(conn.worker().lock_service().quorum().prepare_set_nx(&masters, &key, call.value)).await
+        conn.while_connected(conn.worker().lock_service().quorum_writes().prepare_set_nx(&masters, &key, call.value))
+            .await
     }
 
-    async fn run_set_nx(&mut self, conn: &mut Connection, command: &[u8], found: &SetNxMatch<'_>) -> StepResult {
+    async fn run_set_nx(&mut self, conn: &mut Connection, command: &[u8], found: &SetNxMatch<'_>) -> SerialResult {
         let SetNxMatch { rule, args, .. } = found;
-        RuleCounts::increment(&rule.counts.intercepted);
-        self.collect_holds();
+        RuleCounts::increment(&rule.counts.intercepted_set_nx);
+        self.collect_set_nx_holds();
         let context = self.request_context(conn);
         let mut request = conn.worker().lock_service().set_nx_request(context.db, rule, args);
         // Do not wait if the connection may hold locks that are not tracked: it could not release them while waiting.
-        if let (Request::SetNx(_, set_nx), true) = (&mut request, self.holds.has_overflowed) {
+        if let (Request::SetNx(_, set_nx), true) = (&mut request, self.set_nx_holds.has_untracked_holds) {
             set_nx.wait_ms = 0;
         }
-        let wait = request.may_wait().then(|| self.prepare_wait(conn, found));
+        let wait = request.may_wait().then(|| self.prepare_set_nx_wait(conn, found));
         // `NOLOOP` hides only a client's own writes. A waiting call may be granted by another client's script, so hide nothing then.
         let hides_invalidation = wait.is_none() && start_hiding_invalidation(conn, args.key);
-        let callers = LockCallers::current(&mut self.callers, &conn.client, &conn.auth).clone();
+        let callers = LockCallers::get_or_refresh(&mut self.callers, &conn.client, &conn.auth).clone();
         let requester = SessionRequester::new(conn.worker(), &callers, wait.as_ref());
-        let stop_waiting = wait.as_ref().filter(|_| rule.yields).map(|wait| &wait.stop);
-        let outcome = run_as_step(conn, command, &context, request, &requester, stop_waiting).await;
+        let stop_waiting = wait.as_ref().filter(|_| rule.stops_wait_on_command).map(|wait| &wait.stop_waiting);
+        let outcome = run_lock_call_serially(conn, command, &context, request, &requester, stop_waiting).await;
         if let Some(wait) = &wait {
-            self.holds.forget(&wait.ended_holds.take());
+            self.set_nx_holds.remove_ended(&wait.ended_holds.take());
         }
-        if matches!(outcome, Ok(Some(Answer::Set { .. } | Answer::NotSet(_))))
-            && callers.set_nx_path.get() == SetNxPath::Unknown
+        if matches!(outcome, Ok(Some(LockAnswer::Set { .. } | LockAnswer::NotSet(_))))
+            && callers.set_nx_execution.get() == SetNxExecution::Unknown
         {
-            callers.set_nx_path.set(SetNxPath::LockEngine);
+            callers.set_nx_execution.set(SetNxExecution::LockEngine);
         }
-        let (reply, hold) = match outcome.map(|answer| answer.unwrap_or(Answer::NotSet(args.form))) {
+        let (reply, hold) = match outcome.map(|answer| answer.unwrap_or(LockAnswer::NotSet(args.syntax))) {
             Ok(answer) => (build_frame(|out| answer.encode(conn.key().resp, out)), SetNxHold::from_answer(&answer)),
-            Err(StepError::Reply(error)) => (error, None),
+            Err(SerialError::Reply(error)) => (error, None),
             Err(error) => return Err(error),
         };
         if let Some(dedicated) = conn.dedicated_mut() {
-            dedicated.record_write_elsewhere();
+            dedicated.record_other_link_write();
         }
         conn.send_reply(&reply);
         if hides_invalidation {
             Box::pin(finish_hiding_invalidation(conn, hold.is_some())).await?;
         }
-        if let Some(hold) = hold.filter(|_| conn.worker().lock_service().lock_keys().have_waits()) {
+        if let Some(hold) = hold.filter(|_| conn.worker().lock_service().lock_key_rules().lets_set_nx_wait()) {
             self.record_hold(conn, hold).await?;
         }
         Ok(())
     }
 
-    fn prepare_wait(&self, conn: &Connection, found: &SetNxMatch<'_>) -> SetNxWait {
+    fn prepare_set_nx_wait(&self, conn: &Connection, found: &SetNxMatch<'_>) -> SetNxWait {
         if injected_bug("waiting-set-nx-blocks-shared-link") {
             let (links, blpop) = (conn.worker().links(), encoded(&[b"BLPOP", b"lockgate:wait", b"60"]));
             drop(links.caller(&links.pool(conn.key().clone())).call(blpop));
@@ -133,24 +140,25 @@ impl LockClient {
         SetNxWait {
             output: conn.client.output.clone(),
             identity: conn.key().identity.clone(),
-            stop: StopWaiting::default(),
+            stop_waiting: StopWaiting::default(),
             own_holds: match found.rule.wait_while_holding {
-                true => self.holds.for_key(conn.key().db, found.args.key),
+                true => self.set_nx_holds.for_key(conn.key().db, found.args.key),
                 // The newest hold is the most likely to be still held.
-                false => self.holds.newest_first(),
+                false => self.set_nx_holds.newest_first(),
             },
             ended_holds: RefCell::default(),
         }
     }
 
     async fn record_hold(&mut self, conn: &Connection, hold: SetNxHold) -> Result<(), Disconnected> {
-        if self.holds.is_full() {
+        if self.set_nx_holds.is_full() {
             // Make room: most recorded locks were released by a script or have expired without Lockgate noticing.
-            let (links, all, ended) = (conn.worker().links(), self.holds.newest_first(), RefCell::default());
-            conn.while_connected(Box::pin(check_holds(&links, &conn.key().identity, &all, &ended, false))).await?;
-            self.holds.forget(&ended.into_inner());
+            let (links, all, ended) = (conn.worker().links(), self.set_nx_holds.newest_first(), RefCell::default());
+            conn.while_connected(Box::pin(verify_set_nx_holds(&links, &conn.key().identity, &all, &ended, false)))
+                .await?;
+            self.set_nx_holds.remove_ended(&ended.into_inner());
         }
-        self.holds.add(hold);
+        self.set_nx_holds.add(hold);
         Ok(())
     }
 }
@@ -160,7 +168,7 @@ fn start_hiding_invalidation(conn: &mut Connection, key: &[u8]) -> bool {
     let Some(dedicated) = conn.backend.dedicated_mut() else { return false };
     let is_noloop = dedicated.modes().suppresses_own_invalidations(conn.client.info().id);
     if is_noloop {
-        dedicated.reader.suppress_invalidation(key);
+        dedicated.reader.hide_invalidation(key);
     }
     is_noloop
 }
@@ -171,7 +179,7 @@ async fn finish_hiding_invalidation(conn: &mut Connection, was_written: bool) ->
         // The write's invalidation arrives before the reply to this `PING`.
         conn.call_on_dedicated(&encoded(&[b"PING"])).await?;
     }
-    let push = conn.dedicated_mut().and_then(|dedicated| dedicated.reader.stop_suppressing());
+    let push = conn.dedicated_mut().and_then(|dedicated| dedicated.reader.stop_hiding_invalidation());
     if let Some(push) = push.filter(|_| !was_written) {
         conn.client.output.push(&push);
     }

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use crate::wire::encoded;
 use lockgate_core::domain::{Db, Resp};
-use lockgate_engine::Answer;
+use lockgate_engine::LockAnswer;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::connect::{Identity, LinkKey};
-use lockgate_upstream::links::Links;
+use lockgate_upstream::links::ServerLinks;
 
 /// Maximum number of `SET NX` locks recorded per connection.
-const HOLDS_MAX: usize = 256;
+const TRACKED_HOLDS_MAX: usize = 256;
 /// Maximum total size of the keys of those `SET NX` locks that one connection records.
 const HOLD_KEYS_MAX_BYTES: usize = 64 << 10;
 /// Number of locks that one round trip checks for being still held.
@@ -32,8 +32,8 @@ pub struct SetNxHold {
 
 impl SetNxHold {
     /// The lock that `answer` grants, or `None` if it is not a successful `SET NX`.
-    pub fn from_answer(answer: &Answer) -> Option<Self> {
-        let Answer::Set { key, value, .. } = answer else { return None };
+    pub fn from_answer(answer: &LockAnswer) -> Option<Self> {
+        let LockAnswer::Set { key, value, .. } = answer else { return None };
         Some(SetNxHold::new(key.db, &key.name, value))
     }
 
@@ -64,7 +64,7 @@ pub struct SetNxHolds {
     holds: Vec<SetNxHold>,
     key_bytes: usize,
     /// The connection acquired more locks than fit in the list. The flag never resets, because their release cannot be observed.
-    pub has_overflowed: bool,
+    pub has_untracked_holds: bool,
 }
 
 impl SetNxHolds {
@@ -72,7 +72,7 @@ impl SetNxHolds {
     pub fn add(&mut self, hold: SetNxHold) {
         self.remove_where(|older| (older.db, &older.key) == (hold.db, &hold.key));
         if self.is_full() {
-            self.has_overflowed = true;
+            self.has_untracked_holds = true;
             return;
         }
         self.key_bytes += hold.key.len();
@@ -81,7 +81,7 @@ impl SetNxHolds {
 
     /// Whether the list is at its limit, so that released or expired locks must be removed before another one fits.
     pub fn is_full(&self) -> bool {
-        self.holds.len() >= HOLDS_MAX || self.key_bytes >= HOLD_KEYS_MAX_BYTES
+        self.holds.len() >= TRACKED_HOLDS_MAX || self.key_bytes >= HOLD_KEYS_MAX_BYTES
     }
 
     pub fn newest_first(&self) -> Vec<SetNxHold> {
@@ -92,7 +92,7 @@ impl SetNxHolds {
         self.holds.iter().filter(|hold| hold.db == db && *hold.key == *key).cloned().collect()
     }
 
-    pub fn forget(&mut self, ended: &[SetNxHold]) {
+    pub fn remove_ended(&mut self, ended: &[SetNxHold]) {
         if !ended.is_empty() {
             self.remove_where(|hold| ended.contains(hold));
         }
@@ -110,8 +110,8 @@ impl SetNxHolds {
 
 /// Checks upstream which `holds` still exist, and adds the others to `ended`. With `stop_if_held`, returns `true` as soon as one is, or may
 /// be, still held.
-pub async fn check_holds(
-    links: &Rc<Links>,
+pub async fn verify_set_nx_holds(
+    links: &Rc<ServerLinks>,
     identity: &Identity,
     holds: &[SetNxHold],
     ended: &RefCell<Vec<SetNxHold>>,
@@ -163,25 +163,25 @@ mod tests {
         }
         assert_eq!(grants.newest_first(), [grant(0, "k", "c"), grant(1, "k", "b")]);
         assert_eq!(grants.for_key(1, b"k"), [grant(1, "k", "b")]);
-        grants.forget(&[grant(0, "k", "a"), grant(1, "k", "b")]);
+        grants.remove_ended(&[grant(0, "k", "a"), grant(1, "k", "b")]);
         assert_eq!(grants.newest_first(), [grant(0, "k", "c")]);
     }
 
     #[test]
     fn tracked_holds_are_bounded() {
         let mut many = SetNxHolds::default();
-        for number in 0..HOLDS_MAX {
+        for number in 0..TRACKED_HOLDS_MAX {
             many.add(grant(0, &format!("k{number}"), ""));
         }
-        assert!(many.is_full() && !many.has_overflowed);
+        assert!(many.is_full() && !many.has_untracked_holds);
         many.add(grant(0, "k0", "again"));
-        assert!(!many.has_overflowed, "a hold replaces the older hold of its key");
+        assert!(!many.has_untracked_holds, "a hold replaces the older hold of its key");
         many.add(grant(0, "one more", ""));
-        assert!(many.has_overflowed && many.newest_first().len() == HOLDS_MAX);
+        assert!(many.has_untracked_holds && many.newest_first().len() == TRACKED_HOLDS_MAX);
         let mut long = SetNxHolds::default();
         for number in 0..100 {
             long.add(grant(0, &format!("{number}{}", "x".repeat(10_000)), ""));
         }
-        assert!(long.has_overflowed && long.key_bytes < HOLD_KEYS_MAX_BYTES + 20_000);
+        assert!(long.has_untracked_holds && long.key_bytes < HOLD_KEYS_MAX_BYTES + 20_000);
     }
 }

@@ -9,9 +9,9 @@ use futures_util::future::LocalBoxFuture;
 
 use super::read_ahead::{READ_AHEAD_DELAY, ReadAhead};
 use crate::clients::ControlRequest;
-use crate::session::{Connection, StepError, StepResult};
-use crate::wire::{error_reply, parse_frame};
-use lockgate_engine::{Answer, LockReply, Request, RequestContext, Requester, StopWaiting};
+use crate::session::{Connection, SerialError, SerialResult};
+use crate::wire::{error_reply, parse_request_frame};
+use lockgate_engine::{LockAnswer, LockReply, Request, RequestContext, Requester, StopWaiting};
 use lockgate_upstream::call::caller::LinkCaller;
 
 /// Submits `request`, and waits for its answer, a disconnect or `CLIENT UNBLOCK`. Returns `None` after `CLIENT UNBLOCK … TIMEOUT`.
@@ -21,14 +21,14 @@ use lockgate_upstream::call::caller::LinkCaller;
 ///
 /// The reply goes after any partly sent push and before pushes that the call itself caused. The dedicated link is therefore not read during
 /// a call that does not wait.
-pub async fn run_as_step(
+pub async fn run_lock_call_serially(
     conn: &mut Connection,
     command: &[u8],
     context: &RequestContext<LinkCaller>,
     request: Request,
     requester: &dyn Requester,
     stop_waiting: Option<&StopWaiting>,
-) -> StepResult<Option<Answer>> {
+) -> SerialResult<Option<LockAnswer>> {
     let (waiting_command, is_set_nx) = (request.may_wait().then_some(command), matches!(request, Request::SetNx(..)));
     let lock_service = conn.worker().lock_service().clone();
     let call = lock_service.run(context, lock_service.submit(&context.user, request), requester);
@@ -36,31 +36,34 @@ pub async fn run_as_step(
         conn.info().clear_control_request();
         conn.info().status.is_waiting_for_lock.store(true, Ordering::Release);
     }
-    let mut outcome = drive_call(conn, call, waiting_command, stop_waiting).await;
-    if waiting_command.is_some() && !matches!(outcome, Err(StepError::Disconnected)) && conn.drain().await.is_err() {
-        outcome = Err(StepError::Disconnected);
+    let mut outcome = drive_lock_call(conn, call, waiting_command, stop_waiting).await;
+    if waiting_command.is_some()
+        && !matches!(outcome, Err(SerialError::Disconnected))
+        && conn.drain_replies().await.is_err()
+    {
+        outcome = Err(SerialError::Disconnected);
     }
     conn.info().status.is_waiting_for_lock.store(false, Ordering::Release);
     conn.info().clear_control_request();
     // If a new Lockgate process has taken over this address, disconnect an interrupted waiter instead of replying. Its client then
     // reconnects, usually automatically, and keeps its queue position.
-    let is_moving =
-        waiting_command.is_some() && conn.worker().shared.drain.get().is_some_and(|drain| drain.has_successor);
+    let is_moving = waiting_command.is_some()
+        && conn.worker().shared.shutdown_redirect.get().is_some_and(|drain| drain.has_successor_process);
     match outcome? {
-        Some(Answer::Reply(LockReply::Nil) | Answer::NotSet(_)) if is_moving => Err(StepError::Disconnected),
-        Some(Answer::Error(_)) if is_moving && !is_set_nx => Err(StepError::Disconnected),
-        Some(Answer::Error(error)) if error.is_set_nx_outage() => Err(StepError::Unavailable(error.to_string())),
+        Some(LockAnswer::Reply(LockReply::Nil) | LockAnswer::NotSet(_)) if is_moving => Err(SerialError::Disconnected),
+        Some(LockAnswer::Error(_)) if is_moving && !is_set_nx => Err(SerialError::Disconnected),
+        Some(LockAnswer::Error(error)) if error.is_set_nx_outage() => Err(SerialError::Unavailable(error.to_string())),
         answer => Ok(answer),
     }
 }
 
 /// Polls the lock `call` while watching for a disconnect or `CLIENT UNBLOCK`. Returning early drops the call, which cancels it.
-async fn drive_call(
+async fn drive_lock_call(
     conn: &mut Connection,
-    mut call: LocalBoxFuture<'_, Answer>,
+    mut call: LocalBoxFuture<'_, LockAnswer>,
     waiting_command: Option<&[u8]>,
     stop_waiting: Option<&StopWaiting>,
-) -> StepResult<Option<Answer>> {
+) -> SerialResult<Option<LockAnswer>> {
     let (may_wait, output) = (waiting_command.is_some(), conn.client.output.clone());
     let mut closed = pin!(output.writer.closed_by_peer());
     let mut read_ahead = if may_wait && stop_waiting.is_none() { ReadAhead::start(&conn.client) } else { None };
@@ -71,20 +74,20 @@ async fn drive_call(
             // Keep delivering pushes while the call waits.
             conn.poll_dedicated_replies(cx)?;
         }
-        conn.push_lost_locks();
+        conn.notify_lost_locks();
         if let Poll::Ready(reply) = call.as_mut().poll(cx) {
             return Poll::Ready(Ok(Some(reply)));
         }
         match conn.info().pending_control_request() {
-            ControlRequest::Kill => return Poll::Ready(Err(StepError::Disconnected)),
+            ControlRequest::Kill => return Poll::Ready(Err(SerialError::Disconnected)),
             ControlRequest::UnblockTimeout if may_wait => return Poll::Ready(Ok(None)),
             ControlRequest::UnblockError if may_wait => {
-                return Poll::Ready(Err(StepError::reply("UNBLOCKED client unblocked via CLIENT UNBLOCK")));
+                return Poll::Ready(Err(SerialError::reply("UNBLOCKED client unblocked via CLIENT UNBLOCK")));
             }
             _ => waiting_command.map_or(Ok(()), |command| recheck_permission(conn, command))?,
         }
         if output.is_broken() || (may_wait && closed.as_mut().poll(cx).is_ready()) {
-            return Poll::Ready(Err(StepError::Disconnected));
+            return Poll::Ready(Err(SerialError::Disconnected));
         }
         let Connection { client, input, .. } = conn;
         if let Some(stop_waiting) = stop_waiting.filter(|stop_waiting| !stop_waiting.is_triggered())
@@ -104,12 +107,12 @@ async fn drive_call(
 }
 
 /// Authorizes the waiting `command` again if users have changed.
-fn recheck_permission(conn: &mut Connection, command: &[u8]) -> StepResult {
-    if conn.auth.account().is_none_or(|account| account.users_version == account.accounts.version()) {
+fn recheck_permission(conn: &mut Connection, command: &[u8]) -> SerialResult {
+    if conn.auth.account().is_none_or(|account| account.user_list_version == account.user_store.version()) {
         return Ok(());
     }
     conn.refresh_permissions()?;
-    let refusal =
-        parse_frame(command).and_then(|frame| conn.auth.authorizer().authorize(command, frame, conn.key().db).err());
-    refusal.map_or(Ok(()), |refusal| Err(StepError::Reply(error_reply(&refusal.line))))
+    let refusal = parse_request_frame(command)
+        .and_then(|frame| conn.auth.authorizer().authorize(command, frame, conn.key().db).err());
+    refusal.map_or(Ok(()), |refusal| Err(SerialError::Reply(error_reply(&refusal.error_text))))
 }

@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
-use super::values::{parse_fence, parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error};
-use crate::protocol::args::to_lowercase_in;
+use super::values::{
+    parse_fence, parse_owner, parse_priority, parse_ttl, parse_wait_ms, set_option_once, syntax_error,
+};
+use crate::protocol::args::lowercase_into;
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
 
-const OPTION_MAX_BYTES: usize = "keepalive".len();
+const OPTION_NAME_MAX_BYTES: usize = "keepalive".len();
 
 /// Whether a lock is tied to the connection that acquired it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum ConnectionBinding {
+pub enum LockConnectionBinding {
     /// The lock expires at the end of its lease.
     #[default]
     None,
@@ -29,10 +31,10 @@ pub struct AcquireArgs {
     pub ttl_ms: Option<u64>,
     /// The maximum wait; 0 means do not wait.
     pub wait_ms: u64,
-    pub level: Option<PriorityLevel>,
+    pub priority: Option<PriorityLevel>,
     /// Free-form metadata, visible to every client that can read the key.
     pub meta: Arc<[u8]>,
-    pub binding: ConnectionBinding,
+    pub binding: LockConnectionBinding,
 }
 
 impl AcquireArgs {
@@ -48,13 +50,15 @@ impl AcquireArgs {
         let mut remaining = options.iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
-            match to_lowercase_in(option, &mut [0; OPTION_MAX_BYTES]).unwrap_or_default() {
-                b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
-                b"wait" => set_once(&mut wait_ms, option, parse_wait(value()?))?,
-                b"priority" if positional_level.is_none() => set_once(&mut level, option, parse_level(value()?))?,
-                b"meta" => set_once(&mut meta, option, Ok(value()?))?,
-                b"keepalive" => set_once(&mut binding, option, Ok(ConnectionBinding::KeepAlive))?,
-                b"ephemeral" => set_once(&mut binding, option, Ok(ConnectionBinding::Ephemeral))?,
+            match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
+                b"ttl" => set_option_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"wait" => set_option_once(&mut wait_ms, option, parse_wait_ms(value()?))?,
+                b"priority" if positional_level.is_none() => {
+                    set_option_once(&mut level, option, parse_priority(value()?))?
+                }
+                b"meta" => set_option_once(&mut meta, option, Ok(value()?))?,
+                b"keepalive" => set_option_once(&mut binding, option, Ok(LockConnectionBinding::KeepAlive))?,
+                b"ephemeral" => set_option_once(&mut binding, option, Ok(LockConnectionBinding::Ephemeral))?,
                 _ => return Err(syntax_error(option)),
             }
         }
@@ -63,7 +67,7 @@ impl AcquireArgs {
             owner,
             ttl_ms,
             wait_ms: wait_ms.unwrap_or(0),
-            level: positional_level.or(level),
+            priority: positional_level.or(level),
             meta: meta.map(Arc::from).unwrap_or_default(),
             binding: binding.unwrap_or_default(),
         })
@@ -72,29 +76,35 @@ impl AcquireArgs {
 
 /// The arguments of `LOCK.TRANSFER`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct TransferArgs {
+pub struct LockTransferArgs {
     pub key: Arc<[u8]>,
-    pub from: OwnerId,
-    pub to: OwnerId,
+    pub from_owner: OwnerId,
+    pub to_owner: OwnerId,
     /// The new owner's lease duration; `None` keeps the remaining lease.
     pub ttl_ms: Option<u64>,
     /// If set, the transfer happens only if the current owner holds the lock with this fencing token.
     pub fence: Option<Fence>,
 }
 
-impl TransferArgs {
+impl LockTransferArgs {
     /// Parses `key from to [TTL ms] [FENCE n]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let (mut ttl_ms, mut fence) = (None, None);
         let mut remaining = args[3..].iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
-            match to_lowercase_in(option, &mut [0; OPTION_MAX_BYTES]).unwrap_or_default() {
-                b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
-                b"fence" => set_once(&mut fence, option, parse_fence(value()?))?,
+            match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
+                b"ttl" => set_option_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"fence" => set_option_once(&mut fence, option, parse_fence(value()?))?,
                 _ => return Err(syntax_error(option)),
             }
         }
-        Ok(TransferArgs { key: args[0].into(), from: parse_owner(args[1])?, to: parse_owner(args[2])?, ttl_ms, fence })
+        Ok(LockTransferArgs {
+            key: args[0].into(),
+            from_owner: parse_owner(args[1])?,
+            to_owner: parse_owner(args[2])?,
+            ttl_ms,
+            fence,
+        })
     }
 }

@@ -30,15 +30,15 @@ mod values;
 use std::slice;
 use std::sync::Arc;
 
-pub use acquire::{AcquireArgs, ConnectionBinding, TransferArgs};
+pub use acquire::{AcquireArgs, LockConnectionBinding, LockTransferArgs};
 pub use multi_key::AcquireAllArgs;
-pub use operator::{ConfigArgs, ListArgs, SlowLogArgs};
+pub use operator::{LockConfigArgs, LockListArgs, SlowLogArgs};
 
 use super::errors::wrong_arity_error;
-use super::lock_spec::lock_command;
+use super::lock_spec::find_lock_command;
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
 use values::{
-    parse_count, parse_fence, parse_level, parse_owner, parse_single_option, parse_ttl, syntax_error,
+    parse_count, parse_fence, parse_owner, parse_priority, parse_single_option, parse_ttl, syntax_error,
     unknown_command_error,
 };
 
@@ -48,23 +48,27 @@ pub enum LockRequest {
     /// Executed by the lock engine.
     Engine(LockCommand),
     /// `LOCK.GUARD`, which the client's session executes on a dedicated upstream connection.
-    Guard(GuardArgs),
+    Guard(LockGuardArgs),
     /// `LOCK.CONFIG`, which applies to the whole process.
-    Config(ConfigArgs),
+    Config(LockConfigArgs),
     Help,
 }
 
 impl LockRequest {
     /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
     pub fn parse(args: &[&[u8]]) -> Result<LockRequest, String> {
-        match checked_command_name(args)? {
+        match check_name_and_arity(args)? {
             "lock.guard" => {
-                let command = args[3..].iter().map(|arg| arg.to_vec()).collect();
-                Ok(LockRequest::Guard(GuardArgs { key: args[1].into(), fence: parse_fence(args[2])?, command }))
+                let guarded_command = args[3..].iter().map(|arg| arg.to_vec()).collect();
+                Ok(LockRequest::Guard(LockGuardArgs {
+                    key: args[1].into(),
+                    fence: parse_fence(args[2])?,
+                    guarded_command,
+                }))
             }
-            "lock.config" => ConfigArgs::parse(&args[1..]).map(LockRequest::Config),
+            "lock.config" => LockConfigArgs::parse(&args[1..]).map(LockRequest::Config),
             "lock.help" => Ok(LockRequest::Help),
-            name => LockCommand::parse_named(name, args).map(LockRequest::Engine),
+            name => LockCommand::parse_with_name(name, args).map(LockRequest::Engine),
         }
     }
 
@@ -80,12 +84,12 @@ impl LockRequest {
 
 /// The arguments of `LOCK.GUARD`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct GuardArgs {
+pub struct LockGuardArgs {
     pub key: Arc<[u8]>,
     /// The guarded command runs only if the lock is held with this fencing token.
     pub fence: Fence,
     /// The guarded command, starting with its name.
-    pub command: Vec<Vec<u8>>,
+    pub guarded_command: Vec<Vec<u8>>,
 }
 
 /// A `LOCK.*` command that the lock engine executes. `LOCK.PRIORITY` is an `Acquire`, and `LOCK.REFRESH` is an `Extend`.
@@ -99,13 +103,13 @@ pub enum LockCommand {
     Acquire(AcquireArgs),
     Release { key: Arc<[u8]>, owner: OwnerId, fence: Option<Fence> },
     Extend { key: Arc<[u8]>, owner: OwnerId, ttl_ms: u64, fence: Option<Fence> },
-    Transfer(TransferArgs),
+    Transfer(LockTransferArgs),
     Info { key: Arc<[u8]> },
     Position { key: Arc<[u8]>, owner: OwnerId },
     Cancel { key: Arc<[u8]>, owner: OwnerId },
-    Promote { key: Arc<[u8]>, owner: OwnerId, level: PriorityLevel },
+    Promote { key: Arc<[u8]>, owner: OwnerId, priority: PriorityLevel },
     Queue { key: Arc<[u8]>, count: Option<u64> },
-    List(ListArgs),
+    List(LockListArgs),
     Force { key: Arc<[u8]> },
     AcquireAll(AcquireAllArgs),
     ReleaseAll { keys: Vec<Arc<[u8]>>, owner: OwnerId },
@@ -121,17 +125,17 @@ pub enum LockCommand {
 impl LockCommand {
     /// Parses a command, including its name. The error is the text of the error reply, without `-` and CRLF.
     pub fn parse(args: &[&[u8]]) -> Result<LockCommand, String> {
-        LockCommand::parse_named(checked_command_name(args)?, args)
+        LockCommand::parse_with_name(check_name_and_arity(args)?, args)
     }
 
     /// Parses `args` for the command `name`. The caller must have checked the arity.
-    fn parse_named(name: &'static str, args: &[&[u8]]) -> Result<LockCommand, String> {
+    fn parse_with_name(name: &'static str, args: &[&[u8]]) -> Result<LockCommand, String> {
         let params = &args[1..];
         let key = || Arc::<[u8]>::from(params[0]);
         Ok(match name {
             "lock.acquire" => LockCommand::Acquire(AcquireArgs::parse(params[0], params[1], None, &params[2..])?),
             "lock.priority" => {
-                let positional_level = parse_level(params[2])?;
+                let positional_level = parse_priority(params[2])?;
                 LockCommand::Acquire(AcquireArgs::parse(params[0], params[1], Some(positional_level), &params[3..])?)
             }
             "lock.release" => {
@@ -142,18 +146,20 @@ impl LockCommand {
                 let fence = parse_single_option("fence", &params[3..])?.map(parse_fence).transpose()?;
                 LockCommand::Extend { key: key(), owner: parse_owner(params[1])?, ttl_ms: parse_ttl(params[2])?, fence }
             }
-            "lock.transfer" => LockCommand::Transfer(TransferArgs::parse(params)?),
+            "lock.transfer" => LockCommand::Transfer(LockTransferArgs::parse(params)?),
             "lock.info" => LockCommand::Info { key: key() },
             "lock.position" => LockCommand::Position { key: key(), owner: parse_owner(params[1])? },
             "lock.cancel" => LockCommand::Cancel { key: key(), owner: parse_owner(params[1])? },
-            "lock.promote" => {
-                LockCommand::Promote { key: key(), owner: parse_owner(params[1])?, level: parse_level(params[2])? }
-            }
+            "lock.promote" => LockCommand::Promote {
+                key: key(),
+                owner: parse_owner(params[1])?,
+                priority: parse_priority(params[2])?,
+            },
             "lock.queue" => {
                 let count = parse_single_option("count", &params[1..])?.map(parse_count).transpose()?;
                 LockCommand::Queue { key: key(), count }
             }
-            "lock.list" => LockCommand::List(ListArgs::parse(params)?),
+            "lock.list" => LockCommand::List(LockListArgs::parse(params)?),
             "lock.force" => LockCommand::Force { key: key() },
             "lock.acquireall" => LockCommand::AcquireAll(AcquireAllArgs::parse(params)?),
             "lock.releaseall" => match multi_key::parse_keys_and_owner(params)? {
@@ -184,18 +190,18 @@ impl LockCommand {
     }
 
     #[inline]
-    pub fn level(&self) -> Option<PriorityLevel> {
+    pub fn priority(&self) -> Option<PriorityLevel> {
         match self {
-            LockCommand::Acquire(args) => args.level,
-            LockCommand::AcquireAll(args) => args.level,
-            LockCommand::Promote { level, .. } => Some(*level),
+            LockCommand::Acquire(args) => args.priority,
+            LockCommand::AcquireAll(args) => args.priority,
+            LockCommand::Promote { priority, .. } => Some(*priority),
             _ => None,
         }
     }
 
     /// Whether the command can grant, extend, transfer or force-release a lock. An owner's own release does not count.
     #[inline]
-    pub fn changes_hold(&self) -> bool {
+    pub fn changes_holder_or_lease(&self) -> bool {
         matches!(
             self,
             LockCommand::Acquire(_)
@@ -219,8 +225,8 @@ impl LockCommand {
 
     /// Whether Lockgate must keep working on the command in the background, because the client may wait or the lease is renewed for it.
     #[inline]
-    pub fn needs_background_link(&self) -> bool {
-        self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.binding != ConnectionBinding::None)
+    pub fn needs_background_work(&self) -> bool {
+        self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.binding != LockConnectionBinding::None)
     }
 
     /// The lock keys of the command. Empty for commands that are not about specific keys.
@@ -252,7 +258,7 @@ impl LockCommand {
 
     /// Returns an error message if an owner or `META` is longer than `limits` allows. The limits exist because both are copied into the
     /// lock's value, the wait queue entry and every script that may grant the lock.
-    pub fn length_error(&self, limits: &LockArgLimits) -> Option<String> {
+    pub fn arg_too_long_error(&self, limits: &LockArgLimits) -> Option<String> {
         let check = |label: &str, len: usize, limit: u64, setting: &str| {
             (len as u64 > limit).then(|| {
                 format!("ERR {label} has {len} bytes, and at most {limit} are allowed; shorten it, or raise {setting}")
@@ -264,15 +270,15 @@ impl LockCommand {
         };
         let owners = self.owners().into_iter().flatten();
         let owner = owners.map(|owner| owner.as_bytes().len()).max().unwrap_or(0);
-        check("the owner", owner, limits.owner, "limits.owner")
-            .or_else(|| check("META", meta, limits.meta, "limits.meta"))
+        check("the owner", owner, limits.owner_max_bytes, "limits.owner")
+            .or_else(|| check("META", meta, limits.meta_max_bytes, "limits.meta"))
     }
 
     fn owners(&self) -> [Option<&OwnerId>; 2] {
         match self {
             LockCommand::Acquire(args) => [Some(&args.owner), None],
             LockCommand::AcquireAll(args) => [Some(&args.owner), None],
-            LockCommand::Transfer(args) => [Some(&args.from), Some(&args.to)],
+            LockCommand::Transfer(args) => [Some(&args.from_owner), Some(&args.to_owner)],
             LockCommand::Release { owner, .. }
             | LockCommand::ReleaseAll { owner, .. }
             | LockCommand::Extend { owner, .. }
@@ -298,21 +304,21 @@ impl LockCommand {
 #[derive(Clone, Copy, Debug)]
 pub struct LockArgLimits {
     /// Maximum owner length, in bytes.
-    pub owner: u64,
+    pub owner_max_bytes: u64,
     /// Maximum `META` length, in bytes.
-    pub meta: u64,
+    pub meta_max_bytes: u64,
 }
 
 /// Looks up the command and checks its arity. Returns the canonical lowercase name.
-fn checked_command_name(args: &[&[u8]]) -> Result<&'static str, String> {
-    let spec = args.first().and_then(|name| lock_command(name)).ok_or_else(|| unknown_command_error(args))?;
+fn check_name_and_arity(args: &[&[u8]]) -> Result<&'static str, String> {
+    let spec = args.first().and_then(|name| find_lock_command(name)).ok_or_else(|| unknown_command_error(args))?;
     if spec.accepts_arg_count(args.len()) { Ok(spec.name) } else { Err(wrong_arity_error(spec.name)) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::number::NUMBER_MAX;
+    use crate::protocol::number::MAX_SAFE_INTEGER;
 
     fn parse(line: &str) -> Result<LockCommand, String> {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
@@ -330,13 +336,13 @@ mod tests {
     fn options_come_in_any_order_and_any_case() {
         let all = acquire_args("lock.Acquire k ann meta m wait 0 Priority HIGH ttl 9007199254740991 ephemeral");
         assert_eq!(
-            (all.ttl_ms, all.wait_ms, all.level, all.binding),
-            (Some(NUMBER_MAX), 0, Some(PriorityLevel::High), ConnectionBinding::Ephemeral)
+            (all.ttl_ms, all.wait_ms, all.priority, all.binding),
+            (Some(MAX_SAFE_INTEGER), 0, Some(PriorityLevel::High), LockConnectionBinding::Ephemeral)
         );
         assert_eq!(&*all.meta, b"m");
-        assert_eq!(acquire_args("LOCK.PRIORITY k ann 3 WAIT 5").level, Some(PriorityLevel::Critical));
-        assert_eq!(acquire_args("LOCK.ACQUIRE k ann").level, None);
-        assert_eq!(acquire_args("LOCK.ACQUIRE k ann").binding, ConnectionBinding::None);
+        assert_eq!(acquire_args("LOCK.PRIORITY k ann 3 WAIT 5").priority, Some(PriorityLevel::Critical));
+        assert_eq!(acquire_args("LOCK.ACQUIRE k ann").priority, None);
+        assert_eq!(acquire_args("LOCK.ACQUIRE k ann").binding, LockConnectionBinding::None);
         assert!(parse("LOCK.ACQUIRE k ann WAIT 5").unwrap().may_wait());
         assert!(!parse("LOCK.ACQUIRE k ann WAIT 0").unwrap().may_wait());
     }
@@ -423,7 +429,7 @@ mod tests {
         let LockCommand::AcquireAll(all) = command("LOCK.ACQUIREALL 2 a b ann wait 5 priority 2") else {
             panic!("all")
         };
-        assert_eq!((all.keys.len(), all.wait_ms, all.level), (2, 5, Some(PriorityLevel::High)));
+        assert_eq!((all.keys.len(), all.wait_ms, all.priority), (2, 5, Some(PriorityLevel::High)));
         assert!(command("LOCK.ACQUIREALL 1 a ann WAIT 5").may_wait());
         assert!(!command("LOCK.ACQUIREALL 1 a ann").may_wait());
         assert_eq!(command("LOCK.RELEASEALL 2 a b ann").keys().len(), 2);
@@ -466,8 +472,8 @@ mod tests {
 
     #[test]
     fn long_names_are_refused_with_the_setting_to_raise() {
-        let limits = LockArgLimits { owner: 3, meta: 4 };
-        let length_error = |line: &str| parse(line).unwrap().length_error(&limits);
+        let limits = LockArgLimits { owner_max_bytes: 3, meta_max_bytes: 4 };
+        let length_error = |line: &str| parse(line).unwrap().arg_too_long_error(&limits);
         for line in ["LOCK.ACQUIRE k ann META four", "LOCK.TRANSFER k ann bob", "LOCK.INFO longkey", "LOCK.STATS"] {
             assert_eq!(length_error(line), None, "{line}");
         }
@@ -496,11 +502,11 @@ mod tests {
     fn guard_config_and_help_are_not_engine_commands() {
         let request = |line: &str| LockRequest::parse(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
         let Ok(LockRequest::Guard(guard)) = request("LOCK.GUARD k 7 SET a b") else { panic!("a guard") };
-        assert_eq!((guard.fence, guard.command.len()), (Fence(7), 3));
+        assert_eq!((guard.fence, guard.guarded_command.len()), (Fence(7), 3));
         assert_eq!(request("lock.help"), Ok(LockRequest::Help));
         assert_eq!(
             request("LOCK.CONFIG SET Max_Wait 5s"),
-            Ok(LockRequest::Config(ConfigArgs::Set(vec![("max_wait".into(), "5s".into())])))
+            Ok(LockRequest::Config(LockConfigArgs::Set(vec![("max_wait".into(), "5s".into())])))
         );
         assert!(matches!(request("LOCK.INFO k"), Ok(LockRequest::Engine(_))));
         for line in ["LOCK.GUARD k 7", "LOCK.CONFIG", "LOCK.HELP x"] {

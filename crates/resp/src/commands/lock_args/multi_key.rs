@@ -3,12 +3,12 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::values::{parse_level, parse_owner, parse_ttl, parse_wait, set_once, syntax_error};
-use crate::protocol::number::parse_bounded;
+use super::values::{parse_owner, parse_priority, parse_ttl, parse_wait_ms, set_option_once, syntax_error};
+use crate::protocol::number::parse_safe_integer;
 use lockgate_core::domain::{OwnerId, PriorityLevel};
 
 /// Maximum number of keys in `LOCK.ACQUIREALL` or `LOCK.RELEASEALL`. One script handles all keys, and blocks the upstream while it runs.
-pub const KEYS_MAX: usize = 1024;
+pub const LOCK_KEYS_PER_COMMAND_MAX: usize = 1024;
 
 /// The arguments of `LOCK.ACQUIREALL`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -20,25 +20,25 @@ pub struct AcquireAllArgs {
     pub ttl_ms: Option<u64>,
     /// The maximum wait; 0 means do not wait.
     pub wait_ms: u64,
-    pub level: Option<PriorityLevel>,
+    pub priority: Option<PriorityLevel>,
 }
 
 impl AcquireAllArgs {
     /// Parses `numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let (keys, owner, options) = parse_keys_and_owner(args)?;
-        let (mut ttl_ms, mut wait_ms, mut level) = (None, None, None);
+        let (mut ttl_ms, mut wait_ms, mut priority) = (None, None, None);
         let mut remaining = options.iter();
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
             match option.to_ascii_lowercase().as_slice() {
-                b"ttl" => set_once(&mut ttl_ms, option, parse_ttl(value()?))?,
-                b"wait" => set_once(&mut wait_ms, option, parse_wait(value()?))?,
-                b"priority" => set_once(&mut level, option, parse_level(value()?))?,
+                b"ttl" => set_option_once(&mut ttl_ms, option, parse_ttl(value()?))?,
+                b"wait" => set_option_once(&mut wait_ms, option, parse_wait_ms(value()?))?,
+                b"priority" => set_option_once(&mut priority, option, parse_priority(value()?))?,
                 _ => return Err(syntax_error(option)),
             }
         }
-        Ok(AcquireAllArgs { keys, owner, ttl_ms, wait_ms: wait_ms.unwrap_or(0), level })
+        Ok(AcquireAllArgs { keys, owner, ttl_ms, wait_ms: wait_ms.unwrap_or(0), priority })
     }
 }
 
@@ -48,14 +48,14 @@ type KeysAndOwner<'a, 'b> = (Vec<Arc<[u8]>>, OwnerId, &'b [&'a [u8]]);
 /// Parses `numkeys key… owner`.
 pub(super) fn parse_keys_and_owner<'a, 'b>(args: &'b [&'a [u8]]) -> Result<KeysAndOwner<'a, 'b>, String> {
     let (count, rest) = args.split_first().ok_or("ERR numkeys is missing")?;
-    let count = parse_bounded(count, 1).ok_or("ERR numkeys should be greater than 0")?;
+    let count = parse_safe_integer(count, 1).ok_or("ERR numkeys should be greater than 0")?;
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     // The owner must follow the keys, so one more argument is needed.
     if count >= rest.len() {
         return Err("ERR Number of keys can't be greater than number of args".into());
     }
-    if count > KEYS_MAX {
-        return Err(format!("ERR numkeys must be at most {KEYS_MAX}; lock fewer keys at a time"));
+    if count > LOCK_KEYS_PER_COMMAND_MAX {
+        return Err(format!("ERR numkeys must be at most {LOCK_KEYS_PER_COMMAND_MAX}; lock fewer keys at a time"));
     }
     let (keys, rest) = rest.split_at(count);
     let mut seen = HashSet::with_capacity(keys.len());

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::values::{parse_count, set_once, syntax_error, unknown_subcommand_error};
+use super::values::{parse_count, set_option_once, syntax_error, unknown_subcommand_error};
 use crate::commands::errors::wrong_arity_error;
 use crate::protocol::number::parse_unsigned;
 
 /// The arguments of `LOCK.LIST`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ListArgs {
+pub struct LockListArgs {
     /// The upstream `SCAN` cursor; 0 starts a new iteration.
     pub cursor: u64,
     /// Returns only keys that match this glob.
@@ -19,7 +19,7 @@ pub struct ListArgs {
     pub owner: Option<Arc<[u8]>>,
 }
 
-impl ListArgs {
+impl LockListArgs {
     /// Parses `cursor [MATCH glob] [COUNT n] [OWNER owner]`.
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         let cursor = parse_unsigned(args[0]).ok_or("ERR invalid cursor")?;
@@ -28,13 +28,13 @@ impl ListArgs {
         while let Some(keyword) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(keyword));
             match keyword.to_ascii_lowercase().as_slice() {
-                b"match" => set_once(&mut pattern, keyword, Ok(value()?.into()))?,
-                b"count" => set_once(&mut count, keyword, parse_count(value()?))?,
-                b"owner" => set_once(&mut owner, keyword, Ok(value()?.into()))?,
+                b"match" => set_option_once(&mut pattern, keyword, Ok(value()?.into()))?,
+                b"count" => set_option_once(&mut count, keyword, parse_count(value()?))?,
+                b"owner" => set_option_once(&mut owner, keyword, Ok(value()?.into()))?,
                 _ => return Err(syntax_error(keyword)),
             }
         }
-        Ok(ListArgs { cursor, pattern, count, owner })
+        Ok(LockListArgs { cursor, pattern, count, owner })
     }
 }
 
@@ -71,7 +71,7 @@ impl SlowLogArgs {
 
 /// The subcommand of `LOCK.CONFIG`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ConfigArgs {
+pub enum LockConfigArgs {
     /// `GET glob [glob …]`
     Get(Vec<Vec<u8>>),
     /// `SET name value [name value …]`
@@ -80,18 +80,18 @@ pub enum ConfigArgs {
     SetAll(Vec<(String, String)>),
 }
 
-impl ConfigArgs {
+impl LockConfigArgs {
     pub(super) fn parse(args: &[&[u8]]) -> Result<Self, String> {
         match (args[0].to_ascii_lowercase().as_slice(), &args[1..]) {
             (b"get", globs) if !globs.is_empty() => {
-                Ok(ConfigArgs::Get(globs.iter().map(|glob| glob.to_ascii_lowercase()).collect()))
+                Ok(LockConfigArgs::Get(globs.iter().map(|glob| glob.to_ascii_lowercase()).collect()))
             }
             (keyword @ (b"set" | b"setall"), pairs) if !pairs.is_empty() && pairs.len() % 2 == 0 => {
                 let text =
                     |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "ERR the argument is not valid UTF-8");
                 let pair = |pair: &[&[u8]]| Ok((text(pair[0])?.to_ascii_lowercase(), text(pair[1])?));
                 let pairs = pairs.chunks_exact(2).map(pair).collect::<Result<_, String>>()?;
-                Ok(if keyword == b"set" { ConfigArgs::Set(pairs) } else { ConfigArgs::SetAll(pairs) })
+                Ok(if keyword == b"set" { LockConfigArgs::Set(pairs) } else { LockConfigArgs::SetAll(pairs) })
             }
             (keyword @ (b"get" | b"set" | b"setall"), _) => {
                 Err(wrong_arity_error(format!("lock.config|{}", keyword.escape_ascii())))

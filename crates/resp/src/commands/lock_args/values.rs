@@ -2,7 +2,7 @@
 
 use crate::commands::errors;
 use crate::protocol::inline::truncate_at_nul;
-use crate::protocol::number::{NUMBER_MAX, parse_bounded};
+use crate::protocol::number::{MAX_SAFE_INTEGER, parse_safe_integer};
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
 
 /// Parses a lock owner, which may contain any byte except 0x1F. Rejects an empty owner: it usually comes from an unset variable, and two
@@ -15,27 +15,31 @@ pub(super) fn parse_owner(text: &[u8]) -> Result<OwnerId, String> {
 }
 
 pub(super) fn parse_ttl(text: &[u8]) -> Result<u64, String> {
-    parse_bounded(text, 1).ok_or_else(|| format!("ERR TTL must be an integer from 1 to {NUMBER_MAX}, in milliseconds"))
+    parse_safe_integer(text, 1)
+        .ok_or_else(|| format!("ERR TTL must be an integer from 1 to {MAX_SAFE_INTEGER}, in milliseconds"))
 }
 
-pub(super) fn parse_wait(text: &[u8]) -> Result<u64, String> {
-    parse_bounded(text, 0).ok_or_else(|| format!("ERR WAIT must be an integer from 0 to {NUMBER_MAX}, in milliseconds"))
+pub(super) fn parse_wait_ms(text: &[u8]) -> Result<u64, String> {
+    parse_safe_integer(text, 0)
+        .ok_or_else(|| format!("ERR WAIT must be an integer from 0 to {MAX_SAFE_INTEGER}, in milliseconds"))
 }
 
 pub(super) fn parse_fence(text: &[u8]) -> Result<Fence, String> {
-    parse_bounded(text, 1).map(Fence).ok_or_else(|| format!("ERR FENCE must be an integer from 1 to {NUMBER_MAX}"))
+    parse_safe_integer(text, 1)
+        .map(Fence)
+        .ok_or_else(|| format!("ERR FENCE must be an integer from 1 to {MAX_SAFE_INTEGER}"))
 }
 
 pub(super) fn parse_count(text: &[u8]) -> Result<u64, String> {
-    parse_bounded(text, 1).ok_or_else(|| format!("ERR COUNT must be an integer from 1 to {NUMBER_MAX}"))
+    parse_safe_integer(text, 1).ok_or_else(|| format!("ERR COUNT must be an integer from 1 to {MAX_SAFE_INTEGER}"))
 }
 
-pub(super) fn parse_level(text: &[u8]) -> Result<PriorityLevel, String> {
+pub(super) fn parse_priority(text: &[u8]) -> Result<PriorityLevel, String> {
     PriorityLevel::parse(text).ok_or_else(|| "ERR PRIORITY must be low, normal, high, critical or 0 to 3".into())
 }
 
 /// Stores an option's value. A repeated option is a syntax error, even with the same value.
-pub(super) fn set_once<T>(option: &mut Option<T>, arg: &[u8], value: Result<T, String>) -> Result<(), String> {
+pub(super) fn set_option_once<T>(option: &mut Option<T>, arg: &[u8], value: Result<T, String>) -> Result<(), String> {
     if option.is_some() {
         return Err(syntax_error(arg));
     }
@@ -61,7 +65,7 @@ pub(super) fn syntax_error(arg: &[u8]) -> String {
 
 /// Redis' unknown-subcommand error, pointing to `LOCK.HELP`.
 pub(super) fn unknown_subcommand_error(arg: &[u8]) -> String {
-    format!("ERR unknown subcommand '{}'. Try LOCK.HELP.", sanitize_for_error(arg, errors::PREVIEW_MAX_BYTES))
+    format!("ERR unknown subcommand '{}'. Try LOCK.HELP.", sanitize_for_error(arg, errors::ERROR_QUOTE_MAX_BYTES))
 }
 
 pub(super) fn unknown_command_error(args: &[&[u8]]) -> String {

@@ -102,9 +102,9 @@ impl ScriptHarness {
             let mut rest = &chunk[..length];
             while !rest.is_empty() {
                 let scan = scanner.scan(rest, 1).unwrap();
-                reply.extend_from_slice(&rest[..scan.consumed]);
-                rest = &rest[scan.consumed..];
-                if scan.frames == 1 {
+                reply.extend_from_slice(&rest[..scan.consumed_bytes]);
+                rest = &rest[scan.consumed_bytes..];
+                if scan.complete_frames == 1 {
                     replies.push(Reply::parse(&std::mem::take(&mut reply)).expect("a reply that a script may give"));
                 }
             }

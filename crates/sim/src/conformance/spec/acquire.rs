@@ -4,8 +4,8 @@ use super::{
     PROVISIONAL_META, Sender, Spec, SpecError, Waiter, encode_lock_value, format_call_field, is_lock, new_grant,
 };
 use lockgate_core::domain::FIELD_SEPARATOR;
-use lockgate_core::locks::rank::{QueuePosition, Rank};
-use lockgate_core::locks::{Grant, OfferedWaiter, ValueSpec};
+use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
+use lockgate_core::locks::{CandidateWaiter, Grant, ValueSpec};
 use lockgate_core::value::LockValue;
 use lockgate_store::{AcquireAttempt, AcquireScriptReply, HeldLock};
 
@@ -16,31 +16,31 @@ impl Spec {
         key: &[u8],
         sender: &Sender,
         attempt: &AcquireAttempt,
-        offers: &[OfferedWaiter],
+        offers: &[CandidateWaiter],
         (arrival_us, is_rule_key): (u64, bool),
     ) -> Result<AcquireScriptReply, SpecError> {
         let rank_input = &attempt.rank_input;
         let position = QueuePosition {
             arrival_us: rank_input.arrival_us.unwrap_or(arrival_us),
-            first_call: rank_input.first_call,
+            first_call_id: rank_input.first_call_id,
         };
-        let rank = Rank::new(attempt.level, position, rank_input.promote_after_us);
-        let offer = OfferedWaiter {
+        let rank = WaiterRank::new(attempt.priority, position, rank_input.promote_after_us);
+        let offer = CandidateWaiter {
             call: attempt.call,
             rank,
-            level: attempt.level,
-            value_spec: attempt.form.clone(),
+            priority: attempt.priority,
+            value_spec: attempt.value_spec.clone(),
             claim_ms: rank_input.claim_ms,
         };
         let requester = Waiter { offer, sent_us: sender.sent_us };
-        let held = match (self.get_string(key), &attempt.form) {
+        let held = match (self.get_string(key), &attempt.value_spec) {
             (Err(SpecError::WrongType), ValueSpec::SetNx { .. }) => return Ok(AcquireScriptReply::NotSet),
             (held, _) => held?.map(|(value, until)| (value.to_vec(), until)),
         };
         let Some((value, until_ms)) = held else {
             return Ok(self.acquire_free_key(key, sender, attempt, (requester, offers), arrival_us));
         };
-        match &attempt.form {
+        match &attempt.value_spec {
             ValueSpec::Lock { owner, lease_ms, meta } => {
                 if let Some(fields) = LockValue::parse(&value).filter(|fields| fields.owner == owner.as_bytes()) {
                     // A provisional request only checks the holder, and leaves the hold unchanged.
@@ -65,7 +65,7 @@ impl Spec {
                     let new_value = encode_lock_value(
                         owner.as_bytes(),
                         fence,
-                        attempt.level,
+                        attempt.priority,
                         acquired_at_ms,
                         &format!("{name}{marker}"),
                         meta,
@@ -78,7 +78,7 @@ impl Spec {
             ValueSpec::SetNx { .. } => {}
         }
         // A data key cannot have waiters.
-        if !is_lock(&value, until_ms, is_rule_key || matches!(attempt.form, ValueSpec::SetNx { .. })) {
+        if !is_lock(&value, until_ms, is_rule_key || matches!(attempt.value_spec, ValueSpec::SetNx { .. })) {
             return Err(SpecError::NotALock);
         }
         let mut registered =
@@ -97,7 +97,7 @@ impl Spec {
         key: &[u8],
         sender: &Sender,
         attempt: &AcquireAttempt,
-        (requester, offers): (Waiter, &[OfferedWaiter]),
+        (requester, offers): (Waiter, &[CandidateWaiter]),
         arrival_us: u64,
     ) -> AcquireScriptReply {
         let (rank, has_queue) = (requester.offer.rank, self.queues.contains_key(key));
@@ -123,12 +123,12 @@ impl Spec {
     }
 
     fn grant_to_caller(&mut self, key: &[u8], sender: &Sender, attempt: &AcquireAttempt) -> Grant {
-        match &attempt.form {
+        match &attempt.value_spec {
             ValueSpec::Lock { owner, lease_ms, meta } => {
                 let fence = self.next_fence(sender.floor, sender.ahead_us);
                 let name = format_call_field(&sender.node, attempt.call);
                 let value =
-                    encode_lock_value(owner.as_bytes(), fence, attempt.level, sender.sent_us / 1000, &name, meta);
+                    encode_lock_value(owner.as_bytes(), fence, attempt.priority, sender.sent_us / 1000, &name, meta);
                 self.write(key, value.clone(), Some(self.now_ms() + lease_ms));
                 new_grant(fence, value)
             }

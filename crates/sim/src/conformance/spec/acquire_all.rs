@@ -45,13 +45,13 @@ impl Spec {
         as_provisional: bool,
     ) -> AcquiredLock {
         let until_ms = Some(self.now_ms() + request.lease_ms);
-        let name = format_call_field(&sender.node, request.call);
+        let name = format_call_field(&sender.node, request.call_id);
         let Ok(Some((before, _))) = self.get_string(key) else {
             let fence = self.next_fence(sender.floor, sender.ahead_us);
             let value = encode_lock_value(
                 request.owner,
                 fence,
-                request.level,
+                request.priority,
                 request.now_ms,
                 &name,
                 if as_provisional { PROVISIONAL_META } else { b"" },
@@ -61,8 +61,8 @@ impl Spec {
         };
         let before = before.to_vec();
         let fields = LockValue::parse(&before).expect("the owner has a LOCK.* hold");
-        let is_same = fields.node == sender.node.as_bytes() && fields.call == request.call.to_string().as_bytes();
-        let is_new = is_same && !fields.is_repeat;
+        let is_same = fields.node == sender.node.as_bytes() && fields.call_id == request.call_id.to_string().as_bytes();
+        let is_new = is_same && !fields.is_reacquired;
         if as_provisional {
             return AcquiredLock {
                 grant: new_grant(fields.fence.0, before.clone()),
@@ -73,7 +73,7 @@ impl Spec {
         let meta: &[u8] = if fields.meta == PROVISIONAL_META { b"" } else { fields.meta };
         let name = if is_new || fields.meta == PROVISIONAL_META { name } else { format!("{name}+") };
         let new_value =
-            encode_lock_value(request.owner, fields.fence.0, fields.level, fields.acquired_at_ms, &name, meta);
+            encode_lock_value(request.owner, fields.fence.0, fields.priority, fields.acquired_at_ms, &name, meta);
         let fence = fields.fence.0;
         self.write(key, new_value.clone(), until_ms);
         AcquiredLock { grant: new_grant(fence, new_value), is_new, previous_value: Some(before.into()) }

@@ -2,7 +2,7 @@
 
 use super::{Sender, Spec, Waiter, encode_lock_value, format_call_field, new_grant};
 use lockgate_core::domain::CallId;
-use lockgate_core::locks::{GrantRecipient, OfferedWaiter, RegisteredCall, ValueSpec};
+use lockgate_core::locks::{CandidateWaiter, GrantRecipient, RegisteredWaiter, ValueSpec};
 
 impl Spec {
     pub(super) fn registration_of(&self, key: &[u8], node: &str) -> Option<&Waiter> {
@@ -19,7 +19,7 @@ impl Spec {
 
     /// Returns the sender's two best waiters, among `offers` and a registration made by an attempt whose outcome the sender did not know
     /// yet.
-    pub(super) fn best_local_waiters(&self, key: &[u8], sender: &Sender, offers: &[OfferedWaiter]) -> Vec<Waiter> {
+    pub(super) fn best_local_waiters(&self, key: &[u8], sender: &Sender, offers: &[CandidateWaiter]) -> Vec<Waiter> {
         let mut own_waiters: Vec<Waiter> = offers.iter().map(Waiter::from_offer).collect();
         if let Some(own_registration) = self.registration_of(key, &sender.node)
             && own_registration.sent_us > sender.known_until_us
@@ -43,7 +43,7 @@ impl Spec {
     }
 
     /// Sets or removes the sender's registration. A changed registration extends the queue's expiry to at least the sender's queue TTL.
-    pub(super) fn register(&mut self, key: &[u8], sender: &Sender, waiter: Option<Waiter>) -> RegisteredCall {
+    pub(super) fn register(&mut self, key: &[u8], sender: &Sender, waiter: Option<Waiter>) -> RegisteredWaiter {
         let Some(waiter) = waiter else {
             self.unregister(key, &sender.node);
             return None;
@@ -60,7 +60,7 @@ impl Spec {
 
     /// Writes the lock for a waiter. A `LOCK.*` waiter offered by its own node gets a grant, and any other waiter gets a claim.
     fn give_to_waiter(&mut self, key: &[u8], sender: &Sender, waiter_node: &str, waiter: &Waiter) -> GrantRecipient {
-        let OfferedWaiter { call, level, value_spec: form, claim_ms, .. } = &waiter.offer;
+        let CandidateWaiter { call, priority, value_spec: form, claim_ms, .. } = &waiter.offer;
         let is_own = sender.node == waiter_node;
         let at_ms = sender.sent_us / 1000;
         let name = format_call_field(waiter_node, *call);
@@ -68,15 +68,15 @@ impl Spec {
             ValueSpec::Lock { owner, lease_ms, meta } => {
                 let fence = self.next_fence(sender.floor, sender.ahead_us);
                 if is_own && waiter.sent_us == 0 {
-                    let value = encode_lock_value(owner.as_bytes(), fence, *level, at_ms, &name, meta);
+                    let value = encode_lock_value(owner.as_bytes(), fence, *priority, at_ms, &name, meta);
                     self.write(key, value.clone(), Some(self.now_ms() + lease_ms));
                     return GrantRecipient::LocalWaiter { call: *call, grant: new_grant(fence, value) };
                 }
-                let value = encode_lock_value(owner.as_bytes(), fence, *level, at_ms, &format!("{name}?"), meta);
+                let value = encode_lock_value(owner.as_bytes(), fence, *priority, at_ms, &format!("{name}?"), meta);
                 self.write_claim(key, waiter_node, is_own.then_some(*call), (value, *claim_ms))
             }
             ValueSpec::SetNx { .. } => {
-                let value = encode_lock_value(b"", 0, *level, at_ms, &format!("{name}?"), b"");
+                let value = encode_lock_value(b"", 0, *priority, at_ms, &format!("{name}?"), b"");
                 self.write_claim(key, waiter_node, is_own.then_some(*call), (value, *claim_ms))
             }
         }
@@ -102,7 +102,7 @@ impl Spec {
         key: &[u8],
         sender: &Sender,
         own_waiters: Vec<Waiter>,
-    ) -> Option<(GrantRecipient, RegisteredCall)> {
+    ) -> Option<(GrantRecipient, RegisteredWaiter)> {
         let other = self.best_remote_waiter(key, &sender.node);
         let mut own_waiters = own_waiters.into_iter();
         let (first, second) = (own_waiters.next(), own_waiters.next());

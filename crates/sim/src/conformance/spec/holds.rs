@@ -6,7 +6,7 @@ use super::{
 use lockgate_core::domain::{CallId, Fence, PriorityLevel};
 use lockgate_core::value::LockValue;
 use lockgate_store::import::{ImportOutcome, ImportedLock};
-use lockgate_store::{HeldLock, HoldOutcome, TransferRequest, TransferredLock};
+use lockgate_store::{HeldLock, HolderOutcome, TransferRequest, TransferredLock};
 
 impl Spec {
     fn set_lease(&mut self, key: &[u8], lease_ms: u64) {
@@ -23,15 +23,15 @@ impl Spec {
         owner: &[u8],
         fence: Option<Fence>,
         is_rule_key: bool,
-    ) -> Result<HoldOutcome, SpecError> {
-        let Some((value, until_ms)) = self.get_string(key)? else { return Ok(HoldOutcome::NotHeld) };
+    ) -> Result<HolderOutcome, SpecError> {
+        let Some((value, until_ms)) = self.get_string(key)? else { return Ok(HolderOutcome::NotHeld) };
         if !is_lock(value, until_ms, is_rule_key) {
             return Err(SpecError::NotALock);
         }
         Ok(match (ownership(value, owner), fence) {
-            (Ownership::HeldByOwner(_), None) => HoldOutcome::Applied,
-            (Ownership::HeldByOwner(Some(held_fence)), Some(fence)) if held_fence == fence.0 => HoldOutcome::Applied,
-            _ => HoldOutcome::HeldByAnother,
+            (Ownership::HeldByOwner(_), None) => HolderOutcome::Applied,
+            (Ownership::HeldByOwner(Some(held_fence)), Some(fence)) if held_fence == fence.0 => HolderOutcome::Applied,
+            _ => HolderOutcome::HeldByAnother,
         })
     }
 
@@ -80,9 +80,9 @@ impl Spec {
         (owner, fence): (&[u8], Option<Fence>),
         lease_ms: u64,
         is_rule_key: bool,
-    ) -> Result<HoldOutcome, SpecError> {
+    ) -> Result<HolderOutcome, SpecError> {
         let outcome = self.check_holder(key, owner, fence, is_rule_key)?;
-        if outcome == HoldOutcome::Applied {
+        if outcome == HolderOutcome::Applied {
             self.set_lease(key, lease_ms);
         }
         Ok(outcome)
@@ -108,23 +108,23 @@ impl Spec {
         transfer: &TransferRequest<'_>,
         is_rule_key: bool,
     ) -> Result<Option<TransferredLock>, SpecError> {
-        let TransferRequest { from, fence, to, lease_ms, call, now_ms } = *transfer;
-        if self.check_holder(key, from, fence, is_rule_key)? != HoldOutcome::Applied {
+        let TransferRequest { from_owner, fence, to_owner, lease_ms, call_id, now_ms } = *transfer;
+        if self.check_holder(key, from_owner, fence, is_rule_key)? != HolderOutcome::Applied {
             return Ok(None);
         }
         let Some((value, until_ms)) = self.get_string(key)? else { return Ok(None) };
         let fields = LockValue::parse(value);
         let (level, meta) =
-            fields.map_or((PriorityLevel::Normal, Vec::new()), |fields| (fields.level, fields.meta.to_vec()));
+            fields.map_or((PriorityLevel::Normal, Vec::new()), |fields| (fields.priority, fields.meta.to_vec()));
         let since_ms = fields.map(|fields| fields.acquired_at_ms).filter(|since| *since > 0);
         let ending = fields.map(|fields| fields.fence.0);
         // A transfer to the same owner keeps the start time of the hold.
-        let acquired_at_ms = fields.filter(|_| from == to).map_or(now_ms, |fields| fields.acquired_at_ms);
+        let acquired_at_ms = fields.filter(|_| from_owner == to_owner).map_or(now_ms, |fields| fields.acquired_at_ms);
         let until_ms = lease_ms.map_or(until_ms, |ms| Some(self.now_ms() + ms));
         self.ending_fence = ending;
         let fence = self.next_fence(sender.floor, sender.ahead_us);
         let new_value =
-            encode_lock_value(to, fence, level, acquired_at_ms, &format_call_field(&sender.node, call), &meta);
+            encode_lock_value(to_owner, fence, level, acquired_at_ms, &format_call_field(&sender.node, call_id), &meta);
         self.write(key, new_value.clone(), until_ms);
         Ok(Some(TransferredLock {
             grant: new_grant(fence, new_value),

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, FIELD_SEPARATOR, Fence, PriorityLevel, SetNxExpiry};
-use lockgate_core::locks::{Grant, OfferedWaiter, ValueSpec};
+use lockgate_core::locks::{CandidateWaiter, Grant, ValueSpec};
 use lockgate_core::value::LockValue;
 
 /// The meta field of a provisional hold, as it is stored.
@@ -38,7 +38,7 @@ const MAX_STALL_US: u64 = 60_000_000;
 /// A registered waiter.
 #[derive(Debug, Clone)]
 pub struct Waiter {
-    pub offer: OfferedWaiter,
+    pub offer: CandidateWaiter,
     /// When the attempt that registered this waiter was sent; 0 if its node registered it as a known waiter.
     pub sent_us: u64,
 }
@@ -46,7 +46,7 @@ pub struct Waiter {
 impl Waiter {
     /// Encodes the waiter as it is stored in the queue key.
     pub fn encode(&self) -> Vec<u8> {
-        let OfferedWaiter { call, rank, level, value_spec: form, claim_ms } = &self.offer;
+        let CandidateWaiter { call, rank, priority, value_spec: form, claim_ms } = &self.offer;
         let (owner, meta): (&[u8], &[u8]) = match form {
             ValueSpec::Lock { owner, meta, .. } => (owner.as_bytes(), meta),
             ValueSpec::SetNx { value, .. } => (value, b""),
@@ -62,7 +62,7 @@ impl Waiter {
             self.sent_us.to_string(),
             claim_ms.to_string(),
             lease,
-            level.number().to_string(),
+            priority.number().to_string(),
             call.to_string(),
             owner.len().to_string(),
         ];
@@ -74,7 +74,7 @@ impl Waiter {
         [&text, owner, meta].concat()
     }
 
-    fn from_offer(offer: &OfferedWaiter) -> Waiter {
+    fn from_offer(offer: &CandidateWaiter) -> Waiter {
         Waiter { offer: offer.clone(), sent_us: 0 }
     }
 }

@@ -4,9 +4,9 @@ use super::{Ownership, Sender, Spec, SpecError, Waiter, is_lock, new_grant, owne
 use std::sync::Arc;
 
 use lockgate_core::domain::{CallId, Fence, SetNxExpiry};
-use lockgate_core::locks::{GrantRecipient, HandOverTask, OfferedWaiter, RegisteredCall, ValueSpec};
+use lockgate_core::locks::{CandidateWaiter, GrantRecipient, HandOverTask, RegisteredWaiter, ValueSpec};
 use lockgate_core::value::LockValue;
-use lockgate_store::{HandOverScriptReply, HeldLock, HoldOutcome, ReleaseScriptReply};
+use lockgate_store::{HandOverScriptReply, HeldLock, HolderOutcome, ReleaseScriptReply};
 
 impl Spec {
     /// Confirms a claim, undoes a grant or checks the key, and gives a free lock to the best waiter.
@@ -15,7 +15,7 @@ impl Spec {
         key: &[u8],
         sender: &Sender,
         task: &HandOverTask,
-        offers: &[OfferedWaiter],
+        offers: &[CandidateWaiter],
         is_rule_key: bool,
     ) -> Result<HandOverScriptReply, SpecError> {
         let held = match self.get_string(key) {
@@ -72,7 +72,7 @@ impl Spec {
         &mut self,
         key: &[u8],
         sender: &Sender,
-        (claim, offer): (&[u8], &OfferedWaiter),
+        (claim, offer): (&[u8], &CandidateWaiter),
         own_waiters: Vec<Waiter>,
     ) -> HandOverScriptReply {
         let granted = match &offer.value_spec {
@@ -87,7 +87,7 @@ impl Spec {
                 let value = super::encode_lock_value(
                     fields.owner,
                     fields.fence.0,
-                    fields.level,
+                    fields.priority,
                     fields.acquired_at_ms,
                     call,
                     fields.meta,
@@ -107,7 +107,7 @@ impl Spec {
         let claim = LockValue::parse(value).filter(|fields| fields.is_claim)?;
         let node = std::str::from_utf8(claim.node).expect("node names are UTF-8");
         let name = format!("{}?", super::format_call_field(node, CallId(0)));
-        let claim_value = super::encode_lock_value(b"", 0, claim.level, claim.acquired_at_ms, &name, b"");
+        let claim_value = super::encode_lock_value(b"", 0, claim.priority, claim.acquired_at_ms, &name, b"");
         until_ms.filter(|_| node != sender.node).map(|until_ms| (claim_value, until_ms))
     }
 
@@ -117,7 +117,7 @@ impl Spec {
         key: &[u8],
         sender: &Sender,
         (owner, fence): (Option<&[u8]>, Option<Fence>),
-        offers: &[OfferedWaiter],
+        offers: &[CandidateWaiter],
         (is_rule_key, at_us): (bool, Option<u64>),
     ) -> Result<ReleaseScriptReply, SpecError> {
         let held = self.get_string(key)?.map(|(value, until_ms)| (value.to_vec(), until_ms));
@@ -129,7 +129,7 @@ impl Spec {
             ..release_result(outcome)
         };
         let ended = match held {
-            None => release_result(HoldOutcome::NotHeld),
+            None => release_result(HolderOutcome::NotHeld),
             Some((value, until_ms)) => {
                 let value = &value[..];
                 let fields = LockValue::parse(value);
@@ -151,7 +151,7 @@ impl Spec {
                     },
                 };
                 if !ends_hold {
-                    return Ok(release_result(HoldOutcome::HeldByAnother));
+                    return Ok(release_result(HolderOutcome::HeldByAnother));
                 }
                 let since_ms = fields.map(|fields| fields.acquired_at_ms).filter(|since| *since > 1);
                 let taken = owner.is_none().then(|| Arc::from(value));
@@ -159,7 +159,7 @@ impl Spec {
                 ReleaseScriptReply {
                     acquired_at_ms: since_ms,
                     forced_value: taken,
-                    ..release_result(HoldOutcome::Applied)
+                    ..release_result(HolderOutcome::Applied)
                 }
             }
         };
@@ -171,7 +171,7 @@ impl Spec {
             let handed = GrantRecipient::Claimed { call: None, value: claim_value.into() };
             return Ok(ReleaseScriptReply {
                 hand_over: Some(handed),
-                registered: Some(registered),
+                registered_waiter: Some(registered),
                 released_at_us: at_us,
                 ..ended
             });
@@ -182,19 +182,19 @@ impl Spec {
             return Ok(ended);
         }
         let own_waiters = self.best_local_waiters(key, sender, offers);
-        let (handed, registered): (_, RegisteredCall) = match self.grant_to_best_waiter(key, sender, own_waiters) {
+        let (handed, registered): (_, RegisteredWaiter) = match self.grant_to_best_waiter(key, sender, own_waiters) {
             Some((handed, registered)) => (Some(handed), registered),
             None => (None, None::<CallId>),
         };
-        Ok(ReleaseScriptReply { hand_over: handed, registered: Some(registered), ..ended })
+        Ok(ReleaseScriptReply { hand_over: handed, registered_waiter: Some(registered), ..ended })
     }
 }
 
-fn release_result(outcome: HoldOutcome) -> ReleaseScriptReply {
+fn release_result(outcome: HolderOutcome) -> ReleaseScriptReply {
     ReleaseScriptReply {
         outcome,
         hand_over: None,
-        registered: None,
+        registered_waiter: None,
         acquired_at_ms: None,
         forced_value: None,
         released_at_us: None,

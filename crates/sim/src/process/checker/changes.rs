@@ -6,7 +6,7 @@ use crate::process::plan::PRIVATE_PREFIX;
 use crate::redis::server::{Change, ChangeCause};
 use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::args::args;
-use lockgate_store::{is_renewal, is_transfer, releases_of};
+use lockgate_store::{is_renew_script_call, is_transfer_script_call, releases_in_command};
 
 impl Checker {
     /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
@@ -110,7 +110,8 @@ impl Checker {
             self.fail(format!("the claim of {key} is extended, to {until_ms:?}"));
         }
         let words: Vec<&[u8]> = args(&change.request).collect();
-        if is_renewal(&words) && before.expires_at_ms.is_some_and(|before| until_ms.is_some_and(|until| until < before))
+        if is_renew_script_call(&words)
+            && before.expires_at_ms.is_some_and(|before| until_ms.is_some_and(|until| until < before))
         {
             self.fail(format!("a renewal shortens the lease of {key} from {:?} to {until_ms:?}", before.expires_at_ms));
         }
@@ -133,7 +134,7 @@ impl Checker {
             let words: Vec<&[u8]> = args(&change.request).collect();
             let is_undo = words.get(8) == Some(&&b"back"[..]);
             // If a batch has several releases of this key, the first that matches the hold ended it.
-            let releases = releases_of(&words, &change.key);
+            let releases = releases_in_command(&words, &change.key);
             let named = releases.iter().find(|(release_owner, release_fence)| {
                 release_owner.is_none_or(|release_owner| release_owner == owner)
                     && (release_fence.is_none() || *release_fence == fence)
@@ -203,7 +204,7 @@ impl Checker {
             ));
         }
         // TRANSFER is allowed to overtake waiters.
-        let is_transferred = is_transfer(&args(&change.request).collect::<Vec<_>>());
+        let is_transferred = is_transfer_script_call(&args(&change.request).collect::<Vec<_>>());
         if cause != ChangeCause::DataLoss && !is_provisional && !is_transferred {
             self.check_grant_order(key, &hold_id, lock);
         }

@@ -18,7 +18,7 @@ impl HoldId {
     pub fn parse(value: &[u8]) -> (HoldId, bool) {
         match LockValue::parse(value) {
             Some(fields) if fields.is_claim && fields.fence.0 == 0 => {
-                (HoldId::Claimed([fields.node, b":", fields.call].concat()), true)
+                (HoldId::Claimed([fields.node, b":", fields.call_id].concat()), true)
             }
             Some(fields) => (HoldId::Fenced(fields.owner.to_vec(), fields.fence.0), fields.is_claim),
             None => (HoldId::SetNx(value.to_vec()), false),

@@ -61,7 +61,7 @@ impl Checker {
                 let is_level = |level: u8| (*lowest..=*highest).contains(&level);
                 let has_options = |level: u8, meta: &[u8]| !is_single || (is_level(level) && *meta == request.meta);
                 let has_requested_options =
-                    state.fields().is_none_or(|fields| has_options(fields.level.number(), fields.meta));
+                    state.fields().is_none_or(|fields| has_options(fields.priority.number(), fields.meta));
                 of == hold_id
                     && !is_claim
                     && request.leases.iter().any(|lease| state.has_lease(*lease))
@@ -251,7 +251,7 @@ impl Checker {
                 fields.as_ref().map_or([Reply::Nil, Reply::Nil, Reply::Nil, Reply::Nil, Reply::Nil], |fields| {
                     [
                         number(fields.fence.0),
-                        bulk(fields.level.name().as_ref()),
+                        bulk(fields.priority.name().as_ref()),
                         number(fields.acquired_at_ms),
                         bulk(fields.meta),
                         bulk(fields.node),

@@ -11,7 +11,7 @@ use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::{CallError, Caller};
 
 /// Runs `command` on every master and returns the majority's raw reply. The replies of the `ignored` masters do not count.
-pub(super) fn run<'a>(
+pub(super) fn broadcast_command<'a>(
     quorum: QuorumCaller,
     scripts: &'a ScriptCache,
     keys: &'a [LockKey],
@@ -19,12 +19,13 @@ pub(super) fn run<'a>(
     ignored: &'a [usize],
 ) -> BoxedResult<'a, Vec<u8>> {
     Box::pin(async move {
-        let mut guards = quorum.shared.keys.lock_all(keys).await?;
-        let (total, only_deletes) = (quorum.masters.count(), is_delete(command));
-        let (eval_request, command, ignored) = (scripts.cache_or_expand(command), command.to_vec(), ignored.to_vec());
+        let mut guards = quorum.shared.key_mutexes.lock_all(keys).await?;
+        let (total, only_deletes) = (quorum.masters.count(), is_delete_command(command));
+        let (eval_request, command, ignored) =
+            (scripts.cache_or_expand_evalsha(command), command.to_vec(), ignored.to_vec());
         let mut pending = quorum.masters.send(ALL_MASTERS, async move |index, master| {
             // On a pipelined connection, the client's next command could overtake a retry after `NOSCRIPT`. So send `EVAL` at once.
-            let text_first = eval_request.as_ref().filter(|_| master.position().is_some());
+            let text_first = eval_request.as_ref().filter(|_| master.pipeline_position().is_some());
             let mut reply = master.call(text_first.unwrap_or(&command).clone()).await?;
             if text_first.is_some() && reply.starts_with(b"-NOPERM") {
                 reply = master.call(command.clone()).await?;
@@ -43,7 +44,7 @@ pub(super) fn run<'a>(
         collect_until(&mut pending, &mut replies, |replies, (_, reply)| replies.extend(reply), has_majority).await;
         let outcome = majority_reply(&replies, total, only_deletes);
         // The client's command may have overwritten the lock value that this node wrote.
-        guards.iter_mut().for_each(|guard| guard.state().current_value = None);
+        guards.iter_mut().for_each(|guard| guard.state().last_written_value = None);
         match (&outcome, guards.first_mut()) {
             (Some(outcome), Some(guard)) if !only_deletes && keys.len() == 1 => {
                 let (key, differs) = (guard.key.clone(), replies.iter().any(|reply| reply != outcome));
@@ -65,7 +66,7 @@ pub(super) fn run<'a>(
 }
 
 /// Whether `command` only deletes keys. A delete cannot grant a lock, so it is safe to assume that a silent master had the key.
-fn is_delete(command: &[u8]) -> bool {
+fn is_delete_command(command: &[u8]) -> bool {
     let name = args(command).next().unwrap_or_default().to_ascii_lowercase();
     matches!(name.as_slice(), b"del" | b"unlink" | b"getdel" | b"delex" | b"delifeq")
 }

@@ -8,32 +8,32 @@ use lockgate_core::domain::LockKey;
 use parking_lot::Mutex;
 
 /// The size of one generation of remembered hashes. Two generations are kept, and the older one is dropped when the newer one is full.
-const GENERATION_SIZE: usize = 100_000;
+const MAX_HASHES_PER_GENERATION: usize = 100_000;
 
 /// Remembers, as hashes, which values were seen on several masters and which keys were ordinary data on the first master only.
 #[derive(Default)]
-pub struct KeyHistory {
+pub struct KeyPlacementHistory {
     hasher: RandomState,
-    replicated: Mutex<RecentHashes>,
-    data: Mutex<RecentHashes>,
+    replicated_values: Mutex<RecentHashes>,
+    data_keys: Mutex<RecentHashes>,
 }
 
-impl KeyHistory {
+impl KeyPlacementHistory {
     pub fn record_replicated(&self, key: &LockKey, digest: &[u8]) {
-        self.replicated.lock().insert(self.hash(key, digest));
+        self.replicated_values.lock().insert(self.hash(key, digest));
     }
 
     pub fn was_replicated(&self, key: &LockKey, digest: &[u8]) -> bool {
-        self.replicated.lock().contains(self.hash(key, digest))
+        self.replicated_values.lock().contains(self.hash(key, digest))
     }
 
-    pub fn set_data(&self, key: &LockKey, is_data: bool) {
-        let (mut data, hash) = (self.data.lock(), self.hash(key, b""));
+    pub fn set_is_data_key(&self, key: &LockKey, is_data: bool) {
+        let (mut data, hash) = (self.data_keys.lock(), self.hash(key, b""));
         if is_data { data.insert(hash) } else { data.remove(hash) }
     }
 
-    pub fn is_data(&self, key: &LockKey) -> bool {
-        self.data.lock().contains(self.hash(key, b""))
+    pub fn is_data_key(&self, key: &LockKey) -> bool {
+        self.data_keys.lock().contains(self.hash(key, b""))
     }
 
     fn hash(&self, key: &LockKey, digest: &[u8]) -> u64 {
@@ -43,25 +43,25 @@ impl KeyHistory {
 
 #[derive(Default)]
 struct RecentHashes {
-    current: HashSet<u64>,
-    previous: HashSet<u64>,
+    current_generation: HashSet<u64>,
+    previous_generation: HashSet<u64>,
 }
 
 impl RecentHashes {
     fn insert(&mut self, hash: u64) {
-        if self.current.len() >= GENERATION_SIZE {
-            self.previous = std::mem::take(&mut self.current);
+        if self.current_generation.len() >= MAX_HASHES_PER_GENERATION {
+            self.previous_generation = std::mem::take(&mut self.current_generation);
         }
-        self.current.insert(hash);
+        self.current_generation.insert(hash);
     }
 
     fn remove(&mut self, hash: u64) {
-        self.current.remove(&hash);
-        self.previous.remove(&hash);
+        self.current_generation.remove(&hash);
+        self.previous_generation.remove(&hash);
     }
 
     fn contains(&self, hash: u64) -> bool {
-        self.current.contains(&hash) || self.previous.contains(&hash)
+        self.current_generation.contains(&hash) || self.previous_generation.contains(&hash)
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn the_oldest_generation_is_dropped() {
-        let (mut hashes, size) = (RecentHashes::default(), GENERATION_SIZE as u64);
+        let (mut hashes, size) = (RecentHashes::default(), MAX_HASHES_PER_GENERATION as u64);
         (0..=2 * size).for_each(|hash| hashes.insert(hash));
         assert!(!hashes.contains(size - 1) && hashes.contains(size) && hashes.contains(2 * size));
     }

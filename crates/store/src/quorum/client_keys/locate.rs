@@ -8,10 +8,10 @@ use futures_util::FutureExt;
 use futures_util::stream::StreamExt;
 use tokio::time::{Instant, timeout_at};
 
-use super::history::KeyHistory;
-use super::plan::{KeyHints, KeyLocation, Placement};
-use super::state::{KEY_STATE, KeyState, key_state_args};
-use crate::any_caller::{AnyCaller, RawReply};
+use super::history::KeyPlacementHistory;
+use super::plan::{KeyLocation, KeyPlacement, PlacementHints};
+use super::state::{KEY_STATE_SCRIPT, KeyState, key_state_script_args};
+use crate::any_caller::{RawReply, TypeErasedCaller};
 use crate::error::{BoxedResult, StoreError};
 use crate::quorum::fan_out::{ALL_MASTERS, MAX_MASTERS, PendingReplies};
 use crate::quorum::round::QuorumCaller;
@@ -21,9 +21,9 @@ use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_upstream::call::Caller;
 
 /// How long a key lookup waits for a majority of the masters, and for the data master if the command needs it.
-const REQUIRED_WAIT: Duration = Duration::from_secs(3);
+const MAJORITY_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How much longer a key lookup waits for the remaining masters once a majority has replied.
-const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One flag per master, set if the master has timed out and not replied since. Key lookups do not wait for flagged masters.
 pub type StalledMasters = [AtomicBool; MAX_MASTERS];
@@ -32,103 +32,105 @@ pub type StalledMasters = [AtomicBool; MAX_MASTERS];
 pub type MasterReplies = Vec<Option<RawReply>>;
 
 /// Whether the reply is an authentication or permission error.
-pub fn is_denied(reply: &[u8]) -> bool {
+pub fn is_permission_error(reply: &[u8]) -> bool {
     let has = |text: &[u8]| memchr::memmem::find(reply, text).is_some();
     reply.starts_with(b"-")
         && (has(b"NOPERM") || has(b"NOAUTH") || has(b"ACL failure") || has(b"user executing the script"))
 }
 
-async fn run_key_script_on(master: &AnyCaller, args: &ScriptArgs) -> RawReply {
-    KEY_STATE.run(args, None, None, false, async |request| master.call(request).await).await
+async fn run_key_state_script(master: &TypeErasedCaller, args: &ScriptArgs) -> RawReply {
+    KEY_STATE_SCRIPT.run(args, None, None, false, async |request| master.call(request).await).await
 }
 
 /// Chooses the masters for one client command. Its lookups run as Lockgate's own user or, if that is denied, as the client's user.
-pub struct KeyRouter<'a> {
-    pub service: QuorumCaller,
-    pub client: QuorumCaller,
-    pub history: &'a KeyHistory,
-    pub stalled: &'a Arc<StalledMasters>,
+pub struct QuorumRouter<'a> {
+    pub as_service_user: QuorumCaller,
+    pub as_client_user: QuorumCaller,
+    pub placement_history: &'a KeyPlacementHistory,
+    pub stalled_masters: &'a Arc<StalledMasters>,
 }
 
-impl KeyRouter<'_> {
+impl QuorumRouter<'_> {
     /// Finds out which masters store each of `keys`, and records that in the key history.
     pub fn locate<'a>(&'a self, keys: &'a [LockKey], usage: LockKeyUse) -> BoxedResult<'a, Vec<KeyLocation>> {
         Box::pin(async move {
-            let pending = self.run_key_script(ALL_MASTERS, key_state_args(keys, b"describe"));
+            let pending = self.send_key_state_script(ALL_MASTERS, key_state_script_args(keys, b"describe"));
             let is_collection = matches!(usage.access, KeyAccess::Collection { .. } | KeyAccess::Blocking);
-            let waits_for_first = usage.needs_first_master && !is_collection;
+            let waits_for_first = usage.needs_data_master && !is_collection;
             let is_settled = |replies: &MasterReplies| {
-                (replies[0].is_some() || !(usage.needs_first_master || usage.has_signal_key))
-                    && self.parse_locations(replies, keys, usage).iter().all(KeyLocation::is_settled)
+                (replies[0].is_some() || !(usage.needs_data_master || usage.has_wakeup_list_key))
+                    && self.parse_key_locations(replies, keys, usage).iter().all(KeyLocation::is_placement_final)
             };
-            let replies = self.collect_until_settled(pending, waits_for_first, &is_settled).await;
+            let replies = self.collect_replies_until(pending, waits_for_first, &is_settled).await;
             let errors: Vec<&Vec<u8>> =
                 replies.iter().flatten().flatten().filter(|reply| reply.starts_with(b"-")).collect();
             if !is_collection && errors.len() > replies.len() / 2 {
                 return Err(StoreError::from_raw_reply(errors[0]));
             }
-            let locations = self.parse_locations(&replies, keys, usage);
+            let locations = self.parse_key_locations(&replies, keys, usage);
             for (key, location) in keys.iter().zip(&locations) {
-                self.record_location(key, location, usage.access);
+                self.record_key_location(key, location, usage.access);
             }
             Ok(locations)
         })
     }
 
-    fn parse_locations(&self, replies: &MasterReplies, keys: &[LockKey], usage: LockKeyUse) -> Vec<KeyLocation> {
+    fn parse_key_locations(&self, replies: &MasterReplies, keys: &[LockKey], usage: LockKeyUse) -> Vec<KeyLocation> {
         let read = |reply: &Option<RawReply>| KeyState::parse_all(reply.as_ref()?.as_ref().ok()?);
         let mut by_master: Vec<_> = replies.iter().map(|reply| read(reply).unwrap_or_default().into_iter()).collect();
-        let history = self.history;
+        let history = self.placement_history;
         let locate = |key: &LockKey| {
             let states: Vec<Option<KeyState>> = by_master.iter_mut().map(Iterator::next).collect();
             let first = states[0].as_ref().filter(|first| first.is_copyable());
             let was_replicated = first.is_some_and(|first| history.was_replicated(key, &first.digest));
-            KeyLocation::new(states, KeyHints { was_replicated, was_data: history.is_data(key) }, usage)
+            KeyLocation::new(states, PlacementHints { was_replicated, was_data_key: history.is_data_key(key) }, usage)
         };
         keys.iter().map(locate).collect()
     }
 
-    fn record_location(&self, key: &LockKey, location: &KeyLocation, access: KeyAccess) {
-        let history = self.history;
+    fn record_key_location(&self, key: &LockKey, location: &KeyLocation, access: KeyAccess) {
+        let history = self.placement_history;
         match &location.placement {
-            Placement::Data => history.set_data(key, true),
-            Placement::Quorum(state) if location.is_held() => {
+            KeyPlacement::Data => history.set_is_data_key(key, true),
+            KeyPlacement::Quorum(state) if location.is_on_majority() => {
                 history.record_replicated(key, &state.digest);
-                history.set_data(key, false);
+                history.set_is_data_key(key, false);
             }
-            Placement::Absent if access == (KeyAccess::Collection { is_write: true }) => history.set_data(key, true),
-            Placement::Absent if location.first_master_state().is_some() => history.set_data(key, false),
+            KeyPlacement::Absent if access == (KeyAccess::Collection { is_write: true }) => {
+                history.set_is_data_key(key, true)
+            }
+            KeyPlacement::Absent if location.data_master_state().is_some() => history.set_is_data_key(key, false),
             _ => {}
         }
     }
 
     /// Runs `lua/key_state.lua` on the target masters.
-    pub fn run_key_script(&self, targets: &[usize], args: ScriptArgs) -> PendingReplies {
-        let clients = self.client.masters.callers.clone();
-        self.service.masters.send(targets, async move |index, service| {
-            let reply = run_key_script_on(&service, &args).await?;
+    pub fn send_key_state_script(&self, targets: &[usize], args: ScriptArgs) -> PendingReplies {
+        let clients = self.as_client_user.masters.callers.clone();
+        self.as_service_user.masters.send(targets, async move |index, service| {
+            let reply = run_key_state_script(&service, &args).await?;
             match clients.get(index) {
-                Some(client) if is_denied(&reply) => run_key_script_on(client, &args).await,
+                Some(client) if is_permission_error(&reply) => run_key_state_script(client, &args).await,
                 _ => Ok(reply),
             }
         })
     }
 
     /// Collects replies until a timeout expires or only stalled masters are outstanding.
-    pub async fn collect_all(&self, pending: PendingReplies) -> MasterReplies {
-        self.collect_until_settled(pending, false, &|_| false).await
+    pub async fn collect_all_replies(&self, pending: PendingReplies) -> MasterReplies {
+        self.collect_replies_until(pending, false, &|_| false).await
     }
 
     /// Collects the masters' replies until `is_settled` is true, a timeout expires or only stalled masters are outstanding.
-    async fn collect_until_settled(
+    async fn collect_replies_until(
         &self,
         mut pending: PendingReplies,
         waits_for_first: bool,
         is_settled: &dyn Fn(&MasterReplies) -> bool,
     ) -> MasterReplies {
-        let (stalled, count) = (self.stalled.clone(), self.service.masters.count());
+        let (stalled, count) = (self.stalled_masters.clone(), self.as_service_user.masters.count());
         let mut replies: MasterReplies = vec![None; count];
-        let (mut deadline, mut has_required) = (Instant::now() + REQUIRED_WAIT, false);
+        let (mut deadline, mut has_required) = (Instant::now() + MAJORITY_REPLY_TIMEOUT, false);
         loop {
             let outstanding = || (0..count).filter(|index| replies[*index].is_none());
             if has_required && outstanding().all(|index| stalled[index].load(Ordering::Relaxed)) {
@@ -149,7 +151,7 @@ impl KeyRouter<'_> {
             }
             let reply_count = replies.iter().flatten().flatten().count();
             if !has_required && reply_count > count / 2 && (replies[0].is_some() || !waits_for_first) {
-                (deadline, has_required) = (Instant::now() + OPTIONAL_WAIT, true);
+                (deadline, has_required) = (Instant::now() + STRAGGLER_TIMEOUT, true);
             }
         }
         if !pending.is_empty() {

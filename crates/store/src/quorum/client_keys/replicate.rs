@@ -5,27 +5,27 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::locate::{KeyRouter, MasterReplies};
-use super::plan::{KeyLocation, Placement};
+use super::locate::{MasterReplies, QuorumRouter};
+use super::plan::{KeyLocation, KeyPlacement};
 use super::state::{KeyChange, KeyState};
 use crate::error::{BoxedResult, Result, StoreError};
 use crate::quorum::fan_out::ALL_MASTERS;
-use crate::quorum::key_guards::StepGuard;
+use crate::quorum::key_guards::KeyGuard;
 use crate::script::ScriptArgs;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 
 /// How long a command may block this node's other requests on its keys. The limit matters if the data master hangs.
-const EXCLUSIVE_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_CONCURRENT_COPIES: usize = 256;
+const KEY_GUARD_HOLD_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_KEY_COPIES: usize = 256;
 
 /// A command that is about to run on the data master, and whose changes must then be copied to the other masters. The data master is up to
 /// date for all of the command's keys.
 pub struct PendingReplication {
     pub(super) keys: Vec<LockKey>,
-    pub(super) locations: Vec<KeyLocation>,
-    pub(super) usage: LockKeyUse,
-    pub(super) guards: Vec<StepGuard>,
+    pub(super) key_locations: Vec<KeyLocation>,
+    pub(super) key_usage: LockKeyUse,
+    pub(super) key_guards: Vec<KeyGuard>,
 }
 
 impl PendingReplication {
@@ -34,62 +34,62 @@ impl PendingReplication {
     }
 
     /// Whether all keys are ordinary data, which only the quorum's first master stores.
-    pub fn is_data_only(&self) -> bool {
-        self.locations.iter().all(KeyLocation::is_data)
+    pub fn has_only_data_keys(&self) -> bool {
+        self.key_locations.iter().all(KeyLocation::is_on_data_master_only)
     }
 
     /// Awaits `command`, which runs on the data master. If the command is slow, unblocks this node's other requests on its keys.
-    pub async fn run<F: Future>(&mut self, command: F) -> F::Output {
+    pub async fn await_command<F: Future>(&mut self, command: F) -> F::Output {
         let mut command = pin!(command);
-        if let Ok(output) = tokio::time::timeout(EXCLUSIVE_TIMEOUT, &mut command).await {
+        if let Ok(output) = tokio::time::timeout(KEY_GUARD_HOLD_TIMEOUT, &mut command).await {
             return output;
         }
-        self.guards.clear();
+        self.key_guards.clear();
         command.await
     }
 }
 
 /// Returns the change to apply to the other masters, if any.
-fn change_to_copy(change: KeyChange, placement: &Placement, usage: LockKeyUse) -> Option<KeyChange> {
-    if change.is_empty() {
+fn change_to_replicate(change: KeyChange, placement: &KeyPlacement, usage: LockKeyUse) -> Option<KeyChange> {
+    if change.is_unchanged() {
         return None;
     }
     let KeyChange { before, after } = change;
     if !before.exists() {
         // A new collection counts as ordinary data and is not copied, unless a script that uses only lock keys created it as a lock.
-        let is_lock = after.is_string() || (after.is_copyable() && !usage.needs_first_master);
+        let is_lock = after.is_string() || (after.is_copyable() && !usage.needs_data_master);
         return is_lock.then_some(KeyChange { before, after });
     }
-    if *placement == Placement::Data || (*placement == Placement::Absent && !before.is_string()) {
+    if *placement == KeyPlacement::Data || (*placement == KeyPlacement::Absent && !before.is_string()) {
         return None;
     }
     // A collection that is too large to copy is deleted on the other masters, and stays on the first master as ordinary data.
     Some(KeyChange { before, after: if after.is_copyable() { after } else { KeyState::absent() } })
 }
 
-impl KeyRouter<'_> {
-    pub fn replicate(&self, pending: PendingReplication, changes: Vec<KeyChange>) -> BoxedResult<'_, ()> {
-        Box::pin(self.copy_changes(pending, changes))
+impl QuorumRouter<'_> {
+    pub fn replicate_changes(&self, pending: PendingReplication, changes: Vec<KeyChange>) -> BoxedResult<'_, ()> {
+        Box::pin(self.copy_changes_to_masters(pending, changes))
     }
 
-    async fn copy_changes(&self, pending: PendingReplication, changes: Vec<KeyChange>) -> Result<()> {
-        let PendingReplication { keys, locations, usage, mut guards } = pending;
+    async fn copy_changes_to_masters(&self, pending: PendingReplication, changes: Vec<KeyChange>) -> Result<()> {
+        let PendingReplication { keys, key_locations, key_usage, mut key_guards } = pending;
         let mut copies = Vec::new();
-        for ((key, location), change) in keys.iter().zip(&locations).zip(changes) {
-            let (exists, was_quorum) = (change.after.exists(), matches!(location.placement, Placement::Quorum(_)));
-            match change_to_copy(change, &location.placement, usage) {
+        for ((key, location), change) in keys.iter().zip(&key_locations).zip(changes) {
+            let (exists, was_quorum) = (change.after.exists(), matches!(location.placement, KeyPlacement::Quorum(_)));
+            match change_to_replicate(change, &location.placement, key_usage) {
                 Some(change) => copies.push((key, change)),
-                None => self.history.set_data(key, exists && !was_quorum),
+                None => self.placement_history.set_is_data_key(key, exists && !was_quorum),
             }
         }
-        for guard in &mut guards {
+        for guard in &mut key_guards {
             if copies.iter().any(|(key, change)| **key == guard.key && change.before.digest != change.after.digest) {
-                guard.state().current_value = None;
+                guard.state().last_written_value = None;
             }
         }
         let created = copies.iter().find(|(_, change)| !change.before.exists());
-        let (ignored, cause) = match created.filter(|_| usage.access != KeyAccess::Overwrite) {
-            Some((key, _)) => match self.ineligible_masters(key).await {
+        let (ignored, cause) = match created.filter(|_| key_usage.access != KeyAccess::Overwrite) {
+            Some((key, _)) => match self.masters_unable_to_vote(key).await {
                 Ok(ignored) => (ignored, None),
                 Err(StoreError::NoMajority(reason)) => (ALL_MASTERS.to_vec(), Some(reason)),
                 Err(other) => (ALL_MASTERS.to_vec(), Some(other.to_string())),
@@ -97,7 +97,7 @@ impl KeyRouter<'_> {
             None => (Vec::new(), None),
         };
         let mut unconfirmed = None;
-        for batch in copies.chunks(MAX_CONCURRENT_COPIES) {
+        for batch in copies.chunks(MAX_CONCURRENT_KEY_COPIES) {
             let confirmed = join_all(batch.iter().map(|(key, change)| self.copy_change(key, change, &ignored))).await;
             unconfirmed =
                 unconfirmed.or(confirmed.iter().position(|is_confirmed| !is_confirmed).map(|index| batch[index].0));
@@ -111,10 +111,10 @@ impl KeyRouter<'_> {
 
     /// Copies one change and returns whether a majority has it. A key that was created on too few masters is deleted again.
     async fn copy_change(&self, key: &LockKey, change: &KeyChange, ignored: &[usize]) -> bool {
-        let (KeyChange { before, after }, count) = (change, self.service.masters.count());
+        let (KeyChange { before, after }, count) = (change, self.as_service_user.masters.count());
         if after.exists() {
-            self.history.record_replicated(key, &after.digest);
-            self.history.set_data(key, false);
+            self.placement_history.record_replicated(key, &after.digest);
+            self.placement_history.set_is_data_key(key, false);
         }
         let mut replies = self.compare_and_set(&ALL_MASTERS[1..], key, before, after).await;
         replies[0] = Some(Ok(b":1\r\n".to_vec()));
@@ -134,19 +134,22 @@ impl KeyRouter<'_> {
     }
 
     /// Copies each key that a majority has, but the data master lacks, to the data master. Returns whether any key was copied.
-    pub(super) async fn restore_on_first(&self, keys: &[LockKey], locations: &[KeyLocation]) -> bool {
+    pub(super) async fn restore_on_data_master(&self, keys: &[LockKey], locations: &[KeyLocation]) -> bool {
         let mut has_copied = false;
         for (key, location) in keys.iter().zip(locations) {
-            let is_missing = location.is_held() && location.first_master_state().is_some_and(|first| !first.exists());
-            let Some(source) = (1..location.states.len()).find(|index| is_missing && location.is_current_on(*index))
+            let is_missing =
+                location.is_on_majority() && location.data_master_state().is_some_and(|first| !first.exists());
+            let Some(source) =
+                (1..location.state_per_master.len()).find(|index| is_missing && location.is_up_to_date_on(*index))
             else {
                 continue;
             };
-            let pending = self.run_key_script(&[source], ScriptArgs::new(&[&key.name], &[b"snapshot"]));
-            let reply = self.collect_all(pending).await.swap_remove(source);
+            let pending = self.send_key_state_script(&[source], ScriptArgs::new(&[&key.name], &[b"snapshot"]));
+            let reply = self.collect_all_replies(pending).await.swap_remove(source);
             let snapshot = reply.and_then(|reply| KeyState::parse_all(&reply.ok()?)?.pop());
-            let is_held =
-                |state: &KeyState| state.is_copyable() && location.copy_count(state) > location.states.len() / 2;
+            let is_held = |state: &KeyState| {
+                state.is_copyable() && location.count_matching(state) > location.state_per_master.len() / 2
+            };
             if let Some(state) = snapshot.filter(is_held) {
                 let replies = self.compare_and_set(&[0], key, &KeyState::absent(), &state).await;
                 has_copied |= matches!(&replies[0], Some(Ok(reply)) if reply == b":1\r\n");
@@ -157,15 +160,18 @@ impl KeyRouter<'_> {
 
     async fn compare_and_set(&self, targets: &[usize], key: &LockKey, old: &KeyState, new: &KeyState) -> MasterReplies {
         let pttl = new.pttl.to_string();
-        let mut args = ScriptArgs::new(&[&key.name], &[b"replace", &old.kind, &old.digest, &new.kind, pttl.as_bytes()]);
+        let mut args = ScriptArgs::new(
+            &[&key.name],
+            &[b"replace", &old.redis_type, &old.digest, &new.redis_type, pttl.as_bytes()],
+        );
         for element in &new.elements {
             args.push(element);
         }
-        let pending = self.run_key_script(targets, args);
+        let pending = self.send_key_state_script(targets, args);
         // The data master already has the change. Add an empty reply for it, so that it counts towards the awaited majority.
         if !targets.contains(&0) {
             pending.push(Box::pin(std::future::ready((0, Ok(Vec::new())))));
         }
-        self.collect_all(pending).await
+        self.collect_all_replies(pending).await
     }
 }

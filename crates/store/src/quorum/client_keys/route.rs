@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::locate::KeyRouter;
+use super::locate::QuorumRouter;
 use super::plan::{self, KeyLocation, RoutePlan};
 use super::replicate::PendingReplication;
 use crate::error::{BoxedResult, Result, StoreError};
@@ -10,9 +10,9 @@ use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 
 /// How often the keys are looked up while the masters disagree about them, which happens while another node's write is in flight.
-const MAX_ATTEMPTS: u32 = 5;
+const MAX_ROUTING_ATTEMPTS: u32 = 5;
 /// The delay before the keys are looked up a second time. It doubles with each further lookup.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const ROUTING_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 pub enum CommandRoute {
     /// Run the command on the quorum's first master, which holds all ordinary data.
@@ -25,49 +25,54 @@ pub enum CommandRoute {
     Replicated(PendingReplication),
 }
 
-impl KeyRouter<'_> {
+impl QuorumRouter<'_> {
     pub fn route<'a>(&'a self, keys: &'a [LockKey], usage: LockKeyUse) -> BoxedResult<'a, CommandRoute> {
         Box::pin(self.locate_and_route(keys, usage))
     }
 
-    async fn locate_and_route(&self, keys: &[LockKey], usage: LockKeyUse) -> Result<CommandRoute> {
-        let mut guards = Vec::new();
-        if usage.needs_first_master && usage.access.writes_strings() {
-            guards = self.service.shared.keys.lock_all(keys).await?;
+    async fn locate_and_route(&self, keys: &[LockKey], key_usage: LockKeyUse) -> Result<CommandRoute> {
+        let mut key_guards = Vec::new();
+        if key_usage.needs_data_master && key_usage.access.writes_strings() {
+            key_guards = self.as_service_user.shared.key_mutexes.lock_all(keys).await?;
         }
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let locations = self.locate(keys, usage).await?;
-            let index = match plan::choose_route(usage, &locations) {
+            let key_locations = self.locate(keys, key_usage).await?;
+            let index = match plan::choose_route(key_usage, &key_locations) {
                 RoutePlan::FirstMaster => return Ok(CommandRoute::FirstMaster),
                 RoutePlan::Master(index) => return Ok(CommandRoute::Master(index)),
                 RoutePlan::AllMasters => {
-                    let ignored = self.masters_to_ignore(keys, usage.access, &locations).await?;
+                    let ignored = self.masters_to_ignore(keys, key_usage.access, &key_locations).await?;
                     return Ok(CommandRoute::AllMasters { ignored });
                 }
                 RoutePlan::Replicated => {
                     // Fail early if too few masters can vote to grant a lock. A script may only read, so it is checked after it has run.
-                    if usage.access == KeyAccess::Create {
-                        self.masters_to_ignore(keys, usage.access, &locations).await?;
+                    if key_usage.access == KeyAccess::Create {
+                        self.masters_to_ignore(keys, key_usage.access, &key_locations).await?;
                     }
-                    if guards.is_empty() {
-                        guards = self.service.shared.keys.lock_all(keys).await?;
+                    if key_guards.is_empty() {
+                        key_guards = self.as_service_user.shared.key_mutexes.lock_all(keys).await?;
                     }
                     let keys = keys.to_vec();
-                    return Ok(CommandRoute::Replicated(PendingReplication { keys, locations, usage, guards }));
+                    return Ok(CommandRoute::Replicated(PendingReplication {
+                        keys,
+                        key_locations,
+                        key_usage,
+                        key_guards,
+                    }));
                 }
-                RoutePlan::Refused(refusal) => return Err(refusal.into_error(keys)),
+                RoutePlan::Refused(refusal) => return Err(refusal.into_store_error(keys)),
                 RoutePlan::FirstMasterDiffers(index) => index,
             };
-            if attempt == MAX_ATTEMPTS {
+            if attempt == MAX_ROUTING_ATTEMPTS {
                 return Err(StoreError::NoMajority(format!(
                     "the first master and the majority of the quorum differ on '{}'; the command has not run, try again",
                     keys[index]
                 )));
             }
-            if !self.restore_on_first(keys, &locations).await {
-                tokio::time::sleep(RETRY_PAUSE * (1 << (attempt - 1))).await;
+            if !self.restore_on_data_master(keys, &key_locations).await {
+                tokio::time::sleep(ROUTING_RETRY_DELAY * (1 << (attempt - 1))).await;
             }
         }
     }
@@ -79,9 +84,10 @@ impl KeyRouter<'_> {
         access: KeyAccess,
         locations: &[KeyLocation],
     ) -> Result<Vec<usize>> {
-        let may_be_free = locations.iter().position(|location| !location.is_data() && !location.is_held());
-        match may_be_free.filter(|_| access.may_acquire()) {
-            Some(index) => self.ineligible_masters(&keys[index]).await,
+        let may_be_free =
+            locations.iter().position(|location| !location.is_on_data_master_only() && !location.is_on_majority());
+        match may_be_free.filter(|_| access.may_acquire_lock()) {
+            Some(index) => self.masters_unable_to_vote(&keys[index]).await,
             None => Ok(Vec::new()),
         }
     }

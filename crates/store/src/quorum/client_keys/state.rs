@@ -6,16 +6,17 @@ use crate::reply::Reply;
 use crate::script::source::ScriptSource;
 use crate::script::{ScriptArgs, loader};
 use lockgate_core::domain::LockKey;
-use lockgate_resp::commands::cursor::{Cursor, Token};
+use lockgate_resp::commands::cursor::{ReplyCursor, RespToken};
 
-pub static KEY_STATE: LazyLock<ScriptSource> = LazyLock::new(|| ScriptSource::new(&loader::load("key_state.lua")));
+pub static KEY_STATE_SCRIPT: LazyLock<ScriptSource> =
+    LazyLock::new(|| ScriptSource::new(&loader::assemble_script("key_state.lua")));
 /// The `PTTL`s of two snapshots in one transaction can differ by this much even if the expiry is unchanged.
-const CLOCK_TICK_MS: i64 = 2;
+const PTTL_TOLERANCE_MS: i64 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyState {
     /// The Redis type, or `lock` for a value that Lockgate wrote.
-    pub kind: Vec<u8>,
+    pub redis_type: Vec<u8>,
     /// A hash of the key's value. Empty for a missing key and for a collection that is too large to copy.
     pub digest: Vec<u8>,
     /// The key's `PTTL`: the remaining time in ms, -1 for no expiry or -2 for a missing key.
@@ -26,7 +27,7 @@ pub struct KeyState {
 
 impl KeyState {
     pub fn absent() -> KeyState {
-        KeyState { kind: b"none".to_vec(), digest: Vec::new(), pttl: -2, elements: Vec::new() }
+        KeyState { redis_type: b"none".to_vec(), digest: Vec::new(), pttl: -2, elements: Vec::new() }
     }
 
     /// Parses the reply of `lua/key_state.lua`, which has one state for each key.
@@ -39,21 +40,21 @@ impl KeyState {
         let Reply::Array(parts) = state else { return None };
         let text = |part| if let Reply::Text(text) = part { Some(text) } else { None };
         let mut parts = parts.into_iter();
-        let (kind, digest) = (text(parts.next()?)?, text(parts.next()?)?);
+        let (redis_type, digest) = (text(parts.next()?)?, text(parts.next()?)?);
         let Reply::Integer(pttl) = parts.next()? else { return None };
-        Some(KeyState { kind, digest, pttl, elements: parts.map(text).collect::<Option<_>>()? })
+        Some(KeyState { redis_type, digest, pttl, elements: parts.map(text).collect::<Option<_>>()? })
     }
 
     pub fn exists(&self) -> bool {
-        self.kind != b"none"
+        self.redis_type != b"none"
     }
 
     pub fn is_lockgate_value(&self) -> bool {
-        self.kind == b"lock"
+        self.redis_type == b"lock"
     }
 
     pub fn is_string(&self) -> bool {
-        self.kind == b"string" || self.is_lockgate_value()
+        self.redis_type == b"string" || self.is_lockgate_value()
     }
 
     pub fn is_copyable(&self) -> bool {
@@ -62,8 +63,8 @@ impl KeyState {
 
     /// Whether both states are copies of the same key. Collections are compared only by type, because scripts store each master's own time
     /// in them.
-    pub fn matches(&self, other: &KeyState) -> bool {
-        self.kind == other.kind && (!self.is_string() || self.digest == other.digest)
+    pub fn is_copy_of(&self, other: &KeyState) -> bool {
+        self.redis_type == other.redis_type && (!self.is_string() || self.digest == other.digest)
     }
 }
 
@@ -74,30 +75,31 @@ pub struct KeyChange {
 }
 
 impl KeyChange {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(super) fn is_unchanged(&self) -> bool {
         let KeyChange { before, after } = self;
         let same_expiry =
-            (before.pttl < 0) == (after.pttl < 0) && (0..=CLOCK_TICK_MS).contains(&(before.pttl - after.pttl));
-        let same_content = before.kind == after.kind && before.digest == after.digest && after.is_copyable();
+            (before.pttl < 0) == (after.pttl < 0) && (0..=PTTL_TOLERANCE_MS).contains(&(before.pttl - after.pttl));
+        let same_content =
+            before.redis_type == after.redis_type && before.digest == after.digest && after.is_copyable();
         (!before.exists() && !after.exists()) || (same_content && same_expiry)
     }
 }
 
 /// Encodes the command that takes a snapshot of `keys`. It uses `EVAL`, because a transaction cannot retry after `NOSCRIPT`.
-pub fn snapshot_request(keys: &[LockKey]) -> Vec<u8> {
-    KEY_STATE.eval_request(&key_state_args(keys, b"snapshot"))
+pub fn key_snapshot_request(keys: &[LockKey]) -> Vec<u8> {
+    KEY_STATE_SCRIPT.eval_request(&key_state_script_args(keys, b"snapshot"))
 }
 
-pub fn key_state_args(keys: &[LockKey], operation: &[u8]) -> ScriptArgs {
+pub fn key_state_script_args(keys: &[LockKey], operation: &[u8]) -> ScriptArgs {
     let names: Vec<&[u8]> = keys.iter().map(|key| &*key.name).collect();
     ScriptArgs::new(&names, &[operation])
 }
 
 /// Splits an `EXEC` reply into the replies to the client's commands and the key changes. The elements at `positions` are key snapshots
 /// taken before the commands. The last element is a snapshot of the same keys afterwards.
-pub fn split_snapshots<'a>(reply: &'a [u8], positions: &[usize]) -> Option<(Vec<&'a [u8]>, Vec<KeyChange>)> {
-    let mut cursor = Cursor::new(reply);
-    let Token::Array(count) = cursor.next().ok()? else { return None };
+pub fn split_exec_reply<'a>(reply: &'a [u8], positions: &[usize]) -> Option<(Vec<&'a [u8]>, Vec<KeyChange>)> {
+    let mut cursor = ReplyCursor::new(reply);
+    let RespToken::Array(count) = cursor.next().ok()? else { return None };
     let (mut elements, mut before) = (Vec::new(), Vec::new());
     for position in 0..count.checked_sub(1)? {
         let element = cursor.read_raw_value().ok()?;

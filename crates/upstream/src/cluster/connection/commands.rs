@@ -7,7 +7,7 @@ use crate::wire::parse_number;
 use lockgate_core::domain::Resp;
 
 /// The error text if the command `name` is unsupported, or not allowed while subscribed.
-pub(super) fn rejection_for(name: &str, is_resp2_subscriber: bool) -> Option<String> {
+pub(super) fn command_rejection(name: &str, is_resp2_subscriber: bool) -> Option<String> {
     if is_resp2_subscriber && !(name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset")) {
         return Some(format!(
             "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
@@ -26,7 +26,7 @@ pub(super) fn rejection_for(name: &str, is_resp2_subscriber: bool) -> Option<Str
 }
 
 /// Returns the connection settings (identity, database, protocol) that result from a successful `AUTH`, `SELECT` or `HELLO`.
-pub(super) fn key_after(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
+pub(super) fn link_key_after_command(key: &LinkKey, argv: &[&[u8]]) -> LinkKey {
     let named = |user: Option<&[u8]>, password: &[u8]| {
         Identity::Named(Rc::new(Credentials { user: user.map(<[u8]>::to_vec), password: password.to_vec() }))
     };

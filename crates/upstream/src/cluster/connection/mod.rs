@@ -17,25 +17,25 @@ use bytes::BytesMut;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
-use self::commands::{key_after, rejection_for};
+use self::commands::{command_rejection, link_key_after_command};
 use self::output::{CommandError, CommandResult, ConnectionOutput, DiscardSink, NodePushListener, error_reply};
-use self::replicas::{minimum_reply, wait_on};
+use self::replicas::{merge_wait_replies, run_wait_on_master};
 use self::subscriptions::Subscriptions;
 use self::transaction::{Transaction, TransactionRunner};
 use super::control::{ClientControlCommand, ControlRequest};
-use super::nodes::{Cluster, Node};
+use super::nodes::{Cluster, ClusterNode};
 use super::stream::ClusterStream;
 use crate::connect::{ConnectedLink, Identity, LinkKey};
 use crate::link::dedicated::DedicatedLink;
-use crate::link::{RetryPolicy, Sink, Stream};
+use crate::link::{ClusterRouter, ReplySink, RetryPolicy};
 use crate::links::DedicatedLinkError;
 use crate::links::dedicated::DedicatedUse;
 use crate::links::pools::Lane;
 use crate::transport::pipe::{PipeChannel, pipe};
 use crate::transport::socket::Socket;
-use crate::wire::{encoded, integer_reply};
+use crate::wire::{command_bytes, integer_reply};
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, Handling, resolve};
+use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, Handling, resolve_handling};
 use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
 use lockgate_resp::protocol::{frame, inline};
@@ -46,33 +46,34 @@ const PENDING_REPLIES_MAX: usize = 1024;
 /// Size limit of one argument. Commands are buffered completely before they are routed.
 const BULK_MAX_BYTES: usize = 512 << 20;
 /// `CLIENT TRACKING` stays active for at most this many earlier `SELECT` or `AUTH` settings of a connection.
-const PARKED_STREAMS_MAX: usize = 16;
+const PARKED_TRACKING_STREAMS_MAX: usize = 16;
 
-const NO_DEBUGGER: &str = "ERR the script debugger is not available through Lockgate on a cluster; connect to a node";
-const NO_NODE_MANAGEMENT: &str = "ERR manage cluster nodes with redis-cli --cluster, or connect to them directly";
-const NO_CACHING: &str = "ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT";
-const NO_TRACKING_OPTIONS: &str =
+const SCRIPT_DEBUG_ERROR: &str =
+    "ERR the script debugger is not available through Lockgate on a cluster; connect to a node";
+const CLUSTER_ADMIN_ERROR: &str = "ERR manage cluster nodes with redis-cli --cluster, or connect to them directly";
+const CLIENT_CACHING_ERROR: &str = "ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT";
+const TRACKING_OPTIONS_ERROR: &str =
     "ERR REDIRECT, OPTIN and OPTOUT are not available through Lockgate on a cluster; use RESP3 and CLIENT TRACKING ON";
 
 /// Opens a cluster connection with the identity, database and protocol of `key`.
-pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolicy) -> ConnectedLink {
+pub(super) fn open_virtual_connection(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolicy) -> ConnectedLink {
     let (ours, theirs) = pipe();
     let (id, control_inbox) = cluster.state.connections.register();
-    let out = ConnectionOutput::new(theirs.outgoing.clone());
-    let shared = Rc::new(ClusterStream::new(cluster.clone(), key.clone(), Lane::Data, retry_policy));
-    let connection = Connection {
-        subscriptions: Subscriptions::new(cluster.clone(), out.clone(), retry_policy),
+    let output = ConnectionOutput::new(theirs.outgoing.clone());
+    let shared_stream = Rc::new(ClusterStream::new(cluster.clone(), key.clone(), Lane::Data, retry_policy));
+    let connection = ClusterConnection {
+        subscriptions: Subscriptions::new(cluster.clone(), output.clone(), retry_policy),
         cluster: cluster.clone(),
         key,
         retry_policy,
-        incoming: theirs.incoming.clone(),
-        out,
+        input_pipe: theirs.incoming.clone(),
+        output,
         input: BytesMut::new(),
         scanner: RequestScanner::new(),
-        shared,
-        dedicated: None,
-        parked: Vec::new(),
-        preamble: None,
+        shared_stream,
+        dedicated_stream: None,
+        tracking_streams: Vec::new(),
+        tracking_command: None,
         transaction: None,
         control_inbox,
         id,
@@ -81,48 +82,48 @@ pub(super) fn open(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolic
         let _ = catch_panic(connection.serve()).await;
         theirs.close();
     }));
-    ConnectedLink { upstream_id: id, ..ConnectedLink::new(Socket::Pipe(ours)) }
+    ConnectedLink { client_id: id, ..ConnectedLink::new(Socket::Pipe(ours)) }
 }
 
-struct Connection {
+struct ClusterConnection {
     cluster: Rc<Cluster>,
     key: LinkKey,
     retry_policy: RetryPolicy,
-    incoming: PipeChannel,
-    out: Rc<ConnectionOutput>,
+    input_pipe: PipeChannel,
+    output: Rc<ConnectionOutput>,
     input: BytesMut,
     scanner: RequestScanner,
     /// Carries the commands that neither block nor change connection state, over shared upstream links.
-    shared: Rc<ClusterStream>,
+    shared_stream: Rc<ClusterStream>,
     /// Carries the commands that block or change connection state, over this client's own upstream links.
-    dedicated: Option<Rc<ClusterStream>>,
+    dedicated_stream: Option<Rc<ClusterStream>>,
     /// Upstream connections from before a `SELECT` or `AUTH`. They stay open, because a node sends an invalidation to the connection that
     /// read the key.
-    parked: Vec<(LinkKey, Rc<ClusterStream>)>,
+    tracking_streams: Vec<(LinkKey, Rc<ClusterStream>)>,
     /// The client's `CLIENT TRACKING ON` command, replayed on each new dedicated link. While tracking is on, no command uses a shared link.
-    preamble: Option<Vec<u8>>,
+    tracking_command: Option<Vec<u8>>,
     transaction: Option<Transaction>,
     subscriptions: Rc<Subscriptions>,
     control_inbox: mpsc::UnboundedReceiver<ControlRequest>,
     id: u64,
 }
 
-impl Drop for Connection {
+impl Drop for ClusterConnection {
     fn drop(&mut self) {
         self.cluster.state.connections.unregister(self.id);
         self.subscriptions.close();
-        if let Some(dedicated) = self.dedicated.take() {
+        if let Some(dedicated) = self.dedicated_stream.take() {
             dedicated.close();
         }
     }
 }
 
-impl Connection {
+impl ClusterConnection {
     async fn serve(mut self) -> CommandResult {
         loop {
             while let Some(command) = self.next_command().await? {
                 match self.dispatch(command).await {
-                    Err(CommandError::Rejected(line)) => self.out.send_reply(&line),
+                    Err(CommandError::Rejected(line)) => self.output.send_reply(&line),
                     outcome => outcome?,
                 }
             }
@@ -132,10 +133,13 @@ impl Connection {
 
     /// Takes the next complete command from the input buffer, converted to multibulk form.
     async fn next_command(&mut self) -> CommandResult<Option<Vec<u8>>> {
-        const LIMITS: RequestLimits =
-            RequestLimits { args_max: i32::MAX as u64, bulk_max: BULK_MAX_BYTES as u64, unauthenticated: false };
+        const LIMITS: RequestLimits = RequestLimits {
+            args_max: i32::MAX as u64,
+            bulk_max_bytes: BULK_MAX_BYTES as u64,
+            is_unauthenticated: false,
+        };
         loop {
-            let frame = match self.scanner.advance(&self.input, &LIMITS) {
+            let frame = match self.scanner.scan_command(&self.input, &LIMITS) {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return Ok(None),
                 Err(error) => {
@@ -145,14 +149,14 @@ impl Connection {
                 }
             };
             let command = self.input.split_to(frame.len);
-            if frame.args == 0 {
+            if frame.arg_count == 0 {
                 continue;
             }
             if frame.is_multibulk {
                 return Ok(Some(command.to_vec()));
             }
             let mut whole = Vec::new();
-            encode_command(&inline::split(&command).unwrap_or_default(), &mut whole);
+            encode_command(&inline::split_inline_command(&command).unwrap_or_default(), &mut whole);
             return Ok(Some(whole));
         }
     }
@@ -162,8 +166,8 @@ impl Connection {
         tokio::select! {
             biased;
             Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await,
-            () = self.out.broken() => Err(CommandError::Closed),
-            received = self.incoming.read_available() => {
+            () = self.output.wait_until_broken() => Err(CommandError::Closed),
+            received = self.input_pipe.read_available() => {
                 self.input.extend_from_slice(&received.ok_or(CommandError::Closed)?);
                 Ok(())
             }
@@ -175,25 +179,26 @@ impl Connection {
         while self.pending_replies() > 0 {
             tokio::select! {
                 biased;
-                () = self.out.reply_arrived.notified() => {}
-                () = self.out.broken() => return Err(CommandError::Closed),
+                () = self.output.reply_arrived.notified() => {}
+                () = self.output.wait_until_broken() => return Err(CommandError::Closed),
                 Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await?,
-                () = self.incoming.closed() => return Err(CommandError::Closed),
+                () = self.input_pipe.closed() => return Err(CommandError::Closed),
             }
         }
         Ok(())
     }
 
     fn pending_replies(&self) -> usize {
-        self.shared.pending_replies() + self.dedicated.as_ref().map_or(0, |dedicated| dedicated.pending_replies())
+        self.shared_stream.pending_replies()
+            + self.dedicated_stream.as_ref().map_or(0, |dedicated| dedicated.pending_replies())
     }
 
     /// Executes a `CLIENT KILL` or `CLIENT UNBLOCK` that addresses this connection.
     async fn handle_control_request(&mut self, (command, reply_tx): ControlRequest) -> CommandResult {
         let is_kill = matches!(command, ClientControlCommand::Kill(_));
-        let dedicated = if is_kill { self.dedicated.take() } else { self.dedicated.clone() };
+        let dedicated = if is_kill { self.dedicated_stream.take() } else { self.dedicated_stream.clone() };
         let is_done = match dedicated {
-            Some(dedicated) => dedicated.control_busy_links(command).await,
+            Some(dedicated) => dedicated.kill_or_unblock_links(command).await,
             None => false,
         };
         let _ = reply_tx.send(is_kill || is_done);
@@ -207,14 +212,14 @@ impl Connection {
         let upstream_info = self.cluster.upstream_info();
         let argv: Vec<&[u8]> = args(&command).collect();
         let Some(entry) = argv.first().and_then(|name| upstream_info.table.find(name)) else {
-            return self.run_alone(&command).await;
+            return self.run_serially(&command).await;
         };
         let is_resp2_subscriber = self.key.resp == Resp::V2 && self.subscriptions.is_subscribed();
-        if let Some(refusal) = rejection_for(&entry.name, is_resp2_subscriber) {
+        if let Some(refusal) = command_rejection(&entry.name, is_resp2_subscriber) {
             return self.reply(&error_reply(&refusal)).await;
         }
         let (handling, effect) = match entry.handling {
-            Handling::ByArgs(rule) => resolve(rule, &argv),
+            Handling::ByArgs(rule) => resolve_handling(rule, &argv),
             handling => (handling, entry.effect),
         };
         let has_valid_arity = entry.accepts_arg_count(argv.len());
@@ -236,49 +241,49 @@ impl Connection {
                 self.change_subscriptions(effect, &argv[1..]).await
             }
             (_, ConnectionEffect::Unsubscribe(_)) => self.change_subscriptions(effect, &argv[1..]).await,
-            (_, ConnectionEffect::Replication) => self.reply(&error_reply(NO_DEBUGGER)).await,
+            (_, ConnectionEffect::Replication) => self.reply(&error_reply(SCRIPT_DEBUG_ERROR)).await,
             ("cluster", _) if matches!(handling, Handling::Dedicated(_)) => {
-                self.reply(&error_reply(NO_NODE_MANAGEMENT)).await
+                self.reply(&error_reply(CLUSTER_ADMIN_ERROR)).await
             }
             ("readonly" | "asking", _) if handling == Handling::Dedicated(DedicatedReason::ClientFlags) => {
                 self.send_stateless(&command).await
             }
-            _ if matches!(handling, Handling::Dedicated(_)) => self.run_alone(&command).await,
+            _ if matches!(handling, Handling::Dedicated(_)) => self.run_serially(&command).await,
             _ => self.send_stateless(&command).await,
         }
     }
 
     /// Sends `reply` to the client after the replies to all earlier commands.
     async fn reply(&mut self, reply: &[u8]) -> CommandResult {
-        self.wait_for_pending_replies().await.map(|()| self.out.send_reply(reply))
+        self.wait_for_pending_replies().await.map(|()| self.output.send_reply(reply))
     }
 
     /// Runs `work`, which may take long, and cancels it if the client disconnects.
-    async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> CommandResult<T> {
+    async fn race_disconnect<T>(&self, work: impl Future<Output = T>) -> CommandResult<T> {
         tokio::select! {
             biased;
             outcome = work => Ok(outcome),
-            () = self.incoming.closed() => Err(CommandError::Closed),
+            () = self.input_pipe.closed() => Err(CommandError::Closed),
         }
     }
 
     async fn change_subscriptions(&mut self, effect: ConnectionEffect, names: &[&[u8]]) -> CommandResult {
         self.wait_for_pending_replies().await?;
-        self.unless_closed(self.subscriptions.run(&self.key, effect, names)).await?
+        self.race_disconnect(self.subscriptions.run_command(&self.key, effect, names)).await?
     }
 
     /// Runs `command`, together with any buffered commands of the same transaction.
     async fn run_transaction_commands(&mut self, command: Vec<u8>) -> CommandResult {
         self.wait_for_pending_replies().await?;
         let mut transaction = self.transaction.take().unwrap_or_default();
-        let mut commands = vec![transaction.prepare_step(&self.cluster, command)];
-        while transaction.is_open_after(&commands)
+        let mut commands = vec![transaction.prepare_command(&self.cluster, command)];
+        while transaction.is_open_after_commands(&commands)
             && let Some(command) = self.next_command().await?
         {
-            commands.push(transaction.prepare_step(&self.cluster, command));
+            commands.push(transaction.prepare_command(&self.cluster, command));
         }
-        let (cluster, key, out) = (&self.cluster, &self.key, &*self.out);
-        self.unless_closed(TransactionRunner { cluster, key, out, state: &mut transaction }.run(&mut commands))
+        let (cluster, key, out) = (&self.cluster, &self.key, &*self.output);
+        self.race_disconnect(TransactionRunner { cluster, key, out, state: &mut transaction }.run(&mut commands))
             .await??;
         self.transaction = transaction.finish_if_inactive();
         Ok(())
@@ -286,41 +291,44 @@ impl Connection {
 
     /// Pipelines a command that neither blocks nor changes connection state.
     async fn send_stateless(&mut self, command: &[u8]) -> CommandResult {
-        if self.preamble.is_some() {
+        if self.tracking_command.is_some() {
             // `CLIENT TRACKING` is on, and it does not cover reads on shared upstream connections.
             return self.send_dedicated(command).await;
         }
-        if self.dedicated.as_ref().is_some_and(|dedicated| dedicated.pending_replies() > 0)
-            || self.shared.pending_replies() > PENDING_REPLIES_MAX
-            || self.out.is_full()
+        if self.dedicated_stream.as_ref().is_some_and(|dedicated| dedicated.pending_replies() > 0)
+            || self.shared_stream.pending_replies() > PENDING_REPLIES_MAX
+            || self.output.is_full()
         {
             self.wait_for_pending_replies().await?;
         }
-        self.shared.send(command, &(self.out.clone() as Rc<dyn Sink>), false);
+        self.shared_stream.send(command, &(self.output.clone() as Rc<dyn ReplySink>), false);
         Ok(())
     }
 
     /// Runs a command that may block or change connection state. Uses a dedicated upstream link, and waits for the reply.
-    async fn run_alone(&mut self, command: &[u8]) -> CommandResult {
+    async fn run_serially(&mut self, command: &[u8]) -> CommandResult {
         self.send_dedicated(command).await?;
         self.wait_for_pending_replies().await
     }
 
     async fn send_dedicated(&mut self, command: &[u8]) -> CommandResult {
-        if self.shared.pending_replies() > 0 || self.pending_replies() > PENDING_REPLIES_MAX || self.out.is_full() {
+        if self.shared_stream.pending_replies() > 0
+            || self.pending_replies() > PENDING_REPLIES_MAX
+            || self.output.is_full()
+        {
             self.wait_for_pending_replies().await?;
         }
-        let sink: Rc<dyn Sink> = self.out.clone();
+        let sink: Rc<dyn ReplySink> = self.output.clone();
         self.ensure_dedicated_stream().send(command, &sink, false);
         Ok(())
     }
 
     fn ensure_dedicated_stream(&mut self) -> &Rc<ClusterStream> {
-        self.dedicated.get_or_insert_with(|| {
-            let is_tracking = self.preamble.is_some() && self.key.resp == Resp::V3;
-            let listener = Rc::new(NodePushListener { out: self.out.clone(), is_tracking });
+        self.dedicated_stream.get_or_insert_with(|| {
+            let is_tracking = self.tracking_command.is_some() && self.key.resp == Resp::V3;
+            let listener = Rc::new(NodePushListener { out: self.output.clone(), is_tracking });
             ClusterStream::new(self.cluster.clone(), self.key.clone(), Lane::Data, self.retry_policy)
-                .with_dedicated_links(self.preamble.clone(), listener)
+                .with_dedicated_links(self.tracking_command.clone(), listener)
         })
     }
 
@@ -329,23 +337,27 @@ impl Connection {
         self.wait_for_pending_replies().await?;
         self.transaction = None;
         self.subscriptions.close();
-        (self.dedicated, self.preamble, self.parked) = (None, None, Vec::new());
+        (self.dedicated_stream, self.tracking_command, self.tracking_streams) = (None, None, Vec::new());
         self.switch_link_key(LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 });
-        self.out.send_reply(b"+RESET\r\n");
+        self.output.send_reply(b"+RESET\r\n");
         Ok(())
     }
 
     fn switch_link_key(&mut self, key: LinkKey) {
-        self.shared = Rc::new(ClusterStream::new(self.cluster.clone(), key.clone(), Lane::Data, self.retry_policy));
-        if let Some(dedicated) = self.dedicated.take().filter(|_| self.preamble.is_some()) {
-            self.parked.push((self.key.clone(), dedicated));
+        self.shared_stream =
+            Rc::new(ClusterStream::new(self.cluster.clone(), key.clone(), Lane::Data, self.retry_policy));
+        if let Some(dedicated) = self.dedicated_stream.take().filter(|_| self.tracking_command.is_some()) {
+            self.tracking_streams.push((self.key.clone(), dedicated));
         }
-        self.parked.retain(|(parked, _)| (parked.resp, key.resp) == (Resp::V3, Resp::V3));
-        self.dedicated =
-            self.parked.iter().position(|(parked, _)| *parked == key).map(|at| self.parked.swap_remove(at).1);
-        if self.parked.len() > PARKED_STREAMS_MAX {
-            self.parked.clear();
-            self.out.push_invalidate_all();
+        self.tracking_streams.retain(|(parked, _)| (parked.resp, key.resp) == (Resp::V3, Resp::V3));
+        self.dedicated_stream = self
+            .tracking_streams
+            .iter()
+            .position(|(parked, _)| *parked == key)
+            .map(|at| self.tracking_streams.swap_remove(at).1);
+        if self.tracking_streams.len() > PARKED_TRACKING_STREAMS_MAX {
+            self.tracking_streams.clear();
+            self.output.push_invalidate_all();
         }
         self.key = key;
     }
@@ -353,33 +365,33 @@ impl Connection {
     /// Handles `AUTH`, `HELLO` or `SELECT`. A node validates the command on a dedicated link before the new settings apply.
     async fn change_connection_settings(&mut self, command: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await?;
-        let (node, mut link, reply) = self.request_from_any(command).await?;
+        let (node, mut link, reply) = self.call_any_master(command).await?;
         if !matches!(reply.first(), None | Some(b'-' | b'!')) {
-            let key = key_after(&self.key, &args(command).collect::<Vec<_>>());
+            let key = link_key_after_command(&self.key, &args(command).collect::<Vec<_>>());
             link.set_key(key.clone());
             node.links.dedicated.reset_and_put_back(link);
             self.switch_link_key(key);
         }
-        self.out.send_reply(&reply);
+        self.output.send_reply(&reply);
         Ok(())
     }
 
     /// Sends `command` to any responsive master on a dedicated link.
-    async fn request_from_any(&self, command: &[u8]) -> CommandResult<(Rc<Node>, DedicatedLink, Vec<u8>)> {
+    async fn call_any_master(&self, command: &[u8]) -> CommandResult<(Rc<ClusterNode>, DedicatedLink, Vec<u8>)> {
         loop {
-            let node = self.cluster.default_node().ok_or(CommandError::Closed)?;
+            let node = self.cluster.keyless_node().ok_or(CommandError::Closed)?;
             let attempt = async {
                 let mut link = self.take_node_link(&node).await?;
                 let reply = link.request(command).await?;
                 Ok((node.clone(), link, reply))
             };
-            if let Some(outcome) = self.cluster.unless_silent(&node, attempt).await {
+            if let Some(outcome) = self.cluster.race_node_failure(&node, attempt).await {
                 return outcome;
             }
         }
     }
 
-    async fn take_node_link(&self, node: &Node) -> CommandResult<DedicatedLink> {
+    async fn take_node_link(&self, node: &ClusterNode) -> CommandResult<DedicatedLink> {
         node.links.dedicated.take(&self.key, DedicatedUse::ClusterNode).await.map_err(|error| match error {
             DedicatedLinkError::Refused(line) => CommandError::Rejected(error_reply(&String::from_utf8_lossy(&line))),
             _ => CommandError::Closed,
@@ -392,13 +404,13 @@ impl Connection {
         let arg = argv.get(1).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
         match arg.as_slice() {
             b"tracking" => self.handle_client_tracking(command, &argv).await,
-            b"caching" => self.reply(&error_reply(NO_CACHING)).await,
+            b"caching" => self.reply(&error_reply(CLIENT_CACHING_ERROR)).await,
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
                 // A node validates these flags, but they have no lasting effect, because the client has no permanent connection to any
                 // node.
                 self.wait_for_pending_replies().await?;
-                let (_, _, reply) = self.request_from_any(command).await?;
-                self.out.send_reply(&reply);
+                let (_, _, reply) = self.call_any_master(command).await?;
+                self.output.send_reply(&reply);
                 Ok(())
             }
             b"id" if argv.len() == 2 => self.reply(&integer_reply(self.id)).await,
@@ -411,20 +423,21 @@ impl Connection {
         self.wait_for_pending_replies().await?;
         let has = |option: &str| argv.iter().any(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
         if has("redirect") || has("optin") || has("optout") {
-            return self.reply(&error_reply(NO_TRACKING_OPTIONS)).await;
+            return self.reply(&error_reply(TRACKING_OPTIONS_ERROR)).await;
         }
-        let (_, _, reply) = self.request_from_any(command).await?;
+        let (_, _, reply) = self.call_any_master(command).await?;
         if reply == b"+OK\r\n" {
-            self.preamble = argv.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
-            (self.dedicated, self.parked) = (None, Vec::new());
+            self.tracking_command =
+                argv.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
+            (self.dedicated_stream, self.tracking_streams) = (None, Vec::new());
             if has("bcast") {
                 // `BCAST` needs invalidations from every master. Send `DBSIZE`, which goes to all masters, just to open those connections.
-                let ignored: Rc<dyn Sink> = Rc::new(DiscardSink(self.out.clone()));
-                self.ensure_dedicated_stream().send(&encoded(&[b"DBSIZE"]), &ignored, false);
+                let ignored: Rc<dyn ReplySink> = Rc::new(DiscardSink(self.output.clone()));
+                self.ensure_dedicated_stream().send(&command_bytes(&[b"DBSIZE"]), &ignored, false);
                 self.wait_for_pending_replies().await?;
             }
         }
-        self.out.send_reply(&reply);
+        self.output.send_reply(&reply);
         Ok(())
     }
 
@@ -435,10 +448,10 @@ impl Connection {
         for slot in self.cluster.one_slot_per_master() {
             let node = self.cluster.master_of(slot).ok_or(CommandError::Closed)?;
             let link = self.take_node_link(&node).await?;
-            waits.push(wait_on(node, link, slot, command));
+            waits.push(run_wait_on_master(node, link, slot, command));
         }
-        let replies = self.unless_closed(join_all(waits)).await?;
-        self.out.send_reply(&minimum_reply(replies).ok_or(CommandError::Closed)?);
+        let replies = self.race_disconnect(join_all(waits)).await?;
+        self.output.send_reply(&merge_wait_replies(replies).ok_or(CommandError::Closed)?);
         Ok(())
     }
 }

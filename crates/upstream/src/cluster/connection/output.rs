@@ -6,13 +6,13 @@ use std::task::Waker;
 
 use tokio::sync::Notify;
 
-use crate::link::{PushListener, ReplyLoss, Sink};
+use crate::link::{PushListener, ReplyLoss, ReplySink};
 use crate::transport::pipe::PipeChannel;
 use lockgate_resp::protocol::frame;
 use lockgate_telemetry::panic_guard::spawn_background;
 
 /// When more than this many bytes wait for a slow client, Lockgate stops reading from the nodes.
-const BUFFER_MAX_BYTES: usize = 1 << 20;
+const OUTPUT_OVERFLOW_MAX_BYTES: usize = 1 << 20;
 
 /// Why a command has ended early.
 pub(super) enum CommandError {
@@ -27,47 +27,47 @@ pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
 #[derive(Default)]
 pub(super) struct ConnectionOutput {
     weak_self: Weak<ConnectionOutput>,
-    outgoing: PipeChannel,
+    pipe: PipeChannel,
     /// Output that waits for room in the pipe to the client's session.
-    overflow: RefCell<Vec<u8>>,
-    is_writing: Cell<bool>,
+    overflow_buffer: RefCell<Vec<u8>>,
+    has_writer_task: Cell<bool>,
     /// A reply is partly written, so pushes must wait.
     is_mid_reply: Cell<bool>,
     queued_pushes: RefCell<Vec<Vec<u8>>>,
     /// Notified for each complete reply.
     pub reply_arrived: Notify,
     is_broken: Cell<bool>,
-    on_broken: Notify,
+    broken_notify: Notify,
     /// Wakers of the upstream connections that stopped reading because the overflow buffer is full.
-    stalled: RefCell<Vec<Waker>>,
+    backpressure_wakers: RefCell<Vec<Waker>>,
 }
 
 impl ConnectionOutput {
-    pub(super) fn new(outgoing: PipeChannel) -> Rc<ConnectionOutput> {
-        Rc::new_cyclic(|weak_self| ConnectionOutput { weak_self: weak_self.clone(), outgoing, ..Self::default() })
+    pub(super) fn new(pipe: PipeChannel) -> Rc<ConnectionOutput> {
+        Rc::new_cyclic(|weak_self| ConnectionOutput { weak_self: weak_self.clone(), pipe, ..Self::default() })
     }
 
-    pub(super) async fn broken(&self) {
+    pub(super) async fn wait_until_broken(&self) {
         if !self.is_broken.get() {
-            self.on_broken.notified().await;
+            self.broken_notify.notified().await;
         }
     }
 
     /// Marks the connection as broken, which ends its task.
     pub(super) fn mark_broken(&self) {
         self.is_broken.set(true);
-        self.on_broken.notify_one();
+        self.broken_notify.notify_one();
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.overflow.borrow().len() > BUFFER_MAX_BYTES
+        self.overflow_buffer.borrow().len() > OUTPUT_OVERFLOW_MAX_BYTES
     }
 
     fn write(&self, bytes: &[u8]) {
-        let mut overflow = self.overflow.borrow_mut();
+        let mut overflow = self.overflow_buffer.borrow_mut();
         let mut rest = bytes;
         while overflow.is_empty() && !rest.is_empty() {
-            match self.outgoing.try_write(rest) {
+            match self.pipe.try_write(rest) {
                 Ok(n) => rest = &rest[n..],
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
                 // The reader has closed the pipe.
@@ -76,7 +76,7 @@ impl ConnectionOutput {
         }
         overflow.extend_from_slice(rest);
         if !rest.is_empty()
-            && !self.is_writing.replace(true)
+            && !self.has_writer_task.replace(true)
             && let Some(out) = self.weak_self.upgrade()
         {
             spawn_background(Box::pin(out.write_overflow()));
@@ -87,18 +87,18 @@ impl ConnectionOutput {
     async fn write_overflow(self: Rc<Self>) {
         loop {
             // Ignore the result: if the pipe is closed, the write below fails too.
-            let _ = std::future::poll_fn(|cx| self.outgoing.poll_writable(cx)).await;
-            let mut overflow = self.overflow.borrow_mut();
-            match self.outgoing.try_write(&overflow) {
+            let _ = std::future::poll_fn(|cx| self.pipe.poll_writable(cx)).await;
+            let mut overflow = self.overflow_buffer.borrow_mut();
+            match self.pipe.try_write(&overflow) {
                 Ok(n) => drop(overflow.drain(..n)),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
                 Err(_) => overflow.clear(),
             }
-            if overflow.len() < BUFFER_MAX_BYTES / 2 {
-                self.stalled.take().iter().for_each(Waker::wake_by_ref);
+            if overflow.len() < OUTPUT_OVERFLOW_MAX_BYTES / 2 {
+                self.backpressure_wakers.take().iter().for_each(Waker::wake_by_ref);
             }
             if overflow.is_empty() {
-                return self.is_writing.set(false);
+                return self.has_writer_task.set(false);
             }
         }
     }
@@ -122,7 +122,7 @@ impl ConnectionOutput {
     }
 }
 
-impl Sink for ConnectionOutput {
+impl ReplySink for ConnectionOutput {
     fn deliver(&self, bytes: &[u8], completed: u32) {
         self.write(bytes);
         self.is_mid_reply.set(completed == 0);
@@ -137,13 +137,13 @@ impl Sink for ConnectionOutput {
     }
 
     fn wake_when_room(&self, waker: &Waker) {
-        let mut stalled = self.stalled.borrow_mut();
+        let mut stalled = self.backpressure_wakers.borrow_mut();
         if !stalled.iter().any(|known| known.will_wake(waker)) {
             stalled.push(waker.clone());
         }
     }
 
-    fn on_lost(&self, replies: u32, _is_partial: bool, why: &ReplyLoss) {
+    fn on_replies_lost(&self, replies: u32, _is_partial: bool, why: &ReplyLoss) {
         match why {
             ReplyLoss::Refused(line) => (0..replies).for_each(|_| self.send_reply(&[line, &b"\r\n"[..]].concat())),
             // Close the connection as a failed server would, so that the client reconnects.
@@ -173,17 +173,17 @@ impl PushListener for NodePushListener {
 /// Drops the replies to a command that the client did not send.
 pub(super) struct DiscardSink(pub Rc<ConnectionOutput>);
 
-impl Sink for DiscardSink {
+impl ReplySink for DiscardSink {
     fn deliver(&self, _bytes: &[u8], _completed: u32) {}
     fn flush(&self) {
         self.0.reply_arrived.notify_one();
     }
-    fn on_lost(&self, _replies: u32, _is_partial: bool, _why: &ReplyLoss) {}
+    fn on_replies_lost(&self, _replies: u32, _is_partial: bool, _why: &ReplyLoss) {}
 }
 
 pub(super) fn error_reply(text: &str) -> Vec<u8> {
     let mut line = Vec::new();
-    frame::error(text, &mut line);
+    frame::write_error(text, &mut line);
     line
 }
 

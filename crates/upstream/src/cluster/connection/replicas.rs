@@ -2,17 +2,22 @@
 
 use std::rc::Rc;
 
-use crate::cluster::merge::array_of;
-use crate::cluster::nodes::Node;
+use crate::cluster::merge::encode_array;
+use crate::cluster::nodes::ClusterNode;
 use crate::cluster::slot::Slot;
 use crate::link::dedicated::DedicatedLink;
-use crate::wire::{encoded, integer_reply};
+use crate::wire::{command_bytes, integer_reply};
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Runs `WAIT` or `WAITAOF` on one master. Writes a dummy key first, because `WAIT` only covers its own connection's last write.
-pub(super) async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: Slot, command: &[u8]) -> Option<Vec<u8>> {
-    let key = format!("lockgate:wait:{{{}}}", slot.tag());
-    let written = link.request(&encoded(&[b"SET", key.as_bytes(), b"", b"PX", b"1"])).await.ok()?;
+pub(super) async fn run_wait_on_master(
+    node: Rc<ClusterNode>,
+    mut link: DedicatedLink,
+    slot: Slot,
+    command: &[u8],
+) -> Option<Vec<u8>> {
+    let key = format!("lockgate:wait:{{{}}}", slot.hash_tag());
+    let written = link.request(&command_bytes(&[b"SET", key.as_bytes(), b"", b"PX", b"1"])).await.ok()?;
     let reply = link.request(command).await.ok()?;
     node.links.dedicated.put_back(link);
     // Without the dummy write, `WAIT` succeeds without covering other connections' writes. Report zero replicas in that case.
@@ -20,7 +25,7 @@ pub(super) async fn wait_on(node: Rc<Node>, mut link: DedicatedLink, slot: Slot,
 }
 
 /// Merges the masters' `WAIT` or `WAITAOF` replies into the minimum counts, or the first error. `None` if a reply is missing or malformed.
-pub(super) fn minimum_reply(replies: Vec<Option<Vec<u8>>>) -> Option<Vec<u8>> {
+pub(super) fn merge_wait_replies(replies: Vec<Option<Vec<u8>>>) -> Option<Vec<u8>> {
     let mut counts: Vec<Vec<i64>> = Vec::new();
     for reply in &replies {
         let reply = reply.as_ref()?;
@@ -33,7 +38,7 @@ pub(super) fn minimum_reply(replies: Vec<Option<Vec<u8>>>) -> Option<Vec<u8>> {
     }
     let minimum = counts.into_iter().reduce(|a, b| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect());
     let minimum: Vec<Vec<u8>> = minimum.unwrap_or_default().into_iter().map(integer_reply).collect();
-    Some(if minimum.len() > 1 { array_of(minimum) } else { minimum.concat() })
+    Some(if minimum.len() > 1 { encode_array(minimum) } else { minimum.concat() })
 }
 
 #[cfg(test)]
@@ -43,7 +48,7 @@ mod tests {
     /// `None` stands for a master whose link broke.
     fn merged(replies: &[Option<&str>]) -> Option<String> {
         let replies = replies.iter().map(|reply| reply.map(|reply| reply.as_bytes().to_vec())).collect();
-        minimum_reply(replies).map(|reply| String::from_utf8(reply).unwrap())
+        merge_wait_replies(replies).map(|reply| String::from_utf8(reply).unwrap())
     }
 
     #[test]

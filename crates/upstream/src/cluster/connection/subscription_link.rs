@@ -6,11 +6,11 @@ use std::task::Waker;
 
 use tokio::sync::Notify;
 
-use crate::cluster::nodes::Node;
+use crate::cluster::nodes::ClusterNode;
 use lockgate_resp::protocol::args::encode_command;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum LinkPurpose {
+pub(super) enum PubSubLink {
     /// Ordinary (not sharded) channels and patterns.
     Plain,
     Shard,
@@ -20,8 +20,8 @@ pub(super) enum LinkPurpose {
 }
 
 pub(super) struct SubscriptionLink {
-    pub purpose: LinkPurpose,
-    pub node: Rc<Node>,
+    pub kind: PubSubLink,
+    pub node: Rc<ClusterNode>,
     /// Encoded commands that are not yet written to the node.
     pub out: RefCell<Vec<u8>>,
     pub waker: RefCell<Option<Waker>>,
@@ -29,15 +29,15 @@ pub(super) struct SubscriptionLink {
     /// The pending acknowledgements are not forwarded to the client.
     pub suppress_acks: Cell<bool>,
     /// The error reply to the last command.
-    pub refusal: RefCell<Option<Vec<u8>>>,
-    pub changed: Notify,
+    pub error_reply: RefCell<Option<Vec<u8>>>,
+    pub state_changed: Notify,
     pub is_closed: Cell<bool>,
 }
 
 impl SubscriptionLink {
-    pub fn new(purpose: LinkPurpose, node: Rc<Node>) -> Rc<SubscriptionLink> {
-        let (out, waker, pending_acks, suppress_acks, refusal, changed, is_closed) = Default::default();
-        Rc::new(Self { purpose, node, out, waker, pending_acks, suppress_acks, refusal, changed, is_closed })
+    pub fn new(kind: PubSubLink, node: Rc<ClusterNode>) -> Rc<SubscriptionLink> {
+        let (out, waker, pending_acks, suppress_acks, error_reply, state_changed, is_closed) = Default::default();
+        Rc::new(Self { kind, node, out, waker, pending_acks, suppress_acks, error_reply, state_changed, is_closed })
     }
 
     pub fn send(&self, argv: &[&[u8]]) {

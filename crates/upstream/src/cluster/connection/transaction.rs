@@ -8,29 +8,29 @@ use tokio::time::Instant;
 
 use super::output::{CommandError, CommandResult, ConnectionOutput, error_reply};
 use crate::cluster::merge::MergeStrategy;
-use crate::cluster::nodes::{Cluster, Node};
+use crate::cluster::nodes::{Cluster, ClusterNode};
 use crate::cluster::redirect::Redirect;
-use crate::cluster::route::{Route, keys_of, route, scan_frame};
+use crate::cluster::route::{Route, command_keys, route_command, scan_request_frame};
 use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
-use crate::link::Sink;
+use crate::link::ReplySink;
 use crate::link::dedicated::DedicatedLink;
 use crate::links::dedicated::DedicatedUse;
-use crate::wire::{ASKING, encoded};
+use crate::wire::{ASKING_COMMAND, command_bytes};
 use lockgate_core::domain::Resp;
 use lockgate_core::testing::injected_bug;
-use lockgate_resp::commands::{CommandTable, ConnectionEffect, Handling, resolve};
+use lockgate_resp::commands::{CommandTable, ConnectionEffect, Handling, resolve_handling};
 use lockgate_resp::protocol::args::args;
 
 /// Pause before a retry after `TRYAGAIN` or `CLUSTERDOWN`.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
-const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
+const TRANSACTION_RETRY_DELAY: Duration = Duration::from_millis(20);
+const CROSS_SLOT_ERROR: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 /// The error when no node accepts the transaction before the retry timeout (the `links.hold` setting).
 const SLOT_MOVING_ERROR: &str = "TRYAGAIN the keys of this transaction are moving to another node; try again";
 /// A `GET` without a key. The server rejects it, which makes `EXEC` abort the transaction.
-const INVALID_COMMAND: &[u8] = b"*1\r\n$3\r\nGET\r\n";
-const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
-const DISCARD: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
+const ABORT_TRANSACTION_COMMAND: &[u8] = b"*1\r\n$3\r\nGET\r\n";
+const MULTI_COMMAND: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
+const DISCARD_COMMAND: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
 /// How many leading bytes of a reply are kept to recognize `+QUEUED` and the like.
 const REPLY_PREFIX_BYTES: usize = 32;
 
@@ -38,12 +38,12 @@ const REPLY_PREFIX_BYTES: usize = 32;
 pub(super) struct Transaction {
     /// The slot of the transaction's first key. All other keys must be in the same slot.
     slot: Option<Slot>,
-    node_link: Option<(Rc<Node>, DedicatedLink)>,
+    node_link: Option<(Rc<ClusterNode>, DedicatedLink)>,
     /// The node to which an `ASK` has redirected the transaction.
-    importing_node: Option<Rc<Node>>,
+    importing_node: Option<Rc<ClusterNode>>,
     /// The client is between `MULTI` and `EXEC` or `DISCARD`.
     pub is_open: bool,
-    queued: Vec<Vec<u8>>,
+    queued_commands: Vec<Vec<u8>>,
     is_watching: bool,
     /// The upstream connection that ran `WATCH` was replaced, so a watched key may have changed unnoticed.
     is_watch_lost: bool,
@@ -53,13 +53,13 @@ pub(super) struct Transaction {
     needs_reset: bool,
 }
 
-pub(super) struct TransactionStep {
+pub(super) struct TransactionCommand {
     name: Vec<u8>,
-    command: Vec<u8>,
+    encoded: Vec<u8>,
     /// The hash slot of the command's keys, if it has any.
     slot: Option<Slot>,
     /// If set, the client gets this error and the transaction aborts.
-    refusal: Option<String>,
+    rejection_error: Option<String>,
 }
 
 /// Runs a client's transaction commands on the right node, and writes the replies to the client.
@@ -72,57 +72,58 @@ pub(super) struct TransactionRunner<'a> {
 
 impl TransactionRunner<'_> {
     /// Runs the commands and replies to the client, following redirects.
-    pub(super) async fn run(mut self, mut commands: &mut [TransactionStep]) -> CommandResult {
-        let until = Instant::now() + self.cluster.hold_timeout();
+    pub(super) async fn run(mut self, mut commands: &mut [TransactionCommand]) -> CommandResult {
+        let until = Instant::now() + self.cluster.retry_timeout();
         while !commands.is_empty() {
-            let node = self.node().ok_or(CommandError::Closed)?;
+            let node = self.target_node().ok_or(CommandError::Closed)?;
             let is_keyless = self.state.slot.is_none() && !commands.iter().any(|command| command.name == b"exec");
             let (cluster, mut done) = (self.cluster, 0);
-            let attempt = self.run_on(&node, commands, &mut done);
-            let outcome = if is_keyless { cluster.unless_silent(&node, attempt).await } else { Some(attempt.await) };
+            let attempt = self.run_on_node(&node, commands, &mut done);
+            let outcome =
+                if is_keyless { cluster.race_node_failure(&node, attempt).await } else { Some(attempt.await) };
             commands = &mut commands[done..];
             let Some(redirect) = outcome.transpose()?.flatten() else { continue };
             // A retry is safe: closing the redirected connection discarded its queued commands, so none has run.
             self.state.importing_node = None;
             match redirect {
-                _ if Instant::now() > until => commands = self.abort_first_step(commands),
+                _ if Instant::now() > until => commands = self.reject_first_command(commands),
                 Redirect::Moved(slot, address) => self.cluster.record_moved(slot, &address),
                 Redirect::Ask(address) => self.state.importing_node = Some(self.cluster.mark_importing(&address)),
-                Redirect::TryAgain => tokio::time::sleep(RETRY_PAUSE).await,
+                Redirect::TryAgain => tokio::time::sleep(TRANSACTION_RETRY_DELAY).await,
                 Redirect::ClusterDown | Redirect::NotMaster => {
-                    self.cluster.state.mark_map_suspect();
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    self.cluster.state.mark_map_stale();
+                    tokio::time::sleep(TRANSACTION_RETRY_DELAY).await;
                 }
             }
         }
         Ok(())
     }
 
-    fn node(&self) -> Option<Rc<Node>> {
+    fn target_node(&self) -> Option<Rc<ClusterNode>> {
         let master = self.state.importing_node.clone().or_else(|| self.cluster.master_of(self.state.slot?));
-        master.or_else(|| Some(self.state.node_link.as_ref()?.0.clone())).or_else(|| self.cluster.default_node())
+        master.or_else(|| Some(self.state.node_link.as_ref()?.0.clone())).or_else(|| self.cluster.keyless_node())
     }
 
     /// Rejects the first command with `TRYAGAIN`, which aborts the transaction. Returns the remaining commands.
-    fn abort_first_step<'a>(&mut self, commands: &'a mut [TransactionStep]) -> &'a mut [TransactionStep] {
+    fn reject_first_command<'a>(&mut self, commands: &'a mut [TransactionCommand]) -> &'a mut [TransactionCommand] {
         let Some((first, rest)) = commands.split_first_mut() else { return &mut [] };
         self.out.send_reply(&error_reply(SLOT_MOVING_ERROR));
-        self.state.queued.clear();
+        self.state.queued_commands.clear();
         match &*first.name {
             b"exec" | b"discard" => self.state.reset(),
             _ => self.state.is_aborted = self.state.is_open,
         }
         for command in rest.iter_mut().filter(|command| !matches!(&*command.name, b"exec" | b"discard")) {
-            command.refusal = Some(SLOT_MOVING_ERROR.to_owned());
+            command.rejection_error = Some(SLOT_MOVING_ERROR.to_owned());
         }
         rest
     }
 
     /// Sends the commands to `node` and forwards the replies until one is a redirect. `done` counts the forwarded replies.
-    async fn run_on(
+    async fn run_on_node(
         &mut self,
-        node: &Rc<Node>,
-        commands: &[TransactionStep],
+        node: &Rc<ClusterNode>,
+        commands: &[TransactionCommand],
         done: &mut usize,
     ) -> CommandResult<Option<Redirect>> {
         if self.state.importing_node.is_some()
@@ -131,22 +132,22 @@ impl TransactionRunner<'_> {
         {
             return Ok(Some(Redirect::TryAgain));
         }
-        let mut node_link = match self.prepare_link_on(node).await? {
+        let mut node_link = match self.prepare_node_link(node).await? {
             Ok(node_link) => node_link,
             Err(redirect) => return Ok(Some(redirect)),
         };
         if self.state.importing_node.is_some() && !self.state.is_open {
-            node_link.request(ASKING).await?;
+            node_link.request(ASKING_COMMAND).await?;
         }
         let is_watch_lost = self.state.is_watch_lost && (self.state.is_open || commands.len() > 1);
         // The reply of `EXEC` when a watched key has changed.
         let nil: &[u8] = if self.key.resp == Resp::V3 { b"_\r\n" } else { b"*-1\r\n" };
-        let is_cancelled_exec = |command: &TransactionStep| is_watch_lost && command.name == b"exec";
+        let is_cancelled_exec = |command: &TransactionCommand| is_watch_lost && command.name == b"exec";
         for command in commands {
-            node_link.push(match command {
-                command if command.refusal.is_some() => INVALID_COMMAND,
-                command if is_cancelled_exec(command) => DISCARD,
-                command => &command.command,
+            node_link.queue_request(match command {
+                command if command.rejection_error.is_some() => ABORT_TRANSACTION_COMMAND,
+                command if is_cancelled_exec(command) => DISCARD_COMMAND,
+                command => &command.encoded,
             });
         }
         for command in commands {
@@ -157,12 +158,12 @@ impl TransactionRunner<'_> {
                     self.out.deliver(piece, u32::from(is_complete));
                 }
             };
-            let error = node_link.relay_reply(&mut forward).await?;
+            let error = node_link.stream_next_reply(&mut forward).await?;
             let redirect = error.as_ref().and_then(|line| Redirect::parse(line, &node.address));
             if redirect.is_some() && !injected_bug("transaction-redirect-reaches-client") {
                 return Ok(redirect);
             }
-            match (&error, &command.refusal) {
+            match (&error, &command.rejection_error) {
                 (Some(_), Some(refusal)) => self.out.send_reply(&error_reply(refusal)),
                 (Some(line), None) => self.out.send_reply(line),
                 (None, _) if is_cancelled_exec(command) => self.out.send_reply(nil),
@@ -177,11 +178,12 @@ impl TransactionRunner<'_> {
 
     /// Whether all keys of these commands have left the slot's old master. An `ASK` for a watched key proves nothing about the other keys.
     /// The importing node does not catch this case, because its own check ignores watched keys, so it could create a second copy of a key.
-    async fn check_keys_migrated(&self, importing_node: &Rc<Node>, commands: &[TransactionStep]) -> bool {
+    async fn check_keys_migrated(&self, importing_node: &Rc<ClusterNode>, commands: &[TransactionCommand]) -> bool {
         let Some(source) = self.state.slot.and_then(|slot| self.cluster.master_of(slot)) else { return false };
         let mut argv: Vec<&[u8]> = vec![b"EXISTS"];
-        for command in commands.iter().filter(|command| command.refusal.is_none()) {
-            let keys = keys_of(&self.cluster.upstream_info().catalog, &args(&command.command).collect::<Vec<_>>());
+        for command in commands.iter().filter(|command| command.rejection_error.is_none()) {
+            let keys =
+                command_keys(&self.cluster.upstream_info().acl_catalog, &args(&command.encoded).collect::<Vec<_>>());
             if keys.is_empty() && command.slot.is_some() {
                 return false;
             }
@@ -190,12 +192,12 @@ impl TransactionRunner<'_> {
         if argv.len() == 1 || Rc::ptr_eq(&source, importing_node) {
             return true;
         }
-        let reply = source.links.call_as_service(self.key.db, &encoded(&argv)).await.unwrap_or_default();
+        let reply = source.links.call_as_service(self.key.db, &command_bytes(&argv)).await.unwrap_or_default();
         matches!(Redirect::parse(&reply, &source.address), Some(Redirect::Ask(_) | Redirect::Moved(..)))
     }
 
     /// Returns a connection to `node` that has the transaction's earlier commands queued. On a new connection, replays those commands.
-    async fn prepare_link_on(&mut self, node: &Rc<Node>) -> CommandResult<Result<DedicatedLink, Redirect>> {
+    async fn prepare_node_link(&mut self, node: &Rc<ClusterNode>) -> CommandResult<Result<DedicatedLink, Redirect>> {
         match self.state.node_link.take() {
             Some((old, node_link)) if Rc::ptr_eq(&old, node) => return Ok(Ok(node_link)),
             Some((old, node_link)) if !self.state.needs_reset => old.links.dedicated.reset_and_put_back(node_link),
@@ -214,27 +216,27 @@ impl TransactionRunner<'_> {
         }
         // `ASKING` before `MULTI` holds for the whole transaction.
         if self.state.importing_node.is_some() {
-            node_link.request(ASKING).await?;
+            node_link.request(ASKING_COMMAND).await?;
         }
-        if node_link.request(MULTI).await?.starts_with(b"-") {
+        if node_link.request(MULTI_COMMAND).await?.starts_with(b"-") {
             return Err(CommandError::Closed);
         }
-        self.state.queued.iter().for_each(|command| node_link.push(command));
-        for _ in 0..self.state.queued.len() {
-            let error = node_link.relay_reply(&mut |_, _| ()).await?;
+        self.state.queued_commands.iter().for_each(|command| node_link.queue_request(command));
+        for _ in 0..self.state.queued_commands.len() {
+            let error = node_link.stream_next_reply(&mut |_, _| ()).await?;
             if let Some(redirect) = error.and_then(|line| Redirect::parse(&line, &node.address)) {
                 return Ok(Err(redirect));
             }
         }
         if self.state.is_aborted {
-            node_link.request(INVALID_COMMAND).await?;
+            node_link.request(ABORT_TRANSACTION_COMMAND).await?;
         }
         Ok(Ok(node_link))
     }
 }
 
 impl Transaction {
-    pub(super) fn is_open_after(&self, commands: &[TransactionStep]) -> bool {
+    pub(super) fn is_open_after_commands(&self, commands: &[TransactionCommand]) -> bool {
         commands.iter().fold(self.is_open, |is_open, command| match &*command.name {
             b"multi" => true,
             b"exec" | b"discard" => false,
@@ -242,28 +244,28 @@ impl Transaction {
         })
     }
 
-    pub(super) fn prepare_step(&mut self, cluster: &Cluster, command: Vec<u8>) -> TransactionStep {
-        let name = args(&command).next().unwrap_or_default().to_ascii_lowercase();
+    pub(super) fn prepare_command(&mut self, cluster: &Cluster, encoded: Vec<u8>) -> TransactionCommand {
+        let name = args(&encoded).next().unwrap_or_default().to_ascii_lowercase();
         let known = cluster.upstream_info();
-        let route = scan_frame(&command).map(|frame| route(&known, &command, &frame));
+        let route = scan_request_frame(&encoded).map(|frame| route_command(&known, &encoded, &frame));
         let slot = match &route {
             Some(Route::Slot(slot)) => Some(*slot),
             Some(Route::Split(parts, _)) => parts.first().map(|(slot, _)| *slot),
             _ => None,
         };
-        let refusal = match slot.zip(self.slot) {
-            Some((slot, first)) if slot != first => Some(CROSS_SLOT.to_owned()),
-            _ if spans_nodes(&name, route.as_ref()) => Some(format!(
+        let rejection_error = match slot.zip(self.slot) {
+            Some((slot, first)) if slot != first => Some(CROSS_SLOT_ERROR.to_owned()),
+            _ if needs_several_nodes(&name, route.as_ref()) => Some(format!(
                 "ERR '{}' involves several nodes, but a transaction runs on one; send it outside of MULTI",
                 name.escape_ascii()
             )),
-            _ => matches!(route, Some(Route::Split(..))).then(|| CROSS_SLOT.to_owned()),
+            _ => matches!(route, Some(Route::Split(..))).then(|| CROSS_SLOT_ERROR.to_owned()),
         };
-        if self.slot.is_none() && refusal.is_none() {
+        if self.slot.is_none() && rejection_error.is_none() {
             self.slot = slot;
         }
-        self.needs_reset |= changes_link_state(&known.table, &name, &command);
-        TransactionStep { name, command, slot, refusal }
+        self.needs_reset |= changes_link_state(&known.table, &name, &encoded);
+        TransactionCommand { name, encoded, slot, rejection_error }
     }
 
     /// If neither `MULTI` nor `WATCH` is active, returns the upstream connection to its pool and yields `None`.
@@ -283,7 +285,7 @@ impl Transaction {
     }
 
     /// Updates the transaction from the node's reply to one command. `reply` may be only the first bytes.
-    fn record_reply(&mut self, command: &TransactionStep, reply: &[u8]) {
+    fn record_reply(&mut self, command: &TransactionCommand, reply: &[u8]) {
         let is_refused = reply.first() == Some(&b'-');
         match &*command.name {
             b"multi" if !is_refused => self.is_open = true,
@@ -291,7 +293,7 @@ impl Transaction {
             b"discard" if !is_refused => self.reset(),
             b"watch" if !is_refused && !self.is_open => self.is_watching = true,
             b"unwatch" if !is_refused && !self.is_open => (self.is_watching, self.is_watch_lost) = (false, false),
-            _ if self.is_open && reply.starts_with(b"+QUEUED") => self.queued.push(command.command.clone()),
+            _ if self.is_open && reply.starts_with(b"+QUEUED") => self.queued_commands.push(command.encoded.clone()),
             // Redis rejects a nested `MULTI` or `WATCH` without aborting the transaction.
             b"multi" | b"watch" => {}
             _ => self.is_aborted |= self.is_open && is_refused,
@@ -299,7 +301,7 @@ impl Transaction {
     }
 }
 
-fn spans_nodes(name: &[u8], route: Option<&Route>) -> bool {
+fn needs_several_nodes(name: &[u8], route: Option<&Route>) -> bool {
     match route {
         _ if matches!(name, b"auth" | b"hello" | b"select" | b"cluster" | b"monitor") => true,
         // For `INFO` and `RANDOMKEY`, the reply of a single master is good enough.
@@ -313,7 +315,7 @@ fn changes_link_state(table: &CommandTable, name: &[u8], command: &[u8]) -> bool
     use ConnectionEffect::{Discard, Exec, Multi, Unwatch, Watch};
     let Some(entry) = table.find(name) else { return true };
     let effect = match entry.handling {
-        Handling::ByArgs(rule) => resolve(rule, &args(command).collect::<Vec<_>>()).1,
+        Handling::ByArgs(rule) => resolve_handling(rule, &args(command).collect::<Vec<_>>()).1,
         _ => entry.effect,
     };
     name == b"client" || !matches!(effect, ConnectionEffect::None | Multi | Exec | Discard | Watch | Unwatch)

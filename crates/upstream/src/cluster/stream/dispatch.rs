@@ -3,17 +3,17 @@
 use std::rc::Rc;
 
 use super::node_pipeline::NodePipeline;
-use super::queue::{Destination, PartId, ReplyState, StreamEntry};
-use super::silence::SILENT_NODE_REASON;
+use super::queue::{Destination, PendingCommand, ReplyState, SubrequestId};
+use super::silence::UNRESPONSIVE_NODE_REASON;
 use super::{ClusterStream, RouteCache, StreamState};
 use crate::cluster::control::ClientControlCommand;
 use crate::cluster::merge::MergeStrategy;
-use crate::cluster::nodes::{NO_SLOT_MAP_REASON, Node};
-use crate::cluster::route::{Route, has_one_leading_key, route, scan_frame};
-use crate::cluster::scan::next_request;
+use crate::cluster::nodes::{ClusterNode, NO_SLOT_MAP_REASON};
+use crate::cluster::route::{Route, is_first_arg_only_key, route_command, scan_request_frame};
+use crate::cluster::scan::next_scan_request;
 use crate::cluster::slot::Slot;
 use crate::link::{ReplyLoss, RetryPolicy};
-use crate::wire::ASKING;
+use crate::wire::ASKING_COMMAND;
 use lockgate_config::url::Address;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::{args, peek_command};
@@ -26,46 +26,49 @@ impl ClusterStream {
         let mut keyed_name = None;
         let mut at = 0;
         while at < requests.len() {
-            let (rest, command) = (&requests[at..], state.queue.end());
+            let (rest, command_seq) = (&requests[at..], state.queue.next_seq());
             let (length, slot, reply_state) = match peek_command(rest) {
-                Some((name, key, length)) if keyed_name == Some(name) || has_one_leading_key(&known.table, name) => {
+                Some((name, key, length)) if keyed_name == Some(name) || is_first_arg_only_key(&known.table, name) => {
                     keyed_name = Some(name);
                     (length, Some(Slot::for_key(key)), ReplyState::Pending)
                 }
                 _ => {
-                    let Some(frame) = scan_frame(rest) else { break };
-                    if frame.args == 0 {
+                    let Some(frame) = scan_request_frame(rest) else { break };
+                    if frame.arg_count == 0 {
                         at += frame.len;
                         continue;
                     }
                     let request = &rest[..frame.len];
-                    let (slot, reply_state) = self.plan(route(&known, request, &frame), request, command);
+                    let (slot, reply_state) =
+                        self.plan_command(route_command(&known, request, &frame), request, command_seq);
                     (frame.len, slot, reply_state)
                 }
             };
-            state.queue.push(StreamEntry { request: at..at + length, slot, reply_state });
+            state.queue.push(PendingCommand { request_range: at..at + length, slot, reply_state });
             at += length;
-            if state.retries.is_holding() {
+            if state.retries.is_sending_paused() {
                 continue;
             }
-            let part_id = PartId { command, part: 0 };
+            let part_id = SubrequestId { command_seq, index: 0 };
             let pipeline = slot.filter(|_| !has_deadline).and_then(|slot| self.pipeline_for_slot(state, slot));
             if pipeline.is_none_or(|pipeline| {
-                state.pipelines[pipeline].stage(Some(part_id), &rest[..length], self.dedicated.as_ref()).is_err()
+                state.pipelines[pipeline]
+                    .buffer_request(Some(part_id), &rest[..length], self.dedicated_links.as_ref())
+                    .is_err()
             }) {
-                self.send_command(state, command);
+                self.send_command(state, command_seq);
                 self.update_routes(state);
             }
         }
     }
 
     /// Turns a routing decision into the command's slot, if it has just one, and its initial reply state.
-    fn plan(self: &Rc<Self>, route: Route, request: &[u8], command: u64) -> (Option<Slot>, ReplyState) {
+    fn plan_command(self: &Rc<Self>, route: Route, request: &[u8], command: u64) -> (Option<Slot>, ReplyState) {
         let reply_state = match route {
             Route::Slot(slot) => return (Some(slot), ReplyState::Pending),
             Route::DefaultNode => None,
             Route::LocalReply(reply) => Some(ReplyState::Complete(reply.to_vec())),
-            Route::Split(parts, merge) => Some(ReplyState::by_slot(parts, merge)),
+            Route::Split(parts, merge) => Some(ReplyState::for_slot_requests(parts, merge)),
             Route::AllMasters(merge) => {
                 let mut shards = self.cluster.one_slot_per_master();
                 if injected_bug("broadcast-sent-twice") {
@@ -74,18 +77,20 @@ impl ClusterStream {
                 let masters = shards.into_iter().map(Destination::Slot);
                 let importers = self.cluster.importing_nodes().into_iter().map(Destination::Node);
                 let parts: Vec<_> = masters.chain(importers).map(|to| (to, request.to_vec())).collect();
-                (!parts.is_empty()).then(|| ReplyState::split(parts, merge))
+                (!parts.is_empty()).then(|| ReplyState::for_subrequests(parts, merge))
             }
             Route::AuthorizeAndReply(merge) => {
-                Some(ReplyState::split([(Destination::DefaultNode, request.to_vec())], merge))
+                Some(ReplyState::for_subrequests([(Destination::DefaultNode, request.to_vec())], merge))
             }
             Route::Scan => {
-                let next = next_request(&args(request).collect::<Vec<_>>(), &self.cluster.slot_map());
-                next.map(|(slot, request, at)| ReplyState::by_slot(vec![(slot, request)], MergeStrategy::Scan(at)))
+                let next = next_scan_request(&args(request).collect::<Vec<_>>(), &self.cluster.slot_map());
+                next.map(|(slot, request, at)| {
+                    ReplyState::for_slot_requests(vec![(slot, request)], MergeStrategy::Scan(at))
+                })
             }
             Route::ClientControl(argv) => ClientControlCommand::parse(&argv).map(|control| {
                 let shared = self.cluster.state.clone();
-                self.spawn_reply_task(command, async move { shared.connections.execute(control).await });
+                self.spawn_reply_task(command, async move { shared.connections.kill_or_unblock(control).await });
                 ReplyState::Computing
             }),
         };
@@ -93,44 +98,54 @@ impl ClusterStream {
     }
 
     /// Buffers all node requests of `command` for sending.
-    pub(super) fn send_command(self: &Rc<Self>, state: &mut StreamState, command: u64) {
-        for part in 0..state.queue.parts(command) {
-            self.send_part(state, PartId { command, part }, None);
+    pub(super) fn send_command(self: &Rc<Self>, state: &mut StreamState, command_seq: u64) {
+        for index in 0..state.queue.subrequest_count(command_seq) {
+            self.send_subrequest(state, SubrequestId { command_seq, index }, None);
         }
     }
 
     /// Buffers one request for sending to its node, or to `ask_target` after an `ASK` redirect.
-    pub(super) fn send_part(self: &Rc<Self>, state: &mut StreamState, part_id: PartId, ask_target: Option<&Address>) {
-        let Some((to, _)) = state.queue.request(part_id) else { return };
+    pub(super) fn send_subrequest(
+        self: &Rc<Self>,
+        state: &mut StreamState,
+        part_id: SubrequestId,
+        ask_target: Option<&Address>,
+    ) {
+        let Some((to, _)) = state.queue.pending_request(part_id) else { return };
         if injected_bug("redirect-resends-next-command")
             && ask_target.is_some()
-            && state.queue.set(part_id.command + 1, ReplyState::Pending).is_some()
+            && state.queue.set_reply_state(part_id.command_seq + 1, ReplyState::Pending).is_some()
         {
-            self.send_command(state, part_id.command + 1);
+            self.send_command(state, part_id.command_seq + 1);
         }
         let node = match (ask_target, &to) {
             (Some(address), _) => Some(self.cluster.mark_importing(address)),
-            (None, Destination::Node(address)) => Some(self.cluster.node_at(address)),
+            (None, Destination::Node(address)) => Some(self.cluster.get_or_add_node(address)),
             (None, Destination::Slot(slot)) => self.cluster.known_master_of(*slot),
-            (None, Destination::DefaultNode) => self.cluster.default_node(),
+            (None, Destination::DefaultNode) => self.cluster.keyless_node(),
         };
-        let can_skip = matches!(self.retry_policy.get(), RetryPolicy::Deadline(_)) || state.queue.is_optional(part_id);
+        let can_skip =
+            matches!(self.retry_policy.get(), RetryPolicy::Deadline(_)) || state.queue.is_reply_optional(part_id);
         if can_skip || to == Destination::DefaultNode {
-            self.watch_for_silence(state);
+            self.watch_for_hung_nodes(state);
         }
         let staged = match node {
             None => Err(NO_SLOT_MAP_REASON.into()),
-            Some(node) if can_skip && self.cluster.should_avoid(&node) => Err(SILENT_NODE_REASON.into()),
+            Some(node) if can_skip && self.cluster.should_avoid_node(&node) => Err(UNRESPONSIVE_NODE_REASON.into()),
             Some(node) => {
                 let at = self.pipeline_for_node(state, node);
-                let Some((_, request)) = state.queue.request(part_id) else { return };
-                let (pipeline, dedicated) = (&mut state.pipelines[at], self.dedicated.as_ref());
-                let asked = if ask_target.is_some() { pipeline.stage(None, ASKING, dedicated) } else { Ok(()) };
-                asked.and_then(|()| pipeline.stage(Some(part_id), request, dedicated))
+                let Some((_, request)) = state.queue.pending_request(part_id) else { return };
+                let (pipeline, dedicated) = (&mut state.pipelines[at], self.dedicated_links.as_ref());
+                let asked = if ask_target.is_some() {
+                    pipeline.buffer_request(None, ASKING_COMMAND, dedicated)
+                } else {
+                    Ok(())
+                };
+                asked.and_then(|()| pipeline.buffer_request(Some(part_id), request, dedicated))
             }
         };
         if let Err(why) = staged {
-            self.on_part_lost(&mut state.queue, &mut state.retries, part_id, ReplyLoss::NotSent(why));
+            self.on_request_lost(&mut state.queue, &mut state.retries, part_id, ReplyLoss::NotSent(why));
         }
     }
 
@@ -141,40 +156,45 @@ impl ClusterStream {
         if state.routes.version == version {
             return;
         }
-        let map = self.cluster.undisputed_map();
-        state.routes =
-            RouteCache { version, pipelines: vec![None; map.as_ref().map_or(0, |map| map.masters.len())], map };
+        let slot_map = self.cluster.slot_map_if_current();
+        state.routes = RouteCache {
+            version,
+            pipeline_by_master: vec![None; slot_map.as_ref().map_or(0, |map| map.masters.len())],
+            slot_map,
+        };
         state.pipelines.retain(|pipeline| !pipeline.in_flight.is_empty() || !pipeline.node.links.is_former());
         state.pipelines.iter_mut().for_each(NodePipeline::renew_pool);
-        let master_of = |part_id| match state.queue.request(part_id)? {
+        let master_of = |part_id| match state.queue.pending_request(part_id)? {
             (Destination::Slot(slot), _) => self.cluster.known_master_of(slot),
             _ => None,
         };
         let is_misrouted = |pipeline: &NodePipeline| {
-            pipeline.parts_in_flight().filter_map(master_of).any(|master| !Rc::ptr_eq(&master, &pipeline.node))
+            pipeline.requests_in_flight().filter_map(master_of).any(|master| !Rc::ptr_eq(&master, &pipeline.node))
         };
         if state.pipelines.iter().any(is_misrouted) {
-            state.retries.hold_from(state.queue.end());
+            state.retries.pause_sending_from(state.queue.next_seq());
         }
     }
 
     /// The index of the pipeline to the master of `slot`.
     #[inline]
     pub(super) fn pipeline_for_slot(self: &Rc<Self>, state: &mut StreamState, slot: Slot) -> Option<usize> {
-        let master = state.routes.map.as_ref().and_then(|map| map.master_index(slot));
-        master.and_then(|master| state.routes.pipelines[master]).or_else(|| self.find_pipeline(state, slot, master))
+        let master = state.routes.slot_map.as_ref().and_then(|map| map.master_index(slot));
+        master
+            .and_then(|master| state.routes.pipeline_by_master[master])
+            .or_else(|| self.find_pipeline(state, slot, master))
     }
 
     #[cold]
     fn find_pipeline(self: &Rc<Self>, state: &mut StreamState, slot: Slot, master: Option<usize>) -> Option<usize> {
         let at = self.pipeline_for_node(state, self.cluster.known_master_of(slot)?);
         if let Some(master) = master {
-            state.routes.pipelines[master] = Some(at);
+            state.routes.pipeline_by_master[master] = Some(at);
         }
         Some(at)
     }
 
-    fn pipeline_for_node(self: &Rc<Self>, state: &mut StreamState, node: Rc<Node>) -> usize {
+    fn pipeline_for_node(self: &Rc<Self>, state: &mut StreamState, node: Rc<ClusterNode>) -> usize {
         state.pipelines.iter().position(|pipeline| Rc::ptr_eq(&pipeline.node, &node)).unwrap_or_else(|| {
             state.pipelines.push(self.new_pipeline(node));
             state.pipelines.len() - 1

@@ -19,10 +19,10 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use self::node_pipeline::{DedicatedSettings, NodePipeline};
-use self::pushes::RepeatedPushes;
-use self::queue::{PartId, ReplyQueue, ReplyState};
-use self::retry_schedule::Retries;
+use self::node_pipeline::{DedicatedLinkSetup, NodePipeline};
+use self::pushes::InvalidationsToResend;
+use self::queue::{ReplyQueue, ReplyState, SubrequestId};
+use self::retry_schedule::RetrySchedule;
 use super::control::ClientControlCommand;
 use super::flush::DeferredFlush;
 use super::map::SlotMap;
@@ -41,7 +41,7 @@ pub(super) struct ClusterStream {
     lane: Lane,
     retry_policy: Cell<RetryPolicy>,
     /// `None` if this stream shares its upstream connections with other clients.
-    dedicated: Option<DedicatedSettings>,
+    dedicated_links: Option<DedicatedLinkSetup>,
     state: RefCell<StreamState>,
     retry_wakeup: Notify,
 }
@@ -51,9 +51,9 @@ pub(super) struct ClusterStream {
 struct RouteCache {
     version: u64,
     /// `None` while a `MOVED` reply has shown the slot map to be out of date.
-    map: Option<Arc<SlotMap>>,
+    slot_map: Option<Arc<SlotMap>>,
     /// For each master in the slot map, an index into `StreamState::pipelines`; `None` until first use.
-    pipelines: Vec<Option<usize>>,
+    pipeline_by_master: Vec<Option<usize>>,
 }
 
 #[derive(Default)]
@@ -61,44 +61,52 @@ struct StreamState {
     queue: ReplyQueue,
     pipelines: Vec<NodePipeline>,
     routes: RouteCache,
-    retries: Retries,
-    pushes: RepeatedPushes,
+    retries: RetrySchedule,
+    invalidations: InvalidationsToResend,
     /// A self-reference while replies are pending, so that a redirected command still runs after its client has disconnected.
-    keep_alive: Option<Rc<ClusterStream>>,
+    self_reference: Option<Rc<ClusterStream>>,
     /// A task that checks for unresponsive nodes is running.
-    is_watched: bool,
+    has_watchdog_task: bool,
     /// A flush to the client is scheduled on the worker's flush timer.
-    is_deferred: bool,
+    is_flush_deferred: bool,
 }
 
 impl ClusterStream {
     /// Creates a stream that shares its upstream connections with other clients.
     pub(super) fn new(cluster: Rc<Cluster>, key: LinkKey, lane: Lane, retry_policy: RetryPolicy) -> ClusterStream {
-        let (dedicated, state, retry_wakeup) = Default::default();
-        ClusterStream { cluster, key, lane, retry_policy: Cell::new(retry_policy), dedicated, state, retry_wakeup }
+        let (dedicated_links, state, retry_wakeup) = Default::default();
+        ClusterStream {
+            cluster,
+            key,
+            lane,
+            retry_policy: Cell::new(retry_policy),
+            dedicated_links,
+            state,
+            retry_wakeup,
+        }
     }
 
-    /// Runs `change`, then sends the buffered commands and delivers the ready replies. Must not be called from `Sink::deliver`.
-    fn update<T>(self: &Rc<Self>, change: impl FnOnce(&mut StreamState) -> T) -> T {
+    /// Runs `change`, then sends the buffered commands and delivers the ready replies. Must not be called from `ReplySink::deliver`.
+    fn update_and_flush<T>(self: &Rc<Self>, change: impl FnOnce(&mut StreamState) -> T) -> T {
         let mut state = self.state.borrow_mut();
         let outcome = change(&mut state);
-        state.pipelines.iter_mut().for_each(NodePipeline::commit);
-        self.finish_update(&mut state);
+        state.pipelines.iter_mut().for_each(NodePipeline::send_buffered);
+        self.deliver_and_retry(&mut state);
         drop(state);
         self.flush();
         outcome
     }
 
     /// Delivers the ready replies and invalidations, and schedules retries. Call it after every change to `StreamState`.
-    fn finish_update(self: &Rc<Self>, state: &mut StreamState) {
-        state.queue.deliver_due();
-        if let Some(dedicated) = &self.dedicated {
-            state.pushes.deliver_due(state.queue.first, &*dedicated.listener);
+    fn deliver_and_retry(self: &Rc<Self>, state: &mut StreamState) {
+        state.queue.deliver_in_order();
+        if let Some(dedicated) = &self.dedicated_links {
+            state.invalidations.deliver_due(state.queue.front_seq, &*dedicated.client_listener);
         }
         if state.queue.len() == 0 {
-            state.keep_alive = None;
-        } else if self.dedicated.is_none() && state.keep_alive.is_none() {
-            state.keep_alive = Some(self.clone());
+            state.self_reference = None;
+        } else if self.dedicated_links.is_none() && state.self_reference.is_none() {
+            state.self_reference = Some(self.clone());
         }
         self.schedule_retries(state);
     }
@@ -107,7 +115,7 @@ impl ClusterStream {
     fn flush(self: &Rc<Self>) {
         if !self.state.borrow().queue.may_defer_flush() {
             self.flush_now();
-        } else if !std::mem::replace(&mut self.state.borrow_mut().is_deferred, true) {
+        } else if !std::mem::replace(&mut self.state.borrow_mut().is_flush_deferred, true) {
             self.cluster.flush_timer.add(Rc::<Self>::downgrade(self));
         }
     }
@@ -117,33 +125,41 @@ impl ClusterStream {
     }
 
     #[inline]
-    fn on_reply(self: &Rc<Self>, queue: &mut ReplyQueue, id: PartId, piece: &[u8], is_last: bool, from: &Address) {
-        if !(is_last && queue.store_short(id.command, piece)) && queue.receive(id, piece, is_last, from) {
-            self.merge_parts(queue, id.command);
+    fn on_reply(
+        self: &Rc<Self>,
+        queue: &mut ReplyQueue,
+        id: SubrequestId,
+        piece: &[u8],
+        is_last: bool,
+        from: &Address,
+    ) {
+        if !(is_last && queue.store_short_reply(id.command_seq, piece)) && queue.receive_chunk(id, piece, is_last, from)
+        {
+            self.merge_split_replies(queue, id.command_seq);
         }
     }
 
-    fn fail_part(self: &Rc<Self>, queue: &mut ReplyQueue, part_id: PartId, loss: ReplyLoss) {
+    fn fail_subrequest(self: &Rc<Self>, queue: &mut ReplyQueue, part_id: SubrequestId, loss: ReplyLoss) {
         let must_answer = matches!(self.retry_policy.get(), RetryPolicy::Deadline(_));
-        if queue.fail_part(part_id, loss, must_answer) {
-            self.merge_parts(queue, part_id.command);
+        if queue.fail_request(part_id, loss, must_answer) {
+            self.merge_split_replies(queue, part_id.command_seq);
         }
     }
 
-    fn merge_parts(self: &Rc<Self>, queue: &mut ReplyQueue, command: u64) {
-        let Some(ReplyState::Parts(split)) = queue.set(command, ReplyState::Computing) else { return };
+    fn merge_split_replies(self: &Rc<Self>, queue: &mut ReplyQueue, command: u64) {
+        let Some(ReplyState::Parts(split)) = queue.set_reply_state(command, ReplyState::Computing) else { return };
         let (resp, shared) = (self.key.resp, &self.cluster.state);
         let (merge, mut replies) = split.into_replies(|merge, replies| merge.merge_replies(replies, resp, shared));
         if let (MergeStrategy::Scan(position), [(_, reply)]) = (&merge, &mut replies[..])
-            && position.ends_first_pass(reply)
+            && position.is_last_initial_reply(reply)
         {
             let (position, reply, shared) = (*position, std::mem::take(reply), shared.clone());
             return self.spawn_reply_task(command, async move {
-                let (map, is_resharding) = shared.refresh_now().await;
-                position.end_first_pass(reply, &map, is_resharding)
+                let (map, is_resharding) = shared.refresh_slot_map().await;
+                position.finish_or_rescan(reply, &map, is_resharding)
             });
         }
-        queue.set(command, ReplyState::Complete(merge.merge_replies(replies, resp, shared)));
+        queue.set_reply_state(command, ReplyState::Complete(merge.merge_replies(replies, resp, shared)));
     }
 
     /// Awaits `reply` in a background task, and uses its output as the reply to `command`.
@@ -151,17 +167,17 @@ impl ClusterStream {
         let stream = self.clone();
         spawn_background(Box::pin(async move {
             let reply = reply.await;
-            stream.update(|state| state.queue.set(command, ReplyState::Complete(reply)));
+            stream.update_and_flush(|state| state.queue.set_reply_state(command, ReplyState::Complete(reply)));
         }));
     }
 
     /// Runs `CLIENT KILL` or `CLIENT UNBLOCK` against each upstream connection with pending replies. Returns whether any was affected.
-    pub(super) async fn control_busy_links(&self, command: ClientControlCommand) -> bool {
-        let client_id = |busy: &NodePipeline| Some((busy.node.clone(), busy.busy_link()?.upstream_id.get()));
+    pub(super) async fn kill_or_unblock_links(&self, command: ClientControlCommand) -> bool {
+        let client_id = |busy: &NodePipeline| Some((busy.node.clone(), busy.link_if_busy()?.client_id.get()));
         let busy: Vec<_> = self.state.borrow().pipelines.iter().filter_map(client_id).collect();
         let mut is_done = false;
         for (node, id) in busy.into_iter().filter(|(_, id)| *id > 0) {
-            let reply = node.links.call_as_service(0, &command.encode_for(id)).await;
+            let reply = node.links.call_as_service(0, &command.encode_with_id(id)).await;
             is_done |= reply.is_ok_and(|reply| reply == b":1\r\n");
         }
         is_done
@@ -169,7 +185,7 @@ impl ClusterStream {
 
     /// Closes the dedicated links, so that a blocked command cannot pop an element for a client that has disconnected.
     pub(super) fn close(&self) {
-        if self.dedicated.is_none() {
+        if self.dedicated_links.is_none() {
             return;
         }
         let state = &mut *self.state.borrow_mut();
@@ -182,7 +198,7 @@ impl ClusterStream {
 
 impl DeferredFlush for ClusterStream {
     fn on_flush_due(&self) {
-        self.state.borrow_mut().is_deferred = false;
+        self.state.borrow_mut().is_flush_deferred = false;
         self.flush_now();
     }
 }

@@ -6,15 +6,15 @@ use std::collections::VecDeque;
 use crate::link::PushListener;
 
 /// When more invalidations than this wait to be resent, a single "invalidate all keys" replaces them.
-const REPEATED_PUSHES_MAX: usize = 1024;
+const RESENT_INVALIDATIONS_MAX: usize = 1024;
 
 /// Invalidations to resend, each with the sequence number of the reply that it must follow. `None` invalidates all keys.
 #[derive(Default)]
-pub(super) struct RepeatedPushes(VecDeque<(u64, Option<Vec<u8>>)>);
+pub(super) struct InvalidationsToResend(VecDeque<(u64, Option<Vec<u8>>)>);
 
-impl RepeatedPushes {
+impl InvalidationsToResend {
     pub(super) fn add(&mut self, after_command: u64, mut push: Option<Vec<u8>>) {
-        if self.0.len() >= REPEATED_PUSHES_MAX {
+        if self.0.len() >= RESENT_INVALIDATIONS_MAX {
             self.0.clear();
             push = None;
         }

@@ -9,57 +9,57 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::cluster::merge::{MergeStrategy, NodeReplies};
-use crate::cluster::route::SlotParts;
+use crate::cluster::route::CommandsBySlot;
 use crate::cluster::slot::Slot;
-use crate::link::{ReplyLoss, Sink};
+use crate::link::{ReplyLoss, ReplySink};
 use lockgate_config::url::Address;
 
 /// When this many bytes of out-of-order replies are buffered, reading large replies from the nodes pauses.
-const EARLY_MAX_BYTES: usize = 4 << 20;
+const REORDER_BUFFER_MAX_BYTES: usize = 4 << 20;
 /// Replies up to this size share one buffer per batch of commands. A longer reply gets its own buffer, which is freed on delivery.
 const SHORT_REPLY_MAX_BYTES: usize = 512;
 /// Largest buffer that is kept for reuse, in bytes.
 const RETAINED_BUFFER_BYTES: usize = 8 << 10;
 /// An emptied queue keeps its allocation only if its capacity is at most this many commands.
-pub(super) const RETAINED_ENTRIES: usize = 128;
+pub(super) const RETAINED_QUEUE_CAPACITY: usize = 128;
 
 /// Restores the order of replies. Each command has a sequence number, counted from 0.
 #[derive(Default)]
 pub(super) struct ReplyQueue {
-    entries: VecDeque<StreamEntry>,
+    entries: VecDeque<PendingCommand>,
     /// The sequence number of the oldest command, whose reply is delivered next.
-    pub first: u64,
+    pub front_seq: u64,
     batches: VecDeque<RequestBatch>,
     /// The request and reply buffers of the last finished batch, kept for reuse.
-    spare: (Vec<u8>, Vec<u8>),
+    spare_buffers: (Vec<u8>, Vec<u8>),
     /// Scratch buffer that joins consecutive short replies into one write.
-    joined: Vec<u8>,
+    coalesce_buffer: Vec<u8>,
     /// Total size of the long replies that are buffered behind an earlier, missing reply.
-    early_bytes: usize,
+    out_of_order_bytes: usize,
     /// Wakers of the upstream links that stopped reading because too many out-of-order bytes are buffered.
-    stalled: Vec<Waker>,
+    backpressure_wakers: Vec<Waker>,
     /// Sinks that have received data since the last flush.
-    sinks_to_flush: SmallVec<[Rc<dyn Sink>; 2]>,
+    sinks_to_flush: SmallVec<[Rc<dyn ReplySink>; 2]>,
     /// The flush must not be delayed, because a batch has finished or a long reply or a failure was delivered.
     must_flush: bool,
 }
 
 /// Pipelined commands that were submitted together and whose replies go to the same sink.
 pub(super) struct RequestBatch {
-    pub sink: Rc<dyn Sink>,
+    pub sink: Rc<dyn ReplySink>,
     /// Fail these commands at once if their node is down, instead of waiting for it.
     pub fail_fast: bool,
     /// Commands that are still unanswered at this time fail with an error.
     pub deadline: Option<Instant>,
     /// The sequence number that follows the batch's last command.
-    end: u64,
+    end_seq: u64,
     requests: Vec<u8>,
     replies: Vec<u8>,
 }
 
-pub(super) struct StreamEntry {
+pub(super) struct PendingCommand {
     /// The command's range in the batch's request buffer.
-    pub request: Range<usize>,
+    pub request_range: Range<usize>,
     /// The hash slot that routes the command; `None` if it has no keys or is split.
     pub slot: Option<Slot>,
     pub reply_state: ReplyState,
@@ -86,9 +86,9 @@ pub(super) enum ReplyState {
 
 /// Identifies one request to a node: the command's sequence number, and the request's index if the command was split.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct PartId {
-    pub command: u64,
-    pub part: usize,
+pub(super) struct SubrequestId {
+    pub command_seq: u64,
+    pub index: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,31 +103,34 @@ pub(super) enum Destination {
 pub(super) struct SplitCommand {
     parts: Vec<CommandPart>,
     /// How many parts still wait for their replies.
-    remaining: usize,
-    merge: MergeStrategy,
+    pending_parts: usize,
+    merge_strategy: MergeStrategy,
     /// Parts that were split again during a slot migration: (index of the part, index of its first piece in `parts`, merge strategy).
-    nested: Vec<(usize, usize, MergeStrategy)>,
+    nested_splits: Vec<(usize, usize, MergeStrategy)>,
 }
 
 struct CommandPart {
     request: Vec<u8>,
-    to: Destination,
-    from: Option<Address>,
+    destination: Destination,
+    replying_node: Option<Address>,
     reply: Vec<u8>,
 }
 
 impl ReplyState {
-    pub(super) fn split(parts: impl IntoIterator<Item = (Destination, Vec<u8>)>, merge: MergeStrategy) -> ReplyState {
-        let mut split = SplitCommand { parts: Vec::new(), remaining: 0, merge, nested: Vec::new() };
-        parts.into_iter().for_each(|(to, request)| split.add(to, request));
+    pub(super) fn for_subrequests(
+        parts: impl IntoIterator<Item = (Destination, Vec<u8>)>,
+        merge_strategy: MergeStrategy,
+    ) -> ReplyState {
+        let mut split = SplitCommand { parts: Vec::new(), pending_parts: 0, merge_strategy, nested_splits: Vec::new() };
+        parts.into_iter().for_each(|(to, request)| split.add_part(to, request));
         ReplyState::Parts(Box::new(split))
     }
 
-    pub(super) fn by_slot(parts: SlotParts, merge: MergeStrategy) -> ReplyState {
-        ReplyState::split(parts.into_iter().map(|(slot, request)| (Destination::Slot(slot), request)), merge)
+    pub(super) fn for_slot_requests(parts: CommandsBySlot, merge: MergeStrategy) -> ReplyState {
+        ReplyState::for_subrequests(parts.into_iter().map(|(slot, request)| (Destination::Slot(slot), request)), merge)
     }
 
-    fn early_bytes(&self) -> usize {
+    fn buffered_bytes(&self) -> usize {
         match self {
             ReplyState::Buffering(bytes) | ReplyState::Complete(bytes) => bytes.len(),
             _ => 0,
@@ -136,9 +139,9 @@ impl ReplyState {
 }
 
 impl SplitCommand {
-    fn add(&mut self, to: Destination, request: Vec<u8>) {
-        self.parts.push(CommandPart { request, to, from: None, reply: Vec::new() });
-        self.remaining += 1;
+    fn add_part(&mut self, destination: Destination, request: Vec<u8>) {
+        self.parts.push(CommandPart { request, destination, replying_node: None, reply: Vec::new() });
+        self.pending_parts += 1;
     }
 
     /// Returns the merge strategy and one reply per original part. If a part was split again, `merged` combines its pieces' replies.
@@ -146,17 +149,17 @@ impl SplitCommand {
         self,
         merged: impl Fn(MergeStrategy, NodeReplies) -> Vec<u8>,
     ) -> (MergeStrategy, NodeReplies) {
-        let mut replies: NodeReplies = self.parts.into_iter().map(|part| (part.from, part.reply)).collect();
-        for (part, start, merge) in self.nested.into_iter().rev() {
+        let mut replies: NodeReplies = self.parts.into_iter().map(|part| (part.replying_node, part.reply)).collect();
+        for (part, start, merge) in self.nested_splits.into_iter().rev() {
             let pieces = replies.split_off(start);
             replies[part].1 = merged(merge, pieces);
         }
-        (self.merge, replies)
+        (self.merge_strategy, replies)
     }
 }
 
 /// Empties a buffer, and frees it if it is large.
-pub(super) fn recycle(buffer: &mut Vec<u8>) {
+pub(super) fn recycle_buffer(buffer: &mut Vec<u8>) {
     buffer.clear();
     if buffer.capacity() > RETAINED_BUFFER_BYTES {
         *buffer = Vec::new();
@@ -169,47 +172,53 @@ impl ReplyQueue {
     }
 
     /// The sequence number that the next pushed command gets.
-    pub(super) fn end(&self) -> u64 {
-        self.first + self.entries.len() as u64
+    pub(super) fn next_seq(&self) -> u64 {
+        self.front_seq + self.entries.len() as u64
     }
 
     /// The sequence number of the newest command that may have undelivered reply bytes in this queue.
-    pub(super) fn last_arrived(&self) -> Option<u64> {
+    pub(super) fn last_buffered_seq(&self) -> Option<u64> {
         let has_arrived =
-            |entry: &StreamEntry| !matches!(entry.reply_state, ReplyState::Pending | ReplyState::Streaming);
-        self.entries.iter().rposition(has_arrived).map(|at| self.first + at as u64)
+            |entry: &PendingCommand| !matches!(entry.reply_state, ReplyState::Pending | ReplyState::Streaming);
+        self.entries.iter().rposition(has_arrived).map(|at| self.front_seq + at as u64)
     }
 
     /// Starts a batch of commands. The caller then pushes each command and calls [`ReplyQueue::end_batch`].
-    pub(super) fn begin_batch(&mut self, bytes: &[u8], sink: Rc<dyn Sink>, fail_fast: bool, deadline: Option<Instant>) {
-        let (mut requests, replies) = std::mem::take(&mut self.spare);
+    pub(super) fn begin_batch(
+        &mut self,
+        bytes: &[u8],
+        sink: Rc<dyn ReplySink>,
+        fail_fast: bool,
+        deadline: Option<Instant>,
+    ) {
+        let (mut requests, replies) = std::mem::take(&mut self.spare_buffers);
         requests.extend_from_slice(bytes);
-        self.batches.push_back(RequestBatch { sink, fail_fast, deadline, end: u64::MAX, requests, replies });
+        self.batches.push_back(RequestBatch { sink, fail_fast, deadline, end_seq: u64::MAX, requests, replies });
     }
 
     #[inline]
-    pub(super) fn push(&mut self, entry: StreamEntry) {
-        self.early_bytes += entry.reply_state.early_bytes();
+    pub(super) fn push(&mut self, entry: PendingCommand) {
+        self.out_of_order_bytes += entry.reply_state.buffered_bytes();
         self.entries.push_back(entry);
     }
 
     /// Ends the current batch, or drops it if it is empty. `start` is the sequence number at which it began.
     pub(super) fn end_batch(&mut self, start: u64) {
-        let end = self.end();
+        let end = self.next_seq();
         match self.batches.back_mut() {
-            Some(batch) if end > start => batch.end = end,
+            Some(batch) if end > start => batch.end_seq = end,
             _ => drop(self.batches.pop_back()),
         }
     }
 
     /// Drops all commands without notifying their sinks.
     pub(super) fn clear(&mut self) {
-        *self = ReplyQueue { first: self.end(), ..ReplyQueue::default() };
+        *self = ReplyQueue { front_seq: self.next_seq(), ..ReplyQueue::default() };
     }
 
     /// Converts a sequence number to an index into `entries`. The index is out of range if the command has left the queue.
     fn index_of(&self, command: u64) -> usize {
-        usize::try_from(command.wrapping_sub(self.first)).unwrap_or(usize::MAX)
+        usize::try_from(command.wrapping_sub(self.front_seq)).unwrap_or(usize::MAX)
     }
 
     fn reply_state(&mut self, command: u64) -> Option<&mut ReplyState> {
@@ -218,19 +227,19 @@ impl ReplyQueue {
 
     #[inline]
     fn batch_index(&self, command: u64) -> usize {
-        if self.batches.len() == 1 { 0 } else { self.batches.partition_point(|batch| batch.end <= command) }
+        if self.batches.len() == 1 { 0 } else { self.batches.partition_point(|batch| batch.end_seq <= command) }
     }
 
-    pub(super) fn batch(&self, command: u64) -> Option<&RequestBatch> {
+    pub(super) fn batch_of(&self, command: u64) -> Option<&RequestBatch> {
         self.batches.get(self.batch_index(command))
     }
 
-    pub(super) fn sinks(&self) -> impl Iterator<Item = &Rc<dyn Sink>> {
+    pub(super) fn sinks(&self) -> impl Iterator<Item = &Rc<dyn ReplySink>> {
         self.batches.iter().map(|batch| &batch.sink)
     }
 
     /// How many node requests must be sent for `command`: one, several if it is split, or none if Lockgate answers it.
-    pub(super) fn parts(&mut self, command: u64) -> usize {
+    pub(super) fn subrequest_count(&mut self, command: u64) -> usize {
         match self.reply_state(command) {
             Some(ReplyState::Pending) => 1,
             Some(ReplyState::Parts(split)) => split.parts.len(),
@@ -239,60 +248,67 @@ impl ReplyQueue {
     }
 
     /// The destination and bytes of a request; `None` if its reply is no longer needed.
-    pub(super) fn request(&self, part_id: PartId) -> Option<(Destination, &[u8])> {
-        let entry = self.entries.get(self.index_of(part_id.command))?;
+    pub(super) fn pending_request(&self, part_id: SubrequestId) -> Option<(Destination, &[u8])> {
+        let entry = self.entries.get(self.index_of(part_id.command_seq))?;
         match &entry.reply_state {
-            ReplyState::Parts(split) => split.parts.get(part_id.part).map(|part| (part.to.clone(), &*part.request)),
+            ReplyState::Parts(split) => {
+                split.parts.get(part_id.index).map(|part| (part.destination.clone(), &*part.request))
+            }
             ReplyState::Pending | ReplyState::Streaming | ReplyState::Buffering(_) => {
                 let to = entry.slot.map_or(Destination::DefaultNode, Destination::Slot);
-                Some((to, &self.batch(part_id.command)?.requests[entry.request.clone()]))
+                Some((to, &self.batch_of(part_id.command_seq)?.requests[entry.request_range.clone()]))
             }
             _ => None,
         }
     }
 
     /// Whether the client's command can be answered even if this request's node never replies, as `INFO` can.
-    pub(super) fn is_optional(&self, part_id: PartId) -> bool {
-        let state = self.entries.get(self.index_of(part_id.command)).map(|entry| &entry.reply_state);
-        matches!(state, Some(ReplyState::Parts(split)) if split.merge.tolerates_missing_nodes())
+    pub(super) fn is_reply_optional(&self, part_id: SubrequestId) -> bool {
+        let state = self.entries.get(self.index_of(part_id.command_seq)).map(|entry| &entry.reply_state);
+        matches!(state, Some(ReplyState::Parts(split)) if split.merge_strategy.tolerates_missing_nodes())
     }
 
     /// Reroutes a request to the slot that a `MOVED` reply reported.
-    pub(super) fn correct_slot(&mut self, part_id: PartId, slot: Slot) {
-        let Some(entry) = self.entries.get_mut(self.index_of(part_id.command)) else { return };
+    pub(super) fn set_request_slot(&mut self, part_id: SubrequestId, slot: Slot) {
+        let Some(entry) = self.entries.get_mut(self.index_of(part_id.command_seq)) else { return };
         match &mut entry.reply_state {
-            ReplyState::Parts(split) => split.parts[part_id.part].to = Destination::Slot(slot),
+            ReplyState::Parts(split) => split.parts[part_id.index].destination = Destination::Slot(slot),
             _ => entry.slot = Some(slot),
         }
     }
 
     /// Replaces one request with the smaller requests `pieces`, and returns their indices within the command.
-    pub(super) fn split(&mut self, part_id: PartId, pieces: SlotParts, merge: MergeStrategy) -> Range<usize> {
+    pub(super) fn split_request(
+        &mut self,
+        part_id: SubrequestId,
+        pieces: CommandsBySlot,
+        merge: MergeStrategy,
+    ) -> Range<usize> {
         let count = pieces.len();
-        let Some(ReplyState::Parts(split)) = self.reply_state(part_id.command) else {
-            self.set(part_id.command, ReplyState::by_slot(pieces, merge));
+        let Some(ReplyState::Parts(split)) = self.reply_state(part_id.command_seq) else {
+            self.set_reply_state(part_id.command_seq, ReplyState::for_slot_requests(pieces, merge));
             return 0..count;
         };
         let start = split.parts.len();
-        split.nested.push((part_id.part, start, merge));
-        pieces.into_iter().for_each(|(slot, request)| split.add(Destination::Slot(slot), request));
-        split.remaining -= 1;
+        split.nested_splits.push((part_id.index, start, merge));
+        pieces.into_iter().for_each(|(slot, request)| split.add_part(Destination::Slot(slot), request));
+        split.pending_parts -= 1;
         start..start + count
     }
 
-    pub(super) fn set(&mut self, command: u64, reply_state: ReplyState) -> Option<ReplyState> {
-        let added = reply_state.early_bytes();
+    pub(super) fn set_reply_state(&mut self, command: u64, reply_state: ReplyState) -> Option<ReplyState> {
+        let added = reply_state.buffered_bytes();
         let old = std::mem::replace(self.reply_state(command)?, reply_state);
-        self.early_bytes = self.early_bytes + added - old.early_bytes();
+        self.out_of_order_bytes = self.out_of_order_bytes + added - old.buffered_bytes();
         Some(old)
     }
 
     /// Fast path: stores a short, complete reply without allocating. If this returns `false`, call [`ReplyQueue::receive_chunk`].
     #[inline]
-    pub(super) fn store_short(&mut self, command: u64, reply: &[u8]) -> bool {
+    pub(super) fn store_short_reply(&mut self, command: u64, reply: &[u8]) -> bool {
         let (entry, batch) = (self.index_of(command), self.batch_index(command));
         match (self.entries.get_mut(entry), self.batches.get_mut(batch)) {
-            (Some(StreamEntry { reply_state: reply_state @ ReplyState::Pending, .. }), Some(batch))
+            (Some(PendingCommand { reply_state: reply_state @ ReplyState::Pending, .. }), Some(batch))
                 if reply.len() <= SHORT_REPLY_MAX_BYTES =>
             {
                 *reply_state = ReplyState::Short(batch.replies.len()..batch.replies.len() + reply.len());
@@ -304,18 +320,24 @@ impl ReplyQueue {
     }
 
     /// Buffers or delivers a chunk of a reply. Returns `true` if a split command now has all its replies.
-    pub(super) fn receive(&mut self, part_id: PartId, piece: &[u8], is_complete: bool, sender: &Address) -> bool {
-        let is_front = part_id.command == self.first;
-        let Some(reply_state) = self.reply_state(part_id.command) else { return false };
+    pub(super) fn receive_chunk(
+        &mut self,
+        part_id: SubrequestId,
+        piece: &[u8],
+        is_complete: bool,
+        sender: &Address,
+    ) -> bool {
+        let is_front = part_id.command_seq == self.front_seq;
+        let Some(reply_state) = self.reply_state(part_id.command_seq) else { return false };
         let mut bytes = match reply_state {
             ReplyState::Parts(split) => {
-                let part = &mut split.parts[part_id.part];
+                let part = &mut split.parts[part_id.index];
                 part.reply.extend_from_slice(piece);
                 if is_complete {
-                    part.from = split.merge.tolerates_missing_nodes().then(|| sender.clone());
-                    split.remaining -= 1;
+                    part.replying_node = split.merge_strategy.tolerates_missing_nodes().then(|| sender.clone());
+                    split.pending_parts -= 1;
                 }
-                return split.remaining == 0;
+                return split.pending_parts == 0;
             }
             ReplyState::Pending | ReplyState::Streaming if is_front => {
                 *reply_state = ReplyState::Streaming;
@@ -328,19 +350,19 @@ impl ReplyQueue {
         };
         bytes.extend_from_slice(piece);
         *reply_state = if is_complete { ReplyState::Complete(bytes) } else { ReplyState::Buffering(bytes) };
-        self.early_bytes += piece.len();
+        self.out_of_order_bytes += piece.len();
         false
     }
 
     /// Records that a request will get no reply. Returns `true` if a split command is now ready to merge. With `must_answer`, the caller
     /// gets a `TRYAGAIN` error instead of a lost-reply notification.
-    pub(super) fn fail_part(&mut self, part_id: PartId, loss: ReplyLoss, must_answer: bool) -> bool {
+    pub(super) fn fail_request(&mut self, part_id: SubrequestId, loss: ReplyLoss, must_answer: bool) -> bool {
         const SILENT: &[u8] = b"-TRYAGAIN a node of the cluster does not answer\r\n";
-        let lost = match (self.reply_state(part_id.command), loss) {
-            (Some(ReplyState::Parts(split)), _) if split.merge.tolerates_missing_nodes() => {
-                split.parts[part_id.part].reply = SILENT.to_vec();
-                split.remaining -= 1;
-                return split.remaining == 0;
+        let lost = match (self.reply_state(part_id.command_seq), loss) {
+            (Some(ReplyState::Parts(split)), _) if split.merge_strategy.tolerates_missing_nodes() => {
+                split.parts[part_id.index].reply = SILENT.to_vec();
+                split.pending_parts -= 1;
+                return split.pending_parts == 0;
             }
             (Some(ReplyState::Streaming), loss) => ReplyState::Lost(loss.into(), true),
             (Some(ReplyState::Short(_) | ReplyState::Complete(_) | ReplyState::Computing), _) => return false,
@@ -352,31 +374,33 @@ impl ReplyQueue {
             }
             (_, loss) => ReplyState::Lost(loss.into(), false),
         };
-        self.set(part_id.command, lost);
+        self.set_reply_state(part_id.command_seq, lost);
         false
     }
 
     /// Discards the partial reply to a request before a retry. Returns `false` if the sink has already received some of it.
-    pub(super) fn rewind(&mut self, part_id: PartId) -> bool {
-        match self.reply_state(part_id.command) {
-            Some(ReplyState::Parts(split)) => split.parts[part_id.part].reply.clear(),
-            Some(ReplyState::Pending | ReplyState::Buffering(_)) => _ = self.set(part_id.command, ReplyState::Pending),
+    pub(super) fn discard_partial_reply(&mut self, part_id: SubrequestId) -> bool {
+        match self.reply_state(part_id.command_seq) {
+            Some(ReplyState::Parts(split)) => split.parts[part_id.index].reply.clear(),
+            Some(ReplyState::Pending | ReplyState::Buffering(_)) => {
+                _ = self.set_reply_state(part_id.command_seq, ReplyState::Pending)
+            }
             _ => return false,
         }
         true
     }
 
     /// Delivers the replies at the front of the queue, up to the first one that has not arrived.
-    pub(super) fn deliver_due(&mut self) {
+    pub(super) fn deliver_in_order(&mut self) {
         while let Some(front) = self.entries.front() {
             match front.reply_state {
-                ReplyState::Short(_) => self.deliver_short(),
+                ReplyState::Short(_) => self.deliver_short_replies(),
                 ReplyState::Complete(_) | ReplyState::Buffering(_) | ReplyState::Lost(..) => {
-                    match self.set(self.first, ReplyState::Streaming) {
+                    match self.set_reply_state(self.front_seq, ReplyState::Streaming) {
                         Some(ReplyState::Complete(reply)) => self.deliver_front(true, |sink| sink.deliver(&reply, 1)),
                         Some(ReplyState::Buffering(piece)) => self.deliver_front(false, |sink| sink.deliver(&piece, 0)),
                         Some(ReplyState::Lost(loss, is_partial)) => {
-                            self.deliver_front(true, |sink| sink.on_lost(1, is_partial, &loss))
+                            self.deliver_front(true, |sink| sink.on_replies_lost(1, is_partial, &loss))
                         }
                         _ => {}
                     }
@@ -384,46 +408,46 @@ impl ReplyQueue {
                 _ => break,
             }
         }
-        if !self.stalled.is_empty() {
-            self.stalled.drain(..).for_each(Waker::wake);
+        if !self.backpressure_wakers.is_empty() {
+            self.backpressure_wakers.drain(..).for_each(Waker::wake);
         }
     }
 
     /// Joins the consecutive short replies at the front of the queue, and delivers them in one write.
-    fn deliver_short(&mut self) {
+    fn deliver_short_replies(&mut self) {
         let batch = &self.batches[0];
         let mut count = 0_u32;
-        for entry in self.entries.iter().take(self.index_of(batch.end)) {
+        for entry in self.entries.iter().take(self.index_of(batch.end_seq)) {
             let ReplyState::Short(range) = &entry.reply_state else { break };
-            self.joined.extend_from_slice(&batch.replies[range.clone()]);
+            self.coalesce_buffer.extend_from_slice(&batch.replies[range.clone()]);
             count += 1;
         }
-        batch.sink.deliver(&self.joined, count);
-        recycle(&mut self.joined);
-        self.advance(count);
+        batch.sink.deliver(&self.coalesce_buffer, count);
+        recycle_buffer(&mut self.coalesce_buffer);
+        self.pop_delivered(count);
     }
 
-    fn deliver_front(&mut self, is_last_piece: bool, deliver: impl FnOnce(&dyn Sink)) {
+    fn deliver_front(&mut self, is_last_piece: bool, deliver: impl FnOnce(&dyn ReplySink)) {
         deliver(&*self.batches[0].sink);
         self.must_flush = true;
-        self.advance(u32::from(is_last_piece));
+        self.pop_delivered(u32::from(is_last_piece));
     }
 
     /// Removes `count` delivered replies from the front, and marks the first batch's sink for a flush.
-    fn advance(&mut self, count: u32) {
+    fn pop_delivered(&mut self, count: u32) {
         self.entries.drain(..count as usize);
-        self.first += u64::from(count);
+        self.front_seq += u64::from(count);
         let batch = &self.batches[0];
         if !self.sinks_to_flush.last().is_some_and(|last| Rc::ptr_eq(last, &batch.sink)) {
             self.sinks_to_flush.push(batch.sink.clone());
         }
-        if batch.end == self.first
+        if batch.end_seq == self.front_seq
             && let Some(RequestBatch { mut requests, mut replies, .. }) = self.batches.pop_front()
         {
-            recycle(&mut requests);
-            recycle(&mut replies);
-            (self.spare, self.must_flush) = ((requests, replies), true);
-            if self.entries.is_empty() && self.entries.capacity() > RETAINED_ENTRIES {
+            recycle_buffer(&mut requests);
+            recycle_buffer(&mut replies);
+            (self.spare_buffers, self.must_flush) = ((requests, replies), true);
+            if self.entries.is_empty() && self.entries.capacity() > RETAINED_QUEUE_CAPACITY {
                 (self.entries, self.batches) = Default::default();
             }
         }
@@ -434,7 +458,7 @@ impl ReplyQueue {
         !self.must_flush && !self.sinks_to_flush.is_empty()
     }
 
-    pub(super) fn pop_sink_to_flush(&mut self) -> Option<Rc<dyn Sink>> {
+    pub(super) fn pop_sink_to_flush(&mut self) -> Option<Rc<dyn ReplySink>> {
         self.must_flush = false;
         self.sinks_to_flush.pop()
     }
@@ -443,7 +467,7 @@ impl ReplyQueue {
     pub(super) fn has_room(&self, carries_next_reply: bool) -> bool {
         match self.batches.front() {
             Some(batch) if carries_next_reply => batch.sink.has_room(),
-            _ => self.early_bytes < EARLY_MAX_BYTES,
+            _ => self.out_of_order_bytes < REORDER_BUFFER_MAX_BYTES,
         }
     }
 
@@ -451,7 +475,7 @@ impl ReplyQueue {
     pub(super) fn wake_when_room(&mut self, carries_next_reply: bool, waker: &Waker) {
         match self.batches.front() {
             Some(batch) if carries_next_reply => batch.sink.wake_when_room(waker),
-            _ => self.stalled.push(waker.clone()),
+            _ => self.backpressure_wakers.push(waker.clone()),
         }
     }
 }

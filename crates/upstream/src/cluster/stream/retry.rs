@@ -4,14 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::node_pipeline::NodePipeline;
-use super::queue::{Destination, PartId, ReplyQueue};
-use super::retry_schedule::{Retries, RetryMode};
+use super::queue::{Destination, ReplyQueue, SubrequestId};
+use super::retry_schedule::{RetryMode, RetrySchedule};
 use super::{ClusterStream, StreamState};
 use crate::cluster::redirect::Redirect;
 use crate::cluster::route::{can_run_on_any_node, split_per_key};
 use crate::link::{ReplyLoss, RetryPolicy};
 use lockgate_config::url::Address;
-use lockgate_resp::commands::lock_writes::is_script;
+use lockgate_resp::commands::lock_writes::is_script_command;
 use lockgate_resp::protocol::args::args;
 use lockgate_telemetry::panic_guard::spawn_background;
 
@@ -22,9 +22,9 @@ const REDIRECT_LOOP_ERROR: &[u8] =
 
 impl StreamState {
     /// Whether every request still in flight belongs to a command that the client already has an answer to.
-    fn is_drained(&self) -> bool {
-        let mut in_flight = self.pipelines.iter().flat_map(NodePipeline::parts_in_flight);
-        in_flight.all(|part_id| part_id.command < self.queue.first)
+    fn has_no_awaited_replies(&self) -> bool {
+        let mut in_flight = self.pipelines.iter().flat_map(NodePipeline::requests_in_flight);
+        in_flight.all(|part_id| part_id.command_seq < self.queue.front_seq)
     }
 }
 
@@ -33,29 +33,29 @@ impl ClusterStream {
     pub(super) fn on_error_reply(
         self: &Rc<Self>,
         queue: &mut ReplyQueue,
-        retries: &mut Retries,
-        part_id: PartId,
+        retries: &mut RetrySchedule,
+        part_id: SubrequestId,
         line: &[u8],
         sender: &Address,
     ) {
-        let Some((to, request)) = queue.request(part_id) else { return };
-        let redirect = match (args(request).next().is_some_and(is_script), to) {
-            (true, Destination::Slot(slot)) => Redirect::parse_from_script(line, sender, Some(slot)),
-            (true, _) => Redirect::parse_from_script(line, sender, None),
+        let Some((to, request)) = queue.pending_request(part_id) else { return };
+        let redirect = match (args(request).next().is_some_and(is_script_command), to) {
+            (true, Destination::Slot(slot)) => Redirect::parse_script_error(line, sender, Some(slot)),
+            (true, _) => Redirect::parse_script_error(line, sender, None),
             (false, _) => Redirect::parse(line, sender),
         };
         let (mode, limit, last_reply) = match redirect {
             None => return self.on_reply(queue, part_id, line, true, sender),
             Some(Redirect::Moved(slot, address)) => {
                 self.cluster.record_moved(slot, &address);
-                queue.correct_slot(part_id, slot);
+                queue.set_request_slot(part_id, slot);
                 (RetryMode::Reroute, REDIRECT_TIMEOUT, REDIRECT_LOOP_ERROR)
             }
             Some(Redirect::Ask(address)) => (RetryMode::Asking(address), REDIRECT_TIMEOUT, REDIRECT_LOOP_ERROR),
-            Some(Redirect::TryAgain) => (RetryMode::Migrating, self.cluster.hold_timeout(), line),
+            Some(Redirect::TryAgain) => (RetryMode::Migrating, self.cluster.retry_timeout(), line),
             Some(Redirect::ClusterDown | Redirect::NotMaster) => {
-                self.cluster.state.mark_map_suspect();
-                (RetryMode::Later, self.hold_timeout(queue, part_id), line)
+                self.cluster.state.mark_map_stale();
+                (RetryMode::Later, self.node_down_timeout(queue, part_id), line)
             }
         };
         if !retries.add(queue, part_id, mode, limit) {
@@ -64,14 +64,14 @@ impl ClusterStream {
     }
 
     /// Handles a request that was not sent or whose link broke. It is retried if it has not run or is safe to run twice.
-    pub(super) fn on_part_lost(
+    pub(super) fn on_request_lost(
         self: &Rc<Self>,
         queue: &mut ReplyQueue,
-        retries: &mut Retries,
-        part_id: PartId,
+        retries: &mut RetrySchedule,
+        part_id: SubrequestId,
         loss: ReplyLoss,
     ) {
-        let Some((to, request)) = queue.request(part_id) else { return };
+        let Some((to, request)) = queue.pending_request(part_id) else { return };
         let name = args(request).next().unwrap_or_default();
         let is_keyless = to == Destination::DefaultNode && can_run_on_any_node(name);
         let may_repeat = match loss {
@@ -81,35 +81,37 @@ impl ClusterStream {
             }
             ReplyLoss::Refused(_) => false,
         };
-        let has_other_node = is_keyless && self.cluster.default_node().is_some_and(|node| node.links.is_available());
-        let limit = if has_other_node { self.cluster.hold_timeout() } else { self.hold_timeout(queue, part_id) };
-        if !(may_repeat && queue.rewind(part_id) && retries.add(queue, part_id, RetryMode::Later, limit)) {
-            self.fail_part(queue, part_id, loss);
+        let has_other_node = is_keyless && self.cluster.keyless_node().is_some_and(|node| node.links.is_available());
+        let limit = if has_other_node { self.cluster.retry_timeout() } else { self.node_down_timeout(queue, part_id) };
+        if !(may_repeat && queue.discard_partial_reply(part_id) && retries.add(queue, part_id, RetryMode::Later, limit))
+        {
+            self.fail_subrequest(queue, part_id, loss);
         }
     }
 
     /// How long a request waits for a node that is down.
-    fn hold_timeout(&self, queue: &mut ReplyQueue, part_id: PartId) -> Duration {
-        let fail_fast = queue.is_optional(part_id) || queue.batch(part_id.command).is_some_and(|batch| batch.fail_fast);
+    fn node_down_timeout(&self, queue: &mut ReplyQueue, part_id: SubrequestId) -> Duration {
+        let fail_fast = queue.is_reply_optional(part_id)
+            || queue.batch_of(part_id.command_seq).is_some_and(|batch| batch.fail_fast);
         let is_held = self.retry_policy.get() == RetryPolicy::Hold && !fail_fast;
-        if is_held { self.cluster.hold_timeout() } else { Duration::ZERO }
+        if is_held { self.cluster.retry_timeout() } else { Duration::ZERO }
     }
 
     /// Starts or wakes the retry task if requests wait to be resent or commands are paused.
     pub(super) fn schedule_retries(self: &Rc<Self>, state: &mut StreamState) {
-        if !state.retries.is_holding() {
+        if !state.retries.is_sending_paused() {
             return;
         }
-        if !std::mem::replace(&mut state.retries.has_task, true) {
-            spawn_background(Box::pin(self.clone().retry()));
-        } else if !state.retries.due.is_empty() || state.is_drained() {
+        if !std::mem::replace(&mut state.retries.has_retry_task, true) {
+            spawn_background(Box::pin(self.clone().run_retry_loop()));
+        } else if !state.retries.pending.is_empty() || state.has_no_awaited_replies() {
             self.retry_wakeup.notify_one();
         }
     }
 
-    async fn retry(self: Rc<Self>) {
-        while self.update(|state| self.release_held(state)) {
-            if self.state.borrow().retries.due.is_empty() {
+    async fn run_retry_loop(self: Rc<Self>) {
+        while self.update_and_flush(|state| self.send_paused_commands(state)) {
+            if self.state.borrow().retries.pending.is_empty() {
                 self.retry_wakeup.notified().await;
                 continue;
             }
@@ -117,21 +119,21 @@ impl ClusterStream {
             if !pause.is_zero() {
                 let _ = tokio::time::timeout(pause, self.cluster.wait_for_map_change()).await;
             }
-            self.update(|state| self.resend(state));
+            self.update_and_flush(|state| self.resend(state));
         }
     }
 
     /// Sends the paused commands once all earlier commands have replies. Returns `false` when the retry task can exit.
-    fn release_held(self: &Rc<Self>, state: &mut StreamState) -> bool {
-        if !state.retries.due.is_empty() || !state.is_drained() {
+    fn send_paused_commands(self: &Rc<Self>, state: &mut StreamState) -> bool {
+        if !state.retries.pending.is_empty() || !state.has_no_awaited_replies() {
             return true;
         }
         self.update_routes(state);
-        let held_from = std::mem::take(&mut state.retries).held_from.unwrap_or(u64::MAX);
-        for command in held_from..state.queue.end() {
+        let held_from = std::mem::take(&mut state.retries).paused_from_seq.unwrap_or(u64::MAX);
+        for command in held_from..state.queue.next_seq() {
             self.send_command(state, command);
-            if state.retries.is_holding() {
-                (state.retries.held_from, state.retries.has_task) = (Some(command + 1), true);
+            if state.retries.is_sending_paused() {
+                (state.retries.paused_from_seq, state.retries.has_retry_task) = (Some(command + 1), true);
                 return true;
             }
         }
@@ -140,16 +142,16 @@ impl ClusterStream {
 
     fn resend(self: &Rc<Self>, state: &mut StreamState) {
         self.update_routes(state);
-        for (part_id, mode) in std::mem::take(&mut state.retries.due) {
+        for (part_id, mode) in std::mem::take(&mut state.retries.pending) {
             if mode == RetryMode::Migrating
-                && state.retries.has_waited_too_long(part_id)
-                && let Some((_, request)) = state.queue.request(part_id)
+                && state.retries.should_split_per_key(part_id)
+                && let Some((_, request)) = state.queue.pending_request(part_id)
                 && let Some((pieces, merge)) = split_per_key(request)
             {
-                let parts = state.queue.split(part_id, pieces, merge);
-                parts.for_each(|part| self.send_part(state, PartId { part, ..part_id }, None));
+                let parts = state.queue.split_request(part_id, pieces, merge);
+                parts.for_each(|index| self.send_subrequest(state, SubrequestId { index, ..part_id }, None));
             } else {
-                self.send_part(state, part_id, if let RetryMode::Asking(to) = &mode { Some(to) } else { None });
+                self.send_subrequest(state, part_id, if let RetryMode::Asking(to) = &mode { Some(to) } else { None });
             }
         }
     }

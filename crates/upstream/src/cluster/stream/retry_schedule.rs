@@ -5,28 +5,28 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::queue::{PartId, ReplyQueue};
+use super::queue::{ReplyQueue, SubrequestId};
 use lockgate_config::url::Address;
 use lockgate_core::domain::FastMap;
 use lockgate_core::testing::injected_bug;
 
 /// A request's retry timeout restarts if two failures are this far apart, because the request was blocking on its node in between.
-const FAILURE_SERIES_GAP: Duration = Duration::from_secs(1);
+const RETRY_WINDOW_RESET_AFTER: Duration = Duration::from_secs(1);
 /// The initial retry backoff, which doubles with each retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// How long a command whose keys are on two nodes waits for the migration before it is split into single keys.
-const SPLIT_AFTER: Duration = Duration::from_millis(50);
+const MIGRATION_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// The requests that wait to be resent. While any do, new commands are paused, so that they keep their order.
 #[derive(Default)]
-pub(super) struct Retries {
-    pub due: BTreeMap<PartId, RetryMode>,
+pub(super) struct RetrySchedule {
+    pub pending: BTreeMap<SubrequestId, RetryMode>,
     /// The times of each request's first and latest failure.
-    failures: FastMap<PartId, (Instant, Instant)>,
+    failure_times: FastMap<SubrequestId, (Instant, Instant)>,
     /// Commands with this sequence number or a higher one are not sent until the retries finish.
-    pub held_from: Option<u64>,
-    pub has_task: bool,
+    pub paused_from_seq: Option<u64>,
+    pub has_retry_task: bool,
     backoff_count: u32,
 }
 
@@ -42,41 +42,41 @@ pub(super) enum RetryMode {
     Migrating,
 }
 
-impl Retries {
-    pub(super) fn is_holding(&self) -> bool {
-        self.held_from.is_some()
+impl RetrySchedule {
+    pub(super) fn is_sending_paused(&self) -> bool {
+        self.paused_from_seq.is_some()
     }
 
-    pub(super) fn hold_from(&mut self, command: u64) {
-        self.held_from.get_or_insert(command);
+    pub(super) fn pause_sending_from(&mut self, command: u64) {
+        self.paused_from_seq.get_or_insert(command);
     }
 
     /// Schedules a retry. Returns `false` if the request has already been failing for `limit`.
-    pub(super) fn add(&mut self, queue: &ReplyQueue, part_id: PartId, mode: RetryMode, limit: Duration) -> bool {
+    pub(super) fn add(&mut self, queue: &ReplyQueue, part_id: SubrequestId, mode: RetryMode, limit: Duration) -> bool {
         if limit.is_zero() {
             return false;
         }
         let now = Instant::now();
-        let (first, last) = self.failures.entry(part_id).or_insert((now, now));
-        if now - std::mem::replace(last, now) > FAILURE_SERIES_GAP {
+        let (first, last) = self.failure_times.entry(part_id).or_insert((now, now));
+        if now - std::mem::replace(last, now) > RETRY_WINDOW_RESET_AFTER {
             *first = now;
         }
         if now - *first > limit {
             return false;
         }
-        self.due.insert(part_id, mode);
-        self.hold_from(queue.end());
+        self.pending.insert(part_id, mode);
+        self.pause_sending_from(queue.next_seq());
         true
     }
 
     /// Whether a request has waited so long for a migration that it should be split into single keys.
-    pub(super) fn has_waited_too_long(&self, part_id: PartId) -> bool {
-        let Some((first, last)) = self.failures.get(&part_id) else { return false };
-        *last - *first > SPLIT_AFTER || injected_bug("split-on-first-tryagain")
+    pub(super) fn should_split_per_key(&self, part_id: SubrequestId) -> bool {
+        let Some((first, last)) = self.failure_times.get(&part_id) else { return false };
+        *last - *first > MIGRATION_WAIT_MAX || injected_bug("split-on-first-tryagain")
     }
 
     pub(super) fn next_backoff(&mut self) -> Duration {
-        if self.due.values().all(|mode| matches!(mode, RetryMode::Reroute | RetryMode::Asking(_))) {
+        if self.pending.values().all(|mode| matches!(mode, RetryMode::Reroute | RetryMode::Asking(_))) {
             return Duration::ZERO;
         }
         self.backoff_count = self.backoff_count.saturating_add(1);

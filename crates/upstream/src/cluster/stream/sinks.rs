@@ -4,45 +4,50 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::task::Waker;
 
-use super::node_pipeline::{DedicatedSettings, NodePipeline};
-use super::queue::RETAINED_ENTRIES;
+use super::node_pipeline::{DedicatedLinkSetup, NodePipeline};
+use super::queue::RETAINED_QUEUE_CAPACITY;
 use super::{ClusterStream, StreamState};
-use crate::cluster::nodes::Node;
-use crate::link::{PushListener, ReplyLoss, Sink};
+use crate::cluster::nodes::ClusterNode;
+use crate::link::{PushListener, ReplyLoss, ReplySink};
 use lockgate_core::testing::injected_bug;
 
 impl ClusterStream {
     /// Makes this stream use its own upstream connections. Each connection first sends `preamble`; push messages go to `listener`.
-    pub fn with_dedicated_links(mut self, preamble: Option<Vec<u8>>, listener: Rc<dyn PushListener>) -> Rc<Self> {
+    pub fn with_dedicated_links(
+        mut self,
+        setup_command: Option<Vec<u8>>,
+        client_listener: Rc<dyn PushListener>,
+    ) -> Rc<Self> {
         Rc::new_cyclic(|stream| {
-            let push_listener = Rc::new(OrderedPushes { stream: stream.clone(), listener: listener.clone() });
-            self.dedicated = Some(DedicatedSettings { preamble, push_listener, listener });
+            let ordering_listener =
+                Rc::new(PushOrderingListener { stream: stream.clone(), listener: client_listener.clone() });
+            self.dedicated_links = Some(DedicatedLinkSetup { setup_command, ordering_listener, client_listener });
             self
         })
     }
 
-    pub(super) fn new_pipeline(self: &Rc<Self>, node: Rc<Node>) -> NodePipeline {
-        let pool = node.links.pool(self.key.clone()).lane(self.lane);
-        NodePipeline::new(Rc::new(NodeSink { stream: Rc::downgrade(self), node: node.clone() }), pool, node)
+    pub(super) fn new_pipeline(self: &Rc<Self>, node: Rc<ClusterNode>) -> NodePipeline {
+        let pool = node.links.pool(self.key.clone()).for_lane(self.lane);
+        NodePipeline::new(Rc::new(NodeReplySink { stream: Rc::downgrade(self), node: node.clone() }), pool, node)
     }
 }
 
 impl StreamState {
     /// Whether the node pipeline at index `at` owes the reply that the client needs next.
     fn carries_next_reply(&self, at: usize) -> bool {
-        self.pipelines[at].parts_in_flight().any(|part_id| part_id.command == self.queue.first)
+        self.pipelines[at].requests_in_flight().any(|part_id| part_id.command_seq == self.queue.front_seq)
     }
 }
 
 /// Receives one node's replies and passes them to the client's `ClusterStream`.
-struct NodeSink {
+struct NodeReplySink {
     stream: Weak<ClusterStream>,
-    node: Rc<Node>,
+    node: Rc<ClusterNode>,
 }
 
-impl NodeSink {
+impl NodeReplySink {
     /// Calls `act` with the stream, the stream's state and the index of this node's pipeline. `None` if the stream is gone.
-    fn with_state<T>(&self, act: impl FnOnce(&Rc<ClusterStream>, &mut StreamState, usize) -> T) -> Option<T> {
+    fn with_stream_state<T>(&self, act: impl FnOnce(&Rc<ClusterStream>, &mut StreamState, usize) -> T) -> Option<T> {
         let stream = self.stream.upgrade()?;
         let mut state = stream.state.borrow_mut();
         let at = state.pipelines.iter().position(|pipeline| Rc::ptr_eq(&pipeline.node, &self.node))?;
@@ -50,23 +55,26 @@ impl NodeSink {
     }
 }
 
-impl Sink for NodeSink {
+impl ReplySink for NodeReplySink {
     fn deliver(&self, mut bytes: &[u8], _completed: u32) {
-        self.with_state(|stream, StreamState { queue, pipelines, retries, .. }, at| {
+        self.with_stream_state(|stream, StreamState { queue, pipelines, retries, .. }, at| {
             let (pipeline, sender) = (&mut pipelines[at], &self.node.address);
             while let (Some(kind), Some(&part_id)) = (bytes.first(), pipeline.in_flight.front()) {
-                let is_error =
-                    if pipeline.scanner.is_at_boundary() { *kind == b'-' } else { !pipeline.error.is_empty() };
+                let is_error = if pipeline.scanner.is_between_frames() {
+                    *kind == b'-'
+                } else {
+                    !pipeline.partial_error_reply.is_empty()
+                };
                 // Cannot fail: the upstream link has already parsed these bytes.
-                let Ok((length, is_complete)) = pipeline.scanner.scan_one(bytes) else { break };
+                let Ok((length, is_complete)) = pipeline.scanner.scan_one_frame(bytes) else { break };
                 let piece;
                 (piece, bytes) = bytes.split_at(length);
                 if is_complete {
                     pipeline.in_flight.pop_front();
                 }
                 if is_error {
-                    pipeline.error.extend_from_slice(piece);
-                    let line = is_complete.then(|| std::mem::take(&mut pipeline.error));
+                    pipeline.partial_error_reply.extend_from_slice(piece);
+                    let line = is_complete.then(|| std::mem::take(&mut pipeline.partial_error_reply));
                     if let Some((line, part_id)) = line.zip(part_id) {
                         stream.on_error_reply(queue, retries, part_id, &line, sender);
                     }
@@ -74,7 +82,7 @@ impl Sink for NodeSink {
                     stream.on_reply(queue, part_id, piece, is_complete, sender);
                 }
             }
-            if pipeline.in_flight.is_empty() && pipeline.in_flight.capacity() > RETAINED_ENTRIES {
+            if pipeline.in_flight.is_empty() && pipeline.in_flight.capacity() > RETAINED_QUEUE_CAPACITY {
                 pipeline.in_flight = VecDeque::new();
             }
         });
@@ -82,53 +90,54 @@ impl Sink for NodeSink {
 
     fn flush(&self) {
         if let Some(stream) = self.stream.upgrade() {
-            stream.finish_update(&mut stream.state.borrow_mut());
+            stream.deliver_and_retry(&mut stream.state.borrow_mut());
             stream.flush();
         }
     }
 
     fn has_room(&self) -> bool {
-        self.with_state(|_, state, at| state.queue.has_room(state.carries_next_reply(at))).unwrap_or(true)
+        self.with_stream_state(|_, state, at| state.queue.has_room(state.carries_next_reply(at))).unwrap_or(true)
     }
 
     fn wake_when_room(&self, waker: &Waker) {
-        self.with_state(|_, state, at| state.queue.wake_when_room(state.carries_next_reply(at), waker));
+        self.with_stream_state(|_, state, at| state.queue.wake_when_room(state.carries_next_reply(at), waker));
     }
 
     fn on_reply_delayed(&self) {
         let Some(stream) = self.stream.upgrade() else { return };
-        stream.cluster.probe(&self.node);
+        stream.cluster.spawn_node_probe(&self.node);
         if let Ok(state) = stream.state.try_borrow() {
             state.queue.sinks().for_each(|sink| sink.on_reply_delayed());
         }
     }
 
-    fn on_lost(&self, replies: u32, _is_partial: bool, why: &ReplyLoss) {
-        self.with_state(|stream, StreamState { queue, pipelines, retries, .. }, at| {
+    fn on_replies_lost(&self, replies: u32, _is_partial: bool, why: &ReplyLoss) {
+        self.with_stream_state(|stream, StreamState { queue, pipelines, retries, .. }, at| {
             let pipeline = &mut pipelines[at];
             pipeline.forget_link();
             let count = pipeline.in_flight.len().min(replies as usize);
             for part_id in pipeline.in_flight.drain(..count).flatten() {
-                stream.on_part_lost(queue, retries, part_id, why.clone());
+                stream.on_request_lost(queue, retries, part_id, why.clone());
             }
         });
     }
 }
 
 /// Forwards invalidations to the client. One that overtakes a buffered reply is sent again after that reply.
-struct OrderedPushes {
+struct PushOrderingListener {
     stream: Weak<ClusterStream>,
     listener: Rc<dyn PushListener>,
 }
 
-impl PushListener for OrderedPushes {
+impl PushListener for PushOrderingListener {
     fn on_push(&self, push: Option<Vec<u8>>) {
         if let Some(stream) = self.stream.upgrade() {
             let state = &mut *stream.state.borrow_mut();
-            stream.finish_update(state);
-            let last_arrived = state.queue.last_arrived().filter(|_| !injected_bug("invalidation-overtakes-reply"));
+            stream.deliver_and_retry(state);
+            let last_arrived =
+                state.queue.last_buffered_seq().filter(|_| !injected_bug("invalidation-overtakes-reply"));
             if let Some(after_command) = last_arrived {
-                state.pushes.add(after_command, push.clone());
+                state.invalidations.add(after_command, push.clone());
             }
         }
         self.listener.on_push(push);

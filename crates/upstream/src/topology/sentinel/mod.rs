@@ -21,26 +21,26 @@ use crate::link::watch::{WatchEvent, WatchLink};
 use crate::links::LinkSettings;
 use lockgate_config::url::{Address, Endpoint, Sentinels};
 use lockgate_core::domain::Resp;
-use lockgate_telemetry::panic_guard::{BoxedTask, restarting};
+use lockgate_telemetry::panic_guard::{BoxedTask, boxed_restart_on_panic};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const SENTINEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often each Sentinel is polled while a failover is suspected.
-const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A Sentinel that has not replied within this time counts as unreachable.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+const SENTINEL_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The channels on which Sentinels announce the stages of a failover.
-const CHANNELS: [&[u8]; 3] = [b"+switch-master", b"+selected-slave", b"+promoted-slave"];
+const FAILOVER_CHANNELS: [&[u8]; 3] = [b"+switch-master", b"+selected-slave", b"+promoted-slave"];
 /// The `SENTINEL` subcommands of one poll, in the order that [`report::parse`] expects.
-const QUERIES: [&[u8]; 4] = [b"GET-MASTER-ADDR-BY-NAME", b"MASTER", b"REPLICAS", b"SENTINELS"];
+const SENTINEL_QUERIES: [&[u8]; 4] = [b"GET-MASTER-ADDR-BY-NAME", b"MASTER", b"REPLICAS", b"SENTINELS"];
 
 /// A connection to a Sentinel. Each reply is tagged with the index of its command in [`QUERIES`].
 type SentinelLink = WatchLink<Option<usize>>;
 
 /// Polls the Sentinels and publishes their master on `master` until the future is dropped. Notifying `refresh` starts fast polling. Must
 /// run within a `LocalSet`. The future is boxed, so that callers in other crates do not compile it again.
-pub(crate) fn follow(
+pub(crate) fn follow_sentinels(
     sentinels: Sentinels,
     settings: LinkSettings,
     master: Sender<Master>,
@@ -50,13 +50,13 @@ pub(crate) fn follow(
         let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
         let mut pollers = JoinSet::new();
         loop {
-            for address in sentinel_set.unpolled.take().into_iter().rev() {
+            for address in sentinel_set.awaiting_poller.take().into_iter().rev() {
                 let (sentinel_set, settings) = (sentinel_set.clone(), settings.clone());
                 let poll = async move || poll_sentinel(&sentinel_set, &address, &settings).await;
-                pollers.spawn_local(restarting("talking to a Sentinel", Box::new(poll)));
+                pollers.spawn_local(boxed_restart_on_panic("talking to a Sentinel", Box::new(poll)));
             }
             tokio::select! {
-                () = refresh.notified() => sentinel_set.mark_master_suspect(),
+                () = refresh.notified() => sentinel_set.mark_failover_suspected(),
                 () = sentinel_set.sentinel_added.notified() => {}
             }
         }
@@ -65,28 +65,29 @@ pub(crate) fn follow(
 
 /// Asks the Sentinels for the master once, within `limit`. The error lists what each of them replied.
 pub async fn find_master(sentinels: &Sentinels, connector: &Connector, limit: Duration) -> Result<Endpoint, String> {
-    let (master_tx, mut master_rx) = watch::channel(unknown_master(sentinels));
+    let (master_tx, mut master_rx) = watch::channel(initial_unknown_master(sentinels));
     let settings = LinkSettings { connector: connector.clone(), ..LinkSettings::for_one_off_requests(limit) };
     let tasks = tokio::task::LocalSet::new();
     let followed = sentinels.clone();
-    tasks.spawn_local(async move { follow(followed, settings, master_tx, &Notify::new()).await });
+    tasks.spawn_local(async move { follow_sentinels(followed, settings, master_tx, &Notify::new()).await });
     let found = master_rx.wait_for(|master| matches!(master, Master::At(_)));
     let _ = tokio::time::timeout(limit, tasks.run_until(found)).await;
     match &*master_rx.borrow() {
         Master::Unknown(why) => Err(why.to_string()),
-        master => Ok(master.endpoint(&sentinels.master)),
+        master => Ok(master.endpoint(&sentinels.master_template)),
     }
 }
 
 async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settings: &LinkSettings) {
-    let endpoint = sentinel_set.sentinels.endpoint(address.clone());
+    let endpoint = sentinel_set.url_config.sentinel_endpoint(address.clone());
     let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
-    let (key, limit) = (LinkKey { identity, db: 0, resp: Resp::V3 }, settings.connect_timeout.min(REPLY_TIMEOUT));
-    let mut pause = settings.retry_base;
+    let (key, limit) =
+        (LinkKey { identity, db: 0, resp: Resp::V3 }, settings.connect_timeout.min(SENTINEL_REPLY_TIMEOUT));
+    let mut pause = settings.backoff_base;
     loop {
         let started_at = Instant::now();
         let why = match settings.connect_for_discovery(&endpoint, &key, limit).await {
-            Ok(link) => poll_until_lost(sentinel_set, address, WatchLink::new(link)).await,
+            Ok(link) => poll_until_disconnected(sentinel_set, address, WatchLink::new(link)).await,
             Err(why) => why.to_string(),
         };
         sentinel_set.record_failure(address, &why);
@@ -94,61 +95,65 @@ async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settin
             return;
         }
         if started_at.elapsed() > RECONNECT_BACKOFF_MAX {
-            pause = settings.retry_base;
+            pause = settings.backoff_base;
         }
         tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
-        pause =
-            (pause * 2).min(if sentinel_set.is_master_suspect() { FAST_POLL_INTERVAL } else { RECONNECT_BACKOFF_MAX });
+        pause = (pause * 2).min(if sentinel_set.is_failover_suspected() {
+            FAILOVER_POLL_INTERVAL
+        } else {
+            RECONNECT_BACKOFF_MAX
+        });
     }
 }
 
 /// Polls the Sentinel on `link` until the link is lost, and returns the reason.
-async fn poll_until_lost(sentinel_set: &SentinelSet, address: &Address, mut link: SentinelLink) -> String {
-    let name = sentinel_set.sentinels.name.clone();
-    link.subscribe(&CHANNELS, None);
+async fn poll_until_disconnected(sentinel_set: &SentinelSet, address: &Address, mut link: SentinelLink) -> String {
+    let name = sentinel_set.url_config.name.clone();
+    link.subscribe(&FAILOVER_CHANNELS, None);
     loop {
         let polled_at = Instant::now();
-        match tokio::time::timeout(REPLY_TIMEOUT, request_report(&mut link, &name)).await {
+        match tokio::time::timeout(SENTINEL_REPLY_TIMEOUT, request_sentinel_report(&mut link, &name)).await {
             Ok(Ok(report)) => sentinel_set.record_report(address, report),
             Ok(Err(why)) => return why,
-            Err(_) => return format!("no answer within {REPLY_TIMEOUT:?}"),
+            Err(_) => return format!("no answer within {SENTINEL_REPLY_TIMEOUT:?}"),
         }
         loop {
-            let every = if sentinel_set.is_master_suspect() { FAST_POLL_INTERVAL } else { POLL_INTERVAL };
+            let every =
+                if sentinel_set.is_failover_suspected() { FAILOVER_POLL_INTERVAL } else { SENTINEL_POLL_INTERVAL };
             tokio::select! {
                 event = link.recv() => match event {
-                    Ok(WatchEvent::Message { payload, .. }) if mentions_master(&payload, &name) => break,
+                    Ok(WatchEvent::Message { payload, .. }) if event_mentions_master(&payload, &name) => break,
                     Ok(_) => {}
                     Err(why) => return why,
                 },
                 () = tokio::time::sleep_until(polled_at + every) => break,
-                () = sentinel_set.master_suspect.notified() => {}
+                () = sentinel_set.fast_polling_started.notified() => {}
             }
         }
     }
 }
 
-async fn request_report(link: &mut SentinelLink, name: &str) -> Result<SentinelReport, String> {
-    for (index, query) in QUERIES.iter().enumerate() {
+async fn request_sentinel_report(link: &mut SentinelLink, name: &str) -> Result<SentinelReport, String> {
+    for (index, query) in SENTINEL_QUERIES.iter().enumerate() {
         link.send(&[b"SENTINEL", query, name.as_bytes()], Some(index));
     }
-    let mut replies: [Vec<u8>; QUERIES.len()] = Default::default();
+    let mut replies: [Vec<u8>; SENTINEL_QUERIES.len()] = Default::default();
     loop {
         // Ignore failover events here: they only trigger a poll, and one is already in progress.
         let WatchEvent::Reply(Some(index), reply) = link.recv().await? else { continue };
         replies[index] = reply.unwrap_or_default();
-        if index + 1 == QUERIES.len() {
-            return report::parse(replies.each_ref().map(Vec::as_slice), name);
+        if index + 1 == SENTINEL_QUERIES.len() {
+            return report::parse_sentinel_report(replies.each_ref().map(Vec::as_slice), name);
         }
     }
 }
 
 /// Whether a Sentinel event is about the master `name`. `+switch-master` starts with the name; other events contain `@ name ip port`.
-fn mentions_master(payload: &[u8], name: &str) -> bool {
+fn event_mentions_master(payload: &[u8], name: &str) -> bool {
     payload.split(|byte| *byte == b' ').any(|word| word == name.as_bytes())
 }
 
 /// The value to publish as the master until a Sentinel has replied.
-pub(crate) fn unknown_master(sentinels: &Sentinels) -> Master {
+pub(crate) fn initial_unknown_master(sentinels: &Sentinels) -> Master {
     Master::Unknown(format!("no Sentinel has reported the master '{}' yet", sentinels.name).into())
 }

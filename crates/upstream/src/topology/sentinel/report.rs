@@ -13,16 +13,16 @@ pub struct SentinelReport {
     /// The other Sentinels that monitor this master.
     pub peers: Vec<Address>,
     /// The Sentinel was elected to run a failover, and is promoting a replica.
-    pub is_promoting: bool,
+    pub is_promoting_replica: bool,
     /// The master that the Sentinel monitors. During a failover this is still the old one.
-    pub monitored: Option<Address>,
+    pub monitored_master: Option<Address>,
     /// The known replicas, including former masters; `None` if the Sentinel refuses to list them.
     pub replicas: Option<Vec<Address>>,
 }
 
 impl SentinelReport {
     fn knows_server(&self, server: &Address) -> bool {
-        let mut servers = self.replicas.iter().flatten().chain(&self.monitored).chain([&self.vote.master]);
+        let mut servers = self.replicas.iter().flatten().chain(&self.monitored_master).chain([&self.vote.master]);
         servers.any(|known| known == server)
     }
 }
@@ -38,7 +38,10 @@ impl TopologyReport for SentinelReport {
 }
 
 /// Parses the replies to `SENTINEL GET-MASTER-ADDR-BY-NAME`, `MASTER`, `REPLICAS` and `SENTINELS`. The error is a message for operators.
-pub fn parse([address, state, replicas, others]: [&[u8]; 4], name: &str) -> Result<SentinelReport, String> {
+pub fn parse_sentinel_report(
+    [address, state, replicas, others]: [&[u8]; 4],
+    name: &str,
+) -> Result<SentinelReport, String> {
     let master = match decode_non_error(address)? {
         Value::Null => return Err(format!("it knows no master named '{name}'")),
         value => match value.as_array() {
@@ -51,19 +54,19 @@ pub fn parse([address, state, replicas, others]: [&[u8]; 4], name: &str) -> Resu
     let epoch = epoch.ok_or("its reply has no config-epoch")?;
     Ok(SentinelReport {
         vote: MasterVote { master, epoch },
-        peers: addresses(others).unwrap_or_default(),
-        is_promoting: is_promoting(&state),
-        monitored: address_from_fields(&state),
-        replicas: addresses(replicas),
+        peers: parse_address_list(others).unwrap_or_default(),
+        is_promoting_replica: is_promoting_replica(&state),
+        monitored_master: address_from_fields(&state),
+        replicas: parse_address_list(replicas),
     })
 }
 
-fn addresses(reply: &[u8]) -> Option<Vec<Address>> {
+fn parse_address_list(reply: &[u8]) -> Option<Vec<Address>> {
     Some(decode_non_error(reply).ok()?.as_array()?.iter().filter_map(address_from_fields).collect())
 }
 
 /// Whether the Sentinel is promoting a replica. A manual failover does not count, because its old master is healthy until the switch.
-fn is_promoting(state: &Value<'_>) -> bool {
+fn is_promoting_replica(state: &Value<'_>) -> bool {
     let text = |name| state.get(name).and_then(Value::as_str).unwrap_or_default();
     matches!(text("failover-state"), "send_slaveof_noone" | "wait_promotion")
         && !text("flags").contains("force_failover")
@@ -99,7 +102,7 @@ mod tests {
         let map = b"%2\r\n$4\r\nname\r\n$1\r\nm\r\n$12\r\nconfig-epoch\r\n$1\r\n7\r\n";
         let others = b"*1\r\n%2\r\n$2\r\nip\r\n$2\r\n::\r\n$4\r\nport\r\n$5\r\n26379\r\n";
         for state in [&flat[..], map] {
-            let report = parse([ADDRESS, state, others, others], "m").unwrap();
+            let report = parse_sentinel_report([ADDRESS, state, others, others], "m").unwrap();
             assert_eq!(report.vote.master.to_string(), "127.0.0.1:7001");
             assert_eq!(report.vote.epoch, 7);
             assert_eq!(report.peers, [Address::Tcp { host: "::".into(), port: 26379 }]);
@@ -119,10 +122,10 @@ mod tests {
             (ADDRESS, b"-ERR No such master with that name\r\n", "No such master"),
             (ADDRESS, b"*0\r\n", "config-epoch"),
         ] {
-            let message = parse([address, state, b"*0\r\n", b"*0\r\n"], "m").unwrap_err();
+            let message = parse_sentinel_report([address, state, b"*0\r\n", b"*0\r\n"], "m").unwrap_err();
             assert!(message.contains(expected), "{message}");
         }
-        let refused = parse([ADDRESS, map, b"-NOPERM no\r\n", b"-ERR no\r\n"], "m").unwrap();
+        let refused = parse_sentinel_report([ADDRESS, map, b"-NOPERM no\r\n", b"-ERR no\r\n"], "m").unwrap();
         assert_eq!((refused.peers, refused.replicas), (vec![], None));
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::report::SentinelReport;
 use super::vote::{MasterVote, choose_master};
 use crate::topology::Master;
-use crate::topology::deployment::{Reports, TopologyReport};
+use crate::topology::deployment::{TopologyReport, TopologyReports};
 use lockgate_config::url::{Address, Sentinels};
 
 /// Maximum Sentinels to poll; a typical deployment has three or five.
@@ -22,7 +22,7 @@ struct KnownSentinel {
     /// The Sentinel's last report, or the error of its last poll; `None` before the first poll.
     last_report: Option<Result<SentinelReport, String>>,
     /// The Sentinel monitors a different set of Redis servers than the one that Lockgate uses.
-    is_foreign: bool,
+    is_other_deployment: bool,
 }
 
 impl KnownSentinel {
@@ -32,44 +32,44 @@ impl KnownSentinel {
 
     /// The Sentinel's last report, if it is about the Redis servers that Lockgate uses.
     fn trusted_report(&self) -> Option<&SentinelReport> {
-        self.report().filter(|_| !self.is_foreign)
+        self.report().filter(|_| !self.is_other_deployment)
     }
 
-    fn is_replacing(&self, master: &MasterVote) -> bool {
-        self.report().is_some_and(|report| report.is_promoting && report.vote == *master)
+    fn is_failing_over(&self, master: &MasterVote) -> bool {
+        self.report().is_some_and(|report| report.is_promoting_replica && report.vote == *master)
     }
 }
 
 pub(super) struct SentinelSet {
-    pub sentinels: Sentinels,
+    pub url_config: Sentinels,
     known_sentinels: RefCell<Vec<KnownSentinel>>,
     /// Sentinels that have no polling task yet.
-    pub unpolled: RefCell<Vec<Address>>,
+    pub awaiting_poller: RefCell<Vec<Address>>,
     pub sentinel_added: Notify,
     /// The latest report that named the current master. Other reports are compared with it to detect Sentinels of other deployments.
     accepted_report: RefCell<Option<SentinelReport>>,
     /// No Sentinel replies, and this has been logged.
     is_all_unreachable: Cell<bool>,
-    master: watch::Sender<Master>,
-    suspected_at: Cell<Option<Instant>>,
-    pub master_suspect: Notify,
+    master_tx: watch::Sender<Master>,
+    failover_suspected_at: Cell<Option<Instant>>,
+    pub fast_polling_started: Notify,
 }
 
 impl SentinelSet {
-    pub(super) fn new(sentinels: Sentinels, master: watch::Sender<Master>) -> SentinelSet {
+    pub(super) fn new(url_config: Sentinels, master_tx: watch::Sender<Master>) -> SentinelSet {
         let sentinel_set = SentinelSet {
             known_sentinels: RefCell::default(),
-            unpolled: RefCell::default(),
+            awaiting_poller: RefCell::default(),
             sentinel_added: Notify::new(),
             accepted_report: RefCell::default(),
             is_all_unreachable: Cell::new(false),
-            master,
+            master_tx,
             // Poll fast at startup, because no master is known yet.
-            suspected_at: Cell::new(Some(Instant::now())),
-            master_suspect: Notify::new(),
-            sentinels,
+            failover_suspected_at: Cell::new(Some(Instant::now())),
+            fast_polling_started: Notify::new(),
+            url_config,
         };
-        sentinel_set.sentinels.addresses.iter().for_each(|address| sentinel_set.add_sentinel(address));
+        sentinel_set.url_config.addresses.iter().for_each(|address| sentinel_set.add_sentinel(address));
         sentinel_set
     }
 
@@ -78,27 +78,27 @@ impl SentinelSet {
         if known_sentinels.len() >= SENTINELS_MAX || known_sentinels.iter().any(|known| known.address == *address) {
             return;
         }
-        known_sentinels.push(KnownSentinel { address: address.clone(), last_report: None, is_foreign: false });
-        self.unpolled.borrow_mut().push(address.clone());
+        known_sentinels.push(KnownSentinel { address: address.clone(), last_report: None, is_other_deployment: false });
+        self.awaiting_poller.borrow_mut().push(address.clone());
         self.sentinel_added.notify_one();
     }
 
     /// Starts or extends fast polling, because the master may have changed.
-    pub(super) fn mark_master_suspect(&self) {
-        let was_suspect = self.is_master_suspect();
-        self.suspected_at.set(Some(Instant::now()));
+    pub(super) fn mark_failover_suspected(&self) {
+        let was_suspect = self.is_failover_suspected();
+        self.failover_suspected_at.set(Some(Instant::now()));
         if !was_suspect {
-            self.master_suspect.notify_waiters();
+            self.fast_polling_started.notify_waiters();
         }
     }
 
     /// Whether there was a recent sign that the master may have changed.
-    pub(super) fn is_master_suspect(&self) -> bool {
-        self.suspected_at.get().is_some_and(|since| since.elapsed() < FAST_POLL_DURATION)
+    pub(super) fn is_failover_suspected(&self) -> bool {
+        self.failover_suspected_at.get().is_some_and(|since| since.elapsed() < FAST_POLL_DURATION)
     }
 
     pub(super) fn record_report(&self, address: &Address, report: SentinelReport) {
-        self.record_result(address, Ok(report));
+        self.record_poll_result(address, Ok(report));
     }
 
     /// Removes an unresponsive Sentinel that neither the URL nor a responding peer lists, and returns whether it did. If such Sentinels
@@ -108,7 +108,7 @@ impl SentinelSet {
         let reports = || known_sentinels.iter().filter_map(KnownSentinel::trusted_report);
         let is_listed_by_peer = reports().any(|report| report.peers.contains(address));
         let has_any_report = reports().next().is_some();
-        if self.sentinels.addresses.contains(address) || is_listed_by_peer || !has_any_report {
+        if self.url_config.addresses.contains(address) || is_listed_by_peer || !has_any_report {
             return false;
         }
         known_sentinels.retain(|known| known.address != *address);
@@ -117,54 +117,54 @@ impl SentinelSet {
 
     pub(super) fn record_failure(&self, address: &Address, why: &str) {
         tracing::debug!(sentinel = %address, why, "a Sentinel does not answer");
-        self.record_result(address, Err(why.to_owned()));
+        self.record_poll_result(address, Err(why.to_owned()));
     }
 
-    fn record_result(&self, address: &Address, report: Result<SentinelReport, String>) {
+    fn record_poll_result(&self, address: &Address, report: Result<SentinelReport, String>) {
         if let Some(known) = self.known_sentinels.borrow_mut().iter_mut().find(|known| known.address == *address) {
             known.last_report = Some(report);
         }
         if let Some(deployment) = self.select_deployment() {
-            self.mark_foreign(&deployment);
+            self.mark_other_deployments(&deployment);
             self.select_master();
             self.discover_peers();
         }
-        self.publish();
+        self.publish_master();
     }
 
     /// Returns a report from the deployment (set of Redis servers) to follow. If that deployment is new, the known master is forgotten.
     fn select_deployment(&self) -> Option<SentinelReport> {
         let (known_sentinels, mut accepted_report) = (self.known_sentinels.borrow(), self.accepted_report.borrow_mut());
         let (listed, discovered): (Vec<_>, Vec<_>) =
-            known_sentinels.iter().partition(|known| self.sentinels.addresses.contains(&known.address));
-        let reports = Reports {
-            listed: listed.iter().filter_map(|known| known.report()).collect(),
-            discovered: discovered.iter().filter_map(|known| known.report()).collect(),
-            listed_total: listed.len(),
+            known_sentinels.iter().partition(|known| self.url_config.addresses.contains(&known.address));
+        let reports = TopologyReports {
+            from_url_addresses: listed.iter().filter_map(|known| known.report()).collect(),
+            from_discovered_peers: discovered.iter().filter_map(|known| known.report()).collect(),
+            url_address_count: listed.len(),
         };
         let Some(current) = &*accepted_report else {
             let is_complete = listed.iter().all(|known| known.last_report.is_some());
-            return reports.majority().or_else(|| reports.plurality().filter(|_| is_complete)).cloned();
+            return reports.majority().or_else(|| reports.plurality_deployment().filter(|_| is_complete)).cloned();
         };
-        let Some(replacement) = reports.replacement(current) else { return Some(current.clone()) };
+        let Some(replacement) = reports.replacing_deployment(current) else { return Some(current.clone()) };
         tracing::warn!(
-            name = %self.sentinels.name, master = %replacement.vote.master,
+            name = %self.url_config.name, master = %replacement.vote.master,
             "most Sentinels in the upstream URL now monitor other servers; following them"
         );
         *accepted_report = None;
         Some(replacement.clone())
     }
 
-    fn mark_foreign(&self, deployment: &SentinelReport) {
+    fn mark_other_deployments(&self, deployment: &SentinelReport) {
         for known in self.known_sentinels.borrow_mut().iter_mut() {
             let foreign = known.report().filter(|report| !deployment.is_same_deployment(report));
-            if let Some(report) = foreign.filter(|_| !known.is_foreign) {
+            if let Some(report) = foreign.filter(|_| !known.is_other_deployment) {
                 tracing::warn!(
                     sentinel = %known.address, its_master = %report.vote.master, master = %deployment.vote.master,
                     "ignoring a Sentinel of another deployment; check the addresses in the upstream URL"
                 );
             }
-            known.is_foreign = foreign.is_some();
+            known.is_other_deployment = foreign.is_some();
         }
     }
 
@@ -174,13 +174,13 @@ impl SentinelSet {
         let all: Vec<MasterVote> = reports().map(|report| report.vote.clone()).collect();
         let is_all_unreachable = all.is_empty() && known_sentinels.iter().all(|known| known.last_report.is_some());
         if accepted_report.is_some() && self.is_all_unreachable.replace(is_all_unreachable) != is_all_unreachable {
-            let name = &self.sentinels.name;
+            let name = &self.url_config.name;
             match is_all_unreachable {
                 true => tracing::error!(%name, "no Sentinel is reachable; a failover would not be detected"),
                 false => tracing::info!(%name, "a Sentinel is reachable again"),
             }
         }
-        let members = known_sentinels.iter().filter(|known| !known.is_foreign).count();
+        let members = known_sentinels.iter().filter(|known| !known.is_other_deployment).count();
         let master = choose_master(&all, members, accepted_report.as_ref().map(|report| &report.vote));
         let matching = reports().filter(|report| Some(&report.vote) == master.as_ref());
         // Keep the previous report if no Sentinel names the chosen master now. That master is still the best guess.
@@ -198,24 +198,24 @@ impl SentinelSet {
         peers.iter().for_each(|address| self.add_sentinel(address));
     }
 
-    fn publish(&self) {
+    fn publish_master(&self) {
         let known_sentinels = self.known_sentinels.borrow();
         let now = match self.accepted_report.borrow().as_ref().map(|report| &report.vote) {
             // Publish no master during a promotion. If the failed master returned now, it would accept writes that are then lost.
-            Some(vote) if known_sentinels.iter().any(|known| known.is_replacing(vote)) => {
-                Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.sentinels.name).into())
+            Some(vote) if known_sentinels.iter().any(|known| known.is_failing_over(vote)) => {
+                Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.url_config.name).into())
             }
             Some(vote) => Master::At(vote.master.clone()),
             // Publish nothing yet, because some Sentinels have not replied.
             None if known_sentinels.iter().any(|known| known.last_report.is_none()) => return,
             None => Master::Unknown(self.no_master_reason(&known_sentinels).into()),
         };
-        self.master.send_if_modified(|master| {
+        self.master_tx.send_if_modified(|master| {
             let has_changed = *master != now;
             match &now {
                 _ if !has_changed => {}
                 Master::At(address) => {
-                    tracing::info!(name = %self.sentinels.name, master = %address, "the Sentinels report a master");
+                    tracing::info!(name = %self.url_config.name, master = %address, "the Sentinels report a master");
                 }
                 Master::Unknown(why) => tracing::warn!("{why}"),
             }
@@ -229,7 +229,7 @@ impl SentinelSet {
             Ok(report) => Some(format!("{}: names {}", known.address, report.vote.master)),
             Err(why) => Some(format!("{}: {why}", known.address)),
         });
-        let (name, each) = (&self.sentinels.name, each.collect::<Vec<_>>().join("; "));
+        let (name, each) = (&self.url_config.name, each.collect::<Vec<_>>().join("; "));
         if known_sentinels.iter().any(|known| known.report().is_some()) {
             format!("the Sentinels for '{name}' belong to different deployments; correct the upstream URL ({each})")
         } else {
@@ -253,8 +253,8 @@ mod tests {
         SentinelReport {
             vote: MasterVote { master: at(master), epoch },
             peers: others.iter().copied().map(at).collect(),
-            is_promoting: false,
-            monitored: Some(at(master)),
+            is_promoting_replica: false,
+            monitored_master: Some(at(master)),
             replicas: Some((first..first + 3).filter(|port| *port != master).map(at).collect()),
         }
     }
@@ -266,7 +266,7 @@ mod tests {
         else {
             panic!("a URL")
         };
-        let (master_tx, master) = watch::channel(crate::topology::sentinel::unknown_master(&sentinels));
+        let (master_tx, master) = watch::channel(crate::topology::sentinel::initial_unknown_master(&sentinels));
         (SentinelSet::new(sentinels, master_tx), master)
     }
 

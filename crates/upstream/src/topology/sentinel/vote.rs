@@ -16,15 +16,19 @@ pub struct MasterVote {
 pub fn choose_master(reported: &[MasterVote], sentinel_count: usize, known: Option<&MasterVote>) -> Option<MasterVote> {
     let newest = reported.iter().map(|reported| reported.epoch).max()?;
     if known.is_some_and(|known| known.epoch > newest) {
-        return reported.iter().find(|candidate| 2 * votes(reported, candidate) > sentinel_count).or(known).cloned();
+        return reported
+            .iter()
+            .find(|candidate| 2 * count_matching_votes(reported, candidate) > sentinel_count)
+            .or(known)
+            .cloned();
     }
     let newest = reported.iter().filter(|reported| reported.epoch == newest);
     // On a tie, prefer the previously known master.
     let is_known = |vote: &MasterVote| known.is_some_and(|known| known.master == vote.master);
-    newest.max_by_key(|candidate| (votes(reported, candidate), is_known(candidate))).cloned()
+    newest.max_by_key(|candidate| (count_matching_votes(reported, candidate), is_known(candidate))).cloned()
 }
 
-fn votes(reported: &[MasterVote], candidate: &MasterVote) -> usize {
+fn count_matching_votes(reported: &[MasterVote], candidate: &MasterVote) -> usize {
     reported.iter().filter(|other| *other == candidate).count()
 }
 

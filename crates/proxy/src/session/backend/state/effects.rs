@@ -1,11 +1,11 @@
 //! What a command does to its connection once its reply shows that it ran.
 
-use crate::session::auth::{Hello, HelloOption};
+use crate::session::auth::{HelloCommand, HelloOption};
 use lockgate_core::domain::{Db, Resp};
-use lockgate_resp::commands::{CommandMerge, SubscriptionKind};
+use lockgate_resp::commands::{ReplyRewriter, SubscriptionKind};
 use lockgate_upstream::connect::Credentials;
 
-pub type StoredArgs = Box<[Box<[u8]>]>;
+pub type DeferredCommandArgs = Box<[Box<[u8]>]>;
 
 /// The effect of a command once its reply shows that it ran, immediately or in `EXEC`.
 #[cfg_attr(test, derive(Debug))]
@@ -13,7 +13,7 @@ pub enum CommandEffect {
     Plain,
     StateChange(StateChange),
     /// A subscription command, which gets one acknowledgement per channel instead of a reply.
-    Channels(ChannelCommand),
+    Channels(SubscriptionCommand),
     /// `HELLO`, whose reply contains the upstream's client ID and must be rewritten.
     Hello {
         change: StateChange,
@@ -21,9 +21,9 @@ pub enum CommandEffect {
         unverified: Vec<HelloOption>,
     },
     /// The reply is rewritten, for example to add `LOCK.*` to `COMMAND`.
-    Merge(CommandMerge),
+    Merge(ReplyRewriter),
     /// A queued command that Lockgate executes itself, if the upstream accepts the placeholder that was queued for it.
-    Local(StoredArgs),
+    Local(DeferredCommandArgs),
     /// A queued command whose permission was revoked before `EXEC`. The client gets this error in its place.
     Denied(Box<[u8]>),
     /// A command that always fails, queued after one whose reply may be missing from `EXEC`. Its error shows where the next reply starts,
@@ -62,9 +62,9 @@ impl From<SessionChange> for CommandEffect {
     }
 }
 
-impl From<Hello> for CommandEffect {
-    fn from(hello: Hello) -> Self {
-        let (resp, auth, name) = (hello.resp, hello.auth().cloned(), hello.name().map(<[u8]>::to_vec));
+impl From<HelloCommand> for CommandEffect {
+    fn from(hello: HelloCommand) -> Self {
+        let (resp, auth, name) = (hello.resp, hello.auth().cloned(), hello.client_name().map(<[u8]>::to_vec));
         let change = match hello.is_fully_parsed {
             true => StateChange::Session(SessionChange::Hello { resp, auth, name }),
             // The upstream may accept an option that Lockgate does not know.
@@ -122,9 +122,9 @@ pub enum ReplyMode {
 
 /// A command of the SUBSCRIBE family.
 #[derive(Debug)]
-pub struct ChannelCommand {
+pub struct SubscriptionCommand {
     pub kind: SubscriptionKind,
     /// The number of channels or patterns in the command.
-    pub name_count: usize,
+    pub channel_count: usize,
     pub acks_received: usize,
 }

@@ -1,12 +1,12 @@
 //! Recognizes the kinds of frames that a dedicated link receives, by their type byte and first word.
 
-use crate::wire::{is_error, start_push};
-use lockgate_resp::commands::{CommandMerge, SubscriptionKind};
+use crate::wire::{is_error, start_push_frame};
+use lockgate_resp::commands::{ReplyRewriter, SubscriptionKind};
 use lockgate_resp::protocol::frame;
-use lockgate_resp::protocol::reply::{FrameHead, TextPrefix};
+use lockgate_resp::protocol::reply::{ReplySummary, ReplyTextPrefix};
 
 /// The start of the error that the `EXEC` marker command returns. No command queued directly before a marker can return this error.
-const MARKER_ERROR: &[u8] = b"ERR syntax error";
+const EXEC_MARKER_ERROR: &[u8] = b"ERR syntax error";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameRoute {
@@ -27,37 +27,37 @@ pub enum FrameClass {
 
 /// What Lockgate sends to the client once an upstream frame is complete.
 #[derive(Debug)]
-pub enum FrameAction {
+pub enum FrameEndAction {
     Nothing,
     Send(Box<[u8]>),
     /// Send the captured `HELLO` reply with Lockgate's client ID.
     RewriteHello,
     /// Send the buffered reply after adding Lockgate's data, such as the `LOCK.*` entries of `COMMAND`.
-    Merge(CommandMerge),
+    Merge(ReplyRewriter),
 }
 
-pub fn is_redirect_broken(first_word: &[u8]) -> bool {
-    first_word == &b"tracking-redir-broken"[..TextPrefix::MAX]
+pub fn is_redir_broken_push(first_word: &[u8]) -> bool {
+    first_word == &b"tracking-redir-broken"[..ReplyTextPrefix::MAX_BYTES]
 }
 
 /// Encodes the `tracking-redir-broken` push with Lockgate's client ID `id`.
-pub fn redirect_broken(id: u64) -> Vec<u8> {
-    let mut push = start_push("tracking-redir-broken", 1);
-    frame::integer(i64::try_from(id).unwrap_or(i64::MAX), &mut push);
+pub fn encode_redir_broken_push(id: u64) -> Vec<u8> {
+    let mut push = start_push_frame("tracking-redir-broken", 1);
+    frame::write_integer(i64::try_from(id).unwrap_or(i64::MAX), &mut push);
     push
 }
 
 /// Whether `error` comes from a command that runs immediately inside a transaction and does not abort it.
-pub fn keeps_transaction_valid(error: &[u8]) -> bool {
+pub fn is_non_aborting_error(error: &[u8]) -> bool {
     error.starts_with(b"ERR MULTI calls") || error.starts_with(b"ERR WATCH inside")
 }
 
 pub fn is_marker(kind: u8, first_word: &[u8]) -> bool {
-    is_error(&[kind]) && first_word == MARKER_ERROR
+    is_error(&[kind]) && first_word == EXEC_MARKER_ERROR
 }
 
-pub fn is_queued(head: &FrameHead) -> bool {
-    head.kind == b'+' && &*head.prefix == b"QUEUED"
+pub fn is_queued_reply(head: &ReplySummary) -> bool {
+    head.type_byte == b'+' && &*head.text_prefix == b"QUEUED"
 }
 
 pub fn subscription_ack_kind(first_word: &[u8]) -> Option<SubscriptionKind> {
@@ -69,7 +69,7 @@ pub fn subscription_ack_kind(first_word: &[u8]) -> Option<SubscriptionKind> {
     }
 }
 
-pub fn is_message(first_word: &[u8]) -> bool {
+pub fn is_pubsub_message(first_word: &[u8]) -> bool {
     matches!(first_word, b"message" | b"pmessage" | b"smessage")
 }
 

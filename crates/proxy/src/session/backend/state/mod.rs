@@ -12,14 +12,16 @@ mod transaction;
 use std::sync::atomic::Ordering;
 
 use self::changes::SessionChanges;
-pub use self::effects::{ChannelCommand, CommandEffect, ReplyMode, SessionChange, StateChange, StoredArgs};
-pub use self::frames::{FrameAction, FrameRoute};
-use self::modes::cleanup_for;
-pub use self::modes::{LinkCleanup, Modes};
+pub use self::effects::{
+    CommandEffect, DeferredCommandArgs, ReplyMode, SessionChange, StateChange, SubscriptionCommand,
+};
+pub use self::frames::{FrameEndAction, FrameRoute};
+use self::modes::link_cleanup_for;
+pub use self::modes::{ConnectionModes, LinkCleanup};
 pub use self::pending::ExpectedReply;
 use self::pending::PendingReplies;
-pub use self::transaction::QueuedSnapshots;
-use self::transaction::{ExecProgress, TransactionQueue};
+pub use self::transaction::QueuedLockSnapshots;
+use self::transaction::{ExecReplyProgress, TransactionQueue};
 use crate::clients::ConnectionStatus;
 use lockgate_core::domain::Resp;
 use lockgate_upstream::connect::Identity;
@@ -27,15 +29,15 @@ use lockgate_upstream::connect::Identity;
 /// Matches the frames of one dedicated link with the commands that were sent on it.
 #[derive(Default)]
 pub struct ConnectionState {
-    pending: PendingReplies,
-    pub modes: Modes,
-    pub changes: SessionChanges,
+    pending_replies: PendingReplies,
+    pub modes: ConnectionModes,
+    pub session_changes: SessionChanges,
     pub is_multi: bool,
     /// The commands of the open transaction.
-    pub queue: TransactionQueue,
-    exec: Option<ExecProgress>,
+    pub transaction: TransactionQueue,
+    exec_progress: Option<ExecReplyProgress>,
     /// A queued command that Lockgate must execute itself before it reads more of the `EXEC` reply.
-    pub due_command: Option<StoredArgs>,
+    pub due_local_command: Option<DeferredCommandArgs>,
     /// The next `MONITOR` line shows Lockgate's own marker command, and must be hidden from the client.
     hide_next_monitor_line: bool,
 }
@@ -48,92 +50,99 @@ impl ConnectionState {
     }
 
     pub fn has_no_pending(&self) -> bool {
-        self.pending.front().is_none() && self.due_command.is_none()
+        self.pending_replies.front().is_none() && self.due_local_command.is_none()
     }
 
     /// Whether the connection has no pending replies and no state, so that the session no longer needs a dedicated link.
-    pub fn is_default(&self) -> bool {
-        self.has_no_pending() && !self.is_multi && !self.changes.has_unverified() && self.modes.is_default()
+    pub fn is_stateless(&self) -> bool {
+        self.has_no_pending()
+            && !self.is_multi
+            && !self.session_changes.has_unverified_hello()
+            && self.modes.has_no_active_mode()
     }
 
     /// The cleanup that the link needs before reuse. Valid only when no replies are pending.
-    pub fn cleanup(&self) -> LinkCleanup {
-        if self.is_multi { self.modes.cleanup().max(LinkCleanup::Reset) } else { self.modes.cleanup() }
+    pub fn required_cleanup(&self) -> LinkCleanup {
+        if self.is_multi {
+            self.modes.required_cleanup().max(LinkCleanup::Reset)
+        } else {
+            self.modes.required_cleanup()
+        }
     }
 
     /// The transaction whose `EXEC` reply is being read, or else the open one.
     pub fn current_transaction(&self) -> &TransactionQueue {
-        self.exec.as_ref().map_or(&self.queue, |exec| &exec.queue)
+        self.exec_progress.as_ref().map_or(&self.transaction, |exec| &exec.transaction)
     }
 
     /// Whether replies are enabled, or the client has already received the header of the current `EXEC` reply.
     pub fn is_receiving_replies(&self) -> bool {
-        self.modes.replies_enabled() || self.exec.as_ref().is_some_and(|exec| exec.was_header_sent)
+        self.modes.replies_enabled() || self.exec_progress.as_ref().is_some_and(|exec| exec.was_header_sent)
     }
 
-    pub fn is_blocking(&self) -> bool {
-        self.pending.blocking_count > 0 && !self.is_multi
+    pub fn has_blocking_command(&self) -> bool {
+        self.pending_replies.blocking_count > 0 && !self.is_multi
     }
 
     /// Whether no pending reply can change the connection state, so that the state for the next command is already known.
-    pub fn is_state_known(&self) -> bool {
-        self.pending.non_plain_count == 0
+    pub fn has_only_plain_pending(&self) -> bool {
+        self.pending_replies.non_plain_count == 0
     }
 
     /// Whether the link is neither in the middle of an `EXEC` reply nor in a replication stream.
     pub fn is_between_replies(&self) -> bool {
-        self.exec.is_none() && !self.modes.is_opaque
+        self.exec_progress.is_none() && !self.modes.is_raw_stream
     }
 
     /// Returns whether `CLIENT REPLY` allows a reply to the current command. Consumes a `CLIENT REPLY SKIP`.
-    pub fn take_reply_permission(&mut self) -> bool {
+    pub fn apply_reply_mode(&mut self) -> bool {
         let replies_enabled = self.modes.replies_enabled();
-        if self.exec.is_none() {
+        if self.exec_progress.is_none() {
             self.modes.clear_reply_skip();
         }
         replies_enabled
     }
 
     /// Copies the connection state to `status`, where `CLIENT LIST` reads it.
-    pub fn publish(&self, status: &ConnectionStatus) {
+    pub fn publish_status(&self, status: &ConnectionStatus) {
         let saturate = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let queued = if self.is_multi { i32::try_from(self.queue.len).unwrap_or(i32::MAX) } else { -1 };
+        let queued = if self.is_multi { i32::try_from(self.transaction.len).unwrap_or(i32::MAX) } else { -1 };
         let redirect = self.modes.redirect.and_then(|id| i64::try_from(id).ok()).unwrap_or(0);
         status.queued_commands.store(queued, Ordering::Relaxed);
-        status.queued_markers.store(saturate(self.current_transaction().marker_count), Ordering::Relaxed);
-        status.is_watching.store(self.modes.is_watching, Ordering::Relaxed);
-        status.is_blocked.store(self.is_blocking(), Ordering::Relaxed);
-        status.is_tracking.store(self.modes.is_tracking, Ordering::Relaxed);
+        status.injected_multi_commands.store(saturate(self.current_transaction().marker_count), Ordering::Relaxed);
+        status.is_watching_keys.store(self.modes.is_watching_keys, Ordering::Relaxed);
+        status.is_blocked.store(self.has_blocking_command(), Ordering::Relaxed);
+        status.is_tracking_keys.store(self.modes.is_tracking, Ordering::Relaxed);
         status.tracking_redirect.store(if self.modes.is_tracking { redirect } else { -1 }, Ordering::Relaxed);
         status.is_monitor.store(self.modes.is_monitor, Ordering::Relaxed);
-        status.is_unverified.store(self.changes.has_unverified(), Ordering::Relaxed);
-        for (counter, count) in status.subscriptions.iter().zip(self.modes.subscription_counts) {
+        status.is_identity_stale.store(self.session_changes.has_unverified_hello(), Ordering::Relaxed);
+        for (counter, count) in status.subscription_counts.iter().zip(self.modes.subscription_counts) {
             counter.store(saturate(count), Ordering::Relaxed);
         }
     }
 
     /// Records the user from an `ACL WHOAMI` `reply`. If the user is still unknown, the link is never reused.
     pub fn verify_user(&mut self, reply: &[u8], previous: &Identity) {
-        self.changes.verify_user(reply, previous);
-        if self.changes.is_user_unknown {
+        self.session_changes.verify_user(reply, previous);
+        if self.session_changes.is_user_unknown {
             self.modes.apply(&StateChange::Unknown);
         }
     }
 
-    pub fn expect(&mut self, expected: ExpectedReply) {
+    pub fn expect_reply(&mut self, expected: ExpectedReply) {
         match &expected {
-            ExpectedReply::Entry(effect) => self.modes.require_cleanup(cleanup_for(effect)),
+            ExpectedReply::WithEffect(effect) => self.modes.require_cleanup(link_cleanup_for(effect)),
             ExpectedReply::Raw => self.modes.require_cleanup(LinkCleanup::Close),
             _ => {}
         }
-        self.pending.push(expected);
+        self.pending_replies.push(expected);
     }
 
     /// Expects a command that replies only on error, followed by a marker command that always fails. The link cannot be reused afterwards.
     pub fn expect_error_or_nothing(&mut self) {
         self.modes.apply(&StateChange::Unknown);
-        self.expect(ExpectedReply::ErrorOrNothing);
-        self.expect(CommandEffect::Marker.into());
+        self.expect_reply(ExpectedReply::ErrorOrNothing);
+        self.expect_reply(CommandEffect::Marker.into());
     }
 }
 

@@ -18,34 +18,38 @@ pub enum LinkCleanup {
 
 /// The modes of one connection (`WATCH`, `MONITOR`, tracking and so on), as confirmed by the replies received so far.
 #[derive(Default)]
-pub struct Modes {
+pub struct ConnectionModes {
     pub resp: Resp,
     pub(super) reply_mode: ReplyMode,
     /// Nothing more is sent to the client, not even pub/sub messages.
     pub(super) is_muted: bool,
-    pub is_opaque: bool,
-    pub is_watching: bool,
+    pub is_raw_stream: bool,
+    pub is_watching_keys: bool,
     pub is_monitor: bool,
     pub is_tracking: bool,
     is_noloop: bool,
     /// The client that receives this connection's invalidations (`CLIENT TRACKING … REDIRECT`), by its Lockgate client ID.
     pub redirect: Option<u64>,
     /// The link has state that ties it to this client until the client disconnects.
-    is_pinned: bool,
-    pub has_sticky_state: bool,
+    is_pinned_to_client: bool,
+    pub has_unresettable_state: bool,
     /// The numbers of subscribed channels, patterns and shard channels.
     pub(super) subscription_counts: [u64; 3],
-    cleanup: LinkCleanup,
+    required_cleanup: LinkCleanup,
 }
 
-impl Modes {
-    pub fn is_default(&self) -> bool {
-        let has_mode = self.is_opaque || self.is_watching || self.is_tracking || self.is_monitor || self.is_pinned;
+impl ConnectionModes {
+    pub fn has_no_active_mode(&self) -> bool {
+        let has_mode = self.is_raw_stream
+            || self.is_watching_keys
+            || self.is_tracking
+            || self.is_monitor
+            || self.is_pinned_to_client;
         !has_mode && self.replies_enabled() && !self.is_subscribed()
     }
 
-    pub fn cleanup(&self) -> LinkCleanup {
-        if self.is_watching { self.cleanup.max(LinkCleanup::Reset) } else { self.cleanup }
+    pub fn required_cleanup(&self) -> LinkCleanup {
+        if self.is_watching_keys { self.required_cleanup.max(LinkCleanup::Reset) } else { self.required_cleanup }
     }
 
     /// Whether `CLIENT TRACKING … NOLOOP` is on and invalidations go to this client, `client_id`, as pushes.
@@ -89,7 +93,7 @@ impl Modes {
     }
 
     pub fn require_cleanup(&mut self, cleanup: LinkCleanup) {
-        self.cleanup = self.cleanup.max(cleanup);
+        self.required_cleanup = self.required_cleanup.max(cleanup);
     }
 
     /// Applies the count from a subscribe or unsubscribe reply. Redis adds up channels and patterns, so this subtracts the other kind.
@@ -104,25 +108,40 @@ impl Modes {
 
     pub fn apply(&mut self, change: &StateChange) {
         match *change {
-            StateChange::Watch => self.is_watching = true,
-            StateChange::Unwatch => self.is_watching = false,
+            StateChange::Watch => self.is_watching_keys = true,
+            StateChange::Unwatch => self.is_watching_keys = false,
             StateChange::Monitor => self.is_monitor = true,
             StateChange::Tracking { redirect, is_noloop } => {
                 (self.is_tracking, self.redirect, self.is_noloop) = (true, redirect, is_noloop);
                 // The upstream remembers tracked keys past `TRACKING OFF` and `RESET`, and would notify the next client that enables
                 // tracking.
-                (self.is_pinned, self.has_sticky_state, self.cleanup) = (true, true, LinkCleanup::Close);
+                (self.is_pinned_to_client, self.has_unresettable_state, self.required_cleanup) =
+                    (true, true, LinkCleanup::Close);
             }
             StateChange::TrackingOff => (self.is_tracking, self.redirect, self.is_noloop) = (false, None, false),
-            StateChange::Flag => self.is_pinned = true,
-            StateChange::StickyFlag => (self.is_pinned, self.has_sticky_state) = (true, true),
-            StateChange::Unknown => (self.is_pinned, self.cleanup) = (true, LinkCleanup::Close),
+            StateChange::Flag => self.is_pinned_to_client = true,
+            StateChange::StickyFlag => (self.is_pinned_to_client, self.has_unresettable_state) = (true, true),
+            StateChange::Unknown => (self.is_pinned_to_client, self.required_cleanup) = (true, LinkCleanup::Close),
             // A queued `CLIENT REPLY SKIP` applies only after the `EXEC` reply. A client that has killed itself stays muted.
             StateChange::ReplyMode(mode) if mode != ReplyMode::Skip && !self.is_muted => self.reply_mode = mode,
             StateChange::Session(SessionChange::Hello { resp: Some(resp), .. }) => self.resp = resp,
             StateChange::Session(SessionChange::Reset) => {
-                let Modes { is_muted, is_opaque, is_pinned, has_sticky_state, cleanup, .. } = *self;
-                *self = Modes { is_muted, is_opaque, is_pinned, has_sticky_state, cleanup, ..Modes::default() };
+                let ConnectionModes {
+                    is_muted,
+                    is_raw_stream,
+                    is_pinned_to_client,
+                    has_unresettable_state,
+                    required_cleanup,
+                    ..
+                } = *self;
+                *self = ConnectionModes {
+                    is_muted,
+                    is_raw_stream,
+                    is_pinned_to_client,
+                    has_unresettable_state,
+                    required_cleanup,
+                    ..ConnectionModes::default()
+                };
             }
             StateChange::ReplyMode(_) | StateChange::Session(_) => {}
         }
@@ -130,7 +149,7 @@ impl Modes {
 }
 
 /// The cleanup that a link needs once a command with this effect has been sent on it.
-pub fn cleanup_for(effect: &CommandEffect) -> LinkCleanup {
+pub fn link_cleanup_for(effect: &CommandEffect) -> LinkCleanup {
     use StateChange::{Flag, Monitor, ReplyMode, Session, StickyFlag, Tracking, TrackingOff, Unknown, Unwatch, Watch};
     match effect {
         CommandEffect::Channels(_) | CommandEffect::Hello { .. } => LinkCleanup::Reset,

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::effects::{ChannelCommand, CommandEffect};
+use super::effects::{CommandEffect, SubscriptionCommand};
 
 pub enum ExpectedReply {
     Plain(u64),
@@ -10,7 +10,7 @@ pub enum ExpectedReply {
     Multi,
     Exec,
     Discard,
-    Entry(CommandEffect),
+    WithEffect(CommandEffect),
     /// A raw byte stream follows, unless the reply is an error.
     Raw,
     /// The reply to an internal command, which Lockgate reads.
@@ -27,7 +27,7 @@ pub enum ExpectedReply {
 
 impl From<CommandEffect> for ExpectedReply {
     fn from(effect: CommandEffect) -> Self {
-        if let CommandEffect::Plain = effect { ExpectedReply::Plain(1) } else { ExpectedReply::Entry(effect) }
+        if let CommandEffect::Plain = effect { ExpectedReply::Plain(1) } else { ExpectedReply::WithEffect(effect) }
     }
 }
 
@@ -44,9 +44,9 @@ impl PendingReplies {
         self.queue.front()
     }
 
-    pub fn front_channels(&mut self) -> Option<&mut ChannelCommand> {
+    pub fn front_subscription(&mut self) -> Option<&mut SubscriptionCommand> {
         match self.queue.front_mut() {
-            Some(ExpectedReply::Entry(CommandEffect::Channels(channels))) => Some(channels),
+            Some(ExpectedReply::WithEffect(CommandEffect::Channels(channels))) => Some(channels),
             _ => None,
         }
     }

@@ -6,22 +6,22 @@ use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::KeyAccess;
 
 /// Maximum number of commands per transaction whose replies need individual handling. Other commands are only counted.
-const TRACKED_COMMANDS_MAX: usize = 16 << 10;
+const MULTI_TRACKED_COMMANDS_MAX: usize = 16 << 10;
 
 /// The reads of lock keys that Lockgate adds to a transaction, in order to copy its changes to the other masters of a quorum.
 #[derive(Clone)]
-pub struct QueuedSnapshots {
+pub struct QueuedLockSnapshots {
     pub keys: Vec<LockKey>,
     /// The index of each snapshot in the `EXEC` reply.
-    pub positions: Vec<usize>,
+    pub exec_indexes: Vec<usize>,
     /// The strongest access to the keys by any queued command.
-    pub access: KeyAccess,
+    pub strongest_access: KeyAccess,
 }
 
 /// The commands queued in a transaction, as the elements that they will have in the `EXEC` reply.
 #[derive(Default)]
 pub struct TransactionQueue {
-    pub(super) elements: PendingReplies,
+    pub(super) exec_elements: PendingReplies,
     /// The number of commands that the client has queued.
     pub len: u32,
     /// The number of failing marker commands that Lockgate has queued. The client never sees their replies.
@@ -29,7 +29,7 @@ pub struct TransactionQueue {
     /// A command was rejected. `EXEC` will run nothing, and the upstream still replies `QUEUED` but stores no more commands.
     pub is_aborted: bool,
     /// Set only if the upstream is a quorum and the transaction writes lock keys.
-    pub snapshots: Option<QueuedSnapshots>,
+    pub lock_snapshots: Option<QueuedLockSnapshots>,
 }
 
 impl TransactionQueue {
@@ -38,53 +38,57 @@ impl TransactionQueue {
             CommandEffect::Marker => self.marker_count += u64::from(!self.is_aborted),
             _ => self.len = self.len.saturating_add(1),
         }
-        self.elements.push(entry.into());
+        self.exec_elements.push(entry.into());
     }
 
     pub fn push_plain(&mut self, n: u64) {
         self.len = self.len.saturating_add(u32::try_from(n).unwrap_or(u32::MAX));
         if n > 0 {
-            self.elements.push(ExpectedReply::Plain(n));
+            self.exec_elements.push(ExpectedReply::Plain(n));
         }
     }
 
     pub fn is_front_followed_by_marker(&self) -> bool {
-        matches!(self.elements.queue.get(1), Some(ExpectedReply::Entry(CommandEffect::Marker)))
+        matches!(self.exec_elements.queue.get(1), Some(ExpectedReply::WithEffect(CommandEffect::Marker)))
     }
 
     pub fn local_commands(&self) -> impl Iterator<Item = &[Box<[u8]>]> {
-        self.elements.queue.iter().filter_map(|element| match element {
-            ExpectedReply::Entry(CommandEffect::Local(argv)) => Some(&**argv),
+        self.exec_elements.queue.iter().filter_map(|element| match element {
+            ExpectedReply::WithEffect(CommandEffect::Local(argv)) => Some(&**argv),
             _ => None,
         })
     }
 
     /// The number of queued commands whose `EXEC` elements need individual handling.
-    pub fn tracked_count(&self) -> usize {
-        self.elements.non_plain_count
+    pub fn non_plain_count(&self) -> usize {
+        self.exec_elements.non_plain_count
     }
 
     /// Whether the transaction has reached the limit of commands whose replies need individual handling.
     pub fn is_full(&self) -> bool {
-        self.tracked_count() >= TRACKED_COMMANDS_MAX
+        self.non_plain_count() >= MULTI_TRACKED_COMMANDS_MAX
     }
 
     /// The effect of the command that the next `EXEC` element answers.
     pub fn front(&self) -> &CommandEffect {
-        if let Some(ExpectedReply::Entry(entry)) = self.elements.front() { entry } else { &CommandEffect::Plain }
+        if let Some(ExpectedReply::WithEffect(entry)) = self.exec_elements.front() {
+            entry
+        } else {
+            &CommandEffect::Plain
+        }
     }
 
     pub fn pop(&mut self) -> CommandEffect {
-        if let Some(ExpectedReply::Entry(entry)) = self.elements.pop() { entry } else { CommandEffect::Plain }
+        if let Some(ExpectedReply::WithEffect(entry)) = self.exec_elements.pop() { entry } else { CommandEffect::Plain }
     }
 }
 
-pub struct ExecProgress {
+pub struct ExecReplyProgress {
     /// The number of unread elements, including the current one.
-    pub remaining: u64,
-    pub queue: TransactionQueue,
+    pub remaining_elements: u64,
+    pub transaction: TransactionQueue,
     /// The transaction ran `CLIENT REPLY SKIP`, so the command after `EXEC` gets no reply.
-    pub skips_next: bool,
+    pub skips_next_reply: bool,
     pub was_header_sent: bool,
 }
 

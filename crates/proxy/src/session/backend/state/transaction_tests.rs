@@ -16,14 +16,14 @@ fn adjacent_plain_commands_are_merged_and_popped_singly() {
     queue.push_plain(1_000_000);
     queue.push(select(3));
     queue.push_plain(2);
-    assert_eq!((queue.len, queue.tracked_count(), queue.elements.queue.len()), (1_000_004, 1, 3));
+    assert_eq!((queue.len, queue.non_plain_count(), queue.exec_elements.queue.len()), (1_000_004, 1, 3));
     for _ in 0..1_000_001 {
         assert!(matches!(queue.front(), CommandEffect::Plain));
         assert!(matches!(queue.pop(), CommandEffect::Plain));
     }
     assert!(matches!(queue.pop(), CommandEffect::StateChange(StateChange::Session(SessionChange::Db(3)))));
     assert!(matches!((queue.pop(), queue.pop()), (CommandEffect::Plain, CommandEffect::Plain)));
-    assert!(queue.elements.queue.is_empty());
+    assert!(queue.exec_elements.queue.is_empty());
     assert!(
         matches!(queue.front(), CommandEffect::Plain) && matches!(queue.pop(), CommandEffect::Plain),
         "an empty queue yields plain entries"
@@ -41,7 +41,7 @@ fn a_marker_is_not_counted_and_is_visible_from_its_predecessor() {
     queue.pop();
     queue.pop();
     assert!(!queue.is_front_followed_by_marker());
-    assert!(queue.elements.front_channels().is_none());
+    assert!(queue.exec_elements.front_subscription().is_none());
 }
 
 #[test]

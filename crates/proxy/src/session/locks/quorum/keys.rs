@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::wire::{resolve_entry, split_args};
+use crate::wire::{command_handling, split_args};
 use lockgate_acl::{Categories, CommandLookup};
 use lockgate_core::domain::{Db, LockKey};
-use lockgate_engine::Rules;
-use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, is_script, is_signal_key};
+use lockgate_engine::LockKeyRules;
+use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, is_script_command, is_wakeup_list_key};
 use lockgate_resp::commands::{CommandEntry, CommandFlags, CommandTable, DedicatedReason, Handling};
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::links::upstream_info::UpstreamInfo;
@@ -20,43 +20,43 @@ pub struct CommandLockKeys {
     pub names: Vec<Arc<[u8]>>,
     pub usage: LockKeyUse,
     /// The names appear only as script arguments (`ARGV`), so the script may not use them as keys.
-    pub are_undeclared: bool,
+    pub are_only_script_args: bool,
 }
 
 impl CommandLockKeys {
-    pub fn in_db(&self, db: Db) -> Vec<LockKey> {
+    pub fn keys_in_db(&self, db: Db) -> Vec<LockKey> {
         self.names.iter().map(|name| LockKey::from_shared_name(db, name.clone())).collect()
     }
 }
 
 /// Finds the lock keys in `command`. Returns `None` if no key matches a lock rule, or if the server will reject the command anyway.
-pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &Rules, command: &[u8]) -> Option<CommandLockKeys> {
+pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &LockKeyRules, command: &[u8]) -> Option<CommandLockKeys> {
     if !args(command).skip(1).any(|arg| rules.matches(arg)) {
         return None;
     }
     let argv = split_args(command);
     let entry = upstream.table.find(argv[0]).filter(|entry| entry.accepts_arg_count(argv.len()))?;
-    let (handling, _) = resolve_entry(entry, &argv);
+    let (handling, _) = command_handling(entry, &argv);
     if matches!(handling, Handling::Local(_)) {
         return None;
     }
-    let (positions, categories): (Vec<usize>, _) = match upstream.catalog.find(&argv) {
+    let (positions, categories): (Vec<usize>, _) = match upstream.acl_catalog.find(&argv) {
         CommandLookup::Command(id) => {
-            let command = upstream.catalog.command(id);
+            let command = upstream.acl_catalog.command(id);
             (command.keys(&argv).as_slice().iter().map(|key| key.arg_index).collect(), command.categories)
         }
         _ => (usize::try_from(entry.first_key).into_iter().filter(|at| *at > 0).collect(), Categories::KEYSPACE),
     };
     let keys = positions.iter().filter_map(|at| argv.get(*at).copied());
     let (mut locks, others): (Vec<&[u8]>, Vec<&[u8]>) = keys.partition(|key| rules.matches(key));
-    let is_script = is_script(argv[0]);
-    let has_signal = is_script && others.iter().any(|key| is_signal_key(key));
-    let has_data = others.iter().any(|key| !(is_script && is_signal_key(key)));
-    let are_undeclared = locks.is_empty();
-    if is_script && (has_data || are_undeclared) {
+    let is_script = is_script_command(argv[0]);
+    let has_signal = is_script && others.iter().any(|key| is_wakeup_list_key(key));
+    let has_data = others.iter().any(|key| !(is_script && is_wakeup_list_key(key)));
+    let are_only_script_args = locks.is_empty();
+    if is_script && (has_data || are_only_script_args) {
         locks.extend(argv.iter().skip(3 + positions.len()).filter(|arg| rules.matches(arg)));
     }
-    let strings = upstream.catalog.categories().find(b"string").unwrap_or_default().union(Categories::KEYSPACE);
+    let strings = upstream.acl_catalog.categories().find(b"string").unwrap_or_default().union(Categories::KEYSPACE);
     let is_watch = &*entry.name == "watch";
     let access = match () {
         () if is_script && entry.name.ends_with("_ro") => KeyAccess::Read,
@@ -71,10 +71,10 @@ pub fn find_lock_keys(upstream: &UpstreamInfo, rules: &Rules, command: &[u8]) ->
     };
     locks.sort_unstable();
     locks.dedup();
-    let needs_first_master = has_data || are_undeclared || is_watch || &*entry.name == "migrate";
-    let usage = LockKeyUse { needs_first_master, has_signal_key: has_signal, ..LockKeyUse::lock_keys_only(access) };
+    let needs_data_master = has_data || are_only_script_args || is_watch || &*entry.name == "migrate";
+    let usage = LockKeyUse { needs_data_master, has_wakeup_list_key: has_signal, ..LockKeyUse::lock_keys_only(access) };
     let names: Vec<_> = locks.into_iter().map(Arc::from).collect();
-    (!names.is_empty()).then_some(CommandLockKeys { names, usage, are_undeclared })
+    (!names.is_empty()).then_some(CommandLockKeys { names, usage, are_only_script_args })
 }
 
 /// The arguments of a command that can be keys.
@@ -87,14 +87,15 @@ struct KeyPositions {
 
 impl KeyPositions {
     fn of(entry: &CommandEntry) -> Option<KeyPositions> {
-        if is_script(entry.name.as_bytes()) {
+        if is_script_command(entry.name.as_bytes()) {
             return Some(KeyPositions { first: 3, last: usize::MAX, step: 1 });
         }
         if entry.flags.contains(CommandFlags::MOVABLE_KEYS) {
             return Some(KeyPositions { first: 1, last: usize::MAX, step: 1 });
         }
         let first = usize::try_from(entry.first_key).ok().filter(|first| *first > 0)?;
-        let (last, step) = (usize::try_from(entry.last_key).unwrap_or(usize::MAX), usize::try_from(entry.step).ok()?);
+        let (last, step) =
+            (usize::try_from(entry.last_key).unwrap_or(usize::MAX), usize::try_from(entry.key_step).ok()?);
         Some(KeyPositions { first, last, step: step.max(1) })
     }
 
@@ -104,7 +105,7 @@ impl KeyPositions {
 }
 
 /// Whether a command that begins with `bytes` can turn out to name a lock key.
-pub fn may_name_locks(table: &CommandTable, rules: &Rules, name: &[u8], bytes: &[u8]) -> bool {
+pub fn may_contain_lock_keys(table: &CommandTable, rules: &LockKeyRules, name: &[u8], bytes: &[u8]) -> bool {
     let Some(positions) = table.find(name).and_then(KeyPositions::of) else {
         return name.eq_ignore_ascii_case(b"script") || name.eq_ignore_ascii_case(b"function");
     };
@@ -113,33 +114,39 @@ pub fn may_name_locks(table: &CommandTable, rules: &Rules, name: &[u8], bytes: &
 
 /// Looks for lock keys in a command that is too long to be buffered.
 pub struct StreamedKeyScanner {
-    positions: KeyPositions,
+    key_positions: KeyPositions,
     /// The number of RESP length headers read so far: one for the array, then one per argument.
-    length_lines: usize,
+    length_lines_seen: usize,
     /// Bytes left of the current argument, including its CR LF; 0 while a length header is being read.
     remaining_bytes: usize,
     /// The bytes read so far of the current length header, or of the current argument if it can be a key.
     buffer: Vec<u8>,
-    is_key: bool,
+    is_current_arg_key: bool,
 }
 
 impl StreamedKeyScanner {
     /// Creates a scanner for the command `name`. Returns `None` if that command has no keys.
     pub fn new(table: &CommandTable, name: &[u8]) -> Option<StreamedKeyScanner> {
-        let positions = table.find(name).and_then(KeyPositions::of)?;
-        Some(StreamedKeyScanner { positions, length_lines: 0, remaining_bytes: 0, buffer: Vec::new(), is_key: false })
+        let key_positions = table.find(name).and_then(KeyPositions::of)?;
+        Some(StreamedKeyScanner {
+            key_positions,
+            length_lines_seen: 0,
+            remaining_bytes: 0,
+            buffer: Vec::new(),
+            is_current_arg_key: false,
+        })
     }
 
     /// Reads the next bytes of the command, which must be valid RESP. Returns whether a lock key ends within them.
-    pub fn scan(&mut self, mut bytes: &[u8], rules: &Rules) -> bool {
+    pub fn scan(&mut self, mut bytes: &[u8], rules: &LockKeyRules) -> bool {
         while !bytes.is_empty() {
             if self.remaining_bytes == 0 {
-                bytes = self.scan_length(bytes);
+                bytes = self.scan_length_line(bytes);
                 continue;
             }
             let (part, rest) = bytes.split_at(self.remaining_bytes.min(bytes.len()));
             (bytes, self.remaining_bytes) = (rest, self.remaining_bytes - part.len());
-            if !self.is_key {
+            if !self.is_current_arg_key {
                 continue;
             }
             self.buffer.extend_from_slice(part);
@@ -153,15 +160,16 @@ impl StreamedKeyScanner {
         false
     }
 
-    fn scan_length<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+    fn scan_length_line<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         self.buffer.push(bytes[0]);
         if let [_, digits @ .., b'\r', _] = &self.buffer[..] {
             let length = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(0_usize);
-            if self.length_lines > 0 {
+            if self.length_lines_seen > 0 {
                 self.remaining_bytes = length.saturating_add(2);
-                self.is_key = length <= STREAMED_KEY_MAX_BYTES && self.positions.contains(self.length_lines - 1);
+                self.is_current_arg_key =
+                    length <= STREAMED_KEY_MAX_BYTES && self.key_positions.contains(self.length_lines_seen - 1);
             }
-            self.length_lines += 1;
+            self.length_lines_seen += 1;
             self.buffer.clear();
         }
         &bytes[1..]
@@ -182,7 +190,8 @@ mod tests {
 
     #[test]
     fn lock_keys_are_found_wherever_a_command_has_keys() {
-        let (upstream, rules) = (UpstreamInfo::builtin(), Rules::of(&[RuleConfig::matching("lock:*")]));
+        let (upstream, rules) =
+            (UpstreamInfo::builtin_defaults(), LockKeyRules::from_config(&[RuleConfig::for_pattern("lock:*")]));
         for (line, expected) in [
             ("SET data lock:a", None),
             ("PUBLISH lock:a x", None),
@@ -199,13 +208,13 @@ mod tests {
             ("BLPOP lock:a 0", Some((KeyAccess::Blocking, false))),
         ] {
             let locks = find_lock_keys(&upstream, &rules, &encoded(line));
-            assert_eq!(locks.map(|locks| (locks.usage.access, locks.usage.needs_first_master)), expected, "{line}");
+            assert_eq!(locks.map(|locks| (locks.usage.access, locks.usage.needs_data_master)), expected, "{line}");
         }
     }
 
     #[test]
     fn a_streamed_lock_key_is_found_however_the_bytes_are_split() {
-        let (table, rules) = (CommandTable::builtin(), Rules::of(&[RuleConfig::matching("lock:*")]));
+        let (table, rules) = (CommandTable::builtin(), LockKeyRules::from_config(&[RuleConfig::for_pattern("lock:*")]));
         for (line, expected) in [("MSET a 1 lock:a 2", true), ("MSET a lock:a b 2", false)] {
             for size in 1..20 {
                 let mut keys = StreamedKeyScanner::new(&table, b"mset").unwrap();

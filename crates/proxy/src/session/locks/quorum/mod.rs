@@ -5,24 +5,24 @@ mod transaction;
 
 use std::rc::Rc;
 
-pub use self::keys::{CommandLockKeys, StreamedKeyScanner, find_lock_keys, may_name_locks};
-pub use self::transaction::ends_lock_transaction;
-use self::transaction::{NO_SNAPSHOT_ERROR, ReplyOrError, exec_with_locks, queue_with_locks};
+pub use self::keys::{CommandLockKeys, StreamedKeyScanner, find_lock_keys, may_contain_lock_keys};
+pub use self::transaction::is_exec_with_lock_writes;
+use self::transaction::{ReplyOrError, SNAPSHOT_ERROR, exec_with_lock_writes, prepare_queued_lock_write};
 use super::LockClient;
-use super::filter::SetNxFilter;
-use crate::session::auth::check_admission;
-use crate::session::{Connection, Disconnected, StepResult};
-use crate::wire::{EXEC, MULTI, error_reply, error_text, normalized};
+use super::filter::LockCommandFilter;
+use crate::session::auth::check_auth_required;
+use crate::session::{Connection, Disconnected, SerialResult};
+use crate::wire::{EXEC_COMMAND, MULTI_COMMAND, error_reply, error_text, with_crlf_endings};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::KeyAccess;
-use lockgate_resp::protocol::unavailable::{CommandOutcome, error_with_outcome};
-use lockgate_store::quorum::{CommandRoute, MasterCallers, snapshot_request, split_snapshots};
+use lockgate_resp::protocol::unavailable::{CommandOutcome, unavailable_with_outcome};
+use lockgate_store::quorum::{CommandRoute, MasterCallers, key_snapshot_request, split_exec_reply};
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::link::dedicated::DedicatedLink;
-use lockgate_upstream::links::Links;
+use lockgate_upstream::links::ServerLinks;
 use lockgate_upstream::links::pools::Lane;
 
 const UNKNOWN_USER_ERROR: &str = "ERR a command on a lock key must run on every master of the quorum, but a failed HELLO left \
@@ -32,43 +32,43 @@ const UNKNOWN_USER_ERROR: &str = "ERR a command on a lock key must run on every 
 pub async fn route_quorum_command(
     conn: &mut Connection,
     locks: &mut LockClient,
-    filter: &SetNxFilter,
+    filter: &LockCommandFilter,
     command: &[u8],
-) -> StepResult<bool> {
-    if conn.dedicated().is_some_and(|dedicated| ends_lock_transaction(&dedicated.state, command)) {
-        return exec_with_locks(conn, locks).await;
+) -> SerialResult<bool> {
+    if conn.dedicated().is_some_and(|dedicated| is_exec_with_lock_writes(&dedicated.state, command)) {
+        return exec_with_lock_writes(conn, locks).await;
     }
     if !filter.needs_quorum(command) {
         return Ok(false);
     }
-    conn.drain().await?;
+    conn.drain_replies().await?;
     let lock_keys = filter.command_lock_keys(command);
     if let Some(dedicated) = conn.dedicated_mut() {
         // Forward the command as usual: the server itself rejects key commands from subscribers and monitors.
-        if dedicated.modes().is_pubsub_only() || dedicated.modes().is_monitor || dedicated.modes().is_opaque {
+        if dedicated.modes().is_pubsub_only() || dedicated.modes().is_monitor || dedicated.modes().is_raw_stream {
             return Ok(false);
         }
-        if dedicated.state.changes.is_user_unknown {
-            dedicated.reject(error_reply(UNKNOWN_USER_ERROR));
+        if dedicated.state.session_changes.is_user_unknown {
+            dedicated.reject_command(error_reply(UNKNOWN_USER_ERROR));
             return Ok(true);
         }
         if dedicated.state.is_multi {
             let Some(lock_keys) = lock_keys else { return Ok(false) };
-            return queue_with_locks(conn, locks, lock_keys).await;
+            return prepare_queued_lock_write(conn, locks, lock_keys).await;
         }
     }
-    check_admission(conn).await?;
+    check_auth_required(conn).await?;
     if conn.auth.must_authenticate() {
         return Ok(false);
     }
-    let request = normalized(command);
+    let request = with_crlf_endings(command);
     let reply = match lock_keys {
         Some(lock_keys) => run_on_quorum(conn, locks.master_callers(conn), lock_keys, request).await?,
-        None => Some(run_everywhere(conn, &[], &request, &[]).await?),
+        None => Some(run_on_all_masters(conn, &[], &request, &[]).await?),
     };
     let Some(reply) = reply else { return Ok(false) };
     if let Some(dedicated) = conn.dedicated_mut() {
-        dedicated.record_write_elsewhere();
+        dedicated.record_other_link_write();
     }
     conn.send_reply(&reply.unwrap_or_else(error_reply));
     Ok(true)
@@ -81,26 +81,29 @@ async fn run_on_quorum(
     lock_keys: CommandLockKeys,
     request: Vec<u8>,
 ) -> Result<Option<ReplyOrError>, Disconnected> {
-    let (keys, lock_service) = (lock_keys.in_db(conn.key().db), conn.worker().lock_service().clone());
-    let CommandLockKeys { mut usage, are_undeclared, .. } = lock_keys;
+    let (keys, lock_service) = (lock_keys.keys_in_db(conn.key().db), conn.worker().lock_service().clone());
+    let CommandLockKeys { mut usage, are_only_script_args, .. } = lock_keys;
     // A tracking client must read from the data master, because no other master can send it invalidations.
     let is_tracked =
         !usage.access.is_write() && conn.dedicated().is_some_and(|dedicated| dedicated.modes().is_tracking);
-    usage.needs_first_master |= is_tracked || lock_service.quorum().script_uses_undeclared_keys(&request);
-    Ok(match conn.while_connected(lock_service.quorum().route(&masters, &keys, usage)).await? {
-        Err(line) if are_undeclared && line.starts_with("NOPERM") => None,
+    usage.needs_data_master |= is_tracked || lock_service.quorum_writes().script_uses_undeclared_keys(&request);
+    Ok(match conn.while_connected(lock_service.quorum_writes().route_command(&masters, &keys, usage)).await? {
+        Err(line) if are_only_script_args && line.starts_with("NOPERM") => None,
         Err(line) => Some(Err(line)),
         Ok(CommandRoute::FirstMaster) => None,
         Ok(CommandRoute::Master(at)) => {
-            let caller = client_caller(conn);
-            let reply =
-                conn.while_connected(caller.masters().map_or(&caller, |masters| &masters[at]).call(request)).await?;
-            Some(reply.map_err(|error| error_with_outcome(error, CommandOutcome::TryAgain)))
+            let caller = client_identity_caller(conn);
+            let reply = conn
+                .while_connected(caller.quorum_callers().map_or(&caller, |masters| &masters[at]).call(request))
+                .await?;
+            Some(reply.map_err(|error| unavailable_with_outcome(error, CommandOutcome::TryAgain)))
         }
         Ok(CommandRoute::AllMasters { ignored }) => {
-            let reply = run_everywhere(conn, &keys, &request, &ignored).await?;
+            let reply = run_on_all_masters(conn, &keys, &request, &ignored).await?;
             if usage.access > KeyAccess::Update {
-                spawn_background(Box::pin(async move { _ = lock_service.quorum().observe(&masters, &keys).await }));
+                spawn_background(Box::pin(async move {
+                    _ = lock_service.quorum_writes().record_key_history(&masters, &keys).await
+                }));
             }
             Some(reply)
         }
@@ -108,45 +111,59 @@ async fn run_on_quorum(
             let (links, key) = (conn.worker().links(), conn.key().clone());
             // Finish even if the client disconnects: a change on the data master must also reach the other masters.
             conn.run_to_completion(async move {
-                let snapshot = snapshot_request(pending.keys());
-                let reply = match pending.run(run_between_snapshots(&links, &key, &request, &snapshot)).await {
-                    Ok(reply) => reply,
-                    // The user may not read the lock keys, but no quorum lock is affected. Forward the command as usual.
-                    Err(line) if line.starts_with("NOPERM") && (are_undeclared || pending.is_data_only()) => {
-                        return None;
-                    }
-                    Err(line) => return Some(Err(line)),
+                let snapshot = key_snapshot_request(pending.keys());
+                let reply =
+                    match pending.await_command(run_with_lock_snapshots(&links, &key, &request, &snapshot)).await {
+                        Ok(reply) => reply,
+                        // The user may not read the lock keys, but no quorum lock is affected. Forward the command as usual.
+                        Err(line)
+                            if line.starts_with("NOPERM") && (are_only_script_args || pending.has_only_data_keys()) =>
+                        {
+                            return None;
+                        }
+                        Err(line) => return Some(Err(line)),
+                    };
+                let Some((elements, changes)) = split_exec_reply(&reply, &[0]) else {
+                    return Some(Err(SNAPSHOT_ERROR.into()));
                 };
-                let Some((elements, changes)) = split_snapshots(&reply, &[0]) else {
-                    return Some(Err(NO_SNAPSHOT_ERROR.into()));
-                };
-                Some(lock_service.quorum().replicate(&masters, pending, changes).await.map(|()| elements.concat()))
+                Some(
+                    lock_service
+                        .quorum_writes()
+                        .replicate(&masters, pending, changes)
+                        .await
+                        .map(|()| elements.concat()),
+                )
             })
             .await?
         }
     })
 }
 
-async fn run_everywhere(
+async fn run_on_all_masters(
     conn: &Connection,
     keys: &[LockKey],
     request: &[u8],
     ignored: &[usize],
 ) -> Result<ReplyOrError, Disconnected> {
-    let quorum = conn.worker().lock_service().quorum();
-    conn.while_connected(quorum.write_everywhere(&client_caller(conn), keys, request, ignored)).await
+    let quorum = conn.worker().lock_service().quorum_writes();
+    conn.while_connected(quorum.write_to_all_masters(&client_identity_caller(conn), keys, request, ignored)).await
 }
 
 /// A handle that sends commands with the client's identity and protocol, so that replies can be forwarded unchanged.
-fn client_caller(conn: &Connection) -> LinkCaller {
+fn client_identity_caller(conn: &Connection) -> LinkCaller {
     conn.worker().router.caller(conn.key().clone(), Lane::Locks)
 }
 
 /// Runs `request` in a transaction on the data master, reading its lock keys before and after. Returns the reply to `EXEC`.
-async fn run_between_snapshots(links: &Rc<Links>, key: &LinkKey, request: &[u8], snapshot: &[u8]) -> ReplyOrError {
+async fn run_with_lock_snapshots(
+    links: &Rc<ServerLinks>,
+    key: &LinkKey,
+    request: &[u8],
+    snapshot: &[u8],
+) -> ReplyOrError {
     let mut link = links.try_take_dedicated(key).await.map_err(|error| error.to_string())?;
-    let reply = transact(&mut link, &[snapshot, request, snapshot]).await.map_err(|error| {
-        error_with_outcome(format_args!("the link to the first master broke: {error}"), CommandOutcome::MaybeRun)
+    let reply = run_transaction(&mut link, &[snapshot, request, snapshot]).await.map_err(|error| {
+        unavailable_with_outcome(format_args!("the link to the first master broke: {error}"), CommandOutcome::MaybeRun)
     })?;
     if reply.is_ok() {
         links.dedicated.put_back(link);
@@ -154,13 +171,13 @@ async fn run_between_snapshots(links: &Rc<Links>, key: &LinkKey, request: &[u8],
     reply
 }
 
-async fn transact(link: &mut DedicatedLink, commands: &[&[u8]]) -> std::io::Result<ReplyOrError> {
+async fn run_transaction(link: &mut DedicatedLink, commands: &[&[u8]]) -> std::io::Result<ReplyOrError> {
     // Not pipelined: if MULTI is denied, the commands must not run.
-    if let Some(line) = error_text(&link.request(MULTI).await?) {
+    if let Some(line) = error_text(&link.request(MULTI_COMMAND).await?) {
         return Ok(Err(line));
     }
-    commands.iter().for_each(|command| link.push(command));
-    link.push(EXEC);
+    commands.iter().for_each(|command| link.queue_request(command));
+    link.queue_request(EXEC_COMMAND);
     let (mut refusal, mut reply) = (None, Vec::new());
     for _ in 0..=commands.len() {
         reply = link.request(b"").await?;

@@ -2,112 +2,119 @@
 //! before each key's first write and at the end, hides the snapshots from the client, and copies the changes to the other masters.
 
 use super::keys::CommandLockKeys;
-use crate::session::backend::{ConnectionState, QueuedSnapshots};
-use crate::session::{Connection, Disconnected, LockClient, StepError, StepResult};
-use crate::wire::{EXEC, error_reply, error_text};
+use crate::session::backend::{ConnectionState, QueuedLockSnapshots};
+use crate::session::{Connection, Disconnected, LockClient, SerialError, SerialResult};
+use crate::wire::{EXEC_COMMAND, error_reply, error_text};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse};
 use lockgate_resp::protocol::args::args;
-use lockgate_store::quorum::{CommandRoute, MasterCallers, PendingReplication, snapshot_request, split_snapshots};
+use lockgate_store::quorum::{CommandRoute, MasterCallers, PendingReplication, key_snapshot_request, split_exec_reply};
 use lockgate_upstream::call::caller::LinkCaller;
 
 /// Maximum number of lock keys that one transaction may write.
-const KEYS_MAX: usize = 1024;
+const TRANSACTION_LOCK_KEYS_MAX: usize = 1024;
 
 /// Maximum total size of the lock key names that one transaction may write.
-const NAME_BYTES_MAX: usize = 1 << 20;
+const TRANSACTION_KEY_BYTES_MAX: usize = 1 << 20;
 
-const CONNECTION_COMMAND_ERROR: &str = "on a quorum, a transaction that writes lock keys cannot contain connection commands \
+const CONNECTION_COMMAND_IN_MULTI_ERROR: &str = "on a quorum, a transaction that writes lock keys cannot contain connection commands \
                                   such as SELECT, CLIENT or SUBSCRIBE, or run on a subscribed connection";
 
-pub const NO_SNAPSHOT_ERROR: &str = "ERR the command has run on the first master of the quorum, but its lock keys \
+pub const SNAPSHOT_ERROR: &str = "ERR the command has run on the first master of the quorum, but its lock keys \
                                       could not be read; see 'Upstream permissions' in docs/operations.md";
 
 /// A reply, or an error line without the leading `-`.
 pub type ReplyOrError = Result<Vec<u8>, String>;
 
 /// Whether `command` is the `EXEC` of a transaction that writes lock keys.
-pub fn ends_lock_transaction(state: &ConnectionState, command: &[u8]) -> bool {
+pub fn is_exec_with_lock_writes(state: &ConnectionState, command: &[u8]) -> bool {
     let mut argv = args(command);
-    state.queue.snapshots.is_some()
+    state.transaction.lock_snapshots.is_some()
         && argv.next().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"))
         && argv.next().is_none()
 }
 
 /// Queues a read of `lock_keys` in the open transaction, before a command writes them. Returns whether the command was refused.
-pub async fn queue_with_locks(
+pub async fn prepare_queued_lock_write(
     conn: &mut Connection,
     locks: &mut LockClient,
     lock_keys: CommandLockKeys,
-) -> StepResult<bool> {
-    let (keys, usage) = (lock_keys.in_db(conn.key().db), LockKeyUse { needs_first_master: true, ..lock_keys.usage });
+) -> SerialResult<bool> {
+    let (keys, usage) =
+        (lock_keys.keys_in_db(conn.key().db), LockKeyUse { needs_data_master: true, ..lock_keys.usage });
     let mut access = Ok(usage.access);
     if !usage.access.writes_strings() {
         let masters = locks.master_callers(conn);
-        let quorum = conn.worker().lock_service().quorum();
-        access = match conn.while_connected(quorum.route(&masters, &keys, usage)).await? {
+        let quorum = conn.worker().lock_service().quorum_writes();
+        access = match conn.while_connected(quorum.route_command(&masters, &keys, usage)).await? {
             Ok(CommandRoute::Replicated(_)) => Ok(KeyAccess::Update),
             Ok(_) => return Ok(false),
             Err(line) => Err(line),
         };
     }
     let Some(dedicated) = conn.dedicated_mut() else { return Ok(false) };
-    match access.and_then(|access| add_snapshot(&mut dedicated.state, keys, access)) {
+    match access.and_then(|access| record_lock_snapshot(&mut dedicated.state, keys, access)) {
         Ok(new_keys) if new_keys.is_empty() => Ok(false),
         // If the server refuses the snapshot, it aborts the transaction.
-        Ok(new_keys) => error_text(&conn.call_on_dedicated(&snapshot_request(&new_keys)).await?)
-            .map_or(Ok(false), |line| Err(StepError::reply(line))),
+        Ok(new_keys) => error_text(&conn.call_on_dedicated(&key_snapshot_request(&new_keys)).await?)
+            .map_or(Ok(false), |line| Err(SerialError::reply(line))),
         Err(line) => {
-            dedicated.reject(error_reply(line));
+            dedicated.reject_command(error_reply(line));
             Ok(true)
         }
     }
 }
 
 /// Returns those `keys` that the transaction has not written yet, and records where their snapshot will be in the `EXEC` reply.
-fn add_snapshot(
+fn record_lock_snapshot(
     state: &mut ConnectionState,
     mut keys: Vec<LockKey>,
-    access: KeyAccess,
+    strongest_access: KeyAccess,
 ) -> Result<Vec<LockKey>, String> {
-    if state.queue.tracked_count() > 0 || state.modes.is_subscribed() {
-        return Err(format!("ERR {CONNECTION_COMMAND_ERROR}"));
+    if state.transaction.non_plain_count() > 0 || state.modes.is_subscribed() {
+        return Err(format!("ERR {CONNECTION_COMMAND_IN_MULTI_ERROR}"));
     }
-    let position = state.queue.len as usize;
-    let snapshots =
-        state.queue.snapshots.get_or_insert(QueuedSnapshots { keys: Vec::new(), positions: Vec::new(), access });
-    snapshots.access = snapshots.access.max(access);
+    let position = state.transaction.len as usize;
+    let snapshots = state.transaction.lock_snapshots.get_or_insert(QueuedLockSnapshots {
+        keys: Vec::new(),
+        exec_indexes: Vec::new(),
+        strongest_access,
+    });
+    snapshots.strongest_access = snapshots.strongest_access.max(strongest_access);
     keys.retain(|key| !snapshots.keys.contains(key));
     if keys.is_empty() {
         return Ok(keys);
     }
     let name_bytes: usize = snapshots.keys.iter().chain(&keys).map(|key| key.name.len()).sum();
-    if snapshots.keys.len() + keys.len() > KEYS_MAX || name_bytes > NAME_BYTES_MAX {
+    if snapshots.keys.len() + keys.len() > TRANSACTION_LOCK_KEYS_MAX || name_bytes > TRANSACTION_KEY_BYTES_MAX {
         return Err(format!(
-            "ERR on a quorum, a transaction can write at most {KEYS_MAX} lock keys with {NAME_BYTES_MAX} bytes of names; split it"
+            "ERR on a quorum, a transaction can write at most {TRANSACTION_LOCK_KEYS_MAX} lock keys with {TRANSACTION_KEY_BYTES_MAX} bytes of names; split it"
         ));
     }
     snapshots.keys.extend_from_slice(&keys);
-    snapshots.positions.push(position);
+    snapshots.exec_indexes.push(position);
     Ok(keys)
 }
 
 /// Runs the `EXEC` of a transaction that writes lock keys. Returns `false` if the transaction is aborted, so `EXEC` can be forwarded.
-pub async fn exec_with_locks(conn: &mut Connection, locks: &mut LockClient) -> StepResult<bool> {
-    conn.drain().await?;
-    let queue = conn.dedicated().map(|dedicated| &dedicated.state.queue);
+pub async fn exec_with_lock_writes(conn: &mut Connection, locks: &mut LockClient) -> SerialResult<bool> {
+    conn.drain_replies().await?;
+    let queue = conn.dedicated().map(|dedicated| &dedicated.state.transaction);
     let Some(queue) = queue.filter(|queue| !queue.is_aborted) else { return Ok(false) };
-    let Some(QueuedSnapshots { keys, positions, access }) = queue.snapshots.clone() else { return Ok(false) };
+    let Some(QueuedLockSnapshots { keys, exec_indexes, strongest_access }) = queue.lock_snapshots.clone() else {
+        return Ok(false);
+    };
     let masters = locks.master_callers(conn);
-    let route = if queue.tracked_count() > 0 {
-        Err(CONNECTION_COMMAND_ERROR.to_owned())
+    let route = if queue.non_plain_count() > 0 {
+        Err(CONNECTION_COMMAND_IN_MULTI_ERROR.to_owned())
     } else {
-        let usage = LockKeyUse { needs_first_master: true, is_exec: true, ..LockKeyUse::lock_keys_only(access) };
-        conn.while_connected(conn.worker().lock_service().quorum().route(&masters, &keys, usage)).await?
+        let usage =
+            LockKeyUse { needs_data_master: true, is_exec: true, ..LockKeyUse::lock_keys_only(strongest_access) };
+        conn.while_connected(conn.worker().lock_service().quorum_writes().route_command(&masters, &keys, usage)).await?
     };
     let reason = match route {
         Ok(CommandRoute::Replicated(pending)) => {
-            let reply = exec_and_replicate(conn, masters, pending, &positions).await?;
+            let reply = exec_and_replicate(conn, masters, pending, &exec_indexes).await?;
             conn.send_reply(&reply.unwrap_or_else(error_reply));
             return Ok(true);
         }
@@ -115,7 +122,7 @@ pub async fn exec_with_locks(conn: &mut Connection, locks: &mut LockClient) -> S
         Err(reason) => reason,
     };
     if let Some(dedicated) = conn.dedicated_mut() {
-        dedicated.discard(error_reply(format!("EXECABORT Transaction discarded because of: {reason}")));
+        dedicated.discard_transaction(error_reply(format!("EXECABORT Transaction discarded because of: {reason}")));
     }
     Ok(true)
 }
@@ -126,12 +133,12 @@ async fn exec_and_replicate(
     mut pending: PendingReplication,
     positions: &[usize],
 ) -> Result<ReplyOrError, Disconnected> {
-    let snapshot = snapshot_request(pending.keys());
+    let snapshot = key_snapshot_request(pending.keys());
     let exec = async {
         conn.call_on_dedicated(&snapshot).await?;
-        conn.call_on_dedicated(EXEC).await
+        conn.call_on_dedicated(EXEC_COMMAND).await
     };
-    let reply = pending.run(exec).await?;
+    let reply = pending.await_command(exec).await?;
     if let Some(dedicated) = conn.dedicated_mut() {
         dedicated.record_internal_exec();
     }
@@ -139,12 +146,13 @@ async fn exec_and_replicate(
     if !reply.starts_with(b"*") || reply.starts_with(b"*-1") {
         return Ok(Ok(reply));
     }
-    let Some((elements, changes)) = split_snapshots(&reply, positions) else {
-        return Ok(Err(NO_SNAPSHOT_ERROR.into()));
+    let Some((elements, changes)) = split_exec_reply(&reply, positions) else {
+        return Ok(Err(SNAPSHOT_ERROR.into()));
     };
     let reply = [format!("*{}\r\n", elements.len()).as_bytes(), &elements.concat()].concat();
     let lock_service = conn.worker().lock_service().clone();
     // Finish even if the client disconnects: a change on the data master must also reach the other masters.
-    let replication = async move { lock_service.quorum().replicate(&masters, pending, changes).await.map(|()| reply) };
+    let replication =
+        async move { lock_service.quorum_writes().replicate(&masters, pending, changes).await.map(|()| reply) };
     conn.run_to_completion(replication).await
 }

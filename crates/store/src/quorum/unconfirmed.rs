@@ -9,15 +9,15 @@ use tokio::time::Instant;
 use lockgate_core::domain::{FastMap, LockKey};
 
 /// Maximum number of keys whose failed writes are tracked. The values of further failed writes are left to expire.
-const MAX_KEYS: usize = 4096;
+const MAX_TRACKED_KEYS: usize = 4096;
 
-type Entry = (Arc<[u8]>, Option<Instant>);
+type ValueWithExpiry = (Arc<[u8]>, Option<Instant>);
 
 /// Tracks the value of each failed write until the value is known to be deleted or its lease ends.
 #[derive(Default)]
-pub struct UndeliveredValues(Mutex<FastMap<LockKey, Vec<Entry>>>);
+pub struct UnconfirmedWrites(Mutex<FastMap<LockKey, Vec<ValueWithExpiry>>>);
 
-impl UndeliveredValues {
+impl UnconfirmedWrites {
     pub fn insert(&self, key: &LockKey, value: Arc<[u8]>, lease_ms: Option<u64>) {
         let until = lease_ms.map(|ms| Instant::now() + Duration::from_millis(ms));
         let mut keys = self.0.lock();
@@ -25,7 +25,7 @@ impl UndeliveredValues {
             values.retain(|(_, until)| until.is_none_or(|until| until > Instant::now()));
             !values.is_empty()
         });
-        if keys.len() < MAX_KEYS {
+        if keys.len() < MAX_TRACKED_KEYS {
             keys.entry(key.clone()).or_default().push((value, until));
         }
     }

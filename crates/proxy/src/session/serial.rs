@@ -4,26 +4,28 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use super::auth::{
-    AccountOutcome, UNAUTHENTICATED_LIMITS, check_admission, handle_account_command, run_auth, run_hello, run_reset,
-    run_select,
+    AccountOutcome, UNAUTHENTICATED_LIMITS, check_auth_required, handle_account_command, run_auth, run_hello,
+    run_reset, run_select,
 };
-use super::backend::is_write;
+use super::backend::is_write_command;
 use super::commands::{
-    RESERVED_CHANNEL_ERROR, forward_step_on_dedicated, handle_address_command, reveals_addresses, run_client,
-    run_command_introspection, run_deluser, run_info,
+    RESERVED_CHANNEL_ERROR, forward_serially_on_dedicated, handle_address_command, reveals_server_addresses,
+    run_client_command, run_command_introspection, run_deluser, run_info,
 };
-use super::locks::{Route, SetNxFilter, route_quorum_command, shadow_sink};
-use super::{Backend, Connection, Disconnected, LockClient, StepError, StepResult};
-use crate::clients::CommandPath;
-use crate::wire::{OK, as_slices, build_frame, encoded, error_reply, normalized, parse_frame, split_args};
-use lockgate_acl::{Permitted, Refusal};
+use super::locks::{LockCommandFilter, Route, route_quorum_command, shadow_mode_sink};
+use super::{Backend, Connection, Disconnected, LockClient, SerialError, SerialResult};
+use crate::clients::ExecutionPath;
+use crate::wire::{
+    OK_REPLY, as_byte_slices, build_frame, encoded, error_reply, parse_request_frame, split_args, with_crlf_endings,
+};
+use lockgate_acl::{AuthorizedFrame, Refusal};
 use lockgate_resp::commands::lock_args::LockRequest;
-use lockgate_resp::commands::set_nx::SetNxForm;
+use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::commands::{ArgDependent, DedicatedReason, Handling, LocalCommand};
 use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::RequestFrame;
-use lockgate_upstream::link::Sink;
+use lockgate_upstream::link::ReplySink;
 use lockgate_upstream::links::pools::Lane;
 
 /// A command that makes the session panic, for tests.
@@ -31,13 +33,13 @@ use lockgate_upstream::links::pools::Lane;
 pub const PANIC_TEST_COMMAND: &[u8] = b"fault.for.a.test";
 
 /// Runs the command at the front of the input. `parsed` is set for a `LOCK.*` command that the fast path has parsed and could not pipeline.
-pub async fn run_step(
+pub async fn run_serially(
     conn: &mut Connection,
     locks: &mut LockClient,
     frame: RequestFrame,
     parsed: Option<Box<LockRequest>>,
-) -> StepResult {
-    conn.worker().task_budget.requests.consume_step();
+) -> SerialResult {
+    conn.worker().task_budget.requests.consume_serial_command();
     let bytes = conn.input.take_command(frame.len);
     // The larger futures are boxed, so that a connection waiting for a lock does not reserve memory for them.
     let (mut command, frame) = match frame.is_multibulk {
@@ -47,90 +49,98 @@ pub async fn run_step(
             None => return Ok(()),
         },
     };
-    conn.info().record_command(&command[frame.name.clone()]);
-    conn.info().count_commands(CommandPath::Single, 1);
+    conn.info().record_command(&command[frame.name_range.clone()]);
+    conn.info().count_commands(ExecutionPath::Serial, 1);
     conn.verify_failed_hello().await?;
     #[cfg(feature = "testing")]
-    assert!(command[frame.name.clone()] != *PANIC_TEST_COMMAND, "panic requested by a test");
+    assert!(command[frame.name_range.clone()] != *PANIC_TEST_COMMAND, "panic requested by a test");
     let db = conn.dedicated().map_or(conn.key().db, |dedicated| dedicated.effective_db(conn.key().db));
     let mut frame = match conn.auth.authorizer().authorize(&command, frame, db) {
         Ok(frame) => frame,
         Err(refusal) => return Box::pin(reply_denied(conn, &refusal, &command)).await,
     };
     if conn.auth.account().is_some() {
-        match Box::pin(handle_account_command(conn, &command, &command[frame.name.clone()])).await? {
+        match Box::pin(handle_account_command(conn, &command, &command[frame.name_range.clone()])).await? {
             AccountOutcome::Handled => return Ok(()),
             AccountOutcome::NotHandled => {}
             AccountOutcome::Rewritten(rewritten) => {
-                let Some(parsed) = parse_frame(&rewritten) else { return Ok(()) };
+                let Some(parsed) = parse_request_frame(&rewritten) else { return Ok(()) };
                 (command, frame) = (Cow::Owned(rewritten), frame.with_frame(parsed));
             }
         }
     }
     match parsed {
         Some(parsed) => Box::pin(run_local_command(conn, locks, LocalCommand::Lock, &command, Some(parsed))).await,
-        None => route(conn, locks, &command, &frame).await,
+        None => route_serial_command(conn, locks, &command, &frame).await,
     }
 }
 
 /// Runs an authorized command with the first handler that takes it: locks, address hiding, quorum, or plain forwarding.
-async fn route(conn: &mut Connection, locks: &mut LockClient, command: &[u8], frame: &Permitted) -> StepResult {
-    let (name, upstream) = (&command[frame.name.clone()], conn.worker().links().upstream_info());
-    let filter = SetNxFilter::new(conn.worker(), &conn.auth);
+async fn route_serial_command(
+    conn: &mut Connection,
+    locks: &mut LockClient,
+    command: &[u8],
+    frame: &AuthorizedFrame,
+) -> SerialResult {
+    let (name, upstream) = (&command[frame.name_range.clone()], conn.worker().links().upstream_info());
+    let filter = LockCommandFilter::new(conn.worker(), &conn.auth);
     let mut sink = None;
     match &filter.find_set_nx(&upstream.table, command, frame) {
-        Some(found) if found.is_shadow => {
-            conn.await_known_state().await?;
+        Some(found) if found.is_shadow_mode => {
+            conn.await_state_changes().await?;
             // Shadow mode observes replies only on shared links.
-            sink =
-                conn.dedicated().is_none().then(|| shadow_sink(&conn.client, conn.key().db, found.rule, &found.args));
+            sink = conn
+                .dedicated()
+                .is_none()
+                .then(|| shadow_mode_sink(&conn.client, conn.key().db, found.rule, &found.args));
         }
-        Some(found) if Box::pin(locks.intercept(conn, command, found)).await? => return Ok(()),
+        Some(found) if Box::pin(locks.intercept_set_nx(conn, command, found)).await? => return Ok(()),
         _ => {}
     }
-    if (reveals_addresses(name) && Box::pin(handle_address_command(conn, name, command)).await?)
+    if (reveals_server_addresses(name) && Box::pin(handle_address_command(conn, name, command)).await?)
         || (filter.is_quorum() && Box::pin(route_quorum_command(conn, locks, &filter, command)).await?)
-        || (conn.dedicated().is_some() && Box::pin(forward_step_on_dedicated(conn, command, frame)).await?)
+        || (conn.dedicated().is_some() && Box::pin(forward_serially_on_dedicated(conn, command, frame)).await?)
     {
         return Ok(());
     }
     // The command needs no lock or quorum handling, so forward it like any other.
     let handling = match filter.route(&upstream.table, command, frame) {
-        Route::SetNx(found) if matches!(found.args.form, SetNxForm::Script(_)) => Handling::Script,
+        Route::SetNx(found) if matches!(found.args.syntax, SetNxSyntax::Script(_)) => Handling::Script,
         Route::SetNx(_) => Handling::Shared,
         Route::Quorum(handling) | Route::Other(handling) => handling,
     };
     // A command that `CLIENT PAUSE` blocks would block every other session on a shared link.
-    let is_paused =
-        conn.dedicated().is_none() && conn.worker().shared.pause.is_paused() && is_write(&upstream.table, name);
+    let is_paused = conn.dedicated().is_none()
+        && conn.worker().shared.client_pause.are_writes_paused()
+        && is_write_command(&upstream.table, name);
     let reason = match handling {
-        Handling::Disconnect => return Err(StepError::Disconnected),
+        Handling::Disconnect => return Err(SerialError::Disconnected),
         Handling::Local(local) if frame.has_non_crlf_ending => {
-            return Box::pin(run_local_command(conn, locks, local, &normalized(command), None)).await;
+            return Box::pin(run_local_command(conn, locks, local, &with_crlf_endings(command), None)).await;
         }
         Handling::Local(local) => return Box::pin(run_local_command(conn, locks, local, command, None)).await,
         Handling::Dedicated(reason) => reason,
         _ if is_paused => DedicatedReason::Blocking,
         // The upstream may close the connection for a line end other than CR LF, so the command must not use a shared link.
         _ if frame.has_non_crlf_ending => DedicatedReason::Unknown,
-        _ => return Box::pin(run_on_shared(conn, handling, command, sink)).await,
+        _ => return Box::pin(run_on_shared_link(conn, handling, command, sink)).await,
     };
-    Box::pin(run_on_dedicated(conn, reason, command, frame)).await
+    Box::pin(run_on_dedicated_link(conn, reason, command, frame)).await
 }
 
 /// Converts an inline command to multibulk form. Returns `None` if the line is empty or has already been handled.
-async fn inline_to_multibulk(conn: &mut Connection, line: &[u8]) -> StepResult<Option<(Vec<u8>, RequestFrame)>> {
-    let argv = match inline::split(line) {
+async fn inline_to_multibulk(conn: &mut Connection, line: &[u8]) -> SerialResult<Option<(Vec<u8>, RequestFrame)>> {
+    let argv = match inline::split_inline_command(line) {
         Ok(argv) if argv.is_empty() => return Ok(None),
         Ok(argv) => argv,
-        Err(error) => return Ok(refuse_protocol(conn, error).await.map(|()| None)?),
+        Err(error) => return Ok(close_with_protocol_error(conn, error).await.map(|()| None)?),
     };
     // Forward the line unchanged: as a multibulk it would exceed the unauthenticated limits and get a different error.
-    if conn.auth.is_unauthenticated_upstream() && exceeds_unauthenticated_limits(&argv) {
+    if conn.auth.needs_upstream_login() && exceeds_unauthenticated_limits(&argv) {
         return conn.forward_stateless(line, None).await.map(|()| None);
     }
-    let command = encoded(&as_slices(&argv));
-    Ok(parse_frame(&command).map(|frame| (command, frame)))
+    let command = encoded(&as_byte_slices(&argv));
+    Ok(parse_request_frame(&command).map(|frame| (command, frame)))
 }
 
 /// Whether a command that needs authentication exceeds the multibulk limits for unauthenticated clients.
@@ -139,44 +149,44 @@ fn exceeds_unauthenticated_limits(argv: &[Vec<u8>]) -> bool {
         ["auth", "hello", "quit", "reset"].iter().any(|open| name.eq_ignore_ascii_case(open.as_bytes()))
     };
     let exceeds = argv.len() as u64 > UNAUTHENTICATED_LIMITS.args_max
-        || argv.iter().any(|arg| arg.len() as u64 > UNAUTHENTICATED_LIMITS.bulk_max);
+        || argv.iter().any(|arg| arg.len() as u64 > UNAUTHENTICATED_LIMITS.bulk_max_bytes);
     exceeds && !argv.first().is_some_and(needs_no_auth)
 }
 
 /// Reports a protocol error as Redis does, and closes the connection.
-pub async fn refuse_protocol(conn: &mut Connection, error: ProtocolError) -> Result<(), Disconnected> {
-    conn.drain().await?;
+pub async fn close_with_protocol_error(conn: &mut Connection, error: ProtocolError) -> Result<(), Disconnected> {
+    conn.drain_replies().await?;
     tracing::debug!(client = conn.info().id, %error, "protocol error");
     conn.reply_and_close(&build_frame(|out| error.encode(out))).await
 }
 
 /// Replies to a denied command in pipeline order. An open transaction is aborted.
-async fn reply_denied(conn: &mut Connection, refusal: &Refusal, command: &[u8]) -> StepResult {
-    conn.await_known_state().await?;
+async fn reply_denied(conn: &mut Connection, refusal: &Refusal, command: &[u8]) -> SerialResult {
+    conn.await_state_changes().await?;
     conn.auth.log_denial(refusal, conn.dedicated().is_some_and(|dedicated| dedicated.state.is_multi), command);
     let Some(dedicated) = conn.dedicated_mut() else {
-        conn.drain().await?;
-        return Err(StepError::Reply(error_reply(&refusal.line)));
+        conn.drain_replies().await?;
+        return Err(SerialError::Reply(error_reply(&refusal.error_text)));
     };
-    dedicated.refuse(refusal, command);
+    dedicated.deny_by_acl(refusal, command);
     Ok(())
 }
 
-async fn run_on_shared(
+async fn run_on_shared_link(
     conn: &mut Connection,
     handling: Handling,
     command: &[u8],
-    sink: Option<Rc<dyn Sink>>,
-) -> StepResult {
+    sink: Option<Rc<dyn ReplySink>>,
+) -> SerialResult {
     match handling {
         Handling::ByArgs(ArgDependent::AnyMaster) => {
-            conn.drain().await?;
+            conn.drain_replies().await?;
             let reply = conn.call_upstream(command.to_vec()).await?;
             conn.send_reply(&reply);
             return Ok(());
         }
         Handling::Script => {
-            conn.drain().await?;
+            conn.drain_replies().await?;
             if let Backend::Shared(links) = &mut conn.backend {
                 links.switch_lane(Lane::Scripts);
             }
@@ -186,12 +196,12 @@ async fn run_on_shared(
     conn.forward_stateless(command, sink).await
 }
 
-async fn run_on_dedicated(
+async fn run_on_dedicated_link(
     conn: &mut Connection,
     reason: DedicatedReason,
     command: &[u8],
-    frame: &Permitted,
-) -> StepResult {
+    frame: &AuthorizedFrame,
+) -> SerialResult {
     // Commands such as `SCRIPT KILL` use a separate link without `SELECT`, which a busy server would reject.
     if reason == DedicatedReason::Kill {
         conn.worker().registry().count_dedicated_link(reason);
@@ -199,8 +209,8 @@ async fn run_on_dedicated(
         conn.send_reply(&reply);
         return Ok(());
     }
-    conn.require_dedicated(reason).await?;
-    forward_step_on_dedicated(conn, command, frame).await.map(drop)
+    conn.require_dedicated_link(reason).await?;
+    forward_serially_on_dedicated(conn, command, frame).await.map(drop)
 }
 
 async fn run_local_command(
@@ -209,34 +219,34 @@ async fn run_local_command(
     local: LocalCommand,
     command: &[u8],
     parsed: Option<Box<LockRequest>>,
-) -> StepResult {
+) -> SerialResult {
     use LocalCommand::{Auth, Client, Command, DeleteUsers, Hello, Info, Lock, Quit, ReservedChannel, Reset, Select};
-    conn.drain().await?;
+    conn.drain_replies().await?;
     let args = split_args(command);
     if !matches!(local, Auth | Hello | Reset | Quit) {
-        check_admission(conn).await?;
+        check_auth_required(conn).await?;
     }
     let outcome = match local {
-        Quit => return Ok(Box::pin(conn.reply_and_close(OK)).await?),
+        Quit => return Ok(Box::pin(conn.reply_and_close(OK_REPLY)).await?),
         Reset => return Box::pin(run_reset(conn, &args)).await,
         Hello => return Box::pin(run_hello(conn, command, &args)).await,
         Auth => return Box::pin(run_auth(conn, command, &args)).await,
         Select => return Box::pin(run_select(conn, command, &args)).await,
-        Client => return Box::pin(run_client(conn, command, &args)).await,
+        Client => return Box::pin(run_client_command(conn, command, &args)).await,
         Command => Box::pin(run_command_introspection(conn, command, &args)).await,
         Info => Box::pin(run_info(conn, command)).await,
         DeleteUsers => Box::pin(run_deluser(conn, command, &args)).await,
         Lock | ReservedChannel if conn.auth.must_authenticate() => {
-            Err(StepError::reply("NOAUTH Authentication required."))
+            Err(SerialError::reply("NOAUTH Authentication required."))
         }
         Lock => match parsed.map_or_else(|| LockRequest::parse(&args), |request| Ok(*request)) {
             Ok(request) => Box::pin(locks.run_command(conn, command, args[0], request)).await,
-            Err(line) => Err(StepError::reply(line)),
+            Err(line) => Err(SerialError::reply(line)),
         },
-        ReservedChannel => Err(StepError::reply(RESERVED_CHANNEL_ERROR)),
+        ReservedChannel => Err(SerialError::reply(RESERVED_CHANNEL_ERROR)),
     };
     if let Some(dedicated) = conn.dedicated_mut() {
-        dedicated.consume_pending_caching();
+        dedicated.consume_client_caching();
     }
     outcome
 }

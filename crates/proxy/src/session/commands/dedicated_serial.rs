@@ -1,18 +1,23 @@
 //! Runs a serial command on the session's dedicated link.
 
-use super::client::prepare_redirect;
+use super::client::prepare_tracking_redirect;
 use super::stand_ins::queue_local_command;
 use crate::session::auth::{command_credentials, selected_db};
 use crate::session::backend::{ForwardOutcome, ReplyMode};
-use crate::session::{Connection, StepError, StepResult};
+use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::split_args;
-use lockgate_acl::Permitted;
+use lockgate_acl::AuthorizedFrame;
 use lockgate_upstream::connect::Identity;
 
 /// Sends one complete multibulk command on the dedicated link, first waiting for replies that determine its handling. Returns `false` if
 /// Lockgate has to execute it locally.
-pub async fn forward_step_on_dedicated(conn: &mut Connection, command: &[u8], frame: &Permitted) -> StepResult<bool> {
-    let (upstream, is_paused) = (conn.worker().links().upstream_info(), conn.worker().shared.pause.is_paused());
+pub async fn forward_serially_on_dedicated(
+    conn: &mut Connection,
+    command: &[u8],
+    frame: &AuthorizedFrame,
+) -> SerialResult<bool> {
+    let (upstream, is_paused) =
+        (conn.worker().links().upstream_info(), conn.worker().shared.client_pause.are_writes_paused());
     for _ in 0..2 {
         let Some(dedicated) = conn.dedicated_mut() else { return Ok(false) };
         match dedicated.forward(&upstream.table, command, frame, is_paused) {
@@ -20,11 +25,11 @@ pub async fn forward_step_on_dedicated(conn: &mut Connection, command: &[u8], fr
             // Redis would finish an earlier blocking command first, and then close without writing the pending replies. Do the same.
             ForwardOutcome::Disconnect => {
                 dedicated.state.modes.set_reply_mode(ReplyMode::Off);
-                conn.drain().await?;
-                return Err(StepError::Disconnected);
+                conn.drain_replies().await?;
+                return Err(SerialError::Disconnected);
             }
             ForwardOutcome::NotSent if dedicated.state.has_no_pending() => break,
-            ForwardOutcome::NotSent => conn.drain().await?,
+            ForwardOutcome::NotSent => conn.drain_replies().await?,
         }
     }
     let argv = split_args(command);
@@ -32,32 +37,32 @@ pub async fn forward_step_on_dedicated(conn: &mut Connection, command: &[u8], fr
     if is_client_tracking(&argv)
         && conn.dedicated().is_some_and(|dedicated| dedicated.state.is_multi && !dedicated.is_relay)
     {
-        prepare_redirect(conn, &argv).await?;
+        prepare_tracking_redirect(conn, &argv).await?;
     }
     let claimed = command_credentials(&argv).map(|credentials| Identity::Named(credentials.into()));
     let throttled = match &claimed {
-        Some(claimed) => conn.while_connected(conn.auth.throttle(claimed)).await?,
+        Some(claimed) => conn.while_connected(conn.auth.throttle_login(claimed)).await?,
         None => Ok(()),
     };
     let databases = conn.auth.account().map_or(0, |account| account.permissions.database_count());
     let Some(dedicated) = conn.backend.dedicated_mut() else {
-        return throttled.map(|()| false).map_err(StepError::Reply);
+        return throttled.map(|()| false).map_err(SerialError::Reply);
     };
     if let Err(error) = throttled {
-        dedicated.reject(error);
+        dedicated.reject_command(error);
         return Ok(true);
     }
     if !queue_local_command(&conn.client, dedicated, command) {
         return Ok(false);
     }
-    dedicated.record_queued(command);
-    if let Some((recheck, db)) = dedicated.recheck.as_mut().zip(selected_db(&argv, databases)) {
+    dedicated.record_queued_command(command);
+    if let Some((recheck, db)) = dedicated.acl_recheck.as_mut().zip(selected_db(&argv, databases)) {
         recheck.record_select(db);
     }
     // Wait for the reply before sending more: Redis 8.2 omits the error of a `HELLO` if another command has already arrived.
-    conn.await_known_state().await?;
+    conn.await_state_changes().await?;
     if claimed.is_some() {
-        conn.auth.acquire_permit(true)?;
+        conn.auth.acquire_connection_permit(true)?;
     }
     Ok(true)
 }
