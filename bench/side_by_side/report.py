@@ -19,8 +19,8 @@ LABELS = {kind.name: kind.label for kind in KINDS}
 def write_between_marks(page: Path, text: str, begins: str = BEGIN, ends: str = END) -> None:
     """Replaces what stands between the marks and leaves the rest of the page as it is."""
     old = page.read_text()
-    # The targets are printed for whoever runs the benchmark. The docs get only the measurements.
-    text = re.sub(r"### (Figures to reach|Targets)\n\n(\|.*\n)+\n*", "", text + "\n")
+    # The targets and system calls are printed only for whoever runs the benchmark.
+    text = re.sub(r"### (Figures to reach|Targets|System calls.*)\n\n(\|.*\n)+\n*", "", text + "\n")
     # They also get fewer rows: these loads and cluster sizes show nothing that their neighbours do not.
     text = re.sub(r"^\| (\w+ (1|500) × `-P (16|64)`|`[^`]+`, cluster of [245]) \|.*\n", "", text, flags=re.MULTILINE)
     before, begin, rest = old.partition(begins)
