@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::EmbeddedStartError;
+use super::error::EmbeddedStartError;
 use lockgate_config::url::SOCKET_PATH_MAX;
 
 const FOLDER_LOCK_FILE: &str = "lockgate.lock";

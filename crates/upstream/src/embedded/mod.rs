@@ -4,6 +4,7 @@
 //! if it dies. It is stopped cleanly when Lockgate exits, and signalled by the kernel if Lockgate is killed. A server that survives anyway
 //! is found by its working directory and adopted.
 
+mod error;
 mod folder;
 mod logs;
 mod orphan;
@@ -13,6 +14,7 @@ mod supervisor;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use self::error::EmbeddedStartError;
 use self::folder::DataFolder;
 pub use self::folder::running_server_socket;
 use self::program::{EmbeddedServer, find_server_program};
@@ -30,7 +32,7 @@ pub struct EmbeddedOptions {
     pub connections_max: usize,
 }
 
-/// The running embedded server. It is stopped by [`Embedded::stop`] or on drop.
+/// The running embedded server. It is stopped by [`Self::stop`] or on drop.
 pub struct EmbeddedUpstream {
     supervisor: ServerSupervisor,
     folder: DataFolder,
@@ -68,32 +70,4 @@ impl EmbeddedUpstream {
     pub fn stop(mut self, limit: Duration) {
         self.supervisor.stop(limit);
     }
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum EmbeddedStartError {
-    #[error(
-        "the embedded upstream needs redis-server (or valkey-server) on the PATH; install it with `apt-get install \
-         redis-server`, or set upstream to a running Redis"
-    )]
-    NoProgram,
-    #[error("{program} --version failed: {error}; reinstall it, or set upstream to a running Redis")]
-    BrokenProgram { program: PathBuf, error: String },
-    #[error("{program} is version {version}; Lockgate needs Redis 6.2 or Valkey 7.2 or later")]
-    OldProgram { program: PathBuf, version: String },
-    #[error("there is no home directory for the embedded upstream's data; set data_dir")]
-    NoHome,
-    #[error(
-        "the data folder {folder} is in use by another Lockgate (process {owner}); stop that one, or set another data_dir"
-    )]
-    InUse { folder: PathBuf, owner: String },
-    #[error("cannot {action} {path}: {error}; check its permissions, or set another data_dir")]
-    Folder { action: &'static str, path: PathBuf, error: std::io::Error },
-    #[error(
-        "cannot put the embedded upstream's socket in {path}: other users own it or can access it; remove it, or set \
-         a data_dir with a shorter path"
-    )]
-    SocketFolder { path: PathBuf },
-    #[error("cannot start the supervisor thread for the embedded upstream: {0}")]
-    Thread(std::io::Error),
 }

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
 
-use super::EmbeddedStartError;
+use super::error::EmbeddedStartError;
 
 /// The server programs to look for, in order of preference.
 pub(super) const SERVER_PROGRAM_NAMES: [&str; 2] = ["redis-server", "valkey-server"];

@@ -1,6 +1,7 @@
 //! Publishes the current master to all workers. The upstream types differ only in how the master is discovered.
 
 pub(crate) mod deployment;
+mod master;
 pub mod sentinel;
 
 use std::sync::Arc;
@@ -8,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 
+pub(crate) use self::master::Master;
 use crate::cluster::follow::follow_slot_map;
 use crate::cluster::state::ClusterState;
 use crate::links::LinkSettings;
-use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
+use lockgate_config::url::{ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
 
 /// How often startup checks whether a master has been discovered.
 const DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -25,24 +27,6 @@ pub enum MasterSource {
     Quorum(QuorumMembers),
     /// A cluster, in which each node is the master of its slots.
     Cluster(ClusterSeeds),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Master {
-    At(Address),
-    /// No master is known. The string gives the reason.
-    Unknown(Arc<str>),
-}
-
-impl Master {
-    /// The master's endpoint, with the credentials and database of `template`.
-    pub fn endpoint(&self, template: &Endpoint) -> Endpoint {
-        let address = match self {
-            Master::At(address) => address.clone(),
-            Master::Unknown(why) => Address::Unresolved(why.clone()),
-        };
-        Endpoint { address, ..template.clone() }
-    }
 }
 
 /// The process-wide view of the current master.

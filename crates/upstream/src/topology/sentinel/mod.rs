@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use self::report::SentinelReport;
 use self::sentinel_set::SentinelSet;
-use super::Master;
+use super::master::Master;
 use crate::connect::{Connector, Identity, LinkKey};
 use crate::link::watch::{WatchEvent, WatchLink};
 use crate::links::LinkSettings;

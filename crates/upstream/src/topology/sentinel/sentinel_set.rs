@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::report::SentinelReport;
 use super::vote::{MasterVote, choose_master};
-use crate::topology::Master;
 use crate::topology::deployment::{TopologyReport, TopologyReports};
+use crate::topology::master::Master;
 use lockgate_config::url::{Address, Sentinels};
 
 /// Maximum Sentinels to poll; a typical deployment has three or five.
