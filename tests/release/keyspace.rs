@@ -2,7 +2,7 @@
 
 use crate::builds::{Build, await_waiters, format_of};
 use crate::fixtures::{self, bytes, includes, latin1, mask_ids, to_json};
-use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, poll_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -89,6 +89,11 @@ pub fn assert_locks_work(node: &Lockgate, released: &Value) {
 
 /// Everything that a node of that build stores for `take_locks` and three waiters.
 fn store(build: &Build, topology: Topology) -> Value {
+    // A quorum's slowest master may receive two writes out of order, and then legitimately differs from the others for good.
+    (0..5).find_map(|_| try_store(build, topology)).expect("every server has its keys")
+}
+
+fn try_store(build: &Build, topology: Topology) -> Option<Value> {
     let (servers, url) = topology.start();
     let node = build.serve(&url, &config("old"));
     take_locks(&node);
@@ -98,13 +103,13 @@ fn store(build: &Build, topology: Topology) -> Value {
     assert_eq!(node.wire().run("SET lock:plain poller NX PX 7000"), Reply::Nil);
     ["repeated", "{tag}.first", "lock:plain"].iter().for_each(|key| await_waiters(&node, key, 1));
     // A quorum answers before its last master has.
-    let servers = eventually("every server has its keys", || {
+    let servers = poll_until(TIMEOUT / 4, || {
         let dumps: Vec<Value> = servers.iter().map(dump).collect();
         let has_locks = |dump: &Value| LOCKS.iter().all(|key| dump["keys"][key] == dumps[0]["keys"][key]);
         let is_settled = |dump: &Value| has_locks(dump) && !dump["keys"].to_string().contains("lockgate:low:");
         (topology != Topology::Quorum || dumps.iter().all(is_settled)).then_some(dumps)
-    });
-    json!({ "format": format_of(&node), "locks": describe_locks(&node), "servers": servers })
+    })?;
+    Some(json!({ "format": format_of(&node), "locks": describe_locks(&node), "servers": servers }))
 }
 
 fn run_id(server: &RedisServer) -> String {

@@ -264,9 +264,12 @@ fn a_master_that_is_replaced_behind_its_address_is_left_although_its_links_stand
     eventually("writes reach the new master", || (lockgate.wire().run("SET k after") == OK()).then_some(()));
     assert_eq!(new.wire().run("GET k"), Reply::Bulk(b"after".to_vec()));
     owns.read_until_closed(TIMEOUT).expect("what was watched on the old master is not watched any more");
+    // Each worker, and the watch link, leaves the old master in its own time.
     let mut bob = lockgate.wire();
+    eventually("locks reach the new master", || {
+        matches!(bob.run("LOCK.ACQUIRE other bob"), Reply::Int(_)).then_some(())
+    });
     assert_eq!(bob.run("LOCK.ACQUIRE lock bob"), Reply::Nil);
-    assert!(matches!(bob.run("LOCK.ACQUIRE other bob"), Reply::Int(_)));
 }
 
 #[test]
