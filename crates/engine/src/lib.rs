@@ -16,6 +16,7 @@ mod holds;
 mod peers;
 mod query;
 mod quorum;
+mod reclaim;
 mod renewal;
 mod reply;
 mod service;
@@ -39,11 +40,12 @@ pub use health::UpstreamHealth;
 pub use peers::{Membership, PeerConfigSync, signing};
 pub use query::QueueLengths;
 pub use quorum::QuorumWrites;
+pub use reclaim::ReclaimStatus;
 pub use renewal::{KeepaliveLocks, LostLock};
 pub use reply::LockReply;
 pub use service::LockService;
 pub use settings::{
-    ConnectionPermit, DeadlockMode, LiveSetting, LockKeyRule, LockKeyRules, LockLimits, LockSettings, MasterMode,
-    ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota,
+    ConnectionPermit, DeadlockMode, FailoverSettings, LiveSetting, LockKeyRule, LockKeyRules, LockLimits, LockSettings,
+    MasterMode, ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota,
 };
 pub use stats::{DurationHistogram, Metrics, ShadowCounts, ShadowModeEstimator, ShadowedSetNx};

@@ -89,6 +89,10 @@ impl NodeContext {
         self.events.audit().is_some_and(|audit| audit.should_refuse_commands())
     }
 
+    pub fn reclaim_status(&self) -> crate::ReclaimStatus {
+        crate::ReclaimStatus::default()
+    }
+
     /// The statistics and fence state that this node sends in its heartbeats.
     pub fn node_status(&self) -> NodeStatus {
         let (fence_offset_us, max_fence) =

@@ -43,6 +43,23 @@ pub enum MasterMode {
     Quorum { are_persistent: bool },
 }
 
+/// How locks are protected against a master that loses writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FailoverSettings {
+    /// Whether leases are kept, and written back to a new master.
+    pub reclaims: bool,
+    /// How long new grants wait for a silent node.
+    pub grace_ms: u64,
+    /// Limit on the memory of the leases that are kept.
+    pub memory_bytes: u64,
+}
+
+impl Default for FailoverSettings {
+    fn default() -> Self {
+        FailoverSettings { reclaims: true, grace_ms: 3000, memory_bytes: 512 << 20 }
+    }
+}
+
 /// Settings of the lock engine. Times are in milliseconds.
 #[derive(Debug, Clone)]
 pub struct LockSettings {
@@ -82,6 +99,7 @@ pub struct LockSettings {
     pub event_buffer_size: usize,
     /// How many replicas must have a grant before it is reported.
     pub required_replicas: ReplicaRequirement,
+    pub failover: FailoverSettings,
     pub master_mode: MasterMode,
     pub health_limits: health::HealthThresholds,
     pub health_webhook: Option<Webhook>,
@@ -122,6 +140,7 @@ impl Default for LockSettings {
             health_limits: health::HealthThresholds::default(),
             health_webhook: None,
             required_replicas: ReplicaRequirement::NotRequired,
+            failover: FailoverSettings::default(),
             master_mode: MasterMode::One,
             allows_plain_set_nx: true,
             deadlock_mode: DeadlockMode::Detect,
