@@ -185,18 +185,27 @@ fn stored_locks_and_queue_entries_are_honoured() {
     }
 }
 
-/// The released commit must be able to read what a node of its own format writes.
+/// The kind of a companion key, such as `q` for `lockgate:q:job`; `None` for a user's key.
+fn companion_kind(key: &str) -> Option<&str> {
+    key.strip_prefix("lockgate:")?.split(':').next()
+}
+
+fn entries(stored: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    stored["servers"].as_array().unwrap().iter().flat_map(|server| server["keys"].as_object().unwrap())
+}
+
+/// A released node reads these keys. Later formats may only add kinds of companion keys that it does not use on that topology.
 #[test]
-fn stored_data_changes_only_with_the_format() {
-    let forms = |stored: &Value| -> BTreeSet<String> {
-        let servers = stored["servers"].as_array().unwrap().iter();
-        let keys = servers.flat_map(|server| server["keys"].as_object().unwrap());
-        keys.map(|(key, entry)| mask_ids(&format!("{key:?} {}", entry.to_string().replace("\\u001f", "|")))).collect()
-    };
+fn what_format_1_stored_is_stored_in_the_same_form() {
     for topology in TOPOLOGIES {
         let (released, today) = (fixtures::read_json(&topology.fixture()), store(&Build::today(), topology));
-        if today["format"] == released["format"] {
-            assert_eq!(forms(&today), forms(&released), "{topology:?}: raise the format, or store what it stored");
-        }
+        let released_kinds: BTreeSet<_> = entries(&released).map(|(key, _)| companion_kind(key)).collect();
+        let forms = |stored: &Value| -> BTreeSet<String> {
+            entries(stored)
+                .filter(|(key, _)| released_kinds.contains(&companion_kind(key)))
+                .map(|(key, entry)| mask_ids(&format!("{key:?} {}", entry.to_string().replace("\\u001f", "|"))))
+                .collect()
+        };
+        assert_eq!(forms(&today), forms(&released), "{topology:?}: put new data into a new kind of companion key");
     }
 }

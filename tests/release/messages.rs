@@ -1,7 +1,7 @@
 //! Messages between nodes. A recorded message cannot simply be replayed, because it is addressed to one subscription. So this file has
 //! its own copy of the released envelope, checks it against the recording, and sends the recorded bodies in new envelopes.
 
-use crate::builds::{Build, await_nodes, format_of};
+use crate::builds::{Build, await_nodes};
 use crate::fixtures::{self, bytes, latin1};
 use crate::two_nodes::{SECRET, await_reply, config, cooperate, enqueue, owners};
 use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, command};
@@ -145,10 +145,15 @@ impl RecordedNode {
         assert_eq!(greeting.to_subscription, recorded.envelope.subscription);
         let fields: BTreeMap<&str, &str> = greeting.body[1..].chunks(2).map(|pair| (&*pair[0], &*pair[1])).collect();
         assert_eq!((greeting.kind(), fields["format"]), ("meet", "1"), "a released node reads no other format");
+        assert!(fields["reads"].parse::<u64>().unwrap() >= 1);
         assert!(meet.body[1..].iter().step_by(2).all(|name| fields.contains_key(&**name)), "{fields:?}");
         (recorded.envelope.to, recorded.envelope.to_subscription) = (greeting.from, greeting.subscription);
         recorded.send(meet.body);
         await_nodes(node, 2);
+        let nodes = node.wire().run("LOCK.NODES");
+        for entry in nodes.items() {
+            assert_eq!(entry.field("format").int(), if entry.field("id") == Reply::bulk(id) { 1 } else { 2 });
+        }
         recorded
     }
 
@@ -225,22 +230,17 @@ fn the_answers_of_a_released_node_are_understood() {
     await_reply(&node, "LOCK.CANCEL lock:1 eve", |reply| *reply == Reply::Int(1));
 }
 
-/// Nodes that report the same format must say the same things in the same way.
+/// Later formats may add kinds of questions, but a released node must understand those that it knows.
 #[test]
-fn messages_change_only_with_the_format() {
-    let (today, server) = (Build::today(), RedisServer::start());
-    if format_of(&today.serve(&server.url(), "")) != 1 {
-        return;
-    }
+fn the_questions_of_format_1_keep_their_form() {
     let (released, today) =
-        (recording(), capture(&today).iter().map(|payload| Message::open(payload)).collect::<Vec<_>>());
-    let (released, today) = (exchanges(&released), exchanges(&today));
-    for (kind, forms) in &today {
+        (recording(), capture(&Build::today()).iter().map(|payload| Message::open(payload)).collect::<Vec<_>>());
+    let today = exchanges(&today);
+    for (kind, known) in exchanges(&released) {
         // How often a question is asked, and in which state, depends on timing. One exchange of each kind must be the same.
-        let known = released.get(kind).unwrap_or_else(|| panic!("raise the format for the new question {forms:?}"));
-        assert!(!forms.is_disjoint(known), "raise the format, or keep the form of {known:#?} instead of {forms:#?}");
-    }
-    for kind in released.keys().filter(|kind| !OCCASIONAL.contains(kind)) {
-        assert!(today.contains_key(kind), "raise the format, or keep asking {kind:?}");
+        match today.get(kind) {
+            Some(forms) => assert!(!forms.is_disjoint(&known), "keep the form of {known:#?} instead of {forms:#?}"),
+            None => assert!(OCCASIONAL.contains(&kind), "keep asking {kind:?}"),
+        }
     }
 }

@@ -27,7 +27,7 @@ pub use load::{LoadedConfig, load, load_despite_errors};
 pub use lockgate_core::locks::victim::VictimPolicy as VictimConfig;
 pub use networks::IpNetworkSet;
 pub use settings::{
-    AclConfig, AuditConfig, Config, HealthConfig, KEYS, LOCK_RULE_SETTINGS, LimitsConfig, LinksConfig,
+    AclConfig, AuditConfig, Config, FailoverConfig, HealthConfig, KEYS, LOCK_RULE_SETTINGS, LimitsConfig, LinksConfig,
     ListenerTlsConfig, LogConfig, NodesConfig, RuleConfig, ScriptConfig, UpstreamTlsConfig, UserLimitsConfig,
 };
 

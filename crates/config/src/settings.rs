@@ -26,6 +26,7 @@ pub static KEYS: LazyLock<Vec<&SettingSpec<Config>>> = LazyLock::new(|| {
         Config::KEYS,
         LinksConfig::KEYS,
         NodesConfig::KEYS,
+        FailoverConfig::KEYS,
         DeadlockSection::KEYS,
         LimitsConfig::KEYS,
         HealthConfig::KEYS,
@@ -112,6 +113,7 @@ settings! {
         lock_scripts: Vec<ScriptConfig> = Vec::new();
         links: LinksConfig = LinksConfig::default();
         nodes: NodesConfig = NodesConfig::default();
+        failover: FailoverConfig = FailoverConfig::default();
         deadlock: DeadlockSection = DeadlockSection::default();
         limits: LimitsConfig = LimitsConfig::default();
         health: HealthConfig = HealthConfig::default();
@@ -177,6 +179,18 @@ settings! {
         announce: Option<String> = None;
         /// Master name reported to Sentinel clients; empty uses the name in the upstream URL, or mymaster.
         master_name: Option<String> = None;
+    }
+}
+
+settings! {
+    /// Protection of locks against a master that loses writes.
+    pub struct FailoverConfig in [failover] {
+        /// Writes acknowledged leases back to a new or restarted master; with false, what the upstream loses is lost.
+        reclaim: bool = true;
+        /// How long new grants wait for a silent node after a failover; the same on all nodes.
+        grace: Duration = secs(3), range(millis(100), DAY);
+        /// Memory for the leases that this node keeps in order to restore them; further locks are unprotected.
+        memory: ByteSize = ByteSize(512 << 20), range(ByteSize(1 << 10), ByteSize(1 << 40));
     }
 }
 

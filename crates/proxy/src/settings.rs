@@ -7,7 +7,9 @@ use std::time::Duration;
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, DeadlockModeConfig, ScriptConfig};
 use lockgate_engine::signing::SigningKey;
-use lockgate_engine::{DeadlockMode, LockKeyRules, LockLimits, LockSettings, MasterMode, ReloadableRules, UserLimits};
+use lockgate_engine::{
+    DeadlockMode, FailoverSettings, LockKeyRules, LockLimits, LockSettings, MasterMode, ReloadableRules, UserLimits,
+};
 use lockgate_health::HealthThresholds;
 use lockgate_resp::commands::lock_scripts::{LockScript, LockScriptReplies, LockScripts};
 use lockgate_store::KeyLayout;
@@ -91,6 +93,11 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         lock_keys: ReloadableRules::new(lock_key_rules(config)),
         user_limits: UserLimits::from_config(&config.acl.limits),
         required_replicas: config.wait_replicas,
+        failover: FailoverSettings {
+            reclaims: config.failover.reclaim,
+            grace_ms: duration_ms(config.failover.grace),
+            memory_bytes: config.failover.memory.0 as u64,
+        },
         master_mode: match &config.upstream {
             Upstream::Quorum(members) => MasterMode::Quorum { are_persistent: members.has_durable_masters },
             _ => MasterMode::One,

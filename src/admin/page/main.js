@@ -176,6 +176,11 @@ function happensBesideLocks(event) {
     toast(`The upstream ${shown(event.upstream)} ${BREAKER[event.state]}.`, event.state === 'open' ? 'bad' : undefined);
     return void looksAtHealth();
   }
+  if (event.event === 'reclaimed') {
+    const counts = `${event.restored} restored, ${event.conflicts} lost to other holders`;
+    toast(`Node ${shown(event.node)} reclaimed its locks on ${shown(event.upstream)}: ${counts}.`, event.conflicts > 0 ? 'bad' : undefined);
+    return void looksAtHealth();
+  }
   toast(`Node ${shown(event.peer)} ${event.event === 'node_up' ? 'joined' : 'left'}.`);
   looksAtRest().catch(() => {});
 }

@@ -70,10 +70,16 @@ fn ineffective_settings(config: &Config) -> impl Iterator<Item = (&'static str, 
         (!config.limits.proxy_protocol).then_some("limits.proxy_protocol is false; enable it, or remove this key");
     let no_ca = config.tls.client_ca.is_none().then_some("tls.client_ca is not set; set it, or remove this key");
     let no_audit = config.audit.file.is_none().then_some("audit.file is not set; set it, or remove this key");
+    let no_reclaim = match config.upstream {
+        Upstream::Quorum(_) => Some("a quorum keeps each lock on a majority and does not reclaim; remove this key"),
+        _ => (!config.failover.reclaim).then_some("failover.reclaim is false; enable it, or remove this key"),
+    };
     let keys = [
         ("admin_token", no_admin),
         ("admin_benchmark", no_admin),
         ("data_dir", external),
+        ("failover.grace", no_reclaim),
+        ("failover.memory", no_reclaim),
         ("deadlock.victim", no_detection),
         ("limits.proxy_trusted", no_proxy),
         ("tls.client_crl", no_ca),

@@ -9,11 +9,14 @@ use lockgate_resp::protocol::args::args;
 use super::signing::MessageEnvelope;
 use super::wire::{encode_resp_array, parse_number};
 
-/// The version of the shared upstream data and node messages that this release writes.
-pub const DATA_FORMAT_VERSION: u64 = 1;
-/// The newest format that this release understands. A new format is read for one release before it is written, so that consecutive releases
-/// can share an upstream.
-pub const READABLE_DATA_FORMAT_MAX: u64 = 1;
+/// The version of the shared upstream data and node messages that this release writes. Announced as `writes`.
+pub const DATA_FORMAT_VERSION: u64 = 2;
+/// The format that a peer must understand to share an upstream with this node. Announced as `format`. Format 2 only adds keys and
+/// messages, which a node of format 1 ignores.
+const REQUIRED_DATA_FORMAT: u64 = 1;
+/// The newest format that this release understands. Announced as `reads`. A format is read for one release before it is required, so that
+/// consecutive releases can share an upstream.
+const READABLE_DATA_FORMAT_MAX: u64 = 2;
 
 /// Text fields of an announcement are truncated to this many bytes.
 const PRESENCE_FIELD_BYTES_MAX: usize = 256;
@@ -52,6 +55,7 @@ pub struct Peer {
     /// The peer has sent a message with this node's current subscription ID, which proves that the peer is alive and not a replay.
     pub has_completed_handshake: bool,
     pub version: Arc<str>,
+    /// The format that the peer writes.
     pub format_version: u64,
     pub started_at_ms: u64,
     pub address: Arc<str>,
@@ -80,7 +84,7 @@ pub fn encode_presence(
     let flag = |condition: bool| if condition { "1" } else { "0" };
     let NodeStatus { waiters, renewed_locks, fence_offset_us, max_fence, subscribed_event_mask } = load;
     let numbers = [
-        DATA_FORMAT_VERSION,
+        REQUIRED_DATA_FORMAT,
         READABLE_DATA_FORMAT_MAX,
         me.started_at_ms,
         waiters,
@@ -95,6 +99,7 @@ pub fn encode_presence(
         kind, "format", &format, "reads", &reads, "version", env!("CARGO_PKG_VERSION"), "started", &started,
         "address", &me.address, "waiters", &waiters, "locks", &locks, "leads", flag(is_leader), "ahead", &ahead,
         "fence", &fence, "knows", flag(knows_recipient), "listens", &event_mask,
+        "writes", &DATA_FORMAT_VERSION.to_string(),
     ];
     encode_resp_array(&fields)
 }
@@ -131,7 +136,7 @@ impl<'a> NodeMessage<'a> {
 
     /// Builds the sender's peer record. `before` is its previous record, unless the sender has restarted since.
     pub fn to_peer(&self, now: MonotonicTime, before: Option<&Peer>) -> Peer {
-        let (message, format_version, is_leader) =
+        let (message, required_format, is_leader) =
             (&self.envelope, self.number_field("format"), self.number_field("leads") == 1);
         Peer {
             run_id: message.run_id,
@@ -139,7 +144,8 @@ impl<'a> NodeMessage<'a> {
             last_sequence: message.sequence,
             has_completed_handshake: true,
             version: self.text_field("version"),
-            format_version,
+            // Nodes of format 1 do not announce `writes`.
+            format_version: self.number_field("writes").max(required_format),
             started_at_ms: self.number_field("started"),
             address: self.text_field("address"),
             status: NodeStatus {
@@ -151,8 +157,8 @@ impl<'a> NodeMessage<'a> {
             },
             leader_since: is_leader.then(|| before.and_then(|before| before.leader_since).unwrap_or(now)),
             last_seen: now,
-            is_compatible: format_version <= READABLE_DATA_FORMAT_MAX
-                && DATA_FORMAT_VERSION <= self.number_field("reads"),
+            is_compatible: required_format <= READABLE_DATA_FORMAT_MAX
+                && REQUIRED_DATA_FORMAT <= self.number_field("reads"),
         }
     }
 }

@@ -660,7 +660,7 @@ mod tests {
     fn a_node_with_an_incompatible_format_is_marked() {
         let (a, seal) = (node("a", 1), SigningKey::default());
         let mut body = Vec::new();
-        encode_command(&["meet", "format", "2", "reads", "2", "and", "more", "knows", "1", "odd one out"], &mut body);
+        encode_command(&["meet", "format", "3", "reads", "3", "and", "more", "knows", "1", "odd one out"], &mut body);
         let subscription_id = a.roster().subscription_id;
         let to = Some(MessageRecipient { id: "a", subscription_id });
         let envelope = MessageEnvelope { from: "new", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
@@ -681,6 +681,19 @@ mod tests {
             assert_eq!(a.on_message(odd, at(0)), NodeMessageAction::None);
         }
         assert_eq!(names(&a), ["new"]);
+    }
+
+    #[test]
+    fn a_peer_has_the_format_that_it_writes() {
+        let (a, b) = (node("a", 1), node("b", 1));
+        deliver(&a, &b, &presence_of(&b, "alive"), at(0));
+        let mut body = Vec::new();
+        encode_command(&["meet", "format", "1", "reads", "1", "knows", "1"], &mut body);
+        let to = Some(MessageRecipient { id: "a", subscription_id: a.roster().subscription_id });
+        let envelope = MessageEnvelope { from: "old", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
+        a.on_message(&SigningKey::default().sign(&envelope), at(0));
+        let formats: Vec<_> = a.peers().iter().map(|(_, peer)| (peer.format_version, peer.is_compatible)).collect();
+        assert_eq!(formats, [(2, true), (1, true)]);
     }
 
     #[test]

@@ -17,10 +17,10 @@ const ALL_EVENTS_CHANNEL: &[u8] = b"lockgate:events";
 /// The prefix of a single lock's channel, which is followed by `<db>:<key>`.
 const LOCK_CHANNEL_PREFIX: &[u8] = b"lockgate:events:";
 
-/// Maximum number of circuit breaker events retained while there are no subscribers.
-const MAX_RETAINED_BREAKER_EVENTS: usize = 16;
-/// How long a circuit breaker event is retained, in ms.
-const BREAKER_EVENT_RETENTION_MS: u64 = 30_000;
+/// Maximum number of `breaker` and `reclaimed` events retained while there are no subscribers.
+const MAX_RETAINED_OUTAGE_EVENTS: usize = 16;
+/// How long such an event is retained, in ms.
+const OUTAGE_EVENT_RETENTION_MS: u64 = 30_000;
 
 /// The kinds of event channel that a client can subscribe to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,9 +70,9 @@ struct UnsentEvents {
     events: VecDeque<OutgoingEvent>,
     /// How many events were dropped before the oldest buffered one, and the time of the last drop.
     dropped_count_and_time: Option<(u64, u64)>,
-    /// Circuit breaker events that occurred while nobody was subscribed, with their times. An upstream outage also disconnects the
+    /// `breaker` and `reclaimed` events that occurred while nobody was subscribed, with their times. An upstream outage also disconnects the
     /// subscribers, so these events are kept until the subscribers reconnect.
-    circuit_breaker_events: VecDeque<(u64, OutgoingEvent)>,
+    outage_events: VecDeque<(u64, OutgoingEvent)>,
 }
 
 /// Distributes events to Pub/Sub subscribers, the webhook and the audit log.
@@ -205,19 +205,19 @@ impl EventHub {
     /// Sends a system event to the webhook and the subscribers.
     pub fn emit_system_event(&self, system_event: &SystemEvent<'_>, at_ms: u64) {
         self.queue_for_webhook(|| Some(json::system_event_json(system_event, &self.node, at_ms)));
-        let is_breaker_event = matches!(system_event, SystemEvent::Breaker { .. });
-        if !self.has_subscribers() && !is_breaker_event {
+        let is_outage_event = matches!(system_event, SystemEvent::Breaker { .. } | SystemEvent::Reclaimed { .. });
+        if !self.has_subscribers() && !is_outage_event {
             return;
         }
         let outgoing = OutgoingEvent { key: None, json: json::system_event_json(system_event, &self.node, at_ms) };
         if self.has_subscribers() {
             return self.enqueue(outgoing, at_ms);
         }
-        let breaker_events = &mut self.unsent_events.lock().circuit_breaker_events;
-        if breaker_events.len() == MAX_RETAINED_BREAKER_EVENTS {
-            breaker_events.pop_front();
+        let outage_events = &mut self.unsent_events.lock().outage_events;
+        if outage_events.len() == MAX_RETAINED_OUTAGE_EVENTS {
+            outage_events.pop_front();
         }
-        breaker_events.push_back((at_ms, outgoing));
+        outage_events.push_back((at_ms, outgoing));
     }
 
     fn enqueue(&self, outgoing: OutgoingEvent, at_ms: u64) {
@@ -241,8 +241,8 @@ impl EventHub {
     pub fn take_next_event(&self, now_ms: u64) -> Option<OutgoingEvent> {
         let mut unsent = self.unsent_events.lock();
         if self.has_subscribers() {
-            while let Some((at_ms, outgoing)) = unsent.circuit_breaker_events.pop_front() {
-                if now_ms.saturating_sub(at_ms) <= BREAKER_EVENT_RETENTION_MS {
+            while let Some((at_ms, outgoing)) = unsent.outage_events.pop_front() {
+                if now_ms.saturating_sub(at_ms) <= OUTAGE_EVENT_RETENTION_MS {
                     return Some(outgoing);
                 }
             }
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reconnected_subscriber_gets_recent_breaker_events() {
+    fn a_reconnected_subscriber_gets_recent_outage_events() {
         let events = EventHub::new("n1".into(), 10);
         let breaker = |state| SystemEvent::Breaker { upstream: "here:1", state, reason: "gone" };
         events.emit_system_event(&breaker("open"), 1000);

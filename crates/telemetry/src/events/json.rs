@@ -123,6 +123,13 @@ pub fn system_event_json(system_event: &SystemEvent<'_>, node: &str, at_ms: u64)
         SystemEvent::Breaker { upstream, state, reason } => {
             ("breaker", json!({ "upstream": upstream, "state": state, "why": reason }))
         }
+        SystemEvent::Reclaimed { upstream, restored, removed, conflicts, silent_nodes, duration_ms } => {
+            let fields = json!({
+                "upstream": upstream, "restored": restored, "removed": removed, "conflicts": conflicts,
+                "silent_nodes": silent_nodes, "duration_ms": duration_ms,
+            });
+            ("reclaimed", fields)
+        }
         SystemEvent::Dropped { count } => ("dropped", json!({ "count": count })),
     };
     let common = json!({
@@ -162,6 +169,23 @@ mod tests {
         let json_event: Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((&json_event["key"], &json_event["owner"]), (&json!({"base64": "/wo="}), &json!("\"")));
         assert!(json_event["fence"].is_null() && json_event["held_ms"].is_null());
+    }
+
+    #[test]
+    fn a_recovery_is_reported_with_its_counts_and_duration() {
+        let event = SystemEvent::Reclaimed {
+            upstream: "db:6379",
+            restored: 4,
+            removed: 3,
+            conflicts: 2,
+            silent_nodes: 1,
+            duration_ms: 70,
+        };
+        assert_eq!(
+            serde_json::from_str::<Value>(&system_event_json(&event, "n1", 5)).expect("JSON"),
+            json!({"event": "reclaimed", "db": null, "key": null, "owner": null, "fence": null, "node": "n1", "at_ms": 5,
+                   "upstream": "db:6379", "restored": 4, "removed": 3, "conflicts": 2, "silent_nodes": 1, "duration_ms": 70})
+        );
     }
 
     #[test]
